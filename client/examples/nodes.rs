@@ -22,16 +22,22 @@ const NODES: usize = 3;
 
 /// A token of the `founder` that holds for a minute.
 fn invite(founder: &Node, kind: InviteKind) -> Result<InviteToken, Box<dyn Error>> {
-    let (core, secret, now_s) = (founder.core(), rand::random::<[u8; 16]>(), system_clock()() / 1000);
-    let (cluster, inviter, expires_s) = (core.identity.cert.cluster(), core.identity.node(), now_s + 60);
+    let core = founder.core();
+    let secret = rand::random::<[u8; 16]>();
+    let now_s = system_clock()() / 1000;
+    let cluster = core.identity.cert.cluster();
+    let inviter = core.identity.node();
+    let expires_s = now_s + 60;
     core.invites.add(&[Invite::new(Mark::of_secret(&secret), kind, "", 0, expires_s)], now_s)?;
     Ok(InviteToken { kind, cluster, inviter, secret, expires_s, addresses: vec![core.endpoint.local_address()] })
 }
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
-    let (folder, loopback) = (tempfile::tempdir()?, SocketAddr::from(([127, 0, 0, 1], 0)));
-    let (mut nodes, mut rng) = (Vec::new(), rand::make_rng::<StdRng>());
+    let folder = tempfile::tempdir()?;
+    let loopback = SocketAddr::from(([127, 0, 0, 1], 0));
+    let mut nodes = Vec::new();
+    let mut rng = rand::make_rng::<StdRng>();
     for number in 0..NODES {
         let data = folder.path().join(format!("node-{number}"));
         match nodes.first() {
@@ -51,10 +57,11 @@ async fn main() -> Result<(), Box<dyn Error>> {
             .await??;
     }
 
-    let (vault, token) =
-        (Home::at(folder.path().join("device")).vault("default")?, invite(&nodes[0], InviteKind::Vault)?);
+    let vault = Home::at(folder.path().join("device")).vault("default")?;
+    let token = invite(&nodes[0], InviteKind::Vault)?;
     let (session, _sheet) = Session::create(&Environment::real()?, vault, &token, Protection::Bare, None).await?;
-    let (mut writer, contents) = (session.writer().await?, std::io::Cursor::new(vec![7; 100_000]));
+    let mut writer = session.writer().await?;
+    let contents = std::io::Cursor::new(vec![7; 100_000]);
     writer.put_file("sevens".into(), Meta { mode: 0o644, mtime_ns: 0 }, contents, &Progress::default()).await?;
     println!("stored; {} of the nodes may fail", writer.commit().await?.losses_survived);
 

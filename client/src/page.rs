@@ -92,7 +92,8 @@ impl Page {
     /// Serves on a free port of loopback, and to the house if that is asked for, for as long as the process runs.
     pub(crate) async fn serve(home: Home, program: PathBuf) -> io::Result<Arc<Self>> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
-        let (port, used) = (listener.local_addr()?.port(), Mutex::new(Instant::now()));
+        let port = listener.local_addr()?.port();
+        let used = Mutex::new(Instant::now());
         let (lan, wide) = Lan::listen(&AgentFolder::of(&home)).await?.unzip();
         let page = Arc::new(Self { port, lan, home, program, visits: Mutex::default(), used, was_used: false.into() });
         page.route(Bounded::new(listener, None, LIMITS), post(enter), guard::Reach::Machine);

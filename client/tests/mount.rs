@@ -61,7 +61,10 @@ fn read_only() -> (Settings, Flags) {
 
 async fn mounted(session: &Session, state: &State, at: &Path) -> JoinHandle<Result<(), MountError>> {
     let (ready, is_ready) = oneshot::channel();
-    let (session, state, at, mut ready) = (session.clone(), state.clone(), at.to_path_buf(), Some(ready));
+    let session = session.clone();
+    let state = state.clone();
+    let at = at.to_path_buf();
+    let mut ready = Some(ready);
     let tell = move |news| match news {
         News::Mounted => ready.take().unwrap().send(()).unwrap(),
         other => panic!("{other:?}"),

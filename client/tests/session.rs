@@ -51,7 +51,8 @@ async fn read(session: &Session, state: &State, path: &str) -> Option<Vec<u8>> {
 async fn everything(session: &Session) -> BTreeMap<String, Vec<u8>> {
     let state = session.state().await.unwrap();
     let reader = session.reader(&state);
-    let (mut scan, mut found) = (reader.scan(Bytes::new()), BTreeMap::new());
+    let mut scan = reader.scan(Bytes::new());
+    let mut found = BTreeMap::new();
     while let Some((key, entry)) = scan.next().await.unwrap() {
         let file = reader.open(entry.clone());
         let bytes =
@@ -89,7 +90,8 @@ async fn what_is_put_is_read() {
     let reader = session.reader(&state);
     let (_, entry) = reader.lookup("dir/sub/large").await.unwrap().unwrap();
     assert_eq!((entry.mode, entry.mtime_ns), (0o644, 7));
-    let (file, whole) = (reader.open(entry), noise(4, 40 << 20));
+    let file = reader.open(entry);
+    let whole = noise(4, 40 << 20);
     for (offset, len) in [(0, 1), (1_234_567, 89), ((40 << 20) - 5, 100), (40 << 20, 1), (3 << 20, 5 << 20)] {
         let end = (offset + len).min(whole.len());
         assert!(file.read_at(offset as u64, len).await.unwrap() == whole[offset.min(end)..end], "{offset} {len}");
@@ -200,7 +202,8 @@ async fn a_name_is_a_files_or_a_directorys_never_both() {
     // Two devices that do not know of each other.
     let env = Environment::real().unwrap();
     let (phone, _) = Session::recover(&env, cluster.machine("phone"), &sheet, Protection::Bare).await.unwrap();
-    let (mut one, mut two) = (session.writer().await.unwrap(), phone.writer().await.unwrap());
+    let mut one = session.writer().await.unwrap();
+    let mut two = phone.writer().await.unwrap();
     put(&mut one, "name", b"a file").await;
     put(&mut two, "name/inside", b"in a directory").await;
     let (first, second) = tokio::join!(one.commit(), two.commit());
@@ -218,7 +221,8 @@ async fn a_name_is_a_files_or_a_directorys_never_both() {
 async fn equal_content_is_stored_once() {
     let cluster = Cluster::of(2).await;
     let (session, _) = cluster.vault("laptop", None).await;
-    let (progress, bytes) = (Progress::default(), noise(5, 6 << 20));
+    let progress = Progress::default();
+    let bytes = noise(5, 6 << 20);
     let mut writer = session.writer().await.unwrap();
     let meta = Meta::default();
     let first = writer.put_file("a".into(), meta, Cursor::new(bytes.clone()), &progress).await.unwrap();
@@ -242,7 +246,8 @@ async fn equal_content_is_stored_once() {
 async fn what_was_sent_once_is_not_sent_again() {
     let cluster = Cluster::of(2).await;
     let (session, _) = cluster.vault("laptop", None).await;
-    let (progress, bytes) = (Progress::default(), noise(5, 20 << 20));
+    let progress = Progress::default();
+    let bytes = noise(5, 20 << 20);
     let file = |name: &'static str| (Bytes::from(name), Meta::default(), Cursor::new(bytes.clone()));
     let mut writer = session.writer().await.unwrap();
     writer.know_chunks(true).await.unwrap();
@@ -292,7 +297,8 @@ async fn two_devices_write_at_the_same_time() {
     let (phone, recovered) = Session::recover(&env, cluster.machine("phone"), &sheet, Protection::Bare).await.unwrap();
     assert_eq!((recovered.state.files, &recovered.state.freshness), (2, &Freshness::Current));
 
-    let (mut one, mut two) = (laptop.writer().await.unwrap(), phone.writer().await.unwrap());
+    let mut one = laptop.writer().await.unwrap();
+    let mut two = phone.writer().await.unwrap();
     put(&mut one, "from-laptop", &noise(1, 300_000)).await;
     put(&mut one, "shared", b"laptop").await;
     one.remove("gone", false).await.unwrap();
@@ -302,7 +308,8 @@ async fn two_devices_write_at_the_same_time() {
     first.unwrap();
     second.unwrap();
 
-    let (here, there) = (everything(&laptop).await, everything(&phone).await);
+    let here = everything(&laptop).await;
+    let there = everything(&phone).await;
     assert_eq!(here, there, "both see the same");
     assert!(here["from-laptop"] == noise(1, 300_000) && here["from-phone"] == noise(2, 300_000));
     assert!(!here.contains_key("gone"));
@@ -321,7 +328,8 @@ async fn two_devices_write_at_the_same_time() {
 
 /// Keeps a snapshot with one file; it counts from the next commit on.
 async fn snapshot(writer: &mut Writer, time_ms: u64) {
-    let (mut draft, progress) = (Draft::after(None), Progress::default());
+    let mut draft = Draft::after(None);
+    let progress = Progress::default();
     let source = writer.prepare(Cursor::new(noise(time_ms, 5000)));
     let (entry, _) = writer.take(source, None, &progress).await.unwrap();
     writer.draw(&mut draft, "home/file".into(), Some(entry)).await.unwrap();
@@ -338,7 +346,8 @@ async fn a_snapshot_stays_though_another_device_was_faster() {
     let env = Environment::real().unwrap();
     let (phone, _) = Session::recover(&env, cluster.machine("phone"), &sheet, Protection::Bare).await.unwrap();
 
-    let (mut one, mut two) = (laptop.writer().await.unwrap(), phone.writer().await.unwrap());
+    let mut one = laptop.writer().await.unwrap();
+    let mut two = phone.writer().await.unwrap();
     snapshot(&mut one, 1).await;
     put(&mut two, "x", b"from the phone").await;
     two.commit().await.unwrap();
@@ -401,7 +410,9 @@ async fn recovery_from_the_sheet_and_passphrases() {
 async fn what_an_older_state_of_a_file_has_is_not_fetched() {
     let mut cluster = Cluster::of(3).await;
     let (session, _) = cluster.vault("laptop", None).await;
-    let (mut writer, film, song) = (session.writer().await.unwrap(), noise(1, 5 << 20), noise(2, 3 << 20));
+    let mut writer = session.writer().await.unwrap();
+    let film = noise(1, 5 << 20);
+    let song = noise(2, 3 << 20);
     put(&mut writer, "film", &film).await;
     put(&mut writer, "song", &song).await;
     writer.commit().await.unwrap();
@@ -411,7 +422,8 @@ async fn what_an_older_state_of_a_file_has_is_not_fetched() {
     let over = async |entry: &Entry, older: &[u8]| {
         let mut file = tempfile::tempfile().unwrap();
         file.write_all(older).unwrap();
-        let (mut stream, mut read) = (reader.open(entry.clone()).stream_over(file), Vec::new());
+        let mut stream = reader.open(entry.clone()).stream_over(file);
+        let mut read = Vec::new();
         while let Some(part) = stream.next().await {
             read.extend_from_slice(&part.unwrap());
         }
@@ -432,7 +444,8 @@ async fn what_an_older_state_of_a_file_has_is_not_fetched() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_scheme_that_does_not_fit_costs_no_invite() {
     let cluster = Cluster::of(3).await;
-    let (env, token) = (Environment::real().unwrap(), cluster.invite(InviteKind::Vault, 9));
+    let env = Environment::real().unwrap();
+    let token = cluster.invite(InviteKind::Vault, 9);
     let create = async |scheme: &str| {
         let scheme = Some(scheme.parse().unwrap());
         let protection = Protection::Passphrase("open sesame", cheap());
@@ -498,7 +511,8 @@ async fn what_was_stored_in_a_small_cluster_is_coded_anew() {
     put(&mut writer, "new", &noise(9, 1 << 20)).await;
     writer.commit().await.unwrap();
     let new = async || session.reader(&session.state().await.unwrap()).get(b"new").await.unwrap().unwrap();
-    let (untouched, mut writer) = (new().await, session.writer().await.unwrap());
+    let untouched = new().await;
+    let mut writer = session.writer().await.unwrap();
     let recoded = writer.recode(&weak, &Progress::default()).await.unwrap();
     assert!(recoded.chunks > 3 && recoded.left == 0, "{recoded:?}");
     let committed = writer.commit().await.unwrap();
@@ -553,7 +567,8 @@ async fn writers_do_not_wait_for_each_other_and_a_dropped_one_leaves_nothing() {
     let mut writer = session.writer().await.unwrap();
     put(&mut writer, "half", &noise(1, 20 << 20)).await;
     // Both began at the same state.
-    let (mut second, mut third) = (session.writer().await.unwrap(), session.writer().await.unwrap());
+    let mut second = session.writer().await.unwrap();
+    let mut third = session.writer().await.unwrap();
     put(&mut third, "third", b"3").await;
     put(&mut second, "second", b"2").await;
     third.commit().await.unwrap();
@@ -582,7 +597,8 @@ async fn writers_do_not_wait_for_each_other_and_a_dropped_one_leaves_nothing() {
 async fn nodes_die_while_a_file_is_put_and_after() {
     let mut cluster = Cluster::of(6).await;
     let (session, _) = cluster.vault("laptop", Some("2+2")).await;
-    let (one, two) = (noise(1, 40 << 20), noise(2, 20 << 20));
+    let one = noise(1, 40 << 20);
+    let two = noise(2, 20 << 20);
     let mut writer = session.writer().await.unwrap();
     let progress = Progress::default();
     {
@@ -629,7 +645,8 @@ async fn rollbacks_are_told_and_restored_images_take_a_new_number() {
         writer.commit().await.unwrap();
     };
     commit("one").await;
-    let (image, before) = (std::fs::read(file("counter")).unwrap(), number());
+    let image = std::fs::read(file("counter")).unwrap();
+    let before = number();
     commit("two").await;
     assert_eq!(number(), before, "a device keeps its number");
     std::fs::write(file("counter"), &image).unwrap();
@@ -638,7 +655,8 @@ async fn rollbacks_are_told_and_restored_images_take_a_new_number() {
     assert_eq!(everything(&session).await.len(), 3);
 
     // This device remembers a newer state than the cluster has.
-    let (token, env) = (cluster.invite(InviteKind::Vault, 78), Environment::real().unwrap());
+    let token = cluster.invite(InviteKind::Vault, 78);
+    let env = Environment::real().unwrap();
     let other = cluster.machine("other");
     let (_other, _) = Session::create(&env, other.clone(), &token, Protection::Bare, None).await.unwrap();
     std::fs::copy(other.path().join("seen"), file("seen")).unwrap();

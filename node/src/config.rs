@@ -347,7 +347,8 @@ impl Settings {
         };
         let tick = Duration::from_millis(100);
         let listen = merged.listen.ok_or_else(|| need("listen"))?;
-        let (mut advertise, mut names) = (Vec::new(), Vec::new());
+        let mut advertise = Vec::new();
+        let mut names = Vec::new();
         let port = |named: u16| if named == 0 { listen.port() } else { named };
         for address in merged.advertise.unwrap_or_default() {
             match address {
@@ -421,7 +422,8 @@ impl Config {
             return Err(invalid("relay_budget", format!("must be 0, or at least {} a second", ByteSize(SPEED_MIN))));
         }
         if self.repair_lazy_after > self.lost_after {
-            let (lazy, lost) = (Span(self.repair_lazy_after), Span(self.lost_after));
+            let lazy = Span(self.repair_lazy_after);
+            let lost = Span(self.lost_after);
             return Err(invalid("repair_lazy_after", format!("{lazy} is longer than lost_after, {lost}")));
         }
         Ok(())

@@ -277,7 +277,8 @@ impl Core {
 
     /// What repair's decisions depend on, as of now.
     pub(crate) fn situation(&self) -> Situation<'_> {
-        let (Self { scores, refusals, config, .. }, view) = (self, self.membership.view());
+        let Self { scores, refusals, config, .. } = self;
+        let view = self.membership.view();
         Situation {
             view,
             scores,

@@ -54,7 +54,8 @@ pub(crate) async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
 /// This node's count as it is now.
 pub(crate) fn count(core: &Core, view: &View) -> wire::Count {
     notice_gaps(core);
-    let (count, own) = (core.inventory.count(view, &core.scores.excluded(), core.leaving()), &core.inventory.own);
+    let count = core.inventory.count(view, &core.scores.excluded(), core.leaving());
+    let own = &core.inventory.own;
     wire::Count { run: own.run, losses: own.losses(Instant::now()), ..count }
 }
 
@@ -115,7 +116,8 @@ async fn for_each_due<'a>(
     due: &mut (dyn FnMut() -> Vec<NodeId> + Send),
     work: &(dyn Fn(NodeId) -> BoxFuture<'a, NodeId> + Sync),
 ) {
-    let (mut busy, mut running) = (BTreeSet::new(), FuturesUnordered::new());
+    let mut busy = BTreeSet::new();
+    let mut running = FuturesUnordered::new();
     loop {
         for node in due() {
             if busy.len() < AT_ONCE && busy.insert(node) {

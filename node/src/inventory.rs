@@ -159,7 +159,9 @@ impl Inventory {
     /// [loaded](Self::load).
     pub(crate) fn open(folder: &Path, run: u64) -> Self {
         let (state, following_due, question_due, sharing_due, upkeep_due, progress) = Default::default();
-        let (book, folder, own) = (Book::open(folder).into(), folder.into(), Own::new(run));
+        let book = Book::open(folder).into();
+        let folder = folder.into();
+        let own = Own::new(run);
         Self { state, book, folder, own, following_due, question_due, sharing_due, upkeep_due, progress }
     }
 
@@ -355,7 +357,8 @@ impl Inventory {
         (vaults, replaced): (&[VaultTag], &[(Prefix, Prefix)]),
     ) -> Option<bool> {
         let state = &mut *self.state.lock();
-        let (node, me) = (state.sources.number(node)?, state.sources.number(me).unwrap_or(u16::MAX));
+        let node = state.sources.number(node)?;
+        let me = state.sources.number(me).unwrap_or(u16::MAX);
         let told: BTreeSet<_> =
             holdings.iter().filter(|_| !replaced.is_empty()).map(|it| (it.vault, it.prefix)).collect();
         for (vault, stripes) in vaults.iter().filter_map(|tag| Some((*tag, &state.vaults.get(tag)?.stripes))) {
@@ -370,7 +373,9 @@ impl Inventory {
             }
         }
         state.version += u64::from(!holdings.is_empty());
-        let (has_room, mut is_all, mut has_lost) = (state.unproven(Some(node)) < UNPROVEN_LIMIT, true, false);
+        let has_room = state.unproven(Some(node)) < UNPROVEN_LIMIT;
+        let mut is_all = true;
+        let mut has_lost = false;
         for Holding { vault, prefix, shards } in holdings.iter().filter(|it| state.counted.contains(&it.vault)) {
             let Some(vault) = state.vaults.get_mut(vault) else { continue };
             if has_room || shards.is_none() || vault.stripes.need(*prefix).is_some() {

@@ -77,7 +77,8 @@ pub struct View {
 impl View {
     /// The view of `me` on a table and its ring.
     pub(crate) fn new(me: NodeId, table: &MemberTable, ring: Arc<Ring>, up: BTreeMap<NodeId, Instant>) -> Self {
-        let (digest, table) = (table.digest(), Arc::new(table.clone()));
+        let digest = table.digest();
+        let table = Arc::new(table.clone());
         Self {
             me,
             table,
@@ -272,9 +273,14 @@ impl Membership {
         let up = BTreeMap::from([(me, Instant::now())]);
         let view = View::new(me, &table, Arc::new(table.ring()), up);
         let (view, _) = watch::channel(Arc::new(view));
-        let (made, outlived, key_also_at) = (Mutex::default(), Default::default(), Mutex::default());
-        let (writing, table) = (Mutex::default(), Mutex::new(table));
-        let (outside, informed, uninformed) = (Outside::default(), watch::Sender::new(None), Notify::new());
+        let made = Mutex::default();
+        let outlived = Default::default();
+        let key_also_at = Mutex::default();
+        let writing = Mutex::default();
+        let table = Mutex::new(table);
+        let outside = Outside::default();
+        let informed = watch::Sender::new(None);
+        let uninformed = Notify::new();
         Ok(Self {
             me,
             key,
@@ -574,7 +580,8 @@ mod tests {
     fn what_was_known_is_on_disk_when_a_write_returns_whoever_else_writes() {
         let disk = FaultyDisk::new(1, 1 << 30, Faults::default());
         let store = Arc::new(SegmentStore::simulated(disk, 1 << 30).unwrap());
-        let (cluster, key) = (SecretKey::from_seed(&[1; 32]), SecretKey::from_seed(&[2; 32]));
+        let cluster = SecretKey::from_seed(&[1; 32]);
+        let key = SecretKey::from_seed(&[2; 32]);
         let cert = MemberCert::issue(&cluster, key.public().into(), "attic", 0, 0);
         let empty = MemberTable::new(cluster.public().into());
         let membership = Membership::open(store.clone(), key.clone(), empty.clone(), Arc::new(|| 0)).unwrap();
@@ -595,7 +602,10 @@ mod tests {
         let on_disk = || Membership::open(store.clone(), key.clone(), empty.clone(), Arc::new(|| 0)).unwrap().view();
         std::thread::scope(|scope| {
             for writer in 0..6_u8 {
-                let (membership, cluster, on_disk, renew) = (&membership, &cluster, &on_disk, &renew);
+                let membership = &membership;
+                let cluster = &cluster;
+                let on_disk = &on_disk;
+                let renew = &renew;
                 scope.spawn(move || {
                     for round in 0..10_u8 {
                         if writer == 0 {

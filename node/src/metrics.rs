@@ -382,7 +382,8 @@ impl Registrar {
             let mut labels: BTreeMap<String, Vec<String>> =
                 desc.variable_labels.iter().map(|label| (label.clone(), Vec::new())).collect();
             labels.extend(closed.iter().map(|(label, values)| (label.to_string(), values.clone())));
-            let (name, help) = (desc.fq_name.clone(), desc.help.clone());
+            let name = desc.fq_name.clone();
+            let help = desc.help.clone();
             self.descriptions.push(Description { name, help, kind, labels });
         }
         self.registry.register(Box::new(collector.clone()))?;

@@ -133,7 +133,8 @@ impl Node {
     async fn begin(config: Config, parts: Parts) -> Result<Self, StartError> {
         let (identity, lock) = Identity::open(&config.data)?;
         warn_of_other_zone(&config, &identity);
-        let (folder, cluster) = (config.data.clone(), identity.cert.cluster());
+        let folder = config.data.clone();
+        let cluster = identity.cert.cluster();
         let mut seeds = match parts.seed {
             Some(seed) => StdRng::seed_from_u64(seed),
             None => StdRng::try_from_rng(&mut rand::rngs::SysRng)
@@ -144,8 +145,10 @@ impl Node {
         let mut tasks = JoinSet::new();
         let page = Arc::new(NodePage::default());
         let http = serve_page(&config, page.clone(), &mut tasks, stopping.clone()).await?;
-        let (open, place, settings, progress) =
-            (parts.store.clone(), folder.clone(), config.clone(), page.opening.clone());
+        let open = parts.store.clone();
+        let place = folder.clone();
+        let settings = config.clone();
+        let progress = page.opening.clone();
         let store = parts.executor.run(move || open(&place, &settings, progress)).await;
         let store = store.map_err(std::io::Error::other)??;
         import::take_in(&folder, cluster, &store)?;
@@ -185,7 +188,9 @@ impl Node {
         let parts = || (core.membership.clone(), core.swim.clone(), core.endpoint.clone(), core.rng());
         spawn(exchange::run(parts(), stopping.clone()).boxed());
         spawn(exchange::search(parts(), stopping.clone()).boxed());
-        let (membership, swim, endpoint) = (core.membership.clone(), core.swim.clone(), core.endpoint.clone());
+        let membership = core.membership.clone();
+        let swim = core.swim.clone();
+        let endpoint = core.endpoint.clone();
         spawn(exchange::greet(membership, swim, endpoint, stopping.clone()).boxed());
         spawn(absence::run(core.clone(), stopping.clone()).boxed());
         spawn(dismissals::run(core.membership.clone(), core.identity.cluster_key.clone(), stopping.clone()).boxed());
@@ -303,7 +308,8 @@ async fn keep_time(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
     let mut next = Instant::now() + RUNNING_INTERVAL;
     // One attempt per tick, so that a failing disk causes no busy loop.
     let mut revoked = false;
-    let (mut saved, mut logged) = (Instant::now(), 0);
+    let mut saved = Instant::now();
+    let mut logged = 0;
     loop {
         let lost = async { changes.wait_for(|view| is_lost(view)).await.is_ok() };
         let lost = tokio::select! {
@@ -340,7 +346,8 @@ async fn keep_time(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
 /// Keeps the copy of the member table outside the log current. With an old one, a node that loses its log would forget
 /// vaults and members, and could take itself for an empty cluster.
 async fn keep_contacts(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
-    let (mut changes, mut written) = (core.membership.watch(), None);
+    let mut changes = core.membership.watch();
+    let mut written = None;
     let keep = async {
         while let Ok(digest) = changes.wait_for(|view| Some(view.digest) != written).await.map(|view| view.digest) {
             match core.blocking(|core| core.write_contacts()).await.flatten() {

@@ -184,7 +184,8 @@ async fn write_head(
     caller: &Caller,
     call: &wire::WriteHead,
 ) -> Result<wire::HeadsReply, wire::Error> {
-    let (vault, stripes) = (wire::id("vault", &call.vault)?, Enrolled::read(&call.stripes)?);
+    let vault = wire::id("vault", &call.vault)?;
+    let stripes = Enrolled::read(&call.stripes)?;
     check_stripes(core, caller, &call.stripes).await?;
     let is_known = core.membership.view().table.vault(&vault).is_some();
     // The puts were acknowledged, whatever becomes of the head.

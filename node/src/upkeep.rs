@@ -240,7 +240,8 @@ pub(crate) fn show(core: &Core, status: &wire::StatusReply) {
     let view = core.membership.view();
     core.metrics.few_zones.set(view.ring.has_few_zones(view.club().scheme()).into());
     let gauge = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
-    let (suspect, excluded) = (status.suspect.len() as u64, status.excluded.len() as u64);
+    let suspect = status.suspect.len() as u64;
+    let excluded = status.excluded.len() as u64;
     core.metrics.peers.with(PeerTrust::Suspect).set(gauge(suspect));
     core.metrics.peers.with(PeerTrust::Excluded).set(gauge(excluded));
     core.metrics.peers.with(PeerTrust::Full).set(gauge(status.members.saturating_sub(1 + suspect + excluded)));

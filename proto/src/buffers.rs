@@ -155,7 +155,8 @@ mod tests {
             buffer.fill(7);
             assert!(buffer.freeze().iter().all(|byte| *byte == 7));
         }
-        let (first, second) = (pool.take(STEP), pool.take(STEP));
+        let first = pool.take(STEP);
+        let second = pool.take(STEP);
         let address = first.as_ptr();
         let frozen = first.freeze();
         let slice = frozen.slice(5..9);

@@ -91,7 +91,8 @@ impl MemberCert {
         capacity_limit: u64,
         issued_ms: u64,
     ) -> Self {
-        let (issuer, zone): (Issuer<'_>, Arc<str>) = (issuer.into(), clip(zone, ZONE_LIMIT).into());
+        let issuer: Issuer<'_> = issuer.into();
+        let zone: Arc<str> = clip(zone, ZONE_LIMIT).into();
         let cluster = issuer.cluster();
         let mut encoder = Encoder::new();
         encoder
@@ -101,7 +102,8 @@ impl MemberCert {
             .bytes(zone.as_bytes())
             .u64(capacity_limit)
             .u64(issued_ms);
-        let (mandate, bytes) = (issuer.mandate.cloned().map(Arc::new), issuer.seal(encoder, Context::MemberCert));
+        let mandate = issuer.mandate.cloned().map(Arc::new);
+        let bytes = issuer.seal(encoder, Context::MemberCert);
         Self { cluster, node, zone, capacity_limit, issued_ms, mandate, bytes }
     }
 
@@ -171,10 +173,12 @@ impl VaultCert {
     /// Admits `vault` with `quota` bytes of shards (0: no limit).
     #[must_use]
     pub fn issue<'a>(issuer: impl Into<Issuer<'a>>, vault: VaultId, quota: u64, issued_ms: u64) -> Self {
-        let (issuer, mut encoder): (Issuer<'_>, _) = (issuer.into(), Encoder::new());
+        let issuer: Issuer<'_> = issuer.into();
+        let mut encoder = Encoder::new();
         let cluster = issuer.cluster();
         encoder.u16(CERT_VERSION).raw(cluster.as_bytes()).raw(vault.as_bytes()).u64(quota).u64(issued_ms);
-        let (mandate, bytes) = (issuer.mandate.cloned().map(Arc::new), issuer.seal(encoder, Context::VaultCert));
+        let mandate = issuer.mandate.cloned().map(Arc::new);
+        let bytes = issuer.seal(encoder, Context::VaultCert);
         Self { cluster, vault, quota, issued_ms, mandate, bytes }
     }
 

@@ -68,8 +68,10 @@ impl Charter {
         let mut decoder = Decoder::new(bytes);
         decoder.version("charter", CHARTER_VERSION)?;
         let vault: VaultId = decoder.id("vault")?;
-        let (number, epoch) = (decoder.u32("number")?, decoder.u16("epoch")?);
-        let (delay, freed) = (Duration::from_secs(decoder.u64("delay")?), decoder.u64("freed")?);
+        let number = decoder.u32("number")?;
+        let epoch = decoder.u16("epoch")?;
+        let delay = Duration::from_secs(decoder.u64("delay")?);
+        let freed = decoder.u64("freed")?;
         let keys = Bytes::copy_from_slice(decoder.bytes("keys", KEYS_LIMIT)?);
         decoder.raw("signature", SIGNATURE_LEN)?;
         decoder.finish()?;
@@ -143,8 +145,8 @@ mod tests {
         for _ in 0..all.len() {
             all.rotate_left(1);
             let charters = all.iter().map(|it| it.as_bytes().clone()).collect();
-            let (news, mut table) =
-                (wire::Table { charters, ..Default::default() }, MemberTable::new(cluster.public().into()));
+            let news = wire::Table { charters, ..Default::default() };
+            let mut table = MemberTable::new(cluster.public().into());
             assert_eq!(table.merge(&news).news, 0, "the vault is unknown");
             table.add_vault(VaultCert::issue(&cluster, all[0].vault(), 0, 0));
             table.merge(&news);

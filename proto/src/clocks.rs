@@ -50,7 +50,8 @@ impl Stamp {
     /// Adds a date that was not confirmed then, and restarts a running time that was lost. A date in the future stays,
     /// as today's clock may be the wrong one. Returns whether anything has changed.
     pub fn mend(&mut self, now: Self) -> bool {
-        let (before, running_ms) = (*self, self.running_ms.min(now.running_ms));
+        let before = *self;
+        let running_ms = self.running_ms.min(now.running_ms);
         let latest_ms = now.wall_ms.map(|ms| ms.saturating_sub(now.running_ms - running_ms));
         *self = Self { wall_ms: self.wall_ms.or(latest_ms), running_ms };
         *self != before
@@ -85,7 +86,8 @@ pub fn judge(mut ahead_ms: Vec<i64>) -> Option<i64> {
         return None;
     }
     ahead_ms.sort_unstable();
-    let (lower, upper) = (ahead_ms[(ahead_ms.len() - 1) / 2], ahead_ms[ahead_ms.len() / 2]);
+    let lower = ahead_ms[(ahead_ms.len() - 1) / 2];
+    let upper = ahead_ms[ahead_ms.len() / 2];
     Some(0.clamp(lower, upper))
 }
 
@@ -116,7 +118,8 @@ mod tests {
 
     #[test]
     fn a_span_ends_by_running_time_or_by_a_calendar_that_others_confirm() {
-        let (day, month) = (86_400_000, Duration::from_secs(30 * 86_400));
+        let day = 86_400_000;
+        let month = Duration::from_secs(30 * 86_400);
         let at =
             |date: Option<u64>, hours: u64| Stamp { wall_ms: date.map(|it| it * day), running_ms: hours * day / 24 };
         let began = at(Some(100), 0);

@@ -114,7 +114,8 @@ impl Codec {
         step: usize,
         mut seen: impl FnMut(usize, &[u8]),
     ) -> Result<(), CodecError> {
-        let (k, m) = (self.scheme.k(), self.scheme.m());
+        let k = self.scheme.k();
+        let m = self.scheme.m();
         if !data.len().is_multiple_of(k) {
             return Err(CodecError::DataLength { len: data.len(), k });
         }
@@ -157,7 +158,8 @@ impl Codec {
         wanted: &[usize],
         room: &mut [&mut [u8]],
     ) -> Result<(), CodecError> {
-        let (k, n) = (self.scheme.k(), self.scheme.n());
+        let k = self.scheme.k();
+        let n = self.scheme.n();
         let mut shards: [Option<&[u8]>; SHARDS_LIMIT] = [None; SHARDS_LIMIT];
         let len = present.first().map_or(0, |(_, bytes)| bytes.len());
         for &(index, bytes) in present {
@@ -188,7 +190,8 @@ impl Codec {
 
         let (used, inputs): (Vec<usize>, Vec<&[u8]>) =
             shards.iter().enumerate().filter_map(|(index, shard)| Some((index, (*shard)?))).take(k).unzip();
-        let (mut missing, mut outputs) = (Vec::new(), Vec::new());
+        let mut missing = Vec::new();
+        let mut outputs = Vec::new();
         for (&index, buffer) in wanted.iter().zip(room) {
             match shards[index] {
                 Some(shard) => buffer.copy_from_slice(shard),

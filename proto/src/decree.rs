@@ -91,11 +91,13 @@ impl Decree {
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let mut decoder = signed_part(bytes, "decree")?;
         decoder.version("decree", VERSION)?;
-        let (cluster, number) = (decoder.id("cluster")?, decoder.u64("number")?);
+        let cluster = decoder.id("cluster")?;
+        let number = decoder.u64("number")?;
         let ruling = match decoder.u8("kind")? {
             1 => Ruling::Shares(decoder.u8("switch")? != 0),
             2 => {
-                let (vault, node): (_, NodeId) = (decoder.id("vault")?, decoder.id("node")?);
+                let vault = decoder.id("vault")?;
+                let node: NodeId = decoder.id("node")?;
                 let zone = decoder.text("zone", ZONE_LIMIT)?.into();
                 Ruling::Belongs(vault, Owner { zone, node: (node.0 != [0; 32]).then_some(node) })
             }

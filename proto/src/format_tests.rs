@@ -77,8 +77,13 @@ fn member_record() -> SignedRecord {
     let cert = MemberCert::issue(&key(1), key(2).public().into(), "attic", 5, 6);
     let addresses = vec![([127, 0, 0, 1], 4701).into(), (Ipv6Addr::LOCALHOST, 4702).into()];
     let software = "potluck 0.1.0".into();
-    let (left, leaving, full, fill) = (false, true, false, 5);
-    let (generation, life, capacity) = (7, 8, 9 << 30);
+    let left = false;
+    let leaving = true;
+    let full = false;
+    let fill = 5;
+    let generation = 7;
+    let life = 8;
+    let capacity = 9 << 30;
     MemberRecord { cert, generation, life, addresses, capacity, left, leaving, full, fill, software }.sign(&key(2))
 }
 
@@ -86,7 +91,8 @@ fn head() -> SignedHead {
     let mut vector = VersionVector::default();
     vector.set(3, 300);
     vector.set(4, 1);
-    let (cluster, sweep_hash) = (ClusterId::from(key(1).public()), Digest([0; 32]));
+    let cluster = ClusterId::from(key(1).public());
+    let sweep_hash = Digest([0; 32]);
     let device = device_cert();
     Head { cluster, device, vector, sweep: 0, sweep_hash, created_ms: 5, root: vec![0xaa; 3] }.sign(&key(2))
 }

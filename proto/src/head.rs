@@ -380,7 +380,8 @@ mod tests {
         let device = SecretKey::from_seed(&[2; 32]);
         let cert = DeviceCert::issue(&vault, DeviceId::from(device.public()), Rights::ALL, 0, 0);
         let vector = VersionVector(entries.iter().copied().filter(|entry| entry.1 > 0).collect());
-        let (cluster, sweep_hash) = (ClusterId([3; 32]), Digest([0; 32]));
+        let cluster = ClusterId([3; 32]);
+        let sweep_hash = Digest([0; 32]);
         Head { cluster, device: cert, vector, sweep: 0, sweep_hash, created_ms: 0, root: vec![salt] }.sign(&device)
     }
 
@@ -414,7 +415,8 @@ mod tests {
 
     /// A head of the guest with this key, which names these counters; 0 stands for the guest's own number.
     fn guests(key: u8, entries: &[(u64, u64)], sweep: u64, salt: u8) -> SignedHead {
-        let (vault, device) = (SecretKey::from_seed(&[1; 32]), SecretKey::from_seed(&[key; 32]));
+        let vault = SecretKey::from_seed(&[1; 32]);
+        let device = SecretKey::from_seed(&[key; 32]);
         let rights = Rights::READ.and(Rights::WRITE);
         let cert = DeviceCert::issue(&vault, device.public().into(), rights, 0, 0);
         let own = cert.guest_number().unwrap();

@@ -216,7 +216,8 @@ impl FromStr for InviteToken {
         let mut decoder = Decoder::new(&bytes);
         let version = decoder.u8("version")?;
         if version != TOKEN_VERSION {
-            let (found, known) = (version.into(), TOKEN_VERSION.into());
+            let found = version.into();
+            let known = TOKEN_VERSION.into();
             return Err(DecodeError::Version { what: "invite token", found, known }.into());
         }
         let cluster = decoder.id("cluster")?;

@@ -38,7 +38,8 @@ impl Mandate {
     /// Makes a mandate. `number` is that of the node's last one plus one.
     #[must_use]
     pub fn issue(cluster: &SecretKey, node: NodeId, number: u64, says: Says) -> Self {
-        let (cluster_id, mut encoder) = (ClusterId::from(cluster.public()), Encoder::new());
+        let cluster_id = ClusterId::from(cluster.public());
+        let mut encoder = Encoder::new();
         encoder.u16(MANDATE_VERSION).raw(cluster_id.as_bytes()).raw(node.as_bytes()).u64(number).u8(says as u8);
         Self { cluster: cluster_id, node, number, says, bytes: seal(encoder, Context::Mandate, cluster) }
     }
@@ -48,7 +49,8 @@ impl Mandate {
         let mut decoder = signed_part(bytes, "mandate")?;
         decoder.version("mandate", MANDATE_VERSION)?;
         let cluster: ClusterId = decoder.id("cluster")?;
-        let (node, number) = (decoder.id("node")?, decoder.u64("number")?);
+        let node = decoder.id("node")?;
+        let number = decoder.u64("number")?;
         let says = match decoder.u8("kind")? {
             1 => Says::Invites,
             2 => Says::Dismissed,

@@ -155,7 +155,8 @@ impl Planner {
             let shards = |disks: &Vec<f64>| disks.iter().map(|disk| (disk * scheme.k() as f64 / room).min(1.0)).sum();
             zones.values().map(|disks| f64::min(shards(disks), scheme.m() as f64)).sum::<f64>() >= scheme.n() as f64
         };
-        let (mut low, mut high) = (0.0, self.room(scheme) as f64);
+        let mut low = 0.0;
+        let mut high = self.room(scheme) as f64;
         if zones.values().all(|disks| disks.len() <= scheme.m()) {
             return high;
         }

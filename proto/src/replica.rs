@@ -343,7 +343,9 @@ impl Replica {
     /// On an error, the heads that fitted were added and none was dropped to make room, but some are missing. The
     /// replica must then neither count the answer nor settle on it.
     pub fn learn(&mut self, heads: impl IntoIterator<Item = SignedHead>) -> Result<bool, RefusedHead> {
-        let (mut news, mut refused, accepted) = (false, false, self.heads.losses());
+        let mut news = false;
+        let mut refused = false;
+        let accepted = self.heads.losses();
         for head in heads {
             // A settled replica has heard every acknowledged head, so it refuses heads of older sweeps. An unsettled
             // one may learn of the sweep before such a head.
@@ -410,9 +412,11 @@ impl Replica {
         }
         let ruling = Owed { list: &self.list, is_merged: false };
         required.extend(Owed::all(&self.past).chain([ruling]).map(|owed| (owed, true)));
-        let (mut is_past_lost, mut is_lost) = (false, false);
+        let mut is_past_lost = false;
+        let mut is_lost = false;
         for (owed, certain) in required {
-            let (list, count) = (owed.list, owed.list.heard(&heard));
+            let list = owed.list;
+            let count = owed.list.heard(&heard);
             let is_heard = count >= owed.quorum() && list.heard(&remember) >= owed.witnesses();
             if is_heard || (!certain && unheard <= liars) || (owed.is_merged && knows) {
                 continue;
@@ -501,7 +505,8 @@ impl Replica {
         decoder.finish()?;
         // Versions that do not count losses never cleared the flag.
         let behind = flags & BEHIND != 0 && (flags & COUNTED != 0 || heads.losses() == 0);
-        let (settled, forgotten) = (flags & SETTLED != 0, flags & FORGOTTEN != 0);
+        let settled = flags & SETTLED != 0;
+        let forgotten = flags & FORGOTTEN != 0;
         Ok(Self { heads, former, list, settled, past: lists, behind, forgotten })
     }
 }

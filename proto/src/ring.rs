@@ -217,11 +217,13 @@ impl Ring {
     /// The index of the first point at or after `from`. Points are spread evenly, so this searches around an
     /// interpolated guess. A binary search of the whole ring would miss the cache at every step.
     fn first_at(&self, from: u64) -> usize {
-        let (points, count) = (&self.points[..], self.points.len());
+        let points = &self.points[..];
+        let count = self.points.len();
         let guess = ((u128::from(from) * count as u128) >> 64) as usize;
         let mut width = 32;
         loop {
-            let (low, high) = (guess.saturating_sub(width), (guess + width).min(count));
+            let low = guess.saturating_sub(width);
+            let high = (guess + width).min(count);
             if (low == 0 || points[low - 1] < from) && (high == count || points[high] >= from) {
                 return low + points[low..high].partition_point(|&point| point < from);
             }

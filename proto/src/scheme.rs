@@ -91,7 +91,8 @@ const NODES_TOLD_APART: usize = 2000;
 /// probability times the probability that no stripe lacks holders (a hypergeometric distribution).
 #[must_use]
 pub fn file_readability(scheme: Scheme, nodes: usize, uptime: f64, stripes: u64) -> f64 {
-    let (k, n) = (scheme.k(), scheme.n());
+    let k = scheme.k();
+    let n = scheme.n();
     let nodes = nodes.clamp(n, NODES_TOLD_APART.max(n));
     let up = if uptime.is_nan() { 0.0 } else { uptime.clamp(0.0, 1.0) };
     // Logarithms of factorials, because the factorials themselves overflow.
@@ -165,7 +166,8 @@ pub fn fits(scheme: Scheme, admitted: usize) -> Result<(), TooSmall> {
 
 /// The probability that fewer than k of n holders are up: the binomial lower tail, summed directly for accuracy.
 fn unreadability(scheme: Scheme, uptime: f64) -> f64 {
-    let (k, n) = (scheme.k(), scheme.n());
+    let k = scheme.k();
+    let n = scheme.n();
     let up = if uptime.is_nan() { 0.0 } else { uptime.clamp(0.0, 1.0) };
     let mut ways = 1.0;
     let mut sum = 0.0;
@@ -257,7 +259,9 @@ mod tests {
 
     #[test]
     fn schemes_that_keep_a_goal_and_none_that_does_not() {
-        let (uptime, stripes, goal) = (0.8, 64, 0.999);
+        let uptime = 0.8;
+        let stripes = 64;
+        let goal = 0.999;
         let found = schemes_for(40, uptime, stripes, goal);
         assert!(found.is_sorted_by(|left, right| left.n() < right.n() && by_overhead(left, right).is_gt()));
         for scheme in &found {

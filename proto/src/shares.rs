@@ -139,7 +139,9 @@ fn surely_charged(disks: &Disks, drafts: &[Draft], held: &BTreeMap<NodeId, u64>)
     if disks.are_sampled() {
         return claims(disks, drafts, held).iter().map(|claim| claim.charged).collect();
     }
-    let (mut drafts, mut all_held, mut guesses) = (drafts.to_vec(), held.clone(), Vec::new());
+    let mut drafts = drafts.to_vec();
+    let mut all_held = held.clone();
+    let mut guesses = Vec::new();
     for Draft { account, spread, .. } in &mut drafts {
         let told = spread.values().copied().fold(0, u64::saturating_add);
         let mut least = told;
@@ -231,7 +233,8 @@ pub(crate) fn drafts(table: &MemberTable, disks: &Disks, books: &[(NodeId, &Book
     let earned = earned(table, books, |entry| entry.bytes);
     let mut drafts: BTreeMap<(Option<&str>, Option<VaultId>), Draft> = BTreeMap::new();
     for cert in table.vaults() {
-        let (vault, zone) = (cert.vault(), table.owner(&cert.vault()).map(|owner| owner.zone.as_str()));
+        let vault = cert.vault();
+        let zone = table.owner(&cert.vault()).map(|owner| owner.zone.as_str());
         let draft = drafts.entry((zone, (!table.has_share(&vault)).then_some(vault))).or_insert_with(|| {
             let name = table.owner_name(&vault).map_or_else(|| vault.short(), String::from);
             let allowed_bytes = Some(cert.quota()).filter(|quota| *quota > 0);
@@ -276,7 +279,8 @@ fn taken(disks: &Disks, books: &[(NodeId, &Books)]) -> BTreeMap<u64, Taken> {
         let sum = |figure: fn(&(u64, i64)) -> u64| {
             disks.sum(&Vec::from_iter(books.iter().map(|(node, _)| (*node, told.get(node).map_or(0, figure)))))
         };
-        let (grown, shrunk) = (sum(|it| it.1.max(0).unsigned_abs()), sum(|it| it.1.min(0).unsigned_abs()));
+        let grown = sum(|it| it.1.max(0).unsigned_abs());
+        let shrunk = sum(|it| it.1.min(0).unsigned_abs());
         Taken { bytes: sum(|it| it.0), daily: grown as f64 - shrunk as f64, by_node: told }
     };
     told.into_iter().map(|(vault, told)| (vault, sums(told))).collect()

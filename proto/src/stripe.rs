@@ -235,7 +235,8 @@ impl StripeHeader {
         let device = device(decoder.bytes("device certificate", crate::cert::CERT_LIMIT)?)?;
         let born = decoder.u64("born")?;
         let created_ms = decoder.u64("created")?;
-        let (k, m) = (decoder.u8("k")?, decoder.u8("m")?);
+        let k = decoder.u8("k")?;
+        let m = decoder.u8("m")?;
         let scheme = Scheme::new(k.into(), m.into())
             .map_err(|_| DecodeError::Invalid { field: "scheme", why: "k or m out of range" })?;
         let shard_len = decoder.u32("shard length")?;

@@ -177,7 +177,8 @@ fn transcoded(bytes: &[u8]) -> Result<Option<Zeroizing<Vec<u8>>>, TextError> {
 /// Converts line ends to `\n`. Drops byte order marks at the start of any line, as concatenated files have them.
 fn unify(bytes: &mut Vec<u8>) {
     bytes.pop_if(|last| *last == CONTROL_Z);
-    let (mut from, mut to) = (0, 0);
+    let mut from = 0;
+    let mut to = 0;
     while let Some(&byte) = bytes.get(from) {
         if (to == 0 || bytes[to - 1] == b'\n') && bytes[from..].starts_with(MARK) {
             from += MARK.len();
@@ -281,7 +282,8 @@ pub fn in_home(path: &Path, home: Option<&Path>) -> PathBuf {
 /// Mail wraps and quotes a token, and surrounds it with words. People write it in groups, which split the prefix too.
 /// Only the checksum tells where it ends.
 pub fn tokens(text: &str, prefix: &str, is_whole: impl Fn(&str) -> bool) -> Vec<Zeroizing<String>> {
-    let (text, mut found) = (plain(text), Vec::new());
+    let text = plain(text);
+    let mut found = Vec::new();
     for begin in token_starts(&text, prefix).take(TOKENS_LIMIT) {
         let mut token = Zeroizing::new(String::with_capacity(TOKEN_LIMIT));
         for piece in text[begin..].split(|letter: char| !letter.is_alphanumeric()).filter(|piece| !piece.is_empty()) {
@@ -352,7 +354,8 @@ pub fn clip(text: &str, limit: usize) -> &str {
 /// A library's message on one line, without its middle if it repeats a long input.
 #[must_use]
 pub fn shortened(message: &str) -> String {
-    let ((head, tail), count) = (MESSAGE_ENDS, escaped(message).count());
+    let (head, tail) = MESSAGE_ENDS;
+    let count = escaped(message).count();
     if count <= head + tail {
         return escaped(message).collect();
     }

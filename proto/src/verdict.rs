@@ -87,7 +87,8 @@ impl Verdict {
     /// No answer yet, for a `reason` that passes by itself.
     #[must_use]
     pub fn pending(reason: &str) -> Self {
-        let (text, advice) = (format!("Not known yet: {reason}."), Some("Ask again in a moment.".into()));
+        let text = format!("Not known yet: {reason}.");
+        let advice = Some("Ask again in a moment.".into());
         Self { answer: Answer::Unknown, text, advice, may_fail: None, counting: true }
     }
 }

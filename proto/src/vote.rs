@@ -114,7 +114,8 @@ mod tests {
     #[test]
     fn witnesses_hardly_change_with_the_members() {
         let node = |number: u8| NodeId([number; 32]);
-        let (all, about) = ((0..100).map(node).collect::<Vec<_>>(), node(7));
+        let all = (0..100).map(node).collect::<Vec<_>>();
+        let about = node(7);
         let before = witnesses(&about, all.iter().copied());
         assert_eq!(before.len(), WITNESSES);
         assert!(!before.contains(&about));

@@ -88,7 +88,8 @@ impl Whereabouts {
     /// Signs it together with the node's habits.
     #[must_use]
     pub fn sign_with(self, habits: Habits, cluster: ClusterId, number: u64, key: &SecretKey) -> SignedWhereabouts {
-        let (mut encoder, node) = (Encoder::new(), NodeId::from(key.public()));
+        let mut encoder = Encoder::new();
+        let node = NodeId::from(key.public());
         encoder.u16(WHEREABOUTS_VERSION).raw(cluster.as_bytes()).raw(node.as_bytes()).u64(number);
         let flags = u8::from(self.relays) | u8::from(self.reads_mandates) << 1;
         let flags =
@@ -120,11 +121,13 @@ impl SignedWhereabouts {
         }
         let mut decoder = signed_part(bytes, "whereabouts")?;
         decoder.version("whereabouts", WHEREABOUTS_VERSION)?;
-        let (cluster, node): (_, NodeId) = (decoder.id("cluster")?, decoder.id("node")?);
+        let cluster = decoder.id("cluster")?;
+        let node: NodeId = decoder.id("node")?;
         let number = decoder.u64("number")?;
         let way = Way::try_from(i32::from(decoder.u8("way")?)).unwrap_or_default();
         let flags = decoder.u8("flags")?;
-        let (relays, reads_mandates) = (flags & 1 != 0, flags & 2 != 0);
+        let relays = flags & 1 != 0;
+        let reads_mandates = flags & 2 != 0;
         let names = (0..decoder.count("names", NAMES_LIMIT)?)
             .map(|_| Ok((decoder.text("name", NAME_LIMIT)?.into(), decoder.u16("port")?)))
             .collect::<Result<_, DecodeError>>()?;

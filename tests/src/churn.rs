@@ -186,7 +186,8 @@ fn settings(real: bool) -> Settings {
 
 /// Limits with rare keep-alives and no MTU discovery, which would otherwise dominate the cost of a run.
 fn quiet() -> Limits {
-    let (keep_alive, idle_timeout) = (Duration::from_secs(50), Duration::from_secs(150));
+    let keep_alive = Duration::from_secs(50);
+    let idle_timeout = Duration::from_secs(150);
     Limits { keep_alive, idle_timeout, largest_packet: 1200, ..Limits::node() }
 }
 
@@ -237,9 +238,15 @@ pub async fn run(network: Network, seed: u64, churn: Churn) -> anyhow::Result<Re
     cluster.settled(PATIENCE * 2).await?;
     let writer = Writer::admitted(&mut cluster, seed).await?;
     let vault = vaults::create(&mut cluster, churn.scheme).await?;
-    let (next, gone, files, since) = (BTreeMap::new(), BTreeSet::new(), BTreeMap::new(), BTreeMap::new());
+    let next = BTreeMap::new();
+    let gone = BTreeSet::new();
+    let files = BTreeMap::new();
+    let since = BTreeMap::new();
     let ring = cluster.node(0).context("the founder is away")?.core().membership.view().ring.clone();
-    let (blow, blown, flapping, report) = (Instant::now() + churn.weather.peace, false, None, Report::default());
+    let blow = Instant::now() + churn.weather.peace;
+    let blown = false;
+    let flapping = None;
+    let report = Report::default();
     let mut run = Run {
         seed,
         churn,
@@ -280,7 +287,9 @@ impl Run {
             let time = self.about(self.churn.weather.up);
             self.next.insert(number, began + time);
         }
-        let (mut act, mut looks, mut away) = (began, 0, 0);
+        let mut act = began;
+        let mut looks = 0;
+        let mut away = 0;
         while began.elapsed() < self.churn.time {
             let (number, at) =
                 self.next.iter().map(|(number, at)| (*number, *at)).min_by_key(|(_, at)| *at).unwrap_or((0, act));
@@ -364,7 +373,8 @@ impl Run {
     fn follow_ring(&mut self) {
         let Some(node) = self.cluster.running().next() else { return };
         let ring = node.core().membership.view().ring.clone();
-        let (old, scheme) = (std::mem::replace(&mut self.ring, ring), self.churn.scheme);
+        let old = std::mem::replace(&mut self.ring, ring);
+        let scheme = self.churn.scheme;
         if !Arc::ptr_eq(&old, &self.ring) {
             let homes = |ring: &Ring, stripe| ring.walk_stripe(stripe, scheme).take(scheme.n());
             for stripe in self.writer.put.keys() {
@@ -600,7 +610,8 @@ impl Run {
         for number in (0..self.cluster.len()).filter(asleep).collect::<Vec<_>>() {
             self.wake(number).await?;
         }
-        let (stripes, scheme) = (self.writer.put.keys().copied().collect::<Vec<_>>(), self.churn.scheme);
+        let stripes = self.writer.put.keys().copied().collect::<Vec<_>>();
+        let scheme = self.churn.scheme;
         let lacking = |cluster: &SimCluster| {
             stripes.iter().filter(|stripe| !whole(cluster, stripe, scheme)).copied().collect::<Vec<_>>()
         };

@@ -73,8 +73,10 @@ pub struct Copied {
 
 impl Slot {
     fn new(folder: PathBuf, ip: IpAddr, disk: FaultyDisk, id: NodeId) -> anyhow::Result<Self> {
-        let (capacity, store) = (CAPACITY, Some(open(&disk, CAPACITY)?));
-        let (slow_by_ms, ahead_ms) = (Arc::default(), Arc::default());
+        let capacity = CAPACITY;
+        let store = Some(open(&disk, CAPACITY)?);
+        let slow_by_ms = Arc::default();
+        let ahead_ms = Arc::default();
         Ok(Self { folder, ip, disk, capacity, store, node: None, id, slow_by_ms, ahead_ms })
     }
 
@@ -237,8 +239,11 @@ impl SimCluster {
     pub async fn start(&mut self, number: usize) -> anyhow::Result<()> {
         let slot = &self.slots[number];
         ensure!(slot.node.is_none(), "node {number} runs already");
-        let (folder, ip, store) = (slot.folder.clone(), slot.ip, self.store(number).clone());
-        let (executor, clock) = (Executor::slow(slot.slow_by_ms.clone()), self.clock_ahead(slot.ahead_ms.clone()));
+        let folder = slot.folder.clone();
+        let ip = slot.ip;
+        let store = self.store(number).clone();
+        let executor = Executor::slow(slot.slow_by_ms.clone());
+        let clock = self.clock_ahead(slot.ahead_ms.clone());
         self.starts += 1;
         let seed = self.seed ^ (number as u64) << 32 ^ self.starts << 48;
         let capacity = Some(ByteSize(slot.capacity));
@@ -249,9 +254,12 @@ impl SimCluster {
 
     /// Starts a stopped node on a store and with an executor of the caller's.
     pub async fn start_on(&mut self, number: usize, store: SegmentStore, executor: Executor) -> anyhow::Result<()> {
-        let (slot, store) = (&mut self.slots[number], Arc::new(store));
+        let slot = &mut self.slots[number];
+        let store = Arc::new(store);
         slot.store = Some(store.clone());
-        let (folder, ip, seed) = (slot.folder.clone(), slot.ip, self.seed ^ (number as u64) << 32 ^ 0xfa << 56);
+        let folder = slot.folder.clone();
+        let ip = slot.ip;
+        let seed = self.seed ^ (number as u64) << 32 ^ 0xfa << 56;
         let node = self.start_at(folder, ip, store, executor, self.clock(), seed, self.settings.clone()).await?;
         self.slots[number].node = Some(node);
         Ok(())
@@ -332,8 +340,10 @@ impl SimCluster {
     /// Runs a second process from a copy, on a new host.
     pub async fn start_copy(&mut self, copy: Copied) -> anyhow::Result<Node> {
         let ip = self.new_ip();
-        let (store, seed) = (open(&copy.disk, CAPACITY)?, self.seed ^ 0xc0 << 56);
-        let (executor, settings) = (Executor::inline(), self.settings.clone());
+        let store = open(&copy.disk, CAPACITY)?;
+        let seed = self.seed ^ 0xc0 << 56;
+        let executor = Executor::inline();
+        let settings = self.settings.clone();
         self.start_at(copy.folder, ip, store, executor, self.clock(), seed, settings).await
     }
 
@@ -592,7 +602,8 @@ impl SimCluster {
     /// Makes endpoints on the host `ip`.
     #[must_use]
     pub fn bind(&self, ip: IpAddr) -> Bind {
-        let (network, seed) = (self.network.clone(), self.seed);
+        let network = self.network.clone();
+        let seed = self.seed;
         Arc::new(move |key, gate, limits| {
             let (socket, runtime) = network.host_at(SocketAddr::new(ip, PORT));
             let number = u64::from(u32::from_be_bytes(match ip {
@@ -622,7 +633,8 @@ impl SimCluster {
             let turn = next.fetch_add(1, Ordering::Relaxed);
             (binds[turn % ADDRESSES])(key, gate, limits)
         });
-        let (clock, seed) = (self.clock(), Some(self.seed + number));
+        let clock = self.clock();
+        let seed = Some(self.seed + number);
         let executor = Executor::inline();
         let environment =
             Environment { bind, executor, clock, seed, speed: Default::default(), node: None, brief: false };

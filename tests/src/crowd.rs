@@ -17,7 +17,9 @@ pub fn crowd(cluster: &SecretKey, numbers: Range<u64>, life: u64, left: bool) ->
     let mut all = wire::Table::default();
     for number in numbers {
         let [key, vault] = [1, 2].map(|kind| SecretKey::from_seed(&seed_of(u64::MAX - kind, number)));
-        let (node, vault, zone) = (key.public().into(), vault.public().into(), format!("member-{number}"));
+        let node = key.public().into();
+        let vault = vault.public().into();
+        let zone = format!("member-{number}");
         let record = MemberRecord {
             cert: MemberCert::issue(cluster, node, &zone, 1 << 42, 0),
             generation: life,

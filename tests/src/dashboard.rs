@@ -128,7 +128,8 @@ pub fn faults(query: &Query, known: &[Description]) -> Vec<String> {
         let Some(matchers) = rest.strip_prefix('{').and_then(|rest| rest.split_once('}')) else { continue };
         for (label, value) in matchers.0.split("\",").filter_map(|matcher| matcher.split_once(['=', '!'])) {
             // `label!=""` asks only whether the label is there.
-            let (label, is_any) = (label.trim(), value.trim_end_matches('"') == "=");
+            let label = label.trim();
+            let is_any = value.trim_end_matches('"') == "=";
             let value = value.trim_start_matches(['=', '~', '"']).trim_end_matches('"');
             match metric.labels.get(label) {
                 None if TARGET.contains(&label) => {}

@@ -113,7 +113,8 @@ impl Laptop {
     fn new(cluster: &mut SimCluster) -> Result<Self> {
         let Device { mut environment, folder: owner, ips } = cluster.device(1_000)?;
         ips.iter().for_each(|ip| cluster.network.move_in(*ip, ips[0]));
-        let (bind, endpoints) = (environment.bind.clone(), Arc::<Mutex<Vec<Endpoint>>>::default());
+        let bind = environment.bind.clone();
+        let endpoints = Arc::<Mutex<Vec<Endpoint>>>::default();
         let all = endpoints.clone();
         environment.bind =
             Arc::new(move |key, gate, limits| bind(key, gate, limits).inspect(|new| all.lock().push(new.clone())));
@@ -142,7 +143,9 @@ impl Family {
         let mut cluster = SimCluster::found(network, seed, quiet.clone()).await?;
         cluster.grow(HOMES, HOMES).await?;
         cluster.settled(Duration::from_secs(60)).await?;
-        let (laptop, token, scheme) = (Laptop::new(&mut cluster)?, cluster.invite(true).await?, Scheme::new(3, 2)?);
+        let laptop = Laptop::new(&mut cluster)?;
+        let token = cluster.invite(true).await?;
+        let scheme = Scheme::new(3, 2)?;
         let (owner, sheet) =
             Session::create(&laptop.environment(), laptop.owner.clone(), &token, Protection::Bare, Some(scheme))
                 .await?;
@@ -212,10 +215,15 @@ impl Family {
     async fn measure<T>(&self, job: impl Future<Output = Result<T>>) -> Result<(Cost, T)> {
         let seeks = || self.heads.iter().map(|head| head.seeks.load(Ordering::Relaxed)).sum::<u64>();
         self.laptop.endpoints.lock().clear();
-        let (began, really_began, before, read) = (Instant::now(), std::time::Instant::now(), seeks(), self.reads());
+        let began = Instant::now();
+        let really_began = std::time::Instant::now();
+        let before = seeks();
+        let read = self.reads();
         heap::begin();
         let result = potluck_engine::os::simulated::on(HOST.into(), Box::pin(job)).await;
-        let (memory, time, real_time) = (heap::end(), began.elapsed(), really_began.elapsed());
+        let memory = heap::end();
+        let time = began.elapsed();
+        let real_time = really_began.elapsed();
         let mut cost =
             Cost { reads: self.reads() - read, seeks: seeks() - before, memory, time, real_time, ..Cost::default() };
         for stats in self.laptop.endpoints.lock().drain(..).map(|endpoint| endpoint.stats()) {
@@ -242,8 +250,9 @@ async fn load(cluster: &mut SimCluster, stripes: &[Arc<Stripe>]) -> Result<Vec<A
     }
     for number in 0..HOMES {
         // The cluster's own disks keep each byte twice in memory.
-        let (before, written, head) =
-            (cluster.disk(number).clone(), FolderDisk::open(&cluster.new_folder()?)?, Head::new());
+        let before = cluster.disk(number).clone();
+        let written = FolderDisk::open(&cluster.new_folder()?)?;
+        let head = Head::new();
         for name in before.list()? {
             let bytes = before.open(&name).and_then(|file| file.read_at(0..file.len()?))?;
             written.create(&name, 0)?.write_at(0, &[&bytes])?;

@@ -109,7 +109,8 @@ impl Homes {
         let read = async {
             let reader = newest(&self.session).await?;
             let (_, entry) = reader.lookup(name).await?.context("the file is not there")?;
-            let (mut stream, mut read) = (reader.stream_all([entry]), Vec::new());
+            let mut stream = reader.stream_all([entry]);
+            let mut read = Vec::new();
             while let Some(part) = stream.next().await {
                 read.extend_from_slice(&part?);
             }
@@ -122,7 +123,9 @@ impl Homes {
     async fn cost(&self, len: usize, work: impl Future<Output = Result<()>>) -> Result<Cost> {
         let sent = |number| self.cluster.network.passed(self.cluster.ip(number)).bytes as f64 / len as f64;
         let by_others = || (1..self.cluster.len()).map(sent).sum::<f64>();
-        let (began, own, others) = (Instant::now(), sent(0), by_others());
+        let began = Instant::now();
+        let own = sent(0);
+        let others = by_others();
         work.await?;
         Ok(Cost { seconds: began.elapsed().as_secs_f64(), own: sent(0) - own, others: by_others() - others })
     }

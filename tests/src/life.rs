@@ -147,7 +147,9 @@ impl Life {
         let mut oracle = Oracle::new();
         match Machines::found(network.clone(), script).await {
             Ok(machines) => {
-                let (processes, exits, stirred) = (Processes::new(script.seed), BTreeMap::new(), Instant::now());
+                let processes = Processes::new(script.seed);
+                let exits = BTreeMap::new();
+                let stirred = Instant::now();
                 let mut life = Self { files, machines, members: Vec::new(), processes, exits, oracle, stirred };
                 if let Err(error) = life.follow(script).await {
                     life.oracle.fault("the life cannot go on", format!("{error:#}"));

@@ -321,7 +321,8 @@ impl Processes {
 
     /// Waits until surveys that ended after `since` have found each stripe whole.
     fn surveyed_whole(&self, stripes: Option<u64>, since: Instant, patience: Duration) -> Result<u64> {
-        let (everyone, mut whole) = (self.up().len() as u64, 0);
+        let everyone = self.up().len() as u64;
+        let mut whole = 0;
         self.until("all stripes are whole", patience, |cluster| {
             let statuses = cluster.statuses()?;
             let sum =
@@ -428,7 +429,8 @@ impl Drop for Processes {
 /// # Errors
 /// The program is not built, or the script times out. The caller checks the exit code.
 pub fn run_script(script: &str, patience: Duration) -> Result<Done> {
-    let (folder, program) = (tempfile::tempdir()?, program()?);
+    let folder = tempfile::tempdir()?;
+    let program = program()?;
     let beside = program.canonicalize()?.parent().context("the program has no parent folder")?.to_path_buf();
     let path = std::env::var_os("PATH").unwrap_or_default();
     let path = std::env::join_paths(std::iter::once(beside).chain(std::env::split_paths(&path)))?;

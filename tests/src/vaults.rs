@@ -77,7 +77,8 @@ pub async fn put(writer: &mut Writer, files: &BTreeMap<&str, Vec<u8>>) {
 
 async fn try_put(writer: &mut Writer, files: &BTreeMap<&str, Vec<u8>>) -> Result<(), SessionError> {
     for (name, bytes) in files {
-        let (key, meta) = (path::file(name).map_err(SessionError::from)?, Meta { mode: 0o644, mtime_ns: 7 });
+        let key = path::file(name).map_err(SessionError::from)?;
+        let meta = Meta { mode: 0o644, mtime_ns: 7 };
         writer.put_file(key, meta, Cursor::new(bytes.clone()), &Progress::default()).await?;
     }
     Ok(())

@@ -64,7 +64,8 @@ fn shrink(seed: u64, kind: &str, tries: usize) {
 #[ignore = "tests/soak life runs it"]
 fn fresh_lives() {
     let first = sim::seed(1);
-    let (next, end) = (AtomicU64::new(first), first + given("POTLUCK_LIVES").unwrap_or(1));
+    let next = AtomicU64::new(first);
+    let end = first + given("POTLUCK_LIVES").unwrap_or(1);
     let reports: Mutex<BTreeMap<u64, Report>> = Mutex::default();
     std::thread::scope(|scope| {
         for _ in 0..threads() {
@@ -72,8 +73,8 @@ fn fresh_lives() {
                 for seed in
                     std::iter::repeat_with(|| next.fetch_add(1, Ordering::Relaxed)).take_while(|seed| *seed < end)
                 {
-                    let (began, report) =
-                        (Instant::now(), life::live(&script(seed, given_steps().as_deref())).unwrap());
+                    let began = Instant::now();
+                    let report = life::live(&script(seed, given_steps().as_deref())).unwrap();
                     let faults: String = report.faults.iter().map(|fault| format!("\n  {fault}")).collect();
                     println!(
                         "seed {seed}: {:.1?}, {} of {} exact{faults}",
@@ -86,7 +87,8 @@ fn fresh_lives() {
             });
         }
     });
-    let (mut tally, mut kinds) = (Tally::default(), BTreeMap::<_, Vec<u64>>::new());
+    let mut tally = Tally::default();
+    let mut kinds = BTreeMap::<_, Vec<u64>>::new();
     for (seed, report) in reports.lock().iter() {
         tally.add(&report.tally);
         report.faults.iter().for_each(|fault| kinds.entry(fault.kind).or_default().push(*seed));

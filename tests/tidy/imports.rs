@@ -58,7 +58,8 @@ fn read<'a, 't>(tokens: &'t [&'a str], mut name: Name<'a>, found: &mut Vec<Name<
 /// Every path in a file's code, made absolute. A path into another crate ends up below the file's own module.
 pub(crate) fn named<'a>(text: &'a Text<'_>) -> Vec<Name<'a>> {
     let Some(own) = module(text.path) else { return Vec::new() };
-    let (tokens, mut found) = (tokens(&text.code), Vec::new());
+    let tokens = tokens(&text.code);
+    let mut found = Vec::new();
     let mut rest = tokens.as_slice();
     while let [_, second, ..] = rest {
         rest = if *second == "::" { read(rest, own.clone(), &mut found) } else { &rest[1..] };
@@ -110,7 +111,8 @@ pub(crate) fn circles(files: &[Text<'_>]) -> BTreeSet<Vec<String>> {
 
 /// The same for the modules of one folder, each with all that is below it. The circles are listed by that folder.
 pub(crate) fn folder_circles(files: &[Text<'_>]) -> BTreeMap<String, BTreeSet<Vec<String>>> {
-    let (modules, mut folders) = (modules(files), BTreeMap::<String, Vec<_>>::new());
+    let modules = modules(files);
+    let mut folders = BTreeMap::<String, Vec<_>>::new();
     for (own, other) in modules.imports() {
         let shared = own.iter().zip(other).take_while(|(one, other)| one == other).count();
         let folder = [&[own[0], "src"], &own[1..shared]].concat().join("/");
@@ -127,7 +129,8 @@ fn circles_in(all: impl Iterator<Item = (String, String)>) -> BTreeSet<Vec<Strin
         imports.entry(from).or_default().insert(to);
     }
     let reach = |start| {
-        let (mut seen, mut open) = (BTreeSet::new(), vec![start]);
+        let mut seen = BTreeSet::new();
+        let mut open = vec![start];
         while let Some(from) = open.pop() {
             open.extend(imports[from].iter().filter(|other| seen.insert(*other)));
         }

@@ -361,7 +361,8 @@ fn files(folder: &Path, prefix: &str, found: &mut Vec<(String, String)>) -> io::
     for entry in fs::read_dir(folder)? {
         let entry = entry?;
         let name = entry.file_name().to_string_lossy().into_owned();
-        let (kind, path) = (entry.file_type()?, format!("{prefix}{name}"));
+        let kind = entry.file_type()?;
+        let path = format!("{prefix}{name}");
         if MADE.contains(&name.as_str()) {
             continue;
         }
@@ -412,7 +413,8 @@ fn the_tree_is_tidy() {
     assert_eq!(wide_folders(&paths), BTreeSet::new(), "folders are too wide");
     let broken: Vec<String> = found.iter().flat_map(|(path, text)| broken(path, text)).collect();
     let texts: Vec<Text<'_>> = found.iter().map(|(path, text)| Text::new(path, text)).collect();
-    let (circles, mut tangled) = (imports::circles(&texts), imports::folder_circles(&texts));
+    let circles = imports::circles(&texts);
+    let mut tangled = imports::folder_circles(&texts);
     for folder in TANGLED {
         assert!(tangled.remove(folder).is_some(), "{folder} has no circle any more: take it off the list");
     }

@@ -148,8 +148,8 @@ pub fn within(text: &str, columns: usize) -> Cow<'_, str> {
     if text.width() <= columns {
         return text.into();
     }
-    let (head, tail) =
-        (bytes_in(text.chars(), columns.saturating_sub(1) / 2), bytes_in(text.chars().rev(), columns / 2));
+    let head = bytes_in(text.chars(), columns.saturating_sub(1) / 2);
+    let tail = bytes_in(text.chars().rev(), columns / 2);
     format!("{}…{}", &text[..head], &text[text.len() - tail..]).into()
 }
 

@@ -225,7 +225,8 @@ impl Volume {
     async fn save_conflicts(&self) {
         let unsaved = std::mem::take(&mut *self.unsaved.lock());
         if !unsaved.is_empty() {
-            let (session, now_ms) = (self.session.clone(), self.session.now_ms());
+            let session = self.session.clone();
+            let now_ms = self.session.now_ms();
             let note = move || {
                 note_conflicts(session.folder(), &unsaved, now_ms);
                 Ok(())
@@ -284,7 +285,8 @@ impl Volume {
             return Ok(());
         }
         // The operation may do without a lost node.
-        let (is_lost, refusal) = (is_loss(&error), self.fail(self.cause(error)));
+        let is_lost = is_loss(&error);
+        let refusal = self.fail(self.cause(error));
         if is_lost { Ok(()) } else { Err(refusal) }
     }
 

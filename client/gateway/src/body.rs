@@ -69,7 +69,8 @@ struct Source {
 
 impl Source {
     async fn take(&mut self) -> io::Result<Option<Bytes>> {
-        let (begun, (bytes, time)) = (Instant::now(), self.left);
+        let begun = Instant::now();
+        let (bytes, time) = self.left;
         self.flows = true;
         let piece = timeout(time, self.pieces.try_next()).await?.map_err(io::Error::other)?;
         let len = piece.as_ref().map_or(0, Bytes::len);
@@ -82,7 +83,8 @@ impl Source {
     async fn sip(&mut self, memory: &ReadAhead) {
         let len = |piece: &io::Result<Bytes>| piece.as_ref().map_or(AHEAD.0, Bytes::len);
         let mut held: usize = self.ahead.iter().map(|(piece, _)| len(piece)).sum();
-        let (end, mut room) = (held + SIP.0, memory.0.clone().try_acquire_owned().ok());
+        let end = held + SIP.0;
+        let mut room = memory.0.clone().try_acquire_owned().ok();
         while room.is_some()
             && held < end.min(AHEAD.0)
             && let Some(piece) = self.take().await.transpose()
@@ -106,7 +108,9 @@ impl Inflow {
         let is_small =
             text(headers, "content-length").and_then(|len| len.parse().ok()).is_some_and(|len| SPARED.1 > len);
         let flows = is_small || !headers.contains_key(header::EXPECT);
-        let (pieces, ahead, taken) = (body.into_data_stream().fuse(), VecDeque::new(), Instant::now());
+        let pieces = body.into_data_stream().fuse();
+        let ahead = VecDeque::new();
+        let taken = Instant::now();
         Self(Arc::new(Mutex::new(Source { pieces, ahead, taken, left: PACE, flows, counter })))
     }
 
@@ -156,7 +160,8 @@ pub(crate) fn broken(why: impl std::fmt::Display) -> Fault {
 
 /// Waits for the first bytes of an answer, so that an early failure gets its status. A later one cuts the connection.
 pub(crate) async fn primed(pieces: Pieces, least: usize) -> Outcome<Body> {
-    let (mut pieces, mut head) = (pieces.fuse(), Vec::new());
+    let mut pieces = pieces.fuse();
+    let mut head = Vec::new();
     while head.len() < least {
         match pieces.try_next().await? {
             Some(piece) => head.extend_from_slice(&piece),

@@ -119,14 +119,17 @@ mod tests {
 
     /// What a client hears that sends 8 MiB, and whose request waits five minutes. `None` if it loses its patience.
     async fn heard(name: &str) -> Option<String> {
-        let ((mut client, server), interim, patience) =
-            (tokio::io::duplex(1 << 20), Interim::default(), Duration::from_secs(60));
+        let (mut client, server) = tokio::io::duplex(1 << 20);
+        let interim = Interim::default();
+        let patience = Duration::from_secs(60);
         let stream = TokioIo::new(interim.on(server));
         let answer = move |request: Request<_>| {
-            let ((head, body), interim) = (request.into_parts(), interim.clone());
+            let (head, body) = request.into_parts();
+            let interim = interim.clone();
             let inflow = Inflow::new(Body::new(body), &head.headers, IntCounter::new("n", "n").unwrap());
             async move {
-                let (read, ahead) = (axum::body::to_bytes(inflow.body(), usize::MAX), ReadAhead::default());
+                let read = axum::body::to_bytes(inflow.body(), usize::MAX);
+                let ahead = ReadAhead::default();
                 let body = tokio::select! {
                     body = async { sleep(5 * patience).await; read.await } => body.unwrap(),
                     never = inflow.keep_alive(&ahead, interim.sender(&head), || true) => match never {},

@@ -113,8 +113,11 @@ impl Keys {
     }
 
     fn insert(&self, name: &str, rights: Rights, path: &str, snapshots: bool) -> Result<Key, SetupError> {
-        let (name, folder, _turn) = (text::trimmed(name), folder(path)?, self.turn()?);
-        let (mut all, refuse) = (self.list()?, |why: String| Err(SetupError::Usage(why)));
+        let name = text::trimmed(name);
+        let folder = folder(path)?;
+        let _turn = self.turn()?;
+        let mut all = self.list()?;
+        let refuse = |why: String| Err(SetupError::Usage(why));
         if !(1..=NAME_LIMIT).contains(&name.len()) || name.contains(char::is_control) {
             return refuse(format!("a key's name is one line of 1 to {NAME_LIMIT} bytes"));
         }
@@ -133,7 +136,8 @@ impl Keys {
 
     /// Removes the key with this name or id; `None` if there is none.
     pub fn remove(&self, name: &str) -> Result<Option<Key>, SetupError> {
-        let (name, _turn) = (text::trimmed(name), self.turn()?);
+        let name = text::trimmed(name);
+        let _turn = self.turn()?;
         let mut all = self.list()?;
         let key = all.extract_if(.., |key| key.id == name || text::same_name(&key.name, name)).next();
         settings::write(&self.0, &KeyFile { all }).map(|()| key)

@@ -97,8 +97,10 @@ async fn create(caller: &Caller, repository: &[u8]) -> Outcome {
 
 async fn save(caller: &Caller, key: Bytes, target: Target<'_>, headers: &HeaderMap, body: Body) -> Outcome {
     let size = body::text(headers, "content-length").and_then(|size| size.parse().ok());
-    let (mut file, mut pieces) = (caller.upload(&key, size).await?, body.into_data_stream());
-    let (mut hash, mut size) = (Context::new(&SHA256), 0);
+    let mut file = caller.upload(&key, size).await?;
+    let mut pieces = body.into_data_stream();
+    let mut hash = Context::new(&SHA256);
+    let mut size = 0;
     while let Some(piece) = pieces.try_next().await.map_err(broken)? {
         size += piece.len() as u64;
         if size > SIZE_LIMIT {
@@ -110,7 +112,8 @@ async fn save(caller: &Caller, key: Bytes, target: Target<'_>, headers: &HeaderM
     if matches!(target, Target::Blob(_, name) if name != hex(hash.finish().as_ref())) {
         return Err(Fault::bad("the name is not the SHA-256 of the bytes. Nothing was stored"));
     }
-    let (file, mut change) = (file.finish().await?, caller.change().await?);
+    let file = file.finish().await?;
+    let mut change = caller.change().await?;
     let saved = async {
         let entry = caller.store.stamped(caller.take(&mut change, &key, file).await?);
         let differs = |old| !caller.objects().session().same_content(&old, &entry);
@@ -126,7 +129,8 @@ async fn save(caller: &Caller, key: Bytes, target: Target<'_>, headers: &HeaderM
 async fn load(caller: &Caller, key: &[u8], method: &Method, headers: &HeaderMap) -> Outcome<Response> {
     let view = caller.objects().view().await?;
     let entry = view.get(key).await?.filter(|entry| entry.kind == Kind::File).ok_or_else(Fault::missing)?;
-    let (part, mut response) = (body::range(headers, entry.size)?, Response::builder());
+    let part = body::range(headers, entry.size)?;
+    let mut response = Response::builder();
     if let Some(part) = &part {
         response = response.status(206).header(header::CONTENT_RANGE, body::content_range(part, entry.size));
     }
@@ -140,10 +144,12 @@ async fn load(caller: &Caller, key: &[u8], method: &Method, headers: &HeaderMap)
 async fn list(view: Reader, folder: Bytes, headers: &HeaderMap) -> Outcome<Response> {
     let has_sizes = body::text(headers, "accept").is_some_and(|types| types.contains(V2));
     let pieces = stream::try_unfold(Some(None), move |from: Option<Option<Bytes>>| {
-        let (view, folder) = (view.clone(), folder.clone());
+        let view = view.clone();
+        let folder = folder.clone();
         async move {
             let Some(from) = from else { return Ok(None) };
-            let (mut scan, mut text) = (view.scan(folder.clone()), String::from(if from.is_some() { "" } else { "[" }));
+            let mut scan = view.scan(folder.clone());
+            let mut text = String::from(if from.is_some() { "" } else { "[" });
             scan.seek(from.unwrap_or_default());
             while let Some((key, entry)) = scan.next().await? {
                 // Another repository may lie below this one.
@@ -155,7 +161,8 @@ async fn list(view: Reader, folder: Bytes, headers: &HeaderMap) -> Outcome<Respo
                 if text.len() >= PIECE {
                     return Ok(Some((text.into(), Some(Some(key)))));
                 }
-                let (comma, name) = (if text == "[" { "" } else { "," }, String::from_utf8_lossy(name));
+                let comma = if text == "[" { "" } else { "," };
+                let name = String::from_utf8_lossy(name);
                 text += &match has_sizes {
                     true => format!(r#"{comma}{{"name":"{name}","size":{}}}"#, entry.size),
                     false => format!(r#"{comma}"{name}""#),

@@ -40,7 +40,8 @@ pub(crate) struct Service(S3Service);
 
 impl Service {
     pub(crate) fn new(keys: Keys) -> Self {
-        let (mut builder, mut config) = (S3ServiceBuilder::new(operations::Operations), S3Config::default());
+        let mut builder = S3ServiceBuilder::new(operations::Operations);
+        let mut config = S3Config::default();
         config.xml_max_body_size = XML_LIMIT;
         builder.set_config(Arc::new(StaticConfigProvider::new(Arc::new(config))));
         builder.set_auth(Guard(keys.clone()));

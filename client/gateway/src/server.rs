@@ -105,7 +105,8 @@ struct Gateway {
 
 /// Answers until it is dropped. That may be at any time, as nothing is acknowledged before it is stored.
 pub async fn serve(session: Session, doors: Doors) -> Result<Infallible, prometheus::Error> {
-    let (keys, store) = (Keys::of(session.folder()), Store::new(Objects::new(session)));
+    let keys = Keys::of(session.folder());
+    let store = Store::new(Objects::new(session));
     let metrics = Metrics::new(doors.open.iter().map(|(door, _)| door.protocol))?;
     let s3 = s3::Service::new(keys.clone());
     let (webdav, ahead) = Default::default();
@@ -116,11 +117,14 @@ pub async fn serve(session: Session, doors: Doors) -> Result<Infallible, prometh
 
 impl Gateway {
     async fn listen(self: &Arc<Self>, door: Door, mut listener: Bounded) {
-        let (mut http, mut connections) = (http1::Builder::new(), JoinSet::new());
+        let mut http = http1::Builder::new();
+        let mut connections = JoinSet::new();
         http.timer(TokioTimer::new()).header_read_timeout(IDLE).max_buf_size(BUFFER);
         loop {
             let (connection, address) = listener.accept().await;
-            let (gateway, line, interim) = (self.clone(), connection.line(address), Interim::default());
+            let gateway = self.clone();
+            let line = connection.line(address);
+            let interim = Interim::default();
             let stream = TokioIo::new(interim.on(connection.with_patience(STALL)));
             let service = service_fn(move |request: Request<_>| {
                 Box::pin(gateway.clone().answer(door, (line.clone(), interim.clone()), request.map(Body::new)))
@@ -136,14 +140,21 @@ impl Gateway {
         (line, interim): (Line, Interim),
         request: Request,
     ) -> Result<Response, Infallible> {
-        let (begun, work, (head, body)) = (Instant::now(), line.work(), request.into_parts());
+        let begun = Instant::now();
+        let work = line.work();
+        let (head, body) = request.into_parts();
         let [received, sent] =
             ["in", "out"].map(|way| self.metrics.bytes.with_label_values(&[door.protocol.name(), way]));
-        let (is_empty, inflow) = (body.is_end_stream(), Inflow::new(body, &head.headers, received));
-        let (version, reassure) = (head.version, interim.sender(&head));
+        let is_empty = body.is_end_stream();
+        let inflow = Inflow::new(body, &head.headers, received);
+        let version = head.version;
+        let reassure = interim.sender(&head);
         let request = Request::from_parts(head, if is_empty { Body::empty() } else { inflow.body() });
-        let (is_admitted, is_encrypted) = (Arc::new(AtomicBool::new(false)), line.caller().encrypted);
-        let (admitted, store, most) = (is_admitted.clone(), self.store.clone(), self.most);
+        let is_admitted = Arc::new(AtomicBool::new(false));
+        let is_encrypted = line.caller().encrypted;
+        let admitted = is_admitted.clone();
+        let store = self.store.clone();
+        let most = self.most;
         let admit = Arc::new(move |key: Key| {
             line.hold();
             admitted.store(true, Ordering::Relaxed);
@@ -162,7 +173,8 @@ impl Gateway {
             response = answering => response.into_response(),
             never = waiting => match never {},
         };
-        let (status, headers) = (response.status(), response.headers_mut());
+        let status = response.status();
+        let headers = response.headers_mut();
         let mut set = |name, value| _ = headers.insert(name, HeaderValue::from_static(value));
         set(header::CONTENT_SECURITY_POLICY, SANDBOX);
         set(header::X_CONTENT_TYPE_OPTIONS, "nosniff");

@@ -51,7 +51,8 @@ pub(crate) fn acceptor(
     let wanted = addresses.map(|ip| ip.to_string()).chain(settings.names.iter().cloned()).collect();
     let usual = ["localhost", "127.0.0.1", "::1", host, &format!("{host}.local")].map(String::from);
     let authority = Authority::new(vault.path(), wanted, usual.into_iter().filter(is_name).collect());
-    let (issued, file) = (authority.issue()?, authority.trusted());
+    let issued = authority.issue()?;
+    let file = authority.trusted();
     let certificate = Certificate {
         fingerprint: fingerprint(&issued.chain)?,
         authority: (issued.chain != file).then(|| fingerprint(&file)).transpose()?,

@@ -73,14 +73,16 @@ impl Shared {
         {
             return Ok(files);
         }
-        let (at, files) = (Instant::now(), caller.objects().view().await?);
+        let at = Instant::now();
+        let files = caller.objects().view().await?;
         self.recent.lock().0 = Some((at, files.clone()));
         Ok(files)
     }
 }
 
 pub(crate) async fn answer(shared: Arc<Shared>, caller: Caller, request: Request) -> Outcome<Response> {
-    let (method, rights) = (request.method().clone(), rights_for(&request)?);
+    let method = request.method().clone();
+    let rights = rights_for(&request)?;
     caller.needs(rights)?;
     let key = key_of(&caller, &DavPath::new(request.uri().path()).map_err(Fault::bad)?)?;
     if rights > Rights::ReadOnly && snapshots::holds(&caller, &key) {
@@ -160,10 +162,8 @@ async fn handle(
     };
     let is_conditional = CONDITIONS.iter().any(|name| head.headers.contains_key(*name));
     let plan = Plan { expected: is_conditional.then(|| (key.clone(), before)), mtime_ns, ..Plan::default() };
-    let (view, locks) = (
-        View::new(caller.clone(), files, backups, shared.room.clone(), plan, purpose),
-        Locks::new(&shared.locks, &caller.key)?,
-    );
+    let view = View::new(caller.clone(), files, backups, shared.room.clone(), plan, purpose);
+    let locks = Locks::new(&shared.locks, &caller.key)?;
     let handler = DavHandler::builder().filesystem(Box::new(view.clone())).locksystem(Box::new(locks.clone()));
     let handler = handler.principal(&caller.key.id).read_buf_size(2 << 20).build_handler();
     let (mut head, body) = Box::pin(handler.handle(Request::from_parts(head, body))).await.into_parts();
@@ -207,7 +207,8 @@ fn rights_for(request: &Request) -> Outcome<Rights> {
 
 /// Leaves only a range and a depth that are bounded. Returns where a download of a file of this `size` ends.
 fn tame(head: &mut Parts, size: Option<u64>) -> Outcome<Option<u64>> {
-    let (headers, reads) = (&mut head.headers, head.method == "GET" || head.method == "HEAD");
+    let headers = &mut head.headers;
+    let reads = head.method == "GET" || head.method == "HEAD";
     let range = match size.filter(|size| reads && *size > 0).map(|size| body::range(headers, size)).transpose() {
         Err(_) if headers.contains_key(header::IF_RANGE) => None,
         range => range?.flatten(),

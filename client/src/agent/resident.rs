@@ -60,7 +60,8 @@ const FRIENDS_MS: u64 = 120_000;
 
 /// Runs until `stop` resolves, or until nothing is left to look after. Returns false if another agent runs.
 pub(crate) async fn run(home: Home, program: &Path, stop: impl Future<Output = ()>) -> io::Result<bool> {
-    let (folder, mut keepers) = (AgentFolder::of(&home), BTreeMap::<String, Keeper>::new());
+    let folder = AgentFolder::of(&home);
+    let mut keepers = BTreeMap::<String, Keeper>::new();
     let page = Page::serve(home.clone(), program.into()).await?;
     // It must listen before a command can find it.
     let mut stop = std::pin::pin!(stop);
@@ -71,7 +72,8 @@ pub(crate) async fn run(home: Home, program: &Path, stop: impl Future<Output = (
     let is_for_house = page.announce();
     // A file's time says nothing: some systems give every program the same.
     let version = || crate::os::identity(program);
-    let (own_version, mut is_ending) = (version(), false);
+    let own_version = version();
+    let mut is_ending = false;
     loop {
         is_ending |= folder.has_lost(&claim);
         for vault in home.vaults().unwrap_or_default().iter().flat_map(|name| home.vault(name)) {
@@ -189,7 +191,9 @@ impl Keeper {
             self.copy.stop(HASTE);
             return;
         };
-        let (journal, told, now_ms) = (Journal::read(&self.vault), Told::read(&self.vault), now_ms());
+        let journal = Journal::read(&self.vault);
+        let told = Told::read(&self.vault);
+        let now_ms = now_ms();
         let is_recovering = Recovery::is_pending(&self.vault);
         let selection_changed_ms = SelectionLog::pending_change_ms(&self.vault, &journal);
         let next = |mut how: Circumstances| {

@@ -198,7 +198,8 @@ fn log(Context { screen, .. }: &Context<'_>, report: &Report) -> std::io::Result
 
 /// Pauses for so long. Zero resumes.
 pub(super) fn pause(context: &Context<'_>, time: Duration) -> anyhow::Result<ExitCode> {
-    let (screen, folder) = (context.screen, AgentFolder::of(&context.home));
+    let screen = context.screen;
+    let folder = AgentFolder::of(&context.home);
     if time > LONGEST_PAUSE {
         return Err(Usage("a pause lasts at most 90 days. 'potluck join --no-folders' ends the backups".into()).into());
     }

@@ -65,7 +65,9 @@ impl<'a> Context<'a> {
     /// The same context, asking this node first if one is given, and `--node` names none.
     pub(super) fn at(&self, node: Option<NodeAddress>) -> Self {
         let environment = Environment { node: self.environment.node.clone().or(node), ..self.environment.clone() };
-        let (options, home, vault) = (self.options.clone(), self.home.clone(), self.vault.clone());
+        let options = self.options.clone();
+        let home = self.home.clone();
+        let vault = self.vault.clone();
         Self { options, screen: self.screen, home, environment, vault, words: self.words.clone() }
     }
 

@@ -214,7 +214,8 @@ async fn put(goods: &Goods, session: Session, screen: &Screen) -> anyhow::Result
 /// Waits until every stripe is whole. Returns the bytes of shards that were read to prove it.
 async fn await_repair(nodes: &Nodes, census: &mut Census, screen: &Screen) -> anyhow::Result<u64> {
     let meter = Meter::things(screen, "repair", census.stripes() as u64);
-    let (mut most, mut since) = (0, Instant::now());
+    let mut most = 0;
+    let mut since = Instant::now();
     loop {
         census.renew(nodes).await?;
         let whole = census.whole(nodes);

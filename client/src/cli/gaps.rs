@@ -64,7 +64,8 @@ pub(super) fn mark_rotating(vault: &VaultFolder, folder: &str) -> anyhow::Result
 }
 
 pub(super) async fn gaps(context: &Context<'_>, args: Gaps) -> anyhow::Result<ExitCode> {
-    let (screen, vault) = (context.screen, context.folder()?);
+    let screen = context.screen;
+    let vault = context.folder()?;
     args.rotates.iter().try_for_each(|folder| mark_rotating(&vault, folder))?;
     for path in &args.reopen {
         reopen(&vault, path)?;
@@ -94,7 +95,8 @@ pub(super) async fn gaps(context: &Context<'_>, args: Gaps) -> anyhow::Result<Ex
             found.iter().map(|gap| (gap.kind, if gap.path.len() > path.len() { &gap.path } else { &path }.clone()));
         Choices::change(&vault, |it| it.accepted.extend(seen)).context(UNSAVED)?;
         for folder in found.iter().filter(|gap| gap.count > 1 && gap.path.len() >= path.len()) {
-            let (name, kind) = (human::name(folder.path.as_bytes()), folder.kind.name());
+            let name = human::name(folder.path.as_bytes());
+            let kind = folder.kind.name();
             screen.warn(format!("this also accepts all later gaps of the kind '{kind}' in {name}; --reopen undoes it"));
         }
         if found.iter().any(|gap| matches!(gap.kind, GapKind::Disk | GapKind::Exchanged | GapKind::Room))
@@ -116,7 +118,8 @@ pub(super) async fn gaps(context: &Context<'_>, args: Gaps) -> anyhow::Result<Ex
 }
 
 fn reopen(vault: &VaultFolder, typed: &Path) -> anyhow::Result<()> {
-    let (before, path) = (Choices::of(vault), stored(typed));
+    let before = Choices::of(vault);
+    let path = stored(typed);
     let folder = path::dir(typed.to_string_lossy().replace(std::path::MAIN_SEPARATOR, "/")).unwrap_or_default();
     Choices::change(vault, |choices| {
         choices.accepted.retain(|(_, accepted)| !Path::new(accepted).starts_with(&path));

@@ -105,7 +105,9 @@ async fn serve(
     path: &Path,
     mounting: &MountOptions,
 ) -> anyhow::Result<ExitCode> {
-    let (screen, settings, mut flags) = (context.screen, mounting.settings(), mounting.flags());
+    let screen = context.screen;
+    let settings = mounting.settings();
+    let mut flags = mounting.flags();
     let (state, reason) = start::state(context, (&session, cut_off), path, (&settings, &mounting.which)).await?;
     let reason = reason.or(session.ended().map(|_| "the vault has ended"));
     let reason = reason.or(session.may_change().err().map(|_| "this device may not change the present files"));
@@ -128,7 +130,8 @@ async fn serve(
         pid: std::process::id(),
         log: None,
     };
-    let (mut teller, mut told) = (Teller::new(screen, path), Ok(()));
+    let mut teller = Teller::new(screen, path);
+    let mut told = Ok(());
     let tell = |news| match news {
         News::Mounted if daemon::is_this() => teller.log = Some(daemon::detach(session.folder(), path, &ready)),
         News::Mounted => told = announce(screen, path, &ready),
@@ -157,7 +160,8 @@ fn announce(screen: &Screen, path: &Path, ready: &daemon::Ready) -> std::io::Res
         return screen.object(&object);
     }
     let word = potluck_engine::human::shell_word(path);
-    let (path, kind) = (path.display(), if ready.read_only { ", read-only" } else { "" });
+    let path = path.display();
+    let kind = if ready.read_only { ", read-only" } else { "" };
     screen.remark(match &ready.log {
         Some(log) => format!("mounted at {path}{kind}; potluck umount {word} ends it. Warnings go to {log}"),
         None if ready.read_only => format!("mounted at {path}{kind}; Ctrl-C or fusermount3 -u {word} ends it"),

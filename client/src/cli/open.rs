@@ -25,7 +25,8 @@ pub(super) struct Open {
 }
 
 pub(super) fn open(context: &Context<'_>, args: &Open) -> anyhow::Result<ExitCode> {
-    let (screen, address) = (context.screen, page_address(context)?);
+    let screen = context.screen;
+    let address = page_address(context)?;
     if screen.json {
         screen.object(&json!({ "url": address }))?
     } else {

@@ -23,7 +23,8 @@ pub struct Hosted {
 impl Hosted {
     /// A process that calls `environment` for each vault that it opens.
     pub fn new(environment: impl Fn() -> Environment + Send + Sync + 'static) -> Arc<Self> {
-        let (out, err) = (Mutex::default(), Mutex::default());
+        let out = Mutex::default();
+        let err = Mutex::default();
         Arc::new(Self { environment: Box::new(environment), out, err, interrupt: Notify::new() })
     }
 

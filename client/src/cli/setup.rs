@@ -196,7 +196,8 @@ pub(super) async fn found(context: &Context<'_>, setup: Setup) -> anyhow::Result
 
 async fn set_up(context: &Context<'_>, args: &Setup, way: Way, wishes: &Wishes) -> anyhow::Result<ExitCode> {
     needs_terminal(args.yes)?;
-    let (words, sheet) = (context.options.words.as_deref(), args.sheet.as_deref());
+    let words = context.options.words.as_deref();
+    let sheet = args.sheet.as_deref();
     let writes_key = args.lock || (args.yes && !args.no_lock);
     let guide = Terminal { context, yes: args.yes, words, sheet, writes_key, no_passphrase: args.no_passphrase };
     let arrived = Box::pin(ways::set_up(host(context), &guide, way, wishes)).await?;
@@ -217,7 +218,8 @@ async fn set_up(context: &Context<'_>, args: &Setup, way: Way, wishes: &Wishes) 
 
 /// Sums the set-up up. If it `waits`, that comes with the first backup, or with a lost computer's files.
 async fn arrive(context: &Context<'_>, arrived: &Arrived<'_>, waits: bool) -> anyhow::Result<ExitCode> {
-    let (screen, Arrived { join, joined, recovers, began_ms, locked_out, .. }) = (context.screen, arrived);
+    let screen = context.screen;
+    let Arrived { join, joined, recovers, began_ms, locked_out, .. } = arrived;
     let mut code = ExitCode::Success;
     if waits_for_first_friend(&join.vault) {
         screen.remark("\nYour backups begin when the first friend has joined.")?;
@@ -297,7 +299,9 @@ fn page(about: &About) -> Option<String> {
 }
 
 fn sum_up(screen: &Screen, Arrived { join, options: answers, joined, .. }: &Arrived<'_>) -> anyhow::Result<()> {
-    let (node, vault, about) = (&join.node, &join.vault, joined.about.as_ref());
+    let node = &join.node;
+    let vault = &join.vault;
+    let about = joined.about.as_ref();
     let has_passphrase = vault.needs_passphrase()? == Some(true);
     let Settings { time: (hour, minute), every, thin, .. } = joined.settings;
     let time = joined.profile.as_ref().map(|_| format!("{hour:02}:{minute:02}"));

@@ -82,7 +82,8 @@ impl Paper {
     pub(crate) fn read(context: &Context<'_>, file: Option<&Path>) -> anyhow::Result<Self> {
         let has_address = context.environment.node.is_some();
         let text = if has_address { words_or_sheet(file) } else { whole_sheet(file) }?;
-        let (words, advice) = (VaultSecret::from_words(&text), "give the address of any member with --at ADDRESS");
+        let words = VaultSecret::from_words(&text);
+        let advice = "give the address of any member with --at ADDRESS";
         match (text.parse::<RecoverySheet>(), words) {
             (Ok(sheet), _) if sheet.nodes.is_empty() && !has_address => {
                 Err(Usage(format!("the recovery sheet names no nodes, so the cluster cannot be found: {advice}"))

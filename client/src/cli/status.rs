@@ -44,7 +44,8 @@ pub(super) struct StatusCommand {
 }
 
 pub(super) async fn status(context: &Context<'_>, args: &StatusCommand) -> anyhow::Result<ExitCode> {
-    let (screen, mut status) = (context.screen, Status::default());
+    let screen = context.screen;
+    let mut status = Status::default();
     let asked = if let Some(data) = args.source.node_folder(context)? {
         through_node(screen, &data).await.map(|reports| status.reports = Some(reports))
     } else {
@@ -253,7 +254,8 @@ fn add_cluster(status: &Status, table: &mut Table, reports: &Reports) {
     if let Some(reclaimable) = status.reclaimable {
         table.fact("", reclaimable.text());
     }
-    let (readable, loss) = (human::percent(reports.odds.readable.min(0.9999)), human::chance(reports.odds.yearly_loss));
+    let readable = human::percent(reports.odds.readable.min(0.9999));
+    let loss = human::chance(reports.odds.yearly_loss);
     table.fact("usual odds", format!("readable {readable} of the time; a loss within a year: {loss}"));
     let days = |ms: u64| human::count(ms.div_ceil(86_400_000), "day");
     let mut rebuilt = format!("a lost machine is rebuilt within {}", days(reports.odds.rebuild_ms));

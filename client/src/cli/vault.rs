@@ -335,7 +335,9 @@ async fn join(context: &Context<'_>, join: Join) -> anyhow::Result<ExitCode> {
                    '--may everything', or choose another --name. Nothing was changed";
         return Err(Usage(why.into()).into());
     }
-    let (env, protection, succeeds) = (&context.environment, protection(&passphrase), folder.is_set_up());
+    let env = &context.environment;
+    let protection = protection(&passphrase);
+    let succeeds = folder.is_set_up();
     let found = async {
         match succeeds {
             true => Box::pin(Session::succeed(env, folder, &token, protection)).await,
@@ -352,8 +354,10 @@ async fn join(context: &Context<'_>, join: Join) -> anyhow::Result<ExitCode> {
 
 /// Describes the vault that this device has just recovered or joined.
 async fn show_found(context: &Context<'_>, session: &Session, state: &State) -> anyhow::Result<()> {
-    let (screen, name) = (context.screen, session.folder().name());
-    let (may, holds) = (device::may(session.rights()), Holds::of(context, session, state).await?);
+    let screen = context.screen;
+    let name = session.folder().name();
+    let may = device::may(session.rights());
+    let holds = Holds::of(context, session, state).await?;
     if screen.json {
         let mut value = holds.object();
         value["name"] = name.into();
@@ -399,7 +403,8 @@ async fn change_passphrase(context: &Context<'_>, args: Passphrase) -> anyhow::R
         false => Some(passphrase::choose_another(args.new_passphrase_file.as_deref())?),
     };
     session.protect(protection(&chosen)).await?;
-    let (screen, name) = (context.screen, session.folder().name());
+    let screen = context.screen;
+    let name = session.folder().name();
     if screen.json {
         screen.object(&json!({ "name": name, "passphrase": chosen.is_some() }))?;
     } else {
@@ -413,7 +418,8 @@ async fn change_passphrase(context: &Context<'_>, args: Passphrase) -> anyhow::R
 async fn open(context: &Context<'_>) -> anyhow::Result<ExitCode> {
     let session = context.open().await?;
     let state = context.state(&session, false).await?;
-    let (screen, name) = (context.screen, session.folder().name().to_string());
+    let screen = context.screen;
+    let name = session.folder().name().to_string();
     if screen.json {
         screen.object(&json!({ "name": name, "vault": session.vault_id().to_string(), "files": state.files }))?;
     } else {
@@ -431,9 +437,12 @@ async fn status(context: &Context<'_>) -> anyhow::Result<ExitCode> {
     let session = context.open().await?;
     let state = waiting(context.screen, "the vault's newest state", session.state()).await?;
     session.follow_scheme(&state).await?;
-    let (screen, scheme) = (context.screen, session.scheme());
+    let screen = context.screen;
+    let scheme = session.scheme();
     let view = session.cluster().members().view();
-    let (up, admitted, quota) = (view.up.len(), view.ring.len(), session.quota().await);
+    let up = view.up.len();
+    let admitted = view.ring.len();
+    let quota = session.quota().await;
     let holds = Holds::of(context, &session, &state).await?;
     if screen.json {
         let mut value = holds.object();
@@ -464,7 +473,8 @@ async fn status(context: &Context<'_>) -> anyhow::Result<ExitCode> {
         table.fact("to fetch it", advice);
     }
     if let Some(quota) = quota {
-        let (used, limit) = (human::size(quota.used), human::size(quota.limit));
+        let used = human::size(quota.used);
+        let limit = human::size(quota.limit);
         table.fact(
             "quota",
             format!("{used} of {limit} used, parity included: room for {} of files", human::size(quota.room(scheme))),
@@ -554,7 +564,8 @@ async fn scheme(context: &Context<'_>, chosen: SchemeOptions) -> anyhow::Result<
 
 async fn accept_rollback(context: &Context<'_>, accept: AcceptRollback) -> anyhow::Result<ExitCode> {
     let session = context.open().await?;
-    let (screen, comparison) = (context.screen, Comparison::make(&session, context.screen).await?);
+    let screen = context.screen;
+    let comparison = Comparison::make(&session, context.screen).await?;
     let state = comparison.shown();
     let Some(rollback) = comparison.rollback() else {
         if screen.json {
@@ -574,7 +585,8 @@ async fn accept_rollback(context: &Context<'_>, accept: AcceptRollback) -> anyho
         session.close().await;
         return Ok(ExitCode::Success);
     };
-    let (shown, seen) = (committed_text(state), human::date(rollback.seen_ms));
+    let shown = committed_text(state);
+    let seen = human::date(rollback.seen_ms);
     if !accept.yes {
         agree(&format!(
             "The cluster shows the vault's state of {shown}.\nThis device has seen a newer one, of {seen}: nodes have \

@@ -102,8 +102,8 @@ pub(crate) fn refuse_timer(vault: &VaultFolder) -> Result<(), MachineError> {
 
 impl OwnAgent {
     pub(crate) fn of(home: &Home) -> Result<Self, MachineError> {
-        let (folder, home) =
-            (AgentFolder::of(home), std::path::absolute(home.path())?.components().collect::<PathBuf>());
+        let folder = AgentFolder::of(home);
+        let home = std::path::absolute(home.path())?.components().collect::<PathBuf>();
         Ok(Self { login: Login::of(&home), home, folder })
     }
 
@@ -115,7 +115,8 @@ impl OwnAgent {
         }
         let served = self.login.start();
         if !matches!(served, Some(Ok(()))) {
-            let (log, mut agent) = (self.folder.open(LOG)?, Command::new(program));
+            let log = self.folder.open(LOG)?;
+            let mut agent = Command::new(program);
             log.set_len(0)?;
             // A service would have none of these. Above all, the agent must not keep a passphrase.
             std::env::vars_os()

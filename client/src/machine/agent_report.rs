@@ -59,7 +59,8 @@ impl Report {
     /// `None` if the agent does not look after this vault.
     pub(crate) fn of(vault: &VaultFolder, now_ms: u64) -> Result<Option<Self>, AgentError> {
         let Some(settings) = Settings::read(vault)?.filter(|it| it.enabled) else { return Ok(None) };
-        let (folder, journal) = (AgentFolder::beside(vault), Journal::read(vault));
+        let folder = AgentFolder::beside(vault);
+        let journal = Journal::read(vault);
         let mut how = Circumstances::default();
         how.is_recovering = Recovery::is_pending(vault);
         how.selection_changed_ms = SelectionLog::pending_change_ms(vault, &journal);
@@ -141,8 +142,8 @@ impl Report {
     }
 
     pub(crate) fn metrics(&self, vault: &VaultFolder) -> String {
-        let (mut gauges, Self { journal, told, .. }) =
-            (Gauges::new("potluck_agent_", label("vault", vault.name())), self);
+        let mut gauges = Gauges::new("potluck_agent_", label("vault", vault.name()));
+        let Self { journal, told, .. } = self;
         let hold = self.paused_until_ms.map(|_| Hold::Paused).or(self.activity.as_ref().and_then(|it| it.waits_for));
         let state = match hold {
             _ if self.is_working() => "working".into(),

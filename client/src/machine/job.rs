@@ -24,7 +24,8 @@ pub(crate) struct Job {
 
 impl Job {
     fn words(&self) -> impl Iterator<Item = String> {
-        let (program, profile) = (self.program.display().to_string(), self.profile.display().to_string());
+        let program = self.program.display().to_string();
+        let profile = self.profile.display().to_string();
         let lasting = self.lasting.iter().flat_map(|(name, value)| [format!("--{name}"), value.clone()]);
         [program, "run".into(), profile, "--retry".into(), PATIENCE.into()].into_iter().chain(lasting)
     }
@@ -46,8 +47,8 @@ impl Job {
 
     /// The user's service and timer, each with its path.
     pub(crate) fn units(&self) -> Result<[(PathBuf, String); 2], MachineError> {
-        let (line, (hour, minute)) =
-            (self.words().map(|word| for_systemd(&word)).collect::<Vec<_>>().join(" "), self.at);
+        let line = self.words().map(|word| for_systemd(&word)).collect::<Vec<_>>().join(" ");
+        let (hour, minute) = self.at;
         let service = format!(
             "[Unit]\nDescription=Potluck: backup as {} says\n{}\n[Service]\nType=oneshot\nExecStart={line}\nNice=10\nIOSchedulingClass=idle\n",
             self.profile.display().to_string().replace('%', "%%"),

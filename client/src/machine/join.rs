@@ -238,8 +238,10 @@ impl<'a> Join<'a> {
         options: &JoinOptions,
         hand_over: impl FnOnce(Secrets) -> Result<bool, E>,
     ) -> Result<Joined, E> {
-        let (Self { host, nightly, .. }, JoinOptions { folders, passphrase, .. }) = (self, options);
-        let (is_new, backs_up) = (!self.vault.is_set_up(), !folders.is_empty());
+        let Self { host, nightly, .. } = self;
+        let JoinOptions { folders, passphrase, .. } = options;
+        let is_new = !self.vault.is_set_up();
+        let backs_up = !folders.is_empty();
         self.show_way(&about)?;
         let has_new_node = about.is_some() && self.has_outlived_node()?;
         let opens = self.needs_vault(folders) || has_new_node || options.locking == Locking::Yes;
@@ -277,8 +279,8 @@ impl<'a> Join<'a> {
             host.environment.speed,
         )?;
         if let Some(session) = session {
-            let (shown, mut is_on_paper) =
-                (self.sheet_shown(), options.locking == Locking::Yes && host.words.get().is_some());
+            let shown = self.sheet_shown();
+            let mut is_on_paper = options.locking == Locking::Yes && host.words.get().is_some();
             if is_new || (session.guard().has_secret && !shown.exists()) {
                 let sheet = session.recovery_sheet().map_err(MachineError::from)?;
                 is_on_paper |=
@@ -346,10 +348,12 @@ impl<'a> Join<'a> {
 
     /// Hands the backup to the agent. A timer of an earlier version goes once that runs.
     fn start_agent(&self, time: Option<(u8, u8)>) -> Result<Settings, MachineError> {
-        let (Self { host, node, nightly, vault, .. }, mut settings) = (self, agent::settings(&self.vault)?);
+        let Self { host, node, nightly, vault, .. } = self;
+        let mut settings = agent::settings(&self.vault)?;
         (settings.enabled, settings.time) = (true, time.or(nightly.time()).unwrap_or(settings.time));
         agent::entrust(vault, &settings, (host.environment.clock)())?;
-        let (agent, program) = (OwnAgent::of(host.home)?, node.program()?);
+        let agent = OwnAgent::of(host.home)?;
+        let program = node.program()?;
         if node.is_contained() {
             return Ok(settings);
         }

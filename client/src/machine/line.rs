@@ -11,7 +11,8 @@ const DEADLINE: Duration = Duration::from_secs(2);
 
 /// Whether the line is known or guessed to be metered. Without NetworkManager it is not.
 pub(crate) async fn is_metered() -> bool {
-    let (destination, interface) = (format!("--dest={MANAGER}"), format!("string:{MANAGER}"));
+    let destination = format!("--dest={MANAGER}");
+    let interface = format!("string:{MANAGER}");
     let get = "org.freedesktop.DBus.Properties.Get";
     let ways: [(_, &[&str]); 2] = [
         ("busctl", &["--auto-start=no", "get-property", MANAGER, OBJECT, MANAGER, "Metered"]),

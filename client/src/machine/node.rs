@@ -94,7 +94,8 @@ impl<'a> OwnNode<'a> {
 
     /// Like [`OwnNode::find`], but a new node is a service only if that is wanted and possible.
     pub(crate) fn choose(host: Host<'a>, named: Option<PathBuf>, no_service: bool) -> Result<Self, MachineError> {
-        let (known, found) = (Self::find(host, None)?, Self::find(host, named)?);
+        let known = Self::find(host, None)?;
+        let found = Self::find(host, named)?;
         if known.is_meant && known.data != found.data {
             return Err(MachineError::OtherNode(known.data));
         }

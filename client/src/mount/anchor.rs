@@ -18,7 +18,8 @@ const NOTE: &str = "staging.elsewhere";
 
 /// The folder of all stagings in a vault's folder. Fails if it is on a disk that is not there.
 pub(super) fn present(vault: &Path) -> Result<PathBuf, MountError> {
-    let (folder, note) = (vault.join(STAGING), vault.join(NOTE));
+    let folder = vault.join(STAGING);
+    let note = vault.join(NOTE);
     let absent =
         |remove| Err(MountError::Absent { target: fs::read_link(&folder).ok(), folder: folder.clone(), remove });
     match folder.try_exists().map_err(MountError::at(&folder))? {
@@ -35,7 +36,8 @@ pub(super) fn present(vault: &Path) -> Result<PathBuf, MountError> {
 
 /// Anchors the folder of all stagings, if it is not a plain part of the vault's folder.
 pub(super) fn cast(vault: &Path) -> io::Result<()> {
-    let (folder, note) = (vault.join(STAGING), vault.join(NOTE));
+    let folder = vault.join(STAGING);
+    let note = vault.join(NOTE);
     if !note.exists() && (folder.is_symlink() || fs::metadata(&folder)?.dev() != fs::metadata(vault)?.dev()) {
         durable::replace(&folder.join(ANCHOR), &[])?;
         durable::replace(&note, &[])?;

@@ -149,7 +149,8 @@ fn send_xattr(reply: ReplyXattr, size: u32, bytes: &[u8]) {
 impl Mounted {
     /// `ended` is dropped when the file system is no longer mounted.
     pub(super) fn new(volume: Arc<Volume>, runtime: Handle, ended: oneshot::Sender<()>) -> Self {
-        let (permits, ended) = (Arc::new(Semaphore::new(AT_ONCE)), Mutex::new(Some(ended)));
+        let permits = Arc::new(Semaphore::new(AT_ONCE));
+        let ended = Mutex::new(Some(ended));
         let streams_writes = version(&rustix::system::uname().release().to_string_lossy()) >= COHERENT_LINUX;
         Self {
             suspend: SuspendWatch::new(&volume),
@@ -171,7 +172,8 @@ impl Mounted {
 
     /// Runs a request until it must wait, and the rest in a task. Blocks while too many requests wait.
     fn begin(&self, request: impl Future<Output = ()> + Send + 'static) {
-        let (mut request, _inside) = (Box::pin(request), self.runtime.enter());
+        let mut request = Box::pin(request);
+        let _inside = self.runtime.enter();
         if request.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_ready() {
             return;
         }
@@ -340,7 +342,8 @@ impl Filesystem for Mounted {
         _: &[SecurityContext<'_>],
         reply: ReplyCreate,
     ) {
-        let (new, handle) = (new(owner, parent, name, Entry::inline(Kind::File, ""), mode), self.handle());
+        let new = new(owner, parent, name, Entry::inline(Kind::File, ""), mode);
+        let handle = self.handle();
         // A log has readers while it grows.
         let fills = self.streams_writes
             && OFlags::from_bits_retain(how.0 as _) & (OFlags::RWMODE | OFlags::APPEND) == OFlags::WRONLY;
@@ -380,7 +383,8 @@ impl Filesystem for Mounted {
         if !RenameFlags::RENAME_NOREPLACE.contains(how) {
             return reply.error(Errno::EINVAL);
         }
-        let (old, new) = (owned(old), owned(new));
+        let old = owned(old);
+        let new = owned(new);
         self.change(request, reply, move |view| view.rename((from.0, &old), (to.0, &new), how.is_empty()));
     }
 
@@ -391,7 +395,8 @@ impl Filesystem for Mounted {
 
     fn open(&self, request: &Request, ino: INodeNo, flags: OpenFlags, _: bool, reply: ReplyOpen) {
         let access = access_of(flags);
-        let (handle, streamed) = (self.handle(), self.streamed);
+        let handle = self.handle();
+        let streamed = self.streamed;
         let note_open = self.open_noter(request, access);
         answer!(self, request, reply, |volume| volume.with(|view| view.open(ino.0, access)), |is_stream| {
             let flags = if is_stream { streamed } else { OPENED };
@@ -435,7 +440,8 @@ impl Filesystem for Mounted {
             }
             view.write(ino.0, offset, bytes)
         };
-        let (volume, len) = (&self.volume, bytes.len());
+        let volume = &self.volume;
+        let len = bytes.len();
         // The kernel writes mapped pages back through any handle.
         let is_direct = handle.0 & DIRECT_HANDLE != 0 && !how.contains(WriteFlags::FUSE_WRITE_CACHE);
         // The kernel sends an fsync only after a synchronous write through its cache. `O_SYNC` includes `O_DSYNC`, and
@@ -537,7 +543,8 @@ impl Filesystem for Mounted {
         offset: u64,
         mut reply: ReplyDirectoryPlus,
     ) {
-        let (listing, valid) = (Listing::new(ino.0, handle.0, offset, true), self.volume.settings.valid());
+        let listing = Listing::new(ino.0, handle.0, offset, true);
+        let valid = self.volume.settings.valid();
         let add = move |reply: &mut ReplyDirectoryPlus, Line { offset, name, stat }: Line<'_>| {
             reply.add(offset, OsStr::from_bytes(name), &valid, &attributes(stat), Generation(0))
         };
@@ -551,7 +558,8 @@ impl Filesystem for Mounted {
 
     fn statfs(&self, _: &Request, _: INodeNo, reply: ReplyStatfs) {
         let (total, free, files) = self.volume.totals();
-        let (total, free) = (total.div_ceil(BLOCK.into()), free / u64::from(BLOCK));
+        let total = total.div_ceil(BLOCK.into());
+        let free = free / u64::from(BLOCK);
         // The number of files has no limit of its own.
         reply.statfs(total, free, free, files.saturating_add(free), free, BLOCK, NAME_MAX as u32, BLOCK);
     }
@@ -580,7 +588,8 @@ impl Filesystem for Mounted {
         _: bool,
         reply: ReplyEmpty,
     ) {
-        let (name, value) = (owned(name), Bytes::copy_from_slice(value));
+        let name = owned(name);
+        let value = Bytes::copy_from_slice(value);
         let rule = XattrRule {
             must_be_new: flags.contains(XattrFlags::XATTR_CREATE),
             must_exist: flags.contains(XattrFlags::XATTR_REPLACE),

@@ -74,7 +74,8 @@ impl Keeper {
             tell(News::Resumed(place.mountpoint().into(), waiting));
         }
         let volume = Volume::open(session, state, settings, Some(staging), events).await;
-        let (phase, wanted) = (watch::Sender::new(Phase::Starting), Notify::new());
+        let phase = watch::Sender::new(Phase::Starting);
+        let wanted = Notify::new();
         let shared = Arc::new(Shared { place: place.clone(), volume, phase, wanted });
         let mut server = JoinSet::new();
         server.spawn(shared.clone().serve(place.listen()?));
@@ -154,7 +155,8 @@ fn answer(done: &Result<(), MountError>) -> Answer {
 
 impl Shared {
     fn left(&self, why: MountError) -> MountError {
-        let (path, what) = (self.place.mountpoint().into(), amount(&self.volume.waiting()));
+        let path = self.place.mountpoint().into();
+        let what = amount(&self.volume.waiting());
         MountError::Left { path, what, why: Box::new(why) }
     }
 
@@ -219,7 +221,8 @@ impl Shared {
 
     fn report(&self) -> Reply {
         let mounted = self.attachment().and_then(|attachment| attachment.path()).map(Into::into);
-        let (waiting, offline) = (self.volume.waiting(), self.volume.offline());
+        let waiting = self.volume.waiting();
+        let offline = self.volume.offline();
         Reply::Report(Report { pid: Some(std::process::id()), mounted, waiting, torn: 0, offline })
     }
 

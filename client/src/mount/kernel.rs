@@ -128,7 +128,8 @@ impl Mountpoint {
         #[cfg(target_os = "linux")]
         if rustix::process::geteuid().is_root() {
             use rustix::mount::{UnmountFlags, unmount};
-            let (path, how) = (self.path.clone(), if at_once { UnmountFlags::DETACH } else { UnmountFlags::empty() });
+            let path = self.path.clone();
+            let how = if at_once { UnmountFlags::DETACH } else { UnmountFlags::empty() };
             let done = timeout(HELPER_DEADLINE, own_thread(move || unmount(path, how | UnmountFlags::NOFOLLOW))).await;
             match done.map_err(|_| stays("the system does not answer".into()))?? {
                 // In a container, root may lack the right that a helper has.

@@ -46,7 +46,8 @@ async fn upload_as(
     (place, staging): (&Place, Staging),
     mut tell: impl FnMut(News),
 ) -> Result<(), MountError> {
-    let (state, (sender, mut events)) = (session.state().await?, mpsc::channel(EVENTS_LIMIT));
+    let state = session.state().await?;
+    let (sender, mut events) = mpsc::channel(EVENTS_LIMIT);
     if let Err(error) = session.reopen_cache() {
         tell(News::Uncached(error.to_string()));
     }

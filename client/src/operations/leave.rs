@@ -147,7 +147,8 @@ impl CheckedLeave<'_> {
         ask: impl Fn(&VaultFolder) -> Result<Passphrase, E>,
         progress: Stdio,
     ) -> Result<Left, E> {
-        let (Leave { host, node, about, vaults }, vault_ended) = (self.leave, ending.is_some());
+        let Leave { host, node, about, vaults } = self.leave;
+        let vault_ended = ending.is_some();
         let ended_vault = ending.as_ref().map(|session| session.folder().clone());
         let mut nightlies = Vec::new();
         for vault in vaults {

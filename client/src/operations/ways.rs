@@ -196,7 +196,8 @@ pub(crate) async fn set_up<'a, G: Guide>(
     way: Way,
     wishes: &Wishes,
 ) -> Result<Arrived<'a>, G::Error> {
-    let (asker, began_ms) = (&Asker { guide, asks: wishes.asks }, (host.environment.clock)());
+    let asker = &Asker { guide, asks: wishes.asks };
+    let began_ms = (host.environment.clock)();
     let survey = |admission| Join::survey(host, admission, wishes.data.clone(), wishes.no_service);
     let way = match way {
         Way::Unsaid if matches!(survey(Admission::Known), Err(MachineError::NotInvited)) && !host.has_vault() => {
@@ -287,7 +288,8 @@ async fn finish<'a, G: Guide>(
     join: Join<'a>,
     mut answers: Answers,
 ) -> Result<Arrived<'a>, G::Error> {
-    let (mut options, is_new) = (choose(asker, wishes, &join, &mut answers)?, !join.vault.is_set_up());
+    let mut options = choose(asker, wishes, &join, &mut answers)?;
+    let is_new = !join.vault.is_set_up();
     let about = match join.start_node(&options)? {
         Some(about) => {
             let about = door::follow_dht(asker, &join, about, wishes)?;
@@ -429,7 +431,8 @@ pub(crate) fn name(typed: &str) -> Result<String, MachineError> {
 
 /// Whether to lock. It gets the words if the run needs them, and will not show them.
 fn locking<G: Guide>(asker: &Asker<'_, G>, wishes: &Wishes, join: &Join<'_>) -> Result<Locking, G::Error> {
-    let (shows_words, locks) = (join.hands_over()? && (asker.asks || wishes.writes_sheet), wishes.lock == Some(true));
+    let shows_words = join.hands_over()? && (asker.asks || wishes.writes_sheet);
+    let locks = wishes.lock == Some(true);
     let is_needed = locks && !shows_words && !join.vault.has_one_key().map_err(MachineError::from)?;
     if join.host().words.get().is_none() && (is_needed || wishes.has_words || (asker.asks && join.returns_locked()?)) {
         let words = asker.guide.words(is_needed)?;

@@ -72,7 +72,9 @@ pub(crate) fn is_own_user(caller: SocketAddr, port: u16) -> bool {
     let tables = ["/proc/net/tcp", "/proc/net/tcp6"].map(|path| fs::read_to_string(path).unwrap_or_default()).concat();
     let SocketAddr::V4(caller) = caller else { return false };
     let end = |ip: [u8; 4], port: u16| format!("{:08X}:{port:04X}", u32::from_ne_bytes(ip));
-    let (from, to, user) = (end(caller.ip().octets(), caller.port()), end([127, 0, 0, 1], port), user_id().to_string());
+    let from = end(caller.ip().octets(), caller.port());
+    let to = end([127, 0, 0, 1], port);
+    let user = user_id().to_string();
     let is_it = |line: &str| match Vec::from_iter(line.split_whitespace())[..] {
         [_, local, remote, "01", _, _, _, uid, ..] => {
             local.ends_with(&from) && remote.ends_with(&to) && (uid == user || uid == "0")

@@ -62,7 +62,8 @@ pub(super) async fn list(source: &Source, wanted: Option<Key>, after: Option<Key
         Some(Key(key)) if key.starts_with(&top) && source.reader.lookup(&key).await?.is_some() => key,
         _ => top.clone(),
     };
-    let (mut listing, mut entries) = (source.reader.list(&key)?, Vec::new());
+    let mut listing = source.reader.list(&key)?;
+    let mut entries = Vec::new();
     after.iter().for_each(|Key(after)| listing.resume_after(after));
     while entries.len() <= PAGE
         && let Some(listed) = listing.next().await?
@@ -105,7 +106,8 @@ pub(super) fn search(
     Key(below): Key,
     deleted: bool,
 ) -> Response {
-    let ((sender, mut lines), mut query) = (mpsc::channel(HITS + 1), Query::default());
+    let (sender, mut lines) = mpsc::channel(HITS + 1);
+    let mut query = Query::default();
     (query.part, query.below, query.deleted) = (part, below, deleted);
     let searching = async move {
         let mut sent = HashSet::new();

@@ -69,7 +69,8 @@ pub(super) enum Call {
 }
 
 pub(super) async fn answer(visit: Arc<Visit>, call: Call) -> anyhow::Result<Response> {
-    let (vault, folder) = (&visit.vault, AgentFolder::of(&visit.home));
+    let vault = &visit.vault;
+    let folder = AgentFolder::of(&visit.home);
     let value = match call {
         Call::Guide { answer, anew } => {
             guiding::step(&mut *visit.guiding.lock().await, (&visit.program, vault), answer, anew).await?
@@ -213,7 +214,8 @@ fn doors(vault: &VaultFolder) -> anyhow::Result<Value> {
 }
 
 fn shown_settings(Visit { vault, .. }: &Visit) -> anyhow::Result<Value> {
-    let (mut settings, selection) = (settings(vault)?, Selection::read(vault));
+    let mut settings = settings(vault)?;
+    let selection = Selection::read(vault);
     settings.notify.smtp = masked(&settings.notify.smtp);
     let why = selection.as_ref().err().map(explain::failure);
     Ok(json!({ "settings": settings, "selection": selection.ok(), "why": why, "may_thin": vault.prunes_unasked()? }))
@@ -255,7 +257,8 @@ async fn devices(session: &Session) -> anyhow::Result<Value> {
     let all = session.devices(&Box::pin(session.state()).await?).await?;
     let nightly = session.folder().nightly_home().vault(potluck_engine::session::home::DEFAULT_VAULT)?.device().ok();
     let all = all.iter().map(|device| {
-        let (id, rights) = (device.cert.device(), device.cert.rights());
+        let id = device.cert.device();
+        let rights = device.cert.rights();
         json!({
             "name": device.name, "revoked": device.revoked, "own": id == session.device() || Some(id) == nightly,
             "writes": rights.contains(Rights::WRITE), "deletes": rights.contains(Rights::ALL), "since_ms": device.cert.issued_ms(),

@@ -57,7 +57,8 @@ fn range(header: &str, size: u64) -> Option<Range<u64>> {
 }
 
 pub(super) async fn serve(visit: Arc<Visit>, ticket: Ticket, wanted: Option<&str>) -> anyhow::Result<Response> {
-    let (opened, mut found) = (visit.open(false).await?, Vec::new());
+    let opened = visit.open(false).await?;
+    let mut found = Vec::new();
     for item in &ticket.items {
         found.push(opened.find(item).await?);
     }
@@ -65,7 +66,8 @@ pub(super) async fn serve(visit: Arc<Visit>, ticket: Ticket, wanted: Option<&str
         [one] if one.2.kind == Kind::File => one,
         _ => return zip(visit, found.into_iter().map(|(source, key, _)| (source.reader.clone(), key)).collect()),
     };
-    let (size, kind) = (entry.size, media_type(key).filter(|_| !ticket.download));
+    let size = entry.size;
+    let kind = media_type(key).filter(|_| !ticket.download);
     let mut response = Response::builder()
         .header(header::CONTENT_TYPE, kind.unwrap_or("application/octet-stream"))
         .header(header::CONTENT_DISPOSITION, disposition(kind.is_none(), path::name(key)))

@@ -43,7 +43,8 @@ pub(super) struct FolderSize {
 }
 
 pub(super) fn size(path: PathBuf, own: &Path) -> FolderSize {
-    let (begun, mut bytes) = (Instant::now(), 0_u64);
+    let begun = Instant::now();
+    let mut bytes = 0_u64;
     let listing = on_disk(&path).map(fs::read_dir);
     let missing = matches!(&listing, Some(Err(error)) if error.kind() == ErrorKind::NotFound);
     let mut open = Vec::from_iter(listing.and_then(Result::ok));

@@ -119,10 +119,12 @@ impl Guiding {
         }
         let mut process = piped(command(place, &["agent", if is_errand { "errand" } else { "guide" }]))?;
         let pipes = process.stdin.take().zip(process.stdout.take()).zip(process.stderr.take());
-        let (((answers, questions), said), stand) = (pipes.context("no pipes")?, Arc::<Mutex<Stand>>::default());
+        let ((answers, questions), said) = pipes.context("no pipes")?;
+        let stand = Arc::<Mutex<Stand>>::default();
         // An answer from a tab that shows an earlier process must not fit.
         *stand.lock() = Stand { is_errand, turn: rand::random::<u32>().into(), ..Stand::default() };
-        let (shared, mark) = (stand.clone(), AgentFolder::beside(vault).path(&mark(vault)));
+        let shared = stand.clone();
+        let mark = AgentFolder::beside(vault).path(&mark(vault));
         let listen = async move {
             let ask = |event| {
                 // A command that an errand runs may print its result too.

@@ -42,7 +42,8 @@ impl Lan {
         let address = wanted.to_str().and_then(|text| potluck_proto::text::bare(text).parse::<SocketAddr>().ok());
         let address = address.ok_or_else(|| fail(&"give an address and a port, as in 0.0.0.0:4703"))?;
         let listener = TcpListener::bind(address).await.map_err(|why| fail(&why))?;
-        let (chain, key) = (folder.path(CERTIFICATE), folder.path(KEY));
+        let chain = folder.path(CERTIFICATE);
+        let key = folder.path(KEY);
         if !chain.exists() {
             let own = rcgen::generate_simple_self_signed(["potluck".into()]).map_err(io::Error::other)?;
             durable::make_folder(&chain.with_file_name(""))?;
@@ -52,7 +53,8 @@ impl Lan {
         }
         let tls = potluck_web::tls_from(&chain, &key).map_err(io::Error::other)?.ok_or(io::ErrorKind::NotFound)?;
         let hash = digest(&SHA256, &CertificateDer::from_pem_file(&chain).map_err(io::Error::other)?);
-        let (listens, fingerprint) = (listener.local_addr()?, potluck_engine::human::hex(hash.as_ref()));
+        let listens = listener.local_addr()?;
+        let fingerprint = potluck_engine::human::hex(hash.as_ref());
         let lan = Self { listens, fingerprint, code: Mutex::new(secret()) };
         Ok(Some((lan, Bounded::new(listener, Some(Arc::new(tls).into()), LIMITS))))
     }
@@ -61,7 +63,8 @@ impl Lan {
     pub(super) fn announce(&self) {
         let place = self.listens;
         let place = crate::operations::ways::in_the_house(place);
-        let (code, fingerprint) = (self.code.lock(), &self.fingerprint);
+        let code = self.code.lock();
+        let fingerprint = &self.fingerprint;
         // The log's filter must not hide the only way in.
         let text = format!(
             "Your browser will warn of the page's certificate. Its SHA-256 is {fingerprint}\n\

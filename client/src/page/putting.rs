@@ -53,7 +53,8 @@ pub(super) async fn has_conflict(visit: &Visit, items: &[Item]) -> anyhow::Resul
         for item in items {
             let (source, key, entry) = opened.find(item).await?;
             let task = |placing| PutBack { session: &opened.session, home: &visit.home, source, placing };
-            let (beside, in_place) = (task(&Placing::KeepBoth), task(&Placing::Replace));
+            let beside = task(&Placing::KeepBoth);
+            let in_place = task(&Placing::Replace);
             if beside.target(&key, &entry).await != in_place.target(&key, &entry).await {
                 return Ok(true);
             }

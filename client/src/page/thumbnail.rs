@@ -59,7 +59,8 @@ async fn decode(visit: &Visit, picture: &[u8], embedded: bool) -> anyhow::Result
 
 /// The work of that process. With `embedded`, the beginning of a JPEG is enough.
 pub(crate) fn shrink(from: impl Read, embedded: bool) -> anyhow::Result<Vec<u8>> {
-    let (mut bytes, mut small) = (Vec::new(), Vec::new());
+    let mut bytes = Vec::new();
+    let mut small = Vec::new();
     from.take(BYTES_LIMIT).read_to_end(&mut bytes)?;
     let exif = exif::Reader::new().read_from_container(&mut Cursor::new(&bytes)).ok();
     let number = |tag, part| exif.as_ref()?.get_field(tag, part)?.value.get_uint(0).map(|number| number as usize);

@@ -127,7 +127,8 @@ impl Visit {
 
     /// Returns the ticket's address.
     pub(super) fn issue(&self, ticket: Ticket) -> String {
-        let (mut tickets, name) = (self.tickets.lock(), secret());
+        let mut tickets = self.tickets.lock();
+        let name = secret();
         tickets.truncate(TICKETS - 1);
         tickets.push_front((name.clone(), ticket));
         format!("/file/{name}")

@@ -124,7 +124,8 @@ impl Cluster {
 
     pub(crate) async fn vault(&self, machine: &str, scheme: Option<&str>) -> (Session, RecoverySheet) {
         let scheme: Option<Scheme> = scheme.map(|scheme| scheme.parse().unwrap());
-        let (env, token) = (Environment::real().unwrap(), self.invite(InviteKind::Vault, 77));
+        let env = Environment::real().unwrap();
+        let token = self.invite(InviteKind::Vault, 77);
         let folder = self.machine(machine);
         Session::create(&env, folder, &token, Protection::Bare, scheme).await.unwrap()
     }

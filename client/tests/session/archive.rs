@@ -62,8 +62,9 @@ async fn a_backup_is_stopped_resumed_and_restored() {
         let [kept] = &session.snapshots(&state).await.unwrap()[..] else { panic!("the incomplete snapshot remains") };
         assert_eq!(kept.id, id);
 
-        let (reader, home, target) =
-            (session.reader(&state.at(&kept.snapshot)), Home::at(root.join("home")), root.join("out"));
+        let reader = session.reader(&state.at(&kept.snapshot));
+        let home = Home::at(root.join("home"));
+        let target = root.join("out");
         let options = RestoreOptions { preserve_all: true, verify: true, ..RestoreOptions::default() };
         for created_and_same in [(2, 0), (0, 2)] {
             let restore = Restore { session: &session, reader: &reader, home: &home, options, reporter: &ignore };
@@ -84,12 +85,14 @@ async fn a_backup_is_stopped_resumed_and_restored() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_folder_is_put_and_fetched() {
     spawn(|session, root| async move {
-        let (data, exclude) = (root.join("data"), ["main.o".into()]);
+        let data = root.join("data");
+        let exclude = ["main.o".into()];
         let put = Put { inputs: vec![(Input::Path(&data), "copy".into())], exclude: &exclude, ..Put::default() };
         assert_eq!(put.size().0, 300_000);
         put.run(session.writer().await.unwrap(), &ignore).await.unwrap();
 
-        let (reader, home) = (session.reader(&session.state().await.unwrap()), Home::at(root.join("home")));
+        let reader = session.reader(&session.state().await.unwrap());
+        let home = Home::at(root.join("home"));
         let (key, entry) = reader.lookup("copy").await.unwrap().unwrap();
         let options = RestoreOptions::default();
         let restore = Restore { session: &session, reader: &reader, home: &home, options, reporter: &ignore };

@@ -13,7 +13,9 @@ use crate::cluster::Cluster;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_is_believed_only_from_a_head_of_the_vault() {
-    let (real, other, env) = (Cluster::of(1).await, Cluster::of(1).await, Environment::real().unwrap());
+    let real = Cluster::of(1).await;
+    let other = Cluster::of(1).await;
+    let env = Environment::real().unwrap();
     let (session, sheet) = real.vault("laptop", None).await;
     session.close().await;
     // Any cluster can admit a vault whose id it has learnt.

@@ -39,7 +39,8 @@ pub(super) fn run(DisksArgs { own: Own { data }, add, moves, drop, dry_run }: Di
     }
     let store = data.join(STORE_FOLDER);
     if let Some(named) = drop {
-        let (_lock, named) = (Identity::open(&data)?, os::canonical(&named).or_else(|_| std::path::absolute(&named))?);
+        let _lock = Identity::open(&data)?;
+        let named = os::canonical(&named).or_else(|_| std::path::absolute(&named))?;
         let shelf = shelves::listed(&store)?.into_iter().find(|shelf| shelf.ancestors().take(2).any(|it| it == named));
         let shelf = shelf.with_context(|| format!("{} is none of this node's disks", named.display()))?;
         anyhow::ensure!(

@@ -122,7 +122,8 @@ async fn list(operator: Operator, args: &InviteArgs) -> anyhow::Result<u8> {
 pub(super) async fn delegate(args: DelegateArgs) -> anyhow::Result<u8> {
     let operator = super::connect(&args.member.own.data)?;
     let node = super::find_node(&operator, &args.member.node).await?;
-    let (state, id) = (admin::State { node: node.0.to_vec().into() }, node.short());
+    let state = admin::State { node: node.0.to_vec().into() };
+    let id = node.short();
     if args.revoke {
         operator.admin(admin::Kind::Dismiss(state)).await?;
         say!("Node {id} may not invite any more, and its open invites are void. Those whom it has admitted stay.");

@@ -33,7 +33,8 @@ fn read() -> anyhow::Result<[u8; 32]> {
         return seed(&Text::read(input.lock(), INPUT_LIMIT).context("the words cannot be read")?.lossy());
     }
     eprintln!("Type the 24 words of the cluster's key, on one line or on several:");
-    let (mut lines, mut text) = (input.lock().take(INPUT_LIMIT), Vec::new());
+    let mut lines = input.lock().take(INPUT_LIMIT);
+    let mut text = Vec::new();
     let is_short = |text: &[u8]| {
         let read = phrase::read(&String::from_utf8_lossy(text));
         matches!(read, Err(PhraseError::Count { count: ..24, .. } | PhraseError::Missing(_)))
@@ -82,7 +83,8 @@ mod tests {
     #[test]
     fn words_are_taken_as_they_were_shown_by_the_right_node_only() {
         let mut rng = <rand::rngs::StdRng as rand::SeedableRng>::seed_from_u64(1);
-        let (folder, foreign) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let folder = tempfile::tempdir().unwrap();
+        let foreign = tempfile::tempdir().unwrap();
         let (key, _) = identity::found(folder.path(), None, 1, &mut rng).unwrap();
         identity::found(foreign.path(), None, 1, &mut rng).unwrap();
         let words = bip39::Mnemonic::from_entropy(&*key.seed()).unwrap().to_string();

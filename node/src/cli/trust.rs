@@ -30,7 +30,8 @@ pub struct ConfirmArgs {
 }
 
 pub(super) async fn confirm(args: ConfirmArgs) -> anyhow::Result<u8> {
-    let (operator, mut nodes) = (super::connect(&args.own.data)?, Vec::new());
+    let operator = super::connect(&args.own.data)?;
+    let mut nodes = Vec::new();
     for which in &args.nodes {
         nodes.push(super::find_node(&operator, which).await?);
     }
@@ -47,8 +48,10 @@ pub(super) async fn confirm(args: ConfirmArgs) -> anyhow::Result<u8> {
 /// The members that a node has admitted, the newest first, each with a line about it.
 async fn guests(operator: &Operator, data: &Path, inviter: NodeId) -> anyhow::Result<Vec<(NodeId, String)>> {
     // Without the file, only the dates are missing.
-    let (table, arrivals) = (operator.members().await?, identity::arrivals(data).unwrap_or_default());
-    let (labels, me) = (table.labels(), NodeId::from(operator.peer.key));
+    let table = operator.members().await?;
+    let arrivals = identity::arrivals(data).unwrap_or_default();
+    let labels = table.labels();
+    let me = NodeId::from(operator.peer.key);
     let mut guests = Vec::from_iter(table.admitted_by(inviter).filter(|node| *node != me));
     guests.sort_by_key(|node| std::cmp::Reverse(arrivals.joined_ms(node)));
     let line = |node: NodeId| {
@@ -72,10 +75,12 @@ fn vaults(table: &MemberTable, inviter: NodeId) -> Vec<String> {
 }
 
 pub(super) async fn evict(args: StateArgs) -> anyhow::Result<u8> {
-    let (operator, data) = (super::connect(&args.own.data)?, &args.own.data);
+    let operator = super::connect(&args.own.data)?;
+    let data = &args.own.data;
     let node = super::find_node(&operator, &args.node).await?;
     show_first(&operator, "Without that machine", Change::Retire(node)).await;
-    let (admitted, vaults) = (guests(&operator, data, node).await?, vaults(&operator.members().await?, node));
+    let admitted = guests(&operator, data, node).await?;
+    let vaults = vaults(&operator.members().await?, node);
     if !admitted.is_empty() {
         let list = String::from_iter(admitted.iter().map(|(_, line)| format!("\n  {line}")));
         say!("{} has admitted these machines. If it was stolen, the new ones may be the thief's:{list}", node.short());

@@ -94,7 +94,8 @@ struct Row {
 async fn list(data: &Path, json: bool) -> anyhow::Result<u8> {
     let operator = super::connect(data)?;
     let table = operator.members().await?;
-    let (counted, running_ms) = (Endings::open(data)?, running_ms(data)?);
+    let counted = Endings::open(data)?;
+    let running_ms = running_ms(data)?;
     let days_left = |vault: &VaultId| {
         // The countdown for a new statement starts within a minute.
         let left = || counted.of(vault).map_or(READ_ONLY, |count| count.left(running_ms));
@@ -105,7 +106,8 @@ async fn list(data: &Path, json: bool) -> anyhow::Result<u8> {
         let call = wire::VaultUse { vault: Bytes::copy_from_slice(cert.vault().as_bytes()) };
         match operator.call(request::Kind::VaultUse(call)).await? {
             reply::Kind::VaultUse(reply) => {
-                let (vault, quota) = (cert.vault(), cert.quota());
+                let vault = cert.vault();
+                let quota = cert.quota();
                 rows.push(Row { vault, quota, here: reply.bytes, days_left: days_left(&vault) });
             }
             _ => bail!("the node sent an unexpected reply"),
@@ -195,7 +197,8 @@ async fn state_end(args: EndArgs, ends: bool) -> anyhow::Result<u8> {
         show_first(&operator, "Without that vault", Change::End(vault)).await;
     }
     operator.admin(if ends { admin::Kind::End(call) } else { admin::Kind::Keep(call) }).await?;
-    let (id, days) = (vault.short(), READ_ONLY.as_secs() / 86_400);
+    let id = vault.short();
+    let days = READ_ONLY.as_secs() / 86_400;
     match ends {
         true => say!(
             "Vault {id} ends. From now on it can only be read, and every command warns its owner. A node that \

@@ -33,7 +33,8 @@ pub struct WatchArgs {
 }
 
 pub(super) async fn run(args: WatchArgs) -> anyhow::Result<u8> {
-    let (table, path) = (super::connect(&args.own.data)?.members().await?, args.own.data.join(WATCHES));
+    let table = super::connect(&args.own.data)?.members().await?;
+    let path = args.own.data.join(WATCHES);
     let mut all = read::<Watch>(&path).with_context(|| format!("delete or correct {}", path.display()))?;
     if let Some(name) = &args.vault {
         let vault = vaults::find(&table, &name.trim().to_ascii_lowercase())?.to_string();

@@ -101,7 +101,8 @@ fn reference() -> String {
     let defaults = toml::Table::try_from(Settings::defaults()).unwrap();
     let mut text = "| key | flag | environment | default | meaning |\n|---|---|---|---|---|\n".to_string();
     for arg in Settings::augment_args(Command::new("node")).get_arguments() {
-        let (key, flag) = (arg.get_id().as_str(), arg.get_long().unwrap());
+        let key = arg.get_id().as_str();
+        let flag = arg.get_long().unwrap();
         let help = arg.get_help().unwrap().to_string();
         let (meaning, shown) = help.split_once(" Default: ").unwrap();
         let default = defaults.get(key).map_or(shown.to_string(), |value| {
@@ -118,7 +119,8 @@ fn reference() -> String {
 fn the_reference_page_is_true() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/CONFIG.md");
     let page = std::fs::read_to_string(&path).unwrap();
-    let (begin, end) = ("<!-- settings -->\n", "<!-- end -->");
+    let begin = "<!-- settings -->\n";
+    let end = "<!-- end -->";
     let (head, rest) = page.split_once(begin).unwrap();
     let (table, tail) = rest.split_once(end).unwrap();
     if std::env::var_os("POTLUCK_BLESS").is_some() {

@@ -92,8 +92,11 @@ pub(crate) async fn facts(data: &Path, wait: bool) -> anyhow::Result<Option<Node
     let Some(cert) = identity::exists(data)? else { return Ok(None) };
     let mut held_bytes = None;
     let config = ConfigArgs { data: Some(data.into()), ..ConfigArgs::default() }.load()?;
-    let (over, mut members, mut table) = (Instant::now() + START, None, MemberTable::new(cert.cluster()));
-    let (mut asks_router, mut absent) = (false, Vec::new());
+    let over = Instant::now() + START;
+    let mut members = None;
+    let mut table = MemberTable::new(cert.cluster());
+    let mut asks_router = false;
+    let mut absent = Vec::new();
     let mut http = config.http;
     let saved = durable::read(&data.join(TABLE))?.and_then(|bytes| wire::Table::decode(&bytes[..]).ok());
     table.merge(&saved.unwrap_or_default());
@@ -118,8 +121,10 @@ pub(crate) async fn facts(data: &Path, wait: bool) -> anyhow::Result<Option<Node
         }
         sleep(PAUSE).await;
     }
-    let (leaves, table) = (leaves(&table, members.is_some()), table.to_wire().encode_to_vec());
-    let (cluster, governs) = (cert.cluster().to_string(), identity::governs(data));
+    let leaves = leaves(&table, members.is_some());
+    let table = table.to_wire().encode_to_vec();
+    let cluster = cert.cluster().to_string();
+    let governs = identity::governs(data);
     let about = About {
         cluster,
         node: cert.node().to_string(),

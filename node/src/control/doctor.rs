@@ -52,8 +52,10 @@ pub(crate) async fn examine(operator: &Operator) -> anyhow::Result<(wire::Reach,
 /// What is left to do until the cluster outlives any one house: two open machines, and two that may invite. Also
 /// returns the id of a member that would make a good deputy.
 fn steps(table: &MemberTable, own: NodeId, way: Way, port: u16, is_founder: bool) -> (Vec<String>, Option<String>) {
-    let (open, labels) = (Vec::from_iter(table.open_doors().into_iter().map(|(node, _)| node)), table.labels());
-    let (mut steps, mut deputy) = (Vec::new(), None);
+    let open = Vec::from_iter(table.open_doors().into_iter().map(|(node, _)| node));
+    let labels = table.labels();
+    let mut steps = Vec::new();
+    let mut deputy = None;
     if table.way(&own) == Way::Unknown || labels.len() < 2 {
         return (steps, deputy);
     }

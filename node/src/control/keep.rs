@@ -46,7 +46,8 @@ impl Change {
         if given.is_empty() {
             return Ok(None);
         }
-        let (flags, file) = (given.keys().map(|key| flag(key)).collect::<Vec<_>>().join(", "), path.display());
+        let flags = given.keys().map(|key| flag(key)).collect::<Vec<_>>().join(", ");
+        let file = path.display();
         let may_change = |old: &Metadata| old.is_file() && !old.permissions().readonly() && os::may_write(&path);
         ensure!(
             old.as_ref().is_none_or(may_change),

@@ -52,7 +52,8 @@ impl Operator {
         // `[::]` serves IPv4 too, and `::1` disappears if IPv6 is switched off while the node runs.
         let ip = if address.ip().is_unspecified() { Ipv4Addr::LOCALHOST.into() } else { address.ip() };
         let local: IpAddr = if ip.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-        let (node, cluster) = (cert.node(), cert.cluster());
+        let node = cert.node();
+        let cluster = cert.cluster();
         let gate = Arc::new(OperatorGate { cert });
         let endpoint = Endpoint::bind(SocketAddr::new(local, 0), &key, gate, Limits::client())?;
         let peer = Peer { key: node.into(), addresses: vec![SocketAddr::new(ip, address.port())] };
@@ -100,7 +101,8 @@ impl Operator {
 
     /// Fetches the node's member table.
     pub(crate) async fn members(&self) -> anyhow::Result<MemberTable> {
-        let (mut table, mut sync) = (MemberTable::new(self.cluster), TableSync::new(None));
+        let mut table = MemberTable::new(self.cluster);
+        let mut sync = TableSync::new(None);
         loop {
             let digest = table.digest();
             let call = request::Kind::Members(sync.call(digest, table.marks(&digest)));

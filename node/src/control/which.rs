@@ -69,7 +69,8 @@ impl Which {
 
     /// A member's name stands for no machine, because any machine may give itself that name.
     fn unknown(&self, table: &MemberTable) -> WhichError {
-        let (own, labels) = (table.members().filter(|it| zone::same(it.cert.zone(), &self.0)), table.labels());
+        let own = table.members().filter(|it| zone::same(it.cert.zone(), &self.0));
+        let labels = table.labels();
         let own =
             Vec::from_iter(own.filter_map(|it| Some(format!("{} {}", it.node().short(), labels.get(&it.node())?))));
         if own.is_empty() {
@@ -146,7 +147,8 @@ mod tests {
         }
         assert_eq!("attic".parse::<Which>().unwrap().find(&table), Ok(ids[0]));
         assert!(ids[0].short()[..3].parse::<Which>().unwrap().find(&table).is_err());
-        let (shared, error) = (ids[1], Which("twin".into()).find(&table).unwrap_err());
+        let shared = ids[1];
+        let error = Which("twin".into()).find(&table).unwrap_err();
         let text = error.to_string();
         assert!(text.contains(&shared.short()) && text.contains("zone attic") && text.contains(" or "), "{text}");
         let nobody = (0..=0xffff).map(|digits| format!("{digits:04x}"));

@@ -44,7 +44,8 @@ impl Measured {
         }
         let kept = self.seen_ms.min(MEMORY_MS - seen);
         let kept_up = (self.up_ms as f64 / self.seen_ms.max(1) as f64).min(1.0) * kept as f64;
-        let (seen_ms, up_ms) = (kept + seen, kept_up as u64 + seen.min(running_ms - self.running_ms));
+        let seen_ms = kept + seen;
+        let up_ms = kept_up as u64 + seen.min(running_ms - self.running_ms);
         let now = ((100 * up_ms + seen_ms / 2) / seen_ms) as u8;
         let percent = self.percent.filter(|said| said.abs_diff(now) < STEP).or((seen_ms >= WEEK_MS).then_some(now));
         Self { at_ms, running_ms, seen_ms, up_ms, percent }
@@ -53,7 +54,10 @@ impl Measured {
     fn decode(bytes: &[u8]) -> Option<Self> {
         let mut decoder = Decoder::new(bytes);
         let mut time = || decoder.u64("time").ok();
-        let (at_ms, running_ms, seen_ms, up_ms) = (time()?, time()?, time()?, time()?);
+        let at_ms = time()?;
+        let running_ms = time()?;
+        let seen_ms = time()?;
+        let up_ms = time()?;
         Some(Self { at_ms, running_ms, seen_ms, up_ms, percent: decoder.u8("percent").ok().filter(|it| *it <= 100) })
     }
 }

@@ -95,7 +95,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_node_declines_while_its_own_house_uploads() {
-        let (helping, stripe) = (Helping::new(100), StripeId([1; 32]));
+        let helping = Helping::new(100);
+        let stripe = StripeId([1; 32]);
         helping.house_uploads();
         assert!(!helping.is_ready_after(stripe, 1).await);
         tokio::time::advance(UPLOADING).await;

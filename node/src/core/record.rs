@@ -200,7 +200,8 @@ impl Core {
     fn addresses(&self) -> Vec<SocketAddr> {
         let view = self.membership.view();
         let before = view.table.record(&view.me).map_or(&[][..], |record| &record.addresses);
-        let (given, others) = (&self.config.advertise, view.ring.len().saturating_sub(1));
+        let given = &self.config.advertise;
+        let others = view.ring.len().saturating_sub(1);
         let before: Vec<SocketAddr> = before.iter().filter(|at| !given.contains(at)).copied().collect();
         let found = self.membership.outside.addresses(self.endpoint.local_address(), others, &before);
         let adds = |at: &SocketAddr| given.iter().all(|given| given.ip() != at.ip() && !at.ip().is_loopback());

@@ -56,10 +56,12 @@ fn changes(core: &Core, vaults: &[VaultTag], call: &wire::Holdings) -> (Vec<Hold
 
 /// Lists the ranges whose sums differ, until the reply is full.
 fn compare(core: &Core, vaults: &[VaultTag], ranges: &wire::Ranges) -> (Vec<Holding>, HoldingsReply) {
-    let (mut all, mut reply) = (Vec::<Holding>::new(), HoldingsReply::default());
+    let mut all = Vec::<Holding>::new();
+    let mut reply = HoldingsReply::default();
     let mut own = live_from(core, vaults, ranges.first).peekable();
     for (((_, last), theirs), place) in holdings::bounds(ranges).zip(&ranges.sums).zip(0..) {
-        let (before, mut sum) = (all.len(), 0_u64);
+        let before = all.len();
+        let mut sum = 0_u64;
         while let Some(holding) = own.next_if(|holding| holding.prefix <= last) {
             if all.len() == STRIPES_A_REPLY {
                 // A range that fills a reply by itself is sent in parts.

@@ -101,9 +101,11 @@ impl Asking<'_> {
     }
 
     async fn compare(&self) -> Option<()> {
-        let (mut next, mut has_lost) = (Some(0), false);
+        let mut next = Some(0);
+        let mut has_lost = false;
         while let Some(first) = next {
-            let (node, vaults) = (self.node, self.vaults.clone());
+            let node = self.node;
+            let vaults = self.vaults.clone();
             let ranges = self.core.blocking(move |core| core.inventory.ranges(&node, &vaults, first)).await.ok()?;
             let all: Vec<(Prefix, Prefix)> = bounds(&ranges).collect();
             let reply = self.call(Cursor::default(), Some(ranges)).await.ok().filter(|reply| reply.last >= first)?;
@@ -128,7 +130,9 @@ impl Asking<'_> {
         if reply.lines.is_empty() && replaced.is_empty() {
             return Some(false);
         }
-        let (nodes, vaults, lines) = ((self.node, self.view.me), self.vaults.clone(), reply.lines.clone());
+        let nodes = (self.node, self.view.me);
+        let vaults = self.vaults.clone();
+        let lines = reply.lines.clone();
         let heard = self.core.blocking(move |core| {
             let all = holdings::decode(&vaults, &lines).inspect_err(|error| tracing::debug!(%error, "bad holdings"));
             core.inventory.hear((&nodes.0, &nodes.1), all.ok()?, (&vaults, &replaced))

@@ -45,11 +45,13 @@ pub(crate) async fn answer(
     replica: Option<NodeId>,
     call: wire::Enroll,
 ) -> Result<wire::EnrollReply, wire::Error> {
-    let (vault, stripes) = (wire::id("vault", &call.vault)?, Enrolled::read(&call.stripes)?);
+    let vault = wire::id("vault", &call.vault)?;
+    let stripes = Enrolled::read(&call.stripes)?;
     if core.membership.view().table.vault(&vault).is_none() {
         return Err(wire::Error::new(Code::NotFound, format!("vault {} is not known here", vault.short())));
     }
-    let (tag, is_all) = (VaultTag::from(&vault), enroll(core, vault, stripes.clone()).await?);
+    let tag = VaultTag::from(&vault);
+    let is_all = enroll(core, vault, stripes.clone()).await?;
     if call.lacking {
         let is_held = |stripe: &StripeId| core.store.held(stripe).iter().any(|held| held.vault == tag);
         stripes.iter().map(|it| it.stripe).filter(is_held).for_each(|stripe| core.alerts.add(stripe));
@@ -89,7 +91,9 @@ pub(super) async fn run(core: &Arc<Core>) {
     let mut told: BTreeMap<(NodeId, VaultId), (u64, u64, Instant, u64)> = BTreeMap::new();
     loop {
         views.mark_unchanged();
-        let (view, epoch, mut due) = (core.membership.view(), core.inventory.epoch(), Vec::new());
+        let view = core.membership.view();
+        let epoch = core.inventory.epoch();
+        let mut due = Vec::new();
         told.retain(|(node, _), _| view.is_up(node));
         // A leave can last for days, and the leaving nodes may be the only ones that are up.
         let leaving: Vec<NodeId> = view.table.members().filter(|it| it.leaving).map(|it| it.node()).collect();
@@ -102,7 +106,8 @@ pub(super) async fn run(core: &Arc<Core>) {
                 due.extend((told.get(&(node, vault)) != Some(&state)).then_some(((node, vault), state)));
             }
         }
-        let (view, count) = (&view, due.len());
+        let view = &view;
+        let count = due.len();
         let tell =
             |(key @ (node, vault), state)| async move { tell(core, view, node, vault).await.map(|()| (key, state)) };
         let done: Vec<_> = stream::iter(due).map(tell).buffer_unordered(AT_ONCE).collect().await;
@@ -124,7 +129,8 @@ pub(super) async fn run(core: &Arc<Core>) {
 /// Sends a node the parts of a vault's list in which its own differs, until the two are the same. The newest stripes go
 /// first, as a sleeper lacks only those. `None` if the node is silent.
 async fn tell(core: &Arc<Core>, view: &View, node: NodeId, vault: VaultId) -> Option<()> {
-    let (peer, tag) = (view.peer(&node)?, VaultTag::from(&vault));
+    let peer = view.peer(&node)?;
+    let tag = VaultTag::from(&vault);
     let send = async |stripes| {
         let sums = core.inventory.sums(tag)?;
         let call = wire::Enroll { vault: Bytes::copy_from_slice(vault.as_bytes()), stripes, sums, lacking: false };

@@ -19,9 +19,11 @@ use crate::store::VaultTag;
 const GATHER: Duration = Duration::from_secs(1);
 
 pub(super) async fn run(core: &Arc<Core>) {
-    let (untold, mut next) = (&Mutex::new(BTreeSet::new()), 0);
+    let untold = &Mutex::new(BTreeSet::new());
+    let mut next = 0;
     let mut due = || {
-        let (view, changed) = (core.membership.view(), take_changes(core, &mut next));
+        let view = core.membership.view();
+        let changed = take_changes(core, &mut next);
         let mut untold = untold.lock();
         if !changed.is_empty() {
             untold.extend(counters(&view, &changed));
@@ -45,7 +47,9 @@ pub(super) async fn run(core: &Arc<Core>) {
 
 /// Takes in the store's changes from the number `next` on, and returns their vaults.
 fn take_changes(core: &Core, next: &mut u64) -> BTreeSet<VaultTag> {
-    let (own, now, first) = (&core.inventory.own, Instant::now(), *next);
+    let own = &core.inventory.own;
+    let now = Instant::now();
+    let first = *next;
     let changes = core.store.with_table(|table| {
         *next = table.changes().next();
         table.changes().since(first).map(|since| Vec::from_iter(since.copied()))

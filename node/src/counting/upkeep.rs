@@ -34,7 +34,8 @@ pub(super) async fn run(core: &Arc<Core>) {
         tracing::error!(%error, "the inventory cannot be read: this node counts nothing");
     }
     [&inventory.following_due, &inventory.sharing_due].into_iter().for_each(|due| due.notify_one());
-    let (mut saved, mut adopt_from) = (Instant::now(), Instant::now());
+    let mut saved = Instant::now();
+    let mut adopt_from = Instant::now();
     loop {
         for vault in inventory.take_unrevised() {
             if let Err(error) = core.blocking(move |core| core.inventory.revise(vault)).await.flatten() {
@@ -77,7 +78,8 @@ fn find_untagged(core: &Core) -> BTreeMap<StripeId, VaultTag> {
 /// Lists the nominees that have as many holders as an acknowledged put, or that an audit has proved. Returns the pause
 /// that this calls for.
 async fn adopt_nominees(core: &Arc<Core>) -> Duration {
-    let (own, counted) = (&core.inventory.own, Arc::new(core.inventory.counted()));
+    let own = &core.inventory.own;
+    let counted = Arc::new(core.inventory.counted());
     let adopt_all = async |page: Vec<(StripeId, Vec<Held>)>| {
         let counted = counted.clone();
         let adopted = core.blocking(move |core| adopt(core, &counted, &page));
@@ -89,7 +91,8 @@ async fn adopt_nominees(core: &Arc<Core>) -> Duration {
         }
         return Duration::ZERO;
     }
-    let (mut after, mut pause) = (None, Duration::ZERO);
+    let mut after = None;
+    let mut pause = Duration::ZERO;
     while !counted.is_empty() {
         let page = core.store.page(after, PAGE);
         let Some((last, _)) = page.last() else { break };
@@ -102,7 +105,8 @@ async fn adopt_nominees(core: &Arc<Core>) -> Duration {
 
 /// Returns the stripes that may yet get enough holders. Blocks on the disk.
 fn adopt(core: &Core, counted: &[VaultTag], stripes: &[(StripeId, Vec<Held>)]) -> Vec<StripeId> {
-    let (mut new, mut open) = (BTreeMap::<VaultTag, Vec<Enrolled>>::new(), Vec::new());
+    let mut new = BTreeMap::<VaultTag, Vec<Enrolled>>::new();
+    let mut open = Vec::new();
     for (stripe, held) in stripes {
         let Some(Shards { bytes, sweep, .. }) = Shards::among(held) else { continue };
         let vault = core.inventory.own.vault_of(stripe, held[0].vault);

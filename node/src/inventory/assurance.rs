@@ -114,7 +114,8 @@ impl Assurance {
     /// Whether this node may lack stripes that were acknowledged without it. Each is on the lists of most replicas.
     pub(super) fn lags(&self, view: &View) -> bool {
         let is_behind = |vault: &VaultId| {
-            let (list, tag) = (view.head_list(vault), VaultTag::from(vault));
+            let list = view.head_list(vault);
+            let tag = VaultTag::from(vault);
             let agreed = list.members().filter(|node| *node == view.me || self.agreed.contains(&(tag, *node)));
             2 * agreed.count() < list.len() && self.older.as_ref().is_none_or(|older| older.contains(&tag))
         };

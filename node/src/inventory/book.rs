@@ -70,7 +70,8 @@ impl Book {
 
     /// Those of these lines that are sound, and whose vault is `wanted`.
     pub(super) fn read(&self, lines: Range<u64>, wanted: &dyn Fn(VaultTag) -> bool) -> io::Result<Vec<Line>> {
-        let (mut bytes, count) = (Vec::new(), lines.end.min(self.len()).saturating_sub(lines.start));
+        let mut bytes = Vec::new();
+        let count = lines.end.min(self.len()).saturating_sub(lines.start);
         if count > 0 {
             let mut file = File::open(&self.path)?;
             file.seek(SeekFrom::Start(FRONT + lines.start * LINE as u64))?;
@@ -131,6 +132,8 @@ fn decode(line: &[u8], wanted: &dyn Fn(VaultTag) -> bool) -> Option<Line> {
     let (fields, checksum) = line.split_at(LINE - CHECKSUM);
     let mut decoder = Decoder::new(fields);
     let vault = Some(VaultTag(decoder.array("vault").ok()?)).filter(|vault| wanted(*vault))?;
-    let (stripe, sweep, bytes) = (decoder.id("stripe").ok()?, decoder.u64("sweep").ok()?, decoder.u32("bytes").ok()?);
+    let stripe = decoder.id("stripe").ok()?;
+    let sweep = decoder.u64("sweep").ok()?;
+    let bytes = decoder.u32("bytes").ok()?;
     blake3::hash(fields).as_bytes().starts_with(checksum).then_some((vault, Enrolled { stripe, sweep, bytes }))
 }

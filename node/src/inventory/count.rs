@@ -45,7 +45,9 @@ impl Basis {
         let mut nodes: SmallVec<[(Node, &[Shard]); 16]> =
             by_node.filter_map(|shards| Some((*self.nodes.get(&shards[0].node)?, shards))).collect();
         nodes.sort_by_key(|(node, shards)| (!node.is_counted, shards.len()));
-        let (mut holders, mut taken, mut reachable) = (SmallVec::<[Node; 16]>::new(), 0_u128, 0_u128);
+        let mut holders = SmallVec::<[Node; 16]>::new();
+        let mut taken = 0_u128;
+        let mut reachable = 0_u128;
         for (node, shards) in nodes {
             let mut bits = shards.iter().map(|shard| 1 << shard.index);
             reachable |= if node.is_counted { bits.clone().sum() } else { 0 };
@@ -55,8 +57,8 @@ impl Basis {
             }
         }
         // Fewer than k nodes can have k shards. Then none of them is spare.
-        let (k, there) =
-            (class.scheme.map_or(1, |scheme| scheme.k()), holders.iter().filter(|it| it.is_counted).count());
+        let k = class.scheme.map_or(1, |scheme| scheme.k());
+        let there = holders.iter().filter(|it| it.is_counted).count();
         if there < k && reachable.count_ones() as usize >= k {
             holders.truncate(there);
             return (holders, there);
@@ -77,7 +79,9 @@ impl Basis {
     }
 
     pub(super) fn count(&self, vault: u64, stripes: &Stripes) -> VaultCount {
-        let (mut sets, mut vital, mut narrowest) = (BTreeMap::<Set, u64>::new(), BTreeSet::new(), None);
+        let mut sets = BTreeMap::<Set, u64>::new();
+        let mut vital = BTreeSet::new();
+        let mut narrowest = None;
         for (class, _, bytes) in stripes.classes() {
             let Some(is_doubtful) = self.is_doubtful(class) else { continue };
             let (nodes, needed) = self.holders(class);

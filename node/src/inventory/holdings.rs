@@ -77,18 +77,20 @@ pub(crate) fn encode(vaults: &[VaultTag], all: &[Holding]) -> Vec<u8> {
 }
 
 pub(crate) fn decode(vaults: &[VaultTag], lines: &[u8]) -> Result<Vec<Holding>, DecodeError> {
-    let (mut decoder, mut all) = (Decoder::new(lines), Vec::new());
+    let mut decoder = Decoder::new(lines);
+    let mut all = Vec::new();
     let invalid = |field| DecodeError::Invalid { field, why: "out of range" };
     while decoder.left() > 0 {
         let place = usize::try_from(decoder.varint("vault")?).ok().filter(|_| all.len() < STRIPES_A_REPLY);
         let vault = *place.and_then(|place| vaults.get(place)).ok_or(invalid("vault"))?;
-        let (prefix, indices) =
-            (decoder.u64("prefix")?, decoder.bytes("indices", potluck_proto::stripe::SHARDS_LIMIT)?);
+        let prefix = decoder.u64("prefix")?;
+        let indices = decoder.bytes("indices", potluck_proto::stripe::SHARDS_LIMIT)?;
         let mut shards = None;
         if !indices.is_empty() {
             let scheme =
                 Scheme::new(decoder.u8("k")?.into(), decoder.u8("m")?.into()).map_err(|_| invalid("scheme"))?;
-            let (bytes, sweep) = (decoder.u32("bytes")?, decoder.varint("sweep")?.try_into().unwrap_or(u32::MAX));
+            let bytes = decoder.u32("bytes")?;
+            let sweep = decoder.varint("sweep")?.try_into().unwrap_or(u32::MAX);
             shards = Some(Shards { scheme, indices: indices.into(), bytes, sweep });
         }
         all.push(Holding { vault, prefix, shards });

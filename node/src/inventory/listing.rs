@@ -53,7 +53,8 @@ impl Inventory {
     /// Lists stripes. Returns false if it has left some out, because too many are listed that no node holds. Their
     /// holders will tell of them. Blocks on the disk.
     pub(crate) fn list(&self, tag: VaultTag, stripes: &[Enrolled]) -> bool {
-        let (mut is_all, mut is_news) = (true, false);
+        let mut is_all = true;
+        let mut is_news = false;
         let mut state = self.state.lock();
         let mut room = UNPROVEN_LIMIT.saturating_sub(state.unproven(None));
         let State { vaults, sources, unwritten, outdated, .. } = &mut *state;
@@ -129,7 +130,8 @@ impl Inventory {
         if let Err(error) = self.load_holders() {
             tracing::warn!(%error, "the saved holders cannot be read: the nodes are asked again");
         }
-        let (all, mut sound) = (self.lines(), 0);
+        let all = self.lines();
+        let mut sound = 0;
         for page in pages(0..all) {
             let lines = self.book().read(page, &|_| true).unwrap_or_else(|error| {
                 tracing::warn!(%error, "the list of acknowledged stripes cannot be read: peers have it too");
@@ -156,7 +158,9 @@ impl Inventory {
     /// Holds a vault's stripes against its sweep, and forgets the holders that are no longer followed. Blocks on the
     /// disk.
     pub(crate) fn revise(&self, tag: VaultTag) -> io::Result<()> {
-        let (mut next, mut dropped, mut sweep) = (Some(0), Vec::new(), None);
+        let mut next = Some(0);
+        let mut dropped = Vec::new();
+        let mut sweep = None;
         while let Some(first) = next {
             let State { vaults, sources, counted, version, .. } = &mut *self.state.lock();
             let Some(vault) = vaults.get_mut(&tag) else { return Ok(()) };

@@ -62,10 +62,12 @@ impl State {
     }
 
     fn basis(&self, view: &View, excluded: &BTreeSet<NodeId>, vaults: usize) -> Basis {
-        let (mut basis, mut zones) = (Basis::default(), BTreeMap::new());
+        let mut basis = Basis::default();
+        let mut zones = BTreeMap::new();
         for ((node, source), place) in self.sources.current.iter().zip(0..) {
             let zone = view.table.record(node).map(|record| record.cert.zone()).filter(|zone| !zone.is_empty());
-            let (zone, is_counted) = (zone.map(|it| *zones.entry(it).or_insert(place)), source.is_counted(view, node));
+            let zone = zone.map(|it| *zones.entry(it).or_insert(place));
+            let is_counted = source.is_counted(view, node);
             basis.nodes.extend((!excluded.contains(node)).then_some((source.number, Node { place, is_counted, zone })));
             basis.unheard += usize::from(!self.is_whole && !self.sources.is_heard(view, node, source));
         }
@@ -149,6 +151,7 @@ pub(crate) fn as_released(count: &Count, view: &View) -> (Margin, RollCall) {
     let vital = count.vaults.iter().flat_map(|vault| &vault.vital).filter_map(source).map(|source| source.node as u32);
     (margin.holders, margin.vital) = (holders.into_iter().collect(), BTreeSet::from_iter(vital).into_iter().collect());
     let counts_all = count.vaults.len() == view.table.vaults().filter(|it| !view.table.ends(&it.vault())).count();
-    let (keepers, covers_all) = (margin.holders.clone(), count.is_whole && counts_all);
+    let keepers = margin.holders.clone();
+    let covers_all = count.is_whole && counts_all;
     (margin, RollCall { keepers, covers_all, narrowest, lags: count.lags, ..RollCall::default() })
 }

@@ -82,18 +82,23 @@ impl Inventory {
 
     /// `numbers` gives the present number for each node of the file.
     pub(super) fn decode_rows(&self, block: &[u8], numbers: &[Option<u16>]) -> Result<(), DecodeError> {
-        let (mut decoder, state) = (Decoder::new(block), &mut *self.state.lock());
+        let mut decoder = Decoder::new(block);
+        let state = &mut *self.state.lock();
         let tag = VaultTag(decoder.array("vault")?);
         let Some(vault) = state.vaults.get_mut(&tag).filter(|_| state.counted.contains(&tag)) else { return Ok(()) };
         while decoder.left() > 0 {
-            let (prefix, k, m) = (decoder.u64("prefix")?, decoder.u8("k")?, decoder.u8("m")?);
-            let (bytes, sweep) = (decoder.u32("bytes")?, decoder.varint("sweep")? as u32);
+            let prefix = decoder.u64("prefix")?;
+            let k = decoder.u8("k")?;
+            let m = decoder.u8("m")?;
+            let bytes = decoder.u32("bytes")?;
+            let sweep = decoder.varint("sweep")? as u32;
             // A commit may have listed it since the start.
             let mut stripe = vault.stripes.get(prefix).unwrap_or(Stripe { bytes, sweep, ..Stripe::default() });
             stripe.class.scheme = Scheme::new(k.into(), m.into()).ok();
             stripe.class.has_lost = decoder.u8("loss")? != 0;
             for _ in 0..decoder.count("shards", decoder.left())? {
-                let (node, index) = (numbers.get(decoder.varint("node")? as usize).copied(), decoder.u8("index")?);
+                let node = numbers.get(decoder.varint("node")? as usize).copied();
+                let index = decoder.u8("index")?;
                 stripe.class.has_lost |= node.flatten().is_none();
                 stripe.class.shards.extend(node.flatten().map(|node| Shard { node, index }));
             }
@@ -111,7 +116,8 @@ fn write_block(file: &mut impl Write, block: &[u8]) -> io::Result<()> {
 
 /// `None` at the end of the file.
 fn read_block(file: &mut impl Read) -> io::Result<Option<Vec<u8>>> {
-    let (mut len, mut block) = ([0; 4], Vec::new());
+    let mut len = [0; 4];
+    let mut block = Vec::new();
     match file.read_exact(&mut len) {
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(None),
         read => read?,

@@ -166,11 +166,13 @@ impl Sources {
     }
 
     pub(super) fn begin(&mut self, view: &View, node: &NodeId, now: Instant) -> Option<Question> {
-        let (source, session) = (self.current.get_mut(node)?, session(view, node));
+        let source = self.current.get_mut(node)?;
+        let session = session(view, node);
         source.has_called = false;
         source.failures = if source.asked_in == session { source.failures } else { 0 };
         source.asked_in = session;
-        let (last, is_back) = (source.answered.clone(), source.session != session);
+        let last = source.answered.clone();
+        let is_back = source.session != session;
         session.map(|_| Question {
             last,
             is_back,

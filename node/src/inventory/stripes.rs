@@ -130,7 +130,8 @@ impl Class {
 
     /// The one party on whose word such a row rests, if there is only one.
     fn sole_witness(&self) -> Option<Option<u16>> {
-        let (first, last) = (self.shards.first().map(|it| it.node), self.shards.last().map(|it| it.node));
+        let first = self.shards.first().map(|it| it.node);
+        let last = self.shards.last().map(|it| it.node);
         (first == last && first.is_none() == (self.need == Need::Listed)).then_some(first)
     }
 }
@@ -254,7 +255,9 @@ impl Stripes {
 
 /// Numbers a class's indices in the order of their first use, and returns the real ones for the row.
 fn renumber(class: &mut Class) -> u64 {
-    let (mut numbers, mut count, mut indices) = ([None; PACKED as usize], 0, 0);
+    let mut numbers = [None; PACKED as usize];
+    let mut count = 0;
+    let mut indices = 0;
     if class.is_packed() {
         for shard in class.shards.as_mut_slice() {
             shard.index = *numbers[usize::from(shard.index)].get_or_insert_with(|| {

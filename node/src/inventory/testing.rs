@@ -24,7 +24,8 @@ static TABLE: LazyLock<MemberTable> = LazyLock::new(|| {
     let mut table = MemberTable::new(cluster.public().into());
     table.add_vault(VaultCert::issue(&cluster, VAULT, 0, 0));
     for key in (1..=6).map(|seed| SecretKey::from_seed(&[seed; 32])) {
-        let (cert, capacity) = (MemberCert::issue(&cluster, key.public().into(), "", 0, 0), 1 << 30);
+        let cert = MemberCert::issue(&cluster, key.public().into(), "", 0, 0);
+        let capacity = 1 << 30;
         let (generation, life, addresses, software, left, leaving, full, fill) = Default::default();
         let record = MemberRecord { cert, generation, life, addresses, capacity, left, leaving, full, fill, software };
         table.add_record(record.sign(&key));
@@ -41,7 +42,8 @@ pub(super) struct Club {
 
 impl Club {
     pub(super) fn open(folder: &Path) -> Self {
-        let (ids, now) = (Vec::from_iter(TABLE.electors()), Instant::now());
+        let ids = Vec::from_iter(TABLE.electors());
+        let now = Instant::now();
         let view = View::new(ids[0], &TABLE, Arc::new(TABLE.ring()), ids.iter().map(|node| (*node, now)).collect());
         let inventory = Inventory::open(folder, 1);
         inventory.follow(&view, &[VAULT], Vec::new());
@@ -52,7 +54,8 @@ impl Club {
     /// The count, after these nodes have answered.
     pub(super) fn count(&self, answering: impl IntoIterator<Item = usize>) -> Count {
         for node in answering.into_iter().map(|node| self.ids[node]) {
-            let (cursor, sweeps) = (Cursor { run: 1, next: 0 }, BTreeMap::new());
+            let cursor = Cursor { run: 1, next: 0 };
+            let sweeps = BTreeMap::new();
             let answered = Answered { cursor, sweeps, compared: Instant::now(), is_partial: false };
             let question = self.inventory.begin(&self.view, &node);
             question.inspect(|question| _ = self.inventory.end(&node, question, Some(answered)));
@@ -79,7 +82,8 @@ pub fn parse_inventory(folder: &Path, parts: &[(u8, &[u8])]) -> bool {
     use super::holdings::{decode, encode};
     use super::{Enrolled, StripeId};
 
-    let (club, mut reports) = (Club::open(folder), Vec::new());
+    let club = Club::open(folder);
+    let mut reports = Vec::new();
     club.inventory.list(TAG, &[Enrolled { stripe: StripeId([5; 32]), sweep: 0, bytes: 1000 }]);
     let mut take = |kind: u8, bytes: &[u8]| match usize::from(kind % 8) {
         6 => club.inventory.decode_rows(bytes, &Vec::from_iter((0..6).map(Some))).is_ok(),

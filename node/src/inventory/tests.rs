@@ -54,7 +54,8 @@ fn holding(prefix: Prefix, indices: &[u8]) -> Holding {
 #[test]
 fn the_book_is_as_documented_and_damage_costs_only_its_line() {
     let folder = tempfile::tempdir().unwrap();
-    let (open, file) = (|| Club::open(folder.path()), folder.path().join("rolls"));
+    let open = || Club::open(folder.path());
+    let file = folder.path().join("rolls");
     let club = open();
     club.inventory.list(TAG, &[enrolled(1, 3)]);
     let fields = [&[7; 8][..], &[1; 32], &3u64.to_le_bytes(), &[2, 1, 0, 0]].concat();
@@ -108,7 +109,8 @@ fn a_stripe_counts_once_it_is_listed_or_placed_and_until_it_is_swept() {
 #[test]
 fn a_comparison_replaces_only_its_ranges_and_then_the_sums_agree() {
     let folder = tempfile::tempdir().unwrap();
-    let (club, scheme) = (Club::open(folder.path()), Scheme::new(2, 2).unwrap());
+    let club = Club::open(folder.path());
+    let scheme = Scheme::new(2, 2).unwrap();
     let all = Vec::from_iter((0..1000).map(|number| u64::MAX / 1000 * number));
     club.hear(1, all.iter().map(|prefix| holding(*prefix, &[1])).collect(), &[]);
     let bounds = Vec::from_iter(bounds(&club.inventory.ranges(&club.ids[1], &[TAG], 0)));
@@ -126,7 +128,8 @@ fn a_comparison_replaces_only_its_ranges_and_then_the_sums_agree() {
 #[test]
 fn the_holders_outlast_a_restart_but_count_only_after_their_answer() {
     let folder = tempfile::tempdir().unwrap();
-    let (club, file) = (Club::open(folder.path()), folder.path().join("holders"));
+    let club = Club::open(folder.path());
+    let file = folder.path().join("holders");
     club.inventory.list(TAG, &[enrolled(5, 0)]);
     club.holds(1, 5, &[0]);
     club.holds(4, 5, &[1, 3]);

@@ -95,7 +95,8 @@ impl Vault {
         let mut page: Vec<_> = self.stripes.from(first).take(limit + 1).collect();
         let next = page.drain(limit.min(page.len())..).next().map(|(next, _)| next);
         for (prefix, mut stripe) in page {
-            let (is_dropped, held) = (self.drops(prefix, stripe.sweep), stripe.class.shards.len());
+            let is_dropped = self.drops(prefix, stripe.sweep);
+            let held = stripe.class.shards.len();
             stripe.class.shards.retain(|shard| keep(shard.node));
             if stripe.class.shards.len() == held && is_dropped == (stripe.class.need == Need::Dropped) {
                 continue;

@@ -104,7 +104,8 @@ mod tests {
     #[test]
     fn a_clock_is_wrong_until_it_is_set_right() {
         const DAY: u64 = 86_400_000;
-        let (clocks, began) = (Clocks::default(), Instant::now());
+        let clocks = Clocks::default();
+        let began = Instant::now();
         // `seconds` after the start, on a clock that is `ahead` milliseconds fast.
         let at = |seconds: u64, ahead: u64| Moment {
             running: began + Duration::from_secs(seconds),

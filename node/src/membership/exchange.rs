@@ -113,7 +113,8 @@ pub async fn with(
 ) -> Result<(), CallError> {
     let linked = || endpoint.is_connected(node.into()).then(|| Peer { key: node.into(), addresses: Vec::new() });
     let Some(peer) = membership.view().peer(&node).or_else(linked) else { return Ok(()) };
-    let (mut sync, mut turn) = (TableSync::new(news), None);
+    let mut sync = TableSync::new(news);
+    let mut turn = None;
     loop {
         let view = membership.view();
         let call = request::Kind::Members(sync.call(view.digest, view.marks().to_vec()));
@@ -201,7 +202,8 @@ pub async fn run((membership, swim, endpoint, mut rng): Parts, mut stop: watch::
             () = tokio::time::sleep_until(wake) => {}
             _ = changes.changed(), if !changed => continue,
         }
-        let (view, began) = (membership.view(), membership.now());
+        let view = membership.view();
+        let began = membership.now();
         let up: Vec<NodeId> = view.others_up().collect();
         alone.look(up.is_empty() && others(&view).next().is_some());
         uninformed_since = if membership.is_informed() { None } else { uninformed_since.or(Some(Instant::now())) };
@@ -217,7 +219,10 @@ pub async fn run((membership, swim, endpoint, mut rng): Parts, mut stop: watch::
         let news = changed.then(|| view.table.news_to(told.digest.as_bytes(), told.marks()));
         told = view.clone();
         let exchanges = partners.into_iter().map(|node| {
-            let (membership, swim, endpoint, news) = (&membership, &swim, &endpoint, news.clone());
+            let membership = &membership;
+            let swim = &swim;
+            let endpoint = &endpoint;
+            let news = news.clone();
             async move {
                 let exchanged = with(membership, swim, endpoint, node, news).await;
                 exchanged.inspect_err(|error| tracing::debug!(with = %node.short(), %error, "no exchange of members"))

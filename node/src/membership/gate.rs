@@ -262,7 +262,8 @@ mod tests {
 
     #[test]
     fn a_dismissed_delegate_lets_nobody_else_in() {
-        let (gate, delegate) = (gate(), key(7));
+        let gate = gate();
+        let delegate = key(7);
         let table = || gate.membership.view().table.clone();
         gate.membership.merge(&table().delegation(&key(1), delegate.public().into()));
         let mandate = table().mandate(&delegate.public().into()).cloned();

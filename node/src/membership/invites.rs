@@ -192,7 +192,8 @@ impl Invites {
     pub(crate) fn terms(&self, mark: Mark, now_s: u64) -> Result<(String, u64), wire::Error> {
         let invites = self.invites.lock();
         let part = |kind| invites.iter().find(|it| it.mark == mark && it.kind == kind).ok_or_else(unknown);
-        let (node, vault) = (part(InviteKind::Node)?, part(InviteKind::Vault)?);
+        let node = part(InviteKind::Node)?;
+        let vault = part(InviteKind::Vault)?;
         vault
             .check_open(&invites, now_s)
             .map(|()| (node.zone_given().unwrap_or_else(|| node.zone.clone()), vault.bytes))
@@ -285,7 +286,8 @@ fn decode(bytes: &[u8]) -> Result<Vec<Invite>, DecodeError> {
             _ => (InviteKind::Node, None),
         };
         let zone = decoder.text("zone", potluck_proto::cert::ZONE_LIMIT)?.to_string();
-        let (bytes, expires_s) = (decoder.u64("bytes")?, decoder.u64("expiry")?);
+        let bytes = decoder.u64("bytes")?;
+        let expires_s = decoder.u64("expiry")?;
         let redeemed = match decoder.u8("redeemed")? {
             0 => None,
             _ => Some((decoder.id("key")?, decoder.bytes("certificate", CERT_LIMIT)?.to_vec())),
@@ -334,7 +336,8 @@ mod tests {
         let redeem = |invites: &Invites, mark, kind, key| {
             invites.redeem(mark, kind, key, 0, |_, _| vec![7]).map_err(|error| error.code())
         };
-        let (invites, key) = (Invites::open(folder.path()).unwrap(), PublicKey([3; 32]));
+        let invites = Invites::open(folder.path()).unwrap();
+        let key = PublicKey([3; 32]);
         invites.add(&[halves(mark), halves(other)].concat(), 0).unwrap();
         redeem(&invites, mark, InviteKind::Node, key).unwrap();
         invites.use_up(mark).unwrap();
@@ -367,7 +370,8 @@ mod tests {
     #[test]
     fn a_successors_invite_admits_one_node_and_no_other_vault_however_often_it_is_asked_for() {
         let folder = tempfile::tempdir().unwrap();
-        let (invites, mark) = (Invites::open(folder.path()).unwrap(), Mark::of_name(PublicKey([1; 32])));
+        let invites = Invites::open(folder.path()).unwrap();
+        let mark = Mark::of_name(PublicKey([1; 32]));
         let cert = VaultCert::issue(&potluck_proto::key::SecretKey::from_seed(&[0; 32]), VaultId([2; 32]), 0, 0);
         let ask = |now_s| invites.add_successor(Invite::new(mark, InviteKind::Node, "", 0, now_s + 1), &cert, now_s);
         let redeem = |kind, key| invites.redeem(mark, kind, PublicKey([key; 32]), 5, |_, _| vec![7]).is_ok();

@@ -180,7 +180,8 @@ mod tests {
 
     #[test]
     fn another_invite_raises_a_limit_and_changes_nothing_else() {
-        let (cluster, node) = (SecretKey::from_seed(&[1; 32]), NodeId([2; 32]));
+        let cluster = SecretKey::from_seed(&[1; 32]);
+        let node = NodeId([2; 32]);
         let cert = |zone, limit| MemberCert::issue(&cluster, node, zone, limit, 0);
         for (limit, old, more) in
             [(2, 1, true), (1, 1, false), (1, 2, false), (0, 9, true), (9, 0, false), (0, 0, false)]

@@ -122,7 +122,8 @@ mod tests {
 
     #[test]
     fn what_two_say_is_believed_until_others_say_otherwise() {
-        let (outside, ip) = (Outside::default(), |last| IpAddr::from([203, 0, 113, last]));
+        let outside = Outside::default();
+        let ip = |last| IpAddr::from([203, 0, 113, last]);
         let say = |node: u8, last| outside.heard(NodeId([node; 32]), ip(last));
         say(1, 7);
         say(1, 7);

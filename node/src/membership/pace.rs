@@ -56,7 +56,8 @@ mod tests {
 
     #[test]
     fn at_once_then_at_growing_intervals_until_it_was_quiet() {
-        let (mut pace, mut now) = (Pace::new(Duration::from_secs(10)), Instant::now());
+        let mut pace = Pace::new(Duration::from_secs(10));
+        let mut now = Instant::now();
         for expected in [0, 1, 2, 4, 8, 16, 32, 60, 60] {
             let wait = pace.wait(now, 1.0);
             assert_eq!(wait, Duration::from_secs(expected));

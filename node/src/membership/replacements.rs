@@ -38,7 +38,8 @@ fn given_up(table: &MemberTable) -> impl Iterator<Item = (NodeId, u64)> {
 }
 
 fn declare(membership: &Membership, key: Option<&SecretKey>) {
-    let (view, now_ms) = (membership.view(), (membership.clock)());
+    let view = membership.view();
+    let now_ms = (membership.clock)();
     let table = &view.table;
     for (node, generation) in given_up(table).filter(|(node, _)| !view.is_up(node)) {
         let is_witness = || witnesses(&node, table.members().map(|record| record.node())).contains(&view.me);

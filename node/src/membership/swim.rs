@@ -275,10 +275,14 @@ impl Swim {
         let mut rng = StdRng::seed_from_u64(seed);
         let foca = Foca::new(Life::new(view.me, life), config(1), StdRng::from_rng(&mut rng), PostcardCodec);
         let probes = Arc::new(Semaphore::new(PROBES));
-        let (doubts, effects) = (Arc::default(), Effects::default());
+        let doubts = Arc::default();
+        let effects = Effects::default();
         let SwimQueue(input, handle) = queue;
-        let (size, refute_at, pace) = (1, None, Pace::new(TOLD_AGAIN));
-        let (heard, look_at) = (BTreeMap::new(), Instant::now() + UNHEARD_LOOK);
+        let size = 1;
+        let refute_at = None;
+        let pace = Pace::new(TOLD_AGAIN);
+        let heard = BTreeMap::new();
+        let look_at = Instant::now() + UNHEARD_LOOK;
         Self {
             foca,
             input,
@@ -344,7 +348,8 @@ impl Swim {
                 let sender = PostcardCodec.decode_header(&data[..]).map(|header: foca::Header<Life>| header.src);
                 match sender {
                     Ok(sender) if sender.node == from.0 => {
-                        let (members, view) = (read_members(&data), self.membership.view());
+                        let members = read_members(&data);
+                        let view = self.membership.view();
                         let recorded = |life: &Life| view.table.record(&NodeId(life.node)).map(|record| record.life);
                         if recorded(&sender).is_none() {
                             self.membership.unrecorded.send_replace(Some(from));
@@ -547,8 +552,12 @@ impl Swim {
                 return;
             }
         }
-        let (membership, endpoint, probes) = (self.membership.clone(), self.endpoint.clone(), self.probes.clone());
-        let (doubts, handle, spread) = (self.doubts.clone(), self.handle.clone(), PROBE_SPREAD * self.size);
+        let membership = self.membership.clone();
+        let endpoint = self.endpoint.clone();
+        let probes = self.probes.clone();
+        let doubts = self.doubts.clone();
+        let handle = self.handle.clone();
+        let spread = PROBE_SPREAD * self.size;
         let wait = spread.mul_f64(self.rng.random());
         tokio::spawn(async move {
             tokio::time::sleep(wait).await;
@@ -616,7 +625,9 @@ fn says_goodbye(members: &[Member<Life>], sender: &Life) -> bool {
 
 /// A gossip datagram with only the `wanted` member updates.
 fn only(data: &[u8], wanted: impl Fn(&Member<Life>) -> bool) -> Bytes {
-    let (mut rest, mut kept, mut count) = (data, Vec::with_capacity(data.len()), 0);
+    let mut rest = data;
+    let mut kept = Vec::with_capacity(data.len());
+    let mut count = 0;
     let header: Result<foca::Header<Life>, _> = PostcardCodec.decode_header(&mut rest);
     let header_len = data.len() - rest.len();
     let said = header.ok().and_then(|_| rest.try_get_u16().ok()).unwrap_or(0);
@@ -685,7 +696,8 @@ mod tests {
             dst: Life::new(node, 3),
             message: foca::Message::Gossip,
         };
-        let (mut data, said) = (Vec::new(), [Member::alive(renewed), Member::down(Life::new(sender, 1))]);
+        let mut data = Vec::new();
+        let said = [Member::alive(renewed), Member::down(Life::new(sender, 1))];
         PostcardCodec.encode_header(&header, &mut data).unwrap();
         data.put_u16(2);
         said.iter().for_each(|member| PostcardCodec.encode_member(member, &mut data).unwrap());

@@ -146,7 +146,8 @@ async fn serve_within(
         routes = routes.route(path, get(move || async move { ([(header::CONTENT_TYPE, kind)], text) }));
     }
     for (path, kind, report) in REPORTS {
-        let (page, access) = (page.clone(), access.clone());
+        let page = page.clone();
+        let access = access.clone();
         let answer = move |ConnectInfo(line): ConnectInfo<Line>, headers: HeaderMap| async move {
             if let Err(refusal) = access.admit(&line.caller(), &headers) {
                 return refusal.response(format!("{}\n", why(refusal)));

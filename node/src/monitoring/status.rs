@@ -121,7 +121,8 @@ impl Core {
     #[must_use]
     pub fn status(&self) -> wire::StatusReply {
         let view = self.membership.view();
-        let (usage, stats) = (self.store.usage(), self.store.stats());
+        let usage = self.store.usage();
+        let stats = self.store.stats();
         let (counts, survey_age_ms, survey_outdated) = match &*self.surveyed() {
             Some(survey) => {
                 let age = survey.ended.elapsed().as_millis() as u64;
@@ -129,7 +130,8 @@ impl Core {
             }
             None => (Counts { unknown: usage.shards, ..Counts::default() }, u64::MAX, true),
         };
-        let (progress, count) = (self.repair.progress.borrow().clone(), counting::count(self, &view));
+        let progress = self.repair.progress.borrow().clone();
+        let count = counting::count(self, &view);
         let (mut margin, roll_call) = as_released(&count, &view);
         let repair_rate = self.repair.speed.lock().rate(&self.config);
         let repair_bytes = progress.as_ref().map_or(0, |progress| progress.repair_bytes);

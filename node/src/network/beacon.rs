@@ -67,7 +67,8 @@ impl Drop for Responder {
 }
 
 async fn show(beacon: &Beacon, salt: u64) -> Result<(), mdns_sd::Error> {
-    let (cluster, listening) = (beacon.membership.view().table.cluster(), beacon.endpoint.local_address());
+    let cluster = beacon.membership.view().table.cluster();
+    let listening = beacon.endpoint.local_address();
     let own = tag(cluster, salt);
     let responder = Responder(ServiceDaemon::new()?);
     responder.0.disable_interface(vec![IfKind::LoopbackV4, IfKind::LoopbackV6])?;
@@ -130,7 +131,8 @@ mod tests {
 
     #[test]
     fn only_its_cluster_knows_a_tag() {
-        let (ours, theirs) = (ClusterId([1; 32]), ClusterId([2; 32]));
+        let ours = ClusterId([1; 32]);
+        let theirs = ClusterId([2; 32]);
         assert!(is_tagged(ours, &format!("{}.{SERVICE}", tag(ours, 7))));
         assert_ne!(tag(ours, 7)[16..], tag(ours, 8)[16..]);
         for name in [&tag(theirs, 7), &tag(ours, 7)[..31], "", "000000000000000ü"] {

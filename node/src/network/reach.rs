@@ -55,7 +55,8 @@ pub(crate) async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
 }
 
 async fn keep(core: &Core) {
-    let (mut views, mut kept) = (core.membership.watch(), Vec::new());
+    let mut views = core.membership.watch();
+    let mut kept = Vec::new();
     let mut told = None;
     views.mark_changed();
     loop {
@@ -66,7 +67,8 @@ async fn keep(core: &Core) {
             tell(core);
         }
         kept.iter().for_each(|peer| core.endpoint.hold(peer));
-        let (stats, metrics) = (core.endpoint.stats(), &core.metrics);
+        let stats = core.endpoint.stats();
+        let metrics = &core.metrics;
         metrics.relayed_bytes.inc_by(stats.relayed_bytes - metrics.relayed_bytes.get());
         metrics.relay_drops.inc_by(stats.relay_drops - metrics.relay_drops.get());
         sleep(TICK).await;
@@ -92,7 +94,9 @@ fn go_betweens(view: &View) -> impl Iterator<Item = NodeId> {
 }
 
 async fn examine_now_and_then(core: &Arc<Core>) {
-    let (mut before, mut pause, mut next) = (None, PAUSE.0, Instant::now());
+    let mut before = None;
+    let mut pause = PAUSE.0;
+    let mut next = Instant::now();
     loop {
         // New addresses or more witnesses may change the verdict. A changed verdict is rechecked soon.
         let view = core.membership.view();
@@ -166,7 +170,8 @@ pub(crate) async fn tell_addresses(core: &Arc<Core>) {
 
 fn tell(core: &Core) {
     let view = core.membership.view();
-    let (name, names) = (core.config.name.clone(), core.config.names.clone());
+    let name = core.config.name.clone();
+    let names = core.config.names.clone();
     let has_nothing_to_say =
         is_local(core) && name.is_none() && names.is_empty() && view.table.whereabouts(&view.me).is_none();
     // Two processes with one key would supersede each other forever.

@@ -37,7 +37,8 @@ const SAY_AGAIN: Duration = Duration::from_secs(600);
 /// Reports and supersedes records of this node that this process did not sign, until `stop` is set.
 pub async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
     let mut changes = core.membership.watch();
-    let (mut pace, mut rng) = (Pace::new(QUIET), core.rng());
+    let mut pace = Pace::new(QUIET);
+    let mut rng = core.rng();
     let mut said: Option<(Vec<SocketAddr>, Instant)> = None;
     loop {
         tokio::select! {
@@ -46,7 +47,8 @@ pub async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
             _ = changes.changed() => {}
             () = core.membership.outlived() => {}
         }
-        let (rival, outlived) = (core.membership.rival(), core.membership.take_outlived());
+        let rival = core.membership.rival();
+        let outlived = core.membership.take_outlived();
         if rival.is_none() && !outlived {
             continue;
         }

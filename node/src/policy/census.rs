@@ -92,7 +92,9 @@ impl Census {
             place.entry(me).or_default().insert(shard.index);
         }
         let complete = held.iter().any(|shard| shard.complete);
-        let (claim, homes, arrives_until) = (Claim::Unknown, BTreeSet::new(), None);
+        let claim = Claim::Unknown;
+        let homes = BTreeSet::new();
+        let arrives_until = None;
         Some(Self {
             scheme,
             len,

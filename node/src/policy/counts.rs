@@ -79,7 +79,8 @@ mod tests {
 
     #[test]
     fn what_stripes_lack_is_summed_by_reason_until_the_first_is_repaired() {
-        let (now, mut counts) = (Instant::now(), Counts::default());
+        let now = Instant::now();
+        let mut counts = Counts::default();
         let lack = |reason, seconds: Option<u64>| Lack {
             reason,
             bytes: 100,

@@ -54,7 +54,8 @@ mod tests {
     #[test]
     fn what_is_claimed_in_vain_is_rebuilt_elsewhere() {
         let nodes: Vec<NodeId> = (1..=5).map(|number| NodeId([number; 32])).collect();
-        let (up, held) = (nodes.iter().copied().collect(), |index: usize| BTreeSet::from([index]));
+        let up = nodes.iter().copied().collect();
+        let held = |index: usize| BTreeSet::from([index]);
         let mut census = Census {
             scheme: Scheme::new(2, 2).unwrap(),
             len: 1,
@@ -84,7 +85,8 @@ mod tests {
 
     #[test]
     fn a_claim_counts_for_nothing_until_it_is_proved_and_memory_is_bounded() {
-        let (failed_audits, node) = (FailedAudits::default(), NodeId([7; 32]));
+        let failed_audits = FailedAudits::default();
+        let node = NodeId([7; 32]);
         let stripe = |number: usize| {
             let mut id = [0; 32];
             id[..8].copy_from_slice(&(number as u64).to_be_bytes());

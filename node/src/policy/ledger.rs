@@ -145,7 +145,8 @@ impl Ledger {
 
     /// The work that is left on a node with so many `shards`.
     pub(crate) fn progress(&self, at: &Situation<'_>, shards: u64, is_interim: bool) -> Progress {
-        let (mut repairing_bytes, mut replaced) = (self.window.cost, BTreeSet::new());
+        let mut repairing_bytes = self.window.cost;
+        let mut replaced = BTreeSet::new();
         let readable = self.shortages.iter().filter(|(_, it)| it.judgement.condition < Condition::Unreadable);
         for (stripe, shortage) in readable {
             repairing_bytes += if shortage.is_due() && !self.malformed.contains(stripe) { shortage.bytes } else { 0 };
@@ -156,7 +157,8 @@ impl Ledger {
             }
             replaced.extend(given_up);
         }
-        let (repair_bytes, is_changing) = (self.repair_bytes(), self.has_short() || self.locations.has_doubts());
+        let repair_bytes = self.repair_bytes();
+        let is_changing = self.has_short() || self.locations.has_doubts();
         Progress { repair_bytes, repairing_bytes, replaced, is_changing, is_interim, shards, at: at.now }
     }
 
@@ -244,7 +246,8 @@ impl Ledger {
     pub fn begin_pass(&mut self, at: &Situation<'_>) -> bool {
         // A node whose exclusion ends counts as an arrival, since its shards were ignored.
         let up = &at.view.up.keys().copied().collect::<BTreeSet<_>>() - &at.scores.excluded();
-        let (arrived, gone) = (if self.up.is_empty() { BTreeSet::new() } else { &up - &self.up }, &self.up - &up);
+        let arrived = if self.up.is_empty() { BTreeSet::new() } else { &up - &self.up };
+        let gone = &self.up - &up;
         let has_room = up.iter().any(|node| at.view.table.takes_shards(node) && !self.view.table.takes_shards(node));
         let has_shrunk = self.view.ring.nodes().iter().any(|node| !at.view.ring.contains(node));
         let may_help = at.refusals.follow(&at.view.table, at.now) || has_room || has_shrunk || !arrived.is_empty();
@@ -306,7 +309,8 @@ impl Ledger {
             return false;
         }
         let Some(scheme) = self.locations.scheme(stripe) else { return false };
-        let (before, mut new) = (before.map(|ring| homes(ring, stripe, scheme)), homes(&view.ring, stripe, scheme));
+        let before = before.map(|ring| homes(ring, stripe, scheme));
+        let mut new = homes(&view.ring, stripe, scheme);
         new.retain(|home| {
             let is_new = self.arrivals.contains(home) || before.as_ref().is_some_and(|homes| !homes.contains(home));
             is_new && *home != view.me && view.is_up(home) && !self.locations.holds(home, stripe)
@@ -340,8 +344,8 @@ impl Ledger {
         if self.shortages.keys().all(|stripe| self.locations.gone(stripe) == 0) {
             self.locations.losers.clear();
         }
-        let (mut counts, mut own) =
-            (Counts { malformed: self.malformed.len() as u64, ..self.pass.counts }, Counts::default());
+        let mut counts = Counts { malformed: self.malformed.len() as u64, ..self.pass.counts };
+        let mut own = Counts::default();
         for lack in self.shortages.values().flat_map(|shortage| &shortage.lack) {
             counts.lacks(lack);
             own.lacks(lack);

@@ -67,7 +67,8 @@ impl SourceLines {
 
     /// Ends a request, of which so many bytes have `arrived`.
     pub(crate) fn end(&mut self, fetch: ShardFetch, arrived: u64, now: Instant) {
-        let (now, arrived) = (self.scaled(now), arrived.min(fetch.bytes));
+        let now = self.scaled(now);
+        let arrived = arrived.min(fetch.bytes);
         self.estimates.entry(fetch.node).and_modify(|line| line.ended(fetch.bytes, arrived, now));
     }
 

@@ -249,7 +249,8 @@ impl Locations {
             let last = before.places.iter().find(|place| place.index == gone.index)?.holder;
             Some(if last == GONE { before.loser } else { last })
         });
-        let (was_whole, loser) = (before.is_some_and(|before| before.was_whole), loser.unwrap_or(UNKNOWN));
+        let was_whole = before.is_some_and(|before| before.was_whole);
+        let loser = loser.unwrap_or(UNKNOWN);
         self.stripes.insert(stripe, Stripe { scheme, len, was_whole, loser, places });
         self.doubts.remove(&stripe);
     }
@@ -444,7 +445,9 @@ impl Locations {
     pub fn judge(&self, stripe: &StripeId, nap: Duration, now: Instant) -> Option<Judgement> {
         let known = self.stripes.get(stripe).filter(|_| !self.doubts.contains_key(stripe))?;
         // Every pass judges every stripe, so this makes do with one lookup.
-        let (mut first, mut there, mut asleep) = (None, 0, 0);
+        let mut first = None;
+        let mut there = 0;
+        let mut asleep = 0;
         for (place, holder) in known.places.iter().filter_map(|place| Some((place, self.holder_at(place)?))) {
             if holder.standing == Standing::There && !place.is_stale {
                 first.get_or_insert(holder.node);

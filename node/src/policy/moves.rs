@@ -130,7 +130,8 @@ impl Placement<'_> {
     /// Whether a copy stays although its `home` has the shard. A home that was lately away for long enough to have its
     /// shards rebuilt may well be again. The copy needs a disk that is half empty, and must not count against a quota.
     fn stays_for(&self, home: &NodeId) -> bool {
-        let (Self { at, census, .. }, table) = (self, &self.at.view.table);
+        let Self { at, census, .. } = self;
+        let table = &self.at.view.table;
         at.scores.was_away_for(home, at.config.repair_lazy_after)
             && table.record(&at.view.me).is_some_and(|record| record.used() < record.capacity / 2)
             && !table.vaults().any(|cert| cert.quota() > 0 && VaultTag::from(&cert.vault()) == census.vault)
@@ -139,7 +140,8 @@ impl Placement<'_> {
     /// Where each shard goes when this node leaves: home if possible, otherwise to a node without any of the stripe.
     /// A vetted node comes before a new one.
     pub(crate) fn departure(&self) -> Vec<(usize, Handoff)> {
-        let (me, walk) = (self.at.view.me, self.at.walk(self.stripe, self.census.scheme));
+        let me = self.at.view.me;
+        let walk = self.at.walk(self.stripe, self.census.scheme);
         let facts = self.census.facts(&walk, self.up);
         let assignment = plan::assignment(&facts);
         let mut others = plan::holders(&facts);
@@ -217,7 +219,8 @@ impl Placement<'_> {
 
     /// The shards that may go when this node holds more than it offers.
     pub(crate) fn reliefs(&self) -> Vec<(Relief, StripeId, usize)> {
-        let (Self { at, up, stripe, census }, view) = (self, &self.at.view);
+        let Self { at, up, stripe, census } = self;
+        let view = &self.at.view;
         // Walking as if this node were away keeps the zones within their cap.
         let present = view.ring.present(|node| *node != view.me && up.contains(node));
         let others = view.ring.walk_stripe(stripe, census.scheme).among(&present);
@@ -240,7 +243,8 @@ impl Placement<'_> {
 
     /// Drops the shards that no node is likely to take from `to_rebuild`, and puts the best targets first.
     pub(crate) fn choose_targets(&self, to_rebuild: &mut Vec<(usize, Vec<NodeId>)>, is_slow: impl Fn(&NodeId) -> bool) {
-        let (view, k) = (&self.at.view, self.census.scheme.k());
+        let view = &self.at.view;
+        let k = self.census.scheme.k();
         let needs_vetted = view.has_elders() && self.census.live.keys().filter(|it| view.is_vetted(it)).count() <= k;
         for (_, targets) in to_rebuild.iter_mut() {
             targets.retain(self.takers(Trust::Suspect));
@@ -257,7 +261,8 @@ impl Placement<'_> {
     /// Whether a repair only stands in for a home that is away, while the stripe has a shard to spare. That must not
     /// fill the other disks, or one large machine's holiday would stop everybody's backups.
     pub(crate) fn is_precaution(&self) -> bool {
-        let (view, scheme) = (&self.at.view, self.census.scheme);
+        let view = &self.at.view;
+        let scheme = self.census.scheme;
         let homes = view.ring.walk_stripe(self.stripe, scheme).take(scheme.n());
         let walk = self.at.walk(self.stripe, scheme);
         homes.iter().any(|home| !view.is_up(home))
@@ -266,7 +271,8 @@ impl Placement<'_> {
 
     /// The nodes to tell when a shard has moved: the other holders and the homes.
     pub(crate) fn audience(&self) -> BTreeSet<NodeId> {
-        let (view, scheme) = (&self.at.view, self.census.scheme);
+        let view = &self.at.view;
+        let scheme = self.census.scheme;
         let homes = view.ring.walk_stripe(self.stripe, scheme).take(scheme.n());
         let nodes = homes.into_iter().chain(self.census.live.keys().copied());
         nodes.filter(|node| *node != view.me && view.is_up(node)).collect()

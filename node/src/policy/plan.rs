@@ -140,7 +140,8 @@ pub fn assignment(facts: &StripeFacts<'_>) -> Assignment {
 pub fn holders(facts: &StripeFacts<'_>) -> Vec<(NodeId, usize)> {
     let live = live_up(facts);
     let mut most = spread(facts.scheme.n(), &live);
-    let (mut found, mut holders) = (BTreeSet::new(), Vec::new());
+    let mut found = BTreeSet::new();
+    let mut holders = Vec::new();
     for node in in_turn(facts.walk, live.keys().copied()) {
         if let Some(index) = live[&node].iter().find(|index| !found.contains(*index)) {
             found.insert(*index);
@@ -167,7 +168,8 @@ fn live_up<'a>(facts: &StripeFacts<'a>) -> BTreeMap<NodeId, &'a BTreeSet<usize>>
 /// Plans one stripe's repair.
 #[must_use]
 pub fn plan(facts: &StripeFacts<'_>) -> Plan {
-    let (n, k) = (facts.scheme.n(), facts.scheme.k());
+    let n = facts.scheme.n();
+    let k = facts.scheme.k();
     let live_up = live_up(facts);
     let reachable: BTreeSet<usize> = live_up.values().flat_map(|held| held.iter().copied()).collect();
     let up_on_ring: Vec<NodeId> = facts.walk.iter().copied().filter(|node| facts.up.contains(node)).collect();
@@ -375,7 +377,8 @@ pub fn surplus_by(assignment: &Assignment, facts: &StripeFacts<'_>, me: NodeId) 
 /// Whether `me` can drop this copy without shrinking the matching. The home may also hold the only copy of another
 /// index and count for that one. The dropped shard would then be rebuilt at once.
 pub(super) fn is_spare(facts: &StripeFacts<'_>, me: NodeId, index: usize) -> bool {
-    let (n, mut live) = (facts.scheme.n(), live_up(facts));
+    let n = facts.scheme.n();
+    let mut live = live_up(facts);
     let most = spread(n, &live).len();
     let Some(mine) = live.get_mut(&me) else { return true };
     let others = *mine - &BTreeSet::from([index]);

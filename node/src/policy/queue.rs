@@ -56,7 +56,8 @@ impl Queue {
 
     /// Takes the most urgent stripe, and further ones while their total cost is within `most` bytes.
     pub fn take(&mut self, most: u64) -> Vec<StripeId> {
-        let (mut taken, mut sum) = (Vec::new(), 0);
+        let mut taken = Vec::new();
+        let mut sum = 0;
         while taken.len() < TOGETHER
             && let Some(first) = self.order.first_entry()
             && (taken.is_empty() || sum + *first.get() <= most)

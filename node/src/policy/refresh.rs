@@ -66,7 +66,8 @@ mod tests {
 
     #[test]
     fn the_first_holder_asks_about_each_stripe_once_a_lap_and_the_others_once_in_some() {
-        let (interval, begin) = (Duration::from_secs(60), Instant::now());
+        let interval = Duration::from_secs(60);
+        let begin = Instant::now();
         let lost_after = interval * REFRESHES * 20;
         let mut refresh = Refresh::default();
         let stripes = [1, 77, 128, 255].map(|byte| StripeId([byte; 32]));

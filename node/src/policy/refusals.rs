@@ -212,9 +212,11 @@ mod tests {
 
     #[test]
     fn who_refuses_is_left_alone_for_twice_as_long_each_time() {
-        let (refusals, began) = (Refusals::default(), Instant::now());
+        let refusals = Refusals::default();
+        let began = Instant::now();
         let table = MemberTable::new(ClusterId([1; 32]));
-        let (mut now, mut times) = (began, 0);
+        let mut now = began;
+        let mut times = 0;
         while now < began + Duration::from_secs(86_400) {
             if !refusals.of(tag(7), 100, now).has(&node(1)) {
                 refusals.add(node(1), Refused::Room { len: 100 }, &table, now);
@@ -230,7 +232,8 @@ mod tests {
 
     #[test]
     fn what_some_refuse_for_a_quota_all_do() {
-        let (refusals, now) = (Refusals::default(), Instant::now());
+        let refusals = Refusals::default();
+        let now = Instant::now();
         let table = MemberTable::new(ClusterId([1; 32]));
         for number in 1..=3 {
             assert!(!refusals.of(tag(7), 1, now).has(&node(9)));
@@ -245,20 +248,24 @@ mod tests {
     #[test]
     fn it_is_over_when_a_node_has_more_room_or_begins_anew() {
         let mut rng = StdRng::seed_from_u64(3);
-        let (cluster, key) = (SecretKey::generate(&mut rng), SecretKey::generate(&mut rng));
+        let cluster = SecretKey::generate(&mut rng);
+        let key = SecretKey::generate(&mut rng);
         let id = NodeId::from(key.public());
         let mut table = MemberTable::new(cluster.public().into());
         let mut generation = 0;
         let mut tell = |table: &mut MemberTable, life, capacity, fill, full| {
             generation += 1;
             let cert = MemberCert::issue(&cluster, id, "a", 0, 0);
-            let (addresses, software) = (Vec::new(), String::new());
-            let (left, leaving) = (false, false);
+            let addresses = Vec::new();
+            let software = String::new();
+            let left = false;
+            let leaving = false;
             let record =
                 MemberRecord { cert, generation, life, addresses, capacity, left, leaving, full, fill, software };
             assert!(table.add_record(record.sign(&key)));
         };
-        let (refusals, now) = (Refusals::default(), Instant::now());
+        let refusals = Refusals::default();
+        let now = Instant::now();
         for (after, helps) in [
             ((1, 100, 9, false), false),
             ((1, 100, 10, true), false),

@@ -40,11 +40,13 @@ pub(crate) fn places(last_ms: u64, now_ms: u64) -> [Range<u64>; 2] {
     let longest = (2 * shift::ONE_IN * INTERVAL).as_millis() as u64;
     let last_ms = last_ms.clamp(now_ms.saturating_sub(longest), now_ms);
     let place = |ms: u64| {
-        let (cycle, within) = (CYCLE.as_millis(), u128::from(ms) % CYCLE.as_millis());
+        let cycle = CYCLE.as_millis();
+        let within = u128::from(ms) % CYCLE.as_millis();
         // Below 2^64, as `within` is below `cycle`.
         ((within << 64) / cycle) as u64
     };
-    let (from, to) = (place(last_ms), place(now_ms));
+    let from = place(last_ms);
+    let to = place(now_ms);
     if from <= to { [from..to, 0..0] } else { [from..u64::MAX, 0..to] }
 }
 
@@ -64,7 +66,8 @@ mod tests {
     #[test]
     fn every_place_has_its_turn_once_in_a_cycle() {
         let cycle = CYCLE.as_millis() as u64;
-        let (mut now, mut next) = (5 * cycle, 0);
+        let mut now = 5 * cycle;
+        let mut next = 0;
         while now < 6 * cycle {
             let last = now;
             now = (now + INTERVAL.as_millis() as u64 + now % 977).min(6 * cycle);

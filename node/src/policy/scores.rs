@@ -223,7 +223,8 @@ impl Scores {
     pub(crate) fn merit(&self, node: &NodeId, owes_proof: bool, usual: f64) -> f64 {
         let peers = self.peers.lock();
         let Some(peer) = peers.get(node) else { return CREDIT };
-        let ((there, away), audits) = (peer.seen(), peer.passed + peer.failed);
+        let (there, away) = peer.seen();
+        let audits = peer.passed + peer.failed;
         let unseen = WINDOWS_MIN.saturating_sub(there + away) as f64;
         let served = (there as f64 / usual).min((there + away) as f64);
         let uptime = (served + CREDIT * unseen) / (there + away).max(WINDOWS_MIN) as f64;
@@ -237,7 +238,8 @@ impl Scores {
 
     /// Whether a peer was away for about this long at a stretch, within the time that is [`REMEMBERED`].
     pub(super) fn was_away_for(&self, node: &NodeId, time: Duration) -> bool {
-        let (peers, mut run) = (self.peers.lock(), Duration::ZERO);
+        let peers = self.peers.lock();
+        let mut run = Duration::ZERO;
         peers.get(node).into_iter().flat_map(|peer| &peer.past).any(|window| {
             run = if *window == Window::Away { run + WINDOW } else { Duration::ZERO };
             run >= time.max(WINDOW)
@@ -336,8 +338,11 @@ fn decode(bytes: &[u8]) -> Result<Scores, DecodeError> {
     let mut peers = BTreeMap::new();
     for _ in 0..decoder.count("peers", PEERS_LIMIT)? {
         let node = decoder.id("node")?;
-        let (passed, failed) = (decoder.u32("passed")?, decoder.u32("failed")?);
-        let (window, looks, there) = (decoder.u64("window")?, decoder.u32("looks")?, decoder.u32("there")?);
+        let passed = decoder.u32("passed")?;
+        let failed = decoder.u32("failed")?;
+        let window = decoder.u64("window")?;
+        let looks = decoder.u32("looks")?;
+        let there = decoder.u32("there")?;
         let past = decoder.bytes("past windows", WINDOWS)?.iter().map(|window| match window {
             1 => Window::Away,
             2 => Window::There,
@@ -347,7 +352,8 @@ fn decode(bytes: &[u8]) -> Result<Scores, DecodeError> {
         let past = past.collect();
         let absence =
             Absence { generation: decoder.u64("generation")?, time: Duration::from_secs(decoder.u64("absence")?) };
-        let (passed, failed) = (f64::from(passed) / 1000.0, f64::from(failed) / 1000.0);
+        let passed = f64::from(passed) / 1000.0;
+        let failed = f64::from(failed) / 1000.0;
         peers.insert(node, Peer { passed, failed, window, looks, there, past, absence, evaded: None });
     }
     let checked_ms = if version < 3 { 0 } else { decoder.u64("last check")? };
@@ -363,7 +369,8 @@ mod tests {
 
     #[test]
     fn an_offer_earns_by_uptime_and_proof() {
-        let (scores, [good, sleepy, failing, empty]) = (Scores::default(), [1, 2, 3, 4].map(|id| NodeId([id; 32])));
+        let scores = Scores::default();
+        let [good, sleepy, failing, empty] = [1, 2, 3, 4].map(|id| NodeId([id; 32]));
         assert_eq!(scores.merit(&good, true, 1.0), CREDIT);
         for window in 0..=WINDOWS as u64 {
             let up = [(good, true), (sleepy, window % 4 == 0), (failing, true), (empty, true)];
@@ -421,7 +428,8 @@ mod tests {
 
     #[test]
     fn who_never_proves_anything_is_excluded_also_if_he_only_does_not_answer() {
-        let (scores, begin) = (Scores::default(), Instant::now());
+        let scores = Scores::default();
+        let begin = Instant::now();
         let evade = |minutes: Range<u64>| {
             minutes.for_each(|minute| scores.evaded(PEER, begin + Duration::from_secs(60 * minute)));
             scores.trust(&PEER)
@@ -478,7 +486,8 @@ mod tests {
         let bytes = std::fs::read(folder.path().join(FILE)).unwrap();
         let of_version_2 = decode(&[&[2, 0], &bytes[2..bytes.len() - 8]].concat()).unwrap();
         assert_eq!((of_version_2.absences(), of_version_2.checked_ms()), (away, None));
-        let (mut read, written) = (read.peers.lock()[&PEER].clone(), scores.peers.lock()[&PEER].clone());
+        let mut read = read.peers.lock()[&PEER].clone();
+        let written = scores.peers.lock()[&PEER].clone();
         assert!((read.failed - written.failed).abs() < 1e-3);
         read.failed = written.failed;
         assert_eq!(read, written);

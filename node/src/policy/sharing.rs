@@ -73,7 +73,9 @@ mod tests {
 
     #[test]
     fn one_of_equals_rebuilds_and_a_slow_or_late_one_is_overtaken() {
-        let (awaited, began, seconds) = (Awaited::default(), Instant::now(), Duration::from_secs);
+        let awaited = Awaited::default();
+        let began = Instant::now();
+        let seconds = Duration::from_secs;
         let assign = |stripe, node, takes, after| {
             awaited.assign((StripeId([stripe; 32]), 0), NodeId([node; 32]), seconds(takes), began + seconds(after))
         };

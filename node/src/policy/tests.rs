@@ -78,11 +78,13 @@ impl World {
             };
             assert!(table.add_record(record.sign(&key)));
         }
-        let (ring, now) = (Arc::new(table.ring()), Instant::now());
+        let ring = Arc::new(table.ring());
+        let now = Instant::now();
         let walk: Vec<NodeId> = ring.walk_stripe(&STRIPE, scheme()).iter().collect();
         let view = Arc::new(View::new(walk[me], &table, ring, walk.iter().map(|node| (*node, now)).collect()));
         let (scores, refusals, silent, wiped, looks) = Default::default();
-        let (config, held) = (Settings::defaults().finish("data".into()).unwrap(), (0..6).zip(0..).collect());
+        let config = Settings::defaults().finish("data".into()).unwrap();
+        let held = (0..6).zip(0..).collect();
         let ledger = Ledger::new(view.clone());
         (Self { walk, view, scores, refusals, config, now, held, complete: true, silent, wiped, looks }, ledger)
     }
@@ -128,7 +130,8 @@ impl World {
     }
 
     fn mine(&self) -> Held {
-        let (index, vault) = (self.held[&self.place(&self.view.me)] as usize, VaultTag::default());
+        let index = self.held[&self.place(&self.view.me)] as usize;
+        let vault = VaultTag::default();
         Held {
             index,
             state: ShardState::Live,
@@ -141,7 +144,8 @@ impl World {
     }
 
     fn answers(&mut self, ledger: &Ledger, cause: Cause) -> Answers {
-        let (me, scheme) = (self.view.me, scheme());
+        let me = self.view.me;
+        let scheme = scheme();
         let mut census = Census::new(me, &[self.mine()], false).unwrap();
         let asked = ledger.whom(&self.at(), &STRIPE, scheme, cause);
         let others = self.places(&(&asked & &self.view.others_up().collect()));

@@ -172,7 +172,8 @@ pub async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
             _ = stop.wait_for(|stop| *stop) => return,
             () = tokio::time::sleep(interval) => {}
         }
-        let (view, passed) = (core.membership.view(), core.uptime().saturating_sub(last));
+        let view = core.membership.view();
+        let passed = core.uptime().saturating_sub(last);
         last += passed;
         for node in absences.follow(&Seen::of(&view, (core.clock)()), passed, lost_after) {
             let Some(record) = view.table.record(&node) else { continue };
@@ -228,7 +229,8 @@ mod tests {
 
     #[test]
     fn who_dies_is_called_lost_however_many_were_before() {
-        let (mut ring, mut witness) = (Ring::new(60), Absences::default());
+        let mut ring = Ring::new(60);
+        let mut witness = Absences::default();
         for week in 0..50 {
             ring.die(week);
             ring.hours(&mut witness, 7 * 24);
@@ -238,7 +240,8 @@ mod tests {
 
     #[test]
     fn of_many_that_go_at_once_a_tenth_is_called_lost_in_a_day() {
-        let (mut ring, mut witness) = (Ring::new(30), Absences::default());
+        let mut ring = Ring::new(30);
+        let mut witness = Absences::default();
         (0..12).for_each(|number| ring.die(number));
         ring.hours(&mut witness, 3 * 24 + 1);
         assert_eq!(ring.lost.len(), 3);
@@ -268,7 +271,8 @@ mod tests {
 
     #[test]
     fn who_is_called_lost_by_others_is_called_so_by_this_one_too() {
-        let (mut witness, node) = (Absences::default(), NodeId([1; 32]));
+        let mut witness = Absences::default();
+        let node = NodeId([1; 32]);
         let away = BTreeMap::from([(node, 1)]);
         let seen = Seen { away, lost: BTreeSet::from([node]), ring: 9, reaches_most: true, now_ms: 0 };
         assert_eq!(witness.follow(&seen, HOUR, LOST_AFTER), [node]);
@@ -277,7 +281,8 @@ mod tests {
 
     #[test]
     fn a_witness_that_runs_three_hours_a_day_counts_by_date() {
-        let (mut ring, mut witness) = (Ring::new(8), Absences::default());
+        let mut ring = Ring::new(8);
+        let mut witness = Absences::default();
         ring.die(3);
         for day in 0..4 {
             assert!(ring.lost.is_empty(), "day {day}");
@@ -290,7 +295,8 @@ mod tests {
 
     #[test]
     fn a_witness_that_was_off_for_long_first_waits_for_news() {
-        let (mut ring, mut witness) = (Ring::new(8), Absences::default());
+        let mut ring = Ring::new(8);
+        let mut witness = Absences::default();
         ring.die(3);
         ring.hours(&mut witness, 2);
         ring.now_ms += 9000 * HOUR.as_millis() as u64;

@@ -44,21 +44,25 @@ const DISTRUST: u32 = 16;
 pub async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
     core.metrics.loop_started(Loop::Audit, core.uptime());
     let mut rng = core.rng();
-    let (mut last_ms, mut written) = (shift::working_ms((core.clock)()), Instant::now());
+    let mut last_ms = shift::working_ms((core.clock)());
+    let mut written = Instant::now();
     loop {
         tokio::select! {
             biased;
             _ = stop.wait_for(|stop| *stop) => return,
             () = tokio::time::sleep(INTERVAL) => {}
         }
-        let (began, now_ms) = (Instant::now(), shift::working_ms((core.clock)()));
+        let began = Instant::now();
+        let now_ms = shift::working_ms((core.clock)());
         let due = due(&core, std::mem::replace(&mut last_ms, now_ms), now_ms, &mut rng);
         let new = new_stripes(&core, StripeId(rng.random()));
         let view = core.membership.view();
         let members = view.table.electors().filter(|node| *node != view.me);
         core.scores.saw(members.map(|node| (node, view.is_up(&node))), core.running_ms());
-        let (doubted, mut failing) = (core.scores.doubted(), core.scores.failing());
-        let (others, mut left) = (view.others_up().count().max(1), DOUBTED);
+        let doubted = core.scores.doubted();
+        let mut failing = core.scores.failing();
+        let others = view.others_up().count().max(1);
+        let mut left = DOUBTED;
         if !rng.random_bool(f64::min(DOUBTERS as f64 / others as f64, 1.0)) {
             failing.clear();
         }

@@ -66,7 +66,8 @@ pub(super) async fn challenge_by(
     let began = Instant::now();
     let result = match core.endpoint.call(&peer, call, Vec::new(), CALL_DEADLINE).await {
         Ok((reply::Kind::ProveShard(proof), _)) => {
-            let (root, len) = (header.shards.get(index), u64::from(header.shard_len));
+            let root = header.shards.get(index);
+            let len = u64::from(header.shard_len);
             let proved = root.is_some_and(|root| proves(root, len, offset, &proof.chunk, &proof.siblings));
             if proved { AuditResult::Passed } else { AuditResult::Failed }
         }

@@ -37,10 +37,13 @@ impl Told {
 
 /// Gives this node's shards of the stripes to others. Returns the nodes whose holdings changed.
 pub(super) async fn hand_on(core: &Arc<Core>, found: &Assessed) -> NodesByStripe {
-    let (view, mut told, mut moved) = (&found.view, Told::default(), NodesByStripe::new());
+    let view = &found.view;
+    let mut told = Told::default();
+    let mut moved = NodesByStripe::new();
     // A leave can be called off at any moment.
     for &stripe in found.stripes.keys().take_while(|_| core.leaving()) {
-        let (changed, mut taken) = (moved.entry(stripe).or_default(), BTreeSet::new());
+        let changed = moved.entry(stripe).or_default();
+        let mut taken = BTreeSet::new();
         for (index, handoff) in found.placement(&core.situation(), &stripe).departure() {
             match handoff {
                 Handoff::Drop { keeper, is_home } => {

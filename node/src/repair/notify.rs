@@ -29,7 +29,8 @@ pub(super) async fn moved_after_looks(
     ledger: &mut Ledger,
     changes: Vec<(&Assessed, StripeId, BTreeSet<NodeId>)>,
 ) {
-    let (at, mut news) = (core.situation(), BTreeMap::<NodeId, Vec<wire::Moved>>::new());
+    let at = core.situation();
+    let mut news = BTreeMap::<NodeId, Vec<wire::Moved>>::new();
     for (found, stripe, changed) in changes.into_iter().filter(|(.., changed)| !changed.is_empty()) {
         let nodes = changed.iter().map(|node| Bytes::copy_from_slice(node.as_bytes())).collect();
         let told = wire::Moved { stripe: Bytes::copy_from_slice(stripe.as_bytes()), nodes };
@@ -45,7 +46,8 @@ pub(super) async fn moved_after_looks(
 
 /// Tells the other holders that this node has lost its live shards of these stripes.
 pub(super) async fn lost(core: &Core, ledger: &Ledger, stripes: &[StripeId]) {
-    let (at, mut alerts) = (core.situation(), Vec::new());
+    let at = core.situation();
+    let mut alerts = Vec::new();
     for stripe in stripes {
         let alert = wire::Alert { stripe: Bytes::copy_from_slice(stripe.as_bytes()), moved: Vec::new() };
         let scheme = core.store.held(stripe).first().map(|held| held.scheme);

@@ -142,7 +142,9 @@ struct Round<'a> {
 
 impl Round<'_> {
     async fn repair(&self, stripe: StripeId, plan: Plan, changed: &mut BTreeSet<NodeId>) -> Outcome {
-        let (core, view, began) = (self.core, self.view, Instant::now());
+        let core = self.core;
+        let view = self.view;
+        let began = Instant::now();
         let mut outcome = Outcome::Whole;
         let mut to_rebuild = Vec::new();
         let urgent = matches!(plan.condition, Condition::AtRisk | Condition::Unreadable);
@@ -219,7 +221,9 @@ impl Round<'_> {
         wanted: &[usize],
         urgent: bool,
     ) -> Result<Vec<(usize, Bytes, BlockTree)>, Outcome> {
-        let (core, view, stripe) = (self.core, self.view, header.id());
+        let core = self.core;
+        let view = self.view;
+        let stripe = header.id();
         let mut wrong = BTreeSet::new();
         loop {
             let asked = Instant::now();
@@ -261,8 +265,12 @@ impl Round<'_> {
         began: Instant,
         changed: &mut BTreeSet<NodeId>,
     ) -> Outcome {
-        let (core, view, stripe) = (self.core, self.view, header.id());
-        let (mut outcome, mut taken, vault) = (Outcome::Whole, BTreeSet::new(), VaultTag::from(&header.vault));
+        let core = self.core;
+        let view = self.view;
+        let stripe = header.id();
+        let mut outcome = Outcome::Whole;
+        let mut taken = BTreeSet::new();
+        let vault = VaultTag::from(&header.vault);
         let is_precaution = self.found.placement(&core.situation(), &stripe).is_precaution();
         for ((index, shard, tree), (_, targets)) in shards.into_iter().zip(to_rebuild) {
             let mut placed = false;
@@ -320,7 +328,9 @@ async fn rebuild(
     siblings: &Arc<Vec<Sibling>>,
     wanted: &[usize],
 ) -> anyhow::Result<Option<Vec<(usize, Bytes, BlockTree)>>> {
-    let (header, siblings, wanted) = (header.clone(), siblings.clone(), wanted.to_vec());
+    let header = header.clone();
+    let siblings = siblings.clone();
+    let wanted = wanted.to_vec();
     let rebuilt = core.executor.run(move || {
         let present: Vec<(usize, &[u8])> = siblings.iter().map(|sibling| (sibling.index, &sibling.bytes[..])).collect();
         let mut shards: Vec<Buffer> = wanted.iter().map(|_| POOL.take(header.shard_len as usize)).collect();
@@ -354,7 +364,8 @@ pub(super) async fn is_whole_with(core: &Arc<Core>, view: &View, stripe: StripeI
 
 /// The node and index of each sibling that does not match its hash in the header.
 async fn unsound(core: &Arc<Core>, header: &Arc<SignedHeader>, siblings: &Arc<Vec<Sibling>>) -> Vec<(NodeId, usize)> {
-    let (header, siblings) = (header.clone(), siblings.clone());
+    let header = header.clone();
+    let siblings = siblings.clone();
     let checked = core.executor.run(move || {
         let wrong = |sibling: &&Sibling| *blake3::hash(&sibling.bytes).as_bytes() != header.shards[sibling.index].0;
         siblings.iter().filter(wrong).map(|sibling| (sibling.node, sibling.index)).collect()
@@ -379,7 +390,10 @@ async fn place(core: &Arc<Core>, view: &View, slow: &Slow, piece: Piece<'_>, tar
     // The receiver must know which sweeps the shard outlives.
     let sweep = core.sweeps.touched(&header.id());
     if target == view.me {
-        let (shared, header, shard, tree) = (core.clone(), header.clone(), shard.clone(), tree.clone());
+        let shared = core.clone();
+        let header = header.clone();
+        let shard = shard.clone();
+        let tree = tree.clone();
         let put = core.executor.run(move || shared.store.put(&header, index, &shard, &tree, sweep)).await;
         return match put {
             Ok(Ok(_)) => true,

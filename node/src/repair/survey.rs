@@ -62,7 +62,8 @@ struct Survey<'a> {
 
 /// Surveys and repairs until `stop` is set.
 pub async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
-    let (ledger, now) = (Ledger::new(core.membership.view()), Instant::now());
+    let ledger = Ledger::new(core.membership.view());
+    let now = Instant::now();
     let (running, ordered) = RunningRepairs::new();
     let mut survey = Survey {
         core: &core,
@@ -86,9 +87,11 @@ impl<'a> Survey<'a> {
     async fn run(&mut self) {
         let core = self.core;
         LOOPS.into_iter().for_each(|which| core.metrics.loop_started(which, core.uptime()));
-        let (mut views, mut view) = (core.membership.watch(), core.membership.view());
+        let mut views = core.membership.watch();
+        let mut view = core.membership.view();
         let mut next_pass = Instant::now() + GATHER;
-        let (mut soonest_pass, mut catch_up_due) = (next_pass, None);
+        let mut soonest_pass = next_pass;
+        let mut catch_up_due = None;
         loop {
             if self.has_moved && self.ledger.wants_more() {
                 next_pass = next_pass.min(Instant::now() + GATHER);
@@ -148,7 +151,8 @@ impl<'a> Survey<'a> {
 
     /// Tells the ledger which nodes are up and which shards have moved, and asks returned nodes for their lineage.
     async fn follow(&mut self) -> Situation<'a> {
-        let (core, at) = (self.core, self.core.situation());
+        let core = self.core;
+        let at = self.core.situation();
         for node in core.inventory.holders().into_iter().filter(|_| trusts_inventory(core)) {
             let generation = at.view.table.record(&node).map(|record| record.generation);
             self.ledger.locations.meet(node, || core.scores.away_since(&node, generation, at.now));
@@ -187,7 +191,8 @@ impl<'a> Survey<'a> {
 
     /// Puts the stripes that have lost a shard on the agenda. If this node has no other, it alerts the holders instead.
     async fn take_alerts(&mut self) {
-        let (core, now) = (self.core, Instant::now());
+        let core = self.core;
+        let now = Instant::now();
         let is_held = |stripe: &StripeId| live_indices(&core.store.held(stripe)).next().is_some();
         let (held, gone): (Vec<_>, Vec<_>) = core.alerts.take().into_iter().partition(is_held);
         held.into_iter().for_each(|stripe| self.ledger.agenda.add(stripe, now, Cause::Loss));
@@ -198,7 +203,8 @@ impl<'a> Survey<'a> {
 
     /// Asks about a batch of stripes and lets the ledger judge the answers.
     async fn look(&mut self, stripes: &[StripeId], cause: Cause) -> Assessed {
-        let (core, ledger) = (self.core, &mut self.ledger);
+        let core = self.core;
+        let ledger = &mut self.ledger;
         let at = core.situation();
         ledger.follow(&at, core.alerts.take_moved());
         let is_wanted = |stripe: &&StripeId| !core.sweeps.is_given_up(stripe, &core.store.held(stripe));

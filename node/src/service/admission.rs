@@ -116,7 +116,8 @@ pub(super) async fn invite(core: &Arc<Core>, mut call: admin::Invite) -> Result<
     call.zone = view.table.zone_of(&call.zone).into();
     let mut secret = [0; SECRET_LEN];
     core.rng().fill_bytes(&mut secret);
-    let (cluster, now_s) = (view.table.cluster(), (core.clock)() / 1000);
+    let cluster = view.table.cluster();
+    let now_s = (core.clock)() / 1000;
     let expires_s = now_s + call.valid_for_s.clamp(1, VALID_LIMIT_S);
     let part = |mark, kind| match kind {
         InviteKind::Node => {
@@ -152,7 +153,8 @@ fn short_token(view: &View, secret: [u8; SECRET_LEN]) -> ShortToken {
 /// Until another machine of that member runs, each request gets the same token. So it admits only one, however often
 /// it is asked for. It admits no further vault, which would have no quota.
 pub(super) async fn invite_successor(core: &Arc<Core>, vault: VaultId) -> Result<wire::AdminReply, wire::Error> {
-    let (view, now_ms) = (core.membership.view(), (core.clock)());
+    let view = core.membership.view();
+    let now_ms = (core.clock)();
     issuer(core, &view.table)?;
     view.table.check_room()?;
     let (former, cert) = view.table.to_succeed(&vault, now_ms).zip(view.table.vault(&vault)).ok_or_else(|| {
@@ -163,7 +165,8 @@ pub(super) async fn invite_successor(core: &Arc<Core>, vault: VaultId) -> Result
     let mut hasher = blake3::Hasher::new_derive_key("potluck 2027 successor 1 secret");
     hasher.update(&core.identity.key.seed()[..]).update(&machines.to_le_bytes()).update(zone.as_bytes());
     let token = short_token(&view, hasher.finalize().as_bytes().as_chunks().0[0]);
-    let (mark, now_s) = (Mark::of_name(token.name()), now_ms / 1000);
+    let mark = Mark::of_name(token.name());
+    let now_s = now_ms / 1000;
     let node = Invite::new(mark, InviteKind::Node, zone, former.cert.capacity_limit(), now_s + SUCCESSOR_VALID_S);
     let cert = cert.clone();
     let added = core.blocking(move |core| core.invites.add_successor(node, &cert, now_s));
@@ -221,7 +224,8 @@ pub(super) async fn claim(core: &Arc<Core>, caller: &Caller, call: wire::Claim) 
         }
         if claimed == Claimed::Preview {
             let terms = core.blocking(move |core| core.invites.terms(mark, (core.clock)() / 1000));
-            let ((zone, quota), table) = (terms.await.map_err(internal)??, view.table.for_newcomer(view.contacts()));
+            let (zone, quota) = terms.await.map_err(internal)??;
+            let table = view.table.for_newcomer(view.contacts());
             return Ok(reply::Kind::Redeemed(wire::Redeemed { table: Some(table), zone, quota, ..Default::default() }));
         }
         core.blocking(move |core| core.invites.use_up(mark)).await.map_err(internal)??;
@@ -253,7 +257,8 @@ async fn admit(
         _ => None,
     };
     let redeemed = core.blocking(move |core| {
-        let (view, now_ms) = (core.membership.view(), (core.clock)());
+        let view = core.membership.view();
+        let now_ms = (core.clock)();
         let issuer = issuer(core, &view.table)?;
         if kind == InviteKind::Node && view.table.record(&key.into()).is_none() {
             view.table.check_room()?;

@@ -72,7 +72,9 @@ pub(super) async fn answer(
     call: wire::LastBackups,
     may_tell: bool,
 ) -> Result<wire::LastBackupsReply, wire::Error> {
-    let (own, folder, now_ms) = (wire::id("vault", &call.vault)?, core.identity.folder.join(FOLDER), (core.clock)());
+    let own = wire::id("vault", &call.vault)?;
+    let folder = core.identity.folder.join(FOLDER);
+    let now_ms = (core.clock)();
     let vaults = Vec::from_iter(core.membership.view().table.vaults().map(|cert| cert.vault()).take(VAULTS));
     let all = core.blocking(move |_| {
         if may_tell && let Err(error) = note(&folder, &own, &call, now_ms) {

@@ -147,7 +147,8 @@ async fn declare(
 
 /// Lets a member invite, once every member can read its certificates.
 async fn delegate(core: &Arc<Core>, by: Authority<'_>, node: NodeId) -> Result<wire::AdminReply, wire::Error> {
-    let (key, view) = (by.key()?, core.membership.view());
+    let key = by.key()?;
+    let view = core.membership.view();
     if view.table.standing(&node) != Some(Standing::Member) {
         return Err(wire::Error::new(Code::NotFound, "that node is no member of this cluster"));
     }
@@ -168,7 +169,8 @@ async fn delegate(core: &Arc<Core>, by: Authority<'_>, node: NodeId) -> Result<w
 
 /// Vouches for a new member.
 async fn confirm(core: &Arc<Core>, by: Authority<'_>, node: NodeId) -> Result<wire::AdminReply, wire::Error> {
-    let (key, view) = (by.key()?, core.membership.view());
+    let key = by.key()?;
+    let view = core.membership.view();
     if view.table.standing(&node) != Some(Standing::Member) {
         return Err(wire::Error::new(Code::NotFound, "that node is no member of this cluster"));
     }
@@ -181,7 +183,8 @@ async fn confirm(core: &Arc<Core>, by: Authority<'_>, node: NodeId) -> Result<wi
 /// Takes the right to invite back. The nodes and vaults that this node knows of stay.
 async fn dismiss(core: &Arc<Core>, by: Authority<'_>, node: NodeId) -> Result<wire::AdminReply, wire::Error> {
     core.membership.informed().await;
-    let (key, view) = (by.key()?, core.membership.view());
+    let key = by.key()?;
+    let view = core.membership.view();
     if view.table.mandate(&node).is_none() {
         return Err(wire::Error::new(Code::BadRequest, "that node has no right to invite"));
     }
@@ -249,7 +252,9 @@ async fn choose_scheme(
 
 /// Says whose a vault is.
 async fn assign(core: &Arc<Core>, by: Authority<'_>, call: &admin::Assign) -> Result<wire::AdminReply, wire::Error> {
-    let (vault, node, view) = (wire::id("vault", &call.vault)?, wire::id("node", &call.node)?, core.membership.view());
+    let vault = wire::id("vault", &call.vault)?;
+    let node = wire::id("node", &call.node)?;
+    let view = core.membership.view();
     let record = view.table.vault(&vault).and(view.table.record(&node));
     let record = record.ok_or_else(|| wire::Error::new(Code::NotFound, "no such vault or node in this cluster"))?;
     let belongs = Ruling::Belongs(vault, Owner { zone: record.cert.zone().into(), node: Some(node) });

@@ -65,7 +65,8 @@ pub(crate) fn check(core: &Core, header: &SignedHeader, index: usize, by_node: b
     let balance = has_share.then(|| core.shares.balance(&header.vault)).flatten();
     let by_share = balance.map(|balance| account_by_share(core, header, balance));
     let Some(account) = by_share.or_else(|| account(core, header)) else { return Ok(Room::Within) };
-    let (vault, bytes) = (header.vault, u64::from(header.shard_len));
+    let vault = header.vault;
+    let bytes = u64::from(header.shard_len);
     if account.is_within(bytes) {
         if account.ground.is_some() {
             core.quotas.set_ground(vault, None);

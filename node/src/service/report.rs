@@ -15,7 +15,8 @@ const DEADLINE: Duration = Duration::from_secs(3);
 const SETTLING: Duration = Duration::from_secs(30);
 
 pub(super) async fn of(core: &Core, node: NodeId) -> wire::AdminReply {
-    let (view, mut answer) = (core.membership.view(), wire::AdminReply::default());
+    let view = core.membership.view();
+    let mut answer = wire::AdminReply::default();
     let call = request::Kind::Status(wire::Status::default());
     if let Some(peer) = view.peer(&node).filter(|_| view.is_up(&node) || core.uptime() < SETTLING)
         && let Ok((reply::Kind::Status(status), _)) = core.endpoint.call(&peer, call, Vec::new(), DEADLINE).await

@@ -53,7 +53,8 @@ pub(super) async fn answer(
         is_precaution: false,
     };
     let shards = work(core, move |_| code(&header, &data)).await?;
-    let (core, caller) = (core.clone(), caller.clone());
+    let core = core.clone();
+    let caller = caller.clone();
     let patience = Duration::from_millis(call.patience_ms.into());
     tokio::spawn(async move {
         let own = async {
@@ -85,7 +86,9 @@ fn read_targets(core: &Core, header: &SignedHeader, named: &[Bytes]) -> Result<V
     if named.len() != n || header.shard_len as usize > CODED_LIMIT / n {
         return Err(wire::Error::new(Code::BadRequest, "the stripe is too large, or has another number of shards"));
     }
-    let (view, mut seen, mut targets) = (core.membership.view(), BTreeSet::new(), Vec::new());
+    let view = core.membership.view();
+    let mut seen = BTreeSet::new();
+    let mut targets = Vec::new();
     for (index, node) in named.iter().enumerate().filter(|(_, node)| !node.is_empty()) {
         let node: NodeId = wire::id("target", node)?;
         // An older node would take the shard for a repair, which no quota binds.
@@ -99,7 +102,8 @@ fn read_targets(core: &Core, header: &SignedHeader, named: &[Bytes]) -> Result<V
 /// All shards of a stripe's data, checked against its header.
 fn code(header: &SignedHeader, data: &[u8]) -> Result<Vec<Bytes>, wire::Error> {
     let wrong = || wire::Error::new(Code::BadRequest, "the data does not match its header");
-    let (scheme, len) = (header.scheme, header.shard_len as usize);
+    let scheme = header.scheme;
+    let len = header.shard_len as usize;
     let mut all = vec![0; scheme.n() * len];
     let (front, parity) = all.split_at_mut(scheme.k() * len);
     front.get_mut(..data.len()).ok_or_else(wrong)?.copy_from_slice(data);
@@ -111,7 +115,9 @@ fn code(header: &SignedHeader, data: &[u8]) -> Result<Vec<Bytes>, wire::Error> {
 
 /// Returns once `bytes` will not have left within the device's `patience`. It then sends them itself, and sooner.
 async fn falls_behind(core: &Core, bytes: u64, patience: Duration) {
-    let (began, mut before, mut sent) = (Instant::now(), core.endpoint.delivered(), 0);
+    let began = Instant::now();
+    let mut before = core.endpoint.delivered();
+    let mut sent = 0;
     loop {
         sleep(LOOK).await;
         let delivered = core.endpoint.delivered();

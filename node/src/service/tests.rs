@@ -114,7 +114,8 @@ async fn a_device_is_told_nothing_of_another_vaults_stripes() {
     for caller in [device_of_vault(&key(3)), peer] {
         assert_eq!(shards::get(core, &caller, get.clone()).await.unwrap().payload.concat().len(), data.len());
         assert!(shards::check(core, &caller, check.clone()).await.unwrap().sound);
-        let (last, len) = (data.len() as u64 - 1, data.len() as u64);
+        let last = data.len() as u64 - 1;
+        let len = data.len() as u64;
         let proof = shards::prove(core, &caller, prove(last)).await.unwrap();
         assert!(potluck_proto::proof::proves(&header.shards[2], len, last, &proof.chunk, &proof.siblings));
         for behind in [len, u64::MAX] {

@@ -47,7 +47,8 @@ impl Rare {
     /// The lowest estimate, the mean and the highest. A value below [`Rare::NEGLIGIBLE`] is an upper bound.
     #[must_use]
     pub fn yearly_loss(&self) -> [f64; 3] {
-        let (first, last) = (self.tries.first().copied(), self.tries.last().copied());
+        let first = self.tries.first().copied();
+        let last = self.tries.last().copied();
         let mean = self.tries.iter().sum::<f64>() / self.tries.len().max(1) as f64;
         [first.unwrap_or(0.0), mean, last.unwrap_or(0.0)]
     }
@@ -74,7 +75,8 @@ impl Model {
         let (Churn::Random { lifetime: Some(lifetime), .. }, None) = (&self.churn, self.spoils_after) else {
             return Err(ModelError::NoChance);
         };
-        let (next, found) = (AtomicU64::new(0), Mutex::new(Vec::new()));
+        let next = AtomicU64::new(0);
+        let found = Mutex::new(Vec::new());
         let cores = std::thread::available_parallelism().map_or(1, |cores| cores.get() as u64);
         std::thread::scope(|scope| {
             for _ in 0..cores.min(TRIES) {
@@ -108,7 +110,8 @@ fn estimate(model: &Model, lifetime: Duration, futures: usize) -> f64 {
         // Speed deaths up so that the next one comes about when repair finishes.
         let haste = (1.0 / ((model.scheme.n() - gone) as f64 * rate * repaired_in)).max(1.0);
         let weights: f64 = struck.iter().map(|struck| struck.weight).sum();
-        let (mut further, mut sum) = (Vec::new(), 0.0);
+        let mut further = Vec::new();
+        let mut sum = 0.0;
         for _ in 0..futures {
             let mut lot = rng.random_range(0.0..1.0) * weights;
             let chosen = struck.iter().find(|struck| {
@@ -132,7 +135,9 @@ fn estimate(model: &Model, lifetime: Duration, futures: usize) -> f64 {
 /// Runs the model once. Returns a sample of the moments when a stripe lost its first shard, how often that happens per
 /// stripe in the model's time, and the median seconds until repair.
 fn first_step<'a>(model: &'a Model, room: usize, rng: &mut StdRng) -> (Vec<Struck<'a>>, f64, f64) {
-    let (mut world, mut kept, mut count) = (World::new(model), Vec::new(), 0);
+    let mut world = World::new(model);
+    let mut kept = Vec::new();
+    let mut count = 0;
     let time = model.time.as_secs_f64();
     let mut passed = time;
     world.begin();
@@ -163,7 +168,8 @@ impl<'a> Struck<'a> {
     /// Runs until the stripe has lost more than `gone` shards; `None` if it is repaired first or the time is up.
     /// Holders die at `haste` times `rate`, which is per second.
     fn another_future(&self, gone: usize, seed: u64, haste: f64, rate: f64) -> Option<Struck<'a>> {
-        let (began, doomed) = (self.world.now(), self.world.holders());
+        let began = self.world.now();
+        let doomed = self.world.holders();
         let mut world = self.world.anew(seed, &doomed, haste);
         // It may have lost two at once.
         while world.gone() <= gone {

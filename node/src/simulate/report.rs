@@ -105,7 +105,8 @@ impl Report {
     /// assumes independent losses, so the interval is too narrow if many stripes share their nodes.
     #[must_use]
     pub fn yearly_loss(&self) -> [f64; 3] {
-        let (lost, years) = (self.lost_stripes as f64, self.stripe_seconds / YEAR);
+        let lost = self.lost_stripes as f64;
+        let years = self.stripe_seconds / YEAR;
         // Exact bounds for a Poisson mean, from the chi-squared distribution (Garwood, 1936).
         let least = if lost == 0.0 { 0.0 } else { chi_squared(2.0 * lost, -1.96) / 2.0 };
         let greatest = chi_squared(2.0 * lost + 2.0, 1.96) / 2.0;

@@ -37,7 +37,8 @@ fn without_repair_as_many_stripes_are_lost_as_the_binomial_says() {
     let lifetime = (365 * DAY).div_f64(-(0.9_f64.ln()));
     let churn = random(0.0, DAY, Some(lifetime));
     // The number of lost nodes varies and affects all stripes alike, so average over several runs.
-    let (mut lost, mut deaths) = (0.0, 0.0);
+    let mut lost = 0.0;
+    let mut deaths = 0.0;
     const RUNS: u64 = 8;
     for seed in 0..RUNS {
         let report = Model { seed, budget: 0, files: 300, ..model("4+2", 1000, churn.clone()) }.run().unwrap();
@@ -70,7 +71,8 @@ fn repair_keeps_what_would_be_lost() {
     // Half of the nodes die within a year, one after another.
     let churn = random(0.2, DAY / 3, Some(520 * DAY));
     let with = |budget, files| Model { budget, files, ..model("4+6", 100, churn.clone()) }.run().unwrap();
-    let (repaired, left) = (with(20_000_000, 3), with(0, 40));
+    let repaired = with(20_000_000, 3);
+    let left = with(0, 40);
     assert!(left.lost_stripes > 10, "{}", left.lost_stripes);
     assert_eq!(repaired.lost_stripes, 0);
     assert!(repaired.times.quantile(0.5) > 0.0 && repaired.repaired > 0.0 && repaired.rebalanced > 0.0);
@@ -104,7 +106,8 @@ fn who_has_lost_what_he_holds_in_silence_is_found_out_before_it_matters() {
 fn a_small_budget_makes_repair_slow() {
     let churn = random(0.0, DAY, Some(300 * DAY));
     let with = |budget| Model { budget, stored: 1 << 40, files: 8, ..model("4+6", 50, churn.clone()) }.run().unwrap();
-    let (slow, fast) = (with(2_000_000), with(200_000_000));
+    let slow = with(2_000_000);
+    let fast = with(200_000_000);
     assert!(slow.times.quantile(0.9) > 10.0 * fast.times.quantile(0.9));
 }
 

@@ -60,7 +60,8 @@ impl Trace {
     /// Reads `NODE BEGIN END` lines, also as saved by a spreadsheet. Times are seconds from any origin. Headings above
     /// the first session, empty rows, empty sessions and comments are skipped. Names are case-insensitive.
     pub fn parse(text: &Text) -> Result<Self, TraceError> {
-        let (mut nodes, mut heading) = (BTreeMap::<String, Vec<(u64, u64)>>::new(), None);
+        let mut nodes = BTreeMap::<String, Vec<(u64, u64)>>::new();
+        let mut heading = None;
         let mut spellings = BTreeMap::new();
         for line in text.lines() {
             let text = String::from_utf8_lossy(line.bytes);
@@ -89,7 +90,8 @@ impl Trace {
             of_node.sort_unstable();
             let mut sessions: Vec<(u64, u64)> = Vec::new();
             for (begin, end) in of_node {
-                let (begin, end) = (begin - first, end - first);
+                let begin = begin - first;
+                let end = end - first;
                 match sessions.last_mut() {
                     Some(last) if begin <= last.1 => last.1 = last.1.max(end),
                     _ => sessions.push((begin, end)),
@@ -162,7 +164,8 @@ fn session<'a>(line: &'a str, separators: &[char]) -> Option<(&'a str, (u64, u64
     let mut fields = line.split(separators).map(bare).filter(|field| !field.is_empty());
     let name = fields.next()?;
     let mut time = || decimal(fields.next()?).ok().filter(|time| *time < TIME_LIMIT).map(|time| time as u64);
-    let (begin, end) = (time()?, time()?);
+    let begin = time()?;
+    let end = time()?;
     (begin <= end && fields.next().is_none_or(|more| more.starts_with('#'))).then_some((name, (begin, end)))
 }
 

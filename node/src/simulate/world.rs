@@ -244,7 +244,8 @@ impl<'a> World<'a> {
         };
         match &self.model.churn {
             Churn::Random { away, lifetime, .. } => {
-                let (away, lifetime) = (*away, *lifetime);
+                let away = *away;
+                let lifetime = *lifetime;
                 node.up = !self.rng.random_bool(away);
                 if let Some(lifetime) = lifetime {
                     self.live(number, lifetime.as_secs_f64());
@@ -271,7 +272,8 @@ impl<'a> World<'a> {
     }
 
     fn next_turn(&mut self, number: usize) {
-        let (up, sessions) = (self.nodes[number].up, self.nodes[number].sessions);
+        let up = self.nodes[number].up;
+        let sessions = self.nodes[number].sessions;
         let next = match &self.model.churn {
             Churn::Random { away, .. } if *away == 0.0 => return,
             Churn::Random { away, absence, .. } => {
@@ -353,7 +355,8 @@ impl<'a> World<'a> {
 
     /// Puts the sample on the first nodes of each walk that are up, as a client does.
     fn store(&mut self) {
-        let (model, scheme) = (self.model, self.model.scheme);
+        let model = self.model;
+        let scheme = self.model.scheme;
         let count = model.files * model.stripes;
         self.files.resize_with(model.files, File::default);
         let in_sample = (count * scheme.n()) as f64 * model.shard_len() as f64;
@@ -365,7 +368,9 @@ impl<'a> World<'a> {
             let nodes = walk.among(&self.present).iter().chain(away).map(|node| number_of(&node)).take(scheme.n());
             let shards: Vec<Shard> = nodes.zip(0..).map(|(node, index)| Shard { node, index, trash: None }).collect();
             shards.iter().for_each(|shard| self.nodes[shard.node].held.push(number));
-            let (lacking, unreadable, look) = (None, None, None);
+            let lacking = None;
+            let unreadable = None;
+            let look = None;
             self.stripes.push(Stripe { id, shards, gone: 0, lacking, unreadable, look, taken: false, lost: false });
             self.judge(number);
         }
@@ -373,18 +378,24 @@ impl<'a> World<'a> {
 
     /// Reassesses a stripe after one of its nodes has changed.
     fn judge(&mut self, number: usize) {
-        let (scheme, now, nap) = (self.model.scheme, self.now, self.patience(number));
+        let scheme = self.model.scheme;
+        let now = self.now;
+        let nap = self.patience(number);
         let stripe = &mut self.stripes[number];
         if stripe.lost {
             return;
         }
         // Bit sets, since a scheme has at most 128 shards. Repair goes by the nodes' claims.
-        let (mut there, mut said, mut asleep, mut anywhere) = (0_u128, 0_u128, 0_u128, 0_u128);
+        let mut there = 0_u128;
+        let mut said = 0_u128;
+        let mut asleep = 0_u128;
+        let mut anywhere = 0_u128;
         // When repair stops waiting for the first sleeper.
         let mut wake = None;
         for shard in &stripe.shards {
             let node = &self.nodes[shard.node];
-            let (live, sound) = (node.up && shard.trash.is_none(), node.spoiled.is_none());
+            let live = node.up && shard.trash.is_none();
+            let sound = node.spoiled.is_none();
             anywhere |= u128::from(node.gone.is_none() && sound) << shard.index;
             said |= u128::from(live) << shard.index;
             there |= u128::from(live && sound) << shard.index;
@@ -393,7 +404,8 @@ impl<'a> World<'a> {
                 wake = Some(wake.unwrap_or(u64::MAX).min(node.since + nap));
             }
         }
-        let (reachable, said_to_be) = (there.count_ones() as usize, said.count_ones() as usize);
+        let reachable = there.count_ones() as usize;
+        let said_to_be = said.count_ones() as usize;
         let gone = scheme.n() - anywhere.count_ones() as usize;
         if std::mem::replace(&mut stripe.gone, gone) == 0 && gone > 0 {
             self.struck.push(number);
@@ -583,7 +595,8 @@ impl<'a> World<'a> {
 
     /// Calls `look` with the facts that polling the nodes would give.
     fn with_facts<T>(&self, number: usize, look: impl FnOnce(&StripeFacts<'_>) -> T) -> T {
-        let (stripe, scheme) = (&self.stripes[number], self.model.scheme);
+        let stripe = &self.stripes[number];
+        let scheme = self.model.scheme;
         let [walk, stand_ins] = self.walk(number);
         let walked_up = walk.iter().filter(|node| self.nodes[number_of(node)].up);
         let mut up: BTreeSet<NodeId> = walked_up.chain(&stand_ins).copied().collect();

@@ -281,7 +281,8 @@ impl SegmentStore {
     #[must_use]
     pub fn stats(&self) -> Stats {
         let table = lock(&self.table);
-        let (segments, checkpoint) = (table.segments(), lock(&self.checkpoint));
+        let segments = table.segments();
+        let checkpoint = lock(&self.checkpoint);
         let indexed = |segment: &&u64| {
             checkpoint.listed.contains(segment) || self.index.as_ref().is_some_and(|index| index.covers(**segment))
         };
@@ -302,7 +303,8 @@ impl SegmentStore {
         let active = self.log.active();
         let segments: BTreeSet<u64> = lock(&self.table).segments().keys().copied().collect();
         let left: Vec<u64> = {
-            let (unindexed, checkpoint) = (lock(&self.unindexed), lock(&self.checkpoint));
+            let unindexed = lock(&self.unindexed);
+            let checkpoint = lock(&self.checkpoint);
             // Both are in order, so one pass finds the few that the checkpoint lacks.
             let left = segments.difference(&checkpoint.listed).copied();
             left.filter(|it| active != Some(*it) && !index.covers(*it) && !unindexed.contains(it)).collect()

@@ -40,7 +40,8 @@ struct Segment(Mutex<File>);
 
 impl DiskFile for Segment {
     fn read_at(&self, range: Range<u64>) -> io::Result<Bytes> {
-        let (mut file, mut bytes) = (self.0.lock(), Vec::new());
+        let mut file = self.0.lock();
+        let mut bytes = Vec::new();
         file.seek(SeekFrom::Start(range.start))?;
         (&mut *file).take(range.end.saturating_sub(range.start)).read_to_end(&mut bytes).map(|_| bytes.into())
     }
@@ -106,12 +107,14 @@ fn newest<T>(mut records: Vec<(Arc<Path>, RecordHeader)>, decode: impl Fn(&[u8])
 
 /// Reads the lists of all segments, and tells `found` of the vault's shards.
 pub fn read(path: &Path, vault: VaultId, found: Found<'_>) -> Knowledge {
-    let (mut known, mut all) = (Knowledge::default(), Vec::from(folders(path)));
+    let mut known = Knowledge::default();
+    let mut all = Vec::from(folders(path));
     let further = all.iter().flat_map(|store| shelves::listed(store).unwrap_or_default());
     let (there, absent): (Vec<_>, _) = further.partition(|shelf| shelf.is_dir());
     all.extend(there);
     known.unread = absent;
-    let (mut replicas, mut tables) = (Vec::new(), Vec::new());
+    let mut replicas = Vec::new();
+    let mut tables = Vec::new();
     for (number, path) in all.iter().flat_map(|folder| segments_in(folder)) {
         let Some(records) = Segment::open(&path).and_then(|segment| segment.records(number)) else {
             known.unread.push(path.to_path_buf());

@@ -41,7 +41,9 @@ pub(crate) async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
 
 /// Acts on the current counts. Vaults already `given` to the trash since the start need no new scan.
 async fn look(core: &Arc<Core>, given: &mut BTreeSet<VaultId>) -> Result<(), StoreError> {
-    let (view, before, running_ms) = (core.membership.view(), core.endings.counts.lock().clone(), core.running_ms());
+    let view = core.membership.view();
+    let before = core.endings.counts.lock().clone();
+    let running_ms = core.running_ms();
     let (counts, over) = judge(stated(&view.table), &before, running_ms);
     let was_over = before.iter().filter(|(_, count)| count.left(running_ms).is_zero()).map(|(vault, _)| *vault);
     let back: BTreeSet<VaultId> = was_over.filter(|vault| !over.contains(vault)).collect();
@@ -89,7 +91,8 @@ async fn go_over(
     let mut tags: Vec<VaultTag> = vaults.iter().map(VaultTag::from).collect();
     // Shards stored by an older version have no tag. Only their header names the vault.
     tags.push(VaultTag::default());
-    let (mut after, mut done) = (None, 0);
+    let mut after = None;
+    let mut done = 0;
     loop {
         let mut stripes = core.store.stripes(after, BATCH);
         let Some(last) = stripes.last() else { return Ok(done) };

@@ -28,7 +28,8 @@ const INTERVAL: Duration = Duration::from_secs(60);
 
 /// Answers a reader of heads, with what the vault's charter and history add.
 pub(crate) async fn read_heads(core: &Arc<Core>, call: &wire::ReadHeads) -> Result<wire::HeadsReply, wire::Error> {
-    let (vault, history) = (wire::id("vault", &call.vault)?, &core.heads.history);
+    let vault = wire::id("vault", &call.vault)?;
+    let history = &core.heads.history;
     if call.history {
         let ripe = Some(core.sweeps.ripe(&vault));
         return Ok(wire::HeadsReply { history: history.with(&vault, Timeline::to_wire), ripe, ..Default::default() });

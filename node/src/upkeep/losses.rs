@@ -26,7 +26,9 @@ const RETRY: Duration = Duration::from_secs(1);
 
 /// Watches the store until `stop` is set.
 pub(crate) async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
-    let (mut announced, mut reported, mut folder) = (core.store.lineage(), BTreeSet::new(), Watch::default());
+    let mut announced = core.store.lineage();
+    let mut reported = BTreeSet::new();
+    let mut folder = Watch::default();
     let opened = Arc::new(OpenFolders::of(&core.identity.folder));
     let mut failures = 0;
     while rest(&mut stop, if failures > 0 { RETRY } else { INTERVAL }).await {

@@ -33,7 +33,8 @@ pub(crate) fn period(config: &Config, bytes: u64) -> Duration {
 
 /// Whether the shifts suffice to read so many `bytes` in time, with half of the budget.
 pub(super) fn fits_in_shifts(config: &Config, bytes: u64) -> bool {
-    let (time, rate) = (period(config, bytes), config.background_budget.min(RATE) / 2);
+    let time = period(config, bytes);
+    let rate = config.background_budget.min(RATE) / 2;
     time >= IN_SHIFTS && bytes <= (time / shift::ONE_IN).as_secs().saturating_mul(rate)
 }
 

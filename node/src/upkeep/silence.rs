@@ -75,14 +75,16 @@ pub(crate) async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
 }
 
 async fn follow(core: &Arc<Core>) {
-    let (folder, mut looked_ms) = (&core.identity.folder, 0_u64);
+    let folder = &core.identity.folder;
+    let mut looked_ms = 0_u64;
     let mut all: BTreeMap<String, Seen> = read(&folder.join(SEEN)).unwrap_or_else(|error| {
         tracing::warn!(%error, "the silence of watched vaults is counted anew");
         BTreeMap::new()
     });
     loop {
         tokio::time::sleep(TICK).await;
-        let (watches, now_ms) = (read::<Watch>(&folder.join(WATCHES)), (core.clock)());
+        let watches = read::<Watch>(&folder.join(WATCHES));
+        let now_ms = (core.clock)();
         let interval = watches.iter().flatten().map(|(_, watch)| watch.after_ms / 4).fold(LOOK_MS, u64::min);
         if now_ms.abs_diff(looked_ms) < interval {
             continue;
@@ -99,7 +101,8 @@ async fn follow(core: &Arc<Core>) {
             }
         }
         if all != before {
-            let (path, bytes) = (folder.join(SEEN), serde_json::to_vec(&all));
+            let path = folder.join(SEEN);
+            let bytes = serde_json::to_vec(&all);
             if let Err(error) = core.blocking(move |_| durable::replace(&path, &bytes?)).await.flatten() {
                 tracing::warn!(%error, "{SEEN} cannot be written");
             }
@@ -109,7 +112,8 @@ async fn follow(core: &Arc<Core>) {
 
 async fn look(core: &Arc<Core>, vault: VaultId, watch: &Watch, seen: &mut Seen) {
     let view = core.membership.view();
-    let (list, answers) = (view.head_list(&vault), history::ask_replicas(core, &view, vault).await);
+    let list = view.head_list(&vault);
+    let answers = history::ask_replicas(core, &view, vault).await;
     let could_miss_one = list.members().count() - answers.len() >= list.quorum();
     let heads = BTreeSet::from_iter(answers.into_iter().flat_map(|answer| answer.heads));
     let mut counters = BTreeMap::<u64, u64>::new();
@@ -150,7 +154,8 @@ mod tests {
 
     #[test]
     fn a_silence_is_told_once_a_week_and_an_older_answer_does_not_end_it() {
-        let (mut watch, mut seen) = (Watch { after_ms: 72 * LOOK_MS, notify: Targets::default() }, Seen::default());
+        let mut watch = Watch { after_ms: 72 * LOOK_MS, notify: Targets::default() };
+        let mut seen = Seen::default();
         watch.notify.webhook = "set".into();
         let mut told = Vec::new();
         for hour in 1..400 {

@@ -53,7 +53,8 @@ const LOOK_BYTES: usize = 4096;
 /// Looks for newer sweeps and carries them out, until `stop` is set.
 pub async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
     core.metrics.loop_started(Loop::Sweep, core.uptime());
-    let (mut rng, mut backoff) = (core.rng(), RETRY);
+    let mut rng = core.rng();
+    let mut backoff = RETRY;
     let mut next = Instant::now() + START.mul_f64(rng.random_range(0.5..1.5));
     if let Err(error) = recall(&core).await {
         tracing::error!(%error, "cannot determine which trashed shards are condemned");
@@ -71,7 +72,8 @@ pub async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
         let everything = began >= next;
         let vaults: Vec<VaultId> = view.table.vaults().map(|cert| cert.vault()).collect();
         let interval = (INTERVAL_A_VAULT * vaults.len() as u32).clamp(SHORTEST_INTERVAL, LONGEST_INTERVAL);
-        let (mut left, mut is_unknown) = (false, false);
+        let mut left = false;
+        let mut is_unknown = false;
         for vault in vaults.into_iter().filter(|vault| everything || told.contains(vault)) {
             let found = look(&core, &view, vault).await;
             // Retry if an announced sweep cannot be confirmed.
@@ -107,8 +109,8 @@ pub async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
 /// Works out which trashed stripes are condemned, since a restart forgets that.
 async fn recall(core: &Arc<Core>) -> Result<(), StoreError> {
     let mut after = None;
-    let (vaults, running_ms) =
-        (Arc::new(BTreeSet::from_iter(core.sweeps.following(false).into_keys())), core.running_ms());
+    let vaults = Arc::new(BTreeSet::from_iter(core.sweeps.following(false).into_keys()));
+    let running_ms = core.running_ms();
     while !vaults.is_empty() {
         let vaults = Arc::clone(&vaults);
         let sorted = core.blocking(move |core| {
@@ -129,12 +131,15 @@ async fn recall(core: &Arc<Core>) -> Result<(), StoreError> {
 async fn carry_out(core: &Arc<Core>) -> Result<(), StoreError> {
     let following = core.sweeps.following(true);
     let vaults: Arc<BTreeSet<VaultId>> = Arc::new(following.keys().copied().collect());
-    let (mut after, mut gone, mut waiting) = (None, 0, BTreeMap::new());
+    let mut after = None;
+    let mut gone = 0;
+    let mut waiting = BTreeMap::new();
     loop {
         let stripes = core.store.stripes(after, if core.seek_pause(1).is_zero() { BATCH } else { BESIDE_CLIENTS });
         let Some(last) = stripes.last() else { break };
         after = Some(*last);
-        let (vaults, running_ms) = (vaults.clone(), core.running_ms());
+        let vaults = vaults.clone();
+        let running_ms = core.running_ms();
         let sorted = core.blocking(move |core| core.sweeps.sort_out(&vaults, &stripes, running_ms)).await??;
         core.pace(sorted.read as usize * LOOK_BYTES).await;
         core.yield_disk(sorted.read + 2 * sorted.gone).await;
@@ -156,7 +161,8 @@ pub(crate) async fn look(core: &Arc<Core>, view: &View, vault: VaultId) -> Optio
     let (number, list, ripe_elsewhere) = agreed(core, view, vault).await?;
     if core.sweeps.is_news(&vault, (number, list)) {
         let (header, data) = read_stripe(core, view, list).await?;
-        let (device, is_own) = (&header.device, header.vault == vault);
+        let device = &header.device;
+        let is_own = header.vault == vault;
         let may = is_own && device.rights().contains(Rights::SWEEP) && !view.table.revoked(device);
         match Sweep::decode(&data) {
             Ok(sweep) if may && sweep.number() == number => core.sweeps.follow(vault, list, sweep, core.stamp()),
@@ -171,7 +177,8 @@ pub(crate) async fn look(core: &Arc<Core>, view: &View, vault: VaultId) -> Optio
     let table = core.membership.view().table.clone();
     let (delay, freed) = table.charter(&vault).map(|charter| (charter.delay, charter.freed)).unwrap_or_default();
     // A leaving node could hand those stripes to nobody.
-    let (freed, now) = (if core.leaving() { freed.max(ripe_elsewhere) } else { freed }, core.stamp());
+    let freed = if core.leaving() { freed.max(ripe_elsewhere) } else { freed };
+    let now = core.stamp();
     let has_new_dates = core.sweeps.with(&vault, |followed| {
         followed.ripe_elsewhere = ripe_elsewhere;
         followed.ripen(delay, freed, now)

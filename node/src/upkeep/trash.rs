@@ -82,7 +82,9 @@ impl Ready {
 /// Empties the trash and retries unreadable shards, until `stop` is set.
 pub async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
     core.metrics.loop_started(Loop::Trash, core.uptime());
-    let (mut after, mut earliest, mut next) = (None, Instant::now() + PAUSE, Instant::now() + START);
+    let mut after = None;
+    let mut earliest = Instant::now() + PAUSE;
+    let mut next = Instant::now() + START;
     loop {
         let wanted = async {
             tokio::time::sleep_until(earliest).await;
@@ -142,7 +144,8 @@ async fn delete_expired(core: &Arc<Core>, after: Option<ShardKey>) -> Result<Opt
     let expired = core.blocking(move |core| core.store.trashed_by(since_ms, after, AT_ONCE)).await?;
     let needed = expired.iter().map(|key| key.stripe).filter(|stripe| !core.sweeps.has_condemned(stripe));
     let stripes: BTreeSet<StripeId> = needed.collect();
-    let (at, stripes) = (core.situation(), Vec::from_iter(stripes));
+    let at = core.situation();
+    let stripes = Vec::from_iter(stripes);
     let mut answers = poll::ask(core, &at.view, &stripes, |stripe, scheme| at.nearby(stripe, scheme)).await;
     let is_last = |key: &&ShardKey| {
         answers
@@ -180,7 +183,8 @@ async fn delete_expired(core: &Arc<Core>, after: Option<ShardKey>) -> Result<Opt
 async fn make_room(core: &Arc<Core>) -> Result<bool, StoreError> {
     let Some(since_ms) = gone_by(core.running_ms(), LEAST.min(core.config.trash_time)) else { return Ok(false) };
     let (ready, lacking) = core.blocking(move |core| (find_ready(core, since_ms), core.store.lacking())).await?;
-    let (mut left, mut deleted) = (ready.bytes, 0);
+    let mut left = ready.bytes;
+    let mut deleted = 0;
     core.store.set_ready(left);
     for (key, bytes) in ready.first(lacking) {
         // A newer sweep may list it by now.
@@ -198,7 +202,8 @@ async fn make_room(core: &Arc<Core>) -> Result<bool, StoreError> {
 
 /// The condemned shards that were trashed at running time `since_ms` or earlier.
 fn find_ready(core: &Core, since_ms: u64) -> Ready {
-    let (mut ready, mut after) = (Ready::default(), None);
+    let mut ready = Ready::default();
+    let mut after = None;
     loop {
         let keys = core.store.trashed_by(since_ms, after, BATCH);
         let Some(last) = keys.last() else { return ready };

@@ -23,9 +23,12 @@ pub(crate) async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
         tracing::warn!(%error, "the list of arrivals cannot be read: all machines are vetted anew");
         Arrivals::default()
     });
-    let (mut is_unsaved, mut confirmed_ms, mut views) = (false, None, core.membership.watch());
+    let mut is_unsaved = false;
+    let mut confirmed_ms = None;
+    let mut views = core.membership.watch();
     loop {
-        let (view, now) = (core.membership.view(), core.stamp());
+        let view = core.membership.view();
+        let now = core.stamp();
         // A node that has just joined does not know the others yet.
         let is_informed = core.membership.is_informed();
         is_unsaved |= is_informed && arrivals.follow(&view.table, now);

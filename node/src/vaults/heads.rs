@@ -164,7 +164,8 @@ impl Heads {
 
     /// Persists the steps. Only then may peers hear of them.
     async fn keep_steps(&self, (steps, bytes): (Steps, Vec<u8>)) {
-        let (store, me) = (self.store.clone(), self.membership.view().me);
+        let store = self.store.clone();
+        let me = self.membership.view().me;
         let written = self.executor.run(move || store.keep(Kind::Head, me.0, &bytes)).await;
         let written =
             written.map_err(|error| error.to_string()).and_then(|kept| kept.map_err(|error| error.to_string()));
@@ -198,7 +199,8 @@ impl Heads {
 
     /// Persists a replica. Only then may its new state appear in a reply.
     async fn write_down(&self, vault: VaultId, replica: &Replica) -> Result<(), wire::Error> {
-        let (store, bytes) = (self.store.clone(), replica.encode());
+        let store = self.store.clone();
+        let bytes = replica.encode();
         let written = self.executor.run(move || store.keep(Kind::Head, vault.0, &bytes)).await;
         match written {
             Ok(Ok(())) => {
@@ -262,7 +264,8 @@ impl Heads {
         }
         let mut reply = Self::describe(&replica, false);
         if call.former {
-            let (mut bytes, all) = (0, replica.former().map(|head| head.bytes().clone()));
+            let mut bytes = 0;
+            let all = replica.former().map(|head| head.bytes().clone());
             let fits = |head: &Bytes| {
                 bytes += head.len();
                 bytes <= FORMER_BYTES
@@ -360,7 +363,8 @@ impl Heads {
     fn genuine(&self, view: &View, vault: &VaultId, heads: &[Bytes]) -> Vec<SignedHead> {
         let decoded =
             heads.iter().take(potluck_proto::head::CONCURRENT_LIMIT * 2).map(|head| SignedHead::decode(head.clone()));
-        let (cluster, vault) = (view.table.cluster(), *vault);
+        let cluster = view.table.cluster();
+        let vault = *vault;
         decoded
             .flatten()
             .filter(|head| head.vault() == vault && head.cluster == cluster && view.table.allows_sweep(head))
@@ -651,7 +655,8 @@ impl Heads {
 
 /// Whether the log has a loss after the vault's head record, which may hide a newer one.
 fn may_lack_newer(store: &SegmentStore, vault: VaultId) -> bool {
-    let (found, fact) = (store.found(), store.with_table(|table| table.fact(Kind::Head, vault.0)));
+    let found = store.found();
+    let fact = store.with_table(|table| table.fact(Kind::Head, vault.0));
     let Some(place) = fact.map(|fact| fact.place) else { return true };
     let mut gaps = found.gaps.iter().filter(|gap| found.lacking.contains(&gap.segment));
     found.lacking.last().is_some_and(|segment| *segment > place.segment)

@@ -92,7 +92,8 @@ fn decode(bytes: &[u8]) -> Result<Vec<Parcel>, DecodeError> {
     decoder.version("parcels", VERSION)?;
     let mut parcels = Vec::new();
     for _ in 0..decoder.count("parcels", LIMIT)? {
-        let (vault, name) = (decoder.id("vault")?, decoder.id("name")?);
+        let vault = decoder.id("vault")?;
+        let name = decoder.id("name")?;
         parcels.push(Parcel { vault, name, sealed: Bytes::copy_from_slice(decoder.bytes("sealed", SEALED_LIMIT)?) });
     }
     decoder.finish().map(|()| parcels)
@@ -105,7 +106,8 @@ mod tests {
     #[test]
     fn a_vault_displaces_only_its_own_parcels() {
         let folder = tempfile::tempdir().unwrap();
-        let (parcels, name) = (Parcels::open(folder.path()).unwrap(), |number| PublicKey([number; 32]));
+        let parcels = Parcels::open(folder.path()).unwrap();
+        let name = |number| PublicKey([number; 32]);
         parcels.leave(VaultId([1; 32]), name(100), b"ann's").unwrap();
         let documented = [&[1, 0, 1][..], &[1; 32], &[100; 32], b"\x05ann's"].concat();
         assert_eq!(std::fs::read(&parcels.path).unwrap(), documented);

@@ -135,7 +135,8 @@ impl Quotas {
             }
             _ => _ = grounds.now.remove(&vault),
         }
-        let (now, noted) = (grounds.now.get(&vault), grounds.noted.get(&vault));
+        let now = grounds.now.get(&vault);
+        let noted = grounds.noted.get(&vault);
         let is_noted = match (now, noted) {
             (Some(now), Some(noted)) => now.abs_diff(*noted) < NOTED,
             (now, noted) => now == noted,
@@ -161,7 +162,8 @@ impl Quotas {
     }
 
     pub(crate) fn remember(&self, stripe: StripeId, is_stored: bool) {
-        let (mut stored, now) = (self.stored.lock(), Instant::now());
+        let mut stored = self.stored.lock();
+        let now = Instant::now();
         if stored.len() >= REMEMBERED {
             stored.retain(|_, (_, until)| now < *until);
         }
@@ -218,7 +220,8 @@ mod tests {
     fn no_number_of_prunes_lets_a_vault_store_more_than_its_reserve() {
         const SHARD: u64 = 1 << 20;
         let mut account = Account { part: 10 << 20, owned: 500 << 20, ground: None };
-        let (began, mut stored) = (account.owned, 0);
+        let began = account.owned;
+        let mut stored = 0;
         for round in 0..100 {
             assert!(account.takes(SHARD, true, 0), "what was given back can be used again");
             while account.takes(SHARD, true, 0) {

@@ -283,7 +283,8 @@ impl Sweeps {
 
     /// Saves the mark of a stripe that only the delay keeps, and returns its live bytes. Blocks on the disk.
     fn mark_if_waiting(&self, header: &SignedHeader, held: &[Held]) -> Result<u64, StoreError> {
-        let (touched, mut bytes) = (self.touched(&header.id()), 0);
+        let touched = self.touched(&header.id());
+        let mut bytes = 0;
         let Fate::Waiting(mark) = self.state.lock().fate(header, touched) else { return Ok(0) };
         for held in held.iter().filter(|held| held.state == ShardState::Live) {
             self.store.hold(ShardKey { stripe: header.id(), index: held.index }, mark)?;

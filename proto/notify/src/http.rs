@@ -37,7 +37,8 @@ pub(crate) fn address(targets: &Targets, channel: Channel) -> Result<Address, St
     let (authority, path) = rest.split_at(rest.find(['/', '?', '#']).unwrap_or(rest.len()));
     let (login, host) = split_login(authority);
     let encoded = login.map(|(user, password)| base64_simd::STANDARD.encode_to_string(format!("{user}:{password}")));
-    let (plain, authorization) = (format!("{scheme}://{host}{path}"), encoded.map(|login| format!("Basic {login}")));
+    let plain = format!("{scheme}://{host}{path}");
+    let authorization = encoded.map(|login| format!("Basic {login}"));
     match plain.parse::<Uri>().ok().filter(|uri| matches!(uri.scheme_str(), Some("http" | "https"))) {
         None => Err("write an address that begins with https:// or http://".into()),
         Some(uri) if uri.port().is_none() && uri.host() != Some(host) => {

@@ -72,8 +72,10 @@ pub async fn send_with_urgency(
 
 /// Sends a test on every channel, and says how each has gone.
 pub async fn test(targets: &Targets) -> Vec<Result<Channel, NotifyError>> {
-    let (title, text) = ("Potluck: a test".into(), "Notices about backups will reach you this way.".into());
-    let (notice, mut results) = (Notice { cause: "test".into(), title, text, is_good: true }, Vec::new());
+    let title = "Potluck: a test".into();
+    let text = "Notices about backups will reach you this way.".into();
+    let notice = Notice { cause: "test".into(), title, text, is_good: true };
+    let mut results = Vec::new();
     for channel in targets.channels() {
         results.push(send(targets, channel, &notice).await.map(|()| channel));
     }

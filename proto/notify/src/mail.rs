@@ -56,7 +56,8 @@ pub(crate) fn sender(Targets { mail, mail_from, .. }: &Targets) -> Result<Mailbo
 
 /// Also returns the sender's domain.
 fn envelope(targets: &Targets) -> Result<(MessageBuilder, String), String> {
-    let (to, from) = (mailbox(&targets.mail)?, sender(targets)?);
+    let to = mailbox(&targets.mail)?;
+    let from = sender(targets)?;
     let domain = Some(from.email.domain()).filter(|domain| domain.is_ascii()).unwrap_or("localhost").to_owned();
     Ok((Message::builder().to(to).from(from), domain))
 }

@@ -31,7 +31,8 @@ impl Promise {
     pub fn decode(bytes: &Bytes) -> Result<Self, DecodeError> {
         let mut decoder = signed_part(bytes, "promise")?;
         decoder.version("promise", CHARTER_VERSION)?;
-        let (vault, rank): (VaultId, _) = (decoder.id("vault")?, decoder.u64("rank")?);
+        let vault: VaultId = decoder.id("vault")?;
+        let rank = decoder.u64("rank")?;
         decoder.finish()?;
         check(bytes, Context::Promise, vault.into(), "promise")?;
         Ok(Self { vault, rank, bytes: Bytes::copy_from_slice(bytes) })
@@ -53,7 +54,8 @@ impl Terms {
     /// The request for their rank.
     #[must_use]
     pub fn promise(&self, key: &SecretKey) -> Promise {
-        let (vault, mut encoder) = (VaultId::from(key.public()), Encoder::new());
+        let vault = VaultId::from(key.public());
+        let mut encoder = Encoder::new();
         encoder.u16(CHARTER_VERSION).raw(vault.as_bytes()).u64(self.rank());
         Promise { vault, rank: self.rank(), bytes: seal(encoder, Context::Promise, key) }
     }
@@ -87,7 +89,8 @@ mod tests {
     impl World {
         /// The second issuer revokes a device.
         fn call(mut self, who: usize, at: usize, keeps_promises: bool) -> Self {
-            let (issuer, (promised, charter)) = (&mut self.1[who], &mut self.0[at]);
+            let issuer = &mut self.1[who];
+            let (promised, charter) = &mut self.0[at];
             if issuer.phase == 0 && issuer.attempts < 2 {
                 let (rank, changes) = issuer.known;
                 let mut terms = Terms { epoch: (rank >> 32) as u16, number: rank as u32, ..Terms::default() };
@@ -98,7 +101,8 @@ mod tests {
             if !(1..=2).contains(&issuer.phase) || issuer.agreed & 1 << at != 0 {
                 return self;
             }
-            let ((base, new), before) = (issuer.proposal, if keeps_promises { *promised } else { 0 });
+            let (base, new) = issuer.proposal;
+            let before = if keeps_promises { *promised } else { 0 };
             if issuer.phase == 2 {
                 *charter = issuer.known.max(*charter);
             }
@@ -128,7 +132,9 @@ mod tests {
 
     /// Whether any order lets a charter win that lacks a change whose issuer has reported success.
     fn loses_a_change(keeps_promises: bool) -> bool {
-        let (mut met, mut open, mut have_both_won) = (HashSet::new(), vec![World::default()], false);
+        let mut met = HashSet::new();
+        let mut open = vec![World::default()];
+        let mut have_both_won = false;
         while let Some(world) = open.pop() {
             let (_, changes) = world.0.iter().map(|(_, charter)| *charter).max().unwrap();
             if (0..2).any(|who| world.1[who].phase == 3 && changes & 1 << who == 0) {

@@ -143,7 +143,8 @@ impl Rows {
         }
         // Groups have nearly equal sizes, because a pass over all inputs for a single output is wasteful.
         let count = rows.len().div_ceil(level.outputs()).max(1);
-        let (mut rest, mut groups) = (&rows[..], Vec::with_capacity(count));
+        let mut rest = &rows[..];
+        let mut groups = Vec::with_capacity(count);
         for left in (1..=count).rev() {
             let (group, behind) = rest.split_at(rest.len().div_ceil(left));
             let inputs = group.first().map_or(0, Vec::len);

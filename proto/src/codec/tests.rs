@@ -78,7 +78,8 @@ fn steps_make_the_same_parity_and_show_every_byte() -> Result<(), Box<dyn std::e
         let codec = codec(k, m)?;
         let data = noise(k * len, 3);
         let expected = encoded(&codec, &data, len)?;
-        let (mut parity, mut seen) = (vec![0xee; m * len], vec![Vec::new(); k + m]);
+        let mut parity = vec![0xee; m * len];
+        let mut seen = vec![Vec::new(); k + m];
         codec.encode_stepwise(&data, &mut parity, step, |index, piece| {
             assert_eq!(piece.len(), step.min(len - seen[index].len()));
             seen[index].extend_from_slice(piece);
@@ -134,7 +135,8 @@ fn the_widest_measured_scheme_loses_all_that_it_may() -> Result<(), Box<dyn std:
 #[test]
 fn bad_calls_say_what_is_wrong() -> Result<(), Box<dyn std::error::Error>> {
     let codec = codec(3, 2)?;
-    let (a, b) = ([1u8; 4], [2u8; 5]);
+    let a = [1u8; 4];
+    let b = [2u8; 5];
     let some: [(usize, &[u8]); 3] = [(0, &a), (1, &a), (4, &a)];
     assert_eq!(codec.rebuild(&some[..2], &[2]), Err(CodecError::TooFew { present: 2, needed: 3 }));
     assert_eq!(codec.rebuild(&[], &[]), Err(CodecError::TooFew { present: 0, needed: 3 }));

@@ -22,7 +22,8 @@ impl Number {
     pub(super) fn split(text: &str) -> Result<(Self, &str), Fault> {
         let text = text.strip_prefix('+').unwrap_or(text);
         let rest = text.trim_start_matches(|letter: char| letter.is_ascii_digit() || ".,".contains(letter));
-        let (number, rest) = (&text[..text.len() - rest.len()], trimmed(rest));
+        let number = &text[..text.len() - rest.len()];
+        let rest = trimmed(rest);
         let (whole, fraction) = number.split_once(['.', ',']).unwrap_or((number, ""));
         if whole.is_empty() && fraction.is_empty() {
             return Err(Fault::Number);

@@ -58,7 +58,8 @@ impl Claim {
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let mut decoder = signed_part(bytes, "claim")?;
         decoder.version("claim", CLAIM_VERSION)?;
-        let (cluster, token) = (decoder.id("cluster")?, decoder.id("token")?);
+        let cluster = decoder.id("cluster")?;
+        let token = decoder.id("token")?;
         let claimed = match decoder.u8("kind")? {
             1 => Claimed::Node,
             2 => Claimed::Vault,
@@ -68,7 +69,8 @@ impl Claim {
             6 => Claimed::Preview,
             _ => return Err(DecodeError::Invalid { field: "kind", why: "not that of a claim" }),
         };
-        let (key, zone) = (decoder.id("key")?, decoder.text("zone", ZONE_LIMIT)?.into());
+        let key = decoder.id("key")?;
+        let zone = decoder.text("zone", ZONE_LIMIT)?.into();
         decoder.finish()?;
         check(bytes, Context::Claim, token, "claim")?;
         Ok(Self { cluster, token, claimed, key, zone })

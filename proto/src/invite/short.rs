@@ -94,7 +94,8 @@ impl ShortToken {
             2 => Opens::Device,
             found => return Err(DecodeError::Version { what: "token", found: found.into(), known: 2 }),
         };
-        let (cluster, secret) = (decoder.id("cluster")?, decoder.array("secret")?);
+        let cluster = decoder.id("cluster")?;
+        let secret = decoder.array("secret")?;
         let doors = (0..decoder.count("addresses", DOORS)?).map(|_| door(&mut decoder)).collect::<Result<_, _>>()?;
         decoder.finish()?;
         Ok(Self { opens, cluster, secret, doors })
@@ -119,7 +120,8 @@ impl fmt::Display for ShortToken {
             Opens::Cluster { inviter } => encoder.u8(1).raw(inviter),
             Opens::Device => encoder.u8(2),
         };
-        let (mut count, mut doors) = (0, Encoder::new());
+        let mut count = 0;
+        let mut doors = Encoder::new();
         for door in &self.doors {
             let mut one = Encoder::new();
             match door {

@@ -33,7 +33,8 @@ struct Arrival {
 impl Arrivals {
     /// Notes the machines of a table. Returns whether there is anything to save.
     pub fn follow(&mut self, table: &MemberTable, now: Stamp) -> bool {
-        let (before, has_joined) = (self.clone(), !self.0.is_empty());
+        let before = self.clone();
+        let has_joined = !self.0.is_empty();
         for node in table.records().map(SignedRecord::node) {
             // A machine that hides as gone is in no notice, so its time starts when it shows itself.
             match table.standing(&node) {
@@ -88,10 +89,12 @@ impl Arrivals {
 
     /// Reads [`Arrivals::encode`].
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        let (mut decoder, mut all) = (Decoder::new(bytes), BTreeMap::new());
+        let mut decoder = Decoder::new(bytes);
+        let mut all = BTreeMap::new();
         decoder.version("arrivals", VERSION)?;
         while decoder.left() > 0 {
-            let (node, has_joined) = (decoder.id("node")?, decoder.u8("joined")? == 1);
+            let node = decoder.id("node")?;
+            let has_joined = decoder.u8("joined")? == 1;
             all.insert(node, Arrival { seen: Stamp::decode(&mut decoder)?, has_joined });
         }
         Ok(Self(all))
@@ -130,9 +133,12 @@ mod tests {
     }
 
     fn admit(table: &mut MemberTable, issuer: Issuer<'_>, seed: u8) -> NodeId {
-        let (cert, addresses, software) =
-            (MemberCert::issue(issuer, key(seed).public().into(), "", 0, 0), Vec::new(), String::new());
-        let (left, leaving, full) = (false, false, false);
+        let cert = MemberCert::issue(issuer, key(seed).public().into(), "", 0, 0);
+        let addresses = Vec::new();
+        let software = String::new();
+        let left = false;
+        let leaving = false;
+        let full = false;
         let record = MemberRecord {
             cert,
             generation: 1,
@@ -151,7 +157,8 @@ mod tests {
 
     #[test]
     fn only_time_or_the_words_vet_a_delegates_guest_and_no_dismissal_does() {
-        let (cluster, mut arrivals) = (key(1), Arrivals::default());
+        let cluster = key(1);
+        let mut arrivals = Arrivals::default();
         let mut table = MemberTable::new(cluster.public().into());
         let day = |day: u64| Stamp { wall_ms: Some((1 + day) * 86_400_000), running_ms: day * 3 * 3_600_000 };
         let [founder, ..] = [2, 3, 4].map(|seed| admit(&mut table, (&cluster).into(), seed));

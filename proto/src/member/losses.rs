@@ -276,7 +276,8 @@ mod tests {
     fn the_words_admit_one_machine_a_year_and_no_member_that_was_removed() {
         let mut table = club();
         report(&mut table, BOB, 2, Fate::Lost);
-        let (mut evicted, mut ended) = (table.clone(), table.clone());
+        let mut evicted = table.clone();
+        let mut ended = table.clone();
         evicted.add_statement(Statement::issue(&key(CLUSTER), node(2), Verdict::Evicted, 0));
         ended.add_ending(Ending::issue(&key(CLUSTER), vault(BOB), 1, true, 0));
         assert_eq!([&evicted, &ended].map(|table| vacant(table, 0)), [None; 2]);

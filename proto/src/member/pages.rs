@@ -130,7 +130,8 @@ impl TableSync {
     /// The next call, from the own table's present digest and [marks](MemberTable::marks).
     pub fn call(&mut self, digest: Digest, marks: Vec<u64>) -> wire::Members {
         (self.calls, self.digest) = (self.calls + 1, digest);
-        let (digest, pulls) = (Bytes::copy_from_slice(digest.as_bytes()), marks.len() > MANY && !self.wants_marks);
+        let digest = Bytes::copy_from_slice(digest.as_bytes());
+        let pulls = marks.len() > MANY && !self.wants_marks;
         wire::Members { digest, table: self.news.take(), marks, probe: false, paged: true, pulls }
     }
 

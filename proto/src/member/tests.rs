@@ -16,7 +16,10 @@ fn record(number: u8, generation: u64) -> SignedRecord {
     let cert = MemberCert::issue(&cluster(), key.public().into(), "attic", 0, 0);
     let addresses = vec![([127, 0, 0, 1], u16::from(number)).into(), (std::net::Ipv6Addr::LOCALHOST, 9).into()];
     let software = "potluck 0.1.0".to_string();
-    let (left, leaving, full, fill) = (false, false, true, 15);
+    let left = false;
+    let leaving = false;
+    let full = true;
+    let fill = 15;
     MemberRecord { cert, generation, life: 3, addresses, capacity: 7 << 30, left, leaving, full, fill, software }
         .sign(&key)
 }
@@ -35,7 +38,8 @@ fn releases_compare_by_number_and_unknown_software_counts_as_new() {
 
 #[test]
 fn labels_tell_alike_names_apart() {
-    let (mut told, mut table) = (empty(), empty());
+    let mut told = empty();
+    let mut table = empty();
     for (number, name) in (2..).zip(["attic", "Büro", "ＢU\u{308}RO", ""]) {
         let said = crate::whereabouts::Whereabouts { name: name.parse().ok(), ..Default::default() };
         told.add_record(record(number, 1));
@@ -183,7 +187,8 @@ fn entries(steps: &[(u8, u64, u8)]) -> Vec<wire::Table> {
 
 #[test]
 fn the_newest_word_on_a_vaults_end_holds_and_changes_no_table_without_one() {
-    let (mut table, vault) = (empty(), VaultId([7; 32]));
+    let mut table = empty();
+    let vault = VaultId([7; 32]);
     let say = |number, ends| Ending::issue(&cluster(), vault, number, ends, 0);
     assert!(!table.add_ending(say(1, true)), "a vault that is not known");
     assert!(table.add_vault(VaultCert::issue(&cluster(), vault, 0, 0)));
@@ -273,7 +278,8 @@ fn tables_agree_on_a_device_that_was_revoked_twice() {
 
 /// What the delegate with key 2 signs under this mandate: node `number`, and a vault with the same id.
 fn admitted_by(mandate: &Mandate, number: u8, quota: u64) -> wire::Table {
-    let (delegate, key) = (node(2), node(number));
+    let delegate = node(2);
+    let key = node(number);
     let issuer = crate::cert::Issuer { key: &delegate, mandate: Some(mandate) };
     let cert = MemberCert::issue(issuer, key.public().into(), "attic", 0, 0);
     let record = MemberRecord { cert, ..(*record(number, 1)).clone() }.sign(&key);
@@ -285,7 +291,8 @@ fn admitted_by(mandate: &Mandate, number: u8, quota: u64) -> wire::Table {
 fn a_delegate_lowers_no_quota() {
     let mut table = empty();
     table.merge(&table.delegation(&cluster(), node(2).public().into()));
-    let (mandate, vault) = (table.mandate(&node(2).public().into()).cloned().unwrap(), node(3).public().into());
+    let mandate = table.mandate(&node(2).public().into()).cloned().unwrap();
+    let vault = node(3).public().into();
     let quotas = [500, 1, 0, 900].map(|quota| {
         let issuer = crate::cert::Issuer { key: &node(2), mandate: Some(&mandate) };
         let issued_ms = table.vault(&vault).map_or(0, |old| old.issued_ms() + 1);
@@ -297,14 +304,16 @@ fn a_delegate_lowers_no_quota() {
 
 #[test]
 fn a_dismissed_delegate_keeps_its_guests_and_gets_no_more_in() {
-    let (mut founder, delegate) = (empty(), NodeId::from(node(2).public()));
+    let mut founder = empty();
+    let delegate = NodeId::from(node(2).public());
     let delegation = founder.delegation(&cluster(), delegate);
     founder.merge(&delegation);
     let mandate = founder.mandate(&delegate).unwrap().clone();
     let before = admitted_by(&mandate, 3, 10);
     founder.merge(&before);
     let dismissal = founder.dismissal(&cluster(), delegate);
-    let (after, meddling) = (admitted_by(&mandate, 4, 10), admitted_by(&mandate, 3, 99));
+    let after = admitted_by(&mandate, 4, 10);
+    let meddling = admitted_by(&mandate, 3, 99);
     let meddling = wire::Table { records: Vec::new(), ..meddling };
     let mut news = [delegation, before, dismissal, after, meddling];
     let mut digests = BTreeSet::new();
@@ -331,11 +340,13 @@ fn a_dismissed_delegate_keeps_its_guests_and_gets_no_more_in() {
 
 #[test]
 fn void_certificates_do_not_grow_the_table() {
-    let (mut founder, delegate) = (empty(), NodeId::from(node(2).public()));
+    let mut founder = empty();
+    let delegate = NodeId::from(node(2).public());
     founder.merge(&founder.delegation(&cluster(), delegate));
     let mandate = founder.mandate(&delegate).unwrap().clone();
     let with_extras = |number| {
-        let (key, mut table) = (node(number), admitted_by(&mandate, number, 0));
+        let key = node(number);
+        let mut table = admitted_by(&mandate, number, 0);
         let said = crate::whereabouts::Whereabouts::default().sign(cluster().public().into(), 1, &key);
         table.whereabouts.push(said.bytes);
         table.votes.push(Vote::cast(cluster().public().into(), key.public().into(), 1, &key, 0).as_bytes().clone());
@@ -364,7 +375,8 @@ fn void_certificates_do_not_grow_the_table() {
 
 #[test]
 fn a_retired_device_is_revoked_and_trusted_until_it_is_revoked_in_earnest() {
-    let (vault, device) = (node(2), DeviceId([3; 32]));
+    let vault = node(2);
+    let device = DeviceId([3; 32]);
     let seen = |revocations: &[&Revocation]| {
         let mut table = empty();
         table.add_vault(VaultCert::issue(&cluster(), vault.public().into(), 0, 0));
@@ -372,7 +384,8 @@ fn a_retired_device_is_revoked_and_trusted_until_it_is_revoked_in_earnest() {
         table.merge(&wire::Table { revocations, ..Default::default() });
         (table.has_revoked(vault.public().into(), device), table.distrusts(vault.public().into(), device))
     };
-    let (retired, stolen) = (Revocation::retire(&vault, device), Revocation::issue(&vault, device, 0xffff_ffff_ffff));
+    let retired = Revocation::retire(&vault, device);
+    let stolen = Revocation::issue(&vault, device, 0xffff_ffff_ffff);
     assert_eq!([seen(&[]), seen(&[&retired])], [(false, false), (true, false)]);
     assert_eq!([seen(&[&retired, &stolen]), seen(&[&stolen, &retired])], [(true, true); 2]);
 }

@@ -217,8 +217,8 @@ impl Termination {
     /// Begins to hear them.
     pub fn listen() -> io::Result<Self> {
         static REQUESTS: LazyLock<io::Result<watch::Sender<()>>> = LazyLock::new(|| {
-            let (event, requests) =
-                (calls::new_event(&Termination::event(std::process::id()))?, watch::Sender::new(()));
+            let event = calls::new_event(&Termination::event(std::process::id()))?;
+            let requests = watch::Sender::new(());
             // If this fails, only processes with the same rights can ask.
             let _ = access::lend_event(&Termination::event(std::process::id()));
             let sender = requests.clone();
@@ -274,7 +274,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn running_time_ignores_a_jump_of_the_usual_clock() {
-        let (usual, running, day) = (Instant::now(), running_time(), Duration::from_secs(86_400));
+        let usual = Instant::now();
+        let running = running_time();
+        let day = Duration::from_secs(86_400);
         tokio::time::advance(day).await;
         std::thread::sleep(Duration::from_millis(100));
         assert!(usual.elapsed() >= day && (Duration::from_millis(50)..day / 24).contains(&(running_time() - running)));

@@ -67,7 +67,8 @@ impl Planner {
     /// The prospects in a cluster, by what its fullest member holds and how fast its members repair.
     #[must_use]
     pub fn odds_in<'a>(table: &MemberTable, replies: impl Iterator<Item = &'a StatusReply>, scheme: Scheme) -> Odds {
-        let (planner, replies) = (Self::of(table), Vec::from_iter(replies));
+        let planner = Self::of(table);
+        let replies = Vec::from_iter(replies);
         let stored = table.members().map(|record| record.used()).chain(replies.iter().map(|status| status.used)).max();
         let work_ms = planner.work_ms(scheme, stored.unwrap_or(0), replies.iter().map(|status| status.repair_rate));
         let scrub_ms = replies.iter().map(|status| status.scrub_ms).max().filter(|ms| *ms > 0);
@@ -115,7 +116,8 @@ impl Planner {
     pub fn readability(&self, scheme: Scheme, stripes: u64) -> f64 {
         let Some(scheme) = self.fitted(scheme) else { return 0.0 };
         let Layout { large, others, uptime } = self.layout(scheme);
-        let (shards, large) = (scheme.n() - large.len(), chances_by_count(large));
+        let shards = scheme.n() - large.len();
+        let large = chances_by_count(large);
         let mut readable = 0.0;
         for (up, chance) in chances_by_count(vec![uptime; others]).into_iter().enumerate().filter(|it| it.1 > 1e-12) {
             // The chance that so many of a stripe's holders are among those that are up.

@@ -80,7 +80,8 @@ fn data_survives_a_zone_where_that_costs_under_half_of_the_room() {
 #[test]
 fn the_odds_of_equal_machines_have_their_closed_values() {
     for (scheme, nodes) in [("2+2", 4), ("2+2", 8), ("3+5", 8), ("4+4", 30), ("1+0", 1)] {
-        let (found, scheme) = (Planner::of_equals(nodes, 0.8).odds(of(scheme)).readable, of(scheme));
+        let found = Planner::of_equals(nodes, 0.8).odds(of(scheme)).readable;
+        let scheme = of(scheme);
         assert!((found - file_readability(scheme, nodes, 0.8, 64)).abs() < 1e-9, "{scheme} on {nodes}: {found}");
     }
     let alone = Planner::of_equals(1, 0.8);
@@ -91,7 +92,8 @@ fn the_odds_of_equal_machines_have_their_closed_values() {
 
 #[test]
 fn the_odds_count_the_days_that_terabytes_take_over_home_lines() {
-    let (club, scheme) = (Planner::of_equals(4, 0.8), of("2+2"));
+    let club = Planner::of_equals(4, 0.8);
+    let scheme = of("2+2");
     let found = |stored, rates: &[u64]| {
         let odds = club.odds_after(scheme, club.work_ms(scheme, stored, rates.iter().copied()), 0);
         (odds.rebuild_ms / 86_400_000, (1e-1 / odds.yearly_loss).round())
@@ -118,7 +120,8 @@ fn a_narrowed_scheme_needs_no_more_machines_than_are_up() {
 
 #[test]
 fn a_growing_cluster_does_not_recode_at_every_join() {
-    let (mut stored, mut recodes) = (of("1+0"), Vec::new());
+    let mut stored = of("1+0");
+    let mut recodes = Vec::new();
     for nodes in 1..=12 {
         let planned = Planner::of_equals(nodes, 0.8).goal();
         if is_worth_recoding(stored, planned, nodes) {

@@ -53,10 +53,11 @@ mod tests {
     fn dates(told: &[&[(u64, u64)]]) -> Vec<(u64, u64)> {
         let key = SecretKey::from_seed(&[1; 32]);
         let past = |(counter, time_ms): &(u64, u64)| {
-            let (device, mut vector) =
-                (DeviceCert::issue(&key, key.public().into(), Rights::ALL, 0, 0), VersionVector::default());
+            let device = DeviceCert::issue(&key, key.public().into(), Rights::ALL, 0, 0);
+            let mut vector = VersionVector::default();
             vector.set(1, *counter);
-            let (cluster, sweep_hash) = (ClusterId([0; 32]), Digest::default());
+            let cluster = ClusterId([0; 32]);
+            let sweep_hash = Digest::default();
             let head = Head { cluster, device, vector, sweep: 0, sweep_hash, created_ms: 0, root: Vec::new() };
             wire::PastHead { head: head.sign(&key).bytes().clone(), time_ms: *time_ms }
         };
@@ -66,14 +67,16 @@ mod tests {
 
     #[test]
     fn no_minority_moves_a_date_and_no_majority_turns_the_order() {
-        let (right, slow): (&[_], &[_]) = (&[(2, 100), (3, 200)], &[(2, 100), (3, 7)]);
+        let right: &[_] = &[(2, 100), (3, 200)];
+        let slow: &[_] = &[(2, 100), (3, 7)];
         assert_eq!(dates(&[right, slow, right, slow, right]), right);
         assert_eq!(dates(&[right, slow]), right);
         assert_eq!(dates(&[right, slow, slow]), [(2, 100), (3, 100)]);
         // One node invents an early state, dates it late, and repeats another to gain weight.
         assert_eq!(dates(&[right, right, &[(1, 999), (3, 7), (3, 7), (3, 7)]]), [(1, 100), (2, 100), (3, 200)]);
         // It does so with a state that one other node still has.
-        let (long, lying): (&[_], &[_]) = (&[(1, 50), (2, 100), (3, 200)], &[(1, 999), (2, 100), (3, 200)]);
+        let long: &[_] = &[(1, 50), (2, 100), (3, 200)];
+        let lying: &[_] = &[(1, 999), (2, 100), (3, 200)];
         assert_eq!(dates(&[right, long, lying]), [(1, 100), (2, 100), (3, 200)]);
     }
 }

@@ -54,7 +54,8 @@ impl Former {
     pub(super) fn decode(decoder: &mut Decoder<'_>) -> Result<Self, DecodeError> {
         let mut former = Vec::new();
         for _ in 0..decoder.count("former heads", 1 << 16)? {
-            let (replaced_ms, head) = (decoder.u64("replaced")?, decoder.bytes("former head", HEAD_LIMIT)?);
+            let replaced_ms = decoder.u64("replaced")?;
+            let head = decoder.bytes("former head", HEAD_LIMIT)?;
             former.push((replaced_ms, SignedHead::decode(bytes::Bytes::copy_from_slice(head))?));
         }
         Ok(Self(former))

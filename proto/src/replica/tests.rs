@@ -21,7 +21,8 @@ fn head(counter: u64) -> SignedHead {
     let cert = DeviceCert::issue(&vault, device.public().into(), Rights::ALL, 0, 0);
     let mut vector = VersionVector::default();
     vector.set(1, counter);
-    let (cluster, sweep_hash) = (ClusterId([3; 32]), Digest([0; 32]));
+    let cluster = ClusterId([3; 32]);
+    let sweep_hash = Digest([0; 32]);
     Head { cluster, device: cert, vector, sweep: 0, sweep_hash, created_ms: 0, root: vec![] }.sign(&device)
 }
 
@@ -37,7 +38,8 @@ fn entrant(list: &ReplicaList, before: &ReplicaList) -> Replica {
 
 #[test]
 fn an_entrant_needs_a_quorum_of_the_new_and_of_the_old_list() {
-    let (old, new) = (list(1..=5), list([1, 2, 3, 4, 6]));
+    let old = list(1..=5);
+    let new = list([1, 2, 3, 4, 6]);
     let replica = entrant(&new, &old);
     assert!(!replica.settled());
     let mut answers = BTreeMap::new();
@@ -53,7 +55,8 @@ fn an_entrant_needs_a_quorum_of_the_new_and_of_the_old_list() {
 
 #[test]
 fn answers_under_another_list_do_not_count() {
-    let (old, new) = (list(1..=5), list([1, 2, 3, 4, 6]));
+    let old = list(1..=5);
+    let new = list([1, 2, 3, 4, 6]);
     let replica = entrant(&new, &old);
     let answers = (1..=4).map(|number| (node(number), answer(&old, true, &[]))).collect();
     assert!(matches!(replica.settling(node(6), &answers, |_| false, 9), Settling::Missing { heard: 0 | 1, .. }));
@@ -82,7 +85,8 @@ fn a_replica_from_an_older_copy_hears_all_with_whom_it_may_have_agreed_alone() {
 /// Two replicas accepted a head. One was rolled back, and the other is away.
 #[test]
 fn what_a_forgetful_replica_says_counts_for_nobody() {
-    let (old, new) = (list(1..=3), list(1..=4));
+    let old = list(1..=3);
+    let new = list(1..=4);
     let replica = entrant(&new, &old);
     let answers = |forgotten| {
         let first = Heard { forgotten, ..answer(&new, false, &[]) };
@@ -102,7 +106,8 @@ fn what_a_forgetful_replica_says_counts_for_nobody() {
 #[test]
 fn the_past_of_unsettled_replicas_must_be_heard_too() {
     // Ten nodes joined at once and none has settled; the five that know the heads must be among those heard.
-    let (old, new) = (list(1..=5), list(1..=15));
+    let old = list(1..=5);
+    let new = list(1..=15);
     let replica = entrant(&new, &list(1..=14));
     let newcomers = |range: std::ops::RangeInclusive<u8>| -> BTreeMap<NodeId, Heard> {
         range.map(|number| (node(number), answer(&new, false, std::slice::from_ref(&old)))).collect()
@@ -117,9 +122,11 @@ fn the_past_of_unsettled_replicas_must_be_heard_too() {
 #[test]
 fn a_list_that_one_replica_names_holds_back_only_until_all_were_heard() {
     // Two of fifteen may lie, so a list that two name may be invented. A list that three name is real.
-    let (now, before) = (list(1..=15), list(1..=14));
+    let now = list(1..=15);
+    let before = list(1..=14);
     let replica = entrant(&now, &before);
-    let (made_up, evicted) = (list(200..=204), list(100..=104));
+    let made_up = list(200..=204);
+    let evicted = list(100..=104);
     let gone = |id: &NodeId| (100..=104).contains(&id.0[0]);
     for (foreign, then) in [(made_up.clone(), Settling::Missing { list: made_up, heard: 0 }), (evicted, Settling::Done)]
     {
@@ -223,7 +230,8 @@ fn heads_never_outgrow_a_message_and_none_that_is_held_is_dropped() {
 
 #[test]
 fn a_quorum_gone_for_good_is_said_and_only_after_all_were_heard() {
-    let (old, new) = (list(1..=3), list([3, 4, 5]));
+    let old = list(1..=3);
+    let new = list([3, 4, 5]);
     let replica = entrant(&new, &old);
     let unsettled = |past| answer(&new, false, &[past]);
     let answers = BTreeMap::from([(node(3), unsettled(old.clone())), (node(4), unsettled(list([3, 5])))]);
@@ -236,7 +244,8 @@ fn a_quorum_gone_for_good_is_said_and_only_after_all_were_heard() {
 /// Four nodes: one is away for a month, while two leave in good order and are replaced.
 #[test]
 fn a_replica_that_slept_while_others_were_replaced_is_not_behind() {
-    let (old, new) = (list(1..=4), list([1, 4, 5, 6]));
+    let old = list(1..=4);
+    let new = list([1, 4, 5, 6]);
     let mut slept = entrant(&old, &list([]));
     slept.settle(&old, false);
     slept.unsettle();
@@ -260,7 +269,8 @@ fn a_replica_that_slept_while_others_were_replaced_is_not_behind() {
 fn a_replica_is_behind_if_more_than_f_others_are() {
     let behind = |list: &ReplicaList| Heard { loss: 1, ..answer(list, true, &[]) };
     for (replicas, liars) in [(3, 0), (7, 1), (15, 2)] {
-        let (new, old) = (list(1..=replicas), list(2..=replicas));
+        let new = list(1..=replicas);
+        let old = list(2..=replicas);
         let mut replica = entrant(&new, &old);
         let mut answers: BTreeMap<NodeId, Heard> =
             (2..=replicas).map(|number| (node(number), answer(&new, true, &[]))).collect();
@@ -377,7 +387,8 @@ fn stored_form_round_trips() {
 /// The layout of the node's FORMAT.md, "Replicas", written here byte by byte.
 #[test]
 fn the_stored_form_is_as_documented() {
-    let (old, new) = (list([1, 2]), list([2, 3]));
+    let old = list([1, 2]);
+    let new = list([2, 3]);
     let mut replica = entrant(&new, &old);
     replica.write(head(5)).unwrap();
     let head = head(5);
@@ -403,7 +414,8 @@ fn the_stored_form_is_as_documented() {
 #[test]
 fn what_a_guest_said_is_kept_until_an_owners_head_includes_it() {
     const HOUR: u64 = 3_600_000;
-    let (vault, device) = (SecretKey::from_seed(&[1; 32]), SecretKey::from_seed(&[3; 32]));
+    let vault = SecretKey::from_seed(&[1; 32]);
+    let device = SecretKey::from_seed(&[3; 32]);
     let cert = DeviceCert::issue(&vault, device.public().into(), Rights::READ.and(Rights::WRITE), 0, 0);
     let number = cert.guest_number().unwrap();
     let guests = |counter: u64| {

@@ -179,10 +179,12 @@ fn few_zones_are_filled_to_the_cap_then_to_m_then_further() -> Result<(), Scheme
 fn equal_nodes_are_equally_full_and_a_join_moves_little() -> Result<(), SchemeError> {
     const STRIPES: u64 = 20_000;
     let scheme = Scheme::new(10, 4)?;
-    let (before, after) = (Ring::new(equal(100)), Ring::new(equal(101)));
+    let before = Ring::new(equal(100));
+    let after = Ring::new(equal(101));
     let newcomer = node(100);
     let mut load: BTreeMap<NodeId, u64> = BTreeMap::new();
-    let (mut least, mut moved) = (0u64, 0u64);
+    let mut least = 0u64;
+    let mut moved = 0u64;
     for stripe in (0..STRIPES).map(|number| StripeId(key(number))) {
         let homes = before.walk_stripe(&stripe, scheme).take(scheme.n());
         homes.iter().for_each(|home| *load.entry(*home).or_default() += 1);

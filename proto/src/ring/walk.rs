@@ -180,7 +180,8 @@ impl<'a> Steps<'a> {
             let number = points[self.next_point] & ((1 << NODE_BITS) - 1);
             self.next_point += 1;
             self.points_left -= 1;
-            let (word, bit) = ((number / 64) as usize, 1u64 << (number % 64));
+            let word = (number / 64) as usize;
+            let bit = 1u64 << (number % 64);
             if self.met[word] & bit == 0 {
                 self.met[word] |= bit;
                 if self.walk.among.is_none_or(|present| present.there[number as usize]) {

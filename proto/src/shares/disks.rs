@@ -165,7 +165,8 @@ impl Disks {
             all.sort_by(|left, right| right.total_cmp(left));
             2.0 * all.get(all.len() / 3).copied().unwrap_or(0.0)
         };
-        let (per_byte, per_node) = (honest(|it| if it.0 > 0.0 { it.1 / it.0 } else { 0.0 }), honest(|it| it.1));
+        let per_byte = honest(|it| if it.0 > 0.0 { it.1 / it.0 } else { 0.0 });
+        let per_node = honest(|it| it.1);
         let believed = answers.iter().map(|(usable, bytes)| bytes.min(per_node.max(per_byte * usable)));
         let (held, most) = believed.fold((0.0, 0.0), |(held, most), bytes| (held + bytes, bytes.max(most)));
         let heard: f64 = answers.iter().map(|it| it.0).sum();

@@ -37,8 +37,11 @@ impl Club {
         let cluster = key(99);
         let mut table = MemberTable::new(cluster.public().into());
         for (number, &capacity) in capacities.iter().enumerate() {
-            let (zone, addresses, software) = (number.to_string(), Vec::new(), String::new());
-            let (cert, [left, leaving, full]) = (MemberCert::issue(&cluster, node(number), &zone, 0, 0), [false; 3]);
+            let zone = number.to_string();
+            let addresses = Vec::new();
+            let software = String::new();
+            let cert = MemberCert::issue(&cluster, node(number), &zone, 0, 0);
+            let [left, leaving, full] = [false; 3];
             let record = MemberRecord {
                 cert,
                 generation: 1,
@@ -63,7 +66,8 @@ impl Club {
     fn take(&mut self, member: usize, bytes: u64, daily: u64) {
         for (number, books) in self.books.iter_mut().enumerate() {
             let part = self.disks.usable(&node(number)) as f64 / self.disks.room() as f64;
-            let (bytes, daily) = ((bytes as f64 * part) as u64, (daily as f64 * part) as i64);
+            let bytes = (bytes as f64 * part) as u64;
+            let daily = (daily as f64 * part) as i64;
             books.taken.push(Taken { vault: long_mark(&vault(member)), bytes, daily });
         }
     }
@@ -102,8 +106,10 @@ fn whatever_the_others_take_every_share_stays_and_fits() {
             let earned = (club.disks.usable(&node(member)) as f64 * rng.random_range(0.3..1.5_f64).min(1.0)) as u64;
             (0..count).for_each(|by| club.say(by, member, earned));
         }
-        let (promised, mut taken) = (Vec::from_iter((0..count).map(|member| club.share(member))), vec![0; count]);
-        let (room, rounding) = (club.disks.room(), club.disks.room() / 10_000);
+        let promised = Vec::from_iter((0..count).map(|member| club.share(member)));
+        let mut taken = vec![0; count];
+        let room = club.disks.room();
+        let rounding = club.disks.room() / 10_000;
         for member in Vec::from_iter((0..count).map(|_| rng.random_range(0..count))).into_iter().chain(0..count) {
             let allowed = club.account(member).allowed_bytes.unwrap();
             assert!(allowed + rounding >= promised[member], "seed {seed}");
@@ -155,7 +161,8 @@ fn a_quota_takes_the_place_of_a_share_and_growth_is_told_a_month_ahead() {
 
 #[test]
 fn a_delegate_switches_nothing_and_its_word_outlasts_its_dismissal() {
-    let (mut table, delegate) = (Club::new(&[GB; 2]).table, key(1));
+    let mut table = Club::new(&[GB; 2]).table;
+    let delegate = key(1);
     table.merge(&table.delegation(&key(99), node(1)));
     let mandate = table.mandate(&node(1)).cloned();
     let issuer = Issuer { key: &delegate, mandate: mandate.as_ref() };

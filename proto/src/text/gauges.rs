@@ -54,7 +54,8 @@ impl Gauges {
         help: &str,
         rows: impl IntoIterator<Item = (Labels, V)>,
     ) {
-        let (prefix, mut seen) = (self.prefix, BTreeSet::new());
+        let prefix = self.prefix;
+        let mut seen = BTreeSet::new();
         self.text += &format!("# HELP {prefix}{name} {help}\n# TYPE {prefix}{name} {kind}\n");
         for (labels, value) in rows.into_iter().filter(|(labels, _)| seen.insert(labels.clone())) {
             self.text += &format!("{} {value}\n", self.series(name, &labels));

@@ -117,9 +117,11 @@ pub fn uncommented(line: &str) -> &str {
 }
 
 fn words(text: &str) -> Vec<Word<'_>> {
-    let (mut words, mut number) = (Vec::new(), None);
+    let mut words = Vec::new();
+    let mut number = None;
     for (line, text) in (1..).zip(text.lines()) {
-        let (before, mut strays) = (words.len(), 0);
+        let before = words.len();
+        let mut strays = 0;
         for (part, text) in uncommented(text).split([':', '=', '(', ')']).enumerate() {
             for token in text.split(|letter: char| !letter.is_alphanumeric()) {
                 let typed = token.trim_start_matches(|letter: char| letter.is_ascii_digit());

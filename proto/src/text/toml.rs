@@ -17,8 +17,10 @@ pub enum SetError {
 /// and `_` count as the same.
 pub fn set(text: &str, section: Option<&str>, key: &str, value: &str) -> Result<String, SetError> {
     let syntax = |error: toml_edit::TomlError| SetError::Syntax(error.message().into());
-    let (mut file, mut new) = (text.parse::<DocumentMut>().map_err(syntax)?, value.parse::<Value>().map_err(syntax)?);
-    let (ending, has_sections) = (raw(Some(file.trailing())).to_owned(), file.iter().any(|(_, item)| item.is_table()));
+    let mut file = text.parse::<DocumentMut>().map_err(syntax)?;
+    let mut new = value.parse::<Value>().map_err(syntax)?;
+    let ending = raw(Some(file.trailing())).to_owned();
+    let has_sections = file.iter().any(|(_, item)| item.is_table());
     let table: &mut dyn TableLike = match section {
         Some(name) => file.get_mut(name).and_then(Item::as_table_like_mut).ok_or(SetError::NoSection(name.into()))?,
         None => file.as_table_mut(),

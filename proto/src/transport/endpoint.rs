@@ -207,7 +207,8 @@ impl Endpoint {
             Next::Dial(_) => dial::start(shared, peer.clone()),
         }
         let Ok(place) = shared.waiting.clone().try_acquire_owned() else { return dropped() };
-        let (endpoint, peer) = (self.shared.clone(), peer.clone());
+        let endpoint = self.shared.clone();
+        let peer = peer.clone();
         tokio::spawn(async move {
             send_when_connected(&endpoint, &peer, data).await;
             drop(place);

@@ -190,7 +190,9 @@ mod tests {
 
     #[tokio::test]
     async fn closing_waits_for_work_whose_caller_is_gone() {
-        let (executor, (begin, begun), (end, ended)) = (Executor::threads(2), oneshot::channel(), mpsc::channel());
+        let executor = Executor::threads(2);
+        let (begin, begun) = oneshot::channel();
+        let (end, ended) = mpsc::channel();
         tokio::select! {
             _ = executor.run(move || begin.send(()).map(|()| ended.recv())) => panic!("the work has ended"),
             _ = begun => {}
@@ -204,8 +206,10 @@ mod tests {
 
     #[tokio::test]
     async fn work_behind_a_hung_thread_goes_with_its_caller() {
-        let (executor, held) = (Executor::threads(1), Arc::new(()));
-        let ((begin, begun), (end, ended)) = (oneshot::channel(), mpsc::channel());
+        let executor = Executor::threads(1);
+        let held = Arc::new(());
+        let (begin, begun) = oneshot::channel();
+        let (end, ended) = mpsc::channel();
         let hung = executor.start(move || begin.send(()).map(|()| ended.recv()));
         begun.await.unwrap();
         let copy = held.clone();
@@ -222,7 +226,9 @@ mod tests {
     fn a_long_queue_does_not_keep_the_last_thread_from_other_work() {
         let runtime = tokio::runtime::Builder::new_current_thread().max_blocking_threads(1).build().unwrap();
         let _entered = runtime.enter();
-        let (executor, (end, ended), (note, order)) = (Executor::threads(1), mpsc::channel(), mpsc::channel());
+        let executor = Executor::threads(1);
+        let (end, ended) = mpsc::channel();
+        let (note, order) = mpsc::channel();
         let _long = executor.start(move || ended.recv().map(|()| std::thread::sleep(threads::TIME_SLICE)));
         let copy = note.clone();
         let _next = executor.start(move || copy.send("next job"));
@@ -244,9 +250,12 @@ mod tests {
     #[tokio::test]
     async fn no_more_than_the_limit_runs_at_once() {
         let executor = Executor::threads(2);
-        let (running, most) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
+        let running = Arc::new(AtomicUsize::new(0));
+        let most = Arc::new(AtomicUsize::new(0));
         let work = (0..16).map(|_| {
-            let (executor, running, most) = (executor.clone(), running.clone(), most.clone());
+            let executor = executor.clone();
+            let running = running.clone();
+            let most = most.clone();
             async move {
                 let work = move || {
                     most.fetch_max(running.fetch_add(1, Ordering::SeqCst) + 1, Ordering::SeqCst);

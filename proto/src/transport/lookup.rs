@@ -32,7 +32,8 @@ pub async fn look_up(place: &Address) -> Result<Vec<SocketAddr>, String> {
 
 /// Uses its own thread, so that a hanging resolver holds up neither disk work nor the program's end.
 async fn resolve(host: String, port: u16) -> std::io::Result<Vec<SocketAddr>> {
-    let (turn, (tell, told)) = (LOOKUPS.acquire().await, oneshot::channel());
+    let turn = LOOKUPS.acquire().await;
+    let (tell, told) = oneshot::channel();
     std::thread::Builder::new().name("look-up".into()).spawn(move || {
         let _ = tell.send((host, port).to_socket_addrs().map(|found| found.take(ADDRESSES).collect()));
         drop(turn);

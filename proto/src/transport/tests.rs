@@ -16,7 +16,8 @@ use rig::{Behaviour, Rig, TestGate, bytes_of, get, patience, put, until};
 
 #[tokio::test]
 async fn payloads_of_every_size_go_both_ways() {
-    let (a, b) = (Rig::node(1), Rig::node(2));
+    let a = Rig::node(1);
+    let b = Rig::node(2);
     for length in [0, 1, 64 << 10, wire::PAYLOAD_LIMIT] {
         let payload = bytes_of(length);
         // In uneven pieces, as a caller may have them.
@@ -27,7 +28,8 @@ async fn payloads_of_every_size_go_both_ways() {
         let (_, back) = a.call(&b, get(length), Vec::new()).await.unwrap();
         assert_eq!(back, payload);
     }
-    let (ours, theirs) = (a.endpoint.stats(), b.endpoint.stats());
+    let ours = a.endpoint.stats();
+    let theirs = b.endpoint.stats();
     assert_eq!((ours.calls, ours.call_errors, ours.dialled, ours.connections), (8, 0, 1, 1));
     assert_eq!((theirs.requests, theirs.request_errors, theirs.accepted), (8, 0, 1));
     assert_eq!((ours.bytes_out, ours.bytes_in), (theirs.bytes_in, theirs.bytes_out));
@@ -35,7 +37,8 @@ async fn payloads_of_every_size_go_both_ways() {
 
 #[tokio::test]
 async fn the_accepting_side_calls_back_over_the_same_connection() {
-    let (a, b) = (Rig::node(1), Rig::node(2));
+    let a = Rig::node(1);
+    let b = Rig::node(2);
     a.call(&b, get(1), Vec::new()).await.unwrap();
     // No address: only the connection that is there can be used.
     let peer = Peer { key: a.endpoint.public_key(), addresses: Vec::new() };
@@ -49,7 +52,8 @@ async fn the_accepting_side_calls_back_over_the_same_connection() {
 
 #[tokio::test]
 async fn a_call_to_nobody_known_is_unreachable() {
-    let (a, b) = (Rig::node(1), Rig::node(2));
+    let a = Rig::node(1);
+    let b = Rig::node(2);
     let nowhere = Peer { key: b.endpoint.public_key(), addresses: Vec::new() };
     let error = a.endpoint.call(&nowhere, get(1), Vec::new(), patience()).await.unwrap_err();
     assert!(error.is_unreachable(), "{error}");
@@ -57,7 +61,8 @@ async fn a_call_to_nobody_known_is_unreachable() {
 
 #[tokio::test]
 async fn a_peer_that_has_moved_is_reached_while_its_old_address_is_dialled() {
-    let (a, b) = (Rig::node(1), Rig::node(2));
+    let a = Rig::node(1);
+    let b = Rig::node(2);
     let silent = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
     a.endpoint.approach(&Peer { key: b.endpoint.public_key(), addresses: vec![silent.local_addr().unwrap()] });
     a.call(&b, get(1), Vec::new()).await.unwrap();
@@ -66,7 +71,8 @@ async fn a_peer_that_has_moved_is_reached_while_its_old_address_is_dialled() {
 #[tokio::test]
 async fn two_hundred_calls_at_once_stay_within_the_bounds() {
     let limits = Limits { requests: 10, requests_per_connection: 50, request_budget: 3 << 20, ..Limits::node() };
-    let (a, b) = (Rig::node(1), Rig::with(2, TestGate::node(2), limits));
+    let a = Rig::node(1);
+    let b = Rig::with(2, TestGate::node(2), limits);
     let payload = bytes_of(200 << 10);
     let calls = (0..200).map(|_| a.call(&b, put(7), vec![payload.clone()]));
     for result in join_all(calls).await {
@@ -81,7 +87,8 @@ async fn large_requests_are_served_one_after_the_other_when_the_budget_is_small(
     // Together the requests exceed the connection's window, and each alone exceeds the budget. A waiting request must
     // not occupy the window that another needs.
     let limits = Limits { request_budget: 2 << 20, ..Limits::node() };
-    let (a, b) = (Rig::node(1), Rig::with(2, TestGate::node(2), limits));
+    let a = Rig::node(1);
+    let b = Rig::with(2, TestGate::node(2), limits);
     let header = bytes_of(1 << 20);
     let calls = (0..20).map(|_| {
         let request = wire::PutShard { header: header.clone(), ..Default::default() };
@@ -93,7 +100,8 @@ async fn large_requests_are_served_one_after_the_other_when_the_budget_is_small(
 
 #[tokio::test]
 async fn dialling_each_other_at_once_ends_with_one_used_connection() {
-    let (a, b) = (Rig::node(1), Rig::node(2));
+    let a = Rig::node(1);
+    let b = Rig::node(2);
     let (one, other) = tokio::join!(a.call(&b, get(1), Vec::new()), b.call(&a, get(1), Vec::new()));
     assert!(one.is_ok() && other.is_ok(), "{one:?} {other:?}");
     // Either one connection served both, or there are two: then both sides now use the same one.
@@ -102,15 +110,16 @@ async fn dialling_each_other_at_once_ends_with_one_used_connection() {
         b.call(&a, get(1), Vec::new()).await.unwrap();
     }
     assert!(a.endpoint.stats().connections <= 2);
-    let (from_a, from_b) =
-        (b.service.last_caller.lock().unwrap().clone(), a.service.last_caller.lock().unwrap().clone());
+    let from_a = b.service.last_caller.lock().unwrap().clone();
+    let from_b = a.service.last_caller.lock().unwrap().clone();
     assert_eq!(from_a.unwrap().key, a.endpoint.public_key());
     assert_eq!(from_b.unwrap().key, b.endpoint.public_key());
 }
 
 #[tokio::test]
 async fn a_datagram_arrives_with_its_sender() {
-    let (a, b) = (Rig::node(1), Rig::node(2));
+    let a = Rig::node(1);
+    let b = Rig::node(2);
     let data = bytes_of(super::DATAGRAM_LIMIT);
     // The first one has to wait for the connection.
     a.endpoint.send_datagram(&b.peer(), data.clone());
@@ -126,7 +135,8 @@ async fn a_datagram_arrives_with_its_sender() {
 
 #[tokio::test]
 async fn a_client_serves_nobody() {
-    let (node, client) = (Rig::node(1), Rig::client(2));
+    let node = Rig::node(1);
+    let client = Rig::client(2);
     client.call(&node, get(1), Vec::new()).await.unwrap();
     let back = node.call(&client, get(1), Vec::new()).await.unwrap_err();
     assert_eq!(back.code(), Some(Code::NotAdmitted), "{back}");
@@ -137,7 +147,8 @@ async fn a_client_serves_nobody() {
 
 #[tokio::test]
 async fn a_foreign_cluster_is_refused_with_the_reason() {
-    let (a, b) = (Rig::node(1), Rig::with(2, TestGate::foreign(2), Limits::node()));
+    let a = Rig::node(1);
+    let b = Rig::with(2, TestGate::foreign(2), Limits::node());
     let error = a.call(&b, get(1), Vec::new()).await.unwrap_err();
     assert_eq!(error.code(), Some(Code::ForeignCluster), "{error}");
     assert!(matches!(error, CallError::Refused(_)));
@@ -147,7 +158,8 @@ async fn a_foreign_cluster_is_refused_with_the_reason() {
 
 #[tokio::test]
 async fn the_dialler_refuses_a_foreign_cluster_too() {
-    let (a, b) = (Rig::node(1), Rig::with(2, TestGate::careless(2), Limits::node()));
+    let a = Rig::node(1);
+    let b = Rig::with(2, TestGate::careless(2), Limits::node());
     let error = a.call(&b, get(1), Vec::new()).await.unwrap_err();
     assert!(matches!(error, CallError::Unaccepted(_)), "{error}");
     assert_eq!(error.code(), Some(Code::ForeignCluster));
@@ -156,7 +168,9 @@ async fn the_dialler_refuses_a_foreign_cluster_too() {
 
 #[tokio::test]
 async fn whoever_answers_at_an_address_is_met_if_the_gate_admits_it() {
-    let (a, b, careless) = (Rig::node(1), Rig::node(2), Rig::with(3, TestGate::careless(3), Limits::node()));
+    let a = Rig::node(1);
+    let b = Rig::node(2);
+    let careless = Rig::with(3, TestGate::careless(3), Limits::node());
     let key = a.endpoint.meet(b.endpoint.local_address()).await.unwrap();
     assert_eq!(key, b.endpoint.public_key());
     // From then on it is called by its key, over the connection that was made.
@@ -170,7 +184,8 @@ async fn whoever_answers_at_an_address_is_met_if_the_gate_admits_it() {
 
 #[tokio::test]
 async fn whoever_is_revoked_later_is_refused_at_the_next_request() {
-    let (a, b) = (Rig::node(1), Rig::node(2));
+    let a = Rig::node(1);
+    let b = Rig::node(2);
     a.call(&b, get(1), Vec::new()).await.unwrap();
     b.gate.revoked.store(true, Ordering::SeqCst);
     let error = a.call(&b, get(1), Vec::new()).await.unwrap_err();
@@ -182,7 +197,8 @@ async fn whoever_is_revoked_later_is_refused_at_the_next_request() {
 
 #[tokio::test]
 async fn a_new_hello_is_said_after_forgetting() {
-    let (a, b) = (Rig::with(1, TestGate::stranger(1), Limits::node()), Rig::node(2));
+    let a = Rig::with(1, TestGate::stranger(1), Limits::node());
+    let b = Rig::node(2);
     a.call(&b, get(1), Vec::new()).await.unwrap();
     assert_eq!(b.service.last_caller.lock().unwrap().clone().unwrap().role, Role::Stranger);
     // A stranger's payload is refused before it is read.
@@ -196,7 +212,8 @@ async fn a_new_hello_is_said_after_forgetting() {
 
 #[tokio::test]
 async fn a_request_over_the_limit_is_not_sent() {
-    let (a, b) = (Rig::node(1), Rig::node(2));
+    let a = Rig::node(1);
+    let b = Rig::node(2);
     let error = a.call(&b, put(1), vec![bytes_of(wire::PAYLOAD_LIMIT + 1)]).await.unwrap_err();
     assert!(matches!(error, CallError::BadRequest(_)), "{error}");
     let header = bytes_of(wire::MESSAGE_LIMIT);
@@ -207,10 +224,12 @@ async fn a_request_over_the_limit_is_not_sent() {
 
 #[tokio::test]
 async fn closing_lets_running_calls_end_and_refuses_new_ones() {
-    let (a, b) = (Rig::node(1), Rig::node(2));
+    let a = Rig::node(1);
+    let b = Rig::node(2);
     b.service.behave(Behaviour::WaitForGo);
     let slow = tokio::spawn({
-        let (endpoint, peer) = (a.endpoint.clone(), b.peer());
+        let endpoint = a.endpoint.clone();
+        let peer = b.peer();
         async move { endpoint.call(&peer, get(9), Vec::new(), patience()).await }
     });
     until("the call to arrive", || b.service.calls() == 1).await;
@@ -232,7 +251,8 @@ async fn closing_lets_running_calls_end_and_refuses_new_ones() {
 #[tokio::test]
 async fn unused_connections_are_closed_by_the_side_that_dialled() {
     let limits = Limits { unused_timeout: Duration::from_millis(1), ..Limits::node() };
-    let (a, b) = (Rig::with(1, TestGate::node(1), limits), Rig::node(2));
+    let a = Rig::with(1, TestGate::node(1), limits);
+    let b = Rig::node(2);
     a.call(&b, get(1), Vec::new()).await.unwrap();
     until("the connection to close", || a.endpoint.stats().connections == 0 && b.endpoint.stats().connections == 0)
         .await;
@@ -242,7 +262,9 @@ async fn unused_connections_are_closed_by_the_side_that_dialled() {
 #[tokio::test]
 async fn packets_grow_where_the_path_and_both_sides_let_them() {
     let small = Limits { largest_packet: SMALLEST_PACKET, ..Limits::node() };
-    let (a, b, brief) = (Rig::node(1), Rig::node(2), Rig::with(3, TestGate::node(3), small));
+    let a = Rig::node(1);
+    let b = Rig::node(2);
+    let brief = Rig::with(3, TestGate::node(3), small);
     let mut mtu = 0;
     // Loopback carries anything, so discovery has to reach nearly its upper bound; it needs traffic to probe with.
     for _ in 0..200 {
@@ -263,11 +285,13 @@ async fn packets_grow_where_the_path_and_both_sides_let_them() {
 fn calls_that_wait_for_a_dial_end_while_another_thread_ends_the_endpoint() {
     let (done, is_done) = std::sync::mpsc::channel();
     let round = async || {
-        let (rig, mute) = (Rig::node(1), std::net::UdpSocket::bind("127.0.0.1:0").unwrap());
+        let rig = Rig::node(1);
+        let mute = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
         let peer = Peer { key: crate::key::PublicKey([2; 32]), addresses: vec![mute.local_addr().unwrap()] };
         let mut calls = join_all((0..2000).map(|_| rig.endpoint.call(&peer, get(1), Vec::new(), patience())));
         tokio::time::timeout(Duration::from_millis(50), &mut calls).await.unwrap_err();
-        let (endpoint, (go_on, _waiting)) = (rig.endpoint.clone(), tokio::sync::oneshot::channel::<()>());
+        let endpoint = rig.endpoint.clone();
+        let (go_on, _waiting) = tokio::sync::oneshot::channel::<()>();
         std::thread::spawn(move || {
             while !go_on.is_closed() {
                 endpoint.abort();

@@ -44,7 +44,8 @@ type Counted<'a> = (&'a StatusReply, &'a Count, &'a VaultCount);
 
 impl<'a> Cluster<'a> {
     pub(super) fn of(table: &'a MemberTable, heard: Heard<'a>, narrowest: Option<usize>) -> Self {
-        let (labels, ring) = (table.labels(), || table.members().filter(|record| !record.leaving));
+        let labels = table.labels();
+        let ring = || table.members().filter(|record| !record.leaving);
         let members = members::list(table, &heard, &labels);
         let margins = || heard.values().filter_map(|status| status.margin.as_ref());
         let called = heard.values().filter_map(|status| status.roll_call.as_ref()?.narrowest);
@@ -89,7 +90,8 @@ impl<'a> Cluster<'a> {
     pub(super) fn by_vault(&self, ring: Option<&Ring>) -> BTreeMap<VaultId, Findings> {
         // Votes declare a node lost without anybody having looked at what it held.
         let nodes = self.table.electors().map(|node| (first_eight(&node.0), (node, self.heard.get(&node).copied())));
-        let (nodes, older) = (nodes.collect(), Older::of(self.table, &self.heard, &self.stripes));
+        let nodes = nodes.collect();
+        let older = Older::of(self.table, &self.heard, &self.stripes);
         let mut counts: BTreeMap<u64, BTreeMap<NodeId, Counted<'_>>> = BTreeMap::new();
         for (node, status, count) in self.heard.iter().filter_map(|(node, it)| Some((node, *it, it.count.as_ref()?))) {
             for counted in &count.vaults {
@@ -119,7 +121,8 @@ impl<'a> Cluster<'a> {
         let is_any_exact = readings.iter().any(|(reading, _)| reading.is_exact);
         // The worst count decides. But a lower bound says nothing against better ones from half of the replicas.
         readings.sort_by_key(|(it, _)| (it.found.is_counting, Reverse(it.found.spare.unwrap_or(i64::MAX))));
-        let (mut whole, mut all) = (0, vec![older.on(vault)]);
+        let mut whole = 0;
+        let mut all = vec![older.on(vault)];
         for (reading, is_whole) in readings {
             all.extend(
                 (whole < half || reading.is_exact || reading.found.unreadable.is_some()).then_some(reading.found),

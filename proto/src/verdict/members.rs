@@ -80,7 +80,8 @@ pub(super) fn list(table: &MemberTable, heard: &Heard<'_>, labels: &BTreeMap<Nod
     }
     let replaced = BTreeSet::from_iter(table.replaced().map(|(node, _)| node));
     let member = |record: &SignedRecord| {
-        let (id, status) = (record.node(), heard.get(&record.node()));
+        let id = record.node();
+        let status = heard.get(&record.node());
         let state = match (table.standing(&id)?, status) {
             (Standing::Left | Standing::Evicted, _) => return None,
             (Standing::Lost, _) if replaced.contains(&id) => return None,
@@ -112,7 +113,8 @@ pub(super) fn list(table: &MemberTable, heard: &Heard<'_>, labels: &BTreeMap<Nod
 /// A record gives the use in whole sixteenths. Within that step, a silent member counts as full as the others are.
 fn estimate_away(members: &mut [Member], heard: &Heard<'_>) {
     let others = || members.iter().filter(|member| heard.contains_key(&member.id));
-    let (used, offered) = (total(others().map(|it| it.used_bytes)), total(others().map(|it| it.capacity_bytes)));
+    let used = total(others().map(|it| it.used_bytes));
+    let offered = total(others().map(|it| it.capacity_bytes));
     // In a small cluster a large disk holds no more than the others.
     let most = others().map(|member| member.used_bytes).max().unwrap_or(0);
     for Member { used_bytes, capacity_bytes, .. } in members.iter_mut().filter(|member| member.state == State::Away) {

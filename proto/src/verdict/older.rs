@@ -53,18 +53,21 @@ impl<'a> Older<'a> {
             let bytes = if is_named { amount.bytes / amount.vaults.len() as u64 } else { 0 };
             Amount { bytes, vaults: is_named.then_some(vault).into_iter().collect() }
         };
-        let (weakest, unreadable) = (part(&self.found.weakest), self.found.unreadable.as_ref().map(part));
+        let weakest = part(&self.found.weakest);
+        let unreadable = self.found.unreadable.as_ref().map(part);
         Findings { weakest, unreadable, ..self.found.clone() }
     }
 
     /// The nodes with these marks, each with its report. If two have the same mark, that can only lower a bound.
     fn named(&self, marks: &[u32]) -> Vec<(NodeId, Option<&'a StatusReply>)> {
-        let (marks, nodes) = (BTreeSet::from_iter(marks), self.table.records().map(|record| record.node()));
+        let marks = BTreeSet::from_iter(marks);
+        let nodes = self.table.records().map(|record| record.node());
         nodes.filter(|node| marks.contains(&mark(&node.0))).map(|node| (node, self.heard.get(&node).copied())).collect()
     }
 
     fn amount(&self, share: Option<&Share>) -> Amount {
-        let (marks, vaults) = (BTreeSet::from_iter(share.iter().flat_map(|it| &it.vaults)), self.table.vaults());
+        let marks = BTreeSet::from_iter(share.iter().flat_map(|it| &it.vaults));
+        let vaults = self.table.vaults();
         let vaults = vaults.map(|cert| cert.vault()).filter(|vault| marks.contains(&mark(&vault.0))).collect();
         Amount { bytes: share.map_or(0, |share| share.bytes), vaults }
     }

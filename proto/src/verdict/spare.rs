@@ -45,7 +45,8 @@ struct Sources<'a> {
 impl<'a> Sources<'a> {
     fn of(count: &'a Count, nodes: &'a Nodes<'a>, vault: u64) -> Self {
         let answering = nodes.iter().filter(|(_, (_, status))| status.is_some());
-        let (mut kept, mut open) = (BTreeSet::new(), BTreeSet::from_iter(answering.map(|(mark, _)| *mark)));
+        let mut kept = BTreeSet::new();
+        let mut open = BTreeSet::from_iter(answering.map(|(mark, _)| *mark));
         for source in &count.sources {
             if nodes.get(&source.node).and_then(|(_, status)| *status).is_some_and(|it| has_kept(source, it, vault)) {
                 kept.insert(source.node);
@@ -61,7 +62,8 @@ impl<'a> Sources<'a> {
 
     /// The spare shards of a set: at least, and at most.
     fn spare(&self, set: &HolderSet) -> (i64, i64) {
-        let (holders, needed) = (self.holders(set), i64::from(set.needed.max(1)));
+        let holders = self.holders(set);
+        let needed = i64::from(set.needed.max(1));
         let there = holders.intersection(&self.kept).count();
         let may_be = match set.is_rest {
             true => holders.len() + self.open.len(),
@@ -103,7 +105,8 @@ pub(super) fn read(
     let is_counting = sources.are_being_asked(count, counter);
     let mut found = Findings { is_understated: !sources.open.is_empty(), ..Findings::default() };
     for set in &counted.sets {
-        let ((least, most), amount) = (sources.spare(set), Amount { bytes: set.bytes, vaults: [vault].into() });
+        let (least, most) = sources.spare(set);
+        let amount = Amount { bytes: set.bytes, vaults: [vault].into() };
         if most < 0 && !set.is_doubtful {
             found.lose(&amount, most.unsigned_abs().min(SHARDS_LIMIT as u64) as u32, sources.awaited(set, -most));
         } else if least <= 0 && most > 0 && is_counting {

@@ -41,7 +41,8 @@ impl World {
         table.add_vault(VaultCert::issue(&cluster, VAULT, 0, 0));
         for number in 0..nodes {
             let key = SecretKey::from_seed(blake3::hash(&number.to_le_bytes()).as_bytes());
-            let (cert, capacity) = (MemberCert::issue(&cluster, key.public().into(), "", OFFER, 0), u64::MAX);
+            let cert = MemberCert::issue(&cluster, key.public().into(), "", OFFER, 0);
+            let capacity = u64::MAX;
             let (generation, life, addresses, software, left, leaving, full, fill) = Default::default();
             let record =
                 MemberRecord { cert, generation, life, addresses, capacity, left, leaving, full, fill, software };
@@ -72,7 +73,8 @@ impl World {
         };
         let vault =
             VaultCount { vault: long_mark(&VAULT), sets: stripes.iter().map(set).collect(), ..Default::default() };
-        let (vaults, sources) = (vec![vault], self.ids.iter().enumerate().map(source).collect());
+        let vaults = vec![vault];
+        let sources = self.ids.iter().enumerate().map(source).collect();
         let count = Count { vaults, sources, is_whole: true, complete_age_ms: Some(0), run: 1, ..Count::default() };
         let margin = Margin { narrowest: stripes.iter().map(|it| it.len() as u32).min(), ..Margin::default() };
         let shards = stripes.iter().filter(|holders| holders.contains(&me)).count() as u64;
@@ -206,7 +208,8 @@ fn each_situation_has_its_sentence() {
 fn a_holder_counts_only_while_it_has_kept_what_it_told_of() {
     let loses = |vault, change| move |status: &mut StatusReply| count(status).losses = vec![Loss { vault, change }];
     let restarts = |status: &mut StatusReply| (status.uptime_ms, count(status).run) = (100, 2);
-    let (two, one_only) = ("Yes. Any two machines may fail.", "Yes. Any one machine may fail.");
+    let two = "Yes. Any two machines may fail.";
+    let one_only = "Yes. Any one machine may fail.";
     expect([
         (one(&[], &[]).change([3], restarts), one_only),
         (one(&[], &[]).change([3], |status| status.store.get_or_insert_default().deleted = 1), one_only),
@@ -246,8 +249,8 @@ fn a_count_that_is_being_made_raises_no_alarm_and_hides_none_for_long() {
 #[test]
 fn a_yes_needs_counts_that_list_every_stripe() {
     let narrow = |now| EIGHT.with(&[vec![0, 1], vec![2, 3]], now, now);
-    let (unsure, lags) =
-        (|it: &mut StatusReply| count(it).is_whole = false, |it: &mut StatusReply| count(it).lags = true);
+    let unsure = |it: &mut StatusReply| count(it).is_whole = false;
+    let lags = |it: &mut StatusReply| count(it).lags = true;
     let wide = || EIGHT.with(&[(0..6).collect()], &[], &[3, 4, 5, 6, 7]);
     let unloaded = |status: &mut StatusReply| {
         *count(status) = Count { vaults: count(status).vaults.clone(), run: 1, ..Count::default() };
@@ -286,7 +289,8 @@ fn the_rest_of_the_sets_bounds_the_answer_and_proves_no_loss() {
 
 #[test]
 fn each_vault_has_its_own_verdict_and_the_weak_one_is_named() {
-    let (mut world, other) = (one(&[], &[]), VaultId([8; 32]));
+    let mut world = one(&[], &[]);
+    let other = VaultId([8; 32]);
     world.table.add_vault(VaultCert::issue(&cluster_key(), other, 0, 0));
     let sets = vec![HolderSet { holders: vec![4], needed: 2, bytes: 1_000_000, ..HolderSet::default() }];
     let lost = VaultCount { vault: long_mark(&other), sets, ..VaultCount::default() };

@@ -114,9 +114,11 @@ impl Case<'_> {
     }
 
     fn unreadable(&self, amount: &Amount) -> Wording {
-        let (found, needed) = (self.found, self.found.needed as usize);
+        let found = self.found;
+        let needed = self.found.needed as usize;
         let awaited = &found.awaited;
-        let (names, verb) = (self.names(awaited), if needed == 1 { "is" } else { "are" });
+        let names = self.names(awaited);
+        let verb = if needed == 1 { "is" } else { "are" };
         let bring = self.advise("Bring machines back. 'potluck check' names the files.", SWITCH_ON);
         let (until, advice) = if awaited.len() < needed {
             let advice = self.advise(

@@ -57,7 +57,8 @@ pub(crate) fn token(folder: &Path) -> Result<Option<blake3::Hash>, FileError> {
 
 /// Saves a new token, and returns its hash. A failure is only logged: a node with an unwritable disk still serves.
 pub(crate) fn make_token(folder: &Path) -> Option<blake3::Hash> {
-    let (path, mut random) = (folder.join(TOKEN), [0; 16]);
+    let path = folder.join(TOKEN);
+    let mut random = [0; 16];
     let drawn = rand::rngs::SysRng.try_fill_bytes(&mut random).map_err(io::Error::other);
     let token = format!("{:032x}", u128::from_le_bytes(random));
     if let Err(error) = drawn.and_then(|()| durable::replace(&path, format!("{token}\n").as_bytes())) {

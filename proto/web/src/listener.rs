@@ -84,7 +84,8 @@ impl Listener for Bounded {
         let _ = stream.set_nodelay(true);
         let stream = Stream::new(stream, self.tls.clone());
         self.make_room();
-        let ((held, ended), answered) = (oneshot::channel(), Arc::new(AtomicBool::new(false)));
+        let (held, ended) = oneshot::channel();
+        let answered = Arc::new(AtomicBool::new(false));
         let open = Open { held, work: Arc::default(), answered: answered.clone() };
         let work = Arc::downgrade(&open.work);
         self.open.push_back(open);

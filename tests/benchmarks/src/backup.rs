@@ -65,7 +65,8 @@ pub(super) fn run(effort: Effort) -> Result<Vec<Figure>> {
     });
     figures.push(plain("the same: CPU of client and nodes", together.as_secs_f64(), "s"));
     let stored: serde_json::Value = serde_json::from_str(first.out.trim()).context("the backup printed no JSON")?;
-    let (scheme, stored) = (scheme()?, stored["stored_bytes"].as_u64().context("no number of bytes")?);
+    let scheme = scheme()?;
+    let stored = stored["stored_bytes"].as_u64().context("no number of bytes")?;
     figures.push(Figure {
         case: "stored bytes".into(),
         value: stored as f64 / 1e6,
@@ -109,7 +110,8 @@ fn very_many(count: usize) -> Result<Vec<Figure>> {
         .collect();
     let listed = listed?;
     let of = |figure: fn(&Done) -> f64| median(listed.iter().map(figure).collect());
-    let (time, memory) = (of(|done| done.time.as_secs_f64() * 1e3), of(|done| mebibytes(done.used.peak)));
+    let time = of(|done| done.time.as_secs_f64() * 1e3);
+    let memory = of(|done| mebibytes(done.used.peak));
     Ok(vec![
         plain(&format!("first backup of {count} files"), first.time.as_secs_f64(), "s"),
         bounded("the same: peak memory of the client", mebibytes(first.used.peak), "MiB", MANY_MEMORY),
@@ -186,7 +188,8 @@ impl Restic {
             rustix::process::WaitIdOptions::EXITED | rustix::process::WaitIdOptions::NOWAIT,
         );
         waited.context("restic cannot be waited for")?;
-        let (time, cpu) = (began.elapsed(), cpu_time(child.id()).unwrap_or_default());
+        let time = began.elapsed();
+        let cpu = cpu_time(child.id()).unwrap_or_default();
         ensure!(child.wait()?.success(), "restic {words:?} failed");
         Ok(Took { time, cpu })
     }

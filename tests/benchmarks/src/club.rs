@@ -56,9 +56,11 @@ fn stripes(effort: Effort, full_bytes: u64) -> u64 {
 }
 
 fn fill(nodes: usize, scheme: Scheme, stripes: u64) -> Result<Filled> {
-    let (Settings { listen, .. }, http) = (quick(), HttpAddress::On(SocketAddr::from(([127, 0, 0, 1], 0))));
+    let Settings { listen, .. } = quick();
+    let http = HttpAddress::On(SocketAddr::from(([127, 0, 0, 1], 0)));
     // No scrub is due, as its pace follows the bytes.
-    let (capacity, scrub_time) = (Some(ByteSize(16 << 30)), Some(Span(Duration::from_secs(365 * 86_400))));
+    let capacity = Some(ByteSize(16 << 30));
+    let scrub_time = Some(Span(Duration::from_secs(365 * 86_400)));
     let mut cluster =
         Processes::found(Settings { listen, http: Some(http), capacity, scrub_time, ..Settings::default() })?;
     cluster.grow(nodes, nodes)?;

@@ -169,7 +169,8 @@ fn measure(
     stripes: &mut Stripes<'_>,
     pace: Pace,
 ) -> Result<Vec<Figure>> {
-    let (k, m) = (case.k, case.m);
+    let k = case.k;
+    let m = case.m;
     let scheme = Scheme::new(k, m)?;
     let rows = coefficients(scheme, task)?;
     let lost = rows.len() / k;
@@ -205,7 +206,8 @@ fn measure(
 
 /// The coefficients of the outputs, row by row, found by coding unit shards.
 fn coefficients(scheme: Scheme, task: Task) -> Result<Vec<u8>> {
-    let (k, codec) = (scheme.k(), Codec::new(scheme));
+    let k = scheme.k();
+    let codec = Codec::new(scheme);
     let mut units = vec![0; k * k];
     (0..k).for_each(|position| units[position * k + position] = 1);
     match task {
@@ -256,7 +258,8 @@ fn reference(scheme: Scheme, task: Task) -> Result<Contender<'static>> {
 
 fn ours(scheme: Scheme, task: Task, lost: usize, level: Level) -> impl FnMut(Stripe<'_>) -> Result<usize> {
     let codec = Codec::at(scheme, level);
-    let (k, m) = (scheme.k(), scheme.m());
+    let k = scheme.k();
+    let m = scheme.m();
     let wanted: Vec<usize> = (0..lost).collect();
     move |mut stripe| match task {
         Task::Encode => {
@@ -285,7 +288,8 @@ fn check(contender: &mut Contender<'_>, task: Task, k: usize, stripe: Stripe<'_>
 fn rate(contender: &mut Contender<'_>, k: usize, stripes: &mut Stripes<'_>, time: Duration) -> Result<f64> {
     // Warm the caches.
     black_box((contender.work)(stripes.next())?);
-    let (started, mut count) = (Instant::now(), 0u32);
+    let started = Instant::now();
+    let mut count = 0u32;
     while started.elapsed() < time {
         black_box((contender.work)(stripes.next())?);
         count += 1;

@@ -65,7 +65,8 @@ pub(super) fn run(effort: Effort) -> Result<Vec<Figure>> {
     let count = if effort == Effort::Quick { 20_000 } else { 1_000_000 };
     make_folders(&paths[2], count)?;
     command(&ten, &["backup", &files])?;
-    let (before, revoked) = (on_nodes(&ten)?, revoke(&ten, EPOCHS)?);
+    let before = on_nodes(&ten)?;
+    let revoked = revoke(&ten, EPOCHS)?;
     figures.push(bounded(&format!("revoking beside {count} files"), revoked.time.as_secs_f64(), "s", REVOKING));
     figures.push(plain("the same: stored on all nodes", (on_nodes(&ten)? - before) / 1e3, "kB"));
     Ok(figures)

@@ -140,7 +140,8 @@ async fn upkeep(family: &Family, files: u64, report: &mut Report) -> Result<()> 
 }
 
 async fn moves(family: &Family, report: &mut Report) -> Result<()> {
-    let (usual, weak) = (Scheme::new(3, 2)?, Scheme::new(4, 1)?);
+    let usual = Scheme::new(3, 2)?;
+    let weak = Scheme::new(4, 1)?;
     let on_line = |bytes: u64| Some(1.3 * bytes as f64 / UPLINK as f64);
     let stored = family.store("a", 2 * MOVED, usual, NEVER).await?;
     let (pruned, bytes) = family.prune_half("a", NEVER).await?;

@@ -120,20 +120,24 @@ impl Bench {
 }
 
 pub(super) fn run(effort: Effort) -> Result<Vec<Figure>> {
-    let (twice, count) = (Scheme::new(2, 2)?, if effort == Effort::Quick { 1000 } else { 10_000 });
+    let twice = Scheme::new(2, 2)?;
+    let count = if effort == Effort::Quick { 1000 } else { 10_000 };
     let scheme = *SCHEME.get_or_init(|| twice);
     let (cluster, client) = cluster_with(scheme.n(), Settings { survey_interval: None, ..quick() })?;
     let key: serde_json::Value =
         serde_json::from_str(&client.run(["serve", "key", "add", "bench", "--json"])?.ok()?.out)?;
     let [id, secret] = ["id", "secret"].map(|name| key[name].as_str().map(String::from).context("no key"));
     let bench = Bench { folder: cluster.path(""), cluster, id: id?, secret: secret? };
-    let (at, large) = (|name: &str| bench.folder.join(name), effort.bytes(1 << 30, 256 << 20));
+    let at = |name: &str| bench.folder.join(name);
+    let large = effort.bytes(1 << 30, 256 << 20);
     bench.seconds("mkdir large crowd")?;
     make(&at("large/file"), large)?;
     let small = make_small(&at("small"), count)?;
 
     let mut gateway = client.start(["serve", "s3", "restic"])?;
-    let (own, minio, seaweed) = (bench.measure(POTLUCK)?, bench.minio(scheme)?, bench.seaweed()?);
+    let own = bench.measure(POTLUCK)?;
+    let minio = bench.minio(scheme)?;
+    let seaweed = bench.seaweed()?;
     let mut figures = Vec::new();
     for (row, (case, of_minio, of_seaweed)) in CASES.into_iter().enumerate() {
         let speed = |times: &[f64]| [large, small][row / 2] as f64 / 1e6 / times[row];

@@ -33,7 +33,8 @@ const ROUNDS: usize = 3;
 
 pub(super) fn run(effort: Effort) -> Result<Vec<Figure>> {
     let quick = effort == Effort::Quick;
-    let (small, large) = (effort.bytes(1 << 30, 128 << 20).min(1 << 30), effort.bytes(4 << 30, 512 << 20));
+    let small = effort.bytes(1 << 30, 128 << 20).min(1 << 30);
+    let large = effort.bytes(4 << 30, 512 << 20);
     let (few, many) = if quick { (1_000, 20_000) } else { (10_000, 1_000_000) };
     let mut figures = Vec::new();
     let mut flat = |case: String, value: f64, floor: f64| {

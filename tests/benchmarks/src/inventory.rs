@@ -65,7 +65,9 @@ pub(super) fn run(effort: Effort) -> Result<Vec<Figure>> {
 
 /// The time to judge this many stripes from memory.
 fn look_over(stripes: usize) -> Result<Duration> {
-    let (mut inventory, scheme, now) = (Locations::default(), scheme()?, Instant::now());
+    let mut inventory = Locations::default();
+    let scheme = scheme()?;
+    let now = Instant::now();
     let nodes: Vec<NodeId> = (0..NODES as u8).map(|number| NodeId([number; 32])).collect();
     for node in &nodes {
         inventory.heard(*node, now, &Bytes::from_static(b"disk"));

@@ -168,7 +168,8 @@ pub fn table(figures: &[Figure]) -> String {
     let mut text = format!("{:width$}  {:>10} {:<4} {:>8} {:>8}  goal\n", "case", "value", "unit", "floor", "ratio");
     for figure in figures {
         let number = |value: Option<f64>| value.map_or_else(|| "-".into(), |value| format!("{value:.3}"));
-        let (floor, ratio) = (number(figure.floor), number(figure.ratio()));
+        let floor = number(figure.floor);
+        let ratio = number(figure.ratio());
         let goal = match figure.goal {
             None => String::new(),
             Some(Goal::AtMost(bound)) => format!("<= {bound:.2}"),

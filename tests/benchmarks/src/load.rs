@@ -31,7 +31,9 @@ pub(super) fn make(path: &Path, bytes: u64) -> Result<blake3::Hash> {
     let name = path.file_name().context("a file without a name")?;
     let mut source = blake3::Hasher::new().update(name.as_encoded_bytes()).finalize_xof();
     let mut file = File::create(path)?;
-    let (mut buffer, mut left, mut hasher) = (vec![0; 1 << 20], bytes, blake3::Hasher::new());
+    let mut buffer = vec![0; 1 << 20];
+    let mut left = bytes;
+    let mut hasher = blake3::Hasher::new();
     while left > 0 {
         let length = left.min(buffer.len() as u64) as usize;
         source.fill(&mut buffer[..length]);
@@ -48,7 +50,9 @@ pub(super) fn make(path: &Path, bytes: u64) -> Result<blake3::Hash> {
 pub(super) fn make_text(path: &Path, bytes: u64) -> Result<()> {
     const DIGITS: &[u8; 16] = b"0123456789abcdef";
     let mut source = blake3::Hasher::new().finalize_xof();
-    let (mut file, mut lot, mut left) = (File::create(path)?, vec![0; 1 << 19], bytes);
+    let mut file = File::create(path)?;
+    let mut lot = vec![0; 1 << 19];
+    let mut left = bytes;
     while left > 0 {
         source.fill(&mut lot);
         let text: Vec<u8> =
@@ -83,7 +87,8 @@ const SMALL: std::ops::Range<usize> = 1 << 10..64 << 10;
 pub(super) fn forget_cached(folder: &Path) -> Result<()> {
     for entry in std::fs::read_dir(folder)? {
         let entry = entry?;
-        let (kind, path) = (entry.file_type()?, entry.path());
+        let kind = entry.file_type()?;
+        let path = entry.path();
         if kind.is_dir() {
             forget_cached(&path)?;
         } else if kind.is_file() {
@@ -98,7 +103,9 @@ pub(super) fn forget_cached(folder: &Path) -> Result<()> {
 
 /// Makes incompressible files and returns their total size.
 pub(super) fn make_small(folder: &Path, count: usize) -> Result<u64> {
-    let (mut rng, mut bytes, mut sum) = (StdRng::seed_from_u64(4), vec![0; SMALL.end], 0);
+    let mut rng = StdRng::seed_from_u64(4);
+    let mut bytes = vec![0; SMALL.end];
+    let mut sum = 0;
     for number in 0..count {
         let within = folder.join(format!("{:04}", number / FOLDER));
         if number % FOLDER == 0 {
@@ -114,7 +121,8 @@ pub(super) fn make_small(folder: &Path, count: usize) -> Result<u64> {
 
 /// The hash of a file.
 pub(super) fn hash(path: &Path) -> Result<blake3::Hash> {
-    let (mut file, mut hasher) = (File::open(path)?, blake3::Hasher::new());
+    let mut file = File::open(path)?;
+    let mut hasher = blake3::Hasher::new();
     let mut buffer = vec![0; 1 << 20];
     loop {
         match file.read(&mut buffer)? {

@@ -19,11 +19,14 @@ use super::load::plain;
 use super::{Effort, Figure};
 
 pub(super) fn run(effort: Effort) -> Result<Vec<Figure>> {
-    let (cluster, report, mut figures, mut kept) =
-        (SecretKey::from_seed(&[7; 32]), real_report()?, Vec::new(), Vec::new());
+    let cluster = SecretKey::from_seed(&[7; 32]);
+    let report = real_report()?;
+    let mut figures = Vec::new();
+    let mut kept = Vec::new();
     for count in [500, 5000, 50_000].into_iter().take(if matches!(effort, Effort::Quick) { 1 } else { 3 }) {
         let mut add = |case: &str, value, unit| figures.push(plain(&format!("{count}: {case}"), value, unit));
-        let (entries, mut table) = (crowd(&cluster, 0..count, 1, false), MemberTable::new(cluster.public().into()));
+        let entries = crowd(&cluster, 0..count, 1, false);
+        let mut table = MemberTable::new(cluster.public().into());
         add("table on the wire", entries.encoded_len() as f64 / 1e6, "MB");
         let before = resident_mb()?;
         add("read and verify it", timed(|| table.merge(&entries)).1, "ms");
@@ -31,7 +34,8 @@ pub(super) fn run(effort: Effort) -> Result<Vec<Figure>> {
         add("build the ring", ms, "ms");
         add("memory of both", resident_mb()? - before, "MB");
         // A fifth of the machines start anew each day.
-        let (one, day) = (crowd(&cluster, 0..1, 2, false), crowd(&cluster, 0..count / 5, 2, false));
+        let one = crowd(&cluster, 0..1, 2, false);
+        let day = crowd(&cluster, 0..count / 5, 2, false);
         let mut newer = table.clone();
         add("take one change in", timed(|| (newer.merge(&one), newer.marks(&newer.digest()), newer.clone())).1, "ms");
         newer.merge(&day);
@@ -62,7 +66,8 @@ fn resident_mb() -> Result<f64> {
 fn catch_up(own: &mut MemberTable, theirs: &MemberTable) -> Result<[f64; 2]> {
     let up = theirs.members().map(|record| record.node().0.to_vec().into()).collect();
     let bare = wire::MembersReply { digest: theirs.digest().0.to_vec().into(), up, ..Default::default() };
-    let (mut sync, mut bytes) = (TableSync::new(None), [0; 2]);
+    let mut sync = TableSync::new(None);
+    let mut bytes = [0; 2];
     loop {
         let call = sync.call(own.digest(), own.marks(&own.digest()));
         ensure!(call.pulls, "the answer would need marks");
@@ -83,7 +88,8 @@ fn real_report() -> Result<wire::StatusReply> {
         sim.settled(Duration::from_secs(60)).await?;
         Writer::admitted(&mut sim, 1).await?.put(Scheme::new(2, 2)?, 100_000).await?;
         let core = sim.node(0).context("no node")?.core();
-        let (peer, call) = (core.membership.view().peer(&sim.id(1)).context("no peer")?, wire::Status { brief: true });
+        let peer = core.membership.view().peer(&sim.id(1)).context("no peer")?;
+        let call = wire::Status { brief: true };
         match core.endpoint.call(&peer, request::Kind::Status(call), Vec::new(), Duration::from_secs(10)).await?.0 {
             reply::Kind::Status(report) => Ok(report),
             _ => anyhow::bail!("another kind of answer"),

@@ -33,7 +33,8 @@ const COLD_SPACING: u64 = 1 << 20;
 const WARM_SPACING: u64 = 16 << 10;
 
 pub(super) fn run(effort: Effort) -> Result<Vec<Figure>> {
-    let (size, fewer) = (effort.bytes(1 << 30, 64 << 20), if effort == Effort::Quick { 20 } else { 1 });
+    let size = effort.bytes(1 << 30, 64 << 20);
+    let fewer = if effort == Effort::Quick { 20 } else { 1 };
     ensure!(size >= 16 << 20, "this benchmark needs a file of at least 16 MiB");
     let vault = Vault::new()?;
     let local = vault.path("local");
@@ -68,7 +69,8 @@ fn without_goal(case: &str, speed: f64, floor: Option<f64>) -> Figure {
 }
 
 fn reads(vault: &Vault, rclone: Option<&Rclone>, local: &Path, size: u64, pairs: usize) -> Result<Vec<Figure>> {
-    let (file, client) = (local.join("file"), &vault.client);
+    let file = local.join("file");
+    let client = &vault.client;
     let expected = make(&file, size)?;
     put(client, &file, "file")?;
     let discard = || anyhow::Ok(rate(size, client.start_discarding(["cat", "file"])?.wait(PATIENCE)?.ok()?.time));
@@ -137,7 +139,8 @@ fn write(vault: &Vault, size: u64) -> Result<Figure> {
 /// The speeds of a write and of a put, each with bytes that the vault lacks.
 fn write_once(vault: &Vault, size: u64, round: usize) -> Result<(f64, f64)> {
     let name = format!("written{round}");
-    let (one, other) = (vault.path(&format!("put{round}")), vault.path(&name));
+    let one = vault.path(&format!("put{round}"));
+    let other = vault.path(&name);
     make(&one, size)?;
     let putting = put(&vault.client, &one, "put")?.time;
     fs::remove_file(one)?;
@@ -159,7 +162,8 @@ fn untar(vault: &Vault, rclone: Option<&Rclone>, count: usize) -> Result<Vec<Fig
     work::tool("tar", ["-cf".as_ref(), &archive, "-C".as_ref(), &small, ".".as_ref()])?;
     work::tool("sync", ["-f".as_ref(), &small])?;
     let unpack = |folder: &Path, flush: &dyn Fn() -> Result<()>| {
-        let (into, began) = (folder.join("unpacked"), Instant::now());
+        let into = folder.join("unpacked");
+        let began = Instant::now();
         fs::create_dir(&into)?;
         work::tool("tar", ["-xf".as_ref(), &archive, "-C".as_ref(), &into])?;
         flush()?;

@@ -37,7 +37,8 @@ const MIB: f64 = (1 << 20) as f64;
 pub(super) fn run(effort: Effort) -> Result<Vec<Figure>> {
     let size = effort.bytes(1 << 30, 128 << 20);
     let (mut cluster, client) = cluster(NODES)?;
-    let (file, text) = (cluster.path("file"), cluster.path("text"));
+    let file = cluster.path("file");
+    let text = cluster.path("text");
     let hash = make(&file, size)?;
     make_text(&text, size)?;
     let mut meter = Meter { before: nodes_used(&mut cluster)?, figures: Vec::new() };
@@ -138,7 +139,8 @@ impl Floors {
         let scheme = scheme()?;
         let stripes = size.div_ceil(DATA_LIMIT as u64) as usize;
         let shard = shard_len(DATA_LIMIT, scheme.k());
-        let (written, read) = (stripes * scheme.n() * shard, stripes * scheme.k() * shard);
+        let written = stripes * scheme.n() * shard;
+        let read = stripes * scheme.k() * shard;
         let mut times: [Vec<f64>; 4] = Default::default();
         let mut cpu = Vec::new();
         for _ in 0..rounds {

@@ -68,7 +68,8 @@ pub fn measure(direction: Direction, bytes: u64) -> Result<Moved> {
     let mut line = String::new();
     BufReader::new(peer.stdout.take().context("no output")?).read_line(&mut line)?;
     let address: SocketAddr = line.trim().parse().context("the other process gave no address")?;
-    let (runtime, other) = (tokio::runtime::Runtime::new()?, peer.id());
+    let runtime = tokio::runtime::Runtime::new()?;
+    let other = peer.id();
     let measured =
         runtime.block_on(async { tokio::time::timeout(PATIENCE, dial(address, direction, bytes, other)).await });
     peer.kill()?;
@@ -83,7 +84,8 @@ async fn dial(address: SocketAddr, direction: Direction, bytes: u64, other: u32)
     let connection = endpoint.connect_with(client()?, address, "peer")?.await?;
     transfer(&connection, direction, WARM_UP).await?;
     let used = || Some(cpu_time(std::process::id())? + cpu_time(other)?);
-    let (began, before) = (Instant::now(), used().context("no CPU time")?);
+    let began = Instant::now();
+    let before = used().context("no CPU time")?;
     transfer(&connection, direction, bytes).await?;
     Ok(Moved { time: began.elapsed(), cpu: used().context("no CPU time")?.saturating_sub(before) })
 }
@@ -192,7 +194,8 @@ fn provider() -> Arc<CryptoProvider> {
 }
 
 fn server() -> Result<ServerConfig> {
-    let (provider, identity) = (provider(), SecretKey::from_seed(&[1; 32]));
+    let provider = provider();
+    let identity = SecretKey::from_seed(&[1; 32]);
     let certified = certified(&identity, &provider)?;
     let tls = rustls::ServerConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&TLS13])?

@@ -167,12 +167,15 @@ impl Round {
 fn round(cluster: &mut Processes, victim: usize, stripes: u64) -> Result<Round> {
     let lost = cluster.status(victim)?["used_bytes"].as_u64().context("no number of bytes")?;
     cluster.kill(victim)?;
-    let (began, killed) = (Instant::now(), Timestamp::now());
-    let (before, cpu) = (repaired(cluster)?, nodes_used(cluster)?.cpu);
+    let began = Instant::now();
+    let killed = Timestamp::now();
+    let before = repaired(cluster)?;
+    let cpu = nodes_used(cluster)?.cpu;
     let (first, _) = repairing(cluster, killed)?;
     let used = nodes_used(cluster)?;
     cluster.until_whole(Some(stripes), PATIENCE)?;
-    let (took, rebuilt) = (began.elapsed(), repaired(cluster)?.saturating_sub(before));
+    let took = began.elapsed();
+    let rebuilt = repaired(cluster)?.saturating_sub(before);
     Ok(Round {
         first: first - began,
         took,
@@ -186,7 +189,10 @@ fn round(cluster: &mut Processes, victim: usize, stripes: u64) -> Result<Round> 
 
 /// When the first and the last shards were rebuilt, after a node was killed.
 fn repairing(cluster: &Processes, killed: Timestamp) -> Result<(Instant, Instant)> {
-    let (over, mut known, mut first, mut last) = (Instant::now() + PATIENCE, 0, None, Instant::now());
+    let over = Instant::now() + PATIENCE;
+    let mut known = 0;
+    let mut first = None;
+    let mut last = Instant::now();
     while first.is_none() || last.elapsed() < QUIET {
         ensure!(Instant::now() < over, "repair has not begun, or does not end");
         std::thread::sleep(LOOK);
@@ -207,7 +213,8 @@ fn logging_shards() -> Settings {
 /// The span of each rebuild after `since`, in milliseconds since 1970. It reads the logs, because polling ten nodes ten
 /// times a second would take a third of two cores away from repair.
 fn repairs(cluster: &Processes, since: Timestamp) -> Result<Vec<Range<i64>>> {
-    let (mut repairs, since) = (Vec::new(), since.as_millisecond());
+    let mut repairs = Vec::new();
+    let since = since.as_millisecond();
     for number in cluster.up() {
         let log = cluster.whole_log(number);
         for line in log.lines().filter(|line| line.contains("a shard was rebuilt")) {
@@ -225,7 +232,8 @@ fn repairs(cluster: &Processes, since: Timestamp) -> Result<Vec<Range<i64>>> {
 /// The total time that the spans cover.
 fn union(mut spans: Vec<Range<i64>>) -> Duration {
     spans.sort_by_key(|span| span.start);
-    let (mut sum, mut until) = (0, i64::MIN);
+    let mut sum = 0;
+    let mut until = i64::MIN;
     for span in spans {
         sum += (span.end - span.start.max(until)).max(0);
         until = until.max(span.end);
@@ -248,15 +256,19 @@ fn waits(effort: Effort) -> Result<Vec<Figure>> {
     put(&other, &file, "file")?;
     cluster.until_whole(None, PATIENCE)?;
     let token = cluster.invite(&["--vault"])?;
-    let (place, stop, waited) = (cluster.path("foreground"), Arc::new(AtomicBool::new(false)), Arc::default());
+    let place = cluster.path("foreground");
+    let stop = Arc::new(AtomicBool::new(false));
+    let waited = Arc::default();
     let client: JoinHandle<Result<()>> = {
-        let (stop, waited) = (stop.clone(), Arc::clone(&waited));
+        let stop = stop.clone();
+        let waited = Arc::clone(&waited);
         std::thread::spawn(move || client(&token, &place, &stop, &waited))
     };
     let waits = || waited.lock().unwrap_or_else(PoisonError::into_inner);
     cluster.until("the client is at work", PATIENCE, |_| Ok(!waits().is_empty() || client.is_finished()))?;
     std::thread::sleep(WATCHED);
-    let (killed, clock) = (Instant::now(), Timestamp::now());
+    let killed = Instant::now();
+    let clock = Timestamp::now();
     cluster.kill(NODES - 1)?;
     let (first, last) = repairing(&cluster, clock)?;
     let whole = Instant::now();
@@ -291,7 +303,8 @@ fn waits(effort: Effort) -> Result<Vec<Figure>> {
 fn client(token: &str, place: &std::path::Path, stop: &AtomicBool, waited: &Mutex<Vec<Wait>>) -> Result<()> {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
     runtime.block_on(async {
-        let (env, folder) = (Environment::real()?, Home::at(place.into()).vault("foreground")?);
+        let env = Environment::real()?;
+        let folder = Home::at(place.into()).vault("foreground")?;
         let (session, _) = Session::create(&env, folder, &token.parse()?, Protection::Bare, Some(scheme()?)).await?;
         let group = session.group().await?;
         let put = async |number: usize| {

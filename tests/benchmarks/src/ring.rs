@@ -29,13 +29,15 @@ pub(super) fn run(effort: Effort) -> anyhow::Result<Vec<Figure>> {
         Effort::Full | Effort::Bytes(_) => 100_000,
         Effort::Quick => 20_000,
     };
-    let (scheme, mut figures) = (Scheme::new(10, 4)?, Vec::new());
+    let scheme = Scheme::new(10, 4)?;
+    let mut figures = Vec::new();
     for nodes in SIZES {
         for (name, heavy) in [("equal", 1), ("1:8", HEAVY)] {
             let weight = |number: u64| if number.is_multiple_of(2) { 1 } else { heavy };
             let case = |what: &str| format!("{nodes} nodes, {name}: {what}");
             figures.push(balance(case("fullest / its share, beside rendezvous"), nodes, weight, stripes, scheme));
-            let (fewer, more) = (ring(nodes, weight), ring(nodes + 1, weight));
+            let fewer = ring(nodes, weight);
+            let more = ring(nodes + 1, weight);
             let bounded = |case, (moved, least): (u64, u64)| Figure {
                 case,
                 value: moved as f64,
@@ -72,7 +74,8 @@ fn stripe(number: u64) -> StripeId {
 fn ring(nodes: u64, weight: impl Fn(u64) -> u64) -> Ring {
     let entry = |number: u64| {
         // Each zone gets light and heavy nodes.
-        let (zone, capacity) = ((number / 2 % ZONES).to_string(), weight(number) * CAPACITY);
+        let zone = (number / 2 % ZONES).to_string();
+        let capacity = weight(number) * CAPACITY;
         RingEntry { node: node(number), zone, capacity }
     };
     Ring::new((0..nodes).map(entry))
@@ -141,7 +144,8 @@ fn balance(case: String, nodes: u64, weight: impl Fn(u64) -> u64, stripes: u64, 
 
 /// The shards moved by a change of the ring, and the minimum: one for each new home.
 fn moved(before: &Ring, after: &Ring, stripes: u64, scheme: Scheme) -> (u64, u64) {
-    let (mut moved, mut least) = (0, 0);
+    let mut moved = 0;
+    let mut least = 0;
     let gone: BTreeSet<NodeId> = before.nodes().iter().copied().filter(|node| !after.contains(node)).collect();
     for stripe in (0..stripes).map(stripe) {
         let homes = before.walk_stripe(&stripe, scheme).take(scheme.n());
@@ -160,7 +164,8 @@ fn moved(before: &Ring, after: &Ring, stripes: u64, scheme: Scheme) -> (u64, u64
 
 fn speed(nodes: u64, scheme: Scheme) -> Figure {
     const LOOKUPS: u64 = 100_000;
-    let (ring, keys) = (ring(nodes, |_| 1), (0..LOOKUPS).map(stripe).collect::<Vec<_>>());
+    let ring = ring(nodes, |_| 1);
+    let keys = (0..LOOKUPS).map(stripe).collect::<Vec<_>>();
     let start = Instant::now();
     for key in &keys {
         black_box(ring.walk_stripe(key, scheme).take(scheme.n()));

@@ -104,7 +104,8 @@ fn key(number: usize, len: usize) -> Bytes {
 /// Puts files, each acknowledged before its lane goes on.
 async fn put(session: &Session, count: usize, len: usize) -> Result<Duration> {
     let files: Vec<Bytes> = (0..count).map(|number| contents(number, len).into()).collect();
-    let (group, next) = (session.group().await?, AtomicUsize::new(0));
+    let group = session.group().await?;
+    let next = AtomicUsize::new(0);
     let began = Instant::now();
     let lane = || async {
         while let Some((number, bytes)) = {
@@ -126,7 +127,8 @@ async fn get(reader: &Reader, count: usize) -> Result<Duration> {
     let next = Arc::new(AtomicUsize::new(0));
     let began = Instant::now();
     let lanes = (0..AT_ONCE).map(|_| {
-        let (reader, next) = (reader.clone(), next.clone());
+        let reader = reader.clone();
+        let next = next.clone();
         tokio::spawn(async move {
             let mut got = Vec::new();
             loop {

@@ -32,7 +32,8 @@ const ROUNDS: usize = 15;
 pub(super) fn run(effort: Effort) -> Result<Vec<Figure>> {
     let bytes = if effort == Effort::Quick { 8 << 20 } else { 64 << 20 };
     let scheme = scheme()?;
-    let (k, spread) = (scheme.k(), scheme.n() as f64 / scheme.k() as f64);
+    let k = scheme.k();
+    let spread = scheme.n() as f64 / scheme.k() as f64;
     let keys = VaultSecret::from_bytes([7; 32]).keys();
     let mut noise = vec![0; CUT];
     blake3::Hasher::new().finalize_xof().fill(&mut noise);
@@ -67,7 +68,8 @@ pub(super) fn run(effort: Effort) -> Result<Vec<Figure>> {
         Ok(())
     })?;
     let codec = Codec::new(scheme);
-    let (data, mut parity) = (&noise[..k * BLOCK_LEN], vec![0; scheme.m() * BLOCK_LEN]);
+    let data = &noise[..k * BLOCK_LEN];
+    let mut parity = vec![0; scheme.m() * BLOCK_LEN];
     let code = seconds(bytes, data.len(), || Ok(codec.encode(data, &mut parity)?))?;
     let hash = seconds(bytes, BLOCK_LEN, || {
         black_box(chaining_values(&noise[..BLOCK_LEN]));

@@ -41,7 +41,8 @@ pub(super) fn run(effort: Effort) -> Result<Vec<Figure>> {
         prepare()?;
         let began = Instant::now();
         cluster.start(0)?;
-        let (took, memory) = (began.elapsed(), cluster.used(0)?.peak);
+        let took = began.elapsed();
+        let memory = cluster.used(0)?.peak;
         cluster.stop(0)?;
         figures.extend([
             plain(&format!("{case}: seeks"), on_disk.seeks as f64, ""),

@@ -162,7 +162,9 @@ fn put_case(below: &Path, case: &Case, rounds: usize, figures: &mut Vec<Figure>)
     let payload_bytes = stripes.len() * source.n() * case.len;
     // Shards smaller than a batch are compared with one file per shard.
     let files = case.len < 256 << 10;
-    let (mut values, mut floors, mut taken) = (Vec::new(), Vec::new(), Vec::new());
+    let mut values = Vec::new();
+    let mut floors = Vec::new();
+    let mut taken = Vec::new();
     for round in 0..rounds {
         values.push(in_folder(below, |folder| {
             let store = open(folder)?;
@@ -180,7 +182,8 @@ fn put_case(below: &Path, case: &Case, rounds: usize, figures: &mut Vec<Figure>)
             payload_bytes as f64 / case.len as f64 / time.as_secs_f64()
         });
     }
-    let (mut value, mut floor) = (median(values), median(floors));
+    let mut value = median(values);
+    let mut floor = median(floors);
     if !files {
         // Report in bytes, like raw writes.
         (value, floor) = (value * case.len as f64 / 1e6, floor * case.len as f64 / 1e6);

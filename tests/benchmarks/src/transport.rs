@@ -49,7 +49,8 @@ const DEADLINE: Duration = Duration::from_secs(30);
 pub(super) fn run(effort: Effort) -> Result<Vec<Figure>> {
     let bytes = effort.bytes(2 << 30, 256 << 20);
     let calls = if effort == Effort::Quick { 5_000 } else { 50_000 };
-    let (open, runtime) = (Other::start(None)?, tokio::runtime::Runtime::new()?);
+    let open = Other::start(None)?;
+    let runtime = tokio::runtime::Runtime::new()?;
     let mut figures = runtime.block_on(measure(open.address, open.process.id(), bytes, calls))?;
     let hidden = Other::start(Some(open.address))?;
     figures.extend(runtime.block_on(ways::measure(open.address, hidden.address, bytes / 2))?);
@@ -66,7 +67,8 @@ impl Other {
     fn start(go_between: Option<SocketAddr>) -> Result<Self> {
         let mut command = Command::new(std::env::current_exe()?);
         command.arg(PEER).envs(go_between.map(|address| (GO_BETWEEN, address.to_string())));
-        let (mut process, mut line) = (command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?, String::new());
+        let mut process = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
+        let mut line = String::new();
         BufReader::new(process.stdout.take().context("no output")?).read_line(&mut line)?;
         Ok(Self { process, address: line.trim().parse().context("the other process gave no address")? })
     }
@@ -89,7 +91,8 @@ async fn measure(address: SocketAddr, other: u32, bytes: u64, calls: usize) -> R
     };
     let many = async |count: usize, at_once: usize, request: request::Kind, payload: &Bytes| -> Result<Moved> {
         let used = || -> Option<Duration> { Some(cpu_time(std::process::id())? + cpu_time(other)?) };
-        let (began, before) = (Instant::now(), used().context("no CPU time")?);
+        let began = Instant::now();
+        let before = used().context("no CPU time")?;
         let calls = stream::iter(0..count).map(|_| call(request.clone(), payload));
         calls.buffer_unordered(at_once).try_for_each(async |_| Ok(())).await?;
         Ok(Moved { time: began.elapsed(), cpu: used().context("no CPU time")?.saturating_sub(before) })
@@ -124,7 +127,8 @@ async fn measure(address: SocketAddr, other: u32, bytes: u64, calls: usize) -> R
 }
 
 fn endpoint(number: u8) -> Result<Endpoint> {
-    let (identity, address) = (key(number), (Ipv4Addr::LOCALHOST, 0).into());
+    let identity = key(number);
+    let address = (Ipv4Addr::LOCALHOST, 0).into();
     Ok(Endpoint::bind(
         address,
         &identity,

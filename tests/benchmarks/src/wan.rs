@@ -158,7 +158,8 @@ async fn put(network: Network, line: Line, seed: u64, size: usize) -> Result<(f6
     let source = std::io::Cursor::new(bytes);
     writer.put_file(Bytes::from_static(b"file"), Meta::default(), source, &Progress::default()).await?;
     let committed = writer.commit().await?;
-    let (time, after) = (began.elapsed(), passed());
+    let time = began.elapsed();
+    let after = passed();
     ensure!(committed.degraded.is_none(), "not all shards were stored");
     let left = Left {
         time,

@@ -16,7 +16,8 @@ pub fn run(data: &[u8]) {
     let Some((&[k, m, len_low, len_high, shift, start, end, choice], rest)) = data.split_first_chunk::<8>() else {
         return;
     };
-    let (k, m) = (usize::from(k) % 64 + 1, usize::from(m) % 64);
+    let k = usize::from(k) % 64 + 1;
+    let m = usize::from(m) % 64;
     let len = usize::from(u16::from_le_bytes([len_low, len_high])) % (LEN_LIMIT / (1 + k * m / 64)) + 1;
     let shift = usize::from(shift) % 130;
     let Ok(scheme) = Scheme::new(k, m) else { return };

@@ -193,7 +193,9 @@ fn segment(input: &mut Input<'_>) -> Vec<u8> {
         seal(&mut bytes, &headers);
     }
     for _ in 0..input.u8() % 6 {
-        let (at, how, value) = (input.u64() as usize % bytes.len(), input.u8(), input.u8());
+        let at = input.u64() as usize % bytes.len();
+        let how = input.u8();
+        let value = input.u8();
         match how % 4 {
             0 => bytes[at] ^= value,
             1 => {
@@ -283,7 +285,8 @@ fn read(file: &dyn DiskFile, bytes: &[u8]) -> u64 {
         Err(Unusable::Disk(error)) => panic!("a disk without faults: {error}"),
         Err(_) => return 0,
     };
-    let (mut end, mut sequence) = (BLOCK as u64, None);
+    let mut end = BLOCK as u64;
+    let mut sequence = None;
     for header in &contents.records {
         assert!(header.expect_at(STORE, SEGMENT, header.offset).is_ok());
         assert!(header.offset >= end && sequence.is_none_or(|last| header.sequence > last));

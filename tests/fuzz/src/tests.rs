@@ -143,7 +143,8 @@ fn kept() -> Vec<(String, Vec<u8>)> {
     let sheet = RecoverySheet { secret: secret.clone(), cluster: ClusterId([1; 32]), nodes: vec![node] };
     let secrets = DeviceSecrets { device: SecretKey::from_seed(&[6; 32]), vault: Access::Owner(secret.clone()) };
     let keys = keyfile::write(&secrets, &Protection::Bare, &mut StdRng::seed_from_u64(7)).unwrap();
-    let (mut roster, nas) = (Roster::default(), secret.device("nas"));
+    let mut roster = Roster::default();
+    let nas = secret.device("nas");
     roster.admit(&secret, "nas", &nas, DeviceCert::issue(&secret.signing(), nas.public().into(), Rights::ALL, 6, 0));
     vec![
         ("roster".into(), roster.seal(&secret, 4095).into()),
@@ -168,8 +169,9 @@ fn fields(name: &str, len: usize) -> Vec<(String, Vec<u8>)> {
 
 /// A segment with one record that has a future version and a valid checksum.
 fn newer_record() -> (String, Vec<u8>) {
-    let (segment, record, damage) =
-        ([3, 0, 0, 0, 0, 0, 0, 0, 0, 1], [0, 7, 10, 0, 0, 0, 1, 0], [1, 0, 0, 0, 0, 0, 0, 0, 0, 3, 11]);
+    let segment = [3, 0, 0, 0, 0, 0, 0, 0, 0, 1];
+    let record = [0, 7, 10, 0, 0, 0, 1, 0];
+    let damage = [1, 0, 0, 0, 0, 0, 0, 0, 0, 3, 11];
     ("record-of-a-newer-version".into(), [&segment[..], &record, &damage].concat())
 }
 

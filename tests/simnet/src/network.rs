@@ -102,7 +102,8 @@ pub struct Passed {
 impl Uplink {
     /// The time until a packet has passed; `None` if the queue is full.
     fn take(&mut self, len: usize) -> Option<Duration> {
-        let (now, wire) = (Instant::now(), (len + HEADERS) as f64 / self.rate as f64);
+        let now = Instant::now();
+        let wire = (len + HEADERS) as f64 / self.rate as f64;
         let waits = self.free.saturating_duration_since(now);
         if waits.as_secs_f64() * self.rate as f64 > self.queue as f64 {
             return None;
@@ -311,7 +312,8 @@ impl Network {
 
     /// Lets a host send from a second port, for `Endpoint::knock_with`.
     pub fn side_door(&self, host: IpAddr) -> impl Fn(SocketAddr, &[u8]) + Send + Sync + 'static {
-        let (network, from) = (self.clone(), SocketAddr::new(host, 1));
+        let network = self.clone();
+        let from = SocketAddr::new(host, 1);
         self.state().hosts.insert(from, Host { alive: true, ..Host::default() });
         move |to, packet| network.send(from, 0, to, packet)
     }
@@ -471,7 +473,8 @@ impl State {
 
     fn deliver_first(&mut self) {
         let Some((_, (to, packet))) = self.under_way.pop_first() else { return };
-        let (from, length) = (packet.from, packet.data.len());
+        let from = packet.from;
+        let length = packet.data.len();
         let port = self.routers.get(&to.ip()).map_or(Some(to.port()), |router| router.let_in(from, to.port()));
         let fate = match port.and_then(|port| self.hosts.get_mut(&SocketAddr::new(to.ip(), port))) {
             Some(host) if host.alive && host.inbox_bytes + length <= INBOX_LIMIT => {

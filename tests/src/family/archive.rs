@@ -123,7 +123,8 @@ impl Archive {
 
     /// Makes the files in `folder`, and returns the trees of so many nights. Each changes a file in 20,000.
     pub(super) async fn write(&mut self, folder: &Path, files: u64, nights: usize) -> Result<Vec<Root>> {
-        let (mut root, keys) = (None, self.keys.clone());
+        let mut root = None;
+        let keys = self.keys.clone();
         for first in (0..files).step_by(FILES_IN_CHECKPOINT as usize) {
             let mut batch = Vec::new();
             for number in first..files.min(first + FILES_IN_CHECKPOINT) {
@@ -138,7 +139,8 @@ impl Archive {
             root = tree::apply(self, &keys, &root, changes).await?;
             self.close_spine()?;
         }
-        let (mut roots, mut scattered) = (vec![self.settled(&root)], (1..).map(|it| it * 7919 % (files / 10) * 10 + 1));
+        let mut roots = vec![self.settled(&root)];
+        let mut scattered = (1..).map(|it| it * 7919 % (files / 10) * 10 + 1);
         for _ in 1..nights {
             let mut changes = std::collections::BTreeMap::new();
             // The files lie far apart, so that no stripe becomes worth repacking.
@@ -199,13 +201,15 @@ impl Archive {
             self.close_data()?;
         }
         let (open, count, is_real) = &mut self.data;
-        let (mut id, mut hash) = (ChunkId(self.rng.random()), Digest(self.rng.random()));
+        let mut id = ChunkId(self.rng.random());
+        let mut hash = Digest(self.rng.random());
         if *is_real {
             let chunk = self.sealer.seal(&noise(self.rng.random(), CHUNK as usize))?;
             open.bytes.extend(chunk.stored()?);
             (id, hash) = (chunk.id, chunk.hash);
         }
-        let (stripe, offset) = (StripeRef::Open(open.sequence), *count * STORED_CHUNK);
+        let stripe = StripeRef::Open(open.sequence);
+        let offset = *count * STORED_CHUNK;
         *count += 1;
         Ok(ChunkRef { id, size: CHUNK, pointer: PendingPointer { stripe, offset, len: STORED_CHUNK, hash } })
     }
@@ -218,7 +222,8 @@ impl Archive {
     fn close_data(&mut self) -> Result<()> {
         let next = (self.next_open(), 0, self.rng.random_bool(self.share));
         let (mut open, chunks, is_real) = std::mem::replace(&mut self.data, next);
-        let ([certain, possible], is_short) = (self.sampled, chunks < CHUNKS_IN_STRIPE && self.lists == Lists::InSpine);
+        let [certain, possible] = self.sampled;
+        let is_short = chunks < CHUNKS_IN_STRIPE && self.lists == Lists::InSpine;
         let len = padded_len(if is_short { chunks * STORED_CHUNK } else { LIST_AT } as usize);
         let shape = if is_short { Shape::new(self.shape.0, len) } else { self.shape.1.clone() };
         if is_real {
@@ -261,7 +266,8 @@ impl Archive {
         if object.encode(&Within(own, &self.ids)).is_err() {
             self.close_data()?;
         }
-        let (id, plain) = (object.id(&self.keys), object.encode(&Within(own, &self.ids))?);
+        let id = object.id(&self.keys);
+        let plain = object.encode(&Within(own, &self.ids))?;
         let sealed = self.sealer.seal_object(id, &plain)?;
         let offset = if is_beside_data { LIST_AT } else { self.spine.bytes.len() as u32 };
         let open = if is_beside_data { &mut self.data.0 } else { &mut self.spine };
@@ -315,7 +321,8 @@ fn modified(entry: Entry) -> Entry {
 
 /// Makes a sparse file. After the last of a folder, returns that folder's entry.
 fn make_file(folder: &Path, number: u64) -> Result<Option<Change>> {
-    let (name, time) = (name(number), SystemTime::UNIX_EPOCH + MODIFIED);
+    let name = name(number);
+    let time = SystemTime::UNIX_EPOCH + MODIFIED;
     let album = &name[..=name.find('/').unwrap()];
     if number.is_multiple_of(FILES_IN_FOLDER) {
         fs::create_dir_all(folder.join(album))?;

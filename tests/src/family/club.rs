@@ -49,7 +49,8 @@ impl Club {
     /// Admits so many vaults to a running cluster.
     pub fn admit(cluster: &Processes, vaults: u8) -> Result<Self> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        let (vaults, mut table) = (Vec::from_iter((1..=vaults).map(|seed| SecretKey::from_seed(&[seed; 32]))), None);
+        let vaults = Vec::from_iter((1..=vaults).map(|seed| SecretKey::from_seed(&[seed; 32])));
+        let mut table = None;
         for key in &vaults {
             let token: InviteToken = cluster.invite(&["--vault"])?.parse()?;
             table = Some(runtime.block_on(async {
@@ -69,12 +70,14 @@ impl Club {
     /// shards that each has got.
     pub fn fill(&self, nodes: &[(NodeId, PathBuf)], scheme: Scheme, stripes: u64) -> Result<Vec<u64>> {
         let mut nodes = nodes.iter().map(Filled::open).collect::<Result<Vec<_>>>()?;
-        let (ring, tree) = (self.table.ring(), chaining_values(&SHARD));
+        let ring = self.table.ring();
+        let tree = chaining_values(&SHARD);
         let (signed, headers) = mpsc::sync_channel(1024);
         std::thread::scope(|scope| {
             scope.spawn(move || self.headers(scheme, stripes).try_for_each(|header| signed.send(header).ok()));
             for header in headers {
-                let (homes, line) = (ring.walk_stripe(&header.id(), scheme).take(scheme.n()), line(&header));
+                let homes = ring.walk_stripe(&header.id(), scheme).take(scheme.n());
+                let line = line(&header);
                 let front = [header.bytes(), tree.as_bytes()].concat();
                 for node in &mut nodes {
                     node.list.write_all(&line)?;
@@ -103,11 +106,13 @@ impl Club {
     fn headers(&self, scheme: Scheme, stripes: u64) -> impl Iterator<Item = SignedHeader> {
         let devices =
             Vec::from_iter(self.vaults.iter().map(|it| DeviceCert::issue(it, it.public().into(), Rights::ALL, 0, 0)));
-        let (shard_len, root) = (SHARD.len() as u32, chaining_values(&SHARD).root());
+        let shard_len = SHARD.len() as u32;
+        let root = chaining_values(&SHARD).root();
         (0..stripes).map(move |created_ms| {
             let place = created_ms as usize % devices.len();
-            let (device, data_len, shards) =
-                (devices[place].clone(), shard_len * scheme.k() as u32, vec![root; scheme.n()]);
+            let device = devices[place].clone();
+            let data_len = shard_len * scheme.k() as u32;
+            let shards = vec![root; scheme.n()];
             let header = StripeHeader {
                 vault: device.vault(),
                 device,
@@ -131,14 +136,16 @@ fn line(header: &SignedHeader) -> Vec<u8> {
 
 impl Filled {
     fn open((id, data): &(NodeId, PathBuf)) -> Result<Self> {
-        let (store, mut list) = (data.join(STORE_FOLDER), BufWriter::new(File::create(data.join("rolls"))?));
+        let store = data.join(STORE_FOLDER);
+        let mut list = BufWriter::new(File::create(data.join("rolls"))?);
         let (store_id, next) = next_in(&store)?;
         list.write_all(&1_u16.to_le_bytes())?;
         Ok(Self { id: *id, store, segment: Segment::new(store_id, next), shards: 0, list })
     }
 
     fn seal(&mut self) -> Result<()> {
-        let (number, next) = (self.segment.number, Segment::new(self.segment.store, self.segment.number + 1));
+        let number = self.segment.number;
+        let next = Segment::new(self.segment.store, self.segment.number + 1);
         Ok(std::fs::write(self.store.join(segment_name(number)), std::mem::replace(&mut self.segment, next).sealed())?)
     }
 }

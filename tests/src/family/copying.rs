@@ -37,7 +37,8 @@ impl Family {
     /// Backs a folder up for a month while the copy is in a drawer, and restores it with the copy and without a
     /// catalog. Each night brings so many documents. Also returns the bytes that are newer than the copy.
     pub async fn restore_with_old_copy(&self, copy: &CopyFolder, documents: u64) -> Result<(Cost, u64)> {
-        let (folder, drawer) = (self.pictures.with_extension("month"), copy.path().with_extension("drawer"));
+        let folder = self.pictures.with_extension("month");
+        let drawer = copy.path().with_extension("drawer");
         let part = |night: u64| PathBuf::from(format!("night-{night}"));
         write_files(&folder.join(part(0)), 1000, NIGHTS * documents, DOCUMENT)?;
         let (_, (mut last, _)) = self.measure(self.back_up(self.laptop.nightly(), &folder)).await?;
@@ -50,7 +51,8 @@ impl Family {
         fs::rename(&drawer, copy.path())?;
         fs::remove_dir_all(self.laptop.owner.path().join("catalog"))?;
 
-        let (key, target) = (format!("{}/", folder.display()).split_off(1), self.cluster.new_folder()?);
+        let key = format!("{}/", folder.display()).split_off(1);
+        let target = self.cluster.new_folder()?;
         let restore = self.with(self.laptop.owner.clone(), async |session| {
             let mut sources = Sources::new(copy.vault());
             sources.add_copy(copy.clone())?;
@@ -58,8 +60,10 @@ impl Family {
             let state = session.state().await?;
             let kept = session.snapshots(&state).await?.into_iter().find(|kept| kept.id == last);
             let snapshot = kept.context("the last backup is not listed")?.snapshot;
-            let (reader, home) = (session.reader(&state.at(&snapshot)), Home::at(self.laptop.owner.path().into()));
-            let (options, reporter) = (RestoreOptions::default(), |_: Event<'_>| ());
+            let reader = session.reader(&state.at(&snapshot));
+            let home = Home::at(self.laptop.owner.path().into());
+            let options = RestoreOptions::default();
+            let reporter = |_: Event<'_>| ();
             let restore = Restore { session, reader: &reader, home: &home, options, reporter: &reporter };
             restore.snapshot(&Selection::new(&snapshot, vec![(key.clone().into(), Entry::dir())]), &target).await?;
             Ok(())
@@ -67,7 +71,8 @@ impl Family {
         let (cost, ()) = self.measure(restore).await?;
         for night in (0..=NIGHTS).map(part) {
             for file in fs::read_dir(folder.join(&night))? {
-                let (file, restored) = (file?, target.join(&key).join(&night));
+                let file = file?;
+                let restored = target.join(&key).join(&night);
                 ensure!(fs::read(restored.join(file.file_name()))? == fs::read(file.path())?, "{file:?} differs");
             }
         }

@@ -73,7 +73,8 @@ impl Segment {
         let listed = self.footer.clone();
         let footer = self.add(RecordHeader::bare(Kind::Footer, [0; 32], 0), &[], &listed);
         self.bytes.resize(self.bytes.len().next_multiple_of(BLOCK), 0);
-        let (count, len) = ((listed.len() / RECORD_LEN) as u32, (self.bytes.len() + BLOCK) as u64);
+        let count = (listed.len() / RECORD_LEN) as u32;
+        let len = (self.bytes.len() + BLOCK) as u64;
         let Self { store, number: segment, .. } = self;
         self.bytes.extend(Seal { store, segment, footer: footer.offset, count, headers: footer.payload, len }.encode());
         self.bytes
@@ -91,10 +92,16 @@ struct Shards {
 
 impl Shards {
     fn new(len: usize) -> Result<Self> {
-        let (key, scheme, payload) = (SecretKey::from_seed(&[1; 32]), Scheme::new(3, 5)?, vec![0; len]);
+        let key = SecretKey::from_seed(&[1; 32]);
+        let scheme = Scheme::new(3, 5)?;
+        let payload = vec![0; len];
         let device = DeviceCert::issue(&key, key.public().into(), Rights::ALL, 0, 0);
-        let (vault, tree, created_ms) = (device.vault(), chaining_values(&payload), 0x0123_4567_89ab_cdef_u64);
-        let (shard_len, data_len, shards) = (len as u32, (scheme.k() * len) as u32, vec![tree.root(); scheme.n()]);
+        let vault = device.vault();
+        let tree = chaining_values(&payload);
+        let created_ms = 0x0123_4567_89ab_cdef_u64;
+        let shard_len = len as u32;
+        let data_len = (scheme.k() * len) as u32;
+        let shards = vec![tree.root(); scheme.n()];
         let header =
             StripeHeader { vault, device, born: 0, created_ms, scheme, shard_len, data_len, shards }.sign(&key);
         let time_at = header.bytes().windows(8).position(|it| it == created_ms.to_le_bytes()).context("no time")?;
@@ -123,7 +130,9 @@ pub(super) fn next_in(folder: &Path) -> Result<(StoreId, u64)> {
 
 /// Adds so many segments to the store in this folder, which is not open.
 pub fn generate(folder: &Path, segments: u64) -> Result<()> {
-    let ((store, next), mut shards, mut unmarked) = (next_in(folder)?, Shards::new(SHARD_ALIGN)?, VecDeque::new());
+    let (store, next) = next_in(folder)?;
+    let mut shards = Shards::new(SHARD_ALIGN)?;
+    let mut unmarked = VecDeque::new();
     for number in next..next + segments {
         let mut segment = Segment::new(store, number);
         for _ in 0..SHARDS_IN_SEGMENT {
@@ -141,7 +150,8 @@ pub fn generate(folder: &Path, segments: u64) -> Result<()> {
 /// Adds a segment of full length without a seal, as a crash leaves it at the worst moment.
 pub fn crash(folder: &Path) -> Result<()> {
     let len = (SEGMENT_BYTES / SHARDS_IN_SEGMENT) as usize / BLOCK * BLOCK;
-    let ((store, next), mut shards) = (next_in(folder)?, Shards::new(len)?);
+    let (store, next) = next_in(folder)?;
+    let mut shards = Shards::new(len)?;
     let mut segment = Segment::new(store, next);
     (0..SHARDS_IN_SEGMENT).for_each(|_| _ = shards.put(&mut segment));
     Ok(std::fs::write(folder.join(segment_name(next)), segment.bytes)?)
@@ -160,7 +170,8 @@ pub struct Start {
 
 /// Opens the store in this folder, and counts what a spinning disk would do.
 pub fn open(folder: &Path) -> Result<(SegmentStore, Start)> {
-    let (head, began) = (Head::new(), Instant::now());
+    let head = Head::new();
+    let began = Instant::now();
     let disk = Spinning { written: FolderDisk::open(folder)?, made_up: [].into(), head: head.clone() };
     let options = Options {
         capacity: CAPACITY,

@@ -56,7 +56,8 @@ impl Shape {
 
 /// Copies the part of `bytes`, which lie at `offset`, that falls into a `window` beginning at `start`.
 fn overlay(window: &mut [u8], start: u64, offset: u64, bytes: &[u8]) {
-    let (from, to) = (start.max(offset), (start + window.len() as u64).min(offset + bytes.len() as u64));
+    let from = start.max(offset);
+    let to = (start + window.len() as u64).min(offset + bytes.len() as u64);
     if from < to {
         let len = (to - from) as usize;
         window[(from - start) as usize..][..len].copy_from_slice(&bytes[(from - offset) as usize..][..len]);
@@ -82,11 +83,13 @@ impl Stripe {
         fits: impl Fn(&StripeId) -> bool,
     ) -> Result<Self> {
         let Shape { scheme, shard_len, data_len, .. } = **shape;
-        let (first, column) = (offset / shard_len, offset % shard_len);
+        let first = offset / shard_len;
+        let column = offset % shard_len;
         let width = data.len().next_multiple_of(SHARD_ALIGN).min(shard_len);
         let mut shards = Vec::new();
         if width > 0 {
-            let (mut columns, mut parity) = (vec![0; width * scheme.k()], vec![0; width * scheme.m()]);
+            let mut columns = vec![0; width * scheme.k()];
+            let mut parity = vec![0; width * scheme.m()];
             columns[first * width..][..data.len()].copy_from_slice(data);
             Codec::new(scheme).encode(&columns, &mut parity)?;
             let kept = |shard: &[u8]| match potluck_engine::session::is_zeros(shard) {
@@ -126,7 +129,8 @@ impl Stripe {
 
     /// Writes it into a copy, as a sparse file.
     pub(super) fn write_into(&self, copy: &Path) -> io::Result<()> {
-        let (folder, k) = (copy.join(format!("blocks/{:02x}", self.id.0[0])), self.scheme().k());
+        let folder = copy.join(format!("blocks/{:02x}", self.id.0[0]));
+        let k = self.scheme().k();
         fs::create_dir_all(&folder)?;
         let file = File::create(folder.join(self.id.to_string()))?;
         let front = [&(self.header.len() as u32).to_le_bytes()[..], &self.header].concat();
@@ -180,7 +184,8 @@ impl Segment {
     fn record(&self, position: usize) -> RecordHeader {
         let (offset, stripe, index) = &self.records[position];
         let header = SignedHeader::decode_known(stripe.header.clone(), &stripe.id).unwrap();
-        let (vault, payload) = (VaultTag::from(&header.vault), header.shards[*index]);
+        let vault = VaultTag::from(&header.vault);
+        let payload = header.shards[*index];
         self.placed(RecordHeader { vault, payload, ..stripe.record(*index) }, position, *offset)
     }
 
@@ -196,7 +201,9 @@ impl Segment {
 
     fn overlay_end(&self, window: &mut [u8], start: u64) {
         let payload = encode_footer(&Vec::from_iter((0..self.records.len()).map(|position| self.record(position))));
-        let (headers, len, count) = (Digest::of(&payload), self.length(), self.records.len() as u32);
+        let headers = Digest::of(&payload);
+        let len = self.length();
+        let count = self.records.len() as u32;
         let record = RecordHeader { payload: headers, ..self.footer_record() };
         overlay(window, start, self.footer, &record.encode());
         overlay(window, start, self.footer + record.payload_at(), &payload);

@@ -90,7 +90,9 @@ impl Family {
     /// A week's sample and plan of a prune, and a look for deletions.
     pub async fn week(&self) -> Result<Cost> {
         let week = self.with(self.laptop.owner.clone(), async |session| {
-            let (keep, begun_ms, mut chores) = (Some(Keep::default()), self.week_ms, Chores::default());
+            let keep = Some(Keep::default());
+            let begun_ms = self.week_ms;
+            let mut chores = Chores::default();
             let housekeeping = Housekeeping { session, made: &[], begun_ms, keep, observer: &Unobserved };
             let said = housekeeping.run(&mut chores).await;
             ensure!(said == ["Read a sample back: it is sound."], "{said:?}");
@@ -121,7 +123,8 @@ impl Family {
     pub async fn hasty_look_without_catalog(&self) -> Result<()> {
         fs::remove_dir_all(self.laptop.owner.path().join("catalog"))?;
         self.with(self.laptop.owner.clone(), async |session| {
-            let (mut guard, state) = (Guarded::of(session), session.state().await?);
+            let mut guard = Guarded::of(session);
+            let state = session.state().await?;
             // The deletion is found in under half a second, and the walk of all trees takes about two.
             guard.search(session, &state, Duration::from_secs(1)).await;
             ensure!(!guard.searched && guard.unchecked.len() == 1 && !guard.large_deletions.is_empty(), "{guard:?}");
@@ -132,7 +135,8 @@ impl Family {
 
     /// The owner backs up so many new bytes with this scheme, and is killed after `every`.
     pub async fn store(&self, name: &str, bytes: u64, scheme: Scheme, every: Duration) -> Result<Cost> {
-        let (folder, owner) = (self.pictures.with_extension(name), || self.laptop.owner.clone());
+        let folder = self.pictures.with_extension(name);
+        let owner = || self.laptop.owner.clone();
         write_files(&folder, bytes + scheme.m() as u64, bytes / DOCUMENT, DOCUMENT)?;
         let set = async |scheme| self.with(owner(), async |it| Ok(it.set_scheme(Some(scheme))?)).await;
         set(scheme).await?;
@@ -143,7 +147,8 @@ impl Family {
 
     /// Deletes every other file of what was stored under this name, and prunes. Also returns the bytes that moved.
     pub async fn prune_half(&self, name: &str, every: Duration) -> Result<(Cost, u64)> {
-        let (folder, owner) = (self.pictures.with_extension(name), || self.laptop.owner.clone());
+        let folder = self.pictures.with_extension(name);
+        let owner = || self.laptop.owner.clone();
         let count = fs::read_dir(&folder)?.count();
         (0..count).step_by(2).try_for_each(|number| fs::remove_file(folder.join(format!("{number:06}"))))?;
         let (_, (id, _)) = self.measure(self.back_up(owner(), &folder)).await?;
@@ -194,10 +199,12 @@ impl Family {
     async fn restore_until(&self, target: &Path, files: u64, rests: bool) -> Result<()> {
         let session = self.laptop.open(self.laptop.owner.clone()).await?;
         let snapshot = Snapshot { files: self.notes.clone(), ..Snapshot::default() };
-        let (reader, done) = (session.reader(&session.state().await?.at(&snapshot)), AtomicU64::new(0));
+        let reader = session.reader(&session.state().await?.at(&snapshot));
+        let done = AtomicU64::new(0);
         let reporter =
             |event: Event<'_>| _ = done.fetch_add(matches!(event, Event::Advanced(_)).into(), Ordering::Relaxed);
-        let (home, options) = (Home::at(self.laptop.owner.path().into()), RestoreOptions::default());
+        let home = Home::at(self.laptop.owner.path().into());
+        let options = RestoreOptions::default();
         let selection = Selection::new(&snapshot, vec![("notes/".into(), Entry::dir())]);
         selection.size(&reader).await?;
         let restore = Restore { session: &session, reader: &reader, home: &home, options, reporter: &reporter };

@@ -39,7 +39,8 @@ impl Head {
     }
 
     fn pass(&self, name: &Arc<str>, range: Range<u64>) {
-        let (mut state, now) = (self.state.lock(), Instant::now());
+        let mut state = self.state.lock();
+        let now = Instant::now();
         let seeks = state.0 != *name || !(state.1..state.1 + TRACK).contains(&range.start);
         let reading = Duration::from_secs_f64((range.end - range.start) as f64 / BYTES_PER_SECOND);
         *state = (name.clone(), range.end, state.2.max(now) + SEEK * seeks.into() + reading);

@@ -39,7 +39,8 @@ impl Family {
 
     async fn keep_house(&self, made: &[String], chores: &mut Chores) -> Result<(Cost, Vec<String>)> {
         let job = async |session: &Session| {
-            let (keep, begun_ms) = (Some(Keep::default()), session.now_ms());
+            let keep = Some(Keep::default());
+            let begun_ms = session.now_ms();
             Ok(Housekeeping { session, made, begun_ms, keep, observer: &Unobserved }.run(chores).await)
         };
         self.measure(self.with(self.laptop.owner.clone(), job)).await

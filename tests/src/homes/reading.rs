@@ -166,7 +166,8 @@ impl Friends {
         let state = session.state().await?;
         let snapshot = session.snapshots(&state).await?.pop().context("no backup")?.snapshot;
         let reader = session.reader(&state.at(&snapshot));
-        let (cluster, scheme) = (&self.homes.cluster, self.homes.session.scheme());
+        let cluster = &self.homes.cluster;
+        let scheme = self.homes.session.scheme();
         let sent = || (0..cluster.len()).map(|number| cluster.network.passed(cluster.ip(number)).bytes).sum::<u64>();
         let measure = async {
             let began = Instant::now();

@@ -58,7 +58,9 @@ pub fn repair(seed: u64, uplinks: &[f64], bytes: usize) -> Result<RepairResult> 
         try_store(&homes.session, &BTreeMap::from([("file", noise(1, bytes))])).await?;
         sleep(Duration::from_secs(120)).await;
 
-        let (store, mut stripes, mut shorts) = (homes.cluster.store(lost).clone(), Vec::new(), Vec::new());
+        let store = homes.cluster.store(lost).clone();
+        let mut stripes = Vec::new();
+        let mut shorts = Vec::new();
         for stripe in store.stripes(None, usize::MAX) {
             // A stripe with a shard in each home has to wait for a new machine.
             let Some(held) = store.held(&stripe).first().copied().filter(|it| it.scheme.n() <= lost) else { continue };
@@ -70,7 +72,8 @@ pub fn repair(seed: u64, uplinks: &[f64], bytes: usize) -> Result<RepairResult> 
         sleep(Duration::from_secs(120)).await;
         uplinks.iter().enumerate().for_each(|(home, rate)| homes.set_uplink(home, (rate * MBIT) as u64));
         homes.cluster.declare_lost(lost).await?;
-        let (cluster, began) = (&homes.cluster, Instant::now());
+        let cluster = &homes.cluster;
+        let began = Instant::now();
         let is_rebuilt = |it: &SimCluster| stripes.iter().all(|(id, scheme)| told_indices(it, id).len() == scheme.n());
         cluster.until("all is rebuilt", LIMIT, is_rebuilt).await?;
         ensure!(stripes.iter().all(|(stripe, scheme)| whole(cluster, stripe, *scheme)), "a stripe is not whole");

@@ -82,7 +82,8 @@ impl<'a> WriteCase<'a> {
     }
 
     async fn measure(self, homes: &Homes, writers: &[Session]) -> Result<WriteResult> {
-        let (cluster, files) = (&homes.cluster, &BTreeMap::from([("file", noise(1, self.bytes))]));
+        let cluster = &homes.cluster;
+        let files = &BTreeMap::from([("file", noise(1, self.bytes))]);
         let flows = Vec::from_iter(self.households.iter().map(|home| cluster.network.household(cluster.ip(*home))));
         let began = Instant::now();
         let back_up = |session| async move { try_store(session, files).await.map(|()| began.elapsed().as_secs_f64()) };
@@ -97,7 +98,8 @@ impl<'a> WriteCase<'a> {
             let scheme = cluster.store(0).held(&stripe).first().context("no shard")?.scheme;
             ensure!(whole(cluster, &stripe, scheme), "{stripe} lacks shards");
         }
-        let (scheme, count) = (homes.session.scheme(), self.uplinks.len() as f64);
+        let scheme = homes.session.scheme();
+        let count = self.uplinks.len() as f64;
         Ok(WriteResult {
             rate: self.bytes as f64 / MBIT / seconds,
             // The own node holds its even part of the shards.

@@ -81,7 +81,8 @@ fn exit_of(who: &str, result: anyhow::Result<serde_json::Value>) -> Exit {
 
 /// At some steps, deletes or spoils the catalog of the owner and its nightly device, or puts an earlier one back.
 fn harm_catalog(home: &Path, step: usize) -> std::io::Result<()> {
-    let (folder, image) = (home.join("default/catalog"), home.join("default/catalog-image"));
+    let folder = home.join("default/catalog");
+    let image = home.join("default/catalog-image");
     let copy = |from: &Path, to: &Path| {
         let _ = fs::remove_dir_all(to);
         fs::create_dir(to)?;
@@ -257,7 +258,8 @@ impl Life {
         is_slow: bool,
         rng: &mut StdRng,
     ) -> anyhow::Result<(What, Vec<String>)> {
-        let (folder, name) = (self.folder(member, role), format!("photo-{}", rng.random_range(0..FOLDER_FILES)));
+        let folder = self.folder(member, role);
+        let name = format!("photo-{}", rng.random_range(0..FOLDER_FILES));
         let size = self.write_file(member, &folder.join(&name), rng)?;
         let files = self.members[member].folders.entry(role).or_default();
         files.insert(name, size);
@@ -278,7 +280,8 @@ impl Life {
     /// Edits or flushes the laptop's volume, and mounts it first if need be.
     fn use_mount(&mut self, deed: Deed, name: String) -> Id {
         let member = &mut self.members[deed.member];
-        let (device, mounted) = (member.devices[&Role::Laptop].clone(), member.mount.volume.clone());
+        let device = member.devices[&Role::Laptop].clone();
+        let mounted = member.mount.volume.clone();
         let (environment, sockets) = self.processes.environments(&self.machines.cluster, device.ip);
         if mounted.borrow().is_none() {
             member.mount.sockets.replace(sockets).iter().for_each(|sockets| sockets.close());
@@ -291,8 +294,8 @@ impl Life {
                 None => {
                     let session =
                         Session::open(&environment(), Home::at(device.home.clone()).vault("default")?, None).await?;
-                    let (state, staging) =
-                        (session.state().await?, Staging::open(&session.folder().path().join("staged"))?);
+                    let state = session.state().await?;
+                    let staging = Staging::open(&session.folder().path().join("staged"))?;
                     let settings = Settings { owner: (0, 0), ..Settings::default() };
                     Volume::open(&session, &state, settings, Some(staging), tokio::sync::mpsc::channel(1).0).await
                 }
@@ -309,7 +312,8 @@ impl Life {
 
     /// Enters an act's result into the model.
     pub(super) fn conclude(&mut self, deed: Deed, exit: &Exit) {
-        let (member, vault) = (&mut self.members[deed.member], &mut self.oracle.vaults[deed.member]);
+        let member = &mut self.members[deed.member];
+        let vault = &mut self.oracle.vaults[deed.member];
         vault.removing -= usize::from(deed.what.removes());
         match &deed.what {
             What::Backup(attempt) => {
@@ -376,7 +380,8 @@ impl Life {
 
     /// Check 2: a rule forgets only snapshots that have enough newer ones.
     fn forgotten(&mut self, member: usize, keep: usize, exit: &Exit) {
-        let (vault, rows) = (&mut self.oracle.vaults[member], objects(exit));
+        let vault = &mut self.oracle.vaults[member];
+        let rows = objects(exit);
         let is_removed = |id: &String| vault.state(&Item::Snapshot(id.clone())) == Some(State::Removed);
         let newer = |at: usize| {
             let later = vault.attempts[at + 1..].iter().filter(|later| later.role == vault.attempts[at].role);
@@ -399,7 +404,8 @@ impl Life {
 
     /// The mount has appended `bytes` to the version whose size is `former`.
     fn staged(&mut self, member: usize, former: u64, bytes: &[u8]) {
-        let (files, vault) = (&mut self.members[member].files, &mut self.oracle.vaults[member]);
+        let files = &mut self.members[member].files;
+        let vault = &mut self.oracle.vaults[member];
         let content = [vault.contents.get(&former).map_or(&[][..], |old| old), bytes].concat();
         let size = content.len() as u64;
         vault.contents.insert(size, content.into());

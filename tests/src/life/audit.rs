@@ -27,13 +27,15 @@ impl Life {
     pub(super) fn ask(&mut self, rng: &mut StdRng) -> Vec<(Asker, Id)> {
         let mut asked = Vec::new();
         if let Some(&member) = Vec::from_iter(0..self.members.len()).choose(rng) {
-            let (asker, owner) = (Asker::Member(member), &self.members[member].devices[&Role::Owner]);
+            let asker = Asker::Member(member);
+            let owner = &self.members[member].devices[&Role::Owner];
             asked
                 .push((asker, self.processes.command(&self.machines.cluster, owner, &["status"], Purpose::Ask(asker))));
         }
         let running = self.machines.those(|number, _| self.machines.runs(number));
         if let Some((number, node)) = running.choose(rng).and_then(|at| Some((*at, self.machines.cluster.node(*at)?))) {
-            let (asker, core) = (Asker::Page(number), node.core().clone());
+            let asker = Asker::Page(number);
+            let core = node.core().clone();
             let look = async move {
                 core.await_overview().await;
                 Exit { code: 0, out: json!({ "safety": core.verdict_json() }).to_string(), err: String::new() }
@@ -47,7 +49,8 @@ impl Life {
     async fn sample(&mut self, rng: &mut StdRng, is_tallied: bool) -> anyhow::Result<Vec<String>> {
         self.until_calm().await?;
         self.oracle.look(&self.machines);
-        let (mut inexact, asked) = (Vec::new(), Instant::now());
+        let mut inexact = Vec::new();
+        let asked = Instant::now();
         for (asker, process) in self.ask(rng) {
             let exit = self.until_ended(process).await?;
             let Some(answer) = Answer::of(&exit) else { continue };
@@ -105,7 +108,8 @@ impl Life {
         let ids: Vec<String> = objects(&snapshots).iter().filter_map(|row| Some(row["id"].as_str()?.into())).collect();
         let sizes = objects(&files).into_iter().filter_map(|row| Some(Item::File(row["size"].as_u64()?)));
         let listed: BTreeSet<Item> = ids.iter().cloned().map(Item::Snapshot).chain(sizes).collect();
-        let (vault, warnings) = (&self.oracle.vaults[member], format!("{}{}", snapshots.err, files.err));
+        let vault = &self.oracle.vaults[member];
+        let warnings = format!("{}{}", snapshots.err, files.err);
         let missing = vault.those(State::Owed).into_iter().find(|item| !listed.contains(item));
         let back = vault.those(State::Removed).into_iter().find(|item| listed.contains(item) && !vault.is_scarred);
         let order: Vec<_> =
@@ -154,7 +158,8 @@ impl Life {
     }
 
     async fn heal(&mut self, rng: &mut StdRng) -> anyhow::Result<()> {
-        let (deadline, mut is_first) = (Instant::now() + HEALING, true);
+        let deadline = Instant::now() + HEALING;
+        let mut is_first = true;
         loop {
             let inexact = self.sample(rng, std::mem::take(&mut is_first)).await?;
             let members = self.machines.those(|_, machine| machine.fate == Fate::Member).len();
@@ -171,7 +176,8 @@ impl Life {
 
     /// Check 5: a revocation that has stopped halfway blocks all writing, and repeating it ends that.
     async fn finish_revoking(&mut self, member: usize) -> anyhow::Result<()> {
-        let (owner, sheet) = (self.members[member].devices[&Role::Owner].clone(), text(&self.members[member].sheet));
+        let owner = self.members[member].devices[&Role::Owner].clone();
+        let sheet = text(&self.members[member].sheet);
         for role in std::mem::take(&mut self.members[member].half_revoked) {
             let exit =
                 self.run(&owner, &["device", "revoke", &format!("{role:?}-{member}"), "--words", &sheet]).await?;
@@ -182,12 +188,14 @@ impl Life {
 
     /// Check 5: an owner who does what the messages say can prune and back up again.
     async fn accept_loss(&mut self, member: usize) -> anyhow::Result<()> {
-        let (owner, vault) = (self.members[member].devices[&Role::Owner].clone(), &mut self.oracle.vaults[member]);
+        let owner = self.members[member].devices[&Role::Owner].clone();
+        let vault = &mut self.oracle.vaults[member];
         vault.those(State::Forfeit).iter().for_each(|item| vault.set(item, State::Doubtful));
         self.run(&owner, &["vault", "accept-rollback", "--yes"]).await?;
         self.run(&owner, &["vault", "scheme", "auto"]).await?;
         self.members[member].scheme = (None, None);
-        let (mut accepted, mut said) = (String::from("commits"), String::new());
+        let mut accepted = String::from("commits");
+        let mut said = String::new();
         for _ in 0..4 {
             let exit = self.run(&owner, &["prune", "--accept-loss", &accepted]).await?;
             // A prune that has swept still ends with 5 while a file that it keeps lacks chunks.
@@ -219,7 +227,8 @@ impl Life {
         for act in [Act::Choose(None), Act::Put, Act::Backup(Role::Nightly, false), Act::Prune, Act::Flush] {
             let Some(process) = self.act(member, act, rng).await? else { continue };
             let exit = self.until_ended(process).await?;
-            let (it, is_stored) = (&self.members[member], exit.code == 0 || field(&exit, "complete") == true);
+            let it = &self.members[member];
+            let is_stored = exit.code == 0 || field(&exit, "complete") == true;
             match act {
                 Act::Flush if it.revoked.contains(&Role::Laptop) => {}
                 // One file never holds back the others.

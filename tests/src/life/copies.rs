@@ -50,12 +50,13 @@ async fn restored(desk: &mut Desk, more: &[&str]) -> anyhow::Result<Files> {
 }
 
 async fn weeks(network: Network, top: PathBuf, seed: u64, days: u32) -> anyhow::Result<Seen> {
-    let (mut desk, mut rng) =
-        (Desk::set_up(network, top, seed, 3, &format!("{DELAY_DAYS}d")).await?, StdRng::seed_from_u64(seed));
+    let mut desk = Desk::set_up(network, top, seed, 3, &format!("{DELAY_DAYS}d")).await?;
+    let mut rng = StdRng::seed_from_u64(seed);
     let [home, copy, drawer] = ["home", "copy", "drawer"].map(|name| desk.top.join(name));
     fs::create_dir(&home)?;
     // Each state of the copy: its day, a time at which it was the last, and its files.
-    let (mut seen, mut states) = (Seen::default(), Vec::<(u32, u64, Files)>::new());
+    let mut seen = Seen::default();
+    let mut states = Vec::<(u32, u64, Files)>::new();
     for day in 0..days {
         tokio::time::sleep(Duration::from_secs(20)).await;
         let size = if rng.random_ratio(1, 4) { 1_200_000 } else { 80_000 };
@@ -68,7 +69,8 @@ async fn weeks(network: Network, top: PathBuf, seed: u64, days: u32) -> anyhow::
             desk.run(&["forget", "--keep-last", "1", "--prune"]).await?;
         }
         is_away.then(|| fs::rename(&drawer, &copy)).transpose()?;
-        let (files, is_cut) = (files_in(&home)?, day > 0 && rng.random_ratio(1, 3));
+        let files = files_in(&home)?;
+        let is_cut = day > 0 && rng.random_ratio(1, 3);
         if is_cut {
             desk.processes.command(&desk.cluster, &desk.device, &["copy", &text(&copy)], ());
             tokio::time::sleep(Duration::from_millis(rng.random_range(1..700))).await;

@@ -88,7 +88,8 @@ impl Desk {
         let token = cluster.invite(true).await?.to_string();
         let device =
             Device { host: "desk".into(), ip: cluster.new_ip(), home: folder_for_keys(&cluster, &top, "desk")? };
-        let (vault, sheet) = (Home::at(device.home.clone()).vault("default")?, text(&top.join("sheet")));
+        let vault = Home::at(device.home.clone()).vault("default")?;
+        let sheet = text(&top.join("sheet"));
         let mut desk = Self { cluster, processes: Processes::new(seed), device, vault, top };
         desk.create_vault(&token, &sheet).await?;
         desk.run(&["vault", "delay", delay, "--words", &sheet]).await?;
@@ -167,7 +168,8 @@ impl Desk {
 
     /// Does what the agent's loop does. Returns the new notices.
     pub(super) async fn wake(&mut self) -> anyhow::Result<Vec<Notice>> {
-        let (vault, clock) = (self.vault.clone(), self.processes.clock(&self.cluster));
+        let vault = self.vault.clone();
+        let clock = self.processes.clock(&self.cluster);
         let settings = Settings::read(&vault)?.context("no settings")?;
         let next = Next::at(clock(), &TimeZone::UTC, &settings, &Journal::read(&vault), Circumstances::default());
         if next.due_ms <= clock() {

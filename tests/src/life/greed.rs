@@ -24,12 +24,14 @@ impl Life {
     pub(super) async fn devour(&mut self, rng: &mut StdRng) -> anyhow::Result<()> {
         let invite = admin::Invite { both: true, valid_for_s: 600, ..Default::default() };
         let token = self.machines.cluster.operate(admin::Kind::Invite(invite)).await?.token;
-        let (device, folder) = (self.new_device("glutton".into())?, self.machines.cluster.new_folder()?);
+        let device = self.new_device("glutton".into())?;
+        let folder = self.machines.cluster.new_folder()?;
         fs::create_dir_all(&folder)?;
         let [sheet, file] = ["sheet.txt", "film"].map(|name| text(&folder.join(name)));
         let made = self.run(&device, &["vault", "create", &token, "--no-passphrase", "--sheet", &sheet]).await?;
         ensure!(made.code == 0, "no vault: {}", made.err);
-        let (mut bytes, mut taken) = (vec![0; 4 << 20], 0);
+        let mut bytes = vec![0; 4 << 20];
+        let mut taken = 0;
         while bytes.len() > 100_000 {
             sim::fill(rng, &mut bytes);
             fs::write(&file, &bytes)?;

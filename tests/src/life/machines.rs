@@ -132,7 +132,8 @@ impl Machines {
 
     /// Lets a blow hit a running machine. Returns whether it did. The oracle causes rot, as it must know the shard.
     pub(super) async fn hit(&mut self, number: usize, blow: Blow) -> anyhow::Result<bool> {
-        let (cluster, machine) = (&mut self.cluster, &mut self.all[number]);
+        let cluster = &mut self.cluster;
+        let machine = &mut self.all[number];
         let Some(core) = cluster.node(number).map(|node| node.core().clone()) else { return Ok(false) };
         match blow {
             Blow::Leave | Blow::Die if number == FOUNDER => return Ok(false),
@@ -206,7 +207,8 @@ impl Machines {
         let is_counted = |number, machine: &Machine| machine.fate == Fate::Dead || self.is_end_forgotten(number);
         for number in self.those(|number, machine| !machine.exists() && is_counted(number, machine)) {
             // The founder refuses while it still takes the node for up. After an older image it may not know the node.
-            let (declared, id) = (self.cluster.declare_lost(number).await, self.cluster.id(number));
+            let declared = self.cluster.declare_lost(number).await;
+            let id = self.cluster.id(number);
             let founder = self.cluster.node(FOUNDER).map(|node| node.core().membership.view());
             if declared.is_ok() || founder.is_some_and(|view| view.table.standing(&id).is_none()) {
                 self.all[number].fate = Fate::Gone;

@@ -86,7 +86,8 @@ impl Mount {
 impl Life {
     pub(super) fn new_device(&mut self, host: String) -> anyhow::Result<Device> {
         let cluster = &mut self.machines.cluster;
-        let (ip, home) = (cluster.new_ip(), cluster.new_folder()?);
+        let ip = cluster.new_ip();
+        let home = cluster.new_folder()?;
         if self.machines.all.iter().any(|machine| !machine.is_open) {
             cluster.put_behind_router(ip, Ports::Kept);
         }
@@ -95,7 +96,8 @@ impl Life {
 
     /// Makes a vault, its nightly device and the profile for the night.
     pub(super) async fn enrol(&mut self) -> anyhow::Result<()> {
-        let (member, token) = (self.members.len(), self.machines.cluster.invite(true).await?.to_string());
+        let member = self.members.len();
+        let token = self.machines.cluster.invite(true).await?.to_string();
         let owner = self.new_device(format!("desk-{member}"))?;
         // Snapshots record the profile, which names this folder. So it must be the same in every run.
         let owner = Device { home: self.files.join(format!("keys-{}", owner.ip)), ..owner };
@@ -112,7 +114,8 @@ impl Life {
         let machines = self.machines.those(|_, machine| machine.exists());
         self.machines.cluster.give_share(vault.profile()?.vault, machines[member % machines.len()]).await?;
         self.renew_nightly(&owner).await?;
-        let (home, folder) = (text(&nightly.home), text(&self.folder(member, Role::Nightly)));
+        let home = text(&nightly.home);
+        let folder = text(&self.folder(member, Role::Nightly));
         let profile = format!("home = {home:?}\nvault = \"default\"\n\n[backup]\npaths = [{folder:?}]\n");
         fs::write(vault.nightly_profile(), profile)?;
 
@@ -143,7 +146,8 @@ impl Life {
         let (environment, sockets) = self.processes.environments(&self.machines.cluster, owner.ip);
         let renewed = simulated::on(owner.host.clone(), async {
             let session = Session::open(&environment(), vault.clone(), None).await?;
-            let (token, folder) = (session.add_nightly().await?, vault.nightly_home().vault("default")?);
+            let token = session.add_nightly().await?;
+            let folder = vault.nightly_home().vault("default")?;
             let mut former = None;
             if folder.path().exists() {
                 let night = Session::open(&environment(), folder.clone(), None).await?;
@@ -194,8 +198,10 @@ impl Life {
     /// A new machine that has only the recovery sheet. If the open machines that this names have all gone since, it is
     /// also told the founder's address, as the command then advises.
     pub(super) async fn recover(&mut self, member: usize) -> anyhow::Result<Result<Device, String>> {
-        let (device, sheet) = (self.new_device("new".into())?, text(&self.members[member].sheet));
-        let (named, cluster) = (fs::read_to_string(&sheet)?.parse::<RecoverySheet>()?.nodes, &self.machines.cluster);
+        let device = self.new_device("new".into())?;
+        let sheet = text(&self.members[member].sheet);
+        let named = fs::read_to_string(&sheet)?.parse::<RecoverySheet>()?.nodes;
+        let cluster = &self.machines.cluster;
         let is_named = |number| named.iter().any(|named| named.node == cluster.id(number));
         let open = self.machines.those(|number, machine| machine.is_open && is_named(number));
         let is_outdated = !open.is_empty() && open.iter().all(|number| !self.machines.all[*number].exists());

@@ -54,7 +54,9 @@ pub(super) struct Oracle {
 impl Oracle {
     pub(super) fn new() -> Self {
         let (disks, vaults, faults, tally, last_blows, deleted, images, undone) = Default::default();
-        let (step, open_seen, has_given_up) = (0, Instant::now(), false);
+        let step = 0;
+        let open_seen = Instant::now();
+        let has_given_up = false;
         Self { disks, vaults, faults, tally, step, last_blows, deleted, images, undone, open_seen, has_given_up }
     }
 
@@ -128,7 +130,8 @@ impl Oracle {
             (honest.fold(0, |all, (_, indices)| all | indices).count_ones() as usize) < stripe.header.scheme.k()
         };
         let told = |it: &&disks::Stripe| (it.header.scheme, it.header.created_ms, it.holders(Count::Kept));
-        let (weak, all) = (Vec::from_iter(readable.iter().filter(needs_thief).map(told)), readable.len());
+        let weak = Vec::from_iter(readable.iter().filter(needs_thief).map(told));
+        let all = readable.len();
         if !weak.is_empty() || all == 0 {
             self.fault("a thief's machines are relied on", format!("of {all} stripes by {weak:?}"));
         }

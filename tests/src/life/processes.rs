@@ -69,7 +69,8 @@ impl<T: 'static> Processes<T> {
 
     /// The clock of new processes.
     pub(super) fn clock(&self, cluster: &SimCluster) -> WallClock {
-        let (clock, ahead_ms) = (cluster.clock(), self.ahead_ms);
+        let clock = cluster.clock();
+        let ahead_ms = self.ahead_ms;
         Arc::new(move || clock().saturating_add_signed(ahead_ms))
     }
 
@@ -79,11 +80,14 @@ impl<T: 'static> Processes<T> {
         cluster: &SimCluster,
         ip: IpAddr,
     ) -> (impl Fn() -> Environment + use<T>, Sockets) {
-        let (seed, counter, clock) = (self.seed, self.counter.clone(), self.clock(cluster));
+        let seed = self.seed;
+        let counter = self.counter.clone();
+        let clock = self.clock(cluster);
         let sockets = Sockets(cluster.network.clone(), Arc::default());
         let next = move || 3_000_000 + counter.fetch_add(1, Ordering::Relaxed);
         let bind: Bind = Arc::new({
-            let (Sockets(network, opened), next) = (sockets.clone(), next.clone());
+            let Sockets(network, opened) = sockets.clone();
+            let next = next.clone();
             move |key, gate, limits| {
                 let number = next();
                 let address = SocketAddr::new(ip, 1024 + (number % 60_000) as u16);

@@ -276,7 +276,8 @@ impl Script {
         let day = [backup, put, Event::Leap(DAY), Event::Calm];
         // Without vetting, the older machines have dropped their copies by then.
         let weeks = [Event::Leap(DAY), Event::Calm, Event::Leap(8 * DAY), Event::Calm, prune];
-        let (before, after) = ([Event::Calm, Event::Overrun(inviter), Event::Calm], [Event::Abandon, Event::Calm]);
+        let before = [Event::Calm, Event::Overrun(inviter), Event::Calm];
+        let after = [Event::Abandon, Event::Calm];
         for event in [&[Event::Enrol][..], &day, &day, &before, &day, &weeks, &day, &after, &[Event::Morning]].concat()
         {
             draw.idle(5.0, event);
@@ -354,10 +355,12 @@ impl Draw {
         if self.blows.contains(&Blow::Revert) && self.rng.random_bool(0.3) {
             self.idle(1.0, Event::Machines(Whom::Any(12), Blow::Image));
         }
-        let (member, is_slow) = (self.rng.random_range(0..3), self.rng.random_bool(0.4));
+        let member = self.rng.random_range(0..3);
+        let is_slow = self.rng.random_bool(0.4);
         self.within(20.0, false, Event::Member(member, Act::Backup(Role::Nightly, is_slow)));
         for _ in 0..self.rng.random_range(0..6) {
-            let (event, when_idle) = (self.trouble(member), self.rng.random_bool(0.6));
+            let event = self.trouble(member);
+            let when_idle = self.rng.random_bool(0.6);
             self.within(10.0, when_idle, event);
             if matches!(event, Event::Machines(_, Blow::Leave)) && self.rng.random_bool(0.4) {
                 self.within(10.0, false, Event::Machines(Whom::Any(12), Blow::Stay));

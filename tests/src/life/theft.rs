@@ -51,7 +51,8 @@ impl Life {
 
     /// Runs a command on the owner's machine, with the sheet at hand.
     pub(super) async fn run_with_words(&mut self, member: usize, words: &[&str]) -> anyhow::Result<Exit> {
-        let (owner, sheet) = (self.members[member].devices[&Role::Owner].clone(), text(&self.members[member].sheet));
+        let owner = self.members[member].devices[&Role::Owner].clone();
+        let sheet = text(&self.members[member].sheet);
         self.run(&owner, &[words, &["--words", &sheet]].concat()).await
     }
 

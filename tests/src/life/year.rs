@@ -32,8 +32,10 @@ pub fn unattended(seed: u64, months: u32) -> anyhow::Result<Year> {
 }
 
 async fn live(network: Network, top: PathBuf, seed: u64, days: u32) -> anyhow::Result<Year> {
-    let (mut desk, mut year) = (Desk::set_up(network, top, seed, MACHINES, "3d").await?, Year::default());
-    let (top, files) = (desk.top.clone(), desk.top.join("files"));
+    let mut desk = Desk::set_up(network, top, seed, MACHINES, "3d").await?;
+    let mut year = Year::default();
+    let top = desk.top.clone();
+    let files = desk.top.join("files");
     fs::write(desk.vault.nightly_profile(), format!("[backup]\npaths = [{:?}]\n", text(&files)))?;
     for half in 0..2 * days {
         let day = half / 2;

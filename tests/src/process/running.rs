@@ -102,7 +102,8 @@ impl Running {
 
     /// Starts `command` with its standard output and standard error kept for [`Self::wait`].
     pub fn capture(mut command: Command) -> Result<Self> {
-        let (out, err) = (tempfile::tempfile()?, tempfile::tempfile()?);
+        let out = tempfile::tempfile()?;
+        let err = tempfile::tempfile()?;
         command.stdout(out.try_clone()?).stderr(err.try_clone()?);
         Self::spawn(&mut command, Some(out), Some(err))
     }
@@ -142,7 +143,8 @@ impl Running {
 
     /// Lets the process run only a fifth of the time, as on an overloaded machine. Drop the guard before the process.
     pub(super) fn slow_down(&self) -> Result<Slowed> {
-        let (pid, (end, ended)) = (self.pid()?, mpsc::channel());
+        let pid = self.pid()?;
+        let (end, ended) = mpsc::channel();
         let slowing = std::thread::spawn(move || {
             loop {
                 let paused = kill_process(pid, Signal::STOP);
@@ -195,7 +197,8 @@ impl Running {
     pub fn wait(mut self, patience: Duration) -> Result<Done> {
         let status = self.ended(Instant::now() + patience)?;
         let time = self.began.elapsed();
-        let (out, err) = (text(self.out.take())?, text(self.err.take())?);
+        let out = text(self.out.take())?;
+        let err = text(self.err.take())?;
         Ok(Done {
             command: self.command.clone(),
             code: status.code(),
@@ -227,7 +230,8 @@ impl Running {
             if Instant::now() > deadline {
                 self.child.kill()?;
                 self.child.wait()?;
-                let (out, err) = (text(self.out.take())?, text(self.err.take())?);
+                let out = text(self.out.take())?;
+                let err = text(self.err.take())?;
                 let ran = self.began.elapsed();
                 bail!("{} still ran after {ran:?}\n--- output\n{out}\n--- error\n{err}", self.command);
             }

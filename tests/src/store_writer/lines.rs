@@ -133,7 +133,8 @@ mod tests {
 
     #[test]
     fn lines_are_read_as_they_were_written() {
-        let (shard, head) = (ShardName { writer: 1, stripe: 2, index: 0 }, HeadName { writer: 3, head: 4 });
+        let shard = ShardName { writer: 1, stripe: 2, index: 0 };
+        let head = HeadName { writer: 3, head: 4 };
         let operations = [
             Operation::Put(shard),
             Operation::Trash(shard, 55),

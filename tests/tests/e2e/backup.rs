@@ -58,7 +58,8 @@ fn objects(done: &Done) -> Vec<Value> {
 
 /// Describes everything observable in a folder, by path.
 fn described(root: &Path) -> BTreeMap<PathBuf, String> {
-    let (mut found, mut names) = (BTreeMap::new(), BTreeMap::<u64, BTreeSet<PathBuf>>::new());
+    let mut found = BTreeMap::new();
+    let mut names = BTreeMap::<u64, BTreeSet<PathBuf>>::new();
     let mut stack = vec![root.to_path_buf()];
     while let Some(path) = stack.pop() {
         let metadata = fs::symlink_metadata(&path).unwrap();
@@ -242,7 +243,8 @@ fn a_device_does_what_the_owner_lets_it_do() {
         client.run(words).unwrap().ok().unwrap();
         client
     };
-    let (friend, nas) = (join("friend", "read"), join("nas", "backup"));
+    let friend = join("friend", "read");
+    let nas = join("nas", "backup");
     let path = format!("{}/letter", source.strip_prefix("/").unwrap().display());
     assert_eq!(friend.run(["dump", "latest", &path]).unwrap().ok().unwrap().out, "dear friend");
     friend.run(["backup", source.to_str().unwrap()]).unwrap().fails(KEYS, &["may not store anything"]).unwrap();
@@ -273,11 +275,13 @@ fn a_device_does_what_the_owner_lets_it_do() {
     nas.run(["snapshots"]).unwrap().ok().unwrap();
 
     // Change the passphrase. Removing it needs the right one too.
-    let (old, new) = (cluster.path("old"), cluster.path("new"));
+    let old = cluster.path("old");
+    let new = cluster.path("new");
     fs::write(&old, "correct horse").unwrap();
     fs::write(&new, "battery staple").unwrap();
     let change = |words: &[&str]| nas.run(["vault", "passphrase"].into_iter().chain(words.iter().copied())).unwrap();
-    let (old, new) = (old.to_str().unwrap(), new.to_str().unwrap());
+    let old = old.to_str().unwrap();
+    let new = new.to_str().unwrap();
     change(&["--new-passphrase-file", old]).ok().unwrap();
     change(&["--passphrase-file", new, "--no-passphrase"]).fails(KEYS, &["passphrase is wrong"]).unwrap();
     change(&["--passphrase-file", old, "--new-passphrase-file", new]).ok().unwrap();
@@ -440,12 +444,15 @@ fn a_profile_does_what_it_says_and_lets_go_of_nothing_where_a_backup_fails() {
 #[ignore = "slow"]
 fn the_latest_snapshot_is_whole_and_not_of_the_future() {
     let (cluster, client) = cluster();
-    let (films, notes) = (cluster.path("films"), cluster.path("notes"));
+    let films = cluster.path("films");
+    let notes = cluster.path("notes");
     [&films, &notes].into_iter().for_each(|folder| fs::create_dir(folder).unwrap());
-    let (film, old) = (films.join("film"), noise(1, 5 * MIB));
+    let film = films.join("film");
+    let old = noise(1, 5 * MIB);
     fs::write(&film, &old).unwrap();
     fs::write(notes.join("note"), "milk").unwrap();
-    let (films, notes) = (films.canonicalize().unwrap(), notes.canonicalize().unwrap());
+    let films = films.canonicalize().unwrap();
+    let notes = notes.canonicalize().unwrap();
     let words = ["backup", films.to_str().unwrap(), notes.to_str().unwrap()];
     client.run(words).unwrap().ok().unwrap();
     let target = cluster.path("target");
@@ -551,8 +558,11 @@ impl Restless {
 
     /// Makes one random change. An impossible change is skipped.
     fn stir(&mut self) {
-        let (new, seed, action) = (self.new_path(), self.rng.random(), self.rng.random_range(0..12));
-        let (folder, file) = (self.any(true).unwrap(), self.any(false));
+        let new = self.new_path();
+        let seed = self.rng.random();
+        let action = self.rng.random_range(0..12);
+        let folder = self.any(true).unwrap();
+        let file = self.any(false);
         match (action, file) {
             (0, _) => _ = fs::create_dir(new),
             (1, _) if folder != self.root => _ = fs::remove_dir_all(folder),
@@ -640,7 +650,8 @@ fn write_source(path: &Path, rng: &mut StdRng) -> u64 {
 fn a_source_tree_is_backed_up_again_after_changes() {
     let files: usize = std::env::var("POTLUCK_TREE_FILES").map_or(3_000, |text| text.parse().unwrap());
     let (cluster, client) = cluster();
-    let (root, mut rng) = (cluster.path("linux"), StdRng::seed_from_u64(6));
+    let root = cluster.path("linux");
+    let mut rng = StdRng::seed_from_u64(6);
     fs::create_dir(&root).unwrap();
     let root = root.canonicalize().unwrap();
     let path = |number: usize| root.join(format!("{}/{}/{number}.c", number / 1000, number / 30 % 30));
@@ -655,7 +666,9 @@ fn a_source_tree_is_backed_up_again_after_changes() {
     };
     let first = backup();
 
-    let (mut touched, mut removed, mut renamed) = (0, 0, 0);
+    let mut touched = 0;
+    let mut removed = 0;
+    let mut renamed = 0;
     for number in 0..files {
         match number % 100 {
             0 => touched += write_source(&path(number), &mut rng),

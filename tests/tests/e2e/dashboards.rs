@@ -85,7 +85,8 @@ struct Busy(Metrics);
 
 impl Page for Busy {
     fn metrics(&self) -> String {
-        let (metrics, now) = (&self.0, Duration::from_secs(100));
+        let metrics = &self.0;
+        let now = Duration::from_secs(100);
         metrics.request_done(Call::GetShard, None, Duration::from_millis(4));
         metrics.request_done(Call::PutShard, Some(Code::Full), Duration::from_millis(4));
         metrics.repair_seconds.observe(7.0);

@@ -75,7 +75,8 @@ impl Watch {
         }
         let prometheus = Prometheus::start(&jobs, &rule_file()?.replace("for: 5m", "for: 1s"))?;
         let seen = prometheus.wait_for("potluck:witness", PATIENCE, |targets| targets.len() == 2)?;
-        let (cluster, data) = (text(&seen[0]["metric"]["cluster"]), nodes.data(0).display().to_string());
+        let cluster = text(&seen[0]["metric"]["cluster"]);
+        let data = nodes.data(0).display().to_string();
         Ok(Self { owner, operator: nodes.client("operator"), data, page: pages[0], prometheus, cluster })
     }
 
@@ -181,7 +182,8 @@ fn cluster_with_a_backup() -> Result<(Processes, Client)> {
         nodes.add(nodes.path(name), name, Settings { name: name.parse().ok(), ..Settings::default() })?;
     }
     nodes.until_known()?;
-    let (owner, token) = (nodes.client("owner"), nodes.invite(&["--vault", "--quota", "1GB"])?);
+    let owner = nodes.client("owner");
+    let token = nodes.invite(&["--vault", "--quota", "1GB"])?;
     owner.run(["vault", "create", "--token", &token, "--no-passphrase", "--scheme", "4+3"])?.ok()?;
     let mut bytes = vec![0; 3 << 20];
     blake3::Hasher::new().finalize_xof().fill(&mut bytes);

@@ -139,7 +139,8 @@ fn what_is_stored_bears_nodes_that_die_sleep_and_move() {
     client.run(["vault", "create", "--token", &token, "--no-passphrase", "--scheme", "4+4"]).unwrap().ok().unwrap();
     let mut bytes = vec![0; 20 << 20];
     sim::fill(&mut StdRng::seed_from_u64(2), &mut bytes);
-    let (file, copy) = (cluster.path("file"), cluster.path("copy"));
+    let file = cluster.path("file");
+    let copy = cluster.path("copy");
     std::fs::write(&file, &bytes).unwrap();
     let _slow = cluster.slow_down(11).unwrap();
     client.run(["put", file.to_str().unwrap(), "film"]).unwrap().ok().unwrap();
@@ -232,7 +233,8 @@ fn a_cut_network_grows_together_again() {
     };
     put("before", 1);
 
-    let (few, many) = ([1, 2], [0, 3, 4, 5, 6]);
+    let few = [1, 2];
+    let many = [0, 3, 4, 5, 6];
     partition("add", &few, &many);
     let ups = |cluster: &Processes, number| cluster.status(number).map(|status| status["members_up"].as_u64());
     cluster
@@ -298,7 +300,8 @@ fn a_node_whose_store_is_not_mounted_does_not_start_until_it_is_or_is_given_up()
     let mut cluster = Processes::found(quick()).unwrap();
     cluster.stop(0).unwrap();
     let data = cluster.data(0).to_path_buf();
-    let (store, disk) = (data.join("store"), data.join("disk"));
+    let store = data.join("store");
+    let disk = data.join("disk");
     std::fs::rename(&store, &disk).unwrap();
     std::fs::create_dir(&store).unwrap();
     let refused = format!("{:#}", cluster.start(0).unwrap_err());
@@ -345,7 +348,8 @@ fn a_node_that_leaves_says_when_it_may_be_switched_off() {
     let run = |words: &[&str]| client.run(words).unwrap().ok().unwrap();
     let token = cluster.invite(&["--vault"]).unwrap();
     run(&["vault", "create", "--token", &token, "--no-passphrase", "--scheme", "2+2"]);
-    let (folder, copy) = (cluster.path("files"), cluster.path("copy"));
+    let folder = cluster.path("files");
+    let copy = cluster.path("copy");
     std::fs::create_dir(&folder).unwrap();
     for (name, seed) in [("one", 1), ("two", 2), ("three", 3)] {
         let mut bytes = vec![0; 300_000];

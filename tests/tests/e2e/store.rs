@@ -166,7 +166,8 @@ fn killed_at_any_moment_it_keeps_what_it_acknowledged() {
     let folder = tempfile::tempdir().unwrap();
     let mut plan = plan(folder.path().join("store"), seed.seed);
     let mut ledger = Ledger::new(plan.content()).unwrap();
-    let (rounds, mut all) = (asked().unwrap_or(KILLS), Tally::default());
+    let rounds = asked().unwrap_or(KILLS);
+    let mut all = Tally::default();
     for round in 0..rounds {
         plan.turn = rng.random();
         let mut writers = Writers::start(&plan, folder.path().join("lines")).unwrap();
@@ -244,8 +245,9 @@ fn a_power_cut_loses_nothing_that_was_acknowledged() {
     let mut rng = StdRng::seed_from_u64(seed.seed);
     let mut plan = plan(machine.store(), seed.seed);
     let mut ledger = Ledger::new(plan.content()).unwrap();
-    let (rounds, mut all, mut gaps) =
-        (asked().map_or(CUTS, |rounds| rounds.div_ceil(KILLS_PER_CUT)), Tally::default(), 0);
+    let rounds = asked().map_or(CUTS, |rounds| rounds.div_ceil(KILLS_PER_CUT));
+    let mut all = Tally::default();
+    let mut gaps = 0;
     for round in 0..rounds {
         plan.turn = rng.random();
         let said = machine.run_and_cut(&plan, rng.random_range(0..LINES)).unwrap();
@@ -448,7 +450,8 @@ fn killed_on_a_full_disk_it_keeps_what_it_acknowledged() {
     // Given space, the writers hold three shards in four.
     let mut plan = Plan { stripes: 80, ..plan(disk.path().join("store"), seed.seed) };
     let mut ledger = Ledger::new(plan.content()).unwrap();
-    let (rounds, mut all) = (asked().map_or(CUTS, |rounds| rounds.div_ceil(KILLS_PER_CUT)), Tally::default());
+    let rounds = asked().map_or(CUTS, |rounds| rounds.div_ceil(KILLS_PER_CUT));
+    let mut all = Tally::default();
     for round in 0..rounds {
         plan.turn = rng.random();
         let mut writers = Writers::start(&plan, folder.path().join("lines")).unwrap();

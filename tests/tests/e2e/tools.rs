@@ -65,7 +65,8 @@ fn open(data: &Path) -> SegmentStore {
 /// A 1+1 stripe of noise.
 fn stripe(seed: u64, len: usize) -> (SignedHeader, Vec<u8>) {
     let mut rng = StdRng::seed_from_u64(seed);
-    let (vault, device_key) = (SecretKey::generate(&mut rng), SecretKey::generate(&mut rng));
+    let vault = SecretKey::generate(&mut rng);
+    let device_key = SecretKey::generate(&mut rng);
     let device = DeviceCert::issue(&vault, device_key.public().into(), Rights::ALL, 0, 0);
     let mut shard = vec![0; shard_len(len, 1)];
     rng.fill_bytes(&mut shard[..len]);
@@ -261,7 +262,9 @@ fn a_store_in_use_and_no_store_at_all() {
 #[test]
 fn clusters_can_be_planned_and_simulated() {
     let folder = tempfile::tempdir().unwrap();
-    let (program, trace, plot) = (program().unwrap(), folder.path().join("trace"), folder.path().join("plot.svg"));
+    let program = program().unwrap();
+    let trace = folder.path().join("trace");
+    let plot = folder.path().join("plot.svg");
     let cluster = |words: &str| clean(&program).arg("cluster").args(words.split(' ')).output().unwrap();
     let table = said(&cluster("plan --nodes 30 --online 80% --goal 99.9%"), SOUND, &["a file of 1.1 GB"]);
     let schemes: Vec<&str> = table.lines().skip(2).filter_map(|line| line.split(' ').next()).collect();

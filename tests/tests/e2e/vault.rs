@@ -228,7 +228,8 @@ fn disks_lie(cluster: &Processes, client: &Client, small: &[u8]) {
     let stripes = until_all_are_whole(cluster).unwrap();
     let corrupt = |number| cluster.status(number).unwrap()["corrupt_shards"].as_u64().unwrap();
     let damaged = [1, 2].map(|number| {
-        let (shards, before) = (shards_of(cluster, number).unwrap(), corrupt(number));
+        let shards = shards_of(cluster, number).unwrap();
+        let before = corrupt(number);
         assert!(shards > 0 && damage(&cluster.data(number).join(STORE_FOLDER)).unwrap() as u64 >= shards);
         (number, before + shards)
     });
@@ -270,7 +271,8 @@ fn each_shard(store: &Path, mut visit: impl FnMut(&fs::File, usize, &RecordHeade
         }
         // Compaction may remove a segment meanwhile.
         let Ok(mut file) = fs::OpenOptions::new().read(true).write(true).open(&path) else { continue };
-        let (mut bytes, mut at) = (Vec::new(), BLOCK);
+        let mut bytes = Vec::new();
+        let mut at = BLOCK;
         file.read_to_end(&mut bytes)?;
         while let Some(header) = bytes.get(at..).and_then(|bytes| RecordHeader::decode(bytes).ok()) {
             if header.kind == Kind::Shard {
@@ -325,7 +327,8 @@ fn a_full_disk_leaves_the_shards_to_others() {
     client.run(["put", &source, "large"]).unwrap().ok().unwrap();
     assert!(read(&cluster, &client, "large").unwrap() == bytes);
     let used = |number| cluster.status(number).unwrap()["used_bytes"].as_u64().unwrap();
-    let (least, most) = (used(small), (0..4).map(used).max().unwrap());
+    let least = used(small);
+    let most = (0..4).map(used).max().unwrap();
     assert!(0 < least && least < 16 << 20 && most > 32 << 20, "{least} on the small disk, at most {most} on others");
     cluster.until_whole(None, PATIENCE).unwrap();
     // The full node keeps serving its shards, and stops cleanly.

@@ -16,7 +16,8 @@ const EVENTFUL: u64 = 7;
 #[ignore = "slow"]
 fn some_are_always_away_and_nothing_is_lost() {
     let given = |name| std::env::var(name).ok().map(|text| text.parse().unwrap());
-    let (soak, weeks): (Option<u64>, _) = (given("POTLUCK_CHURN_SEEDS"), given("POTLUCK_CHURN_WEEKS"));
+    let soak: Option<u64> = given("POTLUCK_CHURN_SEEDS");
+    let weeks = given("POTLUCK_CHURN_WEEKS");
     let first = sim::seed(EVENTFUL);
     let seeds = first..first + soak.unwrap_or(1);
     let next = AtomicU64::new(seeds.start);
@@ -33,8 +34,10 @@ fn some_are_always_away_and_nothing_is_lost() {
 }
 
 fn model(soak: bool, weeks: Option<u64>) -> Churn {
-    let (scheme, hour) = (Scheme::new(5, 7).unwrap(), Duration::from_secs(3600));
-    let (pause, weather) = (Duration::from_secs(20), Weather::USUAL);
+    let scheme = Scheme::new(5, 7).unwrap();
+    let hour = Duration::from_secs(3600);
+    let pause = Duration::from_secs(20);
+    let weather = Weather::USUAL;
     let routers = std::env::var_os("POTLUCK_CHURN_ROUTERS").is_some();
     match weeks {
         Some(weeks) => Churn {
@@ -50,7 +53,8 @@ fn model(soak: bool, weeks: Option<u64>) -> Churn {
         // With these settings, an hour of virtual time stands for a week.
         None if soak => Churn { nodes: 60, zones: 10, scheme, time: hour, pause, weather, real: false, routers },
         None => {
-            let (scheme, weather) = (Scheme::new(4, 4).unwrap(), Weather::STORMY);
+            let scheme = Scheme::new(4, 4).unwrap();
+            let weather = Weather::STORMY;
             Churn { nodes: 20, zones: 10, scheme, time: hour / 4, pause, weather, real: false, routers }
         }
     }
@@ -58,7 +62,8 @@ fn model(soak: bool, weeks: Option<u64>) -> Churn {
 
 fn one_seed(seed: u64, churn: Churn) {
     let limit = 6 * churn.time + Duration::from_secs(6 * 3600);
-    let (began, stormy) = (Instant::now(), churn.weather == Weather::STORMY);
+    let began = Instant::now();
+    let stormy = churn.weather == Weather::STORMY;
     let report = sim::run(seed, NetConfig::homes(), limit, |network| churn::run(network, seed, churn)).unwrap();
     println!("seed {seed}: {:.0} s, {report:?}", began.elapsed().as_secs_f64());
     assert!(report.puts > 30 && report.reads > 30 && report.absences > 10, "{report:?}");
@@ -84,8 +89,10 @@ fn one_seed(seed: u64, churn: Churn) {
 fn the_same_seed_gives_the_same_run() {
     const SEED: u64 = 5;
     let run = || {
-        let (time, pause) = (Duration::from_secs(300), Duration::from_secs(10));
-        let (scheme, weather) = (Scheme::new(2, 2).unwrap(), Weather::USUAL);
+        let time = Duration::from_secs(300);
+        let pause = Duration::from_secs(10);
+        let scheme = Scheme::new(2, 2).unwrap();
+        let weather = Weather::USUAL;
         let churn = Churn { nodes: 8, zones: 4, scheme, time, pause, weather, real: false, routers: true };
         sim::run(SEED, NetConfig::homes(), 48 * time, |network| async move {
             let report = churn::run(network.clone(), SEED, churn).await.unwrap();

@@ -465,7 +465,8 @@ fn life_of(core: &Core, node: NodeId, later: u64) -> Life {
 
 /// Delivers gossip to a node as if `from` had sent it.
 fn tell(core: &Core, from: NodeId, said: &[foca::Member<Life>]) {
-    let (src, dst) = (life_of(core, from, 0), life_of(core, core.membership.view().me, 0));
+    let src = life_of(core, from, 0);
+    let dst = life_of(core, core.membership.view().me, 0);
     let header = foca::Header { src, src_incarnation: 0, dst, message: foca::Message::Gossip };
     let mut data = Vec::new();
     PostcardCodec.encode_header(&header, &mut data).unwrap();
@@ -482,9 +483,11 @@ fn a_dead_node_is_down_though_one_says_again_and_again_that_it_is_up() {
         let mut cluster = SimCluster::found(network, seed(), quick()).await.unwrap();
         cluster.grow(8, 8).await.unwrap();
         cluster.settled(seconds(60)).await.unwrap();
-        let (liar, dead) = (cluster.id(1), cluster.id(5));
+        let liar = cluster.id(1);
+        let dead = cluster.id(5);
         cluster.kill(5).await;
-        let (mut lives, mut seen_up) = (0, [0; 2]);
+        let mut lives = 0;
+        let mut seen_up = [0; 2];
         // A new incarnation clears all suspicion, and declaring one down makes the next one news.
         for (half, seen_up) in seen_up.iter_mut().enumerate() {
             for _ in 0..1200 {
@@ -515,7 +518,8 @@ fn a_node_stays_up_though_one_says_again_and_again_that_it_is_in_another_life() 
         let mut cluster = SimCluster::found(network, seed(), quick()).await.unwrap();
         cluster.grow(8, 8).await.unwrap();
         cluster.settled(seconds(60)).await.unwrap();
-        let (liar, node) = (cluster.id(1), cluster.id(5));
+        let liar = cluster.id(1);
+        let node = cluster.id(5);
         let mut mistaken = 0;
         for lives in 1..1200 {
             for told in cluster.running().filter(|told| told.core().membership.view().me != liar) {

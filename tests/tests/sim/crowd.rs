@@ -39,7 +39,8 @@ fn among_ten_thousand_a_node_joins_a_vault_is_recovered_and_only_changes_travel(
         let agree = |_: &SimCluster| newcomer.membership.view().digest == founder.membership.view().digest;
         sim.until("the newcomer has the table", seconds(60), agree).await.unwrap();
 
-        let (peer, unpaged) = (newcomer.membership.view().peer(&sim.id(0)).unwrap(), wire::Members::default());
+        let peer = newcomer.membership.view().peer(&sim.id(0)).unwrap();
+        let unpaged = wire::Members::default();
         let refused = newcomer.endpoint.call(&peer, request::Kind::Members(unpaged), Vec::new(), seconds(10)).await;
         assert_eq!(refused.unwrap_err().code(), Some(Code::UnsupportedVersion));
         founder.membership.merge(&machines(10_000..MEMBER_LIMIT as u64, 1));

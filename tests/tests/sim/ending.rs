@@ -77,7 +77,8 @@ fn a_vault_that_its_owner_deletes_gives_its_space_back_and_can_be_used_again() {
 fn an_ended_vault_is_read_only_for_90_days_of_each_nodes_running_time() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         let (mut cluster, session) = founded(network).await;
-        let (vault, files) = (session.vault_id(), BTreeMap::from([("kept", noise(1, 3_000_000))]));
+        let vault = session.vault_id();
+        let files = BTreeMap::from([("kept", noise(1, 3_000_000))]);
         store(&session, &files).await;
         let new = BTreeMap::from([("new", noise(2, 1_000))]);
 
@@ -132,7 +133,8 @@ fn an_ended_vault_is_read_only_for_90_days_of_each_nodes_running_time() {
         heard(&cluster, vault, true).await;
         tokio::time::sleep(Duration::from_secs(120)).await;
         cluster.age(&left, 91 * DAY).await.unwrap();
-        let (stored, gone) = (held(&cluster), |cluster: &SimCluster| owned(cluster, vault).iter().sum::<u64>() == 0);
+        let stored = held(&cluster);
+        let gone = |cluster: &SimCluster| owned(cluster, vault).iter().sum::<u64>() == 0;
         cluster.until("the vault is in the trash", TRASH, gone).await.unwrap();
         assert!(held(&cluster) > stored / 2, "the trash time is not over");
         cluster.until("its space is free", 4 * TRASH, |cluster| held(cluster) < 100_000).await.unwrap();

@@ -28,9 +28,11 @@ fn scheme() -> Scheme {
 
 /// `count` small nodes that hold `stripes` stripes of 1 MiB.
 async fn stored(network: Network, count: usize, stripes: usize) -> (SimCluster, Writer) {
-    let (lazy, lost_after) = (Some(Span(seconds(600))), Some(Span(seconds(1800))));
+    let lazy = Some(Span(seconds(600)));
+    let lost_after = Some(Span(seconds(1800)));
     let survey_interval = Some(Span(seconds(60)));
-    let (trash_time, budget) = (Some(Span(seconds(60))), Some(ByteSize(1 << 20)));
+    let trash_time = Some(Span(seconds(60)));
+    let budget = Some(ByteSize(1 << 20));
     let patient = Settings {
         repair_lazy_after: lazy,
         lost_after,

@@ -66,8 +66,10 @@ fn vanished_files_and_gaps_cost_the_line_little() {
     sim::run(seed(), between(), seconds(86_400), async |network| {
         let mut family = Family::new(network, seed(), FILES / 1000, Lists::InSpine).await.unwrap();
         family.night(0).await.unwrap();
-        let (chores, search) = (family.lose_album().await.unwrap(), family.find_photo().await.unwrap());
-        let (night, status) = (family.night_without_room().await.unwrap(), family.status_with_gap().await.unwrap());
+        let chores = family.lose_album().await.unwrap();
+        let search = family.find_photo().await.unwrap();
+        let night = family.night_without_room().await.unwrap();
+        let status = family.status_with_gap().await.unwrap();
         for cost in [chores, search, night, status] {
             assert!(cost.reads <= 30 && cost.bytes <= 1_000_000, "{cost:?}");
         }

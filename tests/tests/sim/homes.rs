@@ -58,7 +58,8 @@ fn most_bytes_leave_the_house_once_and_half_of_them_never_come_back_in() {
 #[ignore = "slow"]
 fn the_device_sends_what_a_helper_has_taken_and_not_delivered() {
     among(5, Settings::default(), async |homes| {
-        let (cluster, file) = (&homes.cluster, noise(1, FOUR_STRIPES));
+        let cluster = &homes.cluster;
+        let file = noise(1, FOUR_STRIPES);
         let ips: Vec<_> = (1..5).map(|number| cluster.ip(number)).collect();
         cluster.network.partition(&ips, &ips);
         let up = homes.store("file", &file).await.unwrap();
@@ -178,7 +179,8 @@ fn machines_leave_wide_stripes_until_no_shard_would_be_spare() {
 fn an_idle_disk_rests_for_hours() {
     among(2, Settings::default(), async |homes| {
         homes.store("file", &noise(1, 200_000)).await.unwrap();
-        let (cluster, mut states) = (&homes.cluster, Vec::new());
+        let cluster = &homes.cluster;
+        let mut states = Vec::new();
         for _ in 0..18 {
             sleep(seconds(1800)).await;
             let folder = std::fs::read_dir(&cluster.node(1).unwrap().core().identity.folder).unwrap();

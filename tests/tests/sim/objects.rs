@@ -67,12 +67,14 @@ fn a_prune_takes_neither_a_running_upload_nor_bytes_that_come_again() {
 fn callers_share_commits_and_one_that_hangs_up_harms_no_other() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         let (cluster, objects, other) = founded(network).await;
-        let (objects, bytes) = (&objects, |number: u64| noise(number, 200 * number as usize));
+        let objects = &objects;
+        let bytes = |number: u64| noise(number, 200 * number as usize);
         let puts = (0..100).map(|number| async move {
             let patience = if number % 2 == 0 { LIMIT } else { Duration::from_millis(number * number / 5) };
             tokio::time::timeout(patience, put(objects, &number.to_string(), &bytes(number))).await.map(Result::unwrap)
         });
-        let (ends, view) = (join_all(puts).await, vaults::newest(&other).await.unwrap());
+        let ends = join_all(puts).await;
+        let view = vaults::newest(&other).await.unwrap();
         assert!(ends.iter().any(Result::is_err));
         for (number, end) in (0..).zip(ends) {
             let found = read(&view, &number.to_string()).await.unwrap();
@@ -131,7 +133,8 @@ fn beside_large_uploads(helper_budget: Option<ByteSize>) -> f64 {
     sim::run(seed(), between(), LIMIT, |network| async move {
         let homes = Homes::new(network, seed(), 5, Settings { helper_budget, ..Settings::default() }).await.unwrap();
         homes.set_uplink(0, LINE);
-        let (objects, began) = (&Objects::new(homes.session.clone()), Instant::now());
+        let objects = &Objects::new(homes.session.clone());
+        let began = Instant::now();
         let files = BTreeMap::from_iter((0..).zip(["a", "b", "c", "d", "e"]).map(|(n, it)| (it, noise(n, 8 << 20))));
         let large = files.iter().map(|(name, bytes)| async move {
             put(objects, name, bytes).await.unwrap();
@@ -181,7 +184,8 @@ fn large_files_and_small_ones_share_one_quota() {
         };
         cluster.until("all know the quota", seconds(300), has_quota).await.unwrap();
         objects.session().cluster().connect().await.unwrap();
-        let (objects, files) = (&objects, Vec::from_iter((0..4).map(|number| noise(number, 4 << 20))));
+        let objects = &objects;
+        let files = Vec::from_iter((0..4).map(|number| noise(number, 4 << 20)));
         let ends =
             join_all(files.iter().zip(["a", "b", "c", "d"]).map(|(bytes, name)| put(objects, name, bytes))).await;
         assert_eq!(ends.iter().filter(|end| end.is_ok()).count(), 2, "{ends:?}");

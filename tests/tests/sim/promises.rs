@@ -82,7 +82,8 @@ fn acknowledged_data_survives() {
 fn a_put_with_nodes_away_reports_how_many_losses_it_survives() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         // Repair waits long for absent nodes, but not for shards that were never stored on them.
-        let (lost_after, lazy) = (Span(seconds(9000)), Span(seconds(8000)));
+        let lost_after = Span(seconds(9000));
+        let lazy = Span(seconds(8000));
         let settings = Settings { lost_after: Some(lost_after), repair_lazy_after: Some(lazy), ..quick() };
         let (mut cluster, mut writer) = ready(network, seed(), 9, 4, settings).await;
         let scheme = Scheme::new(5, 3).unwrap();
@@ -168,7 +169,8 @@ fn nodes_need_not_be_trusted() {
         let settings = Settings { trash_time: Some(Span(seconds(60))), ..patient() };
         let (mut cluster, session) = vault(network, 7, "2+5", settings).await;
         let old = cluster.copy_of(0).unwrap();
-        let (name, content) = ("a secret diary", noise(1, 100_000));
+        let name = "a secret diary";
+        let content = noise(1, 100_000);
         let files = BTreeMap::from([(name, content.clone())]);
         store(&session, &files).await;
 
@@ -382,8 +384,8 @@ fn a_thief_can_be_locked_out() {
         assert_eq!(out.undone.unwrap().files, 1);
 
         store(&owner, &BTreeMap::from([("later", noise(9, 1_000_000))])).await;
-        let (old, later) =
-            (scene.opened_by_thief(&owner, "photos").await, scene.opened_by_thief(&owner, "later").await);
+        let old = scene.opened_by_thief(&owner, "photos").await;
+        let later = scene.opened_by_thief(&owner, "later").await;
         assert!(old.0 == old.1 && later.0 == 0 && later.1 > 1, "{old:?} {later:?}");
         scene.wait(60).await;
         scene.is_whole_for(&owner).await;
@@ -400,8 +402,8 @@ mod page {
 
     #[test]
     fn each_promise_has_its_test_and_each_test_its_promise() {
-        let (page, source) =
-            (include_str!("../../../client/manual/reference/promises.md"), include_str!("promises.rs"));
+        let page = include_str!("../../../client/manual/reference/promises.md");
+        let source = include_str!("promises.rs");
         assert!(agree(page, source), "promises.md and this file list different promises");
 
         // The check can fail.

@@ -58,8 +58,10 @@ fn space_comes_back_after_its_time_in_the_trash() {
         compare(&session, &kept).await;
         assert!(used(&cluster) >= before, "nothing is deleted before the trash time");
         // A proof takes nothing out of the trash that a sweep has put there.
-        let (asker, holder) = (cluster.node(0).unwrap().core(), cluster.store(1));
-        let (trashed, peer) = (holder.trashed_by(u64::MAX, None, 100), asker.membership.view().peer(&cluster.id(1)));
+        let asker = cluster.node(0).unwrap().core();
+        let holder = cluster.store(1);
+        let trashed = holder.trashed_by(u64::MAX, None, 100);
+        let peer = asker.membership.view().peer(&cluster.id(1));
         let proof =
             wire::ProveShard { stripe: trashed[0].stripe.0.to_vec().into(), index: trashed[0].index as u32, offset: 0 };
         asker.endpoint.call(&peer.unwrap(), wire::request::Kind::ProveShard(proof), Vec::new(), TRASH).await.unwrap();
@@ -103,8 +105,8 @@ async fn age(cluster: &mut SimCluster, by: Duration) {
 fn a_full_cluster_takes_back_the_space_of_what_was_pruned_a_day_ago() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         let (mut cluster, session) = vaults::founded(network, seed(), quick(), 8, 4).await;
-        let (big, kept) =
-            (BTreeMap::from([("big", noise(1, 50_000_000))]), BTreeMap::from([("kept", noise(2, 900_000))]));
+        let big = BTreeMap::from([("big", noise(1, 50_000_000))]);
+        let kept = BTreeMap::from([("kept", noise(2, 900_000))]);
         store(&session, &big).await;
         store(&session, &kept).await;
         let before = used(&cluster);
@@ -355,7 +357,9 @@ fn a_prune_that_ends_anywhere_loses_nothing_and_the_next_two_give_the_space_back
         writer.commit().await.unwrap();
         remove(&session, "old").await;
 
-        let (mut files, mut whole, mut died) = (BTreeMap::new(), 0, 0);
+        let mut files = BTreeMap::new();
+        let mut whole = 0;
+        let mut died = 0;
         for round in 0..=ROUNDS {
             let name = &NAMES[round..=round];
             // These share a stripe, so the prune must move the survivor.
@@ -372,7 +376,8 @@ fn a_prune_that_ends_anywhere_loses_nothing_and_the_next_two_give_the_space_back
             }
             let late = BTreeMap::from([("late", noise(2_000 + round as u64, 300_000))]);
             let writing = {
-                let (session, late) = (session.clone(), late.clone());
+                let session = session.clone();
+                let late = late.clone();
                 tokio::spawn(async move { store(&session, &late).await })
             };
             let pruner = Session::open(&environment, folder.clone(), None).await.unwrap();

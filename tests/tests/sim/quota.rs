@@ -105,8 +105,10 @@ fn no_quota_stops_repair_or_leaving_and_no_node_stores_its_own_past_it() {
         assert_eq!(bring(&sim, 1, 6, (&helped(1), &shards[1])).await, Ok(()));
         assert_eq!(bring(&sim, 1, 4, (&helped(0), &shards[0])).await, Err(Code::Quota));
         // A shard that was stored before is still accepted.
-        let (known, store) = (stripes[0], sim.store(4));
-        let (header, index) = (store.header(&known).unwrap(), store.held(&known)[0].index);
+        let known = stripes[0];
+        let store = sim.store(4);
+        let header = store.header(&known).unwrap();
+        let index = store.held(&known)[0].index;
         let key = ShardKey { stripe: known, index };
         let shard = store.read(key, 0..0, Check::Here).unwrap().data;
         store.trash(key, 0).unwrap();
@@ -164,7 +166,8 @@ fn nodes_hold_a_device_to_its_share_without_the_founder_and_still_repair_its_dat
         let mut sim = three_small_nodes(network).await;
         // This writer asks for no share, like a released program.
         let mut writer = Writer::admitted(&mut sim, seed()).await.unwrap();
-        let (vault, other) = (writer.device.vault(), create(&mut sim, scheme).await.unwrap());
+        let vault = writer.device.vault();
+        let other = create(&mut sim, scheme).await.unwrap();
         for (vault, number) in [(vault, 1), (other.vault_id(), 2)] {
             sim.give_share(vault, number).await.unwrap();
         }
@@ -183,7 +186,8 @@ fn nodes_hold_a_device_to_its_share_without_the_founder_and_still_repair_its_dat
         // Half of the room is lent. The manual allows the reserve beyond that, the puts of ten seconds, and half of
         // what the absent node is guessed to hold.
         let half = Disks::of(&sim.node(1).unwrap().core().membership.view().table, scheme).usable(&sim.id(1)) / 2;
-        let (owned, most) = (sim.store(1).owned(&vault), half + half / 5 + (32 << 20) + 4 * LEN as u64);
+        let owned = sim.store(1).owned(&vault);
+        let most = half + half / 5 + (32 << 20) + 4 * LEN as u64;
         assert!((half..most).contains(&owned), "seed {}: {owned} bytes, not {half} to {most}", seed());
         store(&other, &BTreeMap::from([("photo", noise(1, LEN))])).await;
 

@@ -74,8 +74,11 @@ async fn back_up(session: &Session, folder: &Path, rng: &mut StdRng) -> Files {
 
 /// One run of the agent, which ends after so many events.
 async fn carry_on(session: &Session, events: u32) {
-    let (vault, left, is_off) = (session.folder(), AtomicU32::new(events), Notify::new());
-    let (mut recovery, home) = (Recovery::read(vault).unwrap().unwrap(), Home::at(vault.path().into()));
+    let vault = session.folder();
+    let left = AtomicU32::new(events);
+    let is_off = Notify::new();
+    let mut recovery = Recovery::read(vault).unwrap().unwrap();
+    let home = Home::at(vault.path().into());
     let reporter = |_: Event<'_>| {
         if left.fetch_sub(1, Ordering::Relaxed) == 0 {
             is_off.notify_one();
@@ -90,7 +93,8 @@ async fn carry_on(session: &Session, events: u32) {
 }
 
 async fn live(cluster: &mut SimCluster, lost: Session, rng: &mut StdRng) {
-    let (folder, home) = (cluster.new_folder().unwrap(), cluster.new_folder().unwrap());
+    let folder = cluster.new_folder().unwrap();
+    let home = cluster.new_folder().unwrap();
     let old = simulated::on("old".into(), Box::pin(back_up(&lost, &folder, rng))).await;
     fs::remove_dir_all(&folder).and_then(|()| fs::create_dir(&folder)).unwrap();
     let taken = Files::from_iter(old.keys().filter(|_| rng.random_bool(0.1)).map(|it| (it.clone(), b"new".into())));

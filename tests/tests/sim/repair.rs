@@ -311,7 +311,8 @@ fn after_all_was_damaged_each_stripe_is_counted_once() {
 }
 
 async fn all_damaged(network: sim::Network, seed: u64) {
-    let (often, scrub_time) = (Some(Span(seconds(1))), Some(Span(seconds(20))));
+    let often = Some(Span(seconds(1)));
+    let scrub_time = Some(Span(seconds(20)));
     let settings =
         Settings { lost_after: None, repair_lazy_after: often, survey_interval: often, scrub_time, ..quick() };
     let (mut cluster, writer) = pairs(network, seed, 5, settings, 20).await;
@@ -345,7 +346,8 @@ async fn all_damaged(network: sim::Network, seed: u64) {
 fn a_whole_stripe_is_counted_once_although_its_first_holder_has_failed_an_audit() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         let (mut cluster, writer) = pairs(network, seed(), 5, Settings { lost_after: None, ..quick() }, 1).await;
-        let (stripe, scheme) = (*writer.put.keys().next().unwrap(), Scheme::new(2, 2).unwrap());
+        let stripe = *writer.put.keys().next().unwrap();
+        let scheme = Scheme::new(2, 2).unwrap();
         let homes = cluster.node(0).unwrap().core().membership.view().ring.walk_stripe(&stripe, scheme).take(2);
         let [first, second] = [0, 1].map(|place| (0..5).find(|number| cluster.id(*number) == homes[place]).unwrap());
         cluster.kill(first).await;
@@ -538,7 +540,8 @@ fn a_node_that_returns_rebuilds_nothing_before_it_has_found_the_others() {
         // The stripe's first holder restarts and briefly cannot reach two other holders. The remaining six are a thin
         // margin, and two spare nodes could take shards.
         let ip = |number: &usize| cluster.ip(*number);
-        let (first, out_of_reach) = ([ip(&homes[0])], [ip(&homes[6]), ip(&homes[7])]);
+        let first = [ip(&homes[0])];
+        let out_of_reach = [ip(&homes[6]), ip(&homes[7])];
         cluster.kill(homes[0]).await;
         cluster.network.partition(&first, &out_of_reach);
         cluster.start(homes[0]).await.unwrap();
@@ -574,7 +577,8 @@ fn a_cluster_that_starts_again_rebuilds_nothing() {
 #[ignore = "slow"]
 fn a_restart_does_not_forget_what_sleepers_keep() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
-        let (lost_after, lazy) = (Some(Span(seconds(36_000))), Some(Span(seconds(2400))));
+        let lost_after = Some(Span(seconds(36_000)));
+        let lazy = Some(Span(seconds(2400)));
         let settings = Settings { lost_after, repair_lazy_after: lazy, ..quick() };
         let (mut cluster, writer) = pairs(network, seed(), 5, settings, 8).await;
         tokio::time::sleep(seconds(120)).await;
@@ -622,7 +626,9 @@ fn every_shard_is_audited_when_its_turn_comes() {
         };
         cluster.until("every new stripe is proved", seconds(1200), proved).await.unwrap();
         // Jump days ahead, so that one stripe's turn falls in the middle of the wait.
-        let (cycle, wait, round) = (CYCLE.as_millis() as f64, 300e3, INTERVAL.as_millis() as f64);
+        let cycle = CYCLE.as_millis() as f64;
+        let wait = 300e3;
+        let round = INTERVAL.as_millis() as f64;
         let turn = |stripe: &StripeId| {
             let even = cycle * f64::from(u32::from_be_bytes(stripe.0[..4].try_into().unwrap())) / f64::from(u32::MAX);
             // The audits of five hours take place in the first of them.
@@ -638,7 +644,9 @@ fn every_shard_is_audited_when_its_turn_comes() {
             let since = |stripe: &StripeId| (turn(stripe) - now - ahead - margin).rem_euclid(cycle);
             4 * stripes().filter(|stripe| since(stripe) < 2.0 * (wait - margin)).count() as u64
         };
-        let (least, most, met) = (due(2.0 * round), due(-2.0 * round), audits(&cluster) - before);
+        let least = due(2.0 * round);
+        let most = due(-2.0 * round);
+        let met = audits(&cluster) - before;
         assert!(least > 0 && (least..=most).contains(&met), "{met} audits, not {least} to {most}");
     });
 }
@@ -649,7 +657,8 @@ fn every_shard_is_audited_when_its_turn_comes() {
 fn only_a_returning_node_is_asked_what_it_holds() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         // Keep routine queries and rebuilds out of the count.
-        let (lost_after, lazy) = (Some(Span(seconds(36_000))), Some(Span(seconds(3600))));
+        let lost_after = Some(Span(seconds(36_000)));
+        let lazy = Some(Span(seconds(3600)));
         let calm = Settings { lost_after, repair_lazy_after: lazy, ..quick() };
         let (mut cluster, writer) = stored_with(network, 16, calm).await;
         tokio::time::sleep(seconds(600)).await;
@@ -672,7 +681,8 @@ fn only_a_returning_node_is_asked_what_it_holds() {
 #[ignore = "slow"]
 fn a_starting_node_asks_only_likely_holders() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
-        let (lost_after, lazy) = (Some(Span(seconds(36_000))), Some(Span(seconds(3600))));
+        let lost_after = Some(Span(seconds(36_000)));
+        let lazy = Some(Span(seconds(3600)));
         let calm = Settings { lost_after, repair_lazy_after: lazy, ..quick() };
         let (mut cluster, mut writer) = ready(network, seed(), 16, 4, calm).await;
         let (stripe, _) = writer.put(scheme(), 70_000).await.unwrap();

@@ -29,8 +29,8 @@ const MB: u64 = 1_000_000;
 fn with_vault(scenario: impl AsyncFnOnce(&mut SimCluster, Session, PathBuf)) {
     sim::run(seed(), NetConfig::perfect(), seconds(7200), async |network| {
         let mut cluster = SimCluster::found(network, seed(), potluck_tests::cluster::quick()).await.unwrap();
-        let (session, folder) =
-            (create(&mut cluster, Scheme::new(1, 0).unwrap()).await.unwrap(), cluster.new_folder().unwrap());
+        let session = create(&mut cluster, Scheme::new(1, 0).unwrap()).await.unwrap();
+        let folder = cluster.new_folder().unwrap();
         simulated::on("laptop".into(), Box::pin(scenario(&mut cluster, session, folder))).await;
     });
 }
@@ -69,7 +69,8 @@ async fn snapshots(session: &Session) -> Vec<ListedSnapshot> {
 async fn stored(session: &Session, path: &Path) -> (Entry, Vec<u8>) {
     let reader = session.reader(&session.state().await.unwrap().at(&snapshots(session).await.pop().unwrap().snapshot));
     let (_, entry) = reader.lookup(path.to_str().unwrap()).await.unwrap().unwrap();
-    let (mut stream, mut bytes) = (reader.stream_all([entry.clone()]), Vec::new());
+    let mut stream = reader.stream_all([entry.clone()]);
+    let mut bytes = Vec::new();
     while let Some(part) = stream.next().await {
         bytes.extend_from_slice(&part.unwrap());
     }
@@ -84,7 +85,8 @@ fn write_files(folder: &Path, count: u64) {
 #[ignore = "slow"]
 fn a_backup_goes_on_inside_its_last_file_although_another_device_has_pruned() {
     with_vault(async |cluster, session, folder| {
-        let (film, bytes) = (folder.join("film"), noise(1, 80 * MB as usize));
+        let film = folder.join("film");
+        let bytes = noise(1, 80 * MB as usize);
         fs::write(&film, &bytes).unwrap();
         let source = Source::files(std::slice::from_ref(&folder)).unwrap();
         let backup = Backup::new(&session, &source, BackupOptions::default());
@@ -104,8 +106,8 @@ fn a_backup_goes_on_inside_its_last_file_although_another_device_has_pruned() {
         assert_eq!(incomplete.bytes, 0);
 
         // A simulated machine has no change times, so a backup that read the start again would store these zeros.
-        let (file, modified) =
-            (fs::File::options().write(true).open(&film).unwrap(), film.metadata().unwrap().modified());
+        let file = fs::File::options().write(true).open(&film).unwrap();
+        let modified = film.metadata().unwrap().modified();
         std::io::Write::write_all(&mut &file, &[0; 1000]).and_then(|()| file.set_modified(modified.unwrap())).unwrap();
         back_up(&session, &folder).await;
         let (resumed, found) = stored(&session, &film).await;
@@ -123,8 +125,10 @@ fn the_lists_of_large_files_lie_together_and_end_no_stripe() {
         let photos = ["a", "b", "c"].map(|name| folder.join(name));
         (0..).zip(&photos).for_each(|(seed, photo)| fs::write(photo, noise(seed, 7 * MB as usize)).unwrap());
         back_up(&session, &folder).await;
-        let (reader, keys) = (newest(&session).await.unwrap(), session.recovery_sheet().unwrap().secret.keys());
-        let (mut lists, mut chunks) = (Vec::new(), BTreeSet::new());
+        let reader = newest(&session).await.unwrap();
+        let keys = session.recovery_sheet().unwrap().secret.keys();
+        let mut lists = Vec::new();
+        let mut chunks = BTreeSet::new();
         for photo in photos {
             let mut all = References::of(&stored(&session, &photo).await.0);
             while let Some((item, depth)) = all.next_new(&reader, &keys, |_, _| false).await.unwrap() {
@@ -154,7 +158,8 @@ fn a_prune_keeps_its_copies_with_and_without_a_checkpoint() {
             writer.prune(&plan().await, progress).await.unwrap()
         };
 
-        let (all, [first, second, last]) = (plan().await.moves, [(); 3].map(|()| Progress::default()));
+        let all = plan().await.moves;
+        let [first, second, last] = [(); 3].map(|()| Progress::default());
         kill_after_rest(prune(&first), &first.bytes_read, [10 * MB, 45 * MB]).await;
         let rest = plan().await.moves;
         assert!(rest < all - 10 * MB, "no checkpoint: {rest} of {all} bytes are left");
@@ -175,10 +180,12 @@ fn a_prune_keeps_its_copies_with_and_without_a_checkpoint() {
 #[ignore = "slow"]
 fn a_check_and_a_restore_go_on_where_they_were() {
     with_vault(async |cluster, session, folder| {
-        let (bytes, target) = (noise(1, 100 * MB as usize), cluster.new_folder().unwrap());
+        let bytes = noise(1, 100 * MB as usize);
+        let target = cluster.new_folder().unwrap();
         fs::write(folder.join("film"), &bytes).unwrap();
         back_up(&session, &folder).await;
-        let (state, progress) = (session.state().await.unwrap(), Progress::default());
+        let state = session.state().await.unwrap();
+        let progress = Progress::default();
         let reads = || session.traffic();
 
         let check = session.check(&state, Some(Portion::all()), &progress);
@@ -188,16 +195,19 @@ fn a_check_and_a_restore_go_on_where_they_were() {
         assert_eq!((checked.read, checked.wrong.len(), checked.whole), (100 * MB, 0, checked.stripes));
         assert!(reads() - before < 30 * MB);
 
-        let (snapshot, done) = (snapshots(&session).await.remove(0).snapshot, AtomicU64::new(0));
+        let snapshot = snapshots(&session).await.remove(0).snapshot;
+        let done = AtomicU64::new(0);
         let reporter = |event: Event<'_>| {
             if let Event::Advanced(bytes) = event {
                 done.fetch_add(bytes, Ordering::Relaxed);
             }
         };
-        let (reader, home) = (session.reader(&state.at(&snapshot)), Home::at(session.folder().path().into()));
+        let reader = session.reader(&state.at(&snapshot));
+        let home = Home::at(session.folder().path().into());
         let selection = Selection::new(&snapshot, vec![reader.lookup("").await.unwrap().unwrap()]);
         let restore = || {
-            let (reader, options) = (&reader, RestoreOptions::default());
+            let reader = &reader;
+            let options = RestoreOptions::default();
             Restore { session: &session, reader, home: &home, options, reporter: &reporter }
                 .snapshot(&selection, &target)
         };
@@ -217,11 +227,12 @@ fn a_move_goes_on_inside_a_snapshot_and_a_file() {
         write_files(&folder, 5);
         fs::write(folder.join("film"), noise(9, 70 * MB as usize)).unwrap();
         back_up(&from, &folder).await;
-        let (token, Device { environment, folder, .. }) =
-            (cluster.invite(true).await.unwrap(), cluster.device(3).unwrap());
+        let token = cluster.invite(true).await.unwrap();
+        let Device { environment, folder, .. } = cluster.device(3).unwrap();
         let protection = potluck_engine::vault::keyfile::Protection::Bare;
         let (to, _) = Session::create(&environment, folder, &token, protection, None).await.unwrap();
-        let (state, progress) = (from.state().await.unwrap(), Progress::default());
+        let state = from.state().await.unwrap();
+        let progress = Progress::default();
         let planned = Move::plan(&from, &state, &to).await.unwrap();
         kill_after_rest(planned.copy(&progress), &progress.bytes_read, [20 * MB, 70 * MB]).await;
 

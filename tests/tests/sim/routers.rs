@@ -41,7 +41,8 @@ fn run<F: Future>(scenario: impl FnOnce(Network) -> F) -> F::Output {
 fn start(network: &Network, number: u8, router: Option<Ports>, limits: Limits) -> Endpoint {
     router.inspect(|ports| network.put_behind_router(ip(number), *ports, MEMORY));
     network.limit_packets(1472);
-    let ((socket, runtime), seed) = (network.host(ip(number)), Some(sim::seed_of(seed(), number.into())));
+    let (socket, runtime) = network.host(ip(number));
+    let seed = Some(sim::seed_of(seed(), number.into()));
     let endpoint =
         Endpoint::with_socket(socket, runtime, seed, &key(number), Arc::new(Open(key(number).public())), limits)
             .unwrap();
@@ -88,7 +89,8 @@ async fn fetch(client: &Endpoint, from: u8, bytes: u64) -> Result<Duration, Call
 
 #[test]
 fn each_pair_of_routers_has_its_way_and_a_relay_only_where_it_must() {
-    let (kept, changed) = (Some(Ports::Kept), Some(Ports::Changed));
+    let kept = Some(Ports::Kept);
+    let changed = Some(Ports::Changed);
     for (here, there, is_relayed) in [
         (None, kept, false),
         (kept, kept, false),
@@ -215,7 +217,8 @@ fn a_member_cannot_aim_a_flood_through_another() {
         let [member, _other] = go_betweens(&network, 0);
         fetch(&member, 2, 1).await.unwrap();
         sleep(Duration::from_secs(5)).await;
-        let (other, before) = (peer(2), network.stats().dropped);
+        let other = peer(2);
+        let before = network.stats().dropped;
         let summon = request::Kind::Summon(wire::Summon { address: "10.0.0.99:9".into(), ..Default::default() });
         let answers = join_all((0..4000).map(|_| member.call(&other, summon.clone(), Vec::new(), MINUTE))).await;
         sleep(Duration::from_secs(1)).await;
@@ -261,7 +264,8 @@ fn three_of_twelve_are_lost(seed: u64, routers: bool) -> Duration {
         };
         cluster.until("all know how each is reached", MINUTE, know_all_ways).await.unwrap();
         cluster.settled(2 * MINUTE).await.unwrap();
-        let (mut writer, scheme) = (Writer::admitted(&mut cluster, seed).await.unwrap(), "4+4".parse().unwrap());
+        let mut writer = Writer::admitted(&mut cluster, seed).await.unwrap();
+        let scheme = "4+4".parse().unwrap();
         for _ in 0..12 {
             let (stripe, _) = writer.put(scheme, 200_000).await.unwrap();
             assert!(whole(&cluster, &stripe, scheme));
@@ -269,7 +273,8 @@ fn three_of_twelve_are_lost(seed: u64, routers: bool) -> Duration {
         for number in [1, 5, 10] {
             cluster.destroy(number).await;
         }
-        let (begun, stripes) = (Instant::now(), writer.put.keys());
+        let begun = Instant::now();
+        let stripes = writer.put.keys();
         cluster
             .until("all is whole", 10 * MINUTE, |cluster| stripes.clone().all(|stripe| whole(cluster, stripe, scheme)))
             .await

@@ -38,7 +38,8 @@ async fn ready(network: Network, count: usize) -> (SimCluster, Writer) {
 
 /// The same with a background `budget` in bytes a second.
 async fn ready_within(network: Network, count: usize, budget: u64) -> (SimCluster, Writer) {
-    let (lazy, lost_after) = (Some(Span(LAZY)), Some(Span(seconds(100_000))));
+    let lazy = Some(Span(LAZY));
+    let lost_after = Some(Span(seconds(100_000)));
     let interval = Some(Span(seconds(60)));
     let settings = Settings { repair_lazy_after: lazy, lost_after, survey_interval: interval, ..quick() };
     let settings = Settings { background_budget: Some(ByteSize(budget)), ..settings };
@@ -85,7 +86,8 @@ async fn says_within(
     let began = tokio::time::Instant::now();
     loop {
         let all = overview(cluster, number).await;
-        let (verdict, took) = (&all["verdict"], began.elapsed());
+        let verdict = &all["verdict"];
+        let took = began.elapsed();
         assert!(took <= limit, "seed {}: {verdict} after {took:?}, expected: {words}", seed());
         assert!(!wrong.contains(&verdict["answer"].as_str().unwrap()), "seed {}: {verdict}", seed());
         if verdict["text"].as_str().unwrap().contains(words) {
@@ -214,8 +216,8 @@ fn the_verdict_is_never_yes_when_holders_die_before_their_stripe_is_counted() {
             };
             for (from, to) in others.iter().zip(others.iter().cycle().skip(1)) {
                 let core = cluster.node(*from).unwrap().core();
-                let (peer, call) =
-                    (core.membership.view().peer(&cluster.id(*to)).unwrap(), request::Kind::WriteHead(head.clone()));
+                let peer = core.membership.view().peer(&cluster.id(*to)).unwrap();
+                let call = request::Kind::WriteHead(head.clone());
                 // The stripes count, whatever becomes of the head.
                 core.endpoint.call(&peer, call, Vec::new(), seconds(5)).await.unwrap_err();
             }
@@ -416,7 +418,8 @@ fn a_node_says_that_it_is_full_also_if_it_cannot_write_that_down() {
         let table = |cluster: &SimCluster| cluster.node(0).unwrap().core().membership.view().table.clone();
         let is_full = |cluster: &SimCluster| table(cluster).record(&cluster.id(1)).unwrap().full;
         cluster.fill(1);
-        let (store, key) = (cluster.store(1).clone(), table(&cluster).cluster().0);
+        let store = cluster.store(1).clone();
+        let key = table(&cluster).cluster().0;
         let saved = store.kept(Kind::Member, key).unwrap();
         assert!((0..10_000).any(|_| store.keep(Kind::Member, key, &saved).is_err()), "the last segment is used up");
         cluster.until("it is known to be full", seconds(300), is_full).await.unwrap();

@@ -10,7 +10,8 @@ use crate::{seconds, seed};
 #[test]
 fn a_sleep_is_no_running_time_and_loses_no_peer_before_news_could_come() {
     sim::run(seed(), NetConfig::homes(), seconds(7200), async |network| {
-        let (settings, sleep) = (Settings { lost_after: Some(Span(seconds(600))), ..quick() }, seconds(3600));
+        let settings = Settings { lost_after: Some(Span(seconds(600))), ..quick() };
+        let sleep = seconds(3600);
         let mut cluster = SimCluster::found(network, seed(), settings).await.unwrap();
         cluster.grow(4, 4).await.unwrap();
         cluster.settled(seconds(60)).await.unwrap();

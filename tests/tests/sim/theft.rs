@@ -61,7 +61,8 @@ impl Scene {
         cluster.grow(ALL.len(), ALL.len()).await.unwrap();
         cluster.settled(seconds(60)).await.unwrap();
         let first = create(&mut cluster, Scheme::new(2, 2).unwrap()).await.unwrap();
-        let (sheet, files) = (first.recovery_sheet().unwrap(), BTreeMap::from([("photos", noise(1, PHOTOS as usize))]));
+        let sheet = first.recovery_sheet().unwrap();
+        let files = BTreeMap::from([("photos", noise(1, PHOTOS as usize))]);
         store(&first, &files).await;
         first.lock(Protection::Bare).await.unwrap();
         let laptop =
@@ -136,7 +137,8 @@ impl Scene {
 
     /// Writes an altered, backdated successor of the newest head. Returns whether the nodes take it.
     async fn forge(&self, change: impl FnOnce(&mut Head)) -> bool {
-        let ((key, device), cluster) = (self.stolen_keys(), self.laptop.cluster());
+        let (key, device) = self.stolen_keys();
+        let cluster = self.laptop.cluster();
         let mut head =
             Head { device, created_ms: 1, ..Head::clone(&cluster.read_heads(self.laptop.vault_id()).await.heads[0]) };
         head.vector.set(7, head.vector.get(7) + 1);
@@ -147,7 +149,8 @@ impl Scene {
     /// Publishes a sweep that lists nothing.
     async fn forge_sweep(&self, number: u64) {
         let (key, cert) = self.stolen_keys();
-        let (writer, list) = (pack::Writer { cert, key, born: number }, Sweep::new(number, &[]).encode());
+        let writer = pack::Writer { cert, key, born: number };
+        let list = Sweep::new(number, &[]).encode();
         let (header, shards) = pack::plain_stripe(self.laptop.scheme(), &list, &writer, 1).unwrap();
         self.laptop.cluster().put_stripe(&header, shards, number).await.unwrap();
         assert!(self.forge(|head| (head.sweep, head.sweep_hash) = (number, Digest(header.id().0))).await);
@@ -166,7 +169,8 @@ impl Scene {
 
         let entry = newest(owner).await.unwrap().lookup(name).await.unwrap().unwrap().1;
         let Content::Chunks(chunks) = entry.content else { panic!("{name} has a list of chunks") };
-        let (mut opener, mut opened) = (Opener::new(&stolen).unwrap(), 0);
+        let mut opener = Opener::new(&stolen).unwrap();
+        let mut opened = 0;
         for at in chunks.iter().map(|chunk| chunk.pointer.sealed().unwrap()) {
             let stored = owner.cluster().read(at.stripe, at.offset.into()..(at.offset + at.len).into()).await.unwrap();
             opened += usize::from(opener.open(&at.hash, &stored).is_ok());
@@ -179,7 +183,8 @@ impl Scene {
 #[ignore = "slow"]
 fn deleted_data_is_counted_and_repaired_for_30_days_whatever_one_clock_says() {
     play(async |mut scene| {
-        let (vault, before_ms) = (scene.laptop.vault_id(), scene.laptop.now_ms());
+        let vault = scene.laptop.vault_id();
+        let before_ms = scene.laptop.now_ms();
         scene.delete_all().await;
         assert!(scene.laptop.on_nodes().await.unwrap() > 2 * PHOTOS);
         scene.cluster.set_clock(1, 10 * 365 * 86_400_000);
@@ -289,7 +294,8 @@ fn a_device_goes_by_the_nodes_time_even_if_its_own_node_shares_its_wrong_clock()
     play(async |mut scene| {
         const AHEAD: i64 = 100 * 86_400_000;
         scene.cluster.set_clock(0, AHEAD);
-        let (mut environment, clock) = (scene.cluster.device(20).unwrap().environment, scene.cluster.clock());
+        let mut environment = scene.cluster.device(20).unwrap().environment;
+        let clock = scene.cluster.clock();
         environment.clock = std::sync::Arc::new(move || clock().saturating_add_signed(AHEAD));
         let session = Session::open(&environment, scene.laptop.folder().clone(), None).await.unwrap();
         let chores = Housekeeping { session: &session, made: &[], begun_ms: 0, keep: None, observer: &Unobserved };
@@ -304,7 +310,8 @@ fn a_device_goes_by_the_nodes_time_even_if_its_own_node_shares_its_wrong_clock()
 fn only_the_words_free_space_at_once_and_a_check_beside_that_prune_finds_no_fault() {
     play(async |scene| {
         let overtaken = scene.laptop.state().await.unwrap();
-        let (sweep, laptop) = (scene.delete_all().await, &scene.laptop);
+        let sweep = scene.delete_all().await;
+        let laptop = &scene.laptop;
         assert_eq!(laptop.endangered(&overtaken).await.unwrap(), 0);
         assert!(matches!(laptop.free(sweep).await, Err(SessionError::NotOwner)));
         laptop.unlock(scene.sheet.secret.clone()).unwrap();
@@ -325,7 +332,8 @@ fn no_flood_of_backdated_commits_hides_a_deletion() {
         for _ in 0..800 {
             assert!(scene.forge(|_| ()).await);
         }
-        let (past, now) = (other.past().await, other.state().await.ok());
+        let past = other.past().await;
+        let now = other.state().await.ok();
         // The forged heads do not fit their commit, so the newest state is no help.
         assert!(now.is_none());
         let large = LargeDeletion::find(&other, &past, &other.blank_state().await.unwrap()).await.unwrap()[0];
@@ -385,7 +393,8 @@ fn a_sweep_whose_list_is_withheld_uses_up_none_of_the_delay() {
 #[test]
 fn a_running_device_stops_at_a_revocation_without_new_keys_and_goes_on_with_them() {
     play(async |mut scene| {
-        let (owner, new) = (scene.new_machine().await, BTreeMap::from([("new", noise(2, 100_000))]));
+        let owner = scene.new_machine().await;
+        let new = BTreeMap::from([("new", noise(2, 100_000))]);
         let friend = owner.add_device("friend", Rights::READ, 0).await.unwrap().cert.device();
         let revocations = vec![Revocation::issue(&scene.sheet.secret.signing(), friend, 1).as_bytes().clone()];
         scene.laptop.cluster().members().merge(&wire::Table { revocations, ..Default::default() });

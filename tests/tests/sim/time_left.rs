@@ -31,9 +31,11 @@ fn the_time_that_is_shown_follows_the_lines() {
         let lost = cluster.store(4).usage().shards;
         cluster.destroy(4).await;
         cluster.until("a third is rebuilt", seconds(1800), |it| rebuilt(it) >= lost / 3).await.unwrap();
-        let (began, shown_ms) = (Instant::now(), cluster.running().map(|it| it.core().status().repair_left_ms).max());
+        let began = Instant::now();
+        let shown_ms = cluster.running().map(|it| it.core().status().repair_left_ms).max();
         cluster.until("all is rebuilt", seconds(1800), |it| rebuilt(it) >= lost).await.unwrap();
-        let (shown, took) = (shown_ms.unwrap() as f64 / 1e3, began.elapsed().as_secs_f64());
+        let shown = shown_ms.unwrap() as f64 / 1e3;
+        let took = began.elapsed().as_secs_f64();
         assert!((0.5..2.0).contains(&(shown / took)), "seed {}: {shown} s were shown, and {took} s taken", seed());
     });
 }

@@ -47,7 +47,8 @@ async fn call(endpoint: &Endpoint, to: u8, request: request::Kind) -> Result<usi
 
 /// Both call each other through loss, a partition that heals, and a restart.
 async fn eventful(network: Network) -> (Digest, NetStats) {
-    let (a, mut b) = (start(&network, 1), start(&network, 2));
+    let a = start(&network, 1);
+    let mut b = start(&network, 2);
     for round in 0..100 {
         match round {
             30 => network.partition(&[ip(1)], &[ip(2)]),
@@ -60,7 +61,8 @@ async fn eventful(network: Network) -> (Digest, NetStats) {
             _ => {}
         }
         let data = Bytes::from(vec![round; usize::from(round) * 500]);
-        let (peer_a, peer_b) = (peer(1), peer(2));
+        let peer_a = peer(1);
+        let peer_b = peer(2);
         let calls = [
             a.call(&peer_b, put(0), vec![data], seconds(5)),
             b.call(&peer_a, get(u64::from(round) * 300), Vec::new(), seconds(5)),
@@ -90,9 +92,11 @@ fn the_same_seed_gives_the_same_run() {
 #[test]
 fn large_payloads_arrive_whole_in_spite_of_loss() {
     sim::run(seed(), NetConfig { loss: 0.01, ..NetConfig::homes() }, seconds(3600), |network| async move {
-        let (a, _b) = (start(&network, 1), start(&network, 2));
+        let a = start(&network, 1);
+        let _b = start(&network, 2);
         let data = Bytes::from(vec![5; 4 << 20]);
-        let (peer, deadline) = (peer(2), seconds(600));
+        let peer = peer(2);
+        let deadline = seconds(600);
         a.call(&peer, put(0), vec![data.clone(), data], deadline).await.unwrap();
         let (_, back) = a.call(&peer, get(8 << 20), Vec::new(), deadline).await.unwrap();
         assert_eq!(back.len(), 8 << 20);
@@ -104,7 +108,8 @@ fn large_payloads_arrive_whole_in_spite_of_loss() {
 fn the_first_answer_in_large_packets_waits_for_no_late_acknowledgement() {
     for len in [7_000, 15_000, 41_000] {
         sim::run(seed(), NetConfig::perfect(), seconds(60), |network| async move {
-            let (a, b) = (start(&network, 1), start(&network, 2));
+            let a = start(&network, 1);
+            let b = start(&network, 2);
             call(&a, 2, get(1)).await.unwrap();
             while b.mtu(a.public_key()) < Some(6000) {
                 sleep(Duration::from_millis(100)).await;
@@ -126,13 +131,16 @@ fn a_line_that_loses_packets_is_used_all_the_same_and_not_clogged() {
     let config = NetConfig { latency, loss: 0.01, ..NetConfig::perfect() };
     sim::run(seed(), config, seconds(3600), |network| async move {
         network.limit_packets(1472);
-        let (a, _b) = (start(&network, 1), start(&network, 2));
+        let a = start(&network, 1);
+        let _b = start(&network, 2);
         network.limit_uplink(ip(1), UPLINK, QUEUE);
-        let (data, begun) = (Bytes::from(vec![5; 8 << 20]), Instant::now());
+        let data = Bytes::from(vec![5; 8 << 20]);
+        let begun = Instant::now();
         for _ in 0..6 {
             a.call(&peer(2), put(0), vec![data.clone()], seconds(600)).await.unwrap();
         }
-        let (time, passed) = (begun.elapsed().as_secs_f64(), network.passed(ip(1)));
+        let time = begun.elapsed().as_secs_f64();
+        let passed = network.passed(ip(1));
         let used = (6 * data.len()) as f64 / time / UPLINK as f64;
         // Plain CUBIC reaches a sixth.
         assert!(used > 0.75, "{used} of the line were used");
@@ -145,14 +153,18 @@ fn a_line_that_loses_packets_is_used_all_the_same_and_not_clogged() {
 #[ignore = "slow"]
 fn a_line_that_fell_silent_is_soon_used_again() {
     // 50 Mbit/s with a queue of half a second. Without the outage each run takes about 9 s.
-    let (uplink, latency, silence) = (6_250_000, Duration::from_millis(40), Duration::from_millis(600));
+    let uplink = 6_250_000;
+    let latency = Duration::from_millis(40);
+    let silence = Duration::from_millis(600);
     for seed in (sim::seed(1)..).take(5) {
         let config = NetConfig { latency, loss: 0.01, ..NetConfig::perfect() };
         let used = sim::run(seed, config, seconds(3600), |network| async move {
             network.limit_packets(1472);
-            let (a, _b) = (start(&network, 1), start(&network, 2));
+            let a = start(&network, 1);
+            let _b = start(&network, 2);
             network.limit_uplink(ip(1), uplink, uplink / 2);
-            let (data, begun) = (Bytes::from(vec![5; 4 << 20]), Instant::now());
+            let data = Bytes::from(vec![5; 4 << 20]);
+            let begun = Instant::now();
             let line = network.clone();
             tokio::spawn(async move {
                 sleep(seconds(4)).await;
@@ -179,7 +191,8 @@ fn a_limit_on_what_is_sent_holds_and_all_get_their_part_of_it() {
         let _others: Vec<Endpoint> = (2..10).map(|number| start(&network, number)).collect();
         // This uplink only counts bytes; it delays nothing.
         network.limit_uplink(ip(1), u64::MAX / 4, u64::MAX / 4);
-        let (data, begun) = (Bytes::from(vec![5; 1 << 20]), Instant::now());
+        let data = Bytes::from(vec![5; 1 << 20]);
+        let begun = Instant::now();
         let peers: Vec<Peer> = (2..10).map(peer).collect();
         let calls = peers.iter().map(|peer| a.call(peer, put(0), vec![data.clone()], seconds(600)));
         let ended = join_all(calls.map(async |call| call.await.map(|_| begun.elapsed().as_secs_f64()))).await;
@@ -194,7 +207,8 @@ fn a_limit_on_what_is_sent_holds_and_all_get_their_part_of_it() {
 #[test]
 fn slow_is_late_and_silent_is_unreachable() {
     sim::run(seed(), NetConfig::homes(), seconds(3600), |network| async move {
-        let (a, b) = (start(&network, 1), start(&network, 2));
+        let a = start(&network, 1);
+        let b = start(&network, 2);
         let error = call(&a, 2, put(60)).await.unwrap_err();
         assert!(matches!(error, CallError::Deadline), "{error}");
         // A reply may take far longer than any liveness timeout.
@@ -220,7 +234,8 @@ fn slow_is_late_and_silent_is_unreachable() {
 #[test]
 fn a_restarted_host_is_found_without_an_error() {
     sim::run(seed(), NetConfig::perfect(), seconds(3600), |network| async move {
-        let (a, b) = (start(&network, 1), start(&network, 2));
+        let a = start(&network, 1);
+        let b = start(&network, 2);
         call(&a, 2, get(1)).await.unwrap();
         network.kill(address(2));
         b.abort();
@@ -234,7 +249,8 @@ fn a_restarted_host_is_found_without_an_error() {
 #[test]
 fn quiet_connections_stay_until_the_other_side_dies() {
     sim::run(seed(), NetConfig::perfect(), seconds(3600), |network| async move {
-        let (a, b) = (start(&network, 1), start(&network, 2));
+        let a = start(&network, 1);
+        let b = start(&network, 2);
         call(&a, 2, get(1)).await.unwrap();
         sleep(seconds(60)).await;
         assert_eq!((a.stats().connections, b.stats().connections), (1, 1));
@@ -248,7 +264,8 @@ fn quiet_connections_stay_until_the_other_side_dies() {
 fn a_simultaneous_dial_settles_on_one_connection() {
     // With jitter or loss, one dial can end first, and the other is then given up.
     sim::run(seed(), NetConfig::perfect(), seconds(3600), |network| async move {
-        let (a, b) = (start(&network, 1), start(&network, 2));
+        let a = start(&network, 1);
+        let b = start(&network, 2);
         let (one, other) = tokio::join!(call(&a, 2, get(1)), call(&b, 1, get(1)));
         assert!(one.is_ok() && other.is_ok(), "{one:?} {other:?}");
         assert_eq!((a.stats().connections, b.stats().connections), (2, 2));
@@ -283,7 +300,9 @@ fn calls_to_a_dead_host_dial_less_and_less_often() {
 #[test]
 fn a_dead_peer_is_told_from_a_distant_one_and_does_not_delay_closing() {
     sim::run(seed(), NetConfig::perfect(), seconds(3600), |network| async move {
-        let (a, _near, _far) = (start(&network, 1), start(&network, 2), start(&network, 3));
+        let a = start(&network, 1);
+        let _near = start(&network, 2);
+        let _far = start(&network, 3);
         let far = NetConfig { latency: Duration::from_millis(150), ..NetConfig::perfect() };
         network.set_way(ip(1), ip(3), far);
         for number in [3, 4] {
@@ -318,7 +337,8 @@ fn a_dead_peer_is_told_from_a_distant_one_and_does_not_delay_closing() {
 #[test]
 fn what_is_given_up_takes_the_line_no_longer() {
     sim::run(seed(), NetConfig::perfect(), seconds(3600), |network| async move {
-        let (a, _b) = (start(&network, 1), start(&network, 2));
+        let a = start(&network, 1);
+        let _b = start(&network, 2);
         network.limit_packets(1472);
         network.limit_uplink(ip(1), UPLINK / 20, QUEUE / 20);
         let peer = peer(2);
@@ -355,7 +375,8 @@ fn one_address_gets_so_many_connections_and_no_more() {
 #[test]
 fn a_caller_that_is_gone_without_a_goodbye_holds_no_stop_up() {
     sim::run(seed(), NetConfig::perfect(), seconds(60), async |network| {
-        let (caller, node) = (start(&network, 1), start(&network, 2));
+        let caller = start(&network, 1);
+        let node = start(&network, 2);
         let vanish = async {
             sleep(seconds(1)).await;
             network.kill(address(1));
@@ -371,7 +392,8 @@ fn a_caller_that_is_gone_without_a_goodbye_holds_no_stop_up() {
 fn no_side_keeps_a_connection_that_measured_a_pause_as_its_round_trip() {
     let config = NetConfig { latency: Duration::from_millis(100), ..NetConfig::perfect() };
     sim::run(seed(), config, seconds(100_000), |network| async move {
-        let (a, b) = (start(&network, 1), start(&network, 2));
+        let a = start(&network, 1);
+        let b = start(&network, 2);
         call(&a, 2, get(1)).await.unwrap();
         sleep(seconds(3)).await;
         let chat = || [(&a, 2), (&b, 1)].map(|(from, to)| from.send_datagram(&peer(to), "gossip".into()));

@@ -175,7 +175,8 @@ fn a_backup_outlasts_a_network_that_is_gone_at_any_time() {
             let mut writer = device.writer().await.unwrap();
             put(&mut writer, &changed).await;
             // A few nodes may stay reachable. A head that they accept is committed once the others return.
-            let (after, left) = (Duration::from_millis(50) * begun.into(), usize::from(begun) % 3);
+            let after = Duration::from_millis(50) * begun.into();
+            let left = usize::from(begun) % 3;
             let (committed, ()) = tokio::join!(writer.commit(), gone_after(after, left));
             assert!(!committed.unwrap().unchanged);
             files.extend(changed);
@@ -336,8 +337,8 @@ fn two_devices_that_write_at_once_both_keep_their_files() {
         let sheet = session.recovery_sheet().unwrap();
         let Device { environment, folder, .. } = cluster.device(2_000).unwrap();
         let (other, _) = Session::recover(&environment, folder, &sheet, Protection::Bare).await.unwrap();
-        let (ours, theirs) =
-            (BTreeMap::from([("ours", noise(7, 90_000))]), BTreeMap::from([("theirs", noise(8, 90_000))]));
+        let ours = BTreeMap::from([("ours", noise(7, 90_000))]);
+        let theirs = BTreeMap::from([("theirs", noise(8, 90_000))]);
         tokio::join!(store(&session, &ours), store(&other, &theirs));
         for device in [&session, &other] {
             compare(device, &ours).await;
@@ -351,8 +352,8 @@ fn two_devices_that_write_at_once_both_keep_their_files() {
 fn a_device_that_was_let_in_has_the_rights_it_was_given_until_they_are_taken_back() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         let (mut cluster, session) = founded(network, 8, 8).await;
-        let (ours, theirs) =
-            (BTreeMap::from([("ours", noise(7, 90_000))]), BTreeMap::from([("theirs", noise(8, 90_000))]));
+        let ours = BTreeMap::from([("ours", noise(7, 90_000))]);
+        let theirs = BTreeMap::from([("theirs", noise(8, 90_000))]);
         store(&session, &ours).await;
         let mut join = async |name: &str, rights, seed| {
             let token = session.add_device(name, rights, 0).await.unwrap();
@@ -362,8 +363,8 @@ fn a_device_that_was_let_in_has_the_rights_it_was_given_until_they_are_taken_bac
             Session::join_vault(&environment, folder, &token, Protection::Bare).await.map(|(session, _)| session)
         };
         let backup = Rights::READ.and(Rights::WRITE);
-        let (reader, writer) =
-            (join("friend", Rights::READ, 2_000).await.unwrap(), join("nas", backup, 3_000).await.unwrap());
+        let reader = join("friend", Rights::READ, 2_000).await.unwrap();
+        let writer = join("nas", backup, 3_000).await.unwrap();
         assert!(matches!(join("nas", backup, 4_000).await, Err(SessionError::TokenUsed)));
         join("friend", Rights::READ, 5_000).await.unwrap();
         compare(&reader, &ours).await;

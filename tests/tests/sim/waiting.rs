@@ -47,13 +47,15 @@ async fn open(device: &Device) -> Session {
 
 async fn put(session: &Session, bytes: Vec<u8>) -> Committed {
     let mut writer = session.writer().await.unwrap();
-    let (key, meta) = (path::file("file").unwrap(), Meta { mode: 0o644, mtime_ns: 7 });
+    let key = path::file("file").unwrap();
+    let meta = Meta { mode: 0o644, mtime_ns: 7 };
     writer.put_file(key, meta, Cursor::new(bytes), &Progress::default()).await.unwrap();
     writer.commit().await.unwrap()
 }
 
 async fn backup(session: &Session, bytes: Vec<u8>) {
-    let (mut writer, mut draft) = (session.writer().await.unwrap(), Draft::default());
+    let mut writer = session.writer().await.unwrap();
+    let mut draft = Draft::default();
     let source = writer.prepare(Cursor::new(bytes));
     let (entry, _) = writer.take(source, None, &Progress::default()).await.unwrap();
     writer.draw(&mut draft, path::file("file").unwrap(), Some(entry)).await.unwrap();
@@ -151,7 +153,8 @@ fn what_cannot_be_is_told_within_ten_seconds() {
     let config = NetConfig { latency: Duration::from_millis(20), ..NetConfig::perfect() };
     sim::run(seed(), config, LIMIT, |network| async move {
         let (mut cluster, device) = founded(network, seed(), 5, "3+2").await;
-        let (session, bytes) = (open(&device).await, noise(1, 2 << 20));
+        let session = open(&device).await;
+        let bytes = noise(1, 2 << 20);
         put(&session, bytes.clone()).await;
         session.close().await;
         let write = async |session: &Session| Ok(session.writer().await.map(drop)?);

@@ -153,7 +153,9 @@ impl<'a> Backup<'a> {
 
     /// Counts what a backup on top of `state` would read. Stores nothing, and needs no [`Backup::start`].
     pub async fn dry_run(&self, state: &State, reporter: &dyn Reporter) -> Result<BackupStats, SessionError> {
-        let (session, header, mut pass) = (self.session, self.header(), Pass::new(self, reporter));
+        let session = self.session;
+        let header = self.header();
+        let mut pass = Pass::new(self, reporter);
         let kept = readable_snapshots(session, state, reporter).await?;
         let parent = find_parent(session, &kept, &header).map(|parent| parent.snapshot).unwrap_or_default();
         pass.related = Related::of(session, state, &kept, &header, &parent);
@@ -201,7 +203,9 @@ impl<'a> Backup<'a> {
         mut writer: Writer,
         reporter: &dyn Reporter,
     ) -> Result<BackedUp, StoreError> {
-        let (session, mut header, mut pass) = (self.session, started.header.clone(), Pass::new(self, reporter));
+        let session = self.session;
+        let mut header = started.header.clone();
+        let mut pass = Pass::new(self, reporter);
         writer.compress(self.options.compression);
         writer.skip_reuse_checks();
         reporter.report(Event::Phase(Phase::Indexing));

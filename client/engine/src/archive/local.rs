@@ -152,7 +152,9 @@ mod tests {
         use rustix::fs::{CWD, FileType, Mode};
 
         let folder = tempfile::tempdir().unwrap();
-        let (pipe, link, file) = (folder.path().join("pipe"), folder.path().join("link"), folder.path().join("file"));
+        let pipe = folder.path().join("pipe");
+        let link = folder.path().join("link");
+        let file = folder.path().join("file");
         rustix::fs::mknodat(CWD, &pipe, FileType::Fifo, Mode::RUSR | Mode::WUSR, 0).unwrap();
         fs::write(&file, b"mark").unwrap();
         std::os::unix::fs::symlink(&file, &link).unwrap();

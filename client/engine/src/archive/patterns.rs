@@ -82,7 +82,9 @@ impl Patterns {
     /// Compiles the patterns. One that begins with `./` is relative to the working folder or, if that leads into none
     /// of the `folders`, to each of them. `any_case` ignores case.
     pub fn new(patterns: Vec<Pattern>, folders: &[Bytes], any_case: bool) -> Result<Self, PatternError> {
-        let (mut rules, mut globs, mut owners) = (Vec::new(), GlobSetBuilder::new(), Vec::new());
+        let mut rules = Vec::new();
+        let mut globs = GlobSetBuilder::new();
+        let mut owners = Vec::new();
         let mut room = MEMORY_LIMIT;
         for (pattern, one) in patterns.iter().enumerate() {
             if one.text.len() > PATH_LIMIT {

@@ -65,7 +65,8 @@ pub struct PutStats {
 impl Put<'_> {
     /// Walks the files and returns their total size in bytes, with and without holes. Streams count as 0.
     pub fn size(&self) -> (u64, u64) {
-        let (mut total, mut allocated) = (0, 0);
+        let mut total = 0;
+        let mut allocated = 0;
         for (input, _) in &self.inputs {
             let Input::Path(path) = input else { continue };
             for file in Walk::for_copy(path, self.exclude).flatten().filter(|found| found.metadata.is_file()) {
@@ -154,7 +155,8 @@ impl Upload<'_> {
             match found {
                 Ok(found) => {
                     let key = join(top, &found.key);
-                    let (inside, path) = (!found.key.is_empty(), found.path.clone());
+                    let inside = !found.key.is_empty();
+                    let path = found.path.clone();
                     let done = self.found(writer, found, key).await;
                     self.tolerate(done, inside, &path)?;
                 }
@@ -199,7 +201,8 @@ impl Upload<'_> {
     }
 
     async fn found(&mut self, writer: &mut Writer, found: Found, key: Vec<u8>) -> Result<(), SessionError> {
-        let (kind, meta) = (found.metadata.file_type(), meta(&found.metadata));
+        let kind = found.metadata.file_type();
+        let meta = meta(&found.metadata);
         if kind.is_dir() {
             let key = path::dir(&key).map_err(SessionError::from)?;
             // The root has no entry of its own.
@@ -244,7 +247,8 @@ impl Upload<'_> {
         match File::open(&found.path).and_then(|file| file.metadata().map(|metadata| Bounded::new(file, &metadata))) {
             Ok(file) => {
                 let file = file.screened((!found.named).then_some(self.secrets));
-                let (inside, source) = (!found.key.is_empty(), writer.prepare_sparse(file));
+                let inside = !found.key.is_empty();
+                let source = writer.prepare_sparse(file);
                 self.reading.push_back(Reading { key, meta, path: found.path, inside, source });
             }
             Err(error) if self.vanished.has(&found.path, found.origin, &error) => {}

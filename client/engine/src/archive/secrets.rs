@@ -229,7 +229,8 @@ mod tests {
     #[test]
     fn the_words_are_found_as_printed_and_as_typed_but_only_by_their_vault() {
         for number in 0..20 {
-            let ((secret, own), (other_secret, other)) = (vault(number), vault(number + 100));
+            let (secret, own) = vault(number);
+            let (other_secret, other) = vault(number + 100);
             let line = secret.words().join(" ");
             let sheet = RecoverySheet { secret, cluster: own.cluster, nodes: Vec::new() }.to_string();
             let appended = [b"\xff\xfea\0\n\0", line.as_bytes(), b"\n"].concat();
@@ -269,7 +270,8 @@ mod tests {
 
     #[test]
     fn a_key_file_counts_unless_it_has_a_passphrase() {
-        let ((secret, own), (_, other)) = (vault(1), vault(2));
+        let (secret, own) = vault(1);
+        let (_, other) = vault(2);
         let mut rng = rand::rngs::StdRng::seed_from_u64(1);
         for vault in [Access::Keys(Box::new(secret.keys())), Access::Owner(secret)] {
             let keys = DeviceSecrets { device: SecretKey::from_seed(&[1; KEY_LEN]), vault };

@@ -141,7 +141,8 @@ pub(super) struct Leftovers(PathBuf, Vec<OsString>);
 impl Leftovers {
     /// The longest temporary file that was left for `place`, also by this process.
     pub(super) fn of(&mut self, place: &Path) -> Option<PathBuf> {
-        let (folder, begins) = (place.parent()?, prefix(place));
+        let folder = place.parent()?;
+        let begins = prefix(place);
         if self.0 != folder {
             let names = fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.file_name());
             *self = Self(folder.into(), names.filter(|name| is_stale(folder, name)).collect());
@@ -215,7 +216,8 @@ mod tests {
             .unwrap();
         let ended = short.id();
         short.wait().unwrap();
-        let (left, others) = (format!(".a.potluck-{ended}"), [format!("a.potluck-{ended}"), ".b.potluck-x".into()]);
+        let left = format!(".a.potluck-{ended}");
+        let others = [format!("a.potluck-{ended}"), ".b.potluck-x".into()];
         [&left, &others[0], &others[1]].into_iter().for_each(|name| fs::write(folder.path().join(name), "").unwrap());
         // A restore can resume from the partial file.
         fs::write(folder.path().join("a"), "older").unwrap();

@@ -83,7 +83,8 @@ mod tests {
     #[test]
     fn a_folder_is_not_listed_for_each_name_that_cannot_be_opened() {
         let named = tempfile::tempdir().unwrap();
-        let (path, mut vanished) = (named.path().join("listed"), Vanished::default());
+        let path = named.path().join("listed");
+        let mut vanished = Vanished::default();
         fs::write(&path, "").unwrap();
         let origin = Origin::inside(None, stat(named.path()).unwrap().dev());
         assert!(!(0..2 * RELIST_LIMIT).any(|_| vanished.has(&path, Some(origin), &missing())));

@@ -53,7 +53,8 @@ impl Found {
 
     /// The file whose name has this ending added. It still has this file's metadata.
     pub(super) fn beside(&self, ending: &str) -> Self {
-        let (path, in_image) = (path_of(&self.path, ending), self.in_image.as_deref().map(|it| path_of(it, ending)));
+        let path = path_of(&self.path, ending);
+        let in_image = self.in_image.as_deref().map(|it| path_of(it, ending));
         Self {
             path,
             in_image,
@@ -226,7 +227,8 @@ impl<'a> Walk<'a> {
     }
 
     fn visit(&mut self, next: &Next, in_image: Option<&(PathBuf, u64)>) -> io::Result<Visited> {
-        let (is_copy, place) = (matches!(self.rules, Rules::Copy(_)), in_image.map_or(&next.path, |(place, _)| place));
+        let is_copy = matches!(self.rules, Rules::Copy(_));
+        let place = in_image.map_or(&next.path, |(place, _)| place);
         if let Rules::Backup(filter) = self.rules
             && next.key.ends_with(b"/")
         {

@@ -77,7 +77,8 @@ impl NodeAddress {
 
     /// Resolves the address. Names are not cached, because home connections change their addresses.
     pub async fn look_up(&self) -> Result<Vec<SocketAddr>, String> {
-        let (mut found, mut failure) = (Vec::new(), String::new());
+        let mut found = Vec::new();
+        let mut failure = String::new();
         for place in &self.places {
             match look_up(place).await {
                 Ok(addresses) => found.extend(addresses),

@@ -65,7 +65,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn the_time_since_an_answer_counts() {
-        let (clocks, node) = (Clocks::default(), |node: u8| NodeId([node; 32]));
+        let clocks = Clocks::default();
+        let node = |node: u8| NodeId([node; 32]);
         clocks.heard(node(1), 1_000_000, Duration::from_secs(2));
         clocks.heard(node(2), 0, Duration::ZERO);
         assert_eq!(clocks.ahead_ms(1_001_000), None);

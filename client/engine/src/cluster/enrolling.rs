@@ -38,7 +38,8 @@ impl Unnamed {
 impl Cluster {
     /// Notes a put that has placed `spare` shards beyond k.
     pub(super) async fn acknowledged(&self, header: &SignedHeader, sweep: u64, spare: usize) {
-        let (stripe, sweep) = (Bytes::copy_from_slice(header.id().as_bytes()), sweep.max(header.born));
+        let stripe = Bytes::copy_from_slice(header.id().as_bytes());
+        let sweep = sweep.max(header.born);
         let enrolled = wire::Enrolled { stripe, sweep, bytes: header.data_len, spare: Some(spare as u32) };
         let full = {
             let mut unnamed = self.unnamed.0.lock();
@@ -54,7 +55,8 @@ impl Cluster {
 
     /// Tells the replicas and likely holders that these stripes were needed at `sweep`, and lack shards.
     pub(crate) async fn enroll_lacking(&self, vault: VaultId, stripes: impl Iterator<Item = StripeId>, sweep: u64) {
-        let (view, stripes) = (self.members().view(), stripes.collect::<Vec<_>>());
+        let view = self.members().view();
+        let stripes = stripes.collect::<Vec<_>>();
         for some in stripes.chunks(wire::HAVE_LIMIT) {
             // The first node on a stripe's walk usually leads its repair.
             let walks = some.iter().map(|stripe| view.ring.walk(stripe.as_bytes(), usize::MAX, usize::MAX));

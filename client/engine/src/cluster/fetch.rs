@@ -251,10 +251,12 @@ impl StripeBytes {
     /// A subrange, copied only if it spans pieces; `None` if it extends past the end.
     #[must_use]
     pub fn get(&self, range: Range<usize>) -> Option<Bytes> {
-        let (mut begin, mut joined) = (0, BytesMut::new());
+        let mut begin = 0;
+        let mut joined = BytesMut::new();
         for piece in &self.0 {
             let end = begin + piece.len();
-            let (from, to) = (range.start.max(begin), range.end.min(end));
+            let from = range.start.max(begin);
+            let to = range.end.min(end);
             if from < to {
                 let part = piece.slice(from - begin..to - begin);
                 if part.len() == range.len() {

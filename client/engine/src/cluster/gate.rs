@@ -80,8 +80,9 @@ mod tests {
 
     #[test]
     fn only_nodes_of_the_cluster_under_their_own_key_are_admitted() {
-        let (cluster, other, node) =
-            (SecretKey::from_seed(&[1; 32]), SecretKey::from_seed(&[2; 32]), SecretKey::from_seed(&[3; 32]));
+        let cluster = SecretKey::from_seed(&[1; 32]);
+        let other = SecretKey::from_seed(&[2; 32]);
+        let node = SecretKey::from_seed(&[3; 32]);
         let gate = ClientGate::stranger(cluster.public().into());
         let showing = |cert: MemberCert| wire::Hello { member_cert: cert.as_bytes().clone(), ..wire::Hello::default() };
         let genuine = showing(MemberCert::issue(&cluster, node.public().into(), "a", 0, 0));

@@ -101,7 +101,8 @@ impl Cluster {
         nodes[..homes]
             .sort_by_cached_key(|node| (!self.calls.is_connected(node), self.scheduler.block_delay(node) > SLOW_BLOCK));
         let mut nodes = nodes.into_iter();
-        let (mut probes, mut hedges) = (FuturesUnordered::new(), FuturesUnordered::new());
+        let mut probes = FuturesUnordered::new();
+        let mut hedges = FuturesUnordered::new();
         let mut more = 1;
         loop {
             for node in nodes.by_ref().take(more) {
@@ -128,7 +129,8 @@ impl Cluster {
 
     /// Asks one node for the header, and caches any block in the reply. Older nodes always send one.
     async fn probe(&self, node: NodeId, stripe: StripeId, wanted: Wanted) -> Result<SignedHeader, CallError> {
-        let (id, header_only) = (Bytes::copy_from_slice(stripe.as_bytes()), wanted == Wanted::Header);
+        let id = Bytes::copy_from_slice(stripe.as_bytes());
+        let header_only = wanted == Wanted::Header;
         let call = wire::GetShard { stripe: id, index: None, offset: 0, length: 1, header_only };
         let deadline = self.calls.patience(&node, PROBE_DEADLINE);
         let answer = self.calls.call(node, request::Kind::GetShard(call), Bytes::new(), deadline).await?;

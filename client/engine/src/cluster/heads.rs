@@ -157,7 +157,8 @@ impl Cluster {
     /// before it joined, and so for more nodes than a write needs.
     pub(crate) async fn begin_vault(&self, vault: VaultId) {
         let list = self.members().view().head_list(&vault);
-        let (vault, id) = (Bytes::copy_from_slice(vault.as_bytes()), Bytes::copy_from_slice(list.id().as_bytes()));
+        let vault = Bytes::copy_from_slice(vault.as_bytes());
+        let id = Bytes::copy_from_slice(list.id().as_bytes());
         let call = request::Kind::ReadHeads(wire::ReadHeads { vault, list: id, is_new: true, ..Default::default() });
         let tell = async |node: NodeId| {
             // The node may not have heard of the vault, or of the newest member.
@@ -176,8 +177,10 @@ impl Cluster {
         if let Some((heads, _)) = self.heads_nearby() {
             return HeadsRead { heads, stale: None, behind: false };
         }
-        let (mut until, mut has_moved) = (Instant::now() + READ_TOTAL, false);
-        let (mut heads, mut swept) = (HeadSet::default(), false);
+        let mut until = Instant::now() + READ_TOTAL;
+        let mut has_moved = false;
+        let mut heads = HeadSet::default();
+        let mut swept = false;
         loop {
             let list = self.members().view().head_list(&vault);
             let mut tally = Tally::new(list);
@@ -221,7 +224,9 @@ impl Cluster {
             wire::ReadHeads { vault: Bytes::copy_from_slice(vault.as_bytes()), former: true, ..Default::default() };
         let ask = |node| self.calls.call(node, request::Kind::ReadHeads(call.clone()), Bytes::new(), DEADLINE);
         let mut answers: FuturesUnordered<_> = list.members().map(ask).collect();
-        let (mut until, mut heard, mut former) = (Instant::now() + DEADLINE, 0, BTreeMap::new());
+        let mut until = Instant::now() + DEADLINE;
+        let mut heard = 0;
+        let mut former = BTreeMap::new();
         while let Ok(Some(answer)) = tokio::time::timeout_at(until, answers.next()).await {
             let Ok((reply::Kind::Heads(reply), _)) = answer else { continue };
             for head in
@@ -308,7 +313,8 @@ impl Cluster {
         stripes: &[wire::Enrolled],
         until: Instant,
     ) -> Result<Written, WriteHeadError> {
-        let (vault, begun) = (head.vault(), Instant::now());
+        let vault = head.vault();
+        let begun = Instant::now();
         loop {
             let list = self.members().view().head_list(&vault);
             let mut tally = Tally::new(list);
@@ -333,7 +339,8 @@ impl Cluster {
             }
             // Give up if there is no time for another round.
             if Instant::now() >= until {
-                let (needed, replicas) = (tally.list().quorum(), tally.list().len());
+                let needed = tally.list().quorum();
+                let replicas = tally.list().len();
                 return Err(WriteHeadError::TooFew { reachable: tally.accepted(), needed, replicas });
             }
         }
@@ -344,7 +351,8 @@ impl Cluster {
         let request = question.request(vault, Some(tally.list().id()));
         let ask = |node| self.clone().ask(vault, node, request.clone());
         let mut calls: FuturesUnordered<_> = tally.list().members().map(ask).collect();
-        let (mut patience, down_until) = (until, until.min(Instant::now() + DOWN_WAIT));
+        let mut patience = until;
+        let down_until = until.min(Instant::now() + DOWN_WAIT);
         loop {
             let only_down =
                 !tally.list().members().any(|node| tally.is_awaited(&node) && !self.members().is_down(&node));
@@ -429,8 +437,10 @@ impl Cluster {
 
     /// Why these answers do not form a quorum.
     async fn why_stale(&self, tally: &Tally, until: Instant) -> Stale {
-        let (answered, settled) = (tally.answered(), tally.settled());
-        let (needed, replicas) = (tally.list().quorum(), tally.list().len());
+        let answered = tally.answered();
+        let settled = tally.settled();
+        let needed = tally.list().quorum();
+        let replicas = tally.list().len();
         if answered >= needed {
             return Stale::Unsettled { settled, needed };
         }
@@ -471,7 +481,8 @@ impl Question<'_> {
         match self {
             Self::Read => request::Kind::ReadHeads(wire::ReadHeads { vault, list, ..Default::default() }),
             Self::Write(head, stripes) => {
-                let (head, stripes) = (head.bytes().clone(), stripes.to_vec());
+                let head = head.bytes().clone();
+                let stripes = stripes.to_vec();
                 request::Kind::WriteHead(wire::WriteHead { vault, list, head, enrolls: true, stripes })
             }
         }

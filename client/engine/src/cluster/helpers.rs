@@ -91,7 +91,8 @@ impl Cluster {
         placing: &mut Placing,
         flow: Flow<'_>,
     ) -> Option<Passage<'_>> {
-        let (schedule, k) = (&self.helpers.0, header.scheme.k());
+        let schedule = &self.helpers.0;
+        let k = header.scheme.k();
         let mut far = placing.first_choice(Instant::now());
         let takes_help = |node: &NodeId| view.table.whereabouts(node).is_some_and(|signed| signed.habits.takes_help);
         far.retain(|(_, node)| takes_help(node) && view.up.contains(node) && !self.calls.is_in_house(node));
@@ -99,9 +100,11 @@ impl Cluster {
         if header.data_len < SMALL || far.len() <= k || sweep > header.born {
             return None;
         }
-        let (data, shard) = (header.data_len as usize, header.shard_len as usize);
+        let data = header.data_len as usize;
+        let shard = header.shard_len as usize;
         let load = Load { data, shard, far: far.len(), is_followed: flow.is_followed };
-        let (offers, ticket) = (self.offers(view, &far), schedule.lock().arrive(load, Instant::now()));
+        let offers = self.offers(view, &far);
+        let ticket = schedule.lock().arrive(load, Instant::now());
         let passage = Passage { schedule, ticket, far };
         // Each stripe before this one has a deadline.
         while !schedule.lock().may_leave(ticket, &offers, Instant::now()) {

@@ -250,7 +250,8 @@ async fn ask_all<T>(
             let call = call.clone();
             async move {
                 let at = |addresses| {
-                    let (peer, call) = (Peer { key: node.into(), addresses }, call.clone());
+                    let peer = Peer { key: node.into(), addresses };
+                    let call = call.clone();
                     async move { endpoint.call(&peer, call, Vec::new(), DEADLINE).await }
                 };
                 let Some(name) = name else { return at(addresses).await };
@@ -268,7 +269,8 @@ async fn ask_all<T>(
         })
         .collect();
     let mut failure = JoinError::Unreachable { tried: 0, last: "no address given".into() };
-    let (begun, mut found) = (Instant::now(), Vec::new());
+    let begun = Instant::now();
+    let mut found = Vec::new();
     let mut over = begun + LOOKUP_TIME + DEADLINE + OTHERS_LEAST;
     while let Ok(Some(answer)) = tokio::time::timeout_at(over, calls.next()).await {
         let error = match answer {

@@ -188,7 +188,8 @@ impl Members {
     pub(super) fn guide(&self, endpoint: &Endpoint) {
         let state = self.state.clone();
         endpoint.guide(move |key| {
-            let (state, now) = (state.lock(), Instant::now());
+            let state = state.lock();
+            let now = Instant::now();
             let mut directions = state.table.directions(&key.into(), |node| state.up(node, now));
             for place in state.shortcuts_to(key.into()) {
                 if let Address::Named(host, port) = place {
@@ -281,7 +282,8 @@ impl Members {
 
     /// The members that are up, without the new ones if the others can do without them.
     pub(crate) fn relied_on(&self) -> BTreeSet<NodeId> {
-        let (mut up, has_elders) = (self.view().up, self.has_elders());
+        let mut up = self.view().up;
+        let has_elders = self.has_elders();
         up.retain(|node| !has_elders || self.is_vetted(node));
         up
     }
@@ -386,7 +388,8 @@ impl Absentees {
     /// Their ids and labels. There are none while no node answers, since the fault may then be here.
     #[must_use]
     pub fn list(&self) -> Vec<(NodeId, String)> {
-        let (state, now) = (self.0.lock(), Instant::now());
+        let state = self.0.lock();
+        let now = Instant::now();
         let is_absent = |node: &NodeId| !state.alone && state.ring.contains(node) && !state.up(node, now);
         state.table.labels().into_iter().filter(|(node, _)| is_absent(node)).collect()
     }
@@ -438,9 +441,12 @@ impl Cluster {
         };
         let mut exchanges = FuturesUnordered::new();
         ask(ASKED, &mut exchanges, &mut pending);
-        let (mut answers, mut last, mut revoked) = (Vec::new(), "no node is known".to_string(), false);
+        let mut answers = Vec::new();
+        let mut last = "no node is known".to_string();
+        let mut revoked = false;
         let mut tried = exchanges.len();
-        let (mut patience, mut hedge) = (None, Instant::now() + HEDGE);
+        let mut patience = None;
+        let mut hedge = Instant::now() + HEDGE;
         let begun = Instant::now();
         let stop = begun + TRYING;
         loop {
@@ -494,7 +500,8 @@ impl Cluster {
             tried += exchanges.len() - before;
         }
         if answers.is_empty() {
-            let (why, mut state) = (Disconnected { known, tried, last, revoked }, self.members().state.lock());
+            let why = Disconnected { known, tried, last, revoked };
+            let mut state = self.members().state.lock();
             (state.alone, state.cut_off) = (true, Some(why.clone()));
             return Err(why);
         }
@@ -518,7 +525,8 @@ impl Cluster {
 
     /// Synchronises the member table with a node, and returns the nodes that it reports up.
     pub(crate) async fn exchange(&self, node: NodeId) -> Result<(NodeId, Vec<Bytes>), CallError> {
-        let (mut sync, mut turn) = (TableSync::new(None), None);
+        let mut sync = TableSync::new(None);
+        let mut turn = None;
         loop {
             let view = self.members().view();
             let call = request::Kind::Members(sync.call(view.digest, view.table.marks(&view.digest)));

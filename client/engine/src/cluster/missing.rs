@@ -86,8 +86,10 @@ impl Cluster {
     }
 
     async fn sign_of_loss(&self, vault: VaultId) -> LossSign {
-        let (view, call) = (self.members().view(), request::Kind::Status(wire::Status { brief: true }));
-        let (replicas, mut nodes) = (view.head_list(&vault), view.holders());
+        let view = self.members().view();
+        let call = request::Kind::Status(wire::Status { brief: true });
+        let replicas = view.head_list(&vault);
+        let mut nodes = view.holders();
         nodes.retain(|node| view.up.contains(node) && (replicas.contains(node) || !view.ring.contains(node)));
         let answers = join_all(nodes.into_iter().map(|node| self.calls.ask(node, call.clone(), HAVE_DEADLINE))).await;
         let signs = answers.into_iter().filter_map(|answer| match answer {

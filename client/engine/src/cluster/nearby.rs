@@ -94,7 +94,8 @@ impl Cluster {
 
     /// The maximal heads of the folders that stand in for the cluster, and the guests' former ones.
     pub(super) fn heads_nearby(&self) -> Option<(Vec<SignedHead>, Vec<SignedHead>)> {
-        let (mut all, mut maximal) = (self.nearby.only.get()?.heads(&self.members().table()), HeadSet::default());
+        let mut all = self.nearby.only.get()?.heads(&self.members().table());
+        let mut maximal = HeadSet::default();
         all.iter().for_each(|head| _ = maximal.offer(head.clone()));
         all.retain(|head| head.is_guests() && !maximal.contains(&head.id()));
         all.sort_by_key(|head| (head.vector.clone(), head.id()));
@@ -112,7 +113,8 @@ impl Cluster {
         let mut all = BTreeMap::new();
         for &stripe in stripes {
             let proved = self.ask_nearby(move |sources| sources.shards(&stripe)).await.map(|(header, shards)| {
-                let (scheme, is_readable) = (header.scheme, shards.len() >= header.scheme.k());
+                let scheme = header.scheme;
+                let is_readable = shards.len() >= header.scheme.k();
                 let shards = if is_readable { BTreeSet::from_iter(0..scheme.n()) } else { BTreeSet::from_iter(shards) };
                 Proved { scheme: Some(scheme), shards, failed: Vec::new() }
             });

@@ -70,7 +70,8 @@ pub(super) struct Placing {
 /// Puts `vetted` nodes that are ready in the place of other homes, until k + 1 shards go to such nodes. The stripe is
 /// then readable without the new machines and their inviter. A displaced home is a spare, and gets a copy later.
 pub(super) fn prefer_vetted(scheme: Scheme, walk: &mut Vec<(NodeId, bool)>, vetted: impl Iterator<Item = NodeId>) {
-    let (mut vetted, n) = (BTreeSet::from_iter(vetted), scheme.n().min(walk.len()));
+    let mut vetted = BTreeSet::from_iter(vetted);
+    let n = scheme.n().min(walk.len());
     let mut places = Vec::from_iter((0..n).filter(|at| !vetted.contains(&walk[*at].0)));
     places.sort_by_key(|at| walk[*at].1);
     places.truncate((scheme.k() + 1).saturating_sub(n - places.len()));
@@ -331,12 +332,10 @@ mod tests {
         let now = Instant::now();
         let mut put = placing("2+2", &[true; 5]);
         all(&mut put, now);
-        let (all_heard, quiet) = (
-            |_: &NodeId| Duration::ZERO,
-            |silence, who: &'static [usize]| {
-                move |asked: &NodeId| if who.iter().any(|who| node(*who) == *asked) { silence } else { Duration::ZERO }
-            },
-        );
+        let all_heard = |_: &NodeId| Duration::ZERO;
+        let quiet = |silence, who: &'static [usize]| {
+            move |asked: &NodeId| if who.iter().any(|who| node(*who) == *asked) { silence } else { Duration::ZERO }
+        };
         put.look(now, USUAL, quiet(SILENT, &[1]));
         assert_eq!((all(&mut put, now), put.verdict()), (vec![], None), "it may be this side that hears nothing");
         [0, 2, 3].into_iter().for_each(|number| put.took(node(number), now));
@@ -357,7 +356,8 @@ mod tests {
 
     #[tokio::test]
     async fn over_a_slow_line_nobody_is_slow() {
-        let (now, minute) = (Instant::now(), Duration::from_secs(60));
+        let now = Instant::now();
+        let minute = Duration::from_secs(60);
         let mut put = placing("2+2", &[true; 5]);
         all(&mut put, now);
         [0, 1].into_iter().for_each(|number| put.took(node(number), now + minute));

@@ -92,7 +92,8 @@ impl Cluster {
 
     /// Whether a node proves a shard; `None` if it does not answer.
     pub(super) async fn challenge(&self, header: &SignedHeader, node: NodeId, index: usize) -> Option<bool> {
-        let (root, len) = (header.shards.get(index)?, u64::from(header.shard_len));
+        let root = header.shards.get(index)?;
+        let len = u64::from(header.shard_len);
         let offset = self.calls.with_rng(|rng| rng.random_range(0..len));
         let stripe = Bytes::copy_from_slice(header.id().as_bytes());
         let call = request::Kind::ProveShard(wire::ProveShard { stripe, index: index as u32, offset });

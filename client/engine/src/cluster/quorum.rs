@@ -248,11 +248,13 @@ mod tests {
     }
 
     pub(super) fn head(counter: u64) -> SignedHead {
-        let (vault, device) = (SecretKey::from_seed(&[1; 32]), SecretKey::from_seed(&[2; 32]));
+        let vault = SecretKey::from_seed(&[1; 32]);
+        let device = SecretKey::from_seed(&[2; 32]);
         let cert = DeviceCert::issue(&vault, device.public().into(), Rights::ALL, 0, 0);
         let mut vector = VersionVector::default();
         vector.set(1, counter);
-        let (cluster, sweep_hash) = (ClusterId([3; 32]), Digest([0; 32]));
+        let cluster = ClusterId([3; 32]);
+        let sweep_hash = Digest([0; 32]);
         Head { cluster, device: cert, vector, sweep: 0, sweep_hash, created_ms: 0, root: Vec::new() }.sign(&device)
     }
 

@@ -158,8 +158,10 @@ impl Cluster {
         let mut placing = Placing::new(scheme, walk);
         let call = wire::PutShard { header: header.bytes().clone(), sweep, enrolls, ..Default::default() };
         let passage = Box::pin(self.seek_help(&view, header, &shards, &call, &mut placing, flow)).await;
-        let (mut refusals, mut away) = (Refusals::default(), BTreeSet::new());
-        let (moved, longest) = (Mutex::new(Instant::now()), TOTAL + transfer(bytes));
+        let mut refusals = Refusals::default();
+        let mut away = BTreeSet::new();
+        let moved = Mutex::new(Instant::now());
+        let longest = TOTAL + transfer(bytes);
         let mut sends = FuturesUnordered::new();
         let usual = HEDGE + Duration::from_secs(u64::from(header.shard_len) / HEDGE_RATE);
         let verdict = loop {

@@ -18,7 +18,8 @@ impl Cluster {
         let mut count = 0;
         for some in stripes.chunks(ASKED_AT_ONCE) {
             let stripes = some.iter().map(|stripe| Bytes::copy_from_slice(stripe.as_bytes())).collect();
-            let (call, mut votes) = (wire::HaveShards { stripes, hold: None }, vec![(0, 0); some.len()]);
+            let call = wire::HaveShards { stripes, hold: None };
+            let mut votes = vec![(0, 0); some.len()];
             for (_, reply) in self.ask_holders(request::Kind::HaveShards(call), DEADLINE).await {
                 let reply::Kind::HaveShards(reply) = reply else { continue };
                 for ((waiting, all), holding) in votes.iter_mut().zip(reply.holdings).filter(|it| !it.1.live.is_empty())

@@ -161,7 +161,8 @@ mod tests {
     const SHARD: u64 = 3 << 20;
 
     fn after(rate: u64, shards: u64) -> (Sending, Vec<u64>) {
-        let (mut sending, begun) = (Sending::default(), Instant::now());
+        let mut sending = Sending::default();
+        let begun = Instant::now();
         let numbers: Vec<u64> = (0..shards).map(|_| sending.begin(SHARD)).collect();
         sending.look(begun, 7);
         sending.look(begun + MEASURED / 2, 7 + rate);
@@ -185,7 +186,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_line_with_little_to_do_is_not_taken_for_a_slow_one() {
-        let (mut sending, begun) = (Sending::default(), Instant::now());
+        let mut sending = Sending::default();
+        let begun = Instant::now();
         sending.begin(LITTLE);
         sending.look(begun, 0);
         sending.look(begun + MEASURED, 10);

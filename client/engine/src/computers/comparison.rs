@@ -26,7 +26,8 @@ const FILES: usize = 500_000;
 const DORMANT_MS: u64 = 30 * DAY_MS;
 
 async fn chunks(reader: &Reader, entry: &Entry) -> Result<HashSet<ChunkId>, SessionError> {
-    let (mut pieces, mut ids) = (Pieces::whole(entry), HashSet::new());
+    let mut pieces = Pieces::whole(entry);
+    let mut ids = HashSet::new();
     for _ in 0..CHUNKS {
         let Some(Piece::Chunk { chunk, .. }) = pieces.next(reader, reader.keys()).await? else { break };
         ids.insert(chunk.id);
@@ -117,7 +118,9 @@ pub(super) async fn large_loss(
     let BackupPair { previous, older, newer, .. } = pair;
     let folders = Vec::from_iter(scope.folders.iter().flat_map(path::dir));
     let content = |entry: &Entry| content_hash(session, entry);
-    let (mut differences, mut lost, mut arrived) = (older.differences(newer), Vec::new(), HashMap::<u64, u64>::new());
+    let mut differences = older.differences(newer);
+    let mut lost = Vec::new();
+    let mut arrived = HashMap::<u64, u64>::new();
     let mut pictures = vec![RewrittenPictures::default(); folders.len()];
     // The pictures that the older backup has rewritten too, and what counts of them if that only gave them new tags.
     let mut rewritten_before = RewrittenPictures::default();
@@ -185,7 +188,8 @@ pub(super) async fn large_loss(
             continue;
         }
         // Counting on would not change the answer.
-        let (mut scan, mut had) = (older.scan(folder.clone()), 0);
+        let mut scan = older.scan(folder.clone());
+        let mut had = 0;
         while had <= 4 * loss.files
             && let Some((key, entry)) = scan.next().await?
         {

@@ -94,7 +94,8 @@ fn read_mark(copy: &Path) -> Result<Option<VaultId>, CopyError> {
 impl CopyFolder {
     /// The copy at this path. Its states have checksums, so they are believed before its mark.
     pub fn open(path: &Path) -> Result<Self, CopyError> {
-        let (marked, any) = (read_mark(path)?, Self { path: path.into(), vault: VaultId([0; 32]) });
+        let marked = read_mark(path)?;
+        let any = Self { path: path.into(), vault: VaultId([0; 32]) };
         let vault = any.last_state(u64::MAX)?.and_then(|state| state.vault()).or(marked);
         Ok(Self { vault: vault.ok_or_else(|| CopyError::Unknown(path.join(MARK)))?, ..any })
     }
@@ -169,7 +170,8 @@ impl CopyFolder {
     pub(crate) fn write_guides(&self) -> Result<(), CopyError> {
         let mark = mark_of(self.vault);
         for (name, text) in [(MARK, &mark[..])].into_iter().chain(GUIDES) {
-            let (path, text) = (self.path.join(name), text.as_bytes());
+            let path = self.path.join(name);
+            let text = text.as_bytes();
             if !fs::metadata(&path)
                 .is_ok_and(|it| it.len() == text.len() as u64 && fs::read(&path).is_ok_and(|it| it == text))
             {
@@ -243,7 +245,8 @@ impl CopyFolder {
     }
 
     fn write(&self, header: &SignedHeader, parts: &[Bytes]) -> Result<(), CopyError> {
-        let (file, length) = (self.file_of(&header.id()), (header.bytes().len() as u32).to_le_bytes());
+        let file = self.file_of(&header.id());
+        let length = (header.bytes().len() as u32).to_le_bytes();
         make(&file.with_file_name(""))?;
         let bytes = Vec::from_iter([&length[..], header.bytes()].into_iter().chain(parts.iter().map(|it| &it[..])));
         durable::publish(&file, &bytes.concat()).map_err(CopyError::at(&self.path))
@@ -257,7 +260,8 @@ impl CopyFolder {
 
     /// A stripe's file, its header, and where its first shard begins.
     pub(super) fn front(&self, stripe: &StripeId) -> io::Result<(File, SignedHeader, u64)> {
-        let (file, mut length) = (File::open(self.file_of(stripe))?, [0; 4]);
+        let file = File::open(self.file_of(stripe))?;
+        let mut length = [0; 4];
         file.read_exact_at(&mut length, 0)?;
         let mut header = vec![0; u32::from_le_bytes(length).min(HEADER_LIMIT) as usize];
         file.read_exact_at(&mut header, length.len() as u64)?;
@@ -290,7 +294,8 @@ impl CopyFolder {
 
     /// The state of this time, unless it is damaged.
     fn state(&self, time_ms: u64) -> Result<Option<Saved>, CopyError> {
-        let (path, mut bytes) = (self.file_at(time_ms), Vec::new());
+        let path = self.file_at(time_ms);
+        let mut bytes = Vec::new();
         let read = File::open(&path).and_then(|file| file.take(STATE_LIMIT).read_to_end(&mut bytes));
         match read.map(|_| Saved::decode(&bytes)) {
             Ok(Ok(saved)) => Ok(Some(saved).filter(|it| it.time_ms == time_ms)),

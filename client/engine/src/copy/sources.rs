@@ -140,7 +140,8 @@ impl Stripe {
     }
 
     fn rebuilt(&self, index: usize, range: &Range<u64>, trust: Trust) -> Option<Bytes> {
-        let (scheme, others) = (self.header.scheme, (0..self.header.scheme.n()).filter(|other| *other != index));
+        let scheme = self.header.scheme;
+        let others = (0..self.header.scheme.n()).filter(|other| *other != index);
         let others = others.filter_map(|other| Some((other, self.part(other, range, trust)?)));
         let others = Vec::from_iter(others.take(scheme.k()));
         let present = Vec::from_iter(others.iter().map(|(index, bytes)| (*index, &bytes[..])));
@@ -227,7 +228,8 @@ impl Sources {
     pub(crate) fn history(&self) -> Vec<(u64, SignedHead)> {
         let mut states = Vec::from_iter(self.copies.iter().flat_map(CopyFolder::states));
         states.sort_by_key(|state| state.time_ms);
-        let (mut known, mut all) = (BTreeSet::new(), Vec::new());
+        let mut known = BTreeSet::new();
+        let mut all = Vec::new();
         for state in states {
             let new = state.heads.into_iter().filter(|head| head.vault() == self.vault && known.insert(head.id()));
             all.extend(new.map(|head| (state.time_ms, head)));
@@ -239,13 +241,15 @@ impl Sources {
         if let Some(stripe) = self.known.lock().get(id) {
             return Some(stripe.clone());
         }
-        let (mut found, mut shards) = (None, Vec::new());
+        let mut found = None;
+        let mut shards = Vec::new();
         let mut add = |index, file: &Arc<Path>, start, tree| {
             shards.push(Shard { index, file: file.clone(), start, tree, damaged_rows: OnceLock::new() });
         };
         for copy in &self.copies {
             let Ok((_, header, start)) = copy.front(id) else { continue };
-            let (file, len) = (Arc::from(copy.file_of(id)), u64::from(header.shard_len));
+            let file = Arc::from(copy.file_of(id));
+            let len = u64::from(header.shard_len);
             (0..header.scheme.k()).for_each(|index| add(index, &file, start + index as u64 * len, None));
             found = Some(header);
         }
@@ -275,7 +279,8 @@ impl Sources {
     /// A range of a stripe's data, in parts.
     pub(crate) fn read(&self, stripe: &StripeId, range: Range<u64>, trust: Trust) -> Option<Vec<Bytes>> {
         let stripe = self.find(stripe).filter(|stripe| range.end <= u64::from(stripe.header.data_len))?;
-        let (mut parts, mut at) = (Vec::new(), range.start);
+        let mut parts = Vec::new();
+        let mut at = range.start;
         while at < range.end {
             let (index, offset) = stripe.header.locate(at);
             let part = offset..u64::from(stripe.header.shard_len).min(offset + range.end - at);

@@ -112,8 +112,8 @@ impl Saved {
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let body = bytes.split_last_chunk::<SUM_LEN>().filter(|(body, sum)| blake3::hash(body) == **sum);
         let body = body.and_then(|(body, _)| body.strip_prefix(MAGIC));
-        let (mut input, most) =
-            (Decoder::new(body.ok_or(DecodeError::Invalid { field: "state", why: "is damaged" })?), bytes.len());
+        let mut input = Decoder::new(body.ok_or(DecodeError::Invalid { field: "state", why: "is damaged" })?);
+        let most = bytes.len();
         input.version("state of a copy", VERSION)?;
         let mut saved = Self { time_ms: input.u64("time")?, ..Self::default() };
         let entry = |input: &mut Decoder<'_>| input.bytes("entry", most).map(Bytes::copy_from_slice);

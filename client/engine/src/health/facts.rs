@@ -146,7 +146,8 @@ impl Status {
         let begun = Instant::now();
         let read = tokio::time::timeout(deadline, self.read_vault(session, observer));
         let read = waiting(observer, "the vault's newest state", read).await;
-        let (mut guard, patience) = (Guarded::of(session), self.patience.unwrap_or(deadline.min(guard::DEADLINE)));
+        let mut guard = Guarded::of(session);
+        let patience = self.patience.unwrap_or(deadline.min(guard::DEADLINE));
         if let Ok(Ok(state)) = &read {
             let last = self
                 .last_backup()

@@ -56,7 +56,8 @@ mod tests {
     use crate::nightly::{Ending, StepId, StepKind};
 
     fn backup(code: u8) -> [Done; 1] {
-        let (step, took) = (StepId { kind: StepKind::Backup, number: 1 }, Duration::from_millis(1500));
+        let step = StepId { kind: StepKind::Backup, number: 1 };
+        let took = Duration::from_millis(1500);
         [Done { step, ending: Ending::of(ExitCode::of_number(code)), took }]
     }
 

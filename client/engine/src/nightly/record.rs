@@ -155,7 +155,8 @@ impl Record {
 /// Why the backup with this number has not gone well, if it has not.
 fn why_not(done: &[Done], errors: &[(StepId, String)], number: usize) -> Option<String> {
     let step = StepId { kind: StepKind::Backup, number };
-    let (backup, error) = (done.iter().find(|done| done.step == step), errors.iter().rfind(|(id, _)| *id == step));
+    let backup = done.iter().find(|done| done.step == step);
+    let error = errors.iter().rfind(|(id, _)| *id == step);
     Some(match backup.map(|done| (done.ending, done.ending.code)) {
         // The snapshot's gaps say what had no room.
         Some((ending, _)) if ending.went_well() || (ending.lacks_room() && !ending.lacks_root) => return None,

@@ -159,7 +159,8 @@ fn of_day(ms: u64, zone: &TimeZone) -> u64 {
 /// The first scheduled time that does not follow too closely on `last_ms`.
 fn slot_after(last_ms: u64, zone: &TimeZone, Settings { every, time, .. }: &Settings) -> u64 {
     let every = (every.as_millis() as u64).clamp(HOUR_MS, DAY_MS);
-    let (from, anchor) = (last_ms + every / 12, u64::from(time.0) * HOUR_MS + u64::from(time.1) * MINUTE_MS);
+    let from = last_ms + every / 12;
+    let anchor = u64::from(time.0) * HOUR_MS + u64::from(time.1) * MINUTE_MS;
     let since_anchor = (of_day(from, zone) + DAY_MS - anchor % DAY_MS) % DAY_MS;
     from + since_anchor.next_multiple_of(every).min(DAY_MS) - since_anchor
 }

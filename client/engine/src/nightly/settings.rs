@@ -52,7 +52,8 @@ impl Default for Settings {
     fn default() -> Self {
         let mut notify = Targets::default();
         notify.desktop = true;
-        let (every, (hours, metrics, keep)) = (Duration::from_millis(DAY_MS), Default::default());
+        let every = Duration::from_millis(DAY_MS);
+        let (hours, metrics, keep) = Default::default();
         Self { enabled: true, every, time: (3, 0), hours, metered: false, metrics, thin: false, keep, notify }
     }
 }

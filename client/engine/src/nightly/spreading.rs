@@ -42,7 +42,7 @@ pub fn nightly_vault(profile: &Path) -> Option<(Home, VaultFolder)> {
 /// Whether some data would gain enough from the scheme of new data.
 fn lags(vault: &VaultFolder) -> Result<bool, SessionError> {
     let table = vault.known_members()?;
-    let (nodes, scheme) =
-        (table.ring().len(), vault.profile()?.scheme.unwrap_or_else(|| Club::of(&table, &Aged::default()).scheme()));
+    let nodes = table.ring().len();
+    let scheme = vault.profile()?.scheme.unwrap_or_else(|| Club::of(&table, &Aged::default()).scheme());
     Ok(vault.weakest_coded(nodes).is_some_and(|coded| is_worth_recoding(coded, scheme, nodes)))
 }

@@ -295,7 +295,8 @@ mod tests {
 
     /// A device whose set-up `names` these, if it has one. Those with even numbers are for the night.
     fn device(number: u8, host: &str, names: &[u8]) -> LostComputer {
-        let (id, paths) = (DeviceId([number; 32]), vec![Bytes::from(format!("/{number}"))]);
+        let id = DeviceId([number; 32]);
+        let paths = vec![Bytes::from(format!("/{number}"))];
         let snapshot = Snapshot { host: host.into(), paths: paths.clone(), ..Snapshot::default() };
         let kept = ListedSnapshot {
             id: String::new(),

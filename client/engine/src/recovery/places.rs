@@ -201,7 +201,8 @@ mod tests {
     #[test]
     fn a_home_of_any_system_becomes_this_one() {
         for (top, setting) in [("/home", "/home"), ("/Users", "/Users"), ("/C/Users", r"c:\Users")] {
-            let (old, setting) = (&format!("{top}/ann")[..], &format!("{setting}/ann/Photos/"));
+            let old = &format!("{top}/ann")[..];
+            let setting = &format!("{setting}/ann/Photos/");
             let photos = format!("{old}/Photos").into_bytes();
             assert_eq!(usual_home(&photos).as_deref(), Some(old));
             let places =

@@ -223,14 +223,20 @@ impl Plan {
             let Some((key, entry)) = reader.lookup(path).await? else { return Ok(None) };
             size_of(&reader, &key, &entry).await.map(Some)
         };
-        let (mut parts, mut notes, mut total, mut is_partial) = (Vec::<Part>::new(), Vec::new(), 0, false);
+        let mut parts = Vec::<Part>::new();
+        let mut notes = Vec::new();
+        let mut total = 0;
+        let mut is_partial = false;
         let mut absent = Vec::new();
         // The nightly backup once it is passed, if it is whole.
         let mut hiding: Option<&List> = None;
         for list @ List { kept, is_whole } in &computer.lists {
-            let (id, date, newer) = (human::short(&kept.id), human::date(kept.snapshot.time_ms), parts.len());
+            let id = human::short(&kept.id);
+            let date = human::date(kept.snapshot.time_ms);
+            let newer = parts.len();
             for path in roots(list, old_home.as_bytes()) {
-                let (name, hidden) = (human::name(&path), hiding.map(|it| roots(it, b"")).unwrap_or_default());
+                let name = human::name(&path);
+                let hidden = hiding.map(|it| roots(it, b"")).unwrap_or_default();
                 if let Some(main) = hiding.filter(|_| hidden.iter().any(|other| below(&path, other).is_some()))
                     && size(main, &path).await?.is_some()
                 {
@@ -276,7 +282,8 @@ impl Plan {
         let mut others = chosen_folders(computer);
         others.retain(|path| parts.iter().all(|part| below(path, &part.path).is_none()));
         let paths = parts.iter().map(|it| &it.path).chain(&others);
-        let (host, backup_ms) = (computer.host(), computer.last().snapshot.time_ms);
+        let host = computer.host();
+        let backup_ms = computer.last().snapshot.time_ms;
         let places = Places::new((&old_home, host, backup_ms), (home, is_doubted), paths, may_write);
         Ok(Self {
             host: host.into(),

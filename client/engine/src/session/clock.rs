@@ -36,8 +36,8 @@ impl Clock {
         let own_ms = self.own_ms();
         let Some((ahead_ms, told_ms, at)) = *self.told.lock() else { return own_ms };
         // The own clock may have been set right since, and the running time stands still in a sleep.
-        let (roughly_ms, corrected_ms) =
-            (told_ms.saturating_add(at.elapsed().as_millis() as u64), less(own_ms, ahead_ms));
+        let roughly_ms = told_ms.saturating_add(at.elapsed().as_millis() as u64);
+        let corrected_ms = less(own_ms, ahead_ms);
         if own_ms.abs_diff(roughly_ms) < corrected_ms.abs_diff(roughly_ms) { own_ms } else { corrected_ms }
     }
 }
@@ -59,7 +59,8 @@ pub(crate) enum OwnClock {
 
 impl OwnClock {
     fn by(ahead_ms: Vec<i64>) -> Self {
-        let (far, all) = (ahead_ms.iter().filter(|ms| is_far(ms)).count(), ahead_ms.len());
+        let far = ahead_ms.iter().filter(|ms| is_far(ms)).count();
+        let all = ahead_ms.len();
         match judge(ahead_ms).filter(is_far) {
             Some(ahead_ms) => Self::Wrong(ahead_ms),
             None if far > 0 && 2 * far >= all => Self::InDoubt,
@@ -82,14 +83,16 @@ impl Session {
 
     /// Call this before anything is dated or deleted by its age.
     pub(crate) async fn check_clock(&self) -> OwnClock {
-        let (heard, up) = (self.offsets(), self.cluster().members().relied_on().len());
+        let heard = self.offsets();
+        let up = self.cluster().members().relied_on().len();
         if heard.len() < WITNESSES.min(up) && !heard.iter().any(is_far) {
             Box::pin(self.cluster().hear_clocks(WITNESSES)).await;
         }
         if self.offsets().iter().any(is_far) {
             Box::pin(self.cluster().hear_clocks(JUDGES)).await;
         }
-        let (found, clock) = (OwnClock::by(self.offsets()), &self.inner.clock);
+        let found = OwnClock::by(self.offsets());
+        let clock = &self.inner.clock;
         *clock.told.lock() = match found {
             OwnClock::Wrong(ahead_ms) => Some((ahead_ms, less(clock.own_ms(), ahead_ms), Instant::now())),
             OwnClock::Right | OwnClock::InDoubt => None,

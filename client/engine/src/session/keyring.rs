@@ -33,7 +33,8 @@ impl Keyring {
 
     /// Takes the keys from the newest known charter, if there is one, and returns its devices. It asks nobody.
     pub(super) fn follow(&self) -> Result<Option<Arc<Roster>>, SessionError> {
-        let (table, mut opened) = (self.cluster.members().table(), self.opened.lock());
+        let table = self.cluster.members().table();
+        let mut opened = self.opened.lock();
         let Some(charter) = table.charter(&self.keys.vault()) else { return Ok(None) };
         if opened.as_ref().is_none_or(|(known, _)| known != charter) {
             let bearer = self.words.get().map_or(Bearer::Device(&self.device), Bearer::Words);

@@ -152,7 +152,8 @@ pub(super) async fn recover_at(
 }
 
 pub(super) async fn lengthen(env: &Environment, short: ShortToken) -> Result<DeviceToken, SessionError> {
-    let (endpoint, short) = (passer_by(env, short.cluster)?, with_door(env, short).await);
+    let endpoint = passer_by(env, short.cluster)?;
+    let short = with_door(env, short).await;
     let parcel = join::fetch_parcel(&endpoint, &short).await;
     endpoint.close(CLOSE_DEADLINE).await;
     let unsealed = DeviceToken::unseal(&short, &parcel?);
@@ -160,14 +161,16 @@ pub(super) async fn lengthen(env: &Environment, short: ShortToken) -> Result<Dev
 }
 
 pub(super) async fn use_up(env: &Environment, invite: ShortToken) -> Result<(), SessionError> {
-    let (endpoint, invite) = (passer_by(env, invite.cluster)?, with_door(env, invite).await);
+    let endpoint = passer_by(env, invite.cluster)?;
+    let invite = with_door(env, invite).await;
     let used = join::use_up(&endpoint, &invite).await;
     endpoint.close(CLOSE_DEADLINE).await;
     Ok(used?)
 }
 
 pub(super) async fn preview(env: &Environment, invite: ShortToken) -> Result<Option<wire::Redeemed>, SessionError> {
-    let (endpoint, invite) = (passer_by(env, invite.cluster)?, with_door(env, invite).await);
+    let endpoint = passer_by(env, invite.cluster)?;
+    let invite = with_door(env, invite).await;
     let shown = join::preview(&endpoint, &invite).await;
     endpoint.close(CLOSE_DEADLINE).await;
     Ok(shown?)
@@ -558,7 +561,8 @@ fn stranger(env: &Environment, vault: &VaultSecret, cluster: ClusterId) -> Resul
 
 /// Issues the certificate of an owner's device, or reuses the one from an earlier attempt.
 fn owner_cert(env: &Environment, folder: &VaultFolder, secrets: &DeviceSecrets, vault: &VaultSecret) -> DeviceCert {
-    let (signing, device) = (vault.signing(), DeviceId::from(secrets.device.public()));
+    let signing = vault.signing();
+    let device = DeviceId::from(secrets.device.public());
     let kept = folder.certs().ok().map(|(cert, _)| cert);
     kept.filter(|cert| cert.device() == device && cert.vault() == signing.public().into())
         .unwrap_or_else(|| DeviceCert::issue(&signing, device, Rights::ALL, (env.clock)(), 0))
@@ -574,7 +578,8 @@ async fn admitted(
     scheme: Option<Scheme>,
 ) -> Result<Session, SessionError> {
     folder.set_certs(&certs.0, &certs.1)?;
-    let (cluster, vault) = (certs.1.cluster(), certs.1.vault());
+    let cluster = certs.1.cluster();
+    let vault = certs.1.vault();
     let profile = VaultSettings { cluster, vault, scheme, noted: None, coded: None, sheet: Vec::new() };
     let session = assemble(env, folder, secrets, certs, table, profile)?;
     if env.node.is_some()

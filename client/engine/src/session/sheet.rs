@@ -9,7 +9,8 @@ use super::{Session, SessionError, home};
 use crate::vault::sheet::{NODES_LIMIT, RecoverySheet, SheetNode, name_of};
 
 pub(super) fn recovery_sheet(session: &Session) -> Result<RecoverySheet, SessionError> {
-    let (secret, nodes) = (session.secret()?.clone(), session.contacts());
+    let secret = session.secret()?.clone();
+    let nodes = session.contacts();
     if let Err(error) = session.remember_sheet(&nodes) {
         // Only the later warning about an outdated sheet depends on this.
         tracing::warn!(%error, "cannot save the recovery sheet's list of nodes");
@@ -24,8 +25,10 @@ pub(super) fn sheet_doubt(session: &Session) -> Option<String> {
 
 /// Why the sheet is out of date, if it is.
 pub(crate) fn outdated_sheet(session: &Session) -> Option<String> {
-    let (named, members) = (session.inner.profile().sheet, session.inner.cluster.members());
-    let (ring, table) = (members.ring(), members.view().table);
+    let named = session.inner.profile().sheet;
+    let members = session.inner.cluster.members();
+    let ring = members.ring();
+    let table = members.view().table;
     let there: Vec<&SheetNode> = named.iter().filter(|named| ring.contains(&named.node)).collect();
     let is_found = |named: &&&SheetNode| {
         let record = table.record(&named.node);

@@ -73,7 +73,8 @@ impl Setup {
             clock: Arc::new(move || 1_000 + u64::from(key) * 30 * 86_400_000),
             seed: Some(1),
         };
-        let (keys, signing) = (vault.keys(), vault.signing());
+        let keys = vault.keys();
+        let signing = vault.signing();
         let secrets = DeviceSecrets { device: SecretKey::from_seed(&[key; 32]), vault: Access::Owner(vault) };
         let device = DeviceId::from(secrets.device.public());
         let cert = DeviceCert::issue(&signing, device, rights, 0, 0);
@@ -147,7 +148,8 @@ impl Setup {
             assert!(Instant::now() < over, "the first replica lags");
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
-        let (before, held) = (stripes(), heads());
+        let before = stripes();
+        let held = heads();
         self.set([Fault::None, Fault::HeadsRefused, Fault::HeadsRefused]);
         let error = commit().await;
         assert!(matches!(error, SessionError::Head(WriteHeadError::Refused(_))), "{error}");
@@ -191,7 +193,8 @@ impl Setup {
     async fn names(&self) -> Vec<String> {
         let state = self.device.state().await.unwrap();
         let reader = self.device.reader(&state);
-        let (mut scan, mut names) = (reader.scan(Bytes::new()), Vec::new());
+        let mut scan = reader.scan(Bytes::new());
+        let mut names = Vec::new();
         while let Some((key, _)) = scan.next().await.unwrap() {
             names.push(String::from_utf8(key.to_vec()).unwrap());
         }
@@ -277,7 +280,8 @@ async fn an_upload_outlasts_nodes_that_are_away_for_a_while() {
     // A put tries each node three times, so the tenth call is a retry of the whole put.
     let asked = || -> usize { setup.world.nodes.values().map(|(_, fake)| fake.state().put_off).sum() };
     let and_then = async |fault: Fault| {
-        let (enough, over) = (asked() + 10, Instant::now() + PATIENCE);
+        let enough = asked() + 10;
+        let over = Instant::now() + PATIENCE;
         while asked() < enough {
             assert!(Instant::now() < over, "it is not put again");
             tokio::time::sleep(Duration::from_millis(10)).await;
@@ -358,7 +362,9 @@ async fn a_stream_takes_more_files_at_its_end_and_after_an_error() {
     let (device, _home) = Setup::device(&setup.world, 9).await;
     let reader = device.reader(&device.state().await.unwrap());
     let entry = async |name: &str| reader.get(name.as_bytes()).await.unwrap().unwrap();
-    let (a, b, c) = (entry("a").await, entry("b").await, entry("c").await);
+    let a = entry("a").await;
+    let b = entry("b").await;
+    let c = entry("c").await;
     setup.set([Fault::NotFound; 3]);
     let mut stream = reader.stream_all([a.clone()]);
     assert_eq!(stream.next().await.unwrap().unwrap().len(), 3);
@@ -458,7 +464,8 @@ async fn a_prune_that_too_few_replicas_took_hinders_nobody_after_the_next() {
         let gone = setup.stripes_of(async || setup.prune().await.unwrap_err()).await;
         let late = setup.replica(0).heads().iter().find(|head| head.sweep == 1).unwrap().clone();
         let late = Head { sweep_hash: list, ..(*late).clone() }.sign(&setup.device.inner.secrets.device);
-        let (replicas, mut replica) = (setup.world.head_list(&setup.device.vault_id()), Replica::default());
+        let replicas = setup.world.head_list(&setup.device.vault_id());
+        let mut replica = Replica::default();
         replica.follow(&replicas, None);
         replica.write(late).unwrap();
         replica.settle(&replicas, false);

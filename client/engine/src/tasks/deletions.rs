@@ -69,7 +69,8 @@ impl LargeDeletion {
         for state in states {
             samples.push(Sample::of(session, state).await?);
         }
-        let (first, now) = (&samples[0], &samples[samples.len() - 1]);
+        let first = &samples[0];
+        let now = &samples[samples.len() - 1];
         let mut found = BTreeMap::new();
         for (at, before) in samples.iter().enumerate() {
             // Retention forgets a few snapshots each day, so only one step's or one day's loss counts.
@@ -112,7 +113,8 @@ impl LargeDeletion {
     }
 
     async fn between(session: &Session, before: &Sample, after: &Sample) -> Result<Self, SessionError> {
-        let ((before, old), (after, new)) = ((&before.state, &before.complete), (&after.state, &after.complete));
+        let (before, old) = (&before.state, &before.complete);
+        let (after, new) = (&after.state, &after.complete);
         let erasures = Erasures::of(session.folder());
         let snapshots = old.difference(new).filter(|gone| !erasures.has_replaced(gone)).count() as u64;
         let mut lost = LostFiles::between(session, before, after, true).await?;

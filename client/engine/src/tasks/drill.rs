@@ -101,7 +101,8 @@ impl Drill {
         observer: &dyn Observer,
     ) -> Result<Drilled, TaskError> {
         let folder = tempfile::tempdir_in(scratch)?;
-        let (place, mut fetching) = (&folder.path().join("file"), Duration::ZERO);
+        let place = &folder.path().join("file");
+        let mut fetching = Duration::ZERO;
         let mut tally = Drilled { snapshot: self.snapshot.id.clone(), ..Drilled::default() };
         for (key, entry) in &self.sample {
             // The journal of an earlier sample may still be in the folder.
@@ -136,7 +137,9 @@ impl Drill {
 
 /// Draws files that are not empty, each with the same chance (reservoir sampling).
 async fn sample(reader: &Reader, count: usize, largest: u64) -> Result<Vec<(Bytes, Entry)>, SessionError> {
-    let (mut scan, mut drawn, mut seen) = (reader.scan(Bytes::new()), Vec::new(), 0);
+    let mut scan = reader.scan(Bytes::new());
+    let mut drawn = Vec::new();
+    let mut seen = 0;
     while let Some((key, entry)) = scan.next().await? {
         if entry.kind == Kind::File && (1..=largest).contains(&entry.size) {
             seen += 1;

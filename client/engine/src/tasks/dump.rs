@@ -127,7 +127,9 @@ impl Pack<'_> {
     /// neighbouring files together.
     async fn add(&mut self, top: Bytes, cut: usize, archive: &mut impl Archive) -> Result<(), TaskError> {
         let is_folder = top.is_empty() || top.ends_with(b"/");
-        let (mut scan, mut batch, mut bytes) = (self.reader.scan(top.clone()), Vec::new(), 0);
+        let mut scan = self.reader.scan(top.clone());
+        let mut batch = Vec::new();
+        let mut bytes = 0;
         loop {
             let next = self.dumped.unlisted.entry(&mut scan).await?.filter(|(key, _)| is_folder || *key == top);
             let ended = next.is_none();

@@ -95,7 +95,8 @@ pub async fn find(
     observer: &dyn Observer,
 ) -> Result<(Vec<Match>, Unlisted), TaskError> {
     let listed = filter.among(&readable_snapshots(session, state, observer).await?)?;
-    let (state, past) = (&state.with_catalog(), session.past().await.with_catalog());
+    let state = &state.with_catalog();
+    let past = session.past().await.with_catalog();
     let mut rows = rows_of(state, &listed, &[]);
     if filter.is_any() {
         let mut states = past.versions().await;
@@ -125,9 +126,11 @@ async fn search_all(
     rows: &[Row],
     patterns: &Patterns,
 ) -> Result<(Vec<Match>, Unlisted), SessionError> {
-    let (mut found, mut unlisted) = (Vec::new(), Unlisted::default());
+    let mut found = Vec::new();
+    let mut unlisted = Unlisted::default();
     for row in rows {
-        let (before, mut gaps) = (found.len(), Unlisted::default());
+        let before = found.len();
+        let mut gaps = Unlisted::default();
         search(session, (row, 0..row.states.len()), patterns, &mut found, &mut gaps).await?;
         if gaps.why.is_some() {
             // A gap in one state hides its neighbours' entries there, so read each state separately.

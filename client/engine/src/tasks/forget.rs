@@ -133,7 +133,8 @@ pub async fn forget(
         forgotten: kept_as.is_empty() && !dry_run,
         kept_as,
     };
-    let (gone, decisions) = (gone.len(), sorted.into_iter().map(decided).collect());
+    let gone = gone.len();
+    let decisions = sorted.into_iter().map(decided).collect();
     Ok(Forgotten { decisions, gone, left: all.len() - gone, groups, last_of_paths, exit })
 }
 
@@ -166,7 +167,8 @@ fn sorted_out<'k>(
         groups.entry(key).or_default().push(kept);
     }
     let mut sorted: Vec<_> = ahead.into_iter().map(|kept| (kept, vec!["dated in the future"])).collect();
-    let (count, zone) = (groups.len(), TimeZone::system());
+    let count = groups.len();
+    let zone = TimeZone::system();
     for mut group in groups.into_values() {
         let made_ms = |kept: &ListedSnapshot| kept.snapshot.made_ms(now_ms);
         group.sort_by_key(|kept| made_ms(kept));

@@ -63,7 +63,8 @@ fn copy_of<'a>(original: &Snapshot, among: &'a [ListedSnapshot]) -> Option<&'a S
 }
 
 async fn next_batch(differences: &mut Differences<'_>) -> Result<Option<Vec<Change>>, SessionError> {
-    let (mut batch, mut bytes) = (Vec::new(), 0);
+    let mut batch = Vec::new();
+    let mut bytes = 0;
     while batch.len() < BATCH
         && bytes < 4 * STEP
         && let Some(difference) = differences.next().await?
@@ -128,13 +129,15 @@ impl Copier<'_> {
     }
 
     async fn file(&mut self, file: &Entry, small: &mut FileStream) -> Result<Taken, SessionError> {
-        let (name, mut alone) = (self.journal.name(&[&file.identity()]), None);
+        let name = self.journal.name(&[&file.identity()]);
+        let mut alone = None;
         let mut chunks = Chunks::default();
         if file.size > STEP {
             chunks = self.writer.saved_chunks(self.journal, name, self.progress).await?;
             alone = Some(self.source.open(file.clone()).stream(chunks.size()..u64::MAX));
         }
-        let (mut copying, stream) = (Copying::after(chunks, file), alone.as_mut().unwrap_or(small));
+        let mut copying = Copying::after(chunks, file);
+        let stream = alone.as_mut().unwrap_or(small);
         loop {
             if let Some(taken) = self.writer.copy_in((file, &mut copying), stream, self.progress).await? {
                 return Ok(taken);
@@ -194,7 +197,8 @@ impl<'a> Move<'a> {
 
     /// Copies what the new vault lacks. A present file that it has already stays as it is.
     pub async fn copy(&self, progress: &Progress) -> Result<(), TaskError> {
-        let (mut writer, journal) = (self.to.writer().await?, self.journal(b"copy"));
+        let mut writer = self.to.writer().await?;
+        let journal = self.journal(b"copy");
         writer.know_chunks(true).await?;
         progress.total.store(self.bytes(), Ordering::Relaxed);
         let mut there = self.to.snapshots(writer.base()).await?;
@@ -218,7 +222,8 @@ impl<'a> Move<'a> {
                 through: through.clone(),
                 before: base,
             };
-            let (older, source) = (self.source(before), self.source(snapshot));
+            let older = self.source(before);
+            let source = self.source(snapshot);
             let mut differences = older.differences(&source);
             let mut copier =
                 Copier { writer: &mut writer, journal: &journal, progress, source, snapshot: Some(unfinished) };
@@ -271,7 +276,8 @@ impl<'a> Move<'a> {
     /// Reads both vaults, and fails unless the new one has every name, attribute and byte.
     pub async fn compare(&self, progress: &Progress) -> Result<Copied, TaskError> {
         let state = self.to.state_onwards().await?;
-        let (there, journal) = (self.to.snapshots(&state).await?, self.journal(b"compare"));
+        let there = self.to.snapshots(&state).await?;
+        let journal = self.journal(b"compare");
         progress.total.store(self.bytes(), Ordering::Relaxed);
         // The copy's trees come from the cluster, not from the catalog.
         let comparer =
@@ -327,10 +333,8 @@ impl Comparer<'_> {
         for (key, _) in batch {
             copied.push((key.clone(), self.copy.get(key).await?));
         }
-        let (ours, theirs) = (
-            digests(&self.original, batch, &Progress::default()).await?,
-            digests(&self.copy, &copied, self.progress).await?,
-        );
+        let ours = digests(&self.original, batch, &Progress::default()).await?;
+        let theirs = digests(&self.copy, &copied, self.progress).await?;
         if let Some(at) = ours.iter().zip(&theirs).position(|(ours, theirs)| ours != theirs) {
             return Err(TaskError::NotCopied(batch[at].0.clone()));
         }
@@ -343,9 +347,11 @@ impl Comparer<'_> {
     }
 
     async fn compare_large(&self, key: &Bytes, original: Entry, copy: Entry) -> Result<(), TaskError> {
-        let (size, files) = (original.size, [self.original.open(original), self.copy.open(copy)]);
+        let size = original.size;
+        let files = [self.original.open(original), self.copy.open(copy)];
         for range in (0..size).step_by(STEP as usize).map(|start| start..size.min(start + STEP)) {
-            let (name, len) = (self.name(key, range.clone()), range.end - range.start);
+            let name = self.name(key, range.clone());
+            let len = range.end - range.start;
             if !self.journal.has(name) {
                 let [mut ours, mut theirs] = files.each_ref().map(|file| file.stream(range.clone()));
                 if digest(&mut ours, len).await? != digest(&mut theirs, len).await? {
@@ -371,7 +377,8 @@ async fn digest(stream: &mut FileStream, mut left: u64) -> Result<blake3::Hash, 
 
 /// The entries with a hash of their bytes in place of their contents. A large file's bytes are left out.
 async fn digests(reader: &Reader, batch: &[Change], progress: &Progress) -> Result<Vec<Option<Entry>>, SessionError> {
-    let (mut stream, mut digests) = (stream_small(reader, batch), Vec::from_iter(batch.iter().map(|it| it.1.clone())));
+    let mut stream = stream_small(reader, batch);
+    let mut digests = Vec::from_iter(batch.iter().map(|it| it.1.clone()));
     for entry in digests.iter_mut().flatten() {
         let len = if entry.size <= STEP { entry.size } else { 0 };
         entry.content = Content::Inline(Bytes::copy_from_slice(digest(&mut stream, len).await?.as_bytes()));

@@ -67,7 +67,8 @@ impl<'a> Recode<'a> {
             return Ok(None);
         }
         let planned = Self::within(session, state, Some(budget), observer).await?;
-        let (weak, nodes) = (&planned.weak, session.cluster().members().ring().len());
+        let weak = &planned.weak;
+        let nodes = session.cluster().members().ring().len();
         let lags = weak.unread > 0 || weak.rest.is_some_and(|old| is_worth_recoding(old, session.scheme(), nodes));
         Ok((!weak.is_empty() || !lags).then_some(planned))
     }

@@ -81,7 +81,8 @@ impl Policy {
     pub(super) fn reasons(&self, snapshots: &[Dated<'_>], zone: &TimeZone) -> Vec<Vec<&'static str>> {
         let mut reasons = vec![Vec::new(); snapshots.len()];
         for (count, name, lot) in self.counts() {
-            let (mut left, mut before) = (count.unwrap_or(0), BTreeSet::new());
+            let mut left = count.unwrap_or(0);
+            let mut before = BTreeSet::new();
             for (number, snapshot) in snapshots.iter().enumerate().rev() {
                 let new = name == "last" || before.insert(lot(on_the_wall(snapshot.time_ms, zone)));
                 if left > 0 && new {
@@ -90,7 +91,8 @@ impl Policy {
                 }
             }
         }
-        let (mut newer, mut since) = (None, u64::MAX);
+        let mut newer = None;
+        let mut since = u64::MAX;
         for (number, snapshot) in snapshots.iter().enumerate().rev() {
             if let Some(within) = self.keep_within {
                 // Restart the window after a leap, so that a wrong clock cannot push out the recent snapshots.
@@ -170,7 +172,8 @@ mod tests {
 
     #[test]
     fn a_tag_protects_and_zero_is_nothing() {
-        let (tags, policy) = (["final".to_string()], Policy { keep_tag: vec!["final".into()], ..Policy::default() });
+        let tags = ["final".to_string()];
+        let policy = Policy { keep_tag: vec!["final".into()], ..Policy::default() };
         let dated = [Dated { time_ms: 0, tags: &tags }, Dated { time_ms: 1, tags: &[] }];
         assert_eq!(policy.reasons(&dated, &TimeZone::UTC), [vec!["tag"], vec![]]);
         assert!(!policy.is_empty());

@@ -45,7 +45,8 @@ impl SnapshotFilter {
 
     /// The matching snapshots. If there are snapshots but none matches, the error repeats the criteria.
     pub fn among(&self, all: &[ListedSnapshot]) -> Result<Vec<ListedSnapshot>, TaskError> {
-        let (mut kept, mut asked) = (all.to_vec(), Vec::new());
+        let mut kept = all.to_vec();
+        let mut asked = Vec::new();
         if let Some(host) = self.host() {
             kept.retain(called(all, host, |snapshot| vec![&snapshot.host]));
             asked.push(format!("the host \"{}\"", text::excerpt(host)));
@@ -274,7 +275,8 @@ pub fn others<'k>(
     if !asked.is_empty() && asked.iter().all(|path| forms(path).iter().any(|path| covers(&picked.snapshot, path))) {
         return Vec::new();
     }
-    let (mut told, mut met) = (vec![picked], HashSet::from([(picked.snapshot.device, &picked.snapshot.paths)]));
+    let mut told = vec![picked];
+    let mut met = HashSet::from([(picked.snapshot.device, &picked.snapshot.paths)]);
     for other in kept.iter().rev().filter(|other| other.snapshot.complete) {
         let is_newest = met.insert((other.snapshot.device, &other.snapshot.paths));
         let is_dwarfed = |told: &Snapshot| {

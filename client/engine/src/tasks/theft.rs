@@ -71,7 +71,8 @@ impl<'a> Theft<'a> {
         since_ms: Option<u64>,
         observer: &dyn Observer,
     ) -> Result<LockedOut, TaskError> {
-        let (session, names) = (self.session, Vec::from_iter(revoked.iter().map(String::as_str)));
+        let session = self.session;
+        let names = Vec::from_iter(revoked.iter().map(String::as_str));
         if let Some(unknown) = names.iter().find(|name| self.devices.iter().all(|device| device.name != **name)) {
             return Err(TaskError::UnknownDevice(unknown.to_string()));
         }
@@ -114,7 +115,8 @@ impl<'a> Theft<'a> {
 }
 
 async fn left_undone(session: &Session) -> Result<(u64, Vec<LargeDeletion>), SessionError> {
-    let (past, now) = (session.past().await, session.state().await?);
+    let past = session.past().await;
+    let now = session.state().await?;
     Ok((past.forgotten(&now).await?.len() as u64, LargeDeletion::find(session, &past, &now).await?))
 }
 

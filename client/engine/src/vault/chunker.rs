@@ -82,7 +82,9 @@ mod tests {
 
     /// The chunks of a stream that comes in blocks of these lengths.
     fn cut<'d>(chunker: &Chunker, data: &'d [u8], blocks: &[usize]) -> Vec<&'d [u8]> {
-        let (mut chunks, mut from, mut come) = (Vec::new(), 0, 0);
+        let mut chunks = Vec::new();
+        let mut from = 0;
+        let mut come = 0;
         for &block in blocks.iter().cycle() {
             come += block.min(data.len() - come);
             while let Some(len) = chunker.cut(&data[from..come], come == data.len()) {

@@ -57,7 +57,8 @@ pub(crate) fn encrypt(
     aad: &[u8],
     message: &mut [u8],
 ) -> Result<[u8; TAG_LEN], CipherError> {
-    let (nonce, mut tag) = (Nonce::assume_unique_for_key(nonce), [0; TAG_LEN]);
+    let nonce = Nonce::assume_unique_for_key(nonce);
+    let mut tag = [0; TAG_LEN];
     Cipher::new(key)?
         .0
         .seal_in_place_scatter(nonce, Aad::from(aad), message, &[], &mut tag)

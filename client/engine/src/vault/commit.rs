@@ -166,7 +166,8 @@ fn root_key(keys: &EpochKeys, nonce: &[u8; NONCE_LEN]) -> Zeroizing<[u8; KEY_LEN
 impl RootPointer {
     /// Encrypts the pointer for a head's `root`. Nodes cannot read them.
     pub fn seal(&self, keys: &VaultKeys) -> Result<Vec<u8>, super::seal::SealError> {
-        let (keys, mut plain) = (&keys.newest(), Encoder::new());
+        let keys = &keys.newest();
+        let mut plain = Encoder::new();
         let (version, epoch) = match keys.epoch {
             0 => (ROOT_VERSION, Vec::new()),
             epoch => (EPOCH_ROOT_VERSION, epoch.to_le_bytes().to_vec()),
@@ -214,7 +215,8 @@ impl RootPointer {
         let mut read = || -> Result<Self, DecodeError> {
             let id = decoder.id("commit id")?;
             let stripe: StripeId = decoder.id("stripe")?;
-            let (offset, len) = (decoder.u32("offset")?, decoder.u32("length")?);
+            let offset = decoder.u32("offset")?;
+            let len = decoder.u32("length")?;
             Ok(Self { id, pointer: Pointer { stripe, offset, len, hash: decoder.id("hash")? } })
         };
         let root = read().map_err(&wrong)?;
@@ -256,7 +258,8 @@ mod tests {
         let loaded = now(Commit::load(&store, &keys, &root)).unwrap();
         assert_eq!((&loaded.parents, &loaded.vector, &loaded.host), (&commit.parents, &commit.vector, &commit.host));
         // The tree was packed beside the commit, and is named by the commit's own stripe.
-        let (read, written) = (loaded.files.unwrap(), commit.files.unwrap());
+        let read = loaded.files.unwrap();
+        let written = commit.files.unwrap();
         assert_eq!((read.id, read.pointer.sealed().unwrap().stripe), (written.id, root.pointer.stripe));
         let other = RootPointer { id: ChunkId([0; 32]), ..root };
         assert!(now(Commit::load(&store, &keys, &other)).is_err());

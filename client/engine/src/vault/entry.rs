@@ -299,7 +299,8 @@ impl Entry {
     pub fn decode(bytes: &[u8], container: StripeRef) -> Result<Self, DecodeError> {
         let mut entry = Self::inline(Kind::Other(0), Bytes::new());
         let mut decoder = Decoder::new(bytes);
-        let (mut last_tag, mut contents) = (0, 0);
+        let mut last_tag = 0;
+        let mut contents = 0;
         while decoder.left() > 0 {
             let tag = decoder.varint("attribute tag")?;
             if tag <= last_tag {

@@ -226,7 +226,8 @@ impl Gaps {
     /// Gives a folder the record of the snapshot of this time, with as many names as its entry has room for.
     pub(crate) fn give(&self, entry: &mut Entry, time_ms: u64) {
         entry.other.retain(|(tag, _)| *tag != TAG_GAPS);
-        let (mut gaps, room) = (self.clone(), ENTRY_LIMIT.saturating_sub(entry.identity().len() + FRAME_LEN));
+        let mut gaps = self.clone();
+        let room = ENTRY_LIMIT.saturating_sub(entry.identity().len() + FRAME_LEN);
         let fits = |gaps: &Self| gaps.0.iter().map(|gap| FIXED_LEN + gap.path.len()).sum::<usize>() <= room;
         while !fits(&gaps) && gaps.merge_nearest() {}
         if !fits(&gaps) {
@@ -257,12 +258,15 @@ impl Gaps {
 
     /// Decodes the attribute after its time. Bytes after the list are for later versions.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        let (mut decoder, mut gaps) = (Decoder::new(bytes), Self::default());
+        let mut decoder = Decoder::new(bytes);
+        let mut gaps = Self::default();
         for _ in 0..decoder.count("gaps", NAMED)? {
             let kind = KINDS.get(usize::from(decoder.u8("kind")?)).copied().unwrap_or(GapKind::Unknown);
-            let (accepted, count, bytes) =
-                (decoder.u8("flags")? & 1 == 1, decoder.varint("count")?, decoder.varint("bytes")?);
-            let (stand_ins, path) = (decoder.varint("stand-ins")?, decoder.text("path", ENTRY_LIMIT)?.into());
+            let accepted = decoder.u8("flags")? & 1 == 1;
+            let count = decoder.varint("count")?;
+            let bytes = decoder.varint("bytes")?;
+            let stand_ins = decoder.varint("stand-ins")?;
+            let path = decoder.text("path", ENTRY_LIMIT)?.into();
             gaps.add(Gap { kind, path, count, bytes, stand_ins, accepted });
         }
         Ok(gaps)
@@ -295,7 +299,8 @@ mod tests {
     /// Golden: FORMAT.md, "Gaps".
     #[test]
     fn a_record_is_as_documented() {
-        let (gaps, mut entry) = (of(GapKind::Cloud, ["/a"]), Entry::dir());
+        let gaps = of(GapKind::Cloud, ["/a"]);
+        let mut entry = Entry::dir();
         gaps.give(&mut entry, 258);
         assert_eq!(
             entry.other.last(),

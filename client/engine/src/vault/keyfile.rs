@@ -158,7 +158,9 @@ impl Header {
     fn decode(decoder: &mut Decoder<'_>) -> Result<Self, KeyfileError> {
         let version = decoder.version("key file", KEYFILE_VERSION)?;
         let kdf = decoder.u8("kdf")?;
-        let (memory, passes, lanes) = (decoder.u32("memory")?, decoder.u32("passes")?, decoder.u32("lanes")?);
+        let memory = decoder.u32("memory")?;
+        let passes = decoder.u32("passes")?;
+        let lanes = decoder.u32("lanes")?;
         let cost = match kdf {
             KDF_NONE => None,
             KDF_ARGON2ID => Some(Cost::new(memory, passes, lanes).ok_or(KeyfileError::Cost)?),

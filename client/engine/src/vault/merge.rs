@@ -82,7 +82,8 @@ impl Base {
                 Self::Tree(root) => return get(store, keys, root, key).await,
                 Self::Merged(parts) => &**parts,
             };
-            let (left, right) = (left.get(store, keys, key).await?, right.get(store, keys, key).await?);
+            let left = left.get(store, keys, key).await?;
+            let right = right.get(store, keys, key).await?;
             if left == right {
                 return Ok(left);
             }
@@ -224,7 +225,8 @@ pub(crate) async fn merge_by<S: NodeStore>(
     changes.retain(|(key, _)| !displaced.contains(key));
     changes.extend(displaced.into_iter().map(|key| (key, None)));
     copies.sort_by(|a, b| a.0.cmp(&b.0));
-    let (mut conflicts, mut taken) = (Vec::new(), BTreeSet::new());
+    let mut conflicts = Vec::new();
+    let mut taken = BTreeSet::new();
     for (path, entry, side) in copies {
         let mut side = side.clone();
         if let Some(history) = history {
@@ -275,7 +277,8 @@ fn decide(
         (_, None) => return Verdict::Ours,
         (Some(our), Some(their)) => (our, their),
     };
-    let (our_content, their_content) = (our_entry.content_id(keys), their_entry.content_id(keys));
+    let our_content = our_entry.content_id(keys);
+    let their_content = their_entry.content_id(keys);
     let rank = |entry: &Entry, content, time_ms| (entry.mtime_ns, time_ms, content, entry.identity());
     let ours_first = rank(our_entry, our_content, ours) > rank(their_entry, their_content, theirs);
     match (our_content == their_content, ours_first) {
@@ -336,7 +339,8 @@ pub(crate) fn copy_name(path: &[u8], entry: &Entry, side: &Side, number: u64) ->
 
 /// The path with a mark before its extension.
 pub(crate) fn marked_name(path: &[u8], mark: &str) -> Bytes {
-    let (dir, slash) = (path::parent(path), if path.ends_with(b"/") { &b"/"[..] } else { b"" });
+    let dir = path::parent(path);
+    let slash = if path.ends_with(b"/") { &b"/"[..] } else { b"" };
     let name = path::name(path);
     let (stem, extension) = name.split_at(stem_len(name));
     let room = NAME_LIMIT.saturating_sub(mark.len() + extension.len());
@@ -359,7 +363,8 @@ pub(crate) fn copy_prefix(name: &[u8]) -> Vec<u8> {
 
 /// The path of which a key is a conflict copy, as far as its name tells.
 pub(crate) fn original_of(copy: &[u8]) -> Option<Bytes> {
-    let (dir, name) = (path::parent(copy), path::name(copy));
+    let dir = path::parent(copy);
+    let name = path::name(copy);
     let start = name.windows(MARK.len()).rposition(|part| part == MARK.as_bytes())?;
     let end = start + name[start..].iter().rposition(|&byte| byte == b')')?;
     let is_dated = name[start..end]

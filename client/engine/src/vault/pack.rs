@@ -57,7 +57,8 @@ impl Packer {
     /// An empty packer.
     #[must_use]
     pub fn new(scheme: Scheme) -> Self {
-        let (chunks, buffers) = (Chunks::default(), Pool::new(BUFFERS));
+        let chunks = Chunks::default();
+        let buffers = Pool::new(BUFFERS);
         Self { scheme, sequence: 0, step: 1, chunks, buffers, finished: BTreeMap::new() }
     }
 
@@ -93,7 +94,8 @@ impl Packer {
             return None;
         }
         // Both fit: the limit of a stripe is 16 MiB.
-        let (offset, len) = (self.chunks.len as u32, chunk.stored_len() as u32);
+        let offset = self.chunks.len as u32;
+        let len = chunk.stored_len() as u32;
         self.chunks.push(chunk.clone());
         Some(PendingPointer { stripe: StripeRef::Open(self.sequence), offset, len, hash: chunk.hash })
     }
@@ -115,7 +117,8 @@ impl Packer {
         if self.chunks.len == 0 {
             return None;
         }
-        let (chunks, buffers) = (std::mem::take(&mut self.chunks), self.buffers.clone());
+        let chunks = std::mem::take(&mut self.chunks);
+        let buffers = self.buffers.clone();
         let closed = OpenStripe { sequence: self.sequence, scheme: self.scheme, chunks, buffers };
         self.sequence += self.step;
         Some(closed)
@@ -324,7 +327,8 @@ mod tests {
     }
 
     fn writer() -> Writer {
-        let (vault, key) = (VaultSecret::from_bytes([3; 32]).signing(), SecretKey::from_seed(&[8; 32]));
+        let vault = VaultSecret::from_bytes([3; 32]).signing();
+        let key = SecretKey::from_seed(&[8; 32]);
         let device = DeviceId::from(key.public());
         Writer { cert: DeviceCert::issue(&vault, device, Rights::ALL, 1, 0), key, born: 0 }
     }
@@ -338,11 +342,13 @@ mod tests {
     #[test]
     fn stripes_hold_what_was_packed_and_rebuild() {
         let keys = VaultSecret::from_bytes([3; 32]).keys();
-        let (mut sealer, mut opener) = (Sealer::new(&keys).unwrap(), Opener::new(&keys).unwrap());
+        let mut sealer = Sealer::new(&keys).unwrap();
+        let mut opener = Opener::new(&keys).unwrap();
         let scheme = Scheme::new(3, 2).unwrap();
         let mut packer = Packer::new(scheme);
         let chunks: Vec<_> = (0..20).map(|seed| sealer.seal(&noise(seed, 1 << 20)).unwrap()).collect();
-        let (mut pointers, mut stripes) = (Vec::new(), Vec::new());
+        let mut pointers = Vec::new();
+        let mut stripes = Vec::new();
         for chunk in &chunks {
             let pointer = packer.append(chunk).unwrap_or_else(|| {
                 stripes.push(packer.close().unwrap().seal(&writer(), 5).unwrap());

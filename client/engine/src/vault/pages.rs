@@ -38,7 +38,8 @@ impl Pages {
 
     fn derive(keys: &VaultKeys, kind: &[u8], hash: &[u8]) -> Self {
         let mut stream = blake3::Hasher::new_keyed(&keys.content).update(kind).update(hash).finalize_xof();
-        let (mut key, mut label) = (Zeroizing::new([0; KEY_LEN]), [0; 8]);
+        let mut key = Zeroizing::new([0; KEY_LEN]);
+        let mut label = [0; 8];
         stream.fill(&mut *key);
         stream.fill(&mut label);
         Self { key, label: u64::from_le_bytes(label) }
@@ -57,7 +58,8 @@ impl Pages {
     /// Seals `plain` into the start of `buffer`, if it fits. It must have the key's hash: other bytes would use the
     /// same nonces again.
     pub(crate) fn seal<'b>(&self, plain: &[u8], buffer: &'b mut [u8]) -> Option<&'b [u8]> {
-        let (sealed, cipher) = (buffer.get_mut(..Self::sealed_len(plain.len()))?, Cipher::new(&self.key).ok()?);
+        let sealed = buffer.get_mut(..Self::sealed_len(plain.len()))?;
+        let cipher = Cipher::new(&self.key).ok()?;
         for (number, (page, place)) in plain.chunks(PAGE).zip(sealed.chunks_mut(SEALED_PAGE)).enumerate() {
             let (last, most) = page.split_last()?;
             cipher.encrypt_into(nonce(plain.len(), number), most, *last, place).ok()?;
@@ -71,7 +73,8 @@ impl Pages {
             return None;
         }
         let mut plain = vec![0; sealed.len() - sealed.len().div_ceil(SEALED_PAGE) * TAG_LEN];
-        let (pages, cipher) = (sealed.chunks(SEALED_PAGE).zip(plain.chunks_mut(PAGE)), Cipher::new(&self.key).ok()?);
+        let pages = sealed.chunks(SEALED_PAGE).zip(plain.chunks_mut(PAGE));
+        let cipher = Cipher::new(&self.key).ok()?;
         for (number, (page, place)) in (range.start / PAGE..).zip(pages) {
             cipher.decrypt_into(nonce(len, number), &[], page, place).ok()?;
         }
@@ -95,7 +98,9 @@ mod tests {
     #[test]
     fn a_page_opens_alone_and_only_in_its_place() {
         let keys = VaultSecret::from_bytes([7; 32]).keys();
-        let (pages, len, mut buffer) = (Pages::of_chunk(&keys, &ChunkId([1; 32])), 2 * PAGE + 1, [0; 3 * PAGE]);
+        let pages = Pages::of_chunk(&keys, &ChunkId([1; 32]));
+        let len = 2 * PAGE + 1;
+        let mut buffer = [0; 3 * PAGE];
         let plain: Vec<u8> = (0..len).map(|at| (at % 251) as u8).collect();
         let sealed = pages.seal(&plain, &mut buffer).unwrap();
         assert_eq!(sealed.len(), 2 * 4112 + 17);

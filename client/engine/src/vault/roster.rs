@@ -70,7 +70,9 @@ impl Roster {
     /// The bytes for a charter of this epoch.
     #[must_use]
     pub fn seal(&self, words: &VaultSecret, epoch: u16) -> Bytes {
-        let (seed, mut encoder, mut list) = (words.epoch_seed(epoch), Encoder::new(), Encoder::new());
+        let seed = words.epoch_seed(epoch);
+        let mut encoder = Encoder::new();
+        let mut list = Encoder::new();
         encoder.u16(VERSION).varint(self.holders.len() as u64);
         for (device, escrow) in &self.holders {
             let masked = mask(&for_words(words, device, *escrow), &epoch.to_le_bytes(), seed.clone());
@@ -84,7 +86,8 @@ impl Roster {
 
     /// Reads the bytes of a charter, and returns the epoch's seed too. `None` for a device without access.
     pub fn open(sealed: &[u8], epoch: u16, by: Bearer<'_>) -> Result<Option<(Self, Key)>, DecodeError> {
-        let (mut decoder, mut roster) = (Decoder::new(sealed), Self::default());
+        let mut decoder = Decoder::new(sealed);
+        let mut roster = Self::default();
         let mut seed = if let Bearer::Words(words) = by { Some(words.epoch_seed(epoch)) } else { None };
         decoder.version("roster", VERSION)?;
         for _ in 0..decoder.count("holders", sealed.len())? {
@@ -116,7 +119,8 @@ mod tests {
 
     #[test]
     fn the_words_give_a_new_seed_to_an_absent_device_and_not_to_a_dropped_one() {
-        let (words, mut roster) = (VaultSecret::from_bytes([1; 32]), Roster::default());
+        let words = VaultSecret::from_bytes([1; 32]);
+        let mut roster = Roster::default();
         let [stays, goes] = [2, 3].map(|seed| SecretKey::from_seed(&[seed; 32]));
         for (name, key) in [("stays", &stays), ("goes", &goes)] {
             roster.admit(

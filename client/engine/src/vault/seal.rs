@@ -137,7 +137,8 @@ pub fn chunk_id(keys: &VaultKeys, plain: &[u8]) -> ChunkId {
 
 fn key_and_nonce(keys: &EpochKeys, hash: &Digest) -> (Zeroizing<[u8; KEY_LEN]>, [u8; NONCE_LEN]) {
     let mut stream = blake3::Hasher::new_keyed(&keys.content).update(hash.as_bytes()).finalize_xof();
-    let (mut key, mut nonce) = (Zeroizing::new([0; KEY_LEN]), [0; NONCE_LEN]);
+    let mut key = Zeroizing::new([0; KEY_LEN]);
+    let mut nonce = [0; NONCE_LEN];
     stream.fill(&mut *key);
     stream.fill(&mut nonce);
     (key, nonce)

@@ -236,7 +236,8 @@ mod tests {
     #[test]
     fn a_long_profile_does_not_cost_the_notices() {
         let setup = Setup { agent: Some("a".into()), profile: Some("p".repeat(20_000)), ..Setup::default() };
-        let ((record, is_whole), mut entry) = (setup.clone().encode(), Entry::dir());
+        let (record, is_whole) = setup.clone().encode();
+        let mut entry = Entry::dir();
         Setup::give(record, &mut entry);
         assert_eq!((Setup::of(&entry), is_whole), (Some(Setup { profile: None, ..setup }), false));
     }

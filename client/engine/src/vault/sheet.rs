@@ -242,7 +242,8 @@ mod tests {
         assert_eq!(typed.parse(), Ok(sheet.clone()));
         let numbered: Vec<String> = words.iter().enumerate().map(|(i, word)| format!("{}.{word},", i + 1)).collect();
         let typed = format!("{}\n cluster: {}\nnodes:\n", numbered.join("\n"), sheet.cluster);
-        let (key, address) = (sheet.nodes[0].node.to_string(), sheet.nodes[0].addresses[0]);
+        let key = sheet.nodes[0].node.to_string();
+        let address = sheet.nodes[0].addresses[0];
         let second = sheet.nodes[1].to_string();
         for apart in [",", ", ", ",\n  ", "\n"] {
             let second = second.replace(',', apart);
@@ -295,7 +296,8 @@ mod tests {
                 let text = sheet.to_string().replace(printed, typed);
                 assert_eq!(text.parse(), Ok(sheet.clone()), "{text}");
             }
-            let (words, [one, two, three]) = (sheet.secret.words().join(","), [0, 1, 2].map(|at| &sheet.nodes[at]));
+            let words = sheet.secret.words().join(",");
+            let [one, two, three] = [0, 1, 2].map(|at| &sheet.nodes[at]);
             let one_line = format!("Words: {words} Cluster: {} Nodes: {one} {two} {three}", sheet.cluster);
             assert_eq!(one_line.parse(), Ok(sheet));
         }

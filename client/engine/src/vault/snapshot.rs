@@ -136,7 +136,8 @@ impl Snapshot {
         let value = |wanted| entry.other.iter().find(|(tag, _)| *tag == wanted).map(|(_, value)| Decoder::new(value));
         let missing = || DecodeError::Invalid { field: "snapshot", why: "missing" };
         let mut about = value(TAG_SNAPSHOT).ok_or_else(missing)?;
-        let (height, count) = (about.u8("height")?, about.varint("count")?);
+        let height = about.u8("height")?;
+        let count = about.varint("count")?;
         let files = match &entry.content {
             Content::Inline(bytes) if bytes.is_empty() && count == 0 => None,
             Content::Chunks(chunks) if chunks.len() == 1 && height <= HEIGHT_LIMIT => {
@@ -146,8 +147,10 @@ impl Snapshot {
             _ => return Err(DecodeError::Invalid { field: "snapshot", why: "without a tree" }),
         };
         let complete = about.u8("complete")? == 1;
-        let (left_out, new_bytes) = (about.varint("left out")?, about.varint("new bytes")?);
-        let (took_ms, time_ms) = (about.varint("duration")?, about.u64("time")?);
+        let left_out = about.varint("left out")?;
+        let new_bytes = about.varint("new bytes")?;
+        let took_ms = about.varint("duration")?;
+        let time_ms = about.u64("time")?;
         let host = about.text("host", ENTRY_LIMIT)?.to_string();
         let paths = (0..about.count("paths", ENTRY_LIMIT)?)
             .map(|_| Ok(Bytes::copy_from_slice(about.bytes("path", ENTRY_LIMIT)?)))
@@ -238,7 +241,8 @@ mod tests {
     fn a_snapshot_is_as_documented() {
         let entry = snapshot().entry();
         let about = b"\x01\x04\x01\x06\x07\x08\x02\x01\0\0\0\0\0\0\x01h\x01\x02/a\x01\x01t";
-        let (device, after) = ([4; 32], [3, 1, 0, 0, 0, 0, 0, 0]);
+        let device = [4; 32];
+        let after = [3, 1, 0, 0, 0, 0, 0, 0];
         let other = [(16, &about[..]), (17, &device[..]), (18, &after[..])];
         assert_eq!(entry.other, other.map(|(tag, value)| (tag, Bytes::copy_from_slice(value))));
         let bytes = entry.encode(&Anywhere).unwrap();
@@ -251,7 +255,8 @@ mod tests {
 
     #[test]
     fn what_a_guest_says_of_its_time_is_believed_within_limits() {
-        let (keys, snapshot) = (VaultSecret::from_bytes([3; 32]).keys(), snapshot());
+        let keys = VaultSecret::from_bytes([3; 32]).keys();
+        let snapshot = snapshot();
         assert_eq!(snapshot.made_ms(1_000), 259);
         assert_eq!(Snapshot { time_ms: 300, ..snapshot.clone() }.made_ms(1_000), 300);
         assert_eq!(Snapshot { after_ms: 1_001 + AHEAD_MS, ..snapshot.clone() }.made_ms(1_000), 258);
@@ -263,7 +268,8 @@ mod tests {
     fn the_newest_is_the_newest_though_the_clock_was_set_back() {
         const HOUR: u64 = 3_600_000;
         let at = |time_ms| Snapshot { time_ms, ..Snapshot::default() };
-        let (old, now_ms) = (at(100 * HOUR), 101 * HOUR);
+        let old = at(100 * HOUR);
+        let now_ms = 101 * HOUR;
         let [mut back, mut next, mut right] = [99 * HOUR, 99 * HOUR + 1, now_ms].map(at);
         back.after([&old]);
         next.after([&back, &old]);

@@ -153,7 +153,8 @@ impl FromStr for DeviceToken {
         let mut decoder = Decoder::new(&body);
         let version = decoder.u8("version")?;
         if version != TOKEN_VERSION {
-            let (found, known) = (version.into(), TOKEN_VERSION.into());
+            let found = version.into();
+            let known = TOKEN_VERSION.into();
             return Err(DecodeError::Version { what: "device token", found, known }.into());
         }
         let device = SecretKey::from_seed(&Zeroizing::new(decoder.array("device key")?));
@@ -166,7 +167,8 @@ impl FromStr for DeviceToken {
             return Err(DecodeError::Invalid { field: "nodes", why: "too many" }.into());
         }
         for _ in 0..count {
-            let (node, address) = (decoder.id("node")?, decode_address(&mut decoder)?);
+            let node = decoder.id("node")?;
+            let address = decode_address(&mut decoder)?;
             match nodes.last_mut().filter(|last| last.node == node) {
                 Some(last) => last.addresses.push(address),
                 None => nodes.push(SheetNode::at(node, vec![address])),
@@ -198,7 +200,8 @@ mod tests {
     use crate::vault::keys::VaultSecret;
 
     fn token() -> DeviceToken {
-        let (vault, device) = (VaultSecret::from_bytes([3; 32]), SecretKey::from_seed(&[4; 32]));
+        let vault = VaultSecret::from_bytes([3; 32]);
+        let device = SecretKey::from_seed(&[4; 32]);
         let cluster = SecretKey::from_seed(&[5; 32]);
         let keys = vault.keys();
         DeviceToken {
@@ -243,8 +246,10 @@ mod tests {
 
     #[test]
     fn a_parcel_opens_only_whole_and_with_its_own_short_token() {
-        let (token, doors) = (token(), Vec::new);
-        let (short, parcel) = (token.short(doors()), token.seal([1; NONCE_LEN]).unwrap());
+        let token = token();
+        let doors = Vec::new;
+        let short = token.short(doors());
+        let parcel = token.seal([1; NONCE_LEN]).unwrap();
         assert_eq!(DeviceToken::unseal(&short, &parcel).unwrap().to_string(), token.to_string());
         assert!(!parcel.windows(PREFIX.len()).any(|bytes| bytes == PREFIX.as_bytes()));
         let other = DeviceToken { device: SecretKey::from_seed(&[6; 32]), ..token }.short(doors());

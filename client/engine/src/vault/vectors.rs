@@ -36,15 +36,18 @@ fn vectors_are_as_documented() {
         blocks.push(block(&format!("root pointer in epoch {epoch}"), &root));
     }
 
-    let (mut store, file) = (MemoryStore::new(&keys), Entry { mode: 0o644, ..Entry::inline(Kind::File, "hi") });
+    let mut store = MemoryStore::new(&keys);
+    let file = Entry { mode: 0o644, ..Entry::inline(Kind::File, "hi") };
     let leaf = now(apply(&mut store, &keys, &None, vec![("a".into(), Some(file))])).unwrap().unwrap();
     blocks.push(block("leaf", &[&leaf.id.0[..], &now(store.load(&leaf.pointer)).unwrap()].concat()));
-    let (files, mut vector) = (Some(Subtree { pointer: pointer.into(), ..leaf }), VersionVector::default());
+    let files = Some(Subtree { pointer: pointer.into(), ..leaf });
+    let mut vector = VersionVector::default();
     vector.set(3, 4);
     let commit = Commit { files, snapshots: None, parents: Vec::new(), vector, time_ms: 5, host: "h".into() };
     blocks.push(block("commit", &[&commit.id(&keys).0[..], &commit.encode(&Anywhere).unwrap()].concat()));
 
-    let (device, mut roster) = (secret.device("laptop"), Roster::default());
+    let device = secret.device("laptop");
+    let mut roster = Roster::default();
     let cert = DeviceCert::issue(&secret.signing(), device.public().into(), Rights::ALL, 6, 0);
     roster.admit(&secret, "laptop", &device, cert);
     blocks.push(block("roster", &roster.seal(&secret, 1)));

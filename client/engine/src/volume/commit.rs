@@ -303,7 +303,8 @@ impl Preparing<'_> {
 
     async fn apply(&mut self, steps: BTreeMap<Bytes, Step>) -> Result<(), SessionError> {
         // Removals come first, because a file may take the name of a folder. A folder comes after its contents.
-        let (mut removed, frozen) = (HashSet::new(), self.frozen);
+        let mut removed = HashSet::new();
+        let frozen = self.frozen;
         for (key, step) in steps.iter().rev().filter(|(key, _)| frozen.changes[*key].draft.is_none()) {
             let is_folder = key.ends_with(b"/");
             if is_folder && self.commit.held.range(key.clone()..).next().is_some_and(|held| held.starts_with(key)) {
@@ -423,7 +424,8 @@ impl Preparing<'_> {
 
     /// Keeps a device's file as a conflict copy of `path`.
     async fn put_aside(&mut self, path: &Bytes, entry: Entry, device: String) -> Result<(), SessionError> {
-        let (side, mut number) = (Side { files: None, device, time_ms: self.session.now_ms() }, 0);
+        let side = Side { files: None, device, time_ms: self.session.now_ms() };
+        let mut number = 0;
         loop {
             number += 1;
             let copy = copy_name(path, &entry, &side, number);

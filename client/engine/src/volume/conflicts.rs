@@ -22,7 +22,9 @@ const COMPARED: usize = 1000;
 ///
 /// This also caches the new tree nodes, so that folders which were in use stay usable if the cluster goes away.
 pub async fn new_conflicts(before: &Reader, after: &Reader) -> Vec<Conflict> {
-    let (mut differences, mut gained, mut lost) = (before.differences(after), Vec::new(), HashSet::new());
+    let mut differences = before.differences(after);
+    let mut gained = Vec::new();
+    let mut lost = HashSet::new();
     for _ in 0..COMPARED {
         let Ok(Some(difference)) = differences.next().await else { break };
         let Some(path) = original_of(&difference.key) else { continue };

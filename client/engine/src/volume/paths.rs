@@ -15,7 +15,8 @@ impl Volume {
     /// The bytes are staged: [`Volume::flush`] commits them.
     pub async fn append(&self, path: &str, bytes: &[u8]) -> io::Result<u64> {
         let appended = async {
-            let (mut parent, mut names) = (TOP, path.split('/'));
+            let mut parent = TOP;
+            let mut names = path.split('/');
             let name = names.next_back().unwrap_or_default();
             for folder in names {
                 parent = self.with(|view| view.lookup(parent, folder.as_bytes())).await?.ino;

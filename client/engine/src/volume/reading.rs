@@ -45,7 +45,8 @@ impl Volume {
     }
 
     async fn fetch(&self, handle: Option<u64>, origin: &Arc<Origin>, range: &Range<u64>) -> Result<Bytes, VolumeError> {
-        let (offset, len) = (range.start, (range.end - range.start) as usize);
+        let offset = range.start;
+        let len = (range.end - range.start) as usize;
         let known = handle.and_then(|handle| {
             let is_same = |reading: &&Reading| reading.origin.entry.content == origin.entry.content;
             self.readings.lock().get(&handle).filter(is_same).map(|reading| reading.reader.clone())

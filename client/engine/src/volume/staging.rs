@@ -470,7 +470,8 @@ impl Staging {
 
     /// Edits a draft that has no name any more. A crash forgets it.
     pub(super) fn edit_unnamed(&mut self, draft: &mut Draft, edit: Edit<'_>) -> io::Result<()> {
-        let ((record, bytes), made) = (edit.split(), self.journal.end);
+        let (record, bytes) = edit.split();
+        let made = self.journal.end;
         record.edit(draft, made, &self.journal.scratch(bytes)?);
         Ok(())
     }
@@ -538,7 +539,8 @@ impl Staging {
     }
 
     fn sync_without(&self, starts: &[u64]) -> impl FnOnce() -> io::Result<()> + use<> {
-        let (disk, segments) = (self.journal.disk.clone(), self.journal.segments_without(starts));
+        let disk = self.journal.disk.clone();
+        let segments = self.journal.segments_without(starts);
         move || segments.iter().try_for_each(|segment| segment.sync(&*disk))
     }
 
@@ -606,8 +608,10 @@ impl Staging {
         let unused = self.journal.retire();
         // A checkpoint without changes leaves the base out.
         self.has_base_record &= !self.changes().is_empty();
-        let (sync, state) = (self.sync_without(&unused), format::put_state(self.journal.end, &self.changes));
-        let (disk, is_settled) = (self.journal.disk.clone(), self.sent.is_empty());
+        let sync = self.sync_without(&unused);
+        let state = format::put_state(self.journal.end, &self.changes);
+        let disk = self.journal.disk.clone();
+        let is_settled = self.sent.is_empty();
         let done = self.changes().is_empty().then(|| format!("{:016x}{DONE}", self.journal.end));
         let checkpoints = self.checkpoints.clone();
         let position = self.journal.end;

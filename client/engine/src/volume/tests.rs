@@ -21,7 +21,8 @@ const TOP: u64 = 1;
 type Files = BTreeMap<String, Vec<u8>>;
 
 async fn volume(session: &Session, staging: &Path) -> Arc<Volume> {
-    let (state, staging) = (session.state().await.unwrap(), Staging::open(staging).unwrap());
+    let state = session.state().await.unwrap();
+    let staging = Staging::open(staging).unwrap();
     Volume::open(session, &state, Settings::default(), Some(staging), mpsc::channel(1).0).await
 }
 
@@ -37,10 +38,12 @@ fn noise(seed: u64, len: usize) -> Vec<u8> {
 
 /// The vault's files, read without a mount.
 async fn stored(session: &Session) -> Files {
-    let (reader, mut files) = (session.reader(&session.state().await.unwrap()), Files::new());
+    let reader = session.reader(&session.state().await.unwrap());
+    let mut files = Files::new();
     let mut scan = reader.scan("".into());
     while let Some((key, entry)) = scan.next().await.unwrap() {
-        let (mut stream, mut bytes) = (reader.open(entry).stream(0..u64::MAX), Vec::new());
+        let mut stream = reader.open(entry).stream(0..u64::MAX);
+        let mut bytes = Vec::new();
         while let Some(part) = stream.next().await {
             bytes.extend_from_slice(&part.unwrap());
         }
@@ -138,7 +141,8 @@ impl Volume {
 #[tokio::test]
 async fn appending_and_renaming_fetch_no_data_and_a_log_gets_few_chunks() {
     let setup = Setup::new().await;
-    let (first, mut expected) = (volume_of(&setup.device).await, noise(1, 1 << 20));
+    let first = volume_of(&setup.device).await;
+    let mut expected = noise(1, 1 << 20);
     first.write("old", 0, &expected).await;
     first.flush().await.unwrap();
     let (second, _home) = Setup::device(&setup.world, 9).await;
@@ -167,7 +171,8 @@ async fn appending_and_renaming_fetch_no_data_and_a_log_gets_few_chunks() {
 #[tokio::test]
 async fn a_change_to_a_file_that_was_removed_and_pruned_names_no_condemned_chunk() {
     let setup = Setup::new().await;
-    let (mount, mut expected) = (volume_of(&setup.device).await, noise(2, 1 << 20));
+    let mount = volume_of(&setup.device).await;
+    let mut expected = noise(2, 1 << 20);
     mount.write("file", 0, &expected).await;
     mount.flush().await.unwrap();
     let nodes = || setup.world.nodes.values().map(|(_, node)| node.state());
@@ -188,7 +193,8 @@ async fn a_change_to_a_file_that_was_removed_and_pruned_names_no_condemned_chunk
 #[tokio::test]
 async fn a_large_copy_is_uploaded_while_it_runs() {
     let setup = Setup::new().await;
-    let (mount, half) = (volume_of(&setup.device).await, vec![7; uploads::PLENTY as usize / 2]);
+    let mount = volume_of(&setup.device).await;
+    let half = vec![7; uploads::PLENTY as usize / 2];
     for (offset, is_due) in [(0, false), (0, false), (half.len(), true)] {
         mount.write("film", offset, &half).await;
         assert_eq!(futures_util::poll!(pin!(mount.until_due())).is_ready(), is_due, "at {offset}");
@@ -198,7 +204,8 @@ async fn a_large_copy_is_uploaded_while_it_runs() {
 #[tokio::test]
 async fn a_small_save_goes_first_only_before_a_large_unfinished_file() {
     let setup = Setup::new().await;
-    let (mount, film) = (volume_of(&setup.device).await, vec![7; uploads::PLENTY as usize]);
+    let mount = volume_of(&setup.device).await;
+    let film = vec![7; uploads::PLENTY as usize];
     mount.write("stored", 0, b"old").await;
     mount.flush().await.unwrap();
     for (first, len, goes_first) in
@@ -254,7 +261,8 @@ async fn a_failed_upload_is_shown_and_keeps_its_changes() {
 async fn only_bytes_that_pass_once_are_a_stream() {
     let setup = Setup::new().await;
     let mount = volume_of(&setup.device).await;
-    let (ino, view) = (mount.file("film").await, || mount.view());
+    let ino = mount.file("film").await;
+    let view = || mount.view();
     let opens = |access| view().open(ino, access).unwrap();
     assert!(!opens(Access::Reads));
     view().close(ino, Access::Reads);

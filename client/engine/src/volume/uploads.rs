@@ -84,7 +84,8 @@ impl Uploads {
 
     /// About how many of those have left this machine. On a slow link, reading is minutes ahead.
     fn sent(&self, session: &Session) -> Option<u64> {
-        let (progress, scheme) = (self.running.upgrade()?, session.scheme());
+        let progress = self.running.upgrade()?;
+        let scheme = session.scheme();
         let due = progress.bytes_stored.load(Ordering::Relaxed) as f64 * scheme.n() as f64 / scheme.k() as f64;
         // Nodes confirm in large steps. The traffic is finer, but forgets closed connections.
         let sent = session.traffic().saturating_sub(self.traffic).max(progress.bytes_sent.load(Ordering::Relaxed));
@@ -100,7 +101,8 @@ impl Volume {
         let staged = self.view().staging.as_ref().map(Staging::waiting).unwrap_or_default();
         let uploads = self.uploads.lock();
         let sent = uploads.sent(&self.session);
-        let (uploading, uploaded) = (sent.is_some(), sent.unwrap_or(0).min(staged.bytes));
+        let uploading = sent.is_some();
+        let uploaded = sent.unwrap_or(0).min(staged.bytes);
         Waiting { uploading, uploaded, why: uploads.failure.clone().map(|(why, _)| why), ..staged }
     }
 
@@ -192,7 +194,8 @@ impl Volume {
             keys.iter().filter_map(|key| view.changes().get(key)).map(Change::bytes).sum()
         };
         let mut uploads = self.uploads.lock();
-        let (before, now) = (uploads.failure.take(), Instant::now());
+        let before = uploads.failure.take();
+        let now = Instant::now();
         let since = before.as_ref().map_or(now, |(_, since)| *since);
         match (why.map(ToString::to_string), before) {
             (Some(why), before) => {
@@ -262,7 +265,9 @@ impl Volume {
     }
 
     pub(super) async fn until_due(&self) {
-        let (mut seen, mut first, mut last) = (None, Instant::now(), Instant::now());
+        let mut seen = None;
+        let mut first = Instant::now();
+        let mut last = Instant::now();
         self.finish_overdue();
         while !self.has_plenty() {
             let is_pressed = tokio::time::timeout(TICK, self.pressed.notified()).await.is_ok();
@@ -295,7 +300,8 @@ impl Volume {
 
     pub(super) async fn checkpoint(&self) -> io::Result<()> {
         // The job keeps the turn, because it runs on if this future is dropped.
-        let (turn, view) = (self.recording.clone().lock_owned().await, self.view.clone());
+        let turn = self.recording.clone().lock_owned().await;
+        let view = self.view.clone();
         off_thread(move || {
             let _turn = turn;
             let Some(job) = view.lock().staging.as_mut().map(Staging::checkpoint) else { return Ok(()) };
@@ -362,7 +368,8 @@ impl Volume {
             synced?;
             let mut commit = commit?;
 
-            let (turn, news) = (self.recording.clone().lock_owned().await, std::mem::take(&mut commit.news));
+            let turn = self.recording.clone().lock_owned().await;
+            let news = std::mem::take(&mut commit.news);
             let announce = self.view().staging.as_mut().map(|staging| staging.announce(&frozen, news));
             off_thread(move || announce.map_or(Ok(()), |job| job()).map(|()| drop(turn))).await?;
             let own_files = writer.files_id().await?;
@@ -374,7 +381,8 @@ impl Volume {
 
             let space = *self.space.lock();
             let space = space.after(&self.session, committed.bytes_stored).await;
-            let (base, why) = (self.base_after(&self.base()).await?, commit.why.take());
+            let base = self.base_after(&self.base()).await?;
+            let why = commit.why.take();
             // Waiting for an unfinished file is no failure.
             let mut held = std::mem::take(&mut commit.stuck);
             if !held.is_empty() {

@@ -18,7 +18,8 @@ pub(super) fn of(object: &Object, input: &dto::GetObjectAttributesInput) -> Outc
             "StorageClass" => output.storage_class = Some(dto::StorageClass::from_static(dto::StorageClass::STANDARD)),
             "Checksum" => output.checksum = checksum(object),
             "ObjectParts" => {
-                let (after, most) = (input.part_number_marker.unwrap_or(0), listing::most(input.max_parts)?);
+                let after = input.part_number_marker.unwrap_or(0);
+                let most = listing::most(input.max_parts)?;
                 output.object_parts = parts(object, after.max(0), most.try_into().unwrap_or(PAGE));
             }
             _ => return Err(Fault::s3(S3ErrorCode::InvalidArgument, "an object has no such attribute")),
@@ -43,7 +44,8 @@ fn checksum(object: &Object) -> Option<dto::Checksum> {
 }
 
 fn parts(object: &Object, after: i32, most: i32) -> Option<dto::GetObjectAttributesParts> {
-    let (sizes, count): (_, i32) = (object.note(PARTS)?, part_count(object)?.parse().ok()?);
+    let sizes = object.note(PARTS)?;
+    let count: i32 = part_count(object)?.parse().ok()?;
     let last = count.min(after.saturating_add(most));
     let part = |before: i32| {
         let range = part_range(sizes, u64::try_from(before).ok()? + 1)?;

@@ -130,7 +130,8 @@ impl Bucket {
     ) -> Outcome<Object> {
         let (old_place, old) = self.find(Files::Changing(change), key).await?.unzip();
         fits(old.as_ref())?;
-        let (own, is_folder) = (self.at(key), key.ends_with('/'));
+        let own = self.at(key);
+        let is_folder = key.ends_with('/');
         // A key that only adds can neither move an object nor mark a folder that is there.
         let stays_aside = self.caller.needs(Rights::ReadWrite).is_err()
             && old_place.as_ref() != Some(&own)

@@ -37,7 +37,8 @@ impl Cutter {
 
     /// Takes the next bytes, and returns what is passed on for them.
     fn feed(&mut self, piece: Bytes) -> Outcome<Bytes> {
-        let (mut rest, mut cut) = (&piece[..], Vec::new());
+        let mut rest = &piece[..];
+        let mut cut = Vec::new();
         while let Some(&byte) = rest.first() {
             let mut taken = 1;
             match &mut self.place {

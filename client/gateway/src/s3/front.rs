@@ -30,8 +30,8 @@ const UNSUPPORTED: [(&str, &str); 6] = [
 const KNOWN: [&str; 4] = ["acl", "tagging", "uploadId", "versionId"];
 
 pub(super) fn check(head: &Parts) -> Outcome {
-    let (headers, query) =
-        (&head.headers, Vec::from_iter(form_urlencoded::parse(head.uri.query().unwrap_or_default().as_bytes())));
+    let headers = &head.headers;
+    let query = Vec::from_iter(form_urlencoded::parse(head.uri.query().unwrap_or_default().as_bytes()));
     let values = |name: &str| Vec::from_iter(query.iter().filter(|pair| pair.0 == name).map(|pair| &*pair.1));
     let is_form =
         |value: &header::HeaderValue| value.as_bytes().to_ascii_lowercase().starts_with(b"multipart/form-data");

@@ -48,7 +48,8 @@ impl Query {
         count: Option<i32>,
         encoding: Option<&EncodingType>,
     ) -> Outcome<Self> {
-        let (prefix, delimiter) = (prefix.unwrap_or_default(), delimiter.filter(|it| !it.is_empty()));
+        let prefix = prefix.unwrap_or_default();
+        let delimiter = delimiter.filter(|it| !it.is_empty());
         Ok(Self { prefix, delimiter, most: most(count)?, is_encoded: encoding.is_some() })
     }
 
@@ -81,7 +82,8 @@ impl Query {
             first: None,
             is_over: false,
         });
-        let (mut page, mut last) = (Page::default(), marker.filter(|it| !it.is_empty()).map(String::from));
+        let mut page = Page::default();
+        let mut last = marker.filter(|it| !it.is_empty()).map(String::from);
         for count in (0..=self.most).filter(|_| self.most > 0) {
             let from = last.as_ref().map(|last| self.after(last)).unwrap_or_default();
             for row in &mut rows {

@@ -50,7 +50,8 @@ pub(super) struct Upload<'a> {
 
 /// Begins an upload, and returns its id and its notes.
 pub(super) async fn begin(bucket: &Bucket, key: &str, headers: &HeaderMap) -> Outcome<(String, Notes)> {
-    let (caller, mut notes) = (&bucket.caller, object::metadata(headers)?);
+    let caller = &bucket.caller;
+    let mut notes = object::metadata(headers)?;
     notes.extend([(KEY.into(), key.into()), (OWNER.into(), caller.key.id.clone())]);
     if let Some(algorithm) = text(headers, ALGORITHM) {
         let name = sums::header_of(algorithm)?;
@@ -118,7 +119,8 @@ impl Upload<'_> {
 
     /// The first parts after a number.
     pub(super) async fn parts(&self, after: i32, most: usize) -> Outcome<Vec<(i32, Object)>> {
-        let (view, mut parts) = (self.bucket.view().await?, Vec::new());
+        let view = self.bucket.view().await?;
+        let mut parts = Vec::new();
         self.notes(Files::Seen(&view)).await?;
         let mut scan = view.scan(self.at(""));
         while parts.len() < most
@@ -150,7 +152,8 @@ impl Upload<'_> {
         let is_full = text(headers, TYPE).or(notes.get(TYPE).map(String::as_str)).is_none_or(|kind| kind == FULL);
         let chosen = notes.remove(ALGORITHM).map(|name| sums::header_of(&name)).transpose()?;
         for name in sums::named(headers).into_iter().chain(chosen) {
-            let (sum, given) = (sums::joined(&parts, &name, is_full)?, text(headers, &name));
+            let sum = sums::joined(&parts, &name, is_full)?;
+            let given = text(headers, &name);
             if given.is_some_and(|given| given != sum && Some(given) != sum.split('-').next()) {
                 return Err(sums::mismatch(&name));
             }
@@ -216,7 +219,8 @@ pub(super) async fn list(
     query: &Query,
     after: (&str, Option<&str>),
 ) -> Outcome<BTreeMap<(String, Option<String>), Entry>> {
-    let (view, mut found) = (bucket.view().await?, BTreeMap::new());
+    let view = bucket.view().await?;
+    let mut found = BTreeMap::new();
     let mut listing = view.list(bucket.uploads())?;
     while let Some(child) = Box::pin(listing.next()).await? {
         let Some(entry) = child.entry else { continue };
@@ -246,7 +250,8 @@ pub(crate) async fn clear_abandoned(store: &Store) -> Infallible {
 }
 
 async fn clear(store: &Store) -> Outcome {
-    let (view, oldest_ns) = (store.objects.view().await?, store.now_ns() - ABANDONED.as_nanos() as i64);
+    let view = store.objects.view().await?;
+    let oldest_ns = store.now_ns() - ABANDONED.as_nanos() as i64;
     let is_abandoned = |entry: &Entry| entry.kind == Kind::Dir && entry.mtime_ns < oldest_ns;
     let mut scan = view.scan(format!("{RESERVED}/").into());
     while let Some((key, entry)) = Box::pin(scan.next()).await? {

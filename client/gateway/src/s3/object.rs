@@ -108,10 +108,12 @@ pub(super) fn part_count(object: &Object) -> Option<&str> {
 
 /// The bytes of the part with this number, by the note [`PARTS`].
 pub(super) fn part_range(parts: &str, number: u64) -> Option<Range<u64>> {
-    let (mut start, mut before) = (0u64, number.checked_sub(1)?);
+    let mut start = 0u64;
+    let mut before = number.checked_sub(1)?;
     for run in parts.split(' ') {
         let (size, count) = run.split_once('x')?;
-        let (size, count): (u64, u64) = (size.parse().ok()?, count.parse().ok()?);
+        let size: u64 = size.parse().ok()?;
+        let count: u64 = count.parse().ok()?;
         start = start.checked_add(size.checked_mul(count.min(before))?)?;
         match before.checked_sub(count) {
             Some(rest) => before = rest,
@@ -138,7 +140,8 @@ pub(super) async fn open(
 ) -> S3Result<Opened> {
     let view = bucket.caller.objects().view().await.map_err(Fault::from)?;
     let object = bucket.get(Files::Seen(&view), key).await?;
-    let (size, mut notes) = (object.entry.size, object.notes.clone());
+    let size = object.entry.size;
+    let mut notes = object.notes.clone();
     let time = httpdate::fmt_http_date(modified(&object.entry));
     notes.retain(|name, _| is_metadata(name) || name == ETAG || name.starts_with(CHECKSUM));
     notes.insert("last-modified".into(), time.clone());

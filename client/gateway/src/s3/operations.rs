@@ -57,9 +57,11 @@ pub(super) struct Operations;
 #[async_trait]
 impl S3 for Operations {
     async fn list_buckets(&self, request: S3Request<dto::ListBucketsInput>) -> Answer<dto::ListBucketsOutput> {
-        let (caller, input) = (caller(&request)?, request.input);
+        let caller = caller(&request)?;
+        let input = request.input;
         let view = caller.objects().view().await.map_err(Fault::from)?;
-        let (mut listing, mut found) = (view.list(&caller.key.folder).map_err(Fault::from)?, BTreeMap::new());
+        let mut listing = view.list(&caller.key.folder).map_err(Fault::from)?;
+        let mut found = BTreeMap::new();
         let most = input.max_buckets.unwrap_or(BUCKETS).clamp(1, BUCKETS) as usize;
         while let Some(child) = Box::pin(listing.next()).await.map_err(Fault::from)? {
             let name = String::from_utf8_lossy(path::name(&child.key)).into_owned();
@@ -87,7 +89,8 @@ impl S3 for Operations {
     }
 
     async fn create_bucket(&self, request: S3Request<dto::CreateBucketInput>) -> Answer<dto::CreateBucketOutput> {
-        let (bucket, input) = (bucket(&request, &request.input.bucket)?, request.input);
+        let bucket = bucket(&request, &request.input.bucket)?;
+        let input = request.input;
         if input.bucket.contains(".-") || input.bucket.contains("-.") {
             return Err(Fault::s3(S3ErrorCode::InvalidBucketName, "a dot cannot stand beside a hyphen").into());
         }
@@ -135,13 +138,15 @@ impl S3 for Operations {
     }
 
     async fn get_object_acl(&self, request: S3Request<dto::GetObjectAclInput>) -> Answer<dto::GetObjectAclOutput> {
-        let (bucket, input) = (bucket(&request, &request.input.bucket)?, request.input);
+        let bucket = bucket(&request, &request.input.bucket)?;
+        let input = request.input;
         bucket.get(Files::Seen(&bucket.view().await?), &input.key).await?;
         answer(dto::GetObjectAclOutput { grants: grants(), owner: owner(), ..Default::default() })
     }
 
     async fn put_object_acl(&self, request: S3Request<dto::PutObjectAclInput>) -> Answer<dto::PutObjectAclOutput> {
-        let (bucket, input) = (bucket(&request, &request.input.bucket)?, request.input);
+        let bucket = bucket(&request, &request.input.bucket)?;
+        let input = request.input;
         bucket.get(Files::Seen(&bucket.view().await?), &input.key).await?;
         let mut grants = input.access_control_policy.and_then(|it| it.grants).into_iter().flatten();
         match grants.all(|grant| grant.grantee.is_some_and(|it| it.id.as_deref() == Some(OWNER))) {
@@ -151,7 +156,8 @@ impl S3 for Operations {
     }
 
     async fn list_objects(&self, request: S3Request<dto::ListObjectsInput>) -> Answer<dto::ListObjectsOutput> {
-        let (bucket, input) = (bucket(&request, &request.input.bucket)?, request.input);
+        let bucket = bucket(&request, &request.input.bucket)?;
+        let input = request.input;
         let query = Query::new(input.prefix, input.delimiter, input.max_keys, input.encoding_type.as_ref())?;
         let page = query.page(&bucket, input.marker.as_deref()).await?;
         answer(dto::ListObjectsOutput {
@@ -170,7 +176,8 @@ impl S3 for Operations {
     }
 
     async fn list_objects_v2(&self, request: S3Request<dto::ListObjectsV2Input>) -> Answer<dto::ListObjectsV2Output> {
-        let (bucket, input) = (bucket(&request, &request.input.bucket)?, request.input);
+        let bucket = bucket(&request, &request.input.bucket)?;
+        let input = request.input;
         let query = Query::new(input.prefix, input.delimiter, input.max_keys, input.encoding_type.as_ref())?;
         let token = input.continuation_token.as_deref().filter(|token| !token.is_empty());
         let last =
@@ -197,7 +204,8 @@ impl S3 for Operations {
         &self,
         request: S3Request<dto::ListObjectVersionsInput>,
     ) -> Answer<dto::ListObjectVersionsOutput> {
-        let (bucket, input) = (bucket(&request, &request.input.bucket)?, request.input);
+        let bucket = bucket(&request, &request.input.bucket)?;
+        let input = request.input;
         let query = Query::new(input.prefix, input.delimiter, input.max_keys, input.encoding_type.as_ref())?;
         let page = query.page(&bucket, input.key_marker.as_deref()).await?;
         let version = |(key, object): (_, Object)| dto::ObjectVersion {
@@ -227,13 +235,15 @@ impl S3 for Operations {
     }
 
     async fn head_object(&self, request: S3Request<dto::HeadObjectInput>) -> Answer<dto::HeadObjectOutput> {
-        let (bucket, input) = (bucket(&request, &request.input.bucket)?, request.input);
+        let bucket = bucket(&request, &request.input.bucket)?;
+        let input = request.input;
         let opened = object::open(&bucket, &input.key, input.part_number, &request.uri, &request.headers).await?;
         Ok(S3Response::with_headers(Default::default(), opened.headers))
     }
 
     async fn get_object(&self, request: S3Request<dto::GetObjectInput>) -> Answer<dto::GetObjectOutput> {
-        let (bucket, input) = (bucket(&request, &request.input.bucket)?, request.input);
+        let bucket = bucket(&request, &request.input.bucket)?;
+        let input = request.input;
         let opened = object::open(&bucket, &input.key, input.part_number, &request.uri, &request.headers).await?;
         let body = primed(bucket.caller.store.read(&opened.view, opened.object.entry, opened.range), 1).await?;
         let body = Some(s3s::Body::http_body_unsync(body).into());
@@ -244,14 +254,17 @@ impl S3 for Operations {
         &self,
         request: S3Request<dto::GetObjectAttributesInput>,
     ) -> Answer<dto::GetObjectAttributesOutput> {
-        let (bucket, input) = (bucket(&request, &request.input.bucket)?, request.input);
+        let bucket = bucket(&request, &request.input.bucket)?;
+        let input = request.input;
         let object = bucket.get(Files::Seen(&bucket.view().await?), &input.key).await?;
         answer(attributes::of(&object, &input)?)
     }
 
     async fn put_object(&self, request: S3Request<dto::PutObjectInput>) -> Answer<dto::PutObjectOutput> {
-        let (bucket, input) = (bucket(&request, &request.input.bucket)?, request.input);
-        let (headers, mut notes) = (&request.headers, object::metadata(&request.headers)?);
+        let bucket = bucket(&request, &request.input.bucket)?;
+        let input = request.input;
+        let headers = &request.headers;
+        let mut notes = object::metadata(&request.headers)?;
         if input.content_length.is_none_or(|length| length > SMALL) {
             let old = bucket.find(Files::Seen(&bucket.view().await?), &input.key).await?;
             object::may_replace(headers, old.as_ref().map(|(_, old)| old))?;
@@ -276,8 +289,10 @@ impl S3 for Operations {
     }
 
     async fn copy_object(&self, request: S3Request<dto::CopyObjectInput>) -> Answer<dto::CopyObjectOutput> {
-        let (bucket, input) = (bucket(&request, &request.input.bucket)?, request.input);
-        let (headers, (from, key)) = (&request.headers, source(&bucket, &input.copy_source)?);
+        let bucket = bucket(&request, &request.input.bucket)?;
+        let input = request.input;
+        let headers = &request.headers;
+        let (from, key) = source(&bucket, &input.copy_source)?;
         let [new_metadata, new_tags] =
             ["metadata", "tagging"].map(|what| text(headers, &format!("x-amz-{what}-directive")) == Some("REPLACE"));
         if (&from.folder, key) == (&bucket.folder, &input.key) {
@@ -302,7 +317,8 @@ impl S3 for Operations {
     }
 
     async fn delete_object(&self, request: S3Request<dto::DeleteObjectInput>) -> Answer<dto::DeleteObjectOutput> {
-        let (bucket, input) = (bucket(&request, &request.input.bucket)?, request.input);
+        let bucket = bucket(&request, &request.input.bucket)?;
+        let input = request.input;
         let mut change = bucket.caller.change().await?;
         let deleted =
             bucket.delete(&mut change, &input.key, |old| object::may_replace(&request.headers, Some(old))).await;
@@ -311,11 +327,14 @@ impl S3 for Operations {
     }
 
     async fn delete_objects(&self, request: S3Request<dto::DeleteObjectsInput>) -> Answer<dto::DeleteObjectsOutput> {
-        let (bucket, input) = (bucket(&request, &request.input.bucket)?, request.input);
+        let bucket = bucket(&request, &request.input.bucket)?;
+        let input = request.input;
         if input.delete.objects.len() > PAGE as usize {
             return Err(Fault::s3(S3ErrorCode::MalformedXML, "name at most 1,000 keys").into());
         }
-        let (mut change, mut deleted, mut errors) = (bucket.caller.change().await?, Vec::new(), Vec::new());
+        let mut change = bucket.caller.change().await?;
+        let mut deleted = Vec::new();
+        let mut errors = Vec::new();
         let done = async {
             for dto::ObjectIdentifier { key, version_id, e_tag, size, last_modified_time: time } in input.delete.objects
             {
@@ -355,7 +374,8 @@ impl S3 for Operations {
         &self,
         request: S3Request<dto::GetObjectTaggingInput>,
     ) -> Answer<dto::GetObjectTaggingOutput> {
-        let (bucket, input) = (bucket(&request, &request.input.bucket)?, request.input);
+        let bucket = bucket(&request, &request.input.bucket)?;
+        let input = request.input;
         let object = bucket.get(Files::Seen(&bucket.view().await?), &input.key).await?;
         let tags = object::tags_of(object.note(TAGS).unwrap_or_default())?.into_iter();
         let tag_set = tags.map(|(key, value)| dto::Tag { key: Some(key), value: Some(value) }).collect();
@@ -366,7 +386,8 @@ impl S3 for Operations {
         &self,
         request: S3Request<dto::PutObjectTaggingInput>,
     ) -> Answer<dto::PutObjectTaggingOutput> {
-        let (bucket, input) = (bucket(&request, &request.input.bucket)?, request.input);
+        let bucket = bucket(&request, &request.input.bucket)?;
+        let input = request.input;
         let tags =
             input.tagging.tag_set.into_iter().map(|tag| (tag.key.unwrap_or_default(), tag.value.unwrap_or_default()));
         let tags = form_urlencoded::Serializer::new(String::new()).extend_pairs(tags).finish();
@@ -378,7 +399,8 @@ impl S3 for Operations {
         &self,
         request: S3Request<dto::DeleteObjectTaggingInput>,
     ) -> Answer<dto::DeleteObjectTaggingOutput> {
-        let (bucket, input) = (bucket(&request, &request.input.bucket)?, request.input);
+        let bucket = bucket(&request, &request.input.bucket)?;
+        let input = request.input;
         retag(&bucket, &input.key, String::new()).await?;
         empty()
     }
@@ -387,7 +409,8 @@ impl S3 for Operations {
         &self,
         request: S3Request<dto::CreateMultipartUploadInput>,
     ) -> Answer<dto::CreateMultipartUploadOutput> {
-        let (bucket, input) = (bucket(&request, &request.input.bucket)?, request.input);
+        let bucket = bucket(&request, &request.input.bucket)?;
+        let input = request.input;
         let (id, notes) = multipart::begin(&bucket, &input.key, &request.headers).await?;
         let output = dto::CreateMultipartUploadOutput {
             bucket: Some(input.bucket),
@@ -399,9 +422,11 @@ impl S3 for Operations {
     }
 
     async fn upload_part(&self, request: S3Request<dto::UploadPartInput>) -> Answer<dto::UploadPartOutput> {
-        let (bucket, input) = (bucket(&request, &request.input.bucket)?, request.input);
+        let bucket = bucket(&request, &request.input.bucket)?;
+        let input = request.input;
         let upload = Upload { bucket: &bucket, key: &input.key, id: &input.upload_id };
-        let (name, wanted) = (part_name(input.part_number)?, upload.checksum(&bucket.view().await?).await?);
+        let name = part_name(input.part_number)?;
+        let wanted = upload.checksum(&bucket.view().await?).await?;
         let (file, sums) = sums::receive(
             &bucket.caller,
             &name,
@@ -424,10 +449,12 @@ impl S3 for Operations {
         &self,
         request: S3Request<dto::UploadPartCopyInput>,
     ) -> Answer<dto::UploadPartCopyOutput> {
-        let (bucket, input) = (bucket(&request, &request.input.bucket)?, request.input);
+        let bucket = bucket(&request, &request.input.bucket)?;
+        let input = request.input;
         let upload = Upload { bucket: &bucket, key: &input.key, id: &input.upload_id };
-        let (caller, name, (from, key)) =
-            (&bucket.caller, part_name(input.part_number)?, source(&bucket, &input.copy_source)?);
+        let caller = &bucket.caller;
+        let name = part_name(input.part_number)?;
+        let (from, key) = source(&bucket, &input.copy_source)?;
         caller.needs(Rights::AppendOnly)?;
         let view = bucket.view().await?;
         let mut sums = Sums::new(upload.checksum(&view).await?)?;
@@ -447,7 +474,8 @@ impl S3 for Operations {
         while let Some(piece) = pieces.try_next().await? {
             sums.update(&piece);
         }
-        let (notes, mut change) = (sums.finish(), caller.change().await?);
+        let notes = sums.finish();
+        let mut change = caller.change().await?;
         let added = async {
             let now = from.get(Files::Changing(&change), key).await?.entry;
             if !caller.objects().session().same_content(&now, &seen) {
@@ -466,13 +494,15 @@ impl S3 for Operations {
         &self,
         request: S3Request<dto::CompleteMultipartUploadInput>,
     ) -> Answer<dto::CompleteMultipartUploadOutput> {
-        let (bucket, input) = (bucket(&request, &request.input.bucket)?, request.input);
+        let bucket = bucket(&request, &request.input.bucket)?;
+        let input = request.input;
         let upload = Upload { bucket: &bucket, key: &input.key, id: &input.upload_id };
         let parts = input.multipart_upload.and_then(|it| it.parts).unwrap_or_default();
         let mut change = bucket.caller.change().await?;
         let completed = upload.complete(&mut change, &parts, &request.headers).await;
         let object = change.end(completed).await?;
-        let (location, kind) = (request.uri.path().to_owned(), object.note(sums::TYPE).map(|it| it.to_owned().into()));
+        let location = request.uri.path().to_owned();
+        let kind = object.note(sums::TYPE).map(|it| it.to_owned().into());
         answer(with_sums!(
             object,
             CompleteMultipartUploadOutput {
@@ -488,7 +518,8 @@ impl S3 for Operations {
         &self,
         request: S3Request<dto::AbortMultipartUploadInput>,
     ) -> Answer<dto::AbortMultipartUploadOutput> {
-        let (bucket, input) = (bucket(&request, &request.input.bucket)?, request.input);
+        let bucket = bucket(&request, &request.input.bucket)?;
+        let input = request.input;
         let upload = Upload { bucket: &bucket, key: &input.key, id: &input.upload_id };
         let mut change = bucket.caller.change().await?;
         let aborted = upload.abort(&mut change).await;
@@ -497,7 +528,8 @@ impl S3 for Operations {
     }
 
     async fn list_parts(&self, request: S3Request<dto::ListPartsInput>) -> Answer<dto::ListPartsOutput> {
-        let (bucket, input) = (bucket(&request, &request.input.bucket)?, request.input);
+        let bucket = bucket(&request, &request.input.bucket)?;
+        let input = request.input;
         let upload = Upload { bucket: &bucket, key: &input.key, id: &input.upload_id };
         let most = listing::most(input.max_parts)?;
         let mut parts = upload.parts(input.part_number_marker.unwrap_or(0), most + 1).await?;
@@ -523,7 +555,8 @@ impl S3 for Operations {
         &self,
         request: S3Request<dto::ListMultipartUploadsInput>,
     ) -> Answer<dto::ListMultipartUploadsOutput> {
-        let (bucket, input) = (bucket(&request, &request.input.bucket)?, request.input);
+        let bucket = bucket(&request, &request.input.bucket)?;
+        let input = request.input;
         let query = Query::new(input.prefix, input.delimiter, input.max_uploads, input.encoding_type.as_ref())?;
         let after = (
             input.key_marker.as_deref().unwrap_or_default(),
@@ -532,9 +565,11 @@ impl S3 for Operations {
         let mut found = multipart::list(&bucket, &query, after).await?;
         let has_more = found.len() > query.most && found.pop_last().is_some();
         let (next_key, next_id) = found.keys().next_back().filter(|_| has_more).cloned().unzip();
-        let (mut uploads, mut prefixes) = (Vec::new(), Vec::new());
+        let mut uploads = Vec::new();
+        let mut prefixes = Vec::new();
         for ((key, upload_id), entry) in found {
-            let (key, initiated) = (query.shown(&key), Some(modified(&entry).into()));
+            let key = query.shown(&key);
+            let initiated = Some(modified(&entry).into());
             match upload_id {
                 Some(_) => uploads.push(dto::MultipartUpload {
                     key,
@@ -585,7 +620,8 @@ fn owner() -> Option<dto::Owner> {
 }
 
 fn grants() -> Option<Vec<dto::Grant>> {
-    let (dto::Owner { id, display_name }, type_) = (owner()?, dto::Type::from_static(dto::Type::CANONICAL_USER));
+    let dto::Owner { id, display_name } = owner()?;
+    let type_ = dto::Type::from_static(dto::Type::CANONICAL_USER);
     let grantee = Some(dto::Grantee { id, display_name, type_, email_address: None, uri: None });
     Some(vec![dto::Grant { grantee, permission: Some(dto::Permission::from_static(dto::Permission::FULL_CONTROL)) }])
 }
@@ -619,7 +655,8 @@ async fn copied(from: &Bucket, files: Files<'_>, key: &str, headers: &HeaderMap)
 }
 
 async fn retag(bucket: &Bucket, key: &str, tags: String) -> Outcome {
-    let (caller, has_tags) = (&bucket.caller, !object::tags_of(&tags)?.is_empty());
+    let caller = &bucket.caller;
+    let has_tags = !object::tags_of(&tags)?.is_empty();
     caller.needs(Rights::ReadWrite)?;
     let mut change = caller.change().await?;
     let tagged = async {

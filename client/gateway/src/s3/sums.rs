@@ -145,8 +145,8 @@ pub(super) async fn receive(
     };
     let md5 = headers.get("content-md5").map(|it| BASE64.decode_to_vec(it).ok().filter(|sum| sum.len() == 16));
     let md5 = md5.map(|sum| sum.ok_or_else(|| Fault::s3(S3ErrorCode::InvalidDigest, "that is no MD5"))).transpose()?;
-    let (mut file, mut sums) =
-        (caller.upload(key.as_bytes(), length).await?, Sums::new(named(headers).into_iter().chain(wanted))?);
+    let mut file = caller.upload(key.as_bytes(), length).await?;
+    let mut sums = Sums::new(named(headers).into_iter().chain(wanted))?;
     let around = around.map(|it| s3s::Body::http_body_unsync(std::mem::take(&mut *it.0.lock())).into());
     // s3s has not seen these bytes, so their signed hash is ours to check.
     let signed = text(headers, PAYLOAD).filter(|_| around.is_some()).and_then(unhex);
@@ -160,7 +160,8 @@ pub(super) async fn receive(
         hash.iter_mut().for_each(|hash| hash.update(&piece));
         file.write(&piece).await?;
     }
-    let (sums, trailers) = (sums.finish(), trailers.and_then(|it| it.take()).unwrap_or_default());
+    let sums = sums.finish();
+    let trailers = trailers.and_then(|it| it.take()).unwrap_or_default();
     let is_wrong = |name: &String| text(headers, name).or(text(&trailers, name)) != sums.get(name).map(String::as_str);
     match named(headers).into_iter().find(is_wrong) {
         _ if length.is_some() && left > 0 => Err(broken("it is too short")),

@@ -117,7 +117,8 @@ impl Authority {
     pub(super) fn issue(&self) -> Result<Issued, SetupError> {
         let [key, chain, own_key] =
             ["gateway.key", "gateway-shown.crt", "gateway-authority.key"].map(|name| self.folder.join(name));
-        let (trusted, mut names) = (self.trusted(), self.wanted.clone());
+        let trusted = self.trusted();
+        let mut names = self.wanted.clone();
         let own = Kept::read(&own_key, &trusted)?;
         if let Some(old) = Kept::read(&key, &trusted)? {
             // One with a date is worth nothing without its authority, and one without is older than any authority.

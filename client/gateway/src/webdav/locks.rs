@@ -68,7 +68,8 @@ impl Locks {
     pub(super) fn new(table: &Arc<Table>, key: &Key) -> Outcome<Self> {
         let mut token = random(16).map_err(Fault::later)?;
         [20, 16, 12, 8].into_iter().for_each(|at| token.insert(at, '-'));
-        let (token, removed) = (format!("opaquelocktoken:{token}"), Mutex::new(Some(Vec::new())));
+        let token = format!("opaquelocktoken:{token}");
+        let removed = Mutex::new(Some(Vec::new()));
         Ok(Self(Arc::new(Inner { table: table.clone(), folder: key.folder.clone(), token, removed })))
     }
 
@@ -80,7 +81,8 @@ impl Locks {
     fn at(&self, path: &DavPath) -> (MutexGuard<'_, Vec<Held>>, Vec<u8>) {
         let mut place = [b"/", self.0.folder.as_bytes(), path.as_bytes().get(1..).unwrap_or_default()].concat();
         place.extend((!place.ends_with(b"/")).then_some(b'/'));
-        let (mut table, now) = (self.0.table.lock(), Instant::now());
+        let mut table = self.0.table.lock();
+        let now = Instant::now();
         table.retain(|held| held.until > now);
         (table, place)
     }
@@ -102,7 +104,9 @@ impl DavLockSystem for Locks {
         if let Some(held) = rival.or_else(last) {
             return Box::pin(ready(Err(held.lock.clone())));
         }
-        let (token, path, principal) = (self.0.token.clone(), Box::new(path.clone()), principal.map(String::from));
+        let token = self.0.token.clone();
+        let path = Box::new(path.clone());
+        let principal = principal.map(String::from);
         let lock = DavLock {
             token,
             path,

@@ -49,7 +49,8 @@ impl Plan {
         {
             return Err(Fault::unmet());
         }
-        let (objects, mut written) = (caller.objects(), None);
+        let objects = caller.objects();
+        let mut written = None;
         let dated = |entry: Entry| Entry { mtime_ns: self.mtime_ns.unwrap_or(entry.mtime_ns), ..entry };
         for step in self.steps {
             match step {

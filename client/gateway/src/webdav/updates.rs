@@ -31,7 +31,8 @@ impl Mark {
 
 impl Updates {
     pub(super) fn begin(&self, id: &str, file: &Bytes) -> Update<'_> {
-        let (name, mut marks) = ((id.to_owned(), file.clone()), self.0.lock());
+        let name = (id.to_owned(), file.clone());
+        let mut marks = self.0.lock();
         let has_room = marks.len() < MEMORY.1;
         marks.retain(|_, mark| mark.running > 0 || (has_room && mark.holds()));
         marks.entry(name.clone()).or_default().running += 1;

@@ -195,12 +195,14 @@ impl View {
             _ => {}
         }
         let Some((files, inner)) = self.locate(folder) else { return Ok(None) };
-        let (mut listing, mut page) = (files.list(&inner)?, Vec::new());
+        let mut listing = files.list(&inner)?;
+        let mut page = Vec::new();
         last.iter().for_each(|last| listing.resume_after(last));
         while page.len() < PAGE
             && let Some(child) = listing.next().await?
         {
-            let (entry, key) = (child.entry.unwrap_or_else(Entry::dir), last.insert(child.key));
+            let entry = child.entry.unwrap_or_else(Entry::dir);
+            let key = last.insert(child.key);
             let is_shown = matches!(entry.kind, Kind::File | Kind::Dir)
                 && !(inner.is_empty() && path::name(key) == RESERVED.as_bytes())
                 && !(folder.is_empty() && snapshots::holds(&self.0.caller, key));
@@ -218,7 +220,8 @@ fn note_name(property: &DavProp) -> String {
 impl DavFileSystem for View {
     fn open<'a>(&'a self, path: &'a DavPath, options: OpenOptions) -> FsFuture<'a, Box<dyn DavFile>> {
         Box::pin(async move {
-            let (view, old) = (self.clone(), self.entry(path).await);
+            let view = self.clone();
+            let old = self.entry(path).await;
             let work = match old {
                 old if !options.write => Work::Reading { entry: old?, at: 0, pieces: None, rest: Bytes::new() },
                 Ok(old) if old.kind == Kind::Dir || options.create_new => return Err(FsError::Exists),
@@ -318,7 +321,8 @@ impl DavFileSystem for View {
 
     fn get_prop<'a>(&'a self, path: &'a DavPath, property: DavProp) -> FsFuture<'a, Vec<u8>> {
         Box::pin(async move {
-            let (mut notes, name) = (self.0.caller.objects().notes(&self.entry(path).await?), note_name(&property));
+            let mut notes = self.0.caller.objects().notes(&self.entry(path).await?);
+            let name = note_name(&property);
             let xml = if name == checksums::PROPERTY { checksums::property(&notes) } else { notes.remove(&name) };
             xml.map(Vec::from).ok_or(FsError::NotFound)
         })

@@ -32,7 +32,8 @@ async fn may_spread(context: &Context<'_>, vault: &VaultFolder) -> bool {
 }
 
 pub(super) async fn look(context: &Context<'_>) -> anyhow::Result<()> {
-    let (vault, now_ms) = (context.folder()?, (context.environment.clock)());
+    let vault = context.folder()?;
+    let now_ms = (context.environment.clock)();
     let mut told = Told::read(&vault);
     // The targets of the last look hear of settings that cannot be read.
     if let Ok(settings) = Settings::read(&vault) {

@@ -111,8 +111,10 @@ pub(super) fn set(context: &Context<'_>, args: Set) -> anyhow::Result<()> {
             Usage("'potluck join --limit-upload' and the page set the speed. Nothing was changed".into()).into()
         );
     }
-    let (screen, vault) = (context.screen, context.folder()?);
-    let (old, mut new) = (settings(&vault)?, settings(&vault)?);
+    let screen = context.screen;
+    let vault = context.folder()?;
+    let old = settings(&vault)?;
+    let mut new = settings(&vault)?;
     (new.every, new.time) = (args.every.unwrap_or(old.every), args.time.unwrap_or(old.time));
     (new.hours, new.metered) = (args.hours.unwrap_or(old.hours), args.metered.unwrap_or(old.metered));
     if args.thin == Some(Thinning::On) {
@@ -147,7 +149,8 @@ pub(super) fn set(context: &Context<'_>, args: Set) -> anyhow::Result<()> {
         object["notify"] = json!(new.notify.channels());
         return Ok(screen.object(&object)?);
     }
-    let (mut table, Keep { days, weeks, months, years, .. }) = (Table::new(0, &[]), new.keep);
+    let mut table = Table::new(0, &[]);
+    let Keep { days, weeks, months, years, .. } = new.keep;
     table.fact("backs up", format!("every {}, counted from {:02}:{:02}", Span(new.every), new.time.0, new.time.1));
     table.fact("hours", new.hours.to_string());
     table.fact("metered line", if new.metered { "is used" } else { "is not used" });
@@ -171,12 +174,14 @@ pub(super) fn set(context: &Context<'_>, args: Set) -> anyhow::Result<()> {
 }
 
 pub(crate) async fn notify(context: &Context<'_>, args: Notify) -> anyhow::Result<ExitCode> {
-    let (screen, vault) = (context.screen, context.folder()?);
+    let screen = context.screen;
+    let vault = context.folder()?;
     let mut new = settings(&vault)?;
     new.notify = args.targets.over(new.notify).map_err(|why| Usage(format!("{why}. Nothing was changed")))?;
     new.notify.desktop = args.desktop.unwrap_or(new.notify.desktop);
     save(context, &vault, &new)?;
-    let (channels, mut code) = (new.notify.channels(), ExitCode::Success);
+    let channels = new.notify.channels();
+    let mut code = ExitCode::Success;
     if channels.is_empty() {
         screen.warn("no notice goes anywhere: nobody will hear if the backups stop");
     }

@@ -44,7 +44,8 @@ pub(crate) async fn drill(context: &Context<'_>, args: Drill) -> anyhow::Result<
     let (context, screen) = (&context.at(args.at), context.screen);
     let paper = args.sheet.map(|file| Paper::read(context, Some(&file))).transpose()?;
     let passphrase = if paper.is_none() { context.passphrase()? } else { None };
-    let (begun, by_sheet) = (Instant::now(), paper.is_some());
+    let begun = Instant::now();
+    let by_sheet = paper.is_some();
     let scratch = tempfile::Builder::new().prefix("potluck-drill-").tempdir().context("no temporary folder")?;
     let session = match paper {
         None => context.open_with(passphrase).await?,
@@ -66,8 +67,8 @@ pub(crate) async fn drill(context: &Context<'_>, args: Drill) -> anyhow::Result<
     if screen.json {
         screen.object(&json!(tally))?;
     }
-    let (snapshot, span) =
-        (&drill.snapshot.snapshot, |seconds| Duration::try_from_secs_f64(seconds).ok().map(human::span));
+    let snapshot = &drill.snapshot.snapshot;
+    let span = |seconds| Duration::try_from_secs_f64(seconds).ok().map(human::span);
     screen.remark(format!(
         "{} ({}) of the backup of {} came back{} in {}.\n{} of them could be compared with an unchanged original, and {}.",
         human::count(tally.files, "file"),

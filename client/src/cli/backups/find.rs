@@ -86,7 +86,8 @@ fn tell(context: &Context<'_>, found: &[Match]) -> anyhow::Result<()> {
     let mut table = Table::new(0, &[1, 3]);
     table.head(&["SNAPSHOT", "", "CHANGED", "SIZE", "PATH"]);
     for one in found {
-        let (Match { key, entry, .. }, snapshots) = (one, one.snapshots());
+        let Match { key, entry, .. } = one;
+        let snapshots = one.snapshots();
         let present = || one.at_ms.map_or("now".into(), dates::exact);
         let newest = snapshots.last().map_or_else(present, |id| short(id).into());
         let others = snapshots.len().saturating_sub(1);

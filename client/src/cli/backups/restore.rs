@@ -123,7 +123,8 @@ pub(crate) async fn restore(context: &Context<'_>, mut args: RestoreSnapshot) ->
     let reader = session.reader(&state.at(&kept.snapshot));
     let root = [OsString::new()];
     let paths = if args.paths.is_empty() && !args.flat { &root[..] } else { &args.paths };
-    let (mut found, mut above) = (Vec::new(), Bytes::new());
+    let mut found = Vec::new();
+    let mut above = Bytes::new();
     if paths.is_empty() {
         let top = top_of(&reader, &kept.snapshot.paths).await?;
         let top = top.ok_or(Usage("this backup is not of a single folder: give --flat a PATH".into()))?;
@@ -200,7 +201,8 @@ pub(crate) async fn restore(context: &Context<'_>, mut args: RestoreSnapshot) ->
             true => format!("would restore {files}{asides}, {}; nothing was written", human::size(stats.bytes)),
             false => {
                 let pace = human::pace(stats.bytes, begun.elapsed());
-                let (size, target) = (human::size(stats.bytes), human::path(&target));
+                let size = human::size(stats.bytes);
+                let target = human::path(&target);
                 let how = if is_shortened { "into" } else { "with their whole paths below" };
                 format!("restored {files}{asides}, {size} in {pace}, {how} {target}")
             }
@@ -262,7 +264,8 @@ async fn not_in(
     let lacking = format!("{} is not in the backup {}", human::path(path.as_ref()), short(&kept.id));
     for other in all.iter().rev().take(SEARCHED) {
         if find_of_machine(&session.reader(&state.at(&other.snapshot)), path).await.is_ok() {
-            let (id, date) = (short(&other.id), human::date(other.snapshot.time_ms));
+            let id = short(&other.id);
+            let date = human::date(other.snapshot.time_ms);
             return Missing(format!("{lacking}. The backup of {date} has it: give {id} as the snapshot")).into();
         }
     }

@@ -35,7 +35,8 @@ impl FilterFlags {
 /// Names the snapshots that a user may miss in the `picked` one.
 pub(crate) fn tell_of_others(screen: &Screen, all: &[ListedSnapshot], picked: &ListedSnapshot, asked: &[OsString]) {
     let shown = |ListedSnapshot { id, snapshot, .. }: &ListedSnapshot| {
-        let (paths, host) = (human::key(human::names(&snapshot.paths).as_bytes()), text::excerpt(&snapshot.host));
+        let paths = human::key(human::names(&snapshot.paths).as_bytes());
+        let host = text::excerpt(&snapshot.host);
         format!("{} ({paths} on {host}, {})", human::short(id), human::size(snapshot.size()))
     };
     let others: Vec<String> = others(all, picked, asked).into_iter().map(shown).collect();

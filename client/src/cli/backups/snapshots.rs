@@ -148,7 +148,8 @@ pub(crate) async fn diff(context: &Context<'_>, diff: Diff) -> anyhow::Result<Ex
     }
     let new = pick(context.screen, &session, if candidates.is_empty() { &all } else { &candidates }, &diff.new)?;
     let [old, new] = [old, new].map(|listed| session.reader(&state.at(&listed.snapshot)));
-    let (mut differences, screen) = (old.differences(&new), context.screen);
+    let mut differences = old.differences(&new);
+    let screen = context.screen;
     let mut unlisted = Unlisted::default();
     while !output::is_closed()
         && let Some(difference) = unlisted.difference(&mut differences).await?

@@ -38,7 +38,8 @@ pub(crate) struct Undelete {
 }
 
 pub(crate) async fn undelete(context: &Context<'_>, undelete: Undelete) -> anyhow::Result<ExitCode> {
-    let (session, screen) = (context.open().await?, context.screen);
+    let session = context.open().await?;
+    let screen = context.screen;
     if let Some(ms) = undelete.since {
         let revert = if undelete.revert { Revert::Always } else { Revert::AfterMassRewrite };
         return since(screen, session, ms, revert).await;
@@ -91,7 +92,8 @@ pub(crate) async fn end_undone_erasures(screen: &Screen, session: &Session) {
 }
 
 pub(crate) fn tell_undone(screen: &Screen, undone: &Undone) -> anyhow::Result<ExitCode> {
-    let (snapshots, files) = (human::count(undone.snapshots, "snapshot"), human::count(undone.files, "file"));
+    let snapshots = human::count(undone.snapshots, "snapshot");
+    let files = human::count(undone.files, "file");
     screen.remark(format!("Brought back: {snapshots} and {files}."))?;
     if undone.reverted > 0 {
         screen.remark(format!(

@@ -84,7 +84,8 @@ async fn show(context: &Context<'_>, args: DashboardOptions) -> anyhow::Result<E
         let example = configuration.as_ref().map(|file| format!(": copy the jobs from {}", file.display()));
         screen.warn(format!("that Prometheus does not scrape this cluster{}", example.unwrap_or_default()));
     }
-    let (source, alerts) = (prometheus.address(), prometheus.alerts());
+    let source = prometheus.address();
+    let alerts = prometheus.alerts();
     let dashboard = Dashboard::serve(prometheus, label.unwrap_or(ClusterLabel::of(cluster)), None).await?;
     if screen.json {
         screen.object(&json!({ "url": dashboard.url, "prometheus": source }))?;

@@ -96,7 +96,8 @@ pub(crate) async fn plan(context: &Context<'_>, plan: Plan) -> anyhow::Result<Ex
     let judged = |scheme: Scheme| (scheme, file_readability(scheme, nodes, uptime, stripes));
     // Echo the user's figures without the rounding used for probabilities.
     let asked = |part: f64| format!("{} %", (part * 1e8).round() / 1e6);
-    let (goal, online) = (asked(plan.goal), asked(uptime));
+    let goal = asked(plan.goal);
+    let online = asked(uptime);
     let file = human::size(plan.file.0);
     let counted = human::count(nodes as u64, "node");
     let offers = match plan.scheme {

@@ -10,7 +10,8 @@ use potluck_proto::id::NodeId;
 pub(super) fn warnings(reports: &Reports) -> Vec<String> {
     let mut warnings = Vec::new();
     for (node, Doubts { suspect, excluded }) in doubts(reports) {
-        let (node, consequence) = (reports.label(node), consequence(suspect, excluded));
+        let node = reports.label(node);
+        let consequence = consequence(suspect, excluded);
         warnings.push(format!("{node} did not prove shards that it says it holds, or is rarely up: {consequence}"));
     }
     for (node, status) in reports.replies() {

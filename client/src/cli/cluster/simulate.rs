@@ -137,7 +137,8 @@ impl Simulate {
         let (churn, nodes, time) = match &self.trace {
             Some(path) => {
                 let trace = read_trace(path)?;
-                let (nodes, time) = (trace.nodes(), Duration::from_secs(trace.len()));
+                let nodes = trace.nodes();
+                let time = Duration::from_secs(trace.len());
                 (Churn::Trace(trace), nodes, time)
             }
             None if self.desktops => {
@@ -146,7 +147,8 @@ impl Simulate {
                         Usage(format!("--desktops allows up to {DESKTOP_YEARS_LIMIT} nodes times years")).into()
                     );
                 }
-                let (nodes, time) = (self.nodes as usize, Duration::from_secs_f64(self.years * YEAR));
+                let nodes = self.nodes as usize;
+                let time = Duration::from_secs_f64(self.years * YEAR);
                 (Churn::Trace(Trace::of_desktops(nodes, time, lasts(self.monthly_loss), self.seed)), nodes, time)
             }
             None => {
@@ -277,7 +279,8 @@ fn facts(report: &Report, rare: Option<&Rare>, file: u64) -> Table {
     };
     facts.fact("durability", format!("{bounds}, as far as this sample shows"));
     if let Some([least, likeliest, greatest]) = rare.map(Rare::yearly_loss) {
-        let (from, to) = (odds(greatest), odds(least));
+        let from = odds(greatest);
+        let to = odds(least);
         let estimated = if greatest > 0.0 && greatest < Rare::NEGLIGIBLE {
             format!("fewer than 1 stripe of {} lost within a year", odds(Rare::NEGLIGIBLE))
         } else {

@@ -47,7 +47,8 @@ pub(in crate::cli) fn copy_below(folder: &Path) -> Option<PathBuf> {
 
 impl Folders {
     pub(in crate::cli) fn of(context: &Context<'_>) -> anyhow::Result<Self> {
-        let (mut copies, mut nodes) = (Vec::new(), Vec::new());
+        let mut copies = Vec::new();
+        let mut nodes = Vec::new();
         for path in &context.options.sources {
             let path = copies::real_path(path)?;
             match CopyFolder::open(&path) {
@@ -78,9 +79,11 @@ impl Folders {
     }
 
     async fn sources(&self, context: &Context<'_>, vault: VaultId) -> anyhow::Result<Sources> {
-        let (copies, paths) = (self.copies.clone(), self.nodes.clone());
+        let copies = self.copies.clone();
+        let paths = self.nodes.clone();
         let read = context.environment.executor.run(move || {
-            let (mut sources, mut warnings) = (Sources::new(vault), Vec::new());
+            let mut sources = Sources::new(vault);
+            let mut warnings = Vec::new();
             for copy in copies {
                 let name = human::path(copy.path());
                 let is_last = sources.add_copy(copy)?;
@@ -105,7 +108,8 @@ impl Folders {
         passphrase: Option<Zeroizing<String>>,
         with_cluster: bool,
     ) -> anyhow::Result<Session> {
-        let (env, passphrase) = (&context.environment, passphrase.as_ref().map(|text| text.as_str()));
+        let env = &context.environment;
+        let passphrase = passphrase.as_ref().map(|text| text.as_str());
         let Some(folder) = self.vault_here(context) else {
             let words = context.ask_words().map_err(|error| match context.options.words {
                 None if error.is::<potluck_engine::session::SessionError>() => {

@@ -144,7 +144,8 @@ impl Stored {
     pub(super) async fn compare(&self, session: &Session, state: &State, meter: &Meter) -> anyhow::Result<Compared> {
         let begun = Instant::now();
         let reader = session.reader(state);
-        let (mut scan, mut found) = (reader.scan(Bytes::new()), Vec::new());
+        let mut scan = reader.scan(Bytes::new());
+        let mut found = Vec::new();
         while let Some((key, entry)) = scan.next().await? {
             if entry.kind != Kind::Dir {
                 found.push((key, entry));
@@ -161,7 +162,8 @@ impl Stored {
     async fn compare_one(&self, reader: &Reader, key: Bytes, entry: Entry, meter: &Meter) -> anyhow::Result<u64> {
         let name = || human::name(&key);
         let (size, hash) = self.files.get(&key).with_context(|| format!("{} was never stored", name()))?;
-        let (mut hasher, mut bytes) = (Hasher::new(), 0);
+        let mut hasher = Hasher::new();
+        let mut bytes = 0;
         let mut stream = reader.open(entry).stream(0..u64::MAX);
         while let Some(part) = stream.next().await {
             let part = part.with_context(|| format!("{} cannot be read", name()))?;

@@ -252,7 +252,8 @@ impl Nodes {
     ///
     /// Holders hear late of rebuilt shards, so it also waits for them to know of the `spare` ones that are proven.
     pub(super) async fn verdict(&self, spare: usize) -> anyhow::Result<Verdict> {
-        let (begun, any) = (Instant::now(), self.running().next().context("no node runs")?);
+        let begun = Instant::now();
+        let any = self.running().next().context("no node runs")?;
         loop {
             let replies: Vec<_> = self.running().map(|node| (node.id(), node.core().status())).collect();
             let heard = replies.iter().map(|(node, status)| (*node, status));

@@ -60,8 +60,8 @@ impl<'a> Teller<'a> {
             _ => Style::new().cyan().bold(),
         };
         let time = format!("{:>5.1} s", self.begun.elapsed().as_secs_f64());
-        let (time, name) =
-            (self.screen.paint(time, Style::new().dimmed()), self.screen.paint(format!("{name:<NAME$}"), style));
+        let time = self.screen.paint(time, Style::new().dimmed());
+        let name = self.screen.paint(format!("{name:<NAME$}"), style);
         self.screen.remark(format!("{time}  {name} {text}"))
     }
 

@@ -185,7 +185,8 @@ pub(crate) async fn stat(context: &Context<'_>, stat: Stat) -> anyhow::Result<Ex
     for (turn, path) in stat.paths.iter().enumerate() {
         let (key, entry) = find(&reader, path).await?;
         let target = link_target(&reader, &entry).await?;
-        let (mut entries, mut bytes) = (0, 0);
+        let mut entries = 0;
+        let mut bytes = 0;
         if entry.kind == Kind::Dir {
             let mut scan = reader.scan(key.clone());
             while let Some((found, inner)) = unlisted.entry(&mut scan).await? {

@@ -49,7 +49,8 @@ pub(crate) fn report_displaced(displaced: &Displaced, verb: &str, screen: &Scree
 /// Warns about everything that was not restored, and returns the exit code.
 pub(crate) fn conclude(stats: &RestoreStats, screen: &Screen) -> ExitCode {
     for (kind, (count, first, error)) in &stats.metadata_errors.0 {
-        let (count, first) = (human::count(*count, "path"), human::path(first));
+        let count = human::count(*count, "path");
+        let first = human::path(first);
         screen.warn(format!(
             "{kind} could not be set for {count}; the contents are restored. The first is {first}: {error}"
         ));

@@ -83,7 +83,8 @@ pub(super) async fn flush(context: &Context<'_>, path: Option<&Path>, accept_los
 }
 
 pub(crate) async fn umount(context: &Context<'_>, args: Umount) -> anyhow::Result<ExitCode> {
-    let (mountpoint, path) = (Mountpoint::named(&args.mountpoint)?, human::path(&args.mountpoint));
+    let mountpoint = Mountpoint::named(&args.mountpoint)?;
+    let path = human::path(&args.mountpoint);
     let places = staged::at(context, &mountpoint).await?;
     match mountpoint.occupant().await {
         None if places.is_empty() => return Err(Missing(format!("no vault is mounted at {path}")).into()),

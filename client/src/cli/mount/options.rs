@@ -78,7 +78,9 @@ struct Listed {
 
 impl Listed {
     fn read(lists: &[String]) -> Result<Self, Usage> {
-        let (mut flags, mut read_only, mut no_exec) = (Vec::new(), false, false);
+        let mut flags = Vec::new();
+        let mut read_only = false;
+        let mut no_exec = false;
         for item in lists.iter().flat_map(|list| list.split(',')).map(str::trim).filter(|item| !item.is_empty()) {
             let wrong = |why: &str| Usage(format!("-o {}: {why}", excerpt(item)));
             let unknown = || wrong("there is no such option. 'potluck mount --help' lists them");

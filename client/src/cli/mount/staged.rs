@@ -75,7 +75,8 @@ pub(super) async fn status(context: &Context<'_>, path: Option<&Path>) -> anyhow
         Some(mountpoint) => at(context, mountpoint).await?,
         None => all(context)?,
     };
-    let (mut code, mut any) = (ExitCode::Success, false);
+    let mut code = ExitCode::Success;
+    let mut any = false;
     for (vault, place) in &places {
         match look(context.screen, place).await {
             Ok(report) if report.pid.is_none() && report.waiting.changes == 0 => continue,
@@ -104,7 +105,8 @@ fn show(
     staged: Option<(&VaultFolder, &Place)>,
     report: &Report,
 ) -> std::io::Result<()> {
-    let (screen, Report { pid, mounted, waiting, offline, .. }) = (context.screen, report);
+    let screen = context.screen;
+    let Report { pid, mounted, waiting, offline, .. } = report;
     let path = mounted.as_ref().map_or(path, Path::new);
     if screen.json {
         let mut object = json!(waiting);
@@ -235,7 +237,8 @@ impl Doomed {
     pub(crate) async fn take(screen: &Screen, session: &Session) -> anyhow::Result<Self> {
         let staged = Place::take_all(session).await?;
         for (place, staging) in &staged {
-            let (waiting, path) = (staging.waiting(), human::path(place.mountpoint()));
+            let waiting = staging.waiting();
+            let path = human::path(place.mountpoint());
             if waiting.changes > 0 {
                 screen.warn(format!("this also deletes {} made in {path} and never uploaded", amount(&waiting)));
             }

@@ -86,7 +86,8 @@ async fn newest(context: &Context<'_>, session: &Session, settings: &Settings, w
     let last = tokio::time::timeout(LOOKING_BACK, session.last_state()).await;
     let state = context.view_of(session, which, &[]).await?;
     if let Ok(Some(last)) = last {
-        let (before, after) = (session.reader(&last), session.reader(&state));
+        let before = session.reader(&last);
+        let after = session.reader(&state);
         let mut new = tokio::time::timeout(LOOKING_BACK, new_conflicts(&before, &after)).await.unwrap_or_default();
         new.retain(|conflict| !state.conflicts.contains(conflict));
         context.tell_conflicts(&new);

@@ -87,7 +87,8 @@ fn paths_on_top_are_those_of_the_backup_alone() {
 
 #[test]
 fn a_long_line_is_neither_repeated_nor_multiplied() {
-    let (long, many) = ("x".repeat(20_000), "1,".repeat(20_000));
+    let long = "x".repeat(20_000);
+    let many = "1,".repeat(20_000);
     for text in ["X", "[X]", "[prune]\nX = 1", "[prune]\nmax-unused = \"X\"", "[prune]\nX = [N]"] {
         let why = read(&text.replace('X', &long).replace('N', &many)).unwrap_err();
         assert!(why.starts_with("p: line ") && why.len() < 700, "{text}: {}", why.len());

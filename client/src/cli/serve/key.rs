@@ -101,7 +101,9 @@ pub(super) fn run(screen: &Screen, vault: &VaultFolder, command: KeyCommand) -> 
         }
         KeyCommand::List(_) if screen.json => keys.list()?.iter().try_for_each(|key| screen.object(&object(key)))?,
         KeyCommand::List(_) => {
-            let (all, mut table, columns) = (keys.list()?, Table::new(0, &[]), ["name", "id", "rights", "folder"]);
+            let all = keys.list()?;
+            let mut table = Table::new(0, &[]);
+            let columns = ["name", "id", "rights", "folder"];
             table.head(&columns);
             for key in all.iter().map(object) {
                 table.row(columns.map(|name| human::name(key[name].as_str().unwrap_or_default().as_bytes()).into()));

@@ -47,7 +47,8 @@ pub(crate) struct Invite {
 }
 
 pub(crate) fn invite(context: &Context<'_>, args: &Invite) -> anyhow::Result<ExitCode> {
-    let (screen, node) = (context.screen, OwnNode::find(host(context), args.data.clone())?);
+    let screen = context.screen;
+    let node = OwnNode::find(host(context), args.data.clone())?;
     let inviter = Inviter::of(&node)?;
     if args.list || args.cancel.is_some() {
         let lines = OpenInvite::lines(&inviter.open(args.cancel.clone())?, args.cancel.is_some(), screen.json);

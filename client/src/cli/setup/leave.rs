@@ -41,11 +41,13 @@ pub(crate) struct Leave {
 }
 
 pub(crate) async fn leave(context: &Context<'_>, args: Leave) -> anyhow::Result<ExitCode> {
-    let (screen, leave) = (context.screen, operations::leave::Leave::survey(host(context), args.data)?);
+    let screen = context.screen;
+    let leave = operations::leave::Leave::survey(host(context), args.data)?;
     if args.cancel {
         return cancelled(context, leave.cancel()?);
     }
-    let (checked, folder) = (leave.check(args.force)?, human::path(leave.node.data()));
+    let checked = leave.check(args.force)?;
+    let folder = human::path(leave.node.data());
     if args.end_vault {
         leave.may_end_vault()?;
     }

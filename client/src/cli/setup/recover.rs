@@ -98,10 +98,8 @@ impl Recover {
 pub(crate) async fn recover(context: &Context<'_>, args: Recover) -> anyhow::Result<ExitCode> {
     let mut copies = Vec::new();
     if !context.options.sources.is_empty() {
-        let (folders, question) = (
-            Folders::of(context)?,
-            "Is your club still there? Then your newest files and your settings come back too.",
-        );
+        let folders = Folders::of(context)?;
+        let question = "Is your club still there? Then your newest files and your settings come back too.";
         needs_terminal(args.yes)?;
         let has_club =
             context.options.words.is_none() && (args.yes || args.at.is_some() || prompt::yes(question, true)?);
@@ -176,7 +174,8 @@ async fn without_club(context: &Context<'_>, folders: &Folders, args: &Recover) 
 
 /// Shows the agent's progress until the files are back, or one of its runs has ended without them.
 pub(super) async fn watch(context: &Context<'_>, vault: &VaultFolder, began_ms: u64) -> anyhow::Result<ExitCode> {
-    let (screen, clock) = (context.screen, &context.environment.clock);
+    let screen = context.screen;
+    let clock = &context.environment.clock;
     let read = || Report::of(vault, clock())?.context("the agent no longer looks after this vault");
     let last_run = |report: &Report| {
         report.journal.runs.last().filter(|run| run.outcome != Outcome::Unfinished).map(|run| run.ended_ms)
@@ -242,10 +241,12 @@ fn sum_up(Context { screen, .. }: &Context<'_>, recovery: &Recovery, next: &str)
     if screen.json {
         screen.object(&recovery_object(recovery))?;
     }
-    let (files, host) = (human::count(tally.files, "file"), human::name(plan.host.as_bytes()));
+    let files = human::count(tally.files, "file");
+    let host = human::name(plan.host.as_bytes());
     screen.remark(format!("Back from {host}: {files}. {next}"))?;
     if tally.put_aside > 0 {
-        let (files, aside) = (human::count(tally.put_aside, "file"), human::path(&plan.places.aside));
+        let files = human::count(tally.put_aside, "file");
+        let aside = human::path(&plan.places.aside);
         screen.remark(format!("Put aside, so that nothing here is overwritten: {files}, in {aside}."))?;
     }
     plan.notes.iter().for_each(|note| screen.warn(note));

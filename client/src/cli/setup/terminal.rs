@@ -82,7 +82,9 @@ fn computer(
     if asks_which {
         eprintln!("\nThese computers have backups:");
         for (number, Listed { name, time_ms, bytes, folders, remark, .. }) in (1..).zip(computers) {
-            let (date, size, folders) = (human::date(*time_ms), human::size(*bytes), folders.join(", "));
+            let date = human::date(*time_ms);
+            let size = human::size(*bytes);
+            let folders = folders.join(", ");
             let remark = remark.map(|remark| format!(" ({remark})")).unwrap_or_default();
             eprintln!("  {number}  {name}{remark}: last on {date}, {size} in {}", human::within(&folders, 200));
         }
@@ -183,7 +185,8 @@ fn ask_for_cluster_key() -> anyhow::Result<Zeroizing<String>> {
 
 impl Terminal<'_> {
     fn recovery(&self, answer: &mut Answer, plan: &Plan) -> anyhow::Result<()> {
-        let (screen, is_short) = (self.context.screen, plan.bytes > plan.free);
+        let screen = self.context.screen;
+        let is_short = plan.bytes > plan.free;
         if self.yes {
             screen.remark(plan_text(plan))?
         } else {
@@ -353,7 +356,8 @@ impl Guide for Terminal<'_> {
     }
 
     fn hand_over_key(&self, node: &OwnNode<'_>) -> anyhow::Result<Option<Zeroizing<String>>> {
-        let (screen, file) = (self.context.screen, self.key_file());
+        let screen = self.context.screen;
+        let file = self.key_file();
         if self.yes && file.is_none() {
             screen.remark(format!("Write the cluster's key down too: {}", node_command("show-key", node.data())))?;
             return Ok(None);

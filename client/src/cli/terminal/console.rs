@@ -68,7 +68,8 @@ impl<'a> Console<'a> {
 
     fn left_out(&self, path: &Path, reason: FileError, nth: u64) {
         self.left_out_count.fetch_add(1, Ordering::Relaxed);
-        let (label, path) = (if self.job == Job::Backup { "not read" } else { "left out" }, human::path(path));
+        let label = if self.job == Job::Backup { "not read" } else { "left out" };
+        let path = human::path(path);
         // Whoever restores must learn of every file that has not come back.
         let is_lost = matches!((self.job, &reason), (Job::Restore { .. }, FileError::Session(_)));
         let nth = if is_lost { 1 } else { nth };
@@ -118,7 +119,8 @@ impl Reporter for Console<'_> {
             }
             Event::Replaced { .. } => {}
             Event::Renamed { key, path, nth } => {
-                let (key, path) = (human::key(key), human::path(path));
+                let key = human::key(key);
+                let path = human::path(path);
                 self.warn(
                     nth,
                     format!("{key} is restored as {path}: the target cannot tell its name from another, or hold it"),
@@ -280,7 +282,8 @@ fn needed(away: &[NodeId]) -> String {
 /// Warns once about all unreadable parts of a tree. Returns the exit code, which is a success if there were none.
 pub(crate) fn warn_of_unlisted(screen: &Screen, unlisted: &Unlisted) -> ExitCode {
     let Some(why) = &unlisted.why else { return ExitCode::Success };
-    let (files, bytes) = (human::count(unlisted.files, "file"), human::size(unlisted.bytes));
+    let files = human::count(unlisted.files, "file");
+    let bytes = human::size(unlisted.bytes);
     screen.warn(format!("{files} ({bytes}) cannot be listed and are left out: {why}"));
     why.exit()
 }

@@ -82,7 +82,8 @@ struct Transfer {
 
 /// The weight of the last `time` in a speed measured for `age`. Early on, this yields the plain mean.
 fn weight(time: Duration, age: Duration) -> f64 {
-    let (time, age) = (time.as_secs_f64().max(1e-3), age.as_secs_f64().max(1e-3));
+    let time = time.as_secs_f64().max(1e-3);
+    let age = age.as_secs_f64().max(1e-3);
     (1.0 - (-time / MEMORY.as_secs_f64()).exp()).max(time / age)
 }
 
@@ -135,7 +136,8 @@ impl Transfer {
         (self.age, self.pause) = (self.age + time, self.pause + time);
         // On a slow link, progress jumps by a whole stripe after many seconds.
         if done != self.done {
-            let (pause, news) = (self.pause.as_secs_f64().max(1e-3), weight(self.pause, self.age));
+            let pause = self.pause.as_secs_f64().max(1e-3);
+            let news = weight(self.pause, self.age);
             self.rate += (done.saturating_sub(self.done) as f64 / pause - self.rate) * news;
             self.pause = Duration::ZERO;
         }
@@ -183,7 +185,8 @@ impl Transfer {
         }
         if let Some(progress) = &self.progress {
             parts.push(format!("{} sent", human::size(self.sent)));
-            let (files, new) = (progress.files.load(Ordering::Relaxed), progress.bytes_new.load(Ordering::Relaxed));
+            let files = progress.files.load(Ordering::Relaxed);
+            let new = progress.bytes_new.load(Ordering::Relaxed);
             parts.extend((files > 0).then(|| human::count(files, "file")));
             let known = 100 * self.read.saturating_sub(new) / self.read.max(1);
             parts.extend((new > 0).then(|| format!("{known} % there already")));
@@ -258,7 +261,9 @@ impl Meter {
         }
         let transfer = Arc::new(Mutex::new(Transfer::default()));
         meter.transfer = Some(transfer.clone());
-        let (bar, screen, what) = (meter.bar.clone(), screen.clone(), what.to_string());
+        let bar = meter.bar.clone();
+        let screen = screen.clone();
+        let what = what.to_string();
         meter.watcher = Some(tokio::spawn(async move {
             let pace = if screen.reports() { REPORT } else { TICK };
             let mut ticks = tokio::time::interval_at(Instant::now() + pace, pace);
@@ -343,7 +348,8 @@ impl Meter {
 
     /// A function that any task can call to warn with the bar out of the way.
     pub(crate) fn warner(&self, screen: &Screen) -> impl Fn(&str) + Send + Sync + 'static {
-        let (bar, screen) = (self.bar.clone(), screen.clone());
+        let bar = self.bar.clone();
+        let screen = screen.clone();
         move |text| bar.suspend(|| screen.warn(text))
     }
 
@@ -411,7 +417,8 @@ mod tests {
 
     #[test]
     fn what_is_read_and_not_sent_is_time_left_and_not_done() {
-        let (mut transfer, total) = (Transfer::default(), 40_000_000);
+        let mut transfer = Transfer::default();
+        let total = 40_000_000;
         // All is read at once, and twice as much leaves in 20 seconds.
         let shards = Look { sent: 0, waiting: 2 * total, putting: true };
         let mut sample = Sample { read: total, new: total, shards, traffic: 0 };

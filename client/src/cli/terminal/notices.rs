@@ -110,7 +110,8 @@ impl<F: Fn(Notice<'_>) + Sync> Observer for Relay<'_, F> {
 }
 
 pub(crate) fn conflict_words(conflict: &Conflict) -> String {
-    let (path, copy) = (human::name(&conflict.path), human::name(&conflict.copy));
+    let path = human::name(&conflict.path);
+    let copy = human::name(&conflict.copy);
     match conflict.kind() {
         ConflictKind::BothChanged => format!("two devices changed {path}: both versions stay, one of them as {copy}"),
         ConflictKind::Renamed => {

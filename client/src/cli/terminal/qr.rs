@@ -11,7 +11,8 @@ pub(crate) fn lines(text: &str) -> Vec<String> {
     let Ok(code) = QrCode::with_error_correction_level(text.to_ascii_uppercase(), EcLevel::L) else {
         return Vec::new();
     };
-    let (inside, side) = (MARGIN..MARGIN + code.width(), code.width() + 2 * MARGIN);
+    let inside = MARGIN..MARGIN + code.width();
+    let side = code.width() + 2 * MARGIN;
     let is_dark = |x, y| inside.contains(&x) && inside.contains(&y) && code[(x - MARGIN, y - MARGIN)] == Color::Dark;
     let cell = |x, y| match (is_dark(x, y), is_dark(x, y + 1)) {
         (true, true) => '█',

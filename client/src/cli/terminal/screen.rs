@@ -41,7 +41,8 @@ impl Screen {
     pub(crate) fn real(options: Options) -> Self {
         let set = |name: &str| std::env::var_os(name).is_some_and(|value| !value.is_empty());
         let plain = set("NO_COLOR") || std::env::var_os("TERM").is_some_and(|term| term == "dumb");
-        let (out, err) = (io::stdout().is_terminal(), io::stderr().is_terminal());
+        let out = io::stdout().is_terminal();
+        let err = io::stderr().is_terminal();
         Self {
             json: options.json,
             quiet: options.quiet,

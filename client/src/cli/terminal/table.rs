@@ -72,7 +72,8 @@ impl Table {
     /// The column widths. The widest column that can shrink does so first, until all fit into `room`.
     fn widths(&self, room: Option<usize>) -> Vec<usize> {
         let columns = self.rows.iter().map(Vec::len).max().unwrap_or(0);
-        let (mut widths, mut least) = (vec![0; columns], vec![NARROWEST; columns]);
+        let mut widths = vec![0; columns];
+        let mut least = vec![NARROWEST; columns];
         for (column, cell) in self.rows.iter().flat_map(|row| row.iter().enumerate()) {
             widths[column] = widths[column].max(cell.text.width());
             if !cell.yields {

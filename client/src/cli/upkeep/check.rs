@@ -75,7 +75,8 @@ fn portion(text: &str) -> Result<Part, String> {
         return if percent > 0.0 && percent <= 100.0 { Ok(Part::Random(percent / 100.0)) } else { Err(wrong()) };
     }
     let (number, of) = text.split_once('/').ok_or_else(wrong)?;
-    let (number, of) = (number.trim().parse().map_err(|_| wrong())?, of.trim().parse().map_err(|_| wrong())?);
+    let number = number.trim().parse().map_err(|_| wrong())?;
+    let of = of.trim().parse().map_err(|_| wrong())?;
     if (1..=of).contains(&number) { Ok(Part::Nth(number, of)) } else { Err(wrong()) }
 }
 
@@ -179,7 +180,8 @@ pub(crate) async fn check(context: &Context<'_>, check: Check) -> anyhow::Result
 
 /// The search that `status` has too little time for in a large vault.
 async fn look_for_thief(context: &Context<'_>, session: &Session, state: &State) -> ExitCode {
-    let (screen, mut guard) = (context.screen, Guarded::of(session));
+    let screen = context.screen;
+    let mut guard = Guarded::of(session);
     if session.has_only_folders() {
         return ExitCode::Success;
     }

@@ -42,7 +42,8 @@ pub(crate) struct Copy {
 }
 
 pub(crate) async fn copy(context: &Context<'_>, args: Copy) -> anyhow::Result<ExitCode> {
-    let (screen, path) = (context.screen, copies::real_path(&args.folder)?);
+    let screen = context.screen;
+    let path = copies::real_path(&args.folder)?;
     let name = human::path(&path);
     if args.forget {
         let was_chosen = Copies::forget(&context.folder()?, &path)?;
@@ -53,7 +54,8 @@ pub(crate) async fn copy(context: &Context<'_>, args: Copy) -> anyhow::Result<Ex
         screen.remark(format!("Potluck leaves {name} alone from now on."))?;
         return Ok(ExitCode::Success);
     }
-    let (mut context, exists) = (context.at(None), !matches!(CopyFolder::open(&path), Err(CopyError::Absent(_))));
+    let mut context = context.at(None);
+    let exists = !matches!(CopyFolder::open(&path), Err(CopyError::Absent(_)));
     if !exists {
         refuse_wrong_place(&path, args.verify || args.free)?;
     }
@@ -81,7 +83,8 @@ pub(crate) async fn copy(context: &Context<'_>, args: Copy) -> anyhow::Result<Ex
     let Updated { blocks, fetched_bytes, verified, deleted, leftovers, given_back, not_taken, .. } = updated;
     let asides = [(verified, "read back"), (deleted, "deleted"), (leftovers, "kept for earlier states")];
     let asides = asides.iter().filter(|(count, _)| *count > 0).map(|(count, what)| format!(", {count} {what}"));
-    let (blocks, fetched) = (human::count(blocks, "block"), human::size(fetched_bytes));
+    let blocks = human::count(blocks, "block");
+    let fetched = human::size(fetched_bytes);
     screen.remark(format!(
         "The {}copy in {name} is up to date: {blocks}{}; {fetched} fetched.",
         if exists { "" } else { "new " },
@@ -121,7 +124,9 @@ pub(crate) async fn update(
     copy: anyhow::Result<CopyFolder>,
     options: UpdateOptions,
 ) -> anyhow::Result<Updated> {
-    let (screen, progress, begun_ms) = (context.screen, Arc::new(Progress::default()), (context.environment.clock)());
+    let screen = context.screen;
+    let progress = Arc::new(Progress::default());
+    let begun_ms = (context.environment.clock)();
     let mut meter = Meter::bytes(screen, "copying", 0);
     meter.follow(&progress, session);
     let updated = async {
@@ -131,7 +136,8 @@ pub(crate) async fn update(
     }
     .await;
     drop(meter);
-    let (vault, now_ms) = (session.folder(), (context.environment.clock)());
+    let vault = session.folder();
+    let now_ms = (context.environment.clock)();
     Copies::note(
         vault,
         path,
@@ -139,7 +145,8 @@ pub(crate) async fn update(
     )?;
     let updated = updated?;
     if updated.lost > 0 {
-        let (blocks, name) = (human::count(updated.lost, "lost block"), human::shell_word(path));
+        let blocks = human::count(updated.lost, "lost block");
+        let name = human::shell_word(path);
         screen.warn(format!("the copy lacks {blocks}: 'potluck check --from {name}' names the files"));
     }
     if updated.lost > 0 && updated.leftovers > 0 {
@@ -159,7 +166,8 @@ pub(crate) async fn update(
 
 /// `agent copy`: updates the chosen copies that are due and there.
 pub(crate) async fn update_chosen(context: &Context<'_>) -> anyhow::Result<()> {
-    let (vault, clock) = (context.folder()?, &context.environment.clock);
+    let vault = context.folder()?;
+    let clock = &context.environment.clock;
     let download = Profile::nightly(&vault).and_then(|profile| profile.speed()).unwrap_or_default().download;
     let speed = potluck_engine::session::Speed { download, ..context.environment.speed };
     let environment = potluck_engine::session::Environment { speed, ..context.environment.clone() };

@@ -73,7 +73,8 @@ pub(crate) struct Stats {
 }
 
 pub(crate) async fn stats(context: &Context<'_>) -> anyhow::Result<ExitCode> {
-    let (session, screen) = (context.open().await?, context.screen);
+    let session = context.open().await?;
+    let screen = context.screen;
     let state = context.state(&session, false).await?;
     let kept = context.snapshots(&session, &state).await?;
     let plan = PruneOptions::default().plan(&session, &state, screen).await?;
@@ -110,7 +111,8 @@ pub(crate) async fn stats(context: &Context<'_>) -> anyhow::Result<ExitCode> {
 }
 
 pub(crate) async fn prune(context: &Context<'_>, args: Prune) -> anyhow::Result<ExitCode> {
-    let (session, mut options) = (context.open().await?, PruneOptions::default());
+    let session = context.open().await?;
+    let mut options = PruneOptions::default();
     (options.max_unused, options.accept_loss, options.now) = (args.max_unused, args.accept_loss, args.now);
     if args.now && !args.dry_run && !session.guard().delay.is_zero() {
         context.unlock(&session)?;

@@ -93,7 +93,8 @@ fn bears(session: &Session) -> String {
 }
 
 fn describe(context: &Context<'_>, session: &Session, weak: &Weak) -> std::io::Result<()> {
-    let (screen, bears) = (context.screen, bears(session));
+    let screen = context.screen;
+    let bears = bears(session);
     if screen.json {
         screen.object(&json!({ "stripes": weak.stripes(), "bytes": weak.bytes }))
     } else if weak.is_empty() {
@@ -104,8 +105,10 @@ fn describe(context: &Context<'_>, session: &Session, weak: &Weak) -> std::io::R
 }
 
 async fn convert(context: &Context<'_>, session: &Session, planned: &mut task::Recode<'_>) -> anyhow::Result<ExitCode> {
-    let (screen, writer) = (context.screen, context.writer(session).await?);
-    let (size, progress) = (human::size(planned.weak().bytes), Arc::new(Progress::default()));
+    let screen = context.screen;
+    let writer = context.writer(session).await?;
+    let size = human::size(planned.weak().bytes);
+    let progress = Arc::new(Progress::default());
     let mut meter = Meter::bytes(screen, "coding", 0);
     meter.follow(&progress, session);
     let meter = Mutex::new(Some(meter));

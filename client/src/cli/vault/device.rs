@@ -155,7 +155,8 @@ async fn list(context: &Context<'_>) -> anyhow::Result<ExitCode> {
     let session = context.open().await?;
     let state = list_state(context, &session).await?;
     let (devices, unlisted) = session.devices_that_are_listed(&state).await?;
-    let (screen, now_ms) = (context.screen, session.now_ms());
+    let screen = context.screen;
+    let now_ms = session.now_ms();
     if unlisted.lost > 0 {
         screen.warn("a part of the list of devices cannot be read: some may be missing here");
     }
@@ -199,7 +200,8 @@ async fn list(context: &Context<'_>) -> anyhow::Result<ExitCode> {
 async fn revoke(context: &Context<'_>, revoke: Revoke) -> anyhow::Result<ExitCode> {
     let session = context.open().await?;
     let state = list_state(context, &session).await?;
-    let (name, screen) = (&revoke.name, context.screen);
+    let name = &revoke.name;
+    let screen = context.screen;
     let (devices, unlisted) = session.devices_that_are_listed(&state).await?;
     let is_guest_that_writes = |rights: Rights| rights.contains(Rights::WRITE) && !rights.contains(Rights::SWEEP);
     let keeps_backups = devices.iter().any(|it| it.name == *name && is_guest_that_writes(it.cert.rights()));

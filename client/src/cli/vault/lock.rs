@@ -54,7 +54,8 @@ fn span(text: &str) -> Result<Duration, String> {
 }
 
 pub(super) async fn lock(context: &Context<'_>, args: Lock) -> anyhow::Result<ExitCode> {
-    let (screen, passphrase) = (context.screen, context.passphrase()?);
+    let screen = context.screen;
+    let passphrase = context.passphrase()?;
     let session = context.open_with(passphrase.clone()).await?;
     session.unlock(ask_for_paper(context)?)?;
     let is_for_nights = session.folder().nightly_home().path().exists();
@@ -74,7 +75,8 @@ pub(super) async fn lock(context: &Context<'_>, args: Lock) -> anyhow::Result<Ex
 }
 
 pub(super) fn check_paper(context: &Context<'_>) -> anyhow::Result<ExitCode> {
-    let (folder, words) = (context.folder()?, context.ask_words()?);
+    let folder = context.folder()?;
+    let words = context.ask_words()?;
     folder.check_words(&words, (context.environment.clock)())?;
     match context.screen.json {
         true => context.screen.object(&json!({ "checked": true }))?,
@@ -101,7 +103,8 @@ async fn search_for_words(context: &Context<'_>, session: &Session) -> Exposure 
 }
 
 fn tell(context: &Context<'_>, session: &Session, exposure: Option<&Exposure>) -> std::io::Result<()> {
-    let (screen, guard) = (context.screen, Guarded::of(session));
+    let screen = context.screen;
+    let guard = Guarded::of(session);
     let Guarded { locked, epoch, delay_seconds, outdated, .. } = &guard;
     match screen.json {
         true => screen.object(&json!({

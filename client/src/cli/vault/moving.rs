@@ -49,8 +49,9 @@ pub(in crate::cli) async fn move_into(context: &Context<'_>, name: &str) -> anyh
 }
 
 pub(super) async fn run(context: &Context<'_>, args: MoveVault) -> anyhow::Result<ExitCode> {
-    let (screen, ends, name) =
-        (context.screen, !args.keep && args.at.is_none() && context.options.sources.is_empty(), &args.to);
+    let screen = context.screen;
+    let ends = !args.keep && args.at.is_none() && context.options.sources.is_empty();
+    let name = &args.to;
     let options = Options { sources: Vec::new(), ..context.options.clone() };
     let to = Context { vault: Some(name.clone()), options, ..context.at(None) }.open().await?;
     let from = if ends { context.open_as_owner().await? } else { context.open().await? };
@@ -69,7 +70,8 @@ pub(super) async fn run(context: &Context<'_>, args: MoveVault) -> anyhow::Resul
     }
     [&from, &to].iter().for_each(|session| session.outlast(OUTAGE));
     let meter = |doing| {
-        let (progress, mut meter) = (Arc::new(Progress::default()), Meter::bytes(screen, doing, 0));
+        let progress = Arc::new(Progress::default());
+        let mut meter = Meter::bytes(screen, doing, 0);
         meter.follow(&progress, &to);
         (progress, meter)
     };
@@ -112,7 +114,8 @@ pub(super) async fn run(context: &Context<'_>, args: MoveVault) -> anyhow::Resul
     }
     planned.record_predecessor().await?;
     to.close().await;
-    let (old, new) = (from.folder().clone(), context.home.only_or_default(Some(name))?);
+    let old = from.folder().clone();
+    let new = context.home.only_or_default(Some(name))?;
     agent::hand_over(&old, &new, from.now_ms())?;
     let code = delete_all(context, from, true).await?;
     if code == ExitCode::Success {

@@ -55,12 +55,13 @@ pub(crate) struct Recover {
 }
 
 pub(super) async fn recover(context: &Context<'_>, args: Recover) -> anyhow::Result<ExitCode> {
-    let (screen, asks) = (context.screen, !args.yes && std::io::stdin().is_terminal());
+    let screen = context.screen;
+    let asks = !args.yes && std::io::stdin().is_terminal();
     if args.stolen && !args.yes && !asks {
         return Err(Usage("there is no terminal for the questions: add --yes. Nothing was changed".into()).into());
     }
-    let (folder, file) =
-        (named_folder(context, &args.keeping)?, args.sheet.as_deref().or(context.options.words.as_deref()));
+    let folder = named_folder(context, &args.keeping)?;
+    let file = args.sheet.as_deref().or(context.options.words.as_deref());
     let (session, passphrase, found) = if args.stolen && folder.is_set_up() {
         let own = Context { vault: Some(folder.name().into()), ..context.at(None) };
         let passphrase = own.passphrase()?;
@@ -68,7 +69,8 @@ pub(super) async fn recover(context: &Context<'_>, args: Recover) -> anyhow::Res
         session.unlock(read_words(file)?)?;
         (session, passphrase, None)
     } else {
-        let (folder, paper) = (new_folder(context, &args.keeping)?, Paper::read(context, file)?);
+        let folder = new_folder(context, &args.keeping)?;
+        let paper = Paper::read(context, file)?;
         // A slip here must not cost the 24 words that were just typed.
         let passphrase =
             if args.keeping.no_passphrase { None } else { passphrase::offer(&context.options, !args.yes)? };
@@ -116,7 +118,8 @@ const NOT_OUT: &str = "the vault is on this machine, but this is NOT finished. I
                        founder runs 'potluck node lost NAME'. Then run 'potluck vault recover --stolen' again";
 
 async fn lock_out(context: &Context<'_>, session: &Session, args: &Recover, asks: bool) -> anyhow::Result<LockedOut> {
-    let (theft, mut stolen) = (Theft::survey(session).await?, args.device.clone());
+    let theft = Theft::survey(session).await?;
+    let mut stolen = args.device.clone();
     for device in theft.devices().filter(|_| args.device.is_empty()) {
         let question =
             format!("Was the device {}, set up {}, on it?", device.name, human::date(device.cert.issued_ms()));

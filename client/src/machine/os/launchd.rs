@@ -49,7 +49,8 @@ impl Resident {
 
     pub(super) fn install(&self, words: &[&Path]) -> Result<(), MachineError> {
         let words = words.iter().map(|word| word.display().to_string());
-        let (file, text) = (self.file(), launchd_job(&self.0, words, RESIDENT, &user_home().to_string_lossy()));
+        let file = self.file();
+        let text = launchd_job(&self.0, words, RESIDENT, &user_home().to_string_lossy());
         write_unit(&file, &text)
     }
 

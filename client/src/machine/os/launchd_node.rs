@@ -118,7 +118,8 @@ pub(crate) fn for_system(_: &[String]) -> Result<(), MachineError> {
 }
 
 pub(crate) fn prepare(_: &[PathBuf], tell: impl Fn(ServiceNotice)) -> Result<(), MachineError> {
-    let (data, copy) = (service_data(), program());
+    let data = service_data();
+    let copy = program();
     durable::make_folder(&data).map_err(unwritten(&data))?;
     if let Some(bytes) = update_for(&copy, &tell)? {
         replace_with_mode(&copy, &bytes, 0o755).map_err(unwritten(&copy))?;

@@ -191,7 +191,8 @@ fn lend_pause(user: u32) -> std::io::Result<()> {
     if !Path::new(PAUSE_FILE).exists() {
         durable::publish(Path::new(PAUSE_FILE), b"0")?;
     }
-    let (link, data) = (Path::new(SERVICE_DATA).join(potluck_node::core::PAUSE), fs::metadata(SERVICE_DATA)?);
+    let link = Path::new(SERVICE_DATA).join(potluck_node::core::PAUSE);
+    let data = fs::metadata(SERVICE_DATA)?;
     if link.symlink_metadata().is_err() {
         symlink(PAUSE_FILE, &link)?;
         lchown(link, Some(data.uid()), Some(data.gid()))?;

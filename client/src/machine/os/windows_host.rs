@@ -70,7 +70,8 @@ async fn serve() -> io::Result<()> {
         command.args(["node", "run", "--data"]).arg(DATA.wait()).kill_on_drop(true);
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
     })?;
-    let (mut pipe, mut text) = (node.leader.stderr.take().ok_or(io::ErrorKind::BrokenPipe)?, vec![0; 16 << 10]);
+    let mut pipe = node.leader.stderr.take().ok_or(io::ErrorKind::BrokenPipe)?;
+    let mut text = vec![0; 16 << 10];
     let mut logged = tokio::spawn(async move {
         while let Ok(len @ 1..) = pipe.read(&mut text).await {
             log(&text[..len]);

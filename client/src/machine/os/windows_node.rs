@@ -154,7 +154,8 @@ fn install(user: &str, disks: &[&str]) -> Result<(), MachineError> {
 
 /// A program that runs can be renamed, but not replaced or removed.
 fn replace_program(program: &Path, bytes: &[u8]) -> io::Result<()> {
-    let (folder, draft) = (program.with_file_name(""), program.with_extension("new"));
+    let folder = program.with_file_name("");
+    let draft = program.with_extension("new");
     durable::make_plain_folder(&folder)?;
     File::create(&draft).and_then(|mut file| file.write_all(bytes).and_then(|()| file.sync_all()))?;
     if program.exists() {

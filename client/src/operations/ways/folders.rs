@@ -102,7 +102,8 @@ pub(super) fn with_targets<G: Guide>(
     let real = folders.iter().flat_map(|folder| potluck_proto::os::canonical(folder));
     let links = Vec::from_iter(real.flat_map(|folder| source.links_out(&folder, LINK_LEVELS)).take(LINKS_OFFERED));
     for (link, place) in links.into_iter().filter(|(_, target)| target.to_str().is_some()) {
-        let (link, target) = (&human::path(&link), &human::path(&place));
+        let link = &human::path(&link);
+        let target = &human::path(&place);
         let is_kept = folders.iter().any(|folder| place.starts_with(folder));
         if !asker.asks {
             host.listener.tell(Notice::LinkLeadsOut { link, target });

@@ -181,7 +181,8 @@ impl Inheritance {
         // The agent writes only where it finds a copy of this vault. But even a look can reach a thief's server.
         let goes_on = |copy: &RecordedCopy| !places.is_doubted && Path::new(&copy.path).is_absolute();
         let (copies, ended_copies) = lost.copies().into_iter().partition(goes_on);
-        let (profile, is_doubted) = (profile.map(|(text, _)| text), places.is_doubted);
+        let profile = profile.map(|(text, _)| text);
+        let is_doubted = places.is_doubted;
         Self { folders, settings, choices, copies, ended_copies, profile, plain, rest, is_doubted, erased }
     }
 
@@ -255,7 +256,8 @@ impl Inheritance {
         vault: &VaultFolder,
         takes_commands: bool,
     ) -> Result<Vec<PathBuf>, MachineError> {
-        let (nightly, has_commands) = (Nightly::of(vault)?, !self.commands().is_empty());
+        let nightly = Nightly::of(vault)?;
+        let has_commands = !self.commands().is_empty();
         let own = nightly.changeable_folders()?.unwrap_or_default();
         // Folders of a recovery that was begun with another target have no files yet.
         let own = Vec::from_iter(own.into_iter().filter(|folder| !self.folders.contains(folder) && nightly.has_run()));

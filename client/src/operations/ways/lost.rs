@@ -106,8 +106,8 @@ pub(super) async fn recover<G: Guide>(
 ) -> Result<Found, G::Error> {
     let (session, state, passphrase) = words::open(host, asker, wishes, address).await?;
     let mut found = Found { passphrase, folders: None, locked_out: None, has_reported_node: false };
-    let (mark, done) =
-        (begun(session.folder()), Box::pin(take_over(host, asker, wishes, (&session, state), &mut found)).await);
+    let mark = begun(session.folder());
+    let done = Box::pin(take_over(host, asker, wishes, (&session, state), &mut found)).await;
     session.close().await;
     done?;
     if mark.exists() {
@@ -142,7 +142,8 @@ async fn take_over<G: Guide>(
         // The only backup may be known to machines that are off.
         session.state_onwards().await.map_err(step("no backup is found yet"))?;
     }
-    let ((mut lost, loss), mut is_trusted) = (choose(asker, &computers, &wishes.loss, vault)?, true);
+    let (mut lost, loss) = choose(asker, &computers, &wishes.loss, vault)?;
+    let mut is_trusted = true;
     if loss.is_stolen {
         (state, is_trusted) = shut_thief_out(host, session, (&computers, &mut lost), loss.since_ms, found).await?;
     }
@@ -223,7 +224,8 @@ async fn shut_thief_out(
     let shut_out = Box::pin(async {
         lock(host, session, &found.passphrase, true).await?;
         found.locked_out = Some(lock_out(host, session, (computers, stolen.as_ref()), since_ms).await?);
-        let (state, mut is_trusted) = (session.state().await?, true);
+        let state = session.state().await?;
+        let mut is_trusted = true;
         if let Some(stolen) = stolen.as_mut() {
             (*stolen, is_trusted) = before_theft(host, (session, &state), stolen, since_ms).await?;
         }

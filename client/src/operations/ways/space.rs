@@ -79,7 +79,8 @@ pub(super) fn choose<G: Guide>(
     (disks, folders, skipped): (&[PathBuf], &[PathBuf], &[PathBuf]),
     Answers { club, name, found, .. }: &Answers,
 ) -> Result<ByteSize, G::Error> {
-    let (free, present) = (join.free(disks)?, join.present_space());
+    let free = join.free(disks)?;
+    let present = join.present_space();
     let former = join.former_space.and_then(|bytes| of_successor(bytes, free)).map(|size| size.0);
     let mut default = present.or(former).unwrap_or(quarters(1, free).max(LEAST_OFFER.min(free)));
     let most = space::limit(join, disks)?;

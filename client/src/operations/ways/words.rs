@@ -75,7 +75,8 @@ pub(super) async fn open<G: Guide>(
     known: Option<NodeAddress>,
 ) -> Result<(Session, State, Passphrase), G::Error> {
     refuse_sudo()?;
-    let (vault, known) = (host.chosen_vault()?, host.environment.node.clone().or(known));
+    let vault = host.chosen_vault()?;
+    let known = host.environment.node.clone().or(known);
     let need = match vault.needs_passphrase().map_err(MachineError::from)? {
         Some(true) => Some(PassphraseUse::Opening),
         _ => (!vault.is_set_up()).then_some(PassphraseUse::Protecting),
@@ -164,7 +165,8 @@ async fn find_by_dht(
     paper: &Paper,
     passphrase: &Passphrase,
 ) -> Result<Option<(Session, State)>, SessionError> {
-    let (over, mut tried) = (Instant::now() + SEARCHING, Vec::new());
+    let over = Instant::now() + SEARCHING;
+    let mut tried = Vec::new();
     while Instant::now() < over {
         let hints = host.environment.hints(paper.secret.keys().vault().0);
         let mut hints = waiting(host.observer, "BitTorrent's DHT to say where your club is", hints).await;
@@ -193,7 +195,8 @@ async fn find(
     passphrase: &Passphrase,
 ) -> Result<Option<(Session, State)>, SessionError> {
     const WAIT: &str = "all machines to tell what they know of your backups";
-    let (environment, protection) = (host.environment, protection(passphrase));
+    let environment = host.environment;
+    let protection = protection(passphrase);
     if vault.is_set_up() {
         vault.check_words(secret, (environment.clock)())?;
         let session = host.open(vault, passphrase).await?;
@@ -222,7 +225,8 @@ async fn find(
 /// Sets this computer up as the device of a code, unless it is that already.
 pub(super) async fn use_code(host: Host<'_>, code: Code) -> Result<(), MachineError> {
     refuse_sudo()?;
-    let (vault, environment) = (host.chosen_vault()?, host.environment);
+    let vault = host.chosen_vault()?;
+    let environment = host.environment;
     let token = match code {
         Code::Long(token) => *token,
         Code::Short(short) => {

@@ -40,7 +40,8 @@ pub(crate) fn columns(stream: impl AsHandle) -> Option<usize> {
 
 /// Switches a console's escape sequences on.
 pub(crate) fn shows_colour(stream: impl AsHandle) -> bool {
-    let (console, mut mode) = (stream.as_handle().as_raw_handle(), 0);
+    let console = stream.as_handle().as_raw_handle();
+    let mut mode = 0;
     // SAFETY: the stream outlives the calls.
     unsafe {
         GetConsoleMode(console, &mut mode) != 0
@@ -64,7 +65,8 @@ pub(crate) fn try_lock_readable(file: &File) -> Result<(), TryLockError> {
 pub(super) fn job_for(child: &tokio::process::Child) -> io::Result<OwnedHandle> {
     let mut limits = JOBOBJECT_EXTENDED_LIMIT_INFORMATION::default();
     limits.BasicLimitInformation.LimitFlags = JOB_OBJECT_LIMIT_KILL_ON_JOB_CLOSE;
-    let (process, len) = (child.raw_handle().ok_or(io::ErrorKind::NotFound)?, size_of_val(&limits) as u32);
+    let process = child.raw_handle().ok_or(io::ErrorKind::NotFound)?;
+    let len = size_of_val(&limits) as u32;
     // SAFETY: the job's handle is new, the child's is borrowed, and the input has the type of its class.
     unsafe {
         let job = OwnedHandle::try_from(HandleOrNull::from_raw_handle(CreateJobObjectW(null(), null())))
@@ -103,7 +105,9 @@ pub(crate) fn stay_awake(is_wanted: bool) -> bool {
 }
 
 fn execute(verb: &str, file: &OsStr, line: &str, window: i32) -> io::Result<Option<OwnedHandle>> {
-    let (verb, file, line) = (wide(verb), wide(file), wide(line));
+    let verb = wide(verb);
+    let file = wide(file);
+    let line = wide(line);
     let mut order = SHELLEXECUTEINFOW {
         cbSize: size_of::<SHELLEXECUTEINFOW>() as u32,
         fMask: SEE_MASK_NOASYNC | SEE_MASK_NOCLOSEPROCESS | SEE_MASK_FLAG_NO_UI,
@@ -125,7 +129,8 @@ pub(super) fn open(address: &str) -> io::Result<()> {
 
 /// Asks for an administrator's consent, runs a program, and returns its exit code.
 pub(crate) fn elevate(program: &Path, line: &str, deadline: Duration) -> io::Result<u32> {
-    let (process, mut code) = (execute("runas", program.as_ref(), line, SW_HIDE)?.ok_or(io::ErrorKind::NotFound)?, 0);
+    let process = execute("runas", program.as_ref(), line, SW_HIDE)?.ok_or(io::ErrorKind::NotFound)?;
+    let mut code = 0;
     // SAFETY: the handle is open.
     unsafe {
         if WaitForSingleObject(process.as_raw_handle(), deadline.as_millis() as u32) != WAIT_OBJECT_0 {

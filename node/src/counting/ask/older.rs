@@ -21,7 +21,9 @@ const PAUSE_A_STRIPE: Duration = Duration::from_millis(20);
 
 /// Asks about all stripes, or about those that were listed or doubted since the `last` answer in this session.
 pub(super) async fn ask(asking: &Asking<'_>, last: Option<&Answered>, question: &Question) -> Option<Answered> {
-    let (core, began, stripes) = (asking.core, Instant::now(), asking.core.inventory.len());
+    let core = asking.core;
+    let began = Instant::now();
+    let stripes = asking.core.inventory.len();
     let pause = PAUSE_A_STRIPE * u32::try_from(stripes).unwrap_or(u32::MAX);
     let recent = last.filter(|last| last.is_older() && stripes > wire::HAVE_LIMIT && began - last.compared < pause);
     let lines = core.blocking(|core| core.inventory.lines()).await.ok()?;
@@ -65,7 +67,8 @@ async fn ask_about(
     else {
         return None;
     };
-    let (inventory, mut all) = (&asking.core.inventory, Vec::new());
+    let inventory = &asking.core.inventory;
+    let mut all = Vec::new();
     for ((vault, stripe), holding) in stripes.into_iter().zip(reply.holdings) {
         if holding.condemned {
             sweeps.insert(vault, inventory.swept(vault).saturating_add(1));

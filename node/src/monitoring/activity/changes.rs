@@ -45,7 +45,8 @@ impl State {
     pub(super) fn next(&self, mut seen: Self, is_starting: bool) -> Self {
         let mut awaits = false;
         seen.others.retain(|node, presence| {
-            let (before, is_silent) = (self.others.get(node), *presence == Presence::Away);
+            let before = self.others.get(node);
+            let is_silent = *presence == Presence::Away;
             if is_silent && is_starting && matches!(before, None | Some(Presence::Awaited)) {
                 (*presence, awaits) = (Presence::Awaited, true);
             }
@@ -80,7 +81,8 @@ impl State {
             add(Level::Warn, &format!("This node has found {pieces} of data since it started. Check its disk."));
         }
         if has_grown(|state| state.unreadable) {
-            let (blocks, why) = (many(self.unreadable, "block", "blocks"), self.why_unreadable(labels));
+            let blocks = many(self.unreadable, "block", "blocks");
+            let why = self.why_unreadable(labels);
             add(Level::Error, &format!("This node looks after {blocks} of data that cannot be read: {why}."));
         } else if before.unreadable > 0 && self.unreadable == 0 {
             add(Level::Info, "No data that this node looks after is unreadable any more.");
@@ -100,7 +102,8 @@ impl State {
     fn comings_and_goings(&self, before: &Self, labels: &BTreeMap<NodeId, String>) -> Vec<Event> {
         let mut groups = BTreeMap::<_, Vec<NodeId>>::new();
         for (node, now) in &self.others {
-            let (be, have) = (["is", "are"], ["has", "have"]);
+            let be = ["is", "are"];
+            let have = ["has", "have"];
             let (verb, what, is_routine) = match (before.others.get(node), now) {
                 (Some(was), now) if was == now => continue,
                 (_, Presence::Awaited) | (Some(Presence::Awaited), Presence::Up) => continue,

@@ -26,8 +26,12 @@ const REPAIR_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Keeps the history until `stop` is set.
 pub(crate) async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
-    let (mut state, mut counted, mut repair) = (look(&core).at_start(), Hour::default(), Repair::default());
-    let (mut saved, mut summed, mut could_save) = (Instant::now(), Instant::now(), true);
+    let mut state = look(&core).at_start();
+    let mut counted = Hour::default();
+    let mut repair = Repair::default();
+    let mut saved = Instant::now();
+    let mut summed = Instant::now();
+    let mut could_save = true;
     note(&core, Event::routine("This node has started."));
     count(&core, &mut counted);
     while rest(&mut stop, TICK).await {

@@ -14,7 +14,8 @@ impl Core {
     /// This node's disk, hours and events. Damage and audits are counted since its start.
     #[must_use]
     pub fn activity_json(&self) -> Value {
-        let (status, at) = (self.status(), *self.activity.scrub());
+        let status = self.status();
+        let at = *self.activity.scrub();
         let progress = self.store.with_table(|table| progress(table.segments(), at)).filter(|_| status.shards > 0);
         let audits = |result| self.metrics.audits.with(result).get();
         let history = self.activity.history();

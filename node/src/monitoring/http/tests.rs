@@ -235,8 +235,8 @@ fn only_this_machine_needs_no_token() {
 #[test]
 fn a_node_that_listens_beyond_loopback_makes_one_token() {
     let folder = tempfile::tempdir().unwrap();
-    let (path, open) =
-        (folder.path().join("http.token"), |ip: [u8; 4]| Access::open(folder.path(), ip.into()).unwrap());
+    let path = folder.path().join("http.token");
+    let open = |ip: [u8; 4]| Access::open(folder.path(), ip.into()).unwrap();
     open([127, 0, 0, 1]);
     assert!(!path.exists());
     let first = open([0; 4]);

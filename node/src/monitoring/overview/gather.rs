@@ -114,7 +114,8 @@ pub async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
             if core.overview_holds(RENEWED) {
                 continue;
             }
-            let (view, at) = (core.membership.view(), Instant::now());
+            let view = core.membership.view();
+            let at = Instant::now();
             let replies = ask_all(&core, &view).await;
             memory.hear_of_backups(&view, &replies, (core.clock)());
             memory.hear_of_absences(view.table.members().map(|record| record.node()), &replies, (core.clock)());
@@ -217,7 +218,8 @@ async fn ask(core: &Core, view: &View, node: NodeId) -> Option<StatusReply> {
         return Some(core.report(call, true).await);
     }
     let most = REPLY_BYTES + REPLY_BYTES_A_NODE * view.table.records().count();
-    let (peer, mut views) = (view.peer(&node)?, core.membership.watch());
+    let peer = view.peer(&node)?;
+    let mut views = core.membership.watch();
     let answer = tokio::select! {
         biased;
         answer = core.endpoint.call(&peer, request::Kind::Status(call), Vec::new(), ASK_DEADLINE) => answer,

@@ -20,7 +20,8 @@ impl Core {
     #[must_use]
     pub fn cluster_json(&self) -> Value {
         let last = self.look();
-        let (overview, (scheme, room)) = (&last.overview, &last.planned);
+        let overview = &last.overview;
+        let (scheme, room) = &last.planned;
         let reasons = overview.stripes.short.iter().map(|short| {
             json!({
                 "reason": short.reason().name(),
@@ -31,7 +32,8 @@ impl Core {
             })
         });
         let vaults = overview.vaults.iter().map(|vault| {
-            let (id, member) = (vault.vault.to_string(), last.view.table.owner_name(&vault.vault));
+            let id = vault.vault.to_string();
+            let member = last.view.table.owner_name(&vault.vault);
             json!({
                 "vault": id,
                 "member": member,
@@ -79,12 +81,15 @@ impl Core {
         let last = self.look();
         let table = &last.view.table;
         let ips = |node| Vec::from_iter(table.record(node).iter().flat_map(|it| &it.addresses).map(SocketAddr::ip));
-        let (own, is_local) = (ips(&last.view.me), self.http.is_some_and(|page| page.ip().is_loopback()));
+        let own = ips(&last.view.me);
+        let is_local = self.http.is_some_and(|page| page.ip().is_loopback());
         let members = last.overview.members.iter().filter(|member| member.state != State::Lost);
         let groups = members.filter_map(|member| {
             let target = target(*last.pages.get(&member.id)?, &ips(&member.id), &own, is_local)?;
-            let (cluster, id) = (table.cluster().short(), member.id.short());
-            let (name, machine) = (&member.label, plain_name(member));
+            let cluster = table.cluster().short();
+            let id = member.id.short();
+            let name = &member.label;
+            let machine = plain_name(member);
             let labels = json!({ "cluster": cluster, "id": id, "name": name, "machine": machine, "zone": member.zone });
             Some(json!({ "targets": [target.to_string()], "labels": labels }))
         });

@@ -105,7 +105,8 @@ fn granted(request: &[u8], answer: &[u8]) -> Result<Grant, Failure> {
         return Err(Failure::Garbled(Protocol::Pcp));
     }
     let mut outside = &answer[42..];
-    let (port, ip) = (outside.get_u16(), Ipv6Addr::from(outside.get_u128()));
+    let port = outside.get_u16();
+    let ip = Ipv6Addr::from(outside.get_u128());
     Ok(Grant { outside: (ip.to_canonical(), port).into(), seconds: (&answer[4..]).get_u32() })
 }
 

@@ -42,7 +42,10 @@ async fn keep(core: &Arc<Core>, family: Family, mut stop: watch::Receiver<bool>)
         return;
     }
     let port = core.endpoint.local_address().port();
-    let (mut held, mut retry, mut rng, mut ban) = (None, RETRY.0, core.rng(), Ban::default());
+    let mut held = None;
+    let mut retry = RETRY.0;
+    let mut rng = core.rng();
+    let mut ban = Ban::default();
     loop {
         let route = Route::find(family);
         // A stop does not cancel this, so that a port opened meanwhile gets released.

@@ -22,7 +22,8 @@ pub(super) struct Wish {
 
 impl Wish {
     pub(super) fn new(route: Route, port: u16, key: &SecretKey) -> Self {
-        let (mut hasher, mut nonce) = (blake3::Hasher::new_derive_key("potluck 2026 port mapping nonce"), [0; 12]);
+        let mut hasher = blake3::Hasher::new_derive_key("potluck 2026 port mapping nonce");
+        let mut nonce = [0; 12];
         hasher.update(&*key.seed()).update(route.own.to_string().as_bytes()).finalize_xof().fill(&mut nonce);
         Self { route, port, nonce }
     }

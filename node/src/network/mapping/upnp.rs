@@ -94,7 +94,8 @@ impl Service {
     }
 
     async fn call(&self, action: &str, arguments: &[String]) -> Result<String, Failure> {
-        let (kind, arguments) = (self.kind, arguments.concat());
+        let kind = self.kind;
+        let arguments = arguments.concat();
         let body = format!(
             "<?xml version=\"1.0\"?>\r\n<s:Envelope xmlns:s=\"http://schemas.xmlsoap.org/soap/envelope/\" \
              s:encodingStyle=\"http://schemas.xmlsoap.org/soap/encoding/\"><s:Body>\
@@ -116,7 +117,8 @@ pub(super) async fn services(route: Route) -> Vec<Service> {
 async fn search(route: Route) -> std::io::Result<Vec<Service>> {
     let socket = UdpSocket::bind((route.own, 0)).await?;
     let group: IpAddr = if route.own.is_ipv4() { GROUP_V4.into() } else { GROUP_V6.into() };
-    let (mut read, mut answer) = (Vec::new(), vec![0; 2048]);
+    let mut read = Vec::new();
+    let mut answer = vec![0; 2048];
     for domains in SEARCHES {
         // This machine's firewall lets the answer in only if the router itself was asked too.
         let questions = |domain: &&'static str| [(route.router, *domain, 1), (group, *domain, 2), (group, *domain, 1)];

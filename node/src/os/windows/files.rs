@@ -37,7 +37,8 @@ impl Disk {
     /// Reads a range. The result is shorter at the end of the file.
     pub(crate) fn read(&self, file: &File, range: Range<u64>) -> io::Result<Bytes> {
         let len = range.end.saturating_sub(range.start) as usize;
-        let (mut buffer, mut filled) = (self.pool.take(len), 0);
+        let mut buffer = self.pool.take(len);
+        let mut filled = 0;
         while filled < len {
             match file.seek_read(&mut buffer[filled..len], range.start + filled as u64)? {
                 0 => break,

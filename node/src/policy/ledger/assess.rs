@@ -100,7 +100,8 @@ struct Look<'a> {
 
 impl<'a> Look<'a> {
     fn new(at: &'a Situation<'a>, cause: Cause, answers: &'a Answers) -> Self {
-        let (view, lineages) = (&at.view, &answers.lineages);
+        let view = &at.view;
+        let lineages = &answers.lineages;
         let (answered, unanswered) = lineages.keys().partition(|node| lineages[node].is_some());
         let heard = &view.up.keys().copied().collect::<BTreeSet<_>>() - &unanswered;
         let up = &heard - &at.scores.excluded();
@@ -154,7 +155,8 @@ impl Ledger {
                 census.asleep.entry(node).or_default().insert(index);
             }
         }
-        let (look, mut plans) = (Look::new(at, cause, &answers), Vec::new());
+        let look = Look::new(at, cause, &answers);
+        let mut plans = Vec::new();
         for (stripe, census) in &answers.stripes {
             if let Some(case) = self.judge(&look, *stripe, census)
                 && self.record_shortage(&look, &case)
@@ -167,8 +169,10 @@ impl Ledger {
 
     /// Plans a stripe and remembers its holders. Returns it if it lacks shards.
     fn judge<'a>(&mut self, look: &Look<'_>, stripe: StripeId, census: &'a Census) -> Option<Case<'a>> {
-        let (at, scheme) = (look.at, census.scheme);
-        let (walk, refusing) = (at.walk(&stripe, scheme), at.refusals.of(census.vault, census.len, at.now));
+        let at = look.at;
+        let scheme = census.scheme;
+        let walk = at.walk(&stripe, scheme);
+        let refusing = at.refusals.of(census.vault, census.len, at.now);
         let present = at.view.ring.walk_stripe(&stripe, scheme).among(&look.present);
         let mut stand_ins: Vec<NodeId> = present.iter().filter(|node| at.takes(node, &refusing)).collect();
         stand_ins.sort_by_key(|node| look.doubted.contains_key(node));
@@ -232,7 +236,9 @@ impl Ledger {
     }
 
     fn learn(&mut self, look: &Look<'_>, stripe: StripeId, len: u32, facts: &StripeFacts<'_>) {
-        let (at, locations, n) = (look.at, &mut self.locations, facts.scheme.n());
+        let at = look.at;
+        let locations = &mut self.locations;
+        let n = facts.scheme.n();
         let position = |node: &NodeId| crate::policy::plan::turn(facts.walk, node);
         locations.learn(stripe, (facts.scheme, len), &holders(facts), &look.answered, position);
         // A silent holder is asked again. Otherwise the next pass would count its shard from memory. While some shard's
@@ -264,10 +270,13 @@ impl Ledger {
 
     /// Records that a stripe is short, and why. Returns whether its plan is to be carried out now.
     fn record_shortage(&mut self, look: &Look<'_>, case: &Case<'_>) -> bool {
-        let (&Situation { now, config, .. }, &Case { stripe, census, ref plan, judgement, .. }) = (look.at, case);
-        let (before, is_first) = (self.shortages.get(&stripe).copied(), case.turn == Some(0));
+        let &Situation { now, config, .. } = look.at;
+        let &Case { stripe, census, ref plan, judgement, .. } = case;
+        let before = self.shortages.get(&stripe).copied();
+        let is_first = case.turn == Some(0);
         if before.is_none() && plan.condition == Condition::Unreadable && is_first {
-            let (reachable, needed) = (plan.reachable, census.scheme.k());
+            let reachable = plan.reachable;
+            let needed = census.scheme.k();
             tracing::debug!(stripe = %stripe, reachable, needed, "unreadable until more of its holders are back");
         }
         let since = before.map_or(now, |before| before.since);
@@ -304,7 +313,9 @@ impl Ledger {
         // Nobody misses an upload that died, or the data of an ended vault.
         if is_first && plan.condition != Condition::Unconfirmed && !(case.is_over_quota && census.is_ending) {
             let waits = until.is_some_and(|until| until > now + grace::SILENCE_PATIENCE);
-            let (hindrance, over_quota, majority) = (plan.hindrance, case.is_over_quota, look.has_majority);
+            let hindrance = plan.hindrance;
+            let over_quota = case.is_over_quota;
+            let majority = look.has_majority;
             let reason = reason(Known { hindrance, malformed, waits, over_quota, majority });
             let until = until.or_else(|| self.sleepers_until(look.at, &stripe)).filter(|_| reason == Reason::Away);
             shortage.lack = Some(Lack { reason, bytes: plan.missing as u64 * u64::from(census.len), until });
@@ -315,10 +326,12 @@ impl Ledger {
 
     /// Queues a stripe if its grace period is over and this node's `turn` has come. Otherwise returns the due time.
     fn schedule(&mut self, look: &Look<'_>, case: &Case<'_>, turn: usize, shortage: &mut Shortage) -> Option<Instant> {
-        let (at @ &Situation { now, config, .. }, &Case { stripe, census, ref plan, .. }) = (look.at, case);
+        let at @ &Situation { now, config, .. } = look.at;
+        let &Case { stripe, census, ref plan, .. } = case;
         let patience = self.patience(at, &stripe);
         let sleepers = || self.locations.asleep(&stripe, patience, now);
-        let (asleep, alerted) = (shards(&census.asleep).count(), look.cause == Cause::Loss);
+        let asleep = shards(&census.asleep).count();
+        let alerted = look.cause == Cause::Loss;
         // The plan was made before `learn` supposed further sleepers. The next look knows them.
         if !alerted && sleepers().count() > asleep {
             return self.sleepers_until(at, &stripe);

@@ -90,7 +90,9 @@ impl Share {
 impl Ledger {
     /// Adds the stripe of a live shard to `margin`. Nobody misses the data of a vault that `is_ending`.
     pub fn weigh(&self, at: &Situation<'_>, stripe: &StripeId, held: &Held, is_ending: bool, margin: &mut Margin) {
-        let (locations, shortage, scheme) = (&self.locations, self.shortages.get(stripe), held.scheme);
+        let locations = &self.locations;
+        let shortage = self.shortages.get(stripe);
+        let scheme = held.scheme;
         margin.narrowest = Some(min_by_key(margin.narrowest.unwrap_or(scheme), scheme, |it| (it.n(), Reverse(it.k()))));
         let mut there = locations.there(stripe).map(|(_, node)| margin.holders.insert(node)).count();
         if there == 0 {
@@ -115,7 +117,8 @@ impl Ledger {
             let by_others = shortage.is_some_and(|shortage| shortage.judgement.condition == Condition::Unreadable);
             held.complete || by_others || locations.was_whole(stripe)
         };
-        let (k, acknowledged) = (scheme.k(), scheme.degraded_minimum());
+        let k = scheme.k();
+        let acknowledged = scheme.degraded_minimum();
         let reachable = there + shortage.map_or(0, |shortage| shortage.doubled);
         if reachable >= k {
             if there < acknowledged && shortage.is_some_and(|shortage| shortage.is_new()) && !is_confirmed() {

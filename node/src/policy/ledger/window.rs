@@ -186,9 +186,11 @@ impl Ledger {
 
     /// Counts a stripe by the inventory. One that needs work applies for a place in the window.
     pub(crate) fn triage(&mut self, at: &Situation<'_>, known: Inventoried, is_full: bool) {
-        let (stripe, found) = (known.stripe, self.weigh_known(at, known, is_full));
+        let stripe = known.stripe;
+        let found = self.weigh_known(at, known, is_full);
         let is_first = found.first.is_none_or(|first| first == at.view.me);
-        let (is_remembered, is_short) = (self.locations.scheme(&stripe).is_some(), self.is_short(&stripe));
+        let is_remembered = self.locations.scheme(&stripe).is_some();
+        let is_short = self.is_short(&stripe);
         let Some(work) = found.work else {
             // An audit may have shown that a holder's claim is false.
             if is_short {
@@ -222,7 +224,8 @@ impl Ledger {
 
     /// The candidates for which the window has room. Each must be [admitted](Self::admit).
     pub(crate) fn draw(&mut self) -> Vec<StripeId> {
-        let (mut drawn, mut out) = (Vec::new(), Vec::new());
+        let mut drawn = Vec::new();
+        let mut out = Vec::new();
         for lane in &mut self.window.lanes {
             let mut all = std::mem::take(&mut lane.ranked).into_sorted_vec();
             all.extend(std::mem::take(&mut lane.drawn).into_sorted_vec());
@@ -238,7 +241,8 @@ impl Ledger {
 
     /// Remembers a stripe as the inventory knows it, and puts it on the agenda.
     pub(crate) fn admit(&mut self, at: &Situation<'_>, known: Inventoried, is_full: bool) {
-        let (stripe, is_plain) = (known.stripe, self.remember(at, known, is_full));
+        let stripe = known.stripe;
+        let is_plain = self.remember(at, known, is_full);
         self.agenda.add(stripe, at.now, if is_plain { Cause::Change } else { Cause::Verify });
         self.pass.pending.insert(stripe);
         self.pass.held += 1;
@@ -274,13 +278,15 @@ impl Ledger {
     }
 
     fn weigh_known(&self, at: &Situation<'_>, mut known: Inventoried, is_full: bool) -> Triage {
-        let (Held { scheme, len, complete, .. }, lazy_after) = (known.held, at.config.repair_lazy_after);
+        let Held { scheme, len, complete, .. } = known.held;
+        let lazy_after = at.config.repair_lazy_after;
         let walk: SmallVec<[NodeId; 16]> =
             at.view.ring.walk_stripe(&known.stripe, scheme).iter().take(4 * scheme.n()).collect();
         known.shards.retain(|(node, _)| *node == at.view.me || self.window.unheard.get(node) != Some(&true));
         let is_regular = known.sort_along(&walk);
         let recalled = self.locations.recall(&known.shards);
-        let (there, asleep) = (recalled.there, |nap| recalled.asleep(nap, at.now).count());
+        let there = recalled.there;
+        let asleep = |nap| recalled.asleep(nap, at.now).count();
         let patience = grace::patience(scheme, lazy_after, |nap| there + asleep(nap));
         let condition = Condition::of(scheme, there, there, asleep(lazy_after), complete);
         let lacking = if there < scheme.k() { 0 } else { scheme.n() - there - asleep(patience) };
@@ -355,7 +361,8 @@ impl Inventoried {
     /// Sorts the shards by their holders' places in the walk, but the holders of several last. Returns whether no shard
     /// has two holders, and no holder two shards.
     fn sort_along(&mut self, walk: &[NodeId]) -> bool {
-        let (mut indices, mut is_regular) = (0_u128, true);
+        let mut indices = 0_u128;
+        let mut is_regular = true;
         let mut keyed: SmallVec<[_; 12]> = SmallVec::new();
         for same in self.shards.chunk_by(|one, other| one.0 == other.0) {
             let place = walk_position(walk, &same[0].0);

@@ -45,7 +45,8 @@ impl Locations {
     /// Weighs a stripe's `shards`, which are in the order of its walk.
     pub(crate) fn recall(&self, shards: &[(NodeId, usize)]) -> Recalled {
         let mut recalled = Recalled { places: SmallVec::new(), there: 0, away: SmallVec::new() };
-        let (mut taken, mut absent) = (0_u128, SmallVec::<[(Place, Instant); 4]>::new());
+        let mut taken = 0_u128;
+        let mut absent = SmallVec::<[(Place, Instant); 4]>::new();
         let mut take = |places: &mut SmallVec<[Place; 16]>, place: Place| {
             let is_free = taken >> place.index & 1 == 0 && places.iter().all(|other| other.holder != place.holder);
             if is_free {

@@ -148,7 +148,8 @@ impl State {
             live.insert(id(node), (0..SHARDS).filter(held).collect());
         }
         live.retain(|node, held| !held.is_empty() && !asleep.contains_key(node));
-        let (up, none) = (walk.iter().copied().filter(|node| !asleep.contains_key(node)).collect(), BTreeMap::new());
+        let up = walk.iter().copied().filter(|node| !asleep.contains_key(node)).collect();
+        let none = BTreeMap::new();
         let scheme = Scheme::new(1, SHARDS - 1).unwrap();
         let facts = StripeFacts {
             scheme,

@@ -218,7 +218,8 @@ fn a_node_is_no_longer_cut_off_once_the_absent_are_declared_lost() {
         world.pass(&mut ledger);
     }
     assert_eq!(reasons(&world.pass(&mut ledger)), [Reason::CutOff]);
-    let (mut table, lost) = ((*world.view.table).clone(), Verdict::Lost { generation: 1 });
+    let mut table = (*world.view.table).clone();
+    let lost = Verdict::Lost { generation: 1 };
     assert!(table.add_statement(Statement::issue(&SecretKey::from_seed(&[0; 32]), world.walk[7], lost, 0)));
     world.view = Arc::new(View::new(world.view.me, &table, Arc::new(table.ring()), world.view.up.clone()));
     assert_eq!(reasons(&world.pass(&mut ledger)), [Reason::TooFewNodes]);
@@ -241,7 +242,8 @@ fn a_pass_asks_about_a_bounded_number_of_stripes() {
 
 #[test]
 fn the_agenda_gives_what_is_due_by_cause_and_keeps_the_rest() {
-    let (mut agenda, start) = (Agenda::default(), Instant::now());
+    let mut agenda = Agenda::default();
+    let start = Instant::now();
     let time = |seconds| start + Duration::from_secs(seconds);
     for (number, seconds, cause) in
         [(1, 0, Cause::Verify), (2, 1, Cause::Loss), (2, 2, Cause::Loss), (3, 9, Cause::Loss)]

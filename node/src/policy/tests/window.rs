@@ -64,7 +64,8 @@ fn after_a_loss_the_weakest_fill_the_window_and_all_are_counted() {
         world.known(*stripe, lacking).unwrap().shards[0].0 == world.view.me
     };
     let outside = (0..STRIPES).map(id).filter(is_first).count() - drawn.iter().filter(|it| is_first(it)).count();
-    let (counts, repairing) = (ledger.end_pass(|_| true), Reason::ALL.iter().position(|it| *it == Reason::Repairing));
+    let counts = ledger.end_pass(|_| true);
+    let repairing = Reason::ALL.iter().position(|it| *it == Reason::Repairing);
     assert_eq!(
         [counts.degraded, counts.short[repairing.unwrap()].stripes, ledger.backlog() as u64],
         [outside as u64; 3]
@@ -131,7 +132,8 @@ fn only_a_whole_stripe_is_left_to_a_holder_that_has_failed_an_audit() {
         let (mut world, mut ledger) = World::new(7, 1);
         world.set_up(&asleep, false);
         world.triage(&mut ledger, |_| (0..7).collect());
-        let (shards, unproved) = ((1..7).map(|place| (world.walk[place], place % 6)).collect(), vec![world.walk[0]]);
+        let shards = (1..7).map(|place| (world.walk[place], place % 6)).collect();
+        let unproved = vec![world.walk[0]];
         let known = Inventoried { stripe: STRIPE, held: world.mine(), has_lost: true, shards, unproved };
         ledger.triage(&world.at(), known, false);
         let counts = ledger.end_pass(|_| true);

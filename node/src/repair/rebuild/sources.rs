@@ -61,7 +61,8 @@ impl Round<'_> {
         wrong: &BTreeSet<(NodeId, usize)>,
         urgent: bool,
     ) -> Option<Vec<Sibling>> {
-        let (core, k) = (self.core, header.scheme.k());
+        let core = self.core;
+        let k = header.scheme.k();
         let shard_len = u64::from(header.shard_len);
         let now = Instant::now();
         let delivers_in = |node: &NodeId| self.lines.lock().delivers_in(node, shard_len, now);
@@ -125,8 +126,10 @@ impl Round<'_> {
         (node, index): (NodeId, usize),
         urgent: bool,
     ) -> Option<Bytes> {
-        let (core, view) = (self.core, self.view);
-        let (stripe, whole) = (header.id(), header.shard_len as usize);
+        let core = self.core;
+        let view = self.view;
+        let stripe = header.id();
+        let whole = header.shard_len as usize;
         if node == view.me {
             core.pace_for(shard_cost(whole), urgent).await;
             let shared = core.clone();
@@ -150,7 +153,9 @@ pub(super) async fn download(
     let stripe = header.id();
     let whole = header.shard_len as usize;
     let peer = view.peer(&node)?;
-    let (mut pieces, mut had, mut left) = (Vec::new(), 0, deadline(whole));
+    let mut pieces = Vec::new();
+    let mut had = 0;
+    let mut left = deadline(whole);
     while had < whole {
         let length = stretch(whole - had, core.since_client());
         core.pace_for(shard_cost(length), urgent).await;

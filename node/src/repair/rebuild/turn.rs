@@ -43,7 +43,8 @@ impl Round<'_> {
         lacking: &mut Vec<(usize, Vec<NodeId>)>,
         changed: &mut BTreeSet<NodeId>,
     ) -> (usize, Option<Slots<'_>>) {
-        let (mut done, mut waits_since) = (0, None);
+        let mut done = 0;
+        let mut waits_since = None;
         loop {
             let memory = self.memory.acquire_many(self.slots(header)).await;
             let fetch = self.fetches.acquire_many(self.slots(header)).await;
@@ -115,7 +116,8 @@ impl Round<'_> {
         target: NodeId,
         takes: Duration,
     ) -> Option<wire::RebuildingReply> {
-        let (core, stripe) = (self.core, header.id());
+        let core = self.core;
+        let stripe = header.id();
         if !self.is_shared(header) || self.slow.is(&target) {
             return None;
         }
@@ -138,7 +140,9 @@ impl Round<'_> {
     /// A node that has failed an audit of this stripe could pass the next one by luck. So it must show all of the
     /// shard, which is worth the traffic only if another holder `was_at_it`.
     async fn is_proved(&self, header: &SignedHeader, index: usize, target: NodeId, was_at_it: bool) -> bool {
-        let (core, view, stripe) = (self.core, self.view, header.id());
+        let core = self.core;
+        let view = self.view;
+        let stripe = header.id();
         let is_believed = core.failed_audits.of(&stripe).iter().all(|(node, _)| *node != target);
         if target == view.me {
             return is_believed;

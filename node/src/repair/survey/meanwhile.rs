@@ -19,7 +19,8 @@ const PAUSE_A_STRIPE: Duration = Duration::from_micros(100);
 impl Survey<'_> {
     /// Waits for `work`, and looks at the losses that are reported meanwhile.
     pub(super) async fn heeding<T>(&mut self, work: impl Future<Output = T>) -> T {
-        let (core, mut work) = (self.core, pin!(work));
+        let core = self.core;
+        let mut work = pin!(work);
         loop {
             let next_update = self.next_update;
             let loss = async {

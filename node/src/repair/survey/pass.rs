@@ -82,7 +82,8 @@ impl Survey<'_> {
 
     /// The counts of the last pass, if another would find the same.
     fn unchanged(&self) -> Option<Counts> {
-        let (core, view) = (self.core, self.core.membership.view());
+        let core = self.core;
+        let view = self.core.membership.view();
         let last = self.passed.as_ref().filter(|last| last.at.elapsed() < for_each_shard(core, REST_A_SHARD))?;
         let is_same = last.view.up == view.up && last.view.digest == view.digest && last.versions == versions(core);
         let is_idle = self.ledger.is_idle(Instant::now()) && !core.alerts.has_moved() && !core.leaving();
@@ -108,10 +109,14 @@ impl Survey<'_> {
 
     async fn visit_all(&mut self) -> Passed {
         counting::settle(self.core, SETTLING + for_each_shard(self.core, SETTLING_A_SHARD)).await;
-        let (versions, at) = (versions(self.core), self.follow().await);
-        let (core, ledger) = (self.core, &mut self.ledger);
+        let versions = versions(self.core);
+        let at = self.follow().await;
+        let core = self.core;
+        let ledger = &mut self.ledger;
         let had_unheard = !core.inventory.unheard(&at.view).is_empty();
-        let (resume, is_trusted, is_full) = (ledger.resume(), trusts_inventory(core), core.store.full());
+        let resume = ledger.resume();
+        let is_trusted = trusts_inventory(core);
+        let is_full = core.store.full();
         if ledger.begin_pass(&at) {
             self.shedding.retry_now();
         }

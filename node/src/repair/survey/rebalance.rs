@@ -29,13 +29,17 @@ impl Survey<'_> {
     }
 
     async fn move_all(&mut self, found: &Assessed, moves: Vec<(StripeId, usize, Surplus)>) -> NodesByStripe {
-        let (core, view, was_full) = (self.core, &found.view, self.core.store.full());
+        let core = self.core;
+        let view = &found.view;
+        let was_full = self.core.store.full();
         core.metrics.moving_shards.set(moves.iter().filter(|(.., what)| what.is_send()).count() as i64);
         // A home that does not answer, or fails its proof, is skipped for the rest of the batch.
-        let (mut moved, mut skipped) = (NodesByStripe::new(), BTreeSet::new());
+        let mut moved = NodesByStripe::new();
+        let mut skipped = BTreeSet::new();
         for (stripe, index, what) in moves {
             // The moves were chosen for a full disk, which drops copies sooner.
-            let (home, is_outdated) = (what.home(), was_full && !core.store.full());
+            let home = what.home();
+            let is_outdated = was_full && !core.store.full();
             if self.yield_to_repair().await || is_outdated || skipped.contains(&home) {
                 // The doubt brings the stripe back in the next pass.
                 self.ledger.locations.doubt(stripe, [home]);

@@ -63,7 +63,8 @@ impl Survey<'_> {
     }
 
     async fn shed_until(&mut self, until: Instant) {
-        let (core, began) = (self.core, Instant::now());
+        let core = self.core;
+        let began = Instant::now();
         if core.excess() == 0 {
             self.shedding = Shedding::default();
             return;
@@ -94,11 +95,14 @@ impl Survey<'_> {
     /// Hands on shards of these stripes, least harmful first. Returns false if it had to yield to other work.
     async fn hand_on(&mut self, stripes: &[StripeId], until: Instant) -> bool {
         let found = self.look(stripes, Cause::Verify).await;
-        let (core, view, at) = (self.core, &found.view, self.core.situation());
+        let core = self.core;
+        let view = &found.view;
+        let at = self.core.situation();
         let mut reliefs: Vec<_> =
             found.stripes.keys().flat_map(|stripe| found.placement(&at, stripe).reliefs()).collect();
         reliefs.sort_unstable();
-        let (mut moved, mut goes_on) = (NodesByStripe::new(), true);
+        let mut moved = NodesByStripe::new();
+        let mut goes_on = true;
         for (relief, stripe, index) in reliefs {
             if core.excess() == 0 {
                 break;

@@ -108,7 +108,8 @@ fn holdings(core: &Core) -> Vec<StripeKind> {
 fn too_wide(core: &Core, kinds: &[StripeKind], now: bool) -> Option<String> {
     let view = core.membership.view();
     let helps = |node: &&NodeId| **node != view.me && (!now || (view.is_up(node) && view.table.takes_shards(node)));
-    let (left, how) = (view.ring.nodes().iter().filter(helps).count(), if now { " up and with room" } else { "" });
+    let left = view.ring.nodes().iter().filter(helps).count();
+    let how = if now { " up and with room" } else { "" };
     let ring = view.ring.nodes().iter().filter(|node| **node != view.me && view.table.takes_shards(node)).count();
     let needed = |kind: &StripeKind| match holders_to_forgo(kind.scheme, ring) {
         Some(holders) if holders > ring && is_left_behind(&view.table, kind.vault) => 1,

@@ -25,10 +25,12 @@ impl Trace {
         let mut draw = |(shape, scale): (f64, f64)| {
             (scale * (-rng.random_range(f64::MIN_POSITIVE..1.0).ln()).powf(1.0 / shape)).max(1.0) as u64
         };
-        let (mut trace, mut births) = (Self { sessions: Vec::new(), end: time.as_secs() }, vec![0_u64; nodes]);
+        let mut trace = Self { sessions: Vec::new(), end: time.as_secs() };
+        let mut births = vec![0_u64; nodes];
         while let Some(mut now) = births.pop() {
             let death = lifetime.map_or(u64::MAX, |mean| now.saturating_add(draw((1.0, mean.as_secs_f64()))));
-            let (last, mut sessions) = (death.min(trace.end), Vec::new());
+            let last = death.min(trace.end);
+            let mut sessions = Vec::new();
             while now < last {
                 let end = last.min(now + draw(UP));
                 sessions.push((now, end));

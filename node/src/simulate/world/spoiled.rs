@@ -33,7 +33,8 @@ impl World<'_> {
 
     /// Time until a node's peers exclude it. One peer represents all, since each audits on its own at the same rate.
     fn until_excluded(&mut self, number: usize) -> Duration {
-        let (scores, node) = (Scores::default(), self.nodes[number].id);
+        let scores = Scores::default();
+        let node = self.nodes[number].id;
         (0..PASSED).for_each(|_| scores.audited(node, true));
         let shards = (self.model.stored / self.model.shard_len()).clamp(1, AUDITED_IN_CYCLE);
         let peers = self.members().saturating_sub(1).max(1);

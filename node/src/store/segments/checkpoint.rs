@@ -92,7 +92,8 @@ fn encode(lists: &Lists, store: StoreId) -> Vec<u8> {
 }
 
 fn decode(bytes: &Bytes, store: StoreId) -> Result<Lists, DecodeError> {
-    let (mut decoder, mut lists) = (Decoder::new(bytes), Lists::new());
+    let mut decoder = Decoder::new(bytes);
+    let mut lists = Lists::new();
     if (decoder.array("magic")?, decoder.u16("version")?, decoder.array("store")?) != (*MAGIC, VERSION, store.0) {
         return Err(DecodeError::Invalid { field: "header", why: "of another store or version" });
     }

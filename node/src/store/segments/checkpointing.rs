@@ -115,7 +115,8 @@ impl SegmentStore {
     /// compared. It fails if some are left, and none of them can be opened for now.
     pub(crate) fn verify_checkpoint(&self, most: usize) -> io::Result<usize> {
         let some = Vec::from_iter(lock(&self.checkpoint).unverified.keys().take(most).copied());
-        let (mut compared, mut failure) = (0, None);
+        let mut compared = 0;
+        let mut failure = None;
         for segment in some {
             match self.matches_list(segment) {
                 Ok(true) => {}

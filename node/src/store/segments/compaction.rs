@@ -182,7 +182,9 @@ impl SegmentStore {
     /// Copies the live records of the next few names out of the segment. Returns the bytes written.
     pub(super) fn move_out(&self, segment: u64, names: &mut VecDeque<Name>) -> Result<u64, CompactError> {
         // Several locks are held at once. Blocking only on the first prevents deadlock.
-        let (mut claims, mut moves, mut bytes) = (Vec::new(), Vec::new(), 0);
+        let mut claims = Vec::new();
+        let mut moves = Vec::new();
+        let mut bytes = 0;
         while let Some(name) = names.front().copied().filter(|_| bytes < COPY_BYTES) {
             let claim = if claims.is_empty() { Some(self.locks.claim(name)) } else { self.locks.try_claim(name) };
             let Some(claim) = claim else { break };
@@ -297,7 +299,8 @@ impl SegmentStore {
                 .iter()
                 .map(|made| Job::new(&*self.disk, made.header, &made.stripe, &made.tree, &made.payload).untold());
             let outcomes = self.log.append_all(jobs.collect());
-            let (mut again, mut failed) = (Vec::new(), None);
+            let mut again = Vec::new();
+            let mut failed = None;
             for (made, outcome) in moves.into_iter().zip(outcomes) {
                 match outcome {
                     Ok(header) if self.reads_back(&header) => lock(&self.table).apply(&header),

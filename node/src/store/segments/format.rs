@@ -452,12 +452,15 @@ impl RecordHeader {
         if flags & !(COMPLETE | TRASHED | DAMAGED) != 0 || decoder.u8("zero")? != 0 {
             return Err(FormatError::Field("unknown flags"));
         }
-        let (header_len, tree_len, payload_len) =
-            (decoder.u32("header length")?, decoder.u32("tree length")?, decoder.u32("payload length")?);
+        let header_len = decoder.u32("header length")?;
+        let tree_len = decoder.u32("tree length")?;
+        let payload_len = decoder.u32("payload length")?;
         let touched = decoder.u64("touched")?;
         let trashed = decoder.u64("trashed")?;
-        let (generation, sequence) = (decoder.u64("generation")?, decoder.u64("sequence")?);
-        let (segment, vault) = (sequence >> 32, VaultTag(decoder.array("vault")?));
+        let generation = decoder.u64("generation")?;
+        let sequence = decoder.u64("sequence")?;
+        let segment = sequence >> 32;
+        let vault = VaultTag(decoder.array("vault")?);
         let header = Self {
             kind,
             index,
@@ -615,7 +618,8 @@ pub fn decode_footer(payload: &[u8], seal: &Seal) -> Result<Vec<RecordHeader>, F
         return Err(FormatError::Checksum("footer"));
     }
     let mut headers = Vec::with_capacity(entries.len());
-    let (mut offset, mut sequence) = (BLOCK as u64, None);
+    let mut offset = BLOCK as u64;
+    let mut sequence = None;
     for entry in entries {
         let header = RecordHeader::decode(entry)?;
         header.expect_at(seal.store, seal.segment, offset)?;

@@ -322,7 +322,8 @@ impl Log {
         // It is put back only on success, so a panic also abandons the segment.
         let Some(mut active) = writer.active.take() else { return Err(AppendError::Closed) };
 
-        let (time_ms, mut at) = ((self.clock)(), active.position);
+        let time_ms = (self.clock)();
+        let mut at = active.position;
         let written = batch.place(padding, |header, bytes| {
             header.sequence = (active.segment << 32) | active.count() as u64;
             if header.generation == 0 {
@@ -441,7 +442,8 @@ impl Log {
             len: end + BLOCK as u64,
         };
         let mut bytes = vec![0; (seal.len - active.position) as usize];
-        let (payload_at, seal_at) = (header.payload_at() as usize, (end - active.position) as usize);
+        let payload_at = header.payload_at() as usize;
+        let seal_at = (end - active.position) as usize;
         bytes[..RECORD_LEN].copy_from_slice(&header.encode());
         bytes[payload_at..payload_at + payload.len()].copy_from_slice(payload);
         bytes[seal_at..].copy_from_slice(&seal.encode());

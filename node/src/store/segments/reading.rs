@@ -153,7 +153,8 @@ impl SegmentStore {
             payload_len: entry.held.len,
             ..RecordHeader::bare(Kind::Shard, key.stripe.0, key.index as u8)
         };
-        let (from, payload_at) = (entry.place.offset, expected.payload_at());
+        let from = entry.place.offset;
+        let payload_at = expected.payload_at();
         let payload = from + payload_at + range.start..from + payload_at + range.end;
         // One read is enough if they are adjacent.
         let (front, data) = if range.start == 0 {

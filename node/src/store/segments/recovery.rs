@@ -528,9 +528,11 @@ pub(super) fn open_with_checkpoint(
     let store = store_id(&**disk, &numbers, fresh)?;
     let mut found = Found { lacking: dropped(&**disk, &names, numbers.last())?, ..Found::default() };
     let next_segment = numbers.last().max(found.lacking.last()).map_or(1, |last| last + 1);
-    let (count, mut loader) = (numbers.len(), Loader::new(&**disk, store, &names, next_segment)?);
+    let count = numbers.len();
+    let mut loader = Loader::new(&**disk, store, &names, next_segment)?;
     progress.begin(count as u64);
-    let (mut empty, mut shortage) = (Vec::new(), None);
+    let mut empty = Vec::new();
+    let mut shortage = None;
     let index = read_all(&**disk, store, &numbers, (&mut loader, index), |segment, read| {
         let number = progress.step();
         let is_slow = !read.as_ref().is_ok_and(|contents| contents.indexed.is_some());

@@ -114,7 +114,9 @@ fn decode_row(
     if kind == Kind::Padding {
         return Ok(bare);
     }
-    let (key, index, flags) = (decoder.array("key")?, decoder.u8("index")?, decoder.u8("flags")?);
+    let key = decoder.array("key")?;
+    let index = decoder.u8("index")?;
+    let flags = decoder.u8("flags")?;
     Ok(RecordHeader {
         key,
         index,

@@ -224,7 +224,8 @@ impl SegmentStore {
     /// Refuses small records while compaction needs the last free space. If compaction can free nothing, only deletions
     /// help, so they pass. Member records always pass: they are few, and a node needs its own to start.
     pub(super) fn check_space_for_words(&self, kind: Kind) -> Result<(), StoreError> {
-        let (left, free) = (self.log.left(), self.disk.space()?.free);
+        let left = self.log.left();
+        let free = self.disk.space()?.free;
         if kind == Kind::Member || left > WORDS_BYTES || free >= 2 * self.segment_bytes {
             return Ok(());
         }

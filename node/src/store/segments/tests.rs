@@ -214,7 +214,8 @@ fn what_cannot_be_read_now_stays_and_comes_back() {
 #[test]
 fn a_failed_sync_ends_its_segment_and_tells_those_who_wait() {
     let disk = double(4);
-    let (first, second) = (stripe(1, 1_000), stripe(2, 1_000));
+    let first = stripe(1, 1_000);
+    let second = stripe(2, 1_000);
     let store = open(&disk);
     put(&store, &first, 0).unwrap();
     let before = store.with_table(|table| table.segments().len());
@@ -281,7 +282,8 @@ fn what_was_perhaps_copied_does_not_outlive_its_deletion() {
 #[test]
 fn what_a_gap_may_have_restored_is_taken_for_wanted() {
     let disk = double(1);
-    let (first, last) = (stripe(1, 1_000), stripe(2, 1_000));
+    let first = stripe(1, 1_000);
+    let last = stripe(2, 1_000);
     let store = open(&disk);
     for stripe in [&first, &last] {
         put(&store, stripe, 0).unwrap();
@@ -309,7 +311,8 @@ fn what_a_gap_may_have_restored_is_taken_for_wanted() {
 /// A failed put may be on disk. A later tombstone must last as long as the segment that may hold it.
 #[test]
 fn what_was_perhaps_written_does_not_come_back() {
-    let (stays, goes) = (stripe(1, 20_000), stripe(9, 1_000));
+    let stays = stripe(1, 20_000);
+    let goes = stripe(9, 1_000);
     for seed in 0..40 {
         let disk = double(seed);
         let store = SegmentStore::open(Arc::new(disk.clone()), options(32 << 10)).unwrap();
@@ -400,7 +403,8 @@ fn heads_are_kept_through_compaction_and_restarts() {
 
 #[test]
 fn another_stores_segments_and_lost_names_are_told() {
-    let (disk, other) = (double(1), double(2));
+    let disk = double(1);
+    let other = double(2);
     let stripe = stripe(1, 1_000);
     put(&open(&disk), &stripe, 0).unwrap();
     let elsewhere = Options { fresh: StoreId([8; 16]), ..options(1 << 20) };
@@ -538,7 +542,8 @@ fn a_disk_that_others_have_filled_takes_words() {
     let store = open(&disk);
     let stripes: Vec<Stripe> = (0..40).map(|salt| stripe(salt, 200_000)).collect();
     stripes.iter().for_each(|stripe| assert!(put(&store, stripe, 0).unwrap()));
-    let (gone, back) = (key(&stripes[1], 0), key(&stripes[2], 0));
+    let gone = key(&stripes[1], 0);
+    let back = key(&stripes[2], 0);
     store.trash(gone, 5).unwrap();
     store.trash(back, 5).unwrap();
     store.close();
@@ -713,7 +718,8 @@ fn a_loss_gives_the_store_another_lineage_and_a_torn_end_does_not() {
     let before = store.lineage();
     (0..3).for_each(|index| assert!(put(&store, &stripe, index).unwrap()));
     let at = |index: usize| store.entry(&key(&stripe, index)).unwrap().place.offset;
-    let (first, last) = (at(0), at(2));
+    let first = at(0);
+    let last = at(2);
     // Without a footer.
     disk.crash();
     drop(store);

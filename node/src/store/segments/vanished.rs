@@ -92,7 +92,8 @@ impl SegmentStore {
     /// Counts the shards of these `segments`, which are in order, as unreadable until their files are back.
     fn set_aside(&self, segments: &[u64]) {
         segments.iter().for_each(|segment| self.files.forget(*segment));
-        let (before, mut after) = (self.lost(), None);
+        let before = self.lost();
+        let mut after = None;
         while let stripes = self.stripes(after, AT_ONCE)
             && let Some(last) = stripes.last()
         {

@@ -35,7 +35,8 @@ impl Core {
 
     /// Adds to the history if a day has passed. Blocks on the disk.
     pub(crate) fn keep_books(&self) -> io::Result<()> {
-        let (before, now_ms) = (self.shares.history.lock().clone(), (self.clock)());
+        let before = self.shares.history.lock().clone();
+        let now_ms = (self.clock)();
         if before.is_due(now_ms)
             && let Some(sample) = self.sample(&self.membership.view())
         {

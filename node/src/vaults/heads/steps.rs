@@ -112,7 +112,8 @@ impl Memory {
 
     /// The next steps to announce, and the bytes to persist first. `None` if nothing has changed.
     pub(super) fn next(&mut self) -> Option<(Steps, Vec<u8>)> {
-        let (moved, heard) = (std::mem::take(&mut self.moved), std::mem::take(&mut self.heard));
+        let moved = std::mem::take(&mut self.moved);
+        let heard = std::mem::take(&mut self.heard);
         let next = Steps { now: self.own.now.saturating_add(u64::from(moved)), ..self.own };
         (moved || heard).then(|| (next, self.encode(next)))
     }
@@ -185,7 +186,8 @@ mod tests {
 
     #[test]
     fn a_node_that_goes_on_is_never_told_that_it_has_forgotten() {
-        let (mut disk, mut others) = (Vec::new(), [Memory::default(), Memory::default()]);
+        let mut disk = Vec::new();
+        let mut others = [Memory::default(), Memory::default()];
         for life in 0..20 {
             let mut memory = start(&mut disk, life * 7 % 5);
             for step in 0..life {
@@ -199,7 +201,9 @@ mod tests {
 
     #[test]
     fn a_copy_is_told_so_by_all_who_remember_more_until_it_knows() {
-        let (mut disk, mut other, mut away) = (Vec::new(), Memory::default(), Memory::default());
+        let mut disk = Vec::new();
+        let mut other = Memory::default();
+        let mut away = Memory::default();
         let mut memory = start(&mut disk, 5);
         let copies = [disk.clone(), {
             take(&mut memory, &mut disk);

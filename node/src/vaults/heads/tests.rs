@@ -31,13 +31,16 @@ fn open(store: Arc<SegmentStore>) -> (Heads, Arc<Membership>) {
 
 /// An exchange request that carries one device's head.
 fn brought(counter: u64) -> wire::ExchangeHeads {
-    let (vault, laptop) = (key(5), key(6));
+    let vault = key(5);
+    let laptop = key(6);
     let device = DeviceCert::issue(&vault, laptop.public().into(), Rights::ALL, 0, 0);
     let mut vector = VersionVector::default();
     vector.set(1, counter);
-    let (cluster, sweep_hash) = (key(1).public().into(), Digest([0; 32]));
+    let cluster = key(1).public().into();
+    let sweep_hash = Digest([0; 32]);
     let head = Head { cluster, device, vector, sweep: 0, sweep_hash, created_ms: 0, root: vec![] };
-    let (vault, heads) = (Bytes::copy_from_slice(&vault.public().0), vec![head.sign(&laptop).bytes().clone()]);
+    let vault = Bytes::copy_from_slice(&vault.public().0);
+    let heads = vec![head.sign(&laptop).bytes().clone()];
     wire::ExchangeHeads { vault, heads, ..Default::default() }
 }
 

@@ -48,11 +48,14 @@ impl Timeline {
         if self.0.iter().rev().any(|entry| entry.head == head.bytes()) {
             return false;
         }
-        let (device, mut after_ms) = (head.device.device(), now_ms);
+        let device = head.device.device();
+        let mut after_ms = now_ms;
         if let Some(last) = self.0.iter_mut().rfind(|entry| entry.device == device) {
             (last.went_ms, after_ms) = (last.went_ms.min(now_ms), last.came_ms);
         }
-        let (sweep, is_guests, head) = (head.sweep, head.is_guests(), head.bytes().clone());
+        let sweep = head.sweep;
+        let is_guests = head.is_guests();
+        let head = head.bytes().clone();
         self.0.push(Entry { head, device, sweep, is_guests, after_ms, came_ms: now_ms, went_ms: OPEN, swept_ms: OPEN });
         if self.bytes() > BUDGET {
             self.thin(now_ms);
@@ -68,7 +71,8 @@ impl Timeline {
     fn thin(&mut self, now_ms: u64) {
         let mut is_kept = self.longest_lasting(now_ms);
         while self.bytes() > BUDGET / 8 * 7 {
-            let (mut last, mut next) = (BTreeMap::new(), BTreeMap::new());
+            let mut last = BTreeMap::new();
+            let mut next = BTreeMap::new();
             let from = Vec::from_iter(self.0.iter().map(|entry| last.insert(entry.device, entry.came_ms).unwrap_or(0)));
             let worth = self.0.iter().enumerate().rev().map(|(index, entry)| {
                 let until = next.insert(entry.device, entry.came_ms).unwrap_or(now_ms);
@@ -90,7 +94,8 @@ impl Timeline {
             let lasted = entry.went_ms.min(now_ms).saturating_sub(entry.after_ms);
             Reverse((lasted / (1 + entry.head.len() as u64 / 1024)).checked_ilog2())
         });
-        let (mut is_kept, mut bytes) = (vec![false; self.0.len()], 0);
+        let mut is_kept = vec![false; self.0.len()];
+        let mut bytes = 0;
         for (index, entry) in recent {
             bytes += entry.head.len();
             is_kept[index] = bytes <= BUDGET / 2;
@@ -136,7 +141,8 @@ impl Timeline {
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let sound = bytes.split_first_chunk().filter(|(sum, rest)| blake3::hash(rest).as_bytes() == *sum);
         let (_, bytes) = sound.ok_or(DecodeError::Invalid { field: "checksum", why: "does not match" })?;
-        let (mut decoder, mut entries) = (Decoder::new(bytes), Vec::new());
+        let mut decoder = Decoder::new(bytes);
+        let mut entries = Vec::new();
         decoder.version("history", VERSION)?;
         while decoder.left() > 0 {
             entries.push(Entry {
@@ -170,7 +176,8 @@ mod tests {
         let mut vector = VersionVector::default();
         (1..=width).for_each(|number| vector.set(number, counter));
         let device = DeviceCert::issue(&key, key.public().into(), Rights::ALL, 0, 0);
-        let (cluster, sweep_hash) = (ClusterId([0; 32]), Digest::default());
+        let cluster = ClusterId([0; 32]);
+        let sweep_hash = Digest::default();
         Head { cluster, device, vector, sweep, sweep_hash, created_ms: 0, root: vec![0; 135] }.sign(&key)
     }
 
@@ -201,7 +208,8 @@ mod tests {
 
     #[test]
     fn a_newcomer_adopts_the_older_heads_and_keeps_them_until_the_trash_is_emptied() {
-        let (mut timeline, trash) = (Timeline::default(), Duration::from_millis(HOUR));
+        let mut timeline = Timeline::default();
+        let trash = Duration::from_millis(HOUR);
         timeline.note(&head(2, 1, 1), 50);
         timeline.adopt(vec![(10, head(1, 0, 1)), (20, head(2, 1, 1))]);
         assert!(timeline.to_wire().iter().map(|past| past.time_ms).eq([10, 20]));

@@ -66,7 +66,8 @@ impl History {
         let grown = |(vault, bytes): (u64, u64)| {
             let Some(old) = self.taken.get(&vault) else { return (vault, Growth { bytes, daily: 0, days: 0 }) };
             let days = old.days.saturating_add(passed as u64).min(GROWTH_DAYS);
-            let (lately, weight) = ((bytes as f64 - old.bytes as f64) / passed, (passed / days as f64).min(1.0));
+            let lately = (bytes as f64 - old.bytes as f64) / passed;
+            let weight = (passed / days as f64).min(1.0);
             (vault, Growth { bytes, daily: (old.daily as f64 * (1.0 - weight) + lately * weight).round() as i64, days })
         };
         self.raise(&mut earned);
@@ -97,8 +98,10 @@ impl History {
         decoder.version("shares", VERSION)?;
         let mut history = Self { at_ms: decoder.u64("time")?, ..Self::default() };
         for _ in 0..decoder.count("vaults", ENTRIES_LIMIT)? {
-            let (vault, bytes) = (decoder.u64("vault")?, decoder.u64("bytes")?);
-            let (daily, days) = (decoder.u64("growth")?.cast_signed(), decoder.u64("days")?);
+            let vault = decoder.u64("vault")?;
+            let bytes = decoder.u64("bytes")?;
+            let daily = decoder.u64("growth")?.cast_signed();
+            let days = decoder.u64("days")?;
             history.taken.insert(vault, Growth { bytes, daily, days });
         }
         for _ in 0..decoder.count("members", ENTRIES_LIMIT)? {
@@ -116,11 +119,13 @@ mod tests {
     fn a_share_halves_in_a_month_and_a_first_backup_is_no_growth() {
         let folder = tempfile::tempdir().unwrap();
         for day in 1..=28 {
-            let (taken, earned) = ([(7, 1_000_000 + 500 * day)].into(), (day == 1).then_some((9, 1_000_000)));
+            let taken = [(7, 1_000_000 + 500 * day)].into();
+            let earned = (day == 1).then_some((9, 1_000_000));
             let sample = Sample { taken, earned: earned.into_iter().collect() };
             History::read(folder.path()).unwrap().next(sample, day * DAY_MS).write(folder.path()).unwrap();
         }
-        let (history, mut earned) = (History::read(folder.path()).unwrap(), BTreeMap::new());
+        let history = History::read(folder.path()).unwrap();
+        let mut earned = BTreeMap::new();
         history.raise(&mut earned);
         assert_eq!((earned[&9] / 10_000, history.daily(7)), (49, 500));
     }

@@ -78,7 +78,8 @@ mod tests {
 
     #[test]
     fn answers_are_bounded_and_forgotten_for_others() {
-        let (claims, now) = (Claims::default(), Instant::now());
+        let claims = Claims::default();
+        let now = Instant::now();
         let vault = |number: u32| {
             let mut id = [0; 32];
             id[..4].copy_from_slice(&number.to_le_bytes());

@@ -132,7 +132,9 @@ impl Followed {
     }
 
     pub(crate) fn decode(kept: &[u8]) -> Result<Self, DecodeError> {
-        let (mut decoder, mut ripe, mut dated) = (Decoder::new(kept), AT_ONCE, Vec::new());
+        let mut decoder = Decoder::new(kept);
+        let mut ripe = AT_ONCE;
+        let mut dated = Vec::new();
         let list: StripeId = decoder.id("list")?;
         let [has_dates, has_none] = [WAITS, DELAYED].map(|mark| kept[list.0.len()..].starts_with(mark));
         if has_dates || has_none {
@@ -189,7 +191,8 @@ mod tests {
         }
 
         fn look(&mut self) {
-            let (list, (number, lists)) = (StripeId([self.sweeps.len() as u8; ID_LEN]), self.newest());
+            let list = StripeId([self.sweeps.len() as u8; ID_LEN]);
+            let (number, lists) = self.newest();
             let now = Stamp { wall_ms: None, running_ms: self.now };
             if number > 0 && self.followed.as_ref().is_none_or(|followed| followed.list != list) {
                 let sweep = Sweep::new(number, lists.then_some(&STRIPE));

@@ -67,7 +67,8 @@ fn head(made: Made, swept: Swept) -> SignedHead {
             .filter(|(made, _)| **made > 0)
             .for_each(|(made, number)| vector.set(number, (*made).into()));
         let sweep_hash = Digest([swept.1; 32]);
-        let (cluster, root) = (ClusterId([3; 32]), Vec::new());
+        let cluster = ClusterId([3; 32]);
+        let root = Vec::new();
         Head { cluster, device, vector, sweep: swept.0.into(), sweep_hash, created_ms: 0, root }.sign(&key)
     };
     HEADS.lock().unwrap().entry((made, swept)).or_insert_with(make).clone()
@@ -107,7 +108,8 @@ impl Device {
     /// Retries the commit, if a retry is left. The counter is spent, since a head without a quorum may still surface.
     fn again(self) -> Option<Self> {
         let (made, swept) = self.head?;
-        let (tries, commits) = (self.tries.checked_sub(1)?, self.commits);
+        let tries = self.tries.checked_sub(1)?;
+        let commits = self.commits;
         Some(Self { made, swept, mixed: self.mixed, commits, tries, ..Self::default() })
     }
 }

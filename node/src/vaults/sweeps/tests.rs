@@ -13,7 +13,8 @@ const STRIPES: u8 = 40;
 
 /// Stores a 1+1 stripe of a vault. Each shard is the data itself.
 fn store_stripe(store: &SegmentStore, vault: &SecretKey, number: u8) -> StripeId {
-    let (writer, data) = (SecretKey::from_seed(&[9; 32]), Bytes::from(vec![number; 1024]));
+    let writer = SecretKey::from_seed(&[9; 32]);
+    let data = Bytes::from(vec![number; 1024]);
     let device = DeviceCert::issue(vault, writer.public().into(), Rights::ALL, 0, 0);
     let header = StripeHeader {
         vault: device.vault(),

@@ -11,7 +11,9 @@ pub(super) static MATRICES: [u64; 256] = {
     let mut matrices = [0; 256];
     let mut coefficient = 0;
     while coefficient < 256 {
-        let (mut matrix, mut bit, mut product) = (0u64, 0, coefficient as u8);
+        let mut matrix = 0u64;
+        let mut bit = 0;
+        let mut product = coefficient as u8;
         // `product` is the coefficient's product with the byte whose only bit is `bit`: the matrix's column.
         while bit < 8 {
             let mut place = 0;
@@ -62,7 +64,9 @@ const fn double(byte: u8) -> u8 {
 }
 
 const fn product(coefficient: u8, byte: u8) -> u8 {
-    let (mut sum, mut power, mut rest) = (0, coefficient, byte);
+    let mut sum = 0;
+    let mut power = coefficient;
+    let mut rest = byte;
     while rest > 0 {
         if rest & 1 == 1 {
             sum ^= power;

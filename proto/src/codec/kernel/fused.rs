@@ -79,7 +79,8 @@ fn blocks<V: Vectors, const OUTPUTS: usize, const LANES: usize, const FEW: usize
     let len = inputs[0].len();
     // A short first block aligns the later ones, provided that shards are a whole number of vectors apart.
     let skew = inputs[0].as_ptr().align_offset(V::LEN).min(V::LEN);
-    let (mut start, mut end) = (0, if skew > 0 { skew } else { BLOCK });
+    let mut start = 0;
+    let mut end = if skew > 0 { skew } else { BLOCK };
     while start < len {
         let mut rest = &mut outputs[..];
         for group in &rows.groups {
@@ -123,7 +124,8 @@ impl Job<'_> {
         while next < self.end {
             let at = next.min(last);
             let mut sums = [[vectors.zero(); LANES]; OUTPUTS];
-            let (mut inputs, mut factors) = (self.inputs, coefficients);
+            let mut inputs = self.inputs;
+            let mut factors = coefficients;
             if V::TWO {
                 let (input_pairs, input_last) = inputs.as_chunks::<2>();
                 let (factor_pairs, factor_last) = factors.as_chunks::<2>();

@@ -61,7 +61,8 @@ pub(crate) fn make_public(_: &File, path: &Path) {
 
 /// Makes a folder for these users alone. It refuses a link, and a folder that somebody else has put there first.
 pub fn reserve_folder(folder: &Path, users: &[&str]) -> io::Result<()> {
-    let (folder, maker) = (verbatim(folder)?, user()?);
+    let folder = verbatim(folder)?;
+    let maker = user()?;
     fs::create_dir_all(&folder)?;
     if lacks_modes(&folder) {
         return Ok(());
@@ -81,7 +82,8 @@ pub(super) fn lend_event(name: &str) -> io::Result<()> {
 
 /// Lets a user start and stop the node's service. All may look at it, and only administrators change it.
 pub fn lend_service(user: &str) -> io::Result<()> {
-    let (look, manage) = ("CCLCSWLORC", "DCRPWPDTCRSDWDWO");
+    let look = "CCLCSWLORC";
+    let manage = "DCRPWPDTCRSDWDWO";
     let list = format!("D:P(A;;{look}{manage};;;SY)(A;;{look}{manage};;;BA)(A;;{look};;;AU)(A;;RPWP;;;{user})");
     calls::set_access(SERVICE.as_ref(), SE_SERVICE, &list)
 }

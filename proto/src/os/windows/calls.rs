@@ -62,8 +62,12 @@ fn owned(handle: HandleOrNull) -> io::Result<OwnedHandle> {
 
 /// The security id of this process's user.
 pub fn user() -> io::Result<String> {
-    let (mut token, mut buffer, mut len, mut text) = (null_mut(), [0_u64; 32], 0, Local(null_mut()));
-    let (size, buffer) = (size_of_val(&buffer) as u32, buffer.as_mut_ptr().cast::<TOKEN_USER>());
+    let mut token = null_mut();
+    let mut buffer = [0_u64; 32];
+    let mut len = 0;
+    let mut text = Local(null_mut());
+    let size = size_of_val(&buffer) as u32;
+    let buffer = buffer.as_mut_ptr().cast::<TOKEN_USER>();
     // SAFETY: the token is new, and the buffer is aligned and has that size. Each output is read after its success.
     unsafe {
         checked(OpenProcessToken(GetCurrentProcess(), TOKEN_QUERY, &mut token))?;
@@ -75,8 +79,12 @@ pub fn user() -> io::Result<String> {
 
 /// A file's owner and access list.
 pub(super) fn security(path: &Path) -> io::Result<String> {
-    let (path, parts) = (wide(path), OWNER_SECURITY_INFORMATION | DACL_SECURITY_INFORMATION);
-    let (mut all, mut text, no_id, no_list) = (Local::<c_void>(null_mut()), Local(null_mut()), null_mut(), null_mut());
+    let path = wide(path);
+    let parts = OWNER_SECURITY_INFORMATION | DACL_SECURITY_INFORMATION;
+    let mut all = Local::<c_void>(null_mut());
+    let mut text = Local(null_mut());
+    let no_id = null_mut();
+    let no_list = null_mut();
     // SAFETY: the path is terminated, and the null outputs are optional. Each other is read after its success.
     unsafe {
         status(GetNamedSecurityInfoW(
@@ -95,7 +103,10 @@ pub(super) fn security(path: &Path) -> io::Result<String> {
 
 /// Replaces an access list, and ends its inheriting.
 pub(super) fn set_access(name: &OsStr, kind: SE_OBJECT_TYPE, list: &str) -> io::Result<()> {
-    let (name, text, mut all, mut list) = (wide(name), wide(list), Local::<c_void>(null_mut()), null_mut());
+    let name = wide(name);
+    let text = wide(list);
+    let mut all = Local::<c_void>(null_mut());
+    let mut list = null_mut();
     let parts =
         DACL_SECURITY_INFORMATION | if kind == SE_FILE_OBJECT { PROTECTED_DACL_SECURITY_INFORMATION } else { 0 };
     // SAFETY: the texts are terminated, and `list` points into `all`, which outlives the calls.
@@ -108,7 +119,9 @@ pub(super) fn set_access(name: &OsStr, kind: SE_OBJECT_TYPE, list: &str) -> io::
 
 /// The free bytes of a folder's disk, and all.
 pub(super) fn space(folder: &Path) -> io::Result<(u64, u64)> {
-    let (folder, mut free, mut total) = (wide(folder), 0, 0);
+    let folder = wide(folder);
+    let mut free = 0;
+    let mut total = 0;
     // SAFETY: the path is terminated, and the last output is optional.
     checked(unsafe { GetDiskFreeSpaceExW(folder.as_ptr(), &mut free, &mut total, null_mut()) }).map(|()| (free, total))
 }
@@ -120,7 +133,10 @@ pub(super) struct Volume {
 
 pub(super) fn volume(file: &File) -> io::Result<Volume> {
     const FILE_PERSISTENT_ACLS: u32 = 8;
-    let (file, no_name, mut serial, mut flags) = (file.as_raw_handle(), null_mut(), 0, 0);
+    let file = file.as_raw_handle();
+    let no_name = null_mut();
+    let mut serial = 0;
+    let mut flags = 0;
     // SAFETY: the handle is open, and the names are optional.
     checked(unsafe { GetVolumeInformationByHandleW(file, no_name, 0, &mut serial, &mut 0, &mut flags, no_name, 0) })?;
     Ok(Volume { serial, has_access_lists: flags & FILE_PERSISTENT_ACLS != 0 })

@@ -50,7 +50,8 @@ impl Head {
 
     fn decode(bytes: [u8; HEAD_LEN], limit: FrameLimit) -> Result<Self, FrameError> {
         let [a, b, c, d, e, f, g, h] = bytes;
-        let (message, payload) = (u32::from_le_bytes([a, b, c, d]), u32::from_le_bytes([e, f, g, h]));
+        let message = u32::from_le_bytes([a, b, c, d]);
+        let payload = u32::from_le_bytes([e, f, g, h]);
         let fits = |length: u32, limit: usize, what: &str| match usize::try_from(length) {
             Ok(length) if length <= limit => Ok(length),
             _ => Err(FrameError::Bad(format!("a {what} of {length} bytes; at most {limit} are taken here"))),
@@ -144,7 +145,8 @@ async fn read_payload(recv: &mut RecvStream, length: usize) -> Result<Bytes, Fra
 
 /// Fills `payload` and always reads to the end of the stream, to detect a payload that is longer than announced.
 async fn fill(recv: &mut RecvStream, payload: &mut [u8]) -> Result<(), FrameError> {
-    let (length, mut filled) = (payload.len(), 0);
+    let length = payload.len();
+    let mut filled = 0;
     let mut chunks: [Bytes; CHUNKS] = Default::default();
     while let Some(count) = recv.read_chunks(&mut chunks).await? {
         for chunk in chunks.iter_mut().take(count).map(take) {

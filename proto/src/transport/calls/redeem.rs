@@ -59,7 +59,8 @@ impl Endpoint {
         deadline: Duration,
     ) -> Result<reply::Kind, CallError> {
         let mut lookups: FuturesUnordered<_> = doors.iter().map(look_up).collect();
-        let (mut calls, mut failure) = (FuturesUnordered::new(), unreachable("no address is known".into()));
+        let mut calls = FuturesUnordered::new();
+        let mut failure = unreachable("no address is known".into());
         loop {
             tokio::select! {
                 biased;

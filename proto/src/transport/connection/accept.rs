@@ -172,7 +172,8 @@ mod tests {
             per_ip: Arc::default(),
         };
         let ip = "192.0.2.7".parse().unwrap();
-        let (first, second) = (door.ip_place(ip, 2), door.ip_place(ip, 2));
+        let first = door.ip_place(ip, 2);
+        let second = door.ip_place(ip, 2);
         assert!(first.is_some() && second.is_some() && door.ip_place(ip, 2).is_none());
         drop((first, second));
         assert!(door.per_ip.lock().is_empty());

@@ -156,7 +156,8 @@ impl Link {
     /// Pings the peer if it has been quiet for a while. Returns how long the ping has gone unanswered beyond normal
     /// round trips, or zero if the peer seems healthy.
     pub(in crate::transport) fn silence(&self) -> Duration {
-        let (received, now) = (self.connection.stats().udp_rx.datagrams, Instant::now());
+        let received = self.connection.stats().udp_rx.datagrams;
+        let now = Instant::now();
         let mut life = self.life.lock();
         if life.received != received {
             *life = Life { received, heard: now, pinged: None };
@@ -194,7 +195,8 @@ impl Link {
     }
 
     fn stamp_after(&self, pause: Duration) {
-        let (mut stamped, now) = (self.stamped.lock(), Instant::now());
+        let mut stamped = self.stamped.lock();
+        let now = Instant::now();
         if self.wants_stamps && stamped.is_none_or(|stamped| now >= stamped + pause) {
             *stamped = Some(now);
             congestion::send_stamp(&self.connection, now - self.made);

@@ -53,7 +53,8 @@ fn grant(shared: &Shared, link: &Link, cost: usize, to_devices: bool) -> Result<
     if link.is_stranger() || link.caller().is_relayed() || !(to_devices || matches!(link.caller.role, Role::Node(_))) {
         return Err(wire::Error::new(Code::Forbidden, "this call is for members on a direct connection"));
     }
-    let (mut favours, now) = (shared.favours.lock(), Instant::now());
+    let mut favours = shared.favours.lock();
+    let now = Instant::now();
     let allowance = favours.entry(party(&link.caller)).or_insert_with(|| Allowance::new(FAVOURS, now));
     if allowance.take(cost, now) {
         Ok(())
@@ -71,7 +72,8 @@ pub(in crate::transport) async fn introduce(
     let other =
         shared.pool().direct(wire::id("node", &wish.to)?).filter(|other| matches!(other.caller.role, Role::Node(_)));
     let other = other.ok_or_else(|| wire::Error::new(Code::NotFound, "it has no connection to that node"))?;
-    let (ends, fresh) = ([link, &other].map(|end| (end.caller(), end.hop())), shared.token());
+    let ends = [link, &other].map(|end| (end.caller(), end.hop()));
+    let fresh = shared.token();
     let [here, there] = ends.each_ref().map(|(_, hop)| hop.address.to_string());
     let opened = shared.switch.relay.lock().open(ends, fresh, Instant::now());
     let circuit = opened.clone().unwrap_or(0);
@@ -95,7 +97,8 @@ pub(in crate::transport) fn summon(
     if summon.circuit != 0 && shared.switch.routes.lock().add(relay, summon.circuit, Instant::now()).is_none() {
         return Err(wire::Error::new(Code::Overloaded, "too many relayed connections"));
     }
-    let (switch, knock) = (shared.switch.clone(), switch::knock(summon.token));
+    let switch = shared.switch.clone();
+    let knock = switch::knock(summon.token);
     if may_name(relay.address, address) {
         thrice(move || switch.send(Hop { address, local: None }, &knock, knock.len()));
     }
@@ -110,7 +113,8 @@ pub(in crate::transport) fn knock(
     grant(shared, link, KNOCKING, false)?;
     let side =
         shared.side_door.get().ok_or_else(|| wire::Error::new(Code::Forbidden, "this process has no second port"))?;
-    let (seen_at, knock) = (link.hop().address, switch::knock(wish.token));
+    let seen_at = link.hop().address;
+    let knock = switch::knock(wish.token);
     for port in wish.ports.iter().take(PORTS).filter_map(|port| u16::try_from(*port).ok()) {
         let side = side.clone();
         thrice(move || side(SocketAddr::new(seen_at.ip(), port), &knock));
@@ -135,7 +139,8 @@ pub(in crate::transport) async fn witness(
     ports: &[u16],
 ) -> Result<Witness, CallError> {
     let (link, _) = dial::connect(shared, peer, Instant::now() + DEADLINE).await?;
-    let (token, at) = (shared.token(), link.hop().address);
+    let token = shared.token();
+    let at = link.hop().address;
     let knock = shared.switch.listen(token);
     let wish = request::Kind::Knock(wire::Knock { token, ports: ports.iter().copied().map(u32::from).collect() });
     let sees = match exchange::over(shared, link, wish, DEADLINE).await? {

@@ -133,7 +133,8 @@ impl Relay {
         stride: usize,
         now: Instant,
     ) -> Option<Hop> {
-        let (budget, circuit) = (self.budget.as_ref()?, self.circuits.get_mut(&number)?);
+        let budget = self.budget.as_ref()?;
+        let circuit = self.circuits.get_mut(&number)?;
         let side = 1 - circuit.lanes.iter().position(|lane| lane.hop.address == from)?;
         let lane = &mut circuit.lanes[side];
         (circuit.used, circuit.is_needed) = (now, true);
@@ -217,7 +218,8 @@ mod tests {
 
     #[test]
     fn only_the_two_ends_use_a_circuit_and_only_while_they_are_admitted() {
-        let (mut relay, now) = (Relay::new(1000), Instant::now());
+        let mut relay = Relay::new(1000);
+        let now = Instant::now();
         assert_eq!([7, 8].map(|fresh| relay.open([end(1, 1), end(2, 1)], fresh, now)), [Ok(7), Ok(7)]);
         let mut pass = |circuit, from| relay.take(circuit, end(from, 1).1.address, &[0; 50], 50, now);
         assert_eq!(
@@ -232,7 +234,8 @@ mod tests {
 
     #[test]
     fn many_circuits_are_no_way_around_the_budget() {
-        let (mut relay, now) = (Relay::new(1000), Instant::now());
+        let mut relay = Relay::new(1000);
+        let now = Instant::now();
         for port in 1..500 {
             let circuit = relay.open([end(1, port), end(2, 1)], port.into(), now).unwrap();
             relay.take(circuit, end(1, port).1.address, &[0; 12_000], 1200, now);
@@ -242,7 +245,8 @@ mod tests {
 
     #[test]
     fn one_party_takes_no_more_than_its_part_of_the_circuits() {
-        let (mut relay, now) = (Relay::new(1000), Instant::now());
+        let mut relay = Relay::new(1000);
+        let now = Instant::now();
         let opened = (1..2000).filter(|port| relay.open([end(1, *port), end(2, 1)], (*port).into(), now).is_ok());
         assert_eq!(opened.count(), CIRCUITS_PER_PARTY);
         assert!(relay.open([end(3, 1), end(2, 1)], 5000, now).is_ok());

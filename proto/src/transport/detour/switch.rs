@@ -79,7 +79,8 @@ impl Switch {
 
     /// Reports the sender of the first knock with this token.
     pub(in crate::transport) fn listen(&self, token: u64) -> oneshot::Receiver<SocketAddr> {
-        let (mut listeners, (tell, told)) = (self.listeners.lock(), oneshot::channel());
+        let mut listeners = self.listeners.lock();
+        let (tell, told) = oneshot::channel();
         listeners.retain(|_, listener| !listener.is_closed());
         listeners.insert(token, tell);
         told
@@ -148,7 +149,8 @@ struct Switched {
 impl Switched {
     /// Removes the marked packets from a batch, and returns the number of bytes left for QUIC.
     fn sort(&self, buffer: &mut [u8], from: SocketAddr, stride: usize) -> usize {
-        let (mut at, mut left) = (0, 0);
+        let mut at = 0;
+        let mut left = 0;
         while at < buffer.len() {
             // Consecutive packets with the same head are handled together.
             let packets = || buffer[at..].chunks(stride);
@@ -276,7 +278,8 @@ mod tests {
         let end = |number| {
             (Caller { key: PublicKey([number; 32]), role: Role::Stranger, address: hop(number).address }, hop(number))
         };
-        let (own, from) = (hop(9).address, hop(if is_known { 0 } else { 2 }).address);
+        let own = hop(9).address;
+        let from = hop(if is_known { 0 } else { 2 }).address;
         let (switch, socket) = Switch::new(Arc::new(Silent(own)), own, 1000);
         let route = switch.routes.lock().add(hop(0), 1, Instant::now()).unwrap();
         switch.relay.lock().open([end(0), end(1)], 1, Instant::now()).unwrap();

@@ -45,7 +45,8 @@ pub(in crate::transport) struct Pair {
 impl Pair {
     fn windows(&self, now: Instant, mtu: u16) -> Windows {
         let cubic = self.cubic.clone().build(now, mtu);
-        let (follower, sharer) = (Follower::new(now, cubic.window(), mtu), Sharer::new(self.sharers.clone()));
+        let follower = Follower::new(now, cubic.window(), mtu);
+        let sharer = Sharer::new(self.sharers.clone());
         Windows { cubic, follower, sharer, shared: Arc::default(), pauses: false, answer: Answer::default() }
     }
 }

@@ -103,14 +103,17 @@ mod tests {
     #[tokio::test]
     async fn a_closed_port_and_a_packet_that_is_too_long_end_nothing() {
         let bind = || std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
-        let (plain, closed) = (Arc::new(Plain::new(bind(), false).unwrap()), bind().local_addr().unwrap());
-        let (own, mut poller) = (plain.local_addr().unwrap(), plain.clone().create_io_poller());
+        let plain = Arc::new(Plain::new(bind(), false).unwrap());
+        let closed = bind().local_addr().unwrap();
+        let own = plain.local_addr().unwrap();
+        let mut poller = plain.clone().create_io_poller();
         for (destination, contents) in [(own, &b"one"[..]), (closed, b"lost"), (own, &[0; 70_000]), (own, b"two")] {
             poll_fn(|context| poller.as_mut().poll_writable(context)).await.unwrap();
             plain.try_send(&Transmit { destination, contents, ecn: None, segment_size: None, src_ip: None }).unwrap();
         }
         for expected in [b"one", b"two"] {
-            let (mut buffer, mut metas) = ([0; 64], [RecvMeta::default()]);
+            let mut buffer = [0; 64];
+            let mut metas = [RecvMeta::default()];
             let next = poll_fn(|context| plain.poll_recv(context, &mut [IoSliceMut::new(&mut buffer)], &mut metas));
             tokio::time::timeout(std::time::Duration::from_secs(30), next).await.unwrap().unwrap();
             assert_eq!((metas[0].addr, &buffer[..metas[0].len]), (own, &expected[..]));

@@ -63,7 +63,8 @@ mod tests {
 
     #[test]
     fn all_who_ask_share_it_and_a_pause_is_not_made_up_for() {
-        let (rate, now) = (Rate::new(1000), Instant::now());
+        let rate = Rate::new(1000);
+        let now = Instant::now();
         let seconds = |instant: Instant| (instant - now).as_secs_f64();
         assert_eq!([500, 1000, 0].map(|bytes| seconds(rate.turn(bytes, now))), [0.5, 1.5, 1.5]);
         let later = now + Duration::from_secs(60);

@@ -18,7 +18,8 @@ const SHORT: Duration = Duration::from_millis(300);
 
 #[tokio::test]
 async fn a_service_that_never_answers_ends_at_the_deadline() {
-    let (a, b) = (Rig::node(1), Rig::node(2));
+    let a = Rig::node(1);
+    let b = Rig::node(2);
     a.call(&b, get(1), Vec::new()).await.unwrap();
     b.service.behave(Behaviour::Never);
     let error = a.endpoint.call(&b.peer(), get(1), Vec::new(), SHORT).await.unwrap_err();
@@ -32,14 +33,16 @@ async fn a_service_that_never_answers_ends_at_the_deadline() {
 #[tokio::test]
 async fn a_service_that_takes_too_long_is_dropped_and_its_caller_told() {
     let limits = Limits { service_timeout: Duration::from_millis(50), ..Limits::node() };
-    let (a, b) = (Rig::node(1), Rig::with(2, TestGate::node(2), limits));
+    let a = Rig::node(1);
+    let b = Rig::with(2, TestGate::node(2), limits);
     b.service.behave(Behaviour::Never);
     assert_eq!(a.call(&b, get(1), Vec::new()).await.unwrap_err().code(), Some(Code::Internal));
 }
 
 #[tokio::test]
 async fn a_service_that_panics_is_an_internal_error() {
-    let (a, b) = (Rig::node(1), Rig::node(2));
+    let a = Rig::node(1);
+    let b = Rig::node(2);
     b.service.behave(Behaviour::Panic);
     assert_eq!(a.call(&b, get(1), Vec::new()).await.unwrap_err().code(), Some(Code::Internal));
     b.service.behave(Behaviour::Answer);
@@ -49,7 +52,8 @@ async fn a_service_that_panics_is_an_internal_error() {
 
 #[tokio::test]
 async fn another_key_at_the_address_is_not_taken_for_the_peer() {
-    let (a, b) = (Rig::node(1), Rig::node(2));
+    let a = Rig::node(1);
+    let b = Rig::node(2);
     let wrong = Peer { key: secret(3).public(), ..b.peer() };
     let error = a.endpoint.call(&wrong, get(1), Vec::new(), patience()).await.unwrap_err();
     assert!(matches!(error, CallError::WrongPeer { expected } if expected == wrong.key), "{error}");
@@ -62,7 +66,8 @@ async fn another_key_at_the_address_is_not_taken_for_the_peer() {
 
 #[tokio::test]
 async fn a_dead_peer_is_unreachable_and_found_again_when_it_is_back() {
-    let (a, b) = (Rig::with(1, TestGate::node(1), quick_limits()), Rig::node(2));
+    let a = Rig::with(1, TestGate::node(1), quick_limits());
+    let b = Rig::node(2);
     let peer = b.peer();
     a.call(&b, get(1), Vec::new()).await.unwrap();
     b.endpoint.abort();
@@ -83,7 +88,8 @@ async fn a_dead_peer_is_unreachable_and_found_again_when_it_is_back() {
 
 #[tokio::test]
 async fn a_restarted_peer_is_noticed_at_once() {
-    let (a, b) = (Rig::node(1), Rig::node(2));
+    let a = Rig::node(1);
+    let b = Rig::node(2);
     let peer = b.peer();
     a.call(&b, get(1), Vec::new()).await.unwrap();
     b.endpoint.abort();
@@ -96,7 +102,8 @@ async fn a_restarted_peer_is_noticed_at_once() {
 #[tokio::test]
 async fn backing_off_answers_at_once_and_ends_when_the_address_changes() {
     let limits = Limits { backoff: (Duration::from_secs(600), Duration::from_secs(600)), ..quick_limits() };
-    let (a, b) = (Rig::with(1, TestGate::node(1), limits), Rig::node(2));
+    let a = Rig::with(1, TestGate::node(1), limits);
+    let b = Rig::node(2);
     let gone = SocketAddr::from(([127, 0, 0, 1], 1));
     let peer = Peer { addresses: vec![gone], ..b.peer() };
     for _ in 0..5 {
@@ -109,7 +116,8 @@ async fn backing_off_answers_at_once_and_ends_when_the_address_changes() {
 
 #[tokio::test]
 async fn callers_share_one_dial() {
-    let (a, b) = (Rig::node(1), Rig::node(2));
+    let a = Rig::node(1);
+    let b = Rig::node(2);
     let calls = (0..50).map(|_| a.call(&b, get(1), Vec::new()));
     assert!(futures_util::future::join_all(calls).await.iter().all(Result::is_ok));
     assert_eq!((a.endpoint.stats().dialled, b.endpoint.stats().accepted), (1, 1));
@@ -117,7 +125,8 @@ async fn callers_share_one_dial() {
 
 #[tokio::test]
 async fn a_call_that_is_dropped_is_given_up_and_harms_no_other() {
-    let (a, b) = (Rig::node(1), Rig::node(2));
+    let a = Rig::node(1);
+    let b = Rig::node(2);
     a.call(&b, get(1), Vec::new()).await.unwrap();
     b.service.behave(Behaviour::WaitForGo);
     let peer = b.peer();

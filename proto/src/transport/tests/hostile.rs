@@ -149,7 +149,8 @@ async fn broken_frames_are_bad_requests_and_the_connection_goes_on() {
 
 #[tokio::test]
 async fn strangers_who_send_slowly_keep_nobody_else_waiting() {
-    let (member, rig) = (Rig::node(1), Rig::with(2, TestGate::node(2), Limits { requests: 4, ..Limits::node() }));
+    let member = Rig::node(1);
+    let rig = Rig::with(2, TestGate::node(2), Limits { requests: 4, ..Limits::node() });
     let (_endpoint, connection) = connect(&rig, 9).await;
     let (version_min, version_max) = PROTOCOL_VERSIONS;
     let hello = wire::Hello { version_min, version_max, ..TestGate::stranger(9).hello() };
@@ -168,7 +169,8 @@ async fn strangers_who_send_slowly_keep_nobody_else_waiting() {
 async fn a_caller_that_reads_no_answers_keeps_nobody_else_waiting() {
     const ANSWER: usize = 1 << 20;
     let limits = Limits { answer_budget: 3 * ANSWER, ..Limits::node() };
-    let (member, rig) = (Rig::node(1), Rig::with(2, TestGate::node(2), limits));
+    let member = Rig::node(1);
+    let rig = Rig::with(2, TestGate::node(2), limits);
     let mut config = quinn::TransportConfig::default();
     config.stream_receive_window(1000u32.into());
     let (_endpoint, connection) = connect_with(&rig, 9, config).await;
@@ -199,7 +201,8 @@ async fn a_request_that_is_given_up_is_never_served() {
 
 #[tokio::test]
 async fn random_bytes_on_the_port_disturb_nobody() {
-    let (a, b) = (Rig::node(1), Rig::node(2));
+    let a = Rig::node(1);
+    let b = Rig::node(2);
     let target = b.endpoint.local_address();
     let noise = tokio::spawn(async move {
         let socket = tokio::net::UdpSocket::bind("127.0.0.1:0").await.unwrap();

@@ -11,7 +11,8 @@ impl World {
         for holders in &held {
             let (away, there): (Vec<usize>, Vec<usize>) = holders.iter().partition(|node| off.contains(node));
             let share = Some(Share { bytes: 12_000_000 / there.len() as u64, vaults: vec![mark(&VAULT.0)] });
-            let (k, up) = (holders.len() as u32 / 2, there.len() as u32);
+            let k = holders.len() as u32 / 2;
+            let up = there.len() as u32;
             margin.narrowest = Some(2 * k);
             margin.holders.extend(self.marks(&there));
             if up < k {
@@ -35,7 +36,8 @@ fn old(then: &[usize], now: &[usize]) -> World {
 
 #[test]
 fn a_margin_is_a_lower_bound() {
-    let (partial, possible) = (|it: &mut StatusReply| margin(it).partial = true, EIGHT.marks(&[6, 7]));
+    let partial = |it: &mut StatusReply| margin(it).partial = true;
+    let possible = EIGHT.marks(&[6, 7]);
     expect([
         (EIGHT.with_margins(&[], &[], &[]), "Yes. Nothing is stored yet."),
         (old(&[], &[]), "Yes. Any two machines may fail."),

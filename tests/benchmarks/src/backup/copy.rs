@@ -29,7 +29,8 @@ pub(crate) fn run(effort: Effort) -> Result<Vec<Figure>> {
 
 fn restored(case: &str, make_files: impl Fn(&Path) -> Result<u64>) -> Result<Figure> {
     let mut cluster = Processes::found(quick())?;
-    let (client, stranger) = (cluster.client("client"), cluster.client("stranger"));
+    let client = cluster.client("client");
+    let stranger = cluster.client("stranger");
     let restic = Restic::new(&cluster)?.context("restic is not installed")?;
     let [files, copy, sheet, target] =
         ["files", "copy", "sheet", "restored"].map(|name| cluster.path(name).to_string_lossy().into_owned());
@@ -49,7 +50,8 @@ fn restored(case: &str, make_files: impl Fn(&Path) -> Result<u64>) -> Result<Fig
         std::fs::remove_dir_all(&target)?;
         anyhow::Ok(bytes as f64 / 1e6 / time.as_secs_f64())
     };
-    let (mut own, mut other) = (Vec::new(), Vec::new());
+    let mut own = Vec::new();
+    let mut other = Vec::new();
     for _ in 0..ROUNDS {
         let words = ["restore", "--from", &copy, "--words", &sheet, "--target", &target];
         own.push(speed(copy.as_ref(), &|| Ok(stranger.start(words)?.wait(PATIENCE)?.ok()?.time))?);

@@ -32,13 +32,16 @@ type Pair = (f64, f64);
 
 pub(crate) fn run(effort: Effort) -> Result<Vec<Figure>> {
     let folder = tempfile::Builder::new().prefix("potluck-local-").tempdir()?;
-    let (large, files) = (folder.path().join("large"), folder.path().join("files"));
+    let large = folder.path().join("large");
+    let files = folder.path().join("files");
     let hash = make(&large, effort.bytes(512 << 20, 64 << 20))?;
     make_small(&files, if effort == Effort::Quick { 2_000 } else { 40_000 })?;
     for number in 0..effort.bytes(1 << 30, 64 << 20) / PHOTO {
         make(&files.join(format!("photo-{number}")), PHOTO)?;
     }
-    let (mut gets, mut backups, mut restores) = (Vec::new(), Vec::new(), Vec::new());
+    let mut gets = Vec::new();
+    let mut backups = Vec::new();
+    let mut restores = Vec::new();
     for _ in 0..ROUNDS {
         let mut cluster = Processes::found(quick())?;
         cluster.grow(NODES, NODES)?;

@@ -35,10 +35,12 @@ pub(crate) fn unequal(effort: Effort) -> Result<Vec<Figure>> {
 
 /// The last node dies. The `uplinks` are in bytes per second.
 fn repair(effort: Effort, uplinks: [u64; NODES], goal: Option<Goal>) -> Result<Vec<Figure>> {
-    let (scheme, stripes) = (Scheme::new(2, 2)?, effort.bytes(2_000_000_000, 400_000_000) / (2 * SHARD as u64));
+    let scheme = Scheme::new(2, 2)?;
+    let stripes = effort.bytes(2_000_000_000, 400_000_000) / (2 * SHARD as u64);
     sim::run(1, between(), LIMIT, async move |network| {
         network.limit_packets(1472);
-        let (http, repair_lazy_after) = (Some(HttpAddress::Off), Some(Span(Duration::from_secs(60))));
+        let http = Some(HttpAddress::Off);
+        let repair_lazy_after = Some(Span(Duration::from_secs(60)));
         let settings = Settings { http, repair_lazy_after, ..Settings::default() };
         let (mut cluster, mut writer) = ready(network, 1, NODES, NODES, settings).await;
         for _ in 0..stripes {
@@ -53,14 +55,16 @@ fn repair(effort: Effort, uplinks: [u64; NODES], goal: Option<Goal>) -> Result<V
         cluster.destroy(NODES - 1).await;
         let rebuilt = |it: &SimCluster| it.running().map(|node| node.core().metrics.repaired_shards.get()).sum::<u64>();
         // The start and the end take no time at a real size, so only the steady middle counts.
-        let (from, to) = (lost / 10, lost * 7 / 10);
+        let from = lost / 10;
+        let to = lost * 7 / 10;
         cluster.until("repair runs", LIMIT, |it| rebuilt(it) >= from).await?;
         let began = Instant::now();
         let shown_ms = cluster.running().map(|node| node.core().status().repair_left_ms).max().unwrap_or(0);
         cluster.until("most is rebuilt", LIMIT, |it| rebuilt(it) >= to).await?;
         let a_shard = began.elapsed().as_secs_f64() / (to - from) as f64;
         cluster.until("all is rebuilt", LIMIT, |it| rebuilt(it) >= lost).await?;
-        let (shown, took) = (shown_ms as f64 / 1e3, began.elapsed().as_secs_f64());
+        let shown = shown_ms as f64 / 1e3;
+        let took = began.elapsed().as_secs_f64();
         let floor = (scheme.k() * SHARD) as f64 / uplinks[..NODES - 1].iter().sum::<u64>() as f64;
         let days = |a_shard: f64| a_shard * 4e12 / SHARD as f64 / 86_400.0;
         Ok(vec![

@@ -64,7 +64,8 @@ async fn measure(homes: &Homes, work: impl Future<Output = Result<()>>) -> Resul
     (1..cluster.len()).for_each(|number| cluster.network.move_in(cluster.ip(number), cluster.ip(0)));
     let sent = || cluster.network.passed(cluster.ip(0)).bytes;
     tokio::time::resume();
-    let (began, before) = (Instant::now(), sent());
+    let began = Instant::now();
+    let before = sent();
     let done = work.await;
     let seconds = began.elapsed().as_secs_f64();
     tokio::time::pause();
@@ -87,7 +88,8 @@ async fn copy(homes: &mut Homes, kind: &str, bytes: usize, size: impl Fn(&mut St
 
     let Laptop { session, .. } = &Laptop::new(homes, 0).await?;
     let reader = &session.reader(&session.state().await?);
-    let (target, home) = (tempfile::tempdir()?, &Home::at(session.folder().path().into()));
+    let target = tempfile::tempdir()?;
+    let home = &Home::at(session.folder().path().into());
     let restore = Restore { session, reader, home, options: RestoreOptions::default(), reporter: &Unobserved };
     let restored = measure(homes, async {
         let all = Snapshot::default();

@@ -32,13 +32,15 @@ pub(crate) fn run(effort: Effort) -> Result<Vec<Figure>> {
 /// A restore through a relay that sends 40 Mbit/s, alone and beside the relay's household.
 pub(crate) fn relayed(effort: Effort) -> Result<Vec<Figure>> {
     const RELAY: f64 = 40.0;
-    let (seed, bytes) = (sim::seed(SEED), effort.bytes(300_000_000, 60_000_000));
+    let seed = sim::seed(SEED);
+    let bytes = effort.bytes(300_000_000, 60_000_000);
     sim::run(seed, between(), Duration::from_secs(86_400), |network| async move {
         let mut friends = Friends::behind_relay(network, seed, 4).await?;
         store_photos(&friends, bytes).await?;
         friends.set_uplinks(&[RELAY, 20.0, 20.0, 20.0]).await?;
         let alone = friends.read(ReadJob::Restore).await?.rate;
-        let (household, began) = (friends.household(0), Instant::now());
+        let household = friends.household(0);
+        let began = Instant::now();
         friends.read(ReadJob::Restore).await?;
         let kept = household.bytes() as f64 / MBIT / began.elapsed().as_secs_f64();
         Ok(vec![

@@ -35,7 +35,8 @@ pub(crate) fn alone(effort: Effort) -> Result<Vec<Figure>> {
     let mut figures = Vec::new();
     for (uplinks, ms, share) in cases.into_iter().chain([(&CRAWLING[..], 40, 0.8)]) {
         let case = WriteCase { round_trip: Duration::from_millis(ms), ..WriteCase::new(uplinks, bytes(effort)) };
-        let (name, result) = (format!("a backup among {} at {ms} ms", listed(uplinks)), run(case)?);
+        let name = format!("a backup among {} at {ms} ms", listed(uplinks));
+        let result = run(case)?;
         figures.push(rate_beside(&format!("{name}, beside the limit"), result.rate, result.limit, share));
         figures.extend(beside_direct(case, "  the same", result)?);
     }
@@ -53,7 +54,8 @@ pub(crate) fn together(effort: Effort) -> Result<Vec<Figure>> {
 
 pub(crate) fn households(effort: Effort) -> Result<Vec<Figure>> {
     let case = WriteCase::new(&FOUR, bytes(effort));
-    let (quiet, friend) = (run(case)?, run(WriteCase { households: &[3], ..case })?);
+    let quiet = run(case)?;
+    let friend = run(WriteCase { households: &[3], ..case })?;
     // These backups crawl, so a tenth of the bytes takes long enough.
     let [own, helpers] =
         [&[0][..], &[1, 2, 3]].map(|households| WriteCase { households, bytes: case.bytes / 10, ..case });

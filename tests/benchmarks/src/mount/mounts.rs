@@ -75,7 +75,8 @@ impl Mount {
         fs::create_dir_all(&folder)?;
         let below = folder.metadata()?.dev();
         command.arg(&folder);
-        let (mut server, point) = (Running::capture(command)?, Point(folder));
+        let mut server = Running::capture(command)?;
+        let point = Point(folder);
         until("a mount", || !server.is_alive() || point.0.metadata().is_ok_and(|found| found.dev() != below))?;
         if !server.is_alive() {
             bail!("{}", server.wait(PATIENCE)?);

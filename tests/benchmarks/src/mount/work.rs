@@ -75,7 +75,8 @@ pub(super) fn read_at_random(path: &Path, original: &Path, count: u64) -> Result
             .map(|reader| reader.join().map_err(|_| anyhow!("a reader panicked"))?)
             .collect::<Result<_>>()
     })?;
-    let (time, mut expected) = (began.elapsed(), [0; PAGE]);
+    let time = began.elapsed();
+    let mut expected = [0; PAGE];
     for (offset, page) in &pages {
         original.read_exact_at(&mut expected, *offset)?;
         ensure!(*page == expected, "wrong bytes at {offset}");

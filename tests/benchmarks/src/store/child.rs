@@ -59,7 +59,9 @@ impl Said {
 /// The store fails, or the arguments make no sense.
 pub fn main(arguments: &[String]) -> Result<()> {
     let [what, folder, from, to] = arguments else { bail!("expected an action, a folder and two numbers") };
-    let (folder, from, to) = (Path::new(folder), from.parse()?, to.parse()?);
+    let folder = Path::new(folder);
+    let from = from.parse()?;
+    let to = to.parse()?;
     match what.as_str() {
         "fill" => fill(folder, from, to, false),
         "fill-on" => fill(folder, from, to, true),

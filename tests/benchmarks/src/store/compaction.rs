@@ -37,7 +37,9 @@ pub(super) fn run(below: &Path, quick: bool) -> Result<Vec<Figure>> {
         let mut fresh = Fresh { source: &source, next: 0 };
         let free = fresh.take(prepared / 4);
         let pace = paced(source.put_all(&store, &free, WRITERS)?, free.len() * source.n());
-        let (mut idle, mut busy, mut copied) = (Vec::new(), Vec::new(), Vec::new());
+        let mut idle = Vec::new();
+        let mut busy = Vec::new();
+        let mut copied = Vec::new();
         for _ in 0..rounds {
             let stripes = fresh.take(prepared);
             source.put_all(&store, &stripes, LANES)?;
@@ -49,7 +51,8 @@ pub(super) fn run(below: &Path, quick: bool) -> Result<Vec<Figure>> {
             busy.push(timed(&store, &source, &fresh.take(enough), pace, || bytes = compact(&store))?);
             copied.push(bytes? as f64 / 1e6 / TIMED.as_secs_f64());
         }
-        let (idle, busy) = (median(idle), median(busy));
+        let idle = median(idle);
+        let busy = median(busy);
         Ok(vec![
             plain("put 64 KiB, 4 writers at half speed: puts", 1.0 / pace.as_secs_f64() * WRITERS as f64, "/s"),
             plain("put 64 KiB, 4 writers at half speed: copied meanwhile", median(copied), "MB/s"),
@@ -99,7 +102,8 @@ fn delete_most(store: &SegmentStore, source: &Stripes, stripes: &[SignedHeader])
 /// Compacts within the background budget, as a node does. Returns the bytes copied.
 fn compact(store: &SegmentStore) -> Result<u64> {
     let budget = Settings::defaults().background_budget.context("no default")?.0;
-    let (began, mut copied) = (Instant::now(), 0);
+    let began = Instant::now();
+    let mut copied = 0;
     while began.elapsed() < TIMED {
         match store.compact_step()? {
             Step::Idle => bail!("there was too little to compact"),
@@ -122,10 +126,12 @@ fn timed(
     pace: Duration,
     meanwhile: impl FnOnce(),
 ) -> Result<f64> {
-    let (next, times) = (AtomicUsize::new(0), Mutex::new(Vec::new()));
+    let next = AtomicUsize::new(0);
+    let times = Mutex::new(Vec::new());
     let end = Instant::now() + TIMED;
     let write = || -> Result<()> {
-        let (mut due, mut own) = (Instant::now(), Vec::new());
+        let mut due = Instant::now();
+        let mut own = Vec::new();
         while Instant::now() < end {
             let number = next.fetch_add(1, Ordering::Relaxed);
             let Some(stripe) = stripes.get(number / source.n()) else { break };

@@ -12,7 +12,8 @@ pub(super) fn in_lanes<T: Default>(
     count: usize,
     work: impl Fn(usize, &mut T) -> Result<()> + Sync,
 ) -> Result<Duration> {
-    let (next, ready) = (AtomicUsize::new(0), Barrier::new(lanes + 1));
+    let next = AtomicUsize::new(0);
+    let ready = Barrier::new(lanes + 1);
     let lane = || -> Result<()> {
         let mut own = T::default();
         ready.wait();

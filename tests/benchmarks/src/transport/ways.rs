@@ -24,7 +24,9 @@ use crate::{Figure, Goal};
 const TURNS: usize = 5;
 
 pub(super) async fn measure(open: SocketAddr, hidden: SocketAddr, bytes: u64) -> Result<Vec<Figure>> {
-    let (direct, punched, relayed) = (endpoint(4)?, endpoint(5)?, walled(6, open)?);
+    let direct = endpoint(4)?;
+    let punched = endpoint(5)?;
+    let relayed = walled(6, open)?;
     for caller in [&punched, &relayed] {
         let go_between = Peer { key: key(OPEN).public(), addresses: vec![open] };
         caller.guide(move |key| Directions {
@@ -33,9 +35,11 @@ pub(super) async fn measure(open: SocketAddr, hidden: SocketAddr, bytes: u64) ->
             ..Directions::default()
         });
     }
-    let (key, count) = (key(HIDDEN).public(), bytes as usize / SHARD);
+    let key = key(HIDDEN).public();
+    let count = bytes as usize / SHARD;
     let fetch = async |caller: &Endpoint, addresses: &[SocketAddr]| -> Result<f64> {
-        let (peer, began) = (Peer { key, addresses: addresses.to_vec() }, Instant::now());
+        let peer = Peer { key, addresses: addresses.to_vec() };
+        let began = Instant::now();
         let calls = stream::iter(0..count).map(|_| caller.call(&peer, get(SHARD as u64), Vec::new(), DEADLINE));
         calls.buffer_unordered(SHARDS).try_for_each(async |_| Ok(())).await?;
         Ok(rate((count * SHARD) as u64, began.elapsed()))
@@ -70,7 +74,8 @@ pub(super) async fn measure(open: SocketAddr, hidden: SocketAddr, bytes: u64) ->
 }
 
 fn walled(number: u8, door: SocketAddr) -> Result<Endpoint> {
-    let (identity, socket) = (key(number), std::net::UdpSocket::bind((Ipv4Addr::LOCALHOST, 0))?);
+    let identity = key(number);
+    let socket = std::net::UdpSocket::bind((Ipv4Addr::LOCALHOST, 0))?;
     UdpSocketState::new((&socket).into())?.set_recv_buffer_size((&socket).into(), 4 << 20)?;
     let socket = Arc::new(Walled { socket: TokioRuntime.wrap_udp_socket(socket)?, door });
     let gate = Arc::new(Open(identity.public()));

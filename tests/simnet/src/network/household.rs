@@ -50,7 +50,8 @@ impl Network {
     async fn flow(self, host: IpAddr, bytes: Arc<AtomicU64>) {
         // Each packet in flight: when it was sent, when its fate is known, and whether it was lost.
         let mut flying = VecDeque::<(Instant, Instant, bool)>::new();
-        let (mut window, mut last_loss) = (10.0, None::<(Instant, f64)>);
+        let mut window = 10.0;
+        let mut last_loss = None::<(Instant, f64)>;
         loop {
             let now = Instant::now();
             while (flying.len() as f64) < window {

@@ -62,7 +62,8 @@ impl ClubLife {
 
     /// Other files take a part of a member's disk for some days. That may leave the node not a single byte.
     pub(super) async fn fill_disk(&mut self, at: usize) -> anyhow::Result<()> {
-        let (machine, offered) = (self.friends[at].machine, self.friends[at].capacity);
+        let machine = self.friends[at].machine;
+        let offered = self.friends[at].capacity;
         self.tell(format!("the disk of {} fills", self.friends[at].name));
         let scheme = self.scheme().await?;
         self.friends[at].has_failed_club = true;
@@ -112,7 +113,8 @@ impl ClubLife {
     }
 
     pub(super) async fn die_and_replace(&mut self, at: usize) -> anyhow::Result<()> {
-        let (dead, capacity) = (self.friends[at].machine, self.friends[at].capacity);
+        let dead = self.friends[at].machine;
+        let capacity = self.friends[at].capacity;
         let zone = self.friends[at].name.clone();
         let has_words = self.rng.random();
         self.tell(format!("the machine of {zone} dies, and is replaced{}", if has_words { " by words" } else { "" }));
@@ -138,8 +140,10 @@ impl ClubLife {
 
     /// A thief has a member's machine, and keeps it running.
     pub(super) async fn steal(&mut self, at: usize) -> anyhow::Result<()> {
-        let (stolen, capacity) = (self.friends[at].machine, self.friends[at].capacity);
-        let (zone, node) = (self.friends[at].name.clone(), self.desk.cluster.id(stolen));
+        let stolen = self.friends[at].machine;
+        let capacity = self.friends[at].capacity;
+        let zone = self.friends[at].name.clone();
+        let node = self.desk.cluster.id(stolen);
         self.tell(format!("the machine of {zone} is stolen"));
         self.friends[at].has_failed_club = true;
         let forecast = self.foresee(&[Change::Join { zone: zone.clone(), capacity }, Change::Retire(node)]).await?;
@@ -152,7 +156,8 @@ impl ClubLife {
         }
         // The club's key is used on an honest machine.
         let honest = self.friends.iter().map(|friend| friend.machine).find(|machine| *machine != stolen);
-        let (honest, evict) = (honest.context("no other machine")?, admin::Kind::Evict(self.state_of(stolen)));
+        let honest = honest.context("no other machine")?;
+        let evict = admin::Kind::Evict(self.state_of(stolen));
         self.desk.cluster.operate_with_paper(honest, 0, evict).await?;
         self.desk.cluster.destroy(stolen).await;
         self.settle().await;
@@ -171,7 +176,8 @@ impl ClubLife {
 
     /// A member whose machine runs, may invite, and is not stolen.
     fn inviter(&self) -> anyhow::Result<Option<usize>> {
-        let (cluster, table) = (&self.desk.cluster, self.table()?);
+        let cluster = &self.desk.cluster;
+        let table = self.table()?;
         Ok(self.friends.iter().position(|friend| {
             let node = cluster.id(friend.machine);
             cluster.node(friend.machine).is_some() && table.mandate(&node).is_some() && !table.is_stolen(&node)

@@ -208,7 +208,8 @@ impl ClubLife {
         let is_live = |stripe: &_| own.held(stripe).iter().any(|it| it.state == ShardState::Live);
         let stripes = Vec::from_iter(own.stripes(None, usize::MAX).into_iter().filter(is_live).take(4));
         let line = |node: &potluck_node::node::Node| {
-            let (status, store) = (node.core().status(), &node.core().store);
+            let status = node.core().status();
+            let store = &node.core().store;
             let held = Vec::from_iter(stripes.iter().map(|stripe| {
                 Vec::from_iter(store.held(stripe).iter().map(|it| (it.scheme.to_string(), it.len, it.index, it.state)))
             }));

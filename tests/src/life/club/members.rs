@@ -45,7 +45,10 @@ impl ClubLife {
         fs::create_dir(&files)?;
         fs::write(self.desk.vault.nightly_profile(), format!("[backup]\npaths = [{:?}]\n", text(&files)))?;
         let computer = self.desk.computer();
-        let (name, bytes, recoded, has_failed_club) = (name.into(), 0, 0, false);
+        let name = name.into();
+        let bytes = 0;
+        let recoded = 0;
+        let has_failed_club = false;
         self.friends.push(Friend { name, machine, capacity, computer, sheet, files, bytes, recoded, has_failed_club });
         Ok(())
     }

@@ -85,7 +85,8 @@ pub(super) struct Folder {
 impl Folder {
     pub(super) fn fill(top: &Path, seed: u64) -> anyhow::Result<Self> {
         fs::create_dir_all(top.join("home/Mail"))?;
-        let (databases, rng) = (Rc::new(Database::both(&top.join("home/Mail"))?), StdRng::seed_from_u64(seed));
+        let databases = Rc::new(Database::both(&top.join("home/Mail"))?);
+        let rng = StdRng::seed_from_u64(seed);
         let (files, troubles) = Default::default();
         let mut folder = Self {
             top: top.into(),
@@ -165,7 +166,8 @@ impl Folder {
         if self.troubles.contains_key(&trouble) {
             return Ok(());
         }
-        let (place, days) = (self.place_of(trouble), self.rng.random_range(1..25));
+        let place = self.place_of(trouble);
+        let days = self.rng.random_range(1..25);
         self.troubles.insert(trouble, (self.day, self.day + days));
         match trouble {
             Trouble::Link => {
@@ -230,7 +232,8 @@ impl Folder {
         let album = self.top.join(format!("home/Photos/{}", self.day));
         fs::create_dir_all(&album)?;
         for path in self.below("home/Photos") {
-            let (new, version) = (album.join(path.file_name().unwrap_or_default()), self.files.remove(&path));
+            let new = album.join(path.file_name().unwrap_or_default());
+            let version = self.files.remove(&path);
             fs::rename(&path, &new)?;
             self.files.extend(version.map(|version| (new, Version { day: self.day, ..version })));
         }
@@ -278,7 +281,8 @@ impl Folder {
 
     /// The programs that write while a backup runs.
     pub(super) fn start_writers(&self) -> JoinHandle<anyhow::Result<()>> {
-        let (databases, image) = (self.databases.clone(), self.place_of(Trouble::RestlessFile).join("image"));
+        let databases = self.databases.clone();
+        let image = self.place_of(Trouble::RestlessFile).join("image");
         tokio::task::spawn_local(async move {
             for round in 1..=40 {
                 tokio::time::sleep(WRITE_INTERVAL).await;

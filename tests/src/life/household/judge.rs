@@ -135,7 +135,8 @@ impl Judge {
         status: &Exit,
     ) -> anyhow::Result<()> {
         let target = desk.top.join("restored");
-        let (answer, mut lacking) = (field(status, "safety"), Vec::new());
+        let answer = field(status, "safety");
+        let mut lacking = Vec::new();
         desk.attempt(&["restore", "latest", "--path", &text(&desk.top.join("home")), "--target", &text(&target)])
             .await?;
         let mut stored = BTreeMap::new();
@@ -236,7 +237,8 @@ impl Judge {
         let Some((version, hit)) = self.vanished.iter().choose(rng).and_then(|it| Some((it.1, hit(&it.1)?))) else {
             return Ok(());
         };
-        let (target, path) = (desk.top.join("found"), Path::new("/").join(hit["path"].as_str().unwrap_or_default()));
+        let target = desk.top.join("found");
+        let path = Path::new("/").join(hit["path"].as_str().unwrap_or_default());
         let id = hit["snapshots"].as_array().and_then(|ids| ids.last()?.as_str()).unwrap_or_default();
         let exit = desk.attempt(&["restore", id, &text(&path), "--target", &text(&target)]).await?;
         if read_restored(&target, &path) != Some(version.bytes()) {

@@ -76,17 +76,20 @@ pub(super) struct Disks {
 
 impl Disks {
     pub(super) fn look(&mut self, machines: &Machines) {
-        let (now, mut found) = (Instant::now(), BTreeSet::new());
+        let now = Instant::now();
+        let mut found = BTreeSet::new();
         self.heads.values_mut().for_each(|head| head.is_served = false);
         for number in machines.those(|_, machine| machine.exists()) {
-            let (store, disk) = (machines.cluster.store(number), machines.cluster.disk(number));
+            let store = machines.cluster.store(number);
+            let disk = machines.cluster.disk(number);
             let is_linked = |place: Place| disk.has(&segment_name(place.segment));
             for held in store.stripes(None, usize::MAX).into_iter().flat_map(|id| keys(store, id)) {
                 let Some(entry) = store.with_table(|table| table.entry(&held)).filter(|entry| !entry.unreadable) else {
                     continue;
                 };
                 let Some(stripe) = self.stripe(store, held.stripe) else { continue };
-                let (is_kept, is_trash) = (is_linked(entry.place), entry.held.state != ShardState::Live);
+                let is_kept = is_linked(entry.place);
+                let is_trash = entry.held.state != ShardState::Live;
                 let new = Holding { since: now, until: Some(now), is_kept, is_trash, rotten: None };
                 let holding = stripe.holdings.entry((number, held.index)).or_insert(new);
                 (holding.is_kept, holding.is_trash) = (is_kept, is_trash);

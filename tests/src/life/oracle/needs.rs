@@ -48,7 +48,8 @@ pub(super) fn of(disks: &Disks, keys: &VaultKeys, head: &SignedHead) -> Option<N
 impl Reader<'_> {
     async fn needs(&self, head: &SignedHead) -> Result<Needs, VaultError> {
         let commit = Commit::load(self, self.keys, &RootPointer::open(self.keys, &head.root)?).await?;
-        let (of_commit, mut needs) = (self.take(), Needs::new());
+        let of_commit = self.take();
+        let mut needs = Needs::new();
         let files = self.entries(&commit.files).await?;
         let of_list = &of_commit | &self.take();
         for file in files.iter().filter(|entry| entry.kind == Kind::File) {
@@ -67,7 +68,8 @@ impl Reader<'_> {
     }
 
     async fn entries(&self, root: &Root) -> Result<Vec<Entry>, VaultError> {
-        let (mut scan, mut entries) = (Scan::new(self.keys, root, Bytes::new()), Vec::new());
+        let mut scan = Scan::new(self.keys, root, Bytes::new());
+        let mut entries = Vec::new();
         while let Some((_, entry)) = scan.next(self).await? {
             entries.push(entry);
         }

@@ -38,7 +38,8 @@ pub(in crate::life) struct Answer {
 impl Answer {
     /// A concern about a computer's own files hides a Yes about the stripes, which this oracle must still judge.
     pub(in crate::life) fn of(status: &Exit) -> Option<Self> {
-        let (verdict, concerns) = (field(status, "safety"), field(status, "concerns"));
+        let verdict = field(status, "safety");
+        let concerns = field(status, "concerns");
         let hides_yes = matches!(concerns[0]["kind"].as_str(), Some("gap" | "unsaved"))
             && verdict["text"].as_str()?.contains(concerns[0]["text"].as_str()?);
         let word = if hides_yes { "yes" } else { verdict["answer"].as_str()? };
@@ -83,7 +84,8 @@ impl Oracle {
         self.tally.answers += 1;
         let by = if matches!(asker, Asker::Page(_)) { asked - CACHED } else { asked };
         let truth = |from| self.at_best(by, from, |stripe| stripe.spare(Count::AtBest(from)));
-        let (strict, allowed) = (truth(asked), truth(asked - UNSEEN));
+        let strict = truth(asked);
+        let allowed = truth(asked - UNSEEN);
         let said = format!("{asker:?} hears {:?} (may fail: {:?})", answer.text, answer.may_fail);
         if let Some((spare, id)) = allowed.filter(|(spare, _)| answer.claim() > *spare) {
             let kind = match self.disks.stripes.get(&id).map(|stripe| stripe.holders(Count::Kept).len()) {
@@ -170,7 +172,8 @@ impl Oracle {
     pub(in crate::life) fn unhealed(&self, members: usize) -> Option<String> {
         let now = Instant::now();
         let lacking = |stripe: &Stripe| {
-            let (scheme, spare) = (stripe.header.scheme, stripe.spare(Count::AtBest(now)));
+            let scheme = stripe.header.scheme;
+            let spare = stripe.spare(Count::AtBest(now));
             if spare < 0 { 0 } else { spare - (scheme.n().min(members) as i64 - scheme.k() as i64) }
         };
         self.at_best(now, now, lacking).filter(|(lacking, _)| *lacking < 0).map(|(_, id)| self.describe(&id))

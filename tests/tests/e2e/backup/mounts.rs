@@ -15,7 +15,8 @@ use super::{MIB, PATIENCE, cluster, cluster_of, objects};
 fn a_mounted_vault_shows_its_files_and_is_not_backed_up() {
     let (cluster, client) = cluster();
     let source = cluster.path("source");
-    let (many, shown) = (source.join("many"), source.join("shown"));
+    let many = source.join("many");
+    let shown = source.join("shown");
     fs::create_dir_all(&many).unwrap();
     fs::create_dir(&shown).unwrap();
     let source = source.canonicalize().unwrap();

@@ -15,7 +15,8 @@ use crate::seed;
 
 /// Moves the shard of one node to another behind their backs.
 fn displace(cluster: &SimCluster, stripe: StripeId, from: usize, to: usize) {
-    let (from, to) = (cluster.store(from), cluster.store(to));
+    let from = cluster.store(from);
+    let to = cluster.store(to);
     let key = ShardKey { stripe, index: from.held(&stripe)[0].index };
     let shard = from.read(key, 0..0, Check::Here).unwrap();
     to.put(&from.header(&stripe).unwrap(), key.index, &shard.data, &shard.tree, 0).unwrap();
@@ -28,7 +29,8 @@ fn displace(cluster: &SimCluster, stripe: StripeId, from: usize, to: usize) {
 fn an_alert_asks_far_nodes_only_when_too_few_shards_are_near() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         let settings = Settings { lost_after: None, survey_interval: None, ..quick() };
-        let (minute, scheme) = (Duration::from_secs(60), Scheme::new(2, 1).unwrap());
+        let minute = Duration::from_secs(60);
+        let scheme = Scheme::new(2, 1).unwrap();
         let mut cluster = SimCluster::found(network, seed(), settings).await.unwrap();
         cluster.grow(10, 10).await.unwrap();
         cluster.settled(minute).await.unwrap();

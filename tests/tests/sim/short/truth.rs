@@ -388,7 +388,8 @@ fn a_node_that_may_have_missed_commits_vouches_only_after_it_has_met_the_others(
 fn a_node_that_its_peers_see_is_not_away_for_a_second_of_silence() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         let (mut cluster, _) = ready(network.clone(), 3).await;
-        let (token, device) = (cluster.invite(true).await.unwrap(), cluster.device(1).unwrap());
+        let token = cluster.invite(true).await.unwrap();
+        let device = cluster.device(1).unwrap();
         let (session, _) =
             Session::create(&device.environment, device.folder, &token, Protection::Bare, None).await.unwrap();
         sleep(seconds(10)).await;

@@ -96,7 +96,8 @@ impl Copy {
             opened => opened?,
         };
         let times = |metadata: &Stat| (metadata.len(), metadata.mtime_ns());
-        let (now_times, before) = (times(&now), self.metadata.replace(now));
+        let now_times = times(&now);
+        let before = self.metadata.replace(now);
         if self.is_clone_only {
             if before.is_some_and(|before| times(&before) == now_times) {
                 return Ok(Change::Nothing);
@@ -105,7 +106,9 @@ impl Copy {
             return Ok(Change::Other);
         }
         let mut change = if before.is_some() { Change::Nothing } else { Change::Other };
-        let (mut new, mut old, mut offset) = (Vec::new(), Vec::new(), 0);
+        let mut new = Vec::new();
+        let mut old = Vec::new();
+        let mut offset = 0;
         while (&mut source).take(BLOCK as u64).read_to_end(&mut new)? > 0 {
             if stop.load(Ordering::Relaxed) {
                 return Err(io::ErrorKind::Interrupted.into());
@@ -147,7 +150,8 @@ fn wal_header(path: &Path) -> Option<Vec<u8>> {
 /// Corrects all copies, and tells whether they are sound now.
 fn round(copies: &mut [Copy], nature: Nature, scratch: &Path, stop: &AtomicBool) -> io::Result<bool> {
     let header = |copies: &[Copy]| wal_header(&copies.get(1)?.path);
-    let (before, mut change) = (header(copies), Change::Nothing);
+    let before = header(copies);
+    let mut change = Change::Nothing;
     for copy in &mut *copies {
         change = change.max(copy.update(scratch, stop)?);
     }
@@ -163,7 +167,8 @@ pub(super) async fn freeze(
     nature: Nature,
     stop: &Arc<AtomicBool>,
 ) -> Result<Option<Frozen>, SessionError> {
-    let (begun, scratch) = (Instant::now(), session.folder().path());
+    let begun = Instant::now();
+    let scratch = session.folder().path();
     let folder = scratch.to_owned();
     let new = move || paths.into_iter().map(|path| Copy::new(path, &folder, nature)).collect::<io::Result<Vec<_>>>();
     let mut result = session.blocking(new).await?.map(|copies| Frozen { copies, is_sound: false });
@@ -176,7 +181,8 @@ pub(super) async fn freeze(
         if number > 0 && nature != Nature::Database {
             tokio::time::sleep(STILLNESS).await;
         }
-        let (folder, stop) = (scratch.to_owned(), stop.clone());
+        let folder = scratch.to_owned();
+        let stop = stop.clone();
         let work = move || round(&mut copies, nature, &folder, &stop).map(|is_sound| Frozen { copies, is_sound });
         result = session.blocking(work).await?;
     }
@@ -191,10 +197,14 @@ mod tests {
 
     #[test]
     fn a_copy_follows_its_file_and_tells_growth_from_other_changes() {
-        let (folder, stop) = (tempfile::tempdir().unwrap(), AtomicBool::new(false));
-        let (path, long) = (folder.path().join("file"), vec![7; 2 * BLOCK + 5]);
+        let folder = tempfile::tempdir().unwrap();
+        let stop = AtomicBool::new(false);
+        let path = folder.path().join("file");
+        let long = vec![7; 2 * BLOCK + 5];
         let mut copy = Copy::new(path.clone(), folder.path(), Nature::Log).unwrap();
-        let (nothing, growth, other) = (Change::Nothing, Change::Growth, Change::Other);
+        let nothing = Change::Nothing;
+        let growth = Change::Growth;
+        let other = Change::Other;
         let steps =
             [(&long[..9], other), (&long[..9], nothing), (&long, growth), (&long[..BLOCK], other), (b"x", other)];
         for (bytes, expected) in steps {

@@ -147,8 +147,10 @@ impl<'r> ParentScan<'r> {
         if follows.is_none_or(|rest| rest.first() > Some(&b'/')) {
             return Ok(false);
         }
-        let (reader, folder) = (self.reader, Bytes::from([key, b"/"].concat()));
-        let (mut scan, mut mount_point) = (reader.scan(folder.clone()), None::<Bytes>);
+        let reader = self.reader;
+        let folder = Bytes::from([key, b"/"].concat());
+        let mut scan = reader.scan(folder.clone());
+        let mut mount_point = None::<Bytes>;
         while let Some((inside, entry)) = scan.next().await? {
             if let Some(above) = mount_point.filter(|above| inside.starts_with(above)) {
                 self.await_disk(place_of(&above));
@@ -198,7 +200,9 @@ impl<'r> ParentScan<'r> {
 
     /// Advances to `key`, or to the end. Returns the entry at `key`, and the keys before it that are gone.
     pub(super) async fn until(&mut self, key: Option<&Bytes>) -> Result<(Option<Entry>, Vec<Bytes>), SessionError> {
-        let (mut found, mut gone, unread) = (None, Vec::new(), std::mem::take(&mut self.unread));
+        let mut found = None;
+        let mut gone = Vec::new();
+        let unread = std::mem::take(&mut self.unread);
         while let Some((old, entry)) = self.next.take() {
             if key.is_some_and(|key| old > *key) {
                 self.next = Some((old, entry));

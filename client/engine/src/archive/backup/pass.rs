@@ -246,7 +246,8 @@ impl<'a> Pass<'a> {
     /// A desktop removes a mount point together with its disk. If no parent knows the folder, a related snapshot may.
     async fn keep_removed_mount_points(&mut self, folder: &[u8]) {
         for key in self.related.mount_points(folder).await {
-            let (place, source) = (place_of(&key), self.backup.source);
+            let place = place_of(&key);
+            let source = self.backup.source;
             if is_removed(&place)
                 && source.awaits_disk(&place)
                 && !source.filter.patterns.matches_with_parents(&key)

@@ -49,7 +49,8 @@ impl Related {
         parent: &Snapshot,
     ) -> Self {
         let overlaps = |path: &Bytes| header.paths.iter().any(|own| is_within(own, path) || is_within(path, own));
-        let (mut lists, now_ms) = (BTreeSet::new(), session.now_ms());
+        let mut lists = BTreeSet::new();
+        let now_ms = session.now_ms();
         let related = kept
             .iter()
             .rev()
@@ -135,7 +136,9 @@ impl Related {
     /// The mount points with files below a folder, in the newest snapshot that has the folder.
     pub(super) async fn mount_points(&self, folder: &[u8]) -> Vec<Bytes> {
         let Some((reader, _)) = self.newest(folder, false).await else { return Vec::new() };
-        let (mut scan, mut last, mut all) = (reader.scan(Bytes::copy_from_slice(folder)), None::<Bytes>, Vec::new());
+        let mut scan = reader.scan(Bytes::copy_from_slice(folder));
+        let mut last = None::<Bytes>;
+        let mut all = Vec::new();
         while let Ok(Some((key, entry))) = scan.next().await {
             all.extend(last.filter(|above| key.starts_with(above)));
             last = was_mounted(&entry).then_some(key);

@@ -113,7 +113,8 @@ impl<'a> Source<'a> {
     /// backup records their paths in `folder`. Fails if the image is empty, as when it is not mounted.
     pub fn reading_from(mut self, folder: &Path, image: &Path) -> Result<Self, StoreError> {
         let real = |path: &Path| canonical(path).map_err(|error| StoreError::Unreadable(path.into(), error));
-        let (folder, place) = (real(folder)?, real(image)?);
+        let folder = real(folder)?;
+        let place = real(image)?;
         let device = lstat(&folder).map_err(|error| StoreError::Unreadable(folder.clone(), error))?.dev();
         if !place.is_dir() || is_empty_folder(&place) || folder.starts_with(&place) {
             return Err(StoreError::Unreadable(place, std::io::Error::other("it shows no snapshot of that folder")));
@@ -175,7 +176,8 @@ struct Named {
 
 /// Sorts the named paths out. A named link also brings in its target. Fails if none can be read.
 fn roots(paths: &[PathBuf], disks: &MountedDisks) -> Result<Named, StoreError> {
-    let (mut keyed, mut missing) = (Vec::new(), Vec::new());
+    let mut keyed = Vec::new();
+    let mut missing = Vec::new();
     for path in paths {
         if let Err(error) = add_root(path, disks, &mut keyed) {
             missing.push(error);
@@ -187,7 +189,8 @@ fn roots(paths: &[PathBuf], disks: &MountedDisks) -> Result<Named, StoreError> {
         return Err(StoreError::Unreadable(first.path, first.error));
     }
     keyed.sort();
-    let (mut roots, mut nested) = (Vec::<(Vec<u8>, PathBuf)>::new(), HashSet::new());
+    let mut roots = Vec::<(Vec<u8>, PathBuf)>::new();
+    let mut nested = HashSet::new();
     for (key, path) in keyed {
         let within = |(other, _): &(Vec<u8>, PathBuf)| {
             *other == key || other.is_empty() || (other.ends_with(b"/") && key.starts_with(other))
@@ -283,7 +286,8 @@ mod tests {
         let few = ["/b", "/a/x"].map(Path::new);
         assert_eq!(summary(few.to_vec()), ["/a/x", "/b"]);
         let of = |folder: &str, count: usize| (0..count).map(|n| PathBuf::from(format!("{folder}/{n:040}"))).collect();
-        let (one, other): (Vec<PathBuf>, Vec<PathBuf>) = (of("/srv/photos/2026", 700), of("/srv/music", 20));
+        let one: Vec<PathBuf> = of("/srv/photos/2026", 700);
+        let other: Vec<PathBuf> = of("/srv/music", 20);
         let all: Vec<&Path> = one.iter().chain(&other).map(PathBuf::as_path).collect();
         let told = summary(all);
         assert_eq!((told.len(), &told[20][..]), (21, &b"/srv/photos/2026"[..]));

@@ -39,7 +39,8 @@ pub(super) fn birth_ns(metadata: &Stat) -> Option<i64> {
 
 /// The attributes of `old`, if the file's metadata shows no change since.
 pub(super) fn if_unchanged(old: &Entry, found: &Found) -> Option<Attributes> {
-    let (attributes, metadata) = (Attributes::of(old).ok()?, &found.metadata);
+    let attributes = Attributes::of(old).ok()?;
+    let metadata = &found.metadata;
     let is_renumbered = || {
         let place = found.path.parent().filter(|_| metadata.is_symlink()).unwrap_or(&found.path);
         renumbers(place)

@@ -31,11 +31,14 @@ pub(super) fn readings(
     folders: &[Bytes],
     any_case: bool,
 ) -> Result<Vec<(Reading, Vec<Glob>)>, Error> {
-    let (is_line, is_path, written) = (written.line.is_some(), written.is_path, text::composed(&written.text));
+    let is_line = written.line.is_some();
+    let is_path = written.is_path;
+    let written = text::composed(&written.text);
     let mut texts =
         vec![&written[..], text::trimmed(&written), text::bare(if is_line { uncommented(&written) } else { &written })];
     texts.dedup();
-    let (mut all, mut refusal) = (Vec::new(), None);
+    let mut all = Vec::new();
+    let mut refusal = None;
     // The text of a path is escaped already.
     for text in
         texts.into_iter().flat_map(|text| if is_path { vec![text.into()] } else { backslashes(&as_stored(text)) })
@@ -70,7 +73,9 @@ pub(super) fn readings(
 
 /// Turns `ä` into `{ä,Ä}`, except in brackets. A glob matches bytes, and knows only the cases of ASCII.
 fn in_both_cases(glob: &str) -> String {
-    let (mut both, mut is_escaped, mut in_brackets) = (String::new(), false, false);
+    let mut both = String::new();
+    let mut is_escaped = false;
+    let mut in_brackets = false;
     for letter in glob.chars() {
         match letter {
             _ if letter.is_ascii() || is_escaped || in_brackets => both.push(letter),
@@ -110,7 +115,8 @@ fn uncommented(line: &str) -> &str {
 
 /// Escapes `signs` in a pattern.
 fn escaped(pattern: &str, signs: &str) -> String {
-    let (mut text, mut letters) = (String::new(), pattern.chars());
+    let mut text = String::new();
+    let mut letters = pattern.chars();
     while let Some(letter) = letters.next() {
         match letter {
             sign if signs.contains(sign) => text.extend(['\\', sign]),
@@ -163,7 +169,8 @@ fn anchored(pattern: &str, folders: &[Bytes]) -> Vec<String> {
     }
     // The parts before the first wildcard are a local path, which may lead through links.
     let plain = 1 + parts[1..].iter().take_while(|part| !part.contains(['*', '?', '[', '{', '\\'])).count();
-    let (first, rest) = (if is_at_home { "~" } else { parts[0] }, below(&parts[plain..]));
+    let first = if is_at_home { "~" } else { parts[0] };
+    let rest = below(&parts[plain..]);
     let start = PathBuf::from(format!("{first}/{}", parts[1..plain].join("/")));
     let folders = folders.iter().map(|folder| PathBuf::from(&OsStr::from_bytes(folder)));
     let is_inside = |path: &Path| folders.clone().any(|folder| path.starts_with(folder));
@@ -175,7 +182,8 @@ fn anchored(pattern: &str, folders: &[Bytes]) -> Vec<String> {
     let whole = |path: &Path| {
         if path.has_root() { paths::without_dots(path) } else { paths::as_stored(&paths::absolute(path)[0]) }
     };
-    let (written, base) = (whole(&start), whole(Path::new(&format!("{first}/"))));
+    let written = whole(&start);
+    let base = whole(Path::new(&format!("{first}/")));
     let followed = (1..plain).fold(real(base), |above, at| {
         let path = paths::without_dots(&above.join(parts[at]));
         if is_inside(&above) || below(&parts[at + 1..]).is_empty() { path } else { real(path) }

@@ -396,7 +396,8 @@ impl<'a> Files<'a> {
         if entry.size <= SMALL {
             return Ok((SparseWriter::new(entry, place)?, None));
         }
-        let (partial, left) = (self.partial.remove(place), self.leftovers.of(place));
+        let partial = self.partial.remove(place);
+        let left = self.leftovers.of(place);
         if let Some((left, finished)) = left.as_ref().zip(self.finished.as_mut())
             && let Some(start) = finished.start_in(entry, left)
             && let Ok(temporary) = TempFile::adopt(left, place)

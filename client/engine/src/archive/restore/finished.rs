@@ -20,7 +20,8 @@ pub(super) struct Finished {
 
 impl Finished {
     pub(super) fn of(session: &Session, target: &Path, options: RestoreOptions) -> Self {
-        let (target, how) = (std::path::absolute(target).unwrap_or_default(), [options.verify, options.preserve_all]);
+        let target = std::path::absolute(target).unwrap_or_default();
+        let how = [options.verify, options.preserve_all];
         Self { journal: session.journal(&[b"restore", target.as_os_str().as_bytes(), &how.map(u8::from)]) }
     }
 

@@ -24,7 +24,8 @@ impl MetadataErrors {
     pub(super) fn set_metadata(&mut self, path: &Path, place: &Path, entry: &Entry, preserve_all: bool) {
         let attributes =
             preserve_all.then(|| self.note("owners", place, Attributes::of(entry).map_err(io::Error::other)));
-        let (attributes, mut mask) = (attributes.flatten().unwrap_or_default(), MODE_MASK);
+        let attributes = attributes.flatten().unwrap_or_default();
+        let mut mask = MODE_MASK;
         if let Some((user, group)) = attributes.owner {
             if self.note("owners", place, set_owner(path, user, group)).is_some() {
                 mask = 0o7777;

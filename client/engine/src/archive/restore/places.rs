@@ -122,7 +122,8 @@ impl Places {
 
     /// Creates the target, which may be a link, and rewinds to the first key.
     pub(super) fn begin(&mut self) -> Result<(), FileError> {
-        let (key, place) = (self.root.key.clone(), self.root.place.clone());
+        let key = self.root.key.clone();
+        let place = self.root.place.clone();
         (self.root, self.branch) = (self.level(key.clone(), place.clone()), Vec::new());
         if self.is_in_use(&place, VAULT_MARKS) {
             return Err(FileError::InUse(place));
@@ -341,7 +342,8 @@ impl Folder {
 
     /// Makes a read-only folder writable for now. If that fails, each file in it reports its own error.
     fn enter(&mut self, place: &Path, there: &Metadata) {
-        let (mode, user) = (there.mode() & 0o7777, process::user());
+        let mode = there.mode() & 0o7777;
+        let user = process::user();
         let is_read_only = self.entry.is_some()
             && mode & OPEN != OPEN
             && user != process::ROOT
@@ -374,8 +376,10 @@ fn folded(name: &OsStr) -> String {
 
 /// The beginning and the end of a long name, around its hash.
 fn shortened(name: &OsStr) -> OsString {
-    let (text, hash) = (name.to_string_lossy(), blake3::hash(name.as_bytes()).to_hex());
-    let (head, tail) = (text.floor_char_boundary(200), text.ceil_char_boundary(text.len().saturating_sub(20)));
+    let text = name.to_string_lossy();
+    let hash = blake3::hash(name.as_bytes()).to_hex();
+    let head = text.floor_char_boundary(200);
+    let tail = text.ceil_char_boundary(text.len().saturating_sub(20));
     format!("{}%{}%{}", &text[..head], &hash[..16], &text[tail..]).into()
 }
 
@@ -417,7 +421,8 @@ mod tests {
     #[cfg(unix)]
     #[test]
     fn no_way_leads_through_a_link_however_late_it_came() {
-        let (target, outside) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let target = tempfile::tempdir().unwrap();
+        let outside = tempfile::tempdir().unwrap();
         let link = |name| std::os::unix::fs::symlink(outside.path(), target.path().join(name)).unwrap();
         let mut places = places(target.path());
         link("early");

@@ -214,7 +214,9 @@ impl<'a> Rounds<'a> {
 
     async fn rounds(&mut self, named: &[(Bytes, Entry)], wanted: Selector<'_>) -> Result<(), FileError> {
         self.round(named, wanted).await?;
-        let (mut away, mut fewest, mut since) = (Vec::new(), u64::MAX, Instant::now());
+        let mut away = Vec::new();
+        let mut fewest = u64::MAX;
+        let mut since = Instant::now();
         while let waiting @ 1.. = self.deferred.all_waiting() {
             away = self.session.nodes_away().await;
             let has_gained = waiting < fewest;
@@ -227,7 +229,8 @@ impl<'a> Rounds<'a> {
                 break;
             }
             if has_gained && !away.is_empty() {
-                let (first, timeout) = (self.deferred.waiting.first().map(|(job, _)| &job.key[..]), self.options.wait);
+                let first = self.deferred.waiting.first().map(|(job, _)| &job.key[..]);
+                let timeout = self.options.wait;
                 self.reporter.report(Event::WaitingForNodes { files: waiting, first, away: &away, timeout });
             }
             self.await_any(&away, left.min(RETRY_INTERVAL)).await;
@@ -483,7 +486,8 @@ impl<'a> Rounds<'a> {
 
     /// Reports the files that are still missing.
     fn give_up(&mut self, away: &[NodeId]) -> Result<(), FileError> {
-        let (all, deferred) = (self.deferred.all_waiting(), std::mem::take(&mut self.deferred));
+        let all = self.deferred.all_waiting();
+        let deferred = std::mem::take(&mut self.deferred);
         for (job, why) in deferred.waiting {
             self.leave_out(&job.key, why.into())?;
         }

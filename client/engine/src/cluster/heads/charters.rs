@@ -49,7 +49,8 @@ impl Cluster {
 
     /// Asks the replicas until the outcome is clear. A newer charter that they have is taken in.
     pub(crate) async fn vote_on_charter(&self, vault: VaultId, round: Round<'_>) -> Result<Vote, Stale> {
-        let (list, rank) = (self.members().view().head_list(&vault), self.charter_rank(vault));
+        let list = self.members().view().head_list(&vault);
+        let rank = self.charter_rank(vault);
         let mut call = wire::ReadHeads {
             vault: Bytes::copy_from_slice(vault.as_bytes()),
             charter: Some(rank),
@@ -66,8 +67,12 @@ impl Cluster {
         };
         let mut answers = FuturesUnordered::from_iter(list.members().map(ask));
         let down = list.members().filter(|node| self.members().is_down(node)).count();
-        let (needed, replicas) = (list.quorum(), list.len());
-        let (mut agreed, mut refused, mut old, mut greatest) = (0, 0, 0, 0);
+        let needed = list.quorum();
+        let replicas = list.len();
+        let mut agreed = 0;
+        let mut refused = 0;
+        let mut old = 0;
+        let mut greatest = 0;
         while let Some(answer) = answers.next().await {
             let Ok((reply::Kind::Heads(reply), _)) = answer else { continue };
             self.take_charter(&reply);

@@ -29,7 +29,8 @@ impl Cluster {
         if let Some(history) = self.history_nearby().await {
             return (history, 0);
         }
-        let (view, id) = (self.members().view(), Bytes::copy_from_slice(vault.as_bytes()));
+        let view = self.members().view();
+        let id = Bytes::copy_from_slice(vault.as_bytes());
         let call = request::Kind::ReadHeads(wire::ReadHeads { vault: id, history: true, ..Default::default() });
         let mut nodes = view.ring.head_replicas(&vault);
         let walk = view.ring.walk(vault.as_bytes(), usize::MAX, usize::MAX);

@@ -263,7 +263,8 @@ impl WriteSchedule {
         if *found_idle || self.stripes.values().filter(|it| it.stage.helper().is_some()).count() >= WITH_HELPERS {
             return None;
         }
-        let (handed_over, direct) = (now + self.line.time_for(load.data)?, self.line.time_for(load.direct())?);
+        let handed_over = now + self.line.time_for(load.data)?;
+        let direct = self.line.time_for(load.direct())?;
         let mut latest = handed_over + direct * HORIZON;
         // Once the job's end is in sight, a helper must be done when the uplink would have been.
         let mut bytes = 0;
@@ -276,7 +277,8 @@ impl WriteSchedule {
             }
         }
         let end = |offer: &Offer| {
-            let (bytes, stripes) = (offer.shards * load.shard, self.stripes_of(offer.node));
+            let bytes = offer.shards * load.shard;
+            let stripes = self.stripes_of(offer.node);
             let busy_until = self.helpers.get(&offer.node).and_then(|it| it.due).filter(|_| stripes > 0);
             // A helper gets its next stripe while it sends one. An unmeasured one may be as fast as this line.
             let takes = match (self.measured_time(offer.node, bytes, now), stripes) {

@@ -243,7 +243,9 @@ impl Met {
             return *told;
         }
         let replica = self.replica(number);
-        let (list, settled, past) = (replica.list().id(), replica.settled(), replica.past().to_vec());
+        let list = replica.list().id();
+        let settled = replica.settled();
+        let past = replica.past().to_vec();
         let heard = Heard { list, settled, past, loss: replica.loss(), forgotten: replica.forgotten() };
         let told = number_of(&mut self.answers, heard, Heard::eq);
         self.told.insert(number, told);
@@ -420,7 +422,8 @@ impl Model for Replicas {
     }
 
     fn actions(&self, state: &State, actions: &mut Vec<Action>) {
-        let (met, story) = (self.met(), &self.story);
+        let met = self.met();
+        let story = &self.story;
         for (number, node) in story.nodes().map(|number| (number, &state.nodes[number])) {
             // A running node is never declared lost, and a lost one never returns.
             let may_leave_out = |view| {
@@ -473,7 +476,8 @@ impl Model for Replicas {
     }
 
     fn next_state(&self, state: &State, action: Action) -> Option<State> {
-        let (met, mut next) = (&mut *self.met(), *state);
+        let met = &mut *self.met();
+        let mut next = *state;
         match action {
             Action::Learn(number) => next.nodes[number].view += 1,
             Action::Fall(number) => {

@@ -66,7 +66,8 @@ fn note_seen(session: &Session, overview: &Overview) -> BTreeMap<String, u64> {
 
 /// The members by name. A vault without a known owner, and a zone without a vault, are members of their own.
 pub(super) fn members(session: &Session, overview: &Overview, mut heard: Vec<wire::LastBackup>) -> Vec<Member> {
-    let (table, mut members) = (session.cluster().members().table(), BTreeMap::<String, Member>::new());
+    let table = session.cluster().members().table();
+    let mut members = BTreeMap::<String, Member>::new();
     heard.sort_by_key(|last| last.told_ms);
     let mut known = BTreeMap::<Option<VaultId>, (u64, bool)>::new();
     for last in heard {
@@ -80,8 +81,8 @@ pub(super) fn members(session: &Session, overview: &Overview, mut heard: Vec<wir
     let is_member = |vault: &VaultId| !table.ends(vault) && (*vault == session.vault_id() || !has_left(vault));
     for vault in table.vaults().map(|cert| cert.vault()).filter(is_member) {
         let zone = table.owner(&vault).map_or_else(|| vault.short(), |owner| owner.zone.clone());
-        let (member, (made_ms, tells_club)) =
-            (members.entry(zone).or_default(), known.remove(&Some(vault)).unwrap_or_default());
+        let member = members.entry(zone).or_default();
+        let (made_ms, tells_club) = known.remove(&Some(vault)).unwrap_or_default();
         member.name = table.owner_name(&vault).map_or_else(|| format!("vault {}", vault.short()), String::from);
         member.vaults.push(vault.to_string());
         member.last_backup_ms = member.last_backup_ms.max(Some(made_ms).filter(|ms| *ms > 0));

@@ -62,7 +62,9 @@ async fn is_nightly(session: &Session, state: &State, listed: &ListedSnapshot) -
 impl Computer {
     /// Picks from the vault's snapshots, which are sorted by time.
     pub async fn among(session: &Session, state: &State, kept: &[ListedSnapshot]) -> Self {
-        let (folder, now_ms, choices) = (session.folder(), session.now_ms(), Choices::of(session.folder()));
+        let folder = session.folder();
+        let now_ms = session.now_ms();
+        let choices = Choices::of(session.folder());
         let devices = [Some(session.device()), folder.nightly_device().and_then(|nightly| nightly.device().ok())];
         // A backup with `--host` names no device. Names do not count: a new computer may have a lost one's.
         let is_own = |kept: &&ListedSnapshot| match kept.by.or(kept.snapshot.device) {
@@ -75,7 +77,8 @@ impl Computer {
         });
         let ended_ms = |kept: &ListedSnapshot| kept.snapshot.made_ms(now_ms).saturating_add(kept.snapshot.took_ms);
         let backed_up_ms = own.iter().map(|kept| ended_ms(kept)).max();
-        let (mut covered, mut gaps) = (Vec::<String>::new(), Vec::new());
+        let mut covered = Vec::<String>::new();
+        let mut gaps = Vec::new();
         for kept in own.iter().rev().filter(|kept| Some(ended_ms(kept).saturating_add(BY_HAND_MS)) > backed_up_ms) {
             let paths =
                 Vec::from_iter(kept.snapshot.paths.iter().map(|path| String::from_utf8_lossy(path).into_owned()));

@@ -44,13 +44,15 @@ impl Guarded {
     #[must_use]
     pub fn of(session: &Session) -> Self {
         let guard = session.guard();
-        let (locked, delay_seconds) = (!guard.has_secret, guard.delay.as_secs());
+        let locked = !guard.has_secret;
+        let delay_seconds = guard.delay.as_secs();
         Self { locked, epoch: guard.epoch, delay_seconds, outdated: guard.outdated, ..Self::default() }
     }
 
     /// Looks for signs of a thief, for so long. It keeps all that it has found by then.
     pub async fn search(&mut self, session: &Session, state: &State, patience: Duration) {
-        let (over, past) = (Instant::now() + patience, OnceCell::new());
+        let over = Instant::now() + patience;
+        let past = OnceCell::new();
         let past = || past.get_or_init(async || session.past().await.with_catalog());
         let deletions = async { LargeDeletion::find(session, past().await, state).await };
         let misled = async {

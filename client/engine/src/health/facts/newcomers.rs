@@ -29,8 +29,10 @@ pub(crate) struct Newcomer {
 impl Newcomer {
     /// The newest comes first.
     pub(super) fn all(session: &Session) -> Vec<Self> {
-        let (members, arrivals) = (session.cluster().members(), session.arrivals());
-        let (table, since_ms) = (members.table(), session.now_ms().saturating_sub(VETTING.as_millis() as u64));
+        let members = session.cluster().members();
+        let arrivals = session.arrivals();
+        let table = members.table();
+        let since_ms = session.now_ms().saturating_sub(VETTING.as_millis() as u64);
         let mut lately = Vec::from_iter(table.members().filter_map(|record| {
             Some((record, arrivals.joined_ms(&record.node()).filter(|seen_ms| *seen_ms > since_ms)?))
         }));

@@ -49,19 +49,26 @@ fn manners_hold_the_work() {
 #[test]
 #[ignore = "slow"]
 fn in_a_year_every_stop_is_told_in_time_and_nothing_else() {
-    let (settings, zone) = (Settings::default(), TimeZone::posix("CET-1CEST,M3.5.0,M10.5.0/3").unwrap());
+    let settings = Settings::default();
+    let zone = TimeZone::posix("CET-1CEST,M3.5.0,M10.5.0/3").unwrap();
     for seed in 0..10 {
-        let (mut rng, mut told) = (StdRng::seed_from_u64(seed), Told::default());
+        let mut rng = StdRng::seed_from_u64(seed);
+        let mut told = Told::default();
         let mut journal = Journal { since_ms: START_MS, ..Journal::default() };
-        let (mut trouble, mut good_ms, mut late_for, mut notices) = (None, START_MS, 0, 0);
-        let (mut said, mut has_failed) = (Vec::<(String, u64)>::new(), false);
+        let mut trouble = None;
+        let mut good_ms = START_MS;
+        let mut late_for = 0;
+        let mut notices = 0;
+        let mut said = Vec::<(String, u64)>::new();
+        let mut has_failed = false;
         for day in 0..365 {
             if rng.random_ratio(1, 8) {
                 trouble = [Outcome::Unreached, Outcome::Failed, Outcome::Unfinished, Outcome::PutOff]
                     .get(rng.random_range(0..9))
                     .copied();
             }
-            let (wakes, friends_wake) = (rng.random_range(0..18), rng.random_range(0..20));
+            let wakes = rng.random_range(0..18);
+            let friends_wake = rng.random_range(0..20);
             let awake = if day % 50 > 42 { 0..0 } else { wakes * HOUR_MS..22 * HOUR_MS };
             for time in awake.step_by(STEP_MS as usize) {
                 let now = START_MS + day * DAY_MS + time;

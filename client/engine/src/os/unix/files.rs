@@ -47,7 +47,8 @@ pub(crate) fn open_direct(path: &Path) -> Option<File> {
 /// A copy without a name that shares the file's blocks. It lies beside the file, or else in the folder `scratch`.
 #[cfg(target_os = "linux")]
 pub(crate) fn clone(path: &Path, scratch: &Path) -> io::Result<File> {
-    let (source, flags) = (open_unfollowed(path)?, OFlags::TMPFILE.bits() as i32);
+    let source = open_unfollowed(path)?;
+    let flags = OFlags::TMPFILE.bits() as i32;
     let clone_in = |folder: &Path| {
         let clone = File::options().read(true).write(true).mode(0o600).custom_flags(flags).open(folder)?;
         Ok(rustix::fs::ioctl_ficlone(&clone, &source).map(|()| clone)?)
@@ -89,7 +90,8 @@ pub(crate) fn prefetch(file: &File, offset: u64, len: usize) {
 pub(crate) fn read_cached(file: &File, into: &mut [u8], offset: u64) -> io::Result<()> {
     #[cfg(target_os = "linux")]
     {
-        let (len, flags) = (into.len(), rustix::io::ReadWriteFlags::NOWAIT);
+        let len = into.len();
+        let flags = rustix::io::ReadWriteFlags::NOWAIT;
         if rustix::io::preadv2(file, &mut [io::IoSliceMut::new(into)], offset, flags)? == len {
             return Ok(());
         }

@@ -43,7 +43,9 @@ fn gather<'a>(
     read: impl Fn(&[u8], &mut [u8]) -> Result<usize, Errno>,
 ) -> Xattrs {
     let too_long = || io::Error::other(format!("a snapshot holds {} KiB of them for each file", XATTRS >> 10));
-    let (mut all, mut xattrs, mut value) = (Vec::new(), Xattrs::default(), Vec::new());
+    let mut all = Vec::new();
+    let mut xattrs = Xattrs::default();
+    let mut value = Vec::new();
     for name in names.map(Bytes::copy_from_slice) {
         value.resize(XATTRS, 0);
         match read(&name, &mut value) {

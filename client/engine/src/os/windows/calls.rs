@@ -17,7 +17,8 @@ use windows_sys::Win32::System::Threading::{OpenProcess, PROCESS_SYNCHRONIZE, Wa
 const BASIC_LEN: u32 = size_of::<FILE_BASIC_INFO>() as u32;
 
 pub(super) fn information(file: &File) -> io::Result<(BY_HANDLE_FILE_INFORMATION, FILE_BASIC_INFO)> {
-    let (mut ids, mut basic) = (BY_HANDLE_FILE_INFORMATION::default(), FILE_BASIC_INFO::default());
+    let mut ids = BY_HANDLE_FILE_INFORMATION::default();
+    let mut basic = FILE_BASIC_INFO::default();
     // SAFETY: the handle is open, and each output has the type of its class.
     unsafe {
         checked(GetFileInformationByHandle(file.as_raw_handle(), &mut ids))?;

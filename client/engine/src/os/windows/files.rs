@@ -26,7 +26,8 @@ fn whole(
     short: ErrorKind,
     mut step: impl FnMut(usize) -> io::Result<usize>,
 ) -> io::Result<()> {
-    let (cursor, mut done) = (file.stream_position()?, Ok(0));
+    let cursor = file.stream_position()?;
+    let mut done = Ok(0);
     while let Ok(at) = done
         && at < len
     {
@@ -97,8 +98,8 @@ pub(crate) fn make_folder(path: &Path, mode: u32) -> io::Result<()> {
 /// Most users may make no link, so what is there goes only once the new one exists.
 pub(crate) fn make_link(target: &OsStr, path: &Path) -> io::Result<()> {
     let target: PathBuf = Path::new(target).components().collect();
-    let (draft, meant) =
-        (path.with_file_name(format!(".potluck-{}", std::process::id())), path.with_file_name(&target));
+    let draft = path.with_file_name(format!(".potluck-{}", std::process::id()));
+    let meant = path.with_file_name(&target);
     // Looking at a share would log on to a server that the snapshot has chosen.
     let is_remote =
         matches!(target.components().next(), Some(Component::Prefix(it)) if !matches!(it.kind(), Prefix::Disk(_)));
@@ -181,7 +182,8 @@ mod tests {
     #[test]
     fn a_file_that_is_being_read_keeps_its_cursor_and_can_be_deleted() {
         let folder = tempfile::tempdir().unwrap();
-        let (path, mut part) = (folder.path().join("file"), [0; 3]);
+        let path = folder.path().join("file");
+        let mut part = [0; 3];
         fs::write(&path, "abcdef").unwrap();
         let file = open_unfollowed(&path).unwrap();
         assert!(file.read_exact_at(&mut part, 4).is_err() && file.read_exact_at(&mut part, 2).is_ok());

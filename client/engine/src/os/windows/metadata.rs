@@ -58,7 +58,8 @@ pub(crate) fn lstat(path: &Path) -> io::Result<Stat> {
 }
 
 pub(crate) fn fstat(file: &File) -> io::Result<Stat> {
-    let (metadata, (ids, basic)) = (file.metadata()?, calls::information(file)?);
+    let metadata = file.metadata()?;
+    let (ids, basic) = calls::information(file)?;
     let id = (u64::from(ids.nFileIndexHigh) << 32) | u64::from(ids.nFileIndexLow);
     Ok(Stat { metadata, volume: ids.dwVolumeSerialNumber, id, links: ids.nNumberOfLinks, changed: basic.ChangeTime })
 }

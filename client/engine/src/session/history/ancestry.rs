@@ -46,7 +46,8 @@ fn bases_within<'a, S: NodeStore>(
     Box::pin(async move {
         let common = if budget == 0 { Vec::new() } else { newest_common(store, keys, ours, theirs).await? };
         let Some((first, others)) = common.split_first() else { return Ok(NONE) };
-        let (mut files, mut snapshots) = (Base::from(&first.files), Base::from(&first.snapshots));
+        let mut files = Base::from(&first.files);
+        let mut snapshots = Base::from(&first.snapshots);
         let mut vector = first.vector.clone();
         for other in others {
             let below = bases_within(budget / common.len(), store, keys, &vector, other).await;
@@ -75,7 +76,9 @@ async fn newest_common<S: NodeStore>(
     }
     // Order commits by how many they include, so that children come before parents.
     let weight = |vector: &VersionVector| vector.entries().map(|(_, counter)| u128::from(counter)).sum::<u128>();
-    let (mut queue, mut met, mut common) = (BTreeMap::new(), BTreeSet::new(), Vec::<Commit>::new());
+    let mut queue = BTreeMap::new();
+    let mut met = BTreeSet::new();
+    let mut common = Vec::<Commit>::new();
     let mut parents = theirs.parents.clone();
     loop {
         for parent in std::mem::take(&mut parents) {

@@ -300,12 +300,14 @@ impl Joined {
         head: &SignedHead,
     ) -> Result<Trees, SessionError> {
         let keys = &session.inner.keys;
-        let (root, sweep) = (RootPointer::open(keys, &head.root)?, (head.sweep, head.sweep_hash));
+        let root = RootPointer::open(keys, &head.root)?;
+        let sweep = (head.sweep, head.sweep_hash);
         let mut commit = Commit::load(store, keys, &root).await?;
         if commit.vector != head.vector {
             return Err(SessionError::Vault(VaultError::WrongId("a commit")));
         }
-        let (parent, trees) = (Parent { head: head.id(), commit: root }, ids(&commit.files, &commit.snapshots));
+        let parent = Parent { head: head.id(), commit: root };
+        let trees = ids(&commit.files, &commit.snapshots);
         if self.parents.is_empty() && self.files.is_none() && self.snapshots.is_none() {
             // Nothing of our own yet.
             (self.files, self.snapshots) = (commit.files, commit.snapshots);
@@ -348,7 +350,8 @@ impl Joined {
 
 /// A tree without its lost nodes.
 async fn remains<S: NodeStore + Send>(store: &mut S, keys: &VaultKeys, root: &Root) -> Result<Root, SessionError> {
-    let (mut walk, mut lost) = (tree::Walk::new(keys, root), HashSet::new());
+    let mut walk = tree::Walk::new(keys, root);
+    let mut lost = HashSet::new();
     while let Some(part) = walk.next(&*store).await.map_err(SessionError::from).transpose() {
         if let Err(error) = part {
             lost.insert(walk.skip().filter(|_| is_loss(&error)).ok_or(error)?.pointer);
@@ -369,7 +372,8 @@ async fn three_way<S: NodeStore + Send>(
     conflicts: Option<(&History<'_>, &mut Vec<Conflict>)>,
 ) -> Result<Root, SessionError> {
     let side = |(files, device, time_ms): Version<'_>| Side { files: files.clone(), device: device.into(), time_ms };
-    let ((history, conflicts), sides) = (conflicts.unzip(), [&side(ours), &side(theirs)]);
+    let (history, conflicts) = conflicts.unzip();
+    let sides = [&side(ours), &side(theirs)];
     let merged = merge::merge_by(&*store, keys, base, sides, history).await.map_err(SessionError::from);
     let merged = match unless_gone(merged, swept)? {
         Some(merged) => merged,
@@ -403,7 +407,8 @@ mod tests {
             vector
         };
         let [first, second, merged] = [&[(1, 1)][..], &[(2, 1)], &[(1, 1), (2, 2)]].map(vector);
-        let (ours, theirs) = ((1, Digest([1; 32])), (1, Digest([2; 32])));
+        let ours = (1, Digest([1; 32]));
+        let theirs = (1, Digest([2; 32]));
         let state = |sweep, vector| Swept { sweep, vector };
         let states = [state(ours, &first), state(theirs, &second)];
         let followed = Followed { sweeps: vec![ours; 3], nodes: 5 };

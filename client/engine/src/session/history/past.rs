@@ -138,7 +138,8 @@ impl Past {
         }
         let listed = self.session.snapshots_that_are_listed(now).await?.0;
         let mut known = BTreeSet::from_iter(listed.iter().map(ListedSnapshot::identity));
-        let (mut trees, mut forgotten) = (BTreeSet::from([now.snapshots.as_ref().map(|root| root.id)]), Vec::new());
+        let mut trees = BTreeSet::from([now.snapshots.as_ref().map(|root| root.id)]);
+        let mut forgotten = Vec::new();
         // The newest list that has a snapshot knows where its data lay last.
         for state in self.states(self.moments.iter().rev().filter(|it| !it.is_guests() && !it.is_swept).collect()).await
         {

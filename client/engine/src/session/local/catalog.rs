@@ -200,7 +200,8 @@ fn is_nearly_full(on_disk: &File) -> bool {
 impl Open {
     fn at(folder: &Path) -> Result<Self, Failure> {
         durable::make_inner_folder(folder)?;
-        let (beside, path) = (mark_as_cache(folder)?, folder.join(FILE));
+        let beside = mark_as_cache(folder)?;
+        let path = folder.join(FILE);
         if !path.exists() {
             // SQLite would not make it private, nor give it to the folder's owner.
             durable::open(&path)?;

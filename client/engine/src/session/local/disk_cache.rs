@@ -81,7 +81,8 @@ pub(in crate::session) struct DiskCache {
 impl DiskCache {
     /// Opens or makes a cache of at most `bytes` in `folder`.
     pub(in crate::session) fn open(folder: &Path, bytes: u64) -> io::Result<Self> {
-        let (files, (queue, queued)) = (Arc::new(Files::open(folder, bytes)?), mpsc::channel());
+        let files = Arc::new(Files::open(folder, bytes)?);
+        let (queue, queued) = mpsc::channel();
         let written = files.clone();
         std::thread::Builder::new().name("cache".into()).spawn(move || write(&written, &queued))?;
         let room = Arc::new(Semaphore::new(QUEUE_BYTES as usize));
@@ -103,7 +104,8 @@ impl DiskCache {
         plains: impl IntoIterator<Item = (Pages, Bytes)>,
         write: impl Fn(Vec<(Pages, Bytes)>) -> Write,
     ) {
-        let (mut batch, mut bytes) = (Vec::new(), 0);
+        let mut batch = Vec::new();
+        let mut bytes = 0;
         for (pages, plain) in plains {
             let cost = plain.len() + QUEUE_COST;
             if bytes > 0 && bytes + cost > BATCH {
@@ -191,7 +193,8 @@ async fn race<E>(
     disk: impl Future<Output = Option<Bytes>>,
     fetch: impl Future<Output = Result<Bytes, E>>,
 ) -> Result<Bytes, E> {
-    let (mut disk, mut fetch) = (pin!(disk), pin!(fetch));
+    let mut disk = pin!(disk);
+    let mut fetch = pin!(fetch);
     if !stuck.load(Ordering::Relaxed) {
         match timeout(HEAD_START, &mut disk).await {
             Ok(Some(bytes)) => return Ok(bytes),
@@ -229,7 +232,8 @@ fn read(files: &Files, pages: &Pages, range: &Range<usize>, wait: Wait) -> io::R
 
 /// Writes the queue until the cache is dropped.
 fn write(files: &Files, queue: &mpsc::Receiver<Queued>) {
-    let (buffers, mut failing) = (Pool::for_disk(2 * BATCH), false);
+    let buffers = Pool::for_disk(2 * BATCH);
+    let mut failing = false;
     loop {
         let done = match queue.recv_timeout(FIT_INTERVAL) {
             Ok(Queued { write: Write::Plains(plains, route), _share }) => write_batch(files, &buffers, plains, route),
@@ -254,7 +258,8 @@ fn write(files: &Files, queue: &mpsc::Receiver<Queued>) {
 fn write_batch(files: &Files, buffers: &Pool, plains: Vec<(Pages, Bytes)>, route: Route) -> io::Result<()> {
     let len: usize = plains.iter().map(|(_, plain)| Pages::sealed_len(plain.len())).sum();
     let mut sealed = buffers.take(if route == Route::Direct { len.next_multiple_of(PAGE) } else { len });
-    let (mut items, mut at) = (Vec::new(), 0);
+    let mut items = Vec::new();
+    let mut at = 0;
     for (pages, plain) in plains {
         items.push(Item { label: pages.label, len: plain.len() as u32, at });
         at += pages.seal(&plain, &mut sealed[at..]).ok_or_else(|| io::Error::other("the cipher failed"))?.len();

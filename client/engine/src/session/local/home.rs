@@ -133,7 +133,8 @@ pub fn is_full(error: &io::Error) -> bool {
 
 /// Advice for when an earlier version, run as root, left a file in the user's folder.
 fn left_by_root(path: &Path, error: &io::Error) -> String {
-    let (folder, user) = (path.parent().unwrap_or(path), crate::os::process::user());
+    let folder = path.parent().unwrap_or(path);
+    let user = crate::os::process::user();
     let owners = [path, folder].map(|path| fs::metadata(path).ok()?.owner().map(|(user, _)| user));
     if error.kind() != io::ErrorKind::PermissionDenied || user == 0 || owners != [Some(0), Some(user)] {
         return String::new();
@@ -371,7 +372,8 @@ impl Seat {
     pub(in crate::session) fn set_counter(&self, counter: &Counter) -> Result<(), HomeError> {
         let mut encoder = Encoder::new();
         encoder.u16(STATE_VERSION).u64(counter.number).u64(counter.counter).u8(counter.clean.into());
-        let (file, bytes) = (of_seat(COUNTER, self.number), with_sum(encoder));
+        let file = of_seat(COUNTER, self.number);
+        let bytes = with_sum(encoder);
         match self.folder.replace(&file, &bytes) {
             Err(error) if self.folder.does_without(&error) => {
                 // The file keeps its length. If it is torn or missing, the next writer picks a new number.
@@ -535,7 +537,8 @@ impl VaultFolder {
 
     /// The cached member table with the nightly device's, as an owner's may be years old. Damaged ones are left out.
     pub(in crate::session) fn all_members(&self) -> Result<wire::Table, HomeError> {
-        let (nights, mut all) = (self.nightly_home().vault(DEFAULT_VAULT)?.members(), wire::Table::default());
+        let nights = self.nightly_home().vault(DEFAULT_VAULT)?.members();
+        let mut all = wire::Table::default();
         for bytes in self.members()?.into_iter().chain(nights.ok().flatten()) {
             let mut more = all.clone();
             if more.merge(&bytes[..]).is_ok() {
@@ -638,7 +641,8 @@ impl VaultFolder {
         draw: impl FnOnce() -> [u8; 32],
     ) -> Result<Owner, HomeError> {
         let _turn = self.seen_turn()?;
-        let (path, mut kept) = (self.path.join(CHUNKS), [[0; 8]; 5]);
+        let path = self.path.join(CHUNKS);
+        let mut kept = [[0; 8]; 5];
         let read = File::open(&path).and_then(|file| file.read_exact_at(kept.as_flattened_mut(), 0));
         let mut generation = [0; 32];
         if read.is_ok() && kept[0] == *GENERATION {
@@ -714,7 +718,8 @@ fn checked<T>(bytes: &[u8], read: impl FnOnce(&mut Decoder<'_>) -> Result<T, Dec
 }
 
 fn decode_counter(decoder: &mut Decoder<'_>) -> Result<Counter, DecodeError> {
-    let (number, counter) = (decoder.u64("device number")?, decoder.u64("counter")?);
+    let number = decoder.u64("device number")?;
+    let counter = decoder.u64("counter")?;
     Ok(Counter { number, counter, clean: decoder.u8("clean")? == 1 })
 }
 

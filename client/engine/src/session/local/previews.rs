@@ -40,7 +40,8 @@ impl Preview {
 
     /// Takes the slot.
     pub fn write(&self, picture: &[u8]) -> io::Result<()> {
-        let (nonce, mut sealed): ([u8; NONCE_LEN], _) = (rand::random(), picture.to_vec());
+        let nonce: [u8; NONCE_LEN] = rand::random();
+        let mut sealed = picture.to_vec();
         let tag = cipher::encrypt(&self.key, nonce, &[], &mut sealed).map_err(|_| io::ErrorKind::InvalidInput)?;
         fs::create_dir_all(self.path.with_file_name(""))?;
         fs::write(&self.path, [&nonce[..], &sealed, &tag].concat())

@@ -20,7 +20,8 @@ impl Session {
         let own_ms = self.inner.clock.own_ms();
         let behind_ms = self.cluster().clock_ahead_ms(own_ms).unwrap_or(0).min(0).unsigned_abs();
         let seen = Stamp { wall_ms: Some(own_ms.saturating_add(behind_ms)), running_ms: 0 };
-        let (mut arrivals, members) = (self.arrivals(), self.cluster().members());
+        let mut arrivals = self.arrivals();
+        let members = self.cluster().members();
         if arrivals.follow(&members.table(), seen)
             && let Err(error) = self.folder().replace(FILE, &arrivals.encode())
         {

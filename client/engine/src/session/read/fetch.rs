@@ -213,19 +213,22 @@ impl Fetcher {
 
     /// An object from the cluster. With a cache on disk, the catalog is tried first.
     fn load<'a>(&'a self, pointer: &'a Pointer) -> BoxFuture<'a, Result<Bytes, VaultError>> {
-        let (at, disk) = (*pointer, self.disk.get());
+        let at = *pointer;
+        let disk = self.disk.get();
         let fetch = Box::pin(async move {
             self.neighbours.get().inspect(|neighbours| neighbours.note_whole(at.len.into()));
             let (stored, plain) = self.read_object(&at).await?;
             if let Some(disk) = disk {
                 // A copy, so that the queue does not pin a whole block.
-                let (catalog, objects) = (self.catalog.clone(), [(at, Bytes::copy_from_slice(&stored))]);
+                let catalog = self.catalog.clone();
+                let objects = [(at, Bytes::copy_from_slice(&stored))];
                 disk.keep_other(stored.len(), move || _ = catalog.keep_objects(&objects));
             }
             Ok(plain)
         });
         let Some(disk) = disk.filter(|_| !self.doubts(&at.stripe)) else { return fetch };
-        let (catalog, openers) = (self.catalog.clone(), self.openers.clone());
+        let catalog = self.catalog.clone();
+        let openers = self.openers.clone();
         let find = move || catalog.object(&at).and_then(|stored| openers.with(|it| it.open(&at.hash, &stored)).ok());
         Box::pin(disk.find_or(find, fetch))
     }
@@ -295,7 +298,8 @@ impl Fetcher {
 
     /// Opens an object's stored bytes.
     pub(in crate::session) async fn open(&self, hash: Digest, stored: Bytes) -> Result<Bytes, VaultError> {
-        let (openers, len) = (self.openers.clone(), stored.len());
+        let openers = self.openers.clone();
+        let len = stored.len();
         let opened = self.executor.run_on(len, move || openers.with(|opener| opener.open(&hash, &stored))).await;
         Ok(opened.map_err(SessionError::from)??)
     }
@@ -373,7 +377,8 @@ impl Fetcher {
             let pointer = chunk.pointer.sealed().map_err(VaultError::from)?;
             if let Some(plain) = self.kept(&pointer.hash) {
                 // Equal hashes mean equal plaintexts, but the reference's id may still be wrong.
-                let (openers, check) = (self.openers.clone(), plain.clone());
+                let openers = self.openers.clone();
+                let check = plain.clone();
                 let id = self.executor.run_on(plain.len(), move || seal::chunk_id(&openers.keys, &check)).await?;
                 return if id == chunk.id { Ok(plain) } else { Err(SessionError::Vault(OpenError::Id.into())) };
             }

@@ -63,7 +63,8 @@ impl FileReader {
 
     /// Reads `len` bytes at `offset`, or fewer at the end of the file. Recently read chunks are cached.
     pub async fn read_at(&self, offset: u64, len: usize) -> Result<Bytes, SessionError> {
-        let (mut at, end) = (offset.min(self.size()), offset.saturating_add(len as u64).min(self.size()));
+        let mut at = offset.min(self.size());
+        let end = offset.saturating_add(len as u64).min(self.size());
         if let Content::Inline(bytes) = &self.entry.content {
             return cut(bytes, at as usize, end as usize);
         }
@@ -399,10 +400,12 @@ impl FileStream {
     async fn at_hand(&mut self, piece: Piece) -> Result<Piece, SessionError> {
         let piece = if self.zeros.is(&self.reader.shared.keys, &piece) { Piece::Inline(ZEROS.clone()) } else { piece };
         let Some((file, place)) = &mut self.older else { return Ok(piece) };
-        let (at, len) = (*place, piece.size());
+        let at = *place;
+        let len = piece.size();
         *place += len as u64;
         let Piece::Chunk { chunk: ChunkRef { id, .. }, .. } = piece else { return Ok(piece) };
-        let (file, shared) = (file.clone(), self.reader.shared.clone());
+        let file = file.clone();
+        let shared = self.reader.shared.clone();
         let read = self.reader.shared.executor.run(move || {
             let mut bytes = vec![0; len];
             let whole = file.read_exact_at(&mut bytes, at).is_ok() && seal::chunk_id(&shared.keys, &bytes) == id;
@@ -414,7 +417,8 @@ impl FileStream {
     /// This chunk and those that follow it both in the file and in its stripe.
     async fn group(&mut self, chunk: ChunkRef, pointer: Pointer, from: usize, to: usize) -> Group {
         let Range { start, end } = pointer.range();
-        let (stripe, plain) = (pointer.stripe, to - from);
+        let stripe = pointer.stripe;
+        let plain = to - from;
         let mut group = Group { stripe, start, end, plain, chunks: vec![(chunk, pointer, from, to)] };
         while let Some(next) = self.piece().await {
             if let Ok(Piece::Chunk { chunk, from, to }) = &next

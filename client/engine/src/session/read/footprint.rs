@@ -83,7 +83,8 @@ impl Footprint {
     }
 
     pub(in crate::session) fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        let (mut decoder, mut all) = (Decoder::new(bytes), Self::default());
+        let mut decoder = Decoder::new(bytes);
+        let mut all = Self::default();
         while decoder.left() > 0 {
             let used = all.0.entry(decoder.id("stripe")?).or_default();
             used.has_objects = decoder.u8("objects")? != 0;

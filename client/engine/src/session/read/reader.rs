@@ -29,7 +29,9 @@ pub struct Reader {
 }
 
 pub(in crate::session) fn reader(session: &Session, state: &State) -> Reader {
-    let (shared, root, overlay) = (session.inner.readers.clone(), state.root.clone(), state.overlay.clone());
+    let shared = session.inner.readers.clone();
+    let root = state.root.clone();
+    let overlay = state.overlay.clone();
     Reader { shared, root, overlay, source: state.source.clone() }
 }
 

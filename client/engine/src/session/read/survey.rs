@@ -55,7 +55,8 @@ impl Reader {
         wanted: &'a (dyn Fn(&StripeId) -> bool + Sync),
     ) -> BoxFuture<'a, Survey> {
         Box::pin(async move {
-            let (mut survey, mut upper) = (Survey::default(), Traversal::over(self.keys(), trees).above_parts());
+            let mut survey = Survey::default();
+            let mut upper = Traversal::over(self.keys(), trees).above_parts();
             survey.add_all(&mut upper, self).await;
             let mut parts = stream::iter(upper.into_parts()).map(|part| self.survey_part(part)).buffered(PARTS);
             let mut reported = HashSet::new();
@@ -74,7 +75,9 @@ impl Reader {
     pub(in crate::session) fn survey_part(&self, (whose, part): (Whose, Subtree)) -> BoxFuture<'_, (u128, Survey)> {
         Box::pin(async move {
             tokio::task::consume_budget().await;
-            let (fetcher, mark, place) = (&self.shared.fetcher, mark_node(&part), part.pointer.sealed().ok());
+            let fetcher = &self.shared.fetcher;
+            let mark = mark_node(&part);
+            let place = part.pointer.sealed().ok();
             let kept = place.and_then(|_| Footprint::decode(&fetcher.catalog().footprint(mark)?).ok());
             // The caller is to hear what the cluster has lost.
             let kept = kept.filter(|it| !it.iter().any(|(stripe, used)| used.has_objects && fetcher.doubts(stripe)));
@@ -87,7 +90,8 @@ impl Reader {
             let mut survey = Survey::default();
             survey.add_all(&mut Traversal::over(self.keys(), vec![(whose, Some(part))]), self).await;
             if let Some(at) = place.filter(|_| survey.broken.is_empty()) {
-                let (catalog, footprint) = (fetcher.catalog().clone(), survey.footprint.encode());
+                let catalog = fetcher.catalog().clone();
+                let footprint = survey.footprint.encode();
                 let _ = self.shared.executor.run(move || catalog.keep_footprint(mark, &at.stripe, &footprint)).await;
             }
             (mark, survey)
@@ -96,7 +100,8 @@ impl Reader {
 
     /// Fetches a part's leaves, and then their chunk lists, in batches. The walk that follows reports any failure.
     pub(in crate::session) async fn gather(&self, part: &Subtree) {
-        let (mut walk, mut lists) = (Walk::new(self.keys(), &Some(part.clone())), Vec::new());
+        let mut walk = Walk::new(self.keys(), &Some(part.clone()));
+        let mut lists = Vec::new();
         loop {
             match walk.next(self).await {
                 Ok(Some(Part::Entry(_, entry))) => {

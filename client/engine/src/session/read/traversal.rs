@@ -166,7 +166,8 @@ impl<'k> Traversal<'k> {
 
     /// Covers these trees, the last one first.
     pub(in crate::session) fn over(keys: &'k VaultKeys, roots: Trees) -> Self {
-        let (walk, (file, last, met, parts)) = (Walk::new(keys, &None), Default::default());
+        let walk = Walk::new(keys, &None);
+        let (file, last, met, parts) = Default::default();
         Self { keys, roots, walk, whose: Whose::Files, file, last, met, skips: Box::new(|_| false), parts }
     }
 
@@ -199,7 +200,8 @@ impl<'k> Traversal<'k> {
     }
 
     pub(in crate::session) async fn next<S: NodeStore>(&mut self, store: &S) -> Option<Visit> {
-        let (met, skips) = (&mut self.met, &self.skips);
+        let met = &mut self.met;
+        let skips = &self.skips;
         loop {
             if let Some((key, references, list)) = &mut self.file {
                 let known =
@@ -209,7 +211,8 @@ impl<'k> Traversal<'k> {
                     Ok(Some((list, _))) => return Some(Visit::Object(list.pointer)),
                     Ok(None) => self.file = None,
                     Err(error) => {
-                        let (whose, near) = (self.whose.clone(), key.clone());
+                        let whose = self.whose.clone();
+                        let near = key.clone();
                         return Some(Visit::Wrong(Broken {
                             whose,
                             near,
@@ -255,7 +258,8 @@ impl<'k> Traversal<'k> {
                 Err(error) => {
                     let skipped = self.walk.skip();
                     let (object, entries) = skipped.map_or((None, 0), |part| (Some(part.pointer), part.entries));
-                    let (whose, near) = (self.whose.clone(), self.last.clone());
+                    let whose = self.whose.clone();
+                    let near = self.last.clone();
                     return Some(Visit::Wrong(Broken { whose, near, object, entries, why: error.into() }));
                 }
             }
@@ -306,7 +310,8 @@ mod tests {
         let guest = now(tree::apply(&mut store, &keys, &None, [("x".into(), Some(lies))])).unwrap();
 
         let mut traversal = Traversal::of(&keys, root, guest);
-        let (mut entries, mut chunks) = (0, Vec::new());
+        let mut entries = 0;
+        let mut chunks = Vec::new();
         while let Some(met) = now(traversal.next(&store)) {
             match met {
                 Visit::Entry => entries += 1,

@@ -43,7 +43,8 @@ pub(in crate::session) async fn open(
         }
     };
     let (vault_cert, table) = sources.table().ok_or(CopyError::NoState)?;
-    let (cluster, vault) = (vault_cert.cluster(), vault_cert.vault());
+    let cluster = vault_cert.cluster();
+    let vault = vault_cert.vault();
     let profile = VaultSettings { cluster, vault, scheme: None, noted: None, coded: None, sheet: Vec::new() };
     // What it notes must not mix with what a device has seen of the cluster.
     let scratch = tempfile::Builder::new().prefix("potluck-").tempdir();

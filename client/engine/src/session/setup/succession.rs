@@ -14,7 +14,8 @@ pub(in crate::session) async fn succeed(
     token: &DeviceToken,
     protection: Protection<'_>,
 ) -> Result<(Session, Recovered), SessionError> {
-    let (old, taken) = (folder.certs()?.0, HomeError::Taken(folder.name().into()));
+    let old = folder.certs()?.0;
+    let taken = HomeError::Taken(folder.name().into());
     if old.vault() != token.cert.vault() || folder.profile()?.cluster != token.cluster() {
         return Err(taken.into());
     }

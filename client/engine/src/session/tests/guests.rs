@@ -35,7 +35,8 @@ impl Nights {
 
     /// Backs up, and returns the stripes of that night.
     async fn night(&self, number: u64) -> BTreeSet<StripeId> {
-        let (before, (guest, _home)) = (losses::stripes(&self.0.world), self.guest().await);
+        let before = losses::stripes(&self.0.world);
+        let (guest, _home) = self.guest().await;
         finish(guest.writer().await.unwrap(), number).await;
         &losses::stripes(&self.0.world) - &before
     }
@@ -84,7 +85,8 @@ impl Nights {
     async fn head_with(&self, root: Vec<u8>) {
         let (guest, _home) = self.guest().await;
         let own = guest.read_heads().await.unwrap().heads.into_iter().find(|head| head.is_guests()).unwrap();
-        let (mut vector, number) = (own.vector.clone(), guest.inner.cert.guest_number().unwrap());
+        let mut vector = own.vector.clone();
+        let number = guest.inner.cert.guest_number().unwrap();
         vector.set(number, own.vector.get(number) + 1);
         let head = Head { vector, root, ..(*own).clone() };
         guest.inner.cluster.write_head(&head.sign(&guest.inner.secrets.device)).await.unwrap();
@@ -154,8 +156,10 @@ async fn a_backup_does_not_need_what_was_pruned_while_it_ran() {
 async fn a_snapshot_that_is_changed_during_a_backup_is_not_doubled() {
     let nights = Nights::new().await;
     nights.night(1).await;
-    let ((guest, _home), (owner, _own)) = (nights.guest().await, nights.owner().await);
-    let (mut backup, mut writer) = (guest.writer().await.unwrap(), owner.writer().await.unwrap());
+    let (guest, _home) = nights.guest().await;
+    let (owner, _own) = nights.owner().await;
+    let mut backup = guest.writer().await.unwrap();
+    let mut writer = owner.writer().await.unwrap();
     let kept = owner.snapshots(writer.base()).await.unwrap().remove(0);
     writer.replace(&kept, Snapshot { tags: vec!["good".into()], ..kept.snapshot.clone() }).await.unwrap();
     commit(writer).await;
@@ -199,7 +203,8 @@ async fn a_guest_that_cannot_read_its_last_commit_keeps_it() {
     nights.give_back(away);
     for index in 0..3 {
         // The replicas drop their former heads.
-        let (mut bare, replica) = (Replica::default(), nights.0.replica(index));
+        let mut bare = Replica::default();
+        let replica = nights.0.replica(index);
         bare.follow(replica.list(), None);
         bare.learn(replica.heads().iter().cloned()).unwrap();
         bare.settle(replica.list(), false);
@@ -368,7 +373,8 @@ async fn a_head_of_a_newer_format_stops_a_prune() {
 #[tokio::test]
 async fn every_writer_follows_the_scheme_that_the_vault_records() {
     let nights = Nights::new().await;
-    let ((guest, _home), (other, _own)) = (nights.guest().await, nights.owner().await);
+    let (guest, _home) = nights.guest().await;
+    let (other, _own) = nights.owner().await;
     let used = async |device: &Session| device.writer().await.unwrap().upload.scheme().to_string();
     let choose = async |scheme: Option<&str>| {
         nights.0.device.set_scheme(scheme.map(|scheme| scheme.parse().unwrap())).unwrap();

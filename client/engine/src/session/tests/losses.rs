@@ -82,7 +82,8 @@ async fn a_device_that_is_new_to_a_vault_codes_data_as_was_chosen_last() {
     };
     let adopted = async |key: u8| {
         let (other, home) = Setup::device(&world, key).await;
-        let (heads, state) = (other.read_heads().await.unwrap(), other.state().await.unwrap());
+        let heads = other.read_heads().await.unwrap();
+        let state = other.state().await.unwrap();
         other.adopt_scheme(&heads.heads, &state).await.unwrap();
         (other.chosen_scheme().map(|scheme| scheme.to_string()), other, home)
     };
@@ -105,7 +106,8 @@ async fn a_device_that_is_new_to_a_vault_codes_data_as_was_chosen_last() {
 /// Two snapshots and the current files share all but one leaf, and the shared nodes are lost.
 async fn broken(setup: &Setup, folder: &str) -> (Session, TempDir) {
     let progress = Progress::default();
-    let (mut draft, mut writer) = (Draft::default(), setup.device.writer_within(PATIENCE).await.unwrap());
+    let mut draft = Draft::default();
+    let mut writer = setup.device.writer_within(PATIENCE).await.unwrap();
     let name = |number: u32| Bytes::from(format!("{folder}{number:03}"));
     for number in 0..300 {
         let source = writer.prepare(Cursor::new(vec![7; 100]));
@@ -153,7 +155,8 @@ async fn a_lost_list_of_snapshots_keeps_no_new_device_from_the_vault() {
         fake.state().shards.retain(|(stripe, _), _| !lost.contains(stripe));
     }
     let (device, _home) = Setup::device(&setup.world, 9).await;
-    let (heads, state) = (device.read_heads().await.unwrap(), device.state().await.unwrap());
+    let heads = device.read_heads().await.unwrap();
+    let state = device.state().await.unwrap();
     device.snapshots(&state).await.unwrap_err();
     device.adopt_scheme(&heads.heads, &state).await.unwrap();
     let mut writer = device.writer_within(PATIENCE).await.unwrap();
@@ -168,7 +171,9 @@ async fn a_lost_part_of_a_tree_stops_neither_reading_nor_a_check_nor_for_ever_a_
     let (device, _home) = broken(&setup, "").await;
     let state = device.state().await.unwrap();
     let reader = device.reader(&state);
-    let (mut scan, mut found, mut lacking) = (reader.scan(Bytes::new()), 0, 0);
+    let mut scan = reader.scan(Bytes::new());
+    let mut found = 0;
+    let mut lacking = 0;
     loop {
         match scan.next().await {
             Ok(Some(_)) => found += 1,
@@ -232,7 +237,8 @@ async fn differences_go_on_behind_a_lost_part_and_call_nothing_in_it_new_or_gone
     let setup = Setup::new().await;
     let (device, _home) = broken(&setup, "").await;
     // The same 300 names with other contents, all of which can be read.
-    let (mut draft, mut writer) = (Draft::default(), device.writer_within(PATIENCE).await.unwrap());
+    let mut draft = Draft::default();
+    let mut writer = device.writer_within(PATIENCE).await.unwrap();
     for number in 0..300 {
         let entry = Entry::symlink("other");
         writer.draw(&mut draft, format!("{number:03}").into(), Some(entry)).await.unwrap();
@@ -243,7 +249,9 @@ async fn differences_go_on_behind_a_lost_part_and_call_nothing_in_it_new_or_gone
     let kept = device.snapshots(&state).await.unwrap();
     let [lost, partly, whole] = [0, 1, 2].map(|number| device.reader(&state.at(&kept[number].snapshot)));
     for (left, right, any) in [(&partly, &whole, true), (&whole, &partly, true), (&whole, &lost, false)] {
-        let (mut differences, mut told, mut skipped) = (left.differences(right), 0, 0);
+        let mut differences = left.differences(right);
+        let mut told = 0;
+        let mut skipped = 0;
         while let Some(next) = differences.next().await.transpose() {
             match next {
                 Ok(difference) => {
@@ -294,7 +302,8 @@ async fn a_commit_that_is_lost_keeps_nobody_from_reading_what_others_wrote() {
 async fn states_that_a_loss_keeps_from_being_merged_keep_all_that_can_be_read() {
     let setup = Setup::new().await;
     setup.put("old").await;
-    let (lost, before) = (stripes(&setup.world), setup.replica(0));
+    let lost = stripes(&setup.world);
+    let before = setup.replica(0);
     // One side keeps the old tree of files, and the other has a new one.
     let mut writer = setup.device.writer().await.unwrap();
     writer.keep(&mut Draft::default(), Snapshot::default(), None).await.unwrap();

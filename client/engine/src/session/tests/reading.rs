@@ -62,10 +62,13 @@ async fn compare(file: &ReadAhead, expected: &[u8]) {
 async fn read_ahead_runs_before_its_reader_and_gives_its_memory_back() {
     let bytes = noise(1, 12 * MIB + 5);
     let setup = Setup::holding([("file".into(), bytes.clone())]).await;
-    let (inner, plain) = (&setup.device.inner, setup.file().await);
-    let (file, budget) = (ReadAhead::new(plain.clone()), inner.readers.ahead.free().available_permits() as u32);
+    let inner = &setup.device.inner;
+    let plain = setup.file().await;
+    let file = ReadAhead::new(plain.clone());
+    let budget = inner.readers.ahead.free().available_permits() as u32;
     compare(&file, &bytes[..3 * MIB]).await;
-    let ((start, chunk), over) = (plain.chunk_at(7 << 20).await.unwrap(), Instant::now() + PATIENCE);
+    let (start, chunk) = plain.chunk_at(7 << 20).await.unwrap();
+    let over = Instant::now() + PATIENCE;
     while inner.fetcher.slot(chunk.id).lock().await.is_none() {
         assert!(Instant::now() < over, "nothing was fetched ahead");
         tokio::task::yield_now().await;
@@ -98,7 +101,8 @@ async fn readers_of_a_chunk_share_one_fetch_and_holes_need_none() {
 
 #[tokio::test]
 async fn the_next_session_reads_from_the_disk_and_fetches_only_damage() {
-    let (bytes, folder) = (noise(3, 8 * MIB), tempfile::tempdir().unwrap());
+    let bytes = noise(3, 8 * MIB);
+    let folder = tempfile::tempdir().unwrap();
     let mut setup = Setup::holding([("file".into(), bytes.clone())]).await;
     let mut session = async |fault| {
         setup.set([fault; 3]);
@@ -118,7 +122,8 @@ async fn the_next_session_reads_from_the_disk_and_fetches_only_damage() {
 
 #[tokio::test]
 async fn what_a_long_run_has_fetched_is_on_the_disk_too() {
-    let (bytes, folder) = (noise(4, 24 * MIB), tempfile::tempdir().unwrap());
+    let bytes = noise(4, 24 * MIB);
+    let folder = tempfile::tempdir().unwrap();
     let mut setup = Setup::holding([("file".into(), bytes.clone())]).await;
     for fault in [Fault::None, Fault::NotFound] {
         setup.set([fault; 3]);
@@ -147,8 +152,9 @@ async fn a_walk_fetches_neighbouring_nodes_together() {
 #[tokio::test]
 async fn nested_lists_lead_to_each_byte_and_are_loaded_once() {
     let keys = VaultSecret::from_bytes([7; 32]).keys();
-    let (mut store, mut builder, lists) =
-        (MemoryStore::new(&keys), ContentBuilder::new(), read::lists::Lists::default());
+    let mut store = MemoryStore::new(&keys);
+    let mut builder = ContentBuilder::new();
+    let lists = read::lists::Lists::default();
     for offset in 0..2001 {
         let stripe = StripeRef::Sealed(StripeId([1; 32]));
         let pointer = PendingPointer { stripe, offset, len: 20, hash: Digest([2; 32]) };

@@ -25,7 +25,8 @@ async fn plant(device: &Session, key: &'static str, entry: Entry) -> State {
 async fn nothing_is_committed_that_cannot_be_read() {
     let setup = Setup::new().await;
     let is_refused = |error| matches!(error, SessionError::Vault(VaultError::Unwritable { .. }));
-    let (mut writer, mut draft) = (setup.device.writer_within(PATIENCE).await.unwrap(), Draft::default());
+    let mut writer = setup.device.writer_within(PATIENCE).await.unwrap();
+    let mut draft = Draft::default();
     for about in too_long().into_iter().chain([Snapshot { tags: vec!["x".repeat(101)], ..Snapshot::default() }]) {
         assert!(is_refused(writer.keep(&mut draft, about, None).await.unwrap_err()));
     }

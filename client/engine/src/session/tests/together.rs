@@ -47,7 +47,8 @@ async fn two_machines_with_one_guests_key_lose_no_snapshot() {
     let rights = Rights::READ.and(Rights::WRITE);
     let (first, _home) = Setup::device_with(&setup.world, 9, rights).await;
     let (second, _copy) = Setup::device_with(&setup.world, 9, rights).await;
-    let (mut expected, mut noticed) = (BTreeSet::new(), 0);
+    let mut expected = BTreeSet::new();
+    let mut noticed = 0;
     for night in 0..24 {
         let mut writers = Vec::new();
         for (device, name) in [(&first, "first"), (&second, "second")] {
@@ -76,19 +77,23 @@ async fn two_machines_with_one_guests_key_lose_no_snapshot() {
 #[ignore = "slow"]
 async fn devices_that_always_commit_at_once_revive_nothing_and_do_not_conflict_with_themselves() {
     for count in [2, 3] {
-        let (setup, mut devices, progress) = (Setup::new().await, Vec::new(), Progress::default());
+        let setup = Setup::new().await;
+        let mut devices = Vec::new();
+        let progress = Progress::default();
         for key in 0..count {
             devices.push(Setup::device(&setup.world, 9 + key).await);
             // The devices share a seed, and would draw the same number if they began at once.
             devices[usize::from(key)].0.writer().await.unwrap().begin().await.unwrap();
         }
         for round in 1..10 {
-            let (mut writers, mut expected) = (Vec::new(), Vec::new());
+            let mut writers = Vec::new();
+            let mut expected = Vec::new();
             for (number, (device, _)) in devices.iter().enumerate() {
                 let mut writer = device.writer().await.unwrap();
                 writer.remove_entry(format!("{number}/{}", round - 1).into()).await.unwrap();
                 for name in [format!("{number}/{round}"), format!("{number}/log")] {
-                    let (meta, text) = (Meta { mode: 0, mtime_ns: round }, round.to_string());
+                    let meta = Meta { mode: 0, mtime_ns: round };
+                    let text = round.to_string();
                     writer.put_file(name.clone().into(), meta, Cursor::new(text.clone()), &progress).await.unwrap();
                     expected.push((name.into(), Content::Inline(text.into())));
                 }
@@ -99,7 +104,8 @@ async fn devices_that_always_commit_at_once_revive_nothing_and_do_not_conflict_w
                 writer.commit().await.unwrap();
             }
             let state = setup.device.state().await.unwrap();
-            let (reader, mut found) = (setup.device.reader(&state), Vec::new());
+            let reader = setup.device.reader(&state);
+            let mut found = Vec::new();
             let mut scan = reader.scan(Bytes::new());
             while let Some((key, entry)) = scan.next().await.unwrap() {
                 found.push((key, entry.content));

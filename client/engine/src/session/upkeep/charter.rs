@@ -67,7 +67,8 @@ impl VaultFolder {
     fn wordless_cert(&self) -> Result<Option<DeviceCert>, SessionError> {
         let is_bare = self.is_set_up() && self.needs_passphrase()? == Some(false);
         let Some(file) = self.keyfile()?.filter(|_| is_bare) else { return Ok(None) };
-        let (lacks_secret, cert) = (keyfile::read(&file, None)?.vault.secret().is_none(), self.certs()?.0);
+        let lacks_secret = keyfile::read(&file, None)?.vault.secret().is_none();
+        let cert = self.certs()?.0;
         Ok(lacks_secret.then_some(cert))
     }
 }
@@ -95,7 +96,8 @@ pub(in crate::session) fn unlock(session: &Session, words: VaultSecret) -> Resul
 }
 
 pub(in crate::session) async fn lock(session: &Session, protection: Protection<'_>) -> Result<(), SessionError> {
-    let (words, inner) = (session.secret()?, &session.inner);
+    let words = session.secret()?;
+    let inner = &session.inner;
     session.may_remove()?;
     let letters = session.host().chars().filter(|it| it.is_ascii_alphanumeric() || "-_.".contains(*it));
     let name = format!("{MACHINE}{}-{}", String::from_iter(letters.take(HOST_LETTERS)), session.device().short());
@@ -134,7 +136,9 @@ impl Session {
         revocations: &[Revocation],
         change: impl Fn(&mut Terms, &mut Roster),
     ) -> Result<(), SessionError> {
-        let (words, members, vault) = (self.secret()?, self.cluster().members(), self.vault_id());
+        let words = self.secret()?;
+        let members = self.cluster().members();
+        let vault = self.vault_id();
         self.vote(Round::Share).await?;
         let mut promised = 0;
         for attempt in 0..ATTEMPTS {
@@ -166,7 +170,8 @@ impl Session {
             }
             let signed = revocations.iter().map(|revocation| revocation.as_bytes().clone()).collect();
             members.merge(&wire::Table { revocations: signed, ..Default::default() });
-            let (table, now_ms) = (members.table(), self.now_ms().min(self.inner.clock.own_ms()));
+            let table = members.table();
+            let now_ms = self.now_ms().min(self.inner.clock.own_ms());
             for gone in roster.devices.values().filter(|cert| table.revoked(cert) || cert.expired(now_ms)) {
                 roster.holders.remove(&gone.device());
             }
@@ -195,7 +200,9 @@ impl Session {
 
     /// What holds before there is a charter. Earlier prunes stay done, unless a lost charter may have delayed them.
     async fn first_charter(&self) -> Result<(Terms, Roster), SessionError> {
-        let (words, heads, mut roster) = (self.secret()?, self.quorum(QUORUM_WAIT).await?, Roster::default());
+        let words = self.secret()?;
+        let heads = self.quorum(QUORUM_WAIT).await?;
+        let mut roster = Roster::default();
         if let Some(rollback) = &heads.rollback {
             // The older state may lack devices, which would get no keys.
             return Err(SessionError::RolledBack { seen_ms: rollback.seen_ms });
@@ -214,7 +221,8 @@ impl Session {
     /// Commits, unless an owner's head needs an epoch already. A program without epochs then stops at that head, and
     /// neither writes with the first keys nor prunes what a guest has written with the new.
     pub(super) async fn turn_older_programs_away(&self) -> Result<(), SessionError> {
-        let (first, heads) = (self.secret()?.keys(), self.read_heads().await?.heads);
+        let first = self.secret()?.keys();
+        let heads = self.read_heads().await?.heads;
         let mut owners = heads.iter().filter(|head| !head.is_guests());
         if owners.all(|head| RootPointer::open(&first, &head.root).is_ok()) {
             unless_lost(async { self.writer().await?.begin().await }.await)?;

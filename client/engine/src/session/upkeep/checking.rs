@@ -165,7 +165,8 @@ impl<'a> Check<'a> {
 
     /// Walks the trees and reads their chunks. Returns the stripes to prove.
     async fn walk(&self, reader: &Reader, mut traversal: Traversal<'_>, checked: &mut Checked) -> BTreeSet<StripeId> {
-        let (mut stripes, mut reads) = (BTreeSet::new(), FuturesUnordered::new());
+        let mut stripes = BTreeSet::new();
+        let mut reads = FuturesUnordered::new();
         let [read, stored] = [&b"read"[..], b"stored"].map(|it| self.journal.number(self.journal.name(&[it])));
         checked.read = read.unwrap_or(0);
         Progress::add(&self.progress.bytes_read, stored.unwrap_or(0));
@@ -203,7 +204,8 @@ impl<'a> Check<'a> {
                 }
                 Visit::Chunk(..) | Visit::Object(_) => continue,
             };
-            let (mark, whose) = (mark_chunk(&chunk, 0), traversal.whose().clone());
+            let mark = mark_chunk(&chunk, 0);
+            let whose = traversal.whose().clone();
             if self.journal.has(self.name_of(mark)) || !open.marks.insert(mark) {
                 continue;
             }
@@ -269,7 +271,8 @@ impl<'a> Check<'a> {
             for (stripe, proved) in self.session.inner.cluster.prove(some, &mut silent).await {
                 advance(&stripe);
                 checked.unproved += proved.failed.len() as u64;
-                let (scheme, proved) = (proved.scheme, proved.shards.len());
+                let scheme = proved.scheme;
+                let proved = proved.shards.len();
                 if scheme.is_some_and(|scheme| proved == scheme.n()) {
                     checked.whole += 1;
                     self.journal.set(name(&stripe), &[]);
@@ -291,9 +294,10 @@ impl Session {
         if open.is_empty() {
             return;
         }
-        let (reader, asked) = (self.reader(state).with_catalog(), self.inner.cluster.members().view().holders().len());
-        let (mut traversal, mut met_chunks) =
-            (Traversal::of(reader.keys(), state.root.clone(), state.snapshots.clone()), Footprint::default());
+        let reader = self.reader(state).with_catalog();
+        let asked = self.inner.cluster.members().view().holders().len();
+        let mut traversal = Traversal::of(reader.keys(), state.root.clone(), state.snapshots.clone());
+        let mut met_chunks = Footprint::default();
         while let Some(met) = traversal.next(&reader).await {
             let Visit::Chunk(near, chunk) = met else { continue };
             let at = chunk.pointer.sealed().ok().filter(|at| open.contains_key(&at.stripe) && !met_chunks.covers(at));

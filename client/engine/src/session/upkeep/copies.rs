@@ -265,7 +265,8 @@ impl Update<'_> {
         if let Freshness::PossiblyStale(why) = &state.freshness {
             return Err(CopyError::Uncertain(why.clone()).into());
         }
-        let (reader, keys) = (session.reader(&state).with_catalog(), &session.inner.keys);
+        let reader = session.reader(&state).with_catalog();
+        let keys = &session.inner.keys;
         let mut trees = all_trees(&state.root, &state.snapshots);
         // A reader that cannot merge needs each side's files.
         let owners = Vec::from_iter(heads.heads.iter().filter(|head| !head.is_guests()));
@@ -320,7 +321,9 @@ impl Update<'_> {
         done: &mut Updated,
     ) -> Result<BTreeSet<StripeId>, UpdateError> {
         self.progress.total.fetch_add(wanted.iter().map(|it| footprint.bytes_in(it)).sum(), Ordering::Relaxed);
-        let (mut wanted, mut failed, mut lost) = (Vec::from_iter(wanted), 0, BTreeSet::new());
+        let mut wanted = Vec::from_iter(wanted);
+        let mut failed = 0;
+        let mut lost = BTreeSet::new();
         // Stripes with neighbouring ids have the same homes, whose lines would do all the work.
         wanted.sort_unstable_by(|left, right| left.0[16..].cmp(&right.0[16..]));
         let all = wanted.len() as u64;
@@ -374,7 +377,8 @@ impl Update<'_> {
         let Ok(header) = cluster.header(stripe).await else { return Ok(None) };
         let Ok(data) = cluster.read(stripe, 0..u64::from(header.data_len)).await else { return Ok(None) };
         self.on_disk(STRIPE_DEADLINE, move |copy| {
-            let (bytes, mut shards) = (data.len() as u64, Vec::from(data));
+            let bytes = data.len() as u64;
+            let mut shards = Vec::from(data);
             shards.resize(header.scheme.k() * header.shard_len as usize, 0);
             if CopyFolder::is_sound(&header, &shards) {
                 copy.store(&header, &[shards.into()]).map(|()| Some(bytes))

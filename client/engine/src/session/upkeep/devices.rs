@@ -127,8 +127,8 @@ pub(in crate::session) async fn add_device(
 }
 
 pub(in crate::session) async fn add_nightly(session: &Session) -> Result<DeviceToken, SessionError> {
-    let (known, table) =
-        (session.devices(&session.state().await?).await?, session.inner.cluster.members().view().table);
+    let known = session.devices(&session.state().await?).await?;
+    let table = session.inner.cluster.members().view().table;
     let is_free = |(_, id): &(usize, &DeviceId)| {
         !known.iter().any(|device| device.cert.device() == **id) && !table.has_revoked(session.vault_id(), **id)
     };
@@ -149,7 +149,8 @@ pub(in crate::session) async fn shorten(session: &Session, token: &DeviceToken) 
     let parcel = wire::Parcel { name: token.short(Vec::new()).name().0.to_vec().into(), sealed };
     let mut doors = Vec::new();
     for (node, door) in view.table.doors(None, |node| view.up.contains(node)) {
-        let (peer, call) = (view.table.peer(&node)?, wire::request::Kind::Parcel(parcel.clone()));
+        let peer = view.table.peer(&node)?;
+        let call = wire::request::Kind::Parcel(parcel.clone());
         match session.inner.endpoint.call(&peer, call, Vec::new(), PARCEL_DEADLINE).await {
             Ok(_) => doors.push(door),
             Err(error) => tracing::debug!(node = %node.short(), %error, "a node does not take the parcel"),
@@ -231,7 +232,8 @@ impl Session {
 
     /// Whether a snapshot is of a nightly device whose work a locked machine has taken over.
     pub(in crate::session) fn inherits(&self, kept: &ListedSnapshot) -> bool {
-        let (table, vault) = (self.cluster().members().table(), self.vault_id());
+        let table = self.cluster().members().table();
+        let vault = self.vault_id();
         table.charter(&vault).is_some() && kept.by.is_some_and(|by| table.has_revoked(vault, by)) && self.owns(kept)
     }
 
@@ -276,7 +278,8 @@ impl Session {
         if self.inner.keyring.follow()?.is_some_and(|roster| !roster.holders.contains_key(&cert.device())) {
             Box::pin(self.amend(&[], |_, roster| roster.admit(secret, name, &device, cert.clone()))).await?;
         }
-        let (keys, vault_cert) = (self.inner.keys.clone(), self.inner.folder.certs()?.1);
+        let keys = self.inner.keys.clone();
+        let vault_cert = self.inner.folder.certs()?.1;
         Ok(DeviceToken { device, keys, cert, vault_cert, nodes: self.contacts() })
     }
 

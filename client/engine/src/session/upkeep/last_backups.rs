@@ -17,8 +17,8 @@ impl Session {
     }
 
     fn last_backups_call(&self, made_ms: Option<u64>) -> request::Kind {
-        let (vault, tells_club) =
-            (Bytes::copy_from_slice(self.vault_id().as_bytes()), Choices::of(self.folder()).tells_club);
+        let vault = Bytes::copy_from_slice(self.vault_id().as_bytes());
+        let tells_club = Choices::of(self.folder()).tells_club;
         request::Kind::LastBackups(wire::LastBackups { vault, made_ms: made_ms.unwrap_or(0), tells_club })
     }
 

@@ -52,7 +52,9 @@ impl Loss {
     }
 
     fn of_commit(unheard: &Unheard) -> Self {
-        let (entries, why, commit) = (unheard.entries, unheard.to_string(), Some(unheard.clone()));
+        let entries = unheard.entries;
+        let why = unheard.to_string();
+        let commit = Some(unheard.clone());
         Self { whose: Whose::Snapshots, entries, bytes: 0, why, missing: Missing::default(), kept: None, commit }
     }
 }
@@ -117,7 +119,8 @@ impl Session {
         let is_unreachable = |part: &Broken| matches!(part.why, SessionError::Read(_));
         let mut lost: HashMap<PendingPointer, bool> =
             parts.iter().filter_map(|part| Some((part.object?, is_unreachable(part)))).collect();
-        let (objects, mut sound) = (lost.keys().copied().collect::<HashSet<_>>(), HashSet::new());
+        let objects = lost.keys().copied().collect::<HashSet<_>>();
+        let mut sound = HashSet::new();
         lost.extend(state.unheard.iter().filter_map(|unheard| match unheard.cause {
             Cause::Unreachable(object, _) => Some((object, true)),
             _ => None,
@@ -125,16 +128,20 @@ impl Session {
         let (away, passing) = self.who_may_have(&lost).await;
         let mut losses = Losses { all, away, passing };
         let Some(why) = parts.first().map(|part| reason(&part.why)) else { return Ok(losses) };
-        let (reader, keys) = (self.reader(state).with_catalog(), &self.inner.keys);
+        let reader = self.reader(state).with_catalog();
+        let keys = &self.inner.keys;
         let trees = [(Whose::Files, state.root.clone(), None), (Whose::Snapshots, state.snapshots.clone(), None)];
         let kept = self.snapshots_that_are_listed(state).await?.0.into_iter().map(|kept| {
-            let (id, root) = (Whose::Snapshot(kept.id.clone().into()), kept.snapshot.files.clone());
+            let id = Whose::Snapshot(kept.id.clone().into());
+            let root = kept.snapshot.files.clone();
             (id, root, Some(kept))
         });
         for (whose, root, kept) in trees.into_iter().chain(kept) {
             let missing = Missing::of(&reader, keys, &root, &objects, &mut sound).await?;
             if !missing.is_empty() {
-                let (entries, bytes, why) = (missing.entries, missing.bytes, why.clone());
+                let entries = missing.entries;
+                let bytes = missing.bytes;
+                let why = why.clone();
                 losses.all.push(Loss { whose, entries, bytes, why, missing, kept, commit: None });
             }
         }
@@ -146,7 +153,8 @@ impl Session {
     pub(super) async fn who_may_have(&self, lost: &HashMap<PendingPointer, bool>) -> (usize, bool) {
         let stripe = |object: &PendingPointer| object.sealed().ok().map(|object| object.stripe);
         let stripes: BTreeSet<StripeId> = lost.keys().filter_map(stripe).collect();
-        let (stripes, mut silent) = (stripes.into_iter().collect::<Vec<_>>(), BTreeSet::new());
+        let stripes = stripes.into_iter().collect::<Vec<_>>();
+        let mut silent = BTreeSet::new();
         let proved = self.inner.cluster.prove(&stripes, &mut silent).await;
         let is_there = |object: &PendingPointer| {
             let proved = stripe(object).and_then(|stripe| proved.get(&stripe));
@@ -175,7 +183,8 @@ impl Writer {
     /// Returns a private copy of a snapshot without its unreadable parts, as a base for the next one, and the number of
     /// entries dropped.
     pub async fn readable(&mut self, snapshot: &Snapshot) -> Result<(Snapshot, u64), SessionError> {
-        let (keys, mut lost) = (self.session.inner.keys.clone(), HashSet::new());
+        let keys = self.session.inner.keys.clone();
+        let mut lost = HashSet::new();
         let mut traversal = Traversal::of(&keys, None, None);
         traversal.add(snapshot);
         while let Some(met) = traversal.next(&self.upload).await {

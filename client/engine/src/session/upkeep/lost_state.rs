@@ -26,11 +26,15 @@ pub struct LostState {
 }
 
 pub(in crate::session) async fn lost_state(session: &Session) -> Result<Option<LostState>, SessionError> {
-    let (read, keys) = (session.read_heads().await?, &session.inner.keys);
+    let read = session.read_heads().await?;
+    let keys = &session.inner.keys;
     if matches!(read.stale, Some(Stale::TooFew { .. })) {
         return Ok(None);
     }
-    let (store, mut heads, mut commits, mut others) = (session.scratch(), Vec::new(), HashMap::new(), Vec::new());
+    let store = session.scratch();
+    let mut heads = Vec::new();
+    let mut commits = HashMap::new();
+    let mut others = Vec::new();
     for head in read.heads.into_iter().filter(|head| !head.is_guests()) {
         let root = RootPointer::open(keys, &head.root)?;
         match Commit::load(&store, keys, &root).await.map_err(SessionError::from) {
@@ -50,7 +54,8 @@ pub(in crate::session) async fn lost_state(session: &Session) -> Result<Option<L
     if others.len() > 1 {
         session.join(&mut session.scratch(), &mut joined, &others).await?;
     }
-    let (blocks_merge, lacking) = (!joined.lacking.is_empty(), joined.lacking);
+    let blocks_merge = !joined.lacking.is_empty();
+    let lacking = joined.lacking;
     let struck = heads.iter().chain(others.iter().filter(|_| blocks_merge));
     let Some(committed_ms) = struck.map(|head| head.created_ms).max() else { return Ok(None) };
     let (away, is_passing) = session.who_may_have(&commits).await;

@@ -86,7 +86,8 @@ impl Session {
         needed: &Needed,
         take: &mut (dyn FnMut(StripeId, u64, Option<Facts>) + Send),
     ) {
-        let (catalog, mut unknown) = (self.inner.fetcher.catalog(), Vec::new());
+        let catalog = self.inner.fetcher.catalog();
+        let mut unknown = Vec::new();
         for (stripe, used) in needed.footprint.iter() {
             tokio::task::consume_budget().await;
             match catalog.facts(stripe).filter(|_| !needed.vanished.contains(stripe)) {

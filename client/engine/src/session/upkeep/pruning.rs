@@ -110,8 +110,8 @@ impl Session {
 
 pub(in crate::session) async fn plan_prune(session: &Session, state: &State, dead: f64) -> Result<Plan, SessionError> {
     let needed = session.needed(state).await;
-    let (mut plan, mut sparse) =
-        (Plan { losses: session.losses(state, &needed.broken).await?, ..Plan::default() }, Vec::new());
+    let mut plan = Plan { losses: session.losses(state, &needed.broken).await?, ..Plan::default() };
+    let mut sparse = Vec::new();
     plan.lacks_data = needed.lacks_data;
     let erased: HashSet<StripeId> = Erasures::of(session.folder()).stripes.iter().flat_map(|id| id.parse()).collect();
     // Repacking a stripe that a gift needs would free nothing.
@@ -215,7 +215,8 @@ impl Session {
         stripes: impl Iterator<Item = StripeId>,
         sweep: u64,
     ) -> Result<Lost, SessionError> {
-        let (mut old, mut lost) = (BTreeMap::new(), Lost::default());
+        let mut old = BTreeMap::new();
+        let mut lost = Lost::default();
         let mut headers = self.headers(stripes.collect());
         while let Some((stripe, header)) = headers.next().await {
             match header {
@@ -245,7 +246,8 @@ impl Session {
 
     async fn search_forgotten(&self, state: &State, is_thorough: bool) -> Result<Vec<ListedSnapshot>, SessionError> {
         // Each commit costs a round trip, and a gateway makes many.
-        let (reader, keys) = (if is_thorough { self.reader(state) } else { self.catalog_reader() }, &self.inner.keys);
+        let reader = if is_thorough { self.reader(state) } else { self.catalog_reader() };
+        let keys = &self.inner.keys;
         let same = ListedSnapshot::identity;
         let mut known: BTreeSet<_> = self.snapshots_that_are_listed(state).await?.0.iter().map(same).collect();
         let mut commits: VecDeque<Commit> = VecDeque::new();
@@ -258,7 +260,9 @@ impl Session {
                 Err(error) => return Err(error.into()),
             }
         }
-        let (mut met, mut trees, mut forgotten) = (BTreeSet::new(), BTreeSet::new(), Vec::new());
+        let mut met = BTreeSet::new();
+        let mut trees = BTreeSet::new();
+        let mut forgotten = Vec::new();
         let since = self.now_ms().saturating_sub(FORGOTTEN_MS);
         // The head of a device that has long been silent lists what was forgotten long ago.
         commits.retain(|head| is_thorough || head.time_ms >= since);
@@ -351,7 +355,8 @@ impl Writer {
         self.checkpoint(progress).await?;
         drop(claim);
         let sweep = self.joined.sweep.0;
-        let (session, is_followed) = (self.session.clone(), self.joined.sweep.1 == Digest(list.0));
+        let session = self.session.clone();
+        let is_followed = self.joined.sweep.1 == Digest(list.0);
         let committed = self.commit().await?;
         if is_followed {
             session.follow_in_catalog(Digest(list.0), listing).await?;
@@ -374,7 +379,8 @@ impl Writer {
         }
         let too_late =
             |bytes, example, away| SessionError::TooLate { snapshot: forgotten.id.clone(), bytes, example, away };
-        let (reader, files) = (self.session.catalog_reader(), vec![(Whose::Files, forgotten.snapshot.files.clone())]);
+        let reader = self.session.catalog_reader();
+        let files = vec![(Whose::Files, forgotten.snapshot.files.clone())];
         let mut needed = self.session.needed_by(&reader, files.clone()).await;
         match needed.broken.drain(..).next() {
             Some(broken) if broken.is_node() => {
@@ -394,7 +400,8 @@ impl Writer {
         if lost.stripes.is_empty() {
             return Ok(());
         }
-        let (mut all, mut example) = (Traversal::over(reader.keys(), files), None);
+        let mut all = Traversal::over(reader.keys(), files);
+        let mut example = None;
         while example.is_none()
             && let Some(met) = all.next(&reader).await
         {
@@ -434,7 +441,9 @@ impl Writer {
         let (reader, trees) = self.stored_trees(progress).await?;
         // The survey fetches in batches what the catalog lacks.
         drop(reader.survey(trees.clone()).await);
-        let (mut all, mut alive, mut broken) = (Traversal::over(reader.keys(), trees), BTreeSet::new(), Vec::new());
+        let mut all = Traversal::over(reader.keys(), trees);
+        let mut alive = BTreeSet::new();
+        let mut broken = Vec::new();
         while let Some(met) = all.next(&reader).await {
             match met {
                 Visit::Object(pointer) | Visit::Chunk(_, ChunkRef { pointer, .. }) => {
@@ -449,7 +458,8 @@ impl Writer {
 
     /// Fails on any unreadable part, as all below it is unknown. A writer that takes remains accepts final losses.
     async fn pass_over(&self, broken: Vec<Broken>) -> Result<(), SessionError> {
-        let (mut lost, mut why) = (HashMap::new(), None);
+        let mut lost = HashMap::new();
+        let mut why = None;
         for part in broken {
             let Some(object) = part.object.filter(|_| self.takes_remains && is_loss(&part.why)) else {
                 return Err(part.why);

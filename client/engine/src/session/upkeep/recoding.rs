@@ -49,7 +49,8 @@ pub(in crate::session) async fn weak(
     budget: Option<u64>,
 ) -> Result<Weak, SessionError> {
     session.follow_scheme(state).await?;
-    let (needed, goal) = (session.needed(state).await, session.scheme());
+    let needed = session.needed(state).await;
+    let goal = session.scheme();
     let nodes = session.cluster().members().ring().len().max(goal.n());
     // An unknown stripe counts as the weakest, so that it is either moved or reported.
     let survived = |scheme: Option<Scheme>| scheme.map(|scheme| losses_survived(scheme, nodes));
@@ -84,7 +85,9 @@ pub(in crate::session) async fn weak(
 }
 
 pub(in crate::session) fn coding_doubt(session: &Session) -> Option<String> {
-    let (coded, scheme, nodes) = (session.weakest_known(), session.scheme(), session.cluster().members().ring().len());
+    let coded = session.weakest_known();
+    let scheme = session.scheme();
+    let nodes = session.cluster().members().ring().len();
     let matters =
         is_worth_recoding(coded, scheme, nodes) || session.chosen_scheme().is_some_and(|it| coded.m() < it.m());
     (matters && session.may_remove().is_ok()).then(|| {
@@ -132,7 +135,8 @@ impl Session {
 
     /// The weakest scheme in a state and its snapshots; `None` if no header is found.
     pub(in crate::session) async fn weakest(&self, state: &State) -> Result<Option<Scheme>, SessionError> {
-        let (mut needed, mut weakest) = (self.needed(state).await, None::<Scheme>);
+        let mut needed = self.needed(state).await;
+        let mut weakest = None::<Scheme>;
         if let Some(part) = needed.broken.pop() {
             return Err(part.why);
         }
@@ -161,9 +165,11 @@ impl Writer {
     ) -> Result<Moved, SessionError> {
         self.session.may_remove()?;
         // The scheme for a night with many sleepers would gain nothing.
-        let (cluster, scheme) = (self.session.cluster(), self.session.scheme());
+        let cluster = self.session.cluster();
+        let scheme = self.session.scheme();
         if self.upload.scheme() != scheme {
-            let (up, admitted) = (cluster.count_takers(), cluster.members().ring().len());
+            let up = cluster.count_takers();
+            let admitted = cluster.members().ring().len();
             potluck_proto::scheme::fits(scheme, admitted)?;
             return Err(SessionError::TooFewUp { up, admitted, needed: scheme.degraded_minimum(), scheme });
         }

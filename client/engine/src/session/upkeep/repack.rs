@@ -195,7 +195,8 @@ impl Writer {
             if job.leaving.is_empty() && job.lost.is_empty() {
                 return Ok(Moved::default());
             }
-            let (scheme, mut copier) = (self.upload.scheme(), Copier::default());
+            let scheme = self.upload.scheme();
+            let mut copier = Copier::default();
             for (stripe, proved) in self.open_index().await? {
                 let is_sound = proved.scheme == Some(scheme) && proved.shards.len() >= scheme.degraded_minimum();
                 copier.adopted.extend(Some(stripe).filter(|stripe| is_sound && !job.leaving.contains(stripe)));
@@ -220,7 +221,8 @@ impl Writer {
     ) -> Result<bool, SessionError> {
         let (reader, trees) = self.stored_trees(progress).await?;
         let others = reader.survey_for(trees.clone(), &|stripe| job.leaving.contains(stripe)).await.others;
-        let (mut all, mut is_whole) = (Traversal::over(reader.keys(), trees).without(others), true);
+        let mut all = Traversal::over(reader.keys(), trees).without(others);
+        let mut is_whole = true;
         while is_whole && let Some(met) = all.next(&reader).await {
             // Linking counts the unreadable parts.
             let (Some(at), Visit::Chunk(_, chunk)) = (met.place(), met) else { continue };
@@ -231,7 +233,8 @@ impl Writer {
             is_whole = self.session.now_ms() < job.until_ms;
             if is_whole && (self.is_checkpoint_due(CHECKPOINT_INTERVAL) || copier.places.len() >= COPIES) {
                 copier.finish_to(0, &mut self.upload, progress).await?;
-                let (places, touched) = (std::mem::take(&mut copier.places), std::mem::take(&mut copier.touched));
+                let places = std::mem::take(&mut copier.places);
+                let touched = std::mem::take(&mut copier.touched);
                 let new_place = |chunk: &ChunkRef| places.get(&mark_chunk(chunk, 0)).copied();
                 self.link(job, &new_place, &|stripe| touched.contains(stripe), progress).await?;
                 self.try_checkpoint(progress).await?;
@@ -252,15 +255,17 @@ impl Writer {
         loop {
             let (mut reader, trees) = self.stored_trees(progress).await?;
             reader.source = self.upload.source.clone();
-            let (files, snapshots) = (self.joined.files.clone(), self.joined.snapshots.clone());
-            let (others, until) =
-                (reader.survey_for(trees, wanted).await.others, Instant::now() + CHECKPOINT_INTERVAL / 4);
+            let files = self.joined.files.clone();
+            let snapshots = self.joined.snapshots.clone();
+            let others = reader.survey_for(trees, wanted).await.others;
+            let until = Instant::now() + CHECKPOINT_INTERVAL / 4;
             let mut linker =
                 Linker { upload: &mut self.upload, job, new_place, others, left: (0, None), until, any: false };
             let mut nodes = Relocated::new();
             let new_files = tree::relocate(&mut linker, reader.keys(), &files, &mut nodes).await?;
             let new_snapshots = tree::relocate(&mut linker, reader.keys(), &snapshots, &mut nodes).await?;
-            let (is_enough, left) = (linker.is_enough(), linker.left);
+            let is_enough = linker.is_enough();
+            let left = linker.left;
             let place = |root: &Root| root.as_ref().map(|root| root.pointer);
             if place(&new_files) != place(&files) || place(&new_snapshots) != place(&snapshots) {
                 (self.joined.files, self.joined.snapshots) = (new_files, new_snapshots);

@@ -92,7 +92,8 @@ pub(in crate::session) async fn undo(session: &Session, past: &Past, undo: &Undo
     session.may_remove()?;
     let first_ms = past.begins_ms().ok_or(SessionError::NoHistory(None))?;
     let since_ms = undo.since_ms.max(first_ms);
-    let (then, mut done) = (past.at(since_ms).await?, Undone::default());
+    let then = past.at(since_ms).await?;
+    let mut done = Undone::default();
     let is_rebased = undo.distrusts && past.moments().iter().any(|it| it.time_ms == then.committed_ms && !it.is_swept);
     let (writer, now) = if is_rebased {
         let (writer, now) = rebased(session, past, since_ms).await?;
@@ -127,7 +128,8 @@ pub(in crate::session) async fn undo(session: &Session, past: &Past, undo: &Undo
 /// A writer that supersedes all heads with the state at that time, and the newest state if it can be read.
 /// A gift that has ended since then stays ended.
 async fn rebased(session: &Session, past: &Past, time_ms: u64) -> Result<(Writer, Option<State>), SessionError> {
-    let (heads, coded) = (session.quorum(QUORUM_WAIT).await?, session.inner.profile().coded);
+    let heads = session.quorum(QUORUM_WAIT).await?;
+    let coded = session.inner.profile().coded;
     let now = session.state_of(&heads).await.ok();
     let mut writer = session.writer_without(&LostState::of(heads.heads)).await?;
     if writer.base.heads > 0 {
@@ -179,7 +181,8 @@ impl Undoing<'_> {
             self.vouch_for(before).await?;
         }
         let mut kept = if self.is_rebased { old.clone() } else { present.clone() };
-        let (table, mut gone) = (self.session.cluster().members().table(), BTreeSet::new());
+        let table = self.session.cluster().members().table();
+        let mut gone = BTreeSet::new();
         let mut returning = Vec::<ListedSnapshot>::new();
         let mut later_tags = BTreeMap::<Identity, BTreeSet<String>>::new();
         for state in states.iter().chain([now]) {
@@ -244,7 +247,8 @@ impl Undoing<'_> {
     }
 
     async fn files(&mut self, then: &State, now: &State) -> Result<(), SessionError> {
-        let (older, newer) = (self.session.reader(then), self.session.reader(now));
+        let older = self.session.reader(then);
+        let newer = self.session.reader(now);
         // This asks for many stripes at once.
         self.remains.has_tree(&older, &then.root).await;
         let mut differences = older.differences(&newer);

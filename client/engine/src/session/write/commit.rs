@@ -47,7 +47,8 @@ impl Writer {
     /// Commits, and retries until the outage timeout while too few replicas are reachable.
     async fn commit_last(&mut self) -> Result<Committed, SessionError> {
         let outage = self.session.inner.outage.clone();
-        let (mut until, mut before) = (Until::default(), None);
+        let mut until = Until::default();
+        let mut before = None;
         loop {
             match self.commit_so_far(&Progress::default()).await {
                 Err(error @ SessionError::Head(WriteHeadError::TooFew { .. })) if outage.has_time(&mut until) => {
@@ -243,7 +244,8 @@ impl Writer {
         let own = &self.joined.vector;
         let includes = |head: &SignedHead| !head.is_guests() && head.vector.compare(own) == Causality::After;
         if newest.stale.is_none() && *own != VersionVector::default() && newest.heads.iter().any(includes) {
-            let (keys, changes) = (self.session.inner.keys.clone(), self.uncommitted.clone());
+            let keys = self.session.inner.keys.clone();
+            let changes = self.uncommitted.clone();
             self.joined.snapshots = tree::apply(&mut self.upload, &keys, &None, changes).await?;
         }
         Ok(())
@@ -380,7 +382,8 @@ impl Writer {
 
     /// Points the tree roots at their stripes' ids, now that the stripes are stored.
     pub(in crate::session) fn settle_roots(&mut self) -> Result<(), SessionError> {
-        let (files, snapshots) = (self.settled(&self.joined.files)?, self.settled(&self.joined.snapshots)?);
+        let files = self.settled(&self.joined.files)?;
+        let snapshots = self.settled(&self.joined.snapshots)?;
         (self.joined.files, self.joined.snapshots) = (files, snapshots);
         Ok(())
     }

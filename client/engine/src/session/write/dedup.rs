@@ -71,7 +71,8 @@ impl Writer {
     /// Data that sleeping nodes may have is not lost. Uploading it again would waste the line on many a night.
     pub(crate) async fn avoid_lost(&mut self, trees: Vec<Root>) {
         self.upload.read_through_catalog();
-        let (session, k) = (&self.session, self.upload.scheme().k());
+        let session = &self.session;
+        let k = self.upload.scheme().k();
         // The nodes take a while to notice a loss, and the catalog must not hide one meanwhile.
         let start = session.inner.with_rng(RngExt::random);
         let some = session.inner.fetcher.catalog().stripes_with_objects(start, ASKED_AT_ONCE);
@@ -103,7 +104,9 @@ impl Writer {
 
     /// Whether a stored file needs data that was found to be lost. It must then be read again, changed or not.
     pub(crate) async fn has_lost(&self, file: &Entry) -> bool {
-        let (keys, lost, mut has_lost) = (&self.session.inner.keys, self.upload.lost(), false);
+        let keys = &self.session.inner.keys;
+        let lost = self.upload.lost();
+        let mut has_lost = false;
         let mut references = References::of(file);
         // A lost list is passed over, and not read.
         let mut note = |item: &ChunkRef, _| {
@@ -134,7 +137,8 @@ impl Writer {
         if self.upload.index().is_some() {
             return Ok(BTreeMap::new());
         }
-        let (session, sweep) = (self.session.clone(), self.joined.sweep);
+        let session = self.session.clone();
+        let sweep = self.joined.sweep;
         let list = if sweep.0 == 0 { None } else { Some(session.sweep_of(sweep).await) };
         let list = list.and_then(|list| {
             list.inspect_err(|error| tracing::debug!(%error, "without the sweep's list, only newer chunks count")).ok()
@@ -160,7 +164,8 @@ impl Writer {
     fn learn_all(&mut self) -> BoxFuture<'_, Result<(), SessionError>> {
         Box::pin(async move {
             let Some(index) = self.upload.index().cloned() else { return Ok(()) };
-            let (base, session) = (&self.base, &self.session);
+            let base = &self.base;
+            let session = &self.session;
             let (listed, _) = session.snapshots_that_are_listed(base).await?;
             let table = session.cluster().members().table();
             let mut predecessors = session.folder().predecessors();
@@ -240,7 +245,9 @@ impl Learner<'_> {
 
     /// Enters the chunks that it meets. Returns whether all could be read, and the objects that led to them.
     async fn enter(&self, traversal: &mut Traversal<'_>) -> Result<(bool, Vec<Pointer>), SessionError> {
-        let (mut is_whole, mut objects, mut chunks) = (true, Vec::new(), Vec::new());
+        let mut is_whole = true;
+        let mut objects = Vec::new();
+        let mut chunks = Vec::new();
         while let Some(met) = traversal.next(&self.reader).await {
             match (met.place(), met) {
                 (Some(at), Visit::Chunk(_, chunk)) => chunks.push((chunk, at)),
@@ -264,7 +271,8 @@ impl Learner<'_> {
         if chunks.is_empty() && covered.is_empty() {
             return Ok(true);
         }
-        let (index, basis) = (self.index.clone(), self.basis);
+        let index = self.index.clone();
+        let basis = self.basis;
         Ok(self.session.inner.executor.run(move || index.add(basis, &mut chunks, &covered)).await?)
     }
 }

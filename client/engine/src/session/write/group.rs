@@ -90,7 +90,8 @@ impl Group {
 /// Commits batch after batch until the channel closes or an error ends the group.
 async fn serve(mut writer: Writer, mut requests: mpsc::Receiver<Request>) -> Result<Option<Committed>, GroupError> {
     let progress = Progress::default();
-    let (mut batch, mut sum) = (Vec::with_capacity(TOGETHER), None);
+    let mut batch = Vec::with_capacity(TOGETHER);
+    let mut sum = None;
     let mut last = 0;
     while requests.recv_many(&mut batch, TOGETHER).await > 0 {
         let over = Instant::now() + MOMENT;

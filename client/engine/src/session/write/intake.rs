@@ -134,7 +134,10 @@ impl<R: Read> Intake<R> {
             Held::Buffer(buffer) => buffer,
             Held::Nothing => return Ok(Part { last: true, ..Part::default() }),
         };
-        let (mut cuts, mut from, mut read, mut last) = (Vec::new(), 0, std::mem::take(&mut self.uncounted), false);
+        let mut cuts = Vec::new();
+        let mut from = 0;
+        let mut read = std::mem::take(&mut self.uncounted);
+        let mut last = false;
         if is_first {
             cuts.push((seal::chunk_id(&self.keys, &buffer[..CHUNK_FIRST]), 0..CHUNK_FIRST));
             from = CHUNK_FIRST;
@@ -216,7 +219,9 @@ mod tests {
                 }
                 Begun::More(intake) => intake,
             };
-            let (chunker, mut ahead, mut read) = (Chunker::new(keys.chunking_seed()), bytes, 0);
+            let chunker = Chunker::new(keys.chunking_seed());
+            let mut ahead = bytes;
+            let mut read = 0;
             let mut first = Some(CHUNK_FIRST);
             loop {
                 let part = intake.next().unwrap();

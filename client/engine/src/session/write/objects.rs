@@ -136,7 +136,8 @@ impl Objects {
     /// About how many bytes of files the vault stores, and how many more fit; `None` if no node says.
     pub fn room(&self) -> BoxFuture<'_, Option<(u64, u64)>> {
         Box::pin(async {
-            let (session, scheme) = (&self.session, self.session.scheme());
+            let session = &self.session;
+            let scheme = self.session.scheme();
             let (quota, used) = tokio::join!(session.quota(), session.on_nodes());
             let left = quota.map_or(u64::MAX, |quota| quota.room(scheme)).min(session.room_by_records());
             Some((used? / scheme.n() as u64 * scheme.k() as u64, left))

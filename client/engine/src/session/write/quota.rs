@@ -149,7 +149,8 @@ impl Session {
         if old.m() > 0 && self.cluster().members().has_elders() {
             return 0;
         }
-        let (scheme, table) = (self.scheme(), self.cluster().members().view().table);
+        let scheme = self.scheme();
+        let table = self.cluster().members().view().table;
         let (quota, nodes) = tokio::join!(self.quota(), self.inner.cluster.status());
         // The old form counts for a month. By then a loan may have ended, and a share may have fallen.
         let is_charged_twice = old.m() > 0 && table.has_share(&self.vault_id());

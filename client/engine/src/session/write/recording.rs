@@ -42,7 +42,8 @@ impl Recording {
         if self == Self::Off {
             return Ok(());
         }
-        let (catalog, stripe) = (destination.fetcher.catalog().clone(), header.id());
+        let catalog = destination.fetcher.catalog().clone();
+        let stripe = header.id();
         let record = move || {
             let placed = |it: &PendingPointer| Pointer { stripe, offset: it.offset, len: it.len, hash: it.hash };
             let objects = Vec::from_iter(contents.objects.iter().map(placed));
@@ -58,7 +59,8 @@ impl Recording {
 /// An object's stored bytes. They may span shards.
 fn bytes_at(header: &SignedHeader, shards: &[Bytes], at: &Pointer) -> Bytes {
     let (first, offset) = header.locate(at.offset.into());
-    let (mut bytes, mut from) = (Vec::with_capacity(at.len as usize), offset as usize);
+    let mut bytes = Vec::with_capacity(at.len as usize);
+    let mut from = offset as usize;
     for shard in &shards[first..] {
         let len = (shard.len() - from).min(at.len as usize - bytes.len());
         bytes.extend_from_slice(&shard[from..from + len]);

@@ -79,7 +79,8 @@ pub(in crate::session) async fn follow_scheme(session: &Session, state: &State) 
 }
 
 pub(in crate::session) fn for_now(session: &Session) -> Scheme {
-    let (cluster, nodes) = (session.cluster(), session.cluster().members().ring().len());
+    let cluster = session.cluster();
+    let nodes = session.cluster().members().ring().len();
     match session.chosen_scheme() {
         None => narrowed(session.scheme(), cluster.count_takers()),
         Some(chosen) if nodes < chosen.degraded_minimum() => chosen,
@@ -137,12 +138,14 @@ impl Session {
 impl Writer {
     /// Records this device's choice in the next commit, unless it is already recorded.
     pub(super) async fn note_scheme(&mut self) -> Result<(), SessionError> {
-        let (session, profile) = (self.session.clone(), self.session.inner.profile());
+        let session = self.session.clone();
+        let profile = self.session.inner.profile();
         if session.is_guest() || profile.noted.as_ref() == Some(&name_of(profile.scheme)) {
             return Ok(());
         }
         let keys = session.inner.keys.clone();
-        let (mut there, snapshots): (Vec<Bytes>, Root) = (Vec::new(), self.joined.snapshots.clone());
+        let mut there: Vec<Bytes> = Vec::new();
+        let snapshots: Root = self.joined.snapshots.clone();
         let mut scan = Scan::new(&keys, &snapshots, FOLDER.into());
         loop {
             match unless_lost(scan.next(&self.upload).await.map_err(SessionError::from))? {
@@ -200,7 +203,9 @@ mod tests {
             ("1+1", Some("auto"), true, Some("4+4")),
             ("1+1", None, true, Some("4+4")),
         ] {
-            let (cluster, vault, noted) = (ClusterId([1; 32]), VaultId([2; 32]), noted.map(String::from));
+            let cluster = ClusterId([1; 32]);
+            let vault = VaultId([2; 32]);
+            let noted = noted.map(String::from);
             let profile =
                 home::VaultSettings { cluster, vault, scheme: scheme(own), noted, coded: None, sheet: Vec::new() };
             assert_eq!(followed(&profile, scheme("4+4"), is_guest, 12), then.map(scheme), "{profile:?} {is_guest}");

@@ -145,7 +145,8 @@ impl Sealers {
         if let Some(entry) = inline_file(&bytes) {
             return Ok(Prepared::Inline(entry));
         }
-        let (id, length) = (seal::chunk_id(&self.keys, &bytes), bytes.len());
+        let id = seal::chunk_id(&self.keys, &bytes);
+        let length = bytes.len();
         let chunk = Named { id, plain: bytes.into() };
         self.cache(std::slice::from_ref(&chunk));
         let sealed = self.with_sealer(|sealer| self.seal_one(sealer, chunk)).map_err(VaultError::from)?;

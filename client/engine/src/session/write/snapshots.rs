@@ -171,7 +171,8 @@ impl Session {
     ) -> Result<(Vec<T>, Unlisted), SessionError> {
         let reader = self.reader(state);
         let mut scan = tree::Scan::new(&self.inner.keys, &state.snapshots, prefix.into());
-        let (mut records, mut unlisted) = (Vec::new(), Unlisted::default());
+        let mut records = Vec::new();
+        let mut unlisted = Unlisted::default();
         loop {
             match scan.next(&reader).await.map_err(SessionError::from) {
                 Ok(Some((key, _))) if tombstones::is_one(&key) => scan.seek(tombstones::END.into()),
@@ -203,7 +204,9 @@ impl Reader {
     /// Whether a local file has exactly an entry's bytes. Compares chunk hashes and fetches no file data.
     pub async fn matches(&self, entry: &Entry, mut file: impl Holes) -> Result<bool, SessionError> {
         let keys = self.keys();
-        let (mut pieces, mut buffer, zeros) = (Pieces::whole(entry), Vec::new(), ZerosId::default());
+        let mut pieces = Pieces::whole(entry);
+        let mut buffer = Vec::new();
+        let zeros = ZerosId::default();
         while let Some(piece) = pieces.next(self, keys).await? {
             if zeros.is(keys, &piece) && file.skip_zeros(piece.size(), 1).map_err(SessionError::Source)? == 1 {
                 continue;
@@ -293,7 +296,8 @@ impl Writer {
     }
 
     async fn fold_draft(&mut self, draft: &mut Draft) -> Result<(), SessionError> {
-        let (keys, mut changes) = (self.session.inner.keys.clone(), std::mem::take(&mut draft.changes));
+        let keys = self.session.inner.keys.clone();
+        let mut changes = std::mem::take(&mut draft.changes);
         for (position, content) in std::mem::take(&mut draft.unlisted).0 {
             if let Some((_, Some(entry))) = changes.get_mut(position) {
                 self.fill_in(entry, Taken::Chunks(content)).await?;
@@ -366,7 +370,8 @@ impl Writer {
     ) -> Result<ListedSnapshot, SessionError> {
         snapshot.check().map_err(unwritable("the snapshot"))?;
         let keys = self.session.inner.keys.clone();
-        let (id, key) = (snapshot.id(&keys), self.session.snapshot_key(&snapshot, by));
+        let id = snapshot.id(&keys);
+        let key = self.session.snapshot_key(&snapshot, by);
         let former = former.filter(|former| *former != key).map(|former| (former, None));
         self.change_snapshots(former.into_iter().chain([(key.clone(), Some(snapshot.entry()))]).collect()).await?;
         Ok(ListedSnapshot { id, by: guest_of(&key), key, snapshot })
@@ -379,7 +384,8 @@ impl Writer {
     }
 
     pub(crate) async fn change_snapshots(&mut self, mut changes: Vec<Change>) -> Result<(), SessionError> {
-        let (keys, is_guest) = (self.session.inner.keys.clone(), self.session.is_guest());
+        let keys = self.session.inner.keys.clone();
+        let is_guest = self.session.is_guest();
         if !is_guest {
             changes.extend(tombstones::following(&self.upload, &keys, &self.joined.snapshots, &changes).await?);
         }

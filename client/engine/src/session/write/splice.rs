@@ -137,7 +137,8 @@ impl Writer {
 impl Writer {
     /// The size and content of a file that is made of ranges of present files.
     pub(super) async fn join(&mut self, parts: &[(Entry, Range<u64>)]) -> Result<(u64, Content), SessionError> {
-        let (progress, salvage) = (&Progress::default(), &mut Salvage::default());
+        let progress = &Progress::default();
+        let salvage = &mut Salvage::default();
         let mut splice =
             Splice { writer: self, file: ContentBuilder::new(), run: Run::default(), progress, salvage, asked: None };
         for (entry, range) in parts {
@@ -147,7 +148,8 @@ impl Writer {
                 }
                 // Lists of lists of lists would get too deep, if files were joined again and again.
                 Content::List { .. } => {
-                    let (mut pieces, inner) = (Pieces::new(entry, range.clone()), splice.writer.session.inner.clone());
+                    let mut pieces = Pieces::new(entry, range.clone());
+                    let inner = splice.writer.session.inner.clone();
                     while let Some(piece) = pieces.next(&splice.writer.upload, &inner.keys).await? {
                         splice.keep_piece(piece, true, false).await?;
                     }
@@ -163,7 +165,8 @@ impl Writer {
 impl Splice<'_, '_> {
     async fn keep(&mut self, former: Former<'_>, range: Range<u64>) -> Result<(), SessionError> {
         let inner = self.writer.session.inner.clone();
-        let (mut pieces, mut left) = (Pieces::new(former.entry, range.clone()), range.end - range.start);
+        let mut pieces = Pieces::new(former.entry, range.clone());
+        let mut left = range.end - range.start;
         while left > 0 {
             let list = if former.is_alive && !self.salvage.accepts_loss {
                 pieces.next_list(&self.writer.upload, &inner.keys).await
@@ -204,7 +207,8 @@ impl Splice<'_, '_> {
             }
         };
         let moved = self.salvage.found.filter(|_| !is_alive).and_then(|found| found.chunk(&chunk)).cloned();
-        let (is_alive, chunk) = (is_alive || moved.is_some(), moved.unwrap_or(chunk));
+        let is_alive = is_alive || moved.is_some();
+        let chunk = moved.unwrap_or(chunk);
         let inner = self.writer.session.inner.clone();
         let grows = is_last && chunk.size < SHORT && inner.fetcher.kept(&chunk.pointer.hash).is_some();
         if is_alive && (to - from) as u64 == chunk.size && !grows && !self.is_given_up(&chunk).await {
@@ -252,7 +256,8 @@ impl Splice<'_, '_> {
         match run.parts.iter().map(|(_, len)| len).sum() {
             0 => Ok(()),
             1..SHORT => {
-                let (inner, mut plain) = (self.writer.session.inner.clone(), Vec::new());
+                let inner = self.writer.session.inner.clone();
+                let mut plain = Vec::new();
                 let read = inner.executor.run(move || run.read_to_end(&mut plain).map(|_| Bytes::from(plain)));
                 let plain = read.await?.map_err(SessionError::Source)?;
                 let chunk = self.writer.upload.chunk(plain.clone(), self.progress).await?;

@@ -388,7 +388,8 @@ impl Upload {
 
     /// Starts sealing chunks on another thread.
     pub(super) fn begin_sealing(&self, chunks: Vec<Named>) -> Sealing {
-        let (executor, sealers) = (self.destination.executor.clone(), self.sealers.clone());
+        let executor = self.destination.executor.clone();
+        let sealers = self.sealers.clone();
         tokio::spawn(async move {
             let sealed = executor.run(move || sealers.seal(chunks)).await?;
             sealed.map_err(|error| SessionError::Vault(error.into()))
@@ -397,7 +398,8 @@ impl Upload {
 
     /// Starts fetching a chunk and resealing it for another stripe.
     pub(in crate::session) fn begin_moving(&self, chunk: ChunkRef) -> Moving {
-        let (destination, sealers) = (self.destination.clone(), self.sealers.clone());
+        let destination = self.destination.clone();
+        let sealers = self.sealers.clone();
         tokio::spawn(async move {
             let plain = destination.fetcher.obtain(&chunk, WINDOW).await?;
             let sealed =
@@ -494,7 +496,8 @@ impl Upload {
         // Space may have been freed since we last asked. Wait for stripes in flight, which nodes do not count yet.
         self.board.wait(|fates| (fates.pending == 0).then_some(())).await?;
         let Destination { cluster, keys, .. } = &*self.destination;
-        let (scheme, open) = (self.scheme, self.data.packer.open_len() + self.beside.load(Ordering::Relaxed));
+        let scheme = self.scheme;
+        let open = self.data.packer.open_len() + self.beside.load(Ordering::Relaxed);
         self.allowance = Allowance::ask(cluster, keys.vault(), scheme, open).await;
         if !self.allowance.take(bytes)
             && let Allowance::Left(_, quota) = self.allowance
@@ -531,7 +534,8 @@ impl Upload {
         let sent = self.board.sent.load(Ordering::Relaxed);
         Progress::add(&progress.bytes_sent, sent - self.reported);
         self.reported = sent;
-        let (waiting, scheme) = (self.board.fates.lock().under_way + self.data.packer.open_len(), self.scheme);
+        let waiting = self.board.fates.lock().under_way + self.data.packer.open_len();
+        let scheme = self.scheme;
         progress.bytes_waiting.store((waiting / scheme.k() * scheme.n()) as u64, Ordering::Relaxed);
     }
 
@@ -561,8 +565,11 @@ impl Upload {
         self.board.change(|fates| (fates.pending, fates.under_way) = (fates.pending + 1, fates.under_way + len));
         // Reap finished tasks.
         while self.tasks.try_join_next().is_some() {}
-        let (destination, writer, board) = (self.destination.clone(), self.writer.clone(), self.board.clone());
-        let (index, recording) = (self.index().cloned(), self.recording);
+        let destination = self.destination.clone();
+        let writer = self.writer.clone();
+        let board = self.board.clone();
+        let index = self.index().cloned();
+        let recording = self.recording;
         self.tasks.spawn(async move {
             let record = |stripe| recording.record(&destination, index, stripe, contents);
             let left = |departure| drop(turn.lock().take_if(|_| departure == Departure::ToHelper));
@@ -636,7 +643,8 @@ impl Upload {
         }
         // Very long contents would take too much memory with the spine's parity.
         let scheme = if data.len() <= self.spine.full { self.spine.scheme } else { self.data.scheme };
-        let (writer, now) = (self.writer.clone(), self.destination.clock.now_ms());
+        let writer = self.writer.clone();
+        let now = self.destination.clock.now_ms();
         let sweep = writer.born;
         let coded = self.destination.executor.run(move || pack::plain_stripe(scheme, &data, &writer, now)).await?;
         let (header, shards) = coded.map_err(|error| SessionError::Internal(error.to_string()))?;
@@ -684,7 +692,8 @@ async fn place<F: Future<Output = Result<(), SessionError>>>(
     board: &Board,
     record: impl FnOnce(SealedStripe) -> F,
 ) -> Result<(), SessionError> {
-    let (now, sweep) = (destination.clock.now_ms(), writer.born);
+    let now = destination.clock.now_ms();
+    let sweep = writer.born;
     let coded = destination.executor.run(move || open.seal(&writer, now)).await?;
     let coded = coded.map_err(|error| SessionError::Internal(error.to_string()))?;
     board.change(|fates| {

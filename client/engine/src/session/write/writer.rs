@@ -193,8 +193,8 @@ impl Session {
             lost.supersede(&mut joined);
             seat.forget_chunks()?;
         }
-        let (coded, nodes) =
-            (self.inner.profile().coded.unwrap_or(self.scheme()), self.cluster().members().ring().len());
+        let coded = self.inner.profile().coded.unwrap_or(self.scheme());
+        let nodes = self.cluster().members().ring().len();
         if strength(signed, nodes) < strength(coded, nodes) || self.holds_nothing(&base).await? {
             self.set_coded(signed)?;
         }
@@ -245,7 +245,8 @@ impl Session {
 
     /// Fails if the cluster is too small for the scheme, or too many nodes are known to be down.
     async fn can_store(&self, scheme: Scheme) -> Result<(), SessionError> {
-        let (cluster, needed) = (&self.inner.cluster, scheme.degraded_minimum());
+        let cluster = &self.inner.cluster;
+        let needed = scheme.degraded_minimum();
         let ring = cluster.members().ring();
         scheme::fits(scheme, ring.len())?;
         let up = || ring.nodes().iter().filter(|node| !cluster.members().is_down(node)).count();

@@ -96,7 +96,8 @@ impl PutBack<'_> {
         displacer: &Displacer,
         reporter: &dyn Reporter,
     ) -> Result<RestoreStats, RestoreError> {
-        let (Self { session, home, source, .. }, keep) = (self, *self.placing != Placing::Replace);
+        let Self { session, home, source, .. } = self;
+        let keep = *self.placing != Placing::Replace;
         let options = RestoreOptions { preserve_all: source.has_places(session), keep, ..RestoreOptions::default() };
         Restore { session, reader: &source.reader, home, options, reporter }
             .get_with(key, entry, target, displacer)

@@ -85,7 +85,8 @@ impl Archive for Tar {
         });
         header.set_mode(entry.mode);
         header.set_size(thing.bytes());
-        let (seconds, nanoseconds) = (entry.mtime_ns.div_euclid(NS), entry.mtime_ns.rem_euclid(NS));
+        let seconds = entry.mtime_ns.div_euclid(NS);
+        let nanoseconds = entry.mtime_ns.rem_euclid(NS);
         header.set_mtime(u64::try_from(seconds).unwrap_or(0));
         let (user, group) = attributes.owner.unwrap_or_default();
         header.set_uid(user.into());

@@ -15,7 +15,8 @@ pub(super) struct ZipNames {
 impl ZipNames {
     /// The name of a member. One that differs from an earlier one only in case gets a number.
     pub(super) fn of(&mut self, key: &[u8]) -> String {
-        let (mut name, mut end) = (String::new(), 0);
+        let mut name = String::new();
+        let mut end = 0;
         for part in key.split_inclusive(|byte| *byte == b'/') {
             end += part.len();
             name = match (self.folders.get(&key[..end]), part.strip_suffix(b"/")) {

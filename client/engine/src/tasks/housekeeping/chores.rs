@@ -172,7 +172,8 @@ impl Chores {
 
     /// Notes whether a run's chores have all gone well.
     pub fn note(&mut self, went_well: bool, now_ms: u64) {
-        let (day, (last, days)) = (now_ms / DAY_MS, self.failed);
+        let day = now_ms / DAY_MS;
+        let (last, days) = self.failed;
         self.failed = if went_well { (0, 0) } else { (day, days.saturating_add((day != last).into())) };
     }
 }

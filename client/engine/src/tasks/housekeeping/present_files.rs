@@ -32,10 +32,12 @@ impl Housekeeping<'_> {
         state: &State,
         all: &[ListedSnapshot],
     ) -> Result<bool, TaskError> {
-        let (session, choices) = (self.session, Choices::of(self.session.folder()));
+        let session = self.session;
+        let choices = Choices::of(self.session.folder());
         let last = all.iter().rfind(|kept| kept.snapshot.is_of_present_files() && kept.by.is_none());
         let before = session.reader(&state.at(last.map_or(&Snapshot::default(), |kept| &kept.snapshot)));
-        let (present, mut has_changed) = (session.reader(state), false);
+        let present = session.reader(state);
+        let mut has_changed = false;
         let mut differences = before.differences(&present);
         while state.files > 0
             && !has_changed

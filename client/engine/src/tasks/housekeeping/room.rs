@@ -42,7 +42,8 @@ impl Chores {
 impl Housekeeping<'_> {
     /// Whether the usual growth would use up the room before space that is freed today comes back.
     pub(super) async fn is_crowded(&self, chores: &mut Chores) -> bool {
-        let (session, scheme) = (self.session, self.session.scheme());
+        let session = self.session;
+        let scheme = self.session.scheme();
         if let Some(bytes) = session.on_nodes().await {
             chores.note_size(bytes, self.begun_ms);
         }
@@ -67,7 +68,8 @@ impl Housekeeping<'_> {
         is_crowded: bool,
         mended: Option<&Mended>,
     ) -> Result<Option<String>, TaskError> {
-        let (session, (weighed_ms, weight)) = (self.session, chores.weighed);
+        let session = self.session;
+        let (weighed_ms, weight) = chores.weighed;
         let waiting = session.follow_sweep(0).await.iter().map(|it| it.waiting).fold(0, u64::saturating_add);
         let bytes = session.on_nodes().await.unwrap_or(0).saturating_sub(waiting);
         // The nodes report a lost stripe until a sweep leaves it out, even if nothing needs it any more.
@@ -78,7 +80,8 @@ impl Housekeeping<'_> {
             return Ok(None);
         }
         let prune = Prune::plan(session, &PruneOptions::default(), self.observer).await?.accept().await?;
-        let (needed, freed) = (prune.planned().on_nodes, prune.planned().freed);
+        let needed = prune.planned().on_nodes;
+        let freed = prune.planned().freed;
         let waste = bytes.saturating_sub(needed).saturating_add(freed);
         let is_worth_it = has_mended
             || (may_end_loss && !prune.planned().lacks_data)

@@ -16,7 +16,8 @@ impl Housekeeping<'_> {
         chores: &mut Chores,
         mended: Option<&Mended>,
     ) -> Result<Option<String>, TaskError> {
-        let (session, seed) = (self.session, chores.damaged.unwrap_or(self.begun_ms));
+        let session = self.session;
+        let seed = chores.damaged.unwrap_or(self.begun_ms);
         let part = session.on_nodes().await.map_or(0.001, |bytes| (SAMPLE_BYTES / bytes as f64).min(1.0));
         let progress = Arc::default();
         let _shown = self.observer.working_on(CHECKING, &progress, session);

@@ -153,7 +153,8 @@ impl LastVersions<'_> {
         if gaps.all().iter().all(|gap| !matches!(gap.kind, GapKind::Changed | GapKind::Altered) && gap.stand_ins == 0) {
             return Ok(false);
         }
-        let (older, newer) = (self.reader(kept), self.reader(next));
+        let older = self.reader(kept);
+        let newer = self.reader(next);
         let mut differences = older.differences(&newer);
         while let Some(difference) = differences.next().await? {
             let Some(new) = &difference.right else { continue };

@@ -23,7 +23,9 @@ const WATCHED: usize = 16_000;
 impl Housekeeping<'_> {
     /// Compares this computer's new backups.
     pub(super) async fn compare(&self, chores: &mut Chores) -> Result<Option<String>, TaskError> {
-        let (session, state, now_ms) = (self.session, self.session.state().await?, self.begun_ms);
+        let session = self.session;
+        let state = self.session.state().await?;
+        let now_ms = self.begun_ms;
         chores.shrunk.retain(|it| it.is_promised(now_ms));
         let all = session.snapshots(&state).await?;
         let Some(last) = all.iter().rfind(|kept| self.made.contains(&kept.id) && kept.snapshot.complete) else {

@@ -56,7 +56,8 @@ fn unlikeliness(key: &[u8]) -> u8 {
 
 /// Returns false if it has left some out.
 async fn list(session: &Session, states: &[State], into: &mut Candidates) -> Result<bool, SessionError> {
-    let (mut number, mut has_all) = (0, true);
+    let mut number = 0;
+    let mut has_all = true;
     for pair in states.windows(2) {
         let [older, newer] = [0, 1].map(|at| session.reader(&pair[at]).with_catalog());
         let mut differences = older.differences(&newer);
@@ -103,12 +104,15 @@ impl Exposure {
         let listed = timeout_at(Instant::now() + DEADLINE, list(session, &states, &mut candidates)).await;
         let mut complete = unlisted.lost == 0 && matches!(listed, Ok(Ok(true)));
 
-        let (reader, secrets, over) = (session.reader(&state), Secrets::of(session), Instant::now() + DEADLINE);
+        let reader = session.reader(&state);
+        let secrets = Secrets::of(session);
+        let over = Instant::now() + DEADLINE;
         let read = |((_, key, _), entry): ((u8, Bytes, u64), Entry)| {
             let file = reader.open(entry.clone());
             async move { (file.read_at(0, entry.size as usize).await, key, entry) }
         };
-        let (mut left, mut found) = (candidates.len(), Vec::new());
+        let mut left = candidates.len();
+        let mut found = Vec::new();
         let mut reads = stream::iter(candidates).map(read).buffer_unordered(AT_ONCE);
         while let Ok(Some((bytes, key, entry))) = timeout_at(over, reads.next()).await {
             (left, complete) = (left - 1, complete && bytes.is_ok());

@@ -34,8 +34,9 @@ impl History<'_> {
         file: &Entry,
     ) -> String {
         let content = Some(file.content_id(keys));
-        let (mut host, mut earlier, mut is_whole) =
-            (self.own.unwrap_or(UNKNOWN_WRITER).to_string(), VecDeque::from(self.tips.clone()), true);
+        let mut host = self.own.unwrap_or(UNKNOWN_WRITER).to_string();
+        let mut earlier = VecDeque::from(self.tips.clone());
+        let mut is_whole = true;
         for _ in 0..SEARCHED {
             let Some(next) = earlier.pop_front() else { return if is_whole { host } else { UNKNOWN_WRITER.into() } };
             let Ok(commit) = Commit::load(store, keys, &next).await else {
@@ -54,7 +55,8 @@ impl History<'_> {
 
     /// The last entry of a folder that is gone.
     pub(crate) async fn folder<S: NodeStore>(&self, store: &S, keys: &VaultKeys, key: &[u8]) -> Option<Entry> {
-        let (mut earlier, mut met) = (VecDeque::from(self.tips.clone()), HashSet::new());
+        let mut earlier = VecDeque::from(self.tips.clone());
+        let mut met = HashSet::new();
         for _ in 0..SEARCHED {
             let Ok(commit) = Commit::load(store, keys, &earlier.pop_front()?).await else { continue };
             if let Ok(Some((found, entry))) = tree::lookup(store, keys, &commit.files, key).await

@@ -219,14 +219,16 @@ fn conflict_copies_have_clear_names() {
 #[test]
 fn a_removed_directory_that_the_other_side_has_written_into_keeps_its_mode() {
     let mut world = World::new();
-    let (dir, file) = (Entry { mode: 0o700, ..Entry::dir() }, |text| Entry::inline(Kind::File, text));
+    let dir = Entry { mode: 0o700, ..Entry::dir() };
+    let file = |text| Entry::inline(Kind::File, text);
     let mut tree = |entries: &[(&'static str, &Entry)]| {
         let changes = entries.iter().map(|(key, entry)| (Bytes::from(*key), Some((*entry).clone())));
         now(apply(&mut world.store, &world.keys, &None, changes)).unwrap()
     };
     let [base, written] =
         ["old", "new"].map(|text| tree(&[("a/", &dir), ("a/b/", &dir), ("a/b/f", &file(text)), ("a/c/", &dir)]));
-    let (removed, written) = (side(None, "left", 1), side(written, "right", 2));
+    let removed = side(None, "left", 1);
+    let written = side(written, "right", 2);
     for (ours, theirs) in [(&removed, &written), (&written, &removed)] {
         let merged = world.merge(&base, ours, theirs).0;
         let modes: Vec<_> = world.all(&merged.files).into_iter().map(|(key, entry)| (key, entry.mode)).collect();
@@ -243,7 +245,8 @@ fn a_conflict_copy_is_named_after_its_writer_and_not_after_the_last_commit() {
     let mut tips: Vec<RootPointer> = Vec::new();
     for (files, host) in [(&base, "first"), (&by_desk, "desk"), (&by_nas, "nas")] {
         let parents = tips.iter().map(|commit| Parent { head: HeadId([0; 32]), commit: *commit }).collect();
-        let (files, vector) = (files.clone(), Default::default());
+        let files = files.clone();
+        let vector = Default::default();
         let commit = Commit { files, snapshots: None, parents, vector, time_ms: 0, host: host.into() };
         let (id, pointer) = now(world.store.store(&commit)).unwrap();
         world.store.finish_stripe().unwrap();

@@ -22,12 +22,16 @@ const AROUND_ADDRESS: &str = ",;\"'“”‘’`()<>|";
 pub(super) fn read(text: &str) -> Result<RecoverySheet, SheetError> {
     let text = Zeroizing::new(plain(text).lines().map(uncommented).collect::<Vec<_>>().join("\n"));
     let groups = groups(&text);
-    let (mut cluster, mut nodes, mut is_headed) = (None, Vec::new(), false);
+    let mut cluster = None;
+    let mut nodes = Vec::new();
+    let mut is_headed = false;
     // The text without keys and addresses, and the offset processed so far.
-    let (mut rest, mut done) = (Zeroizing::new(String::with_capacity(text.len())), 0);
+    let mut rest = Zeroizing::new(String::with_capacity(text.len()));
+    let mut done = 0;
     for (first, group) in groups.iter().enumerate() {
         let Some((key, end)) = key_at(&text, &groups, first).filter(|_| group.start >= done) else { continue };
-        let (before, mut behind) = (&text[done..group.start], &text[end..]);
+        let before = &text[done..group.start];
+        let mut behind = &text[end..];
         let marked = behind.trim_start().strip_prefix('@');
         match node(key, marked.unwrap_or(behind)) {
             Ok((node, left)) if marked.is_some() || cluster.is_some() => {

@@ -162,7 +162,8 @@ impl<'a, S: NodeStore> Builder<'a, S> {
     }
 
     async fn take(&mut self, last: Bytes, subtree: Subtree) -> Result<(), VaultError> {
-        let (ends, height) = (level(self.keys, &last), subtree.height);
+        let ends = level(self.keys, &last);
+        let height = subtree.height;
         self.push(last, subtree);
         self.end(height + 1, ends).await
     }

@@ -103,7 +103,8 @@ impl Node {
 
     /// Whether an encoded leaf has a key that `fits`.
     pub(super) fn leaf_has(bytes: &[u8], fits: impl Fn(&[u8]) -> bool) -> Result<bool, DecodeError> {
-        let (mut decoder, mut key) = (Decoder::new(bytes), Vec::new());
+        let mut decoder = Decoder::new(bytes);
+        let mut key = Vec::new();
         decoder.version("tree node", NODE_VERSION)?;
         decoder.u8("height")?;
         for _ in 0..decoder.count("items", bytes.len())? {
@@ -147,7 +148,8 @@ impl Node {
             return Err(DecodeError::Invalid { field: "tree node", why: "empty or too high" });
         }
         let mut keys_len = 0;
-        let (mut entries, mut children) = (Vec::<(Bytes, Entry)>::new(), Vec::<(Bytes, Subtree)>::new());
+        let mut entries = Vec::<(Bytes, Entry)>::new();
+        let mut children = Vec::<(Bytes, Subtree)>::new();
         for _ in 0..count {
             let before = entries.last().map(|(key, _)| &key[..]).or(children.last().map(|(key, _)| &key[..]));
             let key = Bytes::from(read_key(&mut decoder, before.unwrap_or_default())?);
@@ -194,7 +196,8 @@ fn read_key(decoder: &mut Decoder<'_>, before: &[u8]) -> Result<Vec<u8>, DecodeE
 
 impl StoredObject for Node {
     fn id(&self, keys: &VaultKeys) -> ChunkId {
-        let (mut encoder, mut scratch) = (Encoder::with_capacity(USUAL_LEN), Scratch::default());
+        let mut encoder = Encoder::with_capacity(USUAL_LEN);
+        let mut scratch = Scratch::default();
         encoder.raw(b"node").u8(self.height);
         match &self.items {
             Items::Entries(entries) => entries.iter().for_each(|(key, entry)| {

@@ -83,7 +83,8 @@ async fn entries<S: Relocate + Send>(
     items: &mut [(Bytes, Entry)],
     known: &mut Relocated,
 ) -> Result<bool, VaultError> {
-    let (mut moved, is_enough) = (false, store.is_enough());
+    let mut moved = false;
+    let is_enough = store.is_enough();
     let mut chunks: Vec<&mut ChunkRef> = Vec::new();
     for (_, entry) in items {
         if entry.kind == Kind::Snapshot {
@@ -170,7 +171,9 @@ mod tests {
     #[test]
     fn snapshots_share_their_nodes_after_a_move_in_rounds() {
         let keys = VaultSecret::from_bytes([3; 32]).keys();
-        let (mut store, mut files, mut root) = (MemoryStore::new(&keys), None, None);
+        let mut store = MemoryStore::new(&keys);
+        let mut files = None;
+        let mut root = None;
         for night in 0..10 {
             let file =
                 |number| (Bytes::from(format!("{number:05}-{night}")), Some(Entry::inline(Kind::File, &b"x"[..])));

@@ -59,7 +59,8 @@ impl Loaded {
         {
             return Ok(outline.first_from(key));
         }
-        let (mut last, mut subtree) = (None, root.clone());
+        let mut last = None;
+        let mut subtree = root.clone();
         let outline = loop {
             if detail == Detail::Kind
                 && let Some(outline) = cache.outline(&subtree.id)

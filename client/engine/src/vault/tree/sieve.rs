@@ -53,7 +53,8 @@ impl Sieve {
         keys: &VaultKeys,
         fits: &(dyn Fn(&[u8]) -> bool + Sync),
     ) -> Option<Vec<Sifted>> {
-        let (height, prefix) = (self.stack.last()?.height, self.prefix.clone());
+        let height = self.stack.last()?.height;
+        let prefix = self.prefix.clone();
         let count = self.stack.iter().rev().take(AT_ONCE).take_while(|node| node.height == height).count();
         let nodes = self.stack.split_off(self.stack.len() - count);
         let fits = |key: &[u8]| key.starts_with(&prefix) && fits(key);

@@ -42,7 +42,8 @@ fn scan_all(store: &MemoryStore, keys: &VaultKeys, root: &Root, prefix: &[u8]) -
 
 #[test]
 fn the_size_below_a_prefix_is_that_of_its_entries() {
-    let (keys, model) = (keys(), many(5000));
+    let keys = keys();
+    let model = many(5000);
     let mut store = MemoryStore::new(&keys);
     let root = now(apply(&mut store, &keys, &None, insertions(&model))).unwrap();
     for prefix in ["", "a", "dir0/", "dir3/", "dir3/sub1/", "dir3/sub1/file1", "dir6/", "dir6/sub2/", "dir7/", "z"] {
@@ -91,7 +92,8 @@ fn a_tree_without_lost_nodes_is_as_if_they_had_never_been() {
     let mut store = MemoryStore::new(&keys);
     let model = many(1500);
     let root = now(apply(&mut store, &keys, &None, insertions(&model))).unwrap();
-    let (mut walk, mut nodes) = (super::Walk::new(&keys, &root), Vec::new());
+    let mut walk = super::Walk::new(&keys, &root);
+    let mut nodes = Vec::new();
     while let Some(part) = now(walk.next(&store)).unwrap() {
         if let super::Part::Subtree(_, node) = part {
             nodes.push(node.pointer);
@@ -104,7 +106,8 @@ fn a_tree_without_lost_nodes_is_as_if_they_had_never_been() {
         let lost: HashSet<_> =
             nodes.iter().enumerate().filter(|(at, _)| is_lost(*at)).map(|(_, pointer)| *pointer).collect();
         let missing = now(super::Missing::of(&store, &keys, &root, &lost, &mut HashSet::new())).unwrap();
-        let (mut scan, mut left) = (Scan::new(&keys, &root, Bytes::new()), Model::new());
+        let mut scan = Scan::new(&keys, &root, Bytes::new());
+        let mut left = Model::new();
         let lossy = Lossy { store: &store, lost: &lost };
         loop {
             match now(scan.next(&lossy)) {
@@ -122,7 +125,8 @@ fn a_tree_without_lost_nodes_is_as_if_they_had_never_been() {
 
 #[test]
 fn a_sieve_finds_what_a_scan_does_and_skips_what_trees_share() {
-    let (keys, fits) = (keys(), |key: &[u8]| key.ends_with(b"7"));
+    let keys = keys();
+    let fits = |key: &[u8]| key.ends_with(b"7");
     let mut store = MemoryStore::new(&keys);
     let older = now(apply(&mut store, &keys, &None, insertions(&many(9000)))).unwrap();
     let newer = now(apply(&mut store, &keys, &older, [(key(17), None)])).unwrap();
@@ -157,8 +161,10 @@ fn seek(
 
 #[test]
 fn names_are_found_again_without_their_leaves_and_only_in_their_own_tree() {
-    let (keys, cache) = (keys(), NodeCache::default());
-    let (mut store, older) = (MemoryStore::new(&keys), many(1500));
+    let keys = keys();
+    let cache = NodeCache::default();
+    let mut store = MemoryStore::new(&keys);
+    let older = many(1500);
     let mut newer = older.clone();
     (0..1500).step_by(200).for_each(|number| _ = newer.remove(&key(number)));
     newer.extend([7, 700, 1700].map(|number| (key(number), Entry::symlink("target"))));
@@ -303,7 +309,8 @@ fn listings_jump_over_subdirectories() {
     }
     let root = now(apply(&mut store, &keys, &None, insertions(&model))).unwrap();
     store.take_counts();
-    let (mut listing, mut listed) = (Listing::new(&keys, &root, Bytes::new()), Vec::new());
+    let mut listing = Listing::new(&keys, &root, Bytes::new());
+    let mut listed = Vec::new();
     while let Some(Listed { key, entry }) = now(listing.next(&store)).unwrap() {
         listed.push((String::from_utf8(key.to_vec()).unwrap(), entry.is_some()));
     }
@@ -327,7 +334,8 @@ fn bad_changes_leave_an_error() {
     let keys = keys();
     let mut store = MemoryStore::new(&keys);
     let mut fails = |changes: Vec<Change>| now(apply(&mut store, &keys, &None, changes)).unwrap_err();
-    let (a, b) = ((Bytes::from("a"), Some(entry(1))), (Bytes::from("b"), Some(entry(1))));
+    let a = (Bytes::from("a"), Some(entry(1)));
+    let b = (Bytes::from("b"), Some(entry(1)));
     assert!(matches!(fails(vec![b.clone(), a.clone()]), VaultError::Unsorted(_)));
     assert!(matches!(fails(vec![a.clone(), a]), VaultError::Unsorted(_)));
     assert!(matches!(fails(vec![(Bytes::new(), None)]), VaultError::Path(_)));

@@ -77,7 +77,8 @@ impl Disk for Locked {
     }
 
     fn keep(&self, name: &str) -> io::Result<()> {
-        let (file, kept) = (self.path.join(name), self.path.join(name).with_extension("kept"));
+        let file = self.path.join(name);
+        let kept = self.path.join(name).with_extension("kept");
         if !kept.exists() && fs::hard_link(&file, &kept).is_err() {
             durable::replace_by(&kept, |copy| io::copy(&mut File::open(&file)?, copy).map(drop))?;
         }

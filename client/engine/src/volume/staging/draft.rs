@@ -122,7 +122,9 @@ pub(in crate::volume) struct Draft {
 impl Draft {
     pub(in crate::volume) fn of(origin: Origin) -> Self {
         let entry = &origin.entry;
-        let (version, metadata, size) = (Version::of(entry), Metadata::of(entry), entry.size);
+        let version = Version::of(entry);
+        let metadata = Metadata::of(entry);
+        let size = entry.size;
         Self { id: 0, version, origin: Arc::new(origin), metadata, size, extents: BTreeMap::new(), staged: 0 }
     }
 
@@ -191,7 +193,9 @@ impl Draft {
 
     /// Where the bytes of a range are, in order, up to the end of the file.
     pub(in crate::volume) fn spans(&self, range: Range<u64>) -> Vec<Span<Data>> {
-        let (mut at, end, mut spans) = (range.start, range.end.min(self.size), Vec::new());
+        let mut at = range.start;
+        let end = range.end.min(self.size);
+        let mut spans = Vec::new();
         while at < end {
             let over = self.extents.range(..=at).next_back().filter(|(_, extent)| extent.end > at);
             let next = self.extents.range(at + 1..).next().map_or(end, |(start, _)| end.min(*start));

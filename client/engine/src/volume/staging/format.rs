@@ -196,7 +196,9 @@ fn draft(input: &mut Decoder<'_>, journal: &Journal) -> Decoded<Draft> {
     let origin = Origin { key: key(input)?, sweep: optional(input, |input| input.id("sweep"))?, entry: entry(input)? };
     let mut draft = Draft { id: position(input)?, size: input.varint("size")?, ..Draft::of(origin) };
     for _ in 0..input.count("extents", input.left())? {
-        let (start, end, made) = (input.varint("start")?, input.varint("end")?, position(input)?);
+        let start = input.varint("start")?;
+        let end = input.varint("end")?;
+        let made = position(input)?;
         let at = optional(input, position)?;
         let data = at.map(|at| journal.data(at, end.saturating_sub(start)).ok_or(invalid("a file's data")));
         draft.cover(start, Extent { end, made, data: data.transpose()? });

@@ -161,7 +161,8 @@ impl Journal {
         let Some((head, mut rest)) = self.head(at)? else { return Ok(None) };
         let [records, data] = lengths(&head);
         let end = rest.at + records + data;
-        let (mut records, mut bytes) = (vec![0; records as usize], vec![0; data as usize]);
+        let mut records = vec![0; records as usize];
+        let mut bytes = vec![0; data as usize];
         rest.read_exact(&mut records)?;
         let data = rest.clone();
         rest.read_exact(&mut bytes)?;
@@ -177,7 +178,8 @@ impl Journal {
         let segment = self.segments[&self.current].clone();
         let head = [&head_of(self.end, records, data)?, records].concat();
         segment.file.append(segment.len(), &head, data)?;
-        let (at, len) = (self.end + head.len() as u64, (head.len() + data.len()) as u64);
+        let at = self.end + head.len() as u64;
+        let len = (head.len() + data.len()) as u64;
         segment.len.fetch_add(len, Ordering::Release);
         self.end += len;
         self.bytes += len;

@@ -163,7 +163,8 @@ fn draft_at(staging: &Staging, key: &[u8]) -> Arc<Draft> {
 }
 
 fn write(staging: &mut Staging, key: &Bytes, start: u64, bytes: &[u8]) -> io::Result<()> {
-    let (draft, range) = (draft_at(staging, key), start..start + bytes.len() as u64);
+    let draft = draft_at(staging, key);
+    let range = start..start + bytes.len() as u64;
     let fill = Fill { size: draft.size.max(range.end), range, now_ns: 1 };
     staging.edit(key.clone(), draft, Edit::Write(fill, bytes), 2)
 }
@@ -171,7 +172,8 @@ fn write(staging: &mut Staging, key: &Bytes, start: u64, bytes: &[u8]) -> io::Re
 /// One random operation on both. Returns whether all is durable afterwards.
 fn step(staging: &mut Staging, files: &mut Files, rng: &mut StdRng) -> io::Result<bool> {
     let [key, other] = [(); 2].map(|()| Bytes::from(vec![rng.random_range(b'a'..b'e')]));
-    let (mut file, at) = (files.get(&key).cloned().unwrap_or(b"stored".into()), rng.random_range(0..200));
+    let mut file = files.get(&key).cloned().unwrap_or(b"stored".into());
+    let at = rng.random_range(0..200);
     match rng.random_range(0..12) {
         0 => return staging.sync()().map(|()| true),
         1 => {
@@ -208,7 +210,9 @@ fn step(staging: &mut Staging, files: &mut Files, rng: &mut StdRng) -> io::Resul
 fn a_power_cut_leaves_one_moment_since_the_last_sync_and_a_kill_the_last() {
     let mut rolled_back = 0;
     for seed in 0..200 {
-        let (disk, rng, mut moments) = (Fragile::default(), &mut StdRng::seed_from_u64(seed), vec![Files::new()]);
+        let disk = Fragile::default();
+        let rng = &mut StdRng::seed_from_u64(seed);
+        let mut moments = vec![Files::new()];
         let mut had_power = true;
         for _ in 0..10 {
             disk.platter().calls_left = Some(rng.random_range(0..60));
@@ -238,7 +242,9 @@ fn a_power_cut_leaves_one_moment_since_the_last_sync_and_a_kill_the_last() {
 
 #[test]
 fn what_follows_a_damaged_frame_is_kept_and_its_commit_is_not_overwritten() {
-    let (disk, key, sent) = (Fragile::default(), Bytes::from("a"), Version(7));
+    let disk = Fragile::default();
+    let key = Bytes::from("a");
+    let sent = Version(7);
     let mut staging = disk.staging().unwrap();
     write(&mut staging, &key, 0, b"first").and_then(|()| write(&mut staging, &key, 0, b"later")).unwrap();
     let frozen = staging.freeze(0);
@@ -255,7 +261,9 @@ fn what_follows_a_damaged_frame_is_kept_and_its_commit_is_not_overwritten() {
 
 #[test]
 fn a_full_disk_lists_commits_and_frees_its_changes_and_loses_no_later_one() {
-    let (disk, key, rng) = (Fragile::default(), Bytes::from("a"), &mut StdRng::seed_from_u64(1));
+    let disk = Fragile::default();
+    let key = Bytes::from("a");
+    let rng = &mut StdRng::seed_from_u64(1);
     let mut staging = disk.staging().unwrap();
     write(&mut staging, &key, 0, b"staged").and_then(|()| staging.sync()()).unwrap();
     disk.platter().is_full = true;
@@ -287,7 +295,8 @@ fn a_full_disk_lists_commits_and_frees_its_changes_and_loses_no_later_one() {
 
 #[test]
 fn a_removed_file_that_is_still_written_keeps_no_segment() {
-    let (mut staging, mut draft) = (Fragile::default().staging().unwrap(), Draft::new(Entry::inline(Kind::File, "")));
+    let mut staging = Fragile::default().staging().unwrap();
+    let mut draft = Draft::new(Entry::inline(Kind::File, ""));
     for (at, byte) in [(0, b"x"), (1, b"y")] {
         staging.edit_unnamed(&mut draft, Edit::Write(Fill { range: at..at + 1, size: 2, now_ns: 0 }, byte)).unwrap();
     }
@@ -310,7 +319,8 @@ fn a_damaged_state_is_refused_and_deletes_nothing() {
     let disk = Fragile::default();
     write(&mut disk.staging().unwrap(), &"a".into(), 3, b"xyz").unwrap();
     let journal = disk.staging().unwrap().journal;
-    let (state, names) = (disk.read(STATE).unwrap().unwrap(), disk.names().unwrap());
+    let state = disk.read(STATE).unwrap().unwrap();
+    let names = disk.names().unwrap();
     for (at, flipped) in (0..state.len()).flat_map(|at| [1, 0x40, 0x80].map(|bit| (at, bit))) {
         let mut wrong = state.clone();
         wrong[at] ^= flipped;

@@ -75,7 +75,8 @@ async fn a_file_that_was_renamed_and_pruned_elsewhere_is_read_and_uploaded() {
     for (len, grows) in [(1 << 20, false), (1 << 20, true), (7 << 20, false)] {
         let old = noise(1, len);
         let (setup, mount, _home) = shared(&old).await;
-        let (first, ino) = (stripes(&setup), mount.file("file").await);
+        let first = stripes(&setup);
+        let ino = mount.file("file").await;
         mount.write("file", len, b"ours").await;
         change(&setup.device, async |writer| _ = writer.rename("file", "moved").await.unwrap()).await;
         let mut theirs = old.clone();

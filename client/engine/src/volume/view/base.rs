@@ -123,7 +123,8 @@ impl Base {
         let id = |root: &Root| root.as_ref().map(|root| root.id);
         let kept = self.snapshots.iter().filter(|(folder, _)| !folder.starts_with(HISTORY));
         let same = kept.map(|(_, (root, _))| root).find(|root| id(root) == id(&before.state.root));
-        let (root, snapshots) = (same.unwrap_or(&before.state.root).clone(), self.state.snapshots.take());
+        let root = same.unwrap_or(&before.state.root).clone();
+        let snapshots = self.state.snapshots.take();
         (self.state, self.reader) = (before.state.clone(), before.reader.clone());
         (self.state.root, self.state.snapshots) = (root, snapshots);
     }
@@ -200,7 +201,8 @@ pub fn snapshot_folders(session: &Session, kept: &[ListedSnapshot], top: &[u8]) 
     for kept in kept {
         let host = kept.snapshot.host.replace(|letter: char| letter == '/' || letter.is_control(), "-");
         let mark = if matches!(&*host, "" | "." | ".." | "history" | "ids" | "latest") { "_" } else { "" };
-        let (dated, short) = (format!("{mark}{host}/{}", dates::as_name(kept.snapshot.time_ms)), &kept.id[..ID_DIGITS]);
+        let dated = format!("{mark}{host}/{}", dates::as_name(kept.snapshot.time_ms));
+        let short = &kept.id[..ID_DIGITS];
         add(kept, &[dated.clone(), format!("{dated}_{short}")]);
         add(kept, &[format!("ids/{short}"), format!("ids/{}", kept.id)]);
     }

@@ -139,12 +139,14 @@ impl View {
     }
 
     pub fn write(&mut self, ino: u64, offset: u64, bytes: &[u8]) -> Result<(), Stop> {
-        let (range, now_ns) = (range(offset, bytes.len() as u64)?, self.now_ns);
+        let range = range(offset, bytes.len() as u64)?;
+        let now_ns = self.now_ns;
         self.edit(ino, |_, draft| Ok(Some(Edit::Write(Fill { size: draft.size.max(range.end), range, now_ns }, bytes))))
     }
 
     pub(super) fn truncate(&mut self, ino: u64, size: u64) -> Result<(), Stop> {
-        let (size, now_ns) = (range(0, size)?.end, self.now_ns);
+        let size = range(0, size)?.end;
+        let now_ns = self.now_ns;
         let fill = Fill { range: size..u64::MAX, size, now_ns };
         self.edit(ino, |view, draft| {
             let begins_version = (size < draft.size || size == 0) && view.is_being_replaced(ino);
@@ -154,7 +156,8 @@ impl View {
 
     /// Extends a file or zeroes a range. It reserves no space.
     pub fn allocate(&mut self, ino: u64, offset: u64, len: u64, how: Allocation) -> Result<(), Stop> {
-        let (range, now_ns) = (range(offset, len)?, self.now_ns);
+        let range = range(offset, len)?;
+        let now_ns = self.now_ns;
         self.edit(ino, |_, draft| {
             let size = if how.keeps_size { draft.size } else { draft.size.max(range.end) };
             let range = if how.zeroes { range } else { 0..0 };

@@ -183,7 +183,8 @@ mod tests {
 
     #[test]
     fn a_number_follows_its_file_and_other_content_gets_another() {
-        let (mut inodes, [old, new]) = (Inodes::default(), ["old", "new"].map(|to| Version::of(&Entry::symlink(to))));
+        let mut inodes = Inodes::default();
+        let [old, new] = ["old", "new"].map(|to| Version::of(&Entry::symlink(to)));
         let folder = inodes.remember(ROOT, b"a", Version::FOLDER);
         let file = inodes.remember(folder, b"f", old);
         inodes.rename(folder, ROOT, b"b");

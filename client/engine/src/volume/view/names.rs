@@ -144,7 +144,8 @@ impl View {
     pub fn rename(&mut self, from: (u64, &[u8]), to: (u64, &[u8]), replace: bool) -> Result<(), Stop> {
         let folders = [self.parent(from.0)?, self.parent(to.0)?];
         let (source, draft) = self.find(&folders[0].0, from.1)?.ok_or(VolumeError::NotFound)?;
-        let (target, is_folder) = (key_for(&folders[1].0, to.1, draft.kind())?, source.ends_with(b"/"));
+        let target = key_for(&folders[1].0, to.1, draft.kind())?;
+        let is_folder = source.ends_with(b"/");
         let replaced = self.find(&folders[1].0, to.1)?;
         match &replaced {
             _ if source == SNAPSHOTS => return Err(VolumeError::ReadOnly.into()),
@@ -191,12 +192,14 @@ impl View {
     /// Finds a name for an open file that another device has changed or removed, because a program writes to it.
     pub(super) fn rescue(&mut self, ino: u64, mut draft: Arc<Draft>) -> Result<Bytes, Stop> {
         let inode = self.inodes.get(ino).ok_or(VolumeError::Stale)?;
-        let (parent, name) = (inode.parent, inode.name.clone());
+        let parent = inode.parent;
+        let name = inode.name.clone();
         let folder = self.key(parent).filter(|folder| folder.len() + name.len().max(NAME_MAX) <= PATH_LIMIT);
         let (parent, folder) = folder.map_or((ROOT, Bytes::new()), |folder| (parent, folder));
         let ours = Side { files: None, device: self.host.clone(), time_ms: self.now_ms() };
         let path = Bytes::from([&folder[..], &name].concat());
-        let (mut key, mut number) = (path.clone(), 0);
+        let mut key = path.clone();
+        let mut number = 0;
         while self.find(&folder, path::name(&key))?.is_some() {
             number += 1;
             key = copy_name(&path, &draft.origin.entry, &ours, number);

@@ -119,7 +119,8 @@ impl View {
 
     pub(super) fn stat_of(&self, ino: u64, key: Option<&[u8]>, draft: &Draft) -> Stat {
         let Metadata { mtime_ns, attributes, .. } = &draft.metadata;
-        let (mut mode, mut owner) = (permissions(draft), self.owner(draft));
+        let mut mode = permissions(draft);
+        let mut owner = self.owner(draft);
         if self.settings.shows == Shows::Snapshot || self.is_past(ino, key) {
             (mode, owner) = (mode & 0o777, self.settings.owner);
         }

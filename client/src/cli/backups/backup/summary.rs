@@ -36,7 +36,8 @@ pub(super) fn print_summary(
     done: &BackedUp,
     time: Duration,
 ) -> anyhow::Result<()> {
-    let (screen, BackedUp { stats, committed, .. }) = (context.screen, done);
+    let screen = context.screen;
+    let BackedUp { stats, committed, .. } = done;
     if let Some(warning) = session.catalog_warning() {
         screen.warn(warning);
     }

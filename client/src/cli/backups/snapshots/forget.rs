@@ -184,7 +184,8 @@ pub(crate) async fn forget(context: &Context<'_>, args: Forget) -> anyhow::Resul
         return Box::pin(super::erase::erase(context, path, host, args.now, args.dry_run)).await;
     }
     anyhow::ensure!(!args.now, Usage("--now needs --erase. After other changes, run 'potluck prune --now'".into()));
-    let (screen, options) = (context.screen, args.task()?);
+    let screen = context.screen;
+    let options = args.task()?;
     let session = context.open().await?;
     // A prune names the state's doubts itself.
     let observer = Relay::new(screen, |notice| match notice {
@@ -223,7 +224,8 @@ fn tell(screen: &Screen, forgotten: &Forgotten, dry_run: bool) -> std::io::Resul
         false => screen.remark(format!("forgot {count}, kept {left}"))?,
     }
     if let Some(last) = last_of_paths {
-        let (paths, id) = (human::key(human::names(&last.snapshot.paths).as_bytes()), human::short(&last.id));
+        let paths = human::key(human::names(&last.snapshot.paths).as_bytes());
+        let id = human::short(&last.id);
         screen.warn(format!(
             "that was the last snapshot of {paths}: for some days 'potluck undelete {id}' brings it back"
         ));

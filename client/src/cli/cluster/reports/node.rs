@@ -28,7 +28,8 @@ pub(crate) async fn through_node(screen: &Screen, data: &Path) -> anyhow::Result
     let asked = waiting(screen, "the node on this machine", potluck_node::cli::reports(data)).await;
     let (table, mut replies) = asked.map_err(|error| NotCertain(failure::text(&error)))?;
     let nodes = table.records().filter_map(|record| {
-        let (node, standing) = (record.node(), table.standing(&record.node())?);
+        let node = record.node();
+        let standing = table.standing(&record.node())?;
         let answer = (standing == Standing::Member).then(|| replies.remove(&node).ok_or(CallError::Deadline));
         Some(NodeStatus { node, record: (**record).clone(), standing, answer })
     });

@@ -32,7 +32,8 @@ fn charts(root: &Area<'_>, report: &Report) -> anyhow::Result<()> {
     let by_day = |value: fn(&potluck_node::simulate::Day) -> f64| {
         report.days.iter().zip(1..).map(move |(day, number)| (f64::from(number), value(day))).collect::<Vec<_>>()
     };
-    let (moved, lacking) = (by_day(|day| day.moved / 1e9), by_day(|day| day.lacking * 100.0));
+    let moved = by_day(|day| day.moved / 1e9);
+    let lacking = by_day(|day| day.lacking * 100.0);
     chart(&areas[0], "Moved by a node", "day", "GB a day", days, highest(&moved))?
         .draw_series(LineSeries::new(moved, &BLUE))?;
     chart(&areas[1], "Stripes that lack shards", "day", "%", days, highest(&lacking))?

@@ -49,7 +49,9 @@ pub(super) async fn recover(context: &Context<'_>, session: &Session, args: &Rec
     };
     let plan = &recovery.plan;
     let moves = String::from_iter(plan.moves().iter().map(|(old, new)| format!("\n  {old}  ->  {}", human::path(new))));
-    let (size, host, date) = (human::size(plan.total), human::name(plan.host.as_bytes()), human::date(plan.backup_ms));
+    let size = human::size(plan.total);
+    let host = human::name(plan.host.as_bytes());
+    let date = human::date(plan.backup_ms);
     let text = format!("{size} come back from {host}, as they were on {date}:{moves}\nNothing here is overwritten.\n");
     let text = plan.notes.iter().fold(text, |text, note| text + note + "\n");
     if args.yes {

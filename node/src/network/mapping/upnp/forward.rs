@@ -76,7 +76,9 @@ impl Service {
 
     /// Returns the outside port that the router has accepted.
     async fn write(&mut self, port: u16, wished: u16) -> Result<u16, Failure> {
-        let (mut outside_port, mut seconds, mut cleared) = (wished, LEASE_S, None);
+        let mut outside_port = wished;
+        let mut seconds = LEASE_S;
+        let mut cleared = None;
         for _ in 0..ATTEMPTS {
             let arguments = [
                 outer_end(outside_port),

@@ -70,7 +70,8 @@ impl Url {
     }
 
     async fn request(&self, route: Route, method: &str, rest: &str) -> Result<Answer, Failure> {
-        let (port, request) = (self.port, self.head(method) + rest);
+        let port = self.port;
+        let request = self.head(method) + rest;
         let answer = tokio::time::timeout(DEADLINE, exchange(route, port, &request)).await;
         let answer = answer.map_err(io::Error::from).flatten().map_err(|error| {
             tracing::debug!(%error, router = %route.router, port, "no answer by UPnP");

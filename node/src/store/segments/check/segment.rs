@@ -200,7 +200,8 @@ struct Gaps<'a> {
 
 impl Gaps<'_> {
     fn parts(&mut self, contents: &Contents, report: &mut SegmentReport) -> Vec<Part> {
-        let (segment, block) = (report.segment, BLOCK as u64);
+        let segment = report.segment;
+        let block = BLOCK as u64;
         let last = contents.records.last();
         let behind = last.map_or(block, |header| header.offset + header.extent());
         let tails: Vec<&Gap> =

@@ -115,7 +115,8 @@ fn every_byte_of_a_sealed_segment_is_looked_at_and_nothing_is_written() {
 fn each_part_of_a_record_is_named_and_weighed() {
     let (disk, keys) = filled();
     let shards = of_kind(&disk, Kind::Shard);
-    let (short, long) = (shards[0], shards[1]);
+    let short = shards[0];
+    let long = shards[1];
     let tree = u64::from(long.header_len) + RECORD_LEN as u64;
     for (header, byte, why) in [
         (short, 20, "record header"),

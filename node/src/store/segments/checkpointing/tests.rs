@@ -27,7 +27,8 @@ fn verify(store: &SegmentStore) {
 /// A disk with a checkpoint, and with the segments 1, 2 and so on for these stripes.
 fn filled() -> (FaultyDisk, Vec<Stripe>) {
     let disk = FaultyDisk::new(1, 1 << 30, Faults::default());
-    let (store, stripes) = (open(&disk), Vec::from_iter((0..SEGMENTS).map(|salt| stripe(salt as u8, 1_000))));
+    let store = open(&disk);
+    let stripes = Vec::from_iter((0..SEGMENTS).map(|salt| stripe(salt as u8, 1_000)));
     stripes.iter().for_each(|stripe| assert!(put(&store, stripe, 0).unwrap()));
     drop(store);
     write(&open(&disk));
@@ -86,7 +87,8 @@ fn the_lists_of_deleted_segments_count_for_nothing_even_if_their_numbers_are_use
 #[test]
 fn the_checkpoint_of_another_past_deletes_nothing() {
     // From the segment 3 on, the second past has other shards. A version without checkpoints has kept the old file.
-    let ((first, stripes), name) = (filled(), Part::of(1).name());
+    let (first, stripes) = filled();
+    let name = Part::of(1).name();
     let second = first.copy();
     (3..=SEGMENTS as u64).for_each(|segment| second.unlink(&segment_name(segment)).unwrap());
     let store = open(&second);
@@ -123,7 +125,8 @@ fn a_segment_that_cannot_be_opened_for_now_is_compared_later() {
 #[ignore = "slow"]
 fn a_damaged_checkpoint_costs_only_time_and_is_written_again() {
     let (sound, _) = filled();
-    let (name, expected) = (Part::of(1).name(), from_segments(&sound));
+    let name = Part::of(1).name();
+    let expected = from_segments(&sound);
     let len = sound.open(&name).unwrap().len().unwrap();
     for offset in (0..40).chain((40..len - BLOCK as u64).step_by(997)) {
         let disk = sound.copy();

@@ -342,7 +342,8 @@ impl FaultyDisk {
         if len == 0 {
             return;
         }
-        let (place, bit) = (state.rng.random_range(0..len), 1 << state.rng.random_range(0..8));
+        let place = state.rng.random_range(0..len);
+        let bit = 1 << state.rng.random_range(0..8);
         contents.live[place] ^= bit;
         contents.durable[place] ^= bit;
         state.corrupted = true;
@@ -627,7 +628,8 @@ mod tests {
 
     #[test]
     fn a_crash_keeps_what_was_synced_and_any_part_of_the_rest() {
-        let (mut torn, mut gone) = (0, 0);
+        let mut torn = 0;
+        let mut gone = 0;
         for seed in 0..200 {
             assert_eq!(after_a_crash(seed, true, true).unwrap(), [1; BLOCK]);
             gone += u32::from(after_a_crash(seed, true, false).is_none());

@@ -45,8 +45,10 @@ fn overwrite(disk: &FaultyDisk, at: u64, bytes: &[u8]) {
 #[test]
 fn a_footer_says_what_reading_says() {
     for len in [100, 9_000, 70_000] {
-        let (open, sealed) = (ten_heads(len, false).0, ten_heads(len, true).0);
-        let (scanned, listed) = (read(&open), read(&sealed));
+        let open = ten_heads(len, false).0;
+        let sealed = ten_heads(len, true).0;
+        let scanned = read(&open);
+        let listed = read(&sealed);
         assert!(listed.sealed && !scanned.sealed);
         assert_eq!(scanned.records, listed.records);
         assert_eq!(vaults(&scanned), [1, 2, 3, 4, 5, 6, 7, 8, 9, 10]);

@@ -9,7 +9,9 @@ use crate::store::segments::tests::{key, options, put, stripe};
 use crate::store::{Check, ShardState};
 
 fn whole_pass(store: &SegmentStore, most: u64) -> (Scrubbed, usize) {
-    let (mut all, mut steps, mut at) = (Scrubbed::default(), 0, Some(Cursor::default()));
+    let mut all = Scrubbed::default();
+    let mut steps = 0;
+    let mut at = Some(Cursor::default());
     while let Some(from) = at {
         let step = store.scrub(from, most).unwrap();
         assert!(step.next.is_none_or(|next| next > from), "it gets on");
@@ -90,7 +92,9 @@ fn what_the_disk_does_not_give_keeps_nothing_behind_it_from_being_read() {
     let store = open();
     let entry = |salt: usize| store.with_table(|table| table.entry(&key(&stripes[salt], 0)).unwrap());
     // Make unreadable: a shard, its state record, and the header of a segment with another, corrupt shard.
-    let (gone, said, rotten) = (entry(1).place, entry(1).said.unwrap(), entry(11).place);
+    let gone = entry(1).place;
+    let said = entry(1).said.unwrap();
+    let rotten = entry(11).place;
     disk.spoil(&segment_name(gone.segment), gone.offset + 9_000);
     disk.spoil(&segment_name(said.segment), said.offset);
     assert!(disk.damage(&segment_name(rotten.segment), rotten.offset + 9_000));

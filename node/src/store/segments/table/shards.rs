@@ -128,7 +128,8 @@ impl Shards {
 
     fn expand(&self, &Row { id, generation, segment, offset, said, len, index, kind }: &Row) -> Shard {
         let Kind { vault, touched, header_len, scheme, flags, len: high } = self.kinds[kind as usize];
-        let (mut stripe, vault) = (StripeId([0; ID_LEN]), VaultTag(vault.to_le_bytes()));
+        let mut stripe = StripeId([0; ID_LEN]);
+        let vault = VaultTag(vault.to_le_bytes());
         stripe.0.copy_from_slice(id.map(u64::to_be_bytes).as_flattened());
         let len = u32::from_be_bytes([high, len[0], len[1], len[2]]);
         Shard { stripe, vault, generation, touched, segment, offset, said, len, header_len, index, scheme, flags }

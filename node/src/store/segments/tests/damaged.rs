@@ -29,7 +29,8 @@ fn intact_blocks(store: &SegmentStore, stripe: &Stripe) -> Vec<u64> {
 fn intact_blocks_outlive_a_crash_a_scrub_and_a_compaction_until_the_shard_is_replaced() {
     for is_found_before_the_crash in [false, true] {
         let disk = double(1);
-        let (stripe, filler) = (three_blocks(1), three_blocks(2));
+        let stripe = three_blocks(1);
+        let filler = three_blocks(2);
         let store = open(&disk);
         put(&store, &stripe, 0).unwrap();
         for index in 0..3 {

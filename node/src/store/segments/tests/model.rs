@@ -256,7 +256,8 @@ impl World {
                 }
             }
             94..97 => {
-                let (vault, value) = (self.rng.random_range(0..4), self.rng.random_range(1..=255));
+                let vault = self.rng.random_range(0..4);
+                let value = self.rng.random_range(1..=255);
                 let len = self.rng.random_range(1..80_000);
                 let outcome = self.store().keep(Kind::Head, [vault; 32], &vec![value; len]);
                 let (now, perhaps) = self.heads.entry(vault).or_default();
@@ -319,7 +320,8 @@ fn without_faults_the_rebuilt_table_is_the_kept_one() {
 #[test]
 #[ignore = "slow"]
 fn whatever_becomes_of_the_index_the_log_is_what_counts() {
-    let (mut indexed, mut read) = (0, 0);
+    let mut indexed = 0;
+    let mut read = 0;
     for seed in 1_000..1_000 + rounds(12) {
         let mut world = World::new(seed, 1 << 30);
         world.index = Some(tempfile::tempdir().unwrap());

@@ -177,7 +177,8 @@ impl Pair {
     }
 
     fn read(&mut self, name: Name, range: Range<u64>) {
-        let (key, shard) = (key_of(name), &STRIPES[name.0].1[name.1]);
+        let key = key_of(name);
+        let shard = &STRIPES[name.0].1[name.1];
         let outcome = plain(self.store().read(key, range.clone(), Check::Here));
         if self.shards.contains_key(&key) && range.end > shard.len() as u64 {
             assert_eq!(outcome.err(), Some("range"));
@@ -187,7 +188,8 @@ impl Pair {
         let expected = self.change(key, |held| held.state = ShardState::Live);
         assert_eq!(outcome.as_ref().map(drop), expected.as_ref().copied());
         if let Ok(read) = outcome {
-            let (from, end) = (read.offset as usize, read.offset as usize + read.data.len());
+            let from = read.offset as usize;
+            let end = read.offset as usize + read.data.len();
             let asked = if range.is_empty() { 0..shard.len() as u64 } else { range };
             assert!(read.offset <= asked.start && asked.end <= end as u64);
             assert!(read.data == shard[from..end] && read.header == *STRIPES[name.0].0.bytes());
@@ -201,7 +203,8 @@ impl Pair {
             Call::ReadRange(name, from, to) => {
                 // Mostly within the shard, and sometimes just past its end.
                 let len = STRIPES[name.0].1[name.1].len() as u64 + 2;
-                let (from, to) = (from % len, to % len);
+                let from = from % len;
+                let to = to % len;
                 self.read(name, from.min(to)..from.max(to));
             }
             Call::Verify(name) => {

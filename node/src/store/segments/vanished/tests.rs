@@ -19,7 +19,9 @@ fn open_files_are_saved_and_the_shards_of_the_others_are_given_up() {
     let keys: Vec<ShardKey> = stripes.iter().map(|stripe| key(stripe, 0)).collect();
     store.trash(keys[10], 7).unwrap();
     let segment_of = |key: &ShardKey| store.with_table(|table| table.entry(key).unwrap().place.segment);
-    let (closed, read, active) = (segment_of(&keys[0]), segment_of(&keys[10]), segment_of(&keys[19]));
+    let closed = segment_of(&keys[0]);
+    let read = segment_of(&keys[10]);
+    let active = segment_of(&keys[19]);
     assert!(closed < read && read < active);
     let (lost, saved): (Vec<ShardKey>, Vec<ShardKey>) = keys.iter().partition(|key| segment_of(key) == closed);
     store.verify(keys[10]).unwrap();
@@ -53,7 +55,8 @@ fn a_folder_that_is_away_for_a_while_loses_nothing() {
     let store = SegmentStore::open(Arc::new(disk.clone()), options(300 << 10)).unwrap();
     let stripes: Vec<_> = (0..9).map(|salt| stripe(salt, 80_000)).collect();
     stripes.iter().for_each(|stripe| assert!(put(&store, stripe, 0).unwrap()));
-    let (names, lineage) = (disk.list().unwrap(), store.lineage());
+    let names = disk.list().unwrap();
+    let lineage = store.lineage();
     names.iter().for_each(|name| disk.rename(name, &format!("away-{name}")).unwrap());
     assert!(store.vanished().unwrap().is_empty());
     assert!(store.usage().shards == 0 && store.lineage() != lineage && store.retry_unreadable().is_empty());

@@ -89,7 +89,8 @@ async fn through(shared: &Arc<Shared>, key: PublicKey, between: &Peer, may_relay
         let reason = format!("its go-between {}: {}", NodeId::from(between.key).short(), excerpt(&why));
         CallError::Unreachable { peer: key, reason }
     };
-    let (time, token) = (shared.limits.dial_timeout, shared.token());
+    let time = shared.limits.dial_timeout;
+    let token = shared.token();
     approach_go_between(shared, between);
     let (link, _) = connect(shared, between, Instant::now() + time).await.map_err(|error| failed(error.to_string()))?;
     let knock = shared.switch.listen(token);

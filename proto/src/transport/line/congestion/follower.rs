@@ -83,13 +83,16 @@ impl Follower {
     /// Handles an acknowledgement and returns the queueing delay.
     pub(super) fn answered(&mut self, now: Instant, newest: Instant, answer: Answer, load: Load) -> Duration {
         let ended = self.way.answered(now, newest, answer);
-        let (queue, fullness) = (self.way.queue(), self.way.fullness());
+        let queue = self.way.queue();
+        let fullness = self.way.fullness();
         if load.is_idle {
             // A window that is not used tells nothing about the link.
         } else if fullness >= 1.0 {
             // Shrink to what the link carries without a queue.
-            let (unloaded, window) = (self.way.unloaded().as_secs_f64(), self.window as f64);
-            let (round_trip, sharers) = (unloaded + queue.as_secs_f64(), load.sharers as f64);
+            let unloaded = self.way.unloaded().as_secs_f64();
+            let window = self.window as f64;
+            let round_trip = unloaded + queue.as_secs_f64();
+            let sharers = load.sharers as f64;
             let ample = if queue < AMPLE.0 { (window * GROWTH).min(AMPLE.1) } else { 0.0 };
             let fitting = window * unloaded / round_trip + ample.max(SHARE as f64 / sharers);
             self.shrink(now, fitting.max(KEPT * round_trip.min(1.0) / sharers) / window);

@@ -45,7 +45,8 @@ impl Sharer {
 
     /// How many connections are busy, this one among them if it `is_busy`. At least one.
     pub(super) fn count(&mut self, now: Instant, is_busy: bool) -> u64 {
-        let (second, mut count) = (self.age(now).as_secs(), self.all.count.lock());
+        let second = self.age(now).as_secs();
+        let mut count = self.all.count.lock();
         if second > count.second {
             *count = Count { second, busy: 0, before: if second == count.second + 1 { count.busy } else { 0 } };
         }

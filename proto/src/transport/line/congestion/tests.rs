@@ -64,7 +64,8 @@ fn a_way_that_becomes_longer_is_no_queue_for_ever() {
 fn a_few_losses_are_borne_and_many_are_not() {
     let begun = Instant::now();
     let lose = |one_in: u64| {
-        let (mut follower, sent) = (new(begun, 1 << 20), begun + ms(1));
+        let mut follower = new(begun, 1 << 20);
+        let sent = begun + ms(1);
         for number in 0..10_000 {
             match number % one_in {
                 0 => follower.lost(begun + ms(WAY), sent, PACKET, false),
@@ -120,12 +121,16 @@ fn a_single_packet_that_is_acknowledged_late_met_no_queue() {
 
 /// The milliseconds of queue that eight connections keep on a line of 5 Mbit/s and 20 ms, in each round of ten minutes.
 fn queues_of_eight() -> Vec<u64> {
-    let (pair, begun, rate) = (Pair::default(), Instant::now(), 625);
+    let pair = Pair::default();
+    let begun = Instant::now();
+    let rate = 625;
     let mut all: Vec<Windows> = (0..8).map(|_| pair.windows(begun, PACKET as u16)).collect();
-    let (mut now, mut queues) = (begun, Vec::new());
+    let mut now = begun;
+    let mut queues = Vec::new();
     while now < begun + ms(600_000) {
         let in_flight = if now == begun { 0 } else { all.iter().map(Windows::window).sum::<u64>() };
-        let (sent, round_trip) = (now, (in_flight / rate).max(20));
+        let sent = now;
+        let round_trip = (in_flight / rate).max(20);
         now += ms(round_trip);
         queues.push(round_trip - 20);
         for windows in &mut all {
@@ -171,7 +176,8 @@ fn jitter_is_no_queue() {
 fn used_beside(out: u64, back: u64, drift: f64) -> f64 {
     let begun = Instant::now();
     let mut windows = Pair::default().windows(begun, PACKET as u16);
-    let (mut now, mut bytes) = (begun, 0);
+    let mut now = begun;
+    let mut bytes = 0;
     while now < begun + ms(300_000) {
         // Like TCP's, these queues fall by a third every eight seconds, and are empty once in a while.
         let seconds = (now - begun).as_secs();

@@ -161,7 +161,8 @@ impl Pass<'_> {
 
     /// A cloud's placeholder is no gap if the backup has the file from before it went there.
     pub(super) fn is_in_cloud(&mut self, found: &Found, old: Option<&Entry>) {
-        let (size, mtime_ns) = (found.metadata.len(), found.metadata.mtime_ns());
+        let size = found.metadata.len();
+        let mtime_ns = found.metadata.mtime_ns();
         let is_stored = old.is_some_and(|old| (old.size, old.mtime_ns) == (size, mtime_ns));
         if !is_stored && size > 0 {
             self.lacks_from_cloud(&found.path, Some(size));
@@ -185,7 +186,8 @@ impl Pass<'_> {
     ) -> Result<(), SessionError> {
         self.settle_withheld(writer, work, parent).await?;
         for Lacking { kind, path, size } in std::mem::take(&mut self.lacking) {
-            let (key, folder) = (Bytes::from(key_of(&path, false)), Bytes::from(key_of(&path, true)));
+            let key = Bytes::from(key_of(&path, false));
+            let folder = Bytes::from(key_of(&path, true));
             // A log comes only with its database.
             let is_log = self.logs.contains_key(&key);
             let mut is_stored = parent.get(&key).await?.is_some();
@@ -202,7 +204,8 @@ impl Pass<'_> {
                 let is_in_parent = parent.get(&folder).await?.is_some();
                 (bytes, is_stored) = (parent.size_below(&folder).await?, is_stored || is_in_parent);
                 for other in self.related.standing_in(&folder, is_in_parent).into_iter().rev() {
-                    let (mut scan, mut copied) = (other.scan(folder.clone()), 0_u64);
+                    let mut scan = other.scan(folder.clone());
+                    let mut copied = 0_u64;
                     // A part that cannot be read is no stand-in, and no reason to fail.
                     while let Ok(Some((key, entry))) = scan.next().await {
                         if !Attributes::of(&entry).is_ok_and(|had| had.above) {

@@ -48,7 +48,8 @@ impl Pass<'_> {
         is_stored: bool,
     ) -> Result<bool, SessionError> {
         let mut members = vec![Member { found: found.clone(), old: old.cloned() }];
-        let (mut has_logs, mut are_logs_stored) = (false, true);
+        let mut has_logs = false;
+        let mut are_logs_stored = true;
         for log in JOURNAL_SUFFIXES {
             let mut found = found.beside(log);
             // A database is not sound without its log, so a pattern excludes only a file that merely has such a name.
@@ -56,7 +57,8 @@ impl Pass<'_> {
             if is_excluded && !is_void(found.place()) && !databases::is_log(found.place()) {
                 return Ok(false);
             }
-            let (old, metadata) = (parent.get(&found.key).await?, file_at(&found));
+            let old = parent.get(&found.key).await?;
+            let metadata = file_at(&found);
             let is_there = metadata.map(|metadata| found.metadata = metadata).is_some();
             are_logs_stored &= match &old {
                 Some(old) => is_there && self.is_same(old, &found) && !writer.has_lost(old).await,
@@ -93,7 +95,8 @@ impl Pass<'_> {
         (mut entry, content): (Entry, Taken),
     ) -> Result<(), SessionError> {
         let members = vec![Member { found, old }];
-        let (Member { found, old }, begun) = (&members[0], Instant::now());
+        let Member { found, old } = &members[0];
+        let begun = Instant::now();
         // A file that is shorter than its last version is being written anew, unless it is a log that was rotated.
         let may_be_log = old.as_ref().is_none_or(|old| old.size <= found.size()) || is_named_log(&found.key);
         let has_grown = may_be_log && file_at(found).is_some_and(|now| now.len() > found.size());

@@ -77,7 +77,8 @@ impl Ration {
 
 impl Room {
     pub(super) async fn of(session: &Session) -> Self {
-        let (quota, scheme) = (session.quota().await, session.scheme_for_now());
+        let quota = session.quota().await;
+        let scheme = session.scheme_for_now();
         Self::Unchecked {
             by_quota: quota.map_or(u64::MAX, |quota| quota.room(scheme)),
             on_cluster: session.room_for_puts(None),
@@ -140,8 +141,8 @@ impl Pass<'_> {
 
     /// The sizes of the files to be read, from this key on.
     async fn sizes_from(&mut self, first: &[u8], parent: &Reader) -> Result<Sizes, SessionError> {
-        let (mut scan, mut sizes) =
-            (ParentScan::new(parent, self.backup.source, Unread::default()).await?, Sizes::new());
+        let mut scan = ParentScan::new(parent, self.backup.source, Unread::default()).await?;
+        let mut sizes = Sizes::new();
         for found in self.backup.source.walk().flatten() {
             if self.stopped() {
                 break;
@@ -162,7 +163,8 @@ impl Pass<'_> {
         journal: &Journal,
         (writer, parent): (&Writer, &Reader),
     ) -> Result<bool, SessionError> {
-        let (mut scan, mut bytes) = (ParentScan::new(parent, self.backup.source, Unread::default()).await?, 0);
+        let mut scan = ParentScan::new(parent, self.backup.source, Unread::default()).await?;
+        let mut bytes = 0;
         let fits = journal.name(&[b"fits"]);
         if journal.number(fits).is_some_and(|fitted| new <= fitted) {
             return Ok(false);

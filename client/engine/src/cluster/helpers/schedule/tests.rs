@@ -22,8 +22,12 @@ fn node(number: usize) -> NodeId {
 /// The time for so many `stripes` of 2+2 from a line of 20 Mbit/s, as a part of that for sending them directly.
 fn time_beside_direct(stripes: usize, helpers: &[f64]) -> f64 {
     let offer = |number| Offer { node: node(number), shards: 2, round_trip: Duration::from_millis(40) };
-    let (offers, began) = (Vec::from_iter((0..helpers.len()).map(offer)), Instant::now());
-    let (mut schedule, mut all, mut now, mut made) = (WriteSchedule::default(), Vec::<Moving>::new(), began, 0);
+    let offers = Vec::from_iter((0..helpers.len()).map(offer));
+    let began = Instant::now();
+    let mut schedule = WriteSchedule::default();
+    let mut all = Vec::<Moving>::new();
+    let mut now = began;
+    let mut made = 0;
     let load = |is_followed| Load { data: 2 * SHARD, shard: SHARD, far: 3, is_followed };
     while made < stripes || !all.is_empty() {
         if made < stripes && all.len() < 6 && all.iter().filter(|it| !it.is_handed_over).count() < 3 {
@@ -92,8 +96,10 @@ fn a_short_job_goes_directly() {
 
 /// A schedule that has measured a line of 20 Mbit/s, and the time then.
 fn measured(load: Load) -> (WriteSchedule, Instant) {
-    let (mut schedule, began) = (WriteSchedule::default(), Instant::now());
-    let (ticket, now) = (schedule.arrive(load, began), began + Duration::from_secs_f64(load.direct() as f64 / 2.5e6));
+    let mut schedule = WriteSchedule::default();
+    let began = Instant::now();
+    let ticket = schedule.arrive(load, began);
+    let now = began + Duration::from_secs_f64(load.direct() as f64 / 2.5e6);
     schedule.route(ticket, &[], began);
     schedule.left(ticket, now);
     schedule.forget(ticket, now);

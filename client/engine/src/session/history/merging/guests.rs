@@ -58,7 +58,8 @@ impl Session {
         heads: &[&SignedHead],
     ) -> Result<(), SessionError> {
         let (keys, Some(newest)) = (&self.inner.keys, heads.last()) else { return Ok(()) };
-        let (device, is_own) = (newest.device.device(), joined.is_base && self.is_guest());
+        let device = newest.device.device();
+        let is_own = joined.is_base && self.is_guest();
         let heard = newest.device.guest_number().filter(|_| !is_own).map_or(0, |number| joined.vector.get(number));
         let mut offer = Offer::read(&*store, keys, heads, heard).await;
         if is_own {
@@ -75,7 +76,8 @@ impl Session {
             match self.adopt(store, joined, device, &offer).await {
                 Ok(snapshots) => joined.snapshots = snapshots,
                 Err(error) if is_loss(&error) => {
-                    let (entries, cause) = (offer.snapshots.len() as u64, Cause::Blocked);
+                    let entries = offer.snapshots.len() as u64;
+                    let cause = Cause::Blocked;
                     offer.unheard.push(Unheard::new(newest, Link::to(heads[0]), entries, cause));
                 }
                 Err(error) => return Err(error),
@@ -101,7 +103,8 @@ impl Session {
         device: DeviceId,
         offer: &Offer,
     ) -> Result<Root, SessionError> {
-        let (keys, root) = (&self.inner.keys, &joined.snapshots);
+        let keys = &self.inner.keys;
+        let root = &joined.snapshots;
         let waiting = tree::get(&*store, keys, root, &waiting_key(&device)).await?;
         // A commit that could not read the guest's snapshots says nothing about when they were made.
         let after_ms = waiting.as_ref().map_or(joined.time_ms, |entry| entry.mtime_ns.unsigned_abs() / NS_PER_MS);
@@ -161,8 +164,9 @@ async fn compare<'o, S: NodeStore>(
     device: DeviceId,
     offer: &'o Offer,
 ) -> Result<(Vec<(&'o Bytes, &'o Offered)>, Changes), SessionError> {
-    let (mut scan, mut known, mut changes) =
-        (tree::Scan::new(keys, root, guest_folder(&device)), BTreeSet::new(), Changes::new());
+    let mut scan = tree::Scan::new(keys, root, guest_folder(&device));
+    let mut known = BTreeSet::new();
+    let mut changes = Changes::new();
     while let Some((key, entry)) = scan.next(store).await? {
         if offer.snapshots.contains_key(&key) {
             known.insert(key);

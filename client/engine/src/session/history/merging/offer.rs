@@ -165,7 +165,9 @@ impl Offer {
         for some in heads.chunks(AT_ONCE).filter(|_| heads.len() > 1) {
             join_all(some.iter().map(|head| prefetch(store, keys, head))).await;
         }
-        let (mut offer, mut known, mut done) = (Self::default(), HashSet::new(), BTreeSet::new());
+        let mut offer = Self::default();
+        let mut known = HashSet::new();
+        let mut done = BTreeSet::new();
         for head in heads {
             let mut wanted = vec![Link::to(head)];
             while let Some(link) = wanted.pop() {
@@ -266,7 +268,9 @@ impl List {
             Ok(commit) => list.tree = commit.snapshots,
             Err(error) => list.lacks(1, Cause::of(error, root.pointer.into())),
         }
-        let (mut walk, folder, mut entries) = (Walk::new(keys, &list.tree), guest_folder(&device), 0);
+        let mut walk = Walk::new(keys, &list.tree);
+        let folder = guest_folder(&device);
+        let mut entries = 0;
         while entries < ENTRIES_LIMIT {
             entries += 1;
             match walk.next_new(store, |node| known.contains(&node.id)).await {

@@ -48,7 +48,8 @@ pub(in crate::session) async fn following<S: NodeStore>(
     root: &Root,
     changes: &[Change],
 ) -> Result<Vec<Change>, VaultError> {
-    let (mut following, mut guests) = (Vec::new(), BTreeSet::new());
+    let mut following = Vec::new();
+    let mut guests = BTreeSet::new();
     for (key, entry) in changes {
         if let Some(guest) = guest_of(key).filter(|_| check_key(&key_of(key)).is_ok()) {
             following.push((key_of(key), entry.is_none().then(|| Entry::inline(Kind::File, Bytes::new()))));
@@ -56,7 +57,8 @@ pub(in crate::session) async fn following<S: NodeStore>(
         }
     }
     for guest in guests.iter().filter(|_| root.as_ref().is_some_and(|root| root.count > GUEST_LIMIT)) {
-        let (mut scan, mut newest) = (Scan::new(keys, root, key_of(&guest_folder(guest))), VecDeque::new());
+        let mut scan = Scan::new(keys, root, key_of(&guest_folder(guest)));
+        let mut newest = VecDeque::new();
         while let Some((key, _)) = scan.next(store).await? {
             newest.push_back(key);
             if newest.len() as u64 > GUEST_LIMIT {
@@ -76,7 +78,8 @@ pub(super) async fn enforce<S: NodeStore + Send>(
     [ours, theirs]: [&Root; 2],
     merged: &Root,
 ) -> Result<Root, VaultError> {
-    let (mut diff, mut gone) = (Diff::new(keys, ours, theirs), Vec::new());
+    let mut diff = Diff::new(keys, ours, theirs);
+    let mut gone = Vec::new();
     while let Some(difference) = diff.next(&*store).await? {
         if let Some(key) = difference.key.strip_prefix(FOLDER.as_bytes())
             && key.starts_with(GUESTS.as_bytes())
@@ -100,7 +103,8 @@ mod tests {
     #[test]
     fn tombstones_are_as_documented_and_the_oldest_go() {
         let keys = VaultSecret::from_bytes([3; 32]).keys();
-        let (mut store, device) = (MemoryStore::new(&keys), DeviceId([4; 32]));
+        let mut store = MemoryStore::new(&keys);
+        let device = DeviceId([4; 32]);
         let forget = |number: u64| (Bytes::from(format!("by/{device}/{number:05}")), None);
         let tombstone = |number: u64| Bytes::from(format!("gone/by/{device}/{number:05}"));
         let all: Vec<Change> = (0..GUEST_LIMIT + 2).map(forget).chain([("the owner's".into(), None)]).collect();

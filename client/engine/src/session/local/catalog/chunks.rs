@@ -106,10 +106,14 @@ impl Pack {
             2 => Basis::Needed(decoder.id("list")?),
             _ => Basis::Unknown,
         };
-        let (stripe, mut chunks) = (decoder.id("stripe")?, Vec::new());
+        let stripe = decoder.id("stripe")?;
+        let mut chunks = Vec::new();
         while decoder.left() > 0 {
-            let (id, size) = (decoder.id("chunk")?, decoder.varint("size")?);
-            let (offset, len, hash) = (decoder.u32("offset")?, decoder.u32("length")?, decoder.id("hash")?);
+            let id = decoder.id("chunk")?;
+            let size = decoder.varint("size")?;
+            let offset = decoder.u32("offset")?;
+            let len = decoder.u32("length")?;
+            let hash = decoder.id("hash")?;
             chunks.push(ChunkRef { id, size, pointer: Pointer { stripe, offset, len, hash }.into() });
         }
         Ok(Self { stripe, basis, chunks })
@@ -121,7 +125,8 @@ impl Index {
     /// `None` if the catalog cannot be written.
     pub(in crate::session) fn open(catalog: Arc<Catalog>, owner: &Owner, followed: Followed) -> Option<Self> {
         let sealing = catalog.sealing.within(&[b"chunks", owner.device.as_bytes(), &owner.generation]);
-        let (role, generation) = (i64::from(owner.is_nightly), sealing.name(&[]));
+        let role = i64::from(owner.is_nightly);
+        let generation = sealing.name(&[]);
         let (recent, is_table_empty, own) = Default::default();
         let index = Self { catalog, sealing, role, generation, followed, recent, is_table_empty, own };
         if index.catalog.read(|connection| index.indexed(connection)).is_none() {
@@ -284,8 +289,8 @@ impl Index {
         covered: &[Pointer],
     ) -> rusqlite::Result<Vec<i64>> {
         self.indexed(connection)?;
-        let (mut insert, mut packs) =
-            (connection.prepare_cached("INSERT INTO packs VALUES (NULL, ?, ?, ?)")?, Vec::new());
+        let mut insert = connection.prepare_cached("INSERT INTO packs VALUES (NULL, ?, ?, ?)")?;
+        let mut packs = Vec::new();
         for same in chunks.chunk_by(|(_, left), (_, right)| left.stripe == right.stripe) {
             let stripe = same[0].1.stripe;
             enter(connection, &stripe, 0, None)?;
@@ -327,7 +332,8 @@ impl Index {
 
     /// The table's rows for some packs after this one, and the last of those packs. `None` if there are no more.
     fn rows_after(&self, after: i64) -> Option<(Vec<(i64, i64)>, i64)> {
-        let (mut rows, mut through) = (Vec::new(), after);
+        let mut rows = Vec::new();
+        let mut through = after;
         while rows.len() < SORTED {
             // In small steps, as look-ups wait meanwhile.
             let packs: Vec<(i64, Vec<u8>)> = self.catalog.read(|connection| {

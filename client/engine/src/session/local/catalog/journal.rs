@@ -57,7 +57,8 @@ impl Journal {
         let sealing = catalog.sealing.within(&[&[&b"journal"[..]], job].concat());
         let jobs: Option<Vec<(i64, i64)>> = catalog
             .read(|it| it.prepare("SELECT job, saved_ms FROM jobs")?.query_map([], |row| row.try_into())?.collect());
-        let (job, mut has_saved) = (sealing.name(&[]), false);
+        let job = sealing.name(&[]);
+        let mut has_saved = false;
         for (other, saved_ms) in jobs.unwrap_or_default() {
             if clock().abs_diff(saved_ms.cast_unsigned()) > EXPIRY_MS {
                 catalog.write(|connection| remove(connection, other));

@@ -89,7 +89,8 @@ impl Catalog {
     /// Keeps it for as long as the `stripe` of the subtree's top node lives.
     pub(in crate::session) fn keep_footprint(&self, mark: u128, stripe: &StripeId, footprint: &[u8]) {
         let subject = mark.to_le_bytes();
-        let (name, sealed) = (self.sealing.name(&[&subject]), self.sealing.seal(&subject, footprint));
+        let name = self.sealing.name(&[&subject]);
+        let sealed = self.sealing.seal(&subject, footprint);
         self.add(|connection| {
             let mut insert = connection.prepare_cached("INSERT OR REPLACE INTO footprints VALUES (?, ?, ?)")?;
             insert.execute(params![name, short(stripe), sealed])

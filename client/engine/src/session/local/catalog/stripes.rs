@@ -43,7 +43,8 @@ impl Facts {
     fn decode(bytes: &[u8]) -> Option<Self> {
         let mut decoder = Decoder::new(bytes);
         let scheme = Scheme::new(decoder.u8("k").ok()?.into(), decoder.u8("m").ok()?.into()).ok()?;
-        let (data_len, shard_len) = (decoder.u32("data").ok()?, decoder.u32("shard").ok()?);
+        let data_len = decoder.u32("data").ok()?;
+        let shard_len = decoder.u32("shard").ok()?;
         Some(Self { scheme, data_len, shard_len, born: decoder.varint("born").ok()? })
     }
 }
@@ -89,8 +90,8 @@ impl Catalog {
     /// Keeps a sweep that a head names, and removes the records of the stripes that it condemns. The objects of the
     /// `spared` ones stay. They say nothing of what the cluster has: only the table of stripes does.
     pub(in crate::session) fn follow(&self, list: &Digest, sweep: &Sweep, spared: &BTreeSet<StripeId>) {
-        let (number, sealed) =
-            (sweep.number().cast_signed(), self.sealing.within(&[b"sweep"]).seal(&list.0, &sweep.encode()));
+        let number = sweep.number().cast_signed();
+        let sealed = self.sealing.within(&[b"sweep"]).seal(&list.0, &sweep.encode());
         let packs = self.write(|connection| {
             let mut dead = Vec::new();
             for id in

@@ -64,7 +64,8 @@ fn what_no_commit_has_followed_is_used_only_once_it_is_adopted() {
 /// The catalog does not follow the sweep here, as if that write had been lost.
 #[test]
 fn a_record_that_should_have_gone_with_a_sweep_is_not_used() {
-    let (folder, [older, newer]) = (tempfile::tempdir().unwrap(), [Digest([1; 32]), Digest([2; 32])]);
+    let folder = tempfile::tempdir().unwrap();
+    let [older, newer] = [Digest([1; 32]), Digest([2; 32])];
     let catalog = open(folder.path());
     let bases =
         [Basis::Born(1), Basis::Born(2), Basis::Needed(older), Basis::Needed(newer), Basis::Unknown, Basis::Unknown];
@@ -78,8 +79,10 @@ fn a_record_that_should_have_gone_with_a_sweep_is_not_used() {
 
 #[test]
 fn a_sweep_takes_all_records_of_a_dead_stripe_and_leaves_another_copy() {
-    let (folder, list) = (tempfile::tempdir().unwrap(), Digest([1; 32]));
-    let (catalog, [(_, dead), (_, live)]) = (open(folder.path()), [chunk(1, 7), chunk(1, 8)]);
+    let folder = tempfile::tempdir().unwrap();
+    let list = Digest([1; 32]);
+    let catalog = open(folder.path());
+    let [(_, dead), (_, live)] = [chunk(1, 7), chunk(1, 8)];
     catalog.keep_objects(&[(dead, Bytes::from("dead")), (live, Bytes::from("live"))]);
     catalog.keep_footprint(1, &dead.stripe, b"of the dead");
     index(&catalog, 1, NO_SWEEP).add(Basis::Unknown, &mut [chunk(1, 8), chunk(2, 7)], &[live]);
@@ -98,7 +101,8 @@ fn a_sweep_takes_all_records_of_a_dead_stripe_and_leaves_another_copy() {
 #[test]
 fn a_new_generation_knows_nothing_and_ignores_a_writer_of_the_old() {
     let folder = tempfile::tempdir().unwrap();
-    let (catalog, (_, object)) = (open(folder.path()), chunk(9, 7));
+    let catalog = open(folder.path());
+    let (_, object) = chunk(9, 7);
     let old = index(&catalog, 1, NO_SWEEP);
     assert!(old.add(Basis::Unknown, &mut [chunk(1, 7)], &[object]));
     let new = index(&catalog, 2, NO_SWEEP);
@@ -130,8 +134,8 @@ async fn a_journal_keeps_what_was_saved_until_it_ends_or_expires() {
 #[test]
 fn damage_gives_misses_and_never_a_wrong_record() {
     let folder = tempfile::tempdir().unwrap();
-    let (path, mut chunks) =
-        (folder.path().join("catalog").join(FILE), Vec::from_iter((0..=255).map(|it| chunk(it, it / 4))));
+    let path = folder.path().join("catalog").join(FILE);
+    let mut chunks = Vec::from_iter((0..=255).map(|it| chunk(it, it / 4)));
     index(&open(folder.path()), 1, NO_SWEEP).add(Basis::Unknown, &mut chunks, &[]);
     open(folder.path()).keep_footprint(1, &stripe(1), b"a secret footprint");
     assert_eq!(found(&index(&open(folder.path()), 1, NO_SWEEP), [0, 255]), [true; 2]);
@@ -139,7 +143,8 @@ fn damage_gives_misses_and_never_a_wrong_record() {
     assert!(!sound.windows(8).any(|bytes| bytes == b"a secret" || bytes == [200; 8]), "it is not encrypted");
     let mut misses = 0;
     for seed in 0..60 {
-        let (mut rng, mut bytes) = (StdRng::seed_from_u64(seed), sound.clone());
+        let mut rng = StdRng::seed_from_u64(seed);
+        let mut bytes = sound.clone();
         let at = rng.random_range(0..bytes.len());
         match seed % 4 {
             0 => bytes.truncate(at),
@@ -148,8 +153,8 @@ fn damage_gives_misses_and_never_a_wrong_record() {
             _ => (0..200).for_each(|_| bytes[rng.random_range(100..sound.len())] ^= 1 << rng.random_range(0..8)),
         }
         std::fs::write(&path, bytes).unwrap();
-        let (catalog, owner) =
-            (open(folder.path()), Owner { device: DeviceId([1; 32]), is_nightly: false, generation: [1; 32] });
+        let catalog = open(folder.path());
+        let owner = Owner { device: DeviceId([1; 32]), is_nightly: false, generation: [1; 32] };
         let index = Index::open(catalog.clone(), &owner, NO_SWEEP);
         for (chunk, _) in &chunks {
             let found = index.as_ref().and_then(|index| index.find(&chunk.id, &|_| true));

@@ -82,7 +82,8 @@ impl Files {
     pub(super) fn open(folder: &Path, bytes: u64) -> io::Result<Self> {
         durable::make_inner_folder(folder)?;
         mark_as_cache(folder)?;
-        let (index, data) = (durable::open(&folder.join("index"))?, durable::open(&folder.join("data"))?);
+        let index = durable::open(&folder.join("index"))?;
+        let data = durable::open(&folder.join("data"))?;
         let wanted = (bytes.min(space(&data)?.0) / BYTES_PER_BUCKET).clamp(1, BUCKETS_LIMIT);
         let mut buckets = (index.metadata()?.len() / BUCKET as u64).saturating_sub(1);
         if !(wanted.div_ceil(RESIZE)..=wanted * RESIZE).contains(&buckets) {
@@ -142,7 +143,8 @@ impl Files {
 
     /// The offset and the length that were last added with this label.
     pub(super) fn find(&self, label: u64, wait: Wait) -> io::Result<Option<(u64, usize)>> {
-        let ((at, mark), mut bucket) = (self.bucket_of(label), [0; BUCKET]);
+        let (at, mark) = self.bucket_of(label);
+        let mut bucket = [0; BUCKET];
         read(&self.index, &mut bucket, at, wait)?;
         let slot = bucket.as_chunks::<SLOT>().0.iter().find(|slot| slot.starts_with(&mark));
         Ok(slot.map(|slot| u128::from_le_bytes(*slot)).map(|slot| ((slot >> 64) as u64, (slot >> 32) as u32 as usize)))
@@ -185,7 +187,8 @@ impl Files {
 
     /// Makes this the first slot of its bucket.
     fn enter(&self, label: u64, len: u32, offset: u64) -> io::Result<()> {
-        let ((at, mark), mut bucket) = (self.bucket_of(label), [0; BUCKET]);
+        let (at, mark) = self.bucket_of(label);
+        let mut bucket = [0; BUCKET];
         self.index.read_exact_at(&mut bucket, at)?;
         let same = bucket.chunks(SLOT).position(|slot| slot.starts_with(&mark));
         bucket.copy_within(..same.map_or(BUCKET - SLOT, |slot| slot * SLOT), SLOT);
@@ -195,7 +198,8 @@ impl Files {
 
     /// Shortens `data` if the limit or the disk demands it. Returns its length, and the length that it may reach.
     pub(super) fn fit(&self) -> io::Result<(u64, u64)> {
-        let (filled, (size, free)) = (self.data.metadata()?.len(), space(&self.data)?);
+        let filled = self.data.metadata()?.len();
+        let (size, free) = space(&self.data)?;
         let room = self.limit.min(room_on_disk(filled, size, free));
         if filled > room {
             self.data.set_len(room)?;

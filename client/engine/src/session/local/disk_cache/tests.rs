@@ -116,7 +116,8 @@ async fn a_writer_that_hangs_holds_up_no_read() {
     fill(&cache, 0..1).await;
     let other = File::open(folder.path().join("index")).unwrap();
     other.lock().unwrap();
-    let (key, bytes) = (pages(1), plain(1));
+    let key = pages(1);
+    let bytes = plain(1);
     (0..QUEUE_BYTES as usize / bytes.len()).for_each(|_| cache.keep([(key.clone(), bytes.clone())], Route::Buffered));
     cache.keep([(pages(2), plain(2))], Route::Buffered);
     assert_eq!(held(&cache).await, [0]);
@@ -135,7 +136,8 @@ fn a_filling_disk_gets_its_space_back() {
 
 #[tokio::test(start_paused = true)]
 async fn a_slow_disk_costs_one_head_start_and_still_serves_without_the_cluster() {
-    let (stuck, began) = (AtomicBool::new(false), Instant::now());
+    let stuck = AtomicBool::new(false);
+    let began = Instant::now();
     for _ in 0..3 {
         assert_eq!(race(&stuck, pending(), ready(Ok::<_, ()>("far".into()))).await.unwrap(), "far");
     }

@@ -156,13 +156,15 @@ impl Fetcher {
     }
 
     async fn fetch_run(&self, source: &Source, run: Vec<Pointer>) -> Option<()> {
-        let (stripe, start) = (run.first()?.stripe, run.first()?.range().start);
+        let stripe = run.first()?.stripe;
+        let start = run.first()?.range().start;
         let end = run.iter().map(|at| at.range().end).max()?;
         // A read that has to find the header would also fetch a block that is of no use here.
         if start >= BLOCK_LEN as u64 && !self.has_just_failed(&stripe) {
             self.cluster.header(stripe).await.ok()?;
         }
-        let (bytes, mut objects) = (self.read_alone(stripe, start..end, Proof::Now, 0).await.ok()?, Vec::new());
+        let bytes = self.read_alone(stripe, start..end, Proof::Now, 0).await.ok()?;
+        let mut objects = Vec::new();
         for at in run {
             let stored = bytes.get((at.range().start - start) as usize..(at.range().end - start) as usize)?;
             objects.extend(self.open(at.hash, stored.clone()).await.ok().map(|plain| (at, stored, plain)));
@@ -179,7 +181,8 @@ fn runs(mut objects: Vec<Pointer>) -> Vec<Vec<Pointer>> {
     let mut runs: Vec<Vec<Pointer>> = Vec::new();
     for at in objects {
         let joins = |run: &&mut Vec<Pointer>| {
-            let (first, last) = (run[0], run[run.len() - 1]);
+            let first = run[0];
+            let last = run[run.len() - 1];
             first.stripe == at.stripe
                 && at.range().start <= last.range().end + BLOCK_LEN as u64
                 && at.range().end - first.range().start <= RUN

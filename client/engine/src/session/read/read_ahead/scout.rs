@@ -106,11 +106,13 @@ impl Scout {
 
     /// Claims the next chunks, as far as they are adjacent in one stripe. `None` without memory or the chunk list.
     async fn claim(&mut self, group: &mut Vec<Claim>, window: u64) -> Option<()> {
-        let (shared, first) = (self.file.shared(), self.next);
+        let shared = self.file.shared();
+        let first = self.next;
         let reach = GROUP_LIMIT.min(window / 2);
         while self.next < self.file.size() && self.next - first <= reach {
             let (start, chunk) = self.file.chunk_at(self.next).await.ok()?;
-            let (pointer, end) = (chunk.pointer.sealed().ok()?, start.saturating_add(chunk.size));
+            let pointer = chunk.pointer.sealed().ok()?;
+            let end = start.saturating_add(chunk.size);
             match group.last().map(|last| last.pointer) {
                 Some(last) if last.stripe != pointer.stripe || last.range().end != pointer.range().start => break,
                 _ => {}
@@ -134,7 +136,8 @@ impl Scout {
 
     fn fetch(&mut self, group: Vec<Claim>, lead: u64, route: Route) {
         let (Some(first), Some(last)) = (group.first(), group.last()) else { return };
-        let (stripe, range) = (first.pointer.stripe, first.pointer.range().start..last.pointer.range().end);
+        let stripe = first.pointer.stripe;
+        let range = first.pointer.range().start..last.pointer.range().end;
         let shared = self.file.shared().clone();
         self.fetches.spawn(async move {
             let wanted = group.iter().map(|claim| (claim.id, claim.pointer)).collect();

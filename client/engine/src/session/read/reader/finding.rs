@@ -81,7 +81,8 @@ impl Found {
 
     /// Reads a range of an older entry, each chunk from its new place if it has one.
     pub async fn read(&self, reader: &Reader, old: &Entry, offset: u64, len: usize) -> Result<Bytes, SessionError> {
-        let (mut pieces, mut parts) = (Pieces::new(old, offset..offset.saturating_add(len as u64)), Vec::new());
+        let mut pieces = Pieces::new(old, offset..offset.saturating_add(len as u64));
+        let mut parts = Vec::new();
         while let Some(piece) = pieces.next(reader, &reader.shared.keys).await? {
             parts.push(match piece {
                 Piece::Inline(bytes) => bytes,
@@ -110,7 +111,8 @@ pub(in crate::session) async fn find_chunks(
     entries: &[&Entry],
 ) -> Result<Found, SessionError> {
     let sought: HashSet<ChunkId> = entries.iter().flat_map(|entry| outermost(entry)).map(|item| item.id).collect();
-    let (reader, missing) = (&session.reader(state), sought.clone());
+    let reader = &session.reader(state);
+    let missing = sought.clone();
     let found = Found { sweep: state.sweep, sought, by_id: HashMap::new() };
     let mut search = Search { reader, found, missing, met: HashSet::new(), listed: Vec::new() };
     for record in UnpublishedUpload::all(session, state).await? {
@@ -186,7 +188,9 @@ impl Search<'_> {
 
     /// A file's references that have not been found, and whether all its lists could be read.
     async fn references(&self, entry: &Entry) -> Result<(Vec<ChunkRef>, bool), SessionError> {
-        let (mut references, mut items, mut is_whole) = (References::of(entry), Vec::new(), true);
+        let mut references = References::of(entry);
+        let mut items = Vec::new();
+        let mut is_whole = true;
         loop {
             let is_found = |item: &ChunkRef, depth| depth == 0 && self.found.by_id.contains_key(&item.id);
             let next = references.next_new(self.reader, &self.reader.shared.keys, is_found).await;

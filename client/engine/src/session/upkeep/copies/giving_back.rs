@@ -17,7 +17,8 @@ const FEW: usize = 1024;
 
 /// The maximal heads of the cluster and a copy, and those of them that only the copy has.
 pub(super) fn join(session: &Session, of_cluster: &[SignedHead], of_copy: &[SignedHead]) -> (HeadSet, Vec<SignedHead>) {
-    let (mut all, own) = (HeadSet::default(), (session.vault_id(), session.cluster_id()));
+    let mut all = HeadSet::default();
+    let own = (session.vault_id(), session.cluster_id());
     of_cluster.iter().for_each(|head| _ = all.offer(head.clone()));
     let is_new = |head: &&SignedHead| (head.vault(), head.cluster) == own && all.offer((*head).clone()) == Offered::New;
     let mut lost = Vec::from_iter(of_copy.iter().filter(is_new).cloned());
@@ -98,7 +99,8 @@ impl Update<'_> {
 
 /// Adds the parity to a stripe's data shards.
 fn coded((header, data): (SignedHeader, Bytes)) -> Option<(SignedHeader, Vec<Bytes>)> {
-    let (scheme, len) = (header.scheme, header.shard_len as usize);
+    let scheme = header.scheme;
+    let len = header.shard_len as usize;
     let mut parity = vec![0; scheme.m() * len];
     Codec::new(scheme).encode(&data, &mut parity).ok()?;
     let shards = |bytes: Bytes| (0..bytes.len() / len).map(move |index| bytes.slice(index * len..(index + 1) * len));

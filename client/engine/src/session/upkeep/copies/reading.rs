@@ -22,10 +22,12 @@ pub(in crate::session) async fn read_beside(session: &Session, sources: Sources)
 }
 
 pub(in crate::session) async fn read_from_chosen(session: &Session) -> Vec<CopyFolder> {
-    let (vault, mut copies) = (session.vault_id(), Vec::new());
+    let vault = session.vault_id();
+    let mut copies = Vec::new();
     for path in Copies::of(session.folder()).all.into_keys() {
         let open = move || {
-            let (copy, mut sources) = (CopyFolder::open(&path)?, Sources::new(vault));
+            let copy = CopyFolder::open(&path)?;
+            let mut sources = Sources::new(vault);
             sources.add_copy(copy.clone()).map(|_| (copy, sources))
         };
         match tokio::time::timeout(LOOK_DEADLINE, session.inner.executor.apart(1).run(open)).await {

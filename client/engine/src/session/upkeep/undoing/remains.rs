@@ -26,7 +26,8 @@ impl<'a> Remains<'a> {
     }
 
     pub(super) async fn has_file(&mut self, reader: &Reader, file: &Entry) -> bool {
-        let (mut references, mut stripes) = (References::of(file), BTreeSet::new());
+        let mut references = References::of(file);
+        let mut stripes = BTreeSet::new();
         loop {
             match references.next_new(reader, &self.session.inner.keys, |_, _| false).await {
                 Ok(Some((chunk, _))) => stripes.extend(chunk.pointer.sealed().map(|at| at.stripe)),

@@ -58,9 +58,12 @@ pub(super) struct Bulk {
 
 impl Bulk {
     pub(super) fn beside(session: &Session, upload: &Upload) -> Arc<Self> {
-        let (destination, scheme) = (Destination::of(session), upload.scheme());
+        let destination = Destination::of(session);
+        let scheme = upload.scheme();
         let sealers = Arc::new(Sealers::new(destination.keys.clone(), session.inner.fetcher.clone()));
-        let (packer, signer, queue) = (Packer::new(scheme), upload.signer(), Queue::default());
+        let packer = Packer::new(scheme);
+        let signer = upload.signer();
+        let queue = Queue::default();
         Arc::new(Self {
             preparer: Preparer { executor: destination.executor.clone(), sealers },
             destination,
@@ -134,12 +137,16 @@ impl Bulk {
         if state.under_way >= most || (state.leaving > 0 && !(is_full && state.is_quick)) {
             return None;
         }
-        let (sequence, len) = (state.packer.sequence(), state.packer.open_len());
-        let (open, signer, bulk) = (state.packer.close()?, state.signer.clone(), self.clone());
+        let sequence = state.packer.sequence();
+        let len = state.packer.open_len();
+        let open = state.packer.close()?;
+        let signer = state.signer.clone();
+        let bulk = self.clone();
         (state.under_way, state.leaving) = (state.under_way + 1, state.leaving + 1);
         let is_followed = is_full || state.queue.first(Instant::now(), state.is_quick).is_some();
         tokio::spawn(async move {
-            let (began, departed) = (Instant::now(), OnceLock::new());
+            let began = Instant::now();
+            let departed = OnceLock::new();
             let left = |departure| {
                 if departed.set(departure).is_ok() {
                     let is_quick = len as f64 >= QUICK * began.elapsed().as_secs_f64();
@@ -163,7 +170,8 @@ impl Bulk {
     }
 
     async fn place(&self, open: OpenStripe, signer: pack::Writer, flow: Flow<'_>) -> Result<StripeId, SessionError> {
-        let (now, sweep) = (self.destination.clock.now_ms(), signer.born);
+        let now = self.destination.clock.now_ms();
+        let sweep = signer.born;
         let coded = self.destination.executor.run(move || open.seal(&signer, now)).await?;
         let coded = coded.map_err(|error| SessionError::Internal(error.to_string()))?;
         self.destination.put(&coded.header, &coded.shards, sweep, flow).await?;
@@ -206,7 +214,8 @@ impl Shipment {
     }
 
     fn try_pack(&self, state: &mut State, chunk: &Sealed) -> Option<ChunkRef> {
-        let (bulk, sealers) = (&self.bulk, &self.bulk.preparer.sealers);
+        let bulk = &self.bulk;
+        let sealers = &self.bulk.preparer.sealers;
         let new = match chunk {
             Sealed::Known { chunk, .. } => return Some(chunk.clone()),
             Sealed::New(new) => new,
@@ -227,7 +236,8 @@ impl Shipment {
 
     /// The file's next chunks that are on the nodes' disks.
     pub(super) fn placed(&mut self) -> Vec<ChunkRef> {
-        let (state, mut placed) = (self.bulk.state.lock(), Vec::new());
+        let state = self.bulk.state.lock();
+        let mut placed = Vec::new();
         while let Some(chunk) = self.packed.front()
             && let Ok(pointer) = chunk.pointer.resolve(|sequence| state.packer.resolve(sequence))
         {

@@ -44,7 +44,8 @@ impl Change {
     /// The first entries whose keys begin with `prefix`, at `most` so many.
     pub fn below<'a>(&'a self, prefix: &'a Bytes, most: usize) -> Outcome<'a, Vec<(Bytes, Entry)>> {
         Box::pin(async move {
-            let (writer, mut found) = (&self.turn.shift.writer, Vec::new());
+            let writer = &self.turn.shift.writer;
+            let mut found = Vec::new();
             let mut scan = tree::Scan::new(&writer.session.inner.keys, &writer.joined.files, prefix.clone());
             while found.len() < most
                 && let Some((key, entry)) = scan.next(&writer.upload).await?

@@ -103,7 +103,8 @@ impl Desk {
     /// Waits for the writer. For a caller that `reads` files, it first takes in what other devices have committed.
     pub(super) async fn turn(self: &Arc<Self>, reads: bool) -> Result<Turn, ObjectError> {
         self.session.may_change()?;
-        let (asked, desk) = (Instant::now(), self.clone());
+        let asked = Instant::now();
+        let desk = self.clone();
         let place = timeout(TURN_WAIT, self.shift.clone().lock_owned()).await;
         let mut place = place.map_err(|_| ObjectError::Busy)?;
         place.take_if(|shift| shift.lease.bulk.fate.get().is_some());
@@ -130,7 +131,8 @@ impl Desk {
         let shift = match place {
             Some(shift) => shift,
             None => {
-                let (writer, now) = (self.session.writer_within(SETTLE_WAIT).await?, Instant::now());
+                let writer = self.session.writer_within(SETTLE_WAIT).await?;
+                let now = Instant::now();
                 let bulk = Bulk::beside(&self.session, &writer.upload);
                 let lease = Lease { preparer: writer.preparer(), sweep: writer.joined.sweep, bulk };
                 tokio::spawn(retire(Arc::downgrade(self), Arc::downgrade(&lease.bulk)));

@@ -95,9 +95,12 @@ impl Incoming {
             None => self.lease.insert(self.desk.lease().await?),
         };
         let preparer = if self.room.is_some() { &lease.bulk.preparer } else { &lease.preparer };
-        let (sealers, mut uncut) = (preparer.sealers.clone(), std::mem::take(&mut self.uncut));
+        let sealers = preparer.sealers.clone();
+        let mut uncut = std::mem::take(&mut self.uncut);
         let sealed = preparer.executor.run_on(uncut.len(), move || {
-            let (chunker, mut chunks, mut from) = (Chunker::new(sealers.keys.chunking_seed()), Vec::new(), 0);
+            let chunker = Chunker::new(sealers.keys.chunking_seed());
+            let mut chunks = Vec::new();
+            let mut from = 0;
             while let Some(len) = first.take().or_else(|| chunker.cut(&uncut[from..], is_last)) {
                 let plain = Bytes::copy_from_slice(&uncut[from..from + len]);
                 chunks.push(Named { id: seal::chunk_id(&sealers.keys, &plain), plain });

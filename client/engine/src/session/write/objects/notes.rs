@@ -47,7 +47,8 @@ impl Objects {
 }
 
 fn decode(value: &[u8]) -> Result<Notes, DecodeError> {
-    let (mut decoder, mut notes) = (Decoder::new(value), Notes::new());
+    let mut decoder = Decoder::new(value);
+    let mut notes = Notes::new();
     while decoder.left() > 0 {
         let mut text = || decoder.bytes("note", ENTRY_LIMIT).map(|text| String::from_utf8_lossy(text).into_owned());
         notes.insert(text()?, text()?);

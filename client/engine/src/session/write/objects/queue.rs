@@ -76,8 +76,10 @@ mod tests {
 
     #[test]
     fn the_oldest_goes_first_unless_it_dawdles_or_another_is_overdue() {
-        let (mut queue, now) = (Queue::default(), Instant::now());
-        let (old, young) = (queue.ticket(), queue.ticket());
+        let mut queue = Queue::default();
+        let now = Instant::now();
+        let old = queue.ticket();
+        let young = queue.ticket();
         queue.wait(young, now);
         queue.wait(old, now);
         queue.step_away(old, now);
