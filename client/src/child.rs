@@ -10,7 +10,7 @@ use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, BufReader};
 use zeroize::Zeroizing;
 
-use crate::machine::FOR_PAGE;
+use crate::system::FOR_PAGE;
 
 /// The value of [`FOR_PAGE`] with which a parent asks for messages.
 pub(crate) const WITH_MESSAGES: &str = "2";

@@ -43,8 +43,8 @@ use self::options::Options;
 pub use self::process::Hosted;
 use self::terminal::interruption::{die_when_overdue, signalled, unless_interrupted};
 use self::terminal::screen::Screen;
-use crate::machine::awake::StayAwake;
 use crate::os;
+use crate::system::awake::StayAwake;
 
 /// Backups on machines that nobody fully trusts: encrypted, spread over a cluster of nodes, self-repairing
 #[derive(Debug, Parser)]

@@ -17,7 +17,7 @@ use potluck_engine::tasks::TaskError;
 use potluck_engine::{ExitCode, human};
 use potluck_proto::text::phrase::PhraseError;
 
-use crate::machine::{MachineError, Obstacle};
+use crate::system::{MachineError, Obstacle};
 
 const NO_INVITER: &str = "The club does not answer. Most likely the machine that has invited you is off, or its router \
                           lets nobody in. Your invitation is still good: ask your friend, and try again.";
@@ -200,8 +200,8 @@ fn of_obstacle(obstacle: &Obstacle) -> &'static str {
     }
 }
 
-fn of_node(failure: potluck_node::control::Failure) -> Option<&'static str> {
-    use potluck_node::control::Failure;
+fn of_node(failure: potluck_node::admin::Failure) -> Option<&'static str> {
+    use potluck_node::admin::Failure;
     Some(match failure {
         Failure::Silent => STOPPED,
         Failure::TooFewMachines => "Too few machines are on for that. Try again when more than half of them are.",

@@ -18,9 +18,9 @@ mod child;
 pub mod cli;
 mod dashboard;
 mod explain;
-mod machine;
 #[cfg(unix)]
 pub mod mount;
 mod operations;
 mod os;
 mod page;
+mod system;

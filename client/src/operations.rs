@@ -8,5 +8,5 @@ pub(crate) mod govern;
 pub(crate) mod invite;
 pub(crate) mod leave;
 pub(crate) mod selection;
+pub(crate) mod setup;
 pub(crate) mod space;
-pub(crate) mod ways;

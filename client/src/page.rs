@@ -35,7 +35,7 @@ use self::lan::Lan;
 pub(crate) use self::visit::Key;
 use self::visit::Visit;
 use crate::explain;
-use crate::machine::agent_folder::{AgentFolder, is_same};
+use crate::system::agent_folder::{AgentFolder, is_same};
 
 /// A page that nobody has looked at for so long is locked, and its vault is closed.
 const IDLE: Duration = Duration::from_secs(30 * 60);

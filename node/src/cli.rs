@@ -41,12 +41,12 @@ use potluck_proto::text::Text;
 use potluck_proto::{clocks, wire};
 pub use reports::reports;
 
+pub use crate::admin::About;
+use crate::admin::error::said_once;
+use crate::admin::operator::Operator;
+use crate::admin::which::Which;
+use crate::admin::{Decision, keep, setup};
 use crate::config::{Config, ConfigArgs, path, variable, zone};
-pub use crate::control::About;
-use crate::control::error::said_once;
-use crate::control::operator::Operator;
-use crate::control::which::Which;
-use crate::control::{Decision, keep, setup};
 use crate::core::Ended;
 use crate::identity::IdentityError;
 use crate::membership::join::JoinError;
@@ -223,7 +223,7 @@ async fn carry_out(command: NodeCommand) -> anyhow::Result<u8> {
         NodeCommand::Set(args) => set(&args),
         NodeCommand::Disks(args) => disks::run(args),
         NodeCommand::LockKey(own) => key::lock(&own.data).await,
-        NodeCommand::ShowKey(own) => key::show(&crate::control::key::on_disk(&own.data)?).map(|()| DONE),
+        NodeCommand::ShowKey(own) => key::show(&crate::admin::key::on_disk(&own.data)?).map(|()| DONE),
         NodeCommand::Join(args) => join_cluster(args).await,
         NodeCommand::Run(args) => {
             let ran = async { run_node(args.load()?).await };
@@ -343,7 +343,7 @@ fn is_typed(flag: &str) -> bool {
 }
 
 fn host_name() -> Option<NodeName> {
-    NodeName::of_host(potluck_proto::os::host_name().to_str()?)
+    NodeName::of_host(potluck_sys::os::host_name().to_str()?)
 }
 
 async fn run_node(mut config: Config) -> anyhow::Result<u8> {
@@ -495,7 +495,7 @@ async fn status(args: StatusArgs) -> anyhow::Result<u8> {
     if status.left {
         row("leaving", "done: it has left, others know, and it may be switched off".into());
     } else if status.leaving {
-        row("leaving", format!("{} shards still here; {}", status.shards, crate::control::leave::CANCEL));
+        row("leaving", format!("{} shards still here; {}", status.shards, crate::admin::leave::CANCEL));
     }
     row("http", if status.http.is_empty() { "off".into() } else { format!("http://{}/metrics", status.http) });
     print(&rows)?;
@@ -532,7 +532,7 @@ async fn declare_lost(args: &StateArgs) -> anyhow::Result<(NodeId, String)> {
 mod tests {
     use std::io;
 
-    use potluck_proto::transport::BindError;
+    use potluck_net::BindError;
 
     use super::*;
     use crate::node::StartError;

@@ -20,11 +20,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use potluck_net::{Endpoint, Rate, Witness};
 use potluck_proto::clocks::Stamp;
-use potluck_proto::durable;
 use potluck_proto::id::{NodeId, StripeId, VaultId};
-use potluck_proto::transport::{Endpoint, Executor, Rate, Witness};
 use potluck_proto::wire::RebuildingReply;
+use potluck_sys::durable;
+use potluck_sys::executor::Executor;
 use prost::Message;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};

@@ -8,10 +8,10 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use potluck_proto::cert::MemberCert;
-use potluck_proto::durable;
 use potluck_proto::id::{ClusterId, NodeId};
 use potluck_proto::key::SecretKey;
 use potluck_proto::node_folder::{CLUSTER_KEY, NAMES};
+use potluck_sys::durable;
 
 use crate::store::segments::disk::{STORE_FOLDER, shelves};
 
@@ -302,8 +302,9 @@ pub(crate) fn arrivals(folder: &Path) -> io::Result<potluck_proto::member::Arriv
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use rand::SeedableRng;
+
+    use super::*;
 
     fn rng() -> rand::rngs::StdRng {
         rand::rngs::StdRng::seed_from_u64(1)

@@ -6,9 +6,9 @@
 #[macro_use(eprint, eprintln)]
 extern crate potluck_process;
 
+pub mod admin;
 pub mod cli;
 pub mod config;
-pub mod control;
 pub mod core;
 mod counting;
 pub mod identity;
@@ -23,7 +23,7 @@ mod os;
 pub mod parts;
 pub mod policy;
 pub mod repair;
-pub mod service;
+pub mod rpc;
 pub mod simulate;
 pub mod store;
 pub mod upkeep;

@@ -4,8 +4,9 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 
+use potluck_net::{BindError, Endpoint, Gate, Limits};
 use potluck_proto::key::SecretKey;
-use potluck_proto::transport::{BindError, Endpoint, Executor, Gate, Limits};
+use potluck_sys::executor::Executor;
 use rand::TryRng;
 
 use crate::WallClock;

@@ -23,7 +23,8 @@ use std::time::Duration;
 use potluck_proto::encoding::{Decoder, Encoder};
 use potluck_proto::id::VaultId;
 use potluck_proto::short::Reason;
-use potluck_proto::{durable, wire};
+use potluck_proto::wire;
+use potluck_sys::durable;
 use tokio::sync::watch;
 use tokio::time::Instant;
 

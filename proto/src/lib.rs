@@ -1,18 +1,16 @@
 //! What Potluck's nodes and clients share.
 //!
-//! Everything here is pure, a function of its arguments without clock, disk or socket, except [`transport`], the QUIC
-//! endpoint, [`durable`], which writes small files, and [`os`]. Nothing here depends on the node or on the client.
+//! Everything here is pure: a function of its arguments, without a clock, a disk or a socket. The crates `potluck-sys`
+//! and `potluck-net` have the system calls and the transport.
 
 pub mod assignment;
 pub mod blocks;
-pub mod buffers;
 pub mod cert;
 pub mod charter;
 pub mod clocks;
 pub mod club;
 pub mod codec;
 pub mod decree;
-pub mod durable;
 pub mod encoding;
 pub mod ending;
 pub mod head;
@@ -25,7 +23,7 @@ pub mod member;
 pub mod name;
 pub mod node_folder;
 pub mod notice;
-pub mod os;
+pub mod peer;
 pub mod planner;
 pub mod proof;
 pub mod quorum;
@@ -40,7 +38,6 @@ pub mod stripe;
 pub mod sweep;
 pub mod sync;
 pub mod text;
-pub mod transport;
 pub mod verdict;
 pub mod vote;
 pub mod whereabouts;

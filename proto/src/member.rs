@@ -22,7 +22,7 @@ use bytes::Bytes;
 pub use self::arrivals::{Aged, Arrivals, FEWEST_VETTED, VETTING};
 pub(crate) use self::decrees::SchemeChoice;
 pub use self::losses::{Fate, LossReport, NodeOfComputer};
-pub use self::pages::{MEMBER_LIMIT, TableSync};
+pub use self::pages::{EndlessTable, MEMBER_LIMIT, TableSync};
 use crate::cert::{DeviceCert, MemberCert, Revocation, VaultCert};
 use crate::charter::Charter;
 use crate::decree::{Decree, Subject};

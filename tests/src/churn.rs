@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use potluck_engine::session::Session;
+use potluck_net::Limits;
 use potluck_node::config::Settings;
 use potluck_node::store::ShardKey;
 use potluck_proto::human::Span;
@@ -21,7 +22,6 @@ use potluck_proto::id::StripeId;
 use potluck_proto::member::Standing;
 use potluck_proto::ring::Ring;
 use potluck_proto::stripe::Scheme;
-use potluck_proto::transport::Limits;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tokio::time::{Instant, sleep_until, timeout};

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use potluck_engine::session::{Environment, Home, VaultFolder};
+use potluck_net::Limits;
 use potluck_node::config::{Config, HttpAddress, Settings};
 use potluck_node::core::{RUNNING, running_ms};
 use potluck_node::membership::gate::OperatorGate;
@@ -25,8 +26,9 @@ use potluck_proto::human::{Address, ByteSize, Span};
 use potluck_proto::id::{NodeId, VaultId};
 use potluck_proto::invite::{Invitation, InviteToken};
 use potluck_proto::node_folder::CLUSTER_KEY;
-use potluck_proto::transport::{Executor, Limits, Peer};
+use potluck_proto::peer::Peer;
 use potluck_proto::wire::{self, admin, reply, request};
+use potluck_sys::executor::Executor;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use tokio::time::{Instant, sleep};
@@ -610,15 +612,8 @@ impl SimCluster {
                 IpAddr::V4(ip) => ip.octets(),
                 IpAddr::V6(_) => [0; 4],
             }));
-            potluck_proto::transport::Endpoint::with_socket(
-                socket,
-                runtime,
-                Some(seed_of(seed, number)),
-                key,
-                gate,
-                limits,
-            )
-            .inspect(|endpoint| endpoint.knock_with(network.side_door(ip)))
+            potluck_net::Endpoint::with_socket(socket, runtime, Some(seed_of(seed, number)), key, gate, limits)
+                .inspect(|endpoint| endpoint.knock_with(network.side_door(ip)))
         })
     }
 

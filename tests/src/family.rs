@@ -29,6 +29,7 @@ use potluck_engine::vault::keyfile::Protection;
 use potluck_engine::vault::pack;
 use potluck_engine::vault::snapshot::Snapshot;
 use potluck_engine::vault::tree::Root;
+use potluck_net::Endpoint;
 use potluck_node::config::{HttpAddress, Settings};
 use potluck_node::store::segments::disk::{Disk, DiskFile, FolderDisk};
 use potluck_node::store::segments::format::SegmentHeader;
@@ -38,7 +39,7 @@ use potluck_proto::cert::{DeviceCert, Rights};
 use potluck_proto::human::{ByteSize, Span};
 use potluck_proto::stripe::Scheme;
 use potluck_proto::sync::Mutex;
-use potluck_proto::transport::{Endpoint, Executor};
+use potluck_sys::executor::Executor;
 use tokio::time::Instant;
 
 use self::archive::Archive;

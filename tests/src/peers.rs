@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use potluck_net::{Answer, Caller, Gate, Role, Service};
 use potluck_proto::cert::MemberCert;
 use potluck_proto::key::{PublicKey, SecretKey};
-use potluck_proto::transport::{Answer, Caller, Gate, Role, Service};
 use potluck_proto::wire::{self, reply, request};
 use tokio::time::sleep;
 

@@ -10,6 +10,7 @@ use anyhow::{Context, ensure};
 use bytes::Bytes;
 use potluck_engine::cluster::gate::ClientGate;
 use potluck_engine::cluster::{Cluster, Parts, join};
+use potluck_net::Limits;
 use potluck_node::config::Settings;
 use potluck_node::metrics::Metrics;
 use potluck_node::store::{ShardKey, ShardState};
@@ -19,7 +20,7 @@ use potluck_proto::human::Span;
 use potluck_proto::id::{Digest, NodeId, StripeId};
 use potluck_proto::key::SecretKey;
 use potluck_proto::stripe::{Scheme, SignedHeader, StripeHeader, shard_len};
-use potluck_proto::transport::{Executor, Limits};
+use potluck_sys::executor::Executor;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 

@@ -7,8 +7,8 @@ use std::process::Command;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
+use potluck_net::dht::{BOOTSTRAP_VARIABLE, Dht};
 use potluck_proto::sync::Mutex;
-use potluck_proto::transport::dht::{BOOTSTRAP_VARIABLE, Dht};
 use potluck_tests::life::script::Script;
 use potluck_tests::life::sequences::SequenceEvent::{self, Copy, Erase, Folders, Handover, Loss, Night, Rot, Theft};
 use potluck_tests::life::{self, Chronicle, LifeSeed, Report, Tally};

@@ -36,7 +36,7 @@ const NODE_ACTORS: [&str; 14] = [
 
 /// The folders whose modules import each other in a circle, if each counts with all that is below it. This list only
 /// shrinks.
-const TANGLED: [&str; 3] = ["client/engine/src/session", "client/engine/src/vault", "proto/src/transport"];
+const TANGLED: [&str; 3] = ["client/engine/src/session", "client/engine/src/vault", "proto/net"];
 
 /// The methods of a session or a writer that only a task may call, since it has their guards.
 const GUARDED_CALLS: [&str; 14] = [
@@ -180,7 +180,7 @@ const RULES: [Rule; 24] = [
     Rule {
         name: "proto is pure but for its transport and files",
         within: &["proto/src/"],
-        except: &["proto/src/transport", "proto/src/durable.rs", "proto/src/os"],
+        except: &["proto/net", "proto/sys/src/durable.rs", "proto/sys/src/os"],
         is_broken: |text| {
             let impure =
                 ["tokio::", "std::fs", "SystemTime::now", "Instant::now", "UdpSocket", "TcpStream", "thread::spawn"];
@@ -201,7 +201,7 @@ const RULES: [Rule; 24] = [
         except: &[
             "client/src/cli",
             "client/src/explain.rs",
-            "client/src/machine",
+            "client/src/system",
             "client/src/operations",
             "client/tests/",
             "client/examples/",
@@ -211,7 +211,7 @@ const RULES: [Rule; 24] = [
     Rule {
         name: "only the transport knows quinn",
         within: &["proto/", "node/", "client/"],
-        except: &["proto/src/transport", "proto/Cargo.toml"],
+        except: &["proto/net", "proto/Cargo.toml"],
         is_broken: |text| text.names_any(&["quinn", "quinn_proto"]) || text.depends_on(&["quinn"]),
     },
     Rule {
@@ -255,7 +255,7 @@ const RULES: [Rule; 24] = [
     },
     Rule {
         name: "the machine's setup and the mount neither ask nor print",
-        within: &["client/src/machine", "client/src/mount"],
+        within: &["client/src/system", "client/src/mount"],
         except: &[],
         is_broken: |text| {
             let terminal = ["clap", "anyhow", "io::stdin", "print!", "println!", "eprint!", "eprintln!"];
@@ -273,7 +273,7 @@ const RULES: [Rule; 24] = [
     },
     Rule {
         name: "the machine's setup names no operation and no page",
-        within: &["client/src/machine"],
+        within: &["client/src/system"],
         except: &[],
         is_broken: |text| text.imports(&["operations", "page"]),
     },
@@ -283,7 +283,7 @@ const RULES: [Rule; 24] = [
             "client/gateway/",
             "client/src/agent",
             "client/src/cli",
-            "client/src/machine",
+            "client/src/system",
             "client/src/operations",
             "client/src/page",
         ],
@@ -303,11 +303,11 @@ const RULES: [Rule; 24] = [
         ],
         except: &[
             "proto/process/src/os",
-            "proto/src/os",
+            "proto/sys/src/os",
             "node/src/os",
             "client/engine/src/os",
             "client/src/os",
-            "client/src/machine/os",
+            "client/src/system/os",
             "client/src/mount",
         ],
         is_broken: |text| {
@@ -445,9 +445,9 @@ fn each_rule_can_fail() {
         ("node/src/policy/ledger.rs", "//! Ledger.\nasync fn ask() {}\n"),
         ("node/src/simulate/world.rs", "//! World.\nuse crate::repair::survey;\n"),
         ("client/engine/src/archive/walk.rs", "//! Walk.\nfn warn() { eprintln!(); }\n"),
-        ("client/src/machine/join.rs", "//! Join.\nuse crate::cli::terminal::prompt;\n"),
+        ("client/src/system/join.rs", "//! Join.\nuse crate::cli::terminal::prompt;\n"),
         ("client/src/operations/space.rs", "//! Space.\nuse crate::page::Key;\n"),
-        ("client/src/machine/join.rs", "//! Join.\nuse crate::operations::space;\n"),
+        ("client/src/system/join.rs", "//! Join.\nuse crate::operations::space;\n"),
         ("client/src/cli/vault.rs", "//! Vault.\nfn f() { writer.forget(all) }\n"),
         ("client/engine/src/archive/walk.rs", "//! Walk.\nuse std::os::unix::fs::MetadataExt;\n"),
         ("client/src/page/web/home.js", "if (text.endsWith(\"not affected.\")) show();\n"),
@@ -469,7 +469,7 @@ fn each_rule_can_fail() {
 fn what_is_allowed_passes() {
     for (path, text) in [
         ("client/src/cli/node.rs", "//! Node.\nuse potluck_node::config;\n"),
-        ("proto/src/transport/pool.rs", "//! Pool.\nuse quinn::Connection;\nuse tokio::time;\n"),
+        ("proto/net/pool.rs", "//! Pool.\nuse quinn::Connection;\nuse tokio::time;\n"),
         ("node/src/store.rs", "//! Store. It never sees potluck::vault, nor quinn.\nuse potluck_proto::id;\n"),
         ("node/src/store.rs", "//! Store.\n#[cfg(test)]\nmod tests {\n    use super::*;\n}\n"),
         ("node/src/store/tests.rs", "//! Tests.\nuse super::*;\n"),

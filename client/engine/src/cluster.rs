@@ -33,25 +33,26 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use futures_util::stream::{FuturesUnordered, StreamExt};
-use potluck_proto::id::{ClusterId, NodeId};
-use potluck_proto::transport::{CallError, Endpoint, Executor};
-use potluck_proto::wire;
-use rand::rngs::StdRng;
-use tokio::time::Instant;
-
-pub(crate) use self::heads::charters::{Round, Vote};
-pub(crate) use self::helpers::{Departure, Flow};
 use cache::Cache;
 use calls::Calls;
 use enrolling::Unnamed;
 pub use error::ReadError;
 pub use fetch::{Proof, StripeBytes};
+use futures_util::stream::{FuturesUnordered, StreamExt};
 pub use heads::{HeadsRead, Stale, WriteHeadError, Written};
 pub use members::{Disconnected, Members, View};
+use potluck_net::{CallError, Endpoint};
+use potluck_proto::id::{ClusterId, NodeId};
+use potluck_proto::wire;
+use potluck_sys::executor::Executor;
 pub use proving::Proved;
+use rand::rngs::StdRng;
 pub use status::NodeStatus;
 pub use stripes::{Placed, PutError};
+use tokio::time::Instant;
+
+pub(crate) use self::heads::charters::{Round, Vote};
+pub(crate) use self::helpers::{Departure, Flow};
 
 /// Milliseconds since 1970.
 pub type WallClock = Arc<dyn Fn() -> u64 + Send + Sync>;

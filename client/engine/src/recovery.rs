@@ -28,7 +28,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use futures_util::future::BoxFuture;
-use potluck_proto::durable;
+use potluck_sys::durable;
 use serde::{Deserialize, Serialize};
 
 pub use self::absent_disks::AbsentFolder;

@@ -28,12 +28,13 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use potluck_net::Endpoint;
 use potluck_proto::cert::{DeviceCert, Rights};
 use potluck_proto::id::{ClusterId, DeviceId, NodeId, VaultId};
 use potluck_proto::invite::{Invitation, ShortToken};
 use potluck_proto::stripe::Scheme;
-use potluck_proto::transport::{Endpoint, Executor};
 use potluck_proto::{scheme, wire};
+use potluck_sys::executor::Executor;
 use rand::rngs::StdRng;
 
 pub(crate) use self::clock::OwnClock;

@@ -7,7 +7,8 @@ use bytes::Bytes;
 use potluck_engine::human::hex;
 use potluck_engine::session::VaultFolder;
 use potluck_engine::vault::path;
-use potluck_proto::{durable, text};
+use potluck_proto::text;
+use potluck_sys::durable;
 use rand::TryRng;
 use serde::{Deserialize, Serialize};
 

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use potluck_engine::human;
 use potluck_engine::session::VaultFolder;
-use potluck_proto::durable;
+use potluck_sys::durable;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 

@@ -13,15 +13,15 @@ use potluck_engine::nightly::{
 };
 use potluck_engine::recovery::Recovery;
 use potluck_engine::session::{Home, VaultFolder};
-use potluck_proto::durable;
+use potluck_sys::durable;
 use tokio::task::JoinHandle;
 
 use super::hung_shares::HungShares;
 use super::worker::{Worker, WorkerExit};
-use crate::machine::agent_folder::AgentFolder;
-use crate::machine::agent_report::{Activity, Report};
-use crate::machine::{copies, line, now_ms, power};
 use crate::page::Page;
+use crate::system::agent_folder::AgentFolder;
+use crate::system::agent_report::{Activity, Report};
+use crate::system::{copies, line, now_ms, power};
 
 /// The time between two ticks, while idle and while a worker runs or the page is open.
 const TICK: Duration = Duration::from_secs(2);

@@ -7,17 +7,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use potluck_engine::session::VaultFolder;
-use potluck_proto::os::running_time;
 use potluck_proto::sync::Mutex;
+use potluck_sys::os::running_time;
 use serde_json::Value;
 use tokio::process::ChildStderr;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use crate::child::{ChildEvent, each_event};
-use crate::machine::agent::{options, usable};
-use crate::machine::now_ms;
 use crate::os::Group;
+use crate::system::agent::{options, usable};
+use crate::system::now_ms;
 
 /// Most warnings and errors that are kept of one run, and most bytes of a line.
 const SAID_LIMIT: usize = 8;

@@ -6,7 +6,7 @@ use potluck_engine::tasks::TaskError;
 use potluck_engine::tasks::prune::STATE;
 use potluck_engine::tasks::selection::FEWEST_DIGITS;
 
-use crate::machine::{MachineError, Obstacle};
+use crate::system::{MachineError, Obstacle};
 
 /// The end of the error's message, with its first punctuation. It may be empty.
 pub(super) fn after(error: &anyhow::Error) -> String {
@@ -104,7 +104,7 @@ fn after_machine(error: &MachineError) -> String {
         MachineError::Stopped => ": 'potluck join' starts it",
         MachineError::DoesNotStart(_) => ". Mend that, and run this command again",
         MachineError::ServiceDoesNotStart => {
-            return format!(": {} says why. Mend that, and run this command again", crate::machine::os::service_log());
+            return format!(": {} says why. Mend that, and run this command again", crate::system::os::service_log());
         }
         MachineError::StartedOtherwise(_) => ": stop it, and run this again",
         MachineError::Leaving(_) => {

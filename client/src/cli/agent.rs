@@ -21,11 +21,11 @@ use super::open::{start, start_with_node};
 use super::options::Options;
 use super::{signalled, status};
 use crate::agent::resident;
-use crate::machine::agent::OwnAgent;
-use crate::machine::agent_folder::AgentFolder;
-use crate::machine::agent_report::Report;
-use crate::machine::job::program;
 use crate::page::thumbnail;
+use crate::system::agent::OwnAgent;
+use crate::system::agent_folder::AgentFolder;
+use crate::system::agent_report::Report;
+use crate::system::job::program;
 
 /// A longer pause is a slip.
 const LONGEST_PAUSE: Duration = Duration::from_secs(90 * 86_400);

@@ -15,7 +15,7 @@ use potluck_gateway::SetupError;
 
 use super::advice;
 use crate::explain;
-use crate::machine::MachineError;
+use crate::system::MachineError;
 
 /// The arguments are invalid.
 #[derive(Debug, thiserror::Error)]

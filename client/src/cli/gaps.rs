@@ -19,8 +19,8 @@ use super::context::Context;
 use super::failure::{Missing, Usage};
 use super::options::Options;
 use super::terminal::screen::Screen;
-use crate::machine::agent_folder::AgentFolder;
 use crate::operations::selection::{keep_targets, on_disk};
+use crate::system::agent_folder::AgentFolder;
 
 const UNSAVED: &str = "nothing has changed, as the choice cannot be saved";
 
@@ -52,7 +52,7 @@ pub(super) struct Gaps {
 /// A typed path as a gap names it. A link stays a link.
 fn stored(typed: &Path) -> String {
     let [written, _] = absolute(&expanded(typed.into()));
-    let real = written.parent().and_then(|above| potluck_proto::os::canonical(above).ok()).zip(written.file_name());
+    let real = written.parent().and_then(|above| potluck_sys::os::canonical(above).ok()).zip(written.file_name());
     as_stored(&real.map_or_else(|| written.clone(), |(above, name)| above.join(name))).to_string_lossy().into()
 }
 

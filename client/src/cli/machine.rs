@@ -10,8 +10,8 @@ use self::notices::Worded;
 pub(super) use self::notices::node_command;
 use crate::cli::context::Context;
 use crate::cli::terminal::exposure::tell_of_search;
-use crate::machine::host::{Host, Listener, Notice};
-use crate::machine::node::OwnNode;
+use crate::system::host::{Host, Listener, Notice};
+use crate::system::node::OwnNode;
 
 /// This machine, with the context's screen as its listener.
 pub(super) fn host<'a>(context: &'a Context<'_>) -> Host<'a> {

@@ -11,9 +11,9 @@ use super::context::Context;
 use super::failure::Usage;
 use super::options::Options;
 use super::os;
-use crate::machine::agent::OwnAgent;
-use crate::machine::agent_folder::{AgentFolder, Running};
-use crate::machine::job::program;
+use crate::system::agent::OwnAgent;
+use crate::system::agent_folder::{AgentFolder, Running};
+use crate::system::job::program;
 
 #[derive(Debug, Args)]
 pub(super) struct Open {

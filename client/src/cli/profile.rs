@@ -26,9 +26,9 @@ use super::context::Context;
 use super::failure;
 use super::options::Options;
 use super::terminal::screen::Screen;
-use crate::machine::job::{Job, program};
-use crate::machine::now_ms;
-use crate::machine::power::on_battery;
+use crate::system::job::{Job, program};
+use crate::system::now_ms;
+use crate::system::power::on_battery;
 
 /// The default profile.
 const FILE: &str = "potluck.toml";

@@ -21,7 +21,7 @@ use super::context::Context;
 use super::failure::Usage;
 use super::options::Options;
 use super::{open, signalled};
-use crate::machine::gateway::Presence;
+use crate::system::gateway::Presence;
 
 /// How long the agent may take to start or stop the gateway.
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -217,7 +217,7 @@ async fn hand_over(context: &Context<'_>, vault: &VaultFolder, mut settings: Set
     let before = Settings::read(vault)?.unwrap_or_default();
     settings.keep(&before)?;
     recall(vault).await?;
-    let tried = Doors::open(vault, &settings, &potluck_proto::os::host_name().to_string_lossy()).await;
+    let tried = Doors::open(vault, &settings, &potluck_sys::os::host_name().to_string_lossy()).await;
     let tried = tried.map(|doors| (doors.urls(), doors.certificate));
     if tried.is_ok() { &settings } else { &before }.write(vault)?;
     if tried.is_err() && !before.listen.is_empty() {

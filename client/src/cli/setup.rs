@@ -21,8 +21,8 @@ use potluck_engine::nightly::{Settings, waits_for_first_friend};
 use potluck_engine::session::VaultFolder;
 use potluck_engine::session::home::expanded;
 use potluck_engine::{ExitCode, human};
+use potluck_node::admin::{About, Setting};
 use potluck_node::config::Switch;
-use potluck_node::control::{About, Setting};
 use potluck_proto::human::{ByteSize, Span};
 use serde_json::json;
 use zeroize::Zeroizing;
@@ -45,9 +45,10 @@ use super::terminal::table::Table;
 use super::terminal::words::whole_sheet;
 use super::terminal::{passphrase, prompt};
 use super::vault::tell_of_theft;
-use crate::machine::host::Passphrase;
-use crate::machine::node::usual_folder;
-use crate::operations::ways::{self, Arrived, Way, Wishes};
+use crate::operations::setup;
+use crate::operations::setup::{Arrived, Way, Wishes};
+use crate::system::host::Passphrase;
+use crate::system::node::usual_folder;
 
 #[derive(Debug, Args)]
 pub(super) struct Join {
@@ -200,7 +201,7 @@ async fn set_up(context: &Context<'_>, args: &Setup, way: Way, wishes: &Wishes) 
     let sheet = args.sheet.as_deref();
     let writes_key = args.lock || (args.yes && !args.no_lock);
     let guide = Terminal { context, yes: args.yes, words, sheet, writes_key, no_passphrase: args.no_passphrase };
-    let arrived = Box::pin(ways::set_up(host(context), &guide, way, wishes)).await?;
+    let arrived = Box::pin(setup::set_up(host(context), &guide, way, wishes)).await?;
     if let Some(file) = sheet.filter(|file| !file.exists()) {
         context.screen.note(format!(
             "{} was not written, as an earlier run has given you the sheet: 'potluck vault sheet' shows it again",
@@ -229,7 +230,7 @@ async fn arrive(context: &Context<'_>, arrived: &Arrived<'_>, waits: bool) -> an
     }
     sum_up(screen, arrived)?;
     crate::os::lacks_disk_access().into_iter().for_each(|advice| screen.warn(advice));
-    if joined.about.as_ref().is_some_and(ways::second_door) {
+    if joined.about.as_ref().is_some_and(setup::second_door) {
         screen.note(
             "only one machine can be reached from outside, so all depend on it. 'potluck join --port-mapping' asks your \
              router to open a second way in, and 'potluck node doctor' says how to do it by hand",

@@ -9,7 +9,7 @@ use potluck_engine::tasks::waiting;
 use potluck_engine::vault::keyfile::Protection;
 use potluck_engine::vault::keys::{VaultSecret, WORD_COUNT};
 use potluck_engine::vault::sheet::{RecoverySheet, SheetError};
-use potluck_proto::durable;
+use potluck_sys::durable;
 use zeroize::Zeroizing;
 
 use crate::cli::context::Context;
@@ -131,11 +131,11 @@ pub(crate) struct NewSheet {
 
 impl NewSheet {
     pub(crate) fn at(path: &Path) -> anyhow::Result<Self> {
-        let made = potluck_proto::os::private_file().write(true).create_new(true).open(path);
+        let made = potluck_sys::os::private_file().write(true).create_new(true).open(path);
         match made {
             Ok(file) => {
                 let sheet = Self { path: path.into(), file, written: false };
-                potluck_proto::os::shut_out_others(path)
+                potluck_sys::os::shut_out_others(path)
                     .with_context(|| format!("other users could read {}: name another place", path.display()))?;
                 Ok(sheet)
             }

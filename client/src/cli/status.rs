@@ -23,9 +23,9 @@ use super::cluster::verdict;
 use super::context::Context;
 use super::failure::{self, Failure};
 use super::terminal::table::{Cell, Table};
-use crate::machine::agent_report::Report;
-use crate::machine::gateway::Serving;
-use crate::machine::{copies, scheduled};
+use crate::system::agent_report::Report;
+use crate::system::gateway::Serving;
+use crate::system::{copies, scheduled};
 
 /// Most members in the table of shares. JSON has all.
 const ACCOUNTS_SHOWN: usize = 12;

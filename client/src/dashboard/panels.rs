@@ -42,7 +42,7 @@ pub(super) struct Board {
 impl PanelSource {
     /// The last `seconds`, or less if the figures begin later. This blocks.
     pub(super) fn board(&self, seconds: u64) -> anyhow::Result<Board> {
-        let period = self.fitted(Period::until(crate::machine::now_ms() / 1000, seconds))?;
+        let period = self.fitted(Period::until(crate::system::now_ms() / 1000, seconds))?;
         let scrape = self.scrape_interval()?;
         // A rate needs two samples, and must leave out none between two steps.
         let rate_interval = format!("{}s", (period.step + scrape).max(scrape * 5 / 2).max(SHORTEST_RATE));

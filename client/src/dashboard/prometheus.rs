@@ -56,7 +56,7 @@ impl Scrape {
         });
         let file = folder.join("prometheus.yml");
         let write = || {
-            potluck_proto::os::make_private_folder(folder)?;
+            potluck_sys::os::make_private_folder(folder)?;
             fs::write(folder.join("potluck-alerts.yml"), RULES)?;
             fs::write(&file, format!("{settings:#}\n"))
         };

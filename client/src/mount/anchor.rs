@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use potluck_engine::session::home::STAGING;
-use potluck_proto::durable;
+use potluck_sys::durable;
 
 use super::error::MountError;
 

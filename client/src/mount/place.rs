@@ -15,8 +15,8 @@ use potluck_engine::human;
 use potluck_engine::session::home::STAGING;
 use potluck_engine::session::{Session, VaultFolder};
 use potluck_engine::volume::staging::{Staging, StagingError};
-use potluck_proto::durable;
 use potluck_proto::id::VaultId;
+use potluck_sys::durable;
 use tokio::net::UnixListener;
 use tokio::time::{Instant, sleep};
 

@@ -13,11 +13,11 @@ use potluck_engine::session::{Copies, Home, Progress, Session};
 use potluck_engine::tasks::{Observer, waiting};
 use potluck_proto::text::same_name;
 
-use crate::machine::MachineError;
-use crate::machine::agent_folder::AgentFolder;
 #[cfg(unix)]
 use crate::mount::erasing::{self as stagings, StagingsErased};
 use crate::os::names;
+use crate::system::MachineError;
+use crate::system::agent_folder::AgentFolder;
 
 /// Windows has no stagings.
 #[cfg(not(unix))]

@@ -3,15 +3,15 @@
 //! The running node has the last word on each decision. `potluck node` sends it the same ones.
 
 use potluck_engine::message::Message;
-use potluck_node::control::{About, Decision, Examination, Reply, Request, SchemeChoice};
+use potluck_node::admin::{About, Decision, Examination, Reply, Request, SchemeChoice};
 use potluck_proto::club::Consequences;
 use potluck_proto::id::{NodeId, VaultId};
 use potluck_proto::member::{MemberTable, Standing};
 use potluck_proto::text::phrase;
 
-use crate::machine::MachineError;
-use crate::machine::host::Host;
-use crate::machine::node::{OwnNode, unexpected};
+use crate::system::MachineError;
+use crate::system::host::Host;
+use crate::system::node::{OwnNode, unexpected};
 
 /// This machine's node. It must run, as a stopped one would keep the club's key on its disk.
 pub(crate) struct Governor<'a> {

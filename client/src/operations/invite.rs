@@ -1,11 +1,12 @@
 //! Invites a friend, with one token for a machine and its backups.
 
-use potluck_node::control::{self, About, InviteTerms, Invited, JoinForecast, OpenInvite, Reply, Request};
+use potluck_node::admin;
+use potluck_node::admin::{About, InviteTerms, Invited, JoinForecast, OpenInvite, Reply, Request};
 use potluck_proto::id::NodeId;
 use potluck_proto::text::{bare, same_name};
 
-use crate::machine::MachineError;
-use crate::machine::node::{OwnNode, unexpected};
+use crate::system::MachineError;
+use crate::system::node::{OwnNode, unexpected};
 
 /// This machine's running node, as one that invites.
 pub(crate) struct Inviter<'a> {
@@ -52,7 +53,7 @@ impl<'a> Inviter<'a> {
     /// The machine with this name, or with these first digits of its id.
     pub(crate) fn find(&self, typed: &str) -> Result<NodeId, MachineError> {
         let table = self.about.known_members().ok_or(MachineError::NoNode)?;
-        control::find_machine(&table, typed).map_err(MachineError::Process)
+        admin::find_machine(&table, typed).map_err(MachineError::Process)
     }
 
     pub(crate) fn preview(&self, terms: &InviteTerms) -> Result<JoinForecast, MachineError> {

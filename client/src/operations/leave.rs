@@ -8,16 +8,16 @@ use std::process::Stdio;
 use potluck_engine::ExitCode;
 use potluck_engine::cluster::Members;
 use potluck_engine::session::{Lineage, Session, SessionError, VaultFolder};
-use potluck_node::control::{About, Reply, Request};
+use potluck_node::admin::{About, Reply, Request};
 use potluck_proto::club::Consequences;
 use serde::Serialize;
 
-use crate::machine::agent::OwnAgent;
-use crate::machine::error::{MachineError, Obstacle};
-use crate::machine::host::{Host, Notice, Occasion, Passphrase, refuse_sudo};
-use crate::machine::nightly::Nightly;
-use crate::machine::node::{OwnNode, unexpected};
-use crate::machine::retiring::Retiring;
+use crate::system::agent::OwnAgent;
+use crate::system::error::{MachineError, Obstacle};
+use crate::system::host::{Host, Notice, Occasion, Passphrase, refuse_sudo};
+use crate::system::nightly::Nightly;
+use crate::system::node::{OwnNode, unexpected};
+use crate::system::retiring::Retiring;
 
 /// This machine before a leave.
 pub(crate) struct Leave<'a> {

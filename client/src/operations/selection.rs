@@ -14,8 +14,8 @@ use potluck_engine::nightly::{Profile, SelectionLog, speed_limit, unattended};
 use potluck_engine::session::VaultFolder;
 use serde::{Deserialize, Serialize};
 
-use crate::machine::now_ms;
 use crate::os::{self, names};
+use crate::system::now_ms;
 
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]

@@ -7,8 +7,8 @@ use potluck_engine::message::Message;
 use potluck_proto::club::Consequences;
 use potluck_proto::human::ByteSize;
 
-use crate::machine::MachineError;
-use crate::machine::join::{Join, JoinOptions};
+use crate::system::MachineError;
+use crate::system::join::{Join, JoinOptions};
 
 /// The smallest offer, in bytes. A node with less could hardly hold a shard, so the unit is probably a slip.
 pub(crate) const LEAST_OFFER: u64 = 10_000_000;

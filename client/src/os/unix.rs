@@ -9,7 +9,7 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
 
-use potluck_proto::durable;
+use potluck_sys::durable;
 use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::process::Child;
 

@@ -10,7 +10,7 @@ use std::os::windows::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 
-use potluck_proto::os::Termination;
+use potluck_sys::os::Termination;
 use windows_sys::Win32::System::Threading::{BELOW_NORMAL_PRIORITY_CLASS, CREATE_NO_WINDOW};
 
 pub(crate) use self::calls::{columns, shows_colour, try_lock_readable};
@@ -159,7 +159,7 @@ pub(crate) fn is_same_file(file: &File, path: &Path) -> bool {
 
 /// A link needs a privilege, so this is a file with the path.
 pub(crate) fn point(name: &Path, folder: &Path) -> io::Result<()> {
-    potluck_proto::durable::replace(name, folder.to_str().ok_or(io::ErrorKind::InvalidFilename)?.as_bytes())
+    potluck_sys::durable::replace(name, folder.to_str().ok_or(io::ErrorKind::InvalidFilename)?.as_bytes())
 }
 
 pub(crate) fn pointed(name: &Path) -> Option<PathBuf> {

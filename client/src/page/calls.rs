@@ -24,11 +24,11 @@ use zeroize::Zeroizing;
 use super::visit::{Item, Key, Ticket, Visit};
 use super::{browse, folders, guiding, putting, storage, thumbnail};
 use crate::explain;
-use crate::machine::agent::{entrust, refuse_timer, require_right_to_thin, settings};
-use crate::machine::agent_folder::AgentFolder;
-use crate::machine::agent_report::Report;
-use crate::machine::{copies, now_ms};
 use crate::operations::selection::{Selection, keep_targets};
+use crate::system::agent::{entrust, refuse_timer, require_right_to_thin, settings};
+use crate::system::agent_folder::AgentFolder;
+use crate::system::agent_report::Report;
+use crate::system::{copies, now_ms};
 
 #[derive(Deserialize)]
 #[serde(tag = "call", rename_all = "kebab-case", deny_unknown_fields)]
@@ -209,7 +209,7 @@ fn doors(vault: &VaultFolder) -> anyhow::Result<Value> {
         json!({ "id": node.short(), "name": name, "address": address, "invites": table.mandate(&node).is_some() })
     });
     Ok(
-        json!({ "machines": Value::from_iter(machines), "has_node": crate::machine::has_node(&vault.path().with_file_name("")) }),
+        json!({ "machines": Value::from_iter(machines), "has_node": crate::system::has_node(&vault.path().with_file_name("")) }),
     )
 }
 

@@ -16,7 +16,7 @@ use potluck_engine::vault::path;
 use tokio::sync::mpsc;
 
 use super::visit::{Ticket, Visit};
-use crate::machine::awake::StayAwake;
+use crate::system::awake::StayAwake;
 
 /// The types that are shown, each with its endings. HTML and SVG are text.
 const TYPES: [(&str, &str); 15] = [

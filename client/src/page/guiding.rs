@@ -19,8 +19,8 @@ use tokio::task::AbortHandle;
 use zeroize::Zeroizing;
 
 use crate::child::{ChildEvent, WITH_MESSAGES, each_event};
-use crate::machine::agent_folder::AgentFolder;
-use crate::machine::{FOR_PAGE, agent};
+use crate::system::agent_folder::AgentFolder;
+use crate::system::{FOR_PAGE, agent};
 
 /// Most bytes of a line from the process, and most warnings of each sort that are kept.
 const LINE_LIMIT: u64 = 4 << 20;

@@ -10,15 +10,15 @@ use axum::http::HeaderMap;
 use axum::response::Response;
 use potluck_engine::archive::Secret;
 use potluck_engine::session::home::DEFAULT_VAULT;
-use potluck_proto::durable;
 use potluck_proto::sync::Mutex;
+use potluck_sys::durable;
 use potluck_web::Bounded;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use tokio::net::TcpListener;
 
 use super::{LIMITS, Page, guard};
-use crate::machine::agent_folder::{AgentFolder, is_same, secret};
+use crate::system::agent_folder::{AgentFolder, is_same, secret};
 
 /// The variable with the address to listen on.
 const VARIABLE: &str = "POTLUCK_PAGE";
@@ -62,7 +62,7 @@ impl Lan {
     /// Writes the address with the present code into the log.
     pub(super) fn announce(&self) {
         let place = self.listens;
-        let place = crate::operations::ways::in_the_house(place);
+        let place = crate::operations::setup::in_the_house(place);
         let code = self.code.lock();
         let fingerprint = &self.fingerprint;
         // The log's filter must not hide the only way in.

@@ -9,11 +9,11 @@ use potluck_engine::archive::{Displacer, Event, size_of};
 use potluck_engine::human;
 use potluck_engine::message::Message;
 use potluck_engine::tasks::browse::{Placing, PutBack};
-use potluck_proto::durable;
+use potluck_sys::durable;
 
 use super::visit::{Item, Opened, Putting, Visit};
 use crate::explain;
-use crate::machine::awake::StayAwake;
+use crate::system::awake::StayAwake;
 
 /// Most places and problems that are named.
 const NAMED: usize = 20;

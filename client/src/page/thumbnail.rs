@@ -14,7 +14,7 @@ use potluck_engine::vault::chunker::CHUNK_FIRST;
 use tokio::io::AsyncWriteExt;
 
 use super::visit::{Item, Visit};
-use crate::machine::agent;
+use crate::system::agent;
 
 const SIDE: u32 = 240;
 const BYTES_LIMIT: u64 = 48 << 20;

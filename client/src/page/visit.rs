@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, OnceCell, Semaphore};
 
 use super::guiding::Guiding;
-use crate::machine::agent_folder::{is_same, secret};
+use crate::system::agent_folder::{is_same, secret};
 
 /// Only the newest tickets are good.
 const TICKETS: usize = 64;

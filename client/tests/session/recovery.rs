@@ -6,8 +6,8 @@ use potluck_engine::cluster::gate::ClientGate;
 use potluck_engine::cluster::join::{JoinError, redeem_vault};
 use potluck_engine::session::{Environment, Session, SessionError};
 use potluck_engine::vault::keyfile::Protection;
+use potluck_net::Limits;
 use potluck_proto::invite::InviteKind;
-use potluck_proto::transport::Limits;
 
 use crate::cluster::Cluster;
 

@@ -9,10 +9,10 @@ use potluck_proto::member::MemberTable;
 use potluck_proto::stripe::Scheme;
 
 use super::{DONE, Own};
+use crate::admin::Decision;
+use crate::admin::operator::Operator;
+use crate::admin::survey::survey;
 use crate::config::Switch;
-use crate::control::Decision;
-use crate::control::operator::Operator;
-use crate::control::survey::survey;
 
 /// Options of `scheme`.
 #[derive(Debug, Args)]

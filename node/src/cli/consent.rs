@@ -26,7 +26,7 @@ pub(super) async fn load(args: &mut ConfigArgs) -> anyhow::Result<Config> {
 
 /// Whether this is a terminal's foreground job. Reading would suspend a background job.
 fn is_attended() -> bool {
-    potluck_proto::os::is_foreground() && io::stdout().is_terminal() && io::stderr().is_terminal()
+    potluck_sys::os::is_foreground() && io::stdout().is_terminal() && io::stderr().is_terminal()
 }
 
 async fn agrees() -> bool {

@@ -5,11 +5,12 @@ use std::path::PathBuf;
 use anyhow::Context;
 use clap::Args;
 use potluck_proto::human::{many, rough};
-use potluck_proto::os;
+use potluck_sys::os;
 
 use super::{DONE, Own};
+use crate::admin::disks;
+use crate::admin::disks::bytes_in;
 use crate::config::path;
-use crate::control::disks::{self, bytes_in};
 use crate::identity::{self, Identity};
 use crate::os::owner;
 use crate::store::segments::disk::{STORE_FOLDER, shelves};

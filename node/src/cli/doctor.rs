@@ -4,12 +4,12 @@ use std::env::consts::{ARCH, OS};
 use std::time::Duration;
 
 use potluck_proto::human::Span;
-use potluck_proto::os::sleep_warning;
 use potluck_proto::verdict::CUT_OFF;
 use potluck_proto::whereabouts::Way;
+use potluck_sys::os::sleep_warning;
 
 use super::{DONE, StatusArgs};
-use crate::control::{Examination, doctor};
+use crate::admin::{Examination, doctor};
 use crate::network::reach;
 use crate::os::Check;
 

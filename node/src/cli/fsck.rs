@@ -11,8 +11,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
 use clap::Args;
-
-use potluck_proto::durable;
+use potluck_sys::durable;
 
 use super::DONE;
 use super::store::{folder_of, not_opened};

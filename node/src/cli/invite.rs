@@ -8,8 +8,8 @@ use potluck_proto::wire::admin;
 use serde_json::json;
 
 use super::{DONE, Own, StateArgs, Which};
-use crate::control::operator::Operator;
-use crate::control::{Admits, InviteTerms, OpenInvite, Text, invite, survey};
+use crate::admin::operator::Operator;
+use crate::admin::{Admits, InviteTerms, OpenInvite, Text, invite, survey};
 
 /// Options of `invite`.
 #[derive(Debug, Args)]

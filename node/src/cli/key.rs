@@ -11,8 +11,8 @@ use potluck_proto::text::Text;
 use potluck_proto::text::phrase::{self, PhraseError};
 
 use super::{DONE, INPUT_LIMIT};
-use crate::control::key;
-use crate::control::operator::check_key;
+use crate::admin::key;
+use crate::admin::operator::check_key;
 use crate::identity;
 
 /// Prints the words, numbered.

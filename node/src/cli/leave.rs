@@ -4,7 +4,7 @@ use potluck_proto::club::Change;
 
 use super::club::show_first;
 use super::{DONE, LeaveArgs, connect};
-use crate::control::leave;
+use crate::admin::leave;
 
 pub(super) async fn leave(args: LeaveArgs) -> anyhow::Result<u8> {
     let operator = connect(&args.own.data)?;

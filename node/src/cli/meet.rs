@@ -6,7 +6,7 @@ use clap::Args;
 use potluck_proto::human::{Address, HumanError, NODE_PORT};
 
 use super::{DONE, Own};
-use crate::control::setup;
+use crate::admin::setup;
 
 /// Options of `meet`.
 #[derive(Debug, Args)]

@@ -5,7 +5,7 @@ use std::path::Path;
 use futures_util::future::LocalBoxFuture;
 use potluck_proto::member::MemberTable;
 
-use crate::control::survey::{Replies, gather};
+use crate::admin::survey::{Replies, gather};
 
 /// The member table of the running node in `data`, and the status of each member that answers it.
 #[must_use]

@@ -11,9 +11,9 @@ use potluck_proto::member::MemberTable;
 
 use super::club::{agrees, show_first};
 use super::{DONE, Own, StateArgs};
-use crate::control::Decision;
-use crate::control::operator::Operator;
-use crate::control::which::Which;
+use crate::admin::Decision;
+use crate::admin::operator::Operator;
+use crate::admin::which::Which;
 use crate::identity;
 use crate::parts::system_clock;
 

@@ -15,8 +15,7 @@ use potluck_proto::wire::{self, admin, reply, request};
 
 use super::club::show_first;
 use super::{DONE, Own, Which};
-use crate::config::zone;
-use crate::config::{path, variable};
+use crate::config::{path, variable, zone};
 use crate::core::running_ms;
 use crate::vaults::endings::Endings;
 
@@ -183,7 +182,7 @@ pub(super) async fn set_quota(args: QuotaArgs) -> anyhow::Result<u8> {
 async fn assign(args: EndArgs, machine: &Which) -> anyhow::Result<u8> {
     let operator = super::connect(&args.own.data)?;
     let vault = find(&operator.members().await?, &bare(&args.vault).to_ascii_lowercase())?;
-    operator.admin(crate::control::Decision::Assign(vault, super::find_node(&operator, machine).await?).call()).await?;
+    operator.admin(crate::admin::Decision::Assign(vault, super::find_node(&operator, machine).await?).call()).await?;
     say!("Vault {} belongs to {:?}.", vault.short(), operator.members().await?.owner_name(&vault).unwrap_or_default());
     operator.close().await;
     Ok(DONE)

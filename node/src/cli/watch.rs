@@ -5,9 +5,9 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use clap::Args;
 use potluck_notify::TargetFlags;
-use potluck_proto::durable;
 use potluck_proto::human::Span;
 use potluck_proto::notice::{Channel, Targets};
+use potluck_sys::durable;
 
 use super::{DONE, Own, vaults};
 use crate::upkeep::silence::{WATCHES, Watch, read};

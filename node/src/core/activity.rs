@@ -6,7 +6,7 @@ use std::io;
 use std::path::Path;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use potluck_proto::durable;
+use potluck_sys::durable;
 
 use self::history::History;
 use crate::store::segments::scrub::Cursor;

@@ -5,9 +5,9 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use potluck_proto::durable;
 use potluck_proto::encoding::{Decoder, Encoder};
 use potluck_proto::sync::Mutex;
+use potluck_sys::durable;
 
 const FILE: &str = "attendance";
 

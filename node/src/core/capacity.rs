@@ -8,9 +8,9 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
-use potluck_proto::durable;
 use potluck_proto::encoding::{Decoder, Encoder};
 use potluck_proto::member::FILL_PARTS;
+use potluck_sys::durable;
 
 /// Least running time between two changes of the announced capacity.
 pub const KEEP_TIME: Duration = Duration::from_secs(86_400);

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use potluck_proto::os::running_time;
+use potluck_sys::os::running_time;
 use tokio::time::Instant;
 
 pub(super) struct Stopwatch {

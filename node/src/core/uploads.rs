@@ -5,9 +5,9 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use potluck_net::frame_time;
 use potluck_proto::id::{NodeId, StripeId};
 use potluck_proto::sync::Mutex;
-use potluck_proto::transport::frame_time;
 use tokio::time::Instant;
 
 use crate::membership::View;

@@ -8,8 +8,8 @@ use std::io::{self, BufWriter, Read, Seek, SeekFrom, Write};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
-use potluck_proto::durable;
 use potluck_proto::encoding::{Decoder, Encoder};
+use potluck_sys::durable;
 
 use super::Enrolled;
 use crate::store::VaultTag;

@@ -6,10 +6,10 @@
 use std::fs::File;
 use std::io::{self, BufReader, BufWriter, Read, Write};
 
-use potluck_proto::durable;
 use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
 use potluck_proto::id::{ID_LEN, NodeId};
 use potluck_proto::stripe::Scheme;
+use potluck_sys::durable;
 
 use super::stripes::{Prefix, Shard, Stripe};
 use super::{Inventory, ROWS_A_LOCK};

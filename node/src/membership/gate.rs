@@ -6,11 +6,11 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use potluck_net::{Caller, Gate, Role};
 use potluck_proto::cert::{DeviceCert, MemberCert, VaultCert};
 use potluck_proto::id::{ClusterId, DeviceId, NodeId, VaultId};
 use potluck_proto::key::PublicKey;
 use potluck_proto::member::Standing;
-use potluck_proto::transport::{Caller, Gate, Role};
 use potluck_proto::wire::{self, Code};
 
 use crate::WallClock;
@@ -169,12 +169,13 @@ impl Gate for OperatorGate {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::store::segments::SegmentStore;
-    use crate::store::segments::disk::faults::{Faults, FaultyDisk};
     use potluck_proto::cert::{Revocation, Rights};
     use potluck_proto::key::SecretKey;
     use potluck_proto::member::{MemberTable, Statement, Verdict};
+
+    use super::*;
+    use crate::store::segments::SegmentStore;
+    use crate::store::segments::disk::faults::{Faults, FaultyDisk};
 
     fn key(seed: u8) -> SecretKey {
         SecretKey::from_seed(&[seed; 32])

@@ -5,10 +5,10 @@
 use std::io;
 use std::path::Path;
 
-use potluck_proto::durable;
 use potluck_proto::id::ClusterId;
 use potluck_proto::member::MemberTable;
 use potluck_proto::wire;
+use potluck_sys::durable;
 use prost::Message;
 
 use crate::identity::TABLE;
@@ -46,11 +46,11 @@ fn merge(table: &mut MemberTable, bytes: &[u8]) {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use potluck_proto::cert::VaultCert;
     use potluck_proto::id::VaultId;
     use potluck_proto::key::SecretKey;
 
+    use super::*;
     use crate::store::segments::disk::faults::{Faults, FaultyDisk};
 
     #[test]

@@ -11,7 +11,6 @@ use std::path::{Path, PathBuf};
 
 use potluck_proto::cert::{CERT_LIMIT, MemberCert, VaultCert};
 use potluck_proto::decree::Owner;
-use potluck_proto::durable;
 use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
 use potluck_proto::id::{Digest, NodeId, VaultId};
 use potluck_proto::invite::{CANCELLED, InviteKind};
@@ -19,6 +18,7 @@ use potluck_proto::key::PublicKey;
 use potluck_proto::quorum::HEAD_REPLICAS_LIMIT;
 use potluck_proto::sync::Mutex;
 use potluck_proto::wire::{self, Code};
+use potluck_sys::durable;
 
 /// Newest format version of the invites' file.
 const VERSION: u16 = 1;

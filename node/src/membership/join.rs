@@ -7,14 +7,14 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use potluck_net::{CallError, Endpoint, Limits};
 use potluck_proto::cert::MemberCert;
-use potluck_proto::durable;
 use potluck_proto::id::NodeId;
 use potluck_proto::invite::{Claimed, Invitation, InviteKind, InviteToken};
 use potluck_proto::key::SecretKey;
 use potluck_proto::member::{MemberTable, Standing};
-use potluck_proto::transport::{CallError, Endpoint, Limits};
 use potluck_proto::wire::{self, Code, reply};
+use potluck_sys::durable;
 use prost::Message;
 
 use super::gate::StrangerGate;
@@ -61,7 +61,7 @@ pub enum JoinError {
     Identity(#[from] IdentityError),
     /// The socket cannot be bound.
     #[error(transparent)]
-    Bind(#[from] potluck_proto::transport::BindError),
+    Bind(#[from] potluck_net::BindError),
     /// The member table cannot be written.
     #[error("{0}")]
     Io(#[from] std::io::Error),

@@ -12,9 +12,10 @@ use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes};
 use foca::{Codec, Foca, Identity, Member, NoCustomBroadcast, Notification, PostcardCodec, Runtime, State, Timer};
+use potluck_net::{DATAGRAM_LIMIT, Endpoint};
 use potluck_proto::id::NodeId;
+use potluck_proto::peer::Peer;
 use potluck_proto::sync::Mutex;
-use potluck_proto::transport::{DATAGRAM_LIMIT, Endpoint, Peer};
 use prometheus::IntCounter;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};

@@ -8,9 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mdns_sd::{IfKind, ScopedIp, ServiceDaemon, ServiceEvent, ServiceInfo};
+use potluck_net::Endpoint;
 use potluck_proto::id::ClusterId;
 use potluck_proto::member::ADDRESS_LIMIT;
-use potluck_proto::transport::Endpoint;
 use rand::Rng as _;
 use rand::rngs::StdRng;
 use tokio::sync::watch;

@@ -7,10 +7,10 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use potluck_proto::durable;
+use potluck_net::dht::{Announcer, Dht};
 use potluck_proto::id::NodeId;
-use potluck_proto::transport::dht::{Announcer, Dht};
 use potluck_proto::whereabouts::{is_global, is_global_ipv4};
+use potluck_sys::durable;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 

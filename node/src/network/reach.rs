@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use potluck_proto::id::NodeId;
-use potluck_proto::transport::Peer;
+use potluck_proto::peer::Peer;
 use potluck_proto::whereabouts::{GO_BETWEENS, Habits, Way, Whereabouts, is_global};
 use potluck_proto::wire;
 use rand::seq::SliceRandom;

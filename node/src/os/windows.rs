@@ -8,7 +8,7 @@ use std::io;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
-use potluck_proto::os::windows::is_among;
+use potluck_sys::os::windows::is_among;
 use windows_sys::Win32::Foundation as codes;
 
 pub(crate) use self::doctor::{examine, release};
@@ -17,7 +17,7 @@ pub(crate) use self::files as unbuffered;
 pub(crate) mod owner {
     use std::path::Path;
 
-    use potluck_proto::os::windows::access;
+    use potluck_sys::os::windows::access;
 
     pub(crate) fn hand_over(_: &Path) {}
 

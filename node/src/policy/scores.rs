@@ -11,11 +11,11 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
-use potluck_proto::durable;
 use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
 use potluck_proto::id::NodeId;
 use potluck_proto::shares::CREDIT;
 use potluck_proto::sync::Mutex;
+use potluck_sys::durable;
 use tokio::time::Instant;
 
 /// Each audit multiplies the weight of earlier ones by this, so about the last twenty decide.

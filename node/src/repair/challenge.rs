@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use potluck_net::CallError;
 use potluck_proto::id::{NodeId, StripeId};
 use potluck_proto::proof::proves;
 use potluck_proto::stripe::SignedHeader;
-use potluck_proto::transport::CallError;
 use potluck_proto::wire::{self, Code, reply, request};
 use rand::RngExt;
 use tokio::time::Instant;

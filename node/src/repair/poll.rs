@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::stream::{self, Stream, StreamExt};
+use potluck_net::Endpoint;
 use potluck_proto::id::{NodeId, StripeId};
+use potluck_proto::peer::Peer;
 use potluck_proto::stripe::Scheme;
-use potluck_proto::transport::{Endpoint, Peer};
 use potluck_proto::wire::{self, reply, request};
 
 use crate::core::Core;

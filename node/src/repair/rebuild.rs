@@ -13,14 +13,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::OptionFuture;
 use futures_util::stream::{self, StreamExt};
+use potluck_net::{CallError, frame_time};
 use potluck_proto::blocks::{self, BlockTree};
-use potluck_proto::buffers::{Buffer, Pool};
 use potluck_proto::codec::{Codec, CodecError};
 use potluck_proto::id::{NodeId, StripeId};
 use potluck_proto::stripe::SignedHeader;
 use potluck_proto::sync::Mutex;
-use potluck_proto::transport::{CallError, frame_time};
 use potluck_proto::wire::{self, Code, reply, request};
+use potluck_sys::buffers::{Buffer, Pool};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::Instant;
 

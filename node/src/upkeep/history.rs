@@ -9,8 +9,9 @@ use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use potluck_proto::charter::{Charter, Promise};
 use potluck_proto::id::VaultId;
+use potluck_proto::wire;
 use potluck_proto::wire::{reply, request};
-use potluck_proto::{durable, wire};
+use potluck_sys::durable;
 use tokio::sync::watch;
 
 use crate::core::Core;

@@ -8,11 +8,11 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use potluck_proto::durable;
 use potluck_proto::head::SignedHead;
 use potluck_proto::human::Span;
 use potluck_proto::id::VaultId;
 use potluck_proto::notice::{Channel, Notice, Targets};
+use potluck_sys::durable;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;

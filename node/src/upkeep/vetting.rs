@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use potluck_proto::clocks::Stamp;
-use potluck_proto::durable;
 use potluck_proto::member::Arrivals;
+use potluck_sys::durable;
 use tokio::sync::watch;
 
 use crate::core::Core;

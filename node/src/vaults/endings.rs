@@ -9,12 +9,12 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use potluck_proto::durable;
 use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
 use potluck_proto::ending::READ_ONLY;
 use potluck_proto::id::VaultId;
 use potluck_proto::member::MemberTable;
 use potluck_proto::sync::Mutex;
+use potluck_sys::durable;
 
 use crate::store::{Held, VaultTag};
 

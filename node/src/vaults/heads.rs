@@ -15,15 +15,19 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use digests::{Agreed, LastComparison};
 use futures_util::stream::{self, FuturesUnordered, StreamExt};
+use potluck_net::Endpoint;
 use potluck_proto::cert::Rights;
 use potluck_proto::head::SignedHead;
 use potluck_proto::id::{HeadId, NodeId, VaultId};
 use potluck_proto::quorum::HEAD_REPLICAS_LIMIT;
 use potluck_proto::replica::{Heard, RefusedHead, Replica, ReplicaList, Settling, dated};
 use potluck_proto::sync::Mutex;
-use potluck_proto::transport::{Endpoint, Executor};
 use potluck_proto::wire::{self, Code, reply, request};
+use potluck_sys::executor::Executor;
+use stalls::Stalls;
+use steps::{Memory, Steps};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::Instant;
 
@@ -33,9 +37,6 @@ use crate::membership::{Membership, View};
 use crate::store::StoreError;
 use crate::store::segments::SegmentStore;
 use crate::store::segments::format::Kind;
-use digests::{Agreed, LastComparison};
-use stalls::Stalls;
-use steps::{Memory, Steps};
 
 /// Time between two attempts to settle unsettled replicas.
 const SETTLE_INTERVAL: Duration = Duration::from_secs(2);

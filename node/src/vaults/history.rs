@@ -8,10 +8,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::Path;
 
-use potluck_proto::durable;
 use potluck_proto::head::{HeadSet, SignedHead};
 use potluck_proto::id::VaultId;
 use potluck_proto::sync::Mutex;
+use potluck_sys::durable;
 
 use self::timeline::Timeline;
 

@@ -7,12 +7,12 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use potluck_proto::durable;
 use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
 use potluck_proto::id::VaultId;
 use potluck_proto::key::PublicKey;
 use potluck_proto::sync::Mutex;
 use potluck_proto::wire::{self, Code};
+use potluck_sys::durable;
 
 const VERSION: u16 = 1;
 

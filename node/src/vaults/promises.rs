@@ -7,9 +7,9 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use potluck_proto::charter::Promise;
-use potluck_proto::durable;
 use potluck_proto::id::VaultId;
 use potluck_proto::sync::Mutex;
+use potluck_sys::durable;
 
 const FILE: &str = "promises";
 

@@ -10,11 +10,11 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use potluck_proto::durable;
 use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
 use potluck_proto::id::{StripeId, VaultId};
 use potluck_proto::stripe::Scheme;
 use potluck_proto::sync::Mutex;
+use potluck_sys::durable;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 

@@ -4,7 +4,7 @@ use super::{MemberTable, SignedRecord};
 use crate::human::Address;
 use crate::id::NodeId;
 use crate::invite::{DOORS, HOST_LIMIT};
-use crate::transport::{Directions, Peer};
+use crate::peer::{Directions, Peer};
 use crate::vote::witnesses;
 use crate::whereabouts::{GO_BETWEENS, SignedWhereabouts, Way, is_global, is_global_ipv4};
 

@@ -8,8 +8,12 @@ use prost::Message;
 
 use super::MemberTable;
 use crate::id::{Digest, NodeId};
-use crate::transport::CallError;
 use crate::wire::{self, Code, MESSAGE_LIMIT};
+
+/// A peer kept sending pages after more calls than the largest table needs.
+#[derive(Clone, Copy, Debug, thiserror::Error)]
+#[error("its member table has no end")]
+pub struct EndlessTable;
 
 /// Most machines that a cluster admits, former members included.
 pub const MEMBER_LIMIT: usize = 12_000;
@@ -141,12 +145,12 @@ impl TableSync {
         table: &MemberTable,
         digest: Digest,
         reply: &wire::MembersReply,
-    ) -> Result<bool, CallError> {
+    ) -> Result<bool, EndlessTable> {
         if !reply.more && (self.has_sent_all || reply.digest == digest.as_bytes()[..]) {
             return Ok(true);
         }
         if self.calls >= CALLS {
-            return Err(CallError::BadReply("its member table has no end".into()));
+            return Err(EndlessTable);
         }
         // A page without news has only entries that are outdated here, so the other side must hear the newer ones.
         if !reply.more || digest == self.digest {

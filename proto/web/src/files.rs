@@ -1,21 +1,17 @@
 //! The page's token, certificate and key in the data folder. No message quotes their contents.
 
-use std::{
-    fs::{self, File},
-    io,
-    path::{Path, PathBuf},
-};
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
 
-use potluck_proto::{
-    durable,
-    text::{self, Text, TextError},
-};
+use potluck_proto::text;
+use potluck_proto::text::{Text, TextError};
+use potluck_sys::durable;
 use rand::TryRng;
-use rustls::{
-    ServerConfig,
-    crypto::aws_lc_rs,
-    pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject},
-};
+use rustls::ServerConfig;
+use rustls::crypto::aws_lc_rs;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
 const TOKEN: &str = "http.token";
 const CERTIFICATE: &str = "http.crt";

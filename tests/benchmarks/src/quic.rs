@@ -12,7 +12,6 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use potluck_proto::key::SecretKey;
-use potluck_proto::transport;
 use potluck_tests::process::cpu_time;
 use potluck_tests::raw_key::{AnyKey, certified};
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
@@ -188,7 +187,7 @@ fn transport() -> Arc<TransportConfig> {
 
 /// AES-128-GCM alone: the fastest where processors have AES.
 fn provider() -> Arc<CryptoProvider> {
-    let mut provider = transport::provider();
+    let mut provider = potluck_net::provider();
     provider.cipher_suites.retain(|suite| suite.suite() == CipherSuite::TLS13_AES_128_GCM_SHA256);
     Arc::new(provider)
 }

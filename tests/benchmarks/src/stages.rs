@@ -13,8 +13,8 @@ use potluck_engine::vault::keys::VaultSecret;
 use potluck_engine::vault::seal;
 use potluck_engine::vault::seal::{Opener, Sealer};
 use potluck_proto::blocks::{BLOCK_LEN, chaining_values};
-use potluck_proto::buffers::Pool;
 use potluck_proto::codec::Codec;
+use potluck_sys::buffers::Pool;
 
 use super::load::{plain, scheme};
 use super::putget::OWN_CPU;

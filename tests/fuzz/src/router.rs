@@ -2,8 +2,8 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
+use potluck_net::dht::token_in;
 use potluck_node::network::mapping::{parse_pcp, parse_upnp};
-use potluck_proto::transport::dht::token_in;
 
 /// Takes any bytes.
 pub fn run(data: &[u8]) {

@@ -9,6 +9,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use potluck_engine::cluster::gate::ClientGate;
 use potluck_engine::cluster::join;
+use potluck_net::{Endpoint, Limits};
 use potluck_node::parts::system_clock;
 use potluck_node::store::VaultTag;
 use potluck_node::store::segments::disk::STORE_FOLDER;
@@ -21,7 +22,6 @@ use potluck_proto::invite::InviteToken;
 use potluck_proto::key::SecretKey;
 use potluck_proto::member::MemberTable;
 use potluck_proto::stripe::{SHARD_ALIGN, Scheme, SignedHeader, StripeHeader};
-use potluck_proto::transport::{Endpoint, Limits};
 
 use super::generated::{SHARDS_IN_SEGMENT, Segment, next_in};
 use crate::process::Processes;

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use potluck_node::store::segments::disk::{Disk, DiskFile, FolderDisk, Space};
-use potluck_proto::buffers::Pool;
 use potluck_proto::sync::Mutex;
+use potluck_sys::buffers::Pool;
 use tokio::time::Instant;
 
 use super::CAPACITY;

@@ -1,13 +1,13 @@
 //! The machines of a life, and what can happen to them.
 
 use futures_util::FutureExt;
+use potluck_net::Limits;
 use potluck_node::config::{HttpAddress, Settings};
 use potluck_node::core::PAUSE;
 use potluck_node::store::segments::disk::Disk;
 use potluck_node::store::segments::log::segment_number;
 use potluck_proto::human::ByteSize;
 use potluck_proto::member::Standing;
-use potluck_proto::transport::Limits;
 
 use super::script::{Blow, Newcomer, Script};
 use crate::cluster::{Copied, SimCluster};

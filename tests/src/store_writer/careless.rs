@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use potluck_node::store::segments::disk::{Disk, DiskFile, FolderDisk, Space};
-use potluck_proto::buffers::Pool;
+use potluck_sys::buffers::Pool;
 
 /// Space that it claims to have, in bytes.
 const CLAIMED: u64 = 1 << 40;

@@ -3,10 +3,10 @@
 use anyhow::{Context, Result};
 use bytes::Bytes;
 use potluck_proto::blocks::{BlockTree, hash_shard};
-use potluck_proto::buffers::Pool;
 use potluck_proto::cert::{DeviceCert, Rights};
 use potluck_proto::key::SecretKey;
 use potluck_proto::stripe::{Scheme, SignedHeader, StripeHeader, shard_len};
+use potluck_sys::buffers::Pool;
 
 use super::lines::{HeadName, ShardName};
 

@@ -5,13 +5,13 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use foca::{Codec as _, PostcardCodec};
+use potluck_net::CallError;
 use potluck_node::core::{Core, Ended};
 use potluck_node::membership::swim::Life;
 use potluck_node::node::Node;
 use potluck_proto::id::{Digest, NodeId};
 use potluck_proto::member::Standing;
 use potluck_proto::stripe::Scheme;
-use potluck_proto::transport::CallError;
 use potluck_proto::vote::Vote;
 use potluck_proto::wire::{self, Code, request};
 use potluck_tests::cluster::{SimCluster, quick};

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use potluck_engine::session::{Freshness, Session};
+use potluck_net::CallError;
 use potluck_node::config::Settings;
 use potluck_node::store::{Check, ShardKey};
 use potluck_proto::cert::{DeviceCert, Rights};
@@ -14,7 +15,6 @@ use potluck_proto::human::{ByteSize, Span};
 use potluck_proto::key::SecretKey;
 use potluck_proto::short::{self, Reason};
 use potluck_proto::stripe::Scheme;
-use potluck_proto::transport::CallError;
 use potluck_proto::wire::{self, reply, request};
 use potluck_tests::cluster::{SimCluster, quick};
 use potluck_tests::life::script::Script;

@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use potluck_engine::session::{Progress, SessionError};
+use potluck_net::{CallError, frame_time};
 use potluck_node::node::Node;
 use potluck_node::store::{Check, ShardKey};
 use potluck_proto::cert::{Rights, VaultCert};
 use potluck_proto::id::{StripeId, VaultId};
 use potluck_proto::shares::Disks;
 use potluck_proto::stripe::Scheme;
-use potluck_proto::transport::{CallError, frame_time};
 use potluck_proto::wire::{self, Code, request};
 use potluck_tests::cluster::{SimCluster, quick};
 use potluck_tests::shards::{Writer, whole};

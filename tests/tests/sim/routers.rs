@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use potluck_proto::transport::{CallError, Directions, Endpoint, Limits, Peer};
+use potluck_net::{CallError, Endpoint, Limits};
+use potluck_proto::peer::{Directions, Peer};
 use potluck_proto::whereabouts::Way;
 use potluck_proto::wire::{self, Code, request};
 use potluck_tests::cluster::{SimCluster, quick};

@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
+use potluck_net::{CallError, Endpoint, Limits};
 use potluck_proto::id::Digest;
-use potluck_proto::transport::{CallError, Endpoint, Limits, Peer};
+use potluck_proto::peer::Peer;
 use potluck_proto::wire::request;
 use potluck_tests::peers::{Obliging, Open, get, key, put};
 use potluck_tests::sim::{self, NetConfig, NetStats, Network};

@@ -4,8 +4,8 @@ use std::borrow::Cow;
 use std::ffi::OsStr;
 use std::path::{Component, Path, PathBuf};
 
-use potluck_proto::os::canonical;
 use potluck_proto::text;
+use potluck_sys::os::canonical;
 
 use crate::os::{NameBytes, names};
 use crate::session::home::expanded;

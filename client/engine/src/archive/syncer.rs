@@ -5,7 +5,7 @@ use std::fs::File;
 use std::io::{self, ErrorKind};
 use std::path::Path;
 
-use potluck_proto::durable;
+use potluck_sys::durable;
 
 use crate::os::metadata::lstat;
 use crate::os::{FileIdentity, files, simulated};
@@ -50,7 +50,7 @@ impl Syncer {
             self.sync()?;
         }
         match files::open_to_sync(if path.as_os_str().is_empty() { Path::new(".") } else { path }) {
-            Err(error) if error.kind() == ErrorKind::PermissionDenied || potluck_proto::os::is_in_use(&error) => Ok(()),
+            Err(error) if error.kind() == ErrorKind::PermissionDenied || potluck_sys::os::is_in_use(&error) => Ok(()),
             opened => self.add(opened?),
         }
     }

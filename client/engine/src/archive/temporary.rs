@@ -6,12 +6,11 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use potluck_proto::os::private_file;
+use potluck_sys::os::private_file;
 
 use super::syncer::Syncer;
 use crate::os::metadata::lstat;
-use crate::os::{FileIdentity, FileMetadata, NameBytes};
-use crate::os::{files, process};
+use crate::os::{FileIdentity, FileMetadata, NameBytes, files, process};
 
 /// Precedes the process id at the end of a temporary name.
 const MARKER: &str = ".potluck-";

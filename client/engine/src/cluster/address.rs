@@ -4,10 +4,10 @@ use std::fmt;
 use std::net::SocketAddr;
 use std::str::FromStr;
 
+use potluck_net::look_up;
 use potluck_proto::human::{Address, NODE_PORT};
 use potluck_proto::id::NodeId;
 use potluck_proto::text::bare;
-use potluck_proto::transport::look_up;
 
 use crate::vault::sheet::{NodeError, node_key};
 

@@ -10,9 +10,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use potluck_net::{CallError, Endpoint};
 use potluck_proto::id::NodeId;
+use potluck_proto::peer::Peer;
 use potluck_proto::sync::Mutex;
-use potluck_proto::transport::{CallError, Endpoint, Peer};
 use potluck_proto::whereabouts::Way;
 use potluck_proto::wire::{reply, request};
 use rand::RngExt;

@@ -15,10 +15,10 @@ use bytes::{Bytes, BytesMut};
 use futures_util::StreamExt;
 use futures_util::future::{BoxFuture, join_all};
 use potluck_proto::blocks::{BLOCK_LEN, widen};
-use potluck_proto::buffers::Pool;
 use potluck_proto::codec::Codec;
 use potluck_proto::id::StripeId;
 use potluck_proto::stripe::SignedHeader;
+use potluck_sys::buffers::Pool;
 
 pub(super) use self::driver::Scheduler;
 use super::headers::Wanted;

@@ -2,10 +2,10 @@
 
 use std::sync::OnceLock;
 
+use potluck_net::{Gate, Role};
 use potluck_proto::cert::{DeviceCert, MemberCert, VaultCert};
 use potluck_proto::id::{ClusterId, NodeId};
 use potluck_proto::key::PublicKey;
-use potluck_proto::transport::{Gate, Role};
 use potluck_proto::wire::{self, Code};
 
 /// A client's gate.
@@ -75,8 +75,9 @@ impl Gate for ClientGate {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use potluck_proto::key::SecretKey;
+
+    use super::*;
 
     #[test]
     fn only_nodes_of_the_cluster_under_their_own_key_are_admitted() {

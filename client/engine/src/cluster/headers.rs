@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::stream::{FuturesUnordered, StreamExt};
+use potluck_net::CallError;
 use potluck_proto::blocks::{BLOCK_LEN, widen};
 use potluck_proto::id::{NodeId, StripeId};
 use potluck_proto::stripe::{Scheme, SignedHeader};
-use potluck_proto::transport::CallError;
 use potluck_proto::wire::{self, reply, request};
 use tokio::time::Instant;
 

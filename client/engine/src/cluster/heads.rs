@@ -13,10 +13,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use futures_util::stream::{self, FuturesUnordered, StreamExt};
+use potluck_net::CallError;
 use potluck_proto::head::{CONCURRENT_LIMIT, HeadSet, SignedHead};
 use potluck_proto::id::{Digest, HeadId, NodeId, VaultId};
 use potluck_proto::replica::{FORMER_LIMIT, Heard};
-use potluck_proto::transport::CallError;
 use potluck_proto::wire::{self, Code, reply, request};
 use tokio::time::Instant;
 

@@ -9,10 +9,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
+use potluck_net::frame_time;
 use potluck_proto::id::NodeId;
 use potluck_proto::stripe::SignedHeader;
 use potluck_proto::sync::Mutex;
-use potluck_proto::transport::frame_time;
 use potluck_proto::wire::{self, reply, request};
 use tokio::time::{Instant, sleep, timeout};
 

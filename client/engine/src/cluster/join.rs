@@ -11,11 +11,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::{Either, select};
 use futures_util::stream::{FuturesUnordered, StreamExt};
+use potluck_net::{CallError, Endpoint, LOOKUP_TIME, look_up};
 use potluck_proto::cert::VaultCert;
 use potluck_proto::id::{ClusterId, NodeId, VaultId};
 use potluck_proto::invite::{CANCELLED, Claimed, Invitation, InviteKind, InviteToken, ShortToken};
 use potluck_proto::member::{MemberTable, SignedRecord};
-use potluck_proto::transport::{CallError, Endpoint, LOOKUP_TIME, Peer, look_up};
+use potluck_proto::peer::Peer;
 use potluck_proto::wire::{self, Code, reply, request};
 use tokio::time::Instant;
 

@@ -10,15 +10,16 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt};
+use potluck_net::{CallError, Endpoint, LOOKUP_TIME};
 use potluck_proto::club::Club;
 use potluck_proto::human::Address;
 use potluck_proto::id::{ClusterId, Digest, NodeId, VaultId};
 use potluck_proto::member::{Aged, MemberTable, TableSync};
+use potluck_proto::peer::Peer;
 use potluck_proto::replica::ReplicaList;
 use potluck_proto::ring::Ring;
 use potluck_proto::stripe::Scheme;
 use potluck_proto::sync::Mutex;
-use potluck_proto::transport::{CallError, Endpoint, LOOKUP_TIME, Peer};
 use potluck_proto::wire::{self, Code, reply, request};
 use prost::Message;
 use rand::seq::SliceRandom;
@@ -555,10 +556,11 @@ impl Cluster {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use potluck_proto::cert::MemberCert;
     use potluck_proto::key::SecretKey;
     use potluck_proto::member::MemberRecord;
+
+    use super::*;
 
     fn members(count: u8) -> (Members, Vec<NodeId>) {
         let cluster = SecretKey::from_seed(&[1; 32]);

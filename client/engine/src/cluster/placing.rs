@@ -197,7 +197,7 @@ impl Placing {
     }
 
     /// Marks pending nodes as slow, which allows a hedge. A node is slow if it is silent, or takes longer than both
-    /// `usual` and the others. `silence` is [`Endpoint::silence`](potluck_proto::transport::Endpoint::silence).
+    /// `usual` and the others. `silence` is [`Endpoint::silence`](potluck_net::Endpoint::silence).
     pub(super) fn look(&mut self, now: Instant, usual: Duration, silence: impl Fn(&NodeId) -> Duration) {
         let usual = usual.max(self.longest * SLOWER);
         for candidate in &mut self.candidates {
@@ -279,9 +279,11 @@ impl Placing {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use proptest::prelude::{any, prop_assert, prop_assert_eq, proptest};
     use std::collections::BTreeSet;
+
+    use proptest::prelude::{any, prop_assert, prop_assert_eq, proptest};
+
+    use super::*;
 
     const USUAL: Duration = Duration::from_secs(5);
 

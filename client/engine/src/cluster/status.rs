@@ -6,10 +6,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use futures_util::stream::{self, StreamExt};
+use potluck_net::CallError;
 use potluck_proto::id::{NodeId, VaultId};
 use potluck_proto::member::{MemberRecord, Standing};
 use potluck_proto::shares::{Account, BOOKS_READ, Disks, Shares};
-use potluck_proto::transport::CallError;
 use potluck_proto::wire::{self, reply, request};
 
 use super::Cluster;

@@ -10,12 +10,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::stream::{FuturesUnordered, StreamExt};
+use potluck_net::{CallError, frame_time};
 use potluck_proto::human;
 use potluck_proto::id::NodeId;
 use potluck_proto::scheme::{self, TooSmall};
 use potluck_proto::stripe::{Scheme, SignedHeader};
 use potluck_proto::sync::Mutex;
-use potluck_proto::transport::{CallError, frame_time};
 use potluck_proto::wire::{self, Code, reply, request};
 use tokio::time::Instant;
 

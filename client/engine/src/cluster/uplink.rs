@@ -7,8 +7,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use potluck_net::frame_time;
 use potluck_proto::sync::Mutex;
-use potluck_proto::transport::frame_time;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 

@@ -218,7 +218,7 @@ fn successor_of(computer: &ComputerRecord, notes: &Notes) -> Option<DeviceId> {
 pub(crate) fn home_here() -> String {
     match std::env::home_dir() {
         Some(home) if !simulated::is_on() => {
-            String::from_utf8_lossy(&names::stored(&potluck_proto::os::canonical(&home).unwrap_or(home))).into_owned()
+            String::from_utf8_lossy(&names::stored(&potluck_sys::os::canonical(&home).unwrap_or(home))).into_owned()
         }
         _ => String::new(),
     }

@@ -8,10 +8,10 @@ use std::io::{self, ErrorKind, Read};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use potluck_proto::durable;
 use potluck_proto::id::{Digest, StripeId, VaultId};
 use potluck_proto::stripe::SignedHeader;
 use potluck_proto::text::Text;
+use potluck_sys::durable;
 
 use super::error::CopyError;
 use super::state::Saved;
@@ -349,7 +349,7 @@ impl CopyFolder {
         wanted: u64,
         stripes: impl Iterator<Item = &'a StripeId>,
     ) -> Result<u64, CopyError> {
-        let free = potluck_proto::os::disk_space(&self.path).map_err(CopyError::at(&self.path))?.free;
+        let free = potluck_sys::os::disk_space(&self.path).map_err(CopyError::at(&self.path))?.free;
         let sizes = stripes.flat_map(|stripe| self.file_of(stripe).metadata()).map(|file| file.len());
         Ok(wanted.saturating_sub(free.saturating_add(sizes.sum())))
     }

@@ -11,7 +11,6 @@ use std::sync::{Arc, LazyLock, OnceLock};
 
 use bytes::Bytes;
 use potluck_proto::blocks::{BLOCK_LEN, BlockTree, VALUE_LEN, block_count, widen};
-use potluck_proto::buffers::Pool;
 use potluck_proto::cert::VaultCert;
 use potluck_proto::codec::Codec;
 use potluck_proto::head::SignedHead;
@@ -20,6 +19,7 @@ use potluck_proto::member::MemberTable;
 use potluck_proto::stripe::SignedHeader;
 use potluck_proto::sync::Mutex;
 use potluck_proto::wire;
+use potluck_sys::buffers::Pool;
 
 use super::error::CopyError;
 use super::folder::CopyFolder;

@@ -6,7 +6,7 @@
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use potluck_proto::os::canonical;
+use potluck_sys::os::canonical;
 
 use crate::archive::paths::without_dots;
 use crate::os::names;

@@ -5,7 +5,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use potluck_proto::os::canonical;
+use potluck_sys::os::canonical;
 
 use super::rewriting::Target;
 use crate::archive::local::is_mount_point;

@@ -4,8 +4,8 @@ use std::fs::File;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-use potluck_proto::durable;
 use potluck_proto::text::Text;
+use potluck_sys::durable;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 

@@ -4,8 +4,8 @@
 
 use std::path::Path;
 
-use potluck_proto::durable;
 use potluck_proto::text::gauges::{Gauges, Labels, label};
+use potluck_sys::durable;
 
 use super::Done;
 use crate::vault::gaps::{Gap, Gaps};

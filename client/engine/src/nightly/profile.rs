@@ -11,9 +11,9 @@ use std::fs::File;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
+use potluck_net::SPEED_MIN;
 use potluck_proto::human::ByteSize;
 use potluck_proto::text::{Text, complaint, excerpt};
-use potluck_proto::transport::SPEED_MIN;
 use toml::de::DeTable;
 use toml::{Table, Value};
 

@@ -6,7 +6,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use potluck_proto::durable;
+use potluck_sys::durable;
 use serde::{Deserialize, Serialize};
 
 use super::files::{self, AgentError, at};

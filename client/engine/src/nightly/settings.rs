@@ -5,11 +5,11 @@ use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
 
-use potluck_proto::durable;
 use potluck_proto::human::Span;
 use potluck_proto::notice::Targets;
 use potluck_proto::text::complaint;
 use potluck_proto::text::toml::set;
+use potluck_sys::durable;
 use serde::{Deserialize, Serialize};
 
 use super::files::{self, AgentError, at};

@@ -8,7 +8,7 @@ use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use potluck_proto::durable;
+use potluck_sys::durable;
 use tokio::time::Instant;
 
 use crate::archive::FileError;

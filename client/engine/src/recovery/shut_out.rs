@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::io;
 
-use potluck_proto::durable;
+use potluck_sys::durable;
 use serde::{Deserialize, Serialize};
 
 use super::computers::LostComputer;

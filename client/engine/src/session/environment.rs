@@ -4,10 +4,11 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::num::NonZero;
 use std::sync::Arc;
 
+use potluck_net::dht::Dht;
+use potluck_net::{BindError, Endpoint, Gate, Limits, SMALLEST_PACKET};
 use potluck_proto::human::Address;
 use potluck_proto::key::SecretKey;
-use potluck_proto::transport::dht::Dht;
-use potluck_proto::transport::{BindError, Endpoint, Executor, Gate, Limits, SMALLEST_PACKET};
+use potluck_sys::executor::Executor;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 
@@ -98,7 +99,7 @@ impl Environment {
 }
 
 pub(super) fn host_name() -> String {
-    let real = || potluck_proto::os::host_name().to_string_lossy().into_owned();
+    let real = || potluck_sys::os::host_name().to_string_lossy().into_owned();
     let name = crate::os::simulated::host().unwrap_or_else(real);
     if name.is_empty() { "unnamed".into() } else { name }
 }

@@ -1,10 +1,11 @@
 //! Session errors. Their messages tell the user what state remains and what to do.
 
+use potluck_net::BindError;
 use potluck_proto::ending::READ_ONLY;
 use potluck_proto::human;
 use potluck_proto::scheme::TooSmall;
 use potluck_proto::stripe::Scheme;
-use potluck_proto::transport::{BindError, ExecutorError};
+use potluck_sys::executor::ExecutorError;
 
 use super::Quota;
 use super::local::home::HomeError;

@@ -14,7 +14,7 @@ pub(super) mod traversal;
 use std::sync::Arc;
 
 use potluck_proto::blocks::BLOCK_LEN;
-use potluck_proto::transport::Executor;
+use potluck_sys::executor::Executor;
 
 use self::fetch::Fetcher;
 use crate::vault::keys::VaultKeys;

@@ -14,6 +14,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use potluck_net::Endpoint;
 use potluck_proto::cert::{DeviceCert, Rights, VaultCert};
 use potluck_proto::head::SignedHead;
 use potluck_proto::human::Address;
@@ -23,8 +24,8 @@ use potluck_proto::key::SecretKey;
 use potluck_proto::member::MemberTable;
 use potluck_proto::scheme::{self, ASSUMED_UPTIME};
 use potluck_proto::stripe::Scheme;
-use potluck_proto::transport::{Endpoint, Executor};
 use potluck_proto::wire;
+use potluck_sys::executor::Executor;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use tokio::time::Instant;

@@ -7,12 +7,13 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use potluck_net::Endpoint;
 use potluck_proto::cert::{DeviceCert, Rights};
 use potluck_proto::head::{Causality, Head, SignedHead};
 use potluck_proto::id::{DeviceId, Digest, NodeId, StripeId};
 use potluck_proto::key::SecretKey;
 use potluck_proto::replica::Replica;
-use potluck_proto::transport::{Endpoint, Executor};
+use potluck_sys::executor::Executor;
 use tempfile::TempDir;
 use tokio::time::Instant;
 

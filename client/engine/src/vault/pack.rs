@@ -8,12 +8,12 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use potluck_proto::blocks::{BLOCK_LEN, TreeBuilder};
-use potluck_proto::buffers::Pool;
 use potluck_proto::cert::DeviceCert;
 use potluck_proto::codec::{Codec, CodecError};
 use potluck_proto::id::{ChunkId, StripeId};
 use potluck_proto::key::SecretKey;
 use potluck_proto::stripe::{DATA_LIMIT, Scheme, SignedHeader, StripeHeader, padded_len, shard_len};
+use potluck_sys::buffers::Pool;
 
 use super::pointer::{Location, PendingPointer, Place, StripeRef, Unsealed};
 use super::seal::{ReadyChunk, SealError, Sealer};

@@ -10,8 +10,8 @@
 use std::sync::LazyLock;
 
 use bytes::{Bytes, BytesMut};
-use potluck_proto::buffers::Pool;
 use potluck_proto::id::{ChunkId, Digest};
+use potluck_sys::buffers::Pool;
 use zeroize::Zeroizing;
 
 use super::cipher::{self, Cipher, NONCE_LEN, TAG_LEN};

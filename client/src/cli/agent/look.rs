@@ -49,7 +49,7 @@ pub(super) async fn look(context: &Context<'_>) -> anyhow::Result<()> {
         told.surveyed(&findings, now_ms);
     }
     told.spreadable_ms = may_spread(context, &vault).await.then(|| told.spreadable_ms.unwrap_or(now_ms));
-    let host = potluck_proto::os::host_name().to_string_lossy().into_owned();
+    let host = potluck_sys::os::host_name().to_string_lossy().into_owned();
     let sender = if vault.name() == DEFAULT_VAULT { host } else { format!("{host} ({})", vault.name()) };
     told.judge(findings, &told.targets.channels(), &sender, now_ms);
     let mut failures = BTreeMap::new();

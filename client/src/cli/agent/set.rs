@@ -20,7 +20,7 @@ use crate::cli::context::Context;
 use crate::cli::failure::Usage;
 use crate::cli::options::Options;
 use crate::cli::terminal::table::Table;
-use crate::machine::agent::{entrust, refuse_timer, require_right_to_thin, settings};
+use crate::system::agent::{entrust, refuse_timer, require_right_to_thin, settings};
 
 /// Which computer applies the retention policy to this computer's backups.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -17,7 +17,7 @@ use potluck_proto::notice::{Channel, Notice};
 use crate::cli::context::Context;
 use crate::cli::profile::ProfileRun;
 use crate::cli::{Hosted, gaps, os, signalled, status};
-use crate::machine::agent_folder::AgentFolder;
+use crate::system::agent_folder::AgentFolder;
 
 pub(super) async fn work(context: &Context<'_>) -> anyhow::Result<()> {
     let Context { screen, environment: Environment { clock, .. }, .. } = context;

@@ -31,8 +31,8 @@ use crate::cli::files::input::Piped;
 use crate::cli::options::Options;
 use crate::cli::terminal::console::{Console, Job};
 use crate::cli::terminal::interruption::{self, signalled, signalled_again};
-use crate::machine::agent::settings;
 use crate::os::NameBytes;
+use crate::system::agent::settings;
 
 /// Upper limit of `--read-concurrency`.
 const CONCURRENCY_LIMIT: u16 = 256;

@@ -19,8 +19,8 @@ use potluck_engine::tasks::selection::pick_for;
 use potluck_engine::tasks::waiting;
 use potluck_engine::vault::entry::{Entry, Kind};
 use potluck_engine::{ExitCode, human};
-use potluck_proto::os::canonical;
 use potluck_proto::text::same_name;
+use potluck_sys::os::canonical;
 use serde::Serialize;
 
 use crate::cli::context::Context;

@@ -17,7 +17,7 @@ use crate::cli::machine::host;
 use crate::cli::options::Options;
 use crate::cli::{os, signalled};
 use crate::dashboard::{ClusterLabel, Dashboard, Prometheus, Scrape};
-use crate::machine::node::OwnNode;
+use crate::system::node::OwnNode;
 
 /// A node may take eight seconds to ask the others.
 const INTERVAL: Duration = Duration::from_secs(10);

@@ -12,7 +12,7 @@ use super::verdict;
 use crate::cli::context::Context;
 use crate::cli::failure::{Missing, Usage};
 use crate::cli::options::Options;
-use crate::machine::os::service_data;
+use crate::system::os::service_data;
 
 mod node;
 

@@ -14,7 +14,7 @@ use zeroize::Zeroizing;
 
 use super::Context;
 use crate::cli::failure::{Missing, NoKey};
-use crate::machine::copies;
+use crate::system::copies;
 
 mod nodes {
     pub(super) use potluck_node::store::stopped::is_node;

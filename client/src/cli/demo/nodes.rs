@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
 use potluck_engine::os::mount_table;
+use potluck_net::Endpoint;
 use potluck_node::config::{Config, HttpAddress, Settings};
 use potluck_node::identity;
 use potluck_node::membership::invites::{Invite, Mark};
@@ -19,7 +20,6 @@ use potluck_proto::human::{ByteSize, Span};
 use potluck_proto::id::NodeId;
 use potluck_proto::invite::{InviteKind, InviteToken, SECRET_LEN};
 use potluck_proto::name::NodeName;
-use potluck_proto::transport::Endpoint;
 use potluck_proto::verdict::{Overview, Verdict};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};

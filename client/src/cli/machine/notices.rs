@@ -10,10 +10,10 @@ use potluck_engine::session::SessionError;
 use potluck_proto::member::Fate;
 
 use crate::cli::failure;
-use crate::machine::MachineError;
-use crate::machine::host::{Notice, Occasion};
-use crate::machine::job::program;
-use crate::machine::node::needs_sudo;
+use crate::system::MachineError;
+use crate::system::host::{Notice, Occasion};
+use crate::system::job::program;
+use crate::system::node::needs_sudo;
 
 /// A notice in words. The page shows only the warnings, as its own screens say the rest.
 pub(super) enum Worded {

@@ -12,7 +12,7 @@ use anyhow::Context as _;
 use potluck_engine::session::{Home, VaultFolder};
 use potluck_engine::vault::keys::VaultSecret;
 use potluck_engine::{ExitCode, human};
-use potluck_proto::durable;
+use potluck_sys::durable;
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
@@ -87,7 +87,7 @@ pub(super) async fn settle<'a>(context: Context<'a>, path: &Path) -> anyhow::Res
     let home = if has_words { std::path::absolute(context.home.path()) } else { context.home.path().canonicalize() };
     let mut context = Context { home: Home::at(home?), ..context };
     context.options.sources =
-        context.options.sources.iter().map(|it| crate::machine::copies::real_path(it)).collect::<io::Result<_>>()?;
+        context.options.sources.iter().map(|it| crate::system::copies::real_path(it)).collect::<io::Result<_>>()?;
     let path = Mountpoint::named(path)?.path().into();
     std::env::set_current_dir("/")?;
     let mut passphrase = Zeroizing::new(String::with_capacity(passphrase::LIMIT));

@@ -19,10 +19,10 @@ use crate::cli::options::Options;
 use crate::cli::terminal::console::{Console, Job};
 use crate::cli::terminal::screen::Screen;
 use crate::cli::{exit_code, signalled};
-use crate::machine::agent_folder::AgentFolder;
-use crate::machine::{MachineError, OWN_NODE};
 use crate::operations::selection::keep_folders;
 use crate::os::may_write;
+use crate::system::agent_folder::AgentFolder;
+use crate::system::{MachineError, OWN_NODE};
 
 /// The record for the snapshots of a nightly profile. Only a backup that `ends_whole_run` can retire this computer.
 pub(super) fn setup(profile: &Path, ends_whole_run: bool, screen: &Screen) -> Option<Bytes> {

@@ -22,7 +22,7 @@ use crate::cli::mount::staged::has_leftovers;
 use crate::cli::options::Options;
 use crate::cli::terminal::interruption;
 use crate::cli::{exit_code, failure, signalled};
-use crate::machine::scheduled::had_nightly;
+use crate::system::scheduled::had_nightly;
 
 const UNUSABLE: &str = "The backup cannot start: its profile, nightly.toml, or the command before it has failed.";
 

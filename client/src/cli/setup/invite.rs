@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use potluck_engine::{ExitCode, human};
-use potluck_node::control::{Admits, InviteTerms, Invited, OpenInvite, Text};
+use potluck_node::admin::{Admits, InviteTerms, Invited, OpenInvite, Text};
 use potluck_proto::human::{ByteSize, Span};
 use potluck_proto::id::NodeId;
 use serde_json::json;
@@ -16,8 +16,8 @@ use crate::cli::machine::host;
 use crate::cli::options::Options;
 use crate::cli::terminal::prompt;
 use crate::cli::terminal::screen::Screen;
-use crate::machine::node::OwnNode;
 use crate::operations::invite::{AbsentMachine, Inviter};
+use crate::system::node::OwnNode;
 
 #[derive(Debug, Args)]
 pub(crate) struct Invite {

@@ -4,7 +4,7 @@ use encoding_rs::WINDOWS_1252;
 use pdf_writer::{Content, Finish, Name, Pdf, Rect, Ref, Str, TextStr};
 use zeroize::Zeroizing;
 
-use crate::operations::ways::{PaperBlock, PrintedPaper};
+use crate::operations::setup::{PaperBlock, PrintedPaper};
 
 /// A4, in points. The longest sheet also fits on US Letter.
 const WIDTH: f32 = 595.0;

@@ -25,9 +25,10 @@ use crate::cli::options::Options;
 use crate::cli::terminal::meter::Meter;
 use crate::cli::terminal::prompt;
 use crate::cli::{open, signalled};
-use crate::machine::agent_folder::AgentFolder;
-use crate::machine::agent_report::{Report, recovery_object};
-use crate::operations::ways::{self, Loss, Way, Wishes};
+use crate::operations::setup;
+use crate::operations::setup::{Loss, Way, Wishes};
+use crate::system::agent_folder::AgentFolder;
+use crate::system::agent_report::{Report, recovery_object};
 
 /// The time between two looks at the agent's progress.
 const TICK: Duration = Duration::from_millis(250);
@@ -87,7 +88,7 @@ impl Recover {
         let is_its_home = |target: &PathBuf| {
             // The target's disk may be absent.
             let target = expanded(target.clone());
-            let real = potluck_proto::os::canonical(&target).or_else(|_| std::path::absolute(&target));
+            let real = potluck_sys::os::canonical(&target).or_else(|_| std::path::absolute(&target));
             real.is_ok_and(|real| real == plan.places.home)
         };
         let is_its_computer = self.computer.as_ref().is_none_or(|name| same_name(&plan.host, name));
@@ -152,7 +153,7 @@ pub(crate) async fn recover(context: &Context<'_>, args: Recover) -> anyhow::Res
         ..Wishes::default()
     };
     let guide = Terminal { context, yes: args.yes, words, sheet: None, writes_key: false, no_passphrase: false };
-    let arrived = Box::pin(ways::set_up(host(context), &guide, Way::Lost, &wishes)).await;
+    let arrived = Box::pin(setup::set_up(host(context), &guide, Way::Lost, &wishes)).await;
     for copy in copies.iter().filter(|copy| !vault.profile().is_ok_and(|it| it.vault == copy.vault())) {
         Copies::forget(&vault, copy.path())?;
         if arrived.is_ok() {

@@ -8,7 +8,7 @@ use potluck_engine::message::Message;
 use potluck_engine::session::VaultFolder;
 use potluck_engine::vault::keys::{VaultSecret, WORD_COUNT};
 use potluck_engine::vault::sheet::RecoverySheet;
-use potluck_node::control::Decision;
+use potluck_node::admin::Decision;
 use potluck_proto::text::phrase;
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -21,14 +21,15 @@ use crate::cli::machine::host;
 use crate::cli::terminal::prompt;
 use crate::cli::terminal::screen::Screen;
 use crate::cli::vault::theft_advice;
-use crate::machine::MachineError;
-use crate::machine::agent_folder::AgentFolder;
-use crate::machine::host::Passphrase;
-use crate::machine::join::PassphraseUse;
-use crate::machine::node::OwnNode;
 use crate::operations::govern::Governor;
 use crate::operations::selection::on_disk;
-use crate::operations::ways::{self, Answer, Guide, PrintedPaper, Question, Way, Wishes};
+use crate::operations::setup;
+use crate::operations::setup::{Answer, Guide, PrintedPaper, Question, Way, Wishes};
+use crate::system::MachineError;
+use crate::system::agent_folder::AgentFolder;
+use crate::system::host::Passphrase;
+use crate::system::join::PassphraseUse;
+use crate::system::node::OwnNode;
 use crate::{child, explain};
 
 /// Longest answer, in bytes.
@@ -50,7 +51,7 @@ struct PaperQuestion<'a> {
 /// `potluck agent guide`: sets this computer up, and leaves the first backup to the agent.
 pub(crate) async fn guide(context: &Context<'_>) -> anyhow::Result<()> {
     let wishes = Wishes { asks: true, ..Wishes::default() };
-    let arrived = Box::pin(ways::set_up(host(context), &Relay(context.screen), Way::Asked, &wishes)).await?;
+    let arrived = Box::pin(setup::set_up(host(context), &Relay(context.screen), Way::Asked, &wishes)).await?;
     let theft = arrived.locked_out.iter().flat_map(|out| theft_advice(&arrived.join.vault, out));
     theft.chain(crate::os::lacks_disk_access().map(Message::plain)).for_each(|advice| context.screen.tell(advice));
     // A recovery ends with a backup of its own.

@@ -4,9 +4,9 @@ use std::path::PathBuf;
 
 use clap::Subcommand;
 
-use crate::machine::elevation;
-use crate::machine::os::service;
-use crate::machine::service::{ServiceNotice, VERSION};
+use crate::system::elevation;
+use crate::system::os::service;
+use crate::system::service::{ServiceNotice, VERSION};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Service {

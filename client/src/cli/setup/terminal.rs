@@ -18,11 +18,11 @@ use crate::cli::machine::node_command;
 use crate::cli::sheet::{self, NewSheet};
 use crate::cli::terminal::words::words_or_sheet;
 use crate::cli::terminal::{passphrase, prompt};
-use crate::machine::MachineError;
-use crate::machine::host::Passphrase;
-use crate::machine::join::PassphraseUse;
-use crate::machine::node::OwnNode;
-use crate::operations::ways::{Answer, Choice, Guide, Listed, ListedBackup, Outlook, Plan, Question};
+use crate::operations::setup::{Answer, Choice, Guide, Listed, ListedBackup, Outlook, Plan, Question};
+use crate::system::MachineError;
+use crate::system::host::Passphrase;
+use crate::system::join::PassphraseUse;
+use crate::system::node::OwnNode;
 
 const WAYS: [(Choice, &str); 5] = [
     (Choice::Invited, "I have an invitation."),

@@ -7,8 +7,8 @@ use potluck_proto::verdict::{Answer, State};
 
 use super::backups::when;
 use crate::cli::terminal::table::{Cell, Table};
-use crate::machine::agent_report::Report;
-use crate::machine::copies;
+use crate::system::agent_report::Report;
+use crate::system::copies;
 
 pub(super) fn table(status: &Status, agent: Option<&Report>) -> Table {
     let mut table = Table::new(0, &[]);

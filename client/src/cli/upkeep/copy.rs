@@ -16,7 +16,7 @@ use crate::cli::context::from::copy_below;
 use crate::cli::failure::{self, Missing, Usage};
 use crate::cli::options::Options;
 use crate::cli::terminal::meter::Meter;
-use crate::machine::copies;
+use crate::system::copies;
 
 #[derive(Debug, Args)]
 #[command(after_help = "The copy stays encrypted. From now on the agent updates it whenever its disk is there.\n\

@@ -64,7 +64,7 @@ pub(super) async fn lock(context: &Context<'_>, args: Lock) -> anyhow::Result<Ex
     if kept != passphrase {
         screen.remark("This machine's key serves at night too, so it has no passphrase any more.")?;
     }
-    crate::machine::join::use_one_key(crate::cli::machine::host(context), session.folder()).await?;
+    crate::system::join::use_one_key(crate::cli::machine::host(context), session.folder()).await?;
     let exposure = search_for_words(context, &session).await;
     tell(context, &session, Some(&exposure))?;
     screen.remark(

@@ -8,7 +8,7 @@ use potluck_engine::session::{OUTAGE, Progress, State};
 use potluck_engine::tasks::TaskError;
 use potluck_engine::tasks::moving::Move;
 use potluck_engine::{ExitCode, dates, human};
-use potluck_proto::durable;
+use potluck_sys::durable;
 use serde_json::json;
 
 use super::delete::delete_all;
@@ -18,7 +18,7 @@ use crate::cli::mount::staged;
 use crate::cli::options::Options;
 use crate::cli::terminal::meter::Meter;
 use crate::cli::terminal::prompt::agree;
-use crate::machine::agent;
+use crate::system::agent;
 
 #[derive(Debug, Args)]
 #[command(

@@ -10,8 +10,8 @@ use std::path::Path;
 use std::ptr::null;
 use std::time::Duration;
 
-use potluck_proto::os::is_in_use;
-use potluck_proto::os::windows::{checked, wide};
+use potluck_sys::os::is_in_use;
+use potluck_sys::os::windows::{checked, wide};
 use windows_sys::Win32::Foundation::{HANDLE_FLAG_INHERIT, SetHandleInformation, WAIT_OBJECT_0};
 use windows_sys::Win32::Storage::FileSystem::{BY_HANDLE_FILE_INFORMATION, GetFileInformationByHandle, LockFile};
 use windows_sys::Win32::System::Console::{

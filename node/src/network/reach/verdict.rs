@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
+use potluck_net::Witness;
 use potluck_proto::human::many;
-use potluck_proto::transport::Witness;
 use potluck_proto::whereabouts::{Way, is_global};
 use potluck_proto::wire;
 

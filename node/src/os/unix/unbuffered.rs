@@ -11,8 +11,8 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 
 use bytes::Bytes;
-use potluck_proto::buffers::{PAGE, Pool};
-use potluck_proto::os::DIRECT;
+use potluck_sys::buffers::{PAGE, Pool};
+use potluck_sys::os::DIRECT;
 use rustix::fs::{FallocateFlags, OFlags, fallocate};
 
 /// Alignment of addresses, offsets and lengths, in bytes. No disk has larger blocks.
@@ -43,7 +43,7 @@ impl Disk {
         remove()?;
         let probed = disk.create(&probe, BLOCK as u64).and_then(|file| {
             disk.write_at(&file, 0, &[&[0; BLOCK]])?;
-            potluck_proto::durable::sync_data(&file)?;
+            potluck_sys::durable::sync_data(&file)?;
             disk.read(&disk.open(&probe)?, 0..5)
         });
         remove()?;

@@ -4,7 +4,7 @@
 
 use std::path::{Path, PathBuf};
 
-use potluck_proto::os::windows::{SERVICE, access};
+use potluck_sys::os::windows::{SERVICE, access};
 use windows_service::service::{ServiceAccess, ServiceStartType, ServiceState};
 use windows_service::service_manager::{ServiceManager, ServiceManagerAccess};
 use winreg::types::FromRegValue;

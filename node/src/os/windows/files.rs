@@ -7,8 +7,8 @@ use std::os::windows::fs::FileExt;
 use std::path::Path;
 
 use bytes::Bytes;
-use potluck_proto::buffers::Pool;
-use potluck_proto::os::when_free;
+use potluck_sys::buffers::Pool;
+use potluck_sys::os::when_free;
 
 /// Bytes of buffers kept for reuse.
 const KEPT: usize = 24 << 20;

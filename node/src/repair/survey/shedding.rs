@@ -1,7 +1,7 @@
 //! Hands this node's excess shards to other nodes, some after each pass. [`crate::policy::excess`] decides how.
 //!
 //! The new holder proves each shard before the local copy goes to the trash. Meanwhile this node counts as full and
-//! never calls itself a home ([`crate::service`]), so peers neither send shards back nor rely on it.
+//! never calls itself a home ([`crate::rpc`]), so peers neither send shards back nor rely on it.
 
 use std::time::Duration;
 

@@ -16,9 +16,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-use potluck_proto::buffers::Pool;
-use potluck_proto::durable;
-use potluck_proto::os::when_free;
+use potluck_sys::buffers::Pool;
+use potluck_sys::durable;
+use potluck_sys::os::when_free;
 
 use crate::os::unbuffered;
 
@@ -217,7 +217,7 @@ impl Disk for FolderDisk {
     fn create(&self, name: &str, room: u64) -> io::Result<Arc<dyn DiskFile>> {
         let (mut path, mut disk) = self.find(name)?;
         if shelves::is_shelved(name) && !path.exists() {
-            let free = |shelf: &Path| potluck_proto::os::disk_space(shelf).map_or(0, |disk| disk.free);
+            let free = |shelf: &Path| potluck_sys::os::disk_space(shelf).map_or(0, |disk| disk.free);
             if let Some((shelf, its_disk)) = self.shelves_for_new_segments().max_by_key(|(shelf, _)| free(shelf)) {
                 (path, disk) = (shelf.join(name), its_disk);
             }

@@ -303,5 +303,5 @@ pub(super) fn describe(why: &FormatError) -> &'static str {
 pub(super) fn is_shortage(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::OutOfMemory | io::ErrorKind::Interrupted | io::ErrorKind::WouldBlock)
         || os::is_out_of_files(error)
-        || potluck_proto::os::is_in_use(error)
+        || potluck_sys::os::is_in_use(error)
 }

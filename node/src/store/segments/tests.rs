@@ -5,16 +5,17 @@ mod model;
 mod open_files;
 mod state_machine;
 
+use potluck_proto::blocks::chaining_values;
+use potluck_proto::cert::{DeviceCert, Rights};
+use potluck_proto::key::SecretKey;
+use potluck_proto::stripe::{Scheme, StripeHeader, shard_len};
+use potluck_sys::buffers::Pool;
+
 use super::disk::FolderDisk;
 use super::disk::faults::{Faults, FaultyDisk};
 use super::format::{BLOCK, RECORD_LEN};
 use super::log::segment_name;
 use super::*;
-use potluck_proto::blocks::chaining_values;
-use potluck_proto::buffers::Pool;
-use potluck_proto::cert::{DeviceCert, Rights};
-use potluck_proto::key::SecretKey;
-use potluck_proto::stripe::{Scheme, StripeHeader, shard_len};
 
 /// A 2+1 stripe without real parity, which the store never checks. The first shard is block-aligned in memory, like a
 /// received one.

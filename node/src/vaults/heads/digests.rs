@@ -8,9 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt};
+use potluck_net::Endpoint;
 use potluck_proto::id::{Digest, NodeId, VaultId};
 use potluck_proto::replica::Replica;
-use potluck_proto::transport::Endpoint;
 use potluck_proto::wire::{self, reply, request};
 
 use super::{DEADLINE, EXCHANGES, Heads};

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 
-use potluck_proto::durable;
 use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
+use potluck_sys::durable;
 
 const FILE: &str = "shares";
 const VERSION: u16 = 1;

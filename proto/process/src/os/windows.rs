@@ -4,7 +4,7 @@ use std::io;
 use std::process::{Child, Command, ExitStatus};
 use std::sync::OnceLock;
 
-use potluck_proto::os::Termination;
+use potluck_sys::os::Termination;
 use tokio::signal::windows::{CtrlC, ctrl_c};
 
 use super::{INTERRUPT, SignalNumber, TERMINATE};

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use potluck_node::store::Check;
-use potluck_proto::buffers::{Buffer, Pool};
+use potluck_sys::buffers::{Buffer, Pool};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use rustix::fs::{FallocateFlags, OFlags, fallocate};

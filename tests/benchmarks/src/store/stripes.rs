@@ -11,10 +11,10 @@ use bytes::Bytes;
 use potluck_node::store::segments::SegmentStore;
 use potluck_node::store::{Check, ShardKey};
 use potluck_proto::blocks::{BlockTree, chaining_values};
-use potluck_proto::buffers::Pool;
 use potluck_proto::cert::{DeviceCert, Rights};
 use potluck_proto::key::SecretKey;
 use potluck_proto::stripe::{Scheme, SignedHeader, StripeHeader};
+use potluck_sys::buffers::Pool;
 
 use super::lanes::in_lanes;
 

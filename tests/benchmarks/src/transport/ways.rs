@@ -10,7 +10,8 @@ use std::time::Instant;
 
 use anyhow::{Result, ensure};
 use futures_util::stream::{self, StreamExt, TryStreamExt};
-use potluck_proto::transport::{Directions, Endpoint, Limits, Peer};
+use potluck_net::{Endpoint, Limits};
+use potluck_proto::peer::{Directions, Peer};
 use potluck_tests::peers::{Open, get, key};
 use quinn::udp::{RecvMeta, Transmit, UdpSocketState};
 use quinn::{AsyncUdpSocket, Runtime, TokioRuntime, UdpPoller};

@@ -22,7 +22,7 @@ impl ClubLife {
 
     fn aged_for(&self, machine: usize) -> anyhow::Result<Aged> {
         let node = self.desk.cluster.node(machine).context("the machine does not run")?;
-        let file = potluck_proto::durable::read(&node.core().identity.folder.join("arrivals"))?;
+        let file = potluck_sys::durable::read(&node.core().identity.folder.join("arrivals"))?;
         let arrivals = file.map(|bytes| Arrivals::decode(&bytes)).transpose()?.unwrap_or_default();
         Ok(arrivals.aged_at((node.core().clock)()))
     }

@@ -80,7 +80,7 @@ impl Copy {
             clone => clone?,
         };
         let length = file.metadata()?.len();
-        if length == 0 && potluck_proto::os::disk_space(scratch)?.free / 2 < size {
+        if length == 0 && potluck_sys::os::disk_space(scratch)?.free / 2 < size {
             return Err(io::ErrorKind::StorageFull.into());
         }
         Ok(Self { path, file, length, metadata: None, is_clone_only })

@@ -4,7 +4,7 @@
 
 use std::path::PathBuf;
 
-use potluck_proto::durable;
+use potluck_sys::durable;
 
 use crate::session::Session;
 

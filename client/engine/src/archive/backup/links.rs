@@ -8,7 +8,7 @@ use std::fs;
 use std::path::{Component, Path, PathBuf};
 use std::time::Duration;
 
-use potluck_proto::os::canonical;
+use potluck_sys::os::canonical;
 
 use crate::archive::local::is_empty_folder;
 use crate::archive::patterns::Patterns;

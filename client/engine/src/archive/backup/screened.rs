@@ -3,7 +3,7 @@
 //! Unchanged files are not opened, so a sheet that an earlier version has stored would stay in every new snapshot. The
 //! first backup on top of an older snapshot therefore searches them too. Losing the note costs one more such search.
 
-use potluck_proto::durable;
+use potluck_sys::durable;
 
 use super::Source;
 use crate::session::Session;

@@ -7,7 +7,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use potluck_proto::durable;
+use potluck_sys::durable;
 
 use crate::archive::report::{Event, Reporter};
 use crate::human;

@@ -6,7 +6,7 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use potluck_proto::os::canonical;
+use potluck_sys::os::canonical;
 
 use super::links::Links;
 use crate::archive::error::StoreError;

@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use globset::{Error, Glob, GlobBuilder};
-use potluck_proto::os::canonical;
 use potluck_proto::text;
+use potluck_sys::os::canonical;
 
 use super::Pattern;
 use crate::archive::paths;

@@ -65,7 +65,7 @@ impl Finished {
 
     /// Cuts a temporary file to the first bytes of this entry, and saves that it has them.
     pub(super) fn save_start(&mut self, entry: &Entry, (path, file): (&Path, &File), bytes: u64) -> io::Result<()> {
-        simulated::block_in_place(|| file.set_len(bytes).and_then(|()| potluck_proto::durable::sync_data(file)))?;
+        simulated::block_in_place(|| file.set_len(bytes).and_then(|()| potluck_sys::durable::sync_data(file)))?;
         self.name_of_start(entry, path).inspect(|name| self.journal.set(*name, &bytes.to_le_bytes()));
         self.save();
         Ok(())

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::stream::{self, BoxStream, StreamExt};
+use potluck_net::CallError;
 use potluck_proto::id::{NodeId, StripeId};
 use potluck_proto::stripe::SignedHeader;
-use potluck_proto::transport::CallError;
 use potluck_proto::wire::{self, reply, request};
 
 use crate::cluster::headers::SEARCHES;

@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use potluck_net::{Answer, Caller, Endpoint, Gate, Limits, Role, Service};
 use potluck_proto::blocks::{chaining_values, widen};
 use potluck_proto::cert::{DeviceCert, MemberCert, Rights, VaultCert};
 use potluck_proto::codec::Codec;
@@ -16,8 +17,8 @@ use potluck_proto::proof::{chunk_around, prove};
 use potluck_proto::replica::{RefusedHead, Replica, ReplicaList};
 use potluck_proto::ring::Ring;
 use potluck_proto::stripe::{Scheme, SignedHeader, StripeHeader};
-use potluck_proto::transport::{Answer, Caller, Endpoint, Executor, Gate, Limits, Role, Service};
 use potluck_proto::wire::{self, Code, reply, request};
+use potluck_sys::executor::Executor;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 

@@ -38,7 +38,7 @@ impl Profile {
         }
         let folders = self.paths("paths")?;
         let copies = Copies::of(vault).all;
-        let own = potluck_proto::os::canonical(vault.path()).map_err(unnoted)?;
+        let own = potluck_sys::os::canonical(vault.path()).map_err(unnoted)?;
         let noted = vault.change_known_disks(|known| {
             known.0.retain(|path, _| folders.contains(path) || copies.contains_key(path));
             for folder in &folders {

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-use potluck_proto::durable;
 use potluck_proto::text::toml::set;
+use potluck_sys::durable;
 use toml::{Table, Value};
 
 use super::{Profile, ProfileError, Section, items};

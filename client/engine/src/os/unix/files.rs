@@ -7,7 +7,7 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use potluck_proto::os::DIRECT;
+use potluck_sys::os::DIRECT;
 use rustix::fs::{OFlags, SeekFrom};
 use rustix::io::Errno;
 

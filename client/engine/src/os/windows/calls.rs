@@ -6,7 +6,7 @@ use std::fs::File;
 use std::io;
 use std::os::windows::io::AsRawHandle;
 
-use potluck_proto::os::windows::{checked, is_among};
+use potluck_sys::os::windows::{checked, is_among};
 use windows_sys::Win32::Foundation::{CloseHandle, ERROR_INVALID_PARAMETER, WAIT_OBJECT_0};
 use windows_sys::Win32::Storage::FileSystem::{
     BY_HANDLE_FILE_INFORMATION, FILE_BASIC_INFO, FileBasicInfo, GetFileInformationByHandle,

@@ -7,8 +7,8 @@ use std::os::windows::fs::{FileExt, FileTypeExt, OpenOptionsExt, symlink_dir, sy
 use std::path::{Component, Path, PathBuf, Prefix};
 use std::time::SystemTime;
 
-use potluck_proto::os::windows::verbatim;
-use potluck_proto::os::{canonical, shut_out_others, when_free};
+use potluck_sys::os::windows::verbatim;
+use potluck_sys::os::{canonical, shut_out_others, when_free};
 
 use super::metadata::{fstat, lstat, set_mode};
 use crate::os::{FileAt, FileIdentity, FileMetadata};
@@ -158,7 +158,7 @@ pub(crate) fn flush(file: &File) -> io::Result<()> {
 
 pub(crate) fn has_no_sync(error: &io::Error) -> bool {
     use windows_sys::Win32::Foundation::{ERROR_INVALID_FUNCTION, ERROR_NOT_SUPPORTED};
-    potluck_proto::os::windows::is_among(error, &[ERROR_INVALID_FUNCTION, ERROR_NOT_SUPPORTED])
+    potluck_sys::os::windows::is_among(error, &[ERROR_INVALID_FUNCTION, ERROR_NOT_SUPPORTED])
 }
 
 pub(crate) fn write_behind(_: &File, _: u64, _: u64) {}

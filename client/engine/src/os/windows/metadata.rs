@@ -5,7 +5,7 @@ use std::io;
 use std::os::windows::fs::{MetadataExt, OpenOptionsExt};
 use std::path::Path;
 
-use potluck_proto::os::windows::verbatim;
+use potluck_sys::os::windows::verbatim;
 use windows_sys::Win32::Storage::FileSystem::{
     self as system, FILE_ATTRIBUTE_READONLY, FILE_BASIC_INFO, FILE_FLAG_OPEN_REPARSE_POINT, FILE_WRITE_ATTRIBUTES,
 };
@@ -128,7 +128,7 @@ pub(crate) fn kind(metadata: &Metadata) -> Kind {
 
 /// FAT and exFAT number a file by its place on the disk.
 pub(crate) fn renumbers(place: &Path) -> bool {
-    potluck_proto::os::lacks_modes(place)
+    potluck_sys::os::lacks_modes(place)
 }
 
 /// A program can set the change time too.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use potluck_proto::durable;
+use potluck_sys::durable;
 use serde::{Deserialize, Serialize};
 
 use super::home::VaultFolder;
@@ -129,7 +129,7 @@ impl Copies {
 
     /// Notes which disk is at a copy's path now.
     pub fn note_disk(vault: &VaultFolder, path: &Path, disk: u64, now_ms: u64) -> io::Result<()> {
-        let own = potluck_proto::os::canonical(vault.of_computer())?;
+        let own = potluck_sys::os::canonical(vault.of_computer())?;
         let mounted = MountedDisks::now();
         vault.change_known_disks(|known| known.note(path, &own, true, &mounted))?;
         Self::change(vault, |all| {

@@ -17,8 +17,8 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use potluck_proto::buffers::{PAGE, Pool};
-use potluck_proto::transport::Executor;
+use potluck_sys::buffers::{PAGE, Pool};
+use potluck_sys::executor::Executor;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 

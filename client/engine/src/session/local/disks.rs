@@ -23,7 +23,7 @@ impl VaultFolder {
     pub fn out_of_reach(&self, folders: &[PathBuf]) -> Vec<PathBuf> {
         let mounted = MountedDisks::now();
         let known = self.known_disks();
-        let own = potluck_proto::os::canonical(self.path()).unwrap_or_else(|_| self.path().into());
+        let own = potluck_sys::os::canonical(self.path()).unwrap_or_else(|_| self.path().into());
         let unplugged = folders.iter().filter(|folder| known.is_on_other_disk(folder, &own, &mounted));
         unplugged.cloned().chain(mounted.hung(folders)).collect()
     }

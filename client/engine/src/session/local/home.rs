@@ -17,7 +17,8 @@ use potluck_proto::member::MemberTable;
 use potluck_proto::planner::strength;
 use potluck_proto::stripe::Scheme;
 use potluck_proto::text::{Text, TextError, bare, complaint, excerpt, in_home, same_name};
-use potluck_proto::{durable, wire};
+use potluck_proto::wire;
+use potluck_sys::durable;
 use prost::Message;
 use serde::{Deserialize, Serialize};
 

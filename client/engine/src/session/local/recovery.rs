@@ -2,8 +2,8 @@
 
 use std::path::PathBuf;
 
-use potluck_proto::durable;
 use potluck_proto::id::DeviceId;
+use potluck_sys::durable;
 use serde::{Deserialize, Serialize};
 
 use super::home::VaultFolder;

@@ -8,7 +8,7 @@ use std::io;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use potluck_proto::durable;
+use potluck_sys::durable;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 

@@ -17,7 +17,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, try_join_all};
 use potluck_proto::id::{ChunkId, Digest, StripeId};
-use potluck_proto::transport::Executor;
+use potluck_sys::executor::Executor;
 use tokio::time::Instant;
 
 pub(in crate::session) use self::cataloged::Source;

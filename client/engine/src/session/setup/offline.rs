@@ -13,10 +13,10 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use potluck_proto::durable;
 use potluck_proto::encoding::{Decoder, Encoder};
 use potluck_proto::head::{Causality, SignedHead};
-use potluck_proto::transport::Started;
+use potluck_sys::durable;
+use potluck_sys::executor::Started;
 
 pub(in crate::session) use self::names::NameKeeper;
 use crate::cluster::Stale;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use potluck_proto::stripe::SignedHeader;
-use potluck_proto::transport::Executor;
+use potluck_sys::executor::Executor;
 
 use crate::cluster::{Cluster, Flow, Placed, PutError};
 use crate::session::clock::Clock;

@@ -8,8 +8,8 @@ use std::ops::Range;
 use std::sync::LazyLock;
 
 use bytes::Bytes;
-use potluck_proto::buffers::{Buffer, Pool};
 use potluck_proto::id::ChunkId;
+use potluck_sys::buffers::{Buffer, Pool};
 
 use crate::session::read::holes::{Holes, ZEROS, ZerosId, is_zeros};
 use crate::vault::chunker::{CHUNK_FIRST, CHUNK_MAX, CHUNK_MIN, Chunker};

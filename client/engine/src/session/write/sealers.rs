@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use potluck_proto::id::{ChunkId, StripeId};
 use potluck_proto::sync::Mutex;
-use potluck_proto::transport::Executor;
+use potluck_sys::executor::Executor;
 use tokio::time::Instant;
 
 use super::intake::{self, Begun, Intake, Named};

@@ -14,7 +14,7 @@ use potluck_proto::id::ChunkId;
 use potluck_proto::planner::strength;
 use potluck_proto::scheme;
 use potluck_proto::stripe::Scheme;
-use potluck_proto::transport::Started;
+use potluck_sys::executor::Started;
 use tokio::time::Instant;
 
 use super::destination::Destination;

@@ -4,7 +4,7 @@ use std::fs::{self, File, TryLockError};
 use std::io;
 use std::path::{Path, PathBuf};
 
-use potluck_proto::durable;
+use potluck_sys::durable;
 
 use crate::os::FileAt;
 

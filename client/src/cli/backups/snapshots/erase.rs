@@ -53,7 +53,7 @@ pub(super) async fn erase(
     let of_host = host.as_ref().map(|host| format!(" of {}", human::name(host.as_bytes()))).unwrap_or_default();
     // A link stays a link, but a backup has resolved the folders above it.
     let [written, _] = absolute(&expanded(typed.into()));
-    let above = written.parent().and_then(|above| potluck_proto::os::canonical(above).ok());
+    let above = written.parent().and_then(|above| potluck_sys::os::canonical(above).ok());
     let mut erasing = Erasing::plan(&session, as_stored(&written).as_os_str().as_bytes(), host.clone()).await?;
     if let Some((above, name)) = above.zip(written.file_name()).filter(|_| erasing.preview.is_empty()) {
         let resolved = Erasing::plan(&session, as_stored(&above.join(name)).as_os_str().as_bytes(), host).await?;

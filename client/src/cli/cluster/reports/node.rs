@@ -8,10 +8,10 @@ use potluck_engine::cluster::NodeStatus;
 use potluck_engine::health::Reports;
 use potluck_engine::human;
 use potluck_engine::tasks::waiting;
+use potluck_net::CallError;
 use potluck_node::identity::{self, IdentityError};
 use potluck_proto::club::Club;
 use potluck_proto::member::{Aged, Standing};
-use potluck_proto::transport::CallError;
 
 use crate::cli::failure::{self, Missing, NotCertain};
 use crate::cli::terminal::screen::Screen;

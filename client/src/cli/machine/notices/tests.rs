@@ -5,7 +5,7 @@ use std::io::ErrorKind;
 use potluck_engine::cluster::join::JoinError;
 
 use super::*;
-use crate::machine::Obstacle;
+use crate::system::Obstacle;
 
 /// It has a space, looks like an id, and would turn the text around.
 const NAME: &str = "Wedding 20240714\u{202e}";

@@ -15,9 +15,9 @@ use super::form::{Dialogue, Form, SHEET};
 use super::machine::set_up_again;
 use crate::cli::backups::snapshots::erase;
 use crate::cli::status;
-use crate::machine::elevation;
 use crate::operations::erase::Erasing;
-use crate::operations::ways::{Guide, Loss, Way, Wishes};
+use crate::operations::setup::{Guide, Loss, Way, Wishes};
+use crate::system::elevation;
 
 /// Asks whose backups lose the path. `None` is this computer's, with the same contents in those of the others.
 fn choose_computer(page: &Dialogue<'_>, erasing: &Erasing<'_>) -> anyhow::Result<Option<String>> {

@@ -2,14 +2,14 @@
 
 use anyhow::Context as _;
 use potluck_engine::human;
-use potluck_node::control::{Admits, Decision, InviteTerms, OpenInvite, Text};
+use potluck_node::admin::{Admits, Decision, InviteTerms, OpenInvite, Text};
 
 use super::form::{Dialogue, Form};
 use super::machine::{ask_address, own};
 use crate::cli::machine::host;
 use crate::operations::govern::Governor;
 use crate::operations::invite::Inviter;
-use crate::operations::ways;
+use crate::operations::setup;
 
 const KEY: &str = "The 24 words of the club’s key, from the founder’s second paper";
 
@@ -22,7 +22,7 @@ fn decide(page: &Dialogue<'_>, governor: &Governor<'_>, form: Form, decisions: &
 
 pub(super) fn invite(page: &Dialogue<'_>) -> anyhow::Result<()> {
     let join = own(page)?;
-    let mut is_reachable = join.about().is_some_and(ways::has_way_in);
+    let mut is_reachable = join.about().is_some_and(setup::has_way_in);
     if !is_reachable {
         let form = Form::new("No friend can reach this machine yet", "Continue");
         is_reachable = ask_address(page, &join, form.say("Leave the address empty if your friend is in this house."))?;
@@ -59,7 +59,7 @@ pub(super) fn invite(page: &Dialogue<'_>) -> anyhow::Result<()> {
 fn ask_for_name(page: &Dialogue<'_>, inviter: &Inviter<'_>) -> anyhow::Result<String> {
     let mut form = Form::question("Invite a friend");
     loop {
-        let name = page.until(form.field("Your friend’s name", ""), |answer| Ok(ways::name(&answer.text)?))?;
+        let name = page.until(form.field("Your friend’s name", ""), |answer| Ok(setup::name(&answer.text)?))?;
         let Some(member) = inviter.member_named(&name) else { return Ok(name) };
         let member = human::name(member.as_bytes());
         let mut choice = Form::question(format!("{member} is a member already"))

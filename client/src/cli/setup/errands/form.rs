@@ -10,8 +10,8 @@ use serde::Serialize;
 use crate::cli::context::Context;
 use crate::cli::failure;
 use crate::cli::setup::relay::Relay;
-use crate::machine::now_ms;
-use crate::operations::ways::Answer;
+use crate::operations::setup::Answer;
+use crate::system::now_ms;
 
 pub(super) const SHEET: &str = "The 24 words of your recovery sheet";
 

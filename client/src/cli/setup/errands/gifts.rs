@@ -13,8 +13,8 @@ use potluck_proto::text::bare;
 use super::form::{Dialogue, Form};
 use crate::cli::backups::gifts::{FOR_GOOD, check_target, fetch, make};
 use crate::cli::files::restored::asides;
-use crate::machine::awake::StayAwake;
 use crate::os::NameBytes;
+use crate::system::awake::StayAwake;
 
 pub(super) async fn give(page: &Dialogue<'_>, source: &str, key: &[u8]) -> anyhow::Result<()> {
     let session = page.session().await?;

@@ -8,7 +8,7 @@ use potluck_engine::human;
 use potluck_engine::message::Message;
 use potluck_engine::nightly::Profile;
 use potluck_engine::session::{Session, VaultFolder};
-use potluck_node::control::Setting;
+use potluck_node::admin::Setting;
 use potluck_node::network::route::how_to_forward;
 use potluck_proto::human::ByteSize;
 use potluck_proto::invite::ShortToken;
@@ -21,12 +21,13 @@ use crate::cli::mount::leaving;
 use crate::cli::terminal::meter::Meter;
 use crate::cli::terminal::screen::Screen;
 use crate::cli::vault::delete::delete_all;
-use crate::machine::agent::OwnAgent;
-use crate::machine::join::{Admission, Join, JoinOptions};
-use crate::machine::{MachineError, copies};
 use crate::operations::leave::{CheckedLeave, Leave, StagedChanges};
+use crate::operations::setup;
+use crate::operations::setup::{Way, Wishes};
 use crate::operations::space::{self, SpaceChange};
-use crate::operations::ways::{self, Way, Wishes};
+use crate::system::agent::OwnAgent;
+use crate::system::join::{Admission, Join, JoinOptions};
+use crate::system::{MachineError, copies};
 
 const EMPTYING_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -44,7 +45,7 @@ pub(super) fn ask_address(page: &Dialogue<'_>, join: &Join<'_>, form: Form) -> a
     let form = form
         .say(format!("First, {}.", how_to_forward(port)))
         .field("Then type your home’s outside name or address. Your router’s page shows it", "");
-    let place = page.until(form, |answer| Ok(ways::outside_address(&answer.text, port)?))?;
+    let place = page.until(form, |answer| Ok(setup::outside_address(&answer.text, port)?))?;
     Ok(place.map(|place| join.advertise(&place)).transpose()?.is_some())
 }
 
@@ -59,7 +60,7 @@ pub(super) fn address(page: &Dialogue<'_>) -> anyhow::Result<()> {
 pub(super) fn dht(page: &Dialogue<'_>) -> anyhow::Result<()> {
     let join = own(page)?;
     let form = Form::question("If your address changes")
-        .say(ways::DHT_TERMS)
+        .say(setup::DHT_TERMS)
         .option("Keep the address private", "This machine then does not look in that directory either.")
         .option("Publish the address", "");
     let publishes = page.until(form, |answer| Ok(answer.option == 1))?;
@@ -143,7 +144,7 @@ pub(super) async fn join_again(page: &Dialogue<'_>) -> anyhow::Result<()> {
         if !is_key {
             return Ok((Way::Invited(invitation(&answer.text)?), None));
         }
-        ways::cluster_key(&answer.text, profile.cluster)?;
+        setup::cluster_key(&answer.text, profile.cluster)?;
         Ok((Way::Unsaid, Some(answer.text.clone())))
     })?;
     set_up_again(page, way, Wishes { cluster_key, ..Wishes::default() }).await
@@ -163,7 +164,7 @@ pub(super) async fn set_up_again(page: &Dialogue<'_>, way: Way, wishes: Wishes) 
     let only_adds_node = matches!(way, Way::Invited(_)) || wishes.cluster_key.is_some();
     let are_known = only_adds_node && !folders.is_empty() && folders.iter().all(|it| it.exists());
     let wishes = Wishes { asks: true, folders: are_known.then_some(folders), ..wishes };
-    Box::pin(ways::set_up(host(page.context), &page.relay(), way, &wishes)).await.map(drop)
+    Box::pin(setup::set_up(host(page.context), &page.relay(), way, &wishes)).await.map(drop)
 }
 
 /// Checks a leave, and adds its consequences to a form.

@@ -16,10 +16,11 @@ use super::machine::invitation;
 use crate::cli::context::Context;
 use crate::cli::machine::host;
 use crate::cli::vault::moving::move_into;
-use crate::machine::agent_folder::AgentFolder;
-use crate::machine::host::Notice;
-use crate::machine::join::note_sheet_shown;
-use crate::operations::ways::{self, Guide, Way, Wishes};
+use crate::operations::setup;
+use crate::operations::setup::{Guide, Way, Wishes};
+use crate::system::agent_folder::AgentFolder;
+use crate::system::host::Notice;
+use crate::system::join::note_sheet_shown;
 
 pub(super) async fn move_to_new_words(page: &Dialogue<'_>) -> anyhow::Result<()> {
     let context = page.context;
@@ -41,7 +42,7 @@ pub(super) async fn move_to_new_words(page: &Dialogue<'_>) -> anyhow::Result<()>
     let code = Box::pin(move_into(context, new.name())).await?;
     let moved = Context { vault: Some(new.name().into()), words: OnceLock::from(words), ..context.at(None) };
     let wishes = Wishes { lock: Some(true), ..Wishes::default() };
-    Box::pin(ways::set_up(host(&moved), &page.relay(), Way::Unsaid, &wishes)).await?;
+    Box::pin(setup::set_up(host(&moved), &page.relay(), Way::Unsaid, &wishes)).await?;
     // This computer has a new key, which has made no backup yet.
     AgentFolder::of(&context.home).request(&new)?;
     let copies = "Your copy on a disk still opens with the old words. Delete it, and begin a new one under Overview.";

@@ -11,8 +11,8 @@ use crate::cli::context::Context;
 use crate::cli::failure::{Missing, Usage};
 use crate::cli::terminal::console::{Console, Job};
 use crate::cli::terminal::prompt::agree;
-use crate::machine::MachineError;
-use crate::operations::ways::{as_of, named_computer, which_computer};
+use crate::operations::setup::{as_of, named_computer, which_computer};
+use crate::system::MachineError;
 
 /// The folder in the target that has the plan until all files are back. This computer has no vault to keep it in.
 const NOTES: &str = "potluck-recovery.unfinished";
@@ -37,8 +37,8 @@ pub(super) async fn recover(context: &Context<'_>, session: &Session, args: &Rec
     let computers = LostComputer::all(session, &state, &context.snapshots(session, &state).await?).await?;
     let lost = as_of(session, &state, choose(&computers, args)?, args.backup.as_deref()).await?;
     let home: PathBuf = args.target.clone().or_else(std::env::home_dir).ok_or(MachineError::NoHome)?;
-    potluck_proto::durable::make_plain_folder(&home)?;
-    let home = potluck_proto::os::canonical(&home)?;
+    potluck_sys::durable::make_plain_folder(&home)?;
+    let home = potluck_sys::os::canonical(&home)?;
     let mut plan = Box::pin(Plan::of((session, &state), &lost, (&home, false), crate::os::may_write)).await?;
     plan.take_unasked();
     let notes = Home::at(home.clone()).vault(NOTES)?;
@@ -60,7 +60,7 @@ pub(super) async fn recover(context: &Context<'_>, session: &Session, args: &Rec
         agree(&text)?
     }
     let console = Console::new(context.screen, Job::Restore { dry_run: false }, plan.total);
-    potluck_proto::durable::make_plain_folder(notes.path())?;
+    potluck_sys::durable::make_plain_folder(notes.path())?;
     recovery.carry_on(session, (&context.home, &notes), &console).await?;
     if !recovery.lacks_files(&notes) {
         std::fs::remove_dir_all(notes.path())?;

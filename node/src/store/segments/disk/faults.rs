@@ -11,8 +11,8 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use potluck_proto::buffers::Pool;
 use potluck_proto::sync::Mutex;
+use potluck_sys::buffers::Pool;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 

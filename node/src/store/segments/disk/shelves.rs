@@ -7,7 +7,7 @@
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use potluck_proto::{durable, os};
+use potluck_sys::{durable, os};
 
 use super::Space;
 

@@ -1,8 +1,8 @@
 //! Records that are written with one sync.
 
 use bytes::Bytes;
-use potluck_proto::buffers::{Buffer, Pool};
 use potluck_proto::id::Digest;
+use potluck_sys::buffers::{Buffer, Pool};
 
 use crate::store::segments::disk::Disk;
 use crate::store::segments::format::{BLOCK, Kind, RECORD_LEN, RecordHeader};

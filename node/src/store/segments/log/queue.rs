@@ -9,7 +9,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use potluck_proto::buffers::Pool;
+use potluck_sys::buffers::Pool;
 
 use super::batch::{Batch, BatchLimits, Job, Place, Written};
 use super::sync::{AtomicBool, Condvar, Mutex, MutexGuard, OnceLock, Ordering, PoisonError, lock};

@@ -153,7 +153,7 @@ impl Pass<'_> {
     pub(in crate::archive::backup) fn note_disks(&self) -> std::io::Result<()> {
         let source = self.backup.source;
         let vault = self.backup.session.folder();
-        let own = potluck_proto::os::canonical(vault.of_computer())?;
+        let own = potluck_sys::os::canonical(vault.of_computer())?;
         let gaps = self.stats.gaps.all().iter().filter(|it| it.kind == GapKind::Disk || UNCONFIRMED.contains(&it.kind));
         vault.change_known_disks(|known| {
             for folder in source.roots.iter().chain(&source.filter.nested) {

@@ -129,7 +129,7 @@ impl Pass<'_> {
 
     /// A locked file with an earlier version is named only by the first backup that meets it.
     pub(super) fn cannot_read(&mut self, found: &Found, error: io::Error, old: Option<&Entry>) {
-        let is_locked = potluck_proto::os::is_in_use(&error);
+        let is_locked = potluck_sys::os::is_in_use(&error);
         if (found.metadata.is_file() && found.size() == 0) || (is_locked && is_scratch(&found.key)) {
             return;
         }

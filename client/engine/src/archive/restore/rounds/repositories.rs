@@ -3,9 +3,8 @@
 //! If every significant local member is the snapshot's, the others are restored like any other files. Otherwise the
 //! snapshot's repository is restored under a temporary name, and takes the local one's place only once it is complete.
 
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use bytes::Bytes;
 
@@ -282,7 +281,7 @@ impl Rounds<'_> {
         }
         if let Some(mut source) = temporary::older(source)
             && source.metadata().is_ok_and(|it| it.len() == entry.size)
-            && let Ok(mut copy) = potluck_proto::os::private_file().write(true).create_new(true).open(place)
+            && let Ok(mut copy) = potluck_sys::os::private_file().write(true).create_new(true).open(place)
         {
             // An incomplete copy differs from the entry, and is replaced.
             let _ = crate::os::simulated::block_in_place(|| io::copy(&mut source, &mut copy));

@@ -8,8 +8,8 @@ use std::io;
 use std::ops::Range;
 use std::path::Path;
 
-use potluck_proto::buffers::PAGE;
-use potluck_proto::durable;
+use potluck_sys::buffers::PAGE;
+use potluck_sys::durable;
 
 use crate::os::FileAt;
 use crate::os::files::{open_direct, prefetch, read_cached, space};

@@ -1,0 +1,446 @@
+//! The ways in: a new member, another computer of a member, and the successor of a lost or an old one.
+//!
+//! [`set_up`] holds their order, their defaults and the checks of each answer. A [`Guide`] only presents the questions.
+//! Nothing is changed before the last question about space, and a run that is stopped can be repeated.
+
+mod door;
+mod folders;
+mod guide;
+mod inherit;
+mod lost;
+mod paper;
+mod planning;
+mod shut_out;
+mod space;
+mod succession;
+mod words;
+
+use std::path::PathBuf;
+
+use potluck_engine::cluster::address::NodeAddress;
+use potluck_engine::message::Message;
+use potluck_engine::recovery::Recovery;
+use potluck_engine::session::{Choices, Session, SessionError};
+use potluck_engine::tasks::theft::LockedOut;
+use potluck_engine::tasks::waiting;
+use potluck_engine::vault::token::{DeviceToken, DeviceTokenError};
+use potluck_node::admin::{About, Setting};
+use potluck_proto::human::ByteSize;
+use potluck_proto::invite::{Invitation, Opens, ShortToken};
+use potluck_proto::member::MemberTable;
+use potluck_proto::name::NodeName;
+use potluck_proto::notice::Targets;
+use potluck_proto::text::{bare, same_name};
+use zeroize::Zeroizing;
+
+pub(crate) use self::door::{DHT_TERMS, has_way_in, in_the_house, outside_address, second_door};
+use self::folders::Belongings;
+pub(crate) use self::guide::{Answer, Choice, Guide, Listed, ListedBackup, Outlook, Plan, Question};
+use self::guide::{Asker, refuse};
+use self::lost::Found;
+pub(crate) use self::lost::{named_computer, which_computer};
+pub(crate) use self::paper::{PaperBlock, PrintedPaper};
+pub(crate) use self::planning::as_of;
+use self::succession::Succession;
+pub(crate) use self::succession::cluster_key;
+use crate::operations::govern::Governor;
+use crate::system::agent_folder::AgentFolder;
+use crate::system::error::{MachineError, step};
+use crate::system::host::{Host, Notice};
+use crate::system::join::{Admission, Join, JoinOptions, Joined, Locking, PassphraseUse};
+
+/// How this computer gets in.
+pub(crate) enum Way {
+    /// It is set up already, or the user is asked.
+    Unsaid,
+    /// The user is asked, even if an earlier run has done a part.
+    Asked,
+    Found,
+    Invited(ShortToken),
+    /// It is another computer of a member, with a code from the first one, or else with the words.
+    Another(Option<Code>),
+    /// It takes the place of a lost one.
+    Lost,
+    /// It takes the place of one that still works.
+    Replaces,
+    /// It is set up, but its key is another computer's too, or is retired.
+    NewKey,
+}
+
+/// What `potluck device add` prints.
+pub(crate) enum Code {
+    Short(ShortToken),
+    Long(Box<DeviceToken>),
+}
+
+/// What the user has said beforehand. The rest is asked for, or takes its default.
+#[derive(Default)]
+pub(crate) struct Wishes {
+    /// There is somebody to ask.
+    pub(crate) asks: bool,
+    pub(crate) space: Option<ByteSize>,
+    pub(crate) disks: Vec<PathBuf>,
+    /// All shards move to those disks.
+    pub(crate) moves: bool,
+    pub(crate) folders: Option<Vec<PathBuf>>,
+    pub(crate) time: Option<(u8, u8)>,
+    /// Settings of the node.
+    pub(crate) settings: Vec<(Setting, String)>,
+    /// The files with the sheet and the passphrase.
+    pub(crate) secrets: Vec<PathBuf>,
+    pub(crate) data: Option<PathBuf>,
+    pub(crate) no_service: bool,
+    pub(crate) lock: Option<bool>,
+    /// Whether a search for the cluster may contact the public DHT. Default: only if the user agrees when asked.
+    pub(crate) searches_dht: Option<bool>,
+    /// The guide has the words without asking, and has a place for those of a new vault.
+    pub(crate) has_words: bool,
+    pub(crate) writes_sheet: bool,
+    pub(crate) loss: Loss,
+    /// The words of the cluster's key, with which a member who has had a node gets another without an invite.
+    pub(crate) cluster_key: Option<Zeroizing<String>>,
+}
+
+/// What the user has said about a lost computer.
+#[derive(Default, Clone)]
+pub(crate) struct Loss {
+    /// Its name, the beginning of its last snapshot's id, or "none".
+    pub(crate) computer: Option<String>,
+    /// The beginning of the id of the backup that is to come back. Default: the last.
+    pub(crate) backup: Option<String>,
+    /// It is not lost, but replaced.
+    pub(crate) still_works: bool,
+    pub(crate) is_stolen: bool,
+    /// When it was last safe, in milliseconds since 1970.
+    pub(crate) since_ms: Option<u64>,
+    /// What takes the place of its home folder.
+    pub(crate) target: Option<PathBuf>,
+}
+
+/// A computer that is set up.
+pub(crate) struct Arrived<'a> {
+    pub(crate) join: Join<'a>,
+    pub(crate) options: JoinOptions,
+    pub(crate) joined: Joined,
+    /// The agent brings a lost computer's files back.
+    pub(crate) recovers: bool,
+    /// When the set-up began. The agent may have ended a recovery since.
+    pub(crate) began_ms: u64,
+    pub(crate) locked_out: Option<LockedOut>,
+}
+
+impl Way {
+    /// The way that a token or a code opens.
+    pub(crate) fn of_token(text: &str) -> Result<Self, MachineError> {
+        let short = text.parse::<ShortToken>().map(Invitation::Short);
+        match (text.parse::<DeviceToken>(), short.or_else(|_| text.parse())) {
+            (Ok(long), _) => Ok(Self::Another(Some(Code::Long(long.into())))),
+            (_, Ok(Invitation::Short(short))) if short.opens == Opens::Device => {
+                Ok(Self::Another(Some(Code::Short(short))))
+            }
+            (_, Ok(Invitation::Short(short))) => Ok(Self::Invited(short)),
+            (_, Ok(Invitation::Single(_))) => Err(MachineError::Garbled(Message::new(
+                "This invitation is of a kind that only a terminal takes. Ask your friend for one from the page.",
+                "this token admits only a node ('potluck node join') or only a vault ('potluck vault create'): for \
+                 both, ask for one from 'potluck invite'",
+            ))),
+            (Err(DeviceTokenError::Prefix), Err(error)) => Err(garbled("invitation", error.to_string())),
+            (Err(error), _) => Err(garbled("code", error.to_string())),
+        }
+    }
+}
+
+fn garbled(what: &str, why: String) -> MachineError {
+    MachineError::Garbled(Message::new(
+        format!("That is not one whole {what}. Copy it again, and paste all of it."),
+        why,
+    ))
+}
+
+/// The club, as an invited person may see it.
+struct Club {
+    table: MemberTable,
+    /// The member whom the invite names; empty if it names none.
+    zone: String,
+    quota: u64,
+}
+
+impl Club {
+    /// `None` if the inviter's version does not tell.
+    async fn preview(host: Host<'_>, token: &ShortToken) -> Result<Option<Self>, SessionError> {
+        let shown = Box::pin(Session::preview(host.environment, token.clone()));
+        Ok(waiting(host.observer, "the inviter to answer", shown).await?.map(|shown| {
+            let mut table = MemberTable::new(token.cluster);
+            table.merge(&shown.table.unwrap_or_default());
+            Self { table, zone: shown.zone, quota: shown.quota }
+        }))
+    }
+
+    fn of_node(about: &About) -> Option<Self> {
+        let table = about.known_members()?;
+        let zone = table.record(&about.node.parse().ok()?)?.cert.zone().into();
+        Some(Self { table, zone, quota: 0 })
+    }
+
+    /// Whether its member has a vault already.
+    fn has_backups(&self) -> bool {
+        let vaults = self.table.vaults().map(|cert| cert.vault()).filter(|vault| !self.table.ends(vault));
+        vaults.filter_map(|vault| self.table.owner(&vault)).any(|owner| same_name(&owner.zone, &self.zone))
+    }
+}
+
+/// Sets this computer up. Its first backup is left to the caller.
+pub(crate) async fn set_up<'a, G: Guide>(
+    host: Host<'a>,
+    guide: &G,
+    way: Way,
+    wishes: &Wishes,
+) -> Result<Arrived<'a>, G::Error> {
+    let asker = &Asker { guide, asks: wishes.asks };
+    let began_ms = (host.environment.clock)();
+    let survey = |admission| Join::survey(host, admission, wishes.data.clone(), wishes.no_service);
+    let way = match way {
+        Way::Unsaid if matches!(survey(Admission::Known), Err(MachineError::NotInvited)) && !host.has_vault() => {
+            choose_way(asker, wishes)?
+        }
+        Way::Asked => choose_way(asker, wishes)?,
+        way => way,
+    };
+    let is_begun = lost::begun(&host.chosen_vault()?).exists();
+    let (admission, found) = match way {
+        Way::Unsaid | Way::Invited(_) if is_begun && !wishes.asks => return Err(MachineError::RecoveryBegun.into()),
+        Way::Invited(token) if is_begun => {
+            (Admission::Invited(token), Some(Box::pin(lost::recover(host, asker, wishes, None)).await?))
+        }
+        Way::Unsaid if is_begun => (Admission::Known, Some(Box::pin(lost::recover(host, asker, wishes, None)).await?)),
+        Way::Unsaid | Way::Asked => (Admission::Known, None),
+        Way::Found => (Admission::Founding, None),
+        Way::Invited(token) => (Admission::Invited(token), None),
+        Way::Another(Some(code)) => words::use_code(host, code).await.map(|()| (Admission::Known, None))?,
+        Way::Another(None) => (Admission::Known, Some(Box::pin(lost::add(host, asker, wishes)).await?)),
+        Way::Replaces => (Admission::Known, Some(Box::pin(lost::replace(host, asker, wishes)).await?)),
+        Way::NewKey => (Admission::Known, Some(Box::pin(lost::renew(host, asker)).await?)),
+        Way::Lost => (Admission::Known, Some(Box::pin(lost::recover(host, asker, wishes, None)).await?)),
+    };
+    // A recovery adds its node last.
+    let wants_node = wishes.space.map_or(wishes.cluster_key.is_some() && found.is_none(), |space| space.0 > 0);
+    let join = match survey(admission.clone()) {
+        Ok(join) if join.may_have_node() || !wants_node => join,
+        // A successor that was stopped before it had joined has left an empty folder.
+        surveyed @ (Ok(_) | Err(MachineError::NotInvited)) => {
+            match (Succession { host, asker, wishes }).survey_later().await? {
+                Some(successor) => successor,
+                None => surveyed?,
+            }
+        }
+        Err(why) => return Err(why.into()),
+    };
+    guide.prepare(&join.vault)?;
+    let mut answers = Answers { club: None, name: None, found, began_ms };
+    let Admission::Invited(token) = &admission else { return finish(host, asker, wishes, join, answers).await };
+    if !join.vault.is_set_up() && (wishes.asks || wishes.space == Some(ByteSize(0))) {
+        answers.club = match join.about() {
+            Some(about) => Club::of_node(about),
+            // An earlier run may have used the token.
+            None if join.vault.needs_passphrase().map_err(MachineError::from)?.is_some() => None,
+            None => Club::preview(host, token).await.map_err(MachineError::from)?,
+        };
+    }
+    if let Some(club) = answers.club.as_ref().filter(|club| wishes.asks && club.has_backups())
+        && asker.until(Question::Earlier { name: &club.zone }, |answer| Ok(answer.yes))?
+    {
+        let doors = Vec::from_iter(token.doors.iter().map(ToString::to_string)).join(",");
+        answers.found = Some(Box::pin(lost::recover(host, asker, wishes, doors.parse::<NodeAddress>().ok())).await?);
+        return finish(host, asker, wishes, survey(admission)?, answers).await;
+    }
+    finish(host, asker, wishes, join, answers).await
+}
+
+fn choose_way<G: Guide>(asker: &Asker<'_, G>, wishes: &Wishes) -> Result<Way, G::Error> {
+    if wishes.has_words || !asker.asks {
+        return if wishes.has_words { Ok(Way::Another(None)) } else { Err(MachineError::NotInvited.into()) };
+    }
+    asker.until(Question::Way, |answer| match answer.way {
+        Some(Choice::Found) => Ok(Way::Found),
+        Some(Choice::Lost) => Ok(Way::Lost),
+        Some(Choice::Replaces) => Ok(Way::Replaces),
+        Some(Choice::Another) if answer.text.trim().is_empty() => Ok(Way::Another(None)),
+        Some(Choice::Another | Choice::Invited) => Way::of_token(&answer.text),
+        None => refuse("choose one of the ways"),
+    })
+}
+
+/// What is known before the questions about folders and space.
+struct Answers {
+    club: Option<Club>,
+    /// The name that the person has typed.
+    name: Option<String>,
+    /// The vault was found by its words.
+    found: Option<Found>,
+    began_ms: u64,
+}
+
+/// The steps that all ways have in common.
+async fn finish<'a, G: Guide>(
+    host: Host<'a>,
+    asker: &Asker<'_, G>,
+    wishes: &Wishes,
+    join: Join<'a>,
+    mut answers: Answers,
+) -> Result<Arrived<'a>, G::Error> {
+    let mut options = choose(asker, wishes, &join, &mut answers)?;
+    let is_new = !join.vault.is_set_up();
+    let about = match join.start_node(&options)? {
+        Some(about) => {
+            let about = door::follow_dht(asker, &join, about, wishes)?;
+            Some(door::settle(host, asker, &join, about, wishes)?)
+        }
+        None => None,
+    };
+    // An earlier run may have been stopped between the node's admission and its mandate.
+    if let Some(words) = &wishes.cluster_key
+        && about.as_ref().is_some_and(|about| !about.is_founders())
+    {
+        Governor::find(host)?.take_over(words)?;
+    }
+    if !wishes.asks
+        && !join.vault.is_set_up()
+        && let Some(club) = about.as_ref().and_then(Club::of_node).or(answers.club).filter(Club::has_backups)
+    {
+        host.listener.tell(Notice::SecondVault(&club.zone));
+    }
+    if join.has_older_vault() && !options.folders.is_empty() {
+        Box::pin(inherit::notices(host, &join.vault, &options.passphrase)).await;
+    }
+    let hand_over = |secrets: crate::system::join::Secrets| {
+        let is_safe = asker.guide.hand_over(&secrets.sheet, secrets.is_new)?;
+        if let Some(words) = secrets.governs.then(|| asker.guide.hand_over_key(&join.node)).transpose()?.flatten()
+            && wishes.lock != Some(false)
+            && let Err(why) = join.node.lock_key(&words)
+        {
+            host.listener.tell(Notice::KeyStays { data: join.node.data(), why });
+        }
+        Ok::<_, G::Error>(is_safe)
+    };
+    let is_unfinished =
+        Recovery::is_pending(&join.vault) || (answers.found.is_some() && Recovery::unfinished(&join.vault).is_some());
+    // This comes before the agent starts. It would answer a later request with a second run, and a second backup.
+    if is_unfinished {
+        AgentFolder::of(host.home).request(&join.vault).map_err(MachineError::from)?;
+    }
+    let mut joined = Box::pin(join.run(about, &options, hand_over)).await?;
+    let restores_only = options.folders.is_empty();
+    Choices::change(&join.vault, |it| it.restores_only = restores_only).map_err(step("the choices are not saved"))?;
+    let began_ms = answers.began_ms;
+    // An agent that was running may have been quicker than the set-up.
+    let recovers =
+        is_unfinished || Recovery::read(&join.vault).ok().flatten().is_some_and(|it| it.ended_ms >= Some(began_ms));
+    if answers.found.is_some() {
+        joined.former_latest = None;
+    }
+    if !join.may_have_node() && answers.found.as_ref().is_some_and(|found| found.has_reported_node) {
+        let coming = Recovery::unfinished(&join.vault).map_or(0, |it| it.plan.total.saturating_sub(it.tally.bytes));
+        joined.about = Box::pin(Succession { host, asker, wishes }.take_place(&options.passphrase, coming)).await?;
+        options.space = joined.about.as_ref().and_then(|it| it.capacity).map_or(options.space, ByteSize);
+    }
+    if let Some(warning) = joined.about.as_ref().and_then(|_| potluck_sys::os::sleep_warning()) {
+        host.listener.tell(Notice::Sleeps(warning));
+    }
+    if (is_new || answers.found.is_some()) && joined.settings.notify.desktop && !are_notices_seen(asker).await? {
+        host.listener.tell(Notice::Unseen);
+    }
+    let locked_out = answers.found.and_then(|found| found.locked_out);
+    Ok(Arrived { join, options, joined, recovers, began_ms, locked_out })
+}
+
+/// Tries the desktop's notices where only a person can tell that they work, if there is one.
+async fn are_notices_seen<G: Guide>(asker: &Asker<'_, G>) -> Result<bool, G::Error> {
+    if !asker.asks || !potluck_notify::desktop_needs_witness() {
+        return Ok(true);
+    }
+    let mut desktop = Targets::default();
+    desktop.desktop = true;
+    let is_sent = potluck_notify::test(&desktop).await.iter().all(Result::is_ok);
+    Ok(is_sent && asker.until(Question::Seen, |answer| Ok(answer.yes))?)
+}
+
+/// Asks for all that the user has not said.
+fn choose<G: Guide>(
+    asker: &Asker<'_, G>,
+    wishes: &Wishes,
+    join: &Join<'_>,
+    answers: &mut Answers,
+) -> Result<JoinOptions, G::Error> {
+    let mut disks: Vec<PathBuf> = wishes.disks.iter().map(|disk| folders::disk(disk)).collect::<Result<_, _>>()?;
+    let is_nameless = join.founds() || answers.club.as_ref().is_some_and(|club| club.zone.is_empty());
+    let is_named = wishes.settings.iter().any(|(flag, _)| *flag == Setting::Name);
+    let given = wishes.folders.as_ref().map(|named| named.iter().map(|path| folders::folder(path)).collect());
+    let given = given.transpose()?.or_else(|| answers.found.as_mut()?.folders.take());
+    let Belongings { name, mut folders, skipped } =
+        folders::choose(asker, is_nameless && !is_named, given, join.present_folders()?)?;
+    answers.name = name;
+    if folders.is_empty() && wishes.folders.is_none() {
+        folders::refuse_to_end_list(&join.vault)?;
+    }
+    let secrets = [&wishes.secrets[..], &skipped].concat();
+    if !folders::are_kept_by_hand(&join.vault, &folders, &secrets)? {
+        folders = folders::with_targets(join.host(), asker, folders)?;
+        folders::tell_of_known_paths(join.host(), &join.vault, &folders)?;
+    }
+    let awaits_friend = space::when_alone(asker, join, &folders, &mut disks)?;
+    let space = match wishes.space {
+        Some(ByteSize(0)) if join.founds() => return Err(MachineError::FounderGivesNothing.into()),
+        Some(ByteSize(1..)) if !join.may_have_node() => return Err(MachineError::SpaceWithoutInvitation.into()),
+        Some(space) => space::given(join, &disks, space)?,
+        None if !join.may_have_node() => ByteSize(0),
+        None => space::choose(asker, join, (&disks, &folders, &skipped), answers)?,
+    };
+    space::show_change(asker, join, space)?;
+    let locking = locking(asker, wishes, join)?;
+    let passphrase = match (join.passphrase_use(&folders, locking)?, &answers.found) {
+        (_, Some(found)) => found.passphrase.clone(),
+        (PassphraseUse::Nothing, _) => None,
+        (need, _) => asker.guide.passphrase(need, &join.vault, asker.asks && locking == Locking::No)?,
+    };
+    let mut settings = wishes.settings.clone();
+    settings.extend(answers.name.clone().map(|name| (Setting::Zone, name)));
+    settings.extend(door::port_mapping(asker, join, wishes)?);
+    settings.extend(door::dht(asker, join, wishes)?);
+    Ok(JoinOptions {
+        space,
+        disks,
+        moves: wishes.moves,
+        settings,
+        folders,
+        time: wishes.time,
+        passphrase,
+        locking,
+        secrets,
+        awaits_friend,
+    })
+}
+
+/// A person's name, as the other members see it.
+pub(crate) fn name(typed: &str) -> Result<String, MachineError> {
+    match NodeName::new(bare(typed)) {
+        Ok(name) if name.as_str().len() > potluck_proto::cert::ZONE_LIMIT => refuse("that name is too long"),
+        Ok(name) => Ok(name.as_str().into()),
+        Err(why) => refuse(why),
+    }
+}
+
+/// Whether to lock. It gets the words if the run needs them, and will not show them.
+fn locking<G: Guide>(asker: &Asker<'_, G>, wishes: &Wishes, join: &Join<'_>) -> Result<Locking, G::Error> {
+    let shows_words = join.hands_over()? && (asker.asks || wishes.writes_sheet);
+    let locks = wishes.lock == Some(true);
+    let is_needed = locks && !shows_words && !join.vault.has_one_key().map_err(MachineError::from)?;
+    if join.host().words.get().is_none() && (is_needed || wishes.has_words || (asker.asks && join.returns_locked()?)) {
+        let words = asker.guide.words(is_needed)?;
+        join.host().words.get_or_init(|| words);
+    }
+    Ok(match wishes.lock {
+        Some(true) => Locking::Yes,
+        None if shows_words && !join.has_older_vault() => Locking::IfNew,
+        _ => Locking::No,
+    })
+}

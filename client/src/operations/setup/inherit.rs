@@ -1,0 +1,367 @@
+//! Takes another computer's settings over, as its last backup has recorded them.
+//!
+//! A stolen computer can record anything. So only the keys that choose files and speeds are taken without a question.
+
+use std::path::{Path, PathBuf};
+
+use potluck_engine::archive::paths::as_stored;
+use potluck_engine::archive::{PathKind, readable_snapshots};
+use potluck_engine::human;
+use potluck_engine::message::Message;
+use potluck_engine::nightly::{Profile, Settings};
+use potluck_engine::recovery::{LostComputer, Places, Plan};
+use potluck_engine::session::{Choices, Copies, VaultFolder};
+use potluck_engine::tasks::waiting;
+use potluck_engine::vault::setup::RecordedCopy;
+use potluck_proto::human::Span;
+use potluck_sys::durable;
+use toml::{Table, Value};
+
+use crate::os;
+use crate::system::agent;
+use crate::system::error::{MachineError, step, unwritten};
+use crate::system::host::{Host, Notice, Passphrase};
+use crate::system::nightly::Nightly;
+
+/// The profile's keys above its sections and under `[backup]` that can do no harm.
+const SPEEDS: [&str; 2] = ["limit-upload", "limit-download"];
+const FILTERS: [&str; 11] = [
+    "exclude",
+    "exclude-path",
+    "exclude-caches",
+    "exclude-kind",
+    "exclude-if-present",
+    "exclude-larger-than",
+    "exclude-xattr",
+    "one-file-system",
+    "tag",
+    "compression",
+    "read-concurrency",
+];
+
+/// Beside the profile: the lost computer's own, if not all of it was taken.
+const FORMER: &str = "nightly.former.toml";
+
+/// A lost computer's settings, with this computer's paths.
+#[derive(Default)]
+pub(super) struct Inheritance {
+    folders: Vec<PathBuf>,
+    settings: Option<Settings>,
+    choices: Option<Choices>,
+    /// Its copies that go on here, and those that the member must name again.
+    copies: Vec<RecordedCopy>,
+    ended_copies: Vec<RecordedCopy>,
+    /// The text of its profile, the harmless part of that, and the rest.
+    profile: Option<String>,
+    plain: Table,
+    rest: Table,
+    /// A thief may have written them.
+    is_doubted: bool,
+    /// The paths that it has erased, if a thief may have done that.
+    erased: Vec<String>,
+}
+
+/// Splits a profile into its harmless part and the rest. Neither has the paths, nor the device that backs up.
+/// What was left out of the `awaited` folders keeps its path.
+fn split(profile: Table, places: &Places, awaited: &[PathBuf]) -> (Table, Table) {
+    let (mut plain, mut rest): (Table, Table) =
+        profile.into_iter().partition(|(key, _)| SPEEDS.contains(&key.as_str()));
+    rest.retain(|key, _| !["home", "vault", "paths"].contains(&key));
+    if let Some(Value::Table(backup)) = rest.get("backup").cloned() {
+        let (mut filters, mut others): (Table, Table) =
+            backup.into_iter().partition(|(key, _)| FILTERS.contains(&key.as_str()));
+        others.remove("paths");
+        for key in ["exclude", "exclude-path"] {
+            let Some(value) = filters.get_mut(key) else { continue };
+            let moved = |value: &Value| {
+                let is_in = |text: &str, it: &Path| {
+                    Path::new(text).starts_with(it) || Path::new(text).starts_with(as_stored(it))
+                };
+                let text = value.as_str().filter(|text| !awaited.iter().any(|folder| is_in(text, folder)));
+                let place = text.and_then(|text| Some((places.of_setting(text)?, text.ends_with('/'))));
+                place.map_or(value.clone(), |(place, is_folder)| match key {
+                    "exclude" => format!("{}{}", as_stored(&place).display(), if is_folder { "/" } else { "" }).into(),
+                    _ => place.display().to_string().into(),
+                })
+            };
+            *value = Value::Array(value.as_array().map_or(vec![moved(value)], |all| all.iter().map(moved).collect()));
+        }
+        plain.insert("backup".into(), filters.into());
+        if others.is_empty() {
+            rest.remove("backup")
+        } else {
+            rest.insert("backup".into(), others.into())
+        };
+    }
+    (plain, rest)
+}
+
+/// The part of a profile that each new set-up has too. A thief gains nothing by it.
+fn usual_part(profile: &Table) -> Table {
+    let kinds = profile.get("backup").and_then(|backup| backup.get("exclude-kind")?.as_array());
+    let Some(kinds) = kinds else { return Table::new() };
+    let usual = PathKind::LEFT_OUT_BY_DEFAULT.map(|kind| Value::from(kind.name()));
+    let kept = Vec::from_iter(usual.into_iter().filter(|kind| kinds.contains(kind)));
+    let backup = Table::from_iter([("exclude-kind".to_owned(), kept.into())]);
+    Table::from_iter([("backup".to_owned(), backup.into())])
+}
+
+/// Whether a profile has nothing but its `usual` part, and what each set-up leaves out anyway: Potluck's `own` folders.
+fn has_only_defaults(profile: &Table, usual: &Table, own: &[PathBuf]) -> bool {
+    let is_own = |path: &Value| path.as_str().is_some_and(|path| own.iter().any(|own| own == Path::new(path)));
+    let is_default = |(key, value): (&String, &Value)| match &key[..] {
+        "exclude-caches" => value.as_bool() == Some(true),
+        "exclude-path" => value.as_array().is_some_and(|paths| paths.iter().all(is_own)),
+        _ => usual.get("backup").and_then(|backup| backup.get(key)) == Some(value),
+    };
+    profile.iter().all(|(key, value)| key == "backup" && value.as_table().is_some_and(|it| it.iter().all(is_default)))
+}
+
+fn merged(mut plain: Table, rest: Table) -> Table {
+    for (key, value) in rest {
+        match (plain.get_mut(&key), value) {
+            (Some(Value::Table(filters)), Value::Table(others)) => filters.extend(others),
+            (_, value) => _ = plain.insert(key, value),
+        }
+    }
+    plain
+}
+
+/// Where notices go, without any password.
+fn targets(Settings { notify, .. }: &Settings) -> String {
+    let host = |address: &str| {
+        let authority = address.split_once("://").map_or(address, |(_, rest)| rest).split(['/', '?']).next();
+        authority.and_then(|authority| authority.rsplit('@').next()).unwrap_or_default().to_owned()
+    };
+    let named = [("ntfy", &notify.ntfy), ("a webhook", &notify.webhook), ("a ping", &notify.ping)];
+    let named = named.into_iter().filter(|(_, address)| !address.is_empty());
+    let all = notify.desktop.then(|| "this desktop".to_owned()).into_iter();
+    let all = all.chain((!notify.mail.is_empty()).then(|| {
+        let lacks =
+            if notify.smtp.contains(":***@") { " (once you have typed its password again on your page)" } else { "" };
+        format!("{} by {}{lacks}", notify.mail, host(&notify.smtp))
+    }));
+    let all = Vec::from_iter(all.chain(named.map(|(kind, address)| format!("{kind} at {}", host(address)))));
+    human::name(if all.is_empty() { "nobody".into() } else { all.join(", ") }.as_bytes())
+}
+
+impl Inheritance {
+    /// If a thief may have written them, thinning keeps at least the usual backups, and all of the profile but the
+    /// usual exclusions needs consent.
+    pub(super) fn of(lost: &LostComputer, plan: &Plan) -> Self {
+        let places = &plan.places;
+        let awaited = Vec::from_iter(plan.absent_folders().into_iter().map(|folder| folder.place));
+        let fetched = lost.main().snapshot.paths.iter().filter(|path| !plan.spares(path));
+        let folders = fetched.map(|path| places.of(path)).chain(awaited.clone()).collect();
+        let Some((setup, _)) = &lost.setup else { return Self { folders, ..Self::default() } };
+        let mut settings = setup.agent.as_ref().and_then(|text| text.parse::<Settings>().ok());
+        let mut choices = setup.choices.as_ref().and_then(|text| serde_json::from_str::<Choices>(text).ok());
+        let read = |text: &str| Profile::parse(FORMER.as_ref(), text).ok().map(Profile::into_table);
+        let profile = setup.profile.as_ref().and_then(|text| Some((text.clone(), read(text)?)));
+        let (mut plain, mut rest) =
+            profile.clone().map(|(_, table)| split(table, places, &awaited)).unwrap_or_default();
+        let mut erased = Vec::new();
+        if places.is_doubted {
+            erased.extend(choices.iter().flat_map(|it| &it.erased).map(|it| it.path.clone()));
+            settings.iter_mut().for_each(|settings| settings.keep = settings.keep.longer(Default::default()));
+            (rest, choices) = (merged(std::mem::take(&mut plain), rest), None);
+            plain = usual_part(&rest);
+            let former_keys = profile.as_ref().and_then(|(_, table)| places.of_setting(table.get("home")?.as_str()?));
+            if has_only_defaults(&rest, &plain, &Vec::from_iter(os::caches().into_iter().chain(former_keys))) {
+                rest.clear();
+            }
+        }
+        if let Some(Choices { accepted, erased, .. }) = &mut choices {
+            let moved = |path: &str| Some(as_stored(&places.of_setting(path)?).display().to_string());
+            *accepted = accepted.iter().filter_map(|(kind, path)| Some((*kind, moved(path)?))).collect();
+            for paths in erased.iter_mut().flat_map(|it| [&mut it.dropped, &mut it.excluded]) {
+                *paths = paths.iter().filter_map(|path| places.of_setting(path.to_str()?)).collect();
+            }
+        }
+        // The agent writes only where it finds a copy of this vault. But even a look can reach a thief's server.
+        let goes_on = |copy: &RecordedCopy| !places.is_doubted && Path::new(&copy.path).is_absolute();
+        let (copies, ended_copies) = lost.copies().into_iter().partition(goes_on);
+        let profile = profile.map(|(text, _)| text);
+        let is_doubted = places.is_doubted;
+        Self { folders, settings, choices, copies, ended_copies, profile, plain, rest, is_doubted, erased }
+    }
+
+    /// What comes back, and what does not.
+    pub(super) fn sentences(&self) -> Vec<Message> {
+        let schedule = self.settings.as_ref().map(|it @ Settings { every, time: (hour, minute), hours, .. }| {
+            let hours = if *hours == Default::default() { String::new() } else { format!(", within {hours}") };
+            let rhythm = match every.as_secs() {
+                86_400 => "every day at".into(),
+                3600 => "every hour, counted from".into(),
+                seconds if seconds % 3600 == 0 => format!("every {} hours, counted from", seconds / 3600),
+                _ => format!("every {}, counted from", Span(*every)),
+            };
+            format!("Potluck backs up {rhythm} {hour:02}:{minute:02}{hours}. Notices go to {}.", targets(it))
+        });
+        let keys = self.plain.iter().flat_map(|(key, value)| match value {
+            Value::Table(filters) => Vec::from_iter(filters),
+            value => vec![(key, value)],
+        });
+        let rules = Vec::from_iter(keys.map(|(key, value)| human::name(format!("{key} = {value}").as_bytes())));
+        let rules = match &self.profile {
+            None => Some(Message::plain("It does not say what was left out of the backups either.")),
+            Some(_) => (!rules.is_empty()).then(|| {
+                let text = format!("These exclusions and speed limits are taken over: {}.", rules.join("; "));
+                match self.is_doubted {
+                    true => Message::new("The trash and the usual caches stay out of your backups.", text),
+                    false => Message::new(
+                        "This computer leaves out the same files as the old one, and keeps to the same speed limits.",
+                        text,
+                    ),
+                }
+            }),
+        };
+        let schedule =
+            schedule.unwrap_or("That backup has no hours and no notices in it: set them again on your page.".into());
+        let name = |copy: &RecordedCopy| human::name(copy.path.as_bytes());
+        let erased = self.erased.iter().map(|path| {
+            let path = human::name(path.as_bytes());
+            Message::plain(format!(
+                "Somebody had removed {path} from your backups, so it does not come back now. In case that was the \
+                 thief, it is kept. To get it back or to remove it for good, tick “Only deleted files” under “Find files”."
+            ))
+        });
+        let copies =
+            self.copies.iter().map(|it| format!("The copy in {} goes on whenever its disk is there.", name(it)));
+        let ended = self.ended_copies.iter().map(|copy| {
+            let fact = format!("The copy in {} ends, until you name it again", name(copy));
+            Message::new(format!("{fact}."), format!("{fact} with 'potluck copy DIR'."))
+        });
+        [Message::plain(schedule)]
+            .into_iter()
+            .chain(rules)
+            .chain(erased)
+            .chain(copies.map(Message::plain))
+            .chain(ended)
+            .collect()
+    }
+
+    /// The settings that the member must see first, as they would stand in the files.
+    pub(super) fn commands(&self) -> String {
+        let metrics = self.settings.iter().map(|it| &it.metrics).filter(|path| !path.as_os_str().is_empty());
+        let metrics = metrics.map(|path| format!("# The agent writes its metrics to {}\n", path.display()));
+        let text = metrics.collect::<String>() + &self.rest.to_string();
+        Vec::from_iter(text.lines().map(|line| human::name(line.as_bytes()))).join("\n")
+    }
+
+    /// Writes them, unless this computer has settings of its own. Returns the folders that it is to back up.
+    pub(super) fn take(
+        mut self,
+        host: Host<'_>,
+        vault: &VaultFolder,
+        takes_commands: bool,
+    ) -> Result<Vec<PathBuf>, MachineError> {
+        let nightly = Nightly::of(vault)?;
+        let has_commands = !self.commands().is_empty();
+        let own = nightly.changeable_folders()?.unwrap_or_default();
+        // Folders of a recovery that was begun with another target have no files yet.
+        let own = Vec::from_iter(own.into_iter().filter(|folder| !self.folders.contains(folder) && nightly.has_run()));
+        self.folders.extend(own);
+        for RecordedCopy { path, updated_ms } in &self.copies {
+            Copies::inherit(vault, path.as_ref(), *updated_ms, (host.environment.clock)())
+                .map_err(step("the list of copies is not saved"))?;
+        }
+        if nightly.has_run() {
+            return Ok(self.folders);
+        }
+        if let Some(mut settings) = self.settings {
+            settings.enabled = false;
+            if !takes_commands {
+                settings.metrics = PathBuf::new();
+            }
+            agent::entrust(vault, &settings, (host.environment.clock)())?;
+        }
+        if let Some(choices) = self.choices {
+            Choices::change(vault, |own| *own = choices).map_err(step("the choices are not saved"))?;
+        }
+        let text = self.profile.unwrap_or_default();
+        let is_one_backup = self.rest.get("backup").is_none_or(Value::is_table);
+        if has_commands && !(takes_commands && is_one_backup) {
+            let file = vault.path().join(FORMER);
+            durable::replace(&file, text.as_bytes()).map_err(unwritten(&file))?;
+            host.listener.tell(Notice::CommandsLeftOut(&file));
+            self.rest.clear();
+        }
+        // Potluck's own folder can be left out only of a folder that exists.
+        for folder in self.folders.iter().filter(|folder| os::caches().iter().any(|own| own.starts_with(folder))) {
+            durable::make_plain_folder(folder).map_err(unwritten(folder))?;
+        }
+        nightly.begin_with(merged(self.plain, self.rest), &self.folders).map(|()| self.folders)
+    }
+}
+
+/// Lets a further computer's notices go where those of the member's last computer go. A failure is only a notice.
+pub(super) async fn notices(host: Host<'_>, vault: &VaultFolder, passphrase: &Passphrase) {
+    let taken = Box::pin(async {
+        if Settings::read(vault).map_err(step("the agent's settings cannot be read"))?.is_some() {
+            return Ok(None);
+        }
+        let session = host.open(vault, passphrase).await?;
+        let computers = async {
+            let state = session.state().await?;
+            LostComputer::all(&session, &state, &readable_snapshots(&session, &state, host.observer).await?).await
+        };
+        let computers = computers.await;
+        session.close().await;
+        let settings =
+            |it: &LostComputer| Some((it.host().to_owned(), it.setup.as_ref()?.0.agent.as_ref()?.parse().ok()?));
+        let mut computers = computers?.into_iter().filter(|it| it.is_owners && !it.is_revoked);
+        let Some((name, Settings { notify, .. })) = computers.find_map(|it| settings(&it)) else { return Ok(None) };
+        let mut own = Settings::default();
+        (own.enabled, own.notify) = (false, notify);
+        // This computer's pings would hide that the other one has stopped.
+        own.notify.ping.clear();
+        agent::entrust(vault, &own, (host.environment.clock)())?;
+        Ok::<_, MachineError>(Some((name, targets(&own))))
+    });
+    host.listener.tell(Notice::NoticesTaken(waiting(host.observer, "your other computers' settings", taken).await));
+}
+
+#[cfg(unix)]
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_stolen_computer_with_the_default_profile_leaves_nothing_to_agree_to() {
+        let is_default = |more: &str| {
+            let profile = format!("[backup]\nexclude-caches = true\nexclude-kind = ['trash']\n{more}").parse().unwrap();
+            has_only_defaults(&profile, &usual_part(&profile), &["/keys".into()])
+        };
+        assert!(is_default("exclude-path = ['/keys']"));
+        for more in ["exclude-path = ['/keys', '/photos']", "exclude = ['*']", "[forget]\nkeep-last = 1"] {
+            assert!(!is_default(more), "{more}");
+        }
+    }
+
+    #[test]
+    fn only_what_chooses_files_and_speeds_comes_without_a_question() {
+        let places = r#"{"old_home": "/C/Users/ann", "home": "/all/anna", "aside": "/all/anna/From pc", "staying": [],
+            "in_use": [], "is_doubted": false}"#;
+        let profile = r#"
+            home = 'x'
+            Limit_Upload = '2MB'
+            BEFORE = 'evil'
+            passphrase-command = 'evil'
+            [Backup]
+            paths = ['C:\Users\ann']
+            exclude_path = 'C:\Users\ann\Films'
+            exclude = ['*.tmp', '/C/Users/ann/*/cache/']
+            stdin-command = 'evil'
+            [forget]
+            keep-last = 1
+        "#;
+        let profile = Profile::parse(FORMER.as_ref(), profile).unwrap().into_table();
+        let (plain, rest) = split(profile, &serde_json::from_str(places).unwrap(), &[]);
+        let filters = "exclude = ['*.tmp', '/all/anna/*/cache/']\nexclude-path = ['/all/anna/Films']";
+        assert_eq!(plain, format!("limit-upload = '2MB'\n[backup]\n{filters}").parse().unwrap());
+        let commands =
+            "before = 'evil'\npassphrase-command = 'evil'\nbackup.stdin-command = 'evil'\nforget.keep-last = 1";
+        assert_eq!(rest, commands.parse().unwrap());
+    }
+}

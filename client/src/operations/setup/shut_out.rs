@@ -1,0 +1,110 @@
+//! Shuts a lost or stolen computer out, and takes the words off the new one.
+
+use potluck_engine::message::Message;
+use potluck_engine::recovery::{LostComputer, ShutOut};
+use potluck_engine::session::{Session, SessionError};
+use potluck_engine::tasks::theft::{Exposure, LockedOut, Theft};
+use potluck_engine::tasks::waiting;
+
+use crate::system::error::{MachineError, step, step_with};
+use crate::system::host::{Host, Notice, Passphrase};
+use crate::system::join::protection;
+
+fn not_out() -> Message {
+    Message::new(
+        "Your backups are found, but the thief is NOT shut out yet. If the stolen computer gave space, ask the founder to \
+         retire its machine. Then try again.",
+        "your backups are found, but the thief is NOT shut out yet. If the stolen machine is missed, the founder runs \
+         'potluck node lost NAME'. Then do this again",
+    )
+}
+
+const UNSAVED: &str = "the note to shut the lost computer out cannot be kept";
+
+/// Revokes a `lost` computer that was not stolen, and then `locks` this one. The agent finishes what fails now.
+pub(super) async fn retire(
+    host: Host<'_>,
+    session: &Session,
+    lost: Option<&LostComputer>,
+    (locks, passphrase): (bool, &Passphrase),
+) -> Result<(), MachineError> {
+    let vault = session.folder();
+    let earlier = ShutOut::read(vault).map_err(step(UNSAVED))?;
+    if lost.is_none() && earlier.is_none() {
+        return if locks { lock(host, session, passphrase, false).await } else { Ok(()) };
+    }
+    let mut task = earlier.unwrap_or_default();
+    lost.inspect(|lost| task.add(lost));
+    task.locks = locks;
+    task.write(vault).map_err(step(UNSAVED))?;
+    let name = lost.map_or("the lost computer", LostComputer::host);
+    let names = waiting(host.observer, "the machines to shut the lost computer out", Box::pin(task.revoke(session)));
+    let names = names.await.map_err(MachineError::from).and_then(|names| names.ok_or(MachineError::UnreadBackup));
+    let is_revoked = names.is_ok();
+    let agent_has_words = || passphrase.is_none() && session.guard().has_secret;
+    match names {
+        Err(why) if agent_has_words() => {
+            host.listener.tell(Notice::ShutOutLater { name, why });
+            return Ok(());
+        }
+        names => host.listener.tell(Notice::ShutOut { name, names }),
+    }
+    if locks {
+        lock(host, session, passphrase, false).await?;
+    }
+    let agent_must_lock = locks && agent_has_words();
+    if is_revoked && !agent_must_lock { ShutOut::clear(vault).map_err(step(UNSAVED)) } else { Ok(()) }
+}
+
+/// Takes a `lost` computer's node off the ring, if the club has only one other. Nothing could be written otherwise.
+pub(super) async fn retire_machine(host: Host<'_>, session: &Session, lost: Option<&LostComputer>) {
+    // Released versions have not recorded that. A machine that was only off counts again when it runs.
+    if lost.is_some_and(|lost| lost.setup.as_ref().is_none_or(|(setup, _)| setup.has_node != Some(false))) {
+        let retired = Box::pin(session.retire_own_machine(host.environment));
+        let retired = waiting(host.observer, "your friend's machine to go on alone", retired).await;
+        retired.transpose().into_iter().for_each(|result| host.listener.tell(Notice::MachineRetired(result)));
+    }
+}
+
+/// Takes the words off this computer. After a theft, that must come before the keys change.
+pub(super) async fn lock(
+    host: Host<'_>,
+    session: &Session,
+    passphrase: &Passphrase,
+    is_stolen: bool,
+) -> Result<(), MachineError> {
+    let locked = Box::pin(session.lock(protection(passphrase)));
+    match waiting(host.observer, "the machines to list this computer", locked).await {
+        Ok(()) => {}
+        // Without a quorum, the nodes that are up can still take the revocations.
+        Err(why) if !is_stolen || (matches!(why, SessionError::NoQuorum(_)) && session.guard().was_locked) => {
+            host.listener.tell(Notice::NotLocked(why));
+        }
+        Err(why) => return Err(step_with(not_out())(why)),
+    }
+    Ok(())
+}
+
+/// Revokes the stolen computer's devices. If it has no backup, those are the owner's devices that have none.
+pub(super) async fn lock_out(
+    host: Host<'_>,
+    session: &Session,
+    (computers, stolen): (&[LostComputer], Option<&LostComputer>),
+    since_ms: Option<u64>,
+) -> Result<LockedOut, MachineError> {
+    let out = Box::pin(async {
+        let theft = Theft::survey(session).await?;
+        let names = theft.devices().filter(|device| {
+            let has = |computer: &LostComputer| computer.devices.contains(&device.cert.device());
+            stolen.map_or(Theft::suspects(device) && !computers.iter().any(has), has)
+        });
+        let names = names.map(|device| device.name.clone()).collect();
+        theft.lock_out(names, since_ms, host.observer).await
+    });
+    let mut out = out.await.map_err(step_with(not_out()))?;
+    let exposure =
+        waiting(host.observer, "a search of the vault for its words", Box::pin(Exposure::search(session))).await;
+    out.secret_exposed |= exposure.as_ref().is_ok_and(|found| !found.files.is_empty());
+    host.listener.tell(Notice::Searched { exposure, knows_time: since_ms.is_some() });
+    Ok(out)
+}

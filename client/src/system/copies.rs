@@ -1,0 +1,165 @@
+//! The copies that the agent keeps up to date: choosing one, when one is due, and how each stands.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use potluck_engine::copy::{CopyError, CopyFolder};
+use potluck_engine::disks::{MountedDisks, ask_within};
+use potluck_engine::human;
+use potluck_engine::message::Message;
+use potluck_engine::nightly::{AgentFile, Journal, Profile};
+use potluck_engine::session::home::expanded;
+use potluck_engine::session::{Copies, KeptCopy, VaultFolder};
+use potluck_proto::id::VaultId;
+use potluck_sys::os::canonical;
+use serde::Serialize;
+use serde_json::{Value, json};
+
+use super::error::{MachineError, step, step_with};
+
+/// Enough for a disk to spin up.
+const LOOK_DEADLINE: Duration = Duration::from_secs(20);
+
+/// A folder whose links take longer to follow counts as it is written.
+const RESOLVE_DEADLINE: Duration = Duration::from_secs(2);
+
+/// A disk that a person can pick. Sizes are bytes.
+#[derive(Serialize)]
+pub(crate) struct OfferedDisk {
+    pub(crate) path: String,
+    pub(crate) name: String,
+    pub(crate) free: u64,
+    pub(crate) total: u64,
+    /// It would be lost together with the files that are backed up.
+    has_originals: bool,
+}
+
+/// The places of what a copy should outlive: this computer's keys, and the folders of its nightly backup.
+fn originals(vault: &VaultFolder) -> Vec<PathBuf> {
+    let folders = Profile::nightly(vault).and_then(|profile| profile.folders()).unwrap_or_default();
+    let resolved = |path: PathBuf| ask_within(&path, RESOLVE_DEADLINE, real_path).and_then(Result::ok).unwrap_or(path);
+    folders.into_iter().chain([vault.path().into()]).map(resolved).collect()
+}
+
+pub(crate) fn is_beside_originals(vault: &VaultFolder, path: &Path) -> bool {
+    MountedDisks::now().shares_drive(path, &originals(vault))
+}
+
+pub(crate) fn disks(vault: Option<&VaultFolder>) -> Vec<OfferedDisk> {
+    let mounted = MountedDisks::now();
+    let originals = vault.map(originals).unwrap_or_default();
+    let offered = |point: PathBuf| {
+        let space = potluck_sys::os::disk_space(&point).ok()?;
+        let name = human::path(point.file_name().map_or(&point, Path::new));
+        let has_originals = mounted.shares_drive(&point, &originals);
+        Some(OfferedDisk { path: point.to_str()?.into(), name, free: space.free, total: space.total, has_originals })
+    };
+    mounted.for_storage().into_iter().filter_map(offered).collect()
+}
+
+/// A folder as it is remembered: without links, so that one copy has one name. Its last parts may be missing.
+pub(crate) fn real_path(path: &Path) -> std::io::Result<PathBuf> {
+    let path = std::path::absolute(expanded(path.into()))?;
+    let real = path.ancestors().find_map(|above| Some(canonical(above).ok()?.join(path.strip_prefix(above).ok()?)));
+    Ok(real.unwrap_or(path).components().collect())
+}
+
+/// Opens or begins a copy, and looks after it from now on. Where one was chosen before, a disk must be mounted.
+pub(crate) fn choose(
+    (vault, id): (&VaultFolder, VaultId),
+    path: &Path,
+    now_ms: u64,
+) -> Result<CopyFolder, MachineError> {
+    let name = human::path(path);
+    path.to_str().ok_or_else(|| std::io::Error::other(format!("the name {name} is not UTF-8")))?;
+    let copy = match CopyFolder::of(path, id) {
+        Err(why @ CopyError::Absent(_))
+            if Copies::of(vault).all.get(path).is_some_and(|kept| !kept.has_disk_in_place()) =>
+        {
+            let text = format!(
+                "{why} To begin a new copy there, first run 'potluck copy --forget {}'",
+                human::shell_word(path)
+            );
+            return Err(step_with(Message::new("To begin a new copy there, first stop the earlier one.", text))(why));
+        }
+        Err(CopyError::Absent(_)) if !path.parent().is_some_and(Path::is_dir) => {
+            let text = format!("the folder above {name} is not there: is its disk plugged in?");
+            return Err(step(&text)(std::io::Error::new(std::io::ErrorKind::NotFound, text.clone())));
+        }
+        _ => CopyFolder::begin(path, id).map_err(|why| step_with(Message::folded(why.to_string()))(why))?,
+    };
+    Copies::choose(vault, path, now_ms).map_err(step("the copy cannot be noted"))?;
+    Ok(copy)
+}
+
+/// Whether a copy's disk is there and answers. The disk with the id `unless` does not count.
+fn is_there(path: &Path, unless: Option<u64>) -> bool {
+    let is_absent = move |path: &Path| {
+        (unless.is_some() && CopyFolder::disk_id(path) == unless)
+            || matches!(CopyFolder::open(path), Err(CopyError::Absent(_)))
+    };
+    ask_within(path, LOOK_DEADLINE, is_absent) == Some(false)
+}
+
+/// Those that should be updated, and whose disks are there. It blocks.
+pub(crate) fn due(vault: &VaultFolder, now_ms: u64) -> Vec<PathBuf> {
+    if let Err(error) = Copies::follow_disks(vault) {
+        tracing::debug!(%error, "cannot note that a copy's disk is mounted elsewhere");
+    }
+    let mut all = Copies::of(vault).all;
+    let backup_ms = (!all.is_empty()).then(|| Journal::read(vault).succeeded_ms).flatten();
+    all.retain(|path, kept| match kept.is_due(backup_ms, now_ms) {
+        true => is_there(path, None),
+        false => {
+            kept.other_disks.iter().any(|other| other.is_due(backup_ms, now_ms))
+                && kept.failure.is_none()
+                && is_there(path, kept.disk)
+        }
+    });
+    all.into_keys().collect()
+}
+
+/// How a copy stands. It `quotes` the cause of a failure, or does not.
+fn text(kept: &KeptCopy, backup_ms: Option<u64>, now_ms: u64, quotes: bool) -> String {
+    let age = |ms: u64| match now_ms.saturating_sub(ms) {
+        ..60_000 => "updated just now".into(),
+        age => format!("updated {} ago", human::span(Duration::from_millis(age))),
+    };
+    let advice = match &kept.failure {
+        Some(why) if quotes => format!(". The last try failed: {why}"),
+        Some(_) => ". The last try failed".into(),
+        None if kept.is_old(now_ms) => ". Time to plug its disk in".into(),
+        None if kept.lost > 0 => format!(". It lacks {}", human::count(kept.lost, "lost block")),
+        None if kept.damaged_ms.is_some_and(|ms| now_ms.abs_diff(ms) < KeptCopy::OLD_MS) => {
+            ". Damaged blocks had to be replaced: its disk may be failing".into()
+        }
+        None if kept.updated_ms.is_some_and(|ms| Some(ms) < backup_ms) => ". It lacks the last backup".into(),
+        None => String::new(),
+    };
+    let others =
+        kept.other_disks.iter().map(|other| format!(". Another disk: {}", text(other, backup_ms, now_ms, quotes)));
+    kept.updated_ms.map_or("not complete yet".into(), age) + &advice + &String::from_iter(others)
+}
+
+/// A line for each. The last backup may be one that the agent has not made.
+pub(crate) fn lines(vault: &VaultFolder, backup_ms: Option<u64>, now_ms: u64) -> Vec<String> {
+    let backup_ms = backup_ms.max(Journal::read(vault).succeeded_ms);
+    let line = |(path, kept): (&PathBuf, _)| {
+        format!("{}: {}", human::path(path), human::name(text(kept, backup_ms, now_ms, true).as_bytes()))
+    };
+    Copies::of(vault).all.iter().map(line).collect()
+}
+
+/// The same for `--json` and the page.
+pub(crate) fn objects(vault: &VaultFolder, now_ms: u64) -> Value {
+    let backup_ms = Journal::read(vault).succeeded_ms;
+    let object = |(path, kept): (&PathBuf, &KeptCopy)| {
+        json!({
+            "folder": path, "updated_ms": kept.updated_ms, "failure": kept.failure, "old": kept.is_old(now_ms),
+            "lost": kept.lost,
+            "text": text(kept, backup_ms, now_ms, true),
+            "plain": text(kept, backup_ms, now_ms, false),
+        })
+    };
+    Copies::of(vault).all.iter().map(object).collect()
+}

@@ -1,0 +1,184 @@
+//! Why this machine was not set up or taken down. Every step can be tried again.
+
+use std::error::Error;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use potluck_engine::message::Message;
+use potluck_engine::nightly::ProfileError;
+use potluck_engine::session::{HomeError, SessionError};
+use potluck_engine::{ExitCode, human};
+
+type Cause = Box<dyn Error + Send + Sync>;
+
+/// The message states the fact, and the front end adds what to do.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum MachineError {
+    #[error("{0}")]
+    Session(#[from] SessionError),
+    #[error("{0}")]
+    Io(#[from] io::Error),
+    /// A step has failed for a cause outside this module.
+    #[error("{0}")]
+    Step(Message, #[source] Cause),
+    /// Another process has failed with these words.
+    #[error("{0}")]
+    Process(String),
+    /// The node has not carried a request out.
+    #[error(transparent)]
+    Node(#[from] potluck_node::admin::ControlError),
+    /// An answer or a wish cannot be taken.
+    #[error("{0}")]
+    Refused(Message),
+    /// A token or the words cannot be read.
+    #[error("{0}")]
+    Garbled(Message),
+    /// No address has led to the cluster.
+    #[error("{0}")]
+    Unreached(Message),
+    #[error("the words alone do not say where your club is")]
+    NoAddress,
+    /// It has a line for each computer with backups.
+    #[error("say which computer you mean, with --computer NAME or the digits before it. These have backups:{0}")]
+    WhichComputer(String),
+    /// It has a line for each of a computer's backups.
+    #[error("name one of that computer's backups by the digits before it:{0}")]
+    WhichBackup(String),
+    #[error("the thief is shut out, but that computer has no backup from before that time")]
+    NoBackupBefore,
+    #[error("no file was brought back, and no backup is planned")]
+    NotBegun,
+    #[error("a recovery was begun here, and has no plan yet")]
+    RecoveryBegun,
+    #[error("the first machine has to give some space")]
+    FounderGivesNothing,
+    #[error("giving space needs an administrator's rights, and the desktop has not given them ({0})")]
+    NoRights(io::Error),
+    #[error("a timer still makes this vault's backups: 'potluck join' hands them to the agent")]
+    HasTimer,
+    #[error("HOME is not set")]
+    NoHome,
+    #[error("the node's service needs sudo ({0})")]
+    NoSudo(io::Error),
+    #[error("under sudo, the vault would belong to root")]
+    UnderSudo,
+    #[error("{0}")]
+    Profile(#[from] ProfileError),
+    #[error("this machine is in another cluster")]
+    NodeOfOtherCluster,
+    #[error("vault {0} is in another cluster")]
+    VaultOfOtherCluster(String),
+    #[error("this machine has joined a cluster already")]
+    Joined,
+    #[error("this machine is in no cluster yet")]
+    NotInvited,
+    #[error("giving space needs an invitation: ask for one, and run 'potluck join TOKEN'")]
+    SpaceWithoutInvitation,
+    #[error("no machine can invite this one, so giving space needs the cluster's key")]
+    SpaceWithoutClusterKey,
+    #[error("this machine has a node but no vault yet")]
+    NoVaultYet,
+    #[error("this machine's node is in {}", human::path(.0))]
+    OtherNode(PathBuf),
+    #[error("the container 'node' does not run, so no node was set up: start it, read its log, and try again")]
+    NoContainer,
+    #[error("a running recovery cannot change its plan: run 'potluck pause', try again, and then 'potluck resume'")]
+    RecoveryRuns,
+    #[error("this machine has no node")]
+    NoNode,
+    #[error("the node does not run")]
+    Stopped,
+    #[error("the node is set up, but does not start: {0}")]
+    DoesNotStart(String),
+    #[error("the node is set up, but does not start")]
+    ServiceDoesNotStart,
+    #[error("the node does not stop: its process is {0}")]
+    DoesNotStop(u32),
+    #[error("the node in {} was started in another way", human::path(.0))]
+    StartedOtherwise(PathBuf),
+    #[error("the node in {} is leaving its cluster, or has left", human::path(.0))]
+    Leaving(PathBuf),
+    #[error("nothing is set up here")]
+    NothingSetUp,
+    #[error("no vault of this cluster is chosen")]
+    NoVaultChosen,
+    #[error("{0}")]
+    CannotLeave(Obstacle),
+    #[error("the vault is not wholly deleted, so the node stays")]
+    VaultRemains,
+    #[error("the node has not left")]
+    NotLeft,
+    /// A nightly device is not revoked while that could lose its last snapshots.
+    #[error("its last backup cannot be read now")]
+    UnreadBackup,
+}
+
+/// Why a node cannot hand its data over.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Obstacle {
+    #[error("the node does not run, so it cannot hand its data over")]
+    Stopped,
+    #[error("this is the only machine of its cluster")]
+    Alone,
+    #[error("the node reaches no other machine")]
+    CutOff,
+    #[error("no other machine of the club can be reached from outside")]
+    OnlyWayIn,
+    /// The node's own dry run says `why`, while `up` of `all` members answer.
+    #[error("the others' data would be less safe without this machine. {why}")]
+    Needed { why: String, up: u64, all: u64 },
+}
+
+impl MachineError {
+    /// How a command ends that fails for this reason. `None` means that the error's source decides.
+    pub(crate) fn exit(&self) -> Option<ExitCode> {
+        Some(match self {
+            Self::Session(_) | Self::Io(_) | Self::Step(..) | Self::Profile(_) => return None,
+            Self::Garbled(_) => ExitCode::Keys,
+            Self::Unreached(_) => ExitCode::Unavailable,
+            Self::UnderSudo
+            | Self::Refused(_)
+            | Self::NoAddress
+            | Self::RecoveryBegun
+            | Self::WhichComputer(_)
+            | Self::WhichBackup(_)
+            | Self::FounderGivesNothing
+            | Self::HasTimer
+            | Self::NodeOfOtherCluster
+            | Self::VaultOfOtherCluster(_)
+            | Self::Joined
+            | Self::NotInvited
+            | Self::SpaceWithoutInvitation
+            | Self::SpaceWithoutClusterKey
+            | Self::NoVaultYet => ExitCode::Usage,
+            Self::NoNode | Self::NoBackupBefore | Self::NothingSetUp | Self::NoVaultChosen => ExitCode::Missing,
+            Self::CannotLeave(_) => ExitCode::Unavailable,
+            _ => ExitCode::Fault,
+        })
+    }
+}
+
+impl From<HomeError> for MachineError {
+    fn from(error: HomeError) -> Self {
+        Self::Session(error.into())
+    }
+}
+
+/// Puts `what` has failed before an error. The page shows it too, so it names no command.
+pub(crate) fn step<E: Into<Cause>>(what: impl Into<String>) -> impl FnOnce(E) -> MachineError {
+    step_with(Message::plain(what.into()))
+}
+
+/// The same with other words for each front end.
+pub(crate) fn step_with<E: Into<Cause>>(what: Message) -> impl FnOnce(E) -> MachineError {
+    move |cause| MachineError::Step(what, cause.into())
+}
+
+/// Puts the file's path before an error.
+pub(crate) fn at<E: Into<Cause>>(path: &Path) -> impl FnOnce(E) -> MachineError {
+    step_with(Message::new(format!("Potluck cannot use {}.", human::path(path)), human::path(path)))
+}
+
+pub(crate) fn unwritten(path: &Path) -> impl FnOnce(io::Error) -> MachineError {
+    step(format!("cannot write {}", human::path(path)))
+}

@@ -1,0 +1,63 @@
+//! Whether the gateway runs that `potluck serve --agent` has set up.
+
+use std::fs::{File, TryLockError};
+use std::io;
+
+use potluck_engine::session::VaultFolder;
+use potluck_gateway::Settings;
+use potluck_sys::durable;
+
+/// A lock that the agent's gateway holds while it listens.
+pub(crate) struct Presence(File);
+
+impl Presence {
+    pub(crate) fn of(vault: &VaultFolder) -> io::Result<Self> {
+        durable::open_empty(&vault.path().join("gateway.lock")).map(Self)
+    }
+
+    /// Only a [`Self::glance`] can make this wait.
+    pub(crate) fn show(&self) -> io::Result<()> {
+        self.0.lock_shared()
+    }
+
+    /// Whether a gateway shows itself.
+    pub(crate) fn glance(self) -> bool {
+        matches!(self.0.try_lock(), Err(TryLockError::WouldBlock))
+    }
+}
+
+/// What `status` says of the agent's gateway.
+#[derive(serde::Serialize)]
+pub(crate) struct Serving {
+    runs: bool,
+    /// Each protocol with its address.
+    urls: Vec<(&'static str, String)>,
+    /// Why its settings cannot be read.
+    error: Option<String>,
+}
+
+impl Serving {
+    pub(crate) fn of(vault: &VaultFolder) -> Option<Self> {
+        let (settings, error) = match Settings::read(vault) {
+            Ok(settings) => (settings?, None),
+            Err(error) => (Settings::default(), Some(error.to_string())),
+        };
+        let urls = settings.listen.iter().map(|(protocol, address)| (protocol.name(), settings.url(*address)));
+        Some(Self { runs: Presence::of(vault).is_ok_and(Presence::glance), urls: urls.collect(), error })
+    }
+
+    pub(crate) fn is_down(&self) -> bool {
+        !self.runs
+    }
+
+    pub(crate) fn text(&self) -> String {
+        let all = Vec::from_iter(self.urls.iter().map(|(name, url)| format!("{name} at {url}"))).join(", ");
+        if let Some(error) = &self.error {
+            format!("cannot start again: {error}")
+        } else if self.runs {
+            all
+        } else {
+            format!("DOWN: {all}. Repeat its 'potluck serve' with all its flags: that starts it, or says why not")
+        }
+    }
+}

@@ -1,0 +1,124 @@
+//! A Linux session: the agent as a service of the user's systemd, and its desktop entries.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+
+use crate::system::error::{MachineError, step};
+use crate::system::job;
+use crate::system::job::{for_systemd, user_folder};
+
+pub(super) const SERVICE_DATA: &str = "/var/lib/potluck";
+
+/// The data folder of the node's service.
+pub(crate) fn service_data() -> PathBuf {
+    SERVICE_DATA.into()
+}
+
+/// What shows that service's log.
+pub(crate) fn service_log() -> String {
+    "'sudo journalctl -u potluck-node'".into()
+}
+
+fn systemctl(words: &[&str]) -> Result<(), MachineError> {
+    let done = job::systemctl().args(words).stdin(Stdio::null()).output().map_err(step("cannot call systemctl"))?;
+    if done.status.success() {
+        Ok(())
+    } else {
+        Err(MachineError::Process(String::from_utf8_lossy(&done.stderr).trim().into()))
+    }
+}
+
+fn unit(name: &str) -> Result<PathBuf, MachineError> {
+    Ok(user_folder("XDG_CONFIG_HOME", ".config")?.join(format!("systemd/user/{name}.service")))
+}
+
+fn menu_entry(name: &str) -> Result<PathBuf, MachineError> {
+    Ok(user_folder("XDG_DATA_HOME", ".local/share")?.join(format!("applications/{name}.desktop")))
+}
+
+/// A comment that says whose a file is.
+fn mark(home: &Path) -> String {
+    format!("# Made by 'potluck join' for the vaults in {}\n", for_systemd(&potluck_engine::human::path(home)))
+}
+
+/// What starts the agent of one folder of vaults.
+pub(crate) struct Login {
+    home: PathBuf,
+    /// The name of its service and of its desktop entries.
+    name: String,
+}
+
+impl Login {
+    pub(crate) fn of(home: &Path) -> Self {
+        let other = format!("potluck-agent-{}", &blake3::hash(mark(home).as_bytes()).to_hex()[..6]);
+        let entry = |name| fs::read_to_string(menu_entry(name).ok()?).ok();
+        let is_second =
+            entry(&other).is_some() || entry("potluck-agent").is_some_and(|text| !text.contains(&mark(home)));
+        Self { home: home.into(), name: if is_second { other } else { "potluck-agent".into() } }
+    }
+
+    fn has_unit(&self) -> bool {
+        unit(&self.name).is_ok_and(|path| fs::read_to_string(path).is_ok_and(|text| text.contains(&mark(&self.home))))
+    }
+
+    /// `None` if no manager knows the agent.
+    pub(crate) fn start(&self) -> Option<Result<(), MachineError>> {
+        // A manager that has started before the home was unlocked does not know the unit.
+
+        self.has_unit().then(|| systemctl(&["daemon-reload"]).and_then(|()| systemctl(&["start", &self.name])))
+    }
+
+    fn login_entry(&self) -> Result<PathBuf, MachineError> {
+        Ok(user_folder("XDG_CONFIG_HOME", ".config")?.join(format!("autostart/{}.desktop", self.name)))
+    }
+
+    /// Adds the page to the desktop's menu, and the agent to each login and to systemd if those are wanted.
+    pub(crate) fn install(&self, program: &Path, at_login: bool, as_service: bool) -> Result<(), MachineError> {
+        let write = |path: PathBuf, text: String| job::write_unit(&path, &(mark(&self.home) + &text));
+        let line = |quote: fn(&str) -> String, verb: &str| {
+            format!("{} --home {} {verb}", quote(&program.to_string_lossy()), quote(&self.home.to_string_lossy()))
+        };
+        let entry = |verb, rest| {
+            format!(
+                "[Desktop Entry]\nType=Application\nName=Potluck\nIcon=drive-harddisk\nExec={}\n{rest}\n",
+                line(for_desktop, verb)
+            )
+        };
+        write(
+            menu_entry(&self.name)?,
+            entry("open", "Comment=See your backups, and get files back\nCategories=Utility;Archiving;"),
+        )?;
+        if at_login {
+            write(self.login_entry()?, entry("agent start", "NoDisplay=true"))?;
+        }
+        if as_service {
+            let text = format!(
+                "[Unit]\nDescription=Potluck: backups and notices\n\n[Service]\nExecStart={}\nRestart=on-failure\n\
+                 RestartSec=30s\nKillMode=mixed\nOOMPolicy=continue\n\n[Install]\nWantedBy=default.target\n",
+                line(for_systemd, "agent")
+            );
+            write(unit(&self.name)?, text)?;
+            systemctl(&["daemon-reload"])?;
+            systemctl(&["enable", &self.name])?;
+        }
+        Ok(())
+    }
+
+    pub(crate) fn remove(&self) -> Result<(), MachineError> {
+        if self.has_unit() {
+            // Without its file the service cannot start again.
+            let _ = systemctl(&["disable", &self.name]);
+        }
+        let files = [unit(&self.name), self.login_entry(), menu_entry(&self.name)].into_iter().flatten();
+        files.filter(|path| path.exists()).try_for_each(fs::remove_file)?;
+        Ok(())
+    }
+}
+
+/// Quotes an argument for a desktop entry, which reads backslashes twice.
+fn for_desktop(word: &str) -> String {
+    let quoted =
+        ['\\', '"', '`', '$'].iter().fold(word.to_owned(), |word, mark| word.replace(*mark, &format!("\\{mark}")));
+    format!("\"{}\"", quoted.replace('\\', "\\\\").replace('%', "%%").replace('\n', "\\n"))
+}

@@ -1,0 +1,163 @@
+//! Asks Linux or macOS not to sleep when it is idle.
+//!
+//! No request may keep the screen from locking, or stand in the way of a suspend that the user wants. So on Linux only
+//! GNOME and KDE are asked, and logind if there is no desktop at all. Xfce, sway and their like honour only requests
+//! that also stop the screen lock. No job takes logind's lock `sleep`.
+
+use std::io;
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+use std::time::Duration;
+
+use crate::os::dbus::Argument::{self, Number, Text};
+use crate::os::dbus::{BusConnection, BusObject, runtime_folder};
+
+const IS_MACOS: bool = cfg!(target_os = "macos");
+
+/// How long a job runs before anything is asked. A Mac starts a program to tell whether it is on the mains.
+pub(crate) const FIRST_LOOK: Duration = Duration::from_secs(if IS_MACOS { 1 } else { 0 });
+
+const WHO: &str = "Potluck";
+const WHY: &str = "Working on your backups";
+
+/// GNOME's flag against suspending. Its flag against idleness would keep the screen from locking.
+const SUSPEND: u32 = 4;
+const NO_WINDOW: u32 = 0;
+
+const GNOME: BusObject = BusObject {
+    service: "org.gnome.SessionManager",
+    path: "/org/gnome/SessionManager",
+    interface: "org.gnome.SessionManager",
+};
+const KDE: BusObject = BusObject {
+    service: "org.freedesktop.PowerManagement",
+    path: "/org/freedesktop/PowerManagement/Inhibit",
+    interface: "org.freedesktop.PowerManagement.Inhibit",
+};
+
+/// Xfce's power manager offers KDE's service too, but keeps the screen on for it.
+const XFCE: &str = "org.xfce.PowerManager";
+
+/// Each kind of desktop, with the arguments of its method `Inhibit`.
+const DESKTOPS: [(BusObject, &[Argument]); 2] =
+    [(GNOME, &[Text(WHO), Number(NO_WINDOW), Text(WHY), Number(SUSPEND)]), (KDE, &[Text(WHO), Text(WHY)])];
+
+/// A request to stay awake. It ends when this is dropped, or the process is killed.
+pub(crate) enum Inhibitor {
+    Desktop(DesktopRequest),
+    /// No desktop has answered. A program is started only at the next look, which spares short commands its cost.
+    Pending,
+    Program(KeeperProcess),
+    /// A desktop runs whose screen lock any request would stop.
+    Withheld,
+    /// The program has failed too. A desktop may still come.
+    Refused,
+}
+
+impl Inhibitor {
+    pub(crate) fn take() -> Self {
+        DesktopRequest::make().map_or(Self::Pending, Self::Desktop)
+    }
+
+    /// Asks again if the request has lapsed. A job can outlast a login, or begin before one.
+    pub(crate) fn renew(&mut self) {
+        if let Self::Desktop(request) = self
+            && request.holds()
+        {
+            return;
+        }
+        if let Some(request) = DesktopRequest::make() {
+            *self = Self::Desktop(request);
+            return;
+        }
+        if !IS_MACOS && has_display() {
+            if !matches!(self, Self::Withheld) {
+                tracing::warn!(
+                    "the machine may fall asleep meanwhile: this desktop would also keep its screen unlocked"
+                );
+            }
+            *self = Self::Withheld;
+            return;
+        }
+        let kept = match self {
+            Self::Desktop(_) | Self::Pending | Self::Withheld => {
+                KeeperProcess::start().map(|keeper| *self = Self::Program(keeper))
+            }
+            Self::Program(keeper) => keeper.check(),
+            Self::Refused => Ok(()),
+        };
+        if let Err(error) = kept {
+            tracing::warn!(%error, "the machine may fall asleep meanwhile");
+            *self = Self::Refused;
+        }
+    }
+}
+
+/// Whether this user has a Wayland session, or anybody has an X server. Their screen locks obey logind's lock `idle`.
+fn has_display() -> bool {
+    let has_socket = |folder: &Path, prefix: &str| {
+        let mut entries = folder.read_dir().into_iter().flatten().flatten();
+        entries.any(|entry| entry.file_name().as_encoded_bytes().starts_with(prefix.as_bytes()))
+    };
+    has_socket(&runtime_folder(), "wayland-") || has_socket(Path::new("/tmp/.X11-unix"), "X")
+}
+
+/// A desktop keeps the request for as long as the connection is open.
+pub(crate) struct DesktopRequest {
+    bus: BusConnection,
+    service: &'static str,
+    /// The process that has taken the request, as the bus names it.
+    owner: Vec<u8>,
+}
+
+impl DesktopRequest {
+    fn make() -> Option<Self> {
+        if IS_MACOS {
+            return None;
+        }
+        let mut bus =
+            BusConnection::to_session().inspect_err(|error| tracing::trace!(%error, "no session bus")).ok()?;
+        if bus.owner_of(XFCE).is_ok() {
+            return None;
+        }
+        let (service, owner) = DESKTOPS.iter().find_map(|(desktop, arguments)| {
+            let owner = bus.owner_of(desktop.service).ok()?;
+            bus.call(desktop, "Inhibit", arguments)
+                .inspect_err(|error| tracing::debug!(%error, "no inhibitor"))
+                .ok()?;
+            Some((desktop.service, owner))
+        })?;
+        Some(Self { bus, service, owner })
+    }
+
+    fn holds(&mut self) -> bool {
+        self.bus.owner_of(self.service).is_ok_and(|owner| owner == self.owner)
+    }
+}
+
+/// A program of the system that keeps the machine awake while it runs.
+pub(crate) struct KeeperProcess(Child);
+
+impl KeeperProcess {
+    fn start() -> io::Result<Self> {
+        let mut command = Command::new(if IS_MACOS { "/usr/bin/caffeinate" } else { "systemd-inhibit" });
+        if IS_MACOS {
+            command.args(["-i", "-w", &std::process::id().to_string()]);
+        } else {
+            // `cat` ends when its input is closed, and so with this process.
+            command.args(["--what=idle", "--who", WHO, "--why", WHY, "cat"]);
+        }
+        command.current_dir("/").stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().map(Self)
+    }
+
+    fn check(&mut self) -> io::Result<()> {
+        self.0.try_wait()?.map_or(Ok(()), |status| Err(io::Error::other(format!("the inhibitor has ended ({status})"))))
+    }
+}
+
+impl Drop for KeeperProcess {
+    fn drop(&mut self) {
+        // It may have ended at a Ctrl-C.
+        let _ = self.0.kill().and_then(|()| self.0.wait());
+    }
+}

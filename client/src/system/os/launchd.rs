@@ -1,0 +1,103 @@
+//! A session of macOS: jobs that launchd runs while the user is logged in.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use crate::system::error::{MachineError, step};
+use crate::system::job::{launchd_job, write_unit};
+
+/// It starts at login, and again after a failure.
+const RESIDENT: &str = "<key>RunAtLoad</key>\n  <true/>\n  <key>ThrottleInterval</key>\n  <integer>30</integer>\n  \
+                        <key>KeepAlive</key>\n  <dict><key>SuccessfulExit</key><false/></dict>";
+
+pub(super) fn user_home() -> PathBuf {
+    std::env::home_dir().unwrap_or_default()
+}
+
+pub(crate) fn service_data() -> PathBuf {
+    user_home().join("Library/Application Support/Potluck/node")
+}
+
+pub(crate) fn service_log() -> String {
+    "~/Library/Logs/potluck-node*.log".into()
+}
+
+pub(super) fn launchctl(words: &[&str]) -> Result<String, MachineError> {
+    let done = Command::new("/bin/launchctl")
+        .args(words)
+        .stdin(Stdio::null())
+        .output()
+        .map_err(step("cannot call launchctl"))?;
+    match done.status.success() {
+        true => Ok(String::from_utf8_lossy(&done.stdout).into()),
+        false => Err(MachineError::Process(format!("launchctl: {}", String::from_utf8_lossy(&done.stderr).trim()))),
+    }
+}
+
+/// A job, by its label.
+pub(super) struct Resident(pub(super) String);
+
+impl Resident {
+    fn file(&self) -> PathBuf {
+        user_home().join(format!("Library/LaunchAgents/{}.plist", self.0))
+    }
+
+    fn target(&self) -> String {
+        format!("gui/{}/{}", crate::os::user_id(), self.0)
+    }
+
+    pub(super) fn install(&self, words: &[&Path]) -> Result<(), MachineError> {
+        let words = words.iter().map(|word| word.display().to_string());
+        let file = self.file();
+        let text = launchd_job(&self.0, words, RESIDENT, &user_home().to_string_lossy());
+        write_unit(&file, &text)
+    }
+
+    /// Whether launchd knows it, and it has not ended.
+    pub(super) fn is_active(&self) -> bool {
+        launchctl(&["print", &self.target()]).is_ok_and(|told| told.contains("pid = ") || told.contains("never exited"))
+    }
+
+    pub(super) fn start(&self, anew: bool) -> Result<(), MachineError> {
+        let target = self.target();
+        let started = match launchctl(&["print", &target]) {
+            Err(_) => {
+                launchctl(&["bootstrap", &format!("gui/{}", crate::os::user_id()), &self.file().to_string_lossy()])
+            }
+            Ok(_) if anew => launchctl(&["kickstart", "-k", &target]),
+            Ok(_) => launchctl(&["kickstart", &target]),
+        };
+        started.map(drop)
+    }
+
+    pub(super) fn remove(&self) -> Result<(), MachineError> {
+        // It need not be loaded, and without its file it cannot start again.
+        let _ = launchctl(&["bootout", &self.target()]);
+        if self.file().exists() { Ok(fs::remove_file(self.file())?) } else { Ok(()) }
+    }
+}
+
+pub(crate) struct Login {
+    home: PathBuf,
+    job: Resident,
+}
+
+impl Login {
+    pub(crate) fn of(home: &Path) -> Self {
+        let hash = blake3::hash(home.as_os_str().as_encoded_bytes()).to_hex();
+        Self { home: home.into(), job: Resident(format!("potluck-agent-{}", &hash[..6])) }
+    }
+
+    pub(crate) fn start(&self) -> Option<Result<(), MachineError>> {
+        self.job.file().exists().then(|| self.job.start(false))
+    }
+
+    pub(crate) fn install(&self, program: &Path, at_login: bool, _: bool) -> Result<(), MachineError> {
+        if at_login { self.job.install(&[program, "agent".as_ref(), "--home".as_ref(), &self.home]) } else { Ok(()) }
+    }
+
+    pub(crate) fn remove(&self) -> Result<(), MachineError> {
+        self.job.remove()
+    }
+}

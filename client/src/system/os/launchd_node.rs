@@ -1,0 +1,159 @@
+//! The node on macOS: a daemon that runs as the user. Local network privacy would cut a login's job off from its house.
+//!
+//! Only installing and removing it need an administrator. launchd starts it again whenever it ends.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::Duration;
+
+use potluck_node::identity::{Identity, IdentityError};
+use potluck_sys::durable;
+use potluck_sys::os::Termination;
+
+use super::launchd::{Resident, launchctl, service_data, user_home};
+use crate::os::replace_with_mode;
+use crate::system::FOR_PAGE;
+use crate::system::error::{MachineError, step, unwritten};
+use crate::system::job::launchd_job;
+use crate::system::service::{ServiceNotice, erase_node, run, update_for};
+use crate::system::waiting::{FOR_NODE, patiently};
+
+pub(crate) const USES_SUDO: bool = false;
+
+const PROMPT: &str = "Potluck sets its node up as a daemon. The Mac's password of %u: ";
+
+/// More than the ten seconds for which launchd holds a failed job back.
+const THROTTLED: Duration = Duration::from_secs(15);
+
+/// The administrator's scripts. They get the file, the label and the file's text. A job ends some time after `bootout`.
+const INSTALL: &str = r#"umask 022; printf %s "$3" >"$1.new" && /bin/sync && /bin/mv -f "$1.new" "$1" || exit
+/bin/sync; /bin/launchctl bootout "system/$2" 2>/dev/null
+for try in $(seq 30); do /bin/launchctl bootstrap system "$1" 2>/dev/null && exit; sleep 1; done
+/bin/launchctl bootstrap system "$1""#;
+const REMOVE: &str = r#"/bin/launchctl bootout "system/$2" 2>/dev/null; rm -f "$1""#;
+
+/// Runs its arguments as a command, after the desktop's question for a password.
+const AS_ADMINISTRATOR: &str = "on run argv\nset joined to \"\"\nrepeat with argument in argv\n\
+    set joined to joined & \" \" & quoted form of (argument as text)\nend repeat\n\
+    do shell script joined with administrator privileges\nend run";
+
+pub(crate) fn is_available() -> bool {
+    true
+}
+
+pub(crate) fn copy() -> Option<PathBuf> {
+    Some(program()).filter(|program| program.exists())
+}
+
+pub(crate) fn pause_file() -> PathBuf {
+    service_data().join(potluck_node::core::PAUSE)
+}
+
+/// Each user of a Mac may have a node.
+fn label() -> String {
+    format!("potluck-node-{}", crate::os::user_id())
+}
+
+fn file() -> String {
+    format!("/Library/LaunchDaemons/{}.plist", label())
+}
+
+/// The node as a job of the login, as 0.3 has installed it. It serves where no administrator helps.
+fn at_login() -> Resident {
+    Resident("potluck-node".into())
+}
+
+pub(crate) fn program() -> PathBuf {
+    service_data().with_file_name("potluck")
+}
+
+/// What launchd says of the daemon, if it is loaded.
+fn state() -> Option<String> {
+    launchctl(&["print", &format!("system/{}", label())]).ok()
+}
+
+fn pid() -> Option<u32> {
+    state()?.lines().find_map(|line| line.strip_prefix("\tpid = ")?.parse().ok())
+}
+
+pub(crate) fn is_active() -> bool {
+    pid().is_some() || at_login().is_active()
+}
+
+fn stop() -> Result<(), MachineError> {
+    let Some(old) = pid() else { return Ok(()) };
+    Termination::ask(old).map_err(step("cannot stop the node"))?;
+    patiently(FOR_NODE, || (pid() != Some(old)).then_some(())).ok_or(MachineError::DoesNotStop(old))
+}
+
+fn as_administrator(script: &str, text: &str) -> Result<(), MachineError> {
+    let (program, first) = match std::env::var_os(FOR_PAGE).is_some() {
+        true => ("/usr/bin/osascript", ["-e", AS_ADMINISTRATOR]),
+        false => ("/usr/bin/sudo", ["-p", PROMPT]),
+    };
+    let words = ["/bin/sh", "-c", script, "sh", &file(), &label(), text];
+    output(Command::new(program).args(first).args(words)).map(drop)
+}
+
+fn output(command: &mut Command) -> Result<String, MachineError> {
+    let done = command.output()?;
+    let [out, err] = [done.stdout, done.stderr].map(|bytes| String::from_utf8_lossy(&bytes).trim().to_owned());
+    if done.status.success() { Ok(out) } else { Err(MachineError::Process(err)) }
+}
+
+fn words() -> [PathBuf; 5] {
+    [program(), "node".into(), "run".into(), "--data".into(), service_data()]
+}
+
+fn description() -> Result<String, MachineError> {
+    let user = output(Command::new("/usr/bin/id").arg("-un"))?;
+    let keys = format!("<key>UserName</key>\n  <string>{user}</string>\n  <key>KeepAlive</key>\n  <true/>");
+    let words = words().map(|word| word.display().to_string());
+    Ok(launchd_job(&label(), words.into_iter(), &keys, &user_home().to_string_lossy()))
+}
+
+pub(crate) fn for_system(_: &[String]) -> Result<(), MachineError> {
+    Err(MachineError::Process("launchd runs 'potluck node run' itself".into()))
+}
+
+pub(crate) fn prepare(_: &[PathBuf], tell: impl Fn(ServiceNotice)) -> Result<(), MachineError> {
+    let data = service_data();
+    let copy = program();
+    durable::make_folder(&data).map_err(unwritten(&data))?;
+    if let Some(bytes) = update_for(&copy, &tell)? {
+        replace_with_mode(&copy, &bytes, 0o755).map_err(unwritten(&copy))?;
+        if at_login().is_active() { at_login().start(true)? } else { stop()? }
+    }
+    Ok(())
+}
+
+pub(crate) fn start(_: u32, anew: bool, tell: impl Fn(ServiceNotice)) -> Result<(), MachineError> {
+    let text = description()?;
+    if state().is_none() || !fs::read_to_string(file()).is_ok_and(|installed| installed == text) {
+        // launchd would make the log as root.
+        run(Command::new("/usr/bin/touch").arg(user_home().join(format!("Library/Logs/{}.log", label()))), "")?;
+        if let Err(why) = as_administrator(INSTALL, &text) {
+            tell(ServiceNotice::NoLinger(MachineError::Process(format!(
+                "so does the node, and macOS may cut it off from this house. 'potluck join' tries again to make it a \
+                 daemon ({why})"
+            ))));
+            at_login().install(&words().each_ref().map(PathBuf::as_path))?;
+            return at_login().start(anew);
+        }
+        at_login().remove()?;
+    } else if anew {
+        stop()?;
+    }
+    patiently(THROTTLED, pid).map(drop).ok_or(MachineError::ServiceDoesNotStart)
+}
+
+pub(crate) fn remove(erase: bool) -> Result<(), MachineError> {
+    at_login().remove()?;
+    if Path::new(&file()).exists() {
+        as_administrator(REMOVE, "").map_err(step("the node's daemon is not removed"))?;
+    }
+    let has_ended = || (!matches!(Identity::open(&service_data()), Err(IdentityError::Locked(_)))).then_some(());
+    patiently(FOR_NODE, has_ended).ok_or(MachineError::Process("the node does not stop".into()))?;
+    if erase { erase_node(&service_data()) } else { Ok(()) }
+}

@@ -1,0 +1,222 @@
+//! The node as a systemd service: all that `join` and `leave` do as root. It touches no vault.
+//!
+//! A unit from a package, or one that the administrator has written, is used as it is.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use potluck_node::store::segments::disk::shelves::SHELF;
+use potluck_sys::durable;
+
+use super::freedesktop::SERVICE_DATA;
+use crate::os::replace_with_mode;
+use crate::system::error::{MachineError, step, unwritten};
+use crate::system::service::{ServiceNotice, erase_node, is_newer, replacement, run};
+
+const UNIT: &str = "potluck-node.service";
+const OUR_UNIT: &str = "/etc/systemd/system/potluck-node.service";
+const OUR_SYSCTL: &str = "/etc/sysctl.d/60-potluck.conf";
+const OUR_DISKS: &str = "/etc/systemd/system/potluck-node.service.d/disks.conf";
+
+/// The ids of the users that linger only for their backups, one on a line.
+const OUR_LINGERERS: &str = "/var/lib/potluck-lingerers";
+
+const PACKAGED: [&str; 2] = ["/usr/lib/systemd/system", "/lib/systemd/system"];
+
+/// Where the unit expects the program. It cannot see home folders.
+const PROGRAM: &str = "/usr/local/bin/potluck";
+
+/// The first line of the files that may be replaced and removed.
+const MARK: &str = "# Written by 'potluck join', and removed by 'potluck leave'.\n";
+
+pub(crate) const USES_SUDO: bool = true;
+
+pub(crate) fn is_available() -> bool {
+    Path::new("/run/systemd/system").is_dir()
+}
+
+pub(crate) fn program() -> PathBuf {
+    PROGRAM.into()
+}
+
+pub(crate) fn for_system(_: &[String]) -> Result<(), MachineError> {
+    Err(MachineError::Process("systemd runs 'potluck node run' itself".into()))
+}
+
+fn is_ours(path: &str) -> bool {
+    fs::read_to_string(path).is_ok_and(|text| text.starts_with(MARK))
+}
+
+fn is_packaged() -> bool {
+    PACKAGED.iter().any(|folder| Path::new(folder).join(UNIT).exists())
+}
+
+/// The copy of the program that our own unit runs.
+pub(crate) fn copy() -> Option<PathBuf> {
+    is_ours(OUR_UNIT).then(|| PROGRAM.into())
+}
+
+pub(crate) fn is_active() -> bool {
+    call("systemctl", &["is-active", "--quiet", UNIT]).is_ok()
+}
+
+fn call(program: &str, words: &[&str]) -> Result<(), MachineError> {
+    run(Command::new(program).args(words), "")
+}
+
+fn write(path: &str, contents: &[u8], mode: u32) -> Result<(), MachineError> {
+    let path = Path::new(path);
+    let made = durable::make_plain_folder(&path.with_file_name(""));
+    made.and_then(|()| replace_with_mode(path, contents, mode)).map_err(unwritten(path))
+}
+
+/// Removes the files that [`prepare`] has written, but not the program.
+fn remove_ours() -> Result<(), MachineError> {
+    let mut ours = [OUR_UNIT, OUR_SYSCTL].into_iter().filter(|path| is_ours(path));
+    ours.try_for_each(|path| fs::remove_file(path).map_err(step(format!("cannot remove {path}"))))
+}
+
+/// The settings for the sockets' buffers, but for those that would lower what the machine has.
+fn raised_buffers() -> String {
+    let lowers = |line: &str| {
+        let (key, wanted) = line.split_once(" = ")?;
+        let present = fs::read_to_string(Path::new("/proc/sys").join(key.replace('.', "/"))).ok()?;
+        Some(present.trim().parse::<u64>().ok()? > wanted.parse().ok()?)
+    };
+    include_str!("systemd/sysctl")
+        .lines()
+        .filter(|line| lowers(line) != Some(true))
+        .flat_map(|line| [line, "\n"])
+        .collect()
+}
+
+/// Adds a line to one of our files, unless it is there. A new file begins with `head`.
+fn append(path: &str, head: &str, line: &str) -> Result<(), MachineError> {
+    let old = durable::read(Path::new(path))?
+        .map_or_else(|| [MARK, head].concat(), |old| String::from_utf8_lossy(&old).into());
+    if old.lines().any(|known| known == line) {
+        Ok(())
+    } else {
+        write(path, format!("{old}{line}\n").as_bytes(), 0o644)
+    }
+}
+
+/// A desktop mounts a user's disks in a folder that only this user may enter.
+fn refuse_private_mount(disk: &Path) -> Result<(), MachineError> {
+    let is_on_desktop = disk.starts_with("/media") || disk.starts_with("/run/media");
+    let mut probe = Command::new("runuser");
+    if !is_on_desktop || run(probe.args(["-u", "potluck", "--", "test", "-x"]).arg(disk), "").is_ok() {
+        return Ok(());
+    }
+    Err(MachineError::Process(format!(
+        "the node's service cannot enter {}: your desktop mounts that disk for you alone. The disk was not added. \
+         Have it mounted at start-up below /mnt, with 'Edit Mount Options' in the program Disks or with a line in \
+         /etc/fstab, and choose it there",
+        potluck_engine::human::path(disk)
+    )))
+}
+
+/// Makes the node's folder on a disk, and lets the service see that folder alone.
+fn open_disk(disk: &Path) -> Result<(), MachineError> {
+    refuse_private_mount(disk)?;
+    let shelf = disk.join(SHELF);
+    if shelf.is_symlink() {
+        return Err(MachineError::Process(format!(
+            "{} is a link: name the disk itself",
+            potluck_engine::human::path(&shelf)
+        )));
+    }
+    let is_plain = |path: &&str| !path.contains(|letter: char| letter.is_control() || "\"\\:%".contains(letter));
+    let shelf = shelf.to_str().filter(is_plain).ok_or_else(|| {
+        MachineError::Process(format!("systemd cannot name {disk:?}: mount the disk at a path without quotes, : and %"))
+    })?;
+    let no_owner = "the node's user cannot own a folder on that disk. One with exFAT has no owners: format it with ext4, \
+                    or mount it with uid=potluck,gid=potluck";
+    call("install", &["-d", "-o", "potluck", "-g", "potluck", "-m", "0700", shelf]).map_err(step(no_owner))?;
+    append(OUR_DISKS, "[Service]\nProtectHome=tmpfs\n", &format!("BindPaths=\"-{shelf}\""))
+}
+
+/// Makes the node's user, folder and unit, and lets it use these further `disks`.
+pub(crate) fn prepare(disks: &[PathBuf], tell: impl Fn(ServiceNotice)) -> Result<(), MachineError> {
+    run(Command::new("systemd-sysusers").arg("-"), include_str!("systemd/user"))?;
+    call("install", &["-d", "-o", "potluck", "-g", "potluck", "-m", "0700", SERVICE_DATA])?;
+    disks.iter().try_for_each(|disk| open_disk(disk))?;
+    if is_packaged() {
+        // A package that came later takes over.
+        remove_ours()?;
+    } else if is_ours(OUR_UNIT) || !Path::new(OUR_UNIT).exists() {
+        if Path::new(OUR_UNIT).exists() && is_newer(PROGRAM.as_ref()) {
+            tell(ServiceNotice::KeepsNewer);
+            return Ok(());
+        }
+        if let Some(program) = replacement(PROGRAM.as_ref(), &tell)? {
+            write(PROGRAM, &program, 0o755)?;
+            // There is nothing to restart the first time.
+            let _ = call("systemctl", &["try-restart", UNIT]);
+        }
+        write(OUR_UNIT, [MARK, include_str!("systemd/unit")].concat().as_bytes(), 0o644)?;
+        write(OUR_SYSCTL, [MARK, &raised_buffers()].concat().as_bytes(), 0o644)?;
+        // A container may not set these. The node then says in its log that its buffers are small.
+        let _ = call("sysctl", &["-p", OUR_SYSCTL]);
+    }
+    call("systemctl", &["daemon-reload"])
+}
+
+/// Starts the node now, `anew` even if it runs, and at boot. Lets the timers of this `user` run without a login.
+pub(crate) fn start(user: u32, anew: bool, tell: impl Fn(ServiceNotice)) -> Result<(), MachineError> {
+    lend_pause(user)?;
+    call("systemctl", &["enable", UNIT])?;
+    call("systemctl", &[if anew { "restart" } else { "start" }, UNIT])?;
+    let asked = Command::new("loginctl").args(["show-user", "--property=Linger", &user.to_string()]).output();
+    if !asked.is_ok_and(|said| said.stdout.starts_with(b"Linger=yes")) {
+        append(OUR_LINGERERS, "", &user.to_string())?;
+    }
+    let lingers = call("loginctl", &["enable-linger", &user.to_string()]);
+    if let Err(error) = lingers.and_then(|()| call("systemctl", &["start", &format!("user@{user}.service")])) {
+        tell(ServiceNotice::NoLinger(error));
+    }
+    Ok(())
+}
+
+/// A file of the user's that the service reads, so that a pause needs no sudo.
+const PAUSE_FILE: &str = "/var/lib/potluck.pause";
+
+pub(crate) fn pause_file() -> PathBuf {
+    PAUSE_FILE.into()
+}
+
+fn lend_pause(user: u32) -> std::io::Result<()> {
+    use std::os::unix::fs::{MetadataExt, chown, lchown, symlink};
+    if !Path::new(PAUSE_FILE).exists() {
+        durable::publish(Path::new(PAUSE_FILE), b"0")?;
+    }
+    let link = Path::new(SERVICE_DATA).join(potluck_node::core::PAUSE);
+    let data = fs::metadata(SERVICE_DATA)?;
+    if link.symlink_metadata().is_err() {
+        symlink(PAUSE_FILE, &link)?;
+        lchown(link, Some(data.uid()), Some(data.gid()))?;
+    }
+    chown(PAUSE_FILE, Some(user), None)
+}
+
+/// Stops the node and removes its unit. With `erase`, deletes the node too.
+pub(crate) fn remove(erase: bool) -> Result<(), MachineError> {
+    if is_packaged() || Path::new(OUR_UNIT).exists() {
+        call("systemctl", &["disable", "--now", UNIT])?;
+    }
+    remove_ours()?;
+    if Path::new(PAUSE_FILE).exists() {
+        fs::remove_file(PAUSE_FILE)?;
+    }
+    if let Ok(users) = fs::read_to_string(OUR_LINGERERS) {
+        // Where this fails, lingering could not be switched on either, or the user is gone.
+        users.lines().skip(1).for_each(|user| _ = call("loginctl", &["disable-linger", user]));
+        fs::remove_file(OUR_LINGERERS)?;
+    }
+    if erase && is_ours(OUR_DISKS) {
+        fs::remove_file(OUR_DISKS)?;
+    }
+    call("systemctl", &["daemon-reload"])?;
+    if erase { erase_node(Path::new(SERVICE_DATA)) } else { Ok(()) }
+}

@@ -1,0 +1,109 @@
+//! The process that Windows starts as the service. It runs the node, keeps its log, and passes a stop on.
+
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::path::PathBuf;
+use std::process::Stdio;
+use std::sync::OnceLock;
+use std::time::Duration;
+
+use potluck_node::cli::RUNS_ELSEWHERE;
+use potluck_sys::os::windows::SERVICE;
+use tokio::io::AsyncReadExt;
+use tokio::sync::Notify;
+use windows_service::service::{
+    ServiceControl, ServiceControlAccept, ServiceExitCode, ServiceState, ServiceStatus, ServiceType,
+};
+use windows_service::service_control_handler::{ServiceControlHandlerResult, register};
+
+use super::windows_logon::LOGS;
+use crate::os::Group;
+
+/// Seconds in which the node must stop. Nothing acknowledged is lost if it is killed.
+const GRACE: u64 = 20;
+
+/// Bytes after which a new log is begun.
+const LOG_LIMIT: u64 = 8 << 20;
+
+/// The node's folder. The system's call brings no context.
+static DATA: OnceLock<PathBuf> = OnceLock::new();
+static STOP: Notify = Notify::const_new();
+
+pub(super) fn run(data: PathBuf) -> windows_service::Result<()> {
+    DATA.get_or_init(|| data);
+    windows_service::service_dispatcher::start(SERVICE, enter)
+}
+
+extern "system" fn enter(_: u32, _: *mut *mut u16) {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    if let Err(error) = runtime.and_then(|runtime| runtime.block_on(serve())) {
+        log(format!("{error}\n").as_bytes());
+        // Windows starts a service again that ends without a word.
+        std::process::exit(1);
+    }
+}
+
+fn hear(control: ServiceControl) -> ServiceControlHandlerResult {
+    match control {
+        ServiceControl::Stop | ServiceControl::Shutdown => STOP.notify_one(),
+        ServiceControl::Interrogate => {}
+        _ => return ServiceControlHandlerResult::NotImplemented,
+    }
+    ServiceControlHandlerResult::NoError
+}
+
+async fn serve() -> io::Result<()> {
+    let manager = register(SERVICE, hear).map_err(io::Error::other)?;
+    let report = |current_state, controls_accepted| {
+        let status = ServiceStatus {
+            service_type: ServiceType::OWN_PROCESS,
+            current_state,
+            controls_accepted,
+            exit_code: ServiceExitCode::NO_ERROR,
+            checkpoint: 0,
+            wait_hint: Duration::from_secs(GRACE + 5),
+            process_id: None,
+        };
+        manager.set_service_status(status).map_err(io::Error::other)
+    };
+    let mut node = Group::start(&std::env::current_exe()?, |command| {
+        command.args(["node", "run", "--data"]).arg(DATA.wait()).kill_on_drop(true);
+        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
+    })?;
+    let mut pipe = node.leader.stderr.take().ok_or(io::ErrorKind::BrokenPipe)?;
+    let mut text = vec![0; 16 << 10];
+    let mut logged = tokio::spawn(async move {
+        while let Ok(len @ 1..) = pipe.read(&mut text).await {
+            log(&text[..len]);
+        }
+    });
+    report(ServiceState::Running, ServiceControlAccept::STOP | ServiceControlAccept::SHUTDOWN)?;
+    tokio::select! {
+        _ = &mut logged => match node.leader.wait().await? {
+            status if status.success() || status.code() == Some(RUNS_ELSEWHERE.into()) => {}
+            status => return Err(io::Error::other(format!("the node has ended with {status}"))),
+        },
+        () = STOP.notified() => {
+            report(ServiceState::StopPending, ServiceControlAccept::empty())?;
+            // A node hears the request only once it has started.
+            for _ in 0..GRACE {
+                node.ask_to_stop();
+                if tokio::time::timeout(Duration::from_secs(1), &mut logged).await.is_ok() {
+                    break;
+                }
+            }
+            node.kill();
+            node.leader.wait().await?;
+        }
+    }
+    report(ServiceState::Stopped, ServiceControlAccept::empty())
+}
+
+/// A log that cannot be written, as on a full disk, must not end the node.
+fn log(text: &[u8]) {
+    let [new, old] = LOGS.map(|name| DATA.wait().join(name));
+    if new.metadata().is_ok_and(|log| log.len() > LOG_LIMIT) {
+        let _ = fs::rename(&new, old);
+    }
+    let _ = File::options().create(true).append(true).open(new).and_then(|mut log| log.write_all(text));
+}

@@ -1,0 +1,34 @@
+//! Asks Windows not to sleep when it is idle. The request belongs to the thread that makes it.
+
+use std::time::Duration;
+
+use crate::os::windows::calls::stay_awake;
+
+pub(crate) const FIRST_LOOK: Duration = Duration::ZERO;
+
+pub(crate) struct Inhibitor {
+    is_held: bool,
+}
+
+impl Inhibitor {
+    pub(crate) fn take() -> Self {
+        let is_held = stay_awake(true);
+        if !is_held {
+            tracing::warn!("the machine may fall asleep meanwhile");
+        }
+        Self { is_held }
+    }
+
+    /// A closed lid may have ended the request.
+    pub(crate) fn renew(&mut self) {
+        self.is_held |= stay_awake(true);
+    }
+}
+
+impl Drop for Inhibitor {
+    fn drop(&mut self) {
+        if self.is_held {
+            stay_awake(false);
+        }
+    }
+}

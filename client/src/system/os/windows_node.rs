@@ -1,0 +1,208 @@
+//! The node as a Windows service, under an account of its own.
+//!
+//! One step as an administrator installs it, and gives the user its folder and the right to start and stop it. So the
+//! rest of a join asks no more.
+
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::os::windows::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use potluck_node::store::segments::disk::shelves::SHELF;
+use potluck_sys::durable;
+use potluck_sys::os::when_free;
+use potluck_sys::os::windows::{SERVICE, access};
+use windows_service::service::{
+    Service, ServiceAccess, ServiceAction, ServiceActionType, ServiceErrorControl, ServiceFailureActions,
+    ServiceFailureResetPeriod, ServiceInfo, ServiceStartType, ServiceState, ServiceType,
+};
+use windows_service::service_manager::{ServiceManager, ServiceManagerAccess};
+
+use super::windows_host;
+use super::windows_logon::{LOGS, service_data};
+use crate::os::windows::{calls, folder, quoted, system_program};
+use crate::system::error::{MachineError, at, step, unwritten};
+use crate::system::service::{ServiceNotice, erase_node, run, update_for};
+use crate::system::waiting::{FOR_NODE, patiently};
+
+/// How long the administrator's step may take, and the pause before a failed service starts again.
+const DEADLINE: Duration = Duration::from_secs(300);
+const REST: Duration = Duration::from_secs(30);
+
+pub(crate) const USES_SUDO: bool = false;
+
+pub(crate) fn is_available() -> bool {
+    true
+}
+
+pub(crate) fn copy() -> Option<PathBuf> {
+    Some(program()).filter(|program| program.exists())
+}
+
+pub(crate) fn pause_file() -> PathBuf {
+    service_data().join(potluck_node::core::PAUSE)
+}
+
+pub(crate) fn program() -> PathBuf {
+    folder("ProgramFiles", "Program Files").join(r"Potluck\potluck.exe")
+}
+
+fn open(access: ServiceAccess) -> windows_service::Result<Service> {
+    ServiceManager::local_computer(None::<&str>, ServiceManagerAccess::CONNECT)?.open_service(SERVICE, access)
+}
+
+pub(crate) fn is_active() -> bool {
+    open(ServiceAccess::QUERY_STATUS)
+        .and_then(|it| it.query_status())
+        .is_ok_and(|it| it.current_state != ServiceState::Stopped)
+}
+
+fn firewall(verb: &str, rest: &str) -> Result<(), MachineError> {
+    run(system_program("netsh.exe").raw_arg(format!("advfirewall firewall {verb} rule name={SERVICE}{rest}")), "")
+}
+
+pub(crate) fn prepare(disks: &[PathBuf], tell: impl Fn(ServiceNotice)) -> Result<(), MachineError> {
+    let config = open(ServiceAccess::QUERY_CONFIG | ServiceAccess::START).and_then(|it| it.query_config());
+    if update_for(&program(), &tell)?.is_none()
+        && config.is_ok_and(|it| it.start_type == ServiceStartType::AutoStart)
+        && disks.is_empty()
+        && crate::os::may_write(&service_data())
+        && firewall("show", "").is_ok()
+    {
+        return Ok(());
+    }
+    elevated("install", &[&[access::user()?.into()], disks].concat())
+        .map_err(step("the node's service is not installed ('--no-service' does without)"))
+}
+
+pub(crate) fn start(_: u32, anew: bool, _: impl Fn(ServiceNotice)) -> Result<(), MachineError> {
+    if anew {
+        stop()?;
+    }
+    let begin = || open(ServiceAccess::START)?.start::<&str>(&[]);
+    if is_active() { Ok(()) } else { begin().map_err(step("cannot start the node's service")) }
+}
+
+fn stop() -> Result<(), MachineError> {
+    // A service that is starting or stopping refuses the request.
+    let ask = || if is_active() { open(ServiceAccess::STOP).and_then(|it| it.stop()).map(drop) } else { Ok(()) };
+    match patiently(FOR_NODE, || ask().ok().filter(|()| !is_active())) {
+        Some(()) => Ok(()),
+        None => Err(ask().map_or_else(step("cannot stop the node's service"), |()| {
+            MachineError::Process("the node's service does not stop".into())
+        })),
+    }
+}
+
+pub(crate) fn remove(erase: bool) -> Result<(), MachineError> {
+    if open(ServiceAccess::QUERY_STATUS).is_ok() {
+        elevated("uninstall", &[]).map_err(step("the node's service is not removed"))?;
+    }
+    if !erase {
+        return Ok(());
+    }
+    LOGS.iter().for_each(|name| _ = fs::remove_file(service_data().join(name)));
+    erase_node(&service_data())
+}
+
+/// Runs a step of [`for_system`] as an administrator. That process shares no pipe, so it leaves its error in a file.
+fn elevated(verb: &str, words: &[PathBuf]) -> Result<(), MachineError> {
+    let folder = tempfile::tempdir()?;
+    let report = folder.path().join("error");
+    let words = Vec::from_iter([&report].into_iter().chain(words).map(PathBuf::as_path));
+    match calls::elevate(&std::env::current_exe()?, &format!("service system {verb} {}", quoted(&words)), DEADLINE)? {
+        0 => Ok(()),
+        code => {
+            Err(MachineError::Process(fs::read_to_string(report).unwrap_or(format!("the step has ended with {code}"))))
+        }
+    }
+}
+
+pub(crate) fn for_system(words: &[String]) -> Result<(), MachineError> {
+    let (report, done) = match &Vec::from_iter(words.iter().map(String::as_str))[..] {
+        ["run", data] => return windows_host::run(data.into()).map_err(step("only Windows itself starts the service")),
+        ["install", report, user, disks @ ..] => (*report, install(user, disks)),
+        ["uninstall", report] => (*report, uninstall()),
+        _ => return Err(MachineError::Process("there is no such step".into())),
+    };
+    if let Err(error) = &done {
+        let causes = std::iter::successors(Some(error as &dyn std::error::Error), |it| it.source());
+        File::create_new(report)?.write_all(Vec::from_iter(causes.map(ToString::to_string)).join(": ").as_bytes())?;
+    }
+    done
+}
+
+fn install(user: &str, disks: &[&str]) -> Result<(), MachineError> {
+    for folder in disks.iter().map(|disk| Path::new(disk).join(SHELF)).chain([service_data()]) {
+        access::reserve_folder(&folder, &[access::ACCOUNT, user]).map_err(at(&folder))?;
+    }
+    let (program, update) = (program(), update_for(&program(), &drop)?);
+    if let Some(bytes) = &update {
+        replace_program(&program, bytes).map_err(unwritten(&program))?;
+    }
+    register(&program).map_err(step("cannot register the service"))?;
+    access::lend_service(user).map_err(step("cannot let you start the service"))?;
+    // There is no rule the first time.
+    let _ = firewall("delete", "");
+    // TCP is for the gateway. Without that rule Windows would ask, and a "Cancel" there blocks the node's UDP too.
+    for protocol in ["UDP", "TCP"] {
+        firewall("add", &format!(" dir=in action=allow protocol={protocol} program={}", quoted(&[&program])))?;
+    }
+    if update.is_some() && is_active() { start(0, true, drop) } else { Ok(()) }
+}
+
+/// A program that runs can be renamed, but not replaced or removed.
+fn replace_program(program: &Path, bytes: &[u8]) -> io::Result<()> {
+    let folder = program.with_file_name("");
+    let draft = program.with_extension("new");
+    durable::make_plain_folder(&folder)?;
+    File::create(&draft).and_then(|mut file| file.write_all(bytes).and_then(|()| file.sync_all()))?;
+    if program.exists() {
+        when_free(|| fs::rename(program, program.with_extension(format!("{:08x}.old", rand::random::<u32>()))))?;
+    }
+    when_free(|| fs::rename(&draft, program))?;
+    durable::sync_name(program)?;
+    let old = folder
+        .read_dir()?
+        .flatten()
+        .map(|entry| entry.path())
+        .filter(|path| path.extension().is_some_and(|it| it == "old"));
+    old.for_each(|path| _ = fs::remove_file(path));
+    Ok(())
+}
+
+fn register(program: &Path) -> windows_service::Result<()> {
+    let info = ServiceInfo {
+        name: SERVICE.into(),
+        display_name: "Potluck node".into(),
+        service_type: ServiceType::OWN_PROCESS,
+        start_type: ServiceStartType::AutoStart,
+        error_control: ServiceErrorControl::Normal,
+        executable_path: program.into(),
+        launch_arguments: vec!["service".into(), "system".into(), "run".into(), service_data().into()],
+        dependencies: Vec::new(),
+        account_name: Some(format!(r"NT SERVICE\{SERVICE}").into()),
+        account_password: None,
+    };
+    let rights = ServiceAccess::CHANGE_CONFIG | ServiceAccess::START;
+    let service = match open(rights) {
+        Ok(service) => service.change_config(&info).map(|()| service)?,
+        Err(_) => ServiceManager::local_computer(None::<&str>, ServiceManagerAccess::CREATE_SERVICE)?
+            .create_service(&info, rights)?,
+    };
+    service.update_failure_actions(ServiceFailureActions {
+        reset_period: ServiceFailureResetPeriod::Never,
+        reboot_msg: None,
+        command: None,
+        actions: Some(vec![ServiceAction { action_type: ServiceActionType::Restart, delay: REST }]),
+    })
+}
+
+fn uninstall() -> Result<(), MachineError> {
+    stop()?;
+    if firewall("show", "").is_ok() {
+        firewall("delete", "")?;
+    }
+    open(ServiceAccess::DELETE).and_then(|it| it.delete()).map_err(step("cannot delete the service"))
+}

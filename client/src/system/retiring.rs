@@ -1,0 +1,73 @@
+//! Revokes the nightly devices that this machine no longer uses, as copies of their keys may exist.
+//!
+//! That needs the cluster, and perhaps a passphrase. Ending the nightly backup must work without both, so a file lists
+//! the devices until they are revoked.
+
+use std::path::PathBuf;
+
+use potluck_engine::session::{Session, VaultFolder};
+use potluck_engine::tasks::waiting;
+use potluck_proto::id::DeviceId;
+use potluck_sys::durable;
+
+use super::error::{MachineError, at, unwritten};
+use super::host::{Host, Notice, Occasion, Passphrase};
+
+/// The devices of one vault that wait to be revoked.
+pub(crate) struct Retiring {
+    vault: VaultFolder,
+    /// Their ids, one after the other.
+    list: PathBuf,
+}
+
+impl Retiring {
+    pub(crate) fn of(vault: &VaultFolder) -> Self {
+        Self { vault: vault.clone(), list: vault.path().join("retiring") }
+    }
+
+    pub(super) fn is_any(&self) -> bool {
+        self.list.exists()
+    }
+
+    fn read(&self) -> Result<Vec<u8>, MachineError> {
+        Ok(durable::read(&self.list).map_err(at(&self.list))?.unwrap_or_default())
+    }
+
+    pub(crate) fn add(&self, device: DeviceId) -> Result<(), MachineError> {
+        let ids = [&self.read()?[..], device.as_bytes()].concat();
+        durable::replace(&self.list, &ids).map_err(unwritten(&self.list))
+    }
+
+    /// Notes that all are revoked.
+    pub(crate) fn clear(&self) -> Result<(), MachineError> {
+        if self.is_any() { std::fs::remove_file(&self.list).map_err(at(&self.list)) } else { Ok(()) }
+    }
+
+    /// Revokes them all. A failure is only a notice.
+    pub(crate) async fn revoke(&self, host: Host<'_>, passphrase: &Passphrase, after: Occasion) {
+        if !self.is_any() {
+            return;
+        }
+        let revoked = Box::pin(self.try_revoke(host, passphrase.as_ref().map(|text| text.as_str())));
+        if let Err(why) = waiting(host.observer, "the cluster to revoke the nightly device", revoked).await {
+            host.listener.tell(Notice::NotRevoked { vault: &self.vault, why, after });
+        }
+    }
+
+    async fn try_revoke(&self, host: Host<'_>, passphrase: Option<&str>) -> Result<(), MachineError> {
+        let ids = self.read()?;
+        let session = Session::open(host.environment, self.vault.clone(), passphrase).await?;
+        let revoked = async {
+            host.unlock(&session)?;
+            for id in ids.as_chunks().0 {
+                if !session.retire_device(DeviceId(*id)).await? {
+                    return Err(MachineError::UnreadBackup);
+                }
+            }
+            self.clear()
+        };
+        let revoked = revoked.await;
+        session.close().await;
+        revoked
+    }
+}

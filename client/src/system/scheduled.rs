@@ -1,0 +1,104 @@
+//! Finds the scheduled backups of this machine, and asks systemd about their timers. It judges nothing.
+
+use std::io::{ErrorKind, Write};
+use std::path::Path;
+use std::process::Stdio;
+use std::time::Duration;
+
+use potluck_engine::health::ScheduledBackup;
+use potluck_engine::human;
+use potluck_engine::nightly::{Record, Settings};
+use potluck_engine::recovery::Recovery;
+use potluck_engine::session::home::DEFAULT_VAULT;
+use potluck_engine::session::{Environment, VaultFolder};
+
+use super::agent_folder::AgentFolder;
+use super::job;
+
+/// How long systemd may take to answer.
+const SYSTEMD_DEADLINE: Duration = Duration::from_secs(3);
+
+/// The jobs that back up into a vault. `flaw` says why a profile cannot run. What is not known goes to `doubts`.
+pub(crate) async fn of(
+    vault: &VaultFolder,
+    environment: &Environment,
+    flaw: fn(&Path) -> Option<String>,
+    doubts: &mut Vec<String>,
+) -> Vec<ScheduledBackup> {
+    let nightly = vault.nightly_home().vault(DEFAULT_VAULT).ok().filter(VaultFolder::is_set_up);
+    let mut jobs = Vec::new();
+    for folder in [vault].into_iter().chain(&nightly) {
+        for record in Record::all(folder) {
+            match record {
+                Ok(record) => jobs.push((record.profile.clone(), folder.device().ok(), Some(record))),
+                Err(error) => doubts.push(format!("how a backup has fared is not known: {error}")),
+            }
+        }
+    }
+    if let (Some(nightly), Ok(profile)) = (nightly, std::path::absolute(vault.nightly_profile()))
+        && !jobs.iter().any(|(known, ..)| known.canonicalize().ok() == profile.canonicalize().ok())
+    {
+        jobs.push((profile, nightly.device().ok(), None));
+    }
+    let mut found = Vec::new();
+    if !vault.nightly_profile().exists()
+        && had_nightly(vault)
+        && Settings::read(vault).ok().flatten().is_some_and(|it| it.enabled)
+    {
+        let mut job = ScheduledBackup::default();
+        (job.profile, job.flaw) =
+            (vault.nightly_profile(), Some("nightly.toml is gone, and 'potluck join' writes a new one".into()));
+        job.is_nightly = true;
+        found.push(job);
+    }
+    // Removing any other profile is the way to say that its job has ended.
+    for (profile, device, record) in jobs.into_iter().filter(|(profile, ..)| profile.exists()) {
+        let dead_timer = dead_timer(&profile, environment).await.unwrap_or_else(|doubt| {
+            doubts.push(doubt);
+            None
+        });
+        let mut job = ScheduledBackup::default();
+        job.flaw = flaw(&profile).or_else(|| lack_of_room(vault.path()));
+        if profile.canonicalize().ok() == vault.nightly_profile().canonicalize().ok() {
+            let has_agent = Settings::read(vault).ok().flatten().is_some_and(|it| it.enabled);
+            job.is_nightly = true;
+            job.lacks_agent = has_agent && AgentFolder::beside(vault).has_died();
+            job.awaits_recovery = Recovery::is_pending(vault);
+        }
+        (job.profile, job.device, job.record, job.dead_timer) = (profile, device, record, dead_timer);
+        let of_night = device.filter(|_| device != vault.device().ok());
+        job.is_revoked = of_night.map_or(Ok(false), |device| vault.has_revoked(device)).unwrap_or_else(|error| {
+            doubts.push(format!("whether a backup's device is revoked is not known: {error}"));
+            false
+        });
+        found.push(job);
+    }
+    found
+}
+
+/// Whether a nightly backup was set up and has not been ended.
+pub(crate) fn had_nightly(vault: &VaultFolder) -> bool {
+    let is_nightly = |record: &Record| record.profile.ends_with(Path::new(vault.name()).join("nightly.toml"));
+    vault.nightly_home().path().exists() || Record::all(vault).iter().flatten().any(is_nightly)
+}
+
+/// A run that fails on a full disk cannot even record that.
+fn lack_of_room(folder: &Path) -> Option<String> {
+    let error = tempfile::tempfile_in(folder).and_then(|mut file| file.write_all(&[1; 4096])).err()?;
+    let is_full = matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded);
+    is_full.then(|| format!("there is no room in {}", human::path(folder)))
+}
+
+/// Systemd is asked only where a timer was installed for this very profile.
+async fn dead_timer(profile: &Path, environment: &Environment) -> Result<Option<String>, String> {
+    let Some(timer) = job::installed_timer(profile) else { return Ok(None) };
+    let mut command = job::systemctl();
+    command.args(["is-active", &timer]).stdin(Stdio::null());
+    let asked = environment.executor.run(move || command.output());
+    match tokio::time::timeout(SYSTEMD_DEADLINE, asked).await {
+        Ok(Ok(Ok(told))) if told.status.success() => Ok(None),
+        // Without a manager to ask, it names no state.
+        Ok(Ok(Ok(told))) if !told.stdout.is_empty() => Ok(Some(timer)),
+        _ => Err(format!("systemd does not say whether {timer} runs: try 'systemctl --user status {timer}'")),
+    }
+}

@@ -1,0 +1,263 @@
+//! Serves calls: dispatches each one, checks the caller's rights, and records its cost.
+
+mod admission;
+mod last_backups;
+mod operator;
+mod quota;
+mod report;
+mod shards;
+mod spread;
+
+use std::sync::{Arc, Weak};
+
+use bytes::Bytes;
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+use potluck_net::{Answer, Caller, Gate as _, Role, Service};
+use potluck_proto::blocks::BLOCK_LEN;
+use potluck_proto::cert::{DeviceCert, Rights};
+use potluck_proto::id::{NodeId, StripeId, VaultId};
+use potluck_proto::stripe::DATA_LIMIT;
+use potluck_proto::wire::{self, Code, reply, request};
+use tokio::time::Instant;
+
+use crate::core::Core;
+use crate::counting::{self, share};
+use crate::inventory::Enrolled;
+use crate::membership::exchange;
+use crate::metrics::label::{Call, Direction};
+use crate::upkeep::history;
+use crate::upkeep::sweeping::{check_named, follow_sweep};
+
+/// Answers calls for one node. The reference is weak because the node's own endpoint holds the service.
+pub struct NodeService(pub Weak<Core>);
+
+impl Service for NodeService {
+    fn call(
+        self: Arc<Self>,
+        caller: Caller,
+        request: request::Kind,
+        payload: Bytes,
+    ) -> BoxFuture<'static, Result<Answer, wire::Error>> {
+        async move {
+            let core = &self.0.upgrade().ok_or_else(|| wire::Error::new(Code::Stopping, "this node has stopped"))?;
+            let began = Instant::now();
+            let call = Call::of(Some(&request));
+            core.metrics.payload_bytes.with(Direction::In).inc_by(payload.len() as u64);
+            let result = answer(core, &caller, request, payload).await;
+            if let Ok(answer) = &result {
+                let sent = answer.payload.iter().map(Bytes::len).sum::<usize>();
+                core.metrics.payload_bytes.with(Direction::Out).inc_by(sent as u64);
+            }
+            core.metrics.request_done(call, result.as_ref().err().map(wire::Error::code), began.elapsed());
+            result
+        }
+        .boxed()
+    }
+
+    fn answer_bytes(&self, request: &request::Kind) -> usize {
+        match request {
+            request::Kind::GetShard(call) | request::Kind::GetGivenShard(call) if call.length > 0 => {
+                let asked = usize::try_from(call.length).unwrap_or(usize::MAX);
+                asked.saturating_add(2 * BLOCK_LEN).min(DATA_LIMIT)
+            }
+            request::Kind::GetShard(call) | request::Kind::GetGivenShard(call) => {
+                self.0.upgrade().map_or(0, |core| whole_shard(&core, call))
+            }
+            _ => 0,
+        }
+    }
+
+    fn datagram(&self, caller: &Caller, data: Bytes) {
+        if let (Role::Node(cert), Some(core)) = (&caller.role, self.0.upgrade()) {
+            core.swim.datagram(cert.node(), data);
+        }
+    }
+}
+
+/// Most bytes that a request for a whole shard can return.
+fn whole_shard(core: &Core, call: &wire::GetShard) -> usize {
+    let Some(stripe) = StripeId::from_slice(&call.stripe) else { return 0 };
+    let held = core.store.held(&stripe);
+    let asked = held.iter().filter(|held| call.index.is_none_or(|index| held.index == index as usize));
+    asked.map(|held| held.len as usize).max().unwrap_or(0)
+}
+
+async fn answer(
+    core: &Arc<Core>,
+    caller: &Caller,
+    request: request::Kind,
+    payload: Bytes,
+) -> Result<Answer, wire::Error> {
+    use request::Kind;
+    // A node that was off for months must first learn of evictions, revoked devices and new head replicas.
+    let needs_no_news = matches!(
+        request,
+        Kind::Members(_) | Kind::Redeem(_) | Kind::Claim(_) | Kind::FetchVault(_) | Kind::Status(_) | Kind::Admin(_)
+    );
+    if !needs_no_news && core.membership.informed().await {
+        core.gate().still_admitted(caller)?;
+    }
+    let reply = match request {
+        Kind::Redeem(call) => admission::redeem(core, caller, call).await?,
+        Kind::Claim(call) => admission::claim(core, caller, call).await?,
+        Kind::Parcel(call) => reply::Kind::Parcel(admission::parcel(core, vault_of_owner(caller)?, call).await?),
+        Kind::Succeed(_) => reply::Kind::Admin(admission::invite_successor(core, vault_of_owner(caller)?).await?),
+        Kind::FetchVault(call) => reply::Kind::FetchVault(admission::fetch_vault(core, caller, &call).await?),
+        Kind::Members(call) => {
+            let node = match &caller.role {
+                Role::Node(cert) => Some(cert.node()),
+                Role::Device(_) => None,
+                Role::Stranger => return Err(not_admitted()),
+            };
+            let from = (!caller.is_relayed()).then(|| caller.address.ip());
+            reply::Kind::Members(exchange::answer(&core.membership, &core.swim, (node, from), &call)?)
+        }
+        Kind::PutShard(call) => reply::Kind::PutShard(shards::put(core, caller, call, payload).await?),
+        Kind::Spread(call) => reply::Kind::Spread(spread::answer(core, caller, call, payload).await?),
+        Kind::GetShard(call) => return shards::get(core, caller, call).await,
+        Kind::HaveShards(call) => reply::Kind::HaveShards(shards::have(core, caller, call).await?),
+        Kind::GetGivenShard(call) => return shards::get_given(core, caller, call).await,
+        Kind::HaveGivenShards(call) => reply::Kind::HaveShards(shards::have_given(core, caller, call).await?),
+        Kind::CheckShard(call) => reply::Kind::CheckShard(shards::check(core, caller, call).await?),
+        Kind::ProveShard(call) => reply::Kind::ProveShard(shards::prove(core, caller, call).await?),
+        Kind::Alert(call) => reply::Kind::Alert(shards::alert(core, caller, call).await?),
+        Kind::Rebuilding(call) => reply::Kind::Rebuilding(shards::rebuilding(core, node_of(caller)?, &call)?),
+        Kind::ReadHeads(call) => {
+            may_use_vault(caller, &call.vault, Rights::READ)?;
+            if call.is_new && device_of(caller, Rights::ALL)?.is_none() {
+                return Err(wire::Error::new(Code::Forbidden, "only a vault's device can say that it is new"));
+            }
+            reply::Kind::Heads(history::read_heads(core, &call).await?)
+        }
+        Kind::WriteHead(call) => {
+            // Readers also write heads back to replicas that lack them. The head's signer needs the right to write.
+            may_use_vault(caller, &call.vault, Rights::READ)?;
+            reply::Kind::Heads(write_head(core, caller, &call).await?)
+        }
+        Kind::Enroll(call) => {
+            may_use_vault(caller, &call.vault, Rights::WRITE)?;
+            check_stripes(core, caller, &call.stripes).await?;
+            reply::Kind::Enroll(share::answer(core, node_of(caller).ok(), call).await?)
+        }
+        Kind::Holdings(call) => {
+            node_of(caller)?;
+            reply::Kind::Holdings(counting::answer::holdings(core, call).await?)
+        }
+        Kind::HoldingsChanged(call) => {
+            core.inventory.ask(&node_of(caller)?);
+            reply::Kind::HoldingsChanged(call)
+        }
+        Kind::ExchangeHeads(call) => reply::Kind::Heads(exchange_heads(core, node_of(caller)?, &call).await?),
+        Kind::FollowSweep(call) => {
+            may_use_vault(caller, &call.vault, Rights::READ)?;
+            let vault = wire::id("vault", &call.vault)?;
+            reply::Kind::FollowSweep(follow_sweep(core, vault, call.sweep).await?)
+        }
+        Kind::VaultUse(call) => {
+            may_use_vault(caller, &call.vault, Rights::READ)?;
+            let bytes = core.charged(&wire::id("vault", &call.vault)?);
+            reply::Kind::VaultUse(wire::VaultUseReply { bytes, books: core.books() })
+        }
+        Kind::LastBackups(call) => {
+            may_use_vault(caller, &call.vault, Rights::READ)?;
+            let may_tell = matches!(device_of(caller, Rights::WRITE), Ok(Some(_)));
+            reply::Kind::LastBackups(last_backups::answer(core, call, may_tell).await?)
+        }
+        Kind::Status(call) => {
+            if matches!(caller.role, Role::Stranger) {
+                return Err(not_admitted());
+            }
+            reply::Kind::Status(core.report(call, matches!(caller.role, Role::Node(_))).await)
+        }
+        Kind::Admin(call) => reply::Kind::Admin(operator::admin(core, caller, call).await?),
+        Kind::Hello(_) | Kind::Introduce(_) | Kind::Summon(_) | Kind::Knock(_) => {
+            return Err(wire::Error::new(Code::BadRequest, "this call is the transport's own"));
+        }
+    };
+    Ok(Answer::of(reply))
+}
+
+/// Takes a head, and lists the stripes that come with it.
+async fn write_head(
+    core: &Arc<Core>,
+    caller: &Caller,
+    call: &wire::WriteHead,
+) -> Result<wire::HeadsReply, wire::Error> {
+    let vault = wire::id("vault", &call.vault)?;
+    let stripes = Enrolled::read(&call.stripes)?;
+    check_stripes(core, caller, &call.stripes).await?;
+    let is_known = core.membership.view().table.vault(&vault).is_some();
+    // The puts were acknowledged, whatever becomes of the head.
+    let (enrolled, reply) =
+        tokio::join!(share::enroll(core, vault, if is_known { stripes } else { Vec::new() }), core.heads.write(call));
+    if is_known && !call.enrolls {
+        core.inventory.note_unnamed();
+    }
+    enrolled.and(reply)
+}
+
+/// Gives another replica the heads that it lacks, after the stripes that they need.
+async fn exchange_heads(
+    core: &Arc<Core>,
+    caller: NodeId,
+    call: &wire::ExchangeHeads,
+) -> Result<wire::HeadsReply, wire::Error> {
+    let reply = core.heads.exchange(caller, call).await?;
+    if reply.heads.iter().any(|head| !call.heads.contains(head)) {
+        share::tell_ahead(core, caller, wire::id("vault", &call.vault)?).await;
+    }
+    Ok(reply)
+}
+
+/// Only a device that may write can name stripes, and only with a sweep that its vault has reached. No prune would
+/// take a stripe with a later one off the list.
+async fn check_stripes(core: &Arc<Core>, caller: &Caller, stripes: &[wire::Enrolled]) -> Result<(), wire::Error> {
+    let Some(newest) = stripes.iter().map(|stripe| stripe.sweep).max() else { return Ok(()) };
+    match device_of(caller, Rights::WRITE)? {
+        Some(cert) => check_named(core, cert.vault(), newest).await,
+        None => Ok(()),
+    }
+}
+
+fn not_admitted() -> wire::Error {
+    wire::Error::new(Code::NotAdmitted, "this call needs a certificate of this cluster")
+}
+
+/// The calling node.
+fn node_of(caller: &Caller) -> Result<NodeId, wire::Error> {
+    match &caller.role {
+        Role::Node(cert) => Ok(cert.node()),
+        Role::Device(_) => Err(wire::Error::new(Code::Forbidden, "this call is for nodes")),
+        Role::Stranger => Err(not_admitted()),
+    }
+}
+
+/// The calling device, which must have `rights`; `None` for a node.
+fn device_of(caller: &Caller, rights: Rights) -> Result<Option<&DeviceCert>, wire::Error> {
+    match &caller.role {
+        Role::Node(_) => Ok(None),
+        Role::Device(cert) if cert.rights().contains(rights) => Ok(Some(cert)),
+        Role::Device(_) => Err(wire::Error::new(Code::Forbidden, "this device does not have the right to do that")),
+        Role::Stranger => Err(not_admitted()),
+    }
+}
+
+/// The vault of a calling device with all rights.
+fn vault_of_owner(caller: &Caller) -> Result<VaultId, wire::Error> {
+    let owner = device_of(caller, Rights::ALL)?.map(DeviceCert::vault);
+    owner.ok_or_else(|| wire::Error::new(Code::Forbidden, "this call is for devices"))
+}
+
+/// Only nodes and the vault's own devices may use a vault.
+fn may_use_vault(caller: &Caller, vault: &Bytes, rights: Rights) -> Result<(), wire::Error> {
+    match device_of(caller, rights)? {
+        Some(cert) if cert.vault().as_bytes()[..] != vault[..] => {
+            Err(wire::Error::new(Code::Forbidden, "the device belongs to another vault"))
+        }
+        _ => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests;

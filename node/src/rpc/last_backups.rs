@@ -1,0 +1,88 @@
+//! Keeps the time of each vault's last backup, as its devices tell it, for the other members to see.
+//!
+//! Layout: FORMAT.md, "Last backups".
+
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use potluck_proto::id::VaultId;
+use potluck_proto::wire::{self, Code};
+use potluck_sys::durable;
+use serde::{Deserialize, Serialize};
+
+use crate::core::Core;
+
+const FOLDER: &str = "backups";
+
+/// Most vaults in one answer.
+const VAULTS: usize = 256;
+
+/// How long a status waits for the files.
+const STATUS_PATIENCE: Duration = Duration::from_millis(300);
+
+/// Times are milliseconds since 1970.
+#[derive(Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
+struct Told {
+    made_ms: u64,
+    tells_club: bool,
+    /// When this node heard of the last change.
+    told_ms: u64,
+}
+
+/// A damaged file counts as missing. The vault's next backup writes it anew.
+fn read(folder: &Path, vault: &VaultId) -> Option<Told> {
+    serde_json::from_slice(&durable::read(&folder.join(vault.to_string())).ok()??).ok()
+}
+
+fn note(folder: &Path, vault: &VaultId, call: &wire::LastBackups, now_ms: u64) -> io::Result<()> {
+    let old = read(folder, vault).unwrap_or_default();
+    let made_ms = old.made_ms.max(call.made_ms).min(now_ms);
+    let new = Told { made_ms, tells_club: call.tells_club.unwrap_or(old.tells_club), ..old };
+    if new == old {
+        return Ok(());
+    }
+    std::fs::create_dir_all(folder)?;
+    durable::replace(&folder.join(vault.to_string()), &serde_json::to_vec(&Told { told_ms: now_ms, ..new })?)
+}
+
+impl Core {
+    /// When each vault's last backup was made. Nothing if the disk is slow.
+    pub(crate) async fn last_backups(&self) -> Vec<wire::LastBackup> {
+        let folder = self.identity.folder.join(FOLDER);
+        let vaults = Vec::from_iter(self.membership.view().table.vaults().map(|cert| cert.vault()).take(VAULTS));
+        let all = self.executor.run(move || read_all(&folder, vaults));
+        tokio::time::timeout(STATUS_PATIENCE, all).await.ok().and_then(Result::ok).unwrap_or_default()
+    }
+}
+
+fn read_all(folder: &Path, vaults: Vec<VaultId>) -> Vec<wire::LastBackup> {
+    let last = |vault: VaultId| {
+        let Told { made_ms, tells_club, told_ms } = read(folder, &vault)?;
+        Some(wire::LastBackup { vault: Bytes::copy_from_slice(vault.as_bytes()), made_ms, tells_club, told_ms })
+    };
+    vaults.into_iter().filter_map(last).collect()
+}
+
+/// Takes the word of a device that `may_tell`, and lists all vaults.
+pub(super) async fn answer(
+    core: &Arc<Core>,
+    call: wire::LastBackups,
+    may_tell: bool,
+) -> Result<wire::LastBackupsReply, wire::Error> {
+    let own = wire::id("vault", &call.vault)?;
+    let folder = core.identity.folder.join(FOLDER);
+    let now_ms = (core.clock)();
+    let vaults = Vec::from_iter(core.membership.view().table.vaults().map(|cert| cert.vault()).take(VAULTS));
+    let all = core.blocking(move |_| {
+        if may_tell && let Err(error) = note(&folder, &own, &call, now_ms) {
+            tracing::warn!(%error, "the time of a vault's last backup cannot be saved");
+        }
+        read_all(&folder, vaults)
+    });
+    all.await
+        .map(|all| wire::LastBackupsReply { all })
+        .map_err(|error| wire::Error::new(Code::Internal, error.to_string()))
+}

@@ -1,0 +1,312 @@
+//! The operator's commands.
+//!
+//! Holding the node's key makes a caller the operator: the command line connects to the node as that same node.
+
+mod leaving;
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::stream::{self, StreamExt};
+use potluck_net::Caller;
+use potluck_proto::cert::VaultCert;
+use potluck_proto::decree::{Owner, Ruling};
+use potluck_proto::ending::Ending;
+use potluck_proto::human::rough;
+use potluck_proto::id::{NodeId, VaultId};
+use potluck_proto::key::SecretKey;
+use potluck_proto::member::{ADDRESS_LIMIT, MemberTable, SignedRecord, Standing, Statement, Verdict};
+use potluck_proto::stripe::Scheme;
+use potluck_proto::wire::{self, Code, admin, reply, request};
+
+use super::admission;
+use crate::core::Core;
+use crate::membership::exchange;
+use crate::membership::join::{NO_WAY_IN, why};
+use crate::network::reach;
+
+/// Timeout for asking a node for a vault's usage, and how many nodes are asked at once.
+const USE_DEADLINE: std::time::Duration = std::time::Duration::from_secs(2);
+const ASKED_AT_ONCE: usize = 64;
+
+/// The cluster's key for one call: the node's own, or the one that comes with the call.
+#[derive(Clone, Copy)]
+struct Authority<'a>(Option<&'a SecretKey>);
+
+impl<'a> Authority<'a> {
+    fn key(self) -> Result<&'a SecretKey, wire::Error> {
+        let message = "only the node that founded the cluster has its key: run this there. If that is gone, \
+                       'potluck node restore-key' gives this node the key";
+        self.0.ok_or_else(|| wire::Error::new(Code::Forbidden, message))
+    }
+}
+
+pub(super) async fn admin(
+    core: &Arc<Core>,
+    caller: &Caller,
+    call: wire::Admin,
+) -> Result<wire::AdminReply, wire::Error> {
+    if caller.key != core.identity.key.public() {
+        return Err(wire::Error::new(Code::Forbidden, "only the node's own operator may do that"));
+    }
+    let lent = call.cluster_key[..].try_into().ok().map(SecretKey::from_seed);
+    let lent = lent.filter(|key| core.identity.cert.cluster() == key.public().into());
+    let by = Authority(lent.as_ref().or(core.identity.usable_cluster_key()));
+    match call.kind {
+        Some(admin::Kind::Invite(invite)) => admission::invite(core, invite).await,
+        Some(admin::Kind::Invites(call)) => admission::invites(core, call).await,
+        Some(admin::Kind::Delegate(state)) => delegate(core, by, wire::id("node", &state.node)?).await,
+        Some(admin::Kind::Dismiss(state)) => dismiss(core, by, wire::id("node", &state.node)?).await,
+        Some(admin::Kind::Confirm(state)) => confirm(core, by, wire::id("node", &state.node)?).await,
+        Some(admin::Kind::Weigh(_)) => Ok(leaving::weigh(core, true).await),
+        Some(admin::Kind::Leave(_)) => leaving::leave(core).await,
+        Some(admin::Kind::Stay(_)) => leaving::stay(core).await,
+        Some(admin::Kind::Lost(state)) => declare(core, by, &state, true).await,
+        Some(admin::Kind::Evict(state)) => declare(core, by, &state, false).await,
+        Some(admin::Kind::Quota(quota)) => set_quota(core, by, &quota).await,
+        Some(admin::Kind::End(call)) => state_end(core, by, &call, true).await,
+        Some(admin::Kind::Keep(call)) => state_end(core, by, &call, false).await,
+        Some(admin::Kind::Report(state)) => Ok(super::report::of(core, wire::id("node", &state.node)?).await),
+        Some(admin::Kind::Meet(call)) => meet(core, &call).await,
+        Some(admin::Kind::Examine(_)) => {
+            reach::examine(core).await;
+            Ok(wire::AdminReply::default())
+        }
+        Some(admin::Kind::Shares(call)) => switch_shares(core, by, call.on).await,
+        Some(admin::Kind::Assign(call)) => assign(core, by, &call).await,
+        Some(admin::Kind::Scheme(call)) => choose_scheme(core, by, call).await,
+        Some(admin::Kind::Offer(call)) => offer(core, call.bytes).await,
+        None => Err(wire::Error::new(Code::BadRequest, "an operator's call that this version does not know")),
+    }
+}
+
+async fn offer(core: &Arc<Core>, bytes: u64) -> Result<wire::AdminReply, wire::Error> {
+    if bytes == 0 {
+        return Err(wire::Error::new(Code::BadRequest, "a node cannot offer nothing: let it leave"));
+    }
+    match core.blocking(move |core| core.offer(bytes)).await.flatten() {
+        Ok(true) => Ok(wire::AdminReply::default()),
+        Ok(false) => Err(wire::Error::new(Code::BadRequest, "so large a change needs a restart")),
+        Err(error) => Err(wire::Error::new(Code::Internal, format!("the others are not told yet: {error}"))),
+    }
+}
+
+/// Finds a member at a new address. The others then hear of it from this node.
+async fn meet(core: &Arc<Core>, call: &admin::Meet) -> Result<wire::AdminReply, wire::Error> {
+    let addresses: Vec<_> = call.addresses.iter().filter_map(|at| at.parse().ok()).take(ADDRESS_LIMIT).collect();
+    let node = exchange::at(&core.membership, &core.swim, &core.endpoint, &addresses).await.map_err(|error| {
+        wire::Error::new(Code::NotFound, format!("no other member answers there ({}). {NO_WAY_IN}", why(&error)))
+    })?;
+    let text = core.membership.view().table.labels().remove(&node).unwrap_or_else(|| node.short());
+    Ok(wire::AdminReply { text, ..Default::default() })
+}
+
+async fn declare(
+    core: &Arc<Core>,
+    by: Authority<'_>,
+    state: &admin::State,
+    lost: bool,
+) -> Result<wire::AdminReply, wire::Error> {
+    let node: NodeId = wire::id("node", &state.node)?;
+    let view = core.membership.view();
+    let Some(standing) = view.table.standing(&node) else {
+        return Err(wire::Error::new(Code::NotFound, "no such node in this cluster"));
+    };
+    if node == view.me {
+        return Err(wire::Error::new(Code::BadRequest, "that is this node itself: use 'leave'"));
+    }
+    if lost && by.0.is_none() && view.table.partner(view.me) == Some(node) {
+        admission::retire_partner(core, node).await?;
+        return Ok(wire::AdminReply { text: "lost".into(), ..Default::default() });
+    }
+    let verdict = if lost {
+        if view.is_up(&node) {
+            return Err(wire::Error::new(Code::BadRequest, "that node is up: it is not lost"));
+        }
+        // A node that is lost by votes alone may still be declared lost for good.
+        if !view.table.electors().any(|elector| elector == node) {
+            return Err(wire::Error::new(
+                Code::BadRequest,
+                format!("that node is {standing:?} already").to_lowercase(),
+            ));
+        }
+        let generation = view.table.record(&node).map_or(0, |record| record.generation);
+        Verdict::Lost { generation }
+    } else {
+        Verdict::Evicted
+    };
+    // A node that keeps the key dismisses a lost delegate by itself.
+    let is_last_chance = core.identity.usable_cluster_key().is_none() && view.majority();
+    if (!lost || is_last_chance) && view.table.mandate(&node).is_some() {
+        dismiss(core, by, node).await?;
+    }
+    core.membership.state(Statement::issue(by.key()?, node, verdict, (core.clock)()));
+    keep_table(core).await?;
+    Ok(wire::AdminReply { text: if lost { "lost".into() } else { "evicted".into() }, ..Default::default() })
+}
+
+/// Lets a member invite, once every member can read its certificates.
+async fn delegate(core: &Arc<Core>, by: Authority<'_>, node: NodeId) -> Result<wire::AdminReply, wire::Error> {
+    let key = by.key()?;
+    let view = core.membership.view();
+    if view.table.standing(&node) != Some(Standing::Member) {
+        return Err(wire::Error::new(Code::NotFound, "that node is no member of this cluster"));
+    }
+    let labels = view.table.labels();
+    let is_old = |other: &NodeId| *other != view.me && !view.table.reads_mandates(other);
+    let old = view.table.members().map(SignedRecord::node).filter(is_old);
+    let old: Vec<&str> = old.filter_map(|other| labels.get(&other)).map(String::as_str).collect();
+    if !old.is_empty() {
+        let message = format!(
+            "nothing was changed, because these nodes would refuse its guests: {}. Upgrade and restart them first",
+            old.join(", ")
+        );
+        return Err(wire::Error::new(Code::UnsupportedVersion, message));
+    }
+    core.membership.merge(&view.table.delegation(key, node));
+    keep_table(core).await.map(|()| wire::AdminReply::default())
+}
+
+/// Vouches for a new member.
+async fn confirm(core: &Arc<Core>, by: Authority<'_>, node: NodeId) -> Result<wire::AdminReply, wire::Error> {
+    let key = by.key()?;
+    let view = core.membership.view();
+    if view.table.standing(&node) != Some(Standing::Member) {
+        return Err(wire::Error::new(Code::NotFound, "that node is no member of this cluster"));
+    }
+    if !view.table.confirms(&node) {
+        core.membership.merge(&MemberTable::confirmation(key, node));
+    }
+    keep_table(core).await.map(|()| wire::AdminReply::default())
+}
+
+/// Takes the right to invite back. The nodes and vaults that this node knows of stay.
+async fn dismiss(core: &Arc<Core>, by: Authority<'_>, node: NodeId) -> Result<wire::AdminReply, wire::Error> {
+    core.membership.informed().await;
+    let key = by.key()?;
+    let view = core.membership.view();
+    if view.table.mandate(&node).is_none() {
+        return Err(wire::Error::new(Code::BadRequest, "that node has no right to invite"));
+    }
+    if !view.majority() {
+        let message = "nothing was changed: this node reaches at most half of the members, so it may not know all whom \
+                       that delegate has admitted, and would shut them out. Wait for more, or declare the dead ones lost";
+        return Err(wire::Error::new(Code::Overloaded, message));
+    }
+    core.membership.merge(&view.table.dismissal(key, node));
+    keep_table(core).await.map(|()| wire::AdminReply::default())
+}
+
+/// Changes a vault's quota by issuing a new certificate, which replaces the old one on every node. That also
+/// readmits a vault whose certificate is void.
+async fn set_quota(core: &Arc<Core>, by: Authority<'_>, call: &admin::Quota) -> Result<wire::AdminReply, wire::Error> {
+    let key = by.key()?;
+    let vault: VaultId = wire::id("vault", &call.vault)?;
+    let view = core.membership.view();
+    let Some(old) = view.table.vault(&vault).or_else(|| view.table.void_vault(&vault)) else {
+        return Err(wire::Error::new(Code::NotFound, "no such vault in this cluster"));
+    };
+    // The newer certificate wins, so this one must be newer even if a clock was wrong.
+    let issued_ms = (core.clock)().max(old.issued_ms() + 1);
+    core.membership.learn_vault(VaultCert::issue(key, vault, call.bytes, issued_ms));
+    keep_table(core).await?;
+    let used = if call.bytes == 0 { 0 } else { used_by(core, vault).await };
+    let text = (used > call.bytes && call.bytes > 0).then(|| {
+        format!(
+            "it stores about {} already, which is more. All of that stays, and is repaired as before. Its devices can \
+             store nothing new until they have deleted enough: 'potluck forget', 'potluck rm' and 'potluck prune' \
+             always work",
+            rough(used)
+        )
+    });
+    Ok(wire::AdminReply { text: text.unwrap_or_default(), ..Default::default() })
+}
+
+/// Switches shares. The vaults that an older version has admitted here get their members too.
+async fn switch_shares(core: &Arc<Core>, by: Authority<'_>, on: bool) -> Result<wire::AdminReply, wire::Error> {
+    let table = core.membership.view().table.clone();
+    let older = core
+        .invites
+        .owners()
+        .into_iter()
+        .filter(|(_, vault, owner)| table.owner(vault).is_none() && owner.node.is_some());
+    let older = older.map(|(_, vault, owner)| Ruling::Belongs(vault, owner));
+    core.membership.merge(&table.decree(by.key()?.into(), older.chain([Ruling::Shares(on)])));
+    keep_table(core).await.map(|()| wire::AdminReply::default())
+}
+
+/// Records a person's choice of the club's scheme, once every member can read that.
+async fn choose_scheme(
+    core: &Arc<Core>,
+    by: Authority<'_>,
+    call: admin::Scheme,
+) -> Result<wire::AdminReply, wire::Error> {
+    core.membership.informed().await;
+    let view = core.membership.view();
+    let refusal = |why: String| wire::Error::new(Code::BadRequest, format!("nothing was changed: {why}"));
+    let scheme = Scheme::new(call.k as usize, call.m as usize).map_err(|why| refusal(why.to_string()))?;
+    view.club().check_choice(&view.table, scheme).map_err(|why| refusal(why.to_string()))?;
+    core.membership.merge(&view.table.choose_scheme(by.key()?, scheme));
+    keep_table(core).await.map(|()| wire::AdminReply::default())
+}
+
+/// Says whose a vault is.
+async fn assign(core: &Arc<Core>, by: Authority<'_>, call: &admin::Assign) -> Result<wire::AdminReply, wire::Error> {
+    let vault = wire::id("vault", &call.vault)?;
+    let node = wire::id("node", &call.node)?;
+    let view = core.membership.view();
+    let record = view.table.vault(&vault).and(view.table.record(&node));
+    let record = record.ok_or_else(|| wire::Error::new(Code::NotFound, "no such vault or node in this cluster"))?;
+    let belongs = Ruling::Belongs(vault, Owner { zone: record.cert.zone().into(), node: Some(node) });
+    core.membership.merge(&view.table.decree(by.key()?.into(), [belongs]));
+    keep_table(core).await.map(|()| wire::AdminReply::default())
+}
+
+/// Ends a vault, or cancels its ending.
+async fn state_end(
+    core: &Arc<Core>,
+    by: Authority<'_>,
+    call: &admin::Vault,
+    ends: bool,
+) -> Result<wire::AdminReply, wire::Error> {
+    let key = by.key()?;
+    let vault: VaultId = wire::id("vault", &call.vault)?;
+    let view = core.membership.view();
+    if view.table.vault(&vault).is_none() {
+        return Err(wire::Error::new(Code::NotFound, "no such vault in this cluster"));
+    }
+    if view.table.ends(&vault) == ends {
+        let message = if ends { "that vault is already ending" } else { "nobody has ended that vault" };
+        return Err(wire::Error::new(Code::BadRequest, message));
+    }
+    let number = view.table.ending(&vault).map_or(0, Ending::number) + 1;
+    core.membership.state_end(Ending::issue(key, vault, number, ends, (core.clock)()));
+    keep_table(core).await?;
+    Ok(wire::AdminReply::default())
+}
+
+/// Bytes of a vault's shards on all nodes that answer.
+async fn used_by(core: &Arc<Core>, vault: VaultId) -> u64 {
+    let view = core.membership.view();
+    let others = view.others_up().filter_map(|node| view.peer(&node));
+    let answers = stream::iter(others).map(|peer| async move {
+        let call = request::Kind::VaultUse(wire::VaultUse { vault: Bytes::copy_from_slice(vault.as_bytes()) });
+        match core.endpoint.call(&peer, call, Vec::new(), USE_DEADLINE).await {
+            Ok((reply::Kind::VaultUse(reply), _)) => reply.bytes,
+            _ => 0,
+        }
+    });
+    let here = core.charged(&vault);
+    answers.buffer_unordered(ASKED_AT_ONCE).fold(here, async |sum, bytes| sum.saturating_add(bytes)).await
+}
+
+/// Saves the member table after a statement.
+async fn keep_table(core: &Arc<Core>) -> Result<(), wire::Error> {
+    let shared = core.clone();
+    let written = core.executor.run(move || shared.membership.persist()).await;
+    written.map_err(std::io::Error::other).and_then(|written| written).map_err(|error| {
+        tracing::error!(%error, "the member table cannot be written to disk");
+        let message = format!("the statement is being sent to other nodes, but cannot be saved on this one: {error}");
+        wire::Error::new(Code::Internal, message)
+    })
+}

@@ -1,0 +1,485 @@
+//! Calls about shards. A shard is verified before it is stored. Reads return it as it is on disk: the reader verifies
+//! every byte anyway, and reports damage. A damaged shard counts as missing in all calls but reads.
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use potluck_net::{Answer, Caller, Role};
+use potluck_proto::cert::Rights;
+use potluck_proto::id::{NodeId, StripeId, VaultId};
+use potluck_proto::stripe::{SHARDS_LIMIT, SignedHeader, StripeHeader};
+use potluck_proto::wire::{self, Code, reply};
+use potluck_proto::{blocks, proof};
+
+use super::{device_of, quota};
+use crate::core::Core;
+use crate::metrics::label::FoundBy;
+use crate::policy::census::live_indices;
+use crate::store::segments::format::shard_extent;
+use crate::store::{Check, Held, ShardKey, ShardRead, ShardState, StoreError, VaultTag};
+use crate::upkeep::{sweeping, trash};
+use crate::vaults::sweeps::followed::Fate;
+
+/// A shard with so many bytes belongs to an upload that takes the line for a while.
+const LARGE_SHARD: usize = 512 << 10;
+
+pub(super) fn refuse(error: StoreError) -> wire::Error {
+    let code = match &error {
+        StoreError::NotFound => Code::NotFound,
+        StoreError::Corrupt(_) | StoreError::Unreadable(_) => Code::Corrupt,
+        StoreError::Full => Code::Full,
+        StoreError::Range => Code::BadRequest,
+        StoreError::Io(io) => {
+            tracing::error!(error = %io, "the shard store failed");
+            let why = match crate::os::is_out_of_files(io) {
+                true => "this node has too many open files: its operator should raise the limit ('ulimit -n')",
+                false => "this node's disk failed",
+            };
+            return wire::Error::new(Code::Internal, why);
+        }
+    };
+    wire::Error::new(code, error.to_string())
+}
+
+/// As [`refuse`], but tells the sender to retry if space can be reclaimed.
+fn refuse_put(core: &Core, error: StoreError, bytes: u64) -> wire::Error {
+    if !matches!(error, StoreError::Full) || !core.store.will_take(bytes) {
+        return refuse(error);
+    }
+    core.space_wanted.notify_one();
+    wire::Error::new(Code::Overloaded, "this node is making room for new shards")
+}
+
+fn condemned() -> wire::Error {
+    wire::Error::new(Code::Condemned, "its vault does not need this stripe any more")
+}
+
+/// Runs disk and CPU work of one call.
+pub(super) async fn work<T: Send + 'static>(
+    core: &Arc<Core>,
+    work: impl FnOnce(&Core) -> Result<T, wire::Error> + Send + 'static,
+) -> Result<T, wire::Error> {
+    core.blocking(work).await.map_err(|error| wire::Error::new(Code::Internal, error.to_string()))?
+}
+
+pub(super) async fn put(
+    core: &Arc<Core>,
+    caller: &Caller,
+    call: wire::PutShard,
+    payload: Bytes,
+) -> Result<wire::PutShardReply, wire::Error> {
+    let device = device_of(caller, Rights::WRITE)?.map(|cert| cert.vault());
+    // A helper's shard meets every check that the device's own would, its quota among them.
+    let writer = match (device, call.header.clone()) {
+        (None, header) if call.helped => Some(work(core, move |core| read_header(core, header, None)).await?.vault),
+        _ => device,
+    };
+    if core.leaving() {
+        return Err(wire::Error::new(Code::Full, "this node is leaving the cluster"));
+    }
+    if device.is_some() && payload.len() >= LARGE_SHARD && core.endpoint.is_in_house(caller.key) {
+        core.helping.house_uploads();
+    }
+    if let Some(vault) = writer {
+        core.serves_client();
+        let born = StripeHeader::born_of(&call.header).unwrap_or(0);
+        sweeping::check_named(core, vault, born.max(call.sweep)).await?;
+    }
+    let known = match &caller.role {
+        // No quota binds repair, but other nodes must confirm that this is a repair.
+        Role::Node(cert) if writer.is_none() => {
+            let bytes = call.header.clone();
+            let header = work(core, move |core| read_header(core, bytes, None)).await?;
+            quota::look_for_others(core, &header, cert.node()).await?;
+            Some(header)
+        }
+        _ => None,
+    };
+    let extent = shard_extent(call.header.len(), payload.len());
+    trash::wait_for_room(core, extent).await;
+    let stored = work(core, move |core| {
+        if call.is_precaution && !core.store.can_spare(extent) {
+            return Err(wire::Error::new(Code::Full, "this node keeps the rest of its room for backups"));
+        }
+        let header = known.map_or_else(|| read_header(core, call.header, writer), Ok)?;
+        let index = call.index as usize;
+        let room = quota::check(core, &header, index, writer.is_none())?;
+        let Some(expected) = header.shards.get(index) else {
+            return Err(wire::Error::new(Code::BadRequest, "the index lies outside the stripe's scheme"));
+        };
+        if payload.len() != header.shard_len as usize {
+            return Err(wire::Error::new(Code::BadRequest, "the shard's length does not match its header"));
+        }
+        let (root, tree) = blocks::hash_shard(&payload);
+        if root != *expected {
+            return Err(wire::Error::new(Code::BadRequest, "the shard does not match its hash in the header"));
+        }
+        // A device may be about to commit, and will first place a hold on the stripes that it needs.
+        if device.is_none() && core.sweeps.condemns(&header, call.sweep) {
+            return Err(condemned());
+        }
+        // A shard that comes again must not put repair off again.
+        if call.enrolls && payload.len() >= LARGE_SHARD && core.store.held(&header.id()).is_empty() {
+            core.uploads.add(header.id(), payload.len() * header.scheme.n(), core.membership.view());
+        }
+        let stored = core.store.put(&header, index, &payload, &tree, call.sweep);
+        let stored = stored.map_err(|error| refuse_put(core, error, extent))?;
+        if stored {
+            quota::stored(core, &header, room);
+        }
+        if !core.sweeps.condemns_held(&header) {
+            core.sweeps.forget(&header.id());
+        }
+        Ok(stored)
+    });
+    Ok(wire::PutShardReply { already: !stored.await? })
+}
+
+/// Tells a `node` whether it should rebuild a shard for this one.
+pub(super) fn rebuilding(
+    core: &Core,
+    node: NodeId,
+    call: &wire::Rebuilding,
+) -> Result<wire::RebuildingReply, wire::Error> {
+    let shard = (wire::id("stripe", &call.stripe)?, call.index as usize);
+    Ok(core.assign_rebuild(shard, node, Duration::from_millis(call.takes_ms.into())))
+}
+
+/// Decodes and checks the header of a put. `writer` is `None` for a node.
+pub(super) fn read_header(core: &Core, bytes: Bytes, writer: Option<VaultId>) -> Result<SignedHeader, wire::Error> {
+    let header = SignedHeader::decode(bytes)?;
+    check_owner(core, &header, writer)?;
+    Ok(header)
+}
+
+/// A device may store its own vault's stripes, signed by any of its unrevoked devices. A node may pass on the stripes
+/// of any vault in the cluster.
+fn check_owner(core: &Core, header: &SignedHeader, writer: Option<VaultId>) -> Result<(), wire::Error> {
+    let view = core.membership.view();
+    if view.table.vault(&header.vault).is_none() {
+        return Err(wire::Error::new(Code::NotAdmitted, "the stripe's vault is not known in this cluster"));
+    }
+    match writer {
+        None if core.sweeps.has_ended(&header.vault) => Err(wire::Error::new(
+            Code::VaultEnded,
+            "the stripe's vault has ended, and nothing of it is kept here any more",
+        )),
+        Some(vault) if vault != header.vault => {
+            Err(wire::Error::new(Code::Forbidden, "the stripe belongs to another vault"))
+        }
+        Some(_) if view.table.revoked(&header.device) => {
+            Err(wire::Error::new(Code::Revoked, "the certificate of the device that signed the stripe was revoked"))
+        }
+        Some(vault) if view.table.ends(&vault) => Err(wire::Error::new(
+            Code::VaultEnded,
+            "whoever runs the cluster has ended this vault: it can be read for some time, and takes nothing new",
+        )),
+        _ => Ok(()),
+    }
+}
+
+/// Whether a local stripe is hidden from the caller. A device sees only its own vault's stripes, and a node sees all. A
+/// hidden stripe is reported as absent.
+fn foreign(core: &Core, stripe: &StripeId, asks: Option<VaultId>) -> Result<bool, wire::Error> {
+    let Some(vault) = asks else { return Ok(false) };
+    // The header would cost a seek. Only the oldest records name no vault.
+    if let Some(held) = core.store.held(stripe).iter().find(|held| held.vault != VaultTag::default()) {
+        return Ok(held.vault != VaultTag::from(&vault));
+    }
+    match core.store.header(stripe) {
+        Ok(header) => Ok(header.vault != vault),
+        // With its header unreadable, the stripe is only of use to repair.
+        Err(StoreError::NotFound | StoreError::Corrupt(_)) => Ok(true),
+        Err(error) => Err(refuse(error)),
+    }
+}
+
+pub(super) async fn get(core: &Arc<Core>, caller: &Caller, call: wire::GetShard) -> Result<Answer, wire::Error> {
+    let reader = device_of(caller, Rights::READ)?.map(|cert| cert.vault());
+    if reader.is_some() {
+        core.serves_client();
+    }
+    read(core, reader, call).await
+}
+
+/// A member's node may read all ciphertext, so that member's devices gain nothing by reading a gift from its holders.
+fn check_recipient(core: &Core, caller: &Caller) -> Result<(), wire::Error> {
+    let vault = device_of(caller, Rights::READ)?.map(|cert| cert.vault());
+    match vault.is_some_and(|vault| core.membership.view().table.serving_zone(&vault).is_some()) {
+        true => Ok(()),
+        false => Err(wire::Error::new(Code::Forbidden, "only a member with a node can receive gifts")),
+    }
+}
+
+/// What a prune has left out is there only for its owner to bring back.
+fn is_pruned(core: &Core, stripe: &StripeId) -> bool {
+    core.sweeps.has_condemned(stripe)
+        || core.sweeps.is_waiting(stripe, &core.store.held(stripe))
+        || core.store.damaged(stripe).iter().any(|held| core.sweeps.fate_of_damaged(stripe, held) != Fate::Needed)
+}
+
+pub(super) async fn get_given(core: &Arc<Core>, caller: &Caller, call: wire::GetShard) -> Result<Answer, wire::Error> {
+    check_recipient(core, caller)?;
+    if is_pruned(core, &wire::id("stripe", &call.stripe)?) {
+        return Err(refuse(StoreError::NotFound));
+    }
+    core.serves_client();
+    read(core, None, call).await
+}
+
+pub(super) async fn have_given(
+    core: &Arc<Core>,
+    caller: &Caller,
+    call: wire::HaveShards,
+) -> Result<wire::HaveShardsReply, wire::Error> {
+    check_recipient(core, caller)?;
+    let mut reply = holdings(core, None, wire::HaveShards { hold: None, ..call }).await?;
+    reply.holdings.iter_mut().filter(|it| it.condemned || it.waiting).for_each(|it| *it = wire::Holding::default());
+    Ok(reply)
+}
+
+/// Reads a shard of the `reader`'s vault, or of any.
+async fn read(core: &Arc<Core>, reader: Option<VaultId>, call: wire::GetShard) -> Result<Answer, wire::Error> {
+    let stripe: StripeId = wire::id("stripe", &call.stripe)?;
+    work(core, move |core| match read_held(core, reader, stripe, &call) {
+        Err(error) if matches!(error.code(), Code::NotFound | Code::Corrupt) => {
+            read_damaged(core, reader, stripe, &call).ok_or(error)
+        }
+        answer => answer,
+    })
+    .await
+}
+
+fn read_held(
+    core: &Core,
+    reader: Option<VaultId>,
+    stripe: StripeId,
+    call: &wire::GetShard,
+) -> Result<Answer, wire::Error> {
+    let held = core.store.held(&stripe);
+    let wanted = wanted_shard(&held, call).ok_or_else(|| refuse(StoreError::NotFound))?;
+    if foreign(core, &stripe, reader)? {
+        return Err(refuse(StoreError::NotFound));
+    }
+    if reader.is_none() && core.sweeps.has_condemned(&stripe) {
+        return Err(condemned());
+    }
+    if call.header_only {
+        return Ok(header_answer(wanted, &core.store.header(&stripe).map_err(refuse)?));
+    }
+    let key = ShardKey { stripe, index: wanted.index };
+    let read = core.sweeps.read(key, wanted_range(wanted, call), Check::Reader).map_err(|error| {
+        if error.lost() {
+            core.found_corrupt(stripe, FoundBy::Read);
+        }
+        refuse(error)
+    })?;
+    Ok(range_answer(wanted, read))
+}
+
+/// Reads from a damaged shard. The reader finds out which of the blocks are intact.
+fn read_damaged(core: &Core, reader: Option<VaultId>, stripe: StripeId, call: &wire::GetShard) -> Option<Answer> {
+    let damaged = visible_damaged(core, &stripe, reader);
+    let wanted = wanted_shard(&damaged, call)?;
+    let key = ShardKey { stripe, index: wanted.index };
+    if call.header_only {
+        return Some(header_answer(wanted, &core.store.header_of_damaged(key)?));
+    }
+    Some(range_answer(wanted, core.store.read_damaged(key, wanted_range(wanted, call)).ok()?))
+}
+
+/// The damaged shards of a stripe that the caller may see: see [`foreign`].
+fn visible_damaged(core: &Core, stripe: &StripeId, asks: Option<VaultId>) -> Vec<Held> {
+    let mut damaged = core.store.damaged(stripe);
+    if let Some(vault) = asks {
+        damaged.retain(|held| {
+            if held.vault != VaultTag::default() {
+                return held.vault == VaultTag::from(&vault);
+            }
+            let key = ShardKey { stripe: *stripe, index: held.index };
+            core.store.header_of_damaged(key).is_some_and(|header| header.vault == vault)
+        });
+    }
+    damaged
+}
+
+fn wanted_shard<'a>(shards: &'a [Held], call: &wire::GetShard) -> Option<&'a Held> {
+    match call.index {
+        Some(index) => shards.iter().find(|held| held.index == index as usize),
+        None => shards.iter().min_by_key(|held| held.state != ShardState::Live),
+    }
+}
+
+fn wanted_range(shard: &Held, call: &wire::GetShard) -> Range<u64> {
+    match call.length {
+        0 => call.offset..u64::from(shard.len),
+        length => call.offset..call.offset.saturating_add(length),
+    }
+}
+
+fn header_answer(shard: &Held, header: &SignedHeader) -> Answer {
+    let reply = wire::GetShardReply { header: header.bytes().clone(), index: shard.index as u32, ..Default::default() };
+    Answer { reply: reply::Kind::GetShard(reply), payload: Vec::new() }
+}
+
+fn range_answer(shard: &Held, ShardRead { header, tree, offset, data }: ShardRead) -> Answer {
+    let chaining_values = Bytes::copy_from_slice(tree.as_bytes());
+    let reply = wire::GetShardReply { header, index: shard.index as u32, offset, chaining_values };
+    Answer { reply: reply::Kind::GetShard(reply), payload: vec![data] }
+}
+
+pub(super) async fn have(
+    core: &Arc<Core>,
+    caller: &Caller,
+    call: wire::HaveShards,
+) -> Result<wire::HaveShardsReply, wire::Error> {
+    let rights = if call.hold.is_some() { Rights::WRITE } else { Rights::READ };
+    holdings(core, device_of(caller, rights)?.map(|cert| cert.vault()), call).await
+}
+
+async fn holdings(
+    core: &Arc<Core>,
+    asks: Option<VaultId>,
+    call: wire::HaveShards,
+) -> Result<wire::HaveShardsReply, wire::Error> {
+    if call.stripes.len() > wire::HAVE_LIMIT {
+        return Err(wire::Error::new(Code::BadRequest, format!("more than {} stripes", wire::HAVE_LIMIT)));
+    }
+    let stripes = call.stripes.iter().map(|id| wire::id("stripe", id)).collect::<Result<Vec<StripeId>, _>>()?;
+    if let (Some(vault), Some(sweep)) = (asks, call.hold) {
+        sweeping::check_named(core, vault, sweep).await?;
+    }
+    work(core, move |core| {
+        let view = core.membership.view();
+        // Peers must not rely on shards that this node is about to hand on.
+        let offers_enough = core.excess() == 0;
+        let holding = |stripe: &StripeId| {
+            let mut held = core.held(stripe);
+            if !held.is_empty() && foreign(core, stripe, asks)? {
+                held.clear();
+            }
+            if let (false, Some(sweep)) = (held.is_empty(), call.hold) {
+                match core.sweeps.hold(stripe, sweep) {
+                    // A damaged shard is reported as missing below.
+                    Err(error) if !error.lost() => return Err(refuse(error)),
+                    _ => held = core.held(stripe),
+                }
+            }
+            let of = |live: bool| held.iter().filter(move |held| (held.state == ShardState::Live) == live);
+            let home = offers_enough
+                && held.first().is_some_and(|held| {
+                    view.ring.walk_stripe(stripe, held.scheme).iter().take(held.scheme.n()).any(|node| node == view.me)
+                });
+            Ok(wire::Holding {
+                live: of(true).map(|held| held.index as u32).collect(),
+                trash: of(false).map(|held| held.index as u32).collect(),
+                damaged: visible_damaged(core, stripe, asks).iter().map(|held| held.index as u32).collect(),
+                condemned: core.sweeps.has_condemned(stripe),
+                waiting: core.sweeps.is_waiting(stripe, &held),
+                complete: held.iter().any(|held| held.complete),
+                needed: held.first().map_or(0, |held| held.scheme.k() as u32),
+                width: held.first().map_or(0, |held| held.scheme.n() as u32),
+                home,
+            })
+        };
+        let holdings = stripes.iter().map(holding).collect::<Result<_, wire::Error>>()?;
+        Ok(wire::HaveShardsReply { holdings, lineage: core.store.lineage() })
+    })
+    .await
+}
+
+/// Runs `act` on one shard, if the caller may see it.
+async fn on_shard<T: Send + 'static>(
+    core: &Arc<Core>,
+    caller: &Caller,
+    stripe: &Bytes,
+    index: u32,
+    act: impl FnOnce(&Core, ShardKey) -> Result<T, wire::Error> + Send + 'static,
+) -> Result<T, wire::Error> {
+    let asks = device_of(caller, Rights::READ)?.map(|cert| cert.vault());
+    let stripe: StripeId = wire::id("stripe", stripe)?;
+    work(core, move |core| {
+        if foreign(core, &stripe, asks)? {
+            return Err(refuse(StoreError::NotFound));
+        }
+        act(core, ShardKey { stripe, index: index as usize })
+    })
+    .await
+}
+
+/// Proves that a shard is here. The bytes read for the proof are verified first.
+pub(super) async fn prove(
+    core: &Arc<Core>,
+    caller: &Caller,
+    call: wire::ProveShard,
+) -> Result<wire::ProveShardReply, wire::Error> {
+    on_shard(core, caller, &call.stripe, call.index, move |core, key| {
+        let read = core.sweeps.read(key, call.offset..call.offset.saturating_add(1), Check::Here).map_err(|error| {
+            if error.lost() {
+                core.found_corrupt(key.stripe, FoundBy::Audit);
+            }
+            refuse(error)
+        })?;
+        let chunk = proof::chunk_around(call.offset, read.tree.shard_len());
+        let within = (chunk.start - read.offset) as usize..(chunk.end - read.offset) as usize;
+        match proof::prove(&read.tree, &read.data, call.offset) {
+            Some(siblings) => Ok(wire::ProveShardReply { chunk: read.data.slice(within), siblings: siblings.into() }),
+            None => Err(refuse(StoreError::Range)),
+        }
+    })
+    .await
+}
+
+pub(super) async fn check(
+    core: &Arc<Core>,
+    caller: &Caller,
+    call: wire::CheckShard,
+) -> Result<wire::CheckShardReply, wire::Error> {
+    on_shard(core, caller, &call.stripe, call.index, |core, key| match core.store.verify(key) {
+        Ok(_) => Ok(wire::CheckShardReply { sound: true }),
+        Err(error) if error.lost() => {
+            core.found_corrupt(key.stripe, FoundBy::Audit);
+            Ok(wire::CheckShardReply { sound: false })
+        }
+        Err(error) => Err(refuse(error)),
+    })
+    .await
+}
+
+pub(super) async fn alert(
+    core: &Arc<Core>,
+    caller: &Caller,
+    call: wire::Alert,
+) -> Result<wire::AlertReply, wire::Error> {
+    let asks = device_of(caller, Rights::READ)?.map(|cert| cert.vault());
+    if call.moved.len() > wire::HAVE_LIMIT {
+        return Err(wire::Error::new(Code::BadRequest, format!("more than {} stripes", wire::HAVE_LIMIT)));
+    }
+    let view = core.membership.view();
+    for moved in &call.moved {
+        let stripe: StripeId = wire::id("stripe", &moved.stripe)?;
+        let nodes = moved.nodes.iter().take(SHARDS_LIMIT).map(|id| wire::id("node", id));
+        let nodes = nodes.collect::<Result<Vec<NodeId>, _>>()?;
+        // Only nodes move shards, and only nodes that are up can be asked.
+        if let Some(held) = core.store.held(&stripe).first().filter(|_| asks.is_none()) {
+            core.inventory.doubt(held.vault, stripe);
+            core.alerts.add_moved(stripe, nodes.into_iter().filter(|node| view.is_up(node)).collect());
+        }
+    }
+    if call.stripe.is_empty() && !call.moved.is_empty() {
+        return Ok(wire::AlertReply {});
+    }
+    let stripe: StripeId = wire::id("stripe", &call.stripe)?;
+    work(core, move |core| {
+        // A node with only trashed shards does not repair the stripe, and would echo the alert to the others.
+        let held = core.store.held(&stripe);
+        if live_indices(&held).next().is_some() && !foreign(core, &stripe, asks)? {
+            core.inventory.doubt(held[0].vault, stripe);
+            core.alerts.add(stripe);
+        }
+        Ok(wire::AlertReply {})
+    })
+    .await
+}

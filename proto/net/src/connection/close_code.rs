@@ -1,0 +1,12 @@
+//! The codes that connections and streams are closed with (FORMAT.md).
+
+use quinn::VarInt;
+
+/// The connection is not needed.
+pub(crate) const UNUSED: VarInt = VarInt::from_u32(0);
+/// The process is stopping.
+pub(crate) const STOPPING: VarInt = VarInt::from_u32(1);
+/// The other side was refused; the reason is the name of the error's code.
+pub(super) const REFUSED: VarInt = VarInt::from_u32(2);
+/// For streams: the sender will not finish, or the receiver does not want the rest.
+pub(crate) const GIVEN_UP: VarInt = VarInt::from_u32(3);

@@ -1,0 +1,6 @@
+//! Reaches peers behind routers: introductions by a go-between, and the relay as a last resort.
+
+pub(crate) mod between;
+mod relay;
+pub(crate) mod routes;
+pub(crate) mod switch;

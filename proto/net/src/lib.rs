@@ -1,0 +1,139 @@
+//! One QUIC endpoint per process: calls and datagrams between peers that are known by their Ed25519 keys.
+//!
+//! A process holds an [`Endpoint`].
+//!
+//! - `connection`: the `pool` picks one connection per peer, and `dial` makes one when there is none. A connection
+//!   that has passed the `hello` is a `link`.
+//! - `calls`: either side may `call` over a link. Each `exchange` takes one stream, and the other side answers in
+//!   `serve`.
+//! - `detour`: a go-between (`between`) has a peer behind a router punch a hole, and as a last resort forwards the
+//!   packets (`relay`). The `switch` below QUIC separates such packets and knocks from QUIC's own.
+//! - `line`: the socket, the upload limit and congestion control.
+//!
+//! The transport only moves messages: the [`Gate`] admits peers, and the [`Service`] answers them. Every queue, buffer
+//! and wait has a limit, in [`Limits`] or as a constant in `limits`.
+//!
+//! A request whose connection breaks is retried over another, so every request must be idempotent. The transport never
+//! retries a request that was answered, even with an error.
+
+mod calls;
+mod connection;
+mod counters;
+mod detour;
+pub mod dht;
+mod endpoint;
+mod error;
+mod limits;
+mod line;
+mod lookup;
+mod shared;
+
+#[cfg(test)]
+mod tests;
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use potluck_proto::cert::{DeviceCert, MemberCert};
+use potluck_proto::key::PublicKey;
+use potluck_proto::wire;
+
+pub use self::connection::tls::provider;
+pub use self::counters::Stats;
+pub use self::detour::between::Witness;
+pub use self::endpoint::Endpoint;
+pub use self::error::{BindError, CallError};
+pub use self::limits::{LARGEST_PACKET, Limits, SMALLEST_PACKET, SPEED_MIN, frame_time};
+pub use self::line::rate::Rate;
+pub use self::lookup::{LOOKUP_TIME, look_up};
+
+/// Largest datagram that always fits into one packet, in bytes.
+pub const DATAGRAM_LIMIT: usize = 1162;
+
+/// A peer's role, as the gate determined it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Role {
+    /// A member of the cluster.
+    Node(MemberCert),
+    /// A device of an admitted vault.
+    Device(DeviceCert),
+    /// A peer without a certificate. It may send only short messages without a payload.
+    Stranger,
+}
+
+/// The other end of a connection.
+#[derive(Clone, Debug)]
+pub struct Caller {
+    /// The key that it proved in the handshake.
+    pub key: PublicKey,
+    /// The role that the gate gave it.
+    pub role: Role,
+    /// Where its packets come from.
+    pub address: SocketAddr,
+}
+
+impl Caller {
+    /// Whether its packets come through a relay. Its address then means nothing outside this process.
+    #[must_use]
+    pub fn is_relayed(&self) -> bool {
+        detour::routes::is_virtual(self.address)
+    }
+}
+
+/// Admission control: supplies this process's Hello and checks the peer's, at both ends of each connection.
+///
+/// The methods are called on the tasks that move packets: they must be quick and must not block.
+pub trait Gate: Send + Sync + 'static {
+    /// This process's Hello. The transport fills in the versions and the software.
+    fn hello(&self) -> wire::Hello;
+
+    /// Checks a peer that proved `key` in the handshake. An error is sent to the peer and closes the connection.
+    fn admit(&self, key: PublicKey, hello: &wire::Hello) -> Result<Role, wire::Error>;
+
+    /// Checks before every request and datagram that the caller has not been revoked or evicted.
+    fn still_admitted(&self, caller: &Caller) -> Result<(), wire::Error> {
+        let _ = caller;
+        Ok(())
+    }
+}
+
+/// What a service answers.
+#[derive(Clone, Debug)]
+pub struct Answer {
+    /// The reply.
+    pub reply: wire::reply::Kind,
+    /// The payload, in pieces that are sent in order without copying.
+    pub payload: Vec<Bytes>,
+}
+
+impl Answer {
+    /// A reply without payload.
+    #[must_use]
+    pub fn of(reply: wire::reply::Kind) -> Self {
+        Self { reply, payload: Vec::new() }
+    }
+}
+
+/// Handles the requests and datagrams of peers.
+pub trait Service: Send + Sync + 'static {
+    /// Serves one request. The future is run to its end even if the caller has gone, and dropped only after
+    /// [`Limits::service_timeout`]. A panic is answered with INTERNAL.
+    fn call(
+        self: Arc<Self>,
+        caller: Caller,
+        request: wire::request::Kind,
+        payload: Bytes,
+    ) -> BoxFuture<'static, Result<Answer, wire::Error>>;
+
+    /// Takes one datagram. Must be quick and must not block.
+    fn datagram(&self, caller: &Caller, data: Bytes);
+
+    /// Estimates the payload bytes of the answer to `request`. They are reserved in [`Limits::answer_budget`] from
+    /// before the call until the answer is sent. An estimate above the budget reserves all of it.
+    fn answer_bytes(&self, request: &wire::request::Kind) -> usize {
+        let _ = request;
+        0
+    }
+}

@@ -1,0 +1,42 @@
+//! Turns a host name into addresses. Nothing is cached, because homes change their addresses.
+
+use std::net::{SocketAddr, ToSocketAddrs};
+use std::time::Duration;
+
+use potluck_proto::human::Address;
+use potluck_proto::text::excerpt;
+use tokio::sync::{Semaphore, oneshot};
+use tokio::time::timeout;
+
+use super::limits::ADDRESSES;
+
+/// How long a look-up may take. glibc gives each of three name servers five seconds, twice.
+pub const LOOKUP_TIME: Duration = Duration::from_secs(30);
+
+/// Limits concurrent look-ups, which cannot be cancelled.
+static LOOKUPS: Semaphore = Semaphore::const_new(8);
+
+/// The first addresses of a place, at least one, or a sentence that says why it has none.
+pub async fn look_up(place: &Address) -> Result<Vec<SocketAddr>, String> {
+    let (host, port) = match place {
+        Address::Numeric(address) => return Ok(vec![*address]),
+        Address::Named(host, port) => (host, *port),
+    };
+    match timeout(LOOKUP_TIME, resolve(host.clone(), port)).await {
+        Ok(Ok(found)) if !found.is_empty() => Ok(found),
+        Ok(Ok(_)) => Err(format!("{} has no address", excerpt(host))),
+        Ok(Err(error)) => Err(format!("{} cannot be looked up: {error}", excerpt(host))),
+        Err(_) => Err(format!("{} cannot be looked up within {LOOKUP_TIME:?}", excerpt(host))),
+    }
+}
+
+/// Uses its own thread, so that a hanging resolver holds up neither disk work nor the program's end.
+async fn resolve(host: String, port: u16) -> std::io::Result<Vec<SocketAddr>> {
+    let turn = LOOKUPS.acquire().await;
+    let (tell, told) = oneshot::channel();
+    std::thread::Builder::new().name("look-up".into()).spawn(move || {
+        let _ = tell.send((host, port).to_socket_addrs().map(|found| found.take(ADDRESSES).collect()));
+        drop(turn);
+    })?;
+    told.await.map_err(std::io::Error::other)?
+}

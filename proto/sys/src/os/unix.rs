@@ -1,0 +1,179 @@
+//! Linux and macOS.
+
+use std::ffi::{OsStr, OsString};
+use std::fs::{self, File, OpenOptions, Permissions};
+use std::io;
+use std::net::UdpSocket;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
+use std::path::{Path, PathBuf};
+
+use memmap2::MmapMut;
+use rustix::fs::{Mode, OFlags};
+use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::time::Instant;
+
+use super::DiskSpace;
+
+/// The flag that opens a file for direct I/O.
+#[cfg(target_os = "linux")]
+pub const DIRECT: OFlags = OFlags::DIRECT;
+/// The flag that opens a file for direct I/O. macOS has none.
+#[cfg(not(target_os = "linux"))]
+pub const DIRECT: OFlags = OFlags::empty();
+
+/// Linux doubles the requested size of a socket's buffer for its own bookkeeping, and reports the doubled value.
+pub const BUFFER_FACTOR: usize = if cfg!(any(target_os = "linux", target_os = "android")) { 2 } else { 1 };
+
+/// Measures the file system that holds `path`.
+pub fn disk_space(path: &Path) -> io::Result<DiskSpace> {
+    let disk = rustix::fs::statvfs(path)?;
+    Ok(DiskSpace {
+        free: disk.f_bavail.saturating_mul(disk.f_frsize),
+        total: disk.f_blocks.saturating_mul(disk.f_frsize),
+    })
+}
+
+/// Whether two paths exist and lie on one file system.
+#[must_use]
+pub fn is_same_disk(one: &Path, other: &Path) -> bool {
+    matches!([one, other].map(fs::metadata), [Ok(one), Ok(other)] if one.dev() == other.dev())
+}
+
+/// Whether a private file in this folder would be open to others, as on FAT and exFAT. It tries that with one.
+#[must_use]
+pub fn lacks_modes(folder: &Path) -> bool {
+    let probe = folder.join(format!(".potluck-probe-{}", std::process::id()));
+    let Ok(made) = private_file().write(true).create_new(true).open(&probe) else { return false };
+    let is_open = made.metadata().is_ok_and(|made| made.mode() & 0o077 != 0);
+    drop(made);
+    let _ = fs::remove_file(probe);
+    is_open
+}
+
+/// This machine's name, without blanks around it. It may be empty.
+#[must_use]
+pub fn host_name() -> OsString {
+    OsStr::from_bytes(rustix::system::uname().nodename().to_bytes().trim_ascii()).into()
+}
+
+/// Whether this process is the foreground job of the terminal on its standard input.
+#[must_use]
+pub fn is_foreground() -> bool {
+    // Ask the terminal first: `getpgrp` aborts if the group's leader is outside a container, and `tcgetpgrp` fails.
+    rustix::termios::tcgetpgrp(io::stdin()).is_ok_and(|group| group == rustix::process::getpgrp())
+}
+
+/// Options with which a new file is open to its owner only.
+#[must_use]
+pub fn private_file() -> OpenOptions {
+    let mut options = File::options();
+    options.mode(0o600);
+    options
+}
+
+/// Creates a folder and its missing parents, open to their owner only.
+pub fn make_private_folder(folder: &Path) -> io::Result<()> {
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(folder)
+}
+
+/// Lets every user read a file, if its file system has modes.
+pub fn make_public(file: &File, _: &Path) {
+    let _ = file.set_permissions(Permissions::from_mode(0o644));
+}
+
+/// Opens a folder, and refuses a link to one.
+pub fn open_folder(path: &Path) -> io::Result<File> {
+    Ok(rustix::fs::open(path, OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty())?.into())
+}
+
+/// Gives a file that root has just created to the owner of its folder, who could not use it otherwise.
+pub fn hand_over(made: &File, path: &Path) {
+    if rustix::process::geteuid().is_root()
+        && let Ok(around) = fs::metadata(path.with_file_name("."))
+        && around.uid() != 0
+    {
+        // Some file systems have no owners, and there nobody is locked out.
+        let _ = fchown(made, Some(around.uid()), Some(around.gid()));
+    }
+}
+
+/// Asks for huge pages. Small pages work too.
+pub fn prefer_huge_pages(memory: &MmapMut) {
+    #[cfg(target_os = "linux")]
+    let _ = memory.advise(memmap2::Advice::HugePage);
+    #[cfg(not(target_os = "linux"))]
+    let _ = memory;
+}
+
+/// Closes a file that [`private_file`] has just made to other users. Its mode does that already.
+pub fn shut_out_others(_: &Path) -> io::Result<()> {
+    Ok(())
+}
+
+pub fn sync_folder(folder: &Path) -> io::Result<()> {
+    let folder = File::open(folder)?;
+    folder.sync_all().or_else(|refusal| sync_weakly(&folder, refusal))
+}
+
+/// Syncs a file as far as its disk allows, if that has refused the full sync of macOS, as shares do.
+pub fn sync_weakly(file: &File, refusal: io::Error) -> io::Result<()> {
+    use rustix::io::Errno;
+    match Errno::from_io_error(&refusal) {
+        Some(Errno::NOTSUP | Errno::INVAL | Errno::NOTTY) if cfg!(target_os = "macos") => Ok(rustix::fs::fsync(file)?),
+        _ => Err(refusal),
+    }
+}
+
+/// The absolute path without links.
+pub fn canonical(path: &Path) -> io::Result<PathBuf> {
+    path.canonicalize()
+}
+
+/// Whether another program keeps a file to itself. None can.
+#[must_use]
+pub fn is_in_use(_: &io::Error) -> bool {
+    false
+}
+
+/// Opens, renames or removes a file, for which no other program has to be awaited.
+pub fn when_free<T>(mut change: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+    change()
+}
+
+/// The time on a clock that stops while the machine sleeps.
+#[must_use]
+pub fn running_time() -> Instant {
+    Instant::now()
+}
+
+/// `None`: the transport's own socket works here.
+pub fn prepare_plain_socket(_: &UdpSocket) -> Option<io::Result<()>> {
+    None
+}
+
+pub fn concerns_one_packet(error: &io::Error) -> bool {
+    error.kind() == io::ErrorKind::ConnectionReset
+}
+
+/// Hears a supervisor's requests to stop: SIGTERM.
+pub struct Termination(Signal);
+
+impl Termination {
+    /// From now on such a request does not end the process.
+    pub fn listen() -> io::Result<Self> {
+        signal(SignalKind::terminate()).map(Self)
+    }
+
+    /// Waits for the next one.
+    pub async fn asked(&mut self) {
+        self.0.recv().await;
+    }
+
+    /// Sends one to a process of this program.
+    pub fn ask(process: u32) -> io::Result<()> {
+        let process =
+            process.try_into().ok().and_then(rustix::process::Pid::from_raw).ok_or(io::ErrorKind::NotFound)?;
+        Ok(rustix::process::kill_process(process, rustix::process::Signal::TERM)?)
+    }
+}

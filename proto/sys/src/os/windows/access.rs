@@ -1,0 +1,107 @@
+//! Access lists, in their text form SDDL.
+
+use std::fs::{self, File};
+use std::io;
+use std::path::Path;
+
+use windows_sys::Win32::Security::Authorization::{SE_FILE_OBJECT, SE_KERNEL_OBJECT, SE_SERVICE};
+
+pub use super::calls::user;
+use super::{SERVICE, calls, open_folder, verbatim};
+
+/// The id of the service's account, which Windows derives from its name: `sc showsid potluck-node`.
+pub const ACCOUNT: &str = "S-1-5-80-951887814-1507955584-3761480832-1997891575-3790229193";
+
+/// Whoever owns a file. On a share, that is the id under which its server knows this user.
+const OWNER: &str = "S-1-3-4";
+
+/// Everyone, users, those who have logged on in any way, guests, and a domain's users.
+const CROWDS: [&str; 8] = ["WD", "BU", "AU", "IU", "NU", "AN", "BG", "DU"];
+
+/// The list of a file, or of a folder with its contents, for the system, administrators and these users alone.
+fn only_for(users: &[&str]) -> String {
+    ["SY", "BA"].iter().chain(users).fold("D:P".into(), |list, user| format!("{list}(A;OICI;FA;;;{user})"))
+}
+
+fn admits_crowd(list: &str) -> bool {
+    let admits =
+        |entry: &str| entry.starts_with("A;") && CROWDS.iter().any(|crowd| entry.ends_with(&format!(";{crowd})")));
+    !list.contains("D:") || list.contains("NO_ACCESS_CONTROL") || list.split('(').any(admits)
+}
+
+/// Whether a file's access list lets the machine's other users in.
+pub fn is_open_to_others(path: &Path) -> io::Result<bool> {
+    Ok(admits_crowd(&calls::security(&verbatim(path)?)?))
+}
+
+/// Whether a folder's file system has no access lists, as FAT and exFAT.
+#[must_use]
+pub fn lacks_modes(folder: &Path) -> bool {
+    open_folder(folder).and_then(|folder| calls::volume(&folder)).is_ok_and(|volume| !volume.has_access_lists)
+}
+
+/// Closes a new file to other users. In a private folder it keeps what it has inherited, which may admit the service.
+pub fn shut_out_others(path: &Path) -> io::Result<()> {
+    if lacks_modes(path) || !is_open_to_others(path)? {
+        return Ok(());
+    }
+    calls::set_access(verbatim(path)?.as_os_str(), SE_FILE_OBJECT, &only_for(&[&user()?, OWNER]))
+}
+
+/// Creates a folder and its missing parents, closed to other users. One that exists stays as it is.
+pub fn make_private_folder(folder: &Path) -> io::Result<()> {
+    if folder.is_dir() { Ok(()) } else { fs::create_dir_all(folder).and_then(|()| shut_out_others(folder)) }
+}
+
+/// Lets every user read a file, if its file system has access lists.
+pub fn make_public(_: &File, path: &Path) {
+    let list = user().map(|user| only_for(&[&user]) + "(A;;FR;;;AU)");
+    let _ = list.and_then(|list| calls::set_access(verbatim(path)?.as_os_str(), SE_FILE_OBJECT, &list));
+}
+
+/// Makes a folder for these users alone. It refuses a link, and a folder that somebody else has put there first.
+pub fn reserve_folder(folder: &Path, users: &[&str]) -> io::Result<()> {
+    let folder = verbatim(folder)?;
+    let maker = user()?;
+    fs::create_dir_all(&folder)?;
+    if lacks_modes(&folder) {
+        return Ok(());
+    }
+    let found = calls::security(&folder)?;
+    let owns = |user: &&str| found.starts_with(&format!("O:{user}D:"));
+    if folder.is_symlink() || !["SY", "BA", "LA", &maker].iter().chain(users).any(owns) {
+        return Err(io::Error::other("it is a link or another user's folder: remove it first"));
+    }
+    calls::set_access(folder.as_os_str(), SE_FILE_OBJECT, &only_for(users))
+}
+
+/// Lets this user's ordinary processes set an event, even if one with an administrator's rights has made it.
+pub(super) fn lend_event(name: &str) -> io::Result<()> {
+    calls::set_access(name.as_ref(), SE_KERNEL_OBJECT, &format!("D:(A;;GA;;;SY)(A;;GA;;;BA)(A;;GA;;;{})", user()?))
+}
+
+/// Lets a user start and stop the node's service. All may look at it, and only administrators change it.
+pub fn lend_service(user: &str) -> io::Result<()> {
+    let look = "CCLCSWLORC";
+    let manage = "DCRPWPDTCRSDWDWO";
+    let list = format!("D:P(A;;{look}{manage};;;SY)(A;;{look}{manage};;;BA)(A;;{look};;;AU)(A;;RPWP;;;{user})");
+    calls::set_access(SERVICE.as_ref(), SE_SERVICE, &list)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_private_list_inherits_nothing_and_admits_no_crowd() {
+        let own = user().unwrap();
+        assert!(own.starts_with("S-1-5-"), "{own}");
+        assert_eq!(only_for(&[&own]), format!("D:P(A;OICI;FA;;;SY)(A;OICI;FA;;;BA)(A;OICI;FA;;;{own})"));
+        for closed in [&only_for(&[&own]), "O:BAD:(D;;FA;;;WD)(A;ID;FA;;;SY)", "O:BAD:"] {
+            assert!(!admits_crowd(closed), "{closed}");
+        }
+        for open in ["O:BAD:AI(A;ID;0x1200a9;;;BU)(A;ID;FA;;;SY)", "D:(A;;FR;;;WD)", "D:NO_ACCESS_CONTROL", "O:WD"] {
+            assert!(admits_crowd(open), "{open}");
+        }
+    }
+}
