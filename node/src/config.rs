@@ -14,10 +14,10 @@ use std::time::Duration;
 use std::{fmt, io};
 
 use potluck_net::{Limits, SPEED_MIN};
+use potluck_proto::advertisement::NAMES_LIMIT;
 use potluck_proto::human::{Address, ByteSize, NODE_PORT, Span};
 use potluck_proto::name::NodeName;
 use potluck_proto::text::{Text, TextError, bare, complaint};
-use potluck_proto::whereabouts::NAMES_LIMIT;
 use serde::{Deserialize, Serialize};
 pub(crate) use values::{path, variable};
 

@@ -68,11 +68,11 @@ use crate::store::segments::SegmentStore;
 use crate::store::segments::table::Table;
 use crate::vaults::endings::Endings;
 use crate::vaults::heads::Heads;
-use crate::vaults::parcels::Parcels;
+use crate::vaults::key_bundles::KeyBundles;
+use crate::vaults::live_sets::LiveSets;
 use crate::vaults::promises::Promises;
 use crate::vaults::quota::Quotas;
 use crate::vaults::shares::Bookkeeper;
-use crate::vaults::sweeps::Sweeps;
 
 /// The name and version that this program reports to peers.
 pub const SOFTWARE: &str = concat!("potluck ", env!("CARGO_PKG_VERSION"));
@@ -105,9 +105,9 @@ pub struct Core {
     pub store: Arc<SegmentStore>,
     /// The vaults' heads.
     pub heads: Arc<Heads>,
-    /// The vaults' sweeps.
-    pub sweeps: Sweeps,
-    /// The ranks that are kept free for the vaults' next charters.
+    /// The vaults' live sets.
+    pub live_sets: LiveSets,
+    /// The ranks that are kept free for the vaults' next vault policies.
     pub(crate) promises: Promises,
     /// The vaults' acknowledged stripes, and their holders.
     pub(crate) inventory: Inventory,
@@ -122,7 +122,7 @@ pub struct Core {
     /// Invites made here.
     pub invites: Invites,
     /// The sealed keys that wait for new devices.
-    pub parcels: Parcels,
+    pub key_bundles: KeyBundles,
     /// What this node did and saw lately.
     pub(crate) activity: Activity,
     /// How much of the time it runs.
@@ -225,7 +225,7 @@ impl Core {
             shares: Bookkeeper::open(&folder)?,
             endings: Endings::open(&folder)?,
             invites: Invites::open(&folder)?,
-            parcels: Parcels::open(&folder)?,
+            key_bundles: KeyBundles::open(&folder)?,
             identity,
             budget: Rate::new(config.background_budget),
             mapping: Mapping::new(&config, endpoint.local_address()),
@@ -235,7 +235,7 @@ impl Core {
             endpoint,
             witnesses: Mutex::default(),
             executor,
-            sweeps: Sweeps::open(store.clone()),
+            live_sets: LiveSets::open(store.clone()),
             store,
             heads,
             metrics: Metrics::new().map_err(std::io::Error::other)?,
@@ -378,7 +378,7 @@ impl Core {
 
     /// Whether nobody would miss a stripe: its vault is ending, or only the vault's delay keeps it.
     pub(crate) fn is_on_its_way_out(&self, stripe: &StripeId, held: &[Held]) -> bool {
-        self.endings.is_ending(held) || self.sweeps.is_waiting(stripe, held)
+        self.endings.is_ending(held) || self.live_sets.is_waiting(stripe, held)
     }
 
     /// Bytes of live shards beyond the node's capacity, after its operator has lowered that.

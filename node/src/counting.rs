@@ -76,13 +76,13 @@ fn counted(core: &Core, view: &View) -> Vec<VaultId> {
     if core.leaving() { view.table.vaults().map(|cert| cert.vault()).collect() } else { replicated(view) }
 }
 
-/// Tells the inventory of the members, the vaults and their sweeps.
+/// Tells the inventory of the members, the vaults and their live sets.
 fn follow(core: &Core) {
     notice_gaps(core);
     let view = core.membership.view();
     let vaults = view.table.vaults().map(|cert| cert.vault());
-    let sweeps = vaults.map(|vault| (VaultTag::from(&vault), core.sweeps.list(&vault))).collect();
-    if core.inventory.follow(&view, &counted(core, &view), sweeps) {
+    let live_sets = vaults.map(|vault| (VaultTag::from(&vault), core.live_sets.list(&vault))).collect();
+    if core.inventory.follow(&view, &counted(core, &view), live_sets) {
         core.inventory.own.nominate_all();
         core.inventory.question_due.notify_one();
     }

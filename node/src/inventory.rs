@@ -24,8 +24,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use potluck_proto::encoding::DecodeError;
 use potluck_proto::id::{NodeId, StripeId, VaultId};
+use potluck_proto::live_set::LiveSet;
 use potluck_proto::stripe::Scheme;
-use potluck_proto::sweep::Sweep;
 use potluck_proto::sync::Mutex;
 use potluck_proto::wire;
 use smallvec::SmallVec;
@@ -61,8 +61,8 @@ const OLDER_LASTS: Duration = Duration::from_secs(2);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Enrolled {
     pub stripe: StripeId,
-    /// It is needed until a later sweep does not list it.
-    pub sweep: u64,
+    /// It is needed until a later live set does not list it.
+    pub live_set: u64,
     /// Bytes of its data; 0 if that is not known.
     pub bytes: u32,
 }
@@ -74,14 +74,14 @@ impl Enrolled {
             return Err(DecodeError::Invalid { field: "stripes", why: "more than their limit" });
         }
         let read = |it: &wire::Enrolled| {
-            Ok(Self { stripe: wire::id("stripe", &it.stripe)?, sweep: it.sweep, bytes: it.bytes })
+            Ok(Self { stripe: wire::id("stripe", &it.stripe)?, live_set: it.live_set, bytes: it.bytes })
         };
         all.iter().map(read).collect()
     }
 
     pub(crate) fn to_wire(self) -> wire::Enrolled {
         let stripe = Bytes::copy_from_slice(self.stripe.as_bytes());
-        wire::Enrolled { stripe, sweep: self.sweep, bytes: self.bytes, spare: None }
+        wire::Enrolled { stripe, live_set: self.live_set, bytes: self.bytes, spare: None }
     }
 }
 
@@ -102,7 +102,7 @@ struct State {
     vaults: BTreeMap<VaultTag, Vault>,
     /// The vaults whose holders are followed, sorted.
     counted: Vec<VaultTag>,
-    /// The vaults whose sweep or holders have changed since they were last [revised](Inventory::revise).
+    /// The vaults whose live set or holders have changed since they were last [revised](Inventory::revise).
     unrevised: BTreeSet<VaultTag>,
     sources: Sources,
     assurance: Assurance,
@@ -169,20 +169,25 @@ impl Inventory {
         self.book.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Takes in the members, the `vaults` to count, and the sweep that this node follows for each vault. Returns
+    /// Takes in the members, the `vaults` to count, and the live set that this node follows for each vault. Returns
     /// whether other vaults are counted than before.
-    pub(crate) fn follow(&self, view: &View, vaults: &[VaultId], sweeps: Vec<(VaultTag, Option<Arc<Sweep>>)>) -> bool {
+    pub(crate) fn follow(
+        &self,
+        view: &View,
+        vaults: &[VaultId],
+        live_sets: Vec<(VaultTag, Option<Arc<LiveSet>>)>,
+    ) -> bool {
         let state = &mut *self.state.lock();
         let counted: BTreeSet<VaultTag> = vaults.iter().take(VAULTS_A_CALL).map(VaultTag::from).collect();
         let has_lost_sources = state.sources.follow(view);
         state.unrevised.extend(state.counted.iter().filter(|tag| has_lost_sources || !counted.contains(tag)));
         counted.iter().for_each(|tag| _ = state.vaults.entry(*tag).or_default());
-        for (tag, sweep) in sweeps {
+        for (tag, live_set) in live_sets {
             let Some(vault) = state.vaults.get_mut(&tag) else { continue };
-            // An ended vault gets a new, empty sweep each time.
-            let is_same = |(one, other): (&Arc<_>, &Arc<Sweep>)| Arc::ptr_eq(one, other) || one == other;
-            if !vault.sweep.as_ref().zip(sweep.as_ref()).map_or(vault.sweep == sweep, is_same) {
-                vault.sweep = sweep;
+            // An ended vault gets a new, empty live set each time.
+            let is_same = |(one, other): (&Arc<_>, &Arc<LiveSet>)| Arc::ptr_eq(one, other) || one == other;
+            if !vault.live_set.as_ref().zip(live_set.as_ref()).map_or(vault.live_set == live_set, is_same) {
+                vault.live_set = live_set;
                 state.unrevised.insert(tag);
             }
         }
@@ -250,7 +255,7 @@ impl Inventory {
         unheard.map(|(node, source)| (*node, source.is_given_up())).collect()
     }
 
-    /// The number of the last sweep that all stripes of a vault have been held against.
+    /// The number of the last live set that all stripes of a vault have been held against.
     pub(crate) fn swept(&self, vault: VaultTag) -> u64 {
         self.state.lock().vaults.get(&vault).map_or(0, |vault| vault.swept)
     }
@@ -318,12 +323,14 @@ impl Inventory {
         failures
     }
 
-    /// Waits until every node that is up has been heard or has failed to answer, and the sweeps are carried out here.
+    /// Waits until every node that is up has been heard or has failed to answer, and the live sets are carried out
+    /// here.
     pub(crate) async fn settled(&self, view: impl Fn() -> Arc<View>) {
         let mut progress = self.progress.subscribe();
         let is_settled = |view: &View| {
             let state = self.state.lock();
-            let is_swept = |(_, it): (_, &Vault)| it.sweep.as_ref().is_none_or(|sweep| sweep.number() == it.swept);
+            let is_swept =
+                |(_, it): (_, &Vault)| it.live_set.as_ref().is_none_or(|live_set| live_set.number() == it.swept);
             state.is_loaded
                 && (state.counted.is_empty() || state.sources.is_settled(view))
                 && state.counted().all(is_swept)

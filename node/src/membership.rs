@@ -24,6 +24,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
+use potluck_proto::advertisement::{Advertisement, Capabilities, SchemeVote};
 use potluck_proto::cert::VaultCert;
 use potluck_proto::club::Club;
 use potluck_proto::ending::Ending;
@@ -36,7 +37,6 @@ use potluck_proto::ring::{Present, Ring};
 use potluck_proto::stripe::Scheme;
 use potluck_proto::sync::Mutex;
 use potluck_proto::vote::Vote;
-use potluck_proto::whereabouts::{Habits, SchemeVote, Whereabouts};
 use potluck_proto::wire;
 use prost::Message;
 use tokio::sync::{Notify, watch};
@@ -92,13 +92,13 @@ impl View {
         }
     }
 
-    /// The club, with the scheme that is in force.
+    /// The cluster, with the scheme that is in force.
     pub(crate) fn club(&self) -> &Club {
         self.club.get_or_init(|| Club::of(&self.table, &self.aged))
     }
 
-    /// Whether a stripe with so many separate holders lacks only a third copy that the club does not keep. A club of
-    /// two names one in advance. Repair adds it where a node has room, but does not miss it.
+    /// Whether a stripe with so many separate holders lacks only a third copy that the cluster does not keep. A cluster
+    /// of two names one in advance. Repair adds it where a node has room, but does not miss it.
     pub(crate) fn does_without_third_copy(&self, scheme: Scheme, holders: usize) -> bool {
         (scheme.k(), scheme.n(), holders) == (1, 3, 2) && self.club().is_recorded() && self.club().scheme().n() == 2
     }
@@ -109,8 +109,8 @@ impl View {
     }
 
     /// Whether some machines are new, and the others can do without them.
-    pub(crate) fn has_elders(&self) -> bool {
-        self.aged.elders(&self.table).is_some()
+    pub(crate) fn has_vetted_nodes(&self) -> bool {
+        self.aged.vetted_nodes(&self.table).is_some()
     }
 
     /// How to reach a node; `None` if it is unknown.
@@ -340,32 +340,32 @@ impl Membership {
     }
 
     /// Publishes how this node is reached. Returns whether that changed.
-    pub fn tell(&self, said: Whereabouts) -> bool {
-        self.tell_with(said, Habits::default())
+    pub fn tell(&self, said: Advertisement) -> bool {
+        self.tell_with(said, Capabilities::default())
     }
 
     /// As [`Membership::tell`], with this node's habits. Its vote on the scheme stays.
-    pub(crate) fn tell_with(&self, said: Whereabouts, mut habits: Habits) -> bool {
+    pub(crate) fn tell_with(&self, said: Advertisement, mut capabilities: Capabilities) -> bool {
         self.change(|own| {
-            habits.vote = own.whereabouts(&self.me).and_then(|old| old.habits.vote);
-            self.sign_whereabouts(own, said, habits)
+            capabilities.vote = own.advertisement(&self.me).and_then(|old| old.capabilities.vote);
+            self.sign_advertisement(own, said, capabilities)
         })
     }
 
-    /// Publishes this node's vote on the club's scheme, once it has whereabouts. Returns whether that changed.
+    /// Publishes this node's vote on the cluster's scheme, once it has advertisement. Returns whether that changed.
     pub(crate) fn vote_on_scheme(&self, vote: Option<SchemeVote>) -> bool {
         self.change(|own| {
-            let Some(mut old) = own.whereabouts(&self.me).cloned() else { return false };
-            old.habits.vote = vote;
-            self.sign_whereabouts(own, old.said, old.habits)
+            let Some(mut old) = own.advertisement(&self.me).cloned() else { return false };
+            old.capabilities.vote = vote;
+            self.sign_advertisement(own, old.said, old.capabilities)
         })
     }
 
-    fn sign_whereabouts(&self, own: &mut MemberTable, said: Whereabouts, habits: Habits) -> bool {
-        let old = own.whereabouts(&self.me);
+    fn sign_advertisement(&self, own: &mut MemberTable, said: Advertisement, capabilities: Capabilities) -> bool {
+        let old = own.advertisement(&self.me);
         let number = old.map_or(1, |old| old.number.saturating_add(1));
-        old.is_none_or(|old| old.said != said || old.habits != habits)
-            && own.add_whereabouts(said.sign_with(habits, own.cluster(), number, &self.key))
+        old.is_none_or(|old| old.said != said || old.capabilities != capabilities)
+            && own.add_advertisement(said.sign_with(capabilities, own.cluster(), number, &self.key))
     }
 
     /// Adds a vote. Returns whether it is new.

@@ -124,7 +124,7 @@ pub struct Metrics {
     pub rebalanced_shards: IntCounter,
     /// Shards that this node is sending home. More may follow.
     pub moving_shards: IntGauge,
-    /// Shards that vaults' sweeps have sent to the trash.
+    /// Shards that vaults' live sets have sent to the trash.
     pub swept_shards: IntCounter,
     /// Shards here that failed their hash.
     pub corrupt_shards: Family<FoundBy, IntCounter>,

@@ -1,6 +1,7 @@
 //! Repair's decisions. They are given the time, and use no network, so the simulation runs them too.
 
 pub mod agenda;
+pub mod audit_schedule;
 pub mod budget;
 pub mod census;
 pub mod counts;
@@ -17,7 +18,6 @@ pub mod queue;
 pub mod reason;
 pub(crate) mod refresh;
 pub mod refusals;
-pub mod rota;
 pub mod scores;
 pub(crate) mod sharing;
 pub(crate) mod shift;

@@ -27,7 +27,7 @@ use crate::inventory::Enrolled;
 use crate::membership::exchange;
 use crate::metrics::label::{Call, Direction};
 use crate::upkeep::history;
-use crate::upkeep::sweeping::{check_named, follow_sweep};
+use crate::upkeep::sweeping::{check_named, follow_live_set};
 
 /// Answers calls for one node. The reference is weak because the node's own endpoint holds the service.
 pub struct NodeService(pub Weak<Core>);
@@ -101,7 +101,9 @@ async fn answer(
     let reply = match request {
         Kind::Redeem(call) => admission::redeem(core, caller, call).await?,
         Kind::Claim(call) => admission::claim(core, caller, call).await?,
-        Kind::Parcel(call) => reply::Kind::Parcel(admission::parcel(core, vault_of_owner(caller)?, call).await?),
+        Kind::KeyBundle(call) => {
+            reply::Kind::KeyBundle(admission::key_bundle(core, vault_of_owner(caller)?, call).await?)
+        }
         Kind::Succeed(_) => reply::Kind::Admin(admission::invite_successor(core, vault_of_owner(caller)?).await?),
         Kind::FetchVault(call) => reply::Kind::FetchVault(admission::fetch_vault(core, caller, &call).await?),
         Kind::Members(call) => {
@@ -149,10 +151,10 @@ async fn answer(
             reply::Kind::HoldingsChanged(call)
         }
         Kind::ExchangeHeads(call) => reply::Kind::Heads(exchange_heads(core, node_of(caller)?, &call).await?),
-        Kind::FollowSweep(call) => {
+        Kind::FollowLiveSet(call) => {
             may_use_vault(caller, &call.vault, Rights::READ)?;
             let vault = wire::id("vault", &call.vault)?;
-            reply::Kind::FollowSweep(follow_sweep(core, vault, call.sweep).await?)
+            reply::Kind::FollowLiveSet(follow_live_set(core, vault, call.live_set).await?)
         }
         Kind::VaultUse(call) => {
             may_use_vault(caller, &call.vault, Rights::READ)?;
@@ -210,10 +212,10 @@ async fn exchange_heads(
     Ok(reply)
 }
 
-/// Only a device that may write can name stripes, and only with a sweep that its vault has reached. No prune would
+/// Only a device that may write can name stripes, and only with a live set that its vault has reached. No prune would
 /// take a stripe with a later one off the list.
 async fn check_stripes(core: &Arc<Core>, caller: &Caller, stripes: &[wire::Enrolled]) -> Result<(), wire::Error> {
-    let Some(newest) = stripes.iter().map(|stripe| stripe.sweep).max() else { return Ok(()) };
+    let Some(newest) = stripes.iter().map(|stripe| stripe.live_set).max() else { return Ok(()) };
     match device_of(caller, Rights::WRITE)? {
         Some(cert) => check_named(core, cert.vault(), newest).await,
         None => Ok(()),

@@ -23,7 +23,7 @@ const CLUB: usize = 14;
 /// The parameters of a simulation.
 #[derive(Debug, Clone)]
 pub struct Model {
-    /// Number of nodes. Each one that dies is replaced, in a club after 30 days. A trace brings its own nodes.
+    /// Number of nodes. Each one that dies is replaced, in a cluster after 30 days. A trace brings its own nodes.
     pub nodes: usize,
     /// Number of zones; 0 gives each node its own.
     pub zones: usize,

@@ -56,7 +56,7 @@ pub struct Held {
     pub state: ShardState,
     /// k siblings were once proved to exist.
     pub complete: bool,
-    /// The newest sweep that a put or a revival carried.
+    /// The newest live set that a put or a revival carried.
     pub touched: u64,
     /// The shard's length in bytes.
     pub len: u32,

@@ -122,12 +122,12 @@ async fn take_in_scrubbed(core: &Arc<Core>, found: Scrubbed) {
     }
 }
 
-/// Stores a head, member record or sweep again, from memory.
+/// Stores a head, member record or live set again, from memory.
 pub(crate) async fn rewrite(core: &Arc<Core>, kind: Kind, key: [u8; 32]) {
     let written = match kind {
         Kind::Head => core.heads.rewrite(VaultId(key)).await.map_err(|error| error.message),
-        Kind::Sweep => {
-            let written = core.blocking(move |core| core.sweeps.write(VaultId(key))).await;
+        Kind::LiveSet => {
+            let written = core.blocking(move |core| core.live_sets.write(VaultId(key))).await;
             written.map_err(|error| error.to_string()).and_then(|done| done.map_err(|error| error.to_string()))
         }
         _ => core.blocking(|core| core.membership.rewrite()).await.flatten().map_err(|error| error.to_string()),

@@ -3,8 +3,8 @@
 pub mod endings;
 pub mod heads;
 pub(crate) mod history;
-pub mod parcels;
+pub mod key_bundles;
+pub mod live_sets;
 pub(crate) mod promises;
 pub mod quota;
 pub(crate) mod shares;
-pub mod sweeps;

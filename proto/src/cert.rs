@@ -8,10 +8,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use crate::delegation::{Delegation, Says};
 use crate::encoding::{DecodeError, Decoder, Encoder};
 use crate::id::{ClusterId, DeviceId, NodeId, VaultId};
 use crate::key::{Context, PublicKey, SecretKey};
-use crate::mandate::{Mandate, Says};
 pub use crate::signed::CERT_LIMIT;
 use crate::signed::{check, seal, signed_part};
 use crate::text::clip;
@@ -22,51 +22,51 @@ pub const ZONE_LIMIT: usize = 64;
 /// Newest format version of every kind of certificate here.
 pub const CERT_VERSION: u16 = 1;
 
-/// The key that admits a node or a vault: the cluster's, or a delegate's with its mandate.
+/// The key that admits a node or a vault: the cluster's, or a delegate's with its delegation.
 #[derive(Debug, Clone, Copy)]
 pub struct Issuer<'a> {
     /// The key that signs.
     pub key: &'a SecretKey,
     /// `None` for the cluster's key.
-    pub mandate: Option<&'a Mandate>,
+    pub delegation: Option<&'a Delegation>,
 }
 
 impl<'a> From<&'a SecretKey> for Issuer<'a> {
     fn from(key: &'a SecretKey) -> Self {
-        Self { key, mandate: None }
+        Self { key, delegation: None }
     }
 }
 
 impl Issuer<'_> {
     pub(crate) fn cluster(self) -> ClusterId {
-        self.mandate.map_or_else(|| self.key.public().into(), Mandate::cluster)
+        self.delegation.map_or_else(|| self.key.public().into(), Delegation::cluster)
     }
 
     /// Ends a certificate with the chain of delegates and the signature.
     pub(crate) fn seal(self, mut encoder: Encoder, context: Context) -> Bytes {
-        encoder.varint(self.mandate.is_some().into());
-        if let Some(mandate) = self.mandate {
-            encoder.bytes(mandate.as_bytes());
+        encoder.varint(self.delegation.is_some().into());
+        if let Some(delegation) = self.delegation {
+            encoder.bytes(delegation.as_bytes());
         }
         seal(encoder, context, self.key)
     }
 }
 
-/// Reads the end of a certificate: its mandate, if it has one, and the key that must have signed it.
+/// Reads the end of a certificate: its delegation, if it has one, and the key that must have signed it.
 pub(crate) fn chain(
     mut decoder: Decoder<'_>,
     cluster: ClusterId,
-) -> Result<(Option<Arc<Mandate>>, PublicKey), DecodeError> {
+) -> Result<(Option<Arc<Delegation>>, PublicKey), DecodeError> {
     if decoder.count("delegates", 1)? == 0 {
         return decoder.finish().map(|()| (None, cluster.into()));
     }
-    let mandate = Mandate::decode(decoder.bytes("mandate", CERT_LIMIT)?)?;
+    let delegation = Delegation::decode(decoder.bytes("mandate", CERT_LIMIT)?)?;
     decoder.finish()?;
-    if mandate.cluster() != cluster || mandate.says() != Says::Invites {
+    if delegation.cluster() != cluster || delegation.says() != Says::Invites {
         return Err(DecodeError::Invalid { field: "mandate", why: "no right to invite into this cluster" });
     }
-    let signer = mandate.node().into();
-    Ok((Some(Arc::new(mandate)), signer))
+    let signer = delegation.node().into();
+    Ok((Some(Arc::new(delegation)), signer))
 }
 
 /// The cluster key, or a delegate, admits a node.
@@ -77,7 +77,7 @@ pub struct MemberCert {
     zone: Arc<str>,
     capacity_limit: u64,
     pub(crate) issued_ms: u64,
-    mandate: Option<Arc<Mandate>>,
+    delegation: Option<Arc<Delegation>>,
     bytes: Bytes,
 }
 
@@ -102,9 +102,9 @@ impl MemberCert {
             .bytes(zone.as_bytes())
             .u64(capacity_limit)
             .u64(issued_ms);
-        let mandate = issuer.mandate.cloned().map(Arc::new);
+        let delegation = issuer.delegation.cloned().map(Arc::new);
         let bytes = issuer.seal(encoder, Context::MemberCert);
-        Self { cluster, node, zone, capacity_limit, issued_ms, mandate, bytes }
+        Self { cluster, node, zone, capacity_limit, issued_ms, delegation, bytes }
     }
 
     /// Reads a certificate and checks that its signatures lead to the cluster key that it names.
@@ -116,15 +116,15 @@ impl MemberCert {
         let zone = decoder.text("zone", ZONE_LIMIT)?.into();
         let capacity_limit = decoder.u64("capacity limit")?;
         let issued_ms = decoder.u64("issued")?;
-        let (mandate, signer) = chain(decoder, cluster)?;
+        let (delegation, signer) = chain(decoder, cluster)?;
         check(bytes, Context::MemberCert, signer, "member certificate")?;
-        Ok(Self { cluster, node, zone, capacity_limit, issued_ms, mandate, bytes: Bytes::copy_from_slice(bytes) })
+        Ok(Self { cluster, node, zone, capacity_limit, issued_ms, delegation, bytes: Bytes::copy_from_slice(bytes) })
     }
 
-    /// The mandate of the delegate that has signed it. The member table knows whether that still holds.
+    /// The delegation of the delegate that has signed it. The member table knows whether that still holds.
     #[must_use]
-    pub fn mandate(&self) -> Option<&Mandate> {
-        self.mandate.as_deref()
+    pub fn delegation(&self) -> Option<&Delegation> {
+        self.delegation.as_deref()
     }
 
     /// The issuing cluster.
@@ -165,7 +165,7 @@ pub struct VaultCert {
     vault: VaultId,
     quota: u64,
     issued_ms: u64,
-    mandate: Option<Arc<Mandate>>,
+    delegation: Option<Arc<Delegation>>,
     bytes: Bytes,
 }
 
@@ -177,9 +177,9 @@ impl VaultCert {
         let mut encoder = Encoder::new();
         let cluster = issuer.cluster();
         encoder.u16(CERT_VERSION).raw(cluster.as_bytes()).raw(vault.as_bytes()).u64(quota).u64(issued_ms);
-        let mandate = issuer.mandate.cloned().map(Arc::new);
+        let delegation = issuer.delegation.cloned().map(Arc::new);
         let bytes = issuer.seal(encoder, Context::VaultCert);
-        Self { cluster, vault, quota, issued_ms, mandate, bytes }
+        Self { cluster, vault, quota, issued_ms, delegation, bytes }
     }
 
     /// Reads a certificate and checks that its signatures lead to the cluster key that it names.
@@ -190,15 +190,15 @@ impl VaultCert {
         let vault = decoder.id("vault")?;
         let quota = decoder.u64("quota")?;
         let issued_ms = decoder.u64("issued")?;
-        let (mandate, signer) = chain(decoder, cluster)?;
+        let (delegation, signer) = chain(decoder, cluster)?;
         check(bytes, Context::VaultCert, signer, "vault certificate")?;
-        Ok(Self { cluster, vault, quota, issued_ms, mandate, bytes: Bytes::copy_from_slice(bytes) })
+        Ok(Self { cluster, vault, quota, issued_ms, delegation, bytes: Bytes::copy_from_slice(bytes) })
     }
 
-    /// See [`MemberCert::mandate`].
+    /// See [`MemberCert::delegation`].
     #[must_use]
-    pub fn mandate(&self) -> Option<&Mandate> {
-        self.mandate.as_deref()
+    pub fn delegation(&self) -> Option<&Delegation> {
+        self.delegation.as_deref()
     }
 
     /// The issuing cluster.
@@ -241,8 +241,8 @@ impl Rights {
     pub const READ: Rights = Rights(1);
     /// Store and commit.
     pub const WRITE: Rights = Rights(2);
-    /// Remove snapshots and publish sweeps.
-    pub const SWEEP: Rights = Rights(4);
+    /// Remove snapshots and publish live sets.
+    pub const LIVE_SET: Rights = Rights(4);
     /// All of them.
     pub const ALL: Rights = Rights(7);
 
@@ -327,12 +327,12 @@ impl DeviceCert {
 
     /// A *guest's* device number, the only one that its heads may name; `None` for the owner's devices.
     ///
-    /// A guest is a device that may not sweep. Its number derives from its key, so its heads never replace another
+    /// A guest is a device that may not live set. Its number derives from its key, so its heads never replace another
     /// device's. The owner's devices decide what enters the vault from them.
     #[must_use]
     pub fn guest_number(&self) -> Option<u64> {
         let [a, b, c, d, e, f, g, h, ..] = self.device.0;
-        (!self.rights.contains(Rights::SWEEP)).then_some(u64::from_le_bytes([a, b, c, d, e, f, g, h]))
+        (!self.rights.contains(Rights::LIVE_SET)).then_some(u64::from_le_bytes([a, b, c, d, e, f, g, h]))
     }
 
     /// When it was issued, milliseconds since 1970.
@@ -459,7 +459,7 @@ mod tests {
         assert_eq!(VaultCert::decode(vault.as_bytes()), Ok(vault));
         let device = DeviceCert::issue(&key(1), DeviceId([2; 32]), Rights::READ.and(Rights::WRITE), 6, 0);
         assert_eq!(DeviceCert::decode(device.as_bytes()), Ok(device.clone()));
-        assert!(!device.rights().contains(Rights::SWEEP));
+        assert!(!device.rights().contains(Rights::LIVE_SET));
         let revocation = Revocation::issue(&key(1), DeviceId([2; 32]), 6);
         assert_eq!(Revocation::decode(revocation.as_bytes()), Ok(revocation));
     }
@@ -476,10 +476,10 @@ mod tests {
     }
 
     #[test]
-    fn a_delegate_signs_only_with_its_own_mandate_to_invite() {
+    fn a_delegate_signs_only_with_its_own_delegation_to_invite() {
         let signed = |by: u8, says| {
-            let (key, mandate) = (key(by), Mandate::issue(&key(1), key(3).public().into(), 1, says));
-            let issuer = Issuer { key: &key, mandate: Some(&mandate) };
+            let (key, delegation) = (key(by), Delegation::issue(&key(1), key(3).public().into(), 1, says));
+            let issuer = Issuer { key: &key, delegation: Some(&delegation) };
             let member = MemberCert::issue(issuer, NodeId([2; 32]), "attic", 5, 6);
             let vault = VaultCert::issue(issuer, VaultId([2; 32]), 5, 6);
             [MemberCert::decode(member.as_bytes()) == Ok(member), VaultCert::decode(vault.as_bytes()) == Ok(vault)]
@@ -488,10 +488,10 @@ mod tests {
         for (by, says) in [(4, Says::Invites), (1, Says::Invites), (3, Says::Dismissed), (3, Says::Endorsed)] {
             assert_eq!(signed(by, says), [false; 2], "{by} {says:?}");
         }
-        let foreign = Mandate::issue(&key(9), key(3).public().into(), 1, Says::Invites);
+        let foreign = Delegation::issue(&key(9), key(3).public().into(), 1, Says::Invites);
         let mut encoder = Encoder::new();
         encoder.u16(CERT_VERSION).raw(&key(1).public().0).raw(&[2; 32]).u64(5).u64(6);
-        let forged = Issuer { key: &key(3), mandate: Some(&foreign) }.seal(encoder, Context::VaultCert);
+        let forged = Issuer { key: &key(3), delegation: Some(&foreign) }.seal(encoder, Context::VaultCert);
         assert!(VaultCert::decode(&forged).is_err(), "a mandate of another cluster");
     }
 

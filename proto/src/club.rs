@@ -1,7 +1,7 @@
-//! A club's scheme, and what a change of its machines or members would do. Rules: client/manual/every-day/shares.md.
+//! A cluster's scheme, and what a change of its machines or members would do. Rules: client/manual/every-day/shares.md.
 //!
 //! Each node signs a vote, and the median vote is in force (`record`). A node changes its vote only if that stops
-//! nobody's backups (`moves`). A preview applies the same functions to the changed club (`change`), and `advice` has
+//! nobody's backups (`moves`). A preview applies the same functions to the changed cluster (`change`), and `advice` has
 //! what a person is offered. All of it is pure.
 
 mod advice;
@@ -18,15 +18,15 @@ use std::collections::{BTreeMap, BTreeSet};
 pub use self::change::{Change, Consequences, MemberRoom, NeededDisks};
 pub use self::prospect::Prospect;
 pub use self::record::{ChoiceError, VOTERS_LIMIT, outdated_nodes};
+use crate::advertisement::{Decision, Reserve, RingDecision};
 use crate::id::{NodeId, VaultId};
 use crate::member::{Aged, MemberTable, SchemeChoice, SignedRecord};
 use crate::planner::{Planner, copies};
 use crate::shares::{self, BOOKS_READ, CREDIT, Disk, Disks, Draft};
 use crate::stripe::Scheme;
-use crate::whereabouts::{Decision, Reserve, RingDecision};
 use crate::wire::{Books, StatusReply};
 
-/// The machines and members of a club, and its scheme.
+/// The machines and members of a cluster, and its scheme.
 #[derive(Debug, Clone)]
 pub struct Club {
     decision: Decision,
@@ -63,19 +63,19 @@ struct ClubMachine {
 }
 
 impl Club {
-    /// The club as far as its table tells, for somebody who has known the `aged` machines for long.
+    /// The cluster as far as its table tells, for somebody who has known the `aged` machines for long.
     #[must_use]
     pub fn of(table: &MemberTable, aged: &Aged) -> Self {
-        let has_elders = aged.elders(table).is_some();
+        let has_vetted_nodes = aged.vetted_nodes(table).is_some();
         let machine = |record: &SignedRecord| {
             let node = record.node();
             let machine = ClubMachine {
-                is_new: has_elders && !aged.vets(table, &node),
+                is_new: has_vetted_nodes && !aged.vets(table, &node),
                 held: record.used(),
                 is_full: record.full,
                 is_hidden: table.way(&node).is_hidden(),
                 // Only the founder's certificate has no limit.
-                invites: record.cert.capacity_limit() == 0 || table.mandate(&node).is_some(),
+                invites: record.cert.capacity_limit() == 0 || table.delegation(&node).is_some(),
                 voted_on: record::vote_of(table, &node).map(|vote| vote.present.ring),
             };
             (node, machine)
@@ -177,7 +177,7 @@ impl Club {
 
     /// The number of vetted machines, if some others are new and these can do without them.
     #[must_use]
-    pub fn elders(&self) -> Option<usize> {
+    pub fn vetted_nodes(&self) -> Option<usize> {
         Some(self.machines.values().filter(|machine| !machine.is_new).count()).filter(|all| *all < self.machines.len())
     }
 
@@ -224,7 +224,7 @@ impl Club {
         Planner::new(self.ring().map(|(disk, _)| disk.machine.clone()))
     }
 
-    /// The club without the machines that are being vetted. A thief may have made their disks up.
+    /// The cluster without the machines that are being vetted. A thief may have made their disks up.
     fn vetted(&self) -> Self {
         let mut club = self.clone();
         let new = BTreeSet::from_iter(club.machines.extract_if(.., |_, it| it.is_new).map(|(node, _)| node));

@@ -4,19 +4,19 @@ use std::net::Ipv6Addr;
 
 use crate::blocks::hash_shard;
 use crate::cert::{DeviceCert, Issuer, MemberCert, Revocation, Rights, VaultCert};
-use crate::charter::{DEFAULT_DELAY, Terms};
 use crate::codec::{Codec, CodecError};
+use crate::delegation::{Delegation, Says};
 use crate::ending::Ending;
 use crate::head::{Head, SignedHead, VersionVector};
 use crate::human::Address;
 use crate::id::{ClusterId, DeviceId, Digest, NodeId, StripeId, VaultId};
 use crate::invite::{Claimed, InviteKind, InviteToken, Opens, ShortToken};
 use crate::key::SecretKey;
-use crate::mandate::{Mandate, Says};
+use crate::live_set::LiveSet;
 use crate::member::{MemberRecord, SignedRecord, Statement, Verdict};
 use crate::ring::{Ring, RingEntry, positions};
 use crate::stripe::{Scheme, SchemeError, SignedHeader, StripeHeader};
-use crate::sweep::Sweep;
+use crate::vault_policy::{DEFAULT_DELAY, Terms};
 use crate::vote::Vote;
 
 const FORMAT: &str = include_str!("../FORMAT.md");
@@ -56,10 +56,10 @@ fn certificates() {
 }
 
 #[test]
-fn mandates() {
-    let mandate = Mandate::issue(&key(1), key(2).public().into(), 7, Says::Invites);
-    assert_vector("mandate", mandate.as_bytes());
-    let issuer = Issuer { key: &key(2), mandate: Some(&mandate) };
+fn delegations() {
+    let delegation = Delegation::issue(&key(1), key(2).public().into(), 7, Says::Invites);
+    assert_vector("mandate", delegation.as_bytes());
+    let issuer = Issuer { key: &key(2), delegation: Some(&delegation) };
     assert_vector("delegated certificate", VaultCert::issue(issuer, VaultId([3; 32]), 5, 6).as_bytes());
 }
 
@@ -92,9 +92,9 @@ fn head() -> SignedHead {
     vector.set(3, 300);
     vector.set(4, 1);
     let cluster = ClusterId::from(key(1).public());
-    let sweep_hash = Digest([0; 32]);
+    let live_set_hash = Digest([0; 32]);
     let device = device_cert();
-    Head { cluster, device, vector, sweep: 0, sweep_hash, created_ms: 5, root: vec![0xaa; 3] }.sign(&key(2))
+    Head { cluster, device, vector, live_set: 0, live_set_hash, created_ms: 5, root: vec![0xaa; 3] }.sign(&key(2))
 }
 
 #[test]
@@ -109,7 +109,7 @@ fn membership_and_heads() {
     assert_vector("charter", terms.sign(&key(1)).unwrap().as_bytes());
     assert_vector("promise", &terms.promise(&key(1)).bytes);
     assert_vector("head", head().bytes());
-    assert_vector("sweep", &Sweep::new(7, &[StripeId([3; 32]), StripeId([2; 32])]).encode());
+    assert_vector("sweep", &LiveSet::new(7, &[StripeId([3; 32]), StripeId([2; 32])]).encode());
     let token = InviteToken {
         kind: InviteKind::Vault,
         cluster: ClusterId([1; 32]),

@@ -148,10 +148,10 @@ pub struct Head {
     pub device: DeviceCert,
     /// The commits that this state includes.
     pub vector: VersionVector,
-    /// The newest sweep that the writer follows.
-    pub sweep: u64,
-    /// That sweep's hash; zero at sweep 0.
-    pub sweep_hash: Digest,
+    /// The newest live set that the writer follows.
+    pub live_set: u64,
+    /// That live set's hash; zero at live set 0.
+    pub live_set_hash: Digest,
     /// Milliseconds since 1970 by the writer's clock. Informational only.
     pub created_ms: u64,
     /// Where the commit is, as the client wrote it; nodes cannot read it.
@@ -173,7 +173,7 @@ impl Head {
         let mut encoder = Encoder::new();
         encoder.u16(HEAD_VERSION).raw(self.cluster.as_bytes()).bytes(self.device.as_bytes());
         self.vector.encode(&mut encoder);
-        encoder.u64(self.sweep).raw(self.sweep_hash.as_bytes()).u64(self.created_ms).bytes(&self.root);
+        encoder.u64(self.live_set).raw(self.live_set_hash.as_bytes()).u64(self.created_ms).bytes(&self.root);
         let bytes = crate::signed::seal(encoder, Context::Head, device);
         let id = HeadId(*blake3::hash(&bytes).as_bytes());
         SignedHead { head: self, bytes, id }
@@ -181,7 +181,7 @@ impl Head {
 }
 
 impl Head {
-    /// Whether a guest wrote it: a device that may neither remove nor sweep.
+    /// Whether a guest wrote it: a device that may neither remove nor live set.
     #[must_use]
     pub fn is_guests(&self) -> bool {
         self.device.guest_number().is_some()
@@ -199,8 +199,8 @@ impl SignedHead {
         let cluster = decoder.id("cluster")?;
         let device = DeviceCert::decode(decoder.bytes("device certificate", crate::cert::CERT_LIMIT)?)?;
         let vector = VersionVector::decode(&mut decoder)?;
-        let sweep = decoder.u64("sweep")?;
-        let sweep_hash = decoder.id("sweep hash")?;
+        let live_set = decoder.u64("sweep")?;
+        let live_set_hash = decoder.id("sweep hash")?;
         let created_ms = decoder.u64("created")?;
         let root = decoder.bytes("root", ROOT_LIMIT)?.to_vec();
         decoder.raw("signature", SIGNATURE_LEN)?;
@@ -217,7 +217,7 @@ impl SignedHead {
         let id = HeadId(*blake3::hash(&bytes).as_bytes());
         // Copy the bytes: a head lives long, and the buffer that it came in may be far larger.
         let bytes = bytes::Bytes::copy_from_slice(&bytes);
-        Ok(Self { head: Head { cluster, device, vector, sweep, sweep_hash, created_ms, root }, bytes, id })
+        Ok(Self { head: Head { cluster, device, vector, live_set, live_set_hash, created_ms, root }, bytes, id })
     }
 
     /// The head's id: BLAKE3 of its bytes.
@@ -336,10 +336,10 @@ impl HeadSet {
         self.0.is_empty()
     }
 
-    /// The newest sweep that a head in the set names, ignoring guests' heads.
+    /// The newest live set that a head in the set names, ignoring guests' heads.
     #[must_use]
-    pub fn sweep(&self) -> u64 {
-        self.iter().filter(|head| !head.is_guests()).map(|head| head.sweep).max().unwrap_or(0)
+    pub fn live_set(&self) -> u64 {
+        self.iter().filter(|head| !head.is_guests()).map(|head| head.live_set).max().unwrap_or(0)
     }
 
     /// How many losses of heads the vault's owner has accepted ([`LOSSES`]).
@@ -348,18 +348,18 @@ impl HeadSet {
         self.iter().filter(|head| !head.is_guests()).map(|head| head.vector.get(LOSSES)).max().unwrap_or(0)
     }
 
-    /// Whether the sweep that a head names allows it into the set. An older sweep than the set's never does. With a
-    /// newer sweep, the head must dominate all heads in the set. If two concurrent sweeps share a number, a head that
-    /// follows one must dominate the heads that follow the other.
+    /// Whether the live set that a head names allows it into the set. An older live set than the set's never does. With
+    /// a newer live set, the head must dominate all heads in the set. If two concurrent live sets share a number, a
+    /// head that follows one must dominate the heads that follow the other.
     #[must_use]
-    pub fn sweep_allows(&self, head: &Head) -> bool {
+    pub fn live_set_allows(&self, head: &Head) -> bool {
         let dominates = |held: &SignedHead| head.vector.compare(&held.vector) == Causality::After;
-        match head.sweep.cmp(&self.sweep()) {
+        match head.live_set.cmp(&self.live_set()) {
             std::cmp::Ordering::Less => false,
             _ if head.is_guests() => true,
             std::cmp::Ordering::Equal => {
                 let differs = |held: &&SignedHead| {
-                    !held.is_guests() && held.sweep == head.sweep && held.sweep_hash != head.sweep_hash
+                    !held.is_guests() && held.live_set == head.live_set && held.live_set_hash != head.live_set_hash
                 };
                 self.iter().filter(differs).all(dominates)
             }
@@ -381,8 +381,9 @@ mod tests {
         let cert = DeviceCert::issue(&vault, DeviceId::from(device.public()), Rights::ALL, 0, 0);
         let vector = VersionVector(entries.iter().copied().filter(|entry| entry.1 > 0).collect());
         let cluster = ClusterId([3; 32]);
-        let sweep_hash = Digest([0; 32]);
-        Head { cluster, device: cert, vector, sweep: 0, sweep_hash, created_ms: 0, root: vec![salt] }.sign(&device)
+        let live_set_hash = Digest([0; 32]);
+        Head { cluster, device: cert, vector, live_set: 0, live_set_hash, created_ms: 0, root: vec![salt] }
+            .sign(&device)
     }
 
     fn set(heads: &[SignedHead]) -> HeadSet {
@@ -414,7 +415,7 @@ mod tests {
     }
 
     /// A head of the guest with this key, which names these counters; 0 stands for the guest's own number.
-    fn guests(key: u8, entries: &[(u64, u64)], sweep: u64, salt: u8) -> SignedHead {
+    fn guests(key: u8, entries: &[(u64, u64)], live_set: u64, salt: u8) -> SignedHead {
         let vault = SecretKey::from_seed(&[1; 32]);
         let device = SecretKey::from_seed(&[key; 32]);
         let rights = Rights::READ.and(Rights::WRITE);
@@ -422,7 +423,7 @@ mod tests {
         let own = cert.guest_number().unwrap();
         let mut vector = VersionVector::default();
         entries.iter().for_each(|&(number, counter)| vector.set(if number == 0 { own } else { number }, counter));
-        Head { device: cert, vector, sweep, root: vec![salt], ..(*head(&[], 0)).clone() }.sign(&device)
+        Head { device: cert, vector, live_set, root: vec![salt], ..(*head(&[], 0)).clone() }.sign(&device)
     }
 
     #[test]
@@ -450,14 +451,14 @@ mod tests {
     }
 
     #[test]
-    fn what_a_guest_says_of_sweeps_binds_nobody() {
+    fn what_a_guest_says_of_live_sets_binds_nobody() {
         let held = set(&[head(&[(1, 1)], 0), guests(3, &[(0, 1)], u64::MAX, 0)]);
-        assert_eq!(held.sweep(), 0);
-        assert!(held.sweep_allows(&head(&[(1, 2)], 0)));
+        assert_eq!(held.live_set(), 0);
+        assert!(held.live_set_allows(&head(&[(1, 2)], 0)));
         let device = SecretKey::from_seed(&[2; 32]);
-        let swept = set(&[Head { sweep: 5, ..(*head(&[(1, 2)], 0)).clone() }.sign(&device)]);
-        assert!(!swept.sweep_allows(&guests(3, &[(0, 1)], 4, 0)), "it has to hear of the sweep first");
-        assert!(swept.sweep_allows(&guests(3, &[(0, 1)], 5, 0)));
+        let swept = set(&[Head { live_set: 5, ..(*head(&[(1, 2)], 0)).clone() }.sign(&device)]);
+        assert!(!swept.live_set_allows(&guests(3, &[(0, 1)], 4, 0)), "it has to hear of the sweep first");
+        assert!(swept.live_set_allows(&guests(3, &[(0, 1)], 5, 0)));
     }
 
     #[test]
@@ -471,19 +472,19 @@ mod tests {
     }
 
     #[test]
-    fn a_sweeping_head_must_dominate_and_ends_older_sweeps() {
+    fn a_sweeping_head_must_dominate_and_ends_older_live_sets() {
         let held = set(&[head(&[(1, 1)], 1), head(&[(2, 1)], 2)]);
-        let sweeping = |entries: &[(u64, u64)], sweep| Head { sweep, ..(*head(entries, 0)).clone() };
-        assert!(!held.sweep_allows(&sweeping(&[(1, 2)], 1)));
-        assert!(held.sweep_allows(&sweeping(&[(1, 2), (2, 1)], 1)));
+        let sweeping = |entries: &[(u64, u64)], live_set| Head { live_set, ..(*head(entries, 0)).clone() };
+        assert!(!held.live_set_allows(&sweeping(&[(1, 2)], 1)));
+        assert!(held.live_set_allows(&sweeping(&[(1, 2), (2, 1)], 1)));
         let device = SecretKey::from_seed(&[2; 32]);
         let swept = set(&[sweeping(&[(1, 2), (2, 1)], 1).sign(&device)]);
-        assert!(!swept.sweep_allows(&sweeping(&[(1, 9), (2, 9)], 0)));
-        // A different sweep with the same number requires a full merge first.
-        let other = |entries: &[(u64, u64)]| Head { sweep_hash: Digest([9; 32]), ..sweeping(entries, 1) };
-        assert!(!swept.sweep_allows(&other(&[(1, 1), (2, 2)])));
-        assert!(swept.sweep_allows(&other(&[(1, 3), (2, 1)])));
-        assert!(swept.sweep_allows(&sweeping(&[(1, 1), (2, 2)], 1)));
+        assert!(!swept.live_set_allows(&sweeping(&[(1, 9), (2, 9)], 0)));
+        // A different live set with the same number requires a full merge first.
+        let other = |entries: &[(u64, u64)]| Head { live_set_hash: Digest([9; 32]), ..sweeping(entries, 1) };
+        assert!(!swept.live_set_allows(&other(&[(1, 1), (2, 2)])));
+        assert!(swept.live_set_allows(&other(&[(1, 3), (2, 1)])));
+        assert!(swept.live_set_allows(&sweeping(&[(1, 1), (2, 2)], 1)));
     }
 
     proptest! {

@@ -47,17 +47,17 @@ pub enum Context {
     Head,
     /// An `Ending` of a vault.
     Ending,
-    /// A node's `Whereabouts`.
-    Whereabouts,
-    /// A `Mandate`.
-    Mandate,
+    /// A node's `Advertisement`.
+    Advertisement,
+    /// A `Delegation`.
+    Delegation,
     /// A `Claim` to a short token.
     Claim,
-    /// A `Decree`.
-    Decree,
-    /// A `Charter`.
-    Charter,
-    /// A `Promise` for a charter.
+    /// A `AdminRecord`.
+    AdminRecord,
+    /// A `VaultPolicy`.
+    VaultPolicy,
+    /// A `Promise` for a vault policy.
     Promise,
 }
 
@@ -74,11 +74,11 @@ impl Context {
             Context::StripeHeader => b"potluck 1 stripe header\0",
             Context::Head => b"potluck 1 head\0",
             Context::Ending => b"potluck 1 ending\0",
-            Context::Whereabouts => b"potluck 1 whereabouts\0",
-            Context::Mandate => b"potluck 1 mandate\0",
+            Context::Advertisement => b"potluck 1 whereabouts\0",
+            Context::Delegation => b"potluck 1 mandate\0",
             Context::Claim => b"potluck 1 claim\0",
-            Context::Decree => b"potluck 1 decree\0",
-            Context::Charter => b"potluck 1 charter\0",
+            Context::AdminRecord => b"potluck 1 decree\0",
+            Context::VaultPolicy => b"potluck 1 charter\0",
             Context::Promise => b"potluck 1 charter promise\0",
         }
     }

@@ -3,14 +3,15 @@
 //! Everything here is pure: a function of its arguments, without a clock, a disk or a socket. The crates `potluck-sys`
 //! and `potluck-net` have the system calls and the transport.
 
+pub mod admin_record;
+pub mod advertisement;
 pub mod assignment;
 pub mod blocks;
 pub mod cert;
-pub mod charter;
 pub mod clocks;
 pub mod club;
 pub mod codec;
-pub mod decree;
+pub mod delegation;
 pub mod encoding;
 pub mod ending;
 pub mod head;
@@ -18,7 +19,7 @@ pub mod human;
 pub mod id;
 pub mod invite;
 pub mod key;
-pub mod mandate;
+pub mod live_set;
 pub mod member;
 pub mod name;
 pub mod node_folder;
@@ -35,12 +36,11 @@ pub mod shares;
 pub mod short;
 mod signed;
 pub mod stripe;
-pub mod sweep;
 pub mod sync;
 pub mod text;
+pub mod vault_policy;
 pub mod verdict;
 pub mod vote;
-pub mod whereabouts;
 pub mod wire;
 
 #[cfg(test)]

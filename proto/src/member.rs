@@ -3,14 +3,14 @@
 //! Every entry is signed, and merging is commutative, associative and idempotent. Anyone may therefore exchange tables
 //! in any order, any number of times. The table does not say which nodes are *up*: each node observes that itself.
 
+mod admin_records;
 mod arrivals;
-mod charters;
-mod decrees;
 mod delegates;
 mod directions;
 mod labels;
 mod losses;
 mod pages;
+mod vault_policies;
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::fmt;
@@ -19,22 +19,22 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+pub(crate) use self::admin_records::SchemeChoice;
 pub use self::arrivals::{Aged, Arrivals, FEWEST_VETTED, VETTING};
-pub(crate) use self::decrees::SchemeChoice;
 pub use self::losses::{Fate, LossReport, NodeOfComputer};
 pub use self::pages::{EndlessTable, MEMBER_LIMIT, TableSync};
+use crate::admin_record::{AdminRecord, Subject};
+use crate::advertisement::SignedAdvertisement;
 use crate::cert::{DeviceCert, MemberCert, Revocation, VaultCert};
-use crate::charter::Charter;
-use crate::decree::{Decree, Subject};
+use crate::delegation::Delegation;
 use crate::encoding::{DecodeError, Encoder, decode_address, encode_address};
 use crate::ending::Ending;
 use crate::id::{ClusterId, DeviceId, Digest, NodeId, VaultId};
 use crate::key::{Context, SecretKey};
-use crate::mandate::Mandate;
 use crate::ring::{Ring, RingEntry};
 use crate::signed::{check, seal, signed_part};
+use crate::vault_policy::VaultPolicy;
 use crate::vote::{Vote, witnesses};
-use crate::whereabouts::SignedWhereabouts;
 use crate::wire;
 
 /// Newest format version of a member record and of a statement.
@@ -285,11 +285,11 @@ pub struct MemberTable {
     revocations: BTreeMap<(VaultId, DeviceId), Revocation>,
     /// Each vault's newest ending statement.
     endings: BTreeMap<VaultId, Ending>,
-    whereabouts: BTreeMap<NodeId, Arc<SignedWhereabouts>>,
-    /// By node, and by whether the mandate is an endorsement.
-    mandates: BTreeMap<(NodeId, bool), Mandate>,
-    decrees: BTreeMap<Subject, Arc<Decree>>,
-    charters: BTreeMap<VaultId, Arc<Charter>>,
+    advertisement: BTreeMap<NodeId, Arc<SignedAdvertisement>>,
+    /// By node, and by whether the delegation is an endorsement.
+    delegations: BTreeMap<(NodeId, bool), Delegation>,
+    admin_records: BTreeMap<Subject, Arc<AdminRecord>>,
+    vault_policies: BTreeMap<VaultId, Arc<VaultPolicy>>,
 }
 
 /// An entry with a bad signature counts as this many useless entries. An honest table has none.
@@ -317,10 +317,10 @@ impl MemberTable {
             vaults: BTreeMap::new(),
             revocations: BTreeMap::new(),
             endings: BTreeMap::new(),
-            whereabouts: BTreeMap::new(),
-            mandates: BTreeMap::new(),
-            decrees: BTreeMap::new(),
-            charters: BTreeMap::new(),
+            advertisement: BTreeMap::new(),
+            delegations: BTreeMap::new(),
+            admin_records: BTreeMap::new(),
+            vault_policies: BTreeMap::new(),
         }
     }
 
@@ -442,8 +442,14 @@ impl MemberTable {
         }
         // No delegate overrules the cluster's key or lowers a quota, and no dismissed one overrules anybody.
         let rank = |cert: &VaultCert| {
-            let room = cert.mandate().map(|_| cert.quota().wrapping_sub(1));
-            (cert.mandate().is_none(), self.upholds(cert.mandate()), room, cert.issued_ms(), cert.as_bytes().to_vec())
+            let room = cert.delegation().map(|_| cert.quota().wrapping_sub(1));
+            (
+                cert.delegation().is_none(),
+                self.upholds(cert.delegation()),
+                room,
+                cert.issued_ms(),
+                cert.as_bytes().to_vec(),
+            )
         };
         match self.vaults.get(&cert.vault()) {
             Some(old) if rank(old) >= rank(&cert) => false,
@@ -484,18 +490,18 @@ impl MemberTable {
         is_news
     }
 
-    /// Adds a node's whereabouts, unless the node is unknown; true if the table changed.
-    pub fn add_whereabouts(&mut self, signed: SignedWhereabouts) -> bool {
+    /// Adds a node's advertisement, unless the node is unknown; true if the table changed.
+    pub fn add_advertisement(&mut self, signed: SignedAdvertisement) -> bool {
         let is_known = signed.cluster == self.cluster && self.records.contains_key(&signed.node);
-        let is_news = is_known && self.whereabouts(&signed.node).is_none_or(|old| old.rank() < signed.rank());
-        self.whereabouts.extend(is_news.then(|| (signed.node, Arc::new(signed))));
+        let is_news = is_known && self.advertisement(&signed.node).is_none_or(|old| old.rank() < signed.rank());
+        self.advertisement.extend(is_news.then(|| (signed.node, Arc::new(signed))));
         is_news
     }
 
-    /// A node's newest whereabouts.
+    /// A node's newest advertisement.
     #[must_use]
-    pub fn whereabouts(&self, node: &NodeId) -> Option<&SignedWhereabouts> {
-        self.whereabouts.get(node).map(Arc::as_ref)
+    pub fn advertisement(&self, node: &NodeId) -> Option<&SignedAdvertisement> {
+        self.advertisement.get(node).map(Arc::as_ref)
     }
 
     /// Adds every genuine entry of `table`.
@@ -528,12 +534,13 @@ impl MemberTable {
             mut revocations,
             mut votes,
             mut endings,
-            mut whereabouts,
-            mut mandates,
-            mut decrees,
-            mut charters,
+            mut advertisement,
+            mut delegations,
+            mut admin_records,
+            mut vault_policies,
         ] = parts(table).map(|part| part.iter().filter(|entry| !known.contains(&entry[..])));
-        let _ = mandates.all(|bytes| goes_on(Mandate::decode(bytes).map(|mandate| self.take_mandate(mandate))));
+        let _ = delegations
+            .all(|bytes| goes_on(Delegation::decode(bytes).map(|delegation| self.take_delegation(delegation))));
         let _ = vaults.all(|bytes| goes_on(VaultCert::decode(bytes).map(|cert| self.take_vault(cert))));
         let _ = records.all(|bytes| goes_on(SignedRecord::decode(bytes).map(|record| self.take_record(record))));
         let _ = statements.all(|bytes| goes_on(Statement::decode(bytes).map(|said| self.take_statement(said))));
@@ -541,10 +548,12 @@ impl MemberTable {
         let _ = votes.all(|bytes| goes_on(Vote::decode(bytes).map(|vote| self.take_vote(vote))));
         let _ = revocations.all(|bytes| goes_on(Revocation::decode(bytes).map(|taken| self.add_revocation(taken))));
         let _ = endings.all(|bytes| goes_on(Ending::decode(bytes).map(|said| self.add_ending(said))));
-        let _ =
-            whereabouts.all(|bytes| goes_on(SignedWhereabouts::decode(bytes).map(|said| self.add_whereabouts(said))));
-        let _ = decrees.all(|bytes| goes_on(Decree::decode(bytes).map(|decree| self.take_decree(decree))));
-        let _ = charters.all(|bytes| goes_on(Charter::decode(bytes).map(|charter| self.take_charter(charter))));
+        let _ = advertisement
+            .all(|bytes| goes_on(SignedAdvertisement::decode(bytes).map(|said| self.add_advertisement(said))));
+        let _ = admin_records
+            .all(|bytes| goes_on(AdminRecord::decode(bytes).map(|admin_record| self.take_admin_record(admin_record))));
+        let _ = vault_policies
+            .all(|bytes| goes_on(VaultPolicy::decode(bytes).map(|vault_policy| self.take_vault_policy(vault_policy))));
         if merged.news > 0 {
             // Only now, as the certificates that a dismissal renews come after it.
             self.trim_void();
@@ -575,10 +584,14 @@ impl MemberTable {
             revocations: self.revocations.values().filter_map(|revocation| take(revocation.as_bytes())).collect(),
             votes: self.votes.values().filter_map(|vote| take(vote.as_bytes())).collect(),
             endings: self.endings.values().filter_map(|ending| take(ending.as_bytes())).collect(),
-            whereabouts: self.whereabouts.values().filter_map(|signed| take(&signed.bytes)).collect(),
-            mandates: self.mandates.values().filter_map(|mandate| take(mandate.as_bytes())).collect(),
-            decrees: self.decrees.values().filter_map(|decree| take(&decree.bytes)).collect(),
-            charters: self.charters.values().filter_map(|charter| take(charter.as_bytes())).collect(),
+            advertisement: self.advertisement.values().filter_map(|signed| take(&signed.bytes)).collect(),
+            delegations: self.delegations.values().filter_map(|delegation| take(delegation.as_bytes())).collect(),
+            admin_records: self.admin_records.values().filter_map(|admin_record| take(&admin_record.bytes)).collect(),
+            vault_policies: self
+                .vault_policies
+                .values()
+                .filter_map(|vault_policy| take(vault_policy.as_bytes()))
+                .collect(),
         }
     }
 
@@ -594,9 +607,11 @@ impl MemberTable {
     pub fn digest(&self) -> Digest {
         let mut hasher = blake3::Hasher::new();
         let table = self.to_wire();
-        let [known @ .., endings, whereabouts, mandates, decrees, charters] = parts(&table);
+        let [known @ .., endings, advertisement, delegations, admin_records, vault_policies] = parts(&table);
         // The newer parts are skipped if they are empty, so that versions without them get the same digest.
-        let newer = [endings, whereabouts, mandates, decrees, charters].into_iter().filter(|part| !part.is_empty());
+        let newer = [endings, advertisement, delegations, admin_records, vault_policies]
+            .into_iter()
+            .filter(|part| !part.is_empty());
         for part in known.into_iter().chain(newer) {
             hasher.update(&(part.len() as u64).to_le_bytes());
             for bytes in part {
@@ -684,12 +699,12 @@ impl MemberTable {
     /// A vault's certificate, unless a dismissed delegate has signed it.
     #[must_use]
     pub fn vault(&self, vault: &VaultId) -> Option<&VaultCert> {
-        self.vaults.get(vault).filter(|cert| self.upholds(cert.mandate()))
+        self.vaults.get(vault).filter(|cert| self.upholds(cert.delegation()))
     }
 
     /// All vaults.
     pub fn vaults(&self) -> impl Iterator<Item = &VaultCert> {
-        self.vaults.values().filter(|cert| self.upholds(cert.mandate()))
+        self.vaults.values().filter(|cert| self.upholds(cert.delegation()))
     }
 
     /// A vault's newest ending statement.
@@ -737,10 +752,10 @@ fn parts(table: &wire::Table) -> [&Vec<Bytes>; 10] {
         &table.revocations,
         &table.votes,
         &table.endings,
-        &table.whereabouts,
-        &table.mandates,
-        &table.decrees,
-        &table.charters,
+        &table.advertisement,
+        &table.delegations,
+        &table.admin_records,
+        &table.vault_policies,
     ]
 }
 

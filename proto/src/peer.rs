@@ -20,10 +20,10 @@ pub struct Directions {
     pub addresses: Vec<SocketAddr>,
     /// Host names and ports, resolved at each attempt.
     pub names: Vec<(String, u16)>,
-    /// It cannot simply be dialled: its go-betweens are asked at once.
+    /// It cannot simply be dialled: its rendezvous nodes are asked at once.
     pub is_hidden: bool,
     /// It is believed to be up.
     pub is_up: bool,
     /// Members that are likely to have a connection to it, the best first.
-    pub go_betweens: Vec<Peer>,
+    pub rendezvous_nodes: Vec<Peer>,
 }

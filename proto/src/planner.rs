@@ -52,7 +52,7 @@ pub struct Machine {
 
 impl Machine {
     pub(crate) fn of(table: &MemberTable, record: &SignedRecord) -> Self {
-        let percent = table.whereabouts(&record.node()).and_then(|signed| signed.habits.uptime_percent);
+        let percent = table.advertisement(&record.node()).and_then(|signed| signed.capabilities.uptime_percent);
         let uptime = percent.map_or(ASSUMED_UPTIME, |percent| f64::from(percent) / 100.0);
         Self { capacity: record.weight(), zone: record.cert.zone().into(), uptime }
     }

@@ -223,9 +223,9 @@ pub enum RefusedHead {
     /// A head held here dominates it.
     #[error("a newer head is known")]
     Dominated,
-    /// It names an older sweep than is known here, or a newer one without dominating all stored heads.
+    /// It names an older live set than is known here, or a newer one without dominating all stored heads.
     #[error("the head does not follow the newest sweep")]
-    Sweep,
+    LiveSet,
     /// There are too many concurrent heads, or they are too large. No stored head was dropped.
     #[error("more than {CONCURRENT_LIMIT} unmerged heads, or {} KiB of them: merge first", CONCURRENT_BYTES >> 10)]
     Concurrent,
@@ -347,9 +347,9 @@ impl Replica {
         let mut refused = false;
         let accepted = self.heads.losses();
         for head in heads {
-            // A settled replica has heard every acknowledged head, so it refuses heads of older sweeps. An unsettled
-            // one may learn of the sweep before such a head.
-            if head.sweep >= self.heads.sweep() || !self.settled {
+            // A settled replica has heard every acknowledged head, so it refuses heads of older live sets. An unsettled
+            // one may learn of the live set before such a head.
+            if head.live_set >= self.heads.live_set() || !self.settled {
                 let offered = self.heads.offer_within(head, SetLimit::LEARNED);
                 news |= offered == Offered::New;
                 refused |= offered == Offered::NoRoom;
@@ -364,8 +364,8 @@ impl Replica {
         if self.heads.contains(&head.id()) {
             return Ok(false);
         }
-        if !self.heads.sweep_allows(&head) {
-            return Err(RefusedHead::Sweep);
+        if !self.heads.live_set_allows(&head) {
+            return Err(RefusedHead::LiveSet);
         }
         let accepted = self.heads.losses();
         let offered = self.heads.offer_within(head, SetLimit::WRITTEN);

@@ -126,7 +126,7 @@ pub struct StripeHeader {
     pub vault: VaultId,
     /// The writer's certificate.
     pub device: DeviceCert,
-    /// Number of the newest sweep that the writer knew.
+    /// Number of the newest live set that the writer knew.
     pub born: u64,
     /// Milliseconds since 1970 by the writer's clock. Informational only.
     pub created_ms: u64,

@@ -10,14 +10,14 @@ mod messages;
 
 pub use messages::{
     Absence, Admin, AdminReply, Alert, AlertReply, Books, CheckShard, CheckShardReply, Claim, Code, Count, Enroll,
-    EnrollReply, Enrolled, Error, ExchangeHeads, FetchVault, FetchVaultReply, FollowSweep, FollowSweepReply, GetShard,
-    GetShardReply, HaveShards, HaveShardsReply, HeadsReply, Hello, HolderSet, Holding, Holdings, HoldingsChanged,
-    HoldingsReply, Introduce, Introduced, Knock, Knocked, LastBackup, LastBackups, LastBackupsReply, Loss, Margin,
-    Members, MembersReply, Memory, Moved, OpenInvite, Parcel, PastHead, ProveShard, ProveShardReply, PutShard,
-    PutShardReply, Ranges, Reach, ReadHeads, Rebuilding, RebuildingReply, Redeem, Redeemed, ReplicaList, Reply,
-    Request, RollCall, Share, Short, Source, Spread, SpreadReply, Stall, Status, StatusReply, Steps, StoreStatus,
-    Succeed, Summon, Summoned, Table, VaultBytes, VaultCount, VaultUse, VaultUseReply, Work, WriteHead, admin, books,
-    reach, reply, request, short,
+    EnrollReply, Enrolled, Error, ExchangeHeads, FetchVault, FetchVaultReply, FollowLiveSet, FollowLiveSetReply,
+    GetShard, GetShardReply, HaveShards, HaveShardsReply, HeadsReply, Hello, HolderSet, Holding, Holdings,
+    HoldingsChanged, HoldingsReply, Introduce, Introduced, KeyBundle, Knock, Knocked, LastBackup, LastBackups,
+    LastBackupsReply, Loss, Margin, Members, MembersReply, Memory, Moved, OpenInvite, PastHead, ProveShard,
+    ProveShardReply, PutShard, PutShardReply, Ranges, Reach, ReadHeads, Rebuilding, RebuildingReply, Redeem, Redeemed,
+    ReplicaList, Reply, Request, RollCall, Share, Short, Source, Spread, SpreadReply, Stall, Status, StatusReply,
+    Steps, StoreStatus, Succeed, Summon, Summoned, Table, VaultBytes, VaultCount, VaultUse, VaultUseReply, Work,
+    WriteHead, admin, books, reach, reply, request, short,
 };
 
 /// The protocol versions that this program speaks, oldest and newest.

@@ -2,11 +2,11 @@
 
 use std::ops::Range;
 
+use potluck_proto::admin_record::{Owner, Ruling};
+use potluck_proto::advertisement::{Advertisement, Way};
 use potluck_proto::cert::{MemberCert, VaultCert};
-use potluck_proto::decree::{Owner, Ruling};
 use potluck_proto::key::SecretKey;
 use potluck_proto::member::{MemberRecord, MemberTable};
-use potluck_proto::whereabouts::{Way, Whereabouts};
 use potluck_proto::wire;
 
 use crate::sim::seed_of;
@@ -33,16 +33,17 @@ pub fn crowd(cluster: &SecretKey, numbers: Range<u64>, life: u64, left: bool) ->
             software: potluck_node::core::SOFTWARE.into(),
         };
         let mut one = MemberTable::new(cluster.public().into());
-        let said = Whereabouts { way: Way::Punched, name: zone.parse().ok(), ..Whereabouts::default() };
+        let said = Advertisement { way: Way::Punched, name: zone.parse().ok(), ..Advertisement::default() };
         one.add_record(record.sign(&key));
-        one.add_whereabouts(said.sign(one.cluster(), 1, &key));
+        one.add_advertisement(said.sign(one.cluster(), 1, &key));
         one.add_vault(VaultCert::issue(cluster, vault, 0, 0));
-        let wire::Table { records, whereabouts, vaults, .. } = one.to_wire();
+        let wire::Table { records, advertisement, vaults, .. } = one.to_wire();
         all.records.extend(records);
-        all.whereabouts.extend(whereabouts);
+        all.advertisement.extend(advertisement);
         all.vaults.extend(vaults);
-        all.decrees
-            .extend(one.decree(cluster.into(), [Ruling::Belongs(vault, Owner { zone, node: Some(node) })]).decrees);
+        all.admin_records.extend(
+            one.admin_record(cluster.into(), [Ruling::Belongs(vault, Owner { zone, node: Some(node) })]).admin_records,
+        );
     }
     all
 }

@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 use potluck_node::metrics::{Description, Kind};
+use potluck_proto::advertisement::Way;
 use potluck_proto::verdict::State;
-use potluck_proto::whereabouts::Way;
 use serde_json::Value;
 
 /// One query of a panel, a template variable or an alert.

@@ -74,7 +74,7 @@ impl Homes {
         cluster.grow(count, count).await?;
         let knows_all = |cluster: &SimCluster| {
             let mut views = cluster.running().map(|node| node.core().membership.view());
-            views.all(|view| (0..count).all(|number| view.table.whereabouts(&cluster.id(number)).is_some()))
+            views.all(|view| (0..count).all(|number| view.table.advertisement(&cluster.id(number)).is_some()))
         };
         cluster.until("all know each other", Duration::from_secs(300), knows_all).await?;
         cluster.settled(Duration::from_secs(60)).await?;
@@ -84,7 +84,7 @@ impl Homes {
         Ok(homes)
     }
 
-    /// Chooses the club's scheme.
+    /// Chooses the cluster's scheme.
     pub async fn choose(&mut self, k: u32, m: u32) -> Result<()> {
         self.cluster.operate_at(0, admin::Kind::Scheme(admin::Scheme { k, m })).await?;
         let view = self.cluster.node(0).context("the founder is off")?.core().membership.view();

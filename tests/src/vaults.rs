@@ -149,25 +149,25 @@ pub async fn remove(session: &Session, name: &str) {
     writer.commit().await.unwrap();
 }
 
-/// Prunes the vault and returns the number of the sweep.
+/// Prunes the vault and returns the number of the live set.
 pub async fn prune(session: &Session) -> u64 {
     let writer = session.writer().await.unwrap();
     let plan = session.plan_prune(writer.base(), 0.3).await.unwrap();
     let pruned = writer.prune(&plan, &Progress::default()).await.unwrap();
     assert!(pruned.moved.why.is_none(), "{:?}", pruned.moved.why);
-    pruned.sweep
+    pruned.live_set
 }
 
-/// Waits until `nodes` nodes have trashed everything that the sweep condemns.
-pub async fn swept(session: &Session, sweep: u64, nodes: usize) {
+/// Waits until `nodes` nodes have trashed everything that the live set condemns.
+pub async fn swept(session: &Session, live_set: u64, nodes: usize) {
     for _ in 0..600 {
-        let replies = session.follow_sweep(sweep).await;
-        if replies.len() == nodes && replies.iter().all(|reply| reply.sweep >= sweep && reply.done) {
+        let replies = session.follow_live_set(live_set).await;
+        if replies.len() == nodes && replies.iter().all(|reply| reply.live_set >= live_set && reply.done) {
             return;
         }
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
-    panic!("not all nodes follow sweep {sweep}");
+    panic!("not all nodes follow sweep {live_set}");
 }
 
 /// Bytes of shards on all nodes, trash included.

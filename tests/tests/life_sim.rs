@@ -211,7 +211,7 @@ fn a_club_grows_and_shrinks_and_nobody_is_harmed() {
     }
 }
 
-/// Lives some steps of a club. The last event is named too, as another way of drawing would give another.
+/// Lives some steps of a cluster. The last event is named too, as another way of drawing would give another.
 ///
 /// `tests/run` forbids the DHT and the soak does not, so one seed gives two different lives. To get the soak's, the
 /// test starts itself again with a bootstrap node on loopback.
@@ -241,7 +241,7 @@ fn a_recode_of_unevenly_spread_data_overdraws_no_share() {
     shrunk_club(841_058_703, &[1, 3, 5, 6, 7, 9, 10], "friend-3 is away for 21 days");
 }
 
-/// Lives `POTLUCK_LIVES` clubs from `POTLUCK_SIM_SEED` on.
+/// Lives `POTLUCK_LIVES` clusters from `POTLUCK_SIM_SEED` on.
 #[test]
 #[ignore = "tests/soak clubs runs it"]
 fn fresh_clubs() {

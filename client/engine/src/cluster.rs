@@ -51,7 +51,7 @@ pub use status::NodeStatus;
 pub use stripes::{Placed, PutError};
 use tokio::time::Instant;
 
-pub(crate) use self::heads::charters::{Round, Vote};
+pub(crate) use self::heads::vault_policies::{Round, Vote};
 pub(crate) use self::helpers::{Departure, Flow};
 
 /// Milliseconds since 1970.

@@ -74,7 +74,6 @@ pub use self::setup::Recovered;
 pub use self::setup::folders::Opener;
 pub(crate) use self::setup::offline::pins::pin_bases;
 pub(crate) use self::sheet::outdated_sheet;
-pub use self::upkeep::charter::Guard;
 pub use self::upkeep::checking::{Checked, Lacking};
 pub use self::upkeep::copies::{UpdateError, UpdateOptions, Updated};
 pub use self::upkeep::devices::Device;
@@ -85,6 +84,7 @@ pub use self::upkeep::pruning::{Plan, Pruned};
 pub use self::upkeep::recoding::Weak;
 pub use self::upkeep::repack::Moved;
 pub use self::upkeep::undoing::{Undo, Undone};
+pub use self::upkeep::vault_policy::Guard;
 pub(crate) use self::write::chunks::Chunks;
 pub(crate) use self::write::copying::Copying;
 pub use self::write::group::{Group, GroupError};
@@ -265,7 +265,8 @@ impl Session {
         self.inner.cert.rights()
     }
 
-    /// A guest may neither remove snapshots nor sweep. It adds its own snapshots, and the owner's devices merge them.
+    /// A guest may neither remove snapshots nor live set. It adds its own snapshots, and the owner's devices merge
+    /// them.
     fn is_guest(&self) -> bool {
         self.inner.cert.guest_number().is_some()
     }
@@ -277,7 +278,7 @@ impl Session {
 
     /// Fails unless this device may remove snapshots and prune.
     pub fn may_remove(&self) -> Result<(), SessionError> {
-        let may = self.rights().contains(Rights::SWEEP);
+        let may = self.rights().contains(Rights::LIVE_SET);
         if may { Ok(()) } else { Err(SessionError::NoRight("change or forget snapshots, or prune")) }
     }
 
@@ -520,7 +521,7 @@ impl Session {
     }
 
     /// A writer whose commit gives up a lost state, and any newer one that only this device remembers. Warn the user
-    /// first. Go on with [`Writer::hold_all`] and [`Writer::prune`]: the list of the last sweep may be lost too.
+    /// first. Go on with [`Writer::hold_all`] and [`Writer::prune`]: the list of the last live set may be lost too.
     pub fn writer_without<'a>(&'a self, lost: &'a LostState) -> BoxFuture<'a, Result<Writer, SessionError>> {
         writer::writer_without(self, lost)
     }
@@ -592,9 +593,9 @@ impl Session {
         upkeep::pruning::plan_prune(self, state, dead).await
     }
 
-    /// Announces a sweep to all reachable nodes and returns their progress.
-    pub async fn follow_sweep(&self, sweep: u64) -> Vec<wire::FollowSweepReply> {
-        upkeep::pruning::follow_sweep(self, sweep).await
+    /// Announces a live set to all reachable nodes and returns their progress.
+    pub async fn follow_live_set(&self, live_set: u64) -> Vec<wire::FollowLiveSetReply> {
+        upkeep::pruning::follow_live_set(self, live_set).await
     }
 
     /// Forgotten snapshots that a recent commit still lists, oldest first. Their data may be gone: see
@@ -707,7 +708,7 @@ impl Session {
     /// Whether this machine is locked, and which delay holds.
     #[must_use]
     pub fn guard(&self) -> Guard {
-        upkeep::charter::guard(self)
+        upkeep::vault_policy::guard(self)
     }
 
     /// Runs work that blocks its thread.
@@ -720,23 +721,23 @@ impl Session {
 
     /// Lends the vault's words to this session. They are not stored.
     pub fn unlock(&self, words: VaultSecret) -> Result<(), SessionError> {
-        upkeep::charter::unlock(self, words)
+        upkeep::vault_policy::unlock(self, words)
     }
 
     /// Lists this machine as a device, and takes the secret out of its key file. Make sure first that the user has the
     /// words. A vault's first lock changes its keys and starts the delay, and older programs cannot read it any more.
     pub async fn lock(&self, protection: Protection<'_>) -> Result<(), SessionError> {
-        Box::pin(upkeep::charter::lock(self, protection)).await
+        Box::pin(upkeep::vault_policy::lock(self, protection)).await
     }
 
     /// Sets how long the nodes keep what a device deletes. It needs the words, and turns older programs away.
     pub async fn set_delay(&self, delay: Duration) -> Result<(), SessionError> {
-        Box::pin(upkeep::charter::set_delay(self, delay)).await
+        Box::pin(upkeep::vault_policy::set_delay(self, delay)).await
     }
 
-    /// Ends the delay of all sweeps up to this one. If there is a delay, it needs the words.
-    pub async fn free(&self, sweep: u64) -> Result<(), SessionError> {
-        Box::pin(upkeep::charter::free(self, sweep)).await
+    /// Ends the delay of all live sets up to this one. If there is a delay, it needs the words.
+    pub async fn free(&self, live_set: u64) -> Result<(), SessionError> {
+        Box::pin(upkeep::vault_policy::free(self, live_set)).await
     }
 
     /// The parts of a state that will be gone when a running delay ends, though nobody has deleted them. Only an

@@ -1,4 +1,4 @@
-//! What the club's key decides: who is confirmed, who goes, who invites, and how safe the data is.
+//! What the cluster's key decides: who is confirmed, who goes, who invites, and how safe the data is.
 //!
 //! The running node has the last word on each decision. `potluck node` sends it the same ones.
 
@@ -13,14 +13,14 @@ use crate::system::MachineError;
 use crate::system::host::Host;
 use crate::system::node::{OwnNode, unexpected};
 
-/// This machine's node. It must run, as a stopped one would keep the club's key on its disk.
+/// This machine's node. It must run, as a stopped one would keep the cluster's key on its disk.
 pub(crate) struct Governor<'a> {
     node: OwnNode<'a>,
     about: About,
     pub(crate) table: MemberTable,
 }
 
-/// Machines and backups that the club is to go on without.
+/// Machines and backups that the cluster is to go on without.
 pub(crate) struct Removal {
     pub(crate) machines: Vec<NodeId>,
     pub(crate) vaults: Vec<VaultId>,
@@ -54,7 +54,7 @@ impl<'a> Governor<'a> {
         Ok(Self { table: about.known_members().ok_or(MachineError::NoNode)?, node, about })
     }
 
-    /// Whether the club's key is only on paper, or on another machine.
+    /// Whether the cluster's key is only on paper, or on another machine.
     pub(crate) fn lacks_key(&self) -> bool {
         !self.about.governs
     }
@@ -96,7 +96,7 @@ impl<'a> Governor<'a> {
         Ok(Removal { retirements: machines.iter().map(retire).collect(), machines, vaults, is_final, needs_key })
     }
 
-    /// The schemes that the club can choose, its present one first.
+    /// The schemes that the cluster can choose, its present one first.
     pub(crate) fn choices(&self) -> Result<Vec<SchemeChoice>, MachineError> {
         let Reply::Choices(choices) = self.node.call(&Request::Choices)? else { return unexpected() };
         Ok(choices)
@@ -107,7 +107,7 @@ impl<'a> Governor<'a> {
         Ok(foreseen)
     }
 
-    /// With the `words` of the club's key, it fails unless they are right. This machine gains no role by them.
+    /// With the `words` of the cluster's key, it fails unless they are right. This machine gains no role by them.
     pub(crate) fn apply(&self, decisions: Vec<Decision>, words: Option<&str>) -> Result<(), MachineError> {
         self.node.call(&Request::Decide { decisions, key: words.map(read_key).transpose()? }).map(drop)
     }

@@ -157,7 +157,7 @@ fn garbled(what: &str, why: String) -> MachineError {
     ))
 }
 
-/// The club, as an invited person may see it.
+/// The cluster, as an invited person may see it.
 struct Club {
     table: MemberTable,
     /// The member whom the invite names; empty if it names none.
@@ -297,7 +297,7 @@ async fn finish<'a, G: Guide>(
         }
         None => None,
     };
-    // An earlier run may have been stopped between the node's admission and its mandate.
+    // An earlier run may have been stopped between the node's admission and its delegation.
     if let Some(words) = &wishes.cluster_key
         && about.as_ref().is_some_and(|about| !about.is_founders())
     {

@@ -206,7 +206,7 @@ fn doors(vault: &VaultFolder) -> anyhow::Result<Value> {
     let machines = table.members().map(|record| record.node()).map(|node| {
         let address = open.get(&node).map(ToString::to_string);
         let name = table.name(&node).or(table.record(&node).map(|record| record.cert.zone()));
-        json!({ "id": node.short(), "name": name, "address": address, "invites": table.mandate(&node).is_some() })
+        json!({ "id": node.short(), "name": name, "address": address, "invites": table.delegation(&node).is_some() })
     });
     Ok(
         json!({ "machines": Value::from_iter(machines), "has_node": crate::system::has_node(&vault.path().with_file_name("")) }),

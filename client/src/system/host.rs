@@ -88,15 +88,15 @@ pub(crate) enum Notice<'a> {
     Met(Result<String, MachineError>),
     /// The inviter was told that this is a vault's new machine. The former one with this label counts as lost.
     CameBack(Result<Option<String>, SessionError>),
-    /// The lost machine of a club of two, by its label.
+    /// The lost machine of a cluster of two, by its label.
     MachineRetired(Result<String, SessionError>),
-    /// The club is told of the machine with this label, unless there is a `failure`.
+    /// The cluster is told of the machine with this label, unless there is a `failure`.
     MachineReported { label: String, fate: Fate, failure: Option<SessionError> },
     /// The lost computer may have run one of the machines with these labels.
     MachineUnclear { labels: Vec<String>, fate: Fate },
     /// This computer has not taken the reported machine's place.
     NoSuccessor(MachineError),
-    /// What a change will do to the club, under a title.
+    /// What a change will do to the cluster, under a title.
     Foreseen(String),
     /// More space is offered than these bytes, which the disks have room for.
     OfferBeyondDisks(u64),

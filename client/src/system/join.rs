@@ -60,7 +60,7 @@ pub(crate) struct JoinOptions {
     pub(crate) locking: Locking,
     /// What the nightly backup leaves out, such as the files with the sheet and the passphrase.
     pub(crate) secrets: Vec<PathBuf>,
-    /// The nightly backups begin when the club has a second machine.
+    /// The nightly backups begin when the cluster has a second machine.
     pub(crate) awaits_friend: bool,
 }
 

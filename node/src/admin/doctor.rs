@@ -3,10 +3,10 @@
 use std::net::SocketAddr;
 
 use anyhow::Context;
+use potluck_proto::advertisement::Way;
 use potluck_proto::human::NODE_PORT;
 use potluck_proto::id::NodeId;
 use potluck_proto::member::MemberTable;
-use potluck_proto::whereabouts::Way;
 use potluck_proto::wire::{self, admin};
 use serde::{Deserialize, Serialize};
 
@@ -26,7 +26,7 @@ pub struct Examination {
     pub(crate) open: usize,
     /// What is left to do, for a terminal.
     pub(crate) steps: Vec<String>,
-    /// The short id of a member that would make a good deputy, if the club lacks one.
+    /// The short id of a member that would make a good deputy, if the cluster lacks one.
     pub(crate) deputy: Option<String>,
 }
 
@@ -72,7 +72,7 @@ fn steps(table: &MemberTable, own: NodeId, way: Way, port: u16, is_founder: bool
             how_to_forward(port)
         ));
     }
-    if is_founder && table.members().all(|record| record.node() == own || table.mandate(&record.node()).is_none()) {
+    if is_founder && table.members().all(|record| record.node() == own || table.delegation(&record.node()).is_none()) {
         let best = open.iter().find(|node| **node != own).map(|node| (node.short(), &labels[node]));
         deputy = best.as_ref().map(|(id, _)| id.clone());
         let (id, who) = best.map_or(("NAME".into(), "that friend".into()), |(id, label)| (id, label.clone()));

@@ -16,7 +16,7 @@ pub enum Failure {
     OldMachines,
     /// The words are not those of the cluster's key.
     WrongKey,
-    /// The club is too large, or too old, to choose a scheme.
+    /// The cluster is too large, or too old, to choose a scheme.
     NoChoice,
     /// The inviter does not answer.
     InviterUnreachable,

@@ -4,13 +4,13 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::{anyhow, ensure};
+use potluck_proto::advertisement::is_global_ipv4;
 use potluck_proto::clocks;
 use potluck_proto::human::{Address, NODE_PORT, Span};
 use potluck_proto::id::{NodeId, VaultId};
 use potluck_proto::invite::{Invitation, ShortToken};
 use potluck_proto::member::MemberTable;
 use potluck_proto::text::bare;
-use potluck_proto::whereabouts::is_global_ipv4;
 use potluck_proto::wire::{self, admin};
 use serde::{Deserialize, Serialize};
 

@@ -134,7 +134,7 @@ pub(crate) fn check_key(cluster: ClusterId, seed: [u8; 32]) -> anyhow::Result<[u
     Ok(seed)
 }
 
-/// Whether a mandate is too little for this call.
+/// Whether a delegation is too little for this call.
 fn needs_key(call: &admin::Kind) -> bool {
     use admin::Kind::{Assign, Confirm, Delegate, Dismiss, End, Evict, Keep, Lost, Quota, Scheme, Shares};
     matches!(

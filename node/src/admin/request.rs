@@ -131,7 +131,7 @@ pub enum Decision {
     Confirm(#[serde(with = "as_text")] NodeId),
     /// This machine may invite too.
     Delegate(#[serde(with = "as_text")] NodeId),
-    /// The club goes on without this machine, unless it comes back.
+    /// The cluster goes on without this machine, unless it comes back.
     Lost(#[serde(with = "as_text")] NodeId),
     /// The same for good.
     Evict(#[serde(with = "as_text")] NodeId),
@@ -159,7 +159,7 @@ impl Decision {
         }
     }
 
-    /// What it does to the club's room and safety, if anything.
+    /// What it does to the cluster's room and safety, if anything.
     pub(super) fn change(self) -> Option<Change> {
         match self {
             Self::Lost(node) | Self::Evict(node) => Some(Change::Retire(node)),

@@ -8,8 +8,8 @@ use anyhow::{Context, anyhow, ensure};
 use clap::Parser;
 use futures_util::future::join_all;
 use potluck_net::look_up;
+use potluck_proto::admin_record::Ruling;
 use potluck_proto::cert::MemberCert;
-use potluck_proto::decree::Ruling;
 use potluck_proto::human::{Address, ByteSize};
 use potluck_proto::invite::Invitation;
 use potluck_proto::key::SecretKey;
@@ -61,7 +61,7 @@ pub(crate) fn begin_shares(data: &Path, key: &SecretKey) -> anyhow::Result<()> {
 }
 
 fn write_shares(data: &Path, cluster: &SecretKey) -> io::Result<()> {
-    let table = MemberTable::new(cluster.public().into()).decree(cluster.into(), [Ruling::Shares(true)]);
+    let table = MemberTable::new(cluster.public().into()).admin_record(cluster.into(), [Ruling::Shares(true)]);
     durable::replace(&data.join(TABLE), &table.encode_to_vec())
 }
 

@@ -1,4 +1,4 @@
-//! Asks the members through the running node, and foresees what a change would do to the club. It changes nothing.
+//! Asks the members through the running node, and foresees what a change would do to the cluster. It changes nothing.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -23,7 +23,7 @@ const AT_ONCE: usize = 32;
 
 pub(crate) type Replies = BTreeMap<NodeId, StatusReply>;
 
-/// What a usual machine would do to the club.
+/// What a usual machine would do to the cluster.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct JoinForecast {
     /// The bytes that it is taken to give.
@@ -41,7 +41,7 @@ impl fmt::Display for JoinForecast {
     }
 }
 
-/// A scheme that the club can choose.
+/// A scheme that the cluster can choose.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct SchemeChoice {
     /// The scheme.
@@ -67,7 +67,7 @@ async fn report(operator: &Operator, node: NodeId) -> anyhow::Result<Option<(Nod
     Ok(reply.report.map(|status| (node, status)))
 }
 
-/// The club as the running node and the others report it.
+/// The cluster as the running node and the others report it.
 pub(crate) async fn survey(operator: &Operator) -> anyhow::Result<(MemberTable, Club)> {
     let (table, replies) = gather(operator).await?;
     let reports = replies.iter().map(|(node, report)| (*node, report));
@@ -106,7 +106,7 @@ pub(crate) async fn joining(operator: &Operator, name: &str, replaced: Option<No
     Ok(JoinForecast { capacity, consequences, hint })
 }
 
-/// The schemes that the club can choose, its present one first.
+/// The schemes that the cluster can choose, its present one first.
 pub(super) async fn choices(operator: &Operator) -> anyhow::Result<Vec<SchemeChoice>> {
     let (table, club) = survey(operator).await?;
     club.check_choice(&table, club.scheme()).map_err(|why| ControlError::new(Failure::NoChoice, why.to_string()))?;

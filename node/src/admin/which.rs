@@ -107,10 +107,10 @@ impl Which {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use potluck_proto::advertisement::Advertisement;
     use potluck_proto::cert::MemberCert;
     use potluck_proto::key::SecretKey;
     use potluck_proto::member::MemberRecord;
-    use potluck_proto::whereabouts::Whereabouts;
 
     #[test]
     fn digits_name_a_node_when_they_name_no_other() {
@@ -142,8 +142,8 @@ mod tests {
         let of_member = "attic".parse::<Which>().unwrap().find(&table).unwrap_err().to_string();
         assert!(of_member.contains("is a member") && of_member.contains(&ids[0].short()), "{of_member}");
         for (seed, name) in [(2, "Attic"), (3, "twin"), (4, "twin")] {
-            let said = Whereabouts { name: name.parse().ok(), ..Whereabouts::default() };
-            table.add_whereabouts(said.sign(table.cluster(), 1, &SecretKey::from_seed(&[seed; 32])));
+            let said = Advertisement { name: name.parse().ok(), ..Advertisement::default() };
+            table.add_advertisement(said.sign(table.cluster(), 1, &SecretKey::from_seed(&[seed; 32])));
         }
         assert_eq!("attic".parse::<Which>().unwrap().find(&table), Ok(ids[0]));
         assert!(ids[0].short()[..3].parse::<Which>().unwrap().find(&table).is_err());

@@ -1,4 +1,4 @@
-//! `potluck node scheme`, and the consequences that the other commands show before they change the club.
+//! `potluck node scheme`, and the consequences that the other commands show before they change the cluster.
 
 use std::io::{self, IsTerminal};
 

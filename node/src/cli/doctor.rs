@@ -3,9 +3,9 @@
 use std::env::consts::{ARCH, OS};
 use std::time::Duration;
 
+use potluck_proto::advertisement::Way;
 use potluck_proto::human::Span;
 use potluck_proto::verdict::CUT_OFF;
-use potluck_proto::whereabouts::Way;
 use potluck_sys::os::sleep_warning;
 
 use super::{DONE, StatusArgs};

@@ -49,7 +49,7 @@ pub(super) fn ask(cluster: ClusterId) -> anyhow::Result<[u8; 32]> {
     check_key(cluster, seed)
 }
 
-/// Checks the words, lets the running node invite by a mandate, and removes the key.
+/// Checks the words, lets the running node invite by a delegation, and removes the key.
 pub(super) async fn lock(folder: &Path) -> anyhow::Result<u8> {
     if !identity::is_key_locked(folder) {
         key::lock(folder, ask(identity::cluster_key(folder)?.public().into())?).await?;

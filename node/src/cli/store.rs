@@ -210,7 +210,7 @@ impl Stats {
 }
 
 /// Records that are identified by their key alone.
-const FACTS: [(&str, Kind); 3] = [("heads", Kind::Head), ("members", Kind::Member), ("sweeps", Kind::Sweep)];
+const FACTS: [(&str, Kind); 3] = [("heads", Kind::Head), ("members", Kind::Member), ("sweeps", Kind::LiveSet)];
 
 /// The other records.
 const RECORDS: [(&str, Kind); 6] = [

@@ -67,7 +67,8 @@ async fn guests(operator: &Operator, data: &Path, inviter: NodeId) -> anyhow::Re
 
 /// A line for each vault that a node has admitted, the newest first.
 fn vaults(table: &MemberTable, inviter: NodeId) -> Vec<String> {
-    let mut certs = Vec::from_iter(table.vaults().filter(|cert| cert.mandate().is_some_and(|it| it.node() == inviter)));
+    let mut certs =
+        Vec::from_iter(table.vaults().filter(|cert| cert.delegation().is_some_and(|it| it.node() == inviter)));
     certs.sort_by_key(|cert| std::cmp::Reverse(cert.issued_ms()));
     let line =
         |vault: VaultId| format!("\n  {}, for {:?}", vault.short(), table.owner_name(&vault).unwrap_or("nobody"));

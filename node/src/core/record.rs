@@ -73,7 +73,7 @@ impl Core {
         self.record.leaving.store(true, Ordering::Relaxed);
         self.renew_course(Renewal::Change).await?;
         // It may now free what the others have freed while it was away. The next check for that could be hours off.
-        self.membership.view().table.vaults().for_each(|cert| self.sweeps.tell(cert.vault(), u64::MAX));
+        self.membership.view().table.vaults().for_each(|cert| self.live_sets.tell(cert.vault(), u64::MAX));
         Ok(())
     }
 

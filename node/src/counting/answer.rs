@@ -27,12 +27,13 @@ pub(crate) async fn holdings(core: &Arc<Core>, call: wire::Holdings) -> Result<H
             Some(ranges) => compare(core, &vaults, ranges),
             None => changes(core, &vaults, &call),
         };
-        // Read last, so that the caller learns of each sweep that has taken one of these shards.
+        // Read last, so that the caller learns of each live set that has taken one of these shards.
         let view = core.membership.view();
-        let known = view.table.vaults().map(|cert| (VaultTag::from(&cert.vault()), core.sweeps.number(&cert.vault())));
+        let known =
+            view.table.vaults().map(|cert| (VaultTag::from(&cert.vault()), core.live_sets.number(&cert.vault())));
         let known: BTreeMap<VaultTag, u64> = known.collect();
-        let sweeps = vaults.iter().map(|vault| known.get(vault).copied().unwrap_or(0)).collect();
-        HoldingsReply { lines: holdings::encode(&vaults, &all).into(), sweeps, run: core.inventory.own.run, ..reply }
+        let live_sets = vaults.iter().map(|vault| known.get(vault).copied().unwrap_or(0)).collect();
+        HoldingsReply { lines: holdings::encode(&vaults, &all).into(), live_sets, run: core.inventory.own.run, ..reply }
     });
     answer.await.map_err(|error| wire::Error::new(Code::Internal, error.to_string()))
 }

@@ -69,7 +69,7 @@ struct Asking<'a> {
 
 impl Asking<'_> {
     async fn ask(&self, question: &Question) -> Option<Answered> {
-        let last = question.last.as_ref().filter(|last| last.sweeps.keys().eq(&self.vaults));
+        let last = question.last.as_ref().filter(|last| last.live_sets.keys().eq(&self.vaults));
         let current = last.filter(|last| last.compared.elapsed() < COMPARED_EVERY);
         let (mut cursor, mut compared) =
             current.map_or((Cursor::default(), Instant::now()), |it| (it.cursor, it.compared));
@@ -92,9 +92,9 @@ impl Asking<'_> {
             }
             self.hear(&reply, Vec::new()).await?;
             if !reply.has_more {
-                let sweeps = self.vaults.iter().copied().zip(reply.sweeps).collect();
-                self.catch_up_with(&sweeps);
-                return Some(Answered { cursor, sweeps, compared, is_partial: false });
+                let live_sets = self.vaults.iter().copied().zip(reply.live_sets).collect();
+                self.catch_up_with(&live_sets);
+                return Some(Answered { cursor, live_sets, compared, is_partial: false });
             }
         }
         None
@@ -140,12 +140,12 @@ impl Asking<'_> {
         heard.await.ok()?
     }
 
-    /// Has this node follow the sweeps that the other does. Until then, pruned stripes look as if they were lost.
-    fn catch_up_with(&self, sweeps: &BTreeMap<VaultTag, u64>) {
+    /// Has this node follow the live sets that the other does. Until then, pruned stripes look as if they were lost.
+    fn catch_up_with(&self, live_sets: &BTreeMap<VaultTag, u64>) {
         for vault in self.view.table.vaults().map(|cert| cert.vault()) {
-            let theirs = sweeps.get(&VaultTag::from(&vault)).copied().unwrap_or(0);
-            if theirs > self.core.sweeps.number(&vault) {
-                self.core.sweeps.tell(vault, theirs);
+            let theirs = live_sets.get(&VaultTag::from(&vault)).copied().unwrap_or(0);
+            if theirs > self.core.live_sets.number(&vault) {
+                self.core.live_sets.tell(vault, theirs);
             } else if theirs > self.core.inventory.swept(VaultTag::from(&vault)) {
                 self.core.inventory.following_due.notify_one();
             }
@@ -162,7 +162,7 @@ impl Asking<'_> {
         }
         let peer = self.view.peer(&self.node).ok_or(None)?;
         match self.core.endpoint.call(&peer, request::Kind::Holdings(call), Vec::new(), deadline).await {
-            Ok((reply::Kind::Holdings(reply), _)) if reply.sweeps.len() == self.vaults.len() => Ok(reply),
+            Ok((reply::Kind::Holdings(reply), _)) if reply.live_sets.len() == self.vaults.len() => Ok(reply),
             Ok(_) => Err(None),
             Err(error) => {
                 tracing::debug!(%error, "a node did not say what it holds");

@@ -29,9 +29,9 @@ const AT_ONCE: usize = 16;
 /// A node of 0.3 stops listing at some size, and then differs for good. So it gets only the newest pages of the book.
 const PAGES_FOR_OLDER: usize = 4;
 
-/// Lists those of `stripes` that no sweep has condemned. Returns whether all have found room.
+/// Lists those of `stripes` that no live set has condemned. Returns whether all have found room.
 pub(crate) async fn enroll(core: &Arc<Core>, vault: VaultId, mut stripes: Vec<Enrolled>) -> Result<bool, wire::Error> {
-    stripes.retain(|it| !core.sweeps.has_dropped(&vault, &it.stripe, it.sweep));
+    stripes.retain(|it| !core.live_sets.has_dropped(&vault, &it.stripe, it.live_set));
     if stripes.is_empty() {
         return Ok(true);
     }

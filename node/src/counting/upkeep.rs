@@ -1,5 +1,5 @@
-//! The inventory's work on the disk: loading and saving it, carrying sweeps out, and listing the stripes that no writer
-//! has named.
+//! The inventory's work on the disk: loading and saving it, carrying live sets out, and listing the stripes that no
+//! writer has named.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -108,13 +108,13 @@ fn adopt(core: &Core, counted: &[VaultTag], stripes: &[(StripeId, Vec<Held>)]) -
     let mut new = BTreeMap::<VaultTag, Vec<Enrolled>>::new();
     let mut open = Vec::new();
     for (stripe, held) in stripes {
-        let Some(Shards { bytes, sweep, .. }) = Shards::among(held) else { continue };
+        let Some(Shards { bytes, live_set, .. }) = Shards::among(held) else { continue };
         let vault = core.inventory.own.vault_of(stripe, held[0].vault);
         match core.inventory.known(vault, stripe) {
             _ if counted.binary_search(&vault).is_err() => {}
             Some(known) if known.need != Need::Unlisted => {}
             Some(known) if known.is_placed || held.iter().any(|held| held.complete) => {
-                new.entry(vault).or_default().push(Enrolled { stripe: *stripe, sweep: sweep.into(), bytes });
+                new.entry(vault).or_default().push(Enrolled { stripe: *stripe, live_set: live_set.into(), bytes });
             }
             _ => open.push(*stripe),
         }

@@ -119,9 +119,9 @@ impl Book {
 
 fn encode(lines: &[Line]) -> Vec<u8> {
     let mut encoder = Encoder::new();
-    for (vault, Enrolled { stripe, sweep, bytes }) in lines {
+    for (vault, Enrolled { stripe, live_set, bytes }) in lines {
         let from = encoder.as_slice().len();
-        encoder.raw(&vault.0).raw(stripe.as_bytes()).u64(*sweep).u32(*bytes);
+        encoder.raw(&vault.0).raw(stripe.as_bytes()).u64(*live_set).u32(*bytes);
         let checksum = blake3::hash(&encoder.as_slice()[from..]);
         encoder.raw(&checksum.as_bytes()[..CHECKSUM]);
     }
@@ -133,7 +133,7 @@ fn decode(line: &[u8], wanted: &dyn Fn(VaultTag) -> bool) -> Option<Line> {
     let mut decoder = Decoder::new(fields);
     let vault = Some(VaultTag(decoder.array("vault").ok()?)).filter(|vault| wanted(*vault))?;
     let stripe = decoder.id("stripe").ok()?;
-    let sweep = decoder.u64("sweep").ok()?;
+    let live_set = decoder.u64("sweep").ok()?;
     let bytes = decoder.u32("bytes").ok()?;
-    blake3::hash(fields).as_bytes().starts_with(checksum).then_some((vault, Enrolled { stripe, sweep, bytes }))
+    blake3::hash(fields).as_bytes().starts_with(checksum).then_some((vault, Enrolled { stripe, live_set, bytes }))
 }

@@ -31,8 +31,8 @@ pub(crate) struct Shards {
     pub indices: SmallVec<[u8; 8]>,
     /// Bytes of the stripe's data; 0 if that is not known.
     pub bytes: u32,
-    /// The newest sweep that was named for them.
-    pub sweep: u32,
+    /// The newest live set that was named for them.
+    pub live_set: u32,
 }
 
 impl Shards {
@@ -40,9 +40,9 @@ impl Shards {
     pub(crate) fn among(held: &[Held]) -> Option<Self> {
         let live = || held.iter().filter(|held| held.state == ShardState::Live);
         let &Held { scheme, len, .. } = live().next()?;
-        let sweep = live().map(|held| held.touched).max()?.try_into().unwrap_or(u32::MAX);
+        let live_set = live().map(|held| held.touched).max()?.try_into().unwrap_or(u32::MAX);
         let indices = live().map(|held| held.index as u8).collect();
-        Some(Self { scheme, indices, bytes: len.saturating_mul(scheme.k() as u32), sweep })
+        Some(Self { scheme, indices, bytes: len.saturating_mul(scheme.k() as u32), live_set })
     }
 }
 
@@ -69,8 +69,8 @@ pub(crate) fn encode(vaults: &[VaultTag], all: &[Holding]) -> Vec<u8> {
     for Holding { vault, prefix, shards } in all {
         let Ok(place) = vaults.binary_search(vault) else { continue };
         encoder.varint(place as u64).u64(*prefix).bytes(shards.as_ref().map_or(&[], |shards| &shards.indices));
-        if let Some(Shards { scheme, bytes, sweep, .. }) = shards {
-            encoder.u8(scheme.k() as u8).u8(scheme.m() as u8).u32(*bytes).varint((*sweep).into());
+        if let Some(Shards { scheme, bytes, live_set, .. }) = shards {
+            encoder.u8(scheme.k() as u8).u8(scheme.m() as u8).u32(*bytes).varint((*live_set).into());
         }
     }
     encoder.into_bytes()
@@ -90,8 +90,8 @@ pub(crate) fn decode(vaults: &[VaultTag], lines: &[u8]) -> Result<Vec<Holding>, 
             let scheme =
                 Scheme::new(decoder.u8("k")?.into(), decoder.u8("m")?.into()).map_err(|_| invalid("scheme"))?;
             let bytes = decoder.u32("bytes")?;
-            let sweep = decoder.varint("sweep")?.try_into().unwrap_or(u32::MAX);
-            shards = Some(Shards { scheme, indices: indices.into(), bytes, sweep });
+            let live_set = decoder.varint("sweep")?.try_into().unwrap_or(u32::MAX);
+            shards = Some(Shards { scheme, indices: indices.into(), bytes, live_set });
         }
         all.push(Holding { vault, prefix, shards });
     }

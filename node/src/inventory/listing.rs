@@ -23,9 +23,9 @@ const SLACK: u64 = 1024;
 const FILLING_PAUSE: Duration = Duration::from_secs(15);
 
 impl Enrolled {
-    /// Its sweep as a row keeps it. Sweeps are numbered from 1, so 32 bits are enough.
-    fn short_sweep(&self) -> u32 {
-        self.sweep.try_into().unwrap_or(u32::MAX)
+    /// Its live set as a row keeps it. Live sets are numbered from 1, so 32 bits are enough.
+    fn short_live_set(&self) -> u32 {
+        self.live_set.try_into().unwrap_or(u32::MAX)
     }
 }
 
@@ -65,7 +65,7 @@ impl Inventory {
                 let Some(left) = room.checked_sub(1) else { continue };
                 room = left;
             }
-            let Some(before) = vault.list(&it.stripe, it.short_sweep(), it.bytes) else { continue };
+            let Some(before) = vault.list(&it.stripe, it.short_live_set(), it.bytes) else { continue };
             if before.class.need == Need::Listed {
                 *outdated += 1;
             } else if before.class.scheme.is_none_or(|scheme| before.class.holders().count() < scheme.n()) {
@@ -120,7 +120,7 @@ impl Inventory {
         let state = self.state.lock();
         lines.retain(|(tag, it)| {
             let stripe = state.vaults.get(tag).and_then(|vault| vault.stripes.get(prefix(&it.stripe)));
-            stripe.is_some_and(|stripe| stripe.class.need == Need::Listed && stripe.sweep == it.short_sweep())
+            stripe.is_some_and(|stripe| stripe.class.need == Need::Listed && stripe.live_set == it.short_live_set())
         });
     }
 
@@ -140,7 +140,7 @@ impl Inventory {
             let state = &mut *self.state.lock();
             sound += lines.len() as u64;
             for (tag, it) in lines {
-                let before = state.vaults.entry(tag).or_default().list(&it.stripe, it.short_sweep(), it.bytes);
+                let before = state.vaults.entry(tag).or_default().list(&it.stripe, it.short_live_set(), it.bytes);
                 state.outdated += u64::from(before.is_none_or(|before| before.class.need == Need::Listed));
             }
         }
@@ -155,16 +155,16 @@ impl Inventory {
         self.progress.send_replace(());
     }
 
-    /// Holds a vault's stripes against its sweep, and forgets the holders that are no longer followed. Blocks on the
+    /// Holds a vault's stripes against its live set, and forgets the holders that are no longer followed. Blocks on the
     /// disk.
     pub(crate) fn revise(&self, tag: VaultTag) -> io::Result<()> {
         let mut next = Some(0);
         let mut dropped = Vec::new();
-        let mut sweep = None;
+        let mut live_set = None;
         while let Some(first) = next {
             let State { vaults, sources, counted, version, .. } = &mut *self.state.lock();
             let Some(vault) = vaults.get_mut(&tag) else { return Ok(()) };
-            let number = *sweep.get_or_insert(vault.sweep.as_ref().map_or(0, |sweep| sweep.number()));
+            let number = *live_set.get_or_insert(vault.live_set.as_ref().map_or(0, |live_set| live_set.number()));
             let keep = Vec::from_iter((0..=u16::MAX).take(sources.numbered.len()).map(|it| sources.node(it).is_some()));
             let is_counted = counted.contains(&tag);
             next = vault.revise((first, ROWS_A_LOCK), &|node| is_counted && keep[usize::from(node)], &mut dropped);

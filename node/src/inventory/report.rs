@@ -31,10 +31,10 @@ pub(super) struct Cached {
 impl State {
     /// Whether a node may hold shards that the inventory does not know, or may have dropped some for a good reason.
     fn is_behind(&self, view: &View, node: &NodeId, source: &sources::Source) -> bool {
-        let is_ahead = |(tag, sweep): (&VaultTag, &u64)| self.vaults.get(tag).is_some_and(|it| it.swept < *sweep);
-        let has_newer_sweep = source.answered.as_ref().is_some_and(|it| it.sweeps.iter().any(is_ahead));
+        let is_ahead = |(tag, live_set): (&VaultTag, &u64)| self.vaults.get(tag).is_some_and(|it| it.swept < *live_set);
+        let has_newer_live_set = source.answered.as_ref().is_some_and(|it| it.live_sets.iter().any(is_ahead));
         let is_asked = view.is_up(node) && !self.counted.is_empty() && !source.is_given_up();
-        is_asked && (has_newer_sweep || !self.sources.is_heard(view, node, source))
+        is_asked && (has_newer_live_set || !self.sources.is_heard(view, node, source))
     }
 
     /// Notes the time, if the count is complete.

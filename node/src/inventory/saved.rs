@@ -56,9 +56,9 @@ impl Inventory {
     fn encode_rows(&self, vault: VaultTag, first: Prefix, encoder: &mut Encoder) -> Option<Prefix> {
         let state = self.state.lock();
         let mut rows = state.vaults.get(&vault)?.stripes.from(first);
-        for (prefix, Stripe { class, bytes, sweep }) in rows.by_ref().take(ROWS_A_LOCK) {
+        for (prefix, Stripe { class, bytes, live_set }) in rows.by_ref().take(ROWS_A_LOCK) {
             let Some(scheme) = class.scheme else { continue };
-            encoder.u64(prefix).u8(scheme.k() as u8).u8(scheme.m() as u8).u32(bytes).varint(sweep.into());
+            encoder.u64(prefix).u8(scheme.k() as u8).u8(scheme.m() as u8).u32(bytes).varint(live_set.into());
             encoder.u8(class.has_lost.into()).varint(class.shards.len() as u64);
             class.shards.iter().for_each(|shard| _ = encoder.varint(shard.node.into()).u8(shard.index));
         }
@@ -91,9 +91,9 @@ impl Inventory {
             let k = decoder.u8("k")?;
             let m = decoder.u8("m")?;
             let bytes = decoder.u32("bytes")?;
-            let sweep = decoder.varint("sweep")? as u32;
+            let live_set = decoder.varint("sweep")? as u32;
             // A commit may have listed it since the start.
-            let mut stripe = vault.stripes.get(prefix).unwrap_or(Stripe { bytes, sweep, ..Stripe::default() });
+            let mut stripe = vault.stripes.get(prefix).unwrap_or(Stripe { bytes, live_set, ..Stripe::default() });
             stripe.class.scheme = Scheme::new(k.into(), m.into()).ok();
             stripe.class.has_lost = decoder.u8("loss")? != 0;
             for _ in 0..decoder.count("shards", decoder.left())? {

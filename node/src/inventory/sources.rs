@@ -29,8 +29,8 @@ type Session = (Instant, u64);
 #[derive(Debug, Clone)]
 pub(crate) struct Answered {
     pub cursor: Cursor,
-    /// The sweeps that it follows, by vault. They name the vaults that it was asked about.
-    pub sweeps: BTreeMap<VaultTag, u64>,
+    /// The live sets that it follows, by vault. They name the vaults that it was asked about.
+    pub live_sets: BTreeMap<VaultTag, u64>,
     /// When all its holdings were last compared.
     pub compared: Instant,
     /// It is older than 0.4, and was asked only about some stripes since then.

@@ -1,6 +1,6 @@
 //! One vault's stripes and their holders, in 28 bytes for each stripe.
 //!
-//! In a club, nearly all stripes have one of a few sets of holders. So a row only points to its *class*, and a count
+//! In a cluster, nearly all stripes have one of a few sets of holders. So a row only points to its *class*, and a count
 //! reads the classes, not the rows.
 
 use std::collections::{BTreeMap, HashMap};
@@ -13,7 +13,7 @@ use smallvec::SmallVec;
 
 use crate::store::segments::pages::{self, Pages};
 
-/// The first eight bytes of a stripe's id. Sweeps name stripes so too.
+/// The first eight bytes of a stripe's id. Live sets name stripes so too.
 pub(crate) type Prefix = u64;
 
 /// A row has room for so many different indices, each below this number.
@@ -38,7 +38,7 @@ pub(crate) enum Need {
     /// Only its holders have told of it.
     #[default]
     Unlisted,
-    /// A sweep leaves it out.
+    /// A live set leaves it out.
     Dropped,
 }
 
@@ -67,8 +67,8 @@ pub(crate) struct Stripe {
     pub class: Class,
     /// Bytes of its data; 0 if that is not known.
     pub bytes: u32,
-    /// It is needed until a later sweep does not list it.
-    pub sweep: u32,
+    /// It is needed until a later live set does not list it.
+    pub live_set: u32,
 }
 
 #[derive(Clone, Copy)]
@@ -78,7 +78,7 @@ struct Row {
     /// The real index for each of the class's renumbered ones, in four bits.
     indices: u64,
     bytes: u32,
-    sweep: u32,
+    live_set: u32,
     class: u32,
 }
 
@@ -190,7 +190,7 @@ impl Stripes {
     }
 
     /// Replaces what is known of a stripe. One that is neither listed nor held is forgotten.
-    pub(crate) fn set(&mut self, prefix: Prefix, Stripe { mut class, bytes, sweep }: Stripe) {
+    pub(crate) fn set(&mut self, prefix: Prefix, Stripe { mut class, bytes, live_set }: Stripe) {
         let n = class.scheme.map_or(0, Scheme::n);
         class.shards.retain(|shard| usize::from(shard.index) < n);
         let before = if class.shards.is_empty() && class.need != Need::Listed {
@@ -201,7 +201,7 @@ impl Stripes {
             class.has_lost &= class.holders().count() < n;
             let indices = renumber(&mut class);
             let class = self.enter(class, bytes);
-            self.rows.insert(Row { prefix, indices, bytes, sweep, class })
+            self.rows.insert(Row { prefix, indices, bytes, live_set, class })
         };
         before.inspect(|row| self.leave(row));
         self.version += 1;
@@ -215,7 +215,7 @@ impl Stripes {
         let stored = self.class(row);
         let mut class = Class { shards: SmallVec::from_slice(&stored.shards), ..*stored };
         class.shards.iter_mut().for_each(|shard| shard.index = index_in(row, stored, *shard));
-        Stripe { class, bytes: row.bytes, sweep: row.sweep }
+        Stripe { class, bytes: row.bytes, live_set: row.live_set }
     }
 
     /// Adds a row to its class, and returns the number of that.

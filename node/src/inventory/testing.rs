@@ -55,8 +55,8 @@ impl Club {
     pub(super) fn count(&self, answering: impl IntoIterator<Item = usize>) -> Count {
         for node in answering.into_iter().map(|node| self.ids[node]) {
             let cursor = Cursor { run: 1, next: 0 };
-            let sweeps = BTreeMap::new();
-            let answered = Answered { cursor, sweeps, compared: Instant::now(), is_partial: false };
+            let live_sets = BTreeMap::new();
+            let answered = Answered { cursor, live_sets, compared: Instant::now(), is_partial: false };
             let question = self.inventory.begin(&self.view, &node);
             question.inspect(|question| _ = self.inventory.end(&node, question, Some(answered)));
         }
@@ -84,7 +84,7 @@ pub fn parse_inventory(folder: &Path, parts: &[(u8, &[u8])]) -> bool {
 
     let club = Club::open(folder);
     let mut reports = Vec::new();
-    club.inventory.list(TAG, &[Enrolled { stripe: StripeId([5; 32]), sweep: 0, bytes: 1000 }]);
+    club.inventory.list(TAG, &[Enrolled { stripe: StripeId([5; 32]), live_set: 0, bytes: 1000 }]);
     let mut take = |kind: u8, bytes: &[u8]| match usize::from(kind % 8) {
         6 => club.inventory.decode_rows(bytes, &Vec::from_iter((0..6).map(Some))).is_ok(),
         7 => StatusReply::decode(bytes).map(|report| reports.push(report)).is_ok(),

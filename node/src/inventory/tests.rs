@@ -12,12 +12,12 @@ impl Club {
     fn listed(&self) -> Vec<(u8, u64)> {
         let lines =
             pages(0..self.inventory.lines()).flat_map(|page| self.inventory.read(page, &|it| it == TAG).unwrap());
-        BTreeSet::from_iter(lines.map(|(_, it)| (it.stripe.0[0], it.sweep))).into_iter().collect()
+        BTreeSet::from_iter(lines.map(|(_, it)| (it.stripe.0[0], it.live_set))).into_iter().collect()
     }
 
-    fn sweep(&self, number: u64, alive: &[u8]) {
-        let sweep = Sweep::new(number, &Vec::from_iter(alive.iter().map(|byte| StripeId([*byte; 32]))));
-        self.inventory.follow(&self.view, &[VAULT], vec![(TAG, Some(Arc::new(sweep)))]);
+    fn live_set(&self, number: u64, alive: &[u8]) {
+        let live_set = LiveSet::new(number, &Vec::from_iter(alive.iter().map(|byte| StripeId([*byte; 32]))));
+        self.inventory.follow(&self.view, &[VAULT], vec![(TAG, Some(Arc::new(live_set)))]);
         self.inventory.take_unrevised().into_iter().for_each(|vault| self.inventory.revise(vault).unwrap());
     }
 
@@ -40,13 +40,13 @@ impl Club {
     }
 }
 
-fn enrolled(byte: u8, sweep: u64) -> Enrolled {
-    Enrolled { stripe: StripeId([byte; 32]), sweep, bytes: 0x0102 }
+fn enrolled(byte: u8, live_set: u64) -> Enrolled {
+    Enrolled { stripe: StripeId([byte; 32]), live_set, bytes: 0x0102 }
 }
 
 /// Shards of a stripe of 2+2.
 fn holding(prefix: Prefix, indices: &[u8]) -> Holding {
-    let shards = Shards { scheme: Scheme::new(2, 2).unwrap(), indices: indices.into(), bytes: 1000, sweep: 0 };
+    let shards = Shards { scheme: Scheme::new(2, 2).unwrap(), indices: indices.into(), bytes: 1000, live_set: 0 };
     Holding { vault: TAG, prefix, shards: (!indices.is_empty()).then_some(shards) }
 }
 
@@ -73,10 +73,11 @@ fn the_book_is_as_documented_and_damage_costs_only_its_line() {
 }
 
 #[test]
-fn a_sweep_takes_stripes_off_the_list_and_out_of_its_sums_and_the_book_shrinks() {
+fn a_live_set_takes_stripes_off_the_list_and_out_of_its_sums_and_the_book_shrinks() {
     let folders = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let [ours, theirs] = folders.each_ref().map(|folder| Club::open(folder.path()));
-    (0..50).for_each(|sweep| _ = ours.inventory.list(TAG, &Vec::from_iter((0..99).map(|it| enrolled(it, sweep)))));
+    (0..50)
+        .for_each(|live_set| _ = ours.inventory.list(TAG, &Vec::from_iter((0..99).map(|it| enrolled(it, live_set)))));
     ours.inventory.list(TAG, &[enrolled(200, 50)]);
     theirs.inventory.list(TAG, &[enrolled(9, 0), enrolled(200, 0)]);
     let differing = || {
@@ -84,7 +85,7 @@ fn a_sweep_takes_stripes_off_the_list_and_out_of_its_sums_and_the_book_shrinks()
         Vec::from_iter((0..256).filter(|first| ours[*first] != theirs[*first]))
     };
     assert_eq!(differing().len(), 97, "the sum of the stripe of zeros is zero");
-    ours.sweep(50, &[9]);
+    ours.live_set(50, &[9]);
     assert_eq!((differing(), ours.listed()), (vec![], vec![(9, 49), (200, 50)]));
     assert_eq!(std::fs::metadata(folders[0].path().join("rolls")).unwrap().len(), 2 + 2 * 56);
 }
@@ -101,7 +102,7 @@ fn a_stripe_counts_once_it_is_listed_or_placed_and_until_it_is_swept() {
     club.inventory.list(TAG, &[enrolled(6, 0)]);
     assert_eq!(holders(), [vec![], vec![1, 2, 3]]);
     assert_eq!([club.holds(4, 5, &[3]), club.holds(1, 5, &[])], [Some(false), Some(true)]);
-    club.sweep(1, &[]);
+    club.live_set(1, &[]);
     assert!(holders().is_empty());
     assert_eq!(club.holds(2, 5, &[]), Some(false), "nobody misses a pruned shard");
 }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use potluck_proto::id::StripeId;
-use potluck_proto::sweep::Sweep;
+use potluck_proto::live_set::LiveSet;
 
 use super::holdings::Shards;
 use super::stripes::{Need, Prefix, Shard, Stripe, Stripes, lowest, prefix};
@@ -12,34 +12,34 @@ pub(super) struct Vault {
     pub stripes: Stripes,
     /// A fingerprint of the listed stripes: see `Enroll.sums` in the wire schema.
     pub sums: Vec<u64>,
-    /// The sweep that this node follows, and the number of the last that all stripes have been held against.
-    pub sweep: Option<Arc<Sweep>>,
+    /// The live set that this node follows, and the number of the last that all stripes have been held against.
+    pub live_set: Option<Arc<LiveSet>>,
     pub swept: u64,
 }
 
 impl Default for Vault {
     fn default() -> Self {
-        Self { stripes: Stripes::default(), sums: vec![0; 256], sweep: None, swept: 0 }
+        Self { stripes: Stripes::default(), sums: vec![0; 256], live_set: None, swept: 0 }
     }
 }
 
 impl Vault {
-    /// Whether the sweep leaves out a stripe that was needed at the sweep with this `number`.
+    /// Whether the live set leaves out a stripe that was needed at the live set with this `number`.
     pub(super) fn drops(&self, prefix: Prefix, number: u32) -> bool {
-        self.sweep.as_ref().is_some_and(|sweep| sweep.condemns(&lowest(prefix), number.into(), number.into()))
+        self.live_set.as_ref().is_some_and(|live_set| live_set.condemns(&lowest(prefix), number.into(), number.into()))
     }
 
     /// Lists a stripe. Returns how it stood before, unless that is no news.
-    pub(super) fn list(&mut self, id: &StripeId, sweep: u32, bytes: u32) -> Option<Stripe> {
+    pub(super) fn list(&mut self, id: &StripeId, live_set: u32, bytes: u32) -> Option<Stripe> {
         let before = self.stripes.get(prefix(id)).unwrap_or_default();
         let is_listed = before.class.need == Need::Listed;
-        if (is_listed && sweep <= before.sweep) || self.drops(prefix(id), sweep) {
+        if (is_listed && live_set <= before.live_set) || self.drops(prefix(id), live_set) {
             return None;
         }
         if !is_listed {
             self.toggle(id);
         }
-        let mut stripe = Stripe { sweep, bytes: before.bytes.max(bytes), ..before.clone() };
+        let mut stripe = Stripe { live_set, bytes: before.bytes.max(bytes), ..before.clone() };
         stripe.class.need = Need::Listed;
         self.stripes.set(prefix(id), stripe);
         Some(before)
@@ -55,7 +55,7 @@ impl Vault {
         let before = self.stripes.get(prefix).unwrap_or_default();
         let mut stripe = before.clone();
         stripe.class.shards.retain(|shard| shard.node != node);
-        if let Some(Shards { scheme, indices, bytes, sweep }) = shards {
+        if let Some(Shards { scheme, indices, bytes, live_set }) = shards {
             // This node has read the header. Others only claim what it says.
             if !stripe.class.holders().any(|holder| holder == me) {
                 stripe.class.scheme = Some(*scheme);
@@ -65,7 +65,7 @@ impl Vault {
             stripe.class.shards.sort_unstable();
             // A holder cannot keep a listed stripe from being pruned.
             if stripe.class.need != Need::Listed {
-                stripe.sweep = stripe.sweep.max(*sweep);
+                stripe.live_set = stripe.live_set.max(*live_set);
             }
         }
         let has_lost = before.class.shards.iter().any(|shard| !stripe.class.shards.contains(shard));
@@ -76,16 +76,16 @@ impl Vault {
         has_lost && before.class.need != Need::Dropped
     }
 
-    /// Stores a stripe. One that is not listed gets the need that the sweep gives it.
+    /// Stores a stripe. One that is not listed gets the need that the live set gives it.
     pub(super) fn put(&mut self, prefix: Prefix, mut stripe: Stripe) {
         if stripe.class.need != Need::Listed {
-            stripe.class.need = if self.drops(prefix, stripe.sweep) { Need::Dropped } else { Need::Unlisted };
+            stripe.class.need = if self.drops(prefix, stripe.live_set) { Need::Dropped } else { Need::Unlisted };
         }
         self.stripes.set(prefix, stripe);
     }
 
-    /// Holds up to `limit` stripes from `first` on against the sweep, and forgets the holders that `keep` rejects. Adds
-    /// those that are no longer listed to `dropped`. Returns where to go on.
+    /// Holds up to `limit` stripes from `first` on against the live set, and forgets the holders that `keep` rejects.
+    /// Adds those that are no longer listed to `dropped`. Returns where to go on.
     pub(super) fn revise(
         &mut self,
         (first, limit): (Prefix, usize),
@@ -95,7 +95,7 @@ impl Vault {
         let mut page: Vec<_> = self.stripes.from(first).take(limit + 1).collect();
         let next = page.drain(limit.min(page.len())..).next().map(|(next, _)| next);
         for (prefix, mut stripe) in page {
-            let is_dropped = self.drops(prefix, stripe.sweep);
+            let is_dropped = self.drops(prefix, stripe.live_set);
             let held = stripe.class.shards.len();
             stripe.class.shards.retain(|shard| keep(shard.node));
             if stripe.class.shards.len() == held && is_dropped == (stripe.class.need == Need::Dropped) {

@@ -46,7 +46,7 @@ impl MemberGate {
             ));
         }
         let table = self.membership.view().table.clone();
-        if table.upholds(vault.mandate()) {
+        if table.upholds(vault.delegation()) {
             self.judge_certificate(&cert)?;
             self.membership.learn_vault(vault);
         } else if table.vault(&vault.vault()).is_none() {
@@ -266,9 +266,9 @@ mod tests {
         let gate = gate();
         let delegate = key(7);
         let table = || gate.membership.view().table.clone();
-        gate.membership.merge(&table().delegation(&key(1), delegate.public().into()));
-        let mandate = table().mandate(&delegate.public().into()).cloned();
-        let issuer = potluck_proto::cert::Issuer { key: &delegate, mandate: mandate.as_ref() };
+        gate.membership.merge(&table().delegation_entry(&key(1), delegate.public().into()));
+        let delegation = table().delegation(&delegate.public().into()).cloned();
+        let issuer = potluck_proto::cert::Issuer { key: &delegate, delegation: delegation.as_ref() };
         let device = |vault: u8| {
             let vault_cert = VaultCert::issue(issuer, key(vault).public().into(), 0, 0).as_bytes().clone();
             let cert = DeviceCert::issue(&key(vault), key(6).public().into(), Rights::ALL, 0, 0);

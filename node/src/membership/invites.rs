@@ -9,8 +9,8 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use potluck_proto::admin_record::Owner;
 use potluck_proto::cert::{CERT_LIMIT, MemberCert, VaultCert};
-use potluck_proto::decree::Owner;
 use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
 use potluck_proto::id::{Digest, NodeId, VaultId};
 use potluck_proto::invite::{CANCELLED, InviteKind};

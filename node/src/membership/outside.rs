@@ -4,9 +4,9 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
+use potluck_proto::advertisement::is_global_ipv4;
 use potluck_proto::id::NodeId;
 use potluck_proto::sync::Mutex;
-use potluck_proto::whereabouts::is_global_ipv4;
 
 use crate::os::route::{Family, own_address, same_network};
 

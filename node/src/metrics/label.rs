@@ -120,8 +120,8 @@ labels! {
         Scrub = "scrub",
         /// Challenges peers.
         Audit = "audit",
-        /// Follows the vaults' sweeps.
-        Sweep = "sweep",
+        /// Follows the vaults' live sets.
+        LiveSet = "sweep",
         /// Deletes expired shards from the trash.
         Trash = "trash",
         /// Empties mostly dead segments.
@@ -163,8 +163,8 @@ labels! {
         Holdings = "holdings",
         /// A device asks for help with a stripe.
         Spread = "spread",
-        /// A newer sweep is announced.
-        FollowSweep = "follow_sweep",
+        /// A newer live set is announced.
+        FollowLiveSet = "follow_sweep",
         /// How much of a vault is here.
         VaultUse = "vault_use",
         /// A device tells and hears when vaults were last backed up.
@@ -200,7 +200,7 @@ impl Call {
         use request::Kind;
         match request {
             Some(Kind::Hello(_)) => Self::Hello,
-            Some(Kind::Redeem(_) | Kind::Claim(_) | Kind::Parcel(_) | Kind::Succeed(_)) => Self::Redeem,
+            Some(Kind::Redeem(_) | Kind::Claim(_) | Kind::KeyBundle(_) | Kind::Succeed(_)) => Self::Redeem,
             Some(Kind::Alert(_) | Kind::Rebuilding(_)) => Self::Alert,
             Some(Kind::ProveShard(_)) => Self::ProveShard,
             Some(Kind::Members(_)) => Self::Members,
@@ -214,7 +214,7 @@ impl Call {
             Some(Kind::Holdings(_) | Kind::HoldingsChanged(_)) => Self::Holdings,
             Some(Kind::Spread(_)) => Self::Spread,
             Some(Kind::ExchangeHeads(_)) => Self::ExchangeHeads,
-            Some(Kind::FollowSweep(_)) => Self::FollowSweep,
+            Some(Kind::FollowLiveSet(_)) => Self::FollowLiveSet,
             Some(Kind::VaultUse(_)) => Self::VaultUse,
             Some(Kind::LastBackups(_)) => Self::LastBackups,
             Some(Kind::Status(_)) => Self::Status,

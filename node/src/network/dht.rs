@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use potluck_net::dht::{Announcer, Dht};
+use potluck_proto::advertisement::{is_global, is_global_ipv4};
 use potluck_proto::id::NodeId;
-use potluck_proto::whereabouts::{is_global, is_global_ipv4};
 use potluck_sys::durable;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
@@ -35,7 +35,7 @@ const CONSENT_FILE: &str = "dht";
 const FOLLOWS_FOUNDER: &str = "founder";
 const ASKS_OWNER: &str = "owner";
 
-/// Whether this node goes on publishing by the founder's choice, as it did under 0.5. Its club may depend on that.
+/// Whether this node goes on publishing by the founder's choice, as it did under 0.5. Its cluster may depend on that.
 ///
 /// The first start under a later version decides. A new node has not been found open yet, so it never does.
 pub(crate) fn follows_founder(data: &Path, chosen: Option<bool>, view: &View) -> bool {
@@ -64,7 +64,7 @@ fn may_use_dht(core: &Core) -> bool {
     core.config.dht != Some(false) && !core.endpoint.local_address().ip().is_loopback() && Dht::is_allowed()
 }
 
-/// Whether this node could publish in a club that uses the DHT, and its owner has said neither yes nor no.
+/// Whether this node could publish in a cluster that uses the DHT, and its owner has said neither yes nor no.
 pub(crate) fn is_undecided(core: &Core, view: &View) -> bool {
     core.config.dht.is_none() && may_use_dht(core) && is_open_in_dht_club(view)
 }

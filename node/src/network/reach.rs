@@ -1,5 +1,5 @@
 //! Finds out how peers reach this node. It asks members to knock (dial it afresh), publishes the result, and keeps the
-//! connections to its go-betweens open. `verdict` interprets the findings.
+//! connections to its rendezvous nodes open. `verdict` interprets the findings.
 
 mod verdict;
 
@@ -8,9 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use potluck_proto::advertisement::{Advertisement, Capabilities, RENDEZVOUS_NODES, Way, is_global};
 use potluck_proto::id::NodeId;
 use potluck_proto::peer::Peer;
-use potluck_proto::whereabouts::{GO_BETWEENS, Habits, Way, Whereabouts, is_global};
 use potluck_proto::wire;
 use rand::seq::SliceRandom;
 use tokio::sync::watch;
@@ -29,7 +29,7 @@ const TICK: Duration = Duration::from_secs(1);
 /// The first and the longest pause between two examinations. It doubles while nothing changes.
 const PAUSE: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(1800));
 
-/// Most connections that are kept open for want of a second go-between.
+/// Most connections that are kept open for want of a second rendezvous node.
 const KEPT_LINKS: usize = 32;
 
 /// Members that are asked to knock.
@@ -75,22 +75,23 @@ async fn keep(core: &Core) {
     }
 }
 
-/// The peers to stay connected to: go-betweens and, behind a router, 0.1.0 nodes, which know no other way in.
+/// The peers to stay connected to: rendezvous nodes and, behind a router, 0.1.0 nodes, which know no other way in.
 fn to_keep(core: &Core, view: &View) -> Vec<Peer> {
     let may_be_hidden =
         !is_local(core) && (!view.table.way(&view.me).is_open() || routers_address(&addresses(view)).is_some());
-    let released = view.others_up().filter(|node| may_be_hidden && view.table.whereabouts(node).is_none());
-    // Without a go-between, a connection that ends may never be made again.
-    let is_shut_in = view.table.way(&view.me).is_hidden() && go_betweens(view).filter(|it| view.is_up(it)).count() < 2;
+    let released = view.others_up().filter(|node| may_be_hidden && view.table.advertisement(node).is_none());
+    // Without a rendezvous node, a connection that ends may never be made again.
+    let is_shut_in =
+        view.table.way(&view.me).is_hidden() && rendezvous_nodes(view).filter(|it| view.is_up(it)).count() < 2;
     let linked = view.others_up().filter(|node| is_shut_in && !core.endpoint.is_relayed((*node).into()));
-    go_betweens(view).chain(released).chain(linked.take(KEPT_LINKS)).filter_map(|node| view.peer(&node)).collect()
+    rendezvous_nodes(view).chain(released).chain(linked.take(KEPT_LINKS)).filter_map(|node| view.peer(&node)).collect()
 }
 
-fn go_betweens(view: &View) -> impl Iterator<Item = NodeId> {
-    let all = view.table.go_betweens(&view.me, |node| view.is_up(node));
-    // With no go-between up, a hidden node keeps trying those that are down. They cannot dial it when they return.
+fn rendezvous_nodes(view: &View) -> impl Iterator<Item = NodeId> {
+    let all = view.table.rendezvous_nodes(&view.me, |node| view.is_up(node));
+    // With no rendezvous node up, a hidden node keeps trying those that are down. They cannot dial it when they return.
     let is_stranded = view.table.way(&view.me).is_hidden() && !all.iter().any(|node| view.is_up(node));
-    all.into_iter().filter(move |node| is_stranded || view.is_up(node)).take(GO_BETWEENS)
+    all.into_iter().filter(move |node| is_stranded || view.is_up(node)).take(RENDEZVOUS_NODES)
 }
 
 async fn examine_now_and_then(core: &Arc<Core>) {
@@ -131,7 +132,7 @@ pub(crate) async fn examine(core: &Arc<Core>) {
         view.others_up().filter_map(|node| Some((node, core.endpoint.direct_address(node.into())?))).collect();
     linked.shuffle(&mut core.rng());
     // 0.1.0 nodes do not knock, nodes in the same network always get in, and not every node has IPv6.
-    linked.sort_by_key(|(node, at)| (view.table.whereabouts(node).is_none(), !is_global(at.ip()), at.is_ipv6()));
+    linked.sort_by_key(|(node, at)| (view.table.advertisement(node).is_none(), !is_global(at.ip()), at.is_ipv6()));
     let asked: Vec<(NodeId, Peer)> =
         linked.iter().take(WITNESSES).filter_map(|(node, _)| Some((*node, view.peer(node)?))).collect();
     let named = core.config.names.iter().map(|(_, port)| *port);
@@ -173,20 +174,20 @@ fn tell(core: &Core) {
     let name = core.config.name.clone();
     let names = core.config.names.clone();
     let has_nothing_to_say =
-        is_local(core) && name.is_none() && names.is_empty() && view.table.whereabouts(&view.me).is_none();
+        is_local(core) && name.is_none() && names.is_empty() && view.table.advertisement(&view.me).is_none();
     // Two processes with one key would supersede each other forever.
     if has_nothing_to_say || core.membership.rival().is_some() {
         return;
     }
     let facts = facts(core, &view);
     let relays = core.config.relay_budget > 0;
-    let said = Whereabouts { way: facts.way(), relays, reads_mandates: true, names, name };
-    let mut habits = Habits::default();
-    habits.uptime_percent = core.attendance.percent();
-    (habits.helps, habits.takes_help, habits.delays) = (core.config.helper_budget > 0, true, true);
-    habits.serves_gifts = true;
-    habits.uses_dht = core.config.dht == Some(true);
-    if core.membership.tell_with(said, habits) && facts.way() != Way::Unknown {
+    let said = Advertisement { way: facts.way(), relays, reads_delegations: true, names, name };
+    let mut capabilities = Capabilities::default();
+    capabilities.uptime_percent = core.attendance.percent();
+    (capabilities.helps, capabilities.takes_help, capabilities.delays) = (core.config.helper_budget > 0, true, true);
+    capabilities.serves_gifts = true;
+    capabilities.uses_dht = core.config.dht == Some(true);
+    if core.membership.tell_with(said, capabilities) && facts.way() != Way::Unknown {
         tracing::info!(way = facts.way().name(), "published how this node is reached");
     }
 }
@@ -201,7 +202,7 @@ pub(crate) fn status(core: &Core) -> wire::Reach {
 }
 
 fn facts(core: &Core, view: &View) -> Facts {
-    let linked: Vec<NodeId> = go_betweens(view)
+    let linked: Vec<NodeId> = rendezvous_nodes(view)
         .filter(|node| view.is_up(node) && core.endpoint.direct_address((*node).into()).is_some())
         .collect();
     Facts {
@@ -212,7 +213,7 @@ fn facts(core: &Core, view: &View) -> Facts {
         mapping: [Family::V4, Family::V6].map(|family| core.mapping.state_for(family)),
         witnesses: core.witnesses().0.clone(),
         before: view.table.way(&view.me),
-        go_betweens: linked.len() as u64,
+        rendezvous_nodes: linked.len() as u64,
         relays: linked.iter().filter(|node| view.table.relays(node)).count() as u64,
         open: view.table.members().filter(|record| view.table.way(&record.node()).is_open()).count(),
     }

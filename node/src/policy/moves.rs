@@ -245,7 +245,8 @@ impl Placement<'_> {
     pub(crate) fn choose_targets(&self, to_rebuild: &mut Vec<(usize, Vec<NodeId>)>, is_slow: impl Fn(&NodeId) -> bool) {
         let view = &self.at.view;
         let k = self.census.scheme.k();
-        let needs_vetted = view.has_elders() && self.census.live.keys().filter(|it| view.is_vetted(it)).count() <= k;
+        let needs_vetted =
+            view.has_vetted_nodes() && self.census.live.keys().filter(|it| view.is_vetted(it)).count() <= k;
         for (_, targets) in to_rebuild.iter_mut() {
             targets.retain(self.takers(Trust::Suspect));
             // The plan's order decides between equals.

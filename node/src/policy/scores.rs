@@ -209,7 +209,7 @@ impl Scores {
         self.peers.lock().get(node).map_or(0.5, Peer::presence)
     }
 
-    /// The mean uptime of the club's machines, with this node's `own` if that is measured.
+    /// The mean uptime of the cluster's machines, with this node's `own` if that is measured.
     pub(crate) fn usual_uptime(&self, own: Option<f64>) -> f64 {
         let seen = Vec::from_iter(self.peers.lock().values().map(Peer::seen).filter(|(there, _)| *there > 0));
         let sum: f64 = seen.iter().map(|(there, away)| *there as f64 / (there + away) as f64).sum();

@@ -141,7 +141,7 @@ impl Absences {
     }
 }
 
-/// In a small club, a new witness would make the votes on a lost node too few, and bring it back onto the ring.
+/// In a small cluster, a new witness would make the votes on a lost node too few, and bring it back onto the ring.
 fn second_earlier_votes(core: &Core) {
     let view = core.membership.view();
     let table = &view.table;

@@ -21,8 +21,8 @@ use crate::core::Core;
 use crate::membership::View;
 use crate::metrics::label::{AuditResult, Loop};
 use crate::policy::agenda::BATCH;
+use crate::policy::audit_schedule::{AUDITED, DOUBTED, INTERVAL, cycle, place_of, places, turn};
 use crate::policy::census::shards;
-use crate::policy::rota::{AUDITED, DOUBTED, INTERVAL, cycle, place_of, places, turn};
 use crate::policy::shift;
 
 /// Most due stripes that a round picks from. A node with 8 TB has a third as many.

@@ -27,7 +27,7 @@ use crate::membership::View;
 use crate::metrics::label::AuditResult;
 use crate::policy::agenda::BATCH;
 use crate::store::{Held, ShardKey, ShardState, StoreError, VaultTag};
-use crate::vaults::sweeps::followed::Fate;
+use crate::vaults::live_sets::followed::Fate;
 
 /// Bounds of the pause between two passes. It doubles while nothing changes.
 const SHORTEST_PAUSE: Duration = Duration::from_secs(15);
@@ -75,7 +75,7 @@ pub(super) async fn is_any_needed(core: &Core) -> bool {
         for (key, sources) in keys.iter().zip(sources::find(core, &view, keys).await) {
             let is_needed = |held: &Held| {
                 (held.complete || core.inventory.lists(held.vault, &key.stripe))
-                    && core.sweeps.fate_of_damaged(&key.stripe, held) == Fate::Needed
+                    && core.live_sets.fate_of_damaged(&key.stripe, held) == Fate::Needed
                     && !has_k_intact(held, &sources)
             };
             if core.store.damaged(&key.stripe).iter().any(is_needed) {
@@ -139,7 +139,7 @@ impl DamagedShardRepair<'_> {
         let core = self.core;
         let shards = core.store.damaged(&key.stripe);
         let Some(held) = shards.into_iter().find(|held| held.index == key.index) else { return Ok(()) };
-        let fate = core.sweeps.fate_of_damaged(&key.stripe, &held);
+        let fate = core.live_sets.fate_of_damaged(&key.stripe, &held);
         self.record_fate(key, &held, fate != Fate::Needed).await?;
         let is_condemned = fate == Fate::Condemned;
         // An unreadable shard stays, as its disk may come back. So does all on a node that is cut off from the others.
@@ -179,7 +179,10 @@ impl DamagedShardRepair<'_> {
     fn has_expired(&self, view: &View, held: &Held) -> bool {
         let ShardState::Trash { since_ms } = held.state else { return false };
         let vault = view.table.vaults().map(|cert| cert.vault()).find(|vault| VaultTag::from(vault) == held.vault);
-        let delay = vault.and_then(|vault| view.table.charter(&vault)).map(|charter| charter.delay).unwrap_or_default();
+        let delay = vault
+            .and_then(|vault| view.table.vault_policy(&vault))
+            .map(|vault_policy| vault_policy.delay)
+            .unwrap_or_default();
         Duration::from_millis(self.core.running_ms().saturating_sub(since_ms)) >= delay + self.core.config.trash_time
     }
 
@@ -225,7 +228,7 @@ impl DamagedShardRepair<'_> {
     async fn store(&self, header: SignedHeader, held: Held, shard: Bytes, tree: BlockTree) -> Result<(), StoreError> {
         let stored = self.core.blocking(move |core| {
             let key = ShardKey { stripe: header.id(), index: held.index };
-            core.store.put(&header, key.index, &shard, &tree, held.touched.max(core.sweeps.touched(&key.stripe)))?;
+            core.store.put(&header, key.index, &shard, &tree, held.touched.max(core.live_sets.touched(&key.stripe)))?;
             core.metrics.repaired_shards.inc();
             core.metrics.repaired_bytes.inc_by(shard.len() as u64);
             tracing::info!(stripe = %key.stripe, index = key.index, "a damaged shard was rebuilt row by row");

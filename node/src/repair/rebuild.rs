@@ -387,14 +387,14 @@ async fn place(core: &Arc<Core>, view: &View, slow: &Slow, piece: Piece<'_>, tar
     let Piece { header, index, shard, tree, is_precaution } = piece;
     let refused = |refused| core.refusals.add(target, refused, &view.table, Instant::now());
     let no_room = Refused::Room { len: header.shard_len };
-    // The receiver must know which sweeps the shard outlives.
-    let sweep = core.sweeps.touched(&header.id());
+    // The receiver must know which live sets the shard outlives.
+    let live_set = core.live_sets.touched(&header.id());
     if target == view.me {
         let shared = core.clone();
         let header = header.clone();
         let shard = shard.clone();
         let tree = tree.clone();
-        let put = core.executor.run(move || shared.store.put(&header, index, &shard, &tree, sweep)).await;
+        let put = core.executor.run(move || shared.store.put(&header, index, &shard, &tree, live_set)).await;
         return match put {
             Ok(Ok(_)) => true,
             Ok(Err(error)) => {
@@ -409,7 +409,7 @@ async fn place(core: &Arc<Core>, view: &View, slow: &Slow, piece: Piece<'_>, tar
     let call = request::Kind::PutShard(wire::PutShard {
         header: header.bytes().clone(),
         index: index as u32,
-        sweep,
+        live_set,
         is_precaution,
         ..Default::default()
     });
@@ -451,14 +451,14 @@ pub(crate) async fn take_from_trash(
         let shared = core.clone();
         let revived = core.executor.run(move || {
             // After a start the set of condemned stripes fills only gradually, so check the header.
-            let is_condemned = shared.sweeps.condemns_held(&shared.store.header(&stripe)?);
+            let is_condemned = shared.live_sets.condemns_held(&shared.store.header(&stripe)?);
             if is_condemned { Ok(false) } else { shared.store.revive(ShardKey { stripe, index }).map(|()| true) }
         });
         return matches!(revived.await, Ok(Ok(true)));
     }
     let Some(peer) = view.peer(&node) else { return false };
     let stripes = vec![Bytes::copy_from_slice(stripe.as_bytes())];
-    let call = request::Kind::HaveShards(wire::HaveShards { stripes, hold: Some(core.sweeps.touched(&stripe)) });
+    let call = request::Kind::HaveShards(wire::HaveShards { stripes, hold: Some(core.live_sets.touched(&stripe)) });
     let Ok((reply::Kind::HaveShards(reply), _)) = core.endpoint.call(&peer, call, Vec::new(), CALL_DEADLINE).await
     else {
         return false;
@@ -486,7 +486,7 @@ pub(crate) enum Sent {
 pub(crate) async fn send(core: &Arc<Core>, view: &View, stripe: StripeId, index: usize, to: NodeId) -> Sent {
     let shared = core.clone();
     let read = core.executor.run(move || {
-        let read = shared.sweeps.read(ShardKey { stripe, index }, 0..0, Check::Here)?;
+        let read = shared.live_sets.read(ShardKey { stripe, index }, 0..0, Check::Here)?;
         let header = shared.store.header(&stripe)?;
         Ok::<_, StoreError>((Arc::new(header), read))
     });

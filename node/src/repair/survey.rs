@@ -207,7 +207,7 @@ impl<'a> Survey<'a> {
         let ledger = &mut self.ledger;
         let at = core.situation();
         ledger.follow(&at, core.alerts.take_moved());
-        let is_wanted = |stripe: &&StripeId| !core.sweeps.is_given_up(stripe, &core.store.held(stripe));
+        let is_wanted = |stripe: &&StripeId| !core.live_sets.is_given_up(stripe, &core.store.held(stripe));
         let wanted: Vec<_> = stripes.iter().filter(is_wanted).copied().collect();
         for stripe in wanted.iter().filter(|_| trusts_inventory(core)) {
             if ledger.locations.scheme(stripe).is_none()

@@ -1,4 +1,4 @@
-//! The calls that let a stranger in: invites, claims, parcels and recovery.
+//! The calls that let a stranger in: invites, claims, key bundles and recovery.
 //!
 //! Only the node that made an invite redeems it. Other members forward to that node.
 
@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use potluck_net::{CallError, Caller, Role};
+use potluck_proto::admin_record::{Owner, Ruling};
 use potluck_proto::cert::{Issuer, MemberCert, VaultCert, ZONE_LIMIT};
-use potluck_proto::decree::{Owner, Ruling};
 use potluck_proto::id::{NodeId, VaultId};
 use potluck_proto::invite::{
     Claim, Claimed, INVITER_LEN, InviteKind, InviteToken, Opens, SECRET_LEN, ShortToken, TOKEN_ADDRESS_LIMIT,
@@ -52,7 +52,7 @@ fn internal(error: impl ToString) -> wire::Error {
 /// The key with which this node admits others, if it may.
 fn issuer<'a>(core: &'a Core, table: &'a MemberTable) -> Result<Issuer<'a>, wire::Error> {
     let node = core.identity.node();
-    match (core.identity.usable_cluster_key(), table.mandate(&node)) {
+    match (core.identity.usable_cluster_key(), table.delegation(&node)) {
         (Some(key), _) => Ok(key.into()),
         (None, _) if table.standing(&node) != Some(Standing::Member) => {
             let message = format!(
@@ -61,7 +61,7 @@ fn issuer<'a>(core: &'a Core, table: &'a MemberTable) -> Result<Issuer<'a>, wire
             );
             Err(wire::Error::new(Code::Forbidden, message))
         }
-        (None, mandate @ Some(_)) => Ok(Issuer { key: &core.identity.key, mandate }),
+        (None, delegation @ Some(_)) => Ok(Issuer { key: &core.identity.key, delegation }),
         (None, None) => {
             let message = format!(
                 "node {0} has no right to invite: the node that founded the cluster has, and gives it with \
@@ -187,7 +187,7 @@ pub(super) async fn redeem(core: &Arc<Core>, caller: &Caller, call: wire::Redeem
         let call = wire::Redeem { for_key: Bytes::copy_from_slice(&key.0), ..call };
         return forward(core, Some(inviter), request::Kind::Redeem(call)).await;
     }
-    if !call.reads_mandates && core.membership.view().table.has_mandates() {
+    if !call.reads_delegations && core.membership.view().table.has_delegations() {
         let message =
             "this cluster has members that an old Potluck would refuse: upgrade it, and use this invite again";
         return Err(wire::Error::new(Code::UnsupportedVersion, message));
@@ -211,9 +211,9 @@ pub(super) async fn claim(core: &Arc<Core>, caller: &Caller, call: wire::Claim) 
         Claimed::Return => return Err(wire::Error::new(Code::NotFound, "this cluster does not know the vault")),
         Claimed::Nothing | Claimed::Preview => None,
         Claimed::Device => {
-            let sealed = core.blocking(move |core| core.parcels.get(token)).await.map_err(internal)?;
+            let sealed = core.blocking(move |core| core.key_bundles.get(token)).await.map_err(internal)?;
             let sealed = sealed.ok_or_else(|| wire::Error::new(Code::InviteUnknown, "no such token"))?;
-            return Ok(reply::Kind::Parcel(wire::Parcel { name: Bytes::new(), sealed }));
+            return Ok(reply::Kind::KeyBundle(wire::KeyBundle { name: Bytes::new(), sealed }));
         }
     };
     let view = core.membership.view();
@@ -288,7 +288,7 @@ async fn admit(
         }
         let owner = core.invites.owners().into_iter().find(|(of, ..)| *of == mark);
         let rulings = rulings(&view, absent, owner.map(|(_, vault, owner)| (vault, owner)), returns);
-        let decreed = core.membership.merge(&view.table.decree(issuer, rulings)).news > 0;
+        let decreed = core.membership.merge(&view.table.admin_record(issuer, rulings)).news > 0;
         if (kind == InviteKind::Vault || decreed)
             && let Err(error) = core.membership.persist()
         {
@@ -352,16 +352,20 @@ async fn forward(core: &Core, inviter: Option<NodeId>, call: request::Kind) -> R
     }
 }
 
-/// Keeps a parcel for a new device of `vault`.
-pub(super) async fn parcel(core: &Arc<Core>, vault: VaultId, call: wire::Parcel) -> Result<wire::Parcel, wire::Error> {
+/// Keeps a key bundle for a new device of `vault`.
+pub(super) async fn key_bundle(
+    core: &Arc<Core>,
+    vault: VaultId,
+    call: wire::KeyBundle,
+) -> Result<wire::KeyBundle, wire::Error> {
     let name = wire::id("name", &call.name)?;
-    core.blocking(move |core| core.parcels.leave(vault, name, &call.sealed)).await.map_err(internal)??;
-    Ok(wire::Parcel::default())
+    core.blocking(move |core| core.key_bundles.leave(vault, name, &call.sealed)).await.map_err(internal)??;
+    Ok(wire::KeyBundle::default())
 }
 
 /// Gives a stranger that connects with a vault's key the certificate and table that recovery needs.
 ///
-/// In a club of two, that key also retires its own member's machine.
+/// In a cluster of two, that key also retires its own member's machine.
 pub(super) async fn fetch_vault(
     core: &Arc<Core>,
     caller: &Caller,

@@ -9,8 +9,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt};
 use potluck_net::Caller;
+use potluck_proto::admin_record::{Owner, Ruling};
 use potluck_proto::cert::VaultCert;
-use potluck_proto::decree::{Owner, Ruling};
 use potluck_proto::ending::Ending;
 use potluck_proto::human::rough;
 use potluck_proto::id::{NodeId, VaultId};
@@ -137,7 +137,7 @@ async fn declare(
     };
     // A node that keeps the key dismisses a lost delegate by itself.
     let is_last_chance = core.identity.usable_cluster_key().is_none() && view.majority();
-    if (!lost || is_last_chance) && view.table.mandate(&node).is_some() {
+    if (!lost || is_last_chance) && view.table.delegation(&node).is_some() {
         dismiss(core, by, node).await?;
     }
     core.membership.state(Statement::issue(by.key()?, node, verdict, (core.clock)()));
@@ -153,7 +153,7 @@ async fn delegate(core: &Arc<Core>, by: Authority<'_>, node: NodeId) -> Result<w
         return Err(wire::Error::new(Code::NotFound, "that node is no member of this cluster"));
     }
     let labels = view.table.labels();
-    let is_old = |other: &NodeId| *other != view.me && !view.table.reads_mandates(other);
+    let is_old = |other: &NodeId| *other != view.me && !view.table.reads_delegations(other);
     let old = view.table.members().map(SignedRecord::node).filter(is_old);
     let old: Vec<&str> = old.filter_map(|other| labels.get(&other)).map(String::as_str).collect();
     if !old.is_empty() {
@@ -163,7 +163,7 @@ async fn delegate(core: &Arc<Core>, by: Authority<'_>, node: NodeId) -> Result<w
         );
         return Err(wire::Error::new(Code::UnsupportedVersion, message));
     }
-    core.membership.merge(&view.table.delegation(key, node));
+    core.membership.merge(&view.table.delegation_entry(key, node));
     keep_table(core).await.map(|()| wire::AdminReply::default())
 }
 
@@ -185,7 +185,7 @@ async fn dismiss(core: &Arc<Core>, by: Authority<'_>, node: NodeId) -> Result<wi
     core.membership.informed().await;
     let key = by.key()?;
     let view = core.membership.view();
-    if view.table.mandate(&node).is_none() {
+    if view.table.delegation(&node).is_none() {
         return Err(wire::Error::new(Code::BadRequest, "that node has no right to invite"));
     }
     if !view.majority() {
@@ -231,11 +231,11 @@ async fn switch_shares(core: &Arc<Core>, by: Authority<'_>, on: bool) -> Result<
         .into_iter()
         .filter(|(_, vault, owner)| table.owner(vault).is_none() && owner.node.is_some());
     let older = older.map(|(_, vault, owner)| Ruling::Belongs(vault, owner));
-    core.membership.merge(&table.decree(by.key()?.into(), older.chain([Ruling::Shares(on)])));
+    core.membership.merge(&table.admin_record(by.key()?.into(), older.chain([Ruling::Shares(on)])));
     keep_table(core).await.map(|()| wire::AdminReply::default())
 }
 
-/// Records a person's choice of the club's scheme, once every member can read that.
+/// Records a person's choice of the cluster's scheme, once every member can read that.
 async fn choose_scheme(
     core: &Arc<Core>,
     by: Authority<'_>,
@@ -258,7 +258,7 @@ async fn assign(core: &Arc<Core>, by: Authority<'_>, call: &admin::Assign) -> Re
     let record = view.table.vault(&vault).and(view.table.record(&node));
     let record = record.ok_or_else(|| wire::Error::new(Code::NotFound, "no such vault or node in this cluster"))?;
     let belongs = Ruling::Belongs(vault, Owner { zone: record.cert.zone().into(), node: Some(node) });
-    core.membership.merge(&view.table.decree(by.key()?.into(), [belongs]));
+    core.membership.merge(&view.table.admin_record(by.key()?.into(), [belongs]));
     keep_table(core).await.map(|()| wire::AdminReply::default())
 }
 

@@ -80,8 +80,8 @@ pub(crate) fn check(core: &Core, header: &SignedHeader, index: usize, by_node: b
     if by_node && core.quotas.recall(&header.id()) == Some(true) {
         return Ok(Room::Repair);
     }
-    let epoch = core.membership.view().table.charter(&vault).map_or(0, |charter| charter.epoch);
-    if account.takes(bytes, header.born > core.sweeps.number(&vault), epoch) {
+    let epoch = core.membership.view().table.vault_policy(&vault).map_or(0, |vault_policy| vault_policy.epoch);
+    if account.takes(bytes, header.born > core.live_sets.number(&vault), epoch) {
         core.quotas.set_ground(vault, Some(account.ground()));
         return Ok(Room::Reserve);
     }

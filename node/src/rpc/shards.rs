@@ -20,7 +20,7 @@ use crate::policy::census::live_indices;
 use crate::store::segments::format::shard_extent;
 use crate::store::{Check, Held, ShardKey, ShardRead, ShardState, StoreError, VaultTag};
 use crate::upkeep::{sweeping, trash};
-use crate::vaults::sweeps::followed::Fate;
+use crate::vaults::live_sets::followed::Fate;
 
 /// A shard with so many bytes belongs to an upload that takes the line for a while.
 const LARGE_SHARD: usize = 512 << 10;
@@ -85,7 +85,7 @@ pub(super) async fn put(
     if let Some(vault) = writer {
         core.serves_client();
         let born = StripeHeader::born_of(&call.header).unwrap_or(0);
-        sweeping::check_named(core, vault, born.max(call.sweep)).await?;
+        sweeping::check_named(core, vault, born.max(call.live_set)).await?;
     }
     let known = match &caller.role {
         // No quota binds repair, but other nodes must confirm that this is a repair.
@@ -117,20 +117,20 @@ pub(super) async fn put(
             return Err(wire::Error::new(Code::BadRequest, "the shard does not match its hash in the header"));
         }
         // A device may be about to commit, and will first place a hold on the stripes that it needs.
-        if device.is_none() && core.sweeps.condemns(&header, call.sweep) {
+        if device.is_none() && core.live_sets.condemns(&header, call.live_set) {
             return Err(condemned());
         }
         // A shard that comes again must not put repair off again.
         if call.enrolls && payload.len() >= LARGE_SHARD && core.store.held(&header.id()).is_empty() {
             core.uploads.add(header.id(), payload.len() * header.scheme.n(), core.membership.view());
         }
-        let stored = core.store.put(&header, index, &payload, &tree, call.sweep);
+        let stored = core.store.put(&header, index, &payload, &tree, call.live_set);
         let stored = stored.map_err(|error| refuse_put(core, error, extent))?;
         if stored {
             quota::stored(core, &header, room);
         }
-        if !core.sweeps.condemns_held(&header) {
-            core.sweeps.forget(&header.id());
+        if !core.live_sets.condemns_held(&header) {
+            core.live_sets.forget(&header.id());
         }
         Ok(stored)
     });
@@ -162,7 +162,7 @@ fn check_owner(core: &Core, header: &SignedHeader, writer: Option<VaultId>) -> R
         return Err(wire::Error::new(Code::NotAdmitted, "the stripe's vault is not known in this cluster"));
     }
     match writer {
-        None if core.sweeps.has_ended(&header.vault) => Err(wire::Error::new(
+        None if core.live_sets.has_ended(&header.vault) => Err(wire::Error::new(
             Code::VaultEnded,
             "the stripe's vault has ended, and nothing of it is kept here any more",
         )),
@@ -215,9 +215,9 @@ fn check_recipient(core: &Core, caller: &Caller) -> Result<(), wire::Error> {
 
 /// What a prune has left out is there only for its owner to bring back.
 fn is_pruned(core: &Core, stripe: &StripeId) -> bool {
-    core.sweeps.has_condemned(stripe)
-        || core.sweeps.is_waiting(stripe, &core.store.held(stripe))
-        || core.store.damaged(stripe).iter().any(|held| core.sweeps.fate_of_damaged(stripe, held) != Fate::Needed)
+    core.live_sets.has_condemned(stripe)
+        || core.live_sets.is_waiting(stripe, &core.store.held(stripe))
+        || core.store.damaged(stripe).iter().any(|held| core.live_sets.fate_of_damaged(stripe, held) != Fate::Needed)
 }
 
 pub(super) async fn get_given(core: &Arc<Core>, caller: &Caller, call: wire::GetShard) -> Result<Answer, wire::Error> {
@@ -263,14 +263,14 @@ fn read_held(
     if foreign(core, &stripe, reader)? {
         return Err(refuse(StoreError::NotFound));
     }
-    if reader.is_none() && core.sweeps.has_condemned(&stripe) {
+    if reader.is_none() && core.live_sets.has_condemned(&stripe) {
         return Err(condemned());
     }
     if call.header_only {
         return Ok(header_answer(wanted, &core.store.header(&stripe).map_err(refuse)?));
     }
     let key = ShardKey { stripe, index: wanted.index };
-    let read = core.sweeps.read(key, wanted_range(wanted, call), Check::Reader).map_err(|error| {
+    let read = core.live_sets.read(key, wanted_range(wanted, call), Check::Reader).map_err(|error| {
         if error.lost() {
             core.found_corrupt(stripe, FoundBy::Read);
         }
@@ -348,8 +348,8 @@ async fn holdings(
         return Err(wire::Error::new(Code::BadRequest, format!("more than {} stripes", wire::HAVE_LIMIT)));
     }
     let stripes = call.stripes.iter().map(|id| wire::id("stripe", id)).collect::<Result<Vec<StripeId>, _>>()?;
-    if let (Some(vault), Some(sweep)) = (asks, call.hold) {
-        sweeping::check_named(core, vault, sweep).await?;
+    if let (Some(vault), Some(live_set)) = (asks, call.hold) {
+        sweeping::check_named(core, vault, live_set).await?;
     }
     work(core, move |core| {
         let view = core.membership.view();
@@ -360,8 +360,8 @@ async fn holdings(
             if !held.is_empty() && foreign(core, stripe, asks)? {
                 held.clear();
             }
-            if let (false, Some(sweep)) = (held.is_empty(), call.hold) {
-                match core.sweeps.hold(stripe, sweep) {
+            if let (false, Some(live_set)) = (held.is_empty(), call.hold) {
+                match core.live_sets.hold(stripe, live_set) {
                     // A damaged shard is reported as missing below.
                     Err(error) if !error.lost() => return Err(refuse(error)),
                     _ => held = core.held(stripe),
@@ -376,8 +376,8 @@ async fn holdings(
                 live: of(true).map(|held| held.index as u32).collect(),
                 trash: of(false).map(|held| held.index as u32).collect(),
                 damaged: visible_damaged(core, stripe, asks).iter().map(|held| held.index as u32).collect(),
-                condemned: core.sweeps.has_condemned(stripe),
-                waiting: core.sweeps.is_waiting(stripe, &held),
+                condemned: core.live_sets.has_condemned(stripe),
+                waiting: core.live_sets.is_waiting(stripe, &held),
                 complete: held.iter().any(|held| held.complete),
                 needed: held.first().map_or(0, |held| held.scheme.k() as u32),
                 width: held.first().map_or(0, |held| held.scheme.n() as u32),
@@ -416,12 +416,13 @@ pub(super) async fn prove(
     call: wire::ProveShard,
 ) -> Result<wire::ProveShardReply, wire::Error> {
     on_shard(core, caller, &call.stripe, call.index, move |core, key| {
-        let read = core.sweeps.read(key, call.offset..call.offset.saturating_add(1), Check::Here).map_err(|error| {
-            if error.lost() {
-                core.found_corrupt(key.stripe, FoundBy::Audit);
-            }
-            refuse(error)
-        })?;
+        let read =
+            core.live_sets.read(key, call.offset..call.offset.saturating_add(1), Check::Here).map_err(|error| {
+                if error.lost() {
+                    core.found_corrupt(key.stripe, FoundBy::Audit);
+                }
+                refuse(error)
+            })?;
         let chunk = proof::chunk_around(call.offset, read.tree.shard_len());
         let within = (chunk.start - read.offset) as usize..(chunk.end - read.offset) as usize;
         match proof::prove(&read.tree, &read.data, call.offset) {

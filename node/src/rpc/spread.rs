@@ -47,7 +47,7 @@ pub(super) async fn answer(
     let put = wire::PutShard {
         header: header.bytes().clone(),
         index: 0,
-        sweep: header.born,
+        live_set: header.born,
         enrolls: call.enrolls,
         helped: true,
         is_precaution: false,
@@ -92,7 +92,7 @@ fn read_targets(core: &Core, header: &SignedHeader, named: &[Bytes]) -> Result<V
     for (index, node) in named.iter().enumerate().filter(|(_, node)| !node.is_empty()) {
         let node: NodeId = wire::id("target", node)?;
         // An older node would take the shard for a repair, which no quota binds.
-        if seen.insert(node) && view.table.whereabouts(&node).is_some_and(|signed| signed.habits.takes_help) {
+        if seen.insert(node) && view.table.advertisement(&node).is_some_and(|signed| signed.capabilities.takes_help) {
             targets.push((index, node));
         }
     }

@@ -1,4 +1,4 @@
-//! No call tells a device about another vault's stripes. Also tests quotas, sweep numbers and memory for replies.
+//! No call tells a device about another vault's stripes. Also tests quotas, live set numbers and memory for replies.
 
 use std::path::Path;
 
@@ -265,7 +265,7 @@ async fn a_node_that_cannot_become_empty_says_so_when_it_is_asked_to_leave() {
 
 /// A stripe stored under such a number would outlive every prune, even after the device is revoked.
 #[tokio::test]
-async fn a_device_names_no_sweep_that_its_vault_has_not_come_to() {
+async fn a_device_names_no_live_set_that_its_vault_has_not_come_to() {
     let folder = tempfile::tempdir().unwrap();
     let node = node(folder.path()).await;
     let core = node.core();
@@ -277,27 +277,27 @@ async fn a_device_names_no_sweep_that_its_vault_has_not_come_to() {
         address: ([127, 0, 0, 1], 1).into(),
     };
     let device = device_of_vault(&key(3));
-    let put = async |caller: &Caller, born, sweep| {
-        let data = Bytes::from(vec![sweep as u8; 1024]);
+    let put = async |caller: &Caller, born, live_set| {
+        let data = Bytes::from(vec![live_set as u8; 1024]);
         let header = StripeHeader { born, ..(*stripe(&key(3), &data)).clone() }.sign(&key(9));
-        let call = wire::PutShard { header: header.bytes().clone(), index: 1, sweep, ..Default::default() };
+        let call = wire::PutShard { header: header.bytes().clone(), index: 1, live_set, ..Default::default() };
         answer(core, caller, request::Kind::PutShard(call), data)
             .await
             .map(|_| header.id())
             .map_err(|error| error.code())
     };
-    // A pruning device names the next sweep.
+    // A pruning device names the next live set.
     let stripe = put(&device, 1, 1).await.unwrap();
-    for (born, sweep) in [(0, 3), (3, 0), (u64::MAX, 0), (0, u64::MAX)] {
-        assert_eq!(put(&device, born, sweep).await, Err(Code::BadRequest), "{born} {sweep}");
+    for (born, live_set) in [(0, 3), (3, 0), (u64::MAX, 0), (0, u64::MAX)] {
+        assert_eq!(put(&device, born, live_set).await, Err(Code::BadRequest), "{born} {live_set}");
     }
-    let hold = async |caller: &Caller, sweep| {
+    let hold = async |caller: &Caller, live_set| {
         let stripes = vec![Bytes::copy_from_slice(stripe.as_bytes())];
-        let call = request::Kind::HaveShards(wire::HaveShards { stripes, hold: Some(sweep) });
+        let call = request::Kind::HaveShards(wire::HaveShards { stripes, hold: Some(live_set) });
         answer(core, caller, call, Bytes::new()).await.map(drop).map_err(|error| error.code())
     };
     assert_eq!([hold(&device, 1).await, hold(&device, 99).await], [Ok(()), Err(Code::BadRequest)]);
-    assert_eq!(core.sweeps.touched(&stripe), 1);
+    assert_eq!(core.live_sets.touched(&stripe), 1);
     // Nodes are believed, which saves stripes that have few shards.
     assert_eq!(hold(&peer, 99).await, Ok(()));
     put(&peer, 5, 77).await.unwrap();

@@ -393,7 +393,7 @@ impl SegmentStore {
         self.say(key, &entry, kind, held)
     }
 
-    /// Stores a head, member record or sweep, replacing the one with the same kind and key. Durable on return.
+    /// Stores a head, member record or live set, replacing the one with the same kind and key. Durable on return.
     pub fn keep(&self, kind: Kind, key: [u8; 32], payload: &[u8]) -> Result<(), StoreError> {
         if !kind.is_fact() || payload.len() > PAYLOAD_LIMIT {
             return Err(StoreError::Io(io::Error::other("a record of this kind or length cannot be stored")));
@@ -405,7 +405,7 @@ impl SegmentStore {
         Ok(())
     }
 
-    /// The newest head, member record or sweep of a key.
+    /// The newest head, member record or live set of a key.
     pub fn kept(&self, kind: Kind, key: [u8; 32]) -> Result<Bytes, StoreError> {
         for _ in 0..LOOKUPS {
             let fact = lock(&self.table).fact(kind, key).ok_or(StoreError::NotFound)?;
@@ -428,7 +428,7 @@ impl SegmentStore {
         Err(StoreError::Unreadable("it moved each time it was looked for".into()))
     }
 
-    /// Keys of all heads, member records or sweeps, in order.
+    /// Keys of all heads, member records or live sets, in order.
     #[must_use]
     pub fn kept_keys(&self, kind: Kind) -> Vec<[u8; 32]> {
         lock(&self.table).fact_keys(kind)
@@ -576,18 +576,18 @@ impl SegmentStore {
         self.change(key, Kind::Restore, |held| held.state = ShardState::Live)
     }
 
-    /// Revives a shard and marks it as touched by `sweep`.
-    pub fn hold(&self, key: ShardKey, sweep: u64) -> Result<(), StoreError> {
+    /// Revives a shard and marks it as touched by `live_set`.
+    pub fn hold(&self, key: ShardKey, live_set: u64) -> Result<(), StoreError> {
         self.change(key, Kind::Restore, |held| {
-            (held.state, held.touched) = (ShardState::Live, held.touched.max(sweep));
+            (held.state, held.touched) = (ShardState::Live, held.touched.max(live_set));
         })
     }
 
-    /// Trashes a live shard unless this sweep or a newer one has touched it. Returns whether it was trashed.
-    pub fn condemn(&self, key: ShardKey, sweep: u64, since_ms: u64) -> Result<bool, StoreError> {
+    /// Trashes a live shard unless this live set or a newer one has touched it. Returns whether it was trashed.
+    pub fn condemn(&self, key: ShardKey, live_set: u64, since_ms: u64) -> Result<bool, StoreError> {
         let condemned = std::cell::Cell::new(false);
         self.change(key, Kind::Trash, |held| {
-            condemned.set(held.state == ShardState::Live && held.touched < sweep);
+            condemned.set(held.state == ShardState::Live && held.touched < live_set);
             if condemned.get() {
                 held.state = ShardState::Trash { since_ms };
             }

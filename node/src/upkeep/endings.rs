@@ -47,7 +47,7 @@ async fn look(core: &Arc<Core>, given: &mut BTreeSet<VaultId>) -> Result<(), Sto
     let (counts, over) = judge(stated(&view.table), &before, running_ms);
     let was_over = before.iter().filter(|(_, count)| count.left(running_ms).is_zero()).map(|(vault, _)| *vault);
     let back: BTreeSet<VaultId> = was_over.filter(|vault| !over.contains(vault)).collect();
-    core.sweeps.set_ended(over.clone());
+    core.live_sets.set_ended(over.clone());
     given.retain(|vault| over.contains(vault));
     if !back.is_empty() {
         let wanted = back.clone();
@@ -60,19 +60,19 @@ async fn look(core: &Arc<Core>, given: &mut BTreeSet<VaultId>) -> Result<(), Sto
     if !over.is_subset(given) && view.majority() {
         let ended = over.clone();
         let shards =
-            go_over(core, &over, move |core, stripes| core.sweeps.give_up(&ended, stripes, running_ms)).await?;
+            go_over(core, &over, move |core, stripes| core.live_sets.give_up(&ended, stripes, running_ms)).await?;
         tracing::info!(vaults = over.len(), shards, "moved the shards of ended vaults to the trash");
         *given = over;
     }
     Ok(())
 }
 
-/// Revives these vaults' shards, except those that their own sweeps condemn. Blocks on the disk.
+/// Revives these vaults' shards, except those that their own live sets condemn. Blocks on the disk.
 fn take_back(core: &Core, vaults: &BTreeSet<VaultId>, stripes: &[StripeId]) -> Result<u64, StoreError> {
     let mut taken = 0;
     for stripe in stripes {
         match core.store.header(stripe) {
-            Ok(header) if vaults.contains(&header.vault) => core.sweeps.hold(stripe, 0)?,
+            Ok(header) if vaults.contains(&header.vault) => core.live_sets.hold(stripe, 0)?,
             // A stripe with a damaged header is left to repair.
             Err(error) if !error.lost() => return Err(error),
             _ => continue,

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
-use potluck_proto::charter::{Charter, Promise};
 use potluck_proto::id::VaultId;
+use potluck_proto::vault_policy::{Promise, VaultPolicy};
 use potluck_proto::wire;
 use potluck_proto::wire::{reply, request};
 use potluck_sys::durable;
@@ -27,13 +27,17 @@ const AT_ONCE: usize = 16;
 /// Time between two saves.
 const INTERVAL: Duration = Duration::from_secs(60);
 
-/// Answers a reader of heads, with what the vault's charter and history add.
+/// Answers a reader of heads, with what the vault's policy and history add.
 pub(crate) async fn read_heads(core: &Arc<Core>, call: &wire::ReadHeads) -> Result<wire::HeadsReply, wire::Error> {
     let vault = wire::id("vault", &call.vault)?;
     let history = &core.heads.history;
     if call.history {
-        let ripe = Some(core.sweeps.ripe(&vault));
-        return Ok(wire::HeadsReply { history: history.with(&vault, Timeline::to_wire), ripe, ..Default::default() });
+        let delay_elapsed = Some(core.live_sets.delay_elapsed(&vault));
+        return Ok(wire::HeadsReply {
+            history: history.with(&vault, Timeline::to_wire),
+            delay_elapsed,
+            ..Default::default()
+        });
     }
     let mut reply = core.heads.read(call).await?;
     let view;
@@ -41,17 +45,20 @@ pub(crate) async fn read_heads(core: &Arc<Core>, call: &wire::ReadHeads) -> Resu
         true => (Bytes::new(), core.membership.view()),
         false => promise(core, vault, Promise::decode(&call.promise)?).await?,
     };
-    let charter = view.table.charter(&vault);
-    reply.charter_rank = Some(charter.map_or(0, Charter::rank));
-    if let Some(newer) = charter.filter(|charter| call.charter.is_some_and(|known| known < charter.rank())) {
-        reply.charter = newer.as_bytes().clone();
+    let vault_policy = view.table.vault_policy(&vault);
+    reply.vault_policy_rank = Some(vault_policy.map_or(0, VaultPolicy::rank));
+    if let Some(newer) =
+        vault_policy.filter(|vault_policy| call.vault_policy.is_some_and(|known| known < vault_policy.rank()))
+    {
+        reply.vault_policy = newer.as_bytes().clone();
     }
     // Nodes of version 0.3 end the delay by a quorum of these.
-    reply.ripe = charter.filter(|it| !it.delay.is_zero()).map(|it| it.freed.max(core.sweeps.ripe(&vault)));
+    reply.delay_elapsed =
+        vault_policy.filter(|it| !it.delay.is_zero()).map(|it| it.freed.max(core.live_sets.delay_elapsed(&vault)));
     Ok(reply)
 }
 
-/// Returns the greatest promise before this one, and a view whose charter is on disk.
+/// Returns the greatest promise before this one, and a view whose vault policy is on disk.
 async fn promise(core: &Arc<Core>, vault: VaultId, promise: Promise) -> Result<(Bytes, Arc<View>), wire::Error> {
     if promise.vault != vault {
         return Err(wire::Error::new(wire::Code::BadRequest, "the promise is for another vault"));
@@ -66,13 +73,13 @@ async fn promise(core: &Arc<Core>, vault: VaultId, promise: Promise) -> Result<(
     })
 }
 
-/// The answers of a vault's head replicas. It takes their charter in, which older nodes do not pass on.
+/// The answers of a vault's head replicas. It takes their vault policy in, which older nodes do not pass on.
 pub(crate) async fn ask_replicas(core: &Arc<Core>, view: &View, vault: VaultId) -> Vec<wire::HeadsReply> {
     let list = view.head_list(&vault);
     let call = wire::ReadHeads {
         vault: Bytes::copy_from_slice(vault.as_bytes()),
         list: Bytes::copy_from_slice(list.id().as_bytes()),
-        charter: Some(view.table.charter(&vault).map_or(0, Charter::rank)),
+        vault_policy: Some(view.table.vault_policy(&vault).map_or(0, VaultPolicy::rank)),
         ..Default::default()
     };
     let answers = stream::iter(list.members()).map(|node| {
@@ -90,9 +97,10 @@ pub(crate) async fn ask_replicas(core: &Arc<Core>, view: &View, vault: VaultId) 
     });
     let answers: Vec<Option<wire::HeadsReply>> = answers.buffer_unordered(AT_ONCE).collect().await;
     let answers = Vec::from_iter(answers.into_iter().flatten());
-    let charters = Vec::from_iter(answers.iter().map(|answer| answer.charter.clone()).filter(|it| !it.is_empty()));
-    if !charters.is_empty() {
-        core.membership.merge(&wire::Table { charters, ..Default::default() });
+    let vault_policies =
+        Vec::from_iter(answers.iter().map(|answer| answer.vault_policy.clone()).filter(|it| !it.is_empty()));
+    if !vault_policies.is_empty() {
+        core.membership.merge(&wire::Table { vault_policies, ..Default::default() });
     }
     answers
 }
@@ -104,7 +112,8 @@ pub(crate) async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
         let is_last = tokio::time::timeout(INTERVAL, stop.wait_for(|stop| *stop)).await.is_ok();
         unsaved.append(&mut core.heads.history.unsaved.lock());
         for (vault, timeline) in core.heads.history.timelines.lock().iter_mut() {
-            let has_changed = timeline.advance(core.running_ms(), core.sweeps.ripe(vault), core.config.trash_time);
+            let has_changed =
+                timeline.advance(core.running_ms(), core.live_sets.delay_elapsed(vault), core.config.trash_time);
             unsaved.extend(has_changed.then_some(*vault));
         }
         for vault in unsaved.clone() {

@@ -1,4 +1,4 @@
-//! The loop that learns of new sweeps from the head replicas and moves what they condemn to the trash.
+//! The loop that learns of new live sets from the head replicas and moves what they condemn to the trash.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -10,8 +10,8 @@ use potluck_proto::cert::Rights;
 use potluck_proto::codec::Codec;
 use potluck_proto::head::SignedHead;
 use potluck_proto::id::{Digest, NodeId, StripeId, VaultId};
+use potluck_proto::live_set::LiveSet;
 use potluck_proto::stripe::SignedHeader;
-use potluck_proto::sweep::Sweep;
 use potluck_proto::wire::{self, Code, reply, request};
 use rand::RngExt;
 use tokio::sync::watch;
@@ -22,13 +22,13 @@ use crate::core::Core;
 use crate::membership::View;
 use crate::metrics::label::Loop;
 use crate::store::{Check, ShardKey, StoreError};
-use crate::vaults::sweeps::agreed_on;
-use crate::vaults::sweeps::claims::{Answer, is_ahead};
+use crate::vaults::live_sets::agreed_on;
+use crate::vaults::live_sets::claims::{Answer, is_ahead};
 
-/// Delay after a start before checking for missed sweeps.
+/// Delay after a start before checking for missed live sets.
 const START: Duration = Duration::from_secs(10);
 
-/// Time between two checks for unannounced sweeps. A check asks all replicas of each vault, so it is rarer with more
+/// Time between two checks for unannounced live sets. A check asks all replicas of each vault, so it is rarer with more
 /// than twelve vaults.
 const INTERVAL_A_VAULT: Duration = Duration::from_secs(300);
 const SHORTEST_INTERVAL: Duration = Duration::from_secs(3600);
@@ -50,9 +50,9 @@ const DEADLINE: Duration = Duration::from_secs(10);
 /// Cost of reading a stripe's header, in bytes of the background budget.
 const LOOK_BYTES: usize = 4096;
 
-/// Looks for newer sweeps and carries them out, until `stop` is set.
+/// Looks for newer live sets and carries them out, until `stop` is set.
 pub async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
-    core.metrics.loop_started(Loop::Sweep, core.uptime());
+    core.metrics.loop_started(Loop::LiveSet, core.uptime());
     let mut rng = core.rng();
     let mut backoff = RETRY;
     let mut next = Instant::now() + START.mul_f64(rng.random_range(0.5..1.5));
@@ -64,11 +64,11 @@ pub async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
             biased;
             _ = stop.wait_for(|stop| *stop) => return,
             () = tokio::time::sleep_until(next) => {}
-            () = core.sweeps.wake.notified() => {}
+            () = core.live_sets.wake.notified() => {}
         }
         let began = Instant::now();
         let view = core.membership.view();
-        let told = core.sweeps.take_told();
+        let told = core.live_sets.take_told();
         let everything = began >= next;
         let vaults: Vec<VaultId> = view.table.vaults().map(|cert| cert.vault()).collect();
         let interval = (INTERVAL_A_VAULT * vaults.len() as u32).clamp(SHORTEST_INTERVAL, LONGEST_INTERVAL);
@@ -76,11 +76,11 @@ pub async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
         let mut is_unknown = false;
         for vault in vaults.into_iter().filter(|vault| everything || told.contains(vault)) {
             let found = look(&core, &view, vault).await;
-            // Retry if an announced sweep cannot be confirmed.
+            // Retry if an announced live set cannot be confirmed.
             left |= found.is_none() && told.contains(&vault);
             is_unknown |= found.is_none();
         }
-        let undone = |core: &Core| !core.sweeps.following(true).is_empty();
+        let undone = |core: &Core| !core.live_sets.following(true).is_empty();
         if undone(&core) && view.majority() {
             tokio::select! {
                 biased;
@@ -102,21 +102,21 @@ pub async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
         if everything || left || undone(&core) {
             next = Instant::now() + pause.mul_f64(rng.random_range(0.5..1.5));
         }
-        core.metrics.loop_ran(Loop::Sweep, began.elapsed(), core.uptime());
+        core.metrics.loop_ran(Loop::LiveSet, began.elapsed(), core.uptime());
     }
 }
 
 /// Works out which trashed stripes are condemned, since a restart forgets that.
 async fn recall(core: &Arc<Core>) -> Result<(), StoreError> {
     let mut after = None;
-    let vaults = Arc::new(BTreeSet::from_iter(core.sweeps.following(false).into_keys()));
+    let vaults = Arc::new(BTreeSet::from_iter(core.live_sets.following(false).into_keys()));
     let running_ms = core.running_ms();
     while !vaults.is_empty() {
         let vaults = Arc::clone(&vaults);
         let sorted = core.blocking(move |core| {
             let trashed = core.store.trashed_by(u64::MAX, after, BATCH);
             let stripes: BTreeSet<StripeId> = trashed.iter().map(|key| key.stripe).collect();
-            core.sweeps.sort_out(&vaults, &stripes.into_iter().collect::<Vec<_>>(), running_ms)?;
+            core.live_sets.sort_out(&vaults, &stripes.into_iter().collect::<Vec<_>>(), running_ms)?;
             Ok::<_, StoreError>(trashed.last().copied())
         });
         after = sorted.await??;
@@ -127,9 +127,9 @@ async fn recall(core: &Arc<Core>) -> Result<(), StoreError> {
     Ok(())
 }
 
-/// Applies the pending sweeps to all local stripes.
+/// Applies the pending live sets to all local stripes.
 async fn carry_out(core: &Arc<Core>) -> Result<(), StoreError> {
-    let following = core.sweeps.following(true);
+    let following = core.live_sets.following(true);
     let vaults: Arc<BTreeSet<VaultId>> = Arc::new(following.keys().copied().collect());
     let mut after = None;
     let mut gone = 0;
@@ -140,7 +140,7 @@ async fn carry_out(core: &Arc<Core>) -> Result<(), StoreError> {
         after = Some(*last);
         let vaults = vaults.clone();
         let running_ms = core.running_ms();
-        let sorted = core.blocking(move |core| core.sweeps.sort_out(&vaults, &stripes, running_ms)).await??;
+        let sorted = core.blocking(move |core| core.live_sets.sort_out(&vaults, &stripes, running_ms)).await??;
         core.pace(sorted.read as usize * LOOK_BYTES).await;
         core.yield_disk(sorted.read + 2 * sorted.gone).await;
         core.metrics.swept_shards.inc_by(sorted.gone);
@@ -149,65 +149,68 @@ async fn carry_out(core: &Arc<Core>) -> Result<(), StoreError> {
     }
     tracing::info!(shards = gone, "moved condemned shards to the trash");
     for (vault, version) in following {
-        if core.sweeps.applied(&vault, version, waiting.remove(&vault).unwrap_or(0)) {
-            core.blocking(move |core| core.sweeps.write(vault)).await??;
+        if core.live_sets.applied(&vault, version, waiting.remove(&vault).unwrap_or(0)) {
+            core.blocking(move |core| core.live_sets.write(vault)).await??;
         }
     }
     Ok(())
 }
 
-/// Follows a vault's newer sweep, if it has one. Returns `None` if that cannot be determined now.
+/// Follows a vault's newer live set, if it has one. Returns `None` if that cannot be determined now.
 pub(crate) async fn look(core: &Arc<Core>, view: &View, vault: VaultId) -> Option<()> {
-    let (number, list, ripe_elsewhere) = agreed(core, view, vault).await?;
-    if core.sweeps.is_news(&vault, (number, list)) {
+    let (number, list, delay_elapsed_elsewhere) = agreed(core, view, vault).await?;
+    if core.live_sets.is_news(&vault, (number, list)) {
         let (header, data) = read_stripe(core, view, list).await?;
         let device = &header.device;
         let is_own = header.vault == vault;
-        let may = is_own && device.rights().contains(Rights::SWEEP) && !view.table.revoked(device);
-        match Sweep::decode(&data) {
-            Ok(sweep) if may && sweep.number() == number => core.sweeps.follow(vault, list, sweep, core.stamp()),
+        let may = is_own && device.rights().contains(Rights::LIVE_SET) && !view.table.revoked(device);
+        match LiveSet::decode(&data) {
+            Ok(live_set) if may && live_set.number() == number => {
+                core.live_sets.follow(vault, list, live_set, core.stamp())
+            }
             Ok(_) => tracing::warn!(%vault, number, "a sweep by a device that may not sweep, or under a wrong number"),
             Err(error) => tracing::warn!(%vault, number, %error, "heads name a malformed sweep"),
         }
     }
-    // Only a node that follows the newest sweep ends a delay: the data may have been brought back meanwhile.
-    if core.sweeps.is_news(&vault, (number, list)) {
+    // Only a node that follows the newest live set ends a delay: the data may have been brought back meanwhile.
+    if core.live_sets.is_news(&vault, (number, list)) {
         return Some(());
     }
     let table = core.membership.view().table.clone();
-    let (delay, freed) = table.charter(&vault).map(|charter| (charter.delay, charter.freed)).unwrap_or_default();
+    let (delay, freed) =
+        table.vault_policy(&vault).map(|vault_policy| (vault_policy.delay, vault_policy.freed)).unwrap_or_default();
     // A leaving node could hand those stripes to nobody.
-    let freed = if core.leaving() { freed.max(ripe_elsewhere) } else { freed };
+    let freed = if core.leaving() { freed.max(delay_elapsed_elsewhere) } else { freed };
     let now = core.stamp();
-    let has_new_dates = core.sweeps.with(&vault, |followed| {
-        followed.ripe_elsewhere = ripe_elsewhere;
+    let has_new_dates = core.live_sets.with(&vault, |followed| {
+        followed.delay_elapsed_elsewhere = delay_elapsed_elsewhere;
         followed.ripen(delay, freed, now)
     });
-    if has_new_dates && let Ok(Err(error)) = core.blocking(move |core| core.sweeps.write(vault)).await {
+    if has_new_dates && let Ok(Err(error)) = core.blocking(move |core| core.live_sets.write(vault)).await {
         tracing::warn!(%vault, %error, "the date of a sweep cannot be saved: its delay may last longer");
     }
     Some(())
 }
 
-/// The sweep that a quorum of a vault's head replicas name (0 before the first), the stripe with its list, and the
-/// newest sweep that most of them call ripe. `None` if no settled quorum agrees.
+/// The live set that a quorum of a vault's head replicas name (0 before the first), the stripe with its list, and the
+/// newest live set that most of them call ripe. `None` if no settled quorum agrees.
 async fn agreed(core: &Arc<Core>, view: &View, vault: VaultId) -> Option<(u64, StripeId, u64)> {
     let list = view.head_list(&vault);
     let answers = history::ask_replicas(core, view, vault).await;
     // A node that knows of no delay has condemned everything at once.
-    let mut ripe = Vec::from_iter(answers.iter().map(|answer| answer.ripe.unwrap_or(u64::MAX)));
-    ripe.sort_unstable();
-    let ripe = ripe.iter().rev().nth(list.len() / 2).copied().unwrap_or(0);
+    let mut delay_elapsed = Vec::from_iter(answers.iter().map(|answer| answer.delay_elapsed.unwrap_or(u64::MAX)));
+    delay_elapsed.sort_unstable();
+    let delay_elapsed = delay_elapsed.iter().rev().nth(list.len() / 2).copied().unwrap_or(0);
     let named = answers.into_iter().filter(|answer| answer.settled).map(|answer| {
         let heads = answer.heads.into_iter().filter_map(|head| SignedHead::decode(head).ok());
         let genuine = heads.filter(|head| head.vault() == vault && head.cluster == view.table.cluster());
         let (guests, owners): (Vec<_>, Vec<_>) = genuine.partition(|head| head.is_guests());
-        let newest = owners.iter().map(|head| head.sweep).max().unwrap_or(0);
-        // A guest's head counts only if it has yet to learn of the newest sweep.
-        let late = guests.iter().filter(|head| head.sweep < newest);
-        owners.iter().chain(late).map(|head| (head.sweep, head.sweep_hash)).collect()
+        let newest = owners.iter().map(|head| head.live_set).max().unwrap_or(0);
+        // A guest's head counts only if it has yet to learn of the newest live set.
+        let late = guests.iter().filter(|head| head.live_set < newest);
+        owners.iter().chain(late).map(|head| (head.live_set, head.live_set_hash)).collect()
     });
-    agreed_on(named, list.quorum()).map(|(number, list)| (number, list, ripe))
+    agreed_on(named, list.quorum()).map(|(number, list)| (number, list, delay_elapsed))
 }
 
 /// Reads a whole stripe from its holders, verified against its id.
@@ -246,7 +249,7 @@ async fn one_shard(
     let (header, index, shard) = if node == view.me {
         let read = core.blocking(move |core| {
             let index = core.store.held(&stripe).first()?.index;
-            let read = core.sweeps.read(ShardKey { stripe, index }, 0..0, Check::Here).ok()?;
+            let read = core.live_sets.read(ShardKey { stripe, index }, 0..0, Check::Here).ok()?;
             Some((read.header, index, read.data))
         });
         read.await.ok()??
@@ -262,32 +265,36 @@ async fn one_shard(
     sound.then_some((header, index, shard))
 }
 
-/// Takes a device's hint of a sweep, and tells this node's progress.
-pub(crate) async fn follow_sweep(
+/// Takes a device's hint of a live set, and tells this node's progress.
+pub(crate) async fn follow_live_set(
     core: &Arc<Core>,
     vault: VaultId,
     number: u64,
-) -> Result<wire::FollowSweepReply, wire::Error> {
-    core.sweeps.tell(vault, number);
-    let progress = core.blocking(move |core| core.sweeps.progress(&vault)).await;
+) -> Result<wire::FollowLiveSetReply, wire::Error> {
+    core.live_sets.tell(vault, number);
+    let progress = core.blocking(move |core| core.live_sets.progress(&vault)).await;
     let progress = progress.map_err(|error| wire::Error::new(Code::Internal, error.to_string()))?;
-    let delay = core.membership.view().table.charter(&vault).map(|charter| charter.delay).unwrap_or_default();
+    let delay =
+        core.membership.view().table.vault_policy(&vault).map(|vault_policy| vault_policy.delay).unwrap_or_default();
     let now = core.stamp();
-    Ok(wire::FollowSweepReply { waits_s: core.sweeps.with(&vault, |it| it.left(delay, now)).as_secs(), ..progress })
+    Ok(wire::FollowLiveSetReply {
+        waits_s: core.live_sets.with(&vault, |it| it.left(delay, now)).as_secs(),
+        ..progress
+    })
 }
 
-/// Fails if a device names a sweep that its vault has not reached, according to a settled quorum of head replicas. They
-/// are asked only if the number is well ahead of the followed sweep.
+/// Fails if a device names a live set that its vault has not reached, according to a settled quorum of head replicas.
+/// They are asked only if the number is well ahead of the followed live set.
 pub(crate) async fn check_named(core: &Arc<Core>, vault: VaultId, number: u64) -> Result<(), wire::Error> {
-    if !is_ahead(number, core.sweeps.number(&vault)) {
+    if !is_ahead(number, core.live_sets.number(&vault)) {
         return Ok(());
     }
-    let Some(answer) = core.sweeps.claims.about(vault, Instant::now()) else { return Ok(()) };
+    let Some(answer) = core.live_sets.claims.about(vault, Instant::now()) else { return Ok(()) };
     let mut answer = answer.lock().await;
     if !answer.is_fresh(Instant::now()) {
         let newest = agreed(core, &core.membership.view(), vault).await.map(|(number, ..)| number);
         *answer = Answer { at: Some(Instant::now()), newest };
-        newest.filter(|newest| *newest > 0).into_iter().for_each(|newest| core.sweeps.tell(vault, newest));
+        newest.filter(|newest| *newest > 0).into_iter().for_each(|newest| core.live_sets.tell(vault, newest));
     }
     if !answer.refuses(number) {
         return Ok(());

@@ -142,7 +142,7 @@ async fn empty(
 async fn delete_expired(core: &Arc<Core>, after: Option<ShardKey>) -> Result<Option<ShardKey>, StoreError> {
     let Some(since_ms) = gone_by(core.running_ms(), core.config.trash_time) else { return Ok(None) };
     let expired = core.blocking(move |core| core.store.trashed_by(since_ms, after, AT_ONCE)).await?;
-    let needed = expired.iter().map(|key| key.stripe).filter(|stripe| !core.sweeps.has_condemned(stripe));
+    let needed = expired.iter().map(|key| key.stripe).filter(|stripe| !core.live_sets.has_condemned(stripe));
     let stripes: BTreeSet<StripeId> = needed.collect();
     let at = core.situation();
     let stripes = Vec::from_iter(stripes);
@@ -160,7 +160,7 @@ async fn delete_expired(core: &Arc<Core>, after: Option<ShardKey>) -> Result<Opt
     for key in &expired {
         let live = answers.stripes.get(&key.stripe).into_iter().flat_map(|census| &census.live);
         let mut others = live.filter(|(node, held)| **node != view.me && held.contains(&key.index));
-        let mut may_go = core.sweeps.has_condemned(&key.stripe);
+        let mut may_go = core.live_sets.has_condemned(&key.stripe);
         while let (false, Some((node, _))) = (may_go, others.next()) {
             may_go = challenge::is_safe_with(core, &view, key.stripe, *node, key.index).await;
         }
@@ -187,8 +187,8 @@ async fn make_room(core: &Arc<Core>) -> Result<bool, StoreError> {
     let mut deleted = 0;
     core.store.set_ready(left);
     for (key, bytes) in ready.first(lacking) {
-        // A newer sweep may list it by now.
-        if core.sweeps.has_condemned(&key.stripe) && delete(core, key, since_ms).await? {
+        // A newer live set may list it by now.
+        if core.live_sets.has_condemned(&key.stripe) && delete(core, key, since_ms).await? {
             deleted += 1;
         }
         left -= bytes;
@@ -208,7 +208,7 @@ fn find_ready(core: &Core, since_ms: u64) -> Ready {
         let keys = core.store.trashed_by(since_ms, after, BATCH);
         let Some(last) = keys.last() else { return ready };
         after = Some(*last);
-        for key in keys.into_iter().filter(|key| core.sweeps.has_condemned(&key.stripe)) {
+        for key in keys.into_iter().filter(|key| core.live_sets.has_condemned(&key.stripe)) {
             if let Some((since_ms, bytes)) = core.store.with_table(|table| table.in_trash(&key)) {
                 ready.add(since_ms, key, bytes);
             }
@@ -220,7 +220,7 @@ fn find_ready(core: &Core, since_ms: u64) -> Ready {
 async fn delete(core: &Arc<Core>, key: ShardKey, since_ms: u64) -> Result<bool, StoreError> {
     let gone = core.blocking(move |core| core.store.delete(key, since_ms)).await??;
     if core.store.held(&key.stripe).is_empty() {
-        core.sweeps.forget(&key.stripe);
+        core.live_sets.forget(&key.stripe);
     }
     Ok(gone)
 }

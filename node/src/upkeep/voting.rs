@@ -1,4 +1,4 @@
-//! Keeps this node's vote on the club's scheme current. [`potluck_proto::club`] has the rules.
+//! Keeps this node's vote on the cluster's scheme current. [`potluck_proto::club`] has the rules.
 //!
 //! It reads the other nodes' books only while the table shows a better scheme that the members' data may stand against.
 
@@ -80,7 +80,7 @@ async fn follow(core: &Core) {
         if may_vote && core.membership.vote_on_scheme(club.vote(&view.table, view.me)) {
             tracing::debug!(scheme = %club.scheme(), "voted on the club's scheme");
         }
-        if view.table.whereabouts(&view.me).is_some() {
+        if view.table.advertisement(&view.me).is_some() {
             sleep(PAUSE).await;
         }
         let _ = timeout(wait, views.changed()).await;
@@ -88,7 +88,7 @@ async fn follow(core: &Core) {
 }
 
 fn votes(view: &View, node: &NodeId) -> bool {
-    !view.has_elders() || view.is_vetted(node)
+    !view.has_vetted_nodes() || view.is_vetted(node)
 }
 
 /// A machine that is replaced, or was just reported lost, leaves the ring before its successor runs. A vote for the

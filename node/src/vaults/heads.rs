@@ -299,7 +299,7 @@ impl Heads {
             }
             Ok(false) => Ok(Self::describe(&replica, true)),
             Err(RefusedHead::Dominated) => Ok(Self::describe(&replica, false)),
-            Err(error @ RefusedHead::Sweep) => Err(wire::Error::new(Code::StaleSweep, error.to_string())),
+            Err(error @ RefusedHead::LiveSet) => Err(wire::Error::new(Code::StaleSweep, error.to_string())),
             Err(error @ RefusedHead::Concurrent) => Err(wire::Error::new(Code::Overloaded, error.to_string())),
         }
     }
@@ -319,7 +319,7 @@ impl Heads {
         if !head.device.rights().contains(Rights::WRITE) {
             return Err(wire::Error::new(Code::Forbidden, "the device may not write"));
         }
-        if !view.table.allows_sweep(&head) {
+        if !view.table.allows_live_set(&head) {
             return Err(wire::Error::new(Code::Forbidden, "the head names a sweep beyond the vault's charter"));
         }
         Ok(head)
@@ -368,7 +368,7 @@ impl Heads {
         let vault = *vault;
         decoded
             .flatten()
-            .filter(|head| head.vault() == vault && head.cluster == cluster && view.table.allows_sweep(head))
+            .filter(|head| head.vault() == vault && head.cluster == cluster && view.table.allows_live_set(head))
             .collect()
     }
 
@@ -479,7 +479,7 @@ impl Heads {
         // its shards count as spare, and are worth nothing without a head.
         let is_leaving = view.table.record(&view.me).is_some_and(|record| record.leaving && !record.left);
         // And so does a former replica that new machines have pushed off the list.
-        let stands_by = || has_heads && view.has_elders() && list.members().any(|node| !view.is_vetted(&node));
+        let stands_by = || has_heads && view.has_vetted_nodes() && list.members().any(|node| !view.is_vetted(&node));
         let may_settle = !settled && (refresh || !self.stalls.lock().is_pausing(view, &vault));
         if may_settle || (is_due && (list.contains(&view.me) || is_leaving || stands_by())) {
             self.settle(endpoint, view, vault, &slot, agreed).await;
@@ -558,8 +558,8 @@ impl Heads {
         if before.past().iter().any(|list| !list.contains(&view.me))
             && !matches!(before.settling(view.me, &answers, |node| view.gone(node), unheard), Settling::Missing { .. })
         {
-            let has_elders = view.has_elders();
-            let tellers = answers.keys().copied().filter(|node| !has_elders || view.is_vetted(node));
+            let has_vetted_nodes = view.has_vetted_nodes();
+            let tellers = answers.keys().copied().filter(|node| !has_vetted_nodes || view.is_vetted(node));
             self.fetch_history(endpoint, view, vault, tellers).await;
         }
         let mut replica = slot.lock().await;

@@ -1,14 +1,14 @@
-//! The greatest promise that this replica has made for each vault's next charter. It is kept with its signature, so
-//! that no replica can invent one. See [`Promise`].
+//! The greatest promise that this replica has made for each vault's next vault policy. It is kept with its signature,
+//! so that no replica can invent one. See [`Promise`].
 
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use potluck_proto::charter::Promise;
 use potluck_proto::id::VaultId;
 use potluck_proto::sync::Mutex;
+use potluck_proto::vault_policy::Promise;
 use potluck_sys::durable;
 
 const FILE: &str = "promises";

@@ -22,7 +22,7 @@ use tokio::time::Instant;
 /// snapshots, one by one.
 const RESERVE: u64 = 32 << 20;
 
-/// Extra bytes for stripes written for the next sweep, so that a vault with no reserve left can still be pruned.
+/// Extra bytes for stripes written for the next live set, so that a vault with no reserve left can still be pruned.
 const PRUNE_RESERVE: u64 = 16 << 20;
 
 /// Each new epoch adds this much to a reserve, up to [`EPOCHS`] times. A thief may have used up both reserves.
@@ -229,7 +229,7 @@ mod tests {
                 stored += 1;
             }
             assert!(account.owned <= began + RESERVE + PRUNE_RESERVE, "round {round}");
-            // The next sweep removes the garbage.
+            // The next live set removes the garbage.
             account.owned -= 5 * SHARD;
         }
         assert_eq!(stored, 48 + 99 * 5);

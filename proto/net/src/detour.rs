@@ -1,4 +1,4 @@
-//! Reaches peers behind routers: introductions by a go-between, and the relay as a last resort.
+//! Reaches peers behind routers: introductions by a rendezvous node, and the relay as a last resort.
 
 pub(crate) mod between;
 mod relay;

@@ -1,4 +1,4 @@
-//! Finds a club's open machines through BitTorrent's Mainline DHT (BEP 5), after their addresses have changed.
+//! Finds a cluster's open machines through BitTorrent's Mainline DHT (BEP 5), after their addresses have changed.
 //!
 //! Anybody can write to the DHT, so an answer is only a *hint* where to dial: the certificate there decides. A [`Dht`]
 //! lives for one round, on a port of its own, and serves nobody. Layout: FORMAT.md, "DHT".
@@ -14,8 +14,8 @@ use futures_util::future::join_all;
 use futures_util::{StreamExt, stream};
 use mainline::Id;
 use mainline::async_dht::AsyncDht;
+use potluck_proto::advertisement::is_global;
 use potluck_proto::human::Address;
-use potluck_proto::whereabouts::is_global;
 use rand::Rng;
 use rand::seq::SliceRandom;
 use tokio::time::{sleep, timeout};

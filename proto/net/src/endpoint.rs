@@ -17,7 +17,7 @@ use super::connection::quic::Quic;
 use super::connection::{accept, close_code, dial};
 use super::detour::between;
 use super::detour::switch::Switch;
-use super::limits::SWEEP_INTERVAL;
+use super::limits::LIVE_SET_INTERVAL;
 use super::line::throttle::Throttle;
 use super::line::{congestion, socket};
 use super::shared::{Shared, State};
@@ -332,18 +332,18 @@ impl Endpoint {
     }
 }
 
-/// Sends the relay's queued packets and sweeps periodically, until the endpoint ends.
+/// Sends the relay's queued packets and live sets periodically, until the endpoint ends.
 async fn tend(shared: Arc<Shared>) {
     let mut state = shared.state.subscribe();
     loop {
         tokio::select! {
             biased;
             _ = state.wait_for(|state| matches!(state, State::Closed | State::Failed)) => return,
-            () = sleep(SWEEP_INTERVAL) => {}
+            () = sleep(LIVE_SET_INTERVAL) => {}
             () = shared.switch.pump() => {}
         }
         let now = Instant::now();
-        shared.sweep(now);
+        shared.live_set(now);
         let relayed = shared.pool().to_improve(now);
         for key in relayed {
             tokio::spawn(dial::improve(shared.clone(), key));

@@ -6,7 +6,7 @@
 //!   that has passed the `hello` is a `link`.
 //! - `calls`: either side may `call` over a link. Each `exchange` takes one stream, and the other side answers in
 //!   `serve`.
-//! - `detour`: a go-between (`between`) has a peer behind a router punch a hole, and as a last resort forwards the
+//! - `detour`: a rendezvous node (`between`) has a peer behind a router punch a hole, and as a last resort forwards the
 //!   packets (`relay`). The `switch` below QUIC separates such packets and knocks from QUIC's own.
 //! - `line`: the socket, the upload limit and congestion control.
 //!

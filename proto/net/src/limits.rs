@@ -186,7 +186,7 @@ pub(crate) const SPARE_TIME: Duration = Duration::from_secs(10);
 pub(crate) const LINKS_PER_PEER: usize = 4;
 
 /// How often unused connections and stale peers are removed.
-pub(crate) const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
+pub(crate) const LIVE_SET_INTERVAL: Duration = Duration::from_secs(5);
 
 /// How often a waiting call checks for packets from the peer.
 pub(crate) const LISTEN_INTERVAL: Duration = Duration::from_millis(250);

@@ -47,7 +47,7 @@ pub(crate) struct Shared {
     pub(crate) switch: Arc<Switch>,
     pub(crate) guide: OnceLock<Box<dyn Fn(PublicKey) -> Directions + Send + Sync>>,
     pub(crate) side_door: OnceLock<SideDoor>,
-    /// Each node's and vault's allowance for go-between calls.
+    /// Each node's and vault's allowance for rendezvous node calls.
     pub(crate) favours: Mutex<BTreeMap<[u8; 32], Allowance>>,
     pub(crate) state: watch::Sender<State>,
     /// Calls and requests under way.
@@ -67,7 +67,7 @@ pub(crate) struct Shared {
     /// Connections that may be made by this side.
     outgoing: Arc<Semaphore>,
     pub(crate) dials: Semaphore,
-    /// Dials to hidden peers. They wait for dials to go-betweens, so they must not take those dials' permits.
+    /// Dials to hidden peers. They wait for dials to rendezvous nodes, so they must not take those dials' permits.
     pub(crate) detours: Semaphore,
     /// Datagrams that may wait for a connection.
     pub(crate) waiting: Arc<Semaphore>,
@@ -213,11 +213,11 @@ impl Shared {
         backoff::wait(failures, self.limits.backoff, jitter)
     }
 
-    pub(crate) fn sweep(&self, now: Instant) {
-        self.pool().sweep(&self.limits, now);
+    pub(crate) fn live_set(&self, now: Instant) {
+        self.pool().live_set(&self.limits, now);
         let unused = self.limits.idle_timeout + self.limits.dial_timeout;
-        self.switch.routes.lock().sweep(unused, now);
-        self.switch.relay.lock().sweep(unused, |end| self.gate.still_admitted(end).is_ok(), now);
+        self.switch.routes.lock().live_set(unused, now);
+        self.switch.relay.lock().live_set(unused, |end| self.gate.still_admitted(end).is_ok(), now);
         self.favours.lock().retain(|_, allowance| !allowance.is_full(now));
     }
 

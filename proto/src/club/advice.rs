@@ -1,4 +1,4 @@
-//! What a person is offered where the club does not move by itself.
+//! What a person is offered where the cluster does not move by itself.
 
 use super::moves::GROWTH;
 use super::{Club, overhead};

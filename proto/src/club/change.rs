@@ -1,4 +1,4 @@
-//! What a change would do to a club, before anybody makes it.
+//! What a change would do to a cluster, before anybody makes it.
 
 use serde::{Deserialize, Serialize};
 
@@ -27,7 +27,7 @@ pub enum Change {
     Choose(Scheme),
 }
 
-/// A club after a change, once its new machines are vetted.
+/// A cluster after a change, once its new machines are vetted.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Consequences {
     /// The scheme for new data, as "k+m".
@@ -86,7 +86,7 @@ pub struct NeededDisks {
 }
 
 impl Consequences {
-    /// Whether somebody's backups may stop, or the club loses something that it cannot do without.
+    /// Whether somebody's backups may stop, or the cluster loses something that it cannot do without.
     #[must_use]
     pub fn is_harmful(&self) -> bool {
         self.loses_way_in || self.loses_inviter || self.members.iter().any(|member| member.is_crowded_out)
@@ -136,7 +136,7 @@ impl Club {
         }
     }
 
-    /// The first move that the club makes while its data shrinks to about half.
+    /// The first move that the cluster makes while its data shrinks to about half.
     fn scheme_with_less_data(&self) -> Option<Scheme> {
         let mut club = self.has_better_scheme().then(|| self.clone())?;
         club.machines.values_mut().for_each(|machine| machine.is_full = false);
@@ -147,7 +147,7 @@ impl Club {
         })
     }
 
-    /// The first move that the club makes while its machines come to be off less than half as often.
+    /// The first move that the cluster makes while its machines come to be off less than half as often.
     fn scheme_with_more_uptime(&self) -> Option<Scheme> {
         let mut club = self.clone();
         (0..3).find_map(|_| {
@@ -172,19 +172,19 @@ impl Club {
         self.machines.values_mut().for_each(|machine| machine.held = scale(machine.held));
     }
 
-    /// Whether what is stored fits on the machines of an `other` club.
+    /// Whether what is stored fits on the machines of an `other` cluster.
     fn fits_on(&self, other: &Self) -> bool {
         fits(other.ring().map(|(disk, _)| disk.offered()), self.scheme().n(), self.held() as u64)
     }
 
-    /// The bytes that a usual machine of this club gives.
+    /// The bytes that a usual machine of this cluster gives.
     #[must_use]
     pub fn usual_capacity(&self) -> u64 {
         let all = self.capacities();
         all.get(all.len() / 2).copied().unwrap_or(0)
     }
 
-    /// The fewest and smallest machines with which the club would move by itself to survive one more loss.
+    /// The fewest and smallest machines with which the cluster would move by itself to survive one more loss.
     #[must_use]
     pub fn disks_for_next_loss(&self) -> Option<NeededDisks> {
         let mut sizes = self.capacities();

@@ -1,12 +1,12 @@
-//! When a club's scheme moves by itself.
+//! When a cluster's scheme moves by itself.
 //!
 //! No such move lets new data survive fewer losses than the old scheme does on the same machines.
 
 use super::{Club, overhead};
+use crate::advertisement::{Decision, Reserve, RingDecision, SchemeVote};
 use crate::planner::{copies, losses_survived};
 use crate::shares::{Draft, SHARED};
 use crate::stripe::Scheme;
-use crate::whereabouts::{Decision, Reserve, RingDecision, SchemeVote};
 
 /// Data fits if it has room to grow by this factor. Its present rate is no guide: first backups take weeks.
 pub(super) const GROWTH: f64 = 1.25;
@@ -65,7 +65,7 @@ impl Club {
             self.decision = scheme.into();
         }
         if self.has_books && self.machines.len() > 2 && self.decision.reserve == Reserve::ForThree {
-            // The club stays at two copies, but repair adds the third that the older stripes name. A member whom
+            // The cluster stays at two copies, but repair adds the third that the older stripes name. A member whom
             // that would stop needs the reserve now.
             let bears_third_copy = |stake: &Stake| 1.5 * stake.taken <= ROOM_KEPT * stake.limit;
             let is_kept = self.stakes(self.decision).iter().all(bears_third_copy);
@@ -91,7 +91,7 @@ impl Club {
             return Vec::new();
         }
         let old = self.scheme();
-        // The vetted machines alone may be too few for a scheme that suits the whole club.
+        // The vetted machines alone may be too few for a scheme that suits the whole cluster.
         let planners = [self.vetted().planner(), self.planner()];
         let mut better = planners[0].ranked();
         better.retain(|new| new.m() >= old.m() && planners.iter().all(|it| it.rank(*new) > it.rank(old)));
@@ -99,7 +99,7 @@ impl Club {
         self.lost_choice().into_iter().chain(better).collect()
     }
 
-    /// A chosen scheme that had to yield, once the club is as large again. It needs this after several changes, as a
+    /// A chosen scheme that had to yield, once the cluster is as large again. It needs this after several changes, as a
     /// vote remembers only the last one.
     fn lost_choice(&self) -> Option<Scheme> {
         let choice = self.choice.filter(|choice| choice.scheme.m() > self.scheme().m())?;

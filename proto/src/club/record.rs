@@ -1,14 +1,14 @@
-//! The votes that record a club's scheme.
+//! The votes that record a cluster's scheme.
 //!
-//! A vote is a part of the node's whereabouts, which released nodes pass on unread. So no inviter has to be up, and a
+//! A vote is a part of the node's advertisement, which released nodes pass on unread. So no inviter has to be up, and a
 //! stolen one has one vote like any other. Layout: FORMAT.md, "Whereabouts".
 
 use super::Club;
+use crate::advertisement::{Reserve, RingDecision, SchemeVote};
 use crate::id::NodeId;
 use crate::member::{MemberTable, SignedRecord};
 use crate::planner::losses_survived;
 use crate::stripe::Scheme;
-use crate::whereabouts::{Reserve, RingDecision, SchemeVote};
 
 /// A cluster with more vetted machines records no scheme. One machine hardly changes what the planner finds there.
 pub const VOTERS_LIMIT: usize = 32;
@@ -16,7 +16,7 @@ pub const VOTERS_LIMIT: usize = 32;
 /// With so many sixteenths of its disk in use, a founder has more than a share of three copies would hold.
 const TOO_FULL_FOR_THREE: u8 = 3;
 
-/// Why a club cannot take a scheme.
+/// Why a cluster cannot take a scheme.
 #[derive(Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "their messages describe them")]
 pub enum ChoiceError {
@@ -31,10 +31,10 @@ pub enum ChoiceError {
 }
 
 pub(super) fn vote_of(table: &MemberTable, node: &NodeId) -> Option<SchemeVote> {
-    table.whereabouts(node)?.habits.vote
+    table.advertisement(node)?.capabilities.vote
 }
 
-/// The members that must upgrade before they vote. A newcomer's record says so sooner than its whereabouts could.
+/// The members that must upgrade before they vote. A newcomer's record says so sooner than its advertisement could.
 pub fn outdated_nodes(table: &MemberTable) -> impl Iterator<Item = NodeId> + '_ {
     table.members().filter(|record| record.is_older_than(5)).map(SignedRecord::node)
 }
@@ -129,7 +129,7 @@ impl Club {
         (votes.len() > outdated && votes.len() >= silent).then(|| votes[votes.len() / 2])
     }
 
-    /// The vote of a `node` for the present scheme; `None` if the club records none.
+    /// The vote of a `node` for the present scheme; `None` if the cluster records none.
     #[must_use]
     pub fn vote(&self, table: &MemberTable, node: NodeId) -> Option<SchemeVote> {
         let record = table.record(&node)?;

@@ -1,16 +1,16 @@
-//! Clubs with signed votes.
+//! Clusters with signed votes.
 
 mod histories;
 
 use std::ops::Range;
 
 use super::*;
+use crate::admin_record::{Owner, Ruling};
+use crate::advertisement::{Advertisement, Capabilities, SchemeVote};
 use crate::cert::{Issuer, MemberCert, VaultCert};
-use crate::decree::{Owner, Ruling};
 use crate::key::SecretKey;
 use crate::member::{MemberRecord, Statement, Verdict};
 use crate::verdict::long_mark;
-use crate::whereabouts::{Habits, SchemeVote, Whereabouts};
 use crate::wire::{Table, books};
 
 const GB: u64 = 1_000_000_000;
@@ -70,14 +70,14 @@ impl SignedClub {
         self.0.add_record(record.sign(&key(number)));
         self.0.add_vault(VaultCert::issue(issuer, vault(number), 0, 0));
         let belongs = Ruling::Belongs(vault(number), Owner { zone, node: Some(node(number)) });
-        self.0.merge(&self.0.decree((&key(99)).into(), [belongs, Ruling::Shares(true)]));
+        self.0.merge(&self.0.admin_record((&key(99)).into(), [belongs, Ruling::Shares(true)]));
     }
 
     fn cast(&mut self, number: usize, vote: Option<SchemeVote>) {
-        let next = self.0.whereabouts(&node(number)).map_or(1, |old| old.number + 1);
-        let habits = Habits { vote, ..Habits::default() };
-        let signed = Whereabouts::default().sign_with(habits, self.0.cluster(), next, &key(number));
-        self.0.merge(&Table { whereabouts: vec![signed.bytes], ..Table::default() });
+        let next = self.0.advertisement(&node(number)).map_or(1, |old| old.number + 1);
+        let capabilities = Capabilities { vote, ..Capabilities::default() };
+        let signed = Advertisement::default().sign_with(capabilities, self.0.cluster(), next, &key(number));
+        self.0.merge(&Table { advertisement: vec![signed.bytes], ..Table::default() });
         assert_eq!(record::vote_of(&self.0, &node(number)), vote);
     }
 
@@ -98,7 +98,7 @@ impl SignedClub {
         self.all_vote();
     }
 
-    /// The club while nobody stores anything.
+    /// The cluster while nobody stores anything.
     fn club(&self) -> Club {
         Club { has_books: true, ..Club::of(&self.0, &Aged::default()) }
     }
@@ -172,15 +172,15 @@ fn a_club_with_released_nodes_keeps_the_planner_and_starts_from_its_scheme() {
 }
 
 #[test]
-fn a_stolen_delegate_moves_the_scheme_neither_by_votes_nor_by_disks_nor_by_decree() {
+fn a_stolen_delegate_moves_the_scheme_neither_by_votes_nor_by_disks_nor_by_admin_record() {
     for (wish, software) in [("1+0", NEW), ("1+9", NEW), ("7+7", "potluck 0.4.0")] {
         let mut signed = SignedClub::of(&[100; 4]);
-        signed.0.merge(&signed.0.delegation(&key(99), node(0)));
-        let mandate = signed.0.mandate(&node(0)).cloned();
+        signed.0.merge(&signed.0.delegation_entry(&key(99), node(0)));
+        let delegation = signed.0.delegation(&node(0)).cloned();
         let stolen = key(0);
-        let thief = Issuer { key: &stolen, mandate: mandate.as_ref() };
+        let thief = Issuer { key: &stolen, delegation: delegation.as_ref() };
         (4..20).for_each(|number| signed.run(number, 100, software, thief));
-        signed.0.merge(&signed.0.decree(thief, [Ruling::Scheme(scheme(wish), 20)]));
+        signed.0.merge(&signed.0.admin_record(thief, [Ruling::Scheme(scheme(wish), 20)]));
         (4..20).chain([0]).for_each(|number| signed.cast(number, vote_for(wish, Reserve::ForThree)));
         assert_eq!(signed.club().scheme(), scheme("2+2"));
         signed.all_vote();

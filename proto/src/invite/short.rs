@@ -70,7 +70,7 @@ impl ShortToken {
         self.key().public()
     }
 
-    /// The key that seals a device's parcel.
+    /// The key that seals a device's key bundle.
     #[must_use]
     pub fn sealing_key(&self) -> Zeroizing<[u8; 32]> {
         Zeroizing::new(blake3::derive_key("potluck 2026 token 1 sealing key", &self.secret))

@@ -14,7 +14,7 @@ use crate::id::NodeId;
 /// How long a machine is new.
 pub const VETTING: Duration = Duration::from_secs(30 * 86_400);
 
-/// With fewer vetted machines, a club has no choice but to rely on its new ones.
+/// With fewer vetted machines, a cluster has no choice but to rely on its new ones.
 pub const FEWEST_VETTED: usize = 3;
 
 const VERSION: u16 = 1;
@@ -114,7 +114,7 @@ impl Aged {
 
     /// The number of vetted machines on the ring, if some others are new and these can do without them.
     #[must_use]
-    pub fn elders(&self, table: &MemberTable) -> Option<usize> {
+    pub fn vetted_nodes(&self, table: &MemberTable) -> Option<usize> {
         let ring = || table.members().filter(|record| !record.leaving).map(SignedRecord::node);
         let vetted = ring().filter(|node| self.vets(table, node)).count();
         (FEWEST_VETTED..ring().count()).contains(&vetted).then_some(vetted)
@@ -162,15 +162,16 @@ mod tests {
         let mut table = MemberTable::new(cluster.public().into());
         let day = |day: u64| Stamp { wall_ms: Some((1 + day) * 86_400_000), running_ms: day * 3 * 3_600_000 };
         let [founder, ..] = [2, 3, 4].map(|seed| admit(&mut table, (&cluster).into(), seed));
-        table.merge(&table.delegation(&cluster, founder));
+        table.merge(&table.delegation_entry(&cluster, founder));
         assert!(arrivals.follow(&table, day(0)) && !arrivals.follow(&table, day(1)));
 
-        let mandate = table.mandate(&founder).cloned();
-        let guests = [5, 6].map(|seed| admit(&mut table, Issuer { key: &key(2), mandate: mandate.as_ref() }, seed));
+        let delegation = table.delegation(&founder).cloned();
+        let guests =
+            [5, 6].map(|seed| admit(&mut table, Issuer { key: &key(2), delegation: delegation.as_ref() }, seed));
         arrivals.follow(&table, day(10));
         table.merge(&table.dismissal(&cluster, founder));
         assert_eq!([founder, guests[0]].map(|node| arrivals.joined_ms(&node)), [None, day(10).wall_ms]);
-        assert_eq!([39, 40].map(|then| arrivals.aged(day(then)).elders(&table)), [Some(3), None]);
+        assert_eq!([39, 40].map(|then| arrivals.aged(day(then)).vetted_nodes(&table)), [Some(3), None]);
         table.merge(&MemberTable::confirmation(&cluster, guests[1]));
         assert_eq!(guests.map(|node| arrivals.aged(day(11)).vets(&table, &node)), [false, true]);
         assert_eq!(Arrivals::decode(&arrivals.encode()).unwrap(), arrivals);

@@ -1,24 +1,24 @@
-//! How to reach a member, derived from the table's records and whereabouts. Nothing here dials.
+//! How to reach a member, derived from the table's records and advertisement. Nothing here dials.
 
 use super::{MemberTable, SignedRecord};
+use crate::advertisement::{RENDEZVOUS_NODES, SignedAdvertisement, Way, is_global, is_global_ipv4};
 use crate::human::Address;
 use crate::id::NodeId;
 use crate::invite::{DOORS, HOST_LIMIT};
 use crate::peer::{Directions, Peer};
 use crate::vote::witnesses;
-use crate::whereabouts::{GO_BETWEENS, SignedWhereabouts, Way, is_global, is_global_ipv4};
 
 impl MemberTable {
     /// How a node says that it is reached.
     #[must_use]
     pub fn way(&self, node: &NodeId) -> Way {
-        self.whereabouts(node).map_or(Way::Unknown, |signed| signed.said.way)
+        self.advertisement(node).map_or(Way::Unknown, |signed| signed.said.way)
     }
 
     /// Whether a node says that it relays.
     #[must_use]
     pub fn relays(&self, node: &NodeId) -> bool {
-        self.whereabouts(node).is_some_and(|signed| signed.said.relays)
+        self.advertisement(node).is_some_and(|signed| signed.said.relays)
     }
 
     /// A node with the addresses of its record.
@@ -30,7 +30,7 @@ impl MemberTable {
     /// The publicly reachable members that can introduce callers to `node`. Those that are up come first, then those
     /// with IPv4, then those that relay. Each node has its own order, which spreads the load.
     #[must_use]
-    pub fn go_betweens(&self, node: &NodeId, is_up: impl Fn(&NodeId) -> bool) -> Vec<NodeId> {
+    pub fn rendezvous_nodes(&self, node: &NodeId, is_up: impl Fn(&NodeId) -> bool) -> Vec<NodeId> {
         let open = self.members().map(SignedRecord::node).filter(|other| self.way(other).is_open());
         let (up, down): (Vec<_>, Vec<_>) = open.partition(&is_up);
         let mut open = [witnesses(node, up), witnesses(node, down)].concat();
@@ -41,11 +41,11 @@ impl MemberTable {
         open
     }
 
-    /// The addresses for a short token. Its holder has no go-between yet, so open members come first, and `own` before
-    /// others. If only one member is open, the second address is for a newcomer in the same house.
+    /// The addresses for a short token. Its holder has no rendezvous node yet, so open members come first, and `own`
+    /// before others. If only one member is open, the second address is for a newcomer in the same house.
     #[must_use]
     pub fn doors(&self, own: Option<NodeId>, is_up: impl Fn(&NodeId) -> bool) -> Vec<(NodeId, Address)> {
-        let serves = |node: &NodeId| Some(*node) == own || (is_up(node) && self.reads_mandates(node));
+        let serves = |node: &NodeId| Some(*node) == own || (is_up(node) && self.reads_delegations(node));
         let mut nodes: Vec<NodeId> = self.members().map(SignedRecord::node).filter(serves).collect();
         nodes.sort_by_key(|node| (!self.way(node).is_open(), Some(*node) != own));
         let Some(first) = nodes.first().copied() else { return Vec::new() };
@@ -70,7 +70,7 @@ impl MemberTable {
         open.filter_map(|node| self.places(node).into_iter().next()).collect()
     }
 
-    /// Whether the club's open machines announce themselves on the DHT. The choice outlasts the founder's machine.
+    /// Whether the cluster's open machines announce themselves on the DHT. The choice outlasts the founder's machine.
     #[must_use]
     pub fn has_founder_chosen_dht(&self) -> bool {
         self.records().any(|record| record.cert.capacity_limit() == 0 && self.has_chosen_dht(&record.node()))
@@ -83,32 +83,32 @@ impl MemberTable {
     }
 
     fn has_chosen_dht(&self, node: &NodeId) -> bool {
-        self.whereabouts(node).is_some_and(|said| said.habits.uses_dht)
+        self.advertisement(node).is_some_and(|said| said.capabilities.uses_dht)
     }
 
     /// A node's short names, which outlast addresses, then its addresses by how many can use them.
     fn places(&self, node: NodeId) -> Vec<(NodeId, Address)> {
         let mut addresses = self.peer(&node).map(|peer| peer.addresses).unwrap_or_default();
         addresses.sort_by_key(|at| (!is_global_ipv4(at.ip()), !is_global(at.ip())));
-        let names = self.whereabouts(&node).into_iter().flat_map(|signed| &signed.said.names);
+        let names = self.advertisement(&node).into_iter().flat_map(|signed| &signed.said.names);
         let names = names.filter(|(host, _)| host.len() <= HOST_LIMIT);
         let names = names.filter_map(|(host, port)| Address::read(host, *port).ok());
         names.chain(addresses.into_iter().map(Address::Numeric)).map(|place| (node, place)).collect()
     }
 
-    /// What the transport has to know to reach a node. A released node has no whereabouts, and is only dialled.
+    /// What the transport has to know to reach a node. A released node has no advertisement, and is only dialled.
     #[must_use]
     pub fn directions(&self, node: &NodeId, is_up: impl Fn(&NodeId) -> bool) -> Directions {
-        let Some(SignedWhereabouts { said, .. }) = self.whereabouts(node) else { return Directions::default() };
+        let Some(SignedAdvertisement { said, .. }) = self.advertisement(node) else { return Directions::default() };
         Directions {
             addresses: self.peer(node).map(|peer| peer.addresses).unwrap_or_default(),
             names: said.names.clone(),
             is_hidden: said.way.is_hidden(),
             is_up: is_up(node),
-            go_betweens: self
-                .go_betweens(node, is_up)
+            rendezvous_nodes: self
+                .rendezvous_nodes(node, is_up)
                 .iter()
-                .take(GO_BETWEENS + 1)
+                .take(RENDEZVOUS_NODES + 1)
                 .filter_map(|node| self.peer(node))
                 .collect(),
         }

@@ -53,6 +53,6 @@ impl MemberTable {
     }
 
     fn named(&self, node: &NodeId) -> Option<&NodeName> {
-        self.whereabouts(node)?.said.name.as_ref()
+        self.advertisement(node)?.said.name.as_ref()
     }
 }

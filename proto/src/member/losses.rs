@@ -4,8 +4,8 @@
 //! on, and no other member can forge it. Layout: FORMAT.md, "Revocation".
 
 use super::{MemberTable, SignedRecord, Standing};
+use crate::admin_record::{Owner, Ruling};
 use crate::cert::{MemberCert, Revocation};
-use crate::decree::{Owner, Ruling};
 use crate::id::{DeviceId, NodeId, VaultId};
 use crate::key::SecretKey;
 use crate::name::NodeName;
@@ -98,7 +98,7 @@ impl MemberTable {
         self.loss_reports().any(|report| report.fate == Fate::Stolen && report.record.node() == *node)
     }
 
-    /// The reported machine in whose place a vault's member may bring another, without asking anybody. The club's
+    /// The reported machine in whose place a vault's member may bring another, without asking anybody. The cluster's
     /// decision to remove a member or a machine stands against that.
     #[must_use]
     pub fn to_succeed(&self, vault: &VaultId, now_ms: u64) -> Option<&SignedRecord> {
@@ -134,7 +134,7 @@ impl MemberTable {
     #[must_use]
     pub fn may_hold_cluster_key(&self, vault: &VaultId) -> bool {
         let is_founders = |record: &SignedRecord| record.cert.capacity_limit() == 0;
-        let invites = |record: &SignedRecord| is_founders(record) || self.mandate(&record.node()).is_some();
+        let invites = |record: &SignedRecord| is_founders(record) || self.delegation(&record.node()).is_some();
         let is_own = |record: &SignedRecord| self.machines_of(vault).any(|own| own.node() == record.node());
         let has_other_inviter = self.members().any(|record| invites(record) && !is_own(record));
         self.machines_of(vault).any(|record| is_founders(record) || (invites(record) && !has_other_inviter))
@@ -152,7 +152,7 @@ impl MemberTable {
         if self.owner(&vault)?.node.is_none_or(|own| self.is_gone(own)) {
             rulings.push(Ruling::Belongs(vault, Owner { zone: cert.zone().into(), node: Some(node) }));
         }
-        self.merge(&self.decree(key.into(), rulings));
+        self.merge(&self.admin_record(key.into(), rulings));
         Some(cert)
     }
 
@@ -171,7 +171,7 @@ impl MemberTable {
     /// The node of a computer of a vault's member. The computer is called `host`, and has last backed up at `last_ms`.
     /// Its backups may not say whether it `has_node`.
     ///
-    /// In doubt it names none, as the club would go on without a sound machine.
+    /// In doubt it names none, as the cluster would go on without a sound machine.
     #[must_use]
     pub fn node_of_computer(&self, vault: &VaultId, host: &str, last_ms: u64, has_node: bool) -> NodeOfComputer {
         let mut machines = Vec::from_iter(self.machines_of(vault));
@@ -228,13 +228,16 @@ mod tests {
         for (member, zone, machine) in [(ANN, "ann", 1), (BOB, "bob", 2)] {
             run(&mut table, machine, zone, 0);
             table.add_vault(VaultCert::issue(&key(CLUSTER), vault(member), 0, 0));
-            decree(&mut table, Ruling::Belongs(vault(member), Owner { zone: zone.into(), node: Some(node(machine)) }));
+            admin_record(
+                &mut table,
+                Ruling::Belongs(vault(member), Owner { zone: zone.into(), node: Some(node(machine)) }),
+            );
         }
         table
     }
 
-    fn decree(table: &mut MemberTable, ruling: Ruling) {
-        table.merge(&table.decree((&key(CLUSTER)).into(), [ruling]));
+    fn admin_record(table: &mut MemberTable, ruling: Ruling) {
+        table.merge(&table.admin_record((&key(CLUSTER)).into(), [ruling]));
     }
 
     fn run(table: &mut MemberTable, machine: u8, zone: &str, admitted_ms: u64) {
@@ -310,8 +313,8 @@ mod tests {
         assert!(matches!(of(&table, 20, true), NodeOfComputer::Among(both) if both.len() == 2));
 
         // The same computer is recovered again, after the third machine has succeeded it.
-        decree(&mut table, Ruling::Replaced(node(2), 1));
-        decree(&mut table, Ruling::Belongs(vault(BOB), Owner { zone: "bob".into(), node: Some(node(3)) }));
+        admin_record(&mut table, Ruling::Replaced(node(2), 1));
+        admin_record(&mut table, Ruling::Belongs(vault(BOB), Owner { zone: "bob".into(), node: Some(node(3)) }));
         assert_eq!(of(&table, 5, true), NodeOfComputer::Among(vec![]));
         assert_eq!(of(&table, 20, true), NodeOfComputer::Known(node(3)));
     }

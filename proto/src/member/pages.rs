@@ -39,19 +39,30 @@ const SLACK: usize = 4096;
 /// Cuts a table down to a page, and returns whether anything was cut. No entry comes before one that it needs.
 fn cut_to_page(table: &mut wire::Table) -> bool {
     let wire::Table {
-        mandates,
+        delegations,
         records,
         vaults,
         statements,
-        whereabouts,
+        advertisement,
         votes,
         revocations,
         endings,
-        decrees,
-        charters,
+        admin_records,
+        vault_policies,
     } = table;
     let mut bytes = 0;
-    for part in [mandates, records, vaults, statements, whereabouts, votes, revocations, endings, decrees, charters] {
+    for part in [
+        delegations,
+        records,
+        vaults,
+        statements,
+        advertisement,
+        votes,
+        revocations,
+        endings,
+        admin_records,
+        vault_policies,
+    ] {
         part.retain(|entry| {
             bytes += entry.len();
             bytes <= PAGE
@@ -85,7 +96,7 @@ impl MemberTable {
         let mut table = wire::Table::default();
         for node in contacts.take(FIRST_CONTACTS) {
             table.records.extend(self.records.get(&node).map(|record| record.bytes.clone()));
-            table.whereabouts.extend(self.whereabouts(&node).map(|signed| signed.bytes.clone()));
+            table.advertisement.extend(self.advertisement(&node).map(|signed| signed.bytes.clone()));
         }
         table
     }

@@ -41,9 +41,9 @@ fn labels_tell_alike_names_apart() {
     let mut told = empty();
     let mut table = empty();
     for (number, name) in (2..).zip(["attic", "Büro", "ＢU\u{308}RO", ""]) {
-        let said = crate::whereabouts::Whereabouts { name: name.parse().ok(), ..Default::default() };
+        let said = crate::advertisement::Advertisement { name: name.parse().ok(), ..Default::default() };
         told.add_record(record(number, 1));
-        told.add_whereabouts(said.sign(told.cluster(), 1, &node(number)));
+        told.add_advertisement(said.sign(told.cluster(), 1, &node(number)));
     }
     table.merge(&told.to_wire());
     let ids = [2, 3, 4, 5].map(|number| NodeId::from(node(number).public()));
@@ -60,9 +60,9 @@ fn only_a_name_of_one_word_goes_without_quotes() {
     let nameless = NodeId::from(node(9).public()).short();
     let names = ["anns-nas_2", "Büro", "barn is back", "up.", "aʺb", "upꓸ", &nameless];
     for (number, name) in (2..).zip(names) {
-        let said = crate::whereabouts::Whereabouts { name: name.parse().ok(), ..Default::default() };
+        let said = crate::advertisement::Advertisement { name: name.parse().ok(), ..Default::default() };
         table.add_record(record(number, 1));
-        table.add_whereabouts(said.sign(table.cluster(), 1, &node(number)));
+        table.add_advertisement(said.sign(table.cluster(), 1, &node(number)));
     }
     let labels = table.word_labels();
     let shown = [2, 3, 4, 5, 6, 7, 8, 9].map(|number| labels[&NodeId::from(node(number).public())].as_str());
@@ -276,11 +276,11 @@ fn tables_agree_on_a_device_that_was_revoked_twice() {
     assert_eq!(digest(&[5, 6]), digest(&[6, 5]));
 }
 
-/// What the delegate with key 2 signs under this mandate: node `number`, and a vault with the same id.
-fn admitted_by(mandate: &Mandate, number: u8, quota: u64) -> wire::Table {
+/// What the delegate with key 2 signs under this delegation: node `number`, and a vault with the same id.
+fn admitted_by(delegation: &Delegation, number: u8, quota: u64) -> wire::Table {
     let delegate = node(2);
     let key = node(number);
-    let issuer = crate::cert::Issuer { key: &delegate, mandate: Some(mandate) };
+    let issuer = crate::cert::Issuer { key: &delegate, delegation: Some(delegation) };
     let cert = MemberCert::issue(issuer, key.public().into(), "attic", 0, 0);
     let record = MemberRecord { cert, ..(*record(number, 1)).clone() }.sign(&key);
     let vault = VaultCert::issue(issuer, key.public().into(), quota, quota);
@@ -290,11 +290,11 @@ fn admitted_by(mandate: &Mandate, number: u8, quota: u64) -> wire::Table {
 #[test]
 fn a_delegate_lowers_no_quota() {
     let mut table = empty();
-    table.merge(&table.delegation(&cluster(), node(2).public().into()));
-    let mandate = table.mandate(&node(2).public().into()).cloned().unwrap();
+    table.merge(&table.delegation_entry(&cluster(), node(2).public().into()));
+    let delegation = table.delegation(&node(2).public().into()).cloned().unwrap();
     let vault = node(3).public().into();
     let quotas = [500, 1, 0, 900].map(|quota| {
-        let issuer = crate::cert::Issuer { key: &node(2), mandate: Some(&mandate) };
+        let issuer = crate::cert::Issuer { key: &node(2), delegation: Some(&delegation) };
         let issued_ms = table.vault(&vault).map_or(0, |old| old.issued_ms() + 1);
         table.add_vault(VaultCert::issue(issuer, vault, quota, issued_ms));
         table.vault(&vault).unwrap().quota()
@@ -306,16 +306,16 @@ fn a_delegate_lowers_no_quota() {
 fn a_dismissed_delegate_keeps_its_guests_and_gets_no_more_in() {
     let mut founder = empty();
     let delegate = NodeId::from(node(2).public());
-    let delegation = founder.delegation(&cluster(), delegate);
-    founder.merge(&delegation);
-    let mandate = founder.mandate(&delegate).unwrap().clone();
-    let before = admitted_by(&mandate, 3, 10);
+    let entry = founder.delegation_entry(&cluster(), delegate);
+    founder.merge(&entry);
+    let delegation = founder.delegation(&delegate).unwrap().clone();
+    let before = admitted_by(&delegation, 3, 10);
     founder.merge(&before);
     let dismissal = founder.dismissal(&cluster(), delegate);
-    let after = admitted_by(&mandate, 4, 10);
-    let meddling = admitted_by(&mandate, 3, 99);
+    let after = admitted_by(&delegation, 4, 10);
+    let meddling = admitted_by(&delegation, 3, 99);
     let meddling = wire::Table { records: Vec::new(), ..meddling };
-    let mut news = [delegation, before, dismissal, after, meddling];
+    let mut news = [entry, before, dismissal, after, meddling];
     let mut digests = BTreeSet::new();
     for turn in 0..2 * news.len() {
         if turn == news.len() {
@@ -326,13 +326,13 @@ fn a_dismissed_delegate_keeps_its_guests_and_gets_no_more_in() {
         let mut table = empty();
         news.iter().for_each(|part| _ = table.merge(part));
         digests.insert(table.digest());
-        // A new mandate does not revive what was signed under the old one.
+        // A new delegation does not revive what was signed under the old one.
         for _ in 0..2 {
             let seen = [3, 4]
                 .map(|number| node(number).public())
                 .map(|key| (table.standing(&key.into()).unwrap(), table.vault(&key.into()).map(VaultCert::quota)));
             assert_eq!(seen, [(Standing::Member, Some(10)), (Standing::Evicted, None)], "order {turn}");
-            table.merge(&table.delegation(&cluster(), delegate));
+            table.merge(&table.delegation_entry(&cluster(), delegate));
         }
     }
     assert_eq!(digests.len(), 1);
@@ -342,13 +342,13 @@ fn a_dismissed_delegate_keeps_its_guests_and_gets_no_more_in() {
 fn void_certificates_do_not_grow_the_table() {
     let mut founder = empty();
     let delegate = NodeId::from(node(2).public());
-    founder.merge(&founder.delegation(&cluster(), delegate));
-    let mandate = founder.mandate(&delegate).unwrap().clone();
+    founder.merge(&founder.delegation_entry(&cluster(), delegate));
+    let delegation = founder.delegation(&delegate).unwrap().clone();
     let with_extras = |number| {
         let key = node(number);
-        let mut table = admitted_by(&mandate, number, 0);
-        let said = crate::whereabouts::Whereabouts::default().sign(cluster().public().into(), 1, &key);
-        table.whereabouts.push(said.bytes);
+        let mut table = admitted_by(&delegation, number, 0);
+        let said = crate::advertisement::Advertisement::default().sign(cluster().public().into(), 1, &key);
+        table.advertisement.push(said.bytes);
         table.votes.push(Vote::cast(cluster().public().into(), key.public().into(), 1, &key, 0).as_bytes().clone());
         table.revocations.push(Revocation::issue(&key, DeviceId([3; 32]), 0).as_bytes().clone());
         table
@@ -366,7 +366,7 @@ fn void_certificates_do_not_grow_the_table() {
     for table in [&founder, &deceived] {
         assert_eq!((table.members().count(), table.vaults().count()), (20, 20));
         let wire = table.to_wire();
-        let sizes = [&wire.records, &wire.vaults, &wire.whereabouts, &wire.votes, &wire.revocations].map(Vec::len);
+        let sizes = [&wire.records, &wire.vaults, &wire.advertisement, &wire.votes, &wire.revocations].map(Vec::len);
         assert_eq!(sizes, [20 + 16; 5]);
     }
     assert_eq!(founder.digest(), deceived.digest());
@@ -392,14 +392,14 @@ fn a_retired_device_is_revoked_and_trusted_until_it_is_revoked_in_earnest() {
 
 #[test]
 fn a_token_names_doors_that_a_stranger_can_open() {
-    use crate::whereabouts::{Way, Whereabouts};
+    use crate::advertisement::{Advertisement, Way};
     let doors = |members: &[(Way, bool, &[&str])]| {
         let mut table = empty();
-        for (number, (way, reads_mandates, addresses)) in (2..).zip(members) {
+        for (number, (way, reads_delegations, addresses)) in (2..).zip(members) {
             let addresses = addresses.iter().map(|address| address.parse().unwrap()).collect();
             table.add_record(MemberRecord { addresses, ..(*record(number, 1)).clone() }.sign(&node(number)));
-            let said = Whereabouts { way: *way, reads_mandates: *reads_mandates, ..Default::default() };
-            table.add_whereabouts(said.sign(table.cluster(), 1, &node(number)));
+            let said = Advertisement { way: *way, reads_delegations: *reads_delegations, ..Default::default() };
+            table.add_advertisement(said.sign(table.cluster(), 1, &node(number)));
         }
         let doors = table.doors(Some(node(2).public().into()), |_| true);
         doors.iter().map(|(_, address)| address.to_string()).collect::<Vec<_>>()

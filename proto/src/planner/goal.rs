@@ -1,4 +1,4 @@
-//! Ranks the schemes for a club, and picks those that are worth a person's choice.
+//! Ranks the schemes for a cluster, and picks those that are worth a person's choice.
 
 use std::cmp::Reverse;
 

@@ -25,7 +25,7 @@ const YEAR_MS: f64 = 365.25 * DAY_MS as f64;
 /// Repair waits so long for a lost machine. Its work is then taken to last at least a day.
 const WAIT_MS: u64 = 3 * DAY_MS;
 
-/// How long people are taken to need for a new machine. A stripe that is as wide as the club waits for one.
+/// How long people are taken to need for a new machine. A stripe that is as wide as the cluster waits for one.
 pub const REPLACEMENT: Duration = Duration::from_millis(30 * DAY_MS);
 
 /// The size of the file whose readability is given, and of the vault whose loss is.

@@ -57,8 +57,8 @@ mod tests {
             let mut vector = VersionVector::default();
             vector.set(1, *counter);
             let cluster = ClusterId([0; 32]);
-            let sweep_hash = Digest::default();
-            let head = Head { cluster, device, vector, sweep: 0, sweep_hash, created_ms: 0, root: Vec::new() };
+            let live_set_hash = Digest::default();
+            let head = Head { cluster, device, vector, live_set: 0, live_set_hash, created_ms: 0, root: Vec::new() };
             wire::PastHead { head: head.sign(&key).bytes().clone(), time_ms: *time_ms }
         };
         let told = told.iter().map(|node| node.iter().map(past).collect()).collect();

@@ -22,8 +22,8 @@ fn head(counter: u64) -> SignedHead {
     let mut vector = VersionVector::default();
     vector.set(1, counter);
     let cluster = ClusterId([3; 32]);
-    let sweep_hash = Digest([0; 32]);
-    Head { cluster, device: cert, vector, sweep: 0, sweep_hash, created_ms: 0, root: vec![] }.sign(&device)
+    let live_set_hash = Digest([0; 32]);
+    Head { cluster, device: cert, vector, live_set: 0, live_set_hash, created_ms: 0, root: vec![] }.sign(&device)
 }
 
 fn answer(list: &ReplicaList, settled: bool, past: &[ReplicaList]) -> Heard {

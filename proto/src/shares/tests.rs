@@ -1,11 +1,11 @@
-//! Shares in clubs with made-up books.
+//! Shares in clusters with made-up books.
 
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use super::*;
+use crate::admin_record::{Owner, Ruling};
 use crate::cert::{Issuer, MemberCert, VaultCert};
-use crate::decree::{Owner, Ruling};
 use crate::key::SecretKey;
 use crate::member::MemberRecord;
 use crate::planner::Planner;
@@ -57,7 +57,7 @@ impl Club {
             table.add_record(record.sign(&key(number)));
             table.add_vault(VaultCert::issue(&cluster, vault(number), 0, 0));
             let belongs = Ruling::Belongs(vault(number), Owner { zone, node: Some(node(number)) });
-            table.merge(&table.decree((&cluster).into(), [belongs, Ruling::Shares(true)]));
+            table.merge(&table.admin_record((&cluster).into(), [belongs, Ruling::Shares(true)]));
         }
         let disks = Disks::of(&table, Planner::of(&table).scheme());
         Self { table, disks, books: vec![Books::default(); capacities.len()] }
@@ -163,13 +163,13 @@ fn a_quota_takes_the_place_of_a_share_and_growth_is_told_a_month_ahead() {
 fn a_delegate_switches_nothing_and_its_word_outlasts_its_dismissal() {
     let mut table = Club::new(&[GB; 2]).table;
     let delegate = key(1);
-    table.merge(&table.delegation(&key(99), node(1)));
-    let mandate = table.mandate(&node(1)).cloned();
-    let issuer = Issuer { key: &delegate, mandate: mandate.as_ref() };
+    table.merge(&table.delegation_entry(&key(99), node(1)));
+    let delegation = table.delegation(&node(1)).cloned();
+    let issuer = Issuer { key: &delegate, delegation: delegation.as_ref() };
     let belongs = |zone: &str| Ruling::Belongs(vault(0), Owner { zone: zone.into(), node: None });
-    table.merge(&table.decree(issuer, [belongs("before"), Ruling::Shares(false)]));
+    table.merge(&table.admin_record(issuer, [belongs("before"), Ruling::Shares(false)]));
     table.merge(&table.dismissal(&key(99), node(1)));
-    table.merge(&table.decree(issuer, [belongs("after")]));
+    table.merge(&table.admin_record(issuer, [belongs("after")]));
     assert_eq!((table.owner_name(&vault(0)), table.has_shares()), (Some("before"), true));
 }
 

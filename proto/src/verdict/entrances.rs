@@ -23,7 +23,7 @@ impl Entrances {
         match open[..] {
             _ if hidden.is_empty() => Self::Enough,
             [] => {
-                let was_open = |node: &NodeId| table.whereabouts(node).is_some_and(|it| it.said.way.is_open());
+                let was_open = |node: &NodeId| table.advertisement(node).is_some_and(|it| it.said.way.is_open());
                 Self::Shut(table.electors().filter(|node| !heard.contains_key(node) && was_open(node)).collect())
             }
             [one] => Self::One(one),

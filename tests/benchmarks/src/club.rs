@@ -1,4 +1,5 @@
-//! The count and repair at a club's real size, with real processes on generated stores. A run needs 25 GB in `TMPDIR`.
+//! The count and repair at a cluster's real size, with real processes on generated stores. A run needs 25 GB in
+//! `TMPDIR`.
 //!
 //! The stores have the true numbers of stripes, but tiny shards. All nodes share this machine's cores, so the times are
 //! upper bounds.
@@ -25,8 +26,8 @@ use super::{Effort, Figure};
 /// The data of a stripe, on average.
 const STRIPE_BYTES: u64 = 10_000_000;
 
-/// The files of a club of five with 2+2, in which each node holds 2.7 million shards as one with 8 TB does. And those
-/// of a club of twelve.
+/// The files of a cluster of five with 2+2, in which each node holds 2.7 million shards as one with 8 TB does. And
+/// those of a cluster of twelve.
 const FIVE_BYTES: u64 = 33_750_000_000_000;
 const TWELVE_BYTES: u64 = 40_000_000_000_000;
 
@@ -44,7 +45,7 @@ const REST_A_SHARD: f64 = 0.002;
 /// After a start, a node compares each segment with its checkpoint. This allows for that: seven minutes at full size.
 const START_A_SHARD: Duration = Duration::from_micros(140);
 
-/// A filled club.
+/// A filled cluster.
 struct Filled {
     cluster: Processes,
     ids: Vec<String>,
@@ -187,7 +188,7 @@ pub(super) fn large_node(effort: Effort) -> Result<Vec<Figure>> {
     Ok(figures)
 }
 
-/// Whether a club of twelve counts every stripe.
+/// Whether a cluster of twelve counts every stripe.
 pub(super) fn twelve(effort: Effort) -> Result<Vec<Figure>> {
     let stripes = stripes(effort, TWELVE_BYTES);
     let Filled { mut cluster, shards, .. } = fill(12, Scheme::new(1, 1)?, stripes)?;

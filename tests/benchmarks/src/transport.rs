@@ -28,10 +28,10 @@ use super::{Effort, Figure};
 /// The bench's argument that makes it the other process.
 pub const PEER: &str = "transport-peer";
 
-/// The variable that tells such a process where its go-between is.
-const GO_BETWEEN: &str = "POTLUCK_BENCH_GO_BETWEEN";
+/// The variable that tells such a process where its rendezvous node is.
+const RENDEZVOUS_NODE: &str = "POTLUCK_BENCH_GO_BETWEEN";
 
-/// The keys of the process that anybody can dial, and of the one with a go-between.
+/// The keys of the process that anybody can dial, and of the one with a rendezvous node.
 const OPEN: u8 = 2;
 const HIDDEN: u8 = 3;
 
@@ -65,9 +65,9 @@ struct Other {
 }
 
 impl Other {
-    fn start(go_between: Option<SocketAddr>) -> Result<Self> {
+    fn start(rendezvous_node: Option<SocketAddr>) -> Result<Self> {
         let mut command = Command::new(std::env::current_exe()?);
-        command.arg(PEER).envs(go_between.map(|address| (GO_BETWEEN, address.to_string())));
+        command.arg(PEER).envs(rendezvous_node.map(|address| (RENDEZVOUS_NODE, address.to_string())));
         let mut process = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
         let mut line = String::new();
         BufReader::new(process.stdout.take().context("no output")?).read_line(&mut line)?;
@@ -144,10 +144,10 @@ fn endpoint(number: u8) -> Result<Endpoint> {
 /// No socket.
 pub fn peer() -> Result<()> {
     tokio::runtime::Runtime::new()?.block_on(async {
-        let go_between = std::env::var(GO_BETWEEN).ok();
-        let endpoint = endpoint(if go_between.is_some() { HIDDEN } else { OPEN })?;
+        let rendezvous_node = std::env::var(RENDEZVOUS_NODE).ok();
+        let endpoint = endpoint(if rendezvous_node.is_some() { HIDDEN } else { OPEN })?;
         endpoint.serve(Arc::new(Obliging));
-        if let Some(address) = go_between {
+        if let Some(address) = rendezvous_node {
             let open = Peer { key: key(OPEN).public(), addresses: vec![address.parse()?] };
             endpoint.call(&open, put(0), Vec::new(), DEADLINE).await?;
         }

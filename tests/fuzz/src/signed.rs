@@ -1,20 +1,20 @@
 //! Certificates, records, headers, heads, replicas and tokens must decode without a panic and round-trip.
 
 use bytes::Bytes;
+use potluck_proto::admin_record::AdminRecord;
+use potluck_proto::advertisement::SignedAdvertisement;
 use potluck_proto::blocks::BlockTree;
 use potluck_proto::cert::{DeviceCert, MemberCert, Revocation, VaultCert};
-use potluck_proto::charter::{Charter, Promise};
-use potluck_proto::decree::Decree;
+use potluck_proto::delegation::Delegation;
 use potluck_proto::ending::Ending;
 use potluck_proto::head::SignedHead;
 use potluck_proto::id::StripeId;
 use potluck_proto::invite::{Claim, Invitation};
-use potluck_proto::mandate::Mandate;
 use potluck_proto::member::{Arrivals, SignedRecord, Statement};
 use potluck_proto::replica::Replica;
 use potluck_proto::stripe::SignedHeader;
+use potluck_proto::vault_policy::{Promise, VaultPolicy};
 use potluck_proto::vote::Vote;
-use potluck_proto::whereabouts::SignedWhereabouts;
 
 /// Takes any bytes.
 pub fn run(data: &[u8]) {
@@ -31,17 +31,17 @@ pub fn run(data: &[u8]) {
     let _ = Revocation::decode(data);
     let _ = SignedRecord::decode(data);
     let _ = Statement::decode(data);
-    let _ = Mandate::decode(data);
+    let _ = Delegation::decode(data);
     let _ = Claim::decode(data);
-    let _ = Decree::decode(data);
+    let _ = AdminRecord::decode(data);
     let _ = Vote::decode(data);
-    if let Ok(charter) = Charter::decode(data) {
-        assert_eq!(charter.as_bytes(), data);
+    if let Ok(vault_policy) = VaultPolicy::decode(data) {
+        assert_eq!(vault_policy.as_bytes(), data);
     }
     let _ = Promise::decode(&owned);
     let _ = Arrivals::decode(data);
     let _ = Ending::decode(data);
-    let _ = SignedWhereabouts::decode(data);
+    let _ = SignedAdvertisement::decode(data);
     let _ = SignedHead::decode(owned.clone());
     let _ = SignedHeader::decode(owned.clone());
     // Supply a matching id, so that decoding gets past the hash check.

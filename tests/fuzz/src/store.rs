@@ -139,7 +139,7 @@ fn kind(byte: u8) -> Kind {
     let kinds = [
         Kind::Head,
         Kind::Member,
-        Kind::Sweep,
+        Kind::LiveSet,
         Kind::Delete,
         Kind::Trash,
         Kind::Restore,

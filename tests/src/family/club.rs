@@ -1,4 +1,4 @@
-//! Fills the stores of a whole club with signed stripes, each on its homes. Only the shards are tiny.
+//! Fills the stores of a whole cluster with signed stripes, each on its homes. Only the shards are tiny.
 
 use std::fs::File;
 use std::io::{BufWriter, Write};

@@ -15,7 +15,7 @@ use crate::shards::whole;
 use crate::sim::{self, NetConfig};
 use crate::vaults::{have_settled, noise, try_store};
 
-/// A backup in a club with the default scheme.
+/// A backup in a cluster with the default scheme.
 #[derive(Debug, Clone, Copy)]
 pub struct WriteCase<'a> {
     /// In Mbit/s. The first is the owner's.

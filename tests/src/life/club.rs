@@ -1,4 +1,4 @@
-//! A club's life: from one member to eight and back to three, with locked members whose shares are half full.
+//! A cluster's life: from one member to eight and back to three, with locked members whose shares are half full.
 //!
 //! `changes` has what the members decide, `accidents` what befalls their machines, and `members` what each does at
 //! night and about its problems. Vaults run the real commands, and nodes get the calls that their commands send. The
@@ -41,7 +41,7 @@ const MONTH: u32 = 31;
 /// No life takes more days.
 const DAYS: u32 = 3000;
 
-/// What a club's life has shown.
+/// What a cluster's life has shown.
 #[derive(Debug, Default)]
 pub struct ClubReport {
     /// Each change, with the scheme after it.
@@ -52,7 +52,7 @@ pub struct ClubReport {
     pub rooms_compared: u32,
     /// How many files were compared after a restore.
     pub files_compared: u32,
-    /// The bytes that the founder has uploaded again while the club grew, for each byte of its files.
+    /// The bytes that the founder has uploaded again while the cluster grew, for each byte of its files.
     pub founder_recodes: f64,
 }
 
@@ -60,7 +60,7 @@ struct ClubLife {
     desk: Desk,
     /// The founder comes first, until it leaves.
     friends: Vec<Friend>,
-    /// All disks are equal, the founder adds hardly anything, and no machine dies while the club grows.
+    /// All disks are equal, the founder adds hardly anything, and no machine dies while the cluster grows.
     is_plain: bool,
     /// What a person has last chosen.
     chosen: Option<Scheme>,
@@ -70,7 +70,7 @@ struct ClubLife {
     report: ClubReport,
 }
 
-/// Lives a club that grows to `most` members. That of each tenth seed has equal disks.
+/// Lives a cluster that grows to `most` members. That of each tenth seed has equal disks.
 pub fn live(seed: &LifeSeed, most: usize) -> anyhow::Result<ClubReport> {
     desk::simulate("club", seed.seed, DAYS, async |network, top| {
         potluck_proto::ring::MODEL_SCALE.set(SCALE);

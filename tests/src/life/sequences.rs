@@ -3,7 +3,7 @@
 //! `script` draws the events. `events` carries them out with the real commands, on the `computers` and their `files`.
 //! The `model` says what the vault owes, and `checks` hold the vault to that:
 //!
-//! 1. Each owed version comes back, from the club or by way of the copy.
+//! 1. Each owed version comes back, from the cluster or by way of the copy.
 //! 2. The latest backup has the computer's files, and those of its absent disk. It has rot only if the member is told.
 //! 3. An erased file is in no backup, until the erasure is undone or a computer stores it again.
 //! 4. The answer is no Yes while a disk is absent, another computer has erased this one's files, or owed data is lost.

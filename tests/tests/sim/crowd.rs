@@ -23,8 +23,11 @@ fn among_ten_thousand_a_node_joins_a_vault_is_recovered_and_only_changes_travel(
         let founder = sim.node(0).unwrap().core().clone();
         let key = founder.identity.cluster_key.clone().unwrap();
         // Their vaults are left out: two nodes would be the head replicas of them all.
-        let machines =
-            |numbers, life| wire::Table { vaults: Vec::new(), decrees: Vec::new(), ..crowd(&key, numbers, life, true) };
+        let machines = |numbers, life| wire::Table {
+            vaults: Vec::new(),
+            admin_records: Vec::new(),
+            ..crowd(&key, numbers, life, true)
+        };
         founder.membership.merge(&machines(0..10_000, 1));
 
         let recovered = another(&mut sim, &session).await;

@@ -64,7 +64,7 @@ fn a_vault_that_its_owner_deletes_gives_its_space_back_and_can_be_used_again() {
         let writer = session.writer().await.unwrap();
         let plan = session.plan_prune(writer.base(), 0.3).await.unwrap();
         let pruned = writer.prune(&plan, &Progress::default()).await.unwrap();
-        session.follow_sweep(pruned.sweep).await;
+        session.follow_live_set(pruned.live_set).await;
         cluster.until("its space is free", 4 * TRASH, |cluster| held(cluster) < 100_000).await.unwrap();
         let files = BTreeMap::from([("again", noise(2, 100_000))]);
         store(&session, &files).await;

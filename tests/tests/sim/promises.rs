@@ -200,7 +200,7 @@ fn nodes_need_not_be_trusted() {
     });
 }
 
-/// Node 0 sends another node a changed shard, forged heads, and news of a sweep that never happened.
+/// Node 0 sends another node a changed shard, forged heads, and news of a live set that never happened.
 async fn lie_to(cluster: &SimCluster, number: usize, session: &Session) {
     let core = cluster.node(0).unwrap().core();
     let peer = core.membership.view().peer(&cluster.id(number)).unwrap();
@@ -231,7 +231,7 @@ async fn lie_to(cluster: &SimCluster, number: usize, session: &Session) {
         assert!(matches!(answer, Err(CallError::Refused(_))), "{answer:?}");
     }
 
-    call(request::Kind::FollowSweep(wire::FollowSweep { vault, sweep: 9 }), Vec::new()).await.unwrap();
+    call(request::Kind::FollowLiveSet(wire::FollowLiveSet { vault, live_set: 9 }), Vec::new()).await.unwrap();
 }
 
 /// `ending.rs` and `prune.rs` show the two exceptions: an ended vault, and a full disk.
@@ -245,7 +245,7 @@ fn only_a_prune_deletes_data() {
         store(&session, &kept).await;
         let before = used(&cluster);
 
-        // Even in the trash, the last copy of a shard stays unless a sweep condemns it.
+        // Even in the trash, the last copy of a shard stays unless a live set condemns it.
         remove(&session, "gone").await;
         for number in 0..4 {
             shards_on(&cluster, number).into_iter().for_each(|key| cluster.store(number).trash(key, 0).unwrap());

@@ -53,11 +53,11 @@ fn space_comes_back_after_its_time_in_the_trash() {
         };
         cluster.until("the stripes are proved", Duration::from_secs(900), are_proved).await.unwrap();
         cluster.stop(7).await;
-        let sweep = prune(&session).await;
-        swept(&session, sweep, NODES - 1).await;
+        let live_set = prune(&session).await;
+        swept(&session, live_set, NODES - 1).await;
         compare(&session, &kept).await;
         assert!(used(&cluster) >= before, "nothing is deleted before the trash time");
-        // A proof takes nothing out of the trash that a sweep has put there.
+        // A proof takes nothing out of the trash that a live set has put there.
         let asker = cluster.node(0).unwrap().core();
         let holder = cluster.store(1);
         let trashed = holder.trashed_by(u64::MAX, None, 100);
@@ -120,8 +120,8 @@ fn a_full_cluster_takes_back_the_space_of_what_was_pruned_a_day_ago() {
         writer.remove("big", false).await.unwrap();
         writer.forget([snapshot.key.clone()]).await.unwrap();
         writer.commit().await.unwrap();
-        let sweep = prune(&session).await;
-        swept(&session, sweep, 8).await;
+        let live_set = prune(&session).await;
+        swept(&session, live_set, 8).await;
         (0..8).for_each(|number| cluster.fill(number));
         let full = |cluster: &SimCluster| cluster.running().filter(|node| node.core().status().full).count();
         assert_eq!(full(&cluster), 8);
@@ -183,8 +183,8 @@ fn what_was_pruned_can_be_read_for_a_while_and_goes_all_the_same() {
         let before = used(&cluster);
         let reader = session.reader(&session.state().await.unwrap());
         remove(&session, "gone").await;
-        let sweep = prune(&session).await;
-        swept(&session, sweep, NODES).await;
+        let live_set = prune(&session).await;
+        swept(&session, live_set, NODES).await;
         let (_, entry) = reader.lookup("gone").await.unwrap().unwrap();
         assert!(reader.open(entry).read_at(0, gone.len()).await.unwrap()[..] == gone[..]);
         cluster.until("space has come back", 4 * TRASH, |cluster| used(cluster) < before / 4).await.unwrap();
@@ -204,8 +204,8 @@ fn half_dead_stripes_are_rewritten() {
             files.remove(name);
             remove(&session, name).await;
         }
-        let sweep = prune(&session).await;
-        swept(&session, sweep, NODES).await;
+        let live_set = prune(&session).await;
+        swept(&session, live_set, NODES).await;
         compare(&session, &files).await;
         cluster.until("space has come back", 4 * TRASH, |cluster| used(cluster) < before / 4).await.unwrap();
         compare(&session, &files).await;
@@ -227,8 +227,8 @@ fn a_writer_who_slept_through_three_prunes_loses_nothing() {
         writer.copy("old", "late/three").await.unwrap();
         remove(&session, "old").await;
         for _ in 0..3 {
-            let sweep = prune(&session).await;
-            swept(&session, sweep, NODES).await;
+            let live_set = prune(&session).await;
+            swept(&session, live_set, NODES).await;
         }
         writer.commit().await.unwrap();
         let mut all = late;
@@ -239,8 +239,8 @@ fn a_writer_who_slept_through_three_prunes_loses_nothing() {
                 device.cluster().refresh().await.unwrap();
                 compare(device, &all).await;
             }
-            let sweep = prune(&session).await;
-            swept(&session, sweep, NODES).await;
+            let live_set = prune(&session).await;
+            swept(&session, live_set, NODES).await;
         }
     });
 }
@@ -262,8 +262,8 @@ fn a_backup_that_was_killed_before_three_prunes_goes_on_after_them() {
         drop((writer, laptop));
         remove(&session, "one").await;
         for _ in 0..3 {
-            let sweep = prune(&session).await;
-            swept(&session, sweep, NODES).await;
+            let live_set = prune(&session).await;
+            swept(&session, live_set, NODES).await;
         }
         let empty = |cluster: &SimCluster| used(cluster) < 1_000_000;
         cluster.until("nothing of it is left", 4 * TRASH, empty).await.unwrap();
@@ -278,7 +278,7 @@ fn a_backup_that_was_killed_before_three_prunes_goes_on_after_them() {
     });
 }
 
-/// Concurrent prunes may use the same sweep number. Nodes follow either, so the data of both must survive.
+/// Concurrent prunes may use the same live set number. Nodes follow either, so the data of both must survive.
 #[test]
 #[ignore = "slow"]
 fn two_prunes_at_once_lose_nothing() {
@@ -299,7 +299,7 @@ fn two_prunes_at_once_lose_nothing() {
         };
         let (ours, theirs) = tokio::join!(pruning(&session), pruning(&other));
         assert!(ours.is_ok() || theirs.is_ok(), "{ours:?} {theirs:?}");
-        // Some nodes check for a new sweep only once an hour.
+        // Some nodes check for a new live set only once an hour.
         tokio::time::sleep(Duration::from_secs(5500) + 2 * TRASH).await;
         for device in [&session, &other] {
             device.cluster().refresh().await.unwrap();
@@ -404,10 +404,10 @@ fn a_prune_that_ends_anywhere_loses_nothing_and_the_next_two_give_the_space_back
         }
         assert!(died > ROUNDS / 2, "{died} died");
 
-        // Data moved by a killed prune was written for the next sweep, so only the one after that frees it.
+        // Data moved by a killed prune was written for the next live set, so only the one after that frees it.
         for _ in 0..2 {
-            let sweep = prune(&session).await;
-            swept(&session, sweep, NODES).await;
+            let live_set = prune(&session).await;
+            swept(&session, live_set, NODES).await;
         }
         tokio::time::sleep(3 * TRASH).await;
         session.cluster().refresh().await.unwrap();
@@ -461,8 +461,8 @@ fn a_forgotten_snapshot_can_be_brought_back_for_a_while() {
             let mut writer = session.writer().await.unwrap();
             writer.forget([kept.key.clone()]).await.unwrap();
             writer.commit().await.unwrap();
-            let sweep = prune(&session).await;
-            swept(&session, sweep, NODES).await;
+            let live_set = prune(&session).await;
+            swept(&session, live_set, NODES).await;
             let state = session.state().await.unwrap();
             assert!(session.snapshots(&state).await.unwrap().is_empty());
             session.forgotten(&state).await.unwrap()

@@ -150,7 +150,7 @@ fn a_quota_below_what_is_stored_locks_no_vault() {
         let writer = session.writer().await.unwrap();
         let plan = session.plan_prune(writer.base(), 0.3).await.unwrap();
         let pruned = writer.prune(&plan, &Progress::default()).await.unwrap();
-        session.follow_sweep(pruned.sweep).await;
+        session.follow_live_set(pruned.live_set).await;
         let freed = |sim: &SimCluster| (0..3).all(|number| sim.store(number).owned(&vault) < 40_000_000);
         sim.until("what was removed is in the trash", seconds(600), freed).await.unwrap();
         compare(&session, &BTreeMap::from([("b", noise(1, 16_000_000)), ("c", noise(2, 16_000_000))])).await;

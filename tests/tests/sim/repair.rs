@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use potluck_node::config::Settings;
 use potluck_node::metrics::label::AuditResult;
-use potluck_node::policy::rota::{CYCLE, INTERVAL};
+use potluck_node::policy::audit_schedule::{CYCLE, INTERVAL};
 use potluck_node::store::{ShardKey, ShardState};
 use potluck_proto::blocks::hash_shard;
 use potluck_proto::human::{ByteSize, Span};

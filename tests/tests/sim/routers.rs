@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use potluck_net::{CallError, Endpoint, Limits};
+use potluck_proto::advertisement::Way;
 use potluck_proto::peer::{Directions, Peer};
-use potluck_proto::whereabouts::Way;
 use potluck_proto::wire::{self, Code, request};
 use potluck_tests::cluster::{SimCluster, quick};
 use potluck_tests::peers::{Obliging, Open, get, key};
@@ -21,7 +21,7 @@ const MINUTE: Duration = Duration::from_secs(60);
 const MEMORY: Duration = Duration::from_secs(30);
 
 /// Publicly reachable hosts.
-const GO_BETWEENS: [u8; 2] = [1, 2];
+const RENDEZVOUS_NODES: [u8; 2] = [1, 2];
 
 /// A host that wrongly claims to be publicly reachable.
 const MISTAKEN: u8 = 9;
@@ -47,30 +47,30 @@ fn start(network: &Network, number: u8, router: Option<Ports>, limits: Limits) -
     let endpoint =
         Endpoint::with_socket(socket, runtime, seed, &key(number), Arc::new(Open(key(number).public())), limits)
             .unwrap();
-    endpoint.guide(|key| match GO_BETWEENS.map(peer) {
+    endpoint.guide(|key| match RENDEZVOUS_NODES.map(peer) {
         open if open.iter().any(|open| open.key == key) => Directions::default(),
         open => Directions {
             is_hidden: key != peer(MISTAKEN).key,
             is_up: true,
-            go_betweens: open.into(),
+            rendezvous_nodes: open.into(),
             ..Directions::default()
         },
     });
     endpoint
 }
 
-fn go_betweens(network: &Network, relay: u64) -> [Endpoint; 2] {
-    let both = GO_BETWEENS.map(|number| start(network, number, None, Limits { relay, ..Limits::node() }));
+fn rendezvous_nodes(network: &Network, relay: u64) -> [Endpoint; 2] {
+    let both = RENDEZVOUS_NODES.map(|number| start(network, number, None, Limits { relay, ..Limits::node() }));
     both.iter().for_each(|endpoint| endpoint.serve(Arc::new(Obliging)));
     both
 }
 
-/// Starts a node that stays connected to its go-betweens, and lets it idle past every timeout.
+/// Starts a node that stays connected to its rendezvous nodes, and lets it idle past every timeout.
 async fn node(network: &Network, number: u8, router: Option<Ports>) {
     // Longer probes would not leave a machine with Ethernet.
     let endpoint = start(network, number, router, Limits { largest_packet: 1472, ..Limits::node() });
     endpoint.serve(Arc::new(Obliging));
-    let kept = GO_BETWEENS.map(peer);
+    let kept = RENDEZVOUS_NODES.map(peer);
     tokio::spawn(async move {
         loop {
             kept.iter().for_each(|peer| endpoint.hold(peer));
@@ -101,7 +101,7 @@ fn each_pair_of_routers_has_its_way_and_a_relay_only_where_it_must() {
         (changed, changed, true),
     ] {
         run(async |network| {
-            let [first, second] = go_betweens(&network, 1_000_000);
+            let [first, second] = rendezvous_nodes(&network, 1_000_000);
             node(&network, 3, there).await;
             // The smallest packets make the smallest buffers.
             let client = start(&network, 4, here, Limits { largest_packet: 1200, ..Limits::client() });
@@ -119,7 +119,7 @@ fn each_pair_of_routers_has_its_way_and_a_relay_only_where_it_must() {
 fn a_relay_keeps_its_budget_shares_it_and_lets_small_talk_pass() {
     const BUDGET: u64 = 200_000;
     run(async |network| {
-        let [relay, other] = go_betweens(&network, BUDGET);
+        let [relay, other] = rendezvous_nodes(&network, BUDGET);
         other.abort();
         node(&network, 3, Some(Ports::Changed)).await;
         let [one, greedy, quiet] = [4, 5, 6].map(|number| start(&network, number, Some(Ports::Kept), Limits::client()));
@@ -142,7 +142,7 @@ fn a_relay_keeps_its_budget_shares_it_and_lets_small_talk_pass() {
 #[test]
 fn a_member_that_relays_for_nobody_says_so_and_still_introduces() {
     run(async |network| {
-        let _both = go_betweens(&network, 0);
+        let _both = rendezvous_nodes(&network, 0);
         tokio::join!(node(&network, 3, Some(Ports::Changed)), node(&network, 4, Some(Ports::Kept)));
         let client = start(&network, 5, Some(Ports::Kept), Limits::client());
         let error = fetch(&client, 3, 1).await.unwrap_err();
@@ -154,7 +154,7 @@ fn a_member_that_relays_for_nobody_says_so_and_still_introduces() {
 #[test]
 fn a_direct_way_takes_over_and_what_runs_ends_on_the_relay() {
     run(async |network| {
-        let _both = go_betweens(&network, 100_000);
+        let _both = rendezvous_nodes(&network, 100_000);
         node(&network, 3, Some(Ports::Kept)).await;
         let client = start(&network, 4, Some(Ports::Kept), Limits::client());
         network.partition(&[ip(3)], &[ip(4)]);
@@ -172,7 +172,7 @@ fn a_direct_way_takes_over_and_what_runs_ends_on_the_relay() {
 #[test]
 fn another_relay_takes_over_and_a_new_address_is_found() {
     run(async |network| {
-        let [first, _second] = go_betweens(&network, 1_000_000);
+        let [first, _second] = rendezvous_nodes(&network, 1_000_000);
         node(&network, 3, Some(Ports::Changed)).await;
         let client = start(&network, 4, Some(Ports::Kept), Limits::client());
         let until_fetched = async || {
@@ -193,7 +193,7 @@ fn another_relay_takes_over_and_a_new_address_is_found() {
 #[test]
 fn a_relay_that_says_goodbye_costs_no_waiting() {
     run(async |network| {
-        let [first, _second] = go_betweens(&network, 1_000_000);
+        let [first, _second] = rendezvous_nodes(&network, 1_000_000);
         node(&network, 3, Some(Ports::Changed)).await;
         let client = start(&network, 4, Some(Ports::Kept), Limits::client());
         fetch(&client, 3, 1).await.unwrap();
@@ -206,7 +206,7 @@ fn a_relay_that_says_goodbye_costs_no_waiting() {
 #[test]
 fn a_node_that_takes_itself_for_open_is_reached_all_the_same() {
     run(async |network| {
-        let _both = go_betweens(&network, 0);
+        let _both = rendezvous_nodes(&network, 0);
         node(&network, MISTAKEN, Some(Ports::Kept)).await;
         fetch(&start(&network, 4, None, Limits::client()), MISTAKEN, 1).await.unwrap();
     });
@@ -215,7 +215,7 @@ fn a_node_that_takes_itself_for_open_is_reached_all_the_same() {
 #[test]
 fn a_member_cannot_aim_a_flood_through_another() {
     run(async |network| {
-        let [member, _other] = go_betweens(&network, 0);
+        let [member, _other] = rendezvous_nodes(&network, 0);
         fetch(&member, 2, 1).await.unwrap();
         sleep(Duration::from_secs(5)).await;
         let other = peer(2);
@@ -235,14 +235,14 @@ fn a_member_cannot_aim_a_flood_through_another() {
 #[test]
 fn an_idle_node_stays_reachable_for_little() {
     run(async |network| {
-        let _both = go_betweens(&network, 0);
+        let _both = rendezvous_nodes(&network, 0);
         node(&network, 3, Some(Ports::Kept)).await;
         sleep(MINUTE).await;
         network.limit_uplink(ip(3), 1 << 30, 1 << 30);
         sleep(60 * MINUTE).await;
-        let month = network.passed(ip(3)).bytes * 24 * 30 / GO_BETWEENS.len() as u64;
+        let month = network.passed(ip(3)).bytes * 24 * 30 / RENDEZVOUS_NODES.len() as u64;
         println!("sent to each go-between: {month} bytes a month");
-        assert!(month * potluck_proto::whereabouts::GO_BETWEENS as u64 <= 20_000_000);
+        assert!(month * potluck_proto::advertisement::RENDEZVOUS_NODES as u64 <= 20_000_000);
         fetch(&start(&network, 4, None, Limits::client()), 3, 1).await.unwrap();
     });
 }

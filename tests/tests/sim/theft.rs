@@ -23,8 +23,8 @@ use potluck_proto::head::Head;
 use potluck_proto::human::Span;
 use potluck_proto::id::Digest;
 use potluck_proto::key::SecretKey;
+use potluck_proto::live_set::LiveSet;
 use potluck_proto::stripe::Scheme;
-use potluck_proto::sweep::Sweep;
 use potluck_proto::wire;
 use potluck_tests::cluster::{Device, SimCluster, quick};
 use potluck_tests::sim::{self, NetConfig, Network};
@@ -92,7 +92,7 @@ impl Scene {
     async fn age(&mut self, nodes: &[usize], days: u32) {
         self.cluster.age(nodes, days * DAY).await.unwrap();
         sleep(seconds(60)).await;
-        self.cluster.running().for_each(|node| node.core().sweeps.tell(self.laptop.vault_id(), u64::MAX));
+        self.cluster.running().for_each(|node| node.core().live_sets.tell(self.laptop.vault_id(), u64::MAX));
         sleep(4 * TRASH).await;
     }
 
@@ -102,9 +102,9 @@ impl Scene {
 
     pub(super) async fn delete_all(&self) -> u64 {
         remove(&self.laptop, "photos").await;
-        let sweep = prune(&self.laptop).await;
-        swept(&self.laptop, sweep, ALL.len()).await;
-        sweep
+        let live_set = prune(&self.laptop).await;
+        swept(&self.laptop, live_set, ALL.len()).await;
+        live_set
     }
 
     /// Lets a node hear 20 days late that the photos are pruned, and waits until the others have freed them.
@@ -146,24 +146,28 @@ impl Scene {
         cluster.write_head(&head.sign(&key)).await.is_ok()
     }
 
-    /// Publishes a sweep that lists nothing.
-    async fn forge_sweep(&self, number: u64) {
+    /// Publishes a live set that lists nothing.
+    async fn forge_live_set(&self, number: u64) {
         let (key, cert) = self.stolen_keys();
         let writer = pack::Writer { cert, key, born: number };
-        let list = Sweep::new(number, &[]).encode();
+        let list = LiveSet::new(number, &[]).encode();
         let (header, shards) = pack::plain_stripe(self.laptop.scheme(), &list, &writer, 1).unwrap();
         self.laptop.cluster().put_stripe(&header, shards, number).await.unwrap();
-        assert!(self.forge(|head| (head.sweep, head.sweep_hash) = (number, Digest(header.id().0))).await);
-        self.laptop.follow_sweep(number + 1).await;
+        assert!(self.forge(|head| (head.live_set, head.live_set_hash) = (number, Digest(header.id().0))).await);
+        self.laptop.follow_live_set(number + 1).await;
         sleep(seconds(60)).await;
     }
 
     /// How many chunks of a file the stolen keys open, given the stored bytes and even the pointers, and of how many.
     pub(super) async fn opened_by_thief(&self, owner: &Session, name: &str) -> (usize, usize) {
         let table = owner.cluster().members().view().table;
-        let charter = table.charter(&owner.vault_id()).unwrap();
-        assert!(Roster::open(&charter.keys, charter.epoch, Bearer::Device(&self.stolen_keys().0)).unwrap().is_none());
-        let stolen = self.sheet.secret.keys_until(charter.epoch - 1);
+        let vault_policy = table.vault_policy(&owner.vault_id()).unwrap();
+        assert!(
+            Roster::open(&vault_policy.keys, vault_policy.epoch, Bearer::Device(&self.stolen_keys().0))
+                .unwrap()
+                .is_none()
+        );
+        let stolen = self.sheet.secret.keys_until(vault_policy.epoch - 1);
         let heads = owner.cluster().read_heads(owner.vault_id()).await.heads;
         assert!(RootPointer::open(&stolen, &heads[0].root).is_err());
 
@@ -213,7 +217,7 @@ fn deleted_data_is_counted_and_repaired_for_30_days_whatever_one_clock_says() {
 fn machines_that_run_three_hours_a_day_free_the_space_after_30_days() {
     play(async |mut scene| {
         scene.delete_all().await;
-        let waits_s = async |scene: &Scene| scene.laptop.follow_sweep(0).await.iter().map(|it| it.waits_s).max();
+        let waits_s = async |scene: &Scene| scene.laptop.follow_live_set(0).await.iter().map(|it| it.waits_s).max();
         for (day, running_days) in [(29, 3), (31, 1)] {
             assert!(used(&scene.cluster) > 2 * PHOTOS);
             ALL.iter().for_each(|number| scene.cluster.set_clock(*number, day * 86_400_000));
@@ -251,7 +255,7 @@ fn a_node_that_has_heard_of_a_prune_late_leaves_without_waiting() {
 
 #[test]
 #[ignore = "slow"]
-fn of_many_changes_of_the_charter_at_once_none_is_lost() {
+fn of_many_changes_of_the_vault_policy_at_once_none_is_lost() {
     play(async |mut scene| {
         for round in 1..=5 {
             let mut machines = Vec::new();
@@ -310,13 +314,13 @@ fn a_device_goes_by_the_nodes_time_even_if_its_own_node_shares_its_wrong_clock()
 fn only_the_words_free_space_at_once_and_a_check_beside_that_prune_finds_no_fault() {
     play(async |scene| {
         let overtaken = scene.laptop.state().await.unwrap();
-        let sweep = scene.delete_all().await;
+        let live_set = scene.delete_all().await;
         let laptop = &scene.laptop;
         assert_eq!(laptop.endangered(&overtaken).await.unwrap(), 0);
-        assert!(matches!(laptop.free(sweep).await, Err(SessionError::NotOwner)));
+        assert!(matches!(laptop.free(live_set).await, Err(SessionError::NotOwner)));
         laptop.unlock(scene.sheet.secret.clone()).unwrap();
-        laptop.free(sweep).await.unwrap();
-        laptop.follow_sweep(sweep).await;
+        laptop.free(live_set).await.unwrap();
+        laptop.follow_live_set(live_set).await;
         scene.cluster.until("the space is free", 8 * TRASH, |cluster| used(cluster) < PHOTOS / 4).await.unwrap();
         let checked = laptop.check(&overtaken, Some(Portion::all()), &Progress::default()).await.unwrap();
         assert!(checked.wrong.is_empty() && checked.lacking.is_empty(), "{checked:?}");
@@ -343,12 +347,19 @@ fn no_flood_of_backdated_commits_hides_a_deletion() {
 
 #[test]
 #[ignore = "slow"]
-fn a_spoiled_head_with_the_greatest_sweep_keeps_nobody_out() {
+fn a_spoiled_head_with_the_greatest_live_set_keeps_nobody_out() {
     play(async |mut scene| {
-        let limit =
-            scene.laptop.cluster().members().view().table.charter(&scene.laptop.vault_id()).unwrap().sweep_limit();
-        assert!(!scene.forge(|head| head.sweep = limit + 1).await);
-        assert!(scene.forge(|head| (head.sweep, head.root) = (limit, vec![9; 135])).await);
+        let limit = scene
+            .laptop
+            .cluster()
+            .members()
+            .view()
+            .table
+            .vault_policy(&scene.laptop.vault_id())
+            .unwrap()
+            .live_set_limit();
+        assert!(!scene.forge(|head| head.live_set = limit + 1).await);
+        assert!(scene.forge(|head| (head.live_set, head.root) = (limit, vec![9; 135])).await);
         let (owner, _) = scene.lock_out().await;
         swept(&owner, prune(&owner).await, ALL.len()).await;
         scene.wait(31).await;
@@ -358,16 +369,16 @@ fn a_spoiled_head_with_the_greatest_sweep_keeps_nobody_out() {
 
 #[test]
 #[ignore = "slow"]
-fn a_sweep_that_leaves_out_needed_data_is_noticed_and_waits_even_under_an_old_number() {
+fn a_live_set_that_leaves_out_needed_data_is_noticed_and_waits_even_under_an_old_number() {
     play(async |mut scene| {
-        let sweep = prune(&scene.laptop).await;
-        swept(&scene.laptop, sweep, ALL.len()).await;
+        let live_set = prune(&scene.laptop).await;
+        swept(&scene.laptop, live_set, ALL.len()).await;
         let state = scene.laptop.state().await.unwrap();
         assert_eq!(scene.laptop.endangered(&state).await.unwrap(), 0);
         scene.wait(31).await;
         scene.laptop.cluster().connect().await.unwrap();
-        scene.forge_sweep(sweep).await;
-        scene.forge_sweep(sweep + 1).await;
+        scene.forge_live_set(live_set).await;
+        scene.forge_live_set(live_set + 1).await;
         assert!(scene.laptop.endangered(&state).await.unwrap() > 0);
         scene.wait(29).await;
         let (owner, _) = scene.lock_out().await;
@@ -378,12 +389,12 @@ fn a_sweep_that_leaves_out_needed_data_is_noticed_and_waits_even_under_an_old_nu
 
 #[test]
 #[ignore = "slow"]
-fn a_sweep_whose_list_is_withheld_uses_up_none_of_the_delay() {
+fn a_live_set_whose_list_is_withheld_uses_up_none_of_the_delay() {
     play(async |mut scene| {
-        assert!(scene.forge(|head| (head.sweep, head.sweep_hash) = (1, Digest([9; 32]))).await);
+        assert!(scene.forge(|head| (head.live_set, head.live_set_hash) = (1, Digest([9; 32]))).await);
         scene.wait(31).await;
         scene.laptop.cluster().connect().await.unwrap();
-        scene.forge_sweep(1).await;
+        scene.forge_live_set(1).await;
         scene.wait(29).await;
         let (owner, _) = scene.lock_out().await;
         scene.is_whole_for(&owner).await;

@@ -11,10 +11,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use potluck_net::{CallError, Endpoint};
+use potluck_proto::advertisement::Way;
 use potluck_proto::id::NodeId;
 use potluck_proto::peer::Peer;
 use potluck_proto::sync::Mutex;
-use potluck_proto::whereabouts::Way;
 use potluck_proto::wire::{reply, request};
 use rand::RngExt;
 use rand::rngs::StdRng;

@@ -37,10 +37,10 @@ impl Unnamed {
 
 impl Cluster {
     /// Notes a put that has placed `spare` shards beyond k.
-    pub(super) async fn acknowledged(&self, header: &SignedHeader, sweep: u64, spare: usize) {
+    pub(super) async fn acknowledged(&self, header: &SignedHeader, live_set: u64, spare: usize) {
         let stripe = Bytes::copy_from_slice(header.id().as_bytes());
-        let sweep = sweep.max(header.born);
-        let enrolled = wire::Enrolled { stripe, sweep, bytes: header.data_len, spare: Some(spare as u32) };
+        let live_set = live_set.max(header.born);
+        let enrolled = wire::Enrolled { stripe, live_set, bytes: header.data_len, spare: Some(spare as u32) };
         let full = {
             let mut unnamed = self.unnamed.0.lock();
             unnamed.insert(header.id(), enrolled);
@@ -53,8 +53,8 @@ impl Cluster {
         }
     }
 
-    /// Tells the replicas and likely holders that these stripes were needed at `sweep`, and lack shards.
-    pub(crate) async fn enroll_lacking(&self, vault: VaultId, stripes: impl Iterator<Item = StripeId>, sweep: u64) {
+    /// Tells the replicas and likely holders that these stripes were needed at `live_set`, and lack shards.
+    pub(crate) async fn enroll_lacking(&self, vault: VaultId, stripes: impl Iterator<Item = StripeId>, live_set: u64) {
         let view = self.members().view();
         let stripes = stripes.collect::<Vec<_>>();
         for some in stripes.chunks(wire::HAVE_LIMIT) {
@@ -63,15 +63,15 @@ impl Cluster {
             let first =
                 walks.flat_map(|walk| walk.iter().filter(|node| view.up.contains(node)).take(2).collect::<Vec<_>>());
             let nodes = first.chain(view.head_list(&vault).members()).collect();
-            self.enroll(vault, nodes, needed_at(some, sweep), true).await;
+            self.enroll(vault, nodes, needed_at(some, live_set), true).await;
         }
     }
 
-    /// Tells the replicas that these stripes outlive `sweep`, which has taken them off their lists.
-    pub(crate) async fn enroll_held(&self, vault: VaultId, stripes: &[StripeId], sweep: u64) {
+    /// Tells the replicas that these stripes outlive `live_set`, which has taken them off their lists.
+    pub(crate) async fn enroll_held(&self, vault: VaultId, stripes: &[StripeId], live_set: u64) {
         for some in stripes.chunks(wire::ENROLL_LIMIT) {
             let replicas = self.members().view().head_list(&vault).members().collect();
-            self.enroll(vault, replicas, needed_at(some, sweep), false).await;
+            self.enroll(vault, replicas, needed_at(some, live_set), false).await;
         }
     }
 
@@ -87,7 +87,7 @@ impl Cluster {
     }
 }
 
-fn needed_at(stripes: &[StripeId], sweep: u64) -> Vec<wire::Enrolled> {
+fn needed_at(stripes: &[StripeId], live_set: u64) -> Vec<wire::Enrolled> {
     let ids = stripes.iter().map(|stripe| Bytes::copy_from_slice(stripe.as_bytes()));
-    ids.map(|stripe| wire::Enrolled { stripe, sweep, bytes: 0, spare: None }).collect()
+    ids.map(|stripe| wire::Enrolled { stripe, live_set, bytes: 0, spare: None }).collect()
 }

@@ -165,7 +165,7 @@ impl Cluster {
     }
 
     /// A node's shards of up to [`wire::HAVE_LIMIT`] stripes; `None` if it does not answer. With `hold`, the node also
-    /// protects them from that sweep.
+    /// protects them from that live set.
     pub(super) async fn holdings_of(
         &self,
         node: NodeId,

@@ -4,8 +4,8 @@
 //! back heads that too few hold, and retries until a deadline. Without a quorum, a read is marked possibly stale and a
 //! write fails.
 
-pub(crate) mod charters;
 mod history;
+pub(crate) mod vault_policies;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -126,7 +126,7 @@ pub enum WriteHeadError {
     /// A newer head includes this one. Read, merge and commit again; nothing was lost.
     #[error("a newer state is known: read it and commit again")]
     Dominated(Vec<SignedHead>),
-    /// A newer sweep is known: follow it first. Nothing was written.
+    /// A newer live set is known: follow it first. Nothing was written.
     #[error("another device has pruned the vault: {0}")]
     StaleSweep(String),
     /// So many replicas refused that a quorum is impossible.
@@ -188,7 +188,7 @@ impl Cluster {
             tally.heads_into(&mut heads);
             let (stale, hopeless) = if tally.has_quorum() {
                 let unwritten = self.write_back(&tally, &mut heads, until).await.err();
-                // A head that predates a sweep is refused for good. Retry once, in case its successor is in flight.
+                // A head that predates a live set is refused for good. Retry once, in case its successor is in flight.
                 let was_swept = std::mem::replace(&mut swept, matches!(unwritten, Some(WriteHeadError::StaleSweep(_))));
                 (unwritten.map(|_| Stale::NotWrittenBack), was_swept && swept)
             } else {
@@ -399,7 +399,7 @@ impl Cluster {
 
     async fn ask(self, vault: VaultId, node: NodeId, mut request: request::Kind) -> (NodeId, Answer) {
         if let request::Kind::ReadHeads(read) = &mut request {
-            read.charter = Some(self.charter_rank(vault));
+            read.vault_policy = Some(self.vault_policy_rank(vault));
         }
         let answer = match self.calls.call(node, request, Bytes::new(), DEADLINE).await {
             Ok((reply::Kind::Heads(reply), _)) => self.understand(vault, &reply),
@@ -416,7 +416,7 @@ impl Cluster {
     /// Parses a replica's reply, keeping only genuine heads.
     fn understand(&self, vault: VaultId, reply: &wire::HeadsReply) -> Answer {
         let Some(heard) = Heard::read(reply) else { return Answer::Away };
-        self.take_charter(reply);
+        self.take_vault_policy(reply);
         let table = self.members().view().table;
         let genuine = self.genuine(vault, &reply.heads, 2 * CONCURRENT_LIMIT);
         let (revoked, heads) = genuine.partition(|head| table.revoked(&head.device));
@@ -432,7 +432,8 @@ impl Cluster {
     ) -> impl Iterator<Item = SignedHead> + use<'a> {
         let table = self.members().view().table;
         let heads = heads.iter().take(most).filter_map(|bytes| SignedHead::decode(bytes.clone()).ok());
-        heads.filter(move |head| head.vault() == vault && head.cluster == table.cluster() && table.allows_sweep(head))
+        heads
+            .filter(move |head| head.vault() == vault && head.cluster == table.cluster() && table.allows_live_set(head))
     }
 
     /// Why these answers do not form a quorum.

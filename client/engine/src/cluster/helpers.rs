@@ -87,17 +87,18 @@ impl Cluster {
         view: &View,
         header: &SignedHeader,
         shards: &[Bytes],
-        &wire::PutShard { sweep, enrolls, .. }: &wire::PutShard,
+        &wire::PutShard { live_set, enrolls, .. }: &wire::PutShard,
         placing: &mut Placing,
         flow: Flow<'_>,
     ) -> Option<Passage<'_>> {
         let schedule = &self.helpers.0;
         let k = header.scheme.k();
         let mut far = placing.first_choice(Instant::now());
-        let takes_help = |node: &NodeId| view.table.whereabouts(node).is_some_and(|signed| signed.habits.takes_help);
+        let takes_help =
+            |node: &NodeId| view.table.advertisement(node).is_some_and(|signed| signed.capabilities.takes_help);
         far.retain(|(_, node)| takes_help(node) && view.up.contains(node) && !self.calls.is_in_house(node));
-        // Nothing proves which sweep a helper has named, so it gets only stripes whose header says that.
-        if header.data_len < SMALL || far.len() <= k || sweep > header.born {
+        // Nothing proves which live set a helper has named, so it gets only stripes whose header says that.
+        if header.data_len < SMALL || far.len() <= k || live_set > header.born {
             return None;
         }
         let data = header.data_len as usize;
@@ -148,7 +149,7 @@ impl Cluster {
 
     /// The connected nodes in other houses that help. One that is among the `far` holders has a shard less to send.
     fn offers(&self, view: &View, far: &[(usize, NodeId)]) -> Vec<Offer> {
-        let helps = |node: &&NodeId| view.table.whereabouts(node).is_some_and(|signed| signed.habits.helps);
+        let helps = |node: &&NodeId| view.table.advertisement(node).is_some_and(|signed| signed.capabilities.helps);
         let offer = |node: &NodeId| {
             let shards = far.iter().filter(|(_, holder)| holder != node).count();
             let round_trip = self.calls.round_trip(node)?;

@@ -147,9 +147,9 @@ pub(crate) async fn come_back(endpoint: &Endpoint, token: &ShortToken) -> Result
 }
 
 /// Fetches the sealed keys that were left for a device's short token.
-pub async fn fetch_parcel(endpoint: &Endpoint, token: &ShortToken) -> Result<Bytes, JoinError> {
+pub async fn fetch_key_bundle(endpoint: &Endpoint, token: &ShortToken) -> Result<Bytes, JoinError> {
     match endpoint.redeem(&Invitation::Short(token.clone()), Claimed::Device, "", DEADLINE).await {
-        Ok(reply::Kind::Parcel(parcel)) => Ok(parcel.sealed),
+        Ok(reply::Kind::KeyBundle(key_bundle)) => Ok(key_bundle.sealed),
         Ok(_) => Err(JoinError::BadAnswer("not an answer to a device's token".into())),
         Err(error) => Err(explain(&error, token.doors.len())),
     }

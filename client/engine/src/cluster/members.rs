@@ -197,8 +197,8 @@ impl Members {
                     directions.names.push((host.clone(), *port));
                 }
             }
-            directions.go_betweens =
-                directions.go_betweens.iter().filter_map(|it| state.peer(&it.key.into())).collect();
+            directions.rendezvous_nodes =
+                directions.rendezvous_nodes.iter().filter_map(|it| state.peer(&it.key.into())).collect();
             directions
         });
     }
@@ -240,7 +240,7 @@ impl Members {
         self.state.lock().peer(node)
     }
 
-    /// The club of these members, as far as their table tells. A backup that begins right after a join may last for
+    /// The cluster of these members, as far as their table tells. A backup that begins right after a join may last for
     /// days, so it does not wait for the votes on a move that is certain.
     pub(crate) fn club(&self) -> Arc<Club> {
         let State { club, table, aged, said_up, .. } = &mut *self.state.lock();
@@ -253,13 +253,15 @@ impl Members {
         if voted.has_heard_all(|node| said_up.contains(node)) { moved.clone() } else { voted.clone() }
     }
 
-    /// The club's scheme. While some members are new, a stripe must be readable from the others, even without the one
-    /// that has invited them.
+    /// The cluster's scheme. While some members are new, a stripe must be readable from the others, even without the
+    /// one that has invited them.
     #[must_use]
     pub fn planned(&self) -> Scheme {
         let club = self.club();
         let best = club.scheme();
-        club.elders().and_then(|elders| Scheme::new(best.k().min(elders - 1), best.m()).ok()).unwrap_or(best)
+        club.vetted_nodes()
+            .and_then(|vetted_nodes| Scheme::new(best.k().min(vetted_nodes - 1), best.m()).ok())
+            .unwrap_or(best)
     }
 
     pub(crate) fn set_aged(&self, aged: Aged) {
@@ -276,16 +278,16 @@ impl Members {
     }
 
     /// Whether some machines are new, and the others can do without them.
-    pub(crate) fn has_elders(&self) -> bool {
+    pub(crate) fn has_vetted_nodes(&self) -> bool {
         let state = self.state.lock();
-        state.aged.elders(&state.table).is_some()
+        state.aged.vetted_nodes(&state.table).is_some()
     }
 
     /// The members that are up, without the new ones if the others can do without them.
     pub(crate) fn relied_on(&self) -> BTreeSet<NodeId> {
         let mut up = self.view().up;
-        let has_elders = self.has_elders();
-        up.retain(|node| !has_elders || self.is_vetted(node));
+        let has_vetted_nodes = self.has_vetted_nodes();
+        up.retain(|node| !has_vetted_nodes || self.is_vetted(node));
         up
     }
 
@@ -426,7 +428,7 @@ impl Cluster {
         let mut nodes: Vec<NodeId> = view.table.members().map(|record| record.node()).collect();
         let known = nodes.len();
         self.calls.with_rng(|rng| nodes.shuffle(rng));
-        // Prefer nodes that seem up, and among them those that need no go-between.
+        // Prefer nodes that seem up, and among them those that need no rendezvous node.
         let is_near = |node: &NodeId| self.members().state.lock().shortcuts_to(*node).next().is_some();
         nodes.sort_by_cached_key(|node| (!view.up.contains(node), !is_near(node), view.table.way(node).is_hidden()));
         let mut given_up: Vec<NodeId> =
@@ -531,7 +533,7 @@ impl Cluster {
         loop {
             let view = self.members().view();
             let call = request::Kind::Members(sync.call(view.digest, view.table.marks(&view.digest)));
-            let is_named = view.table.whereabouts(&node).is_some_and(|signed| !signed.said.names.is_empty());
+            let is_named = view.table.advertisement(&node).is_some_and(|signed| !signed.said.names.is_empty());
             let looks_up = is_named && !self.calls.is_connected(&node);
             let deadline = if looks_up { EXCHANGE_DEADLINE + LOOKUP_TIME } else { EXCHANGE_DEADLINE };
             let began = Instant::now();

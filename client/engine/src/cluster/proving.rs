@@ -34,7 +34,7 @@ impl Cluster {
         self.prove_held(stripes, None, silent).await
     }
 
-    /// Like [`Cluster::prove`]. Given a sweep, counts only shards that nodes now protect from it.
+    /// Like [`Cluster::prove`]. Given a live set, counts only shards that nodes now protect from it.
     pub async fn prove_held(
         &self,
         stripes: &[StripeId],

@@ -254,8 +254,9 @@ mod tests {
         let mut vector = VersionVector::default();
         vector.set(1, counter);
         let cluster = ClusterId([3; 32]);
-        let sweep_hash = Digest([0; 32]);
-        Head { cluster, device: cert, vector, sweep: 0, sweep_hash, created_ms: 0, root: Vec::new() }.sign(&device)
+        let live_set_hash = Digest([0; 32]);
+        Head { cluster, device: cert, vector, live_set: 0, live_set_hash, created_ms: 0, root: Vec::new() }
+            .sign(&device)
     }
 
     fn five() -> ReplicaList {

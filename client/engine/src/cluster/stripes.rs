@@ -124,9 +124,14 @@ impl Cluster {
         self.vital_zone.get().map(String::as_str)
     }
 
-    /// Puts a stripe's n shards on n different nodes. `sweep` is the newest sweep that the writer knows.
-    pub async fn put_stripe(&self, header: &SignedHeader, shards: Vec<Bytes>, sweep: u64) -> Result<Placed, PutError> {
-        self.put(header, shards, sweep, false, Flow::ALONE).await
+    /// Puts a stripe's n shards on n different nodes. `live_set` is the newest live set that the writer knows.
+    pub async fn put_stripe(
+        &self,
+        header: &SignedHeader,
+        shards: Vec<Bytes>,
+        live_set: u64,
+    ) -> Result<Placed, PutError> {
+        self.put(header, shards, live_set, false, Flow::ALONE).await
     }
 
     /// As [`Cluster::put_stripe`]. A writer that `enrolls` commits through this cluster, so nodes need not count the
@@ -135,7 +140,7 @@ impl Cluster {
         &self,
         header: &SignedHeader,
         shards: Vec<Bytes>,
-        sweep: u64,
+        live_set: u64,
         enrolls: bool,
         flow: Flow<'_>,
     ) -> Result<Placed, PutError> {
@@ -152,11 +157,11 @@ impl Cluster {
         scheme::fits(placed, view.ring.len())?;
 
         let mut walk = candidates(&view, header);
-        if self.members().has_elders() {
+        if self.members().has_vetted_nodes() {
             prefer_vetted(scheme, &mut walk, ready(&view).copied().filter(|node| self.members().is_vetted(node)));
         }
         let mut placing = Placing::new(scheme, walk);
-        let call = wire::PutShard { header: header.bytes().clone(), sweep, enrolls, ..Default::default() };
+        let call = wire::PutShard { header: header.bytes().clone(), live_set, enrolls, ..Default::default() };
         let passage = Box::pin(self.seek_help(&view, header, &shards, &call, &mut placing, flow)).await;
         let mut refusals = Refusals::default();
         let mut away = BTreeSet::new();
@@ -221,7 +226,7 @@ impl Cluster {
                 if let Some(zone) = vital_zone(&view, &nodes, losses_survived) {
                     self.vital_zone.get_or_init(|| zone.into());
                 }
-                self.acknowledged(header, sweep, losses_survived).await;
+                self.acknowledged(header, live_set, losses_survived).await;
                 Ok(Placed { nodes, losses_survived, degraded: verdict == Verdict::Degraded })
             }
             Verdict::TooFew => Err(PutError::TooFew {

@@ -1,4 +1,4 @@
-//! Announces a vault's sweeps to the nodes.
+//! Announces a vault's live sets to the nodes.
 
 use std::time::Duration;
 
@@ -32,11 +32,12 @@ impl Cluster {
         count
     }
 
-    /// Announces a sweep to all reachable nodes and returns their progress.
-    pub async fn follow_sweep(&self, vault: VaultId, sweep: u64) -> Vec<wire::FollowSweepReply> {
-        let call = wire::FollowSweep { vault: Bytes::copy_from_slice(vault.as_bytes()), sweep };
-        let replies = self.ask_holders(request::Kind::FollowSweep(call), DEADLINE).await;
-        let progress = |(_, reply)| if let reply::Kind::FollowSweep(progress) = reply { Some(progress) } else { None };
+    /// Announces a live set to all reachable nodes and returns their progress.
+    pub async fn follow_live_set(&self, vault: VaultId, live_set: u64) -> Vec<wire::FollowLiveSetReply> {
+        let call = wire::FollowLiveSet { vault: Bytes::copy_from_slice(vault.as_bytes()), live_set };
+        let replies = self.ask_holders(request::Kind::FollowLiveSet(call), DEADLINE).await;
+        let progress =
+            |(_, reply)| if let reply::Kind::FollowLiveSet(progress) = reply { Some(progress) } else { None };
         replies.into_iter().filter_map(progress).collect()
     }
 }

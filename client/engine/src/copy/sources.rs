@@ -184,7 +184,7 @@ impl Sources {
     fn add_table(&mut self, table: &wire::Table) {
         let more = of_vault(table, self.vault);
         self.table.vaults.extend(more.vaults);
-        self.table.charters.extend(more.charters);
+        self.table.vault_policies.extend(more.vault_policies);
         self.table.revocations.extend(more.revocations);
     }
 
@@ -201,7 +201,7 @@ impl Sources {
             !table.distrusts(self.vault, head.device.device()) || witnesses(head) >= folders.len().min(2)
         };
         let own = folders.iter().flatten().filter(|head| head.vault() == self.vault);
-        own.filter(counts).filter(|head| table.allows_sweep(head)).cloned().collect()
+        own.filter(counts).filter(|head| table.allows_live_set(head)).cloned().collect()
     }
 
     /// The times of the copies' states.

@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use potluck_proto::cert::{Revocation, VaultCert};
-use potluck_proto::charter::Charter;
 use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
 use potluck_proto::head::SignedHead;
 use potluck_proto::id::{StripeId, VaultId};
+use potluck_proto::vault_policy::VaultPolicy;
 use potluck_proto::wire;
 
 const MAGIC: &[u8; 8] = b"potstate";
@@ -30,7 +30,7 @@ pub struct Saved {
     pub(crate) time_ms: u64,
     /// The maximal heads, and the guests' former ones.
     pub(crate) heads: Vec<SignedHead>,
-    /// The vault's certificate, its charter and its revocations.
+    /// The vault's certificate, its vault policy and its revocations.
     pub(crate) table: wire::Table,
     /// The stripes that it does not need, each with the time since which no state has.
     pub(super) leftovers: BTreeMap<Prefix, u64>,
@@ -43,7 +43,7 @@ pub(crate) fn of_vault(table: &wire::Table, vault: VaultId) -> wire::Table {
     };
     wire::Table {
         vaults: those(&table.vaults, |bytes| Ok(VaultCert::decode(bytes)?.vault())),
-        charters: those(&table.charters, |bytes| Ok(Charter::decode(bytes)?.vault())),
+        vault_policies: those(&table.vault_policies, |bytes| Ok(VaultPolicy::decode(bytes)?.vault())),
         revocations: those(&table.revocations, |bytes| Ok(Revocation::decode(bytes)?.vault())),
         ..wire::Table::default()
     }
@@ -100,7 +100,7 @@ impl Saved {
         self.heads.iter().for_each(|head| _ = encoder.bytes(head.bytes()));
         encoder.varint(self.table.revocations.len() as u64);
         self.table.revocations.iter().for_each(|revocation| _ = encoder.bytes(revocation));
-        encoder.bytes(self.table.charters.first().map_or(&[], |it| it)).varint(self.leftovers.len() as u64);
+        encoder.bytes(self.table.vault_policies.first().map_or(&[], |it| it)).varint(self.leftovers.len() as u64);
         self.leftovers.iter().for_each(|(stripe, since_ms)| _ = encoder.raw(stripe).u64(*since_ms));
         encoder.bytes(self.table.vaults.first().map_or(&[], |it| it));
         let sum = blake3::hash(encoder.as_slice());
@@ -123,7 +123,7 @@ impl Saved {
         for _ in 0..input.count("revocations", most)? {
             saved.table.revocations.push(entry(&mut input)?);
         }
-        saved.table.charters.extend(Some(entry(&mut input)?).filter(|charter| !charter.is_empty()));
+        saved.table.vault_policies.extend(Some(entry(&mut input)?).filter(|vault_policy| !vault_policy.is_empty()));
         for _ in 0..input.count("leftovers", most)? {
             saved.leftovers.insert(input.array("stripe")?, input.u64("time")?);
         }

@@ -22,7 +22,7 @@ proptest! {
         let (_lock, mut now_ms, mut states) = (copy.take().unwrap(), 1000_u64, Vec::new());
         for (needed, step_ms, fate) in updates {
             now_ms = now_ms.saturating_add_signed(step_ms);
-            let table = wire::Table { charters: vec![[&[9], &Vec::from_iter(needed.clone())[..]].concat().into()], ..Default::default() };
+            let table = wire::Table { vault_policies: vec![[&[9], &Vec::from_iter(needed.clone())[..]].concat().into()], ..Default::default() };
             let needed = BTreeSet::from_iter(needed.into_iter().map(|byte| StripeId([byte; 32])));
             copy.expire(now_ms - DELAY_MS, &(&copy.stripes().unwrap() - &needed)).unwrap();
             for file in needed.iter().map(|stripe| copy.file_of(stripe)) {
@@ -55,7 +55,7 @@ fn a_leftover_ages_only_from_the_next_complete_state() {
 #[test]
 fn a_state_is_laid_out_as_documented_and_any_change_shows() {
     let table = wire::Table {
-        charters: vec!["c".into()],
+        vault_policies: vec!["c".into()],
         revocations: vec!["r".into()],
         vaults: vec!["v".into()],
         ..Default::default()

@@ -231,7 +231,7 @@ impl Status {
         if !is_empty || state.lacks_commits() {
             return;
         }
-        let was_pruned = state.sweep != Some(Digest::default());
+        let was_pruned = state.live_set != Some(Digest::default());
         let has_held_data = tokio::time::timeout(DELETIONS_DEADLINE, past_data::has_held_data(session));
         if has_forgotten || (was_pruned && has_held_data.await == Ok(true)) {
             self.faults.push(StateFault::Emptied);

@@ -106,7 +106,8 @@ struct OpenProblem {
     seen_ms: u64,
     lasted_ms: u64,
     /// Its wait is over.
-    is_ripe: bool,
+    #[serde(rename = "is_ripe")]
+    has_delay_elapsed: bool,
 }
 
 /// A notice on its way.
@@ -132,7 +133,7 @@ impl Told {
     pub fn is_survey_due(&self, journal: &Journal, now_ms: u64) -> bool {
         let remote = || self.open.iter().filter(|(_, open)| open.witness != Some(Witness::Computer));
         let is_unsure =
-            self.is_unsure || remote().any(|(_, open)| open.witness == Some(Witness::Nodes) && !open.is_ripe);
+            self.is_unsure || remote().any(|(_, open)| open.witness == Some(Witness::Nodes) && !open.has_delay_elapsed);
         let age = now_ms.abs_diff(if self.surveyed_ms == 0 { journal.since_ms } else { self.surveyed_ms });
         let has_backed_up = journal.succeeded_ms.is_some_and(|ms| self.surveyed_ms < ms && ms <= now_ms);
         // A backup may have ended these, and the notice of a backup without room says how much is left.
@@ -161,17 +162,18 @@ impl Told {
     pub fn is_look_due(&self, journal: &Journal, now_ms: u64) -> bool {
         let has_news = journal.revision != self.revision;
         let is_pending = !self.outbox.is_empty()
-            || self.open.iter().any(|(kind, open)| !open.is_ripe && kind.policy().wait_ms == HOUR_MS);
+            || self.open.iter().any(|(kind, open)| !open.has_delay_elapsed && kind.policy().wait_ms == HOUR_MS);
         has_news || self.is_survey_due(journal, now_ms) || (is_pending && now_ms.abs_diff(self.looked_ms) >= GLANCE_MS)
     }
 
-    fn ripe(&self) -> impl DoubleEndedIterator<Item = (ProblemKind, &OpenProblem)> {
-        self.open.iter().filter(|(_, open)| open.is_ripe).map(|(kind, open)| (*kind, open))
+    fn delay_elapsed(&self) -> impl DoubleEndedIterator<Item = (ProblemKind, &OpenProblem)> {
+        self.open.iter().filter(|(_, open)| open.has_delay_elapsed).map(|(kind, open)| (*kind, open))
     }
 
     /// The causes that hold and have lasted, the worst first, each with the sentences of its worst problem.
     pub fn causes(&self) -> impl Iterator<Item = (Cause, &str)> {
-        BTreeMap::from_iter(self.ripe().rev().map(|(kind, open)| (kind.policy().cause, &open.text[..]))).into_iter()
+        BTreeMap::from_iter(self.delay_elapsed().rev().map(|(kind, open)| (kind.policy().cause, &open.text[..])))
+            .into_iter()
     }
 
     /// When each kind of problem that holds was first seen.
@@ -183,7 +185,7 @@ impl Told {
     /// Whether the ping reports a failure.
     #[must_use]
     pub fn fails_ping(&self) -> bool {
-        self.ripe().any(|(kind, _)| kind.policy().fails_ping)
+        self.delay_elapsed().any(|(kind, _)| kind.policy().fails_ping)
     }
 
     /// Adds the series of the problems and the notices.
@@ -230,10 +232,10 @@ impl Told {
             let mut urgency = Urgency::Normal;
             for (kind, open) in self.open.iter_mut().filter(|(kind, _)| kind.policy().cause == cause) {
                 // Friends who only sleep are not worth a mention.
-                if !open.is_ripe && open.witness != Some(Witness::Computer) {
+                if !open.has_delay_elapsed && open.witness != Some(Witness::Computer) {
                     continue;
                 }
-                open.is_ripe = true;
+                open.has_delay_elapsed = true;
                 self.last.insert(*kind, (true_ms, open.event));
                 self.owes_relief |= !kind.is_lesser();
                 urgency = urgency.max(kind.policy().urgency);
@@ -266,10 +268,10 @@ impl Told {
             open.text = Vec::from_iter(problems.iter().take(TOLD_OF_A_KIND).map(Problem::notice)).join(" ");
             open.witness = problems.iter().map(|it| it.witness).max();
             open.event = problems.iter().map(|it| it.event).max().unwrap_or(0);
-            open.is_ripe |= problems.iter().any(|it| open.lasted_ms >= it.wait_ms);
+            open.has_delay_elapsed |= problems.iter().any(|it| open.lasted_ms >= it.wait_ms);
             let is_due =
                 |(ms, event): &(u64, u64)| true_ms.abs_diff(*ms) >= kind.policy().reminder_ms || open.event > *event;
-            if open.is_ripe && self.last.get(&kind).is_none_or(is_due) {
+            if open.has_delay_elapsed && self.last.get(&kind).is_none_or(is_due) {
                 due.insert(kind.policy().cause);
             }
         }

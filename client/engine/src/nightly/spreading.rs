@@ -1,4 +1,4 @@
-//! Older data follows the club's scheme at night. For example, a founder's first backups lie on one node alone.
+//! Older data follows the cluster's scheme at night. For example, a founder's first backups lie on one node alone.
 //!
 //! The night's device may not move data, so this needs the owner's key, and only works if that has no passphrase.
 

@@ -136,7 +136,7 @@ pub enum SessionError {
     /// The cluster's operator has ended the vault.
     #[error("whoever runs the cluster has ended this vault: it can only be read. Nothing was changed")]
     Ended(Ended),
-    /// More stripes than a sweep can list.
+    /// More stripes than a live set can list.
     #[error(
         "the vault has over 2 million blocks of data, more than a prune can list: nothing was pruned. Keep further \
          folders in a second vault"
@@ -169,7 +169,7 @@ pub enum SessionError {
     /// The given words are valid, but not this vault's.
     #[error("these words belong to another vault, or to the cluster. Nothing was changed")]
     OtherWords,
-    /// The vault's charter has no keys for this device.
+    /// The vault's policy has no keys for this device.
     #[error(
         "the vault's keys have changed, and this device was not given the new ones. Unless it is revoked, the owner \
          runs 'potluck device add' with its name again; on a locked machine, run 'potluck vault lock'"
@@ -187,7 +187,7 @@ pub enum SessionError {
     /// A revocation has reached some nodes, but no new keys have followed it.
     #[error("the revocation is out, but the keys have not changed yet. Run the same command again ({0})")]
     KeysUnchanged(Box<SessionError>),
-    /// Too few of the vault's replicas know charters.
+    /// Too few of the vault's replicas know vault policies.
     #[error("too many machines of the cluster run an older Potluck, which cannot change a vault's keys: upgrade them")]
     OldNodes,
     /// The vault's keys cannot change once more.

@@ -1,11 +1,11 @@
-//! Keeps a device's keys in step with its vault's charter.
+//! Keeps a device's keys in step with its vault's policy.
 
 use std::sync::{Arc, OnceLock};
 
-use potluck_proto::charter::Charter;
 use potluck_proto::head::SignedHead;
 use potluck_proto::key::SecretKey;
 use potluck_proto::sync::Mutex;
+use potluck_proto::vault_policy::VaultPolicy;
 
 use super::SessionError;
 use crate::cluster::Cluster;
@@ -22,7 +22,7 @@ pub(super) struct Keyring {
     device: SecretKey,
     keys: VaultKeys,
     cluster: Cluster,
-    opened: Mutex<Option<(Charter, Arc<Roster>)>>,
+    opened: Mutex<Option<(VaultPolicy, Arc<Roster>)>>,
 }
 
 impl Keyring {
@@ -31,22 +31,23 @@ impl Keyring {
         Self { words, device: secrets.device.clone(), keys, cluster, opened: Mutex::default() }
     }
 
-    /// Takes the keys from the newest known charter, if there is one, and returns its devices. It asks nobody.
+    /// Takes the keys from the newest known vault policy, if there is one, and returns its devices. It asks nobody.
     pub(super) fn follow(&self) -> Result<Option<Arc<Roster>>, SessionError> {
         let table = self.cluster.members().table();
         let mut opened = self.opened.lock();
-        let Some(charter) = table.charter(&self.keys.vault()) else { return Ok(None) };
-        if opened.as_ref().is_none_or(|(known, _)| known != charter) {
+        let Some(vault_policy) = table.vault_policy(&self.keys.vault()) else { return Ok(None) };
+        if opened.as_ref().is_none_or(|(known, _)| known != vault_policy) {
             let bearer = self.words.get().map_or(Bearer::Device(&self.device), Bearer::Words);
-            let read = Roster::open(&charter.keys, charter.epoch, bearer).map_err(unreadable("the list of devices"))?;
+            let read = Roster::open(&vault_policy.keys, vault_policy.epoch, bearer)
+                .map_err(unreadable("the list of devices"))?;
             let (roster, seed) = read.ok_or(SessionError::Keyless)?;
-            self.keys.learn(charter.epoch, &seed);
-            *opened = Some((charter.clone(), Arc::new(roster)));
+            self.keys.learn(vault_policy.epoch, &seed);
+            *opened = Some((vault_policy.clone(), Arc::new(roster)));
         }
         Ok(opened.as_ref().map(|(_, roster)| roster.clone()))
     }
 
-    /// With the words, takes the keys of the epochs that these heads name. They need no charter.
+    /// With the words, takes the keys of the epochs that these heads name. They need no vault policy.
     pub(super) fn reach(&self, heads: &[SignedHead]) {
         for head in heads {
             let epoch = RootPointer::epoch(&head.root).filter(|it| *it > self.keys.newest().epoch && *it <= LAST_EPOCH);

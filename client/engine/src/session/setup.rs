@@ -155,9 +155,9 @@ pub(super) async fn recover_at(
 pub(super) async fn lengthen(env: &Environment, short: ShortToken) -> Result<DeviceToken, SessionError> {
     let endpoint = passer_by(env, short.cluster)?;
     let short = with_door(env, short).await;
-    let parcel = join::fetch_parcel(&endpoint, &short).await;
+    let key_bundle = join::fetch_key_bundle(&endpoint, &short).await;
     endpoint.close(CLOSE_DEADLINE).await;
-    let unsealed = DeviceToken::unseal(&short, &parcel?);
+    let unsealed = DeviceToken::unseal(&short, &key_bundle?);
     Ok(unsealed.ok_or_else(|| JoinError::BadAnswer("the keys that it keeps are not this token's".into()))?)
 }
 
@@ -382,7 +382,7 @@ impl Session {
         Ok(())
     }
 
-    /// Connects through a member that the DHT names, if the club uses that.
+    /// Connects through a member that the DHT names, if the cluster uses that.
     async fn connect_by_dht(&self, env: &Environment) -> Option<()> {
         if !env.has_dht() || !self.cluster().members().table().uses_dht() {
             return None;

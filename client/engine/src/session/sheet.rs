@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use potluck_proto::whereabouts::is_global;
+use potluck_proto::advertisement::is_global;
 use rand::seq::SliceRandom;
 
 use super::{Session, SessionError, home};
@@ -60,7 +60,7 @@ impl Session {
             records.swap(0, named);
         }
         let mut zones = BTreeSet::new();
-        // A new machine has no go-between yet. A node that has just joined does not know whether it is hidden.
+        // A new machine has no rendezvous node yet. A node that has just joined does not know whether it is hidden.
         records.sort_by_cached_key(|record| {
             (
                 view.table.way(&record.node()).is_hidden(),

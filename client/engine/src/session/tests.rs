@@ -123,14 +123,14 @@ impl Setup {
         self.device.inner.cluster.settle().await;
     }
 
-    /// Runs the first prune and returns its sweep. The last two replicas must be up.
+    /// Runs the first prune and returns its live set. The last two replicas must be up.
     pub(crate) async fn prune(&self) -> Result<(u64, Digest), SessionError> {
         let writer = self.device.writer_within(PATIENCE).await?;
         let plan = self.device.plan_prune(writer.base(), 1.0).await?;
         let pruned = writer.prune(&plan, &Progress::default()).await?;
-        let sweep = self.replica(1).heads().iter().map(|head| (head.sweep, head.sweep_hash)).next().unwrap();
-        assert_eq!((pruned.sweep, sweep.0), (1, 1));
-        Ok(sweep)
+        let live_set = self.replica(1).heads().iter().map(|head| (head.live_set, head.live_set_hash)).next().unwrap();
+        assert_eq!((pruned.live_set, live_set.0), (1, 1));
+        Ok(live_set)
     }
 
     /// Returns the stripes written by a commit that only one replica accepts.
@@ -174,7 +174,7 @@ impl Setup {
         }
     }
 
-    /// Deletes stripes, and checks that writes and reads work again once most nodes follow the acknowledged sweep.
+    /// Deletes stripes, and checks that writes and reads work again once most nodes follow the acknowledged live set.
     async fn goes_on_without(mut self, gone: &BTreeSet<StripeId>, acknowledged: (u64, Digest), left: &[&str]) {
         for (_, fake) in self.world.nodes.values() {
             fake.state().shards.retain(|(stripe, _), _| !gone.contains(stripe));
@@ -184,9 +184,9 @@ impl Setup {
         // A new device has nothing cached.
         let (device, _home) = Self::device(&self.world, 9).await;
         self.device = device;
-        // Until most nodes follow the sweep, the late head may have been acknowledged.
+        // Until most nodes follow the live set, the late head may have been acknowledged.
         assert!(self.try_put("x").await.is_err(), "committed: {:?}", self.names().await);
-        self.world.nodes.values().for_each(|(_, fake)| fake.state().sweep = Some(acknowledged));
+        self.world.nodes.values().for_each(|(_, fake)| fake.state().live_set = Some(acknowledged));
         self.put("z").await;
         self.comes_to_hold(left).await;
     }
@@ -463,8 +463,8 @@ async fn a_prune_that_too_few_replicas_took_hinders_nobody_after_the_next() {
         let setup = Setup::new().await;
         setup.put("a").await;
         let gone = setup.stripes_of(async || setup.prune().await.unwrap_err()).await;
-        let late = setup.replica(0).heads().iter().find(|head| head.sweep == 1).unwrap().clone();
-        let late = Head { sweep_hash: list, ..(*late).clone() }.sign(&setup.device.inner.secrets.device);
+        let late = setup.replica(0).heads().iter().find(|head| head.live_set == 1).unwrap().clone();
+        let late = Head { live_set_hash: list, ..(*late).clone() }.sign(&setup.device.inner.secrets.device);
         let replicas = setup.world.head_list(&setup.device.vault_id());
         let mut replica = Replica::default();
         replica.follow(&replicas, None);
@@ -514,7 +514,7 @@ async fn what_a_writer_tried_first_does_not_stay_beside_what_it_commits() {
     let (other, _home) = Setup::device(&setup.world, 9).await;
     let pruner = other.writer_within(PATIENCE).await.unwrap();
     let plan = other.plan_prune(pruner.base(), 1.0).await.unwrap();
-    assert_eq!(pruner.prune(&plan, &Progress::default()).await.unwrap().sweep, 1);
+    assert_eq!(pruner.prune(&plan, &Progress::default()).await.unwrap().live_set, 1);
     setup.set([Fault::HeadsUntold, Fault::None, Fault::None]);
     // Pretend that the prune happened just after the writer's last read.
     writer.heard = Some(Instant::now());
@@ -723,6 +723,6 @@ fn an_address_of_a_home_is_not_reached_from_elsewhere() {
         ("fe80::1", false),
         ("2620:fe::fe", true),
     ] {
-        assert_eq!(potluck_proto::whereabouts::is_global(address.parse().unwrap()), global, "{address}");
+        assert_eq!(potluck_proto::advertisement::is_global(address.parse().unwrap()), global, "{address}");
     }
 }

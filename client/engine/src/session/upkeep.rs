@@ -1,6 +1,5 @@
 //! Looks after a vault as a whole: checks, mends, prunes and recodes it, names its losses, and admits its devices.
 
-pub(super) mod charter;
 pub(super) mod checking;
 pub(super) mod copies;
 pub(super) mod devices;
@@ -16,3 +15,4 @@ pub(super) mod pruning;
 pub(super) mod recoding;
 pub(super) mod repack;
 pub(super) mod undoing;
+pub(super) mod vault_policy;

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use potluck_proto::charter::DEFAULT_DELAY;
+use potluck_proto::vault_policy::DEFAULT_DELAY;
 use serde::Serialize;
 
 use crate::known_paths::is_precious;
@@ -57,7 +57,7 @@ impl LargeDeletion {
     pub async fn find(session: &Session, past: &Past, now: &State) -> Result<Vec<Self>, SessionError> {
         let delay = session.guard().delay;
         let from_ms = session.now_ms().saturating_sub(delay.max(DEFAULT_DELAY).as_millis() as u64);
-        // Under a delay, only the words sweep anything so soon.
+        // Under a delay, only the words live set anything so soon.
         let mut all = Vec::from_iter(past.moments().iter().filter(|it| delay.is_zero() || !it.is_swept));
         all.drain(..all.partition_point(|it| it.time_ms < from_ms).saturating_sub(1));
         let loads = Vec::from_iter(sampled_times(&all).into_iter().map(|time_ms| past.at(time_ms)));

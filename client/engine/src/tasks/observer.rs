@@ -70,7 +70,7 @@ pub enum Notice<'a> {
     GiftEnded(&'a str),
     /// A prune has kept the data of this gift, which ends at `until_ms`.
     GiftHolds { gift: &'a str, until_ms: u64 },
-    /// A prune has published its sweep, and waits for the nodes to follow it.
+    /// A prune has published its live set, and waits for the nodes to follow it.
     Swept,
     /// The archive's format cannot hold this path.
     NotPackable(&'a [u8]),

@@ -7,7 +7,7 @@ pub mod reclaimable;
 
 use std::time::Duration;
 
-use potluck_proto::wire::FollowSweepReply;
+use potluck_proto::wire::FollowLiveSetReply;
 use serde::Serialize;
 use tokio::time::Instant;
 
@@ -62,7 +62,7 @@ impl PruneOptions {
 pub struct Prune {
     plan: Plan,
     writer: Writer,
-    /// Its state is not committed yet, and may need stripes that the last sweep has put into the trash.
+    /// Its state is not committed yet, and may need stripes that the last live set has put into the trash.
     must_hold: bool,
     now: bool,
     accept_loss: Vec<String>,
@@ -110,7 +110,7 @@ impl Prune {
     /// Takes a writer's seat, and plans on the newest state. After a loss, it first commits what can be mended.
     pub async fn plan(session: &Session, options: &PruneOptions, observer: &dyn Observer) -> Result<Self, TaskError> {
         let (mut writer, is_anew) = begin(session, options, observer).await?;
-        // A merge across sweeps reads all trees, so it can be committed only after their lost parts are given up.
+        // A merge across live sets reads all trees, so it can be committed only after their lost parts are given up.
         let unsettled = match if is_anew { None } else { writer.settle().await.err() } {
             Some(error) if !is_loss(&error) => return Err(error.into()),
             loss => loss,
@@ -172,7 +172,7 @@ impl AcceptedPrune {
         &self.0.plan
     }
 
-    /// Carries out the plan, and waits up to half a minute for the nodes to follow the sweep.
+    /// Carries out the plan, and waits up to half a minute for the nodes to follow the live set.
     pub async fn run(self, progress: &Progress, observer: &dyn Observer) -> Result<PruneOutcome, TaskError> {
         let Prune { plan, mut writer, must_hold, now, .. } = self.0;
         let session = writer.session().clone();
@@ -188,20 +188,21 @@ impl AcceptedPrune {
         }
         gifts.unreadable.iter().for_each(|(gift, _)| observer.notice(Notice::GiftEnded(&gift.label())));
         if now {
-            session.free(pruned.sweep).await?;
+            session.free(pruned.live_set).await?;
         }
         observer.notice(Notice::Swept);
         let begun = Instant::now();
         let (replies, done) = loop {
-            let replies = session.follow_sweep(pruned.sweep).await;
-            let done =
-                replies.iter().all(|reply| reply.sweep >= pruned.sweep && reply.done && !(now && reply.ripe.is_some()));
+            let replies = session.follow_live_set(pruned.live_set).await;
+            let done = replies.iter().all(|reply| {
+                reply.live_set >= pruned.live_set && reply.done && !(now && reply.delay_elapsed.is_some())
+            });
             if done || begun.elapsed() >= PATIENCE {
                 break (replies, done);
             }
             tokio::time::sleep(PAUSE).await;
         };
-        let sum = |of: fn(&FollowSweepReply) -> u64| replies.iter().map(of).fold(0, u64::saturating_add);
+        let sum = |of: fn(&FollowLiveSetReply) -> u64| replies.iter().map(of).fold(0, u64::saturating_add);
         Ok(PruneOutcome {
             stripes: plan.stripes,
             needed_bytes: plan.needed,

@@ -49,7 +49,7 @@ pub async fn room_use(session: &Session, sources: &[Source]) -> Result<RoomUse, 
     let all = sources.iter().map(root).collect();
     let present = session.stored_bytes(&state, last).await?;
     let old_versions = session.stored_bytes(&state, all).await?.saturating_sub(present);
-    let mut replies = session.follow_sweep(0).await;
+    let mut replies = session.follow_live_set(0).await;
     replies.retain(|reply| reply.waiting > 0);
     let shards = replies.iter().map(|reply| reply.waiting).fold(0, u64::saturating_add);
     let left_s = replies.iter().map(|reply| reply.waits_s.min(session.guard().delay.as_secs())).max();

@@ -26,7 +26,7 @@ fn earlier(seed: &Key) -> Key {
 }
 
 impl VaultSecret {
-    /// The keys that read all epochs up to this one, without a charter.
+    /// The keys that read all epochs up to this one, without a vault policy.
     #[must_use]
     pub fn keys_until(&self, epoch: u16) -> VaultKeys {
         let keys = self.keys();

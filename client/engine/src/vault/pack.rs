@@ -155,14 +155,14 @@ impl Place for Packer {
     }
 }
 
-/// The identity and sweep that go into each stripe's header.
+/// The identity and live set that go into each stripe's header.
 #[derive(Clone)]
 pub struct Writer {
     /// The device's certificate.
     pub cert: DeviceCert,
     /// The device's key, the one that the certificate names.
     pub key: SecretKey,
-    /// The newest sweep that the writer knows.
+    /// The newest live set that the writer knows.
     pub born: u64,
 }
 

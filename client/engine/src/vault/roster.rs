@@ -1,8 +1,8 @@
-//! The part of a charter that only the vault can read: its devices, and the epoch's seed for each that still has
+//! The part of a vault policy that only the vault can read: its devices, and the epoch's seed for each that still has
 //! access.
 //!
 //! A seed is masked with a secret that derives from the device's key. That secret is there too, masked for the words,
-//! so the words can give an absent device the next seed. The charter's signature guards all of it against changes.
+//! so the words can give an absent device the next seed. The vault policy's signature guards all of it against changes.
 //! Layout: FORMAT.md, "Roster".
 
 use std::collections::BTreeMap;
@@ -67,7 +67,7 @@ impl Roster {
         self.devices.insert(name.into(), cert);
     }
 
-    /// The bytes for a charter of this epoch.
+    /// The bytes for a vault policy of this epoch.
     #[must_use]
     pub fn seal(&self, words: &VaultSecret, epoch: u16) -> Bytes {
         let seed = words.epoch_seed(epoch);
@@ -84,7 +84,7 @@ impl Roster {
         encoder.into_bytes().into()
     }
 
-    /// Reads the bytes of a charter, and returns the epoch's seed too. `None` for a device without access.
+    /// Reads the bytes of a vault policy, and returns the epoch's seed too. `None` for a device without access.
     pub fn open(sealed: &[u8], epoch: u16, by: Bearer<'_>) -> Result<Option<(Self, Key)>, DecodeError> {
         let mut decoder = Decoder::new(sealed);
         let mut roster = Self::default();

@@ -45,7 +45,7 @@ impl SheetNode {
 
 /// The DNS name to print for a member.
 pub(crate) fn name_of(table: &MemberTable, node: &NodeId) -> Option<Address> {
-    let mut names = table.whereabouts(node)?.said.names.iter();
+    let mut names = table.advertisement(node)?.said.names.iter();
     names.find_map(|(host, port)| node_name(&format!("{}:{port}", host.trim_end_matches('.'))))
 }
 

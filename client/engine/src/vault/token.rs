@@ -3,7 +3,7 @@
 //! A token holds a device's key, its certificate and the content keys, but not the vault's secret. Its holder can
 //! neither admit other devices nor change its own rights. Layout: FORMAT.md, "Device token".
 //!
-//! A *parcel* is a token sealed for a [`ShortToken`], which then stands in for it.
+//! A *key bundle* is a token sealed for a [`ShortToken`], which then stands in for it.
 
 use std::fmt;
 use std::str::FromStr;
@@ -72,7 +72,7 @@ impl DeviceToken {
         self.vault_cert.cluster()
     }
 
-    /// The short token that opens this one's parcel. A device always has the same secret.
+    /// The short token that opens this one's key bundle. A device always has the same secret.
     #[must_use]
     pub fn short(&self, doors: Vec<Address>) -> ShortToken {
         let secret = Zeroizing::new(blake3::derive_key("potluck 2026 token 1 device secret", &*self.device.seed()));
@@ -84,7 +84,7 @@ impl DeviceToken {
         }
     }
 
-    /// Seals it into a parcel. `nonce` must be random. `None` if the cipher fails.
+    /// Seals it into a key bundle. `nonce` must be random. `None` if the cipher fails.
     #[must_use]
     pub fn seal(&self, nonce: [u8; NONCE_LEN]) -> Option<Vec<u8>> {
         let mut text = Zeroizing::new(self.to_string().into_bytes());
@@ -92,10 +92,10 @@ impl DeviceToken {
         Some([&nonce[..], &text, &tag].concat())
     }
 
-    /// Opens a parcel; `None` if it was not sealed for this short token.
+    /// Opens a key bundle; `None` if it was not sealed for this short token.
     #[must_use]
-    pub fn unseal(short: &ShortToken, parcel: &[u8]) -> Option<Self> {
-        let (nonce, sealed) = parcel.split_first_chunk()?;
+    pub fn unseal(short: &ShortToken, key_bundle: &[u8]) -> Option<Self> {
+        let (nonce, sealed) = key_bundle.split_first_chunk()?;
         let text = Zeroizing::new(cipher::decrypt(&short.sealing_key(), *nonce, &[], sealed).ok()?);
         str::from_utf8(&text).ok()?.parse().ok()
     }
@@ -245,17 +245,17 @@ mod tests {
     }
 
     #[test]
-    fn a_parcel_opens_only_whole_and_with_its_own_short_token() {
+    fn a_key_bundle_opens_only_whole_and_with_its_own_short_token() {
         let token = token();
         let doors = Vec::new;
         let short = token.short(doors());
-        let parcel = token.seal([1; NONCE_LEN]).unwrap();
-        assert_eq!(DeviceToken::unseal(&short, &parcel).unwrap().to_string(), token.to_string());
-        assert!(!parcel.windows(PREFIX.len()).any(|bytes| bytes == PREFIX.as_bytes()));
+        let key_bundle = token.seal([1; NONCE_LEN]).unwrap();
+        assert_eq!(DeviceToken::unseal(&short, &key_bundle).unwrap().to_string(), token.to_string());
+        assert!(!key_bundle.windows(PREFIX.len()).any(|bytes| bytes == PREFIX.as_bytes()));
         let other = DeviceToken { device: SecretKey::from_seed(&[6; 32]), ..token }.short(doors());
-        assert!(DeviceToken::unseal(&other, &parcel).is_none());
-        for len in [0, NONCE_LEN, parcel.len() - 1] {
-            assert!(DeviceToken::unseal(&short, &parcel[..len]).is_none());
+        assert!(DeviceToken::unseal(&other, &key_bundle).is_none());
+        for len in [0, NONCE_LEN, key_bundle.len() - 1] {
+            assert!(DeviceToken::unseal(&short, &key_bundle[..len]).is_none());
         }
     }
 

@@ -128,13 +128,13 @@ impl Commit {
                 && let Some(entry) = base.reader.get(&storable(key)).await?
                 && Version::of(&entry) == *version
             {
-                let origin = Origin { key: storable(key), sweep: base.state.sweep, entry };
+                let origin = Origin { key: storable(key), live_set: base.state.live_set, entry };
                 drafts.insert(draft.id, Arc::new(Draft::of(origin)));
             }
         }
         for UploadedDraft { id, source, record } in self.uploaded {
             if let Some(entry) = UnpublishedUpload::get(session, &base.state, &record).await? {
-                drafts.insert(id, Arc::new(Draft::of(Origin { key: source, sweep: base.state.sweep, entry })));
+                drafts.insert(id, Arc::new(Draft::of(Origin { key: source, live_set: base.state.live_set, entry })));
             }
         }
         let Self { versions, held, yielded, unpublished, .. } = self;
@@ -396,7 +396,7 @@ impl Preparing<'_> {
                 return Ok(Some(entry));
             }
         }
-        let is_unpruned = origin.sweep.is_some() && origin.sweep == self.writer.base().sweep;
+        let is_unpruned = origin.live_set.is_some() && origin.live_set == self.writer.base().live_set;
         Ok(if is_unpruned { Some(origin.entry.clone()) } else { self.found.entry(&origin.entry) })
     }
 

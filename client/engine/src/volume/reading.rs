@@ -79,7 +79,7 @@ impl Volume {
         let now = self.with(|view| view.stored(&origin.key)).await.ok().flatten().map(|now| now.entry);
         let entry = match now.filter(|now| Version::of(now) == Version::of(&origin.entry)) {
             Some(entry) => entry,
-            None if origin.sweep.is_some() && origin.sweep == base.state.sweep => return None,
+            None if origin.live_set.is_some() && origin.live_set == base.state.live_set => return None,
             None => {
                 let search = self.view().read_search.clone();
                 let found = search.find(&self.session, &base.state, &[&origin.entry]).await.ok()?;

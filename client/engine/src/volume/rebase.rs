@@ -57,7 +57,7 @@ impl Volume {
             OldBase::Known(old) => Some(ComparedBase::new(self, old)),
             OldBase::Unknown => None,
         };
-        let was_pruned = old.as_ref().is_some_and(|old| old.state.sweep != new.sweep);
+        let was_pruned = old.as_ref().is_some_and(|old| old.state.live_set != new.live_set);
         // Otherwise the nodes that are away may have the tree.
         let is_gone =
             |error: &SessionError| is_loss(error) && (was_pruned || self.session.cluster().silent().is_empty());

@@ -198,7 +198,7 @@ impl Plan<'_> {
         }
         let mut drafts = BTreeMap::new();
         for (key, entry) in &base.members {
-            let origin = Origin { key: key.clone(), sweep: None, entry: entry.clone() };
+            let origin = Origin { key: key.clone(), live_set: None, entry: entry.clone() };
             drafts.insert(key.clone(), Arc::new(Draft::of(origin)));
         }
         let mut is_edited = false;

@@ -203,7 +203,7 @@ async fn revoke(context: &Context<'_>, revoke: Revoke) -> anyhow::Result<ExitCod
     let name = &revoke.name;
     let screen = context.screen;
     let (devices, unlisted) = session.devices_that_are_listed(&state).await?;
-    let is_guest_that_writes = |rights: Rights| rights.contains(Rights::WRITE) && !rights.contains(Rights::SWEEP);
+    let is_guest_that_writes = |rights: Rights| rights.contains(Rights::WRITE) && !rights.contains(Rights::LIVE_SET);
     let keeps_backups = devices.iter().any(|it| it.name == *name && is_guest_that_writes(it.cert.rights()));
     let is_known = devices.into_iter().map(|device| device.name).chain(unlisted.devices()).any(|known| known == *name);
     if !is_known && unlisted.lost > 0 {

@@ -5,9 +5,9 @@ use std::net::SocketAddr;
 use potluck_net::dht::Dht;
 use potluck_node::admin::{About, Setting};
 use potluck_node::network::route::{Family, how_to_forward, is_in_private_network, own_address};
+use potluck_proto::advertisement::is_global;
 use potluck_proto::human::Address;
 use potluck_proto::invite::HOST_LIMIT;
-use potluck_proto::whereabouts::is_global;
 
 use super::Wishes;
 use super::guide::{Answer, Asker, Guide, Question, refuse};
@@ -65,7 +65,7 @@ fn agrees_to_dht<G: Guide>(asker: &Asker<'_, G>, wishes: &Wishes) -> Result<bool
     Ok(is_open && asker.until(Question::Dht { terms: DHT_TERMS }, |answer| Ok(answer.yes))?)
 }
 
-/// Asks the owner of a machine that has just joined a club whose founder uses the DHT.
+/// Asks the owner of a machine that has just joined a cluster whose founder uses the DHT.
 pub(super) fn follow_dht<G: Guide>(
     asker: &Asker<'_, G>,
     join: &Join<'_>,
@@ -79,7 +79,7 @@ pub(super) fn follow_dht<G: Guide>(
     }
 }
 
-/// The node's setting, if a founder with a network wants the club to be found through the DHT.
+/// The node's setting, if a founder with a network wants the cluster to be found through the DHT.
 pub(super) fn dht<G: Guide>(
     asker: &Asker<'_, G>,
     join: &Join<'_>,
@@ -138,7 +138,7 @@ pub(crate) fn has_way_in(about: &About) -> bool {
 pub(crate) fn second_door(about: &About) -> bool {
     let Some((table, own)) = about.known_members().zip(about.node.parse().ok()) else { return false };
     let is_home = is_behind_router() && about.listen.ip().is_unspecified();
-    // A club in one house, or in a private network, needs no port.
+    // A cluster in one house, or in a private network, needs no port.
     let is_home = is_home && table.doors(None, |node| *node != own).iter().any(|(_, door)| !door.is_inner());
     is_home && !about.is_founders() && !about.maps_port && !table.way(&own).is_open() && table.open_doors().len() < 2
 }

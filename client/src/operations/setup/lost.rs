@@ -36,7 +36,7 @@ pub(super) struct Found {
     /// What the lost computer has backed up, as it lies here.
     pub(super) folders: Option<Vec<PathBuf>>,
     pub(super) locked_out: Option<LockedOut>,
-    /// The club was told of the lost computer's node.
+    /// The cluster was told of the lost computer's node.
     pub(super) has_reported_node: bool,
 }
 
@@ -237,7 +237,7 @@ async fn shut_thief_out(
     shut_out
 }
 
-/// Gives the club the backups that only a copy has. Returns whether it may still lack some.
+/// Gives the cluster the backups that only a copy has. Returns whether it may still lack some.
 async fn take_back(host: Host<'_>, session: &Session, state: &mut State) -> Result<bool, MachineError> {
     let mut lacks_backups = false;
     for copy in session.read_from_chosen().await {

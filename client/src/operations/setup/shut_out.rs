@@ -56,7 +56,7 @@ pub(super) async fn retire(
     if is_revoked && !agent_must_lock { ShutOut::clear(vault).map_err(step(UNSAVED)) } else { Ok(()) }
 }
 
-/// Takes a `lost` computer's node off the ring, if the club has only one other. Nothing could be written otherwise.
+/// Takes a `lost` computer's node off the ring, if the cluster has only one other. Nothing could be written otherwise.
 pub(super) async fn retire_machine(host: Host<'_>, session: &Session, lost: Option<&LostComputer>) {
     // Released versions have not recorded that. A machine that was only off counts again when it runs.
     if lost.is_some_and(|lost| lost.setup.as_ref().is_none_or(|(setup, _)| setup.has_node != Some(false))) {

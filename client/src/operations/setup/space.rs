@@ -49,8 +49,8 @@ fn round_sizes(most: u64) -> impl Iterator<Item = u64> {
     (9..16).flat_map(|power| [1, 2, 5].map(|digit| digit * 10_u64.pow(power))).take_while(move |given| *given <= most)
 }
 
-/// The `usual` offer, or else the least one with which the club survives a second loss. A quarter of the `free` space
-/// stays the member's own.
+/// The `usual` offer, or else the least one with which the cluster survives a second loss. A quarter of the `free`
+/// space stays the member's own.
 fn preselected(of: impl Fn(u64) -> Prospect, usual: u64, free: u64) -> u64 {
     let most = quarters(3, free);
     let larger = round_sizes(most).chain([most]).filter(|given| *given > usual);
@@ -65,14 +65,14 @@ fn prospects(of: impl Fn(u64) -> Prospect, (default, most): (u64, u64), need: u6
     let mut all = Vec::from_iter(offers.into_iter().filter(is_allowed).map(of));
     // A larger offer is of interest only if it brings more.
     all.dedup_by(|larger, smaller| larger.files <= smaller.files && larger.given != default && smaller.given > 0);
-    // Nor is one with which the club would keep fewer spare pieces than with the default.
+    // Nor is one with which the cluster would keep fewer spare pieces than with the default.
     let losses = all.iter().find(|it| it.given == default).map_or(0, |it| it.losses);
     all.retain(|it| it.given <= default || it.losses >= losses);
     all
 }
 
 /// The default is the present or the former node's amount, or a quarter of what is free. A newcomer is offered more if
-/// that buys the club its second loss.
+/// that buys the cluster its second loss.
 pub(super) fn choose<G: Guide>(
     asker: &Asker<'_, G>,
     join: &Join<'_>,
@@ -87,7 +87,7 @@ pub(super) fn choose<G: Guide>(
     if !asker.asks {
         return Ok(ByteSize(default));
     }
-    // A later run only changes an amount, and a recovery's files are in the club already.
+    // A later run only changes an amount, and a recovery's files are in the cluster already.
     let is_first = join.about().is_none() && found.is_none();
     let (need, is_measured) = if is_first { need(folders, skipped) } else { (0, true) };
     let club = club.as_ref().filter(|_| join.about().is_none());
@@ -139,8 +139,8 @@ pub(super) fn given(join: &Join<'_>, disks: &[PathBuf], space: ByteSize) -> Resu
     Ok(space)
 }
 
-/// What a successor gives: as much as the `former` machine, so that the club's scheme and shares stay. A quarter of the
-/// `free` space stays the member's own. `None` if that leaves next to nothing.
+/// What a successor gives: as much as the `former` machine, so that the cluster's scheme and shares stay. A quarter of
+/// the `free` space stays the member's own. `None` if that leaves next to nothing.
 pub(super) fn of_successor(former: u64, free: u64) -> Option<ByteSize> {
     Some(former.min(quarters(3, free))).filter(|bytes| *bytes >= former / 10).map(ByteSize)
 }
@@ -172,7 +172,7 @@ pub(super) fn when_alone<G: Guide>(
     Ok(waits)
 }
 
-/// Shows what another amount would do to the club. A person must agree to one that harms a member.
+/// Shows what another amount would do to the cluster. A person must agree to one that harms a member.
 pub(super) fn show_change<G: Guide>(asker: &Asker<'_, G>, join: &Join<'_>, space: ByteSize) -> Result<(), G::Error> {
     let changes = space.0 > 0 && join.present_space() != Some(space.0);
     let Some(foreseen) = changes.then(|| SpaceChange { join, space }.preview()).flatten() else { return Ok(()) };

@@ -1,4 +1,4 @@
-//! A lost computer's node: the club hears what has become of it, and the new computer takes its place.
+//! A lost computer's node: the cluster hears what has become of it, and the new computer takes its place.
 
 use potluck_engine::message::Message;
 use potluck_engine::recovery::LostComputer;
@@ -17,7 +17,7 @@ use crate::system::error::MachineError;
 use crate::system::host::{Host, Notice, Passphrase};
 use crate::system::join::{Admission, Join, JoinOptions, PassphraseUse};
 
-/// Tells the club of the node that has run on a `lost` computer. Returns whether there was one to tell of.
+/// Tells the cluster of the node that has run on a `lost` computer. Returns whether there was one to tell of.
 pub(super) async fn report(host: Host<'_>, session: &Session, lost: Option<&LostComputer>, fate: Fate) -> bool {
     let Some(lost) = lost else { return false };
     // Versions before 0.5.0 have not recorded that.

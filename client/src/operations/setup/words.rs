@@ -174,7 +174,7 @@ async fn find_by_dht(
         if hints.is_empty() {
             break;
         }
-        // One at a time, since a stranger's club may answer sooner than the own one.
+        // One at a time, since a stranger's cluster may answer sooner than the own one.
         for hint in hints.into_iter().take_while(|_| Instant::now() < over) {
             tried.push(hint.clone());
             let environment = &Environment { node: Some(hint.into()), ..host.environment.clone() };

@@ -24,7 +24,7 @@ struct Counts {
     unreadable: u64,
     heads: u64,
     members: u64,
-    sweeps: u64,
+    live_sets: u64,
     /// State records and tombstones.
     said: u64,
     unknown: u64,
@@ -48,7 +48,7 @@ impl Counts {
                         }
                         Kind::Head => &mut counts.heads,
                         Kind::Member => &mut counts.members,
-                        Kind::Sweep => &mut counts.sweeps,
+                        Kind::LiveSet => &mut counts.live_sets,
                         _ => &mut counts.said,
                     }
                 }
@@ -142,7 +142,7 @@ fn subject(part: &Part) -> String {
         Kind::Shard => format!("shard {index} of stripe {id}"),
         Kind::Head => format!("the heads of vault {id}"),
         Kind::Member => format!("the record of member {id}"),
-        Kind::Sweep => format!("the sweep of vault {id}"),
+        Kind::LiveSet => format!("the sweep of vault {id}"),
         Kind::Delete => format!("the delete record of shard {index} of stripe {id}"),
         Kind::Trash => format!("the trash record of shard {index} of stripe {id}"),
         Kind::Restore => format!("the restore record of shard {index} of stripe {id}"),
@@ -189,7 +189,7 @@ fn meaning(report: &Report) -> Vec<String> {
             "damaged here. The other members restore such records once this node runs.",
         ),
         line(
-            counts.sweeps,
+            counts.live_sets,
             ("vault has", "vaults have"),
             "a damaged sweep here. The other replicas have a copy. The sweep deletes nothing until it is restored.",
         ),
@@ -379,7 +379,7 @@ pub(super) fn json(report: &Report, done: Option<&Done>) -> Value {
         "damaged_shards": counts.shards,
         "damaged_heads": counts.heads,
         "damaged_members": counts.members,
-        "damaged_sweeps": counts.sweeps,
+        "damaged_sweeps": counts.live_sets,
         "unknown_parts": counts.unknown,
         "torn_parts": counts.torn,
         "dead_parts": counts.dead,

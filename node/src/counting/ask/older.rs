@@ -27,15 +27,15 @@ pub(super) async fn ask(asking: &Asking<'_>, last: Option<&Answered>, question: 
     let pause = PAUSE_A_STRIPE * u32::try_from(stripes).unwrap_or(u32::MAX);
     let recent = last.filter(|last| last.is_older() && stripes > wire::HAVE_LIMIT && began - last.compared < pause);
     let lines = core.blocking(|core| core.inventory.lines()).await.ok()?;
-    let mut sweeps: BTreeMap<VaultTag, u64> = asking.vaults.iter().map(|vault| (*vault, 0)).collect();
+    let mut live_sets: BTreeMap<VaultTag, u64> = asking.vaults.iter().map(|vault| (*vault, 0)).collect();
     for page in pages(recent.map_or(0, |recent| recent.cursor.next)..lines) {
         let vaults = asking.vaults.clone();
         let read = core.blocking(move |core| core.inventory.read(page, &|vault| vaults.binary_search(&vault).is_ok()));
         let listed = read.await.flatten().ok()?.into_iter().map(|(vault, it)| (vault, it.stripe)).collect();
-        ask_about(asking, listed, &mut sweeps).await?;
+        ask_about(asking, listed, &mut live_sets).await?;
     }
     let doubted = question.doubted.iter().filter(|(vault, _)| recent.is_some() && asking.vaults.contains(vault));
-    ask_about(asking, doubted.copied().collect(), &mut sweeps).await?;
+    ask_about(asking, doubted.copied().collect(), &mut live_sets).await?;
     let mut after = None;
     while recent.is_none() {
         let page = core.store.page(after, wire::HAVE_LIMIT);
@@ -44,19 +44,19 @@ pub(super) async fn ask(asking: &Asking<'_>, last: Option<&Answered>, question: 
         let local = page.iter().map(|(stripe, held)| (core.inventory.own.vault_of(stripe, held[0].vault), *stripe));
         let is_unlisted =
             |(vault, stripe): &_| core.inventory.known(*vault, stripe).is_some_and(|it| it.need == Need::Unlisted);
-        ask_about(asking, local.filter(is_unlisted).collect(), &mut sweeps).await?;
+        ask_about(asking, local.filter(is_unlisted).collect(), &mut live_sets).await?;
         tokio::task::yield_now().await;
     }
-    asking.catch_up_with(&sweeps);
+    asking.catch_up_with(&live_sets);
     let compared = recent.map_or(began, |recent| recent.compared);
-    Some(Answered { cursor: Cursor { run: 0, next: lines }, sweeps, compared, is_partial: recent.is_some() })
+    Some(Answered { cursor: Cursor { run: 0, next: lines }, live_sets, compared, is_partial: recent.is_some() })
 }
 
-/// Raises one of the `sweeps` if the node has condemned a stripe that is still needed here.
+/// Raises one of the `live_sets` if the node has condemned a stripe that is still needed here.
 async fn ask_about(
     asking: &Asking<'_>,
     stripes: Vec<(VaultTag, StripeId)>,
-    sweeps: &mut BTreeMap<VaultTag, u64>,
+    live_sets: &mut BTreeMap<VaultTag, u64>,
 ) -> Option<()> {
     if stripes.is_empty() {
         return Some(());
@@ -71,13 +71,13 @@ async fn ask_about(
     let mut all = Vec::new();
     for ((vault, stripe), holding) in stripes.into_iter().zip(reply.holdings) {
         if holding.condemned {
-            sweeps.insert(vault, inventory.swept(vault).saturating_add(1));
+            live_sets.insert(vault, inventory.swept(vault).saturating_add(1));
         }
         let mut shards = None;
         if !holding.live.is_empty() {
             let indices = holding.live.iter().take(SHARDS_LIMIT).filter_map(|it| (*it).try_into().ok()).collect();
             let scheme = scheme_of(asking, (vault, stripe), &holding).await;
-            shards = scheme.map(|scheme| Shards { scheme, indices, bytes: 0, sweep: 0 });
+            shards = scheme.map(|scheme| Shards { scheme, indices, bytes: 0, live_set: 0 });
         }
         all.push(Holding { vault, prefix: prefix(&stripe), shards });
     }

@@ -2,8 +2,8 @@
 
 use std::net::{IpAddr, SocketAddr};
 
+use potluck_proto::advertisement::is_global;
 use potluck_proto::verdict::State;
-use potluck_proto::whereabouts::is_global;
 use serde_json::{Value, json};
 
 use super::gauges::plain_name;

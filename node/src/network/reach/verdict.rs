@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
 use potluck_net::Witness;
+use potluck_proto::advertisement::{Way, is_global};
 use potluck_proto::human::many;
-use potluck_proto::whereabouts::{Way, is_global};
 use potluck_proto::wire;
 
 use crate::core::mapping::{Failure, State};
@@ -27,8 +27,8 @@ pub(super) struct Facts {
     pub(super) witnesses: Vec<Witness>,
     /// The way that it last published.
     pub(super) before: Way,
-    /// The connected go-betweens, and how many of them relay.
-    pub(super) go_betweens: u64,
+    /// The connected rendezvous nodes, and how many of them relay.
+    pub(super) rendezvous_nodes: u64,
     pub(super) relays: u64,
     /// The members that anybody can dial.
     pub(super) open: usize,
@@ -76,7 +76,7 @@ impl Facts {
     pub(super) fn way(&self) -> Way {
         let farthest = self.farthest();
         let came_in = farthest.iter().filter(|witness| witness.came_in && self.is_known(witness)).count();
-        // A tie counts as open, so that one witness of two cannot cost a small cluster its only go-between.
+        // A tie counts as open, so that one witness of two cannot cost a small cluster its only rendezvous node.
         let is_open = 2 * came_in >= farthest.len();
         match () {
             () if self.listening.ip().is_loopback() => Way::Unknown,
@@ -103,7 +103,7 @@ impl Facts {
                 (way, format!("as advertised, which cannot be tried: it is seen at {}", seen_at.join(", ")))
             }
             way if way.is_open() => (way, "other members have dialled it unasked".into()),
-            _ if self.go_betweens == 0 => {
+            _ if self.rendezvous_nodes == 0 => {
                 (Way::Nobody, format!("{KEPT_OUT}, and no member is up that could introduce them. {open}"))
             }
             Way::Punched if self.open < 2 => {
@@ -117,7 +117,7 @@ impl Facts {
         };
         wire::Reach {
             way: way.into(),
-            go_betweens: self.go_betweens,
+            rendezvous_nodes: self.rendezvous_nodes,
             relays: self.relays,
             findings: self.findings(&seen_at),
             seen_at,
@@ -160,7 +160,7 @@ impl Facts {
             format!("IPv6: {ipv6}"),
             format!("port mapping: {}", State::best(self.mapping)),
             format!("dialling: {} knocked unasked, {came_in} came in", members(farthest.len() as u64)),
-            format!("punching: {seen}; {} would introduce others", members(self.go_betweens)),
+            format!("punching: {seen}; {} would introduce others", members(self.rendezvous_nodes)),
             format!("relaying: {} would", members(self.relays)),
         ]
     }
@@ -185,11 +185,11 @@ pub(crate) fn told(reach: &wire::Reach) -> String {
 
 /// The way and its reason, as JSON.
 pub(crate) fn json(reach: &wire::Reach) -> serde_json::Value {
-    let wire::Reach { go_betweens, relays, seen_at, why, findings, .. } = reach;
+    let wire::Reach { rendezvous_nodes, relays, seen_at, why, findings, .. } = reach;
     serde_json::json!({
         "way": reach.way().name(),
         "why": why,
-        "go_betweens": go_betweens,
+        "go_betweens": rendezvous_nodes,
         "relays": relays,
         "seen_at": seen_at,
         "findings": findings,
@@ -215,7 +215,7 @@ mod tests {
                 .map(|&(sees, came_in)| Witness { at: at("198.51.100.1:4701"), sees: at(sees), came_in })
                 .collect(),
             before: Way::Unknown,
-            go_betweens: 2,
+            rendezvous_nodes: 2,
             relays: 2,
             open: 2,
         }
@@ -253,7 +253,7 @@ mod tests {
         assert!(told(&changing().status()).starts_with("relayed by 2 members: its router has another port"));
         for (facts, why) in [
             (Facts { relays: 0, ..changing() }, "no member relays"),
-            (Facts { go_betweens: 0, ..changing() }, "no member is up"),
+            (Facts { rendezvous_nodes: 0, ..changing() }, "no member is up"),
         ] {
             let told = told(&facts.status());
             assert!(told.starts_with("by nobody") && told.contains(why) && told.contains("UDP port 4701"), "{told}");

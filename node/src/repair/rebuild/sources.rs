@@ -134,7 +134,7 @@ impl Round<'_> {
             core.pace_for(shard_cost(whole), urgent).await;
             let shared = core.clone();
             let read =
-                core.executor.run(move || shared.sweeps.read(ShardKey { stripe, index }, 0..0, Check::Here)).await;
+                core.executor.run(move || shared.live_sets.read(ShardKey { stripe, index }, 0..0, Check::Here)).await;
             return read.ok()?.ok().map(|read| read.data);
         }
         download(core, view, self.slow, header, (node, index), urgent).await

@@ -128,10 +128,10 @@ impl Survey<'_> {
                 page.retain(|(stripe, _)| until.is_none_or(|until| *stripe <= until));
                 let Some((last, _)) = page.last() else { break };
                 after = Some(*last);
-                for (stripe, held) in page.iter().filter(|(stripe, held)| !core.sweeps.is_given_up(stripe, held)) {
+                for (stripe, held) in page.iter().filter(|(stripe, held)| !core.live_sets.is_given_up(stripe, held)) {
                     ledger.note_live(&at, *stripe, held);
                     let is_first_form =
-                        held.iter().any(|it| it.scheme.m() == 0) && core.sweeps.is_waiting(stripe, held);
+                        held.iter().any(|it| it.scheme.m() == 0) && core.live_sets.is_waiting(stripe, held);
                     if is_first_form {
                         held.iter().for_each(|shard| uncharged.add_first_form(shard));
                     }
@@ -156,7 +156,7 @@ impl Survey<'_> {
         self.work_agenda().await;
         let counts = self.ledger.end_pass(|stripe| {
             let held = core.store.held(stripe);
-            !held.is_empty() && !core.sweeps.is_given_up(stripe, &held)
+            !held.is_empty() && !core.live_sets.is_given_up(stripe, &held)
         });
         Passed { counts, view: at.view, versions, had_unheard, at: at.now }
     }

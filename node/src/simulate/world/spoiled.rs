@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::{Churn, Event, World};
-use crate::policy::rota::{AUDITED_IN_CYCLE, CYCLE, DOUBTED, INTERVAL};
+use crate::policy::audit_schedule::{AUDITED_IN_CYCLE, CYCLE, DOUBTED, INTERVAL};
 use crate::policy::scores::{Scores, Trust};
 
 /// Audits that a node passed before: more than its peers remember.

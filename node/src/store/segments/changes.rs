@@ -11,7 +11,7 @@ use crate::store::VaultTag;
 /// Most changes remembered. A peer that is further behind compares its holdings instead.
 const REMEMBERED: usize = 16_384;
 
-/// A stripe has gained or lost a live shard, or a newer sweep was named for it.
+/// A stripe has gained or lost a live shard, or a newer live set was named for it.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Change {
     pub stripe: StripeId,

@@ -92,8 +92,8 @@ pub enum Kind {
     Head = 2,
     /// A member's record.
     Member = 3,
-    /// A vault's sweep.
-    Sweep = 4,
+    /// A vault's live set.
+    LiveSet = 4,
     /// A tombstone: deletes a shard up to this generation.
     Delete = 5,
     /// A shard went to the trash.
@@ -110,8 +110,8 @@ pub enum Kind {
 
 impl Kind {
     pub(super) fn from_byte(byte: u8) -> Option<Self> {
-        use Kind::{Complete, Delete, Footer, Head, Member, Padding, Restore, Shard, Sweep, Trash};
-        [Shard, Head, Member, Sweep, Delete, Trash, Restore, Complete, Padding, Footer]
+        use Kind::{Complete, Delete, Footer, Head, LiveSet, Member, Padding, Restore, Shard, Trash};
+        [Shard, Head, Member, LiveSet, Delete, Trash, Restore, Complete, Padding, Footer]
             .into_iter()
             .find(|kind| *kind as u8 == byte)
     }
@@ -125,7 +125,7 @@ impl Kind {
     /// Whether this is a fact: a record identified by its key alone, where the newest wins.
     #[must_use]
     pub fn is_fact(self) -> bool {
-        matches!(self, Self::Head | Self::Member | Self::Sweep)
+        matches!(self, Self::Head | Self::Member | Self::LiveSet)
     }
 }
 
@@ -300,7 +300,7 @@ pub struct RecordHeader {
     pub damaged: bool,
     /// The trash timestamp, if the shard is in the trash.
     pub trashed: Option<Trashed>,
-    /// The newest sweep that a put or a revival carried.
+    /// The newest live set that a put or a revival carried.
     pub touched: u64,
     /// The sequence of the put that stored this shard; copies and state records keep it. A tombstone has its own
     /// sequence here and covers all earlier generations, even failed writes. The writer replaces 0 with the sequence.
@@ -503,7 +503,7 @@ impl RecordHeader {
             Kind::Delete | Kind::Trash | Kind::Restore | Kind::Complete => {
                 self.header_len == 0 && self.tree_len == 0 && self.payload_len == 0
             }
-            Kind::Head | Kind::Member | Kind::Sweep | Kind::Padding | Kind::Footer => {
+            Kind::Head | Kind::Member | Kind::LiveSet | Kind::Padding | Kind::Footer => {
                 self.header_len == 0 && self.tree_len == 0
             }
         };

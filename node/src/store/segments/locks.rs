@@ -1,4 +1,4 @@
-//! Per-key locks: each shard, head or sweep has one writer at a time, and different keys do not block each other.
+//! Per-key locks: each shard, head or live set has one writer at a time, and different keys do not block each other.
 
 use std::collections::BTreeSet;
 use std::sync::{Condvar, Mutex, PoisonError};

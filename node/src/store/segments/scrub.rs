@@ -2,7 +2,7 @@
 //!
 //! A pass visits the segments in order and verifies every live record, bypassing the page cache. A damaged shard is
 //! marked and reported for repair. A damaged state record or tombstone is rewritten from the table. Damaged heads,
-//! member records and sweeps are reported to the caller, which has them in memory.
+//! member records and live sets are reported to the caller, which has them in memory.
 
 use std::collections::BTreeSet;
 use std::ops::Bound;
@@ -34,7 +34,7 @@ pub struct Scrubbed {
     pub bytes: u64,
     /// Stripes with a damaged or unreadable shard.
     pub lost: BTreeSet<StripeId>,
-    /// Heads, member records and sweeps that are damaged or unreadable.
+    /// Heads, member records and live sets that are damaged or unreadable.
     pub facts: BTreeSet<(Kind, [u8; 32])>,
     /// Other damaged records, which were rewritten.
     pub mended: u64,

@@ -138,7 +138,7 @@ impl Shard {
         self.flags & UNREADABLE == 0
     }
 
-    /// The newest sweep that was named for it, if it is live and readable.
+    /// The newest live set that was named for it, if it is live and readable.
     fn live_since(&self) -> Option<u32> {
         (self.flags & (TRASHED | UNREADABLE) == 0).then_some(self.touched)
     }
@@ -199,7 +199,7 @@ pub struct Tomb {
     pub damaged: bool,
 }
 
-/// A head, member record or sweep.
+/// A head, member record or live set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Fact {
     /// Where its newest record is.
@@ -343,7 +343,7 @@ impl Table {
                 }
                 self.more(header.segment, RECORD_LEN as u64);
             }
-            Kind::Head | Kind::Member | Kind::Sweep => {
+            Kind::Head | Kind::Member | Kind::LiveSet => {
                 let fact = Fact { place, len: header.payload_len };
                 if let Some(older) = self.facts.insert((header.kind, header.key), fact) {
                     self.less(older.place.segment, older.extent());
@@ -614,20 +614,20 @@ impl Table {
                 self.entry(&key).is_some_and(|entry| entry.said == Some(place))
             }
             Kind::Delete => self.tombs.get(&key).is_some_and(|tomb| tomb.place == place),
-            Kind::Head | Kind::Member | Kind::Sweep => {
+            Kind::Head | Kind::Member | Kind::LiveSet => {
                 self.fact(header.kind, header.key).is_some_and(|fact| fact.place == place)
             }
             Kind::Shard | Kind::Padding | Kind::Footer => false,
         }
     }
 
-    /// A head, member record or sweep.
+    /// A head, member record or live set.
     #[must_use]
     pub fn fact(&self, kind: Kind, key: [u8; 32]) -> Option<Fact> {
         self.facts.get(&(kind, key)).copied()
     }
 
-    /// Keys of all heads, member records or sweeps, in order.
+    /// Keys of all heads, member records or live sets, in order.
     #[must_use]
     pub fn fact_keys(&self, kind: Kind) -> Vec<[u8; 32]> {
         self.facts.range((kind, [0; 32])..=(kind, [0xff; 32])).map(|((_, key), _)| *key).collect()

@@ -392,7 +392,7 @@ fn heads_are_kept_through_compaction_and_restarts() {
         for newest in 37..40_u8 {
             assert_eq!(store.kept(Kind::Head, [newest % 3; 32]).unwrap(), vec![newest; 9_000]);
         }
-        assert!(matches!(store.kept(Kind::Sweep, [1; 32]), Err(StoreError::NotFound)));
+        assert!(matches!(store.kept(Kind::LiveSet, [1; 32]), Err(StoreError::NotFound)));
     };
     check(&store);
     let kept = store.with_table(Table::clone);

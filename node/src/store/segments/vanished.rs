@@ -50,7 +50,7 @@ pub struct Salvaged {
     pub copied: u64,
     /// Shards that went with it.
     pub lost: u64,
-    /// The heads, member records and sweeps that went with it. The caller has them in memory, and stores them again.
+    /// The heads, member records and live sets that went with it. The caller has them in memory, and stores them again.
     pub facts: BTreeSet<(Kind, [u8; 32])>,
 }
 

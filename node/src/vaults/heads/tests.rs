@@ -37,8 +37,8 @@ fn brought(counter: u64) -> wire::ExchangeHeads {
     let mut vector = VersionVector::default();
     vector.set(1, counter);
     let cluster = key(1).public().into();
-    let sweep_hash = Digest([0; 32]);
-    let head = Head { cluster, device, vector, sweep: 0, sweep_hash, created_ms: 0, root: vec![] };
+    let live_set_hash = Digest([0; 32]);
+    let head = Head { cluster, device, vector, live_set: 0, live_set_hash, created_ms: 0, root: vec![] };
     let vault = Bytes::copy_from_slice(&vault.public().0);
     let heads = vec![head.sign(&laptop).bytes().clone()];
     wire::ExchangeHeads { vault, heads, ..Default::default() }

@@ -28,13 +28,13 @@ const VERSION: u16 = 1;
 struct Entry {
     head: Bytes,
     device: DeviceId,
-    sweep: u64,
+    live_set: u64,
     is_guests: bool,
     /// When its device's previous head came, when it came, and when the next came, in milliseconds since 1970.
     after_ms: u64,
     came_ms: u64,
     went_ms: u64,
-    /// The node's running time when a later sweep was ripe.
+    /// The node's running time when a later live set was ripe.
     swept_ms: u64,
 }
 
@@ -53,10 +53,19 @@ impl Timeline {
         if let Some(last) = self.0.iter_mut().rfind(|entry| entry.device == device) {
             (last.went_ms, after_ms) = (last.went_ms.min(now_ms), last.came_ms);
         }
-        let sweep = head.sweep;
+        let live_set = head.live_set;
         let is_guests = head.is_guests();
         let head = head.bytes().clone();
-        self.0.push(Entry { head, device, sweep, is_guests, after_ms, came_ms: now_ms, went_ms: OPEN, swept_ms: OPEN });
+        self.0.push(Entry {
+            head,
+            device,
+            live_set,
+            is_guests,
+            after_ms,
+            came_ms: now_ms,
+            went_ms: OPEN,
+            swept_ms: OPEN,
+        });
         if self.bytes() > BUDGET {
             self.thin(now_ms);
         }
@@ -103,12 +112,12 @@ impl Timeline {
         is_kept
     }
 
-    /// Drops the heads that have been older than the `ripe` sweep for the `trash` time. Returns whether anything has
-    /// changed.
-    pub(crate) fn advance(&mut self, running_ms: u64, ripe: u64, trash: Duration) -> bool {
+    /// Drops the heads that have been older than the `delay_elapsed` live set for the `trash` time. Returns whether
+    /// anything has changed.
+    pub(crate) fn advance(&mut self, running_ms: u64, delay_elapsed: u64, trash: Duration) -> bool {
         let mut has_changed = false;
         self.0.retain_mut(|entry| {
-            let since_ms = if entry.sweep < ripe { entry.swept_ms.min(running_ms) } else { OPEN };
+            let since_ms = if entry.live_set < delay_elapsed { entry.swept_ms.min(running_ms) } else { OPEN };
             let stays = since_ms == OPEN || Duration::from_millis(running_ms - since_ms) < trash;
             has_changed |= std::mem::replace(&mut entry.swept_ms, since_ms) != since_ms || !stays;
             stays
@@ -132,7 +141,7 @@ impl Timeline {
         let mut encoder = Encoder::new();
         encoder.u16(VERSION);
         for entry in &self.0 {
-            encoder.bytes(&entry.head).raw(entry.device.as_bytes()).u64(entry.sweep).u8(entry.is_guests.into());
+            encoder.bytes(&entry.head).raw(entry.device.as_bytes()).u64(entry.live_set).u8(entry.is_guests.into());
             encoder.u64(entry.after_ms).u64(entry.came_ms).u64(entry.went_ms).u64(entry.swept_ms);
         }
         [blake3::hash(encoder.as_slice()).as_bytes(), encoder.as_slice()].concat()
@@ -148,7 +157,7 @@ impl Timeline {
             entries.push(Entry {
                 head: Bytes::copy_from_slice(decoder.bytes("head", HEAD_LIMIT)?),
                 device: decoder.id("device")?,
-                sweep: decoder.u64("sweep")?,
+                live_set: decoder.u64("sweep")?,
                 is_guests: decoder.u8("guest")? == 1,
                 after_ms: decoder.u64("after")?,
                 came_ms: decoder.u64("came")?,
@@ -171,14 +180,14 @@ mod tests {
 
     const HOUR: u64 = 3_600_000;
 
-    fn head(counter: u64, sweep: u64, width: u64) -> SignedHead {
+    fn head(counter: u64, live_set: u64, width: u64) -> SignedHead {
         let key = SecretKey::from_seed(&[1; 32]);
         let mut vector = VersionVector::default();
         (1..=width).for_each(|number| vector.set(number, counter));
         let device = DeviceCert::issue(&key, key.public().into(), Rights::ALL, 0, 0);
         let cluster = ClusterId([0; 32]);
-        let sweep_hash = Digest::default();
-        Head { cluster, device, vector, sweep, sweep_hash, created_ms: 0, root: vec![0; 135] }.sign(&key)
+        let live_set_hash = Digest::default();
+        Head { cluster, device, vector, live_set, live_set_hash, created_ms: 0, root: vec![0; 135] }.sign(&key)
     }
 
     #[test]

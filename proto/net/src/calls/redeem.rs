@@ -39,7 +39,7 @@ impl Endpoint {
                         vault: claimed == Claimed::Vault,
                         zone: zone.into(),
                         inviter: Bytes::copy_from_slice(token.inviter.as_bytes()),
-                        reads_mandates: true,
+                        reads_delegations: true,
                         ..wire::Redeem::default()
                     };
                     Ok(self.call(&inviter, request::Kind::Redeem(call), Vec::new(), deadline).await?.0)

@@ -71,12 +71,13 @@ pub(crate) fn start(shared: &Arc<Shared>, peer: Peer) {
     start_with(shared.clone(), peer, directions);
 }
 
-/// Dials a go-between if needed. That dial uses only go-betweens that are already connected, which ends the recursion.
-fn approach_go_between(shared: &Arc<Shared>, peer: &Peer) {
+/// Dials a rendezvous node if needed. That dial uses only rendezvous nodes that are already connected, which ends the
+/// recursion.
+fn approach_rendezvous_node(shared: &Arc<Shared>, peer: &Peer) {
     let next = shared.pool().next(peer, Instant::now());
     if matches!(next, Next::Dial(_)) {
         let mut directions = shared.directions(peer.key);
-        directions.go_betweens.retain(|between| shared.pool().direct(between.key).is_some());
+        directions.rendezvous_nodes.retain(|between| shared.pool().direct(between.key).is_some());
         start_with(shared.clone(), peer.clone(), directions);
     }
 }

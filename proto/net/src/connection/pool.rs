@@ -41,7 +41,7 @@ struct Entry {
 /// An attempt to connect that is under way.
 struct Dial {
     begun: Instant,
-    /// The peer is up, and needs a go-between.
+    /// The peer is up, and needs a rendezvous node.
     is_detour: bool,
     /// The addresses that it tries; `None` once a second dial tries others.
     addresses: Option<Vec<SocketAddr>>,
@@ -111,7 +111,7 @@ impl Pool {
         links.iter().map(|link| link.caller.key).collect()
     }
 
-    /// Notes that the dial to `key` needs a go-between and will take longer.
+    /// Notes that the dial to `key` needs a rendezvous node and will take longer.
     pub(super) fn expect_detour(&mut self, key: PublicKey) {
         if let Some(dial) = self.peers.get_mut(&key).and_then(|entry| entry.dial.as_mut()) {
             dial.is_detour = true;
@@ -206,7 +206,7 @@ impl Pool {
     }
 
     /// Closes idle and spare connections that this side dialled, and drops peers with no state left.
-    pub(crate) fn sweep(&mut self, limits: &Limits, now: Instant) {
+    pub(crate) fn live_set(&mut self, limits: &Limits, now: Instant) {
         let own = self.own;
         self.peers.retain(|_, entry| {
             // A spoiled link works until its first lost packet, and the other side cannot tell why it stalls.

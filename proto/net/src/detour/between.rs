@@ -1,4 +1,5 @@
-//! A go-between's services: it introduces two peers that cannot dial each other, and knocks to test if a port is open.
+//! A rendezvous node's services: it introduces two peers that cannot dial each other, and knocks to test if a port is
+//! open.
 //!
 //! A member reports and knocks at only addresses that it sees on its own direct connections. A summoned node sends
 //! fewer bytes than the summons had, and all of this is rate-limited, so it cannot amplify a flood.
@@ -25,7 +26,7 @@ use crate::{CallError, Role};
 /// The allowance of one node or vault: per second, and burst.
 const FAVOURS: (u32, u32) = (64, 2048);
 
-/// The cost of each call. A summons is cheap, so that one caller cannot exhaust its go-between's allowance.
+/// The cost of each call. A summons is cheap, so that one caller cannot exhaust its rendezvous node's allowance.
 const SUMMONS: usize = 1;
 const INTRODUCTION: usize = 4;
 const KNOCKING: usize = 64;

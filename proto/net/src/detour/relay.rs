@@ -193,7 +193,7 @@ impl Relay {
     }
 
     /// Removes idle circuits, and those with an end that is no longer admitted.
-    pub(crate) fn sweep(&mut self, unused: Duration, is_admitted: impl Fn(&Caller) -> bool, now: Instant) {
+    pub(crate) fn live_set(&mut self, unused: Duration, is_admitted: impl Fn(&Caller) -> bool, now: Instant) {
         let lasts = |circuit: &Circuit| circuit.used + if circuit.is_needed { unused } else { OFFERED };
         self.circuits
             .retain(|_, circuit| now < lasts(circuit) && circuit.lanes.iter().all(|lane| is_admitted(&lane.end)));
@@ -225,7 +225,7 @@ mod tests {
         );
         relay.take(7, end(1, 1).1.address, &[0; 60_000], 1200, now);
         assert!(relay.drops > 0 && (1..=LANE_LEAST).contains(&relay.waiting));
-        relay.sweep(Duration::from_secs(60), |end| end.key.0[0] != 2, now);
+        relay.live_set(Duration::from_secs(60), |end| end.key.0[0] != 2, now);
         assert_eq!((relay.take(7, end(1, 1).1.address, &[0], 1, now), relay.due(now), relay.waiting), (None, None, 0));
     }
 

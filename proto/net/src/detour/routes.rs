@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
-use potluck_proto::whereabouts::is_global;
+use potluck_proto::advertisement::is_global;
 use tokio::time::Instant;
 
 /// Most circuits that end here, and most of them through one relay.
@@ -92,7 +92,7 @@ impl Routes {
     }
 
     /// Removes circuits that have been silent for `silence`.
-    pub(crate) fn sweep(&mut self, silence: Duration, now: Instant) {
+    pub(crate) fn live_set(&mut self, silence: Duration, now: Instant) {
         self.by_address.retain(|_, route| now < route.heard + silence);
         self.by_circuit.retain(|_, address| self.by_address.contains_key(address));
     }

@@ -1,4 +1,5 @@
-//! Random histories of clubs that grow to eight machines and shrink to three, with holidays and replacements between.
+//! Random histories of clusters that grow to eight machines and shrink to three, with holidays and replacements
+//! between.
 
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
@@ -21,7 +22,7 @@ struct Tally {
     /// Joins that cut somebody's room by over 5 %, and the deepest cut.
     cutting_joins: u32,
     deepest_cut: f64,
-    /// Looks at clubs of four or more, and those that found fewer than two losses.
+    /// Looks at clusters of four or more, and those that found fewer than two losses.
     looks: u32,
     weak_looks: u32,
     /// The parts of their files that members have stored again.

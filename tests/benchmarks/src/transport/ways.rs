@@ -29,10 +29,10 @@ pub(super) async fn measure(open: SocketAddr, hidden: SocketAddr, bytes: u64) ->
     let punched = endpoint(5)?;
     let relayed = walled(6, open)?;
     for caller in [&punched, &relayed] {
-        let go_between = Peer { key: key(OPEN).public(), addresses: vec![open] };
+        let rendezvous_node = Peer { key: key(OPEN).public(), addresses: vec![open] };
         caller.guide(move |key| Directions {
-            is_hidden: key != go_between.key,
-            go_betweens: vec![go_between.clone()],
+            is_hidden: key != rendezvous_node.key,
+            rendezvous_nodes: vec![rendezvous_node.clone()],
             ..Directions::default()
         });
     }

@@ -154,7 +154,7 @@ impl ClubLife {
                 self.fault("a stolen machine is not told of", format!("{step:?}"));
             }
         }
-        // The club's key is used on an honest machine.
+        // The cluster's key is used on an honest machine.
         let honest = self.friends.iter().map(|friend| friend.machine).find(|machine| *machine != stolen);
         let honest = honest.context("no other machine")?;
         let evict = admin::Kind::Evict(self.state_of(stolen));
@@ -180,7 +180,7 @@ impl ClubLife {
         let table = self.table()?;
         Ok(self.friends.iter().position(|friend| {
             let node = cluster.id(friend.machine);
-            cluster.node(friend.machine).is_some() && table.mandate(&node).is_some() && !table.is_stolen(&node)
+            cluster.node(friend.machine).is_some() && table.delegation(&node).is_some() && !table.is_stolen(&node)
         }))
     }
 

@@ -1,4 +1,4 @@
-//! What a club's members decide: they join, give more or less, and go.
+//! What a cluster's members decide: they join, give more or less, and go.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -24,7 +24,7 @@ impl ClubLife {
         self.friends.iter().position(|friend| self.desk.cluster.node(friend.machine).is_some()).unwrap_or(0)
     }
 
-    /// A call with the words of the club's key.
+    /// A call with the words of the cluster's key.
     pub(super) async fn govern(&mut self, kind: admin::Kind) -> anyhow::Result<AdminReply> {
         self.desk.cluster.operate_with_paper(self.friends[self.host()].machine, 0, kind).await
     }
@@ -247,7 +247,7 @@ impl ClubLife {
         self.settle().await;
         let months = self.rng.random_range(1..=4);
         self.pass_days(months * MONTH).await;
-        // In an overfull club, the smaller shares may bite only once repair has put all pieces in their places.
+        // In an overfull cluster, the smaller shares may bite only once repair has put all pieces in their places.
         stopped.extend(self.night().await?);
         for why in stopped.into_iter().filter(|why| unwarned.iter().any(|name| why.starts_with(name))) {
             self.fault("an exit stops a backup without a warning", why);

@@ -31,7 +31,7 @@ impl ClubLife {
     fn is_vetting(&self) -> anyhow::Result<bool> {
         let table = self.table()?;
         let all: anyhow::Result<Vec<Aged>> = self.friends.iter().map(|friend| self.aged_for(friend.machine)).collect();
-        Ok(all?.iter().any(|aged| aged.elders(&table).is_some()))
+        Ok(all?.iter().any(|aged| aged.vetted_nodes(&table).is_some()))
     }
 
     pub(super) async fn scheme(&mut self) -> anyhow::Result<Scheme> {

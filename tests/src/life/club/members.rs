@@ -1,4 +1,4 @@
-//! What the members of a club do: they add files, back up, and follow the remedies of their problems.
+//! What the members of a cluster do: they add files, back up, and follow the remedies of their problems.
 
 use std::fs;
 use std::path::PathBuf;
@@ -151,7 +151,7 @@ impl ClubLife {
         Ok(stopped)
     }
 
-    /// The oldest member acts on the problems of the whole club. It takes every other offer of a safer scheme.
+    /// The oldest member acts on the problems of the whole cluster. It takes every other offer of a safer scheme.
     pub(super) async fn look_after_club(&mut self) -> anyhow::Result<()> {
         let at = self.host();
         let problems = field(&self.status(at).await?, "problems");

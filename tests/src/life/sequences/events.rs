@@ -32,7 +32,7 @@ pub(super) struct OpenGift {
 impl SequenceLife {
     /// Returns false if the event cannot happen now.
     pub(super) async fn happen(&mut self, event: SequenceEvent) -> anyhow::Result<bool> {
-        // After a loss in the club, a new computer waits for its files before its first backup.
+        // After a loss in the cluster, a new computer waits for its files before its first backup.
         if self.model.last(self.here.host()).is_none() && ![SequenceEvent::Copy, SequenceEvent::Month].contains(&event)
         {
             return Ok(false);
@@ -86,7 +86,7 @@ impl SequenceLife {
         Ok(has_happened)
     }
 
-    /// Runs a command that may fail only after the club has lost data.
+    /// Runs a command that may fail only after the cluster has lost data.
     pub(super) async fn run_if_whole(&mut self, words: &[&str]) -> anyhow::Result<Exit> {
         let exit = self.desk.attempt(words).await?;
         ensure!(exit.code == 0 || self.model.has_had_loss, "{words:?}: {exit:?}");

@@ -26,7 +26,7 @@ pub(super) const FOLDERS: [(&str, &str); 6] = [
     ("disk/Slides", "jpg"),
 ];
 
-/// With so many bytes each, a first backup's files get a block of their own, which the club can lose.
+/// With so many bytes each, a first backup's files get a block of their own, which the cluster can lose.
 const SIZE: usize = 20_000;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -166,7 +166,7 @@ impl VaultModel {
         self.has_had_loss = true;
     }
 
-    /// The club and the copy give each other all that is owed.
+    /// The cluster and the copy give each other all that is owed.
     pub(super) fn update_copy(&mut self, now_ms: u64) {
         let owed = self.owed(now_ms).into_iter().map(|file| file.version.number);
         self.in_copy = owed.filter(|number| self.in_club.contains(number) || self.in_copy.contains(number)).collect();

@@ -39,7 +39,7 @@ pub enum SequenceEvent {
     Recode,
     /// `potluck prune`.
     Prune,
-    /// The club loses all blocks of data, and keeps the lists of files.
+    /// The cluster loses all blocks of data, and keeps the lists of files.
     Loss,
     /// A thief erases, forgets or scrambles, and `potluck recover --stolen` follows.
     Theft,

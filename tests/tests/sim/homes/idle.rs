@@ -1,4 +1,4 @@
-//! A club in which nothing happens, or nothing can: what its nodes send, and what they say.
+//! A cluster in which nothing happens, or nothing can: what its nodes send, and what they say.
 
 use std::collections::BTreeMap;
 

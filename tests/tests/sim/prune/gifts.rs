@@ -107,7 +107,7 @@ fn a_gift_survives_a_prune_that_has_not_heard_of_it() {
             let plan = other.plan_prune(pruning.base(), 0.3).await.unwrap();
             assert!(plan.moves > 0);
             let pruned = async {
-                swept(&other, pruning.prune(&plan, &Progress::default()).await.unwrap().sweep, NODES).await;
+                swept(&other, pruning.prune(&plan, &Progress::default()).await.unwrap().live_set, NODES).await;
             };
             let code = if is_prune_first {
                 pruned.await;

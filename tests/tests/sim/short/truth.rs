@@ -624,8 +624,8 @@ fn a_node_that_wakes_alone_soon_follows_the_prune_that_it_missed() {
         cluster.stop(3).await;
         cluster.settled(seconds(60)).await.unwrap();
         vaults::remove(&session, "old").await;
-        let sweep = vaults::prune(&session).await;
-        vaults::swept(&session, sweep, 3).await;
+        let live_set = vaults::prune(&session).await;
+        vaults::swept(&session, live_set, 3).await;
         for number in 0..3 {
             cluster.stop(number).await;
         }

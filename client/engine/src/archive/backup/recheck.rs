@@ -271,7 +271,7 @@ impl<'a> Rechecks<'a> {
         finding
     }
 
-    /// A file is about to be stored again, as the club has lost its `old` bytes. A copy may still have those.
+    /// A file is about to be stored again, as the cluster has lost its `old` bytes. A copy may still have those.
     pub(super) async fn examine_lost(&self, parent: &Reader, found: &Found, old: &Entry) -> Finding {
         if Attributes::doubt(old).is_some() || self.is_costly(found) {
             return Finding::Nothing;

@@ -24,7 +24,7 @@ fn second<T>(ordered: impl IntoIterator<Item = T>) -> Option<T> {
 }
 
 impl Cluster {
-    /// Earlier heads, oldest first, each with the time by which it had reached the nodes, and the newest ripe sweep.
+    /// Earlier heads, oldest first, each with the time by which it had reached the nodes, and the newest ripe live set.
     pub(crate) async fn history(&self, vault: VaultId) -> (Vec<(u64, SignedHead)>, u64) {
         if let Some(history) = self.history_nearby().await {
             return (history, 0);
@@ -48,9 +48,12 @@ impl Cluster {
         {
             replies.retain(|(is_vetted, _)| *is_vetted);
         }
-        let mut ripe = Vec::from_iter(replies.iter().filter_map(|(_, reply)| reply.ripe));
-        ripe.sort_unstable();
+        let mut delay_elapsed = Vec::from_iter(replies.iter().filter_map(|(_, reply)| reply.delay_elapsed));
+        delay_elapsed.sort_unstable();
         let told = replies.into_iter().map(|(_, reply)| reply.history).filter(|history| !history.is_empty()).collect();
-        (dated(told, |head| self.genuine(vault, &[head], 1).next()), second(ripe.into_iter().rev()).unwrap_or(0))
+        (
+            dated(told, |head| self.genuine(vault, &[head], 1).next()),
+            second(delay_elapsed.into_iter().rev()).unwrap_or(0),
+        )
     }
 }

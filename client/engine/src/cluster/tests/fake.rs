@@ -64,8 +64,8 @@ pub(crate) struct State {
     pub(crate) listings: usize,
     /// Shards refused temporarily.
     pub(crate) put_off: usize,
-    /// The newest sweep that it says it follows, and the stripe with its list.
-    pub(crate) sweep: Option<(u64, Digest)>,
+    /// The newest live set that it says it follows, and the stripe with its list.
+    pub(crate) live_set: Option<(u64, Digest)>,
     up: Vec<Bytes>,
 }
 
@@ -160,12 +160,13 @@ impl Fake {
             }
             request::Kind::ReadHeads(call) => self.heads(&call.vault, None),
             request::Kind::WriteHead(call) => self.heads(&call.vault, Some(call.head)),
-            request::Kind::FollowSweep(_) => {
-                let followed = self.state().sweep;
-                let (sweep, list) = followed
-                    .map_or_else(Default::default, |(sweep, list)| (sweep, Bytes::copy_from_slice(list.as_bytes())));
-                let reply = wire::FollowSweepReply { sweep, list, done: true, ..Default::default() };
-                Ok(Answer::of(reply::Kind::FollowSweep(reply)))
+            request::Kind::FollowLiveSet(_) => {
+                let followed = self.state().live_set;
+                let (live_set, list) = followed.map_or_else(Default::default, |(live_set, list)| {
+                    (live_set, Bytes::copy_from_slice(list.as_bytes()))
+                });
+                let reply = wire::FollowLiveSetReply { live_set, list, done: true, ..Default::default() };
+                Ok(Answer::of(reply::Kind::FollowLiveSet(reply)))
             }
             request::Kind::VaultUse(_) => {
                 let bytes = self.state().shards.values().map(|(_, shard)| shard.len() as u64).sum();

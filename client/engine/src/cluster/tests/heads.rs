@@ -17,8 +17,8 @@ fn head(world: &World, counter: u64) -> SignedHead {
         cluster: world.cluster(),
         device: world.device_cert(),
         vector,
-        sweep: 0,
-        sweep_hash: Digest([0; 32]),
+        live_set: 0,
+        live_set_hash: Digest([0; 32]),
         created_ms: 0,
         root: Vec::new(),
     }

@@ -57,7 +57,7 @@ impl Guarded {
         let deletions = async { LargeDeletion::find(session, past().await, state).await };
         let misled = async {
             if self.delay_seconds > 0 {
-                let replies = session.follow_sweep(0).await;
+                let replies = session.follow_live_set(0).await;
                 self.waiting_bytes = replies.iter().map(|it| it.waiting).fold(0, u64::saturating_add);
                 // After a prune or a restart, a node knows the date long before it has counted the bytes.
                 let keeping = replies.iter().filter(|it| (it.waiting > 0 || !it.done) && it.waits_s > 0);

@@ -48,7 +48,7 @@ impl Newcomer {
                 (_, owner) => human::name(format!("{owner}'s machine").as_bytes()),
             },
             id: record.node().short(),
-            admitted_by: record.cert.mandate().map(|mandate| name(mandate.node())),
+            admitted_by: record.cert.delegation().map(|delegation| name(delegation.node())),
             seen_ms,
             vetted: members.is_vetted(&record.node()),
             is_here: Some(record.node()) == here,

@@ -1,4 +1,4 @@
-//! What the club lacks, and what a person could choose for it.
+//! What the cluster lacks, and what a person could choose for it.
 
 use potluck_proto::club::{Change, Club, NeededDisks, outdated_nodes};
 use potluck_proto::id::{NodeId, VaultId};
@@ -12,10 +12,10 @@ use super::reports::Reports;
 /// For so long after its words have reported its machine, nobody is offered to end a member's backups.
 const RECOVERING_MS: u64 = 30 * 86_400_000;
 
-/// The club, as one member sees it.
+/// The cluster, as one member sees it.
 #[derive(Debug, Default)]
 pub(crate) struct ClubOutlook {
-    /// A machine of this member invites. The club's key is used on such a machine.
+    /// A machine of this member invites. The cluster's key is used on such a machine.
     pub(crate) governs: bool,
     /// Three or more machines survive only one loss.
     pub(crate) misses_goal: bool,

@@ -25,7 +25,7 @@ pub struct Reports {
     pub overview: Overview,
     /// Members and former members, by zone and id.
     pub nodes: Vec<NodeStatus>,
-    /// How new data is coded. Without a vault it is the club's scheme.
+    /// How new data is coded. Without a vault it is the cluster's scheme.
     pub scheme: Scheme,
     /// One zone may hold more of a stripe than the scheme allows.
     pub few_zones: bool,

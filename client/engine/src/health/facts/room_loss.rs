@@ -61,7 +61,7 @@ pub(crate) struct RoomLoss {
 
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum RoomLossCause {
-    /// The club had this scheme before.
+    /// The cluster had this scheme before.
     Scheme(String),
     /// The member gives less.
     OwnOffer,

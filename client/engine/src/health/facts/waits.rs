@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
+use potluck_proto::advertisement::Way;
 use potluck_proto::short::Reason;
 use potluck_proto::verdict::{Answer, CUT_OFF, Overview, State, Stripes};
-use potluck_proto::whereabouts::Way;
 
 use crate::human;
 

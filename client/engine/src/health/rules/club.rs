@@ -1,4 +1,4 @@
-//! What the club needs of its members after it has grown or shrunk. None of it changes the answer.
+//! What the cluster needs of its members after it has grown or shrunk. None of it changes the answer.
 
 use std::time::Duration;
 

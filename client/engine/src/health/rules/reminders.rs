@@ -1,4 +1,4 @@
-//! What a member should see to now and then, and news from the club. None of it changes the answer.
+//! What a member should see to now and then, and news from the cluster. None of it changes the answer.
 
 use super::{ProblemList, overdue};
 use crate::health::facts::{Newcomer, Status};

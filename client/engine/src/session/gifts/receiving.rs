@@ -67,9 +67,9 @@ impl Gift {
     pub async fn obstacle(session: &Session) -> Option<String> {
         let away = session.nodes_away().await;
         let table = session.cluster().members().table();
-        let needs = |(node, label): (NodeId, String)| match table.whereabouts(&node) {
+        let needs = |(node, label): (NodeId, String)| match table.advertisement(&node) {
             _ if !session.cluster().members().ring().contains(&node) => None,
-            Some(said) if !said.habits.serves_gifts => Some(format!("{label} has Potluck 0.5 or later")),
+            Some(said) if !said.capabilities.serves_gifts => Some(format!("{label} has Potluck 0.5 or later")),
             _ => away.contains(&node).then(|| format!("{label} is on")),
         };
         Some(Vec::from_iter(table.labels().into_iter().filter_map(needs)).join(" and ")).filter(|it| !it.is_empty())

@@ -145,7 +145,7 @@ impl Writer {
                 return Err(why.clone().into());
             }
         }
-        // The nodes would miss a lost stripe for as long as a sweep lists it, even after the vault has been mended.
+        // The nodes would miss a lost stripe for as long as a live set lists it, even after the vault has been mended.
         let missing = self.session.cluster().missing_among_present(&Vec::from_iter(pinned.stripes())).await;
         for lost in missing.lost(self.upload.scheme().k()) {
             pinned.readable.iter_mut().for_each(|(_, stripes)| _ = stripes.remove(&lost));

@@ -43,9 +43,9 @@ pub(in crate::session) struct Joined {
     pub(in crate::session) parents: Vec<(Parent, VersionVector)>,
     pub(in crate::session) time_ms: u64,
     pub(in crate::session) host: String,
-    /// The sweep that this state follows, and the stripe with its list.
-    pub(in crate::session) sweep: (u64, Digest),
-    /// Some parts come from states that follow another sweep, so `sweep` may not list their stripes.
+    /// The live set that this state follows, and the stripe with its list.
+    pub(in crate::session) live_set: (u64, Digest),
+    /// Some parts come from states that follow another live set, so `live_set` may not list their stripes.
     pub(in crate::session) mixed: bool,
     /// The next commit builds on this state.
     pub(in crate::session) is_base: bool,
@@ -70,8 +70,8 @@ pub(in crate::session) fn ids(files: &Root, snapshots: &Root) -> Trees {
 }
 
 impl Session {
-    /// Merges these heads into `joined`: first those that follow the newest sweep, and guests' additions last. Returns
-    /// the trees of the last owner's head.
+    /// Merges these heads into `joined`: first those that follow the newest live set, and guests' additions last.
+    /// Returns the trees of the last owner's head.
     pub(in crate::session) fn join<'a, S: NodeStore + Send>(
         &'a self,
         store: &'a mut S,
@@ -90,13 +90,13 @@ impl Session {
         let (mut guests, mut heads): (Vec<_>, Vec<_>) = heads.iter().partition(|head| head.is_guests());
         // Keep each guest's heads in the order written.
         guests.sort_by_key(|head| (head.device.device(), head.vector.clone(), head.id()));
-        heads.sort_by_key(|head| (Reverse(head.sweep), head.id()));
+        heads.sort_by_key(|head| (Reverse(head.live_set), head.id()));
         let mut states: Vec<Swept<'_>> = heads.iter().map(|head| Swept::of(head)).collect();
-        if joined.sweep.0 > 0 || !joined.parents.is_empty() {
-            states.push(Swept { sweep: joined.sweep, vector: &joined.vector });
+        if joined.live_set.0 > 0 || !joined.parents.is_empty() {
+            states.push(Swept { live_set: joined.live_set, vector: &joined.vector });
         }
         let followed = self.followed(&states).await;
-        let newest = followed.newest(&states).unwrap_or(joined.sweep);
+        let newest = followed.newest(&states).unwrap_or(joined.live_set);
         let (late, timely): (Vec<_>, Vec<_>) =
             heads.into_iter().partition(|head| Swept::of(head).is_late(&states, &followed));
         let mut last = Trees::default();
@@ -125,7 +125,7 @@ impl Session {
         for head in late {
             last = self.include_late(store, joined, head, newest).await?.unwrap_or(last);
         }
-        joined.sweep = newest;
+        joined.live_set = newest;
         joined.unread = unread.map(|error| error.to_string());
         joined.unheard.clear();
         for heads in guests.chunk_by(|left, right| left.device.device() == right.device.device()) {
@@ -140,22 +140,23 @@ impl Session {
         heads.iter().filter(own).cloned().collect()
     }
 
-    /// Moves a guest's state to the owner's newest sweep, which may not list the guest's stripes.
+    /// Moves a guest's state to the owner's newest live set, which may not list the guest's stripes.
     pub(in crate::session) async fn follow_owners(&self, joined: &mut Joined, heads: &[SignedHead]) {
         let owners: Vec<Swept<'_>> = heads.iter().filter(|head| !head.is_guests()).map(Swept::of).collect();
-        let newest = self.followed(&owners).await.newest(&owners).unwrap_or(joined.sweep);
-        if newest != joined.sweep && newest.0 >= joined.sweep.0 {
-            (joined.sweep, joined.mixed) = (newest, true);
+        let newest = self.followed(&owners).await.newest(&owners).unwrap_or(joined.live_set);
+        if newest != joined.live_set && newest.0 >= joined.live_set.0 {
+            (joined.live_set, joined.mixed) = (newest, true);
         }
     }
 
-    /// Asks the nodes which sweeps they follow, unless all these states name the same one.
+    /// Asks the nodes which live sets they follow, unless all these states name the same one.
     async fn followed(&self, states: &[Swept<'_>]) -> Followed {
-        let named: BTreeSet<(u64, Digest)> = states.iter().map(|state| state.sweep).collect();
+        let named: BTreeSet<(u64, Digest)> = states.iter().map(|state| state.live_set).collect();
         let Some(newest) = named.last().filter(|_| named.len() > 1) else { return Followed::default() };
-        let replies = self.follow_sweep(newest.0).await;
-        let sweep = |reply: &wire::FollowSweepReply| (reply.sweep, Digest::from_slice(&reply.list).unwrap_or_default());
-        Followed { sweeps: replies.iter().map(sweep).collect(), nodes: self.inner.cluster.members().ring().len() }
+        let replies = self.follow_live_set(newest.0).await;
+        let live_set =
+            |reply: &wire::FollowLiveSetReply| (reply.live_set, Digest::from_slice(&reply.list).unwrap_or_default());
+        Followed { live_sets: replies.iter().map(live_set).collect(), nodes: self.inner.cluster.members().ring().len() }
     }
 
     /// Merges a head that was never acknowledged. Its writer was told that the commit failed, so the head is skipped
@@ -178,8 +179,8 @@ impl Session {
                 if !needed.broken.is_empty() {
                     return Err(needed.broken.swap_remove(0).why);
                 }
-                let sweep = self.sweep_of(newest).await?;
-                self.hold(needed.footprint.stripes().filter(|stripe| !sweep.lists(stripe)), newest.0).await?;
+                let live_set = self.live_set_of(newest).await?;
+                self.hold(needed.footprint.stripes().filter(|stripe| !live_set.lists(stripe)), newest.0).await?;
             }
             joined.include(store, self, head).await
         };
@@ -187,7 +188,7 @@ impl Session {
             Ok(trees) => Ok(Some(trees)),
             // A head that merged two prunes of one number before nodes followed either also looks late. Its data still
             // exists, so the error is temporary.
-            Err(error) if head.sweep == newest.0 && self.now_ms() < head.created_ms.saturating_add(FORGOTTEN_MS) => {
+            Err(error) if head.live_set == newest.0 && self.now_ms() < head.created_ms.saturating_add(FORGOTTEN_MS) => {
                 Err(error)
             }
             Err(
@@ -205,50 +206,50 @@ impl Session {
     }
 }
 
-/// A state's sweep and version vector.
+/// A state's live set and version vector.
 struct Swept<'a> {
-    sweep: (u64, Digest),
+    live_set: (u64, Digest),
     vector: &'a VersionVector,
 }
 
-/// The sweeps that nodes follow, one for each node that has answered.
+/// The live sets that nodes follow, one for each node that has answered.
 #[derive(Default)]
 struct Followed {
-    sweeps: Vec<(u64, Digest)>,
+    live_sets: Vec<(u64, Digest)>,
     /// All nodes of the ring.
     nodes: usize,
 }
 
 impl Followed {
     fn by_most(&self, wanted: impl Fn(&(u64, Digest)) -> bool) -> bool {
-        2 * self.sweeps.iter().filter(|sweep| wanted(sweep)).count() > self.nodes
+        2 * self.live_sets.iter().filter(|live_set| wanted(live_set)).count() > self.nodes
     }
 
-    /// The sweep for the merge of these states. Between two with the same number, the one that most nodes follow wins.
-    /// Until there is such a majority, the greater hash wins.
+    /// The live set for the merge of these states. Between two with the same number, the one that most nodes follow
+    /// wins. Until there is such a majority, the greater hash wins.
     fn newest(&self, states: &[Swept<'_>]) -> Option<(u64, Digest)> {
-        let timely = states.iter().filter(|state| !state.is_late(states, self)).map(|state| state.sweep);
-        timely.max_by_key(|sweep| (sweep.0, self.by_most(|followed| followed == sweep), sweep.1))
+        let timely = states.iter().filter(|state| !state.is_late(states, self)).map(|state| state.live_set);
+        timely.max_by_key(|live_set| (live_set.0, self.by_most(|followed| followed == live_set), live_set.1))
     }
 }
 
 impl<'a> Swept<'a> {
     fn of(head: &'a SignedHead) -> Self {
-        Self { sweep: (head.sweep, head.sweep_hash), vector: &head.vector }
+        Self { live_set: (head.live_set, head.live_set_hash), vector: &head.vector }
     }
 
-    /// Whether a state was never acknowledged. Most nodes follow a sweep only after a quorum of replicas agrees on it.
-    /// That quorum then refuses heads with an older sweep. It accepts another sweep of the same number only in a head
-    /// that includes all heads with the agreed one.
+    /// Whether a state was never acknowledged. Most nodes follow a live set only after a quorum of replicas agrees on
+    /// it. That quorum then refuses heads with an older live set. It accepts another live set of the same number only
+    /// in a head that includes all heads with the agreed one.
     fn is_late(&self, others: &[Swept<'_>], followed: &Followed) -> bool {
-        let (number, list) = self.sweep;
-        others.iter().any(|other| match other.sweep.0.cmp(&number) {
+        let (number, list) = self.live_set;
+        others.iter().any(|other| match other.live_set.0.cmp(&number) {
             Ordering::Less => false,
             Ordering::Equal => {
                 let includes = matches!(other.vector.compare(self.vector), Causality::Before | Causality::Equal);
-                other.sweep.1 != list && !includes && followed.by_most(|sweep| *sweep == other.sweep)
+                other.live_set.1 != list && !includes && followed.by_most(|live_set| *live_set == other.live_set)
             }
-            Ordering::Greater => followed.by_most(|sweep| sweep.0 > number),
+            Ordering::Greater => followed.by_most(|live_set| live_set.0 > number),
         })
     }
 }
@@ -301,7 +302,7 @@ impl Joined {
     ) -> Result<Trees, SessionError> {
         let keys = &session.inner.keys;
         let root = RootPointer::open(keys, &head.root)?;
-        let sweep = (head.sweep, head.sweep_hash);
+        let live_set = (head.live_set, head.live_set_hash);
         let mut commit = Commit::load(store, keys, &root).await?;
         if commit.vector != head.vector {
             return Err(SessionError::Vault(VaultError::WrongId("a commit")));
@@ -313,7 +314,7 @@ impl Joined {
             (self.files, self.snapshots) = (commit.files, commit.snapshots);
         } else {
             // An ancestor that was pruned may be half deleted.
-            let swept = self.sweep.0 > 0;
+            let swept = self.live_set.0 > 0;
             let bases = if self.salvages {
                 for tree in [&mut self.files, &mut self.snapshots, &mut commit.files, &mut commit.snapshots] {
                     *tree = remains(store, keys, tree).await?;
@@ -337,10 +338,10 @@ impl Joined {
             self.snapshots = tombstones::enforce(store, keys, [ours.0, theirs.0], &merged).await?;
         }
         self.vector.join(&commit.vector);
-        self.mixed |= !self.parents.is_empty() && self.sweep != sweep;
+        self.mixed |= !self.parents.is_empty() && self.live_set != live_set;
         self.parents.retain(|(_, vector)| vector.compare(&commit.vector) != Causality::Before);
         self.parents.push((parent, commit.vector));
-        self.sweep = self.sweep.max(sweep);
+        self.live_set = self.live_set.max(live_set);
         if commit.time_ms >= self.time_ms {
             (self.time_ms, self.host) = (commit.time_ms, commit.host);
         }
@@ -409,12 +410,12 @@ mod tests {
         let [first, second, merged] = [&[(1, 1)][..], &[(2, 1)], &[(1, 1), (2, 2)]].map(vector);
         let ours = (1, Digest([1; 32]));
         let theirs = (1, Digest([2; 32]));
-        let state = |sweep, vector| Swept { sweep, vector };
+        let state = |live_set, vector| Swept { live_set, vector };
         let states = [state(ours, &first), state(theirs, &second)];
-        let followed = Followed { sweeps: vec![ours; 3], nodes: 5 };
+        let followed = Followed { live_sets: vec![ours; 3], nodes: 5 };
         assert_eq!(states.each_ref().map(|state| state.is_late(&states, &followed)), [false, true]);
         assert_eq!(followed.newest(&states), Some(ours));
-        let early = Followed { sweeps: vec![ours; 2], nodes: 5 };
+        let early = Followed { live_sets: vec![ours; 2], nodes: 5 };
         assert_eq!(states.each_ref().map(|state| state.is_late(&states, &early)), [false, false]);
         assert_eq!(early.newest(&states), Some(theirs));
         // A writer that merged them that early follows the other list, and nodes switch to it later.

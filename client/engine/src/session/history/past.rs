@@ -45,12 +45,12 @@ pub struct Past {
 }
 
 pub(in crate::session) async fn past(session: &Session) -> Past {
-    let (heads, ripe) = session.cluster().history(session.vault_id()).await;
+    let (heads, delay_elapsed) = session.cluster().history(session.vault_id()).await;
     let mut next_ms = 0;
     let moments = heads.into_iter().map(|(time_ms, head)| {
         let time_ms = time_ms.max(next_ms);
         next_ms = time_ms.saturating_add(1);
-        Moment { time_ms, is_swept: head.sweep < ripe, head }
+        Moment { time_ms, is_swept: head.live_set < delay_elapsed, head }
     });
     Past { session: session.clone(), moments: moments.collect(), source: Source::Cluster }
 }
@@ -77,8 +77,8 @@ impl Past {
     #[must_use]
     pub fn before_prunes_ms(&self) -> Option<u64> {
         let mut kept = self.moments.iter().filter(|it| !it.is_guests() && !it.is_swept).peekable();
-        let sweep = kept.peek()?.head.sweep;
-        kept.take_while(|it| it.head.sweep == sweep).last().map(|it| it.time_ms)
+        let live_set = kept.peek()?.head.live_set;
+        kept.take_while(|it| it.head.live_set == live_set).last().map(|it| it.time_ms)
     }
 
     pub(in crate::session) fn heads_at(&self, time_ms: u64) -> Result<Vec<SignedHead>, SessionError> {

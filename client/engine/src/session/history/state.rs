@@ -61,8 +61,9 @@ pub struct State {
     pub heads: usize,
     /// Paths that two devices changed, and where the other version was saved.
     pub conflicts: Vec<Conflict>,
-    /// The sweep that all its parts follow, if there is one. A later state with the same sweep may use its chunks.
-    pub sweep: Option<Digest>,
+    /// The live set that all its parts follow, if there is one. A later state with the same live set may use its
+    /// chunks.
+    pub live_set: Option<Digest>,
     pub(in crate::session) vector: VersionVector,
     /// The head of an owner's device could not be merged.
     pub(crate) unread: bool,
@@ -327,7 +328,7 @@ impl Session {
             behind: heads.behind,
             heads: heads.heads.len(),
             conflicts: joined.conflicts,
-            sweep: (!joined.mixed).then_some(joined.sweep.1),
+            live_set: (!joined.mixed).then_some(joined.live_set.1),
             vector: joined.vector,
             unread: joined.unread.is_some(),
             unheard: joined.unheard,

@@ -32,7 +32,7 @@ use crate::vault::keys::VaultKeys;
 /// A program with other tables takes another name.
 const FILE: &str = "1.db";
 
-/// A stripe is named by the first eight bytes of its id, as in a sweep. A `role` tells the machine's devices apart.
+/// A stripe is named by the first eight bytes of its id, as in a live set. A `role` tells the machine's devices apart.
 const TABLES: &str = "
     CREATE TABLE IF NOT EXISTS stripes (stripe INTEGER PRIMARY KEY, id BLOB, sweep INTEGER, facts BLOB);
     CREATE TABLE IF NOT EXISTS sweep (one INTEGER PRIMARY KEY, number INTEGER, list BLOB);

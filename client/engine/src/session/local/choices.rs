@@ -30,7 +30,7 @@ pub struct Choices {
     /// `--thin off` was given here, so no other computer thins out this one's backups either.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub keeps_all: bool,
-    /// The nightly backups begin when the club has a second machine.
+    /// The nightly backups begin when the cluster has a second machine.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub awaits_friend: bool,
     /// The erasures that have changed the nightly profile.

@@ -46,7 +46,7 @@ const MEMBERS: &str = "members";
 const COUNTER: &str = "counter";
 const SEEN: &str = "seen";
 const SEEN_LOCK: &str = "seen.lock";
-const SWEEP_LOCK: &str = "sweep.lock";
+const LIVE_SET_LOCK: &str = "sweep.lock";
 const CHUNKS: &str = "chunks";
 const LOCK: &str = "lock";
 const NIGHTLY: &str = "nightly";
@@ -527,7 +527,7 @@ impl VaultFolder {
         known.chain(too_wide).min_by_key(|scheme| strength(*scheme, nodes))
     }
 
-    /// The scheme with the largest k that this computer knows of. It becomes the weakest when the club shrinks.
+    /// The scheme with the largest k that this computer knows of. It becomes the weakest when the cluster shrinks.
     pub(in crate::session) fn widest_coded(&self) -> Option<Scheme> {
         serde_json::from_slice::<String>(&self.owners_or_own().read(WIDEST).ok()??).ok()?.parse().ok()
     }
@@ -597,14 +597,14 @@ impl VaultFolder {
         Ok(file)
     }
 
-    /// A lock that asks this machine's gateways to hold their commits. A sweep must follow all others, and would
+    /// A lock that asks this machine's gateways to hold their commits. A live set must follow all others, and would
     /// never get its turn. Without the lock, it merely may lose.
-    pub(in crate::session) fn claim_sweep(&self) -> Option<File> {
-        durable::open(&self.path.join(SWEEP_LOCK)).ok().filter(|file| file.lock_shared().is_ok())
+    pub(in crate::session) fn claim_live_set(&self) -> Option<File> {
+        durable::open(&self.path.join(LIVE_SET_LOCK)).ok().filter(|file| file.lock_shared().is_ok())
     }
 
-    pub(in crate::session) fn is_sweep_claimed(&self) -> bool {
-        File::open(self.path.join(SWEEP_LOCK))
+    pub(in crate::session) fn is_live_set_claimed(&self) -> bool {
+        File::open(self.path.join(LIVE_SET_LOCK))
             .is_ok_and(|file| matches!(file.try_lock(), Err(TryLockError::WouldBlock)))
     }
 

@@ -1,4 +1,4 @@
-//! Tells the club that a machine of this member is lost, and gets the invitation for its successor.
+//! Tells the cluster that a machine of this member is lost, and gets the invitation for its successor.
 
 use std::time::Duration;
 
@@ -26,8 +26,8 @@ impl Session {
         self.cluster().members().table().node_of_computer(&self.vault_id(), host, last_ms, has_node)
     }
 
-    /// Reports a machine by the words. Returns `false` if there is nothing to tell: it is out of the club already, or
-    /// it answers, and is not stolen.
+    /// Reports a machine by the words. Returns `false` if there is nothing to tell: it is out of the cluster already,
+    /// or it answers, and is not stolen.
     pub async fn report_machine(&self, node: NodeId, fate: Fate) -> Result<bool, SessionError> {
         let table = self.cluster().connect().await?.table;
         let is_in_club = matches!(table.standing(&node), Some(Standing::Member | Standing::Lost));
@@ -70,7 +70,7 @@ impl Session {
         let mut failure = JoinError::Refused("no machine that can invite is on".into());
         for status in self.cluster().status_for_verdict().await {
             let node = status.node;
-            let invites = status.reply().is_some_and(|reply| reply.governs || table.mandate(&node).is_some());
+            let invites = status.reply().is_some_and(|reply| reply.governs || table.delegation(&node).is_some());
             if !invites || table.is_stolen(&node) {
                 continue;
             }

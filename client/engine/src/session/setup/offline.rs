@@ -2,7 +2,7 @@
 //! newer state whose names are all here.
 //!
 //! That state's heads lie beside the cache on disk. The catalog has its commits, tree nodes and chunk lists, and
-//! spares them when it follows a sweep. A commit does not sync the heads, so a second file names the last state that
+//! spares them when it follows a live set. A commit does not sync the heads, so a second file names the last state that
 //! is complete and survives a power cut. All of it is a cache: losing it loses nothing.
 //! Layout: LOCAL-STATE.md, "Disk cache".
 

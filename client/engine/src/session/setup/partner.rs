@@ -1,4 +1,5 @@
-//! A member of a club of two has lost its machine. The other machine alone is no quorum until the lost one is retired.
+//! A member of a cluster of two has lost its machine. The other machine alone is no quorum until the lost one is
+//! retired.
 
 use super::{CLOSE_DEADLINE, contacts, stranger};
 use crate::cluster::join;

@@ -318,10 +318,11 @@ impl Session {
         if lacking.is_empty() {
             return;
         }
-        // If the state's sweep is not known, nodes take only the stripes that no sweep condemns.
+        // If the state's live set is not known, nodes take only the stripes that no live set condemns.
         let heads = self.read_heads().await.map(|heads| heads.heads).unwrap_or_default();
-        let sweep = heads.iter().find(|head| Some(head.sweep_hash) == state.sweep).map_or(0, |head| head.sweep);
-        self.inner.cluster.enroll_lacking(self.vault_id(), lacking.iter().map(|it| it.stripe), sweep).await;
+        let live_set =
+            heads.iter().find(|head| Some(head.live_set_hash) == state.live_set).map_or(0, |head| head.live_set);
+        self.inner.cluster.enroll_lacking(self.vault_id(), lacking.iter().map(|it| it.stripe), live_set).await;
     }
 }
 

@@ -177,9 +177,9 @@ async fn follow(update: &Update<'_>, options: UpdateOptions) -> Result<Updated, 
     let Target { heads, lost_heads, footprint, mut stripes } = match update.target(&last).await {
         Err(why @ UpdateError::Session(_)) if has_nodes => {
             // The copy cannot follow, but it can still mend what is older.
-            let sweep = newest_sweep(&session.read_heads().await?.heads);
+            let live_set = newest_live_set(&session.read_heads().await?.heads);
             present.retain(|stripe| !last.is_leftover(stripe));
-            return update.give_back(present, (&[], sweep), &mut done).await.and(Err(why));
+            return update.give_back(present, (&[], live_set), &mut done).await.and(Err(why));
         }
         target => target?,
     };
@@ -202,7 +202,7 @@ async fn follow(update: &Update<'_>, options: UpdateOptions) -> Result<Updated, 
         done.deleted = expired.iter().filter(|stripe| present.remove(stripe)).count() as u64;
     }
     if has_nodes {
-        update.give_back(&kept - &damaged, (&lost_heads, newest_sweep(&heads)), &mut done).await?;
+        update.give_back(&kept - &damaged, (&lost_heads, newest_live_set(&heads)), &mut done).await?;
     }
     let lost = match update.fetch(wanted, &footprint, &mut done).await {
         Err(UpdateError::Copy(why)) if frees && done.deleted > 0 => return Err(CopyError::Freed(why.cause()).into()),
@@ -228,8 +228,8 @@ async fn follow(update: &Update<'_>, options: UpdateOptions) -> Result<Updated, 
     Ok(done)
 }
 
-fn newest_sweep(heads: &[SignedHead]) -> u64 {
-    heads.iter().map(|head| head.sweep).max().unwrap_or(0)
+fn newest_live_set(heads: &[SignedHead]) -> u64 {
+    heads.iter().map(|head| head.live_set).max().unwrap_or(0)
 }
 
 fn given_up(heads: &[SignedHead]) -> u64 {
@@ -270,8 +270,8 @@ impl Update<'_> {
         let mut trees = all_trees(&state.root, &state.snapshots);
         // A reader that cannot merge needs each side's files.
         let owners = Vec::from_iter(heads.heads.iter().filter(|head| !head.is_guests()));
-        let newest = owners.iter().map(|head| head.sweep).max();
-        for head in owners.iter().filter(|head| owners.len() > 1 && Some(head.sweep) == newest) {
+        let newest = owners.iter().map(|head| head.live_set).max();
+        for head in owners.iter().filter(|head| owners.len() > 1 && Some(head.live_set) == newest) {
             let commit = async { Commit::load(&reader, keys, &RootPointer::open(keys, &head.root)?).await };
             trees.push((Whose::Files, commit.await.map_err(SessionError::from)?.files));
         }
@@ -281,8 +281,8 @@ impl Update<'_> {
         }
         let mut stripes = origin.stripes;
         stripes.extend(survey.footprint.stripes());
-        // A writer needs the sweep's list. It is lost with nothing else if no node has it.
-        for list in owners.iter().filter(|head| head.sweep > 0).map(|head| StripeId(head.sweep_hash.0)) {
+        // A writer needs the live set's list. It is lost with nothing else if no node has it.
+        for list in owners.iter().filter(|head| head.live_set > 0).map(|head| StripeId(head.live_set_hash.0)) {
             stripes.extend(session.cluster().header(list).await.is_ok().then_some(list));
         }
         Ok(Target { heads: origin.heads, lost_heads, footprint: survey.footprint, stripes })

@@ -1,7 +1,7 @@
 //! Guest devices that a vault's owner admits, such as an append-only laptop or a read-only friend.
 //!
 //! The snapshot tree has one entry per device, holding its certificate. A device's key derives from the vault's secret
-//! and the device's name, so the owner can show a token again. Once there is a charter, its list counts instead.
+//! and the device's name, so the owner can show a token again. Once there is a vault policy, its list counts instead.
 
 use std::time::Duration;
 
@@ -29,8 +29,8 @@ const NIGHTLY: &str = "nightly:";
 /// Most nightly devices that a vault can ever have.
 const NIGHTLIES: usize = 256;
 
-/// How long a node may take to keep a parcel.
-const PARCEL_DEADLINE: Duration = Duration::from_secs(10);
+/// How long a node may take to keep a key bundle.
+const KEY_BUNDLE_DEADLINE: Duration = Duration::from_secs(10);
 
 /// The name of a nightly device. No other device can have a colon in its name.
 fn nightly(number: usize) -> String {
@@ -146,12 +146,12 @@ pub(in crate::session) fn owns(session: &Session, kept: &ListedSnapshot) -> bool
 pub(in crate::session) async fn shorten(session: &Session, token: &DeviceToken) -> Option<ShortToken> {
     let view = session.inner.cluster.members().view();
     let sealed = token.seal(session.inner.with_rng(|rng| rng.random()))?.into();
-    let parcel = wire::Parcel { name: token.short(Vec::new()).name().0.to_vec().into(), sealed };
+    let key_bundle = wire::KeyBundle { name: token.short(Vec::new()).name().0.to_vec().into(), sealed };
     let mut doors = Vec::new();
     for (node, door) in view.table.doors(None, |node| view.up.contains(node)) {
         let peer = view.table.peer(&node)?;
-        let call = wire::request::Kind::Parcel(parcel.clone());
-        match session.inner.endpoint.call(&peer, call, Vec::new(), PARCEL_DEADLINE).await {
+        let call = wire::request::Kind::KeyBundle(key_bundle.clone());
+        match session.inner.endpoint.call(&peer, call, Vec::new(), KEY_BUNDLE_DEADLINE).await {
             Ok(_) => doors.push(door),
             Err(error) => tracing::debug!(node = %node.short(), %error, "a node does not take the parcel"),
         }
@@ -234,7 +234,9 @@ impl Session {
     pub(in crate::session) fn inherits(&self, kept: &ListedSnapshot) -> bool {
         let table = self.cluster().members().table();
         let vault = self.vault_id();
-        table.charter(&vault).is_some() && kept.by.is_some_and(|by| table.has_revoked(vault, by)) && self.owns(kept)
+        table.vault_policy(&vault).is_some()
+            && kept.by.is_some_and(|by| table.has_revoked(vault, by))
+            && self.owns(kept)
     }
 
     /// This machine's nightly device. After a loss, the vault may no longer list it.

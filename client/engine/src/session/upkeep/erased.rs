@@ -52,10 +52,10 @@ impl Session {
     /// Makes this state the offline one, and removes the tree nodes that the catalog has spared for the one before.
     pub(crate) async fn forget_erased_names(&self, state: &State) -> Result<(), SessionError> {
         self.fetch_names(state).await?;
-        let Some(list) = state.sweep else { return Ok(()) };
+        let Some(list) = state.live_set else { return Ok(()) };
         let catalog = self.inner.fetcher.catalog().clone();
-        if let Some(sweep) = self.blocking(move || catalog.sweep(&list)).await? {
-            self.follow_in_catalog(list, sweep).await?;
+        if let Some(live_set) = self.blocking(move || catalog.live_set(&list)).await? {
+            self.follow_in_catalog(list, live_set).await?;
         }
         Ok(())
     }

@@ -1,7 +1,7 @@
 //! Attributes unreadable parts of a vault's trees to their snapshots, and lets the vault continue without them.
 //!
 //! A lost tree node hides everything below it, even if the data survives. Readers continue with the rest. A prune must
-//! not: its sweep would omit the hidden stripes, and nodes would delete them. So it first drops the lost parts, and
+//! not: its live set would omit the hidden stripes, and nodes would delete them. So it first drops the lost parts, and
 //! only with the owner's consent. Even an answer from every node does not prove a loss: a disk may be unplugged, or a
 //! newer program may have written a format that this one cannot read.
 

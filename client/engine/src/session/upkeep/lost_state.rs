@@ -42,7 +42,7 @@ pub(in crate::session) async fn lost_state(session: &Session) -> Result<Option<L
                 // If all replicas have gone back to older images, no inventory lists this stripe.
                 session
                     .cluster()
-                    .enroll_lacking(session.vault_id(), [root.pointer.stripe].into_iter(), head.sweep)
+                    .enroll_lacking(session.vault_id(), [root.pointer.stripe].into_iter(), head.live_set)
                     .await;
                 commits.insert(root.pointer.into(), true);
                 heads.push(head);
@@ -89,7 +89,7 @@ impl LostState {
         for head in &self.heads {
             joined.vector.join(&head.vector);
             joined.left_out.insert(head.id());
-            joined.sweep = joined.sweep.max((head.sweep, head.sweep_hash));
+            joined.live_set = joined.live_set.max((head.live_set, head.live_set_hash));
         }
         (joined.mixed, joined.salvages) = (true, false);
     }

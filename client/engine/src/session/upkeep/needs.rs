@@ -1,4 +1,4 @@
-//! What a state needs of the cluster: its stripes, their facts, and the sweep that lists them.
+//! What a state needs of the cluster: its stripes, their facts, and the live set that lists them.
 //!
 //! The catalog knows nearly all of that. The nodes are asked only what it cannot know: whether they still have it.
 
@@ -8,8 +8,8 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::{self, BoxStream, StreamExt};
 use potluck_proto::head::Causality;
 use potluck_proto::id::{Digest, StripeId};
+use potluck_proto::live_set::LiveSet;
 use potluck_proto::stripe::SignedHeader;
-use potluck_proto::sweep::Sweep;
 
 use crate::cluster::ReadError;
 use crate::session::local::catalog::stripes::Facts;
@@ -51,7 +51,7 @@ impl Session {
         }
         let newest = self.state().await.ok().filter(|newest| !newest.unread)?;
         let is_newer = newest.vector.compare(&state.vector) == Causality::After;
-        (is_newer && (newest.sweep.is_none() || newest.sweep != state.sweep)).then_some(newest)
+        (is_newer && (newest.live_set.is_none() || newest.live_set != state.live_set)).then_some(newest)
     }
 
     /// What a state and its snapshots need.
@@ -120,34 +120,34 @@ impl Session {
         headers.buffer_unordered(HEADERS).boxed()
     }
 
-    /// The needed stripes that a sweep may condemn: it does not list them, and they are not known to be younger.
+    /// The needed stripes that a live set may condemn: it does not list them, and they are not known to be younger.
     pub(in crate::session) fn left_out_by(
         &self,
-        sweep: &Sweep,
+        live_set: &LiveSet,
         needed: impl Iterator<Item = StripeId>,
     ) -> Vec<StripeId> {
         let born = |stripe: &StripeId| self.inner.fetcher.catalog().facts(stripe).map_or(0, |facts| facts.born);
-        needed.filter(|stripe| !sweep.lists(stripe) && born(stripe) < sweep.number()).collect()
+        needed.filter(|stripe| !live_set.lists(stripe) && born(stripe) < live_set.number()).collect()
     }
 
-    /// The list of the sweep that a head names. The catalog follows that sweep from now on.
-    pub(in crate::session) async fn sweep_of(&self, (_, list): (u64, Digest)) -> Result<Sweep, SessionError> {
-        match self.inner.fetcher.catalog().sweep(&list) {
-            Some(sweep) => Ok(sweep),
-            None => self.follow_in_catalog(list, self.fetch_sweep(list).await?).await,
+    /// The list of the live set that a head names. The catalog follows that live set from now on.
+    pub(in crate::session) async fn live_set_of(&self, (_, list): (u64, Digest)) -> Result<LiveSet, SessionError> {
+        match self.inner.fetcher.catalog().live_set(&list) {
+            Some(live_set) => Ok(live_set),
+            None => self.follow_in_catalog(list, self.fetch_live_set(list).await?).await,
         }
     }
 
-    pub(super) async fn follow_in_catalog(&self, list: Digest, sweep: Sweep) -> Result<Sweep, SessionError> {
+    pub(super) async fn follow_in_catalog(&self, list: Digest, live_set: LiveSet) -> Result<LiveSet, SessionError> {
         let catalog = self.inner.fetcher.catalog().clone();
         let spared = self.stripes_needed_offline().await;
-        Ok(self.inner.executor.run(move || (catalog.follow(&list, &sweep, &spared), sweep).1).await?)
+        Ok(self.inner.executor.run(move || (catalog.follow(&list, &live_set, &spared), live_set).1).await?)
     }
 
-    pub(super) async fn fetch_sweep(&self, list: Digest) -> Result<Sweep, SessionError> {
+    pub(super) async fn fetch_live_set(&self, list: Digest) -> Result<LiveSet, SessionError> {
         let list = StripeId(list.0);
         let header = self.inner.cluster.header(list).await?;
         let data = self.inner.cluster.read(list, 0..u64::from(header.data_len)).await?;
-        Ok(Sweep::decode(&data).map_err(unreadable("the list of the last prune"))?)
+        Ok(LiveSet::decode(&data).map_err(unreadable("the list of the last prune"))?)
     }
 }

@@ -1,15 +1,15 @@
 //! Pruning frees the space that no file or snapshot needs. Forgotten snapshots can be restored until it is freed.
 //!
-//! A prune first repacks mostly dead stripes. It then writes a sweep that lists the live stripes, and a head that names
-//! the sweep. Nodes do the rest ([`potluck_proto::sweep`]). Concurrent writers are not blocked: a writer that finds a
-//! newer sweep places a hold on its unlisted stripes before it commits ([`Writer::outlive`]).
+//! A prune first repacks mostly dead stripes. It then writes a live set that lists the live stripes, and a head that
+//! names the live set. Nodes do the rest ([`potluck_proto::live_set`]). Concurrent writers are not blocked: a writer
+//! that finds a newer live set places a hold on its unlisted stripes before it commits ([`Writer::outlive`]).
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 use std::sync::atomic::Ordering;
 
 use futures_util::StreamExt;
 use potluck_proto::id::{Digest, NodeId, StripeId};
-use potluck_proto::sweep::Sweep;
+use potluck_proto::live_set::LiveSet;
 use potluck_proto::wire;
 
 use super::needs::OVERTAKEN_LIMIT;
@@ -83,8 +83,8 @@ pub struct Pruned {
     pub committed: Committed,
     /// What was moved.
     pub moved: Moved,
-    /// The sweep's number.
-    pub sweep: u64,
+    /// The live set's number.
+    pub live_set: u64,
 }
 
 impl Session {
@@ -141,8 +141,8 @@ pub(in crate::session) async fn plan_prune(session: &Session, state: &State, dea
     Ok(plan)
 }
 
-pub(in crate::session) async fn follow_sweep(session: &Session, sweep: u64) -> Vec<wire::FollowSweepReply> {
-    session.inner.cluster.follow_sweep(session.vault_id(), sweep).await
+pub(in crate::session) async fn follow_live_set(session: &Session, live_set: u64) -> Vec<wire::FollowLiveSetReply> {
+    session.inner.cluster.follow_live_set(session.vault_id(), live_set).await
 }
 
 pub(in crate::session) async fn endangered(session: &Session, state: &State) -> Result<u64, SessionError> {
@@ -162,21 +162,22 @@ pub(in crate::session) async fn endangered(session: &Session, state: &State) -> 
     }
 }
 
-/// How many parts of a state the sweeps condemn that the nodes follow now.
+/// How many parts of a state the live sets condemn that the nodes follow now.
 async fn condemned_parts(session: &Session, state: &State) -> u64 {
-    let waiting = session.follow_sweep(0).await.into_iter().filter(|reply| reply.ripe.is_some());
+    let waiting = session.follow_live_set(0).await.into_iter().filter(|reply| reply.delay_elapsed.is_some());
     let lists = BTreeSet::from_iter(waiting.map(|reply| Digest::from_slice(&reply.list).unwrap_or_default()));
     if lists.is_empty() {
         return 0;
     }
     let survey = session.reader(state).with_catalog().survey(all_trees(&state.root, &state.snapshots)).await;
     let misleading = survey.broken.iter().filter(|part| matches!(part.why, SessionError::Vault(_))).count() as u64;
-    // Only a stripe that a followed sweep leaves out can be waiting. The catalog does not follow a suspect's sweep.
+    // Only a stripe that a followed live set leaves out can be waiting. The catalog does not follow a suspect's live
+    // set.
     let mut suspects = BTreeSet::new();
     for list in lists {
-        let kept = session.inner.fetcher.catalog().sweep(&list);
-        match if kept.is_some() { kept } else { session.fetch_sweep(list).await.ok() } {
-            Some(sweep) => suspects.extend(session.left_out_by(&sweep, survey.footprint.stripes())),
+        let kept = session.inner.fetcher.catalog().live_set(&list);
+        match if kept.is_some() { kept } else { session.fetch_live_set(list).await.ok() } {
+            Some(live_set) => suspects.extend(session.left_out_by(&live_set, survey.footprint.stripes())),
             None => suspects.extend(survey.footprint.stripes()),
         }
     }
@@ -198,13 +199,13 @@ pub(in crate::session) async fn forgotten_recently(
 }
 
 impl Session {
-    /// Places a hold on stripes, so that they survive a sweep that does not list them.
+    /// Places a hold on stripes, so that they survive a live set that does not list them.
     pub(in crate::session) async fn hold(
         &self,
         stripes: impl Iterator<Item = StripeId>,
-        sweep: u64,
+        live_set: u64,
     ) -> Result<(), SessionError> {
-        let lost = self.hold_what_is_left(stripes, sweep).await?;
+        let lost = self.hold_what_is_left(stripes, live_set).await?;
         if lost.stripes.is_empty() { Ok(()) } else { Err(SessionError::Swept { stripes: lost.stripes.len() }) }
     }
 
@@ -213,14 +214,14 @@ impl Session {
     async fn hold_what_is_left(
         &self,
         stripes: impl Iterator<Item = StripeId>,
-        sweep: u64,
+        live_set: u64,
     ) -> Result<Lost, SessionError> {
         let mut old = BTreeMap::new();
         let mut lost = Lost::default();
         let mut headers = self.headers(stripes.collect());
         while let Some((stripe, header)) = headers.next().await {
             match header {
-                Ok(header) if header.born >= sweep => {}
+                Ok(header) if header.born >= live_set => {}
                 Ok(header) => _ = old.insert(stripe, header.scheme.degraded_minimum()),
                 Err(ReadError::NotFound { .. }) => _ = lost.stripes.insert(stripe),
                 Err(error) => return Err(error.into()),
@@ -231,7 +232,7 @@ impl Session {
             let mut lacking = some.to_vec();
             for _ in 0..HOLD_TRIES {
                 lost.silent.clear();
-                let proved = self.inner.cluster.prove_held(&lacking, Some(sweep), &mut lost.silent).await;
+                let proved = self.inner.cluster.prove_held(&lacking, Some(live_set), &mut lost.silent).await;
                 lacking.retain(|stripe| proved.get(stripe).map_or(0, |proved| proved.shards.len()) < old[stripe]);
                 if lacking.is_empty() {
                     break;
@@ -240,7 +241,7 @@ impl Session {
             lost.stripes.extend(lacking);
         }
         stripes.retain(|stripe| !lost.stripes.contains(stripe));
-        self.inner.cluster.enroll_held(self.vault_id(), &stripes, sweep).await;
+        self.inner.cluster.enroll_held(self.vault_id(), &stripes, live_set).await;
         Ok(lost)
     }
 
@@ -333,35 +334,35 @@ impl Writer {
         if let Some(unheard) = self.joined.unheard.first() {
             return Err(SessionError::Unheard(unheard.to_string()));
         }
-        self.upload.name_sweep(self.joined.sweep.0 + 1);
+        self.upload.name_live_set(self.joined.live_set.0 + 1);
         progress.total.store(plan.moves, Ordering::Relaxed);
         let moved =
             self.vacate(Vacating { leaving: &plan.sparse, lost: &plan.lost, until_ms: u64::MAX }, progress).await?;
-        // Others may have pruned meanwhile. Everything written from now on, including the list, survives this sweep.
-        let number = self.joined.sweep.0 + 1;
-        self.upload.name_sweep(number);
+        // Others may have pruned meanwhile. Everything written from now on, including the list, survives this live set.
+        let number = self.joined.live_set.0 + 1;
+        self.upload.name_live_set(number);
         let gifts = Box::pin(self.prune_gifts()).await?;
         Box::pin(self.publish_abandoned_uploads()).await?;
         let mut alive = self.alive(progress).await?;
         alive.extend(gifts.stripes());
-        let listing = Sweep::new(number, &alive);
+        let listing = LiveSet::new(number, &alive);
         let list = listing.encode();
-        Sweep::decode(&list).map_err(unwritable("the list of live blocks"))?;
+        LiveSet::decode(&list).map_err(unwritable("the list of live blocks"))?;
         let list = self.upload.put_plain(list).await?;
-        self.joined.sweep = (number, Digest(list.0));
+        self.joined.live_set = (number, Digest(list.0));
         self.dirty = true;
         self.moved = true;
-        let claim = self.session.inner.folder.claim_sweep();
+        let claim = self.session.inner.folder.claim_live_set();
         self.checkpoint(progress).await?;
         drop(claim);
-        let sweep = self.joined.sweep.0;
+        let live_set = self.joined.live_set.0;
         let session = self.session.clone();
-        let is_followed = self.joined.sweep.1 == Digest(list.0);
+        let is_followed = self.joined.live_set.1 == Digest(list.0);
         let committed = self.commit().await?;
         if is_followed {
             session.follow_in_catalog(Digest(list.0), listing).await?;
         }
-        Ok((Pruned { committed, moved, sweep }, gifts))
+        Ok((Pruned { committed, moved, live_set }, gifts))
     }
 
     /// Restores a forgotten snapshot in the next commit, which fails if too little of it is left.
@@ -373,7 +374,7 @@ impl Writer {
 
     /// Fails if part of a forgotten snapshot is gone. Places a hold on the rest.
     pub async fn check_left(&self, forgotten: &ListedSnapshot) -> Result<(), SessionError> {
-        let (number, _) = self.joined.sweep;
+        let (number, _) = self.joined.live_set;
         if number == 0 {
             return Ok(());
         }
@@ -390,8 +391,8 @@ impl Writer {
             Some(broken) => return Err(broken.why),
             None => {}
         }
-        let sweep = self.session.sweep_of(self.joined.sweep).await?;
-        let unlisted: Vec<StripeId> = needed.footprint.stripes().filter(|stripe| !sweep.lists(stripe)).collect();
+        let live_set = self.session.live_set_of(self.joined.live_set).await?;
+        let unlisted: Vec<StripeId> = needed.footprint.stripes().filter(|stripe| !live_set.lists(stripe)).collect();
         // A hold takes shards out of the trash. If too few are left, every member would hear that data is lost.
         let lost = match self.session.cluster().missing_among(&unlisted).await {
             none if none.stripes.is_empty() => self.session.hold_what_is_left(unlisted.into_iter(), number).await?,
@@ -414,10 +415,10 @@ impl Writer {
     }
 
     /// Places a hold on all that is left of the next commit's stripes. A state that follows a lost one cannot tell
-    /// which of them the last sweep has put into the trash.
+    /// which of them the last live set has put into the trash.
     pub async fn hold_all(&mut self) -> Result<(), SessionError> {
         let needed = self.needed(&Progress::default()).await?;
-        self.session.hold_what_is_left(needed.stripes(), self.joined.sweep.0).await.map(drop)
+        self.session.hold_what_is_left(needed.stripes(), self.joined.live_set.0).await.map(drop)
     }
 
     /// Flushes, and returns the trees of the next commit with a reader for them.
@@ -435,8 +436,8 @@ impl Writer {
         self.pass_over(survey.broken).await.map(|()| survey.footprint)
     }
 
-    /// The stripes for a sweep's list. What the list lacks is deleted, so this takes no footprint from the catalog: it
-    /// walks all trees, and verifies each node and list against the hash in its parent.
+    /// The stripes for a live set's list. What the list lacks is deleted, so this takes no footprint from the catalog:
+    /// it walks all trees, and verifies each node and list against the hash in its parent.
     pub(crate) async fn alive(&mut self, progress: &Progress) -> Result<BTreeSet<StripeId>, SessionError> {
         let (reader, trees) = self.stored_trees(progress).await?;
         // The survey fetches in batches what the catalog lacks.
@@ -472,15 +473,15 @@ impl Writer {
         if passing || away > self.session.called_lost() { Err(why) } else { Ok(()) }
     }
 
-    /// Ensures that the next commit's stripes survive the sweep that it names. Some come from a state that did not
-    /// follow that sweep.
+    /// Ensures that the next commit's stripes survive the live set that it names. Some come from a state that did not
+    /// follow that live set.
     pub(in crate::session) async fn outlive(&mut self, progress: &Progress) -> Result<(), SessionError> {
-        let (number, _) = self.joined.sweep;
+        let (number, _) = self.joined.live_set;
         if number > 0 {
             let needed = self.needed(progress).await?;
-            self.upload.name_sweep(number);
-            let sweep = self.session.sweep_of(self.joined.sweep).await?;
-            let unlisted = self.session.left_out_by(&sweep, needed.stripes());
+            self.upload.name_live_set(number);
+            let live_set = self.session.live_set_of(self.joined.live_set).await?;
+            let unlisted = self.session.left_out_by(&live_set, needed.stripes());
             if self.takes_remains && self.session.cluster().missing_among(&unlisted).await.silent.is_empty() {
                 self.session.hold_what_is_left(unlisted.into_iter(), number).await?;
             } else {
@@ -488,7 +489,7 @@ impl Writer {
             }
             // A gift may have been made during that prune. One that is lost must not stop all commits.
             let mut pinned = PinnedGifts::by(&self.session, Box::pin(self.gifts()).await?).await.stripes();
-            pinned.retain(|stripe| !sweep.lists(stripe));
+            pinned.retain(|stripe| !live_set.lists(stripe));
             if !pinned.is_empty() {
                 self.session.hold_what_is_left(pinned.into_iter(), number).await?;
             }

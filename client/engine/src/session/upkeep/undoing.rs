@@ -368,7 +368,7 @@ impl Undoing<'_> {
         if self.session.guard().delay.is_zero() || self.writer.base.behind || self.writer.base.lacks_commits() {
             self.writer.commit().await?;
         } else {
-            // The last sweep may leave out even what was never deleted, or have no list at all.
+            // The last live set may leave out even what was never deleted, or have no list at all.
             self.writer.hold_all().await?;
             self.writer.prune(&Plan::default(), &Progress::default()).await?;
         }

@@ -286,13 +286,13 @@ impl Writer {
         let root = RootPointer { id, pointer: self.upload.resolve(&pending).map_err(crate::vault::VaultError::from)? };
         self.settle_roots()?;
         let sealed = root.seal(&inner.keys).map_err(crate::vault::VaultError::from)?;
-        let (sweep, sweep_hash) = self.joined.sweep;
+        let (live_set, live_set_hash) = self.joined.live_set;
         let head = Head {
             cluster: self.session.cluster_id(),
             device: inner.cert.clone(),
             vector: vector.clone(),
-            sweep,
-            sweep_hash,
+            live_set,
+            live_set_hash,
             created_ms: now,
             root: sealed,
         };
@@ -430,7 +430,7 @@ impl Writer {
         self.base.files = self.base.root.as_ref().map_or(0, |root| root.count);
         self.base.bytes = self.base.root.as_ref().map_or(0, |root| root.size);
         self.base.heads = 1;
-        self.base.sweep = Some(self.joined.sweep.1);
+        self.base.live_set = Some(self.joined.live_set.1);
         self.base.rollback = None;
         self.base.overlay = std::sync::Arc::default();
         Ok(())

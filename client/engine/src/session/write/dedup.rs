@@ -131,22 +131,23 @@ impl Writer {
         self.session.cluster().missing_among_present(&Vec::from_iter(stripes)).await.stripes.is_empty()
     }
 
-    /// Opens the index for the newest sweep. Returns the stripes of interrupted uploads that the nodes have proved.
+    /// Opens the index for the newest live set. Returns the stripes of interrupted uploads that the nodes have proved.
     pub(in crate::session) async fn open_index(&mut self) -> Result<BTreeMap<StripeId, Proved>, SessionError> {
         self.upload.write_to_catalog();
         if self.upload.index().is_some() {
             return Ok(BTreeMap::new());
         }
         let session = self.session.clone();
-        let sweep = self.joined.sweep;
-        let list = if sweep.0 == 0 { None } else { Some(session.sweep_of(sweep).await) };
+        let live_set = self.joined.live_set;
+        let list = if live_set.0 == 0 { None } else { Some(session.live_set_of(live_set).await) };
         let list = list.and_then(|list| {
             list.inspect_err(|error| tracing::debug!(%error, "without the sweep's list, only newer chunks count")).ok()
         });
         let owner = session.inner.folder.index_owner(session.device(), || session.inner.with_rng(RngExt::random));
         let catalog = session.inner.fetcher.catalog().clone();
         let owner = owner.inspect_err(|error| catalog.warn(error)).ok();
-        let opened = session.inner.executor.run(move || Index::open(catalog, &owner?, Followed(sweep, list))).await?;
+        let opened =
+            session.inner.executor.run(move || Index::open(catalog, &owner?, Followed(live_set, list))).await?;
         let Some(index) = opened.map(Arc::new) else { return Ok(BTreeMap::new()) };
         self.upload.use_index(index.clone());
         Ok(adopt_uncommitted(&session, &index).await)
@@ -174,7 +175,7 @@ impl Writer {
                 it.by.is_none_or(|by| predecessors.contains(&by)) || session.trusts(it) || session.inherits(it)
             });
             let roots = [&base.root].into_iter().chain(trusted.map(|kept| &kept.snapshot.files));
-            let basis = base.sweep.map_or(Basis::Unknown, Basis::Needed);
+            let basis = base.live_set.map_or(Basis::Unknown, Basis::Needed);
             let learner = Learner { session, reader: session.reader(base).with_catalog(), index, basis };
             if learner.learn(roots.map(|root| (Whose::Files, root.clone())).collect()).await? {
                 self.upload.indexes_all(true);

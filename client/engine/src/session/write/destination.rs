@@ -47,13 +47,13 @@ impl Destination {
         &self,
         header: &SignedHeader,
         shards: &[Bytes],
-        sweep: u64,
+        live_set: u64,
         flow: Flow<'_>,
     ) -> Result<Placed, SessionError> {
         let mut until = Until::default();
         loop {
             self.keyring.may_seal()?;
-            match self.cluster.put(header, shards.to_vec(), sweep, true, flow).await {
+            match self.cluster.put(header, shards.to_vec(), live_set, true, flow).await {
                 Err(error @ PutError::TooFew { needed, reachable, away, .. })
                     if reachable + away >= needed && self.outage.has_time(&mut until) =>
                 {

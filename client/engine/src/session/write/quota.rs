@@ -146,7 +146,7 @@ impl Session {
     /// Data with parity stays where it is while machines are vetted.
     pub(crate) async fn room_to_recode(&self, growth: u64) -> u64 {
         let old = self.weakest_known();
-        if old.m() > 0 && self.cluster().members().has_elders() {
+        if old.m() > 0 && self.cluster().members().has_vetted_nodes() {
             return 0;
         }
         let scheme = self.scheme();
@@ -155,7 +155,7 @@ impl Session {
         // The old form counts for a month. By then a loan may have ended, and a share may have fallen.
         let is_charged_twice = old.m() > 0 && table.has_share(&self.vault_id());
         let lasting = if is_charged_twice { self.club_by(&nodes).lasting_share(&self.vault_id()) } else { u64::MAX };
-        // Stripes from a club of two name a third copy. Repair adds that once a third machine has joined.
+        // Stripes from a cluster of two name a third copy. Repair adds that once a third machine has joined.
         let has_newcomer = table.members().any(|record| !self.cluster().members().is_vetted(&record.node()));
         let keeps_third = has_newcomer && scheme.n() == 2 && table.members().count() > 2 && table.has_shares();
         let limit = |quota: Quota| lasting.min(if keeps_third { quota.limit / 3 * 2 } else { quota.limit });
@@ -166,7 +166,7 @@ impl Session {
         on_nodes.min(by_quota.unwrap_or(u64::MAX))
     }
 
-    /// The club as these nodes report it.
+    /// The cluster as these nodes report it.
     #[must_use]
     pub fn club_by(&self, nodes: &[NodeStatus]) -> Club {
         let members = self.cluster().members();

@@ -145,9 +145,9 @@ pub(in crate::session) struct Upload {
     scheme: Scheme,
     data: Lane,
     spine: Lane,
-    /// A newer sweep has appeared since the start, so known chunks may be condemned.
+    /// A newer live set has appeared since the start, so known chunks may be condemned.
     swept: bool,
-    /// A known chunk has been reused since that sweep.
+    /// A known chunk has been reused since that live set.
     doubted: bool,
     sealer: Sealer,
     sealers: Arc<Sealers>,
@@ -619,10 +619,10 @@ impl Upload {
         }
     }
 
-    /// Stamps all further stripes with this sweep.
-    pub(in crate::session) fn name_sweep(&mut self, sweep: u64) {
-        self.swept |= self.writer.born != sweep;
-        self.writer.born = sweep;
+    /// Stamps all further stripes with this live set.
+    pub(in crate::session) fn name_live_set(&mut self, live_set: u64) {
+        self.swept |= self.writer.born != live_set;
+        self.writer.born = live_set;
     }
 
     /// Stops counting on the chunks that it has met. It must have no index.
@@ -631,7 +631,7 @@ impl Upload {
         self.swept = false;
     }
 
-    /// Whether a chunk that a newer sweep may not list has been reused since the last call.
+    /// Whether a chunk that a newer live set may not list has been reused since the last call.
     pub(super) fn take_doubt(&mut self) -> bool {
         std::mem::take(&mut self.doubted)
     }
@@ -645,10 +645,10 @@ impl Upload {
         let scheme = if data.len() <= self.spine.full { self.spine.scheme } else { self.data.scheme };
         let writer = self.writer.clone();
         let now = self.destination.clock.now_ms();
-        let sweep = writer.born;
+        let live_set = writer.born;
         let coded = self.destination.executor.run(move || pack::plain_stripe(scheme, &data, &writer, now)).await?;
         let (header, shards) = coded.map_err(|error| SessionError::Internal(error.to_string()))?;
-        self.destination.cluster.put(&header, shards, sweep, true, Flow::ALONE).await.map_err(SessionError::Put)?;
+        self.destination.cluster.put(&header, shards, live_set, true, Flow::ALONE).await.map_err(SessionError::Put)?;
         Ok(header.id())
     }
 
@@ -693,7 +693,7 @@ async fn place<F: Future<Output = Result<(), SessionError>>>(
     record: impl FnOnce(SealedStripe) -> F,
 ) -> Result<(), SessionError> {
     let now = destination.clock.now_ms();
-    let sweep = writer.born;
+    let live_set = writer.born;
     let coded = destination.executor.run(move || open.seal(&writer, now)).await?;
     let coded = coded.map_err(|error| SessionError::Internal(error.to_string()))?;
     board.change(|fates| {
@@ -701,7 +701,7 @@ async fn place<F: Future<Output = Result<(), SessionError>>>(
     });
     let shard = coded.shards.first().map_or(0, Bytes::len) as u64;
     let Placed { nodes, losses_survived, degraded } =
-        destination.put(&coded.header, &coded.shards, sweep, flow).await?;
+        destination.put(&coded.header, &coded.shards, live_set, flow).await?;
     record(coded).await?;
     let bytes = shard * nodes.len() as u64;
     board.sent.fetch_add(bytes, Ordering::Relaxed);

@@ -146,9 +146,9 @@ impl Session {
             (None, _) => self.remember(&heads)?,
         }
         let footing = Footing::on(self, &heads);
-        // Only the owner's heads decide the sweep. New stripes survive all sweeps up to this one.
+        // Only the owner's heads decide the live set. New stripes survive all live sets up to this one.
         let owners = heads.heads.iter().filter(|head| !head.is_guests());
-        let sweep = owners.map(|head| head.sweep).max().unwrap_or(0);
+        let live_set = owners.map(|head| head.live_set).max().unwrap_or(0);
         lost.inspect(|lost| lost.leave_out(&mut heads));
         self.takes_changes()?;
         if self.chosen_scheme().is_none() && self.scheme().m() > 2 {
@@ -163,7 +163,7 @@ impl Session {
         let scheme = self.scheme_for_now();
         self.can_store(scheme).await?;
         let signer =
-            pack::Writer { cert: self.inner.cert.clone(), key: self.inner.secrets.device.clone(), born: sweep };
+            pack::Writer { cert: self.inner.cert.clone(), key: self.inner.secrets.device.clone(), born: live_set };
         let signed = self.signed_as(scheme);
         let mut upload = Upload::new(Destination::of(self), signer, scheme, signed)?;
         let mut own = self.own_lane(&heads.heads);
@@ -173,9 +173,10 @@ impl Session {
         self.join(&mut upload, &mut joined, &own).await?;
         if self.is_guest() {
             self.follow_owners(&mut joined, &heads.heads).await;
-            // Earlier nights have outlived their sweep already. Only a newer one makes it necessary to read them all.
-            joined.mixed = base.sweep != Some(joined.sweep.1)
-                || own.iter().any(|head| (head.sweep, head.sweep_hash) != joined.sweep);
+            // Earlier nights have outlived their live set already. Only a newer one makes it necessary to read them
+            // all.
+            joined.mixed = base.live_set != Some(joined.live_set.1)
+                || own.iter().any(|head| (head.live_set, head.live_set_hash) != joined.live_set);
             if joined.snapshots.as_ref().is_some_and(|root| root.count >= GUEST_LIMIT) {
                 return Err(SessionError::TooManySnapshots);
             }

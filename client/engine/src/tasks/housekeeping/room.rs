@@ -50,7 +50,7 @@ impl Housekeeping<'_> {
         let days = session.guard().delay.as_millis() as u64 / DAY_MS + PLANNED_DAYS;
         let in_files = |bytes| Quota { limit: bytes, used: 0 }.room(scheme);
         let growth = in_files(chores.daily_growth().saturating_mul(days));
-        let waiting = session.follow_sweep(0).await.iter().map(|it| it.waiting).fold(0, u64::saturating_add);
+        let waiting = session.follow_live_set(0).await.iter().map(|it| it.waiting).fold(0, u64::saturating_add);
         match session.quota().await {
             Some(quota) => {
                 let soon = Quota { used: quota.used.saturating_sub(waiting), ..quota };
@@ -70,9 +70,9 @@ impl Housekeeping<'_> {
     ) -> Result<Option<String>, TaskError> {
         let session = self.session;
         let (weighed_ms, weight) = chores.weighed;
-        let waiting = session.follow_sweep(0).await.iter().map(|it| it.waiting).fold(0, u64::saturating_add);
+        let waiting = session.follow_live_set(0).await.iter().map(|it| it.waiting).fold(0, u64::saturating_add);
         let bytes = session.on_nodes().await.unwrap_or(0).saturating_sub(waiting);
-        // The nodes report a lost stripe until a sweep leaves it out, even if nothing needs it any more.
+        // The nodes report a lost stripe until a live set leaves it out, even if nothing needs it any more.
         let has_mended = mended.is_some_and(|mended| mended.bytes > 0);
         let may_end_loss = mended.is_some_and(|mended| mended.damaged.is_empty());
         let is_urgent = is_crowded || may_end_loss || bytes / 3 > weight / 2;

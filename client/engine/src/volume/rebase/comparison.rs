@@ -28,7 +28,7 @@ impl ComparedBase<'_> {
     /// The put that stages an entry of this base at a key, unchanged.
     pub(super) fn pin(&self, key: Bytes, entry: Entry) -> Put {
         let stored_key = self.tree.stored_key(&key).unwrap_or_default();
-        let draft = Draft::of(Origin { key: stored_key, sweep: self.state.sweep, entry });
+        let draft = Draft::of(Origin { key: stored_key, live_set: self.state.live_set, entry });
         Put::of(key, Some(draft.version), Some(Arc::new(draft)))
     }
 }

@@ -52,8 +52,8 @@ impl Version {
 pub(in crate::volume) struct Origin {
     /// Where it was found. A prune may move its chunks, and the entry at this key then tells where to.
     pub(in crate::volume) key: Bytes,
-    /// The sweep of the state that it was found in.
-    pub(in crate::volume) sweep: Option<Digest>,
+    /// The live set of the state that it was found in.
+    pub(in crate::volume) live_set: Option<Digest>,
     pub(in crate::volume) entry: Entry,
 }
 
@@ -130,7 +130,7 @@ impl Draft {
 
     /// A draft that the vault does not have.
     pub(in crate::volume) fn new(entry: Entry) -> Self {
-        Self::of(Origin { key: Bytes::new(), sweep: None, entry })
+        Self::of(Origin { key: Bytes::new(), live_set: None, entry })
     }
 
     pub(in crate::volume) fn kind(&self) -> Kind {

@@ -183,7 +183,7 @@ fn folder_move(source: Bytes, position: u64, input: &mut Decoder<'_>) -> Decoded
 }
 
 fn put_draft(out: &mut Encoder, draft: &Draft) {
-    put_optional(out.bytes(&draft.origin.key), draft.origin.sweep, |out, sweep| _ = out.raw(sweep.as_bytes()));
+    put_optional(out.bytes(&draft.origin.key), draft.origin.live_set, |out, live_set| _ = out.raw(live_set.as_bytes()));
     put_entry(out, &draft.metadata.onto(draft.origin.entry.clone()));
     out.varint(draft.id).varint(draft.size).varint(draft.extents.len() as u64);
     for (start, extent) in &draft.extents {
@@ -193,7 +193,8 @@ fn put_draft(out: &mut Encoder, draft: &Draft) {
 }
 
 fn draft(input: &mut Decoder<'_>, journal: &Journal) -> Decoded<Draft> {
-    let origin = Origin { key: key(input)?, sweep: optional(input, |input| input.id("sweep"))?, entry: entry(input)? };
+    let origin =
+        Origin { key: key(input)?, live_set: optional(input, |input| input.id("sweep"))?, entry: entry(input)? };
     let mut draft = Draft { id: position(input)?, size: input.varint("size")?, ..Draft::of(origin) };
     for _ in 0..input.count("extents", input.left())? {
         let start = input.varint("start")?;

@@ -136,8 +136,9 @@ impl Base {
         if from.starts_with(HISTORY) && from != HISTORY && !are_known {
             return Err(Stop::NeedsVersions);
         }
-        // The present sweep does not list what only the history has.
-        let origin = |key, entry| Origin { key, sweep: self.state.sweep.filter(|_| !from.starts_with(HISTORY)), entry };
+        // The present live set does not list what only the history has.
+        let origin =
+            |key, entry| Origin { key, live_set: self.state.live_set.filter(|_| !from.starts_with(HISTORY)), entry };
         let around = || self.snapshots.range::<[u8], _>((Unbounded, Included(from))).next_back();
         let (folder, root) = match from.starts_with(SNAPSHOTS).then(around) {
             None => (&b""[..], &self.state.root),

@@ -22,7 +22,7 @@ pub(in crate::volume) struct Versions {
     /// Some versions could not be read.
     pub(super) lacks_some: bool,
     asked: Instant,
-    /// The present files and the sweep at that time.
+    /// The present files and the live set at that time.
     of: (Option<ChunkId>, Option<Digest>),
 }
 
@@ -37,13 +37,13 @@ impl Versions {
             roots: all.into_iter().filter(|it| it.files > 0).map(|it| (it.committed_ms, it.root)).collect(),
             lacks_some: unread > 0,
             asked: Instant::now(),
-            of: (state.files_id(), state.sweep),
+            of: (state.files_id(), state.live_set),
         })
     }
 
     /// Whether they still hold for this `state`.
     pub(super) fn fit(&self, state: &State) -> bool {
-        let is_same = !self.lacks_some && self.of == (state.files_id(), state.sweep);
+        let is_same = !self.lacks_some && self.of == (state.files_id(), state.live_set);
         self.asked.elapsed() < if is_same { LASTS } else { LASTS_AT_LEAST }
     }
 }

@@ -1,4 +1,4 @@
-//! The errands about other members, most of which need the club's key.
+//! The errands about other members, most of which need the cluster's key.
 
 use anyhow::Context as _;
 use potluck_engine::human;
@@ -13,7 +13,7 @@ use crate::operations::setup;
 
 const KEY: &str = "The 24 words of the club’s key, from the founder’s second paper";
 
-/// Shows a form, with a field for the club's key where this machine lacks that, and then carries the decisions out.
+/// Shows a form, with a field for the cluster's key where this machine lacks that, and then carries the decisions out.
 fn decide(page: &Dialogue<'_>, governor: &Governor<'_>, form: Form, decisions: &[Decision]) -> anyhow::Result<()> {
     page.until(form.long_field_if(governor.lacks_key(), KEY), |answer| {
         Ok(governor.apply(decisions.into(), governor.lacks_key().then_some(&answer.text))?)

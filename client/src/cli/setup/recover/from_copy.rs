@@ -1,4 +1,4 @@
-//! `potluck recover --from` without a club: it brings a computer's files back, and sets nothing up.
+//! `potluck recover --from` without a cluster: it brings a computer's files back, and sets nothing up.
 
 use std::path::PathBuf;
 

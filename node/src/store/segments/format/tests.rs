@@ -127,7 +127,7 @@ fn a_segment_is_as_documented() {
         Kind::Shard,
         Kind::Head,
         Kind::Member,
-        Kind::Sweep,
+        Kind::LiveSet,
         Kind::Delete,
         Kind::Trash,
         Kind::Restore,

@@ -16,7 +16,7 @@ pub(super) struct Shard {
     pub stripe: StripeId,
     pub vault: VaultTag,
     pub generation: u64,
-    /// Sweeps are numbered from 1, so 32 bits are enough.
+    /// Live sets are numbered from 1, so 32 bits are enough.
     pub touched: u32,
     pub segment: u32,
     pub offset: u32,

@@ -68,8 +68,8 @@ fn call() -> impl Strategy<Value = Call> {
         1 => (name(), 0..TIMES).prop_map(|(name, since)| Call::TrashDamaged(name, since)),
         4 => (name(), 0..TIMES).prop_map(|(name, since)| Call::Trash(name, since)),
         1 => name().prop_map(Call::Revive),
-        2 => (name(), 0..5_u64).prop_map(|(name, sweep)| Call::Hold(name, sweep)),
-        4 => (name(), 0..6_u64, 0..TIMES).prop_map(|(name, sweep, since)| Call::Condemn(name, sweep, since)),
+        2 => (name(), 0..5_u64).prop_map(|(name, live_set)| Call::Hold(name, live_set)),
+        4 => (name(), 0..6_u64, 0..TIMES).prop_map(|(name, live_set, since)| Call::Condemn(name, live_set, since)),
         1 => name().prop_map(Call::Complete),
         4 => (name(), 0..TIMES).prop_map(|(name, now)| Call::Delete(name, now)),
         1 => (0..TIMES, name(), 0..4_usize).prop_map(|(now, after, limit)| Call::Expired(now, after, limit)),
@@ -234,18 +234,18 @@ impl Pair {
                 let outcome = plain(self.store().revive(key_of(name)));
                 assert_eq!(outcome, self.change(key_of(name), |held| held.state = ShardState::Live));
             }
-            Call::Hold(name, sweep) => {
-                let outcome = plain(self.store().hold(key_of(name), sweep));
+            Call::Hold(name, live_set) => {
+                let outcome = plain(self.store().hold(key_of(name), live_set));
                 let expected = self.change(key_of(name), |held| {
-                    (held.state, held.touched) = (ShardState::Live, held.touched.max(sweep));
+                    (held.state, held.touched) = (ShardState::Live, held.touched.max(live_set));
                 });
                 assert_eq!(outcome, expected);
             }
-            Call::Condemn(name, sweep, since_ms) => {
-                let outcome = plain(self.store().condemn(key_of(name), sweep, since_ms));
+            Call::Condemn(name, live_set, since_ms) => {
+                let outcome = plain(self.store().condemn(key_of(name), live_set, since_ms));
                 let mut condemned = false;
                 let expected = self.change(key_of(name), |held| {
-                    if held.state == ShardState::Live && held.touched < sweep {
+                    if held.state == ShardState::Live && held.touched < live_set {
                         (held.state, condemned) = (ShardState::Trash { since_ms }, true);
                     }
                 });

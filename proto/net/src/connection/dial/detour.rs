@@ -15,18 +15,18 @@ use potluck_proto::wire;
 use potluck_proto::wire::{reply, request};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{Made, approach_go_between, attempt, connect};
+use super::{Made, approach_rendezvous_node, attempt, connect};
 use crate::calls::exchange;
 use crate::detour::routes::{may_name, parse_address};
 use crate::limits::STAGGER;
 use crate::shared::Shared;
 use crate::{CallError, look_up};
 
-/// Time for a publicly reachable peer to answer before go-betweens are asked. Its address may have changed, or its
+/// Time for a publicly reachable peer to answer before rendezvous nodes are asked. Its address may have changed, or its
 /// router may admit only machines that it has talked to.
 const DOUBT: Duration = Duration::from_secs(1);
 
-/// Delay before each further go-between is asked.
+/// Delay before each further rendezvous node is asked.
 const NEXT: Duration = Duration::from_millis(500);
 
 /// How often a dial looks for a neighbour, the pause before each look, and how many it asks.
@@ -34,11 +34,11 @@ const NEIGHBOUR_LOOKS: usize = 10;
 const NEIGHBOUR_PAUSE: Duration = Duration::from_millis(300);
 const NEIGHBOURS: usize = 12;
 
-/// Hole punching gets this many round trips to the go-between, within these bounds, before the relay is tried too.
+/// Hole punching gets this many round trips to the rendezvous node, within these bounds, before the relay is tried too.
 const PUNCH_ROUND_TRIPS: u32 = 4;
 const PUNCH_TIME: (Duration, Duration) = (Duration::from_millis(150), Duration::from_secs(1));
 
-/// The attempts through go-betweens. Each starts after its own delay.
+/// The attempts through rendezvous nodes. Each starts after its own delay.
 pub(super) fn tries<'a>(
     shared: &'a Arc<Shared>,
     key: PublicKey,
@@ -49,13 +49,13 @@ pub(super) fn tries<'a>(
         between.key != shared.key && key != shared.key && (directions.is_hidden || directions.is_up)
     };
     let first = if directions.is_hidden { Duration::ZERO } else { DOUBT };
-    directions.go_betweens.iter().filter(is_worth_it).zip(0..).map(move |(between, number)| {
+    directions.rendezvous_nodes.iter().filter(is_worth_it).zip(0..).map(move |(between, number)| {
         sleep(first + NEXT * number).then(move |()| through(shared, key, between, may_relay)).boxed()
     })
 }
 
-/// Asks members that are connected anyway, if none of the peer's go-betweens is. They may still have a connection to
-/// the peer. For a client that is the node in its own house.
+/// Asks members that are connected anyway, if none of the peer's rendezvous nodes is. They may still have a connection
+/// to the peer. For a client that is the node in its own house.
 pub(super) fn through_neighbours<'a>(
     shared: &'a Arc<Shared>,
     key: PublicKey,
@@ -65,7 +65,7 @@ pub(super) fn through_neighbours<'a>(
     Box::pin(async move {
         for _ in 0..if directions.is_hidden { NEIGHBOUR_LOOKS } else { 1 } {
             sleep(if directions.is_hidden { NEIGHBOUR_PAUSE } else { DOUBT }).await;
-            if directions.go_betweens.iter().any(|between| shared.pool().direct(between.key).is_some()) {
+            if directions.rendezvous_nodes.iter().any(|between| shared.pool().direct(between.key).is_some()) {
                 continue;
             }
             let mut linked = shared.pool().direct_nodes();
@@ -86,14 +86,14 @@ pub(super) fn through_neighbours<'a>(
 }
 
 async fn through(shared: &Arc<Shared>, key: PublicKey, between: &Peer, may_relay: bool) -> Made {
-    // A go-between's error must not pass for a refusal by the peer.
+    // A rendezvous node's error must not pass for a refusal by the peer.
     let failed = |why: String| {
         let reason = format!("its go-between {}: {}", NodeId::from(between.key).short(), excerpt(&why));
         CallError::Unreachable { peer: key, reason }
     };
     let time = shared.limits.dial_timeout;
     let token = shared.token();
-    approach_go_between(shared, between);
+    approach_rendezvous_node(shared, between);
     let (link, _) = connect(shared, between, Instant::now() + time).await.map_err(|error| failed(error.to_string()))?;
     let knock = shared.switch.listen(token);
     let wish = request::Kind::Introduce(wire::Introduce { to: Bytes::copy_from_slice(&key.0), token });

@@ -89,7 +89,7 @@ impl Session {
             if missing.is_none_or(|missing| Link::to(head).counter < missing) {
                 joined.vector.join(&head.vector);
             }
-            joined.mixed |= head.sweep < joined.sweep.0;
+            joined.mixed |= head.live_set < joined.live_set.0;
         }
         joined.unheard.append(&mut offer.unheard);
         Ok(())

@@ -2,8 +2,8 @@
 //! uploaded again.
 //!
 //! A *pack* is a sealed record with some chunks of one stripe. A small table leads from a chunk's id to its packs.
-//! Each pack says under which sweep its stripe was alive, and every look-up checks that against the writer's sweep. So
-//! a record that should have gone is never used.
+//! Each pack says under which live set its stripe was alive, and every look-up checks that against the writer's live
+//! set. So a record that should have gone is never used.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
 use potluck_proto::id::{ChunkId, DeviceId, Digest, StripeId};
-use potluck_proto::sweep::Sweep;
+use potluck_proto::live_set::LiveSet;
 use potluck_proto::sync::Mutex;
 use rusqlite::{Connection, params};
 
@@ -37,11 +37,11 @@ const LOOKAHEAD_PACKS: i64 = 2048;
 /// Why a stripe was alive when its chunks were entered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::session) enum Basis {
-    /// This device stored it, and knew of the sweep with this number.
+    /// This device stored it, and knew of the live set with this number.
     Born(u64),
-    /// A state that follows the sweep with this list needs it.
+    /// A state that follows the live set with this list needs it.
     Needed(Digest),
-    /// A state needs it whose parts follow different sweeps.
+    /// A state needs it whose parts follow different live sets.
     Unknown,
 }
 
@@ -53,14 +53,17 @@ pub(in crate::session) struct Owner {
     pub(in crate::session) generation: [u8; 32],
 }
 
-/// The sweep that a writer follows: its number, its list's stripe, and the list if that can be read.
-pub(in crate::session) struct Followed(pub(in crate::session) (u64, Digest), pub(in crate::session) Option<Sweep>);
+/// The live set that a writer follows: its number, its list's stripe, and the list if that can be read.
+pub(in crate::session) struct Followed(pub(in crate::session) (u64, Digest), pub(in crate::session) Option<LiveSet>);
 
 impl Followed {
     fn keeps(&self, stripe: &StripeId, basis: Basis) -> bool {
-        let Self((number, list), sweep) = self;
+        let Self((number, list), live_set) = self;
         let is_younger = matches!(basis, Basis::Born(born) if born >= *number);
-        *number == 0 || is_younger || basis == Basis::Needed(*list) || sweep.as_ref().is_some_and(|it| it.lists(stripe))
+        *number == 0
+            || is_younger
+            || basis == Basis::Needed(*list)
+            || live_set.as_ref().is_some_and(|it| it.lists(stripe))
     }
 }
 
@@ -89,7 +92,7 @@ impl Pack {
         let mut encoder = Encoder::new();
         match basis {
             Basis::Unknown => encoder.u8(0),
-            Basis::Born(sweep) => encoder.u8(1).varint(sweep),
+            Basis::Born(live_set) => encoder.u8(1).varint(live_set),
             Basis::Needed(list) => encoder.u8(2).raw(list.as_bytes()),
         };
         encoder.raw(stripe.as_bytes());

@@ -1,11 +1,11 @@
-//! What the catalog knows of whole stripes, and how it follows a sweep: the records of a stripe go with the stripe.
+//! What the catalog knows of whole stripes, and how it follows a live set: the records of a stripe go with the stripe.
 
 use std::collections::BTreeSet;
 
 use potluck_proto::encoding::{Decoder, Encoder};
 use potluck_proto::id::{Digest, StripeId};
+use potluck_proto::live_set::LiveSet;
 use potluck_proto::stripe::{Scheme, StripeHeader};
-use potluck_proto::sweep::Sweep;
 use rusqlite::{Connection, params};
 
 use super::Catalog;
@@ -54,13 +54,19 @@ pub(super) fn short(stripe: &StripeId) -> i64 {
     i64::from_be_bytes(stripe.0.as_chunks().0[0])
 }
 
-/// Enters a stripe, or renews its entry. It stays until a later sweep than `sweep` and the followed one leaves it out.
-pub(super) fn enter(connection: &Connection, id: &StripeId, sweep: u64, facts: Option<&[u8]>) -> rusqlite::Result<()> {
+/// Enters a stripe, or renews its entry. It stays until a later live set than `live_set` and the followed one leaves it
+/// out.
+pub(super) fn enter(
+    connection: &Connection,
+    id: &StripeId,
+    live_set: u64,
+    facts: Option<&[u8]>,
+) -> rusqlite::Result<()> {
     let mut insert = connection.prepare_cached(
         "INSERT INTO stripes VALUES (?, ?, max(?, coalesce((SELECT number FROM sweep), 0)), ?) ON CONFLICT DO
          UPDATE SET sweep = max(sweep, excluded.sweep), facts = coalesce(excluded.facts, facts)",
     )?;
-    insert.execute(params![short(id), id.0, sweep.cast_signed(), facts]).map(drop)
+    insert.execute(params![short(id), id.0, live_set.cast_signed(), facts]).map(drop)
 }
 
 impl Catalog {
@@ -80,24 +86,24 @@ impl Catalog {
         self.add(|connection| all.iter().try_for_each(|(stripe, facts)| self.enter_with(connection, stripe, facts)));
     }
 
-    /// The sweep with this list, if it is the one that the catalog follows.
-    pub(in crate::session) fn sweep(&self, list: &Digest) -> Option<Sweep> {
+    /// The live set with this list, if it is the one that the catalog follows.
+    pub(in crate::session) fn live_set(&self, list: &Digest) -> Option<LiveSet> {
         let sealed: Vec<u8> =
             self.read(|connection| connection.query_row("SELECT list FROM sweep", [], |row| row.get(0)))?;
-        Sweep::decode(&self.sealing.within(&[b"sweep"]).open(&list.0, &sealed)?).ok()
+        LiveSet::decode(&self.sealing.within(&[b"sweep"]).open(&list.0, &sealed)?).ok()
     }
 
-    /// Keeps a sweep that a head names, and removes the records of the stripes that it condemns. The objects of the
+    /// Keeps a live set that a head names, and removes the records of the stripes that it condemns. The objects of the
     /// `spared` ones stay. They say nothing of what the cluster has: only the table of stripes does.
-    pub(in crate::session) fn follow(&self, list: &Digest, sweep: &Sweep, spared: &BTreeSet<StripeId>) {
-        let number = sweep.number().cast_signed();
-        let sealed = self.sealing.within(&[b"sweep"]).seal(&list.0, &sweep.encode());
+    pub(in crate::session) fn follow(&self, list: &Digest, live_set: &LiveSet, spared: &BTreeSet<StripeId>) {
+        let number = live_set.number().cast_signed();
+        let sealed = self.sealing.within(&[b"sweep"]).seal(&list.0, &live_set.encode());
         let packs = self.write(|connection| {
             let mut dead = Vec::new();
             for id in
                 connection.prepare("SELECT id FROM stripes WHERE sweep < ?")?.query_map([number], |row| row.get(0))?
             {
-                dead.extend(Some(StripeId(id?)).filter(|id| !sweep.lists(id)).map(|id| short(&id)));
+                dead.extend(Some(StripeId(id?)).filter(|id| !live_set.lists(id)).map(|id| short(&id)));
             }
             let mut delete = connection.prepare("DELETE FROM stripes WHERE stripe = ?")?;
             dead.iter().try_for_each(|stripe| delete.execute([stripe]).map(drop))?;

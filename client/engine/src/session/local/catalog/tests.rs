@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use potluck_proto::id::{ChunkId, DeviceId, Digest, StripeId};
-use potluck_proto::sweep::Sweep;
+use potluck_proto::live_set::LiveSet;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
@@ -15,7 +15,7 @@ use crate::vault::entry::ChunkRef;
 use crate::vault::keys::VaultSecret;
 use crate::vault::pointer::Pointer;
 
-const NO_SWEEP: Followed = Followed((0, Digest([0; 32])), None);
+const NO_LIVE_SET: Followed = Followed((0, Digest([0; 32])), None);
 
 fn open(folder: &Path) -> Arc<Catalog> {
     Arc::new(Catalog::new(folder.join("catalog"), &VaultSecret::from_bytes([3; 32]).keys()))
@@ -42,14 +42,14 @@ fn found<const N: usize>(index: &Index, numbers: [u8; N]) -> [bool; N] {
 #[test]
 fn what_no_commit_has_followed_is_used_only_once_it_is_adopted() {
     let folder = tempfile::tempdir().unwrap();
-    let first = index(&open(folder.path()), 1, NO_SWEEP);
+    let first = index(&open(folder.path()), 1, NO_LIVE_SET);
     first.add_own(0, &[chunk(1, 7)], &[]);
     first.set_committed();
     first.add_own(0, &[chunk(2, 8)], &[]);
     first.add_own(0, &[chunk(3, 9)], &[]);
     assert_eq!(found(&first, [1, 2, 3, 4]), [true, true, true, false]);
     // The first writer is killed.
-    let second = index(&open(folder.path()), 1, NO_SWEEP);
+    let second = index(&open(folder.path()), 1, NO_LIVE_SET);
     assert_eq!(
         (second.uncommitted(), found(&second, [1, 2, 3])),
         ([stripe(8), stripe(9)].into(), [true, false, false])
@@ -61,40 +61,40 @@ fn what_no_commit_has_followed_is_used_only_once_it_is_adopted() {
     assert_eq!((second.uncommitted().len(), second.stripes()), (0, [stripe(7), stripe(9)].into()));
 }
 
-/// The catalog does not follow the sweep here, as if that write had been lost.
+/// The catalog does not follow the live set here, as if that write had been lost.
 #[test]
-fn a_record_that_should_have_gone_with_a_sweep_is_not_used() {
+fn a_record_that_should_have_gone_with_a_live_set_is_not_used() {
     let folder = tempfile::tempdir().unwrap();
     let [older, newer] = [Digest([1; 32]), Digest([2; 32])];
     let catalog = open(folder.path());
     let bases =
         [Basis::Born(1), Basis::Born(2), Basis::Needed(older), Basis::Needed(newer), Basis::Unknown, Basis::Unknown];
     for (number, basis) in (1..).zip(bases) {
-        index(&catalog, 1, NO_SWEEP).add(basis, &mut [chunk(number, number)], &[]);
+        index(&catalog, 1, NO_LIVE_SET).add(basis, &mut [chunk(number, number)], &[]);
     }
-    let listed = index(&catalog, 1, Followed((2, newer), Some(Sweep::new(2, &[stripe(6)]))));
+    let listed = index(&catalog, 1, Followed((2, newer), Some(LiveSet::new(2, &[stripe(6)]))));
     assert_eq!(found(&listed, [1, 2, 3, 4, 5, 6]), [false, true, false, true, false, true]);
     assert_eq!(found(&index(&catalog, 1, Followed((2, newer), None)), [2, 4, 6]), [true, true, false]);
 }
 
 #[test]
-fn a_sweep_takes_all_records_of_a_dead_stripe_and_leaves_another_copy() {
+fn a_live_set_takes_all_records_of_a_dead_stripe_and_leaves_another_copy() {
     let folder = tempfile::tempdir().unwrap();
     let list = Digest([1; 32]);
     let catalog = open(folder.path());
     let [(_, dead), (_, live)] = [chunk(1, 7), chunk(1, 8)];
     catalog.keep_objects(&[(dead, Bytes::from("dead")), (live, Bytes::from("live"))]);
     catalog.keep_footprint(1, &dead.stripe, b"of the dead");
-    index(&catalog, 1, NO_SWEEP).add(Basis::Unknown, &mut [chunk(1, 8), chunk(2, 7)], &[live]);
-    index(&catalog, 1, NO_SWEEP).add(Basis::Unknown, &mut [chunk(1, 7)], &[dead]);
-    catalog.follow(&list, &Sweep::new(1, &[stripe(8)]), &Default::default());
-    let index = index(&catalog, 1, Followed((1, list), catalog.sweep(&list)));
+    index(&catalog, 1, NO_LIVE_SET).add(Basis::Unknown, &mut [chunk(1, 8), chunk(2, 7)], &[live]);
+    index(&catalog, 1, NO_LIVE_SET).add(Basis::Unknown, &mut [chunk(1, 7)], &[dead]);
+    catalog.follow(&list, &LiveSet::new(1, &[stripe(8)]), &Default::default());
+    let index = index(&catalog, 1, Followed((1, list), catalog.live_set(&list)));
     assert_eq!((index.find(&ChunkId([1; 32]), &|_| true), found(&index, [2])), (Some(chunk(1, 8).0), [false]));
     assert_eq!(
         [dead, live].map(|at| (catalog.has_object(&at), index.covers(&at.into()))),
         [(false, false), (true, true)]
     );
-    assert_eq!((catalog.footprint(1), catalog.sweep(&Digest([2; 32]))), (None, None));
+    assert_eq!((catalog.footprint(1), catalog.live_set(&Digest([2; 32]))), (None, None));
     assert_eq!([i64::MIN, i64::MAX].map(|start| catalog.stripes_with_objects(start, 9)), [[stripe(8)]; 2]);
 }
 
@@ -103,9 +103,9 @@ fn a_new_generation_knows_nothing_and_ignores_a_writer_of_the_old() {
     let folder = tempfile::tempdir().unwrap();
     let catalog = open(folder.path());
     let (_, object) = chunk(9, 7);
-    let old = index(&catalog, 1, NO_SWEEP);
+    let old = index(&catalog, 1, NO_LIVE_SET);
     assert!(old.add(Basis::Unknown, &mut [chunk(1, 7)], &[object]));
-    let new = index(&catalog, 2, NO_SWEEP);
+    let new = index(&catalog, 2, NO_LIVE_SET);
     assert!(!old.add(Basis::Unknown, &mut [chunk(2, 7)], &[]) && new.add(Basis::Unknown, &mut [chunk(3, 7)], &[]));
     old.settle();
     new.settle();
@@ -136,9 +136,9 @@ fn damage_gives_misses_and_never_a_wrong_record() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("catalog").join(FILE);
     let mut chunks = Vec::from_iter((0..=255).map(|it| chunk(it, it / 4)));
-    index(&open(folder.path()), 1, NO_SWEEP).add(Basis::Unknown, &mut chunks, &[]);
+    index(&open(folder.path()), 1, NO_LIVE_SET).add(Basis::Unknown, &mut chunks, &[]);
     open(folder.path()).keep_footprint(1, &stripe(1), b"a secret footprint");
-    assert_eq!(found(&index(&open(folder.path()), 1, NO_SWEEP), [0, 255]), [true; 2]);
+    assert_eq!(found(&index(&open(folder.path()), 1, NO_LIVE_SET), [0, 255]), [true; 2]);
     let sound = std::fs::read(&path).unwrap();
     assert!(!sound.windows(8).any(|bytes| bytes == b"a secret" || bytes == [200; 8]), "it is not encrypted");
     let mut misses = 0;
@@ -155,7 +155,7 @@ fn damage_gives_misses_and_never_a_wrong_record() {
         std::fs::write(&path, bytes).unwrap();
         let catalog = open(folder.path());
         let owner = Owner { device: DeviceId([1; 32]), is_nightly: false, generation: [1; 32] };
-        let index = Index::open(catalog.clone(), &owner, NO_SWEEP);
+        let index = Index::open(catalog.clone(), &owner, NO_LIVE_SET);
         for (chunk, _) in &chunks {
             let found = index.as_ref().and_then(|index| index.find(&chunk.id, &|_| true));
             misses += usize::from(found.is_none());

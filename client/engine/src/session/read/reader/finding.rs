@@ -22,8 +22,8 @@ const OPENED: usize = 256;
 /// The places of chunks and lists in one state.
 #[derive(Debug, Default)]
 pub struct Found {
-    /// The places hold for all states with this sweep. `None` if a part of the vault could not be searched.
-    sweep: Option<Digest>,
+    /// The places hold for all states with this live set. `None` if a part of the vault could not be searched.
+    live_set: Option<Digest>,
     sought: HashSet<ChunkId>,
     by_id: HashMap<ChunkId, ChunkRef>,
 }
@@ -53,13 +53,13 @@ impl Found {
     #[must_use]
     pub fn covers(&self, state: &State, entries: &[&Entry]) -> bool {
         let mut wanted = entries.iter().flat_map(|entry| outermost(entry));
-        self.sweep.is_some() && self.sweep == state.sweep && wanted.all(|item| self.sought.contains(&item.id))
+        self.live_set.is_some() && self.live_set == state.live_set && wanted.all(|item| self.sought.contains(&item.id))
     }
 
     /// Whether the search has left no part of the vault out.
     #[must_use]
     pub fn is_complete(&self) -> bool {
-        self.sweep.is_some()
+        self.live_set.is_some()
     }
 
     pub(in crate::session) fn chunk(&self, old: &ChunkRef) -> Option<&ChunkRef> {
@@ -113,7 +113,7 @@ pub(in crate::session) async fn find_chunks(
     let sought: HashSet<ChunkId> = entries.iter().flat_map(|entry| outermost(entry)).map(|item| item.id).collect();
     let reader = &session.reader(state);
     let missing = sought.clone();
-    let found = Found { sweep: state.sweep, sought, by_id: HashMap::new() };
+    let found = Found { live_set: state.live_set, sought, by_id: HashMap::new() };
     let mut search = Search { reader, found, missing, met: HashSet::new(), listed: Vec::new() };
     for record in UnpublishedUpload::all(session, state).await? {
         search.note(outermost(&record.entry));
@@ -129,7 +129,7 @@ pub(in crate::session) async fn find_chunks(
     search.lists().await?;
     if !search.missing.is_empty() {
         let (listed, unlisted) = session.snapshots_that_are_listed(state).await?;
-        search.found.sweep.take_if(|_| unlisted.lost > 0);
+        search.found.live_set.take_if(|_| unlisted.lost > 0);
         for kept in listed.iter().filter(|kept| kept.by.is_none() || session.trusts(kept)) {
             search.tree(&kept.snapshot.files).await?;
         }
@@ -161,7 +161,7 @@ impl Search<'_> {
                 }
                 None => {
                     walk.skip();
-                    self.found.sweep = None;
+                    self.found.live_set = None;
                 }
             }
         }
@@ -181,7 +181,7 @@ impl Search<'_> {
             }
             let (items, is_whole) = self.references(&entry).await?;
             self.note(&items);
-            self.found.sweep.take_if(|_| !is_whole);
+            self.found.live_set.take_if(|_| !is_whole);
         }
         Ok(())
     }

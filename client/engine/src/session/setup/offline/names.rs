@@ -158,7 +158,7 @@ impl Session {
         if is_loss(&why) && self.cluster().silent().is_empty() { Ok(()) } else { Err(why) }
     }
 
-    /// The stripes whose objects a sweep must leave in the catalog: those of the offline state and of the stagings'
+    /// The stripes whose objects a live set must leave in the catalog: those of the offline state and of the stagings'
     /// bases, as far as the catalog has them.
     pub(in crate::session) fn stripes_needed_offline(&self) -> BoxFuture<'_, BTreeSet<StripeId>> {
         Box::pin(async move {

@@ -1,7 +1,7 @@
 //! Keeps the states that staged changes were made on readable, after the offline state has advanced beyond them.
 //!
 //! Each staging folder has a file with the heads of its *pinned bases*, the oldest first. So a process that follows a
-//! sweep need not open the staging. Layout: LOCAL-STATE.md, "Staging".
+//! live set need not open the staging. Layout: LOCAL-STATE.md, "Staging".
 
 use std::fs::{self, File};
 use std::io;

@@ -8,7 +8,7 @@ use potluck_proto::head::{HeadSet, Offered, SignedHead};
 use potluck_proto::id::StripeId;
 use potluck_proto::stripe::SignedHeader;
 
-use super::{PASS_DEADLINE, STRIPE_DEADLINE, Update, UpdateError, Updated, newest_sweep};
+use super::{PASS_DEADLINE, STRIPE_DEADLINE, Update, UpdateError, Updated, newest_live_set};
 use crate::copy::{CopyError, CopyFolder, Saved, Sources};
 use crate::session::{Progress, Session};
 
@@ -44,8 +44,8 @@ pub(in crate::session) async fn take_back(session: &Session, copy: &CopyFolder) 
     }
     let mut needed = update.on_disk(PASS_DEADLINE, CopyFolder::stripes).await?;
     needed.retain(|stripe| !last.is_leftover(stripe));
-    let sweep = newest_sweep(&heads).max(newest_sweep(&lost_heads));
-    update.give_back(needed, (&lost_heads, sweep), &mut Updated::default()).await?;
+    let live_set = newest_live_set(&heads).max(newest_live_set(&lost_heads));
+    update.give_back(needed, (&lost_heads, live_set), &mut Updated::default()).await?;
     Ok(!lost_heads.is_empty())
 }
 
@@ -67,7 +67,7 @@ impl Update<'_> {
     pub(super) async fn give_back(
         &self,
         kept: BTreeSet<StripeId>,
-        (heads, sweep): (&[SignedHead], u64),
+        (heads, live_set): (&[SignedHead], u64),
         done: &mut Updated,
     ) -> Result<(), UpdateError> {
         let cluster = self.session.cluster();
@@ -82,7 +82,7 @@ impl Update<'_> {
             };
             let Some((header, shards)) = self.on_disk(STRIPE_DEADLINE, code).await? else { continue };
             Progress::add(&self.progress.bytes_sent, shards.iter().map(|shard| shard.len() as u64).sum());
-            match cluster.put_stripe(&header, shards, sweep).await {
+            match cluster.put_stripe(&header, shards, live_set).await {
                 Ok(_) => done.given_back += 1,
                 Err(why) => (done.not_taken, done.refusal) = (done.not_taken + 1, Some(why.to_string())),
             }

@@ -83,10 +83,10 @@ impl Bulk {
         })
     }
 
-    /// Stamps all further stripes with a newer sweep, and stops counting on the chunks from before it.
-    pub(super) fn follow_sweep(&self, sweep: u64) {
+    /// Stamps all further stripes with a newer live set, and stops counting on the chunks from before it.
+    pub(super) fn follow_live_set(&self, live_set: u64) {
         let mut state = self.state.lock();
-        state.signer.born = sweep;
+        state.signer.born = live_set;
         self.preparer.sealers.known.lock().clear();
     }
 
@@ -171,10 +171,10 @@ impl Bulk {
 
     async fn place(&self, open: OpenStripe, signer: pack::Writer, flow: Flow<'_>) -> Result<StripeId, SessionError> {
         let now = self.destination.clock.now_ms();
-        let sweep = signer.born;
+        let live_set = signer.born;
         let coded = self.destination.executor.run(move || open.seal(&signer, now)).await?;
         let coded = coded.map_err(|error| SessionError::Internal(error.to_string()))?;
-        self.destination.put(&coded.header, &coded.shards, sweep, flow).await?;
+        self.destination.put(&coded.header, &coded.shards, live_set, flow).await?;
         Ok(coded.header.id())
     }
 }

@@ -29,17 +29,17 @@ const SETTLE_WAIT: Duration = Duration::from_secs(5);
 const PAUSE: Duration = Duration::from_millis(100);
 
 /// How long changes wait for the commit of a prune on this machine.
-const SWEEP_WAIT: Duration = Duration::from_secs(45);
+const LIVE_SET_WAIT: Duration = Duration::from_secs(45);
 
 /// A writer gives up its seat after this much rest. A busy one does so at this age, between two uploads, because it
 /// keeps its scheme and remembers its stripes.
 const REST: Duration = Duration::from_secs(3);
 const AGE: Duration = Duration::from_secs(600);
 
-/// Ties an upload to a writer, whose open stripes it points into, and to the sweep that those outlive.
+/// Ties an upload to a writer, whose open stripes it points into, and to the live set that those outlive.
 pub(super) struct Lease {
     pub(super) preparer: Preparer,
-    sweep: (u64, Digest),
+    live_set: (u64, Digest),
     /// One for each writer.
     pub(super) bulk: Arc<Bulk>,
 }
@@ -124,8 +124,8 @@ impl Desk {
     }
 
     async fn get_ready(self: &Arc<Self>, place: &mut Option<Shift>) -> Result<(), ObjectError> {
-        let over = Instant::now() + SWEEP_WAIT;
-        while self.session.inner.folder.is_sweep_claimed() && Instant::now() < over {
+        let over = Instant::now() + LIVE_SET_WAIT;
+        while self.session.inner.folder.is_live_set_claimed() && Instant::now() < over {
             sleep(PAUSE).await;
         }
         let shift = match place {
@@ -134,7 +134,7 @@ impl Desk {
                 let writer = self.session.writer_within(SETTLE_WAIT).await?;
                 let now = Instant::now();
                 let bulk = Bulk::beside(&self.session, &writer.upload);
-                let lease = Lease { preparer: writer.preparer(), sweep: writer.joined.sweep, bulk };
+                let lease = Lease { preparer: writer.preparer(), live_set: writer.joined.live_set, bulk };
                 tokio::spawn(retire(Arc::downgrade(self), Arc::downgrade(&lease.bulk)));
                 place.insert(Shift { writer, lease: Arc::new(lease), waiting: Vec::new(), begun: now, used: now })
             }
@@ -151,18 +151,18 @@ impl Desk {
         let taken = shift.writer.take_in(&heads).await;
         shift.judge(taken)?;
         shift.writer.heard = Some(Instant::now());
-        self.follow_sweep(shift);
+        self.follow_live_set(shift);
         Ok(())
     }
 
     /// After a prune, new uploads count on nothing that came before it.
-    fn follow_sweep(&self, Shift { writer, lease, .. }: &mut Shift) {
-        let sweep = writer.joined.sweep;
-        if sweep != lease.sweep {
-            writer.upload.name_sweep(sweep.0);
+    fn follow_live_set(&self, Shift { writer, lease, .. }: &mut Shift) {
+        let live_set = writer.joined.live_set;
+        if live_set != lease.live_set {
+            writer.upload.name_live_set(live_set.0);
             writer.upload.forget_chunks();
-            lease.bulk.follow_sweep(sweep.0);
-            *lease = Arc::new(Lease { preparer: writer.preparer(), sweep, bulk: lease.bulk.clone() });
+            lease.bulk.follow_live_set(live_set.0);
+            *lease = Arc::new(Lease { preparer: writer.preparer(), live_set, bulk: lease.bulk.clone() });
         }
         *self.lease.lock() = Arc::downgrade(lease);
     }
@@ -182,7 +182,7 @@ impl Desk {
                 }
                 shift.writer.before = None;
                 shift.waiting.drain(..).for_each(|told| _ = told.send(Ok(())));
-                self.follow_sweep(shift);
+                self.follow_live_set(shift);
                 if shift.begun.elapsed() >= AGE {
                     place.take_if(|shift| self.releases(shift));
                 }
@@ -230,7 +230,7 @@ impl Shift {
     /// Fails unless this writer has given the lease. Returns whether a prune has come since.
     pub(super) fn honours(&self, lease: &Lease) -> Result<bool, ObjectError> {
         match Arc::ptr_eq(&lease.bulk, &self.lease.bulk) {
-            true => Ok(lease.sweep != self.writer.joined.sweep),
+            true => Ok(lease.live_set != self.writer.joined.live_set),
             false => Err(lease.bulk.fate.get().cloned().unwrap_or(ObjectError::Interrupted)),
         }
     }

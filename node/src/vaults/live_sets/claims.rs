@@ -1,7 +1,7 @@
-//! Limits the sweep numbers that devices name when they store or hold a stripe.
+//! Limits the live set numbers that devices name when they store or hold a stripe.
 //!
-//! A stripe outlives all sweeps up to the one named for it. With a number far ahead, a device could store data that no
-//! prune removes, even after the device is revoked. Nodes are believed: they only pass numbers on, and that saves
+//! A stripe outlives all live sets up to the one named for it. With a number far ahead, a device could store data that
+//! no prune removes, even after the device is revoked. Nodes are believed: they only pass numbers on, and that saves
 //! stripes with few shards.
 
 use std::collections::BTreeMap;
@@ -12,8 +12,8 @@ use potluck_proto::id::VaultId;
 use potluck_proto::sync::Mutex;
 use tokio::time::Instant;
 
-/// How far a device may be ahead of the newest agreed sweep. A pruning device names the next sweep before any head
-/// does, and another prune may happen while an answer is cached.
+/// How far a device may be ahead of the newest agreed live set. A pruning device names the next live set before any
+/// head does, and another prune may happen while an answer is cached.
 const AHEAD: u64 = 2;
 
 /// How long the replicas' answer is cached. It limits how often a device with wrong numbers can have them asked.
@@ -26,7 +26,7 @@ const VAULTS: usize = 1024;
 #[derive(Debug, Default)]
 pub(crate) struct Answer {
     pub(crate) at: Option<Instant>,
-    /// The newest sweep; `None` if no settled quorum agreed on one.
+    /// The newest live set; `None` if no settled quorum agreed on one.
     pub(crate) newest: Option<u64>,
 }
 
@@ -71,7 +71,7 @@ mod tests {
         let answer = |newest| Answer { at: None, newest };
         let refused = |newest, number| answer(newest).refuses(number);
         assert!(!refused(None, u64::MAX), "nobody knows");
-        // A pruning device names the next sweep.
+        // A pruning device names the next live set.
         assert!(!refused(Some(0), 1) && !refused(Some(7), 9));
         assert!(refused(Some(0), 3) && refused(Some(7), 10) && refused(Some(7), u64::MAX));
     }

@@ -1,9 +1,9 @@
-//! What the vault's words decide: they lock machines, change the keys and set the delay, each by a new charter.
+//! What the vault's words decide: they lock machines, change the keys and set the delay, each by a new vault policy.
 
 use std::time::Duration;
 
 use potluck_proto::cert::{DeviceCert, Revocation, Rights};
-use potluck_proto::charter::{DEFAULT_DELAY, Terms};
+use potluck_proto::vault_policy::{DEFAULT_DELAY, Terms};
 use potluck_proto::wire;
 use rand::RngExt;
 
@@ -18,7 +18,7 @@ use crate::vault::keys::VaultSecret;
 use crate::vault::roster::Roster;
 use crate::vault::unwritable;
 
-/// Most attempts at a charter while another machine issues some too.
+/// Most attempts at a vault policy while another machine issues some too.
 const ATTEMPTS: u32 = 8;
 
 /// The longest pause before the second attempt. It grows with each.
@@ -49,7 +49,7 @@ impl VaultFolder {
     /// Whether this is a locked machine whose key has no passphrase, and so serves at night too. It asks nobody.
     pub fn has_one_key(&self) -> Result<bool, SessionError> {
         let Some(cert) = self.wordless_cert()? else { return Ok(false) };
-        Ok(cert.rights() == Rights::ALL && self.known_members()?.charter(&cert.vault()).is_some())
+        Ok(cert.rights() == Rights::ALL && self.known_members()?.vault_policy(&cert.vault()).is_some())
     }
 
     /// Whether this device can back up at night, and has no words with which to add another device for that.
@@ -59,7 +59,7 @@ impl VaultFolder {
 
     /// Whether this device may prune, and needs no passphrase for that.
     pub fn prunes_unasked(&self) -> Result<bool, SessionError> {
-        let may = self.wordless_cert()?.is_none_or(|cert| cert.rights().contains(Rights::SWEEP));
+        let may = self.wordless_cert()?.is_none_or(|cert| cert.rights().contains(Rights::LIVE_SET));
         Ok(may && self.needs_passphrase()? == Some(false))
     }
 
@@ -79,9 +79,10 @@ fn has_machine(roster: &Roster) -> bool {
 
 pub(in crate::session) fn guard(session: &Session) -> Guard {
     let table = session.cluster().members().table();
-    let (epoch, delay) = table.charter(&session.vault_id()).map(|it| (it.epoch, it.delay)).unwrap_or_default();
+    let (epoch, delay) = table.vault_policy(&session.vault_id()).map(|it| (it.epoch, it.delay)).unwrap_or_default();
     let mut labels = if delay.is_zero() { Default::default() } else { table.labels() };
-    let outdated = table.members().filter(|it| !table.whereabouts(&it.node()).is_some_and(|it| it.habits.delays));
+    let outdated =
+        table.members().filter(|it| !table.advertisement(&it.node()).is_some_and(|it| it.capabilities.delays));
     let outdated = outdated.filter_map(|record| labels.remove(&record.node())).collect();
     let was_locked = session.inner.keyring.follow().ok().flatten().is_some_and(|roster| has_machine(&roster));
     Guard { was_locked, has_secret: session.inner.stored_secrets().vault.secret().is_some(), epoch, delay, outdated }
@@ -122,15 +123,16 @@ pub(in crate::session) async fn set_delay(session: &Session, delay: Duration) ->
     session.turn_older_programs_away().await
 }
 
-pub(in crate::session) async fn free(session: &Session, sweep: u64) -> Result<(), SessionError> {
+pub(in crate::session) async fn free(session: &Session, live_set: u64) -> Result<(), SessionError> {
     if session.guard().delay.is_zero() {
         return Ok(());
     }
-    session.amend(&[], |terms, _| terms.freed = terms.freed.max(sweep)).await
+    session.amend(&[], |terms, _| terms.freed = terms.freed.max(live_set)).await
 }
 
 impl Session {
-    /// Issues the next charter, together with these revocations. It begins an epoch if a revoked device has the keys.
+    /// Issues the next vault policy, together with these revocations. It begins an epoch if a revoked device has the
+    /// keys.
     pub(super) async fn amend(
         &self,
         revocations: &[Revocation],
@@ -144,13 +146,13 @@ impl Session {
         for attempt in 0..ATTEMPTS {
             tokio::time::sleep(PAUSE.mul_f64(self.inner.with_rng(|rng| rng.random::<f64>()) * f64::from(attempt)))
                 .await;
-            let base = members.table().charter(&vault).cloned();
+            let base = members.table().vault_policy(&vault).cloned();
             let (mut terms, mut roster) = match base.as_ref().zip(self.inner.keyring.follow()?) {
-                Some((charter, roster)) => (Terms::clone(charter), Roster::clone(&roster)),
-                None => Box::pin(self.first_charter()).await?,
+                Some((vault_policy, roster)) => (Terms::clone(vault_policy), Roster::clone(&roster)),
+                None => Box::pin(self.first_vault_policy()).await?,
             };
             change(&mut terms, &mut roster);
-            // Heads name a later epoch if its charter is lost. Nobody knows then who has its keys.
+            // Heads name a later epoch if its vault policy is lost. Nobody knows then who has its keys.
             let known = self.inner.keys.newest().epoch;
             let is_new =
                 terms.epoch < known.max(1) || !revocations.is_empty() || self.inner.keyring.leak(&roster).is_some();
@@ -165,7 +167,7 @@ impl Session {
             let outbid = self.vote(Round::Reserve(&promise, taken)).await?;
             promised = promise.rank.max(outbid.unwrap_or(0));
             let is_leaked = !is_new && self.inner.keyring.leak(&roster).is_some();
-            if outbid.is_some() || is_leaked || members.table().charter(&vault) != base.as_ref() {
+            if outbid.is_some() || is_leaked || members.table().vault_policy(&vault) != base.as_ref() {
                 continue;
             }
             let signed = revocations.iter().map(|revocation| revocation.as_bytes().clone()).collect();
@@ -176,11 +178,11 @@ impl Session {
                 roster.holders.remove(&gone.device());
             }
             terms.keys = roster.seal(words, terms.epoch);
-            let charter = terms.sign(&words.signing()).map_err(unwritable("the list of devices"))?;
-            members.merge(&wire::Table { charters: vec![charter.as_bytes().clone()], ..Default::default() });
+            let vault_policy = terms.sign(&words.signing()).map_err(unwritable("the list of devices"))?;
+            members.merge(&wire::Table { vault_policies: vec![vault_policy.as_bytes().clone()], ..Default::default() });
             self.keep_members();
             match self.vote(Round::Publish(&promise)).await? {
-                None if members.table().charter(&vault) == Some(&charter) => {
+                None if members.table().vault_policy(&vault) == Some(&vault_policy) => {
                     return self.inner.keyring.follow().map(drop);
                 }
                 outbid => promised = promised.max(outbid.unwrap_or(0)),
@@ -191,15 +193,16 @@ impl Session {
 
     /// Returns the rank by which another issuer has outbid this one, if one has.
     async fn vote(&self, round: Round<'_>) -> Result<Option<u64>, SessionError> {
-        match self.cluster().vote_on_charter(self.vault_id(), round).await.map_err(SessionError::NoQuorum)? {
+        match self.cluster().vote_on_vault_policy(self.vault_id(), round).await.map_err(SessionError::NoQuorum)? {
             Vote::Carried => Ok(None),
             Vote::Outbid(rank) => Ok(Some(rank)),
             Vote::TooOld => Err(SessionError::OldNodes),
         }
     }
 
-    /// What holds before there is a charter. Earlier prunes stay done, unless a lost charter may have delayed them.
-    async fn first_charter(&self) -> Result<(Terms, Roster), SessionError> {
+    /// What holds before there is a vault policy. Earlier prunes stay done, unless a lost vault policy may have delayed
+    /// them.
+    async fn first_vault_policy(&self) -> Result<(Terms, Roster), SessionError> {
         let words = self.secret()?;
         let heads = self.quorum(QUORUM_WAIT).await?;
         let mut roster = Roster::default();
@@ -213,9 +216,9 @@ impl Session {
                 roster.admit(words, &device.name, &key, device.cert);
             }
         }
-        let sweep = heads.heads.iter().filter(|head| !head.is_guests()).map(|head| head.sweep).max().unwrap_or(0);
-        let freed = if self.inner.keys.newest().epoch == 0 { sweep } else { 0 };
-        Ok((Terms { freed, number: Terms::number_for(sweep), ..Terms::default() }, roster))
+        let live_set = heads.heads.iter().filter(|head| !head.is_guests()).map(|head| head.live_set).max().unwrap_or(0);
+        let freed = if self.inner.keys.newest().epoch == 0 { live_set } else { 0 };
+        Ok((Terms { freed, number: Terms::number_for(live_set), ..Terms::default() }, roster))
     }
 
     /// Commits, unless an owner's head needs an epoch already. A program without epochs then stops at that head, and

@@ -1,11 +1,11 @@
-//! Brings a vault's charter to a quorum of its replicas. Every later read of the heads then meets it.
+//! Brings a vault's policy to a quorum of its replicas. Every later read of the heads then meets it.
 
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use potluck_proto::charter::{Charter, Promise};
 use potluck_proto::id::VaultId;
+use potluck_proto::vault_policy::{Promise, VaultPolicy};
 use potluck_proto::wire::{self, reply, request};
 
 use crate::cluster::{Cluster, Stale};
@@ -18,42 +18,43 @@ const DEADLINE: Duration = Duration::from_secs(8);
 pub(crate) enum Vote {
     /// A quorum agrees.
     Carried,
-    /// Some have promised this rank to another issuer, or have another charter.
+    /// Some have promised this rank to another issuer, or have another vault policy.
     Outbid(u64),
-    /// Replicas of versions without charters stand in the way.
+    /// Replicas of versions without vault policies stand in the way.
     TooOld,
 }
 
-/// The steps of changing a charter. See [`Promise`].
+/// The steps of changing a vault policy. See [`Promise`].
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Round<'a> {
-    /// Tables are exchanged until a quorum has the charter that is known here, or a newer one.
+    /// Tables are exchanged until a quorum has the vault policy that is known here, or a newer one.
     Share,
     /// A quorum keeps a rank free, and has promised none from the second value on. Version 0.3 promises nothing, and
     /// counts as if it did.
     Reserve(&'a Promise, u64),
-    /// A quorum gets the charter of that rank, and has promised no greater one.
+    /// A quorum gets the vault policy of that rank, and has promised no greater one.
     Publish(&'a Promise),
 }
 
 impl Cluster {
-    pub(super) fn charter_rank(&self, vault: VaultId) -> u64 {
-        self.members().table().charter(&vault).map_or(0, Charter::rank)
+    pub(super) fn vault_policy_rank(&self, vault: VaultId) -> u64 {
+        self.members().table().vault_policy(&vault).map_or(0, VaultPolicy::rank)
     }
 
-    pub(super) fn take_charter(&self, reply: &wire::HeadsReply) {
-        if !reply.charter.is_empty() {
-            self.members().merge(&wire::Table { charters: vec![reply.charter.clone()], ..Default::default() });
+    pub(super) fn take_vault_policy(&self, reply: &wire::HeadsReply) {
+        if !reply.vault_policy.is_empty() {
+            self.members()
+                .merge(&wire::Table { vault_policies: vec![reply.vault_policy.clone()], ..Default::default() });
         }
     }
 
-    /// Asks the replicas until the outcome is clear. A newer charter that they have is taken in.
-    pub(crate) async fn vote_on_charter(&self, vault: VaultId, round: Round<'_>) -> Result<Vote, Stale> {
+    /// Asks the replicas until the outcome is clear. A newer vault policy that they have is taken in.
+    pub(crate) async fn vote_on_vault_policy(&self, vault: VaultId, round: Round<'_>) -> Result<Vote, Stale> {
         let list = self.members().view().head_list(&vault);
-        let rank = self.charter_rank(vault);
+        let rank = self.vault_policy_rank(vault);
         let mut call = wire::ReadHeads {
             vault: Bytes::copy_from_slice(vault.as_bytes()),
-            charter: Some(rank),
+            vault_policy: Some(rank),
             ..Default::default()
         };
         if let Round::Reserve(promise, _) | Round::Publish(promise) = round {
@@ -75,10 +76,10 @@ impl Cluster {
         let mut greatest = 0;
         while let Some(answer) = answers.next().await {
             let Ok((reply::Kind::Heads(reply), _)) = answer else { continue };
-            self.take_charter(&reply);
+            self.take_vault_policy(&reply);
             // A replica may lie. So only what the words have signed counts, and only a quorum can say no.
             let promised = Promise::decode(&reply.promised).ok().filter(|it| it.vault == vault).map_or(0, |it| it.rank);
-            let agrees = reply.charter_rank.map(|theirs| match round {
+            let agrees = reply.vault_policy_rank.map(|theirs| match round {
                 Round::Share => theirs >= rank,
                 Round::Reserve(_, taken) => promised < taken && theirs <= rank,
                 Round::Publish(promise) => promised <= promise.rank && theirs == promise.rank,

@@ -1,9 +1,9 @@
-//! Tracks each vault's current sweep, and the local stripes that it condemns.
+//! Tracks each vault's current live set, and the local stripes that it condemns.
 //!
-//! A node follows a sweep only after hearing it directly from a quorum of the vault's settled head replicas. They
-//! accepted it only with a head that includes all the heads they held. So the sweep lists everything acknowledged
+//! A node follows a live set only after hearing it directly from a quorum of the vault's settled head replicas. They
+//! accepted it only with a head that includes all the heads they held. So the live set lists everything acknowledged
 //! earlier, and every later writer knows it. Condemned shards go to the trash and expire there, unless a caller revives
-//! them by naming a newer sweep. A vault with a delay keeps them live until then: see `followed`.
+//! them by naming a newer live set. A vault with a delay keeps them live until then: see `followed`.
 
 pub(crate) mod claims;
 pub(crate) mod followed;
@@ -17,8 +17,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use potluck_proto::clocks::Stamp;
 use potluck_proto::id::{Digest, ID_LEN, StripeId, VaultId};
+use potluck_proto::live_set::LiveSet;
 use potluck_proto::stripe::SignedHeader;
-use potluck_proto::sweep::Sweep;
 use potluck_proto::sync::Mutex;
 use potluck_proto::wire::{self};
 use tokio::sync::Notify;
@@ -30,27 +30,27 @@ use crate::store::segments::format::Kind;
 use crate::store::segments::table::Table;
 use crate::store::{Check, Held, ShardKey, ShardRead, ShardState, StoreError, VaultTag};
 
-/// The sweep number of an ended vault. No number named for a stripe exceeds it.
+/// The live set number of an ended vault. No number named for a stripe exceeds it.
 const ENDED: u64 = u64::MAX;
 
 #[derive(Default)]
 struct State {
     followed: BTreeMap<VaultId, Followed>,
-    /// The stripes that a sweep has trashed, with their vaults.
+    /// The stripes that a live set has trashed, with their vaults.
     condemned: BTreeMap<StripeId, VaultId>,
-    /// Vaults that are reported to have a newer sweep.
+    /// Vaults that are reported to have a newer live set.
     told: BTreeSet<VaultId>,
-    /// Vaults whose stripes are all condemned, whatever their sweeps list ([`super::endings`]).
+    /// Vaults whose stripes are all condemned, whatever their live sets list ([`super::endings`]).
     ended: BTreeSet<VaultId>,
 }
 
 impl State {
-    /// See [`Sweeps::condemns`].
+    /// See [`LiveSets::condemns`].
     fn condemns(&self, header: &SignedHeader, touched: u64) -> bool {
         self.fate(header, touched) == Fate::Condemned
     }
 
-    /// The sweep and the mark of a stripe that only its vault's delay keeps.
+    /// The live set and the mark of a stripe that only its vault's delay keeps.
     fn waiting(&self, stripe: &StripeId, held: &[Held]) -> Option<(&Followed, u64)> {
         let held = held.iter().max_by_key(|held| held.touched)?;
         let (_, own) = self.followed.iter().find(|(vault, it)| it.waits() && VaultTag::from(*vault) == held.vault)?;
@@ -70,24 +70,24 @@ impl State {
     }
 }
 
-/// The sweeps that this node follows.
-pub struct Sweeps {
+/// The live sets that this node follows.
+pub struct LiveSets {
     store: Arc<SegmentStore>,
     state: Mutex<State>,
     pub(crate) claims: Claims,
     pub(crate) wake: Notify,
 }
 
-impl Sweeps {
-    /// Reads the followed sweeps from the store. A damaged list is fetched again.
+impl LiveSets {
+    /// Reads the followed live sets from the store. A damaged list is fetched again.
     #[must_use]
     pub fn open(store: Arc<SegmentStore>) -> Self {
         let mut state = State::default();
-        // A crash may have brought trashed shards back to life. In that case all sweeps are applied again.
+        // A crash may have brought trashed shards back to life. In that case all live sets are applied again.
         let done = !store.with_table(Table::doubts);
-        for vault in store.kept_keys(Kind::Sweep).into_iter().map(VaultId) {
+        for vault in store.kept_keys(Kind::LiveSet).into_iter().map(VaultId) {
             match store
-                .kept(Kind::Sweep, vault.0)
+                .kept(Kind::LiveSet, vault.0)
                 .map_err(|error| error.to_string())
                 .and_then(|kept| Followed::decode(&kept).map_err(|error| error.to_string()))
             {
@@ -98,29 +98,29 @@ impl Sweeps {
         Self { store, state: Mutex::new(state), claims: Claims::default(), wake: Notify::new() }
     }
 
-    /// Whether a stripe's shards here are in the trash because of a sweep.
+    /// Whether a stripe's shards here are in the trash because of a live set.
     #[must_use]
     pub fn has_condemned(&self, stripe: &StripeId) -> bool {
         self.state.lock().condemned.contains_key(stripe)
     }
 
-    /// Whether the followed sweep condemns a stripe. `touched` is the newest sweep named for the stripe.
+    /// Whether the followed live set condemns a stripe. `touched` is the newest live set named for the stripe.
     #[must_use]
     pub fn condemns(&self, header: &SignedHeader, touched: u64) -> bool {
         self.state.lock().condemns(header, touched)
     }
 
-    /// As [`Sweeps::condemns`], with the sweep recorded for the local shards.
+    /// As [`LiveSets::condemns`], with the live set recorded for the local shards.
     #[must_use]
     pub fn condemns_held(&self, header: &SignedHeader) -> bool {
         self.condemns(header, self.touched(&header.id()))
     }
 
-    /// Whether a vault no longer needs a stripe that it needed at `sweep`.
-    pub(crate) fn has_dropped(&self, vault: &VaultId, stripe: &StripeId, sweep: u64) -> bool {
+    /// Whether a vault no longer needs a stripe that it needed at `live_set`.
+    pub(crate) fn has_dropped(&self, vault: &VaultId, stripe: &StripeId, live_set: u64) -> bool {
         let state = self.state.lock();
         state.ended.contains(vault)
-            || state.followed.get(vault).is_some_and(|it| it.sweep.condemns(stripe, sweep, sweep))
+            || state.followed.get(vault).is_some_and(|it| it.live_set.condemns(stripe, live_set, live_set))
     }
 
     /// The fate of a damaged shard's stripe, judged without its header, which may be damaged too.
@@ -134,22 +134,22 @@ impl Sweeps {
         followed.map_or(Fate::Needed, |(_, followed)| followed.fate(stripe, held.touched))
     }
 
-    /// Reads a local shard. That revives a trashed one, unless a sweep condemns it: then only a hold revives it.
+    /// Reads a local shard. That revives a trashed one, unless a live set condemns it: then only a hold revives it.
     pub(crate) fn read(&self, key: ShardKey, range: Range<u64>, check: Check) -> Result<ShardRead, StoreError> {
         let is_condemned = self.store.with_table(|table| table.in_trash(&key)).is_some()
             && self.store.header(&key.stripe).is_ok_and(|header| self.condemns_held(&header));
         if is_condemned { self.store.peek(key, range, check) } else { self.store.read(key, range, check) }
     }
 
-    /// The number of the followed sweep; 0 if there is none.
+    /// The number of the followed live set; 0 if there is none.
     #[must_use]
     pub fn number(&self, vault: &VaultId) -> u64 {
-        self.state.lock().followed.get(vault).map_or(0, |followed| followed.sweep.number())
+        self.state.lock().followed.get(vault).map_or(0, |followed| followed.live_set.number())
     }
 
-    /// The newest followed sweep that has outlasted the vault's delay.
-    pub(crate) fn ripe(&self, vault: &VaultId) -> u64 {
-        self.state.lock().followed.get(vault).map_or(0, Followed::ripe)
+    /// The newest followed live set that has outlasted the vault's delay.
+    pub(crate) fn delay_elapsed(&self, vault: &VaultId) -> u64 {
+        self.state.lock().followed.get(vault).map_or(0, Followed::delay_elapsed)
     }
 
     /// Whether only its vault's delay keeps a stripe with these local shards.
@@ -162,21 +162,21 @@ impl Sweeps {
     pub(crate) fn is_given_up(&self, stripe: &StripeId, held: &[Held]) -> bool {
         let state = self.state.lock();
         state.condemned.contains_key(stripe)
-            || state.waiting(stripe, held).is_some_and(|(followed, mark)| mark < followed.ripe_elsewhere)
+            || state.waiting(stripe, held).is_some_and(|(followed, mark)| mark < followed.delay_elapsed_elsewhere)
     }
 
-    /// Takes a hint that a sweep with this number exists, or is ripe.
+    /// Takes a hint that a live set with this number exists, or is ripe.
     pub fn tell(&self, vault: VaultId, number: u64) {
         let mut state = self.state.lock();
-        if state.followed.get(&vault).map_or(0, Followed::ripe) < number {
+        if state.followed.get(&vault).map_or(0, Followed::delay_elapsed) < number {
             state.told.insert(vault);
             self.wake.notify_one();
         }
     }
 
-    /// This node's progress with a vault's sweep.
+    /// This node's progress with a vault's live set.
     #[must_use]
-    pub fn progress(&self, vault: &VaultId) -> wire::FollowSweepReply {
+    pub fn progress(&self, vault: &VaultId) -> wire::FollowLiveSetReply {
         let (followed, condemned) = {
             let state = self.state.lock();
             let condemned = state.condemned.iter().filter(|(_, owner)| *owner == vault).map(|(stripe, _)| *stripe);
@@ -184,12 +184,21 @@ impl Sweeps {
         };
         let held = condemned.iter().flat_map(|stripe| self.store.held(stripe));
         let (shards, bytes) = held.fold((0, 0), |(shards, bytes), held| (shards + 1, bytes + u64::from(held.len)));
-        let ripe = followed.as_ref().filter(|followed| followed.waits()).map(Followed::ripe);
-        let Some(Followed { sweep, done, list, waiting, .. }) = followed else {
-            return wire::FollowSweepReply { shards, bytes, ..wire::FollowSweepReply::default() };
+        let delay_elapsed = followed.as_ref().filter(|followed| followed.waits()).map(Followed::delay_elapsed);
+        let Some(Followed { live_set, done, list, waiting, .. }) = followed else {
+            return wire::FollowLiveSetReply { shards, bytes, ..wire::FollowLiveSetReply::default() };
         };
         let list = Bytes::copy_from_slice(list.as_bytes());
-        wire::FollowSweepReply { sweep: sweep.number(), done, shards, bytes, list, ripe, waiting, waits_s: 0 }
+        wire::FollowLiveSetReply {
+            live_set: live_set.number(),
+            done,
+            shards,
+            bytes,
+            list,
+            delay_elapsed,
+            waiting,
+            waits_s: 0,
+        }
     }
 
     /// Replaces the set of ended vaults, whose stripes are all condemned.
@@ -198,7 +207,7 @@ impl Sweeps {
         let before = std::mem::replace(&mut state.ended, vaults);
         for vault in before.difference(&state.ended.clone()) {
             state.condemned.retain(|_, owner| owner != vault);
-            // Apply its own sweep again.
+            // Apply its own live set again.
             if let Some(followed) = state.followed.get_mut(vault) {
                 followed.done = false;
             }
@@ -211,7 +220,7 @@ impl Sweeps {
         self.state.lock().ended.contains(vault)
     }
 
-    /// Revives a stripe for a caller that names sweep `number`, unless it is still condemned. Blocks on the disk.
+    /// Revives a stripe for a caller that names live set `number`, unless it is still condemned. Blocks on the disk.
     pub fn hold(&self, stripe: &StripeId, number: u64) -> Result<(), StoreError> {
         let touched = self.touched(stripe).max(number);
         if self.condemns(&self.store.header(stripe)?, touched) {
@@ -224,7 +233,7 @@ impl Sweeps {
         Ok(())
     }
 
-    /// The newest sweep named for any local shard of a stripe.
+    /// The newest live set named for any local shard of a stripe.
     #[must_use]
     pub fn touched(&self, stripe: &StripeId) -> u64 {
         self.store.held(stripe).iter().map(|held| held.touched).max().unwrap_or(0)
@@ -235,7 +244,7 @@ impl Sweeps {
         self.state.lock().condemned.remove(stripe);
     }
 
-    /// Trashes those of `stripes` that these vaults' sweeps condemn. Blocks on the disk.
+    /// Trashes those of `stripes` that these vaults' live sets condemn. Blocks on the disk.
     pub(crate) fn sort_out(
         &self,
         vaults: &BTreeSet<VaultId>,
@@ -303,70 +312,70 @@ impl Sweeps {
         Ok(self.sort_out(vaults, stripes, running_ms)?.gone)
     }
 
-    /// The followed sweeps of these vaults. An ended vault gets an empty list.
+    /// The followed live sets of these vaults. An ended vault gets an empty list.
     fn lists(&self, vaults: &BTreeSet<VaultId>) -> Lists {
         vaults.iter().filter_map(|vault| Some((VaultTag::from(vault), self.list(vault)?))).collect()
     }
 
     /// The same for one vault.
-    pub(crate) fn list(&self, vault: &VaultId) -> Option<Arc<Sweep>> {
+    pub(crate) fn list(&self, vault: &VaultId) -> Option<Arc<LiveSet>> {
         let state = self.state.lock();
         match state.ended.contains(vault) {
-            true => Some(Arc::new(Sweep::new(ENDED, &[]))),
-            false => state.followed.get(vault).map(|followed| followed.sweep.clone()),
+            true => Some(Arc::new(LiveSet::new(ENDED, &[]))),
+            false => state.followed.get(vault).map(|followed| followed.live_set.clone()),
         }
     }
 
-    /// The version of each vault's followed sweep. With `undone`, only the sweeps still to be applied.
+    /// The version of each vault's followed live set. With `undone`, only the live sets still to be applied.
     pub(crate) fn following(&self, undone: bool) -> BTreeMap<VaultId, (StripeId, u64)> {
         let state = self.state.lock();
         let some = state.followed.iter().filter(|(_, followed)| !undone || !followed.done);
         some.map(|(vault, followed)| (*vault, followed.version())).collect()
     }
 
-    /// Takes the vaults that are reported to have a newer sweep.
+    /// Takes the vaults that are reported to have a newer live set.
     pub(crate) fn take_told(&self) -> BTreeSet<VaultId> {
         std::mem::take(&mut self.state.lock().told)
     }
 
-    /// Notes that all local stripes have met their fate by this `version` of a sweep, and that so many bytes are
-    /// `waiting`. Returns false if the sweep has changed meanwhile.
+    /// Notes that all local stripes have met their fate by this `version` of a live set, and that so many bytes are
+    /// `waiting`. Returns false if the live set has changed meanwhile.
     pub(crate) fn applied(&self, vault: &VaultId, version: (StripeId, u64), waiting: u64) -> bool {
         let mut state = self.state.lock();
         let followed = state.followed.get_mut(vault).filter(|followed| followed.version() == version);
         followed.map(|followed| followed.applied(waiting)).is_some()
     }
 
-    /// Reads or changes a vault's followed sweep.
+    /// Reads or changes a vault's followed live set.
     pub(crate) fn with<T: Default>(&self, vault: &VaultId, act: impl FnOnce(&mut Followed) -> T) -> T {
         self.state.lock().followed.get_mut(vault).map(act).unwrap_or_default()
     }
 
-    /// Saves a vault's followed sweep. Blocks on the disk.
+    /// Saves a vault's followed live set. Blocks on the disk.
     pub fn write(&self, vault: VaultId) -> Result<(), StoreError> {
         let Some(followed) = self.state.lock().followed.get(&vault).cloned() else { return Ok(()) };
-        followed.encode().map_or(Ok(()), |record| self.store.keep(Kind::Sweep, vault.0, &record))
+        followed.encode().map_or(Ok(()), |record| self.store.keep(Kind::LiveSet, vault.0, &record))
     }
 
-    /// Whether a sweep differs from the followed one and is not older. Two devices may make sweeps with the same number
-    /// at once. The replicas then agree on the one whose writer has merged the other.
+    /// Whether a live set differs from the followed one and is not older. Two devices may make live sets with the same
+    /// number at once. The replicas then agree on the one whose writer has merged the other.
     pub(crate) fn is_news(&self, vault: &VaultId, (number, list): (u64, StripeId)) -> bool {
         let state = self.state.lock();
         state.followed.get(vault).map_or(number > 0, |followed| {
-            let known = followed.sweep.number();
+            let known = followed.live_set.number();
             number > known || (number == known && list != followed.list)
         })
     }
 
-    /// Starts to follow a sweep, if it is new.
-    pub(crate) fn follow(&self, vault: VaultId, list: StripeId, sweep: Sweep, now: Stamp) {
-        let is_news = self.is_news(&vault, (sweep.number(), list));
+    /// Starts to follow a live set, if it is new.
+    pub(crate) fn follow(&self, vault: VaultId, list: StripeId, live_set: LiveSet, now: Stamp) {
+        let is_news = self.is_news(&vault, (live_set.number(), list));
         let mut state = self.state.lock();
         if is_news {
-            tracing::info!(vault = %vault.short(), sweep = sweep.number(), "following a newer sweep");
+            tracing::info!(vault = %vault.short(), live_set = live_set.number(), "following a newer sweep");
             // The stripes that it lists are needed again, so deleting them takes a proof from another node.
-            state.condemned.retain(|stripe, owner| *owner != vault || !sweep.lists(stripe));
-            let followed = Followed::after(state.followed.get(&vault), list, sweep, now);
+            state.condemned.retain(|stripe, owner| *owner != vault || !live_set.lists(stripe));
+            let followed = Followed::after(state.followed.get(&vault), list, live_set, now);
             state.followed.insert(vault, followed);
         }
     }
@@ -382,8 +391,8 @@ pub(crate) struct SortedOut {
     pub(crate) waiting: BTreeMap<VaultId, u64>,
 }
 
-/// Sweeps by vault.
-type Lists = BTreeMap<VaultTag, Arc<Sweep>>;
+/// Live sets by vault.
+type Lists = BTreeMap<VaultTag, Arc<LiveSet>>;
 
 /// A stripe's status, judged by the lists alone.
 #[derive(Debug, PartialEq, Eq)]
@@ -399,20 +408,21 @@ enum ByLists {
 fn by_lists(lists: &Lists, stripe: &StripeId, mut noted: impl Iterator<Item = VaultTag>) -> ByLists {
     let needed = match noted.find(|vault| *vault != VaultTag::default()) {
         Some(vault) => match lists.get(&vault) {
-            Some(sweep) => sweep.lists(stripe),
+            Some(live_set) => live_set.lists(stripe),
             None => return ByLists::Foreign,
         },
         // Records of earlier versions have no tag.
-        None => lists.values().any(|sweep| sweep.lists(stripe)),
+        None => lists.values().any(|live_set| live_set.lists(stripe)),
     };
     if needed { ByLists::Needed } else { ByLists::Unlisted }
 }
 
-/// The sweep that a quorum agrees on, and the stripe with its list, given the sweeps in each settled replica's heads.
+/// The live set that a quorum agrees on, and the stripe with its list, given the live sets in each settled replica's
+/// heads.
 ///
-/// A replica whose heads name different sweeps has no vote: one head may have been acknowledged earlier and need
-/// stripes that the list lacks. Once all its heads follow a sweep, a replica never accepts a head with an older one. So
-/// when a quorum has got there, the list covers everything acknowledged, and every later writer knows it.
+/// A replica whose heads name different live sets has no vote: one head may have been acknowledged earlier and need
+/// stripes that the list lacks. Once all its heads follow a live set, a replica never accepts a head with an older one.
+/// So when a quorum has got there, the list covers everything acknowledged, and every later writer knows it.
 pub fn agreed_on(
     replicas: impl IntoIterator<Item = BTreeSet<(u64, Digest)>>,
     quorum: usize,

@@ -1,6 +1,6 @@
-//! A vault's charter: what only its words can decide. That is which devices have its keys, and how long deleting takes.
+//! A vault's policy: what only its words can decide. That is which devices have its keys, and how long deleting takes.
 //!
-//! Charters travel in the member table, and the newest wins. Layout: FORMAT.md, "Charters".
+//! Vault policies travel in the member table, and the newest wins. Layout: FORMAT.md, "Charters".
 
 mod promise;
 
@@ -14,8 +14,8 @@ use crate::id::VaultId;
 use crate::key::{Context, SIGNATURE_LEN, SecretKey};
 use crate::signed::{check, seal};
 
-/// Newest format version of a charter.
-pub const CHARTER_VERSION: u16 = 1;
+/// Newest format version of a vault policy.
+pub const VAULT_POLICY_VERSION: u16 = 1;
 
 /// The delay of a vault whose owner has chosen none: 30 days.
 pub const DEFAULT_DELAY: Duration = Duration::from_secs(30 * 86_400);
@@ -23,16 +23,16 @@ pub const DEFAULT_DELAY: Duration = Duration::from_secs(30 * 86_400);
 /// Longest [`Terms::keys`], in bytes: enough for some hundred devices.
 pub const KEYS_LIMIT: usize = 128 << 10;
 
-/// What a charter says.
+/// What a vault policy says.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Terms {
-    /// One more than the previous charter's, from 1.
+    /// One more than the previous vault policy's, from 1.
     pub number: u32,
     /// The epoch of the keys for new data, from 1.
     pub epoch: u16,
-    /// How long sweeps must have left a stripe out before it is condemned, in whole seconds.
+    /// How long live sets must have left a stripe out before it is condemned, in whole seconds.
     pub delay: Duration,
-    /// Sweeps up to this number need not wait.
+    /// Live sets up to this number need not wait.
     pub freed: u64,
     /// The devices, and the epoch's key for each. Nodes cannot read it.
     pub keys: Bytes,
@@ -40,33 +40,37 @@ pub struct Terms {
 
 /// Terms that a vault's key has signed.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Charter {
+pub struct VaultPolicy {
     vault: VaultId,
     terms: Terms,
     bytes: Bytes,
 }
 
 impl Terms {
-    /// The number after which a first charter must come, so that it allows a sweep that its vault has reached.
+    /// The number after which a first vault policy must come, so that it allows a live set that its vault has reached.
     #[must_use]
-    pub fn number_for(sweep: u64) -> u32 {
-        (sweep >> 32) as u32
+    pub fn number_for(live_set: u64) -> u32 {
+        (live_set >> 32) as u32
     }
 
     /// Signs them with the vault's key. Fails if no reader would take them.
-    pub fn sign(&self, vault: &SecretKey) -> Result<Charter, DecodeError> {
+    pub fn sign(&self, vault: &SecretKey) -> Result<VaultPolicy, DecodeError> {
         let mut encoder = Encoder::new();
-        encoder.u16(CHARTER_VERSION).raw(VaultId::from(vault.public()).as_bytes()).u32(self.number).u16(self.epoch);
+        encoder
+            .u16(VAULT_POLICY_VERSION)
+            .raw(VaultId::from(vault.public()).as_bytes())
+            .u32(self.number)
+            .u16(self.epoch);
         encoder.u64(self.delay.as_secs()).u64(self.freed).bytes(&self.keys);
-        Charter::decode(&seal(encoder, Context::Charter, vault))
+        VaultPolicy::decode(&seal(encoder, Context::VaultPolicy, vault))
     }
 }
 
-impl Charter {
-    /// Reads a charter and checks its signature by the vault that it names.
+impl VaultPolicy {
+    /// Reads a vault policy and checks its signature by the vault that it names.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let mut decoder = Decoder::new(bytes);
-        decoder.version("charter", CHARTER_VERSION)?;
+        decoder.version("charter", VAULT_POLICY_VERSION)?;
         let vault: VaultId = decoder.id("vault")?;
         let number = decoder.u32("number")?;
         let epoch = decoder.u16("epoch")?;
@@ -78,7 +82,7 @@ impl Charter {
         if number == 0 || epoch == 0 {
             return Err(DecodeError::Invalid { field: "charter", why: "without a number or an epoch" });
         }
-        check(bytes, Context::Charter, vault.into(), "charter")?;
+        check(bytes, Context::VaultPolicy, vault.into(), "charter")?;
         Ok(Self { vault, terms: Terms { number, epoch, delay, freed, keys }, bytes: Bytes::copy_from_slice(bytes) })
     }
 
@@ -94,20 +98,20 @@ impl Charter {
         &self.bytes
     }
 
-    /// Orders a vault's charters. The epoch comes first, so that it never falls.
+    /// Orders a vault's vault policies. The epoch comes first, so that it never falls.
     #[must_use]
     pub fn rank(&self) -> u64 {
         self.terms.rank()
     }
 
-    /// The greatest sweep that a head may name. Each charter raises it, so no device can use the numbers up.
+    /// The greatest live set that a head may name. Each vault policy raises it, so no device can use the numbers up.
     #[must_use]
-    pub fn sweep_limit(&self) -> u64 {
+    pub fn live_set_limit(&self) -> u64 {
         u64::from(self.number) << 32 | u64::from(u32::MAX)
     }
 }
 
-impl std::ops::Deref for Charter {
+impl std::ops::Deref for VaultPolicy {
     type Target = Terms;
 
     fn deref(&self) -> &Terms {
@@ -122,35 +126,35 @@ mod tests {
     use crate::member::MemberTable;
     use crate::wire;
 
-    fn charter(number: u32, epoch: u16, freed: u64) -> Charter {
+    fn vault_policy(number: u32, epoch: u16, freed: u64) -> VaultPolicy {
         let terms = Terms { number, epoch, delay: DEFAULT_DELAY, freed, keys: "keys".into() };
         terms.sign(&SecretKey::from_seed(&[1; 32])).unwrap()
     }
 
     #[test]
     fn every_changed_byte_and_every_cut_is_refused() {
-        let bytes = charter(1, 1, 0).as_bytes().to_vec();
+        let bytes = vault_policy(1, 1, 0).as_bytes().to_vec();
         for at in 0..bytes.len() {
             let mut changed = bytes.clone();
             changed[at] ^= 2;
-            assert!(Charter::decode(&changed).is_err() && Charter::decode(&bytes[..at]).is_err(), "byte {at}");
+            assert!(VaultPolicy::decode(&changed).is_err() && VaultPolicy::decode(&bytes[..at]).is_err(), "byte {at}");
         }
     }
 
     #[test]
     fn tables_agree_on_the_newest_epoch_in_any_order() {
         let cluster = SecretKey::from_seed(&[2; 32]);
-        let mut all = [charter(9, 1, 0), charter(2, 2, 0), charter(2, 2, 7)];
+        let mut all = [vault_policy(9, 1, 0), vault_policy(2, 2, 0), vault_policy(2, 2, 7)];
         let mut digests = Vec::new();
         for _ in 0..all.len() {
             all.rotate_left(1);
-            let charters = all.iter().map(|it| it.as_bytes().clone()).collect();
-            let news = wire::Table { charters, ..Default::default() };
+            let vault_policies = all.iter().map(|it| it.as_bytes().clone()).collect();
+            let news = wire::Table { vault_policies, ..Default::default() };
             let mut table = MemberTable::new(cluster.public().into());
             assert_eq!(table.merge(&news).news, 0, "the vault is unknown");
             table.add_vault(VaultCert::issue(&cluster, all[0].vault(), 0, 0));
             table.merge(&news);
-            assert_eq!(table.charter(&all[0].vault()).unwrap().epoch, 2);
+            assert_eq!(table.vault_policy(&all[0].vault()).unwrap().epoch, 2);
             digests.push(table.digest());
         }
         assert!(digests.iter().all(|digest| *digest == digests[0]));

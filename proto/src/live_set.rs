@@ -1,20 +1,20 @@
-//! Sweeps: a vault's numbered lists of live stripes, and the rule that condemns unlisted ones.
+//! Live sets: a vault's numbered lists of live stripes, and the rule that condemns unlisted ones.
 //!
 //! The list is the unencrypted data of a stripe, so it is stored, repaired and audited like any other. The header
-//! proves that its writer may sweep. Heads name the sweep's number and that stripe. Layout: FORMAT.md, "Sweeps".
+//! proves that its writer may live set. Heads name the live set's number and that stripe. Layout: FORMAT.md, "Sweeps".
 
 use crate::encoding::{DecodeError, Decoder, Encoder};
 use crate::id::StripeId;
 
 /// Newest format version of a list.
-pub const SWEEP_VERSION: u16 = 1;
+pub const LIVE_SET_VERSION: u16 = 1;
 
 /// Begins every list, so that ciphertext is not mistaken for one.
 const MAGIC: &[u8; 8] = b"potsweep";
 
 /// A vault's live stripes, by the first eight bytes of their ids. A dead stripe that shares a live prefix is kept.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Sweep {
+pub struct LiveSet {
     number: u64,
     /// Ascending.
     alive: Vec<u64>,
@@ -25,8 +25,8 @@ fn prefix(stripe: &StripeId) -> u64 {
     u64::from_be_bytes([a, b, c, d, e, f, g, h])
 }
 
-impl Sweep {
-    /// A sweep that lists the `alive` stripes. A vault's first sweep has number 1.
+impl LiveSet {
+    /// A live set that lists the `alive` stripes. A vault's first live set has number 1.
     #[must_use]
     pub fn new<'a>(number: u64, alive: impl IntoIterator<Item = &'a StripeId>) -> Self {
         let mut alive: Vec<u64> = alive.into_iter().map(prefix).collect();
@@ -47,8 +47,8 @@ impl Sweep {
         self.alive.binary_search(&prefix(stripe)).is_ok()
     }
 
-    /// Whether a stripe should be deleted. `born` is the newest sweep that its writer knew, and `touched` the newest
-    /// that a put or a hold has named. A device that writes during a sweep names the new sweep before it commits.
+    /// Whether a stripe should be deleted. `born` is the newest live set that its writer knew, and `touched` the newest
+    /// that a put or a hold has named. A device that writes during a live set names the new live set before it commits.
     #[must_use]
     pub fn condemns(&self, stripe: &StripeId, born: u64, touched: u64) -> bool {
         born.max(touched) < self.number && !self.lists(stripe)
@@ -58,7 +58,7 @@ impl Sweep {
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut encoder = Encoder::new();
-        encoder.raw(MAGIC).u16(SWEEP_VERSION).u64(self.number).varint(self.alive.len() as u64);
+        encoder.raw(MAGIC).u16(LIVE_SET_VERSION).u64(self.number).varint(self.alive.len() as u64);
         self.alive.iter().for_each(|prefix| _ = encoder.raw(&prefix.to_be_bytes()));
         encoder.into_bytes()
     }
@@ -69,7 +69,7 @@ impl Sweep {
         if decoder.raw("sweep", MAGIC.len())? != MAGIC {
             return Err(DecodeError::Invalid { field: "sweep", why: "not a sweep's list" });
         }
-        decoder.version("sweep", SWEEP_VERSION)?;
+        decoder.version("sweep", LIVE_SET_VERSION)?;
         let number = decoder.u64("number")?;
         let count = decoder.count("stripes", decoder.left() / 8)?;
         let alive: Vec<u64> =
@@ -96,38 +96,38 @@ mod tests {
 
     #[test]
     fn only_what_is_older_and_not_listed_is_condemned() {
-        let sweep = Sweep::new(3, &[stripe(1)]);
+        let live_set = LiveSet::new(3, &[stripe(1)]);
         for (id, born, touched, condemned) in [(2, 2, 0, true), (2, 3, 0, false), (2, 0, 3, false), (1, 0, 0, false)] {
-            assert_eq!(sweep.condemns(&stripe(id), born, touched), condemned, "{id} {born} {touched}");
+            assert_eq!(live_set.condemns(&stripe(id), born, touched), condemned, "{id} {born} {touched}");
         }
     }
 
     #[test]
     fn what_is_not_a_list_is_refused() {
-        let good = Sweep::new(1, &[stripe(1), stripe(2)]).encode();
-        assert!(Sweep::decode(&good).is_ok());
+        let good = LiveSet::new(1, &[stripe(1), stripe(2)]).encode();
+        assert!(LiveSet::decode(&good).is_ok());
         for wrong in [&b""[..], b"potsweep", &good[..good.len() - 1], &[&good[..], &[1]].concat(), &[0; 64]] {
-            assert!(Sweep::decode(wrong).is_err(), "{wrong:?}");
+            assert!(LiveSet::decode(wrong).is_err(), "{wrong:?}");
         }
         let mut unsorted = good.clone();
         let last = unsorted.len() - 8;
         unsorted[last] = 0;
-        assert!(Sweep::decode(&unsorted).is_err());
+        assert!(LiveSet::decode(&unsorted).is_err());
     }
 
     proptest! {
         #[test]
         fn a_list_comes_back_out_of_a_padded_stripe(ids in proptest::collection::vec(any::<[u8; 32]>(), 0..40), padding in 0usize..99) {
             let ids: Vec<StripeId> = ids.into_iter().map(StripeId).collect();
-            let sweep = Sweep::new(9, &ids);
-            let padded = [sweep.encode(), vec![0; padding]].concat();
-            prop_assert_eq!(Sweep::decode(&padded), Ok(sweep.clone()));
-            prop_assert_eq!(ids.iter().filter(|id| !sweep.lists(id)).count(), 0);
+            let live_set = LiveSet::new(9, &ids);
+            let padded = [live_set.encode(), vec![0; padding]].concat();
+            prop_assert_eq!(LiveSet::decode(&padded), Ok(live_set.clone()));
+            prop_assert_eq!(ids.iter().filter(|id| !live_set.lists(id)).count(), 0);
         }
 
         #[test]
         fn any_bytes_are_read_without_panic(bytes in any::<Vec<u8>>()) {
-            let _ = Sweep::decode(&[&MAGIC[..], &[1, 0], &bytes].concat());
+            let _ = LiveSet::decode(&[&MAGIC[..], &[1, 0], &bytes].concat());
         }
     }
 }

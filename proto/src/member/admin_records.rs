@@ -1,13 +1,14 @@
-//! The decrees of a table: whether shares are on, the chosen scheme, whose each vault is, and the replaced machines.
+//! The admin records of a table: whether shares are on, the chosen scheme, whose each vault is, and the replaced
+//! machines.
 
 use bytes::Bytes;
 
 use super::MemberTable;
+use crate::admin_record::{AdminRecord, Owner, Ruling, Subject};
 use crate::cert::Issuer;
-use crate::decree::{Decree, Owner, Ruling, Subject};
+use crate::delegation::Delegation;
 use crate::id::{NodeId, VaultId};
 use crate::key::SecretKey;
-use crate::mandate::Mandate;
 use crate::stripe::Scheme;
 use crate::text::same_name;
 use crate::wire;
@@ -21,53 +22,65 @@ pub(crate) struct SchemeChoice {
 }
 
 impl MemberTable {
-    pub(super) fn take_decree(&mut self, decree: Decree) -> bool {
-        let subject = decree.ruling.subject();
+    pub(super) fn take_admin_record(&mut self, admin_record: AdminRecord) -> bool {
+        let subject = admin_record.ruling.subject();
         let is_known = match subject {
             Subject::Shares | Subject::Scheme => true,
             Subject::Vault(vault) => self.vaults.contains_key(&vault),
             Subject::Node(node) => self.records.contains_key(&node),
         };
-        let rank = |decree: &Decree| (self.upholds(decree.mandate.as_deref()), decree.number, decree.bytes.clone());
+        let rank = |admin_record: &AdminRecord| {
+            (self.upholds(admin_record.delegation.as_deref()), admin_record.number, admin_record.bytes.clone())
+        };
         let is_news = is_known
-            && decree.cluster == self.cluster
-            && self.decrees.get(&subject).is_none_or(|old| rank(old) < rank(&decree));
-        self.decrees.extend(is_news.then(|| (subject, decree.into())));
+            && admin_record.cluster == self.cluster
+            && self.admin_records.get(&subject).is_none_or(|old| rank(old) < rank(&admin_record));
+        self.admin_records.extend(is_news.then(|| (subject, admin_record.into())));
         is_news
     }
 
     fn ruling(&self, subject: Subject) -> Option<&Ruling> {
-        self.decrees.get(&subject).filter(|decree| self.upholds(decree.mandate.as_deref())).map(|decree| &decree.ruling)
+        self.admin_records
+            .get(&subject)
+            .filter(|admin_record| self.upholds(admin_record.delegation.as_deref()))
+            .map(|admin_record| &admin_record.ruling)
     }
 
     /// The entries that put these rulings in force. Those that are in force already get none.
     #[must_use]
-    pub fn decree(&self, issuer: Issuer<'_>, rulings: impl IntoIterator<Item = Ruling>) -> wire::Table {
+    pub fn admin_record(&self, issuer: Issuer<'_>, rulings: impl IntoIterator<Item = Ruling>) -> wire::Table {
         let news = rulings.into_iter().filter(|ruling| self.ruling(ruling.subject()) != Some(ruling));
-        wire::Table { decrees: news.map(|ruling| self.next_decree(issuer, &ruling)).collect(), ..Default::default() }
+        wire::Table {
+            admin_records: news.map(|ruling| self.next_admin_record(issuer, &ruling)).collect(),
+            ..Default::default()
+        }
     }
 
-    fn next_decree(&self, issuer: Issuer<'_>, ruling: &Ruling) -> Bytes {
-        Decree::sign(issuer, self.decrees.get(&ruling.subject()).map_or(1, |old| old.number.saturating_add(1)), ruling)
+    fn next_admin_record(&self, issuer: Issuer<'_>, ruling: &Ruling) -> Bytes {
+        AdminRecord::sign(
+            issuer,
+            self.admin_records.get(&ruling.subject()).map_or(1, |old| old.number.saturating_add(1)),
+            ruling,
+        )
     }
 
-    /// The decrees of a delegate, signed again so that they outlast its dismissal.
-    pub(super) fn renewed_decrees(&self, cluster: &SecretKey, held: &Mandate) -> Vec<Bytes> {
-        let own = self.decrees.values().filter(|decree| decree.mandate.as_deref() == Some(held));
-        own.map(|decree| self.next_decree(cluster.into(), &decree.ruling)).collect()
+    /// The admin records of a delegate, signed again so that they outlast its dismissal.
+    pub(super) fn renewed_admin_records(&self, cluster: &SecretKey, held: &Delegation) -> Vec<Bytes> {
+        let own = self.admin_records.values().filter(|admin_record| admin_record.delegation.as_deref() == Some(held));
+        own.map(|admin_record| self.next_admin_record(cluster.into(), &admin_record.ruling)).collect()
     }
 
     /// The entry by which the cluster's key chooses a scheme. It outdates all votes, even if it repeats an earlier one.
     #[must_use]
     pub fn choose_scheme(&self, cluster: &SecretKey, scheme: Scheme) -> wire::Table {
         let ruling = Ruling::Scheme(scheme, self.on_ring().count().try_into().unwrap_or(u16::MAX));
-        wire::Table { decrees: vec![self.next_decree(cluster.into(), &ruling)], ..Default::default() }
+        wire::Table { admin_records: vec![self.next_admin_record(cluster.into(), &ruling)], ..Default::default() }
     }
 
     pub(crate) fn scheme_choice(&self) -> Option<SchemeChoice> {
-        let decree = self.decrees.get(&Subject::Scheme)?;
-        let Ruling::Scheme(scheme, machines) = decree.ruling else { return None };
-        Some(SchemeChoice { number: decree.number, scheme, machines: machines.into() })
+        let admin_record = self.admin_records.get(&Subject::Scheme)?;
+        let Ruling::Scheme(scheme, machines) = admin_record.ruling else { return None };
+        Some(SchemeChoice { number: admin_record.number, scheme, machines: machines.into() })
     }
 
     /// Whether shares limit the vaults that belong to a member.
@@ -126,7 +139,7 @@ impl MemberTable {
 
     /// The machines that were replaced and have not run since, with the generations of their records.
     pub fn replaced(&self) -> impl Iterator<Item = (NodeId, u64)> + '_ {
-        self.decrees.range(Subject::Node(NodeId([0; 32]))..).filter_map(|(subject, _)| {
+        self.admin_records.range(Subject::Node(NodeId([0; 32]))..).filter_map(|(subject, _)| {
             match *self.ruling(*subject)? {
                 Ruling::Replaced(node, then) => (self.record(&node)?.generation == then).then_some((node, then)),
                 _ => None,

@@ -1,6 +1,6 @@
 //! Statements by which the cluster's key lets a member invite, and takes that right back.
 //!
-//! Such a member is a *delegate*. It signs certificates with its node key, and puts its mandate into each. No date
+//! Such a member is a *delegate*. It signs certificates with its node key, and puts its delegation into each. No date
 //! plays a part, because a dismissed delegate could write any. Layout: FORMAT.md, "Mandates".
 
 use bytes::Bytes;
@@ -10,10 +10,10 @@ use crate::id::{ClusterId, NodeId};
 use crate::key::{Context, SecretKey};
 use crate::signed::{check, seal, signed_part};
 
-/// Newest format version of a mandate.
-pub const MANDATE_VERSION: u16 = 1;
+/// Newest format version of a delegation.
+pub const DELEGATION_VERSION: u16 = 1;
 
-/// What a mandate says of its node.
+/// What a delegation says of its node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Says {
     /// It may admit nodes and vaults.
@@ -26,7 +26,7 @@ pub enum Says {
 
 /// A statement about one node, signed by the cluster's key.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Mandate {
+pub struct Delegation {
     cluster: ClusterId,
     node: NodeId,
     number: u64,
@@ -34,20 +34,20 @@ pub struct Mandate {
     bytes: Bytes,
 }
 
-impl Mandate {
-    /// Makes a mandate. `number` is that of the node's last one plus one.
+impl Delegation {
+    /// Makes a delegation. `number` is that of the node's last one plus one.
     #[must_use]
     pub fn issue(cluster: &SecretKey, node: NodeId, number: u64, says: Says) -> Self {
         let cluster_id = ClusterId::from(cluster.public());
         let mut encoder = Encoder::new();
-        encoder.u16(MANDATE_VERSION).raw(cluster_id.as_bytes()).raw(node.as_bytes()).u64(number).u8(says as u8);
-        Self { cluster: cluster_id, node, number, says, bytes: seal(encoder, Context::Mandate, cluster) }
+        encoder.u16(DELEGATION_VERSION).raw(cluster_id.as_bytes()).raw(node.as_bytes()).u64(number).u8(says as u8);
+        Self { cluster: cluster_id, node, number, says, bytes: seal(encoder, Context::Delegation, cluster) }
     }
 
-    /// Reads a mandate and checks its signature by the cluster key that it names.
+    /// Reads a delegation and checks its signature by the cluster key that it names.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let mut decoder = signed_part(bytes, "mandate")?;
-        decoder.version("mandate", MANDATE_VERSION)?;
+        decoder.version("mandate", DELEGATION_VERSION)?;
         let cluster: ClusterId = decoder.id("cluster")?;
         let node = decoder.id("node")?;
         let number = decoder.u64("number")?;
@@ -58,7 +58,7 @@ impl Mandate {
             _ => return Err(DecodeError::Invalid { field: "kind", why: "not that of a mandate" }),
         };
         decoder.finish()?;
-        check(bytes, Context::Mandate, cluster.into(), "mandate")?;
+        check(bytes, Context::Delegation, cluster.into(), "mandate")?;
         Ok(Self { cluster, node, number, says, bytes: Bytes::copy_from_slice(bytes) })
     }
 
@@ -92,7 +92,7 @@ impl Mandate {
         &self.bytes
     }
 
-    /// The mandate with the greater rank wins. With equal numbers that is the dismissal.
+    /// The delegation with the greater rank wins. With equal numbers that is the dismissal.
     pub(crate) fn rank(&self) -> (u64, Says) {
         (self.number, self.says)
     }

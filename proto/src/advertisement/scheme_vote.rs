@@ -1,9 +1,9 @@
-//! A node's vote on the club's scheme, as its whereabouts carry it. The module `club` counts the votes.
+//! A node's vote on the cluster's scheme, as its advertisement carry it. The module `club` counts the votes.
 
 use crate::encoding::{Decoder, Encoder};
 use crate::stripe::Scheme;
 
-/// The room that a club keeps free for the copies that later machines will bring.
+/// The room that a cluster keeps free for the copies that later machines will bring.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Reserve {
     None = 0,
@@ -15,7 +15,7 @@ pub(crate) enum Reserve {
     ForThree = 3,
 }
 
-/// How a club codes new data.
+/// How a cluster codes new data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Decision {
     pub(crate) scheme: Scheme,
@@ -30,7 +30,7 @@ pub(crate) struct RingDecision {
     pub(crate) ring: u64,
 }
 
-/// The scheme that a node holds the club to have.
+/// The scheme that a node holds the cluster to have.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SchemeVote {
     pub(crate) present: RingDecision,

@@ -1,24 +1,24 @@
 //! What an inviter says beside its certificates, which have no room for more.
 //!
-//! Versions up to 0.2.0 neither read decrees nor pass them on, so none changes the ring by itself. Layout: FORMAT.md,
-//! "Decrees".
+//! Versions up to 0.2.0 neither read admin records nor pass them on, so none changes the ring by itself. Layout:
+//! FORMAT.md, "Decrees".
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 
 use crate::cert::{Issuer, ZONE_LIMIT, chain};
+use crate::delegation::Delegation;
 use crate::encoding::{DecodeError, Encoder};
 use crate::id::{ClusterId, NodeId, VaultId};
 use crate::key::Context;
-use crate::mandate::Mandate;
 use crate::signed::{check, signed_part};
 use crate::stripe::Scheme;
 use crate::text::clip;
 
 const VERSION: u16 = 1;
 
-/// What a decree says.
+/// What an admin record says.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Ruling {
     /// Whether shares limit the vaults. Only the cluster's key says this.
@@ -27,7 +27,7 @@ pub enum Ruling {
     Belongs(VaultId, Owner),
     /// Another machine has joined in place of this one, as of its record with this generation.
     Replaced(NodeId, u64),
-    /// The scheme that a person has chosen for a club of so many machines. Only the cluster's key says this.
+    /// The scheme that a person has chosen for a cluster of so many machines. Only the cluster's key says this.
     Scheme(Scheme, u16),
 }
 
@@ -40,7 +40,7 @@ pub struct Owner {
     pub node: Option<NodeId>,
 }
 
-/// What a decree is about. A table keeps one decree for each.
+/// What an admin record is about. A table keeps one admin record for each.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Subject {
     Shares,
@@ -62,16 +62,16 @@ impl Ruling {
 
 /// A ruling, signed by the cluster's key or by a delegate.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Decree {
+pub struct AdminRecord {
     pub(crate) cluster: ClusterId,
     /// The highest wins.
     pub(crate) number: u64,
     pub(crate) ruling: Ruling,
-    pub(crate) mandate: Option<Arc<Mandate>>,
+    pub(crate) delegation: Option<Arc<Delegation>>,
     pub(crate) bytes: Bytes,
 }
 
-impl Decree {
+impl AdminRecord {
     pub(crate) fn sign(issuer: Issuer<'_>, number: u64, ruling: &Ruling) -> Bytes {
         let mut encoder = Encoder::new();
         encoder.u16(VERSION).raw(issuer.cluster().as_bytes()).u64(number);
@@ -84,10 +84,10 @@ impl Decree {
             Ruling::Replaced(node, generation) => encoder.u8(3).raw(node.as_bytes()).u64(*generation),
             Ruling::Scheme(scheme, machines) => encoder.u8(4).u8(scheme.k() as u8).u8(scheme.m() as u8).u16(*machines),
         };
-        issuer.seal(encoder, Context::Decree)
+        issuer.seal(encoder, Context::AdminRecord)
     }
 
-    /// Reads a decree and checks its signature, and its mandate if it has one.
+    /// Reads an admin record and checks its signature, and its delegation if it has one.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let mut decoder = signed_part(bytes, "decree")?;
         decoder.version("decree", VERSION)?;
@@ -109,11 +109,11 @@ impl Decree {
             }
             _ => return Err(DecodeError::Invalid { field: "kind", why: "not that of a decree" }),
         };
-        let (mandate, signer) = chain(decoder, cluster)?;
-        if mandate.is_some() && matches!(ruling.subject(), Subject::Shares | Subject::Scheme) {
+        let (delegation, signer) = chain(decoder, cluster)?;
+        if delegation.is_some() && matches!(ruling.subject(), Subject::Shares | Subject::Scheme) {
             return Err(DecodeError::Invalid { field: "mandate", why: "no delegate decides for the whole club" });
         }
-        check(bytes, Context::Decree, signer, "decree")?;
-        Ok(Self { cluster, number, ruling, mandate, bytes: Bytes::copy_from_slice(bytes) })
+        check(bytes, Context::AdminRecord, signer, "decree")?;
+        Ok(Self { cluster, number, ruling, delegation, bytes: Bytes::copy_from_slice(bytes) })
     }
 }

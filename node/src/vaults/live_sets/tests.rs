@@ -1,4 +1,4 @@
-//! A sweep finds the condemned stripes with few disk reads.
+//! A live set finds the condemned stripes with few disk reads.
 
 use potluck_proto::blocks;
 use potluck_proto::cert::{DeviceCert, Rights};
@@ -42,30 +42,30 @@ fn a_prune_reads_no_more_than_what_its_list_lacks() {
         .map(|vault| (0..STRIPES).map(|number| store_stripe(&store, vault, number)).collect::<Vec<StripeId>>());
     drop(store);
     let store = open();
-    let sweeps = Sweeps::open(store.clone());
+    let live_sets = LiveSets::open(store.clone());
     let vaults = keys.each_ref().map(|vault| VaultId::from(vault.public()));
-    sweeps.follow(vaults[0], StripeId([7; 32]), Sweep::new(1, &stripes[0][3..]), Stamp::default());
-    sweeps.with(&vaults[0], |followed| followed.ripen(std::time::Duration::ZERO, 0, Stamp::default()));
-    // The other sweep was applied long ago, and its vault has many newer stripes.
-    sweeps.follow(vaults[1], StripeId([8; 32]), Sweep::new(1, &[]), Stamp::default());
-    sweeps.state.lock().followed.get_mut(&vaults[1]).unwrap().done = true;
+    live_sets.follow(vaults[0], StripeId([7; 32]), LiveSet::new(1, &stripes[0][3..]), Stamp::default());
+    live_sets.with(&vaults[0], |followed| followed.ripen(std::time::Duration::ZERO, 0, Stamp::default()));
+    // The other live set was applied long ago, and its vault has many newer stripes.
+    live_sets.follow(vaults[1], StripeId([8; 32]), LiveSet::new(1, &[]), Stamp::default());
+    live_sets.state.lock().followed.get_mut(&vaults[1]).unwrap().done = true;
 
-    let undone: BTreeSet<VaultId> = sweeps.following(true).into_keys().collect();
+    let undone: BTreeSet<VaultId> = live_sets.following(true).into_keys().collect();
     let before = disk.reads();
-    let sorted = sweeps.sort_out(&undone, &store.stripes(None, usize::MAX), 5).unwrap();
+    let sorted = live_sets.sort_out(&undone, &store.stripes(None, usize::MAX), 5).unwrap();
     let reads = disk.reads() - before;
     assert_eq!((sorted.gone, sorted.read), (3, 3));
     assert!((3..=6).contains(&reads), "{reads} reads for 3 of {} stripes", 2 * STRIPES);
     let trashed = store.trashed_by(5, None, usize::MAX);
     assert!(trashed.iter().map(|key| key.stripe).eq(stripes[0][..3].iter().copied().collect::<BTreeSet<_>>()));
-    assert!(trashed.iter().all(|key| sweeps.has_condemned(&key.stripe)));
+    assert!(trashed.iter().all(|key| live_sets.has_condemned(&key.stripe)));
 }
 
 #[test]
 fn only_what_no_list_has_is_looked_at_where_a_record_does_not_say_whose_it_is() {
     let [own, other, none] = [[1; 8], [2; 8], [0; 8]].map(VaultTag);
     let [listed, unlisted] = [1, 2].map(|number| StripeId([number; 32]));
-    let lists = BTreeMap::from([(own, Arc::new(Sweep::new(1, &[listed])))]);
+    let lists = BTreeMap::from([(own, Arc::new(LiveSet::new(1, &[listed])))]);
     let told = |stripe, noted: &[VaultTag]| by_lists(&lists, &stripe, noted.iter().copied());
     assert_eq!([told(listed, &[own]), told(unlisted, &[own])], [ByLists::Needed, ByLists::Unlisted]);
     assert_eq!([told(listed, &[other]), told(unlisted, &[other])], [ByLists::Foreign, ByLists::Foreign]);

@@ -1,4 +1,4 @@
-//! Model-checks the rules by which replicas accept heads and nodes follow sweeps. Within small bounds it tries every
+//! Model-checks the rules by which replicas accept heads and nodes follow live sets. Within small bounds it tries every
 //! order in which a prune, a late writer, three head replicas and a node's disk can act, fail and restart.
 //!
 //! The vault has the file a in the stripe OLD. One device copies it to b and adds c in the stripe NEW. The other
@@ -12,9 +12,9 @@ use potluck_proto::cert::{DeviceCert, Rights};
 use potluck_proto::head::{Causality, Head, SignedHead, VersionVector};
 use potluck_proto::id::{ClusterId, Digest, StripeId};
 use potluck_proto::key::SecretKey;
+use potluck_proto::live_set::LiveSet;
 use potluck_proto::quorum::head_quorum;
 use potluck_proto::replica::{Replica, ReplicaList};
-use potluck_proto::sweep::Sweep;
 use stateright::{Checker, Model, Property};
 
 use super::agreed_on;
@@ -33,7 +33,7 @@ const KEPT: &str = "what an acknowledged state needs is there";
 /// How many commits of each device a state includes. This determines its contents.
 type Made = [u8; 2];
 
-/// A sweep's number, and a bit for each stripe that it lists.
+/// A live set's number, and a bit for each stripe that it lists.
 type Swept = (u8, u8);
 
 /// The stripes that a state needs.
@@ -53,7 +53,7 @@ fn stripe(number: usize) -> StripeId {
 /// Calls the production rule.
 fn condemns((number, listed): Swept, which: usize, born: u8, touched: u8) -> bool {
     let listed: Vec<StripeId> = (0..STRIPES).filter(|place| listed >> place & 1 == 1).map(stripe).collect();
-    Sweep::new(number.into(), &listed).condemns(&stripe(which), born.into(), touched.into())
+    LiveSet::new(number.into(), &listed).condemns(&stripe(which), born.into(), touched.into())
 }
 
 fn head(made: Made, swept: Swept) -> SignedHead {
@@ -66,17 +66,17 @@ fn head(made: Made, swept: Swept) -> SignedHead {
             .zip(1..)
             .filter(|(made, _)| **made > 0)
             .for_each(|(made, number)| vector.set(number, (*made).into()));
-        let sweep_hash = Digest([swept.1; 32]);
+        let live_set_hash = Digest([swept.1; 32]);
         let cluster = ClusterId([3; 32]);
         let root = Vec::new();
-        Head { cluster, device, vector, sweep: swept.0.into(), sweep_hash, created_ms: 0, root }.sign(&key)
+        Head { cluster, device, vector, live_set: swept.0.into(), live_set_hash, created_ms: 0, root }.sign(&key)
     };
     HEADS.lock().unwrap().entry((made, swept)).or_insert_with(make).clone()
 }
 
 /// The inverse of `head`.
 fn read(head: &SignedHead) -> (Made, Swept) {
-    ([1, 2].map(|number| head.vector.get(number) as u8), (head.sweep as u8, head.sweep_hash.0[0]))
+    ([1, 2].map(|number| head.vector.get(number) as u8), (head.live_set as u8, head.live_set_hash.0[0]))
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -91,9 +91,9 @@ enum Shard {
 struct Device {
     /// The commits that its next one builds on.
     made: Made,
-    /// The sweep that it will name.
+    /// The live set that it will name.
     swept: Swept,
-    /// Parts of its state come from heads that follow another sweep.
+    /// Parts of its state come from heads that follow another live set.
     mixed: bool,
     /// The head that is being written, and which replicas took and refused it.
     head: Option<(Made, Swept)>,
@@ -171,7 +171,7 @@ enum Action {
     Upload,
     /// A device reads the heads of two replicas.
     Read(usize, [usize; 2]),
-    /// A device touches the needed stripes that its sweep does not list.
+    /// A device touches the needed stripes that its live set does not list.
     Hold(usize),
     /// A device makes a head.
     Make(usize),
@@ -183,7 +183,7 @@ enum Action {
     Follow([usize; 2]),
     Condemn(usize),
     Delete(usize),
-    /// The node restarts and forgets all sweeps.
+    /// The node restarts and forgets all live sets.
     Restart,
     /// A device is killed during a commit. Replicas that accepted its head keep it.
     Kill(usize),
@@ -195,9 +195,9 @@ const PAIRS: [[usize; 2]; 3] = [[0, 1], [0, 2], [1, 2]];
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Rules {
     Sound,
-    /// Devices do not touch the stripes that a sweep omits.
+    /// Devices do not touch the stripes that a live set omits.
     WithoutHold,
-    /// Nodes follow the newest sweep that a quorum has heard of, whatever else they hold.
+    /// Nodes follow the newest live set that a quorum has heard of, whatever else they hold.
     Hearsay,
 }
 
@@ -313,11 +313,11 @@ impl Model for Rules {
             }
             Action::Follow(pair) => {
                 let named = pair.map(|replica| {
-                    let heads = state.replicas[replica].heads().iter().map(|head| (head.sweep, head.sweep_hash));
+                    let heads = state.replicas[replica].heads().iter().map(|head| (head.live_set, head.live_set_hash));
                     if *self == Rules::Hearsay { heads.max().into_iter().collect() } else { heads.collect() }
                 });
-                let (sweep, list) = agreed_on(named, head_quorum(REPLICAS))?;
-                next.followed = next.followed.max((sweep as u8, list.0[0]));
+                let (live_set, list) = agreed_on(named, head_quorum(REPLICAS))?;
+                next.followed = next.followed.max((live_set as u8, list.0[0]));
             }
             Action::Condemn(stripe) => match state.disk[stripe] {
                 Shard::Live { born, touched } if condemns(state.followed, stripe, born, touched) => {

@@ -1,12 +1,13 @@
-//! Makes a change of the charter a compare-and-swap, by single-decree Paxos with the charter's rank as the ballot.
+//! Makes a change of the vault policy a compare-and-swap, by single-decree Paxos with the vault policy's rank as the
+//! ballot.
 //!
 //! The issuer first asks a quorum of the vault's replicas to promise the new rank. Each does so if it has promised no
-//! rank as great, and tells its own charter. If none of those is news, the issuer publishes. It has succeeded once a
-//! quorum has the charter and has promised nothing greater. Layout: FORMAT.md, "Charters".
+//! rank as great, and tells its own vault policy. If none of those is news, the issuer publishes. It has succeeded once
+//! a quorum has the vault policy and has promised nothing greater. Layout: FORMAT.md, "Charters".
 
 use bytes::Bytes;
 
-use super::{CHARTER_VERSION, Terms};
+use super::{Terms, VAULT_POLICY_VERSION};
 use crate::encoding::{DecodeError, Encoder};
 use crate::id::{ID_LEN, VaultId};
 use crate::key::{Context, SIGNATURE_LEN, SecretKey};
@@ -17,7 +18,7 @@ use crate::signed::{check, seal, signed_part};
 pub struct Promise {
     /// Whose key has signed.
     pub vault: VaultId,
-    /// As [`super::Charter::rank`].
+    /// As [`super::VaultPolicy::rank`].
     pub rank: u64,
     /// The signed bytes.
     pub bytes: Bytes,
@@ -30,7 +31,7 @@ impl Promise {
     /// Reads one and checks its signature.
     pub fn decode(bytes: &Bytes) -> Result<Self, DecodeError> {
         let mut decoder = signed_part(bytes, "promise")?;
-        decoder.version("promise", CHARTER_VERSION)?;
+        decoder.version("promise", VAULT_POLICY_VERSION)?;
         let vault: VaultId = decoder.id("vault")?;
         let rank = decoder.u64("rank")?;
         decoder.finish()?;
@@ -56,7 +57,7 @@ impl Terms {
     pub fn promise(&self, key: &SecretKey) -> Promise {
         let vault = VaultId::from(key.public());
         let mut encoder = Encoder::new();
-        encoder.u16(CHARTER_VERSION).raw(vault.as_bytes()).u64(self.rank());
+        encoder.u16(VAULT_POLICY_VERSION).raw(vault.as_bytes()).u64(self.rank());
         Promise { vault, rank: self.rank(), bytes: seal(encoder, Context::Promise, key) }
     }
 }
@@ -67,7 +68,7 @@ mod tests {
 
     use super::*;
 
-    /// A charter's rank, and a bit for each issuer whose change it has. The greater wins, as in a table.
+    /// A vault policy's rank, and a bit for each issuer whose change it has. The greater wins, as in a table.
     type Known = (u64, u8);
 
     #[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
@@ -82,7 +83,7 @@ mod tests {
         attempts: u8,
     }
 
-    /// Three replicas, each with its promise and charter, and two issuers that may stop for ever at any step.
+    /// Three replicas, each with its promise and vault policy, and two issuers that may stop for ever at any step.
     #[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
     struct World([(u64, Known); 3], [Issuer; 2]);
 
@@ -90,7 +91,7 @@ mod tests {
         /// The second issuer revokes a device.
         fn call(mut self, who: usize, at: usize, keeps_promises: bool) -> Self {
             let issuer = &mut self.1[who];
-            let (promised, charter) = &mut self.0[at];
+            let (promised, vault_policy) = &mut self.0[at];
             if issuer.phase == 0 && issuer.attempts < 2 {
                 let (rank, changes) = issuer.known;
                 let mut terms = Terms { epoch: (rank >> 32) as u16, number: rank as u32, ..Terms::default() };
@@ -104,10 +105,10 @@ mod tests {
             let (base, new) = issuer.proposal;
             let before = if keeps_promises { *promised } else { 0 };
             if issuer.phase == 2 {
-                *charter = issuer.known.max(*charter);
+                *vault_policy = issuer.known.max(*vault_policy);
             }
             (*promised, issuer.promised) = (before.max(new.0), issuer.promised.max(before).max(new.0));
-            issuer.known = issuer.known.max(*charter);
+            issuer.known = issuer.known.max(*vault_policy);
             let agrees = match issuer.phase {
                 1 => before < new.0 && issuer.known == base,
                 _ => before <= new.0 && issuer.known == new,
@@ -130,13 +131,13 @@ mod tests {
         }
     }
 
-    /// Whether any order lets a charter win that lacks a change whose issuer has reported success.
+    /// Whether any order lets a vault policy win that lacks a change whose issuer has reported success.
     fn loses_a_change(keeps_promises: bool) -> bool {
         let mut met = HashSet::new();
         let mut open = vec![World::default()];
         let mut have_both_won = false;
         while let Some(world) = open.pop() {
-            let (_, changes) = world.0.iter().map(|(_, charter)| *charter).max().unwrap();
+            let (_, changes) = world.0.iter().map(|(_, vault_policy)| *vault_policy).max().unwrap();
             if (0..2).any(|who| world.1[who].phase == 3 && changes & 1 << who == 0) {
                 return true;
             }

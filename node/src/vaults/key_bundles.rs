@@ -1,0 +1,132 @@
+//! The sealed keys that vaults' owners have left for new devices. This node cannot open them.
+//!
+//! A key bundle stays after it is fetched, because several machines may share a token that only reads. Layout:
+//! FORMAT.md, "Parcels".
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use bytes::Bytes;
+use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
+use potluck_proto::id::VaultId;
+use potluck_proto::key::PublicKey;
+use potluck_proto::sync::Mutex;
+use potluck_proto::wire::{self, Code};
+use potluck_sys::durable;
+
+const VERSION: u16 = 1;
+
+/// Longest key bundle, in bytes: twice what a device's keys need.
+const SEALED_LIMIT: usize = 4096;
+
+/// Most key bundles of one vault. A further one replaces its oldest.
+const VAULT_LIMIT: usize = 16;
+
+/// Most key bundles in all.
+const LIMIT: usize = 2048;
+
+#[derive(Clone)]
+struct KeyBundle {
+    vault: VaultId,
+    name: PublicKey,
+    sealed: Bytes,
+}
+
+/// All key bundles on this node, oldest first.
+pub struct KeyBundles {
+    path: PathBuf,
+    key_bundles: Mutex<Vec<KeyBundle>>,
+}
+
+impl KeyBundles {
+    /// Reads the key bundles of a data folder. Damaged ones are dropped: their owners can leave them again.
+    pub fn open(folder: &Path) -> io::Result<Self> {
+        let path = folder.join("parcels");
+        let key_bundles =
+            durable::read(&path)?.map_or(Ok(Vec::new()), |bytes| decode(&bytes)).unwrap_or_else(|error| {
+                tracing::warn!(%error, "the parcels are damaged: short device tokens must be made again");
+                Vec::new()
+            });
+        Ok(Self { path, key_bundles: Mutex::new(key_bundles) })
+    }
+
+    /// Keeps a key bundle; durable on return.
+    pub fn leave(&self, vault: VaultId, name: PublicKey, sealed: &[u8]) -> Result<(), wire::Error> {
+        let mut key_bundles = self.key_bundles.lock();
+        if sealed.len() > SEALED_LIMIT || key_bundles.iter().any(|old| old.name == name && old.vault != vault) {
+            return Err(wire::Error::new(Code::BadRequest, "the parcel is too long, or has the name of another"));
+        }
+        let mut changed: Vec<KeyBundle> = key_bundles.iter().filter(|old| old.name != name).cloned().collect();
+        let own: Vec<usize> = (0..changed.len()).filter(|at| changed[*at].vault == vault).collect();
+        if own.len() >= VAULT_LIMIT {
+            changed.remove(own[0]);
+        }
+        if changed.len() >= LIMIT {
+            return Err(wire::Error::new(Code::Full, "this node keeps too many parcels"));
+        }
+        changed.push(KeyBundle { vault, name, sealed: Bytes::copy_from_slice(sealed) });
+        durable::replace(&self.path, &encode(&changed)).map_err(|error| {
+            tracing::error!(%error, "the parcels cannot be written to disk");
+            wire::Error::new(Code::Internal, "this node cannot write to its disk")
+        })?;
+        *key_bundles = changed;
+        Ok(())
+    }
+
+    /// The sealed bytes of the key bundle with this name.
+    pub fn get(&self, name: PublicKey) -> Option<Bytes> {
+        self.key_bundles
+            .lock()
+            .iter()
+            .find(|key_bundle| key_bundle.name == name)
+            .map(|key_bundle| key_bundle.sealed.clone())
+    }
+}
+
+fn encode(key_bundles: &[KeyBundle]) -> Vec<u8> {
+    let mut encoder = Encoder::new();
+    encoder.u16(VERSION).varint(key_bundles.len() as u64);
+    for KeyBundle { vault, name, sealed } in key_bundles {
+        encoder.raw(vault.as_bytes()).raw(&name.0).bytes(sealed);
+    }
+    encoder.into_bytes()
+}
+
+fn decode(bytes: &[u8]) -> Result<Vec<KeyBundle>, DecodeError> {
+    let mut decoder = Decoder::new(bytes);
+    decoder.version("parcels", VERSION)?;
+    let mut key_bundles = Vec::new();
+    for _ in 0..decoder.count("parcels", LIMIT)? {
+        let vault = decoder.id("vault")?;
+        let name = decoder.id("name")?;
+        key_bundles.push(KeyBundle {
+            vault,
+            name,
+            sealed: Bytes::copy_from_slice(decoder.bytes("sealed", SEALED_LIMIT)?),
+        });
+    }
+    decoder.finish().map(|()| key_bundles)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_vault_displaces_only_its_own_key_bundles() {
+        let folder = tempfile::tempdir().unwrap();
+        let key_bundles = KeyBundles::open(folder.path()).unwrap();
+        let name = |number| PublicKey([number; 32]);
+        key_bundles.leave(VaultId([1; 32]), name(100), b"ann's").unwrap();
+        let documented = [&[1, 0, 1][..], &[1; 32], &[100; 32], b"\x05ann's"].concat();
+        assert_eq!(std::fs::read(&key_bundles.path).unwrap(), documented);
+        assert!(key_bundles.leave(VaultId([2; 32]), name(100), b"bob's").is_err());
+        assert!(key_bundles.leave(VaultId([2; 32]), name(0), &[0; SEALED_LIMIT + 1]).is_err());
+        (0..=VAULT_LIMIT as u8).for_each(|number| key_bundles.leave(VaultId([2; 32]), name(number), b"bob's").unwrap());
+        let key_bundles = KeyBundles::open(folder.path()).unwrap();
+        assert_eq!(
+            [100, 0, 1].map(|number| key_bundles.get(name(number))),
+            [Some("ann's".into()), None, Some("bob's".into())]
+        );
+    }
+}
