@@ -15,6 +15,7 @@ mod hosted;
 mod machine;
 #[cfg_attr(not(unix), path = "cli/no_mount.rs")]
 mod mount;
+pub(crate) mod node;
 mod open;
 mod options;
 mod process;
@@ -154,7 +155,7 @@ enum Command {
     Dashboard(cluster::dashboard::DashboardOptions),
     /// Run and manage a storage node
     #[command(subcommand)]
-    Node(potluck_node::cli::NodeCommand),
+    Node(node::NodeCommand),
     /// See it work: run 12 nodes in this process, store files, kill nodes, compare every byte
     Demo(demo::Demo),
     /// Print the completions for a shell
@@ -274,7 +275,7 @@ impl Command {
     fn limit_threads(&self, builder: &mut tokio::runtime::Builder) {
         match self {
             Self::Node(_) => {
-                builder.worker_threads(potluck_node::cli::connection_threads());
+                builder.worker_threads(node::connection_threads());
                 return;
             }
             Self::Demo(_) => return,
@@ -462,7 +463,7 @@ async fn run(command: Command, root: Options, screen: &Screen) -> anyhow::Result
             Command::Stats(_) => upkeep::prune::stats(&context()?).await,
             Command::Run(args) => profile::run_profile(args, &options, screen).await,
             Command::Schedule(args) => profile::schedule(args, &options, screen),
-            Command::Node(command) => potluck_node::cli::run(command).await.map(ExitCode::of_number),
+            Command::Node(command) => node::run(command).await.map(ExitCode::of_number),
             Command::Demo(demo) => demo::run(demo, screen).await,
             Command::Dashboard(args) => cluster::dashboard::run(&context()?, args).await,
             Command::Completions { shell } => {

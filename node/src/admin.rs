@@ -3,19 +3,19 @@
 //! A member's program may lack the right to open the node's folder. So it sends one [`Request`] as JSON to another
 //! process of the same program, and that calls [`answer`]. Versions meet only behind that, at the running node.
 
-pub(crate) mod about;
-pub(crate) mod disks;
-pub(crate) mod doctor;
-pub(crate) mod error;
-pub(crate) mod invite;
-pub(crate) mod keep;
-pub(crate) mod key;
-pub(crate) mod leave;
-pub(crate) mod operator;
+pub mod about;
+pub mod disks;
+pub mod doctor;
+pub mod error;
+pub mod invite;
+pub mod keep;
+pub mod key;
+pub mod leave;
+pub mod operator;
 mod request;
-pub(crate) mod setup;
-pub(crate) mod survey;
-pub(crate) mod which;
+pub mod setup;
+pub mod survey;
+pub mod which;
 
 use std::path::Path;
 

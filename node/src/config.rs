@@ -5,7 +5,7 @@
 //! effect only after a restart.
 
 mod values;
-pub(crate) mod zone;
+pub mod zone;
 
 use std::net::{Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -19,7 +19,7 @@ use potluck_proto::human::{Address, ByteSize, NODE_PORT, Span};
 use potluck_proto::name::NodeName;
 use potluck_proto::text::{Text, TextError, bare, complaint};
 use serde::{Deserialize, Serialize};
-pub(crate) use values::{path, variable};
+pub use values::{path, variable};
 
 use crate::log;
 use crate::log::LogFormat;
@@ -40,7 +40,7 @@ pub const ADVERTISE_LIMIT: usize = 8;
 const BUDGET_MIN: u64 = 64 << 10;
 
 /// The default of `scrub_time`.
-pub(crate) const SCRUB_TIME: Duration = Duration::from_secs(14 * 86_400);
+pub const SCRUB_TIME: Duration = Duration::from_secs(14 * 86_400);
 
 /// The merged and validated configuration. See [`ConfigArgs::load`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -435,7 +435,7 @@ fn invalid(key: &'static str, reason: String) -> ConfigError {
 }
 
 /// A file's text and its settings.
-pub(crate) fn read(path: &Path) -> Result<(String, Settings), ConfigError> {
+pub fn read(path: &Path) -> Result<(String, Settings), ConfigError> {
     let failed = |source| ConfigError::Read { path: path.into(), source };
     let file = std::fs::File::open(path).map_err(TextError::Read);
     let text = file.and_then(|file| Text::read(file, FILE_LIMIT)).map_err(failed)?;

@@ -158,7 +158,7 @@ pub struct Core {
     /// Why this process must exit.
     pub(crate) ended: watch::Sender<Option<Ended>>,
     /// The folder whose loss has ended it.
-    pub(crate) missing_folder: std::sync::OnceLock<std::path::PathBuf>,
+    pub missing_folder: std::sync::OnceLock<std::path::PathBuf>,
     started: stopwatch::Stopwatch,
     /// Uptime in milliseconds when a client was last served; 0 if none was.
     client_ms: AtomicU64,

@@ -295,7 +295,7 @@ fn lock(folder: &Path) -> Result<FolderLock, IdentityError> {
 pub(crate) const ARRIVALS: &str = "arrivals";
 
 /// Reads that file.
-pub(crate) fn arrivals(folder: &Path) -> io::Result<potluck_proto::member::Arrivals> {
+pub fn arrivals(folder: &Path) -> io::Result<potluck_proto::member::Arrivals> {
     let read = durable::read(&folder.join(ARRIVALS))?.map(|bytes| potluck_proto::member::Arrivals::decode(&bytes));
     read.transpose().map(Option::unwrap_or_default).map_err(io::Error::other)
 }

@@ -2,12 +2,7 @@
 //!
 //! [`node::Node`] puts the parts together; the binary and the client's `potluck node` are thin layers over it.
 
-// These replace the standard macros, which panic at a closed pipe.
-#[macro_use(eprint, eprintln)]
-extern crate potluck_process;
-
 pub mod admin;
-pub mod cli;
 pub mod config;
 pub mod core;
 mod counting;
@@ -19,7 +14,7 @@ pub mod metrics;
 pub mod monitoring;
 pub mod network;
 pub mod node;
-mod os;
+pub mod os;
 pub mod parts;
 pub mod policy;
 pub mod repair;

@@ -85,7 +85,7 @@ fn refuse_lost_store(data: &Path, store: &Path) -> std::io::Result<()> {
 }
 
 /// Whether a folder holds a store, whatever its state.
-pub(crate) fn has_store(folder: &Path) -> std::io::Result<bool> {
+pub fn has_store(folder: &Path) -> std::io::Result<bool> {
     let entries = match std::fs::read_dir(folder) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(false),
         entries => entries?,
@@ -100,7 +100,7 @@ pub(crate) fn has_store(folder: &Path) -> std::io::Result<bool> {
 }
 
 /// A random id for a new store.
-pub(crate) fn fresh_store() -> std::io::Result<StoreId> {
+pub fn fresh_store() -> std::io::Result<StoreId> {
     let mut fresh = [0; 16];
     rand::rngs::SysRng.try_fill_bytes(&mut fresh).map_err(std::io::Error::other)?;
     Ok(StoreId(fresh))

@@ -9,7 +9,7 @@ pub(crate) mod history;
 pub(crate) mod losses;
 pub(crate) mod scrubbing;
 pub(crate) mod shares;
-pub(crate) mod silence;
+pub mod silence;
 pub(crate) mod sweeping;
 pub mod trash;
 mod unplugged;

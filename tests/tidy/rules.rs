@@ -215,9 +215,9 @@ const RULES: [Rule; 24] = [
         is_broken: |text| text.names_any(&["quinn", "quinn_proto"]) || text.depends_on(&["quinn"]),
     },
     Rule {
-        name: "only the node's command line names the running node",
+        name: "no part of the node names the running node",
         within: &["node/src/"],
-        except: &["node/src/cli"],
+        except: &[],
         is_broken: |text| text.imports(&["node"]),
     },
     Rule {

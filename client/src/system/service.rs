@@ -11,6 +11,9 @@ use super::error::{MachineError, step};
 
 pub(crate) const VERSION: &str = env!("CARGO_PKG_VERSION");
 
+/// The exit code of `node run` if this node already runs elsewhere. A restart would disturb that instance.
+pub(crate) const RUNS_ELSEWHERE: u8 = 10;
+
 /// Something that the administrator should hear. The step has succeeded.
 pub(crate) enum ServiceNotice {
     /// The service's copy is newer than this program, and stays.

@@ -88,7 +88,7 @@ pub struct NodeFacts {
 
 /// `None` if the folder holds no node. It can `wait` until the node runs, reaches another member, and has heard from
 /// the router.
-pub(crate) async fn facts(data: &Path, wait: bool) -> anyhow::Result<Option<NodeFacts>> {
+pub async fn facts(data: &Path, wait: bool) -> anyhow::Result<Option<NodeFacts>> {
     let Some(cert) = identity::exists(data)? else { return Ok(None) };
     let mut held_bytes = None;
     let config = ConfigArgs { data: Some(data.into()), ..ConfigArgs::default() }.load()?;

@@ -13,7 +13,7 @@ use crate::store::segments::disk::{STORE_FOLDER, shelves};
 
 /// Adds the disks of these `folders`, to which it also `moves` the shards. Returns all shelves. A `dry_run` only fails
 /// if that would.
-pub(crate) fn add(data: &Path, folders: &[PathBuf], moves: bool, dry_run: bool) -> anyhow::Result<Vec<PathBuf>> {
+pub fn add(data: &Path, folders: &[PathBuf], moves: bool, dry_run: bool) -> anyhow::Result<Vec<PathBuf>> {
     let store = data.join(STORE_FOLDER);
     let mut listed = shelves::listed(&store)?;
     let planned = (moves && store.is_dir()).then(|| PlannedMove::to(folders, &store)).transpose()?;
@@ -35,7 +35,7 @@ pub(crate) fn add(data: &Path, folders: &[PathBuf], moves: bool, dry_run: bool) 
     Ok(listed)
 }
 
-pub(crate) fn bytes_in(folder: &Path) -> anyhow::Result<u64> {
+pub fn bytes_in(folder: &Path) -> anyhow::Result<u64> {
     let segments = shelves::segments_in(folder).with_context(|| format!("cannot read {}", folder.display()))?;
     Ok(segments.iter().map(|(_, bytes)| bytes).sum())
 }

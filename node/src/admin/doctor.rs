@@ -23,14 +23,14 @@ pub struct Examination {
     /// What to do in the router, as a part of a sentence.
     forward: String,
     /// How many machines anybody can dial.
-    pub(crate) open: usize,
+    pub open: usize,
     /// What is left to do, for a terminal.
-    pub(crate) steps: Vec<String>,
+    pub steps: Vec<String>,
     /// The short id of a member that would make a good deputy, if the cluster lacks one.
-    pub(crate) deputy: Option<String>,
+    pub deputy: Option<String>,
 }
 
-pub(crate) async fn examine(operator: &Operator) -> anyhow::Result<(wire::Reach, wire::StatusReply, Examination)> {
+pub async fn examine(operator: &Operator) -> anyhow::Result<(wire::Reach, wire::StatusReply, Examination)> {
     operator.admin(admin::Kind::Examine(admin::Examine {})).await?;
     let mut status = operator.status().await?;
     let found = status.reach.take().context("the node does not say how it is reached")?;

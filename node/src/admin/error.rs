@@ -40,12 +40,12 @@ pub struct ControlError {
 }
 
 impl ControlError {
-    pub(crate) fn new(kind: Failure, text: impl Into<String>) -> Self {
+    pub fn new(kind: Failure, text: impl Into<String>) -> Self {
         Self { kind, text: text.into() }
     }
 
     /// The running node has said no.
-    pub(super) fn refused(refusal: wire::Error) -> Self {
+    pub fn refused(refusal: wire::Error) -> Self {
         let kind = match refusal.code() {
             Code::Overloaded => Failure::TooFewMachines,
             Code::UnsupportedVersion => Failure::OldMachines,
@@ -54,7 +54,7 @@ impl ControlError {
         Self::new(kind, refusal.message)
     }
 
-    pub(super) fn of(error: &anyhow::Error) -> Self {
+    pub fn of(error: &anyhow::Error) -> Self {
         let kind = match (error.downcast_ref::<Self>(), error.downcast_ref()) {
             (Some(known), _) => known.kind,
             (_, Some(JoinError::Unreachable(_))) => Failure::InviterUnreachable,
@@ -72,7 +72,7 @@ impl ControlError {
 }
 
 /// Formats an error and its causes on one line. Omits a cause that an outer error already quotes.
-pub(crate) fn said_once(error: &anyhow::Error) -> String {
+pub fn said_once(error: &anyhow::Error) -> String {
     let texts = error.chain().map(ToString::to_string);
     texts.reduce(|all, cause| if all.contains(&cause) { all } else { format!("{all}: {cause}") }).unwrap_or_default()
 }

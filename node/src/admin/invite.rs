@@ -68,7 +68,7 @@ impl OpenInvite {
 }
 
 /// The open invites. With a name or an id to `cancel`, it cancels those that fit, and returns them.
-pub(crate) async fn open(operator: &Operator, cancel: Option<&str>) -> anyhow::Result<Vec<OpenInvite>> {
+pub async fn open(operator: &Operator, cancel: Option<&str>) -> anyhow::Result<Vec<OpenInvite>> {
     let call = admin::Invites { cancel: cancel.map(|named| bare(named).into()) };
     let open = operator.admin(admin::Kind::Invites(call)).await?.invites;
     let why = "no open invite of this machine has that id or name: --list shows them";
@@ -77,7 +77,7 @@ pub(crate) async fn open(operator: &Operator, cancel: Option<&str>) -> anyhow::R
     Ok(open.into_iter().map(typed).collect())
 }
 
-pub(crate) async fn make(operator: &Operator, terms: &InviteTerms) -> anyhow::Result<Invited> {
+pub async fn make(operator: &Operator, terms: &InviteTerms) -> anyhow::Result<Invited> {
     if terms.replaces.is_some() {
         // An older node would pass over that field.
         operator.admin(admin::Kind::Invites(admin::Invites::default())).await?;

@@ -15,7 +15,7 @@ use crate::config::{self, Config, ConfigArgs, FILE_NAME, Settings};
 use crate::os;
 
 /// A change of the file. It is planned before the node is made, so that a refusal uses up no invite.
-pub(crate) struct Change {
+pub struct Change {
     path: PathBuf,
     text: String,
     old: Option<Metadata>,
@@ -24,11 +24,7 @@ pub(crate) struct Change {
 
 impl Change {
     /// `None` if the file says it all already. Only a flag that `is_typed` changes a file that is there.
-    pub(crate) fn plan(
-        config: &Config,
-        args: &ConfigArgs,
-        is_typed: impl Fn(&str) -> bool,
-    ) -> anyhow::Result<Option<Self>> {
+    pub fn plan(config: &Config, args: &ConfigArgs, is_typed: impl Fn(&str) -> bool) -> anyhow::Result<Option<Self>> {
         let path = config.data.join(FILE_NAME);
         let names = config.names.iter().map(|(name, port)| Address::Named(name.clone(), *port));
         let addresses = config.advertise.iter().copied().map(Address::Numeric).chain(names);
@@ -64,7 +60,7 @@ impl Change {
     }
 
     /// Replaces the file, with the owner and mode that it had.
-    pub(crate) fn write(self) -> anyhow::Result<()> {
+    pub fn write(self) -> anyhow::Result<()> {
         let Self { path, text, old, flags } = self;
         durable::replace(&path, text.as_bytes()).with_context(|| {
             format!("the node is set up, but you must put {flags} into {} yourself", path.display())

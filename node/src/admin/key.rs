@@ -11,7 +11,7 @@ use super::operator::{Operator, check_key};
 use crate::identity::{self, IdentityError};
 
 /// Its 24 words (BIP-39), numbered, in four lines.
-pub(crate) fn words(key: &SecretKey) -> anyhow::Result<String> {
+pub fn words(key: &SecretKey) -> anyhow::Result<String> {
     let words = bip39::Mnemonic::from_entropy(&*key.seed()).context("the cluster key cannot be shown")?;
     let words: Vec<&str> = words.words().collect();
     let mut text = String::new();
@@ -23,7 +23,7 @@ pub(crate) fn words(key: &SecretKey) -> anyhow::Result<String> {
 }
 
 /// The key that the node in this folder has.
-pub(crate) fn on_disk(folder: &Path) -> anyhow::Result<SecretKey> {
+pub fn on_disk(folder: &Path) -> anyhow::Result<SecretKey> {
     anyhow::ensure!(
         !identity::is_key_locked(folder),
         "the cluster's key is locked away: only your paper has its words"
@@ -39,7 +39,7 @@ async fn delegate_itself(operator: Operator) -> anyhow::Result<()> {
 }
 
 /// Takes the key off the disk, if this `seed` proves that a paper has it.
-pub(crate) async fn lock(folder: &Path, seed: [u8; 32]) -> anyhow::Result<()> {
+pub async fn lock(folder: &Path, seed: [u8; 32]) -> anyhow::Result<()> {
     if identity::is_key_locked(folder) {
         return Ok(());
     }
@@ -50,7 +50,7 @@ pub(crate) async fn lock(folder: &Path, seed: [u8; 32]) -> anyhow::Result<()> {
 
 /// Gives a stopped node the key, and returns its certificate. A running one gets only the founder's role, as if it had
 /// been given the key and locked.
-pub(crate) async fn restore(folder: &Path, seed: [u8; 32]) -> anyhow::Result<Option<MemberCert>> {
+pub async fn restore(folder: &Path, seed: [u8; 32]) -> anyhow::Result<Option<MemberCert>> {
     match identity::restore_cluster_key(folder, &seed) {
         Err(IdentityError::Locked(_)) if !identity::governs(folder) => {
             let operator = Operator::connect(folder)?;

@@ -15,18 +15,18 @@ const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 /// Time without progress between two warnings.
 const STALL: Duration = Duration::from_secs(60);
 
-pub(crate) const CANCEL: &str = "'potluck node leave --cancel' calls the leave off";
+pub const CANCEL: &str = "'potluck node leave --cancel' calls the leave off";
 
-pub(crate) async fn cancel(operator: &Operator) -> anyhow::Result<()> {
+pub async fn cancel(operator: &Operator) -> anyhow::Result<()> {
     operator.admin(admin::Kind::Stay(admin::Leave {})).await.context("the leave is not called off").map(drop)
 }
 
 /// Why the node could not become empty, in its own words.
-pub(crate) async fn obstacle(operator: &Operator) -> anyhow::Result<Option<String>> {
+pub async fn obstacle(operator: &Operator) -> anyhow::Result<Option<String>> {
     Ok(Some(operator.admin(admin::Kind::Weigh(admin::Leave {})).await?.text).filter(|why| !why.is_empty()))
 }
 
-pub(crate) async fn begin(operator: &Operator, tell: impl Fn(&str)) -> anyhow::Result<()> {
+pub async fn begin(operator: &Operator, tell: impl Fn(&str)) -> anyhow::Result<()> {
     let reply = operator.admin(admin::Kind::Leave(admin::Leave {})).await?;
     if !reply.text.is_empty() {
         tell(&format!("{}. {CANCEL}.", reply.text));
@@ -41,7 +41,7 @@ pub(crate) async fn begin(operator: &Operator, tell: impl Fn(&str)) -> anyhow::R
 }
 
 /// Tells the progress until the node has left. That may take days, and the node goes on if this ends.
-pub(crate) async fn watch(operator: &Operator, tell: impl Fn(&str)) -> anyhow::Result<()> {
+pub async fn watch(operator: &Operator, tell: impl Fn(&str)) -> anyhow::Result<()> {
     tell("The node is leaving. Ctrl-C stops only this display; keep the node running until it has left.");
     let mut shown = None;
     let mut moved = Instant::now();

@@ -26,20 +26,20 @@ const DEADLINE: Duration = Duration::from_secs(10);
 type AskKey = fn(ClusterId) -> anyhow::Result<[u8; 32]>;
 
 /// A connection to the local running node, authenticated with that node's own key.
-pub(crate) struct Operator {
+pub struct Operator {
     endpoint: Endpoint,
-    pub(crate) peer: Peer,
-    pub(crate) cluster: ClusterId,
+    pub peer: Peer,
+    pub cluster: ClusterId,
     /// Gets the cluster's key from a person, for a node that does not have it.
-    pub(crate) ask_key: Option<AskKey>,
+    pub ask_key: Option<AskKey>,
     /// The node's folder.
-    pub(crate) data: PathBuf,
+    pub data: PathBuf,
     /// The cluster's key, once its words were read.
     lent: std::cell::OnceCell<[u8; 32]>,
 }
 
 impl Operator {
-    pub(crate) fn connect(data: &Path) -> anyhow::Result<Self> {
+    pub fn connect(data: &Path) -> anyhow::Result<Self> {
         let (key, cert) = identity::operator(data)?;
         let path = data.join(LISTENING);
         let listening = durable::read(&path).with_context(|| format!("cannot read {}", path.display()))?;
@@ -62,16 +62,16 @@ impl Operator {
     }
 
     /// Sends the cluster's key with each further call.
-    pub(crate) fn lend(&self, seed: [u8; 32]) -> anyhow::Result<()> {
+    pub fn lend(&self, seed: [u8; 32]) -> anyhow::Result<()> {
         check_key(self.cluster, seed).map(|seed| _ = self.lent.get_or_init(|| seed))
     }
 
     /// Closes the connection cleanly. Otherwise a stopping node waits for its last reply to be acknowledged.
-    pub(crate) async fn close(self) {
+    pub async fn close(self) {
         self.endpoint.close(Duration::ZERO).await;
     }
 
-    pub(crate) async fn call(&self, request: request::Kind) -> anyhow::Result<reply::Kind> {
+    pub async fn call(&self, request: request::Kind) -> anyhow::Result<reply::Kind> {
         match self.endpoint.call(&self.peer, request, Vec::new(), DEADLINE).await {
             Ok((reply, _)) => Ok(reply),
             Err(CallError::Refused(error)) => bail!(ControlError::refused(error)),
@@ -89,7 +89,7 @@ impl Operator {
         }
     }
 
-    pub(crate) async fn admin(&self, kind: admin::Kind) -> anyhow::Result<wire::AdminReply> {
+    pub async fn admin(&self, kind: admin::Kind) -> anyhow::Result<wire::AdminReply> {
         if let Some(ask) = self.ask_key.filter(|_| needs_key(&kind) && self.lent.get().is_none()) {
             self.lend(ask(self.cluster)?)?;
         }
@@ -101,7 +101,7 @@ impl Operator {
     }
 
     /// Fetches the node's member table.
-    pub(crate) async fn members(&self) -> anyhow::Result<MemberTable> {
+    pub async fn members(&self) -> anyhow::Result<MemberTable> {
         let mut table = MemberTable::new(self.cluster);
         let mut sync = TableSync::new(None);
         loop {
@@ -118,7 +118,7 @@ impl Operator {
         }
     }
 
-    pub(crate) async fn status(&self) -> anyhow::Result<wire::StatusReply> {
+    pub async fn status(&self) -> anyhow::Result<wire::StatusReply> {
         match self.call(request::Kind::Status(wire::Status::default())).await? {
             reply::Kind::Status(status) => Ok(status),
             _ => bail!("the node sent an unexpected reply"),
@@ -127,7 +127,7 @@ impl Operator {
 }
 
 /// Fails unless this is the seed of that cluster's key.
-pub(crate) fn check_key(cluster: ClusterId, seed: [u8; 32]) -> anyhow::Result<[u8; 32]> {
+pub fn check_key(cluster: ClusterId, seed: [u8; 32]) -> anyhow::Result<[u8; 32]> {
     let is_right = cluster == SecretKey::from_seed(&seed).public().into();
     let why = "these are the words of a vault, or of another cluster. Nothing was changed";
     ensure!(is_right, ControlError::new(Failure::WrongKey, why));

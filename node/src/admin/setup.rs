@@ -35,7 +35,7 @@ struct SettingFlags {
 }
 
 /// Reads typed-in values as their flags are read. Also returns whether a flag is among them.
-pub(super) fn read_settings(
+pub fn read_settings(
     data: &Path,
     settings: &[(Setting, String)],
 ) -> anyhow::Result<(ConfigArgs, impl Fn(&str) -> bool + use<>)> {
@@ -51,12 +51,12 @@ fn rng() -> anyhow::Result<rand::rngs::StdRng> {
 }
 
 /// Makes the first node of a new cluster. Returns the cluster's key.
-pub(crate) fn found(config: &Config) -> anyhow::Result<(SecretKey, MemberCert)> {
+pub fn found(config: &Config) -> anyhow::Result<(SecretKey, MemberCert)> {
     Ok(identity::found(&config.data, config.zone.as_deref(), system_clock()(), &mut rng()?)?)
 }
 
 /// Switches shares on in a cluster that has not run yet.
-pub(crate) fn begin_shares(data: &Path, key: &SecretKey) -> anyhow::Result<()> {
+pub fn begin_shares(data: &Path, key: &SecretKey) -> anyhow::Result<()> {
     write_shares(data, key).context("shares are still off: see 'potluck node shares'")
 }
 
@@ -66,7 +66,7 @@ fn write_shares(data: &Path, cluster: &SecretKey) -> io::Result<()> {
 }
 
 /// Makes a node whose certificate the cluster's key signs. The key is not saved.
-pub(super) fn rejoin(data: &Path, readmission: &Readmission) -> anyhow::Result<()> {
+pub fn rejoin(data: &Path, readmission: &Readmission) -> anyhow::Result<()> {
     let key = SecretKey::from_seed(&readmission.key);
     // The table takes only the entries of this key's cluster.
     let mut table = MemberTable::new(key.public().into());
@@ -80,7 +80,7 @@ pub(super) fn rejoin(data: &Path, readmission: &Readmission) -> anyhow::Result<(
 }
 
 /// Lets a token also lead to these places.
-pub(crate) async fn add_doors(token: &mut Invitation, places: &[Address]) -> anyhow::Result<()> {
+pub async fn add_doors(token: &mut Invitation, places: &[Address]) -> anyhow::Result<()> {
     match token {
         Invitation::Short(token) => token.doors.extend_from_slice(places),
         Invitation::Single(token) => drop(token.addresses.splice(..0, addresses(places).await?)),
@@ -89,7 +89,7 @@ pub(crate) async fn add_doors(token: &mut Invitation, places: &[Address]) -> any
 }
 
 /// Redeems a token. A member only finds the others again by it.
-pub(crate) async fn join(config: &Config, token: Invitation) -> anyhow::Result<MemberCert> {
+pub async fn join(config: &Config, token: Invitation) -> anyhow::Result<MemberCert> {
     let is_inner = token.doors().iter().all(Address::is_inner);
     let bind = bind_udp((Ipv6Addr::UNSPECIFIED, 0).into());
     let is_member = identity::exists(&config.data)?.is_some_and(|cert| cert.cluster() == token.cluster());
@@ -107,7 +107,7 @@ pub(crate) async fn join(config: &Config, token: Invitation) -> anyhow::Result<M
 }
 
 /// Keeps these settings for the next start. Returns whether any has changed.
-pub(crate) fn set(args: &ConfigArgs, is_typed: impl Fn(&str) -> bool) -> anyhow::Result<bool> {
+pub fn set(args: &ConfigArgs, is_typed: impl Fn(&str) -> bool) -> anyhow::Result<bool> {
     let config = args.load()?;
     let (_, cert) = identity::operator(&config.data)?;
     let is_moved = args.settings.zone.is_some() && config.zone.as_deref() != Some(cert.zone());
@@ -116,7 +116,7 @@ pub(crate) fn set(args: &ConfigArgs, is_typed: impl Fn(&str) -> bool) -> anyhow:
 }
 
 /// Keeps a new capacity, and then tells the running node. Returns whether that has taken it.
-pub(super) async fn resize(data: &Path, bytes: u64) -> anyhow::Result<bool> {
+pub async fn resize(data: &Path, bytes: u64) -> anyhow::Result<bool> {
     let size = ByteSize(bytes).to_string();
     let (args, is_typed) = read_settings(data, &[(Setting::Capacity, size)])?;
     set(&args, is_typed)?;
@@ -138,7 +138,7 @@ async fn addresses(places: &[Address]) -> anyhow::Result<Vec<SocketAddr>> {
 }
 
 /// Lets the running node look for a member at these places. Returns that member's label.
-pub(crate) async fn meet(data: &Path, places: &[Address]) -> anyhow::Result<String> {
+pub async fn meet(data: &Path, places: &[Address]) -> anyhow::Result<String> {
     let addresses = addresses(places).await?.iter().map(ToString::to_string).collect();
     let operator = Operator::connect(data)?;
     let reply = operator.admin(admin::Kind::Meet(admin::Meet { addresses })).await?;

@@ -21,7 +21,7 @@ use crate::parts::system_clock;
 
 const AT_ONCE: usize = 32;
 
-pub(crate) type Replies = BTreeMap<NodeId, StatusReply>;
+pub type Replies = BTreeMap<NodeId, StatusReply>;
 
 /// What a usual machine would do to the cluster.
 #[derive(Debug, Serialize, Deserialize)]
@@ -51,7 +51,7 @@ pub struct SchemeChoice {
     pub consequences: Consequences,
 }
 
-pub(crate) async fn gather(operator: &Operator) -> anyhow::Result<(MemberTable, Replies)> {
+pub async fn gather(operator: &Operator) -> anyhow::Result<(MemberTable, Replies)> {
     let table = operator.members().await?;
     let asked = stream::iter(table.members()).map(|record| report(operator, record.node()));
     let replies: Vec<_> = asked.buffer_unordered(AT_ONCE).try_collect().await?;
@@ -68,7 +68,7 @@ async fn report(operator: &Operator, node: NodeId) -> anyhow::Result<Option<(Nod
 }
 
 /// The cluster as the running node and the others report it.
-pub(crate) async fn survey(operator: &Operator) -> anyhow::Result<(MemberTable, Club)> {
+pub async fn survey(operator: &Operator) -> anyhow::Result<(MemberTable, Club)> {
     let (table, replies) = gather(operator).await?;
     let reports = replies.iter().map(|(node, report)| (*node, report));
     // Without the file, the node vets all machines anew, too.
@@ -78,7 +78,7 @@ pub(crate) async fn survey(operator: &Operator) -> anyhow::Result<(MemberTable, 
 }
 
 /// What would follow if this node gave so many bytes, or left with 0.
-pub(crate) async fn giving(operator: &Operator, capacity: u64) -> anyhow::Result<Consequences> {
+pub async fn giving(operator: &Operator, capacity: u64) -> anyhow::Result<Consequences> {
     let node = NodeId::from(operator.peer.key);
     let (table, club) = survey(operator).await?;
     let limit = table.record(&node).map(|record| record.cert.capacity_limit()).filter(|limit| *limit > 0);
@@ -89,7 +89,7 @@ pub(crate) async fn giving(operator: &Operator, capacity: u64) -> anyhow::Result
 }
 
 /// What a usual machine of the member `name` would do, perhaps in place of the `replaced` one.
-pub(crate) async fn joining(operator: &Operator, name: &str, replaced: Option<NodeId>) -> anyhow::Result<JoinForecast> {
+pub async fn joining(operator: &Operator, name: &str, replaced: Option<NodeId>) -> anyhow::Result<JoinForecast> {
     let (table, club) = survey(operator).await?;
     let zone = match name {
         "" => replaced.and_then(|node| table.record(&node)).map_or("your friend", |record| record.cert.zone()),
@@ -107,7 +107,7 @@ pub(crate) async fn joining(operator: &Operator, name: &str, replaced: Option<No
 }
 
 /// The schemes that the cluster can choose, its present one first.
-pub(super) async fn choices(operator: &Operator) -> anyhow::Result<Vec<SchemeChoice>> {
+pub async fn choices(operator: &Operator) -> anyhow::Result<Vec<SchemeChoice>> {
     let (table, club) = survey(operator).await?;
     club.check_choice(&table, club.scheme()).map_err(|why| ControlError::new(Failure::NoChoice, why.to_string()))?;
     let mut schemes = club.choices();

@@ -18,11 +18,11 @@ const SHOWN: usize = 16;
 
 /// A node's name, or the first hexadecimal digits of its id.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Which(String);
+pub struct Which(String);
 
 /// Why a prefix does not identify a node.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum WhichError {
+pub enum WhichError {
     #[error("give a machine's name, or {LEAST} to {} hexadecimal digits, the first of its id: \
              see 'potluck cluster status'", 2 * ID_LEN)]
     Digits,
@@ -63,7 +63,7 @@ impl fmt::Display for Which {
 
 impl Which {
     /// The whole id, if all of its digits were given.
-    pub(crate) fn whole(&self) -> Option<NodeId> {
+    pub fn whole(&self) -> Option<NodeId> {
         self.0.parse().ok()
     }
 
@@ -81,7 +81,7 @@ impl Which {
     }
 
     /// The only node in `table` with this name or prefix. Among namesakes, those that are gone count last.
-    pub(crate) fn find(&self, table: &MemberTable) -> Result<NodeId, WhichError> {
+    pub fn find(&self, table: &MemberTable) -> Result<NodeId, WhichError> {
         let is_named = |node: &NodeId| table.name(node).is_some_and(|name| zone::same(name, &self.0));
         let named: Vec<NodeId> = table.electors().filter(is_named).collect();
         let is_meant = |node: NodeId| {

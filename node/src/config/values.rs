@@ -15,22 +15,22 @@ use toml::Value;
 use crate::log::LogFormat;
 
 /// Returns `name` unless that environment variable is empty, so that `${ZONE:-}` sets no zone.
-pub(crate) fn variable(name: &'static str) -> Option<&'static str> {
+pub fn variable(name: &'static str) -> Option<&'static str> {
     (!std::env::var(name).is_ok_and(|value| bare(&value).is_empty())).then_some(name)
 }
 
 /// Parses a path and expands `~`, unless the literal path exists: an earlier version may have created it.
-pub(crate) fn path() -> impl TypedValueParser<Value = PathBuf> {
+pub fn path() -> impl TypedValueParser<Value = PathBuf> {
     PathBufValueParser::new()
         .map(|path| if path.exists() { path } else { in_home(&path, std::env::home_dir().as_deref()) })
 }
 
-pub(super) fn own_address(text: &str) -> Result<SocketAddr, HumanError> {
+pub fn own_address(text: &str) -> Result<SocketAddr, HumanError> {
     Address::numeric(text, NODE_PORT)
 }
 
 /// Parses one advertised address. A missing port becomes 0, which stands for the listening port.
-pub(super) fn advertised(text: &str) -> Result<Address, HumanError> {
+pub fn advertised(text: &str) -> Result<Address, HumanError> {
     // Quotes around the whole list stick to its first and last entry.
     let text = bare(text).trim_matches(['"', '\'']);
     // Validate with the default port, so that the example in an error shows it.
@@ -57,26 +57,26 @@ fn text(value: Value) -> String {
     }
 }
 
-pub(super) fn space<'de, D: Deserializer<'de>>(source: D) -> Result<Option<ByteSize>, D::Error> {
+pub fn space<'de, D: Deserializer<'de>>(source: D) -> Result<Option<ByteSize>, D::Error> {
     like_flag(source, ByteSize::space)
 }
 
-pub(super) fn speed<'de, D: Deserializer<'de>>(source: D) -> Result<Option<ByteSize>, D::Error> {
+pub fn speed<'de, D: Deserializer<'de>>(source: D) -> Result<Option<ByteSize>, D::Error> {
     like_flag(source, ByteSize::speed)
 }
 
-pub(super) fn parsed<'de, D: Deserializer<'de>, T: FromStr<Err: Display>>(source: D) -> Result<Option<T>, D::Error> {
+pub fn parsed<'de, D: Deserializer<'de>, T: FromStr<Err: Display>>(source: D) -> Result<Option<T>, D::Error> {
     like_flag(source, str::parse)
 }
 
-pub(super) fn listen<'de, D: Deserializer<'de>>(source: D) -> Result<Option<SocketAddr>, D::Error> {
+pub fn listen<'de, D: Deserializer<'de>>(source: D) -> Result<Option<SocketAddr>, D::Error> {
     like_flag(source, own_address)
 }
 
-pub(super) fn advertise<'de, D: Deserializer<'de>>(source: D) -> Result<Option<Vec<Address>>, D::Error> {
+pub fn advertise<'de, D: Deserializer<'de>>(source: D) -> Result<Option<Vec<Address>>, D::Error> {
     like_flag(source, |text| Address::list(text).map(advertised).collect::<Result<_, _>>())
 }
 
-pub(super) fn log_format<'de, D: Deserializer<'de>>(source: D) -> Result<Option<LogFormat>, D::Error> {
+pub fn log_format<'de, D: Deserializer<'de>>(source: D) -> Result<Option<LogFormat>, D::Error> {
     like_flag(source, |text| LogFormat::from_str(bare(text), true).map_err(|_| "write \"text\" or \"json\""))
 }

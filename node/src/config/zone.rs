@@ -9,7 +9,7 @@ use potluck_proto::cert::ZONE_LIMIT;
 use potluck_proto::text::{bare, composed, folded};
 
 /// Normalises a zone name: strips surrounding blanks and quotes, and composes Unicode characters.
-pub(crate) fn name(typed: &str) -> Result<String, String> {
+pub fn name(typed: &str) -> Result<String, String> {
     let name = composed(bare(typed));
     if name.is_empty() || name.len() > ZONE_LIMIT || name.chars().any(char::is_control) {
         return Err(format!("must be 1 to {ZONE_LIMIT} bytes of plain text"));
@@ -22,19 +22,19 @@ fn key(zone: &str) -> String {
 }
 
 /// Whether two names mean one zone.
-pub(crate) fn same(one: &str, other: &str) -> bool {
+pub fn same(one: &str, other: &str) -> bool {
     key(one) == key(other)
 }
 
 /// The zone for a new certificate. Uses the cluster's spelling if the zone is `known`.
-pub(crate) fn spelling(wished: &str, known: &[String]) -> String {
+pub fn spelling(wished: &str, known: &[String]) -> String {
     // A member that joins once more keeps its own spelling.
     let found = known.iter().find(|zone| *zone == wished).or_else(|| known.iter().find(|zone| same(zone, wished)));
     found.cloned().or_else(|| name(wished).ok()).unwrap_or_else(|| wished.into())
 }
 
 /// The spellings of each zone that has several. Earlier versions made such certificates.
-pub(crate) fn split<'a>(zones: impl Iterator<Item = &'a str>) -> Vec<BTreeSet<&'a str>> {
+pub fn split<'a>(zones: impl Iterator<Item = &'a str>) -> Vec<BTreeSet<&'a str>> {
     let mut spellings: BTreeMap<String, BTreeSet<&str>> = BTreeMap::new();
     for zone in zones {
         spellings.entry(key(zone)).or_default().insert(zone);

@@ -17,7 +17,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use self::verdict::Facts;
-pub(crate) use self::verdict::{json, told};
+pub use self::verdict::{json, told};
 use crate::core::Core;
 use crate::membership::View;
 use crate::membership::outside::routers_address;

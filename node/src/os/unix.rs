@@ -1,7 +1,7 @@
 //! Linux and macOS.
 
-pub(crate) mod owner;
-pub(crate) mod unbuffered;
+pub mod owner;
+pub mod unbuffered;
 
 use std::fs::{File, Metadata};
 use std::io;
@@ -17,35 +17,35 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 const OPEN_FILES: u64 = 10_240;
 
 /// The system's words for a missing permission.
-pub(crate) fn denied_text() -> String {
+pub fn denied_text() -> String {
     Errno::ACCESS.to_string()
 }
 
 /// A path that exists for as long as the folder's block device is attached. Only Linux has one, and not for btrfs, ZFS
 /// or a network drive.
-pub(crate) fn device_entry(folder: &Path) -> Option<PathBuf> {
+pub fn device_entry(folder: &Path) -> Option<PathBuf> {
     let device = rustix::fs::stat(folder).ok()?.st_dev;
     let entry = PathBuf::from(format!("/sys/dev/block/{}:{}", rustix::fs::major(device), rustix::fs::minor(device)));
     entry.exists().then_some(entry)
 }
 
 /// Whether the process or the system has too many open files.
-pub(crate) fn is_out_of_files(error: &io::Error) -> bool {
+pub fn is_out_of_files(error: &io::Error) -> bool {
     matches!(Errno::from_io_error(error), Some(Errno::MFILE | Errno::NFILE))
 }
 
 /// The error of a process that has too many open files.
-pub(crate) fn out_of_files() -> io::Error {
+pub fn out_of_files() -> io::Error {
     Errno::MFILE.into()
 }
 
 /// How many files this process may have open, if there is a limit.
-pub(crate) fn open_files_limit() -> Option<u64> {
+pub fn open_files_limit() -> Option<u64> {
     getrlimit(Resource::Nofile).current
 }
 
 /// Raises that limit as far as the system lets it. launchd starts a program with 256.
-pub(crate) fn raise_open_files_limit() -> io::Result<()> {
+pub fn raise_open_files_limit() -> io::Result<()> {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     let wanted = maximum.map_or(OPEN_FILES, |maximum| maximum.min(OPEN_FILES));
     if current.is_some_and(|current| current < wanted) {
@@ -56,22 +56,22 @@ pub(crate) fn raise_open_files_limit() -> io::Result<()> {
 
 /// The error of a failing disk.
 #[cfg(any(test, feature = "testing"))]
-pub(crate) fn disk_error() -> io::Error {
+pub fn disk_error() -> io::Error {
     Errno::IO.into()
 }
 
 /// Whether this process may write to an existing file.
-pub(crate) fn may_write(path: &Path) -> bool {
+pub fn may_write(path: &Path) -> bool {
     rustix::fs::access(path, Access::WRITE_OK).is_ok()
 }
 
 /// The id of a file's owner, unless that is this process's user.
-pub(crate) fn other_owner(file: &Metadata) -> Option<u32> {
+pub fn other_owner(file: &Metadata) -> Option<u32> {
     Some(file.uid()).filter(|owner| *owner != rustix::process::geteuid().as_raw())
 }
 
 /// Gives a file the owner and the mode of the one that it has replaced, as far as this user and file system can.
-pub(crate) fn inherit(path: &Path, old: &Metadata) {
+pub fn inherit(path: &Path, old: &Metadata) {
     if let Ok(new) = rustix::fs::open(path, OFlags::NOFOLLOW | OFlags::NONBLOCK, Mode::empty()).map(File::from) {
         let _ = fchown(&new, Some(old.uid()), Some(old.gid()));
         let _ = new.set_permissions(old.permissions());
@@ -79,18 +79,18 @@ pub(crate) fn inherit(path: &Path, old: &Metadata) {
 }
 
 /// Whether standard error leads to the journal. The variable alone does not tell, as redirected children inherit it.
-pub(crate) fn is_stderr_the_journal() -> bool {
+pub fn is_stderr_the_journal() -> bool {
     let own = rustix::fs::fstat(io::stderr()).map(|stream| format!("{}:{}", stream.st_dev, stream.st_ino));
     own.is_ok_and(|own| std::env::var("JOURNAL_STREAM") == Ok(own))
 }
 
 /// Reads a Linux network table; empty elsewhere. Avoids `/proc/net`, which systemd's `ProcSubset=pid` hides.
-pub(crate) fn network_table(name: &str) -> String {
+pub fn network_table(name: &str) -> String {
     std::fs::read_to_string(format!("/proc/self/net/{name}")).unwrap_or_default()
 }
 
 /// The default router for the address `own` and its interface, where there are no such tables: macOS, for IPv4.
-pub(crate) fn router(own: IpAddr) -> Option<(IpAddr, u32)> {
+pub fn router(own: IpAddr) -> Option<(IpAddr, u32)> {
     let ask = || std::process::Command::new("/sbin/route").args(["-n", "get", "default"]).output().ok();
     let told = String::from_utf8((cfg!(target_os = "macos") && own.is_ipv4()).then(ask)??.stdout).ok()?;
     told.lines().find_map(|line| Some((line.trim().strip_prefix("gateway: ")?.parse().ok()?, 0)))
@@ -102,12 +102,12 @@ fn said(program: &str, words: &[&str]) -> Option<String> {
 }
 
 /// The system's version.
-pub(crate) fn release() -> Option<String> {
+pub fn release() -> Option<String> {
     said("uname", &["-r"])
 }
 
 /// What `doctor` finds of the machine's own setup. Linux's modes and units need no such check.
-pub(crate) fn examine(_: &Path) -> Vec<super::Check> {
+pub fn examine(_: &Path) -> Vec<super::Check> {
     if !cfg!(target_os = "macos") {
         return Vec::new();
     }

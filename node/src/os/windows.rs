@@ -1,7 +1,7 @@
 //! Windows. Files inherit their folder's access list there, so their owners do not matter.
 
 mod doctor;
-pub(crate) mod files;
+pub mod files;
 
 use std::fs::{File, Metadata};
 use std::io;
@@ -11,76 +11,76 @@ use std::path::{Path, PathBuf};
 use potluck_sys::os::windows::is_among;
 use windows_sys::Win32::Foundation as codes;
 
-pub(crate) use self::doctor::{examine, release};
-pub(crate) use self::files as unbuffered;
+pub use self::doctor::{examine, release};
+pub use self::files as unbuffered;
 
-pub(crate) mod owner {
+pub mod owner {
     use std::path::Path;
 
     use potluck_sys::os::windows::access;
 
-    pub(crate) fn hand_over(_: &Path) {}
+    pub fn hand_over(_: &Path) {}
 
     /// Lets the service into a folder on a further disk. If that fails, its next start names the folder.
-    pub(crate) fn hand_over_to(_: &Path, shelf: &Path) {
+    pub fn hand_over_to(_: &Path, shelf: &Path) {
         let _ = access::user().and_then(|user| access::reserve_folder(shelf, &[access::ACCOUNT, &user]));
     }
 
-    pub(crate) fn advice(_: &Path) -> Option<String> {
+    pub fn advice(_: &Path) -> Option<String> {
         Some("Run this as the user who has set the node up, or as an administrator".into())
     }
 }
 
-pub(crate) fn other_owner(_: &Metadata) -> Option<u32> {
+pub fn other_owner(_: &Metadata) -> Option<u32> {
     None
 }
 
-pub(crate) fn inherit(_: &Path, _: &Metadata) {}
+pub fn inherit(_: &Path, _: &Metadata) {}
 
-pub(crate) fn denied_text() -> String {
+pub fn denied_text() -> String {
     io::Error::from_raw_os_error(codes::ERROR_ACCESS_DENIED.cast_signed()).to_string()
 }
 
-pub(crate) fn device_entry(_: &Path) -> Option<PathBuf> {
+pub fn device_entry(_: &Path) -> Option<PathBuf> {
     None
 }
 
-pub(crate) fn is_out_of_files(error: &io::Error) -> bool {
+pub fn is_out_of_files(error: &io::Error) -> bool {
     is_among(error, &[codes::ERROR_TOO_MANY_OPEN_FILES, codes::ERROR_NO_SYSTEM_RESOURCES])
 }
 
-pub(crate) fn out_of_files() -> io::Error {
+pub fn out_of_files() -> io::Error {
     io::Error::from_raw_os_error(codes::ERROR_TOO_MANY_OPEN_FILES.cast_signed())
 }
 
 /// A process may have millions of handles.
-pub(crate) fn open_files_limit() -> Option<u64> {
+pub fn open_files_limit() -> Option<u64> {
     None
 }
 
-pub(crate) fn raise_open_files_limit() -> io::Result<()> {
+pub fn raise_open_files_limit() -> io::Result<()> {
     Ok(())
 }
 
 #[cfg(any(test, feature = "testing"))]
-pub(crate) fn disk_error() -> io::Error {
+pub fn disk_error() -> io::Error {
     io::Error::from_raw_os_error(codes::ERROR_IO_DEVICE.cast_signed())
 }
 
-pub(crate) fn may_write(path: &Path) -> bool {
+pub fn may_write(path: &Path) -> bool {
     File::options().write(true).open(path).is_ok()
 }
 
-pub(crate) fn is_stderr_the_journal() -> bool {
+pub fn is_stderr_the_journal() -> bool {
     false
 }
 
-pub(crate) fn network_table(_: &str) -> String {
+pub fn network_table(_: &str) -> String {
     String::new()
 }
 
 /// The router of the adapter that has the address `own`, and for IPv6 that adapter's index.
-pub(crate) fn router(own: IpAddr) -> Option<(IpAddr, u32)> {
+pub fn router(own: IpAddr) -> Option<(IpAddr, u32)> {
     let adapters =
         ipconfig::get_adapters().inspect_err(|error| tracing::warn!(%error, "cannot list the adapters")).ok()?;
     let adapter = adapters.iter().find(|adapter| adapter.ip_addresses().contains(&own))?;

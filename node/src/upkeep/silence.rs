@@ -21,7 +21,7 @@ use super::history;
 use crate::core::Core;
 
 /// The operator's wishes, and what the node has seen and told. Both are by the vault's id.
-pub(crate) const WATCHES: &str = "watches.json";
+pub const WATCHES: &str = "watches.json";
 const SEEN: &str = "watches.seen";
 
 /// How often the wishes are read, and the longest time between two looks at a vault.
@@ -30,9 +30,9 @@ const LOOK_MS: u64 = 3_600_000;
 const REMINDER_MS: u64 = 7 * 86_400_000;
 
 #[derive(Clone, Serialize, Deserialize)]
-pub(crate) struct Watch {
-    pub(crate) after_ms: u64,
-    pub(crate) notify: Targets,
+pub struct Watch {
+    pub after_ms: u64,
+    pub notify: Targets,
 }
 
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -62,11 +62,11 @@ impl Seen {
 }
 
 /// One of the two files. A missing one is empty.
-pub(crate) fn read<T: DeserializeOwned>(path: &Path) -> io::Result<BTreeMap<String, T>> {
+pub fn read<T: DeserializeOwned>(path: &Path) -> io::Result<BTreeMap<String, T>> {
     durable::read(path)?.map_or(Ok(BTreeMap::new()), |bytes| Ok(serde_json::from_slice(&bytes)?))
 }
 
-pub(crate) async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
+pub async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
     tokio::select! {
         biased;
         _ = stop.wait_for(|stop| *stop) => {}

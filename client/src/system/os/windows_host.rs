@@ -7,7 +7,6 @@ use std::process::Stdio;
 use std::sync::OnceLock;
 use std::time::Duration;
 
-use potluck_node::cli::RUNS_ELSEWHERE;
 use potluck_sys::os::windows::SERVICE;
 use tokio::io::AsyncReadExt;
 use tokio::sync::Notify;
@@ -18,6 +17,7 @@ use windows_service::service_control_handler::{ServiceControlHandlerResult, regi
 
 use super::windows_logon::LOGS;
 use crate::os::Group;
+use crate::system::service::RUNS_ELSEWHERE;
 
 /// Seconds in which the node must stop. Nothing acknowledged is lost if it is killed.
 const GRACE: u64 = 20;

@@ -171,7 +171,7 @@ fn members(count: u64) -> String {
 }
 
 /// The way and its reason, for people.
-pub(crate) fn told(reach: &wire::Reach) -> String {
+pub fn told(reach: &wire::Reach) -> String {
     let way = match reach.way() {
         Way::Unknown => "not known yet".into(),
         Way::Direct => "directly".into(),
@@ -184,7 +184,7 @@ pub(crate) fn told(reach: &wire::Reach) -> String {
 }
 
 /// The way and its reason, as JSON.
-pub(crate) fn json(reach: &wire::Reach) -> serde_json::Value {
+pub fn json(reach: &wire::Reach) -> serde_json::Value {
     let wire::Reach { rendezvous_nodes, relays, seen_at, why, findings, .. } = reach;
     serde_json::json!({
         "way": reach.way().name(),

@@ -20,12 +20,12 @@ const DEPTH: usize = 4;
 const LOST: &str = "lost+found";
 
 /// Recursively gives root's files at `path`, an entry of the data folder, to the data folder's owner.
-pub(crate) fn hand_over(path: &Path) {
+pub fn hand_over(path: &Path) {
     give_as(path, |folder| rustix::fs::fstat(folder));
 }
 
 /// The same for a folder that root has just made outside the `data` folder.
-pub(crate) fn hand_over_to(data: &Path, path: &Path) {
+pub fn hand_over_to(data: &Path, path: &Path) {
     give_as(path, |_| rustix::fs::stat(data));
 }
 
@@ -58,7 +58,7 @@ fn give(folder: &dyn AsFd, name: &Path, (user, group): (u32, u32), depth: usize)
 }
 
 /// Advice for a user whose data folder holds a root-owned file that they cannot write.
-pub(crate) fn advice(folder: &Path) -> Option<String> {
+pub fn advice(folder: &Path) -> Option<String> {
     let user = fs::metadata(folder).ok().map(|found| found.uid()).filter(|user| *user == geteuid().as_raw())?;
     let path = left_by_root(folder, DEPTH)?;
     Some(format!("{} belongs to root: take it back with: sudo chown -R {user} {folder:?}", path.display()))

@@ -17,14 +17,14 @@ const RULES: &str = r"SYSTEM\CurrentControlSet\Services\SharedAccess\Parameters\
 const VERSION: &str = r"SOFTWARE\Microsoft\Windows NT\CurrentVersion";
 const CODE_POLICY: &str = r"SYSTEM\CurrentControlSet\Control\CI\Policy";
 
-pub(crate) fn examine(data: &Path) -> Vec<Check> {
+pub fn examine(data: &Path) -> Vec<Check> {
     let rules = rules().map_err(|why| format!("The firewall's rules cannot be read: {why}"));
     let firewall = rules.and_then(|rules| judge(rules.into_iter()));
     vec![("keys", keys(data)), ("firewall", firewall), ("service", service()), ("app-control", app_control())]
 }
 
 /// The system's build.
-pub(crate) fn release() -> Option<String> {
+pub fn release() -> Option<String> {
     winreg::HKLM.open_subkey(VERSION).ok()?.get_value("CurrentBuild").ok()
 }
 

@@ -14,28 +14,28 @@ use potluck_sys::os::when_free;
 const KEPT: usize = 24 << 20;
 
 /// How files below one folder are written and read.
-pub(crate) struct Disk {
+pub struct Disk {
     /// Only a handle that may write can sync.
     syncs: bool,
     pool: Pool,
 }
 
 impl Disk {
-    pub(crate) fn new(_: &Path) -> io::Result<Self> {
+    pub fn new(_: &Path) -> io::Result<Self> {
         Ok(Self { syncs: true, pool: Pool::for_disk(KEPT) })
     }
 
-    pub(crate) fn to_read(_: Option<&Path>) -> Self {
+    pub fn to_read(_: Option<&Path>) -> Self {
         Self { syncs: false, pool: Pool::for_disk(KEPT) }
     }
 
     /// A file that cannot be written is still served.
-    pub(crate) fn open(&self, path: &Path) -> io::Result<File> {
+    pub fn open(&self, path: &Path) -> io::Result<File> {
         when_free(|| File::options().read(true).write(self.syncs).open(path)).or_else(|_| File::open(path))
     }
 
     /// Reads a range. The result is shorter at the end of the file.
-    pub(crate) fn read(&self, file: &File, range: Range<u64>) -> io::Result<Bytes> {
+    pub fn read(&self, file: &File, range: Range<u64>) -> io::Result<Bytes> {
         let len = range.end.saturating_sub(range.start) as usize;
         let mut buffer = self.pool.take(len);
         let mut filled = 0;
@@ -48,22 +48,22 @@ impl Disk {
         Ok(buffer.freeze().slice(..filled))
     }
 
-    pub(crate) fn is_direct(&self) -> bool {
+    pub fn is_direct(&self) -> bool {
         false
     }
 
-    pub(crate) fn pool(&self) -> &Pool {
+    pub fn pool(&self) -> &Pool {
         &self.pool
     }
 
     /// Creates a file of `room` bytes, which NTFS reserves without writing them.
-    pub(crate) fn create(&self, path: &Path, room: u64) -> io::Result<File> {
+    pub fn create(&self, path: &Path, room: u64) -> io::Result<File> {
         let file = when_free(|| File::create_new(path))?;
         // A file that is left would make the next attempt fail.
         file.set_len(room).map(|()| file).inspect_err(|_| _ = std::fs::remove_file(path))
     }
 
-    pub(crate) fn write_at(&self, file: &File, mut at: u64, parts: &[&[u8]]) -> io::Result<()> {
+    pub fn write_at(&self, file: &File, mut at: u64, parts: &[&[u8]]) -> io::Result<()> {
         for mut rest in parts.iter().copied() {
             while !rest.is_empty() {
                 match file.seek_write(rest, at)? {
@@ -76,6 +76,6 @@ impl Disk {
     }
 }
 
-pub(crate) fn keeps_cut_space(_: &File) -> bool {
+pub fn keeps_cut_space(_: &File) -> bool {
     false
 }

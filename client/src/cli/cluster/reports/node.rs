@@ -25,7 +25,7 @@ pub(crate) async fn through_node(screen: &Screen, data: &Path) -> anyhow::Result
         ),
         found => drop(found?),
     }
-    let asked = waiting(screen, "the node on this machine", potluck_node::cli::reports(data)).await;
+    let asked = waiting(screen, "the node on this machine", crate::cli::node::reports(data)).await;
     let (table, mut replies) = asked.map_err(|error| NotCertain(failure::text(&error)))?;
     let nodes = table.records().filter_map(|record| {
         let node = record.node();

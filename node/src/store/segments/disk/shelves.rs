@@ -38,11 +38,11 @@ pub fn listed(store: &Path) -> io::Result<Vec<PathBuf>> {
 }
 
 /// Those of them that get new segments.
-pub(crate) fn in_use(store: &Path) -> io::Result<Vec<PathBuf>> {
+pub fn in_use(store: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(listed(store)?.into_iter().filter(|shelf| !is_emptying(shelf)).collect())
 }
 
-pub(crate) fn is_emptying(folder: &Path) -> bool {
+pub fn is_emptying(folder: &Path) -> bool {
     folder.join(EMPTYING).exists()
 }
 
@@ -73,7 +73,7 @@ pub(super) fn end_emptying(folder: &Path) {
 }
 
 /// The files that the store has on a shelf. [`io::ErrorKind::NotFound`] means that its disk is absent.
-pub(crate) fn names(shelf: &Path) -> io::Result<Vec<String>> {
+pub fn names(shelf: &Path) -> io::Result<Vec<String>> {
     let named = |error: io::Error| {
         let text = format!(
             "the disk with {} cannot be used ({error}): mount it, or give its shards up with 'potluck node disks --drop {}'",
@@ -126,7 +126,7 @@ pub(crate) fn add(store: &Path, shelf: &Path) -> io::Result<()> {
 }
 
 /// Takes a shelf off the list of a store that is not open. Its files stay as they are.
-pub(crate) fn remove(store: &Path, shelf: &Path) -> io::Result<()> {
+pub fn remove(store: &Path, shelf: &Path) -> io::Result<()> {
     if !names(shelf).is_ok_and(|names| names.is_empty()) {
         durable::replace(&store.join(DROPPED), &[])?;
     }

@@ -4,19 +4,19 @@ use std::io::{self, IsTerminal};
 
 use anyhow::ensure;
 use clap::Args;
+use potluck_node::admin::Decision;
+use potluck_node::admin::operator::Operator;
+use potluck_node::admin::survey::survey;
+use potluck_node::config::Switch;
 use potluck_proto::club::{Change, Club};
 use potluck_proto::member::MemberTable;
 use potluck_proto::stripe::Scheme;
 
 use super::{DONE, Own};
-use crate::admin::Decision;
-use crate::admin::operator::Operator;
-use crate::admin::survey::survey;
-use crate::config::Switch;
 
 /// Options of `scheme`.
 #[derive(Debug, Args)]
-pub struct SchemeArgs {
+pub(crate) struct SchemeArgs {
     #[command(flatten)]
     own: Own,
     /// The scheme for all members' new data. Default: only list the choices, each with its price

@@ -6,28 +6,29 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
 use clap::{Args, Subcommand};
+use potluck_node::store::segments::check;
+use potluck_node::store::segments::check::{Depth, Report, State, reserve};
+use potluck_node::store::segments::disk::{Disk, FolderDisk, INDEX_FOLDER, STORE_FOLDER, Space};
+use potluck_node::store::segments::format::Kind;
+use potluck_node::store::segments::log::segment_number;
+use potluck_node::store::segments::recovery::STORE_NAME;
+use potluck_proto::human::{many, rough};
 
 use super::DONE;
-use crate::store::segments::check::{self, Depth, Report, State, reserve};
-use crate::store::segments::disk::{Disk, FolderDisk, INDEX_FOLDER, STORE_FOLDER, Space};
-use crate::store::segments::format::Kind;
-use crate::store::segments::log::segment_number;
-use crate::store::segments::recovery::STORE_NAME;
-use potluck_proto::human::{many, rough};
 
 /// How many of the segments with the most dead bytes are shown.
 const SHOWN: usize = 5;
 
 /// The subcommands of `store`.
 #[derive(Debug, Subcommand)]
-pub enum StoreCommand {
+pub(crate) enum StoreCommand {
     /// Show statistics of segments, live data, the trash and the index
     Stats(StatsArgs),
 }
 
 /// Options of `store stats`.
 #[derive(Debug, Args)]
-pub struct StatsArgs {
+pub(crate) struct StatsArgs {
     /// The node's data folder, or the store folder inside it
     path: PathBuf,
     /// Print JSON

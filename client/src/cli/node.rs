@@ -2,7 +2,7 @@
 
 /// Prints a line to standard output.
 macro_rules! say {
-    ($($text:tt)*) => { $crate::cli::print(&format!("{}\n", format_args!($($text)*)))? };
+    ($($text:tt)*) => { $crate::cli::node::print(&format!("{}\n", format_args!($($text)*)))? };
 }
 
 mod club;
@@ -28,6 +28,21 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use clap::{Args, Subcommand};
 use futures_util::future::LocalBoxFuture;
+use potluck_node::admin::error::said_once;
+use potluck_node::admin::operator::Operator;
+use potluck_node::admin::which::Which;
+use potluck_node::admin::{Decision, keep, setup};
+use potluck_node::config::{Config, ConfigArgs, path, variable, zone};
+use potluck_node::core::Ended;
+use potluck_node::identity::IdentityError;
+use potluck_node::membership::join::JoinError;
+use potluck_node::monitoring::page::status_json;
+use potluck_node::network::reach;
+use potluck_node::node::Node;
+use potluck_node::os::owner;
+use potluck_node::parts::Parts;
+use potluck_node::store::segments::disk::STORE_FOLDER;
+use potluck_node::{identity, log, os};
 use potluck_process::output;
 use potluck_process::signals::StopSignals;
 use potluck_proto::club::Change;
@@ -39,24 +54,9 @@ use potluck_proto::name::NodeName;
 use potluck_proto::short::excess_told;
 use potluck_proto::text::Text;
 use potluck_proto::{clocks, wire};
-pub use reports::reports;
+pub(crate) use reports::reports;
 
-pub use crate::admin::About;
-use crate::admin::error::said_once;
-use crate::admin::operator::Operator;
-use crate::admin::which::Which;
-use crate::admin::{Decision, keep, setup};
-use crate::config::{Config, ConfigArgs, path, variable, zone};
-use crate::core::Ended;
-use crate::identity::IdentityError;
-use crate::membership::join::JoinError;
-use crate::monitoring::page::status_json;
-use crate::network::reach;
-use crate::node::Node;
-use crate::os::{self, owner};
-use crate::parts::Parts;
-use crate::store::segments::disk::STORE_FOLDER;
-use crate::{identity, log};
+use crate::system::service::RUNS_ELSEWHERE;
 
 /// Longest input accepted, in bytes.
 const INPUT_LIMIT: u64 = 64 << 10;
@@ -67,19 +67,16 @@ const USELESS_CAPACITY: u64 = 1_000_000;
 /// The exit code for success.
 const DONE: u8 = 0;
 
-/// The exit code of `run` if this node already runs elsewhere. A restart would disturb that instance.
-pub const RUNS_ELSEWHERE: u8 = 10;
-
 /// Threads for a node's connections: half the cores. Hashing and disk I/O have their own threads, and idle threads wake
 /// constantly. On two cores, a second thread cost a seventh more CPU time.
 #[must_use]
-pub fn connection_threads() -> usize {
+pub(crate) fn connection_threads() -> usize {
     std::thread::available_parallelism().map_or(1, |cores| (cores.get() / 2).max(1))
 }
 
 /// The commands for a node's operator.
 #[derive(Debug, Subcommand)]
-pub enum NodeCommand {
+pub(crate) enum NodeCommand {
     /// Create a new cluster with this node as its first member
     Init(Start),
     /// Create an invite token for a node or a vault (on the founding node or a delegate, while it runs)
@@ -134,14 +131,14 @@ pub enum NodeCommand {
 
 /// Options of `restore-key`. The words come from standard input, because other users can see arguments.
 #[derive(Debug, Args)]
-pub struct RestoreArgs {
+pub(crate) struct RestoreArgs {
     #[command(flatten)]
     own: Own,
 }
 
 /// Options of `init` and `join`.
 #[derive(Debug, Args)]
-pub struct Start {
+pub(crate) struct Start {
     #[command(flatten)]
     config: ConfigArgs,
     /// Run the node after setting it up, instead of exiting
@@ -151,7 +148,7 @@ pub struct Start {
 
 /// Options of `join`.
 #[derive(Debug, Args)]
-pub struct JoinArgs {
+pub(crate) struct JoinArgs {
     /// The invite token (potluck1... or potnode1...); - reads it from standard input
     #[arg(required = true)]
     token: Vec<String>,
@@ -164,7 +161,7 @@ pub struct JoinArgs {
 
 /// Selects the local node.
 #[derive(Debug, Args)]
-pub struct Own {
+pub(crate) struct Own {
     /// The node's data folder
     #[arg(long, env = variable("POTLUCK_DATA"), value_name = "DIR", value_parser = path())]
     data: PathBuf,
@@ -172,7 +169,7 @@ pub struct Own {
 
 /// Options of `status`.
 #[derive(Debug, Args)]
-pub struct StatusArgs {
+pub(crate) struct StatusArgs {
     #[command(flatten)]
     own: Own,
     /// Print JSON
@@ -182,7 +179,7 @@ pub struct StatusArgs {
 
 /// Options of `leave`.
 #[derive(Debug, Args)]
-pub struct LeaveArgs {
+pub(crate) struct LeaveArgs {
     #[command(flatten)]
     own: Own,
     /// Do not wait until the node is empty
@@ -198,7 +195,7 @@ pub struct LeaveArgs {
 
 /// Options of `evict` and `lost`.
 #[derive(Debug, Args)]
-pub struct StateArgs {
+pub(crate) struct StateArgs {
     #[command(flatten)]
     own: Own,
     /// The other machine's name, or the first digits of its id (at least 4), as 'potluck cluster status' shows them
@@ -206,7 +203,7 @@ pub struct StateArgs {
 }
 
 /// Runs a command and returns its exit code. An error is a single line without repeated causes.
-pub fn run(command: NodeCommand) -> LocalBoxFuture<'static, anyhow::Result<u8>> {
+pub(crate) fn run(command: NodeCommand) -> LocalBoxFuture<'static, anyhow::Result<u8>> {
     Box::pin(async { carry_out(command).await.map_err(|error| anyhow::anyhow!(said_once(&error))) })
 }
 
@@ -223,7 +220,7 @@ async fn carry_out(command: NodeCommand) -> anyhow::Result<u8> {
         NodeCommand::Set(args) => set(&args),
         NodeCommand::Disks(args) => disks::run(args),
         NodeCommand::LockKey(own) => key::lock(&own.data).await,
-        NodeCommand::ShowKey(own) => key::show(&crate::admin::key::on_disk(&own.data)?).map(|()| DONE),
+        NodeCommand::ShowKey(own) => key::show(&potluck_node::admin::key::on_disk(&own.data)?).map(|()| DONE),
         NodeCommand::Join(args) => join_cluster(args).await,
         NodeCommand::Run(args) => {
             let ran = async { run_node(args.load()?).await };
@@ -495,7 +492,7 @@ async fn status(args: StatusArgs) -> anyhow::Result<u8> {
     if status.left {
         row("leaving", "done: it has left, others know, and it may be switched off".into());
     } else if status.leaving {
-        row("leaving", format!("{} shards still here; {}", status.shards, crate::admin::leave::CANCEL));
+        row("leaving", format!("{} shards still here; {}", status.shards, potluck_node::admin::leave::CANCEL));
     }
     row("http", if status.http.is_empty() { "off".into() } else { format!("http://{}/metrics", status.http) });
     print(&rows)?;
@@ -533,10 +530,10 @@ mod tests {
     use std::io;
 
     use potluck_net::BindError;
+    use potluck_node::node::StartError;
+    use potluck_node::store::StoreError;
 
     use super::*;
-    use crate::node::StartError;
-    use crate::store::StoreError;
 
     #[test]
     fn an_error_says_each_thing_once() {

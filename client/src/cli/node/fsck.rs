@@ -11,13 +11,14 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
 use clap::Args;
+use potluck_node::parts::system_clock;
+use potluck_node::store::segments::check;
+use potluck_node::store::segments::check::{Depth, Report};
+use potluck_node::store::segments::disk::{Disk, FolderDisk, INDEX_FOLDER};
 use potluck_sys::durable;
 
 use super::DONE;
 use super::store::{folder_of, not_opened};
-use crate::parts::system_clock;
-use crate::store::segments::check::{self, Depth, Report};
-use crate::store::segments::disk::{Disk, FolderDisk, INDEX_FOLDER};
 
 /// The exit code if damage was found.
 const DAMAGED: u8 = 1;
@@ -34,7 +35,7 @@ pub(super) const EXIT_CODES: &str = "Exit codes:
 
 /// Options of `fsck`.
 #[derive(Debug, Args)]
-pub struct FsckArgs {
+pub(crate) struct FsckArgs {
     /// The node's data folder, or the store folder inside it
     path: PathBuf,
     /// Mark damaged shards as missing so that other nodes rebuild them, rewrite the file that names the store, and
@@ -110,7 +111,7 @@ fn mend(disk: &Arc<dyn Disk>, folder: &Path, report: &Report) -> anyhow::Result<
 /// Requires the folder's owner, because the node could not use files that another user creates.
 fn refuse_strangers(folder: &Path) -> anyhow::Result<()> {
     let found = std::fs::metadata(folder).with_context(|| format!("cannot look into {}", folder.display()))?;
-    if let Some(owner) = crate::os::other_owner(&found) {
+    if let Some(owner) = potluck_node::os::other_owner(&found) {
         bail!("{} belongs to user id {owner}: run the repair as that user", folder.display());
     }
     Ok(())

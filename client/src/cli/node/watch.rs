@@ -4,19 +4,19 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use clap::Args;
+use potluck_node::upkeep::silence::{WATCHES, Watch, read};
 use potluck_notify::TargetFlags;
 use potluck_proto::human::Span;
 use potluck_proto::notice::{Channel, Targets};
 use potluck_sys::durable;
 
 use super::{DONE, Own, vaults};
-use crate::upkeep::silence::{WATCHES, Watch, read};
 
 const USUAL_MS: u64 = 3 * 86_400_000;
 
 /// Options of `watch`.
 #[derive(Debug, Args)]
-pub struct WatchArgs {
+pub(crate) struct WatchArgs {
     #[command(flatten)]
     own: Own,
     /// The vault's member, or the first digits of its id. Without it, the watched vaults are listed

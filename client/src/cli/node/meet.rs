@@ -3,14 +3,14 @@
 use std::path::Path;
 
 use clap::Args;
+use potluck_node::admin::setup;
 use potluck_proto::human::{Address, HumanError, NODE_PORT};
 
 use super::{DONE, Own};
-use crate::admin::setup;
 
 /// Options of `meet`.
 #[derive(Debug, Args)]
-pub struct MeetArgs {
+pub(crate) struct MeetArgs {
     #[command(flatten)]
     pub(super) own: Own,
     /// The present name or address of a member whose port is open: HOST or HOST:PORT

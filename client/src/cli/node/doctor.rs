@@ -3,15 +3,15 @@
 use std::env::consts::{ARCH, OS};
 use std::time::Duration;
 
+use potluck_node::admin::{Examination, doctor};
+use potluck_node::network::reach;
+use potluck_node::os::Check;
 use potluck_proto::advertisement::Way;
 use potluck_proto::human::Span;
 use potluck_proto::verdict::CUT_OFF;
 use potluck_sys::os::sleep_warning;
 
 use super::{DONE, StatusArgs};
-use crate::admin::{Examination, doctor};
-use crate::network::reach;
-use crate::os::Check;
 
 /// Findings that are older are not those of this test.
 const FRESH: Duration = Duration::from_secs(1);
@@ -21,7 +21,7 @@ const NO_WAY: u8 = 5;
 
 /// A line for those who help. It is made of fixed words and numbers, and so has no key, name, path or address.
 fn report(checks: &[Check], node: &str) -> String {
-    let release = crate::os::release().unwrap_or_default();
+    let release = potluck_node::os::release().unwrap_or_default();
     let release = release.split(|sign: char| !sign.is_ascii_digit() && sign != '.').next().unwrap_or_default();
     let checks = checks.iter().map(|(name, check)| format!("{name}={} ", if check.is_ok() { "ok" } else { "FLAW" }));
     format!("potluck {} {OS} {release} {ARCH} {}{node}", env!("CARGO_PKG_VERSION"), String::from_iter(checks))
@@ -31,7 +31,7 @@ const SEND: &str = "If you ask for help, send this line. It has no key, name or 
 
 pub(super) async fn doctor(args: StatusArgs) -> anyhow::Result<u8> {
     // These come first, as they may be why the node does not answer.
-    let mut checks = crate::os::examine(&args.own.data);
+    let mut checks = potluck_node::os::examine(&args.own.data);
     checks.extend(sleep_warning().map(|warning| ("sleep", Err(warning))));
     for (_, check) in &checks {
         match check {

@@ -3,18 +3,18 @@
 use std::io::{self, IsTerminal};
 
 use clap::Args;
+use potluck_node::admin::operator::Operator;
+use potluck_node::admin::{Admits, InviteTerms, OpenInvite, Text, invite, survey};
 use potluck_proto::human::{ByteSize, Span};
 use potluck_proto::wire::admin;
 use serde_json::json;
 
 use super::{DONE, Own, StateArgs, Which};
-use crate::admin::operator::Operator;
-use crate::admin::{Admits, InviteTerms, OpenInvite, Text, invite, survey};
 
 /// Options of `invite`.
 #[derive(Debug, Args)]
 #[command(group = clap::ArgGroup::new("with_vault").args(["vault", "both"]))]
-pub struct InviteArgs {
+pub(crate) struct InviteArgs {
     #[command(flatten)]
     own: Own,
     /// Invite a vault, not a node
@@ -53,7 +53,7 @@ pub struct InviteArgs {
 
 /// Options of `delegate`.
 #[derive(Debug, Args)]
-pub struct DelegateArgs {
+pub(crate) struct DelegateArgs {
     #[command(flatten)]
     member: StateArgs,
     /// Take the right back. The nodes and vaults that it has admitted stay, as far as this node knows of them

@@ -5,6 +5,9 @@ use std::path::{Path, PathBuf};
 use anyhow::bail;
 use bytes::Bytes;
 use clap::{Args, Subcommand};
+use potluck_node::config::{path, variable, zone};
+use potluck_node::core::running_ms;
+use potluck_node::vaults::endings::Endings;
 use potluck_proto::club::Change;
 use potluck_proto::ending::READ_ONLY;
 use potluck_proto::human::{ByteSize, rough};
@@ -15,14 +18,11 @@ use potluck_proto::wire::{self, admin, reply, request};
 
 use super::club::show_first;
 use super::{DONE, Own, Which};
-use crate::config::{path, variable, zone};
-use crate::core::running_ms;
-use crate::vaults::endings::Endings;
 
 /// Options of `vaults`.
 #[derive(Debug, Args)]
 #[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
-pub struct VaultsArgs {
+pub(crate) struct VaultsArgs {
     #[command(subcommand)]
     change: Option<VaultsCommand>,
     /// The node's data folder
@@ -62,7 +62,7 @@ struct EndArgs {
 
 /// Options of `quota`.
 #[derive(Debug, Args)]
-pub struct QuotaArgs {
+pub(crate) struct QuotaArgs {
     #[command(flatten)]
     own: Own,
     /// The vault's member, or the first digits of its id, as 'potluck node vaults' shows them
@@ -182,7 +182,9 @@ pub(super) async fn set_quota(args: QuotaArgs) -> anyhow::Result<u8> {
 async fn assign(args: EndArgs, machine: &Which) -> anyhow::Result<u8> {
     let operator = super::connect(&args.own.data)?;
     let vault = find(&operator.members().await?, &bare(&args.vault).to_ascii_lowercase())?;
-    operator.admin(crate::admin::Decision::Assign(vault, super::find_node(&operator, machine).await?).call()).await?;
+    operator
+        .admin(potluck_node::admin::Decision::Assign(vault, super::find_node(&operator, machine).await?).call())
+        .await?;
     say!("Vault {} belongs to {:?}.", vault.short(), operator.members().await?.owner_name(&vault).unwrap_or_default());
     operator.close().await;
     Ok(DONE)

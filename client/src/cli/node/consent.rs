@@ -3,8 +3,8 @@
 use std::io::{self, IsTerminal};
 use std::time::Duration;
 
-use crate::config::{Config, ConfigArgs, FILE_NAME, Switch};
-use crate::identity;
+use potluck_node::config::{Config, ConfigArgs, FILE_NAME, Switch};
+use potluck_node::identity;
 
 /// Timeout of the prompt. A container may have an unattended terminal.
 const PATIENCE: Duration = Duration::from_secs(60);

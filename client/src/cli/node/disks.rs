@@ -4,20 +4,21 @@ use std::path::PathBuf;
 
 use anyhow::Context;
 use clap::Args;
+use potluck_node::admin::disks;
+use potluck_node::admin::disks::bytes_in;
+use potluck_node::config::path;
+use potluck_node::identity;
+use potluck_node::identity::Identity;
+use potluck_node::os::owner;
+use potluck_node::store::segments::disk::{STORE_FOLDER, shelves};
 use potluck_proto::human::{many, rough};
 use potluck_sys::os;
 
 use super::{DONE, Own};
-use crate::admin::disks;
-use crate::admin::disks::bytes_in;
-use crate::config::path;
-use crate::identity::{self, Identity};
-use crate::os::owner;
-use crate::store::segments::disk::{STORE_FOLDER, shelves};
 
 /// Options of `disks`.
 #[derive(Debug, Args)]
-pub struct DisksArgs {
+pub(crate) struct DisksArgs {
     #[command(flatten)]
     own: Own,
     /// Keep new shards on the disk of this folder, from the next start on; may be repeated

@@ -5,15 +5,15 @@ use std::io::{self, BufRead, IsTerminal, Read};
 use std::path::Path;
 
 use anyhow::Context;
+use potluck_node::admin::key;
+use potluck_node::admin::operator::check_key;
+use potluck_node::identity;
 use potluck_proto::id::ClusterId;
 use potluck_proto::key::SecretKey;
 use potluck_proto::text::Text;
 use potluck_proto::text::phrase::{self, PhraseError};
 
 use super::{DONE, INPUT_LIMIT};
-use crate::admin::key;
-use crate::admin::operator::check_key;
-use crate::identity;
 
 /// Prints the words, numbered.
 pub(super) fn show(key: &SecretKey) -> anyhow::Result<()> {

@@ -5,13 +5,13 @@ use std::fmt::Write as _;
 use std::path::Path;
 use std::time::Duration;
 
+use potluck_node::store::segments::check::{Part, Report, SegmentReport, Standing, State, StoreFile, What};
+use potluck_node::store::segments::format::Kind;
+use potluck_proto::human::{many, rough};
 use potluck_proto::id::StripeId;
 use serde_json::{Value, json};
 
 use super::Done;
-use crate::store::segments::check::{Part, Report, SegmentReport, Standing, State, StoreFile, What};
-use crate::store::segments::format::Kind;
-use potluck_proto::human::{many, rough};
 
 /// Most damaged parts listed individually.
 const LISTED: usize = 40;

@@ -4,6 +4,11 @@ use std::io::{self, IsTerminal};
 use std::path::Path;
 
 use clap::Args;
+use potluck_node::admin::Decision;
+use potluck_node::admin::operator::Operator;
+use potluck_node::admin::which::Which;
+use potluck_node::identity;
+use potluck_node::parts::system_clock;
 use potluck_proto::club::Change;
 use potluck_proto::human::Span;
 use potluck_proto::id::{NodeId, VaultId};
@@ -11,17 +16,12 @@ use potluck_proto::member::MemberTable;
 
 use super::club::{agrees, show_first};
 use super::{DONE, Own, StateArgs};
-use crate::admin::Decision;
-use crate::admin::operator::Operator;
-use crate::admin::which::Which;
-use crate::identity;
-use crate::parts::system_clock;
 
 const DAY_MS: u64 = 86_400_000;
 
 /// Options of `confirm`.
 #[derive(Debug, Args)]
-pub struct ConfirmArgs {
+pub(crate) struct ConfirmArgs {
     #[command(flatten)]
     own: Own,
     /// The machines' names, or the first digits of their ids. Ask their owners first whether they are theirs

@@ -1,10 +1,10 @@
 //! `potluck node leave`: starts the node's departure and reports progress until it may be switched off.
 
+use potluck_node::admin::leave;
 use potluck_proto::club::Change;
 
 use super::club::show_first;
 use super::{DONE, LeaveArgs, connect};
-use crate::admin::leave;
 
 pub(super) async fn leave(args: LeaveArgs) -> anyhow::Result<u8> {
     let operator = connect(&args.own.data)?;

@@ -1,14 +1,14 @@
 //! `potluck node shares`: whether each member may take only what it brings.
 
 use clap::Args;
+use potluck_node::config::Switch;
 use potluck_proto::wire::admin;
 
 use super::{DONE, Own};
-use crate::config::Switch;
 
 /// Options of `shares`.
 #[derive(Debug, Args)]
-pub struct SharesArgs {
+pub(crate) struct SharesArgs {
     #[command(flatten)]
     own: Own,
     /// "on" or "off". Default: only say which it is

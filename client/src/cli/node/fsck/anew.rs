@@ -4,13 +4,14 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context, bail};
+use potluck_node::identity;
+use potluck_node::parts::{fresh_store, has_store};
+use potluck_node::store::segments::disk::{Disk, FolderDisk, STORE_FOLDER};
+use potluck_node::store::segments::recovery;
+use potluck_node::store::segments::recovery::Progress;
+use potluck_node::store::segments::table::Table;
 
 use super::refuse_strangers;
-use crate::identity;
-use crate::parts::{fresh_store, has_store};
-use crate::store::segments::disk::{Disk, FolderDisk, STORE_FOLDER};
-use crate::store::segments::recovery::{self, Progress};
-use crate::store::segments::table::Table;
 
 /// Creates an empty store in a node's folder. Fails if one exists.
 pub(super) fn begin(data: &Path) -> anyhow::Result<()> {
