@@ -144,7 +144,7 @@ pub enum Decision {
 }
 
 impl Decision {
-    pub(crate) fn call(self) -> admin::Kind {
+    pub fn call(self) -> admin::Kind {
         let state = |node: NodeId| admin::State { node: node.0.to_vec().into() };
         match self {
             Self::Confirm(node) => admin::Kind::Confirm(state(node)),
