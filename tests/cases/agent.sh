@@ -269,10 +269,17 @@ case_housekeeping_takes_only_its_own_and_frees_old_versions() {
 }
 
 case_a_released_set_up_deletes_nothing_until_it_is_asked() {
-    [ -n "${RELEASED_0_2:-}" ] || skip "needs RELEASED_0_2, the path of a released program"
-    by=$RELEASED_0_2 founds
-    old_backups --home keys/default/nightly
-    ends 0 potluck join --yes --no-backup
+    [ -n "${RELEASED_0_2:-}" ] || skip "needs RELEASED_0_2, the path of version 0.2.0"
+    install -D "$RELEASED_0_2" old/potluck
+    by=$here/old/potluck founds
+    PATH=$here/old:$PATH old_backups --home keys/default/nightly
+    # Today's program refuses the old node, so stop that. `join` starts the node again.
+    old_node=$(find /proc/[0-9]*/exe -maxdepth 0 -lname "$here/old/potluck" 2>/dev/null | cut -d/ -f3 || true)
+    for process in $old_node; do
+        kill "$process"
+        eventually test ! -e "/proc/$process/exe"
+    done
+    ends 0 potluck join --yes --no-service --no-backup
     says 'remove that job'
     says 'all stay'
     works
@@ -280,7 +287,6 @@ case_a_released_set_up_deletes_nothing_until_it_is_asked() {
     potluck agent set --thin on
     works
     logs 'Thinned out 3'
-    "$RELEASED_0_2" run keys/default/nightly.toml
 }
 
 case_a_dead_agent_or_a_slip_in_its_settings_is_no_secret() {

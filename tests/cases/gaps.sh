@@ -118,17 +118,6 @@ case_the_record_outlasts_a_new_tag_a_prune_and_an_undelete() {
     silent potluck gaps --json
 }
 
-case_the_record_outlasts_a_prune_by_the_last_release() {
-    [ -n "${RELEASED_0_3:-}" ] || skip "needs RELEASED_0_3, the path of version 0.3.0"
-    vault_with_a_gap_and_waste
-    "$RELEASED_0_3" forget --keep-last 1 --prune
-    "$RELEASED_0_3" check --read-data
-    "$RELEASED_0_3" restore latest --target out
-    same "$(<"out$here/f/a")" 1
-    ends 3 potluck gaps
-    says f/cat
-}
-
 case_join_offers_the_target_of_a_link_and_one_command_keeps_it() {
     mkdir Home disk
     echo cat >disk/cat.jpg

@@ -113,7 +113,7 @@ case_a_lost_computer_is_thinned_out_and_its_promise_is_kept() {
     works lost
     rm -r lost
     # A released prune keeps the notes.
-    "${RELEASED_0_3:-potluck}" prune
+    "${RELEASED:-potluck}" prune
     schedules keys --thin on
     passes 40
     works keys

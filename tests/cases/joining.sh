@@ -511,28 +511,6 @@ case_a_delegate_invites_without_the_founder_until_it_is_dismissed() {
     counts ann 4
 }
 
-case_delegation_waits_for_released_nodes() {
-    local unlocked=1
-    [ -n "${RELEASED:-}" ] || skip "needs RELEASED, the path of a released program"
-    founds ann
-    joins bob 4812
-    old() { "$RELEASED" node join "$(potluck node invite --data "$(data ann)")" --data "node$1" --http off "${@:2}"; }
-    old 3 --listen "$loopback:4813"
-    "$RELEASED" node run --data node3 2>node3.log &
-    echo $! >node3.pid
-    eventually counts ann 3
-    delegate=(potluck node delegate "$(id_of bob)" --data "$(data ann)")
-    ends 1 "${delegate[@]}"
-    says 'Upgrade and restart'
-    # Short tokens work meanwhile.
-    joins cat 4814
-    stop 3
-    start 3
-    eventually "${delegate[@]}"
-    ends 1 old 5
-    says 'upgrade it'
-}
-
 case_an_inviter_behind_a_router_is_reached_through_a_member() {
     source "$cases/lab.bash"
     lab

@@ -55,9 +55,13 @@ case_the_vaults_own_secrets_are_stored_only_if_named() {
 
 case_a_sheet_that_an_earlier_version_stored_is_in_no_new_snapshot() {
     [ -n "${RELEASED_0_2:-}" ] || skip "needs version 0.2.0"
-    vault
+    install -D "$RELEASED_0_2" old/potluck
+    PATH=$here/old:$PATH vault
     cp sheet.txt f
-    "$RELEASED_0_2" backup f
+    old/potluck backup f
+    stop 1
+    start 1
+    eventually sees 1 1
     same "$(stored f)" 'a|sheet.txt'
     ends 0 potluck backup f
     says 'Earlier snapshots have this file'

@@ -31,8 +31,8 @@ case_what_is_forgotten_during_a_backup_stays_forgotten() {
 }
 
 case_what_is_forgotten_during_a_backup_by_a_released_program_stays_forgotten() {
-    [ -n "${RELEASED_0_2:-}" ] || skip "needs RELEASED_0_2, the path of version 0.2.0"
-    forget_during_a_backup "$RELEASED_0_2"
+    [ -n "${RELEASED:-}" ] || skip "needs RELEASED, the path of the last release's program"
+    forget_during_a_backup "$RELEASED"
 }
 
 case_a_night_that_the_owner_has_only_forgotten_is_brought_back() {

@@ -142,7 +142,6 @@ case_released_and_new_nodes_behind_routers() {
     eventually reached home punched
     eventually reached shared relayed
     for name in open oldopen; do eventually sees_on $name 5; done
-    # A released node behind a router is reachable only by the nodes that it dials, and by no client.
     vault_on laptop --scheme 2+2
     noise 1M
     on laptop potluck backup f

@@ -323,69 +323,30 @@ case_without_the_sheet_a_locked_machine_can_still_move_out() {
     same "$(potluck dump --vault new latest "$here/f/a")" 1
 }
 
-case_a_released_program_uses_a_locked_vault_or_asks_for_an_upgrade() {
-    local state
-    [[ ${RELEASED:-} && ${RELEASED_0_2:-} && ${RELEASED_0_3:-} && ${RELEASED_0_4:-} ]] || skip "needs the released programs"
+case_the_last_release_uses_a_locked_vault() {
+    [ -n "${RELEASED:-}" ] || skip "needs RELEASED, the path of the last release's program"
     vault
-    for state in "$RELEASED" "$RELEASED_0_2" "$RELEASED_0_3" "$RELEASED_0_4"; do
-        install "$state" old
-        rm -rf keys other other.txt
-        ./old vault create --token "$(potluck node invite --data node1 --vault)" --no-passphrase --sheet other.txt
-        ./old backup f
-        as other ./old vault recover --sheet other.txt --no-passphrase
-        potluck vault lock --words other.txt
-        case $(./old --version) in
-        'potluck 0.'[12].*)
-            ends 6 as other ./old prune --accept-loss
-            says 'newer'
-            ends 6 as other ./old backup f
-            same "$(as other count snapshots)" 1
-            ;;
-        *)
-            as other ./old backup f
-            as other ./old prune
-            same "$(as other ./old dump latest "$here/f/a")" 1
-            same "$(as other count snapshots)" 2
-            ;;
-        esac
-        same "$(as other potluck dump latest "$here/f/a")" 1
-    done
+    install "$RELEASED" old
+    rm -rf keys
+    ./old vault create --token "$(potluck node invite --data node1 --vault)" --no-passphrase --sheet other.txt
+    ./old backup f
+    as other ./old vault recover --sheet other.txt --no-passphrase
+    potluck vault lock --words other.txt
+    as other ./old backup f
+    as other ./old prune
+    same "$(as other ./old dump latest "$here/f/a")" 1
+    same "$(as other count snapshots)" 2
+    same "$(as other potluck dump latest "$here/f/a")" 1
 }
 
-# released_node N: a node of version 0.2.0, which knows no charters, joins and runs.
-released_node() {
-    [ -n "${RELEASED_0_2:-}" ] || skip "needs RELEASED_0_2, the path of version 0.2.0"
-    [ -e old/potluck ] || install -D "$RELEASED_0_2" old/potluck
-    old/potluck node join "$(potluck node invite --data node1 --zone "z$1")" --data "node$1" \
-        --listen "$loopback:481$1" --http off --capacity 5GB
-    PATH=$here/old:$PATH start "$1"
-    eventually sees 1 "$1"
-}
-
-case_the_words_read_a_locked_vault_from_a_survivor_without_the_charter() {
-    vault 2 --scheme 1+1
-    released_node 3
-    eventually potluck vault scheme 1+2
+case_the_words_read_a_locked_vault_from_a_single_survivor() {
+    vault 3 --scheme 1+2
     potluck vault lock --words sheet.txt
     potluck backup f
     stop 1
     stop 2
     as new potluck vault recover --sheet sheet.txt --no-passphrase --at "$loopback:4813"
     same "$(as new potluck dump latest "$here/f/a")" 1
-}
-
-case_released_newcomers_end_no_delay() {
-    export POTLUCK_TRASH_TIME=1s
-    locked 2
-    head -c 2M /dev/urandom >f/a
-    potluck backup f
-    potluck forget latest --prune
-    for n in 3 4 5; do released_node $n; done
-    eventually potluck prune
-    ends 0 potluck prune --json
-    says '"waiting_bytes":[1-9][0-9]{6}'
-    potluck status >"$here.said" || true
-    says 'free again on'
 }
 
 case_a_lock_finds_the_words_in_the_vault_and_leads_to_their_removal() {

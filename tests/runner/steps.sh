@@ -108,10 +108,9 @@ step_cases() {
         command -v sqlite3 >/dev/null || missing+=(sqlite3)
     fi
     install_packages "${missing[@]}"
-    offer_released RELEASED b4e8215
+    offer_released RELEASED fe4cb9a
+    # Current nodes refuse this version. It only writes data, on nodes of its own.
     offer_released RELEASED_0_2 573cc50
-    offer_released RELEASED_0_3 b576cb2
-    offer_released RELEASED_0_4 21b7e60
     tests/cases/run "$PROGRAM"
 }
 

@@ -24,8 +24,27 @@ clients_agree() {
     earlier potluck dump latest "$here/f/new" | cmp - f/new
 }
 
+is_before_0_6() { [[ $("$EARLIER" --version) == 'potluck 0.'[1-5].* ]]; }
+
+case_a_release_before_0_6_is_refused_until_all_nodes_are_upgraded() {
+    local node
+    is_before_0_6 || return 0
+    earlier vault 3 --scheme 2+1
+    earlier potluck backup f
+    if potluck snapshots >"$here.said" 2>&1; then return 1; fi
+    says 'upgrade to 0.6 first'
+
+    for node in 1 2 3; do stop $node; done
+    for node in 1 2 3; do start $node; done
+    for node in 1 2 3; do eventually sees $node 3; done
+    same "$(potluck dump latest "$here/f/a")" 1
+    if earlier potluck snapshots >"$here.said" 2>&1; then return 1; fi
+    says 'upgrade to 0.6 first'
+}
+
 case_its_cluster_is_upgraded_node_by_node() {
     local upgraded node
+    if is_before_0_6; then return 0; fi
     earlier vault 3 --scheme 2+1
     POTLUCK_HOME=$here/new potluck vault recover --sheet sheet.txt --no-passphrase
     clients_agree

@@ -86,7 +86,7 @@ restart() {
 }
 
 install_deb() { root 'cat >/opt/potluck.deb; dpkg --install /opt/potluck.deb' <"$1"; }
-released_file() { git -C "$cases" -c safe.directory='*' show "21b7e60:$1"; }
+released_file() { git -C "$cases" -c safe.directory='*' show "$1:$2"; }
 
 # ---- the member ------------------------------------------------------------------------------------------------------
 

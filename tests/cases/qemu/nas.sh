@@ -57,8 +57,9 @@ lives_in_folders() {
 }
 
 keeps_the_volumes_of_0_4() {
-    released_file deploy/docker/nas.yaml | root 'cat >/opt/nas.yaml'
-    root 'docker tag potluck newest; cat >/opt/release/potluck' <"$RELEASED_0_4"
+    # The compose file is that of 0.4.0. The program is the last release, since the cluster refuses older ones.
+    released_file 21b7e60 deploy/docker/nas.yaml | root 'cat >/opt/nas.yaml'
+    root 'docker tag potluck newest; cat >/opt/release/potluck' <"$RELEASED"
     build_image
     compose up -d
     patiently tells 'No node is set up yet' compose logs node

@@ -75,7 +75,7 @@ async fn refusal(connection: &Connection, bytes: &[u8]) -> wire::Error {
 fn hello(cert: Option<&[u8]>) -> wire::Hello {
     let (version_min, version_max) = PROTOCOL_VERSIONS;
     let member_cert = cert.map(Bytes::copy_from_slice).unwrap_or_default();
-    wire::Hello { version_min, version_max, member_cert, ..Default::default() }
+    wire::Hello { version_min, version_max, member_cert, reads_stamps: true, ..Default::default() }
 }
 
 /// Asserts that the node answers its operator and has not panicked.

@@ -33,7 +33,7 @@ async fn connect_with(rig: &Rig, number: u8, config: quinn::TransportConfig) -> 
 
 fn hello(number: u8) -> wire::Hello {
     let (version_min, version_max) = PROTOCOL_VERSIONS;
-    wire::Hello { version_min, version_max, ..TestGate::node(number).hello() }
+    wire::Hello { version_min, version_max, reads_stamps: true, ..TestGate::node(number).hello() }
 }
 
 fn framed(message: &[u8], payload: &[u8]) -> Vec<u8> {
@@ -156,7 +156,7 @@ async fn strangers_who_send_slowly_keep_nobody_else_waiting() {
     let rig = Rig::with(2, TestGate::node(2), Limits { requests: 4, ..Limits::node() });
     let (_endpoint, connection) = connect(&rig, 9).await;
     let (version_min, version_max) = PROTOCOL_VERSIONS;
-    let hello = wire::Hello { version_min, version_max, ..TestGate::stranger(9).hello() };
+    let hello = wire::Hello { version_min, version_max, reads_stamps: true, ..TestGate::stranger(9).hello() };
     ask(&connection, &request(request::Kind::Hello(hello))).await.unwrap();
     let mut slow = Vec::new();
     for _ in 0..4 {
