@@ -1,13 +1,12 @@
 //! Is the data safe? One pure function answers, from the member table and what each member reports.
 //!
 //! Commands, the page and the metrics all show [`Overview::of`]. `spare` reads one node's count of one vault,
-//! `cluster` combines the counts, and `words` says the result. `older` reads the reports of versions up to 0.3.
+//! `cluster` combines the counts, and `words` says the result.
 
 mod cluster;
 mod entrances;
 mod findings;
 mod members;
-mod older;
 mod quorums;
 mod spare;
 mod stripes;
@@ -120,25 +119,14 @@ pub struct Overview {
 pub struct ClusterJudgement {
     /// As [`Overview::of`].
     pub overview: Overview,
-    /// As [`Overview::by_vault`].
+    /// The verdict on each vault.
     pub by_vault: BTreeMap<VaultId, Verdict>,
     /// How many vaults can save no backup, because too few of their head replicas answer.
     pub vaults_without_quorum: usize,
 }
 
 impl ClusterJudgement {
-    /// Takes the arguments of [`Overview::of`], and the table's ring.
-    #[must_use]
-    pub fn of<'a>(
-        table: &MemberTable,
-        ring: &Ring,
-        replies: impl IntoIterator<Item = (NodeId, &'a StatusReply)>,
-        narrowest: Option<usize>,
-    ) -> Self {
-        Self::with_wording(table, ring, replies, narrowest).0
-    }
-
-    /// The same, and the overview's verdict in its parts, as a dashboard shows it.
+    /// Takes the arguments of [`Overview::of`], and the table's ring. Also returns the verdict for the dashboard.
     #[must_use]
     pub fn with_wording<'a>(
         table: &MemberTable,
@@ -216,17 +204,6 @@ impl Overview {
             stripes: cluster.stripes,
             members: cluster.members,
         }
-    }
-
-    /// The verdict on each vault by itself, from the same arguments. A vault that has been ended has none.
-    #[must_use]
-    pub fn by_vault<'a>(
-        table: &MemberTable,
-        replies: impl IntoIterator<Item = (NodeId, &'a StatusReply)>,
-        narrowest: Option<usize>,
-    ) -> BTreeMap<VaultId, Verdict> {
-        let cluster = Cluster::of(table, members_among(table, replies), narrowest);
-        cluster.by_vault(None).into_iter().map(|(vault, found)| (vault, words::verdict(&cluster, &found))).collect()
     }
 
     /// The verdict on one of them, in words for its owner.

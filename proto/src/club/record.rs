@@ -20,8 +20,6 @@ const TOO_FULL_FOR_THREE: u8 = 3;
 #[derive(Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "their messages describe them")]
 pub enum ChoiceError {
-    #[error("these machines must be upgraded before the club can choose its scheme: {0}")]
-    Outdated(String),
     #[error("a cluster of more than {VOTERS_LIMIT} machines records no scheme: see 'potluck vault scheme'")]
     TooLarge,
     #[error("{scheme} needs {} machines, and the club has {machines}", scheme.n())]
@@ -34,9 +32,9 @@ pub(super) fn vote_of(table: &MemberTable, node: &NodeId) -> Option<SchemeVote> 
     table.advertisement(node)?.capabilities.vote
 }
 
-/// The members that must upgrade before they vote. A newcomer's record says so sooner than its advertisement could.
+/// Returns the members whose last record names a version before 0.6. The transport refuses them until they upgrade.
 pub fn outdated_nodes(table: &MemberTable) -> impl Iterator<Item = NodeId> + '_ {
-    table.members().filter(|record| record.is_older_than(5)).map(SignedRecord::node)
+    table.members().filter(|record| record.is_older_than(6)).map(SignedRecord::node)
 }
 
 impl SchemeVote {
@@ -68,11 +66,8 @@ impl Club {
     }
 
     /// Fails unless a person may choose this scheme.
-    pub fn check_choice(&self, table: &MemberTable, scheme: Scheme) -> Result<(), ChoiceError> {
-        let mut labels = table.labels();
-        let outdated = Vec::from_iter(outdated_nodes(table).filter_map(|node| labels.remove(&node)));
+    pub fn check_choice(&self, _table: &MemberTable, scheme: Scheme) -> Result<(), ChoiceError> {
         match self.machines.len() {
-            _ if !outdated.is_empty() => Err(ChoiceError::Outdated(outdated.join(", "))),
             _ if self.voters().count() > VOTERS_LIMIT => Err(ChoiceError::TooLarge),
             machines if scheme.n() > machines => Err(ChoiceError::TooWide { scheme, machines }),
             2.. if scheme.k() > scheme.m() => Err(ChoiceError::TooLittleParity(scheme)),
@@ -113,7 +108,7 @@ impl Club {
         })
     }
 
-    /// `None` unless more nodes have voted than are too old for it, and as many as have just been upgraded. Between two
+    /// `None` unless as many nodes have voted as have just been upgraded. Between two
     /// halves the safer scheme wins.
     pub(super) fn median_vote(&self, table: &MemberTable) -> Option<SchemeVote> {
         if self.voters().count() > VOTERS_LIMIT {
@@ -123,17 +118,16 @@ impl Club {
         let mut votes = Vec::from_iter(self.voters().filter_map(|node| self.counted_vote(table, node)));
         votes.retain(|vote| scheme(vote).k() <= scheme(vote).m().max(1));
         votes.sort_by_key(|vote| (scheme(vote).m(), scheme(vote).k(), vote.present.decision.reserve));
-        let outdated = outdated_nodes(table).filter(|node| self.voters().any(|voter| voter == node)).count();
         let has_restarted = |node: &NodeId| table.record(node).is_some_and(|record| record.life > 1);
         let silent = self.voters().filter(|node| has_restarted(node) && vote_of(table, node).is_none()).count();
-        (votes.len() > outdated && votes.len() >= silent).then(|| votes[votes.len() / 2])
+        (!votes.is_empty() && votes.len() >= silent).then(|| votes[votes.len() / 2])
     }
 
     /// The vote of a `node` for the present scheme; `None` if the cluster records none.
     #[must_use]
     pub fn vote(&self, table: &MemberTable, node: NodeId) -> Option<SchemeVote> {
         let record = table.record(&node)?;
-        if !self.is_recorded && (outdated_nodes(table).next().is_some() || self.voters().count() > VOTERS_LIMIT) {
+        if !self.is_recorded && self.voters().count() > VOTERS_LIMIT {
             return None;
         }
         let earlier = self.counted_vote(table, &node);

@@ -14,7 +14,7 @@ use crate::verdict::long_mark;
 use crate::wire::{Table, books};
 
 const GB: u64 = 1_000_000_000;
-const NEW: &str = "potluck 0.5.0";
+const NEW: &str = "potluck 0.6.0";
 
 fn key(number: usize) -> SecretKey {
     SecretKey::from_seed(&[number as u8; 32])
@@ -86,7 +86,7 @@ impl SignedClub {
             let mut club = self.club();
             club.move_if_harmless();
             let is_there = self.0.members().any(|record| record.node() == node(number));
-            if is_there && self.0.confirms(&node(number)) && outdated_nodes(&self.0).all(|old| old != node(number)) {
+            if is_there && self.0.confirms(&node(number)) {
                 self.cast(number, club.vote(&self.0, node(number)));
             }
         }
@@ -159,19 +159,6 @@ fn small_disks_move_nothing_until_a_person_has_chosen() {
 }
 
 #[test]
-fn a_club_with_released_nodes_keeps_the_planner_and_starts_from_its_scheme() {
-    let mut signed = SignedClub::of(&[100]);
-    (1..6).for_each(|_| signed.join(100, "potluck 0.4.0"));
-    for number in 1..6 {
-        assert!(!signed.club().is_recorded() && signed.club().check_choice(&signed.0, scheme("3+3")).is_err());
-        signed.run(number, 100, NEW, (&key(99)).into());
-        signed.all_vote();
-        assert_eq!(signed.club().scheme(), scheme("2+4"));
-    }
-    assert!(signed.club().is_recorded());
-}
-
-#[test]
 fn a_stolen_delegate_moves_the_scheme_neither_by_votes_nor_by_disks_nor_by_admin_record() {
     for (wish, software) in [("1+0", NEW), ("1+9", NEW), ("7+7", "potluck 0.4.0")] {
         let mut signed = SignedClub::of(&[100; 4]);
@@ -193,6 +180,13 @@ fn a_vote_with_too_little_parity_is_void_even_from_most_nodes() {
     let mut signed = SignedClub::of(&[100; 5]);
     (0..3).for_each(|number| signed.cast(number, vote_for("4+1", Reserve::None)));
     assert_eq!(signed.club().scheme(), scheme("2+2"));
+}
+
+#[test]
+fn members_before_0_6_count_as_outdated() {
+    let mut signed = SignedClub::of(&[100]);
+    signed.join(100, "potluck 0.5.0");
+    assert_eq!(Vec::from_iter(outdated_nodes(&signed.0)), [node(1)]);
 }
 
 #[test]

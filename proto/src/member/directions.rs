@@ -45,7 +45,7 @@ impl MemberTable {
     /// before others. If only one member is open, the second address is for a newcomer in the same house.
     #[must_use]
     pub fn doors(&self, own: Option<NodeId>, is_up: impl Fn(&NodeId) -> bool) -> Vec<(NodeId, Address)> {
-        let serves = |node: &NodeId| Some(*node) == own || (is_up(node) && self.reads_delegations(node));
+        let serves = |node: &NodeId| Some(*node) == own || (is_up(node) && self.advertisement(node).is_some());
         let mut nodes: Vec<NodeId> = self.members().map(SignedRecord::node).filter(serves).collect();
         nodes.sort_by_key(|node| (!self.way(node).is_open(), Some(*node) != own));
         let Some(first) = nodes.first().copied() else { return Vec::new() };
@@ -96,7 +96,7 @@ impl MemberTable {
         names.chain(addresses.into_iter().map(Address::Numeric)).map(|place| (node, place)).collect()
     }
 
-    /// What the transport has to know to reach a node. A released node has no advertisement, and is only dialled.
+    /// What the transport has to know to reach a node. A node without an advertisement is only dialled.
     #[must_use]
     pub fn directions(&self, node: &NodeId, is_up: impl Fn(&NodeId) -> bool) -> Directions {
         let Some(SignedAdvertisement { said, .. }) = self.advertisement(node) else { return Directions::default() };

@@ -393,12 +393,12 @@ fn a_retired_device_is_revoked_and_trusted_until_it_is_revoked_in_earnest() {
 #[test]
 fn a_token_names_doors_that_a_stranger_can_open() {
     use crate::advertisement::{Advertisement, Way};
-    let doors = |members: &[(Way, bool, &[&str])]| {
+    let doors = |members: &[(Way, &[&str])]| {
         let mut table = empty();
-        for (number, (way, reads_delegations, addresses)) in (2..).zip(members) {
+        for (number, (way, addresses)) in (2..).zip(members) {
             let addresses = addresses.iter().map(|address| address.parse().unwrap()).collect();
             table.add_record(MemberRecord { addresses, ..(*record(number, 1)).clone() }.sign(&node(number)));
-            let said = Advertisement { way: *way, reads_delegations: *reads_delegations, ..Default::default() };
+            let said = Advertisement { way: *way, ..Default::default() };
             table.add_advertisement(said.sign(table.cluster(), 1, &node(number)));
         }
         let doors = table.doors(Some(node(2).public().into()), |_| true);
@@ -406,8 +406,7 @@ fn a_token_names_doors_that_a_stranger_can_open() {
     };
     let home: &[&str] = &["192.168.0.2:1", "[2001:db8::2]:1", "203.0.113.2:1"];
     let other: &[&str] = &["203.0.113.3:1"];
-    assert_eq!(doors(&[(Way::Direct, true, home)]), ["203.0.113.2:1", "192.168.0.2:1"]);
-    assert_eq!(doors(&[(Way::Direct, true, home), (Way::Direct, true, other)]), ["203.0.113.2:1", "203.0.113.3:1"]);
-    assert_eq!(doors(&[(Way::Punched, true, home), (Way::Direct, true, other)]), ["203.0.113.3:1", "192.168.0.2:1"]);
-    assert_eq!(doors(&[(Way::Nobody, true, home), (Way::Direct, false, other)]), ["203.0.113.2:1", "192.168.0.2:1"]);
+    assert_eq!(doors(&[(Way::Direct, home)]), ["203.0.113.2:1", "192.168.0.2:1"]);
+    assert_eq!(doors(&[(Way::Direct, home), (Way::Direct, other)]), ["203.0.113.2:1", "203.0.113.3:1"]);
+    assert_eq!(doors(&[(Way::Punched, home), (Way::Direct, other)]), ["203.0.113.3:1", "192.168.0.2:1"]);
 }

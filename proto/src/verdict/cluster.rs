@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::entrances::Entrances;
 use super::findings::Findings;
-use super::older::Older;
 use super::quorums::Quorums;
 use super::spare::{self, Nodes};
 use super::{Heard, Member, State, Stripes, first_eight, members};
@@ -48,9 +47,7 @@ impl<'a> Cluster<'a> {
         let ring = || table.members().filter(|record| !record.leaving);
         let members = members::list(table, &heard, &labels);
         let margins = || heard.values().filter_map(|status| status.margin.as_ref());
-        let called = heard.values().filter_map(|status| status.roll_call.as_ref()?.narrowest);
-        let narrowest =
-            margins().filter_map(|it| it.narrowest).chain(called).map(|n| n as usize).chain(narrowest).min();
+        let narrowest = margins().filter_map(|it| it.narrowest).map(|n| n as usize).chain(narrowest).min();
         let narrowest = narrowest.unwrap_or_else(|| default_scheme(table.members().count().max(1), ASSUMED_UPTIME).n());
         let narrowest = narrowest.clamp(1, SHARDS_LIMIT);
         let stripes = Stripes::sum(table, &heard, narrowest);
@@ -91,7 +88,6 @@ impl<'a> Cluster<'a> {
         // Votes declare a node lost without anybody having looked at what it held.
         let nodes = self.table.electors().map(|node| (first_eight(&node.0), (node, self.heard.get(&node).copied())));
         let nodes = nodes.collect();
-        let older = Older::of(self.table, &self.heard, &self.stripes);
         let mut counts: BTreeMap<u64, BTreeMap<NodeId, Counted<'_>>> = BTreeMap::new();
         for (node, status, count) in self.heard.iter().filter_map(|(node, it)| Some((node, *it, it.count.as_ref()?))) {
             for counted in &count.vaults {
@@ -102,18 +98,18 @@ impl<'a> Cluster<'a> {
         let mut counts_of = |vault: VaultId| counts.remove(&first_eight(&vault.0)).unwrap_or_default().into_values();
         let quorums = Quorums::of(self.table, &self.heard, ring);
         let judge = |vault: VaultId| {
-            let mut found = self.vault(vault, counts_of(vault).collect(), &nodes, &older);
+            let mut found = self.vault(vault, counts_of(vault).collect(), &nodes);
             found.without_quorum.extend(quorums.missing(&vault).map(|missing| (vault, missing)));
             (vault, found)
         };
         vaults.map(judge).collect()
     }
 
-    fn vault(&self, vault: VaultId, counts: Vec<Counted<'_>>, nodes: &Nodes<'_>, older: &Older<'_>) -> Findings {
+    fn vault(&self, vault: VaultId, counts: Vec<Counted<'_>>, nodes: &Nodes<'_>) -> Findings {
         // Every commit has reached a majority of the replicas. So any half of them lists every stripe.
         let half = head_replicas(self.table.members().filter(|record| !record.leaving).count()).div_ceil(2).max(1);
         let answering = counts.iter().filter(|(status, ..)| !status.leaving).count();
-        let has_caught_up = self.majority || older.has_caught_up || counts.iter().any(|(_, count, _)| !count.lags);
+        let has_caught_up = self.majority || counts.iter().any(|(_, count, _)| !count.lags);
         let read = |(status, count, counted): Counted<'_>| {
             (spare::read(self.table, nodes, (status, count), (vault, counted)), count.is_whole && !count.lags)
         };
@@ -122,7 +118,7 @@ impl<'a> Cluster<'a> {
         // The worst count decides. But a lower bound says nothing against better ones from half of the replicas.
         readings.sort_by_key(|(it, _)| (it.found.is_counting, Reverse(it.found.spare.unwrap_or(i64::MAX))));
         let mut whole = 0;
-        let mut all = vec![older.on(vault)];
+        let mut all = Vec::new();
         for (reading, is_whole) in readings {
             all.extend(
                 (whole < half || reading.is_exact || reading.found.unreadable.is_some()).then_some(reading.found),
@@ -131,7 +127,7 @@ impl<'a> Cluster<'a> {
         }
         let mut found = Findings::worst_of_same(all);
         // While no quorum answers, nothing new can be committed through these nodes.
-        if whole + older.vouching >= half || (whole > 0 && (answering < half || !self.majority)) {
+        if whole >= half || (whole > 0 && (answering < half || !self.majority)) {
             return found;
         }
         // Otherwise a stripe must have a holder that reports it. With nothing left, even lost nodes may have had all.
@@ -140,7 +136,7 @@ impl<'a> Cluster<'a> {
         let dropped = self.table.records().map(|record| record.node()).filter(|node| is_empty && was_dropped(node));
         let silent = nodes.values().filter(|(_, status)| status.is_none()).map(|(node, _)| *node);
         let silent: BTreeSet<NodeId> = silent.chain(dropped).collect();
-        let uncounted = if is_any_exact { 0 } else { self.heard.len() - older.current };
+        let uncounted = if is_any_exact { 0 } else { self.heard.len() };
         if !silent.is_empty() && (is_empty || silent.len() >= self.narrowest || !has_caught_up) {
             (found.hiding, found.is_understated) = (silent, true);
         } else {

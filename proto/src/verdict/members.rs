@@ -139,7 +139,7 @@ pub(super) fn vaults(table: &MemberTable, heard: &Heard<'_>, members: &[Member])
         }
     }
     // The members that name no vaults are taken to hold the same mix as the others.
-    let is_mute = |member: &&Member| heard.get(&member.id).is_none_or(|status| status.margin.is_none());
+    let is_mute = |member: &&Member| !heard.contains_key(&member.id);
     let untold = total(members.iter().filter(is_mute).filter(|it| it.state != State::Lost).map(|it| it.used_bytes));
     let told = total(used.values().copied());
     let uses = table.vaults().map(|cert| VaultUse {

@@ -24,10 +24,9 @@ pub(super) struct Reading {
 
 /// Whether a node that answers still has what a count has heard from it.
 fn has_kept(source: &Source, status: &StatusReply, vault: u64) -> bool {
-    let is_same_store = match &status.count {
-        Some(own) => own.run == source.run && own.losses.iter().all(|it| it.vault != vault || it.change < source.next),
-        None => source.age_ms.is_some_and(|age_ms| age_ms <= status.uptime_ms),
-    };
+    let Some(own) = &status.count else { return false };
+    let is_same_store =
+        own.run == source.run && own.losses.iter().all(|loss| loss.vault != vault || loss.change < source.next);
     // Deleted files that are only open would go with a restart.
     source.is_counted && is_same_store && status.store.as_ref().is_none_or(|store| store.deleted == 0)
 }

@@ -12,7 +12,7 @@ use crate::wire::{Short, StatusReply};
 pub const SPARES: usize = 16;
 
 /// An older count is stale. Nodes count once a minute by default.
-pub(super) const COUNT_OLD_MS: u64 = 10 * 60_000;
+const COUNT_OLD_MS: u64 = 10 * 60_000;
 
 /// Stripes by condition, summed over the nodes that answered.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -67,9 +67,10 @@ impl Stripes {
         let oldest_ms = heard.values().map(|status| status.uptime_ms).fold(COUNT_OLD_MS, u64::min);
         let is_current = |node: NodeId, status: &StatusReply| {
             let up = status.up.iter().filter_map(|id| NodeId::from_slice(id)).filter(|id| members.contains(id));
-            let sees_the_same = match status.up.is_empty() {
-                true => status.members_up == heard.len() as u64,
-                false => up.chain([node]).collect::<BTreeSet<_>>().iter().eq(heard.keys()),
+            let sees_the_same = if status.up.is_empty() {
+                status.members_up == heard.len() as u64
+            } else {
+                up.chain([node]).collect::<BTreeSet<_>>().iter().eq(heard.keys())
             };
             sees_the_same && !status.survey_outdated && status.survey_age_ms <= oldest_ms
         };

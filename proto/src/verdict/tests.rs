@@ -1,7 +1,5 @@
 //! The verdict's sentences, and that it promises no more than a model cluster keeps.
 
-mod older;
-
 use std::sync::LazyLock;
 
 use proptest::collection::{btree_set, vec};
@@ -297,7 +295,7 @@ fn each_vault_has_its_own_verdict_and_the_weak_one_is_named() {
     let world = world.change_all(|status| count(status).vaults.push(lost.clone()));
     let no = "No: 1 MB of one vault cannot be read, as too many of its pieces are lost.";
     assert_eq!(world.overview().verdict.text, format!("{no} It belongs to the vault {}.", other.short()));
-    let each = Overview::by_vault(&world.table, world.heard(), None);
+    let each = ClusterJudgement::with_wording(&world.table, &world.table.ring(), world.heard(), None).0.by_vault;
     assert_eq!((each[&VAULT].may_fail, each[&other].answer), (Some(2), Answer::No));
 }
 
@@ -318,11 +316,7 @@ fn a_large_cluster_is_judged_by_the_replicas_that_answer() {
 fn a_majority_that_is_no_quorum_gives_no_yes() {
     let seven = |silent: &[usize]| World::new(7).with(&[vec![0, 1, 2, 3]], silent, silent);
     let careful = "Careful: no backup can be saved until at least one of these machines is back: E, F and G.";
-    expect([
-        (seven(&[5, 6]), "Yes."),
-        (seven(&[4, 5, 6]), careful),
-        (World::new(7).with_margins(&[vec![0, 1, 2, 3]], &[], &[4, 5, 6]), careful),
-    ]);
+    expect([(seven(&[5, 6]), "Yes."), (seven(&[4, 5, 6]), careful)]);
     assert_eq!(seven(&[4, 5, 6]).overview().verdict.may_fail, Some(2));
     assert!(seven(&[2, 3, 4]).said().contains("Also, no backup can be saved"));
 }
@@ -337,7 +331,7 @@ fn in_a_large_cluster_only_a_vaults_own_replicas_make_its_quorum() {
         [(&others[..7], Answer::Yes, 0), (&replicas[..6], Answer::Yes, 0), (&replicas[..7], Answer::Careful, 1)]
     {
         let world = world.with(&[others[11..].to_vec()], silent, silent);
-        let judged = ClusterJudgement::of(&world.table, &ring, world.heard(), None);
+        let (judged, _) = ClusterJudgement::with_wording(&world.table, &ring, world.heard(), None);
         assert_eq!((judged.by_vault[&VAULT].answer, judged.vaults_without_quorum), (answer, vaults));
         assert_eq!(judged.overview, world.overview());
     }
@@ -370,6 +364,31 @@ fn claims_are_bounded_and_improve_nothing() {
     assert_eq!((overview.members[2].state, overview.verdict.may_fail), (State::Excluded, Some(1)));
 }
 
+#[test]
+fn the_json_verdict_names_the_worst_condition_of_the_stripes() {
+    let surveyed = |silent: &[usize]| {
+        one(&[], silent).change(0..7, |status| {
+            status.stripes_whole = 1;
+            status.stripes_by_spare = vec![0, 0, 1];
+            status.up = EIGHT.ids.iter().map(|id| id.0.to_vec().into()).collect();
+        })
+    };
+    let current = || surveyed(&[]).change([7], |status| status.members_up = 8);
+    let cases = [
+        (current(), "safe"),
+        (current().change([0], |status| status.stripes_degraded = 1), "repairing"),
+        (current().change([0], |status| status.stripes_at_risk = 1), "at risk"),
+        (current().change([0], |status| status.stripes_by_spare = vec![1]), "nothing to spare"),
+        (current().change([0], |status| status.stripes_unreadable = 1), "unreadable"),
+        (current().change([0], |status| status.survey_outdated = true), "not yet known"),
+        (current().change([0], |status| status.survey_age_ms = u64::MAX), "not yet known"),
+        (surveyed(&[7]), "not yet known"),
+    ];
+    for (world, expected) in cases {
+        assert_eq!(world.overview().stripes.released_verdict(), expected);
+    }
+}
+
 proptest! {
     #[test]
     fn no_promise_exceeds_the_truth_and_current_counts_give_it_exactly(
@@ -377,12 +396,10 @@ proptest! {
         then in btree_set(0..8usize, 0..4),
         now in btree_set(0..8usize, 0..6),
         is_current in any::<bool>(),
-        are_older in any::<bool>(),
     ) {
         let stripes: Vec<Vec<usize>> = stripes.into_iter().map(Vec::from_iter).collect();
         let (then, now) = (Vec::from_iter(then), Vec::from_iter(now));
-        let with = if are_older { World::with_margins } else { World::with };
-        let verdict = with(&EIGHT, &stripes, if is_current { &now } else { &then }, &now).overview().verdict;
+        let verdict = EIGHT.with(&stripes, if is_current { &now } else { &then }, &now).overview().verdict;
         let left = stripes.iter().map(|holders| holders.iter().filter(|node| !now.contains(node)).count() as u64);
         let spare = left.min().unwrap().checked_sub(2);
         match verdict.answer {
@@ -391,7 +408,7 @@ proptest! {
             Answer::Careful | Answer::Unknown => {}
         }
         // A node that has stopped since the count counts at once.
-        if (is_current && now.len() < 4) || (!are_older && then.iter().all(|node| now.contains(node))) {
+        if (is_current && now.len() < 4) || then.iter().all(|node| now.contains(node)) {
             prop_assert_eq!((verdict.may_fail, verdict.answer == Answer::No), (spare.or(Some(0)), spare.is_none()));
         }
     }
