@@ -105,9 +105,14 @@ impl Secrets {
         {
             return Some(secret);
         }
-        // A shell's `>>` appends ASCII to a file in any encoding.
-        self.in_text(decoded.as_str())
-            .or_else(|| if decoded.as_str().as_bytes() == bytes { None } else { self.in_words(bytes) })
+        if let Some(secret) = self.in_text(decoded.as_str()) {
+            return Some(secret);
+        }
+
+        // All secrets are ASCII, so dropping the NUL bytes reveals them in UTF-16 and UTF-32 of either byte order. It
+        // also reveals ASCII that a shell's `>>` has appended to a file in another encoding.
+        let is_plain_utf8 = decoded.as_str().as_bytes() == bytes && !bytes.contains(&0);
+        if is_plain_utf8 { None } else { self.in_text(&ascii_without_nuls(bytes)) }
     }
 
     fn by_title(&self, pdf: &str) -> Option<Secret> {
@@ -177,13 +182,38 @@ impl Secrets {
     }
 }
 
-/// Whether a file that begins so is text, a PDF or a key file. This spares the search of photos and other binary data.
+/// Returns whether a file that begins with `head` may be text, a PDF or a key file. Photos and other binary files fail
+/// this test, and are not searched.
 pub(super) fn may_hold_one(head: &[u8]) -> bool {
-    // A terminal's log has bells, backspaces and escapes.
-    let is_binary = |byte: u8| matches!(byte, 0..=6 | 14..=26);
     head.starts_with(&keyfile::MAGIC)
         || head.starts_with(PDF_MAGIC)
-        || !Decoded::new(head).as_str().bytes().any(is_binary)
+        || !Decoded::new(head).as_str().chars().any(is_sign_of_binary)
+        || is_utf32_text(head)
+}
+
+/// Returns whether this is a control character that text does not contain. Terminal logs contain bells, backspaces and
+/// escapes, and wide encodings contain NULs.
+fn is_sign_of_binary(character: char) -> bool {
+    matches!(u32::from(character), 1..=6 | 14..=26)
+}
+
+/// Returns whether `head` is text in UTF-32. The single bytes of a Cyrillic letter or a dash look like control
+/// characters, so whole characters must be tested. Most binary files fail at their first four bytes.
+fn is_utf32_text(head: &[u8]) -> bool {
+    let (units, _) = head.as_chunks::<4>();
+    let is_text = |code: u32| char::from_u32(code).is_some_and(|character| !is_sign_of_binary(character));
+    units.iter().all(|unit| is_text(u32::from_le_bytes(*unit)))
+        || units.iter().all(|unit| is_text(u32::from_be_bytes(*unit)))
+}
+
+/// Drops the NUL bytes, and replaces all bytes outside ASCII with spaces.
+fn ascii_without_nuls(bytes: &[u8]) -> Zeroizing<String> {
+    // The buffer never grows, so no reallocation leaves a copy of a secret behind.
+    let mut text = Zeroizing::new(String::with_capacity(bytes.len()));
+    for &byte in bytes.iter().filter(|byte| **byte != 0) {
+        text.push(if byte.is_ascii() { char::from(byte) } else { ' ' });
+    }
+    text
 }
 
 /// The word of the list, whatever the case of its letters.
@@ -266,6 +296,47 @@ mod tests {
             }
         }
         assert_eq!(own.find(token(&other_secret).as_bytes()), None);
+    }
+
+    fn utf32(text: &str) -> [Vec<u8>; 2] {
+        [u32::to_le_bytes, u32::to_be_bytes].map(|encode| text.chars().map(u32::from).flat_map(encode).collect())
+    }
+
+    #[test]
+    fn secrets_are_found_in_wide_encodings_with_or_without_a_byte_order_mark() {
+        let (secret, own) = vault(1);
+        let (_, other) = vault(2);
+        let phrase = secret.words().join(" ");
+        let texts = [
+            (phrase.clone(), Secret::Words),
+            (VaultSecret::from_bytes(CLUSTER_SEED).words().join("\r\n"), Secret::ClusterKey),
+            (token(&secret), Secret::DeviceKey),
+            (format!("{} = []\n# and more than a key's length", Secret::GATEWAY_MARK), Secret::GatewayKey),
+        ];
+        for (text, kind) in texts {
+            for text in [format!("\u{feff}{text}"), text] {
+                let utf16 = [u16::to_le_bytes, u16::to_be_bytes]
+                    .map(|encode| text.encode_utf16().flat_map(encode).collect::<Vec<u8>>());
+                for bytes in utf32(&text).into_iter().chain(utf16) {
+                    assert_eq!(own.find(&bytes), Some(kind), "{bytes:?}");
+                }
+            }
+        }
+        for bytes in utf32(&format!("Ключ – секрет:\n{phrase}")) {
+            assert_eq!((own.find(&bytes), other.find(&bytes)), (Some(Secret::Words), None));
+        }
+    }
+
+    #[test]
+    fn common_binary_formats_are_not_searched() {
+        let jpeg = &b"\xff\xd8\xff\xe0\0\x10JFIF\0\x01\x01\0"[..];
+        let png = b"\x89PNG\r\n\x1a\n\0\0\0\rIHDR";
+        let mp4 = b"\0\0\0\x18ftypmp42\0\0\0\0";
+        let elf = b"\x7fELF\x02\x01\x01\0\0\0\0\0";
+        let sqlite = b"SQLite format 3\0\x10\0\x01\x01";
+        for head in [jpeg, png, mp4, elf, sqlite] {
+            assert!(!may_hold_one(head), "{head:?}");
+        }
     }
 
     #[test]
