@@ -1,11 +1,19 @@
-//! Moves files between this machine and a vault: the engine of backup, restore, put and get.
+//! Backup and restore: copies files between the local file system and a vault.
 //!
-//! [`Backup`] makes a snapshot, [`Put`] copies into the vault's present files, and [`Restore`] brings either back. The
-//! front end opens the session and receives [`Event`]s through a [`Reporter`]. Nothing here prints, parses arguments or
-//! handles signals.
+//! | to | use |
+//! |---|---|
+//! | back up folders, or restore a snapshot, in one call | [`back_up`], [`restore()`] |
+//! | back up with exclusions, tags, progress or cancellation | [`Backup`] |
+//! | restore a part of a snapshot, or with other options | [`Restore`] |
+//! | copy files into the vault's live files, without a snapshot | [`Put`] |
 //!
-//! Jobs need Tokio's multi-threaded runtime and may be spawned on it. They list folders and write small files with
+//! The caller opens the session. [`Backup`], [`Restore`] and [`Put`] send their progress and warnings as [`Event`]s to
+//! a [`Reporter`]. Nothing here prints, parses arguments or handles signals.
+//!
+//! All jobs need Tokio's multi-threaded runtime and may be spawned on it. They list folders and write small files with
 //! blocking calls, so give each job a task of its own.
+//!
+//! A *key* is a path inside a vault's tree. It has no leading slash, and a folder's key ends in a slash.
 
 mod backup;
 pub(crate) mod databases;
@@ -19,6 +27,8 @@ mod put;
 mod report;
 mod restore;
 mod secrets;
+mod simple;
+mod snapshot_id;
 pub(crate) mod syncer;
 pub mod temporary;
 mod unlisted;
@@ -40,6 +50,11 @@ pub use self::restore::{
 pub(crate) use self::restore::{OutdatedFiles, Wave};
 pub(crate) use self::secrets::SEARCHED;
 pub use self::secrets::{Secret, Secrets};
+pub use self::simple::{
+    BackupReport, LeftOut, LeftOutPath, LeftOutReason, RestoreReport, RestoreSnapshotError, RestoreWarning, back_up,
+    restore,
+};
+pub use self::snapshot_id::{MIN_ID_DIGITS, SnapshotIdError};
 pub use self::unlisted::Unlisted;
 pub use self::upload::{OpenStream, check_quota, report_stall};
 pub use crate::known_paths::PathKind;

@@ -6,7 +6,8 @@ use std::sync::atomic::Ordering;
 use std::sync::mpsc;
 
 use potluck_engine::archive::{
-    BackedUp, Backup, BackupOptions, Event, Excludes, Input, Pattern, Put, Restore, RestoreOptions, Selection, Source,
+    self, BackedUp, Backup, BackupOptions, Event, Excludes, Input, Pattern, Put, Restore, RestoreOptions,
+    RestoreSnapshotError, Selection, SnapshotIdError, Source, StoreError,
 };
 use potluck_engine::session::{Home, Session};
 
@@ -98,6 +99,39 @@ async fn a_folder_is_put_and_fetched() {
         let restore = Restore { session: &session, reader: &reader, home: &home, options, reporter: &ignore };
         restore.get(key, entry, &root.join("out")).await.unwrap();
         assert_is_copy(&root.join("out"));
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn one_call_backs_up_and_one_restores_and_both_name_what_is_missing() {
+    spawn(|session, root| async move {
+        let target = root.join("out");
+        let too_early = archive::restore(&session, "latest", &target).await;
+        assert!(matches!(too_early, Err(RestoreSnapshotError::NoSnapshots)));
+        let no_paths: [PathBuf; 0] = [];
+        assert!(matches!(archive::back_up(&session, &no_paths).await, Err(StoreError::NoPaths)));
+
+        let paths = [root.join("data"), root.join("missing")];
+        let named = |left_out: &archive::LeftOut| Vec::from_iter(left_out.paths.iter().map(|named| named.path.clone()));
+        let backed_up = archive::back_up(&session, &paths).await.unwrap();
+        assert_eq!(named(&backed_up.left_out), paths[1..]);
+
+        let restored = archive::restore(&session, "latest", &target).await.unwrap();
+        let photo = target.join(paths[0].strip_prefix("/").unwrap()).join("sub/photo");
+        assert!(fs::read(&photo).unwrap() == noise(1, 300_000));
+        assert_eq!(restored.snapshot.id, backed_up.backup.id);
+        assert_eq!(named(&restored.left_out), paths[1..]);
+        assert_eq!(restored.warnings, []);
+
+        // A local edit that the vault lacks is moved aside, not overwritten.
+        fs::write(&photo, "edited").unwrap();
+        let restored = archive::restore(&session, &backed_up.backup.id[..8], &target).await.unwrap();
+        assert_eq!((restored.stats.displaced.files, restored.stats.displaced.bytes), (1, 6));
+        assert!(fs::read(&photo).unwrap() == noise(1, 300_000));
+
+        let unknown = archive::restore(&session, "newest", &target).await;
+        assert!(matches!(unknown, Err(RestoreSnapshotError::Id(SnapshotIdError::Malformed(_)))));
     })
     .await;
 }

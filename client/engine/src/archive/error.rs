@@ -15,6 +15,9 @@ use crate::session::SessionError;
 /// Why a backup or a put failed. The vault keeps the checkpoints that were committed.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
+    /// The list of paths to back up is empty.
+    #[error("no files or folders were named")]
+    NoPaths,
     /// None of the named paths can be read. This is the first.
     #[error("cannot read {}", human::path(.0))]
     Unreadable(PathBuf, #[source] io::Error),
