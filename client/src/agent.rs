@@ -1,8 +1,7 @@
-//! The agent: one small process for each user, which starts the backups and serves the member's page.
+//! The agent: one small resident process for each user, which schedules backups and serves the web UI.
 //!
-//! It opens no vault while nobody has the page open. Each backup and each look at the cluster is a process of its own,
-//! so that it can be stopped, gives its memory back, and takes nothing with it if it crashes. The rules are in
-//! [`potluck_engine::nightly`].
+//! It opens no vault unless the web UI is in use. Each backup and each health check runs in a child process, which can
+//! be stopped, returns its memory, and cannot crash the agent. The scheduling rules are in `potluck_engine::nightly`.
 
 mod hung_shares;
 pub(crate) mod resident;

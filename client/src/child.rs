@@ -1,8 +1,7 @@
-//! What a child process of this program tells the agent or the page: one line of JSON for each event.
+//! The protocol from a child process of this program to the agent: one line of JSON for each event.
 //!
-//! Questions come on standard output, and all else on standard error. The lines are those of `--json`. A parent that
-//! asks for it also gets each warning and error as a [`Message`]. An agent of 0.5.0 may start a newer program, and does
-//! not ask.
+//! Questions arrive on standard output, and all other events on standard error, in the format of `--json`. A child of
+//! the web UI also attaches a `Message` to each warning and error, which adds a plain wording for non-experts.
 
 use potluck_engine::message::Message;
 use serde::Deserialize;
@@ -12,47 +11,35 @@ use zeroize::Zeroizing;
 
 use crate::system::FOR_PAGE;
 
-/// The value of [`FOR_PAGE`] with which a parent asks for messages.
+/// The value of `WEB_UI_VARIABLE` with which a parent requests a `Message` in each warning and error.
 pub(crate) const WITH_MESSAGES: &str = "2";
 
-/// Whether this process is a child whose parent has asked for messages.
+/// Returns whether this process is a child whose parent has requested messages.
 pub(crate) fn sends_messages() -> bool {
     std::env::var_os(FOR_PAGE).is_some_and(|value| value == WITH_MESSAGES)
 }
 
-/// Puts its text in the place of each message, for a parent that has not asked for messages.
-pub(crate) fn flatten_messages(value: &mut Value) {
-    match value {
-        Value::Array(items) => items.iter_mut().for_each(flatten_messages),
-        Value::Object(_) => match Message::deserialize(&*value) {
-            Ok(message) => *value = message.text.into(),
-            Err(_) => value.as_object_mut().into_iter().flat_map(|it| it.values_mut()).for_each(flatten_messages),
-        },
-        _ => {}
-    }
-}
-
-/// One line of a child.
+/// One line of a child's output.
 #[derive(Debug, PartialEq)]
 pub(crate) enum ChildEvent {
-    /// It waits for one line on its standard input.
+    /// The child waits for an answer on its standard input.
     Question(Value),
-    /// As `--json` prints it.
+    /// A progress report, as `--json` prints it.
     Progress(Value),
     Warning(Message),
-    /// It ends for this reason.
+    /// The error with which the child is about to exit.
     Failure(Message),
-    /// A result, which is for a script.
+    /// Anything else, such as a command's result.
     Other,
 }
 
 impl ChildEvent {
     pub(crate) fn read(line: &[u8]) -> Self {
         let Ok(value @ Value::Object(_)) = serde_json::from_slice(line) else {
-            // The log, the node's commands and a user's own commands write prose.
+            // Log lines, node commands and the user's own commands print plain text.
             return match String::from_utf8_lossy(line).trim() {
                 "" => Self::Other,
-                prose => Self::Warning(Message::folded(prose)),
+                text => Self::Warning(Message::folded(text)),
             };
         };
         let message = |text: &str| Message::deserialize(&value["message"]).unwrap_or_else(|_| Message::folded(text));
@@ -66,13 +53,13 @@ impl ChildEvent {
     }
 }
 
-/// Reads a pipe to its end. A line of more than `limit` bytes comes as several pieces of prose.
-pub(crate) async fn each_event(pipe: impl AsyncRead + Unpin, limit: u64, take: impl Fn(ChildEvent)) {
+/// Reads `pipe` to its end, and passes each event to `handle`. A line over `limit` bytes arrives as several warnings.
+pub(crate) async fn each_event(pipe: impl AsyncRead + Unpin, limit: u64, handle: impl Fn(ChildEvent)) {
     let mut pipe = BufReader::new(pipe);
-    // A question may hold the words of a new sheet.
+    // A question may contain a recovery phrase.
     let mut line = Zeroizing::new(Vec::new());
     while (&mut pipe).take(limit).read_until(b'\n', &mut line).await.is_ok_and(|length| length > 0) {
-        take(ChildEvent::read(&line));
+        handle(ChildEvent::read(&line));
         line.clear();
     }
 }
@@ -91,13 +78,5 @@ mod tests {
         assert_eq!(read(json!({ "warning": "w", "message": 7 })), ChildEvent::Warning(Message::folded("w")));
         assert_eq!(ChildEvent::read(b"note: \xff\n"), ChildEvent::Warning(Message::folded("note: \u{fffd}")));
         assert_eq!([read(json!({ "files": 1 })), ChildEvent::read(b"\n")], [ChildEvent::Other, ChildEvent::Other]);
-    }
-
-    #[test]
-    fn a_released_page_gets_texts() {
-        let message = Message::plain("it is full");
-        let mut asked = json!({ "question": { "notes": [message], "text": "x" }, "trouble": message });
-        flatten_messages(&mut asked);
-        assert_eq!(asked, json!({ "question": { "notes": ["it is full"], "text": "x" }, "trouble": "it is full" }));
     }
 }

@@ -1,6 +1,7 @@
-//! Serves the main panels of the Grafana dashboard on loopback, with values from a Prometheus.
+//! Serves the main panels of the Grafana dashboard on loopback, without Grafana, with values from a Prometheus server.
 //!
-//! The browser chooses only the period. The queries come from the shipped file.
+//! `potluck cluster dashboard` and the demo use this. The browser chooses only the period; the queries come from the
+//! bundled grafana.json.
 
 mod panels;
 mod prometheus;
@@ -24,7 +25,7 @@ use tokio::task::JoinSet;
 use self::panels::PanelSource;
 pub(crate) use self::prometheus::{ClusterLabel, Prometheus, Scrape};
 
-/// The periods that the page offers, in seconds.
+/// The periods that the user can choose, in seconds.
 const PERIODS: [u64; 5] = [900, 21_600, 86_400, 604_800, 2_592_000];
 
 const SCRIPT: &str = "text/javascript; charset=utf-8";
@@ -53,13 +54,14 @@ pub(crate) enum DemoButton {
     Revive,
 }
 
-/// It ends on drop.
+/// A running dashboard server. It stops when dropped.
 pub(crate) struct Dashboard {
     pub(crate) url: String,
     _server: JoinSet<std::io::Result<()>>,
 }
 
 impl Dashboard {
+    /// Starts the server on a free port. If `demo` is given, presses of the demo's buttons are sent there.
     pub(crate) async fn serve(
         prometheus: Prometheus,
         cluster: ClusterLabel,
@@ -88,11 +90,12 @@ impl Dashboard {
     }
 }
 
-async fn guard(ConnectInfo(line): ConnectInfo<Line>, request: Request, next: Next) -> Response {
-    if let Err(refusal) = Access::default().admit(&line.caller(), request.headers()) {
+/// Rejects requests from other hosts and web sites, and sets the security headers.
+async fn guard(ConnectInfo(connection): ConnectInfo<Line>, request: Request, next: Next) -> Response {
+    if let Err(refusal) = Access::default().admit(&connection.caller(), request.headers()) {
         return refusal.response("the dashboard answers only as localhost, and only to its own page\n".into());
     }
-    line.hold();
+    connection.hold();
     let mut response = next.run(request).await;
     let headers = [
         (header::CONNECTION, "close"),

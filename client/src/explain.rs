@@ -1,7 +1,7 @@
-//! Turns an error into a [`Message`]. The plain sentence follows from the error's type, and never from its text.
+//! Converts errors to `Message`s, which pair the technical text with a *plain* sentence for the web UI.
 //!
-//! An error of an unknown type gets no plain sentence. The page then says that it has not worked, and folds the text
-//! away. To be understood there, refuse with a [`Message`].
+//! The plain sentence is chosen by the error's type, never by its text. An error of an unknown type gets none; the web
+//! UI then shows a generic failure and collapses the text. Code that wants a specific wording fails with a `Message`.
 
 use std::error::Error;
 use std::io::{self, ErrorKind};
@@ -24,26 +24,26 @@ const NO_INVITER: &str = "The club does not answer. Most likely the machine that
 
 const STOPPED: &str = "This machine does not serve the club now. Start it first, under Overview.";
 
-/// An error with its causes. A cause that an outer error quotes is told once.
+/// Formats an error and its causes on one line. Omits a cause that an outer error already quotes.
 pub(crate) fn text(error: &(dyn Error + 'static)) -> String {
     let texts = causes(error).map(ToString::to_string);
     texts.reduce(|all, text| if all.contains(&text) { all } else { format!("{all}: {text}") }).unwrap_or_default()
 }
 
-/// The message for an error, with its context.
+/// Returns the message for an `anyhow` error, including a `Message` that was attached as context.
 pub(crate) fn failure(error: &anyhow::Error) -> Message {
     let mut sentences = Vec::from_iter(error.downcast_ref::<Message>().map(|context| context.plain.clone()));
     sentences.extend(first_plain(error.as_ref()));
     sentences.dedup();
-    worded(sentences.join(" "), text(error.as_ref()))
+    build_message(sentences.join(" "), text(error.as_ref()))
 }
 
-/// The same without a context.
+/// Returns the message for any other error.
 pub(crate) fn error(error: &(dyn Error + 'static)) -> Message {
-    worded(first_plain(error).unwrap_or_default(), text(error))
+    build_message(first_plain(error).unwrap_or_default(), text(error))
 }
 
-fn worded(plain: String, text: String) -> Message {
+fn build_message(plain: String, text: String) -> Message {
     if plain == sentence(&text) { Message::plain(text) } else { Message::new(plain.trim(), text) }
 }
 
@@ -51,29 +51,30 @@ fn causes<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn
     std::iter::successors(Some(error), |&error| error.source())
 }
 
+/// Returns the plain sentence of the outermost cause that has one.
 fn first_plain(error: &(dyn Error + 'static)) -> Option<String> {
     causes(error).find_map(|cause| {
-        // These have no command and no id in any of their texts.
+        // The texts of these errors never contain a command or an id, so they are plain already.
         if cause.is::<PhraseError>() || cause.is::<PatternError>() {
-            return as_it_is(cause);
+            return own_text(cause);
         }
         (cause.downcast_ref().map(|message: &Message| message.plain.clone()))
-            .or_else(|| cause.downcast_ref().and_then(of_machine))
+            .or_else(|| cause.downcast_ref().and_then(of_setup))
             .or_else(|| cause.downcast_ref().and_then(of_session))
             .or_else(|| cause.downcast_ref().and_then(|error: &TaskError| of_exit(error.exit())))
             .or_else(|| cause.downcast_ref().and_then(of_copy))
             .or_else(|| cause.downcast_ref().and_then(of_gift))
             .or_else(|| cause.downcast_ref().and_then(of_file))
             .or_else(|| cause.downcast_ref().and_then(of_profile))
-            .or_else(|| cause.downcast_ref().and_then(of_system))
+            .or_else(|| cause.downcast_ref().and_then(of_io))
     })
 }
 
-fn as_it_is(error: &dyn Error) -> Option<String> {
+fn own_text(error: &dyn Error) -> Option<String> {
     Some(sentence(&error.to_string()))
 }
 
-/// A sentence on what has failed, and then the plain sentence of its cause, if that has one.
+/// Returns `what`, followed by the plain sentence of `cause` if it has one.
 fn because(what: &str, cause: &(dyn Error + 'static)) -> Option<String> {
     Some(format!("{what} {}", first_plain(cause).unwrap_or_default()).trim().into())
 }
@@ -90,7 +91,7 @@ fn of_exit(code: ExitCode) -> Option<String> {
     Some(plain.into())
 }
 
-fn of_system(error: &io::Error) -> Option<String> {
+fn of_io(error: &io::Error) -> Option<String> {
     let plain = match error.kind() {
         ErrorKind::PermissionDenied => "Your user lacks the permission.",
         ErrorKind::ReadOnlyFilesystem => "The disk is read-only.",
@@ -116,7 +117,7 @@ fn of_gift(error: &GiftError) -> Option<String> {
     match error {
         GiftError::Session(error) => of_session(error),
         GiftError::NoNode => Some("Only a member who gives space to the club can receive a gift.".into()),
-        _ => as_it_is(error),
+        _ => own_text(error),
     }
 }
 
@@ -128,7 +129,7 @@ fn of_copy(error: &CopyError) -> Option<String> {
         CopyError::Full(path) | CopyError::TooSmall(path, _) => {
             Some(format!("The disk with {} has too little room.", human::path(path)))
         }
-        CopyError::Absent(_) | CopyError::NotEmpty(_) | CopyError::Unknown(_) | CopyError::Busy(_) => as_it_is(error),
+        CopyError::Absent(_) | CopyError::NotEmpty(_) | CopyError::Unknown(_) | CopyError::Busy(_) => own_text(error),
         CopyError::Hangs(_) | CopyError::Silent => Some("That disk does not answer.".into()),
         _ => of_exit(error.exit()),
     }
@@ -137,7 +138,7 @@ fn of_copy(error: &CopyError) -> Option<String> {
 fn of_join(error: &JoinError) -> Option<String> {
     let plain = match error {
         JoinError::Unreachable { .. } => NO_INVITER,
-        JoinError::ExpiredInvite(_) => return as_it_is(error),
+        JoinError::ExpiredInvite(_) => return own_text(error),
         JoinError::UsedInvite => "This invitation has been used already. Ask your friend for a new one.",
         JoinError::UnknownInvite | JoinError::NodeInvite => {
             "The club does not know this invitation. Ask your friend for a new one."
@@ -163,7 +164,7 @@ fn of_session(error: &SessionError) -> Option<String> {
         SessionError::Home(HomeError::Io { path, source }) => {
             return because(&format!("Potluck cannot use {}.", human::path(path)), source);
         }
-        SessionError::DeviceName { .. } => return as_it_is(error),
+        SessionError::DeviceName { .. } => return own_text(error),
         SessionError::Disconnected(error) if error.revoked => "This computer was shut out of your backups.",
         SessionError::Disconnected(_) => "No machine of your club answers. Check this computer's connection.",
         SessionError::Put(error) if error.is_for_space() => "The disks of the club are full.",
@@ -216,9 +217,9 @@ fn of_node(failure: potluck_node::admin::Failure) -> Option<&'static str> {
     })
 }
 
-fn of_machine(error: &MachineError) -> Option<String> {
+fn of_setup(error: &MachineError) -> Option<String> {
     let plain = match error {
-        // Their causes follow in the chain. Another process has only prose.
+        // Their causes follow in the chain. A child process provides only text.
         MachineError::Session(_) | MachineError::Io(_) | MachineError::Profile(_) | MachineError::Process(_) => {
             return None;
         }
@@ -233,7 +234,7 @@ fn of_machine(error: &MachineError) -> Option<String> {
         | MachineError::NotBegun
         | MachineError::FounderGivesNothing
         | MachineError::NothingSetUp
-        | MachineError::UnreadBackup => return as_it_is(error),
+        | MachineError::UnreadBackup => return own_text(error),
         MachineError::WhichComputer(_) | MachineError::WhichBackup(_) => "That backup is not there any more.",
         MachineError::RecoveryBegun => "A recovery was begun here, and must go on first.",
         MachineError::RecoveryRuns => "Your files are still coming back. Pause that first.",
@@ -283,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_stays_whole_and_unknown_prose_is_folded() {
+    fn a_message_is_kept_and_an_unknown_error_gets_no_plain_sentence() {
         let refusal = Message::plain("there is no folder Wedding 20240714");
         assert_eq!(failure(&refusal.clone().into()), refusal);
         assert_eq!(failure(&None::<()>.context(refusal.clone()).unwrap_err()), refusal);

@@ -1,7 +1,8 @@
-//! What a member can do, each in one place. The page and the terminal only ask, call one of these, and show the result.
+//! The actions that a member can take, such as setting a computer up, inviting a friend or leaving the cluster.
 //!
-//! An operation is made from its request, and changes nothing until its `apply` or `run`. Before that it gives a
-//! preview. It reads no terminal and prints nothing, and it reaches this computer through `machine`.
+//! The command line and the web UI (the two *front ends*) only collect input, call an operation and show its result. An
+//! operation is built from a request, offers a preview, and changes nothing until its `apply` or `run` is called. It
+//! never reads from a terminal or prints, and it changes the local computer through the `system` module.
 
 pub(crate) mod erase;
 pub(crate) mod govern;

@@ -1,4 +1,7 @@
-//! What the program needs of the operating system for its terminal and its processes. `machine/os` has the services.
+//! A thin portability layer for the terminal, processes and files, with one implementation for Unix and one for
+//! Windows.
+//!
+//! Service managers are in `system/os`.
 
 #[cfg(unix)]
 pub(crate) mod dbus;
@@ -22,12 +25,12 @@ pub(crate) use self::unix::{IS_LINUX, leave_terminal, replace_with_mode};
 #[cfg(windows)]
 use self::windows as system;
 
-/// The [`CACHES`] in the user's home folder.
+/// Returns the paths of the cache folders in the user's home folder.
 pub(crate) fn caches() -> Vec<std::path::PathBuf> {
     std::env::home_dir().iter().flat_map(|home| CACHES.map(|name| home.join(name))).collect()
 }
 
-/// How to install Prometheus on this system.
+/// Returns advice on installing Prometheus on this system.
 pub(crate) fn how_to_install_prometheus() -> &'static str {
     let has = |program: &str| std::path::Path::new("/usr/bin").join(program).exists();
     match std::env::consts::OS {

@@ -1,4 +1,7 @@
-//! The member's page: its routes, and the visitors that it has let in. `guard` decides who gets an answer.
+//! The HTTP server of the web UI, which runs inside the agent: its routes, its static files and its logins.
+//!
+//! A browser trades a one-time *login code* from `potluck open` for the *secret* of a `UiSession`, and sends that with
+//! every API call. `api` handles those calls, and `guard` rejects requests from other users and other web sites.
 
 mod browse;
 mod calls;
@@ -37,19 +40,19 @@ use self::visit::Visit;
 use crate::explain;
 use crate::system::agent_folder::{AgentFolder, is_same};
 
-/// A page that nobody has looked at for so long is locked, and its vault is closed.
-const IDLE: Duration = Duration::from_secs(30 * 60);
+/// After this long without a request, the sessions end and their vaults are closed.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 
-/// A download may take days.
+/// The connection time is long because a download may take days.
 const LIMITS: Limits =
     Limits { connections: 64, request_time: Duration::from_secs(10), connection_time: Duration::from_secs(7 * 86_400) };
 
-/// How long the beginning of an answer may take.
-const ANSWER_DEADLINE: Duration = Duration::from_secs(120);
+/// How long it may take until a response begins.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
 
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 
-/// The page's own files: path, type and text. They hold no data.
+/// The static files, as path, media type and contents. They contain no user data.
 const ASSETS: [(&str, &str, &str); 24] = [
     ("/", "text/html; charset=utf-8", include_str!("page/web/index.html")),
     ("/look.css", "text/css; charset=utf-8", look::STYLE),
@@ -77,27 +80,29 @@ const ASSETS: [(&str, &str, &str); 24] = [
     ("/folders.js", SCRIPT, include_str!("page/web/folders.js")),
 ];
 
+/// The server and its sessions.
 pub(crate) struct Page {
     pub(crate) port: u16,
     lan: Option<Lan>,
     home: Home,
     program: PathBuf,
-    /// One for each vault whose page is open.
-    visits: Mutex<Vec<Arc<Visit>>>,
-    used: Mutex<Instant>,
+    /// One session for each vault whose web UI is open.
+    sessions: Mutex<Vec<Arc<Visit>>>,
+    last_used: Mutex<Instant>,
     was_used: AtomicBool,
 }
 
 impl Page {
-    /// Serves on a free port of loopback, and to the house if that is asked for, for as long as the process runs.
+    /// Serves on a free loopback port, and on the LAN if that is configured, until the process exits.
     pub(crate) async fn serve(home: Home, program: PathBuf) -> io::Result<Arc<Self>> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
         let port = listener.local_addr()?.port();
-        let used = Mutex::new(Instant::now());
-        let (lan, wide) = Lan::listen(&AgentFolder::of(&home)).await?.unzip();
-        let page = Arc::new(Self { port, lan, home, program, visits: Mutex::default(), used, was_used: false.into() });
+        let last_used = Mutex::new(Instant::now());
+        let (lan, lan_listener) = Lan::listen(&AgentFolder::of(&home)).await?.unzip();
+        let page =
+            Arc::new(Self { port, lan, home, program, sessions: Mutex::default(), last_used, was_used: false.into() });
         page.route(Bounded::new(listener, None, LIMITS), post(enter), guard::Reach::Machine);
-        if let Some(listener) = wide {
+        if let Some(listener) = lan_listener {
             page.route(listener, post(lan::enter), guard::Reach::House);
         }
         Ok(page)
@@ -116,88 +121,102 @@ impl Page {
         tokio::spawn(axum::serve(listener, routes.into_make_service_with_connect_info::<Line>()).into_future());
     }
 
-    /// Says in the log how the house gets in. Returns whether it does, so that the agent is needed in any case.
+    /// Logs the URL for LAN access, if that is enabled. Returns whether it is, in which case the agent must keep
+    /// running.
     pub(crate) fn announce(&self) -> bool {
-        self.lan.as_ref().inspect(|lan| lan.announce()).is_some()
+        if let Some(lan) = &self.lan {
+            lan.announce();
+        }
+        self.lan.is_some()
     }
 
-    /// Answers a visitor who has shown a code with the secret for that vault.
-    fn welcome(&self, name: &str) -> Response {
+    /// Answers a valid login code with the secret of the session for the vault `name`, which is created if necessary.
+    fn start_session(&self, name: &str) -> Response {
         let Ok(vault) = self.home.vault(name) else { return guard::locked() };
-        *self.used.lock() = Instant::now();
+        *self.last_used.lock() = Instant::now();
         self.was_used.store(true, Ordering::Relaxed);
-        let mut visits = self.visits.lock();
-        let visit = visits.iter().find(|visit| visit.vault == vault).cloned().unwrap_or_else(|| {
+        let mut sessions = self.sessions.lock();
+        let visit = sessions.iter().find(|visit| visit.vault == vault).cloned().unwrap_or_else(|| {
             let visit = Arc::new(Visit::new(self.home.clone(), vault, self.program.clone()));
-            visits.push(visit.clone());
+            sessions.push(visit.clone());
             visit
         });
         visit.secret.clone().into_response()
     }
 
-    /// Whether any visitor is left, after the idle ones are locked out.
+    /// Ends the sessions if they are idle, and returns whether any is left.
     pub(crate) fn is_open(&self) -> bool {
-        let mut visits = self.visits.lock();
-        if visits.iter().any(|visit| Arc::strong_count(visit) > 1) {
-            *self.used.lock() = Instant::now();
+        let mut sessions = self.sessions.lock();
+        // Another reference means that a download or a restore is still using the session.
+        if sessions.iter().any(|visit| Arc::strong_count(visit) > 1) {
+            *self.last_used.lock() = Instant::now();
         } else if self.is_forsaken() {
-            visits.clear();
+            sessions.clear();
         }
-        !visits.is_empty()
+        !sessions.is_empty()
     }
 
     pub(crate) fn is_forsaken(&self) -> bool {
-        self.used.lock().elapsed() >= IDLE
+        self.last_used.lock().elapsed() >= IDLE_TIMEOUT
     }
 
     pub(crate) fn was_used(&self) -> bool {
         self.was_used.load(Ordering::Relaxed)
     }
 
-    fn admit<T>(&self, line: &Line, find: impl Fn(&Arc<Visit>) -> Option<T>) -> Option<T> {
-        let found = self.visits.lock().iter().find_map(find)?;
-        *self.used.lock() = Instant::now();
-        line.hold();
+    /// Returns the first result of `find` among the sessions. A match resets the idle timer, and keeps the connection
+    /// open.
+    fn admit<T>(&self, connection: &Line, find: impl Fn(&Arc<Visit>) -> Option<T>) -> Option<T> {
+        let found = self.sessions.lock().iter().find_map(find)?;
+        *self.last_used.lock() = Instant::now();
+        connection.hold();
         Some(found)
     }
 }
 
-/// Trades the one-time code for the secret.
-async fn enter(State(page): State<Arc<Page>>, ConnectInfo(line): ConnectInfo<Line>, headers: HeaderMap) -> Response {
-    let name = crate::os::is_own_user(line.address(), page.port)
+/// Trades a one-time login code for the session's secret.
+async fn enter(
+    State(page): State<Arc<Page>>,
+    ConnectInfo(connection): ConnectInfo<Line>,
+    headers: HeaderMap,
+) -> Response {
+    let name = crate::os::is_own_user(connection.address(), page.port)
         .then(|| AgentFolder::of(&page.home).redeem(guard::bearer(&headers)));
-    name.flatten().map_or_else(guard::locked, |name| page.welcome(&name))
+    name.flatten().map_or_else(guard::locked, |name| page.start_session(&name))
 }
 
-async fn call(State(page): State<Arc<Page>>, ConnectInfo(line): ConnectInfo<Line>, request: Request) -> Response {
-    let shown = guard::bearer(request.headers());
-    let Some(visit) = page.admit(&line, |visit| is_same(&visit.secret, shown).then(|| visit.clone())) else {
+/// Handles an API call, which must carry a session's secret.
+async fn call(State(page): State<Arc<Page>>, ConnectInfo(connection): ConnectInfo<Line>, request: Request) -> Response {
+    let presented = guard::bearer(request.headers());
+    let Some(visit) = page.admit(&connection, |visit| is_same(&visit.secret, presented).then(|| visit.clone())) else {
         return guard::locked();
     };
     let work =
         async { calls::answer(visit, serde_json::from_slice(&bytes::Bytes::from_request(request, &()).await?)?).await };
-    in_time(work).await.unwrap_or_else(|(status, message)| (status, Json(message)).into_response())
+    with_timeout(work).await.unwrap_or_else(|(status, message)| (status, Json(message)).into_response())
 }
 
-/// A browser sends no header with a picture, a film or a download. Their address holds a ticket for that file alone.
+/// Serves a backed-up file. Browsers send no custom header for media or downloads, so the URL holds a ticket for the
+/// file.
 async fn file(
     State(page): State<Arc<Page>>,
-    ConnectInfo(line): ConnectInfo<Line>,
-    Path(shown): Path<String>,
+    ConnectInfo(connection): ConnectInfo<Line>,
+    Path(presented): Path<String>,
     headers: HeaderMap,
 ) -> Response {
-    let Some((visit, ticket)) = page.admit(&line, |visit| Some((visit.clone(), visit.ticket(&shown)?))) else {
+    let Some((visit, ticket)) = page.admit(&connection, |visit| Some((visit.clone(), visit.ticket(&presented)?)))
+    else {
         return guard::locked();
     };
     let work = files::serve(visit, ticket, headers.get(header::RANGE).and_then(|range| range.to_str().ok()));
-    // The browser itself shows this answer.
-    in_time(work).await.unwrap_or_else(|(status, message)| {
+    // The browser displays this error directly, so it is plain text.
+    with_timeout(work).await.unwrap_or_else(|(status, message)| {
         (status, if message.plain.is_empty() { message.text } else { message.plain }).into_response()
     })
 }
 
-async fn in_time(work: impl Future<Output = anyhow::Result<Response>>) -> Result<Response, (StatusCode, Message)> {
-    match tokio::time::timeout(ANSWER_DEADLINE, Box::pin(work)).await {
+async fn with_timeout(work: impl Future<Output = anyhow::Result<Response>>) -> Result<Response, (StatusCode, Message)> {
+    match tokio::time::timeout(RESPONSE_TIMEOUT, Box::pin(work)).await {
         Ok(answer) => answer.map_err(|error| (StatusCode::UNPROCESSABLE_ENTITY, explain::failure(&error))),
         Err(_) => Err((StatusCode::GATEWAY_TIMEOUT, Message::plain("the machines have not answered in time"))),
     }

@@ -1,7 +1,8 @@
-//! What Potluck sets up on this machine: a node with its service, a vault, and a nightly backup with its agent.
+//! What Potluck installs on the local computer: the node and its service, the vault, and the agent's nightly backup.
 //!
-//! `join` has the steps of a set-up, and `node` the calls to the node. The operations say when they run. Nothing here
-//! reads a terminal or prints.
+//! `join` holds the steps of a setup, `node` controls the local node, and `os` has the code for each service manager.
+//! `operations` decides when these steps run. Nothing here reads from a terminal or prints. The *home* is the folder
+//! that holds this user's vaults.
 
 pub(crate) mod agent;
 pub(crate) mod agent_folder;
@@ -16,6 +17,7 @@ pub(crate) mod host;
 pub(crate) mod job;
 pub(crate) mod join;
 pub(crate) mod line;
+pub(crate) mod migrate;
 pub(crate) mod nightly;
 pub(crate) mod node;
 pub(crate) mod os;
@@ -29,17 +31,18 @@ use std::time::{SystemTime, UNIX_EPOCH};
 pub(crate) use self::error::{MachineError, Obstacle};
 pub(crate) use self::os::power;
 
-/// In the folder of the vaults: the folder of the node that `join` has set up, or a link to it.
+/// The entry in the home that is the local node's data directory, or a link to it.
 pub(crate) const OWN_NODE: &str = ".node";
 
-/// The page sets this variable for the commands that it starts. They ask the desktop for rights, and not sudo.
+/// The web UI sets this variable for its child processes, which then get root rights from the desktop instead of sudo.
 pub(crate) const FOR_PAGE: &str = "POTLUCK_FOR_PAGE";
 
+/// Returns the wall-clock time in milliseconds since 1970.
 pub(crate) fn now_ms() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64
 }
 
-/// Whether `join` has set a node up for the vaults in this folder.
+/// Returns whether `join` has set a node up for this home.
 pub(crate) fn has_node(home: &std::path::Path) -> bool {
     home.join(OWN_NODE).symlink_metadata().is_ok()
 }

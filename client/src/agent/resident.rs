@@ -1,4 +1,7 @@
-//! The agent's loop. It reads its files anew at each tick, so no change needs a restart.
+//! The agent's main loop, and the supervision of each vault's workers.
+//!
+//! A vault has four workers: the backup, the health check (which sends notifications), the update of copies, and the
+//! gateway. Settings are read again at every tick, so no change needs a restart. To *renew* is to re-execute the agent.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -21,83 +24,88 @@ use super::worker::{Worker, WorkerExit};
 use crate::page::Page;
 use crate::system::agent_folder::AgentFolder;
 use crate::system::agent_report::{Activity, Report};
-use crate::system::{copies, line, now_ms, power};
+use crate::system::{copies, line, migrate, now_ms, power};
 
-/// The time between two ticks, while idle and while a worker runs or the page is open.
+/// The time between two ticks while idle, and while a worker runs or the web UI is open.
 const TICK: Duration = Duration::from_secs(2);
 const BUSY_TICK: Duration = Duration::from_millis(400);
 
-/// How long the agent listens for a request to stop before it renews itself.
-const LAST_CALL: Duration = Duration::from_millis(1);
+/// How long the agent waits for a stop signal before it renews itself.
+const SIGNAL_WAIT: Duration = Duration::from_millis(1);
 
-/// How often the line and the battery are asked while work is due.
-const SENSE_INTERVAL: Duration = Duration::from_secs(10);
+/// How often the connection and the battery are checked while work is due.
+const CIRCUMSTANCES_INTERVAL: Duration = Duration::from_secs(10);
 
-/// How long a worker may take to end.
-const HASTE: Duration = Duration::from_secs(3);
+/// How long a worker gets to exit before it is killed.
+const STOP_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The same for a run, which stops its backup within seconds, and then runs the profile's `after`. The first limit
-/// holds if somebody waits for the end.
-const SHORT_GRACE: Duration = Duration::from_secs(15);
-const GRACE: Duration = Duration::from_secs(60);
+/// The same for a backup, which stops within seconds and then runs the profile's `after` command. The short limit
+/// applies when somebody is waiting for it, or the connection is metered.
+const SHORT_BACKUP_STOP_TIMEOUT: Duration = Duration::from_secs(15);
+const BACKUP_STOP_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How long each worker may show no progress.
-const WORK_DEADLINE: Duration = Duration::from_secs(20 * 3600);
-const LOOK_DEADLINE: Duration = Duration::from_secs(600);
-const COPY_DEADLINE: Duration = Duration::from_secs(6 * 3600);
+/// How long each worker may run without progress.
+const BACKUP_STALL_TIMEOUT: Duration = Duration::from_secs(20 * 3600);
+const CHECK_STALL_TIMEOUT: Duration = Duration::from_secs(600);
+const COPY_STALL_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
 
-/// The rest of a worker that could not note its work, as on a full disk. A look would repeat its notices.
-const WORK_REST: Duration = Duration::from_secs(900);
-const LOOK_REST: Duration = Duration::from_secs(12 * 3600);
-const COPY_REST: Duration = Duration::from_secs(3600);
-const GATEWAY_REST: Duration = Duration::from_secs(15);
+/// The delay before restarting a worker that could not record its work, as on a full disk. It is longest for the health
+/// check, which would repeat its notifications.
+const BACKUP_BACKOFF: Duration = Duration::from_secs(900);
+const CHECK_BACKOFF: Duration = Duration::from_secs(12 * 3600);
+const COPY_BACKOFF: Duration = Duration::from_secs(3600);
+const GATEWAY_BACKOFF: Duration = Duration::from_secs(15);
 
 /// The time between two searches for a copy's disk.
-const DISK_SEARCH_MS: u64 = 10_000;
+const DISK_SEARCH_INTERVAL_MS: u64 = 10_000;
 
-/// The time between two looks for new members, while some data has no spare copy.
-const FRIENDS_MS: u64 = 120_000;
+/// The time between two checks for new members, while some data has no redundancy.
+const MEMBER_CHECK_INTERVAL_MS: u64 = 120_000;
 
-/// Runs until `stop` resolves, or until nothing is left to look after. Returns false if another agent runs.
+/// Runs until `stop` resolves, or no vault needs the agent any more. Returns false if another agent is running.
 pub(crate) async fn run(home: Home, program: &Path, stop: impl Future<Output = ()>) -> io::Result<bool> {
     let folder = AgentFolder::of(&home);
-    let mut keepers = BTreeMap::<String, Keeper>::new();
+    let mut supervisors = BTreeMap::<String, VaultSupervisor>::new();
     let page = Page::serve(home.clone(), program.into()).await?;
-    // It must listen before a command can find it.
+    // Poll `stop` once, so that the signal handler is installed before a command can find this process.
     let mut stop = std::pin::pin!(stop);
     if tokio::time::timeout(Duration::ZERO, &mut stop).await.is_ok() {
         return Ok(true);
     }
     let Some(claim) = folder.claim(page.port).await? else { return Ok(false) };
-    let is_for_house = page.announce();
-    // A file's time says nothing: some systems give every program the same.
+    let serves_lan = page.announce();
+    // Detect an upgrade by the file's identity, because some systems give every executable the same modification time.
     let version = || crate::os::identity(program);
     let own_version = version();
     let mut is_ending = false;
     loop {
         is_ending |= folder.has_lost(&claim);
         for vault in home.vaults().unwrap_or_default().iter().flat_map(|name| home.vault(name)) {
-            keepers.entry(vault.name().into()).or_insert_with(|| Keeper::new(vault));
+            supervisors.entry(vault.name().into()).or_insert_with(|| VaultSupervisor::new(vault));
         }
-        for keeper in keepers.values_mut() {
-            keeper.tick(&folder, program, is_ending).await;
+        for supervisor in supervisors.values_mut() {
+            supervisor.tick(&folder, program, is_ending).await;
         }
-        let has_workers = keepers.values().any(|it| it.work.runs() || it.look.runs() || it.copy.runs());
+
+        let has_workers = supervisors.values().any(|it| it.backup.runs() || it.health_check.runs() || it.copy.runs());
         let is_busy = page.is_open() || has_workers;
         let may_renew = !is_busy && version().is_some() && !folder.awaits_visitor();
         let is_outdated = may_renew && version() != own_version;
-        for keeper in keepers.values_mut() {
-            keeper.tick_gateway(program, is_ending || is_outdated).await;
+        for supervisor in supervisors.values_mut() {
+            supervisor.tick_gateway(program, is_ending || is_outdated).await;
         }
-        let serves = keepers.values().any(|keeper| keeper.gateway.runs());
-        let has_duties = keepers.values().any(|keeper| keeper.settings.is_some() || keeper.served.is_some());
-        let is_needless = !is_busy && !serves && page.is_forsaken() && !has_duties && !is_for_house;
-        if (is_ending && !has_workers && !serves) || is_needless {
+
+        let serves = supervisors.values().any(|supervisor| supervisor.gateway.runs());
+        let has_duties = supervisors
+            .values()
+            .any(|supervisor| supervisor.settings.is_some() || supervisor.gateway_settings.is_some());
+        let is_unneeded = !is_busy && !serves && page.is_forsaken() && !has_duties && !serves_lan;
+        if (is_ending && !has_workers && !serves) || is_unneeded {
             return Ok(true);
         }
         if may_renew && !serves && (page.was_used() || is_outdated) {
-            // The new process would not know of a request to stop that came during this tick.
-            if tokio::time::timeout(LAST_CALL, &mut stop).await.is_ok() {
+            // The new process would miss a stop signal that arrived during this tick.
+            if tokio::time::timeout(SIGNAL_WAIT, &mut stop).await.is_ok() {
                 return Ok(true);
             }
             renew(&folder, &home, program);
@@ -109,7 +117,7 @@ pub(crate) async fn run(home: Home, program: &Path, stop: impl Future<Output = (
     }
 }
 
-/// Becomes a new process. Only that gives all memory back, and it is also the new version. Returns if that fails.
+/// Re-executes the agent, which returns all its memory and loads any new version. Returns only if that fails.
 fn renew(folder: &AgentFolder, home: &Home, program: &Path) {
     if let Err(error) = folder.begin_renewal() {
         tracing::debug!(%error, "commands may miss the agent while it renews itself");
@@ -121,140 +129,152 @@ fn renew(folder: &AgentFolder, home: &Home, program: &Path) {
 }
 
 /// Supervises the workers of one vault.
-struct Keeper {
+struct VaultSupervisor {
     vault: VaultFolder,
-    /// The last that could be read. A slip in a file must not stop the backups or the gateway.
+    /// The last settings that could be read. A typo in a file must not stop the backups or the gateway.
     settings: Option<Settings>,
-    served: Option<potluck_gateway::Settings>,
-    work: Worker,
-    look: Worker,
+    gateway_settings: Option<potluck_gateway::Settings>,
+    backup: Worker,
+    health_check: Worker,
     copy: Worker,
     gateway: Worker,
     hung_shares: HungShares,
-    /// A person has asked for the work, during the pause with this end. Only another pause stops it.
-    asked_during: Option<u64>,
-    /// A share may hang, so another thread searches for the copies' disks, and only one at a time.
+    /// Set while a backup runs on the user's request. Holds the end of the pause at that time; only a new pause stops
+    /// it.
+    requested_during_pause: Option<u64>,
+    /// The search for the copies' disks. It runs on another thread, one at a time, because a share may hang.
     disk_search: Option<JoinHandle<bool>>,
     disk_search_ms: u64,
-    /// When it last asked itself whether to look for new members.
-    friends_ms: u64,
-    sensed: Option<(Instant, Circumstances)>,
-    shown: (Option<Activity>, String),
+    /// When the need to check for new members was last evaluated.
+    member_check_ms: u64,
+    /// The last readings of the connection and the battery, with their time.
+    cached_circumstances: Option<(Instant, Circumstances)>,
+    published_activity: Option<Activity>,
+    published_metrics: String,
 }
 
-impl Keeper {
+impl VaultSupervisor {
     fn new(vault: VaultFolder) -> Self {
-        // An earlier version has not noted its selection, and a person may edit the profile before the next run.
-        if vault.nightly_profile().exists()
-            && let Err(error) = SelectionLog::ensure_baseline(&vault, now_ms())
-        {
-            tracing::debug!(%error, "the selected folders cannot be noted");
-        }
+        migrate::record_selection_baseline(&vault);
         Self {
             vault,
             settings: None,
-            served: None,
-            work: Worker::new("work", WORK_DEADLINE, WORK_REST),
-            look: Worker::new("look", LOOK_DEADLINE, LOOK_REST),
-            copy: Worker::new("copy", COPY_DEADLINE, COPY_REST),
-            gateway: Worker::new("serve", Duration::MAX, GATEWAY_REST),
+            gateway_settings: None,
+            backup: Worker::new("work", BACKUP_STALL_TIMEOUT, BACKUP_BACKOFF),
+            health_check: Worker::new("look", CHECK_STALL_TIMEOUT, CHECK_BACKOFF),
+            copy: Worker::new("copy", COPY_STALL_TIMEOUT, COPY_BACKOFF),
+            gateway: Worker::new("serve", Duration::MAX, GATEWAY_BACKOFF),
             hung_shares: HungShares::default(),
-            asked_during: None,
+            requested_during_pause: None,
             disk_search: None,
             disk_search_ms: 0,
-            friends_ms: now_ms(),
-            sensed: None,
-            shown: Default::default(),
+            member_check_ms: now_ms(),
+            cached_circumstances: None,
+            published_activity: None,
+            published_metrics: String::new(),
         }
     }
 
+    /// Reaps finished workers, and starts or stops workers according to the schedule.
     async fn tick(&mut self, folder: &AgentFolder, program: &Path, is_ending: bool) {
-        self.look.reap().await;
+        self.health_check.reap().await;
         self.copy.reap().await;
-        if let Some(exit) = self.work.reap().await {
+        if let Some(exit) = self.backup.reap().await {
             if !exit.was_stopped {
                 self.hung_shares.clear();
             }
-            self.work.is_resting = !self.note_exit(exit);
+            self.backup.is_backing_off = !self.record_exit(exit);
         }
-        if self.hung_shares.hold_up(&self.vault, self.work.standstill()) {
+        if self.hung_shares.hold_up(&self.vault, self.backup.stalled_for()) {
             tracing::warn!("a share has stopped answering: the backup starts again without it");
-            self.work.stop(SHORT_GRACE);
+            self.backup.stop(SHORT_BACKUP_STOP_TIMEOUT);
         }
+
         self.settings = match Settings::read(&self.vault) {
             Ok(settings) => settings.filter(|it| it.enabled),
             Err(_) => Some(self.settings.take().unwrap_or_default()),
         };
         let Some(settings) = self.settings.clone().filter(|_| !is_ending) else {
-            self.work.stop(SHORT_GRACE);
-            self.look.stop(HASTE);
-            self.copy.stop(HASTE);
+            self.backup.stop(SHORT_BACKUP_STOP_TIMEOUT);
+            self.health_check.stop(STOP_TIMEOUT);
+            self.copy.stop(STOP_TIMEOUT);
             return;
         };
+
         let journal = Journal::read(&self.vault);
         let told = Told::read(&self.vault);
         let now_ms = now_ms();
         let is_recovering = Recovery::is_pending(&self.vault);
         let selection_changed_ms = SelectionLog::pending_change_ms(&self.vault, &journal);
-        let next = |mut how: Circumstances| {
-            how.is_recovering = is_recovering;
-            how.spreadable_ms = told.spreadable_ms;
-            how.selection_changed_ms = selection_changed_ms;
-            Next::at(now_ms, &TimeZone::system(), &settings, &journal, how)
+        let next = |mut circumstances: Circumstances| {
+            circumstances.is_recovering = is_recovering;
+            circumstances.spreadable_ms = told.spreadable_ms;
+            circumstances.selection_changed_ms = selection_changed_ms;
+            Next::at(now_ms, &TimeZone::system(), &settings, &journal, circumstances)
         };
-        let is_due = next(Circumstances::default()).due_ms <= now_ms && self.work.has_rested();
+        let is_due = next(Circumstances::default()).due_ms <= now_ms && self.backup.has_backoff_elapsed();
         let is_copy_due = self.is_copy_due(now_ms);
-        let needs_line = is_due || is_copy_due || self.work.runs() || self.copy.runs();
-        let mut how = if needs_line { self.sense().await } else { Circumstances::default() };
-        how.paused_until_ms = folder.paused_until_ms();
-        let hold = next(how).hold;
-        if !self.work.runs() {
-            self.asked_during = folder.take_request(&self.vault).then_some(how.paused_until_ms);
-            self.work.is_resting &= self.asked_during.is_none();
+        let needs_network = is_due || is_copy_due || self.backup.runs() || self.copy.runs();
+        let mut circumstances = if needs_network { self.circumstances().await } else { Circumstances::default() };
+        circumstances.paused_until_ms = folder.paused_until_ms();
+        let hold = next(circumstances).hold;
+
+        if !self.backup.runs() {
+            self.requested_during_pause = folder.take_request(&self.vault).then_some(circumstances.paused_until_ms);
+            self.backup.is_backing_off &= self.requested_during_pause.is_none();
         }
-        match (hold, self.asked_during) {
-            (Some(Hold::Paused), asked) if asked != Some(how.paused_until_ms) => self.work.stop(SHORT_GRACE),
-            (Some(hold), None) => self.work.stop(if hold == Hold::Metered { SHORT_GRACE } else { GRACE }),
-            (_, asked) if is_due || asked.is_some() => self.work.start(program, &self.vault),
+        match (hold, self.requested_during_pause) {
+            (Some(Hold::Paused), asked) if asked != Some(circumstances.paused_until_ms) => {
+                self.backup.stop(SHORT_BACKUP_STOP_TIMEOUT)
+            }
+            (Some(hold), None) => {
+                self.backup.stop(if hold == Hold::Metered { SHORT_BACKUP_STOP_TIMEOUT } else { BACKUP_STOP_TIMEOUT })
+            }
+            (_, asked) if is_due || asked.is_some() => self.backup.start(program, &self.vault),
             _ => {}
         }
-        // A backup has the line to itself, and gives its new data to the copies anyway. A copy goes on where it was.
-        if hold.is_some() || self.work.runs() || is_recovering {
+
+        // A backup gets the whole bandwidth, and writes its new data to the copies anyway. A stopped copy resumes
+        // later.
+        if hold.is_some() || self.backup.runs() || is_recovering {
             self.copy.stop(Duration::ZERO);
         } else if is_copy_due {
             self.copy.start(program, &self.vault);
         }
-        let working = self.work.runs();
-        let progress = self.work.progress().filter(|_| working);
-        let activity = Activity { working, begun_ms: self.work.begun_ms, progress, waits_for: hold.filter(|_| is_due) };
-        self.show(folder, &settings, activity);
+
+        let working = self.backup.runs();
+        let progress = self.backup.progress().filter(|_| working);
+        let activity =
+            Activity { working, begun_ms: self.backup.begun_ms, progress, waits_for: hold.filter(|_| is_due) };
+        self.publish(folder, &settings, activity);
+
         let mut is_look_due = told.is_look_due(&journal, now_ms);
-        if now_ms.abs_diff(self.friends_ms) >= FRIENDS_MS {
-            self.friends_ms = now_ms;
+        if now_ms.abs_diff(self.member_check_ms) >= MEMBER_CHECK_INTERVAL_MS {
+            self.member_check_ms = now_ms;
             is_look_due |= told.spreadable_ms.is_none() && awaits_friends(&self.vault);
         }
         if is_look_due {
-            self.look.start(program, &self.vault);
+            self.health_check.start(program, &self.vault);
         }
     }
 
     async fn tick_gateway(&mut self, program: &Path, must_end: bool) {
-        let wanted = potluck_gateway::Settings::read(&self.vault).unwrap_or_else(|_| self.served.clone());
-        if must_end || wanted != self.served {
-            self.gateway.stop(HASTE);
-            self.gateway.is_resting = false;
-            self.served = wanted;
+        let wanted = potluck_gateway::Settings::read(&self.vault).unwrap_or_else(|_| self.gateway_settings.clone());
+        if must_end || wanted != self.gateway_settings {
+            self.gateway.stop(STOP_TIMEOUT);
+            self.gateway.is_backing_off = false;
+            self.gateway_settings = wanted;
         }
         self.gateway.reap().await;
-        if !must_end && self.served.is_some() {
+        if !must_end && self.gateway_settings.is_some() {
             self.gateway.start(program, &self.vault);
         }
     }
 
-    /// Whether a search has just found the disk of a copy that is due.
+    /// Returns whether a search has just found the disk of a copy that is due. Starts the next search when it is time.
     fn is_copy_due(&mut self, now_ms: u64) -> bool {
-        let may_search = self.disk_search.is_none() && !self.copy.runs() && self.copy.has_rested();
-        if may_search && now_ms.abs_diff(self.disk_search_ms) >= DISK_SEARCH_MS {
+        let may_search = self.disk_search.is_none() && !self.copy.runs() && self.copy.has_backoff_elapsed();
+        if may_search && now_ms.abs_diff(self.disk_search_ms) >= DISK_SEARCH_INTERVAL_MS {
             let vault = self.vault.clone();
             self.disk_search = Some(tokio::task::spawn_blocking(move || !copies::due(&vault, now_ms).is_empty()));
             self.disk_search_ms = now_ms;
@@ -263,49 +283,55 @@ impl Keeper {
         matches!(ended.and_then(FutureExt::now_or_never), Some(Ok(true)))
     }
 
-    async fn sense(&mut self) -> Circumstances {
-        if let Some((_, how)) = self.sensed.filter(|(at, _)| at.elapsed() < SENSE_INTERVAL) {
-            return how;
+    /// Returns whether the connection is metered and the battery is low, from a cache if that is recent.
+    async fn circumstances(&mut self) -> Circumstances {
+        if let Some((_, circumstances)) =
+            self.cached_circumstances.filter(|(at, _)| at.elapsed() < CIRCUMSTANCES_INTERVAL)
+        {
+            return circumstances;
         }
-        let mut how = Circumstances::default();
-        (how.is_metered, how.is_battery_low) = (line::is_metered().await, power::is_battery_low());
-        self.sensed.insert((Instant::now(), how)).1
+        let mut circumstances = Circumstances::default();
+        circumstances.is_metered = line::is_metered().await;
+        circumstances.is_battery_low = power::is_battery_low();
+        self.cached_circumstances.insert((Instant::now(), circumstances)).1
     }
 
-    /// Adds to the journal what a run could not note itself. Returns whether the journal may time the next run.
-    fn note_exit(&self, WorkerExit { status, was_stopped }: WorkerExit) -> bool {
+    /// Completes the journal entry of a backup that has exited. Returns whether the journal can schedule the next run.
+    fn record_exit(&self, WorkerExit { status, was_stopped }: WorkerExit) -> bool {
         let mut journal = Journal::read(&self.vault);
-        if journal.runs.last().is_none_or(|run| run.begun_ms < self.work.begun_ms) {
+        if journal.runs.last().is_none_or(|run| run.begun_ms < self.backup.begun_ms) {
             return was_stopped;
         }
-        if let Some(progress) = self.work.progress().filter(|it| it["bytes"].as_u64() > Some(0)) {
+        if let Some(progress) = self.backup.progress().filter(|it| it["bytes"].as_u64() > Some(0)) {
             journal.chores.note_progress(progress["progress"].as_str().unwrap_or_default(), now_ms());
         }
         journal.end(if was_stopped { Outcome::PutOff } else { Outcome::Failed }, 0, now_ms());
         let signal = status.code().is_none().then(|| format!("It was ended by {status}."));
-        journal.detail(self.work.said.iter().cloned().chain(signal).filter(|_| !was_stopped));
+        journal.detail(self.backup.messages.iter().cloned().chain(signal).filter(|_| !was_stopped));
         let written = journal.write(&self.vault).inspect_err(|error| tracing::error!(%error, "a run cannot be noted"));
-        // A run that somebody else has interrupted would be due again at once.
+        // A run that another process has interrupted would be due again immediately.
         written.is_ok() && (was_stopped || journal.runs.last().is_some_and(|run| run.outcome != Outcome::PutOff))
     }
 
-    /// Writes what has changed.
-    fn show(&mut self, folder: &AgentFolder, settings: &Settings, activity: Activity) {
-        if self.shown.0.as_ref() != Some(&activity) && folder.write(&Activity::file(&self.vault), &activity).is_ok() {
-            self.shown.0 = Some(activity);
+    /// Writes the activity file and the metrics file, if their contents have changed.
+    fn publish(&mut self, folder: &AgentFolder, settings: &Settings, activity: Activity) {
+        if self.published_activity.as_ref() != Some(&activity)
+            && folder.write(&Activity::file(&self.vault), &activity).is_ok()
+        {
+            self.published_activity = Some(activity);
         }
         if !settings.metrics.as_os_str().is_empty()
             && let Ok(Some(report)) = Report::of(&self.vault, now_ms())
         {
             let text = report.metrics(&self.vault);
-            let is_new = text != self.shown.1;
+            let is_new = text != self.published_metrics;
             if (is_new || !settings.metrics.exists())
                 && let Err(error) = durable::publish(&settings.metrics, text.as_bytes())
                 && is_new
             {
                 tracing::warn!(%error, "the metrics cannot be written");
             }
-            self.shown.1 = text;
+            self.published_metrics = text;
         }
     }
 }

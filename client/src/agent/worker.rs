@@ -1,4 +1,6 @@
-//! The processes of this program that work for the agent. All are started, stopped and rested by the same rules.
+//! Runs one kind of the agent's work, such as a backup, in a child process of this program.
+//!
+//! A worker tracks its child's progress, kills it if it stalls, and backs off after a failure.
 
 use std::io;
 use std::path::Path;
@@ -19,39 +21,41 @@ use crate::os::Group;
 use crate::system::agent::{options, usable};
 use crate::system::now_ms;
 
-/// Most warnings and errors that are kept of one run, and most bytes of a line.
-const SAID_LIMIT: usize = 8;
+/// The maximum number of warnings and errors kept from one run, and the maximum length of a line in bytes.
+const MAX_MESSAGES: usize = 8;
 const LINE_LIMIT: u64 = 16 << 10;
 
+/// What a child has reported on standard error so far.
 #[derive(Default)]
-struct Heard {
+struct ChildOutput {
     progress: Option<Value>,
     /// When the progress last changed.
-    moved: Option<Instant>,
-    said: Vec<String>,
+    last_progress_at: Option<Instant>,
+    messages: Vec<String>,
 }
 
 struct Process {
     group: Group,
     listener: JoinHandle<()>,
-    /// When it is killed, once it has been asked to stop.
+    /// When the process will be killed, once it has been asked to stop.
     kill_at: Option<Instant>,
 }
 
-/// One duty for one vault, with at most one process at a time.
+/// One kind of work for one vault, with at most one process at a time.
 #[derive(Default)]
 pub(super) struct Worker {
+    /// The subcommand of `potluck agent` that does the work.
     verb: &'static str,
-    /// How long it may show no progress.
-    deadline: Duration,
-    /// The least time between two starts, while it `is_resting`.
-    rest: Duration,
-    pub(super) is_resting: bool,
+    /// How long the process may run without progress.
+    stall_timeout: Duration,
+    /// The minimum time between two starts while `is_backing_off` is set.
+    backoff: Duration,
+    pub(super) is_backing_off: bool,
     pub(super) begun_ms: u64,
     process: Option<Process>,
-    heard: Arc<Mutex<Heard>>,
-    /// What the last process has complained of.
-    pub(super) said: Vec<String>,
+    output: Arc<Mutex<ChildOutput>>,
+    /// The warnings and errors of the last process.
+    pub(super) messages: Vec<String>,
 }
 
 pub(super) struct WorkerExit {
@@ -60,26 +64,27 @@ pub(super) struct WorkerExit {
 }
 
 impl Worker {
-    pub(super) fn new(verb: &'static str, deadline: Duration, rest: Duration) -> Self {
-        Self { verb, deadline, rest, ..Self::default() }
+    pub(super) fn new(verb: &'static str, stall_timeout: Duration, backoff: Duration) -> Self {
+        Self { verb, stall_timeout, backoff, ..Self::default() }
     }
 
     pub(super) fn runs(&self) -> bool {
         self.process.is_some()
     }
 
-    pub(super) fn has_rested(&self) -> bool {
-        !self.is_resting || Duration::from_millis(now_ms().abs_diff(self.begun_ms)) >= self.rest
+    pub(super) fn has_backoff_elapsed(&self) -> bool {
+        !self.is_backing_off || Duration::from_millis(now_ms().abs_diff(self.begun_ms)) >= self.backoff
     }
 
-    /// It does nothing while a process runs, or during a rest.
+    /// Starts the process, unless one is running or the worker is backing off.
     pub(super) fn start(&mut self, program: &Path, vault: &VaultFolder) {
-        if self.runs() || !self.has_rested() {
+        if self.runs() || !self.has_backoff_elapsed() {
             return;
         }
         self.begun_ms = now_ms();
-        self.is_resting = true;
-        self.heard = Arc::new(Mutex::new(Heard { moved: Some(running_time()), ..Heard::default() }));
+        self.is_backing_off = true;
+        self.output =
+            Arc::new(Mutex::new(ChildOutput { last_progress_at: Some(running_time()), ..ChildOutput::default() }));
         let started = self.spawn(program, vault);
         self.process = started.inspect_err(|error| tracing::error!(%error, verb = self.verb, "cannot start")).ok();
     }
@@ -90,20 +95,20 @@ impl Worker {
             command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
         })?;
         let pipe = group.leader.stderr.take().ok_or(io::ErrorKind::BrokenPipe)?;
-        Ok(Process { group, listener: tokio::spawn(listen(pipe, self.heard.clone())), kill_at: None })
+        Ok(Process { group, listener: tokio::spawn(listen(pipe, self.output.clone())), kill_at: None })
     }
 
     pub(super) fn progress(&self) -> Option<Value> {
-        self.heard.lock().progress.clone()
+        self.output.lock().progress.clone()
     }
 
-    /// For how long its progress has stood still.
-    pub(super) fn standstill(&self) -> Duration {
-        let heard = self.heard.lock();
-        heard.moved.filter(|_| self.runs()).map_or(Duration::ZERO, |at| running_time() - at)
+    /// Returns how long the running process has made no progress.
+    pub(super) fn stalled_for(&self) -> Duration {
+        let output = self.output.lock();
+        output.last_progress_at.filter(|_| self.runs()).map_or(Duration::ZERO, |at| running_time() - at)
     }
 
-    /// Lets it store what it has read, for at most so long.
+    /// Asks the process to stop. It gets at most `grace` to store what it has read.
     pub(super) fn stop(&mut self, grace: Duration) {
         let Some(process) = &mut self.process else { return };
         if process.kill_at.is_none() {
@@ -112,16 +117,16 @@ impl Worker {
         process.kill_at = process.kill_at.into_iter().chain([running_time() + grace]).min();
     }
 
-    /// Kills a process that is overdue. Once it has ended, this says how. After a failure the worker rests.
+    /// Kills an overdue process, and returns its exit once it has ended. A failure starts the backoff.
     pub(super) async fn reap(&mut self) -> Option<WorkerExit> {
         let process = self.process.as_mut()?;
-        let is_stalled = self.heard.lock().moved.is_some_and(|at| running_time() - at > self.deadline);
+        let is_stalled = self.output.lock().last_progress_at.is_some_and(|at| running_time() - at > self.stall_timeout);
         if is_stalled || process.kill_at.is_some_and(|at| at <= running_time()) {
             process.group.kill();
         }
         let status = process.group.leader.try_wait().ok()??;
         let was_stopped = process.kill_at.is_some();
-        // A command of the user's may have left a process that keeps the pipe open.
+        // One of the user's commands may have left a process behind that keeps the pipe open.
         let _ = tokio::time::timeout(Duration::from_secs(1), &mut process.listener).await;
         process.listener.abort();
         if status.success() {
@@ -130,35 +135,35 @@ impl Worker {
             process.group.kill();
         }
         self.process = None;
-        self.is_resting = !status.success() && !was_stopped;
-        let said = std::mem::take(&mut self.heard.lock().said);
-        // A worker that fails for days is logged once.
-        if self.is_resting && (said.is_empty() || said != self.said) {
-            tracing::warn!(verb = self.verb, %status, ?said, "a worker has failed");
+        self.is_backing_off = !status.success() && !was_stopped;
+        let messages = std::mem::take(&mut self.output.lock().messages);
+        // Log a repeated failure only once.
+        if self.is_backing_off && (messages.is_empty() || messages != self.messages) {
+            tracing::warn!(verb = self.verb, %status, ?messages, "a worker has failed");
         }
-        self.said = said;
+        self.messages = messages;
         Some(WorkerExit { status, was_stopped })
     }
 }
 
-async fn listen(pipe: ChildStderr, heard: Arc<Mutex<Heard>>) {
-    each_event(pipe, LINE_LIMIT, |event| heard.lock().take(event)).await;
+async fn listen(pipe: ChildStderr, output: Arc<Mutex<ChildOutput>>) {
+    each_event(pipe, LINE_LIMIT, |event| output.lock().take(event)).await;
 }
 
-impl Heard {
+impl ChildOutput {
     fn take(&mut self, event: ChildEvent) {
         match event {
             ChildEvent::Progress(now) => {
                 let differs = |old: &Value| ["bytes", "files", "sent_bytes"].iter().any(|key| old[key] != now[key]);
                 if self.progress.as_ref().is_none_or(differs) {
-                    self.moved = Some(running_time());
+                    self.last_progress_at = Some(running_time());
                 }
                 self.progress = Some(now);
             }
             ChildEvent::Warning(message) | ChildEvent::Failure(message) => {
-                // The first ones and the last are the most telling.
-                self.said.truncate(SAID_LIMIT - 1);
-                self.said.push(message.text);
+                // Keep the first messages and the last one, which explain the most.
+                self.messages.truncate(MAX_MESSAGES - 1);
+                self.messages.push(message.text);
             }
             ChildEvent::Question(_) | ChildEvent::Other => {}
         }

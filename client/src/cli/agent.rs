@@ -1,4 +1,7 @@
-//! `potluck agent`, `pause` and `resume`.
+//! The commands `potluck agent`, `pause` and `resume`.
+//!
+//! The hidden subcommands are the child processes that the agent starts. A running agent of the previous release may
+//! start them, so their names and their JSON must not change.
 
 mod devices;
 mod look;
@@ -27,8 +30,8 @@ use crate::system::agent_folder::AgentFolder;
 use crate::system::agent_report::Report;
 use crate::system::job::program;
 
-/// A longer pause is a slip.
-const LONGEST_PAUSE: Duration = Duration::from_secs(90 * 86_400);
+/// A longer pause is probably a typo.
+const MAX_PAUSE: Duration = Duration::from_secs(90 * 86_400);
 
 #[derive(Debug, Args)]
 #[command(after_help = "'potluck join' sets the agent up. Without a command, it runs here until Ctrl-C.")]
@@ -126,6 +129,7 @@ impl Agent {
         matches!(self.command, Some(AgentCommand::Work | AgentCommand::Copy))
     }
 
+    /// Returns whether this invocation is the agent itself.
     pub(super) fn is_resident(&self) -> bool {
         self.command.is_none()
     }
@@ -192,24 +196,26 @@ fn log(Context { screen, .. }: &Context<'_>, report: &Report) -> std::io::Result
         let lines = Vec::from_iter(sentences.iter().map(|text| human::name(text.as_bytes())));
         screen.line(format!("{}  {}", human::date(ms), lines.join("\n    ")))?;
     }
-    report.undelivered().iter().for_each(|why| screen.warn(format!("a notice is not delivered yet by {why}")));
+    for why in report.undelivered() {
+        screen.warn(format!("a notice is not delivered yet by {why}"));
+    }
     screen.line(format!("The agent {}.", report.text()))
 }
 
-/// Pauses for so long. Zero resumes.
+/// Pauses backups and repairs for `time`. Zero resumes them.
 pub(super) fn pause(context: &Context<'_>, time: Duration) -> anyhow::Result<ExitCode> {
     let screen = context.screen;
     let folder = AgentFolder::of(&context.home);
-    if time > LONGEST_PAUSE {
+    if time > MAX_PAUSE {
         return Err(Usage("a pause lasts at most 90 days. 'potluck join --no-folders' ends the backups".into()).into());
     }
     if !context.home.path().exists() {
         context.folder()?;
     }
-    let (until_ms, unheard) = folder.pause(time).context("nothing has changed")?;
-    unheard.iter().for_each(|why| {
-        screen.warn(format!("this machine's node has not heard of it ({why}): run 'potluck join' once"))
-    });
+    let (until_ms, node_error) = folder.pause(time).context("nothing has changed")?;
+    if let Some(why) = node_error {
+        screen.warn(format!("this machine's node has not heard of it ({why}): run 'potluck join' once"));
+    }
     if folder.running().is_none() {
         screen.warn("the agent does not run. A timer or a command that backs up knows no pause");
     }

@@ -1,6 +1,6 @@
-//! Runs a command inside another program, which supplies what a process would: surroundings, output and signals.
+//! Runs a command in-process, inside a host program that supplies the environment, the output streams and the signals.
 //!
-//! A simulation uses this to run the very code that people run. Commands that prompt, start other programs or write
+//! The simulation tests use this to run the same code as users do. Commands that prompt, start other programs or write
 //! file contents to standard output still use the real process.
 
 use std::ffi::OsString;
@@ -13,14 +13,14 @@ use super::process::{CURRENT, Hosted};
 use super::terminal::screen::Screen;
 use super::{Arguments, exit_code, run};
 
-/// How a command has ended.
+/// The result of a hosted command.
 #[derive(Debug, Clone)]
 pub struct Exit {
     /// The exit code.
     pub code: u8,
-    /// What it wrote to standard output.
+    /// The command's standard output.
     pub out: String,
-    /// What it wrote to standard error.
+    /// The command's standard error.
     pub err: String,
 }
 

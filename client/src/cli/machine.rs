@@ -1,4 +1,4 @@
-//! This machine as the commands see it: its host, and who hears the notices of a join, a lock or a leave.
+//! Connects the commands to `system`: builds the `HostContext`, prints setup events, and checks on the local node.
 
 mod notices;
 
@@ -13,15 +13,15 @@ use crate::cli::terminal::exposure::tell_of_search;
 use crate::system::host::{Host, Listener, Notice};
 use crate::system::node::OwnNode;
 
-/// This machine, with the context's screen as its listener.
+/// Returns the `HostContext` for a command. Events are printed on the command's screen.
 pub(super) fn host<'a>(context: &'a Context<'_>) -> Host<'a> {
     let Context { home, vault, environment, screen, words, .. } = context;
     Host { home, vault: vault.as_deref(), words, environment, observer: *screen, listener: context }
 }
 
-/// Starts this machine's node if no service manager does. A failure is only a warning.
+/// Starts the local node if no service manager does. A failure only causes a warning.
 pub(super) fn resume_node(context: &Context<'_>) {
-    // Leaving the cluster disables the agent, and may keep the node's folder.
+    // Check for an enabled agent, because leaving the cluster disables it but may keep the node's data directory.
     let is_enabled = |vault| Settings::read(&vault).is_ok_and(|settings| settings.is_some_and(|it| it.enabled));
     let names = context.home.vaults().unwrap_or_default();
     if names.iter().flat_map(|name| context.home.vault(name)).any(is_enabled)
@@ -31,7 +31,7 @@ pub(super) fn resume_node(context: &Context<'_>) {
     }
 }
 
-/// Notes it in the status if the node that `join` has set up here does not run.
+/// Adds a problem to `status` if the node that a join has set up here is not running.
 pub(super) fn note_absent_node(context: &Context<'_>, status: &mut Status) {
     const STOPPED: &str = "this machine's own node does not run";
     let Ok(node) = OwnNode::find(host(context), None) else { return };

@@ -1,4 +1,4 @@
-//! `potluck open`: starts the node and the agent if need be, and shows its page.
+//! The command `potluck open`, which starts the node and the agent if necessary, and opens the web UI in a browser.
 
 use clap::Args;
 use potluck_engine::ExitCode;
@@ -38,10 +38,10 @@ pub(super) fn open(context: &Context<'_>, args: &Open) -> anyhow::Result<ExitCod
     Ok(ExitCode::Success)
 }
 
-/// Starts the node and the agent if need be, and makes an address that opens the page once.
+/// Starts the node and the agent if necessary, and returns a URL with a one-time login code for the web UI.
 pub(super) fn page_address(context: &Context<'_>) -> anyhow::Result<String> {
     let vault = match context.folder() {
-        // The page sets this computer up.
+        // There is no vault yet, so the web UI will run the setup wizard.
         Err(SessionError::Home(HomeError::NoVault(_))) if context.vault.is_none() => {
             context.home.vault(DEFAULT_VAULT)?
         }
@@ -52,20 +52,23 @@ pub(super) fn page_address(context: &Context<'_>) -> anyhow::Result<String> {
     Ok(format!("http://127.0.0.1:{port}/#code={}", AgentFolder::of(&context.home).new_code(&vault)?))
 }
 
+/// Fails if the agent would need a passphrase to open `vault`.
 pub(super) fn refuse_passphrase(vault: &VaultFolder) -> anyhow::Result<()> {
     let why = "the agent has no key to this vault, as it keeps no passphrase: 'potluck join --folder DIR' gives it one";
     if unattended(vault)?.needs_passphrase()? == Some(true) { Err(Usage(why.into()).into()) } else { Ok(()) }
 }
 
-/// Starts all that does not start by itself after a reboot. The node comes first, as a backup may be due at once.
+/// Starts whatever has not started by itself after a reboot. The node comes first, because a backup may be due at once.
 pub(super) fn start_with_node(context: &Context<'_>) -> anyhow::Result<Running> {
     super::machine::resume_node(context);
     start(context)
 }
 
+/// Starts the agent unless it is running.
 pub(super) fn start(context: &Context<'_>) -> anyhow::Result<Running> {
-    let (running, why) = OwnAgent::of(&context.home)?.start(&program()?)?;
-    why.iter()
-        .for_each(|why| context.screen.warn(format!("the agent runs in the background, not as a service: {why}")));
+    let (running, service_error) = OwnAgent::of(&context.home)?.start(&program()?)?;
+    if let Some(why) = service_error {
+        context.screen.warn(format!("the agent runs in the background, not as a service: {why}"));
+    }
     Ok(running)
 }

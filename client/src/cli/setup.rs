@@ -1,4 +1,7 @@
-//! `potluck join` and `found`: their flags, the first backup and the summary. The rules are in `operations/ways`.
+//! The commands `potluck join` and `potluck found`: their flags, the first backup and the final summary.
+//!
+//! The wizard's logic is in `operations/setup.rs`. The submodules hold its two front ends (`terminal` and `relay`), the
+//! related commands `invite`, `leave` and `recover`, and the web UI's actions.
 
 mod errands;
 mod invite;
@@ -135,7 +138,7 @@ pub(super) struct Setup {
     pub(super) options: Options,
 }
 
-/// Makes this machine's node the default of all `potluck node` commands, but for those that make a node.
+/// Makes the local node's data directory the default for all `potluck node` commands, except those that create a node.
 pub(super) fn with_own_node(command: clap::Command) -> clap::Command {
     fn with(command: clap::Command, data: &'static OsStr) -> clap::Command {
         if ["init", "join"].contains(&command.get_name()) {
@@ -143,10 +146,9 @@ pub(super) fn with_own_node(command: clap::Command) -> clap::Command {
         }
         let is_data = |argument: &clap::Arg| matches!(argument.get_id().as_str(), "data" | "path");
         let command = command.mut_subcommands(|inner| with(inner, data));
-        command.mut_args(|argument| match is_data(&argument) {
-            true => argument.required(false).default_value(data),
-            false => argument,
-        })
+        command.mut_args(
+            |argument| if is_data(&argument) { argument.required(false).default_value(data) } else { argument },
+        )
     }
     match usual_folder() {
         // clap keeps its defaults for the life of the process.
@@ -173,7 +175,7 @@ fn needs_terminal(yes: bool) -> Result<(), Usage> {
     if yes || std::io::stdin().is_terminal() { Ok(()) } else { Err(Usage(why.into())) }
 }
 
-/// The text of the file that `--cluster-key` names.
+/// Reads the file that `--cluster-key` names.
 fn read_cluster_key(file: Option<&Path>) -> anyhow::Result<Option<Zeroizing<String>>> {
     let Some(file) = file else { return Ok(None) };
     let text = if file == Path::new("-") { prompt::paste("the cluster's key")? } else { whole_sheet(Some(file))? };
@@ -182,10 +184,12 @@ fn read_cluster_key(file: Option<&Path>) -> anyhow::Result<Option<Zeroizing<Stri
 
 pub(super) async fn join(context: &Context<'_>, args: Join) -> anyhow::Result<ExitCode> {
     let Join { token, new_key, cluster_key, setup } = args;
-    let way = match token.is_empty() {
-        true if new_key => Way::NewKey,
-        true => Way::Unsaid,
-        false => Way::of_token(&prompt::token(&token)?)?,
+    let way = if !token.is_empty() {
+        Way::of_token(&prompt::token(&token)?)?
+    } else if new_key {
+        Way::NewKey
+    } else {
+        Way::Unsaid
     };
     let wishes = Wishes { cluster_key: read_cluster_key(cluster_key.as_deref())?, ..setup.wishes(&context.options) };
     Box::pin(set_up(context, &setup, way, &wishes)).await
@@ -202,7 +206,9 @@ async fn set_up(context: &Context<'_>, args: &Setup, way: Way, wishes: &Wishes) 
     let writes_key = args.lock || (args.yes && !args.no_lock);
     let guide = Terminal { context, yes: args.yes, words, sheet, writes_key, no_passphrase: args.no_passphrase };
     let arrived = Box::pin(setup::set_up(host(context), &guide, way, wishes)).await?;
-    if let Some(file) = sheet.filter(|file| !file.exists()) {
+    if let Some(file) = sheet
+        && !file.exists()
+    {
         context.screen.note(format!(
             "{} was not written, as an earlier run has given you the sheet: 'potluck vault sheet' shows it again",
             human::path(file)
@@ -217,19 +223,24 @@ async fn set_up(context: &Context<'_>, args: &Setup, way: Way, wishes: &Wishes) 
     Ok(code)
 }
 
-/// Sums the set-up up. If it `waits`, that comes with the first backup, or with a lost computer's files.
+/// Prints the summary of a setup. If `waits` is set, also runs the first backup or follows the recovery.
 async fn arrive(context: &Context<'_>, arrived: &Arrived<'_>, waits: bool) -> anyhow::Result<ExitCode> {
     let screen = context.screen;
     let Arrived { join, joined, recovers, began_ms, locked_out, .. } = arrived;
     let mut code = ExitCode::Success;
     if waits_for_first_friend(&join.vault) {
         screen.remark("\nYour backups begin when the first friend has joined.")?;
-    } else if let Some(profile) = joined.profile.clone().filter(|_| waits && !recovers) {
+    } else if waits
+        && !recovers
+        && let Some(profile) = &joined.profile
+    {
         screen.remark("\nBacking up now. If you stop it with Ctrl-C, the next night goes on from there.")?;
-        code = Box::pin(run_by_hand(&profile, std::time::Duration::ZERO, &[], &Options::default(), screen)).await?;
+        code = Box::pin(run_by_hand(profile, std::time::Duration::ZERO, &[], &Options::default(), screen)).await?;
     }
-    sum_up(screen, arrived)?;
-    crate::os::lacks_disk_access().into_iter().for_each(|advice| screen.warn(advice));
+    print_summary(screen, arrived)?;
+    if let Some(advice) = crate::os::lacks_disk_access() {
+        screen.warn(advice);
+    }
     if joined.about.as_ref().is_some_and(setup::second_door) {
         screen.note(
             "only one machine can be reached from outside, so all depend on it. 'potluck join --port-mapping' asks your \
@@ -252,7 +263,7 @@ async fn arrive(context: &Context<'_>, arrived: &Arrived<'_>, waits: bool) -> an
     Ok(if *recovers && waits { code.max(recover::watch(context, &join.vault, *began_ms).await?) } else { code })
 }
 
-/// Asks for a vault's passphrase, if there is anybody to ask.
+/// Asks for a vault's passphrase. Returns `None` if there is no way to ask.
 fn passphrase_if_any(context: &Context<'_>, vault: &VaultFolder) -> anyhow::Result<Passphrase> {
     match passphrase::ask(&context.options, vault) {
         Err(error) if error.is::<NoPassphrase>() => Ok(None),
@@ -294,12 +305,13 @@ impl Setup {
     }
 }
 
-fn page(about: &About) -> Option<String> {
+/// Returns the URL of the node's status page, if it has one.
+fn status_page_url(about: &About) -> Option<String> {
     let local = |at: SocketAddr| if at.ip().is_unspecified() { (Ipv4Addr::LOCALHOST, at.port()).into() } else { at };
     about.http.map(|address| format!("http://{}/", local(address)))
 }
 
-fn sum_up(screen: &Screen, Arrived { join, options: answers, joined, .. }: &Arrived<'_>) -> anyhow::Result<()> {
+fn print_summary(screen: &Screen, Arrived { join, options: answers, joined, .. }: &Arrived<'_>) -> anyhow::Result<()> {
     let node = &join.node;
     let vault = &join.vault;
     let about = joined.about.as_ref();
@@ -311,9 +323,10 @@ fn sum_up(screen: &Screen, Arrived { join, options: answers, joined, .. }: &Arri
             "cluster": vault.profile()?.cluster.to_string(), "name": vault.name(), "space": answers.space.0,
             "service": about.is_some() && node.is_service(),
             "folders": answers.folders.iter().map(|path| path.to_string_lossy()).collect::<Vec<_>>(),
-            "nightly": time, "passphrase": has_passphrase, "page": about.and_then(page),
+            "nightly": time, "passphrase": has_passphrase, "page": about.and_then(status_page_url),
         }))?);
     }
+
     let folders = answers.folders.iter().map(|path| human::path(path)).collect::<Vec<_>>().join(", ");
     let mut table = Table::new(0, &[]);
     let stays = node.is_service() || node.is_contained();
@@ -324,13 +337,16 @@ fn sum_up(screen: &Screen, Arrived { join, options: answers, joined, .. }: &Arri
             table.fact("space", "this computer gives none. To give some, run 'potluck join TOKEN' with an invitation")
         }
     }
-    let kept = match has_passphrase {
-        true => "with a passphrase",
-        false if vault.has_one_key()? => "locked: its words are on your paper alone",
-        false if vault.backs_up_itself()? => "by a code: its words are not on this computer",
-        false => "without a passphrase, and not locked ('potluck vault lock')",
+    let key_state = if has_passphrase {
+        "with a passphrase"
+    } else if vault.has_one_key()? {
+        "locked: its words are on your paper alone"
+    } else if vault.backs_up_itself()? {
+        "by a code: its words are not on this computer"
+    } else {
+        "without a passphrase, and not locked ('potluck vault lock')"
     };
-    table.fact("vault", format!("{}, {kept}", vault.name()));
+    table.fact("vault", format!("{}, {key_state}", vault.name()));
     table.fact(
         "backup",
         match time {
@@ -339,7 +355,7 @@ fn sum_up(screen: &Screen, Arrived { join, options: answers, joined, .. }: &Arri
             Some(time) => format!("{folders}, every night at {time}"),
         },
     );
-    let old = if has_passphrase {
+    let retention = if has_passphrase {
         "all stay, as the night's key may not delete"
     } else if !vault.prunes_unasked()? {
         "all stay until another of your computers gives notice, as this one's key may not delete"
@@ -348,12 +364,12 @@ fn sum_up(screen: &Screen, Arrived { join, options: answers, joined, .. }: &Arri
     } else {
         "all stay, until 'potluck agent set --thin on' or a notice"
     };
-    table.fact("old backups", old);
-    about.and_then(page).into_iter().for_each(|page| table.fact("node's page", page));
+    table.fact("old backups", retention);
+    if let Some(url) = about.and_then(status_page_url) {
+        table.fact("node's page", url);
+    }
     screen.remark(format!("\n{}\n", table.render(screen)))?;
-    let next = match about.is_some_and(About::is_founders) {
-        true => "'potluck invite NAME' makes a token for a friend. ",
-        false => "",
-    };
+    let next =
+        if about.is_some_and(About::is_founders) { "'potluck invite NAME' makes a token for a friend. " } else { "" };
     Ok(screen.remark(format!("{next}'potluck status' says whether your data is safe.\n'potluck open' shows your own page, and 'potluck notify' sets up how you hear of trouble."))?)
 }

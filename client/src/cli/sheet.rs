@@ -1,4 +1,6 @@
-//! The recovery sheet on the screen and in a file, and the way back from one.
+//! The recovery sheet at the terminal: showing it, writing it to a file, and reading it back to recover a vault.
+//!
+//! The sheet holds the 24-word recovery phrase, the cluster's id, and the addresses of some nodes.
 
 use std::io::{IsTerminal, Write};
 use std::path::{Path, PathBuf};
@@ -18,8 +20,8 @@ use crate::cli::terminal::screen::Screen;
 use crate::cli::terminal::words::{whole_sheet, words_or_sheet};
 use crate::cli::terminal::{prompt, qr};
 
-/// How often a wrong word may be typed back.
-const TRIES: usize = 3;
+/// How many attempts the user gets to type a word back.
+const MAX_ATTEMPTS: usize = 3;
 
 fn words(sheet: &RecoverySheet) -> Zeroizing<String> {
     Zeroizing::new(sheet.secret.words().join(" "))
@@ -31,8 +33,8 @@ pub(crate) fn show(screen: &Screen, sheet: &RecoverySheet) -> std::io::Result<()
     screen.line(sheet.to_string().trim_end())
 }
 
-/// Asks the user to type one of the words back. Nothing reminds them later to write the words down. Returns
-/// whether they have.
+/// Asks the user to write the phrase down and type one word back, since nothing reminds them later. Returns whether
+/// they did.
 pub(crate) fn ask_for_a_word(screen: &Screen, sheet: &RecoverySheet) -> anyhow::Result<bool> {
     if !std::io::stdin().is_terminal() || !std::io::stdout().is_terminal() {
         return Ok(false);
@@ -45,11 +47,11 @@ pub(crate) fn ask_for_a_word(screen: &Screen, sheet: &RecoverySheet) -> anyhow::
     Ok(is_on_paper)
 }
 
-/// Whether the user can type one of these words.
+/// Asks for a random word of the phrase, and returns whether the user typed it correctly.
 pub(crate) fn is_on_paper(screen: &Screen, secret: &VaultSecret) -> anyhow::Result<bool> {
     let index = rand::random_range(0..WORD_COUNT);
     let question = format!("Then type word {} from your paper, or press Enter to do it later: ", index + 1);
-    for _ in 0..TRIES {
+    for _ in 0..MAX_ATTEMPTS {
         match prompt::ask(&question)?.unwrap_or_default().as_str() {
             "" => break,
             word if word.eq_ignore_ascii_case(secret.words()[index]) => {
@@ -61,7 +63,7 @@ pub(crate) fn is_on_paper(screen: &Screen, secret: &VaultSecret) -> anyhow::Resu
     Ok(false)
 }
 
-/// Fails unless the user can give the vault's words, even if this machine has them.
+/// Asks for the recovery phrase even if this computer has it, to prove that the user does before the vault is locked.
 pub(crate) fn ask_for_paper(context: &Context<'_>) -> anyhow::Result<VaultSecret> {
     if context.options.words.is_none() && !std::io::stdin().is_terminal() {
         let why = "locking leaves the words on your paper alone, so show them with --words FILE. Nothing was changed";
@@ -70,15 +72,15 @@ pub(crate) fn ask_for_paper(context: &Context<'_>) -> anyhow::Result<VaultSecret
     context.ask_words()
 }
 
-/// What a person has of a sheet.
+/// What the user has entered: a whole recovery sheet, or only its phrase.
 pub(crate) enum Paper {
     Whole(RecoverySheet),
-    /// They are enough with the address of a member.
+    /// The phrase is enough if the address of a member is known.
     Words(VaultSecret),
 }
 
 impl Paper {
-    /// Reads a file, or standard input without one or for `-`.
+    /// Reads `file`, or standard input if it is `None` or `-`.
     pub(crate) fn read(context: &Context<'_>, file: Option<&Path>) -> anyhow::Result<Self> {
         let has_address = context.environment.node.is_some();
         let text = if has_address { words_or_sheet(file) } else { whole_sheet(file) }?;
@@ -102,7 +104,7 @@ impl Paper {
         }
     }
 
-    /// Sets a folder up as a new device of the vault.
+    /// Sets `folder` up as a new device of the vault.
     pub(crate) async fn recover(
         self,
         context: &Context<'_>,

@@ -1,4 +1,4 @@
-//! Configures, starts and asks a Prometheus.
+//! Configures and starts a local Prometheus server for the dashboard, and queries that or an existing one.
 
 use std::fmt;
 use std::fs::{self, File};
@@ -20,25 +20,26 @@ use crate::os::Group;
 const RULES: &str = include_str!("alerts.yml");
 const _: () = assert!(RULES.len() > 1000, "this checkout lacks symbolic links: set git's core.symlinks");
 
-/// Most steps of a curve.
-const POINTS: u64 = 180;
+/// The maximum number of points in a graph.
+const MAX_POINTS: u64 = 180;
 
-const QUERY_DEADLINE: Duration = Duration::from_secs(10);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Prometheus replays its log before it answers.
-const START_DEADLINE: Duration = Duration::from_secs(120);
-const START_LOOK: Duration = Duration::from_millis(200);
+const START_TIMEOUT: Duration = Duration::from_secs(120);
+const START_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The one node that is scraped.
+/// The scrape configuration for the one node that is monitored.
 pub(crate) struct Scrape {
+    /// The address of the node's HTTP server.
     pub(crate) page: SocketAddr,
-    /// The file with its token, which it asks for unless it is reached on loopback.
+    /// The file with the node's token, which is required except on loopback.
     pub(crate) token: Option<PathBuf>,
     pub(crate) interval: Duration,
 }
 
 impl Scrape {
-    /// Writes the configuration and the rules into a folder, and returns the configuration's path.
+    /// Writes the configuration and the alert rules into `folder`, and returns the configuration's path.
     pub(crate) fn write(&self, folder: &Path) -> anyhow::Result<PathBuf> {
         let job = |name: &str, path: &str| {
             let mut job =
@@ -48,7 +49,7 @@ impl Scrape {
             }
             job
         };
-        // JSON is YAML too, and quotes any path.
+        // JSON is valid YAML, and can quote any path.
         let settings = json!({
             "global": { "scrape_interval": format!("{}s", self.interval.as_secs()), "evaluation_interval": "15s" },
             "rule_files": ["potluck-alerts.yml"],
@@ -65,7 +66,7 @@ impl Scrape {
     }
 }
 
-/// The times of a curve's points, in seconds since 1970. The last one is `end`.
+/// The times of a graph's points, in seconds since 1970. The last point is at `end`.
 #[derive(Clone, Copy)]
 pub(super) struct Period {
     pub(super) start: u64,
@@ -74,21 +75,21 @@ pub(super) struct Period {
 }
 
 impl Period {
-    /// At least `seconds` long, and less than one step longer.
+    /// Returns a period that is at least `seconds` long, and less than one step longer.
     pub(super) fn until(end: u64, seconds: u64) -> Self {
-        let step = seconds.div_ceil(POINTS).max(1);
+        let step = seconds.div_ceil(MAX_POINTS).max(1);
         Self { start: end.saturating_sub(seconds.next_multiple_of(step)), end, step }
     }
 }
 
-/// Selects one cluster's series in a query.
+/// The label matcher that selects one cluster's series in a query.
 pub(crate) struct ClusterLabel {
     name: &'static str,
     id: String,
 }
 
 impl ClusterLabel {
-    /// As the nodes serve it.
+    /// Returns the label under the name that the nodes export.
     pub(crate) fn of(id: String) -> Self {
         Self { name: "cluster", id }
     }
@@ -100,27 +101,28 @@ impl fmt::Display for ClusterLabel {
     }
 }
 
+/// A client for one Prometheus server.
 pub(crate) struct Prometheus {
-    /// It may hold a password.
+    /// The server's URL, which may contain a password.
     url: String,
     agent: Agent,
 }
 
 impl Prometheus {
-    /// The one at this address, with or without `http://`.
+    /// Creates a client for `address`, which may omit `http://`.
     pub(crate) fn at(address: &str) -> Self {
         let scheme = if address.contains("://") { "" } else { "http://" };
         let ciphers = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
         let tls =
             TlsConfig::builder().root_certs(RootCerts::PlatformVerifier).unversioned_rustls_crypto_provider(ciphers);
-        let config = Agent::config_builder().tls_config(tls.build()).timeout_global(Some(QUERY_DEADLINE)).proxy(None);
+        let config = Agent::config_builder().tls_config(tls.build()).timeout_global(Some(QUERY_TIMEOUT)).proxy(None);
         Self {
             url: format!("{scheme}{}", address.trim_end_matches('/')),
             agent: config.max_redirects(0).build().into(),
         }
     }
 
-    /// Its address, without a name and a password.
+    /// Returns the URL without a user name and a password.
     pub(crate) fn address(&self) -> String {
         match (self.url.split_once("://"), self.url.rsplit_once('@')) {
             (Some((scheme, _)), Some((_, place))) => format!("{scheme}://{place}"),
@@ -128,16 +130,16 @@ impl Prometheus {
         }
     }
 
-    /// The address of its page of alerts. Debian's build has only the classic pages. This blocks.
+    /// Returns the URL of the alerts page. Debian's build has only the classic UI. This blocks.
     pub(crate) fn alerts(&self) -> String {
         let paths = ["alerts", "classic/alerts"];
         let served = paths.into_iter().find(|path| self.agent.get(format!("{}/{path}", self.url)).call().is_ok());
         format!("{}/{}", self.address(), served.unwrap_or(paths[0]))
     }
 
-    /// The label under which it has this cluster's series, if it has any. This blocks.
+    /// Returns the label under which the server has this cluster's series, if it has any. This blocks.
     pub(crate) fn label(&self, id: &str) -> anyhow::Result<Option<ClusterLabel>> {
-        // Prometheus renames a node's label if the operator has given the target one of the same name.
+        // Prometheus renames a node's label if the operator has given the target a label of the same name.
         for name in ["cluster", "exported_cluster"] {
             let label = ClusterLabel { name, id: id.into() };
             if !self.query(&format!("potluck_cluster_majority{{{label}}}"), None)?[0].is_null() {
@@ -147,35 +149,36 @@ impl Prometheus {
         Ok(None)
     }
 
-    /// Starts the one in the PATH on loopback, with its data beside its `configuration`. It ends with the group.
+    /// Starts `prometheus` from the PATH on loopback, with its data beside `configuration`. Dropping the group stops
+    /// it.
     pub(crate) async fn start(configuration: &Path) -> anyhow::Result<(Self, Group)> {
         let folder = configuration.with_file_name("");
         let log = folder.join("log");
         let address = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?;
-        let tried = tokio::time::timeout(START_DEADLINE, Command::new("prometheus").arg("--version").output()).await?;
+        let tried = tokio::time::timeout(START_TIMEOUT, Command::new("prometheus").arg("--version").output()).await?;
         if tried.is_err_and(|error| error.kind() == ErrorKind::NotFound) {
             bail!("the graphs need Prometheus. {}", crate::os::how_to_install_prometheus());
         }
-        let said = File::create(&log)?;
+        let log_file = File::create(&log)?;
         let started = Group::start("prometheus".as_ref(), |command| {
             command.current_dir(&folder).args(["--config.file=prometheus.yml", "--storage.tsdb.path=data"]);
-            // By default, it would let every web site read its answers.
+            // By default, Prometheus would let every web site read its responses.
             command.args(["--storage.tsdb.retention.time=31d", "--web.cors.origin=none"]);
             command.arg(format!("--web.listen-address={address}")).stdin(Stdio::null()).stdout(Stdio::null());
-            command.stderr(said.try_clone().map_or(Stdio::inherit(), Stdio::from)).kill_on_drop(true);
+            command.stderr(log_file.try_clone().map_or(Stdio::inherit(), Stdio::from)).kill_on_drop(true);
         });
         let mut group = started.context("cannot start Prometheus")?;
         let prometheus = Self::at(&address.to_string());
         let began = Instant::now();
         while prometheus.query("up", None).is_err() {
-            let is_starting = group.leader.try_wait()?.is_none() && began.elapsed() < START_DEADLINE;
+            let is_starting = group.leader.try_wait()?.is_none() && began.elapsed() < START_TIMEOUT;
             ensure!(is_starting, "Prometheus has not started. {} says why", log.display());
-            tokio::time::sleep(START_LOOK).await;
+            tokio::time::sleep(START_POLL_INTERVAL).await;
         }
         Ok((prometheus, group))
     }
 
-    /// The series of a query, now or over a period. This blocks.
+    /// Returns the series of an instant query, or of a range query over `period`. This blocks.
     pub(super) fn query(&self, query: &str, period: Option<Period>) -> anyhow::Result<Value> {
         let path = if period.is_some() { "query_range" } else { "query" };
         let times = period.map(|Period { start, end, step }| [("start", start), ("end", end), ("step", step)]);

@@ -1,4 +1,7 @@
-//! Takes a path out of backups, and out of this computer's nightly one.
+//! Erases a path from the existing backups, and excludes it from this computer's nightly backup.
+//!
+//! `potluck forget --erase` and the web UI both use this. The engine rewrites the snapshots; this module adds the local
+//! side effects and the text for the user. A *staging* holds the changes of a mount that are not uploaded yet.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -19,7 +22,7 @@ use crate::os::names;
 use crate::system::MachineError;
 use crate::system::agent_folder::AgentFolder;
 
-/// Windows has no stagings.
+/// A placeholder for Windows, which has no mounts and therefore no stagings.
 #[cfg(not(unix))]
 #[derive(Default)]
 struct StagingsErased {
@@ -27,18 +30,21 @@ struct StagingsErased {
     warnings: Vec<String>,
 }
 
-/// A path that is about to be erased.
+/// A planned erase of one path, with a preview of its effects.
 pub(crate) struct Erasing<'a> {
     pub(crate) session: &'a Session,
-    /// As a snapshot has it.
+    /// The absolute path, in the form in which snapshots store it.
     pub(crate) path: Vec<u8>,
     erasure: Erasure,
+    /// The computer whose backups lose the path. `None` means this computer's files, in the backups of all computers.
     pub(crate) host: Option<String>,
     pub(crate) preview: ErasePreview,
+    /// Other paths with the same contents, which stay in the backups.
     pub(crate) other_places: OtherPlaces,
 }
 
 impl<'a> Erasing<'a> {
+    /// Finds out what erasing `path` would remove. Changes nothing.
     pub(crate) async fn plan(session: &'a Session, path: &[u8], host: Option<String>) -> anyhow::Result<Self> {
         let erasure = Erasure::of(path, host.clone())?;
         let state = session.state().await?;
@@ -52,20 +58,27 @@ impl<'a> Erasing<'a> {
             }
             preview
         };
-        let other_places = match preview.is_empty() {
-            true => OtherPlaces::default(),
-            false => Box::pin(erasure.other_places(&preview, session, &state)).await?,
+        let other_places = if preview.is_empty() {
+            OtherPlaces::default()
+        } else {
+            Box::pin(erasure.other_places(&preview, session, &state)).await?
         };
         Ok(Self { session, path: path.into(), erasure, host, preview, other_places })
     }
 
-    fn name_other_places(&self) -> Vec<String> {
+    fn describe_duplicates(&self) -> Vec<String> {
         let OtherPlaces { paths, is_complete } = &self.other_places;
-        let named = paths.iter().map(|path| format!("The same contents stay in the backups as {}.", human::name(path)));
-        named.chain((!is_complete && !paths.is_empty()).then(|| "There are more such places.".into())).collect()
+        let mut sentences = Vec::new();
+        for path in paths {
+            sentences.push(format!("The same contents stay in the backups as {}.", human::name(path)));
+        }
+        if !is_complete && !paths.is_empty() {
+            sentences.push("There are more such places.".into());
+        }
+        sentences
     }
 
-    /// Says what stays because only another computer has had it.
+    /// Describes the files that stay because only another computer has backed them up.
     pub(crate) fn name_kept_files(&self) -> impl Iterator<Item = String> {
         self.preview.kept_files.iter().map(|(host, files)| {
             let host = human::name(host.as_bytes());
@@ -77,6 +90,7 @@ impl<'a> Erasing<'a> {
         })
     }
 
+    /// Describes what `run` would do, for the user to confirm.
     pub(crate) fn sentences(&self) -> anyhow::Result<Vec<String>> {
         let ErasePreview { ids, hosts, emptied, companions, in_present_files, bytes, .. } = &self.preview;
         let name = human::name(&self.path);
@@ -90,18 +104,25 @@ impl<'a> Erasing<'a> {
             all.push(format!("That includes {}, to which a link above it leads.", human::name(alias)));
         }
         all.extend(self.name_kept_files());
-        all.extend((*emptied > 0).then(|| format!("Backups of nothing else are deleted: {emptied} of them.")));
-        all.extend((!companions.is_empty()).then(|| "It is a database, so its logs go with it.".into()));
-        all.extend(in_present_files.then(|| format!("{name} also goes out of the vault's present files.")));
-        let copies = self.preview.conflict_copies.iter();
-        all.extend(copies.map(|copy| format!("Its conflict copy /{} goes too.", human::name(copy))));
+        if *emptied > 0 {
+            all.push(format!("Backups of nothing else are deleted: {emptied} of them."));
+        }
+        if !companions.is_empty() {
+            all.push("It is a database, so its logs go with it.".into());
+        }
+        if *in_present_files {
+            all.push(format!("{name} also goes out of the vault's present files."));
+        }
+        for copy in &self.preview.conflict_copies {
+            all.push(format!("Its conflict copy /{} goes too.", human::name(copy)));
+        }
         if self.preview.is_staged {
             all.push("The changes to it that wait in a mount on this computer are discarded.".into());
         }
         all.extend(self.preview.gifts.iter().map(|gift| format!("That ends {gift}, but not what was received.")));
         all.extend(self.preview.other_gifts.iter().map(|gift| format!("That may end {gift} too.")));
         all.push(format!("That frees about {}, unless other files have the same contents.", human::size(*bytes)));
-        all.extend(self.name_other_places());
+        all.extend(self.describe_duplicates());
         all.push(match self.edited_profile()? {
             Some(_) => "The files on your disks stay, but this computer will no longer back them up.".into(),
             None => "The files on your disks stay.".into(),
@@ -109,7 +130,7 @@ impl<'a> Erasing<'a> {
         Ok(all)
     }
 
-    /// Returns the outcome, and sentences on what remains.
+    /// Erases the path. Returns the engine's result, and messages that explain where the data may still exist.
     pub(crate) async fn run(
         &self,
         home: &Home,
@@ -120,21 +141,23 @@ impl<'a> Erasing<'a> {
         let vault = self.session.folder();
         self.session.may_remove()?;
         if let Some(recovery) = Recovery::unfinished(vault) {
-            let way_out = match recovery.ended_ms.is_some() && !recovery.is_provisional() {
-                true => "If you can do without the files that 'potluck gaps' lists, accept those gaps, and try again",
-                false => "Try again when 'potluck recover' has ended",
+            let advice = if recovery.ended_ms.is_some() && !recovery.is_provisional() {
+                "If you can do without the files that 'potluck gaps' lists, accept those gaps, and try again"
+            } else {
+                "Try again when 'potluck recover' has ended"
             };
             anyhow::bail!(Message::new(
                 "Nothing was removed, as not all your files have come back from these backups yet.",
-                format!("a recovery still needs these backups. Nothing was erased. {way_out}"),
+                format!("a recovery still needs these backups. Nothing was erased. {advice}"),
             ));
         }
-        // A backup that is running would build on a snapshot that has the path.
+
+        // Lock out the agent, because a running backup would build on a snapshot that still contains the path.
         let turn = waiting(observer, "the running backup to end", AgentFolder::of(home).next_turn(vault)).await.ok();
         let _turn = turn.context(Message::plain("a backup is running, so nothing was erased. Try again after it"))?;
         let edited = self.edited_profile()?;
         if let Some(profile) = &edited {
-            // An undo is recognised by a path that the backups have.
+            // Record the path as the backups have it, so that a later undo of the erase can be recognized.
             exclusions::leave_out(self.session, self.preview.paths.last().unwrap_or(&self.path), profile)?;
         }
         let is_left_out = edited.is_some();
@@ -143,18 +166,24 @@ impl<'a> Erasing<'a> {
             let erased = Box::pin(self.erasure.finish(self.session, rewritten, now, progress, observer)).await?;
             anyhow::Ok((erased, stagings))
         };
-        let (erased, stagings) = erased.await.context(Message::plain(match is_left_out {
-            true => "the nightly backup leaves the path out now, but the erasure has not ended",
-            false => "the erasure has not ended",
+        let (erased, stagings) = erased.await.context(Message::plain(if is_left_out {
+            "the nightly backup leaves the path out now, but the erasure has not ended"
+        } else {
+            "the erasure has not ended"
         }))?;
         if is_left_out {
-            // A recovery takes the list of folders from the last backup.
+            // Back up now, because a recovery takes the list of folders from the last backup.
             AgentFolder::of(home).request(vault)?;
         }
+        let messages = self.describe_outcome(&erased, stagings, is_left_out);
+        Ok((erased, messages))
+    }
+
+    fn describe_outcome(&self, erased: &Erased, stagings: StagingsErased, is_left_out: bool) -> Vec<Message> {
         let whose = self.host.as_ref().map(|host| format!(" of {}", human::name(host.as_bytes()))).unwrap_or_default();
         let name = human::name(&self.path);
         let is_complete = self.preview.kept_files.is_empty();
-        let mut said = vec![if is_complete {
+        let mut messages = vec![if is_complete {
             Message::new(
                 format!("{name} is removed from the backups{whose}."),
                 format!("No backup{whose} has {name} any more."),
@@ -162,33 +191,42 @@ impl<'a> Erasing<'a> {
         } else {
             Message::plain(format!("{name} is removed from the backups, except for what only other computers had."))
         }];
-        said.extend(self.name_kept_files().map(Message::plain));
-        said.extend(self.name_other_places().into_iter().map(Message::plain));
-        // The search for other places has not seen what the mounts have uploaded since.
+        messages.extend(self.name_kept_files().map(Message::plain));
+        messages.extend(self.describe_duplicates().into_iter().map(Message::plain));
+
+        // The search for identical files did not cover what the mounts have uploaded since the plan was made.
         let is_unique = self.host.is_none()
             && is_complete
             && !stagings.had_changes
             && self.other_places.is_complete
             && self.other_places.paths.is_empty();
-        said.extend(is_unique.then(|| Message::folded("No other file in your backups has just the same contents.")));
-        said.extend(is_left_out.then(|| Message::plain(LEFT_OUT)));
-        if !is_left_out || !is_complete || self.preview.hosts.iter().any(|host| !same_name(host, self.session.host())) {
-            said.push(Message::plain("If a computer still backs it up, leave it out there too, or it comes back."));
+        if is_unique {
+            messages.push(Message::folded("No other file in your backups has just the same contents."));
         }
-        said.push(Message::plain(match erased.kept_until_ms {
-            Some(ms) => format!("{MISTAKE} {}. Its room returns then.", human::date(ms)),
+        if is_left_out {
+            messages.push(Message::plain(EXCLUDED_NOTE));
+        }
+        if !is_left_out || !is_complete || self.preview.hosts.iter().any(|host| !same_name(host, self.session.host())) {
+            messages.push(Message::plain("If a computer still backs it up, leave it out there too, or it comes back."));
+        }
+        messages.push(Message::plain(match erased.kept_until_ms {
+            Some(ms) => format!("{GRACE_PERIOD_NOTE} {}. Its room returns then.", human::date(ms)),
             None if erased.blocks_left > 0 => "A part of its room is free.".into(),
             None if is_unique => "Its room is free, apart from pieces that it has shared with other files.".into(),
             None => "Only the room that no other file or backup needs is free.".into(),
         }));
-        said.push(Message::folded(TRASH));
-        said.extend((!Copies::of(vault).all.is_empty()).then(|| Message::plain(COPIES)));
-        said.extend((erased.blocks_left > 0).then(|| Message::plain(UNFINISHED)));
-        said.extend(stagings.warnings.into_iter().map(Message::plain));
-        Ok((erased, said))
+        messages.push(Message::folded(TRASH_NOTE));
+        if !Copies::of(self.session.folder()).all.is_empty() {
+            messages.push(Message::plain(COPIES_NOTE));
+        }
+        if erased.blocks_left > 0 {
+            messages.push(Message::plain(UNFINISHED_NOTE));
+        }
+        messages.extend(stagings.warnings.into_iter().map(Message::plain));
+        messages
     }
 
-    /// Removes the path from the vault, and then from the stagings. Those upload nothing in between.
+    /// Removes the path from the vault and then from the stagings, whose uploads are paused in between.
     async fn rewrite(&self, observer: &dyn Observer) -> anyhow::Result<(Rewritten, StagingsErased)> {
         #[cfg(unix)]
         if self.preview.concerns_mounts()
@@ -204,24 +242,29 @@ impl<'a> Erasing<'a> {
         Ok((self.erasure.rewrite(self.session, observer).await?, StagingsErased::default()))
     }
 
-    /// This computer's nightly profile without the path, if it can be edited. It is not saved.
+    /// Returns this computer's nightly profile with the path removed, without saving it. Returns `None` if the profile
+    /// is not affected or cannot be edited.
     fn edited_profile(&self) -> anyhow::Result<Option<Profile>> {
         let mut profile = Profile::nightly(self.session.folder())?;
-        let is_meant = self.host.as_ref().is_none_or(|host| same_name(host, self.session.host()));
-        let is_editable = is_meant && profile.path.exists() && !profile.is_changed_by_hand();
-        // A link that stands in its place by now leads to files that are still wanted.
+        let is_this_computer = self.host.as_ref().is_none_or(|host| same_name(host, self.session.host()));
+        let is_editable = is_this_computer && profile.path.exists() && !profile.is_changed_by_hand();
+        if !is_editable {
+            return Ok(None);
+        }
+
+        // If the path has become a symlink, the files behind it are still wanted.
         let path = self.erasure.real_path();
-        let place = path.strip_prefix(b"/").and_then(names::local).filter(|it| is_editable && !it.is_symlink());
-        let Some(place) = place.as_deref().and_then(Path::to_str) else { return Ok(None) };
+        let local_path = path.strip_prefix(b"/").and_then(names::local).filter(|local| !local.is_symlink());
+        let Some(local_path) = local_path.as_deref().and_then(Path::to_str) else { return Ok(None) };
         let had_folders = !profile.paths("paths")?.is_empty();
-        // A chosen folder may have been named through the link, whose target may be absent.
+        // The profile may name a folder through a symlink whose target is currently missing.
         if let Some(given) = self.path.strip_prefix(b"/").and_then(names::local) {
             let mut folders = profile.paths("paths")?;
             folders.retain(|folder| !folder.starts_with(&given));
             profile.set_paths("paths", &folders)?;
         }
         for ending in [""].iter().chain(self.preview.companions) {
-            profile.drop_path(format!("{place}{ending}").as_ref())?;
+            profile.drop_path(format!("{local_path}{ending}").as_ref())?;
         }
         let refusal =
             "that is all that this computer backs up, so nothing was erased. Choose another folder to keep first";
@@ -230,15 +273,16 @@ impl<'a> Erasing<'a> {
     }
 }
 
-const LEFT_OUT: &str = "This computer's nightly backup leaves it out for as long as it is on the disk.";
+const EXCLUDED_NOTE: &str = "This computer's nightly backup leaves it out for as long as it is on the disk.";
 
-const MISTAKE: &str = "In case of a mistake, it stays among your deleted files, and can be brought back until";
+const GRACE_PERIOD_NOTE: &str =
+    "In case of a mistake, it stays among your deleted files, and can be brought back until";
 
-const TRASH: &str = "Once it is freed, it stays in the machines' trash, encrypted, usually for a week, and longer \
+const TRASH_NOTE: &str = "Once it is freed, it stays in the machines' trash, encrypted, usually for a week, and longer \
                      while they are off. Until then, any computer of yours can still fetch it from there.";
 
-const COPIES: &str = "A copy on a disk keeps it for about a month after the copy's next update, and for as long as that \
+const COPIES_NOTE: &str = "A copy on a disk keeps it for about a month after the copy's next update, and for as long as that \
                       disk is unplugged or the copy lacks lost data.";
 
-const UNFINISHED: &str = "Some of its bytes lie among other data that has no room to move now. This computer's later \
+const UNFINISHED_NOTE: &str = "Some of its bytes lie among other data that has no room to move now. This computer's later \
                           prunes remove them.";

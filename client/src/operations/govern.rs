@@ -1,6 +1,7 @@
-//! What the cluster's key decides: who is confirmed, who goes, who invites, and how safe the data is.
+//! Administrative decisions that need the cluster key: confirming and removing members, delegating the right to invite,
+//! and choosing the coding scheme.
 //!
-//! The running node has the last word on each decision. `potluck node` sends it the same ones.
+//! The web UI calls this. Each decision is sent to the local node, which validates it, just as for `potluck node`.
 
 use potluck_engine::message::Message;
 use potluck_node::admin::{About, Decision, Examination, Reply, Request, SchemeChoice};
@@ -13,29 +14,33 @@ use crate::system::MachineError;
 use crate::system::host::Host;
 use crate::system::node::{OwnNode, unexpected};
 
-/// This machine's node. It must run, as a stopped one would keep the cluster's key on its disk.
+/// Makes decisions through the local node. The node must be running: a stopped one would store the cluster key on disk.
 pub(crate) struct Governor<'a> {
     node: OwnNode<'a>,
     about: About,
     pub(crate) table: MemberTable,
 }
 
-/// Machines and backups that the cluster is to go on without.
+/// A plan to remove nodes and vaults from the cluster.
 pub(crate) struct Removal {
     pub(crate) machines: Vec<NodeId>,
     pub(crate) vaults: Vec<VaultId>,
-    /// One of the machines can never come back.
+    /// At least one of the nodes can never rejoin.
     pub(crate) is_final: bool,
-    /// The survivor of two needs no key to go on without the other machine.
+    /// False only in a cluster of two, where the surviving node may declare the other one lost without the cluster key.
     pub(crate) needs_key: bool,
     retirements: Vec<Decision>,
 }
 
 impl Removal {
-    /// The backups end too if they are all that goes, or if that `is_asked_for`.
-    pub(crate) fn decisions(&self, is_asked_for: bool) -> Vec<Decision> {
-        let ended = self.vaults.iter().filter(|_| is_asked_for || self.machines.is_empty());
-        self.retirements.iter().copied().chain(ended.copied().map(Decision::End)).collect()
+    /// Returns the decisions that carry out the plan. The vaults are ended if `ends_vaults` is set, or if the plan
+    /// removes no node.
+    pub(crate) fn decisions(&self, ends_vaults: bool) -> Vec<Decision> {
+        let mut decisions = self.retirements.clone();
+        if ends_vaults || self.machines.is_empty() {
+            decisions.extend(self.vaults.iter().copied().map(Decision::End));
+        }
+        decisions
     }
 }
 
@@ -48,26 +53,29 @@ fn read_key(words: &str) -> Result<[u8; 32], MachineError> {
 }
 
 impl<'a> Governor<'a> {
+    /// Connects to the local node. Fails if there is none, or if it is not running.
     pub(crate) fn find(host: Host<'a>) -> Result<Self, MachineError> {
         let node = OwnNode::find(host, None)?;
         let about = node.running()?;
         Ok(Self { table: about.known_members().ok_or(MachineError::NoNode)?, node, about })
     }
 
-    /// Whether the cluster's key is only on paper, or on another machine.
+    /// Returns whether the node lacks the cluster key, so that the user has to type it.
     pub(crate) fn lacks_key(&self) -> bool {
         !self.about.governs
     }
 
-    /// The machines with these short ids, unless they are evicted. One that counts as lost may still come back.
+    /// Returns the nodes with these short ids, except for evicted ones. Lost nodes are included, as they may return.
     pub(crate) fn machines(&self, ids: &[String]) -> Vec<NodeId> {
-        let is_meant =
+        let is_selected =
             |node: &NodeId| ids.contains(&node.short()) && self.table.standing(node) != Some(Standing::Evicted);
-        self.table.labels().into_keys().filter(is_meant).collect()
+        self.table.labels().into_keys().filter(is_selected).collect()
     }
 
-    /// Plans to go on without these machines and vaults, which are named by their ids. The `own` vault never ends so.
-    /// A machine that is off may come back, unless it is reported stolen or goes `for_good`.
+    /// Plans the removal of the nodes and vaults with these ids. The caller's `own` vault is never included.
+    ///
+    /// An offline node is only declared lost and may rejoin, unless it was reported stolen or `for_good` is set. Any
+    /// other node is evicted.
     pub(crate) fn removal(
         &self,
         machines: &[String],
@@ -87,37 +95,41 @@ impl<'a> Governor<'a> {
         if machines.iter().any(|node| node.to_string() == about.node) {
             return Err(refusal("that is this machine"));
         }
-        let is_off = |node: &NodeId| about.absent.contains(&node.to_string());
-        let is_final = for_good || !machines.iter().all(is_off);
+
+        let is_offline = |node: &NodeId| about.absent.contains(&node.to_string());
+        let is_final = for_good || !machines.iter().all(is_offline);
         let has_partner = about.node.parse().is_ok_and(|own| table.partner(own).is_some());
         let needs_key = is_final || !vaults.is_empty() || !has_partner;
-        let may_return = |node: &NodeId| !needs_key || (!for_good && is_off(node) && !table.is_stolen(node));
+        let may_return = |node: &NodeId| !needs_key || (!for_good && is_offline(node) && !table.is_stolen(node));
         let retire = |node: &NodeId| if may_return(node) { Decision::Lost(*node) } else { Decision::Evict(*node) };
         Ok(Removal { retirements: machines.iter().map(retire).collect(), machines, vaults, is_final, needs_key })
     }
 
-    /// The schemes that the cluster can choose, its present one first.
+    /// Returns the schemes that the cluster can choose from, starting with the current one.
     pub(crate) fn choices(&self) -> Result<Vec<SchemeChoice>, MachineError> {
         let Reply::Choices(choices) = self.node.call(&Request::Choices)? else { return unexpected() };
         Ok(choices)
     }
 
+    /// Returns the consequences of `decisions` without applying them.
     pub(crate) fn preview(&self, decisions: Vec<Decision>) -> Result<Consequences, MachineError> {
-        let Reply::Foreseen(foreseen) = self.node.call(&Request::Foresee { decisions })? else { return unexpected() };
-        Ok(foreseen)
+        let Reply::Foreseen(consequences) = self.node.call(&Request::Foresee { decisions })? else {
+            return unexpected();
+        };
+        Ok(consequences)
     }
 
-    /// With the `words` of the cluster's key, it fails unless they are right. This machine gains no role by them.
+    /// Applies `decisions`. If the cluster key's `words` are given, they must be correct. The node does not keep them.
     pub(crate) fn apply(&self, decisions: Vec<Decision>, words: Option<&str>) -> Result<(), MachineError> {
         self.node.call(&Request::Decide { decisions, key: words.map(read_key).transpose()? }).map(drop)
     }
 
-    /// Gives this machine the founder's role.
+    /// Uses the cluster key's `words` to give the local node the founder's role.
     pub(crate) fn take_over(&self, words: &str) -> Result<(), MachineError> {
         self.node.call(&Request::TakeOver { key: read_key(words)? }).map(drop)
     }
 
-    /// Tests how the others reach this machine.
+    /// Tests whether and how other nodes can reach the local node.
     pub(crate) fn examine(&self) -> Result<Examination, MachineError> {
         let Reply::Examined(found) = self.node.call(&Request::Examine)? else { return unexpected() };
         Ok(found)

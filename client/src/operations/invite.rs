@@ -1,4 +1,4 @@
-//! Invites a friend, with one token for a machine and its backups.
+//! Creates, lists and cancels invites, for `potluck invite` and the web UI. One token admits both a node and a vault.
 
 use potluck_node::admin;
 use potluck_node::admin::{About, InviteTerms, Invited, JoinForecast, OpenInvite, Reply, Request};
@@ -8,13 +8,13 @@ use potluck_proto::text::{bare, same_name};
 use crate::system::MachineError;
 use crate::system::node::{OwnNode, unexpected};
 
-/// This machine's running node, as one that invites.
+/// Issues invites through the local node, which must be running.
 pub(crate) struct Inviter<'a> {
     node: &'a OwnNode<'a>,
     about: About,
 }
 
-/// A machine that is off.
+/// A member node that is currently offline.
 pub(crate) struct AbsentMachine {
     pub(crate) node: NodeId,
     pub(crate) label: String,
@@ -25,7 +25,8 @@ impl<'a> Inviter<'a> {
         Ok(Self { node, about: node.running()? })
     }
 
-    /// The member who has this name already. An invite under it adds to that member's machines, and to that share.
+    /// Returns the existing member with this name, if any. An invite under that name adds to that member's nodes and
+    /// share.
     pub(crate) fn member_named(&self, name: &str) -> Option<String> {
         let table = self.about.known_members()?;
         let zone = table.zone_of(bare(name));
@@ -39,7 +40,7 @@ impl<'a> Inviter<'a> {
         }
     }
 
-    /// The absent machines that have this name, or whose owner has. The new one may be meant to replace one of them.
+    /// Returns the offline nodes that have this name, or whose owner has it. The invite may be meant to replace one.
     pub(crate) fn absent_namesakes(&self, name: &str) -> Vec<AbsentMachine> {
         let Some(table) = self.about.known_members() else { return Vec::new() };
         let mut labels = table.labels();
@@ -50,23 +51,26 @@ impl<'a> Inviter<'a> {
         labels.into_iter().map(|(node, label)| AbsentMachine { node, label }).collect()
     }
 
-    /// The machine with this name, or with these first digits of its id.
+    /// Finds a node by its name or by a prefix of its id.
     pub(crate) fn find(&self, typed: &str) -> Result<NodeId, MachineError> {
         let table = self.about.known_members().ok_or(MachineError::NoNode)?;
         admin::find_machine(&table, typed).map_err(MachineError::Process)
     }
 
+    /// Returns how the cluster would change if a node joined on these terms.
     pub(crate) fn preview(&self, terms: &InviteTerms) -> Result<JoinForecast, MachineError> {
         let request = Request::ForeseeJoin { name: terms.name.clone(), replaces: terms.replaces };
         let Reply::JoinForeseen(forecast) = self.node.call(&request)? else { return unexpected() };
         Ok(forecast)
     }
 
+    /// Creates the invite.
     pub(crate) fn apply(&self, terms: &InviteTerms) -> Result<Invited, MachineError> {
         self.node.invite(terms.clone())
     }
 
-    /// The open invites. With a name or an id to `cancel`, it cancels those that fit, and returns them.
+    /// Returns the unused invites. If `cancel` holds a name or an id, cancels the matching invites and returns only
+    /// those.
     pub(crate) fn open(&self, cancel: Option<String>) -> Result<Vec<OpenInvite>, MachineError> {
         let Reply::Invites(open) = self.node.call(&Request::Invites { cancel })? else { return unexpected() };
         Ok(open)

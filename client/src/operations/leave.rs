@@ -1,6 +1,8 @@
-//! A join backwards. It can be stopped anywhere and run again.
+//! Takes this computer out of its cluster: ends the nightly backup, drains the node, and removes it.
 //!
-//! A node is deleted only after the others have confirmed that it is empty, and never with the cluster's key in it.
+//! `LeaveOperation::survey` inspects the computer, `check` verifies that leaving is safe, and `CheckedLeave::run` makes
+//! the changes. A leave can be interrupted at any point and run again. The node's data is deleted only after the other
+//! nodes have confirmed that it is drained, and never while it holds the cluster key.
 
 use std::path::PathBuf;
 use std::process::Stdio;
@@ -19,12 +21,12 @@ use crate::system::nightly::Nightly;
 use crate::system::node::{OwnNode, unexpected};
 use crate::system::retiring::Retiring;
 
-/// This machine before a leave.
+/// The state of this computer before it leaves.
 pub(crate) struct Leave<'a> {
     host: Host<'a>,
     pub(crate) node: OwnNode<'a>,
     pub(crate) about: Option<About>,
-    /// The vaults in the node's cluster. Without a node it is the chosen vault, if there is one.
+    /// The local vaults that belong to the node's cluster. Without a node, this is the selected vault, if any.
     pub(crate) vaults: Vec<VaultFolder>,
 }
 
@@ -35,33 +37,33 @@ pub(crate) struct CheckedLeave<'a> {
     pub(crate) consequences: Option<Consequences>,
 }
 
-/// What a leave does with the changes that ended mounts have not uploaded.
+/// What to do with staged changes that stopped mounts have not uploaded.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum StagedChanges {
     Upload,
-    /// They will be deleted with their vault.
+    /// Drop them, because their vault is about to be deleted.
     Discard,
 }
 
-/// What it took to settle a vault's mounts.
+/// Whether stopping a vault's mounts uploaded any staged changes.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum MountOutcome {
     NothingUploaded,
     Uploaded,
 }
 
-/// The outcome of a leave.
+/// The result of a leave, as `--json` prints it.
 #[derive(Serialize)]
 pub(crate) struct Left {
     /// The node has handed its data to the others.
     pub(crate) emptied: bool,
-    /// Its folder is deleted.
+    /// The node's data directory was deleted.
     pub(crate) erased: bool,
     pub(crate) vault_ended: bool,
 }
 
 impl<'a> Leave<'a> {
-    /// Finds what a join has set up, or the node in `data`. It changes nothing.
+    /// Finds the node and the vaults that a join has set up, or the node in `data`. Changes nothing.
     pub(crate) fn survey(host: Host<'a>, data: Option<PathBuf>) -> Result<Self, MachineError> {
         refuse_sudo()?;
         let node = OwnNode::find(host, data)?;
@@ -73,35 +75,41 @@ impl<'a> Leave<'a> {
         Ok(Self { host, node, about, vaults })
     }
 
-    /// Calls off a leave that has not ended. Returns whether the node was leaving.
+    /// Cancels an unfinished leave. Returns whether the node was leaving.
     pub(crate) fn cancel(&self) -> Result<bool, MachineError> {
         let about = self.about.as_ref().ok_or(MachineError::NoNode)?;
         self.node.call(&Request::Stay)?;
         Ok(about.leaves)
     }
 
-    /// Fails unless the chosen vault is in the node's cluster, so that it may end with this leave.
+    /// Fails unless the selected vault belongs to the node's cluster, which is required for deleting it in this leave.
     pub(crate) fn may_end_vault(&self) -> Result<(), MachineError> {
-        let may = self.host.folder().is_ok_and(|vault| self.vaults.contains(&vault));
-        if may { Ok(()) } else { Err(MachineError::NoVaultChosen) }
+        let is_in_cluster = self.host.folder().is_ok_and(|vault| self.vaults.contains(&vault));
+        if is_in_cluster { Ok(()) } else { Err(MachineError::NoVaultChosen) }
     }
 
-    /// Fails unless the node can become empty, as a leave that stalls weakens the others' data. With `force`, the node
-    /// will only be stopped.
+    /// Fails unless the node can be drained completely, because a stalled leave reduces the redundancy of other
+    /// members' data. With `force`, the check is skipped and the node will only be stopped.
     pub(crate) fn check(&self, force: bool) -> Result<CheckedLeave<'_>, MachineError> {
         let is_among_others = |about: &&About| !about.leaves && about.members.is_some_and(|(_, all)| all > 1);
-        let foreseen = self.about.as_ref().filter(is_among_others).and_then(|_| self.node.foresee(0));
-        if let Some(consequences) = &foreseen {
+        let preview = self.about.as_ref().filter(is_among_others).and_then(|_| self.node.foresee(0));
+        if let Some(consequences) = &preview {
             self.host.listener.tell(Notice::Foreseen(format!("Without this machine:\n{consequences}")));
         }
-        let shuts_club_in = foreseen.as_ref().is_some_and(|it| it.loses_way_in);
-        let about = self.about.as_ref().filter(|_| !force);
-        match about.and_then(|about| self.obstacle(about).or(shuts_club_in.then_some(Obstacle::OnlyWayIn))) {
-            Some(obstacle) => Err(MachineError::CannotLeave(obstacle)),
-            None => Ok(CheckedLeave { leave: self, empties: about.is_some(), consequences: foreseen }),
+
+        let about_to_drain = if force { None } else { self.about.as_ref() };
+        if let Some(about) = about_to_drain {
+            if let Some(obstacle) = self.obstacle(about) {
+                return Err(MachineError::CannotLeave(obstacle));
+            }
+            if preview.as_ref().is_some_and(|consequences| consequences.loses_way_in) {
+                return Err(MachineError::CannotLeave(Obstacle::OnlyWayIn));
+            }
         }
+        Ok(CheckedLeave { leave: self, empties: about_to_drain.is_some(), consequences: preview })
     }
 
+    /// Returns the reason why the node cannot be drained now, if there is one.
     fn obstacle(&self, about: &About) -> Option<Obstacle> {
         Some(match about.members {
             _ if about.leaves => return None,
@@ -111,7 +119,7 @@ impl<'a> Leave<'a> {
             Some((up, all)) => {
                 let why = match self.node.call(&Request::WeighLeave) {
                     Ok(Reply::Obstacle(why)) => why?,
-                    // A node is not emptied on a guess.
+                    // If the dry run gives no answer, refuse instead of guessing.
                     other => other.and_then(|_| unexpected::<()>()).err()?.to_string(),
                 };
                 Obstacle::Needed { why, up, all }
@@ -119,26 +127,27 @@ impl<'a> Leave<'a> {
         })
     }
 
-    /// The best addresses of members that stay. Any one of them may be away.
+    /// Returns the best bootstrap addresses of the remaining nodes, for the recovery sheet. Any one may be offline.
     pub(crate) fn other_members(&self) -> Option<Vec<String>> {
         let about = self.about.as_ref()?;
-        let doors = about.known_members()?.doors(None, |node| node.to_string() != about.node);
-        (!doors.is_empty()).then(|| doors.iter().map(|(_, door)| door.to_string()).collect())
+        let addresses = about.known_members()?.doors(None, |node| node.to_string() != about.node);
+        (!addresses.is_empty()).then(|| addresses.iter().map(|(_, address)| address.to_string()).collect())
     }
 }
 
 impl CheckedLeave<'_> {
-    /// Whether the node will hand its data to the others.
+    /// Returns whether the node will hand its shards to the other nodes before it stops.
     pub(crate) fn empties(&self) -> bool {
         self.empties
     }
 
-    /// Ends the nightly backups, has the vault of the session `ending` deleted, and removes the node.
+    /// Ends the nightly backups, and removes the node. If `ending` is given, its vault is deleted through `delete`.
     ///
-    /// It calls `ask` for each passphrase before the first change. The node writes its `progress` there.
+    /// `ask` is called for each required passphrase before anything changes. The node writes its progress to
+    /// `progress`.
     ///
-    /// Nothing will upload the changes of mounts afterwards, and the user may delete their folder next. So
-    /// `settle_mounts` must succeed for each vault before the first change, and again at the end, perhaps days later.
+    /// After a leave nothing uploads staged changes, and the user may delete their folder. `settle_mounts` must
+    /// therefore succeed for each vault before the first change, and again at the end, which may be days later.
     pub(crate) async fn run<E: From<MachineError>>(
         self,
         ending: Option<Session>,
@@ -154,7 +163,7 @@ impl CheckedLeave<'_> {
         for vault in vaults {
             let is_ended = ended_vault.as_ref() == Some(vault);
             let changes = if is_ended { StagedChanges::Discard } else { StagedChanges::Upload };
-            // The new stripes may be wider than all that the checks have seen, and need this node.
+            // Check again after an upload: the new stripes may be wider than the earlier ones, and need this node.
             if settle_mounts(vault, changes).await? == MountOutcome::Uploaded
                 && self.empties
                 && let Some(obstacle) = about.as_ref().and_then(|about| self.leave.obstacle(about))
@@ -163,15 +172,16 @@ impl CheckedLeave<'_> {
             }
             // Deleting a vault revokes all its devices.
             let nightly = Nightly::of(vault)?;
-            let needs_one = !is_ended
+            let needs_passphrase = !is_ended
                 && nightly.has_device_to_revoke()
                 && vault.needs_passphrase().map_err(MachineError::from)? == Some(true);
-            nightlies.push((nightly, if needs_one { ask(vault)? } else { None }));
+            nightlies.push((nightly, if needs_passphrase { ask(vault)? } else { None }));
         }
+
         OwnAgent::of(host.home)?.release(vaults)?;
         let members = about.as_ref().and_then(|about| Members::decode_table(&about.table)).unwrap_or_default();
         for (vault, (nightly, _)) in vaults.iter().zip(&nightlies) {
-            // The vault may know no node but this one.
+            // Save the member table, because the vault may have no other address than this node's.
             vault.add_members(&members).map_err(MachineError::from)?;
             nightly.remove(*host)?;
             Lineage::part_with_key(vault).map_err(MachineError::from)?;
@@ -184,10 +194,11 @@ impl CheckedLeave<'_> {
                 return Err(MachineError::VaultRemains.into());
             }
         }
+
         if self.empties && about.as_ref().is_some_and(|about| about.members.is_some()) {
             node.empty(progress)?;
         }
-        // This writes to the vault. Any sooner, that data might be spread too widely for the node to become empty.
+        // Revoking writes to the vault. Before the drain, those stripes might be too wide for the node to leave.
         for (nightly, passphrase) in &nightlies {
             nightly.retiring.revoke(*host, passphrase, Occasion::Leave).await;
         }
@@ -202,8 +213,9 @@ impl CheckedLeave<'_> {
     }
 }
 
+/// Returns the local vaults in the cluster of the node, or only the selected vault if there is no node.
 fn vaults(host: Host<'_>, about: Option<&About>) -> Result<Vec<VaultFolder>, SessionError> {
-    // A misspelt name must not pass unnoticed.
+    // A vault that was named explicitly must exist, so that a typo is reported.
     let chosen = if host.vault.is_some() { Some(host.folder()?) } else { host.folder().ok() };
     let Some(about) = about else { return Ok(chosen.into_iter().collect()) };
     let mut vaults = Vec::new();

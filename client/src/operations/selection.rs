@@ -1,5 +1,6 @@
-//! The part of the nightly profile that the page may change: folders, exclusions and speeds. It writes no other key
-//! from a request, so no request can set a command.
+//! The part of the nightly backup's profile that the web UI may edit: folders, exclusions and bandwidth limits.
+//!
+//! A profile can also name commands to run. No other key is ever written from a request, so a request cannot set one.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -17,21 +18,22 @@ use serde::{Deserialize, Serialize};
 use crate::os::{self, names};
 use crate::system::now_ms;
 
+/// What the nightly backup covers. Paths are in the form in which snapshots store them.
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Selection {
     folders: Vec<String>,
-    /// Paths below them that are left out.
+    /// Excluded paths below `folders`.
     skipped: Vec<String>,
     patterns: Vec<String>,
-    /// The kinds of known paths that are left out. `None` changes nothing.
+    /// The excluded kinds of well-known paths, such as trash and caches. `None` leaves the setting unchanged.
     kinds: Option<Vec<String>>,
-    /// Empty for no limit.
+    /// The bandwidth limits, as typed. An empty string means no limit.
     upload: String,
     download: String,
 }
 
-/// The local form of an absolute path from the page, which has all paths as a snapshot does.
+/// Converts an absolute path from the web UI, which uses the snapshot form of paths, to a local path.
 pub(crate) fn on_disk(path: &Path) -> Option<PathBuf> {
     names::local(names::stored(path).strip_prefix(b"/")?)
 }
@@ -40,7 +42,8 @@ fn all_on_disk(paths: &[String]) -> Vec<PathBuf> {
     paths.iter().map(|path| on_disk(path.as_ref()).unwrap_or_else(|| path.into())).collect()
 }
 
-/// Adds a left-out path, or the targets of the links at or below a path, to the nightly backup. Returns them.
+/// Closes a gap in the nightly backup: adds `path` if it was excluded, and otherwise the targets of the symlinks at or
+/// below it. Returns the added paths.
 pub(crate) fn keep_targets(vault: &VaultFolder, path: &Path) -> anyhow::Result<Vec<PathBuf>> {
     let folders = Profile::nightly(vault)?.paths("paths")?;
     ensure!(!folders.is_empty(), "this computer has no nightly backup: name the link's target in 'potluck backup'");
@@ -50,9 +53,10 @@ pub(crate) fn keep_targets(vault: &VaultFolder, path: &Path) -> anyhow::Result<V
     }
     let source = Source::files(&folders)?.without_kinds(&[PathKind::Mount]);
     let is_omitted = LocalFacts::of(vault).omitted_folders.contains_key(&*as_stored(&path).to_string_lossy());
-    let targets = match is_omitted || source.omitted_mounts().contains(&path.as_path()) {
-        true => BTreeSet::from([path.clone()]),
-        false => source.links_out(&path, usize::MAX).into_iter().map(|(_, target)| target).collect(),
+    let targets = if is_omitted || source.omitted_mounts().contains(&path.as_path()) {
+        BTreeSet::from([path.clone()])
+    } else {
+        source.links_out(&path, usize::MAX).into_iter().map(|(_, target)| target).collect()
     };
     ensure!(
         !targets.is_empty(),
@@ -65,7 +69,7 @@ pub(crate) fn keep_targets(vault: &VaultFolder, path: &Path) -> anyhow::Result<V
     keep_folders(vault, &targets).map(|()| targets)
 }
 
-/// Adds folders that exist to the nightly backup.
+/// Adds `folders`, which must exist, to the nightly backup.
 pub(crate) fn keep_folders(vault: &VaultFolder, folders: &[PathBuf]) -> anyhow::Result<()> {
     let mut selection = Selection::read(vault)?;
     for folder in folders {
@@ -79,6 +83,7 @@ pub(crate) fn keep_folders(vault: &VaultFolder, folders: &[PathBuf]) -> anyhow::
 }
 
 impl Selection {
+    /// Reads the selection from the vault's nightly profile.
     pub(crate) fn read(vault: &VaultFolder) -> anyhow::Result<Self> {
         let profile = Profile::nightly(vault)?;
         let backup = profile.backup()?;
@@ -93,6 +98,7 @@ impl Selection {
         })
     }
 
+    /// Validates the selection, and saves it in the vault's nightly profile.
     pub(crate) fn write(self, vault: &VaultFolder) -> anyhow::Result<()> {
         let old = Self::read(vault)?;
         if self == old {
@@ -106,6 +112,7 @@ impl Selection {
             );
         }
         Patterns::new(Pattern::arguments(&self.patterns), &[], false)?;
+
         let mut profile = Profile::nightly(vault)?;
         if !profile.backup()?.has_files() {
             profile.point_at(&unattended(vault)?)?;

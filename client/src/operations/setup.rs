@@ -1,7 +1,9 @@
-//! The ways in: a new member, another computer of a member, and the successor of a lost or an old one.
+//! The setup wizard: makes this computer a founder, a new member, a member's additional computer, or the successor of a
+//! lost or old computer.
 //!
-//! [`set_up`] holds their order, their defaults and the checks of each answer. A [`Guide`] only presents the questions.
-//! Nothing is changed before the last question about space, and a run that is stopped can be repeated.
+//! `set_up` defines the order of the questions, their defaults and their validation. A `Prompter` (the terminal or the
+//! web UI) only presents them, and `system::join` makes the changes. No node is created before the last question about
+//! space, and an interrupted run can be repeated.
 
 mod door;
 mod folders;
@@ -35,8 +37,12 @@ use zeroize::Zeroizing;
 
 pub(crate) use self::door::{DHT_TERMS, has_way_in, in_the_house, outside_address, second_door};
 use self::folders::Belongings;
-pub(crate) use self::guide::{Answer, Choice, Guide, Listed, ListedBackup, Outlook, Plan, Question};
 use self::guide::{Asker, refuse};
+pub(crate) use self::guide::{
+    Choice, FoldersAnswer, FoldersQuestion, Guide, Listed, ListedBackup, LostComputerAnswer, LostComputerQuestion,
+    ModeAnswer, Outlook, Plan, RecoveryAnswer, RecoveryPhraseAnswer, SharedDiskAnswer, TextQuestion, YesNoQuestion,
+    ask_until_valid,
+};
 use self::lost::Found;
 pub(crate) use self::lost::{named_computer, which_computer};
 pub(crate) use self::paper::{PaperBlock, PrintedPaper};
@@ -49,88 +55,98 @@ use crate::system::error::{MachineError, step};
 use crate::system::host::{Host, Notice};
 use crate::system::join::{Admission, Join, JoinOptions, Joined, Locking, PassphraseUse};
 
-/// How this computer gets in.
+/// The kind of setup to run.
 pub(crate) enum Way {
-    /// It is set up already, or the user is asked.
+    /// Continue with the existing setup. If there is none, ask the user.
     Unsaid,
-    /// The user is asked, even if an earlier run has done a part.
+    /// Ask the user, even if an earlier run has done part of a setup.
     Asked,
+    /// Found a new cluster.
     Found,
+    /// Join a cluster with an invite.
     Invited(ShortToken),
-    /// It is another computer of a member, with a code from the first one, or else with the words.
+    /// Add a computer to an existing vault, with a code from another computer or else with the recovery phrase.
     Another(Option<Code>),
-    /// It takes the place of a lost one.
+    /// Take over from a lost computer.
     Lost,
-    /// It takes the place of one that still works.
+    /// Take over from a computer that still works.
     Replaces,
-    /// It is set up, but its key is another computer's too, or is retired.
+    /// Give this computer a new device key, because its key is shared with another computer or was retired.
     NewKey,
 }
 
-/// What `potluck device add` prints.
+/// The code that `potluck device add` prints.
 pub(crate) enum Code {
     Short(ShortToken),
     Long(Box<DeviceToken>),
 }
 
-/// What the user has said beforehand. The rest is asked for, or takes its default.
-#[derive(Default)]
+/// Choices that were made in advance, usually by flags. Anything else is asked for, or takes its default.
+#[derive(Default, Clone)]
 pub(crate) struct Wishes {
-    /// There is somebody to ask.
+    /// Whether a user is present to answer questions.
     pub(crate) asks: bool,
+    /// The capacity to offer. Zero means that the computer gets no node.
     pub(crate) space: Option<ByteSize>,
+    /// Folders on additional disks for the node's shards.
     pub(crate) disks: Vec<PathBuf>,
-    /// All shards move to those disks.
+    /// Whether the existing shards also move to `disks`.
     pub(crate) moves: bool,
+    /// The folders of the nightly backup.
     pub(crate) folders: Option<Vec<PathBuf>>,
+    /// The hour and minute of the nightly backup.
     pub(crate) time: Option<(u8, u8)>,
     /// Settings of the node.
     pub(crate) settings: Vec<(Setting, String)>,
-    /// The files with the sheet and the passphrase.
+    /// The files that hold the recovery sheet and the passphrase. They are excluded from the backup.
     pub(crate) secrets: Vec<PathBuf>,
+    /// The node's data directory.
     pub(crate) data: Option<PathBuf>,
     pub(crate) no_service: bool,
+    /// Whether to lock the vault, which removes the recovery phrase from this computer.
     pub(crate) lock: Option<bool>,
     /// Whether a search for the cluster may contact the public DHT. Default: only if the user agrees when asked.
     pub(crate) searches_dht: Option<bool>,
-    /// The guide has the words without asking, and has a place for those of a new vault.
+    /// Whether the prompter can supply the recovery phrase without asking.
     pub(crate) has_words: bool,
+    /// Whether the prompter writes a new vault's recovery sheet to a file.
     pub(crate) writes_sheet: bool,
     pub(crate) loss: Loss,
-    /// The words of the cluster's key, with which a member who has had a node gets another without an invite.
+    /// The words of the cluster key. With them, a member who has had a node can add another without an invite.
     pub(crate) cluster_key: Option<Zeroizing<String>>,
 }
 
-/// What the user has said about a lost computer.
+/// Choices about the lost or old computer whose files are to be recovered.
 #[derive(Default, Clone)]
 pub(crate) struct Loss {
-    /// Its name, the beginning of its last snapshot's id, or "none".
+    /// The computer's name, a prefix of its last snapshot's id, or "none".
     pub(crate) computer: Option<String>,
-    /// The beginning of the id of the backup that is to come back. Default: the last.
+    /// A prefix of the id of the backup to restore. Default: the last backup.
     pub(crate) backup: Option<String>,
-    /// It is not lost, but replaced.
+    /// The computer is being replaced, and is not lost.
     pub(crate) still_works: bool,
     pub(crate) is_stolen: bool,
-    /// When it was last safe, in milliseconds since 1970.
+    /// When a stolen computer was last safe, in milliseconds since 1970.
     pub(crate) since_ms: Option<u64>,
-    /// What takes the place of its home folder.
+    /// The folder that receives the contents of the computer's home folder.
     pub(crate) target: Option<PathBuf>,
 }
 
-/// A computer that is set up.
+/// The result of a completed setup.
 pub(crate) struct Arrived<'a> {
     pub(crate) join: Join<'a>,
     pub(crate) options: JoinOptions,
     pub(crate) joined: Joined,
-    /// The agent brings a lost computer's files back.
+    /// Whether the agent is restoring a lost computer's files.
     pub(crate) recovers: bool,
-    /// When the set-up began. The agent may have ended a recovery since.
+    /// When the setup began. The agent may have finished a recovery since then.
     pub(crate) began_ms: u64,
+    /// What was done to lock a thief out.
     pub(crate) locked_out: Option<LockedOut>,
 }
 
 impl Way {
-    /// The way that a token or a code opens.
+    /// Returns the mode that an invite token or a device code calls for.
     pub(crate) fn of_token(text: &str) -> Result<Self, MachineError> {
         let short = text.parse::<ShortToken>().map(Invitation::Short);
         match (text.parse::<DeviceToken>(), short.or_else(|_| text.parse())) {
@@ -144,29 +160,29 @@ impl Way {
                 "this token admits only a node ('potluck node join') or only a vault ('potluck vault create'): for \
                  both, ask for one from 'potluck invite'",
             ))),
-            (Err(DeviceTokenError::Prefix), Err(error)) => Err(garbled("invitation", error.to_string())),
-            (Err(error), _) => Err(garbled("code", error.to_string())),
+            (Err(DeviceTokenError::Prefix), Err(error)) => Err(unreadable_token("invitation", error.to_string())),
+            (Err(error), _) => Err(unreadable_token("code", error.to_string())),
         }
     }
 }
 
-fn garbled(what: &str, why: String) -> MachineError {
+fn unreadable_token(what: &str, why: String) -> MachineError {
     MachineError::Garbled(Message::new(
         format!("That is not one whole {what}. Copy it again, and paste all of it."),
         why,
     ))
 }
 
-/// The cluster, as an invited person may see it.
+/// What an invited person may see of the cluster before joining.
 struct Club {
     table: MemberTable,
-    /// The member whom the invite names; empty if it names none.
+    /// The name of the invited member, or an empty string if the invite names nobody.
     zone: String,
     quota: u64,
 }
 
 impl Club {
-    /// `None` if the inviter's version does not tell.
+    /// Asks the inviter. Returns `None` if it provides no preview.
     async fn preview(host: Host<'_>, token: &ShortToken) -> Result<Option<Self>, SessionError> {
         let shown = Box::pin(Session::preview(host.environment, token.clone()));
         Ok(waiting(host.observer, "the inviter to answer", shown).await?.map(|shown| {
@@ -182,32 +198,33 @@ impl Club {
         Some(Self { table, zone, quota: 0 })
     }
 
-    /// Whether its member has a vault already.
+    /// Returns whether the invited member already has a vault.
     fn has_backups(&self) -> bool {
         let vaults = self.table.vaults().map(|cert| cert.vault()).filter(|vault| !self.table.ends(vault));
         vaults.filter_map(|vault| self.table.owner(&vault)).any(|owner| same_name(&owner.zone, &self.zone))
     }
 }
 
-/// Sets this computer up. Its first backup is left to the caller.
+/// Sets this computer up. The caller starts the first backup.
 pub(crate) async fn set_up<'a, G: Guide>(
     host: Host<'a>,
     guide: &G,
-    way: Way,
+    mode: Way,
     wishes: &Wishes,
 ) -> Result<Arrived<'a>, G::Error> {
     let asker = &Asker { guide, asks: wishes.asks };
     let began_ms = (host.environment.clock)();
     let survey = |admission| Join::survey(host, admission, wishes.data.clone(), wishes.no_service);
-    let way = match way {
+    let mode = match mode {
         Way::Unsaid if matches!(survey(Admission::Known), Err(MachineError::NotInvited)) && !host.has_vault() => {
-            choose_way(asker, wishes)?
+            choose_mode(asker, wishes)?
         }
-        Way::Asked => choose_way(asker, wishes)?,
-        way => way,
+        Way::Asked => choose_mode(asker, wishes)?,
+        mode => mode,
     };
+
     let is_begun = lost::begun(&host.chosen_vault()?).exists();
-    let (admission, found) = match way {
+    let (admission, found) = match mode {
         Way::Unsaid | Way::Invited(_) if is_begun && !wishes.asks => return Err(MachineError::RecoveryBegun.into()),
         Way::Invited(token) if is_begun => {
             (Admission::Invited(token), Some(Box::pin(lost::recover(host, asker, wishes, None)).await?))
@@ -222,11 +239,12 @@ pub(crate) async fn set_up<'a, G: Guide>(
         Way::NewKey => (Admission::Known, Some(Box::pin(lost::renew(host, asker)).await?)),
         Way::Lost => (Admission::Known, Some(Box::pin(lost::recover(host, asker, wishes, None)).await?)),
     };
-    // A recovery adds its node last.
+
+    // A recovery adds its node only at the end.
     let wants_node = wishes.space.map_or(wishes.cluster_key.is_some() && found.is_none(), |space| space.0 > 0);
     let join = match survey(admission.clone()) {
         Ok(join) if join.may_have_node() || !wants_node => join,
-        // A successor that was stopped before it had joined has left an empty folder.
+        // A successor that was interrupted before it joined has left an empty data directory.
         surveyed @ (Ok(_) | Err(MachineError::NotInvited)) => {
             match (Succession { host, asker, wishes }).survey_later().await? {
                 Some(successor) => successor,
@@ -236,18 +254,19 @@ pub(crate) async fn set_up<'a, G: Guide>(
         Err(why) => return Err(why.into()),
     };
     guide.prepare(&join.vault)?;
-    let mut answers = Answers { club: None, name: None, found, began_ms };
+
+    let mut answers = Answers { cluster: None, name: None, found, began_ms };
     let Admission::Invited(token) = &admission else { return finish(host, asker, wishes, join, answers).await };
     if !join.vault.is_set_up() && (wishes.asks || wishes.space == Some(ByteSize(0))) {
-        answers.club = match join.about() {
+        answers.cluster = match join.about() {
             Some(about) => Club::of_node(about),
-            // An earlier run may have used the token.
+            // An earlier run may already have used the token.
             None if join.vault.needs_passphrase().map_err(MachineError::from)?.is_some() => None,
             None => Club::preview(host, token).await.map_err(MachineError::from)?,
         };
     }
-    if let Some(club) = answers.club.as_ref().filter(|club| wishes.asks && club.has_backups())
-        && asker.until(Question::Earlier { name: &club.zone }, |answer| Ok(answer.yes))?
+    if let Some(cluster) = answers.cluster.as_ref().filter(|cluster| wishes.asks && cluster.has_backups())
+        && asker.confirm(YesNoQuestion::RecoverExistingVault { name: &cluster.zone })?
     {
         let doors = Vec::from_iter(token.doors.iter().map(ToString::to_string)).join(",");
         answers.found = Some(Box::pin(lost::recover(host, asker, wishes, doors.parse::<NodeAddress>().ok())).await?);
@@ -256,31 +275,34 @@ pub(crate) async fn set_up<'a, G: Guide>(
     finish(host, asker, wishes, join, answers).await
 }
 
-fn choose_way<G: Guide>(asker: &Asker<'_, G>, wishes: &Wishes) -> Result<Way, G::Error> {
-    if wishes.has_words || !asker.asks {
-        return if wishes.has_words { Ok(Way::Another(None)) } else { Err(MachineError::NotInvited.into()) };
+fn choose_mode<G: Guide>(asker: &Asker<'_, G>, wishes: &Wishes) -> Result<Way, G::Error> {
+    if wishes.has_words {
+        return Ok(Way::Another(None));
     }
-    asker.until(Question::Way, |answer| match answer.way {
+    if !asker.asks {
+        return Err(MachineError::NotInvited.into());
+    }
+    asker.until(G::ask_mode, |answer| match answer.choice {
         Some(Choice::Found) => Ok(Way::Found),
         Some(Choice::Lost) => Ok(Way::Lost),
         Some(Choice::Replaces) => Ok(Way::Replaces),
-        Some(Choice::Another) if answer.text.trim().is_empty() => Ok(Way::Another(None)),
-        Some(Choice::Another | Choice::Invited) => Way::of_token(&answer.text),
+        Some(Choice::Another) if answer.token.trim().is_empty() => Ok(Way::Another(None)),
+        Some(Choice::Another | Choice::Invited) => Way::of_token(&answer.token),
         None => refuse("choose one of the ways"),
     })
 }
 
-/// What is known before the questions about folders and space.
+/// What the wizard has learned before the questions about folders and space.
 struct Answers {
-    club: Option<Club>,
-    /// The name that the person has typed.
+    cluster: Option<Club>,
+    /// The member's name, if the user has typed one.
     name: Option<String>,
-    /// The vault was found by its words.
+    /// The existing vault, if it was opened with its recovery phrase.
     found: Option<Found>,
     began_ms: u64,
 }
 
-/// The steps that all ways have in common.
+/// Runs the steps that all modes share: the remaining questions, the node, the vault and the nightly backup.
 async fn finish<'a, G: Guide>(
     host: Host<'a>,
     asker: &Asker<'_, G>,
@@ -288,7 +310,7 @@ async fn finish<'a, G: Guide>(
     join: Join<'a>,
     mut answers: Answers,
 ) -> Result<Arrived<'a>, G::Error> {
-    let mut options = choose(asker, wishes, &join, &mut answers)?;
+    let mut options = complete_options(asker, wishes, &join, &mut answers)?;
     let is_new = !join.vault.is_set_up();
     let about = match join.start_node(&options)? {
         Some(about) => {
@@ -297,7 +319,8 @@ async fn finish<'a, G: Guide>(
         }
         None => None,
     };
-    // An earlier run may have been stopped between the node's admission and its delegation.
+
+    // An earlier run may have been interrupted between the node's admission and its delegation.
     if let Some(words) = &wishes.cluster_key
         && about.as_ref().is_some_and(|about| !about.is_founders())
     {
@@ -305,16 +328,18 @@ async fn finish<'a, G: Guide>(
     }
     if !wishes.asks
         && !join.vault.is_set_up()
-        && let Some(club) = about.as_ref().and_then(Club::of_node).or(answers.club).filter(Club::has_backups)
+        && let Some(cluster) = about.as_ref().and_then(Club::of_node).or(answers.cluster).filter(Club::has_backups)
     {
-        host.listener.tell(Notice::SecondVault(&club.zone));
+        host.listener.tell(Notice::SecondVault(&cluster.zone));
     }
     if join.has_older_vault() && !options.folders.is_empty() {
         Box::pin(inherit::notices(host, &join.vault, &options.passphrase)).await;
     }
+
     let hand_over = |secrets: crate::system::join::Secrets| {
         let is_safe = asker.guide.hand_over(&secrets.sheet, secrets.is_new)?;
-        if let Some(words) = secrets.governs.then(|| asker.guide.hand_over_key(&join.node)).transpose()?.flatten()
+        if secrets.governs
+            && let Some(words) = asker.guide.hand_over_key(&join.node)?
             && wishes.lock != Some(false)
             && let Err(why) = join.node.lock_key(&words)
         {
@@ -324,55 +349,62 @@ async fn finish<'a, G: Guide>(
     };
     let is_unfinished =
         Recovery::is_pending(&join.vault) || (answers.found.is_some() && Recovery::unfinished(&join.vault).is_some());
-    // This comes before the agent starts. It would answer a later request with a second run, and a second backup.
+    // Request the run before the agent starts. A later request would cause a second run, and a second backup.
     if is_unfinished {
         AgentFolder::of(host.home).request(&join.vault).map_err(MachineError::from)?;
     }
     let mut joined = Box::pin(join.run(about, &options, hand_over)).await?;
+
     let restores_only = options.folders.is_empty();
     Choices::change(&join.vault, |it| it.restores_only = restores_only).map_err(step("the choices are not saved"))?;
     let began_ms = answers.began_ms;
-    // An agent that was running may have been quicker than the set-up.
+    // An agent that was already running may have finished the recovery before the setup got here.
     let recovers =
         is_unfinished || Recovery::read(&join.vault).ok().flatten().is_some_and(|it| it.ended_ms >= Some(began_ms));
     if answers.found.is_some() {
         joined.former_latest = None;
     }
     if !join.may_have_node() && answers.found.as_ref().is_some_and(|found| found.has_reported_node) {
-        let coming = Recovery::unfinished(&join.vault).map_or(0, |it| it.plan.total.saturating_sub(it.tally.bytes));
-        joined.about = Box::pin(Succession { host, asker, wishes }.take_place(&options.passphrase, coming)).await?;
+        let pending_bytes =
+            Recovery::unfinished(&join.vault).map_or(0, |it| it.plan.total.saturating_sub(it.tally.bytes));
+        joined.about =
+            Box::pin(Succession { host, asker, wishes }.take_place(&options.passphrase, pending_bytes)).await?;
         options.space = joined.about.as_ref().and_then(|it| it.capacity).map_or(options.space, ByteSize);
     }
-    if let Some(warning) = joined.about.as_ref().and_then(|_| potluck_sys::os::sleep_warning()) {
+
+    if joined.about.is_some()
+        && let Some(warning) = potluck_sys::os::sleep_warning()
+    {
         host.listener.tell(Notice::Sleeps(warning));
     }
-    if (is_new || answers.found.is_some()) && joined.settings.notify.desktop && !are_notices_seen(asker).await? {
+    if (is_new || answers.found.is_some()) && joined.settings.notify.desktop && !test_notifications(asker).await? {
         host.listener.tell(Notice::Unseen);
     }
     let locked_out = answers.found.and_then(|found| found.locked_out);
     Ok(Arrived { join, options, joined, recovers, began_ms, locked_out })
 }
 
-/// Tries the desktop's notices where only a person can tell that they work, if there is one.
-async fn are_notices_seen<G: Guide>(asker: &Asker<'_, G>) -> Result<bool, G::Error> {
+/// Sends a test notification and asks whether it appeared, on systems that cannot confirm delivery themselves. Returns
+/// true if no test is needed or nobody can be asked.
+async fn test_notifications<G: Guide>(asker: &Asker<'_, G>) -> Result<bool, G::Error> {
     if !asker.asks || !potluck_notify::desktop_needs_witness() {
         return Ok(true);
     }
     let mut desktop = Targets::default();
     desktop.desktop = true;
     let is_sent = potluck_notify::test(&desktop).await.iter().all(Result::is_ok);
-    Ok(is_sent && asker.until(Question::Seen, |answer| Ok(answer.yes))?)
+    Ok(is_sent && asker.confirm(YesNoQuestion::SawNotification)?)
 }
 
-/// Asks for all that the user has not said.
-fn choose<G: Guide>(
+/// Asks for everything that the options leave open, and returns the complete options for the join.
+fn complete_options<G: Guide>(
     asker: &Asker<'_, G>,
     wishes: &Wishes,
     join: &Join<'_>,
     answers: &mut Answers,
 ) -> Result<JoinOptions, G::Error> {
     let mut disks: Vec<PathBuf> = wishes.disks.iter().map(|disk| folders::disk(disk)).collect::<Result<_, _>>()?;
-    let is_nameless = join.founds() || answers.club.as_ref().is_some_and(|club| club.zone.is_empty());
+    let is_nameless = join.founds() || answers.cluster.as_ref().is_some_and(|cluster| cluster.zone.is_empty());
     let is_named = wishes.settings.iter().any(|(flag, _)| *flag == Setting::Name);
     let given = wishes.folders.as_ref().map(|named| named.iter().map(|path| folders::folder(path)).collect());
     let given = given.transpose()?.or_else(|| answers.found.as_mut()?.folders.take());
@@ -387,6 +419,7 @@ fn choose<G: Guide>(
         folders = folders::with_targets(join.host(), asker, folders)?;
         folders::tell_of_known_paths(join.host(), &join.vault, &folders)?;
     }
+
     let awaits_friend = space::when_alone(asker, join, &folders, &mut disks)?;
     let space = match wishes.space {
         Some(ByteSize(0)) if join.founds() => return Err(MachineError::FounderGivesNothing.into()),
@@ -396,6 +429,7 @@ fn choose<G: Guide>(
         None => space::choose(asker, join, (&disks, &folders, &skipped), answers)?,
     };
     space::show_change(asker, join, space)?;
+
     let locking = locking(asker, wishes, join)?;
     let passphrase = match (join.passphrase_use(&folders, locking)?, &answers.found) {
         (_, Some(found)) => found.passphrase.clone(),
@@ -420,7 +454,7 @@ fn choose<G: Guide>(
     })
 }
 
-/// A person's name, as the other members see it.
+/// Validates a member's name, which the other members will see.
 pub(crate) fn name(typed: &str) -> Result<String, MachineError> {
     match NodeName::new(bare(typed)) {
         Ok(name) if name.as_str().len() > potluck_proto::cert::ZONE_LIMIT => refuse("that name is too long"),
@@ -429,7 +463,7 @@ pub(crate) fn name(typed: &str) -> Result<String, MachineError> {
     }
 }
 
-/// Whether to lock. It gets the words if the run needs them, and will not show them.
+/// Decides whether to lock the vault. Also obtains the recovery phrase if this run needs it and will not display it.
 fn locking<G: Guide>(asker: &Asker<'_, G>, wishes: &Wishes, join: &Join<'_>) -> Result<Locking, G::Error> {
     let shows_words = join.hands_over()? && (asker.asks || wishes.writes_sheet);
     let locks = wishes.lock == Some(true);

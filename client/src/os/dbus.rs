@@ -1,7 +1,7 @@
-//! Calls methods on the user's or the system's D-Bus, over a connection that stays open. All calls block.
+//! A minimal D-Bus client that calls methods over a persistent connection. All calls block.
 //!
-//! A program such as `busctl` would close its connection, and a desktop forgets an inhibitor then. This sends only
-//! texts and numbers, and decodes no result. The format is that of the D-Bus Specification, "Message Protocol".
+//! A desktop drops a sleep inhibitor when its connection closes, which rules out `busctl`. This client sends only
+//! strings and integers, and decodes no results. The format is in the D-Bus Specification, "Message Protocol".
 
 use std::ffi::OsStr;
 use std::io::{self, ErrorKind, Read, Write};
@@ -16,13 +16,13 @@ use super::user_id;
 const SYSTEM_SOCKET: &str = "/var/run/dbus/system_bus_socket";
 
 /// How long an answer may take.
-const DEADLINE: Duration = Duration::from_secs(10);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Most bytes of a message that is read.
+/// The maximum size of a received message, in bytes.
 const MESSAGE_LIMIT: u64 = 64 << 10;
 
-/// The length of the line that accepts a login: `OK`, a blank, 32 digits and the line's end.
-const WELCOME_LEN: usize = 37;
+/// The length of the line that accepts authentication: `OK`, a space, 32 digits and CRLF.
+const AUTH_REPLY_LEN: usize = 37;
 
 const LITTLE_ENDIAN: u8 = b'l';
 const VERSION: u8 = 1;
@@ -43,7 +43,7 @@ const SIGNATURE: [u8; 4] = *b"\x08\x01g\0";
 const BUS: BusObject =
     BusObject { service: "org.freedesktop.DBus", path: "/org/freedesktop/DBus", interface: "org.freedesktop.DBus" };
 
-/// Where a call goes.
+/// The destination of a call.
 pub(crate) struct BusObject {
     pub(crate) service: &'static str,
     pub(crate) path: &'static str,
@@ -71,13 +71,13 @@ impl BusConnection {
     }
 
     fn log_in(mut socket: UnixStream) -> io::Result<Self> {
-        socket.set_read_timeout(Some(DEADLINE))?;
-        socket.set_write_timeout(Some(DEADLINE))?;
+        socket.set_read_timeout(Some(REPLY_TIMEOUT))?;
+        socket.set_write_timeout(Some(REPLY_TIMEOUT))?;
         let user = String::from_iter(user_id().to_string().bytes().map(|digit| format!("{digit:02x}")));
         socket.write_all(format!("\0AUTH EXTERNAL {user}\r\nBEGIN\r\n").as_bytes())?;
-        let mut welcome = [0; WELCOME_LEN];
-        socket.read_exact(&mut welcome)?;
-        if !welcome.starts_with(b"OK ") {
+        let mut auth_reply = [0; AUTH_REPLY_LEN];
+        socket.read_exact(&mut auth_reply)?;
+        if !auth_reply.starts_with(b"OK ") {
             return Err(ErrorKind::PermissionDenied.into());
         }
         let mut bus = Self { socket, serial: 0 };
@@ -85,12 +85,12 @@ impl BusConnection {
         Ok(bus)
     }
 
-    /// Names the connection that offers a service. It fails if none does.
+    /// Returns the encoded name of the connection that owns `service`. Fails if there is none.
     pub(crate) fn owner_of(&mut self, service: &'static str) -> io::Result<Vec<u8>> {
         self.call(&BUS, "GetNameOwner", &[Argument::Text(service)])
     }
 
-    /// Returns the result, still encoded.
+    /// Calls a method, and returns its result without decoding it.
     pub(crate) fn call(
         &mut self,
         object: &BusObject,
@@ -99,15 +99,15 @@ impl BusConnection {
     ) -> io::Result<Vec<u8>> {
         self.serial += 1;
         let sent = self.socket.write_all(&encode_call(self.serial, object, method, arguments));
-        // A late answer must not pass for that of the next call.
+        // Close the connection after an error, so that a late reply cannot be taken for the next call's.
         let answer = sent.and_then(|()| self.answer()).inspect_err(|_| _ = self.socket.shutdown(Shutdown::Both))?;
         answer.ok_or_else(|| io::Error::other(format!("{} has refused {method}", object.service)))
     }
 
-    /// The next result, or `None` for a refusal. Signals are skipped.
+    /// Reads the next reply, skipping signals. Returns `None` for an error reply.
     fn answer(&mut self) -> io::Result<Option<Vec<u8>>> {
         let asked = Instant::now();
-        while asked.elapsed() < DEADLINE {
+        while asked.elapsed() < REPLY_TIMEOUT {
             let mut start = [[0; 4]; 4];
             self.socket.read_exact(start.as_flattened_mut())?;
             let [[order, kind, ..], body_len, _, fields_len] = start;
@@ -127,7 +127,7 @@ impl BusConnection {
     }
 }
 
-/// Where the sockets of this user's sessions lie. cron does not set the variable.
+/// Returns the folder with the sockets of this user's sessions. cron does not set the variable.
 pub(crate) fn runtime_folder() -> PathBuf {
     std::env::var_os("XDG_RUNTIME_DIR").map_or_else(|| format!("/run/user/{}", user_id()).into(), PathBuf::from)
 }
@@ -149,7 +149,7 @@ fn open_socket(variable: &str, default: &Path) -> io::Result<UnixStream> {
     socket.ok_or_else(|| io::Error::other(format!("nothing answers at {addresses}")))
 }
 
-/// An address may have `%XX` for any byte.
+/// Decodes the `%XX` escapes in an address.
 fn unescaped(value: &str) -> Option<Vec<u8>> {
     let mut parts = value.split('%');
     let mut bytes = Vec::from(parts.next()?);
@@ -163,7 +163,9 @@ fn unescaped(value: &str) -> Option<Vec<u8>> {
 
 fn encode_call(serial: u32, object: &BusObject, method: &'static str, arguments: &[Argument]) -> Vec<u8> {
     let mut body = Vec::new();
-    arguments.iter().for_each(|argument| argument.append_to(&mut body));
+    for argument in arguments {
+        argument.append_to(&mut body);
+    }
     let mut fields = Vec::new();
     for (field, text) in
         [(PATH, object.path), (INTERFACE, object.interface), (MEMBER, method), (DESTINATION, object.service)]

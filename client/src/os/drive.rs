@@ -1,9 +1,9 @@
-//! The commands with which Windows and macOS connect a WebDAV share.
+//! Builds the commands that connect a WebDAV share as a drive. `potluck mount` uses them on Windows and macOS.
 
 use std::path::Path;
 use std::process::Command;
 
-/// None of its texts has a quote or a backslash.
+/// The gateway's WebDAV share. Its strings must contain no quote or backslash.
 pub(crate) struct Share<'a> {
     pub(crate) url: &'a str,
     pub(crate) user: &'a str,
@@ -12,6 +12,7 @@ pub(crate) struct Share<'a> {
     pub(crate) authority: &'a Path,
 }
 
+/// A command with its standard input.
 pub(crate) struct DriveCommand {
     pub(crate) command: Command,
     pub(crate) input: String,
@@ -23,11 +24,12 @@ fn command(program: &str, words: &[&str]) -> DriveCommand {
     DriveCommand { command, input: String::new() }
 }
 
+/// Where the share appears.
 #[derive(Debug, PartialEq)]
 pub(crate) enum Drive {
     /// Such as `P:`.
     Letter(String),
-    /// The Finder chooses its place below /Volumes.
+    /// A macOS volume, whose path below /Volumes the Finder chooses.
     Volume,
 }
 
@@ -49,6 +51,7 @@ impl Drive {
         }
     }
 
+    /// Tells the user where the snapshots are on the drive.
     pub(crate) fn backups(&self) -> String {
         match self {
             Self::Letter(letter) => format!(r"{letter}\.snapshots"),
@@ -56,13 +59,14 @@ impl Drive {
         }
     }
 
+    /// Returns the commands that trust the share's certificate and connect the drive.
     pub(crate) fn connect(&self, Share { url, user, password, authority }: &Share<'_>) -> Vec<DriveCommand> {
         let [mut trust, connect] = match self {
             Self::Letter(letter) => [
                 command("certutil", &["-user", "-addstore", "Root"]),
                 command("net", &["use", letter, url, password, &format!("/user:{user}"), "/persistent:no"]),
             ],
-            // Other users of a Mac can read a command's arguments.
+            // The password goes through standard input, because other users can read a command's arguments.
             Self::Volume => [
                 command("/usr/bin/security", &["add-trusted-cert", "-p", "ssl"]),
                 DriveCommand {

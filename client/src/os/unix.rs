@@ -1,4 +1,4 @@
-//! Linux and macOS.
+//! The implementation of `os` for Linux and macOS. Its comments also document the counterparts in `windows.rs`.
 
 use std::fs::{self, File, TryLockError};
 use std::io::{self, Write};
@@ -16,7 +16,7 @@ use tokio::process::Child;
 pub(crate) const IS_LINUX: bool = cfg!(target_os = "linux");
 const IS_MACOS: bool = cfg!(target_os = "macos");
 
-/// Whether `potluck schedule` knows a scheduler of this system.
+/// Whether `potluck schedule` supports a scheduler on this system.
 pub(crate) const HAS_TIMERS: bool = true;
 
 pub(crate) const HOME_VARIABLE: &str = "HOME";
@@ -27,14 +27,15 @@ pub(crate) const CACHES: [&str; 1] = [".cache"];
 #[cfg(target_os = "macos")]
 pub(crate) const CACHES: [&str; 3] = [".cache", ".Trash", "Library/Caches"];
 
-/// Prepares the process, and runs the program.
+/// Prepares the process, and calls `main`.
 pub(crate) fn enter(main: fn() -> ExitCode) -> ExitCode {
     main()
 }
 
-/// Whether a file manager has started the program. A script or a person at a terminal wants its help.
+/// Returns whether a file manager has started the program. A run without arguments then opens the web UI instead of the
+/// help.
 pub(crate) fn is_double_clicked() -> bool {
-    // GLib, and KDE, which reports the start to the desktop.
+    // GLib sets the first variable, and KDE's startup notification the others.
     let is_launched = std::env::var("GIO_LAUNCHED_DESKTOP_FILE_PID")
         .is_ok_and(|pid| pid == std::process::id().to_string())
         || ["DESKTOP_STARTUP_ID", "XDG_ACTIVATION_TOKEN"].iter().any(|name| std::env::var_os(name).is_some());
@@ -45,29 +46,31 @@ pub(crate) fn shows_colour(_: impl AsFd) -> bool {
     true
 }
 
-/// Whether there may be a terminal, wherever the standard streams go.
+/// Returns whether a terminal may be available, even if the standard streams are redirected.
 pub(crate) fn has_terminal() -> bool {
     Path::new("/dev/tty").exists()
 }
 
-/// The width of the terminal that a stream goes to, if it goes to one.
+/// Returns the width of the terminal behind `stream`, if it is one.
 pub(crate) fn columns(stream: impl AsFd) -> Option<usize> {
     rustix::termios::tcgetwinsize(stream).ok().map(|size| size.ws_col.into()).filter(|columns| *columns > 0)
 }
 
-/// The file behind a stream, to be read without a buffer.
+/// Returns the file behind `stream`, for reading without a buffer.
 pub(crate) fn unbuffered(stream: impl AsFd) -> io::Result<File> {
     Ok(stream.as_fd().try_clone_to_owned()?.into())
 }
 
-/// Keeps the terminal's signals away from this process.
+/// Detaches this process from the terminal and its signals.
 pub(crate) fn leave_terminal() {
     // This fails only for the leader of a process group, which a new child is not.
     let _ = rustix::process::setsid();
 }
 
-/// Other users can see the code among a browser's arguments, and might be quicker. Linux says whose a socket is.
-/// Root counts too, as some SSH servers make their tunnels as root.
+/// Returns whether the loopback connection from `caller` to `port` belongs to this user.
+///
+/// Other users can see the login code in a browser's arguments, and might use it first. Only Linux reveals a socket's
+/// owner. Root is accepted too, because some SSH servers open their tunnels as root.
 pub(crate) fn is_own_user(caller: SocketAddr, port: u16) -> bool {
     let tables = ["/proc/net/tcp", "/proc/net/tcp6"].map(|path| fs::read_to_string(path).unwrap_or_default()).concat();
     let SocketAddr::V4(caller) = caller else { return false };
@@ -75,13 +78,13 @@ pub(crate) fn is_own_user(caller: SocketAddr, port: u16) -> bool {
     let from = end(caller.ip().octets(), caller.port());
     let to = end([127, 0, 0, 1], port);
     let user = user_id().to_string();
-    let is_it = |line: &str| match Vec::from_iter(line.split_whitespace())[..] {
+    let is_own_socket = |line: &str| match Vec::from_iter(line.split_whitespace())[..] {
         [_, local, remote, "01", _, _, _, uid, ..] => {
             local.ends_with(&from) && remote.ends_with(&to) && (uid == user || uid == "0")
         }
         _ => false,
     };
-    tables.is_empty() || tables.lines().any(is_it)
+    tables.is_empty() || tables.lines().any(is_own_socket)
 }
 
 pub(crate) fn user_id() -> u32 {
@@ -96,7 +99,7 @@ pub(crate) fn may_write(path: &Path) -> bool {
     rustix::fs::access(path, rustix::fs::Access::WRITE_OK).is_ok()
 }
 
-/// A warning, if macOS hides the user's own files from this process.
+/// Returns a warning if macOS hides the user's own files from this process.
 pub(crate) fn lacks_disk_access() -> Option<String> {
     let guarded = std::env::home_dir().filter(|_| IS_MACOS)?.join("Library/Application Support/com.apple.TCC/TCC.db");
     File::open(guarded).err().filter(|error| error.kind() == io::ErrorKind::PermissionDenied)?;
@@ -107,53 +110,53 @@ pub(crate) fn lacks_disk_access() -> Option<String> {
     )
 }
 
-/// A user's command line.
+/// Returns a command that runs `line` in the shell.
 pub(crate) fn shell(line: &str) -> Command {
     let mut shell = Command::new("sh");
     shell.args(["-c", line]);
     shell
 }
 
-/// Shows an address in a browser, if there is a desktop.
+/// Opens `address` in a browser. Returns false if there is no desktop, or the browser cannot be started.
 pub(crate) fn browse(address: &str) -> bool {
     let has_desktop = IS_MACOS || ["DISPLAY", "WAYLAND_DISPLAY"].iter().any(|name| std::env::var_os(name).is_some());
     let mut opener = Command::new(if IS_MACOS { "open" } else { "xdg-open" });
     has_desktop && opener.arg(address).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().is_ok()
 }
 
-/// Keeps Ctrl-C and the end of the terminal away from a new process, and lets it hold no folder of the user's.
+/// Shields a new process from Ctrl-C and hang-ups, and keeps it from holding the user's working directory.
 pub(crate) fn detach(command: &mut Command) -> &mut Command {
     command.current_dir("/").process_group(0)
 }
 
-/// Returns only if that process cannot take this one's place.
+/// Replaces this process with `command`. Returns only on failure.
 pub(crate) fn become_process(command: &mut Command) -> io::Error {
     command.exec()
 }
 
-/// Whether a process may be the one that was started with these words.
+/// Returns whether the command line of process `pid` contains `words`.
 pub(crate) fn runs_with(pid: u32, words: &str) -> bool {
     let by_ps = || Command::new("ps").args(["-ww", "-o", "args=", "-p", &pid.to_string()]).output().map(|ps| ps.stdout);
     let line = fs::read(format!("/proc/{pid}/cmdline")).or_else(|_| by_ps()).unwrap_or_default();
     String::from_utf8_lossy(&line).replace('\0', " ").contains(words)
 }
 
-/// A process at low priority, with all that it starts. They end when this is dropped, or when its owner dies.
+/// A low-priority process with all its descendants. They are killed when this is dropped, or this process dies.
 pub(crate) struct Group {
     pub(crate) leader: Child,
-    /// A shell that ends the group once its standard input is closed. That works even if the leader hangs.
+    /// A shell that kills the group once its standard input is closed. That works even if the leader hangs.
     watchdog: Child,
 }
 
 impl Group {
-    pub(crate) fn start(program: &Path, arrange: impl Fn(&mut tokio::process::Command)) -> io::Result<Self> {
+    pub(crate) fn start(program: &Path, configure: impl Fn(&mut tokio::process::Command)) -> io::Result<Self> {
         let mut watchdog =
             tokio::process::Command::from(shell("trap '' TERM HUP; read x; kill 0; sleep 10; kill -9 0"));
         let watchdog = watchdog.process_group(0).stdin(Stdio::piped()).stdout(Stdio::null()).spawn()?;
         let group = watchdog.id().ok_or(io::ErrorKind::NotFound)? as i32;
-        let spawn = |politely: &[&str]| {
-            let mut command = tokio::process::Command::new(politely[0]);
-            arrange(command.args(&politely[1..]).arg(program).process_group(group));
+        let spawn = |wrapper: &[&str]| {
+            let mut command = tokio::process::Command::new(wrapper[0]);
+            configure(command.args(&wrapper[1..]).arg(program).process_group(group));
             command.spawn()
         };
         // Only Linux has ionice.
@@ -161,9 +164,9 @@ impl Group {
         Ok(Self { leader, watchdog })
     }
 
-    /// Spares what the leader has left in the background, such as a server that a user's command has started again.
+    /// Lets the leader's background processes live on, such as a server that a user's command has restarted.
     pub(crate) fn release(&mut self) {
-        // This fails only if the watchdog has ended.
+        // This fails only if the watchdog has already exited.
         let _ = self.watchdog.start_kill();
     }
 
@@ -176,18 +179,19 @@ impl Group {
     }
 
     fn signal(&self, signal: Signal) {
-        // This fails only if the group has ended.
-        let _ =
-            self.watchdog.id().and_then(|id| Pid::from_raw(id as i32)).map(|group| kill_process_group(group, signal));
+        if let Some(group) = self.watchdog.id().and_then(|id| Pid::from_raw(id as i32)) {
+            // This fails only if the group has already exited.
+            let _ = kill_process_group(group, signal);
+        }
     }
 }
 
-/// Locks a file, which others can still read.
+/// Locks `file` exclusively, in a way that still lets others read it.
 pub(crate) fn try_lock_readable(file: &File) -> Result<(), TryLockError> {
     file.try_lock()
 }
 
-/// What tells a file from all others that exist.
+/// Returns the device and inode numbers, which identify a file among all existing ones.
 pub(crate) fn identity(path: &Path) -> Option<(u64, u64)> {
     path.metadata().ok().map(|it| (it.dev(), it.ino()))
 }
@@ -204,16 +208,17 @@ pub(crate) fn replace_with_mode(path: &Path, contents: &[u8], mode: u32) -> io::
     })
 }
 
-/// Makes a name that stands for a folder elsewhere.
+/// Creates `name` as a link to `folder`.
 pub(crate) fn point(name: &Path, folder: &Path) -> io::Result<()> {
     std::os::unix::fs::symlink(folder, name).and_then(|()| durable::sync_name(name))
 }
 
+/// Returns the target of a link that `create_folder_link` has made.
 pub(crate) fn pointed(name: &Path) -> Option<PathBuf> {
     name.read_link().ok()
 }
 
-/// The drives, on a system that has no folder above them.
+/// Returns the drives, on a system that has no single root folder.
 pub(crate) fn roots() -> Vec<String> {
     Vec::new()
 }

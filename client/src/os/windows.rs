@@ -1,4 +1,4 @@
-//! Windows. The namesakes in `unix` say what each function is for.
+//! The implementation of `os` for Windows. The counterparts in `unix.rs` document each function.
 
 pub(crate) mod calls;
 
@@ -22,30 +22,30 @@ pub(crate) const HOME_VARIABLE: &str = "USERPROFILE";
 pub(crate) const CACHES: [&str; 6] =
     [".cache", r"AppData\Local", r"AppData\LocalLow", "NTUSER.DAT", "ntuser.dat.LOG1", "ntuser.dat.LOG2"];
 
-/// Bytes of stack. A main thread gets a quarter of what it has on Linux.
-const STACK: usize = 16 << 20;
+/// The stack size in bytes. Windows gives the main thread much less than Linux does.
+const STACK_SIZE: usize = 16 << 20;
 
 pub(crate) fn enter(main: fn() -> ExitCode) -> ExitCode {
     if std::env::args_os().any(|argument| has_swallowed_its_quote(&argument.to_string_lossy())) {
         eprintln!(r#"potluck: Windows misreads \" at a path's end. Nothing was done: drop that backslash"#);
         return potluck_engine::ExitCode::Usage.number().into();
     }
-    // A node in the background would keep the caller's pipes open for ever.
-    [io::stdin().as_handle(), io::stdout().as_handle(), io::stderr().as_handle()]
-        .into_iter()
-        .for_each(calls::keep_from_children);
-    match std::thread::Builder::new().stack_size(STACK).spawn(main) {
+    // A background node that inherited the caller's pipes would keep them open forever.
+    for handle in [io::stdin().as_handle(), io::stdout().as_handle(), io::stderr().as_handle()] {
+        calls::keep_from_children(handle);
+    }
+    match std::thread::Builder::new().stack_size(STACK_SIZE).spawn(main) {
         Ok(thread) => thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)),
         Err(_) => main(),
     }
 }
 
-/// `"C:\My Photos\"` arrives with its closing quote, and with the arguments after it.
+/// Detects `"C:\My Photos\"`, which arrives with its closing quote and with the arguments after it.
 fn has_swallowed_its_quote(argument: &str) -> bool {
     argument.split_once('"').is_some_and(|(path, rest)| path.contains('\\') && !rest.contains('"'))
 }
 
-/// A process in the background has a console too, at which nobody could answer.
+/// A background process has a console too, but nobody could answer there.
 pub(crate) fn has_terminal() -> bool {
     io::stderr().is_terminal()
 }
@@ -59,7 +59,7 @@ pub(crate) fn is_own_user(_: SocketAddr, _: u16) -> bool {
     true
 }
 
-/// Users have no numbers.
+/// Windows has no numeric user ids.
 pub(crate) fn user_id() -> u32 {
     0
 }
@@ -80,12 +80,12 @@ pub(crate) fn lacks_disk_access() -> Option<String> {
     None
 }
 
-/// One of the system's folders, which is `usual`ly on C.
+/// Returns the system folder that the environment `variable` names, or else `usual` on drive C.
 pub(crate) fn folder(variable: &str, usual: &str) -> PathBuf {
     std::env::var_os(variable).map_or_else(|| Path::new(r"C:\").join(usual), PathBuf::from)
 }
 
-/// One of the system's programs. A search would begin beside this one, among the user's downloads.
+/// Returns a command for a program in System32. A path search would begin beside this program, among the downloads.
 pub(crate) fn system_program(name: &str) -> Command {
     Command::new(folder("SystemRoot", "Windows").join("System32").join(name))
 }
@@ -96,7 +96,7 @@ pub(crate) fn shell(line: &str) -> Command {
     shell
 }
 
-/// A command line of words without quotes, which no path has.
+/// Quotes `words` as a command line. They must contain no quotes, which no path does.
 pub(crate) fn quoted(words: &[&Path]) -> String {
     let one = |word: String| format!("\"{word}{}\"", &word[word.trim_end_matches('\\').len()..]);
     Vec::from_iter(words.iter().map(|word| one(word.display().to_string()))).join(" ")
@@ -114,27 +114,27 @@ pub(crate) fn become_process(command: &mut Command) -> io::Error {
     command.spawn().map_or_else(|error| error, |_| std::process::exit(0))
 }
 
-/// No other program hears a request to stop.
+/// No check is needed, because other programs ignore Potluck's stop request.
 pub(crate) fn runs_with(_: u32, _: &str) -> bool {
     true
 }
 
 pub(crate) struct Group {
     pub(crate) leader: tokio::process::Child,
-    /// Closing it ends all the processes.
+    /// Closing this job object kills all the processes.
     job: Option<OwnedHandle>,
 }
 
 impl Group {
-    pub(crate) fn start(program: &Path, arrange: impl Fn(&mut tokio::process::Command)) -> io::Result<Self> {
+    pub(crate) fn start(program: &Path, configure: impl Fn(&mut tokio::process::Command)) -> io::Result<Self> {
         let mut command = tokio::process::Command::new(program);
-        arrange(command.creation_flags(CREATE_NO_WINDOW | BELOW_NORMAL_PRIORITY_CLASS));
+        configure(command.creation_flags(CREATE_NO_WINDOW | BELOW_NORMAL_PRIORITY_CLASS));
         let leader = command.spawn()?;
         Ok(Self { job: Some(calls::job_for(&leader)?), leader })
     }
 
     pub(crate) fn ask_to_stop(&self) {
-        // One that does not listen yet is killed after its grace.
+        // A process that does not handle the request yet is killed after its timeout.
         let _ = self.leader.id().map(Termination::ask);
     }
 
@@ -142,7 +142,7 @@ impl Group {
     pub(crate) fn release(&mut self) {}
 
     pub(crate) fn kill(&mut self) {
-        // The job alone would let it end with 0.
+        // Closing the job alone would let the leader exit with code 0.
         let _ = self.leader.start_kill();
         self.job = None;
     }
@@ -157,7 +157,7 @@ pub(crate) fn is_same_file(file: &File, path: &Path) -> bool {
     marks(file.metadata()) == marks(path.metadata())
 }
 
-/// A link needs a privilege, so this is a file with the path.
+/// Creating a symlink needs a privilege, so this writes a file that contains the path.
 pub(crate) fn point(name: &Path, folder: &Path) -> io::Result<()> {
     potluck_sys::durable::replace(name, folder.to_str().ok_or(io::ErrorKind::InvalidFilename)?.as_bytes())
 }

@@ -1,4 +1,6 @@
-//! The page's lists: snapshots, a folder, a search and a file's versions.
+//! The web UI's read-only views of a vault: its snapshots, a folder's entries, a search, and a file's versions.
+//!
+//! A *source* is a snapshot or the vault's live files. A *key* is a path within a source.
 
 use std::collections::HashSet;
 use std::convert::Infallible;
@@ -24,11 +26,12 @@ use super::files::media_type;
 use super::visit::{Item, Key, Opened};
 use crate::explain;
 
-/// Most entries in one answer about a folder, and in a search.
-const PAGE: usize = 120;
-const HITS: usize = 500;
+/// The maximum number of entries in one folder listing, and of hits in one search.
+const PAGE_SIZE: usize = 120;
+const MAX_HITS: usize = 500;
 
-fn object(source: &Source, key: &[u8], entry: &Entry) -> Value {
+/// Describes a file or a folder as JSON.
+fn entry_json(source: &Source, key: &[u8], entry: &Entry) -> Value {
     let kind = match entry.kind {
         Kind::Dir => "folder",
         Kind::File => media_type(key).unwrap_or("file"),
@@ -41,7 +44,8 @@ fn object(source: &Source, key: &[u8], entry: &Entry) -> Value {
     })
 }
 
-fn about(session: &Session, source: &Source) -> Value {
+/// Describes a source as JSON.
+fn source_json(session: &Session, source: &Source) -> Value {
     let snapshot = source.snapshot.as_ref().map(|kept| &kept.snapshot);
     json!({
         "id": source.id, "time_ms": source.time_ms, "host": source.host(), "has_places": source.has_places(session),
@@ -52,10 +56,10 @@ fn about(session: &Session, source: &Source) -> Value {
 }
 
 pub(super) fn sources(opened: &Opened) -> Value {
-    opened.sources().iter().map(|source| about(&opened.session, source)).collect()
+    opened.sources().iter().map(|source| source_json(&opened.session, source)).collect()
 }
 
-/// A part of a folder. A source that lacks the folder shows its top instead.
+/// Lists one page of the folder `wanted`, starting behind `after`. If the source lacks it, lists its top folder.
 pub(super) async fn list(source: &Source, wanted: Option<Key>, after: Option<Key>) -> anyhow::Result<Value> {
     let top = source.top().await?;
     let key = match wanted {
@@ -64,25 +68,27 @@ pub(super) async fn list(source: &Source, wanted: Option<Key>, after: Option<Key
     };
     let mut listing = source.reader.list(&key)?;
     let mut entries = Vec::new();
-    after.iter().for_each(|Key(after)| listing.resume_after(after));
-    while entries.len() <= PAGE
+    if let Some(Key(after)) = &after {
+        listing.resume_after(after);
+    }
+    while entries.len() <= PAGE_SIZE
         && let Some(listed) = listing.next().await?
     {
         let mut entry = listed.entry.unwrap_or_else(Entry::dir);
         if listed.key.ends_with(b"/") {
-            // A folder with a lost part is listed all the same, without a size.
+            // A folder with unreadable parts is still listed, without a size.
             entry.size = source.size_of(&listed.key).await.unwrap_or(0);
         }
-        entries.push(object(source, &listed.key, &entry));
+        entries.push(entry_json(source, &listed.key, &entry));
     }
-    let more = entries.drain(PAGE.min(entries.len())..).count() > 0;
+    let more = entries.drain(PAGE_SIZE.min(entries.len())..).count() > 0;
     let above = std::iter::successors(Some(&key[..]), |key| (key.len() > top.len()).then(|| path::parent(key)));
-    let mut trail = Vec::from_iter(above.map(|key| object(source, key, &Entry::dir())));
+    let mut trail = Vec::from_iter(above.map(|key| entry_json(source, key, &Entry::dir())));
     trail.reverse();
     Ok(json!({ "trail": trail, "entries": entries, "more": more }))
 }
 
-/// Searches the snapshots, and then the forgotten ones. Returns why a part of the former cannot be read.
+/// Searches the snapshots, and then the forgotten ones. Returns the error if some of the former are unreadable.
 async fn search_all(
     opened: &Opened,
     query: &Query,
@@ -92,13 +98,13 @@ async fn search_all(
     let listed = |hit: Hit<'_>| found(hit).map_break(|()| is_enough = true);
     let why = browse::search(opened.sources(), query, listed).await?.why;
     if !is_enough && let forgotten @ [_, ..] = opened.forgotten().await? {
-        // They come last in their histories, so only what no listed snapshot has is new.
+        // Forgotten snapshots come last in their histories, so they only add files that no listed snapshot has.
         browse::search(&[opened.sources(), forgotten].concat(), query, found).await?;
     }
     Ok(why)
 }
 
-/// A line of JSON for each hit as it is found, and a last one that says what is missing.
+/// Streams one line of JSON for each hit. A final line says whether the results are incomplete, and why.
 pub(super) fn search(
     opened: Arc<Opened>,
     vault: VaultFolder,
@@ -106,19 +112,21 @@ pub(super) fn search(
     Key(below): Key,
     deleted: bool,
 ) -> Response {
-    let (sender, mut lines) = mpsc::channel(HITS + 1);
+    let (sender, mut lines) = mpsc::channel(MAX_HITS + 1);
     let mut query = Query::default();
-    (query.part, query.below, query.deleted) = (part, below, deleted);
+    query.part = part;
+    query.below = below;
+    query.deleted = deleted;
     let searching = async move {
         let mut sent = HashSet::new();
         let mut found = |hit: Hit<'_>| {
-            let mut value = object(hit.source, &hit.key, &hit.entry);
+            let mut value = entry_json(hit.source, &hit.key, &hit.entry);
             value["deleted"] = hit.is_deleted.into();
             if opened.sources().iter().all(|listed| listed.id != hit.source.id) {
-                value["forgotten"] = about(&opened.session, hit.source);
+                value["forgotten"] = source_json(&opened.session, hit.source);
             }
             let is_new = sent.insert((hit.source.history(), hit.source.current_key(&hit.key)));
-            if (is_new && sender.try_send(value).is_err()) || sent.len() >= HITS {
+            if (is_new && sender.try_send(value).is_err()) || sent.len() >= MAX_HITS {
                 ControlFlow::Break(())
             } else {
                 ControlFlow::Continue(())
@@ -129,7 +137,7 @@ pub(super) fn search(
             if !deleted {
                 return search_all(&opened, &query, &mut found).await;
             }
-            // The nightly run reports a mistake in its profile.
+            // The nightly backup reports an invalid profile.
             let nightly = Profile::nightly(&vault).and_then(|profile| profile.folders()).unwrap_or_default();
             has_more = deleted::since_last_backup(&opened, &nightly, &query, &mut found).await?;
             let is_back = deleted::is_back(&opened, &nightly);
@@ -140,11 +148,11 @@ pub(super) fn search(
             () = sender.closed() => return,
             searched = search => searched.unwrap_or_else(Some),
         };
-        let more = has_more || sent.len() >= HITS;
+        let more = has_more || sent.len() >= MAX_HITS;
         let _ =
             sender.try_send(json!({ "end": true, "more": more, "why": why.map(|why| explain::failure(&why.into())) }));
     };
-    // A search for deleted files waits for this computer's disks.
+    // A search for deleted files blocks on the local disks.
     let runtime = Handle::current();
     tokio::task::spawn_blocking(move || runtime.block_on(searching));
     let lines = futures_util::stream::poll_fn(move |cx| {
@@ -153,10 +161,11 @@ pub(super) fn search(
     Response::new(Body::from_stream(lines))
 }
 
+/// Lists the versions of a file across the snapshots.
 pub(super) async fn versions(opened: &Opened, item: &Item) -> anyhow::Result<Value> {
     let (source, key, own) = opened.find(item).await?;
     let (all, unread) = browse::versions(&opened.session, opened.sources(), source, &key).await;
     let shown = all.iter().position(|version| opened.session.same_content(&version.entry, &own));
-    let versions = Value::from_iter(all.iter().map(|version| object(version.source, &version.key, &version.entry)));
+    let versions = Value::from_iter(all.iter().map(|version| entry_json(version.source, &version.key, &version.entry)));
     Ok(json!({ "versions": versions, "shown": shown, "unread": unread }))
 }

@@ -1,4 +1,4 @@
-//! All that the page can ask for. The types of the answers are in `web/types.d.ts`.
+//! The web UI's API: every call that its scripts can make, and the handlers. `web/types.d.ts` has the response types.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -25,49 +25,122 @@ use super::visit::{Item, Key, Ticket, Visit};
 use super::{browse, folders, guiding, putting, storage, thumbnail};
 use crate::explain;
 use crate::operations::selection::{Selection, keep_targets};
-use crate::system::agent::{entrust, refuse_timer, require_right_to_thin, settings};
+use crate::system::agent::{entrust, require_right_to_thin, settings};
 use crate::system::agent_folder::AgentFolder;
 use crate::system::agent_report::Report;
+use crate::system::migrate::refuse_timer;
 use crate::system::{copies, now_ms};
 
+/// A call, as the JSON body of `POST /call`. The serde names are an interface to the scripts.
 #[derive(Deserialize)]
 #[serde(tag = "call", rename_all = "kebab-case", deny_unknown_fields)]
 pub(super) enum Call {
-    Guide { answer: Option<(u64, Value)>, anew: bool },
+    /// Polls the setup wizard or a running action, and optionally answers its current question.
+    Guide {
+        answer: Option<(u64, Value)>,
+        anew: bool,
+    },
+    /// Lists the nodes with their public addresses.
     Doors,
-    Reach { deputy: Option<String>, key: String },
-    Errand { errand: Value },
-    Dismiss { token: String },
+    /// Tests whether the local node is reachable, optionally after letting the node `deputy` invite.
+    Reach {
+        deputy: Option<String>,
+        key: String,
+    },
+    /// Starts an action. `cli/setup/actions.rs` defines the request.
+    Errand {
+        errand: Value,
+    },
+    /// Hides a problem from the overview.
+    Dismiss {
+        token: String,
+    },
     Disks,
-    Storage { folder: Option<Item> },
+    Storage {
+        folder: Option<Item>,
+    },
+    /// Reports how much of the quota goes to live files, old versions and deleted data.
     RoomUse,
     Activity,
+    /// Returns the output of `potluck status`.
     Verdict,
     BackUp,
-    Pause { minutes: u16 },
-    AcceptGap { kind: GapKind, path: String },
-    KeepTargets { path: PathBuf },
-    Choose { restores_only: Option<bool>, tells_club: Option<bool> },
-    Copy { folder: PathBuf, keep: bool },
+    Pause {
+        minutes: u16,
+    },
+    AcceptGap {
+        kind: GapKind,
+        path: String,
+    },
+    /// Adds an excluded path or a symlink's target to the nightly backup.
+    KeepTargets {
+        path: PathBuf,
+    },
+    Choose {
+        restores_only: Option<bool>,
+        tells_club: Option<bool>,
+    },
+    /// Registers a copy in `folder`, or forgets it.
+    Copy {
+        folder: PathBuf,
+        keep: bool,
+    },
     Sources,
-    List { source: String, key: Option<Key>, after: Option<Key> },
-    Search { part: String, below: Key, deleted: bool },
-    Versions { item: Item },
-    Thumbnail { item: Item },
+    List {
+        source: String,
+        key: Option<Key>,
+        after: Option<Key>,
+    },
+    Search {
+        part: String,
+        below: Key,
+        deleted: bool,
+    },
+    Versions {
+        item: Item,
+    },
+    Thumbnail {
+        item: Item,
+    },
+    /// Returns the URL from which the browser can fetch some files.
     Ticket(Ticket),
-    HasConflict { items: Vec<Item> },
-    PutBack { items: Vec<Item>, replace: bool, into: Option<PathBuf> },
-    Putting { cancel: bool },
-    Folders { path: Option<PathBuf> },
-    Size { path: PathBuf },
+    HasConflict {
+        items: Vec<Item>,
+    },
+    /// Starts a restore.
+    PutBack {
+        items: Vec<Item>,
+        replace: bool,
+        into: Option<PathBuf>,
+    },
+    /// Polls or cancels the running restore.
+    Putting {
+        cancel: bool,
+    },
+    Folders {
+        path: Option<PathBuf>,
+    },
+    Size {
+        path: PathBuf,
+    },
     Settings,
-    Save { settings: Box<Settings>, selection: Option<Selection> },
+    Save {
+        settings: Box<Settings>,
+        selection: Option<Selection>,
+    },
     TestNotices,
     Devices,
-    AddDevice { name: String, words: String },
-    Revoke { name: String, words: String },
+    AddDevice {
+        name: String,
+        words: String,
+    },
+    Revoke {
+        name: String,
+        words: String,
+    },
 }
 
+/// Executes an API call for a logged-in session.
 pub(super) async fn answer(visit: Arc<Visit>, call: Call) -> anyhow::Result<Response> {
     let vault = &visit.vault;
     let folder = AgentFolder::of(&visit.home);
@@ -75,7 +148,7 @@ pub(super) async fn answer(visit: Arc<Visit>, call: Call) -> anyhow::Result<Resp
         Call::Guide { answer, anew } => {
             guiding::step(&mut *visit.guiding.lock().await, (&visit.program, vault), answer, anew).await?
         }
-        Call::Doors => doors(vault)?,
+        Call::Doors => node_addresses(vault)?,
         Call::Reach { deputy, key } => {
             let deputy = deputy.map(|id| format!("--deputy={id}"));
             guiding::run(
@@ -116,8 +189,8 @@ pub(super) async fn answer(visit: Arc<Visit>, call: Call) -> anyhow::Result<Resp
                 .map(|()| targets.iter().map(|target| potluck_engine::human::path(target)).collect())?
         }
         Call::Choose { restores_only, tells_club } => json!(Choices::change(vault, |it| {
-            (it.restores_only, it.tells_club) =
-                (restores_only.unwrap_or(it.restores_only), tells_club.or(it.tells_club));
+            it.restores_only = restores_only.unwrap_or(it.restores_only);
+            it.tells_club = tells_club.or(it.tells_club);
         })?),
         Call::Copy { folder, keep } => {
             let own = vault.clone();
@@ -133,7 +206,7 @@ pub(super) async fn answer(visit: Arc<Visit>, call: Call) -> anyhow::Result<Resp
         Call::Versions { item } => browse::versions(&*visit.open(false).await?, &item).await?,
         Call::Thumbnail { item } => return Ok(thumbnail::of(&visit, &item).await?.into_response()),
         Call::Ticket(ticket) => {
-            // A browser does not say why a download has failed.
+            // Read the first byte now, because a browser does not show why a download has failed.
             let opened = visit.open(false).await?;
             let (source, _, entry) =
                 opened.find(ticket.items.first().context(Message::plain("choose a file"))?).await?;
@@ -144,24 +217,26 @@ pub(super) async fn answer(visit: Arc<Visit>, call: Call) -> anyhow::Result<Resp
         Call::PutBack { items, replace, into } => json!(putting::start(visit.clone(), items, replace, into)?),
         Call::Putting { cancel } => {
             let putting = visit.putting.lock().clone();
-            putting.iter().filter(|_| cancel).for_each(|putting| putting.cancel.notify_one());
+            if cancel && let Some(putting) = &putting {
+                putting.cancel.notify_one();
+            }
             json!(putting)
         }
         Call::Folders { path } => tokio::task::spawn_blocking(move || folders::list(path, visit.home.path())).await??,
         Call::Size { path } => {
             serde_json::to_value(tokio::task::spawn_blocking(move || folders::size(path, visit.home.path())).await?)?
         }
-        Call::Settings => shown_settings(&visit)?,
+        Call::Settings => settings_json(&visit)?,
         Call::Save { settings, selection } => {
-            refuse_dead_desktop(vault, &settings).await?;
-            save(&visit, *settings, selection).and_then(|()| shown_settings(&visit))?
+            check_desktop_notifications(vault, &settings).await?;
+            save(&visit, *settings, selection).and_then(|()| settings_json(&visit))?
         }
         Call::TestNotices => json!(test_notices(vault).await?),
         Call::Devices => devices(&visit.open(false).await?.session).await?,
         Call::AddDevice { name, words } => change_device(&visit, "add-device", &name, words.into()).await?,
         Call::Revoke { name, words } => {
             change_device(&visit, "revoke-device", &name, words.into()).await?;
-            // The visit's own session may still have the keys from before the revocation.
+            // Open a new session, because the cached one may still have the keys from before the revocation.
             devices(&visit.session().await?).await?
         }
     };
@@ -184,7 +259,7 @@ fn choose_copy(vault: &VaultFolder, folder: &Path, keeps: bool) -> anyhow::Resul
     Ok(all)
 }
 
-/// The page says what `potluck status` says, by running the same code.
+/// Runs the code of `potluck status` in a child process, so that both always agree.
 async fn verdict(visit: &Visit) -> anyhow::Result<Value> {
     let ran = guiding::run((&visit.program, &visit.vault), &["agent", "verdict"], "").await;
     ran.context(Message::plain("your backups cannot be opened on this computer"))
@@ -199,8 +274,8 @@ async fn test_notices(vault: &VaultFolder) -> anyhow::Result<Vec<Message>> {
     })))
 }
 
-/// The machines that can be reached from outside, those that may invite, and whether one is here.
-fn doors(vault: &VaultFolder) -> anyhow::Result<Value> {
+/// Lists the nodes with their public addresses and their right to invite, and says whether this computer has a node.
+fn node_addresses(vault: &VaultFolder) -> anyhow::Result<Value> {
     let table = vault.known_members()?;
     let open = BTreeMap::from_iter(table.open_doors());
     let machines = table.members().map(|record| record.node()).map(|node| {
@@ -213,7 +288,8 @@ fn doors(vault: &VaultFolder) -> anyhow::Result<Value> {
     )
 }
 
-fn shown_settings(Visit { vault, .. }: &Visit) -> anyhow::Result<Value> {
+/// Returns the agent's settings and the backup selection, with the mail password masked.
+fn settings_json(Visit { vault, .. }: &Visit) -> anyhow::Result<Value> {
     let mut settings = settings(vault)?;
     let selection = Selection::read(vault);
     settings.notify.smtp = masked(&settings.notify.smtp);
@@ -221,8 +297,8 @@ fn shown_settings(Visit { vault, .. }: &Visit) -> anyhow::Result<Value> {
     Ok(json!({ "settings": settings, "selection": selection.ok(), "why": why, "may_thin": vault.prunes_unasked()? }))
 }
 
-/// A member who switches the desktop's notices on would count on them.
-async fn refuse_dead_desktop(vault: &VaultFolder, new: &Settings) -> anyhow::Result<()> {
+/// Fails if desktop notifications are being switched on but do not work, since the user would rely on them.
+async fn check_desktop_notifications(vault: &VaultFolder, new: &Settings) -> anyhow::Result<()> {
     if !new.notify.desktop || settings(vault)?.notify.desktop {
         return Ok(());
     }
@@ -238,8 +314,9 @@ async fn refuse_dead_desktop(vault: &VaultFolder, new: &Settings) -> anyhow::Res
 
 fn save(Visit { vault, .. }: &Visit, mut new: Settings, selection: Option<Selection>) -> anyhow::Result<()> {
     let old = settings(vault)?;
-    // A request names no file that the agent writes to.
-    (new.enabled, new.metrics) = (old.enabled, old.metrics);
+    // A request must not be able to name a file that the agent writes to.
+    new.metrics = old.metrics;
+    new.enabled = old.enabled;
     if new.notify.smtp == masked(&old.notify.smtp) {
         new.notify.smtp = old.notify.smtp;
     }
@@ -249,7 +326,9 @@ fn save(Visit { vault, .. }: &Visit, mut new: Settings, selection: Option<Select
         require_right_to_thin(vault)?;
     }
     refuse_timer(vault)?;
-    selection.map(|selection| selection.write(vault)).transpose()?;
+    if let Some(selection) = selection {
+        selection.write(vault)?;
+    }
     Ok(entrust(vault, &new, now_ms())?)
 }
 
@@ -269,7 +348,7 @@ async fn devices(session: &Session) -> anyhow::Result<Value> {
     )
 }
 
-/// Relays the words to a child process, so that the agent never derives a key from them.
+/// Passes the recovery phrase to a child process, so that the agent never derives a key from it.
 async fn change_device(visit: &Visit, command: &str, name: &str, words: Zeroizing<String>) -> anyhow::Result<Value> {
     guiding::run((&visit.program, &visit.vault), &["agent", command, "--", name], &words).await
 }

@@ -1,4 +1,5 @@
-//! Finds the files that this computer's last backup has, and its disks have no more. All calls block.
+//! Finds files that are in this computer's last backup but no longer on its disks, for the web UI's search. Calls
+//! block.
 
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
@@ -13,10 +14,11 @@ use potluck_engine::vault::path;
 
 use super::visit::Opened;
 
-/// A disk that is unplugged inside a kept folder looks deleted too. So these files get only a part of the hits.
-const MOST: usize = 250;
+/// The maximum number of hits. An unplugged disk inside a backed-up folder also looks deleted, and must not fill the
+/// list.
+const MAX_HITS: usize = 250;
 
-/// Hands each such file that fits the `query` to `found`, until that breaks off. Returns whether there may be more.
+/// Passes each deleted file that matches `query` to `found`, until that breaks. Returns whether there may be more.
 pub(super) async fn since_last_backup(
     opened: &Opened,
     nightly: &[PathBuf],
@@ -27,8 +29,8 @@ pub(super) async fn since_last_backup(
     let folders = Vec::from_iter(newest.iter().flat_map(folders_of));
     let out_of_reach = opened.session.folder().out_of_reach(&folders);
     let is_gone = |hit: &Hit<'_>| {
-        let place = place_of(hit).filter(|place| !out_of_reach.iter().any(|away| place.starts_with(away)));
-        let failure = place.and_then(|place| place.symlink_metadata().err());
+        let local = local_path(hit).filter(|local| !out_of_reach.iter().any(|away| local.starts_with(away)));
+        let failure = local.and_then(|local| local.symlink_metadata().err());
         failure.is_some_and(|why| matches!(why.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory))
     };
     let mut all_files = query.clone();
@@ -40,41 +42,41 @@ pub(super) async fn since_last_backup(
             count += 1;
             found(hit)?;
         }
-        if count < MOST { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+        if count < MAX_HITS { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
     };
-    // The search of all backups follows, and names the parts that cannot be read.
+    // Ignore unreadable parts here. The search of all backups follows, and reports them.
     browse::search(&newest, &all_files, if_gone).await?;
-    Ok(count == MOST)
+    Ok(count == MAX_HITS)
 }
 
-/// Tells whether a file that the last backup lacks is on this computer's disk again, as after it was put back.
+/// Returns a predicate for files that the last backup lacks, but that are on the disk again, as after a restore.
 pub(super) fn is_back<'a>(opened: &'a Opened, nightly: &'a [PathBuf]) -> impl Fn(&Hit<'_>) -> bool + 'a {
     let out_of_reach = opened.session.folder().out_of_reach(nightly);
     move |hit| {
-        // An erased file may still be on the disk. It stays in the list, so that the erasure can be undone.
+        // An erased file may still be on the disk. It stays in the list, so that the erase can be undone.
         let is_listed = opened.sources().iter().any(|listed| listed.id == hit.source.id);
-        let is_kept = |place: &PathBuf| {
-            nightly.iter().any(|folder| place.starts_with(folder))
-                && !out_of_reach.iter().any(|it| place.starts_with(it))
+        let is_backed_up = |local: &PathBuf| {
+            nightly.iter().any(|folder| local.starts_with(folder))
+                && !out_of_reach.iter().any(|it| local.starts_with(it))
         };
         is_listed
             && hit.source.is_own()
-            && place_of(hit).filter(is_kept).is_some_and(|place| place.symlink_metadata().is_ok())
+            && local_path(hit).filter(is_backed_up).is_some_and(|local| local.symlink_metadata().is_ok())
     }
 }
 
-fn place_of(hit: &Hit<'_>) -> Option<PathBuf> {
+fn local_path(hit: &Hit<'_>) -> Option<PathBuf> {
     names::local(&hit.source.current_key(&hit.key))
 }
 
-/// The local paths that a backup has covered.
+/// Returns the local paths that a backup covered.
 fn folders_of(source: &Source) -> Vec<PathBuf> {
     let paths = source.snapshot.iter().flat_map(|listed| &listed.snapshot.paths);
     paths.filter_map(|stored| names::local(&source.current_key(&path::file(stored).unwrap_or_default()))).collect()
 }
 
-/// This computer's last backup, and the last of each other one that it makes at night. Folders that it once kept may
-/// have gone on purpose.
+/// Returns this computer's last backup, and the last backup of each other set of `nightly` folders. Folders that are no
+/// longer backed up may have been deleted on purpose.
 fn newest_backups(session: &Session, sources: &[Source], nightly: &[PathBuf]) -> Vec<Source> {
     let mut seen_paths = BTreeSet::new();
     let mut newest = Vec::new();

@@ -1,4 +1,6 @@
-//! Serves a backed-up file, a range of one, or several as a zip. No file ever gets a type that a browser would run.
+//! Serves backed-up files to the browser: one file, a byte range of it, or several files as a zip archive.
+//!
+//! No file is ever served with a media type that a browser would execute.
 
 use std::io::{self, Write};
 use std::ops::Range;
@@ -18,8 +20,8 @@ use tokio::sync::mpsc;
 use super::visit::{Ticket, Visit};
 use crate::system::awake::StayAwake;
 
-/// The types that are shown, each with its endings. HTML and SVG are text.
-const TYPES: [(&str, &str); 15] = [
+/// The media types that are displayed inline, each with its file extensions. HTML and SVG are served as plain text.
+const MEDIA_TYPES: [(&str, &str); 15] = [
     ("image/jpeg", "jpg jpeg"),
     ("image/png", "png"),
     ("image/gif", "gif"),
@@ -38,8 +40,11 @@ const TYPES: [(&str, &str); 15] = [
 ];
 
 pub(super) fn media_type(key: &[u8]) -> Option<&'static str> {
-    let ending = &key[key.iter().rposition(|byte| *byte == b'.')? + 1..];
-    TYPES.iter().find(|(_, all)| all.split(' ').any(|one| one.as_bytes().eq_ignore_ascii_case(ending))).map(|it| it.0)
+    let extension = &key[key.iter().rposition(|byte| *byte == b'.')? + 1..];
+    MEDIA_TYPES
+        .iter()
+        .find(|(_, all)| all.split(' ').any(|one| one.as_bytes().eq_ignore_ascii_case(extension)))
+        .map(|it| it.0)
 }
 
 fn disposition(download: bool, name: &[u8]) -> String {
@@ -47,7 +52,7 @@ fn disposition(download: bool, name: &[u8]) -> String {
     format!("{}; filename*=UTF-8''{escaped}", if download { "attachment" } else { "inline" })
 }
 
-/// The bytes that a `Range` header asks for. `None` means the whole file, and an empty range cannot be served.
+/// Parses a `Range` header. `None` means the whole file, and an empty range is unsatisfiable.
 fn range(header: &str, size: u64) -> Option<Range<u64>> {
     Some(match header.strip_prefix("bytes=")?.split_once('-')? {
         ("", last) => size.saturating_sub(last.parse().ok()?)..size,
@@ -56,6 +61,7 @@ fn range(header: &str, size: u64) -> Option<Range<u64>> {
     })
 }
 
+/// Serves the files of `ticket`. `wanted` is the request's `Range` header.
 pub(super) async fn serve(visit: Arc<Visit>, ticket: Ticket, wanted: Option<&str>) -> anyhow::Result<Response> {
     let opened = visit.open(false).await?;
     let mut found = Vec::new();
@@ -83,17 +89,18 @@ pub(super) async fn serve(visit: Arc<Visit>, ticket: Ticket, wanted: Option<&str
             .header(header::CONTENT_RANGE, format!("bytes {start}-{}/{size}", end - 1));
     }
     let part = part.unwrap_or(0..size);
-    // A film that is paused in the browser keeps its stream open, so only a download keeps the machine awake.
+    // A paused video keeps its stream open, so only a download keeps the computer awake.
     let awake = kind.is_none().then(StayAwake::begin);
-    // The visit lasts as long as the stream holds it.
+    // The stream holds the session, which keeps it from expiring.
     let file = (source.reader.open(entry.clone()).stream(part.clone()), visit, awake);
     let body = stream::unfold(file, async |mut file| Some((file.0.next().await?, file)));
     Ok(response.header(header::CONTENT_LENGTH, part.end - part.start).body(Body::from_stream(body))?)
 }
 
-struct Pipe(mpsc::Sender<io::Result<Bytes>>);
+/// Forwards the zip writer's blocking output to the response body.
+struct ChannelWriter(mpsc::Sender<io::Result<Bytes>>);
 
-impl Write for Pipe {
+impl Write for ChannelWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let sent = tokio::task::block_in_place(|| self.0.blocking_send(Ok(Bytes::copy_from_slice(bytes))));
         sent.map(|()| bytes.len()).map_err(|_| io::ErrorKind::BrokenPipe.into())
@@ -104,16 +111,16 @@ impl Write for Pipe {
     }
 }
 
-/// If any file cannot be read, the answer breaks off, so the browser never shows a partial zip as finished.
+/// Streams a zip archive. If a file is unreadable the response is aborted, so a partial archive never looks complete.
 fn zip(visit: Arc<Visit>, parts: Vec<(Reader, Bytes)>) -> anyhow::Result<Response> {
     let name = match &parts[..] {
         [(_, key)] if !key.is_empty() => [path::name(key), b".zip"].concat(),
         _ => b"Potluck.zip".into(),
     };
-    let (sender, mut pieces) = mpsc::channel(2);
+    let (sender, mut chunks) = mpsc::channel(2);
     tokio::spawn(async move {
         let _awake = StayAwake::begin();
-        let packed = dump::zip(parts, Box::new(Pipe(sender.clone())), &Unobserved).await;
+        let packed = dump::zip(parts, Box::new(ChannelWriter(sender.clone())), &Unobserved).await;
         if !packed.is_ok_and(|packed| packed.lost == 0 && packed.unlisted.why.is_none()) {
             let _ = sender.send(Err(io::ErrorKind::UnexpectedEof.into())).await;
         }
@@ -122,5 +129,5 @@ fn zip(visit: Arc<Visit>, parts: Vec<(Reader, Bytes)>) -> anyhow::Result<Respons
     let response = Response::builder()
         .header(header::CONTENT_TYPE, "application/zip")
         .header(header::CONTENT_DISPOSITION, disposition(true, &name));
-    Ok(response.body(Body::from_stream(stream::poll_fn(move |cx| pieces.poll_recv(cx))))?)
+    Ok(response.body(Body::from_stream(stream::poll_fn(move |cx| chunks.poll_recv(cx))))?)
 }

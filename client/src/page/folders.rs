@@ -1,4 +1,4 @@
-//! This machine's folders, for ticking them and for choosing where files go.
+//! Lists and measures local folders, for the web UI's pickers of what to back up and where to restore.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -15,11 +15,11 @@ use crate::operations::selection::on_disk;
 
 const FOLDERS_LIMIT: usize = 2000;
 
-/// After this time a folder's size is "at least".
-const SIZE_DEADLINE: Duration = Duration::from_secs(3);
+/// How long a folder is measured. After that, its size is reported as a lower bound.
+const MEASURE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The folders in one; by default in the user's home. A profile cannot name those whose names are not text.
-/// Potluck's `own` folder is never backed up, so it is neither listed nor counted.
+/// Lists the subfolders of `path`, by default the user's home folder. Skips Potluck's `own` folder, which is never
+/// backed up, and names that are not UTF-8, which a profile cannot hold.
 pub(super) fn list(path: Option<PathBuf>, own: &Path) -> anyhow::Result<Value> {
     let path = path.or_else(std::env::home_dir).filter(|path| path.has_root()).unwrap_or_else(|| "/".into());
     let Some(path) = on_disk(&path) else { return Ok(json!({ "path": "/", "names": crate::os::roots() })) };
@@ -36,25 +36,26 @@ pub(super) fn list(path: Option<PathBuf>, own: &Path) -> anyhow::Result<Value> {
 #[derive(Serialize)]
 pub(super) struct FolderSize {
     bytes: u64,
-    /// All of it was measured in time.
+    /// Whether the measurement finished in time.
     whole: bool,
-    /// Nothing is at that path.
+    /// Whether the path does not exist.
     missing: bool,
 }
 
+/// Measures a folder, without Potluck's `own` folder. This blocks.
 pub(super) fn size(path: PathBuf, own: &Path) -> FolderSize {
     let begun = Instant::now();
     let mut bytes = 0_u64;
     let listing = on_disk(&path).map(fs::read_dir);
     let missing = matches!(&listing, Some(Err(error)) if error.kind() == ErrorKind::NotFound);
     let mut open = Vec::from_iter(listing.and_then(Result::ok));
-    while begun.elapsed() < SIZE_DEADLINE
+    while begun.elapsed() < MEASURE_TIMEOUT
         && let Some(folder) = open.last_mut()
     {
         match folder.next().map(|entry| entry.and_then(|entry| Ok((entry.metadata()?, entry)))) {
             Some(Ok((_, entry))) if entry.path() == own => {}
-            Some(Ok((about, entry))) if about.is_dir() => open.extend(fs::read_dir(entry.path())),
-            Some(Ok((about, _))) => bytes = bytes.saturating_add(about.len()),
+            Some(Ok((metadata, entry))) if metadata.is_dir() => open.extend(fs::read_dir(entry.path())),
+            Some(Ok((metadata, _))) => bytes = bytes.saturating_add(metadata.len()),
             Some(Err(_)) => {}
             None => _ = open.pop(),
         }

@@ -1,6 +1,7 @@
-//! Keeps other users and other web sites out, and sets the policy of every answer.
+//! Middleware that rejects requests from other hosts and web sites, and sets the security headers of every response.
 //!
-//! Only the page's own files may run scripts. All else is sandboxed, whatever its route and its type.
+//! Only the web UI's static files may run scripts. Every other response is sandboxed, whatever its route and media
+//! type.
 
 use axum::extract::{ConnectInfo, Request, State};
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
@@ -13,26 +14,27 @@ const OWN_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self
                           frame-ancestors 'none'; require-trusted-types-for 'script'";
 const SANDBOX: &str = "sandbox; default-src 'none'; frame-ancestors 'self'";
 
-/// Marks an answer as one of the page's own files.
+/// Marks a response as one of the web UI's static files.
 #[derive(Clone)]
 pub(super) struct OwnFile;
 
-/// Who may call on a listener.
+/// Who may connect to a listener.
 #[derive(Clone, Copy)]
 pub(super) enum Reach {
+    /// Only the local computer.
     Machine,
-    /// Anybody who speaks TLS.
+    /// Anybody who uses TLS.
     House,
 }
 
 pub(super) async fn around(
     State(reach): State<Reach>,
-    ConnectInfo(line): ConnectInfo<Line>,
+    ConnectInfo(connection): ConnectInfo<Line>,
     request: Request,
     next: Next,
 ) -> Response {
-    let caller = line.caller();
-    // Without a token this checks the Host and the Origin. The routes then ask for their secrets.
+    let caller = connection.caller();
+    // Without a token, this only checks the Host and Origin headers. The routes then check their own secrets.
     let mut response = match (reach, Access::default().admit(&caller, request.headers())) {
         (Reach::House, _) if !caller.encrypted => {
             Refusal::Unencrypted.response("begin this page's address with https://".into())
@@ -55,6 +57,7 @@ pub(super) async fn around(
     response
 }
 
+/// Returns the request's bearer token, or an empty string.
 pub(super) fn bearer(headers: &HeaderMap) -> &str {
     headers
         .get(header::AUTHORIZATION)
@@ -62,6 +65,7 @@ pub(super) fn bearer(headers: &HeaderMap) -> &str {
         .unwrap_or_default()
 }
 
+/// Returns the response to a request without a valid secret.
 pub(super) fn locked() -> Response {
     (StatusCode::UNAUTHORIZED, [(header::CONNECTION, "close")], "'potluck open' opens this page").into_response()
 }

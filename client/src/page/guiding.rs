@@ -1,6 +1,7 @@
-//! The set-up and the errands on the page. Each is a process that waits at each question until the page has an answer.
+//! Runs the setup wizard or a UI action in a child process, and relays its questions and answers for the browser.
 //!
-//! So a tab can be closed at any step. If the process ends, the set-up can be repeated, and goes on from what is there.
+//! The child waits at each question, and the browser polls for it, so a tab can be closed at any step. If the child
+//! exits, the setup can be repeated and resumes from what exists. `cli/setup/relay.rs` is the child's side.
 
 use std::path::Path;
 use std::process::Stdio;
@@ -22,53 +23,49 @@ use crate::child::{ChildEvent, WITH_MESSAGES, each_event};
 use crate::system::agent_folder::AgentFolder;
 use crate::system::{FOR_PAGE, agent};
 
-/// Most bytes of a line from the process, and most warnings of each sort that are kept.
+/// The maximum length of a line from the child in bytes, and the maximum number of warnings kept of each kind.
 const LINE_LIMIT: u64 = 4 << 20;
-const WARNINGS: usize = 20;
+const MAX_WARNINGS: usize = 20;
 
-/// How the set-up stands.
+/// The state of a dialogue, as the browser polls it.
 #[derive(Default, Clone, Serialize)]
-struct Stand {
-    /// Counts the questions, so that an answer cannot land on a later one.
+struct DialogueState {
+    /// The number of the current question, so that a late answer cannot be taken for a later question's.
     turn: u64,
-    /// The question that waits, with what was wrong with the last answer.
+    /// The pending question, with the rejection of the previous answer.
     asked: Option<Value>,
     warnings: Vec<Message>,
     error: Option<Message>,
     is_errand: bool,
-    /// The last line of progress since the last question.
+    /// The latest progress report since the last question.
     progress: Option<Value>,
     ended: bool,
 }
 
+/// A child process that runs the setup wizard or an action.
 pub(super) struct Guiding {
-    stand: Arc<Mutex<Stand>>,
+    state: Arc<Mutex<DialogueState>>,
     answers: ChildStdin,
-    /// It has the process, which ends with it.
+    /// The task that owns the child and reads its output. Aborting it kills the child.
     listener: AbortHandle,
 }
 
 impl Drop for Guiding {
     fn drop(&mut self) {
-        // An errand finishes its work after the page has locked, and ends at its next question.
-        if !self.stand.lock().is_errand {
+        // An action finishes its work after the session has expired, and exits at its next question.
+        if !self.state.lock().is_errand {
             self.listener.abort();
         }
     }
 }
 
-/// This program, and the page's vault.
-pub(super) type Place<'a> = (&'a Path, &'a VaultFolder);
+/// The path of this program, and the session's vault.
+pub(super) type ChildTarget<'a> = (&'a Path, &'a VaultFolder);
 
-/// A command of this program for that vault.
-pub(super) fn command((program, vault): Place<'_>, words: &[&str]) -> Command {
+/// Builds a command that runs this program on that vault.
+pub(super) fn command((program, vault): ChildTarget<'_>, args: &[&str]) -> Command {
     let mut command = Command::new(agent::usable(program));
-    command
-        .args(agent::options(vault))
-        .args(words)
-        .env(FOR_PAGE, WITH_MESSAGES)
-        .stdin(Stdio::null())
-        .kill_on_drop(true);
+    command.args(agent::options(vault)).args(args).env(FOR_PAGE, WITH_MESSAGES).stdin(Stdio::null()).kill_on_drop(true);
     command
 }
 
@@ -76,34 +73,37 @@ fn piped(mut command: Command) -> std::io::Result<Child> {
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()
 }
 
-/// Runs such a command with this standard input, and returns its result.
-pub(super) async fn run(place: Place<'_>, words: &[&str], input: &str) -> anyhow::Result<Value> {
-    let mut process = piped(command(place, words))?;
-    // A process that ends without reading says why.
+/// Runs a command to completion with `input` on its standard input, and returns its JSON output.
+pub(super) async fn run(target: ChildTarget<'_>, args: &[&str], input: &str) -> anyhow::Result<Value> {
+    let mut process = piped(command(target, args))?;
+    // If the process exits without reading, its own error is the better one.
     let _ = process.stdin.take().context("no pipe")?.write_all(input.as_bytes()).await;
     let done = process.wait_with_output().await?;
     if !done.status.success() {
-        let mut stand = Stand::default();
-        done.stderr.split(|byte| *byte == b'\n').for_each(|line| stand.hear(ChildEvent::read(line)));
-        bail!(stand.error.or(stand.warnings.pop()).unwrap_or_else(broken_off));
+        let mut state = DialogueState::default();
+        for line in done.stderr.split(|byte| *byte == b'\n') {
+            state.record(ChildEvent::read(line));
+        }
+        bail!(state.error.or(state.warnings.pop()).unwrap_or_else(aborted_message));
     }
     Ok(serde_json::from_slice(&done.stdout)?)
 }
 
-fn broken_off() -> Message {
+fn aborted_message() -> Message {
     Message::plain("Potluck has broken this off")
 }
 
-impl Stand {
-    /// Takes an event of standard error.
-    fn hear(&mut self, event: ChildEvent) {
+impl DialogueState {
+    /// Records an event from the child's standard error.
+    fn record(&mut self, event: ChildEvent) {
         match event {
             ChildEvent::Failure(error) => self.error = Some(error),
             ChildEvent::Progress(progress) => self.progress = Some(progress),
             ChildEvent::Warning(warning) => {
-                // Prose must not crowd out the last messages, which say what is left to do.
+                // Count plain log lines separately, so that they cannot crowd out the final messages, which say what to
+                // do.
                 let is_alike = |other: &&Message| other.plain.is_empty() == warning.plain.is_empty();
-                if self.warnings.iter().filter(is_alike).count() < WARNINGS {
+                if self.warnings.iter().filter(is_alike).count() < MAX_WARNINGS {
                     self.warnings.push(warning);
                 }
             }
@@ -113,90 +113,98 @@ impl Stand {
 }
 
 impl Guiding {
-    fn start(place @ (_, vault): Place<'_>, is_errand: bool) -> anyhow::Result<Self> {
+    fn start(target @ (_, vault): ChildTarget<'_>, is_errand: bool) -> anyhow::Result<Self> {
         if !is_errand {
-            AgentFolder::beside(vault).open(&mark(vault))?;
+            AgentFolder::beside(vault).open(&marker(vault))?;
         }
-        let mut process = piped(command(place, &["agent", if is_errand { "errand" } else { "guide" }]))?;
+        let mut process = piped(command(target, &["agent", if is_errand { "errand" } else { "guide" }]))?;
         let pipes = process.stdin.take().zip(process.stdout.take()).zip(process.stderr.take());
-        let ((answers, questions), said) = pipes.context("no pipes")?;
-        let stand = Arc::<Mutex<Stand>>::default();
-        // An answer from a tab that shows an earlier process must not fit.
-        *stand.lock() = Stand { is_errand, turn: rand::random::<u32>().into(), ..Stand::default() };
-        let shared = stand.clone();
-        let mark = AgentFolder::beside(vault).path(&mark(vault));
+        let ((answers, questions), stderr) = pipes.context("no pipes")?;
+        let state = Arc::<Mutex<DialogueState>>::default();
+        // Start at a random number, so that an answer from a tab that shows an earlier process never matches.
+        *state.lock() = DialogueState { is_errand, turn: rand::random::<u32>().into(), ..DialogueState::default() };
+        let shared = state.clone();
+        let marker = AgentFolder::beside(vault).path(&marker(vault));
         let listen = async move {
             let ask = |event| {
-                // A command that an errand runs may print its result too.
+                // A command that an action runs may also print its result here.
                 let asked = if let ChildEvent::Question(asked) = event { Some(asked) } else { None };
-                let mut stand = shared.lock();
-                (stand.turn, stand.asked) = (stand.turn + 1, asked);
-                stand.progress = None;
+                let mut state = shared.lock();
+                state.turn += 1;
+                state.asked = asked;
+                state.progress = None;
             };
             let (.., status) = tokio::join!(
                 each_event(questions, LINE_LIMIT, ask),
-                each_event(said, LINE_LIMIT, |event| shared.lock().hear(event)),
+                each_event(stderr, LINE_LIMIT, |event| shared.lock().record(event)),
                 process.wait()
             );
-            let mut stand = shared.lock();
-            (stand.asked, stand.ended) = (None, true);
+            let mut state = shared.lock();
+            state.asked = None;
+            state.ended = true;
             if status.is_ok_and(|status| status.success()) {
-                // While the agent looks after the vault, the mark means nothing.
-                let _ = std::fs::remove_file(mark);
+                // A leftover marker is harmless, because it is ignored once the agent is enabled for the vault.
+                let _ = std::fs::remove_file(marker);
             } else {
-                stand.error.get_or_insert_with(broken_off);
+                state.error.get_or_insert_with(aborted_message);
             }
         };
-        Ok(Self { stand, answers, listener: tokio::spawn(listen).abort_handle() })
+        Ok(Self { state, answers, listener: tokio::spawn(listen).abort_handle() })
     }
 }
 
-/// A file in the agent's folder that says that a set-up was begun on the page, and has not ended.
-fn mark(vault: &VaultFolder) -> String {
+/// Returns the name of the marker file in the agent folder that exists while a setup in the web UI is unfinished.
+fn marker(vault: &VaultFolder) -> String {
     format!("guiding-{}", vault.name())
 }
 
-/// Starts an errand, in place of one that only waits for an answer. Its process checks the request.
+/// Starts an action, replacing one that is only waiting for an answer. The child validates the request.
 pub(super) async fn begin_errand(
     guiding: &mut Option<Guiding>,
-    place: Place<'_>,
+    target: ChildTarget<'_>,
     errand: &Value,
 ) -> anyhow::Result<()> {
-    let stand = guiding.as_ref().map(|it| it.stand.lock().clone());
+    let state = guiding.as_ref().map(|it| it.state.lock().clone());
     ensure!(
-        stand.is_none_or(|it| it.ended || (it.is_errand && it.asked.is_some())),
+        state.is_none_or(|it| it.ended || (it.is_errand && it.asked.is_some())),
         Message::plain("Potluck is busy in another tab")
     );
-    Ok(guiding.insert(Guiding::start(place, true)?).answers.write_all(format!("{errand}\n").as_bytes()).await?)
+    Ok(guiding.insert(Guiding::start(target, true)?).answers.write_all(format!("{errand}\n").as_bytes()).await?)
 }
 
-/// Gives the question of this turn its `answer`, or begins `anew`. Returns how the set-up stands, or null.
+/// Passes `answer` to the child if it is for the current question, and starts the setup wizard if the computer needs
+/// it. `restart` discards the running dialogue first. Returns the dialogue's state, or null if there is none.
 pub(super) async fn step(
     guiding: &mut Option<Guiding>,
-    place @ (_, vault): Place<'_>,
+    target @ (_, vault): ChildTarget<'_>,
     answer: Option<(u64, Value)>,
-    anew: bool,
+    restart: bool,
 ) -> anyhow::Result<Value> {
-    let is_begun = AgentFolder::beside(vault).path(&mark(vault)).exists();
+    let is_begun = AgentFolder::beside(vault).path(&marker(vault)).exists();
     let is_due = (is_begun || !vault.is_set_up()) && !Settings::read(vault)?.is_some_and(|it| it.enabled);
-    if anew || guiding.is_none() {
+    if restart || guiding.is_none() {
+        // Drop the old child before the new one starts.
         *guiding = None;
-        *guiding = is_due.then(|| Guiding::start(place, false)).transpose()?;
+        if is_due {
+            *guiding = Some(Guiding::start(target, false)?);
+        }
     }
-    let Some(Guiding { stand, answers, .. }) = guiding else { return Ok(Value::Null) };
+    let Some(Guiding { state, answers, .. }) = guiding else { return Ok(Value::Null) };
     let is_awaited = |turn: u64| {
-        let mut stand = stand.lock();
-        let is_awaited = stand.turn == turn && stand.asked.take().is_some();
-        if is_awaited && stand.is_errand {
-            stand.warnings.clear();
+        let mut state = state.lock();
+        let is_awaited = state.turn == turn && state.asked.take().is_some();
+        if is_awaited && state.is_errand {
+            state.warnings.clear();
         }
         is_awaited
     };
-    if let Some((_, answer)) = answer.filter(|(turn, _)| is_awaited(*turn)) {
+    if let Some((turn, answer)) = answer
+        && is_awaited(turn)
+    {
         answers
             .write_all(Zeroizing::new(format!("{answer}\n")).as_bytes())
             .await
             .context(Message::plain("the set-up has ended"))?;
     }
-    Ok(json!(*stand.lock()))
+    Ok(json!(*state.lock()))
 }

@@ -1,4 +1,7 @@
-//! The page for the whole house, on a machine without a screen: with TLS only, and for whoever can read the log.
+//! Serves the web UI to the LAN, for a computer without a screen.
+//!
+//! This listener uses TLS with a self-signed certificate. Its login code is written to the agent's log, so only someone
+//! who can read the log gets in.
 
 use std::io;
 use std::net::SocketAddr;
@@ -20,22 +23,22 @@ use tokio::net::TcpListener;
 use super::{LIMITS, Page, guard};
 use crate::system::agent_folder::{AgentFolder, is_same, secret};
 
-/// The variable with the address to listen on.
+/// The environment variable with the address to listen on.
 const VARIABLE: &str = "POTLUCK_PAGE";
 
 const CERTIFICATE: &str = "page.crt";
 const KEY: &str = "page.key";
 
 pub(super) struct Lan {
-    listens: SocketAddr,
-    /// The SHA-256 of the certificate, as browsers show it.
+    local_address: SocketAddr,
+    /// The SHA-256 of the certificate, which the user compares with the browser's.
     fingerprint: String,
-    /// It lets one visitor in, and is then replaced.
+    /// The current login code. It is replaced after each use.
     code: Mutex<String>,
 }
 
 impl Lan {
-    /// `None` unless it is asked for.
+    /// Binds the listener, and creates the certificate if necessary. Returns `None` if LAN access is not configured.
     pub(super) async fn listen(folder: &AgentFolder) -> io::Result<Option<(Self, Bounded)>> {
         let Some(wanted) = std::env::var_os(VARIABLE).filter(|text| !text.is_empty()) else { return Ok(None) };
         let fail = |why: &dyn std::fmt::Display| io::Error::other(format!("{VARIABLE}={wanted:?}: {why}"));
@@ -53,19 +56,18 @@ impl Lan {
         }
         let tls = potluck_web::tls_from(&chain, &key).map_err(io::Error::other)?.ok_or(io::ErrorKind::NotFound)?;
         let hash = digest(&SHA256, &CertificateDer::from_pem_file(&chain).map_err(io::Error::other)?);
-        let listens = listener.local_addr()?;
+        let local_address = listener.local_addr()?;
         let fingerprint = potluck_engine::human::hex(hash.as_ref());
-        let lan = Self { listens, fingerprint, code: Mutex::new(secret()) };
+        let lan = Self { local_address, fingerprint, code: Mutex::new(secret()) };
         Ok(Some((lan, Bounded::new(listener, Some(Arc::new(tls).into()), LIMITS))))
     }
 
-    /// Writes the address with the present code into the log.
+    /// Writes the URL with the current login code to the log.
     pub(super) fn announce(&self) {
-        let place = self.listens;
-        let place = crate::operations::setup::in_the_house(place);
+        let place = crate::operations::setup::in_the_house(self.local_address);
         let code = self.code.lock();
         let fingerprint = &self.fingerprint;
-        // The log's filter must not hide the only way in.
+        // Write to standard error directly, so that no log filter can hide the only way to log in.
         let text = format!(
             "Your browser will warn of the page's certificate. Its SHA-256 is {fingerprint}\n\
              This address opens the page once: https://{place}/#code={code}\n"
@@ -73,9 +75,9 @@ impl Lan {
         let _ = io::Write::write_all(&mut io::stderr(), text.as_bytes());
     }
 
-    fn redeem(&self, shown: &str) -> bool {
+    fn redeem(&self, presented: &str) -> bool {
         let mut code = self.code.lock();
-        let is_right = is_same(&code, shown);
+        let is_right = is_same(&code, presented);
         if is_right {
             *code = secret();
             drop(code);
@@ -85,10 +87,8 @@ impl Lan {
     }
 }
 
-/// Trades the code from the log for the secret.
+/// Trades the login code from the log for the session's secret.
 pub(super) async fn enter(State(page): State<Arc<Page>>, headers: HeaderMap) -> Response {
-    match page.lan.as_ref().is_some_and(|lan| lan.redeem(guard::bearer(&headers))) {
-        true => page.welcome(DEFAULT_VAULT),
-        false => guard::locked(),
-    }
+    let is_valid = page.lan.as_ref().is_some_and(|lan| lan.redeem(guard::bearer(&headers)));
+    if is_valid { page.start_session(DEFAULT_VAULT) } else { guard::locked() }
 }

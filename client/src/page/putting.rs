@@ -1,4 +1,4 @@
-//! Puts files back while the page watches. It goes on if the page is closed.
+//! Restores files for the web UI, in a background task whose progress the browser polls. It outlives a closed tab.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -15,12 +15,13 @@ use super::visit::{Item, Opened, Putting, Visit};
 use crate::explain;
 use crate::system::awake::StayAwake;
 
-/// Most places and problems that are named.
-const NAMED: usize = 20;
+/// The maximum number of target paths and of problems that are listed.
+const MAX_LISTED: usize = 20;
 
-/// How long the search for a conflict may take.
-const COMPARING: Duration = Duration::from_secs(5);
+/// How long the check for conflicts may take.
+const COMPARE_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// Starts restoring `items`, to their original paths or `into` a folder. Fails if another restore is running.
 pub(super) fn start(visit: Arc<Visit>, items: Vec<Item>, replace: bool, into: Option<PathBuf>) -> anyhow::Result<()> {
     let into = into.map(|folder| crate::operations::selection::on_disk(&folder).unwrap_or(folder));
     ensure!(
@@ -36,17 +37,17 @@ pub(super) fn start(visit: Arc<Visit>, items: Vec<Item>, replace: bool, into: Op
     tokio::spawn(async move {
         let _awake = StayAwake::begin();
         tokio::select! {
-            () = cancel.notified() => note(&visit, |it| it.cancelled = true),
-            done = Box::pin(all(&visit, &items, &placing)) => if let Err(why) = done {
-                leave_out(&visit, items.len() as u64, explain::failure(&why));
+            () = cancel.notified() => update_progress(&visit, |it| it.cancelled = true),
+            done = Box::pin(restore_all(&visit, &items, &placing)) => if let Err(why) = done {
+                record_failure(&visit, items.len() as u64, explain::failure(&why));
             }
         }
-        note(&visit, |it| it.ended = true);
+        update_progress(&visit, |it| it.ended = true);
     });
     Ok(())
 }
 
-/// Whether putting these back would meet other files in their places.
+/// Returns whether restoring `items` would conflict with different files at their original paths.
 pub(super) async fn has_conflict(visit: &Visit, items: &[Item]) -> anyhow::Result<bool> {
     let opened = visit.open(false).await?;
     let compare = async {
@@ -61,36 +62,41 @@ pub(super) async fn has_conflict(visit: &Visit, items: &[Item]) -> anyhow::Resul
         }
         Ok(false)
     };
-    // A large file takes long to compare, and asking does no harm.
-    tokio::time::timeout(COMPARING, compare).await.unwrap_or(Ok(true))
+    // Comparing a large file is slow, so assume a conflict after the timeout. That only causes a question.
+    tokio::time::timeout(COMPARE_TIMEOUT, compare).await.unwrap_or(Ok(true))
 }
 
-/// An error, after the name of the file that it is about.
-fn about(name: &str, error: &anyhow::Error) -> Message {
+/// Returns the message for `error`, prefixed with the name of the affected file.
+fn file_error(name: &str, error: &anyhow::Error) -> Message {
     let mut message = explain::failure(error);
     message.plain = if message.plain.is_empty() { format!("{name}.") } else { format!("{name}: {}", message.plain) };
     message
 }
 
-fn note(visit: &Visit, change: impl FnOnce(&mut Putting)) {
-    visit.putting.lock().as_mut().map(change);
+fn update_progress(visit: &Visit, change: impl FnOnce(&mut Putting)) {
+    if let Some(progress) = visit.putting.lock().as_mut() {
+        change(progress);
+    }
 }
 
-fn leave_out(visit: &Visit, count: u64, why: Message) {
-    note(visit, |it| {
+/// Records that `count` files were not restored, with the reason.
+fn record_failure(visit: &Visit, count: u64, why: Message) {
+    update_progress(visit, |it| {
         it.left_out += count;
-        it.problems.extend((it.problems.len() < NAMED).then_some(why));
+        if it.problems.len() < MAX_LISTED {
+            it.problems.push(why);
+        }
     });
 }
 
-async fn all(visit: &Visit, items: &[Item], placing: &Placing) -> anyhow::Result<()> {
+async fn restore_all(visit: &Visit, items: &[Item], placing: &Placing) -> anyhow::Result<()> {
     let opened = visit.open(false).await?;
     let mut targets = Vec::new();
     for item in items {
-        // The second pass says why one cannot be found.
+        // Items that cannot be found are reported in the second pass.
         if let Ok((source, key, entry)) = opened.find(item).await {
             let bytes = size_of(&source.reader, &key, &entry).await?;
-            note(visit, |it| it.total += bytes);
+            update_progress(visit, |it| it.total += bytes);
             if *placing == Placing::Replace {
                 let task = PutBack { session: &opened.session, home: &visit.home, source, placing };
                 targets.extend(task.target(&key, &entry).await);
@@ -99,14 +105,14 @@ async fn all(visit: &Visit, items: &[Item], placing: &Placing) -> anyhow::Result
     }
     let displacer = Displacer::new(&opened.session, &visit.home, &targets);
     for item in items {
-        if let Err(why) = one(visit, &opened, item, placing, &displacer).await {
-            leave_out(visit, 1, about(&human::name(potluck_engine::vault::path::name(&item.key.0)), &why));
+        if let Err(why) = restore_one(visit, &opened, item, placing, &displacer).await {
+            record_failure(visit, 1, file_error(&human::name(potluck_engine::vault::path::name(&item.key.0)), &why));
         }
     }
     Ok(())
 }
 
-async fn one(
+async fn restore_one(
     visit: &Visit,
     opened: &Opened,
     item: &Item,
@@ -116,31 +122,40 @@ async fn one(
     let (source, key, entry) = opened.find(item).await?;
     let task = PutBack { session: &opened.session, home: &visit.home, source, placing };
     let target = task.target(&key, &entry).await.map_err(Message::plain)?;
-    target.parent().map(durable::make_plain_folder).transpose()?;
+    if let Some(parent) = target.parent() {
+        durable::make_plain_folder(parent)?;
+    }
     let reporter = |event: Event<'_>| match event {
-        Event::Advanced(bytes) => note(visit, |it| it.bytes += bytes),
-        Event::LeftOut { path, reason, .. } => leave_out(visit, 0, about(&human::path(path), &reason.into())),
+        Event::Advanced(bytes) => update_progress(visit, |it| it.bytes += bytes),
+        Event::LeftOut { path, reason, .. } => record_failure(visit, 0, file_error(&human::path(path), &reason.into())),
         Event::Replaced { moved_to: Some(_), .. } | Event::Displaced { .. } => {
             let folders = displacer.displaced().folders;
-            note(visit, |it| it.moved_to = folders.iter().map(|folder| human::path(folder)).collect());
+            update_progress(visit, |it| it.moved_to = folders.iter().map(|folder| human::path(folder)).collect());
         }
-        Event::Protected(why) => leave_out(visit, 0, Message::plain(why)),
-        Event::Unavailable { files, .. } => {
-            leave_out(visit, 0, Message::plain(format!("{}: on machines that are off", human::count(files, "file"))))
-        }
-        Event::Unlisted(part) if part.why.is_some() => {
-            leave_out(visit, 0, Message::plain(format!("{}: cannot be listed now", human::count(part.files, "file"))))
-        }
+        Event::Protected(why) => record_failure(visit, 0, Message::plain(why)),
+        Event::Unavailable { files, .. } => record_failure(
+            visit,
+            0,
+            Message::plain(format!("{}: on machines that are off", human::count(files, "file"))),
+        ),
+        Event::Unlisted(part) if part.why.is_some() => record_failure(
+            visit,
+            0,
+            Message::plain(format!("{}: cannot be listed now", human::count(part.files, "file"))),
+        ),
         _ => {}
     };
     let stats = task.run(key, entry, &target, displacer, &reporter).await.map_err(|error| {
-        note(visit, |it| it.files += error.restored);
+        update_progress(visit, |it| it.files += error.restored);
         error.source
     })?;
-    note(visit, |it| {
-        (it.files, it.same, it.left_out) =
-            (it.files + stats.files, it.same + stats.same, it.left_out + stats.left_out + stats.kept);
-        it.places.extend((it.places.len() < NAMED).then(|| human::path(&target)));
+    update_progress(visit, |it| {
+        it.files += stats.files;
+        it.same += stats.same;
+        it.left_out += stats.left_out + stats.kept;
+        if it.places.len() < MAX_LISTED {
+            it.places.push(human::path(&target));
+        }
     });
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! What takes the room: the computers, or the largest files and folders in one of their folders.
+//! The web UI's storage view, which shows what uses the space: the computers, or the largest entries of one folder.
 
 use std::cmp::Reverse;
 
@@ -9,18 +9,19 @@ use serde::Serialize;
 
 use super::visit::{Item, Opened};
 
+/// One level of the view.
 #[derive(Default, Serialize)]
 pub(super) struct StorageLevel {
-    /// The largest first.
+    /// The largest entries, in descending order of size.
     parts: Vec<StoragePart>,
-    /// The bytes that are in none of them.
+    /// The size of all other entries, in bytes.
     rest: u64,
 }
 
 #[derive(Serialize)]
 struct StoragePart {
     source: String,
-    /// Its key on the computer today, and in that source.
+    /// The entry's current path on its computer, and its path in the source, in hexadecimal.
     key: String,
     stored_key: String,
     name: String,
@@ -42,6 +43,7 @@ fn part(SizedPath { source, key, bytes }: &SizedPath<'_>, label: &[u8]) -> Stora
     }
 }
 
+/// Returns the largest entries of `folder`, or one entry for each computer if no folder is given.
 pub(super) async fn level(opened: &Opened, folder: Option<Item>) -> anyhow::Result<StorageLevel> {
     let mut level = StorageLevel::default();
     if let Some(Item { source, key }) = folder {

@@ -1,4 +1,7 @@
-//! Small pictures. A process without the vault's keys decodes each, within limits on bytes, pixels and time.
+//! Makes thumbnails of backed-up images for the web UI.
+//!
+//! Images are untrusted input, so each is decoded in a child process without the vault's keys, within limits on bytes,
+//! pixels and time.
 
 use std::io::{Cursor, Read};
 use std::process::Stdio;
@@ -16,13 +19,14 @@ use tokio::io::AsyncWriteExt;
 use super::visit::{Item, Visit};
 use crate::system::agent;
 
-const SIDE: u32 = 240;
+/// The maximum width and height of a thumbnail, in pixels.
+const MAX_SIDE: u32 = 240;
 const BYTES_LIMIT: u64 = 48 << 20;
 const PIXELS_LIMIT: u64 = 64_000_000;
 const MEMORY_LIMIT: u64 = 4 * PIXELS_LIMIT;
-const DEADLINE: Duration = Duration::from_secs(15);
+const DECODE_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// A JPEG, or nothing if the file has no thumbnail.
+/// Returns the thumbnail as a JPEG, or no bytes if none can be made. Results are cached.
 pub(super) async fn of(visit: &Visit, item: &Item) -> anyhow::Result<Vec<u8>> {
     let opened = visit.open(false).await?;
     let (source, _, entry) = opened.find(item).await?;
@@ -32,17 +36,18 @@ pub(super) async fn of(visit: &Visit, item: &Item) -> anyhow::Result<Vec<u8>> {
     }
     let file = source.reader.open(entry);
     let mut head = file.read_at(0, CHUNK_FIRST).await?;
-    // A camera may fill its segment, which then ends just behind the first chunk.
+    // A camera may fill the EXIF segment completely, which then ends just behind the first chunk.
     if head.starts_with(&[0xff, 0xd8, 0xff, 0xe1, 0xff]) {
         head = file.read_at(0, 2 * CHUNK_FIRST).await?;
     }
-    let mut small = if head.starts_with(&[0xff, 0xd8]) { decode(visit, &head, true).await? } else { Vec::new() };
-    if small.is_empty() && file.size() <= BYTES_LIMIT {
-        let _turn = visit.decoders.acquire().await?;
-        small = decode(visit, &file.read_at(0, file.size() as usize).await?, false).await?;
+    let mut thumbnail_bytes =
+        if head.starts_with(&[0xff, 0xd8]) { decode(visit, &head, true).await? } else { Vec::new() };
+    if thumbnail_bytes.is_empty() && file.size() <= BYTES_LIMIT {
+        let _permit = visit.decoders.acquire().await?;
+        thumbnail_bytes = decode(visit, &file.read_at(0, file.size() as usize).await?, false).await?;
     }
-    cache.write(&small).unwrap_or_else(|error| tracing::debug!(%error, "a thumbnail is not cached"));
-    Ok(small)
+    cache.write(&thumbnail_bytes).unwrap_or_else(|error| tracing::debug!(%error, "a thumbnail is not cached"));
+    Ok(thumbnail_bytes)
 }
 
 async fn decode(visit: &Visit, picture: &[u8], embedded: bool) -> anyhow::Result<Vec<u8>> {
@@ -54,13 +59,13 @@ async fn decode(visit: &Visit, picture: &[u8], embedded: bool) -> anyhow::Result
         let done = child.wait_with_output().await?;
         Ok(if done.status.success() { done.stdout } else { Vec::new() })
     };
-    tokio::time::timeout(DEADLINE, work).await.context("the picture takes too long")?
+    tokio::time::timeout(DECODE_TIMEOUT, work).await.context("the picture takes too long")?
 }
 
-/// The work of that process. With `embedded`, the beginning of a JPEG is enough.
+/// Runs in the child process, and scales an image down. With `embedded`, it uses the EXIF preview at a JPEG's start.
 pub(crate) fn shrink(from: impl Read, embedded: bool) -> anyhow::Result<Vec<u8>> {
     let mut bytes = Vec::new();
-    let mut small = Vec::new();
+    let mut thumbnail_bytes = Vec::new();
     from.take(BYTES_LIMIT).read_to_end(&mut bytes)?;
     let exif = exif::Reader::new().read_from_container(&mut Cursor::new(&bytes)).ok();
     let number = |tag, part| exif.as_ref()?.get_field(tag, part)?.value.get_uint(0).map(|number| number as usize);
@@ -76,11 +81,11 @@ pub(crate) fn shrink(from: impl Read, embedded: bool) -> anyhow::Result<Vec<u8>>
         "it has too many pixels"
     );
     let mut picture = DynamicImage::from_decoder(decoder)?;
-    if width.max(height) > SIDE {
-        picture = picture.thumbnail(SIDE, SIDE);
+    if width.max(height) > MAX_SIDE {
+        picture = picture.thumbnail(MAX_SIDE, MAX_SIDE);
     }
-    let turn = number(Tag::Orientation, In::PRIMARY).and_then(|number| Orientation::from_exif(number as u8));
-    picture.apply_orientation(turn.unwrap_or(Orientation::NoTransforms));
-    JpegEncoder::new_with_quality(&mut small, 80).encode_image(&picture.into_rgb8())?;
-    Ok(small)
+    let orientation = number(Tag::Orientation, In::PRIMARY).and_then(|number| Orientation::from_exif(number as u8));
+    picture.apply_orientation(orientation.unwrap_or(Orientation::NoTransforms));
+    JpegEncoder::new_with_quality(&mut thumbnail_bytes, 80).encode_image(&picture.into_rgb8())?;
+    Ok(thumbnail_bytes)
 }

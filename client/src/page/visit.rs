@@ -1,4 +1,7 @@
-//! One vault while its page is open: the session, the snapshots, and the tickets for files.
+//! A login session of the web UI: the state that the server keeps for one vault while a browser is using it.
+//!
+//! A *ticket* is a random URL that grants access to specific files, for requests that cannot carry the session's
+//! secret.
 
 use std::collections::VecDeque;
 use std::path::PathBuf;
@@ -19,16 +22,19 @@ use tokio::sync::{Notify, OnceCell, Semaphore};
 use super::guiding::Guiding;
 use crate::system::agent_folder::{is_same, secret};
 
-/// Only the newest tickets are good.
-const TICKETS: usize = 64;
+/// How many of the newest tickets stay valid.
+const MAX_TICKETS: usize = 64;
 
-/// Whole pictures that are in memory at once.
-const DECODERS: usize = 3;
+/// How many full-size images may be in memory at once.
+const MAX_DECODERS: usize = 3;
 
+/// One vault's login session.
 pub(super) struct Visit {
+    /// The bearer token that the browser sends with each API call.
     pub(super) secret: String,
     pub(super) home: Home,
     pub(super) vault: VaultFolder,
+    /// The path of this program, for child processes.
     pub(super) program: PathBuf,
     pub(super) decoders: Semaphore,
     pub(super) putting: Mutex<Option<Putting>>,
@@ -37,14 +43,15 @@ pub(super) struct Visit {
     tickets: Mutex<VecDeque<(String, Ticket)>>,
 }
 
+/// An open vault with its list of snapshots.
 pub(super) struct Opened {
     pub(super) session: Session,
     sources: Sources,
-    /// Only a search needs these, and finding them reads the vault's history.
+    /// Loaded lazily, because only a search needs them, and finding them reads the vault's history.
     forgotten: OnceCell<Vec<Source>>,
 }
 
-/// A path in a vault. It travels as hexadecimal digits, because a name need not be text.
+/// A path in a vault. It is transmitted in hexadecimal, because file names need not be valid text.
 #[derive(Clone, Default, Deserialize)]
 #[serde(try_from = "String")]
 pub(crate) struct Key(pub(crate) Bytes);
@@ -56,13 +63,14 @@ pub(super) struct Item {
     pub(super) key: Key,
 }
 
+/// The files that one `/file/` URL serves.
 #[derive(Clone, Deserialize)]
 pub(super) struct Ticket {
     pub(super) items: Vec<Item>,
     pub(super) download: bool,
 }
 
-/// How the last putting back stands.
+/// The progress of the most recent restore.
 #[derive(Clone, Default, Serialize)]
 pub(super) struct Putting {
     pub(super) ended: bool,
@@ -70,12 +78,13 @@ pub(super) struct Putting {
     pub(super) bytes: u64,
     pub(super) total: u64,
     pub(super) files: u64,
+    /// The number of files that were already identical.
     pub(super) same: u64,
     pub(super) left_out: u64,
-    /// The first few places, and the first few reasons.
+    /// The first few target paths, and the first few problems.
     pub(super) places: Vec<String>,
     pub(super) problems: Vec<Message>,
-    /// The folders that have the replaced files which are in no backup.
+    /// The folders to which replaced files were moved because no backup has them.
     pub(super) moved_to: Vec<String>,
     #[serde(skip)]
     pub(super) cancel: Arc<Notify>,
@@ -98,7 +107,7 @@ impl Visit {
             home,
             vault,
             program,
-            decoders: Semaphore::new(DECODERS),
+            decoders: Semaphore::new(MAX_DECODERS),
             putting,
             guiding,
             opened,
@@ -106,36 +115,36 @@ impl Visit {
         }
     }
 
-    /// A session that the page does not keep.
+    /// Opens a new engine session, which is not cached.
     pub(super) async fn session(&self) -> Result<Session, SessionError> {
         Box::pin(Session::open(&Environment::real()?, unattended(&self.vault)?, None)).await
     }
 
-    /// The vault as it was last read, or as it is now if it is wanted `anew`.
-    pub(super) async fn open(&self, anew: bool) -> Result<Arc<Opened>, SessionError> {
+    /// Returns the open vault. Its list of snapshots is cached, unless `refresh` is set.
+    pub(super) async fn open(&self, refresh: bool) -> Result<Arc<Opened>, SessionError> {
         let mut opened = self.opened.lock().await;
         let session = match opened.take() {
-            Some(old) if !anew => return Ok(opened.insert(old).clone()),
+            Some(old) if !refresh => return Ok(opened.insert(old).clone()),
             Some(old) => old.session.clone(),
             None => self.session().await?,
         };
-        // The status reports a recovery that cannot be read.
+        // The status view reports an unreadable recovery file.
         let recovered = Recovery::read(&self.vault).ok().flatten().map(|it| it.plan.places.recovered_paths());
         let sources = Box::pin(Sources::read(&session, recovered.as_ref())).await?;
         Ok(opened.insert(Arc::new(Opened { session, sources, forgotten: OnceCell::new() })).clone())
     }
 
-    /// Returns the ticket's address.
+    /// Stores `ticket`, and returns its URL.
     pub(super) fn issue(&self, ticket: Ticket) -> String {
         let mut tickets = self.tickets.lock();
         let name = secret();
-        tickets.truncate(TICKETS - 1);
+        tickets.truncate(MAX_TICKETS - 1);
         tickets.push_front((name.clone(), ticket));
         format!("/file/{name}")
     }
 
-    pub(super) fn ticket(&self, shown: &str) -> Option<Ticket> {
-        self.tickets.lock().iter().find(|(name, _)| is_same(name, shown)).map(|(_, ticket)| ticket.clone())
+    pub(super) fn ticket(&self, presented: &str) -> Option<Ticket> {
+        self.tickets.lock().iter().find(|(name, _)| is_same(name, presented)).map(|(_, ticket)| ticket.clone())
     }
 }
 
@@ -144,7 +153,7 @@ impl Opened {
         &self.sources.listed
     }
 
-    /// The forgotten snapshots that the vault's delay still keeps.
+    /// Returns the forgotten snapshots that are still within the deletion grace period.
     pub(super) async fn forgotten(&self) -> Result<&[Source], SessionError> {
         Ok(self.forgotten.get_or_try_init(|| Box::pin(self.sources.forgotten(&self.session))).await?)
     }

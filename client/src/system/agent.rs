@@ -1,4 +1,6 @@
-//! Installs, starts and stops the agent: through the user's session, or in the background.
+//! Starts and stops the agent process, and saves the settings that tell it which vaults to back up.
+//!
+//! The agent runs under the session's service manager if possible, and otherwise as a background process.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -13,33 +15,32 @@ use potluck_sys::os::Termination;
 
 use super::agent_folder::{AgentFolder, LOG, Running};
 use super::error::{MachineError, step};
-use super::job;
 use super::os::Login;
 use super::waiting::{FOR_AGENT, patiently};
 
-/// The agent of one folder of vaults.
+/// Controls the agent of one home, which is the folder that holds a user's vaults.
 pub(crate) struct OwnAgent {
     home: PathBuf,
     folder: AgentFolder,
     pub(super) login: Login,
 }
 
-/// The program's path. If that file was deleted, Linux still has the running one.
+/// Returns a path by which `program` can be started. If the file was deleted, Linux still has the running executable.
 pub(crate) fn usable(program: &Path) -> PathBuf {
     if program.exists() { program.into() } else { format!("/proc/{}/exe", std::process::id()).into() }
 }
 
-/// The options that make a command work for the agent on a vault.
+/// Returns the command-line options for a child process that works on `vault` for the agent.
 pub(crate) fn options(vault: &VaultFolder) -> [PathBuf; 4] {
     ["--json".into(), "--home".into(), vault.path().with_file_name(""), format!("--vault={}", vault.name()).into()]
 }
 
-/// A vault's settings, or those with which the agent would begin to look after it.
+/// Returns the agent's settings for `vault`, or the defaults if it has none yet.
 pub(crate) fn settings(vault: &VaultFolder) -> Result<Settings, MachineError> {
     Ok(Settings::read(vault).map_err(step("the agent's settings cannot be read"))?.unwrap_or_default())
 }
 
-/// Lets the agent look after a vault with these settings. Its first run comes at its usual time.
+/// Saves the agent's settings for `vault`. This starts no backup: the first one runs at its scheduled time.
 pub(crate) fn entrust(vault: &VaultFolder, settings: &Settings, now_ms: u64) -> Result<(), MachineError> {
     const FAILED: &str = "the agent's settings are not saved";
     let mut journal = Journal::read(vault);
@@ -47,7 +48,7 @@ pub(crate) fn entrust(vault: &VaultFolder, settings: &Settings, now_ms: u64) -> 
         journal.since_ms = now_ms;
         journal.write(vault).map_err(step(FAILED))?;
     }
-    // Thinning that was switched off here must not go on from another computer.
+    // If retention is switched off here, other computers must not apply it to this computer's backups either.
     if Settings::read(vault).ok().flatten().is_some_and(|old| old.thin != settings.thin) {
         Choices::change(vault, |choices| choices.keeps_all = !settings.thin).map_err(step(FAILED))?;
     }
@@ -57,7 +58,7 @@ pub(crate) fn entrust(vault: &VaultFolder, settings: &Settings, now_ms: u64) -> 
     told.write(vault).map_err(step(FAILED))
 }
 
-/// Lets the agent back up into the `new` vault in place of the `old` one.
+/// Moves the nightly backup from the `old` vault to the `new` one.
 pub(crate) fn hand_over(old: &VaultFolder, new: &VaultFolder, now_ms: u64) -> Result<(), MachineError> {
     const FAILED: &str = "the agent still backs up into the old vault";
     let Some(mut settings) = Settings::read(old).map_err(step(FAILED))?.filter(|it| it.enabled) else { return Ok(()) };
@@ -92,14 +93,6 @@ pub(crate) fn require_right_to_thin(vault: &VaultFolder) -> Result<(), MachineEr
     }))
 }
 
-/// Fails while a timer of an earlier version makes a vault's nightly backup.
-pub(crate) fn refuse_timer(vault: &VaultFolder) -> Result<(), MachineError> {
-    match job::installed_timer(&std::path::absolute(vault.nightly_profile())?) {
-        Some(timer) if timer.starts_with("potluck-nightly") => Err(MachineError::HasTimer),
-        _ => Ok(()),
-    }
-}
-
 impl OwnAgent {
     pub(crate) fn of(home: &Home) -> Result<Self, MachineError> {
         let folder = AgentFolder::of(home);
@@ -107,21 +100,24 @@ impl OwnAgent {
         Ok(Self { login: Login::of(&home), home, folder })
     }
 
-    /// Starts it unless it runs, and waits for it. Also returns why its service could not be used.
+    /// Starts the agent unless it is running, and waits for it. Also returns the error, if starting it as a service
+    /// failed.
     pub(crate) fn start(&self, program: &Path) -> Result<(Running, Option<MachineError>), MachineError> {
         let settled = || self.folder.running().map(Some).or_else(|| self.folder.is_vacant().then_some(None));
         if let Some(running) = patiently(FOR_AGENT, settled).flatten() {
             return Ok((running, None));
         }
-        let served = self.login.start();
-        if !matches!(served, Some(Ok(()))) {
+        let service_result = self.login.start();
+        if !matches!(service_result, Some(Ok(()))) {
             let log = self.folder.open(LOG)?;
             let mut agent = Command::new(program);
             log.set_len(0)?;
-            // A service would have none of these. Above all, the agent must not keep a passphrase.
-            std::env::vars_os()
-                .filter(|(name, _)| name.to_string_lossy().starts_with("POTLUCK_") && name != BOOTSTRAP_VARIABLE)
-                .for_each(|(name, _)| _ = agent.env_remove(name));
+            // A service would not inherit these variables either. Above all, the agent must not keep a passphrase.
+            for (name, _) in std::env::vars_os() {
+                if name.to_string_lossy().starts_with("POTLUCK_") && name != BOOTSTRAP_VARIABLE {
+                    agent.env_remove(name);
+                }
+            }
             crate::os::detach(&mut agent).args(["agent", "--home"]).arg(&self.home);
             agent
                 .stdin(Stdio::null())
@@ -138,31 +134,30 @@ impl OwnAgent {
                 log.as_deref().unwrap_or("'potluck agent' says why")
             ))
         })?;
-        Ok((running, served.and_then(Result::err)))
+        Ok((running, service_result.and_then(Result::err)))
     }
 
+    /// Asks the agent to stop, and waits until it has.
     pub(crate) fn stop(&self) -> Result<(), MachineError> {
-        let mut asked = Ok(());
-        // It asks at every look, as an agent that renews itself forgets the request.
+        let mut stop_request = Ok(());
+        // Repeat the request at every poll, because an agent that re-executes itself forgets it.
         let stopped = patiently(FOR_AGENT, || {
             if let Some(Running { pid, .. }) = self.folder.running() {
-                asked = Termination::ask(pid);
+                stop_request = Termination::ask(pid);
             }
             self.folder.is_vacant().then_some(())
         });
         if stopped.is_none() {
-            asked.map_err(step("cannot stop the agent"))?;
+            stop_request.map_err(step("cannot stop the agent"))?;
         }
         stopped.ok_or(MachineError::Process("the agent does not stop".into()))
     }
-}
 
-impl OwnAgent {
-    /// Ends its care for these vaults, and removes it if it has no other.
+    /// Disables the agent's backups and gateways for `vaults`, and uninstalls the agent if no other vault needs it.
     pub(crate) fn release(&self, vaults: &[VaultFolder]) -> Result<(), MachineError> {
-        let serves = |vault: &VaultFolder| matches!(potluck_gateway::Settings::read(vault), Ok(Some(_)));
+        let has_gateway = |vault: &VaultFolder| matches!(potluck_gateway::Settings::read(vault), Ok(Some(_)));
         for vault in vaults {
-            if serves(vault) {
+            if has_gateway(vault) {
                 potluck_gateway::Settings::default().write(vault).map_err(step("the agent still runs a gateway"))?;
             }
             if let Some(mut settings) = Settings::read(vault).map_err(step("the agent's settings cannot be read"))? {
@@ -171,15 +166,15 @@ impl OwnAgent {
             }
         }
         let home = Home::at(self.home.clone());
-        let is_entrusted = |vault| {
-            Settings::read(&vault).map_or(true, |settings| settings.is_some_and(|it| it.enabled)) || serves(&vault)
+        let needs_agent = |vault| {
+            Settings::read(&vault).map_or(true, |settings| settings.is_some_and(|it| it.enabled)) || has_gateway(&vault)
         };
-        if home.vaults()?.iter().flat_map(|name| home.vault(name)).any(is_entrusted) {
+        if home.vaults()?.iter().flat_map(|name| home.vault(name)).any(needs_agent) {
             return Ok(());
         }
         self.login.remove()?;
-        // The page still needs the agent, which ends by itself once that is closed. A container would end with
-        // its agent, and take this command along.
+        // The web UI still needs the agent, which exits by itself once the UI is closed. In a container, stopping the
+        // agent would stop the container, and this command with it.
         if std::env::var_os(super::FOR_PAGE).is_some() || super::container::is_for_agent() {
             Ok(())
         } else {

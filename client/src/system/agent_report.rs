@@ -1,4 +1,6 @@
-//! What the agent does, did and waits for, for `status`, the page and the metrics.
+//! The agent's status for one vault: its current activity, its past runs and its next one.
+//!
+//! The report is read from the agent's files, and rendered for `potluck status`, the web UI and the metrics.
 
 use jiff::tz::TimeZone;
 use potluck_engine::health::Told;
@@ -14,11 +16,11 @@ use serde_json::{Value, json};
 
 use super::agent_folder::AgentFolder;
 
-/// The part that only the running agent knows.
+/// What the agent is doing now. The running agent keeps this up to date in a file.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Activity {
     pub(crate) working: bool,
-    /// When the last work began, in milliseconds since 1970.
+    /// When the latest run began, in milliseconds since 1970.
     pub(crate) begun_ms: u64,
     /// The last line of progress, as `--json` prints it.
     pub(crate) progress: Option<Value>,
@@ -26,12 +28,13 @@ pub(crate) struct Activity {
 }
 
 impl Activity {
+    /// Returns the name of the file in the agent folder that holds the activity for `vault`.
     pub(crate) fn file(vault: &VaultFolder) -> String {
         format!("activity-{}", vault.name())
     }
 }
 
-/// A recovery, for `--json` and the page.
+/// Describes a recovery for `--json` and the web UI.
 pub(crate) fn recovery_object(recovery @ Recovery { plan, tally, ended_ms, .. }: &Recovery) -> Value {
     json!({
         "host": plan.host, "backup_ms": plan.backup_ms, "total_bytes": plan.total, "notes": plan.notes,
@@ -42,31 +45,32 @@ pub(crate) fn recovery_object(recovery @ Recovery { plan, tally, ended_ms, .. }:
     })
 }
 
+/// The agent's settings and status for one vault.
 pub(crate) struct Report {
     pub(crate) settings: Settings,
     pub(crate) journal: Journal,
     pub(crate) told: Told,
-    /// `None` if the agent does not run.
+    /// `None` if the agent is not running.
     pub(crate) activity: Option<Activity>,
     next_ms: u64,
     paused_until_ms: Option<u64>,
-    /// This computer's last one.
+    /// This computer's most recent recovery.
     pub(crate) recovery: Option<Recovery>,
     copies: Value,
 }
 
 impl Report {
-    /// `None` if the agent does not look after this vault.
+    /// Reads the report. Returns `None` if the agent is not enabled for `vault`.
     pub(crate) fn of(vault: &VaultFolder, now_ms: u64) -> Result<Option<Self>, AgentError> {
         let Some(settings) = Settings::read(vault)?.filter(|it| it.enabled) else { return Ok(None) };
         let folder = AgentFolder::beside(vault);
         let journal = Journal::read(vault);
-        let mut how = Circumstances::default();
-        how.is_recovering = Recovery::is_pending(vault);
-        how.selection_changed_ms = SelectionLog::pending_change_ms(vault, &journal);
+        let mut circumstances = Circumstances::default();
+        circumstances.is_recovering = Recovery::is_pending(vault);
+        circumstances.selection_changed_ms = SelectionLog::pending_change_ms(vault, &journal);
         Ok(Some(Self {
-            next_ms: Next::at(now_ms, &TimeZone::system(), &settings, &journal, how).start_ms,
-            // Its next run says why that cannot be read.
+            next_ms: Next::at(now_ms, &TimeZone::system(), &settings, &journal, circumstances).start_ms,
+            // The agent's next run reports an unreadable recovery file.
             recovery: Recovery::read(vault).ok().flatten(),
             activity: folder.running().map(|_| folder.read(&Activity::file(vault)).unwrap_or_default()),
             paused_until_ms: Some(folder.paused_until_ms()).filter(|ms| *ms > now_ms),
@@ -81,7 +85,7 @@ impl Report {
         self.activity.as_ref().is_some_and(|activity| activity.working)
     }
 
-    /// The runs that have ended, the newest first, each in sentences.
+    /// Returns the start time, outcome and description of each finished run, newest first.
     pub(crate) fn history(&self) -> impl Iterator<Item = (u64, Outcome, Vec<&str>)> {
         let ended = self
             .journal
@@ -98,12 +102,13 @@ impl Report {
         })
     }
 
+    /// Returns the distinct reasons why notifications could not be delivered.
     pub(crate) fn undelivered(&self) -> Vec<&str> {
         let all = self.told.outbox.iter().filter_map(|letter| letter.failure.as_deref());
         std::collections::BTreeSet::from_iter(all).into_iter().collect()
     }
 
-    /// What it does now, as a part of a sentence.
+    /// Describes the current activity, to follow the words "The agent".
     pub(crate) fn text(&self) -> String {
         match (&self.activity, self.paused_until_ms) {
             (None, _) => "does not run: 'potluck agent start' starts it".into(),
@@ -125,6 +130,7 @@ impl Report {
         }
     }
 
+    /// Returns the report for `--json` and the web UI.
     pub(crate) fn object(&self) -> Value {
         let Activity { working, progress, waits_for, .. } = self.activity.clone().unwrap_or_default();
         let runs =
@@ -141,6 +147,7 @@ impl Report {
         })
     }
 
+    /// Returns the report in Prometheus' text format.
     pub(crate) fn metrics(&self, vault: &VaultFolder) -> String {
         let mut gauges = Gauges::new("potluck_agent_", label("vault", vault.name()));
         let Self { journal, told, .. } = self;

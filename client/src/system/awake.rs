@@ -1,6 +1,6 @@
-//! Keeps the machine from idle sleep during a job, while it is on the mains.
+//! Keeps the computer from idle sleep during a long job, unless it runs on battery.
 //!
-//! A thread of its own asks the system, so no job waits for an answer. It never asks that a closed lid be ignored.
+//! A dedicated thread talks to the operating system, so no job waits for it. Closing the lid still suspends.
 
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, SyncSender};
 use std::time::Duration;
@@ -8,10 +8,10 @@ use std::time::Duration;
 use super::os::inhibitor::{FIRST_LOOK, Inhibitor};
 use super::os::power;
 
-/// The time between two looks at the power supply and at the request.
-const LOOK_INTERVAL: Duration = Duration::from_secs(3);
+/// The time between two checks of the power supply and of the sleep inhibitor.
+const POLL_INTERVAL: Duration = Duration::from_secs(3);
 
-/// The machine stays awake until this is dropped, or the process ends.
+/// A guard that keeps the computer awake until it is dropped, or the process exits.
 pub(crate) struct StayAwake {
     _alive: SyncSender<()>,
 }
@@ -19,18 +19,20 @@ pub(crate) struct StayAwake {
 impl StayAwake {
     pub(crate) fn begin() -> Self {
         let (_alive, dropped) = mpsc::sync_channel(0);
-        if let Err(error) = std::thread::Builder::new().name("awake".into()).spawn(move || keep_until(&dropped)) {
+        if let Err(error) =
+            std::thread::Builder::new().name("awake".into()).spawn(move || inhibit_sleep_until(&dropped))
+        {
             tracing::warn!(%error, "the machine may fall asleep meanwhile");
         }
         Self { _alive }
     }
 }
 
-fn keep_until(dropped: &Receiver<()>) {
+fn inhibit_sleep_until(dropped: &Receiver<()>) {
     let mut inhibitor: Option<Inhibitor> = None;
     let mut pause = FIRST_LOOK;
     while dropped.recv_timeout(pause) == Err(RecvTimeoutError::Timeout) {
-        pause = LOOK_INTERVAL;
+        pause = POLL_INTERVAL;
         match &mut inhibitor {
             _ if power::on_battery() => inhibitor = None,
             Some(inhibitor) => inhibitor.renew(),

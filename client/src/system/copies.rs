@@ -1,4 +1,6 @@
-//! The copies that the agent keeps up to date: choosing one, when one is due, and how each stands.
+//! The agent's side of *copies*, which are complete replicas of a vault in a local folder, usually on an external disk.
+//!
+//! This module registers a copy, finds the copies that are due for an update, and describes their status.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -17,34 +19,36 @@ use serde_json::{Value, json};
 
 use super::error::{MachineError, step, step_with};
 
-/// Enough for a disk to spin up.
-const LOOK_DEADLINE: Duration = Duration::from_secs(20);
+/// How long a copy's disk may take to answer. This is enough for it to spin up.
+const DISK_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// A folder whose links take longer to follow counts as it is written.
-const RESOLVE_DEADLINE: Duration = Duration::from_secs(2);
+/// How long resolving a folder's symlinks may take. After that, the path is used as written.
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A disk that a person can pick. Sizes are bytes.
+/// A disk that the user can pick. Sizes are in bytes.
 #[derive(Serialize)]
 pub(crate) struct OfferedDisk {
     pub(crate) path: String,
     pub(crate) name: String,
     pub(crate) free: u64,
     pub(crate) total: u64,
-    /// It would be lost together with the files that are backed up.
+    /// Whether it shares a drive with the backed-up files, and would be lost together with them.
     has_originals: bool,
 }
 
-/// The places of what a copy should outlive: this computer's keys, and the folders of its nightly backup.
+/// Returns the paths that a copy should outlive: this computer's keys, and the folders of its nightly backup.
 fn originals(vault: &VaultFolder) -> Vec<PathBuf> {
     let folders = Profile::nightly(vault).and_then(|profile| profile.folders()).unwrap_or_default();
-    let resolved = |path: PathBuf| ask_within(&path, RESOLVE_DEADLINE, real_path).and_then(Result::ok).unwrap_or(path);
+    let resolved = |path: PathBuf| ask_within(&path, RESOLVE_TIMEOUT, real_path).and_then(Result::ok).unwrap_or(path);
     folders.into_iter().chain([vault.path().into()]).map(resolved).collect()
 }
 
+/// Returns whether `path` is on the same drive as the keys or the backed-up files.
 pub(crate) fn is_beside_originals(vault: &VaultFolder, path: &Path) -> bool {
     MountedDisks::now().shares_drive(path, &originals(vault))
 }
 
+/// Lists the mounted disks that can hold a copy or a node's shards.
 pub(crate) fn disks(vault: Option<&VaultFolder>) -> Vec<OfferedDisk> {
     let mounted = MountedDisks::now();
     let originals = vault.map(originals).unwrap_or_default();
@@ -57,14 +61,14 @@ pub(crate) fn disks(vault: Option<&VaultFolder>) -> Vec<OfferedDisk> {
     mounted.for_storage().into_iter().filter_map(offered).collect()
 }
 
-/// A folder as it is remembered: without links, so that one copy has one name. Its last parts may be missing.
+/// Resolves the symlinks in `path`, so that each copy has one name. Its last components need not exist.
 pub(crate) fn real_path(path: &Path) -> std::io::Result<PathBuf> {
     let path = std::path::absolute(expanded(path.into()))?;
     let real = path.ancestors().find_map(|above| Some(canonical(above).ok()?.join(path.strip_prefix(above).ok()?)));
     Ok(real.unwrap_or(path).components().collect())
 }
 
-/// Opens or begins a copy, and looks after it from now on. Where one was chosen before, a disk must be mounted.
+/// Opens or creates the copy at `path`, and registers it with the agent. A known copy's disk must be mounted.
 pub(crate) fn choose(
     (vault, id): (&VaultFolder, VaultId),
     path: &Path,
@@ -92,41 +96,41 @@ pub(crate) fn choose(
     Ok(copy)
 }
 
-/// Whether a copy's disk is there and answers. The disk with the id `unless` does not count.
-fn is_there(path: &Path, unless: Option<u64>) -> bool {
+/// Returns whether a copy's disk is mounted and responds. The disk with the id `unless` does not count.
+fn is_available(path: &Path, unless: Option<u64>) -> bool {
     let is_absent = move |path: &Path| {
         (unless.is_some() && CopyFolder::disk_id(path) == unless)
             || matches!(CopyFolder::open(path), Err(CopyError::Absent(_)))
     };
-    ask_within(path, LOOK_DEADLINE, is_absent) == Some(false)
+    ask_within(path, DISK_TIMEOUT, is_absent) == Some(false)
 }
 
-/// Those that should be updated, and whose disks are there. It blocks.
+/// Returns the copies that are due for an update, and whose disks are available. This blocks.
 pub(crate) fn due(vault: &VaultFolder, now_ms: u64) -> Vec<PathBuf> {
     if let Err(error) = Copies::follow_disks(vault) {
         tracing::debug!(%error, "cannot note that a copy's disk is mounted elsewhere");
     }
     let mut all = Copies::of(vault).all;
-    let backup_ms = (!all.is_empty()).then(|| Journal::read(vault).succeeded_ms).flatten();
-    all.retain(|path, kept| match kept.is_due(backup_ms, now_ms) {
-        true => is_there(path, None),
-        false => {
-            kept.other_disks.iter().any(|other| other.is_due(backup_ms, now_ms))
-                && kept.failure.is_none()
-                && is_there(path, kept.disk)
+    let backup_ms = if all.is_empty() { None } else { Journal::read(vault).succeeded_ms };
+    all.retain(|path, kept| {
+        if kept.is_due(backup_ms, now_ms) {
+            return is_available(path, None);
         }
+        // Several disks may be rotated through one mount point, and another one may be there now.
+        let is_other_disk_due = kept.other_disks.iter().any(|other| other.is_due(backup_ms, now_ms));
+        is_other_disk_due && kept.failure.is_none() && is_available(path, kept.disk)
     });
     all.into_keys().collect()
 }
 
-/// How a copy stands. It `quotes` the cause of a failure, or does not.
-fn text(kept: &KeptCopy, backup_ms: Option<u64>, now_ms: u64, quotes: bool) -> String {
+/// Describes a copy's status. The cause of a failure is included only if `shows_cause` is set.
+fn text(kept: &KeptCopy, backup_ms: Option<u64>, now_ms: u64, shows_cause: bool) -> String {
     let age = |ms: u64| match now_ms.saturating_sub(ms) {
         ..60_000 => "updated just now".into(),
         age => format!("updated {} ago", human::span(Duration::from_millis(age))),
     };
     let advice = match &kept.failure {
-        Some(why) if quotes => format!(". The last try failed: {why}"),
+        Some(why) if shows_cause => format!(". The last try failed: {why}"),
         Some(_) => ". The last try failed".into(),
         None if kept.is_old(now_ms) => ". Time to plug its disk in".into(),
         None if kept.lost > 0 => format!(". It lacks {}", human::count(kept.lost, "lost block")),
@@ -137,11 +141,11 @@ fn text(kept: &KeptCopy, backup_ms: Option<u64>, now_ms: u64, quotes: bool) -> S
         None => String::new(),
     };
     let others =
-        kept.other_disks.iter().map(|other| format!(". Another disk: {}", text(other, backup_ms, now_ms, quotes)));
+        kept.other_disks.iter().map(|other| format!(". Another disk: {}", text(other, backup_ms, now_ms, shows_cause)));
     kept.updated_ms.map_or("not complete yet".into(), age) + &advice + &String::from_iter(others)
 }
 
-/// A line for each. The last backup may be one that the agent has not made.
+/// Returns one line of status for each copy. `backup_ms` is the time of the last backup, which may have been manual.
 pub(crate) fn lines(vault: &VaultFolder, backup_ms: Option<u64>, now_ms: u64) -> Vec<String> {
     let backup_ms = backup_ms.max(Journal::read(vault).succeeded_ms);
     let line = |(path, kept): (&PathBuf, _)| {
@@ -150,7 +154,7 @@ pub(crate) fn lines(vault: &VaultFolder, backup_ms: Option<u64>, now_ms: u64) ->
     Copies::of(vault).all.iter().map(line).collect()
 }
 
-/// The same for `--json` and the page.
+/// Returns the status of each copy for `--json` and the web UI.
 pub(crate) fn objects(vault: &VaultFolder, now_ms: u64) -> Value {
     let backup_ms = Journal::read(vault).succeeded_ms;
     let object = |(path, kept): (&PathBuf, &KeptCopy)| {

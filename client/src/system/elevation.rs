@@ -1,6 +1,7 @@
-//! Gets an administrator's rights from the desktop, for a set-up that has no terminal for sudo's question.
+//! Gets root rights through the desktop (pkexec), for the web UI, which has no terminal for sudo's prompt.
 //!
-//! The desktop asks once: a process of this program stays root, and runs the node's requests until its caller ends.
+//! To ask for the password only once, a *root helper* process stays alive. It runs an allow-list of commands for the
+//! node's service, until its parent exits or it has been idle for too long.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::path::{Path, PathBuf};
@@ -17,16 +18,16 @@ use super::FOR_PAGE;
 use super::error::MachineError;
 use super::os::service_data;
 
-/// The command that carries a request to the node out.
+/// The subcommand that executes one request to the node.
 pub(super) const CALL: [&str; 2] = ["service", "call"];
 
-/// The helper ends after so long without a request. The desktop then asks again.
-const IDLE: Duration = Duration::from_secs(900);
+/// The root helper exits after this long without a request. The desktop then asks for the password again.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(900);
 
-/// Most bytes of a request. The longest has a member table of up to 14 MiB, with four characters for each byte.
+/// The maximum size of a request. The largest holds a member table of up to 14 MiB, with four characters for each byte.
 const REQUEST_LIMIT: u64 = 64 << 20;
 
-/// How a process has ended.
+/// The exit code and the output of a finished process.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Ended {
     pub(crate) code: Option<i32>,
@@ -36,38 +37,41 @@ pub(crate) struct Ended {
 
 static HELPER: Mutex<Option<(Child, BufReader<ChildStdout>)>> = Mutex::new(None);
 
-/// Runs a program to its end, with this standard input. The caller says where its standard error goes.
+/// Runs `command` to completion with `input` on its standard input. The caller configures its standard error.
 pub(crate) fn run(command: &mut Command, input: &str) -> io::Result<Ended> {
     let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
-    // A child that ends without reading says why.
-    let _ = child.stdin.take().map(|mut pipe| pipe.write_all(input.as_bytes()));
+    if let Some(mut stdin) = child.stdin.take() {
+        // If the child exits without reading, its own error is the better one.
+        let _ = stdin.write_all(input.as_bytes());
+    }
     let done = child.wait_with_output()?;
     let [out, err] = [done.stdout, done.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
     Ok(Ended { code: done.status.code(), out, err })
 }
 
+/// Returns whether root rights must come from the desktop instead of sudo.
 pub(super) fn come_from_desktop() -> bool {
     std::env::var_os(FOR_PAGE).is_some()
 }
 
-/// Runs this program as root, with these arguments and this standard input.
-pub(super) fn run_as_root(words: &[String], input: &str) -> Result<Ended, MachineError> {
-    let mut kept = HELPER.lock();
-    kept.take_if(|(helper, _)| !matches!(helper.try_wait(), Ok(None)));
-    let (mut helper, mut replies) = kept.take().map_or_else(start, Ok).map_err(MachineError::NoRights)?;
+/// Runs this program as root through the helper, which is started if necessary.
+pub(super) fn run_as_root(args: &[String], input: &str) -> Result<Ended, MachineError> {
+    let mut cached = HELPER.lock();
+    cached.take_if(|(helper, _)| !matches!(helper.try_wait(), Ok(None)));
+    let (mut helper, mut replies) = cached.take().map_or_else(start_helper, Ok).map_err(MachineError::NoRights)?;
     let mut ask = || {
-        let request = serde_json::to_string(&(words, input))? + "\n";
+        let request = serde_json::to_string(&(args, input))? + "\n";
         helper.stdin.as_mut().ok_or(io::ErrorKind::BrokenPipe)?.write_all(request.as_bytes())?;
         let mut reply = String::new();
         replies.read_line(&mut reply)?;
         Ok::<Ended, io::Error>(serde_json::from_str(&reply)?)
     };
     let ended = ask().map_err(|_| MachineError::NoRights(io::Error::other("the password was not given")))?;
-    *kept = Some((helper, replies));
+    *cached = Some((helper, replies));
     Ok(ended)
 }
 
-fn start() -> io::Result<(Child, BufReader<ChildStdout>)> {
+fn start_helper() -> io::Result<(Child, BufReader<ChildStdout>)> {
     let mut pkexec = Command::new("pkexec");
     pkexec.arg("--disable-internal-agent").arg(std::env::current_exe()?).args(["service", "helper"]);
     let spawned = pkexec.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn();
@@ -76,9 +80,10 @@ fn start() -> io::Result<(Child, BufReader<ChildStdout>)> {
     Ok((helper, replies))
 }
 
-/// The helper runs only the service's own steps and requests, with the service's folder and the tops of `disks` alone.
-fn is_allowed(words: &[String], input: &str, disks: &[PathBuf]) -> bool {
-    match &Vec::from_iter(words.iter().map(String::as_str))[..] {
+/// The helper's allow-list: only the service's subcommands, and no paths but its data directory and the roots of
+/// `disks`.
+fn is_allowed(args: &[String], input: &str, disks: &[PathBuf]) -> bool {
+    match &Vec::from_iter(args.iter().map(String::as_str))[..] {
         ["service", "prepare", flags @ ..] => {
             flags.iter().all(|flag| flag.strip_prefix("--disk=").is_some_and(|disk| disks.contains(&disk.into())))
         }
@@ -90,24 +95,24 @@ fn is_allowed(words: &[String], input: &str, disks: &[PathBuf]) -> bool {
     }
 }
 
-/// The other side of a call: it reads one request, and writes its outcome.
+/// Runs `potluck service call`: reads one request to the node in `data`, executes it, and writes the result.
 pub(crate) async fn answer(data: &Path, request: impl Read, mut reply: impl Write) -> io::Result<()> {
     let outcome = admin::answer(data, serde_json::from_reader(request.take(REQUEST_LIMIT))?).await;
     serde_json::to_writer(&mut reply, &outcome)?;
     reply.flush()
 }
 
-/// The helper's side: it answers each line of `requests` with one line.
+/// Runs the root helper, which answers each line of `requests` with one line.
 pub(crate) fn help(requests: impl Read + Send + 'static, mut replies: impl Write) -> io::Result<()> {
     let (sender, lines) = std::sync::mpsc::sync_channel(0);
     std::thread::spawn(move || BufReader::new(requests).lines().try_for_each(|line| sender.send(line)));
-    while let Ok(request) = lines.recv_timeout(IDLE) {
-        let (words, input): (Vec<String>, String) = serde_json::from_str(&request?)?;
-        if !is_allowed(&words, &input, &MountedDisks::now().for_storage()) {
+    while let Ok(request) = lines.recv_timeout(IDLE_TIMEOUT) {
+        let (args, input): (Vec<String>, String) = serde_json::from_str(&request?)?;
+        if !is_allowed(&args, &input, &MountedDisks::now().for_storage()) {
             return Err(io::Error::other("only the commands of the node's service run as root"));
         }
-        // The user can replace the program's file, but not the running program.
-        let ended = run(Command::new("/proc/self/exe").args(words).stderr(Stdio::piped()), &input)?;
+        // The user could replace the program's file, but not the running executable.
+        let ended = run(Command::new("/proc/self/exe").args(args).stderr(Stdio::piped()), &input)?;
         writeln!(replies, "{}", serde_json::to_string(&ended)?)?;
         replies.flush()?;
     }
@@ -119,10 +124,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn root_gets_no_folder_but_the_services_and_the_tops_of_disks() {
+    fn the_root_helper_accepts_only_the_data_directory_and_disk_roots() {
         let allows = |line: &str, request: &str| {
-            let words = line.split(' ').map(|word| word.replace("DATA", &service_data().to_string_lossy()));
-            is_allowed(&Vec::from_iter(words), request, &["/mnt/usb".into()])
+            let args = line.split(' ').map(|word| word.replace("DATA", &service_data().to_string_lossy()));
+            is_allowed(&Vec::from_iter(args), request, &["/mnt/usb".into()])
         };
         let add = |disk: &str| {
             serde_json::to_string(&Request::AddDisks { disks: vec![disk.into()], moves: false, dry_run: false })

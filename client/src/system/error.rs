@@ -1,4 +1,4 @@
-//! Why this machine was not set up or taken down. Every step can be tried again.
+//! The error type for setting this computer up and taking it out of a cluster. Every failed step can be retried.
 
 use std::error::Error;
 use std::io;
@@ -11,37 +11,37 @@ use potluck_engine::{ExitCode, human};
 
 type Cause = Box<dyn Error + Send + Sync>;
 
-/// The message states the fact, and the front end adds what to do.
+/// An error of a setup or a leave. The message states the fact, and the front end adds advice.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum MachineError {
     #[error("{0}")]
     Session(#[from] SessionError),
     #[error("{0}")]
     Io(#[from] io::Error),
-    /// A step has failed for a cause outside this module.
+    /// A step failed. The message names the step, and the source is the cause.
     #[error("{0}")]
     Step(Message, #[source] Cause),
-    /// Another process has failed with these words.
+    /// A child process failed with this message.
     #[error("{0}")]
     Process(String),
-    /// The node has not carried a request out.
+    /// The node failed to execute a request.
     #[error(transparent)]
     Node(#[from] potluck_node::admin::ControlError),
-    /// An answer or a wish cannot be taken.
+    /// An answer or an option was rejected.
     #[error("{0}")]
     Refused(Message),
-    /// A token or the words cannot be read.
+    /// A token or a recovery phrase cannot be parsed.
     #[error("{0}")]
     Garbled(Message),
-    /// No address has led to the cluster.
+    /// None of the addresses led to the cluster.
     #[error("{0}")]
     Unreached(Message),
     #[error("the words alone do not say where your club is")]
     NoAddress,
-    /// It has a line for each computer with backups.
+    /// The text has one line for each computer with backups.
     #[error("say which computer you mean, with --computer NAME or the digits before it. These have backups:{0}")]
     WhichComputer(String),
-    /// It has a line for each of a computer's backups.
+    /// The text has one line for each of the computer's backups.
     #[error("name one of that computer's backups by the digits before it:{0}")]
     WhichBackup(String),
     #[error("the thief is shut out, but that computer has no backup from before that time")]
@@ -108,12 +108,12 @@ pub(crate) enum MachineError {
     VaultRemains,
     #[error("the node has not left")]
     NotLeft,
-    /// A nightly device is not revoked while that could lose its last snapshots.
+    /// A nightly device is not revoked while that could lose its latest snapshots.
     #[error("its last backup cannot be read now")]
     UnreadBackup,
 }
 
-/// Why a node cannot hand its data over.
+/// The reason why a node cannot be drained.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Obstacle {
     #[error("the node does not run, so it cannot hand its data over")]
@@ -124,13 +124,13 @@ pub(crate) enum Obstacle {
     CutOff,
     #[error("no other machine of the club can be reached from outside")]
     OnlyWayIn,
-    /// The node's own dry run says `why`, while `up` of `all` members answer.
+    /// The node's dry run gave the reason `why`, while `up` of `all` members were online.
     #[error("the others' data would be less safe without this machine. {why}")]
     Needed { why: String, up: u64, all: u64 },
 }
 
 impl MachineError {
-    /// How a command ends that fails for this reason. `None` means that the error's source decides.
+    /// Returns the exit code for this error, or `None` if the error's source determines it.
     pub(crate) fn exit(&self) -> Option<ExitCode> {
         Some(match self {
             Self::Session(_) | Self::Io(_) | Self::Step(..) | Self::Profile(_) => return None,
@@ -164,21 +164,23 @@ impl From<HomeError> for MachineError {
     }
 }
 
-/// Puts `what` has failed before an error. The page shows it too, so it names no command.
+/// Returns a function for `map_err` that adds `what` failed as context. The web UI shows it, so it must name no
+/// command.
 pub(crate) fn step<E: Into<Cause>>(what: impl Into<String>) -> impl FnOnce(E) -> MachineError {
     step_with(Message::plain(what.into()))
 }
 
-/// The same with other words for each front end.
+/// Like `step`, but with separate wordings for the terminal and the web UI.
 pub(crate) fn step_with<E: Into<Cause>>(what: Message) -> impl FnOnce(E) -> MachineError {
     move |cause| MachineError::Step(what, cause.into())
 }
 
-/// Puts the file's path before an error.
+/// Returns a function for `map_err` that adds `path` as context.
 pub(crate) fn at<E: Into<Cause>>(path: &Path) -> impl FnOnce(E) -> MachineError {
     step_with(Message::new(format!("Potluck cannot use {}.", human::path(path)), human::path(path)))
 }
 
+/// Returns a function for `map_err` that says that `path` cannot be written.
 pub(crate) fn unwritten(path: &Path) -> impl FnOnce(io::Error) -> MachineError {
     step(format!("cannot write {}", human::path(path)))
 }

@@ -1,4 +1,4 @@
-//! Whether the gateway runs that `potluck serve --agent` has set up.
+//! Detects whether the agent's gateway (see `potluck serve --agent`) is running, for `potluck status`.
 
 use std::fs::{File, TryLockError};
 use std::io;
@@ -7,7 +7,7 @@ use potluck_engine::session::VaultFolder;
 use potluck_gateway::Settings;
 use potluck_sys::durable;
 
-/// A lock that the agent's gateway holds while it listens.
+/// A lock file that the agent's gateway holds while it is listening.
 pub(crate) struct Presence(File);
 
 impl Presence {
@@ -15,28 +15,29 @@ impl Presence {
         durable::open_empty(&vault.path().join("gateway.lock")).map(Self)
     }
 
-    /// Only a [`Self::glance`] can make this wait.
+    /// Takes the lock. This can block only for the moment in which `is_held` probes it.
     pub(crate) fn show(&self) -> io::Result<()> {
         self.0.lock_shared()
     }
 
-    /// Whether a gateway shows itself.
+    /// Returns whether a gateway holds the lock.
     pub(crate) fn glance(self) -> bool {
         matches!(self.0.try_lock(), Err(TryLockError::WouldBlock))
     }
 }
 
-/// What `status` says of the agent's gateway.
+/// The status of the agent's gateway.
 #[derive(serde::Serialize)]
 pub(crate) struct Serving {
     runs: bool,
     /// Each protocol with its address.
     urls: Vec<(&'static str, String)>,
-    /// Why its settings cannot be read.
+    /// The error, if its settings cannot be read.
     error: Option<String>,
 }
 
 impl Serving {
+    /// Returns `None` if no gateway is configured for `vault`.
     pub(crate) fn of(vault: &VaultFolder) -> Option<Self> {
         let (settings, error) = match Settings::read(vault) {
             Ok(settings) => (settings?, None),

@@ -1,4 +1,7 @@
-//! The surroundings of a join or a leave, and what they tell their front end on the way.
+//! The context that a front end passes to a setup or a leave, and the events that it receives in return.
+//!
+//! Code in `system` and `operations` never prints. It reports a `SetupEvent`, which the front end puts into words. A
+//! *label* is a node's name and short id, as users see it.
 
 use std::path::Path;
 use std::sync::OnceLock;
@@ -15,112 +18,113 @@ use zeroize::Zeroizing;
 
 use super::MachineError;
 
-/// A vault's passphrase. `None` if it has none, or if there is nobody to ask.
+/// A vault's passphrase. `None` if the vault has none, or if no user is present to type it.
 pub(crate) type Passphrase = Option<Zeroizing<String>>;
 
-/// This machine, as a front end sees it.
+/// The local computer's vaults and network environment, with the front end's callbacks.
 #[derive(Clone, Copy)]
 pub(crate) struct Host<'a> {
-    /// The folder of the vaults.
+    /// The folder that holds the vaults.
     pub(crate) home: &'a Home,
-    /// The vault that the user has named.
+    /// The name of the vault that the user has selected, if any.
     pub(crate) vault: Option<&'a str>,
-    /// Its words, once the user has given them.
+    /// That vault's recovery phrase, once the user has entered it.
     pub(crate) words: &'a OnceLock<VaultSecret>,
     pub(crate) environment: &'a Environment,
-    /// Hears of long waits.
+    /// Receives notice of long waits.
     pub(crate) observer: &'a dyn Observer,
     pub(crate) listener: &'a dyn Listener,
 }
 
-/// Hears the notices of a join or a leave.
+/// Receives the events of a setup or a leave.
 pub(crate) trait Listener {
     fn tell(&self, notice: Notice<'_>);
 }
 
-/// Something that the user should hear. The work goes on after each of these.
+/// A warning or a progress message for the user. None of these stops the operation.
 pub(crate) enum Notice<'a> {
-    /// Another process has succeeded, with these lines of warnings.
+    /// A child process succeeded, but printed these warnings.
     Warnings(&'a str),
-    /// The vault's state may not be the newest.
+    /// A general warning, for example that the vault's state may be out of date.
     Doubt(Message),
-    /// Friends will look for a founder at this place.
+    /// Friends will contact the founder's node at this address.
     Door(&'a Address),
-    /// A link leads out of the folders that are kept, and nobody could be asked.
+    /// A symlink points outside the backed-up folders, and no user was present to decide about it.
     LinkLeadsOut { link: &'a str, target: &'a str },
-    /// A cloud or a decrypted view is mounted in the folders that are kept.
+    /// A cloud drive or a decrypted view is mounted inside the backed-up folders, and is excluded.
     MountLeftOut(&'a Path),
-    /// A new set-up leaves out at least so much trash and caches.
+    /// A new profile excludes at least this many bytes of trash and caches.
     TrashLeftOut { bytes: u64 },
-    /// The node has a further disk, to which it perhaps `moves` its shards.
+    /// The node has an additional disk. If `moves` is set, its existing shards move there.
     DiskAdded { moves: bool },
-    /// This profile leaves out no known paths.
+    /// This profile does not exclude trash and caches.
     KeepsTrash { profile: &'a Path },
-    /// The member of this name has a vault already, and gets another.
+    /// The member with this name already has a vault, and now gets a second one.
     SecondVault(&'a str),
-    /// The cluster's key could not be taken off the node in `data`.
+    /// The cluster key could not be removed from the node in `data`.
     KeyStays { data: &'a Path, why: MachineError },
-    /// The lost computer of this `name` had the devices with these `names`, which are revoked.
+    /// The result of revoking the lost computer `name`, with the names of its revoked devices.
     ShutOut { name: &'a str, names: Result<Vec<String>, MachineError> },
-    /// The agent will shut that computer out. This one has the words until then.
+    /// The agent will revoke the lost computer later. Until then, this computer keeps the recovery phrase.
     ShutOutLater { name: &'a str, why: MachineError },
-    /// After a theft, the vault was searched for its words. The user `knows_time` of the theft, or does not.
+    /// After a theft, the vault was searched for its own recovery phrase. `knows_time` is set if the user dated the
+    /// theft.
     Searched { exposure: Result<Exposure, SessionError>, knows_time: bool },
-    /// The commands of a lost computer's profile do not run. This file has them.
+    /// The commands in the lost computer's profile were not adopted. They are saved in this file.
     CommandsLeftOut(&'a Path),
-    /// Notices go where those of the computer of this name go, which is said in words.
+    /// The notification targets were copied from another computer. Holds its name, and a description of the targets.
     NoticesTaken(Result<Option<(String, String)>, MachineError>),
-    /// No device for the night could be added now, so the machine's own key serves.
+    /// No nightly device could be added, so the nightly backup uses the computer's own key.
     OwnKeyAtNight(MachineError),
     /// The next steps call sudo, which may ask for a password.
     NeedsSudo,
-    /// The machine gives space, and falls asleep. The text says when, and where to change that.
+    /// The computer runs a node, but is configured to sleep. The text says when, and how to change that.
     Sleeps(String),
-    /// The user has not seen the desktop's test notice.
+    /// The user did not see the test notification.
     Unseen,
-    /// The node redeems its token now.
+    /// The node is about to redeem its invite.
     Joining,
-    /// The node in `data` runs, and reaches no other member.
+    /// The node in `data` is running, but reaches no other member.
     CutOff { data: &'a Path },
-    /// Without the machines with these labels, a new vault lacks its first quorum.
+    /// A new vault cannot get a quorum while the nodes with these labels are offline.
     TooFew(Vec<String>),
-    /// The node has looked for a member at a given address, and has found the one with this label.
+    /// The node contacted a given address. Holds the label of the member that answered.
     Met(Result<String, MachineError>),
-    /// The inviter was told that this is a vault's new machine. The former one with this label counts as lost.
+    /// The new node was registered as the vault's. Holds the label of the former node, which now counts as lost.
     CameBack(Result<Option<String>, SessionError>),
-    /// The lost machine of a cluster of two, by its label.
+    /// The lost node of a two-node cluster was retired. Holds its label.
     MachineRetired(Result<String, SessionError>),
-    /// The cluster is told of the machine with this label, unless there is a `failure`.
+    /// The node with this label was reported as lost or stolen, unless there is a `failure`.
     MachineReported { label: String, fate: Fate, failure: Option<SessionError> },
-    /// The lost computer may have run one of the machines with these labels.
+    /// The lost computer may have run any of the nodes with these labels, so none was reported.
     MachineUnclear { labels: Vec<String>, fate: Fate },
-    /// This computer has not taken the reported machine's place.
+    /// This computer could not replace the reported node.
     NoSuccessor(MachineError),
-    /// What a change will do to the cluster, under a title.
+    /// A preview of how a change will affect the cluster, with a title.
     Foreseen(String),
-    /// More space is offered than these bytes, which the disks have room for.
+    /// The offered space exceeds the disks' free space, which is this many bytes.
     OfferBeyondDisks(u64),
-    /// The file system of this `folder` has no modes. It `has_keys`, or only shards.
+    /// The file system of `folder` has no permissions. `has_keys` is false if the folder holds only shards.
     NoModes { folder: &'a Path, has_keys: bool },
-    /// The unused half of the token could not be voided.
+    /// The unused half of the invite (for a node, or for a vault) could not be invalidated.
     TokenLives(SessionError),
-    /// A vault that was set up before is open.
+    /// An existing vault was opened.
     Opened(&'a Session),
-    /// The cluster has one machine. The nightly backup `spreads` the data once it has more, unless it lacks the key.
+    /// The cluster has only one node. If `spreads` is set, the nightly backup adds redundancy once there are more.
     NoSpareCopy { spreads: bool },
-    /// The machine keeps the vault's words, and gets a nightly device.
+    /// Locking failed, so the computer keeps the recovery phrase and gets a nightly device.
     NotLocked(SessionError),
-    /// The agent runs only until the machine stops: there is no service, or installing it has failed.
+    /// The agent will not start after a reboot, because there is no service manager or the installation failed.
     NoAgentService(Option<MachineError>),
-    /// The nightly backup ends or goes to the agent, and had no timer of ours. The user may have scheduled it.
+    /// The user may have scheduled the nightly backup with cron or launchd, and should remove that job.
     ForeignScheduler,
-    /// The nightly device's folder is too damaged to name the device that is to be revoked.
+    /// The nightly device cannot be revoked, because its folder is too damaged to identify it.
     UnknownDevice(SessionError),
-    /// A former nightly device of this `vault` is not revoked yet. The same call tries it again.
+    /// A former nightly device of `vault` is not revoked yet. Repeating the command retries that.
     NotRevoked { vault: &'a VaultFolder, why: MachineError, after: Occasion },
 }
 
-/// What was asked for when a nightly device could not be revoked.
+/// The command during which a nightly device could not be revoked.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Occasion {
     Join,
@@ -129,12 +133,12 @@ pub(crate) enum Occasion {
 }
 
 impl Host<'_> {
-    /// The vault that is meant.
+    /// Returns the selected vault, or else the only or the default one.
     pub(crate) fn folder(&self) -> Result<VaultFolder, SessionError> {
         Ok(self.home.only_or_default(self.vault)?)
     }
 
-    /// The same, or the one that a set-up would make.
+    /// Like `folder`, but if that vault does not exist, returns the folder in which a setup would create it.
     pub(crate) fn chosen_vault(&self) -> Result<VaultFolder, MachineError> {
         match self.folder() {
             Err(SessionError::Home(HomeError::NoVault(_) | HomeError::Unknown { .. })) => {
@@ -148,6 +152,7 @@ impl Host<'_> {
         self.folder().is_ok()
     }
 
+    /// Opens `vault`, and unlocks it if the user has entered the recovery phrase.
     pub(crate) async fn open(&self, vault: &VaultFolder, passphrase: &Passphrase) -> Result<Session, SessionError> {
         let open = Session::open(self.environment, vault.clone(), passphrase.as_ref().map(|text| text.as_str()));
         let session = waiting(self.observer, "any node of the cluster to answer", open).await?;
@@ -160,7 +165,7 @@ impl Host<'_> {
     }
 }
 
-/// Under sudo the vault would become root's.
+/// Fails under sudo, where a new vault would belong to root.
 pub(crate) fn refuse_sudo() -> Result<(), MachineError> {
     match std::env::var("SUDO_USER") {
         Ok(user) if user != "root" && crate::os::is_root() => Err(MachineError::UnderSudo),

@@ -1,4 +1,7 @@
-//! A daily run of a profile, in the words of systemd, cron or launchd. It starts nothing.
+//! Renders a daily run of a backup profile as systemd units, a cron line or a launchd job, for `potluck schedule`.
+//!
+//! The agent's and the node's services share the helpers for quoting and for writing unit files. Nothing is started
+//! here.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -9,45 +12,47 @@ use potluck_sys::os::canonical;
 use super::error::{MachineError, step, unwritten};
 
 /// How long a scheduled run keeps retrying.
-const PATIENCE: &str = "2h";
+const RETRY_PERIOD: &str = "2h";
 
+/// A daily run of one profile.
 pub(crate) struct Job {
     pub(crate) name: String,
     pub(crate) program: PathBuf,
     pub(crate) profile: PathBuf,
-    /// Further options of the run.
+    /// Additional command-line options, as names and values.
     pub(crate) lasting: Vec<(&'static str, String)>,
     /// Hour and minute.
     pub(crate) at: (u8, u8),
+    /// Run only while the computer is not on battery.
     pub(crate) on_mains: bool,
 }
 
 impl Job {
-    fn words(&self) -> impl Iterator<Item = String> {
+    fn args(&self) -> impl Iterator<Item = String> {
         let program = self.program.display().to_string();
         let profile = self.profile.display().to_string();
         let lasting = self.lasting.iter().flat_map(|(name, value)| [format!("--{name}"), value.clone()]);
-        [program, "run".into(), profile, "--retry".into(), PATIENCE.into()].into_iter().chain(lasting)
+        [program, "run".into(), profile, "--retry".into(), RETRY_PERIOD.into()].into_iter().chain(lasting)
     }
 
-    /// For schedulers that know nothing of batteries.
-    fn careful_words(&self) -> impl Iterator<Item = String> {
-        self.words().chain(self.on_mains.then(|| "--on-mains".into()))
+    /// Returns the command line for schedulers that cannot check the power supply themselves.
+    fn args_with_power_check(&self) -> impl Iterator<Item = String> {
+        self.args().chain(self.on_mains.then(|| "--on-mains".into()))
     }
 
     pub(crate) fn cron_line(&self) -> String {
-        let line: Vec<String> = self.careful_words().map(|word| for_cron(&word)).collect();
+        let line: Vec<String> = self.args_with_power_check().map(|word| for_cron(&word)).collect();
         format!("{} {} * * * {} --quiet", self.at.1, self.at.0, line.join(" "))
     }
 
     pub(crate) fn property_list(&self) -> Result<String, MachineError> {
         let home = std::env::var("HOME").map_err(|_| MachineError::NoHome)?;
-        Ok(property_list(&self.name, self.careful_words(), self.at, &home))
+        Ok(property_list(&self.name, self.args_with_power_check(), self.at, &home))
     }
 
-    /// The user's service and timer, each with its path.
+    /// Returns the path and the text of the user's systemd service and timer.
     pub(crate) fn units(&self) -> Result<[(PathBuf, String); 2], MachineError> {
-        let line = self.words().map(|word| for_systemd(&word)).collect::<Vec<_>>().join(" ");
+        let line = self.args().map(|word| for_systemd(&word)).collect::<Vec<_>>().join(" ");
         let (hour, minute) = self.at;
         let service = format!(
             "[Unit]\nDescription=Potluck: backup as {} says\n{}\n[Service]\nType=oneshot\nExecStart={line}\nNice=10\nIOSchedulingClass=idle\n",
@@ -69,15 +74,15 @@ impl Job {
     }
 }
 
-/// Writes a unit, a desktop entry or a job of launchd durably. systemd would take an empty unit for a masked one.
+/// Writes a unit, a desktop entry or a launchd job durably. systemd would treat an empty unit file as masked.
 pub(super) fn write_unit(place: &Path, text: &str) -> Result<(), MachineError> {
-    // The user may keep such files elsewhere, behind links.
+    // Follow a symlink, because the user may keep such files elsewhere.
     let file = canonical(place).ok().filter(|file| file.is_file()).unwrap_or_else(|| place.into());
     let made = durable::make_plain_folder(&file.with_file_name(""));
     made.and_then(|()| durable::publish(&file, text.as_bytes())).map_err(unwritten(place))
 }
 
-/// The folder that this variable names, or else its `usual` place in the user's home.
+/// Returns the folder that the environment `variable` names, or else the `usual` path below the user's home folder.
 pub(super) fn user_folder(variable: &str, usual: &str) -> Result<PathBuf, MachineError> {
     Ok(match std::env::var_os(variable).filter(|folder| !folder.is_empty()) {
         Some(folder) => folder.into(),
@@ -85,15 +90,16 @@ pub(super) fn user_folder(variable: &str, usual: &str) -> Result<PathBuf, Machin
     })
 }
 
-fn units_folder() -> Result<PathBuf, MachineError> {
+/// Returns the folder of the user's systemd units.
+pub(super) fn units_folder() -> Result<PathBuf, MachineError> {
     Ok(user_folder("XDG_CONFIG_HOME", ".config")?.join("systemd/user"))
 }
 
-/// The name of the user's timer that runs this profile, if one is installed.
+/// Returns the name of the user's systemd timer that runs `profile`, if one is installed.
 pub(super) fn installed_timer(profile: &Path) -> Option<String> {
-    let words = format!("{} {}", for_systemd("run"), for_systemd(&profile.display().to_string()));
+    let args = format!("{} {}", for_systemd("run"), for_systemd(&profile.display().to_string()));
     let runs_it = |timer: &Path| {
-        std::fs::read_to_string(timer.with_extension("service")).is_ok_and(|service| service.contains(&words))
+        std::fs::read_to_string(timer.with_extension("service")).is_ok_and(|service| service.contains(&args))
     };
     std::fs::read_dir(units_folder().ok()?).ok()?.flatten().find_map(|unit| {
         let name = unit.file_name().into_string().ok()?;
@@ -101,7 +107,7 @@ pub(super) fn installed_timer(profile: &Path) -> Option<String> {
     })
 }
 
-/// The beginning of a command to the user's own systemd.
+/// Returns the command `systemctl --user`.
 pub(super) fn systemctl() -> Command {
     let mut command = Command::new("systemctl");
     // After `su` or over some SSH setups, nothing points to the user's manager.
@@ -112,8 +118,8 @@ pub(super) fn systemctl() -> Command {
     command
 }
 
-/// The path that this program was called by. Links stay unresolved, because an upgrade points them at the new version
-/// and removes the running file.
+/// Returns the path by which this program was called. Symlinks are not resolved, because an upgrade points them at the
+/// new version and deletes the running file.
 pub(crate) fn program() -> Result<PathBuf, MachineError> {
     called_path().map_err(step("cannot find the path of this program"))
 }
@@ -126,7 +132,7 @@ fn called_path() -> std::io::Result<PathBuf> {
         1 => std::env::split_paths(&variable("PATH")).map(|folder| folder.join(&called)).collect(),
         _ => vec![called],
     };
-    // Only the shell knows which links led to the working folder.
+    // Only the shell's `PWD` preserves the symlinks that led to the working directory.
     let here = PathBuf::from(variable("PWD"));
     let mut places = places.into_iter().flat_map(|place| [here.join(&place), place]);
     let found = places.find(|place| canonical(place).is_ok_and(|real| real == running));
@@ -144,25 +150,25 @@ fn for_cron(word: &str) -> String {
     format!("'{}'", word.replace('\'', "'\\''").replace('%', "\\%"))
 }
 
-/// A launchd job that runs this command line daily and logs to a file below `home`.
-fn property_list(name: &str, words: impl Iterator<Item = String>, (hour, minute): (u8, u8), home: &str) -> String {
+/// Renders a launchd job that runs this command line daily, and logs to a file below `home`.
+fn property_list(name: &str, args: impl Iterator<Item = String>, (hour, minute): (u8, u8), home: &str) -> String {
     let daily = format!(
         "<key>StartCalendarInterval</key>\n  <dict>\n    <key>Hour</key>\n    <integer>{hour}</integer>\n    \
          <key>Minute</key>\n    <integer>{minute}</integer>\n  </dict>\n  <key>Nice</key>\n  <integer>10</integer>\n  \
          <key>LowPriorityIO</key>\n  <true/>"
     );
-    launchd_job(name, words, &daily, home)
+    launchd_job(name, args, &daily, home)
 }
 
-/// The same with any `keys` that say when it runs.
-pub(super) fn launchd_job(name: &str, words: impl Iterator<Item = String>, keys: &str, home: &str) -> String {
+/// Renders a launchd job. `keys` is the XML that says when it runs.
+pub(super) fn launchd_job(name: &str, args: impl Iterator<Item = String>, keys: &str, home: &str) -> String {
     let escaped = |word: String| word.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
-    let words: String = words.map(|word| format!("    <string>{}</string>\n", escaped(word))).collect();
+    let args: String = args.map(|word| format!("    <string>{}</string>\n", escaped(word))).collect();
     let log = escaped(format!("{home}/Library/Logs/{name}.log"));
     format!(
         "<?xml version=\"1.0\" encoding=\"UTF-8\"?>\n\
          <!DOCTYPE plist PUBLIC \"-//Apple//DTD PLIST 1.0//EN\" \"http://www.apple.com/DTDs/PropertyList-1.0.dtd\">\n\
-         <plist version=\"1.0\">\n<dict>\n  <key>Label</key>\n  <string>{name}</string>\n  <key>ProgramArguments</key>\n  <array>\n{words}  \
+         <plist version=\"1.0\">\n<dict>\n  <key>Label</key>\n  <string>{name}</string>\n  <key>ProgramArguments</key>\n  <array>\n{args}  \
          </array>\n  {keys}\n  <key>StandardOutPath</key>\n  <string>{log}</string>\n  \
          <key>StandardErrorPath</key>\n  <string>{log}</string>\n</dict>\n</plist>"
     )
@@ -173,7 +179,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn words_reach_the_program_as_they_are() {
+    fn arguments_are_quoted_for_systemd_and_cron() {
         let word = r#"lookup "my vault" 100% $HOME \ it's"#;
         assert_eq!(for_systemd(word), r#""lookup \"my vault\" 100%% $$HOME \\ it's""#);
         assert_eq!(for_cron(word), r#"'lookup "my vault" 100\% $HOME \ it'\''s'"#);

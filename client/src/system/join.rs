@@ -1,7 +1,8 @@
-//! From nothing to a node, a vault and a nightly backup.
+//! Executes a setup: creates or updates the node, the vault and the nightly backup.
 //!
-//! [`Join::survey`] changes nothing, so a front end can ask all its questions first. Each step of [`Join::run`] looks
-//! at what is there already. So it can be stopped anywhere, and a later run changes only what it is asked to.
+//! `Join::survey` changes nothing, so the wizard can ask all its questions first. `start_node` and then `run` make the
+//! changes. Every step checks what already exists, so a join can be interrupted anywhere and repeated. To *lock* a
+//! computer is to remove the recovery phrase from it, which leaves only its revocable device key.
 
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
@@ -23,62 +24,63 @@ use super::agent::{self, OwnAgent};
 use super::container;
 use super::error::{MachineError, step, unwritten};
 use super::host::{Host, Notice, Occasion, Passphrase, refuse_sudo};
+use super::migrate::LegacyTimer;
 use super::nightly::Nightly;
 use super::node::OwnNode;
 use super::os::service;
 
-/// An empty file that is there once the owner has the recovery sheet.
+/// An empty marker file that exists once the owner has received the recovery sheet.
 const SHEET_SHOWN: &str = "sheet.shown";
 
-/// How this machine gets into a cluster.
+/// How this computer is admitted to a cluster.
 #[derive(Clone)]
 pub(crate) enum Admission {
     Founding,
     Invited(ShortToken),
-    /// Its member has the cluster's key, and needs no invite.
+    /// The member has the cluster key, and needs no invite.
     ByClusterKey(Readmission),
-    /// It is in one.
+    /// The computer already belongs to a cluster.
     Known,
 }
 
 /// The user's choices.
 #[derive(Default)]
 pub(crate) struct JoinOptions {
-    /// With none, the machine gets no node.
+    /// The capacity to offer. With zero, the computer gets no node.
     pub(crate) space: ByteSize,
-    /// Folders on further disks for the shards.
+    /// Folders on additional disks for the shards.
     pub(crate) disks: Vec<PathBuf>,
-    /// All shards move to those disks.
+    /// Whether the existing shards also move to `disks`.
     pub(crate) moves: bool,
-    /// Further settings of the node.
+    /// Other settings of the node.
     pub(crate) settings: Vec<(Setting, String)>,
-    /// What is backed up every night. With none, the nightly backup ends.
+    /// The folders to back up every night. An empty list ends the nightly backup.
     pub(crate) folders: Vec<PathBuf>,
-    /// The hour and minute of that backup. Default: as before.
+    /// The hour and minute of the nightly backup. Default: unchanged.
     pub(crate) time: Option<(u8, u8)>,
     pub(crate) passphrase: Passphrase,
     pub(crate) locking: Locking,
-    /// What the nightly backup leaves out, such as the files with the sheet and the passphrase.
+    /// Paths to exclude from the nightly backup, such as the files with the recovery sheet and the passphrase.
     pub(crate) secrets: Vec<PathBuf>,
-    /// The nightly backups begin when the cluster has a second machine.
+    /// Whether the nightly backups start only when the cluster has a second node.
     pub(crate) awaits_friend: bool,
 }
 
-/// Whether a run takes the words off this machine.
+/// Whether a join removes the recovery phrase from this computer.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) enum Locking {
     #[default]
     No,
-    /// If the user has just written them down, and the cluster allows it.
+    /// Lock if the user has just written the phrase down. A failure only causes a warning.
     IfNew,
-    /// The run fails otherwise. The user has shown the words, or gets them in this run.
+    /// Lock or fail. The user has entered the phrase, or receives it in this run.
     Yes,
 }
 
-/// What a run needs the vault's passphrase for.
+/// What a join needs the vault's passphrase for.
 pub(crate) enum PassphraseUse {
     Nothing,
-    /// The vault is new, and may get one.
+    /// The vault is new, and may be given a passphrase.
     Protecting,
     Opening,
     /// Revoking a nightly device, which can also wait for a later run.
@@ -88,45 +90,45 @@ pub(crate) enum PassphraseUse {
 /// What the user has to write down.
 pub(crate) struct Secrets {
     pub(crate) sheet: RecoverySheet,
-    /// If not, an earlier run has made the vault, and the user may have the words already.
+    /// If false, an earlier run created the vault, and the user may already have the phrase.
     pub(crate) is_new: bool,
-    /// The node has the cluster's key: see [`OwnNode::cluster_key`].
+    /// Whether the node holds the cluster key, which the user should then write down too.
     pub(crate) governs: bool,
 }
 
 /// The outcome of a join.
 pub(crate) struct Joined {
-    /// `None` if the machine gives no space.
+    /// The node's state, or `None` if the computer has no node.
     pub(crate) about: Option<About>,
     /// The profile of the nightly backup, if there is one.
     pub(crate) profile: Option<PathBuf>,
-    /// Those of the agent.
+    /// The agent's settings.
     pub(crate) settings: Settings,
-    /// The snapshot that was the latest until this machine began its own backups.
+    /// The vault's latest snapshot from before this computer began to make its own backups.
     pub(crate) former_latest: Option<ListedSnapshot>,
 }
 
-/// This machine before a join.
+/// The state of this computer before a join, with the methods that change it.
 pub(crate) struct Join<'a> {
     host: Host<'a>,
     admission: Admission,
     pub(crate) node: OwnNode<'a>,
     about: Option<About>,
-    /// The bytes that the node holds, if it answers.
+    /// The bytes that the node stores, if it answers.
     pub(crate) held_bytes: Option<u64>,
-    /// It need not be set up.
+    /// The vault's folder, which may not be set up yet.
     pub(crate) vault: VaultFolder,
     nightly: Nightly,
     lacks_device: bool,
     no_service: bool,
-    /// The machine that has joined with the vault still counts, even if it is off now.
+    /// The new node is an additional one. The vault's original node remains a member, even if it is offline.
     pub(crate) is_further_machine: bool,
-    /// The bytes that the node has given whose place this one takes.
+    /// The capacity of the node that this one replaces, in bytes.
     pub(crate) former_space: Option<u64>,
 }
 
 impl<'a> Join<'a> {
-    /// Finds what is there. A new node will live in `data`, or be a service unless that is unwanted or impossible.
+    /// Inspects the computer. A new node will use `data`, or be a system service unless that is unwanted or impossible.
     pub(crate) fn survey(
         host: Host<'a>,
         admission: Admission,
@@ -139,7 +141,7 @@ impl<'a> Join<'a> {
         let held_bytes = facts.as_ref().and_then(|facts| facts.held_bytes);
         let about = facts.map(|facts| facts.about);
         let vault = host.chosen_vault()?;
-        // A node whose folder is gone must not pass for a computer that gives no space.
+        // A node whose data directory has vanished must not be mistaken for a computer without a node.
         let may_lack_node = vault.is_set_up() && !node.is_meant && node.missing_folder().is_none();
         check_cluster(&admission, (about.as_ref(), may_lack_node), &vault)?;
         let nightly = Nightly::of(&vault)?;
@@ -162,27 +164,27 @@ impl<'a> Join<'a> {
         self.host
     }
 
-    /// Its node, if it has one.
+    /// Returns the state of the existing node, if there is one.
     pub(crate) fn about(&self) -> Option<&About> {
         self.about.as_ref()
     }
 
-    /// Whether it has a node, or the right to one.
+    /// Returns whether the computer has a node, or is entitled to one.
     pub(crate) fn may_have_node(&self) -> bool {
         self.about.is_some() || !matches!(self.admission, Admission::Known)
     }
 
-    /// The bytes that the node gives now.
+    /// Returns the existing node's capacity in bytes.
     pub(crate) fn present_space(&self) -> Option<u64> {
         self.about.as_ref()?.capacity
     }
 
-    /// The folders that are kept now; `None` if that was never asked.
+    /// Returns the folders of the current nightly backup, or `None` if there is no profile yet.
     pub(crate) fn present_folders(&self) -> Result<Option<Vec<PathBuf>>, MachineError> {
         self.nightly.folders()
     }
 
-    /// What a run with these folders needs a passphrase for.
+    /// Returns what a join with these options needs the passphrase for.
     pub(crate) fn passphrase_use(&self, folders: &[PathBuf], locking: Locking) -> Result<PassphraseUse, MachineError> {
         let revokes = self.nightly.retiring.is_any() || (folders.is_empty() && self.nightly.has_device());
         Ok(match self.vault.needs_passphrase()? {
@@ -193,33 +195,35 @@ impl<'a> Join<'a> {
         })
     }
 
-    /// Whether this run shows the recovery sheet.
+    /// Returns whether this join will show the recovery sheet.
     pub(crate) fn hands_over(&self) -> Result<bool, MachineError> {
         Ok(!self.vault.is_set_up() || !(self.sheet_shown().exists() || self.vault.backs_up_itself()?))
     }
 
-    /// Whether the vault was not made by a join. Older programs may use it, which a lock would shut out.
+    /// Returns whether the vault exists but was not set up by a join. Locking it could shut out other programs that use
+    /// it.
     pub(crate) fn has_older_vault(&self) -> bool {
         self.vault.is_set_up() && !self.nightly.profile().exists()
     }
 
-    /// Whether a locked machine gets a new node. Only the words can say that it takes the former one's place.
+    /// Returns whether a locked computer is getting a new node. Replacing the former node then needs the recovery
+    /// phrase.
     pub(crate) fn returns_locked(&self) -> Result<bool, MachineError> {
         let has_cluster_key = matches!(self.admission, Admission::ByClusterKey(_));
         Ok(self.about.is_none() && self.may_have_node() && !has_cluster_key && self.vault.has_one_key()?)
     }
 
-    /// Whether this run founds a cluster.
+    /// Returns whether this join founds a cluster.
     pub(crate) fn founds(&self) -> bool {
         matches!(self.admission, Admission::Founding) && self.about.is_none()
     }
 
-    /// Whether this run founds a cluster, or goes on with a founding that has no vault yet.
+    /// Returns whether this join founds a cluster, or resumes a founding that has not created its vault yet.
     pub(crate) fn is_founding_unfinished(&self) -> bool {
         matches!(self.admission, Admission::Founding) && !self.vault.is_set_up()
     }
 
-    /// Free bytes on the node's disks, with these new ones.
+    /// Returns the free bytes on the node's disks and on these additional `disks`.
     pub(crate) fn free(&self, disks: &[PathBuf]) -> Result<u64, MachineError> {
         let mut all: Vec<PathBuf> = Vec::new();
         for disk in self.about.iter().flat_map(|about| &about.disks).chain(disks).filter(|disk| disk.exists()) {
@@ -230,8 +234,10 @@ impl<'a> Join<'a> {
         self.node.free(&all)
     }
 
-    /// Sets up all that follows [`Join::start_node`], but makes no backup. Each run calls `hand_over`, until that has
-    /// succeeded once. It returns whether the words are safe elsewhere.
+    /// Sets up the vault, the nightly backup and the agent, but makes no backup. Call `start_node` first.
+    ///
+    /// Every run calls `hand_over` with the secrets, until that has succeeded once. It returns whether the recovery
+    /// phrase is now safe outside this computer.
     pub(crate) async fn run<E: From<MachineError>>(
         &self,
         about: Option<About>,
@@ -242,24 +248,31 @@ impl<'a> Join<'a> {
         let JoinOptions { folders, passphrase, .. } = options;
         let is_new = !self.vault.is_set_up();
         let backs_up = !folders.is_empty();
-        self.show_way(&about)?;
-        let has_new_node = about.is_some() && self.has_outlived_node()?;
+        self.save_loopback_address(&about)?;
+
+        let has_new_node = about.is_some() && self.can_announce_new_node()?;
         let opens = self.needs_vault(folders) || has_new_node || options.locking == Locking::Yes;
         let session = if opens { Some(self.open_vault(passphrase).await?) } else { None };
-        if let Some(session) = session.as_ref().filter(|_| !is_new && about.is_some()) {
+        if !is_new
+            && about.is_some()
+            && let Some(session) = &session
+        {
             self.come_back(session).await;
         }
         if !is_new || self.about.is_some() || about.is_none() {
-            self.use_up_token().await;
+            self.invalidate_token().await;
         }
-        about.iter().try_for_each(|about| self.claim_vault(about))?;
+        if let Some(about) = &about {
+            self.claim_vault(about)?;
+        }
         if backs_up && nightly.may_have_foreign_job() {
             host.listener.tell(Notice::ForeignScheduler);
         }
-        // A set-up of an earlier version deletes nothing until it is asked to.
+        // Retention is on for a new setup. An existing one deletes nothing until the user asks for that.
         if is_new || (!nightly.profile().exists() && self.vault.has_one_key().map_err(MachineError::from)?) {
             let mut settings = agent::settings(&self.vault)?;
-            (settings.enabled, settings.thin) = (false, true);
+            settings.enabled = false;
+            settings.thin = true;
             agent::entrust(&self.vault, &settings, (host.environment.clock)())?;
         }
         let former_latest = match &session {
@@ -268,7 +281,8 @@ impl<'a> Join<'a> {
             }
             _ => None,
         };
-        // The answers outlast a Ctrl-C at the sheet.
+
+        // Save the answers now, so that they survive a Ctrl-C while the sheet is shown.
         Choices::change(&self.vault, |it| {
             it.awaits_friend = (it.awaits_friend || options.awaits_friend) && options.disks.is_empty()
         })
@@ -278,6 +292,7 @@ impl<'a> Join<'a> {
             &[&options.secrets[..], &[host.home.path().into(), self.node.data().into()]].concat(),
             host.environment.speed,
         )?;
+
         if let Some(session) = session {
             let shown = self.sheet_shown();
             let mut is_on_paper = options.locking == Locking::Yes && host.words.get().is_some();
@@ -293,52 +308,60 @@ impl<'a> Join<'a> {
             if session.scheme().m() == 0 && !options.awaits_friend {
                 host.listener.tell(Notice::NoSpareCopy { spreads: passphrase.is_none() && backs_up });
             }
-            // A computer that its agent is about to lock needs no device for the night.
-            let locks_soon = passphrase.is_none()
-                && ShutOut::read(&self.vault).map_err(MachineError::from)?.is_some_and(|task| task.locks);
-            if backs_up && self.lacks_device && locks_soon {
-                nightly.use_own_key(*host)?;
-            } else if backs_up && self.lacks_device && !self.vault.has_one_key().map_err(MachineError::from)? {
-                match nightly.add_device(*host, &session).await {
-                    // Reading needs fewer machines than writing, and the files should not wait.
-                    Err(why) if passphrase.is_none() && Recovery::unfinished(&self.vault).is_some() => {
-                        host.listener.tell(Notice::OwnKeyAtNight(why));
-                        nightly.use_own_key(*host)?;
-                    }
-                    added => added?,
-                }
+            if backs_up && self.lacks_device {
+                self.provide_nightly_key(&session, passphrase).await?;
             }
             session.close().await;
         }
         if backs_up && self.vault.backs_up_itself().map_err(MachineError::from)? {
             nightly.use_own_key(*host)?;
         }
-        // The devices may be new.
-        self.show_way(&about)?;
+
+        // Repeat this, because the devices may have been created since the first call.
+        self.save_loopback_address(&about)?;
         let occasion =
             if backs_up { Occasion::Join } else { nightly.remove(*host).map(|()| Occasion::JoinWithoutFolders)? };
         let settings = self.start_agent(options.time)?;
-        // A leave that was called off may also have left a device to revoke.
+        // A cancelled leave may also have left a device to revoke.
         nightly.retiring.revoke(*host, passphrase, occasion).await;
         Ok(Joined { about, profile: backs_up.then(|| nightly.profile()), settings, former_latest })
     }
 
-    /// Gives a computer that is set up a node, in place of its member's lost one.
+    /// Gives the nightly backup a key that needs no passphrase: a new device, or else the computer's own key.
+    async fn provide_nightly_key(&self, session: &Session, passphrase: &Passphrase) -> Result<(), MachineError> {
+        let Self { host, nightly, vault, .. } = self;
+        // A computer that the agent is about to lock needs no nightly device.
+        if passphrase.is_none() && ShutOut::read(vault)?.is_some_and(|task| task.locks) {
+            return nightly.use_own_key(*host);
+        }
+        if vault.has_one_key()? {
+            return Ok(());
+        }
+        match nightly.add_device(*host, session).await {
+            // Reading needs fewer nodes than writing, so a recovery should not wait for the device.
+            Err(why) if passphrase.is_none() && Recovery::unfinished(vault).is_some() => {
+                host.listener.tell(Notice::OwnKeyAtNight(why));
+                nightly.use_own_key(*host)
+            }
+            added => added,
+        }
+    }
+    /// Adds a node to a computer that is already set up, as the replacement for the member's lost node.
     pub(crate) async fn add_node(&self, options: &JoinOptions) -> Result<Option<About>, MachineError> {
         let about = self.start_node(options);
-        // An empty folder would pass for a node whose disk is missing.
+        // An empty data directory would later be mistaken for a node whose disk is missing.
         if about.is_err() && self.node.data().exists() && matches!(self.node.about(), Ok(None)) {
             self.node.remove(true)?;
         }
         let about = about?;
-        self.show_way(&about)?;
+        self.save_loopback_address(&about)?;
         let session = self.host.open(&self.vault, &options.passphrase).await?;
         self.come_back(&session).await;
         session.close().await;
         Ok(about)
     }
 
-    /// Tells the inviter that the new node takes the place of the vault's former machine.
+    /// Notifies the inviter that the new node replaces the vault's former one.
     async fn come_back(&self, session: &Session) {
         if let (Admission::Invited(token), false) = (&self.admission, self.is_further_machine) {
             let replaced = Box::pin(session.come_back(self.host.environment, token.clone())).await;
@@ -346,11 +369,13 @@ impl<'a> Join<'a> {
         }
     }
 
-    /// Hands the backup to the agent. A timer of an earlier version goes once that runs.
+    /// Enables, installs and starts the agent. Removes the legacy timer once the agent runs as a service.
     fn start_agent(&self, time: Option<(u8, u8)>) -> Result<Settings, MachineError> {
-        let Self { host, node, nightly, vault, .. } = self;
+        let Self { host, node, vault, .. } = self;
+        let timer = LegacyTimer::of(vault);
         let mut settings = agent::settings(&self.vault)?;
-        (settings.enabled, settings.time) = (true, time.or(nightly.time()).unwrap_or(settings.time));
+        settings.enabled = true;
+        settings.time = time.or(timer.time()).unwrap_or(settings.time);
         agent::entrust(vault, &settings, (host.environment.clock)())?;
         let agent = OwnAgent::of(host.home)?;
         let program = node.program()?;
@@ -363,7 +388,7 @@ impl<'a> Join<'a> {
         if why.is_some() || !node.is_service() {
             host.listener.tell(Notice::NoAgentService(why));
         } else {
-            nightly.stop().map_err(step("cannot remove the nightly timer"))?;
+            timer.remove()?;
         }
         Ok(settings)
     }
@@ -383,7 +408,7 @@ impl<'a> Join<'a> {
         Ok(())
     }
 
-    /// Makes the node or changes its settings, and waits until it runs. `None` if the machine is to have none.
+    /// Creates the node or updates its settings, and waits until it is running. Returns `None` if no node is wanted.
     pub(crate) fn start_node(
         &self,
         JoinOptions { space, settings, disks, moves, .. }: &JoinOptions,
@@ -391,27 +416,29 @@ impl<'a> Join<'a> {
         if self.about.is_none() && space.0 == 0 {
             return Ok(None);
         }
-        // Here the node would face the internet as root, beside the vault's keys.
+        // In the agent's container, the node would face the internet as root, next to the vault's keys.
         if self.about.is_none() && container::is_for_agent() && !self.node.is_contained() && !self.no_service {
             return Err(MachineError::NoContainer);
         }
-        let is_same = settings.is_empty() && disks.is_empty();
+
+        let changes_only_space = settings.is_empty() && disks.is_empty();
         let settings = [&settings[..], &[(Setting::Capacity, space.to_string())]].concat();
         let mut doors = Vec::from_iter(self.host.environment.node.iter().flat_map(NodeAddress::places).cloned());
         self.node.prepare(disks)?;
-        // A token works only once.
+        // Check the disks with a dry run first, because the invite works only once.
         self.node.add_disks(disks, *moves, true)?;
-        let mut runs_so = false;
+
+        let mut is_up_to_date = false;
         match (&self.about, &self.admission) {
             (Some(about), admission) => {
-                // A member is given a token once more when it has lost the others.
+                // A member that has lost contact with the others can use the addresses in a new invite.
                 if let Admission::Invited(token) = admission
                     && about.members.is_none_or(|(up, all)| up < all)
                 {
                     doors.extend(token.doors.iter().cloned());
                 }
-                if is_same && about.members.is_some() {
-                    runs_so = about.capacity == Some(space.0) || self.node.resize(space.0)?;
+                if changes_only_space && about.members.is_some() {
+                    is_up_to_date = about.capacity == Some(space.0) || self.node.resize(space.0)?;
                 } else {
                     self.node.call(&Request::Set { settings })?;
                 }
@@ -426,12 +453,14 @@ impl<'a> Join<'a> {
             }
             (None, _) => _ = self.node.call(&Request::Found { settings })?,
         }
+
         self.node.add_disks(disks, *moves, false)?;
-        let mut about = self.node.start(!runs_so, &doors)?;
+        let mut about = self.node.start(!is_up_to_date, &doors)?;
         if let Admission::ByClusterKey(readmission) = &self.admission {
             self.node.call(&Request::TakeOver { key: readmission.key })?;
             about = self.node.running()?;
         }
+
         if self.about.is_some() && !disks.is_empty() {
             self.host.listener.tell(Notice::DiskAdded { moves: *moves });
         }
@@ -445,7 +474,7 @@ impl<'a> Join<'a> {
         Ok(Some(about))
     }
 
-    /// Lets the running node tell the others that it is at this place.
+    /// Makes the node advertise `place` as its address, and restarts it.
     pub(crate) fn advertise(&self, place: &Address) -> Result<About, MachineError> {
         self.change_setting(Setting::Advertise, &place.to_string())
     }
@@ -456,8 +485,9 @@ impl<'a> Join<'a> {
         self.node.start(true, &[])
     }
 
-    /// Lets the vault's devices on this machine find its node, whatever becomes of the machine's addresses.
-    fn show_way(&self, about: &Option<About>) -> Result<(), MachineError> {
+    /// Saves the node's loopback address in the vault, so that local devices reach it even if its other addresses
+    /// change.
+    fn save_loopback_address(&self, about: &Option<About>) -> Result<(), MachineError> {
         if let Some(About { node, listen, .. }) = about
             && let Ok(node) = node.parse()
             && listen.ip().is_unspecified()
@@ -469,7 +499,7 @@ impl<'a> Join<'a> {
         Ok(())
     }
 
-    /// A founder's vault has no invite that says whose it is.
+    /// Assigns a founder's vault to the founder's node. Other vaults get their owner from their invite.
     fn claim_vault(&self, about: &About) -> Result<(), MachineError> {
         let vault = self.vault.profile()?.vault;
         if about.governs
@@ -481,8 +511,8 @@ impl<'a> Join<'a> {
         Ok(())
     }
 
-    /// Voids the half of the token that this machine does not need. It would admit anybody who finds the token.
-    async fn use_up_token(&self) {
+    /// Invalidates the unused half of the invite (node or vault), which would admit anybody who finds the token.
+    async fn invalidate_token(&self) {
         let Admission::Invited(token) = &self.admission else { return };
         let used = Box::pin(Session::use_up(self.host.environment, token.clone()));
         if let Err(error) = waiting(self.host.observer, "the inviter to strike the token off", used).await {
@@ -494,26 +524,27 @@ impl<'a> Join<'a> {
         self.vault.path().join(SHEET_SHOWN)
     }
 
-    /// Whether the vault has to be made or opened.
+    /// Returns whether this join has to create or open the vault.
     fn needs_vault(&self, folders: &[PathBuf]) -> bool {
         !self.vault.is_set_up()
-            || (!self.sheet_shown().exists() && !self.is_added())
+            || (!self.sheet_shown().exists() && !self.is_added_by_code())
             || (self.lacks_device && !folders.is_empty())
     }
 
-    /// Whether the vault is here by a code from another computer.
-    fn is_added(&self) -> bool {
+    /// Returns whether the vault was added to this computer with a device code.
+    fn is_added_by_code(&self) -> bool {
         matches!((self.vault.backs_up_itself(), self.vault.has_one_key()), (Ok(true), Ok(false)))
     }
 
-    /// Whether the vault gets a new node, and can tell the cluster so without a question.
-    fn has_outlived_node(&self) -> Result<bool, MachineError> {
-        Ok(self.about.is_none() && self.vault.needs_passphrase()? == Some(false) && !self.is_added())
+    /// Returns whether an existing vault is getting a new node, and can be opened without a passphrase to announce
+    /// that.
+    fn can_announce_new_node(&self) -> Result<bool, MachineError> {
+        Ok(self.about.is_none() && self.vault.needs_passphrase()? == Some(false) && !self.is_added_by_code())
     }
 
-    /// Opens the vault, or makes it. A founder invites itself.
+    /// Opens the vault, or creates it. A founder's node issues the invite for that itself.
     async fn open_vault(&self, passphrase: &Passphrase) -> Result<Session, MachineError> {
-        const UNMADE: &str = "the node runs, but the vault is not made yet";
+        const FAILED: &str = "the node runs, but the vault is not made yet";
         if self.vault.is_set_up() {
             let session = self.host.open(&self.vault, passphrase).await?;
             let is_locked = session.guard().epoch > 0 && session.may_remove().is_ok();
@@ -523,12 +554,12 @@ impl<'a> Join<'a> {
             Admission::Invited(token) => Invitation::Short(token.clone()),
             _ => {
                 let terms = InviteTerms::usual(Admits::Vault);
-                self.node.invite(terms)?.token.parse().map_err(step(UNMADE))?
+                self.node.invite(terms)?.token.parse().map_err(step(FAILED))?
             }
         };
         let made = Session::create(self.host.environment, self.vault.clone(), token, protection(passphrase), None);
         let made = waiting(self.host.observer, "nodes to admit the vault and to take its first state", made).await;
-        Ok(made.map_err(step(UNMADE))?.0)
+        Ok(made.map_err(step(FAILED))?.0)
     }
 
     async fn latest(&self, session: &Session) -> Result<Option<ListedSnapshot>, MachineError> {
@@ -537,16 +568,18 @@ impl<'a> Join<'a> {
     }
 }
 
+/// Records that the owner has received the recovery sheet.
 pub(crate) fn note_sheet_shown(vault: &VaultFolder) -> Result<(), MachineError> {
     let file = vault.path().join(SHEET_SHOWN);
     durable::replace(&file, b"").map_err(unwritten(&file))
 }
 
+/// Returns how a key file is protected with this passphrase, if any.
 pub(crate) fn protection(passphrase: &Passphrase) -> Protection<'_> {
     passphrase.as_ref().map_or(Protection::Bare, |text| Protection::Passphrase(text, Cost::DEFAULT))
 }
 
-/// Lets a machine that was just locked make its nightly backup with its own key, unless that has a passphrase.
+/// Switches the nightly backup of a newly locked computer to its own key, unless that key has a passphrase.
 pub(crate) async fn use_one_key(host: Host<'_>, vault: &VaultFolder) -> Result<(), MachineError> {
     let nightly = Nightly::of(vault)?;
     if vault.has_one_key()? {
@@ -558,7 +591,7 @@ pub(crate) async fn use_one_key(host: Host<'_>, vault: &VaultFolder) -> Result<(
     Ok(())
 }
 
-/// Refuses to mix the node, the vault and the token of different clusters.
+/// Fails unless the node, the vault and the invite belong to the same cluster.
 fn check_cluster(
     admission: &Admission,
     (about, may_lack_node): (Option<&About>, bool),

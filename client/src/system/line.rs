@@ -1,4 +1,4 @@
-//! Asks NetworkManager whether the line is paid by the byte.
+//! Asks NetworkManager whether the internet connection is metered, so that the agent can postpone backups.
 
 use std::process::Stdio;
 use std::time::Duration;
@@ -7,22 +7,22 @@ use tokio::process::Command;
 
 const MANAGER: &str = "org.freedesktop.NetworkManager";
 const OBJECT: &str = "/org/freedesktop/NetworkManager";
-const DEADLINE: Duration = Duration::from_secs(2);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Whether the line is known or guessed to be metered. Without NetworkManager it is not.
+/// Returns whether the connection is known or guessed to be metered. Returns false without NetworkManager.
 pub(crate) async fn is_metered() -> bool {
     let destination = format!("--dest={MANAGER}");
     let interface = format!("string:{MANAGER}");
     let get = "org.freedesktop.DBus.Properties.Get";
-    let ways: [(_, &[&str]); 2] = [
+    let commands: [(_, &[&str]); 2] = [
         ("busctl", &["--auto-start=no", "get-property", MANAGER, OBJECT, MANAGER, "Metered"]),
         ("dbus-send", &["--system", "--print-reply", &destination, OBJECT, get, &interface, "string:Metered"]),
     ];
-    for (program, words) in ways {
-        let asked = Command::new(program).args(words).stdin(Stdio::null()).kill_on_drop(true).output();
-        if let Ok(Ok(told)) = tokio::time::timeout(DEADLINE, asked).await {
+    for (program, args) in commands {
+        let query = Command::new(program).args(args).stdin(Stdio::null()).kill_on_drop(true).output();
+        if let Ok(Ok(output)) = tokio::time::timeout(QUERY_TIMEOUT, query).await {
             // NMMetered: 1 is yes, and 3 is a guess of yes.
-            return matches!(String::from_utf8_lossy(&told.stdout).split_whitespace().last(), Some("1" | "3"));
+            return matches!(String::from_utf8_lossy(&output.stdout).split_whitespace().last(), Some("1" | "3"));
         }
     }
     false

@@ -1,12 +1,11 @@
-//! The nightly backup: a profile for the agent, and a device of its own.
+//! Sets up and removes a vault's nightly backup, which consists of a profile for the agent and a *nightly device*.
 //!
-//! Nobody types a passphrase at night, so that device has none. In return it can add and read, but not delete. A
-//! locked machine without a passphrase needs no such device: its own key serves.
+//! Nobody can type a passphrase at night, so the nightly device's key has none. In return, it can add and read but not
+//! delete. A locked computer without a passphrase needs no such device, and uses its own key.
 
 use std::fs;
 use std::path::PathBuf;
 
-use potluck_engine::dates::time_of_day;
 use potluck_engine::nightly::{News, Profile, ProfileError, Record, SelectionLog, Settings};
 use potluck_engine::session::home::DEFAULT_VAULT;
 use potluck_engine::session::{Session, SessionError, Speed, VaultFolder};
@@ -17,29 +16,23 @@ use toml::Table;
 
 use super::error::{MachineError, at, step};
 use super::host::{Host, Notice};
-use super::job::{self, Job};
+use super::migrate::LegacyTimer;
 use super::retiring::Retiring;
-use super::service;
 
+/// The nightly backup of one vault on this computer.
 pub(crate) struct Nightly {
     profile: PathBuf,
-    /// The home of the nightly device.
+    /// The folder that holds the nightly device's keys.
     home: PathBuf,
-    /// The job's name.
-    name: String,
     device: VaultFolder,
     vault: VaultFolder,
-    /// Its former devices that are not revoked yet.
+    /// Former nightly devices that are not revoked yet.
     pub(crate) retiring: Retiring,
-}
-
-fn systemctl(words: &[&str]) -> Result<(), MachineError> {
-    service::run(job::systemctl().args(words), "")
 }
 
 fn set_folders(profile: &mut Profile, folders: &[PathBuf], secrets: &[PathBuf]) -> Result<(), ProfileError> {
     profile.set_paths("paths", folders)?;
-    // A folder that the member has named is kept, also inside a cache.
+    // A folder that the member has selected is backed up, even if it is inside a cache.
     let holds_folder = |path: &PathBuf| folders.iter().any(|kept| kept.starts_with(path));
     let mut unwanted = [&crate::os::caches(), secrets].concat();
     let mut excluded = profile.paths("exclude-path")?;
@@ -54,11 +47,7 @@ impl Nightly {
         let home = std::path::absolute(vault.nightly_home().path())?;
         let profile = std::path::absolute(vault.nightly_profile())?;
         let device = vault.nightly_home().vault(DEFAULT_VAULT)?;
-        let name = match vault.name() {
-            DEFAULT_VAULT => "potluck-nightly".into(),
-            other => format!("potluck-nightly-{other}"),
-        };
-        Ok(Self { profile, home, name, device, vault: vault.clone(), retiring: Retiring::of(vault) })
+        Ok(Self { profile, home, device, vault: vault.clone(), retiring: Retiring::of(vault) })
     }
 
     pub(crate) fn profile(&self) -> PathBuf {
@@ -69,32 +58,32 @@ impl Nightly {
         self.device.is_set_up()
     }
 
-    /// Whether the backup is scheduled with the machine's own key.
+    /// Returns whether the backup is scheduled with the computer's own key.
     pub(super) fn has_own_key(&self) -> bool {
         Record::exists(&self.vault, &self.profile)
     }
 
-    /// Whether it has ever made a backup.
+    /// Returns whether the backup has ever succeeded.
     pub(crate) fn has_run(&self) -> bool {
         let records = [&self.vault, &self.device].into_iter().flat_map(Record::all).flatten();
         records.into_iter().any(|record| record.profile == self.profile && record.succeeded_ms.is_some())
     }
 
-    /// Writes a profile with these keys and folders, in place of one that has never run.
+    /// Writes a profile with these keys and folders, replacing one that has never run.
     pub(crate) fn begin_with(&self, keys: Table, folders: &[PathBuf]) -> Result<(), MachineError> {
         let mut profile = Profile::new(&self.vault, keys)?;
         profile.set_paths("paths", folders)?;
         Ok(profile.save()?)
     }
 
-    /// Lets the profile name the device in this folder.
+    /// Makes the profile use the device in this folder.
     fn point_at(&self, device: &VaultFolder) -> Result<(), MachineError> {
         let Some(mut profile) = self.read()? else { return Ok(()) };
         profile.point_at(device)?;
         Ok(profile.save()?)
     }
 
-    /// Lets the machine's own key make the backup, and notes that a nightly device is to be revoked.
+    /// Switches the backup to the computer's own key, and queues any nightly device for revocation.
     pub(super) fn use_own_key(&self, host: Host<'_>) -> Result<(), MachineError> {
         self.point_at(&self.vault)?;
         Record::hand_over(&self.device, &self.vault, &self.profile)
@@ -103,13 +92,15 @@ impl Nightly {
         self.remove_device(host)
     }
 
-    /// Whether a device has to be set up: there is none, or the `vault` has revoked it.
+    /// Returns whether a nightly device must be created, because there is none or `vault` has revoked it.
     pub(super) fn lacks_device(&self, vault: &VaultFolder) -> Result<bool, MachineError> {
-        match self.has_device().then(|| self.device.device()) {
-            None => Ok(true),
-            Some(Ok(device)) => Ok(vault.is_set_up() && vault.has_revoked(device)?),
-            // Its next run names the damage.
-            Some(Err(_)) => Ok(false),
+        if !self.has_device() {
+            return Ok(true);
+        }
+        match self.device.device() {
+            Ok(device) => Ok(vault.is_set_up() && vault.has_revoked(device)?),
+            // The next backup reports the damaged folder.
+            Err(_) => Ok(false),
         }
     }
 
@@ -117,24 +108,24 @@ impl Nightly {
         Ok(self.profile.exists().then(|| Profile::load(&self.profile)).transpose()?)
     }
 
-    /// The folders that are kept now; `None` if that was never asked.
+    /// Returns the backed-up folders, or `None` if there is no profile yet.
     pub(crate) fn folders(&self) -> Result<Option<Vec<PathBuf>>, MachineError> {
         Ok(self.read()?.map(|profile| profile.folders()).transpose()?)
     }
 
-    /// The same, but it refuses a profile with several backups, which must not be replaced.
+    /// Like `folders`, but fails for a profile with several backups, which must not be replaced.
     pub(crate) fn changeable_folders(&self) -> Result<Option<Vec<PathBuf>>, MachineError> {
         Ok(self.read()?.map(|profile| profile.paths("paths")).transpose()?)
     }
 
-    /// Sets the nightly device up, with the `owner`'s leave.
+    /// Creates the nightly device, authorized by the `owner` session.
     pub(super) async fn add_device(&self, host: Host<'_>, owner: &Session) -> Result<(), MachineError> {
         self.point_at(&self.device)?;
         if self.has_own_key() {
             Record::end(&self.vault, &self.profile).map_err(step("the nightly backup is not set up yet"))?;
         }
         let added = Box::pin(async {
-            // These are the keys of a revoked device, or of one that an interrupted run has left.
+            // Remove the keys of a revoked device, or of one that an interrupted run has left behind.
             let _ = fs::remove_dir_all(self.device.path());
             let token = owner.add_nightly().await?;
             let (session, _) =
@@ -147,33 +138,15 @@ impl Nightly {
             .map_err(step("the nightly backup is not set up yet"))
     }
 
-    fn job(&self) -> Job {
-        Job {
-            name: self.name.clone(),
-            program: PathBuf::new(),
-            profile: self.profile(),
-            lasting: Vec::new(),
-            at: (0, 0),
-            on_mains: false,
-        }
-    }
-
-    /// The time of the timer that an earlier version has installed.
-    pub(crate) fn time(&self) -> Option<(u8, u8)> {
-        let [_, (timer, _)] = self.job().units().ok()?;
-        let text = fs::read_to_string(timer).ok()?;
-        time_of_day(text.lines().find_map(|line| line.strip_prefix("OnCalendar=*-*-* "))?).ok()
-    }
-
-    /// Writes the profile. Its folders are also the default of the next `join`. The caches and the `secrets` inside
-    /// them are left out, because this device reads its snapshots without a passphrase. A profile with several backups
-    /// keeps its folders: the set-up has refused others.
+    /// Writes the profile, whose folders also become the default of the next join. Caches and `secrets` are excluded,
+    /// because the nightly device can read its snapshots without a passphrase. A profile with several backups keeps its
+    /// folders; the wizard has already rejected any others.
     ///
-    /// The set-up decides whether a backup follows, so the agent starts none because of this change.
+    /// The setup decides whether a backup follows, so this change does not make the agent start one.
     pub(crate) fn keep(&self, folders: &[PathBuf], secrets: &[PathBuf], speed: Speed) -> Result<(), MachineError> {
-        const UNNOTED: &str = "the selected folders cannot be noted";
+        const FAILED: &str = "the selected folders cannot be noted";
         let mut profile = Profile::nightly(&self.vault)?;
-        SelectionLog::ensure_baseline(&self.vault, super::now_ms()).map_err(step(UNNOTED))?;
+        SelectionLog::ensure_baseline(&self.vault, super::now_ms()).map_err(step(FAILED))?;
         if !profile.is_changed_by_hand() {
             set_folders(&mut profile, folders, secrets)?;
         }
@@ -182,42 +155,30 @@ impl Nightly {
                 profile.set_option(key, &ByteSize(limit).to_string())?;
             }
         }
-        SelectionLog::note_started(&self.vault, &profile).map_err(step(UNNOTED))?;
+        SelectionLog::note_started(&self.vault, &profile).map_err(step(FAILED))?;
         Ok(profile.save()?)
     }
 
-    /// Removes the timer, if there is one.
-    pub(crate) fn stop(&self) -> Result<(), MachineError> {
-        let units = self.job().units()?.map(|(path, _)| path);
-        if units.iter().any(|path| path.exists()) {
-            // Without a manager nothing runs, and without its files the timer cannot start again.
-            let _ = systemctl(&["disable", "--now", &format!("{}.timer", self.name)]);
-            let _ = systemctl(&["stop", &format!("{}.service", self.name)]);
-            units.iter().filter(|path| path.exists()).try_for_each(fs::remove_file)?;
-            let _ = systemctl(&["daemon-reload"]);
-        }
-        Ok(())
-    }
-
-    /// Whether an earlier version has left it to the user to schedule the backup.
+    /// Returns whether the backup was set up before 0.3 without a timer, so that the user may have scheduled it by
+    /// hand.
     pub(super) fn may_have_foreign_job(&self) -> bool {
         (self.has_device() || self.has_own_key())
-            && self.time().is_none()
+            && LegacyTimer::of(&self.vault).time().is_none()
             && matches!(Settings::read(&self.vault), Ok(None))
     }
 
-    /// Whether ending the nightly backup means revoking a device.
+    /// Returns whether ending the nightly backup involves revoking a device.
     pub(crate) fn has_device_to_revoke(&self) -> bool {
         self.has_device() || self.retiring.is_any()
     }
 
-    /// Removes the timer and the device's keys, and notes that the device is to be revoked. The profile stays as the
-    /// default of a later `join`.
+    /// Deletes the nightly device's keys, queues the device for revocation, and removes any legacy timer. The profile
+    /// stays, as the default for a later join.
     pub(crate) fn remove(&self, host: Host<'_>) -> Result<(), MachineError> {
         if self.may_have_foreign_job() {
             host.listener.tell(Notice::ForeignScheduler);
         }
-        self.stop().map_err(step("cannot remove the nightly timer"))?;
+        LegacyTimer::of(&self.vault).remove()?;
         if self.has_own_key() {
             Record::end(&self.vault, &self.profile).map_err(step("cannot end the nightly backup"))?;
         }
@@ -225,7 +186,7 @@ impl Nightly {
     }
 
     fn remove_device(&self, host: Host<'_>) -> Result<(), MachineError> {
-        // The keys go even if the folder is too damaged to name its device.
+        // Delete the keys even if the folder is too damaged to identify its device.
         match self.has_device().then(|| self.device.device()) {
             Some(Ok(device)) => self.retiring.add(device)?,
             Some(Err(error)) => host.listener.tell(Notice::UnknownDevice(error)),

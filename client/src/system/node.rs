@@ -1,7 +1,7 @@
-//! This machine's node: a system service, a container, or a background process of the user.
+//! Controls the local node, which runs as a system service, in a container, or as a background process of the user.
 //!
-//! The service has a user of its own, so that the program which faces the network cannot read the vault's keys. So all
-//! work on a node is a typed request to another process, through sudo where the folder demands it.
+//! The service has its own user, so that the process that faces the network cannot read the vault's keys. Every call is
+//! therefore a typed request to a child process (`potluck service call`), which runs through sudo if necessary.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -31,56 +31,57 @@ use super::waiting::{FOR_NODE, patiently};
 use super::{OWN_NODE as OWN, container};
 use crate::os::{detach, is_root, may_write, point, pointed, runs_with, user_id};
 
-/// In the folder of the vaults: the log and the process id of a node that is no service.
+/// The files in the home that hold the log and the process id of a node that runs as a background process.
 const LOG: &str = ".node.log";
 const PID: &str = ".node.pid";
 
+/// A handle to the local node, which need not exist yet.
 pub(crate) struct OwnNode<'a> {
     data: PathBuf,
-    /// The folder of the vaults.
+    /// The folder that holds the vaults.
     home: PathBuf,
-    /// The folder was named, or `join` has set it up. Otherwise a node in it may be somebody else's.
+    /// Whether the user named `data`, or a join set it up. Otherwise a node in it may belong to another user.
     pub(crate) is_meant: bool,
     listener: &'a dyn Listener,
 }
 
-/// The folder of the node that `join` has set up for the vaults in `home`.
+/// Returns the data directory of the node that a join has set up for `home`.
 fn own_node(home: &Path) -> Option<PathBuf> {
     let own = Some(home.join(OWN)).filter(|own| own.symlink_metadata().is_ok())?;
     Some(pointed(&own).unwrap_or(own))
 }
 
-/// The folder of this machine's node, for a command that names none.
+/// Returns the local node's data directory, as the default for commands that are not given one.
 pub(crate) fn usual_folder() -> Option<PathBuf> {
     let service = || Some(service_data()).filter(|data| data.is_dir());
     Home::find(None).ok().and_then(|home| own_node(home.path())).or_else(service)
 }
 
-/// Tells the node of the vaults in `home` until when it is to be quiet, if there is such a node.
+/// Pauses the repairs of the node of `home` until `until_ms`. Does nothing if there is no node.
 pub(crate) fn pause(home: &Path, until_ms: u64, now_ms: u64) -> std::io::Result<()> {
     let Some(data) = own_node(home) else { return Ok(()) };
     let text = until_ms.min(now_ms + potluck_node::core::LONGEST_PAUSE_MS).to_string();
     if data == service_data() {
-        // The user owns this file but not its folder, and so cannot replace it.
+        // The user owns this file but not its folder, so it has to be overwritten in place.
         let mut file = File::create(service::pause_file())?;
         return file.write_all(text.as_bytes()).and_then(|()| durable::sync_all(&file));
     }
-    // In a container, the node's user owns this folder, and could put a link there.
+    // Replace the file: in a container, the node's user owns this folder and could plant a symlink there.
     durable::publish(&data.join(potluck_node::core::PAUSE), text.as_bytes())
 }
 
-/// Whether this user needs sudo for the node in `data`.
+/// Returns whether this user needs sudo to access the node in `data`.
 pub(crate) fn needs_sudo(data: &Path) -> bool {
     data == service_data() && service::USES_SUDO && !is_root()
 }
 
-/// The error for a reply that does not fit its request. Both come from one program.
+/// Returns the error for a reply of the wrong type. That would be a bug, as both sides are the same program.
 pub(crate) fn unexpected<T>() -> Result<T, MachineError> {
     Err(MachineError::Process("the node's answer does not fit the question".into()))
 }
 
 impl<'a> OwnNode<'a> {
-    /// The node in the `named` folder, or the one that `join` has set up, or the service.
+    /// Finds the node in the `named` folder, or else the one that a join has set up, or else the system service.
     pub(crate) fn find(host: Host<'a>, named: Option<PathBuf>) -> Result<Self, MachineError> {
         let home = std::path::absolute(host.home.path())?;
         let data = named.map(expanded).or_else(|| own_node(&home));
@@ -92,14 +93,16 @@ impl<'a> OwnNode<'a> {
         })
     }
 
-    /// Like [`OwnNode::find`], but a new node is a service only if that is wanted and possible.
+    /// Like `find`, but chooses the location for a new node. It is a service only if that is wanted and possible.
     pub(crate) fn choose(host: Host<'a>, named: Option<PathBuf>, no_service: bool) -> Result<Self, MachineError> {
         let known = Self::find(host, None)?;
         let found = Self::find(host, named)?;
         if known.is_meant && known.data != found.data {
             return Err(MachineError::OtherNode(known.data));
         }
-        if let Some(data) = container::offered().filter(|_| !found.is_meant) {
+        if !found.is_meant
+            && let Some(data) = container::offered()
+        {
             return Ok(Self { data, ..found });
         }
         if !found.is_meant && (no_service || !service::is_available()) {
@@ -115,7 +118,7 @@ impl<'a> OwnNode<'a> {
         self.data == service_data()
     }
 
-    /// Whether a container runs it. The agent then has one too.
+    /// Returns whether the node runs in a container. The agent then runs in one too.
     pub(crate) fn is_contained(&self) -> bool {
         container::keeps(&self.data)
     }
@@ -124,19 +127,19 @@ impl<'a> OwnNode<'a> {
         &self.data
     }
 
-    /// The program that the agent's service should call. The service's copy stays when a download is deleted.
+    /// Returns the executable for the agent. Prefers the service's copy, which survives if the download is deleted.
     pub(crate) fn program(&self) -> Result<PathBuf, MachineError> {
         let copy = service::copy().filter(|copy| self.is_service() && copy.exists());
         copy.map_or_else(program, Ok)
     }
 
-    /// Free bytes on the `disks`, or without any on the node's own.
+    /// Returns the free bytes on `disks`, or on the disk of the data directory if `disks` is empty.
     pub(crate) fn free(&self, disks: &[PathBuf]) -> Result<u64, MachineError> {
         let nearest = self.data.ancestors().find(|folder| folder.exists()).unwrap_or(&self.data);
         Ok(shelves::space(nearest, disks).map_err(step("cannot find the node's disk"))?.free)
     }
 
-    /// This program, run by root or by this user.
+    /// Returns a command that runs this program, through sudo if `as_root` requires that.
     fn own_command(as_root: bool) -> Result<Command, MachineError> {
         let program = std::env::current_exe().map_err(step("cannot find the path of this program"))?;
         if !as_root || !service::USES_SUDO || is_root() {
@@ -147,37 +150,37 @@ impl<'a> OwnNode<'a> {
         Ok(sudo)
     }
 
-    /// This program, with the rights that the node's folder demands.
+    /// Returns a subcommand of this program with the rights that the data directory requires.
     fn command(&self, words: [&str; 2]) -> Result<Command, MachineError> {
-        let is_closed = service::USES_SUDO && !may_write(&self.data);
-        let mut command = Self::own_command(self.is_service() && is_closed)?;
+        let is_inaccessible = service::USES_SUDO && !may_write(&self.data);
+        let mut command = Self::own_command(self.is_service() && is_inaccessible)?;
         command.args(words).arg("--data").arg(&self.data);
         Ok(command)
     }
 
-    /// Has another process carry a request out. Its warnings are passed on.
+    /// Executes `request` in a child process, and reports its warnings.
     pub(crate) fn call(&self, request: &Request) -> Result<Reply, MachineError> {
         self.call_with(request, Stdio::piped())
     }
 
-    /// The same, with the `progress` going there instead.
+    /// Like `call`, but sends the child's standard error to `progress`.
     pub(crate) fn call_with(&self, request: &Request, progress: Stdio) -> Result<Reply, MachineError> {
         let input = Zeroizing::new(serde_json::to_string(request).map_err(step("the request cannot be written"))?);
         let Ended { out, err, .. } = self.ended(self.command(elevation::CALL)?.stderr(progress), &input)?;
         let out = Zeroizing::new(out);
-        // Without an answer, sudo or the system has said why.
+        // If there is no answer, standard error has the reason from sudo or the system.
         let answer: Result<Reply, ControlError> =
             serde_json::from_str(&out).map_err(|_| MachineError::Process(err.trim().into()))?;
         self.listener.tell(Notice::Warnings(&err));
         Ok(answer?)
     }
 
-    /// The node; `None` if there is none.
+    /// Returns the node's state, or `None` if there is no node.
     pub(crate) fn about(&self) -> Result<Option<About>, MachineError> {
         Ok(self.facts(false)?.map(|facts| facts.about))
     }
 
-    /// The same with the bytes that it holds, perhaps after a `wait` for a node that has just started.
+    /// Like `about`, but includes the stored bytes. With `wait`, it waits for a node that has just started.
     pub(crate) fn facts(&self, wait: bool) -> Result<Option<NodeFacts>, MachineError> {
         if !self.data.exists() {
             return Ok(None);
@@ -186,13 +189,13 @@ impl<'a> OwnNode<'a> {
         Ok(facts.map(|facts| *facts))
     }
 
-    /// The node, which must run.
+    /// Returns the node's state. Fails unless the node is running.
     pub(crate) fn running(&self) -> Result<About, MachineError> {
         let about = self.about()?.ok_or(MachineError::NoNode)?;
         about.members.ok_or(MachineError::Stopped).map(|_| about)
     }
 
-    /// What would follow if the running node gave so many bytes, or left with 0. A failure is only a notice.
+    /// Previews a capacity of `bytes`, where 0 means leaving. A failure only causes a warning.
     pub(crate) fn foresee(&self, bytes: u64) -> Option<Consequences> {
         match self.call(&Request::ForeseeGiving { bytes }) {
             Ok(Reply::Foreseen(consequences)) => return Some(consequences),
@@ -205,38 +208,38 @@ impl<'a> OwnNode<'a> {
         None
     }
 
-    /// Keeps a new amount of space. Returns whether the running node has taken it, and so needs no start.
+    /// Saves a new capacity. Returns whether the running node has applied it, and so needs no restart.
     pub(crate) fn resize(&self, bytes: u64) -> Result<bool, MachineError> {
         let Reply::Resized { is_live } = self.call(&Request::Resize { bytes })? else { return unexpected() };
         Ok(is_live)
     }
 
-    /// Makes a token.
+    /// Creates an invite.
     pub(crate) fn invite(&self, terms: InviteTerms) -> Result<Invited, MachineError> {
         let Reply::Invited(invited) = self.call(&Request::Invite(terms))? else { return unexpected() };
         Ok(invited)
     }
 
-    /// The 24 words of the cluster's key, if this node has it.
+    /// Returns the 24 words of the cluster key. Fails if this node does not hold it.
     pub(crate) fn cluster_key(&self) -> Result<String, MachineError> {
         let Reply::Key(words) = self.call(&Request::ShowKey)? else { return unexpected() };
         Ok(words)
     }
 
-    /// Takes that key off this machine, and by a restart out of the node's memory.
+    /// Deletes the cluster key from the disk, and restarts the node to clear it from memory.
     pub(crate) fn lock_key(&self, words: &str) -> Result<(), MachineError> {
         let key = phrase::read(words).map_err(step("the cluster's key cannot be read"))?;
         self.call(&Request::LockKey { key: *key })?;
         self.start(true, &[]).map(drop)
     }
 
-    /// Whether the node is set up but does not run. It never calls sudo.
+    /// Returns whether the node is set up but not running. This never calls sudo.
     pub(crate) fn is_stopped(&self) -> bool {
         let runs = || if self.is_service() { service::is_active() } else { self.call(&Request::Ping).is_ok() };
         self.is_set_up() && !runs()
     }
 
-    /// The folder of a node that was set up here and has not left, if that folder is gone.
+    /// Returns the data directory if it has vanished although the node has not left the cluster.
     pub(crate) fn missing_folder(&self) -> Option<PathBuf> {
         let folder = if self.is_meant { self.data.clone() } else { self.home.join(OWN) };
         let was_set_up = self.is_meant || self.home.join(PID).exists();
@@ -247,17 +250,18 @@ impl<'a> OwnNode<'a> {
         self.is_meant && self.data.exists()
     }
 
+    /// Runs `potluck service` with these arguments as root.
     fn service(&self, words: &[&str]) -> Result<(), MachineError> {
         let ended = self.ended(Self::own_command(true)?.arg("service").args(words).stderr(Stdio::piped()), "")?;
         if ended.code != Some(0) {
-            // Our own error gets the program's name again.
+            // Strip the program's name, which is added again when this error is printed.
             return Err(MachineError::Process(ended.err.trim().trim_start_matches("potluck: ").into()));
         }
         self.listener.tell(Notice::Warnings(&ended.err));
         Ok(())
     }
 
-    /// Makes the node's folder, and all that the service needs.
+    /// Creates the data directory, and everything that the service needs.
     pub(crate) fn prepare(&self, disks: &[PathBuf]) -> Result<(), MachineError> {
         if needs_sudo(&self.data) && !self.data.exists() {
             self.listener.tell(Notice::NeedsSudo);
@@ -277,7 +281,7 @@ impl<'a> OwnNode<'a> {
         made.and_then(|()| linked()).map_err(step(format!("cannot make {}", human::path(&self.data))))
     }
 
-    /// Gives the node further disks, to which it also `moves` its shards. A `dry_run` only fails if that would.
+    /// Adds `disks` to the node. With `moves`, the existing shards move there. A `dry_run` only checks for errors.
     pub(super) fn add_disks(&self, disks: &[PathBuf], moves: bool, dry_run: bool) -> Result<(), MachineError> {
         if disks.is_empty() {
             Ok(())
@@ -286,19 +290,19 @@ impl<'a> OwnNode<'a> {
         }
     }
 
-    /// Starts the node, `anew` even if it runs, and waits until it answers. It looks for members at the `doors`.
-    pub(crate) fn start(&self, anew: bool, doors: &[Address]) -> Result<About, MachineError> {
+    /// Starts the node, and waits until it answers. `restart` restarts a running one. It then contacts `addresses`.
+    pub(crate) fn start(&self, restart: bool, doors: &[Address]) -> Result<About, MachineError> {
         if self.is_service() {
             let user = format!("--user={}", user_id());
-            self.service(&[&["start", &user][..], if anew { &["--anew"] } else { &[] }].concat())?;
+            self.service(&[&["start", &user][..], if restart { &["--anew"] } else { &[] }].concat())?;
             self.wait_for_answer(|| (!service::is_active()).then_some(MachineError::ServiceDoesNotStart))?;
-        } else if anew && self.is_contained() {
-            self.stop_own()?;
+        } else if restart && self.is_contained() {
+            self.stop_unless_service()?;
             container::start(&self.data).map_err(step("cannot start the node"))?;
             self.wait_for_answer(|| None).map_err(step("the log of the container 'node' may say more"))?;
-        } else if anew {
-            self.stop_own()?;
-            self.start_own()?;
+        } else if restart {
+            self.stop_unless_service()?;
+            self.start_background_process()?;
         }
         if !doors.is_empty() {
             let met = self.call(&Request::Meet { doors: doors.iter().map(Address::to_string).collect() });
@@ -313,43 +317,47 @@ impl<'a> OwnNode<'a> {
         }
     }
 
-    /// Starts a node that has run as a background process and no longer does, as after a reboot. A service or a
-    /// container has its own supervisor.
+    /// Restarts a node that ran as a background process and has stopped, as after a reboot. A service or a container
+    /// has its own supervisor.
     pub(crate) fn resume_background_process(&self) -> Result<(), MachineError> {
         let is_background_process = !self.is_service() && !self.is_contained() && self.home.join(PID).exists();
-        if is_background_process && self.is_set_up() && !self.is_folder_locked() { self.start_own() } else { Ok(()) }
+        if is_background_process && self.is_set_up() && !self.is_folder_locked() {
+            self.start_background_process()
+        } else {
+            Ok(())
+        }
     }
 
-    /// Whether a node runs in the folder, even one that does not answer yet.
+    /// Returns whether a node holds the data directory's lock, even if it does not answer yet.
     fn is_folder_locked(&self) -> bool {
         matches!(Identity::open(&self.data), Err(IdentityError::Locked(_)))
     }
 
-    /// Waits for a node that was started, until `failure` says why it has ended.
+    /// Waits until a starting node answers, or until `failure` reports that it has exited.
     fn wait_for_answer(&self, mut failure: impl FnMut() -> Option<MachineError>) -> Result<(), MachineError> {
-        let mut silence = String::new();
+        let mut last_error = String::new();
         let outcome = patiently(FOR_NODE, || {
             let Err(error) = self.call(&Request::Ping) else { return Some(Ok(())) };
-            silence = error.to_string();
+            last_error = error.to_string();
             failure().map(Err)
         });
-        outcome.unwrap_or(Err(MachineError::DoesNotStart(silence)))
+        outcome.unwrap_or(Err(MachineError::DoesNotStart(last_error)))
     }
 
     /// Starts the node as a background process, and waits until it answers.
-    fn start_own(&self) -> Result<(), MachineError> {
+    fn start_background_process(&self) -> Result<(), MachineError> {
         let mut run = self.command(["node", "run"])?;
         run.stdin(Stdio::null()).stdout(Stdio::null()).stderr(File::create(self.home.join(LOG))?);
         let mut node = detach(&mut run).spawn().map_err(step("cannot start the node"))?;
         fs::write(self.home.join(PID), node.id().to_string())?;
-        let last_words = || fs::read_to_string(self.home.join(LOG)).ok()?.lines().last().map(String::from);
+        let last_log_line = || fs::read_to_string(self.home.join(LOG)).ok()?.lines().last().map(String::from);
         self.wait_for_answer(|| {
             let ended = node.try_wait().ok()??;
-            Some(MachineError::DoesNotStart(last_words().unwrap_or_else(|| ended.to_string())))
+            Some(MachineError::DoesNotStart(last_log_line().unwrap_or_else(|| ended.to_string())))
         })
     }
 
-    fn stop_own(&self) -> Result<(), MachineError> {
+    fn stop_unless_service(&self) -> Result<(), MachineError> {
         let runs = || self.is_folder_locked();
         if self.is_contained() {
             container::stop(&self.data).map_err(step("cannot stop the node"))?;
@@ -359,62 +367,68 @@ impl<'a> OwnNode<'a> {
         if !runs() {
             return Ok(());
         }
-        let pid = self.own_process().ok_or_else(|| MachineError::StartedOtherwise(self.data.clone()))?;
+        let pid = self.background_pid().ok_or_else(|| MachineError::StartedOtherwise(self.data.clone()))?;
         os::Termination::ask(pid).map_err(step("cannot stop the node"))?;
         patiently(FOR_NODE, || (!runs()).then_some(())).ok_or(MachineError::DoesNotStop(pid))
     }
 
-    /// The process that [`OwnNode::start_own`] has made. After a reboot, another may have its number.
-    fn own_process(&self) -> Option<u32> {
+    /// Returns the id of the background process, after checking that no other process has reused it since a reboot.
+    fn background_pid(&self) -> Option<u32> {
         let pid = fs::read_to_string(self.home.join(PID)).ok()?.parse().ok()?;
         runs_with(pid, &format!("node run --data {}", self.data.display())).then_some(pid)
     }
 
-    /// Hands all shards to other nodes. The `progress` goes there.
+    /// Hands all shards to other nodes, and writes the progress to `progress`.
     pub(crate) fn empty(&self, progress: Stdio) -> Result<(), MachineError> {
         match self.call_with(&Request::Leave, progress) {
             Err(MachineError::Node(why)) => {
                 self.listener.tell(Notice::Doubt(Message::folded(why.to_string())));
                 Err(MachineError::NotLeft)
             }
-            // Ctrl-C ends the other process without a word.
+            // Ctrl-C ends the child process without any message.
             Err(MachineError::Process(_)) => Err(MachineError::NotLeft),
             other => other.map(drop),
         }
     }
 
-    /// Stops the node for good, and with `erase` deletes it.
+    /// Stops the node permanently. With `erase`, also deletes its data.
     pub(crate) fn remove(&self, erase: bool) -> Result<(), MachineError> {
         let own = self.home.join(OWN);
         let is_linked = self.data == own || pointed(&own).is_some_and(|data| data == self.data);
         if self.is_service() {
             self.service(if erase { &["remove", "--erase"] } else { &["remove"] })?;
         } else {
-            self.stop_own()?;
+            self.stop_unless_service()?;
             if erase {
                 erase_node(&self.data)?;
             }
         }
         if erase && is_linked {
-            [OWN, LOG, PID].iter().for_each(|name| _ = fs::remove_file(self.home.join(name)));
+            for name in [OWN, LOG, PID] {
+                let _ = fs::remove_file(self.home.join(name));
+            }
         }
         Ok(())
     }
 
+    /// Runs `command` to completion. For the web UI, the root helper takes the place of sudo.
     fn ended(&self, command: &mut Command, input: &str) -> Result<Ended, MachineError> {
         let needs_root = command.get_program() == "sudo";
         if needs_root && elevation::come_from_desktop() {
             let words = command.get_args().skip(2).map(|word| word.to_string_lossy().into_owned());
             return elevation::run_as_root(&Vec::from_iter(words), input);
         }
-        elevation::run(command, input).map_err(|error| match needs_root {
-            true => MachineError::NoSudo(error),
-            false => MachineError::Process(format!("cannot start a process: {error}")),
+        elevation::run(command, input).map_err(|error| {
+            if needs_root {
+                MachineError::NoSudo(error)
+            } else {
+                MachineError::Process(format!("cannot start a process: {error}"))
+            }
         })
     }
 }
 
-/// Free bytes on the disk of a folder.
+/// Returns the free bytes on the disk that holds `folder`.
 pub(crate) fn free_in(folder: &Path) -> Result<u64, MachineError> {
     Ok(shelves::space(folder, &[]).map_err(step(format!("cannot find the disk of {}", human::path(folder))))?.free)
 }

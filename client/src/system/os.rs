@@ -1,6 +1,7 @@
-//! How each system runs the node as a `service`, and the agent in the user's `session`.
+//! The platform-specific code for running the node as a system service, and the agent in the user's session.
 //!
-//! The modules of Linux say what each function is for.
+//! Each platform provides the same functions, under the aliases `service` and `session`. The Linux modules (`systemd`
+//! and `freedesktop`) document them.
 
 #[cfg(all(unix, not(target_os = "macos")))]
 mod freedesktop;
@@ -36,5 +37,5 @@ use self::windows_logon as session;
 #[cfg(windows)]
 pub(crate) use self::windows_node as service;
 
-/// The percentage below which a battery is low.
+/// The charge in percent below which a battery counts as low.
 const LOW: u8 = 30;

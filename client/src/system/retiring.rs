@@ -1,7 +1,7 @@
-//! Revokes the nightly devices that this machine no longer uses, as copies of their keys may exist.
+//! Revokes the nightly devices that this computer no longer uses, because copies of their keys may exist.
 //!
-//! That needs the cluster, and perhaps a passphrase. Ending the nightly backup must work without both, so a file lists
-//! the devices until they are revoked.
+//! Revoking needs the cluster, and perhaps a passphrase. Ending the nightly backup must work without either, so the
+//! devices are queued in a file until they are revoked.
 
 use std::path::PathBuf;
 
@@ -13,10 +13,10 @@ use potluck_sys::durable;
 use super::error::{MachineError, at, unwritten};
 use super::host::{Host, Notice, Occasion, Passphrase};
 
-/// The devices of one vault that wait to be revoked.
+/// The queue of one vault's devices that are waiting to be revoked.
 pub(crate) struct Retiring {
     vault: VaultFolder,
-    /// Their ids, one after the other.
+    /// The file with their concatenated ids.
     list: PathBuf,
 }
 
@@ -38,12 +38,12 @@ impl Retiring {
         durable::replace(&self.list, &ids).map_err(unwritten(&self.list))
     }
 
-    /// Notes that all are revoked.
+    /// Empties the queue.
     pub(crate) fn clear(&self) -> Result<(), MachineError> {
         if self.is_any() { std::fs::remove_file(&self.list).map_err(at(&self.list)) } else { Ok(()) }
     }
 
-    /// Revokes them all. A failure is only a notice.
+    /// Revokes all queued devices. A failure only causes a warning.
     pub(crate) async fn revoke(&self, host: Host<'_>, passphrase: &Passphrase, after: Occasion) {
         if !self.is_any() {
             return;

@@ -1,4 +1,4 @@
-//! Finds the scheduled backups of this machine, and asks systemd about their timers. It judges nothing.
+//! Collects facts about this computer's scheduled backups and their systemd timers. `potluck status` evaluates them.
 
 use std::io::{ErrorKind, Write};
 use std::path::Path;
@@ -16,14 +16,15 @@ use super::agent_folder::AgentFolder;
 use super::job;
 
 /// How long systemd may take to answer.
-const SYSTEMD_DEADLINE: Duration = Duration::from_secs(3);
+const SYSTEMD_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The jobs that back up into a vault. `flaw` says why a profile cannot run. What is not known goes to `doubts`.
+/// Returns the jobs that back up into `vault`. `flaw` returns the reason why a profile cannot run, if any. Facts that
+/// cannot be determined are described in `warnings`.
 pub(crate) async fn of(
     vault: &VaultFolder,
     environment: &Environment,
     flaw: fn(&Path) -> Option<String>,
-    doubts: &mut Vec<String>,
+    warnings: &mut Vec<String>,
 ) -> Vec<ScheduledBackup> {
     let nightly = vault.nightly_home().vault(DEFAULT_VAULT).ok().filter(VaultFolder::is_set_up);
     let mut jobs = Vec::new();
@@ -31,7 +32,7 @@ pub(crate) async fn of(
         for record in Record::all(folder) {
             match record {
                 Ok(record) => jobs.push((record.profile.clone(), folder.device().ok(), Some(record))),
-                Err(error) => doubts.push(format!("how a backup has fared is not known: {error}")),
+                Err(error) => warnings.push(format!("how a backup has fared is not known: {error}")),
             }
         }
     }
@@ -40,35 +41,40 @@ pub(crate) async fn of(
     {
         jobs.push((profile, nightly.device().ok(), None));
     }
+
     let mut found = Vec::new();
     if !vault.nightly_profile().exists()
         && had_nightly(vault)
         && Settings::read(vault).ok().flatten().is_some_and(|it| it.enabled)
     {
         let mut job = ScheduledBackup::default();
-        (job.profile, job.flaw) =
-            (vault.nightly_profile(), Some("nightly.toml is gone, and 'potluck join' writes a new one".into()));
+        job.profile = vault.nightly_profile();
+        job.flaw = Some("nightly.toml is gone, and 'potluck join' writes a new one".into());
         job.is_nightly = true;
         found.push(job);
     }
-    // Removing any other profile is the way to say that its job has ended.
+
+    // For any other profile, deleting the file is the way to end its job.
     for (profile, device, record) in jobs.into_iter().filter(|(profile, ..)| profile.exists()) {
-        let dead_timer = dead_timer(&profile, environment).await.unwrap_or_else(|doubt| {
-            doubts.push(doubt);
+        let dead_timer = dead_timer(&profile, environment).await.unwrap_or_else(|warning| {
+            warnings.push(warning);
             None
         });
         let mut job = ScheduledBackup::default();
-        job.flaw = flaw(&profile).or_else(|| lack_of_room(vault.path()));
+        job.flaw = flaw(&profile).or_else(|| disk_full_error(vault.path()));
         if profile.canonicalize().ok() == vault.nightly_profile().canonicalize().ok() {
             let has_agent = Settings::read(vault).ok().flatten().is_some_and(|it| it.enabled);
             job.is_nightly = true;
             job.lacks_agent = has_agent && AgentFolder::beside(vault).has_died();
             job.awaits_recovery = Recovery::is_pending(vault);
         }
-        (job.profile, job.device, job.record, job.dead_timer) = (profile, device, record, dead_timer);
-        let of_night = device.filter(|_| device != vault.device().ok());
-        job.is_revoked = of_night.map_or(Ok(false), |device| vault.has_revoked(device)).unwrap_or_else(|error| {
-            doubts.push(format!("whether a backup's device is revoked is not known: {error}"));
+        job.profile = profile;
+        job.device = device;
+        job.record = record;
+        job.dead_timer = dead_timer;
+        let nightly_device = device.filter(|_| device != vault.device().ok());
+        job.is_revoked = nightly_device.map_or(Ok(false), |device| vault.has_revoked(device)).unwrap_or_else(|error| {
+            warnings.push(format!("whether a backup's device is revoked is not known: {error}"));
             false
         });
         found.push(job);
@@ -76,29 +82,29 @@ pub(crate) async fn of(
     found
 }
 
-/// Whether a nightly backup was set up and has not been ended.
+/// Returns whether a nightly backup was set up and has not been ended.
 pub(crate) fn had_nightly(vault: &VaultFolder) -> bool {
     let is_nightly = |record: &Record| record.profile.ends_with(Path::new(vault.name()).join("nightly.toml"));
     vault.nightly_home().path().exists() || Record::all(vault).iter().flatten().any(is_nightly)
 }
 
-/// A run that fails on a full disk cannot even record that.
-fn lack_of_room(folder: &Path) -> Option<String> {
+/// Probes whether the disk is full, because a run that fails on a full disk cannot record its failure.
+fn disk_full_error(folder: &Path) -> Option<String> {
     let error = tempfile::tempfile_in(folder).and_then(|mut file| file.write_all(&[1; 4096])).err()?;
     let is_full = matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded);
     is_full.then(|| format!("there is no room in {}", human::path(folder)))
 }
 
-/// Systemd is asked only where a timer was installed for this very profile.
+/// Returns the name of the profile's systemd timer, if one is installed but inactive.
 async fn dead_timer(profile: &Path, environment: &Environment) -> Result<Option<String>, String> {
     let Some(timer) = job::installed_timer(profile) else { return Ok(None) };
     let mut command = job::systemctl();
     command.args(["is-active", &timer]).stdin(Stdio::null());
-    let asked = environment.executor.run(move || command.output());
-    match tokio::time::timeout(SYSTEMD_DEADLINE, asked).await {
-        Ok(Ok(Ok(told))) if told.status.success() => Ok(None),
-        // Without a manager to ask, it names no state.
-        Ok(Ok(Ok(told))) if !told.stdout.is_empty() => Ok(Some(timer)),
+    let query = environment.executor.run(move || command.output());
+    match tokio::time::timeout(SYSTEMD_TIMEOUT, query).await {
+        Ok(Ok(Ok(output))) if output.status.success() => Ok(None),
+        // If systemctl prints a state, the timer is inactive. Without a user manager, it prints nothing.
+        Ok(Ok(Ok(output))) if !output.stdout.is_empty() => Ok(Some(timer)),
         _ => Err(format!("systemd does not say whether {timer} runs: try 'systemctl --user status {timer}'")),
     }
 }

@@ -1,20 +1,21 @@
-//! Waits for another process to start or to stop.
+//! Polls until another process has started or stopped.
 
 use std::time::{Duration, Instant};
 
 /// How long a node may take to start or to stop.
 pub(super) const FOR_NODE: Duration = Duration::from_secs(120);
 
-/// The same for the agent.
+/// How long the agent may take to start or to stop.
 pub(super) const FOR_AGENT: Duration = Duration::from_secs(30);
 
-const PAUSE: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-pub(super) fn patiently<T>(patience: Duration, mut look: impl FnMut() -> Option<T>) -> Option<T> {
-    let over = Instant::now() + patience;
+/// Calls `check` until it returns a value, or `timeout` has passed. This blocks.
+pub(super) fn patiently<T>(timeout: Duration, mut check: impl FnMut() -> Option<T>) -> Option<T> {
+    let deadline = Instant::now() + timeout;
     loop {
-        match look() {
-            None if Instant::now() < over => std::thread::sleep(PAUSE),
+        match check() {
+            None if Instant::now() < deadline => std::thread::sleep(POLL_INTERVAL),
             found => return found,
         }
     }

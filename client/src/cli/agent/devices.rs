@@ -1,4 +1,5 @@
-//! The web UI's changes to the list of devices. They need the 24 words, which the agent only relays to this process.
+//! Adds and revokes devices for the web UI. That needs the recovery phrase, which the agent only relays to this
+//! process.
 
 use anyhow::Context as _;
 use potluck_engine::message::Message;

@@ -1,4 +1,6 @@
-//! One look of the agent: it finds what a person should hear, and sends the notices that wait.
+//! The agent's periodic health check (`potluck agent look`): finds problems, and sends the pending notifications.
+//!
+//! A *survey* also queries the cluster. Otherwise, only local state is examined.
 
 use std::collections::btree_map::{BTreeMap, Entry};
 use std::time::Duration;
@@ -12,18 +14,18 @@ use potluck_proto::notice::Urgency;
 use crate::cli::context::Context;
 use crate::cli::status;
 
-/// A cluster that cannot be asked must not hold back the notices about the backups.
-const SURVEY_DEADLINE: Duration = Duration::from_secs(420);
+/// How long a survey may take. An unreachable cluster must not delay the notifications about local backups.
+const SURVEY_TIMEOUT: Duration = Duration::from_secs(420);
 
-/// The part of that for the search for signs of a thief. It may have to fetch what another device has changed.
-const SEARCH_DEADLINE: Duration = Duration::from_secs(240);
+/// The part of that time for the search for signs of a theft, which may have to fetch another device's changes.
+const THEFT_SEARCH_TIMEOUT: Duration = Duration::from_secs(240);
 
-/// Whether data without a spare copy could have one now, as friends have joined.
+/// Returns whether data without redundancy could get some now, because more nodes have joined.
 async fn may_spread(context: &Context<'_>, vault: &VaultFolder) -> bool {
     if !awaits_friends(vault) {
         return false;
     }
-    // The session saves the members that it hears of.
+    // Refreshing saves the current member table.
     if let Ok(session) = Box::pin(Session::open(&context.environment, vault.clone(), None)).await {
         drop(session.cluster().refresh().await);
         session.close().await;
@@ -34,34 +36,42 @@ async fn may_spread(context: &Context<'_>, vault: &VaultFolder) -> bool {
 pub(super) async fn look(context: &Context<'_>) -> anyhow::Result<()> {
     let vault = context.folder()?;
     let now_ms = (context.environment.clock)();
-    let mut told = Told::read(&vault);
-    // The targets of the last look hear of settings that cannot be read.
+    let mut notifications = Told::read(&vault);
+    // If the settings are unreadable, the previous check's targets receive the notification about that.
     if let Ok(settings) = Settings::read(&vault) {
-        told.aim(settings.unwrap_or_default().notify);
+        notifications.aim(settings.unwrap_or_default().notify);
     }
-    let surveys = told.is_survey_due(&Journal::read(&vault), now_ms);
-    let survey = tokio::time::timeout(SURVEY_DEADLINE, Box::pin(status::unattended(context, Some(SEARCH_DEADLINE))));
+
+    let is_survey_due = notifications.is_survey_due(&Journal::read(&vault), now_ms);
+    let survey =
+        tokio::time::timeout(SURVEY_TIMEOUT, Box::pin(status::unattended(context, Some(THEFT_SEARCH_TIMEOUT))));
     let mut status =
-        if surveys && let Ok(status) = survey.await { status? } else { status::at_home(context, &vault).await };
-    status.local.is_disk_full = told.write(&vault).is_err();
+        if is_survey_due && let Ok(status) = survey.await { status? } else { status::at_home(context, &vault).await };
+    status.local.is_disk_full = notifications.write(&vault).is_err();
     let findings = Findings::of(&status);
-    if surveys {
-        told.surveyed(&findings, now_ms);
+    if is_survey_due {
+        notifications.surveyed(&findings, now_ms);
     }
-    told.spreadable_ms = may_spread(context, &vault).await.then(|| told.spreadable_ms.unwrap_or(now_ms));
+    notifications.spreadable_ms =
+        may_spread(context, &vault).await.then(|| notifications.spreadable_ms.unwrap_or(now_ms));
+
     let host = potluck_sys::os::host_name().to_string_lossy().into_owned();
     let sender = if vault.name() == DEFAULT_VAULT { host } else { format!("{host} ({})", vault.name()) };
-    told.judge(findings, &told.targets.channels(), &sender, now_ms);
+    notifications.judge(findings, &notifications.targets.channels(), &sender, now_ms);
+
+    // After one failure on a channel, keep its other notifications for the next check without trying them.
     let mut failures = BTreeMap::new();
-    for mut letter in std::mem::take(&mut told.outbox) {
-        if let Entry::Vacant(failure) = failures.entry(letter.channel) {
-            let urgency = letter.urgency.unwrap_or(Urgency::High);
-            let sent = potluck_notify::send_with_urgency(&told.targets, letter.channel, &letter.notice, urgency).await;
+    for mut pending in std::mem::take(&mut notifications.outbox) {
+        if let Entry::Vacant(failure) = failures.entry(pending.channel) {
+            let urgency = pending.urgency.unwrap_or(Urgency::High);
+            let sent =
+                potluck_notify::send_with_urgency(&notifications.targets, pending.channel, &pending.notice, urgency)
+                    .await;
             let Err(why) = sent else { continue };
             failure.insert(why.to_string());
         }
-        letter.failure = failures.get(&letter.channel).cloned();
-        told.outbox.push(letter);
+        pending.failure = failures.get(&pending.channel).cloned();
+        notifications.outbox.push(pending);
     }
-    Ok(told.write(&vault)?)
+    Ok(notifications.write(&vault)?)
 }

@@ -1,4 +1,4 @@
-//! `potluck agent set` and `notify`: they change the agent's settings, and show them.
+//! The commands `potluck agent set` and `potluck notify`, which change and show the agent's settings.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -20,7 +20,8 @@ use crate::cli::context::Context;
 use crate::cli::failure::Usage;
 use crate::cli::options::Options;
 use crate::cli::terminal::table::Table;
-use crate::system::agent::{entrust, refuse_timer, require_right_to_thin, settings};
+use crate::system::agent::{entrust, require_right_to_thin, settings};
+use crate::system::migrate::refuse_timer;
 
 /// Which computer applies the retention policy to this computer's backups.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -111,12 +112,13 @@ pub(super) fn set(context: &Context<'_>, args: Set) -> anyhow::Result<()> {
             Usage("'potluck join --limit-upload' and the page set the speed. Nothing was changed".into()).into()
         );
     }
-    let screen = context.screen;
     let vault = context.folder()?;
     let old = settings(&vault)?;
     let mut new = settings(&vault)?;
-    (new.every, new.time) = (args.every.unwrap_or(old.every), args.time.unwrap_or(old.time));
-    (new.hours, new.metered) = (args.hours.unwrap_or(old.hours), args.metered.unwrap_or(old.metered));
+    new.every = args.every.unwrap_or(old.every);
+    new.time = args.time.unwrap_or(old.time);
+    new.hours = args.hours.unwrap_or(old.hours);
+    new.metered = args.metered.unwrap_or(old.metered);
     if args.thin == Some(Thinning::On) {
         require_right_to_thin(&vault)?;
     }
@@ -135,15 +137,21 @@ pub(super) fn set(context: &Context<'_>, args: Set) -> anyhow::Result<()> {
             );
         }
     }
+
     if new == old {
         super::report(context).map(drop)?
     } else {
         save(context, &vault, &new)?
     }
-    // Thinning that is off by default can be refused too.
+    // Record an explicit "off" even if retention was already off by default.
     if let Some(thin) = args.thin {
         Choices::change(&vault, |choices| choices.keeps_all = thin == Thinning::Off)?;
     }
+    show_settings(context, &vault, &new)
+}
+
+fn show_settings(context: &Context<'_>, vault: &VaultFolder, new: &Settings) -> anyhow::Result<()> {
+    let screen = context.screen;
     if screen.json {
         let mut object = json!(new);
         object["notify"] = json!(new.notify.channels());
@@ -160,7 +168,7 @@ pub(super) fn set(context: &Context<'_>, args: Set) -> anyhow::Result<()> {
     table.fact(
         "keeps",
         match new.thin {
-            false if Choices::of(&vault).keeps_all => format!("everything. {otherwise}: {rule}"),
+            false if Choices::of(vault).keeps_all => format!("everything. {otherwise}: {rule}"),
             false => format!("everything, unless another of your computers gives notice. {otherwise}: {rule}"),
             true if vault.needs_passphrase()? == Some(true) => {
                 "everything, as its key may not delete, unless another computer thins: see 'potluck vault lock'".into()
@@ -169,7 +177,9 @@ pub(super) fn set(context: &Context<'_>, args: Set) -> anyhow::Result<()> {
             true => rule,
         },
     );
-    new.metrics.parent().iter().for_each(|_| table.fact("metrics", human::path(&new.metrics)));
+    if new.metrics.parent().is_some() {
+        table.fact("metrics", human::path(&new.metrics));
+    }
     Ok(screen.remark(table.render(screen))?)
 }
 
@@ -190,7 +200,8 @@ pub(crate) async fn notify(context: &Context<'_>, args: Notify) -> anyhow::Resul
             Ok(_) if screen.json => screen.object(&json!({ "sent": channel }))?,
             Ok(_) => screen.remark(format!("A test went out by {}.", channel.name()))?,
             Err(why) => {
-                // The desktop is on by default, also where there is none.
+                // Desktop notifications are on by default even without a desktop, so their failure alone is not an
+                // error.
                 if *channel != Channel::Desktop || args.desktop.is_some() || channels.len() == 1 {
                     code = ExitCode::Fault;
                 }

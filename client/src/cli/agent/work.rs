@@ -1,4 +1,6 @@
-//! One run of the agent: the nightly profile, a ping, and housekeeping.
+//! One scheduled run of the agent (`potluck agent work`): the nightly backup, the monitoring ping, and maintenance.
+//!
+//! Each step is recorded in the agent's journal, from which the next run is scheduled.
 
 use std::time::Duration;
 
@@ -22,11 +24,13 @@ use crate::system::agent_folder::AgentFolder;
 pub(super) async fn work(context: &Context<'_>) -> anyhow::Result<()> {
     let Context { screen, environment: Environment { clock, .. }, .. } = context;
     let vault = context.folder()?;
-    if Hosted::current().is_none() {
-        os::lacks_disk_access().into_iter().for_each(|advice| screen.warn(advice));
+    if Hosted::current().is_none()
+        && let Some(advice) = os::lacks_disk_access()
+    {
+        screen.warn(advice);
     }
-    let _turn = AgentFolder::beside(&vault).next_turn(&vault).await.context("another run has not ended")?;
-    // The default deletes nothing.
+    let _work_lock = AgentFolder::beside(&vault).next_turn(&vault).await.context("another run has not ended")?;
+    // If the settings are unreadable, use the defaults, which delete nothing.
     let settings = Settings::read(&vault).inspect_err(|why| screen.warn(why)).ok().flatten().unwrap_or_default();
     let path = &std::path::absolute(vault.nightly_profile())?;
     let begun_ms = clock();
@@ -36,7 +40,7 @@ pub(super) async fn work(context: &Context<'_>) -> anyhow::Result<()> {
 
     let mut report = ProfileRun { context, path, is_agents: true, retry: Duration::ZERO, disk_gone: &[] }.run().await;
     let lacks_key = lacks_key(&vault);
-    // A member who has ended the backups has also taken the agent's key away.
+    // A member who has ended the backups has also removed the agent's key.
     let has_work = Lineage::of(&vault).retired.is_none() && !(report.is_idle && lacks_key);
     let facts = StepFacts { has_work, lacks_key, awaits_files: Recovery::is_pending(&vault) };
     let housekeeping = report.plan(StepKind::Housekeeping, facts);
@@ -52,11 +56,11 @@ pub(super) async fn work(context: &Context<'_>) -> anyhow::Result<()> {
         return Ok(());
     }
 
-    let told = Told::read(&vault);
-    if let Some(event_ms) = told.told_event(Cause::Adopted) {
+    let notifications = Told::read(&vault);
+    if let Some(event_ms) = notifications.told_event(Cause::Adopted) {
         journal.chores.note_adoption_notice(event_ms, begun_ms);
     }
-    if told.has_told(Cause::Thinning) {
+    if notifications.has_told(Cause::Thinning) {
         journal.chores.note_warning(begun_ms);
     }
     journal.chores.begin(begun_ms);
@@ -64,7 +68,7 @@ pub(super) async fn work(context: &Context<'_>) -> anyhow::Result<()> {
     let ended = tokio::select! {
         biased;
         () = signalled() => Ok(ExitCode::Interrupted),
-        ended = keep_house(context, &settings, &report, &mut journal, begun_ms) => ended,
+        ended = run_maintenance(context, &settings, &report, &mut journal, begun_ms) => ended,
     };
     if let Err(why) = &ended {
         journal.chores.note(false, begun_ms);
@@ -74,20 +78,22 @@ pub(super) async fn work(context: &Context<'_>) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Reports the run's result to the configured ping URL, if there is one.
 async fn ping(context: &Context<'_>, vault: &VaultFolder, Settings { notify, .. }: &Settings, outcome: Outcome) {
     let has_result = matches!(outcome, Outcome::Done | Outcome::Partial | Outcome::Crowded | Outcome::Failed);
     if has_result && !notify.ping.is_empty() {
-        // The look that follows this run saves what it finds.
-        let mut told = Told::read(vault);
+        // Do not save these findings: the health check that follows this run does that.
+        let mut notifications = Told::read(vault);
         let status = Box::pin(status::at_home(context, vault)).await;
-        told.take_in(Findings::of(&status), status.now_ms);
+        notifications.take_in(Findings::of(&status), status.now_ms);
         let (cause, title, text) = Default::default();
-        let notice = Notice { cause, title, text, is_good: !told.fails_ping() };
+        let notice = Notice { cause, title, text, is_good: !notifications.fails_ping() };
         potluck_notify::send(notify, Channel::Ping, &notice).await.unwrap_or_else(|why| context.screen.warn(why));
     }
 }
 
-async fn keep_house(
+/// Runs the maintenance that follows a backup, such as retention and pruning.
+async fn run_maintenance(
     context: &Context<'_>,
     settings: &Settings,
     report: &RunReport,
@@ -95,14 +101,14 @@ async fn keep_house(
     begun_ms: u64,
 ) -> Result<ExitCode, SessionError> {
     let vault = context.folder()?;
-    // The run has reported a profile that cannot be read.
+    // The backup has already reported an unreadable profile.
     let speed = Profile::nightly(&vault).and_then(|profile| profile.speed()).unwrap_or_default();
     let session =
         Session::open(&Environment { speed, ..context.environment.clone() }, unattended(&vault)?, None).await?;
     let keep = settings.thin.then_some(settings.keep);
     let housekeeping = Housekeeping { session: &session, made: &report.made, begun_ms, keep, observer: context.screen };
-    let said = housekeeping.run_after(report.outcome().is_good(), &mut journal.chores).await;
-    journal.detail(said);
+    let messages = housekeeping.run_after(report.outcome().is_good(), &mut journal.chores).await;
+    journal.detail(messages);
     session.close().await;
     Ok(ExitCode::Success)
 }

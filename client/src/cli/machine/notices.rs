@@ -1,4 +1,6 @@
-//! The words for each notice of a join, a lock or a leave. It prints nothing.
+//! The wording of each `SetupEvent`, for the terminal and the web UI. Nothing is printed here.
+//!
+//! A warning has two texts: a plain one for the web UI, and a technical one that may name commands.
 
 use std::path::Path;
 
@@ -15,12 +17,12 @@ use crate::system::host::{Notice, Occasion};
 use crate::system::job::program;
 use crate::system::node::needs_sudo;
 
-/// A notice in words. The page shows only the warnings, as its own screens say the rest.
+/// The text of an event. The web UI shows only warnings, because its own screens cover the rest.
 pub(super) enum Worded {
     Warning(Message),
     /// A hint on standard error.
     Note(String),
-    /// A step of the work, on standard output.
+    /// A progress message on standard output.
     Remark(String),
 }
 
@@ -28,14 +30,14 @@ fn warning(plain: impl Into<String>, text: impl Into<String>) -> Worded {
     Worded::Warning(Message::new(plain, text))
 }
 
-/// What this user types for `potluck node VERB` on the node in `data`.
+/// Returns the command line that this user must type to run `potluck node VERB` on the node in `data`.
 pub(crate) fn node_command(verb: &str, data: &Path) -> String {
-    // sudo has a PATH of its own.
+    // sudo uses its own PATH, so give the program's full path.
     let by_sudo = || format!("sudo {}", program().map_or("potluck".into(), shell_word));
     format!("{} node {verb} --data {}", if needs_sudo(data) { by_sudo() } else { "potluck".into() }, shell_word(data))
 }
 
-/// `None` if there is nothing to say.
+/// Returns the text for an event, or `None` if it needs none or the caller prints it.
 pub(super) fn word(notice: Notice<'_>) -> Option<Worded> {
     Some(match notice {
         Notice::Warnings(_) | Notice::Searched { .. } | Notice::Opened(_) => return None,
@@ -67,7 +69,10 @@ pub(super) fn word(notice: Notice<'_>) -> Option<Worded> {
         ),
         Notice::OwnKeyAtNight(why) => warning(
             "Too few machines are on to finish the set-up. Your files come back all the same.",
-            format!("{}. Your files come back all the same: run 'potluck join' once more machines are up", told(why)),
+            format!(
+                "{}. Your files come back all the same: run 'potluck join' once more machines are up",
+                error_text(why)
+            ),
         ),
         Notice::NeedsSudo => {
             Worded::Note("the node runs as a system service, so sudo may ask for your password".into())
@@ -123,7 +128,7 @@ pub(super) fn word(notice: Notice<'_>) -> Option<Worded> {
     })
 }
 
-fn told(why: MachineError) -> String {
+fn error_text(why: MachineError) -> String {
     failure::text(&why.into())
 }
 
@@ -152,9 +157,10 @@ fn keeps_trash(profile: &Path) -> Worded {
 }
 
 fn disk_added(moves: bool) -> Worded {
-    let text = match moves {
-        true => "The shards move in the background. Leave an old disk plugged in while 'potluck node disks' lists it.",
-        false => "New shards go to that disk. To move the older ones there too, repeat this command with --move.",
+    let text = if moves {
+        "The shards move in the background. Leave an old disk plugged in while 'potluck node disks' lists it."
+    } else {
+        "New shards go to that disk. To move the older ones there too, repeat this command with --move."
     };
     Worded::Remark(text.into())
 }
@@ -203,15 +209,18 @@ fn unseen() -> Worded {
 }
 
 fn no_spare_copy(spreads: bool) -> Worded {
-    let cure = match spreads {
-        true => "The first nightly backup after a friend has joined spreads them",
-        false => "Once a friend has joined, run 'potluck vault recode --prune': that spreads them",
+    let (remedy, plain) = if spreads {
+        (
+            "The first nightly backup after a friend has joined spreads them",
+            "Spare copies need friends. They are made as soon as one has joined.",
+        )
+    } else {
+        (
+            "Once a friend has joined, run 'potluck vault recode --prune': that spreads them",
+            "Spare copies need friends. Only the backups after one has joined get them by themselves.",
+        )
     };
-    let plain = match spreads {
-        true => "Spare copies need friends. They are made as soon as one has joined.",
-        false => "Spare copies need friends. Only the backups after one has joined get them by themselves.",
-    };
-    warning(plain, format!("your backups have no spare copy yet. {cure}"))
+    warning(plain, format!("your backups have no spare copy yet. {remedy}"))
 }
 
 fn no_agent_service(why: Option<MachineError>) -> Worded {
@@ -233,7 +242,7 @@ fn not_revoked(vault: &str, why: MachineError, after: Occasion) -> Worded {
         format!(
             "the nightly device is not revoked yet ({}). Its key is deleted here, but a copy could still read the \
              vault: run 'potluck {command} --vault {vault}' again",
-            told(why)
+            error_text(why)
         ),
     )
 }
@@ -265,7 +274,7 @@ fn shut_out(name: &str, devices: Result<Vec<String>, MachineError>) -> Worded {
             format!(
                 "{name} is not shut out yet ({}). Later, find it with 'potluck device list', and run 'potluck device \
                  revoke NAME'",
-                told(why)
+                error_text(why)
             ),
         ),
     }
@@ -274,7 +283,7 @@ fn shut_out(name: &str, devices: Result<Vec<String>, MachineError>) -> Worded {
 fn shut_out_later(name: &str, why: MachineError) -> Worded {
     let fact = format!("{} is not shut out yet", human::name(name.as_bytes()));
     let next = "Potluck does that by itself as soon as it can, and keeps your words on this computer for it";
-    warning(format!("{fact}. {next}."), format!("{fact} ({}). {next}", told(why)))
+    warning(format!("{fact}. {next}."), format!("{fact} ({}). {next}", error_text(why)))
 }
 
 fn machine_retired(result: Result<String, SessionError>) -> Worded {
@@ -291,8 +300,8 @@ fn machine_retired(result: Result<String, SessionError>) -> Worded {
     }
 }
 
-/// What the founder does with a machine of that fate: on the page, and at a terminal.
-fn founders_step(fate: Fate) -> (&'static str, &'static str) {
+/// Returns what the founder must do about a lost or stolen node: in the web UI, and as a command.
+fn founder_remedy(fate: Fate) -> (&'static str, &'static str) {
     match fate {
         Fate::Lost => ("Ask the founder to retire it, under Club.", "'potluck node lost NAME'"),
         Fate::Stolen => ("Ask the founder to remove it, under Club.", "'potluck node evict NAME'"),
@@ -300,7 +309,7 @@ fn founders_step(fate: Fate) -> (&'static str, &'static str) {
 }
 
 fn machine_reported(label: &str, fate: Fate, failure: Option<SessionError>) -> Worded {
-    let (ask, command) = founders_step(fate);
+    let (ask, command) = founder_remedy(fate);
     match (failure, fate) {
         (Some(why), _) => warning(
             format!("The club is not told that your machine is gone. {ask}"),
@@ -314,7 +323,7 @@ fn machine_reported(label: &str, fate: Fate, failure: Option<SessionError>) -> W
 }
 
 fn machine_unclear(labels: &[String], fate: Fate) -> Worded {
-    let (ask, command) = founders_step(fate);
+    let (ask, command) = founder_remedy(fate);
     warning(
         format!("It is not certain which of your machines the lost computer was, so the club is not told of it. {ask}"),
         format!(
@@ -340,7 +349,7 @@ fn no_successor(why: MachineError) -> Worded {
     }
     let text = format!(
         "this computer gives no space yet ({}). Later, run 'potluck join --space SIZE', or ask for an invitation",
-        told(why)
+        error_text(why)
     );
     warning(plain, text)
 }

@@ -1,8 +1,8 @@
-//! What a member does on the page after the set-up. An errand is a few forms, each of which shows the consequences
-//! before its button acts.
+//! The *actions* that a member starts in the web UI after the setup, such as inviting a friend or changing the space.
 //!
-//! It is a process of its own, so that the desktop asks once for an administrator's rights, and no words stay in the
-//! agent's memory. It only asks and shows: the rules are in `operations`.
+//! An action is a sequence of forms, each of which shows the consequences before its button applies them. It runs in a
+//! child process of the agent, so that the desktop asks only once for root rights, and no secrets stay in the agent's
+//! memory. The code here only asks and displays; the logic is in `operations`.
 
 mod backups;
 mod club;
@@ -18,17 +18,25 @@ use super::relay::read_line;
 use crate::cli::context::Context;
 use crate::page::Key;
 
-/// Machines and vaults are named by the first digits of their ids.
+/// The request that starts an action. Nodes and vaults are identified by their short ids.
 #[derive(Deserialize)]
 #[serde(tag = "do", rename_all = "kebab-case", deny_unknown_fields)]
 enum Errand {
+    /// Set the node's external address.
     Address,
+    /// Switch publishing on the DHT on or off.
     Dht,
+    /// Change the node's capacity.
     Space,
+    /// Start a stopped node.
     Start,
+    /// Free deleted data before its grace period ends.
     FreeDeleted,
+    /// Move all backups to a vault with a new recovery phrase.
     NewWords,
+    /// Move the node's shards to another disk.
     Move,
+    /// Give this computer a node again.
     JoinAgain,
     Leave,
     Uninstall,
@@ -40,12 +48,14 @@ enum Errand {
     Remove {
         machines: Vec<String>,
         vaults: Vec<String>,
-        /// The machines may be a thief's.
+        /// Evict the nodes permanently, because a thief may control them.
         #[serde(default)]
         for_good: bool,
     },
     Scheme,
+    /// Explain how to pass the founder's role on.
     HandOver,
+    /// Assume the founder's role.
     TakeOver,
     Erase {
         key: Key,
@@ -55,14 +65,14 @@ enum Errand {
         key: Key,
     },
     Receive,
-    /// The remedy of the problem that the engine lists with this subject.
+    /// Apply the remedy for the problem that the engine lists with this subject.
     Remedy {
         action: String,
         subject: String,
     },
 }
 
-/// `potluck agent errand`: the first line of standard input says which.
+/// Runs `potluck agent errand`. The first line of standard input is the request.
 pub(crate) async fn errand(context: &Context<'_>) -> anyhow::Result<()> {
     let page = Dialogue { context };
     match read_line()? {

@@ -1,4 +1,4 @@
-//! `potluck invite`: one short token that admits a friend's node and vault.
+//! The command `potluck invite`, which creates one short token that admits a friend's node and vault.
 
 use std::io::IsTerminal;
 use std::path::PathBuf;
@@ -71,13 +71,15 @@ pub(crate) fn invite(context: &Context<'_>, args: &Invite) -> anyhow::Result<Exi
         ..InviteTerms::usual(Admits::Both)
     };
     let Invited { token, name, remarks, .. } = &inviter.apply(&terms)?;
-    // A token changes nothing until it is used, so the forecast may follow it.
+    // A token changes nothing until it is used, so the forecast can be shown after creating it.
     terms.name.clone_from(name);
     match inviter.preview(&terms) {
         Ok(forecast) => eprintln!("{forecast}"),
         Err(why) => eprintln!("warning: the consequences cannot be shown: {why}"),
     }
-    remarks.iter().for_each(|remark| eprintln!("{remark}"));
+    for remark in remarks {
+        eprintln!("{remark}");
+    }
     if screen.json {
         screen.object(&json!({ "token": token }))?;
     } else if screen.is_watched() {
@@ -94,12 +96,12 @@ pub(crate) fn invite(context: &Context<'_>, args: &Invite) -> anyhow::Result<Exi
     Ok(ExitCode::Success)
 }
 
-/// Whether a person reads the output and can answer. A script that captures the token is asked nothing.
+/// Returns whether a user sees the output and can answer. A script that captures the token is never asked.
 fn can_ask(screen: &Screen) -> bool {
     screen.is_watched() && std::io::stdin().is_terminal()
 }
 
-/// Fails if a member has this name, and the user means another person. A script gets a warning and its token.
+/// Fails if a member already has this name and the user means someone else. A script only gets a warning.
 fn confirm_same_member(screen: &Screen, inviter: &Inviter<'_>, name: &str) -> anyhow::Result<()> {
     let Some(member) = inviter.member_named(name) else { return Ok(()) };
     let member = human::name(member.as_bytes());
@@ -113,7 +115,7 @@ fn confirm_same_member(screen: &Screen, inviter: &Inviter<'_>, name: &str) -> an
     Ok(())
 }
 
-/// The absent machine of that name which the new one replaces, if the user says that there is one.
+/// Asks whether the new node replaces an offline node with that name, and returns that node if so.
 fn offer_replacement(screen: &Screen, inviter: &Inviter<'_>, name: &str) -> anyhow::Result<Option<NodeId>> {
     for AbsentMachine { node, label } in inviter.absent_namesakes(name) {
         let id = node.short();

@@ -1,4 +1,4 @@
-//! `potluck leave`: its question, and what it says in the end.
+//! The command `potluck leave`: its flags, its confirmation and its report. The logic is in `operations/leave.rs`.
 
 use std::io::IsTerminal;
 use std::path::PathBuf;
@@ -11,7 +11,6 @@ use serde_json::json;
 
 use super::passphrase_if_any;
 use crate::cli::context::Context;
-use crate::cli::failure::Interrupted;
 use crate::cli::machine::host;
 use crate::cli::mount::leaving;
 use crate::cli::options::Options;
@@ -44,7 +43,7 @@ pub(crate) async fn leave(context: &Context<'_>, args: Leave) -> anyhow::Result<
     let screen = context.screen;
     let leave = operations::leave::Leave::survey(host(context), args.data)?;
     if args.cancel {
-        return cancelled(context, leave.cancel()?);
+        return report_cancellation(context, leave.cancel()?);
     }
     let checked = leave.check(args.force)?;
     let folder = human::path(leave.node.data());
@@ -54,8 +53,8 @@ pub(crate) async fn leave(context: &Context<'_>, args: Leave) -> anyhow::Result<
     let mut ends_vault = args.end_vault;
     if !args.yes {
         if leave.may_end_vault().is_ok() && !ends_vault && std::io::stdin().is_terminal() {
-            let answer = prompt::ask("Do your backups stay in the cluster? Type delete to end them [stay]: ")?;
-            ends_vault = answer.ok_or(Interrupted)?.eq_ignore_ascii_case("delete");
+            let answer = super::terminal::line("Do your backups stay in the cluster? Type delete to end them", "stay")?;
+            ends_vault = answer.eq_ignore_ascii_case("delete");
         }
         let node = match &leave.about {
             None => String::new(),
@@ -67,18 +66,20 @@ pub(crate) async fn leave(context: &Context<'_>, args: Leave) -> anyhow::Result<
         let backups = if ends_vault { "are DELETED, with all files of the vault" } else { "stay" };
         prompt::agree(&format!("{node}The nightly backup ends. Your backups {backups}.\n"))?;
     }
+
     let session = if ends_vault { Some(context.open_as_owner().await?) } else { None };
     let delete = async |session| Box::pin(delete_all(context, session, true)).await;
     let settle = async |vault: &VaultFolder, changes| leaving::settle(context, vault, changes).await;
     let ask = |vault: &VaultFolder| passphrase_if_any(context, vault);
-    let left = Box::pin(checked.run(session, delete, settle, ask, Stdio::inherit())).await?;
+    let outcome = Box::pin(checked.run(session, delete, settle, ask, Stdio::inherit())).await?;
+
     if screen.json {
-        screen.object(&json!(left))?;
+        screen.object(&json!(outcome))?;
     }
     screen.remark(match &leave.about {
         None => "The nightly backup has ended. No node was touched.".into(),
-        Some(_) if left.erased => "This machine has left the cluster.".into(),
-        Some(_) if left.emptied => {
+        Some(_) if outcome.erased => "This machine has left the cluster.".into(),
+        Some(_) if outcome.emptied => {
             format!("This machine has left the cluster. {folder} stays, as it has the cluster's key.")
         }
         Some(about) => format!(
@@ -90,21 +91,24 @@ pub(crate) async fn leave(context: &Context<'_>, args: Leave) -> anyhow::Result<
     if !leave.vaults.is_empty() && !ends_vault {
         screen
             .remark("Your backups are kept, and so are their keys on this machine. No new ones are made at night.")?;
-        if let Some(doors) = leave.other_members() {
-            let doors = doors.join(" and the address ");
-            screen.remark(format!("Your recovery sheet may name only this machine: add the address {doors} to it."))?;
+        if let Some(addresses) = leave.other_members() {
+            let addresses = addresses.join(" and the address ");
+            screen.remark(format!(
+                "Your recovery sheet may name only this machine: add the address {addresses} to it."
+            ))?;
         }
     }
     Ok(ExitCode::Success)
 }
 
-fn cancelled(context: &Context<'_>, was_leaving: bool) -> anyhow::Result<ExitCode> {
+fn report_cancellation(context: &Context<'_>, was_leaving: bool) -> anyhow::Result<ExitCode> {
     if context.screen.json {
         context.screen.object(&json!({ "cancelled": was_leaving }))?;
     }
-    context.screen.remark(match was_leaving {
-        true => "This machine stays in the cluster. Its nightly backup has ended: 'potluck join' sets it up again.",
-        false => "This machine was not leaving.",
+    context.screen.remark(if was_leaving {
+        "This machine stays in the cluster. Its nightly backup has ended: 'potluck join' sets it up again."
+    } else {
+        "This machine was not leaving."
     })?;
     Ok(ExitCode::Success)
 }

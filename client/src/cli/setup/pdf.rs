@@ -1,4 +1,6 @@
-//! Lays a paper out as a PDF of one page. It uses the standard fonts, so the file has only a few kilobytes.
+//! Renders the recovery sheet or the cluster key as a one-page PDF, which the web UI offers for download.
+//!
+//! It uses only the standard fonts, so the file is a few kilobytes long.
 
 use encoding_rs::WINDOWS_1252;
 use pdf_writer::{Content, Finish, Name, Pdf, Rect, Ref, Str, TextStr};
@@ -81,7 +83,7 @@ impl PageLayout {
     }
 }
 
-/// Lines of at most `length` characters. They end at spaces, unless a word is longer than a line.
+/// Wraps `text` into lines of at most `length` characters. Lines end at spaces, unless a word is longer than a line.
 fn wrapped(text: &str, length: usize) -> Vec<&str> {
     let mut lines = Vec::new();
     let mut rest = text;
@@ -108,7 +110,7 @@ fn lay_out(paper: &PrintedPaper) -> PageLayout {
     layout
 }
 
-/// The bytes of the PDF.
+/// Returns the bytes of the PDF.
 pub(super) fn render(paper: &PrintedPaper) -> Zeroizing<Vec<u8>> {
     let [info, catalog, pages, page_id, content] = [1, 2, 3, 4, 5].map(Ref::new);
     let mut pdf = Pdf::new();

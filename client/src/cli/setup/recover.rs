@@ -1,4 +1,6 @@
-//! `potluck recover`: from the words to the files, the settings and the next backup. The agent does the long part.
+//! The command `potluck recover`, which restores a lost computer's files and settings from the recovery phrase.
+//!
+//! The setup wizard plans the recovery, and the agent restores the files. This command then shows the agent's progress.
 
 mod from_copy;
 
@@ -30,8 +32,8 @@ use crate::operations::setup::{Loss, Way, Wishes};
 use crate::system::agent_folder::AgentFolder;
 use crate::system::agent_report::{Report, recovery_object};
 
-/// The time between two looks at the agent's progress.
-const TICK: Duration = Duration::from_millis(250);
+/// The time between two polls of the agent's progress.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 #[derive(Debug, Args)]
 #[command(
@@ -83,10 +85,11 @@ pub(crate) struct Recover {
 }
 
 impl Recover {
-    /// Whether the flags ask for nothing but this plan. A theft and another backup always need the words.
+    /// Returns whether the flags are satisfied by the existing `plan`. A theft or another backup always needs a new
+    /// plan.
     fn agrees_with(&self, plan: &Plan) -> bool {
         let is_its_home = |target: &PathBuf| {
-            // The target's disk may be absent.
+            // The target's disk may be unplugged.
             let target = expanded(target.clone());
             let real = potluck_sys::os::canonical(&target).or_else(|_| std::path::absolute(&target));
             real.is_ok_and(|real| real == plan.places.home)
@@ -102,10 +105,10 @@ pub(crate) async fn recover(context: &Context<'_>, args: Recover) -> anyhow::Res
         let folders = Folders::of(context)?;
         let question = "Is your club still there? Then your newest files and your settings come back too.";
         needs_terminal(args.yes)?;
-        let has_club =
+        let has_cluster =
             context.options.words.is_none() && (args.yes || args.at.is_some() || prompt::yes(question, true)?);
-        if !has_club {
-            return Box::pin(without_club(context, &folders, &args)).await;
+        if !has_cluster {
+            return Box::pin(recover_without_cluster(context, &folders, &args)).await;
         }
         context.screen.note("asking the club for what is newer. If it is gone, give the sheet with --words instead");
         anyhow::ensure!(
@@ -117,6 +120,7 @@ pub(crate) async fn recover(context: &Context<'_>, args: Recover) -> anyhow::Res
         }
         copies = folders.copies;
     }
+
     let mut context = context.at(args.at.clone());
     context.options.sources.clear();
     let context = &context;
@@ -124,7 +128,7 @@ pub(crate) async fn recover(context: &Context<'_>, args: Recover) -> anyhow::Res
     let began_ms = (context.environment.clock)();
     let known = Report::of(&vault, began_ms)?.and_then(|report| report.recovery);
     let is_unfinished = Recovery::unfinished(&vault).is_some();
-    // After the end, a person or a computer's name asks for a new recovery.
+    // Once a recovery has finished, an interactive run or a computer's name starts a new one.
     if known.is_some_and(|it| args.agrees_with(&it.plan) && (is_unfinished || (args.yes && args.computer.is_none()))) {
         if is_unfinished {
             AgentFolder::of(&context.home).request(&vault)?;
@@ -132,6 +136,7 @@ pub(crate) async fn recover(context: &Context<'_>, args: Recover) -> anyhow::Res
         }
         return watch(context, &vault, began_ms).await;
     }
+
     needs_terminal(args.yes)?;
     let words = args.sheet.as_deref().or(context.options.words.as_deref());
     let loss = Loss {
@@ -163,17 +168,18 @@ pub(crate) async fn recover(context: &Context<'_>, args: Recover) -> anyhow::Res
     arrive(context, &arrived?, true).await
 }
 
-async fn without_club(context: &Context<'_>, folders: &Folders, args: &Recover) -> anyhow::Result<ExitCode> {
+/// Restores from the copies in `folders` alone, and sets nothing up.
+async fn recover_without_cluster(context: &Context<'_>, folders: &Folders, args: &Recover) -> anyhow::Result<ExitCode> {
     let mut context = context.at(None);
-    // Only the words: this computer's own key would hide its backups.
+    // Open the copy with the recovery phrase, because this computer's own key would hide its backups.
     context.options.words = context.options.words.take().or(args.sheet.clone()).or(Some("-".into()));
     let session = folders.open(&context, None, false).await?;
     let recovery = from_copy::recover(&context, &session, args).await;
     session.close().await;
-    sum_up(&context, &recovery?, "Nothing backs this computer up: 'potluck join' sets that up.")
+    print_summary(&context, &recovery?, "Nothing backs this computer up: 'potluck join' sets that up.")
 }
 
-/// Shows the agent's progress until the files are back, or one of its runs has ended without them.
+/// Shows the agent's progress until the files are restored, or one of its runs has ended without them.
 pub(super) async fn watch(context: &Context<'_>, vault: &VaultFolder, began_ms: u64) -> anyhow::Result<ExitCode> {
     let screen = context.screen;
     let clock = &context.environment.clock;
@@ -185,32 +191,35 @@ pub(super) async fn watch(context: &Context<'_>, vault: &VaultFolder, began_ms: 
     if before.recovery.as_ref().is_some_and(|it| it.ended_ms.is_none()) {
         screen.remark("\nYour files are coming back, the small and recent ones first. Ctrl-C does not stop that.")?;
     }
-    // A recovery that had ended with something missing before this command began gets one more try.
+    // A recovery that ended incomplete before this command began gets one more attempt.
     let retry_ms = Recovery::unfinished(vault).and_then(|it| it.ended_ms).filter(|ms| *ms < began_ms).map(|_| clock());
     if retry_ms.is_some() {
         screen.remark("The agent looks for missing files in its next run. Ctrl-C does not stop that.")?;
         AgentFolder::of(&context.home).request(vault)?;
     }
     let meter = Meter::bytes(screen, "fetching", before.recovery.as_ref().map_or(0, |it| it.plan.total));
+
     let mut interrupted = std::pin::pin!(signalled());
     loop {
         let report = read()?;
         let recovery = Recovery::read(vault)?.context("the recovery was called off")?;
         let has_tried =
             |ms| report.journal.runs.iter().any(|run| run.begun_ms >= ms && run.outcome != Outcome::Unfinished);
-        let is_whole = !recovery.is_provisional() && !recovery.lacks_files(vault);
-        if recovery.ended_ms.is_some() && (is_whole || retry_ms.is_none_or(has_tried)) {
+        let is_complete = !recovery.is_provisional() && !recovery.lacks_files(vault);
+        if recovery.ended_ms.is_some() && (is_complete || retry_ms.is_none_or(has_tried)) {
             drop(meter);
-            let next = match recovery.is_provisional() {
-                true if recovery.plan.is_chosen => "The old computer is retired after its next backup.",
-                true if recovery.awaits_last_backup() => {
-                    "Its last changes follow after its next backup: 'potluck agent now' there makes that at once."
-                }
-                true => "Machines that are off may know a newer backup. Its files follow once they are on.",
-                false if is_whole => "This computer's own backups have begun.",
-                false => "This computer's own backups have begun, and each of them tries the missing files again.",
+            let next = if !recovery.is_provisional() && is_complete {
+                "This computer's own backups have begun."
+            } else if !recovery.is_provisional() {
+                "This computer's own backups have begun, and each of them tries the missing files again."
+            } else if recovery.plan.is_chosen {
+                "The old computer is retired after its next backup."
+            } else if recovery.awaits_last_backup() {
+                "Its last changes follow after its next backup: 'potluck agent now' there makes that at once."
+            } else {
+                "Machines that are off may know a newer backup. Its files follow once they are on."
             };
-            return sum_up(context, &recovery, next);
+            return print_summary(context, &recovery, next);
         }
         let Some(activity) = &report.activity else {
             anyhow::bail!("the agent has stopped. 'potluck recover' goes on from there");
@@ -218,16 +227,16 @@ pub(super) async fn watch(context: &Context<'_>, vault: &VaultFolder, began_ms: 
         meter.set(activity.progress.as_ref().and_then(|it| it["bytes"].as_u64()).unwrap_or(recovery.tally.bytes));
         let has_run = !activity.working && last_run(&report).is_some_and(|ms| Some(ms) != last_run(&before));
         if has_run && recovery.ended_ms.is_none() {
-            let (_, outcome, said) = report.history().next().context("the agent's journal is gone")?;
+            let (_, outcome, details) = report.history().next().context("the agent's journal is gone")?;
             let text = format!(
                 "not all files are back yet: {}. The agent keeps trying, and backs nothing up meanwhile. To give up, run \
                  'potluck recover --computer none'",
-                said[1..].join("; ")
+                details[1..].join("; ")
             );
             return Err(if outcome == Outcome::Failed { anyhow::Error::msg(text) } else { NotCertain(text).into() });
         }
         tokio::select! {
-            () = tokio::time::sleep(TICK) => {}
+            () = tokio::time::sleep(POLL_INTERVAL) => {}
             () = &mut interrupted => {
                 drop(meter);
                 screen.remark("The agent goes on. 'potluck recover' and your page show how far it is.")?;
@@ -237,7 +246,7 @@ pub(super) async fn watch(context: &Context<'_>, vault: &VaultFolder, began_ms: 
     }
 }
 
-fn sum_up(Context { screen, .. }: &Context<'_>, recovery: &Recovery, next: &str) -> anyhow::Result<ExitCode> {
+fn print_summary(Context { screen, .. }: &Context<'_>, recovery: &Recovery, next: &str) -> anyhow::Result<ExitCode> {
     let Recovery { tally, plan, .. } = recovery;
     if screen.json {
         screen.object(&recovery_object(recovery))?;
@@ -250,8 +259,12 @@ fn sum_up(Context { screen, .. }: &Context<'_>, recovery: &Recovery, next: &str)
         let aside = human::path(&plan.places.aside);
         screen.remark(format!("Put aside, so that nothing here is overwritten: {files}, in {aside}."))?;
     }
-    plan.notes.iter().for_each(|note| screen.warn(note));
-    tally.reasons.iter().for_each(|reason| screen.warn(format!("left out: {reason}")));
+    for note in &plan.notes {
+        screen.warn(note);
+    }
+    for reason in &tally.reasons {
+        screen.warn(format!("left out: {reason}"));
+    }
     if tally.left_out > 0 {
         let files = human::count(tally.left_out, "file");
         screen.warn(format!("{files} left out. 'potluck find NAME' shows whether an earlier backup has one"));

@@ -1,7 +1,10 @@
-//! The ways in for the page: each question is a line of JSON on standard output, and each answer one on standard input.
+//! The web UI's front end of the setup wizard, and the transport for its forms.
+//!
+//! This runs in a child process of the agent. Each question is one line of JSON on standard output, and each answer is
+//! one line on standard input. A running agent of the previous release may be the parent, so the JSON must not change.
 
 use std::io::{BufRead, Read};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use potluck_engine::archive::paths::as_stored;
 use potluck_engine::message::Message;
@@ -10,8 +13,8 @@ use potluck_engine::vault::keys::{VaultSecret, WORD_COUNT};
 use potluck_engine::vault::sheet::RecoverySheet;
 use potluck_node::admin::Decision;
 use potluck_proto::text::phrase;
-use serde::Serialize;
-use serde_json::{Value, json};
+use serde::{Deserialize, Deserializer, Serialize};
+use serde_json::json;
 use zeroize::Zeroizing;
 
 use super::pdf;
@@ -21,39 +24,85 @@ use crate::cli::machine::host;
 use crate::cli::terminal::prompt;
 use crate::cli::terminal::screen::Screen;
 use crate::cli::vault::theft_advice;
+use crate::explain;
 use crate::operations::govern::Governor;
 use crate::operations::selection::on_disk;
 use crate::operations::setup;
-use crate::operations::setup::{Answer, Guide, PrintedPaper, Question, Way, Wishes};
+use crate::operations::setup::{
+    Choice, FoldersAnswer, FoldersQuestion, Guide, LostComputerAnswer, LostComputerQuestion, ModeAnswer, Plan,
+    PrintedPaper, RecoveryAnswer, RecoveryPhraseAnswer, SharedDiskAnswer, TextQuestion, Way, Wishes, YesNoQuestion,
+    ask_until_valid,
+};
 use crate::system::MachineError;
 use crate::system::agent_folder::AgentFolder;
 use crate::system::host::Passphrase;
 use crate::system::join::PassphraseUse;
 use crate::system::node::OwnNode;
-use crate::{child, explain};
 
-/// Longest answer, in bytes.
+/// The maximum length of an answer, in bytes.
 const ANSWER_LIMIT: u64 = 1 << 20;
 
+/// Exchanges questions and answers with the web UI.
 pub(super) struct Relay<'a>(pub(super) &'a Screen);
 
-/// Shows a paper, and asks for the word with this `number` as `text`.
+/// The JSON form of the questions that have their own method in `Prompter`.
+#[derive(Serialize)]
+#[serde(tag = "ask")]
+enum WireQuestion<'a> {
+    #[serde(rename = "way")]
+    Mode,
+    #[serde(rename = "words")]
+    RecoveryPhrase { needs_address: bool },
+    #[serde(rename = "computer")]
+    LostComputer(LostComputerQuestion<'a>),
+    #[serde(rename = "recovery")]
+    Recovery(&'a Plan),
+    #[serde(rename = "folders")]
+    Folders { name: Option<&'a str>, folders: Option<Vec<String>> },
+    #[serde(rename = "alone")]
+    SharedDisk,
+}
+
+/// The JSON form of every answer. The question determines which fields are set, and what they mean.
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(super) struct WireAnswer {
+    way: Option<Choice>,
+    #[serde(deserialize_with = "deserialize_secret")]
+    pub(super) text: Zeroizing<String>,
+    address: String,
+    folders: Vec<String>,
+    skipped: Vec<PathBuf>,
+    computer: Option<usize>,
+    pub(super) option: usize,
+    backup: Option<String>,
+    yes: bool,
+    commands: bool,
+}
+
+fn deserialize_secret<'de, D: Deserializer<'de>>(from: D) -> Result<Zeroizing<String>, D::Error> {
+    String::deserialize(from).map(Zeroizing::new)
+}
+
+/// Shows a printable document, and asks for the word with this `number` to prove that the user has a copy.
 #[derive(Serialize)]
 struct PaperQuestion<'a> {
     ask: &'static str,
     #[serde(flatten)]
     paper: &'a PrintedPaper,
     number: usize,
-    /// The paper as a PDF, in Base64. It is made here, so that the agent only relays it.
+    /// The document as a PDF, in Base64. It is rendered here, so that the agent only relays it.
     pdf: &'a str,
 }
 
-/// `potluck agent guide`: sets this computer up, and leaves the first backup to the agent.
+/// Runs `potluck agent guide`, which sets this computer up and leaves the first backup to the agent.
 pub(crate) async fn guide(context: &Context<'_>) -> anyhow::Result<()> {
     let wishes = Wishes { asks: true, ..Wishes::default() };
     let arrived = Box::pin(setup::set_up(host(context), &Relay(context.screen), Way::Asked, &wishes)).await?;
     let theft = arrived.locked_out.iter().flat_map(|out| theft_advice(&arrived.join.vault, out));
-    theft.chain(crate::os::lacks_disk_access().map(Message::plain)).for_each(|advice| context.screen.tell(advice));
+    for advice in theft.chain(crate::os::lacks_disk_access().map(Message::plain)) {
+        context.screen.tell(advice);
+    }
     // A recovery ends with a backup of its own.
     if !arrived.recovers {
         AgentFolder::of(&context.home).request(&arrived.join.vault)?;
@@ -61,7 +110,8 @@ pub(crate) async fn guide(context: &Context<'_>) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// `potluck agent reach`: prints what the node's doctor finds. Standard input has the cluster's key, if that is needed.
+/// Runs `potluck agent reach`, which prints whether the node is reachable. It first lets the node `deputy` invite, if
+/// one is given. Standard input holds the cluster key, if that is needed.
 pub(crate) fn reach(context: &Context<'_>, deputy: Option<&str>) -> anyhow::Result<()> {
     let key = prompt::read_bounded(std::io::stdin().lock())?;
     let governor = Governor::find(host(context))?;
@@ -73,6 +123,7 @@ pub(crate) fn reach(context: &Context<'_>, deputy: Option<&str>) -> anyhow::Resu
     Ok(context.screen.object(&json!(governor.examine()?))?)
 }
 
+/// Reads one line of JSON from standard input. The end of the input counts as an interruption.
 pub(super) fn read_line<T: serde::de::DeserializeOwned>() -> anyhow::Result<T> {
     let mut line = Zeroizing::new(String::new());
     if std::io::stdin().lock().take(ANSWER_LIMIT).read_line(&mut line)? == 0 {
@@ -81,46 +132,113 @@ pub(super) fn read_line<T: serde::de::DeserializeOwned>() -> anyhow::Result<T> {
     Ok(serde_json::from_str(&line)?)
 }
 
+/// Converts a path from the web UI, which uses the snapshot form of paths, to a local path.
+fn to_local(path: &Path) -> PathBuf {
+    on_disk(path).unwrap_or_else(|| path.into())
+}
+
 impl Relay<'_> {
-    pub(super) fn exchange(&self, question: Value, trouble: Option<Message>) -> anyhow::Result<Answer> {
-        let mut asked = json!({ "question": question, "trouble": trouble });
-        if !child::sends_messages() {
-            child::flatten_messages(&mut asked);
-        }
-        self.0.raw(Zeroizing::new(format!("{asked}\n")).as_bytes())?;
+    /// Sends `question` with the rejection of the previous answer, and waits for the next answer.
+    pub(super) fn exchange(&self, question: &impl Serialize, rejection: Option<Message>) -> anyhow::Result<WireAnswer> {
+        let line = json!({ "question": serde_json::to_value(question)?, "trouble": rejection });
+        self.0.raw(Zeroizing::new(format!("{line}\n")).as_bytes())?;
         read_line()
     }
 
-    /// Shows a paper until the user has typed one of its words.
+    fn ask(&self, question: &impl Serialize, rejection: Option<&MachineError>) -> anyhow::Result<WireAnswer> {
+        self.exchange(question, rejection.map(|why| explain::error(why)))
+    }
+
+    /// Shows a document until the user has correctly typed one of its words.
     fn show(&self, ask: &'static str, paper: &PrintedPaper) -> anyhow::Result<()> {
         let index = rand::random_range(0..WORD_COUNT);
         let pdf = Zeroizing::new(base64_simd::STANDARD.encode_to_string(&*pdf::render(paper)));
-        let question = serde_json::to_value(PaperQuestion { ask, paper, number: index + 1, pdf: &pdf })?;
-        let mut trouble = None;
-        while !self.exchange(question.clone(), trouble)?.text.trim().eq_ignore_ascii_case(paper.words[index]) {
-            trouble = Some(Message::plain("that is not the right word"));
-        }
-        Ok(())
+        let question = PaperQuestion { ask, paper, number: index + 1, pdf: &pdf };
+        let validate = |answer: WireAnswer| {
+            let is_right = answer.text.trim().eq_ignore_ascii_case(paper.words[index]);
+            if is_right { Ok(()) } else { Err(Message::plain("that is not the right word")) }
+        };
+        ask_until_valid(None, |rejection| self.exchange(&question, rejection), validate)
     }
 }
 
 impl Guide for Relay<'_> {
     type Error = anyhow::Error;
 
-    fn ask(&self, question: &Question<'_>, trouble: Option<&MachineError>) -> anyhow::Result<Answer> {
-        // The page has all paths as a snapshot does.
-        let local = |path: &Path| on_disk(path).unwrap_or_else(|| path.into());
-        let mut shown = serde_json::to_value(question)?;
-        if let Question::Folders { folders: Some(folders), .. } = question {
-            shown["folders"] = folders.iter().map(|path| as_stored(path).to_string_lossy().into_owned()).collect();
-        }
-        let mut answer = self.exchange(shown, trouble.map(|why| explain::error(why)))?;
-        answer.folders.iter_mut().for_each(|path| *path = local(path.as_ref()).display().to_string());
-        answer.skipped.iter_mut().for_each(|path| *path = local(path));
-        if matches!(question, Question::Recovery(_)) && !answer.text.is_empty() {
-            *answer.text = local(answer.text.as_ref()).display().to_string();
-        }
-        Ok(answer)
+    fn confirm(&self, question: YesNoQuestion<'_>) -> anyhow::Result<bool> {
+        Ok(self.ask(&question, None)?.yes)
+    }
+
+    fn ask_text(
+        &self,
+        question: TextQuestion<'_>,
+        rejection: Option<&MachineError>,
+    ) -> anyhow::Result<Zeroizing<String>> {
+        let answer = self.ask(&question, rejection)?;
+        Ok(match question {
+            TextQuestion::MemberAddress | TextQuestion::ExternalAddress { .. } => answer.address.into(),
+            TextQuestion::Space(_) | TextQuestion::ClusterKey => answer.text,
+        })
+    }
+
+    fn ask_mode(&self, rejection: Option<&MachineError>) -> anyhow::Result<ModeAnswer> {
+        let answer = self.ask(&WireQuestion::Mode, rejection)?;
+        Ok(ModeAnswer { choice: answer.way, token: answer.text })
+    }
+
+    fn ask_recovery_phrase(
+        &self,
+        needs_address: bool,
+        rejection: Option<&MachineError>,
+    ) -> anyhow::Result<RecoveryPhraseAnswer> {
+        let answer = self.ask(&WireQuestion::RecoveryPhrase { needs_address }, rejection)?;
+        Ok(RecoveryPhraseAnswer { text: answer.text, address: answer.address })
+    }
+
+    fn ask_lost_computer(
+        &self,
+        question: LostComputerQuestion<'_>,
+        rejection: Option<&MachineError>,
+    ) -> anyhow::Result<LostComputerAnswer> {
+        let answer = self.ask(&WireQuestion::LostComputer(question), rejection)?;
+        Ok(LostComputerAnswer { index: answer.computer, was_stolen: answer.yes, last_safe_at: answer.text.to_string() })
+    }
+
+    fn ask_recovery(&self, plan: &Plan, rejection: Option<&MachineError>) -> anyhow::Result<RecoveryAnswer> {
+        let answer = self.ask(&WireQuestion::Recovery(plan), rejection)?;
+        Ok(if let Some(id) = answer.backup {
+            RecoveryAnswer::OtherBackup(id)
+        } else if !answer.text.trim().is_empty() {
+            RecoveryAnswer::OtherTarget(to_local(answer.text.as_ref()).display().to_string().trim().into())
+        } else if answer.yes {
+            RecoveryAnswer::Begin { allows_commands: answer.commands }
+        } else {
+            RecoveryAnswer::Cancel
+        })
+    }
+
+    fn ask_folders(
+        &self,
+        question: FoldersQuestion<'_>,
+        rejection: Option<&MachineError>,
+    ) -> anyhow::Result<FoldersAnswer> {
+        let to_stored = |path: &PathBuf| as_stored(path).to_string_lossy().into_owned();
+        let folders = question.default_folders.map(|folders| folders.iter().map(to_stored).collect());
+        let answer = self.ask(&WireQuestion::Folders { name: question.default_name, folders }, rejection)?;
+        Ok(FoldersAnswer {
+            name: answer.text.to_string(),
+            folders: answer.folders.iter().map(|path| to_local(path.as_ref()).display().to_string()).collect(),
+            excluded: answer.skipped.iter().map(|path| to_local(path)).collect(),
+        })
+    }
+
+    fn ask_shared_disk(&self, rejection: Option<&MachineError>) -> anyhow::Result<SharedDiskAnswer> {
+        let answer = self.ask(&WireQuestion::SharedDisk, rejection)?;
+        Ok(match answer.text.trim() {
+            "" if answer.yes => SharedDiskAnswer::WaitForFriend,
+            "" => SharedDiskAnswer::BackUpNow,
+            folder => SharedDiskAnswer::UseDisk(folder.into()),
+        })
     }
 
     fn prepare(&self, _: &VaultFolder) -> anyhow::Result<()> {
@@ -128,14 +246,11 @@ impl Guide for Relay<'_> {
     }
 
     fn words(&self, _: bool) -> anyhow::Result<VaultSecret> {
-        let mut trouble = None;
-        loop {
-            let answer = self.ask(&Question::Words { needs_address: false }, trouble.as_ref())?;
-            match VaultSecret::from_words(&answer.text) {
-                Ok(words) => return Ok(words),
-                Err(why) => trouble = Some(MachineError::Garbled(Message::plain(why))),
-            }
-        }
+        ask_until_valid(
+            None,
+            |rejection| self.ask_recovery_phrase(false, rejection.as_ref()),
+            |answer| VaultSecret::from_words(&answer.text).map_err(|why| MachineError::Garbled(Message::plain(why))),
+        )
     }
 
     fn passphrase(&self, need: PassphraseUse, _: &VaultFolder, _: bool) -> anyhow::Result<Passphrase> {

@@ -1,4 +1,5 @@
-//! `potluck service`: the hidden command that `join` and `leave` run for the node's service.
+//! The hidden command `potluck service`, which `join` and `leave` run (as root if necessary) to manage the node's
+//! service.
 
 use std::path::PathBuf;
 
@@ -46,8 +47,8 @@ pub(crate) enum Service {
 impl Service {
     pub(crate) async fn run(self) -> anyhow::Result<()> {
         match self {
-            Self::Prepare { disk } => service::prepare(&disk, tell)?,
-            Self::Start { user, anew } => service::start(user, anew, tell)?,
+            Self::Prepare { disk } => service::prepare(&disk, print_notice)?,
+            Self::Start { user, anew } => service::start(user, anew, print_notice)?,
             Self::Remove { erase } => service::remove(erase)?,
             Self::Call { data } => elevation::answer(&data, std::io::stdin(), std::io::stdout()).await?,
             Self::Helper => elevation::help(std::io::stdin(), std::io::stdout().lock())?,
@@ -57,7 +58,7 @@ impl Service {
     }
 }
 
-fn tell(notice: ServiceNotice) {
+fn print_notice(notice: ServiceNotice) {
     let program = potluck_engine::human::path(&service::program());
     match notice {
         ServiceNotice::KeepsNewer => {

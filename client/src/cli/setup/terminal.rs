@@ -1,4 +1,4 @@
-//! The ways in at a terminal: their questions, and the papers with the words.
+//! The terminal front end of the setup wizard: it words the questions, and shows or writes the recovery sheet.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -18,13 +18,16 @@ use crate::cli::machine::node_command;
 use crate::cli::sheet::{self, NewSheet};
 use crate::cli::terminal::words::words_or_sheet;
 use crate::cli::terminal::{passphrase, prompt};
-use crate::operations::setup::{Answer, Choice, Guide, Listed, ListedBackup, Outlook, Plan, Question};
+use crate::operations::setup::{
+    Choice, FoldersAnswer, FoldersQuestion, Guide, Listed, ListedBackup, LostComputerAnswer, LostComputerQuestion,
+    ModeAnswer, Outlook, Plan, RecoveryAnswer, RecoveryPhraseAnswer, SharedDiskAnswer, TextQuestion, YesNoQuestion,
+};
 use crate::system::MachineError;
 use crate::system::host::Passphrase;
 use crate::system::join::PassphraseUse;
 use crate::system::node::OwnNode;
 
-const WAYS: [(Choice, &str); 5] = [
+const MODES: [(Choice, &str); 5] = [
     (Choice::Invited, "I have an invitation."),
     (Choice::Another, "This is another computer of mine."),
     (Choice::Lost, "I have lost my computer, and want my files back."),
@@ -32,26 +35,27 @@ const WAYS: [(Choice, &str); 5] = [
     (Choice::Replaces, "This computer replaces my old one, which still works."),
 ];
 
-/// The guide, with the flags that say how it presents things.
+/// The terminal's `Prompter`, with the command-line flags that affect it.
 pub(super) struct Terminal<'a> {
     pub(super) context: &'a Context<'a>,
+    /// `--yes`: ask nothing.
     pub(super) yes: bool,
-    /// The file with the words of a vault that exists, and the one for a new vault's sheet.
+    /// The file with an existing vault's recovery phrase, and the file for a new vault's recovery sheet.
     pub(super) words: Option<&'a Path>,
     pub(super) sheet: Option<&'a Path>,
-    /// A founder gets the cluster's key in a file beside the sheet.
+    /// Whether a founder's cluster key is written to a file beside the sheet.
     pub(super) writes_key: bool,
     pub(super) no_passphrase: bool,
 }
 
-/// The answer to a question, or the default for an empty one.
-fn line(question: &str, default: &str) -> anyhow::Result<String> {
+/// Reads one line. Returns `default` if the line is empty.
+pub(super) fn line(question: &str, default: &str) -> anyhow::Result<String> {
     let shown = if default.is_empty() { String::new() } else { format!(" [{default}]") };
     let answer = prompt::ask(&format!("{question}{shown}: "))?.ok_or(Interrupted)?;
     Ok(if answer.is_empty() { default.into() } else { answer.to_string() })
 }
 
-/// Asks for one of the numbers from `first` to `last`. Enter means 1, if it `has_default`.
+/// Asks for a number from `first` to `last`. If `has_default` is set, an empty line means 1.
 fn number(question: &str, (first, last): (usize, usize), has_default: bool) -> anyhow::Result<usize> {
     loop {
         match line(question, if has_default { "1" } else { "" })?.trim_end_matches('.').parse() {
@@ -61,48 +65,30 @@ fn number(question: &str, (first, last): (usize, usize), has_default: bool) -> a
     }
 }
 
-fn way(answer: &mut Answer) -> anyhow::Result<()> {
-    (1..).zip(WAYS).for_each(|(number, (_, text))| eprintln!("  {number}  {text}"));
-    let way = WAYS[number("Which is it?", (1, WAYS.len()), true)? - 1].0;
-    *answer.text = match way {
-        Choice::Invited => line("Paste the invitation", "")?,
-        Choice::Another => line("Paste the code from your first computer, or press Enter to type your 24 words", "")?,
-        Choice::Lost | Choice::Replaces | Choice::Found => String::new(),
-    };
-    answer.way = Some(way);
-    Ok(())
+fn print_rejection(rejection: Option<&MachineError>) {
+    if let Some(rejection) = rejection {
+        eprintln!("{}.", capital(&rejection.to_string()));
+    }
 }
 
-fn computer(
-    answer: &mut Answer,
-    computers: &[Listed],
-    (asks_which, asks_theft): (bool, bool),
-    replaces: bool,
-) -> anyhow::Result<()> {
-    if asks_which {
-        eprintln!("\nThese computers have backups:");
-        for (number, Listed { name, time_ms, bytes, folders, remark, .. }) in (1..).zip(computers) {
-            let date = human::date(*time_ms);
-            let size = human::size(*bytes);
-            let folders = folders.join(", ");
-            let remark = remark.map(|remark| format!(" ({remark})")).unwrap_or_default();
-            eprintln!("  {number}  {name}{remark}: last on {date}, {size} in {}", human::within(&folders, 200));
-        }
-        eprintln!("  0  None: this is another computer of mine.");
-        let question = if replaces { "Which one does this computer replace?" } else { "Which one is lost?" };
-        answer.computer = number(question, (0, computers.len()), computers.len() == 1)?.checked_sub(1);
+/// Lists the computers, and returns the index of the chosen one, if any.
+fn choose_computer(
+    LostComputerQuestion { computers, replaces, .. }: LostComputerQuestion<'_>,
+) -> anyhow::Result<Option<usize>> {
+    eprintln!("\nThese computers have backups:");
+    for (number, Listed { name, time_ms, bytes, folders, remark, .. }) in (1..).zip(computers) {
+        let date = human::date(*time_ms);
+        let size = human::size(*bytes);
+        let folders = folders.join(", ");
+        let remark = remark.map(|remark| format!(" ({remark})")).unwrap_or_default();
+        eprintln!("  {number}  {name}{remark}: last on {date}, {size} in {}", human::within(&folders, 200));
     }
-    let is_lost = !replaces && (!asks_which || answer.computer.is_some());
-    answer.yes =
-        is_lost && (!asks_theft || prompt::yes("Was it stolen, or infected? Then it is shut out at once.", false)?);
-    if answer.yes {
-        *answer.text =
-            line("When was it last safe? Type a time like 2026-12-19 10:30, or Enter if you do not know", "")?;
-    }
-    Ok(())
+    eprintln!("  0  None: this is another computer of mine.");
+    let question = if replaces { "Which one does this computer replace?" } else { "Which one is lost?" };
+    Ok(number(question, (0, computers.len()), computers.len() == 1)?.checked_sub(1))
 }
 
-/// Offers the backups from before each large loss. `None` stays with the last backup.
+/// Offers the backup from before each mass deletion. Returns the chosen id, or `None` for the last backup.
 fn backup_before_loss(plan: &Plan) -> anyhow::Result<Option<String>> {
     let offers = Vec::from_iter(plan.backups.iter().filter(|backup| backup.lost_after.is_some()));
     eprintln!("\n  1  The last backup, of {}: those files went on purpose.", human::date(plan.time_ms));
@@ -110,7 +96,7 @@ fn backup_before_loss(plan: &Plan) -> anyhow::Result<Option<String>> {
         let files = human::count(lost_after.unwrap_or_default(), "file");
         eprintln!("  {number}  The backup of {}, before the loss of {files}.", human::date(*time_ms));
     }
-    // Each choice lacks something that the other has, so Enter chooses none.
+    // Each choice lacks some files that the other has, so there is no default.
     let chosen = number("Which backup do you want?", (1, offers.len() + 1), false)?;
     Ok(chosen.checked_sub(2).map(|at| offers[at].id.clone()))
 }
@@ -126,7 +112,7 @@ fn plan_text(Plan { name, time_ms, moves, aside, bytes, notes, settings, .. }: &
     )
 }
 
-fn outlook_text(Outlook { need, is_measured, seconds, prospects, premise, .. }: &Outlook) -> String {
+fn offers_text(Outlook { need, is_measured, seconds, prospects, premise, .. }: &Outlook) -> String {
     let [slow, fast] = seconds.map(|seconds| human::span(Duration::from_secs(seconds.max(1))));
     let mut text = match need {
         0 => String::new(),
@@ -153,20 +139,7 @@ fn outlook_text(Outlook { need, is_measured, seconds, prospects, premise, .. }: 
     if premise.is_empty() { text } else { format!("{text}{premise}\n") }
 }
 
-fn alone(answer: &mut Answer) -> anyhow::Result<()> {
-    eprintln!(
-        "\nUntil a friend joins, your backups would lie on the same disk as your files. That protects little: if the disk \
-         fails, both are gone.\n  1  Back up now all the same. That helps if you delete a file by mistake.\n  2  Wait for the \
-         first friend.\n  3  Give space on another disk."
-    );
-    match number("What should happen until then?", (1, 3), true)? {
-        3 => *answer.text = line("A folder on that disk", "")?,
-        chosen => answer.yes = chosen == 2,
-    }
-    Ok(())
-}
-
-/// Reads words until there are 24, or until an empty line.
+/// Reads lines until they contain 24 words, or until an empty line.
 fn ask_for_cluster_key() -> anyhow::Result<Zeroizing<String>> {
     eprintln!(
         "\nNo other machine can invite this one. To give space and to invite again, type the 24 words of the cluster's \
@@ -184,40 +157,7 @@ fn ask_for_cluster_key() -> anyhow::Result<Zeroizing<String>> {
 }
 
 impl Terminal<'_> {
-    fn recovery(&self, answer: &mut Answer, plan: &Plan) -> anyhow::Result<()> {
-        let screen = self.context.screen;
-        let is_short = plan.bytes > plan.free;
-        if self.yes {
-            screen.remark(plan_text(plan))?
-        } else {
-            eprintln!("{}", plan_text(plan))
-        }
-        if !self.yes && plan.asks_backup {
-            answer.backup = backup_before_loss(plan)?;
-            if answer.backup.is_some() {
-                return Ok(());
-            }
-        }
-        if is_short {
-            screen.warn(format!("only {} are free there, so the disk will be full first", human::size(plan.free)));
-        }
-        if !self.yes && is_short {
-            *answer.text = line("Type a folder on a larger disk, or press Enter to stay", "")?;
-        }
-        if !self.yes && answer.text.is_empty() && !plan.commands.is_empty() {
-            eprintln!(
-                "\nThat computer's nightly backup also had these lines. They can run programs, or delete backups:"
-            );
-            plan.commands.lines().for_each(|line| eprintln!("    {line}"));
-            answer.commands = prompt::yes("Did you write them, and may they run here?", false)?;
-        }
-        let question =
-            if plan.is_shut_out || plan.replaces { "Begin?" } else { "Begin, and shut the lost computer out?" };
-        answer.yes = self.yes || !answer.text.is_empty() || prompt::yes(question, true)?;
-        Ok(())
-    }
-
-    /// Where the cluster's key is written, unless it is shown or stays on this machine.
+    /// Returns the file for the cluster key, or `None` if the key is displayed or stays on this computer.
     fn key_file(&self) -> Option<PathBuf> {
         if !self.writes_key {
             return None;
@@ -231,71 +171,53 @@ impl Terminal<'_> {
 impl Guide for Terminal<'_> {
     type Error = anyhow::Error;
 
-    fn ask(&self, question: &Question<'_>, trouble: Option<&MachineError>) -> anyhow::Result<Answer> {
-        let mut answer = Answer::default();
-        if let Some(trouble) = trouble {
-            eprintln!("{}.", capital(&trouble.to_string()));
-        }
-        match *question {
-            Question::Way => way(&mut answer)?,
-            Question::Earlier { name } => {
+    fn confirm(&self, question: YesNoQuestion<'_>) -> anyhow::Result<bool> {
+        let (text, default) = match question {
+            YesNoQuestion::RecoverExistingVault { name } => {
                 eprintln!("{} has backups in this club already.", human::name(name.as_bytes()));
-                answer.yes =
-                    prompt::yes("Are they yours, and do you have their 24 words? No starts new backups.", true)?;
+                ("Are they yours, and do you have their 24 words? No starts new backups.".into(), true)
             }
-            Question::Words { .. } => answer.text = words_or_sheet(self.words.filter(|_| trouble.is_none()))?,
-            Question::Address if trouble.is_some() => {
-                answer.address = line("Another address, or Enter to try again", "")?
+            YesNoQuestion::SearchDht { terms } => (format!("\n{terms}\nSearch there?"), false),
+            YesNoQuestion::KeepLinkTarget { link, target } => {
+                (format!("{link} is a link to {target}, outside the folders that you keep. Keep that too?"), true)
             }
-            Question::Address => answer.address = line("An address from your sheet (what stands behind the @)", "")?,
-            Question::SearchDht { terms } => answer.yes = prompt::yes(&format!("\n{terms}\nSearch there?"), false)?,
-            Question::Computer { computers, asks_which, asks_theft, replaces } => {
-                computer(&mut answer, computers, (asks_which, asks_theft), replaces)?;
-            }
-            Question::Recovery(plan) => self.recovery(&mut answer, plan)?,
-            Question::Folders { name, folders } => {
-                if let Some(name) = name {
-                    *answer.text = line("What is your name? The other members see it", name)?;
-                }
-                if let Some(folders) = folders {
-                    let shown = Vec::from_iter(folders.iter().map(|path| human::path(path))).join(", ");
-                    let shown = if shown.is_empty() { "none".into() } else { shown };
-                    answer.folders = match line("Which folders do you want to keep? Put commas between them", &shown)? {
-                        typed if typed == shown => folders.iter().map(|it| it.to_string_lossy().into()).collect(),
-                        typed => vec![typed],
-                    };
-                }
-            }
-            Question::Link { link, target } => {
-                let question =
-                    format!("{link} is a link to {target}, outside the folders that you keep. Keep that too?");
-                answer.yes = prompt::yes(&question, true)?;
-            }
-            Question::Disk { folder, bytes, is_likely } => {
+            YesNoQuestion::DiskSurvived { folder, bytes, is_likely } => {
                 eprintln!("\n{folder} ({}) lay on a disk of its own.", human::size(bytes));
-                answer.yes =
-                    prompt::yes("Do you still have that disk, unharmed? If not, its files are fetched.", is_likely)?;
+                ("Do you still have that disk, unharmed? If not, its files are fetched.".into(), is_likely)
             }
-            Question::Alone => alone(&mut answer)?,
-            Question::Harm { consequences } => answer.yes = prompt::yes(&format!("{consequences}\nGo on?"), false)?,
-            Question::Space(outlook) => {
-                eprint!("{}", if trouble.is_none() { outlook_text(outlook) } else { String::new() });
+            YesNoQuestion::AcceptHarm { consequences } => (format!("{consequences}\nGo on?"), false),
+            YesNoQuestion::SawNotification => ("Potluck has just sent you a test notice. Did you see it?".into(), true),
+            YesNoQuestion::MapPort => {
+                let text = "Friends must reach this machine from outside. May Potluck ask your router for its address \
+                            and a port?";
+                (text.into(), true)
+            }
+            YesNoQuestion::PublishOnDht { terms } => (format!("\n{terms}\nPublish it?"), false),
+        };
+        prompt::yes(&text, default)
+    }
+
+    fn ask_text(
+        &self,
+        question: TextQuestion<'_>,
+        rejection: Option<&MachineError>,
+    ) -> anyhow::Result<Zeroizing<String>> {
+        print_rejection(rejection);
+        let is_repeated = rejection.is_some();
+        let text = match question {
+            TextQuestion::ClusterKey => return ask_for_cluster_key(),
+            TextQuestion::MemberAddress if is_repeated => line("Another address, or Enter to try again", "")?,
+            TextQuestion::MemberAddress => line("An address from your sheet (what stands behind the @)", "")?,
+            TextQuestion::Space(outlook) => {
+                if !is_repeated {
+                    eprint!("{}", offers_text(outlook));
+                }
                 let none = if outlook.may_give_nothing { ", or none" } else { "" };
                 let question = format!("How much space do you give? Up to {}{none}", human::size(outlook.free));
-                *answer.text = line(&question, &ByteSize(outlook.default).to_string())?;
+                line(&question, &ByteSize(outlook.default).to_string())?
             }
-            Question::ClusterKey => answer.text = ask_for_cluster_key()?,
-            Question::Seen => {
-                answer.yes = prompt::yes("Potluck has just sent you a test notice. Did you see it?", true)?
-            }
-            Question::Router => {
-                let question = "Friends must reach this machine from outside. May Potluck ask your router for its address \
-                                and a port?";
-                answer.yes = prompt::yes(question, true)?;
-            }
-            Question::Dht { terms } => answer.yes = prompt::yes(&format!("\n{terms}\nPublish it?"), false)?,
-            Question::Door { forward, has_refused } => {
-                if trouble.is_none() {
+            TextQuestion::ExternalAddress { forward, has_refused } => {
+                if !is_repeated {
                     eprintln!(
                         "{}For friends in other houses, {forward}.\nA name from a dynamic DNS service is better than an \
                          address: it still works after your provider has changed that.\nIn a private network such as \
@@ -303,10 +225,137 @@ impl Guide for Terminal<'_> {
                         if has_refused { "The router has opened no port. " } else { "" }
                     );
                 }
-                answer.address = line("Your home's outside name or address [none: only this house]", "")?;
+                line("Your home's outside name or address [none: only this house]", "")?
+            }
+        };
+        Ok(text.into())
+    }
+
+    fn ask_mode(&self, rejection: Option<&MachineError>) -> anyhow::Result<ModeAnswer> {
+        print_rejection(rejection);
+        for (number, (_, text)) in (1..).zip(MODES) {
+            eprintln!("  {number}  {text}");
+        }
+        let (choice, _) = MODES[number("Which is it?", (1, MODES.len()), true)? - 1];
+        let token = match choice {
+            Choice::Invited => line("Paste the invitation", "")?,
+            Choice::Another => {
+                line("Paste the code from your first computer, or press Enter to type your 24 words", "")?
+            }
+            Choice::Lost | Choice::Replaces | Choice::Found => String::new(),
+        };
+        Ok(ModeAnswer { choice: Some(choice), token: token.into() })
+    }
+
+    fn ask_recovery_phrase(&self, _: bool, rejection: Option<&MachineError>) -> anyhow::Result<RecoveryPhraseAnswer> {
+        print_rejection(rejection);
+        // Once the file's contents were rejected, the user types the words.
+        let file = if rejection.is_none() { self.words } else { None };
+        Ok(RecoveryPhraseAnswer { text: words_or_sheet(file)?, address: String::new() })
+    }
+
+    fn ask_lost_computer(
+        &self,
+        question: LostComputerQuestion<'_>,
+        rejection: Option<&MachineError>,
+    ) -> anyhow::Result<LostComputerAnswer> {
+        print_rejection(rejection);
+        let index = if question.asks_which { choose_computer(question)? } else { None };
+        let is_lost = !question.replaces && (!question.asks_which || index.is_some());
+        let was_stolen = is_lost
+            && (!question.asks_theft
+                || prompt::yes("Was it stolen, or infected? Then it is shut out at once.", false)?);
+        let last_safe_at = if was_stolen {
+            line("When was it last safe? Type a time like 2026-12-19 10:30, or Enter if you do not know", "")?
+        } else {
+            String::new()
+        };
+        Ok(LostComputerAnswer { index, was_stolen, last_safe_at })
+    }
+
+    fn ask_recovery(&self, plan: &Plan, rejection: Option<&MachineError>) -> anyhow::Result<RecoveryAnswer> {
+        print_rejection(rejection);
+        let screen = self.context.screen;
+        if self.yes {
+            screen.remark(plan_text(plan))?;
+        } else {
+            eprintln!("{}", plan_text(plan));
+            if plan.asks_backup
+                && let Some(id) = backup_before_loss(plan)?
+            {
+                return Ok(RecoveryAnswer::OtherBackup(id));
             }
         }
+
+        let lacks_space = plan.bytes > plan.free;
+        if lacks_space {
+            screen.warn(format!("only {} are free there, so the disk will be full first", human::size(plan.free)));
+        }
+        if self.yes {
+            return Ok(RecoveryAnswer::Begin { allows_commands: false });
+        }
+        if lacks_space {
+            let folder = line("Type a folder on a larger disk, or press Enter to stay", "")?;
+            if !folder.trim().is_empty() {
+                return Ok(RecoveryAnswer::OtherTarget(folder.trim().into()));
+            }
+        }
+
+        let mut allows_commands = false;
+        if !plan.commands.is_empty() {
+            eprintln!(
+                "\nThat computer's nightly backup also had these lines. They can run programs, or delete backups:"
+            );
+            for line in plan.commands.lines() {
+                eprintln!("    {line}");
+            }
+            allows_commands = prompt::yes("Did you write them, and may they run here?", false)?;
+        }
+        let question =
+            if plan.is_shut_out || plan.replaces { "Begin?" } else { "Begin, and shut the lost computer out?" };
+        Ok(if prompt::yes(question, true)? {
+            RecoveryAnswer::Begin { allows_commands }
+        } else {
+            RecoveryAnswer::Cancel
+        })
+    }
+
+    fn ask_folders(
+        &self,
+        question: FoldersQuestion<'_>,
+        rejection: Option<&MachineError>,
+    ) -> anyhow::Result<FoldersAnswer> {
+        print_rejection(rejection);
+        let mut answer = FoldersAnswer::default();
+        if let Some(name) = question.default_name {
+            answer.name = line("What is your name? The other members see it", name)?;
+        }
+        if let Some(folders) = question.default_folders {
+            let shown = Vec::from_iter(folders.iter().map(|path| human::path(path))).join(", ");
+            let shown = if shown.is_empty() { "none".into() } else { shown };
+            answer.folders = match line("Which folders do you want to keep? Put commas between them", &shown)? {
+                typed if typed == shown => folders.iter().map(|path| path.to_string_lossy().into()).collect(),
+                typed => vec![typed],
+            };
+        }
         Ok(answer)
+    }
+
+    fn ask_shared_disk(&self, rejection: Option<&MachineError>) -> anyhow::Result<SharedDiskAnswer> {
+        print_rejection(rejection);
+        eprintln!(
+            "\nUntil a friend joins, your backups would lie on the same disk as your files. That protects little: if the \
+             disk fails, both are gone.\n  1  Back up now all the same. That helps if you delete a file by mistake.\n  \
+             2  Wait for the first friend.\n  3  Give space on another disk."
+        );
+        Ok(match number("What should happen until then?", (1, 3), true)? {
+            1 => SharedDiskAnswer::BackUpNow,
+            2 => SharedDiskAnswer::WaitForFriend,
+            _ => match line("A folder on that disk", "")?.trim() {
+                "" => SharedDiskAnswer::BackUpNow,
+                folder => SharedDiskAnswer::UseDisk(folder.into()),
+            },
+        })
     }
 
     fn prepare(&self, vault: &VaultFolder) -> anyhow::Result<()> {
@@ -339,7 +388,7 @@ impl Guide for Terminal<'_> {
             screen.remark("\nThe vault's words are the same as before. If you have them, compare your paper.")?;
         }
         match self.sheet {
-            Some(file) if holds(file, sheet) => {}
+            Some(file) if file_holds_sheet(file, sheet) => {}
             Some(file) => {
                 NewSheet::at(file)?.write(sheet)?;
                 screen
@@ -379,8 +428,8 @@ impl Guide for Terminal<'_> {
     }
 }
 
-/// Whether an earlier run has written this sheet there.
-fn holds(file: &Path, sheet: &RecoverySheet) -> bool {
+/// Returns whether an earlier run has already written this sheet to `file`.
+fn file_holds_sheet(file: &Path, sheet: &RecoverySheet) -> bool {
     let text = std::fs::File::open(file).ok().and_then(|file| prompt::read_bounded(file).ok());
     text.and_then(|text| text.parse::<RecoverySheet>().ok()).is_some_and(|found| found.secret == sheet.secret)
 }

@@ -1,4 +1,7 @@
-//! How friends in other houses reach a new cluster.
+//! The setup steps that make a cluster reachable from outside the founder's LAN.
+//!
+//! A node behind a home router needs an *external address* before remote friends can join. The wizard offers port
+//! mapping, publishing on the DHT, and an address that the user types.
 
 use std::net::SocketAddr;
 
@@ -10,12 +13,13 @@ use potluck_proto::human::Address;
 use potluck_proto::invite::HOST_LIMIT;
 
 use super::Wishes;
-use super::guide::{Answer, Asker, Guide, Question, refuse};
+use super::guide::{Asker, Guide, TextQuestion, YesNoQuestion, refuse};
 use crate::system::error::MachineError;
 use crate::system::host::{Host, Notice};
 use crate::system::join::Join;
 
-fn has_said(wishes: &Wishes, flags: &[Setting]) -> bool {
+/// Returns whether the options already set one of these settings.
+fn has_setting(wishes: &Wishes, flags: &[Setting]) -> bool {
     wishes.settings.iter().any(|(flag, _)| flags.contains(flag))
 }
 
@@ -23,30 +27,35 @@ fn is_behind_router() -> bool {
     own_address(Family::V4).is_some_and(|ip| !is_global(ip))
 }
 
-/// Where other computers of the house reach a program that `listens` here.
+/// Returns the address at which other computers on the LAN reach a local program that listens on `listens`.
 pub(crate) fn in_the_house(listens: SocketAddr) -> SocketAddr {
     let own = own_address(Family::V4).filter(|_| listens.ip().is_unspecified());
     SocketAddr::new(own.unwrap_or(listens.ip()), listens.port())
 }
 
-/// Whether friends in other houses can use this address, at least those in the same private network.
-fn leads_in(place: &Address) -> bool {
-    !place.is_inner() || matches!(place, Address::Numeric(at) if is_in_private_network(at.ip()))
+/// Returns whether the address works from outside the LAN, at least within a private network such as a VPN.
+fn is_external(address: &Address) -> bool {
+    !address.is_inner() || matches!(address, Address::Numeric(at) if is_in_private_network(at.ip()))
 }
 
-/// The node's setting, if a founder behind a router lets it ask that for a port.
+/// Like `is_external`, but excludes numeric IPv6 addresses, which not every friend can reach.
+fn is_widely_reachable(address: &Address) -> bool {
+    is_external(address) && !matches!(address, Address::Numeric(SocketAddr::V6(_)))
+}
+/// Asks a founder behind a router whether to enable port mapping. Returns the node's setting if the answer is yes.
 pub(super) fn port_mapping<G: Guide>(
     asker: &Asker<'_, G>,
     join: &Join<'_>,
     wishes: &Wishes,
 ) -> Result<Option<(Setting, String)>, G::Error> {
     let is_open = join.founds()
-        && !has_said(wishes, &[Setting::Advertise, Setting::PortMapping, Setting::Listen])
+        && !has_setting(wishes, &[Setting::Advertise, Setting::PortMapping, Setting::Listen])
         && is_behind_router();
-    let agrees = is_open && asker.asks && asker.until(Question::Router, |answer| Ok(answer.yes))?;
+    let agrees = is_open && asker.asks && asker.confirm(YesNoQuestion::MapPort)?;
     Ok(agrees.then(|| (Setting::PortMapping, "on".into())))
 }
 
+/// What the user must know before agreeing to publish the node's address on the DHT.
 pub(crate) const DHT_TERMS: &str = "Many homes get a new address now and then. This machine can publish your home's address in \
     BitTorrent's public directory, the DHT, while other houses can reach it. Your friends then find it again, and your \
     24 words alone find the club. Strangers see that address and roughly how many members there are, but no names or \
@@ -61,11 +70,11 @@ fn could_publish(wishes: &Wishes) -> bool {
 }
 
 fn agrees_to_dht<G: Guide>(asker: &Asker<'_, G>, wishes: &Wishes) -> Result<bool, G::Error> {
-    let is_open = asker.asks && could_publish(wishes) && !has_said(wishes, &[Setting::Dht]);
-    Ok(is_open && asker.until(Question::Dht { terms: DHT_TERMS }, |answer| Ok(answer.yes))?)
+    let is_open = asker.asks && could_publish(wishes) && !has_setting(wishes, &[Setting::Dht]);
+    Ok(is_open && asker.confirm(YesNoQuestion::PublishOnDht { terms: DHT_TERMS })?)
 }
 
-/// Asks the owner of a machine that has just joined a cluster whose founder uses the DHT.
+/// Offers the DHT to a node that has just joined a cluster whose founder uses it. Returns the node's updated state.
 pub(super) fn follow_dht<G: Guide>(
     asker: &Asker<'_, G>,
     join: &Join<'_>,
@@ -73,13 +82,14 @@ pub(super) fn follow_dht<G: Guide>(
     wishes: &Wishes,
 ) -> Result<About, G::Error> {
     let is_used = !about.is_founders() && about.known_members().is_some_and(|table| table.has_founder_chosen_dht());
-    match is_used && join.about().is_none() && agrees_to_dht(asker, wishes)? {
-        true => Ok(join.change_setting(Setting::Dht, "on")?),
-        false => Ok(about),
+    if is_used && join.about().is_none() && agrees_to_dht(asker, wishes)? {
+        Ok(join.change_setting(Setting::Dht, "on")?)
+    } else {
+        Ok(about)
     }
 }
 
-/// The node's setting, if a founder with a network wants the cluster to be found through the DHT.
+/// Asks a founder whether to publish the address on the DHT. Returns the node's setting if the answer is yes.
 pub(super) fn dht<G: Guide>(
     asker: &Asker<'_, G>,
     join: &Join<'_>,
@@ -89,7 +99,7 @@ pub(super) fn dht<G: Guide>(
     Ok(agrees.then(|| (Setting::Dht, "on".into())))
 }
 
-/// Gives a founder that is still alone an outside address.
+/// Asks for an external address if the node is the cluster's only one and has none. Returns the node's updated state.
 pub(super) fn settle<G: Guide>(
     host: Host<'_>,
     asker: &Asker<'_, G>,
@@ -98,47 +108,48 @@ pub(super) fn settle<G: Guide>(
     wishes: &Wishes,
 ) -> Result<About, G::Error> {
     let Some(table) = about.known_members().filter(|table| table.members().count() == 1) else { return Ok(about) };
-    let mut doors = table.doors(about.node.parse().ok(), |_| false).into_iter().map(|(_, door)| door);
-    if let Some(door) = doors.find(|door| leads_in(door) && !matches!(door, Address::Numeric(SocketAddr::V6(_)))) {
-        host.listener.tell(Notice::Door(&door));
+    let mut doors = table.doors(about.node.parse().ok(), |_| false).into_iter().map(|(_, address)| address);
+    if let Some(address) = doors.find(is_widely_reachable) {
+        host.listener.tell(Notice::Door(&address));
         return Ok(about);
     }
-    if !asker.asks || has_said(wishes, &[Setting::Advertise]) || about.listen.ip().is_loopback() {
+    if !asker.asks || has_setting(wishes, &[Setting::Advertise]) || about.listen.ip().is_loopback() {
         return Ok(about);
     }
     let port = about.listen.port();
-    let read = |answer: &Answer| outside_address(&answer.address, port);
-    match asker.until(Question::Door { forward: &how_to_forward(port), has_refused: about.maps_port }, read)? {
-        Some(place) => Ok(join.advertise(&place)?),
+    let question = TextQuestion::ExternalAddress { forward: &how_to_forward(port), has_refused: about.maps_port };
+    match asker.text(question, |typed| outside_address(&typed, port))? {
+        Some(address) => Ok(join.advertise(&address)?),
         None => Ok(about),
     }
 }
 
-/// Reads a home's outside address. `None` for an empty text.
+/// Parses and validates an external address. Returns `None` for empty input.
 pub(crate) fn outside_address(typed: &str, port: u16) -> Result<Option<Address>, MachineError> {
     match Address::read(typed, port) {
         _ if typed.trim().is_empty() => Ok(None),
-        Ok(place) if !leads_in(&place) => {
+        Ok(address) if !is_external(&address) => {
             refuse("that works only inside this house. Your router's page shows the outside address")
         }
         Ok(Address::Named(host, _)) if host.len() > HOST_LIMIT => {
             refuse(format!("an invite holds a name of at most {HOST_LIMIT} letters"))
         }
-        place => place.map(Some).or_else(refuse),
+        address => address.map(Some).or_else(refuse),
     }
 }
 
-/// Whether an invitation from this node names an address that a friend in another house could use.
+/// Returns whether an invite from this node would contain an address that works from outside the LAN.
 pub(crate) fn has_way_in(about: &About) -> bool {
     let doors = about.known_members().map(|table| table.doors(about.node.parse().ok(), |_| true)).unwrap_or_default();
-    doors.iter().any(|(_, door)| leads_in(door) && !matches!(door, Address::Numeric(SocketAddr::V6(_))))
+    doors.iter().any(|(_, address)| is_widely_reachable(address))
 }
 
-/// Whether this machine behind a router could open a second way in, while the whole cluster depends on one.
+/// Returns whether the cluster depends on one publicly reachable node, and this node could become a second one.
 pub(crate) fn second_door(about: &About) -> bool {
     let Some((table, own)) = about.known_members().zip(about.node.parse().ok()) else { return false };
-    let is_home = is_behind_router() && about.listen.ip().is_unspecified();
-    // A cluster in one house, or in a private network, needs no port.
-    let is_home = is_home && table.doors(None, |node| *node != own).iter().any(|(_, door)| !door.is_inner());
-    is_home && !about.is_founders() && !about.maps_port && !table.way(&own).is_open() && table.open_doors().len() < 2
+    let is_on_home_network = is_behind_router() && about.listen.ip().is_unspecified();
+    // A cluster within one LAN or private network needs no forwarded port.
+    let spans_lans = table.doors(None, |node| *node != own).iter().any(|(_, address)| !address.is_inner());
+    let is_closed = !about.is_founders() && !about.maps_port && !table.way(&own).is_open();
+    is_on_home_network && spans_lans && is_closed && table.open_doors().len() < 2
 }

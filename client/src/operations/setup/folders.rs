@@ -1,4 +1,4 @@
-//! Which folders are kept, and under which name the others know the member.
+//! The setup step that chooses the folders to back up and the member's name, with the parsing of typed paths.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -12,27 +12,29 @@ use potluck_engine::session::VaultFolder;
 use potluck_engine::session::home::expanded;
 use potluck_proto::text::bare;
 
-use super::guide::{Answer, Asker, Guide, Question, refuse};
+use super::guide::{Asker, FoldersAnswer, FoldersQuestion, Guide, YesNoQuestion, refuse};
 use crate::system::error::MachineError;
 use crate::system::host::{Host, Notice};
 
-/// How deep `join` looks for links, and how many it offers.
-const LINK_LEVELS: usize = 2;
-const LINKS_OFFERED: usize = 10;
+/// How many folder levels are searched for symlinks, and how many of those are offered for backup.
+const LINK_SEARCH_DEPTH: usize = 2;
+const MAX_LINKS_OFFERED: usize = 10;
 
-/// How long `join` measures trash and caches, and from how many bytes on it mentions them.
-const MEASURING: Duration = Duration::from_secs(3);
-const WORTH_A_WORD: u64 = 1_000_000;
+/// How long the size of trash and caches is measured, and the smallest size in bytes that is reported.
+const MEASURE_TIMEOUT: Duration = Duration::from_secs(3);
+const MIN_REPORTED_BYTES: u64 = 1_000_000;
 
+/// The result of the folder step.
 pub(super) struct Belongings {
-    /// The person's name, if that was asked for.
+    /// The member's name, if it was asked for.
     pub(super) name: Option<String>,
     pub(super) folders: Vec<PathBuf>,
-    /// Paths below them that are left out.
+    /// Excluded paths below `folders`.
     pub(super) skipped: Vec<PathBuf>,
 }
 
-/// The default folders are the `present` ones, or the home folder.
+/// Asks for the member's name if `asks_name` is set, and for the folders unless they are `given`. The default is the
+/// `present` selection, or else the home folder.
 pub(super) fn choose<G: Guide>(
     asker: &Asker<'_, G>,
     asks_name: bool,
@@ -46,23 +48,27 @@ pub(super) fn choose<G: Guide>(
         return Ok(Belongings { name: None, folders: default, skipped: Vec::new() });
     }
     let login = ["USER", "USERNAME"].iter().find_map(|name| std::env::var(name).ok()).unwrap_or_default();
-    let read = |answer: &Answer| {
-        let name = asks_name.then(|| super::name(&answer.text)).transpose()?;
-        // A folder that was kept before may be on a disk that is absent now.
-        let each = |typed: &String| match default.iter().find(|known| known.as_os_str() == typed.as_str()) {
-            Some(known) => Ok(vec![known.clone()]),
-            None => list(typed),
-        };
-        let typed = || Ok(answer.folders.iter().map(each).collect::<Result<Vec<_>, _>>()?.concat());
-        let folders = given.clone().map_or_else(typed, Ok::<_, MachineError>)?;
-        Ok(Belongings { name, folders, skipped: answer.skipped.clone() })
+    // A folder from an earlier selection is accepted unchecked, because its disk may be unplugged.
+    let resolve = |typed: &String| match default.iter().find(|known| known.as_os_str() == typed.as_str()) {
+        Some(known) => Ok(vec![known.clone()]),
+        None => parse_folder_list(typed),
     };
-    let question =
-        Question::Folders { name: asks_name.then_some(&login), folders: given.is_none().then_some(&default) };
-    asker.until(question, read)
+    let validate = |answer: FoldersAnswer| {
+        let name = if asks_name { Some(super::name(&answer.name)?) } else { None };
+        let folders = match &given {
+            Some(given) => given.clone(),
+            None => answer.folders.iter().map(resolve).collect::<Result<Vec<_>, _>>()?.concat(),
+        };
+        Ok(Belongings { name, folders, skipped: answer.excluded })
+    };
+    let question = FoldersQuestion {
+        default_name: asks_name.then_some(&login),
+        default_folders: given.is_none().then_some(&default),
+    };
+    asker.until(|guide, rejection| guide.ask_folders(question, rejection), validate)
 }
 
-/// No folders mean no nightly backup. That must not end one whose files come from a list or a command.
+/// Fails if the profile takes its files from a list or a command. An empty selection would end that backup unnoticed.
 pub(super) fn refuse_to_end_list(vault: &VaultFolder) -> Result<(), MachineError> {
     let profile = Profile::nightly(vault)?;
     if profile.paths("paths")?.is_empty() && profile.backup()?.has_files() {
@@ -75,8 +81,8 @@ pub(super) fn refuse_to_end_list(vault: &VaultFolder) -> Result<(), MachineError
     Ok(())
 }
 
-/// Whether a profile with several backups keeps just these folders. Such a profile takes no change. So this refuses
-/// other folders, and `unwanted` paths inside them, before anything has happened.
+/// Returns whether a hand-edited profile with several backups covers exactly `folders`. Such a profile cannot be
+/// changed, so this fails early if the folders differ or contain `unwanted` paths.
 pub(super) fn are_kept_by_hand(
     vault: &VaultFolder,
     folders: &[PathBuf],
@@ -91,43 +97,49 @@ pub(super) fn are_kept_by_hand(
     Ok(profile.backup().map(|_| false)?)
 }
 
-/// Offers to keep what lies behind the links near the top of the folders. The first backup finds the deeper ones.
+/// Offers to add the targets of symlinks near the top of the folders. The first backup reports the deeper ones.
 pub(super) fn with_targets<G: Guide>(
     host: Host<'_>,
     asker: &Asker<'_, G>,
     mut folders: Vec<PathBuf>,
 ) -> Result<Vec<PathBuf>, G::Error> {
-    // The backup itself says why a folder cannot be read.
+    // The backup will report an unreadable folder.
     let Ok(source) = Source::files(&folders) else { return Ok(folders) };
     let real = folders.iter().flat_map(|folder| potluck_sys::os::canonical(folder));
-    let links = Vec::from_iter(real.flat_map(|folder| source.links_out(&folder, LINK_LEVELS)).take(LINKS_OFFERED));
+    let links =
+        Vec::from_iter(real.flat_map(|folder| source.links_out(&folder, LINK_SEARCH_DEPTH)).take(MAX_LINKS_OFFERED));
     for (link, place) in links.into_iter().filter(|(_, target)| target.to_str().is_some()) {
         let link = &human::path(&link);
         let target = &human::path(&place);
         let is_kept = folders.iter().any(|folder| place.starts_with(folder));
         if !asker.asks {
             host.listener.tell(Notice::LinkLeadsOut { link, target });
-        } else if !is_kept && asker.until(Question::Link { link, target }, |answer| Ok(answer.yes))? {
+        } else if !is_kept && asker.confirm(YesNoQuestion::KeepLinkTarget { link, target })? {
             folders.push(place);
         }
     }
     Ok(folders)
 }
 
-/// Says what the backup leaves out of these folders by itself. An older profile keeps all, and gets an offer.
+/// Reports what the backup excludes by default. If an older profile excludes nothing, suggests the exclusions.
 pub(super) fn tell_of_known_paths(
     host: Host<'_>,
     vault: &VaultFolder,
     folders: &[PathBuf],
 ) -> Result<(), MachineError> {
-    // The backup itself says why a folder cannot be read.
-    let Some(source) = Source::files(folders).ok().filter(|_| !folders.is_empty()) else { return Ok(()) };
+    if folders.is_empty() {
+        return Ok(());
+    }
+    // The backup will report an unreadable folder.
+    let Ok(source) = Source::files(folders) else { return Ok(()) };
     let profile = Profile::nightly(vault)?;
     let kinds: Vec<PathKind> = profile.backup()?.all("exclude-kind", str::parse)?;
     let source = source.without_kinds(&kinds);
-    source.omitted_mounts().into_iter().for_each(|point| host.listener.tell(Notice::MountLeftOut(point)));
+    for mount_point in source.omitted_mounts() {
+        host.listener.tell(Notice::MountLeftOut(mount_point));
+    }
     if !profile.path.exists() {
-        if let bytes @ WORTH_A_WORD.. = source.saved_within(MEASURING) {
+        if let bytes @ MIN_REPORTED_BYTES.. = source.saved_within(MEASURE_TIMEOUT) {
             host.listener.tell(Notice::TrashLeftOut { bytes });
         }
     } else if kinds.is_empty() {
@@ -136,13 +148,13 @@ pub(super) fn tell_of_known_paths(
     Ok(())
 }
 
-/// A folder on a further disk for the node.
+/// Resolves an existing folder on an additional disk for the node.
 pub(super) fn disk(named: &Path) -> Result<PathBuf, MachineError> {
     let found = potluck_sys::os::canonical(&expanded(named.into())).ok().filter(|found| found.is_dir());
     found.map_or_else(|| refuse(format!("there is no folder {}. Nothing was changed", human::path(named))), Ok)
 }
 
-/// A folder for a lost computer's files. It is made if the one above it exists.
+/// Resolves the folder that receives a lost computer's files, and creates it if its parent exists.
 pub(super) fn target(named: &Path) -> Result<PathBuf, MachineError> {
     let place = std::path::absolute(expanded(named.into()))?;
     match std::fs::create_dir(&place) {
@@ -158,8 +170,8 @@ pub(super) fn target(named: &Path) -> Result<PathBuf, MachineError> {
     }
 }
 
-/// Reads folders with commas or blanks between them. A name that exists is never split.
-fn list(answer: &str) -> Result<Vec<PathBuf>, MachineError> {
+/// Parses a list of folders separated by commas or spaces. An existing path is never split.
+fn parse_folder_list(answer: &str) -> Result<Vec<PathBuf>, MachineError> {
     let each = |parts: &mut dyn Iterator<Item = &str>| -> Result<Vec<PathBuf>, MachineError> {
         parts.map(bare).filter(|part| !part.is_empty()).map(|part| folder(Path::new(part))).collect()
     };
@@ -167,13 +179,13 @@ fn list(answer: &str) -> Result<Vec<PathBuf>, MachineError> {
         return Ok(Vec::new());
     }
     each(&mut [answer].into_iter()).or_else(|_| each(&mut answer.split([',', ';']))).or_else(|why| {
-        // A terminal escapes the blanks of a folder that is dropped on it.
+        // A terminal escapes the spaces in the path of a folder that is dropped on it.
         let unescaped = answer.replace("\\ ", " ");
         each(&mut unescaped.split(',')).or_else(|_| each(&mut answer.split(' '))).map_err(|_| why)
     })
 }
 
-/// The absolute path of something to keep. A relative one is also looked for in the home folder.
+/// Resolves a path to back up. A relative path is looked up in the working directory, and then in the home folder.
 pub(super) fn folder(named: &Path) -> Result<PathBuf, MachineError> {
     let places = [Some(expanded(named.into())), std::env::home_dir().map(|home| home.join(named))];
     let found =
@@ -198,11 +210,11 @@ mod tests {
         for typed in
             [format!("{a}, {photos}"), format!("'{a}/';\"{photos}\","), format!("{a},{}", photos.replace(' ', "\\ "))]
         {
-            assert_eq!(list(&typed).unwrap(), [plain.clone(), blank.clone()], "{typed}");
+            assert_eq!(parse_folder_list(&typed).unwrap(), [plain.clone(), blank.clone()], "{typed}");
         }
-        assert_eq!(list(both).unwrap(), [comma.as_path()]);
-        assert_eq!(list(&format!("{a} {a}")).unwrap().len(), 2);
-        assert!(list("None").unwrap().is_empty());
-        assert!(list(&format!("{a}, {a}x")).unwrap_err().to_string().ends_with("ax"));
+        assert_eq!(parse_folder_list(both).unwrap(), [comma.as_path()]);
+        assert_eq!(parse_folder_list(&format!("{a} {a}")).unwrap().len(), 2);
+        assert!(parse_folder_list("None").unwrap().is_empty());
+        assert!(parse_folder_list(&format!("{a}, {a}x")).unwrap_err().to_string().ends_with("ax"));
     }
 }

@@ -1,4 +1,7 @@
-//! The questions of the ways in, and the front end that presents them. The page gets both as JSON.
+//! The questions of the setup wizard, their answers, and the `Prompter` trait through which a front end presents them.
+//!
+//! Answers are unvalidated user input. `Wizard` repeats a question until a validator accepts the answer, and passes the
+//! *rejection* of the previous answer to the prompter. The serde names are an interface to the web UI's scripts.
 
 use std::path::PathBuf;
 
@@ -7,7 +10,7 @@ use potluck_engine::session::VaultFolder;
 use potluck_engine::vault::keys::VaultSecret;
 use potluck_engine::vault::sheet::RecoverySheet;
 use potluck_proto::club::Prospect;
-use serde::{Deserialize, Deserializer, Serialize};
+use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
 use crate::system::error::MachineError;
@@ -15,75 +18,114 @@ use crate::system::host::Passphrase;
 use crate::system::join::PassphraseUse;
 use crate::system::node::OwnNode;
 
-/// Presents questions and papers. It decides nothing.
+/// A front end of the setup wizard. It presents questions and secrets, and decides nothing.
+///
+/// Each `rejection` parameter explains what was wrong with the previous answer to the same question.
 pub(crate) trait Guide {
     type Error: From<MachineError>;
 
-    /// `trouble` says what was wrong with the last answer to the same question.
-    fn ask(&self, question: &Question<'_>, trouble: Option<&MachineError>) -> Result<Answer, Self::Error>;
+    fn confirm(&self, question: YesNoQuestion<'_>) -> Result<bool, Self::Error>;
 
-    /// Fails if the sheet of this vault, should it be new, could not be handed over.
+    fn ask_text(
+        &self,
+        question: TextQuestion<'_>,
+        rejection: Option<&MachineError>,
+    ) -> Result<Zeroizing<String>, Self::Error>;
+
+    /// Asks which kind of setup to run.
+    fn ask_mode(&self, rejection: Option<&MachineError>) -> Result<ModeAnswer, Self::Error>;
+
+    /// Asks for the recovery phrase or the whole sheet. `needs_address` is set if no member's address is known.
+    fn ask_recovery_phrase(
+        &self,
+        needs_address: bool,
+        rejection: Option<&MachineError>,
+    ) -> Result<RecoveryPhraseAnswer, Self::Error>;
+
+    fn ask_lost_computer(
+        &self,
+        question: LostComputerQuestion<'_>,
+        rejection: Option<&MachineError>,
+    ) -> Result<LostComputerAnswer, Self::Error>;
+
+    /// Shows the plan of a recovery, and asks whether to begin it.
+    fn ask_recovery(&self, plan: &Plan, rejection: Option<&MachineError>) -> Result<RecoveryAnswer, Self::Error>;
+
+    fn ask_folders(
+        &self,
+        question: FoldersQuestion<'_>,
+        rejection: Option<&MachineError>,
+    ) -> Result<FoldersAnswer, Self::Error>;
+
+    /// Asks a founder what to do about an only node that would share a disk with the backed-up files.
+    fn ask_shared_disk(&self, rejection: Option<&MachineError>) -> Result<SharedDiskAnswer, Self::Error>;
+
+    /// Fails if `vault` is new and its recovery sheet could not be delivered to the user.
     fn prepare(&self, vault: &VaultFolder) -> Result<(), Self::Error>;
 
-    /// The words of a vault that is here. They are `for_locking` it, or else for giving it a new node.
+    /// Obtains the recovery phrase of a local vault, either `for_locking` it or for giving it a new node or key.
     fn words(&self, for_locking: bool) -> Result<VaultSecret, Self::Error>;
 
-    /// A new one is offered only if it `may_ask`.
+    /// Obtains the vault's passphrase. The user is asked to choose a new one only if `may_ask` is set.
     fn passphrase(&self, need: PassphraseUse, vault: &VaultFolder, may_ask: bool) -> Result<Passphrase, Self::Error>;
 
-    /// Returns whether the words are safe elsewhere now.
+    /// Delivers the recovery sheet to the user. Returns whether the phrase is now safe outside this computer.
     fn hand_over(&self, sheet: &RecoverySheet, is_new: bool) -> Result<bool, Self::Error>;
 
-    /// The same for the words of the cluster's key, which it returns if they are safe.
+    /// Delivers the cluster key to the user. Returns its words if they are now safe outside this computer.
     fn hand_over_key(&self, node: &OwnNode<'_>) -> Result<Option<Zeroizing<String>>, Self::Error>;
 }
 
-/// Each names the fields of its [`Answer`].
-#[derive(Serialize)]
-#[serde(tag = "ask", rename_all = "kebab-case")]
-pub(crate) enum Question<'a> {
-    /// `way`, and the token or the code as `text`.
-    Way,
-    /// Whether to get the backups of this member back: `yes`.
-    Earlier { name: &'a str },
-    /// The words or the whole sheet as `text`, and perhaps an `address`.
-    Words { needs_address: bool },
-    /// A member's `address`.
-    Address,
-    /// Whether the public DHT may be searched for the cluster: `yes`.
+/// A question that is answered with yes or no.
+#[derive(Clone, Copy, Serialize)]
+#[serde(tag = "ask")]
+pub(crate) enum YesNoQuestion<'a> {
+    /// The invited member already has a vault. Should it be recovered?
+    #[serde(rename = "earlier")]
+    RecoverExistingVault { name: &'a str },
+    /// May the public DHT be searched for the cluster?
+    #[serde(rename = "search-dht")]
     SearchDht { terms: &'a str },
-    /// The number of the lost `computer`, if any, whether it was stolen (`yes`), and since when as `text`. If this one
-    /// `replaces` it, it is not lost.
-    Computer { computers: &'a [Listed], asks_which: bool, asks_theft: bool, replaces: bool },
-    /// Whether the disk of this `folder` has outlived the computer: `yes`.
-    Disk { folder: &'a str, bytes: u64, is_likely: bool },
-    /// Whether to begin (`yes`), and whether the profile's `commands` may run. Or another home folder as `text`,
-    /// or the id of another `backup`.
-    Recovery(&'a Plan),
-    /// The person's name as `text`, and the `folders` without the `skipped` ones. Each is asked for if it has a
-    /// default here.
-    Folders { name: Option<&'a str>, folders: Option<&'a [PathBuf]> },
-    /// Whether to keep what this link leads to: `yes`.
-    Link { link: &'a str, target: &'a str },
-    /// A founder's only node would share a disk with the files. A folder on another disk as `text`, or whether to wait
-    /// for the first friend: `yes`.
-    Alone,
-    /// Whether to give another amount, although that has these harmful `consequences`: `yes`.
-    Harm { consequences: &'a str },
-    /// The space to give, as `text`.
-    Space(&'a Outlook),
-    /// The words of the cluster's key as `text`, as no node can invite this one. With none, it gives no space for now.
-    ClusterKey,
-    /// Whether the desktop has just shown a test notice: `yes`.
-    Seen,
-    /// Whether the router may be asked for a port: `yes`.
-    Router,
-    /// Whether this machine is to be announced on the DHT: `yes`.
-    Dht { terms: &'a str },
-    /// The home's outside `address`, if any. `forward` says what to do in the router.
-    Door { forward: &'a str, has_refused: bool },
+    /// Has the separate disk that holds `folder` survived the loss of the computer?
+    #[serde(rename = "disk")]
+    DiskSurvived { folder: &'a str, bytes: u64, is_likely: bool },
+    /// Should the target of this symlink be backed up too?
+    #[serde(rename = "link")]
+    KeepLinkTarget { link: &'a str, target: &'a str },
+    /// Should the node's capacity be changed despite these harmful consequences?
+    #[serde(rename = "harm")]
+    AcceptHarm { consequences: &'a str },
+    /// Did the desktop show the test notification?
+    #[serde(rename = "seen")]
+    SawNotification,
+    /// May the node ask the router to forward a port?
+    #[serde(rename = "router")]
+    MapPort,
+    /// Should the node publish its address on the DHT?
+    #[serde(rename = "dht")]
+    PublishOnDht { terms: &'a str },
 }
 
+/// A question that is answered with one text, which may be empty.
+#[derive(Clone, Copy, Serialize)]
+#[serde(tag = "ask")]
+pub(crate) enum TextQuestion<'a> {
+    /// The address of any member of the cluster.
+    #[serde(rename = "address")]
+    MemberAddress,
+    /// The amount of space to offer.
+    #[serde(rename = "space")]
+    Space(&'a Outlook),
+    /// The words of the cluster key, because no node can invite this one. Without them, no node is created for now.
+    #[serde(rename = "cluster-key")]
+    ClusterKey,
+    /// The LAN's external address. `forward` explains how to forward the port, and `has_refused` is set if the router
+    /// has refused to do that automatically.
+    #[serde(rename = "door")]
+    ExternalAddress { forward: &'a str, has_refused: bool },
+}
+
+/// The kinds of setup that the user can pick.
 #[derive(Clone, Copy, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Choice {
@@ -94,33 +136,76 @@ pub(crate) enum Choice {
     Found,
 }
 
-/// What the user has typed or ticked.
-#[derive(Default, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub(crate) struct Answer {
-    pub(crate) way: Option<Choice>,
-    #[serde(deserialize_with = "secret")]
-    pub(crate) text: Zeroizing<String>,
-    pub(crate) address: String,
-    pub(crate) folders: Vec<String>,
-    pub(crate) skipped: Vec<PathBuf>,
-    pub(crate) computer: Option<usize>,
-    /// The number of the chosen option in an errand's form.
-    pub(crate) option: usize,
-    pub(crate) backup: Option<String>,
-    pub(crate) yes: bool,
-    pub(crate) commands: bool,
+pub(crate) struct ModeAnswer {
+    pub(crate) choice: Option<Choice>,
+    /// The invite token or the device code, if any.
+    pub(crate) token: Zeroizing<String>,
 }
 
-fn secret<'de, D: Deserializer<'de>>(from: D) -> Result<Zeroizing<String>, D::Error> {
-    String::deserialize(from).map(Zeroizing::new)
+pub(crate) struct RecoveryPhraseAnswer {
+    /// The 24 words, or the text of the whole sheet.
+    pub(crate) text: Zeroizing<String>,
+    /// A member's address, or an empty string.
+    pub(crate) address: String,
+}
+
+/// Which computer is lost, and whether it was stolen.
+#[derive(Clone, Copy, Serialize)]
+pub(crate) struct LostComputerQuestion<'a> {
+    pub(crate) computers: &'a [Listed],
+    pub(crate) asks_which: bool,
+    pub(crate) asks_theft: bool,
+    /// The other computer still works, and is being replaced.
+    pub(crate) replaces: bool,
+}
+
+pub(crate) struct LostComputerAnswer {
+    /// An index into the question's computers, or `None` if none of them is lost.
+    pub(crate) index: Option<usize>,
+    pub(crate) was_stolen: bool,
+    /// The time when a stolen computer was last safe, or an empty string if that is unknown.
+    pub(crate) last_safe_at: String,
+}
+
+pub(crate) enum RecoveryAnswer {
+    /// Begin the recovery. `allows_commands` consents to the plan's `commands`.
+    Begin {
+        allows_commands: bool,
+    },
+    /// Plan again with this folder as the target.
+    OtherTarget(String),
+    /// Plan again with the backup that has this id.
+    OtherBackup(String),
+    Cancel,
+}
+
+/// The member's name and the folders to back up. Each is asked for only if it has a default.
+#[derive(Clone, Copy)]
+pub(crate) struct FoldersQuestion<'a> {
+    pub(crate) default_name: Option<&'a str>,
+    pub(crate) default_folders: Option<&'a [PathBuf]>,
+}
+
+#[derive(Default)]
+pub(crate) struct FoldersAnswer {
+    pub(crate) name: String,
+    /// Each entry is one path, or a typed list of paths.
+    pub(crate) folders: Vec<String>,
+    pub(crate) excluded: Vec<PathBuf>,
+}
+
+pub(crate) enum SharedDiskAnswer {
+    BackUpNow,
+    WaitForFriend,
+    /// Store the node's shards in this folder on another disk.
+    UseDisk(String),
 }
 
 /// A computer that has backed up into the vault.
 #[derive(Serialize)]
 pub(crate) struct Listed {
     pub(crate) name: String,
-    /// The beginning of its last snapshot's id, and that snapshot's time in milliseconds since 1970.
+    /// The id prefix of its last snapshot, and that snapshot's time in milliseconds since 1970.
     pub(crate) snapshot: String,
     pub(crate) time_ms: u64,
     pub(crate) bytes: u64,
@@ -135,92 +220,118 @@ pub(crate) struct ListedBackup {
     pub(crate) id: String,
     pub(crate) time_ms: u64,
     pub(crate) bytes: u64,
-    /// The files of the large loss that came after it, if the plan lacks them.
+    /// The number of files that were lost in a mass deletion after this backup, if the plan lacks them.
     pub(crate) lost_after: Option<u64>,
 }
 
-/// What a recovery is going to do.
+/// The plan of a recovery, as the user sees it.
 #[derive(Serialize)]
 pub(crate) struct Plan {
     pub(crate) name: String,
     pub(crate) time_ms: u64,
-    /// If not, the lost computer is shut out when the recovery begins.
+    /// Whether the lost computer is already revoked. If not, it is revoked when the recovery begins.
     pub(crate) is_shut_out: bool,
-    /// The old computer still works, and is shut out only after its last backup.
+    /// The old computer still works, and is revoked only after its last backup.
     pub(crate) replaces: bool,
-    /// All that can be chosen, the newest first.
+    /// The backups that the user can choose from, newest first.
     pub(crate) backups: Vec<ListedBackup>,
-    /// The member must say whether to go back to before a large loss.
+    /// The user must decide whether to go back to a backup from before a mass deletion.
     pub(crate) asks_backup: bool,
-    /// Sentences on what does not come back.
+    /// Warnings about what will not be restored.
     pub(crate) notes: Vec<Message>,
-    /// Each folder as it was, and its place here.
+    /// The original path and the local target of each folder.
     pub(crate) moves: Vec<(String, String)>,
-    /// The folder for the files whose places are taken.
+    /// The folder for restored files whose target paths already exist.
     pub(crate) aside: String,
-    /// Bytes of the files, and bytes that are free in the home folder.
+    /// The size of the files, and the free space in the target folder, in bytes.
     pub(crate) bytes: u64,
     pub(crate) free: u64,
-    /// Sentences on the settings that come back, or do not.
+    /// Describes which settings are restored, and which are not.
     pub(crate) settings: Vec<Message>,
     /// The part of the profile that could run a command, write a file or delete backups. It may be empty.
     pub(crate) commands: String,
 }
 
-/// What a person should know before giving space. Sizes are bytes.
+/// The figures that help a user decide how much space to offer. Sizes are in bytes.
 #[derive(Serialize)]
 pub(crate) struct Outlook {
     /// The size of the chosen folders, and whether all of them were measured.
     pub(crate) need: u64,
     pub(crate) is_measured: bool,
-    /// The seconds that the first backup takes on a line of 10 and of 40 Mbit/s.
+    /// The duration of the first backup in seconds, on uplinks of 10 and 40 Mbit/s.
     pub(crate) seconds: [u64; 2],
-    /// The most that can be given.
+    /// The largest possible offer.
     pub(crate) free: u64,
     pub(crate) default: u64,
     pub(crate) may_give_nothing: bool,
-    /// What some offers would bring, the smallest first. There are none if the other members are not known.
+    /// Suggested offers with their effects, smallest first. Empty if the other members are unknown.
     pub(crate) prospects: Vec<Prospect>,
-    /// What they assume, in a sentence. It may be empty.
+    /// A sentence with the assumptions behind `prospects`, or an empty string.
     pub(crate) premise: &'static str,
 }
 
-/// Refuses an answer, in words that suit both front ends.
+/// Rejects an answer with a message that suits both front ends.
 pub(super) fn refuse<T>(why: impl std::fmt::Display) -> Result<T, MachineError> {
     Err(MachineError::Refused(Message::plain(why)))
 }
 
+/// Calls `ask` until `validate` accepts its answer. `ask` receives the rejection of the previous answer, if any.
+///
+/// The setup wizard and the forms of the web UI share this loop.
+pub(crate) fn ask_until_valid<Answer, Value, Rejection, Error>(
+    mut rejection: Option<Rejection>,
+    ask: impl Fn(Option<Rejection>) -> Result<Answer, Error>,
+    validate: impl Fn(Answer) -> Result<Value, Rejection>,
+) -> Result<Value, Error> {
+    loop {
+        match validate(ask(rejection)?) {
+            Ok(value) => return Ok(value),
+            Err(why) => rejection = Some(why),
+        }
+    }
+}
+
+/// Asks the setup's questions through a prompter, and validates the answers.
 pub(super) struct Asker<'a, G> {
     pub(super) guide: &'a G,
-    /// There is somebody to ask.
+    /// Whether a user is present to answer questions.
     pub(super) asks: bool,
 }
 
 impl<G: Guide> Asker<'_, G> {
-    /// Asks until `read` takes the answer.
-    pub(super) fn until<T>(
-        &self,
-        question: Question<'_>,
-        read: impl Fn(&Answer) -> Result<T, MachineError>,
-    ) -> Result<T, G::Error> {
-        self.after(None, question, read)
+    pub(super) fn confirm(&self, question: YesNoQuestion<'_>) -> Result<bool, G::Error> {
+        self.guide.confirm(question)
     }
 
-    /// The same after some `trouble`. Without anybody to ask, that ends the run.
-    pub(super) fn after<T>(
+    /// Asks `question` until `validate` accepts the text.
+    pub(super) fn text<T>(
         &self,
-        mut trouble: Option<MachineError>,
-        question: Question<'_>,
-        read: impl Fn(&Answer) -> Result<T, MachineError>,
+        question: TextQuestion<'_>,
+        validate: impl Fn(Zeroizing<String>) -> Result<T, MachineError>,
     ) -> Result<T, G::Error> {
-        loop {
-            if let Some(error) = trouble.take_if(|_| !self.asks) {
-                return Err(error.into());
-            }
-            match read(&self.guide.ask(&question, trouble.as_ref())?) {
-                Ok(value) => return Ok(value),
-                Err(why) => trouble = Some(why),
-            }
-        }
+        self.until(|guide, rejection| guide.ask_text(question, rejection), validate)
+    }
+
+    /// Calls `ask` until `validate` accepts the answer. In a non-interactive run, the first rejection ends the setup.
+    pub(super) fn until<A, T>(
+        &self,
+        ask: impl Fn(&G, Option<&MachineError>) -> Result<A, G::Error>,
+        validate: impl Fn(A) -> Result<T, MachineError>,
+    ) -> Result<T, G::Error> {
+        self.after(None, ask, validate)
+    }
+
+    /// Like `ask`, but starts with the `rejection` of an earlier answer.
+    pub(super) fn after<A, T>(
+        &self,
+        rejection: Option<MachineError>,
+        ask: impl Fn(&G, Option<&MachineError>) -> Result<A, G::Error>,
+        validate: impl Fn(A) -> Result<T, MachineError>,
+    ) -> Result<T, G::Error> {
+        let ask_user = |rejection: Option<MachineError>| match rejection {
+            Some(error) if !self.asks => Err(error.into()),
+            rejection => ask(self.guide, rejection.as_ref()),
+        };
+        ask_until_valid(rejection, ask_user, validate)
     }
 }

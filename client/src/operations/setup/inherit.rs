@@ -1,6 +1,7 @@
-//! Takes another computer's settings over, as its last backup has recorded them.
+//! Copies a lost or replaced computer's settings to this one, from the record in its last backup.
 //!
-//! A stolen computer can record anything. So only the keys that choose files and speeds are taken without a question.
+//! A thief can make a stolen computer record anything. Only the *harmless* keys of the profile, which select files and
+//! limit bandwidth, are therefore applied without asking. The other keys can run commands or delete backups.
 
 use std::path::{Path, PathBuf};
 
@@ -23,9 +24,9 @@ use crate::system::error::{MachineError, step, unwritten};
 use crate::system::host::{Host, Notice, Passphrase};
 use crate::system::nightly::Nightly;
 
-/// The profile's keys above its sections and under `[backup]` that can do no harm.
-const SPEEDS: [&str; 2] = ["limit-upload", "limit-download"];
-const FILTERS: [&str; 11] = [
+/// The harmless keys: those at the top of a profile, and those under `[backup]`.
+const BANDWIDTH_KEYS: [&str; 2] = ["limit-upload", "limit-download"];
+const FILTER_KEYS: [&str; 11] = [
     "exclude",
     "exclude-path",
     "exclude-caches",
@@ -39,37 +40,37 @@ const FILTERS: [&str; 11] = [
     "read-concurrency",
 ];
 
-/// Beside the profile: the lost computer's own, if not all of it was taken.
-const FORMER: &str = "nightly.former.toml";
+/// The file that keeps the lost computer's complete profile, if only a part of it was applied.
+const FORMER_PROFILE: &str = "nightly.former.toml";
 
-/// A lost computer's settings, with this computer's paths.
+/// A lost computer's settings, with paths translated for this computer.
 #[derive(Default)]
 pub(super) struct Inheritance {
     folders: Vec<PathBuf>,
     settings: Option<Settings>,
     choices: Option<Choices>,
-    /// Its copies that go on here, and those that the member must name again.
+    /// The copies that continue here, and those that the member has to set up again.
     copies: Vec<RecordedCopy>,
     ended_copies: Vec<RecordedCopy>,
-    /// The text of its profile, the harmless part of that, and the rest.
+    /// The text of the profile, its harmless keys, and its other keys.
     profile: Option<String>,
     plain: Table,
     rest: Table,
-    /// A thief may have written them.
+    /// Whether a thief may have written these settings.
     is_doubted: bool,
-    /// The paths that it has erased, if a thief may have done that.
+    /// The paths that were erased from the backups, if a thief may have erased them.
     erased: Vec<String>,
 }
 
-/// Splits a profile into its harmless part and the rest. Neither has the paths, nor the device that backs up.
-/// What was left out of the `awaited` folders keeps its path.
+/// Splits a profile into its harmless keys and the others, and drops the backed-up paths and the device. Exclusions are
+/// translated to local paths, except below the `awaited` folders, whose disks are expected to return.
 fn split(profile: Table, places: &Places, awaited: &[PathBuf]) -> (Table, Table) {
     let (mut plain, mut rest): (Table, Table) =
-        profile.into_iter().partition(|(key, _)| SPEEDS.contains(&key.as_str()));
+        profile.into_iter().partition(|(key, _)| BANDWIDTH_KEYS.contains(&key.as_str()));
     rest.retain(|key, _| !["home", "vault", "paths"].contains(&key));
     if let Some(Value::Table(backup)) = rest.get("backup").cloned() {
         let (mut filters, mut others): (Table, Table) =
-            backup.into_iter().partition(|(key, _)| FILTERS.contains(&key.as_str()));
+            backup.into_iter().partition(|(key, _)| FILTER_KEYS.contains(&key.as_str()));
         others.remove("paths");
         for key in ["exclude", "exclude-path"] {
             let Some(value) = filters.get_mut(key) else { continue };
@@ -96,8 +97,8 @@ fn split(profile: Table, places: &Places, awaited: &[PathBuf]) -> (Table, Table)
     (plain, rest)
 }
 
-/// The part of a profile that each new set-up has too. A thief gains nothing by it.
-fn usual_part(profile: &Table) -> Table {
+/// Returns the exclusions that every new setup has as well. A thief gains nothing from them.
+fn default_exclusions(profile: &Table) -> Table {
     let kinds = profile.get("backup").and_then(|backup| backup.get("exclude-kind")?.as_array());
     let Some(kinds) = kinds else { return Table::new() };
     let usual = PathKind::LEFT_OUT_BY_DEFAULT.map(|kind| Value::from(kind.name()));
@@ -106,7 +107,7 @@ fn usual_part(profile: &Table) -> Table {
     Table::from_iter([("backup".to_owned(), backup.into())])
 }
 
-/// Whether a profile has nothing but its `usual` part, and what each set-up leaves out anyway: Potluck's `own` folders.
+/// Returns whether a profile has only its `usual` exclusions, and those of Potluck's `own` folders.
 fn has_only_defaults(profile: &Table, usual: &Table, own: &[PathBuf]) -> bool {
     let is_own = |path: &Value| path.as_str().is_some_and(|path| own.iter().any(|own| own == Path::new(path)));
     let is_default = |(key, value): (&String, &Value)| match &key[..] {
@@ -127,27 +128,32 @@ fn merged(mut plain: Table, rest: Table) -> Table {
     plain
 }
 
-/// Where notices go, without any password.
-fn targets(Settings { notify, .. }: &Settings) -> String {
+/// Describes where notifications are sent, without revealing any password.
+fn describe_targets(Settings { notify, .. }: &Settings) -> String {
     let host = |address: &str| {
         let authority = address.split_once("://").map_or(address, |(_, rest)| rest).split(['/', '?']).next();
         authority.and_then(|authority| authority.rsplit('@').next()).unwrap_or_default().to_owned()
     };
-    let named = [("ntfy", &notify.ntfy), ("a webhook", &notify.webhook), ("a ping", &notify.ping)];
-    let named = named.into_iter().filter(|(_, address)| !address.is_empty());
-    let all = notify.desktop.then(|| "this desktop".to_owned()).into_iter();
-    let all = all.chain((!notify.mail.is_empty()).then(|| {
+    let mut all = Vec::new();
+    if notify.desktop {
+        all.push("this desktop".to_owned());
+    }
+    if !notify.mail.is_empty() {
         let lacks =
             if notify.smtp.contains(":***@") { " (once you have typed its password again on your page)" } else { "" };
-        format!("{} by {}{lacks}", notify.mail, host(&notify.smtp))
-    }));
-    let all = Vec::from_iter(all.chain(named.map(|(kind, address)| format!("{kind} at {}", host(address)))));
+        all.push(format!("{} by {}{lacks}", notify.mail, host(&notify.smtp)));
+    }
+    for (kind, address) in [("ntfy", &notify.ntfy), ("a webhook", &notify.webhook), ("a ping", &notify.ping)] {
+        if !address.is_empty() {
+            all.push(format!("{kind} at {}", host(address)));
+        }
+    }
     human::name(if all.is_empty() { "nobody".into() } else { all.join(", ") }.as_bytes())
 }
 
 impl Inheritance {
-    /// If a thief may have written them, thinning keeps at least the usual backups, and all of the profile but the
-    /// usual exclusions needs consent.
+    /// Reads the settings of `lost`. If a thief may have written them, retention keeps at least the default backups,
+    /// and everything in the profile but the default exclusions needs the user's consent.
     pub(super) fn of(lost: &LostComputer, plan: &Plan) -> Self {
         let places = &plan.places;
         let awaited = Vec::from_iter(plan.absent_folders().into_iter().map(|folder| folder.place));
@@ -156,16 +162,20 @@ impl Inheritance {
         let Some((setup, _)) = &lost.setup else { return Self { folders, ..Self::default() } };
         let mut settings = setup.agent.as_ref().and_then(|text| text.parse::<Settings>().ok());
         let mut choices = setup.choices.as_ref().and_then(|text| serde_json::from_str::<Choices>(text).ok());
-        let read = |text: &str| Profile::parse(FORMER.as_ref(), text).ok().map(Profile::into_table);
+        let read = |text: &str| Profile::parse(FORMER_PROFILE.as_ref(), text).ok().map(Profile::into_table);
         let profile = setup.profile.as_ref().and_then(|text| Some((text.clone(), read(text)?)));
         let (mut plain, mut rest) =
             profile.clone().map(|(_, table)| split(table, places, &awaited)).unwrap_or_default();
+
         let mut erased = Vec::new();
         if places.is_doubted {
             erased.extend(choices.iter().flat_map(|it| &it.erased).map(|it| it.path.clone()));
-            settings.iter_mut().for_each(|settings| settings.keep = settings.keep.longer(Default::default()));
-            (rest, choices) = (merged(std::mem::take(&mut plain), rest), None);
-            plain = usual_part(&rest);
+            if let Some(settings) = &mut settings {
+                settings.keep = settings.keep.longer(Default::default());
+            }
+            rest = merged(std::mem::take(&mut plain), rest);
+            choices = None;
+            plain = default_exclusions(&rest);
             let former_keys = profile.as_ref().and_then(|(_, table)| places.of_setting(table.get("home")?.as_str()?));
             if has_only_defaults(&rest, &plain, &Vec::from_iter(os::caches().into_iter().chain(former_keys))) {
                 rest.clear();
@@ -178,15 +188,17 @@ impl Inheritance {
                 *paths = paths.iter().filter_map(|path| places.of_setting(path.to_str()?)).collect();
             }
         }
-        // The agent writes only where it finds a copy of this vault. But even a look can reach a thief's server.
-        let goes_on = |copy: &RecordedCopy| !places.is_doubted && Path::new(&copy.path).is_absolute();
-        let (copies, ended_copies) = lost.copies().into_iter().partition(goes_on);
+
+        // The agent writes only to an existing copy of this vault, but merely probing a path can contact a thief's
+        // server.
+        let continues = |copy: &RecordedCopy| !places.is_doubted && Path::new(&copy.path).is_absolute();
+        let (copies, ended_copies) = lost.copies().into_iter().partition(continues);
         let profile = profile.map(|(text, _)| text);
         let is_doubted = places.is_doubted;
         Self { folders, settings, choices, copies, ended_copies, profile, plain, rest, is_doubted, erased }
     }
 
-    /// What comes back, and what does not.
+    /// Describes which settings are restored, and which are not.
     pub(super) fn sentences(&self) -> Vec<Message> {
         let schedule = self.settings.as_ref().map(|it @ Settings { every, time: (hour, minute), hours, .. }| {
             let hours = if *hours == Default::default() { String::new() } else { format!(", within {hours}") };
@@ -196,7 +208,7 @@ impl Inheritance {
                 seconds if seconds % 3600 == 0 => format!("every {} hours, counted from", seconds / 3600),
                 _ => format!("every {}, counted from", Span(*every)),
             };
-            format!("Potluck backs up {rhythm} {hour:02}:{minute:02}{hours}. Notices go to {}.", targets(it))
+            format!("Potluck backs up {rhythm} {hour:02}:{minute:02}{hours}. Notices go to {}.", describe_targets(it))
         });
         let keys = self.plain.iter().flat_map(|(key, value)| match value {
             Value::Table(filters) => Vec::from_iter(filters),
@@ -207,12 +219,13 @@ impl Inheritance {
             None => Some(Message::plain("It does not say what was left out of the backups either.")),
             Some(_) => (!rules.is_empty()).then(|| {
                 let text = format!("These exclusions and speed limits are taken over: {}.", rules.join("; "));
-                match self.is_doubted {
-                    true => Message::new("The trash and the usual caches stay out of your backups.", text),
-                    false => Message::new(
+                if self.is_doubted {
+                    Message::new("The trash and the usual caches stay out of your backups.", text)
+                } else {
+                    Message::new(
                         "This computer leaves out the same files as the old one, and keeps to the same speed limits.",
                         text,
-                    ),
+                    )
                 }
             }),
         };
@@ -241,7 +254,7 @@ impl Inheritance {
             .collect()
     }
 
-    /// The settings that the member must see first, as they would stand in the files.
+    /// Returns the settings that need the member's consent, as they would appear in the files.
     pub(super) fn commands(&self) -> String {
         let metrics = self.settings.iter().map(|it| &it.metrics).filter(|path| !path.as_os_str().is_empty());
         let metrics = metrics.map(|path| format!("# The agent writes its metrics to {}\n", path.display()));
@@ -249,7 +262,7 @@ impl Inheritance {
         Vec::from_iter(text.lines().map(|line| human::name(line.as_bytes()))).join("\n")
     }
 
-    /// Writes them, unless this computer has settings of its own. Returns the folders that it is to back up.
+    /// Saves the settings, unless this computer has already made backups with its own. Returns the folders to back up.
     pub(super) fn take(
         mut self,
         host: Host<'_>,
@@ -259,7 +272,7 @@ impl Inheritance {
         let nightly = Nightly::of(vault)?;
         let has_commands = !self.commands().is_empty();
         let own = nightly.changeable_folders()?.unwrap_or_default();
-        // Folders of a recovery that was begun with another target have no files yet.
+        // Drop the folders of a recovery that was started with another target, as they have no files yet.
         let own = Vec::from_iter(own.into_iter().filter(|folder| !self.folders.contains(folder) && nightly.has_run()));
         self.folders.extend(own);
         for RecordedCopy { path, updated_ms } in &self.copies {
@@ -269,6 +282,7 @@ impl Inheritance {
         if nightly.has_run() {
             return Ok(self.folders);
         }
+
         if let Some(mut settings) = self.settings {
             settings.enabled = false;
             if !takes_commands {
@@ -282,12 +296,12 @@ impl Inheritance {
         let text = self.profile.unwrap_or_default();
         let is_one_backup = self.rest.get("backup").is_none_or(Value::is_table);
         if has_commands && !(takes_commands && is_one_backup) {
-            let file = vault.path().join(FORMER);
+            let file = vault.path().join(FORMER_PROFILE);
             durable::replace(&file, text.as_bytes()).map_err(unwritten(&file))?;
             host.listener.tell(Notice::CommandsLeftOut(&file));
             self.rest.clear();
         }
-        // Potluck's own folder can be left out only of a folder that exists.
+        // Potluck's own folder can be excluded only from a folder that exists.
         for folder in self.folders.iter().filter(|folder| os::caches().iter().any(|own| own.starts_with(folder))) {
             durable::make_plain_folder(folder).map_err(unwritten(folder))?;
         }
@@ -295,7 +309,7 @@ impl Inheritance {
     }
 }
 
-/// Lets a further computer's notices go where those of the member's last computer go. A failure is only a notice.
+/// Copies the notification targets from the member's most recent other computer. A failure only causes a warning.
 pub(super) async fn notices(host: Host<'_>, vault: &VaultFolder, passphrase: &Passphrase) {
     let taken = Box::pin(async {
         if Settings::read(vault).map_err(step("the agent's settings cannot be read"))?.is_some() {
@@ -313,11 +327,12 @@ pub(super) async fn notices(host: Host<'_>, vault: &VaultFolder, passphrase: &Pa
         let mut computers = computers?.into_iter().filter(|it| it.is_owners && !it.is_revoked);
         let Some((name, Settings { notify, .. })) = computers.find_map(|it| settings(&it)) else { return Ok(None) };
         let mut own = Settings::default();
-        (own.enabled, own.notify) = (false, notify);
-        // This computer's pings would hide that the other one has stopped.
+        own.enabled = false;
+        own.notify = notify;
+        // Pings from this computer would hide that the other one has stopped.
         own.notify.ping.clear();
         agent::entrust(vault, &own, (host.environment.clock)())?;
-        Ok::<_, MachineError>(Some((name, targets(&own))))
+        Ok::<_, MachineError>(Some((name, describe_targets(&own))))
     });
     host.listener.tell(Notice::NoticesTaken(waiting(host.observer, "your other computers' settings", taken).await));
 }
@@ -331,7 +346,7 @@ mod tests {
     fn a_stolen_computer_with_the_default_profile_leaves_nothing_to_agree_to() {
         let is_default = |more: &str| {
             let profile = format!("[backup]\nexclude-caches = true\nexclude-kind = ['trash']\n{more}").parse().unwrap();
-            has_only_defaults(&profile, &usual_part(&profile), &["/keys".into()])
+            has_only_defaults(&profile, &default_exclusions(&profile), &["/keys".into()])
         };
         assert!(is_default("exclude-path = ['/keys']"));
         for more in ["exclude-path = ['/keys', '/photos']", "exclude = ['*']", "[forget]\nkeep-last = 1"] {
@@ -356,7 +371,7 @@ mod tests {
             [forget]
             keep-last = 1
         "#;
-        let profile = Profile::parse(FORMER.as_ref(), profile).unwrap().into_table();
+        let profile = Profile::parse(FORMER_PROFILE.as_ref(), profile).unwrap().into_table();
         let (plain, rest) = split(profile, &serde_json::from_str(places).unwrap(), &[]);
         let filters = "exclude = ['*.tmp', '/all/anna/*/cache/']\nexclude-path = ['/all/anna/Films']";
         assert_eq!(plain, format!("limit-upload = '2MB'\n[backup]\n{filters}").parse().unwrap());

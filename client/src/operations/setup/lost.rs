@@ -1,4 +1,7 @@
-//! The way back after a computer is lost: which one it was, shutting it out, and the plan for its files.
+//! The setup modes that open an existing vault with its recovery phrase, above all the recovery of a lost computer.
+//!
+//! A recovery identifies the lost computer, revokes its devices, and saves a plan. The agent then restores the files.
+//! A *twin* is another computer with the same device key, such as one whose disk was cloned.
 
 use std::path::PathBuf;
 
@@ -18,7 +21,7 @@ use potluck_proto::member::Fate;
 use potluck_proto::text::{bare, same_name};
 use potluck_sys::durable;
 
-use super::guide::{Answer, Asker, Guide, Listed, Question, refuse};
+use super::guide::{Asker, Guide, Listed, LostComputerAnswer, LostComputerQuestion, refuse};
 use super::planning::{Agreed, Planning};
 use super::shut_out::{lock, lock_out, retire, retire_machine};
 use super::{Loss, Wishes, succession, words};
@@ -30,26 +33,20 @@ use crate::system::host::{Host, Notice, Passphrase, refuse_sudo};
 use crate::system::join::{PassphraseUse, note_sheet_shown, protection};
 use crate::system::nightly::Nightly;
 
-/// A vault that was found by its words.
+/// An existing vault that was opened with its recovery phrase.
 pub(super) struct Found {
     pub(super) passphrase: Passphrase,
-    /// What the lost computer has backed up, as it lies here.
+    /// The local paths of the folders that the lost computer backed up.
     pub(super) folders: Option<Vec<PathBuf>>,
     pub(super) locked_out: Option<LockedOut>,
-    /// The cluster was told of the lost computer's node.
+    /// Whether the lost computer's node was reported to the cluster.
     pub(super) has_reported_node: bool,
 }
 
-/// Makes this computer one more of a member's.
+/// Adds this computer to an existing vault, without recovering any files.
 pub(super) async fn add<G: Guide>(host: Host<'_>, asker: &Asker<'_, G>, wishes: &Wishes) -> Result<Found, G::Error> {
     let loss = Loss { computer: Some("none".into()), ..Loss::default() };
-    recover(
-        host,
-        asker,
-        &Wishes { loss, lock: wishes.lock, searches_dht: wishes.searches_dht, ..Wishes::default() },
-        None,
-    )
-    .await
+    recover(host, asker, &Wishes { loss, ..wishes.clone() }, None).await
 }
 
 /// Makes this computer the successor of one that still works.
@@ -59,16 +56,10 @@ pub(super) async fn replace<G: Guide>(
     wishes: &Wishes,
 ) -> Result<Found, G::Error> {
     let loss = Loss { still_works: true, ..wishes.loss.clone() };
-    recover(
-        host,
-        asker,
-        &Wishes { loss, lock: wishes.lock, searches_dht: wishes.searches_dht, ..Wishes::default() },
-        None,
-    )
-    .await
+    recover(host, asker, &Wishes { loss, ..wishes.clone() }, None).await
 }
 
-/// Gives this computer a key of its own. It revokes nothing, as a twin goes on with the former keys.
+/// Gives this computer a new device key. Nothing is revoked, because a twin keeps using the former keys.
 pub(super) async fn renew<G: Guide>(host: Host<'_>, asker: &Asker<'_, G>) -> Result<Found, G::Error> {
     refuse_sudo()?;
     let vault = &host.folder().map_err(MachineError::from)?;
@@ -78,7 +69,7 @@ pub(super) async fn renew<G: Guide>(host: Host<'_>, asker: &Asker<'_, G>) -> Res
     };
     let words = asker.guide.words(false)?;
     let renewed = Box::pin(async {
-        // A slip must not become the new key's passphrase.
+        // A mistyped passphrase must not become the new key's passphrase.
         if passphrase.as_ref().map_or(Ok(false), |typed| vault.refuses(typed))? {
             return Err(SessionError::from(KeyfileError::WrongPassphrase).into());
         }
@@ -97,7 +88,7 @@ pub(super) async fn renew<G: Guide>(host: Host<'_>, asker: &Asker<'_, G>) -> Res
     Ok(Found { passphrase, folders: Nightly::of(vault)?.folders()?, locked_out: None, has_reported_node: false })
 }
 
-/// Finds the vault, shuts the lost computer out, and leaves its settings and the plan for its files for the agent.
+/// Opens the vault, revokes the lost computer, and saves its settings and the recovery plan for the agent.
 pub(super) async fn recover<G: Guide>(
     host: Host<'_>,
     asker: &Asker<'_, G>,
@@ -106,22 +97,24 @@ pub(super) async fn recover<G: Guide>(
 ) -> Result<Found, G::Error> {
     let (session, state, passphrase) = words::open(host, asker, wishes, address).await?;
     let mut found = Found { passphrase, folders: None, locked_out: None, has_reported_node: false };
-    let mark = begun(session.folder());
-    let done = Box::pin(take_over(host, asker, wishes, (&session, state), &mut found)).await;
+    let marker = begun(session.folder());
+    let done = Box::pin(plan_recovery(host, asker, wishes, (&session, state), &mut found)).await;
     session.close().await;
     done?;
-    if mark.exists() {
-        std::fs::remove_file(&mark).and_then(|()| durable::sync_name(&mark)).map_err(unwritten(&mark))?;
+    if marker.exists() {
+        std::fs::remove_file(&marker).and_then(|()| durable::sync_name(&marker)).map_err(unwritten(&marker))?;
     }
     Ok(found)
 }
 
-/// A file that is there from the words until the plan. A set-up that was stopped in between must not forget the files.
+/// Returns the marker file that exists from the entry of the recovery phrase until the plan is saved. It makes a setup
+/// that was interrupted in between resume the recovery.
 pub(super) fn begun(vault: &VaultFolder) -> PathBuf {
     vault.path().join("recovery.begun")
 }
 
-async fn take_over<G: Guide>(
+/// Runs the part of `recover` that needs the open vault.
+async fn plan_recovery<G: Guide>(
     host: Host<'_>,
     asker: &Asker<'_, G>,
     wishes: &Wishes,
@@ -133,20 +126,22 @@ async fn take_over<G: Guide>(
     if wishes.loss.computer.as_deref() != Some("none") && !vault.nightly_profile().exists() {
         durable::replace(&begun(vault), b"").map_err(unwritten(&begun(vault)))?;
     }
+
     let lacks_backups = take_back(host, session, &mut state).await?;
-    for doubt in doubts(&state) {
-        host.listener.tell(Notice::Doubt(Message::new("The club may not show your newest backups.", doubt)));
+    for warning in doubts(&state) {
+        host.listener.tell(Notice::Doubt(Message::new("The club may not show your newest backups.", warning)));
     }
-    let computers = list(host, session, &state).await?;
+    let computers = list_computers(host, session, &state).await?;
     if computers.is_empty() && !wishes.loss.is_stolen && wishes.loss.computer.is_none() {
-        // The only backup may be known to machines that are off.
+        // The only backup may be on nodes that are offline.
         session.state_onwards().await.map_err(step("no backup is found yet"))?;
     }
-    let (mut lost, loss) = choose(asker, &computers, &wishes.loss, vault)?;
+    let (mut lost, loss) = identify_lost_computer(asker, &computers, &wishes.loss, vault)?;
     let mut is_trusted = true;
     if loss.is_stolen {
-        (state, is_trusted) = shut_thief_out(host, session, (&computers, &mut lost), loss.since_ms, found).await?;
+        (state, is_trusted) = lock_thief_out(host, session, (&computers, &mut lost), loss.since_ms, found).await?;
     }
+
     let planned = match &lost {
         Some(lost) => {
             let planning = Planning { session, state: &state, lost, loss: &loss, is_doubted: !is_trusted };
@@ -155,13 +150,13 @@ async fn take_over<G: Guide>(
         None => None,
     };
     if !matches!(planned, Some(Agreed::Unchanged)) && is_recovery_running(host, vault) {
-        // The container would end with its agent, and take this command along.
+        // Stopping the agent would stop its container, and this command with it.
         if container::is_for_agent() {
             return Err(MachineError::RecoveryRuns.into());
         }
         OwnAgent::of(host.home)?.stop()?;
     }
-    // The computer of a replacement that is given up must go on with its backups.
+    // If an earlier replacement is abandoned, its old computer must resume its backups.
     if let Some(begun) = Recovery::unfinished(vault).filter(Recovery::awaits_last_backup)
         && !lost.as_ref().is_some_and(|lost| begun.plan.is_of(lost))
         && let Some(old) = computers.iter().find(|old| begun.plan.is_of(old))
@@ -178,16 +173,17 @@ async fn take_over<G: Guide>(
                     .await
                     .map_err(step("the old computer is not replaced yet"))?;
             }
-            // From here on no backup begins before the files are back.
+            // Once the plan is saved, no backup starts until the files are restored.
             recovery.write(vault).map_err(step("the plan cannot be saved"))?;
             let handed = lost.iter().try_for_each(|lost| recovery.plan.hand_disks_to(vault, lost));
             handed.map_err(step("the list of disks is not saved"))?;
             found.folders = Some(inheritance.take(host, vault, takes_commands)?);
-            // What an earlier recovery could do without must not keep this one from fetching it.
+            // Gaps that were accepted in an earlier recovery must not keep this one from fetching those files.
             Choices::change(vault, |it| it.accepted.retain(|(kind, _)| *kind != GapKind::Unrecovered))
                 .map_err(step("the choices are not saved"))?;
         }
     }
+
     if let Some(stolen) = lost.as_ref().filter(|_| loss.is_stolen)
         && let Err(why) = Box::pin(note_successor(session, &stolen.devices)).await
     {
@@ -199,10 +195,12 @@ async fn take_over<G: Guide>(
         let gone = lost.as_ref().filter(|_| !loss.still_works);
         retire_machine(host, session, gone).await;
         found.has_reported_node = succession::report(host, session, gone, Fate::Lost).await;
-        // A computer that is replaced needs its key for one more backup.
-        lost.take_if(|_| Recovery::unfinished(vault).is_some_and(|it| it.awaits_last_backup()));
-        // The nodes would never take a revoked device's backups from the copy.
-        if let Some(spared) = lost.take_if(|_| lacks_backups) {
+        // A replaced computer still needs its key for one last backup.
+        if Recovery::unfinished(vault).is_some_and(|recovery| recovery.awaits_last_backup()) {
+            lost = None;
+        }
+        // Do not revoke yet: the nodes would never accept a revoked device's backups from the copy.
+        if lacks_backups && let Some(spared) = lost.take() {
             host.listener.tell(Notice::ShutOut { name: spared.host(), names: Err(MachineError::UnreadBackup) });
         }
         let locks = wishes.lock.unwrap_or(session.guard().was_locked);
@@ -211,9 +209,9 @@ async fn take_over<G: Guide>(
     Ok(())
 }
 
-/// Leaves the `stolen` computer as it was when it was last safe. Returns the new state, and whether that computer's
-/// backups can be trusted.
-async fn shut_thief_out(
+/// Locks the thief out, and rewinds `stolen` to the time when it was last safe. Returns the vault's new state, and
+/// whether that computer's remaining backups can be trusted.
+async fn lock_thief_out(
     host: Host<'_>,
     session: &Session,
     (computers, stolen): (&[LostComputer], &mut Option<LostComputer>),
@@ -232,12 +230,12 @@ async fn shut_thief_out(
         Ok((state, is_trusted))
     });
     let shut_out = shut_out.await;
-    // Also after a failure: without that machine, the others may be a quorum for the next try.
+    // Report the node even after a failure: without it, the remaining nodes may form a quorum for the next attempt.
     found.has_reported_node = succession::report(host, session, stolen.as_ref(), Fate::Stolen).await;
     shut_out
 }
 
-/// Gives the cluster the backups that only a copy has. Returns whether it may still lack some.
+/// Uploads the backups that exist only in a copy. Returns whether the cluster may still lack some of them.
 async fn take_back(host: Host<'_>, session: &Session, state: &mut State) -> Result<bool, MachineError> {
     let mut lacks_backups = false;
     for copy in session.read_from_chosen().await {
@@ -268,12 +266,12 @@ fn is_recovery_running(host: Host<'_>, vault: &VaultFolder) -> bool {
     Recovery::unfinished(vault).is_some() && AgentFolder::of(host.home).turn(vault).is_err()
 }
 
-/// The other computers. Those whose snapshots a thief has deleted count too.
-async fn list(host: Host<'_>, session: &Session, state: &State) -> Result<Vec<LostComputer>, MachineError> {
+/// Lists the vault's other computers, including those whose snapshots a thief has deleted.
+async fn list_computers(host: Host<'_>, session: &Session, state: &State) -> Result<Vec<LostComputer>, MachineError> {
     let all = Box::pin(async {
         let kept = readable_snapshots(session, state, host.observer).await?;
         let device = |kept: &ListedSnapshot| kept.by.or(kept.snapshot.device);
-        // The history is no reason to keep anybody from the files that are listed.
+        // An unreadable history must not block the recovery of the snapshots that still exist.
         let mut all = session.past().await.forgotten(state).await.unwrap_or_default();
         all.retain(|gone| kept.iter().all(|kept| device(kept) != device(gone)));
         all.extend(kept);
@@ -282,9 +280,9 @@ async fn list(host: Host<'_>, session: &Session, state: &State) -> Result<Vec<Lo
     Ok(waiting(host.observer, "the list of your backups", all).await?)
 }
 
-/// A stolen computer as it was when it was last safe, and whether its backups can be trusted.
+/// Returns the stolen computer as it was at `since_ms`, and whether its backups can be trusted.
 ///
-/// A thief can date a snapshot back. So this goes by the vault's history, where that reaches far enough.
+/// A thief can backdate a snapshot, so this relies on the vault's history if that reaches back far enough.
 async fn before_theft(
     host: Host<'_>,
     (session, state): (&Session, &State),
@@ -300,15 +298,15 @@ async fn before_theft(
             is_trusted = true;
         }
     }
-    let is_it = |it: &LostComputer| {
+    let is_stolen_computer = |it: &LostComputer| {
         let has_its_key = !it.devices.is_disjoint(&stolen.devices) && !it.has_twin;
         has_its_key || stolen.backups.iter().any(|kept| kept.id == it.last().id)
     };
-    let safe = LostComputer::all(session, state, &kept).await?.into_iter().find(is_it);
+    let safe = LostComputer::all(session, state, &kept).await?.into_iter().find(is_stolen_computer);
     Ok((safe.ok_or(MachineError::NoBackupBefore)?, is_trusted))
 }
 
-fn listed(computer: &LostComputer) -> Listed {
+fn summarize(computer: &LostComputer) -> Listed {
     Listed {
         name: human::name(computer.host().as_bytes()),
         snapshot: human::short(&computer.last().id).into(),
@@ -324,70 +322,72 @@ fn listed(computer: &LostComputer) -> Listed {
     }
 }
 
-/// Asks for a name, and lists the choices.
+/// Returns the error that asks the user to name one of `computers`.
 pub(crate) fn which_computer(computers: &[LostComputer]) -> MachineError {
     let line = |it: Listed| {
         let remark = it.remark.map(|remark| format!(" ({remark})")).unwrap_or_default();
         format!("\n  {}  {}, of {}, {}{remark}", it.snapshot, it.name, human::date(it.time_ms), human::size(it.bytes))
     };
-    MachineError::WhichComputer(computers.iter().map(listed).map(line).collect())
+    MachineError::WhichComputer(computers.iter().map(summarize).map(line).collect())
 }
 
-/// The number of the only computer that has this name, or a backup whose id begins so.
+/// Returns the index of the only computer that has this name, or a backup with this id prefix.
 pub(crate) fn named_computer(computers: &[LostComputer], name: &str) -> Option<usize> {
     let fits = |at: &usize| computers[*at].backup(name).is_some() || same_name(computers[*at].host(), name);
     let [only] = Vec::from_iter((0..computers.len()).filter(fits))[..] else { return None };
     Some(only)
 }
 
-/// The lost computer, if any, and what has become of it.
-fn choose<G: Guide>(
+/// Determines which computer is lost, if any, and completes `given` with the user's answers about a theft.
+fn identify_lost_computer<G: Guide>(
     asker: &Asker<'_, G>,
     computers: &[LostComputer],
     given: &Loss,
     vault: &VaultFolder,
 ) -> Result<(Option<LostComputer>, Loss), G::Error> {
-    let all = Vec::from_iter(computers.iter().map(listed));
+    let all = Vec::from_iter(computers.iter().map(summarize));
+    // `Some(None)` means that no computer is lost, and `None` that this is still open.
     let named = match given.computer.as_deref().map(bare) {
         Some(name) if name.eq_ignore_ascii_case("none") => Some(None),
         Some(name) => Some(Some(named_computer(computers, name).ok_or_else(|| which_computer(computers))?)),
         None if computers.is_empty() => Some(None),
         None => given.backup.as_ref().and_then(|id| named_computer(computers, bare(id))).map(Some),
     };
-    let asks_theft = !given.is_stolen && named != Some(None) || computers.is_empty() && given.computer.is_none();
-    let asks_theft = asks_theft && !given.still_works;
-    let (number, loss) = if asker.asks && (named.is_none() || asks_theft) {
-        let read = |answer: &Answer| {
-            let typed = Some(answer.text.trim()).filter(|typed| answer.yes && !typed.is_empty());
-            let since_ms = given.since_ms.or(typed.map(dates::parse).transpose().or_else(refuse)?);
-            let number = named.unwrap_or(answer.computer);
-            if number.is_some_and(|number| number >= computers.len()) {
+    let may_be_stolen = !given.is_stolen && named != Some(None);
+    let has_no_candidates = computers.is_empty() && given.computer.is_none();
+    let asks_theft = (may_be_stolen || has_no_candidates) && !given.still_works;
+    let (index, loss) = if asker.asks && (named.is_none() || asks_theft) {
+        let validate = |answer: LostComputerAnswer| {
+            let typed = answer.last_safe_at.trim();
+            let has_time = answer.was_stolen && !typed.is_empty();
+            let typed_ms = if has_time { Some(dates::parse(typed).or_else(refuse)?) } else { None };
+            let index = named.unwrap_or(answer.index);
+            if index.is_some_and(|index| index >= computers.len()) {
                 return refuse("choose one of the computers");
             }
-            Ok((number, Loss { is_stolen: given.is_stolen || answer.yes, since_ms, ..given.clone() }))
+            let is_stolen = given.is_stolen || answer.was_stolen;
+            Ok((index, Loss { is_stolen, since_ms: given.since_ms.or(typed_ms), ..given.clone() }))
         };
-        asker.until(
-            Question::Computer {
-                computers: &all,
-                asks_which: named.is_none(),
-                asks_theft,
-                replaces: given.still_works,
-            },
-            read,
-        )?
-    } else if let Some(number) = named {
-        (number, given.clone())
-    } else if let Some(number) =
+        let question = LostComputerQuestion {
+            computers: &all,
+            asks_which: named.is_none(),
+            asks_theft,
+            replaces: given.still_works,
+        };
+        asker.until(|guide, rejection| guide.ask_lost_computer(question, rejection), validate)?
+    } else if let Some(index) = named {
+        (index, given.clone())
+    } else if let Some(index) =
         Recovery::unfinished(vault).and_then(|begun| computers.iter().position(|it| begun.plan.is_of(it)))
     {
-        (Some(number), given.clone())
+        (Some(index), given.clone())
     } else {
-        // Once this computer has its own backups, the others may be alive.
+        // Once this computer has backups of its own, the other computers may still be in use.
         let is_new = !vault.nightly_profile().exists() || Recovery::is_pending(vault);
         match computers {
             [only] if is_new && (only.is_owners || only.is_revoked) => (Some(0), given.clone()),
             _ => return Err(which_computer(computers).into()),
         }
     };
-    Ok((number.map(|number| computers[number].clone()), loss))
+    Ok((index.map(|index| computers[index].clone()), loss))
 }

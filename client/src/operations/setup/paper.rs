@@ -1,4 +1,6 @@
-//! What the web UI's two papers say: the recovery sheet, and the cluster's key. The screen and the PDF show the same.
+//! The contents of the two documents that the web UI has the user print: the recovery sheet and the cluster key.
+//!
+//! The browser and `cli/setup/pdf.rs` both render these blocks, so that the screen and the PDF agree.
 
 use potluck_engine::archive::Secrets;
 use potluck_engine::vault::keys::VaultSecret;
@@ -8,7 +10,7 @@ use potluck_proto::key::SecretKey;
 use potluck_proto::text::phrase::Key;
 use serde::Serialize;
 
-/// The headings above and below a sheet's addresses.
+/// The headings before and after the addresses. They also delimit the addresses when a pasted sheet is parsed.
 pub(super) const ADDRESSES_HEADING: &str = "Addresses of the club";
 pub(super) const RECOVERY_HEADING: &str = "To get the files back";
 
@@ -22,7 +24,7 @@ pub(crate) struct PrintedPaper {
     pub(crate) blocks: Vec<PaperBlock>,
 }
 
-/// A part of a paper.
+/// One block of a printed document.
 #[derive(Clone, Copy, Serialize)]
 #[serde(tag = "kind", content = "text", rename_all = "kebab-case")]
 pub(crate) enum PaperBlock {

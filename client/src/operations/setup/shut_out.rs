@@ -1,4 +1,6 @@
-//! Shuts a lost or stolen computer out, and takes the words off the new one.
+//! Revokes the devices of a lost or stolen computer during a recovery, and locks the vault on the new computer.
+//!
+//! *Locking* removes the recovery phrase from a computer, which then has only its own revocable device key.
 
 use potluck_engine::message::Message;
 use potluck_engine::recovery::{LostComputer, ShutOut};
@@ -10,7 +12,7 @@ use crate::system::error::{MachineError, step, step_with};
 use crate::system::host::{Host, Notice, Passphrase};
 use crate::system::join::protection;
 
-fn not_out() -> Message {
+fn thief_not_locked_out() -> Message {
     Message::new(
         "Your backups are found, but the thief is NOT shut out yet. If the stolen computer gave space, ask the founder to \
          retire its machine. Then try again.",
@@ -21,7 +23,8 @@ fn not_out() -> Message {
 
 const UNSAVED: &str = "the note to shut the lost computer out cannot be kept";
 
-/// Revokes a `lost` computer that was not stolen, and then `locks` this one. The agent finishes what fails now.
+/// Revokes a computer that was lost but not stolen, and then locks this one if `locks` is set. The agent retries
+/// failures.
 pub(super) async fn retire(
     host: Host<'_>,
     session: &Session,
@@ -34,9 +37,12 @@ pub(super) async fn retire(
         return if locks { lock(host, session, passphrase, false).await } else { Ok(()) };
     }
     let mut task = earlier.unwrap_or_default();
-    lost.inspect(|lost| task.add(lost));
+    if let Some(lost) = lost {
+        task.add(lost);
+    }
     task.locks = locks;
     task.write(vault).map_err(step(UNSAVED))?;
+
     let name = lost.map_or("the lost computer", LostComputer::host);
     let names = waiting(host.observer, "the machines to shut the lost computer out", Box::pin(task.revoke(session)));
     let names = names.await.map_err(MachineError::from).and_then(|names| names.ok_or(MachineError::UnreadBackup));
@@ -56,17 +62,19 @@ pub(super) async fn retire(
     if is_revoked && !agent_must_lock { ShutOut::clear(vault).map_err(step(UNSAVED)) } else { Ok(()) }
 }
 
-/// Takes a `lost` computer's node off the ring, if the cluster has only one other. Nothing could be written otherwise.
+/// Removes the lost computer's node from the ring of a two-node cluster, which could not accept writes otherwise.
 pub(super) async fn retire_machine(host: Host<'_>, session: &Session, lost: Option<&LostComputer>) {
-    // Released versions have not recorded that. A machine that was only off counts again when it runs.
+    // Old backups do not record whether the computer had a node. A node that was only offline rejoins when it starts.
     if lost.is_some_and(|lost| lost.setup.as_ref().is_none_or(|(setup, _)| setup.has_node != Some(false))) {
         let retired = Box::pin(session.retire_own_machine(host.environment));
         let retired = waiting(host.observer, "your friend's machine to go on alone", retired).await;
-        retired.transpose().into_iter().for_each(|result| host.listener.tell(Notice::MachineRetired(result)));
+        if let Some(result) = retired.transpose() {
+            host.listener.tell(Notice::MachineRetired(result));
+        }
     }
 }
 
-/// Takes the words off this computer. After a theft, that must come before the keys change.
+/// Removes the recovery phrase from this computer. After a theft, this must happen before the keys are rotated.
 pub(super) async fn lock(
     host: Host<'_>,
     session: &Session,
@@ -76,16 +84,16 @@ pub(super) async fn lock(
     let locked = Box::pin(session.lock(protection(passphrase)));
     match waiting(host.observer, "the machines to list this computer", locked).await {
         Ok(()) => {}
-        // Without a quorum, the nodes that are up can still take the revocations.
+        // Even without a quorum, the nodes that are online can accept the revocations.
         Err(why) if !is_stolen || (matches!(why, SessionError::NoQuorum(_)) && session.guard().was_locked) => {
             host.listener.tell(Notice::NotLocked(why));
         }
-        Err(why) => return Err(step_with(not_out())(why)),
+        Err(why) => return Err(step_with(thief_not_locked_out())(why)),
     }
     Ok(())
 }
 
-/// Revokes the stolen computer's devices. If it has no backup, those are the owner's devices that have none.
+/// Revokes the stolen computer's devices. If it has no backup, revokes the owner's devices that have none.
 pub(super) async fn lock_out(
     host: Host<'_>,
     session: &Session,
@@ -101,7 +109,7 @@ pub(super) async fn lock_out(
         let names = names.map(|device| device.name.clone()).collect();
         theft.lock_out(names, since_ms, host.observer).await
     });
-    let mut out = out.await.map_err(step_with(not_out()))?;
+    let mut out = out.await.map_err(step_with(thief_not_locked_out()))?;
     let exposure =
         waiting(host.observer, "a search of the vault for its words", Box::pin(Exposure::search(session))).await;
     out.secret_exposed |= exposure.as_ref().is_ok_and(|found| !found.files.is_empty());

@@ -1,4 +1,6 @@
-//! A lost computer's node: the cluster hears what has become of it, and the new computer takes its place.
+//! Replaces a lost computer's node: reports the old node to the cluster, and creates a successor on this computer.
+//!
+//! The successor is admitted by an invite that another node issues automatically, or else by the cluster key.
 
 use potluck_engine::message::Message;
 use potluck_engine::recovery::LostComputer;
@@ -9,24 +11,25 @@ use potluck_proto::id::ClusterId;
 use potluck_proto::key::SecretKey;
 use potluck_proto::member::{Fate, NodeOfComputer};
 use potluck_proto::text::phrase::{self, Key};
+use zeroize::Zeroizing;
 
-use super::guide::{Answer, Asker, Guide, Question};
+use super::guide::{Asker, Guide, TextQuestion};
 use super::{Wishes, space};
 use crate::system::error::MachineError;
 use crate::system::host::{Host, Notice, Passphrase};
 use crate::system::join::{Admission, Join, JoinOptions, PassphraseUse};
 
-/// Tells the cluster of the node that has run on a `lost` computer. Returns whether there was one to tell of.
+/// Reports the node of a `lost` computer as lost or stolen. Returns whether a node was reported.
 pub(super) async fn report(host: Host<'_>, session: &Session, lost: Option<&LostComputer>, fate: Fate) -> bool {
     let Some(lost) = lost else { return false };
-    // Versions before 0.5.0 have not recorded that.
+    // Backups from before 0.5.0 do not record whether the computer had a node.
     let has_node = lost.setup.as_ref().and_then(|(setup, _)| setup.has_node);
     if has_node == Some(false) {
         return false;
     }
     let labels = session.cluster().members().view().table.labels();
     let label = |node| labels.get(&node).cloned().unwrap_or_default();
-    // A twin has copied the record from the computer that runs the node.
+    // A twin (a clone with the same key) may have copied that record from the computer that runs the node.
     let is_certain = has_node.is_some() && !lost.has_twin;
     let node = match session.node_of_computer(lost.host(), lost.last().snapshot.time_ms, is_certain) {
         NodeOfComputer::Known(node) => node,
@@ -37,17 +40,17 @@ pub(super) async fn report(host: Host<'_>, session: &Session, lost: Option<&Lost
             return false;
         }
     };
-    let told =
+    let reported =
         waiting(host.observer, "the club to hear of the lost machine", Box::pin(session.report_machine(node, fate)));
-    let told = told.await;
-    let is_told = matches!(told, Ok(true));
-    if !matches!(told, Ok(false)) {
-        host.listener.tell(Notice::MachineReported { label: label(node), fate, failure: told.err() });
+    let reported = reported.await;
+    let is_reported = matches!(reported, Ok(true));
+    if !matches!(reported, Ok(false)) {
+        host.listener.tell(Notice::MachineReported { label: label(node), fate, failure: reported.err() });
     }
-    is_told
+    is_reported
 }
 
-/// Reads the words of the key of this `cluster`.
+/// Parses the words of a cluster key, and checks that it is the key of `cluster`.
 pub(crate) fn cluster_key(words: &str, cluster: ClusterId) -> Result<Key, MachineError> {
     let key = phrase::read(words).map_err(|why| MachineError::Garbled(Message::plain(why)))?;
     if ClusterId::from(SecretKey::from_seed(&key).public()) != cluster {
@@ -57,7 +60,7 @@ pub(crate) fn cluster_key(words: &str, cluster: ClusterId) -> Result<Key, Machin
     Ok(key)
 }
 
-/// A computer that is to get a node in place of its member's former one.
+/// Creates a node on this computer that replaces the member's former one.
 pub(super) struct Succession<'a, 'b, G> {
     pub(super) host: Host<'a>,
     pub(super) asker: &'b Asker<'b, G>,
@@ -65,7 +68,7 @@ pub(super) struct Succession<'a, 'b, G> {
 }
 
 impl<'a, G: Guide> Succession<'a, '_, G> {
-    /// Surveys the computer with an invite that some node makes unasked. `None` if the member has no right to one.
+    /// Prepares a join with an automatic invite. Returns `None` if the member is not entitled to one.
     async fn survey_invited(&self, session: &Session) -> Result<Option<Join<'a>>, MachineError> {
         let Some((lost, bytes)) = session.vacant_machine() else { return Ok(None) };
         let token =
@@ -90,7 +93,8 @@ impl<'a, G: Guide> Succession<'a, '_, G> {
         Join::survey(self.host, admission, self.wishes.data.clone(), self.wishes.no_service)
     }
 
-    /// The inner error says why the computer is not admitted. The outer one ends the dialogue.
+    /// Prepares a join by invite or by cluster key. The inner error explains why the computer is not admitted. The
+    /// outer error comes from the prompter, and ends the setup.
     async fn survey_in(&self, session: &Session) -> Result<Result<Join<'a>, MachineError>, G::Error> {
         if let Some(words) = &self.wishes.cluster_key {
             return Ok(self.survey_by_key(session, words));
@@ -103,11 +107,14 @@ impl<'a, G: Guide> Succession<'a, '_, G> {
         if !self.asker.asks {
             return Ok(Err(MachineError::SpaceWithoutClusterKey));
         }
-        let read = |answer: &Answer| match answer.text.trim() {
-            "" => Ok(None),
-            words => cluster_key(words, session.cluster_id()).map(|_| Some(answer.text.clone())),
+        let validate = |typed: Zeroizing<String>| {
+            if typed.trim().is_empty() {
+                return Ok(None);
+            }
+            cluster_key(typed.trim(), session.cluster_id())?;
+            Ok(Some(typed))
         };
-        Ok(match self.asker.until(Question::ClusterKey, read)? {
+        Ok(match self.asker.text(TextQuestion::ClusterKey, validate)? {
             Some(words) => self.survey_by_key(session, &words),
             None => Err(MachineError::SpaceWithoutClusterKey),
         })
@@ -123,7 +130,7 @@ impl<'a, G: Guide> Succession<'a, '_, G> {
         surveyed
     }
 
-    /// Surveys a computer that was recovered earlier. `None` if it needs an invitation from a person.
+    /// Prepares a join for a computer that was recovered in an earlier run. Returns `None` if it needs a manual invite.
     pub(super) async fn survey_later(&self) -> Result<Option<Join<'a>>, G::Error> {
         let vault = self.host.chosen_vault()?;
         if !vault.is_set_up() {
@@ -142,14 +149,19 @@ impl<'a, G: Guide> Succession<'a, '_, G> {
         }
     }
 
-    /// Gives this computer a node in the reported one's place. The files still need `coming` bytes of the disk.
+    /// Creates the successor node, leaving `pending_bytes` bytes of the disk for the files that are still to be
+    /// restored.
     ///
-    /// A failure is only a notice, since the files matter more.
-    pub(super) async fn take_place(&self, passphrase: &Passphrase, coming: u64) -> Result<Option<About>, G::Error> {
+    /// A failure only causes a warning, because restoring the files matters more.
+    pub(super) async fn take_place(
+        &self,
+        passphrase: &Passphrase,
+        pending_bytes: u64,
+    ) -> Result<Option<About>, G::Error> {
         let surveyed = Box::pin(self.survey(passphrase)).await?;
         let added = async {
             let join = surveyed?;
-            let free = join.free(&[])?.saturating_sub(coming);
+            let free = join.free(&[])?.saturating_sub(pending_bytes);
             let space = join.former_space.and_then(|bytes| space::of_successor(bytes, free));
             let space = space.ok_or_else(|| {
                 MachineError::Refused(Message::plain("its disk has too little room beside your files"))

@@ -1,4 +1,7 @@
-//! Gets a vault that exists onto this computer: by its words, or by a code from another computer.
+//! Connects this computer to an existing vault, with its recovery phrase or with a code from another computer.
+//!
+//! The phrase does not say where the cluster is. Its address comes from the user, from the recovery sheet, or from a
+//! search of the DHT if the user agrees to one.
 
 use std::time::Duration;
 
@@ -11,15 +14,16 @@ use potluck_engine::vault::keyfile::Protection;
 use potluck_engine::vault::keys::VaultSecret;
 use potluck_engine::vault::sheet::{RecoverySheet, SheetError};
 use tokio::time::Instant;
+use zeroize::Zeroizing;
 
-use super::guide::{Answer, Asker, Guide, Question, refuse};
+use super::guide::{Asker, Guide, RecoveryPhraseAnswer, TextQuestion, YesNoQuestion, refuse};
 use super::paper::{ADDRESSES_HEADING, RECOVERY_HEADING};
 use super::{Code, Wishes};
 use crate::system::error::MachineError;
 use crate::system::host::{Host, Notice, Passphrase, refuse_sudo};
 use crate::system::join::{PassphraseUse, protection};
 
-const WHERE_ELSE: &str = "Nothing is lost by that. Take this computer to any member's house, and give the address of \
+const ADDRESS_ADVICE: &str = "Nothing is lost by that. Take this computer to any member's house, and give the address of \
 the machine there. Or ask a member for an address: the member's page shows it under \"The way in\"";
 
 const SEARCH_TERMS: &str = "No known address leads to your club. If the club publishes its address in BitTorrent's \
@@ -29,24 +33,24 @@ const SEARCH_TERMS: &str = "No known address leads to your club. If the club pub
 const DHT_HINT: &str = "BitTorrent's public DHT was not searched: if your club publishes its address there, add --dht";
 
 /// After this time, no further address from the DHT is dialled.
-const SEARCHING: Duration = Duration::from_secs(120);
+const DHT_SEARCH_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// What a person has of a sheet.
-struct Paper {
+/// The parts of a recovery sheet that the user has entered.
+struct EnteredSheet {
     secret: VaultSecret,
-    /// The whole sheet, if it names a machine.
+    /// The complete sheet, if it lists at least one node.
     sheet: Option<RecoverySheet>,
     address: Option<NodeAddress>,
-    /// The addresses on the page's sheet, which serve if there is no other.
+    /// The addresses on a sheet that the web UI has printed. They are used if no other address is known.
     printed: Option<NodeAddress>,
 }
 
-fn address(answer: &Answer) -> Result<Option<NodeAddress>, MachineError> {
-    let typed = Some(answer.address.trim()).filter(|typed| !typed.is_empty());
+fn address(typed: &str) -> Result<Option<NodeAddress>, MachineError> {
+    let typed = Some(typed.trim()).filter(|typed| !typed.is_empty());
     typed.map(str::parse).transpose().or_else(refuse)
 }
 
-fn paper(answer: &Answer) -> Result<Paper, MachineError> {
+fn paper(answer: RecoveryPhraseAnswer) -> Result<EnteredSheet, MachineError> {
     let (secret, sheet) = match (answer.text.parse::<RecoverySheet>(), VaultSecret::from_words(&answer.text)) {
         (Ok(sheet), _) => (sheet.secret.clone(), Some(sheet).filter(|sheet| !sheet.nodes.is_empty())),
         (_, Ok(secret)) => (secret, None),
@@ -54,10 +58,10 @@ fn paper(answer: &Answer) -> Result<Paper, MachineError> {
             return Err(MachineError::Garbled(Message::plain(format!("the words cannot be read: {why}"))));
         }
     };
-    Ok(Paper { secret, sheet, address: address(answer)?, printed: printed_addresses(&answer.text) })
+    Ok(EnteredSheet { secret, sheet, address: address(&answer.address)?, printed: printed_addresses(&answer.text) })
 }
 
-/// The addresses in the text of the page's sheet, one on a line between two of its headings.
+/// Extracts the addresses from the text of the web UI's sheet, where each is on its own line between two headings.
 fn printed_addresses(text: &str) -> Option<NodeAddress> {
     let (_, rest) = text.split_once(ADDRESSES_HEADING)?;
     let lines = rest.lines().take_while(|line| !line.contains(RECOVERY_HEADING));
@@ -65,9 +69,9 @@ fn printed_addresses(text: &str) -> Option<NodeAddress> {
     Vec::from_iter(bare.filter(|line| line.parse::<NodeAddress>().is_ok())).join(",").parse().ok()
 }
 
-/// Asks for the words once, and opens their vault with them. The `known` address serves if the user gives none.
+/// Asks for the recovery phrase, and opens its vault. The `known` address is used if the user gives none.
 ///
-/// The state may be an earlier one, if the newest cannot be read.
+/// If the vault's newest state is unreadable, this returns an earlier one.
 pub(super) async fn open<G: Guide>(
     host: Host<'_>,
     asker: &Asker<'_, G>,
@@ -82,34 +86,37 @@ pub(super) async fn open<G: Guide>(
         _ => (!vault.is_set_up()).then_some(PassphraseUse::Protecting),
     };
     let passphrase = need.map(|need| asker.guide.passphrase(need, &vault, false)).transpose()?.flatten();
-    let words = || Question::Words { needs_address: known.is_none() && !vault.is_set_up() };
-    let mut paper = asker.until(words(), paper)?;
+
+    let needs_address = || known.is_none() && !vault.is_set_up();
+    let ask_phrase =
+        |guide: &G, rejection: Option<&MachineError>| guide.ask_recovery_phrase(needs_address(), rejection);
+    let mut paper = asker.until(ask_phrase, paper)?;
     let mut searches_dht = if host.environment.has_dht() { wishes.searches_dht } else { Some(false) };
     let may_ask_for_dht = searches_dht.is_none();
     let (session, state) = loop {
         let node = paper.address.clone().or(known.clone()).or(paper.printed.clone());
         let environment = Environment { node, ..host.environment.clone() };
         let at_address = Host { environment: &environment, ..host };
-        let mut found = Box::pin(find(at_address, &vault, &paper, &passphrase)).await;
-        if leads_nowhere(&found)
+        let mut found = Box::pin(open_vault(at_address, &vault, &paper, &passphrase)).await;
+        if is_cluster_unreachable(&found)
             && agrees_to_search(host, asker, &mut searches_dht)?
-            && let Some(by_dht) = Box::pin(find_by_dht(host, &vault, &paper, &passphrase)).await.transpose()
+            && let Some(by_dht) = Box::pin(open_vault_by_dht(host, &vault, &paper, &passphrase)).await.transpose()
         {
             found = by_dht.map(Some);
         }
-        let trouble = match found {
+        let rejection = match found {
             Ok(Some(found)) => break found,
             Ok(None) => (!asker.asks).then_some(MachineError::NoAddress),
             Err(why @ (SessionError::OtherWords | SessionError::Join(JoinError::UnknownVault))) => {
-                let other = asker.after(Some(why.into()), words(), self::paper)?;
-                paper = Paper { address: other.address.or(paper.address), ..other };
+                let other = asker.after(Some(why.into()), ask_phrase, self::paper)?;
+                paper = EnteredSheet { address: other.address.or(paper.address), ..other };
                 continue;
             }
             Err(SessionError::Join(JoinError::Unreachable { last, .. })) => {
                 Some(MachineError::Unreached(Message::new(
-                    format!("No machine of your club answers. {WHERE_ELSE}."),
+                    format!("No machine of your club answers. {ADDRESS_ADVICE}."),
                     format!(
-                        "no machine of your club answers ({last}). {WHERE_ELSE}, and 'potluck cluster status' lists it as \"open\""
+                        "no machine of your club answers ({last}). {ADDRESS_ADVICE}, and 'potluck cluster status' lists it as \"open\""
                     ),
                 )))
             }
@@ -118,13 +125,15 @@ pub(super) async fn open<G: Guide>(
         };
         let may_repeat =
             environment.node.is_some() || paper.sheet.is_some() || may_ask_for_dht || searches_dht == Some(true);
-        let read = |answer: &Answer| match address(answer)? {
+        let validate = |typed: Zeroizing<String>| match address(&typed)? {
             None if !may_repeat => refuse("without an address, the club cannot be found"),
             address => Ok(address),
         };
-        match asker.after(trouble, Question::Address, read)? {
+        let ask_address =
+            |guide: &G, rejection: Option<&MachineError>| guide.ask_text(TextQuestion::MemberAddress, rejection);
+        match asker.after(rejection, ask_address, validate)? {
             Some(address) => paper.address = Some(address),
-            // A person who has no other address may want the search after all.
+            // A user who has no other address may want the DHT search after all.
             None if may_ask_for_dht && searches_dht == Some(false) => searches_dht = None,
             None => {}
         }
@@ -134,13 +143,13 @@ pub(super) async fn open<G: Guide>(
     Ok((session, state, passphrase))
 }
 
-/// Whether no address has led to the vault's cluster.
-fn leads_nowhere(found: &Result<Option<(Session, State)>, SessionError>) -> bool {
+/// Returns whether none of the addresses led to the vault's cluster.
+fn is_cluster_unreachable(found: &Result<Option<(Session, State)>, SessionError>) -> bool {
     matches!(found, Ok(None) | Err(SessionError::Join(JoinError::Unreachable { .. } | JoinError::ForeignCluster)))
 }
 
-/// Asks for the `consent` to contact the DHT, unless it is settled. The words cannot tell whether their cluster uses
-/// the DHT, so with nobody to ask the answer is no.
+/// Asks for `consent` to search the DHT, unless that is already decided. The recovery phrase does not reveal whether
+/// its cluster uses the DHT, so a non-interactive run does not search.
 fn agrees_to_search<G: Guide>(
     host: Host<'_>,
     asker: &Asker<'_, G>,
@@ -148,7 +157,7 @@ fn agrees_to_search<G: Guide>(
 ) -> Result<bool, G::Error> {
     let agrees = match *consent {
         Some(agrees) => agrees,
-        None if asker.asks => asker.until(Question::SearchDht { terms: SEARCH_TERMS }, |answer| Ok(answer.yes))?,
+        None if asker.asks => asker.confirm(YesNoQuestion::SearchDht { terms: SEARCH_TERMS })?,
         None => {
             host.listener.tell(Notice::Doubt(Message::folded(DHT_HINT)));
             false
@@ -158,27 +167,27 @@ fn agrees_to_search<G: Guide>(
     Ok(agrees)
 }
 
-/// Like [`find`], at the addresses that the DHT names. `None` if none of them leads to the vault.
-async fn find_by_dht(
+/// Like `open_vault`, but tries the addresses that the DHT returns. Returns `None` if none of them leads to the vault.
+async fn open_vault_by_dht(
     host: Host<'_>,
     vault: &VaultFolder,
-    paper: &Paper,
+    paper: &EnteredSheet,
     passphrase: &Passphrase,
 ) -> Result<Option<(Session, State)>, SessionError> {
-    let over = Instant::now() + SEARCHING;
+    let deadline = Instant::now() + DHT_SEARCH_TIMEOUT;
     let mut tried = Vec::new();
-    while Instant::now() < over {
+    while Instant::now() < deadline {
         let hints = host.environment.hints(paper.secret.keys().vault().0);
         let mut hints = waiting(host.observer, "BitTorrent's DHT to say where your club is", hints).await;
         hints.retain(|hint| !tried.contains(hint));
         if hints.is_empty() {
             break;
         }
-        // One at a time, since a stranger's cluster may answer sooner than the own one.
-        for hint in hints.into_iter().take_while(|_| Instant::now() < over) {
+        // Try them one at a time, because a stranger's cluster may answer sooner than ours.
+        for hint in hints.into_iter().take_while(|_| Instant::now() < deadline) {
             tried.push(hint.clone());
             let environment = &Environment { node: Some(hint.into()), ..host.environment.clone() };
-            match Box::pin(find(Host { environment, ..host }, vault, paper, passphrase)).await {
+            match Box::pin(open_vault(Host { environment, ..host }, vault, paper, passphrase)).await {
                 Err(SessionError::Join(_) | SessionError::Disconnected(_)) => {}
                 found => return found,
             }
@@ -187,11 +196,11 @@ async fn find_by_dht(
     Ok(None)
 }
 
-/// `None` if there is no address to try.
-async fn find(
+/// Opens the local vault, or recovers it from the cluster. Returns `None` if there is no address to try.
+async fn open_vault(
     host: Host<'_>,
     vault: &VaultFolder,
-    Paper { secret, sheet, .. }: &Paper,
+    EnteredSheet { secret, sheet, .. }: &EnteredSheet,
     passphrase: &Passphrase,
 ) -> Result<Option<(Session, State)>, SessionError> {
     const WAIT: &str = "all machines to tell what they know of your backups";
@@ -203,7 +212,7 @@ async fn find(
         session.unlock(secret.clone())?;
         session.read_from_chosen().await;
         let state = match waiting(host.observer, WAIT, session.state()).await {
-            // A thief's last head must not keep the owner out.
+            // An unreadable head from a thief must not lock the owner out.
             Err(why) => session.past().await.last_readable().await.ok_or(why)?,
             state => state?,
         };
@@ -222,7 +231,7 @@ async fn find(
     Ok(Some((session, found.state)))
 }
 
-/// Sets this computer up as the device of a code, unless it is that already.
+/// Sets this computer up as the device that `code` describes. Does nothing if it already is that device.
 pub(super) async fn use_code(host: Host<'_>, code: Code) -> Result<(), MachineError> {
     refuse_sudo()?;
     let vault = host.chosen_vault()?;
@@ -234,10 +243,10 @@ pub(super) async fn use_code(host: Host<'_>, code: Code) -> Result<(), MachineEr
         }
     };
     let joined = Box::pin(async {
-        match vault.is_set_up() {
-            true if vault.device()? == token.cert.device() => return Ok(()),
-            true => Session::succeed(environment, vault, &token, Protection::Bare).await?.0.close().await,
-            false => Session::join_vault(environment, vault, &token, Protection::Bare).await?.0.close().await,
+        if !vault.is_set_up() {
+            Session::join_vault(environment, vault, &token, Protection::Bare).await?.0.close().await;
+        } else if vault.device()? != token.cert.device() {
+            Session::succeed(environment, vault, &token, Protection::Bare).await?.0.close().await;
         }
         Ok::<_, SessionError>(())
     });
@@ -250,7 +259,7 @@ mod tests {
     use crate::operations::setup::{PaperBlock, PrintedPaper};
 
     #[test]
-    fn the_whole_text_of_the_pages_sheet_is_read() {
+    fn a_pasted_sheet_from_the_web_ui_yields_its_addresses() {
         let secret = VaultSecret::from_bytes([0; 32]);
         let cluster = potluck_proto::id::ClusterId([1; 32]);
         let PrintedPaper { words, blocks, .. } =
@@ -266,7 +275,7 @@ mod tests {
                 PaperBlock::Addresses => addresses.as_str(),
             });
             let text = Vec::from_iter(texts).join("\n");
-            let read = paper(&Answer { text: text.into(), ..Answer::default() }).unwrap();
+            let read = paper(RecoveryPhraseAnswer { text: text.into(), address: String::new() }).unwrap();
             assert_eq!(read.printed.unwrap().to_string(), "nas.example.org:4701,203.0.113.7:4702");
         }
     }

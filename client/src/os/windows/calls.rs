@@ -1,4 +1,4 @@
-//! Safe forms of the system's calls.
+//! Safe wrappers for the Win32 calls that the command-line program needs.
 
 #![expect(unsafe_code, reason = "the standard library does not wrap these")]
 
@@ -38,7 +38,7 @@ pub(crate) fn columns(stream: impl AsHandle) -> Option<usize> {
     Some(usize::from(screen.srWindow.Right.abs_diff(screen.srWindow.Left)) + 1)
 }
 
-/// Switches a console's escape sequences on.
+/// Enables escape sequences on a console, and returns whether that worked.
 pub(crate) fn shows_colour(stream: impl AsHandle) -> bool {
     let console = stream.as_handle().as_raw_handle();
     let mut mode = 0;
@@ -49,19 +49,20 @@ pub(crate) fn shows_colour(stream: impl AsHandle) -> bool {
     }
 }
 
+/// Prevents child processes from inheriting `handle`.
 pub(super) fn keep_from_children(handle: BorrowedHandle<'_>) {
     // SAFETY: the handle is borrowed. A missing stream's is null, for which this fails.
     unsafe { SetHandleInformation(handle.as_raw_handle(), HANDLE_FLAG_INHERIT, 0) };
 }
 
-/// Nobody can read locked bytes, so this locks one that lies far behind the file's end.
+/// Windows makes locked bytes unreadable, so this locks a byte far beyond the end of the file.
 pub(crate) fn try_lock_readable(file: &File) -> Result<(), TryLockError> {
     // SAFETY: the handle is open.
     checked(unsafe { LockFile(file.as_raw_handle(), 0, 1, 1, 0) })
         .map_err(|error| if is_in_use(&error) { TryLockError::WouldBlock } else { TryLockError::Error(error) })
 }
 
-/// A job whose closing ends this process and those that it starts.
+/// Creates a job object that kills `child` and its descendants when it is closed.
 pub(super) fn job_for(child: &tokio::process::Child) -> io::Result<OwnedHandle> {
     let mut limits = JOBOBJECT_EXTENDED_LIMIT_INFORMATION::default();
     limits.BasicLimitInformation.LimitFlags = JOB_OBJECT_LIMIT_KILL_ON_JOB_CLOSE;
@@ -81,7 +82,7 @@ pub(super) fn job_for(child: &tokio::process::Child) -> io::Result<OwnedHandle> 
     }
 }
 
-/// The numbers of a file's volume, and of the file on it.
+/// Returns the serial number of a file's volume, and the file's index on it.
 pub(super) fn file_number(file: &File) -> io::Result<(u64, u64)> {
     let mut about = BY_HANDLE_FILE_INFORMATION::default();
     // SAFETY: the handle is open, and the call only fills the information.
@@ -89,7 +90,7 @@ pub(super) fn file_number(file: &File) -> io::Result<(u64, u64)> {
     Ok((about.dwVolumeSerialNumber.into(), u64::from(about.nFileIndexHigh) << 32 | u64::from(about.nFileIndexLow)))
 }
 
-/// The battery's charge in percent, while the machine is known to run on it.
+/// Returns the battery's charge in percent, if the computer is known to run on it.
 pub(crate) fn battery() -> Option<u8> {
     let mut status = SYSTEM_POWER_STATUS::default();
     // SAFETY: it only fills the status.
@@ -97,7 +98,7 @@ pub(crate) fn battery() -> Option<u8> {
     (status.ACLineStatus == 0).then_some(status.BatteryLifePercent)
 }
 
-/// Makes or ends this thread's request that an idle machine stays awake. Returns whether the system has taken it.
+/// Sets or clears this thread's request that an idle computer stays awake. Returns whether Windows accepted that.
 pub(crate) fn stay_awake(is_wanted: bool) -> bool {
     let flags = if is_wanted { ES_CONTINUOUS | ES_SYSTEM_REQUIRED } else { ES_CONTINUOUS };
     // SAFETY: it takes only flags.
@@ -140,7 +141,7 @@ pub(crate) fn elevate(program: &Path, line: &str, deadline: Duration) -> io::Res
     }
 }
 
-/// Whether no other process shares this one's console. So it is when Explorer has started it.
+/// Returns whether no other process shares this console, as is the case when Explorer has started the program.
 pub(super) fn has_own_console() -> bool {
     let mut ids = [0; 2];
     // SAFETY: the list has room for the two ids that the call may write.

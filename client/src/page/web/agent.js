@@ -1,4 +1,4 @@
-// Calls to the agent. The secret stays in this tab, and travels only in a header.
+// The client for the agent's API. The session's secret stays in this tab, and is sent only in a header.
 /** @import { Calls, Entry, SearchEnd } from "./types" */
 import { Failure } from "./dom.js";
 
@@ -9,7 +9,7 @@ import { Failure } from "./dom.js";
  */
 const post = (path, secret, rest) => fetch(path, { method: "POST", headers: { authorization: `Bearer ${secret}` }, ...rest });
 
-/** Trades the code in the address for the secret. */
+/** Trades the login code in the URL for the session's secret. */
 export async function enter() {
   const code = location.hash.match(/^#code=(\w+)$/)?.[1];
   if (!code) return;
@@ -49,7 +49,7 @@ export async function ask(name, values, signal) {
 export const call = async (name, values, signal) => (await ask(name, values, signal)).json();
 
 /**
- * Hands on each hit as it arrives.
+ * Passes each search hit on as it arrives.
  * @param {Calls["search"][0]} query
  * @param {AbortSignal} signal
  * @param {(hit: Entry) => void} found

@@ -1,4 +1,4 @@
-// Gets files back: as a download, to their place, or into a folder.
+// Restores files: as a download, to their original paths, or into a chosen folder.
 /** @import { Entry, Putting, Source } from "./types" */
 import { call } from "./agent.js";
 import { attempt, choose, count, date, fill, make, part, size, told, typed } from "./dom.js";
@@ -8,7 +8,7 @@ import { chooseFolder } from "./folders.js";
 const WATCH_MS = 300;
 
 /**
- * The buttons for these entries. Errors go to the element `said`.
+ * Returns the restore buttons for these entries. Errors are shown in the element `said`.
  * @param {Entry[]} entries
  * @param {Source[]} sources
  * @param {string} said
@@ -49,7 +49,7 @@ export function actions(entries, sources, said) {
 }
 
 /**
- * Puts what this computer's last backup has of a path into a folder that the user picks.
+ * Restores a path from this computer's last backup into a folder that the user picks.
  * @param {string} path
  */
 export async function putStoredVersionBack(path) {
@@ -79,7 +79,7 @@ function show({ ended, cancelled, bytes, total, files, same, left_out: leftOut, 
 }
 
 /**
- * Follows the putting back to its end. An earlier one is shown only while it runs.
+ * Shows the progress of a restore until it ends. An earlier restore is shown only while it is running.
  * @param {boolean} isNew
  */
 export async function watchPutting(isNew) {

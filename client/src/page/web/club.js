@@ -1,4 +1,4 @@
-// The members with their machines, and what this member may do about them.
+// The cluster view: the members with their nodes, and the actions that this member may take on them.
 /** @import { Errand, Machine, Member, Role, Status } from "./types" */
 import { call } from "./agent.js";
 import { ago, attempt, fill, make, part, size, typed } from "./dom.js";
@@ -7,7 +7,7 @@ import { remedyButtons } from "./problems.js";
 
 const STATES = new Map([["up", "on"], ["full", "on, but full"], ["leaving", "leaving"], ["excluded", "not trusted"]]);
 
-/** Only the hour of a sighting is kept. */
+/** The time when a node was last seen is recorded only to the hour. */
 const RECENT_MS = 7_200_000;
 
 const tells = typed("tells-club", HTMLInputElement);
@@ -44,13 +44,13 @@ function machineLine({ id, name, state, used_bytes: used, capacity_bytes: capaci
  */
 function memberLine({ name, own, last_backup_ms: ms, nodes, vaults }, { shares }, { governs }) {
   const account = shares?.find((it) => it.name === name);
-  // After a join, the machines count anew, and have no figure for a moment.
+  // After a join, the nodes recount their usage, and briefly report none.
   const takes = account && (account.taken_bytes > 0 || ms === null) ? `, and takes ${size(account.taken_bytes)} of disk with spare copies` : "";
   const person = make("div", {},
     make("b", {}, make("bdi", {}, own ? `${name} (you)` : name)),
     make("small", {}, account ? `Gives ${size(account.given_bytes)} of disk${takes}` : ""),
     make("small", {}, ms === null ? "No backup is known" : `Last backup ${ago(ms)}`));
-  // The own machine that invites is the one that decides.
+  // The member's own inviting node is the one that makes the decisions, so it cannot be removed here.
   const machines = nodes.map((machine) => machineLine(machine, governs && !(own && machine.invites && machine.state !== "away")));
   const remove = buttons([[governs && !own, "Remove member…", { do: "remove", machines: idsOf(nodes), vaults }, `Remove member ${name}`]]);
   return make("li", {}, person, make("ul", { className: "lines" }, ...machines), make("p", {}, ...remove));
@@ -65,11 +65,11 @@ export function showClub(status, role) {
   const { governs, hasNode } = role;
   const newcomers = club.flatMap(({ nodes }) => nodes).filter(({ vetted, state }) => !vetted && state !== "lost");
   const members = club.map((member) => memberLine(member, status, role));
-  // A stolen machine belongs to no member any more.
+  // A stolen node no longer belongs to any member.
   const stolen = status.problems.filter(({ kind }) => kind === "stolen").map(({ summary: [what], remedy, subject }) =>
     make("li", {}, make("div", {}, what), ...remedyButtons(remedy, role, subject, "club-said")));
   fill("club", ...stolen, ...(members.length > 0 ? members : [make("li", {}, "No machine answers now.")]));
-  // The same label can stand for other machines by now.
+  // The same label may refer to other nodes by now.
   if (part("club-actions").dataset.newcomers !== idsOf(newcomers).join()) fill("club-actions");
   part("club-actions").dataset.newcomers = idsOf(newcomers).join();
   fill("club-actions", ...buttons([

@@ -1,4 +1,4 @@
-// The copies on disks of the member's own.
+// Shows and manages the copies of the vault on the member's own disks.
 /** @import { Copy } from "./types" */
 import { call } from "./agent.js";
 import { agrees, attempt, capital, fill, folded, make, part, size, typed } from "./dom.js";
@@ -28,7 +28,7 @@ function showField() {
 }
 
 export async function offerDisks() {
-  // Without the list, the folder can still be typed.
+  // If the disks cannot be listed, the user can still type a folder.
   const disks = (await call("disks", {}).catch(() => [])).filter((it) => !it.has_originals);
   const options = disks.map(({ path, name, total }) => new Option(`${name} (${size(total)})`, `${path.replace(/[/\\]$/, "")}/Potluck`));
   fill("copy-disk", ...options, new Option("Another place", ""));

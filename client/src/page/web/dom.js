@@ -1,7 +1,7 @@
-// Builds elements from text, never from HTML, and words sizes and times.
+// DOM helpers, which build elements from text and never from HTML, and formatting for sizes and times.
 /** @import { Message } from "./types" */
 
-/** An error with words for the member. */
+/** An error with a message for the user. */
 export class Failure extends Error {
   /** @param {Message | string} told A string is a plain sentence. */
   constructor(told) {
@@ -61,19 +61,19 @@ export const capital = (text) => text.charAt(0).toUpperCase() + text.slice(1);
 export const folded = (...children) => make("details", {}, make("summary", {}, "Details"), make("p", {}, ...children));
 
 /**
- * A message's plain sentences, with all the rest folded away.
+ * Renders a message: its plain sentences, with the technical text collapsed.
  * @param {Message} message
  */
 export const told = ({ plain, text, has_details: hasDetails }) => (hasDetails ? [plain, folded(text)] : [plain]);
 
 /**
- * What has not worked.
+ * Describes a failure.
  * @param {unknown} error
  */
 export const why = (error) => (error instanceof Failure ? told(error.told) : [folded(String(error))]);
 
 /**
- * Does some work, and shows what it says, or its error, in the element `id`.
+ * Runs some work, and shows its result or its error in the element `id`.
  * @param {string} id
  * @param {() => Promise<string | (Node | string)[] | void>} work
  */
@@ -91,7 +91,7 @@ export async function attempt(id, work, meanwhile = "") {
 }
 
 /**
- * Opens a dialog, and returns the value of the button that has closed it.
+ * Opens a dialog, and returns the value of the button that closed it.
  * @param {string} id
  * @returns {Promise<string>}
  */
@@ -116,7 +116,7 @@ export function agrees(question, yes) {
 }
 
 /**
- * Makes a function that runs so many jobs at once. A browser has six connections, and clicks need some.
+ * Returns a function that limits how many jobs run at once. A browser has six connections, and clicks need some.
  * @param {number} free
  */
 export function queue(free) {
@@ -156,7 +156,7 @@ export function ago(ms) {
 }
 
 /**
- * A local time, written as in the agent's own sentences.
+ * Formats a local time in the same way as the agent's messages do.
  * @param {number} ms
  */
 export function date(ms) {
@@ -167,7 +167,7 @@ export function date(ms) {
 }
 
 /**
- * Moves a bar, and returns the same in words.
+ * Updates a progress bar, and returns the progress as text.
  * @param {string} id
  * @param {import("./types").Progress | null} progress
  */

@@ -1,8 +1,8 @@
-// The way into the club: its open addresses, a test of this machine, and a deputy.
+// Shows how the cluster is reached: its public addresses, a reachability test, and the choice of a delegate.
 import { call } from "./agent.js";
 import { attempt, capital, fill, folded, make, part, typed } from "./dom.js";
 
-/** How friends reach this machine, by the name of that way. */
+/** The description of each kind of reachability. */
 const WAYS = new Map([
   ["direct", "Your friends can reach this machine."],
   ["mapped", "Your friends can reach this machine."],

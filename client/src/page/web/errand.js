@@ -1,4 +1,4 @@
-// Starts an errand. Its forms come from the agent, and are shown as the set-up's are.
+// Starts an action, such as inviting a friend. Its forms come from the agent, and setup.js shows them.
 /** @import { Errand } from "./types" */
 import { call } from "./agent.js";
 import { attempt, make } from "./dom.js";
@@ -6,15 +6,15 @@ import { attempt, make } from "./dom.js";
 /** @type {Errand | null} */
 let last = null;
 
-/** Whether this tab has started the errand that runs. */
+/** Whether this tab started the running action. */
 export const hasOwnErrand = () => last !== null;
 export const forgetErrand = () => void (last = null);
 
-/** Starts the last errand of this tab again, from its first form. */
+/** Restarts this tab's last action from its first form. */
 export const restartErrand = async () => void (last && (await call("errand", { errand: last })));
 
 /**
- * A button that starts an errand. An error goes to the element `said`.
+ * Returns a button that starts an action. Errors are shown in the element `said`.
  * @param {string} label
  * @param {Errand} errand
  * @param {string} said
@@ -29,5 +29,5 @@ export function errandButton(label, errand, said, longLabel) {
   return make("button", { type: "button", ariaLabel: longLabel ?? null, onclick }, label);
 }
 
-/** Has the verdict asked anew. */
+/** Triggers a refresh of the status. */
 export const askAgain = () => void dispatchEvent(new Event("changed"));

@@ -1,4 +1,4 @@
-// The grid of a folder or of a search, and the viewer of one file.
+// The file browser: the grid for a folder or a search, and the viewer for one file.
 /** @import { Entry, Source } from "./types" */
 import { ask, call, search } from "./agent.js";
 import { actions } from "./back.js";
@@ -18,7 +18,7 @@ let sources = [];
 let folder;
 /** @type {Set<Entry>} */
 const chosen = new Set();
-/** These end the calls for the grid and for the preview. */
+/** These abort the pending calls for the grid and for the preview. */
 let listing = new AbortController();
 let viewing = new AbortController();
 
@@ -50,7 +50,7 @@ export function showFind(key, isNew) {
 async function readSources() {
   sources = await call("sources", {});
   const historyOf = (/** @type {Source} */ one) => sources.filter((it) => it.history === one.history);
-  // An erasure that is undone leaves two versions of a backup, with and without the erased files.
+  // Undoing an erase leaves two versions of a backup, with and without the erased files.
   const hasTwin = (/** @type {Source} */ one) => historyOf(one).some((it) => it !== one && it.time_ms === one.time_ms && it.paths === one.paths);
   const remark = (/** @type {Source} */ one) => (!one.complete ? " (not finished)" : hasTwin(one) ? ` (the version with ${size(one.bytes ?? 0)})` : "");
   const folders = (/** @type {Source} */ one) => (one.host !== null && historyOf(one).some((it) => it.paths !== one.paths) ? `: ${one.paths}` : "");
@@ -79,7 +79,7 @@ function load(anew = false) {
   }, "Looking…");
 }
 
-// A file that is back is not deleted any more.
+// A restored file no longer counts as deleted.
 addEventListener("put-back", () => deleted.checked && !document.querySelector("dialog[open]") && load());
 
 /**
@@ -125,7 +125,7 @@ function card(entry, signal) {
   const tile = make("span", { className: isFolder ? "tile folder" : "tile", ariaHidden: "true" }, ending);
   if (entry.kind.startsWith("image/")) {
     thumbnails.set(tile, async () => {
-      // Without a thumbnail the tile keeps the file's ending, and the viewer says what is wrong.
+      // Without a thumbnail, the tile shows the file's extension, and the viewer explains the error.
       const blob = await ask("thumbnail", { item: entry }, signal).then((answer) => answer.blob()).catch(() => null);
       if (!blob?.size) return;
       const src = URL.createObjectURL(new Blob([blob], { type: "image/jpeg" }));
@@ -196,7 +196,7 @@ async function preview(entry, signal) {
   if (family === "image") return make("img", { src, alt: `Preview of ${entry.name}`, onerror });
   if (family === "audio" || family === "video") {
     const player = make(family, { src, controls: true, preload: "metadata", onerror });
-    // A player keeps its connection until it is emptied.
+    // A media player keeps its connection open until its source is cleared.
     signal.addEventListener("abort", () => (player.removeAttribute("src"), player.load()));
     return player;
   }

@@ -1,4 +1,4 @@
-// This machine's folders: the tree for ticking them, and the dialog for choosing one.
+// Local folders: the tree for selecting what to back up, and the dialog for choosing one folder.
 /** @import { Selection, Tick } from "./types" */
 import { call } from "./agent.js";
 import { attempt, decide, fill, make, part, plainButton, queue, size } from "./dom.js";
@@ -18,7 +18,7 @@ const joined = (folder, name) => `${folder.replace(/\/$/, "")}/${name}`;
  */
 const isWithin = (path, folder) => joined(path, "").startsWith(joined(folder, ""));
 
-/** The folder that the user picks, if any. */
+/** Returns the folder that the user picks, if any. */
 export async function chooseFolder() {
   let here = "";
   const go = (/** @type {string | undefined} */ wanted) => attempt("chooser-said", async () => {
@@ -57,7 +57,7 @@ export async function showTree(selection, tree = part("tree"), said = "settings-
       const covers = (/** @type {string[]} */ paths) => paths.some((above) => isWithin(box.value, above));
       box.checked = covers(selection.folders) && !covers(selection.skipped);
       box.indeterminate = !box.checked && selection.folders.some((below) => isWithin(below, box.value));
-      // A backup does not look into a folder that it leaves out.
+      // A backup does not descend into an excluded folder.
       box.disabled = covers(selection.skipped.filter((path) => path !== box.value && selection.folders.some((it) => isWithin(path, it))));
     }
   };
@@ -79,7 +79,7 @@ export async function showTree(selection, tree = part("tree"), said = "settings-
     };
     const opener = plainButton(() => attempt(said, toggle), "▶");
     Object.assign(opener, { ariaLabel: `Folders in ${name}`, ariaExpanded: "false" });
-    // A click would also wipe what the form has just said.
+    // A click would also clear the form's latest message.
     if (isOpen) toggle().catch((error) => attempt(said, () => Promise.reject(error)));
     if (path !== "/") {
       queueMicrotask(() => inTurn(async () => {
@@ -95,9 +95,9 @@ export async function showTree(selection, tree = part("tree"), said = "settings-
     return make("li", {}, make("div", {}, opener, make("label", {}, box, make("bdi", {}, name)), bytes), below);
   };
   const { path: home, names: inHome } = await call("folders", {});
-  // A drive letter is no path of this tree. It is found below the whole machine.
+  // A drive letter is not a path in this tree. It appears below the root for the whole computer.
   const disks = (await call("disks", {})).filter(({ path }) => path.startsWith("/") && !isWithin(home, path));
-  // Every selected path gets a box that is in sight, even if no listing has it, as after a rename.
+  // Every selected path gets a visible checkbox, even if no listing contains it, as after a rename.
   const inSight = ["/", home, ...inHome.map((name) => joined(home, name)), ...disks.map(({ path }) => path)];
   const named = selection.folders.filter((path) => !inSight.includes(path));
   const onDisks = disks.map(({ path, name }) => branch(path, `The disk ${name}`));

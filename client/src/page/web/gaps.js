@@ -1,11 +1,11 @@
-// What this computer's backup lacks. It comes with the verdict.
+// Lists the gaps: the files that this computer's backup lacks. They arrive with the status.
 /** @import { Gap, Status } from "./types" */
 import { call } from "./agent.js";
 import { putStoredVersionBack } from "./back.js";
 import { agrees, attempt, count, fill, make, part, size } from "./dom.js";
 import { askAgain } from "./errand.js";
 
-/** Each kind's cause, and what mends it. */
+/** The cause and the remedy for each kind of gap. */
 const KINDS = new Map([
   ["disk", "is missing or on an absent disk. Connect the disk, or if it was renamed, tick its new name under Settings"],
   ["exchanged", "is on another disk than before, which is not backed up. Connect the earlier disk, or accept this one"],

@@ -1,4 +1,4 @@
-// The first screen. It never goes on showing a "Yes" that it cannot confirm.
+// The overview. It never keeps showing that the data is safe when it can no longer confirm that.
 /** @import { Activity, FileRoom, Role, Status } from "./types" */
 import { call } from "./agent.js";
 import { showClub } from "./club.js";
@@ -10,7 +10,7 @@ import { showNights } from "./nights.js";
 import { details, remedyButtons, showProblems } from "./problems.js";
 import { showRemaining } from "./remaining.js";
 
-/** How long a verdict is shown before it is asked again. News come in a row, so the time doubles after each change. */
+/** The time between two refreshes of the status. Changes come in bursts, so it is short after one, and then doubles. */
 const FIRST_PAUSE_MS = 5000;
 const VERDICT_MS = 60_000;
 
@@ -27,7 +27,7 @@ let lastGist = "";
 let isAsking = false;
 let isPaused = false;
 let lastRun = "";
-/** Counts the changes, as a verdict that was asked before one is out of date. */
+/** Counts the changes, because a status that was requested before a change is stale. */
 let changes = 0;
 let lastGood = "";
 /** @type {Status | null} */
@@ -62,7 +62,7 @@ function doubt(...reason) {
 }
 
 /**
- * How far a first backup or a recovery is, while it runs.
+ * Returns the progress of a running first backup or recovery.
  * @param {Status["page"]["under_way"]} work
  * @param {Activity | null} activity
  */
@@ -79,7 +79,7 @@ function longWork(work, activity) {
   return ["This computer’s first backup is under way.", `${done ? `${done}${left}.${sent} ` : ""}If you switch the computer off, it goes on later.`];
 }
 
-/** Shows the headline, and the problems that it does not name. */
+/** Shows the headline, and the problems that the headline does not mention. */
 function showVerdict() {
   if (!status) return;
   const { problems, page: { headline: { answer, reason, advice, remedy, problem: at }, under_way: work } } = status;
@@ -141,7 +141,7 @@ async function askVerdict() {
   showRoom(status.page.room);
 }
 
-/** The long steps that follow a backup, by the word of their progress. */
+/** The long steps that follow a backup, by their name in progress reports. */
 const STEPS = new Map([["checking", "Checking a sample: "], ["mending", "Mending older backups: "], ["pruning", "Freeing space: "], ["coding", "Adding spare copies: "], ["fetching", "Bringing files back: "]]);
 
 /** @param {Activity} activity */
@@ -165,7 +165,7 @@ function showActivity({ working, progress, waits_for: hold, next_ms: next, pause
   if (lines.length > 0) fill("runs", ...lines);
 }
 
-/** For so long the end of a recovery is shown. */
+/** How long the end of a recovery stays on the screen. */
 const RECOVERED_MS = 7 * 86_400_000;
 
 /** @param {Activity | null} activity */

@@ -1,4 +1,4 @@
-// The mail server's three fields. The settings keep them as one address, and the page gets that without its password.
+// The three fields for the mail server. The settings store them as one URL, which arrives here without its password.
 import { typed } from "./dom.js";
 
 const server = typed("smtp", HTMLInputElement);
@@ -18,7 +18,7 @@ function unescaped(text) {
 }
 
 /**
- * Fills the fields. Returns a function that reads them, for which the sender is the usual user.
+ * Fills the fields, and returns a function that reads them. The user name defaults to the sender.
  * @param {string} address
  * @returns {(sender: string) => string}
  */

@@ -1,4 +1,4 @@
-// Lets the visitor in, and shows the view that the address names.
+// The entry point: logs in, and shows the view that the URL names.
 import { enter, isLocked } from "./agent.js";
 import { watchPutting } from "./back.js";
 import { part } from "./dom.js";
@@ -34,7 +34,7 @@ async function route() {
 
 addEventListener("hashchange", route);
 addEventListener("errand", route);
-// Nothing of the files stays in a locked page. It is not loaded again, as another program may have the port by now.
+// A locked page keeps no file data. It is not reloaded, because another program may own the port by now.
 addEventListener("locked", () => {
   for (const id of ["grid", "trail", "day", "runs", "problems", "tree", "put-text", "map", "storage-list", "storage-trail", "remaining"]) part(id).replaceChildren();
   part("putting").hidden = true;

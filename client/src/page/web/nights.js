@@ -1,4 +1,4 @@
-// The strip of the last 30 nights.
+// The strip that shows the result of each of the last 30 nightly backups.
 /** @import { Activity } from "./types" */
 import { count, fill, make, part } from "./dom.js";
 
@@ -9,7 +9,7 @@ let shown = "";
 
 /** @param {Activity} activity */
 export function showNights({ good_ms: good, since_ms: since, runs }) {
-  // A journal of an earlier version has only its last runs.
+  // A journal from an older release has only its last few runs.
   const times = [...good, ...runs.filter(({ outcome }) => outcome === "done").map((run) => run.begun_ms)];
   const midnight = (/** @type {number} */ ago) => new Date().setHours(-24 * ago, 0, 0, 0);
   const nights = Array.from({ length: NIGHTS }, (_, at) => {

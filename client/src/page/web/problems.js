@@ -1,4 +1,4 @@
-// The engine's problems, each with a button for its remedy. Nothing is judged here.
+// Lists the problems that the engine reports, each with a button for its remedy. Nothing is evaluated here.
 /** @import { Errand, Problem, Remedy, Role } from "./types" */
 import { call } from "./agent.js";
 import { attempt, capital, fill, folded, make, part } from "./dom.js";
@@ -7,7 +7,7 @@ import { askAgain, errandButton } from "./errand.js";
 const backUp = () => part("back-up").click();
 const show = (/** @type {string} */ view) => () => location.assign(`#${view}`);
 
-/** The remedies that need no form, or that one of the views has a form for. */
+/** The remedies that need no form, or whose form is part of another view. */
 const ACTIONS = new Map([
   ["back-up", backUp],
   ["run-agent", backUp],
@@ -19,7 +19,7 @@ const ACTIONS = new Map([
 ]);
 
 /**
- * The errand for a remedy, unless it is another member's to carry out.
+ * Returns the action for a remedy, unless another member has to apply it.
  * @param {Remedy} remedy
  * @param {string} subject
  * @param {Role} role
@@ -33,7 +33,7 @@ function errandOf({ action, target }, subject, { governs, hasNode }) {
     case "take-over": return { do: hasNode ? action : "join-again" };
     case "address": case "dht": return hasNode && { do: action };
     case "invite": return governs && { do: action };
-    // The paper with the club's key works on any machine.
+    // The printed cluster key works on any node.
     case "retire-machine": case "evict-machine": return hasNode && { do: "remove", machines: ids, vaults: [], for_good: action === "evict-machine" };
     case "end-vault": return governs && { do: "remove", machines: [], vaults: ids };
     case "choose-scheme": case "schemes": return governs && { do: "scheme" };
@@ -58,7 +58,7 @@ export const details = (problems) => folded(...problems.flatMap(({ text, advice,
   [`${capital(text)}. ${advice} `, make("code", {}, remedy?.line ?? ""), "\n"]));
 
 /**
- * One row for problems that call for the same thing. Each keeps its own sentence and its own button.
+ * Returns one row for problems with the same remedy. Each keeps its own sentence and its own button.
  * @param {Problem[]} alike
  * @param {Role} role
  */

@@ -1,4 +1,4 @@
-// The screen for each question of a set-up or an errand. It sends nothing.
+// Builds the screen for each question of the setup wizard or of an action. setup.js sends the answers.
 /** @import { Answer, Form, Outlook, Plan, Question, Screen, Selection } from "./types" */
 import { call } from "./agent.js";
 import { attempt, capital, count, date, fill, folded, make, size, span, told } from "./dom.js";
@@ -7,7 +7,7 @@ import { chooseFolder, showTree } from "./folders.js";
 const text = (/** @type {(Node | string)[]} */ ...parts) => make("p", {}, ...parts);
 
 /**
- * A field whose text reaches no spell checker and no list of earlier entries.
+ * Returns a field whose text is hidden from spell checkers and from autocompletion.
  * @template {HTMLInputElement | HTMLTextAreaElement} Input
  * @param {string} label
  * @param {Input} input
@@ -15,7 +15,7 @@ const text = (/** @type {(Node | string)[]} */ ...parts) => make("p", {}, ...par
  */
 function field(label, input) {
   Object.assign(input, { autocomplete: "off", spellcheck: false, autocapitalize: "off", translate: false });
-  // Extensions that check grammar go by these.
+  // Grammar-checking extensions honor these attributes.
   for (const name of ["autocorrect", "writingsuggestions", "data-gramm"]) input.setAttribute(name, name === "autocorrect" ? "off" : "false");
   return [make("label", { className: "field" }, label, input), input];
 }
@@ -30,7 +30,7 @@ function box(label, checked = false) {
 }
 
 /**
- * Radio buttons, and a function for the chosen value.
+ * Returns radio buttons, and a function that reads the chosen value.
  * @template Value
  * @param {[Value, string, string?][]} options
  * @param {Value} first
@@ -127,7 +127,7 @@ function recovery(plan, send) {
   /** @type {[string | undefined, string, string][]} */
   const offers = backups.flatMap(({ id, time_ms: then, lost_after: lost }) =>
     lost === null ? [] : [[id, `Bring the older backup, of ${date(then)}`, `It still has ${count(lost, "file")} that the last one lacks.`]]);
-  // Each choice lacks something that the other has, so none is ticked.
+  // Each choice lacks some files that the other has, so none is preselected.
   const [offered, chosen] = choice([...offers, [planned, "Bring the last backup", "Choose this if you have removed those files yourself."]], undefined);
   offered.onchange = () => (any.value = chosen() ?? planned);
   any.onchange = () => offered.querySelectorAll("input").forEach((input) => (input.checked = input.required = false));
@@ -209,7 +209,7 @@ function alone() {
   };
 }
 
-/** How long a download may take to begin. The browser then forgets its bytes. */
+/** How long a download may take to begin. After that, its bytes are released. */
 const DOWNLOAD_MS = 60_000;
 
 /**

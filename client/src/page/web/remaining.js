@@ -1,4 +1,4 @@
-// What a set-up has left to do or to know, in its order. After a theft, these are the steps that remain.
+// Shows the warnings and open steps that a setup leaves behind, in order. After a theft, these are the steps to take.
 /** @import { Message, Role } from "./types" */
 import { fill, folded, make, part, told } from "./dom.js";
 import { remedyButtons } from "./problems.js";
@@ -7,7 +7,7 @@ import { remedyButtons } from "./problems.js";
 let remaining = JSON.parse(sessionStorage.getItem("remaining") ?? "[]");
 
 /**
- * The messages with plain sentences, and after them all prose in one fold.
+ * Renders the messages that have plain sentences, followed by all other text in one collapsed block.
  * @param {Message[]} messages
  * @param {(message: Message) => Node} show
  */
@@ -17,7 +17,7 @@ export function sorted(messages, show) {
 }
 
 /**
- * The steps with a button come first. One that has shut its machine out is done.
+ * The steps with a button come first. A step whose node is already evicted is done.
  * @param {Role} role
  * @param {string[]} evicted
  */
@@ -30,7 +30,7 @@ export function showRemaining(role, evicted) {
 }
 
 /**
- * They stay through the errands that their buttons start, until the member has dismissed them.
+ * The steps stay visible during the actions that their buttons start, until the user dismisses them.
  * @param {Message[]} messages
  */
 export function remember(messages) {

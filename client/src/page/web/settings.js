@@ -1,4 +1,4 @@
-// The form of the settings, and the devices.
+// The settings form, and the list of devices.
 /** @import { Devices, Saved, Selection, Settings, Tick } from "./types" */
 import { call } from "./agent.js";
 import { Failure, agrees, attempt, date, fill, make, part, told, typed } from "./dom.js";
@@ -14,7 +14,7 @@ const download = typed("download", HTMLInputElement);
 const words = typed("words", HTMLInputElement);
 
 /**
- * Each named input, with the place of its value. "keep.days" is `settings.keep.days`.
+ * Returns each named input with the location of its value. "keep.days" is `settings.keep.days`.
  * @param {Settings} settings
  */
 function fields(settings) {
@@ -36,7 +36,7 @@ const readSelection = () => ({
 });
 
 /**
- * The list as it was `edited` here, with what has been added to it or removed from it elsewhere since it was `shown`.
+ * Merges the list as `edited` here with the changes that were made elsewhere since it was `shown`.
  * @param {string[]} shown
  * @param {string[]} edited
  * @param {string[]} saved
@@ -72,7 +72,7 @@ function showAgentSettings(settings) {
 }
 
 /**
- * The same for the selection, whose tree notes its `ticks`.
+ * Does the same for the backup selection, whose tree records its changes in `ticks`.
  * @param {Selection} selection
  * @param {Tick[]} ticks
  * @returns {(saved: Selection) => void}
@@ -100,7 +100,7 @@ async function show({ settings, selection, why, may_thin: mayThin }) {
   [part("thinning").hidden, part("no-thinning").hidden, part("selection").hidden] = [!mayThin, mayThin, !selection];
   fill("by-hand", ...(why ? ["The folders cannot be chosen here. ", ...told(why)] : []));
   part("form").onsubmit = ({ submitter }) => attempt("settings-said", async () => {
-    // Another tab or a command may have saved settings since this form was filled in. So only its edits are saved.
+    // Save only this form's edits, because another tab or a command may have saved settings since it was filled in.
     const saved = await call("settings", {});
     editSettings(saved.settings);
     if (saved.selection) editSelection?.(saved.selection);

@@ -1,6 +1,6 @@
-// The ways in, and the errands. The agent asks, and this shows each question and sends its answer.
+// Drives the setup wizard and the actions: polls the agent, shows each question, and sends its answer.
 //
-// The agent's process only goes forward. So a step back starts it again, and repeats the answers before that step.
+// The agent's child process cannot go back. A step back therefore restarts it, and replays the earlier answers.
 /** @import { Answer, Question, Screen, Stand } from "./types" */
 import { call } from "./agent.js";
 import { attempt, fill, make, part, showProgress, told, typed } from "./dom.js";
@@ -10,7 +10,7 @@ import { remember, sorted } from "./remaining.js";
 
 /** @typedef {{ question: Question, screen: Screen, answer: Answer }} Step */
 
-/** The turn whose question is on the screen. */
+/** The number of the question that is on the screen. */
 let shown = -1;
 /** @type {{ question: Question, screen: Screen } | null} */
 let current = null;
@@ -23,28 +23,28 @@ let toRepeat = [];
 let toRestore = [];
 /** The way in that those steps belong to. @type {string | undefined} */
 let chosenWay;
-/** The turn of the set-up whose last words were handed on. */
+/** The turn of the setup whose final messages were already passed on. */
 let endedTurn = -1;
 
-/** An answer to one of these questions holds whatever defaults and figures come with it. */
+/** An answer to one of these questions stays valid even if its defaults and figures change. */
 const KNOWN_BY_KIND = ["words", "folders", "space", "door"];
 
 /**
- * What makes a question the same in another run. The free space is never the same twice.
+ * Returns what identifies a question across runs. The free space is left out, because it always differs.
  * @param {Question} question
  */
 const identity = (question) =>
   (KNOWN_BY_KIND.includes(question.ask) ? question.ask : JSON.stringify(question, (key, value) => (key === "free" ? undefined : value)));
 
 /**
- * Takes the step for a question out of a list, and drops those before it: a second run skips what the first has done.
+ * Removes a question's step from a list, with the steps before it: a second run skips what the first has done.
  * @param {Step[]} steps
  * @param {Question} question
  */
 const takeStep = (steps, question) => steps.splice(0, steps.findIndex((step) => identity(step.question) === identity(question)) + 1).at(-1);
 
 /**
- * Whether an answer has changed nothing, so that it can be given again.
+ * Returns whether an answer had no side effects, so that it can be replayed.
  * @param {Step} step
  */
 function isRepeatable({ question, answer }) {
@@ -59,8 +59,8 @@ function isRepeatable({ question, answer }) {
 }
 
 /**
- * Whether an answer can be given again after a failure. Those about the node may have taken effect, but then have the
- * same effect again.
+ * Returns whether an answer can be replayed after a failure. Answers about the node may have taken effect, but they
+ * are idempotent.
  * @param {Step} step
  */
 const isRetryable = (step) => isRepeatable(step) || ["space", "harm", "router", "dht", "door"].includes(step.question.ask);
@@ -80,9 +80,9 @@ function showButtons({ asked, error, ended }) {
 
 /** @param {NonNullable<Stand["asked"]>} asked */
 function showQuestion({ question, trouble }) {
-  // A question that comes again keeps what was typed.
+  // A repeated question keeps what the user has typed.
   const refused = trouble && trail.at(-1)?.question.ask === question.ask ? trail.pop() : undefined;
-  // The answer on this screen may change what follows, so no later one is sent unseen.
+  // The answer on this screen may change the later questions, so no later answer is replayed unseen.
   toRestore.unshift(...toRepeat.splice(0));
   const screen = (refused ?? takeStep(toRestore, question))?.screen ?? screenOf(question, send);
   if (screen !== current?.screen) {
@@ -94,7 +94,7 @@ function showQuestion({ question, trouble }) {
   current = { question, screen };
   part("setup-said").classList.toggle("error", trouble !== null);
   fill("setup-said", trouble && !trouble.plain ? "That has not worked." : "", ...(trouble ? told(trouble) : []));
-  // The agent ends on this answer, so it may never reply.
+  // The agent exits after this answer, so it may never reply.
   if (screen.go === "") call("guide", { answer: [shown, {}], anew: false }).catch(() => null);
 }
 
@@ -120,7 +120,7 @@ function show(stand) {
   fill("setup-said", "That has not worked. ", ...told(error));
 }
 
-/** Takes the words off the page. */
+/** Removes the recovery phrase from the page. */
 export function clearSetup() {
   shown = -1;
   current = null;
@@ -132,7 +132,7 @@ export function clearSetup() {
   fill("setup-said");
 }
 
-/** Shows how the set-up stands, and says whether it still needs the screen. */
+/** Shows the state of the dialogue, and returns whether it still needs the screen. */
 export async function followSetup() {
   if (current?.screen.go === "") return true;
   const stand = await call("guide", { anew: false });
@@ -146,7 +146,7 @@ export async function followSetup() {
 /** @param {Step} step */
 const answerWith = (step) => attempt("setup-said", async () => {
   trail.push(step);
-  // What comes of it is shown by the next look, so that this ends before that begins.
+  // The next poll shows the result, so that this poll ends before that one begins.
   await call("guide", { answer: [shown, step.answer], anew: false });
 });
 
@@ -162,14 +162,14 @@ function send(answer) {
 }
 
 /**
- * Starts again, repeats so many steps, and then shows the later ones as they were filled in.
+ * Restarts the dialogue, replays the given number of steps, and then shows the later ones as they were filled in.
  * @param {number} count
  */
 const repeat = (count) => attempt("setup-said", async () => {
   // A second click finds the trail empty.
   if (trail.length === 0) return;
   typed("setup-fields", HTMLFieldSetElement).disabled = true;
-  // A run that has failed early has not come to all the answers of the run before it.
+  // A run that failed early has not reached all the answers of the run before it.
   toRestore = [...trail.slice(count), ...toRepeat, ...toRestore];
   toRepeat = trail.slice(0, count);
   trail = [];

@@ -1,4 +1,4 @@
-// What takes the room: a bar for the ages of the data, and a map of the folders with the same figures as a list.
+// The storage view: a bar for the age of the data, and a treemap of the folders, with the same figures as a list.
 /** @import { StoragePart } from "./types" */
 import { call } from "./agent.js";
 import { attempt, date, fill, make, part, plainButton, size } from "./dom.js";
@@ -17,7 +17,7 @@ let counting = new AbortController();
 const sum = (/** @type {{ bytes: number }[]} */ all) => all.reduce((bytes, one) => bytes + one.bytes, 0);
 
 /**
- * Splits a rectangle along its longer side, again and again, so that each area stands for its bytes.
+ * Recursively splits a rectangle along its longer side, so that each area is proportional to its bytes.
  * @param {Patch[]} patches
  * @param {number} aspect The width by the height.
  * @returns {HTMLElement}
@@ -73,7 +73,7 @@ function open(trail) {
   }, "Looking…");
 }
 
-/** This reads the lists of all backups, so it comes after the map. */
+/** This reads the listings of all backups, so it runs after the treemap is drawn. */
 function showAges() {
   const { signal } = (counting = new AbortController());
   attempt("ages-said", async () => {

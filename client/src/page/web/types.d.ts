@@ -1,4 +1,4 @@
-// What the agent answers (../calls.rs). Only the type checker reads this file.
+// The types of the agent's responses (../api.rs). Only the type checker reads this file.
 
 /** See `engine/src/message.rs`. */
 export interface Message { plain: string; text: string; has_details: boolean; remedy: Remedy | null }
@@ -14,7 +14,7 @@ export interface Entry extends Item {
   changed_ms: number | null;
   in_doubt: boolean;
   deleted?: boolean;
-  /** Its source, if only the vault's delay keeps that. */
+  /** Its source, if that is a forgotten snapshot within the deletion grace period. */
   forgotten?: Source;
 }
 
@@ -64,7 +64,7 @@ export interface Outlook {
 
 export interface Listed { name: string; time_ms: number; bytes: number; folders: string[]; remark: string | null }
 
-/** See `cli/setup/errands.rs`. */
+/** See `cli/setup/actions.rs`. */
 export type Errand =
   | { do: "address" | "dht" | "space" | "move" | "join-again" | "leave" | "uninstall" | "invite" | "cancel-invite" | "scheme" | "hand-over" | "take-over" }
   | { do: "start" | "free-deleted" | "new-words" }
@@ -80,7 +80,7 @@ export interface Form {
   is_question: boolean; is_open_choice: boolean;
 }
 
-/** See `operations/ways/guide.rs`. */
+/** See `operations/setup/prompter.rs` and `cli/setup/relay.rs`. */
 export type Question =
   | ({ ask: "form" } & Form)
   | { ask: "way" } | { ask: "address" } | { ask: "router" } | { ask: "seen" } | { ask: "cluster-key" }
@@ -96,7 +96,7 @@ export type Question =
   | { ask: "door"; forward: string; has_refused: boolean }
   | { ask: "sheet" | "key"; title: string; words: string[]; addresses: string[]; blocks: PaperBlock[]; number: number; pdf: string };
 
-/** See `operations/ways/paper.rs`. */
+/** See `operations/setup/printed_paper.rs`. */
 export type PaperBlock = { kind: "heading" | "paragraph"; text: string } | { kind: "words" } | { kind: "addresses" };
 
 export interface Answer {

@@ -1,4 +1,4 @@
-//! A Linux session: the agent as a service of the user's systemd, and its desktop entries.
+//! Starts the agent in a Linux session, through a systemd user service and desktop entries.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -10,18 +10,18 @@ use crate::system::job::{for_systemd, user_folder};
 
 pub(super) const SERVICE_DATA: &str = "/var/lib/potluck";
 
-/// The data folder of the node's service.
+/// Returns the data directory of the node's service.
 pub(crate) fn service_data() -> PathBuf {
     SERVICE_DATA.into()
 }
 
-/// What shows that service's log.
+/// Tells the user how to read the log of the node's service.
 pub(crate) fn service_log() -> String {
     "'sudo journalctl -u potluck-node'".into()
 }
 
-fn systemctl(words: &[&str]) -> Result<(), MachineError> {
-    let done = job::systemctl().args(words).stdin(Stdio::null()).output().map_err(step("cannot call systemctl"))?;
+fn systemctl(args: &[&str]) -> Result<(), MachineError> {
+    let done = job::systemctl().args(args).stdin(Stdio::null()).output().map_err(step("cannot call systemctl"))?;
     if done.status.success() {
         Ok(())
     } else {
@@ -37,34 +37,34 @@ fn menu_entry(name: &str) -> Result<PathBuf, MachineError> {
     Ok(user_folder("XDG_DATA_HOME", ".local/share")?.join(format!("applications/{name}.desktop")))
 }
 
-/// A comment that says whose a file is.
-fn mark(home: &Path) -> String {
+/// Returns the comment that identifies the home for which a generated file was written.
+fn marker(home: &Path) -> String {
     format!("# Made by 'potluck join' for the vaults in {}\n", for_systemd(&potluck_engine::human::path(home)))
 }
 
-/// What starts the agent of one folder of vaults.
+/// The files that start the agent of one home at login.
 pub(crate) struct Login {
     home: PathBuf,
-    /// The name of its service and of its desktop entries.
+    /// The name of the service and of the desktop entries.
     name: String,
 }
 
 impl Login {
     pub(crate) fn of(home: &Path) -> Self {
-        let other = format!("potluck-agent-{}", &blake3::hash(mark(home).as_bytes()).to_hex()[..6]);
+        let other = format!("potluck-agent-{}", &blake3::hash(marker(home).as_bytes()).to_hex()[..6]);
         let entry = |name| fs::read_to_string(menu_entry(name).ok()?).ok();
         let is_second =
-            entry(&other).is_some() || entry("potluck-agent").is_some_and(|text| !text.contains(&mark(home)));
+            entry(&other).is_some() || entry("potluck-agent").is_some_and(|text| !text.contains(&marker(home)));
         Self { home: home.into(), name: if is_second { other } else { "potluck-agent".into() } }
     }
 
     fn has_unit(&self) -> bool {
-        unit(&self.name).is_ok_and(|path| fs::read_to_string(path).is_ok_and(|text| text.contains(&mark(&self.home))))
+        unit(&self.name).is_ok_and(|path| fs::read_to_string(path).is_ok_and(|text| text.contains(&marker(&self.home))))
     }
 
-    /// `None` if no manager knows the agent.
+    /// Starts the agent's service. Returns `None` if no service is installed.
     pub(crate) fn start(&self) -> Option<Result<(), MachineError>> {
-        // A manager that has started before the home was unlocked does not know the unit.
+        // Reload first: a manager that started before an encrypted home was unlocked has not seen the unit.
 
         self.has_unit().then(|| systemctl(&["daemon-reload"]).and_then(|()| systemctl(&["start", &self.name])))
     }
@@ -73,9 +73,9 @@ impl Login {
         Ok(user_folder("XDG_CONFIG_HOME", ".config")?.join(format!("autostart/{}.desktop", self.name)))
     }
 
-    /// Adds the page to the desktop's menu, and the agent to each login and to systemd if those are wanted.
+    /// Adds the web UI to the desktop's menu, and optionally an autostart entry and a service for the agent.
     pub(crate) fn install(&self, program: &Path, at_login: bool, as_service: bool) -> Result<(), MachineError> {
-        let write = |path: PathBuf, text: String| job::write_unit(&path, &(mark(&self.home) + &text));
+        let write = |path: PathBuf, text: String| job::write_unit(&path, &(marker(&self.home) + &text));
         let line = |quote: fn(&str) -> String, verb: &str| {
             format!("{} --home {} {verb}", quote(&program.to_string_lossy()), quote(&self.home.to_string_lossy()))
         };
@@ -105,9 +105,10 @@ impl Login {
         Ok(())
     }
 
+    /// Removes everything that `install` has written.
     pub(crate) fn remove(&self) -> Result<(), MachineError> {
         if self.has_unit() {
-            // Without its file the service cannot start again.
+            // A failure is harmless, because the service cannot start again without its file.
             let _ = systemctl(&["disable", &self.name]);
         }
         let files = [unit(&self.name), self.login_entry(), menu_entry(&self.name)].into_iter().flatten();
@@ -116,9 +117,10 @@ impl Login {
     }
 }
 
-/// Quotes an argument for a desktop entry, which reads backslashes twice.
+/// Quotes an argument for a desktop entry, in which backslashes are unescaped twice.
 fn for_desktop(word: &str) -> String {
-    let quoted =
-        ['\\', '"', '`', '$'].iter().fold(word.to_owned(), |word, mark| word.replace(*mark, &format!("\\{mark}")));
+    let quoted = ['\\', '"', '`', '$']
+        .iter()
+        .fold(word.to_owned(), |word, marker| word.replace(*marker, &format!("\\{marker}")));
     format!("\"{}\"", quoted.replace('\\', "\\\\").replace('%', "%%").replace('\n', "\\n"))
 }

@@ -1,8 +1,8 @@
 //! Asks Linux or macOS not to sleep when it is idle.
 //!
-//! No request may keep the screen from locking, or stand in the way of a suspend that the user wants. So on Linux only
-//! GNOME and KDE are asked, and logind if there is no desktop at all. Xfce, sway and their like honour only requests
-//! that also stop the screen lock. No job takes logind's lock `sleep`.
+//! The request must neither prevent the screen lock nor block a suspend that the user wants. On Linux, only GNOME and
+//! KDE are therefore asked, and logind if there is no desktop at all. Xfce, sway and similar desktops honor only
+//! requests that also disable the screen lock. logind's `sleep` lock is never taken.
 
 use std::io;
 use std::path::Path;
@@ -14,7 +14,7 @@ use crate::os::dbus::{BusConnection, BusObject, runtime_folder};
 
 const IS_MACOS: bool = cfg!(target_os = "macos");
 
-/// How long a job runs before anything is asked. A Mac starts a program to tell whether it is on the mains.
+/// The delay before the first request. On macOS, checking the power supply starts a program, which short jobs skip.
 pub(crate) const FIRST_LOOK: Duration = Duration::from_secs(if IS_MACOS { 1 } else { 0 });
 
 const WHO: &str = "Potluck";
@@ -42,15 +42,15 @@ const XFCE: &str = "org.xfce.PowerManager";
 const DESKTOPS: [(BusObject, &[Argument]); 2] =
     [(GNOME, &[Text(WHO), Number(NO_WINDOW), Text(WHY), Number(SUSPEND)]), (KDE, &[Text(WHO), Text(WHY)])];
 
-/// A request to stay awake. It ends when this is dropped, or the process is killed.
+/// A request to stay awake. It ends when this is dropped or the process is killed.
 pub(crate) enum Inhibitor {
     Desktop(DesktopRequest),
-    /// No desktop has answered. A program is started only at the next look, which spares short commands its cost.
+    /// No desktop has answered. The fallback program starts only at the next poll, so short commands never pay for it.
     Pending,
-    Program(KeeperProcess),
-    /// A desktop runs whose screen lock any request would stop.
+    Program(InhibitorProcess),
+    /// No request is made, because it would disable this desktop's screen lock.
     Withheld,
-    /// The program has failed too. A desktop may still come.
+    /// The fallback program has failed too. A desktop may still start later.
     Refused,
 }
 
@@ -59,7 +59,7 @@ impl Inhibitor {
         DesktopRequest::make().map_or(Self::Pending, Self::Desktop)
     }
 
-    /// Asks again if the request has lapsed. A job can outlast a login, or begin before one.
+    /// Repeats the request if it has lapsed. A job can outlast a login session, or begin before one.
     pub(crate) fn renew(&mut self) {
         if let Self::Desktop(request) = self
             && request.holds()
@@ -79,21 +79,21 @@ impl Inhibitor {
             *self = Self::Withheld;
             return;
         }
-        let kept = match self {
+        let result = match self {
             Self::Desktop(_) | Self::Pending | Self::Withheld => {
-                KeeperProcess::start().map(|keeper| *self = Self::Program(keeper))
+                InhibitorProcess::start().map(|process| *self = Self::Program(process))
             }
-            Self::Program(keeper) => keeper.check(),
+            Self::Program(process) => process.check(),
             Self::Refused => Ok(()),
         };
-        if let Err(error) = kept {
+        if let Err(error) = result {
             tracing::warn!(%error, "the machine may fall asleep meanwhile");
             *self = Self::Refused;
         }
     }
 }
 
-/// Whether this user has a Wayland session, or anybody has an X server. Their screen locks obey logind's lock `idle`.
+/// Returns whether this user has a Wayland session, or an X server runs. Their screen locks obey logind's `idle` lock.
 fn has_display() -> bool {
     let has_socket = |folder: &Path, prefix: &str| {
         let mut entries = folder.read_dir().into_iter().flatten().flatten();
@@ -102,11 +102,11 @@ fn has_display() -> bool {
     has_socket(&runtime_folder(), "wayland-") || has_socket(Path::new("/tmp/.X11-unix"), "X")
 }
 
-/// A desktop keeps the request for as long as the connection is open.
+/// A request to the desktop, which lasts as long as the D-Bus connection.
 pub(crate) struct DesktopRequest {
     bus: BusConnection,
     service: &'static str,
-    /// The process that has taken the request, as the bus names it.
+    /// The bus name of the process that accepted the request.
     owner: Vec<u8>,
 }
 
@@ -135,10 +135,10 @@ impl DesktopRequest {
     }
 }
 
-/// A program of the system that keeps the machine awake while it runs.
-pub(crate) struct KeeperProcess(Child);
+/// A system program that keeps the computer awake while it runs.
+pub(crate) struct InhibitorProcess(Child);
 
-impl KeeperProcess {
+impl InhibitorProcess {
     fn start() -> io::Result<Self> {
         let mut command = Command::new(if IS_MACOS { "/usr/bin/caffeinate" } else { "systemd-inhibit" });
         if IS_MACOS {
@@ -155,9 +155,9 @@ impl KeeperProcess {
     }
 }
 
-impl Drop for KeeperProcess {
+impl Drop for InhibitorProcess {
     fn drop(&mut self) {
-        // It may have ended at a Ctrl-C.
+        // The process may already have exited on Ctrl-C.
         let _ = self.0.kill().and_then(|()| self.0.wait());
     }
 }

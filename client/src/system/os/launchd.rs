@@ -1,4 +1,4 @@
-//! A session of macOS: jobs that launchd runs while the user is logged in.
+//! Starts the agent in a macOS session, as a launchd job. `freedesktop.rs` documents the shared functions.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -7,8 +7,8 @@ use std::process::{Command, Stdio};
 use crate::system::error::{MachineError, step};
 use crate::system::job::{launchd_job, write_unit};
 
-/// It starts at login, and again after a failure.
-const RESIDENT: &str = "<key>RunAtLoad</key>\n  <true/>\n  <key>ThrottleInterval</key>\n  <integer>30</integer>\n  \
+/// The keys of a job that starts at login, and restarts after a failure.
+const KEEP_ALIVE_KEYS: &str = "<key>RunAtLoad</key>\n  <true/>\n  <key>ThrottleInterval</key>\n  <integer>30</integer>\n  \
                         <key>KeepAlive</key>\n  <dict><key>SuccessfulExit</key><false/></dict>";
 
 pub(super) fn user_home() -> PathBuf {
@@ -23,19 +23,20 @@ pub(crate) fn service_log() -> String {
     "~/Library/Logs/potluck-node*.log".into()
 }
 
-pub(super) fn launchctl(words: &[&str]) -> Result<String, MachineError> {
+pub(super) fn launchctl(args: &[&str]) -> Result<String, MachineError> {
     let done = Command::new("/bin/launchctl")
-        .args(words)
+        .args(args)
         .stdin(Stdio::null())
         .output()
         .map_err(step("cannot call launchctl"))?;
-    match done.status.success() {
-        true => Ok(String::from_utf8_lossy(&done.stdout).into()),
-        false => Err(MachineError::Process(format!("launchctl: {}", String::from_utf8_lossy(&done.stderr).trim()))),
+    if done.status.success() {
+        Ok(String::from_utf8_lossy(&done.stdout).into())
+    } else {
+        Err(MachineError::Process(format!("launchctl: {}", String::from_utf8_lossy(&done.stderr).trim())))
     }
 }
 
-/// A job, by its label.
+/// A launchd job that runs while the user is logged in, identified by its label.
 pub(super) struct Resident(pub(super) String);
 
 impl Resident {
@@ -47,32 +48,33 @@ impl Resident {
         format!("gui/{}/{}", crate::os::user_id(), self.0)
     }
 
-    pub(super) fn install(&self, words: &[&Path]) -> Result<(), MachineError> {
-        let words = words.iter().map(|word| word.display().to_string());
+    pub(super) fn install(&self, args: &[&Path]) -> Result<(), MachineError> {
+        let args = args.iter().map(|word| word.display().to_string());
         let file = self.file();
-        let text = launchd_job(&self.0, words, RESIDENT, &user_home().to_string_lossy());
+        let text = launchd_job(&self.0, args, KEEP_ALIVE_KEYS, &user_home().to_string_lossy());
         write_unit(&file, &text)
     }
 
-    /// Whether launchd knows it, and it has not ended.
+    /// Returns whether the job is loaded and has not exited.
     pub(super) fn is_active(&self) -> bool {
-        launchctl(&["print", &self.target()]).is_ok_and(|told| told.contains("pid = ") || told.contains("never exited"))
+        launchctl(&["print", &self.target()])
+            .is_ok_and(|output| output.contains("pid = ") || output.contains("never exited"))
     }
 
-    pub(super) fn start(&self, anew: bool) -> Result<(), MachineError> {
+    pub(super) fn start(&self, restart: bool) -> Result<(), MachineError> {
         let target = self.target();
         let started = match launchctl(&["print", &target]) {
             Err(_) => {
                 launchctl(&["bootstrap", &format!("gui/{}", crate::os::user_id()), &self.file().to_string_lossy()])
             }
-            Ok(_) if anew => launchctl(&["kickstart", "-k", &target]),
+            Ok(_) if restart => launchctl(&["kickstart", "-k", &target]),
             Ok(_) => launchctl(&["kickstart", &target]),
         };
         started.map(drop)
     }
 
     pub(super) fn remove(&self) -> Result<(), MachineError> {
-        // It need not be loaded, and without its file it cannot start again.
+        // A failure is harmless: the job may not be loaded, and it cannot start again without its file.
         let _ = launchctl(&["bootout", &self.target()]);
         if self.file().exists() { Ok(fs::remove_file(self.file())?) } else { Ok(()) }
     }

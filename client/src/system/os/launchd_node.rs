@@ -1,6 +1,7 @@
-//! The node on macOS: a daemon that runs as the user. Local network privacy would cut a login's job off from its house.
+//! Runs the node on macOS, as a launchd daemon under the user's account. `systemd.rs` documents the shared functions.
 //!
-//! Only installing and removing it need an administrator. launchd starts it again whenever it ends.
+//! A login job would be blocked from the LAN by macOS's local network privacy. Only installing and removing the daemon
+//! need an administrator, and launchd restarts it whenever it exits.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -23,17 +24,17 @@ pub(crate) const USES_SUDO: bool = false;
 
 const PROMPT: &str = "Potluck sets its node up as a daemon. The Mac's password of %u: ";
 
-/// More than the ten seconds for which launchd holds a failed job back.
-const THROTTLED: Duration = Duration::from_secs(15);
+/// How long the daemon may take to start. This exceeds the ten seconds for which launchd throttles a failed job.
+const START_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The administrator's scripts. They get the file, the label and the file's text. A job ends some time after `bootout`.
+/// Scripts that run as root, with the plist's path, label and text as arguments. A job exits some time after `bootout`.
 const INSTALL: &str = r#"umask 022; printf %s "$3" >"$1.new" && /bin/sync && /bin/mv -f "$1.new" "$1" || exit
 /bin/sync; /bin/launchctl bootout "system/$2" 2>/dev/null
 for try in $(seq 30); do /bin/launchctl bootstrap system "$1" 2>/dev/null && exit; sleep 1; done
 /bin/launchctl bootstrap system "$1""#;
 const REMOVE: &str = r#"/bin/launchctl bootout "system/$2" 2>/dev/null; rm -f "$1""#;
 
-/// Runs its arguments as a command, after the desktop's question for a password.
+/// An AppleScript that asks for an administrator's password, and runs its arguments as a command.
 const AS_ADMINISTRATOR: &str = "on run argv\nset joined to \"\"\nrepeat with argument in argv\n\
     set joined to joined & \" \" & quoted form of (argument as text)\nend repeat\n\
     do shell script joined with administrator privileges\nend run";
@@ -59,7 +60,7 @@ fn file() -> String {
     format!("/Library/LaunchDaemons/{}.plist", label())
 }
 
-/// The node as a job of the login, as 0.3 has installed it. It serves where no administrator helps.
+/// Returns the node as a login job. That is the fallback without an administrator, and what 0.3 installed.
 fn at_login() -> Resident {
     Resident("potluck-node".into())
 }
@@ -68,7 +69,7 @@ pub(crate) fn program() -> PathBuf {
     service_data().with_file_name("potluck")
 }
 
-/// What launchd says of the daemon, if it is loaded.
+/// Returns launchd's description of the daemon, if it is loaded.
 fn state() -> Option<String> {
     launchctl(&["print", &format!("system/{}", label())]).ok()
 }
@@ -88,9 +89,10 @@ fn stop() -> Result<(), MachineError> {
 }
 
 fn as_administrator(script: &str, text: &str) -> Result<(), MachineError> {
-    let (program, first) = match std::env::var_os(FOR_PAGE).is_some() {
-        true => ("/usr/bin/osascript", ["-e", AS_ADMINISTRATOR]),
-        false => ("/usr/bin/sudo", ["-p", PROMPT]),
+    let (program, first) = if std::env::var_os(FOR_PAGE).is_some() {
+        ("/usr/bin/osascript", ["-e", AS_ADMINISTRATOR])
+    } else {
+        ("/usr/bin/sudo", ["-p", PROMPT])
     };
     let words = ["/bin/sh", "-c", script, "sh", &file(), &label(), text];
     output(Command::new(program).args(first).args(words)).map(drop)
@@ -106,7 +108,7 @@ fn words() -> [PathBuf; 5] {
     [program(), "node".into(), "run".into(), "--data".into(), service_data()]
 }
 
-fn description() -> Result<String, MachineError> {
+fn daemon_plist() -> Result<String, MachineError> {
     let user = output(Command::new("/usr/bin/id").arg("-un"))?;
     let keys = format!("<key>UserName</key>\n  <string>{user}</string>\n  <key>KeepAlive</key>\n  <true/>");
     let words = words().map(|word| word.display().to_string());
@@ -117,35 +119,35 @@ pub(crate) fn for_system(_: &[String]) -> Result<(), MachineError> {
     Err(MachineError::Process("launchd runs 'potluck node run' itself".into()))
 }
 
-pub(crate) fn prepare(_: &[PathBuf], tell: impl Fn(ServiceNotice)) -> Result<(), MachineError> {
+pub(crate) fn prepare(_: &[PathBuf], report: impl Fn(ServiceNotice)) -> Result<(), MachineError> {
     let data = service_data();
     let copy = program();
     durable::make_folder(&data).map_err(unwritten(&data))?;
-    if let Some(bytes) = update_for(&copy, &tell)? {
+    if let Some(bytes) = update_for(&copy, &report)? {
         replace_with_mode(&copy, &bytes, 0o755).map_err(unwritten(&copy))?;
         if at_login().is_active() { at_login().start(true)? } else { stop()? }
     }
     Ok(())
 }
 
-pub(crate) fn start(_: u32, anew: bool, tell: impl Fn(ServiceNotice)) -> Result<(), MachineError> {
-    let text = description()?;
+pub(crate) fn start(_: u32, restart: bool, report: impl Fn(ServiceNotice)) -> Result<(), MachineError> {
+    let text = daemon_plist()?;
     if state().is_none() || !fs::read_to_string(file()).is_ok_and(|installed| installed == text) {
-        // launchd would make the log as root.
+        // Create the log now, because launchd would create it as root.
         run(Command::new("/usr/bin/touch").arg(user_home().join(format!("Library/Logs/{}.log", label()))), "")?;
         if let Err(why) = as_administrator(INSTALL, &text) {
-            tell(ServiceNotice::NoLinger(MachineError::Process(format!(
+            report(ServiceNotice::NoLinger(MachineError::Process(format!(
                 "so does the node, and macOS may cut it off from this house. 'potluck join' tries again to make it a \
                  daemon ({why})"
             ))));
             at_login().install(&words().each_ref().map(PathBuf::as_path))?;
-            return at_login().start(anew);
+            return at_login().start(restart);
         }
         at_login().remove()?;
-    } else if anew {
+    } else if restart {
         stop()?;
     }
-    patiently(THROTTLED, pid).map(drop).ok_or(MachineError::ServiceDoesNotStart)
+    patiently(START_TIMEOUT, pid).map(drop).ok_or(MachineError::ServiceDoesNotStart)
 }
 
 pub(crate) fn remove(erase: bool) -> Result<(), MachineError> {

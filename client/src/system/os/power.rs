@@ -1,49 +1,50 @@
-//! Finds out whether the machine runs on battery.
+//! Detects whether a Linux or macOS computer runs on battery, so that the agent can postpone backups.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 const SUPPLIES: &str = "/sys/class/power_supply";
 
-/// Whether the machine is known to run on battery.
+/// Returns whether the computer is known to run on battery.
 pub(crate) fn on_battery() -> bool {
     if cfg!(target_os = "macos") {
-        let told = Command::new("pmset").args(["-g", "batt"]).output();
-        return told.is_ok_and(|told| String::from_utf8_lossy(&told.stdout).contains("'Battery Power'"));
+        let output = Command::new("pmset").args(["-g", "batt"]).output();
+        return output.is_ok_and(|output| String::from_utf8_lossy(&output.stdout).contains("'Battery Power'"));
     }
     is_discharging(Path::new(SUPPLIES))
 }
 
-/// Whether it runs on batteries that are all low.
+/// Returns whether the computer runs on batteries that are all low.
 pub(crate) fn is_battery_low() -> bool {
     let by_pmset = || {
-        let told = String::from_utf8(Command::new("pmset").args(["-g", "batt"]).output().ok()?.stdout).ok()?;
-        told.split_once('%')?.0.split_whitespace().last()?.parse().ok()
+        let output = String::from_utf8(Command::new("pmset").args(["-g", "batt"]).output().ok()?.stdout).ok()?;
+        output.split_once('%')?.0.split_whitespace().last()?.parse().ok()
     };
-    let of = |supply: std::fs::DirEntry| {
+    let charge_of = |supply: std::fs::DirEntry| {
         let read = |file| std::fs::read_to_string(supply.path().join(file)).unwrap_or_default();
         read("capacity").trim().parse::<u8>().ok().filter(|_| read("scope").trim() != "Device")
     };
     on_battery()
         && std::fs::read_dir(SUPPLIES)
-            .map_or_else(|_| by_pmset(), |all| all.flatten().filter_map(of).max())
+            .map_or_else(|_| by_pmset(), |all| all.flatten().filter_map(charge_of).max())
             .is_some_and(|charge| charge < super::LOW)
 }
 
-/// Whether a battery is discharging and no adapter is plugged in. See the kernel's `sysfs-class-power` documentation.
+/// Returns whether a battery is discharging and no adapter is plugged in. See the kernel's `sysfs-class-power`.
 fn is_discharging(supplies: &Path) -> bool {
     let supplies: Vec<PathBuf> =
         std::fs::read_dir(supplies).into_iter().flatten().flatten().map(|entry| entry.path()).collect();
-    let says = |supply: &Path, file: &str, word: &str| {
+    let has_value = |supply: &Path, file: &str, word: &str| {
         std::fs::read_to_string(supply.join(file)).is_ok_and(|text| text.trim() == word)
     };
     let is_plugged_in = |supply: &PathBuf| {
-        let online = ["1", "2"].iter().any(|online| says(supply, "online", online));
-        online && !says(supply, "type", "Battery")
+        let online = ["1", "2"].iter().any(|online| has_value(supply, "online", online));
+        online && !has_value(supply, "type", "Battery")
     };
-    // A mouse has a battery too.
-    let is_emptied = |supply: &PathBuf| says(supply, "status", "Discharging") && !says(supply, "scope", "Device");
-    supplies.iter().any(is_emptied) && !supplies.iter().any(is_plugged_in)
+    // Ignore the batteries of peripherals, such as a mouse.
+    let is_draining =
+        |supply: &PathBuf| has_value(supply, "status", "Discharging") && !has_value(supply, "scope", "Device");
+    supplies.iter().any(is_draining) && !supplies.iter().any(is_plugged_in)
 }
 
 #[cfg(test)]

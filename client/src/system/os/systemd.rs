@@ -1,6 +1,6 @@
-//! The node as a systemd service: all that `join` and `leave` do as root. It touches no vault.
+//! Installs, starts and removes the node's systemd service. This is everything that `join` and `leave` do as root.
 //!
-//! A unit from a package, or one that the administrator has written, is used as it is.
+//! It never touches a vault. A unit that comes from a package or from the administrator is used unchanged.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -19,50 +19,55 @@ const OUR_UNIT: &str = "/etc/systemd/system/potluck-node.service";
 const OUR_SYSCTL: &str = "/etc/sysctl.d/60-potluck.conf";
 const OUR_DISKS: &str = "/etc/systemd/system/potluck-node.service.d/disks.conf";
 
-/// The ids of the users that linger only for their backups, one on a line.
+/// Lists the ids of the users for whom Potluck has enabled lingering (user services without a login), one on a line.
 const OUR_LINGERERS: &str = "/var/lib/potluck-lingerers";
 
 const PACKAGED: [&str; 2] = ["/usr/lib/systemd/system", "/lib/systemd/system"];
 
-/// Where the unit expects the program. It cannot see home folders.
+/// Where the unit expects the program. The service cannot see home folders.
 const PROGRAM: &str = "/usr/local/bin/potluck";
 
-/// The first line of the files that may be replaced and removed.
-const MARK: &str = "# Written by 'potluck join', and removed by 'potluck leave'.\n";
+/// The first line of every file that Potluck has written, and may therefore replace or remove.
+const MARKER: &str = "# Written by 'potluck join', and removed by 'potluck leave'.\n";
 
+/// Whether managing the service requires sudo on this platform.
 pub(crate) const USES_SUDO: bool = true;
 
+/// Returns whether this platform's service manager is running.
 pub(crate) fn is_available() -> bool {
     Path::new("/run/systemd/system").is_dir()
 }
 
+/// Returns the path of the executable that the service runs.
 pub(crate) fn program() -> PathBuf {
     PROGRAM.into()
 }
 
+/// Runs `potluck service system`, which only Windows uses.
 pub(crate) fn for_system(_: &[String]) -> Result<(), MachineError> {
     Err(MachineError::Process("systemd runs 'potluck node run' itself".into()))
 }
 
 fn is_ours(path: &str) -> bool {
-    fs::read_to_string(path).is_ok_and(|text| text.starts_with(MARK))
+    fs::read_to_string(path).is_ok_and(|text| text.starts_with(MARKER))
 }
 
 fn is_packaged() -> bool {
     PACKAGED.iter().any(|folder| Path::new(folder).join(UNIT).exists())
 }
 
-/// The copy of the program that our own unit runs.
+/// Returns the installed copy of the program, if Potluck's own unit runs it.
 pub(crate) fn copy() -> Option<PathBuf> {
     is_ours(OUR_UNIT).then(|| PROGRAM.into())
 }
 
+/// Returns whether the service is running.
 pub(crate) fn is_active() -> bool {
     call("systemctl", &["is-active", "--quiet", UNIT]).is_ok()
 }
 
-fn call(program: &str, words: &[&str]) -> Result<(), MachineError> {
-    run(Command::new(program).args(words), "")
+fn call(program: &str, args: &[&str]) -> Result<(), MachineError> {
+    run(Command::new(program).args(args), "")
 }
 
 fn write(path: &str, contents: &[u8], mode: u32) -> Result<(), MachineError> {
@@ -77,7 +82,7 @@ fn remove_ours() -> Result<(), MachineError> {
     ours.try_for_each(|path| fs::remove_file(path).map_err(step(format!("cannot remove {path}"))))
 }
 
-/// The settings for the sockets' buffers, but for those that would lower what the machine has.
+/// Returns the sysctl settings for the socket buffers, without those that would lower a current value.
 fn raised_buffers() -> String {
     let lowers = |line: &str| {
         let (key, wanted) = line.split_once(" = ")?;
@@ -91,10 +96,10 @@ fn raised_buffers() -> String {
         .collect()
 }
 
-/// Adds a line to one of our files, unless it is there. A new file begins with `head`.
+/// Appends `line` to one of Potluck's files unless it is already there. A new file begins with `head`.
 fn append(path: &str, head: &str, line: &str) -> Result<(), MachineError> {
     let old = durable::read(Path::new(path))?
-        .map_or_else(|| [MARK, head].concat(), |old| String::from_utf8_lossy(&old).into());
+        .map_or_else(|| [MARKER, head].concat(), |old| String::from_utf8_lossy(&old).into());
     if old.lines().any(|known| known == line) {
         Ok(())
     } else {
@@ -102,7 +107,7 @@ fn append(path: &str, head: &str, line: &str) -> Result<(), MachineError> {
     }
 }
 
-/// A desktop mounts a user's disks in a folder that only this user may enter.
+/// Fails if the service cannot enter `disk`. Desktops mount disks in a folder that only the logged-in user may enter.
 fn refuse_private_mount(disk: &Path) -> Result<(), MachineError> {
     let is_on_desktop = disk.starts_with("/media") || disk.starts_with("/run/media");
     let mut probe = Command::new("runuser");
@@ -117,76 +122,76 @@ fn refuse_private_mount(disk: &Path) -> Result<(), MachineError> {
     )))
 }
 
-/// Makes the node's folder on a disk, and lets the service see that folder alone.
-fn open_disk(disk: &Path) -> Result<(), MachineError> {
+/// Creates the node's folder on `disk`, and makes only that folder visible to the service.
+fn grant_disk(disk: &Path) -> Result<(), MachineError> {
     refuse_private_mount(disk)?;
-    let shelf = disk.join(SHELF);
-    if shelf.is_symlink() {
+    let folder = disk.join(SHELF);
+    if folder.is_symlink() {
         return Err(MachineError::Process(format!(
             "{} is a link: name the disk itself",
-            potluck_engine::human::path(&shelf)
+            potluck_engine::human::path(&folder)
         )));
     }
     let is_plain = |path: &&str| !path.contains(|letter: char| letter.is_control() || "\"\\:%".contains(letter));
-    let shelf = shelf.to_str().filter(is_plain).ok_or_else(|| {
+    let folder = folder.to_str().filter(is_plain).ok_or_else(|| {
         MachineError::Process(format!("systemd cannot name {disk:?}: mount the disk at a path without quotes, : and %"))
     })?;
     let no_owner = "the node's user cannot own a folder on that disk. One with exFAT has no owners: format it with ext4, \
                     or mount it with uid=potluck,gid=potluck";
-    call("install", &["-d", "-o", "potluck", "-g", "potluck", "-m", "0700", shelf]).map_err(step(no_owner))?;
-    append(OUR_DISKS, "[Service]\nProtectHome=tmpfs\n", &format!("BindPaths=\"-{shelf}\""))
+    call("install", &["-d", "-o", "potluck", "-g", "potluck", "-m", "0700", folder]).map_err(step(no_owner))?;
+    append(OUR_DISKS, "[Service]\nProtectHome=tmpfs\n", &format!("BindPaths=\"-{folder}\""))
 }
 
-/// Makes the node's user, folder and unit, and lets it use these further `disks`.
-pub(crate) fn prepare(disks: &[PathBuf], tell: impl Fn(ServiceNotice)) -> Result<(), MachineError> {
+/// Creates the node's user, data directory and unit, and gives it access to the additional `disks`.
+pub(crate) fn prepare(disks: &[PathBuf], report: impl Fn(ServiceNotice)) -> Result<(), MachineError> {
     run(Command::new("systemd-sysusers").arg("-"), include_str!("systemd/user"))?;
     call("install", &["-d", "-o", "potluck", "-g", "potluck", "-m", "0700", SERVICE_DATA])?;
-    disks.iter().try_for_each(|disk| open_disk(disk))?;
+    disks.iter().try_for_each(|disk| grant_disk(disk))?;
     if is_packaged() {
-        // A package that came later takes over.
+        // A package that was installed later takes over.
         remove_ours()?;
     } else if is_ours(OUR_UNIT) || !Path::new(OUR_UNIT).exists() {
         if Path::new(OUR_UNIT).exists() && is_newer(PROGRAM.as_ref()) {
-            tell(ServiceNotice::KeepsNewer);
+            report(ServiceNotice::KeepsNewer);
             return Ok(());
         }
-        if let Some(program) = replacement(PROGRAM.as_ref(), &tell)? {
+        if let Some(program) = replacement(PROGRAM.as_ref(), &report)? {
             write(PROGRAM, &program, 0o755)?;
-            // There is nothing to restart the first time.
+            // This fails at the first installation, when there is nothing to restart.
             let _ = call("systemctl", &["try-restart", UNIT]);
         }
-        write(OUR_UNIT, [MARK, include_str!("systemd/unit")].concat().as_bytes(), 0o644)?;
-        write(OUR_SYSCTL, [MARK, &raised_buffers()].concat().as_bytes(), 0o644)?;
-        // A container may not set these. The node then says in its log that its buffers are small.
+        write(OUR_UNIT, [MARKER, include_str!("systemd/unit")].concat().as_bytes(), 0o644)?;
+        write(OUR_SYSCTL, [MARKER, &raised_buffers()].concat().as_bytes(), 0o644)?;
+        // This may be forbidden in a container. The node then logs that its buffers are small.
         let _ = call("sysctl", &["-p", OUR_SYSCTL]);
     }
     call("systemctl", &["daemon-reload"])
 }
 
-/// Starts the node now, `anew` even if it runs, and at boot. Lets the timers of this `user` run without a login.
-pub(crate) fn start(user: u32, anew: bool, tell: impl Fn(ServiceNotice)) -> Result<(), MachineError> {
-    lend_pause(user)?;
+/// Enables and starts the service; `restart` restarts a running one. Lets the services of `user` run without a login.
+pub(crate) fn start(user: u32, restart: bool, report: impl Fn(ServiceNotice)) -> Result<(), MachineError> {
+    share_pause_file(user)?;
     call("systemctl", &["enable", UNIT])?;
-    call("systemctl", &[if anew { "restart" } else { "start" }, UNIT])?;
+    call("systemctl", &[if restart { "restart" } else { "start" }, UNIT])?;
     let asked = Command::new("loginctl").args(["show-user", "--property=Linger", &user.to_string()]).output();
-    if !asked.is_ok_and(|said| said.stdout.starts_with(b"Linger=yes")) {
+    if !asked.is_ok_and(|output| output.stdout.starts_with(b"Linger=yes")) {
         append(OUR_LINGERERS, "", &user.to_string())?;
     }
     let lingers = call("loginctl", &["enable-linger", &user.to_string()]);
     if let Err(error) = lingers.and_then(|()| call("systemctl", &["start", &format!("user@{user}.service")])) {
-        tell(ServiceNotice::NoLinger(error));
+        report(ServiceNotice::NoLinger(error));
     }
     Ok(())
 }
 
-/// A file of the user's that the service reads, so that a pause needs no sudo.
+/// A file that the user owns and the service reads, so that pausing needs no sudo.
 const PAUSE_FILE: &str = "/var/lib/potluck.pause";
 
 pub(crate) fn pause_file() -> PathBuf {
     PAUSE_FILE.into()
 }
 
-fn lend_pause(user: u32) -> std::io::Result<()> {
+fn share_pause_file(user: u32) -> std::io::Result<()> {
     use std::os::unix::fs::{MetadataExt, chown, lchown, symlink};
     if !Path::new(PAUSE_FILE).exists() {
         durable::publish(Path::new(PAUSE_FILE), b"0")?;
@@ -200,7 +205,7 @@ fn lend_pause(user: u32) -> std::io::Result<()> {
     chown(PAUSE_FILE, Some(user), None)
 }
 
-/// Stops the node and removes its unit. With `erase`, deletes the node too.
+/// Stops the node and removes its unit. With `erase`, also deletes its data.
 pub(crate) fn remove(erase: bool) -> Result<(), MachineError> {
     if is_packaged() || Path::new(OUR_UNIT).exists() {
         call("systemctl", &["disable", "--now", UNIT])?;
@@ -210,8 +215,10 @@ pub(crate) fn remove(erase: bool) -> Result<(), MachineError> {
         fs::remove_file(PAUSE_FILE)?;
     }
     if let Ok(users) = fs::read_to_string(OUR_LINGERERS) {
-        // Where this fails, lingering could not be switched on either, or the user is gone.
-        users.lines().skip(1).for_each(|user| _ = call("loginctl", &["disable-linger", user]));
+        for user in users.lines().skip(1) {
+            // If this fails, lingering could not be enabled either, or the user no longer exists.
+            let _ = call("loginctl", &["disable-linger", user]);
+        }
         fs::remove_file(OUR_LINGERERS)?;
     }
     if erase && is_ours(OUR_DISKS) {

@@ -1,4 +1,4 @@
-//! The process that Windows starts as the service. It runs the node, keeps its log, and passes a stop on.
+//! The process that Windows starts as the service. It runs the node as a child, writes its log, and forwards a stop.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -19,13 +19,13 @@ use super::windows_logon::LOGS;
 use crate::os::Group;
 use crate::system::service::RUNS_ELSEWHERE;
 
-/// Seconds in which the node must stop. Nothing acknowledged is lost if it is killed.
-const GRACE: u64 = 20;
+/// The seconds that the node gets to stop. Killing it loses no acknowledged data.
+const STOP_TIMEOUT_SECS: u64 = 20;
 
-/// Bytes after which a new log is begun.
+/// The size in bytes at which the log is rotated.
 const LOG_LIMIT: u64 = 8 << 20;
 
-/// The node's folder. The system's call brings no context.
+/// The node's data directory. It is a static because the service's entry point takes no context.
 static DATA: OnceLock<PathBuf> = OnceLock::new();
 static STOP: Notify = Notify::const_new();
 
@@ -38,12 +38,12 @@ extern "system" fn enter(_: u32, _: *mut *mut u16) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     if let Err(error) = runtime.and_then(|runtime| runtime.block_on(serve())) {
         log(format!("{error}\n").as_bytes());
-        // Windows starts a service again that ends without a word.
+        // Windows restarts a service that exits without reporting its status.
         std::process::exit(1);
     }
 }
 
-fn hear(control: ServiceControl) -> ServiceControlHandlerResult {
+fn handle_control(control: ServiceControl) -> ServiceControlHandlerResult {
     match control {
         ServiceControl::Stop | ServiceControl::Shutdown => STOP.notify_one(),
         ServiceControl::Interrogate => {}
@@ -53,7 +53,7 @@ fn hear(control: ServiceControl) -> ServiceControlHandlerResult {
 }
 
 async fn serve() -> io::Result<()> {
-    let manager = register(SERVICE, hear).map_err(io::Error::other)?;
+    let manager = register(SERVICE, handle_control).map_err(io::Error::other)?;
     let report = |current_state, controls_accepted| {
         let status = ServiceStatus {
             service_type: ServiceType::OWN_PROCESS,
@@ -61,7 +61,7 @@ async fn serve() -> io::Result<()> {
             controls_accepted,
             exit_code: ServiceExitCode::NO_ERROR,
             checkpoint: 0,
-            wait_hint: Duration::from_secs(GRACE + 5),
+            wait_hint: Duration::from_secs(STOP_TIMEOUT_SECS + 5),
             process_id: None,
         };
         manager.set_service_status(status).map_err(io::Error::other)
@@ -85,8 +85,8 @@ async fn serve() -> io::Result<()> {
         },
         () = STOP.notified() => {
             report(ServiceState::StopPending, ServiceControlAccept::empty())?;
-            // A node hears the request only once it has started.
-            for _ in 0..GRACE {
+            // Repeat the request, because the node handles it only once it has started.
+            for _ in 0..STOP_TIMEOUT_SECS {
                 node.ask_to_stop();
                 if tokio::time::timeout(Duration::from_secs(1), &mut logged).await.is_ok() {
                     break;
@@ -99,7 +99,7 @@ async fn serve() -> io::Result<()> {
     report(ServiceState::Stopped, ServiceControlAccept::empty())
 }
 
-/// A log that cannot be written, as on a full disk, must not end the node.
+/// Appends to the log. Errors are ignored, because a full disk must not stop the node.
 fn log(text: &[u8]) {
     let [new, old] = LOGS.map(|name| DATA.wait().join(name));
     if new.metadata().is_ok_and(|log| log.len() > LOG_LIMIT) {

@@ -19,7 +19,7 @@ impl Inhibitor {
         Self { is_held }
     }
 
-    /// A closed lid may have ended the request.
+    /// Repeats the request, which closing the lid may have ended.
     pub(crate) fn renew(&mut self) {
         self.is_held |= stay_awake(true);
     }

@@ -1,4 +1,4 @@
-//! A session of Windows: the user's registry starts the agent at logon.
+//! Starts the agent at a Windows logon, through the user's registry. `freedesktop.rs` documents the shared functions.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -13,7 +13,7 @@ const AT_LOGON: &str = r"Software\Microsoft\Windows\CurrentVersion\Run";
 /// Lets the Run dialog find the program by its name.
 const BY_NAME: &str = r"Software\Microsoft\Windows\CurrentVersion\App Paths\potluck.exe";
 
-/// The log of the node's service in its folder, and the one before.
+/// The current and the previous log of the node's service, in its data directory.
 pub(super) const LOGS: [&str; 2] = ["service.log", "service.old.log"];
 
 pub(crate) fn service_data() -> PathBuf {

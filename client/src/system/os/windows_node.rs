@@ -1,7 +1,7 @@
-//! The node as a Windows service, under an account of its own.
+//! Runs the node as a Windows service under its own account. `systemd.rs` documents the shared functions.
 //!
-//! One step as an administrator installs it, and gives the user its folder and the right to start and stop it. So the
-//! rest of a join asks no more.
+//! One elevated step installs the service, and grants the user access to its data directory and the right to start and
+//! stop it. The rest of a join therefore needs no administrator.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -26,9 +26,9 @@ use crate::system::error::{MachineError, at, step, unwritten};
 use crate::system::service::{ServiceNotice, erase_node, run, update_for};
 use crate::system::waiting::{FOR_NODE, patiently};
 
-/// How long the administrator's step may take, and the pause before a failed service starts again.
-const DEADLINE: Duration = Duration::from_secs(300);
-const REST: Duration = Duration::from_secs(30);
+/// How long the elevated step may take, and the delay before a failed service restarts.
+const ELEVATION_TIMEOUT: Duration = Duration::from_secs(300);
+const RESTART_DELAY: Duration = Duration::from_secs(30);
 
 pub(crate) const USES_SUDO: bool = false;
 
@@ -62,9 +62,9 @@ fn firewall(verb: &str, rest: &str) -> Result<(), MachineError> {
     run(system_program("netsh.exe").raw_arg(format!("advfirewall firewall {verb} rule name={SERVICE}{rest}")), "")
 }
 
-pub(crate) fn prepare(disks: &[PathBuf], tell: impl Fn(ServiceNotice)) -> Result<(), MachineError> {
+pub(crate) fn prepare(disks: &[PathBuf], report: impl Fn(ServiceNotice)) -> Result<(), MachineError> {
     let config = open(ServiceAccess::QUERY_CONFIG | ServiceAccess::START).and_then(|it| it.query_config());
-    if update_for(&program(), &tell)?.is_none()
+    if update_for(&program(), &report)?.is_none()
         && config.is_ok_and(|it| it.start_type == ServiceStartType::AutoStart)
         && disks.is_empty()
         && crate::os::may_write(&service_data())
@@ -76,8 +76,8 @@ pub(crate) fn prepare(disks: &[PathBuf], tell: impl Fn(ServiceNotice)) -> Result
         .map_err(step("the node's service is not installed ('--no-service' does without)"))
 }
 
-pub(crate) fn start(_: u32, anew: bool, _: impl Fn(ServiceNotice)) -> Result<(), MachineError> {
-    if anew {
+pub(crate) fn start(_: u32, restart: bool, _: impl Fn(ServiceNotice)) -> Result<(), MachineError> {
+    if restart {
         stop()?;
     }
     let begin = || open(ServiceAccess::START)?.start::<&str>(&[]);
@@ -102,16 +102,22 @@ pub(crate) fn remove(erase: bool) -> Result<(), MachineError> {
     if !erase {
         return Ok(());
     }
-    LOGS.iter().for_each(|name| _ = fs::remove_file(service_data().join(name)));
+    for name in LOGS {
+        let _ = fs::remove_file(service_data().join(name));
+    }
     erase_node(&service_data())
 }
 
-/// Runs a step of [`for_system`] as an administrator. That process shares no pipe, so it leaves its error in a file.
-fn elevated(verb: &str, words: &[PathBuf]) -> Result<(), MachineError> {
+/// Runs a step of `for_system` as an administrator. That process shares no pipe, so it writes its error to a file.
+fn elevated(verb: &str, args: &[PathBuf]) -> Result<(), MachineError> {
     let folder = tempfile::tempdir()?;
     let report = folder.path().join("error");
-    let words = Vec::from_iter([&report].into_iter().chain(words).map(PathBuf::as_path));
-    match calls::elevate(&std::env::current_exe()?, &format!("service system {verb} {}", quoted(&words)), DEADLINE)? {
+    let args = Vec::from_iter([&report].into_iter().chain(args).map(PathBuf::as_path));
+    match calls::elevate(
+        &std::env::current_exe()?,
+        &format!("service system {verb} {}", quoted(&args)),
+        ELEVATION_TIMEOUT,
+    )? {
         0 => Ok(()),
         code => {
             Err(MachineError::Process(fs::read_to_string(report).unwrap_or(format!("the step has ended with {code}"))))
@@ -119,8 +125,8 @@ fn elevated(verb: &str, words: &[PathBuf]) -> Result<(), MachineError> {
     }
 }
 
-pub(crate) fn for_system(words: &[String]) -> Result<(), MachineError> {
-    let (report, done) = match &Vec::from_iter(words.iter().map(String::as_str))[..] {
+pub(crate) fn for_system(args: &[String]) -> Result<(), MachineError> {
+    let (report, done) = match &Vec::from_iter(args.iter().map(String::as_str))[..] {
         ["run", data] => return windows_host::run(data.into()).map_err(step("only Windows itself starts the service")),
         ["install", report, user, disks @ ..] => (*report, install(user, disks)),
         ["uninstall", report] => (*report, uninstall()),
@@ -143,7 +149,7 @@ fn install(user: &str, disks: &[&str]) -> Result<(), MachineError> {
     }
     register(&program).map_err(step("cannot register the service"))?;
     access::lend_service(user).map_err(step("cannot let you start the service"))?;
-    // There is no rule the first time.
+    // This fails at the first installation, when there is no rule.
     let _ = firewall("delete", "");
     // TCP is for the gateway. Without that rule Windows would ask, and a "Cancel" there blocks the node's UDP too.
     for protocol in ["UDP", "TCP"] {
@@ -152,7 +158,7 @@ fn install(user: &str, disks: &[&str]) -> Result<(), MachineError> {
     if update.is_some() && is_active() { start(0, true, drop) } else { Ok(()) }
 }
 
-/// A program that runs can be renamed, but not replaced or removed.
+/// Replaces an executable that may be running. Windows allows renaming it, but not overwriting or deleting it.
 fn replace_program(program: &Path, bytes: &[u8]) -> io::Result<()> {
     let folder = program.with_file_name("");
     let draft = program.with_extension("new");
@@ -195,7 +201,7 @@ fn register(program: &Path) -> windows_service::Result<()> {
         reset_period: ServiceFailureResetPeriod::Never,
         reboot_msg: None,
         command: None,
-        actions: Some(vec![ServiceAction { action_type: ServiceActionType::Restart, delay: REST }]),
+        actions: Some(vec![ServiceAction { action_type: ServiceActionType::Restart, delay: RESTART_DELAY }]),
     })
 }
 

@@ -1,4 +1,4 @@
-//! Writes the notices and the errors of a set-up out for both front ends, and holds the result to `wording.txt`.
+//! A snapshot test: renders the setup's events and errors for both front ends, and compares them with `wording.txt`.
 
 use std::io::ErrorKind;
 
@@ -7,11 +7,11 @@ use potluck_engine::cluster::join::JoinError;
 use super::*;
 use crate::system::Obstacle;
 
-/// It has a space, looks like an id, and would turn the text around.
+/// A hostile name: it has a space, looks like an id, and ends in a right-to-left override.
 const NAME: &str = "Wedding 20240714\u{202e}";
 const DISK: &str = "/mnt/My Passport";
 
-fn away() -> SessionError {
+fn session_error() -> SessionError {
     SessionError::Contended { attempts: 9 }
 }
 
@@ -27,32 +27,32 @@ fn notices() -> Vec<Notice<'static>> {
         Notice::SecondVault(NAME),
         Notice::KeyStays { data: disk, why: MachineError::Stopped },
         Notice::ShutOut { name: NAME, names: Ok(Vec::new()) },
-        Notice::ShutOut { name: NAME, names: Err(away().into()) },
-        Notice::ShutOutLater { name: NAME, why: away().into() },
+        Notice::ShutOut { name: NAME, names: Err(session_error().into()) },
+        Notice::ShutOutLater { name: NAME, why: session_error().into() },
         Notice::CommandsLeftOut(disk),
-        Notice::NoticesTaken(Err(away().into())),
-        Notice::OwnKeyAtNight(away().into()),
+        Notice::NoticesTaken(Err(session_error().into())),
+        Notice::OwnKeyAtNight(session_error().into()),
         Notice::NeedsSudo,
         Notice::Sleeps("this machine sleeps after 15m".into()),
         Notice::Unseen,
         Notice::CutOff { data: disk },
         Notice::TooFew(vec![label()]),
         Notice::Met(Err(MachineError::Stopped)),
-        Notice::CameBack(Err(away())),
+        Notice::CameBack(Err(session_error())),
         Notice::MachineRetired(Ok(label())),
-        Notice::MachineRetired(Err(away())),
-        Notice::MachineReported { label: label(), fate: Fate::Stolen, failure: Some(away()) },
+        Notice::MachineRetired(Err(session_error())),
+        Notice::MachineReported { label: label(), fate: Fate::Stolen, failure: Some(session_error()) },
         Notice::MachineUnclear { labels: vec![label()], fate: Fate::Lost },
         Notice::NoSuccessor(MachineError::SpaceWithoutInvitation),
         Notice::NoSuccessor(MachineError::SpaceWithoutClusterKey),
         Notice::OfferBeyondDisks(1),
         Notice::NoModes { folder: disk, has_keys: true },
-        Notice::TokenLives(away()),
+        Notice::TokenLives(session_error()),
         Notice::NoSpareCopy { spreads: false },
-        Notice::NotLocked(away()),
+        Notice::NotLocked(session_error()),
         Notice::NoAgentService(None),
         Notice::ForeignScheduler,
-        Notice::UnknownDevice(away()),
+        Notice::UnknownDevice(session_error()),
     ]
 }
 
@@ -63,7 +63,7 @@ fn errors() -> Vec<MachineError> {
         joining(JoinError::UsedInvite),
         joining(JoinError::UnknownVault),
         joining(JoinError::Unconfirmed),
-        away().into(),
+        session_error().into(),
         SessionError::OtherWords.into(),
         SessionError::NotOwner.into(),
         MachineError::NoAddress,
@@ -88,7 +88,7 @@ fn errors() -> Vec<MachineError> {
     ]
 }
 
-fn both(Message { plain, text, .. }: &Message) -> String {
+fn render_both(Message { plain, text, .. }: &Message) -> String {
     assert!(!plain.is_empty(), "{text}");
     for word in ["potluck ", " --", "vault", "cluster", "shard", "snapshot", "device", "1a2b3c4d", "\u{202e}"] {
         assert!(!plain.contains(word), "{word:?} is on the page: {plain}");
@@ -98,12 +98,12 @@ fn both(Message { plain, text, .. }: &Message) -> String {
 }
 
 #[test]
-fn notices_and_errors_are_worded_as_the_file_has_them() {
+fn events_and_errors_match_the_snapshot() {
     let notices = notices().into_iter().map(|notice| match word(notice).unwrap() {
-        Worded::Warning(message) => both(&message),
+        Worded::Warning(message) => render_both(&message),
         Worded::Note(text) | Worded::Remark(text) => format!("terminal: {text}\n"),
     });
-    let errors = errors().into_iter().map(|error| both(&failure::message(&error.into())));
+    let errors = errors().into_iter().map(|error| render_both(&failure::message(&error.into())));
     let all = Vec::from_iter(notices.chain(errors)).join("\n");
     assert!(all.contains("--keep \"/mnt/My Passport\"") && all.contains("--data \"/mnt/My Passport\""));
     let file = concat!(env!("CARGO_MANIFEST_DIR"), "/src/cli/machine/notices/wording.txt");

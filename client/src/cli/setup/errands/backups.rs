@@ -1,4 +1,4 @@
-//! The errands about the member's own backups: erasing a path, and the remedies that have no errand of their own.
+//! The web UI's actions on the member's own backups: erasing a path, freeing deleted data, and remedies for problems.
 
 use std::collections::BTreeSet;
 use std::process::{Command, Stdio};
@@ -19,7 +19,7 @@ use crate::operations::erase::Erasing;
 use crate::operations::setup::{Guide, Loss, Way, Wishes};
 use crate::system::elevation;
 
-/// Asks whose backups lose the path. `None` is this computer's, with the same contents in those of the others.
+/// Asks from which computer's backups to erase. `None` means this computer's files, in the backups of all computers.
 fn choose_computer(page: &Dialogue<'_>, erasing: &Erasing<'_>) -> anyhow::Result<Option<String>> {
     let ErasePreview { hosts, kept_files, .. } = &erasing.preview;
     let mut form = Form::question("From which computer’s backups?");
@@ -51,7 +51,7 @@ pub(super) async fn erase(page: &Dialogue<'_>, key: &[u8]) -> anyhow::Result<()>
     let mut erasing = Erasing::plan(&session, &path, None).await?;
     let ErasePreview { hosts, kept_files, .. } = &erasing.preview;
     if erasing.preview.is_empty() && kept_files.is_empty() {
-        // The page has found it among the deleted data.
+        // The path is already deleted, and only kept by the grace period.
         session.close().await;
         return free_deleted(page).await;
     }
@@ -66,15 +66,18 @@ pub(super) async fn erase(page: &Dialogue<'_>, key: &[u8]) -> anyhow::Result<()>
          under Storage, ends the wait.",
         human::count(days, "day")
     );
-    // Without a delay, nothing can undo it. So an open tab alone must not be enough.
+    // Without a grace period the erase cannot be undone, so an open tab alone must not be enough to start it.
     let now = days == 0;
     let form = Form::new("Remove from all backups", "Remove it")
         .say_all(erasing.sentences()?)
         .say_all((!now).then_some(delay))
         .long_field_if(now, SHEET);
-    page.until(form, |answer| match now {
-        true => page.take_words(&answer.text).and_then(|()| page.context.unlock(&session)),
-        false => Ok(()),
+    page.until(form, |answer| {
+        if now {
+            page.take_words(&answer.text)?;
+            page.context.unlock(&session)?;
+        }
+        Ok(())
     })?;
     let (_, mut sentences) = erase::run(page.context, &erasing, now).await?;
     let has_kept_files = !erasing.preview.kept_files.is_empty();
@@ -92,6 +95,7 @@ pub(super) async fn erase(page: &Dialogue<'_>, key: &[u8]) -> anyhow::Result<()>
         sentences = erase::run(page.context, &other, now).await?.1;
     }
     session.close().await;
+
     let sooner = "To get the room back at once, choose “Free it now” under Storage.";
     let plain = sentences.iter().map(|it| it.plain.clone()).filter(|plain| !plain.is_empty());
     let others = "To remove another computer’s files too, press “Remove…” again, and choose that computer.";
@@ -103,14 +107,14 @@ pub(super) async fn erase(page: &Dialogue<'_>, key: &[u8]) -> anyhow::Result<()>
     page.show(form)
 }
 
-/// The command comes from the engine's list of problems, and never from the page.
+/// Applies a problem's remedy. The command comes from the engine's list of problems, never from the browser.
 pub(super) async fn remedy(page: &Dialogue<'_>, action: &str, subject: &str) -> anyhow::Result<()> {
     let problems = Box::pin(status::unattended(page.context, None)).await?.problems();
     let mut offers = problems.iter().filter(|it| it.subject == subject).filter_map(|it| Some((it, it.command()?)));
     let (problem, (_, label, words)) =
         offers.find(|(_, (name, ..))| *name == action).context(Message::plain("that problem is over"))?;
     let form = Form::new(label, "Continue").say(problem.plain());
-    let ask_words = |form: Form| page.until(form.long_field_if(true, SHEET), |answer| page.take_words(&answer.text));
+    let ask_words = |form: Form| page.until(form.long_field(SHEET), |answer| page.take_words(&answer.text));
     match &problem.remedy {
         Remedy::NewKey => return set_up_again(page, Way::NewKey, Wishes::default()).await,
         Remedy::RecoverEarlier { backup } => {
@@ -127,18 +131,19 @@ pub(super) async fn remedy(page: &Dialogue<'_>, action: &str, subject: &str) -> 
         Remedy::Retire { .. } | Remedy::AcceptLoss => ask_words(form)?,
         Remedy::Undelete { .. } | Remedy::CheckData => page.show(form)?,
         Remedy::Check | Remedy::ReviewDeleted | Remedy::ReviewMount | Remedy::StartAgent => {}
-        // A profile can run programs, and a computer that may be the infected one should not get the words.
+        // The other remedies can run a profile's programs, or would give the phrase to a possibly infected computer.
         _ => bail!(Message::new("That needs a terminal.", problem.guidance())),
     }
     run_command(page, words)
 }
 
+/// Prunes all deleted data now, without waiting for the grace period.
 pub(super) async fn free_deleted(page: &Dialogue<'_>) -> anyhow::Result<()> {
     let session = page.session().await?;
     let form = Form::new("Free all that waits, now?", "Free it")
         .say("What you have removed, and the backups that were thinned out, wait some weeks in case of a mistake.")
-        .warn_if(true, "After this, you cannot count on getting any of that back. Your other backups stay.");
-    page.until(form.long_field_if(true, SHEET), |answer| {
+        .warn("After this, you cannot count on getting any of that back. Your other backups stay.");
+    page.until(form.long_field(SHEET), |answer| {
         page.take_words(&answer.text).and_then(|()| page.context.unlock(&session))
     })?;
     let screen = page.context.screen;
@@ -155,7 +160,7 @@ pub(super) async fn free_deleted(page: &Dialogue<'_>) -> anyhow::Result<()> {
     })
 }
 
-/// Gives it the vault's words if the errand has them, and shows its outcome.
+/// Runs a `potluck` command, passing it the recovery phrase if the user has entered that, and shows its output.
 fn run_command(page: &Dialogue<'_>, words: &[String]) -> anyhow::Result<()> {
     let secret = page.context.words.get().map(|words| zeroize::Zeroizing::new(words.words().join(" ")));
     let mut command = Command::new(std::env::current_exe()?);

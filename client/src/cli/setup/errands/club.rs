@@ -1,4 +1,4 @@
-//! The errands about other members, most of which need the cluster's key.
+//! The web UI's actions on the cluster's membership and scheme. Most of them need the cluster key.
 
 use anyhow::Context as _;
 use potluck_engine::human;
@@ -11,11 +11,11 @@ use crate::operations::govern::Governor;
 use crate::operations::invite::Inviter;
 use crate::operations::setup;
 
-const KEY: &str = "The 24 words of the club’s key, from the founder’s second paper";
+const CLUSTER_KEY_LABEL: &str = "The 24 words of the club’s key, from the founder’s second paper";
 
-/// Shows a form, with a field for the cluster's key where this machine lacks that, and then carries the decisions out.
+/// Shows `form`, with a field for the cluster key if the node lacks it, and then applies `decisions`.
 fn decide(page: &Dialogue<'_>, governor: &Governor<'_>, form: Form, decisions: &[Decision]) -> anyhow::Result<()> {
-    page.until(form.long_field_if(governor.lacks_key(), KEY), |answer| {
+    page.until(form.long_field_if(governor.lacks_key(), CLUSTER_KEY_LABEL), |answer| {
         Ok(governor.apply(decisions.into(), governor.lacks_key().then_some(&answer.text))?)
     })
 }
@@ -55,7 +55,7 @@ pub(super) fn invite(page: &Dialogue<'_>) -> anyhow::Result<()> {
     page.show(form)
 }
 
-/// Asks until the name is new, or is meant for the member who has it.
+/// Asks for a name until it is new, or the user confirms that the existing member is meant.
 fn ask_for_name(page: &Dialogue<'_>, inviter: &Inviter<'_>) -> anyhow::Result<String> {
     let mut form = Form::question("Invite a friend");
     loop {
@@ -130,21 +130,22 @@ pub(super) fn remove(
     let owner = removal.vaults.first().and_then(|vault| governor.table.owner_name(vault));
     let labels = || Vec::from_iter(removal.machines.iter().map(|node| governor.table.plain_label(node))).join(", ");
     let name = owner.map_or_else(labels, |name| human::name(name.as_bytes()));
-    let (title, go, outcome) = match for_good {
-        true => (format!("Shut {name} out"), "Shut it out", format!("{name} is shut out")),
-        false => (format!("Go on without {name}"), "Remove", format!("The club goes on without {name}")),
+    let (title, go, outcome) = if for_good {
+        (format!("Shut {name} out"), "Shut it out", format!("{name} is shut out"))
+    } else {
+        (format!("Go on without {name}"), "Remove", format!("The club goes on without {name}"))
     };
     let mut form = Form::new(title, go)
         .foresee(&governor.preview(removal.decisions(false))?)
         .warn_if(removal.is_final, "After this, that machine can never come back.");
     let ends = format!("{name} can read them for 90 more days. Then they are deleted, and their room is free.");
-    form = match (removal.machines.is_empty(), removal.vaults.is_empty()) {
-        (true, _) => form.warn_if(true, format!("This ends the backups. {ends}")),
-        (false, false) => form.option("Keep that member’s backups", "").option("End them", ends),
-        (false, true) => form,
-    };
-    // Even if the key is on this disk, an open tab alone must not remove a member.
-    page.until(form.long_field_if(removal.needs_key, KEY), |answer| {
+    if removal.machines.is_empty() {
+        form = form.warn(format!("This ends the backups. {ends}"));
+    } else if !removal.vaults.is_empty() {
+        form = form.option("Keep that member’s backups", "").option("End them", ends);
+    }
+    // Ask for the key even if it is on this disk: an open tab alone must not be enough to remove a member.
+    page.until(form.long_field_if(removal.needs_key, CLUSTER_KEY_LABEL), |answer| {
         Ok(governor.apply(removal.decisions(answer.option == 1), removal.needs_key.then_some(&answer.text))?)
     })?;
     page.show(Form::last(outcome))
@@ -181,7 +182,7 @@ pub(super) fn take_over(page: &Dialogue<'_>) -> anyhow::Result<()> {
     let governor = Governor::find(host(page.context))?;
     let form = Form::new("Take the club over", "Take it over")
         .say("You can then invite friends, confirm newcomers and remove members. Nobody’s backups change.")
-        .long_field_if(true, KEY);
+        .long_field(CLUSTER_KEY_LABEL);
     page.until(form, |answer| Ok(governor.take_over(&answer.text)?))?;
     page.show(Form::last("You look after the club now").say("Keep the paper: this computer does not keep its words."))
 }

@@ -1,4 +1,4 @@
-//! One screen of an errand, and the exchange with the page.
+//! The forms of the web UI's actions. A `Form` describes one screen, and `FormDialogue` shows it until it is answered.
 
 use potluck_engine::human;
 use potluck_engine::nightly::unattended;
@@ -6,37 +6,47 @@ use potluck_engine::session::Session;
 use potluck_engine::vault::keys::VaultSecret;
 use potluck_proto::club::Consequences;
 use serde::Serialize;
+use zeroize::Zeroizing;
 
 use crate::cli::context::Context;
 use crate::cli::failure;
 use crate::cli::setup::relay::Relay;
-use crate::operations::setup::Answer;
+use crate::operations::setup::ask_until_valid;
 use crate::system::now_ms;
 
+/// The label of the field for the recovery phrase.
 pub(super) const SHEET: &str = "The 24 words of your recovery sheet";
 
-/// Its answer has the `text` of the field, and the number of the chosen `option`.
+/// What the user has entered in a form.
+pub(super) struct FormAnswer {
+    /// The contents of the form's text field.
+    pub(super) text: Zeroizing<String>,
+    /// The index of the chosen option, or 0 if the form has no options.
+    pub(super) option: usize,
+}
+
+/// One screen with text, radio buttons, at most one text field, and a button. `web/questions.js` renders it.
 #[derive(Default, Serialize)]
 #[serde(tag = "ask", rename = "form")]
 pub(super) struct Form {
     title: String,
     lines: Vec<String>,
-    /// Sentences that stand out.
+    /// Highlighted sentences.
     warnings: Vec<String>,
-    /// Each has a label and a note. The first is chosen at first.
+    /// The label and the note of each radio button. The first one is preselected.
     options: Vec<[String; 2]>,
     field: Option<Field>,
-    /// A text to copy.
+    /// A text for the user to copy and send to a friend.
     pub(super) letter: String,
-    /// A text that is folded away.
+    /// Technical details, which are collapsed by default.
     pub(super) details: String,
-    /// The label of its button. An empty one gives no button.
+    /// The label of the button. If it is empty, there is no button.
     go: String,
-    /// All is done, so there is nothing to cancel.
+    /// The action is complete, so there is nothing to cancel.
     is_last: bool,
-    /// Its answer changes nothing, so the page may go back to it.
+    /// The answer changes nothing, so the user may navigate back to this form.
     is_question: bool,
-    /// No option is chosen at first, as a slip could not be undone.
+    /// No option is preselected, because a mistake could not be undone.
     pub(super) is_open_choice: bool,
 }
 
@@ -52,19 +62,22 @@ impl Form {
         Self { title: title.into(), go: go.into(), ..Self::default() }
     }
 
+    /// Creates a form whose answer changes nothing yet.
     pub(super) fn question(title: impl Into<String>) -> Self {
         Self { is_question: true, ..Self::new(title, "Next") }
     }
 
+    /// Creates the form that reports an action's result.
     pub(super) fn last(title: impl Into<String>) -> Self {
         Self { is_last: true, ..Self::new(title, "Close") }
     }
 
-    /// No page follows this one. It has no button, and is answered as soon as it is shown.
+    /// Creates a final form after which the web UI is gone. It has no button, and is answered as soon as it is shown.
     pub(super) fn farewell(title: &str) -> Self {
         Self { is_last: true, ..Self::new(title, "") }
     }
 
+    /// Adds a paragraph.
     pub(super) fn say(self, line: impl Into<String>) -> Self {
         self.say_all([line.into()])
     }
@@ -74,9 +87,13 @@ impl Form {
         self
     }
 
-    pub(super) fn warn_if(mut self, holds: bool, line: impl Into<String>) -> Self {
-        self.warnings.extend(holds.then(|| line.into()));
+    pub(super) fn warn(mut self, line: impl Into<String>) -> Self {
+        self.warnings.push(line.into());
         self
+    }
+
+    pub(super) fn warn_if(self, condition: bool, line: impl Into<String>) -> Self {
+        if condition { self.warn(line) } else { self }
     }
 
     pub(super) fn option(mut self, label: impl Into<String>, note: impl Into<String>) -> Self {
@@ -88,11 +105,16 @@ impl Form {
         Self { field: Some(Field { label: label.into(), value: value.into(), is_long: false }), ..self }
     }
 
-    /// A field for words or a letter.
-    pub(super) fn long_field_if(self, is_needed: bool, label: impl Into<String>) -> Self {
-        Self { field: is_needed.then(|| Field { label: label.into(), value: String::new(), is_long: true }), ..self }
+    /// Adds a multi-line field, for a recovery phrase or a pasted message.
+    pub(super) fn long_field(self, label: impl Into<String>) -> Self {
+        Self { field: Some(Field { label: label.into(), value: String::new(), is_long: true }), ..self }
     }
 
+    pub(super) fn long_field_if(self, condition: bool, label: impl Into<String>) -> Self {
+        if condition { self.long_field(label) } else { self }
+    }
+
+    /// Describes how a change would affect the cluster.
     pub(super) fn foresee(mut self, consequences: &Consequences) -> Self {
         let Consequences { losses, losses_before, members, moved_bytes, .. } = consequences;
         let change = if losses == losses_before { ", as now".into() } else { format!(" instead of {losses_before}") };
@@ -108,12 +130,11 @@ impl Form {
         self = self.say_all(later.map(|later| format!("{eased}, the club moves on to the scheme {later}.")));
         for member in members {
             let name = human::name(member.name.as_bytes());
-            self = match member.gives_nothing {
-                true => self.say(format!("{name} will give no space, so that member's room runs out.")),
-                false => self.say(format!("{name} will have room for {}.", member.price())).warn_if(
-                    member.is_crowded_out,
-                    format!("The backups of {name} take more than that, and may stop."),
-                ),
+            self = if member.gives_nothing {
+                self.say(format!("{name} will give no space, so that member's room runs out."))
+            } else {
+                self.say(format!("{name} will have room for {}.", member.price()))
+                    .warn_if(member.is_crowded_out, format!("The backups of {name} take more than that, and may stop."))
             };
         }
         self.say("Each member can count on that much, and may borrow room that the others do not use.")
@@ -126,6 +147,7 @@ impl Form {
     }
 }
 
+/// An action's connection to the web UI.
 pub(super) struct Dialogue<'a> {
     pub(super) context: &'a Context<'a>,
 }
@@ -140,25 +162,22 @@ impl Dialogue<'_> {
         self.until(form, |_| Ok(()))
     }
 
-    /// Shows a form again with each error of `take`.
-    pub(super) fn until<T>(&self, form: Form, take: impl Fn(&Answer) -> anyhow::Result<T>) -> anyhow::Result<T> {
-        let mut trouble = None;
-        loop {
-            let answer = self.relay().exchange(serde_json::to_value(&form)?, trouble)?;
+    /// Shows a form until `accept` succeeds. Each error is displayed with the next attempt.
+    pub(super) fn until<T>(&self, form: Form, accept: impl Fn(&FormAnswer) -> anyhow::Result<T>) -> anyhow::Result<T> {
+        let ask = |rejection| {
+            let answer = self.relay().exchange(&form, rejection)?;
             anyhow::ensure!(answer.option < form.options.len().max(1), "that is none of the choices");
-            match take(&answer) {
-                Ok(value) => return Ok(value),
-                Err(why) => trouble = Some(failure::message(&why)),
-            }
-        }
+            Ok(FormAnswer { text: answer.text, option: answer.option })
+        };
+        ask_until_valid(None, ask, |answer| accept(&answer).map_err(|why| failure::message(&why)))
     }
 
-    /// With a key that needs no passphrase.
+    /// Opens the vault with a device key that needs no passphrase.
     pub(super) async fn session(&self) -> anyhow::Result<Session> {
         Ok(Box::pin(Session::open(&self.context.environment, unattended(&self.context.folder()?)?, None)).await?)
     }
 
-    /// Checks the vault's words, and keeps them for the rest of the errand.
+    /// Verifies the recovery phrase, and keeps it in the context for the rest of the action.
     pub(super) fn take_words(&self, typed: &str) -> anyhow::Result<()> {
         let words = VaultSecret::from_words(typed)?;
         self.context.folder()?.check_words(&words, now_ms())?;

@@ -1,4 +1,4 @@
-//! The errands that give a file or folder to a friend, and receive one.
+//! The web UI's actions for *gifts*: sharing a backed-up file or folder with another member, and receiving one.
 
 use std::ffi::OsStr;
 use std::path::Path;
@@ -30,13 +30,13 @@ pub(super) async fn give(page: &Dialogue<'_>, source: &str, key: &[u8]) -> anyho
     let form = Form::new("Give to a friend", "Give it")
         .say(format!("Your friend gets /{} as it is stored, and nothing else.", human::name(key)))
         .say("The gift lasts 30 days, and works while this computer is off.")
-        .warn_if(true, FOR_GOOD);
+        .warn(FOR_GOOD);
     let mut form = members.iter().fold(form, |form, member| form.option(human::name(member.name.as_bytes()), ""));
     form.is_open_choice = true;
     let to = page.until(form, |answer| Ok(&members[answer.option]))?;
-    let (given, said) = make(page.context, &session, Some(source), &OsStr::from_bytes(key), to).await?;
+    let (given, notes) = make(page.context, &session, Some(source), &OsStr::from_bytes(key), to).await?;
     session.close().await;
-    let mut form = Form::last("Send this to your friend").say_all(said);
+    let mut form = Form::last("Send this to your friend").say_all(notes);
     form.letter = format!(
         "I have files for you. In Potluck, choose Find files, then Receive a gift, and paste this:\n\n{}\n",
         given.code
@@ -45,7 +45,7 @@ pub(super) async fn give(page: &Dialogue<'_>, source: &str, key: &[u8]) -> anyho
 }
 
 pub(super) async fn receive(page: &Dialogue<'_>) -> anyhow::Result<()> {
-    let form = Form::question("Receive a gift").long_field_if(true, "Paste your friend’s message");
+    let form = Form::question("Receive a gift").long_field("Paste your friend’s message");
     let code: GiftCode = page.until(form, |answer| Ok(answer.text.parse()?))?;
     let session = page.session().await?;
     let gift = Gift::open(&session, &code).await?;

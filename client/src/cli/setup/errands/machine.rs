@@ -1,4 +1,4 @@
-//! The errands about this machine: its address, its space, its disk, and its going.
+//! The web UI's actions on the local node: its address, its capacity, its disk, and leaving the cluster.
 
 use std::process::Stdio;
 use std::time::Duration;
@@ -29,17 +29,19 @@ use crate::system::agent::OwnAgent;
 use crate::system::join::{Admission, Join, JoinOptions};
 use crate::system::{MachineError, copies};
 
-const EMPTYING_INTERVAL: Duration = Duration::from_secs(10);
+/// The time between two updates of the progress bar while the node is drained.
+const DRAIN_POLL_INTERVAL: Duration = Duration::from_secs(10);
 
 const NO_FORECAST: &str = "This machine does not answer, so the consequences cannot be shown.";
 
+/// Inspects this computer, and fails unless it has a node.
 pub(super) fn own<'a>(page: &'a Dialogue<'_>) -> anyhow::Result<Join<'a>> {
     let join = Join::survey(host(page.context), Admission::Known, None, false)?;
     ensure!(join.about().is_some(), Message::plain("this computer gives no space"));
     Ok(join)
 }
 
-/// Asks for the home's outside address on this form. Returns whether one was given.
+/// Asks for the external address on `form`, and advertises it. Returns whether one was entered.
 pub(super) fn ask_address(page: &Dialogue<'_>, join: &Join<'_>, form: Form) -> anyhow::Result<bool> {
     let port = join.about().ok_or(MachineError::NoNode)?.listen.port();
     let form = form
@@ -51,9 +53,10 @@ pub(super) fn ask_address(page: &Dialogue<'_>, join: &Join<'_>, form: Form) -> a
 
 pub(super) fn address(page: &Dialogue<'_>) -> anyhow::Result<()> {
     let is_set = ask_address(page, &own(page)?, Form::new("The way in from other houses", "Save"))?;
-    page.show(match is_set {
-        true => Form::last("The address is saved").say("Write it on your recovery sheet too."),
-        false => Form::last("Nothing was changed"),
+    page.show(if is_set {
+        Form::last("The address is saved").say("Write it on your recovery sheet too.")
+    } else {
+        Form::last("Nothing was changed")
     })
 }
 
@@ -75,8 +78,8 @@ pub(super) fn start(page: &Dialogue<'_>) -> anyhow::Result<()> {
     page.show(Form::last("This machine serves the club again"))
 }
 
-/// The bytes that the node with this id holds, if it answers.
-async fn held_by(session: &Session, node: &str) -> Option<u64> {
+/// Returns the bytes that the node with this id stores, if it answers.
+async fn stored_bytes(session: &Session, node: &str) -> Option<u64> {
     let all = session.cluster().status().await;
     Some(all.iter().find(|it| it.node.to_string() == node)?.reply()?.used)
 }
@@ -84,19 +87,19 @@ async fn held_by(session: &Session, node: &str) -> Option<u64> {
 pub(super) fn space(page: &Dialogue<'_>) -> anyhow::Result<()> {
     let join = own(page)?;
     let present = join.present_space().unwrap_or(0);
-    let most = space::limit(&join, &[])?;
-    let label = format!("How much do you give? The disk has room for {}", human::size(most));
+    let max_offer = space::limit(&join, &[])?;
+    let label = format!("How much do you give? The disk has room for {}", human::size(max_offer));
     let form = Form::question("The space that you give").field(label, human::size(present));
     let space = page.until(form, |answer| {
         let space = ByteSize::space(&answer.text).ok().context(Message::plain("type an amount, such as 500 GB"))?;
-        Ok(space::check(&join, space, most)?)
+        Ok(space::check(&join, space, max_offer)?)
     })?;
     let change = SpaceChange { join: &join, space };
     let amount = human::size(space.0);
     let form = Form::new(format!("If you give {amount}"), &format!("Give {amount}"));
     page.show(match change.preview() {
         Some(consequences) => form.foresee(&consequences),
-        None => form.warn_if(true, NO_FORECAST),
+        None => form.warn(NO_FORECAST),
     })?;
     change.apply()?;
     page.show(Form::last(format!("You give {amount}")))
@@ -134,10 +137,10 @@ pub(super) async fn join_again(page: &Dialogue<'_>) -> anyhow::Result<()> {
     let form = if holds_key {
         form.say("With the club’s key, you give space and invite again. This computer will not keep the key.")
             .say("An invitation under your own name also lets you give space. Your backups stay as they are.")
-            .long_field_if(true, "Type the 24 words of the club’s key, or paste the invitation")
+            .long_field("Type the 24 words of the club’s key, or paste the invitation")
     } else {
         form.say("Ask the club’s founder for an invitation under your own name. Your backups stay as they are.")
-            .long_field_if(true, "Paste the invitation")
+            .long_field("Paste the invitation")
     };
     let (way, cluster_key) = page.until(form, |answer| {
         let is_key = phrase::read(&answer.text).is_ok() || (holds_key && !has_token_prefix(&answer.text, "potluck1"));
@@ -150,7 +153,7 @@ pub(super) async fn join_again(page: &Dialogue<'_>) -> anyhow::Result<()> {
     set_up_again(page, way, Wishes { cluster_key, ..Wishes::default() }).await
 }
 
-/// The invitation in a text that the member has pasted.
+/// Extracts the invite token from a pasted text.
 pub(super) fn invitation(text: &str) -> anyhow::Result<ShortToken> {
     match Way::of_token(text)? {
         Way::Invited(token) => Ok(token),
@@ -158,7 +161,7 @@ pub(super) fn invitation(text: &str) -> anyhow::Result<ShortToken> {
     }
 }
 
-/// Goes one of the ways in, without the question about the folders.
+/// Runs the setup wizard again. When it only adds a node, the question about the folders is skipped.
 pub(super) async fn set_up_again(page: &Dialogue<'_>, way: Way, wishes: Wishes) -> anyhow::Result<()> {
     let folders = Profile::nightly(&page.context.folder()?)?.folders()?;
     let only_adds_node = matches!(way, Way::Invited(_)) || wishes.cluster_key.is_some();
@@ -167,8 +170,8 @@ pub(super) async fn set_up_again(page: &Dialogue<'_>, way: Way, wishes: Wishes) 
     Box::pin(setup::set_up(host(page.context), &page.relay(), way, &wishes)).await.map(drop)
 }
 
-/// Checks a leave, and adds its consequences to a form.
-fn foresee_leave<'a>(leave: &'a Leave<'_>, form: Form) -> anyhow::Result<(CheckedLeave<'a>, Form)> {
+/// Checks that leaving is possible, and adds its consequences to `form`.
+fn preview_leave<'a>(leave: &'a Leave<'_>, form: Form) -> anyhow::Result<(CheckedLeave<'a>, Form)> {
     let is_alone = leave.about.as_ref().is_some_and(|about| !about.leaves && matches!(about.members, Some((_, ..=1))));
     let checked = leave.check(is_alone)?;
     let mut form = form
@@ -183,19 +186,20 @@ fn foresee_leave<'a>(leave: &'a Leave<'_>, form: Form) -> anyhow::Result<(Checke
     Ok((checked, form))
 }
 
-/// Shows how much the node with this id has handed over. It never returns.
-async fn show_emptying(session: Session, node: String, screen: Screen) {
+/// Reports how much data the node with this id has handed over. Runs until it is aborted.
+async fn show_drain_progress(session: Session, node: String, screen: Screen) {
     let mut shown = None;
     loop {
-        if let Some(held) = held_by(&session, &node).await {
+        if let Some(held) = stored_bytes(&session, &node).await {
             let (meter, total) = shown.get_or_insert_with(|| (Meter::bytes(&screen, "leaving", held), held));
             meter.set(total.saturating_sub(held));
         }
-        tokio::time::sleep(EMPTYING_INTERVAL).await;
+        tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
     }
 }
 
-async fn carry_out(
+/// Runs a checked leave. With `deletes`, it also deletes the vault.
+async fn run_leave(
     page: &Dialogue<'_>,
     leave: &Leave<'_>,
     checked: CheckedLeave<'_>,
@@ -204,59 +208,63 @@ async fn carry_out(
     let context = page.context;
     let session = if deletes { Some(Box::pin(context.open_as_owner()).await?) } else { None };
     let delete = async |session| Box::pin(delete_all(context, session, true)).await;
-    // A replaced computer has no key any more, and leaves without a bar.
+    // A replaced computer has no valid key any more, and leaves without a progress bar.
     let mut bar = JoinSet::new();
-    if let Some(about) = leave.about.as_ref().filter(|_| checked.empties() && !deletes)
+    if checked.empties()
+        && !deletes
+        && let Some(about) = &leave.about
         && let Ok(session) = page.session().await
     {
-        bar.spawn(show_emptying(session, about.node.clone(), context.screen.clone()));
+        bar.spawn(show_drain_progress(session, about.node.clone(), context.screen.clone()));
     }
     let settle = async |vault: &VaultFolder, changes| leaving::settle(context, vault, changes).await;
     Box::pin(checked.run(session, delete, settle, |_| Ok(None), Stdio::null())).await.map(drop)
 }
 
-fn addresses(leave: &Leave<'_>) -> Option<String> {
-    leave.other_members().map(|doors| format!("Write these addresses of the club on your sheet: {}.", doors.join(", ")))
+fn address_reminder(leave: &Leave<'_>) -> Option<String> {
+    leave
+        .other_members()
+        .map(|addresses| format!("Write these addresses of the club on your sheet: {}.", addresses.join(", ")))
 }
 
 pub(super) async fn leave(page: &Dialogue<'_>) -> anyhow::Result<()> {
     let leave = Leave::survey(host(page.context), None)?;
-    let (checked, form) = foresee_leave(&leave, Form::new("Take this computer out of the club", "Take it out"))?;
+    let (checked, form) = preview_leave(&leave, Form::new("Take this computer out of the club", "Take it out"))?;
     let form = form
         .option("Keep my backups", "Choose this if you have another computer.")
         .option("Delete all my backups", "Those of your other computers go too.");
     let deletes = page.until(form, |answer| Ok(answer.option == 1))?;
     if deletes {
-        let form = Form::new("Delete all your backups?", "Delete them").long_field_if(true, SHEET);
+        let form = Form::new("Delete all your backups?", "Delete them").long_field(SHEET);
         page.until(form, |answer| page.take_words(&answer.text))?;
     }
-    carry_out(page, &leave, checked, deletes).await?;
+    run_leave(page, &leave, checked, deletes).await?;
     let form = Form::last("This computer has left the club");
     page.show(if deletes {
         form.say("Your backups are deleted. You can now remove Potluck, under Settings.")
     } else {
-        form.say("Your backups stay.").say_all(addresses(&leave))
+        form.say("Your backups stay.").say_all(address_reminder(&leave))
     })
 }
 
 pub(super) async fn uninstall(page: &Dialogue<'_>) -> anyhow::Result<()> {
     let vault = page.context.folder()?;
     let leave = Leave::survey(host(page.context), None)?;
-    let (checked, form) = foresee_leave(&leave, Form::new("Remove Potluck from this computer", "Remove it"))?;
+    let (checked, form) = preview_leave(&leave, Form::new("Remove Potluck from this computer", "Remove it"))?;
     let form = form
         .say("Its keys and settings are deleted. Your files and your backups stay, and only your sheet opens those.")
-        .long_field_if(true, SHEET);
+        .long_field(SHEET);
     page.until(form, |answer| page.take_words(&answer.text))?;
-    carry_out(page, &leave, checked, false).await?;
-    // The leave has covered only the vaults in the node's cluster.
+    run_leave(page, &leave, checked, false).await?;
+    // The leave has only handled the vaults in the node's cluster.
     leaving::settle(page.context, &vault, StagedChanges::Upload).await?;
     std::fs::remove_dir_all(vault.path())
         .context(Message::plain("this computer has left, but its keys could not be deleted"))?;
     let form = Form::farewell("Potluck no longer starts on this computer")
-        .say_all(addresses(&leave))
+        .say_all(address_reminder(&leave))
         .say("Close this tab. Then remove the program as you remove any other, or delete its file.");
     page.show(form)?;
-    // The agent also serves the other vaults.
+    // Keep the agent if it has other vaults.
     if page.context.home.vaults()?.is_empty() {
         OwnAgent::of(&page.context.home)?.stop()?;
     }

@@ -1,5 +1,7 @@
-//! The errand for a member whose words somebody else may have. It does what `vault create`, `vault move` and
-//! `join --lock` do at a terminal. An errand that was interrupted goes on with the vault that it has made.
+//! The web UI's action for a leaked recovery phrase: it moves all backups to a new vault with a new phrase.
+//!
+//! This combines `vault create`, `vault move` and `join --lock`. An interrupted run resumes with the vault it has
+//! created.
 
 use std::sync::OnceLock;
 
@@ -30,7 +32,7 @@ pub(super) async fn move_to_new_words(page: &Dialogue<'_>) -> anyhow::Result<()>
         .say("Whoever has your 24 words can read and delete your backups. Only new words end that.")
         .say("This computer fetches all your backups, and stores them again. That can take days, and needs twice the room.")
         .say("The old backups are deleted only after every byte was compared. Your other computers need the new words then.")
-        .long_field_if(true, "The 24 words of your present recovery sheet");
+        .long_field("The 24 words of your present recovery sheet");
     page.until(form, |answer| page.take_words(&answer.text))?;
     let token = if new.is_set_up() { None } else { Some(ask_for_invitation(page, &old.cluster.to_string())?) };
     let words = Box::pin(hand_over_words(page, &new, token)).await?;
@@ -43,7 +45,7 @@ pub(super) async fn move_to_new_words(page: &Dialogue<'_>) -> anyhow::Result<()>
     let moved = Context { vault: Some(new.name().into()), words: OnceLock::from(words), ..context.at(None) };
     let wishes = Wishes { lock: Some(true), ..Wishes::default() };
     Box::pin(setup::set_up(host(&moved), &page.relay(), Way::Unsaid, &wishes)).await?;
-    // This computer has a new key, which has made no backup yet.
+    // Back up now, because this computer's new key has made no backup yet.
     AgentFolder::of(&context.home).request(&new)?;
     let copies = "Your copy on a disk still opens with the old words. Delete it, and begin a new one under Overview.";
     let unfreed = "Not all of the old backups could be deleted, and the old words still open what is left of them.";
@@ -58,7 +60,7 @@ pub(super) async fn move_to_new_words(page: &Dialogue<'_>) -> anyhow::Result<()>
 fn ask_for_invitation(page: &Dialogue<'_>, cluster: &str) -> anyhow::Result<ShortToken> {
     let form = Form::new("New words need an invitation", "Continue")
         .say("Ask the club’s founder for one under your own name. If you are the founder, make it under Club.")
-        .long_field_if(true, "Paste the invitation");
+        .long_field("Paste the invitation");
     page.until(form, |answer| {
         let token = invitation(&answer.text)?;
         ensure!(token.cluster.to_string() == cluster, Message::plain("that invitation is for another club"));
@@ -66,7 +68,7 @@ fn ask_for_invitation(page: &Dialogue<'_>, cluster: &str) -> anyhow::Result<Shor
     })
 }
 
-/// Makes the `new` vault if there is a `token`, and shows its sheet until the member has it on paper.
+/// Creates the `new` vault if there is a `token`, and shows its sheet until the member has it on paper.
 async fn hand_over_words(
     page: &Dialogue<'_>,
     new: &VaultFolder,
@@ -76,7 +78,7 @@ async fn hand_over_words(
     if let Some(token) = token {
         let invitation = Invitation::Short(token.clone());
         Session::create(environment, new.clone(), invitation, Protection::Bare, None).await?.0.close().await;
-        // Its other half would admit a machine of anybody who finds it.
+        // The token's other half would still admit the node of anybody who finds it.
         if let Err(why) = Session::use_up(environment, token).await {
             host(page.context).listener.tell(Notice::TokenLives(why));
         }

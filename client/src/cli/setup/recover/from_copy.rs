@@ -1,4 +1,4 @@
-//! `potluck recover --from` without a cluster: it brings a computer's files back, and sets nothing up.
+//! `potluck recover --from` without a cluster: restores a computer's files from a copy, and sets nothing up.
 
 use std::path::PathBuf;
 
@@ -14,8 +14,8 @@ use crate::cli::terminal::prompt::agree;
 use crate::operations::setup::{as_of, named_computer, which_computer};
 use crate::system::MachineError;
 
-/// The folder in the target that has the plan until all files are back. This computer has no vault to keep it in.
-const NOTES: &str = "potluck-recovery.unfinished";
+/// The folder in the target that holds the plan until all files are restored, as this computer has no vault folder.
+const STATE_FOLDER: &str = "potluck-recovery.unfinished";
 
 fn choose<'a>(computers: &'a [LostComputer], args: &Recover) -> anyhow::Result<&'a LostComputer> {
     anyhow::ensure!(
@@ -41,7 +41,7 @@ pub(super) async fn recover(context: &Context<'_>, session: &Session, args: &Rec
     let home = potluck_sys::os::canonical(&home)?;
     let mut plan = Box::pin(Plan::of((session, &state), &lost, (&home, false), crate::os::may_write)).await?;
     plan.take_unasked();
-    let notes = Home::at(home.clone()).vault(NOTES)?;
+    let notes = Home::at(home.clone()).vault(STATE_FOLDER)?;
     let earlier = Recovery::unfinished(&notes).filter(|it| it.plan.is_of(&lost) && it.plan.places.home == home);
     let mut recovery = match earlier {
         Some(earlier) if earlier.plan.is_chosen && !plan.is_chosen => earlier,
