@@ -80,7 +80,7 @@ pub async fn run(
     let rescues = is_stranded && settings.shows == Shows::Files;
     let place = Some(Place::of(session.folder(), mountpoint.path()));
     let place = place.filter(|place| !flags.read_only || (rescues && place.folder().exists()));
-    if let Err(error) = session.cache_on_disk(settings.staging_limit) {
+    if let Err(error) = session.offline().cache_on_disk(settings.staging_limit) {
         tell(News::Uncached(error.to_string()));
     }
     let (sender, events) = mpsc::channel(EVENTS_LIMIT);

@@ -7,6 +7,7 @@ use std::io::Cursor;
 use std::time::Duration;
 
 use anyhow::ensure;
+use potluck_engine::session::objects::{ObjectError, Objects};
 use potluck_engine::session::objects::{ObjectError, Objects, Uploaded};
 use potluck_engine::session::{Freshness, Meta, Progress, Reader, Session, SessionError, Writer};
 use potluck_engine::vault::entry::Content;
@@ -202,4 +203,21 @@ pub async fn lose_file(cluster: &SimCluster, session: &Session, name: &str) {
             assert!(cluster.damage(node, shard) && cluster.store(node).verify(shard).is_err());
         }
     }
+}
+
+/// Stores one file as the gateway does: concurrent calls share stripes and commits.
+///
+/// # Errors
+/// The upload or its commit fails.
+pub async fn put_object(objects: &Objects, key: Bytes, contents: &[u8]) -> Result<(), ObjectError> {
+    let mut upload = objects.upload();
+    upload.write(contents).await?;
+    let uploaded = upload.finish().await?;
+    let mut change = objects.change().await?;
+    let result = async {
+        let entry = change.take(uploaded).await?;
+        change.put(key, entry).await
+    }
+    .await;
+    change.end(result).await
 }

@@ -212,7 +212,7 @@ pub(crate) async fn list_by(
     notes: &Notes,
 ) -> Result<Vec<ComputerRecord>, SessionError> {
     let now_ms = session.now_ms();
-    let admitted = session.devices(state).await?;
+    let admitted = session.devices().list(state).await?;
     let writers = admitted.iter().filter(|it| it.cert.rights().contains(Rights::WRITE)).map(|it| it.cert.device());
     let singles = writers.chain(snapshots.iter().filter_map(signer_of)).map(|device| BTreeSet::from([device]));
     let groups = Vec::from_iter([own_devices(session)].into_iter().chain(notes.computers()).chain(singles));

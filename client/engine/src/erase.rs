@@ -28,11 +28,11 @@ use crate::computers::own_devices;
 use crate::file_group::COMPANION_SUFFIXES;
 use crate::nightly::{AgentFile, Journal};
 use crate::os::names;
-use crate::session::gifts::GiftRecord;
+use crate::session::gifts::{GiftRecord, record};
+use crate::session::upkeep::{footprints, pruning};
 use crate::session::{Erasures, ListedSnapshot, Progress, Reader, Session, State, Writer};
-use crate::tasks::NEWEST_STATE;
 use crate::tasks::prune::{Prune, PruneOptions};
-use crate::tasks::{Notice, Observer, TaskError, waiting};
+use crate::tasks::{NEWEST_STATE, Notice, Observer, TaskError, waiting};
 use crate::vault::snapshot::Snapshot;
 
 /// Most lists of folders whose last backups are searched for links.
@@ -264,7 +264,7 @@ impl Erasure {
         state: &State,
         contents: ErasedContents,
     ) -> Result<ErasePreview, TaskError> {
-        let (all, unlisted) = session.snapshots_that_are_listed(state).await?;
+        let (all, unlisted) = session.snapshot_list().readable(state).await?;
         if state.unread || unlisted.lost > 0 || !unlisted.unreadable.is_empty() {
             return refuse(
                 "some backups cannot be read now, and may have that path. Try again when more machines are on",
@@ -377,7 +377,7 @@ impl Erasure {
         progress: &Progress,
         observer: &dyn Observer,
     ) -> Result<Erased, TaskError> {
-        Box::pin(session.forget_cached(&session.state().await?)).await?;
+        Box::pin(session.maintenance().forget_cached(&session.state().await?)).await?;
         let prune = Box::pin(Prune::plan(session, &PruneOptions { now, ..PruneOptions::default() }, observer)).await?;
         Box::pin(prune.accept().await?.run(progress, observer)).await?;
 
@@ -387,12 +387,12 @@ impl Erasure {
                 return refuse("another computer has backed that path up meanwhile. Leave it out there, and try again");
             }
         }
-        session.forget_erased_names(&state).await?;
-        let needed = session.needed_stripes(&state).await?;
+        session.maintenance().forget_erased_names(&state).await?;
+        let needed = session.liveness().needed_stripes(&state).await?;
         Erasures::change(session.folder(), |it| {
             it.stripes.retain(|id| id.parse().is_ok_and(|id| needed.contains(&id)))
         })?;
-        let delay_ms = session.guard().delay.as_millis() as u64;
+        let delay_ms = session.access().guard().delay.as_millis() as u64;
         Ok(Erased {
             blocks_left: Erasures::of(session.folder()).stripes.len() as u64,
             kept_until_ms: (delay_ms > 0 && !now).then(|| session.now_ms() + delay_ms),
@@ -406,7 +406,7 @@ impl Erasure {
         if gifts.is_empty() {
             return Ok(gifts);
         }
-        let mut clean = writer.alive(&Progress::default()).await?;
+        let mut clean = pruning::alive(writer, &Progress::default()).await?;
         tainted.iter().for_each(|stripe| _ = clean.remove(stripe));
         let mut ended = Vec::new();
         for gift in gifts {
@@ -414,14 +414,14 @@ impl Erasure {
                 ended.push(gift);
             }
         }
-        writer.drop_gifts(&ended).await?;
+        record::drop_gifts(writer, &ended).await?;
         Ok(ended)
     }
 
     /// Replaces all snapshots in one commit. Returns what it has gone by.
     async fn rewrite_path(&self, session: &Session, observer: &dyn Observer) -> Result<ErasePreview, TaskError> {
         let mut writer = waiting(observer, NEWEST_STATE, session.writer()).await?;
-        let state = writer.settle().await?.clone();
+        let state = pruning::settle(&mut writer).await?.clone();
         let preview = self.preview_after(session, &state, ErasedContents::default()).await?;
         if !preview.changes_vault() {
             return Ok(preview);
@@ -442,7 +442,7 @@ impl Erasure {
             self.remove_live(&mut writer, &session.reader(&state)).await?;
         }
         // After the commit, nothing could tell any more which stripes held the path.
-        let stripes = writer.stripes_with_dropped_data().await?;
+        let stripes = footprints::stripes_with_dropped_data(&mut writer).await?;
         let ended = self.end_gifts(&mut writer, &stripes).await?;
         Erasures::change(vault, |erasures| {
             erasures.stripes.extend(stripes.iter().map(ToString::to_string));

@@ -45,6 +45,7 @@ pub use self::tally::Tally;
 use crate::archive::{FileError, Reporter, RestoreError};
 use crate::human;
 use crate::message::Message;
+use crate::session::local::recovery;
 use crate::session::{Choices, Freshness, Home, Session, SessionError, VaultFolder};
 use crate::vault::gaps::Gaps;
 
@@ -166,7 +167,7 @@ impl Recovery {
 
     /// This computer's last one. A file that cannot be read is an error, as a backup must not begin then.
     pub fn read(vault: &VaultFolder) -> std::io::Result<Option<Self>> {
-        let path = vault.recovery_file();
+        let path = recovery::recovery_file(vault);
         let unreadable = |why| {
             let advice = "'potluck recover' begins anew, and keeps the files that are back";
             std::io::Error::other(format!("{} cannot be read ({why}): {advice}", human::path(&path)))
@@ -182,13 +183,13 @@ impl Recovery {
 
     /// Saves it, in place of an earlier one.
     pub fn write(&self, vault: &VaultFolder) -> std::io::Result<()> {
-        durable::replace(&vault.recovery_file(), &serde_json::to_vec(self)?)
+        durable::replace(&recovery::recovery_file(vault), &serde_json::to_vec(self)?)
     }
 
     /// Gives up what has not come back yet, so that backups begin.
     pub fn call_off(vault: &VaultFolder) -> std::io::Result<()> {
         let is_open = Self::is_pending(vault) || Self::unfinished(vault).is_some();
-        let file = vault.recovery_file();
+        let file = recovery::recovery_file(vault);
         if is_open { std::fs::remove_file(&file).and_then(|()| durable::sync_name(&file)) } else { Ok(()) }
     }
 
@@ -219,7 +220,7 @@ impl Recovery {
     /// saves nothing. New folders keep their places if the user `may_write` there.
     pub async fn catch_up(&mut self, session: &Session, may_write: impl Fn(&Path) -> bool) -> Result<(), SessionError> {
         let Some(planned_ms) = self.provisional_ms else { return Ok(()) };
-        let state = session.state_onwards().await?;
+        let state = session.history().state_onwards().await?;
         let mut kept = session.snapshots(&state).await?;
         // Whoever finds the lost computer can still back up with it.
         kept.retain(|kept| self.handover.is_some() || !kept.snapshot.is_ahead(planned_ms));
@@ -301,13 +302,13 @@ impl Recovery {
             }
         }
         let ledger_id = *self.progress.ledger_id.get_or_insert(session.now_ms());
-        self.write(vault).map_err(|error| failed(FileError::Write(vault.recovery_file(), error)))?;
+        self.write(vault).map_err(|error| failed(FileError::Write(recovery::recovery_file(&vault), error)))?;
         let ledger = Ledger::open(vault, ledger_id).map_err(|error| failed(FileError::Read(error)))?;
         let attempt = Attempt { recovery: self, session, home, vault, reporter, ledger, choices: Choices::of(vault) };
         let run: BoxFuture<'_, _> = Box::pin(attempt.run());
         run.await.map_err(failed)?;
         let Some(before) = self.progress.aside_before else { return Ok(()) };
         self.late_conflicts = self.tally.put_aside.saturating_sub(before);
-        self.write(vault).map_err(|error| failed(FileError::Write(vault.recovery_file(), error)))
+        self.write(vault).map_err(|error| failed(FileError::Write(recovery::recovery_file(&vault), error)))
     }
 }

@@ -197,7 +197,7 @@ impl Volume {
     }
 
     async fn base_after(&self, before: &Base) -> Result<Base, SessionError> {
-        let state = self.session.state_onwards().await;
+        let state = self.session.history().state_onwards().await;
         self.note_contact(!matches!(state, Err(SessionError::NoQuorum(Stale::TooFew { .. }))));
         let state = state?;
         self.newest.send_replace(state.clone());

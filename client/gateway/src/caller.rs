@@ -132,7 +132,7 @@ impl Caller {
     pub(crate) async fn put(&self, change: &mut Change, key: Bytes, entry: Entry) -> Outcome {
         if let Err(refusal) = self.needs(Rights::ReadWrite) {
             match change.get(&key).await? {
-                Some(old) if self.objects().session().same_content(&old, &entry) => {
+                Some(old) if self.objects().session().snapshot_list().same_content(&old, &entry) => {
                     return Ok(change.repair(key, entry).await?);
                 }
                 Some(old) if old.size > 0 => return Err(refusal),

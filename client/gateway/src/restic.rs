@@ -116,7 +116,7 @@ async fn save(caller: &Caller, key: Bytes, target: Target<'_>, headers: &HeaderM
     let mut change = caller.change().await?;
     let saved = async {
         let entry = caller.store.stamped(caller.take(&mut change, &key, file).await?);
-        let differs = |old| !caller.objects().session().same_content(&old, &entry);
+        let differs = |old| !caller.objects().session().snapshot_list().same_content(&old, &entry);
         if target == Target::Config && change.get(&key).await?.is_some_and(differs) {
             return Err(Fault::denied("there is a repository here already"));
         }

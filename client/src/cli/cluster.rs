@@ -53,7 +53,7 @@ async fn status(context: &Context<'_>, args: &StatusOptions) -> anyhow::Result<E
         (through_node(screen, &data).await?, None)
     } else {
         let session = context.open().await?;
-        let found = (Reports::through_vault(screen, &session).await?, session.coding_doubt());
+        let found = (Reports::through_vault(screen, &session).await?, session.scheme_choice().coding_doubt());
         session.close().await;
         found
     };

@@ -90,7 +90,7 @@ impl<'a> Context<'a> {
 
     /// The same for a vault that is open.
     pub(super) fn unlock(&self, session: &Session) -> anyhow::Result<()> {
-        if session.is_owner() { Ok(()) } else { Ok(session.unlock(self.ask_words()?)?) }
+        if session.is_owner() { Ok(()) } else { Ok(session.access().unlock(self.ask_words()?)?) }
     }
 
     /// The words of `--words`, or from the terminal.
@@ -164,14 +164,17 @@ impl<'a> Context<'a> {
         if certain && !doubts.is_empty() {
             return Err(NotCertain(format!("{}: try again later, or without --certain", doubts.join("; "))).into());
         }
-        if certain && session.fallback_warning().is_some() {
+        if certain && session.copies().fallback_warning().is_some() {
             return Err(NotCertain("this is not the copy's newest state: try it without --certain".into()).into());
         }
         for doubt in doubts {
             self.screen.warn(doubt);
         }
-        if session.has_only_folders() {
-            self.screen.note(format!("--from gives the vault as of {}", human::date(session.last_commit_ms().await?)));
+        if session.copies().has_only_folders() {
+            self.screen.note(format!(
+                "--from gives the vault as of {}",
+                human::date(session.copies().last_commit_ms().await?)
+            ));
         }
         self.tell_conflicts(&state.conflicts);
         Ok(state)
@@ -180,7 +183,8 @@ impl<'a> Context<'a> {
     /// The state at an earlier time if one is given, or else the newest.
     pub(super) async fn state_at(&self, session: &Session, at: Option<u64>, certain: bool) -> anyhow::Result<State> {
         let Some(at) = at else { return self.state(session, certain).await };
-        let state = waiting(self.screen, "the vault's history", async { session.past().await.at(at).await }).await?;
+        let state =
+            waiting(self.screen, "the vault's history", async { session.history().past().await.at(at).await }).await?;
         self.screen.note(format!("this is the vault's state of {}", human::date(state.committed_ms)));
         if state.lacks_commits() {
             self.screen.warn("some changes of other devices at that time cannot be read, and are missing here");
@@ -220,7 +224,7 @@ impl<'a> Context<'a> {
             return Ok(());
         }
         let kept = self.snapshots(session, state).await?;
-        if let Some(newest) = latest(&kept, |kept| session.owns(kept), session.now_ms()) {
+        if let Some(newest) = latest(&kept, |kept| session.snapshot_list().owns(kept), session.now_ms()) {
             self.screen.note(format!(
                 "the vault's files are in {}; the newest is {} of {}. 'potluck ls --snapshot latest' lists it, \
                  'potluck restore latest --target FOLDER' brings it back",

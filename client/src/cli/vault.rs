@@ -16,7 +16,7 @@ use owo_colors::Style;
 use potluck_engine::health::doubts;
 use potluck_engine::nightly::Record;
 use potluck_engine::session::home::DEFAULT_VAULT;
-use potluck_engine::session::{HomeError, Session, SessionError, State, VaultFolder};
+use potluck_engine::session::{HomeError, Session, SessionError, State, VaultFolder, setup};
 use potluck_engine::tasks::rollback::Comparison;
 use potluck_engine::tasks::waiting;
 use potluck_engine::vault::keyfile::{Cost, Protection};
@@ -326,7 +326,7 @@ async fn join(context: &Context<'_>, join: Join) -> anyhow::Result<ExitCode> {
     let token = match given {
         Ok(long) => long,
         Err(short) => {
-            waiting(context.screen, "the device's keys", Session::lengthen(&context.environment, short)).await?
+            waiting(context.screen, "the device's keys", setup::lengthen(&context.environment, short)).await?
         }
     };
     let is_guest = token.cert.guest_number().is_some();
@@ -376,7 +376,7 @@ async fn show_found(context: &Context<'_>, session: &Session, state: &State) -> 
         if let Some(newest) = holds.newest() {
             screen.remark(format!("The newest snapshot is {newest}: 'potluck snapshots' lists all."))?;
         }
-        if let Some(scheme) = session.chosen_scheme().filter(|_| session.rights().contains(Rights::WRITE)) {
+        if let Some(scheme) = session.scheme_choice().chosen().filter(|_| session.rights().contains(Rights::WRITE)) {
             screen.remark(format!(
                 "New data is coded {scheme}, as its newest data is: 'potluck vault scheme' shows and changes that."
             ))?;
@@ -402,7 +402,7 @@ async fn change_passphrase(context: &Context<'_>, args: Passphrase) -> anyhow::R
         true => None,
         false => Some(passphrase::choose_another(args.new_passphrase_file.as_deref())?),
     };
-    session.protect(protection(&chosen)).await?;
+    session.access().protect(protection(&chosen)).await?;
     let screen = context.screen;
     let name = session.folder().name();
     if screen.json {
@@ -436,13 +436,13 @@ async fn open(context: &Context<'_>) -> anyhow::Result<ExitCode> {
 async fn status(context: &Context<'_>) -> anyhow::Result<ExitCode> {
     let session = context.open().await?;
     let state = waiting(context.screen, "the vault's newest state", session.state()).await?;
-    session.follow_scheme(&state).await?;
+    session.scheme_choice().follow(&state).await?;
     let screen = context.screen;
     let scheme = session.scheme();
     let view = session.cluster().members().view();
     let up = view.up.len();
     let admitted = view.ring.len();
-    let quota = session.quota().await;
+    let quota = session.capacity().quota().await;
     let holds = Holds::of(context, &session, &state).await?;
     if screen.json {
         let mut value = holds.object();
@@ -488,7 +488,7 @@ async fn status(context: &Context<'_>) -> anyhow::Result<ExitCode> {
     for doubt in doubts {
         table.fact("newest", Cell::styled(doubt, Style::new().yellow()));
     }
-    let chosen = if session.chosen_scheme().is_some() { "chosen" } else { "by the cluster's size" };
+    let chosen = if session.scheme_choice().chosen().is_some() { "chosen" } else { "by the cluster's size" };
     table.fact("scheme", format!("{scheme}, {chosen}"));
     for (name, text) in readability_facts(scheme, &machines_of(&session)) {
         table.fact(name, text);
@@ -497,7 +497,7 @@ async fn status(context: &Context<'_>) -> anyhow::Result<ExitCode> {
         table.fact("older files", "may have a weaker scheme: 'potluck vault recode' looks, and converts them");
     }
     screen.line(table.render(screen))?;
-    for doubt in session.sheet_doubt().into_iter().chain(session.coding_doubt()) {
+    for doubt in session.access().sheet_doubt().into_iter().chain(session.scheme_choice().coding_doubt()) {
         screen.warn(doubt);
     }
     session.close().await;
@@ -512,7 +512,7 @@ async fn sheet(context: &Context<'_>, sheet: Sheet) -> anyhow::Result<ExitCode> 
     drop(place()?);
     let session = context.open_as_owner().await?;
     let file = place()?;
-    let text = session.recovery_sheet()?;
+    let text = session.access().recovery_sheet()?;
     match file {
         Some(file) => {
             let path = file.path.display().to_string();
@@ -536,14 +536,16 @@ async fn scheme(context: &Context<'_>, chosen: SchemeOptions) -> anyhow::Result<
     };
     let session = context.open().await?;
     if let Some(wanted) = wanted {
-        session.set_scheme(wanted)?;
+        session.scheme_choice().set(wanted)?;
     }
     if wanted.is_some() && session.may_change().is_ok() {
-        if let Err(error) = waiting(context.screen, "nodes to record the choice", session.record_scheme()).await {
+        if let Err(error) =
+            waiting(context.screen, "nodes to record the choice", session.scheme_choice().record()).await
+        {
             context.screen.warn(format!("other devices learn of the choice only when this one next writes: {error}"));
         }
     } else {
-        let follow = async { session.follow_scheme(&session.state().await?).await };
+        let follow = async { session.scheme_choice().follow(&session.state().await?).await };
         if let Err(error) = waiting(context.screen, "the vault's newest state", follow).await {
             context.screen.warn(format!("another device may have chosen another scheme since: {error}"));
         }

@@ -137,7 +137,7 @@ async fn remove_left(
     if staging.waiting().changes == 0 {
         return Ok(Removal { had_changes: false, upload_failure: None });
     }
-    if let Err(error) = session.reopen_cache() {
+    if let Err(error) = session.offline().reopen_cache() {
         tracing::debug!(%error, "the other changes are uploaded without the cache");
     }
     let state = session.state().await?;

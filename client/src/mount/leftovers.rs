@@ -48,7 +48,7 @@ async fn upload_as(
 ) -> Result<(), MountError> {
     let state = session.state().await?;
     let (sender, mut events) = mpsc::channel(EVENTS_LIMIT);
-    if let Err(error) = session.reopen_cache() {
+    if let Err(error) = session.offline().reopen_cache() {
         tell(News::Uncached(error.to_string()));
     }
     let keeper = Keeper::start((session, &state), Settings::default(), place, staging, sender, &mut tell).await?;
@@ -72,7 +72,7 @@ pub(crate) async fn upload_to_successor(
     if let Some(remains) = place.remains() {
         return Err(MountError::Told(remains, ExitCode::Damaged.number()));
     }
-    if let Err(error) = old.reopen_cache() {
+    if let Err(error) = old.offline().reopen_cache() {
         tell(News::Uncached(error.to_string()));
     }
     let scope = if request == Request::AcceptLoss { Scope::AcceptLoss } else { Scope::All };

@@ -22,7 +22,7 @@ use std::path::PathBuf;
 use potluck_engine::cluster::address::NodeAddress;
 use potluck_engine::message::Message;
 use potluck_engine::recovery::Recovery;
-use potluck_engine::session::{Choices, Session, SessionError};
+use potluck_engine::session::{Choices, Session, SessionError, setup};
 use potluck_engine::tasks::theft::LockedOut;
 use potluck_engine::tasks::waiting;
 use potluck_engine::vault::token::{DeviceToken, DeviceTokenError};
@@ -184,7 +184,7 @@ struct Club {
 impl Club {
     /// Asks the inviter. Returns `None` if it provides no preview.
     async fn preview(host: Host<'_>, token: &ShortToken) -> Result<Option<Self>, SessionError> {
-        let shown = Box::pin(Session::preview(host.environment, token.clone()));
+        let shown = Box::pin(setup::preview(host.environment, token.clone()));
         Ok(waiting(host.observer, "the inviter to answer", shown).await?.map(|shown| {
             let mut table = MemberTable::new(token.cluster);
             table.merge(&shown.table.unwrap_or_default());

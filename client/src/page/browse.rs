@@ -165,7 +165,7 @@ pub(super) fn search(
 pub(super) async fn versions(opened: &Opened, item: &Item) -> anyhow::Result<Value> {
     let (source, key, own) = opened.find(item).await?;
     let (all, unread) = browse::versions(&opened.session, opened.sources(), source, &key).await;
-    let shown = all.iter().position(|version| opened.session.same_content(&version.entry, &own));
+    let shown = all.iter().position(|version| opened.session.snapshot_list().same_content(&version.entry, &own));
     let versions = Value::from_iter(all.iter().map(|version| entry_json(version.source, &version.key, &version.entry)));
     Ok(json!({ "versions": versions, "shown": shown, "unread": unread }))
 }

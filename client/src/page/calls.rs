@@ -333,7 +333,7 @@ fn save(Visit { vault, .. }: &Visit, mut new: Settings, selection: Option<Select
 }
 
 async fn devices(session: &Session) -> anyhow::Result<Value> {
-    let all = session.devices(&Box::pin(session.state()).await?).await?;
+    let all = session.devices().list(&Box::pin(session.state()).await?).await?;
     let nightly = session.folder().nightly_home().vault(potluck_engine::session::home::DEFAULT_VAULT)?.device().ok();
     let all = all.iter().map(|device| {
         let id = device.cert.device();

@@ -7,6 +7,7 @@ use std::ops::ControlFlow;
 use std::path::PathBuf;
 
 use potluck_engine::os::names;
+use potluck_engine::session::local::disks;
 use potluck_engine::session::{Session, SessionError};
 use potluck_engine::tasks::browse;
 use potluck_engine::tasks::browse::{Hit, Query, Source};
@@ -27,7 +28,7 @@ pub(super) async fn since_last_backup(
 ) -> Result<bool, SessionError> {
     let newest = newest_backups(&opened.session, opened.sources(), nightly);
     let folders = Vec::from_iter(newest.iter().flat_map(folders_of));
-    let out_of_reach = opened.session.folder().out_of_reach(&folders);
+    let out_of_reach = disks::out_of_reach(opened.session.folder(), &folders);
     let is_gone = |hit: &Hit<'_>| {
         let local = local_path(hit).filter(|local| !out_of_reach.iter().any(|away| local.starts_with(away)));
         let failure = local.and_then(|local| local.symlink_metadata().err());
@@ -51,7 +52,7 @@ pub(super) async fn since_last_backup(
 
 /// Returns a predicate for files that the last backup lacks, but that are on the disk again, as after a restore.
 pub(super) fn is_back<'a>(opened: &'a Opened, nightly: &'a [PathBuf]) -> impl Fn(&Hit<'_>) -> bool + 'a {
-    let out_of_reach = opened.session.folder().out_of_reach(nightly);
+    let out_of_reach = disks::out_of_reach(opened.session.folder(), nightly);
     move |hit| {
         // An erased file may still be on the disk. It stays in the list, so that the erase can be undone.
         let is_listed = opened.sources().iter().any(|listed| listed.id == hit.source.id);

@@ -161,7 +161,7 @@ impl Host<'_> {
     }
 
     pub(crate) fn unlock(&self, session: &Session) -> Result<(), SessionError> {
-        self.words.get().cloned().map_or(Ok(()), |words| session.unlock(words))
+        self.words.get().cloned().map_or(Ok(()), |words| session.access().unlock(words))
     }
 }
 

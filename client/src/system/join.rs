@@ -11,7 +11,8 @@ use potluck_engine::archive::readable_snapshots;
 use potluck_engine::cluster::address::NodeAddress;
 use potluck_engine::nightly::Settings;
 use potluck_engine::recovery::{Recovery, ShutOut};
-use potluck_engine::session::{Choices, ListedSnapshot, Session, SessionError, VaultFolder, latest};
+use potluck_engine::session::local::shortcuts;
+use potluck_engine::session::{Choices, ListedSnapshot, Session, SessionError, VaultFolder, latest, setup};
 use potluck_engine::tasks::waiting;
 use potluck_engine::vault::keyfile::{Cost, Protection};
 use potluck_engine::vault::sheet::RecoverySheet;
@@ -296,12 +297,12 @@ impl<'a> Join<'a> {
         if let Some(session) = session {
             let shown = self.sheet_shown();
             let mut is_on_paper = options.locking == Locking::Yes && host.words.get().is_some();
-            if is_new || (session.guard().has_secret && !shown.exists()) {
-                let sheet = session.recovery_sheet().map_err(MachineError::from)?;
+            if is_new || (session.access().guard().has_secret && !shown.exists()) {
+                let sheet = session.access().recovery_sheet().map_err(MachineError::from)?;
                 is_on_paper |=
                     hand_over(Secrets { sheet, is_new, governs: about.as_ref().is_some_and(|it| it.governs) })?;
             }
-            if is_on_paper && session.guard().has_secret {
+            if is_on_paper && session.access().guard().has_secret {
                 self.lock(&session, options).await?;
             }
             note_sheet_shown(&self.vault)?;
@@ -364,7 +365,7 @@ impl<'a> Join<'a> {
     /// Notifies the inviter that the new node replaces the vault's former one.
     async fn come_back(&self, session: &Session) {
         if let (Admission::Invited(token), false) = (&self.admission, self.is_further_machine) {
-            let replaced = Box::pin(session.come_back(self.host.environment, token.clone())).await;
+            let replaced = Box::pin(session.own_node().come_back(self.host.environment, token.clone())).await;
             self.host.listener.tell(Notice::CameBack(replaced));
         }
     }
@@ -401,7 +402,9 @@ impl<'a> Join<'a> {
         if *locking == Locking::No {
             return Ok(());
         }
-        match waiting(self.host.observer, "nodes to list this machine", session.lock(protection(passphrase))).await {
+        match waiting(self.host.observer, "nodes to list this machine", session.access().lock(protection(passphrase)))
+            .await
+        {
             Err(why) if *locking == Locking::IfNew => self.host.listener.tell(Notice::NotLocked(why)),
             locked => locked.map_err(step("the vault is there, but this machine is not locked yet"))?,
         }
@@ -494,7 +497,7 @@ impl<'a> Join<'a> {
             && self.vault.is_set_up()
         {
             let here = NodeAddress::from(Address::Numeric((Ipv4Addr::LOCALHOST, listen.port()).into()));
-            self.vault.keep_shortcut(&here.of(node))?;
+            shortcuts::keep_shortcut(&self.vault, &here.of(node))?;
         }
         Ok(())
     }
@@ -514,7 +517,7 @@ impl<'a> Join<'a> {
     /// Invalidates the unused half of the invite (node or vault), which would admit anybody who finds the token.
     async fn invalidate_token(&self) {
         let Admission::Invited(token) = &self.admission else { return };
-        let used = Box::pin(Session::use_up(self.host.environment, token.clone()));
+        let used = Box::pin(setup::use_up(self.host.environment, token.clone()));
         if let Err(error) = waiting(self.host.observer, "the inviter to strike the token off", used).await {
             self.host.listener.tell(Notice::TokenLives(error));
         }
@@ -547,7 +550,7 @@ impl<'a> Join<'a> {
         const FAILED: &str = "the node runs, but the vault is not made yet";
         if self.vault.is_set_up() {
             let session = self.host.open(&self.vault, passphrase).await?;
-            let is_locked = session.guard().epoch > 0 && session.may_remove().is_ok();
+            let is_locked = session.access().guard().epoch > 0 && session.may_remove().is_ok();
             return if session.is_owner() || is_locked { Ok(session) } else { Err(SessionError::NotOwner.into()) };
         }
         let token = match &self.admission {
@@ -564,7 +567,7 @@ impl<'a> Join<'a> {
 
     async fn latest(&self, session: &Session) -> Result<Option<ListedSnapshot>, MachineError> {
         let all = readable_snapshots(session, &session.state().await?, self.host.observer).await?;
-        Ok(latest(&all, |snapshot| session.owns(snapshot), session.now_ms()).cloned())
+        Ok(latest(&all, |snapshot| session.snapshot_list().owns(snapshot), session.now_ms()).cloned())
     }
 }
 

@@ -127,7 +127,7 @@ impl Nightly {
         let added = Box::pin(async {
             // Remove the keys of a revoked device, or of one that an interrupted run has left behind.
             let _ = fs::remove_dir_all(self.device.path());
-            let token = owner.add_nightly().await?;
+            let token = owner.devices().add_nightly().await?;
             let (session, _) =
                 Session::join_vault(host.environment, self.device.clone(), &token, Protection::Bare).await?;
             session.close().await;

@@ -60,7 +60,7 @@ impl Retiring {
         let revoked = async {
             host.unlock(&session)?;
             for id in ids.as_chunks().0 {
-                if !session.retire_device(DeviceId(*id)).await? {
+                if !session.devices().retire(DeviceId(*id)).await? {
                     return Err(MachineError::UnreadBackup);
                 }
             }

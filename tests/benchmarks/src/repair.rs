@@ -19,12 +19,14 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
 use jiff::Timestamp;
+use potluck_engine::session::objects::Objects;
 use potluck_engine::session::{Environment, Home, Meta, Session};
 use potluck_engine::vault::keyfile::Protection;
 use potluck_node::config::Settings;
 use potluck_tests::process::{Processes, Used, quick};
 use potluck_tests::shards::repair_reads;
 use potluck_tests::sim::{self, NetConfig};
+use potluck_tests::vaults::put_object;
 use rustix::fs::statvfs;
 use tempfile::TempDir;
 
@@ -306,11 +308,11 @@ fn client(token: &str, place: &std::path::Path, stop: &AtomicBool, waited: &Mute
         let env = Environment::real()?;
         let folder = Home::at(place.into()).vault("foreground")?;
         let (session, _) = Session::create(&env, folder, &token.parse()?, Protection::Bare, Some(scheme()?)).await?;
-        let group = session.group().await?;
+        let objects = Objects::new(session.clone());
         let put = async |number: usize| {
             let mut bytes = vec![0; SMALL];
             blake3::Hasher::new().update(&number.to_le_bytes()).finalize_xof().fill(&mut bytes);
-            group.put(format!("{number:06}").into(), Meta::default(), bytes.into()).await
+            put_object(&objects, format!("{number:06}").into(), &bytes).await
         };
         for number in 0..FILES {
             put(number).await?;
@@ -331,7 +333,6 @@ fn client(token: &str, place: &std::path::Path, stop: &AtomicBool, waited: &Mute
             waited.lock().unwrap_or_else(PoisonError::into_inner).push(wait);
             number += 1;
         }
-        group.close().await?;
         session.close().await;
         Ok(())
     })

@@ -9,8 +9,10 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use futures_util::future::try_join_all;
+use potluck_engine::session::objects::Objects;
 use potluck_engine::session::{Environment, Home, Meta, Reader, Session};
 use potluck_engine::vault::keyfile::Protection;
+use potluck_tests::vaults::put_object;
 
 use super::load::{PATIENCE, cluster, scheme};
 use super::store::median;
@@ -104,7 +106,7 @@ fn key(number: usize, len: usize) -> Bytes {
 /// Puts files, each acknowledged before its lane goes on.
 async fn put(session: &Session, count: usize, len: usize) -> Result<Duration> {
     let files: Vec<Bytes> = (0..count).map(|number| contents(number, len).into()).collect();
-    let group = session.group().await?;
+    let objects = Objects::new(session.clone());
     let next = AtomicUsize::new(0);
     let began = Instant::now();
     let lane = || async {
@@ -112,13 +114,12 @@ async fn put(session: &Session, count: usize, len: usize) -> Result<Duration> {
             let number = next.fetch_add(1, Ordering::Relaxed);
             files.get(number).map(|bytes| (number, bytes))
         } {
-            group.put(key(number, len), Meta::default(), bytes.clone()).await?;
+            put_object(&objects, key(number, len), bytes).await?;
         }
         anyhow::Ok(())
     };
     try_join_all((0..AT_ONCE).map(|_| lane())).await?;
     let time = began.elapsed();
-    group.close().await?;
     Ok(time)
 }
 

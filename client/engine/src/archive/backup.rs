@@ -36,6 +36,8 @@ pub use self::source::Source;
 use super::error::StoreError;
 use super::report::{Event, Phase, Reporter};
 use super::upload::{check_quota, report_stall};
+use crate::session::upkeep::losses;
+use crate::session::write::dedup;
 use crate::session::{
     Committed, Draft, ListedSnapshot, OUTAGE, OwnClock, Progress, Session, SessionError, State, Writer, is_loss,
 };
@@ -172,7 +174,7 @@ impl<'a> Backup<'a> {
             None => Some(Lock::acquire(self.session.folder(), &self.source.paths, reporter).await?),
             Some(_) => None,
         };
-        self.session.outlast(OUTAGE);
+        self.session.connection().outlast(OUTAGE);
         screened::begin(self.session, self.source);
         Ok(Started { _lock: lock, begun: Instant::now(), header: self.header() })
     }
@@ -207,7 +209,7 @@ impl<'a> Backup<'a> {
         let mut header = started.header.clone();
         let mut pass = Pass::new(self, reporter);
         writer.compress(self.options.compression);
-        writer.skip_reuse_checks();
+        dedup::skip_reuse_checks(&writer);
         reporter.report(Event::Phase(Phase::Indexing));
         match self.options.reread {
             true => writer.prove_chunks().await?,
@@ -216,10 +218,10 @@ impl<'a> Backup<'a> {
         reporter.report(Event::Phase(Phase::Transferring));
         let mut kept = readable_snapshots(session, writer.base(), reporter).await?;
         if self.options.time_ms.is_none() {
-            if let OwnClock::Wrong(_) = session.check_clock().await {
+            if let OwnClock::Wrong(_) = session.connection().check_clock().await {
                 header.time_ms = session.now_ms().saturating_sub(started.begun.elapsed().as_millis() as u64);
             }
-            header.after(kept.iter().filter(|kept| session.trusts(kept)).map(|kept| &kept.snapshot));
+            header.after(kept.iter().filter(|kept| session.snapshot_list().trusts(kept)).map(|kept| &kept.snapshot));
         }
         let relatives = match &self.setup {
             Some(record) => {
@@ -241,9 +243,9 @@ impl<'a> Backup<'a> {
         pass.related = Related::of(session, writer.base(), &kept, &header, &parent);
         pass.is_parent_screened = is_screened(session, &parent);
         if !self.options.reread {
-            writer.avoid_lost(pass.related.trees().chain([parent.files.clone()]).collect()).await;
+            dedup::avoid_lost(&mut writer, pass.related.trees().chain([parent.files.clone()]).collect()).await;
         }
-        pass.earlier_gaps = session.gaps(writer.base(), &parent).await;
+        pass.earlier_gaps = session.snapshot_list().gaps(writer.base(), &parent).await;
         if self.setup.is_some() {
             pass.last_nightly = Box::pin(LastNightly::find(session, writer.base(), &kept, &parent)).await;
         }
@@ -256,7 +258,7 @@ impl<'a> Backup<'a> {
         match stored {
             // Retry once on top of the readable part of the parent, so that only its lost files are read again.
             Err(StoreError::Session(error)) if is_loss(&error) && !pass.has_opened_stream => {
-                let (rest, files) = writer.readable(&parent).await?;
+                let (rest, files) = losses::readable(&mut writer, &parent).await?;
                 reporter.report(Event::ParentDamaged { files });
                 (pass, work.draft) = (Pass::new(self, reporter), Draft::after(Some(&rest)));
                 pass.setup = setup;
@@ -308,7 +310,7 @@ pub async fn readable_snapshots(
     state: &State,
     reporter: &dyn Reporter,
 ) -> Result<Vec<ListedSnapshot>, SessionError> {
-    let (kept, unlisted) = session.snapshots_that_are_listed(state).await?;
+    let (kept, unlisted) = session.snapshot_list().readable(state).await?;
     if !unlisted.unreadable.is_empty() || unlisted.lost > 0 {
         reporter.report(Event::SnapshotsUnreadable { keys: &unlisted.unreadable, lost: unlisted.lost });
     }

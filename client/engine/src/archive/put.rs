@@ -22,6 +22,7 @@ use super::upload::{OpenStream, checkpoint};
 use super::vanished::Vanished;
 use super::walk::{Found, Walk};
 use crate::os::{FileMetadata, names};
+use crate::session::write::dedup;
 use crate::session::{Committed, Meta, Preparing, Progress, SessionError, Stored, Writer};
 use crate::vault::entry::{Entry, Kind};
 use crate::vault::path;
@@ -96,7 +97,8 @@ impl Put<'_> {
             true => writer.prove_chunks().await?,
             false => {
                 writer.know_chunks(false).await?;
-                writer.avoid_lost(vec![writer.base().root.clone()]).await;
+                let roots = vec![writer.base().root.clone()];
+                dedup::avoid_lost(&mut writer, roots).await;
             }
         }
         let mut upload = Upload {
@@ -236,7 +238,7 @@ impl Upload<'_> {
         }
         let old = if self.put.reread { None } else { writer.get(&key).await? };
         if let Some(old) = old.filter(|old| same(Some(old), &found.metadata)) {
-            if !writer.has_lost(&old).await {
+            if !dedup::has_lost(writer, &old).await {
                 self.stats.unchanged += 1;
                 self.put.progress.bytes_read.fetch_add(found.metadata.len(), Ordering::Relaxed);
                 return Ok(());

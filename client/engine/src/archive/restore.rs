@@ -68,7 +68,7 @@ impl Restore<'_> {
 
     /// The same with their paths below the folder `above`, which must be or hold all that is selected.
     pub async fn below(self, above: Bytes, selection: &Selection, target: &Path) -> Result<RestoreStats, RestoreError> {
-        self.session.outlast_silence(self.options.wait);
+        self.session.connection().outlast_silence(self.options.wait);
         let reader = &self.reader.clone().with_catalog();
         // The target keeps its owner and its mode.
         let wanted = |key: &[u8], entry: &Entry| match selection.wants(key, entry) {
@@ -117,7 +117,7 @@ impl Gift {
         target: &Path,
         reporter: &dyn Reporter,
     ) -> Result<RestoreStats, RestoreError> {
-        session.outlast_silence(GIFT_WAIT);
+        session.connection().outlast_silence(GIFT_WAIT);
         let options = RestoreOptions { keep: true, wait: GIFT_WAIT, ..RestoreOptions::default() };
         Restore { session, reader: &self.reader, home, options, reporter }.get(Bytes::new(), Entry::dir(), target).await
     }

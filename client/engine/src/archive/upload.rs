@@ -25,7 +25,7 @@ pub(super) async fn checkpoint(
 
 /// Reports [`Event::QuotaShort`] if `new` bytes of files may not fit into the vault's quota.
 pub async fn check_quota(session: &Session, new: u64, reporter: &dyn Reporter) {
-    let room = session.quota().await.map(|quota| quota.room(session.scheme()));
+    let room = session.capacity().quota().await.map(|quota| quota.room(session.scheme()));
     if let Some(room) = room.filter(|room| new > *room) {
         reporter.report(Event::QuotaShort { new, room });
     }

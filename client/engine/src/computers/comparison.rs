@@ -52,7 +52,7 @@ impl BackupPair {
     pub(crate) async fn has_vanished(&self, session: &Session, difference: &Difference) -> Result<bool, SessionError> {
         let Some(old) = difference.left.as_ref().filter(|old| old.kind != Kind::Dir) else { return Ok(false) };
         let Some(new) = &difference.right else { return Ok(true) };
-        if session.same_content(old, new) {
+        if session.snapshot_list().same_content(old, new) {
             return Ok(false);
         }
         if is_precious(path::name(&difference.key)) || self.was_dormant(session, &difference.key, old).await? {
@@ -76,7 +76,9 @@ impl BackupPair {
         // Some programs, such as those for encrypted containers, restore the modification time after each write.
         let Some(previous) = &self.previous else { return Ok(true) };
         let earlier = previous.get(key).await?;
-        Ok(earlier.is_none_or(|earlier| earlier.mtime_ns != old.mtime_ns || session.same_content(&earlier, old)))
+        Ok(earlier.is_none_or(|earlier| {
+            earlier.mtime_ns != old.mtime_ns || session.snapshot_list().same_content(&earlier, old)
+        }))
     }
 }
 
@@ -131,8 +133,9 @@ pub(super) async fn large_loss(
         if is_ignored(&difference, folder.map_or(&[], |at| &folders[at])) {
             continue;
         }
-        let is_new =
-            |new: &&Entry| new.kind != Kind::Dir && left.as_ref().is_none_or(|old| !session.same_content(old, new));
+        let is_new = |new: &&Entry| {
+            new.kind != Kind::Dir && left.as_ref().is_none_or(|old| !session.snapshot_list().same_content(old, new))
+        };
         if let Some(new) = right.as_ref().filter(is_new).filter(|_| arrived.len() < FILES) {
             *arrived.entry(content(new)).or_default() += 1;
         }
@@ -151,7 +154,7 @@ pub(super) async fn large_loss(
             Some(previous) => previous.get(key).await?,
             None => None,
         };
-        let is_settled = earlier.as_ref().is_some_and(|earlier| session.same_content(earlier, old));
+        let is_settled = earlier.as_ref().is_some_and(|earlier| session.snapshot_list().same_content(earlier, old));
         let list = match &earlier {
             Some(earlier) if right.is_some() && !is_settled => {
                 rewritten_before.add(key, earlier, old).then_some(&mut twice)
@@ -205,7 +208,7 @@ pub(super) async fn large_loss(
 
 fn content_hash(session: &Session, entry: &Entry) -> u64 {
     let mut hasher = DefaultHasher::new();
-    session.content_id(entry).hash(&mut hasher);
+    session.snapshot_list().content_id(entry).hash(&mut hasher);
     hasher.finish()
 }
 

@@ -236,7 +236,11 @@ async fn last_setup(
     let newest = Vec::from_iter(own.filter(|it| seen.insert(&it.snapshot.paths)).take(SEARCHED));
     for listed in newest {
         if let Ok(Some(setup)) = setup_in(session, state, listed).await {
-            return Some(if listed.by.is_none() || session.owns(listed) { setup } else { Setup::default() });
+            return Some(if listed.by.is_none() || session.snapshot_list().owns(listed) {
+                setup
+            } else {
+                Setup::default()
+            });
         }
     }
     None

@@ -160,7 +160,8 @@ pub(crate) async fn losses_of(
         let mut between = Vec::new();
         for index in baselines {
             let older = earlier[index];
-            let stand_ins = StandIns::of(&session.gaps(&state, &older.snapshot).await, older.snapshot.time_ms);
+            let stand_ins =
+                StandIns::of(&session.snapshot_list().gaps(&state, &older.snapshot).await, older.snapshot.time_ms);
             for (previous, folders) in by_previous_backup(&earlier[..index], older, &folders) {
                 let pair = BackupPair {
                     previous: previous.map(|index| reader(earlier[index])),

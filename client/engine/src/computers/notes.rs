@@ -130,7 +130,7 @@ impl Notes {
 
     async fn list(session: &Session, state: &State, skips: bool) -> Result<Self, SessionError> {
         let read = |key: &Bytes, entry: &Entry| Ok(FiledNote::of(key, entry).map(|filed| (key.clone(), filed)));
-        let by_key = BTreeMap::from_iter(session.list_records(state, FOLDER, skips, read).await?.0);
+        let by_key = BTreeMap::from_iter(session.snapshot_list().list_records(state, FOLDER, skips, read).await?.0);
         Ok(Self { stored: by_key.keys().cloned().collect(), by_key })
     }
 

@@ -31,7 +31,7 @@ pub(super) struct Division {
 
 /// What two files have in common if they count as the same. An empty file has only its name to lose, so that counts.
 fn fingerprint(session: &Session, key: &[u8], entry: &Entry) -> Digest {
-    if entry.size == 0 { Digest(*blake3::hash(key).as_bytes()) } else { session.content_id(entry) }
+    if entry.size == 0 { Digest(*blake3::hash(key).as_bytes()) } else { session.snapshot_list().content_id(entry) }
 }
 
 impl ErasedContents {

@@ -137,7 +137,7 @@ pub fn end_for(vault: &VaultFolder, path: &Path) -> io::Result<bool> {
 
 /// An older backup that comes back for the sake of some other file does not undo the erasure.
 async fn is_undone(session: &Session, state: &State, erased: &ErasedPath) -> Result<bool, SessionError> {
-    for listed in session.snapshots_that_are_listed(state).await?.0 {
+    for listed in session.snapshot_list().readable(state).await?.0 {
         let is_meant = erased.backup == Some(lineage_of(&listed));
         if is_meant && session.reader(&state.at(&listed.snapshot)).lookup(&erased.path).await?.is_some() {
             return Ok(true);

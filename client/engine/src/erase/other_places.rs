@@ -64,14 +64,14 @@ pub(super) async fn find(
         &trees_of(preview.entirely_erased().cloned().collect(), preview.in_present_files),
         |key, file| {
             if is_erased(key) && contents.len() < CONTENTS_LIMIT {
-                contents.insert(session.content_id(file));
+                contents.insert(session.snapshot_list().content_id(file));
             }
         },
     )
     .await?;
     let mut found = OtherPlaces { paths: BTreeSet::new(), is_complete: contents.len() < CONTENTS_LIMIT };
     each_file(session, &trees_of(session.snapshots(&state).await?, true), |key, file| {
-        if !is_erased(key) && contents.contains(&session.content_id(file)) {
+        if !is_erased(key) && contents.contains(&session.snapshot_list().content_id(file)) {
             found.paths.insert([b"/", &key[..]].concat());
         }
         if found.paths.len() > NAMED {

@@ -35,6 +35,7 @@ use crate::archive::readable_snapshots;
 use crate::computers::{self, ComputerRecord};
 use crate::human;
 use crate::message::capital;
+use crate::session::local::recovery;
 use crate::session::{self, CatalogFault, Freshness, ListedSnapshot, Quota, Session, SessionError, VaultFolder};
 use crate::tasks::housekeeping::Chores;
 use crate::tasks::prune::reclaimable::ReclaimableSpace;
@@ -134,8 +135,8 @@ impl Status {
     pub async fn ask(&mut self, session: &Session, observer: &dyn Observer) -> Result<(), TaskError> {
         (self.vault, self.now_ms) = (Some(session.folder().clone()), session.now_ms());
         self.faults.extend(session.ended().map(|ended| StateFault::Ended { kept_until_ms: ended.kept_until_ms() }));
-        self.local.recovery = session.folder().recovery_standing();
-        let (reports, quota) = tokio::join!(Reports::through_vault(observer, session), session.quota());
+        self.local.recovery = recovery::recovery_standing(session.folder());
+        let (reports, quota) = tokio::join!(Reports::through_vault(observer, session), session.capacity().quota());
         (self.id, self.quota, self.newcomers) = (Some(session.vault_id()), quota, Newcomer::all(session));
         let Overview { verdict, stripes, .. } = &self.reports.insert(reports?).overview;
         let deadline = match verdict.answer {
@@ -153,7 +154,7 @@ impl Status {
                 .last_backup()
                 .map(|kept| &kept.snapshot)
                 .filter(|last| last.complete && !last.is_of_present_files());
-            let heard = session.exchange_last_backups(last.map(|last| last.made_ms(self.now_ms)));
+            let heard = session.maintenance().exchange_last_backups(last.map(|last| last.made_ms(self.now_ms)));
             let reclaimable = reclaimable_if_short(session, state, self.room());
             let (heard, reclaimable, ..) = tokio::join!(
                 heard,
@@ -181,15 +182,16 @@ impl Status {
             self.room_loss = RoomLoss::find(session, reports);
         }
         self.sheet_doubt = session::outdated_sheet(session);
-        self.waits.extend(session.coding_doubt());
+        self.waits.extend(session.scheme_choice().coding_doubt());
         Ok(read.map_err(|_| TaskError::Late(deadline))?.map(drop)?)
     }
 
     async fn read_vault(&mut self, session: &Session, observer: &dyn Observer) -> Result<session::State, SessionError> {
-        let (state, of_night) = tokio::join!(session.state(), session.nightly_rollback());
+        let (state, of_night) = tokio::join!(session.state(), session.history().nightly_rollback());
         let all_answer = self.reports.as_ref().is_some_and(|reports| reports.overview.stripes.silent == 0);
         if all_answer && matches!(state, Err(SessionError::Read(_))) {
-            self.faults.extend(session.lost_state().await?.filter(|it| it.away == 0).map(|_| StateFault::StateLost));
+            self.faults
+                .extend(session.history().lost_state().await?.filter(|it| it.away == 0).map(|_| StateFault::StateLost));
         }
         let mut state = state?;
         state.rollback = state.rollback.or(of_night);
@@ -197,7 +199,7 @@ impl Status {
         self.waits.extend(staleness(&state));
         self.faults.extend(state.behind.then_some(StateFault::Behind));
         if state.lacks_commits() {
-            let are_lost = session.lost_commits(&state).await?.are_final();
+            let are_lost = session.maintenance().lost_commits(&state).await?.are_final();
             self.faults.push(if are_lost { StateFault::CommitsLost } else { StateFault::CommitsUnread });
         }
         let kept = match readable_snapshots(session, &state, observer).await? {
@@ -205,10 +207,10 @@ impl Status {
             none if none.is_empty() => session.snapshots(&state).await?,
             kept => kept,
         };
-        let backups = Backups::among(&kept, |kept| session.owns(kept), session.now_ms());
+        let backups = Backups::among(&kept, |kept| session.snapshot_list().owns(kept), session.now_ms());
         self.waits.extend(backups.unfinished());
         self.waits.extend(
-            backups::time_to_prune(&kept, session.guard().epoch > 0)
+            backups::time_to_prune(&kept, session.access().guard().epoch > 0)
                 .filter(|_| session.may_remove().is_ok() && !self.is_thinned),
         );
         self.computers = computers::list(session, &state, &kept).await?;
@@ -219,7 +221,9 @@ impl Status {
     }
 
     async fn find_deletions(&mut self, session: &Session, state: &session::State) {
-        if let Ok(Ok(forgotten)) = tokio::time::timeout(DELETIONS_DEADLINE, session.forgotten_recently(state)).await {
+        if let Ok(Ok(forgotten)) =
+            tokio::time::timeout(DELETIONS_DEADLINE, session.maintenance().forgotten_recently(state)).await
+        {
             // A backup replaces its own incomplete snapshots.
             self.forgotten = Some(forgotten.iter().filter(|kept| kept.snapshot.complete).count() as u64);
         }
@@ -377,7 +381,7 @@ async fn reclaimable_if_short(
     room: Option<u64>,
 ) -> Option<ReclaimableSpace> {
     let scheme = session.scheme();
-    let stored = session.on_nodes().await? / scheme.n() as u64 * scheme.k() as u64;
+    let stored = session.capacity().on_nodes().await? / scheme.n() as u64 * scheme.k() as u64;
     if room? >= stored {
         return None;
     }

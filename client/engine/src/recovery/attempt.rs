@@ -19,6 +19,7 @@ use super::tally::{PartResult, Tally, gap_at};
 use crate::archive::{Event, FileError, Reporter, Restore, RestoreError, RestoreOptions, Wave};
 use crate::human;
 use crate::message::Message;
+use crate::session::local::recovery;
 use crate::session::{Choices, Home, Session, VaultFolder, is_loss};
 use crate::vault::entry::Kind;
 
@@ -109,7 +110,7 @@ impl Attempt<'_> {
                 Err(why) => return Err(why.into()),
             }
         }
-        let lacks_backups = lacks_backups && !self.session.nodes_away().await.is_empty();
+        let lacks_backups = lacks_backups && !self.session.connection().nodes_away().await.is_empty();
         let mut obstacles = self.outlast_absent_disk(&mut parts, Occasion::Start).await?;
         obstacles.machines |= lacks_backups;
         if self.recovery.ended_ms.is_none() && !self.must_wait(&obstacles) {
@@ -198,7 +199,7 @@ impl Attempt<'_> {
             sum.tally.left_out = 0;
         }
         self.recovery.tally = sum.tally;
-        self.recovery.write(self.vault).map_err(|error| FileError::Write(self.vault.recovery_file(), error))
+        self.recovery.write(self.vault).map_err(|error| FileError::Write(recovery::recovery_file(&self.vault), error))
     }
 
     /// Repeats a round for a short while if a disk is absent, as its cable may only have slipped.
@@ -253,7 +254,7 @@ impl Attempt<'_> {
         }
         for OpenPart { difference, .. } in parts {
             obstacles.disk = difference.needed_disk.as_deref().map(unmounted).or(obstacles.disk);
-            obstacles.machines |= difference.is_incomplete && !self.session.nodes_away().await.is_empty();
+            obstacles.machines |= difference.is_incomplete && !self.session.connection().nodes_away().await.is_empty();
         }
         Ok(obstacles)
     }
@@ -320,7 +321,7 @@ impl Attempt<'_> {
                 // A single file that fails must not hold the others up.
                 Err(RestoreError { key: Some(key), source: why, .. }) => {
                     failures.lock().explain(&source.target.of(&key), &why);
-                    Ok(matches!(why, FileError::Session(_)) && !self.session.nodes_away().await.is_empty())
+                    Ok(matches!(why, FileError::Session(_)) && !self.session.connection().nodes_away().await.is_empty())
                 }
                 Err(error) => Err(error.source),
                 Ok(outcome) => {

@@ -16,6 +16,7 @@ use crate::computers::history::home_here;
 use crate::computers::notes::Notes;
 use crate::computers::own_devices;
 use crate::nightly::{Settings, masked};
+use crate::session::local::disks;
 use crate::session::{Copies, ListedSnapshot, Session, SessionError, State, VaultFolder, is_loss};
 use crate::vault::path;
 use crate::vault::setup::{RecordedCopy, Setup, Trail};
@@ -39,7 +40,7 @@ pub fn setup_here(vault: &VaultFolder) -> Setup {
     };
     let mut settings = Settings::read(vault).ok().flatten();
     settings.iter_mut().for_each(|it| it.notify.smtp = masked(&it.notify.smtp));
-    let disks = vault.known_disks().0.into_iter().take(DISKS);
+    let disks = disks::known_disks(vault).0.into_iter().take(DISKS);
     Setup {
         home: home_here(),
         devices: devices_of(vault).map(|device| device.to_string()).collect(),
@@ -100,7 +101,7 @@ async fn readable_setup(
     kept: &ListedSnapshot,
 ) -> Result<Option<Setup>, SessionError> {
     match setup_in(session, state, kept).await {
-        Err(error) if is_loss(&error) && session.nodes_away().await.is_empty() => Ok(None),
+        Err(error) if is_loss(&error) && session.connection().nodes_away().await.is_empty() => Ok(None),
         setup => setup,
     }
 }
@@ -133,7 +134,11 @@ impl LostComputer {
                 let devices = noted.iter().find(|devices| signer.is_some_and(|by| devices.contains(&by)));
                 let devices = devices.map_or_else(|| signer.into_iter().collect(), |devices| devices - &own);
                 let is_revoked = signer.is_some_and(|by| table.has_revoked(session.vault_id(), by));
-                all.push(Self::without_backups(devices, is_revoked, kept.by.is_none() || session.owns(kept)));
+                all.push(Self::without_backups(
+                    devices,
+                    is_revoked,
+                    kept.by.is_none() || session.snapshot_list().owns(kept),
+                ));
             }
             all[number].add_older(session, state, kept).await?;
         }

@@ -24,9 +24,9 @@ impl Handover {
     /// Tells the `old` computer, through the vault. It needs the words and a quorum.
     pub(super) async fn begin(session: &Session, old: &LostComputer) -> Result<Self, SessionError> {
         let mut retirements = Vec::new();
-        for listed in session.devices(&session.state_onwards().await?).await? {
+        for listed in session.devices().list(&session.history().state_onwards().await?).await? {
             if !listed.revoked && old.devices.contains(&listed.cert.device()) {
-                retirements.push(session.sign_retirement(listed.cert.device())?.as_bytes().to_vec());
+                retirements.push(session.devices().sign_retirement(listed.cert.device())?.as_bytes().to_vec());
             }
         }
         note_successor(session, &old.devices).await?;
@@ -36,7 +36,7 @@ impl Handover {
     pub(super) async fn is_overdue(&self, session: &Session) -> bool {
         if session.now_ms() >= self.until_ms {
             // This corrects a wrong clock, which must not cut the wait short.
-            session.check_clock().await;
+            session.connection().check_clock().await;
         }
         session.now_ms() >= self.until_ms
     }
@@ -46,7 +46,7 @@ impl Handover {
         let mut are_all_retired = true;
         for signed in &self.retirements {
             are_all_retired &= match Revocation::decode(signed) {
-                Ok(retirement) => session.publish_retirement(retirement).await?,
+                Ok(retirement) => session.devices().publish_retirement(retirement).await?,
                 Err(_) => false,
             };
         }

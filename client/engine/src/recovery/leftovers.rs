@@ -7,9 +7,8 @@
 //! ones were replaced.
 
 use std::collections::HashMap;
-use std::fs;
-use std::io;
 use std::path::Path;
+use std::{fs, io};
 
 use bytes::Bytes;
 use potluck_proto::id::Digest;
@@ -92,7 +91,9 @@ impl Leftovers<'_> {
                 return Ok(());
             }
             spellings.insert(folded(&difference.key), difference.key.clone());
-            arrivals.extend((new.kind == Kind::File).then(|| (self.session.content_id(&new), difference.key)));
+            arrivals.extend(
+                (new.kind == Kind::File).then(|| (self.session.snapshot_list().content_id(&new), difference.key)),
+            );
         }
         let inode = |key: &Bytes| lstat(&self.destination(key).of(key)).ok().map(|it| (it.dev(), it.ino()));
         let mut folders = Vec::new();
@@ -238,7 +239,8 @@ impl Leftovers<'_> {
 
     /// Whether the same bytes are on this computer under a name that the newer backup has added.
     async fn has_twin(&self, old: &Entry, arrivals: &Arrivals) -> Result<bool, SessionError> {
-        let new_place = arrivals.get(&self.session.content_id(old)).map(|key| self.destination(key).of(key));
+        let new_place =
+            arrivals.get(&self.session.snapshot_list().content_id(old)).map(|key| self.destination(key).of(key));
         match new_place.as_deref().and_then(LocalFile::at) {
             Some(twin) => twin.equals(self.older, old).await,
             None => Ok(false),

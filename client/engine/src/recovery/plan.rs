@@ -110,7 +110,7 @@ async fn emptied_in(session: &Session, state: &State, computer: &LostComputer) -
         return Ok(emptied);
     }
     let reader = session.reader(&state.at(&main.snapshot));
-    let gaps = session.gaps(state, &main.snapshot).await;
+    let gaps = session.snapshot_list().gaps(state, &main.snapshot).await;
     for path in &main.snapshot.paths {
         let explains = |gap: &Gap| gap.kind != GapKind::Erased && below(path, gap.path.as_bytes()).is_some();
         if !gaps.all().iter().any(explains) && reader.lookup(path).await?.is_none() {
@@ -262,7 +262,7 @@ impl Plan {
                 total += bytes;
             }
             if parts.len() > newer || kept == main {
-                let gaps = session.gaps(state, &kept.snapshot).await;
+                let gaps = session.snapshot_list().gaps(state, &kept.snapshot).await;
                 let unfinished =
                     (!is_whole).then(|| format!("The backup of {date} never finished, so some files are not in it."));
                 is_partial |= !is_whole || gaps.open().any(|gap| gap.stand_ins < gap.count);

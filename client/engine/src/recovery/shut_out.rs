@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::computers::LostComputer;
 use crate::computers::note_successor;
+use crate::session::local::recovery;
 use crate::session::{Session, SessionError, VaultFolder};
 
 /// What is still to be done about lost computers that were not stolen.
@@ -25,13 +26,14 @@ pub struct ShutOut {
 impl ShutOut {
     /// The task that waits on this computer.
     pub fn read(vault: &VaultFolder) -> io::Result<Option<Self>> {
-        Ok(durable::read(&vault.shut_out_file())?.map(|bytes| serde_json::from_slice(&bytes)).transpose()?)
+        Ok(durable::read(&recovery::shut_out_file(vault))?.map(|bytes| serde_json::from_slice(&bytes)).transpose()?)
     }
 
     /// The same, or else the task to finish a revocation that version 0.4.0 has begun without a quorum.
     pub fn of(session: &Session, vault: &VaultFolder) -> io::Result<Option<Self>> {
-        let is_half_done = session.guard().has_secret && matches!(session.revoked_key_holder(), Ok(Some(_)));
-        if is_half_done && !vault.shut_out_file().exists() {
+        let is_half_done =
+            session.access().guard().has_secret && matches!(session.devices().revoked_key_holder(), Ok(Some(_)));
+        if is_half_done && !recovery::shut_out_file(vault).exists() {
             Self::default().write(vault)?;
         }
         Self::read(vault)
@@ -44,12 +46,12 @@ impl ShutOut {
 
     /// Leaves it for the nightly runs.
     pub fn write(&self, vault: &VaultFolder) -> io::Result<()> {
-        durable::replace(&vault.shut_out_file(), &serde_json::to_vec(self)?)
+        durable::replace(&recovery::shut_out_file(vault), &serde_json::to_vec(self)?)
     }
 
     /// Notes that it is done.
     pub fn clear(vault: &VaultFolder) -> io::Result<()> {
-        match std::fs::remove_file(vault.shut_out_file()) {
+        match std::fs::remove_file(recovery::shut_out_file(vault)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
             removed => removed,
         }
@@ -58,17 +60,17 @@ impl ShutOut {
     /// Revokes the devices so that their snapshots still count, and returns their names. `None` if the last backup of
     /// one cannot be read now. It also changes the keys if an earlier revocation has stopped before that.
     pub async fn revoke(&self, session: &Session) -> Result<Option<Vec<String>>, SessionError> {
-        let state = session.state_onwards().await?;
-        if let Some(name) = session.revoked_key_holder()? {
-            session.revoke_device(&name).await?;
+        let state = session.history().state_onwards().await?;
+        if let Some(name) = session.devices().revoked_key_holder()? {
+            session.devices().revoke(&name).await?;
         }
-        let mut devices = session.devices(&state).await?;
+        let mut devices = session.devices().list(&state).await?;
         devices.retain(|device| self.devices.contains(&device.cert.device().to_string()));
         for device in devices.iter().filter(|device| !device.revoked) {
             match device.cert.guest_number() {
-                Some(_) if !session.retire_device(device.cert.device()).await? => return Ok(None),
+                Some(_) if !session.devices().retire(device.cert.device()).await? => return Ok(None),
                 Some(_) => {}
-                None => session.revoke_device(&device.name).await?,
+                None => session.devices().revoke(&device.name).await?,
             }
         }
         if !self.devices.is_empty() {

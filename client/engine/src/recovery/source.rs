@@ -34,10 +34,10 @@ impl<'a> Backups<'a> {
     /// If a snapshot of the plan was forgotten, this looks for it in the vault's history.
     pub(super) async fn list(session: &'a Session, plan: &Plan) -> Result<Self, SessionError> {
         let state = session.state().await?;
-        let (mut all, unlisted) = session.snapshots_that_are_listed(&state).await?;
+        let (mut all, unlisted) = session.snapshot_list().readable(&state).await?;
         let mut may_lack_some = unlisted.lost > 0 || state.freshness != Freshness::Current;
         if plan.parts.iter().chain(&plan.superseded).any(|part| all.iter().all(|kept| kept.id != part.snapshot)) {
-            match session.past().await.forgotten(&state).await {
+            match session.history().past().await.forgotten(&state).await {
                 Ok(forgotten) => all.extend(forgotten),
                 // The part that needs it becomes a gap, and the other parts still come.
                 Err(error) => {
@@ -74,7 +74,7 @@ impl<'a> Backups<'a> {
         if !follows || exclusions.is_none() || exclusions != self.exclusions_of(older).await? {
             return Ok(None);
         }
-        let recorded = self.session.recorded_gaps(&self.state, &newer.snapshot).await?;
+        let recorded = self.session.snapshot_list().recorded_gaps(&self.state, &newer.snapshot).await?;
         Ok(Some(recorded.unwrap_or_else(|| Gaps::unnamed(newer.snapshot.left_out))))
     }
 

@@ -11,6 +11,7 @@ use crate::human;
 use crate::message::Message;
 use crate::os::names;
 use crate::session::VaultFolder;
+use crate::session::local::disks;
 
 impl Plan {
     /// The folders about which the member should be asked.
@@ -74,7 +75,7 @@ impl Plan {
         let recorded =
             recorded.filter_map(|(path, disk)| Some((names::local(path.strip_prefix('/')?.as_bytes())?, disk.clone())));
         let awaited = self.absent.iter().map(|folder| (folder.place.clone(), folder.disk.clone()));
-        vault.change_known_disks(|known| {
+        disks::change_known_disks(vault, |known| {
             for (place, disk) in awaited.chain(recorded) {
                 known.0.entry(place).or_insert(disk);
             }

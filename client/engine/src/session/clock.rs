@@ -8,6 +8,7 @@ use tokio::time::Instant;
 
 use super::Session;
 use crate::cluster::WallClock;
+use crate::session::outage::Connection;
 
 /// How many nodes must agree with this machine's clock, one of which may be its own; and how many decide otherwise.
 const WITNESSES: usize = 3;
@@ -69,30 +70,30 @@ impl OwnClock {
     }
 }
 
-impl Session {
-    fn offsets(&self) -> Vec<i64> {
-        self.cluster().clock_offsets(self.inner.clock.own_ms())
+impl Connection<'_> {
+    fn offsets(self) -> Vec<i64> {
+        self.session.cluster().clock_offsets(self.session.inner.clock.own_ms())
     }
 
     /// Asks more nodes if one of those that have answered so far disagrees.
-    pub(super) async fn check_clock_if_doubted(&self) {
+    pub(super) async fn check_clock_if_doubted(self) {
         if self.offsets().iter().any(is_far) {
             self.check_clock().await;
         }
     }
 
     /// Call this before anything is dated or deleted by its age.
-    pub(crate) async fn check_clock(&self) -> OwnClock {
+    pub(crate) async fn check_clock(self) -> OwnClock {
         let heard = self.offsets();
-        let up = self.cluster().members().relied_on().len();
+        let up = self.session.cluster().members().relied_on().len();
         if heard.len() < WITNESSES.min(up) && !heard.iter().any(is_far) {
-            Box::pin(self.cluster().hear_clocks(WITNESSES)).await;
+            Box::pin(self.session.cluster().hear_clocks(WITNESSES)).await;
         }
         if self.offsets().iter().any(is_far) {
-            Box::pin(self.cluster().hear_clocks(JUDGES)).await;
+            Box::pin(self.session.cluster().hear_clocks(JUDGES)).await;
         }
         let found = OwnClock::by(self.offsets());
-        let clock = &self.inner.clock;
+        let clock = &self.session.inner.clock;
         *clock.told.lock() = match found {
             OwnClock::Wrong(ahead_ms) => Some((ahead_ms, less(clock.own_ms(), ahead_ms), Instant::now())),
             OwnClock::Right | OwnClock::InDoubt => None,

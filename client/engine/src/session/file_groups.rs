@@ -10,16 +10,14 @@ impl Reader {
     }
 }
 
-impl Writer {
-    /// The group with this writer's uncommitted changes.
-    pub(crate) async fn group_state(&self, group: &FileGroup) -> Result<GroupState, SessionError> {
-        let mut state = GroupState::load(&self.upload, &self.session.inner.keys, &self.joined.files, group).await?;
-        for (key, change) in group.members_in(&self.changes) {
-            match change {
-                Some(entry) => state.members.insert(key.clone(), entry.clone()),
-                None => state.members.remove(key),
-            };
-        }
-        Ok(state)
+/// The group with this writer's uncommitted changes.
+pub(crate) async fn group_state(writer: &Writer, group: &FileGroup) -> Result<GroupState, SessionError> {
+    let mut state = GroupState::load(&writer.upload, &writer.session.inner.keys, &writer.joined.files, group).await?;
+    for (key, change) in group.members_in(&writer.changes) {
+        match change {
+            Some(entry) => state.members.insert(key.clone(), entry.clone()),
+            None => state.members.remove(key),
+        };
     }
+    Ok(state)
 }

@@ -4,12 +4,12 @@
 //! has the list's key. A *record* in the giver's vault makes prunes keep all these stripes until the gift ends.
 //! Layouts: FORMAT.md, "Gifts".
 
-mod code;
-mod error;
-mod giving;
-mod list;
-mod receiving;
-pub(super) mod record;
+pub mod code;
+pub mod error;
+pub mod giving;
+pub mod list;
+pub mod receiving;
+pub mod record;
 
 pub use self::code::GiftCode;
 pub use self::error::GiftError;

@@ -1,6 +1,22 @@
 //! Turns the heads on the nodes into one state: which is newest, how certain that is, and how others merge into it.
 
-pub(super) mod ancestry;
-pub(super) mod merging;
-pub(super) mod past;
+pub mod ancestry;
+pub mod merging;
+pub mod past;
 pub mod state;
+
+use super::Session;
+
+/// Reads the vault's heads and merges them into states.
+#[derive(Clone, Copy)]
+pub struct History<'a> {
+    pub(in crate::session) session: &'a Session,
+}
+
+impl Session {
+    /// Reads the vault's heads and merges them into states.
+    #[must_use]
+    pub fn history(&self) -> History<'_> {
+        History { session: self }
+    }
+}

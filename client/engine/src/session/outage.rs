@@ -19,6 +19,20 @@ const PAUSE: Duration = Duration::from_secs(2);
 /// Failures are retried for this long after an outage, because reconnecting takes time.
 const RETURN: Duration = Duration::from_secs(30);
 
+/// Follows the cluster's members and clocks, and waits out network outages.
+#[derive(Clone, Copy)]
+pub struct Connection<'a> {
+    pub(in crate::session) session: &'a Session,
+}
+
+impl Session {
+    /// Follows the cluster's members and clocks, and waits out network outages.
+    #[must_use]
+    pub fn connection(&self) -> Connection<'_> {
+        Connection { session: self }
+    }
+}
+
 /// A session's retry policy while too few nodes are reachable.
 pub(super) struct Outage {
     cluster: Cluster,
@@ -96,16 +110,27 @@ impl Outage {
     }
 }
 
-pub(super) fn outlast(session: &Session, outage: Duration) {
-    let needed = Some(session.scheme_for_now().degraded_minimum());
-    *session.inner.outage.patience.lock() = Patience { longest: outage, needed, last: None };
-}
+impl Connection<'_> {
+    /// Bytes sent and received so far. Shows whether a transfer is making progress.
+    pub fn traffic(self) -> u64 {
+        self.session.inner.endpoint.traffic()
+    }
 
-pub(super) fn outlast_silence(session: &Session, outage: Duration) {
-    *session.inner.outage.patience.lock() = Patience { longest: outage, needed: None, last: None };
-}
+    /// Retries reads, puts and commits for up to `outage` while too few nodes are reachable to store anything.
+    pub fn outlast(self, outage: Duration) {
+        let needed = Some(self.session.scheme_choice().for_now().degraded_minimum());
+        *self.session.inner.outage.patience.lock() = Patience { longest: outage, needed, last: None };
+    }
 
-pub(super) async fn nodes_away(session: &Session) -> Vec<NodeId> {
-    session.cluster().try_refresh().await;
-    session.cluster().silent()
+    /// Like [`Session::outlast`], but waits only while no node is reachable. Even a few nodes may hold other data that
+    /// the caller wants.
+    pub fn outlast_silence(self, outage: Duration) {
+        *self.session.inner.outage.patience.lock() = Patience { longest: outage, needed: None, last: None };
+    }
+
+    /// Refreshes the member table and returns the nodes that are away.
+    pub async fn nodes_away(self) -> Vec<NodeId> {
+        self.session.cluster().try_refresh().await;
+        self.session.cluster().silent()
+    }
 }

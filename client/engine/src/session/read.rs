@@ -1,15 +1,15 @@
 //! Reads one state of a vault: lookups, listings and file contents. Every byte is verified before it is returned.
 
-pub(super) mod fetch;
+pub mod fetch;
 pub mod file;
-pub(super) mod footprint;
-pub(super) mod holes;
-pub(super) mod lists;
-pub(super) mod portion;
-pub(super) mod read_ahead;
+pub mod footprint;
+pub mod holes;
+pub mod lists;
+pub mod portion;
+pub mod read_ahead;
 pub mod reader;
-pub(super) mod survey;
-pub(super) mod traversal;
+pub mod survey;
+pub mod traversal;
 
 use std::sync::Arc;
 

@@ -4,11 +4,11 @@
 //! same key returns the same certificate. The profile, which completes the folder, is written last. Keys from a sheet
 //! or a token are written only once the cluster knows them, so that wrong ones do not stand in the way of the right.
 
-pub(super) mod folders;
-mod lost_machine;
-pub(super) mod offline;
-mod partner;
-pub(super) mod succession;
+pub mod folders;
+pub mod lost_machine;
+pub mod offline;
+pub mod partner;
+pub mod succession;
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -43,6 +43,11 @@ use crate::cluster::address::NodeAddress;
 use crate::cluster::gate::ClientGate;
 use crate::cluster::join::{self, JoinError};
 use crate::cluster::{self, Cluster};
+use crate::session::local::shortcuts;
+use crate::session::outage::Connection;
+use crate::session::setup::lost_machine::OwnNode;
+use crate::session::upkeep::vault_policy::VaultAccess;
+use crate::session::write::scheme_choice::SchemeChoice;
 use crate::vault::commit::RootPointer;
 use crate::vault::keyfile::{self, Access, Cost, DeviceSecrets, Protection};
 use crate::vault::keys::VaultSecret;
@@ -127,8 +132,8 @@ pub(super) async fn recover(
     sheet: &RecoverySheet,
     protection: Protection<'_>,
 ) -> Result<(Session, Recovered), SessionError> {
-    let (session, heads) = Session::find_vault(env, folder, sheet, protection).await?;
-    session.found(heads).await
+    let (session, heads) = find_vault(env, folder, sheet, protection).await?;
+    found(session, heads).await
 }
 
 pub(super) async fn recover_at(
@@ -144,15 +149,16 @@ pub(super) async fn recover_at(
     let nodes = contacts(&Environment { node: keyless, ..env.clone() }, &endpoint, &[]).await;
     endpoint.close(CLOSE_DEADLINE).await;
     let sheet = RecoverySheet { secret, nodes: nodes?, cluster: gate.cluster().ok_or(JoinError::Unconfirmed)? };
-    let (session, heads) = Session::find_vault(env, folder, &sheet, protection).await?;
+    let (session, heads) = find_vault(env, folder, &sheet, protection).await?;
     if heads.heads.iter().all(|head| head.is_guests()) {
         session.close().await;
         return Err(JoinError::Unconfirmed.into());
     }
-    session.found(heads).await
+    found(session, heads).await
 }
 
-pub(super) async fn lengthen(env: &Environment, short: ShortToken) -> Result<DeviceToken, SessionError> {
+/// Fetches and opens the device token for which a short one stands.
+pub async fn lengthen(env: &Environment, short: ShortToken) -> Result<DeviceToken, SessionError> {
     let endpoint = passer_by(env, short.cluster)?;
     let short = with_door(env, short).await;
     let key_bundle = join::fetch_key_bundle(&endpoint, &short).await;
@@ -161,7 +167,8 @@ pub(super) async fn lengthen(env: &Environment, short: ShortToken) -> Result<Dev
     Ok(unsealed.ok_or_else(|| JoinError::BadAnswer("the keys that it keeps are not this token's".into()))?)
 }
 
-pub(super) async fn use_up(env: &Environment, invite: ShortToken) -> Result<(), SessionError> {
+/// Voids the half of an invite that nobody has redeemed, so that nobody else can.
+pub async fn use_up(env: &Environment, invite: ShortToken) -> Result<(), SessionError> {
     let endpoint = passer_by(env, invite.cluster)?;
     let invite = with_door(env, invite).await;
     let used = join::use_up(&endpoint, &invite).await;
@@ -169,7 +176,8 @@ pub(super) async fn use_up(env: &Environment, invite: ShortToken) -> Result<(), 
     Ok(used?)
 }
 
-pub(super) async fn preview(env: &Environment, invite: ShortToken) -> Result<Option<wire::Redeemed>, SessionError> {
+/// The members and the terms of an invite, which stays unused. `None` if the inviter's version does not tell.
+pub async fn preview(env: &Environment, invite: ShortToken) -> Result<Option<wire::Redeemed>, SessionError> {
     let endpoint = passer_by(env, invite.cluster)?;
     let invite = with_door(env, invite).await;
     let shown = join::preview(&endpoint, &invite).await;
@@ -177,26 +185,26 @@ pub(super) async fn preview(env: &Environment, invite: ShortToken) -> Result<Opt
     Ok(shown?)
 }
 
-pub(super) async fn come_back(
-    session: &Session,
-    env: &Environment,
-    invite: ShortToken,
-) -> Result<Option<String>, SessionError> {
-    let machine = |table: &MemberTable| table.owner(&session.vault_id())?.node;
-    let former = machine(&session.cluster().members().view().table);
-    let endpoint = stranger(env, session.secret()?, invite.cluster)?;
-    let claimed = join::come_back(&endpoint, &with_door(env, invite).await).await;
-    endpoint.close(CLOSE_DEADLINE).await;
-    session.cluster().members().merge(&claimed?);
-    let table = session.cluster().members().view().table;
-    let is_replaced = |node: &_| machine(&table) != Some(*node) && table.record(node).is_some_and(|it| !it.left);
-    let Some(former) = former.filter(is_replaced) else { return Ok(None) };
-    // The members take it off the ring in a moment. Until then a write may lack its quorum.
-    let over = Instant::now() + LOOK_TIME;
-    while session.cluster().connect().await?.ring.contains(&former) && Instant::now() < over {
-        tokio::time::sleep(FIRST_STATE_PAUSE).await;
+impl OwnNode<'_> {
+    /// Makes the node that has joined by this invite the vault's machine, if its former one is absent. That one then
+    /// counts as lost, and its label is returned.
+    pub async fn come_back(self, env: &Environment, invite: ShortToken) -> Result<Option<String>, SessionError> {
+        let machine = |table: &MemberTable| table.owner(&self.session.vault_id())?.node;
+        let former = machine(&self.session.cluster().members().view().table);
+        let endpoint = stranger(env, self.session.secret()?, invite.cluster)?;
+        let claimed = join::come_back(&endpoint, &with_door(env, invite).await).await;
+        endpoint.close(CLOSE_DEADLINE).await;
+        self.session.cluster().members().merge(&claimed?);
+        let table = self.session.cluster().members().view().table;
+        let is_replaced = |node: &_| machine(&table) != Some(*node) && table.record(node).is_some_and(|it| !it.left);
+        let Some(former) = former.filter(is_replaced) else { return Ok(None) };
+        // The members take it off the ring in a moment. Until then a write may lack its quorum.
+        let over = Instant::now() + LOOK_TIME;
+        while self.session.cluster().connect().await?.ring.contains(&former) && Instant::now() < over {
+            tokio::time::sleep(FIRST_STATE_PAUSE).await;
+        }
+        Ok(table.labels().remove(&former))
     }
-    Ok(table.labels().remove(&former))
 }
 
 pub(super) async fn join_vault(
@@ -211,7 +219,7 @@ pub(super) async fn join_vault(
     let same = |kept: &DeviceSecrets| kept.device.public() == token.device.public();
     let secrets = prepare(env, &folder, protection, same, |_| secrets).await?;
     let session = admitted(env, folder, secrets, certs, &table, None).await?;
-    let heads = session.read_heads().await?;
+    let heads = session.history().read_heads().await?;
     let used = session.inner.cert.guest_number().filter(|_| session.rights().contains(Rights::WRITE));
     if let Some(number) = used
         && !session.inner.folder.has_written()
@@ -222,7 +230,7 @@ pub(super) async fn join_vault(
         }
         session.writer().await?.begin().await?;
     }
-    session.found(heads).await
+    found(session, heads).await
 }
 
 pub(super) async fn open(
@@ -248,25 +256,28 @@ pub(super) async fn open_anyway(
     let session = assemble(env, folder, secrets, certs, &table, profile)?;
     let mut named = Ok(());
     if env.node.is_some() {
-        named = session.ask_named(env).await;
+        named = session.connection().ask_named(env).await;
     } else if session.inner.folder.knows_members_since(YOUNG) {
         session.inner.cluster.approach(session.vault_id());
     }
     if let Err(error) = session.inner.cluster.connect().await
-        && (error.revoked || Box::pin(session.connect_by_dht(env)).await.is_none())
+        && (error.revoked || Box::pin(session.connection().connect_by_dht(env)).await.is_none())
     {
         // The named node's error is more useful than a report of outdated addresses.
         return Ok((session, Some(named.map_or_else(Into::into, |()| error.into()))));
     }
-    session.keep_members();
-    session.check_clock_if_doubted().await;
+    session.connection().keep_members();
+    session.connection().check_clock_if_doubted().await;
     Ok((session, None))
 }
 
-pub(super) async fn protect(session: &Session, protection: Protection<'_>) -> Result<(), SessionError> {
-    let inner = &session.inner;
-    let rng = StdRng::from_rng(&mut *inner.rng.lock().unwrap_or_else(PoisonError::into_inner));
-    keep(&inner.executor, &inner.folder, &inner.stored_secrets(), Wrap::new(&protection), rng).await
+impl VaultAccess<'_> {
+    /// Rewrites the key file with new protection. Copies of the old file still open with the old passphrase.
+    pub async fn protect(self, protection: Protection<'_>) -> Result<(), SessionError> {
+        let inner = &self.session.inner;
+        let rng = StdRng::from_rng(&mut *inner.rng.lock().unwrap_or_else(PoisonError::into_inner));
+        keep(&inner.executor, &inner.folder, &inner.stored_secrets(), Wrap::new(&protection), rng).await
+    }
 }
 
 impl Session {
@@ -289,54 +300,86 @@ impl Session {
             session.close().await;
             return Err(SessionError::SchemeRefused(error));
         }
-        session.first_state().await?;
+        first_state(&session).await?;
         session.inner.folder.set_profile(&session.inner.profile())?;
-        let sheet = session.recovery_sheet()?;
+        let sheet = session.access().recovery_sheet()?;
         Ok((session, sheet))
     }
+}
 
-    /// Connects as a new device of the sheet's vault, and returns the heads that name the sheet's cluster.
-    async fn find_vault(
-        env: &Environment,
-        folder: VaultFolder,
-        sheet: &RecoverySheet,
-        protection: Protection<'_>,
-    ) -> Result<(Session, Heads), SessionError> {
-        let endpoint = stranger(env, &sheet.secret, sheet.cluster)?;
-        let fetched = match contacts(env, &endpoint, &sheet.nodes).await {
-            Ok(contacts) => join::fetch_vault(&endpoint, sheet.cluster, &contacts).await,
-            Err(error) => Err(error),
-        };
-        endpoint.close(CLOSE_DEADLINE).await;
-        let (vault_cert, table) = fetched?;
-        let (secrets, vault) = prepare_owner(env, &folder, protection, Some(&sheet.secret)).await?;
-        let cert = owner_cert(env, &folder, &secrets, &vault);
-        let session = admitted(env, folder, secrets, (cert, vault_cert), &table, None).await?;
-        let heads = session.read_heads_of_all().await?;
-        Ok((session, heads))
-    }
+/// Connects as a new device of the sheet's vault, and returns the heads that name the sheet's cluster.
+async fn find_vault(
+    env: &Environment,
+    folder: VaultFolder,
+    sheet: &RecoverySheet,
+    protection: Protection<'_>,
+) -> Result<(Session, Heads), SessionError> {
+    let endpoint = stranger(env, &sheet.secret, sheet.cluster)?;
+    let fetched = match contacts(env, &endpoint, &sheet.nodes).await {
+        Ok(contacts) => join::fetch_vault(&endpoint, sheet.cluster, &contacts).await,
+        Err(error) => Err(error),
+    };
+    endpoint.close(CLOSE_DEADLINE).await;
+    let (vault_cert, table) = fetched?;
+    let (secrets, vault) = prepare_owner(env, &folder, protection, Some(&sheet.secret)).await?;
+    let cert = owner_cert(env, &folder, &secrets, &vault);
+    let session = admitted(env, folder, secrets, (cert, vault_cert), &table, None).await?;
+    let heads = session.history().read_heads_of_all().await?;
+    Ok((session, heads))
+}
 
-    /// Completes a new device's setup from the heads that it found.
-    async fn found(self, heads: Heads) -> Result<(Session, Recovered), SessionError> {
-        self.read_from_chosen().await;
-        let adopted = async {
-            let state = self.readable(&heads).await?;
-            self.adopt_scheme(&heads.heads, &state).await.map(|()| state)
-        };
-        let state = match adopted.await {
-            // A thief's last head must not keep the owner out.
-            Err(why) if self.is_owner() && self.guard().epoch > 0 => {
-                self.past().await.last_readable().await.ok_or(why)?
+/// Completes a new device's setup from the heads that it found.
+async fn found(session: Session, heads: Heads) -> Result<(Session, Recovered), SessionError> {
+    session.copies().read_from_chosen().await;
+    let adopted = async {
+        let state = session.history().readable(&heads).await?;
+        session.scheme_choice().adopt_scheme(&heads.heads, &state).await.map(|()| state)
+    };
+    let state = match adopted.await {
+        // A thief's last head must not keep the owner out.
+        Err(why) if session.is_owner() && session.access().guard().epoch > 0 => {
+            session.history().past().await.last_readable().await.ok_or(why)?
+        }
+        state => state?,
+    };
+    session.inner.folder.set_profile(&session.inner.profile())?;
+    Ok((session, Recovered { state }))
+}
+
+/// Commits the first state unless one exists. Retries for a while, since a new cluster may still be settling.
+async fn first_state(session: &Session) -> Result<(), SessionError> {
+    let over = Instant::now() + FIRST_STATE;
+    loop {
+        let result = try_first_state(session).await;
+        match result {
+            Err(
+                error @ (SessionError::NoQuorum(_)
+                | SessionError::TooFewUp { .. }
+                | SessionError::Head(_)
+                | SessionError::Put(_)
+                | SessionError::Contended { .. }),
+            ) if Instant::now() < over => {
+                tracing::debug!(%error, "the first state is not written yet");
+                tokio::time::sleep(FIRST_STATE_PAUSE).await;
             }
-            state => state?,
-        };
-        self.inner.folder.set_profile(&self.inner.profile())?;
-        Ok((self, Recovered { state }))
+            result => return result,
+        }
     }
+}
 
+async fn try_first_state(session: &Session) -> Result<(), SessionError> {
+    session.cluster().begin_vault(session.vault_id()).await;
+    let writer = session.writer().await?;
+    if writer.base().heads == 0 {
+        writer.commit().await?;
+    }
+    Ok(())
+}
+
+impl SchemeChoice<'_> {
     /// Adopts the scheme recorded in the vault or, if only older programs have written, that of the newest commit.
-    pub(super) async fn adopt_scheme(&self, heads: &[SignedHead], state: &State) -> Result<(), SessionError> {
-        let nodes = self.inner.cluster.members().ring().len();
+    pub(super) async fn adopt_scheme(self, heads: &[SignedHead], state: &State) -> Result<(), SessionError> {
+        let nodes = self.session.inner.cluster.members().ring().len();
         match unless_lost(self.noted_scheme(state).await)? {
             Some(Some(chosen)) => self.adopt_choice(chosen.filter(|chosen| scheme::fits(*chosen, nodes).is_ok()))?,
             Some(None) => self.adopt_scheme_of_commit(heads, nodes).await?,
@@ -346,35 +389,40 @@ impl Session {
         // Data from when the cluster was smaller may be weaker. Leave that unknown if the vault is too large or nodes
         // are away, so that recovery is not delayed.
         let weakest = tokio::time::timeout(LOOK_TIME, self.weakest(state)).await;
-        let present = self.scheme();
+        let present = self.session.scheme();
         let coded = weakest.ok().and_then(Result::ok).map(|weakest| {
             // New data will use the current scheme, so count it too.
             weakest.filter(|weakest| weakest.m() < present.m()).unwrap_or(present)
         });
-        self.change_profile(|profile| VaultSettings { coded, ..profile })
+        self.session.change_profile(|profile| VaultSettings { coded, ..profile })
     }
 
     /// Older programs store data and commits in the same stripes.
-    async fn adopt_scheme_of_commit(&self, heads: &[SignedHead], nodes: usize) -> Result<(), SessionError> {
+    async fn adopt_scheme_of_commit(self, heads: &[SignedHead], nodes: usize) -> Result<(), SessionError> {
         let owners = heads.iter().filter(|head| !head.is_guests());
         let Some(newest) = owners.max_by_key(|head| (head.created_ms, head.id())) else { return Ok(()) };
-        let root = RootPointer::open(&self.inner.keys, &newest.root)?;
-        let used = self.inner.cluster.header(root.pointer.stripe).await?.scheme;
+        let root = RootPointer::open(&self.session.inner.keys, &newest.root)?;
+        let used = self.session.inner.cluster.header(root.pointer.stripe).await?.scheme;
         // The default of a smaller cluster was not the user's choice.
         let suggested =
             (1..=nodes.min(scheme::COMPUTED_FROM)).any(|nodes| used == scheme::default_scheme(nodes, ASSUMED_UPTIME));
         let scheme = Some(used).filter(|used| !suggested && scheme::fits(*used, nodes).is_ok());
-        self.change_profile(|profile| VaultSettings { scheme, ..profile })
+        self.session.change_profile(|profile| VaultSettings { scheme, ..profile })
     }
+}
 
+impl Connection<'_> {
     /// Fetches current addresses from the node that the user named, and keeps the way to it.
-    async fn ask_named(&self, env: &Environment) -> Result<(), JoinError> {
-        let inner = &self.inner;
+    async fn ask_named(self, env: &Environment) -> Result<(), JoinError> {
+        let inner = &self.session.inner;
         let contacts = contacts(env, &inner.endpoint, &[]).await?;
-        inner.cluster.members().merge(&join::fetch_members(&inner.endpoint, self.cluster_id(), &contacts).await?);
+        inner
+            .cluster
+            .members()
+            .merge(&join::fetch_members(&inner.endpoint, self.session.cluster_id(), &contacts).await?);
         if let Some((named, found)) = env.node.clone().zip(contacts.first()) {
             let shortcut = named.of(found.node);
-            if let Err(error) = inner.folder.keep_shortcut(&shortcut) {
+            if let Err(error) = shortcuts::keep_shortcut(&inner.folder, &shortcut) {
                 tracing::warn!(%error, "cannot save the named node's address");
             }
             inner.cluster.members().add_shortcuts([shortcut]);
@@ -383,54 +431,24 @@ impl Session {
     }
 
     /// Connects through a member that the DHT names, if the cluster uses that.
-    async fn connect_by_dht(&self, env: &Environment) -> Option<()> {
-        if !env.has_dht() || !self.cluster().members().table().uses_dht() {
+    async fn connect_by_dht(self, env: &Environment) -> Option<()> {
+        if !env.has_dht() || !self.session.cluster().members().table().uses_dht() {
             return None;
         }
-        let hints = NodeAddress::any_of(env.hints(self.cluster_id().0).await);
+        let hints = NodeAddress::any_of(env.hints(self.session.cluster_id().0).await);
         // Only the address at which a member has proved its key is kept.
-        let found = join::find(&self.inner.endpoint, &hints).await.ok()?;
+        let found = join::find(&self.session.inner.endpoint, &hints).await.ok()?;
         let proved = NodeAddress::from(Address::Numeric(*found.addresses.first()?)).of(found.node);
         self.ask_named(&Environment { node: Some(proved), ..env.clone() }).await.ok()?;
-        self.cluster().connect().await.ok().map(drop)
+        self.session.cluster().connect().await.ok().map(drop)
     }
 
-    pub(super) fn keep_members(&self) {
+    pub(super) fn keep_members(self) {
         // The table is only a cache: the next session asks anyway.
-        if let Err(error) = self.inner.folder.set_members(&self.inner.cluster.members().table_bytes()) {
+        if let Err(error) = self.session.inner.folder.set_members(&self.session.inner.cluster.members().table_bytes()) {
             tracing::warn!(%error, "cannot save the member table");
         }
         self.vet_members();
-    }
-
-    /// Commits the first state unless one exists. Retries for a while, since a new cluster may still be settling.
-    async fn first_state(&self) -> Result<(), SessionError> {
-        let over = Instant::now() + FIRST_STATE;
-        loop {
-            let result = self.try_first_state().await;
-            match result {
-                Err(
-                    error @ (SessionError::NoQuorum(_)
-                    | SessionError::TooFewUp { .. }
-                    | SessionError::Head(_)
-                    | SessionError::Put(_)
-                    | SessionError::Contended { .. }),
-                ) if Instant::now() < over => {
-                    tracing::debug!(%error, "the first state is not written yet");
-                    tokio::time::sleep(FIRST_STATE_PAUSE).await;
-                }
-                result => return result,
-            }
-        }
-    }
-
-    async fn try_first_state(&self) -> Result<(), SessionError> {
-        self.cluster().begin_vault(self.vault_id()).await;
-        let writer = self.writer().await?;
-        if writer.base().heads == 0 {
-            writer.commit().await?;
-        }
-        Ok(())
     }
 }
 
@@ -584,12 +602,12 @@ async fn admitted(
     let profile = VaultSettings { cluster, vault, scheme, noted: None, coded: None, sheet: Vec::new() };
     let session = assemble(env, folder, secrets, certs, table, profile)?;
     if env.node.is_some()
-        && let Err(error) = session.ask_named(env).await
+        && let Err(error) = session.connection().ask_named(env).await
     {
         tracing::debug!(%error, "cannot use the named node");
     }
     session.inner.cluster.connect().await?;
-    session.keep_members();
+    session.connection().keep_members();
     Ok(session)
 }
 
@@ -623,7 +641,7 @@ pub(super) fn assemble(
         rng: StdRng::seed_from_u64(rng.next_u64()),
         download: env.speed.download,
     });
-    cluster.members().add_shortcuts(folder.shortcuts()?);
+    cluster.members().add_shortcuts(shortcuts::shortcuts(&folder)?);
     cluster.feed(Copies::of(&folder).all.into_keys().collect());
     let outage = Arc::new(Outage::new(cluster.clone()));
     let catalog = Catalog::new(folder.catalog(), &keys);

@@ -22,6 +22,8 @@ use super::*;
 use crate::archive::{Backup, BackupOptions, Event, Phase, Source};
 use crate::cluster::tests::fake::{Fault, World};
 use crate::cluster::{PutError, Stale, WriteHeadError};
+use crate::session::upkeep::pruning;
+use crate::session::write::writer;
 use crate::vault::entry::Content;
 use crate::vault::keyfile::Access;
 use crate::vault::keys::VaultSecret;
@@ -112,7 +114,7 @@ impl Setup {
     }
 
     async fn put_within(&self, name: &'static str, patience: Duration) -> Result<(), SessionError> {
-        let mut writer = self.device.writer_within(patience).await?;
+        let mut writer = writer::writer_within(&self.device, patience).await?;
         writer.put_file(name.into(), Meta::default(), Cursor::new(name), &Progress::default()).await?;
         writer.commit().await.map(drop)
     }
@@ -125,9 +127,9 @@ impl Setup {
 
     /// Runs the first prune and returns its live set. The last two replicas must be up.
     pub(crate) async fn prune(&self) -> Result<(u64, Digest), SessionError> {
-        let writer = self.device.writer_within(PATIENCE).await?;
-        let plan = self.device.plan_prune(writer.base(), 1.0).await?;
-        let pruned = writer.prune(&plan, &Progress::default()).await?;
+        let writer = writer::writer_within(&self.device, PATIENCE).await?;
+        let plan = self.device.maintenance().plan_prune(writer.base(), 1.0).await?;
+        let pruned = pruning::prune(writer, &plan, &Progress::default()).await?;
         let live_set = self.replica(1).heads().iter().map(|head| (head.live_set, head.live_set_hash)).next().unwrap();
         assert_eq!((pruned.live_set, live_set.0), (1, 1));
         Ok(live_set)
@@ -252,7 +254,7 @@ async fn what_too_few_replicas_took_is_not_missed_after_a_read_without_a_quorum(
 async fn what_too_few_replicas_took_is_not_said_to_be_stored_when_it_is_committed_again() {
     let setup = Setup::new().await;
     setup.put("a").await;
-    let mut writer = setup.device.writer_within(PATIENCE).await.unwrap();
+    let mut writer = writer::writer_within(&setup.device, PATIENCE).await.unwrap();
     setup.set([Fault::None, Fault::HeadsRefused, Fault::HeadsRefused]);
     let progress = Progress::default();
     writer.put_file("b".into(), Meta::default(), Cursor::new("b"), &progress).await.unwrap();
@@ -270,8 +272,8 @@ async fn what_too_few_replicas_took_is_not_said_to_be_stored_when_it_is_committe
 async fn an_upload_outlasts_nodes_that_are_away_for_a_while() {
     let setup = Setup::new().await;
     let put = async |outage: Duration| {
-        let mut writer = setup.device.writer_within(PATIENCE).await.unwrap();
-        setup.device.outlast(outage);
+        let mut writer = writer::writer_within(&setup.device, PATIENCE).await.unwrap();
+        setup.device.connection().outlast(outage);
         setup.set([Fault::Stopping; 3]);
         writer.put_file("a".into(), Meta::default(), Cursor::new("a"), &Progress::default()).await.unwrap();
         writer.commit().await.map(drop)
@@ -315,7 +317,7 @@ async fn a_backup_says_once_that_it_waits_for_nodes() {
         let options = BackupOptions { tags: vec![format!("{fault:?}")], ..BackupOptions::default() };
         let backup = Backup::new(&setup.device, &source, options);
         let started = backup.start(&reporter).await.unwrap();
-        let run = backup.run(&started, setup.device.writer_within(PATIENCE).await.unwrap(), &reporter);
+        let run = backup.run(&started, writer::writer_within(&setup.device, PATIENCE).await.unwrap(), &reporter);
         tokio::time::timeout(PATIENCE, run).await.expect("it waits in silence").unwrap();
         assert_eq!(stalls.into_inner(), 1, "{fault:?}");
     }
@@ -326,7 +328,7 @@ async fn a_backup_says_once_that_it_waits_for_nodes() {
 async fn a_chunk_in_a_stripe_that_is_lost_is_stored_anew() {
     let setup = Setup::new().await;
     let put = async |name: &'static str| {
-        let mut writer = setup.device.writer_within(PATIENCE).await.unwrap();
+        let mut writer = writer::writer_within(&setup.device, PATIENCE).await.unwrap();
         writer.prove_chunks().await.unwrap();
         let source = Cursor::new(vec![7; 5000]);
         let stored = writer.put_file(name.into(), Meta::default(), source, &Progress::default()).await.unwrap();
@@ -353,7 +355,7 @@ async fn a_chunk_in_a_stripe_that_is_lost_is_stored_anew() {
 #[tokio::test]
 async fn a_stream_takes_more_files_at_its_end_and_after_an_error() {
     let setup = Setup::new().await;
-    let mut writer = setup.device.writer_within(PATIENCE).await.unwrap();
+    let mut writer = writer::writer_within(&setup.device, PATIENCE).await.unwrap();
     for (name, len) in [("a", 3), ("b", 400_000), ("c", 5)] {
         let mut bytes = vec![0; len];
         blake3::Hasher::new().finalize_xof().fill(&mut bytes);
@@ -385,7 +387,7 @@ async fn a_stream_takes_more_files_at_its_end_and_after_an_error() {
 #[tokio::test]
 async fn a_stripe_that_cannot_be_read_is_tried_again_after_a_while_and_not_at_once() {
     let setup = Setup::new().await;
-    let mut writer = setup.device.writer_within(PATIENCE).await.unwrap();
+    let mut writer = writer::writer_within(&setup.device, PATIENCE).await.unwrap();
     // Too large to be fetched along with the tree.
     let mut bytes = vec![0; 400_000];
     blake3::Hasher::new().finalize_xof().fill(&mut bytes);
@@ -422,12 +424,12 @@ async fn a_vault_takes_no_more_files_than_its_quota_has_room_for() {
         Cursor::new(bytes)
     };
     let put = async |seed: u8, len: usize| {
-        let mut writer = device.writer_within(PATIENCE).await?;
+        let mut writer = writer::writer_within(&device, PATIENCE).await?;
         let name = Bytes::from(vec![b'a' + seed]);
         writer.put_file(name, Meta::default(), noise(seed, len), &Progress::default()).await?;
         writer.commit().await.map(drop)
     };
-    let room = async || device.quota().await.unwrap().room(scheme);
+    let room = async || device.capacity().quota().await.unwrap().room(scheme);
     let all = room().await;
     put(0, all as usize / 2).await.unwrap();
     assert!(room().await < all / 2 + 1);
@@ -436,7 +438,7 @@ async fn a_vault_takes_no_more_files_than_its_quota_has_room_for() {
     // Files can be removed however full the vault is.
     setup.world.set_quota(1);
     device.inner.cluster.refresh().await.unwrap();
-    let mut writer = device.writer_within(PATIENCE).await.unwrap();
+    let mut writer = writer::writer_within(&device, PATIENCE).await.unwrap();
     writer.remove(b"a", false).await.unwrap();
     writer.commit().await.unwrap();
     assert_eq!(device.state().await.unwrap().files, 0);
@@ -485,7 +487,7 @@ async fn a_prune_that_too_few_replicas_took_hinders_nobody_after_the_next() {
 async fn a_file_that_too_few_replicas_took_is_left_out_once_its_bytes_are_gone() {
     let setup = Setup::new().await;
     setup.put("a").await;
-    let mut writer = setup.device.writer_within(PATIENCE).await.unwrap();
+    let mut writer = writer::writer_within(&setup.device, PATIENCE).await.unwrap();
     let progress = Progress::default();
     let mut put = async |name: &'static str, len| {
         let mut bytes = vec![0; len];
@@ -508,13 +510,13 @@ async fn a_file_that_too_few_replicas_took_is_left_out_once_its_bytes_are_gone()
 async fn what_a_writer_tried_first_does_not_stay_beside_what_it_commits() {
     let setup = Setup::new().await;
     setup.put("a").await;
-    let mut writer = setup.device.writer_within(PATIENCE).await.unwrap();
+    let mut writer = writer::writer_within(&setup.device, PATIENCE).await.unwrap();
     writer.put_file("b".into(), Meta::default(), Cursor::new("b"), &Progress::default()).await.unwrap();
     setup.set([Fault::HeadsAway, Fault::None, Fault::None]);
     let (other, _home) = Setup::device(&setup.world, 9).await;
-    let pruner = other.writer_within(PATIENCE).await.unwrap();
-    let plan = other.plan_prune(pruner.base(), 1.0).await.unwrap();
-    assert_eq!(pruner.prune(&plan, &Progress::default()).await.unwrap().live_set, 1);
+    let pruner = writer::writer_within(&other, PATIENCE).await.unwrap();
+    let plan = other.maintenance().plan_prune(pruner.base(), 1.0).await.unwrap();
+    assert_eq!(pruning::prune(pruner, &plan, &Progress::default()).await.unwrap().live_set, 1);
     setup.set([Fault::HeadsUntold, Fault::None, Fault::None]);
     // Pretend that the prune happened just after the writer's last read.
     writer.heard = Some(Instant::now());
@@ -572,7 +574,7 @@ async fn what_comes_back_after_a_rollback_was_accepted_is_merged() {
     assert!(refused.to_string().contains("potluck vault accept-rollback"), "{refused}");
     let shown = setup.device.state().await.unwrap();
     assert!(shown.rollback.is_some());
-    setup.device.accept_rollback(&shown).unwrap();
+    setup.device.history().accept_rollback(&shown).unwrap();
     setup.put("c").await;
     assert_eq!(setup.names().await, ["a", "c"]);
     for head in newer.heads().iter() {
@@ -590,14 +592,14 @@ async fn a_guest_adds_snapshots_and_changes_nothing_else() {
     let setup = Setup::new().await;
     let (nas, _home) = Setup::device_with(&setup.world, 9, Rights::READ.and(Rights::WRITE)).await;
     let change = async |device: &Session, changes: Vec<tree::Change>| {
-        let mut writer = device.writer_within(PATIENCE).await.unwrap();
+        let mut writer = writer::writer_within(&device, PATIENCE).await.unwrap();
         writer.change_snapshots(changes).await.unwrap();
         writer.commit().await.unwrap();
         device.inner.cluster.settle().await;
     };
     let backup = async |device: &Session, host: &str, complete| {
         let snapshot = Snapshot { host: host.into(), complete, ..Snapshot::default() };
-        let key = device.snapshot_key(&snapshot, None);
+        let key = device.snapshot_list().snapshot_key(&snapshot, None);
         change(device, vec![(key.clone(), Some(snapshot.entry()))]).await;
         key
     };
@@ -623,7 +625,7 @@ async fn a_guest_adds_snapshots_and_changes_nothing_else() {
     for device in [&setup.device, &nas] {
         assert_eq!(hosts(device).await, are(&["owner", "nas", "half"]));
     }
-    let mut writer = nas.writer_within(PATIENCE).await.unwrap();
+    let mut writer = writer::writer_within(&nas, PATIENCE).await.unwrap();
     let put = writer.put_file("x".into(), Meta::default(), Cursor::new("x"), &Progress::default()).await;
     assert!(matches!(put.unwrap_err(), SessionError::NoRight(_)));
     drop(writer);
@@ -633,7 +635,7 @@ async fn a_guest_adds_snapshots_and_changes_nothing_else() {
     assert!(kept.len() == 3 && kept.iter().all(|kept| kept.snapshot.complete), "{kept:?}");
 
     // A dangling head blocks nobody, and the owner's next commit removes it.
-    let state = nas.read_heads().await.unwrap();
+    let state = nas.history().read_heads().await.unwrap();
     let own = state.heads.iter().find(|head| head.is_guests()).unwrap();
     let mut vector = potluck_proto::head::VersionVector::default();
     vector.set(nas.inner.cert.guest_number().unwrap(), u64::MAX);
@@ -654,7 +656,7 @@ async fn a_stolen_guest_hides_nothing_that_it_had_added() {
     let setup = Setup::new().await;
     let (nas, _home) = Setup::device_with(&setup.world, 9, Rights::READ.and(Rights::WRITE)).await;
     let change = async |changes: Vec<tree::Change>| {
-        let mut writer = nas.writer_within(PATIENCE).await.unwrap();
+        let mut writer = writer::writer_within(&nas, PATIENCE).await.unwrap();
         writer.change_snapshots(changes).await.unwrap();
         writer.commit().await.unwrap();
         nas.inner.cluster.settle().await;
@@ -662,7 +664,7 @@ async fn a_stolen_guest_hides_nothing_that_it_had_added() {
     setup.put("file").await;
     let nights =
         ["monday", "tuesday"].map(|host| Snapshot { host: host.into(), complete: true, ..Snapshot::default() });
-    let keys = nights.each_ref().map(|snapshot| nas.snapshot_key(snapshot, None));
+    let keys = nights.each_ref().map(|snapshot| nas.snapshot_list().snapshot_key(snapshot, None));
     for (snapshot, key) in nights.iter().zip(&keys) {
         change(vec![(key.clone(), Some(snapshot.entry()))]).await;
     }
@@ -677,9 +679,9 @@ async fn a_stolen_guest_hides_nothing_that_it_had_added() {
     assert_eq!(setup.device.inner.cluster.former_heads(setup.device.vault_id()).await, []);
 
     // The same while an owner's device is running a long backup.
-    let mut writer = setup.device.writer_within(PATIENCE).await.unwrap();
+    let mut writer = writer::writer_within(&setup.device, PATIENCE).await.unwrap();
     let wednesday = Snapshot { host: "wednesday".into(), complete: true, ..Snapshot::default() };
-    let key = nas.snapshot_key(&wednesday, None);
+    let key = nas.snapshot_list().snapshot_key(&wednesday, None);
     change(vec![(key.clone(), Some(wednesday.entry()))]).await;
     change(vec![(key, None)]).await;
     writer.put_file("late".into(), Meta::default(), Cursor::new("late"), &Progress::default()).await.unwrap();
@@ -696,8 +698,11 @@ async fn a_guest_that_was_restored_from_an_image_loses_no_snapshot() {
     let backup = async |host: &str| {
         let (nas, _home) = Setup::device_with(&setup.world, 9, Rights::READ.and(Rights::WRITE)).await;
         let snapshot = Snapshot { host: host.into(), complete: true, ..Snapshot::default() };
-        let mut writer = nas.writer_within(PATIENCE).await.unwrap();
-        writer.change_snapshots(vec![(nas.snapshot_key(&snapshot, None), Some(snapshot.entry()))]).await.unwrap();
+        let mut writer = writer::writer_within(&nas, PATIENCE).await.unwrap();
+        writer
+            .change_snapshots(vec![(nas.snapshot_list().snapshot_key(&snapshot, None), Some(snapshot.entry()))])
+            .await
+            .unwrap();
         writer.commit().await.unwrap();
         nas.inner.cluster.settle().await;
     };

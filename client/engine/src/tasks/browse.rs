@@ -79,7 +79,7 @@ impl Sources {
 
     /// The forgotten snapshots that the nodes keep until the vault's delay is over, the newest first.
     pub async fn forgotten(&self, session: &Session) -> Result<Vec<Source>, SessionError> {
-        let (state, past) = tokio::join!(session.state(), session.past());
+        let (state, past) = tokio::join!(session.state(), session.history().past());
         let state = state?;
         let forgotten = past.forgotten(&state).await?;
         Ok(forgotten.into_iter().rev().map(|listed| Source::of(session, &state, listed, &self.histories)).collect())
@@ -306,6 +306,6 @@ pub async fn versions<'a>(
     let unread = found.iter().filter(|version| version.is_err()).count();
     let mut all = Vec::from_iter(found.into_iter().flatten().flatten());
     all.retain(|version| version.entry.kind != Kind::Dir);
-    all.dedup_by(|older, newer| session.same_content(&older.entry, &newer.entry));
+    all.dedup_by(|older, newer| session.snapshot_list().same_content(&older.entry, &newer.entry));
     (all, unread)
 }

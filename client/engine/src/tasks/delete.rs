@@ -12,6 +12,7 @@ use super::observer::NEWEST_STATE;
 use super::prune::{COMMITS, PruneOptions};
 use super::{Notice, Observer, TaskError, waiting};
 use crate::session::gifts::GiftRecord;
+use crate::session::upkeep::ending;
 use crate::session::{Session, SessionError, State};
 
 /// What a deletion takes away.
@@ -43,7 +44,7 @@ impl Deletion {
     pub async fn plan(session: &Session, state: &State) -> Result<Self, TaskError> {
         Self::check_right(session)?;
         let snapshots = session.snapshots(state).await?.len() as u64;
-        let (devices, unlisted) = session.devices_that_are_listed(state).await?;
+        let (devices, unlisted) = session.devices().list_readable(state).await?;
         let admitted = devices.iter().filter(|device| !device.revoked && device.cert.device() != session.device());
         let nightlies = admitted.clone().filter(|device| device.is_nightly());
         Ok(Self {
@@ -61,13 +62,13 @@ impl Deletion {
         for device in &self.devices {
             match self.nightlies.get(device) {
                 // After an undelete, its snapshots must count for "latest" again.
-                Some(nightly) if session.retire_device(*nightly).await? => {}
-                _ => session.revoke_device(device).await?,
+                Some(nightly) if session.devices().retire(*nightly).await? => {}
+                _ => session.devices().revoke(device).await?,
             }
         }
         let mut writer = waiting(observer, NEWEST_STATE, session.writer()).await?;
         let gifts = GiftRecord::open(session, writer.base()).await?;
-        writer.remove_all()?;
+        ending::remove_all(&mut writer)?;
         observer.notice(Notice::Conflicts(&writer.commit().await?.conflicts));
         gifts.iter().for_each(|gift| observer.notice(Notice::GiftEnded(&gift.label())));
         // Commits that may come back are unwanted too.

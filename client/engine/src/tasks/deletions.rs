@@ -48,14 +48,14 @@ struct Sample {
 
 impl Sample {
     async fn of(session: &Session, state: State) -> Result<Self, SessionError> {
-        Ok(Self { complete: session.complete_snapshots(&state).await?, state })
+        Ok(Self { complete: session.snapshot_list().complete_snapshots(&state).await?, state })
     }
 }
 
 impl LargeDeletion {
     /// Those within the vault's delay, or within 30 days, that have not been undone. The earliest comes first.
     pub async fn find(session: &Session, past: &Past, now: &State) -> Result<Vec<Self>, SessionError> {
-        let delay = session.guard().delay;
+        let delay = session.access().guard().delay;
         let from_ms = session.now_ms().saturating_sub(delay.max(DEFAULT_DELAY).as_millis() as u64);
         // Under a delay, only the words live set anything so soon.
         let mut all = Vec::from_iter(past.moments().iter().filter(|it| delay.is_zero() || !it.is_swept));
@@ -230,7 +230,7 @@ impl LostFiles {
                 }
             };
             if let (Some(old), Some(new)) = (&left, &right)
-                && !session.same_content(old, new)
+                && !session.snapshot_list().same_content(old, new)
             {
                 if found.pictures.add(&key, old, new) && !counts_pictures {
                     continue;
@@ -240,7 +240,7 @@ impl LostFiles {
             }
             for (entry, step) in [(left, 1), (right.filter(|_| balance.len() < 20 * MANY), -1)] {
                 let Some(entry) = entry else { continue };
-                let (count, was_precious) = balance.entry(session.content_id(&entry)).or_default();
+                let (count, was_precious) = balance.entry(session.snapshot_list().content_id(&entry)).or_default();
                 lost += (*count + step).max(0) - (*count).max(0);
                 *count += step;
                 *was_precious |= step > 0 && is_precious(&key);

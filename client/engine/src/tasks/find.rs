@@ -96,7 +96,7 @@ pub async fn find(
 ) -> Result<(Vec<Match>, Unlisted), TaskError> {
     let listed = filter.among(&readable_snapshots(session, state, observer).await?)?;
     let state = &state.with_catalog();
-    let past = session.past().await.with_catalog();
+    let past = session.history().past().await.with_catalog();
     let mut rows = rows_of(state, &listed, &[]);
     if filter.is_any() {
         let mut states = past.versions().await;
@@ -171,7 +171,7 @@ async fn search(
             }
             if let (Some(left), Some(right)) = (&difference.left, &difference.right)
                 && left.mtime_ns == right.mtime_ns
-                && session.same_content(left, right)
+                && session.snapshot_list().same_content(left, right)
             {
                 continue;
             }

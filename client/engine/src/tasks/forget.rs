@@ -14,6 +14,7 @@ use super::tags::has_tag;
 use super::{Notice, Observer, TaskError, waiting};
 use crate::archive::readable_snapshots;
 use crate::exit::ExitCode;
+use crate::session::upkeep::pruning;
 use crate::session::{ListedSnapshot, Session};
 use crate::vault::snapshot::Snapshot;
 
@@ -96,7 +97,7 @@ pub async fn forget(
     let mut writer = waiting(observer, NEWEST_STATE, session.writer()).await?;
     if !dry_run {
         // An undelete finds only snapshots that one of the owner's commits has listed.
-        writer.settle().await?;
+        pruning::settle(&mut writer).await?;
     }
     observer.notice(Notice::BuildsOn(writer.base()));
     let all = readable_snapshots(session, writer.base(), observer).await?;

@@ -54,7 +54,7 @@ impl Housekeeping<'_> {
 
     /// The same after any backup. Unless that `is_good`, the old snapshots may be the only copy, and all stay.
     pub async fn run_after(&self, is_good: bool, chores: &mut Chores) -> Vec<String> {
-        let clock = self.session.check_clock().await;
+        let clock = self.session.connection().check_clock().await;
         chores.true_ms = match clock {
             OwnClock::Wrong(ahead_ms) => Some(self.begun_ms.saturating_add_signed(ahead_ms.saturating_neg())),
             OwnClock::Right | OwnClock::InDoubt => None,

@@ -133,7 +133,7 @@ mod tests {
     async fn a_name_that_is_no_text_is_given_in_digits_too() {
         let (session, _nodes) = crate::session::tests::losses::with_lost_leaves("").await;
         let state = session.state().await.unwrap();
-        let mut part = session.check(&state, None, &Progress::default()).await.unwrap().wrong.remove(0);
+        let mut part = session.maintenance().check(&state, None, &Progress::default()).await.unwrap().wrong.remove(0);
         assert!(json!(part).get("path_hex").is_none());
         part.near = Bytes::from_static(b"a\xff");
         assert_eq!(json!(part)["path_hex"], "61ff");

@@ -14,6 +14,7 @@ use serde::Serialize;
 
 pub use self::predecessors::predecessors;
 use super::TaskError;
+use crate::session::write::{copying, unfinished};
 use crate::session::{
     CHECKPOINT_INTERVAL, Chunks, Copying, Differences, Draft, FileStream, Journal, ListedSnapshot, Progress, Reader,
     Session, SessionError, State, Taken, Writer,
@@ -115,7 +116,7 @@ impl Copier<'_> {
                 }
                 (Some(it), None) => self.writer.draw(&mut it.draft, key.clone(), None).await?,
                 (None, Some((mut entry, file))) => {
-                    self.writer.fill_in(&mut entry, file).await?;
+                    unfinished::fill_in(&mut self.writer, &mut entry, file).await?;
                     self.writer.put_entry(key.clone(), entry).await?;
                 }
                 (None, None) => {}
@@ -133,13 +134,14 @@ impl Copier<'_> {
         let mut alone = None;
         let mut chunks = Chunks::default();
         if file.size > STEP {
-            chunks = self.writer.saved_chunks(self.journal, name, self.progress).await?;
+            chunks = unfinished::saved_chunks(&mut self.writer, self.journal, name, self.progress).await?;
             alone = Some(self.source.open(file.clone()).stream(chunks.size()..u64::MAX));
         }
         let mut copying = Copying::after(chunks, file);
         let stream = alone.as_mut().unwrap_or(small);
         loop {
-            if let Some(taken) = self.writer.copy_in((file, &mut copying), stream, self.progress).await? {
+            if let Some(taken) = copying::copy_in(&mut self.writer, (file, &mut copying), stream, self.progress).await?
+            {
                 return Ok(taken);
             }
             self.checkpoint().await?;
@@ -165,7 +167,7 @@ impl<'a> Move<'a> {
         if from.vault_id() == to.vault_id() {
             return Err(TaskError::SameVault);
         }
-        let (listed, unlisted) = from.snapshots_that_are_listed(state).await?;
+        let (listed, unlisted) = from.snapshot_list().readable(state).await?;
         if state.lacks_commits() || unlisted != Default::default() {
             return Err(TaskError::PartlyListed);
         }
@@ -234,7 +236,7 @@ impl<'a> Move<'a> {
             }
             if let Some(Unfinished { mut draft, listed, .. }) = copier.snapshot {
                 // What did not count as the latest must not begin to.
-                let by = kept.by.filter(|_| !self.from.owns(kept));
+                let by = kept.by.filter(|_| !self.from.snapshot_list().owns(kept));
                 writer.keep_as(by, &mut draft, snapshot.clone().clipped(), listed).await?;
             }
             writer.checkpoint(progress).await?;
@@ -275,7 +277,7 @@ impl<'a> Move<'a> {
 
     /// Reads both vaults, and fails unless the new one has every name, attribute and byte.
     pub async fn compare(&self, progress: &Progress) -> Result<Copied, TaskError> {
-        let state = self.to.state_onwards().await?;
+        let state = self.to.history().state_onwards().await?;
         let there = self.to.snapshots(&state).await?;
         let journal = self.journal(b"compare");
         progress.total.store(self.bytes(), Ordering::Relaxed);

@@ -14,6 +14,8 @@ use tokio::time::Instant;
 use super::observer::NEWEST_STATE;
 use super::{Notice, Observer, TaskError, waiting};
 use crate::exit::ExitCode;
+use crate::session::upkeep::{losses, pruning};
+use crate::session::write::writer;
 use crate::session::{Absent, Loss, Losses, Plan, Progress, Session, SessionError, State, Writer, is_loss};
 
 /// The default of [`PruneOptions::max_unused`].
@@ -53,7 +55,7 @@ impl PruneOptions {
 
     /// What a prune of this state would do. It changes nothing.
     pub async fn plan(&self, session: &Session, state: &State, observer: &dyn Observer) -> Result<Plan, SessionError> {
-        let plan = session.plan_prune(state, f64::from(self.max_unused) / 100.0);
+        let plan = session.maintenance().plan_prune(state, f64::from(self.max_unused) / 100.0);
         waiting(observer, "nodes to report the vault's size", plan).await
     }
 }
@@ -111,7 +113,7 @@ impl Prune {
     pub async fn plan(session: &Session, options: &PruneOptions, observer: &dyn Observer) -> Result<Self, TaskError> {
         let (mut writer, is_anew) = begin(session, options, observer).await?;
         // A merge across live sets reads all trees, so it can be committed only after their lost parts are given up.
-        let unsettled = match if is_anew { None } else { writer.settle().await.err() } {
+        let unsettled = match if is_anew { None } else { pruning::settle(&mut writer).await.err() } {
             Some(error) if !is_loss(&error) => return Err(error.into()),
             loss => loss,
         };
@@ -136,7 +138,7 @@ impl Prune {
             }
             writer.accept_loss();
         }
-        if let Some(error) = unsettled.filter(|_| plan.losses.all.is_empty() || !writer.has_files_of_base()) {
+        if let Some(error) = unsettled.filter(|_| plan.losses.all.is_empty() || !pruning::has_files_of_base(&writer)) {
             return Err(error.into());
         }
         Ok(Self {
@@ -159,7 +161,7 @@ impl Prune {
         let losses = &self.plan.losses;
         if !losses.all.is_empty() {
             may_go_on(losses, &self.accept_loss, Absent::of(self.writer.session(), losses.away))?;
-            self.writer.let_go(losses).await?;
+            losses::let_go(&mut self.writer, losses).await?;
         }
         Ok(AcceptedPrune(self))
     }
@@ -177,9 +179,9 @@ impl AcceptedPrune {
         let Prune { plan, mut writer, must_hold, now, .. } = self.0;
         let session = writer.session().clone();
         if must_hold {
-            writer.hold_all().await?;
+            pruning::hold_all(&mut writer).await?;
         }
-        let (pruned, gifts) = match writer.prune_naming_gifts(&plan, progress).await {
+        let (pruned, gifts) = match pruning::prune_naming_gifts(writer, &plan, progress).await {
             Err(SessionError::Put(error)) if error.is_for_space() => return Err(TaskError::TooFullToPrune),
             pruned => pruned?,
         };
@@ -188,12 +190,12 @@ impl AcceptedPrune {
         }
         gifts.unreadable.iter().for_each(|(gift, _)| observer.notice(Notice::GiftEnded(&gift.label())));
         if now {
-            session.free(pruned.live_set).await?;
+            session.access().free(pruned.live_set).await?;
         }
         observer.notice(Notice::Swept);
         let begun = Instant::now();
         let (replies, done) = loop {
-            let replies = session.follow_live_set(pruned.live_set).await;
+            let replies = session.liveness().follow_live_set(pruned.live_set).await;
             let done = replies.iter().all(|reply| {
                 reply.live_set >= pruned.live_set && reply.done && !(now && reply.delay_elapsed.is_some())
             });
@@ -229,12 +231,12 @@ async fn begin(
         Err(error @ (SessionError::Read(_) | SessionError::RolledBack { .. })) => error,
         writer => return Ok((writer?, false)),
     };
-    let Some(lost) = session.lost_state().await? else { return Err(error.into()) };
+    let Some(lost) = session.history().lost_state().await? else { return Err(error.into()) };
     let absent = Absent::of(session, lost.away);
     if matches!(absent, Absent::Silent(_)) || !options.accepts(STATE) {
         return Err(TaskError::LostState { committed_ms: lost.committed_ms, absent, is_partial: lost.is_partial() });
     }
-    let mut writer = waiting(observer, "the vault's other states", session.writer_without(&lost)).await?;
+    let mut writer = waiting(observer, "the vault's other states", writer::writer_without(session, &lost)).await?;
     writer.count_given_up();
     Ok((writer, true))
 }
@@ -266,7 +268,7 @@ mod tests {
     #[tokio::test]
     async fn nothing_is_let_go_of_unasked_though_all_nodes_answer() {
         let (session, _nodes) = crate::session::tests::losses::with_lost_leaves("").await;
-        let losses = session.plan_prune(&session.state().await.unwrap(), 1.0).await.unwrap().losses;
+        let losses = session.maintenance().plan_prune(&session.state().await.unwrap(), 1.0).await.unwrap().losses;
         assert!(losses.are_final());
         let names: Vec<String> = losses.all.iter().map(|loss| loss.whose.name().into()).collect();
         let wanted = |given: &[String]| match may_go_on(&losses, given, Absent::Nobody) {

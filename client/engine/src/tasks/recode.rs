@@ -5,6 +5,7 @@ use serde::Serialize;
 
 use super::{Notice, Observer, TaskError, waiting};
 use crate::exit::ExitCode;
+use crate::session::upkeep::recoding;
 use crate::session::{Moved, Progress, Session, SessionError, State, Weak, Writer};
 
 /// A nightly recode leaves the rest for the next night after so many milliseconds, so that no backup waits.
@@ -62,8 +63,8 @@ impl<'a> Recode<'a> {
         state: &State,
         observer: &dyn Observer,
     ) -> Result<Option<Self>, TaskError> {
-        let budget = session.room_to_recode(session.steady_growth(state).await).await;
-        if budget == 0 || session.scheme_for_now() != session.scheme() {
+        let budget = session.capacity().room_to_recode(session.maintenance().steady_growth(state).await).await;
+        if budget == 0 || session.scheme_choice().for_now() != session.scheme() {
             return Ok(None);
         }
         let planned = Self::within(session, state, Some(budget), observer).await?;
@@ -79,8 +80,12 @@ impl<'a> Recode<'a> {
         budget: Option<u64>,
         observer: &dyn Observer,
     ) -> Result<Self, TaskError> {
-        let weak =
-            waiting(observer, "nodes to tell how everything is coded", session.weak_within(state, budget)).await?;
+        let weak = waiting(
+            observer,
+            "nodes to tell how everything is coded",
+            session.maintenance().weak_within(state, budget),
+        )
+        .await?;
         Ok(Self { session, weak, is_nightly: budget.is_some() })
     }
 
@@ -98,7 +103,7 @@ impl<'a> Recode<'a> {
         observer: &dyn Observer,
     ) -> Result<Recoded, TaskError> {
         let until_ms = if self.is_nightly { self.session.now_ms().saturating_add(NIGHT_MS) } else { u64::MAX };
-        let Moved { chunks, left, why } = writer.recode_until(&self.weak, until_ms, progress).await?;
+        let Moved { chunks, left, why } = recoding::recode_until(&mut writer, &self.weak, until_ms, progress).await?;
         observer.notice(Notice::Committing);
         let committed = writer.commit().await?;
         observer.notice(Notice::Conflicts(&committed.conflicts));
@@ -120,7 +125,7 @@ impl<'a> Recode<'a> {
     /// Records the weakest scheme, if that is known. Call it after the prune: until then, each night tries again.
     pub fn finish(self) -> Result<(), TaskError> {
         if self.weak.is_empty() && self.weak.unread == 0 {
-            self.session.set_recoded(&self.weak)?;
+            self.session.scheme_choice().set_recoded(&self.weak)?;
         }
         Ok(())
     }

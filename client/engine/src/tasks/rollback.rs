@@ -15,7 +15,7 @@ impl<'a> Comparison<'a> {
     /// Reads the newest state. Fails if it finds no rollback, and too few nodes answer to rule one out.
     pub async fn make(session: &'a Session, observer: &dyn Observer) -> Result<Self, TaskError> {
         let shown = waiting(observer, NEWEST_STATE, session.state()).await?;
-        let nightly = waiting(observer, NEWEST_STATE, session.nightly_rollback()).await;
+        let nightly = waiting(observer, NEWEST_STATE, session.history().nightly_rollback()).await;
         // A rollback is certain even if some commit cannot be read.
         if let (Freshness::PossiblyStale(why), None, None) = (&shown.freshness, &shown.rollback, &nightly) {
             return Err(TaskError::RollbackUnknown(why.to_string()));
@@ -37,9 +37,9 @@ impl<'a> Comparison<'a> {
 
     /// Makes both devices go on from the state that is shown. Ask the user first.
     pub fn accept(&self) -> Result<(), TaskError> {
-        self.session.accept_rollback(&self.shown)?;
+        self.session.history().accept_rollback(&self.shown)?;
         if self.nightly.is_some() {
-            self.session.accept_nightly_rollback(&self.shown)?;
+            self.session.history().accept_nightly_rollback(&self.shown)?;
         }
         Ok(())
     }

@@ -14,6 +14,7 @@ use crate::computers::facts::signer_of;
 use crate::computers::{CURRENT_MS, own_devices};
 use crate::human;
 use crate::os::NameBytes;
+use crate::session::local::recovery;
 use crate::session::{ListedSnapshot, Session, State, latest};
 use crate::vault::attributes::Attributes;
 use crate::vault::snapshot::Snapshot;
@@ -142,19 +143,19 @@ fn current_backups(session: &Session, kept: &[ListedSnapshot], paths: &[OsString
     let now_ms = session.now_ms();
     let devices = own_devices(session);
     let table = session.cluster().members().table();
-    let predecessors = session.folder().predecessors();
+    let predecessors = recovery::predecessors(session.folder());
     let is_own = |listed: &ListedSnapshot| match signer_of(listed) {
         Some(signer) if devices.contains(&signer) => true,
         // This computer may have given up its key for the night.
         Some(signer) => {
             table.has_revoked(session.vault_id(), signer)
-                && session.owns(listed)
+                && session.snapshot_list().owns(listed)
                 && listed.snapshot.host == session.host()
         }
         None => hosts::is_noted(session, &listed.snapshot.host),
     };
     let is_inherited = |listed: &ListedSnapshot| {
-        session.owns(listed) && signer_of(listed).is_some_and(|it| predecessors.contains(&it))
+        session.snapshot_list().owns(listed) && signer_of(listed).is_some_and(|it| predecessors.contains(&it))
     };
     let made_ms = |listed: &ListedSnapshot| {
         let snapshot = &listed.snapshot;
@@ -191,7 +192,9 @@ pub fn pick<'k>(
     name: &str,
 ) -> Result<&'k ListedSnapshot, TaskError> {
     let picked = match name {
-        "latest" => latest(kept, |kept| session.owns(kept), session.now_ms()).ok_or(TaskError::NoSnapshot)?,
+        "latest" => {
+            latest(kept, |kept| session.snapshot_list().owns(kept), session.now_ms()).ok_or(TaskError::NoSnapshot)?
+        }
         name => named(kept, name)?,
     };
     if !picked.snapshot.complete {
@@ -205,7 +208,7 @@ pub fn pick<'k>(
     if let Some(newer) = newer.find(|other| other.by.is_some_and(|by| table.distrusts(session.vault_id(), by))) {
         observer.notice(Notice::ByRevoked(newer));
     }
-    if name == "latest" && picked.by.is_some() && !session.owns(picked) {
+    if name == "latest" && picked.by.is_some() && !session.snapshot_list().owns(picked) {
         observer.notice(Notice::ByGuest(picked));
     }
     Ok(picked)
@@ -233,7 +236,7 @@ pub async fn last_quiet_version<'k>(
 /// Whether only its time keeps a snapshot from being the latest.
 fn is_passed_over(session: &Session, kept: &ListedSnapshot, latest: &ListedSnapshot) -> bool {
     let now_ms = session.now_ms();
-    session.owns(kept) && kept.snapshot.is_ahead(now_ms) && !latest.snapshot.is_ahead(now_ms)
+    session.snapshot_list().owns(kept) && kept.snapshot.is_ahead(now_ms) && !latest.snapshot.is_ahead(now_ms)
 }
 
 /// The one snapshot whose id begins with `name`.

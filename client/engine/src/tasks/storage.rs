@@ -47,12 +47,12 @@ pub async fn room_use(session: &Session, sources: &[Source]) -> Result<RoomUse, 
     let root = |source: &Source| source.snapshot.as_ref().map_or(&state.root, |kept| &kept.snapshot.files).clone();
     let last = computers(sources).await?.iter().flat_map(LastBackups::sources).map(root).collect();
     let all = sources.iter().map(root).collect();
-    let present = session.stored_bytes(&state, last).await?;
-    let old_versions = session.stored_bytes(&state, all).await?.saturating_sub(present);
-    let mut replies = session.follow_live_set(0).await;
+    let present = session.liveness().stored_bytes(&state, last).await?;
+    let old_versions = session.liveness().stored_bytes(&state, all).await?.saturating_sub(present);
+    let mut replies = session.liveness().follow_live_set(0).await;
     replies.retain(|reply| reply.waiting > 0);
     let shards = replies.iter().map(|reply| reply.waiting).fold(0, u64::saturating_add);
-    let left_s = replies.iter().map(|reply| reply.waits_s.min(session.guard().delay.as_secs())).max();
+    let left_s = replies.iter().map(|reply| reply.waits_s.min(session.access().guard().delay.as_secs())).max();
     Ok(RoomUse {
         present,
         old_versions,

@@ -47,7 +47,7 @@ pub struct LockedOut {
 impl<'a> Theft<'a> {
     /// Reads the list of devices. It changes nothing. The session's machine must be locked.
     pub async fn survey(session: &'a Session) -> Result<Self, TaskError> {
-        let mut devices = session.devices(&session.blank_state().await?).await?;
+        let mut devices = session.devices().list(&session.offline().blank_state().await?).await?;
         devices.retain(|device| device.cert.device() != session.device());
         Ok(Self { session, devices })
     }
@@ -76,8 +76,8 @@ impl<'a> Theft<'a> {
         if let Some(unknown) = names.iter().find(|name| self.devices.iter().all(|device| device.name != **name)) {
             return Err(TaskError::UnknownDevice(unknown.to_string()));
         }
-        waiting(observer, "nodes to take the new keys", session.revoke_and_rekey(&names)).await?;
-        let past = session.past().await;
+        waiting(observer, "nodes to take the new keys", session.devices().revoke_and_rekey(&names)).await?;
+        let past = session.history().past().await;
         let undone = match waiting(observer, "the vault's history", undo(session, &past, since_ms)).await {
             Err(SessionError::NoHistory(None)) => None,
             undone => Some(undone?),
@@ -103,7 +103,7 @@ impl<'a> Theft<'a> {
         Ok(LockedOut {
             remaining,
             revoked,
-            epoch: session.guard().epoch,
+            epoch: session.access().guard().epoch,
             undone,
             still_missing,
             still_lost: still_lost.unwrap_or_default(),
@@ -115,7 +115,7 @@ impl<'a> Theft<'a> {
 }
 
 async fn left_undone(session: &Session) -> Result<(u64, Vec<LargeDeletion>), SessionError> {
-    let past = session.past().await;
+    let past = session.history().past().await;
     let now = session.state().await?;
     Ok((past.forgotten(&now).await?.len() as u64, LargeDeletion::find(session, &past, &now).await?))
 }
@@ -129,7 +129,8 @@ async fn undo(session: &Session, past: &Past, since_ms: Option<u64>) -> Result<U
         };
         let large = LargeDeletion::find(session, past, &now).await?;
         undo.since_ms = large.iter().find(|large| large.is_ruin).map_or(now.committed_ms, |large| large.since_ms);
-        undo.deleted_since_ms = Some(session.now_ms().saturating_sub(session.guard().delay.as_millis() as u64));
+        undo.deleted_since_ms =
+            Some(session.now_ms().saturating_sub(session.access().guard().delay.as_millis() as u64));
     }
-    session.undo(past, &undo).await
+    session.maintenance().undo(past, &undo).await
 }

@@ -4,6 +4,7 @@ use super::deletions::LargeDeletion;
 use super::observer::NEWEST_STATE;
 use super::selection::pick_forgotten;
 use super::{Notice, Observer, TaskError, waiting};
+use crate::session::upkeep::pruning;
 use crate::session::{ListedSnapshot, Session, SessionError, Undo, Undone};
 
 /// Lists snapshots of [`Session::forgotten`] again, in one commit. If one of them is no longer whole, none returns.
@@ -17,8 +18,8 @@ pub async fn undelete(
     let mut back = Vec::new();
     for id in ids {
         let one = pick_forgotten(forgotten, id, session.now_ms())?;
-        waiting(observer, "nodes to tell what is left of it", writer.check_left(one)).await?;
-        back.push(writer.bring_back(one).await?);
+        waiting(observer, "nodes to tell what is left of it", pruning::check_left(&writer, one)).await?;
+        back.push(pruning::bring_back(&mut writer, one).await?);
     }
     observer.notice(Notice::Conflicts(&writer.commit().await?.conflicts));
     Ok(back)
@@ -35,9 +36,9 @@ pub enum Revert {
 
 /// Brings back the snapshots and files that were deleted after a time, in milliseconds since 1970.
 pub async fn undelete_since(session: &Session, since_ms: u64, revert: Revert) -> Result<Undone, SessionError> {
-    let past = session.past().await;
+    let past = session.history().past().await;
     // If the history cannot be compared, the changed files stay, and the result counts them.
     let reverts = revert == Revert::Always
         || LargeDeletion::has_mass_rewrite_since(session, &past, since_ms).await.unwrap_or(false);
-    session.undo(&past, &Undo { reverts, ..Undo::since(since_ms) }).await
+    session.maintenance().undo(&past, &Undo { reverts, ..Undo::since(since_ms) }).await
 }

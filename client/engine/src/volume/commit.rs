@@ -34,6 +34,7 @@ use crate::cluster::ReadError;
 use crate::file_group::FileGroup;
 use crate::human;
 use crate::session::read::reader::{Found, Salvage};
+use crate::session::write::{earlier, splice};
 use crate::session::{Former, Progress, Session, SessionError, UnpublishedUpload, Writer, is_loss};
 use crate::vault::entry::{Content, Entry, Kind};
 use crate::vault::merge::{Conflict, Side, copy_name};
@@ -296,7 +297,8 @@ impl Preparing<'_> {
         let former = Former { entry: alive.as_ref().unwrap_or(&draft.origin.entry), is_alive: alive.is_some() };
         let mut salvage = Salvage { found: Some(&self.found), accepts_loss: self.scope == Scope::AcceptLoss, lost: 0 };
         let spans = draft.spans(0..draft.size);
-        let (size, content) = self.writer.splice_with(&mut salvage, former, spans, old, self.progress).await?;
+        let (size, content) =
+            splice::splice_with(&mut self.writer, &mut salvage, former, spans, old, self.progress).await?;
         self.commit.zeroed.extend((salvage.lost > 0).then(|| (key.clone(), salvage.lost)));
         Ok(Some(Entry { size, content, ..former.entry.clone() }))
     }
@@ -364,7 +366,7 @@ impl Preparing<'_> {
                 && seen.insert(folder.clone())
                 && matches!(self.before.has_name(&folder).await, Ok(false))
             {
-                let former = self.writer.former_folder(&folder).await;
+                let former = earlier::former_folder(&self.writer, &folder).await;
                 self.put(&folder, former.unwrap_or_else(|| Entry { mode: PRIVATE, ..Entry::dir() })).await?;
             }
         }
@@ -381,7 +383,7 @@ impl Preparing<'_> {
 
     /// The name of the device that has stored an entry.
     async fn writer_of(&mut self, key: &Bytes, entry: &Entry) -> String {
-        self.writer.writer_of(&self.before.stored_key(key).unwrap_or_default(), entry).await
+        earlier::writer_of(&self.writer, &self.before.stored_key(key).unwrap_or_default(), entry).await
     }
 
     /// An origin's entry with chunks that no prune has condemned; `None` if there is no such entry.

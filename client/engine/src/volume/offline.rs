@@ -28,7 +28,7 @@ impl Volume {
     /// Fetches the names of the newest state that was read. It returns at once if they are here.
     pub async fn fetch_names(&self) -> Result<(), SessionError> {
         let state = self.newest.borrow().clone();
-        self.session.fetch_names(&state).await
+        self.session.offline().fetch_names(&state).await
     }
 
     /// Pins a state that may become the base, beside those that the staging may have recorded.
@@ -63,7 +63,7 @@ impl Volume {
     }
 
     pub(super) async fn keep_names(&self) {
-        self.session.leave_names_to_mount();
+        self.session.offline().leave_names_to_mount();
         let mut newest = self.newest.subscribe();
         let mut pause = RETRY.0;
         loop {
@@ -90,7 +90,7 @@ impl Volume {
         if !self.line.is_given_up() || self.settings.shows != Shows::Files || before.state.is_recalled() {
             return false;
         }
-        let Some(state) = self.session.last_state().await else { return false };
+        let Some(state) = self.session.offline().last_state().await else { return false };
         self.pin_base(&state);
         let base = Base::of(&self.session, state, Some(&before)).await;
         Box::pin(self.switch_base(&before, base, IfUnreadable::AssumeConflict)).await.is_ok()
@@ -103,6 +103,6 @@ impl Staging {
         if self.changes().is_empty() {
             return None;
         }
-        self.base().cloned().or_else(|| session.unrecorded_base(&self.folder))
+        self.base().cloned().or_else(|| session.offline().unrecorded_base(&self.folder))
     }
 }

@@ -124,7 +124,7 @@ impl Volume {
             return self.view().set_base(Base::clone(&opened));
         }
         let old = match recorded {
-            Some(recorded) => self.session.files_of_heads(&recorded).await.unwrap_or_default(),
+            Some(recorded) => self.session.offline().files_of_heads(&recorded).await.unwrap_or_default(),
             None => None,
         };
         // Offline, only the state that was opened is certain to have all its names on this computer.

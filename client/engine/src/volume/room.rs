@@ -4,9 +4,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::Volume;
-use super::VolumeError;
 use super::staging::Staging;
+use super::{Volume, VolumeError};
 use crate::session::{Quota, Session, room_on_nodes};
 
 /// Interval between two questions about the room.
@@ -49,9 +48,13 @@ pub(super) struct Space {
 impl Space {
     /// The first estimate. It asks only about the quota, because a mount waits for it.
     pub(super) async fn first(session: &Session) -> Self {
-        let on_nodes = session.room_for_puts(None);
-        let space =
-            Self { quota: None, on_nodes, thin: on_nodes.saturating_sub(session.room_by_records()), estimated: None };
+        let on_nodes = session.capacity().room_for_puts(None);
+        let space = Self {
+            quota: None,
+            on_nodes,
+            thin: on_nodes.saturating_sub(session.capacity().room_by_records()),
+            estimated: None,
+        };
         Self { estimated: Some(Instant::now()), ..space.after(session, 0).await }
     }
 
@@ -59,10 +62,13 @@ impl Space {
     pub(super) async fn after(self, session: &Session, stored: u64) -> Self {
         let scheme = session.scheme();
         let taken = stored / scheme.n() as u64 * scheme.k() as u64;
-        let quota = match session.quota().await {
+        let quota = match session.capacity().quota().await {
             Some(quota) => Some((Quota { used: 0, ..quota }.room(scheme), quota.room(scheme))),
             // No node tells how much is used.
-            None => self.quota.filter(|_| session.has_quota()).map(|(all, left)| (all, left.saturating_sub(taken))),
+            None => self
+                .quota
+                .filter(|_| session.capacity().has_quota())
+                .map(|(all, left)| (all, left.saturating_sub(taken))),
         };
         Self { quota, on_nodes: self.on_nodes.saturating_sub(taken), ..self }
     }
@@ -122,7 +128,7 @@ impl Volume {
         // The members' records are too coarse to show that a large disk is full.
         let known = *self.space.lock();
         let (nodes, space) = tokio::join!(self.session.cluster().status(), known.after(&self.session, 0));
-        let on_nodes = self.session.room_for_puts(Some(&nodes));
+        let on_nodes = self.session.capacity().room_for_puts(Some(&nodes));
         let thin = on_nodes.saturating_sub(room_on_nodes(&nodes, self.session.scheme()));
         *self.space.lock() = Space { on_nodes, thin, estimated: None, ..space };
     }

@@ -19,7 +19,7 @@ impl Search {
     ) -> Result<Arc<Found>, SessionError> {
         let mut last = self.0.lock().await;
         if !last.covers(state, entries) {
-            *last = Arc::new(Box::pin(session.find_chunks(state, entries)).await?);
+            *last = Arc::new(Box::pin(session.snapshot_list().find_chunks(state, entries)).await?);
         }
         Ok(last.clone())
     }

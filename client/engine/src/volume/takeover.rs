@@ -90,11 +90,11 @@ impl Takeover {
     /// Finds the changes in a staging, without the cluster of its `old` vault.
     pub async fn open(old: &Session, mut staging: Staging) -> Result<Self, TakeoverError> {
         let base = match staging.resumed_base(old) {
-            Some(heads) => old.files_of_heads(&heads).await.unwrap_or_default(),
+            Some(heads) => old.offline().files_of_heads(&heads).await.unwrap_or_default(),
             None => None,
         };
         // Without the names of a base, every staged file counts as new, and nothing is removed.
-        for state in base.into_iter().chain([old.blank_state().await?]) {
+        for state in base.into_iter().chain([old.offline().blank_state().await?]) {
             let volume = Volume::open(old, &state, Settings::default(), Some(staging), mpsc::channel(1).0).await;
             let mut takeover = Self { volume, differences: BTreeMap::new(), replaced: BTreeMap::new() };
             if takeover.compare_with(&state).await.is_some() {

@@ -224,7 +224,7 @@ async fn a_small_save_goes_first_only_before_a_large_unfinished_file() {
 #[tokio::test]
 async fn an_upload_that_is_tried_again_is_cached_once() {
     let setup = Setup::new().await;
-    setup.device.cache_on_disk(1 << 30).unwrap();
+    setup.device.offline().cache_on_disk(1 << 30).unwrap();
     let mount = volume_of(&setup.device).await;
     mount.write("file", 0, &noise(1, 1 << 20)).await;
     setup.set([Fault::HeadsRefused; 3]);

@@ -13,12 +13,11 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 
-use super::VolumeError;
 use super::commit::{Commit, UploadError};
 use super::line::may_be_absence;
 use super::rebase::{IfUnreadable, OldBase, RebasePlan};
 use super::staging::{Change, Frozen, Scope, Staging, Waiting};
-use super::{Event, Volume, off_thread};
+use super::{Event, Volume, VolumeError, off_thread};
 use crate::human;
 use crate::session::{Progress, Session, SessionError, State};
 
@@ -88,7 +87,11 @@ impl Uploads {
         let scheme = session.scheme();
         let due = progress.bytes_stored.load(Ordering::Relaxed) as f64 * scheme.n() as f64 / scheme.k() as f64;
         // Nodes confirm in large steps. The traffic is finer, but forgets closed connections.
-        let sent = session.traffic().saturating_sub(self.traffic).max(progress.bytes_sent.load(Ordering::Relaxed));
+        let sent = session
+            .connection()
+            .traffic()
+            .saturating_sub(self.traffic)
+            .max(progress.bytes_sent.load(Ordering::Relaxed));
         let share = sent as f64 / due.max(1.0);
         Some((self.read()? as f64 * share.min(1.0)) as u64)
     }
@@ -167,7 +170,7 @@ impl Volume {
         let mut committed = self.committed.lock().await;
         let Some(position) = self.position().filter(|_| *committed < wanted) else { return Ok(()) };
         let progress = Arc::new(Progress::default());
-        self.uploads.lock().traffic = self.session.traffic();
+        self.uploads.lock().traffic = self.session.connection().traffic();
         self.uploads.lock().running = Arc::downgrade(&progress);
         let (keys, why) = match self.upload_in_order(scope, &progress).await {
             Ok(left) => left,
@@ -397,7 +400,7 @@ impl Volume {
                 let since = if landed.held.is_empty() { frozen.position } else { 0 };
                 self.plan_rebase(OldBase::Known(&shown.state), &base.state, since, IfUnreadable::Fail).await?
             };
-            self.session.keep_own_commit(&base.state);
+            self.session.offline().keep_own_commit(&base.state);
             self.settle(frozen, landed, plan, base)?;
             drop(turn);
             *self.space.lock() = space;

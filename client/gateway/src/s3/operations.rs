@@ -478,7 +478,7 @@ impl S3 for Operations {
         let mut change = caller.change().await?;
         let added = async {
             let now = from.get(Files::Changing(&change), key).await?.entry;
-            if !caller.objects().session().same_content(&now, &seen) {
+            if !caller.objects().session().snapshot_list().same_content(&now, &seen) {
                 return Err(Fault::later("the source has changed meanwhile"));
             }
             let entry = caller.store.stamped(change.join(&[(now, range)]).await?);

@@ -14,8 +14,8 @@ use crate::cli::terminal::prompt;
 /// Adds a device that may back up, and prints its token as a JSON string.
 pub(super) async fn add(context: &Context<'_>, name: &str) -> anyhow::Result<()> {
     let session = open_as_owner(context).await?;
-    let token = Box::pin(session.add_device(name.trim(), Rights::READ.and(Rights::WRITE), 0)).await?;
-    let text = session.shorten(&token).await.map_or_else(|| token.to_string(), |short| short.to_string());
+    let token = Box::pin(session.devices().add(name.trim(), Rights::READ.and(Rights::WRITE), 0)).await?;
+    let text = session.devices().shorten(&token).await.map_or_else(|| token.to_string(), |short| short.to_string());
     session.close().await;
     Ok(context.screen.object(&text.into())?)
 }
@@ -23,7 +23,7 @@ pub(super) async fn add(context: &Context<'_>, name: &str) -> anyhow::Result<()>
 /// Revokes a device, and prints `null`.
 pub(super) async fn revoke(context: &Context<'_>, name: &str) -> anyhow::Result<()> {
     let session = open_as_owner(context).await?;
-    Box::pin(session.revoke_device(name)).await?;
+    Box::pin(session.devices().revoke(name)).await?;
     session.close().await;
     Ok(context.screen.object(&serde_json::Value::Null)?)
 }
@@ -34,7 +34,7 @@ async fn open_as_owner(context: &Context<'_>) -> anyhow::Result<Session> {
     let session = Box::pin(Session::open(&context.environment, unattended(&context.folder()?)?, None)).await?;
     if !session.is_owner() {
         let secret = VaultSecret::from_words(&words);
-        session.unlock(secret.context(Message::plain("this needs the 24 words of your recovery sheet"))?)?;
+        session.access().unlock(secret.context(Message::plain("this needs the 24 words of your recovery sheet"))?)?;
     }
     Ok(session)
 }

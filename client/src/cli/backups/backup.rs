@@ -346,7 +346,7 @@ async fn store(
     drop(console);
     // One with a date of its own, such as an import, does not show that backups go on.
     if done.complete && args.time.is_none() {
-        session.tell_of_backup().await;
+        session.maintenance().tell_of_backup().await;
     }
     context.tell_conflicts(&done.committed.conflicts);
     print_summary(context, &session, &done, begun.elapsed())?;

@@ -10,7 +10,7 @@ use clap::Args;
 use potluck_engine::archive::RestoreStats;
 use potluck_engine::archive::paths::{absolute, as_stored};
 use potluck_engine::message::Message;
-use potluck_engine::session::gifts::{Gift, GiftCode, GiftError, Given, Recipient};
+use potluck_engine::session::gifts::{Gift, GiftCode, GiftError, Given, Recipient, giving, record};
 use potluck_engine::session::home::expanded;
 use potluck_engine::session::{Reader, Session, SessionError, State};
 use potluck_engine::tasks::browse::PRESENT;
@@ -126,7 +126,7 @@ async fn choose(
         found => found?,
     };
     let given = super::restore::path_of(&found.0);
-    for gap in session.gaps(state, snapshot).await.all().iter().filter(|gap| gap.touches(&given)) {
+    for gap in session.snapshot_list().gaps(state, snapshot).await.all().iter().filter(|gap| gap.touches(&given)) {
         let plain = format!("That backup has a gap at {}.", human::name(gap.path.as_bytes()));
         context.screen.tell(Message::new(plain, format!("that backup has a gap at {}", gaps::line(gap))));
     }
@@ -166,7 +166,8 @@ pub(crate) async fn make(
     let Chosen { reader, found, origin } = choose(context, (session, writer.base()), source, path).await?;
     ensure!(!has_log(&reader, &found.0, &found.1).await?, GiftError::HasLog);
     let what = human::name(&found.0);
-    let given = waiting(context.screen, "the list of the files", Box::pin(writer.give(&reader, found, to))).await?;
+    let given =
+        waiting(context.screen, "the list of the files", Box::pin(giving::give(writer, &reader, found, to))).await?;
     let mut said = vec![format!(
         "{} can receive /{what} until {}: {}, {}, from {origin}.",
         human::name(to.name.as_bytes()),
@@ -205,7 +206,8 @@ pub(crate) async fn give(context: &Context<'_>, args: Give) -> anyhow::Result<Ex
 async fn end(context: &Context<'_>, session: Session, path: &Path, to: &str) -> anyhow::Result<ExitCode> {
     let [_, followed] = absolute(path);
     let ended =
-        session.end_gifts(&[path.as_os_str().as_bytes(), as_stored(&followed).as_os_str().as_bytes()], to).await?;
+        record::end_gifts(&session, &[path.as_os_str().as_bytes(), as_stored(&followed).as_os_str().as_bytes()], to)
+            .await?;
     session.close().await;
     for gift in ended {
         match context.screen.json {

@@ -103,7 +103,7 @@ async fn candidates(
         args.snapshot = "latest".into();
     }
     if matches!(pick(&Unobserved, session, &all, &args.snapshot), Err(TaskError::UnknownId(_))) {
-        all.extend(session.past().await.forgotten(state).await?);
+        all.extend(session.history().past().await.forgotten(state).await?);
     }
     Ok(all)
 }
@@ -280,7 +280,7 @@ async fn tell_of_gaps(
     (all, kept): (&[ListedSnapshot], &ListedSnapshot),
     asked: &[String],
 ) -> Vec<Gap> {
-    let mut gaps = session.gaps(state, &kept.snapshot).await.all().to_vec();
+    let mut gaps = session.snapshot_list().gaps(state, &kept.snapshot).await.all().to_vec();
     gaps.retain(|gap| asked.iter().any(|path| gap.touches(path)));
     for gap in &gaps {
         let quiet = match gap.kind {

@@ -94,7 +94,7 @@ pub(crate) async fn snapshots(context: &Context<'_>, snapshots: Snapshots) -> an
         let mut table = Table::new(0, &[3]);
         table.head(&["ID", "TIME", "HOST", "SIZE", "TAGS", "PATHS", ""]);
         let guests =
-            if kept.iter().any(|kept| kept.by.is_some()) { session.devices(&state).await? } else { Vec::new() };
+            if kept.iter().any(|kept| kept.by.is_some()) { session.devices().list(&state).await? } else { Vec::new() };
         for kept in &kept {
             let by = kept.by.map(|device| match guests.iter().find(|guest| guest.cert.device() == device) {
                 Some(guest) => format!("by {}", human::name(guest.name.as_bytes())),
@@ -157,7 +157,7 @@ pub(crate) async fn diff(context: &Context<'_>, diff: Diff) -> anyhow::Result<Ex
         let mark = match (&difference.left, &difference.right) {
             (None, _) => "+",
             (_, None) => "-",
-            (Some(left), Some(right)) if session.same_content(left, right) => "m",
+            (Some(left), Some(right)) if session.snapshot_list().same_content(left, right) => "m",
             _ => "M",
         };
         if screen.json {

@@ -45,7 +45,7 @@ pub(crate) async fn undelete(context: &Context<'_>, undelete: Undelete) -> anyho
         return since(screen, session, ms, revert).await;
     }
     let state = context.state(&session, false).await?;
-    let look = session.forgotten(&state);
+    let look = session.maintenance().forgotten(&state);
     let forgotten = waiting(screen, "nodes to tell what the vault was like", look).await?;
     if undelete.ids.is_empty() {
         if screen.json {

@@ -129,7 +129,7 @@ impl Folders {
             let (session, cut_off) = waiting(context.screen, "any node of the cluster to answer", open).await?;
             let why = match cut_off {
                 Some(why) => why.to_string(),
-                None => match session.read_beside(self.sources(context, vault).await?).await {
+                None => match session.copies().read_beside(self.sources(context, vault).await?).await {
                     Ok(Freshness::PossiblyStale(_)) => {
                         context
                             .screen
@@ -149,7 +149,7 @@ impl Folders {
     async fn open_alone(&self, context: &Context<'_>, vault: VaultId, opener: Opener<'_>) -> anyhow::Result<Session> {
         let open = Session::from_folders(&context.environment, self.sources(context, vault).await?, opener);
         let session = waiting(context.screen, "the last complete state in the folders", open).await?;
-        if let Some(warning) = session.fallback_warning() {
+        if let Some(warning) = session.copies().fallback_warning() {
             context.screen.warn(warning);
         }
         Ok(session)

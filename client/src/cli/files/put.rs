@@ -80,13 +80,14 @@ pub(crate) async fn put(context: &Context<'_>, put: Put) -> anyhow::Result<ExitC
     }
     let session = context.open().await?;
     session.may_change()?;
-    session.outlast(OUTAGE);
+    session.connection().outlast(OUTAGE);
     let writer = context.writer(&session).await?;
     let reader = session.reader(writer.base());
     let open = || put.piped.open();
     let inputs = inputs(&put, &reader, &open).await?;
     let job = archive::Put { inputs, exclude: &put.exclude, reread: put.reread, progress: Arc::default() };
-    let (total, allocated) = if context.screen.measures() || session.has_quota() { job.size() } else { (0, 0) };
+    let (total, allocated) =
+        if context.screen.measures() || session.capacity().has_quota() { job.size() } else { (0, 0) };
     check_quota(&session, allocated, context.screen).await;
     job.progress.total.store(total, Ordering::Relaxed);
     let mut console = Console::new(context.screen, Job::Put, total);
@@ -139,7 +140,7 @@ fn tell(
     time: Duration,
 ) -> anyhow::Result<()> {
     let new = progress.bytes_new.load(Ordering::Relaxed);
-    let scheme = session.scheme_for_now();
+    let scheme = session.scheme_choice().for_now();
     if let Some(warning) = session.catalog_warning() {
         screen.warn(warning);
     }
@@ -160,7 +161,7 @@ fn tell(
         }))?;
         return Ok(());
     }
-    for doubt in session.sheet_doubt().into_iter().chain(session.coding_doubt()) {
+    for doubt in session.access().sheet_doubt().into_iter().chain(session.scheme_choice().coding_doubt()) {
         screen.warn(doubt);
     }
     let files = match (stats.files, stats.unchanged) {

@@ -47,7 +47,7 @@ pub(super) async fn state(
     (settings, which): (&Settings, &Which),
 ) -> anyhow::Result<(State, Option<&'static str>)> {
     // What is read from here on serves the next start. The mount itself warns if there is no cache.
-    let _ = session.cache_on_disk(settings.staging_limit);
+    let _ = session.offline().cache_on_disk(settings.staging_limit);
     let why = match cut_off {
         Some(why) => why,
         None => match newest(context, session, settings, which).await.map_err(anyhow::Error::downcast) {
@@ -59,13 +59,13 @@ pub(super) async fn state(
     if which.certain || which.at.is_some() {
         return Err(why.into());
     }
-    let Some(mut state) = session.last_state().await else {
+    let Some(mut state) = session.offline().last_state().await else {
         let place = Place::of(session.folder(), Mountpoint::named(path)?.path());
         if settings.shows != Shows::Files || !place.folder().exists() || place.report().await?.waiting.changes == 0 {
             return Err(why.into());
         }
         context.screen.warn(format!("the mount is offline, and shows only the changes that wait here: {why}"));
-        return Ok((session.blank_state().await?, Some("this machine has no state of the vault")));
+        return Ok((session.offline().blank_state().await?, Some("this machine has no state of the vault")));
     };
     context.screen.warn(format!(
         "the mount is offline, and shows the vault as of {}, as far as this machine has it: {why}",
@@ -83,7 +83,7 @@ async fn newest(context: &Context<'_>, session: &Session, settings: &Settings, w
     if settings.shows != Shows::Files {
         return context.view_of(session, which, &[]).await;
     }
-    let last = tokio::time::timeout(LOOKING_BACK, session.last_state()).await;
+    let last = tokio::time::timeout(LOOKING_BACK, session.offline().last_state()).await;
     let state = context.view_of(session, which, &[]).await?;
     if let Ok(Some(last)) = last {
         let before = session.reader(&last);

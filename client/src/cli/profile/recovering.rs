@@ -91,7 +91,7 @@ async fn restore(
     let _turn = (!is_agents).then(|| AgentFolder::of(home).turn(vault)).transpose().map_err(busy)?;
     let mut recovery = Recovery::read(vault)?;
     let session = Session::open(&Context::new(options, screen)?.environment, unattended(vault)?, None).await?;
-    session.read_from_chosen().await;
+    session.copies().read_from_chosen().await;
     let run = RecoveryRun { session: &session, home, vault, screen };
     let result = Box::pin(run.all_steps(&mut recovery)).await;
     session.close().await;
@@ -131,8 +131,8 @@ impl RecoveryRun<'_> {
         let Some(task) = ShutOut::of(self.session, self.vault)? else { return Ok(()) };
         task.revoke(self.session).await?.ok_or(MachineError::UnreadBackup)?;
         // A key that has the words and opens at night has no passphrase.
-        if task.locks && self.session.guard().has_secret {
-            self.session.lock(Protection::Bare).await?;
+        if task.locks && self.session.access().guard().has_secret {
+            self.session.access().lock(Protection::Bare).await?;
         }
         Ok(ShutOut::clear(self.vault)?)
     }

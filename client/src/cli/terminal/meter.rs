@@ -113,7 +113,7 @@ impl Transfer {
                 waiting: progress.bytes_waiting.load(Ordering::Relaxed),
                 putting: session.cluster().is_putting(),
             },
-            traffic: session.traffic(),
+            traffic: session.connection().traffic(),
         }
     }
 

@@ -96,7 +96,7 @@ pub(crate) async fn check(context: &Context<'_>, check: Check) -> anyhow::Result
     let mut meter = Meter::bytes(context.screen, "checking", 0);
     meter.follow(&progress, &session);
     let begun = Instant::now();
-    let checked = session.check(&state, portion, &progress).await?;
+    let checked = session.maintenance().check(&state, portion, &progress).await?;
     drop(meter);
     let screen = context.screen;
     if let Some(warning) = session.catalog_warning() {
@@ -114,7 +114,7 @@ pub(crate) async fn check(context: &Context<'_>, check: Check) -> anyhow::Result
             human::count(checked.stripes, "block"),
             checked.whole,
             // Unlike nodes, folders prove nothing until they are read.
-            if session.has_only_folders() { "present" } else { "whole" },
+            if session.copies().has_only_folders() { "present" } else { "whole" },
             if checked.read > 0 { format!("; {} read and verified", human::size(checked.read)) } else { String::new() },
             human::span(begun.elapsed()),
         ))?;
@@ -140,7 +140,7 @@ pub(crate) async fn check(context: &Context<'_>, check: Check) -> anyhow::Result
             ));
         }
         if lacking(None) > 0 {
-            let why = if session.has_only_folders() {
+            let why = if session.copies().has_only_folders() {
                 NOT_IN_FOLDERS
             } else {
                 unreadable(Absent::of(&session, checked.away))
@@ -172,7 +172,7 @@ pub(crate) async fn check(context: &Context<'_>, check: Check) -> anyhow::Result
         screen.note("this sample holds no file contents, so none were read: choose a larger part, or --read-data");
     }
     // A sound earlier state does not make a sound copy.
-    let code = if session.fallback_warning().is_some() { ExitCode::Damaged } else { severity(&checked) };
+    let code = if session.copies().fallback_warning().is_some() { ExitCode::Damaged } else { severity(&checked) };
     let of_theft = look_for_thief(context, &session, &state).await;
     session.close().await;
     Ok(if code == ExitCode::Success { of_theft } else { code })
@@ -182,7 +182,7 @@ pub(crate) async fn check(context: &Context<'_>, check: Check) -> anyhow::Result
 async fn look_for_thief(context: &Context<'_>, session: &Session, state: &State) -> ExitCode {
     let screen = context.screen;
     let mut guard = Guarded::of(session);
-    if session.has_only_folders() {
+    if session.copies().has_only_folders() {
         return ExitCode::Success;
     }
     if guard.delay_seconds > 0 {
@@ -205,7 +205,7 @@ async fn look_for_thief(context: &Context<'_>, session: &Session, state: &State)
 async fn state(context: &Context<'_>, session: &Session) -> anyhow::Result<State> {
     let state = context.state(session, false).await;
     if state.as_ref().map_or(true, State::lacks_commits)
-        && let Ok(Some(lost)) = session.lost_state().await
+        && let Ok(Some(lost)) = session.history().lost_state().await
     {
         let advice = lost_state_advice(Absent::of(session, lost.away), lost.is_partial());
         let when = human::date(lost.committed_ms);

@@ -66,7 +66,7 @@ pub(crate) async fn copy(context: &Context<'_>, args: Copy) -> anyhow::Result<Ex
     let (context, session, begun) = (&context, context.open().await?, Instant::now());
     Copies::follow_disks(session.folder())?;
     let copy = copies::choose((session.folder(), session.vault_id()), &path, session.now_ms())?;
-    if !session.has_only_folders() && copies::is_beside_originals(session.folder(), &path) {
+    if !session.copies().has_only_folders() && copies::is_beside_originals(session.folder(), &path) {
         screen.note(format!("{name} is on the disk of this computer's keys or files, and would be lost with it"));
     }
     let mut options = UpdateOptions::default();
@@ -132,7 +132,7 @@ pub(crate) async fn update(
     let updated = async {
         let copy = copy?;
         Copies::note_disk(session.folder(), path, copy.identify(begun_ms)?, begun_ms)?;
-        anyhow::Ok(session.update_copy(&copy, options, &progress).await?)
+        anyhow::Ok(session.copies().update_copy(&copy, options, &progress).await?)
     }
     .await;
     drop(meter);

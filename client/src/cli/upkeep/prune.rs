@@ -79,7 +79,7 @@ pub(crate) async fn stats(context: &Context<'_>) -> anyhow::Result<ExitCode> {
     let kept = context.snapshots(&session, &state).await?;
     let plan = PruneOptions::default().plan(&session, &state, screen).await?;
     tell_losses(screen, &plan.losses);
-    let leftover = session.on_nodes().await.map(|bytes| bytes.saturating_sub(plan.on_nodes));
+    let leftover = session.capacity().on_nodes().await.map(|bytes| bytes.saturating_sub(plan.on_nodes));
     let in_snapshots: u64 = kept.iter().filter_map(|kept| Some(kept.snapshot.files.as_ref()?.size)).sum();
     if screen.json {
         screen.object(&json!({
@@ -100,7 +100,7 @@ pub(crate) async fn stats(context: &Context<'_>) -> anyhow::Result<ExitCode> {
         table.fact("stored", format!("{}, compressed; what snapshots share counts once", human::size(plan.needed)));
         table.fact("on nodes", format!("{}, parity included", human::size(plan.on_nodes)));
         if let Some(bytes @ 1..) = leftover {
-            let when = if session.guard().delay.is_zero() { "" } else { " after the vault's delay" };
+            let when = if session.access().guard().delay.is_zero() { "" } else { " after the vault's delay" };
             let what = format!("of failed uploads and older states: 'potluck prune' frees them{when}");
             table.fact("left over", format!("about {} {what}", human::size(bytes)));
         }
@@ -114,7 +114,7 @@ pub(crate) async fn prune(context: &Context<'_>, args: Prune) -> anyhow::Result<
     let session = context.open().await?;
     let mut options = PruneOptions::default();
     (options.max_unused, options.accept_loss, options.now) = (args.max_unused, args.accept_loss, args.now);
-    if args.now && !args.dry_run && !session.guard().delay.is_zero() {
+    if args.now && !args.dry_run && !session.access().guard().delay.is_zero() {
         context.unlock(&session)?;
     }
     let code = if args.dry_run {
@@ -152,13 +152,13 @@ pub(crate) async fn run(context: &Context<'_>, session: &Session, options: &Prun
     drop(meter);
     if screen.json {
         screen.object(&json!(pruned))?;
-    } else if !options.now && !session.guard().delay.is_zero() {
+    } else if !options.now && !session.access().guard().delay.is_zero() {
         screen.remark(format!(
             "pruned: the nodes keep {} of deleted data for up to {}, and it counts in your share until then. That \
              room returns by {}. With the words, 'potluck prune --now' frees it at once",
             human::size(pruned.waiting_bytes),
-            potluck_proto::human::Span(session.guard().delay),
-            human::date(session.now_ms() + session.guard().delay.as_millis() as u64)
+            potluck_proto::human::Span(session.access().guard().delay),
+            human::date(session.now_ms() + session.access().guard().delay.as_millis() as u64)
         ))?;
     } else {
         let so_far = if pruned.done { "" } else { " so far (more will follow)" };
@@ -199,7 +199,7 @@ fn needed(screen: &Screen, plan: &Plan) -> String {
 async fn dry_run(screen: &Screen, session: &Session, plan: &Plan) -> anyhow::Result<ExitCode> {
     tell_losses(screen, &plan.losses);
     let needed = needed(screen, plan);
-    let unneeded = session.on_nodes().await.map(|bytes| bytes.saturating_sub(plan.on_nodes));
+    let unneeded = session.capacity().on_nodes().await.map(|bytes| bytes.saturating_sub(plan.on_nodes));
     if screen.json {
         let mut object = json!(plan);
         object["unneeded_on_nodes_bytes"] = json!(unneeded);

@@ -117,10 +117,10 @@ pub(crate) async fn run(context: &Context<'_>, command: DeviceCommand) -> anyhow
 
 async fn add(context: &Context<'_>, add: Add) -> anyhow::Result<ExitCode> {
     let session = context.open_as_owner().await?;
-    let token = session.add_device(&add.name, add.may.rights(), add.until.unwrap_or(0)).await?;
+    let token = session.devices().add(&add.name, add.may.rights(), add.until.unwrap_or(0)).await?;
     let screen = context.screen;
     let wants_short = add.short || (screen.is_watched() && !add.long);
-    let short = if wants_short { session.shorten(&token).await } else { None };
+    let short = if wants_short { session.devices().shorten(&token).await } else { None };
     if wants_short && short.is_none() {
         screen.warn("no node keeps the keys for a short token, as they are old or away: this is the long one");
     }
@@ -139,7 +139,7 @@ async fn add(context: &Context<'_>, add: Add) -> anyhow::Result<ExitCode> {
         screen.remark(format!(
             "Anyone with the token can read all files of the vault, until 'potluck device revoke {}'{}.",
             human::shell_word(&add.name),
-            if session.guard().epoch == 0 { "; and after that too, if they run a node" } else { "" }
+            if session.access().guard().epoch == 0 { "; and after that too, if they run a node" } else { "" }
         ))?;
     }
     session.close().await;
@@ -148,13 +148,17 @@ async fn add(context: &Context<'_>, add: Add) -> anyhow::Result<ExitCode> {
 
 /// Once the keys have changed the list is no part of the state, which a thief may have spoiled.
 async fn list_state(context: &Context<'_>, session: &Session) -> anyhow::Result<State> {
-    if session.guard().epoch > 0 { Ok(session.blank_state().await?) } else { context.state(session, false).await }
+    if session.access().guard().epoch > 0 {
+        Ok(session.offline().blank_state().await?)
+    } else {
+        context.state(session, false).await
+    }
 }
 
 async fn list(context: &Context<'_>) -> anyhow::Result<ExitCode> {
     let session = context.open().await?;
     let state = list_state(context, &session).await?;
-    let (devices, unlisted) = session.devices_that_are_listed(&state).await?;
+    let (devices, unlisted) = session.devices().list_readable(&state).await?;
     let screen = context.screen;
     let now_ms = session.now_ms();
     if unlisted.lost > 0 {
@@ -202,7 +206,7 @@ async fn revoke(context: &Context<'_>, revoke: Revoke) -> anyhow::Result<ExitCod
     let state = list_state(context, &session).await?;
     let name = &revoke.name;
     let screen = context.screen;
-    let (devices, unlisted) = session.devices_that_are_listed(&state).await?;
+    let (devices, unlisted) = session.devices().list_readable(&state).await?;
     let is_guest_that_writes = |rights: Rights| rights.contains(Rights::WRITE) && !rights.contains(Rights::LIVE_SET);
     let keeps_backups = devices.iter().any(|it| it.name == *name && is_guest_that_writes(it.cert.rights()));
     let is_known = devices.into_iter().map(|device| device.name).chain(unlisted.devices()).any(|known| known == *name);
@@ -216,11 +220,11 @@ async fn revoke(context: &Context<'_>, revoke: Revoke) -> anyhow::Result<ExitCod
     }
     context.unlock(&session)?;
     if revoke.new_keys {
-        session.revoke_and_rekey(&[name]).await?
+        session.devices().revoke_and_rekey(&[name]).await?
     } else {
-        session.revoke_device(name).await?
+        session.devices().revoke(name).await?
     }
-    let has_new_keys = session.guard().epoch > 0;
+    let has_new_keys = session.access().guard().epoch > 0;
     if screen.json {
         screen.object(&json!({ "name": name, "revoked": true, "new_keys": has_new_keys }))?;
     } else {

@@ -17,7 +17,7 @@ pub(super) struct Holds<'s> {
 impl<'s> Holds<'s> {
     pub(super) async fn of(context: &Context<'_>, session: &Session, state: &'s State) -> Result<Self, SessionError> {
         let kept = context.snapshots(session, state).await?;
-        let latest = latest(&kept, |kept| session.owns(kept), session.now_ms()).cloned();
+        let latest = latest(&kept, |kept| session.snapshot_list().owns(kept), session.now_ms()).cloned();
         Ok(Self { state, kept, latest })
     }
 

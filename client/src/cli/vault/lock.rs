@@ -5,6 +5,7 @@ use std::time::Duration;
 use clap::Args;
 use potluck_engine::health::Guarded;
 use potluck_engine::session::Session;
+use potluck_engine::session::local::paper;
 use potluck_engine::tasks::theft::Exposure;
 use potluck_engine::tasks::waiting;
 use potluck_engine::{ExitCode, human};
@@ -57,10 +58,10 @@ pub(super) async fn lock(context: &Context<'_>, args: Lock) -> anyhow::Result<Ex
     let screen = context.screen;
     let passphrase = context.passphrase()?;
     let session = context.open_with(passphrase.clone()).await?;
-    session.unlock(ask_for_paper(context)?)?;
+    session.access().unlock(ask_for_paper(context)?)?;
     let is_for_nights = session.folder().nightly_home().path().exists();
     let kept = passphrase.clone().filter(|_| args.keep_passphrase || !is_for_nights);
-    waiting(screen, "nodes to list this machine", session.lock(protection(&kept))).await?;
+    waiting(screen, "nodes to list this machine", session.access().lock(protection(&kept))).await?;
     if kept != passphrase {
         screen.remark("This machine's key serves at night too, so it has no passphrase any more.")?;
     }
@@ -77,7 +78,7 @@ pub(super) async fn lock(context: &Context<'_>, args: Lock) -> anyhow::Result<Ex
 pub(super) fn check_paper(context: &Context<'_>) -> anyhow::Result<ExitCode> {
     let folder = context.folder()?;
     let words = context.ask_words()?;
-    folder.check_words(&words, (context.environment.clock)())?;
+    paper::check_words(&folder, &words, (context.environment.clock)())?;
     match context.screen.json {
         true => context.screen.object(&json!({ "checked": true }))?,
         false => context.screen.line("These are the vault's words. Put the paper back, away from this computer.")?,
@@ -87,9 +88,9 @@ pub(super) fn check_paper(context: &Context<'_>) -> anyhow::Result<ExitCode> {
 
 pub(super) async fn delay(context: &Context<'_>, args: Delay) -> anyhow::Result<ExitCode> {
     let session = context.open().await?;
-    if let Some(delay) = args.delay.filter(|delay| session.guard().epoch > 0 || !delay.is_zero()) {
+    if let Some(delay) = args.delay.filter(|delay| session.access().guard().epoch > 0 || !delay.is_zero()) {
         context.unlock(&session)?;
-        waiting(context.screen, "nodes to take the new delay", session.set_delay(delay)).await?;
+        waiting(context.screen, "nodes to take the new delay", session.access().set_delay(delay)).await?;
     }
     tell(context, &session, None)?;
     session.close().await;

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use clap::Args;
 use potluck_engine::session::home::MOVED;
+use potluck_engine::session::write::unpublished;
 use potluck_engine::session::{OUTAGE, Progress, State};
 use potluck_engine::tasks::TaskError;
 use potluck_engine::tasks::moving::Move;
@@ -63,12 +64,12 @@ pub(super) async fn run(context: &Context<'_>, args: MoveVault) -> anyhow::Resul
             from.folder().name()
         ))?;
     }
-    if ends && from.publish_unfinished_files(&state).await? {
+    if ends && unpublished::publish_unfinished_files(&from, &state).await? {
         screen.warn("files that a mount has not finished writing are moved as conflict copies");
         state = context.state(&from, true).await?;
         planned = Move::plan(&from, &state, &to).await?;
     }
-    [&from, &to].iter().for_each(|session| session.outlast(OUTAGE));
+    [&from, &to].iter().for_each(|session| session.connection().outlast(OUTAGE));
     let meter = |doing| {
         let progress = Arc::new(Progress::default());
         let mut meter = Meter::bytes(screen, doing, 0);

@@ -66,7 +66,7 @@ pub(super) async fn recover(context: &Context<'_>, args: Recover) -> anyhow::Res
         let own = Context { vault: Some(folder.name().into()), ..context.at(None) };
         let passphrase = own.passphrase()?;
         let session = own.open_with(passphrase.clone()).await?;
-        session.unlock(read_words(file)?)?;
+        session.access().unlock(read_words(file)?)?;
         (session, passphrase, None)
     } else {
         let folder = new_folder(context, &args.keeping)?;
@@ -87,11 +87,11 @@ pub(super) async fn recover(context: &Context<'_>, args: Recover) -> anyhow::Res
         (session, passphrase, Some(recovered.state))
     };
     let is_stolen = args.stolen || (asks && prompt::yes("Was the old machine stolen, or infected?", false)?);
-    if is_stolen || session.guard().was_locked {
-        match waiting(screen, "nodes to list this machine", session.lock(protection(&passphrase))).await {
+    if is_stolen || session.access().guard().was_locked {
+        match waiting(screen, "nodes to list this machine", session.access().lock(protection(&passphrase))).await {
             Ok(()) => screen.remark("This machine is locked: it does not keep the words.")?,
             // Without a quorum, the nodes that are up can still take the revocations.
-            Err(SessionError::NoQuorum(_)) if is_stolen && session.guard().was_locked => {
+            Err(SessionError::NoQuorum(_)) if is_stolen && session.access().guard().was_locked => {
                 screen.warn("this machine has the words until this command succeeds")
             }
             Err(why) if is_stolen => return Err(anyhow::Error::new(why).context(NOT_OUT)),

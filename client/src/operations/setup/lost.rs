@@ -75,7 +75,13 @@ pub(super) async fn renew<G: Guide>(host: Host<'_>, asker: &Asker<'_, G>) -> Res
         }
         let turn = AgentFolder::of(host.home).next_turn(vault).await;
         let _turn = turn.map_err(step("a backup is running: try again after it"))?;
-        Session::renew(host.environment, vault, words.clone(), protection(&passphrase)).await?;
+        potluck_engine::session::setup::succession::renew(
+            host.environment,
+            vault,
+            words.clone(),
+            protection(&passphrase),
+        )
+        .await?;
         let nightly = vault.nightly_home();
         if nightly.path().exists() {
             std::fs::remove_dir_all(nightly.path()).map_err(unwritten(nightly.path()))?;
@@ -134,7 +140,7 @@ async fn plan_recovery<G: Guide>(
     let computers = list_computers(host, session, &state).await?;
     if computers.is_empty() && !wishes.loss.is_stolen && wishes.loss.computer.is_none() {
         // The only backup may be on nodes that are offline.
-        session.state_onwards().await.map_err(step("no backup is found yet"))?;
+        session.history().state_onwards().await.map_err(step("no backup is found yet"))?;
     }
     let (mut lost, loss) = identify_lost_computer(asker, &computers, &wishes.loss, vault)?;
     let mut is_trusted = true;
@@ -203,7 +209,7 @@ async fn plan_recovery<G: Guide>(
         if lacks_backups && let Some(spared) = lost.take() {
             host.listener.tell(Notice::ShutOut { name: spared.host(), names: Err(MachineError::UnreadBackup) });
         }
-        let locks = wishes.lock.unwrap_or(session.guard().was_locked);
+        let locks = wishes.lock.unwrap_or(session.access().guard().was_locked);
         retire(host, session, lost.as_ref(), (locks, &found.passphrase)).await?;
     }
     Ok(())
@@ -238,9 +244,11 @@ async fn lock_thief_out(
 /// Uploads the backups that exist only in a copy. Returns whether the cluster may still lack some of them.
 async fn take_back(host: Host<'_>, session: &Session, state: &mut State) -> Result<bool, MachineError> {
     let mut lacks_backups = false;
-    for copy in session.read_from_chosen().await {
+    for copy in session.copies().read_from_chosen().await {
         let name = human::path(copy.path());
-        let text = match waiting(host.observer, "the club to compare with the copy", session.take_back(&copy)).await {
+        let text = match waiting(host.observer, "the club to compare with the copy", session.copies().take_back(&copy))
+            .await
+        {
             Ok(false) => continue,
             Ok(true) => {
                 *state = session.state().await?;
@@ -272,7 +280,7 @@ async fn list_computers(host: Host<'_>, session: &Session, state: &State) -> Res
         let kept = readable_snapshots(session, state, host.observer).await?;
         let device = |kept: &ListedSnapshot| kept.by.or(kept.snapshot.device);
         // An unreadable history must not block the recovery of the snapshots that still exist.
-        let mut all = session.past().await.forgotten(state).await.unwrap_or_default();
+        let mut all = session.history().past().await.forgotten(state).await.unwrap_or_default();
         all.retain(|gone| kept.iter().all(|kept| device(kept) != device(gone)));
         all.extend(kept);
         LostComputer::all(session, state, &all).await
@@ -293,7 +301,9 @@ async fn before_theft(
     let mut is_trusted = false;
     if let Some(since_ms) = since_ms {
         kept.retain(|kept| kept.snapshot.time_ms <= since_ms);
-        if let Ok(then) = Box::pin(async { session.snapshots(&session.past().await.at(since_ms).await?).await }).await {
+        if let Ok(then) =
+            Box::pin(async { session.snapshots(&session.history().past().await.at(since_ms).await?).await }).await
+        {
             kept.retain(|kept| then.iter().any(|known| known.id == kept.id));
             is_trusted = true;
         }

@@ -47,7 +47,7 @@ pub(super) async fn retire(
     let names = waiting(host.observer, "the machines to shut the lost computer out", Box::pin(task.revoke(session)));
     let names = names.await.map_err(MachineError::from).and_then(|names| names.ok_or(MachineError::UnreadBackup));
     let is_revoked = names.is_ok();
-    let agent_has_words = || passphrase.is_none() && session.guard().has_secret;
+    let agent_has_words = || passphrase.is_none() && session.access().guard().has_secret;
     match names {
         Err(why) if agent_has_words() => {
             host.listener.tell(Notice::ShutOutLater { name, why });
@@ -66,7 +66,7 @@ pub(super) async fn retire(
 pub(super) async fn retire_machine(host: Host<'_>, session: &Session, lost: Option<&LostComputer>) {
     // Old backups do not record whether the computer had a node. A node that was only offline rejoins when it starts.
     if lost.is_some_and(|lost| lost.setup.as_ref().is_none_or(|(setup, _)| setup.has_node != Some(false))) {
-        let retired = Box::pin(session.retire_own_machine(host.environment));
+        let retired = Box::pin(session.own_node().retire_own_machine(host.environment));
         let retired = waiting(host.observer, "your friend's machine to go on alone", retired).await;
         if let Some(result) = retired.transpose() {
             host.listener.tell(Notice::MachineRetired(result));
@@ -81,11 +81,11 @@ pub(super) async fn lock(
     passphrase: &Passphrase,
     is_stolen: bool,
 ) -> Result<(), MachineError> {
-    let locked = Box::pin(session.lock(protection(passphrase)));
+    let locked = Box::pin(session.access().lock(protection(passphrase)));
     match waiting(host.observer, "the machines to list this computer", locked).await {
         Ok(()) => {}
         // Even without a quorum, the nodes that are online can accept the revocations.
-        Err(why) if !is_stolen || (matches!(why, SessionError::NoQuorum(_)) && session.guard().was_locked) => {
+        Err(why) if !is_stolen || (matches!(why, SessionError::NoQuorum(_)) && session.access().guard().was_locked) => {
             host.listener.tell(Notice::NotLocked(why));
         }
         Err(why) => return Err(step_with(thief_not_locked_out())(why)),

@@ -10,7 +10,8 @@ use potluck_node::admin::{About, Readmission};
 use potluck_proto::id::ClusterId;
 use potluck_proto::key::SecretKey;
 use potluck_proto::member::{Fate, NodeOfComputer};
-use potluck_proto::text::phrase::{self, Key};
+use potluck_proto::text::phrase;
+use potluck_proto::text::phrase::Key;
 use zeroize::Zeroizing;
 
 use super::guide::{Asker, Guide, TextQuestion};
@@ -31,7 +32,7 @@ pub(super) async fn report(host: Host<'_>, session: &Session, lost: Option<&Lost
     let label = |node| labels.get(&node).cloned().unwrap_or_default();
     // A twin (a clone with the same key) may have copied that record from the computer that runs the node.
     let is_certain = has_node.is_some() && !lost.has_twin;
-    let node = match session.node_of_computer(lost.host(), lost.last().snapshot.time_ms, is_certain) {
+    let node = match session.own_node().node_of_computer(lost.host(), lost.last().snapshot.time_ms, is_certain) {
         NodeOfComputer::Known(node) => node,
         NodeOfComputer::Among(nodes) => {
             if !nodes.is_empty() {
@@ -40,8 +41,11 @@ pub(super) async fn report(host: Host<'_>, session: &Session, lost: Option<&Lost
             return false;
         }
     };
-    let reported =
-        waiting(host.observer, "the club to hear of the lost machine", Box::pin(session.report_machine(node, fate)));
+    let reported = waiting(
+        host.observer,
+        "the club to hear of the lost machine",
+        Box::pin(session.own_node().report_machine(node, fate)),
+    );
     let reported = reported.await;
     let is_reported = matches!(reported, Ok(true));
     if !matches!(reported, Ok(false)) {
@@ -70,9 +74,10 @@ pub(super) struct Succession<'a, 'b, G> {
 impl<'a, G: Guide> Succession<'a, '_, G> {
     /// Prepares a join with an automatic invite. Returns `None` if the member is not entitled to one.
     async fn survey_invited(&self, session: &Session) -> Result<Option<Join<'a>>, MachineError> {
-        let Some((lost, bytes)) = session.vacant_machine() else { return Ok(None) };
+        let Some((lost, bytes)) = session.own_node().vacant_machine() else { return Ok(None) };
         let token =
-            waiting(self.host.observer, "a machine that can invite", Box::pin(session.invite_successor())).await?;
+            waiting(self.host.observer, "a machine that can invite", Box::pin(session.own_node().invite_successor()))
+                .await?;
         let mut join = self.survey_with(Admission::Invited(token))?;
         let table = session.cluster().members().view().table;
         join.is_further_machine = table.owner(&session.vault_id()).is_some_and(|owner| owner.node != Some(lost));

@@ -8,7 +8,8 @@ use std::time::Duration;
 use potluck_engine::cluster::address::NodeAddress;
 use potluck_engine::cluster::join::JoinError;
 use potluck_engine::message::Message;
-use potluck_engine::session::{Environment, Session, SessionError, State, VaultFolder};
+use potluck_engine::session::local::paper;
+use potluck_engine::session::{Environment, Session, SessionError, State, VaultFolder, setup};
 use potluck_engine::tasks::waiting;
 use potluck_engine::vault::keyfile::Protection;
 use potluck_engine::vault::keys::VaultSecret;
@@ -139,7 +140,7 @@ pub(super) async fn open<G: Guide>(
         }
     };
     host.words.get_or_init(|| paper.secret.clone());
-    vault.check_words(&paper.secret, session.now_ms()).map_err(MachineError::from)?;
+    paper::check_words(&vault, &paper.secret, session.now_ms()).map_err(MachineError::from)?;
     Ok((session, state, passphrase))
 }
 
@@ -207,13 +208,13 @@ async fn open_vault(
     let environment = host.environment;
     let protection = protection(passphrase);
     if vault.is_set_up() {
-        vault.check_words(secret, (environment.clock)())?;
+        paper::check_words(vault, secret, (environment.clock)())?;
         let session = host.open(vault, passphrase).await?;
-        session.unlock(secret.clone())?;
-        session.read_from_chosen().await;
+        session.access().unlock(secret.clone())?;
+        session.copies().read_from_chosen().await;
         let state = match waiting(host.observer, WAIT, session.state()).await {
             // An unreadable head from a thief must not lock the owner out.
-            Err(why) => session.past().await.last_readable().await.ok_or(why)?,
+            Err(why) => session.history().past().await.last_readable().await.ok_or(why)?,
             state => state?,
         };
         return Ok(Some((session, state)));
@@ -239,7 +240,7 @@ pub(super) async fn use_code(host: Host<'_>, code: Code) -> Result<(), MachineEr
     let token = match code {
         Code::Long(token) => *token,
         Code::Short(short) => {
-            waiting(host.observer, "this computer's keys", Session::lengthen(environment, short)).await?
+            waiting(host.observer, "this computer's keys", setup::lengthen(environment, short)).await?
         }
     };
     let joined = Box::pin(async {

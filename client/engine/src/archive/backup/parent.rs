@@ -29,7 +29,8 @@ pub(super) fn is_alike(other: &Snapshot, header: &Snapshot) -> bool {
 /// The last snapshot of the same paths on the same machine, by a device that is trusted. The first backup of a longer
 /// list builds on the largest of the shorter lists.
 pub(super) fn find_parent(session: &Session, kept: &[ListedSnapshot], header: &Snapshot) -> Option<ListedSnapshot> {
-    let own = || kept.iter().filter(|kept| session.trusts(kept) && kept.snapshot.is_of_same_machine(header));
+    let own =
+        || kept.iter().filter(|kept| session.snapshot_list().trusts(kept) && kept.snapshot.is_of_same_machine(header));
     let alike = own().filter(|kept| kept.snapshot.paths == header.paths);
     alike.max_by_key(|kept| !kept.snapshot.is_ahead(session.now_ms())).cloned().or_else(|| {
         let is_kept = |path: &Bytes| path.starts_with(b"/") && header.paths.iter().any(|own| is_within(path, own));

@@ -41,9 +41,9 @@ use crate::archive::upload::{OpenStream, checkpoint};
 use crate::archive::vanished::Vanished;
 use crate::archive::walk::{Found, Unreadable, Walk, key_of};
 use crate::os::metadata::{Stat, kind};
-use crate::os::simulated;
 use crate::os::xattrs::xattrs;
-use crate::os::{FileIdentity, FileMetadata, Xattrs, names};
+use crate::os::{FileIdentity, FileMetadata, Xattrs, names, simulated};
+use crate::session::write::{dedup, unfinished};
 use crate::session::{
     CHECKPOINT_INTERVAL, Choices, Draft, Holes, Journal, ListedSnapshot, Preparing, Progress, Reader, SessionError,
     Taken, Writer,
@@ -450,7 +450,7 @@ impl<'a> Pass<'a> {
             ContentSource::SoundVersion => return Ok(()),
         }
         if let Some(stored) = if is_same { &old } else { &known }
-            && writer.has_lost(stored).await
+            && dedup::has_lost(writer, stored).await
         {
             self.lost += 1;
             self.reporter.report(Event::Lost { path: &found.path, nth: self.lost });
@@ -662,14 +662,19 @@ impl<'a> Pass<'a> {
     ) -> Result<Taken, SessionError> {
         let name = name_in(&self.journal, &found.key, &found.metadata);
         let progress = &*self.backup.progress;
-        let mut file = writer.begin_file(source, old, progress).await?;
+        let mut file = unfinished::begin_file(writer, source, old, progress).await?;
         if !self.backup.options.reread {
-            writer
-                .resume_file(&mut file, (&self.journal, name), |it, offset| it.file.seek_to(offset), progress)
-                .await?;
+            unfinished::resume_file(
+                writer,
+                &mut file,
+                (&self.journal, name),
+                |it, offset| it.file.seek_to(offset),
+                progress,
+            )
+            .await?;
         }
         loop {
-            if let Some(taken) = writer.go_on(&mut file, progress).await? {
+            if let Some(taken) = unfinished::go_on(writer, &mut file, progress).await? {
                 return Ok(taken);
             }
             let start = file.so_far();

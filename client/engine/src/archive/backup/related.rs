@@ -10,6 +10,7 @@ use super::moves::MoveSource;
 use super::parent::{is_alike, was_mounted};
 use super::stat::if_unchanged;
 use crate::archive::walk::{Found, key_of};
+use crate::session::local::disks;
 use crate::session::{ListedSnapshot, Reader, Session, State};
 use crate::vault::entry::Entry;
 use crate::vault::path::is_within;
@@ -54,7 +55,7 @@ impl Related {
         let related = kept
             .iter()
             .rev()
-            .filter(|kept| session.trusts(kept))
+            .filter(|kept| session.snapshot_list().trusts(kept))
             .map(|kept| &kept.snapshot)
             .take_while(|other| !(other.complete && is_alike(other, header) && !other.is_ahead(now_ms)))
             .filter(|other| {
@@ -68,12 +69,12 @@ impl Related {
             outranks_parent: other.complete && other.made_ms(now_ms) > parent.made_ms(now_ms),
             only_for: None,
         };
-        let inherited = session.folder().known_disks().0.into_iter().filter_map(|(folder, disk)| {
+        let inherited = disks::known_disks(session.folder()).0.into_iter().filter_map(|(folder, disk)| {
             let listed = kept.iter().find(|kept| Some(&kept.id) == disk.stand_in.as_ref())?;
             Some(Other { outranks_parent: false, only_for: Some(key_of(&folder, true)), ..other(&listed.snapshot) })
         });
         let is_own_backup = |it: &Snapshot| it.complete && it.is_of_same_machine(header) && !it.is_of_present_files();
-        let last = kept.iter().rfind(|kept| session.trusts(kept) && is_own_backup(&kept.snapshot));
+        let last = kept.iter().rfind(|kept| session.snapshot_list().trusts(kept) && is_own_backup(&kept.snapshot));
         let searched = [parent].into_iter().chain(last.map(|last| &last.snapshot).filter(|last| *last != parent));
         let source = |it: &Snapshot| MoveSource::new(other(it).reader, it.made_ms(now_ms).saturating_add(it.took_ms));
         Self {

@@ -29,8 +29,7 @@ use crate::archive::local_repository::LocalRepository;
 use crate::archive::report::{Event, Phase, Reporter, leave_out};
 use crate::archive::syncer::Syncer;
 use crate::archive::unlisted::Unlisted;
-use crate::os::NameBytes;
-use crate::os::simulated;
+use crate::os::{NameBytes, simulated};
 use crate::session::{Home, Reader, Session, SessionError};
 use crate::vault::entry::{Content, Entry, Kind};
 
@@ -218,7 +217,7 @@ impl<'a> Rounds<'a> {
         let mut fewest = u64::MAX;
         let mut since = Instant::now();
         while let waiting @ 1.. = self.deferred.all_waiting() {
-            away = self.session.nodes_away().await;
+            away = self.session.connection().nodes_away().await;
             let has_gained = waiting < fewest;
             if has_gained {
                 (fewest, since) = (waiting, Instant::now());
@@ -477,7 +476,7 @@ impl<'a> Rounds<'a> {
         loop {
             let pause = POLL_INTERVAL.mul_f64(simulated::jitter(0.8..1.2));
             tokio::time::sleep(pause.min(longest.saturating_sub(begun.elapsed()))).await;
-            let still = self.session.nodes_away().await;
+            let still = self.session.connection().nodes_away().await;
             if still.is_empty() || away.iter().any(|node| !still.contains(node)) || begun.elapsed() >= longest {
                 return self.reporter.report(Event::Phase(Phase::Transferring));
             }

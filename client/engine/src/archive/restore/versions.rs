@@ -87,16 +87,16 @@ impl<'a> StoredVersions<'a> {
 impl Trees {
     /// Returns `None` if the vault's current state is unknown: an older one may list snapshots that are gone by now.
     async fn load(session: &Session) -> Option<Self> {
-        if session.has_only_folders() || session.ended().is_some() {
+        if session.copies().has_only_folders() || session.ended().is_some() {
             return None;
         }
         let state = session.state().await.ok()?;
         if state.freshness != Freshness::Current || state.rollback.is_some() {
             return None;
         }
-        let (listed, _) = session.snapshots_that_are_listed(&state).await.ok()?;
+        let (listed, _) = session.snapshot_list().readable(&state).await.ok()?;
         // A guest could list the right chunk ids without having stored the chunks.
-        let own = listed.iter().rev().filter(|kept| session.owns(kept));
+        let own = listed.iter().rev().filter(|kept| session.snapshot_list().owns(kept));
         let snapshots = own.map(|kept| session.reader(&state.at(&kept.snapshot)).with_catalog()).collect();
         Some(Self { snapshots, live: Some(session.reader(&state).with_catalog()) })
     }

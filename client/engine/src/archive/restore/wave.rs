@@ -42,7 +42,7 @@ pub(crate) struct WaveOutcome {
 impl Restore<'_> {
     /// The options must keep existing files.
     pub(crate) async fn wave(self, wave: Wave<'_>) -> Result<WaveOutcome, RestoreError> {
-        self.session.outlast_silence(self.options.wait);
+        self.session.connection().outlast_silence(self.options.wait);
         let roots = std::slice::from_ref(wave.root);
         let taken = Mutex::new(HashSet::new());
         let mut waits = false;

@@ -8,6 +8,7 @@ use crate::archive::paths::as_stored;
 use crate::computers::facts::BackupFacts;
 use crate::health::policy::OVERDUE_MS;
 use crate::nightly::{Profile, SelectionLog};
+use crate::session::local::recovery;
 use crate::session::{Choices, ListedSnapshot, Session, State};
 use crate::vault::gaps::{GapKind, Gaps, is_within};
 
@@ -96,13 +97,13 @@ impl Computer {
                 || !choices.accepted.is_empty()
                 || folder.owners_or_own().nightly_profile().exists()
             {
-                let recorded = session.gaps(state, &kept.snapshot).await;
+                let recorded = session.snapshot_list().gaps(state, &kept.snapshot).await;
                 gaps.extend(recorded.all().iter().filter(|gap| !is_covered(&gap.path)).cloned());
             }
             covered.extend(paths);
         }
         // The recovery knows of its gaps before a backup has recorded them.
-        let unrecovered = folder.unrecovered();
+        let unrecovered = recovery::unrecovered(&folder);
         gaps.retain(|gap| gap.kind != GapKind::Unrecovered || unrecovered.all().is_empty());
         gaps.extend_from_slice(unrecovered.all());
         Self {

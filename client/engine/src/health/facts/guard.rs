@@ -43,7 +43,7 @@ impl Guarded {
     /// The part that needs no call.
     #[must_use]
     pub fn of(session: &Session) -> Self {
-        let guard = session.guard();
+        let guard = session.access().guard();
         let locked = !guard.has_secret;
         let delay_seconds = guard.delay.as_secs();
         Self { locked, epoch: guard.epoch, delay_seconds, outdated: guard.outdated, ..Self::default() }
@@ -53,18 +53,18 @@ impl Guarded {
     pub async fn search(&mut self, session: &Session, state: &State, patience: Duration) {
         let over = Instant::now() + patience;
         let past = OnceCell::new();
-        let past = || past.get_or_init(async || session.past().await.with_catalog());
+        let past = || past.get_or_init(async || session.history().past().await.with_catalog());
         let deletions = async { LargeDeletion::find(session, past().await, state).await };
         let misled = async {
             if self.delay_seconds > 0 {
-                let replies = session.follow_live_set(0).await;
+                let replies = session.liveness().follow_live_set(0).await;
                 self.waiting_bytes = replies.iter().map(|it| it.waiting).fold(0, u64::saturating_add);
                 // After a prune or a restart, a node knows the date long before it has counted the bytes.
                 let keeping = replies.iter().filter(|it| (it.waiting > 0 || !it.done) && it.waits_s > 0);
                 let left_s = keeping.map(|it| it.waits_s).max();
                 self.waiting_until_ms = left_s.map(|left_s| session.now_ms() + 1000 * left_s.min(self.delay_seconds));
             }
-            if session.endangered(state).await? > 0 {
+            if session.maintenance().endangered(state).await? > 0 {
                 // Without the history, the advice undoes all that the nodes keep.
                 self.misled_since_ms = Some(0);
                 self.misled_since_ms = past().await.before_prunes_ms().or(Some(0));

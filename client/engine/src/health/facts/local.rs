@@ -8,6 +8,7 @@ use potluck_proto::id::DeviceId;
 use crate::health::dismissals::Dismissals;
 use crate::health::policy::ProblemKind;
 use crate::nightly::{AgentFile, Hold, Journal, Record, Settings, waits_for_first_friend};
+use crate::session::local::{paper, recovery};
 use crate::session::{Choices, Copies, Erasures, Lineage, Omissions, RecoveryStanding, VaultFolder};
 use crate::vault::gaps::{Gap, GapKind, Gaps};
 
@@ -76,11 +77,11 @@ impl LocalFacts {
             nightly_profile: vault.nightly_profile(),
             settings_flaw: settings.err().map(|why| why.to_string()),
             lost_decisions: decisions.into_iter().filter_map(|(path, held)| Some((path?, held))).collect(),
-            recovery: vault.recovery_standing(),
-            is_shutting_out: vault.shut_out_file().exists(),
+            recovery: recovery::recovery_standing(vault),
+            is_shutting_out: recovery::shut_out_file(vault).exists(),
             waits_for_first_friend: waits_for_first_friend(vault),
             lineage: Lineage::of(vault),
-            words_checked_ms: vault.words_checked_ms(),
+            words_checked_ms: paper::words_checked_ms(vault),
             dismissals: Dismissals::of(vault),
             copies: Copies::of(vault),
             omitted_mounts,

@@ -5,6 +5,7 @@ use serde::Serialize;
 
 use crate::human;
 use crate::session::Session;
+use crate::session::local::shortcuts;
 
 /// Most machines in one sentence.
 const NAMED: usize = 5;
@@ -30,7 +31,7 @@ impl Newcomer {
     /// The newest comes first.
     pub(super) fn all(session: &Session) -> Vec<Self> {
         let members = session.cluster().members();
-        let arrivals = session.arrivals();
+        let arrivals = session.connection().arrivals();
         let table = members.table();
         let since_ms = session.now_ms().saturating_sub(VETTING.as_millis() as u64);
         let mut lately = Vec::from_iter(table.members().filter_map(|record| {
@@ -38,7 +39,7 @@ impl Newcomer {
         }));
         lately.sort_by_key(|(_, seen_ms)| std::cmp::Reverse(*seen_ms));
         let own = table.owner(&session.vault_id()).map(|owner| owner.zone.as_str());
-        let here = session.folder().node_here();
+        let here = shortcuts::node_here(session.folder());
         let name = |node| table.name(&node).map_or_else(|| node.short(), String::from);
         Vec::from_iter(lately.into_iter().map(|(record, seen_ms)| Self {
             name: name(record.node()),

@@ -27,7 +27,7 @@ pub(super) async fn has_held_data(session: &Session) -> bool {
     if session.folder().read_state::<PastData>().is_some_and(|past| past.has_held_data) {
         return true;
     }
-    let past = session.past().await.with_catalog();
+    let past = session.history().past().await.with_catalog();
     let commits = past.moments().iter().filter(|moment| !moment.is_guests()).collect();
     let had_files = past.states(commits).await.iter().any(|state| state.files > 0);
     if had_files {

@@ -96,19 +96,28 @@ impl Reports {
     pub async fn through_vault(observer: &dyn Observer, session: &Session) -> Result<Self, SessionError> {
         let view = session.cluster().refresh().await?;
         let nodes = waiting(observer, "the nodes' reports", session.cluster().status_for_verdict()).await;
-        let mut reports = Self::new(&view.table, &view.ring, nodes, session.scheme(), Some(session.fewest_shards()));
+        let mut reports =
+            Self::new(&view.table, &view.ring, nodes, session.scheme(), Some(session.scheme_choice().fewest_shards()));
         // This device knows which machines it has vetted.
         reports.club = Club::clone(&session.cluster().members().club()).with_reports(&view.table, reports.replies());
         reports.shares =
             shares(&view.table, &reports.club, &reports.nodes).without_departed(&view.table, Some(session.vault_id()));
-        reports.own =
-            Overview::for_owner(&view.table, reports.replies(), Some(session.fewest_shards()), session.vault_id());
-        reports.worded =
-            Some(MemberVerdict::of(&view.table, reports.replies(), Some(session.fewest_shards()), session.vault_id()));
+        reports.own = Overview::for_owner(
+            &view.table,
+            reports.replies(),
+            Some(session.scheme_choice().fewest_shards()),
+            session.vault_id(),
+        );
+        reports.worded = Some(MemberVerdict::of(
+            &view.table,
+            reports.replies(),
+            Some(session.scheme_choice().fewest_shards()),
+            session.vault_id(),
+        ));
         let replicas = view.ring.head_replicas(&session.vault_id());
         reports.missing_quorum =
             MissingQuorum::among(&replicas, |replica| reports.replies().any(|(node, _)| node == *replica));
-        reports.weakest = session.weakest_known();
+        reports.weakest = session.scheme_choice().weakest_known();
         let older = Planner::odds_in(&view.table, reports.replies().map(|(_, it)| it), reports.weakest);
         reports.odds.readable = reports.odds.readable.min(older.readable);
         reports.odds.yearly_loss = reports.odds.yearly_loss.max(older.yearly_loss);

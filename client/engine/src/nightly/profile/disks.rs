@@ -8,6 +8,7 @@ use potluck_proto::text::Text;
 use super::{FILE_LIMIT, Profile, ProfileError};
 use crate::archive::paths::as_stored;
 use crate::disks::MountedDisks;
+use crate::session::local::disks;
 use crate::session::{Choices, Copies, VaultFolder};
 use crate::vault::gaps::{GapKind, Gaps, is_within};
 
@@ -23,7 +24,7 @@ impl Profile {
         let Ok(folders) = self.paths("paths") else { return Ok(Vec::new()) };
         let unnoted = |why: std::io::Error| ProfileError::File("the disks cannot be noted".into(), why.into());
         let mounted = MountedDisks::now();
-        let known = vault.known_disks();
+        let known = disks::known_disks(vault);
         let gaps = Choices::of(vault).apply(last_gaps);
         let mut moves = Vec::new();
         for old in folders {
@@ -39,7 +40,7 @@ impl Profile {
         let folders = self.paths("paths")?;
         let copies = Copies::of(vault).all;
         let own = potluck_sys::os::canonical(vault.path()).map_err(unnoted)?;
-        let noted = vault.change_known_disks(|known| {
+        let noted = disks::change_known_disks(vault, |known| {
             known.0.retain(|path, _| folders.contains(path) || copies.contains_key(path));
             for folder in &folders {
                 // Only the backup can tell whether another disk may take the place of the known one.

@@ -58,44 +58,42 @@ pub struct Given {
     pub list_bytes: u64,
 }
 
-impl Writer {
-    /// Gives a file or folder, as [`Reader::lookup`] has returned it, and commits. The reader must be of this writer's
-    /// base or of one of its snapshots, or else a prune may have freed the data.
-    pub async fn give(
-        mut self,
-        reader: &Reader,
-        (key, entry): (Bytes, Entry),
-        to: &Recipient,
-    ) -> Result<Given, GiftError> {
-        let session = self.session.clone();
-        session.may_remove().map_err(|_| GiftError::NoRight)?;
-        if key.is_empty() || !matches!(entry.kind, Kind::File | Kind::Dir) {
-            return Err(GiftError::NotGivable);
-        }
-        let reader = &reader.clone().with_catalog();
-        let now_ns = session.now_ms().cast_signed().saturating_mul(1_000_000);
-        let list = GiftList { to: to.zone.clone(), items: Vec::new() };
-        let mut builder = ListBuilder { reader, list, now_ns, left_out: 0, chunks: 0, other_bytes: 0 };
-        let above = path::parent(&key).len();
-        builder.add(&key[above..], &entry).await?;
-        let mut scan = reader.scan_whole(key.clone());
-        while entry.kind == Kind::Dir
-            && let Some((key, entry)) = scan.next().await?
-        {
-            builder.add(&key[above..], &entry).await?;
-        }
-        let ListBuilder { list, left_out, .. } = builder;
-        let encoded = Some(list.encode()).filter(|it| it.len() <= LIST_LIMIT).ok_or(GiftError::TooLarge)?;
-        GiftList::decode(&encoded)?;
-        let list_bytes = encoded.len() as u64;
-
-        let list_key = ListKey::new(session.inner.with_rng(RngExt::random), session.now_ms());
-        let code = GiftCode { stripe: self.upload.put_plain(list_key.seal(encoded)?).await?, key: list_key };
-        let record = GiftRecord { code: code.clone(), given: key, to: to.name.clone() };
-        self.change_snapshots(vec![record.to_change()]).await?;
-        self.commit().await?;
-        Ok(Given { code, files: list.files(), bytes: list.bytes(), left_out, list_bytes })
+/// Gives a file or folder, as [`Reader::lookup`] has returned it, and commits. The reader must be of this writer's
+/// base or of one of its snapshots, or else a prune may have freed the data.
+pub async fn give(
+    mut writer: Writer,
+    reader: &Reader,
+    (key, entry): (Bytes, Entry),
+    to: &Recipient,
+) -> Result<Given, GiftError> {
+    let session = writer.session.clone();
+    session.may_remove().map_err(|_| GiftError::NoRight)?;
+    if key.is_empty() || !matches!(entry.kind, Kind::File | Kind::Dir) {
+        return Err(GiftError::NotGivable);
     }
+    let reader = &reader.clone().with_catalog();
+    let now_ns = session.now_ms().cast_signed().saturating_mul(1_000_000);
+    let list = GiftList { to: to.zone.clone(), items: Vec::new() };
+    let mut builder = ListBuilder { reader, list, now_ns, left_out: 0, chunks: 0, other_bytes: 0 };
+    let above = path::parent(&key).len();
+    builder.add(&key[above..], &entry).await?;
+    let mut scan = reader.scan_whole(key.clone());
+    while entry.kind == Kind::Dir
+        && let Some((key, entry)) = scan.next().await?
+    {
+        builder.add(&key[above..], &entry).await?;
+    }
+    let ListBuilder { list, left_out, .. } = builder;
+    let encoded = Some(list.encode()).filter(|it| it.len() <= LIST_LIMIT).ok_or(GiftError::TooLarge)?;
+    GiftList::decode(&encoded)?;
+    let list_bytes = encoded.len() as u64;
+
+    let list_key = ListKey::new(session.inner.with_rng(RngExt::random), session.now_ms());
+    let code = GiftCode { stripe: writer.upload.put_plain(list_key.seal(encoded)?).await?, key: list_key };
+    let record = GiftRecord { code: code.clone(), given: key, to: to.name.clone() };
+    writer.change_snapshots(vec![record.to_change()]).await?;
+    writer.commit().await?;
+    Ok(Given { code, files: list.files(), bytes: list.bytes(), left_out, list_bytes })
 }
 
 struct ListBuilder<'a> {

@@ -65,7 +65,7 @@ impl Gift {
 
     /// What must happen before all machines serve gifts, such as "nas is on". `None` if all do.
     pub async fn obstacle(session: &Session) -> Option<String> {
-        let away = session.nodes_away().await;
+        let away = session.connection().nodes_away().await;
         let table = session.cluster().members().table();
         let needs = |(node, label): (NodeId, String)| match table.advertisement(&node) {
             _ if !session.cluster().members().ring().contains(&node) => None,

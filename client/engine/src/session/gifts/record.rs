@@ -131,54 +131,52 @@ impl Writer {
     pub(in crate::session) async fn gifts(&self) -> Result<Vec<GiftRecord>, SessionError> {
         GiftRecord::all(&self.session, &self.upload, &self.joined.snapshots).await
     }
-
-    /// Removes the records of the gifts that have ended or cannot be read. Returns what the others need.
-    pub(in crate::session) async fn prune_gifts(&mut self) -> Result<PinnedGifts, SessionError> {
-        let now_ms = self.session.now_ms();
-        let (open, ended): (Vec<_>, Vec<_>) = self.gifts().await?.into_iter().partition(|it| it.is_open(now_ms));
-        let mut pinned = PinnedGifts::by(&self.session, open).await;
-        for (_, why) in &pinned.unreadable {
-            // The rest of the list may be on a machine that is only asleep.
-            if let GiftError::Session(SessionError::Read(why @ ReadError::Unreadable { .. })) = why
-                && !self.session.nodes_away().await.is_empty()
-            {
-                return Err(why.clone().into());
-            }
-        }
-        // The nodes would miss a lost stripe for as long as a live set lists it, even after the vault has been mended.
-        let missing = self.session.cluster().missing_among_present(&Vec::from_iter(pinned.stripes())).await;
-        for lost in missing.lost(self.upload.scheme().k()) {
-            pinned.readable.iter_mut().for_each(|(_, stripes)| _ = stripes.remove(&lost));
-        }
-        self.drop_gifts(&ended).await?;
-        for (record, _) in &pinned.unreadable {
-            self.drop_gifts(std::slice::from_ref(record)).await?;
-        }
-        Ok(pinned)
-    }
-
-    /// Their codes stop working with the next prune.
-    pub(crate) async fn drop_gifts(&mut self, gifts: &[GiftRecord]) -> Result<(), SessionError> {
-        if gifts.is_empty() {
-            return Ok(());
-        }
-        self.change_snapshots(gifts.iter().map(|gift| (gift.key(), None)).collect()).await
-    }
 }
 
-impl Session {
-    /// Ends the open gifts to this member of any of these keys, or of a path above or below one. Returns their labels.
-    pub async fn end_gifts(&self, keys: &[&[u8]], to: &str) -> Result<Vec<String>, GiftError> {
-        self.may_remove().map_err(|_| GiftError::NoRight)?;
-        let mut writer = self.writer().await?;
-        let is_meant = |gift: &GiftRecord| same_name(&gift.to, to) && keys.iter().any(|key| gift.touches(key));
-        let (meant, others): (Vec<_>, Vec<_>) =
-            GiftRecord::open(self, writer.base()).await?.into_iter().partition(is_meant);
-        if meant.is_empty() {
-            return Err(GiftError::UnknownGift(others.iter().map(GiftRecord::label).collect()));
+/// Removes the records of the gifts that have ended or cannot be read. Returns what the others need.
+pub(in crate::session) async fn prune_gifts(writer: &mut Writer) -> Result<PinnedGifts, SessionError> {
+    let now_ms = writer.session.now_ms();
+    let (open, ended): (Vec<_>, Vec<_>) = writer.gifts().await?.into_iter().partition(|it| it.is_open(now_ms));
+    let mut pinned = PinnedGifts::by(&writer.session, open).await;
+    for (_, why) in &pinned.unreadable {
+        // The rest of the list may be on a machine that is only asleep.
+        if let GiftError::Session(SessionError::Read(why @ ReadError::Unreadable { .. })) = why
+            && !writer.session.connection().nodes_away().await.is_empty()
+        {
+            return Err(why.clone().into());
         }
-        writer.drop_gifts(&meant).await?;
-        writer.commit().await?;
-        Ok(meant.iter().map(GiftRecord::label).collect())
     }
+    // The nodes would miss a lost stripe for as long as a live set lists it, even after the vault has been mended.
+    let missing = writer.session.cluster().missing_among_present(&Vec::from_iter(pinned.stripes())).await;
+    for lost in missing.lost(writer.upload.scheme().k()) {
+        pinned.readable.iter_mut().for_each(|(_, stripes)| _ = stripes.remove(&lost));
+    }
+    drop_gifts(writer, &ended).await?;
+    for (record, _) in &pinned.unreadable {
+        drop_gifts(writer, std::slice::from_ref(record)).await?;
+    }
+    Ok(pinned)
+}
+
+/// Their codes stop working with the next prune.
+pub(crate) async fn drop_gifts(writer: &mut Writer, gifts: &[GiftRecord]) -> Result<(), SessionError> {
+    if gifts.is_empty() {
+        return Ok(());
+    }
+    writer.change_snapshots(gifts.iter().map(|gift| (gift.key(), None)).collect()).await
+}
+
+/// Ends the open gifts to this member of any of these keys, or of a path above or below one. Returns their labels.
+pub async fn end_gifts(session: &Session, keys: &[&[u8]], to: &str) -> Result<Vec<String>, GiftError> {
+    session.may_remove().map_err(|_| GiftError::NoRight)?;
+    let mut writer = session.writer().await?;
+    let is_meant = |gift: &GiftRecord| same_name(&gift.to, to) && keys.iter().any(|key| gift.touches(key));
+    let (meant, others): (Vec<_>, Vec<_>) =
+        GiftRecord::open(session, writer.base()).await?.into_iter().partition(is_meant);
+    if meant.is_empty() {
+        return Err(GiftError::UnknownGift(others.iter().map(GiftRecord::label).collect()));
+    }
+    drop_gifts(&mut writer, &meant).await?;
+    writer.commit().await?;
+    Ok(meant.iter().map(GiftRecord::label).collect())
 }

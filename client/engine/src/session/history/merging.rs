@@ -20,11 +20,12 @@ pub(in crate::session) use self::offer::{Cause, GUEST_LIMIT, Link, Unheard};
 use super::ancestry;
 use crate::cluster::ReadError;
 use crate::session::error::is_loss;
+use crate::session::history::History;
 use crate::session::read::traversal::all_trees;
 use crate::session::{Session, SessionError};
 use crate::vault::commit::{Commit, Parent, RootPointer};
 use crate::vault::keys::VaultKeys;
-use crate::vault::merge::{self, Base, Conflict, History, Side};
+use crate::vault::merge::{self, Base, Conflict, Side};
 use crate::vault::tree::{self, Root};
 use crate::vault::{NodeStore, VaultError};
 
@@ -69,11 +70,11 @@ pub(in crate::session) fn ids(files: &Root, snapshots: &Root) -> Trees {
     [files, snapshots].map(|root| root.as_ref().map(|root| root.id))
 }
 
-impl Session {
+impl<'a> History<'a> {
     /// Merges these heads into `joined`: first those that follow the newest live set, and guests' additions last.
     /// Returns the trees of the last owner's head.
-    pub(in crate::session) fn join<'a, S: NodeStore + Send>(
-        &'a self,
+    pub(in crate::session) fn join<S: NodeStore + Send>(
+        self,
         store: &'a mut S,
         joined: &'a mut Joined,
         heads: &'a [SignedHead],
@@ -82,7 +83,7 @@ impl Session {
     }
 
     async fn join_each<S: NodeStore + Send>(
-        &self,
+        self,
         store: &mut S,
         joined: &mut Joined,
         heads: &[SignedHead],
@@ -103,7 +104,7 @@ impl Session {
         let mut unread = None;
         for head in timely {
             let before = (!joined.is_base).then(|| joined.clone());
-            match (joined.include(store, self, head).await, before) {
+            match (joined.include(store, self.session, head).await, before) {
                 (Ok(trees), _) => last = trees,
                 // A reader continues with the other heads.
                 (Err(error), Some(before)) if is_loss(&error) => {
@@ -135,13 +136,13 @@ impl Session {
     }
 
     /// The heads that this device's next head supersedes. A guest supersedes only its own.
-    pub(in crate::session) fn own_lane(&self, heads: &[SignedHead]) -> Vec<SignedHead> {
-        let own = |head: &&SignedHead| !self.is_guest() || head.device.device() == self.device();
+    pub(in crate::session) fn own_lane(self, heads: &[SignedHead]) -> Vec<SignedHead> {
+        let own = |head: &&SignedHead| !self.session.is_guest() || head.device.device() == self.session.device();
         heads.iter().filter(own).cloned().collect()
     }
 
     /// Moves a guest's state to the owner's newest live set, which may not list the guest's stripes.
-    pub(in crate::session) async fn follow_owners(&self, joined: &mut Joined, heads: &[SignedHead]) {
+    pub(in crate::session) async fn follow_owners(self, joined: &mut Joined, heads: &[SignedHead]) {
         let owners: Vec<Swept<'_>> = heads.iter().filter(|head| !head.is_guests()).map(Swept::of).collect();
         let newest = self.followed(&owners).await.newest(&owners).unwrap_or(joined.live_set);
         if newest != joined.live_set && newest.0 >= joined.live_set.0 {
@@ -150,45 +151,55 @@ impl Session {
     }
 
     /// Asks the nodes which live sets they follow, unless all these states name the same one.
-    async fn followed(&self, states: &[Swept<'_>]) -> Followed {
+    async fn followed(self, states: &[Swept<'_>]) -> Followed {
         let named: BTreeSet<(u64, Digest)> = states.iter().map(|state| state.live_set).collect();
         let Some(newest) = named.last().filter(|_| named.len() > 1) else { return Followed::default() };
-        let replies = self.follow_live_set(newest.0).await;
+        let replies = self.session.liveness().follow_live_set(newest.0).await;
         let live_set =
             |reply: &wire::FollowLiveSetReply| (reply.live_set, Digest::from_slice(&reply.list).unwrap_or_default());
-        Followed { live_sets: replies.iter().map(live_set).collect(), nodes: self.inner.cluster.members().ring().len() }
+        Followed {
+            live_sets: replies.iter().map(live_set).collect(),
+            nodes: self.session.inner.cluster.members().ring().len(),
+        }
     }
 
     /// Merges a head that was never acknowledged. Its writer was told that the commit failed, so the head is skipped
     /// (`None`) if too little of its data is left.
     async fn include_late<S: NodeStore + Send>(
-        &self,
+        self,
         store: &mut S,
         joined: &mut Joined,
         head: &SignedHead,
         newest: (u64, Digest),
     ) -> Result<Option<Trees>, SessionError> {
-        let keys = &self.inner.keys;
+        let keys = &self.session.inner.keys;
         let before = joined.clone();
         let included = async {
             if joined.is_base {
                 // The next commit must not reference deleted stripes.
                 let commit = Commit::load(store, keys, &RootPointer::open(keys, &head.root)?).await?;
-                let reader = self.catalog_reader();
-                let mut needed = self.needed_by(&reader, all_trees(&commit.files, &commit.snapshots)).await;
+                let reader = self.session.catalog_reader();
+                let mut needed =
+                    self.session.liveness().needed_by(&reader, all_trees(&commit.files, &commit.snapshots)).await;
                 if !needed.broken.is_empty() {
                     return Err(needed.broken.swap_remove(0).why);
                 }
-                let live_set = self.live_set_of(newest).await?;
-                self.hold(needed.footprint.stripes().filter(|stripe| !live_set.lists(stripe)), newest.0).await?;
+                let live_set = self.session.liveness().live_set_of(newest).await?;
+                self.session
+                    .liveness()
+                    .hold(needed.footprint.stripes().filter(|stripe| !live_set.lists(stripe)), newest.0)
+                    .await?;
             }
-            joined.include(store, self, head).await
+            joined.include(store, self.session, head).await
         };
         match included.await {
             Ok(trees) => Ok(Some(trees)),
             // A head that merged two prunes of one number before nodes followed either also looks late. Its data still
             // exists, so the error is temporary.
-            Err(error) if head.live_set == newest.0 && self.now_ms() < head.created_ms.saturating_add(FORGOTTEN_MS) => {
+            Err(error)
+                if head.live_set == newest.0
+                    && self.session.now_ms() < head.created_ms.saturating_add(FORGOTTEN_MS) =>
+            {
                 Err(error)
             }
             Err(
@@ -325,7 +336,7 @@ impl Joined {
             };
             let [files, snapshots] = bases.unwrap_or(ancestry::NONE);
             let tips = self.parents.iter().map(|(parent, _)| parent.commit).chain([root]).collect();
-            let history = History { tips, own: self.is_base.then(|| session.host()) };
+            let history = merge::History { tips, own: self.is_base.then(|| session.host()) };
             let conflicts = Some((&history, &mut self.conflicts));
             let ours = (&self.files, &*self.host, self.time_ms);
             self.files =
@@ -370,7 +381,7 @@ async fn three_way<S: NodeStore + Send>(
     (base, swept): (Base, bool),
     ours: Version<'_>,
     theirs: Version<'_>,
-    conflicts: Option<(&History<'_>, &mut Vec<Conflict>)>,
+    conflicts: Option<(&merge::History<'_>, &mut Vec<Conflict>)>,
 ) -> Result<Root, SessionError> {
     let side = |(files, device, time_ms): Version<'_>| Side { files: files.clone(), device: device.into(), time_ms };
     let (history, conflicts) = conflicts.unzip();

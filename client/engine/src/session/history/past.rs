@@ -6,6 +6,7 @@ use futures_util::stream::{self, StreamExt};
 use potluck_proto::head::{HeadSet, SignedHead};
 use potluck_proto::id::DeviceId;
 
+use super::History;
 use crate::session::read::fetch::Source;
 use crate::session::{Freshness, ListedSnapshot, Session, SessionError, State};
 
@@ -42,6 +43,13 @@ pub struct Past {
     session: Session,
     moments: Vec<Moment>,
     source: Source,
+}
+
+impl History<'_> {
+    /// The earlier states that the nodes keep. It works even if the newest cannot be read.
+    pub async fn past(self) -> Past {
+        Box::pin(past(self.session)).await
+    }
 }
 
 pub(in crate::session) async fn past(session: &Session) -> Past {
@@ -104,7 +112,11 @@ impl Past {
         self.session.inner.keyring.reach(&heads);
         // Only the nodes know whether a swept state is still in their trash.
         let is_swept = self.moments.iter().any(|it| it.time_ms == committed_ms && it.is_swept);
-        let state = self.session.recalled(heads, if is_swept { Source::Cluster } else { self.source.clone() }).await?;
+        let state = self
+            .session
+            .offline()
+            .recalled(heads, if is_swept { Source::Cluster } else { self.source.clone() })
+            .await?;
         let freshness = Freshness::PossiblyStale("it is from the vault's history".into());
         Ok(State { committed_ms, freshness, is_recalled: false, ..state })
     }
@@ -133,10 +145,10 @@ impl Past {
     /// The complete snapshots that only the history lists, and that the vault's delay still keeps. The oldest comes
     /// first.
     pub async fn forgotten(&self, now: &State) -> Result<Vec<ListedSnapshot>, SessionError> {
-        if self.session.guard().delay.is_zero() {
+        if self.session.access().guard().delay.is_zero() {
             return Ok(Vec::new());
         }
-        let listed = self.session.snapshots_that_are_listed(now).await?.0;
+        let listed = self.session.snapshot_list().readable(now).await?.0;
         let mut known = BTreeSet::from_iter(listed.iter().map(ListedSnapshot::identity));
         let mut trees = BTreeSet::from([now.snapshots.as_ref().map(|root| root.id)]);
         let mut forgotten = Vec::new();
@@ -144,7 +156,7 @@ impl Past {
         for state in self.states(self.moments.iter().rev().filter(|it| !it.is_guests() && !it.is_swept).collect()).await
         {
             if trees.insert(state.snapshots.as_ref().map(|root| root.id)) {
-                let then = self.session.snapshots_beside(&state, &known).await.unwrap_or_default();
+                let then = self.session.snapshot_list().snapshots_beside(&state, &known).await.unwrap_or_default();
                 forgotten
                     .extend(then.into_iter().filter(|kept| kept.snapshot.complete && known.insert(kept.identity())));
             }

@@ -11,6 +11,7 @@ use potluck_proto::sync::Mutex;
 
 use super::merging::{Joined, Unheard};
 use crate::cluster::{HeadsRead, Stale};
+use crate::session::history::History;
 use crate::session::local::home::{DEFAULT_VAULT, Seen, VaultFolder};
 use crate::session::read::fetch::{Fetcher, Source};
 use crate::session::{Session, SessionError};
@@ -194,40 +195,48 @@ pub(in crate::session) fn store_in_memory(
 }
 
 pub(in crate::session) async fn state(session: &Session) -> Result<State, SessionError> {
-    let heads = session.read_heads().await?;
-    session.readable(&heads).await
+    let heads = session.history().read_heads().await?;
+    session.history().readable(&heads).await
 }
 
-pub(in crate::session) async fn state_onwards(session: &Session) -> Result<State, SessionError> {
-    let heads = session.read_heads().await?;
-    match (&heads.stale, &heads.rollback) {
-        (Some(stale @ Stale::TooFew { .. }), _) | (Some(stale), Some(_)) => Err(SessionError::NoQuorum(stale.clone())),
-        (None, Some(rollback)) => Err(SessionError::RolledBack { seen_ms: rollback.seen_ms }),
-        _ => session.readable(&heads).await,
+impl<'a> History<'a> {
+    /// Like [`Session::state`], but fails without a quorum, or if this device has seen a newer state.
+    pub async fn state_onwards(self) -> Result<State, SessionError> {
+        let heads = self.read_heads().await?;
+        match (&heads.stale, &heads.rollback) {
+            (Some(stale @ Stale::TooFew { .. }), _) | (Some(stale), Some(_)) => {
+                Err(SessionError::NoQuorum(stale.clone()))
+            }
+            (None, Some(rollback)) => Err(SessionError::RolledBack { seen_ms: rollback.seen_ms }),
+            _ => self.readable(&heads).await,
+        }
     }
-}
 
-pub(in crate::session) async fn nightly_rollback(session: &Session) -> Option<Rollback> {
-    let seen = session.inner.folder.nightly_home().vault(DEFAULT_VAULT).and_then(|folder| folder.seen());
-    let seen = seen.ok().filter(|seen| seen.vector != VersionVector::default())?;
-    let heads = session.checked(session.inner.cluster.read_heads(session.vault_id()).await, &seen);
-    heads.rollback.filter(|_| heads.stale.is_none())
-}
-
-pub(in crate::session) fn accept_rollback(session: &Session, shown: &State) -> Result<(), SessionError> {
-    match shown.rollback {
-        Some(_) => go_back(&session.inner.folder, &shown.vector, shown.committed_ms),
-        None => Ok(()),
+    /// Like [`State::rollback`], for the device that makes this machine's nightly backups. It keeps its own record.
+    /// If that is damaged, the device's own next run says so.
+    pub async fn nightly_rollback(self) -> Option<Rollback> {
+        let seen = self.session.inner.folder.nightly_home().vault(DEFAULT_VAULT).and_then(|folder| folder.seen());
+        let seen = seen.ok().filter(|seen| seen.vector != VersionVector::default())?;
+        let heads = self.checked(self.session.inner.cluster.read_heads(self.session.vault_id()).await, &seen);
+        heads.rollback.filter(|_| heads.stale.is_none())
     }
-}
 
-pub(in crate::session) fn accept_nightly_rollback(session: &Session, shown: &State) -> Result<(), SessionError> {
-    go_back(&session.inner.folder.nightly_home().vault(DEFAULT_VAULT)?, &shown.vector, shown.committed_ms)
-}
+    /// Accepts `shown` as the true state although this device has seen a newer one. Warn the user first. Does nothing
+    /// unless [`State::rollback`] is set. If the newer state reappears, the two are merged.
+    pub fn accept_rollback(self, shown: &State) -> Result<(), SessionError> {
+        match shown.rollback {
+            Some(_) => go_back(&self.session.inner.folder, &shown.vector, shown.committed_ms),
+            None => Ok(()),
+        }
+    }
 
-impl Session {
+    /// The same for the nightly device, after [`Session::nightly_rollback`] has found one.
+    pub fn accept_nightly_rollback(self, shown: &State) -> Result<(), SessionError> {
+        go_back(&self.session.inner.folder.nightly_home().vault(DEFAULT_VAULT)?, &shown.vector, shown.committed_ms)
+    }
+
     /// Loads the state of these heads, and records it as seen if a quorum has it. Fails without a head or a quorum.
-    pub(in crate::session) async fn readable(&self, heads: &Heads) -> Result<State, SessionError> {
+    pub(in crate::session) async fn readable(self, heads: &Heads) -> Result<State, SessionError> {
         if heads.heads.is_empty()
             && let Some(stale) = &heads.stale
         {
@@ -237,7 +246,7 @@ impl Session {
         if heads.rollback.is_none() {
             state.newest_heads = heads.heads.clone().into();
         }
-        self.keep_first_heads(&state);
+        self.session.offline().keep_first_heads(&state);
         // Without a quorum, a head may never have been acknowledged. Later reads need not show it then.
         if heads.stale.is_none()
             && let Err(error) = self.remember(heads)
@@ -248,57 +257,63 @@ impl Session {
         Ok(state)
     }
 
-    pub(in crate::session) async fn read_heads(&self) -> Result<Heads, SessionError> {
+    pub(in crate::session) async fn read_heads(self) -> Result<Heads, SessionError> {
         // Read this first: another local command may see a newer state while we wait for answers.
-        let seen = self.inner.folder.seen()?;
-        let read = self.inner.cluster.read_heads(self.vault_id()).await;
+        let seen = self.session.inner.folder.seen()?;
+        let read = self.session.inner.cluster.read_heads(self.session.vault_id()).await;
         self.follow_keys(&read.heads)?;
         Ok(self.checked(read, &seen))
     }
 
     /// Like [`Session::read_heads`], but asks every member. For a device with no local state.
-    pub(in crate::session) async fn read_heads_of_all(&self) -> Result<Heads, SessionError> {
-        let seen = self.inner.folder.seen()?;
-        let read = self.inner.cluster.read_heads_of_all(self.vault_id()).await;
+    pub(in crate::session) async fn read_heads_of_all(self) -> Result<Heads, SessionError> {
+        let seen = self.session.inner.folder.seen()?;
+        let read = self.session.inner.cluster.read_heads_of_all(self.session.vault_id()).await;
         self.follow_keys(&read.heads)?;
         Ok(self.checked(read, &seen))
     }
 
     /// A start without the cluster needs the new keys too.
-    fn follow_keys(&self, heads: &[SignedHead]) -> Result<(), SessionError> {
-        let before = self.inner.keys.newest().epoch;
-        self.inner.keyring.follow()?;
-        if self.inner.keys.newest().epoch != before {
-            self.keep_members();
+    fn follow_keys(self, heads: &[SignedHead]) -> Result<(), SessionError> {
+        let before = self.session.inner.keys.newest().epoch;
+        self.session.inner.keyring.follow()?;
+        if self.session.inner.keys.newest().epoch != before {
+            self.session.connection().keep_members();
         }
-        self.inner.keyring.reach(heads);
+        self.session.inner.keyring.reach(heads);
         Ok(())
     }
 
-    fn checked(&self, read: HeadsRead, seen: &Seen) -> Heads {
+    fn checked(self, read: HeadsRead, seen: &Seen) -> Heads {
         let HeadsRead { mut heads, stale, behind } = read;
-        let cluster = self.cluster_id();
-        heads.retain(|head| head.vault() == self.vault_id() && head.cluster == cluster);
+        let cluster = self.session.cluster_id();
+        heads.retain(|head| head.vault() == self.session.vault_id() && head.cluster == cluster);
         let heads = Heads { heads, stale, behind, rollback: None, salvages: false };
         Heads { rollback: heads.lack(seen).then_some(Rollback { seen_ms: seen.committed_ms }), ..heads }
     }
 
     /// Merges these heads in memory, with the guests' former heads.
-    pub(in crate::session) fn state_of<'a>(&'a self, heads: &'a Heads) -> BoxFuture<'a, Result<State, SessionError>> {
-        Box::pin(async { Ok(self.state_and_origin(heads, Source::Cluster).await?.0) })
+    pub(in crate::session) fn state_of(self, heads: &'a Heads) -> BoxFuture<'a, Result<State, SessionError>> {
+        Box::pin(async move { Ok(self.state_and_origin(heads, Source::Cluster).await?.0) })
     }
 
-    pub(in crate::session) fn scratch(&self) -> Scratch {
+    pub(in crate::session) fn scratch(self) -> Scratch {
         let (source, overlay, stripes) = Default::default();
-        Scratch { keys: self.inner.keys.clone(), fetcher: self.inner.fetcher.clone(), source, overlay, stripes }
+        Scratch {
+            keys: self.session.inner.keys.clone(),
+            fetcher: self.session.inner.fetcher.clone(),
+            source,
+            overlay,
+            stripes,
+        }
     }
 
     pub(in crate::session) async fn state_and_origin(
-        &self,
+        self,
         heads: &Heads,
         source: Source,
     ) -> Result<(State, Origin), SessionError> {
-        let mut scratch = Scratch { source, ..self.scratch() };
+        let mut scratch = Scratch { source, ..self.session.history().scratch() };
         let mut joined = Joined { salvages: heads.salvages, ..Joined::default() };
         // Without a quorum the state is doubtful anyway, and a second question would wait as long as the first.
         let is_answered = !matches!(heads.stale, Some(Stale::TooFew { .. }));
@@ -339,34 +354,34 @@ impl Session {
     }
 
     /// Records these heads as seen, if they are new.
-    pub(in crate::session) fn remember(&self, heads: &Heads) -> Result<(), SessionError> {
+    pub(in crate::session) fn remember(self, heads: &Heads) -> Result<(), SessionError> {
         let committed_ms = heads.heads.iter().map(|head| head.created_ms).max().unwrap_or(0);
         self.remember_vector(&joined(&heads.heads), committed_ms)
     }
 
     pub(in crate::session) fn remember_vector(
-        &self,
+        self,
         vector: &VersionVector,
         committed_ms: u64,
     ) -> Result<(), SessionError> {
         let is_news = |seen: &Seen| matches!(vector.compare(&seen.vector), Causality::After | Causality::Concurrent);
-        if !is_news(&self.inner.folder.seen()?) {
+        if !is_news(&self.session.inner.folder.seen()?) {
             return Ok(());
         }
-        let _turn = self.inner.folder.seen_turn()?;
-        let mut seen = self.inner.folder.seen()?;
+        let _turn = self.session.inner.folder.seen_turn()?;
+        let mut seen = self.session.inner.folder.seen()?;
         if is_news(&seen) {
             seen.vector.join(vector);
             seen.committed_ms = seen.committed_ms.max(committed_ms);
-            self.inner.folder.set_seen(&seen)?;
+            self.session.inner.folder.set_seen(&seen)?;
         }
         Ok(())
     }
 
     /// Accepts these heads as the true state, whatever this device has seen.
-    pub(in crate::session) fn go_back_to(&self, heads: &Heads) -> Result<(), SessionError> {
+    pub(in crate::session) fn go_back_to(self, heads: &Heads) -> Result<(), SessionError> {
         let committed_ms = heads.heads.iter().map(|head| head.created_ms).max().unwrap_or(0);
-        go_back(&self.inner.folder, &joined(&heads.heads), committed_ms)
+        go_back(&self.session.inner.folder, &joined(&heads.heads), committed_ms)
     }
 }
 

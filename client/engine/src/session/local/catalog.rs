@@ -4,12 +4,12 @@
 //! authenticated, and states a fact that never changes. So a lost, stale or damaged record is a miss, and costs time
 //! or a second upload. No failure of the catalog fails a job. Layout: LOCAL-STATE.md, "Catalog".
 
-pub(in crate::session) mod chunks;
-pub(in crate::session) mod fault;
+pub(crate) mod chunks;
+pub(crate) mod fault;
 pub(crate) mod journal;
-pub(in crate::session) mod objects;
+pub(crate) mod objects;
 mod sealing;
-pub(in crate::session) mod stripes;
+pub(crate) mod stripes;
 
 use std::fs::File;
 use std::io;
@@ -80,7 +80,7 @@ struct Open {
 type Failure = Box<dyn std::error::Error>;
 
 impl Catalog {
-    pub(in crate::session) fn new(folder: PathBuf, keys: &VaultKeys) -> Self {
+    pub(crate) fn new(folder: PathBuf, keys: &VaultKeys) -> Self {
         let (open, first_fault, was_emptied) = Default::default();
         Self {
             folder,
@@ -93,17 +93,17 @@ impl Catalog {
     }
 
     /// Never opens it, for a session whose vault is on a local disk anyway.
-    pub(in crate::session) fn do_without(&self) {
+    pub(crate) fn do_without(&self) {
         self.open.get_or_init(|| None);
     }
 
     /// The first fault that this session's jobs have met.
-    pub(in crate::session) fn first_fault(&self) -> Option<&CatalogFault> {
+    pub(crate) fn first_fault(&self) -> Option<&CatalogFault> {
         self.first_fault.get()
     }
 
     /// Tries whether the catalog takes a record now. No file keeps the answer, as a full disk could not take one.
-    pub(in crate::session) fn probe(&self) -> Option<CatalogFault> {
+    pub(crate) fn probe(&self) -> Option<CatalogFault> {
         let probe = |open: &Open| match is_nearly_full(&open.beside) {
             true => Some(self.disk_full()),
             false => open.try_write().err().map(|error| self.unusable(&error)),
@@ -116,7 +116,7 @@ impl Catalog {
     }
 
     /// Makes all records so far survive a power cut.
-    pub(in crate::session) fn sync(&self) -> io::Result<()> {
+    pub(crate) fn sync(&self) -> io::Result<()> {
         let Some(open) = self.opened() else { return Ok(()) };
         // A new database's own file is not synced, and the log is of no use without it. Only SQLite may open that file.
         if !self.is_file_synced.swap(true, Ordering::Relaxed) {
@@ -181,7 +181,7 @@ impl Catalog {
         }
     }
 
-    pub(in crate::session) fn warn(&self, error: &dyn std::fmt::Display) {
+    pub(crate) fn warn(&self, error: &dyn std::fmt::Display) {
         self.note(self.unusable(error));
     }
 

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::home::VaultFolder;
 use super::state_file::StateFile;
 use crate::disks::{DiskKind, MountedDisks};
+use crate::session::local::disks;
 
 /// Most other disks that are remembered for one path.
 const DISKS: usize = 16;
@@ -131,7 +132,7 @@ impl Copies {
     pub fn note_disk(vault: &VaultFolder, path: &Path, disk: u64, now_ms: u64) -> io::Result<()> {
         let own = potluck_sys::os::canonical(vault.of_computer())?;
         let mounted = MountedDisks::now();
-        vault.change_known_disks(|known| known.note(path, &own, true, &mounted))?;
+        disks::change_known_disks(vault, |known| known.note(path, &own, true, &mounted))?;
         Self::change(vault, |all| {
             let Some(kept) = all.get_mut(path) else { return };
             kept.turn_to(disk, now_ms);
@@ -142,16 +143,16 @@ impl Copies {
     /// Gives each copy whose disk is mounted elsewhere its new path.
     pub fn follow_disks(vault: &VaultFolder) -> io::Result<()> {
         for old in Self::of(vault).all.keys() {
-            let moved = vault.known_disks().moved(old, false, &MountedDisks::now());
+            let moved = disks::known_disks(vault).moved(old, false, &MountedDisks::now());
             let Some(new) = moved.filter(|new| !Self::of(vault).all.contains_key(new)) else { continue };
-            vault.note_moved_folder(old, &new)?;
+            disks::note_moved_folder(vault, old, &new)?;
             Self::change(vault, |all| all.remove(old).map(|kept| all.insert(new, kept)))?;
         }
         Ok(())
     }
 
     /// Notes that a copy has no complete state any more.
-    pub(in crate::session) fn note_incomplete(vault: &VaultFolder, path: &Path) -> io::Result<()> {
+    pub(crate) fn note_incomplete(vault: &VaultFolder, path: &Path) -> io::Result<()> {
         Self::change(vault, |all| all.get_mut(path).into_iter().for_each(|kept| kept.updated_ms = None))
     }
 

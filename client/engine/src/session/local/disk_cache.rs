@@ -22,9 +22,9 @@ use potluck_sys::executor::Executor;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
-pub(in crate::session) use self::eviction::Eviction;
+pub(crate) use self::eviction::Eviction;
 use self::files::{Files, Item, Wait};
-pub(in crate::session) use self::files::{Route, last_limit, mark_as_cache};
+pub(crate) use self::files::{Route, last_limit, mark_as_cache};
 use crate::vault::pages::Pages;
 use crate::vault::seal::PLAIN_LIMIT;
 
@@ -69,7 +69,7 @@ enum Write {
     Other(Box<dyn FnOnce() + Send>),
 }
 
-pub(in crate::session) struct DiskCache {
+pub(crate) struct DiskCache {
     files: Arc<Files>,
     readers: Executor,
     /// A read has used up its head start, and no read has ended since.
@@ -80,7 +80,7 @@ pub(in crate::session) struct DiskCache {
 
 impl DiskCache {
     /// Opens or makes a cache of at most `bytes` in `folder`.
-    pub(in crate::session) fn open(folder: &Path, bytes: u64) -> io::Result<Self> {
+    pub(crate) fn open(folder: &Path, bytes: u64) -> io::Result<Self> {
         let files = Arc::new(Files::open(folder, bytes)?);
         let (queue, queued) = mpsc::channel();
         let written = files.clone();
@@ -90,12 +90,12 @@ impl DiskCache {
     }
 
     /// Queues verified plaintexts, unless the disk is too far behind.
-    pub(in crate::session) fn keep(&self, plains: impl IntoIterator<Item = (Pages, Bytes)>, route: Route) {
+    pub(crate) fn keep(&self, plains: impl IntoIterator<Item = (Pages, Bytes)>, route: Route) {
         self.queue_batches(plains, |batch| Write::Plains(batch, route));
     }
 
     /// The same for plaintexts that it may have already. An upload that is tried again must not push all else out.
-    pub(in crate::session) fn keep_once(&self, plains: impl IntoIterator<Item = (Pages, Bytes)>, route: Route) {
+    pub(crate) fn keep_once(&self, plains: impl IntoIterator<Item = (Pages, Bytes)>, route: Route) {
         self.queue_batches(plains, |batch| Write::Lacking(batch, route));
     }
 
@@ -120,7 +120,7 @@ impl DiskCache {
     }
 
     /// Queues a write of about so many `bytes` to another cache on the same disk.
-    pub(in crate::session) fn keep_other(&self, bytes: usize, write: impl FnOnce() + Send + 'static) {
+    pub(crate) fn keep_other(&self, bytes: usize, write: impl FnOnce() + Send + 'static) {
         self.enqueue(Write::Other(Box::new(write)), bytes + QUEUE_COST);
     }
 
@@ -132,20 +132,20 @@ impl DiskCache {
     }
 
     /// Waits briefly until the queue is written.
-    pub(in crate::session) async fn settle(&self) {
+    pub(crate) async fn settle(&self) {
         let _ = timeout(SETTLE, self.room.acquire_many(QUEUE_BYTES)).await;
     }
 
     /// Whether the plaintext is probably here. Its first page is the first to be overwritten. If that page is not in
     /// memory, the kernel begins to load all pages.
-    pub(in crate::session) async fn prefetch(&self, pages: Pages) -> bool {
+    pub(crate) async fn prefetch(&self, pages: Pages) -> bool {
         let found = self.read_waiting(pages, 0..1, Wait::AndPrefetch, async { Ok::<_, ()>(Bytes::new()) }).await;
         found.is_ok_and(|bytes| !bytes.is_empty())
     }
 
     /// Reads a range of a plaintext, clipped to its end, or gives the result of `fetch`. The first poll suffices if the
     /// kernel has the pages in memory.
-    pub(in crate::session) async fn read_or<E>(
+    pub(crate) async fn read_or<E>(
         &self,
         pages: Pages,
         range: Range<usize>,
@@ -172,7 +172,7 @@ impl DiskCache {
     }
 
     /// Gives what `find` reads from this disk, or else the result of `fetch`.
-    pub(in crate::session) async fn find_or<E>(
+    pub(crate) async fn find_or<E>(
         &self,
         find: impl FnOnce() -> Option<Bytes> + Send + 'static,
         fetch: impl Future<Output = Result<Bytes, E>>,

@@ -236,7 +236,7 @@ pub(crate) fn is_vault_folder(has: impl Fn(&str) -> bool) -> bool {
     [VAULT_CERT, DEVICE_CERT, PROFILE].into_iter().all(has)
 }
 
-pub(in crate::session) fn valid_name(name: &str) -> bool {
+pub(crate) fn valid_name(name: &str) -> bool {
     let letters = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
     letters && (1..=NAME_LIMIT).contains(&name.len()) && !name.starts_with('.')
 }
@@ -272,11 +272,11 @@ mod text {
     use serde::de::Error;
     use serde::{Deserialize, Deserializer, Serializer};
 
-    pub(super) fn serialize<T: Display, S: Serializer>(value: &T, serializer: S) -> Result<S::Ok, S::Error> {
+    pub(crate) fn serialize<T: Display, S: Serializer>(value: &T, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_str(value)
     }
 
-    pub(super) fn deserialize<'de, T: FromStr<Err: Display>, D: Deserializer<'de>>(source: D) -> Result<T, D::Error> {
+    pub(crate) fn deserialize<'de, T: FromStr<Err: Display>, D: Deserializer<'de>>(source: D) -> Result<T, D::Error> {
         String::deserialize(source)?.parse().map_err(D::Error::custom)
     }
 }
@@ -289,11 +289,11 @@ mod text_list {
     use serde::de::Error;
     use serde::{Deserialize, Deserializer, Serializer};
 
-    pub(super) fn serialize<T: Display, S: Serializer>(values: &[T], serializer: S) -> Result<S::Ok, S::Error> {
+    pub(crate) fn serialize<T: Display, S: Serializer>(values: &[T], serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_seq(values.iter().map(T::to_string))
     }
 
-    pub(super) fn deserialize<'de, T: FromStr<Err: Display>, D: Deserializer<'de>>(
+    pub(crate) fn deserialize<'de, T: FromStr<Err: Display>, D: Deserializer<'de>>(
         source: D,
     ) -> Result<Vec<T>, D::Error> {
         let texts = Vec::<String>::deserialize(source)?;
@@ -309,14 +309,14 @@ mod text_option {
     use serde::de::Error;
     use serde::{Deserialize, Deserializer, Serializer};
 
-    pub(super) fn serialize<T: Display, S: Serializer>(value: &Option<T>, serializer: S) -> Result<S::Ok, S::Error> {
+    pub(crate) fn serialize<T: Display, S: Serializer>(value: &Option<T>, serializer: S) -> Result<S::Ok, S::Error> {
         match value {
             Some(value) => serializer.collect_str(value),
             None => serializer.serialize_none(),
         }
     }
 
-    pub(super) fn deserialize<'de, T: FromStr<Err: Display>, D: Deserializer<'de>>(
+    pub(crate) fn deserialize<'de, T: FromStr<Err: Display>, D: Deserializer<'de>>(
         source: D,
     ) -> Result<Option<T>, D::Error> {
         Option::<String>::deserialize(source)?.map(|text| text.parse().map_err(D::Error::custom)).transpose()
@@ -353,11 +353,11 @@ pub struct VaultFolder {
 }
 
 /// Most concurrent writers per vault on this machine. Each acts like a separate device.
-pub(in crate::session) const SEATS: usize = 8;
+pub(crate) const SEATS: usize = 8;
 
 /// A writer's exclusive slot, with its own counter.
 #[derive(Debug)]
-pub(in crate::session) struct Seat {
+pub(crate) struct Seat {
     folder: VaultFolder,
     number: usize,
     _lock: File,
@@ -365,18 +365,18 @@ pub(in crate::session) struct Seat {
 
 impl Seat {
     /// The saved counter; `None` if it is missing or damaged, in which case the writer picks a new number.
-    pub(in crate::session) fn counter(&self) -> Result<Option<Counter>, HomeError> {
+    pub(crate) fn counter(&self) -> Result<Option<Counter>, HomeError> {
         Ok(self.folder.read(&of_seat(COUNTER, self.number))?.and_then(|bytes| checked(&bytes, decode_counter).ok()))
     }
 
     /// Durable when it returns.
-    pub(in crate::session) fn set_counter(&self, counter: &Counter) -> Result<(), HomeError> {
+    pub(crate) fn set_counter(&self, counter: &Counter) -> Result<(), HomeError> {
         let mut encoder = Encoder::new();
         encoder.u16(STATE_VERSION).u64(counter.number).u64(counter.counter).u8(counter.clean.into());
         let file = of_seat(COUNTER, self.number);
         let bytes = with_sum(encoder);
         match self.folder.replace(&file, &bytes) {
-            Err(error) if self.folder.does_without(&error) => {
+            Err(error) if does_without(&self.folder, &error) => {
                 // The file keeps its length. If it is torn or missing, the next writer picks a new number.
                 let path = self.folder.path.join(file);
                 match File::options().write(true).open(&path) {
@@ -390,7 +390,7 @@ impl Seat {
     }
 
     /// See [`VaultFolder::forget_chunks`].
-    pub(in crate::session) fn forget_chunks(&self) -> Result<(), HomeError> {
+    pub(crate) fn forget_chunks(&self) -> Result<(), HomeError> {
         self.folder.forget_chunks()
     }
 }
@@ -424,26 +424,18 @@ impl VaultFolder {
         Self { frugal: true, ..self }
     }
 
-    fn does_without(&self, error: &HomeError) -> bool {
-        self.frugal && matches!(error, HomeError::Io { source, .. } if is_full(source))
-    }
-
-    pub(in crate::session) fn make(&self) -> Result<(), HomeError> {
+    pub(crate) fn make(&self) -> Result<(), HomeError> {
         durable::make_folder(&self.path).map_err(io_at(&self.path))
     }
 
-    pub(super) fn read(&self, file: &str) -> Result<Option<Vec<u8>>, HomeError> {
+    pub(crate) fn read(&self, file: &str) -> Result<Option<Vec<u8>>, HomeError> {
         let path = self.path.join(file);
         durable::read(&path).map_err(io_at(&path))
     }
 
-    pub(super) fn replace(&self, file: &str, contents: &[u8]) -> Result<(), HomeError> {
+    pub(crate) fn replace(&self, file: &str, contents: &[u8]) -> Result<(), HomeError> {
         let path = self.path.join(file);
         durable::replace(&path, contents).map_err(io_at(&path))
-    }
-
-    fn damaged(&self, file: &str, why: impl ToString) -> HomeError {
-        HomeError::Damaged { path: self.path.join(file), why: why.to_string() }
     }
 
     /// The profile. [`HomeError::NoVault`] if the vault is not set up.
@@ -454,43 +446,43 @@ impl VaultFolder {
                 Err(HomeError::NoVault(self.path.clone()))
             }
             Err(TextError::Read(source)) => Err(HomeError::Io { path, source }),
-            read => read.map_err(|error| self.damaged(PROFILE, error)),
+            read => read.map_err(|error| damaged(self, PROFILE, error)),
         }?;
-        let text = text.as_str().map_err(|error| self.damaged(PROFILE, error))?;
+        let text = text.as_str().map_err(|error| damaged(self, PROFILE, error))?;
         let why = |error: toml::de::Error| complaint(text, error.span().map(|span| span.start), error.message());
-        toml::from_str(text).map_err(|error| self.damaged(PROFILE, why(error)))
+        toml::from_str(text).map_err(|error| damaged(self, PROFILE, why(error)))
     }
 
-    pub(in crate::session) fn set_profile(&self, profile: &VaultSettings) -> Result<(), HomeError> {
-        let text = toml::to_string(profile).map_err(|error| self.damaged(PROFILE, error))?;
+    pub(crate) fn set_profile(&self, profile: &VaultSettings) -> Result<(), HomeError> {
+        let text = toml::to_string(profile).map_err(|error| damaged(self, PROFILE, error))?;
         self.replace(PROFILE, text.as_bytes())
     }
 
-    pub(in crate::session) fn keyfile(&self) -> Result<Option<Vec<u8>>, HomeError> {
+    pub(crate) fn keyfile(&self) -> Result<Option<Vec<u8>>, HomeError> {
         self.read(KEYFILE)
     }
 
-    pub(in crate::session) fn set_keyfile(&self, bytes: &[u8]) -> Result<(), HomeError> {
+    pub(crate) fn set_keyfile(&self, bytes: &[u8]) -> Result<(), HomeError> {
         self.replace(KEYFILE, bytes)
     }
 
-    pub(in crate::session) fn certs(&self) -> Result<(DeviceCert, VaultCert), HomeError> {
-        let missing = |file| self.damaged(file, "it is missing");
+    pub(crate) fn certs(&self) -> Result<(DeviceCert, VaultCert), HomeError> {
+        let missing = |file| damaged(self, file, "it is missing");
         let device = self.read(DEVICE_CERT)?.ok_or_else(|| missing(DEVICE_CERT))?;
         let vault = self.read(VAULT_CERT)?.ok_or_else(|| missing(VAULT_CERT))?;
-        let device = DeviceCert::decode(&device).map_err(|error| self.damaged(DEVICE_CERT, error))?;
-        let vault = VaultCert::decode(&vault).map_err(|error| self.damaged(VAULT_CERT, error))?;
+        let device = DeviceCert::decode(&device).map_err(|error| damaged(self, DEVICE_CERT, error))?;
+        let vault = VaultCert::decode(&vault).map_err(|error| damaged(self, VAULT_CERT, error))?;
         Ok((device, vault))
     }
 
-    pub(in crate::session) fn set_certs(&self, device: &DeviceCert, vault: &VaultCert) -> Result<(), HomeError> {
+    pub(crate) fn set_certs(&self, device: &DeviceCert, vault: &VaultCert) -> Result<(), HomeError> {
         self.replace(DEVICE_CERT, device.as_bytes())?;
         self.replace(VAULT_CERT, vault.as_bytes())
     }
 
     /// Takes the keys and certificates of another folder of the same vault, and removes that folder. If this is
     /// interrupted, the old certificate stays, and it can be done again.
-    pub(in crate::session) fn take_device(&self, other: &Self) -> Result<(), HomeError> {
+    pub(crate) fn take_device(&self, other: &Self) -> Result<(), HomeError> {
         for file in
             (0..SEATS).map(|number| of_seat(COUNTER, number)).chain([KEYFILE, VAULT_CERT, DEVICE_CERT].map(Into::into))
         {
@@ -528,16 +520,16 @@ impl VaultFolder {
     }
 
     /// The scheme with the largest k that this computer knows of. It becomes the weakest when the cluster shrinks.
-    pub(in crate::session) fn widest_coded(&self) -> Option<Scheme> {
+    pub(crate) fn widest_coded(&self) -> Option<Scheme> {
         serde_json::from_slice::<String>(&self.owners_or_own().read(WIDEST).ok()??).ok()?.parse().ok()
     }
 
-    pub(in crate::session) fn set_widest_coded(&self, scheme: Scheme) -> Result<(), HomeError> {
+    pub(crate) fn set_widest_coded(&self, scheme: Scheme) -> Result<(), HomeError> {
         self.owners_or_own().replace(WIDEST, format!("\"{scheme}\"").as_bytes())
     }
 
     /// The cached member table with the nightly device's, as an owner's may be years old. Damaged ones are left out.
-    pub(in crate::session) fn all_members(&self) -> Result<wire::Table, HomeError> {
+    pub(crate) fn all_members(&self) -> Result<wire::Table, HomeError> {
         let nights = self.nightly_home().vault(DEFAULT_VAULT)?.members();
         let mut all = wire::Table::default();
         for bytes in self.members()?.into_iter().chain(nights.ok().flatten()) {
@@ -564,11 +556,11 @@ impl VaultFolder {
     }
 
     /// The cached member table, still encoded; `None` if there is none.
-    pub(in crate::session) fn members(&self) -> Result<Option<Vec<u8>>, HomeError> {
+    pub(crate) fn members(&self) -> Result<Option<Vec<u8>>, HomeError> {
         self.read(MEMBERS)
     }
 
-    pub(in crate::session) fn set_members(&self, bytes: &[u8]) -> Result<(), HomeError> {
+    pub(crate) fn set_members(&self, bytes: &[u8]) -> Result<(), HomeError> {
         // Every command saves the table, but it seldom changes. Skip the sync if it is the same.
         if matches!(self.members(), Ok(Some(kept)) if kept == bytes) {
             let path = self.path.join(MEMBERS);
@@ -579,18 +571,18 @@ impl VaultFolder {
     }
 
     /// Whether the cached member table was confirmed within `age`.
-    pub(in crate::session) fn knows_members_since(&self, age: Duration) -> bool {
+    pub(crate) fn knows_members_since(&self, age: Duration) -> bool {
         let kept = fs::metadata(self.path.join(MEMBERS)).and_then(|kept| kept.modified());
         kept.is_ok_and(|at| at.elapsed().is_ok_and(|since| since < age))
     }
 
     /// Whether this machine has ever written to the vault.
-    pub(in crate::session) fn has_written(&self) -> bool {
+    pub(crate) fn has_written(&self) -> bool {
         self.path.join(COUNTER).is_file()
     }
 
     /// Locks the seen state against other local processes, which also add to it. Dropping the file unlocks it.
-    pub(in crate::session) fn seen_turn(&self) -> Result<File, HomeError> {
+    pub(crate) fn seen_turn(&self) -> Result<File, HomeError> {
         let path = self.path.join(SEEN_LOCK);
         let file = durable::open(&path).map_err(io_at(&path))?;
         file.lock().map_err(io_at(&path))?;
@@ -599,11 +591,11 @@ impl VaultFolder {
 
     /// A lock that asks this machine's gateways to hold their commits. A live set must follow all others, and would
     /// never get its turn. Without the lock, it merely may lose.
-    pub(in crate::session) fn claim_live_set(&self) -> Option<File> {
+    pub(crate) fn claim_live_set(&self) -> Option<File> {
         durable::open(&self.path.join(LIVE_SET_LOCK)).ok().filter(|file| file.lock_shared().is_ok())
     }
 
-    pub(in crate::session) fn is_live_set_claimed(&self) -> bool {
+    pub(crate) fn is_live_set_claimed(&self) -> bool {
         File::open(self.path.join(LIVE_SET_LOCK))
             .is_ok_and(|file| matches!(file.try_lock(), Err(TryLockError::WouldBlock)))
     }
@@ -611,13 +603,7 @@ impl VaultFolder {
     /// The newest state seen. Damage is an error, because it could hide the rollback that this file guards against.
     pub(crate) fn seen(&self) -> Result<Seen, HomeError> {
         let Some(bytes) = self.read(SEEN)? else { return Ok(Seen::default()) };
-        checked(&bytes, decode_seen).map_err(|error| self.damaged(SEEN, error))
-    }
-
-    /// The owner's folder, if this is the folder of its nightly device.
-    fn owners(&self) -> Option<&Path> {
-        let above = self.path.parent().filter(|home| home.ends_with(NIGHTLY))?.parent()?;
-        is_vault_folder(|file| above.join(file).is_file()).then_some(above)
+        checked(&bytes, decode_seen).map_err(|error| damaged(self, SEEN, error))
     }
 
     /// The owner's folder for its nightly device, and otherwise this one.
@@ -627,20 +613,16 @@ impl VaultFolder {
 
     /// The folder of what this computer's devices of the vault share.
     pub(crate) fn of_computer(&self) -> &Path {
-        self.owners().unwrap_or(&self.path)
+        owners(self).unwrap_or(&self.path)
     }
 
     /// The folder of the catalog. A nightly device shares its owner's.
-    pub(in crate::session) fn catalog(&self) -> PathBuf {
-        self.owners().unwrap_or(&self.path).join(CATALOG)
+    pub(crate) fn catalog(&self) -> PathBuf {
+        owners(self).unwrap_or(&self.path).join(CATALOG)
     }
 
     /// Names this device's chunk index. If it has none yet, `draw` gives the random bytes for one.
-    pub(in crate::session) fn index_owner(
-        &self,
-        device: DeviceId,
-        draw: impl FnOnce() -> [u8; 32],
-    ) -> Result<Owner, HomeError> {
+    pub(crate) fn index_owner(&self, device: DeviceId, draw: impl FnOnce() -> [u8; 32]) -> Result<Owner, HomeError> {
         let _turn = self.seen_turn()?;
         let path = self.path.join(CHUNKS);
         let mut kept = [[0; 8]; 5];
@@ -653,12 +635,12 @@ impl VaultFolder {
             generation = draw();
             self.replace(CHUNKS, &[&GENERATION[..], &generation].concat())?;
         }
-        Ok(Owner { device, is_nightly: self.owners().is_some(), generation })
+        Ok(Owner { device, is_nightly: owners(self).is_some(), generation })
     }
 
     /// Makes this device's chunk index unreadable, and deletes those of older versions. A writer that has the index
     /// open keeps using it.
-    pub(in crate::session) fn forget_chunks(&self) -> Result<(), HomeError> {
+    pub(crate) fn forget_chunks(&self) -> Result<(), HomeError> {
         for path in (0..SEATS).map(|number| self.path.join(of_seat(CHUNKS, number))) {
             match fs::remove_file(&path) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(io_at(&path)(error)),
@@ -670,17 +652,17 @@ impl VaultFolder {
         Ok(())
     }
 
-    pub(in crate::session) fn set_seen(&self, seen: &Seen) -> Result<(), HomeError> {
+    pub(crate) fn set_seen(&self, seen: &Seen) -> Result<(), HomeError> {
         let mut encoder = Encoder::new();
         encoder.u16(STATE_VERSION).u64(seen.committed_ms);
         seen.vector.encode(&mut encoder);
         // At worst a rollback is noticed later.
         self.replace(SEEN, &with_sum(encoder))
-            .or_else(|error| if self.does_without(&error) { Ok(()) } else { Err(error) })
+            .or_else(|error| if does_without(self, &error) { Ok(()) } else { Err(error) })
     }
 
     /// Takes the first free seat out of `seats`, or fails with [`HomeError::Busy`].
-    pub(in crate::session) fn seat(&self, seats: usize) -> Result<Seat, HomeError> {
+    pub(crate) fn seat(&self, seats: usize) -> Result<Seat, HomeError> {
         for number in 0..seats {
             let path = self.path.join(of_seat(LOCK, number));
             let file = durable::open(&path).map_err(io_at(&path))?;
@@ -692,6 +674,20 @@ impl VaultFolder {
         }
         Err(HomeError::Busy(self.name.clone()))
     }
+}
+
+fn does_without(folder: &VaultFolder, error: &HomeError) -> bool {
+    folder.frugal && matches!(error, HomeError::Io { source, .. } if is_full(source))
+}
+
+fn damaged(folder: &VaultFolder, file: &str, why: impl ToString) -> HomeError {
+    HomeError::Damaged { path: folder.path.join(file), why: why.to_string() }
+}
+
+/// The owner's folder, if this is the folder of its nightly device.
+fn owners(folder: &VaultFolder) -> Option<&Path> {
+    let above = folder.path.parent().filter(|home| home.ends_with(NIGHTLY))?.parent()?;
+    is_vault_folder(|file| above.join(file).is_file()).then_some(above)
 }
 
 const SUM_LEN: usize = 16;

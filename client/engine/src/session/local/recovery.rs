@@ -41,29 +41,27 @@ pub(crate) struct UnaskedLoss {
     pub(crate) before: String,
 }
 
-impl VaultFolder {
-    pub(crate) fn recovery_file(&self) -> PathBuf {
-        self.of_computer().join("recovery.json")
-    }
+pub(crate) fn recovery_file(folder: &VaultFolder) -> PathBuf {
+    folder.of_computer().join("recovery.json")
+}
 
-    pub(crate) fn shut_out_file(&self) -> PathBuf {
-        self.of_computer().join("recovery.shut-out")
-    }
+pub(crate) fn shut_out_file(folder: &VaultFolder) -> PathBuf {
+    folder.of_computer().join("recovery.shut-out")
+}
 
-    /// `None` if there has been no recovery. One that cannot be read has not ended, and its next run says why.
-    pub(crate) fn recovery_standing(&self) -> Option<RecoveryStanding> {
-        let bytes = durable::read(&self.recovery_file()).transpose()?;
-        Some(bytes.ok().and_then(|bytes| serde_json::from_slice(&bytes).ok()).unwrap_or_default())
-    }
+/// `None` if there has been no recovery. One that cannot be read has not ended, and its next run says why.
+pub(crate) fn recovery_standing(folder: &VaultFolder) -> Option<RecoveryStanding> {
+    let bytes = durable::read(&recovery_file(folder)).transpose()?;
+    Some(bytes.ok().and_then(|bytes| serde_json::from_slice(&bytes).ok()).unwrap_or_default())
+}
 
-    /// The devices of the computer whose files this one has taken over, unless that was stolen.
-    pub(crate) fn predecessors(&self) -> Vec<DeviceId> {
-        let plan = self.recovery_standing().unwrap_or_default().plan;
-        plan.devices.iter().filter(|_| !plan.is_stolen).flat_map(|id| id.parse()).collect()
-    }
+/// The devices of the computer whose files this one has taken over, unless that was stolen.
+pub(crate) fn predecessors(folder: &VaultFolder) -> Vec<DeviceId> {
+    let plan = recovery_standing(folder).unwrap_or_default().plan;
+    plan.devices.iter().filter(|_| !plan.is_stolen).flat_map(|id| id.parse()).collect()
+}
 
-    /// The files that the recovery has ended without.
-    pub(crate) fn unrecovered(&self) -> Gaps {
-        self.recovery_standing().unwrap_or_default().gaps
-    }
+/// The files that the recovery has ended without.
+pub(crate) fn unrecovered(folder: &VaultFolder) -> Gaps {
+    recovery_standing(folder).unwrap_or_default().gaps
 }

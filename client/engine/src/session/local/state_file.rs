@@ -34,15 +34,9 @@ pub(crate) trait StateFile: Default + Clone + PartialEq + Serialize + Deserializ
 }
 
 impl VaultFolder {
-    /// `None` if the file is damaged.
-    fn parse_state<T: StateFile>(&self) -> io::Result<Option<T>> {
-        let Some(bytes) = durable::read(&self.of_computer().join(T::NAME))? else { return Ok(Some(T::default())) };
-        Ok(serde_json::from_slice(&bytes).inspect_err(|error| tracing::warn!(%error, "{} is damaged", T::NAME)).ok())
-    }
-
     /// `None` if the file is damaged, or cannot be read.
     pub(crate) fn read_state<T: StateFile>(&self) -> Option<T> {
-        self.parse_state().inspect_err(|error| tracing::warn!(%error, "{} cannot be read", T::NAME)).ok()?
+        parse_state(self).inspect_err(|error| tracing::warn!(%error, "{} cannot be read", T::NAME)).ok()?
     }
 
     /// The file's path, if it is damaged or cannot be read.
@@ -53,8 +47,8 @@ impl VaultFolder {
     /// Writes only if `change` changes something. So a damaged decision stays in sight until a person decides anew.
     pub(crate) fn change_state<T: StateFile, R>(&self, change: impl FnOnce(&mut T) -> R) -> io::Result<R> {
         // A disk that is read-only has no lock, which matters only if there is something to write.
-        let lock = self.lock_states();
-        let parsed = if T::IS_DECISION { self.parse_state::<T>()? } else { self.read_state() };
+        let lock = lock_states(self);
+        let parsed = if T::IS_DECISION { parse_state(self)? } else { self.read_state() };
         let is_damaged = parsed.is_none();
         let old = parsed.unwrap_or_else(T::when_damaged);
         let mut new = old.clone();
@@ -69,18 +63,24 @@ impl VaultFolder {
         }
         Ok(result)
     }
+}
 
-    fn lock_states(&self) -> io::Result<File> {
-        let file = durable::open(&self.of_computer().join(LOCK))?;
-        let deadline = Instant::now() + LOCK_DEADLINE;
-        loop {
-            match file.try_lock() {
-                Ok(()) => return Ok(file),
-                Err(TryLockError::Error(error)) => return Err(error),
-                Err(TryLockError::WouldBlock) if Instant::now() < deadline => std::thread::sleep(LOCK_PAUSE),
-                Err(TryLockError::WouldBlock) => {
-                    return Err(io::Error::new(io::ErrorKind::TimedOut, format!("another program holds {LOCK}")));
-                }
+/// `None` if the file is damaged.
+fn parse_state<T: StateFile>(folder: &VaultFolder) -> io::Result<Option<T>> {
+    let Some(bytes) = durable::read(&folder.of_computer().join(T::NAME))? else { return Ok(Some(T::default())) };
+    Ok(serde_json::from_slice(&bytes).inspect_err(|error| tracing::warn!(%error, "{} is damaged", T::NAME)).ok())
+}
+
+fn lock_states(folder: &VaultFolder) -> io::Result<File> {
+    let file = durable::open(&folder.of_computer().join(LOCK))?;
+    let deadline = Instant::now() + LOCK_DEADLINE;
+    loop {
+        match file.try_lock() {
+            Ok(()) => return Ok(file),
+            Err(TryLockError::Error(error)) => return Err(error),
+            Err(TryLockError::WouldBlock) if Instant::now() < deadline => std::thread::sleep(LOCK_PAUSE),
+            Err(TryLockError::WouldBlock) => {
+                return Err(io::Error::new(io::ErrorKind::TimedOut, format!("another program holds {LOCK}")));
             }
         }
     }

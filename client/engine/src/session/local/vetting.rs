@@ -4,26 +4,27 @@ use potluck_proto::clocks::Stamp;
 use potluck_proto::member::Arrivals;
 
 use crate::session::Session;
+use crate::session::outage::Connection;
 
 const FILE: &str = "arrivals";
 
-impl Session {
+impl Connection<'_> {
     /// A damaged file begins anew, and all machines with it.
-    pub(crate) fn arrivals(&self) -> Arrivals {
-        let bytes = self.folder().read(FILE).ok().flatten();
+    pub(crate) fn arrivals(self) -> Arrivals {
+        let bytes = self.session.folder().read(FILE).ok().flatten();
         bytes.and_then(|bytes| Arrivals::decode(&bytes).ok()).unwrap_or_default()
     }
 
     /// Notes the machines that are known now, and tells the cluster which are no longer new.
-    pub(in crate::session) fn vet_members(&self) {
+    pub(crate) fn vet_members(self) {
         // Most of the nodes may be the very ones in question, so their clocks can only lengthen the wait.
-        let own_ms = self.inner.clock.own_ms();
-        let behind_ms = self.cluster().clock_ahead_ms(own_ms).unwrap_or(0).min(0).unsigned_abs();
+        let own_ms = self.session.inner.clock.own_ms();
+        let behind_ms = self.session.cluster().clock_ahead_ms(own_ms).unwrap_or(0).min(0).unsigned_abs();
         let seen = Stamp { wall_ms: Some(own_ms.saturating_add(behind_ms)), running_ms: 0 };
         let mut arrivals = self.arrivals();
-        let members = self.cluster().members();
+        let members = self.session.cluster().members();
         if arrivals.follow(&members.table(), seen)
-            && let Err(error) = self.folder().replace(FILE, &arrivals.encode())
+            && let Err(error) = self.session.folder().replace(FILE, &arrivals.encode())
         {
             tracing::warn!(%error, "cannot save the list of arrivals");
         }

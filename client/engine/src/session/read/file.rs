@@ -24,11 +24,10 @@ use super::reader::Reader;
 use super::{Shared, WINDOW, window_cost};
 use crate::os::FileAt;
 use crate::session::SessionError;
-use crate::vault::VaultError;
 use crate::vault::content::{Piece, Pieces};
 use crate::vault::entry::{ChunkRef, Content, Entry};
 use crate::vault::pointer::Pointer;
-use crate::vault::seal;
+use crate::vault::{VaultError, seal};
 
 /// Most bytes that are read and opened at once. The read schedule joins the reads of a stripe.
 pub(super) const GROUP_LIMIT: u64 = 4 << 20;

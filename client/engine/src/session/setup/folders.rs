@@ -56,7 +56,7 @@ pub(in crate::session) async fn open(
     *session.inner.scratch.lock() = Some(scratch);
     let sources = Arc::new(sources);
     session.cluster().read_only_from(sources.clone());
-    if session.read_heads().await?.heads.is_empty() {
+    if session.history().read_heads().await?.heads.is_empty() {
         session.close().await;
         return Err(CopyError::NoState.into());
     }

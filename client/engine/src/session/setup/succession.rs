@@ -3,6 +3,7 @@
 //! The new device is first set up in a folder of its own. So a token that turns out to be of no use changes nothing.
 
 use super::{Wrap, admitted, members_for, owner_cert, prepare_owner};
+use crate::session::local::paper;
 use crate::session::{Environment, Home, HomeError, Recovered, Session, SessionError, VaultFolder};
 use crate::vault::keyfile::Protection;
 use crate::vault::keys::VaultSecret;
@@ -40,20 +41,21 @@ pub(in crate::session) async fn succeed(
     Ok((session, Recovered { state }))
 }
 
-pub(in crate::session) async fn renew(
+/// Gives a folder that is set up a new device, by the vault's words. The former device stays valid.
+pub async fn renew(
     env: &Environment,
     folder: &VaultFolder,
     words: VaultSecret,
     protection: Protection<'_>,
 ) -> Result<(), SessionError> {
-    folder.check_words(&words, (env.clock)())?;
+    paper::check_words(folder, &words, (env.clock)())?;
     let new = Home::at(folder.path().into()).vault("successor")?;
     let wrap = Wrap::new(&protection);
     let renewed = async {
         let (secrets, _) = prepare_owner(env, &new, wrap.borrow(), Some(&words)).await?;
         let certs = (owner_cert(env, &new, &secrets, &words), folder.certs()?.1);
         let session = admitted(env, new.clone(), secrets, certs, &folder.all_members()?, None).await?;
-        let locked = if session.guard().was_locked { session.lock(protection).await } else { Ok(()) };
+        let locked = if session.access().guard().was_locked { session.access().lock(protection).await } else { Ok(()) };
         let table = session.cluster().members().table().to_wire();
         session.close().await;
         locked?;

@@ -4,6 +4,8 @@ use potluck_proto::id::ChunkId;
 use potluck_proto::stripe::SignedHeader;
 
 use super::*;
+use crate::session::upkeep::losses::let_go;
+use crate::session::upkeep::pruning;
 use crate::vault::commit::{COMMIT_VERSION, RootPointer};
 use crate::vault::entry::{Entry, Kind};
 use crate::vault::pointer::{Place, StripeRef, Unsealed};
@@ -72,11 +74,11 @@ impl Nights {
     async fn prune(&self, accept: bool) -> Result<(), SessionError> {
         let (owner, _home) = self.owner().await;
         let mut writer = owner.writer().await?;
-        let plan = owner.plan_prune(writer.settle().await?, 1.0).await?;
+        let plan = owner.maintenance().plan_prune(pruning::settle(&mut writer).await?, 1.0).await?;
         if accept {
-            writer.let_go(&plan.losses).await?;
+            let_go(&mut writer, &plan.losses).await?;
         }
-        writer.prune(&plan, &Progress::default()).await?;
+        pruning::prune(writer, &plan, &Progress::default()).await?;
         owner.inner.cluster.settle().await;
         Ok(())
     }
@@ -84,7 +86,7 @@ impl Nights {
     /// Replaces the guest's head with one that has this root.
     async fn head_with(&self, root: Vec<u8>) {
         let (guest, _home) = self.guest().await;
-        let own = guest.read_heads().await.unwrap().heads.into_iter().find(|head| head.is_guests()).unwrap();
+        let own = guest.history().read_heads().await.unwrap().heads.into_iter().find(|head| head.is_guests()).unwrap();
         let mut vector = own.vector.clone();
         let number = guest.inner.cert.guest_number().unwrap();
         vector.set(number, own.vector.get(number) + 1);
@@ -182,7 +184,7 @@ async fn what_one_owner_forgets_does_not_return_with_another_that_adopts_it() {
         assert_eq!(nights.listed().await, (vec![2], true));
 
         let mut writer = nights.0.device.writer().await.unwrap();
-        writer.bring_back(&first).await.unwrap();
+        pruning::bring_back(&mut writer, &first).await.unwrap();
         commit(writer).await;
         assert_eq!(nights.listed().await, (vec![1, 2], true));
     }
@@ -262,16 +264,16 @@ async fn a_lost_commit_of_a_guest_is_a_loss_until_it_is_accepted() {
 
     let (owner, _home) = nights.owner().await;
     let state = owner.state().await.unwrap();
-    let losses = owner.check(&state, None, &Progress::default()).await.unwrap().losses;
+    let losses = owner.maintenance().check(&state, None, &Progress::default()).await.unwrap().losses;
     assert!(matches!(losses.all[..], [Loss { whose: Whose::Snapshots, .. }]) && losses.are_final(), "{losses:?}");
-    owner.forgotten(&state).await.unwrap();
+    owner.maintenance().forgotten(&state).await.unwrap();
     assert!(matches!(nights.prune(false).await, Err(SessionError::Unheard(_))));
 
     // A backup that runs meanwhile still names the lost commit.
     let (guest, _home) = nights.guest().await;
     let mut backup = guest.writer().await.unwrap();
     let mut writer = owner.writer().await.unwrap();
-    writer.let_go(&losses).await.unwrap();
+    let_go(&mut writer, &losses).await.unwrap();
     commit(writer).await;
     backup.heard = Some(Instant::now());
     finish(backup, 5).await;
@@ -299,7 +301,7 @@ async fn a_night_does_not_store_the_earlier_ones_again() {
     let (guest, _home) = nights.guest().await;
     let mut writer = guest.writer().await.unwrap();
     let earlier = (0..2000).map(|number| Snapshot { time_ms: number, ..about(0) });
-    let earlier = earlier.map(|snapshot| (guest.snapshot_key(&snapshot, None), Some(snapshot.entry())));
+    let earlier = earlier.map(|snapshot| (guest.snapshot_list().snapshot_key(&snapshot, None), Some(snapshot.entry())));
     writer.change_snapshots(earlier.collect()).await.unwrap();
     let all = commit(writer).await.bytes_stored;
     let one = finish(guest.writer().await.unwrap(), 1).await.bytes_stored;
@@ -377,14 +379,14 @@ async fn every_writer_follows_the_scheme_that_the_vault_records() {
     let (other, _own) = nights.owner().await;
     let used = async |device: &Session| device.writer().await.unwrap().upload.scheme().to_string();
     let choose = async |scheme: Option<&str>| {
-        nights.0.device.set_scheme(scheme.map(|scheme| scheme.parse().unwrap())).unwrap();
+        nights.0.device.scheme_choice().set(scheme.map(|scheme| scheme.parse().unwrap())).unwrap();
         nights.0.device.writer().await.unwrap().begin().await.unwrap();
     };
     let by_size = used(&guest).await;
     choose(Some("2+1")).await;
     assert_eq!([used(&guest).await, used(&other).await], ["2+1"; 2]);
     // A guest's own choice lasts until the owner's next one.
-    guest.set_scheme("1+0".parse().ok()).unwrap();
+    guest.scheme_choice().set("1+0".parse().ok()).unwrap();
     assert_eq!([used(&guest).await, used(&guest).await], ["1+0"; 2]);
     choose(None).await;
     assert_eq!([used(&guest).await, used(&other).await], [by_size.as_str(); 2]);

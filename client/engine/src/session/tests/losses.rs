@@ -2,12 +2,14 @@
 
 use super::*;
 use crate::cluster::tests::fake::Fake;
+use crate::session::upkeep::{losses, mending, pruning};
+use crate::session::write::writer;
 
 /// Eight nodes, of which the vault's data needs four.
 async fn eight() -> (World, Session, TempDir) {
     let world = World::with_vault(8, VaultSecret::from_bytes([7; 32]).signing());
     let (device, home) = Setup::device(&world, 8).await;
-    device.set_scheme(Some("4+4".parse().unwrap())).unwrap();
+    device.scheme_choice().set(Some("4+4".parse().unwrap())).unwrap();
     (world, device, home)
 }
 
@@ -43,7 +45,7 @@ async fn what_leads_to_data_bears_more_losses_than_the_data() {
     let (world, device, _home) = eight().await;
     let mut known = BTreeSet::new();
     let mut put = async |name: &'static str, bytes: Vec<u8>| {
-        let mut writer = device.writer_within(PATIENCE).await.unwrap();
+        let mut writer = writer::writer_within(&device, PATIENCE).await.unwrap();
         writer.put_file(name.into(), Meta::default(), Cursor::new(bytes), &Progress::default()).await.unwrap();
         let committed = writer.commit().await.unwrap();
         assert_eq!((committed.losses_survived, &committed.degraded), (4, &None));
@@ -54,7 +56,10 @@ async fn what_leads_to_data_bears_more_losses_than_the_data() {
     assert_eq!(put("more", noise(2, 300_000)).await, ["2+6", "4+4"]);
     assert_eq!(put("much", noise(3, 3 << 20)).await, ["2+6", "4+4"]);
     let state = device.state().await.unwrap();
-    assert!(device.weak(&state).await.unwrap().is_empty(), "the spine is not taken for what was stored long ago");
+    assert!(
+        device.maintenance().weak(&state).await.unwrap().is_empty(),
+        "the spine is not taken for what was stored long ago"
+    );
 
     // With five of eight nodes gone, the data is lost but all names survive.
     for (_, fake) in world.nodes.values().take(5) {
@@ -76,23 +81,23 @@ async fn what_leads_to_data_bears_more_losses_than_the_data() {
 async fn a_device_that_is_new_to_a_vault_codes_data_as_was_chosen_last() {
     let (world, device, _home) = eight().await;
     let put = async |device: &Session, name: &'static str| {
-        let mut writer = device.writer_within(PATIENCE).await.unwrap();
+        let mut writer = writer::writer_within(&device, PATIENCE).await.unwrap();
         writer.put_file(name.into(), Meta::default(), Cursor::new(name), &Progress::default()).await.unwrap();
         writer.commit().await.unwrap();
     };
     let adopted = async |key: u8| {
         let (other, home) = Setup::device(&world, key).await;
-        let heads = other.read_heads().await.unwrap();
+        let heads = other.history().read_heads().await.unwrap();
         let state = other.state().await.unwrap();
-        other.adopt_scheme(&heads.heads, &state).await.unwrap();
-        (other.chosen_scheme().map(|scheme| scheme.to_string()), other, home)
+        other.scheme_choice().adopt_scheme(&heads.heads, &state).await.unwrap();
+        (other.scheme_choice().chosen().map(|scheme| scheme.to_string()), other, home)
     };
     put(&device, "a").await;
     let (chosen, other, _home) = adopted(9).await;
     assert_eq!(chosen.as_deref(), Some("4+4"));
     // An unchanged choice is not written again.
     put(&other, "b").await;
-    device.set_scheme(None).unwrap();
+    device.scheme_choice().set(None).unwrap();
     put(&device, "c").await;
     let (chosen, other, _home) = adopted(10).await;
     assert_eq!(chosen, None, "the cluster's size decides");
@@ -107,7 +112,7 @@ async fn a_device_that_is_new_to_a_vault_codes_data_as_was_chosen_last() {
 async fn broken(setup: &Setup, folder: &str) -> (Session, TempDir) {
     let progress = Progress::default();
     let mut draft = Draft::default();
-    let mut writer = setup.device.writer_within(PATIENCE).await.unwrap();
+    let mut writer = writer::writer_within(&setup.device, PATIENCE).await.unwrap();
     let name = |number: u32| Bytes::from(format!("{folder}{number:03}"));
     for number in 0..300 {
         let source = writer.prepare(Cursor::new(vec![7; 100]));
@@ -120,7 +125,7 @@ async fn broken(setup: &Setup, folder: &str) -> (Session, TempDir) {
     writer.commit().await.unwrap();
     let lost = stripes(&setup.world);
     // New nodes from the root to this file, in another stripe. The list of snapshots is new, too.
-    let mut writer = setup.device.writer_within(PATIENCE).await.unwrap();
+    let mut writer = writer::writer_within(&setup.device, PATIENCE).await.unwrap();
     let first = setup.device.snapshots(writer.base()).await.unwrap().remove(0);
     let mut draft = Draft::after(Some(&first.snapshot));
     let source = writer.prepare(Cursor::new("new"));
@@ -130,7 +135,7 @@ async fn broken(setup: &Setup, folder: &str) -> (Session, TempDir) {
     writer.keep(&mut draft, about("second", 2), None).await.unwrap();
     writer.commit().await.unwrap();
     // This fills the first device's catalog.
-    setup.device.needed(&setup.device.state().await.unwrap()).await;
+    setup.device.liveness().needed(&setup.device.state().await.unwrap()).await;
     for (_, fake) in setup.world.nodes.values() {
         fake.state().shards.retain(|(stripe, _), _| !lost.contains(stripe));
     }
@@ -155,11 +160,11 @@ async fn a_lost_list_of_snapshots_keeps_no_new_device_from_the_vault() {
         fake.state().shards.retain(|(stripe, _), _| !lost.contains(stripe));
     }
     let (device, _home) = Setup::device(&setup.world, 9).await;
-    let heads = device.read_heads().await.unwrap();
+    let heads = device.history().read_heads().await.unwrap();
     let state = device.state().await.unwrap();
     device.snapshots(&state).await.unwrap_err();
-    device.adopt_scheme(&heads.heads, &state).await.unwrap();
-    let mut writer = device.writer_within(PATIENCE).await.unwrap();
+    device.scheme_choice().adopt_scheme(&heads.heads, &state).await.unwrap();
+    let mut writer = writer::writer_within(&device, PATIENCE).await.unwrap();
     writer.know_chunks(true).await.unwrap();
     writer.put_file("c".into(), Meta::default(), Cursor::new("c"), &Progress::default()).await.unwrap();
     assert_eq!(writer.commit().await.unwrap().files, 3);
@@ -187,7 +192,7 @@ async fn a_lost_part_of_a_tree_stops_neither_reading_nor_a_check_nor_for_ever_a_
     assert!(found > 0 && lacking > 0 && found + lacking == 300, "{found} {lacking}");
 
     // The first snapshot is lost entirely. The other trees keep only their new nodes.
-    let checked = device.check(&state, None, &Progress::default()).await.unwrap();
+    let checked = device.maintenance().check(&state, None, &Progress::default()).await.unwrap();
     let kept = device.snapshots(&state).await.unwrap();
     let expected = |host: &str, entries| {
         let kept = kept.iter().find(|kept| kept.snapshot.host == host).unwrap();
@@ -199,16 +204,16 @@ async fn a_lost_part_of_a_tree_stops_neither_reading_nor_a_check_nor_for_ever_a_
     assert!(checked.wrong.iter().all(Broken::is_node));
 
     // A prune refuses to run while parts are unreadable.
-    let plan = device.plan_prune(&state, 1.0).await.unwrap();
+    let plan = device.maintenance().plan_prune(&state, 1.0).await.unwrap();
     assert_eq!((lost(&plan.losses), plan.losses.away, plan.losses.passing), (all.to_vec(), 0, false));
-    let writer = device.writer_within(PATIENCE).await.unwrap();
-    assert!(matches!(writer.prune(&plan, &Progress::default()).await.unwrap_err(), SessionError::Read(_)));
-    let mut writer = device.writer_within(PATIENCE).await.unwrap();
-    writer.let_go(&plan.losses).await.unwrap();
-    writer.prune(&plan, &Progress::default()).await.unwrap();
-    assert_eq!(device.read_heads().await.unwrap().heads[0].vector.get(potluck_proto::head::GIVEN_UP), 1);
+    let writer = writer::writer_within(&device, PATIENCE).await.unwrap();
+    assert!(matches!(pruning::prune(writer, &plan, &Progress::default()).await.unwrap_err(), SessionError::Read(_)));
+    let mut writer = writer::writer_within(&device, PATIENCE).await.unwrap();
+    losses::let_go(&mut writer, &plan.losses).await.unwrap();
+    pruning::prune(writer, &plan, &Progress::default()).await.unwrap();
+    assert_eq!(device.history().read_heads().await.unwrap().heads[0].vector.get(potluck_proto::head::GIVEN_UP), 1);
     let state = device.state().await.unwrap();
-    let checked = device.check(&state, Some(Portion::all()), &Progress::default()).await.unwrap();
+    let checked = device.maintenance().check(&state, Some(Portion::all()), &Progress::default()).await.unwrap();
     assert!(checked.wrong.is_empty() && checked.whole == checked.stripes, "{checked:?}");
     assert_eq!(state.files, found);
     let kept = device.snapshots(&state).await.unwrap();
@@ -223,12 +228,12 @@ async fn lost_parts_of_trees_are_stored_again_from_a_catalog_that_has_them() {
     let (newcomer, _home) = broken(&setup, "").await;
     let progress = Progress::default();
     for (device, damaged) in [(&newcomer, 3), (&setup.device, 0)] {
-        let mut writer = device.writer_within(PATIENCE).await.unwrap();
-        assert!(device.plan_prune(writer.base(), 1.0).await.unwrap().lacks_data);
-        assert_eq!(writer.mend(&progress).await.unwrap().damaged.len(), damaged);
+        let mut writer = writer::writer_within(&device, PATIENCE).await.unwrap();
+        assert!(device.maintenance().plan_prune(writer.base(), 1.0).await.unwrap().lacks_data);
+        assert_eq!(mending::mend(&mut writer, &progress).await.unwrap().damaged.len(), damaged);
     }
     let state = newcomer.state().await.unwrap();
-    let checked = newcomer.check(&state, Some(Portion::all()), &progress).await.unwrap();
+    let checked = newcomer.maintenance().check(&state, Some(Portion::all()), &progress).await.unwrap();
     assert!(checked.wrong.is_empty() && checked.lacking.is_empty() && state.files == 300, "{checked:?}");
 }
 
@@ -238,7 +243,7 @@ async fn differences_go_on_behind_a_lost_part_and_call_nothing_in_it_new_or_gone
     let (device, _home) = broken(&setup, "").await;
     // The same 300 names with other contents, all of which can be read.
     let mut draft = Draft::default();
-    let mut writer = device.writer_within(PATIENCE).await.unwrap();
+    let mut writer = writer::writer_within(&device, PATIENCE).await.unwrap();
     for number in 0..300 {
         let entry = Entry::symlink("other");
         writer.draw(&mut draft, format!("{number:03}").into(), Some(entry)).await.unwrap();
@@ -272,7 +277,7 @@ async fn who_is_away_may_have_what_is_lost() {
     setup.world.kill(setup.nodes[2]);
     device.inner.cluster.refresh().await.unwrap();
     let state = device.state().await.unwrap();
-    let losses = device.plan_prune(&state, 1.0).await.unwrap().losses;
+    let losses = device.maintenance().plan_prune(&state, 1.0).await.unwrap().losses;
     assert_eq!((losses.all.len(), losses.away), (3, 1));
 }
 
@@ -281,7 +286,7 @@ async fn a_commit_that_is_lost_keeps_nobody_from_reading_what_others_wrote() {
     let setup = Setup::new().await;
     setup.put("a").await;
     let (other, _home) = Setup::device(&setup.world, 9).await;
-    let mut writer = other.writer_within(PATIENCE).await.unwrap();
+    let mut writer = writer::writer_within(&other, PATIENCE).await.unwrap();
     writer.put_file("theirs".into(), Meta::default(), Cursor::new("x"), &Progress::default()).await.unwrap();
     setup.put("ours").await;
     let kept = stripes(&setup.world);
@@ -295,7 +300,7 @@ async fn a_commit_that_is_lost_keeps_nobody_from_reading_what_others_wrote() {
     let state = third.state().await.unwrap();
     assert_eq!((state.heads, state.files), (2, 2));
     assert!(matches!(state.freshness, Freshness::PossiblyStale(_)), "{:?}", state.freshness);
-    assert!(third.writer_within(PATIENCE).await.is_err(), "nobody writes as if it had never been");
+    assert!(writer::writer_within(&third, PATIENCE).await.is_err(), "nobody writes as if it had never been");
 }
 
 #[tokio::test]
@@ -318,18 +323,18 @@ async fn states_that_a_loss_keeps_from_being_merged_keep_all_that_can_be_read() 
     other.cluster().settle().await;
     setup.set_replica(0, first);
     setup.replicas_meet();
-    assert!(other.lost_state().await.unwrap().is_none());
+    assert!(other.history().lost_state().await.unwrap().is_none());
     for (_, fake) in setup.world.nodes.values() {
         fake.state().shards.retain(|(stripe, _), _| !lost.contains(stripe));
     }
 
     let (device, _home) = Setup::device(&setup.world, 10).await;
     assert!(device.state().await.unwrap().lacks_commits() && device.writer().await.is_err());
-    let lost = device.lost_state().await.unwrap().expect("there is a way on");
+    let lost = device.history().lost_state().await.unwrap().expect("there is a way on");
     assert!(lost.is_partial());
-    let writer = device.writer_without(&lost).await.unwrap();
-    let plan = device.plan_prune(writer.base(), 1.0).await.unwrap();
-    writer.prune(&plan, &Progress::default()).await.unwrap();
+    let writer = writer::writer_without(&device, &lost).await.unwrap();
+    let plan = device.maintenance().plan_prune(writer.base(), 1.0).await.unwrap();
+    pruning::prune(writer, &plan, &Progress::default()).await.unwrap();
     let state = device.state().await.unwrap();
     assert_eq!((state.lacks_commits(), state.files, device.snapshots(&state).await.unwrap().len()), (false, 2, 1));
 }

@@ -5,6 +5,7 @@ use futures_util::future::join_all;
 
 use super::losses::noise;
 use super::*;
+use crate::session::write::writer;
 use crate::vault::content::ContentBuilder;
 use crate::vault::entry::ChunkRef;
 use crate::vault::memory::MemoryStore;
@@ -19,7 +20,7 @@ impl Setup {
     /// A vault with these files, and a device that has read nothing yet.
     async fn holding(files: impl IntoIterator<Item = (String, Vec<u8>)>) -> Self {
         let mut setup = Self::new().await;
-        let mut writer = setup.device.writer_within(PATIENCE).await.unwrap();
+        let mut writer = writer::writer_within(&setup.device, PATIENCE).await.unwrap();
         for (name, bytes) in files {
             writer.put_file(name.into(), Meta::default(), Cursor::new(bytes), &Progress::default()).await.unwrap();
         }
@@ -142,7 +143,7 @@ async fn a_walk_fetches_neighbouring_nodes_together() {
     let bytes = noise(4, 3 * MIB);
     let files = bytes.chunks(256).enumerate().map(|(number, bytes)| (format!("{number:05}"), bytes.to_vec()));
     let setup = Setup::holding(files).await;
-    setup.device.cache_on_disk(64 << 20).unwrap();
+    setup.device.offline().cache_on_disk(64 << 20).unwrap();
     setup.gets();
     assert_eq!(setup.names().await.len(), 12_288);
     let gets = setup.gets();

@@ -3,6 +3,8 @@
 use potluck_proto::head::VECTOR_LIMIT;
 
 use super::*;
+use crate::session::upkeep::{losses, pruning};
+use crate::session::write::writer;
 use crate::vault::VaultError;
 use crate::vault::entry::{Entry, Kind};
 
@@ -15,7 +17,7 @@ fn too_long() -> [Snapshot; 2] {
 
 /// Commits an entry to the tree of snapshots, as another program may.
 async fn plant(device: &Session, key: &'static str, entry: Entry) -> State {
-    let mut writer = device.writer_within(PATIENCE).await.unwrap();
+    let mut writer = writer::writer_within(device, PATIENCE).await.unwrap();
     writer.change_snapshots(vec![(key.into(), Some(entry))]).await.unwrap();
     writer.commit().await.unwrap();
     device.state().await.unwrap()
@@ -25,7 +27,7 @@ async fn plant(device: &Session, key: &'static str, entry: Entry) -> State {
 async fn nothing_is_committed_that_cannot_be_read() {
     let setup = Setup::new().await;
     let is_refused = |error| matches!(error, SessionError::Vault(VaultError::Unwritable { .. }));
-    let mut writer = setup.device.writer_within(PATIENCE).await.unwrap();
+    let mut writer = writer::writer_within(&setup.device, PATIENCE).await.unwrap();
     let mut draft = Draft::default();
     for about in too_long().into_iter().chain([Snapshot { tags: vec!["x".repeat(101)], ..Snapshot::default() }]) {
         assert!(is_refused(writer.keep(&mut draft, about, None).await.unwrap_err()));
@@ -42,7 +44,7 @@ async fn a_snapshot_with_too_long_a_host_or_path_is_read_and_cut_when_it_changes
         let setup = Setup::new().await;
         plant(&setup.device, "0", snapshot.entry()).await;
         setup.prune().await.unwrap();
-        let mut writer = setup.device.writer_within(PATIENCE).await.unwrap();
+        let mut writer = writer::writer_within(&setup.device, PATIENCE).await.unwrap();
         let kept = setup.device.snapshots(writer.base()).await.unwrap().remove(0);
         assert_eq!(kept.snapshot, snapshot);
         writer.replace(&kept, snapshot).await.unwrap().snapshot.check().unwrap();
@@ -56,19 +58,19 @@ async fn an_entry_that_cannot_be_read_is_named_and_goes_only_when_asked() {
     plant(device, "0", Entry::inline(Kind::Snapshot, "")).await;
     plant(device, "1", Snapshot::default().entry()).await;
     let state = plant(device, "device/odd", Entry::inline(Kind::File, "no certificate")).await;
-    let (kept, unlisted) = device.snapshots_that_are_listed(&state).await.unwrap();
+    let (kept, unlisted) = device.snapshot_list().readable(&state).await.unwrap();
     assert_eq!((kept.len(), unlisted.unreadable), (1, vec!["0".into()]));
-    assert!(device.devices_that_are_listed(&state).await.unwrap().1.devices().eq(["odd"]));
+    assert!(device.devices().list_readable(&state).await.unwrap().1.devices().eq(["odd"]));
     device.inner.folder.set_certs(&device.inner.cert, &setup.world.vault_cert()).unwrap();
-    device.add_device("odd", Rights::READ, 0).await.unwrap();
+    device.devices().add("odd", Rights::READ, 0).await.unwrap();
 
     assert!(matches!(setup.prune().await.unwrap_err(), SessionError::Vault(_)));
-    let mut writer = device.writer_within(PATIENCE).await.unwrap();
-    let plan = device.plan_prune(writer.base(), 1.0).await.unwrap();
+    let mut writer = writer::writer_within(&device, PATIENCE).await.unwrap();
+    let plan = device.maintenance().plan_prune(writer.base(), 1.0).await.unwrap();
     assert!(matches!(plan.losses.all[..], [Loss { whose: Whose::Snapshots, entries: 1, .. }]));
-    writer.let_go(&plan.losses).await.unwrap();
-    writer.prune(&plan, &Progress::default()).await.unwrap();
+    losses::let_go(&mut writer, &plan.losses).await.unwrap();
+    pruning::prune(writer, &plan, &Progress::default()).await.unwrap();
     let state = device.state().await.unwrap();
-    assert_eq!(device.snapshots_that_are_listed(&state).await.unwrap(), (kept, Unlisted::default()));
-    assert_eq!(device.devices(&state).await.unwrap().len(), 1);
+    assert_eq!(device.snapshot_list().readable(&state).await.unwrap(), (kept, Unlisted::default()));
+    assert_eq!(device.devices().list(&state).await.unwrap().len(), 1);
 }

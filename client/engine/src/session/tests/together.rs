@@ -1,18 +1,19 @@
 //! Concurrent devices: in-memory merges, and two machines that share a guest's key.
 
 use super::*;
+use crate::session::write::writer;
 
 /// The tree has several nodes, so the merge creates new nodes that point to other new ones.
 async fn two_wrote_at_once(setup: &Setup) -> (Session, TempDir) {
     let progress = Progress::default();
-    let mut writer = setup.device.writer_within(PATIENCE).await.unwrap();
+    let mut writer = writer::writer_within(&setup.device, PATIENCE).await.unwrap();
     for number in 0..300 {
         writer.put_file(format!("{number:03}").into(), Meta::default(), Cursor::new("old"), &progress).await.unwrap();
     }
     writer.commit().await.unwrap();
     let (other, home) = Setup::device(&setup.world, 9).await;
-    let ours = setup.device.writer_within(PATIENCE).await.unwrap();
-    let mut writers = [ours, other.writer_within(PATIENCE).await.unwrap()];
+    let ours = writer::writer_within(&setup.device, PATIENCE).await.unwrap();
+    let mut writers = [ours, writer::writer_within(&other, PATIENCE).await.unwrap()];
     for (writer, name) in writers.iter_mut().zip(["050", "250"]) {
         writer.put_file(name.into(), Meta::default(), Cursor::new(vec![7; 400]), &progress).await.unwrap();
     }
@@ -31,10 +32,10 @@ async fn what_is_merged_in_memory_names_no_stripe_that_never_was() {
     let state = setup.device.state().await.unwrap();
     assert_eq!((state.heads, state.files), (2, 300));
     assert!(!state.overlay.is_empty());
-    let checked = setup.device.check(&state, Some(Portion::all()), &Progress::default()).await.unwrap();
+    let checked = setup.device.maintenance().check(&state, Some(Portion::all()), &Progress::default()).await.unwrap();
     assert!(checked.lacking.is_empty() && checked.wrong.is_empty() && checked.whole == checked.stripes, "{checked:?}");
-    assert!(setup.device.weak(&state).await.unwrap().is_empty());
-    assert_eq!(setup.device.plan_prune(&state, 1.0).await.unwrap().stripes, checked.stripes);
+    assert!(setup.device.maintenance().weak(&state).await.unwrap().is_empty());
+    assert_eq!(setup.device.maintenance().plan_prune(&state, 1.0).await.unwrap().stripes, checked.stripes);
 }
 
 /// Replicas hold only one of two guest heads with equal vectors. Here no owner's device commits before they drop the
@@ -54,8 +55,8 @@ async fn two_machines_with_one_guests_key_lose_no_snapshot() {
         for (device, name) in [(&first, "first"), (&second, "second")] {
             let host = format!("{name} {night}");
             let snapshot = Snapshot { host: host.clone(), complete: true, ..Snapshot::default() };
-            let mut writer = device.writer_within(PATIENCE).await.unwrap();
-            let change = (device.snapshot_key(&snapshot, None), Some(snapshot.entry()));
+            let mut writer = writer::writer_within(&device, PATIENCE).await.unwrap();
+            let change = (device.snapshot_list().snapshot_key(&snapshot, None), Some(snapshot.entry()));
             writer.change_snapshots(vec![change]).await.unwrap();
             writers.push(writer);
             expected.insert(host);

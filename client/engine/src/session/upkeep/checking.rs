@@ -22,6 +22,7 @@ use crate::session::read::portion::Portion;
 use crate::session::read::survey::Survey;
 use crate::session::read::traversal::{Traversal, Visit, all_trees, mark_chunk};
 use crate::session::read::{WINDOW, window_cost};
+use crate::session::upkeep::Maintenance;
 use crate::session::{Broken, Journal, Losses, Progress, Reader, Session, SessionError, State};
 
 /// The chunks that a check is reading.
@@ -74,34 +75,81 @@ impl Lacking {
     }
 }
 
-pub(in crate::session) async fn check(
-    session: &Session,
-    state: &State,
-    read: Option<Portion>,
-    progress: &Progress,
-) -> Result<Checked, SessionError> {
-    let Portion { seed, from, to } = read.unwrap_or(Portion::random(0.0, 0));
-    let journal = Arc::new(session.journal(&[b"check", &from.to_le_bytes(), &to.to_le_bytes(), &[(seed == 0).into()]]));
-    // An interrupted check of a random portion goes on with the same.
-    let name = journal.name(&[b"seed"]);
-    let seed = journal.number(name).unwrap_or(seed);
-    journal.set(name, &seed.to_le_bytes());
-    let read = read.map(|portion| Portion { seed, ..portion });
-    Check { session, journal, read, sampled: None, progress }.run(state.clone()).await
-}
+impl Maintenance<'_> {
+    /// Checks a state and all its snapshots, continuing past any damage. An interrupted check goes on where it was.
+    /// If a prune has taken stripes of that state meanwhile, the result is about the newest state.
+    pub async fn check(
+        self,
+        state: &State,
+        read: Option<Portion>,
+        progress: &Progress,
+    ) -> Result<Checked, SessionError> {
+        let Portion { seed, from, to } = read.unwrap_or(Portion::random(0.0, 0));
+        let journal =
+            Arc::new(self.session.journal(&[b"check", &from.to_le_bytes(), &to.to_le_bytes(), &[(seed == 0).into()]]));
+        // An interrupted check of a random portion goes on with the same.
+        let name = journal.name(&[b"seed"]);
+        let seed = journal.number(name).unwrap_or(seed);
+        journal.set(name, &seed.to_le_bytes());
+        let read = read.map(|portion| Portion { seed, ..portion });
+        Check { session: self.session, journal, read, sampled: None, progress }.run(state.clone()).await
+    }
 
-impl Session {
     /// Like [`Session::check`], but reads and proves only the stripes of this portion.
     pub(crate) async fn sample(
-        &self,
+        self,
         state: &State,
         portion: Portion,
         progress: &Progress,
     ) -> Result<Checked, SessionError> {
-        let journal = Arc::new(self.journal(&[b"sample"]));
+        let journal = Arc::new(self.session.journal(&[b"sample"]));
         // It is short, and is to read anew what was sound last time.
         journal.end();
-        Check { session: self, journal, read: Some(portion), sampled: Some(portion), progress }.run(state.clone()).await
+        Check { session: self.session, journal, read: Some(portion), sampled: Some(portion), progress }
+            .run(state.clone())
+            .await
+    }
+
+    /// Adds the files that need an unreadable stripe, unless the portion that was `read` has it.
+    async fn name_unreadable(self, state: &State, read: Option<Portion>, checked: &mut Checked) {
+        let is_open = |it: &&Lacking| it.spare().is_none() && !read.is_some_and(|portion| portion.has(&it.stripe));
+        let open: BTreeMap<_, _> = checked.lacking.iter().filter(is_open).map(|it| (it.stripe, *it)).collect();
+        if open.is_empty() {
+            return;
+        }
+        let reader = self.session.reader(state).with_catalog();
+        let asked = self.session.inner.cluster.members().view().holders().len();
+        let mut traversal = Traversal::of(reader.keys(), state.root.clone(), state.snapshots.clone());
+        let mut met_chunks = Footprint::default();
+        while let Some(met) = traversal.next(&reader).await {
+            let Visit::Chunk(near, chunk) = met else { continue };
+            let at = chunk.pointer.sealed().ok().filter(|at| open.contains_key(&at.stripe) && !met_chunks.covers(at));
+            at.iter().for_each(|at| met_chunks.add(at, false));
+            let lacking = at.and_then(|at| open.get(&at.stripe));
+            let is_named = checked.wrong.last().is_some_and(|last| last.near == near);
+            let (Some(&Lacking { stripe, proved, scheme }), false) = (lacking, is_named) else { continue };
+            let why = SessionError::Read(match scheme {
+                Some(scheme) => ReadError::Unreadable { stripe, needed: scheme.k(), reachable: proved },
+                None => ReadError::NotFound { stripe, asked },
+            });
+            checked.wrong.push(Broken { whose: traversal.whose().clone(), near, object: None, entries: 1, why });
+        }
+    }
+
+    /// Tells the nodes which stripes of a state lack shards, so that repair and the verdict take them up.
+    async fn report_lacking(self, state: &State, lacking: &[Lacking]) {
+        if lacking.is_empty() {
+            return;
+        }
+        // If the state's live set is not known, nodes take only the stripes that no live set condemns.
+        let heads = self.session.history().read_heads().await.map(|heads| heads.heads).unwrap_or_default();
+        let live_set =
+            heads.iter().find(|head| Some(head.live_set_hash) == state.live_set).map_or(0, |head| head.live_set);
+        self.session
+            .inner
+            .cluster
+            .enroll_lacking(self.session.vault_id(), lacking.iter().map(|it| it.stripe), live_set)
+            .await;
     }
 }
 
@@ -126,15 +174,15 @@ impl<'a> Check<'a> {
                 if checked.wrong.is_empty() && checked.lacking.is_empty() {
                     break;
                 }
-                let Some(newer) = self.session.pruned_since(&state).await else { break };
+                let Some(newer) = self.session.liveness().pruned_since(&state).await else { break };
                 state = newer;
                 self.progress.bytes_read.store(0, Ordering::Relaxed);
                 self.progress.files.store(0, Ordering::Relaxed);
                 checked = self.pass(&state).await;
             }
-            checked.losses = self.session.losses(&state, &checked.wrong).await?;
-            self.session.report_lacking(&state, &checked.lacking).await;
-            self.session.name_unreadable(&state, self.read, &mut checked).await;
+            checked.losses = self.session.maintenance().losses(&state, &checked.wrong).await?;
+            self.session.maintenance().report_lacking(&state, &checked.lacking).await;
+            self.session.maintenance().name_unreadable(&state, self.read, &mut checked).await;
             self.journal.end();
             Ok(checked)
         })
@@ -149,7 +197,7 @@ impl<'a> Check<'a> {
             None => Survey { others: HashSet::new(), ..reader.survey(trees.clone()).await },
             Some(portion) => {
                 // This tells the catalog which trees the nodes have lost.
-                drop(self.session.needed(state).await);
+                drop(self.session.liveness().needed(state).await);
                 reader.clone().with_catalog().survey_for(trees.clone(), &|stripe| portion.has(stripe)).await
             }
         };
@@ -159,7 +207,7 @@ impl<'a> Check<'a> {
         let mut checked = Checked::default();
         let stripes = self.walk(&reader, Traversal::over(reader.keys(), trees).without(others), &mut checked).await;
         let silent = self.prove(stripes, &footprint, &mut checked).await;
-        checked.away = self.session.with_those_called_lost(silent).len();
+        checked.away = self.session.maintenance().with_those_called_lost(silent).len();
         checked
     }
 
@@ -283,46 +331,6 @@ impl<'a> Check<'a> {
             self.journal.save_if_due();
         }
         silent
-    }
-}
-
-impl Session {
-    /// Adds the files that need an unreadable stripe, unless the portion that was `read` has it.
-    async fn name_unreadable(&self, state: &State, read: Option<Portion>, checked: &mut Checked) {
-        let is_open = |it: &&Lacking| it.spare().is_none() && !read.is_some_and(|portion| portion.has(&it.stripe));
-        let open: BTreeMap<_, _> = checked.lacking.iter().filter(is_open).map(|it| (it.stripe, *it)).collect();
-        if open.is_empty() {
-            return;
-        }
-        let reader = self.reader(state).with_catalog();
-        let asked = self.inner.cluster.members().view().holders().len();
-        let mut traversal = Traversal::of(reader.keys(), state.root.clone(), state.snapshots.clone());
-        let mut met_chunks = Footprint::default();
-        while let Some(met) = traversal.next(&reader).await {
-            let Visit::Chunk(near, chunk) = met else { continue };
-            let at = chunk.pointer.sealed().ok().filter(|at| open.contains_key(&at.stripe) && !met_chunks.covers(at));
-            at.iter().for_each(|at| met_chunks.add(at, false));
-            let lacking = at.and_then(|at| open.get(&at.stripe));
-            let is_named = checked.wrong.last().is_some_and(|last| last.near == near);
-            let (Some(&Lacking { stripe, proved, scheme }), false) = (lacking, is_named) else { continue };
-            let why = SessionError::Read(match scheme {
-                Some(scheme) => ReadError::Unreadable { stripe, needed: scheme.k(), reachable: proved },
-                None => ReadError::NotFound { stripe, asked },
-            });
-            checked.wrong.push(Broken { whose: traversal.whose().clone(), near, object: None, entries: 1, why });
-        }
-    }
-
-    /// Tells the nodes which stripes of a state lack shards, so that repair and the verdict take them up.
-    async fn report_lacking(&self, state: &State, lacking: &[Lacking]) {
-        if lacking.is_empty() {
-            return;
-        }
-        // If the state's live set is not known, nodes take only the stripes that no live set condemns.
-        let heads = self.read_heads().await.map(|heads| heads.heads).unwrap_or_default();
-        let live_set =
-            heads.iter().find(|head| Some(head.live_set_hash) == state.live_set).map_or(0, |head| head.live_set);
-        self.inner.cluster.enroll_lacking(self.vault_id(), lacking.iter().map(|it| it.stripe), live_set).await;
     }
 }
 

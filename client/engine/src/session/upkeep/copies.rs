@@ -171,13 +171,13 @@ async fn follow(update: &Update<'_>, options: UpdateOptions) -> Result<Updated, 
     session.cluster().read_from(sources);
     let has_nodes = !session.cluster().is_folders();
     // The new state's time decides when its leftovers go.
-    if has_nodes && session.check_clock().await == OwnClock::InDoubt {
+    if has_nodes && session.connection().check_clock().await == OwnClock::InDoubt {
         return Err(CopyError::Uncertain("this computer's clock differs from the nodes' clocks".into()).into());
     }
     let Target { heads, lost_heads, footprint, mut stripes } = match update.target(&last).await {
         Err(why @ UpdateError::Session(_)) if has_nodes => {
             // The copy cannot follow, but it can still mend what is older.
-            let live_set = newest_live_set(&session.read_heads().await?.heads);
+            let live_set = newest_live_set(&session.history().read_heads().await?.heads);
             present.retain(|stripe| !last.is_leftover(stripe));
             return update.give_back(present, (&[], live_set), &mut done).await.and(Err(why));
         }
@@ -194,7 +194,8 @@ async fn follow(update: &Update<'_>, options: UpdateOptions) -> Result<Updated, 
     let unneeded = &present - &stripes;
     // This comes first, as it may make the room for the rest.
     if lost_heads.is_empty() && has_nodes && (unneeded.is_empty() || update.can_fetch(&wanted).await) {
-        let until_ms = session.now_ms().saturating_sub(session.guard().delay.max(LEAST_DELAY).as_millis() as u64);
+        let until_ms =
+            session.now_ms().saturating_sub(session.access().guard().delay.max(LEAST_DELAY).as_millis() as u64);
         let expired = match frees {
             true => update.free(&stripes - &present, unneeded).await?,
             false => update.on_disk(PASS_DEADLINE, move |copy| copy.expire(until_ms, &unneeded)).await?,
@@ -250,7 +251,7 @@ impl Update<'_> {
     /// The newest state, together with what only the copy's `last` one has.
     async fn target(&self, last: &Saved) -> Result<Target, UpdateError> {
         let session = self.session;
-        let read = session.read_heads().await?;
+        let read = session.history().read_heads().await?;
         if let Some(stale) = &read.stale {
             return Err(CopyError::Uncertain(stale.to_string()).into());
         }
@@ -261,7 +262,7 @@ impl Update<'_> {
         if let Some(rollback) = read.rollback.filter(|_| heads.lack(&seen)) {
             return Err(SessionError::RolledBack { seen_ms: rollback.seen_ms }.into());
         }
-        let (state, origin) = session.state_and_origin(&heads, Source::Cluster).await?;
+        let (state, origin) = session.history().state_and_origin(&heads, Source::Cluster).await?;
         if let Freshness::PossiblyStale(why) = &state.freshness {
             return Err(CopyError::Uncertain(why.clone()).into());
         }

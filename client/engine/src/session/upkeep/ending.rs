@@ -18,12 +18,10 @@ impl Session {
     }
 }
 
-impl Writer {
-    /// Removes all files, snapshots and devices in the next commit. A prune then frees their space.
-    pub fn remove_all(&mut self) -> Result<(), SessionError> {
-        self.session.may_remove()?;
-        self.changes.clear();
-        (self.joined.files, self.joined.snapshots, self.dirty) = (None, None, true);
-        Ok(())
-    }
+/// Removes all files, snapshots and devices in the next commit. A prune then frees their space.
+pub fn remove_all(writer: &mut Writer) -> Result<(), SessionError> {
+    writer.session.may_remove()?;
+    writer.changes.clear();
+    (writer.joined.files, writer.joined.snapshots, writer.dirty) = (None, None, true);
+    Ok(())
 }

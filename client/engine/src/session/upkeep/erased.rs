@@ -4,17 +4,18 @@ use std::io;
 
 use crate::session::local::disk_cache::Eviction;
 use crate::session::read::traversal::{Traversal, Visit};
+use crate::session::upkeep::Maintenance;
 use crate::session::{Session, SessionError, State};
 use crate::vault::pages::Pages;
 
 /// Chunks that are looked up in the cache in one job.
 const BATCH: usize = 4096;
 
-impl Session {
+impl Maintenance<'_> {
     /// Deletes the previews, and evicts from the disk cache all that no file or snapshot of this state has.
-    pub(crate) async fn forget_cached(&self, state: &State) -> io::Result<()> {
-        let owners = self.folder().owners_or_own();
-        for folder in [&owners, self.folder()] {
+    pub(crate) async fn forget_cached(self, state: &State) -> io::Result<()> {
+        let owners = self.session.folder().owners_or_own();
+        for folder in [&owners, self.session.folder()] {
             match std::fs::remove_dir_all(folder.path().join("previews")) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
                 _ => {}
@@ -22,7 +23,7 @@ impl Session {
         }
         let cache = owners.path().join("cache");
         let Some(mut eviction) = self.on_disk(move || Eviction::begin(&cache)).await? else { return Ok(()) };
-        let reader = self.reader(state).with_catalog();
+        let reader = self.session.reader(state).with_catalog();
         let mut traversal = Traversal::of(reader.keys(), state.root.clone(), state.snapshots.clone());
         loop {
             let mut batch = Vec::new();
@@ -45,17 +46,17 @@ impl Session {
         }
     }
 
-    async fn on_disk<T: Send + 'static>(&self, job: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
-        self.blocking(job).await.map_err(io::Error::other)?
+    async fn on_disk<T: Send + 'static>(self, job: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
+        self.session.blocking(job).await.map_err(io::Error::other)?
     }
 
     /// Makes this state the offline one, and removes the tree nodes that the catalog has spared for the one before.
-    pub(crate) async fn forget_erased_names(&self, state: &State) -> Result<(), SessionError> {
-        self.fetch_names(state).await?;
+    pub(crate) async fn forget_erased_names(self, state: &State) -> Result<(), SessionError> {
+        self.session.offline().fetch_names(state).await?;
         let Some(list) = state.live_set else { return Ok(()) };
-        let catalog = self.inner.fetcher.catalog().clone();
-        if let Some(live_set) = self.blocking(move || catalog.live_set(&list)).await? {
-            self.follow_in_catalog(list, live_set).await?;
+        let catalog = self.session.inner.fetcher.catalog().clone();
+        if let Some(live_set) = self.session.blocking(move || catalog.live_set(&list)).await? {
+            self.session.liveness().follow_in_catalog(list, live_set).await?;
         }
         Ok(())
     }

@@ -13,6 +13,7 @@ use potluck_proto::member::Standing;
 use crate::session::error::is_loss;
 use crate::session::history::merging::{Cause, Unheard};
 use crate::session::read::traversal::{Broken, Traversal, Visit, Whose};
+use crate::session::upkeep::Maintenance;
 use crate::session::write::writer::Writer;
 use crate::session::{ListedSnapshot, Progress, Session, SessionError, State};
 use crate::vault::pointer::PendingPointer;
@@ -93,7 +94,7 @@ impl Absent {
     /// Tells apart the nodes that a check has counted as `away`.
     #[must_use]
     pub fn of(session: &Session, away: usize) -> Self {
-        match away.saturating_sub(session.called_lost()) {
+        match away.saturating_sub(session.maintenance().called_lost()) {
             _ if away == 0 => Self::Nobody,
             0 => Self::Lost(away),
             silent => Self::Silent(silent),
@@ -101,14 +102,15 @@ impl Absent {
     }
 }
 
-pub(in crate::session) async fn lost_commits(session: &Session, state: &State) -> Result<Losses, SessionError> {
-    session.losses(state, &[]).await
-}
+impl Maintenance<'_> {
+    /// The commits of backup-only devices that a state lacks ([`State::lacks_commits`]). Reads no trees.
+    pub async fn lost_commits(self, state: &State) -> Result<Losses, SessionError> {
+        self.losses(state, &[]).await
+    }
 
-impl Session {
     /// Works out the losses that these broken parts cause, and adds the guests' commits that the state lacks. Ignores
     /// errors that are not losses.
-    pub(in crate::session) async fn losses(&self, state: &State, broken: &[Broken]) -> Result<Losses, SessionError> {
+    pub(in crate::session) async fn losses(self, state: &State, broken: &[Broken]) -> Result<Losses, SessionError> {
         // In the snapshot list, even a single entry leads to a whole tree.
         let leads_on = |part: &&Broken| part.object.is_some() || part.whose == Whose::Snapshots;
         let parts: Vec<&Broken> = broken.iter().filter(leads_on).filter(|part| is_loss(&part.why)).collect();
@@ -128,10 +130,10 @@ impl Session {
         let (away, passing) = self.who_may_have(&lost).await;
         let mut losses = Losses { all, away, passing };
         let Some(why) = parts.first().map(|part| reason(&part.why)) else { return Ok(losses) };
-        let reader = self.reader(state).with_catalog();
-        let keys = &self.inner.keys;
+        let reader = self.session.reader(state).with_catalog();
+        let keys = &self.session.inner.keys;
         let trees = [(Whose::Files, state.root.clone(), None), (Whose::Snapshots, state.snapshots.clone(), None)];
-        let kept = self.snapshots_that_are_listed(state).await?.0.into_iter().map(|kept| {
+        let kept = self.session.snapshot_list().readable(state).await?.0.into_iter().map(|kept| {
             let id = Whose::Snapshot(kept.id.clone().into());
             let root = kept.snapshot.files.clone();
             (id, root, Some(kept))
@@ -150,12 +152,12 @@ impl Session {
 
     /// Returns how many silent nodes may hold the lost objects, and whether any of the objects is available again.
     /// Each object comes with whether it was out of reach, rather than damaged.
-    pub(super) async fn who_may_have(&self, lost: &HashMap<PendingPointer, bool>) -> (usize, bool) {
+    pub(super) async fn who_may_have(self, lost: &HashMap<PendingPointer, bool>) -> (usize, bool) {
         let stripe = |object: &PendingPointer| object.sealed().ok().map(|object| object.stripe);
         let stripes: BTreeSet<StripeId> = lost.keys().filter_map(stripe).collect();
         let stripes = stripes.into_iter().collect::<Vec<_>>();
         let mut silent = BTreeSet::new();
-        let proved = self.inner.cluster.prove(&stripes, &mut silent).await;
+        let proved = self.session.inner.cluster.prove(&stripes, &mut silent).await;
         let is_there = |object: &PendingPointer| {
             let proved = stripe(object).and_then(|stripe| proved.get(&stripe));
             proved.is_some_and(|proved| proved.scheme.is_some_and(|scheme| proved.shards.len() >= scheme.k()))
@@ -166,67 +168,65 @@ impl Session {
     }
 
     /// How many nodes were declared lost. [`Losses::away`] includes them.
-    pub(crate) fn called_lost(&self) -> usize {
+    pub(crate) fn called_lost(self) -> usize {
         self.with_those_called_lost(BTreeSet::new()).len()
     }
 
     /// Adds the nodes that were declared lost, since they may come back.
-    pub(super) fn with_those_called_lost(&self, mut silent: BTreeSet<NodeId>) -> BTreeSet<NodeId> {
-        let table = self.inner.cluster.members().view().table;
+    pub(super) fn with_those_called_lost(self, mut silent: BTreeSet<NodeId>) -> BTreeSet<NodeId> {
+        let table = self.session.inner.cluster.members().view().table;
         let records = table.records().map(|record| record.node());
         silent.extend(records.filter(|node| table.standing(node) == Some(Standing::Lost)));
         silent
     }
 }
 
-impl Writer {
-    /// Returns a private copy of a snapshot without its unreadable parts, as a base for the next one, and the number of
-    /// entries dropped.
-    pub async fn readable(&mut self, snapshot: &Snapshot) -> Result<(Snapshot, u64), SessionError> {
-        let keys = self.session.inner.keys.clone();
-        let mut lost = HashSet::new();
-        let mut traversal = Traversal::of(&keys, None, None);
-        traversal.add(snapshot);
-        while let Some(met) = traversal.next(&self.upload).await {
-            let Visit::Wrong(part) = met else { continue };
-            match part.object.filter(|_| is_loss(&part.why)) {
-                Some(object) => _ = lost.insert(object),
-                None => return Err(part.why),
-            }
+/// Returns a private copy of a snapshot without its unreadable parts, as a base for the next one, and the number of
+/// entries dropped.
+pub async fn readable(writer: &mut Writer, snapshot: &Snapshot) -> Result<(Snapshot, u64), SessionError> {
+    let keys = writer.session.inner.keys.clone();
+    let mut lost = HashSet::new();
+    let mut traversal = Traversal::of(&keys, None, None);
+    traversal.add(snapshot);
+    while let Some(met) = traversal.next(&writer.upload).await {
+        let Visit::Wrong(part) = met else { continue };
+        match part.object.filter(|_| is_loss(&part.why)) {
+            Some(object) => _ = lost.insert(object),
+            None => return Err(part.why),
         }
-        let missing = Missing::of(&self.upload, &keys, &snapshot.files, &lost, &mut HashSet::new()).await?;
-        let files = without(&mut self.upload, &keys, &snapshot.files, &missing).await?;
-        self.upload.flush(&Progress::default()).await?;
-        Ok((Snapshot { files: self.settled(&files)?, ..snapshot.clone() }, missing.entries))
     }
+    let missing = Missing::of(&writer.upload, &keys, &snapshot.files, &lost, &mut HashSet::new()).await?;
+    let files = without(&mut writer.upload, &keys, &snapshot.files, &missing).await?;
+    writer.upload.flush(&Progress::default()).await?;
+    Ok((Snapshot { files: writer.settled(&files)?, ..snapshot.clone() }, missing.entries))
+}
 
-    /// Drops the lost parts in the next commit and keeps the rest of each tree. Each snapshot adds the dropped entries
-    /// to its count of unreadable files.
-    pub async fn let_go(&mut self, losses: &Losses) -> Result<(), SessionError> {
-        self.session.may_remove()?;
-        self.fold().await?;
-        let keys = self.session.inner.keys.clone();
-        for Loss { whose, entries, missing, kept, .. } in losses.all.iter().filter(|loss| !loss.is_commit()) {
-            match (whose, kept) {
-                (Whose::Files, _) => {
-                    self.joined.files = without(&mut self.upload, &keys, &self.joined.files, missing).await?;
-                }
-                (_, None) => {
-                    self.joined.snapshots = without(&mut self.upload, &keys, &self.joined.snapshots, missing).await?;
-                }
-                (_, Some(kept)) => {
-                    let files = without(&mut self.upload, &keys, &kept.snapshot.files, missing).await?;
-                    let left_out = kept.snapshot.left_out + entries;
-                    self.replace(kept, Snapshot { files, left_out, ..kept.snapshot.clone() }).await?;
-                }
+/// Drops the lost parts in the next commit and keeps the rest of each tree. Each snapshot adds the dropped entries
+/// to its count of unreadable files.
+pub async fn let_go(writer: &mut Writer, losses: &Losses) -> Result<(), SessionError> {
+    writer.session.may_remove()?;
+    writer.fold().await?;
+    let keys = writer.session.inner.keys.clone();
+    for Loss { whose, entries, missing, kept, .. } in losses.all.iter().filter(|loss| !loss.is_commit()) {
+        match (whose, kept) {
+            (Whose::Files, _) => {
+                writer.joined.files = without(&mut writer.upload, &keys, &writer.joined.files, missing).await?;
+            }
+            (_, None) => {
+                writer.joined.snapshots = without(&mut writer.upload, &keys, &writer.joined.snapshots, missing).await?;
+            }
+            (_, Some(kept)) => {
+                let files = without(&mut writer.upload, &keys, &kept.snapshot.files, missing).await?;
+                let left_out = kept.snapshot.left_out + entries;
+                writer.replace(kept, Snapshot { files, left_out, ..kept.snapshot.clone() }).await?;
             }
         }
-        let commits: Vec<&Unheard> = losses.all.iter().filter_map(|loss| loss.commit.as_ref()).collect();
-        let mut changes = self.joined.give_up(&commits);
-        changes.extend(self.joined.unblock());
-        self.change_snapshots(changes).await?;
-        self.count_given_up();
-        (self.dirty, self.moved) = (true, true);
-        Ok(())
     }
+    let commits: Vec<&Unheard> = losses.all.iter().filter_map(|loss| loss.commit.as_ref()).collect();
+    let mut changes = writer.joined.give_up(&commits);
+    changes.extend(writer.joined.unblock());
+    writer.change_snapshots(changes).await?;
+    writer.count_given_up();
+    (writer.dirty, writer.moved) = (true, true);
+    Ok(())
 }

@@ -8,6 +8,7 @@ use std::collections::HashMap;
 use potluck_proto::head::SignedHead;
 
 use crate::cluster::{ReadError, Stale};
+use crate::session::history::History;
 use crate::session::history::merging::Joined;
 use crate::session::history::state::Heads;
 use crate::session::{Session, SessionError};
@@ -25,44 +26,48 @@ pub struct LostState {
     blocks_merge: bool,
 }
 
-pub(in crate::session) async fn lost_state(session: &Session) -> Result<Option<LostState>, SessionError> {
-    let read = session.read_heads().await?;
-    let keys = &session.inner.keys;
-    if matches!(read.stale, Some(Stale::TooFew { .. })) {
-        return Ok(None);
-    }
-    let store = session.scratch();
-    let mut heads = Vec::new();
-    let mut commits = HashMap::new();
-    let mut others = Vec::new();
-    for head in read.heads.into_iter().filter(|head| !head.is_guests()) {
-        let root = RootPointer::open(keys, &head.root)?;
-        match Commit::load(&store, keys, &root).await.map_err(SessionError::from) {
-            Err(SessionError::Read(ReadError::NotFound { .. } | ReadError::Unreadable { .. })) => {
-                // If all replicas have gone back to older images, no inventory lists this stripe.
-                session
-                    .cluster()
-                    .enroll_lacking(session.vault_id(), [root.pointer.stripe].into_iter(), head.live_set)
-                    .await;
-                commits.insert(root.pointer.into(), true);
-                heads.push(head);
-            }
-            other => others.push(other.map(|_| head)?),
+impl History<'_> {
+    /// Looks for owners' heads whose commits are out of reach. Without a quorum it finds none. A commit that can be
+    /// fetched but not decoded is no loss: a newer program may have written it.
+    pub async fn lost_state(self) -> Result<Option<LostState>, SessionError> {
+        let read = self.read_heads().await?;
+        let keys = &self.session.inner.keys;
+        if matches!(read.stale, Some(Stale::TooFew { .. })) {
+            return Ok(None);
         }
+        let store = self.scratch();
+        let mut heads = Vec::new();
+        let mut commits = HashMap::new();
+        let mut others = Vec::new();
+        for head in read.heads.into_iter().filter(|head| !head.is_guests()) {
+            let root = RootPointer::open(keys, &head.root)?;
+            match Commit::load(&store, keys, &root).await.map_err(SessionError::from) {
+                Err(SessionError::Read(ReadError::NotFound { .. } | ReadError::Unreadable { .. })) => {
+                    // If all replicas have gone back to older images, no inventory lists this stripe.
+                    self.session
+                        .cluster()
+                        .enroll_lacking(self.session.vault_id(), [root.pointer.stripe].into_iter(), head.live_set)
+                        .await;
+                    commits.insert(root.pointer.into(), true);
+                    heads.push(head);
+                }
+                other => others.push(other.map(|_| head)?),
+            }
+        }
+        let mut joined = Joined::default();
+        if others.len() > 1 {
+            self.join(&mut self.scratch(), &mut joined, &others).await?;
+        }
+        let blocks_merge = !joined.lacking.is_empty();
+        let lacking = joined.lacking;
+        let struck = heads.iter().chain(others.iter().filter(|_| blocks_merge));
+        let Some(committed_ms) = struck.map(|head| head.created_ms).max() else { return Ok(None) };
+        let (away, is_passing) = self.session.maintenance().who_may_have(&commits).await;
+        let missing = self.session.cluster().missing_among(&lacking).await;
+        let is_passing = is_passing || lacking.iter().any(|stripe| !missing.stripes.contains_key(stripe));
+        let away = away.max(self.session.maintenance().with_those_called_lost(missing.silent).len());
+        Ok((!is_passing).then_some(LostState { committed_ms, away, heads, blocks_merge }))
     }
-    let mut joined = Joined::default();
-    if others.len() > 1 {
-        session.join(&mut session.scratch(), &mut joined, &others).await?;
-    }
-    let blocks_merge = !joined.lacking.is_empty();
-    let lacking = joined.lacking;
-    let struck = heads.iter().chain(others.iter().filter(|_| blocks_merge));
-    let Some(committed_ms) = struck.map(|head| head.created_ms).max() else { return Ok(None) };
-    let (away, is_passing) = session.who_may_have(&commits).await;
-    let missing = session.cluster().missing_among(&lacking).await;
-    let is_passing = is_passing || lacking.iter().any(|stripe| !missing.stripes.contains_key(stripe));
-    let away = away.max(session.with_those_called_lost(missing.silent).len());
-    Ok((!is_passing).then_some(LostState { committed_ms, away, heads, blocks_merge }))
 }
 
 impl LostState {

@@ -17,6 +17,7 @@ use crate::session::read::footprint::Footprint;
 use crate::session::read::survey::Survey;
 use crate::session::read::traversal::{Traversal, Trees, Visit, Whose};
 use crate::session::read::{WINDOW, window_cost};
+use crate::session::upkeep::repack;
 use crate::session::write::writer::{CHECKPOINT_INTERVAL, Writer};
 use crate::session::{Checked, Progress, Reader, Session, SessionError};
 use crate::vault::entry::ChunkRef;
@@ -117,142 +118,139 @@ pub(super) struct CopiedData {
     pub(super) stripes: BTreeSet<StripeId>,
 }
 
-impl Writer {
-    /// Mends all trees as far as it can, and commits that. Data that sleeping nodes may have is not lost, and stays.
-    /// The nodes miss the lost stripes until the next prune.
-    pub(crate) fn mend<'a>(&'a mut self, progress: &'a Progress) -> BoxFuture<'a, Result<Mended, SessionError>> {
-        self.mend_from(CopiedData::default(), progress)
-    }
+/// Mends all trees as far as it can, and commits that. Data that sleeping nodes may have is not lost, and stays.
+/// The nodes miss the lost stripes until the next prune.
+pub(crate) fn mend<'a>(writer: &'a mut Writer, progress: &'a Progress) -> BoxFuture<'a, Result<Mended, SessionError>> {
+    mend_from(writer, CopiedData::default(), progress)
+}
 
-    /// The same, and it also stores again the lost chunks that a copy has.
-    pub(super) fn mend_from<'a>(
-        &'a mut self,
-        copied: CopiedData,
-        progress: &'a Progress,
-    ) -> BoxFuture<'a, Result<Mended, SessionError>> {
-        Box::pin(async move {
-            self.session.may_remove()?;
-            self.upload.write_to_catalog();
-            let (mut reader, trees) = self.stored_trees(progress).await?;
-            reader.source = Source::Salvage;
-            let Survey { footprint: before, broken, .. } = reader.survey(trees.clone()).await;
-            let mut stripes = Vec::from_iter(before.stripes());
-            stripes.extend(broken.into_iter().filter_map(|part| Some(part.object?.sealed().ok()?.stripe)));
-            let missing = self.session.cluster().missing_among_present(&stripes).await;
-            let lost = HashSet::from_iter(missing.lost(self.upload.scheme().k()));
-            if lost.is_empty() {
-                return Ok(Mended::default());
-            }
-            let lost_bytes = bytes_among(&before, &lost);
-            progress.total.store(lost_bytes, Ordering::Relaxed);
-
-            self.upload.source = Source::Salvage;
-            let linked = async {
-                let wanted = self.link_to_copies(&lost, &reader, trees, progress).await?;
-                self.store_again(wanted, &lost, &reader, copied, progress).await
-            }
-            .await;
-            self.upload.read_through_catalog();
-            linked?;
-            self.checkpoint(progress).await?;
-
-            let (_, trees) = self.stored_trees(progress).await?;
-            let still_lost = bytes_among(&reader.survey(trees).await.footprint, &lost);
-            let damaged = self.damaged_trees(&lost, &reader).await?;
-            Ok(Mended { bytes: lost_bytes.saturating_sub(still_lost), damaged, lost })
-        })
-    }
-
-    /// Searches all trees for copies. A long search commits what it has found, so an interruption loses little.
-    /// Returns the prefixes of the chunks that have none.
-    async fn link_to_copies(
-        &mut self,
-        lost: &HashSet<StripeId>,
-        reader: &Reader,
-        trees: Trees,
-        progress: &Progress,
-    ) -> Result<HashSet<u64>, SessionError> {
-        let job = Vacating { leaving: lost, lost, until_ms: u64::MAX };
-        let mut search = CopySearch::for_chunks_in(lost, reader, trees.clone()).await;
-        let mut all = Traversal::over(reader.keys(), trees);
-        loop {
-            let met = if search.wanted.is_empty() { None } else { all.next(reader).await };
-            let is_done = met.is_none();
-            if let Some(Visit::Chunk(_, chunk)) = met
-                && chunk.pointer.sealed().is_ok_and(|at| !lost.contains(&at.stripe))
-            {
-                search.offer(chunk);
-            }
-            if !is_done && search.unverified_bytes < WINDOW {
-                continue;
-            }
-            search.verify(&self.session, progress).await;
-            if is_done || self.is_checkpoint_due(CHECKPOINT_INTERVAL) || search.places.len() >= COPIES {
-                let places = std::mem::take(&mut search.places);
-                let new_place = |chunk: &ChunkRef| places.get(&chunk.id).copied();
-                self.link(&job, &new_place, &|stripe| lost.contains(stripe), progress).await?;
-                if is_done {
-                    return Ok(search.wanted);
-                }
-                self.try_checkpoint(progress).await?;
-            }
+/// The same, and it also stores again the lost chunks that a copy has.
+pub(super) fn mend_from<'a>(
+    writer: &'a mut Writer,
+    copied: CopiedData,
+    progress: &'a Progress,
+) -> BoxFuture<'a, Result<Mended, SessionError>> {
+    Box::pin(async move {
+        writer.session.may_remove()?;
+        writer.upload.write_to_catalog();
+        let (mut reader, trees) = writer.stored_trees(progress).await?;
+        reader.source = Source::Salvage;
+        let Survey { footprint: before, broken, .. } = reader.survey(trees.clone()).await;
+        let mut stripes = Vec::from_iter(before.stripes());
+        stripes.extend(broken.into_iter().filter_map(|part| Some(part.object?.sealed().ok()?.stripe)));
+        let missing = writer.session.cluster().missing_among_present(&stripes).await;
+        let lost = HashSet::from_iter(missing.lost(writer.upload.scheme().k()));
+        if lost.is_empty() {
+            return Ok(Mended::default());
         }
-    }
+        let lost_bytes = bytes_among(&before, &lost);
+        progress.total.store(lost_bytes, Ordering::Relaxed);
 
-    /// The nodes would not keep a copy's stripes as they are, so their chunks need new places.
-    async fn store_again(
-        &mut self,
-        mut wanted: HashSet<u64>,
-        lost: &HashSet<StripeId>,
-        reader: &Reader,
-        copied: CopiedData,
-        progress: &Progress,
-    ) -> Result<(), SessionError> {
-        let job = Vacating { leaving: lost, lost, until_ms: u64::MAX };
-        let mut all = Traversal::over(reader.keys(), copied.trees);
-        let mut places = HashMap::new();
-        loop {
-            let met = if wanted.is_empty() { None } else { all.next(reader).await };
-            let is_done = met.is_none();
-            if let Some(Visit::Chunk(_, chunk)) = met
-                && wanted.contains(&id_prefix(&chunk.id))
-                && chunk.pointer.sealed().is_ok_and(|at| copied.stripes.contains(&at.stripe))
-            {
-                let id = chunk.id;
-                match self.upload.begin_moving(chunk).await.map_err(|why| SessionError::Internal(why.to_string()))? {
-                    Ok(sealed) => {
-                        // As for repair, no quota may stop this.
-                        self.upload.ignore_quota();
-                        places.insert(id, self.upload.pack_moved(&sealed, progress).await?);
-                        wanted.remove(&id_prefix(&id));
-                    }
-                    Err(error) => tracing::debug!(%error, "an earlier place of a lost chunk cannot be read either"),
-                }
-            }
-            if !places.is_empty() && (is_done || self.is_checkpoint_due(CHECKPOINT_INTERVAL) || places.len() >= COPIES)
-            {
-                let places = std::mem::take(&mut places);
-                let new_place = |chunk: &ChunkRef| places.get(&chunk.id).copied();
-                self.link(&job, &new_place, &|stripe| lost.contains(stripe), progress).await?;
-                self.try_checkpoint(progress).await?;
-            }
+        writer.upload.source = Source::Salvage;
+        let linked = async {
+            let wanted = link_to_copies(writer, &lost, &reader, trees, progress).await?;
+            store_again(writer, wanted, &lost, &reader, copied, progress).await
+        }
+        .await;
+        writer.upload.read_through_catalog();
+        linked?;
+        writer.checkpoint(progress).await?;
+
+        let (_, trees) = writer.stored_trees(progress).await?;
+        let still_lost = bytes_among(&reader.survey(trees).await.footprint, &lost);
+        let damaged = damaged_trees(writer, &lost, &reader).await?;
+        Ok(Mended { bytes: lost_bytes.saturating_sub(still_lost), damaged, lost })
+    })
+}
+
+/// Searches all trees for copies. A long search commits what it has found, so an interruption loses little.
+/// Returns the prefixes of the chunks that have none.
+async fn link_to_copies(
+    writer: &mut Writer,
+    lost: &HashSet<StripeId>,
+    reader: &Reader,
+    trees: Trees,
+    progress: &Progress,
+) -> Result<HashSet<u64>, SessionError> {
+    let job = Vacating { leaving: lost, lost, until_ms: u64::MAX };
+    let mut search = CopySearch::for_chunks_in(lost, reader, trees.clone()).await;
+    let mut all = Traversal::over(reader.keys(), trees);
+    loop {
+        let met = if search.wanted.is_empty() { None } else { all.next(reader).await };
+        let is_done = met.is_none();
+        if let Some(Visit::Chunk(_, chunk)) = met
+            && chunk.pointer.sealed().is_ok_and(|at| !lost.contains(&at.stripe))
+        {
+            search.offer(chunk);
+        }
+        if !is_done && search.unverified_bytes < WINDOW {
+            continue;
+        }
+        search.verify(&writer.session, progress).await;
+        if is_done || writer.is_checkpoint_due(CHECKPOINT_INTERVAL) || search.places.len() >= COPIES {
+            let places = std::mem::take(&mut search.places);
+            let new_place = |chunk: &ChunkRef| places.get(&chunk.id).copied();
+            repack::link(writer, &job, &new_place, &|stripe| lost.contains(stripe), progress).await?;
             if is_done {
-                return Ok(());
+                return Ok(search.wanted);
             }
+            writer.try_checkpoint(progress).await?;
         }
     }
+}
 
-    async fn damaged_trees(&self, lost: &HashSet<StripeId>, reader: &Reader) -> Result<Vec<Whose>, SessionError> {
-        let (listed, _) = self.session.snapshots_that_are_listed(&self.base).await?;
-        let mut trees = vec![(Whose::Files, self.joined.files.clone())];
-        trees.extend(listed.into_iter().map(|kept| (Whose::Snapshot(kept.id.into()), kept.snapshot.files)));
-        let mut damaged = Vec::new();
-        for (whose, root) in trees {
-            let survey = reader.survey(vec![(whose.clone(), root)]).await;
-            if !survey.broken.is_empty() || bytes_among(&survey.footprint, lost) > 0 {
-                damaged.push(whose);
+/// The nodes would not keep a copy's stripes as they are, so their chunks need new places.
+async fn store_again(
+    writer: &mut Writer,
+    mut wanted: HashSet<u64>,
+    lost: &HashSet<StripeId>,
+    reader: &Reader,
+    copied: CopiedData,
+    progress: &Progress,
+) -> Result<(), SessionError> {
+    let job = Vacating { leaving: lost, lost, until_ms: u64::MAX };
+    let mut all = Traversal::over(reader.keys(), copied.trees);
+    let mut places = HashMap::new();
+    loop {
+        let met = if wanted.is_empty() { None } else { all.next(reader).await };
+        let is_done = met.is_none();
+        if let Some(Visit::Chunk(_, chunk)) = met
+            && wanted.contains(&id_prefix(&chunk.id))
+            && chunk.pointer.sealed().is_ok_and(|at| copied.stripes.contains(&at.stripe))
+        {
+            let id = chunk.id;
+            match writer.upload.begin_moving(chunk).await.map_err(|why| SessionError::Internal(why.to_string()))? {
+                Ok(sealed) => {
+                    // As for repair, no quota may stop this.
+                    writer.upload.ignore_quota();
+                    places.insert(id, writer.upload.pack_moved(&sealed, progress).await?);
+                    wanted.remove(&id_prefix(&id));
+                }
+                Err(error) => tracing::debug!(%error, "an earlier place of a lost chunk cannot be read either"),
             }
         }
-        Ok(damaged)
+        if !places.is_empty() && (is_done || writer.is_checkpoint_due(CHECKPOINT_INTERVAL) || places.len() >= COPIES) {
+            let places = std::mem::take(&mut places);
+            let new_place = |chunk: &ChunkRef| places.get(&chunk.id).copied();
+            repack::link(writer, &job, &new_place, &|stripe| lost.contains(stripe), progress).await?;
+            writer.try_checkpoint(progress).await?;
+        }
+        if is_done {
+            return Ok(());
+        }
     }
+}
+
+async fn damaged_trees(writer: &Writer, lost: &HashSet<StripeId>, reader: &Reader) -> Result<Vec<Whose>, SessionError> {
+    let (listed, _) = writer.session.snapshot_list().readable(&writer.base).await?;
+    let mut trees = vec![(Whose::Files, writer.joined.files.clone())];
+    trees.extend(listed.into_iter().map(|kept| (Whose::Snapshot(kept.id.into()), kept.snapshot.files)));
+    let mut damaged = Vec::new();
+    for (whose, root) in trees {
+        let survey = reader.survey(vec![(whose.clone(), root)]).await;
+        if !survey.broken.is_empty() || bytes_among(&survey.footprint, lost) > 0 {
+            damaged.push(whose);
+        }
+    }
+    Ok(damaged)
 }

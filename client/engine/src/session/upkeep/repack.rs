@@ -15,6 +15,7 @@ use crate::session::error::is_loss;
 use crate::session::read::footprint::Footprint;
 use crate::session::read::traversal::{Traversal, Visit, mark_chunk, mark_node};
 use crate::session::read::window_cost;
+use crate::session::write::dedup;
 use crate::session::write::upload::{Moving, Upload};
 use crate::session::write::writer::{CHECKPOINT_INTERVAL, Writer};
 use crate::session::{Progress, SessionError};
@@ -180,101 +181,99 @@ impl Relocate for Linker<'_> {
     }
 }
 
-impl Writer {
-    /// Moves all live data out of the leaving stripes, and any readable tree parts out of the lost ones. Unreadable
-    /// data stays. Long runs make checkpoints, and [`Writer::commit`] commits the rest.
-    pub(super) fn vacate<'a>(
-        &'a mut self,
-        job: Vacating<'a>,
-        progress: &'a Progress,
-    ) -> BoxFuture<'a, Result<Moved, SessionError>> {
-        Box::pin(async move {
-            self.upload.ignore_quota();
-            self.upload.write_to_catalog();
-            self.upload.read_through_catalog();
-            if job.leaving.is_empty() && job.lost.is_empty() {
-                return Ok(Moved::default());
-            }
-            let scheme = self.upload.scheme();
-            let mut copier = Copier::default();
-            for (stripe, proved) in self.open_index().await? {
-                let is_sound = proved.scheme == Some(scheme) && proved.shards.len() >= scheme.degraded_minimum();
-                copier.adopted.extend(Some(stripe).filter(|stripe| is_sound && !job.leaving.contains(stripe)));
-            }
-            let is_whole = self.copy_all(&job, &mut copier, progress).await?;
-            let wanted = |it: &StripeId| match is_whole {
-                true => job.leaving.contains(it) || job.lost.contains(it),
-                false => copier.touched.contains(it),
-            };
-            let new_place = |chunk: &ChunkRef| copier.places.get(&mark_chunk(chunk, 0)).copied();
-            let (left, why) = self.link(&job, &new_place, &wanted, progress).await?;
-            Ok(Moved { left: copier.moved.left + left, why: why.or(copier.moved.why), ..copier.moved })
-        })
-    }
-
-    /// Returns false if the time was up before the end.
-    async fn copy_all(
-        &mut self,
-        job: &Vacating<'_>,
-        copier: &mut Copier,
-        progress: &Progress,
-    ) -> Result<bool, SessionError> {
-        let (reader, trees) = self.stored_trees(progress).await?;
-        let others = reader.survey_for(trees.clone(), &|stripe| job.leaving.contains(stripe)).await.others;
-        let mut all = Traversal::over(reader.keys(), trees).without(others);
-        let mut is_whole = true;
-        while is_whole && let Some(met) = all.next(&reader).await {
-            // Linking counts the unreadable parts.
-            let (Some(at), Visit::Chunk(_, chunk)) = (met.place(), met) else { continue };
-            if !job.leaving.contains(&at.stripe) {
-                continue;
-            }
-            copier.begin(&mut self.upload, chunk, at, progress).await?;
-            is_whole = self.session.now_ms() < job.until_ms;
-            if is_whole && (self.is_checkpoint_due(CHECKPOINT_INTERVAL) || copier.places.len() >= COPIES) {
-                copier.finish_to(0, &mut self.upload, progress).await?;
-                let places = std::mem::take(&mut copier.places);
-                let touched = std::mem::take(&mut copier.touched);
-                let new_place = |chunk: &ChunkRef| places.get(&mark_chunk(chunk, 0)).copied();
-                self.link(job, &new_place, &|stripe| touched.contains(stripe), progress).await?;
-                self.try_checkpoint(progress).await?;
-            }
+/// Moves all live data out of the leaving stripes, and any readable tree parts out of the lost ones. Unreadable
+/// data stays. Long runs make checkpoints, and [`Writer::commit`] commits the rest.
+pub(super) fn vacate<'a>(
+    writer: &'a mut Writer,
+    job: Vacating<'a>,
+    progress: &'a Progress,
+) -> BoxFuture<'a, Result<Moved, SessionError>> {
+    Box::pin(async move {
+        writer.upload.ignore_quota();
+        writer.upload.write_to_catalog();
+        writer.upload.read_through_catalog();
+        if job.leaving.is_empty() && job.lost.is_empty() {
+            return Ok(Moved::default());
         }
-        copier.finish_to(0, &mut self.upload, progress).await?;
-        Ok(is_whole)
-    }
-
-    /// Rewrites the parts that have a `wanted` stripe. Returns how many nodes and lists are unreadable, and why.
-    pub(super) async fn link(
-        &mut self,
-        job: &Vacating<'_>,
-        new_place: NewPlace<'_>,
-        wanted: &(dyn Fn(&StripeId) -> bool + Sync),
-        progress: &Progress,
-    ) -> Result<(u64, Option<SessionError>), SessionError> {
-        loop {
-            let (mut reader, trees) = self.stored_trees(progress).await?;
-            reader.source = self.upload.source.clone();
-            let files = self.joined.files.clone();
-            let snapshots = self.joined.snapshots.clone();
-            let others = reader.survey_for(trees, wanted).await.others;
-            let until = Instant::now() + CHECKPOINT_INTERVAL / 4;
-            let mut linker =
-                Linker { upload: &mut self.upload, job, new_place, others, left: (0, None), until, any: false };
-            let mut nodes = Relocated::new();
-            let new_files = tree::relocate(&mut linker, reader.keys(), &files, &mut nodes).await?;
-            let new_snapshots = tree::relocate(&mut linker, reader.keys(), &snapshots, &mut nodes).await?;
-            let is_enough = linker.is_enough();
-            let left = linker.left;
-            let place = |root: &Root| root.as_ref().map(|root| root.pointer);
-            if place(&new_files) != place(&files) || place(&new_snapshots) != place(&snapshots) {
-                (self.joined.files, self.joined.snapshots) = (new_files, new_snapshots);
-                (self.dirty, self.moved) = (true, true);
-            }
-            if !is_enough {
-                return Ok(left);
-            }
-            self.try_checkpoint(progress).await?;
+        let scheme = writer.upload.scheme();
+        let mut copier = Copier::default();
+        for (stripe, proved) in dedup::open_index(writer).await? {
+            let is_sound = proved.scheme == Some(scheme) && proved.shards.len() >= scheme.degraded_minimum();
+            copier.adopted.extend(Some(stripe).filter(|stripe| is_sound && !job.leaving.contains(stripe)));
         }
+        let is_whole = copy_all(writer, &job, &mut copier, progress).await?;
+        let wanted = |it: &StripeId| match is_whole {
+            true => job.leaving.contains(it) || job.lost.contains(it),
+            false => copier.touched.contains(it),
+        };
+        let new_place = |chunk: &ChunkRef| copier.places.get(&mark_chunk(chunk, 0)).copied();
+        let (left, why) = link(writer, &job, &new_place, &wanted, progress).await?;
+        Ok(Moved { left: copier.moved.left + left, why: why.or(copier.moved.why), ..copier.moved })
+    })
+}
+
+/// Returns false if the time was up before the end.
+async fn copy_all(
+    writer: &mut Writer,
+    job: &Vacating<'_>,
+    copier: &mut Copier,
+    progress: &Progress,
+) -> Result<bool, SessionError> {
+    let (reader, trees) = writer.stored_trees(progress).await?;
+    let others = reader.survey_for(trees.clone(), &|stripe| job.leaving.contains(stripe)).await.others;
+    let mut all = Traversal::over(reader.keys(), trees).without(others);
+    let mut is_whole = true;
+    while is_whole && let Some(met) = all.next(&reader).await {
+        // Linking counts the unreadable parts.
+        let (Some(at), Visit::Chunk(_, chunk)) = (met.place(), met) else { continue };
+        if !job.leaving.contains(&at.stripe) {
+            continue;
+        }
+        copier.begin(&mut writer.upload, chunk, at, progress).await?;
+        is_whole = writer.session.now_ms() < job.until_ms;
+        if is_whole && (writer.is_checkpoint_due(CHECKPOINT_INTERVAL) || copier.places.len() >= COPIES) {
+            copier.finish_to(0, &mut writer.upload, progress).await?;
+            let places = std::mem::take(&mut copier.places);
+            let touched = std::mem::take(&mut copier.touched);
+            let new_place = |chunk: &ChunkRef| places.get(&mark_chunk(chunk, 0)).copied();
+            link(writer, job, &new_place, &|stripe| touched.contains(stripe), progress).await?;
+            writer.try_checkpoint(progress).await?;
+        }
+    }
+    copier.finish_to(0, &mut writer.upload, progress).await?;
+    Ok(is_whole)
+}
+
+/// Rewrites the parts that have a `wanted` stripe. Returns how many nodes and lists are unreadable, and why.
+pub(super) async fn link(
+    writer: &mut Writer,
+    job: &Vacating<'_>,
+    new_place: NewPlace<'_>,
+    wanted: &(dyn Fn(&StripeId) -> bool + Sync),
+    progress: &Progress,
+) -> Result<(u64, Option<SessionError>), SessionError> {
+    loop {
+        let (mut reader, trees) = writer.stored_trees(progress).await?;
+        reader.source = writer.upload.source.clone();
+        let files = writer.joined.files.clone();
+        let snapshots = writer.joined.snapshots.clone();
+        let others = reader.survey_for(trees, wanted).await.others;
+        let until = Instant::now() + CHECKPOINT_INTERVAL / 4;
+        let mut linker =
+            Linker { upload: &mut writer.upload, job, new_place, others, left: (0, None), until, any: false };
+        let mut nodes = Relocated::new();
+        let new_files = tree::relocate(&mut linker, reader.keys(), &files, &mut nodes).await?;
+        let new_snapshots = tree::relocate(&mut linker, reader.keys(), &snapshots, &mut nodes).await?;
+        let is_enough = linker.is_enough();
+        let left = linker.left;
+        let place = |root: &Root| root.as_ref().map(|root| root.pointer);
+        if place(&new_files) != place(&files) || place(&new_snapshots) != place(&snapshots) {
+            (writer.joined.files, writer.joined.snapshots) = (new_files, new_snapshots);
+            (writer.dirty, writer.moved) = (true, true);
+        }
+        if !is_enough {
+            return Ok(left);
+        }
+        writer.try_checkpoint(progress).await?;
     }
 }

@@ -16,9 +16,13 @@ use serde::Serialize;
 
 use self::groups::IfChanged;
 use self::remains::Remains;
+use super::Maintenance;
+use crate::session::gifts::record;
 use crate::session::gifts::record::GiftRecord;
 use crate::session::history::merging::Joined;
+use crate::session::upkeep::pruning;
 use crate::session::write::footing::QUORUM_WAIT;
+use crate::session::write::writer;
 use crate::session::{
     Differences, ListedSnapshot, LostState, Past, Plan, Progress, Reader, Session, SessionError, State, Writer, home,
 };
@@ -88,6 +92,13 @@ struct Undoing<'a> {
     done: Undone,
 }
 
+impl Maintenance<'_> {
+    /// Brings back snapshots and present files as they were, beside what is new, in one commit.
+    pub async fn undo(self, past: &Past, options: &Undo) -> Result<Undone, SessionError> {
+        Box::pin(undo(self.session, past, options)).await
+    }
+}
+
 pub(in crate::session) async fn undo(session: &Session, past: &Past, undo: &Undo) -> Result<Undone, SessionError> {
     session.may_remove()?;
     let first_ms = past.begins_ms().ok_or(SessionError::NoHistory(None))?;
@@ -128,17 +139,17 @@ pub(in crate::session) async fn undo(session: &Session, past: &Past, undo: &Undo
 /// A writer that supersedes all heads with the state at that time, and the newest state if it can be read.
 /// A gift that has ended since then stays ended.
 async fn rebased(session: &Session, past: &Past, time_ms: u64) -> Result<(Writer, Option<State>), SessionError> {
-    let heads = session.quorum(QUORUM_WAIT).await?;
+    let heads = writer::quorum(session, QUORUM_WAIT).await?;
     let coded = session.inner.profile().coded;
-    let now = session.state_of(&heads).await.ok();
-    let mut writer = session.writer_without(&LostState::of(heads.heads)).await?;
+    let now = session.history().state_of(&heads).await.ok();
+    let mut writer = writer::writer_without(session, &LostState::of(heads.heads)).await?;
     if writer.base.heads > 0 {
         return Err(SessionError::Contended { attempts: 1 });
     }
     // That writer has taken the vault for empty.
     session.change_profile(|profile| home::VaultSettings { coded, ..profile })?;
     let mut old = Joined::default();
-    session.join(&mut writer.upload, &mut old, &past.heads_at(time_ms)?).await?;
+    session.history().join(&mut writer.upload, &mut old, &past.heads_at(time_ms)?).await?;
     (writer.joined.files, writer.joined.snapshots) = (old.files, old.snapshots);
     let open = match &now {
         Some(now) => GiftRecord::open(session, now).await.unwrap_or_default(),
@@ -146,13 +157,13 @@ async fn rebased(session: &Session, past: &Past, time_ms: u64) -> Result<(Writer
     };
     let mut ended = writer.gifts().await?;
     ended.retain(|gift| !open.iter().any(|other| other.is_same_as(gift)));
-    writer.drop_gifts(&ended).await?;
+    record::drop_gifts(&mut writer, &ended).await?;
     Ok((writer, now))
 }
 
 impl Undoing<'_> {
     async fn listed(&mut self, state: &State) -> Result<Vec<ListedSnapshot>, SessionError> {
-        let (listed, unlisted) = self.session.snapshots_that_are_listed(state).await?;
+        let (listed, unlisted) = self.session.snapshot_list().readable(state).await?;
         self.done.unreadable += u64::from(unlisted.lost > 0);
         Ok(listed)
     }
@@ -160,7 +171,9 @@ impl Undoing<'_> {
     /// Makes the owner's own those of these snapshots that a nightly device has made before it was stolen.
     async fn vouch_for(&mut self, before_theft: Vec<ListedSnapshot>) -> Result<(), SessionError> {
         for listed in before_theft {
-            if listed.by.is_some_and(|by| self.session.is_nightly(by)) && !self.session.owns(&listed) {
+            if listed.by.is_some_and(|by| self.session.devices().is_nightly(by))
+                && !self.session.snapshot_list().owns(&listed)
+            {
                 self.writer.enter(None, Some(listed.key), listed.snapshot.clipped()).await?;
             }
         }
@@ -221,10 +234,10 @@ impl Undoing<'_> {
                 tags.truncate(TAGS_LIMIT);
                 tags.sort();
             }
-            self.writer.bring_back(&listed).await?;
+            pruning::bring_back(&mut self.writer, &listed).await?;
         }
         // The nodes may have thinned out a short-lived state, to which the later commits still lead.
-        for listed in self.session.forgotten(now).await.unwrap_or_default() {
+        for listed in self.session.maintenance().forgotten(now).await.unwrap_or_default() {
             let is_wanted =
                 listed.snapshot.complete && states.first().is_some_and(|it| listed.snapshot.time_ms > it.committed_ms);
             if is_wanted
@@ -233,12 +246,11 @@ impl Undoing<'_> {
             {
                 let is_late = self.is_rebased && listed.snapshot.time_ms > then.committed_ms;
                 kept.insert(listed.identity());
-                self.writer
-                    .bring_back(&ListedSnapshot {
-                        by: listed.by.or(listed.snapshot.device.filter(|_| is_late)),
-                        ..listed
-                    })
-                    .await?;
+                pruning::bring_back(
+                    &mut self.writer,
+                    &ListedSnapshot { by: listed.by.or(listed.snapshot.device.filter(|_| is_late)), ..listed },
+                )
+                .await?;
             }
         }
         self.done.snapshots = kept.difference(&present).count() as u64;
@@ -265,7 +277,7 @@ impl Undoing<'_> {
                 (Some(old), None) if self.is_rebased || self.add(&older, &key, old.clone()).await? => {
                     self.done.files += is_file
                 }
-                (Some(old), Some(new)) if is_file == 1 && !self.session.same_content(&old, &new) => {
+                (Some(old), Some(new)) if is_file == 1 && !self.session.snapshot_list().same_content(&old, &new) => {
                     if !self.reverts {
                         self.done.changed += 1;
                         continue;
@@ -348,7 +360,7 @@ impl Undoing<'_> {
         for number in 1..=NAMES {
             let count = if number > 1 { format!(" {number}") } else { String::new() };
             name = match self.writer.get(&name).await? {
-                Some(there) if self.session.same_content(&there, &entry) => return Ok(false),
+                Some(there) if self.session.snapshot_list().same_content(&there, &entry) => return Ok(false),
                 Some(_) => marked_name(key, &format!(" (newer{count})")),
                 None => match self.writer.put_entry(name, entry.clone()).await {
                     Err(SessionError::WrongKind { .. }) => {
@@ -365,12 +377,13 @@ impl Undoing<'_> {
 
     async fn commit(mut self) -> Result<Undone, SessionError> {
         self.writer.joined.mixed = true;
-        if self.session.guard().delay.is_zero() || self.writer.base.behind || self.writer.base.lacks_commits() {
+        if self.session.access().guard().delay.is_zero() || self.writer.base.behind || self.writer.base.lacks_commits()
+        {
             self.writer.commit().await?;
         } else {
             // The last live set may leave out even what was never deleted, or have no list at all.
-            self.writer.hold_all().await?;
-            self.writer.prune(&Plan::default(), &Progress::default()).await?;
+            pruning::hold_all(&mut self.writer).await?;
+            pruning::prune(self.writer, &Plan::default(), &Progress::default()).await?;
         }
         Ok(self.done)
     }

@@ -20,6 +20,7 @@ use crate::session::history::state::{Freshness, Heads};
 use crate::session::local::home::Counter;
 use crate::session::outage::Until;
 use crate::session::setup::offline::CommitEffect;
+use crate::session::write::{dedup, scheme_choice};
 use crate::session::{CommitStamp, Progress, SessionError};
 use crate::vault::commit::{Commit, PARENTS_LIMIT, RootPointer};
 use crate::vault::tree::{self, Root, Subtree};
@@ -39,39 +40,15 @@ impl Writer {
     ///
     /// After an error nothing is visible, except that after [`SessionError::Head`] the whole new state may yet appear.
     pub async fn commit(mut self) -> Result<Committed, SessionError> {
-        let last = self.commit_last().await?;
-        self.write_down()?;
+        let last = commit_last(&mut self).await?;
+        write_down(&mut self)?;
         Ok(last.after(self.before.take()))
-    }
-
-    /// Commits, and retries until the outage timeout while too few replicas are reachable.
-    async fn commit_last(&mut self) -> Result<Committed, SessionError> {
-        let outage = self.session.inner.outage.clone();
-        let mut until = Until::default();
-        let mut before = None;
-        loop {
-            match self.commit_so_far(&Progress::default()).await {
-                Err(error @ SessionError::Head(WriteHeadError::TooFew { .. })) if outage.has_time(&mut until) => {
-                    tracing::info!(%error, "too few nodes can be reached: retrying the commit");
-                    before = Some(error);
-                    outage.pause().await;
-                }
-                Err(SessionError::NoQuorum(stale)) if outage.has_time(&mut until) => {
-                    tracing::info!(%stale, "the state that the commit builds on is not confirmed: retrying");
-                    outage.pause().await;
-                }
-                Err(error @ SessionError::RolledBack { .. }) => return Err(error),
-                // Prefer the earlier error: it warns that the head may still appear.
-                Err(error) => return Err(before.unwrap_or(error)),
-                Ok(committed) => return Ok(committed),
-            }
-        }
     }
 
     /// Commits the changes so far and keeps the writer open. Long uploads do this every ten minutes. It may be retried
     /// after an error, unless storing data failed.
     pub async fn checkpoint(&mut self, progress: &Progress) -> Result<Committed, SessionError> {
-        let committed = self.commit_so_far(progress).await?;
+        let committed = commit_so_far(self, progress).await?;
         self.before = Some(committed.clone().after(self.before.take()));
         Ok(committed)
     }
@@ -109,125 +86,26 @@ impl Writer {
         self.commit().await
     }
 
-    fn commit_so_far<'a>(&'a mut self, progress: &'a Progress) -> BoxFuture<'a, Result<Committed, SessionError>> {
-        Box::pin(async {
-            let committed = self.fold_and_commit(progress).await?;
-            self.chunks_are_committed().await;
-            Ok(committed)
-        })
-    }
-
-    async fn fold_and_commit(&mut self, progress: &Progress) -> Result<Committed, SessionError> {
-        self.fold().await?;
-        // Flush the data first, before racing other writers.
-        self.upload.flush_most(progress).await?;
-        let heard = self.heard.take().is_some_and(|heard| heard.elapsed() < FRESH);
-        let mut newest = if heard { None } else { Some(self.footing.read_heads(&self.session).await?) };
-        // The number of heads concurrent with our last acknowledged one.
-        let mut acknowledged = None;
-        for attempt in 1..=ATTEMPTS {
-            if let Some(newest) = &newest {
-                self.take_in(newest).await?;
-            }
-            if !self.dirty {
-                // An earlier unacknowledged head has reached a quorum since.
-                let unchanged = !std::mem::take(&mut self.unacknowledged);
-                if !unchanged {
-                    self.seen = Some((self.joined.vector.clone(), self.joined.time_ms));
-                    self.advance_offline_state(newest.map(|newest| newest.heads).unwrap_or_default());
-                }
-                return Ok(self.result(0, unchanged));
-            }
-            if let Some(newest) = &newest {
-                self.include_refused(newest);
-            }
-            // Stays set until `outlive` succeeds, because a failed checkpoint may be retried.
-            self.joined.mixed |= self.upload.take_doubt();
-            if self.joined.mixed {
-                self.outlive(progress).await?;
-            }
-            match self.attempt(progress).await? {
-                Ok(concurrent) => {
-                    self.heard = (concurrent == 0).then(Instant::now);
-                    if !self.take_in_twins().await {
-                        return Ok(self.result(concurrent, false));
-                    }
-                    (acknowledged, newest) = (Some(concurrent), None);
-                }
-                Err(theirs) => {
-                    let most = PAUSE * attempt;
-                    let pause = self.session.inner.with_rng(|rng| rng.random_range(Duration::ZERO..most));
-                    tokio::time::sleep(pause).await;
-                    let mut heads = self.footing.read_heads(&self.session).await?;
-                    for head in theirs {
-                        if !heads.heads.iter().any(|have| have.id() == head.id()) && self.ours(&head) {
-                            heads.heads.push(head);
-                            heads.stale.get_or_insert(Stale::NotWrittenBack);
-                        }
-                    }
-                    newest = Some(heads);
-                }
-            }
-        }
-        match acknowledged {
-            Some(concurrent) => Ok(self.result(concurrent, false)),
-            None => Err(SessionError::Contended { attempts: ATTEMPTS }),
-        }
-    }
-
-    /// Merges the snapshots of another machine that wrote with this guest's key at the same instant. Given two heads
-    /// with equal vectors, replicas keep one as current and the other as former. Returns whether to commit again.
-    async fn take_in_twins(&mut self) -> bool {
-        let Some((own, vector)) = self.joined.parents.first().filter(|_| self.session.is_guest()).cloned() else {
-            return false;
-        };
-        let session = self.session.clone();
-        let mut twins = session.inner.cluster.former_heads(session.vault_id()).await;
-        twins.retain(|head| head.device.device() == session.device() && head.vector == vector);
-        if twins.is_empty() {
-            return false;
-        }
-        self.rival = true;
-        // The replaced head may be ours.
-        if let Ok(newest) = session.read_heads().await {
-            let is_news = |head: &SignedHead| head.vector == vector || !self.joined.includes(head);
-            twins.extend(session.own_lane(&newest.heads).into_iter().filter(is_news));
-        }
-        twins.retain(|head| head.id() != own.head);
-        let before = ids(&self.joined.files, &self.joined.snapshots);
-        if let Err(error) = session.join(&mut self.upload, &mut self.joined, &twins).await {
-            // Ours is still acknowledged, and replicas keep the other for the owner's next commit.
-            tracing::warn!(%error, "cannot merge the commit of another machine with this device's key");
-        }
-        self.dirty |= ids(&self.joined.files, &self.joined.snapshots) != before;
-        self.dirty
-    }
-
-    fn ours(&self, head: &SignedHead) -> bool {
-        let vault: VaultId = self.session.vault_id();
-        head.vault() == vault && head.cluster == self.session.cluster_id()
-    }
-
     /// Merges commits that other devices have made in the meantime.
     pub(super) async fn take_in(&mut self, newest: &Heads) -> Result<(), SessionError> {
         let session = self.session.clone();
         if session.is_guest() {
-            session.follow_owners(&mut self.joined, &newest.heads).await;
-            self.drop_adopted(newest).await?;
+            session.history().follow_owners(&mut self.joined, &newest.heads).await;
+            drop_adopted(self, newest).await?;
         }
-        let mut news = session.own_lane(&newest.heads);
+        let mut news = session.history().own_lane(&newest.heads);
         news.retain(|head| !self.joined.includes(head));
         if news.is_empty() {
             return Ok(());
         }
         if !session.is_guest() && news.iter().any(|head| head.is_guests()) {
             // Once our head includes a guest's current head, replicas drop its former ones.
-            let mut former = session.former(&newest.heads).await;
+            let mut former = session.history().former(&newest.heads).await;
             former.retain(|head| !self.joined.includes(head));
             news.splice(..0, former);
         }
         self.upload.indexes_all(false);
-        let theirs = session.join(&mut self.upload, &mut self.joined, &news).await?;
+        let theirs = session.history().join(&mut self.upload, &mut self.joined, &news).await?;
         self.open_dir = bytes::Bytes::new();
         // If we add nothing to their state, there is nothing to commit, provided that a quorum has it. It may be our
         // own head, which too few replicas accepted.
@@ -235,148 +113,6 @@ impl Writer {
             || newest.stale.is_some()
             || self.joined.parents.len() > 1
             || ids(&self.joined.files, &self.joined.snapshots) != theirs;
-        Ok(())
-    }
-
-    /// Starts a guest's tree anew once an owner's head includes its last head. The owner may have forgotten and pruned
-    /// those snapshots since.
-    async fn drop_adopted(&mut self, newest: &Heads) -> Result<(), SessionError> {
-        let own = &self.joined.vector;
-        let includes = |head: &SignedHead| !head.is_guests() && head.vector.compare(own) == Causality::After;
-        if newest.stale.is_none() && *own != VersionVector::default() && newest.heads.iter().any(includes) {
-            let keys = self.session.inner.keys.clone();
-            let changes = self.uncommitted.clone();
-            self.joined.snapshots = tree::apply(&mut self.upload, &keys, &None, changes).await?;
-        }
-        Ok(())
-    }
-
-    /// Makes the next head supersede one of ours that most replicas refused, since a replica unaware of the prune may
-    /// hold it. If another machine shares our number, its acknowledged heads are merged by now and take precedence.
-    fn include_refused(&mut self, newest: &Heads) {
-        let refused = self.refused.take().filter(|_| newest.stale.is_none());
-        if let Some(Counter { number, counter, .. }) = refused
-            && self.joined.vector.get(number) < counter
-        {
-            self.joined.vector.set(number, counter);
-        }
-    }
-
-    /// Writes tree, commit and head once. The inner `Err` holds the heads that are newer than ours.
-    async fn attempt(&mut self, progress: &Progress) -> Result<Result<usize, Vec<SignedHead>>, SessionError> {
-        let inner = self.session.inner.clone();
-        self.note_scheme().await?;
-        let counter = self.next_counter()?;
-        let mut vector = self.joined.vector.clone();
-        vector.set(counter.number, counter.counter);
-        let now = inner.clock.now_ms();
-        let parents = self.joined.parents.iter().take(PARENTS_LIMIT).map(|(parent, _)| parent.clone()).collect();
-        let commit = Commit {
-            files: self.joined.files.clone(),
-            snapshots: self.joined.snapshots.clone(),
-            parents,
-            vector: vector.clone(),
-            time_ms: now,
-            host: inner.host.clone(),
-        };
-        let (id, pending) = self.upload.store(&commit).await?;
-        self.upload.flush(progress).await?;
-        let catalog_sync = self.session.begin_catalog_sync();
-        self.footing.confirm(&self.session).await?;
-        let root = RootPointer { id, pointer: self.upload.resolve(&pending).map_err(crate::vault::VaultError::from)? };
-        self.settle_roots()?;
-        let sealed = root.seal(&inner.keys).map_err(crate::vault::VaultError::from)?;
-        let (live_set, live_set_hash) = self.joined.live_set;
-        let head = Head {
-            cluster: self.session.cluster_id(),
-            device: inner.cert.clone(),
-            vector: vector.clone(),
-            live_set,
-            live_set_hash,
-            created_ms: now,
-            root: sealed,
-        };
-        let head = head.sign(&inner.secrets.device);
-        SignedHead::decode(head.bytes().clone()).map_err(unwritable("the new state"))?;
-        RootPointer::open(&inner.keys, &head.root)?;
-        // The counter is now spent, whatever happens. After a checkpoint the file is already marked unclean. A guest
-        // never changes its number, though, so it must save every count.
-        if self.acknowledged.take().is_none() || self.session.is_guest() {
-            self.seat.set_counter(&Counter { clean: false, ..counter })?;
-        }
-        if let Some(hook) = &self.before_sending {
-            hook(CommitStamp { number: counter.number, counter: counter.counter }).map_err(SessionError::Source)?;
-        }
-        let mut written = inner.cluster.write_head(&head).await;
-        for _ in 0..ATTEMPTS {
-            // Another writer merged our head before it was acknowledged. Ours counts once a quorum has theirs.
-            let Err(WriteHeadError::Dominated(theirs)) = &written else { break };
-            let Some(merged) = including(theirs, counter) else { break };
-            written = inner.cluster.write_head(merged).await;
-        }
-        let concurrent = match written {
-            Ok(written) => Vec::from_iter(written.concurrent.into_iter().filter(|other| other.id() != head.id())),
-            Err(WriteHeadError::Dominated(theirs)) => return Ok(Err(theirs)),
-            // Another device has pruned the vault, so merge its state first.
-            Err(WriteHeadError::StaleSweep(_)) => {
-                self.refused = Some(counter);
-                return Ok(Err(Vec::new()));
-            }
-            Err(error) => {
-                self.unacknowledged = true;
-                return Err(SessionError::Head(error));
-            }
-        };
-        // Clean only now: a head that too few replicas accepted may still appear, and others may build on it.
-        self.acknowledged = Some(Counter { clean: true, ..counter });
-        if let Some(sync) = catalog_sync
-            && let Ok(Err(error)) = sync.result().await
-        {
-            tracing::debug!(%error, "cannot sync the catalog");
-        }
-        // Another process on this computer may have committed at the same moment.
-        let local = concurrent.iter().filter(|other| other.device.device() == self.session.device());
-        self.advance_offline_state(local.chain([&head]).cloned().collect());
-        self.committed(&head, root, vector, commit)?;
-        Ok(Ok(concurrent.len()))
-    }
-
-    fn advance_offline_state(&self, heads: Vec<SignedHead>) {
-        let has_same_files = self.joined.files.as_ref().map(|root| root.id) == self.base.files_id();
-        let effect = if has_same_files { CommitEffect::Other } else { CommitEffect::LiveFiles };
-        self.session.advance_offline_state(heads, effect);
-    }
-
-    fn next_counter(&self) -> Result<Counter, SessionError> {
-        let inner = &self.session.inner;
-        let kept = match self.acknowledged {
-            Some(counter) => Some(counter),
-            None => self.seat.counter()?,
-        };
-        if let Some(number) = inner.cert.guest_number() {
-            // A guest never changes its number. The vault may know a higher count than a restored machine does.
-            let sent = kept.filter(|kept| kept.number == number).map_or(0, |kept| kept.counter);
-            let known = self.joined.vector.get(number).max(self.base.vector.get(number));
-            let counter = sent.max(known).saturating_add(1);
-            return Ok(Counter { number, counter, clean: true });
-        }
-        Ok(counter_after(kept, &self.joined.vector, || inner.with_rng(Rng::next_u64)))
-    }
-
-    /// Saves the newest state that this device has seen.
-    fn remember(&mut self) -> Result<(), SessionError> {
-        let Some((vector, time_ms)) = self.seen.take() else { return Ok(()) };
-        self.remembered = Some(Instant::now());
-        self.session.remember_vector(&vector, time_ms)
-    }
-
-    /// Saves the two things that checkpoints defer: the newest seen state, and the counter's clean flag. Without the
-    /// flag, the device picks a new number.
-    fn write_down(&mut self) -> Result<(), SessionError> {
-        self.remember()?;
-        if let Some(counter) = self.acknowledged.take() {
-            self.seat.set_counter(&counter)?;
-        }
         Ok(())
     }
 
@@ -394,85 +130,350 @@ impl Writer {
         let pointer = self.upload.resolve(&root.pointer).map_err(crate::vault::VaultError::from)?;
         Ok(Some(Subtree { pointer: pointer.into(), ..root.clone() }))
     }
+}
 
-    /// Makes the new commit the base for further changes.
-    fn committed(
-        &mut self,
-        head: &SignedHead,
-        root: RootPointer,
-        vector: VersionVector,
-        commit: Commit,
-    ) -> Result<(), SessionError> {
-        self.seen = Some((vector.clone(), commit.time_ms));
-        self.footing.raise(&vector, commit.time_ms);
-        if self.remembered.is_none_or(|at| at.elapsed() >= REMEMBER_INTERVAL) {
-            self.remember()?;
+/// Commits, and retries until the outage timeout while too few replicas are reachable.
+async fn commit_last(writer: &mut Writer) -> Result<Committed, SessionError> {
+    let outage = writer.session.inner.outage.clone();
+    let mut until = Until::default();
+    let mut before = None;
+    loop {
+        match commit_so_far(writer, &Progress::default()).await {
+            Err(error @ SessionError::Head(WriteHeadError::TooFew { .. })) if outage.has_time(&mut until) => {
+                tracing::info!(%error, "too few nodes can be reached: retrying the commit");
+                before = Some(error);
+                outage.pause().await;
+            }
+            Err(SessionError::NoQuorum(stale)) if outage.has_time(&mut until) => {
+                tracing::info!(%stale, "the state that the commit builds on is not confirmed: retrying");
+                outage.pause().await;
+            }
+            Err(error @ SessionError::RolledBack { .. }) => return Err(error),
+            // Prefer the earlier error: it warns that the head may still appear.
+            Err(error) => return Err(before.unwrap_or(error)),
+            Ok(committed) => return Ok(committed),
         }
-        let parent = crate::vault::commit::Parent { head: head.id(), commit: root };
-        self.joined.parents = vec![(parent, vector.clone())];
-        if !self.session.is_guest() {
-            self.base.vector = vector.clone();
-        }
-        self.joined.vector = vector;
-        (self.joined.time_ms, self.joined.host) = (commit.time_ms, commit.host.clone());
-        (self.dirty, self.moved, self.unacknowledged) = (false, false, false);
-        if self.session.is_guest() {
-            self.uncommitted.clear();
-            // The rest of the vault is unchanged.
-            return Ok(());
-        }
-        self.scheme_is_noted();
-        self.base.root = self.joined.files.clone();
-        self.base.snapshots = self.joined.snapshots.clone();
-        self.base.freshness = self.joined.lack().map_or(Freshness::Current, Freshness::PossiblyStale);
-        (self.base.unread, self.base.unheard) = (false, self.joined.unheard.clone());
-        (self.base.committed_ms, self.base.host) = (commit.time_ms, commit.host);
-        self.base.files = self.base.root.as_ref().map_or(0, |root| root.count);
-        self.base.bytes = self.base.root.as_ref().map_or(0, |root| root.size);
-        self.base.heads = 1;
-        self.base.live_set = Some(self.joined.live_set.1);
-        self.base.rollback = None;
-        self.base.overlay = std::sync::Arc::default();
-        Ok(())
     }
+}
 
-    fn result(&mut self, concurrent: usize, unchanged: bool) -> Committed {
-        let totals = self.upload.take_totals();
-        let scheme = self.upload.scheme();
-        // The spine may survive more losses, but the data does not.
-        let losses_survived = totals.survived.unwrap_or(scheme.m()).min(scheme.m());
-        let degraded = (totals.degraded && losses_survived < scheme.m()).then(|| {
-            let nodes = if losses_survived == 1 { "node" } else { "nodes" };
-            let cluster = self.session.cluster();
-            let lack = if cluster.count_not_silent() < scheme.n() { "were up" } else { "had room" };
-            format!(
-                "too few nodes {lack} for all pieces of {scheme}: until repair has made it whole, no more than \
-                 {losses_survived} {nodes} may be lost, then {}",
-                scheme.m()
-            )
-        });
-        let usual = self.session.scheme();
-        let narrowed = (totals.stripes > 0 && scheme.m() < usual.m())
-            .then(|| format!("too few nodes could take pieces of {usual}, so this data is coded {scheme}"));
-        let degraded = narrowed.into_iter().chain(degraded).reduce(|first, second| format!("{first}; {second}"));
-        Committed {
-            stripes: totals.stripes,
-            bytes_stored: totals.bytes,
-            losses_survived,
-            degraded,
-            files: self.joined.files.as_ref().map_or(0, |root| root.count),
-            bytes: self.joined.files.as_ref().map_or(0, |root| root.size),
-            concurrent,
-            conflicts: std::mem::take(&mut self.joined.conflicts),
-            rival: self.rival,
-            unchanged,
+fn commit_so_far<'a>(writer: &'a mut Writer, progress: &'a Progress) -> BoxFuture<'a, Result<Committed, SessionError>> {
+    Box::pin(async {
+        let committed = fold_and_commit(writer, progress).await?;
+        dedup::chunks_are_committed(writer).await;
+        Ok(committed)
+    })
+}
+
+async fn fold_and_commit(writer: &mut Writer, progress: &Progress) -> Result<Committed, SessionError> {
+    writer.fold().await?;
+    // Flush the data first, before racing other writers.
+    writer.upload.flush_most(progress).await?;
+    let heard = writer.heard.take().is_some_and(|heard| heard.elapsed() < FRESH);
+    let mut newest = if heard { None } else { Some(writer.footing.read_heads(&writer.session).await?) };
+    // The number of heads concurrent with our last acknowledged one.
+    let mut acknowledged = None;
+    for attempt in 1..=ATTEMPTS {
+        if let Some(newest) = &newest {
+            writer.take_in(newest).await?;
         }
+        if !writer.dirty {
+            // An earlier unacknowledged head has reached a quorum since.
+            let unchanged = !std::mem::take(&mut writer.unacknowledged);
+            if !unchanged {
+                writer.seen = Some((writer.joined.vector.clone(), writer.joined.time_ms));
+                advance_offline_state(writer, newest.map(|newest| newest.heads).unwrap_or_default());
+            }
+            return Ok(result(writer, 0, unchanged));
+        }
+        if let Some(newest) = &newest {
+            include_refused(writer, newest);
+        }
+        // Stays set until `outlive` succeeds, because a failed checkpoint may be retried.
+        writer.joined.mixed |= writer.upload.take_doubt();
+        if writer.joined.mixed {
+            writer.outlive(progress).await?;
+        }
+        match try_commit(writer, progress).await? {
+            Ok(concurrent) => {
+                writer.heard = (concurrent == 0).then(Instant::now);
+                if !take_in_twins(writer).await {
+                    return Ok(result(writer, concurrent, false));
+                }
+                (acknowledged, newest) = (Some(concurrent), None);
+            }
+            Err(theirs) => {
+                let most = PAUSE * attempt;
+                let pause = writer.session.inner.with_rng(|rng| rng.random_range(Duration::ZERO..most));
+                tokio::time::sleep(pause).await;
+                let mut heads = writer.footing.read_heads(&writer.session).await?;
+                for head in theirs {
+                    if !heads.heads.iter().any(|have| have.id() == head.id()) && ours(writer, &head) {
+                        heads.heads.push(head);
+                        heads.stale.get_or_insert(Stale::NotWrittenBack);
+                    }
+                }
+                newest = Some(heads);
+            }
+        }
+    }
+    match acknowledged {
+        Some(concurrent) => Ok(result(writer, concurrent, false)),
+        None => Err(SessionError::Contended { attempts: ATTEMPTS }),
+    }
+}
+
+/// Merges the snapshots of another machine that wrote with this guest's key at the same instant. Given two heads
+/// with equal vectors, replicas keep one as current and the other as former. Returns whether to commit again.
+async fn take_in_twins(writer: &mut Writer) -> bool {
+    let Some((own, vector)) = writer.joined.parents.first().filter(|_| writer.session.is_guest()).cloned() else {
+        return false;
+    };
+    let session = writer.session.clone();
+    let mut twins = session.inner.cluster.former_heads(session.vault_id()).await;
+    twins.retain(|head| head.device.device() == session.device() && head.vector == vector);
+    if twins.is_empty() {
+        return false;
+    }
+    writer.rival = true;
+    // The replaced head may be ours.
+    if let Ok(newest) = session.history().read_heads().await {
+        let is_news = |head: &SignedHead| head.vector == vector || !writer.joined.includes(head);
+        twins.extend(session.history().own_lane(&newest.heads).into_iter().filter(is_news));
+    }
+    twins.retain(|head| head.id() != own.head);
+    let before = ids(&writer.joined.files, &writer.joined.snapshots);
+    if let Err(error) = session.history().join(&mut writer.upload, &mut writer.joined, &twins).await {
+        // Ours is still acknowledged, and replicas keep the other for the owner's next commit.
+        tracing::warn!(%error, "cannot merge the commit of another machine with this device's key");
+    }
+    writer.dirty |= ids(&writer.joined.files, &writer.joined.snapshots) != before;
+    writer.dirty
+}
+
+fn ours(writer: &Writer, head: &SignedHead) -> bool {
+    let vault: VaultId = writer.session.vault_id();
+    head.vault() == vault && head.cluster == writer.session.cluster_id()
+}
+
+/// Starts a guest's tree anew once an owner's head includes its last head. The owner may have forgotten and pruned
+/// those snapshots since.
+async fn drop_adopted(writer: &mut Writer, newest: &Heads) -> Result<(), SessionError> {
+    let own = &writer.joined.vector;
+    let includes = |head: &SignedHead| !head.is_guests() && head.vector.compare(own) == Causality::After;
+    if newest.stale.is_none() && *own != VersionVector::default() && newest.heads.iter().any(includes) {
+        let keys = writer.session.inner.keys.clone();
+        let changes = writer.uncommitted.clone();
+        writer.joined.snapshots = tree::apply(&mut writer.upload, &keys, &None, changes).await?;
+    }
+    Ok(())
+}
+
+/// Makes the next head supersede one of ours that most replicas refused, since a replica unaware of the prune may
+/// hold it. If another machine shares our number, its acknowledged heads are merged by now and take precedence.
+fn include_refused(writer: &mut Writer, newest: &Heads) {
+    let refused = writer.refused.take().filter(|_| newest.stale.is_none());
+    if let Some(Counter { number, counter, .. }) = refused
+        && writer.joined.vector.get(number) < counter
+    {
+        writer.joined.vector.set(number, counter);
+    }
+}
+
+/// Writes tree, commit and head once. The inner `Err` holds the heads that are newer than ours.
+async fn try_commit(writer: &mut Writer, progress: &Progress) -> Result<Result<usize, Vec<SignedHead>>, SessionError> {
+    let inner = writer.session.inner.clone();
+    scheme_choice::note_scheme(writer).await?;
+    let counter = next_counter(writer)?;
+    let mut vector = writer.joined.vector.clone();
+    vector.set(counter.number, counter.counter);
+    let now = inner.clock.now_ms();
+    let parents = writer.joined.parents.iter().take(PARENTS_LIMIT).map(|(parent, _)| parent.clone()).collect();
+    let commit = Commit {
+        files: writer.joined.files.clone(),
+        snapshots: writer.joined.snapshots.clone(),
+        parents,
+        vector: vector.clone(),
+        time_ms: now,
+        host: inner.host.clone(),
+    };
+    let (id, pending) = writer.upload.store(&commit).await?;
+    writer.upload.flush(progress).await?;
+    let catalog_sync = writer.session.offline().begin_catalog_sync();
+    writer.footing.confirm(&writer.session).await?;
+    let root = RootPointer { id, pointer: writer.upload.resolve(&pending).map_err(crate::vault::VaultError::from)? };
+    writer.settle_roots()?;
+    let sealed = root.seal(&inner.keys).map_err(crate::vault::VaultError::from)?;
+    let (live_set, live_set_hash) = writer.joined.live_set;
+    let head = Head {
+        cluster: writer.session.cluster_id(),
+        device: inner.cert.clone(),
+        vector: vector.clone(),
+        live_set,
+        live_set_hash,
+        created_ms: now,
+        root: sealed,
+    };
+    let head = head.sign(&inner.secrets.device);
+    SignedHead::decode(head.bytes().clone()).map_err(unwritable("the new state"))?;
+    RootPointer::open(&inner.keys, &head.root)?;
+    // The counter is now spent, whatever happens. After a checkpoint the file is already marked unclean. A guest
+    // never changes its number, though, so it must save every count.
+    if writer.acknowledged.take().is_none() || writer.session.is_guest() {
+        writer.seat.set_counter(&Counter { clean: false, ..counter })?;
+    }
+    if let Some(hook) = &writer.before_sending {
+        hook(CommitStamp { number: counter.number, counter: counter.counter }).map_err(SessionError::Source)?;
+    }
+    let mut written = inner.cluster.write_head(&head).await;
+    for _ in 0..ATTEMPTS {
+        // Another writer merged our head before it was acknowledged. Ours counts once a quorum has theirs.
+        let Err(WriteHeadError::Dominated(theirs)) = &written else { break };
+        let Some(merged) = including(theirs, counter) else { break };
+        written = inner.cluster.write_head(merged).await;
+    }
+    let concurrent = match written {
+        Ok(written) => Vec::from_iter(written.concurrent.into_iter().filter(|other| other.id() != head.id())),
+        Err(WriteHeadError::Dominated(theirs)) => return Ok(Err(theirs)),
+        // Another device has pruned the vault, so merge its state first.
+        Err(WriteHeadError::StaleSweep(_)) => {
+            writer.refused = Some(counter);
+            return Ok(Err(Vec::new()));
+        }
+        Err(error) => {
+            writer.unacknowledged = true;
+            return Err(SessionError::Head(error));
+        }
+    };
+    // Clean only now: a head that too few replicas accepted may still appear, and others may build on it.
+    writer.acknowledged = Some(Counter { clean: true, ..counter });
+    if let Some(sync) = catalog_sync
+        && let Ok(Err(error)) = sync.result().await
+    {
+        tracing::debug!(%error, "cannot sync the catalog");
+    }
+    // Another process on this computer may have committed at the same moment.
+    let local = concurrent.iter().filter(|other| other.device.device() == writer.session.device());
+    advance_offline_state(writer, local.chain([&head]).cloned().collect());
+    committed(writer, &head, root, vector, commit)?;
+    Ok(Ok(concurrent.len()))
+}
+
+fn advance_offline_state(writer: &Writer, heads: Vec<SignedHead>) {
+    let has_same_files = writer.joined.files.as_ref().map(|root| root.id) == writer.base.files_id();
+    let effect = if has_same_files { CommitEffect::Other } else { CommitEffect::LiveFiles };
+    writer.session.offline().advance_offline_state(heads, effect);
+}
+
+fn next_counter(writer: &Writer) -> Result<Counter, SessionError> {
+    let inner = &writer.session.inner;
+    let kept = match writer.acknowledged {
+        Some(counter) => Some(counter),
+        None => writer.seat.counter()?,
+    };
+    if let Some(number) = inner.cert.guest_number() {
+        // A guest never changes its number. The vault may know a higher count than a restored machine does.
+        let sent = kept.filter(|kept| kept.number == number).map_or(0, |kept| kept.counter);
+        let known = writer.joined.vector.get(number).max(writer.base.vector.get(number));
+        let counter = sent.max(known).saturating_add(1);
+        return Ok(Counter { number, counter, clean: true });
+    }
+    Ok(counter_after(kept, &writer.joined.vector, || inner.with_rng(Rng::next_u64)))
+}
+
+/// Saves the newest state that this device has seen.
+fn remember(writer: &mut Writer) -> Result<(), SessionError> {
+    let Some((vector, time_ms)) = writer.seen.take() else { return Ok(()) };
+    writer.remembered = Some(Instant::now());
+    writer.session.history().remember_vector(&vector, time_ms)
+}
+
+/// Saves the two things that checkpoints defer: the newest seen state, and the counter's clean flag. Without the
+/// flag, the device picks a new number.
+fn write_down(writer: &mut Writer) -> Result<(), SessionError> {
+    remember(writer)?;
+    if let Some(counter) = writer.acknowledged.take() {
+        writer.seat.set_counter(&counter)?;
+    }
+    Ok(())
+}
+
+/// Makes the new commit the base for further changes.
+fn committed(
+    writer: &mut Writer,
+    head: &SignedHead,
+    root: RootPointer,
+    vector: VersionVector,
+    commit: Commit,
+) -> Result<(), SessionError> {
+    writer.seen = Some((vector.clone(), commit.time_ms));
+    writer.footing.raise(&vector, commit.time_ms);
+    if writer.remembered.is_none_or(|at| at.elapsed() >= REMEMBER_INTERVAL) {
+        remember(writer)?;
+    }
+    let parent = crate::vault::commit::Parent { head: head.id(), commit: root };
+    writer.joined.parents = vec![(parent, vector.clone())];
+    if !writer.session.is_guest() {
+        writer.base.vector = vector.clone();
+    }
+    writer.joined.vector = vector;
+    (writer.joined.time_ms, writer.joined.host) = (commit.time_ms, commit.host.clone());
+    (writer.dirty, writer.moved, writer.unacknowledged) = (false, false, false);
+    if writer.session.is_guest() {
+        writer.uncommitted.clear();
+        // The rest of the vault is unchanged.
+        return Ok(());
+    }
+    scheme_choice::scheme_is_noted(writer);
+    writer.base.root = writer.joined.files.clone();
+    writer.base.snapshots = writer.joined.snapshots.clone();
+    writer.base.freshness = writer.joined.lack().map_or(Freshness::Current, Freshness::PossiblyStale);
+    (writer.base.unread, writer.base.unheard) = (false, writer.joined.unheard.clone());
+    (writer.base.committed_ms, writer.base.host) = (commit.time_ms, commit.host);
+    writer.base.files = writer.base.root.as_ref().map_or(0, |root| root.count);
+    writer.base.bytes = writer.base.root.as_ref().map_or(0, |root| root.size);
+    writer.base.heads = 1;
+    writer.base.live_set = Some(writer.joined.live_set.1);
+    writer.base.rollback = None;
+    writer.base.overlay = std::sync::Arc::default();
+    Ok(())
+}
+
+fn result(writer: &mut Writer, concurrent: usize, unchanged: bool) -> Committed {
+    let totals = writer.upload.take_totals();
+    let scheme = writer.upload.scheme();
+    // The spine may survive more losses, but the data does not.
+    let losses_survived = totals.survived.unwrap_or(scheme.m()).min(scheme.m());
+    let degraded = (totals.degraded && losses_survived < scheme.m()).then(|| {
+        let nodes = if losses_survived == 1 { "node" } else { "nodes" };
+        let cluster = writer.session.cluster();
+        let lack = if cluster.count_not_silent() < scheme.n() { "were up" } else { "had room" };
+        format!(
+            "too few nodes {lack} for all pieces of {scheme}: until repair has made it whole, no more than \
+                 {losses_survived} {nodes} may be lost, then {}",
+            scheme.m()
+        )
+    });
+    let usual = writer.session.scheme();
+    let narrowed = (totals.stripes > 0 && scheme.m() < usual.m())
+        .then(|| format!("too few nodes could take pieces of {usual}, so this data is coded {scheme}"));
+    let degraded = narrowed.into_iter().chain(degraded).reduce(|first, second| format!("{first}; {second}"));
+    Committed {
+        stripes: totals.stripes,
+        bytes_stored: totals.bytes,
+        losses_survived,
+        degraded,
+        files: writer.joined.files.as_ref().map_or(0, |root| root.count),
+        bytes: writer.joined.files.as_ref().map_or(0, |root| root.size),
+        concurrent,
+        conflicts: std::mem::take(&mut writer.joined.conflicts),
+        rival: writer.rival,
+        unchanged,
     }
 }
 
 impl Drop for Writer {
     fn drop(&mut self) {
-        if let Err(error) = self.write_down() {
+        if let Err(error) = write_down(self) {
             tracing::warn!(%error, "cannot record the last commit on this machine");
         }
     }

@@ -34,34 +34,32 @@ impl Copying {
     }
 }
 
-impl Writer {
-    /// Uploads more of `file`, whose bytes are the next in `stream`. Returns `None` if a checkpoint is due first.
-    pub(crate) async fn copy_in(
-        &mut self,
-        (file, copying): (&Entry, &mut Copying),
-        stream: &mut FileStream,
-        progress: &Progress,
-    ) -> Result<Option<Taken>, SessionError> {
-        copying.fill(stream).await?;
-        if matches!(file.content, Content::Inline(_)) {
-            return Ok(Some(Taken::Whole(file.clone())));
-        }
-        if file.size <= CHUNK_MIN as u64 {
-            let source = self.prepare(Cursor::new(copying.ahead.split()));
-            return Ok(Some(Taken::Whole(self.take(source, None, progress).await?.0)));
-        }
-        let chunker = Chunker::new(self.session.inner.keys.chunking_seed());
-        let cut =
-            |it: &Copying| if it.chunks.size() == 0 { Some(CHUNK_FIRST) } else { chunker.cut(&it.ahead, it.left == 0) };
-        while let Some(len) = cut(copying) {
-            let chunk = self.upload.chunk(copying.ahead.split_to(len).freeze(), progress).await?;
-            copying.chunks.push(&mut self.upload, chunk).await?;
-            self.upload.report(progress);
-            if copying.left > 0 && self.is_checkpoint_due(CHECKPOINT_INTERVAL) {
-                return Ok(None);
-            }
-            copying.fill(stream).await?;
-        }
-        Ok(Some(Taken::Chunks(std::mem::take(&mut copying.chunks.content))))
+/// Uploads more of `file`, whose bytes are the next in `stream`. Returns `None` if a checkpoint is due first.
+pub(crate) async fn copy_in(
+    writer: &mut Writer,
+    (file, copying): (&Entry, &mut Copying),
+    stream: &mut FileStream,
+    progress: &Progress,
+) -> Result<Option<Taken>, SessionError> {
+    copying.fill(stream).await?;
+    if matches!(file.content, Content::Inline(_)) {
+        return Ok(Some(Taken::Whole(file.clone())));
     }
+    if file.size <= CHUNK_MIN as u64 {
+        let source = writer.prepare(Cursor::new(copying.ahead.split()));
+        return Ok(Some(Taken::Whole(writer.take(source, None, progress).await?.0)));
+    }
+    let chunker = Chunker::new(writer.session.inner.keys.chunking_seed());
+    let cut =
+        |it: &Copying| if it.chunks.size() == 0 { Some(CHUNK_FIRST) } else { chunker.cut(&it.ahead, it.left == 0) };
+    while let Some(len) = cut(copying) {
+        let chunk = writer.upload.chunk(copying.ahead.split_to(len).freeze(), progress).await?;
+        copying.chunks.push(&mut writer.upload, chunk).await?;
+        writer.upload.report(progress);
+        if copying.left > 0 && writer.is_checkpoint_due(CHECKPOINT_INTERVAL) {
+            return Ok(None);
+        }
+        copying.fill(stream).await?;
+    }
+    Ok(Some(Taken::Chunks(std::mem::take(&mut copying.chunks.content))))
 }

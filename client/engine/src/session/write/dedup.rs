@@ -12,6 +12,7 @@ use super::writer::Writer;
 use crate::cluster::Proved;
 use crate::cluster::missing::ASKED_AT_ONCE;
 use crate::session::local::catalog::chunks::{Basis, Followed, Index};
+use crate::session::local::recovery;
 use crate::session::read::survey::PARTS;
 use crate::session::read::traversal::{Traversal, Trees, Visit, Whose, all_trees};
 use crate::session::{Reader, Session, SessionError};
@@ -26,7 +27,7 @@ const AT_ONCE: usize = 10_000;
 /// How often a node that is up gets to prove an interrupted upload's stripes. It may be busy.
 const PROOF_TRIES: usize = 3;
 
-fn is_readable(proved: &Proved) -> bool {
+fn has_enough_shards(proved: &Proved) -> bool {
     proved.scheme.is_some_and(|scheme| proved.shards.len() >= scheme.k())
 }
 
@@ -36,8 +37,8 @@ impl Writer {
     ///
     /// Uploads work without an index, so a local disk failure is not an error.
     pub async fn know_chunks(&mut self, everything: bool) -> Result<(), SessionError> {
-        self.open_index().await?;
-        if everything { self.learn_all().await } else { Ok(()) }
+        open_index(self).await?;
+        if everything { learn_all(self).await } else { Ok(()) }
     }
 
     /// Sets the zstd level, 1 to 19. Call it before preparing any file.
@@ -55,134 +56,133 @@ impl Writer {
         stripes.extend(self.session.reader(&self.base).with_catalog().survey(trees).await.footprint.stripes());
         for some in Vec::from_iter(stripes).chunks(ASKED_AT_ONCE) {
             let proved = self.session.cluster().prove(some, &mut BTreeSet::new()).await;
-            self.count_as_lost(proved.into_iter().filter(|(_, it)| !is_readable(it)).map(|it| it.0).collect());
+            count_as_lost(self, proved.into_iter().filter(|(_, it)| !has_enough_shards(it)).map(|it| it.0).collect());
         }
         Ok(())
     }
+}
 
-    fn count_as_lost(&self, stripes: Vec<StripeId>) {
-        self.session.inner.fetcher.doubt(stripes.iter().copied());
-        self.upload.lost().extend(stripes);
+fn count_as_lost(writer: &Writer, stripes: Vec<StripeId>) {
+    writer.session.inner.fetcher.doubt(stripes.iter().copied());
+    writer.upload.lost().extend(stripes);
+}
+
+/// Stops counting on lost data in the index and in these `trees`, if there is a sign of any. Call it after
+/// [`Writer::know_chunks`]. From then on, the writer reads trees through the catalog.
+///
+/// Data that sleeping nodes may have is not lost. Uploading it again would waste the line on many a night.
+pub(crate) async fn avoid_lost(writer: &mut Writer, trees: Vec<Root>) {
+    writer.upload.read_through_catalog();
+    let session = &writer.session;
+    let k = writer.upload.scheme().k();
+    // The nodes take a while to notice a loss, and the catalog must not hide one meanwhile.
+    let start = session.inner.with_rng(RngExt::random);
+    let some = session.inner.fetcher.catalog().stripes_with_objects(start, ASKED_AT_ONCE);
+    let (is_reported, missing) =
+        tokio::join!(session.cluster().misses_data(session.vault_id()), session.cluster().missing_among_present(&some));
+    let missing = missing.lost(k);
+    if !is_reported && missing.is_empty() {
+        return;
     }
-
-    /// Stops counting on lost data in the index and in these `trees`, if there is a sign of any. Call it after
-    /// [`Writer::know_chunks`]. From then on, the writer reads trees through the catalog.
-    ///
-    /// Data that sleeping nodes may have is not lost. Uploading it again would waste the line on many a night.
-    pub(crate) async fn avoid_lost(&mut self, trees: Vec<Root>) {
-        self.upload.read_through_catalog();
-        let session = &self.session;
-        let k = self.upload.scheme().k();
-        // The nodes take a while to notice a loss, and the catalog must not hide one meanwhile.
-        let start = session.inner.with_rng(RngExt::random);
-        let some = session.inner.fetcher.catalog().stripes_with_objects(start, ASKED_AT_ONCE);
-        let (is_reported, missing) = tokio::join!(
-            session.cluster().misses_data(session.vault_id()),
-            session.cluster().missing_among_present(&some)
-        );
-        let missing = missing.lost(k);
-        if !is_reported && missing.is_empty() {
-            return;
-        }
-        let trees = trees.into_iter().map(|tree| (Whose::Files, tree)).collect();
-        let survey = session.reader(&self.base).with_catalog().survey(trees).await;
-        if !is_reported && missing.iter().all(|stripe| survey.footprint.bytes_in(stripe) == 0) {
-            return self.count_as_lost(missing);
-        }
-        let mut known = self.upload.index().map(|index| index.stripes()).unwrap_or_default();
-        known.extend(survey.footprint.stripes());
-        known.extend(survey.broken.iter().filter_map(|part| Some(part.object?.sealed().ok()?.stripe)));
-        self.count_as_lost(session.cluster().missing_among(&Vec::from_iter(known)).await.lost(k));
+    let trees = trees.into_iter().map(|tree| (Whose::Files, tree)).collect();
+    let survey = session.reader(&writer.base).with_catalog().survey(trees).await;
+    if !is_reported && missing.iter().all(|stripe| survey.footprint.bytes_in(stripe) == 0) {
+        return count_as_lost(writer, missing);
     }
+    let mut known = writer.upload.index().map(|index| index.stripes()).unwrap_or_default();
+    known.extend(survey.footprint.stripes());
+    known.extend(survey.broken.iter().filter_map(|part| Some(part.object?.sealed().ok()?.stripe)));
+    count_as_lost(writer, session.cluster().missing_among(&Vec::from_iter(known)).await.lost(k));
+}
 
-    /// Reuses chunks without asking the nodes, apart from those that [`Writer::avoid_lost`] or
-    /// [`Writer::prove_chunks`] has found to be lost. This suits a backup: its files stay on the disk, so a later run
-    /// can still store them, and it must not upload them again whenever nodes are asleep.
-    pub(crate) fn skip_reuse_checks(&self) {
-        self.upload.preparer().sealers.confirmed.trust_all();
-    }
+/// Reuses chunks without asking the nodes, apart from those that [`Writer::avoid_lost`] or
+/// [`Writer::prove_chunks`] has found to be lost. This suits a backup: its files stay on the disk, so a later run
+/// can still store them, and it must not upload them again whenever nodes are asleep.
+pub(crate) fn skip_reuse_checks(writer: &Writer) {
+    writer.upload.preparer().sealers.confirmed.trust_all();
+}
 
-    /// Whether a stored file needs data that was found to be lost. It must then be read again, changed or not.
-    pub(crate) async fn has_lost(&self, file: &Entry) -> bool {
-        let keys = &self.session.inner.keys;
-        let lost = self.upload.lost();
-        let mut has_lost = false;
-        let mut references = References::of(file);
-        // A lost list is passed over, and not read.
-        let mut note = |item: &ChunkRef, _| {
-            has_lost |= lost.has(item);
-            has_lost
-        };
-        while !lost.is_empty() && matches!(references.next_new(&self.upload, keys, &mut note).await, Ok(Some(_))) {}
+/// Whether a stored file needs data that was found to be lost. It must then be read again, changed or not.
+pub(crate) async fn has_lost(writer: &Writer, file: &Entry) -> bool {
+    let keys = &writer.session.inner.keys;
+    let lost = writer.upload.lost();
+    let mut has_lost = false;
+    let mut references = References::of(file);
+    // A lost list is passed over, and not read.
+    let mut note = |item: &ChunkRef, _| {
+        has_lost |= lost.has(item);
         has_lost
-    }
+    };
+    while !lost.is_empty() && matches!(references.next_new(&writer.upload, keys, &mut note).await, Ok(Some(_))) {}
+    has_lost
+}
 
-    /// Whether the nodes that are up can serve all of a file. This writer's own new stripes count as readable.
-    pub(super) async fn is_readable(&self, file: &Entry) -> bool {
-        let mut references = References::of(file);
-        let mut stripes = BTreeSet::new();
-        loop {
-            match references.next_new(&self.upload, &self.session.inner.keys, |_, _| false).await {
-                Ok(Some((chunk, _))) => stripes.extend(chunk.pointer.sealed().map(|at| at.stripe)),
-                Ok(None) => break,
-                Err(_) => return false,
-            }
+/// Whether the nodes that are up can serve all of a file. This writer's own new stripes count as readable.
+pub(super) async fn is_readable(writer: &Writer, file: &Entry) -> bool {
+    let mut references = References::of(file);
+    let mut stripes = BTreeSet::new();
+    loop {
+        match references.next_new(&writer.upload, &writer.session.inner.keys, |_, _| false).await {
+            Ok(Some((chunk, _))) => stripes.extend(chunk.pointer.sealed().map(|at| at.stripe)),
+            Ok(None) => break,
+            Err(_) => return false,
         }
-        self.session.cluster().missing_among_present(&Vec::from_iter(stripes)).await.stripes.is_empty()
     }
+    writer.session.cluster().missing_among_present(&Vec::from_iter(stripes)).await.stripes.is_empty()
+}
 
-    /// Opens the index for the newest live set. Returns the stripes of interrupted uploads that the nodes have proved.
-    pub(in crate::session) async fn open_index(&mut self) -> Result<BTreeMap<StripeId, Proved>, SessionError> {
-        self.upload.write_to_catalog();
-        if self.upload.index().is_some() {
-            return Ok(BTreeMap::new());
-        }
-        let session = self.session.clone();
-        let live_set = self.joined.live_set;
-        let list = if live_set.0 == 0 { None } else { Some(session.live_set_of(live_set).await) };
-        let list = list.and_then(|list| {
-            list.inspect_err(|error| tracing::debug!(%error, "without the sweep's list, only newer chunks count")).ok()
+/// Opens the index for the newest live set. Returns the stripes of interrupted uploads that the nodes have proved.
+pub(in crate::session) async fn open_index(writer: &mut Writer) -> Result<BTreeMap<StripeId, Proved>, SessionError> {
+    writer.upload.write_to_catalog();
+    if writer.upload.index().is_some() {
+        return Ok(BTreeMap::new());
+    }
+    let session = writer.session.clone();
+    let live_set = writer.joined.live_set;
+    let list = if live_set.0 == 0 { None } else { Some(session.liveness().live_set_of(live_set).await) };
+    let list = list.and_then(|list| {
+        list.inspect_err(|error| tracing::debug!(%error, "without the sweep's list, only newer chunks count")).ok()
+    });
+    let owner = session.inner.folder.index_owner(session.device(), || session.inner.with_rng(RngExt::random));
+    let catalog = session.inner.fetcher.catalog().clone();
+    let owner = owner.inspect_err(|error| catalog.warn(error)).ok();
+    let opened = session.inner.executor.run(move || Index::open(catalog, &owner?, Followed(live_set, list))).await?;
+    let Some(index) = opened.map(Arc::new) else { return Ok(BTreeMap::new()) };
+    writer.upload.use_index(index.clone());
+    Ok(adopt_uncommitted(&session, &index).await)
+}
+
+/// Notes that a commit has followed all chunks that this writer has indexed.
+pub(super) async fn chunks_are_committed(writer: &Writer) {
+    if let Some(index) = writer.upload.index().cloned() {
+        // Without it, the next writer has them proved.
+        let _ = writer.session.inner.executor.run(move || index.set_committed()).await;
+    }
+}
+
+/// Indexes the chunks of the vault's trees that are new to this device.
+fn learn_all(writer: &mut Writer) -> BoxFuture<'_, Result<(), SessionError>> {
+    Box::pin(async move {
+        let Some(index) = writer.upload.index().cloned() else { return Ok(()) };
+        let base = &writer.base;
+        let session = &writer.session;
+        let (listed, _) = session.snapshot_list().readable(base).await?;
+        let table = session.cluster().members().table();
+        let mut predecessors = recovery::predecessors(session.folder());
+        predecessors.retain(|device| !table.distrusts(session.vault_id(), *device));
+        let trusted = listed.iter().filter(|it| {
+            it.by.is_none_or(|by| predecessors.contains(&by))
+                || session.snapshot_list().trusts(it)
+                || session.snapshot_list().inherits(it)
         });
-        let owner = session.inner.folder.index_owner(session.device(), || session.inner.with_rng(RngExt::random));
-        let catalog = session.inner.fetcher.catalog().clone();
-        let owner = owner.inspect_err(|error| catalog.warn(error)).ok();
-        let opened =
-            session.inner.executor.run(move || Index::open(catalog, &owner?, Followed(live_set, list))).await?;
-        let Some(index) = opened.map(Arc::new) else { return Ok(BTreeMap::new()) };
-        self.upload.use_index(index.clone());
-        Ok(adopt_uncommitted(&session, &index).await)
-    }
-
-    /// Notes that a commit has followed all chunks that this writer has indexed.
-    pub(super) async fn chunks_are_committed(&self) {
-        if let Some(index) = self.upload.index().cloned() {
-            // Without it, the next writer has them proved.
-            let _ = self.session.inner.executor.run(move || index.set_committed()).await;
+        let roots = [&base.root].into_iter().chain(trusted.map(|kept| &kept.snapshot.files));
+        let basis = base.live_set.map_or(Basis::Unknown, Basis::Needed);
+        let learner = Learner { session, reader: session.reader(base).with_catalog(), index, basis };
+        if learner.learn(roots.map(|root| (Whose::Files, root.clone())).collect()).await? {
+            writer.upload.indexes_all(true);
         }
-    }
-
-    /// Indexes the chunks of the vault's trees that are new to this device.
-    fn learn_all(&mut self) -> BoxFuture<'_, Result<(), SessionError>> {
-        Box::pin(async move {
-            let Some(index) = self.upload.index().cloned() else { return Ok(()) };
-            let base = &self.base;
-            let session = &self.session;
-            let (listed, _) = session.snapshots_that_are_listed(base).await?;
-            let table = session.cluster().members().table();
-            let mut predecessors = session.folder().predecessors();
-            predecessors.retain(|device| !table.distrusts(session.vault_id(), *device));
-            let trusted = listed.iter().filter(|it| {
-                it.by.is_none_or(|by| predecessors.contains(&by)) || session.trusts(it) || session.inherits(it)
-            });
-            let roots = [&base.root].into_iter().chain(trusted.map(|kept| &kept.snapshot.files));
-            let basis = base.live_set.map_or(Basis::Unknown, Basis::Needed);
-            let learner = Learner { session, reader: session.reader(base).with_catalog(), index, basis };
-            if learner.learn(roots.map(|root| (Whose::Files, root.clone())).collect()).await? {
-                self.upload.indexes_all(true);
-            }
-            Ok(())
-        })
-    }
+        Ok(())
+    })
 }
 
 /// Has the nodes prove what interrupted uploads have stored, as no verdict covers that. Returns what they proved.
@@ -192,8 +192,9 @@ async fn adopt_uncommitted(session: &Session, index: &Index) -> BTreeMap<StripeI
         let mut open = some.to_vec();
         for _ in 0..PROOF_TRIES {
             let mut silent = BTreeSet::new();
-            adopted
-                .extend(session.cluster().prove(&open, &mut silent).await.into_iter().filter(|it| is_readable(&it.1)));
+            adopted.extend(
+                session.cluster().prove(&open, &mut silent).await.into_iter().filter(|it| has_enough_shards(&it.1)),
+            );
             open.retain(|stripe| !adopted.contains_key(stripe));
             if silent.is_empty() {
                 index.erase(&open);

@@ -36,7 +36,7 @@ impl Destination {
             fetcher: inner.fetcher.clone(),
             executor: inner.executor.clone(),
             clock: inner.clock.clone(),
-            keeps_names: session.has_offline_state(),
+            keeps_names: session.offline().has_offline_state(),
             outage: inner.outage.clone(),
             keyring: inner.keyring.clone(),
         }

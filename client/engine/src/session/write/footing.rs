@@ -11,6 +11,7 @@ use tokio::time::Instant;
 use crate::cluster::Stale;
 use crate::session::history::state::{Heads, joined};
 use crate::session::local::home::Seen;
+use crate::session::write::writer;
 use crate::session::{Session, SessionError};
 
 /// How long a writer assumes that no other device has committed. The next read or commit merges any write in that
@@ -45,10 +46,10 @@ impl Footing {
 
     /// Reads the heads, and fails if a quorum has lost the footing.
     pub(in crate::session) async fn read_heads(&mut self, session: &Session) -> Result<Heads, SessionError> {
-        let mut heads = session.read_heads().await?;
+        let mut heads = session.history().read_heads().await?;
         if heads.lack(&self.state) && !matches!(heads.stale, None | Some(Stale::TooFew { answered: 0, .. })) {
             // Only a settled quorum can tell a lag from a loss, and the write must not be the one to wait for it.
-            heads = session.quorum(QUORUM_WAIT).await?;
+            heads = writer::quorum(session, QUORUM_WAIT).await?;
         }
         if heads.stale.is_none() {
             if heads.lack(&self.state) {

@@ -91,7 +91,7 @@ impl Objects {
     }
 
     async fn newest(&self) -> Result<Reader, ObjectError> {
-        let state = self.session.readable(&settled_heads(&self.session, None).await?).await?;
+        let state = self.session.history().readable(&settled_heads(&self.session, None).await?).await?;
         if state.unread { Err(ObjectError::Incomplete) } else { Ok(self.session.reader(&state)) }
     }
 
@@ -111,13 +111,13 @@ impl Objects {
     /// Fails if a large file would not fit into the quota uncompressed. Its first bytes would fill that until a prune.
     pub fn make_sure_of(&self, size: u64) -> BoxFuture<'_, Result<(), ObjectError>> {
         Box::pin(async move {
-            if size < ANNOUNCED || !self.session.has_quota() {
+            if size < ANNOUNCED || !self.session.capacity().has_quota() {
                 return Ok(());
             }
             let mut room = self.unannounced.lock().await;
             let (at, left) = match room.take().filter(|(at, left)| at.elapsed() < REFRESH_INTERVAL && *left >= size) {
                 Some(known) => known,
-                None => match self.session.quota().await.map(|quota| quota.room(self.session.scheme())) {
+                None => match self.session.capacity().quota().await.map(|quota| quota.room(self.session.scheme())) {
                     Some(left) if left < size => return Err(ObjectError::NoRoom { size, left }),
                     asked => (Instant::now(), asked.unwrap_or(u64::MAX)),
                 },
@@ -138,8 +138,8 @@ impl Objects {
         Box::pin(async {
             let session = &self.session;
             let scheme = self.session.scheme();
-            let (quota, used) = tokio::join!(session.quota(), session.on_nodes());
-            let left = quota.map_or(u64::MAX, |quota| quota.room(scheme)).min(session.room_by_records());
+            let (quota, used) = tokio::join!(session.capacity().quota(), session.capacity().on_nodes());
+            let left = quota.map_or(u64::MAX, |quota| quota.room(scheme)).min(session.capacity().room_by_records());
             Some((used? / scheme.n() as u64 * scheme.k() as u64, left))
         })
     }

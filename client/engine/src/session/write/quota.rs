@@ -27,6 +27,20 @@ const WASTED: u64 = 10;
 /// Large files that do not all fit leave one part in so many of the quota, for the small files of the next nights.
 const RESERVED: u64 = 50;
 
+/// Reports the vault's quota and the free space on the nodes.
+#[derive(Clone, Copy)]
+pub struct Capacity<'a> {
+    pub(in crate::session) session: &'a Session,
+}
+
+impl Session {
+    /// Reports the vault's quota and the free space on the nodes.
+    #[must_use]
+    pub fn capacity(&self) -> Capacity<'_> {
+        Capacity { session: self }
+    }
+}
+
 /// A vault's quota and usage.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Quota {
@@ -90,38 +104,108 @@ fn limit_of(cluster: &Cluster, vault: VaultId) -> Option<u64> {
     cluster.members().view().table.vault(&vault).map(VaultCert::quota).filter(|limit| *limit > 0)
 }
 
-pub(in crate::session) async fn on_nodes(session: &Session) -> Option<u64> {
-    session.inner.cluster.used(session.vault_id()).await
-}
+impl Capacity<'_> {
+    /// The vault's shard bytes on all nodes, estimated from those that answer; `None` if none does.
+    pub async fn on_nodes(self) -> Option<u64> {
+        self.session.inner.cluster.used(self.session.vault_id()).await
+    }
 
-pub(in crate::session) fn room_by_records(session: &Session) -> u64 {
-    room_when_spread(session.rooms_by_records(), session.scheme())
-}
+    /// Like [`room_on_nodes`], but by the members' records alone. It asks nobody.
+    #[must_use]
+    pub fn room_by_records(self) -> u64 {
+        room_when_spread(self.rooms_by_records(), self.session.scheme())
+    }
 
-pub(in crate::session) fn has_quota(session: &Session) -> bool {
-    limit_of(session.cluster(), session.vault_id()).is_some()
-        || session.cluster().members().view().table.has_share(&session.vault_id())
-}
+    /// Whether the cluster has set a quota for the vault.
+    #[must_use]
+    pub fn has_quota(self) -> bool {
+        limit_of(self.session.cluster(), self.session.vault_id()).is_some()
+            || self.session.cluster().members().view().table.has_share(&self.session.vault_id())
+    }
 
-pub(in crate::session) async fn quota(session: &Session) -> Option<Quota> {
-    quota_of(session.cluster(), session.vault_id()).await
-}
+    /// The vault's quota, if the cluster has set one and can say how much of it is used.
+    pub async fn quota(self) -> Option<Quota> {
+        quota_of(self.session.cluster(), self.session.vault_id()).await
+    }
 
-impl Session {
     /// File bytes that the nodes take before they refuse a put. Without `nodes`, the members' records decide.
-    pub(crate) fn room_for_puts(&self, nodes: Option<&[NodeStatus]>) -> u64 {
-        room_for_puts(nodes.map_or_else(|| self.rooms_by_records(), rooms), self.scheme())
+    pub(crate) fn room_for_puts(self, nodes: Option<&[NodeStatus]>) -> u64 {
+        room_for_puts(nodes.map_or_else(|| self.rooms_by_records(), rooms), self.session.scheme())
     }
 
     /// File bytes that large files leave on the disks, for all members' small files.
-    pub(crate) fn reserve_on_disks(&self) -> u64 {
-        Planner::of(&self.cluster().members().table()).room(self.scheme_for_now()) / RESERVED
+    pub(crate) fn reserve_on_disks(self) -> u64 {
+        Planner::of(&self.session.cluster().members().table()).room(self.session.scheme_choice().for_now()) / RESERVED
     }
 
-    fn rooms_by_records(&self) -> Vec<u64> {
-        let table = self.inner.cluster.members().view().table;
+    fn rooms_by_records(self) -> Vec<u64> {
+        let table = self.session.inner.cluster.members().view().table;
         let staying = table.members().filter(|record| !record.leaving);
         staying.map(|record| free_on(record, None)).collect()
+    }
+
+    /// Bytes that may be stored again unasked. A wider scheme takes more space, so a part stays free for backups.
+    /// Data with parity stays where it is while machines are vetted.
+    pub(crate) async fn room_to_recode(self, growth: u64) -> u64 {
+        let old = self.session.scheme_choice().weakest_known();
+        if old.m() > 0 && self.session.cluster().members().has_vetted_nodes() {
+            return 0;
+        }
+        let scheme = self.session.scheme();
+        let table = self.session.cluster().members().view().table;
+        let (quota, nodes) = tokio::join!(self.quota(), self.session.inner.cluster.status());
+        // The old form counts for a month. By then a loan may have ended, and a share may have fallen.
+        let is_charged_twice = old.m() > 0 && table.has_share(&self.session.vault_id());
+        let lasting =
+            if is_charged_twice { self.club_by(&nodes).lasting_share(&self.session.vault_id()) } else { u64::MAX };
+        // Stripes from a cluster of two name a third copy. Repair adds that once a third machine has joined.
+        let has_newcomer = table.members().any(|record| !self.session.cluster().members().is_vetted(&record.node()));
+        let keeps_third = has_newcomer && scheme.n() == 2 && table.members().count() > 2 && table.has_shares();
+        let limit = |quota: Quota| lasting.min(if keeps_third { quota.limit / 3 * 2 } else { quota.limit });
+        let quota = quota.map(|quota| Quota { limit: limit(quota), ..quota });
+        let by_quota = quota.map(|quota| quota.room_to_recode(old, scheme, growth));
+        let kept = Planner::of(&table).room(scheme) / if old.m() > 0 { KEPT_FREE } else { KEPT_AT_LEAST };
+        let on_nodes = room_on_nodes(&nodes, scheme).saturating_sub(kept);
+        on_nodes.min(by_quota.unwrap_or(u64::MAX))
+    }
+
+    /// The cluster as these nodes report it.
+    #[must_use]
+    pub fn club_by(self, nodes: &[NodeStatus]) -> Club {
+        let members = self.session.cluster().members();
+        let reports = nodes.iter().filter_map(|node| Some((node.node, node.reply()?)));
+        Club::clone(&members.club()).with_reports(&members.view().table, reports)
+    }
+
+    /// File bytes that the nodes' disks take now; `None` if their records show that so many `new` bytes fit.
+    pub(crate) async fn room_if_tight(self, new: u64) -> Option<u64> {
+        let scheme = self.session.scheme_choice().for_now();
+        let unsure = Planner::of(&self.session.cluster().members().table()).room(scheme) / FILL_PARTS * 2;
+        let after_waste = |free| room_for_puts(free, scheme) / WASTED * (WASTED - 1);
+        if new.saturating_add(unsure) <= after_waste(self.rooms_by_records()) {
+            return None;
+        }
+        Some(after_waste(rooms(&self.session.cluster().status().await)))
+    }
+
+    /// Bytes that a prune can move before it has freed any. A prune that runs out of room frees nothing.
+    ///
+    /// `growth` is what the backups of one delay add.
+    pub(crate) async fn room_to_move(self, growth: u64) -> u64 {
+        let scheme = self.session.scheme_choice().for_now();
+        // Data that is moved while many nodes sleep would lose parity for good.
+        if self.session.cluster().count_reached() < self.session.scheme().degraded_minimum()
+            && scheme != self.session.scheme()
+        {
+            return 0;
+        }
+        let (quota, nodes) = tokio::join!(self.quota(), self.session.inner.cluster.status());
+        let by_quota = quota.map(|quota| match self.session.access().guard().delay.is_zero() {
+            true => quota.room(scheme).saturating_add(MOVED_ABOVE * scheme.k() as u64),
+            false => quota.room_to_move_early(scheme, growth),
+        });
+        let free = nodes.iter().filter_map(|node| Some(free_on(&node.record, Some(node.reply()?))));
+        room_on_disks(free.collect(), scheme).min(by_quota.unwrap_or(u64::MAX))
     }
 }
 
@@ -139,69 +223,6 @@ pub(in crate::session) struct Sparse {
 pub(in crate::session) fn worth_moving(mut stripes: Vec<Sparse>, mut room: u64) -> impl Iterator<Item = Sparse> {
     stripes.sort_by_key(|stripe| stripe.live.saturating_mul(1 << 20) / stripe.dead.max(1));
     stripes.into_iter().filter(move |stripe| room.checked_sub(stripe.live).map(|left| room = left).is_some())
-}
-
-impl Session {
-    /// Bytes that may be stored again unasked. A wider scheme takes more space, so a part stays free for backups.
-    /// Data with parity stays where it is while machines are vetted.
-    pub(crate) async fn room_to_recode(&self, growth: u64) -> u64 {
-        let old = self.weakest_known();
-        if old.m() > 0 && self.cluster().members().has_vetted_nodes() {
-            return 0;
-        }
-        let scheme = self.scheme();
-        let table = self.cluster().members().view().table;
-        let (quota, nodes) = tokio::join!(self.quota(), self.inner.cluster.status());
-        // The old form counts for a month. By then a loan may have ended, and a share may have fallen.
-        let is_charged_twice = old.m() > 0 && table.has_share(&self.vault_id());
-        let lasting = if is_charged_twice { self.club_by(&nodes).lasting_share(&self.vault_id()) } else { u64::MAX };
-        // Stripes from a cluster of two name a third copy. Repair adds that once a third machine has joined.
-        let has_newcomer = table.members().any(|record| !self.cluster().members().is_vetted(&record.node()));
-        let keeps_third = has_newcomer && scheme.n() == 2 && table.members().count() > 2 && table.has_shares();
-        let limit = |quota: Quota| lasting.min(if keeps_third { quota.limit / 3 * 2 } else { quota.limit });
-        let quota = quota.map(|quota| Quota { limit: limit(quota), ..quota });
-        let by_quota = quota.map(|quota| quota.room_to_recode(old, scheme, growth));
-        let kept = Planner::of(&table).room(scheme) / if old.m() > 0 { KEPT_FREE } else { KEPT_AT_LEAST };
-        let on_nodes = room_on_nodes(&nodes, scheme).saturating_sub(kept);
-        on_nodes.min(by_quota.unwrap_or(u64::MAX))
-    }
-
-    /// The cluster as these nodes report it.
-    #[must_use]
-    pub fn club_by(&self, nodes: &[NodeStatus]) -> Club {
-        let members = self.cluster().members();
-        let reports = nodes.iter().filter_map(|node| Some((node.node, node.reply()?)));
-        Club::clone(&members.club()).with_reports(&members.view().table, reports)
-    }
-
-    /// File bytes that the nodes' disks take now; `None` if their records show that so many `new` bytes fit.
-    pub(crate) async fn room_if_tight(&self, new: u64) -> Option<u64> {
-        let scheme = self.scheme_for_now();
-        let unsure = Planner::of(&self.cluster().members().table()).room(scheme) / FILL_PARTS * 2;
-        let after_waste = |free| room_for_puts(free, scheme) / WASTED * (WASTED - 1);
-        if new.saturating_add(unsure) <= after_waste(self.rooms_by_records()) {
-            return None;
-        }
-        Some(after_waste(rooms(&self.cluster().status().await)))
-    }
-
-    /// Bytes that a prune can move before it has freed any. A prune that runs out of room frees nothing.
-    ///
-    /// `growth` is what the backups of one delay add.
-    pub(crate) async fn room_to_move(&self, growth: u64) -> u64 {
-        let scheme = self.scheme_for_now();
-        // Data that is moved while many nodes sleep would lose parity for good.
-        if self.cluster().count_reached() < self.scheme().degraded_minimum() && scheme != self.scheme() {
-            return 0;
-        }
-        let (quota, nodes) = tokio::join!(self.quota(), self.inner.cluster.status());
-        let by_quota = quota.map(|quota| match self.guard().delay.is_zero() {
-            true => quota.room(scheme).saturating_add(MOVED_ABOVE * scheme.k() as u64),
-            false => quota.room_to_move_early(scheme, growth),
-        });
-        let free = nodes.iter().filter_map(|node| Some(free_on(&node.record, Some(node.reply()?))));
-        room_on_disks(free.collect(), scheme).min(by_quota.unwrap_or(u64::MAX))
-    }
 }
 
 /// File bytes that still fit on the members with all their parity. A member that is away counts by its last record.

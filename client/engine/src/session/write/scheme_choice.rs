@@ -26,6 +26,20 @@ const DIFFERENT: usize = 2 * scheme::DEFAULT_SHARDS_LIMIT;
 /// The name recorded when the planner decides.
 const BY_SIZE: &str = "auto";
 
+/// Chooses and records the erasure coding scheme for the vault's new stripes.
+#[derive(Clone, Copy)]
+pub struct SchemeChoice<'a> {
+    pub(in crate::session) session: &'a Session,
+}
+
+impl Session {
+    /// Chooses and records the erasure coding scheme for the vault's new stripes.
+    #[must_use]
+    pub fn scheme_choice(&self) -> SchemeChoice<'_> {
+        SchemeChoice { session: self }
+    }
+}
+
 fn name_of(chosen: Option<Scheme>) -> String {
     chosen.map_or_else(|| BY_SIZE.into(), |scheme| scheme.to_string())
 }
@@ -67,54 +81,71 @@ fn followed(
     (!keeps).then_some(recorded)
 }
 
-pub(in crate::session) async fn follow_scheme(session: &Session, state: &State) -> Result<(), SessionError> {
-    let Some(Some(recorded)) = unless_lost(session.noted_scheme(state).await)? else { return Ok(()) };
-    let nodes = session.inner.cluster.members().ring().len();
-    let Some(scheme) = followed(&session.inner.profile(), recorded, session.is_guest(), nodes) else { return Ok(()) };
-    if let Some(Err(error)) = scheme.map(|scheme| scheme::fits(scheme, nodes)) {
-        tracing::warn!(%error, "the scheme that the vault records needs more nodes: keeping this device's");
-        return Ok(());
+impl SchemeChoice<'_> {
+    /// The scheme that was chosen for this vault on this device; `None` while the planner decides.
+    #[must_use]
+    pub fn chosen(self) -> Option<Scheme> {
+        self.session.inner.profile().scheme
     }
-    session.change_profile(|profile| home::VaultSettings { scheme, noted: Some(name_of(recorded)), ..profile })
-}
 
-pub(in crate::session) fn for_now(session: &Session) -> Scheme {
-    let cluster = session.cluster();
-    let nodes = session.cluster().members().ring().len();
-    match session.chosen_scheme() {
-        None => narrowed(session.scheme(), cluster.count_takers()),
-        Some(chosen) if nodes < chosen.degraded_minimum() => chosen,
-        Some(chosen) => Scheme::new(chosen.k(), losses_survived(chosen, nodes)).unwrap_or(chosen),
+    /// Sets the scheme for new stripes; `None` lets the planner decide. Existing stripes do not change.
+    pub fn set(self, scheme: Option<Scheme>) -> Result<(), SessionError> {
+        if let Some(scheme) = scheme {
+            scheme::fits(scheme, self.session.inner.cluster.members().ring().len())?;
+        }
+        self.session.change_profile(|profile| home::VaultSettings { scheme, noted: Some(String::new()), ..profile })
     }
-}
 
-pub(in crate::session) async fn record_scheme(session: &Session) -> Result<(), SessionError> {
-    session.may_change()?;
-    session.writer().await?.begin().await.map(drop)
-}
+    /// Takes over the choice that another device has recorded in this state. Every writer does this when it begins.
+    pub async fn follow(self, state: &State) -> Result<(), SessionError> {
+        let Some(Some(recorded)) = unless_lost(self.noted_scheme(state).await)? else { return Ok(()) };
+        let nodes = self.session.inner.cluster.members().ring().len();
+        let Some(scheme) = followed(&self.session.inner.profile(), recorded, self.session.is_guest(), nodes) else {
+            return Ok(());
+        };
+        if let Some(Err(error)) = scheme.map(|scheme| scheme::fits(scheme, nodes)) {
+            tracing::warn!(%error, "the scheme that the vault records needs more nodes: keeping this device's");
+            return Ok(());
+        }
+        self.session.change_profile(|profile| home::VaultSettings { scheme, noted: Some(name_of(recorded)), ..profile })
+    }
 
-impl Session {
-    /// The scheme that stripes name if they are stored with this one. A quota keeps no room for a later third copy.
-    pub(crate) fn signed_as(&self, scheme: Scheme) -> Scheme {
-        let members = self.cluster().members();
-        let has_quota = members.table().vault(&self.vault_id()).is_some_and(|cert| cert.quota() > 0);
-        let club = members.club();
-        if scheme == club.scheme() && self.chosen_scheme().is_none() && !has_quota {
-            club.signed_scheme()
-        } else {
-            scheme
+    /// The scheme of a writer that begins now. The planner's gets less parity while too few machines are up and have
+    /// room for it. A chosen one does without the shards of machines that have left, as far as a put may.
+    #[must_use]
+    pub fn for_now(self) -> Scheme {
+        let cluster = self.session.cluster();
+        let nodes = self.session.cluster().members().ring().len();
+        match self.chosen() {
+            None => narrowed(self.session.scheme(), cluster.count_takers()),
+            Some(chosen) if nodes < chosen.degraded_minimum() => chosen,
+            Some(chosen) => Scheme::new(chosen.k(), losses_survived(chosen, nodes)).unwrap_or(chosen),
         }
     }
 
+    /// Records the choice of [`Session::set_scheme`] in the vault now, rather than with this device's next commit.
+    pub async fn record(self) -> Result<(), SessionError> {
+        self.session.may_change()?;
+        self.session.writer().await?.begin().await.map(drop)
+    }
+
+    /// The scheme that stripes name if they are stored with this one. A quota keeps no room for a later third copy.
+    pub(crate) fn signed_as(self, scheme: Scheme) -> Scheme {
+        let members = self.session.cluster().members();
+        let has_quota = members.table().vault(&self.session.vault_id()).is_some_and(|cert| cert.quota() > 0);
+        let club = members.club();
+        if scheme == club.scheme() && self.chosen().is_none() && !has_quota { club.signed_scheme() } else { scheme }
+    }
+
     /// Adopts the choice recorded in the vault.
-    pub(in crate::session) fn adopt_choice(&self, scheme: Option<Scheme>) -> Result<(), SessionError> {
-        self.change_profile(|profile| home::VaultSettings { scheme, noted: Some(name_of(scheme)), ..profile })
+    pub(in crate::session) fn adopt_choice(self, scheme: Option<Scheme>) -> Result<(), SessionError> {
+        self.session.change_profile(|profile| home::VaultSettings { scheme, noted: Some(name_of(scheme)), ..profile })
     }
 
     /// The choice recorded in the vault. `Some(None)` lets the planner decide; `None` means that only older
     /// programs have written.
-    pub(in crate::session) async fn noted_scheme(&self, state: &State) -> Result<Option<Option<Scheme>>, SessionError> {
-        let reader = self.reader(&State { root: state.snapshots.clone(), ..state.clone() });
+    pub(in crate::session) async fn noted_scheme(self, state: &State) -> Result<Option<Option<Scheme>>, SessionError> {
+        let reader = self.session.reader(&State { root: state.snapshots.clone(), ..state.clone() });
         let mut scan = reader.scan(FOLDER.into());
         // Two devices may have recorded a choice concurrently. An explicit scheme sorts first and wins.
         while let Some((key, _)) = scan.next().await? {
@@ -126,7 +157,7 @@ impl Session {
     }
 
     /// Whether the state is empty, apart from the recorded choice.
-    pub(super) async fn holds_nothing(&self, state: &State) -> Result<bool, SessionError> {
+    pub(super) async fn holds_nothing(self, state: &State) -> Result<bool, SessionError> {
         Ok(state.root.is_none()
             && match &state.snapshots {
                 None => true,
@@ -135,48 +166,46 @@ impl Session {
     }
 }
 
-impl Writer {
-    /// Records this device's choice in the next commit, unless it is already recorded.
-    pub(super) async fn note_scheme(&mut self) -> Result<(), SessionError> {
-        let session = self.session.clone();
-        let profile = self.session.inner.profile();
-        if session.is_guest() || profile.noted.as_ref() == Some(&name_of(profile.scheme)) {
-            return Ok(());
-        }
-        let keys = session.inner.keys.clone();
-        let mut there: Vec<Bytes> = Vec::new();
-        let snapshots: Root = self.joined.snapshots.clone();
-        let mut scan = Scan::new(&keys, &snapshots, FOLDER.into());
-        loop {
-            match unless_lost(scan.next(&self.upload).await.map_err(SessionError::from))? {
-                Some(Some((key, _))) => there.push(key),
-                Some(None) => break,
-                // Do not fail the commit over this: a later one records the choice.
-                None => return Ok(()),
-            }
-        }
-        let said = there.iter().find_map(|key| chosen(key));
-        let nodes = session.inner.cluster.members().ring().len();
-        let is_taken = |own: &Scheme| said.is_some_and(|said| is_from_a_commit(*own, said, nodes));
-        let own = profile.scheme.filter(|own| profile.noted.is_some() || !is_taken(own));
-        // If the user never chose on this device, the choice of other devices stands.
-        if said.is_none() || own.is_some() || profile.noted.is_some() {
-            let key = Bytes::from([FOLDER, &name_of(own)].concat());
-            let others = there.into_iter().filter(|other| *other != key).map(|other| (other, None));
-            let own = (key.clone(), Some(Entry::inline(Kind::File, Bytes::new())));
-            self.change_snapshots(others.chain([own]).collect()).await?;
-        }
-        self.noting = Some(own);
-        Ok(())
+/// Records this device's choice in the next commit, unless it is already recorded.
+pub(super) async fn note_scheme(writer: &mut Writer) -> Result<(), SessionError> {
+    let session = writer.session.clone();
+    let profile = writer.session.inner.profile();
+    if session.is_guest() || profile.noted.as_ref() == Some(&name_of(profile.scheme)) {
+        return Ok(());
     }
-
-    /// Call once the commit that records the choice has been acknowledged.
-    pub(super) fn scheme_is_noted(&mut self) {
-        let Some(scheme) = self.noting.take() else { return };
-        if let Err(error) = self.session.adopt_choice(scheme) {
-            // The next commit records it again.
-            tracing::warn!(%error, "cannot save the recorded scheme in the profile");
+    let keys = session.inner.keys.clone();
+    let mut there: Vec<Bytes> = Vec::new();
+    let snapshots: Root = writer.joined.snapshots.clone();
+    let mut scan = Scan::new(&keys, &snapshots, FOLDER.into());
+    loop {
+        match unless_lost(scan.next(&writer.upload).await.map_err(SessionError::from))? {
+            Some(Some((key, _))) => there.push(key),
+            Some(None) => break,
+            // Do not fail the commit over this: a later one records the choice.
+            None => return Ok(()),
         }
+    }
+    let said = there.iter().find_map(|key| chosen(key));
+    let nodes = session.inner.cluster.members().ring().len();
+    let is_taken = |own: &Scheme| said.is_some_and(|said| is_from_a_commit(*own, said, nodes));
+    let own = profile.scheme.filter(|own| profile.noted.is_some() || !is_taken(own));
+    // If the user never chose on this device, the choice of other devices stands.
+    if said.is_none() || own.is_some() || profile.noted.is_some() {
+        let key = Bytes::from([FOLDER, &name_of(own)].concat());
+        let others = there.into_iter().filter(|other| *other != key).map(|other| (other, None));
+        let own = (key.clone(), Some(Entry::inline(Kind::File, Bytes::new())));
+        writer.change_snapshots(others.chain([own]).collect()).await?;
+    }
+    writer.noting = Some(own);
+    Ok(())
+}
+
+/// Call once the commit that records the choice has been acknowledged.
+pub(super) fn scheme_is_noted(writer: &mut Writer) {
+    let Some(scheme) = writer.noting.take() else { return };
+    if let Err(error) = writer.session.scheme_choice().adopt_choice(scheme) {
+        // The next commit records it again.
+        tracing::warn!(%error, "cannot save the recorded scheme in the profile");
     }
 }
 

@@ -14,6 +14,7 @@ use super::unfinished::Taken;
 use super::writer::{HELD_BACK, Preparing, Writer};
 use crate::session::history::merging::{guest_folder, guest_of, tombstones};
 use crate::session::read::holes::{Holes, ZerosId};
+use crate::session::write::unfinished;
 use crate::session::{Progress, Reader, Session, SessionError, State};
 use crate::vault::attributes::Attributes;
 use crate::vault::content::{ContentBuilder, Piece, Pieces};
@@ -25,6 +26,20 @@ use crate::vault::{VaultError, seal, unwritable};
 
 /// Most chunk references that a draft holds before it stores their lists. They take 12 MB.
 const UNLISTED: usize = 100_000;
+
+/// Reads the vault's snapshots, and decides which of them this device trusts.
+#[derive(Clone, Copy)]
+pub struct SnapshotList<'a> {
+    pub(in crate::session) session: &'a Session,
+}
+
+impl Session {
+    /// Reads the vault's snapshots, and decides which of them this device trusts.
+    #[must_use]
+    pub fn snapshot_list(&self) -> SnapshotList<'_> {
+        SnapshotList { session: self }
+    }
+}
 
 /// A snapshot of a vault.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -80,33 +95,30 @@ pub(in crate::session) async fn snapshots(
     session: &Session,
     state: &State,
 ) -> Result<Vec<ListedSnapshot>, SessionError> {
-    Ok(session.list_snapshots(state, false).await?.0)
+    Ok(session.snapshot_list().list_snapshots(state, false).await?.0)
 }
 
-pub(in crate::session) async fn snapshots_that_are_listed(
-    session: &Session,
-    state: &State,
-) -> Result<(Vec<ListedSnapshot>, Unlisted), SessionError> {
-    session.list_snapshots(state, true).await
-}
+impl SnapshotList<'_> {
+    /// Like [`Session::snapshots`], but skips and reports unreadable parts of the list.
+    pub async fn readable(self, state: &State) -> Result<(Vec<ListedSnapshot>, Unlisted), SessionError> {
+        self.list_snapshots(state, true).await
+    }
 
-fn snapshot_in(entry: &Entry) -> Result<Option<Snapshot>, DecodeError> {
-    (entry.kind == Kind::Snapshot).then(|| Snapshot::of(entry)).transpose()
-}
+    /// Whether this device may build on a snapshot. The owner's devices trust each other's snapshots, and a guest
+    /// trusts only its own.
+    #[must_use]
+    pub fn trusts(self, kept: &ListedSnapshot) -> bool {
+        kept.by == self.session.is_guest().then(|| self.session.device())
+    }
 
-pub(in crate::session) fn trusts(session: &Session, kept: &ListedSnapshot) -> bool {
-    kept.by == session.is_guest().then(|| session.device())
-}
-
-impl Session {
     /// What a snapshot of this state lacks, or holds in doubt. If its record cannot be read, the gaps have no names.
-    pub async fn gaps(&self, state: &State, snapshot: &Snapshot) -> Gaps {
+    pub async fn gaps(self, state: &State, snapshot: &Snapshot) -> Gaps {
         let recorded = self.recorded_gaps(state, snapshot).await;
         recorded.ok().flatten().unwrap_or_else(|| Gaps::unnamed(snapshot.left_out))
     }
 
-    pub(crate) async fn recorded_gaps(&self, state: &State, snapshot: &Snapshot) -> Result<Option<Gaps>, SessionError> {
-        let reader = self.reader(&state.at(snapshot));
+    pub(crate) async fn recorded_gaps(self, state: &State, snapshot: &Snapshot) -> Result<Option<Gaps>, SessionError> {
+        let reader = self.session.reader(&state.at(snapshot));
         let mut scan = reader.scan(Bytes::new());
         while let Some((_, entry)) = scan.next().await? {
             if entry.kind == Kind::Dir {
@@ -117,15 +129,15 @@ impl Session {
     }
 
     /// The same for all entries with the same kind and bytes.
-    pub(crate) fn content_id(&self, entry: &Entry) -> Digest {
-        entry.content_id(&self.inner.keys)
+    pub(crate) fn content_id(self, entry: &Entry) -> Digest {
+        entry.content_id(&self.session.inner.keys)
     }
 
-    async fn list_snapshots(&self, state: &State, skip: bool) -> Result<(Vec<ListedSnapshot>, Unlisted), SessionError> {
+    async fn list_snapshots(self, state: &State, skip: bool) -> Result<(Vec<ListedSnapshot>, Unlisted), SessionError> {
         let read = |key: &Bytes, entry: &Entry| Ok(snapshot_in(entry)?.map(|snapshot| self.listed(key, snapshot)));
         let (mut kept, unlisted) = self.list_records(state, "", skip, read).await?;
         // Key order is not time order: guests have their own folders, and a clock may have been set back.
-        let now_ms = self.now_ms();
+        let now_ms = self.session.now_ms();
         kept.sort_by_key(|kept| kept.snapshot.made_ms(now_ms));
         // The fullest version of a backup counts as its newest.
         for versions in
@@ -138,19 +150,19 @@ impl Session {
         Ok((kept, unlisted))
     }
 
-    fn listed(&self, key: &Bytes, snapshot: Snapshot) -> ListedSnapshot {
-        ListedSnapshot { id: snapshot.id(&self.inner.keys), by: guest_of(key), key: key.clone(), snapshot }
+    fn listed(self, key: &Bytes, snapshot: Snapshot) -> ListedSnapshot {
+        ListedSnapshot { id: snapshot.id(&self.session.inner.keys), by: guest_of(key), key: key.clone(), snapshot }
     }
 
     /// The complete snapshots that can be read. A search through the history lists many states, and needs no ids.
-    pub(crate) async fn complete_snapshots(&self, state: &State) -> Result<BTreeSet<Identity>, SessionError> {
+    pub(crate) async fn complete_snapshots(self, state: &State) -> Result<BTreeSet<Identity>, SessionError> {
         let read = |_: &Bytes, entry: &Entry| Ok(snapshot_in(entry)?.filter(|it| it.complete).map(|it| it.identity()));
         Ok(self.list_records(state, "", true, read).await?.0.into_iter().collect())
     }
 
     /// The snapshots that can be read, without the `known` ones.
     pub(in crate::session) async fn snapshots_beside(
-        &self,
+        self,
         state: &State,
         known: &BTreeSet<Identity>,
     ) -> Result<Vec<ListedSnapshot>, SessionError> {
@@ -163,14 +175,14 @@ impl Session {
     /// Decodes the snapshot tree's entries under `prefix` with `read`. Skips the entries that it rejects and, with
     /// `skip`, unreadable parts of the tree.
     pub(crate) async fn list_records<T>(
-        &self,
+        self,
         state: &State,
         prefix: &'static str,
         skip: bool,
         read: impl Fn(&Bytes, &Entry) -> Result<Option<T>, DecodeError>,
     ) -> Result<(Vec<T>, Unlisted), SessionError> {
-        let reader = self.reader(state);
-        let mut scan = tree::Scan::new(&self.inner.keys, &state.snapshots, prefix.into());
+        let reader = self.session.reader(state);
+        let mut scan = tree::Scan::new(&self.session.inner.keys, &state.snapshots, prefix.into());
         let mut records = Vec::new();
         let mut unlisted = Unlisted::default();
         loop {
@@ -187,17 +199,23 @@ impl Session {
     }
 
     /// The key of a snapshot made by the guest `by`, or by the owner. A guest always writes to its own folder.
-    pub(in crate::session) fn snapshot_key(&self, snapshot: &Snapshot, by: Option<DeviceId>) -> Bytes {
-        let key = snapshot.key(&self.inner.keys);
-        match if self.is_guest() { Some(self.device()) } else { by } {
+    pub(in crate::session) fn snapshot_key(self, snapshot: &Snapshot, by: Option<DeviceId>) -> Bytes {
+        let key = snapshot.key(&self.session.inner.keys);
+        match if self.session.is_guest() { Some(self.session.device()) } else { by } {
             Some(guest) => [guest_folder(&guest), key].concat().into(),
             None => key,
         }
     }
+
+    /// Whether two entries have the same kind and bytes, ignoring metadata.
+    #[must_use]
+    pub fn same_content(self, left: &Entry, right: &Entry) -> bool {
+        left.content_id(&self.session.inner.keys) == right.content_id(&self.session.inner.keys)
+    }
 }
 
-pub(in crate::session) fn same_content(session: &Session, left: &Entry, right: &Entry) -> bool {
-    left.content_id(&session.inner.keys) == right.content_id(&session.inner.keys)
+fn snapshot_in(entry: &Entry) -> Result<Option<Snapshot>, DecodeError> {
+    (entry.kind == Kind::Snapshot).then(|| Snapshot::of(entry)).transpose()
 }
 
 impl Reader {
@@ -271,7 +289,7 @@ impl Writer {
         entry.iter().try_for_each(|entry| check_attributes(&key, entry))?;
         draft.changes.push((key, entry));
         let is_full = draft.changes.len() >= HELD_BACK || draft.unlisted.1 >= UNLISTED;
-        if is_full { self.fold_draft(draft).await } else { Ok(()) }
+        if is_full { fold_draft(self, draft).await } else { Ok(()) }
     }
 
     /// Like [`Writer::draw`], for an `entry` that is to get the content of a `file`.
@@ -290,24 +308,9 @@ impl Writer {
                 draft.unlisted.1 += content.unlisted();
                 draft.unlisted.0.push((draft.changes.len(), content));
             }
-            file => self.fill_in(&mut entry, file).await?,
+            file => unfinished::fill_in(self, &mut entry, file).await?,
         }
         self.draw(draft, key, Some(entry)).await
-    }
-
-    async fn fold_draft(&mut self, draft: &mut Draft) -> Result<(), SessionError> {
-        let keys = self.session.inner.keys.clone();
-        let mut changes = std::mem::take(&mut draft.changes);
-        for (position, content) in std::mem::take(&mut draft.unlisted).0 {
-            if let Some((_, Some(entry))) = changes.get_mut(position) {
-                self.fill_in(entry, Taken::Chunks(content)).await?;
-            }
-        }
-        changes.reverse();
-        changes.sort_by(|left, right| left.0.cmp(&right.0));
-        changes.dedup_by(|left, right| left.0 == right.0);
-        draft.files = tree::apply(&mut self.upload, &keys, &draft.files, changes).await?;
-        Ok(())
     }
 
     /// Records the gaps of a finished draft, whose snapshot will have this time.
@@ -315,7 +318,7 @@ impl Writer {
         if gaps.all().is_empty() {
             return Ok(());
         }
-        self.fold_draft(draft).await?;
+        fold_draft(self, draft).await?;
         let mut scan = tree::Scan::new(&self.session.inner.keys, &draft.files, Bytes::new());
         while let Some((key, mut entry)) = scan.next(&self.upload).await? {
             if entry.kind == Kind::Dir {
@@ -346,7 +349,7 @@ impl Writer {
         about: Snapshot,
         former: Option<Bytes>,
     ) -> Result<ListedSnapshot, SessionError> {
-        self.fold_draft(draft).await?;
+        fold_draft(self, draft).await?;
         self.draws = true;
         self.enter(by, former, Snapshot { files: draft.files.clone(), ..about }).await
     }
@@ -371,7 +374,7 @@ impl Writer {
         snapshot.check().map_err(unwritable("the snapshot"))?;
         let keys = self.session.inner.keys.clone();
         let id = snapshot.id(&keys);
-        let key = self.session.snapshot_key(&snapshot, by);
+        let key = self.session.snapshot_list().snapshot_key(&snapshot, by);
         let former = former.filter(|former| *former != key).map(|former| (former, None));
         self.change_snapshots(former.into_iter().chain([(key.clone(), Some(snapshot.entry()))]).collect()).await?;
         Ok(ListedSnapshot { id, by: guest_of(&key), key, snapshot })
@@ -405,4 +408,19 @@ impl Writer {
         self.joined.snapshots = root;
         Ok(())
     }
+}
+
+async fn fold_draft(writer: &mut Writer, draft: &mut Draft) -> Result<(), SessionError> {
+    let keys = writer.session.inner.keys.clone();
+    let mut changes = std::mem::take(&mut draft.changes);
+    for (position, content) in std::mem::take(&mut draft.unlisted).0 {
+        if let Some((_, Some(entry))) = changes.get_mut(position) {
+            unfinished::fill_in(writer, entry, Taken::Chunks(content)).await?;
+        }
+    }
+    changes.reverse();
+    changes.sort_by(|left, right| left.0.cmp(&right.0));
+    changes.dedup_by(|left, right| left.0 == right.0);
+    draft.files = tree::apply(&mut writer.upload, &keys, &draft.files, changes).await?;
+    Ok(())
 }

@@ -93,73 +93,69 @@ struct Splice<'a, 'b> {
     asked: Option<(StripeId, bool)>,
 }
 
-impl Writer {
-    /// Uploads the spans as one file and returns its size and content, for [`Writer::put_entry`]. A file that is
-    /// written anew skips the chunks of the entry that it `replaces`.
-    pub async fn splice<R: Read + Send + 'static>(
-        &mut self,
-        former: Former<'_>,
-        spans: Vec<Span<R>>,
-        replaces: Option<&Entry>,
-        progress: &Progress,
-    ) -> Result<(u64, Content), SessionError> {
-        self.splice_with(&mut Salvage::default(), former, spans, replaces, progress).await
-    }
-
-    /// Like [`Writer::splice`], for a stored version that may have been moved or lost in part.
-    pub async fn splice_with<R: Read + Send + 'static>(
-        &mut self,
-        salvage: &mut Salvage<'_>,
-        former: Former<'_>,
-        spans: Vec<Span<R>>,
-        replaces: Option<&Entry>,
-        progress: &Progress,
-    ) -> Result<(u64, Content), SessionError> {
-        let mut splice =
-            Splice { writer: self, file: ContentBuilder::new(), run: Run::default(), progress, salvage, asked: None };
-        for span in spans {
-            match span {
-                Span::Stored(range) => splice.keep(former, range).await?,
-                Span::Zeros(len) => splice.run.parts.push_back((None, len)),
-                Span::Local(source, len) => splice.run.parts.push_back((Some(Box::new(source)), len)),
-            }
-        }
-        if splice.file.is_empty() {
-            let source = splice.writer.prepare_sparse(splice.run).ready().await?;
-            let (entry, _) = self.upload.file(source, replaces, progress).await?;
-            return Ok((entry.size, entry.content));
-        }
-        splice.end_run().await?;
-        Ok(splice.file.finish(&mut splice.writer.upload).await?)
-    }
+/// Uploads the spans as one file and returns its size and content, for [`Writer::put_entry`]. A file that is
+/// written anew skips the chunks of the entry that it `replaces`.
+pub async fn splice<R: Read + Send + 'static>(
+    writer: &mut Writer,
+    former: Former<'_>,
+    spans: Vec<Span<R>>,
+    replaces: Option<&Entry>,
+    progress: &Progress,
+) -> Result<(u64, Content), SessionError> {
+    splice_with(writer, &mut Salvage::default(), former, spans, replaces, progress).await
 }
 
-impl Writer {
-    /// The size and content of a file that is made of ranges of present files.
-    pub(super) async fn join(&mut self, parts: &[(Entry, Range<u64>)]) -> Result<(u64, Content), SessionError> {
-        let progress = &Progress::default();
-        let salvage = &mut Salvage::default();
-        let mut splice =
-            Splice { writer: self, file: ContentBuilder::new(), run: Run::default(), progress, salvage, asked: None };
-        for (entry, range) in parts {
-            match &entry.content {
-                Content::List { list, depth } if *range == (0..entry.size) && *depth < LIST_DEPTH_LIMIT - 2 => {
-                    splice.reuse(list.clone(), *depth).await?;
-                }
-                // Lists of lists of lists would get too deep, if files were joined again and again.
-                Content::List { .. } => {
-                    let mut pieces = Pieces::new(entry, range.clone());
-                    let inner = splice.writer.session.inner.clone();
-                    while let Some(piece) = pieces.next(&splice.writer.upload, &inner.keys).await? {
-                        splice.keep_piece(piece, true, false).await?;
-                    }
-                }
-                _ => splice.keep(Former { entry, is_alive: true }, range.clone()).await?,
-            }
+/// Like [`Writer::splice`], for a stored version that may have been moved or lost in part.
+pub async fn splice_with<R: Read + Send + 'static>(
+    writer: &mut Writer,
+    salvage: &mut Salvage<'_>,
+    former: Former<'_>,
+    spans: Vec<Span<R>>,
+    replaces: Option<&Entry>,
+    progress: &Progress,
+) -> Result<(u64, Content), SessionError> {
+    let mut splice =
+        Splice { writer: writer, file: ContentBuilder::new(), run: Run::default(), progress, salvage, asked: None };
+    for span in spans {
+        match span {
+            Span::Stored(range) => splice.keep(former, range).await?,
+            Span::Zeros(len) => splice.run.parts.push_back((None, len)),
+            Span::Local(source, len) => splice.run.parts.push_back((Some(Box::new(source)), len)),
         }
-        splice.end_run().await?;
-        Ok(splice.file.finish(&mut splice.writer.upload).await?)
     }
+    if splice.file.is_empty() {
+        let source = splice.writer.prepare_sparse(splice.run).ready().await?;
+        let (entry, _) = writer.upload.file(source, replaces, progress).await?;
+        return Ok((entry.size, entry.content));
+    }
+    splice.end_run().await?;
+    Ok(splice.file.finish(&mut splice.writer.upload).await?)
+}
+
+/// The size and content of a file that is made of ranges of present files.
+pub(super) async fn join(writer: &mut Writer, parts: &[(Entry, Range<u64>)]) -> Result<(u64, Content), SessionError> {
+    let progress = &Progress::default();
+    let salvage = &mut Salvage::default();
+    let mut splice =
+        Splice { writer: writer, file: ContentBuilder::new(), run: Run::default(), progress, salvage, asked: None };
+    for (entry, range) in parts {
+        match &entry.content {
+            Content::List { list, depth } if *range == (0..entry.size) && *depth < LIST_DEPTH_LIMIT - 2 => {
+                splice.reuse(list.clone(), *depth).await?;
+            }
+            // Lists of lists of lists would get too deep, if files were joined again and again.
+            Content::List { .. } => {
+                let mut pieces = Pieces::new(entry, range.clone());
+                let inner = splice.writer.session.inner.clone();
+                while let Some(piece) = pieces.next(&splice.writer.upload, &inner.keys).await? {
+                    splice.keep_piece(piece, true, false).await?;
+                }
+            }
+            _ => splice.keep(Former { entry, is_alive: true }, range.clone()).await?,
+        }
+    }
+    splice.end_run().await?;
+    Ok(splice.file.finish(&mut splice.writer.upload).await?)
 }
 
 impl Splice<'_, '_> {

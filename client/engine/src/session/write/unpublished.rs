@@ -69,64 +69,60 @@ impl UnpublishedUpload {
     }
 }
 
-impl Session {
-    /// Turns the data of all files that mounts are still writing into conflict copies, so that a copy of the vault's
-    /// files has it. Returns whether the `state` had any.
-    pub async fn publish_unfinished_files(&self, state: &State) -> Result<bool, SessionError> {
-        if UnpublishedUpload::all(self, state).await?.is_empty() {
-            return Ok(false);
-        }
-        let mut writer = self.writer().await?;
-        writer.publish_uploads(|_| true).await?;
-        writer.commit().await.map(|_| true)
+/// Turns the data of all files that mounts are still writing into conflict copies, so that a copy of the vault's
+/// files has it. Returns whether the `state` had any.
+pub async fn publish_unfinished_files(session: &Session, state: &State) -> Result<bool, SessionError> {
+    if UnpublishedUpload::all(session, state).await?.is_empty() {
+        return Ok(false);
     }
+    let mut writer = session.writer().await?;
+    publish_uploads(&mut writer, |_| true).await?;
+    writer.commit().await.map(|_| true)
 }
 
-impl Writer {
-    /// Adds and removes records of unpublished uploads.
-    pub(crate) async fn change_unpublished(
-        &mut self,
-        added: Vec<UnpublishedUpload>,
-        removed: impl IntoIterator<Item = Bytes>,
-    ) -> Result<(), SessionError> {
-        let mut changes: Vec<Change> = added.into_iter().map(|record| (record.key, Some(record.entry))).collect();
-        changes.extend(removed.into_iter().map(|key| (key, None)));
-        if changes.is_empty() {
-            return Ok(());
-        }
-        self.change_snapshots(changes).await
+/// Adds and removes records of unpublished uploads.
+pub(crate) async fn change_unpublished(
+    writer: &mut Writer,
+    added: Vec<UnpublishedUpload>,
+    removed: impl IntoIterator<Item = Bytes>,
+) -> Result<(), SessionError> {
+    let mut changes: Vec<Change> = added.into_iter().map(|record| (record.key, Some(record.entry))).collect();
+    changes.extend(removed.into_iter().map(|key| (key, None)));
+    if changes.is_empty() {
+        return Ok(());
     }
+    writer.change_snapshots(changes).await
+}
 
-    /// Turns abandoned uploads into conflict copies. They would otherwise take space where nobody can see them, and
-    /// deleting them would destroy the beginning of a file whose computer may still return.
-    pub(in crate::session) async fn publish_abandoned_uploads(&mut self) -> Result<(), SessionError> {
-        let oldest_ms = self.session.now_ms().saturating_sub(ABANDONED_AFTER_MS);
-        self.publish_uploads(|record| record.uploaded_ms().is_some_and(|ms| ms < oldest_ms)).await
-    }
+/// Turns abandoned uploads into conflict copies. They would otherwise take space where nobody can see them, and
+/// deleting them would destroy the beginning of a file whose computer may still return.
+pub(in crate::session) async fn publish_abandoned_uploads(writer: &mut Writer) -> Result<(), SessionError> {
+    let oldest_ms = writer.session.now_ms().saturating_sub(ABANDONED_AFTER_MS);
+    publish_uploads(writer, |record| record.uploaded_ms().is_some_and(|ms| ms < oldest_ms)).await
+}
 
-    async fn publish_uploads(&mut self, is_due: impl Fn(&UnpublishedUpload) -> bool) -> Result<(), SessionError> {
-        let mut records = UnpublishedUpload::in_tree(&self.session, &self.upload, &self.joined.snapshots).await?;
-        records.retain(is_due);
-        for record in &records {
-            self.put_conflict_copy(record, self.session.now_ms()).await?;
-        }
-        self.change_unpublished(Vec::new(), records.into_iter().map(|record| record.key)).await?;
-        self.fold().await
+async fn publish_uploads(writer: &mut Writer, is_due: impl Fn(&UnpublishedUpload) -> bool) -> Result<(), SessionError> {
+    let mut records = UnpublishedUpload::in_tree(&writer.session, &writer.upload, &writer.joined.snapshots).await?;
+    records.retain(is_due);
+    for record in &records {
+        put_conflict_copy(writer, record, writer.session.now_ms()).await?;
     }
+    change_unpublished(writer, Vec::new(), records.into_iter().map(|record| record.key)).await?;
+    writer.fold().await
+}
 
-    async fn put_conflict_copy(&mut self, record: &UnpublishedUpload, now_ms: u64) -> Result<(), SessionError> {
-        let side = Side { files: None, device: UNFINISHED_LABEL.into(), time_ms: now_ms };
-        let mut original = record.path().strip_suffix(b"/").unwrap_or(record.path());
-        for number in 1.. {
-            let copy = copy_name(original, &record.entry, &side, number);
-            match self.place_for(&copy).await {
-                Ok(None) => return self.put_entry(copy, record.entry.clone()).await,
-                Ok(Some(_)) => {}
-                // A file may have taken the place of its folder.
-                Err(SessionError::WrongKind { .. }) => original = path::name(original),
-                Err(error) => return Err(error),
-            }
+async fn put_conflict_copy(writer: &mut Writer, record: &UnpublishedUpload, now_ms: u64) -> Result<(), SessionError> {
+    let side = Side { files: None, device: UNFINISHED_LABEL.into(), time_ms: now_ms };
+    let mut original = record.path().strip_suffix(b"/").unwrap_or(record.path());
+    for number in 1.. {
+        let copy = copy_name(original, &record.entry, &side, number);
+        match writer.place_for(&copy).await {
+            Ok(None) => return writer.put_entry(copy, record.entry.clone()).await,
+            Ok(Some(_)) => {}
+            // A file may have taken the place of its folder.
+            Err(SessionError::WrongKind { .. }) => original = path::name(original),
+            Err(error) => return Err(error),
         }
-        Ok(())
     }
+    Ok(())
 }

@@ -32,34 +32,32 @@ impl<'a> Weight<'a> {
     }
 }
 
-impl Writer {
-    /// Adds a file to the `weight`, and stops beyond `most` bytes. Without an index any chunk may be in the vault, so a
-    /// weight with a journal, which must not be too high, stays as it is.
-    pub(crate) async fn weigh<R: Read + Send + 'static>(
-        &self,
-        source: Preparing<R>,
-        weight: &mut Weight<'_>,
-        most: u64,
-    ) -> Result<(), SessionError> {
-        match source.ready().await? {
-            _ if self.upload.index().is_none() && weight.journal.is_some() => {}
-            Prepared::Inline(entry) => weight.bytes += entry.size,
-            Prepared::Single(chunk, _) => weight.add(&chunk),
-            Prepared::Longer(mut intake) => {
-                let mut has_ended = false;
-                while !has_ended && weight.bytes <= most {
-                    let part;
-                    (part, intake) = self.session.inner.executor.run(move || (intake.next(), intake)).await?;
-                    let part = part.map_err(SessionError::Source)?;
-                    has_ended = part.last;
-                    let sealed = self.upload.begin_sealing(part.chunks).await;
-                    sealed
-                        .map_err(|error| SessionError::Internal(error.to_string()))??
-                        .iter()
-                        .for_each(|it| weight.add(it));
-                }
+/// Adds a file to the `weight`, and stops beyond `most` bytes. Without an index any chunk may be in the vault, so a
+/// weight with a journal, which must not be too high, stays as it is.
+pub(crate) async fn weigh<R: Read + Send + 'static>(
+    writer: &Writer,
+    source: Preparing<R>,
+    weight: &mut Weight<'_>,
+    most: u64,
+) -> Result<(), SessionError> {
+    match source.ready().await? {
+        _ if writer.upload.index().is_none() && weight.journal.is_some() => {}
+        Prepared::Inline(entry) => weight.bytes += entry.size,
+        Prepared::Single(chunk, _) => weight.add(&chunk),
+        Prepared::Longer(mut intake) => {
+            let mut has_ended = false;
+            while !has_ended && weight.bytes <= most {
+                let part;
+                (part, intake) = writer.session.inner.executor.run(move || (intake.next(), intake)).await?;
+                let part = part.map_err(SessionError::Source)?;
+                has_ended = part.last;
+                let sealed = writer.upload.begin_sealing(part.chunks).await;
+                sealed
+                    .map_err(|error| SessionError::Internal(error.to_string()))??
+                    .iter()
+                    .for_each(|it| weight.add(it));
             }
         }
-        Ok(())
     }
+    Ok(())
 }

@@ -115,181 +115,181 @@ pub struct Writer {
 }
 
 pub(in crate::session) async fn writer(session: &Session) -> Result<Writer, SessionError> {
-    session.writer_within(QUORUM_WAIT).await
+    writer_within(session, QUORUM_WAIT).await
 }
 
-pub(in crate::session) fn writer_without<'a>(
-    session: &'a Session,
-    lost: &'a LostState,
-) -> BoxFuture<'a, Result<Writer, SessionError>> {
+/// A writer whose commit gives up a lost state, and any newer one that only this device remembers. Warn the user
+/// first. Go on with [`Writer::hold_all`] and [`Writer::prune`]: the list of the last live set may be lost too.
+pub fn writer_without<'a>(session: &'a Session, lost: &'a LostState) -> BoxFuture<'a, Result<Writer, SessionError>> {
     Box::pin(async {
         session.may_remove()?;
-        session.begin_writer(QUORUM_WAIT, Some(lost)).await
+        begin_writer(session, QUORUM_WAIT, Some(lost)).await
     })
 }
 
-impl Session {
-    /// Like [`Session::writer`], with a different quorum timeout.
-    pub(in crate::session) fn writer_within(&self, patience: Duration) -> BoxFuture<'_, Result<Writer, SessionError>> {
-        Box::pin(self.begin_writer(patience, None))
-    }
+/// Like [`Session::writer`], with a different quorum timeout.
+pub(in crate::session) fn writer_within(
+    session: &Session,
+    patience: Duration,
+) -> BoxFuture<'_, Result<Writer, SessionError>> {
+    Box::pin(begin_writer(session, patience, None))
+}
 
-    async fn begin_writer(&self, patience: Duration, lost: Option<&LostState>) -> Result<Writer, SessionError> {
-        if !self.rights().contains(Rights::WRITE) {
-            return Err(SessionError::NoRight("store anything"));
+async fn begin_writer(session: &Session, patience: Duration, lost: Option<&LostState>) -> Result<Writer, SessionError> {
+    if !session.rights().contains(Rights::WRITE) {
+        return Err(SessionError::NoRight("store anything"));
+    }
+    let seat = seat(session).await?;
+    let mut heads = quorum(session, patience).await?;
+    match (heads.rollback.take(), lost) {
+        (Some(rollback), None) => return Err(SessionError::RolledBack { seen_ms: rollback.seen_ms }),
+        (Some(_), Some(_)) => session.history().go_back_to(&heads)?,
+        (None, _) => session.history().remember(&heads)?,
+    }
+    let footing = Footing::on(session, &heads);
+    // Only the owner's heads decide the live set. New stripes survive all live sets up to this one.
+    let owners = heads.heads.iter().filter(|head| !head.is_guests());
+    let live_set = owners.map(|head| head.live_set).max().unwrap_or(0);
+    lost.inspect(|lost| lost.leave_out(&mut heads));
+    session.takes_changes()?;
+    if session.scheme_choice().chosen().is_none() && session.scheme().m() > 2 {
+        // The scheme depends on how many nodes are up.
+        session.cluster().look_for(session.scheme().degraded_minimum()).await;
+    }
+    can_store_as_recorded(session, &heads).await?;
+    // A guest supersedes only its own head, so only its readers need the former ones.
+    let former = if session.is_guest() { Vec::new() } else { session.history().former(&heads.heads).await };
+    let mut base = session.history().state_of(&heads).await?;
+    session.scheme_choice().follow(&base).await?;
+    let scheme = session.scheme_choice().for_now();
+    can_store(session, scheme).await?;
+    let signer =
+        pack::Writer { cert: session.inner.cert.clone(), key: session.inner.secrets.device.clone(), born: live_set };
+    let signed = session.scheme_choice().signed_as(scheme);
+    let mut upload = Upload::new(Destination::of(session), signer, scheme, signed)?;
+    let mut own = session.history().own_lane(&heads.heads);
+    own.splice(..0, former);
+    let mut joined = Joined { is_base: true, salvages: heads.salvages, ..Joined::default() };
+    let dirty = !session.is_guest() && own.len() != 1;
+    session.history().join(&mut upload, &mut joined, &own).await?;
+    if session.is_guest() {
+        session.history().follow_owners(&mut joined, &heads.heads).await;
+        // Earlier nights have outlived their live set already. Only a newer one makes it necessary to read them
+        // all.
+        joined.mixed = base.live_set != Some(joined.live_set.1)
+            || own.iter().any(|head| (head.live_set, head.live_set_hash) != joined.live_set);
+        if joined.snapshots.as_ref().is_some_and(|root| root.count >= GUEST_LIMIT) {
+            return Err(SessionError::TooManySnapshots);
         }
-        let seat = self.seat().await?;
-        let mut heads = self.quorum(patience).await?;
-        match (heads.rollback.take(), lost) {
-            (Some(rollback), None) => return Err(SessionError::RolledBack { seen_ms: rollback.seen_ms }),
-            (Some(_), Some(_)) => self.go_back_to(&heads)?,
-            (None, _) => self.remember(&heads)?,
-        }
-        let footing = Footing::on(self, &heads);
-        // Only the owner's heads decide the live set. New stripes survive all live sets up to this one.
-        let owners = heads.heads.iter().filter(|head| !head.is_guests());
-        let live_set = owners.map(|head| head.live_set).max().unwrap_or(0);
-        lost.inspect(|lost| lost.leave_out(&mut heads));
-        self.takes_changes()?;
-        if self.chosen_scheme().is_none() && self.scheme().m() > 2 {
-            // The scheme depends on how many nodes are up.
-            self.cluster().look_for(self.scheme().degraded_minimum()).await;
-        }
-        self.can_store_as_recorded(&heads).await?;
-        // A guest supersedes only its own head, so only its readers need the former ones.
-        let former = if self.is_guest() { Vec::new() } else { self.former(&heads.heads).await };
-        let mut base = self.state_of(&heads).await?;
-        self.follow_scheme(&base).await?;
-        let scheme = self.scheme_for_now();
-        self.can_store(scheme).await?;
-        let signer =
-            pack::Writer { cert: self.inner.cert.clone(), key: self.inner.secrets.device.clone(), born: live_set };
-        let signed = self.signed_as(scheme);
-        let mut upload = Upload::new(Destination::of(self), signer, scheme, signed)?;
-        let mut own = self.own_lane(&heads.heads);
-        own.splice(..0, former);
-        let mut joined = Joined { is_base: true, salvages: heads.salvages, ..Joined::default() };
-        let dirty = !self.is_guest() && own.len() != 1;
-        self.join(&mut upload, &mut joined, &own).await?;
-        if self.is_guest() {
-            self.follow_owners(&mut joined, &heads.heads).await;
-            // Earlier nights have outlived their live set already. Only a newer one makes it necessary to read them
-            // all.
-            joined.mixed = base.live_set != Some(joined.live_set.1)
-                || own.iter().any(|head| (head.live_set, head.live_set_hash) != joined.live_set);
-            if joined.snapshots.as_ref().is_some_and(|root| root.count >= GUEST_LIMIT) {
-                return Err(SessionError::TooManySnapshots);
-            }
-            // The chunks of the last backup may be gone with its commit.
-            if own.iter().any(|head| joined.unheard.iter().any(|unheard| unheard.link == Link::to(head))) {
-                seat.forget_chunks()?;
-            }
-        }
-        if !joined.left_out.is_empty() {
-            // The base must not contain heads that the next commit leaves out.
-            heads.heads.retain(|head| !joined.left_out.contains(&head.id()));
-            base = self.state_of(&heads).await?;
-        }
-        if let Some(lost) = lost {
-            lost.supersede(&mut joined);
+        // The chunks of the last backup may be gone with its commit.
+        if own.iter().any(|head| joined.unheard.iter().any(|unheard| unheard.link == Link::to(head))) {
             seat.forget_chunks()?;
         }
-        let coded = self.inner.profile().coded.unwrap_or(self.scheme());
-        let nodes = self.cluster().members().ring().len();
-        if strength(signed, nodes) < strength(coded, nodes) || self.holds_nothing(&base).await? {
-            self.set_coded(signed)?;
-        }
-        if signed.k() > self.folder().widest_coded().map_or(1, Scheme::k)
-            && let Err(error) = self.folder().set_widest_coded(signed)
-        {
-            tracing::warn!(%error, "the scheme cannot be noted: the next upload tries again");
-        }
-        Ok(Writer {
-            session: self.clone(),
-            seat,
-            base,
-            footing,
-            joined,
-            dirty: dirty || lost.is_some(),
-            unacknowledged: false,
-            moved: lost.is_some(),
-            draws: false,
-            takes_remains: false,
-            changes: BTreeMap::new(),
-            uncommitted: BTreeMap::new(),
-            open_dir: Bytes::new(),
-            before: None,
-            refused: None,
-            rival: false,
-            noting: None,
-            acknowledged: None,
-            seen: None,
-            remembered: None,
-            heard: heads.stale.is_none().then(Instant::now),
-            before_sending: None,
-            checked: Instant::now(),
-            has_checked: false,
-            upload,
-        })
     }
+    if !joined.left_out.is_empty() {
+        // The base must not contain heads that the next commit leaves out.
+        heads.heads.retain(|head| !joined.left_out.contains(&head.id()));
+        base = session.history().state_of(&heads).await?;
+    }
+    if let Some(lost) = lost {
+        lost.supersede(&mut joined);
+        seat.forget_chunks()?;
+    }
+    let coded = session.inner.profile().coded.unwrap_or(session.scheme());
+    let nodes = session.cluster().members().ring().len();
+    if strength(signed, nodes) < strength(coded, nodes) || session.scheme_choice().holds_nothing(&base).await? {
+        session.scheme_choice().set_coded(signed)?;
+    }
+    if signed.k() > session.folder().widest_coded().map_or(1, Scheme::k)
+        && let Err(error) = session.folder().set_widest_coded(signed)
+    {
+        tracing::warn!(%error, "the scheme cannot be noted: the next upload tries again");
+    }
+    Ok(Writer {
+        session: session.clone(),
+        seat,
+        base,
+        footing,
+        joined,
+        dirty: dirty || lost.is_some(),
+        unacknowledged: false,
+        moved: lost.is_some(),
+        draws: false,
+        takes_remains: false,
+        changes: BTreeMap::new(),
+        uncommitted: BTreeMap::new(),
+        open_dir: Bytes::new(),
+        before: None,
+        refused: None,
+        rival: false,
+        noting: None,
+        acknowledged: None,
+        seen: None,
+        remembered: None,
+        heard: heads.stale.is_none().then(Instant::now),
+        before_sending: None,
+        checked: Instant::now(),
+        has_checked: false,
+        upload,
+    })
+}
 
-    /// Fails early if nothing can be stored with this device's scheme, unless the vault records another by now.
-    async fn can_store_as_recorded(&self, heads: &Heads) -> Result<(), SessionError> {
-        let scheme = self.scheme_for_now();
-        let Err(refusal) = self.can_store(scheme).await else { return Ok(()) };
-        let follow = async { self.follow_scheme(&self.state_of(heads).await?).await };
-        match tokio::time::timeout(SCHEME_WAIT, follow).await {
-            Ok(Ok(())) if self.scheme_for_now() != scheme => Ok(()),
-            _ => Err(refusal),
+/// Fails early if nothing can be stored with this device's scheme, unless the vault records another by now.
+async fn can_store_as_recorded(session: &Session, heads: &Heads) -> Result<(), SessionError> {
+    let scheme = session.scheme_choice().for_now();
+    let Err(refusal) = can_store(session, scheme).await else { return Ok(()) };
+    let follow = async { session.scheme_choice().follow(&session.history().state_of(heads).await?).await };
+    match tokio::time::timeout(SCHEME_WAIT, follow).await {
+        Ok(Ok(())) if session.scheme_choice().for_now() != scheme => Ok(()),
+        _ => Err(refusal),
+    }
+}
+
+/// Fails if the cluster is too small for the scheme, or too many nodes are known to be down.
+async fn can_store(session: &Session, scheme: Scheme) -> Result<(), SessionError> {
+    let cluster = &session.inner.cluster;
+    let needed = scheme.degraded_minimum();
+    let ring = cluster.members().ring();
+    scheme::fits(scheme, ring.len())?;
+    let up = || ring.nodes().iter().filter(|node| !cluster.members().is_down(node)).count();
+    if up() < needed {
+        cluster.refresh().await?;
+    }
+    match up() {
+        up if up < needed => Err(SessionError::TooFewUp { up, admitted: ring.len(), needed, scheme }),
+        _ => Ok(()),
+    }
+}
+
+async fn seat(session: &Session) -> Result<Seat, SessionError> {
+    let began = Instant::now();
+    loop {
+        // A guest has one fixed number, and so only one seat.
+        let one = session.is_guest() || began.elapsed() < FIRST_SEAT_WAIT;
+        match session.inner.folder.seat(if one { 1 } else { SEATS }) {
+            Err(HomeError::Busy(_)) if began.elapsed() < SEAT_WAIT => tokio::time::sleep(PAUSE).await,
+            result => return Ok(result?),
         }
     }
+}
 
-    /// Fails if the cluster is too small for the scheme, or too many nodes are known to be down.
-    async fn can_store(&self, scheme: Scheme) -> Result<(), SessionError> {
-        let cluster = &self.inner.cluster;
-        let needed = scheme.degraded_minimum();
-        let ring = cluster.members().ring();
-        scheme::fits(scheme, ring.len())?;
-        let up = || ring.nodes().iter().filter(|node| !cluster.members().is_down(node)).count();
-        if up() < needed {
-            cluster.refresh().await?;
-        }
-        match up() {
-            up if up < needed => Err(SessionError::TooFewUp { up, admitted: ring.len(), needed, scheme }),
-            _ => Ok(()),
-        }
-    }
-
-    async fn seat(&self) -> Result<Seat, SessionError> {
-        let began = Instant::now();
-        loop {
-            // A guest has one fixed number, and so only one seat.
-            let one = self.is_guest() || began.elapsed() < FIRST_SEAT_WAIT;
-            match self.inner.folder.seat(if one { 1 } else { SEATS }) {
-                Err(HomeError::Busy(_)) if began.elapsed() < SEAT_WAIT => tokio::time::sleep(PAUSE).await,
-                result => return Ok(result?),
+/// Reads heads from a quorum. An unsettled quorum will do if it is not behind the state that this device has seen.
+/// Any heads that it misses are merged later.
+pub(in crate::session) async fn quorum(session: &Session, patience: Duration) -> Result<Heads, SessionError> {
+    let over = Instant::now() + patience;
+    loop {
+        let heads = session.history().read_heads().await?;
+        match &heads.stale {
+            None => return Ok(heads),
+            Some(stale @ Stale::TooFew { .. }) if stale.is_hopeless() || Instant::now() >= over => {
+                return Err(SessionError::NoQuorum(stale.clone()));
             }
-        }
-    }
-
-    /// Reads heads from a quorum. An unsettled quorum will do if it is not behind the state that this device has seen.
-    /// Any heads that it misses are merged later.
-    pub(in crate::session) async fn quorum(&self, patience: Duration) -> Result<Heads, SessionError> {
-        let over = Instant::now() + patience;
-        loop {
-            let heads = self.read_heads().await?;
-            match &heads.stale {
-                None => return Ok(heads),
-                Some(stale @ Stale::TooFew { .. }) if stale.is_hopeless() || Instant::now() >= over => {
-                    return Err(SessionError::NoQuorum(stale.clone()));
-                }
-                Some(Stale::Unsettled { .. } | Stale::NotWrittenBack) if heads.rollback.is_none() => return Ok(heads),
-                // Not a rollback yet: unsettled replicas may still learn the newer state.
-                Some(stale @ (Stale::Unsettled { .. } | Stale::NotWrittenBack)) if Instant::now() >= over => {
-                    return Err(SessionError::NoQuorum(stale.clone()));
-                }
-                Some(_) => tokio::time::sleep(PAUSE).await,
+            Some(Stale::Unsettled { .. } | Stale::NotWrittenBack) if heads.rollback.is_none() => return Ok(heads),
+            // Not a rollback yet: unsettled replicas may still learn the newer state.
+            Some(stale @ (Stale::Unsettled { .. } | Stale::NotWrittenBack)) if Instant::now() >= over => {
+                return Err(SessionError::NoQuorum(stale.clone()));
             }
+            Some(_) => tokio::time::sleep(PAUSE).await,
         }
     }
 }

@@ -48,7 +48,10 @@ impl Source {
     pub fn has_places(&self, session: &Session) -> bool {
         let has_place = |path: &Bytes| path.starts_with(b"/") && names::local(&self.current_key(path)).is_some();
         self.origin.as_ref().is_some_and(|origin| !origin.has_foreign_home)
-            && self.snapshot.as_ref().is_some_and(|it| session.owns(it) && it.snapshot.paths.iter().all(has_place))
+            && self
+                .snapshot
+                .as_ref()
+                .is_some_and(|it| session.snapshot_list().owns(it) && it.snapshot.paths.iter().all(has_place))
     }
 }
 

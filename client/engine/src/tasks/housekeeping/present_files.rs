@@ -3,6 +3,7 @@
 //! The live files are in the vault already, so this does not depend on the outcome of the run's backups.
 
 use super::{Chores, Housekeeping};
+use crate::session::upkeep::pruning;
 use crate::session::{Choices, Draft, ListedSnapshot, State, Writer};
 use crate::tasks::TaskError;
 use crate::vault::snapshot::{PRESENT_FILES, Snapshot};
@@ -14,7 +15,7 @@ impl Housekeeping<'_> {
         // Most vaults hold only backups, and those need no writer here.
         if self.session.state().await?.files > 0 {
             let mut writer = self.session.writer().await?;
-            let state = writer.settle().await?.with_catalog();
+            let state = pruning::settle(&mut writer).await?.with_catalog();
             let all = self.session.snapshots(&state).await?;
             has_changed = self.keep_present_files(&mut writer, &state, &all).await?;
             if has_changed {

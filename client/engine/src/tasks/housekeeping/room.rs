@@ -44,19 +44,20 @@ impl Housekeeping<'_> {
     pub(super) async fn is_crowded(&self, chores: &mut Chores) -> bool {
         let session = self.session;
         let scheme = self.session.scheme();
-        if let Some(bytes) = session.on_nodes().await {
+        if let Some(bytes) = session.capacity().on_nodes().await {
             chores.note_size(bytes, self.begun_ms);
         }
-        let days = session.guard().delay.as_millis() as u64 / DAY_MS + PLANNED_DAYS;
+        let days = session.access().guard().delay.as_millis() as u64 / DAY_MS + PLANNED_DAYS;
         let in_files = |bytes| Quota { limit: bytes, used: 0 }.room(scheme);
         let growth = in_files(chores.daily_growth().saturating_mul(days));
-        let waiting = session.follow_live_set(0).await.iter().map(|it| it.waiting).fold(0, u64::saturating_add);
-        match session.quota().await {
+        let waiting =
+            session.liveness().follow_live_set(0).await.iter().map(|it| it.waiting).fold(0, u64::saturating_add);
+        match session.capacity().quota().await {
             Some(quota) => {
                 let soon = Quota { used: quota.used.saturating_sub(waiting), ..quota };
                 soon.room(scheme) < growth.max(2 * quota.reserve(scheme))
             }
-            None => session.room_for_puts(None).saturating_add(in_files(waiting)) < growth,
+            None => session.capacity().room_for_puts(None).saturating_add(in_files(waiting)) < growth,
         }
     }
 
@@ -70,8 +71,9 @@ impl Housekeeping<'_> {
     ) -> Result<Option<String>, TaskError> {
         let session = self.session;
         let (weighed_ms, weight) = chores.weighed;
-        let waiting = session.follow_live_set(0).await.iter().map(|it| it.waiting).fold(0, u64::saturating_add);
-        let bytes = session.on_nodes().await.unwrap_or(0).saturating_sub(waiting);
+        let waiting =
+            session.liveness().follow_live_set(0).await.iter().map(|it| it.waiting).fold(0, u64::saturating_add);
+        let bytes = session.capacity().on_nodes().await.unwrap_or(0).saturating_sub(waiting);
         // The nodes report a lost stripe until a live set leaves it out, even if nothing needs it any more.
         let has_mended = mended.is_some_and(|mended| mended.bytes > 0);
         let may_end_loss = mended.is_some_and(|mended| mended.damaged.is_empty());
@@ -98,8 +100,9 @@ impl Housekeeping<'_> {
             chores.pruned_ms = self.begun_ms;
         }
         chores.weighed = (self.begun_ms, needed);
-        let back_ms =
-            Some(session.guard().delay.as_millis() as u64).filter(|ms| *ms > 0).map(|ms| session.now_ms() + ms);
+        let back_ms = Some(session.access().guard().delay.as_millis() as u64)
+            .filter(|ms| *ms > 0)
+            .map(|ms| session.now_ms() + ms);
         let back = back_ms.map(|ms| format!(" That room returns on {}.", human::date(ms))).unwrap_or_default();
         Ok(is_worth_it.then(|| format!("Released about {} that no backup needs any more.{back}", human::size(waste))))
     }

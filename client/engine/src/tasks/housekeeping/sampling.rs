@@ -18,10 +18,11 @@ impl Housekeeping<'_> {
     ) -> Result<Option<String>, TaskError> {
         let session = self.session;
         let seed = chores.damaged.unwrap_or(self.begun_ms);
-        let part = session.on_nodes().await.map_or(0.001, |bytes| (SAMPLE_BYTES / bytes as f64).min(1.0));
+        let part = session.capacity().on_nodes().await.map_or(0.001, |bytes| (SAMPLE_BYTES / bytes as f64).min(1.0));
         let progress = Arc::default();
         let _shown = self.observer.working_on(CHECKING, &progress, session);
-        let mut checked = session.sample(&session.state().await?, Portion::random(part, seed), &progress).await?;
+        let mut checked =
+            session.maintenance().sample(&session.state().await?, Portion::random(part, seed), &progress).await?;
         // The nodes' verdict tells of a loss that cannot be mended. It must not stop the other chores for good.
         if let Some(mended) = mended {
             mended.explain(&mut checked);

@@ -9,6 +9,7 @@ use crate::computers::facts::{BackupFacts, series_of};
 use crate::computers::notes::Notes;
 use crate::computers::{self, ComputerRecord, DAY_MS, Keep};
 use crate::human;
+use crate::session::upkeep::pruning;
 use crate::session::{Lineage, ListedSnapshot, Mended, SessionError, State, Whose, is_loss};
 use crate::tasks::TaskError;
 
@@ -34,7 +35,7 @@ impl Housekeeping<'_> {
         let session = self.session;
         let now_ms = session.now_ms();
         let mut writer = session.writer().await?;
-        let state = writer.settle().await?.with_catalog();
+        let state = pruning::settle(&mut writer).await?.with_catalog();
         let vault = SettledVault {
             all: session.snapshots(&state).await?,
             notes: Notes::read(session, &state).await?,

@@ -92,10 +92,9 @@ impl LastVersions<'_> {
         let reader = self.reader(kept);
         let mut differences = reader.differences(&self.reader(fuller));
         while let Some(difference) = differences.next().await? {
-            if difference
-                .left
-                .is_some_and(|own| difference.right.is_none_or(|it| !self.session.same_content(&own, &it)))
-            {
+            if difference.left.is_some_and(|own| {
+                difference.right.is_none_or(|it| !self.session.snapshot_list().same_content(&own, &it))
+            }) {
                 return Ok(true);
             }
         }
@@ -148,7 +147,7 @@ impl LastVersions<'_> {
         next: &ListedSnapshot,
         later: &[&ListedSnapshot],
     ) -> Result<bool, SessionError> {
-        let gaps = self.session.recorded_gaps(self.state, &next.snapshot).await?.unwrap_or_default();
+        let gaps = self.session.snapshot_list().recorded_gaps(self.state, &next.snapshot).await?.unwrap_or_default();
         // A version in doubt may also stand in for a file that was not read.
         if gaps.all().iter().all(|gap| !matches!(gap.kind, GapKind::Changed | GapKind::Altered) && gap.stand_ins == 0) {
             return Ok(false);

@@ -31,7 +31,7 @@ impl Housekeeping<'_> {
         let Some(last) = all.iter().rfind(|kept| self.made.contains(&kept.id) && kept.snapshot.complete) else {
             return Ok(None);
         };
-        session.exchange_last_backups(Some(now_ms)).await;
+        session.maintenance().exchange_last_backups(Some(now_ms)).await;
         let devices = own_devices(session);
         let is_like = |kept: &&ListedSnapshot| {
             let is_signed = signer_of(kept).is_some_and(|signer| devices.contains(&signer));

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use crate::human;
+use crate::session::upkeep::mending;
 use crate::session::{Mended, SessionError, Writer};
 use crate::tasks::Observer;
 
@@ -15,7 +16,7 @@ const NAMED: usize = 10;
 pub(in crate::tasks) async fn mend(writer: &mut Writer, observer: &dyn Observer) -> Result<Mended, SessionError> {
     let progress = Arc::default();
     let _shown = observer.working_on(MENDING, &progress, writer.session());
-    writer.mend(&progress).await
+    mending::mend(writer, &progress).await
 }
 
 /// What was mended and what was not, in sentences. `None` if nothing was lost.

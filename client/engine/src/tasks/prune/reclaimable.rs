@@ -27,8 +27,8 @@ impl ReclaimableSpace {
     /// `None` if it is insignificant, or not known in time. Up to `uploading` bytes of files may be on the nodes for a
     /// commit that is still to come.
     pub(crate) async fn estimate(session: &Session, state: &State, uploading: u64) -> Option<Self> {
-        let plan = Box::pin(session.plan_prune(state, f64::from(MAX_UNUSED) / 100.0));
-        let both = async { tokio::join!(plan, session.on_nodes()) };
+        let plan = Box::pin(session.maintenance().plan_prune(state, f64::from(MAX_UNUSED) / 100.0));
+        let both = async { tokio::join!(plan, session.capacity().on_nodes()) };
         let (plan, on_nodes) = tokio::time::timeout(DEADLINE, both).await.ok()?;
         let plan = plan.ok()?;
         // What an unreadable part needs is unknown, and would count as deleted.
@@ -40,7 +40,8 @@ impl ReclaimableSpace {
         let stored = without_parity(on_nodes?);
         let unneeded = stored.saturating_sub(without_parity(plan.on_nodes));
         let bytes = unneeded.saturating_sub(uploading).saturating_add(plan.freed);
-        (bytes > stored / SIGNIFICANT).then(|| Self { bytes, has_grace_period: !session.guard().delay.is_zero() })
+        (bytes > stored / SIGNIFICANT)
+            .then(|| Self { bytes, has_grace_period: !session.access().guard().delay.is_zero() })
     }
 
     /// The amount and the command that frees it, as a part of a sentence.
@@ -59,7 +60,7 @@ const FREE_NOW: &str = "'potluck prune --now' frees it at once, with your 24 wor
 
 /// How to free space by removing files, as a part of a sentence.
 pub(crate) fn removal_advice(session: &Session) -> String {
-    if session.guard().delay.is_zero() {
+    if session.access().guard().delay.is_zero() {
         "remove files and run 'potluck prune'".into()
     } else {
         format!("remove files. Deleted data holds its space until its grace period ends, but {FREE_NOW}")

@@ -62,7 +62,9 @@ async fn list(session: &Session, states: &[State], into: &mut Candidates) -> Res
         let [older, newer] = [0, 1].map(|at| session.reader(&pair[at]).with_catalog());
         let mut differences = older.differences(&newer);
         while let Some(difference) = differences.next().await? {
-            let is_new = |new: &Entry| difference.left.as_ref().is_none_or(|old| !session.same_content(old, new));
+            let is_new = |new: &Entry| {
+                difference.left.as_ref().is_none_or(|old| !session.snapshot_list().same_content(old, new))
+            };
             let new = difference.right.clone().filter(|new| new.kind == Kind::File && SEARCHED.contains(&new.size));
             if let Some(new) = new.filter(is_new) {
                 number += 1;
@@ -81,7 +83,7 @@ async fn locate(
 ) -> Exposed {
     // A snapshot that cannot be read now may have it.
     let has = async |state: &State| match session.reader(state).with_catalog().get(key).await {
-        Ok(there) => there.is_some_and(|there| session.same_content(&there, entry)),
+        Ok(there) => there.is_some_and(|there| session.snapshot_list().same_content(&there, entry)),
         Err(_) => true,
     };
     let mut snapshots = Vec::new();
@@ -95,7 +97,7 @@ impl Exposure {
     /// Reads the small files of all snapshots and the present ones, for some minutes at most.
     pub async fn search(session: &Session) -> Result<Self, SessionError> {
         let state = session.state().await?;
-        let (mut kept, unlisted) = session.snapshots_that_are_listed(&state).await?;
+        let (mut kept, unlisted) = session.snapshot_list().readable(&state).await?;
         // Neighbours then differ little.
         kept.sort_by_key(|one| (one.snapshot.device, one.snapshot.paths.clone()));
         let mut states = vec![state.at(&Snapshot::default()), state.clone()];
@@ -116,7 +118,8 @@ impl Exposure {
         let mut reads = stream::iter(candidates).map(read).buffer_unordered(AT_ONCE);
         while let Ok(Some((bytes, key, entry))) = timeout_at(over, reads.next()).await {
             (left, complete) = (left - 1, complete && bytes.is_ok());
-            let is_known = found.iter().any(|(other, known)| *other == key && session.same_content(known, &entry));
+            let is_known =
+                found.iter().any(|(other, known)| *other == key && session.snapshot_list().same_content(known, &entry));
             if !is_known && bytes.is_ok_and(|bytes| secrets.find(&bytes) == Some(Secret::Words)) {
                 found.push((key, entry));
             }

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use super::{Preparing, UploadError};
 use crate::file_group::FileGroup;
 use crate::session::UnpublishedUpload;
+use crate::session::write::unpublished;
 use crate::volume::staging::{Draft, Version, unpublished_key};
 
 /// A draft whose contents are in an unpublished upload.
@@ -54,7 +55,7 @@ impl Preparing<'_> {
                 removed.push(record);
             }
         }
-        Ok(self.writer.change_unpublished(added, removed).await?)
+        Ok(unpublished::change_unpublished(&mut self.writer, added, removed).await?)
     }
 
     /// `None` if its data stays in the staging.

@@ -12,6 +12,7 @@ use super::{Takeover, TakeoverError, is_copy};
 use crate::file_group::FileGroup;
 use crate::human;
 use crate::session::read::reader::Found;
+use crate::session::write::splice;
 use crate::session::{Former, Progress, Reader, Span, Writer};
 use crate::vault::content::Pieces;
 use crate::vault::entry::{Content, Entry};
@@ -60,7 +61,9 @@ impl<'a> Contents<'a> {
         let spans = draft.spans(0..draft.size);
         let (size, content) = match self.copy_of_origin(draft).await? {
             Some(copy) if draft.is_unwritten() => (copy.size, copy.content),
-            Some(copy) => writer.splice(Former { entry: &copy, is_alive: true }, spans, None, progress).await?,
+            Some(copy) => {
+                splice::splice(writer, Former { entry: &copy, is_alive: true }, spans, None, progress).await?
+            }
             None => {
                 let spooled = self.spool(draft).await?;
                 if spooled.lost > 0 {
@@ -73,7 +76,7 @@ impl<'a> Contents<'a> {
                     self.zeroed.push(Event::Zeroed(human::name(key), spooled.lost));
                 }
                 let unused = Former { entry: &Entry::dir(), is_alive: true };
-                writer.splice(unused, spooled.spans, None, progress).await?
+                splice::splice(writer, unused, spooled.spans, None, progress).await?
             }
         };
         Ok(Some(draft.metadata.onto(Entry { size, content, ..draft.origin.entry.clone() })))

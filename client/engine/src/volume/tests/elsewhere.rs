@@ -7,6 +7,7 @@ use potluck_proto::id::StripeId;
 
 use super::*;
 use crate::cluster::tests::fake::Fake;
+use crate::session::upkeep::pruning;
 use crate::session::{Meta, Progress, Writer};
 use crate::volume::staging::Scope;
 
@@ -45,8 +46,8 @@ async fn shared(bytes: &[u8]) -> (Setup, Arc<Volume>, tempfile::TempDir) {
 async fn prune(setup: &Setup) {
     change(&setup.device, async |writer| _ = writer.remove("junk", false).await.unwrap()).await;
     let writer = setup.device.writer().await.unwrap();
-    let plan = setup.device.plan_prune(writer.base(), 0.0).await.unwrap();
-    writer.prune(&plan, &Progress::default()).await.unwrap();
+    let plan = setup.device.maintenance().plan_prune(writer.base(), 0.0).await.unwrap();
+    pruning::prune(writer, &plan, &Progress::default()).await.unwrap();
 }
 
 async fn stored_afresh(setup: &Setup) -> Files {
@@ -207,7 +208,7 @@ async fn folders_that_one_device_removes_while_another_writes_there_keep_their_m
 async fn a_mount_falls_back_to_the_last_state_whose_names_are_all_here() {
     let setup = Setup::new().await;
     let (laptop, _home) = Setup::device(&setup.world, 9).await;
-    laptop.cache_on_disk(64 << 20).unwrap();
+    laptop.offline().cache_on_disk(64 << 20).unwrap();
     let mount = volume_of(&laptop).await;
     mount.write("own", 0, b"saved").await;
     mount.flush().await.unwrap();

@@ -86,7 +86,7 @@ impl Base {
         let (mut snapshots, mut listed) =
             before.map(|old| (old.snapshots.clone(), old.listed.clone())).unwrap_or_default();
         if listed != state.snapshots
-            && let Ok((kept, unlisted)) = session.snapshots_that_are_listed(&state).await
+            && let Ok((kept, unlisted)) = session.snapshot_list().readable(&state).await
         {
             snapshots = Arc::new(folders(session, &kept));
             listed = state.snapshots.clone().filter(|_| unlisted.lost == 0);
@@ -207,7 +207,7 @@ pub fn snapshot_folders(session: &Session, kept: &[ListedSnapshot], top: &[u8]) 
         add(kept, &[dated.clone(), format!("{dated}_{short}")]);
         add(kept, &[format!("ids/{short}"), format!("ids/{}", kept.id)]);
     }
-    if let Some(newest) = latest(kept, |kept| session.owns(kept), session.now_ms()) {
+    if let Some(newest) = latest(kept, |kept| session.snapshot_list().owns(kept), session.now_ms()) {
         add(newest, &["latest".into()]);
     }
     folders

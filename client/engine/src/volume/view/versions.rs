@@ -30,8 +30,8 @@ impl Versions {
     /// The versions before a `state`.
     pub(in crate::volume) async fn load(session: &Session, state: &State) -> Result<Self, SessionError> {
         // Nodes that do not answer would look like a history without versions.
-        session.state_onwards().await?;
-        let (mut all, unread) = Box::pin(async { session.past().await.readable_versions().await }).await;
+        session.history().state_onwards().await?;
+        let (mut all, unread) = Box::pin(async { session.history().past().await.readable_versions().await }).await;
         all.pop_if(|newest| newest.files_id() == state.files_id());
         Ok(Self {
             roots: all.into_iter().filter(|it| it.files > 0).map(|it| (it.committed_ms, it.root)).collect(),

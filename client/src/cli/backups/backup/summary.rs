@@ -68,7 +68,7 @@ pub(super) fn print_summary(
             "degraded": committed.degraded,
         }))?);
     }
-    for doubt in session.sheet_doubt().into_iter().chain(session.coding_doubt()) {
+    for doubt in session.access().sheet_doubt().into_iter().chain(session.scheme_choice().coding_doubt()) {
         screen.warn(doubt);
     }
     if committed.rival {

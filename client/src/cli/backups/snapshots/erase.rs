@@ -84,7 +84,7 @@ pub(super) async fn erase(
     object["conflict_copies"] = copies.map(|key| format!("/{}", String::from_utf8_lossy(key))).collect();
     let mut code = ExitCode::Success;
     if !dry_run {
-        if now && !session.guard().delay.is_zero() {
+        if now && !session.access().guard().delay.is_zero() {
             context.unlock(&session)?;
         }
         let (erased, sentences) = run(context, &erasing, now).await?;

@@ -59,7 +59,7 @@ pub(super) async fn erase(page: &Dialogue<'_>, key: &[u8]) -> anyhow::Result<()>
         let host = choose_computer(page, &erasing)?;
         erasing = Erasing::plan(&session, &path, host).await?;
     }
-    let days = session.guard().delay.as_secs().div_ceil(86_400);
+    let days = session.access().guard().delay.as_secs().div_ceil(86_400);
     let delay = format!(
         "You get that room only after {}, because Potluck keeps the old backups so long in case of a mistake. \
          It also has to store some of your other files again, so the used room can rise until then. “Free it now”, \
@@ -126,7 +126,7 @@ pub(super) async fn remedy(page: &Dialogue<'_>, action: &str, subject: &str) -> 
             ask_words(form)?;
             let session = Box::pin(page.context.open_as_owner()).await?;
             session.cluster().refresh().await?;
-            return page.relay().hand_over(&session.recovery_sheet()?, false).map(drop);
+            return page.relay().hand_over(&session.access().recovery_sheet()?, false).map(drop);
         }
         Remedy::Retire { .. } | Remedy::AcceptLoss => ask_words(form)?,
         Remedy::Undelete { .. } | Remedy::CheckData => page.show(form)?,

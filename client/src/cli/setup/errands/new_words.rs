@@ -8,6 +8,7 @@ use std::sync::OnceLock;
 use anyhow::ensure;
 use potluck_engine::ExitCode;
 use potluck_engine::message::Message;
+use potluck_engine::session::setup::use_up;
 use potluck_engine::session::{Copies, Session, VaultFolder};
 use potluck_engine::vault::keyfile::Protection;
 use potluck_engine::vault::keys::VaultSecret;
@@ -79,12 +80,12 @@ async fn hand_over_words(
         let invitation = Invitation::Short(token.clone());
         Session::create(environment, new.clone(), invitation, Protection::Bare, None).await?.0.close().await;
         // The token's other half would still admit the node of anybody who finds it.
-        if let Err(why) = Session::use_up(environment, token).await {
+        if let Err(why) = use_up(environment, token).await {
             host(page.context).listener.tell(Notice::TokenLives(why));
         }
     }
     let session = Session::open(environment, new.clone(), None).await?;
-    let sheet = session.recovery_sheet()?;
+    let sheet = session.access().recovery_sheet()?;
     session.close().await;
     page.relay().hand_over(&sheet, true)?;
     note_sheet_shown(new)?;

@@ -16,6 +16,7 @@ use crate::archive::walk::{Found, Walk};
 use crate::known_paths::comes_and_goes;
 use crate::loss_rule::FEW;
 use crate::os::{FileMetadata, names};
+use crate::session::local::disks;
 use crate::session::{Reader, SessionError};
 use crate::vault::attributes::Provenance;
 use crate::vault::entry::{Entry, Kind};
@@ -116,7 +117,7 @@ impl Pass<'_> {
         let Some((reader, entry)) = last else { return Ok(true) };
         let known = Provenance::of(&entry).disk.or_else(|| {
             // Version 0.5.0 has noted the identity only on the computer.
-            let noted = self.backup.session.folder().known_disks().0;
+            let noted = disks::known_disks(self.backup.session.folder()).0;
             let is_there = |folder: &PathBuf| was_mounted(&entry) && source.roots.contains(folder);
             let (_, disk) =
                 noted.iter().find(|(folder, disk)| is_there(folder) && found.path.join(&disk.inside) == **folder)?;
@@ -155,7 +156,7 @@ impl Pass<'_> {
         let vault = self.backup.session.folder();
         let own = potluck_sys::os::canonical(vault.of_computer())?;
         let gaps = self.stats.gaps.all().iter().filter(|it| it.kind == GapKind::Disk || UNCONFIRMED.contains(&it.kind));
-        vault.change_known_disks(|known| {
+        disks::change_known_disks(&vault, |known| {
             for folder in source.roots.iter().chain(&source.filter.nested) {
                 let name = String::from_utf8_lossy(&names::stored(folder)).into_owned();
                 if known.0.contains_key(folder) && !gaps.clone().any(|gap| gap.touches(&name)) {

@@ -13,6 +13,7 @@ use crate::archive::walk::{Found, Walk, key_of};
 use crate::file_group::JOURNAL_SUFFIXES;
 use crate::known_paths::PathKind;
 use crate::os::{FileMetadata, names};
+use crate::session::local::recovery;
 use crate::session::{Choices, Reader, SessionError, Writer};
 use crate::vault::attributes::Attributes;
 use crate::vault::entry::Entry;
@@ -87,7 +88,7 @@ impl Pass<'_> {
     pub(super) fn add_unrecovered(&mut self) {
         let backup = self.backup;
         let is_inside = |gap: &Gap| backup.source.paths.iter().any(|path| gap.touches(&String::from_utf8_lossy(path)));
-        for gap in backup.session.folder().unrecovered().all() {
+        for gap in recovery::unrecovered(backup.session.folder()).all() {
             if backup.setup.is_some() || is_inside(gap) {
                 self.stats.gaps.add(self.choices.judge(gap.clone()));
             }

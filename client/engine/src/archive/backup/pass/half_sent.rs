@@ -11,6 +11,7 @@ use potluck_proto::id::Digest;
 
 use crate::archive::walk::Found;
 use crate::os::FileMetadata;
+use crate::session::write::unfinished;
 use crate::session::{Draft, Reader, SessionError, Taken, Writer};
 use crate::vault::entry::{Content, Entry, HALF_SENT_PREFIX, Kind};
 use crate::vault::tree::Scan;
@@ -63,7 +64,7 @@ impl HalfSentFiles {
             return Ok(());
         }
         let mut entry = Entry { mtime_ns, ..Entry::inline(Kind::HALF_SENT, Bytes::new()) };
-        writer.fill_in(&mut entry, start).await?;
+        unfinished::fill_in(writer, &mut entry, start).await?;
         // These bytes cannot be restored, so they do not count in the snapshot's size.
         entry.size = 0;
         self.0.insert(key.clone(), entry.clone());

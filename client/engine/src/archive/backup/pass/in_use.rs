@@ -15,6 +15,7 @@ use crate::archive::report::Event;
 use crate::archive::walk::Found;
 use crate::file_group::JOURNAL_SUFFIXES;
 use crate::os::metadata::{Stat, lstat};
+use crate::session::write::dedup;
 use crate::session::{Reader, SessionError, Taken, Writer};
 use crate::vault::attributes::Attributes;
 use crate::vault::entry::{Entry, Kind};
@@ -61,7 +62,7 @@ impl Pass<'_> {
             let metadata = file_at(&found);
             let is_there = metadata.map(|metadata| found.metadata = metadata).is_some();
             are_logs_stored &= match &old {
-                Some(old) => is_there && self.is_same(old, &found) && !writer.has_lost(old).await,
+                Some(old) => is_there && self.is_same(old, &found) && !dedup::has_lost(&writer, old).await,
                 None => !is_there,
             };
             has_logs |= is_there || old.is_some();

@@ -87,14 +87,15 @@ impl LastNightly {
         parent: &Snapshot,
     ) -> Option<Self> {
         let trail = Lineage::of(session.folder()).trail;
-        let is_nightly =
-            |it: &&ListedSnapshot| it.snapshot.complete && session.trusts(it) && trail.has(it.snapshot.time_ms);
+        let is_nightly = |it: &&ListedSnapshot| {
+            it.snapshot.complete && session.snapshot_list().trusts(it) && trail.has(it.snapshot.time_ms)
+        };
         let last = &kept.iter().rfind(is_nightly)?.snapshot;
         if last == parent {
             return None;
         }
         // Without a readable record, the parent alone decides.
-        let gaps = session.recorded_gaps(state, last).await.ok()?.unwrap_or_default();
+        let gaps = session.snapshot_list().recorded_gaps(state, last).await.ok()?.unwrap_or_default();
         Some(Self { reader: session.reader(&state.at(last)).with_catalog(), gaps })
     }
 }

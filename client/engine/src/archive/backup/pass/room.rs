@@ -10,6 +10,7 @@ use crate::archive::backup::parent::{ParentScan, Unread};
 use crate::archive::local::{allocated_len, open};
 use crate::archive::report::Event;
 use crate::archive::walk::Found;
+use crate::session::write::weighing;
 use crate::session::{Journal, Reader, Session, SessionError, Weight, Writer};
 
 /// A backup with fewer new bytes than this, and than a sixteenth of its room, is spared a second walk.
@@ -77,11 +78,11 @@ impl Ration {
 
 impl Room {
     pub(super) async fn of(session: &Session) -> Self {
-        let quota = session.quota().await;
-        let scheme = session.scheme_for_now();
+        let quota = session.capacity().quota().await;
+        let scheme = session.scheme_choice().for_now();
         Self::Unchecked {
             by_quota: quota.map_or(u64::MAX, |quota| quota.room(scheme)),
-            on_cluster: session.room_for_puts(None),
+            on_cluster: session.capacity().room_for_puts(None),
             reserve: quota.map_or(0, |quota| quota.reserve(scheme)),
         }
     }
@@ -111,7 +112,7 @@ impl Pass<'_> {
             let sizes = self.sizes_from(&found.key, parent).await?;
             let new = sizes.values().fold(0, |sum: u64, bytes| sum.saturating_add(*bytes));
             let all_new = new.saturating_add(self.opened);
-            let on_disks = self.backup.session.room_if_tight(all_new).await.filter(|room| *room < by_quota);
+            let on_disks = self.backup.session.capacity().room_if_tight(all_new).await.filter(|room| *room < by_quota);
             let room = on_disks.unwrap_or(by_quota).saturating_sub(self.opened);
             self.room = Room::Enough;
             if new > room {
@@ -122,7 +123,8 @@ impl Pass<'_> {
                 let journal = weights(self.backup.session);
                 if self.outweighs(&found.key, (new, room), &journal, (writer, parent)).await? {
                     self.stats.meets_full_nodes = on_disks.is_some();
-                    let reserve = if on_disks.is_some() { self.backup.session.reserve_on_disks() } else { reserve };
+                    let reserve =
+                        if on_disks.is_some() { self.backup.session.capacity().reserve_on_disks() } else { reserve };
                     self.room = Room::Short(Ration::of(&sizes, room, reserve), journal.into());
                 }
             }
@@ -207,7 +209,7 @@ impl Pass<'_> {
         let Ok(file) = open(found.place()) else { return Ok(0) };
         let source = writer.prepare_sparse(Stoppable { file, stop: self.backup.stop.clone() });
         let mut weight = Weight::new((is_summed && known.is_none()).then_some(journal));
-        match writer.weigh(source, &mut weight, room).await {
+        match weighing::weigh(writer, source, &mut weight, room).await {
             Err(SessionError::Source(_)) => {}
             weighed => weighed?,
         }

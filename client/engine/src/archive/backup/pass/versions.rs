@@ -5,6 +5,7 @@ use crate::archive::backup::recheck::Finding;
 use crate::archive::backup::stat::looks_same;
 use crate::archive::walk::Found;
 use crate::os::FileMetadata;
+use crate::session::write::dedup;
 use crate::session::{Reader, Writer};
 use crate::vault::attributes::Provenance;
 use crate::vault::entry::Entry;
@@ -56,7 +57,7 @@ impl Pass<'_> {
             return self.content_source(found, finding, &stored, Some(stored.clone()));
         }
         let Some((reader, stored)) = last else { return ContentSource::Undecided };
-        let finding = if looks_same(stored, found) && writer.has_lost(stored).await {
+        let finding = if looks_same(stored, found) && dedup::has_lost(writer, stored).await {
             Box::pin(self.rechecks.examine_lost(reader, found, stored)).await
         } else {
             self.rechecks.examine(reader, found, stored).await

@@ -69,7 +69,7 @@ impl RecordedPath {
 
 /// The folder of the session's vault on this computer. A session that reads only a copy has a temporary one.
 pub(super) fn local_vault(session: &Session, home: &Home) -> Option<VaultFolder> {
-    if !session.has_only_folders() {
+    if !session.copies().has_only_folders() {
         return Some(session.folder().clone());
     }
     let mut vaults = home.vaults().ok()?.into_iter().filter_map(|name| home.vault(&name).ok());

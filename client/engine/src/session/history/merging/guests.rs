@@ -15,6 +15,7 @@ use tokio::time::Instant;
 use super::offer::{Cause, Link, Offer, Offered, Unheard};
 use super::{Joined, guest_folder, tombstones};
 use crate::session::error::is_loss;
+use crate::session::history::History;
 use crate::session::{Session, SessionError};
 use crate::vault::entry::{Entry, Kind};
 use crate::vault::keys::VaultKeys;
@@ -49,24 +50,24 @@ fn waiting_since(time_ms: u64) -> Entry {
     Entry { mtime_ns, ..Entry::inline(Kind::File, Bytes::new()) }
 }
 
-impl Session {
+impl History<'_> {
     /// Merges the heads of one guest, given oldest first.
     pub(super) async fn welcome<S: NodeStore + Send>(
-        &self,
+        self,
         store: &mut S,
         joined: &mut Joined,
         heads: &[&SignedHead],
     ) -> Result<(), SessionError> {
-        let (keys, Some(newest)) = (&self.inner.keys, heads.last()) else { return Ok(()) };
+        let (keys, Some(newest)) = (&self.session.inner.keys, heads.last()) else { return Ok(()) };
         let device = newest.device.device();
-        let is_own = joined.is_base && self.is_guest();
+        let is_own = joined.is_base && self.session.is_guest();
         let heard = newest.device.guest_number().filter(|_| !is_own).map_or(0, |number| joined.vector.get(number));
         let mut offer = Offer::read(&*store, keys, heads, heard).await;
         if is_own {
             joined.snapshots = carry_on(store, keys, &joined.snapshots, device, &offer).await?;
         } else {
             // A thief can claim a format that no upgrade reads. Revoking the device lets the owner give that up.
-            if self.inner.cluster.members().view().table.revoked(&newest.device) {
+            if self.session.inner.cluster.members().view().table.revoked(&newest.device) {
                 for unheard in &mut offer.unheard {
                     if let Cause::Newer(why) = &unheard.cause {
                         unheard.cause = Cause::Damaged(format!("its {why}"));
@@ -97,19 +98,19 @@ impl Session {
 
     /// The state's tree of snapshots with the offered ones that it has never had.
     async fn adopt<S: NodeStore + Send>(
-        &self,
+        self,
         store: &mut S,
         joined: &Joined,
         device: DeviceId,
         offer: &Offer,
     ) -> Result<Root, SessionError> {
-        let keys = &self.inner.keys;
+        let keys = &self.session.inner.keys;
         let root = &joined.snapshots;
         let waiting = tree::get(&*store, keys, root, &waiting_key(&device)).await?;
         // A commit that could not read the guest's snapshots says nothing about when they were made.
         let after_ms = waiting.as_ref().map_or(joined.time_ms, |entry| entry.mtime_ns.unsigned_abs() / NS_PER_MS);
         // A clock that is behind the last commit is wrong.
-        let now_ms = joined.time_ms.max(self.now_ms());
+        let now_ms = joined.time_ms.max(self.session.now_ms());
         let (new, mut changes) = compare(&*store, keys, root, device, offer).await?;
         for (key, offered) in new {
             if tombstones::covers(&*store, keys, root, key).await? {
@@ -131,9 +132,9 @@ impl Session {
     }
 
     /// Like [`Session::former`], but reuses the last answer for a while if the heads are the same.
-    pub(in crate::session) async fn former_as_last_heard(&self, heads: &[SignedHead]) -> Vec<SignedHead> {
+    pub(in crate::session) async fn former_as_last_heard(self, heads: &[SignedHead]) -> Vec<SignedHead> {
         let is_good = |last: &&FormerHeads| last.heads == heads && last.asked.elapsed() < FORMER_LASTS;
-        let last = self.inner.former.lock().as_ref().filter(is_good).map(|last| last.former.clone());
+        let last = self.session.inner.former.lock().as_ref().filter(is_good).map(|last| last.former.clone());
         match last {
             Some(former) => former,
             None => self.former(heads).await,
@@ -142,16 +143,16 @@ impl Session {
 
     /// Guests' former heads that no owner's head includes yet. A guest's newest head may lack their snapshots: it was
     /// stolen, or runs an older program that could not read them.
-    pub(in crate::session) async fn former(&self, heads: &[SignedHead]) -> Vec<SignedHead> {
+    pub(in crate::session) async fn former(self, heads: &[SignedHead]) -> Vec<SignedHead> {
         if !heads.iter().any(|head| head.is_guests()) {
             return Vec::new();
         }
-        let mut former = self.inner.cluster.former_heads(self.vault_id()).await;
+        let mut former = self.session.inner.cluster.former_heads(self.session.vault_id()).await;
         let is_known =
             |head: &SignedHead| heads.iter().any(|other| !other.is_guests() && other.compare(head) == Causality::After);
         former.retain(|head| !is_known(head));
         let answer = FormerHeads { heads: heads.to_vec(), former: former.clone(), asked: Instant::now() };
-        *self.inner.former.lock() = Some(answer);
+        *self.session.inner.former.lock() = Some(answer);
         former
     }
 }

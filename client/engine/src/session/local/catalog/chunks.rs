@@ -36,7 +36,7 @@ const LOOKAHEAD_PACKS: i64 = 2048;
 
 /// Why a stripe was alive when its chunks were entered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::session) enum Basis {
+pub(crate) enum Basis {
     /// This device stored it, and knew of the live set with this number.
     Born(u64),
     /// A state that follows the live set with this list needs it.
@@ -46,15 +46,15 @@ pub(in crate::session) enum Basis {
 }
 
 /// Whose index it is. Devices of one machine trust different snapshots, so each has its own.
-pub(in crate::session) struct Owner {
-    pub(in crate::session) device: DeviceId,
-    pub(in crate::session) is_nightly: bool,
+pub(crate) struct Owner {
+    pub(crate) device: DeviceId,
+    pub(crate) is_nightly: bool,
     /// A new one makes all earlier records unreadable.
-    pub(in crate::session) generation: [u8; 32],
+    pub(crate) generation: [u8; 32],
 }
 
 /// The live set that a writer follows: its number, its list's stripe, and the list if that can be read.
-pub(in crate::session) struct Followed(pub(in crate::session) (u64, Digest), pub(in crate::session) Option<LiveSet>);
+pub(crate) struct Followed(pub(crate) (u64, Digest), pub(crate) Option<LiveSet>);
 
 impl Followed {
     fn keeps(&self, stripe: &StripeId, basis: Basis) -> bool {
@@ -68,7 +68,7 @@ impl Followed {
 }
 
 /// One writer's view of its device's index.
-pub(in crate::session) struct Index {
+pub(crate) struct Index {
     catalog: Arc<Catalog>,
     sealing: Sealing,
     role: i64,
@@ -126,7 +126,7 @@ impl Pack {
 /// Looking up.
 impl Index {
     /// `None` if the catalog cannot be written.
-    pub(in crate::session) fn open(catalog: Arc<Catalog>, owner: &Owner, followed: Followed) -> Option<Self> {
+    pub(crate) fn open(catalog: Arc<Catalog>, owner: &Owner, followed: Followed) -> Option<Self> {
         let sealing = catalog.sealing.within(&[b"chunks", owner.device.as_bytes(), &owner.generation]);
         let role = i64::from(owner.is_nightly);
         let generation = sealing.name(&[]);
@@ -173,7 +173,7 @@ impl Index {
     }
 
     /// The newest copy of a chunk that a commit may refer to, in a stripe that is `wanted`.
-    pub(in crate::session) fn find(&self, id: &ChunkId, wanted: &dyn Fn(&StripeId) -> bool) -> Option<ChunkRef> {
+    pub(crate) fn find(&self, id: &ChunkId, wanted: &dyn Fn(&StripeId) -> bool) -> Option<ChunkRef> {
         self.find_recent(id, wanted).or_else(|| {
             let packs: Vec<i64> = match self.is_table_empty.load(Ordering::Relaxed) {
                 true => Vec::new(),
@@ -188,7 +188,7 @@ impl Index {
     }
 
     /// The same among the chunks that this writer has stored a moment ago. A miss costs no query.
-    pub(in crate::session) fn find_recent(&self, id: &ChunkId, wanted: &dyn Fn(&StripeId) -> bool) -> Option<ChunkRef> {
+    pub(crate) fn find_recent(&self, id: &ChunkId, wanted: &dyn Fn(&StripeId) -> bool) -> Option<ChunkRef> {
         let name = self.name(id);
         let pack = *self.recent.lock().get(&name)?;
         self.find_in(pack, id, wanted)
@@ -205,7 +205,7 @@ impl Index {
     }
 
     /// Whether all chunks below the tree node or chunk list at this place have been entered.
-    pub(in crate::session) fn covers(&self, object: &PendingPointer) -> bool {
+    pub(crate) fn covers(&self, object: &PendingPointer) -> bool {
         let found = object.sealed().ok().and_then(|at| {
             let name = self.name_of_place(&at);
             self.catalog.read(|it| it.prepare_cached("SELECT 1 FROM covered WHERE name = ?")?.exists([name]))
@@ -214,13 +214,13 @@ impl Index {
     }
 
     /// The stripes that hold its chunks.
-    pub(in crate::session) fn stripes(&self) -> BTreeSet<StripeId> {
+    pub(crate) fn stripes(&self) -> BTreeSet<StripeId> {
         self.stripes_of("packs")
     }
 
     /// Some of the stripes that were entered after this one, in that order. Data that is stored a second time tends to
     /// come in the same order.
-    pub(in crate::session) fn stripes_after(&self, stripe: &StripeId) -> Vec<StripeId> {
+    pub(crate) fn stripes_after(&self, stripe: &StripeId) -> Vec<StripeId> {
         let sql = "SELECT id FROM (
                 SELECT pack, stripe FROM packs
                 WHERE role = ?1 AND pack > (SELECT min(pack) FROM packs WHERE stripe = ?2 AND role = ?1)
@@ -234,7 +234,7 @@ impl Index {
     }
 
     /// The stripes that were stored after the last commit. Nobody would have missed them.
-    pub(in crate::session) fn uncommitted(&self) -> BTreeSet<StripeId> {
+    pub(crate) fn uncommitted(&self) -> BTreeSet<StripeId> {
         self.stripes_of("uncommitted")
     }
 
@@ -249,18 +249,13 @@ impl Index {
 /// Entering.
 impl Index {
     /// Enters chunks that the vault has, and the objects that are `covered` with them. Returns whether it has.
-    pub(in crate::session) fn add(
-        &self,
-        basis: Basis,
-        chunks: &mut [(ChunkRef, Pointer)],
-        covered: &[Pointer],
-    ) -> bool {
+    pub(crate) fn add(&self, basis: Basis, chunks: &mut [(ChunkRef, Pointer)], covered: &[Pointer]) -> bool {
         chunks.sort_unstable_by_key(|(_, at)| (at.stripe, at.offset));
         self.catalog.add(|connection| self.insert(connection, basis, chunks, covered)).is_some()
     }
 
     /// The same for a stripe that this writer has just stored.
-    pub(in crate::session) fn add_own(&self, born: u64, chunks: &[(ChunkRef, Pointer)], covered: &[Pointer]) {
+    pub(crate) fn add_own(&self, born: u64, chunks: &[(ChunkRef, Pointer)], covered: &[Pointer]) {
         let stripe = chunks.first().map(|(_, at)| at.stripe);
         let packs = self.catalog.add(|connection| {
             let mut insert = connection.prepare_cached("INSERT OR REPLACE INTO uncommitted VALUES (?, ?)")?;
@@ -310,7 +305,7 @@ impl Index {
     }
 
     /// Brings the table up to date with all packs, also with those of a process that was killed.
-    pub(in crate::session) fn settle(&self) {
+    pub(crate) fn settle(&self) {
         let last = self.recent.lock().values().copied().max().unwrap_or(0);
         while let Some((mut rows, through)) =
             self.catalog.read(|it| self.indexed(it)).and_then(|it| self.rows_after(it))
@@ -353,17 +348,17 @@ impl Index {
     }
 
     /// Lets this writer use uncommitted stripes that the nodes have proved.
-    pub(in crate::session) fn adopt(&self, stripes: impl IntoIterator<Item = StripeId>) {
+    pub(crate) fn adopt(&self, stripes: impl IntoIterator<Item = StripeId>) {
         self.own.lock().extend(stripes);
     }
 
     /// Drops the chunks of stripes that the nodes do not have.
-    pub(in crate::session) fn erase(&self, stripes: &[StripeId]) {
+    pub(crate) fn erase(&self, stripes: &[StripeId]) {
         self.delete(stripes, &["DELETE FROM packs WHERE stripe = ?", "DELETE FROM uncommitted WHERE stripe = ?"]);
     }
 
     /// Notes that a commit has followed this writer's stripes.
-    pub(in crate::session) fn set_committed(&self) {
+    pub(crate) fn set_committed(&self) {
         let own = Vec::from_iter(self.own.lock().iter().copied());
         if self.delete(&own, &["DELETE FROM uncommitted WHERE stripe = ?"]).is_some() {
             let mut all = self.own.lock();
@@ -383,7 +378,7 @@ impl Index {
 
 impl Catalog {
     /// Removes the table's rows whose packs are gone. Other processes get a turn after each sixteenth.
-    pub(super) fn tidy_chunks(&self) {
+    pub(crate) fn tidy_chunks(&self) {
         let live: Option<Vec<i64>> = self.read(|connection| {
             connection
                 .prepare("SELECT pack FROM packs INDEXED BY packs_by_stripe")?

@@ -53,7 +53,7 @@ impl Session {
 }
 
 impl Journal {
-    pub(super) fn open(catalog: Arc<Catalog>, clock: WallClock, job: &[&[u8]]) -> Self {
+    pub(crate) fn open(catalog: Arc<Catalog>, clock: WallClock, job: &[&[u8]]) -> Self {
         let sealing = catalog.sealing.within(&[&[&b"journal"[..]], job].concat());
         let jobs: Option<Vec<(i64, i64)>> = catalog
             .read(|it| it.prepare("SELECT job, saved_ms FROM jobs")?.query_map([], |row| row.try_into())?.collect());

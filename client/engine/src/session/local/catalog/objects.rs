@@ -11,10 +11,10 @@ use super::stripes::{Facts, enter, short};
 use crate::vault::pointer::Pointer;
 
 /// A stripe that this machine has stored.
-pub(in crate::session) struct Written {
-    pub(in crate::session) stripe: StripeId,
-    pub(in crate::session) facts: Facts,
-    pub(in crate::session) objects: Vec<(Pointer, Bytes)>,
+pub(crate) struct Written {
+    pub(crate) stripe: StripeId,
+    pub(crate) facts: Facts,
+    pub(crate) objects: Vec<(Pointer, Bytes)>,
 }
 
 fn insert(connection: &Connection, objects: &[(Pointer, Bytes)]) -> rusqlite::Result<()> {
@@ -25,7 +25,7 @@ fn insert(connection: &Connection, objects: &[(Pointer, Bytes)]) -> rusqlite::Re
 }
 
 impl Catalog {
-    pub(in crate::session) fn keep_written(&self, written: &Written) {
+    pub(crate) fn keep_written(&self, written: &Written) {
         self.add(|connection| {
             self.enter_with(connection, &written.stripe, &written.facts)?;
             insert(connection, &written.objects)
@@ -33,14 +33,14 @@ impl Catalog {
     }
 
     /// The bytes that were stored at this place. They are not verified.
-    pub(in crate::session) fn object(&self, at: &Pointer) -> Option<Bytes> {
+    pub(crate) fn object(&self, at: &Pointer) -> Option<Bytes> {
         self.read(|connection| {
             let mut query = connection.prepare_cached("SELECT stored FROM objects WHERE stripe = ? AND start = ?")?;
             query.query_row(params![short(&at.stripe), at.offset], |row| row.get::<_, Vec<u8>>(0).map(Bytes::from))
         })
     }
 
-    pub(in crate::session) fn has_object(&self, at: &Pointer) -> bool {
+    pub(crate) fn has_object(&self, at: &Pointer) -> bool {
         let found = self.read(|connection| {
             let mut query = connection.prepare_cached("SELECT 1 FROM objects WHERE stripe = ? AND start = ?")?;
             query.exists(params![short(&at.stripe), at.offset])
@@ -49,7 +49,7 @@ impl Catalog {
     }
 
     /// Keeps objects that came from the cluster and were verified. Returns whether that worked.
-    pub(in crate::session) fn keep_objects(&self, objects: &[(Pointer, Bytes)]) -> bool {
+    pub(crate) fn keep_objects(&self, objects: &[(Pointer, Bytes)]) -> bool {
         let kept = self.add(|connection| {
             let mut stripes = objects.chunk_by(|(left, _), (right, _)| left.stripe == right.stripe);
             stripes.try_for_each(|same| enter(connection, &same[0].0.stripe, 0, None))?;
@@ -59,7 +59,7 @@ impl Catalog {
     }
 
     /// Up to `most` of the stripes from which it has objects. They follow `start` in the order of their ids.
-    pub(in crate::session) fn stripes_with_objects(&self, start: i64, most: usize) -> Vec<StripeId> {
+    pub(crate) fn stripes_with_objects(&self, start: i64, most: usize) -> Vec<StripeId> {
         let found = self.read(|connection| {
             let mut query = connection.prepare(
                 "SELECT id FROM stripes WHERE stripe IN
@@ -77,7 +77,7 @@ impl Catalog {
     }
 
     /// The encoded footprint of the subtree with this fingerprint.
-    pub(in crate::session) fn footprint(&self, mark: u128) -> Option<Vec<u8>> {
+    pub(crate) fn footprint(&self, mark: u128) -> Option<Vec<u8>> {
         let subject = mark.to_le_bytes();
         let sealed: Vec<u8> = self.read(|connection| {
             let mut query = connection.prepare_cached("SELECT sealed FROM footprints WHERE name = ?")?;
@@ -87,7 +87,7 @@ impl Catalog {
     }
 
     /// Keeps it for as long as the `stripe` of the subtree's top node lives.
-    pub(in crate::session) fn keep_footprint(&self, mark: u128, stripe: &StripeId, footprint: &[u8]) {
+    pub(crate) fn keep_footprint(&self, mark: u128, stripe: &StripeId, footprint: &[u8]) {
         let subject = mark.to_le_bytes();
         let name = self.sealing.name(&[&subject]);
         let sealed = self.sealing.seal(&subject, footprint);

@@ -7,7 +7,7 @@ use crate::vault::keys::{KEY_LEN, Key};
 
 /// The keys of one family of records.
 #[derive(Clone)]
-pub(super) struct Sealing {
+pub(crate) struct Sealing {
     names: Key,
     cipher: Key,
 }
@@ -22,23 +22,23 @@ fn hash(key: &[u8; KEY_LEN], parts: &[&[u8]]) -> [u8; 32] {
 }
 
 impl Sealing {
-    pub(super) fn new(key: &[u8; KEY_LEN], family: &[&[u8]]) -> Self {
+    pub(crate) fn new(key: &[u8; KEY_LEN], family: &[&[u8]]) -> Self {
         let root = Zeroizing::new(hash(key, &[&[&b"catalog"[..]], family].concat()));
         let [names, cipher] = [&b"names"[..], b"cipher"].map(|purpose| Zeroizing::new(hash(&root, &[purpose])));
         Self { names, cipher }
     }
 
     /// Other keys, for a family within this one.
-    pub(super) fn within(&self, family: &[&[u8]]) -> Self {
+    pub(crate) fn within(&self, family: &[&[u8]]) -> Self {
         Self::new(&self.cipher, family)
     }
 
-    pub(super) fn name(&self, parts: &[&[u8]]) -> i64 {
+    pub(crate) fn name(&self, parts: &[&[u8]]) -> i64 {
         i64::from_le_bytes(hash(&self.names, parts).as_chunks().0[0])
     }
 
     /// A record that opens only for the same `subject`. The nonce follows from both, so none is used for two messages.
-    pub(super) fn seal(&self, subject: &[u8], plain: &[u8]) -> Vec<u8> {
+    pub(crate) fn seal(&self, subject: &[u8], plain: &[u8]) -> Vec<u8> {
         let nonce: [u8; NONCE_LEN] = hash(&self.names, &[b"nonce", subject, plain]).as_chunks().0[0];
         let mut sealed = [&nonce[..], plain].concat();
         match cipher::encrypt(&self.cipher, nonce, subject, &mut sealed[NONCE_LEN..]) {
@@ -49,7 +49,7 @@ impl Sealing {
         sealed
     }
 
-    pub(super) fn open(&self, subject: &[u8], sealed: &[u8]) -> Option<Vec<u8>> {
+    pub(crate) fn open(&self, subject: &[u8], sealed: &[u8]) -> Option<Vec<u8>> {
         let (nonce, rest) = sealed.split_first_chunk()?;
         cipher::decrypt(&self.cipher, *nonce, subject, rest).ok()
     }

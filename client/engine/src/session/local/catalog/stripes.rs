@@ -21,15 +21,15 @@ const REMOVE_ORPHANS: &str = "
 
 /// The part of a stripe's header that a prune and a recode go by.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::session) struct Facts {
-    pub(in crate::session) scheme: Scheme,
-    pub(in crate::session) data_len: u32,
-    pub(in crate::session) shard_len: u32,
-    pub(in crate::session) born: u64,
+pub(crate) struct Facts {
+    pub(crate) scheme: Scheme,
+    pub(crate) data_len: u32,
+    pub(crate) shard_len: u32,
+    pub(crate) born: u64,
 }
 
 impl Facts {
-    pub(in crate::session) fn of(header: &StripeHeader) -> Self {
+    pub(crate) fn of(header: &StripeHeader) -> Self {
         Self { scheme: header.scheme, data_len: header.data_len, shard_len: header.shard_len, born: header.born }
     }
 
@@ -50,13 +50,13 @@ impl Facts {
 }
 
 /// A stripe's name in the tables.
-pub(super) fn short(stripe: &StripeId) -> i64 {
+pub(crate) fn short(stripe: &StripeId) -> i64 {
     i64::from_be_bytes(stripe.0.as_chunks().0[0])
 }
 
 /// Enters a stripe, or renews its entry. It stays until a later live set than `live_set` and the followed one leaves it
 /// out.
-pub(super) fn enter(
+pub(crate) fn enter(
     connection: &Connection,
     id: &StripeId,
     live_set: u64,
@@ -70,7 +70,7 @@ pub(super) fn enter(
 }
 
 impl Catalog {
-    pub(in crate::session) fn facts(&self, stripe: &StripeId) -> Option<Facts> {
+    pub(crate) fn facts(&self, stripe: &StripeId) -> Option<Facts> {
         let sealed: Option<Vec<u8>> = self.read(|connection| {
             let mut query = connection.prepare_cached("SELECT facts FROM stripes WHERE stripe = ?")?;
             query.query_row([short(stripe)], |row| row.get(0))
@@ -78,16 +78,16 @@ impl Catalog {
         Facts::decode(&self.sealing.open(&stripe.0, &sealed?)?)
     }
 
-    pub(super) fn enter_with(&self, connection: &Connection, stripe: &StripeId, facts: &Facts) -> rusqlite::Result<()> {
+    pub(crate) fn enter_with(&self, connection: &Connection, stripe: &StripeId, facts: &Facts) -> rusqlite::Result<()> {
         enter(connection, stripe, facts.born, Some(&self.sealing.seal(&stripe.0, &facts.encode())))
     }
 
-    pub(in crate::session) fn keep_facts(&self, all: &[(StripeId, Facts)]) {
+    pub(crate) fn keep_facts(&self, all: &[(StripeId, Facts)]) {
         self.add(|connection| all.iter().try_for_each(|(stripe, facts)| self.enter_with(connection, stripe, facts)));
     }
 
     /// The live set with this list, if it is the one that the catalog follows.
-    pub(in crate::session) fn live_set(&self, list: &Digest) -> Option<LiveSet> {
+    pub(crate) fn live_set(&self, list: &Digest) -> Option<LiveSet> {
         let sealed: Vec<u8> =
             self.read(|connection| connection.query_row("SELECT list FROM sweep", [], |row| row.get(0)))?;
         LiveSet::decode(&self.sealing.within(&[b"sweep"]).open(&list.0, &sealed)?).ok()
@@ -95,7 +95,7 @@ impl Catalog {
 
     /// Keeps a live set that a head names, and removes the records of the stripes that it condemns. The objects of the
     /// `spared` ones stay. They say nothing of what the cluster has: only the table of stripes does.
-    pub(in crate::session) fn follow(&self, list: &Digest, live_set: &LiveSet, spared: &BTreeSet<StripeId>) {
+    pub(crate) fn follow(&self, list: &Digest, live_set: &LiveSet, spared: &BTreeSet<StripeId>) {
         let number = live_set.number().cast_signed();
         let sealed = self.sealing.within(&[b"sweep"]).seal(&list.0, &live_set.encode());
         let packs = self.write(|connection| {

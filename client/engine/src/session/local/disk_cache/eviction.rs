@@ -12,19 +12,19 @@ use super::read;
 use crate::vault::pages::Pages;
 
 /// No process writes to the cache while this exists. All its calls block.
-pub(in crate::session) struct Eviction {
+pub(crate) struct Eviction {
     files: Files,
     kept: Vec<Range<u64>>,
 }
 
 impl Eviction {
     /// `None` if the cache in this folder has nothing.
-    pub(in crate::session) fn begin(folder: &Path) -> io::Result<Option<Self>> {
+    pub(crate) fn begin(folder: &Path) -> io::Result<Option<Self>> {
         Ok(Files::lock_existing(folder)?.map(|files| Self { files, kept: Vec::new() }))
     }
 
     /// Keeps this plaintext, if the cache has it.
-    pub(in crate::session) fn keep(&mut self, pages: &Pages) {
+    pub(crate) fn keep(&mut self, pages: &Pages) {
         // The index still names plaintexts that others have replaced. The first page is the first to be overwritten.
         if let Ok(Some((offset, len))) = self.files.find(pages.label, Wait::Yes)
             && let Ok(Some(_)) = read(&self.files, pages, &(0..1), Wait::Yes)
@@ -33,7 +33,7 @@ impl Eviction {
         }
     }
 
-    pub(in crate::session) fn finish(mut self) -> io::Result<()> {
+    pub(crate) fn finish(mut self) -> io::Result<()> {
         self.kept.sort_unstable_by_key(|range| range.start);
         self.files.zero_all_but(&self.kept)
     }

@@ -41,7 +41,7 @@ const ZEROED: u64 = 1 << 20;
 
 /// Whether a read may wait for the disk.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Wait {
+pub(crate) enum Wait {
     Yes,
     /// It waits, and the rest of its plaintext is loaded too.
     AndPrefetch,
@@ -51,7 +51,7 @@ pub(super) enum Wait {
 
 /// How written bytes reach the disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::session) enum Route {
+pub(crate) enum Route {
     /// Through the kernel's cache, where the next read finds them.
     Buffered,
     /// Past that cache, if the file system can. It saves a copy, and leaves the memory to other programs.
@@ -59,15 +59,15 @@ pub(in crate::session) enum Route {
 }
 
 /// A plaintext among the bytes of one write.
-pub(super) struct Item {
-    pub(super) label: u64,
+pub(crate) struct Item {
+    pub(crate) label: u64,
     /// Bytes of plaintext.
-    pub(super) len: u32,
+    pub(crate) len: u32,
     /// Where its pages start.
-    pub(super) at: usize,
+    pub(crate) at: usize,
 }
 
-pub(super) struct Files {
+pub(crate) struct Files {
     index: File,
     data: File,
     /// `data` again, opened for direct I/O.
@@ -79,7 +79,7 @@ pub(super) struct Files {
 
 impl Files {
     /// Opens or makes the files, for at most `bytes` in both together.
-    pub(super) fn open(folder: &Path, bytes: u64) -> io::Result<Self> {
+    pub(crate) fn open(folder: &Path, bytes: u64) -> io::Result<Self> {
         durable::make_inner_folder(folder)?;
         mark_as_cache(folder)?;
         let index = durable::open(&folder.join("index"))?;
@@ -108,7 +108,7 @@ impl Files {
     }
 
     /// Opens the files as they are, and keeps other writers out until they are closed. `None` if `data` is empty.
-    pub(super) fn lock_existing(folder: &Path) -> io::Result<Option<Self>> {
+    pub(crate) fn lock_existing(folder: &Path) -> io::Result<Option<Self>> {
         if !folder.join("data").try_exists()? {
             return Ok(None);
         }
@@ -121,7 +121,7 @@ impl Files {
     }
 
     /// Durably overwrites `data` with zeros, except for the `kept` ranges, which are sorted by their starts.
-    pub(super) fn zero_all_but(&self, kept: &[Range<u64>]) -> io::Result<()> {
+    pub(crate) fn zero_all_but(&self, kept: &[Range<u64>]) -> io::Result<()> {
         let zeros = vec![0; ZEROED as usize];
         let mut at = 0;
         for range in kept {
@@ -142,7 +142,7 @@ impl Files {
     }
 
     /// The offset and the length that were last added with this label.
-    pub(super) fn find(&self, label: u64, wait: Wait) -> io::Result<Option<(u64, usize)>> {
+    pub(crate) fn find(&self, label: u64, wait: Wait) -> io::Result<Option<(u64, usize)>> {
         let (at, mark) = self.bucket_of(label);
         let mut bucket = [0; BUCKET];
         read(&self.index, &mut bucket, at, wait)?;
@@ -150,18 +150,18 @@ impl Files {
         Ok(slot.map(|slot| u128::from_le_bytes(*slot)).map(|slot| ((slot >> 64) as u64, (slot >> 32) as u32 as usize)))
     }
 
-    pub(super) fn read(&self, into: &mut [u8], offset: u64, wait: Wait) -> io::Result<()> {
+    pub(crate) fn read(&self, into: &mut [u8], offset: u64, wait: Wait) -> io::Result<()> {
         read(&self.data, into, offset, wait)
     }
 
     /// Asks the kernel to load these bytes of `data`. It need not.
-    pub(super) fn prefetch(&self, offset: u64, len: usize) {
+    pub(crate) fn prefetch(&self, offset: u64, len: usize) {
         prefetch(&self.data, offset, len);
     }
 
     /// Writes the pages of `items` over the oldest ones, if they fit at all. For [`Route::Direct`], the address and the
     /// length of `sealed` must be multiples of [`PAGE`].
-    pub(super) fn add(&self, items: &[Item], sealed: &[u8], route: Route) -> io::Result<()> {
+    pub(crate) fn add(&self, items: &[Item], sealed: &[u8], route: Route) -> io::Result<()> {
         self.index.lock()?;
         let added = self.add_locked(items, sealed, route);
         self.index.unlock().and(added)
@@ -197,7 +197,7 @@ impl Files {
     }
 
     /// Shortens `data` if the limit or the disk demands it. Returns its length, and the length that it may reach.
-    pub(super) fn fit(&self) -> io::Result<(u64, u64)> {
+    pub(crate) fn fit(&self) -> io::Result<(u64, u64)> {
         let filled = self.data.metadata()?.len();
         let (size, free) = space(&self.data)?;
         let room = self.limit.min(room_on_disk(filled, size, free));
@@ -209,7 +209,7 @@ impl Files {
 }
 
 /// The limit with which the cache in `folder` was last opened; `None` if there is no cache.
-pub(in crate::session) fn last_limit(folder: &Path) -> Option<u64> {
+pub(crate) fn last_limit(folder: &Path) -> Option<u64> {
     let index = File::open(folder.join("index")).ok()?;
     let mut noted = [0; 8];
     index.read_exact_at(&mut noted, LIMIT_AT).ok()?;
@@ -223,7 +223,7 @@ pub(in crate::session) fn last_limit(folder: &Path) -> Option<u64> {
 }
 
 /// Tells backup programs to skip a folder. Returns the file that does so.
-pub(in crate::session) fn mark_as_cache(folder: &Path) -> io::Result<File> {
+pub(crate) fn mark_as_cache(folder: &Path) -> io::Result<File> {
     let tag = folder.join("CACHEDIR.TAG");
     if !fs::read(&tag).is_ok_and(|found| found == TAG.as_bytes()) {
         durable::open_empty(&tag)?.write_all_at(TAG.as_bytes(), 0)?;
@@ -232,7 +232,7 @@ pub(in crate::session) fn mark_as_cache(folder: &Path) -> io::Result<File> {
 }
 
 /// The bytes that a cache may take of a disk, if it takes `filled` now.
-pub(super) fn room_on_disk(filled: u64, size: u64, free: u64) -> u64 {
+pub(crate) fn room_on_disk(filled: u64, size: u64, free: u64) -> u64 {
     filled.saturating_add(free).saturating_sub((size / 10).clamp(SPARED.0, SPARED.1))
 }
 

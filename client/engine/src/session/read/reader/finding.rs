@@ -10,6 +10,7 @@ use bytes::Bytes;
 use potluck_proto::id::{ChunkId, Digest};
 
 use crate::session::error::unless_lost;
+use crate::session::write::snapshots::SnapshotList;
 use crate::session::{Reader, Session, SessionError, State, UnpublishedUpload};
 use crate::vault::content::{Piece, Pieces, References};
 use crate::vault::entry::{ChunkRef, Content, Entry};
@@ -105,36 +106,35 @@ struct Search<'a> {
     listed: Vec<Entry>,
 }
 
-pub(in crate::session) async fn find_chunks(
-    session: &Session,
-    state: &State,
-    entries: &[&Entry],
-) -> Result<Found, SessionError> {
-    let sought: HashSet<ChunkId> = entries.iter().flat_map(|entry| outermost(entry)).map(|item| item.id).collect();
-    let reader = &session.reader(state);
-    let missing = sought.clone();
-    let found = Found { live_set: state.live_set, sought, by_id: HashMap::new() };
-    let mut search = Search { reader, found, missing, met: HashSet::new(), listed: Vec::new() };
-    for record in UnpublishedUpload::all(session, state).await? {
-        search.note(outermost(&record.entry));
-    }
-    // The old lists of a file that is found whole are of no use, and may take long to fail.
-    search.tree(&state.root).await?;
-    for entry in entries {
-        if search.found.entry(entry).is_none() {
-            let chunks = search.references(entry).await?.0;
-            search.missing.extend(chunks.iter().map(|chunk| chunk.id));
+impl SnapshotList<'_> {
+    /// Looks for the content of older entries in a state's files, and then in the snapshots that this device trusts.
+    pub async fn find_chunks(self, state: &State, entries: &[&Entry]) -> Result<Found, SessionError> {
+        let sought: HashSet<ChunkId> = entries.iter().flat_map(|entry| outermost(entry)).map(|item| item.id).collect();
+        let reader = &self.session.reader(state);
+        let missing = sought.clone();
+        let found = Found { live_set: state.live_set, sought, by_id: HashMap::new() };
+        let mut search = Search { reader, found, missing, met: HashSet::new(), listed: Vec::new() };
+        for record in UnpublishedUpload::all(self.session, state).await? {
+            search.note(outermost(&record.entry));
         }
-    }
-    search.lists().await?;
-    if !search.missing.is_empty() {
-        let (listed, unlisted) = session.snapshots_that_are_listed(state).await?;
-        search.found.live_set.take_if(|_| unlisted.lost > 0);
-        for kept in listed.iter().filter(|kept| kept.by.is_none() || session.trusts(kept)) {
-            search.tree(&kept.snapshot.files).await?;
+        // The old lists of a file that is found whole are of no use, and may take long to fail.
+        search.tree(&state.root).await?;
+        for entry in entries {
+            if search.found.entry(entry).is_none() {
+                let chunks = search.references(entry).await?.0;
+                search.missing.extend(chunks.iter().map(|chunk| chunk.id));
+            }
         }
+        search.lists().await?;
+        if !search.missing.is_empty() {
+            let (listed, unlisted) = self.readable(state).await?;
+            search.found.live_set.take_if(|_| unlisted.lost > 0);
+            for kept in listed.iter().filter(|kept| kept.by.is_none() || self.trusts(kept)) {
+                search.tree(&kept.snapshot.files).await?;
+            }
+        }
+        Ok(search.found)
     }
-    Ok(search.found)
 }
 
 impl Search<'_> {

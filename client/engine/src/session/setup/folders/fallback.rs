@@ -102,7 +102,7 @@ pub(super) async fn choose_state(session: &Session, sources: &Arc<Sources>) -> R
     );
     if is_newest_readable {
         // The history gives each head of a state a millisecond of its own.
-        let after_ms = session.past().await.moments().last().map_or(newest_ms, |moment| moment.time_ms);
+        let after_ms = session.history().past().await.moments().last().map_or(newest_ms, |moment| moment.time_ms);
         warning += &format!(". 'potluck restore' with --at {} gets what is there of those", dates::exact(after_ms));
     }
     Ok(Some(warning))
@@ -142,12 +142,12 @@ impl StateSearch<'_> {
     async fn next(&mut self) -> Result<Option<StateOutline>, UpdateError> {
         while let Some(time_ms) = self.times.pop_last() {
             self.on_disk(move |sources| sources.go_to(time_ms)).await?;
-            let read = self.session.read_heads().await?;
+            let read = self.session.history().read_heads().await?;
             if read.heads.is_empty() || read.heads == self.heads {
                 continue;
             }
             self.heads.clone_from(&read.heads);
-            if let Some(state) = unless_lost(self.session.state_of(&read).await)? {
+            if let Some(state) = unless_lost(self.session.history().state_of(&read).await)? {
                 return Ok(Some(self.outline(time_ms, state).await));
             }
         }

@@ -16,6 +16,7 @@ use tokio::task::JoinHandle;
 
 use crate::session::read::fetch::Source;
 use crate::session::read::traversal::{Traversal, Visit, Whose, mark_node};
+use crate::session::setup::offline::Offline;
 use crate::session::{Session, SessionError, State, is_loss};
 
 /// Parts of a tree that are fetched at once. A few fill a slow connection, and leave programs their turn.
@@ -57,9 +58,9 @@ fn are_same(left: &[SignedHead], right: &[SignedHead]) -> bool {
     left.iter().map(SignedHead::id).eq(right.iter().map(SignedHead::id))
 }
 
-impl Session {
+impl<'a> Offline<'a> {
     /// Makes a state that was read from the cluster the offline one. After an error, the next call goes on from there.
-    pub(crate) async fn fetch_names(&self, state: &State) -> Result<(), SessionError> {
+    pub(crate) async fn fetch_names(self, state: &State) -> Result<(), SessionError> {
         if !self.has_offline_state() {
             return Ok(());
         }
@@ -67,28 +68,29 @@ impl Session {
     }
 
     /// From now on, the caller calls [`Session::fetch_names`] after this session's commits.
-    pub(crate) fn leave_names_to_mount(&self) {
-        self.inner.names.is_left_to_mount.store(true, Ordering::Relaxed);
+    pub(crate) fn leave_names_to_mount(self) {
+        self.session.inner.names.is_left_to_mount.store(true, Ordering::Relaxed);
     }
 
-    pub(super) fn fetch_names_soon(&self, heads: Vec<SignedHead>) {
-        let keeper = &self.inner.names;
+    pub(super) fn fetch_names_soon(self, heads: Vec<SignedHead>) {
+        let keeper = &self.session.inner.names;
         if keeper.is_left_to_mount.load(Ordering::Relaxed) {
             return;
         }
         let mut pending = keeper.pending.lock();
         pending.heads = heads;
         if pending.task.is_none() {
-            pending.task = Some(tokio::spawn(self.clone().fetch_names_in_background()));
+            let session = self.session.clone();
+            pending.task = Some(tokio::spawn(async move { session.offline().fetch_names_in_background().await }));
         }
     }
 
     async fn fetch_names_in_background(self) {
         loop {
             tokio::time::sleep(INTERVAL).await;
-            let heads = self.inner.names.pending.lock().heads.clone();
+            let heads = self.session.inner.names.pending.lock().heads.clone();
             self.try_fetch_names_of(&heads).await;
-            let mut pending = self.inner.names.pending.lock();
+            let mut pending = self.session.inner.names.pending.lock();
             if are_same(&pending.heads, &heads) {
                 pending.task = None;
                 return;
@@ -97,8 +99,8 @@ impl Session {
     }
 
     /// Completes the state of this session's last commit, within a deadline.
-    pub(in crate::session) async fn finish_names(&self) {
-        let Pending { heads, task } = std::mem::take(&mut *self.inner.names.pending.lock());
+    pub(in crate::session) async fn finish_names(self) {
+        let Pending { heads, task } = std::mem::take(&mut *self.session.inner.names.pending.lock());
         if let Some(task) = task {
             task.abort();
         }
@@ -107,15 +109,15 @@ impl Session {
         }
     }
 
-    async fn try_fetch_names_of(&self, heads: &[SignedHead]) {
+    async fn try_fetch_names_of(self, heads: &[SignedHead]) {
         if let Err(error) = self.fetch_names_of(heads).await {
             tracing::info!(%error, "cannot fetch all names for offline mounts");
         }
     }
 
-    fn fetch_names_of<'a>(&'a self, heads: &'a [SignedHead]) -> BoxFuture<'a, Result<(), SessionError>> {
+    fn fetch_names_of(self, heads: &'a [SignedHead]) -> BoxFuture<'a, Result<(), SessionError>> {
         Box::pin(async move {
-            let mut fetched = self.inner.names.fetched.lock().await;
+            let mut fetched = self.session.inner.names.fetched.lock().await;
             if heads.is_empty() || are_same(heads, &fetched.heads) {
                 return Ok(());
             }
@@ -127,8 +129,8 @@ impl Session {
         })
     }
 
-    async fn fetch_tree(&self, state: &State, fetched: &mut HashSet<u128>) -> Result<(), SessionError> {
-        let reader = &self.reader(state);
+    async fn fetch_tree(self, state: &State, fetched: &mut HashSet<u128>) -> Result<(), SessionError> {
+        let reader = &self.session.reader(state);
         let mut upper = Traversal::over(reader.keys(), vec![(Whose::Files, state.root.clone())]).above_parts();
         while let Some(visit) = upper.next(reader).await {
             if let Visit::Wrong(part) = visit {
@@ -154,13 +156,13 @@ impl Session {
     }
 
     /// What is lost for good must not hold the other names back.
-    fn unless_lost_for_good(&self, why: SessionError) -> Result<(), SessionError> {
-        if is_loss(&why) && self.cluster().silent().is_empty() { Ok(()) } else { Err(why) }
+    fn unless_lost_for_good(self, why: SessionError) -> Result<(), SessionError> {
+        if is_loss(&why) && self.session.cluster().silent().is_empty() { Ok(()) } else { Err(why) }
     }
 
     /// The stripes whose objects a live set must leave in the catalog: those of the offline state and of the stagings'
     /// bases, as far as the catalog has them.
-    pub(in crate::session) fn stripes_needed_offline(&self) -> BoxFuture<'_, BTreeSet<StripeId>> {
+    pub(in crate::session) fn stripes_needed_offline(self) -> BoxFuture<'a, BTreeSet<StripeId>> {
         Box::pin(async move {
             let mut stripes = BTreeSet::new();
             let mut trees = Vec::new();
@@ -170,7 +172,7 @@ impl Session {
                 if trees.contains(&state.root) {
                     continue;
                 }
-                let survey = self.reader(&state).survey(vec![(Whose::Files, state.root.clone())]).await;
+                let survey = self.session.reader(&state).survey(vec![(Whose::Files, state.root.clone())]).await;
                 stripes.extend(survey.footprint.iter().filter(|(_, used)| used.has_objects).map(|(stripe, _)| *stripe));
                 trees.push(state.root);
             }

@@ -14,6 +14,7 @@ use potluck_proto::head::SignedHead;
 use super::{NEWEST, replace_unsynced};
 use crate::session::Session;
 use crate::session::home::STAGING;
+use crate::session::setup::offline::Offline;
 
 const PINS: &str = "bases";
 
@@ -40,20 +41,21 @@ fn is_in_use(staging: &Path) -> bool {
     File::open(staging.join("lock")).is_ok_and(|lock| lock.try_lock_shared().is_err())
 }
 
-impl Session {
-    fn staging_folders(&self) -> Vec<PathBuf> {
-        let entries = fs::read_dir(self.inner.folder.of_computer().join(STAGING)).into_iter().flatten().flatten();
+impl Offline<'_> {
+    fn staging_folders(self) -> Vec<PathBuf> {
+        let entries =
+            fs::read_dir(self.session.inner.folder.of_computer().join(STAGING)).into_iter().flatten().flatten();
         entries.map(|entry| entry.path()).filter(|path| path.is_dir()).collect()
     }
 
-    pub(super) fn all_pinned_heads(&self) -> Vec<Vec<SignedHead>> {
+    pub(super) fn all_pinned_heads(self) -> Vec<Vec<SignedHead>> {
         let bases = self.staging_folders().into_iter().flat_map(|folder| pinned_bases(&folder).unwrap_or_default());
         bases.filter_map(|heads| self.decode_heads(&heads)).collect()
     }
 
     /// Version 0.6 recorded no base, and kept the offline state at what its mount showed. So this must come before
     /// that state advances. A mount of that version which still runs moves on by itself.
-    pub(super) fn pin_unrecorded_bases(&self) {
+    pub(super) fn pin_unrecorded_bases(self) {
         for folder in self.staging_folders() {
             if !folder.join(PINS).exists() && !is_in_use(&folder) {
                 pin_bases(&folder, self.unrecorded_base(&folder).as_slice());
@@ -62,7 +64,7 @@ impl Session {
     }
 
     /// The base of a staging that has recorded none, as encoded heads.
-    pub(crate) fn unrecorded_base(&self, staging: &Path) -> Option<Bytes> {
+    pub(crate) fn unrecorded_base(self, staging: &Path) -> Option<Bytes> {
         let heads = match pinned_bases(staging) {
             Ok(bases) => bases.into_iter().next(),
             Err(_) => fs::read(self.cache_file(NEWEST)).ok().map(Bytes::from),

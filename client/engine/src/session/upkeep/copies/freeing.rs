@@ -21,7 +21,7 @@ impl Update<'_> {
         mut unneeded: BTreeSet<StripeId>,
     ) -> Result<Vec<StripeId>, UpdateError> {
         let mut bytes = OVERHEAD;
-        let mut headers = self.session.headers(wanted.into_iter().collect());
+        let mut headers = self.session.liveness().headers(wanted.into_iter().collect());
         while let Some((_, header)) = headers.next().await {
             bytes += u64::from(header.map_err(SessionError::from)?.data_len) + OVERHEAD;
         }

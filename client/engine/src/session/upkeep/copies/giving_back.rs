@@ -29,7 +29,7 @@ pub(super) fn join(session: &Session, of_cluster: &[SignedHead], of_copy: &[Sign
 pub(in crate::session) async fn take_back(session: &Session, copy: &CopyFolder) -> Result<bool, UpdateError> {
     let update = Update { session, copy, progress: &Progress::default() };
     let last = update.on_disk(STRIPE_DEADLINE, |copy| copy.last_state(u64::MAX)).await?.unwrap_or_default();
-    let heads = session.read_heads().await?.heads;
+    let heads = session.history().read_heads().await?.heads;
     let lost_heads = update.with_heads_of(&heads, &last)?.1;
     // A newer state may have pruned much of what the copy has.
     if lost_heads.is_empty() && heads.iter().any(|head| !last.heads.contains(head)) {

@@ -4,6 +4,7 @@ use super::{PASS_DEADLINE, Update, UpdateError};
 use crate::session::Progress;
 use crate::session::read::fetch::Source;
 use crate::session::read::traversal::all_trees;
+use crate::session::upkeep::mending;
 use crate::session::upkeep::mending::CopiedData;
 
 impl Update<'_> {
@@ -15,7 +16,7 @@ impl Update<'_> {
         let mut trees = Vec::new();
         for saved in states.into_iter().rev() {
             session.inner.keyring.reach(&saved.heads);
-            match session.recalled(saved.heads, Source::Cluster).await {
+            match session.offline().recalled(saved.heads, Source::Cluster).await {
                 Ok(state) => trees.extend(all_trees(&state.root, &state.snapshots)),
                 Err(error) => tracing::warn!(%error, "an earlier state of a copy cannot be searched for lost data"),
             }
@@ -23,6 +24,8 @@ impl Update<'_> {
         if trees.is_empty() {
             return Ok(0);
         }
-        Ok(session.writer().await?.mend_from(CopiedData { trees, stripes }, &Progress::default()).await?.bytes)
+        Ok(mending::mend_from(&mut session.writer().await?, CopiedData { trees, stripes }, &Progress::default())
+            .await?
+            .bytes)
     }
 }

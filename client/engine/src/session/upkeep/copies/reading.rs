@@ -14,11 +14,11 @@ const LOOK_DEADLINE: Duration = Duration::from_secs(30);
 pub(in crate::session) async fn read_beside(session: &Session, sources: Sources) -> Result<Freshness, UpdateError> {
     let theirs = sources.heads(&session.cluster().members().table());
     session.cluster().read_from(sources);
-    let read = session.read_heads().await?;
+    let read = session.history().read_heads().await?;
     if !join(session, &read.heads, &theirs).1.is_empty() {
         return Err(CopyError::Behind.into());
     }
-    Ok(session.state_of(&read).await?.freshness)
+    Ok(session.history().state_of(&read).await?.freshness)
 }
 
 pub(in crate::session) async fn read_from_chosen(session: &Session) -> Vec<CopyFolder> {

@@ -10,7 +10,7 @@ use bytes::Bytes;
 
 use super::{NAMES, Undoing};
 use crate::file_group::FileGroup;
-use crate::session::{Reader, SessionError};
+use crate::session::{Reader, SessionError, file_groups};
 use crate::vault::merge::marked_name;
 use crate::vault::tree::{Difference, GroupState};
 
@@ -38,7 +38,7 @@ impl Undoing<'_> {
         }
         let older = sides[0].group_state(&group).await;
         let newer = sides[1].group_state(&group).await;
-        match (older, newer, self.writer.group_state(&group).await) {
+        match (older, newer, file_groups::group_state(&self.writer, &group).await) {
             (Ok(older), Ok(newer), Ok(current)) => {
                 GroupState::form_a_group(&[&older, &newer, &current]).then_some(group)
             }
@@ -54,7 +54,9 @@ impl Undoing<'_> {
         older: &Reader,
         if_changed: IfChanged,
     ) -> Result<(), SessionError> {
-        let (Ok(old), Ok(current)) = (older.group_state(group).await, self.writer.group_state(group).await) else {
+        let (Ok(old), Ok(current)) =
+            (older.group_state(group).await, file_groups::group_state(&self.writer, group).await)
+        else {
             self.done.unreadable += 1;
             return Ok(());
         };
@@ -106,7 +108,8 @@ impl Undoing<'_> {
 
     /// Adds the state that `newer` has of a group, to a writer that has begun with the old state.
     pub(super) async fn add_newer_group(&mut self, group: &FileGroup, newer: &Reader) -> Result<(), SessionError> {
-        let (Ok(new), Ok(old)) = (newer.group_state(group).await, self.writer.group_state(group).await) else {
+        let (Ok(new), Ok(old)) = (newer.group_state(group).await, file_groups::group_state(&self.writer, group).await)
+        else {
             self.done.unreadable += 1;
             return Ok(());
         };
@@ -158,8 +161,9 @@ impl Undoing<'_> {
 
     /// Whether `whole` has each significant member of `part` with the same contents.
     fn is_subset(&self, part: &GroupState, whole: &GroupState) -> bool {
-        part.significant()
-            .all(|(key, entry)| whole.members.get(key).is_some_and(|other| self.session.same_content(entry, other)))
+        part.significant().all(|(key, entry)| {
+            whole.members.get(key).is_some_and(|other| self.session.snapshot_list().same_content(entry, other))
+        })
     }
 
     /// Gives `wanted` the group's name. The `current` state is kept beside it, unless `wanted` includes it.
@@ -185,7 +189,7 @@ impl Undoing<'_> {
             let beside = marked_name(root, &format!(" ({label}{count})"));
             for name in [beside, [format!("undeleted{count}/").as_bytes(), root].concat().into()] {
                 let name = state.fitting_root(name);
-                let there = self.writer.group_state(&state.group.at(name.clone())).await?.members;
+                let there = file_groups::group_state(&self.writer, &state.group.at(name.clone())).await?.members;
                 if there.is_empty() {
                     if self.put_group(state, &name).await? {
                         return Ok(Placement::New);
@@ -194,7 +198,9 @@ impl Undoing<'_> {
                 }
                 let copy = state.copied_to(&name);
                 let mut pairs = copy.values().zip(there.values());
-                if copy.keys().eq(there.keys()) && pairs.all(|(left, right)| self.session.same_content(left, right)) {
+                if copy.keys().eq(there.keys())
+                    && pairs.all(|(left, right)| self.session.snapshot_list().same_content(left, right))
+                {
                     return Ok(Placement::Existing);
                 }
                 break;

@@ -10,6 +10,7 @@ use super::desk::Turn;
 use super::error::ObjectError;
 use super::incoming::Uploaded;
 use crate::session::SessionError;
+use crate::session::write::{dedup, splice};
 use crate::vault::entry::{Entry, Kind};
 use crate::vault::{path, tree};
 
@@ -68,7 +69,7 @@ impl Change {
     /// The entry of a file that is made of ranges of others. Only chunks that a range cuts are stored again.
     pub fn join<'a>(&'a mut self, parts: &'a [(Entry, Range<u64>)]) -> Outcome<'a, Entry> {
         Box::pin(async {
-            let (size, content) = match self.turn.shift.writer.join(parts).await {
+            let (size, content) = match splice::join(&mut self.turn.shift.writer, parts).await {
                 Err(error @ SessionError::Read(_)) => return Err(error.into()),
                 joined => self.turn.shift.judge(joined)?,
             };
@@ -103,8 +104,8 @@ impl Change {
         Box::pin(async move {
             let writer = &self.turn.shift.writer;
             let Some(old) = writer.get(&key).await? else { return Ok(()) };
-            let is_other_copy = old.content != copy.content && writer.session.same_content(&old, &copy);
-            if is_other_copy && !writer.is_readable(&old).await && writer.is_readable(&copy).await {
+            let is_other_copy = old.content != copy.content && writer.session.snapshot_list().same_content(&old, &copy);
+            if is_other_copy && !dedup::is_readable(&writer, &old).await && dedup::is_readable(&writer, &copy).await {
                 self.set(key, Some(Entry { content: copy.content, ..old }))?;
             }
             Ok(())

@@ -18,6 +18,7 @@ use crate::session::history::merging::Joined;
 use crate::session::history::state::Heads;
 use crate::session::write::footing::Footing;
 use crate::session::write::sealers::Preparer;
+use crate::session::write::writer;
 use crate::session::write::writer::Writer;
 use crate::session::{Progress, Session, SessionError};
 
@@ -75,7 +76,7 @@ pub(super) async fn settled_heads(session: &Session, mut footing: Option<&mut Fo
     loop {
         let heads = match &mut footing {
             Some(footing) => Box::pin(footing.read_heads(session)).await?,
-            None => Box::pin(session.read_heads()).await?,
+            None => Box::pin(session.history().read_heads()).await?,
         };
         match (&heads.stale, &heads.rollback) {
             (None, None) => return Ok(heads),
@@ -131,7 +132,7 @@ impl Desk {
         let shift = match place {
             Some(shift) => shift,
             None => {
-                let writer = self.session.writer_within(SETTLE_WAIT).await?;
+                let writer = writer::writer_within(&self.session, SETTLE_WAIT).await?;
                 let now = Instant::now();
                 let bulk = Bulk::beside(&self.session, &writer.upload);
                 let lease = Lease { preparer: writer.preparer(), live_set: writer.joined.live_set, bulk };
