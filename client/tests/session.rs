@@ -15,6 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use potluck_engine::session::upkeep::recoding;
 use potluck_engine::session::{
     CHECKPOINT_INTERVAL, Draft, Environment, Freshness, Meta, Progress, Session, SessionError, State, Writer,
 };
@@ -457,7 +458,7 @@ async fn a_scheme_that_does_not_fit_costs_no_invite() {
     assert_eq!(refused.exit_code(), 2);
     assert!(!cluster.machine("laptop").is_set_up());
     let (session, _) = create("1+2").await.unwrap();
-    assert_eq!(session.chosen_scheme(), Some("1+2".parse().unwrap()));
+    assert_eq!(session.scheme_choice().chosen(), Some("1+2".parse().unwrap()));
     assert_eq!(session.state().await.unwrap().files, 0);
     cluster.end().await;
 }
@@ -470,13 +471,13 @@ async fn a_recovered_vault_is_coded_as_before() {
     let recovered = async |machine: &str| {
         let folder = cluster.machine(machine);
         let (session, _) = Session::recover(&env, folder.clone(), &sheet, Protection::Bare).await.unwrap();
-        assert_eq!(folder.profile().unwrap().scheme, session.chosen_scheme());
-        session.chosen_scheme()
+        assert_eq!(folder.profile().unwrap().scheme, session.scheme_choice().chosen());
+        session.scheme_choice().chosen()
     };
     assert_eq!(recovered("one").await, None, "the cluster's size decides, as before");
     for (machine, scheme) in [("two", Some("2+1")), ("three", Some("1+1")), ("four", None)] {
         let scheme = scheme.map(|scheme| scheme.parse().unwrap());
-        session.set_scheme(scheme).unwrap();
+        session.scheme_choice().set(scheme).unwrap();
         let mut writer = session.writer().await.unwrap();
         put(&mut writer, machine, b"coded as was chosen").await;
         writer.commit().await.unwrap();
@@ -491,7 +492,7 @@ async fn a_recovered_vault_is_coded_as_before() {
 async fn what_was_stored_in_a_small_cluster_is_coded_anew() {
     let mut cluster = Cluster::of(5).await;
     let (session, _) = cluster.vault("laptop", Some("1+0")).await;
-    assert_eq!(session.coding_doubt(), None);
+    assert_eq!(session.scheme_choice().coding_doubt(), None);
     let files = [("tiny", 100), ("dir/small", 3000), ("dir/medium", 3 << 20), ("dir/large", 20 << 20)];
     let mut writer = session.writer().await.unwrap();
     for (seed, (path, len)) in files.iter().enumerate() {
@@ -500,10 +501,10 @@ async fn what_was_stored_in_a_small_cluster_is_coded_anew() {
     writer.commit().await.unwrap();
     let before = everything(&session).await;
 
-    session.set_scheme(None).unwrap();
-    let doubt = session.coding_doubt().unwrap();
+    session.scheme_choice().set(None).unwrap();
+    let doubt = session.scheme_choice().coding_doubt().unwrap();
     assert!(doubt.contains("coded 1+0") && doubt.contains("converts it to 2+3"), "{doubt}");
-    let weak = session.weak(&session.state().await.unwrap()).await.unwrap();
+    let weak = session.maintenance().weak(&session.state().await.unwrap()).await.unwrap();
     assert!(weak.stripes() > 1 && (23 << 20..24 << 20).contains(&weak.bytes), "{weak:?}");
     // Data that already has the right scheme is not touched.
     let mut writer = session.writer().await.unwrap();
@@ -512,7 +513,7 @@ async fn what_was_stored_in_a_small_cluster_is_coded_anew() {
     let new = async || session.reader(&session.state().await.unwrap()).get(b"new").await.unwrap().unwrap();
     let untouched = new().await;
     let mut writer = session.writer().await.unwrap();
-    let recoded = writer.recode(&weak, &Progress::default()).await.unwrap();
+    let recoded = recoding::recode(&mut writer, &weak, &Progress::default()).await.unwrap();
     assert!(recoded.chunks > 3 && recoded.left == 0, "{recoded:?}");
     let committed = writer.commit().await.unwrap();
     assert!(!committed.unchanged && committed.losses_survived == 3, "{committed:?}");
@@ -521,9 +522,9 @@ async fn what_was_stored_in_a_small_cluster_is_coded_anew() {
     assert_eq!(new().await, untouched);
 
     let state = session.state().await.unwrap();
-    assert!(session.weak(&state).await.unwrap().is_empty());
-    session.set_coded(session.scheme()).unwrap();
-    assert_eq!(session.coding_doubt(), None);
+    assert!(session.maintenance().weak(&state).await.unwrap().is_empty());
+    session.scheme_choice().set_coded(session.scheme()).unwrap();
+    assert_eq!(session.scheme_choice().coding_doubt(), None);
     for index in [1, 3] {
         cluster.kill(index).await;
     }
@@ -663,7 +664,7 @@ async fn rollbacks_are_told_and_restored_images_take_a_new_number() {
     let refused = session.writer().await.err().unwrap();
     assert!(matches!(refused, SessionError::RolledBack { .. }), "{refused}");
     assert!(session.state().await.unwrap().rollback.is_some(), "still");
-    session.accept_rollback(&session.state().await.unwrap()).unwrap();
+    session.history().accept_rollback(&session.state().await.unwrap()).unwrap();
     assert_eq!(session.state().await.unwrap().rollback, None);
     commit("four").await;
     assert_eq!(everything(&session).await.len(), 4);

@@ -7,7 +7,8 @@ use std::sync::atomic::{AtomicI64, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
-use potluck_engine::session::{Environment, Home, VaultFolder};
+use potluck_engine::local::home::{Home, VaultFolder};
+use potluck_engine::session::Environment;
 use potluck_net::Limits;
 use potluck_node::config::{Config, HttpAddress, Settings};
 use potluck_node::core::{RUNNING, running_ms};

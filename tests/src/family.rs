@@ -24,7 +24,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use anyhow::Result;
-use potluck_engine::session::{Draft, Environment, Session, VaultFolder};
+use potluck_engine::local::home::VaultFolder;
+use potluck_engine::session::{Draft, Environment, Session};
 use potluck_engine::vault::keyfile::Protection;
 use potluck_engine::vault::pack;
 use potluck_engine::vault::snapshot::Snapshot;
@@ -162,8 +163,8 @@ impl Family {
         let roots = archive.write(&pictures, files, SNAPSHOTS).await?;
         let notes = archive.notes(files).await?;
 
-        owner.lock(Protection::Bare).await?;
-        let token = owner.add_nightly().await?;
+        owner.access().lock(Protection::Bare).await?;
+        let token = owner.devices().add_nightly().await?;
         owner.close().await;
         let year = Some(Span(Duration::from_secs(365 * 86_400)));
         let capacity = Some(ByteSize(CAPACITY));

@@ -7,8 +7,9 @@ use std::io::Cursor;
 use std::time::Duration;
 
 use anyhow::ensure;
-use potluck_engine::session::objects::{ObjectError, Objects};
+use bytes::Bytes;
 use potluck_engine::session::objects::{ObjectError, Objects, Uploaded};
+use potluck_engine::session::upkeep::pruning;
 use potluck_engine::session::{Freshness, Meta, Progress, Reader, Session, SessionError, Writer};
 use potluck_engine::vault::entry::Content;
 use potluck_engine::vault::keyfile::Protection;
@@ -140,7 +141,10 @@ pub async fn compare(session: &Session, files: &BTreeMap<&str, Vec<u8>>) {
 /// Opens the vault on another device, which has nothing cached.
 pub async fn another(cluster: &mut SimCluster, session: &Session) -> Session {
     let Device { environment, folder, .. } = cluster.device(2_000).unwrap();
-    Session::recover(&environment, folder, &session.recovery_sheet().unwrap(), Protection::Bare).await.unwrap().0
+    Session::recover(&environment, folder, &session.access().recovery_sheet().unwrap(), Protection::Bare)
+        .await
+        .unwrap()
+        .0
 }
 
 /// Removes a file in one commit.
@@ -153,8 +157,8 @@ pub async fn remove(session: &Session, name: &str) {
 /// Prunes the vault and returns the number of the live set.
 pub async fn prune(session: &Session) -> u64 {
     let writer = session.writer().await.unwrap();
-    let plan = session.plan_prune(writer.base(), 0.3).await.unwrap();
-    let pruned = writer.prune(&plan, &Progress::default()).await.unwrap();
+    let plan = session.maintenance().plan_prune(writer.base(), 0.3).await.unwrap();
+    let pruned = pruning::prune(writer, &plan, &Progress::default()).await.unwrap();
     assert!(pruned.moved.why.is_none(), "{:?}", pruned.moved.why);
     pruned.live_set
 }
@@ -162,7 +166,7 @@ pub async fn prune(session: &Session) -> u64 {
 /// Waits until `nodes` nodes have trashed everything that the live set condemns.
 pub async fn swept(session: &Session, live_set: u64, nodes: usize) {
     for _ in 0..600 {
-        let replies = session.follow_live_set(live_set).await;
+        let replies = session.liveness().follow_live_set(live_set).await;
         if replies.len() == nodes && replies.iter().all(|reply| reply.live_set >= live_set && reply.done) {
             return;
         }

@@ -29,6 +29,7 @@ mod file_group;
 pub mod health;
 pub mod human;
 mod known_paths;
+pub mod local;
 mod loss_rule;
 mod lru;
 pub mod message;
@@ -43,10 +44,11 @@ pub mod volume;
 #[doc(inline)]
 pub use self::dates::Within;
 pub use self::exit::ExitCode;
-pub use self::session::{Environment, Home, ListedSnapshot, Reader, Session, SessionError, State, Writer};
+pub use self::session::{Environment, ListedSnapshot, Reader, Session, SessionError, State, Writer};
 #[doc(inline)]
 pub use self::vault::{
     entry::{Entry, Kind},
     keyfile::Protection,
     snapshot::Snapshot,
 };
+pub use crate::local::home::Home;

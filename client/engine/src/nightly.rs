@@ -30,7 +30,8 @@ pub use self::selection::SelectionLog;
 pub use self::settings::{Hours, Settings, masked};
 pub use self::spreading::{awaits_friends, nightly_vault, to_spread, waits_for_first_friend};
 pub use self::step::{Done, Ending, StepId, StepKind};
-use crate::session::{SessionError, VaultFolder};
+use crate::local::home::VaultFolder;
+use crate::session::SessionError;
 
 pub(crate) const MINUTE_MS: u64 = 60_000;
 pub(crate) const HOUR_MS: u64 = 60 * MINUTE_MS;

@@ -44,9 +44,11 @@ use self::tally::PartResult;
 pub use self::tally::Tally;
 use crate::archive::{FileError, Reporter, RestoreError};
 use crate::human;
+use crate::local::choices::Choices;
+use crate::local::home::{Home, VaultFolder};
+use crate::local::recovery;
 use crate::message::Message;
-use crate::session::local::recovery;
-use crate::session::{Choices, Freshness, Home, Session, SessionError, VaultFolder};
+use crate::session::{Freshness, Session, SessionError};
 use crate::vault::gaps::Gaps;
 
 /// The way of one lost computer's files onto this one. Times are milliseconds since 1970.

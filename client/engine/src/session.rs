@@ -7,21 +7,29 @@
 //! Five folders tell the story: `local` is the device's disk, `history` finds the newest state, `read` and `write` work
 //! on files, and `upkeep` on the whole vault.
 
+pub mod access;
+pub mod capacity;
+mod chunk_search;
 pub mod clock;
 pub mod copies;
+pub mod ending;
 pub mod environment;
 pub mod error;
 pub mod file_groups;
 pub mod gifts;
 pub mod history;
 pub mod keyring;
-pub mod local;
+pub mod liveness;
+pub mod maintenance;
+pub mod offline;
 pub mod outage;
+pub mod past;
+pub mod previews;
 pub mod progress;
+mod quota;
 pub mod read;
 pub mod setup;
-pub mod sheet;
-pub mod upkeep;
+pub mod vetting;
 pub mod write;
 
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
@@ -30,66 +38,52 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use potluck_net::Endpoint;
 use potluck_proto::cert::{DeviceCert, Rights};
-use potluck_proto::id::{ClusterId, DeviceId, NodeId, VaultId};
-use potluck_proto::invite::{Invitation, ShortToken};
+use potluck_proto::id::{ClusterId, DeviceId, VaultId};
+use potluck_proto::invite::Invitation;
 use potluck_proto::stripe::Scheme;
-use potluck_proto::{scheme, wire};
 use potluck_sys::executor::Executor;
 use rand::rngs::StdRng;
 
+pub use self::access::devices::Device;
+pub(crate) use self::access::sheet::outdated_sheet;
+pub use self::access::vault_policy::Guard;
+pub use self::capacity::room_on_nodes;
 pub(crate) use self::clock::OwnClock;
+pub use self::copies::open::Opener;
+pub use self::copies::update::{UpdateError, UpdateOptions, Updated};
 use self::environment::host_name;
 pub use self::environment::{Bind, Environment, Speed};
 pub use self::error::{Ended, SessionError, is_loss};
-pub use self::history::past::{Moment, Past};
+pub use self::history::lost_state::LostState;
 use self::history::state;
 pub(crate) use self::history::state::CommitStamp;
 pub use self::history::state::{Freshness, Rollback, State};
-pub use self::local::catalog::fault::CatalogFault;
-pub(crate) use self::local::catalog::journal::Journal;
-pub use self::local::choices::Choices;
-pub(crate) use self::local::choices::ErasedPath;
-pub use self::local::copies::{Copies, KeptCopy};
-pub(crate) use self::local::erasures::Erasures;
-pub use self::local::home;
-pub use self::local::home::{Home, HomeError, VaultFolder};
-pub use self::local::lineage::{Lineage, Retired, Twin};
-pub(crate) use self::local::omissions::Omissions;
-pub use self::local::previews::Preview;
-pub(crate) use self::local::recovery::{RecoveryStanding, UnaskedLoss};
-pub(crate) use self::local::state_file::StateFile;
+pub use self::maintenance::checking::{Checked, Lacking};
+pub use self::maintenance::losses::{Absent, Loss, Losses};
+pub(crate) use self::maintenance::mending::Mended;
+pub use self::maintenance::pruning::{Plan, Pruned};
+pub use self::maintenance::recoding::Weak;
+pub use self::maintenance::repack::Moved;
+pub use self::maintenance::undoing::{Undo, Undone};
+pub(crate) use self::offline::pins::pin_bases;
 pub use self::outage::OUTAGE;
 use self::outage::Outage;
+pub use self::past::{Moment, Past};
+pub use self::previews::Preview;
 pub use self::progress::Progress;
+pub use self::quota::Quota;
 use self::read::fetch::Fetcher;
 pub use self::read::file::{FileReader, FileStream};
 pub use self::read::holes::{Holes, is_zeros};
 pub use self::read::portion::Portion;
 pub use self::read::read_ahead::ReadAhead;
-use self::read::reader;
-use self::read::reader::finding::Found;
 pub use self::read::reader::{Differences, Listing, Reader, Scan};
 pub use self::read::traversal::{Broken, Whose};
 pub use self::setup::Recovered;
-pub use self::setup::folders::Opener;
-pub(crate) use self::setup::offline::pins::pin_bases;
-pub(crate) use self::sheet::outdated_sheet;
-pub use self::upkeep::checking::{Checked, Lacking};
-pub use self::upkeep::copies::{UpdateError, UpdateOptions, Updated};
-pub use self::upkeep::devices::Device;
-pub use self::upkeep::losses::{Absent, Loss, Losses};
-pub use self::upkeep::lost_state::LostState;
-pub(crate) use self::upkeep::mending::Mended;
-pub use self::upkeep::pruning::{Plan, Pruned};
-pub use self::upkeep::recoding::Weak;
-pub use self::upkeep::repack::Moved;
-pub use self::upkeep::undoing::{Undo, Undone};
-pub use self::upkeep::vault_policy::Guard;
 pub(crate) use self::write::chunks::Chunks;
 pub(crate) use self::write::copying::Copying;
 pub use self::write::objects;
 pub use self::write::outcome::{Committed, Meta, Stored};
-pub use self::write::quota::{Quota, room_on_nodes};
 pub use self::write::snapshots::{Draft, ListedSnapshot, Unlisted, latest};
 pub use self::write::splice::{Former, Span};
 pub(crate) use self::write::unfinished::Taken;
@@ -98,6 +92,10 @@ pub(crate) use self::write::weighing::Weight;
 use self::write::writer;
 pub use self::write::writer::{CHECKPOINT_INTERVAL, Preparing, Writer};
 use crate::cluster::Cluster;
+use crate::local::catalog::fault::CatalogFault;
+use crate::local::catalog::journal::Journal;
+use crate::local::home;
+use crate::local::home::{Home, VaultFolder};
 use crate::vault::entry::Entry;
 use crate::vault::keyfile::{Access, DeviceSecrets, Protection};
 use crate::vault::keys::{VaultKeys, VaultSecret};
@@ -124,7 +122,7 @@ struct Inner {
     readers: Arc<read::Shared>,
     former: potluck_proto::sync::Mutex<Option<history::merging::FormerHeads>>,
     outage: Arc<Outage>,
-    names: setup::offline::NameKeeper,
+    names: self::offline::NameKeeper,
     /// Holds the `folder` of a session that has only copies.
     scratch: potluck_proto::sync::Mutex<Option<tempfile::TempDir>>,
     /// Set if such a session reads an earlier state than the newest. It holds the warning.
@@ -379,7 +377,7 @@ impl Session {
     /// Opens a state for reading. Later commits do not affect it.
     #[must_use]
     pub fn reader(&self, state: &State) -> Reader {
-        reader::reader(self, state)
+        Reader::new(self.inner.readers.clone(), state.root.clone(), state.overlay.clone(), state.source.clone())
     }
 
     /// All snapshots that this program can decode, oldest first. Fails if part of the list is lost.
@@ -396,12 +394,18 @@ impl Session {
     /// Whether the cluster's operator has ended the vault, which makes it read-only.
     #[must_use]
     pub fn ended(&self) -> Option<Ended> {
-        upkeep::ending::ended(self)
+        self::ending::ended(self)
     }
 }
 
 /// The words, and the history that guards a vault against its own devices.
 impl Session {
+    /// The journal of the job that these words describe, with the notes of its interrupted runs.
+    pub(crate) fn journal(&self, job: &[&[u8]]) -> Journal {
+        let clock = self.inner.clock.clone();
+        Journal::open(self.inner.fetcher.catalog().clone(), Arc::new(move || clock.now_ms()), job)
+    }
+
     /// Runs work that blocks its thread.
     pub(crate) async fn blocking<T: Send + 'static>(
         &self,

@@ -46,9 +46,9 @@ pub use self::staging::{Staging, StagingError, Waiting, WaitingPath};
 use self::uploads::Uploads;
 use self::view::{Base, Line, Listing, Nodes, Stop, Versions, View, nanoseconds};
 use crate::cluster::Stale;
+use crate::local::home::is_full;
 use crate::lru::Lru;
 use crate::os::simulated;
-use crate::session::home::is_full;
 use crate::session::{Session, SessionError, State, is_loss};
 use crate::vault::merge::Conflict;
 

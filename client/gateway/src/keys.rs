@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use potluck_engine::human::hex;
-use potluck_engine::session::VaultFolder;
+use potluck_engine::local::home::VaultFolder;
 use potluck_engine::vault::path;
 use potluck_proto::text;
 use potluck_sys::durable;

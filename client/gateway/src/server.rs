@@ -19,7 +19,7 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use potluck_engine::Session;
-use potluck_engine::session::VaultFolder;
+use potluck_engine::local::home::VaultFolder;
 use potluck_engine::session::objects::Objects;
 use potluck_web::{Bounded, Limits, Line};
 use tokio::net::TcpListener;

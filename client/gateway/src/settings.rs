@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use potluck_engine::human;
-use potluck_engine::session::VaultFolder;
+use potluck_engine::local::home::VaultFolder;
 use potluck_sys::durable;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};

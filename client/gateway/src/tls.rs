@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use aws_lc_rs::digest::{SHA256, digest};
-use potluck_engine::session::VaultFolder;
+use potluck_engine::local::home::VaultFolder;
 use potluck_proto::sync::Mutex;
 use rustls::ServerConfig;
 use rustls::pki_types::pem::PemObject;

@@ -8,8 +8,8 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use potluck_engine::disks::MountedDisks;
+use potluck_engine::local::home::VaultFolder;
 use potluck_engine::nightly::Profile;
-use potluck_engine::session::VaultFolder;
 
 /// A backup without progress for this long may be blocked. The backup's own probe of a share takes up to a minute.
 const STALL_THRESHOLD: Duration = Duration::from_secs(120);

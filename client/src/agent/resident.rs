@@ -11,11 +11,11 @@ use std::time::{Duration, Instant};
 use futures_util::FutureExt;
 use jiff::tz::TimeZone;
 use potluck_engine::health::Told;
+use potluck_engine::local::home::{Home, VaultFolder};
 use potluck_engine::nightly::{
     AgentFile, Circumstances, Hold, Journal, Next, Outcome, SelectionLog, Settings, awaits_friends,
 };
 use potluck_engine::recovery::Recovery;
-use potluck_engine::session::{Home, VaultFolder};
 use potluck_sys::durable;
 use tokio::task::JoinHandle;
 

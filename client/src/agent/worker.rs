@@ -8,7 +8,7 @@ use std::process::{ExitStatus, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
-use potluck_engine::session::VaultFolder;
+use potluck_engine::local::home::VaultFolder;
 use potluck_proto::sync::Mutex;
 use potluck_sys::os::running_time;
 use serde_json::Value;

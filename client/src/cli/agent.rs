@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use clap::{Args, Subcommand};
-use potluck_engine::session::{Home, VaultFolder};
+use potluck_engine::local::home::{Home, VaultFolder};
 use potluck_engine::{ExitCode, human};
 use potluck_proto::human::Span;
 use serde_json::json;

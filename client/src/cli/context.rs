@@ -10,9 +10,10 @@ use potluck_engine::cluster::address::NodeAddress;
 use potluck_engine::health::doubts;
 use potluck_engine::human;
 use potluck_engine::human::short;
+use potluck_engine::local::home::{Home, VaultFolder};
 use potluck_engine::message::Message;
 use potluck_engine::session::{
-    Committed, Environment, Home, ListedSnapshot, Session, SessionError, Speed, State, VaultFolder, Writer, latest,
+    Committed, Environment, ListedSnapshot, Session, SessionError, Speed, State, Writer, latest,
 };
 use potluck_engine::tasks::selection::pick_for;
 use potluck_engine::tasks::{Notice, Observer, waiting};

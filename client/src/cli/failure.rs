@@ -123,7 +123,7 @@ mod tests {
     #[test]
     fn each_cause_is_told_once() {
         let cause = || std::io::Error::from(ErrorKind::IsADirectory);
-        let home = potluck_engine::session::HomeError::Io { path: "/x/seen".into(), source: cause() };
+        let home = potluck_engine::local::home::HomeError::Io { path: "/x/seen".into(), source: cause() };
         let text = text(&anyhow::Error::from(SessionError::from(home)).context("while putting"));
         assert_eq!(text, format!("while putting: /x/seen: {}", cause()));
     }

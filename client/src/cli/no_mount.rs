@@ -43,7 +43,7 @@ pub(super) async fn umount(_: &Context<'_>, _: Umount) -> anyhow::Result<ExitCod
 }
 
 pub(super) mod leaving {
-    use potluck_engine::session::VaultFolder;
+    use potluck_engine::local::home::VaultFolder;
 
     use super::Context;
     use crate::operations::leave::{MountOutcome, StagedChanges};
@@ -54,7 +54,8 @@ pub(super) mod leaving {
 }
 
 pub(super) mod staged {
-    use potluck_engine::session::{Session, VaultFolder};
+    use potluck_engine::local::home::VaultFolder;
+    use potluck_engine::session::Session;
 
     use super::{Context, Screen};
 

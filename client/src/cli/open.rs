@@ -2,9 +2,9 @@
 
 use clap::Args;
 use potluck_engine::ExitCode;
+use potluck_engine::local::home::{DEFAULT_VAULT, HomeError, VaultFolder};
 use potluck_engine::nightly::unattended;
-use potluck_engine::session::home::DEFAULT_VAULT;
-use potluck_engine::session::{HomeError, SessionError, VaultFolder};
+use potluck_engine::session::SessionError;
 use serde_json::json;
 
 use super::context::Context;

@@ -4,8 +4,8 @@ use std::path::PathBuf;
 
 use clap::Args;
 use potluck_engine::cluster::address::NodeAddress;
+use potluck_engine::local::home::{HOME_VARIABLE, expanded};
 use potluck_engine::nightly::{ProfileError, Section, speed_limit};
-use potluck_engine::session::home::{HOME_VARIABLE, expanded};
 use potluck_proto::human::ByteSize;
 
 /// Environment variable that names the vault.

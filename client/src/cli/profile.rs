@@ -14,9 +14,8 @@ use std::time::Duration;
 use anyhow::Context as _;
 use clap::Args;
 use potluck_engine::dates::time_of_day;
+use potluck_engine::local::home::{Home, expanded};
 use potluck_engine::nightly::{AgentFile, Done, Journal, News, Profile, Record, StepKind, lacks_key, nightly_vault};
-use potluck_engine::session::Home;
-use potluck_engine::session::home::expanded;
 use potluck_engine::{ExitCode, human};
 use potluck_proto::human::Span;
 

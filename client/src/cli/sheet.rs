@@ -6,7 +6,8 @@ use std::io::{IsTerminal, Write};
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
-use potluck_engine::session::{Recovered, Session, SessionError, VaultFolder};
+use potluck_engine::local::home::VaultFolder;
+use potluck_engine::session::{Recovered, Session, SessionError};
 use potluck_engine::tasks::waiting;
 use potluck_engine::vault::keyfile::Protection;
 use potluck_engine::vault::keys::{VaultSecret, WORD_COUNT};

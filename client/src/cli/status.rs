@@ -12,8 +12,9 @@ use std::time::Duration;
 
 use clap::Args;
 use potluck_engine::health::{Effect, LocalFacts, ProblemKind, Reports, Status, Told};
+use potluck_engine::local::home::VaultFolder;
 use potluck_engine::nightly::{self, AgentFile, Settings};
-use potluck_engine::session::{Session, VaultFolder};
+use potluck_engine::session::Session;
 use potluck_engine::{ExitCode, human};
 use potluck_proto::shares::Account;
 use serde_json::json;

@@ -8,7 +8,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use potluck_engine::session::home::STAGING;
+use potluck_engine::local::home::STAGING;
 use potluck_sys::durable;
 
 use super::error::MountError;

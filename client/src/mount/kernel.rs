@@ -12,9 +12,8 @@ use std::time::Duration;
 use std::{fs, io};
 
 use fuser::{Config, MountOption, SessionACL};
+use potluck_engine::local::home::{OF_MOUNTS, VaultFolder};
 use potluck_engine::os::mount_table;
-use potluck_engine::session::VaultFolder;
-use potluck_engine::session::home::OF_MOUNTS;
 use rustix::io::Errno;
 use tokio::sync::watch;
 use tokio::time::timeout;

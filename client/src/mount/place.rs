@@ -12,8 +12,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use potluck_engine::human;
-use potluck_engine::session::home::STAGING;
-use potluck_engine::session::{Session, VaultFolder};
+use potluck_engine::local::home::{STAGING, VaultFolder};
+use potluck_engine::session::Session;
 use potluck_engine::volume::staging::{Staging, StagingError};
 use potluck_proto::id::VaultId;
 use potluck_sys::durable;

@@ -9,10 +9,12 @@ use std::sync::Arc;
 use anyhow::{Context as _, ensure};
 use potluck_engine::erase::{ErasePreview, Erased, Erasure, OtherPlaces, Rewritten, exclusions};
 use potluck_engine::human;
+use potluck_engine::local::copies::Copies;
+use potluck_engine::local::home::Home;
 use potluck_engine::message::Message;
 use potluck_engine::nightly::Profile;
 use potluck_engine::recovery::Recovery;
-use potluck_engine::session::{Copies, Home, Progress, Session};
+use potluck_engine::session::{Progress, Session};
 use potluck_engine::tasks::{Observer, waiting};
 use potluck_proto::text::same_name;
 

@@ -9,7 +9,9 @@ use std::process::Stdio;
 
 use potluck_engine::ExitCode;
 use potluck_engine::cluster::Members;
-use potluck_engine::session::{Lineage, Session, SessionError, VaultFolder};
+use potluck_engine::local::home::VaultFolder;
+use potluck_engine::local::lineage::Lineage;
+use potluck_engine::session::{Session, SessionError};
 use potluck_node::admin::{About, Reply, Request};
 use potluck_proto::club::Consequences;
 use serde::Serialize;

@@ -10,9 +10,9 @@ use potluck_engine::archive::paths::as_stored;
 use potluck_engine::archive::{PathKind, Pattern, Patterns, Source};
 use potluck_engine::erase::exclusions;
 use potluck_engine::health::LocalFacts;
+use potluck_engine::local::home::VaultFolder;
 use potluck_engine::message::Message;
 use potluck_engine::nightly::{Profile, SelectionLog, speed_limit, unattended};
-use potluck_engine::session::VaultFolder;
 use serde::{Deserialize, Serialize};
 
 use crate::os::{self, names};

@@ -20,9 +20,10 @@ mod words;
 use std::path::PathBuf;
 
 use potluck_engine::cluster::address::NodeAddress;
+use potluck_engine::local::choices::Choices;
 use potluck_engine::message::Message;
 use potluck_engine::recovery::Recovery;
-use potluck_engine::session::{Choices, Session, SessionError, setup};
+use potluck_engine::session::{Session, SessionError, setup};
 use potluck_engine::tasks::theft::LockedOut;
 use potluck_engine::tasks::waiting;
 use potluck_engine::vault::token::{DeviceToken, DeviceTokenError};

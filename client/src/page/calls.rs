@@ -9,10 +9,12 @@ use anyhow::{Context, ensure};
 use axum::Json;
 use axum::response::{IntoResponse, Response};
 use potluck_engine::health::Dismissals;
+use potluck_engine::local::choices::Choices;
+use potluck_engine::local::copies::Copies;
+use potluck_engine::local::home::{VaultFolder, expanded};
 use potluck_engine::message::Message;
 use potluck_engine::nightly::{Settings, masked};
-use potluck_engine::session::home::expanded;
-use potluck_engine::session::{Choices, Copies, Session, VaultFolder};
+use potluck_engine::session::Session;
 use potluck_engine::tasks::storage::room_use;
 use potluck_engine::vault::gaps::GapKind;
 use potluck_proto::cert::Rights;
@@ -334,7 +336,7 @@ fn save(Visit { vault, .. }: &Visit, mut new: Settings, selection: Option<Select
 
 async fn devices(session: &Session) -> anyhow::Result<Value> {
     let all = session.devices().list(&Box::pin(session.state()).await?).await?;
-    let nightly = session.folder().nightly_home().vault(potluck_engine::session::home::DEFAULT_VAULT)?.device().ok();
+    let nightly = session.folder().nightly_home().vault(potluck_engine::local::home::DEFAULT_VAULT)?.device().ok();
     let all = all.iter().map(|device| {
         let id = device.cert.device();
         let rights = device.cert.rights();

@@ -6,8 +6,8 @@ use std::io::ErrorKind;
 use std::ops::ControlFlow;
 use std::path::PathBuf;
 
+use potluck_engine::local::disks;
 use potluck_engine::os::names;
-use potluck_engine::session::local::disks;
 use potluck_engine::session::{Session, SessionError};
 use potluck_engine::tasks::browse;
 use potluck_engine::tasks::browse::{Hit, Query, Source};

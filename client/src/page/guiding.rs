@@ -8,9 +8,9 @@ use std::process::Stdio;
 use std::sync::Arc;
 
 use anyhow::{Context, bail, ensure};
+use potluck_engine::local::home::VaultFolder;
 use potluck_engine::message::Message;
 use potluck_engine::nightly::Settings;
-use potluck_engine::session::VaultFolder;
 use potluck_proto::sync::Mutex;
 use serde::Serialize;
 use serde_json::{Value, json};

@@ -12,7 +12,7 @@ use axum::extract::State;
 use axum::http::HeaderMap;
 use axum::response::Response;
 use potluck_engine::archive::Secret;
-use potluck_engine::session::home::DEFAULT_VAULT;
+use potluck_engine::local::home::DEFAULT_VAULT;
 use potluck_proto::sync::Mutex;
 use potluck_sys::durable;
 use potluck_web::Bounded;

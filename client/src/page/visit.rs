@@ -9,10 +9,11 @@ use std::sync::Arc;
 
 use anyhow::Context;
 use bytes::Bytes;
+use potluck_engine::local::home::{Home, VaultFolder};
 use potluck_engine::message::Message;
 use potluck_engine::nightly::unattended;
 use potluck_engine::recovery::Recovery;
-use potluck_engine::session::{Environment, Home, Session, SessionError, VaultFolder};
+use potluck_engine::session::{Environment, Session, SessionError};
 use potluck_engine::tasks::browse::{Source, Sources};
 use potluck_engine::vault::entry::Entry;
 use potluck_proto::sync::Mutex;

@@ -7,9 +7,10 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use potluck_engine::health::Told;
+use potluck_engine::local::choices::Choices;
+use potluck_engine::local::home::{Home, VaultFolder};
 use potluck_engine::message::Message;
 use potluck_engine::nightly::{AgentFile, Journal, Profile, Settings, unattended};
-use potluck_engine::session::{Choices, Home, VaultFolder};
 use potluck_net::dht::BOOTSTRAP_VARIABLE;
 use potluck_sys::os::Termination;
 

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use potluck_engine::human;
-use potluck_engine::session::{Home, VaultFolder};
+use potluck_engine::local::home::{Home, VaultFolder};
 use potluck_sys::{durable, os};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};

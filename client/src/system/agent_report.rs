@@ -5,11 +5,12 @@
 use jiff::tz::TimeZone;
 use potluck_engine::health::Told;
 use potluck_engine::human;
+use potluck_engine::local::choices::Choices;
+use potluck_engine::local::home::VaultFolder;
 use potluck_engine::nightly::{
     AgentError, AgentFile, Circumstances, Hold, Journal, Next, Outcome, SelectionLog, Settings, add_gaps,
 };
 use potluck_engine::recovery::Recovery;
-use potluck_engine::session::{Choices, VaultFolder};
 use potluck_proto::text::gauges::{Gauges, label};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};

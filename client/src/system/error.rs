@@ -4,9 +4,10 @@ use std::error::Error;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use potluck_engine::local::home::HomeError;
 use potluck_engine::message::Message;
 use potluck_engine::nightly::ProfileError;
-use potluck_engine::session::{HomeError, SessionError};
+use potluck_engine::session::SessionError;
 use potluck_engine::{ExitCode, human};
 
 type Cause = Box<dyn Error + Send + Sync>;

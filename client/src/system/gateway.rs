@@ -3,7 +3,7 @@
 use std::fs::{File, TryLockError};
 use std::io;
 
-use potluck_engine::session::VaultFolder;
+use potluck_engine::local::home::VaultFolder;
 use potluck_gateway::Settings;
 use potluck_sys::durable;
 

@@ -6,9 +6,9 @@
 use std::path::Path;
 use std::sync::OnceLock;
 
+use potluck_engine::local::home::{DEFAULT_VAULT, Home, HomeError, VaultFolder};
 use potluck_engine::message::Message;
-use potluck_engine::session::home::DEFAULT_VAULT;
-use potluck_engine::session::{Environment, Home, HomeError, Session, SessionError, VaultFolder};
+use potluck_engine::session::{Environment, Session, SessionError};
 use potluck_engine::tasks::theft::Exposure;
 use potluck_engine::tasks::{Observer, waiting};
 use potluck_engine::vault::keys::VaultSecret;

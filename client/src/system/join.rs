@@ -9,10 +9,12 @@ use std::path::PathBuf;
 
 use potluck_engine::archive::readable_snapshots;
 use potluck_engine::cluster::address::NodeAddress;
+use potluck_engine::local::choices::Choices;
+use potluck_engine::local::home::VaultFolder;
+use potluck_engine::local::shortcuts;
 use potluck_engine::nightly::Settings;
 use potluck_engine::recovery::{Recovery, ShutOut};
-use potluck_engine::session::local::shortcuts;
-use potluck_engine::session::{Choices, ListedSnapshot, Session, SessionError, VaultFolder, latest, setup};
+use potluck_engine::session::{ListedSnapshot, Session, SessionError, latest, setup};
 use potluck_engine::tasks::waiting;
 use potluck_engine::vault::keyfile::{Cost, Protection};
 use potluck_engine::vault::sheet::RecoverySheet;

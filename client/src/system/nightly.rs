@@ -6,9 +6,9 @@
 use std::fs;
 use std::path::PathBuf;
 
+use potluck_engine::local::home::{DEFAULT_VAULT, VaultFolder};
 use potluck_engine::nightly::{News, Profile, ProfileError, Record, SelectionLog, Settings};
-use potluck_engine::session::home::DEFAULT_VAULT;
-use potluck_engine::session::{Session, SessionError, Speed, VaultFolder};
+use potluck_engine::session::{Session, SessionError, Speed};
 use potluck_engine::tasks::waiting;
 use potluck_engine::vault::keyfile::Protection;
 use potluck_proto::human::ByteSize;

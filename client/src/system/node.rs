@@ -9,9 +9,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use potluck_engine::human;
+use potluck_engine::local::home::{Home, expanded};
 use potluck_engine::message::Message;
-use potluck_engine::session::Home;
-use potluck_engine::session::home::expanded;
 use potluck_node::admin::{About, ControlError, InviteTerms, Invited, NodeFacts, Reply, Request};
 use potluck_node::identity::{Identity, IdentityError};
 use potluck_node::store::segments::disk::shelves;

@@ -5,7 +5,8 @@
 
 use std::path::PathBuf;
 
-use potluck_engine::session::{Session, VaultFolder};
+use potluck_engine::local::home::VaultFolder;
+use potluck_engine::session::Session;
 use potluck_engine::tasks::waiting;
 use potluck_proto::id::DeviceId;
 use potluck_sys::durable;

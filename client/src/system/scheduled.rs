@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use potluck_engine::health::ScheduledBackup;
 use potluck_engine::human;
+use potluck_engine::local::home::{DEFAULT_VAULT, VaultFolder};
 use potluck_engine::nightly::{Record, Settings};
 use potluck_engine::recovery::Recovery;
-use potluck_engine::session::home::DEFAULT_VAULT;
-use potluck_engine::session::{Environment, VaultFolder};
+use potluck_engine::session::Environment;
 
 use super::agent_folder::AgentFolder;
 use super::job;

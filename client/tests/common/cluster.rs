@@ -6,7 +6,8 @@ use std::io::Cursor;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use potluck_engine::session::{Environment, Home, Meta, Progress, Session, VaultFolder, Writer};
+use potluck_engine::local::home::{Home, VaultFolder};
+use potluck_engine::session::{Environment, Meta, Progress, Session, Writer};
 use potluck_engine::vault::keyfile::Protection;
 use potluck_engine::vault::path;
 use potluck_engine::vault::sheet::RecoverySheet;

@@ -9,7 +9,8 @@ use potluck_engine::archive::{
     self, BackedUp, Backup, BackupOptions, Event, Excludes, Input, Pattern, Put, Restore, RestoreOptions,
     RestoreSnapshotError, Selection, SnapshotIdError, Source, StoreError,
 };
-use potluck_engine::session::{Home, Session};
+use potluck_engine::local::home::Home;
+use potluck_engine::session::Session;
 
 use crate::cluster::{Cluster, noise};
 

@@ -19,8 +19,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, ensure};
 use jiff::Timestamp;
+use potluck_engine::local::home::Home;
 use potluck_engine::session::objects::Objects;
-use potluck_engine::session::{Environment, Home, Meta, Session};
+use potluck_engine::session::{Environment, Meta, Session};
 use potluck_engine::vault::keyfile::Protection;
 use potluck_node::config::Settings;
 use potluck_tests::process::{Processes, Used, quick};

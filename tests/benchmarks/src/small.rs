@@ -9,8 +9,9 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use futures_util::future::try_join_all;
+use potluck_engine::local::home::Home;
 use potluck_engine::session::objects::Objects;
-use potluck_engine::session::{Environment, Home, Meta, Reader, Session};
+use potluck_engine::session::{Environment, Meta, Reader, Session};
 use potluck_engine::vault::keyfile::Protection;
 use potluck_tests::vaults::put_object;
 

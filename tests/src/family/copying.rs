@@ -6,7 +6,9 @@ use std::path::PathBuf;
 use anyhow::{Context, Result, ensure};
 use potluck_engine::archive::{Event, Restore, RestoreOptions, Selection};
 use potluck_engine::copy::{CopyFolder, Sources};
-use potluck_engine::session::{Copies, Home, Progress, Session, Updated};
+use potluck_engine::local::copies::Copies;
+use potluck_engine::local::home::Home;
+use potluck_engine::session::{Progress, Session, Updated};
 use potluck_engine::vault::entry::Entry;
 
 use super::jobs::{DOCUMENT, write_files};
@@ -27,8 +29,9 @@ impl Family {
 
     /// Brings it up to date.
     pub async fn update_copy(&self, copy: &CopyFolder) -> Result<(Cost, Updated)> {
-        let update =
-            async |session: &Session| Ok(session.update_copy(copy, Default::default(), &Progress::default()).await?);
+        let update = async |session: &Session| {
+            Ok(session.copies().update_copy(copy, Default::default(), &Progress::default()).await?)
+        };
         let (cost, updated) = self.measure(self.with(self.laptop.owner.clone(), update)).await?;
         ensure!(updated.verified > 0 && updated.mended == 0, "{updated:?}");
         Ok((cost, updated))
@@ -56,7 +59,7 @@ impl Family {
         let restore = self.with(self.laptop.owner.clone(), async |session| {
             let mut sources = Sources::new(copy.vault());
             sources.add_copy(copy.clone())?;
-            session.read_from(sources);
+            session.copies().read_from(sources);
             let state = session.state().await?;
             let kept = session.snapshots(&state).await?.into_iter().find(|kept| kept.id == last);
             let snapshot = kept.context("the last backup is not listed")?.snapshot;

@@ -8,7 +8,9 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use potluck_engine::archive::{Backup, BackupOptions, Event, Restore, RestoreOptions, Selection, Source};
 use potluck_engine::health::{Guarded, Status};
-use potluck_engine::session::{Home, Progress, Session, VaultFolder};
+use potluck_engine::local::home::{Home, VaultFolder};
+use potluck_engine::session::upkeep::pruning;
+use potluck_engine::session::{Progress, Session};
 use potluck_engine::tasks::Unobserved;
 use potluck_engine::tasks::housekeeping::{Chores, Housekeeping, Keep};
 use potluck_engine::tasks::prune::{Prune, PruneOptions};
@@ -107,7 +109,7 @@ impl Family {
     pub async fn look_after_deletion(&self) -> Result<Cost> {
         self.with(self.laptop.owner.clone(), async |session| {
             let mut writer = session.writer().await?;
-            let all = session.snapshots(writer.settle().await?).await?;
+            let all = session.snapshots(pruning::settle(&mut writer).await?).await?;
             sleep(Duration::from_secs(5)).await;
             writer.forget(all[..all.len() * 2 / 3].iter().map(|kept| kept.key.clone())).await?;
             writer.commit().await?;
@@ -138,7 +140,7 @@ impl Family {
         let folder = self.pictures.with_extension(name);
         let owner = || self.laptop.owner.clone();
         write_files(&folder, bytes + scheme.m() as u64, bytes / DOCUMENT, DOCUMENT)?;
-        let set = async |scheme| self.with(owner(), async |it| Ok(it.set_scheme(Some(scheme))?)).await;
+        let set = async |scheme| self.with(owner(), async |it| Ok(it.scheme_choice().set(Some(scheme))?)).await;
         set(scheme).await?;
         let (cost, _) = self.measure(self.killed(every, async || self.back_up(owner(), &folder).await)).await?;
         set(Scheme::new(3, 2)?).await?;
@@ -154,7 +156,7 @@ impl Family {
         let (_, (id, _)) = self.measure(self.back_up(owner(), &folder)).await?;
         let moves = self.with(owner(), async |session| {
             let mut writer = session.writer().await?;
-            let all = session.snapshots(writer.settle().await?).await?;
+            let all = session.snapshots(pruning::settle(&mut writer).await?).await?;
             let newest = all.iter().find(|kept| kept.id == id).context("the backup is not listed")?;
             let older = all.iter().filter(|kept| kept.snapshot.paths == newest.snapshot.paths && kept.id != id);
             writer.forget(older.map(|kept| kept.key.clone())).await?;

@@ -60,7 +60,8 @@ impl Family {
     /// A night with a new document, and a download for which the quota has no room.
     pub async fn night_without_room(&mut self) -> Result<Cost> {
         let vault = self.laptop.owner.profile()?.vault;
-        let used = self.with(self.laptop.owner.clone(), async |it| it.on_nodes().await.context("no size")).await?;
+        let used =
+            self.with(self.laptop.owner.clone(), async |it| it.capacity().on_nodes().await.context("no size")).await?;
         self.cluster.set_quota(vault, used + LEFT).await?;
         tokio::time::sleep(std::time::Duration::from_secs(120)).await;
         write_files(&self.pictures.join("downloads"), 2000, 1, 2 * LEFT)?;

@@ -40,7 +40,7 @@ impl Laptop {
     /// Each has another `number`.
     pub async fn new(homes: &mut Homes, number: u64) -> Result<Self> {
         let Device { environment, folder, ips } = homes.cluster.device(3_000 + number)?;
-        let sheet = homes.session.recovery_sheet()?;
+        let sheet = homes.session.access().recovery_sheet()?;
         Ok(Self { session: Session::recover(&environment, folder, &sheet, Protection::Bare).await?.0, ips })
     }
 

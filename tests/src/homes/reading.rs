@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use potluck_engine::archive::{Backup, BackupOptions, Restore, RestoreOptions, Selection, Source};
+use potluck_engine::local::home::Home;
 use potluck_engine::os::simulated;
-use potluck_engine::session::{Home, Portion, Progress, ReadAhead, Reader, Session};
+use potluck_engine::session::{Portion, Progress, ReadAhead, Reader, Session};
 use potluck_engine::tasks::Unobserved;
 use potluck_engine::vault::entry::Kind;
 use potluck_engine::vault::keyfile::Protection;
@@ -161,7 +162,7 @@ impl Friends {
         if let Some(ports) = (self.homes.cluster.routers)(self.uplinks.len()) {
             ips.iter().for_each(|ip| self.homes.cluster.put_behind_router(*ip, ports));
         }
-        let sheet = self.homes.session.recovery_sheet()?;
+        let sheet = self.homes.session.access().recovery_sheet()?;
         let (session, _) = Session::recover(&environment, folder, &sheet, Protection::Bare).await?;
         let state = session.state().await?;
         let snapshot = session.snapshots(&state).await?.pop().context("no backup")?.snapshot;
@@ -176,7 +177,8 @@ impl Friends {
                 ReadJob::Restore => self.restore(&session, &reader, &snapshot).await?,
                 ReadJob::Mount(most) => read_starts(&reader, most).await?,
                 ReadJob::Check => {
-                    let checked = session.check(&state, Some(Portion::all()), &Progress::default()).await?;
+                    let checked =
+                        session.maintenance().check(&state, Some(Portion::all()), &Progress::default()).await?;
                     ensure!(checked.wrong.is_empty(), "{:?}", checked.wrong);
                     checked.read
                 }

@@ -8,9 +8,10 @@ use anyhow::{Context, ensure};
 use jiff::tz::TimeZone;
 use potluck::cli::Exit;
 use potluck_engine::health::Told;
+use potluck_engine::local::home::{Home, VaultFolder};
 use potluck_engine::nightly::{AgentFile, Circumstances, Journal, Next, Settings};
 use potluck_engine::os::simulated;
-use potluck_engine::session::{Environment, Home, VaultFolder};
+use potluck_engine::session::Environment;
 use potluck_proto::notice::Notice;
 use rustix::fs::{AtFlags, CWD, Timespec, Timestamps};
 

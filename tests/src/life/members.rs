@@ -13,8 +13,9 @@ use anyhow::{Context, ensure};
 use bytes::Bytes;
 use potluck::cli::Exit;
 use potluck::mount::Volume;
+use potluck_engine::local::home::Home;
 use potluck_engine::os::simulated;
-use potluck_engine::session::{Home, Session};
+use potluck_engine::session::Session;
 use potluck_engine::vault::keyfile::Protection;
 use potluck_engine::vault::sheet::RecoverySheet;
 use potluck_proto::stripe::Scheme;
@@ -146,7 +147,7 @@ impl Life {
         let (environment, sockets) = self.processes.environments(&self.machines.cluster, owner.ip);
         let renewed = simulated::on(owner.host.clone(), async {
             let session = Session::open(&environment(), vault.clone(), None).await?;
-            let token = session.add_nightly().await?;
+            let token = session.devices().add_nightly().await?;
             let folder = vault.nightly_home().vault("default")?;
             let mut former = None;
             if folder.path().exists() {
@@ -157,7 +158,7 @@ impl Life {
             }
             Session::join_vault(&environment(), folder, &token, Protection::Bare).await?.0.close().await;
             if let Some(former) = former {
-                ensure!(session.retire_device(former).await?, "the last night cannot be merged");
+                ensure!(session.devices().retire(former).await?, "the last night cannot be merged");
             }
             session.close().await;
             anyhow::Ok(())

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use potluck::cli::Exit;
-use potluck_engine::session::Home;
+use potluck_engine::local::home::Home;
 use rand::rngs::StdRng;
 
 use super::Life;

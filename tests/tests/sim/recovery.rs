@@ -6,9 +6,10 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use potluck_engine::archive::{Backup, BackupOptions, Event, Source};
+use potluck_engine::local::home::Home;
 use potluck_engine::os::simulated;
 use potluck_engine::recovery::{LostComputer, Plan, Recovery};
-use potluck_engine::session::{Home, Session};
+use potluck_engine::session::Session;
 use potluck_engine::tasks::Unobserved;
 use potluck_proto::stripe::Scheme;
 use potluck_tests::cluster::{SimCluster, quick};

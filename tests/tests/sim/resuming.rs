@@ -9,8 +9,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::Poll;
 
 use potluck_engine::archive::{Backup, BackupOptions, Event, Restore, RestoreOptions, Selection, Source};
+use potluck_engine::local::home::Home;
 use potluck_engine::os::simulated;
-use potluck_engine::session::{Home, ListedSnapshot, Portion, Progress, Session};
+use potluck_engine::session::{ListedSnapshot, Portion, Progress, Session};
 use potluck_engine::tasks::Unobserved;
 use potluck_engine::tasks::moving::Move;
 use potluck_engine::vault::content::References;

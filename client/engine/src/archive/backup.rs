@@ -36,7 +36,7 @@ pub use self::source::Source;
 use super::error::StoreError;
 use super::report::{Event, Phase, Reporter};
 use super::upload::{check_quota, report_stall};
-use crate::session::upkeep::losses;
+use crate::session::maintenance::losses;
 use crate::session::write::dedup;
 use crate::session::{
     Committed, Draft, ListedSnapshot, OUTAGE, OwnClock, Progress, Session, SessionError, State, Writer, is_loss,

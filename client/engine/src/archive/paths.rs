@@ -7,8 +7,8 @@ use std::path::{Component, Path, PathBuf};
 use potluck_proto::text;
 use potluck_sys::os::canonical;
 
+use crate::local::home::expanded;
 use crate::os::{NameBytes, names};
-use crate::session::home::expanded;
 
 /// The two absolute forms of a typed path: as written, and with links among its ancestors resolved, as a backup records
 /// it. The path need not exist.

@@ -17,7 +17,8 @@ use super::restore::{Restore, RestoreOptions, RestoreStats, Selection};
 use super::secrets::Secret;
 use super::snapshot_id::{SnapshotIdError, find_by_id};
 use crate::human;
-use crate::session::{Freshness, Home, ListedSnapshot, Session, SessionError, latest};
+use crate::local::home::Home;
+use crate::session::{Freshness, ListedSnapshot, Session, SessionError, latest};
 use crate::vault::gaps::{Gap, GapKind, Gaps};
 
 /// How long a restore waits for offline nodes. This is the default of `potluck restore --wait`.
@@ -61,7 +62,7 @@ pub async fn back_up(session: &Session, paths: &[impl AsRef<Path>]) -> Result<Ba
     let job = Backup::new(session, &source, BackupOptions::default());
     let started = job.start(&collector).await?;
     let backup = job.run(&started, session.writer().await?, &collector).await?;
-    session.tell_of_backup().await;
+    session.maintenance().tell_of_backup().await;
 
     let mut left_out = std::mem::take(&mut collector.0.lock().left_out);
     left_out.add_gaps(&backup.stats.gaps);
@@ -102,7 +103,8 @@ pub async fn restore(
     let state = session.state().await?;
     let snapshots = readable_snapshots(session, &state, &collector).await?;
     let chosen = if snapshot == LATEST {
-        latest(&snapshots, |listed| session.owns(listed), session.now_ms()).ok_or(RestoreSnapshotError::NoSnapshots)?
+        latest(&snapshots, |listed| session.snapshot_list().owns(listed), session.now_ms())
+            .ok_or(RestoreSnapshotError::NoSnapshots)?
     } else {
         find_by_id(&snapshots, snapshot)?
     };
@@ -113,7 +115,7 @@ pub async fn restore(
     let options = RestoreOptions { preserve_all: true, wait: OFFLINE_NODE_TIMEOUT, ..RestoreOptions::default() };
     let job = Restore { session, reader: &reader, home: &home, options, reporter: &collector };
     let stats = job.snapshot(&everything, target.as_ref()).await?;
-    let gaps = session.gaps(&state, &chosen.snapshot).await;
+    let gaps = session.snapshot_list().gaps(&state, &chosen.snapshot).await;
 
     let CollectedEvents { mut left_out, has_unreadable_snapshots } = std::mem::take(&mut *collector.0.lock());
     // The statistics also count the files that had no event, such as those in an unreadable part of the tree.
@@ -131,7 +133,7 @@ pub async fn restore(
     if !chosen.snapshot.complete {
         warnings.push(RestoreWarning::IncompleteSnapshot);
     }
-    if snapshot == LATEST && !session.owns(chosen) {
+    if snapshot == LATEST && !session.snapshot_list().owns(chosen) {
         warnings.push(RestoreWarning::MadeByGuest);
     }
     if snapshot == LATEST && snapshots.last().is_some_and(|newest| newest.key != chosen.key) {
@@ -143,7 +145,7 @@ pub async fn restore(
 /// Returns the folder of this computer's vaults, in which a restore must not overwrite any keys.
 fn home_of(session: &Session) -> Home {
     // A session that reads only a copy of the vault has a temporary folder outside the real home.
-    if session.has_only_folders()
+    if session.copies().has_only_folders()
         && let Ok(home) = Home::find(None)
     {
         return home;

@@ -12,9 +12,9 @@ use super::vanished::{Origin, Vanished};
 use crate::copy::{BLOCKS, is_copy};
 use crate::disks::{DiskKind, MountedDisks};
 use crate::known_paths::{DATABASES, PathKind};
+use crate::local::home::{CATALOG, OF_MOUNTS, is_vault_folder};
 use crate::os::metadata::{Stat, lstat, stat};
 use crate::os::{FileIdentity, FileMetadata, NameBytes, files, mount_table, names, simulated};
-use crate::session::home::{CATALOG, OF_MOUNTS, is_vault_folder};
 use crate::vault::attributes::{ExcludedNames, Provenance};
 
 /// Two of [`FileMetadata::flags`].

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::session::Choices;
+use crate::local::choices::Choices;
 use crate::vault::setup::Setup;
 
 /// How many days, weeks and months keep a snapshot.

@@ -11,10 +11,12 @@ use super::rewriting::Target;
 use crate::archive::local::is_mount_point;
 use crate::computers::facts::lineage_of;
 use crate::human;
+use crate::local::choices::{Choices, ErasedPath};
+use crate::local::home::VaultFolder;
 use crate::nightly::{Profile, ProfileError, SelectionLog};
 use crate::os::metadata::lstat;
 use crate::os::names;
-use crate::session::{Choices, ErasedPath, ListedSnapshot, Session, SessionError, State, VaultFolder};
+use crate::session::{ListedSnapshot, Session, SessionError, State};
 use crate::tasks::TaskError;
 use crate::vault::gaps::{Gap, GapKind};
 

@@ -8,7 +8,7 @@ use super::facts::{Guarded, Reports, Status};
 use super::policy::{Effect, ProblemKind};
 use super::problem::Problem;
 use crate::exit::ExitCode;
-use crate::session::VaultFolder;
+use crate::local::home::VaultFolder;
 
 /// A reason to be careful that the nodes cannot know.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]

@@ -8,8 +8,9 @@ use serde::{Deserialize, Serialize};
 
 use super::policy::Effect;
 use super::problem::Problem;
+use crate::local::home::VaultFolder;
+use crate::local::state_file::StateFile;
 use crate::nightly::DAY_MS;
-use crate::session::{StateFile, VaultFolder};
 
 /// A problem that lasts comes back after this time, or after that of its reminder if that is longer.
 const RETURNS_MS: u64 = 31 * DAY_MS;

@@ -33,14 +33,16 @@ pub use self::reports::Reports;
 use self::room_loss::RoomLoss;
 use crate::archive::readable_snapshots;
 use crate::computers::{self, ComputerRecord};
-use crate::human;
+use crate::local::catalog::fault::CatalogFault;
+use crate::local::home::VaultFolder;
+use crate::local::recovery;
 use crate::message::capital;
-use crate::session::local::recovery;
-use crate::session::{self, CatalogFault, Freshness, ListedSnapshot, Quota, Session, SessionError, VaultFolder};
+use crate::session::{Freshness, ListedSnapshot, Quota, Session, SessionError};
 use crate::tasks::housekeeping::Chores;
 use crate::tasks::prune::reclaimable::ReclaimableSpace;
 use crate::tasks::{Observer, TaskError, waiting};
 use crate::volume::conflicts::{NotedConflict, open_conflicts};
+use crate::{human, session};
 
 /// How long the vault's state and its list of snapshots may take.
 const READ_DEADLINE: Duration = Duration::from_secs(30);

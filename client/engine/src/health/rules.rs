@@ -13,10 +13,9 @@ use super::facts::Status;
 use super::policy::{OVERDUE_MS, ProblemKind};
 use super::problem::{Problem, Witness};
 use crate::human;
+use crate::local::home::{DEFAULT_VAULT, VaultFolder};
 use crate::message::Remedy;
 use crate::nightly::DAY_MS;
-use crate::session::VaultFolder;
-use crate::session::home::DEFAULT_VAULT;
 
 type Rule = fn(&Status, &mut ProblemList<'_>);
 

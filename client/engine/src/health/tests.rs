@@ -21,8 +21,10 @@ use super::facts::{Member, Newcomer, StateFault};
 use super::{ProblemKind as Kind, *};
 use crate::cluster::NodeStatus;
 use crate::computers::ComputerRecord;
+use crate::local::catalog::fault::CatalogFault;
+use crate::local::recovery::RecoveryStanding;
 use crate::nightly::{DAY_MS, HOUR_MS, Journal, Record, StepKind, StuckStep};
-use crate::session::{CatalogFault, Quota, RecoveryStanding};
+use crate::session::Quota;
 use crate::tasks::deletions::LargeDeletion;
 
 const NOW: u64 = 20_000 * DAY_MS;

@@ -10,7 +10,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::human;
-use crate::session::VaultFolder;
+use crate::local::home::VaultFolder;
 
 /// Longest file, in bytes.
 const FILE_LIMIT: u64 = 1 << 20;

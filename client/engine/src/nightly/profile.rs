@@ -21,8 +21,8 @@ pub use self::section::Section;
 use super::{StepId, StepKind};
 use crate::human;
 use crate::known_paths::PathKind;
-use crate::session::home::expanded;
-use crate::session::{Speed, VaultFolder};
+use crate::local::home::{VaultFolder, expanded};
+use crate::session::Speed;
 
 /// The steps that have sections.
 const SECTIONS: [StepKind; 4] = [StepKind::Backup, StepKind::Forget, StepKind::Prune, StepKind::Check];

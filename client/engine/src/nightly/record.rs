@@ -12,8 +12,8 @@ use serde::{Deserialize, Serialize};
 use super::files::{self, AgentError, at};
 use super::{Done, StepId, StepKind};
 use crate::exit::ExitCode;
+use crate::local::home::VaultFolder;
 use crate::os::NameBytes;
-use crate::session::VaultFolder;
 
 const PREFIX: &str = "run-";
 const SUFFIX: &str = ".toml";

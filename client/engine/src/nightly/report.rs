@@ -9,7 +9,7 @@ use super::{
     AgentError, AgentFile, Done, Ending, Journal, News, Outcome, Profile, Record, StepId, StepKind, StuckStep, metrics,
 };
 use crate::exit::ExitCode;
-use crate::session::VaultFolder;
+use crate::local::home::VaultFolder;
 use crate::vault::gaps::Gap;
 
 const NO_KEY: &str = "This computer has no key that opens without a passphrase. 'potluck join' makes one.";
@@ -194,7 +194,7 @@ impl RunReport {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::session::Home;
+    use crate::local::home::Home;
 
     #[test]
     fn only_a_good_run_ends_an_old_failure_and_housekeeping_does_not_bring_it_back() {

@@ -11,7 +11,8 @@ use std::time::UNIX_EPOCH;
 use serde::{Deserialize, Serialize};
 
 use super::{Journal, Profile};
-use crate::session::{StateFile, VaultFolder};
+use crate::local::home::VaultFolder;
+use crate::local::state_file::StateFile;
 
 /// The folders of a profile, and the paths below them that it excludes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -130,7 +131,7 @@ impl SelectionLog {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::session::Home;
+    use crate::local::home::Home;
 
     fn select(vault: &VaultFolder, folders: &[&str], excluded: &[&str]) -> Profile {
         let text = format!("[backup]\npaths = {folders:?}\nexclude-path = {excluded:?}\n");

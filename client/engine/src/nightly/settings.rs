@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use super::files::{self, AgentError, at};
 use super::{DAY_MS, HOUR_MS};
 use crate::dates::time_of_day;
-use crate::session::VaultFolder;
+use crate::local::home::VaultFolder;
 use crate::tasks::housekeeping::Keep;
 
 const FILE: &str = "agent.toml";

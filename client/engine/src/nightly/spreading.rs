@@ -8,7 +8,9 @@ use potluck_proto::club::Club;
 use potluck_proto::member::Aged;
 use potluck_proto::planner::is_worth_recoding;
 
-use crate::session::{Choices, Home, SessionError, VaultFolder};
+use crate::local::choices::Choices;
+use crate::local::home::{Home, VaultFolder};
+use crate::session::SessionError;
 
 /// The vault that is to be recoded and pruned after a run of this profile, if any.
 pub fn to_spread(profile: &Path) -> Result<Option<(Home, VaultFolder)>, SessionError> {

@@ -18,9 +18,11 @@ use super::source::{Backups, PartSource};
 use super::tally::{PartResult, Tally, gap_at};
 use crate::archive::{Event, FileError, Reporter, Restore, RestoreError, RestoreOptions, Wave};
 use crate::human;
+use crate::local::choices::Choices;
+use crate::local::home::{Home, VaultFolder};
+use crate::local::recovery;
 use crate::message::Message;
-use crate::session::local::recovery;
-use crate::session::{Choices, Home, Session, VaultFolder, is_loss};
+use crate::session::{Session, is_loss};
 use crate::vault::entry::Kind;
 
 /// How long one wave waits for absent machines, and one run for an absent disk. The next run tries again.

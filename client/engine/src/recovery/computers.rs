@@ -15,9 +15,11 @@ use crate::computers::facts::{setup_in, signer_of};
 use crate::computers::history::home_here;
 use crate::computers::notes::Notes;
 use crate::computers::own_devices;
+use crate::local::copies::Copies;
+use crate::local::disks;
+use crate::local::home::VaultFolder;
 use crate::nightly::{Settings, masked};
-use crate::session::local::disks;
-use crate::session::{Copies, ListedSnapshot, Session, SessionError, State, VaultFolder, is_loss};
+use crate::session::{ListedSnapshot, Session, SessionError, State, is_loss};
 use crate::vault::path;
 use crate::vault::setup::{RecordedCopy, Setup, Trail};
 
@@ -46,7 +48,7 @@ pub fn setup_here(vault: &VaultFolder) -> Setup {
         devices: devices_of(vault).map(|device| device.to_string()).collect(),
         prunes: vault.prunes_unasked().ok(),
         agent: settings.and_then(|settings| toml::to_string(&settings).ok()),
-        choices: text("choices.json").map(crate::session::Choices::abridge),
+        choices: text("choices.json").map(crate::local::choices::Choices::abridge),
         profile: text("nightly.toml"),
         copies: Copies::of(vault)
             .all

@@ -12,7 +12,7 @@ use potluck_sys::durable;
 use tokio::time::Instant;
 
 use crate::archive::FileError;
-use crate::session::VaultFolder;
+use crate::local::home::VaultFolder;
 
 const FILE: &str = "recovery.ledger";
 

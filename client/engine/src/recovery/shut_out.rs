@@ -11,8 +11,9 @@ use serde::{Deserialize, Serialize};
 
 use super::computers::LostComputer;
 use crate::computers::note_successor;
-use crate::session::local::recovery;
-use crate::session::{Session, SessionError, VaultFolder};
+use crate::local::home::VaultFolder;
+use crate::local::recovery;
+use crate::session::{Session, SessionError};
 
 /// What is still to be done about lost computers that were not stolen.
 #[derive(Debug, Default, Serialize, Deserialize)]

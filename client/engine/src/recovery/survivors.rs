@@ -8,10 +8,10 @@ use super::places::below;
 use super::plan::Plan;
 use crate::disks::MountedDisks;
 use crate::human;
+use crate::local::disks;
+use crate::local::home::VaultFolder;
 use crate::message::Message;
 use crate::os::names;
-use crate::session::VaultFolder;
-use crate::session::local::disks;
 
 impl Plan {
     /// The folders about which the member should be asked.

@@ -6,7 +6,6 @@ use potluck_proto::clocks::judge;
 use potluck_proto::sync::Mutex;
 use tokio::time::Instant;
 
-use super::Session;
 use crate::cluster::WallClock;
 use crate::session::outage::Connection;
 

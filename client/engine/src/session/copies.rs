@@ -1,10 +1,11 @@
 //! What a session does with copies, and with the folders of stopped nodes.
 
+pub mod open;
+pub mod update;
+
 use futures_util::future::BoxFuture;
 
-use super::{
-    Environment, Freshness, Opener, Progress, Session, SessionError, UpdateError, UpdateOptions, Updated, setup, upkeep,
-};
+use super::{Environment, Freshness, Opener, Progress, Session, SessionError, UpdateError, UpdateOptions, Updated};
 use crate::copy::{CopyFolder, Sources};
 
 /// Updates and reads copies of the vault in local folders.
@@ -28,7 +29,7 @@ impl Session {
         sources: Sources,
         opener: Opener<'a>,
     ) -> BoxFuture<'a, Result<Session, UpdateError>> {
-        Box::pin(setup::folders::open(env, sources, opener))
+        Box::pin(self::open::open(env, sources, opener))
     }
 }
 
@@ -57,7 +58,7 @@ impl<'a> VaultCopies<'a> {
 
     /// The same, and how fresh the cluster's state is. It fails if that is unreadable or older than the folders' own.
     pub fn read_beside(self, sources: Sources) -> BoxFuture<'a, Result<Freshness, UpdateError>> {
-        Box::pin(upkeep::copies::reading::read_beside(self.session, sources))
+        Box::pin(self::update::reading::read_beside(self.session, sources))
     }
 
     /// Brings a copy up to date, and gives the cluster back what that has lost. It reads a sample of the copy, and
@@ -68,17 +69,17 @@ impl<'a> VaultCopies<'a> {
         options: UpdateOptions,
         progress: &'a Progress,
     ) -> BoxFuture<'a, Result<Updated, UpdateError>> {
-        Box::pin(upkeep::copies::update(self.session, copy, options, progress))
+        Box::pin(self::update::update(self.session, copy, options, progress))
     }
 
     /// Reads from those of the copies that this computer looks after that are there, and returns them.
     pub fn read_from_chosen(self) -> BoxFuture<'a, Vec<CopyFolder>> {
-        Box::pin(upkeep::copies::reading::read_from_chosen(self.session))
+        Box::pin(self::update::reading::read_from_chosen(self.session))
     }
 
     /// Gives the cluster back what that has lost of a copy's last state, unless the cluster has a newer one. It does
     /// not write to the copy. Returns whether the state itself had to go back.
     pub fn take_back(self, copy: &'a CopyFolder) -> BoxFuture<'a, Result<bool, UpdateError>> {
-        Box::pin(upkeep::copies::giving_back::take_back(self.session, copy))
+        Box::pin(self::update::giving_back::take_back(self.session, copy))
     }
 }

@@ -8,10 +8,10 @@ use potluck_proto::stripe::Scheme;
 use potluck_sys::executor::ExecutorError;
 
 use super::Quota;
-use super::local::home::HomeError;
 use crate::cluster::join::JoinError;
 use crate::cluster::{Disconnected, PutError, ReadError, Stale, WriteHeadError};
 use crate::exit::ExitCode;
+use crate::local::home::HomeError;
 use crate::vault::VaultError;
 use crate::vault::keyfile::KeyfileError;
 use crate::vault::path::PathError;

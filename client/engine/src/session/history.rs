@@ -1,8 +1,8 @@
 //! Turns the heads on the nodes into one state: which is newest, how certain that is, and how others merge into it.
 
 pub mod ancestry;
+pub mod lost_state;
 pub mod merging;
-pub mod past;
 pub mod state;
 
 use super::Session;

@@ -29,7 +29,7 @@ pub(super) fn window_cost(bytes: u64) -> u64 {
 
 /// What the readers of one session share.
 pub(super) struct Shared {
-    keys: VaultKeys,
+    pub(in crate::session) keys: VaultKeys,
     executor: Executor,
     fetcher: Arc<Fetcher>,
     lists: lists::Lists,

@@ -4,10 +4,7 @@
 //! same key returns the same certificate. The profile, which completes the folder, is written last. Keys from a sheet
 //! or a token are written only once the cluster knows them, so that wrong ones do not stand in the way of the right.
 
-pub mod folders;
-pub mod lost_machine;
-pub mod offline;
-pub mod partner;
+pub mod own_node;
 pub mod succession;
 
 use std::sync::{Arc, Mutex, PoisonError};
@@ -31,22 +28,22 @@ use rand::{Rng, SeedableRng};
 use tokio::time::Instant;
 use zeroize::Zeroizing;
 
+use self::own_node::OwnNode;
+use super::access::vault_policy::VaultAccess;
 use super::error::unless_lost;
 use super::history::state::Heads;
 use super::keyring::Keyring;
-use super::local::catalog::Catalog;
-use super::local::copies::Copies;
-use super::local::home::VaultSettings;
 use super::outage::Outage;
-use super::{CLOSE_DEADLINE, Environment, Fetcher, HomeError, Inner, Session, SessionError, State, VaultFolder};
+use super::{CLOSE_DEADLINE, Environment, Fetcher, Inner, Session, SessionError, State};
 use crate::cluster::address::NodeAddress;
 use crate::cluster::gate::ClientGate;
 use crate::cluster::join::{self, JoinError};
 use crate::cluster::{self, Cluster};
-use crate::session::local::shortcuts;
+use crate::local::catalog::Catalog;
+use crate::local::copies::Copies;
+use crate::local::home::{HomeError, VaultFolder, VaultSettings};
+use crate::local::shortcuts;
 use crate::session::outage::Connection;
-use crate::session::setup::lost_machine::OwnNode;
-use crate::session::upkeep::vault_policy::VaultAccess;
 use crate::session::write::scheme_choice::SchemeChoice;
 use crate::vault::commit::RootPointer;
 use crate::vault::keyfile::{self, Access, Cost, DeviceSecrets, Protection};
@@ -524,7 +521,7 @@ async fn keep(
     Ok(folder.set_keyfile(&written?)?)
 }
 
-async fn unwrap(
+pub(in crate::session) async fn unwrap(
     env: &Environment,
     keyfile: Vec<u8>,
     passphrase: Option<Zeroizing<String>>,

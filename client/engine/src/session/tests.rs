@@ -17,12 +17,12 @@ use potluck_sys::executor::Executor;
 use tempfile::TempDir;
 use tokio::time::Instant;
 
-use super::local::home::VaultSettings;
+use super::maintenance::pruning;
 use super::*;
 use crate::archive::{Backup, BackupOptions, Event, Phase, Source};
 use crate::cluster::tests::fake::{Fault, World};
 use crate::cluster::{PutError, Stale, WriteHeadError};
-use crate::session::upkeep::pruning;
+use crate::local::home::VaultSettings;
 use crate::session::write::writer;
 use crate::vault::entry::Content;
 use crate::vault::keyfile::Access;

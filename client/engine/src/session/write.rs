@@ -10,7 +10,6 @@ pub mod footing;
 pub mod intake;
 pub mod objects;
 pub mod outcome;
-pub mod quota;
 pub mod recording;
 pub mod reuse;
 pub mod scheme_choice;

@@ -12,8 +12,7 @@ use super::observer::NEWEST_STATE;
 use super::prune::{COMMITS, PruneOptions};
 use super::{Notice, Observer, TaskError, waiting};
 use crate::session::gifts::GiftRecord;
-use crate::session::upkeep::ending;
-use crate::session::{Session, SessionError, State};
+use crate::session::{Session, SessionError, State, ending};
 
 /// What a deletion takes away.
 #[derive(Debug, Serialize)]

@@ -6,8 +6,10 @@ use potluck_proto::vault_policy::DEFAULT_DELAY;
 use serde::Serialize;
 
 use crate::known_paths::is_precious;
+use crate::local::choices::Choices;
+use crate::local::erasures::Erasures;
 use crate::loss_rule::{FEW, Loss, RewrittenPictures, is_ignored};
-use crate::session::{Choices, Erasures, Moment, Past, Session, SessionError, State};
+use crate::session::{Moment, Past, Session, SessionError, State};
 use crate::vault::snapshot::Identity;
 use crate::vault::tree::Difference;
 use crate::{dates, human};

@@ -15,8 +15,9 @@ use super::{Notice, Observer, TaskError};
 use crate::archive::{Restore, RestoreOptions, readable_snapshots};
 use crate::exit::ExitCode;
 use crate::human;
+use crate::local::home::Home;
 use crate::os::{FileMetadata, names};
-use crate::session::{Home, ListedSnapshot, Reader, Session, SessionError, State};
+use crate::session::{ListedSnapshot, Reader, Session, SessionError, State};
 use crate::vault::entry::{Entry, Kind};
 
 /// With fewer bytes, round trips take most of the time, and the speed says nothing about a whole restore.

@@ -14,7 +14,7 @@ use super::tags::has_tag;
 use super::{Notice, Observer, TaskError, waiting};
 use crate::archive::readable_snapshots;
 use crate::exit::ExitCode;
-use crate::session::upkeep::pruning;
+use crate::session::maintenance::pruning;
 use crate::session::{ListedSnapshot, Session};
 use crate::vault::snapshot::Snapshot;
 

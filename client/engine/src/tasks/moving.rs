@@ -14,10 +14,11 @@ use serde::Serialize;
 
 pub use self::predecessors::predecessors;
 use super::TaskError;
+use crate::local::catalog::journal::Journal;
 use crate::session::write::{copying, unfinished};
 use crate::session::{
-    CHECKPOINT_INTERVAL, Chunks, Copying, Differences, Draft, FileStream, Journal, ListedSnapshot, Progress, Reader,
-    Session, SessionError, State, Taken, Writer,
+    CHECKPOINT_INTERVAL, Chunks, Copying, Differences, Draft, FileStream, ListedSnapshot, Progress, Reader, Session,
+    SessionError, State, Taken, Writer,
 };
 use crate::vault::entry::{Content, Entry};
 use crate::vault::snapshot::Snapshot;

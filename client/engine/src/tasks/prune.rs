@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use super::observer::NEWEST_STATE;
 use super::{Notice, Observer, TaskError, waiting};
 use crate::exit::ExitCode;
-use crate::session::upkeep::{losses, pruning};
+use crate::session::maintenance::{losses, pruning};
 use crate::session::write::writer;
 use crate::session::{Absent, Loss, Losses, Plan, Progress, Session, SessionError, State, Writer, is_loss};
 

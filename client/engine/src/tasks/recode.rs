@@ -5,7 +5,7 @@ use serde::Serialize;
 
 use super::{Notice, Observer, TaskError, waiting};
 use crate::exit::ExitCode;
-use crate::session::upkeep::recoding;
+use crate::session::maintenance::recoding;
 use crate::session::{Moved, Progress, Session, SessionError, State, Weak, Writer};
 
 /// A nightly recode leaves the rest for the next night after so many milliseconds, so that no backup waits.

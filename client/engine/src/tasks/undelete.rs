@@ -4,7 +4,7 @@ use super::deletions::LargeDeletion;
 use super::observer::NEWEST_STATE;
 use super::selection::pick_forgotten;
 use super::{Notice, Observer, TaskError, waiting};
-use crate::session::upkeep::pruning;
+use crate::session::maintenance::pruning;
 use crate::session::{ListedSnapshot, Session, SessionError, Undo, Undone};
 
 /// Lists snapshots of [`Session::forgotten`] again, in one commit. If one of them is no longer whole, none returns.

@@ -8,7 +8,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::file_group::FileGroup;
 use crate::human;
-use crate::session::{Reader, StateFile, VaultFolder};
+use crate::local::home::VaultFolder;
+use crate::local::state_file::StateFile;
+use crate::session::Reader;
 use crate::vault::merge::{Conflict, original_of};
 use crate::vault::path;
 

@@ -37,7 +37,7 @@ use self::moves::MoveAttempts;
 pub(super) use self::sent::unpublished_key;
 use crate::file_group::FileGroup;
 use crate::human;
-use crate::session::home::is_full;
+use crate::local::home::is_full;
 use crate::vault::path;
 
 const STATE: &str = "state";

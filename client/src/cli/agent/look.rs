@@ -6,9 +6,9 @@ use std::collections::btree_map::{BTreeMap, Entry};
 use std::time::Duration;
 
 use potluck_engine::health::{Findings, Told};
+use potluck_engine::local::home::{DEFAULT_VAULT, VaultFolder};
 use potluck_engine::nightly::{AgentFile, Journal, Settings, awaits_friends, to_spread};
-use potluck_engine::session::home::DEFAULT_VAULT;
-use potluck_engine::session::{Session, VaultFolder};
+use potluck_engine::session::Session;
 use potluck_proto::notice::Urgency;
 
 use crate::cli::context::Context;

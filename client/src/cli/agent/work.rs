@@ -6,11 +6,13 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use potluck_engine::health::{Findings, Told};
+use potluck_engine::local::home::VaultFolder;
+use potluck_engine::local::lineage::Lineage;
 use potluck_engine::nightly::{
     AgentFile, Cause, Journal, Outcome, Profile, RunReport, Settings, StepFacts, StepKind, lacks_key, unattended,
 };
 use potluck_engine::recovery::Recovery;
-use potluck_engine::session::{Environment, Lineage, Session, SessionError, VaultFolder};
+use potluck_engine::session::{Environment, Session, SessionError};
 use potluck_engine::tasks::housekeeping::Housekeeping;
 use potluck_engine::vault::gaps::GapKind;
 use potluck_engine::{ExitCode, human};

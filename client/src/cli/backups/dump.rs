@@ -9,7 +9,7 @@ use anyhow::Context as _;
 use clap::{Args, ValueEnum};
 use potluck_engine::archive::temporary::TempFile;
 use potluck_engine::archive::{Restore, RestoreOptions, size_of};
-use potluck_engine::session::home::expanded;
+use potluck_engine::local::home::expanded;
 use potluck_engine::tasks::dump::{ArchiveFormat, Dumped};
 use potluck_engine::tasks::lookup::find_of_machine;
 use potluck_engine::tasks::selection::pick_for;

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use clap::Args;
 use potluck_engine::archive::{Pattern, Patterns, Restore, RestoreOptions, Selection};
 use potluck_engine::human::short;
-use potluck_engine::session::home::expanded;
+use potluck_engine::local::home::expanded;
 use potluck_engine::session::{ListedSnapshot, Reader, Session, SessionError, State};
 use potluck_engine::tasks::lookup::find_of_machine;
 use potluck_engine::tasks::selection::{keep_those_of, last_quiet_version, pick, pick_for};

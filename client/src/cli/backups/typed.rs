@@ -5,7 +5,7 @@ use std::path::Path;
 
 use potluck_engine::archive::Pattern;
 use potluck_engine::human;
-use potluck_engine::session::home::expanded;
+use potluck_engine::local::home::expanded;
 use potluck_proto::text::{Text, TextError};
 
 use crate::cli::failure::Usage;

@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use potluck_engine::session::home::expanded;
-use potluck_engine::session::{HomeError, SessionError};
+use potluck_engine::local::home::{HomeError, expanded};
+use potluck_engine::session::SessionError;
 use potluck_proto::text::bare;
 
 pub(crate) use self::node::through_node;

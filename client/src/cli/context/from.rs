@@ -7,7 +7,8 @@ use std::path::{Path, PathBuf};
 
 use potluck_engine::copy::{CopyError, CopyFolder, Sources};
 use potluck_engine::human;
-use potluck_engine::session::{Freshness, Opener, Session, VaultFolder};
+use potluck_engine::local::home::VaultFolder;
+use potluck_engine::session::{Freshness, Opener, Session};
 use potluck_engine::tasks::waiting;
 use potluck_proto::id::VaultId;
 use zeroize::Zeroizing;

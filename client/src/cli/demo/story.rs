@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use owo_colors::Style;
 use potluck_engine::human;
-use potluck_engine::session::Home;
+use potluck_engine::local::home::Home;
 use potluck_proto::id::NodeId;
 use potluck_proto::invite::InviteKind;
 use potluck_proto::stripe::Scheme;

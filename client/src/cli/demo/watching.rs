@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use potluck_engine::human;
-use potluck_engine::session::Home;
+use potluck_engine::local::home::Home;
 use tokio::process::Command;
 use tokio::sync::mpsc;
 use tokio::time::timeout;

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use anyhow::Context as _;
-use potluck_engine::session::{Home, VaultFolder};
+use potluck_engine::local::home::{Home, VaultFolder};
 use potluck_engine::vault::keys::VaultSecret;
 use potluck_engine::{ExitCode, human};
 use potluck_sys::durable;

@@ -7,7 +7,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use clap::Args;
-use potluck_engine::session::{Session, SessionError, VaultFolder};
+use potluck_engine::local::home::VaultFolder;
+use potluck_engine::session::{Session, SessionError};
 use potluck_engine::{ExitCode, human};
 use serde::Serialize;
 use serde_json::json;

@@ -2,8 +2,8 @@
 
 use anyhow::Context as _;
 use potluck_engine::human;
+use potluck_engine::local::home::VaultFolder;
 use potluck_engine::message::Message;
-use potluck_engine::session::VaultFolder;
 
 use super::flush::upload;
 use crate::cli::context::Context;

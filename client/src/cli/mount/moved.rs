@@ -2,7 +2,8 @@
 
 use anyhow::Context as _;
 use potluck_engine::human;
-use potluck_engine::session::{Session, VaultFolder};
+use potluck_engine::local::home::VaultFolder;
+use potluck_engine::session::Session;
 use potluck_engine::tasks::moving::predecessors;
 
 use super::start::open_folder;

@@ -4,8 +4,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use potluck_engine::session::home::STAGING;
-use potluck_engine::session::{Session, SessionError, VaultFolder};
+use potluck_engine::local::home::{STAGING, VaultFolder};
+use potluck_engine::session::{Session, SessionError};
 use potluck_engine::{ExitCode, human};
 use serde_json::json;
 

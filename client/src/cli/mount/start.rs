@@ -4,7 +4,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use potluck_engine::human;
-use potluck_engine::session::{Session, SessionError, State, VaultFolder};
+use potluck_engine::local::home::VaultFolder;
+use potluck_engine::session::{Session, SessionError, State};
 use potluck_engine::tasks::selection::pick;
 use potluck_engine::tasks::waiting;
 use zeroize::Zeroizing;

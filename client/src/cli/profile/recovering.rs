@@ -8,9 +8,10 @@ use anyhow::Context as _;
 use bytes::Bytes;
 use potluck_engine::ExitCode;
 use potluck_engine::archive::{FileError, RestoreError};
+use potluck_engine::local::home::{Home, VaultFolder};
 use potluck_engine::nightly::{Done, Ending, RunReport, StepFacts, StepKind, nightly_vault, unattended};
 use potluck_engine::recovery::{Recovery, ShutOut, setup_here};
-use potluck_engine::session::{Home, Session, SessionError, VaultFolder};
+use potluck_engine::session::{Session, SessionError};
 use potluck_engine::vault::keyfile::Protection;
 
 use crate::cli::context::Context;

@@ -6,11 +6,14 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use potluck_engine::erase::exclusions;
+use potluck_engine::local::choices::Choices;
+use potluck_engine::local::home::VaultFolder;
+use potluck_engine::local::lineage::Lineage;
 use potluck_engine::nightly::{
     AgentFile, Done, Ending, Journal, Outcome, Profile, RunReport, SelectionLog, Skip, StepFacts, StepId, StepKind,
     nightly_vault, to_spread, unattended, waits_for_first_friend,
 };
-use potluck_engine::session::{Choices, Lineage, Session, VaultFolder};
+use potluck_engine::session::Session;
 use potluck_engine::{ExitCode, human};
 
 use super::recovering;

@@ -3,8 +3,9 @@
 use futures_util::FutureExt;
 use potluck_engine::ExitCode;
 use potluck_engine::archive::StoreError;
+use potluck_engine::local::home::VaultFolder;
 use potluck_engine::nightly::{Ending, Profile, ProfileError, RunReport, Section, StepKind};
-use potluck_engine::session::{SessionError, VaultFolder};
+use potluck_engine::session::SessionError;
 
 use crate::cli::backups::backup::{Backup, backup};
 use crate::cli::backups::snapshots::{Forget, forget};

@@ -4,7 +4,7 @@ use std::io::{IsTerminal, stderr, stdin};
 
 use clap::Subcommand;
 use potluck_engine::human;
-use potluck_engine::session::VaultFolder;
+use potluck_engine::local::home::VaultFolder;
 use potluck_gateway::{Key, Keys, Rights};
 use serde_json::{Value, json};
 

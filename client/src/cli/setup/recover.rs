@@ -10,10 +10,10 @@ use std::time::Duration;
 use anyhow::Context as _;
 use clap::Args;
 use potluck_engine::cluster::address::NodeAddress;
+use potluck_engine::local::copies::Copies;
+use potluck_engine::local::home::{VaultFolder, expanded};
 use potluck_engine::nightly::Outcome;
 use potluck_engine::recovery::{Plan, Recovery};
-use potluck_engine::session::home::expanded;
-use potluck_engine::session::{Copies, VaultFolder};
 use potluck_engine::{ExitCode, dates, human};
 use potluck_proto::text::same_name;
 

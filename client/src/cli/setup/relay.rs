@@ -7,8 +7,8 @@ use std::io::{BufRead, Read};
 use std::path::{Path, PathBuf};
 
 use potluck_engine::archive::paths::as_stored;
+use potluck_engine::local::home::VaultFolder;
 use potluck_engine::message::Message;
-use potluck_engine::session::VaultFolder;
 use potluck_engine::vault::keys::{VaultSecret, WORD_COUNT};
 use potluck_engine::vault::sheet::RecoverySheet;
 use potluck_node::admin::Decision;

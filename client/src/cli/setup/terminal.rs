@@ -4,8 +4,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use potluck_engine::human;
+use potluck_engine::local::home::VaultFolder;
 use potluck_engine::message::capital;
-use potluck_engine::session::VaultFolder;
 use potluck_engine::vault::keys::VaultSecret;
 use potluck_engine::vault::sheet::RecoverySheet;
 use potluck_proto::human::ByteSize;

@@ -3,7 +3,7 @@
 use potluck_engine::archive::DisplacedFolder;
 use potluck_engine::health::Status;
 use potluck_engine::human;
-use potluck_engine::session::VaultFolder;
+use potluck_engine::local::home::VaultFolder;
 use serde::Serialize;
 
 use crate::cli::terminal::table::Table;

@@ -5,8 +5,7 @@ use std::io::{ErrorKind, IsTerminal, Read};
 use std::path::Path;
 
 use anyhow::{Context, bail};
-use potluck_engine::session::VaultFolder;
-use potluck_engine::session::home::expanded;
+use potluck_engine::local::home::{VaultFolder, expanded};
 use potluck_engine::vault::keyfile::spelling;
 use potluck_process::output::spawn_piped;
 use potluck_process::signals::forward_ctrl_c;

@@ -6,8 +6,9 @@ use std::time::Instant;
 
 use clap::Args;
 use potluck_engine::copy::{CopyError, CopyFolder};
+use potluck_engine::local::copies::Copies;
 use potluck_engine::nightly::{Profile, unattended};
-use potluck_engine::session::{Copies, Progress, Session, UpdateOptions, Updated};
+use potluck_engine::session::{Progress, Session, UpdateOptions, Updated};
 use potluck_engine::{ExitCode, human};
 use serde_json::json;
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use clap::Args;
 use potluck_engine::health::Guarded;
 use potluck_engine::session::Session;
-use potluck_engine::session::local::paper;
+use potluck_engine::session::access::phrase_check;
 use potluck_engine::tasks::theft::Exposure;
 use potluck_engine::tasks::waiting;
 use potluck_engine::{ExitCode, human};
@@ -78,7 +78,7 @@ pub(super) async fn lock(context: &Context<'_>, args: Lock) -> anyhow::Result<Ex
 pub(super) fn check_paper(context: &Context<'_>) -> anyhow::Result<ExitCode> {
     let folder = context.folder()?;
     let words = context.ask_words()?;
-    paper::check_words(&folder, &words, (context.environment.clock)())?;
+    phrase_check::check_words(&folder, &words, (context.environment.clock)())?;
     match context.screen.json {
         true => context.screen.object(&json!({ "checked": true }))?,
         false => context.screen.line("These are the vault's words. Put the paper back, away from this computer.")?,

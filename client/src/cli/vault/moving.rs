@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use clap::Args;
-use potluck_engine::session::home::MOVED;
+use potluck_engine::local::home::MOVED;
 use potluck_engine::session::write::unpublished;
 use potluck_engine::session::{OUTAGE, Progress, State};
 use potluck_engine::tasks::TaskError;
@@ -92,7 +92,7 @@ pub(super) async fn run(context: &Context<'_>, args: MoveVault) -> anyhow::Resul
         human::count(copied.snapshots, "snapshot"),
         human::count(copied.files, "present file")
     ))?;
-    if !potluck_engine::session::Copies::of(from.folder()).all.is_empty() {
+    if !potluck_engine::local::copies::Copies::of(from.folder()).all.is_empty() {
         screen
             .note(format!("your copies stay with the old vault: 'potluck copy NEW-FOLDER --vault {name}' begins one"));
     }

@@ -6,10 +6,9 @@ use std::time::Duration;
 
 use potluck_engine::archive::{PathKind, Source};
 use potluck_engine::human;
+use potluck_engine::local::home::{VaultFolder, expanded};
 use potluck_engine::message::Message;
 use potluck_engine::nightly::Profile;
-use potluck_engine::session::VaultFolder;
-use potluck_engine::session::home::expanded;
 use potluck_proto::text::bare;
 
 use super::guide::{Asker, FoldersAnswer, FoldersQuestion, Guide, YesNoQuestion, refuse};

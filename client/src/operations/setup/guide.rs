@@ -5,8 +5,8 @@
 
 use std::path::PathBuf;
 
+use potluck_engine::local::home::VaultFolder;
 use potluck_engine::message::Message;
-use potluck_engine::session::VaultFolder;
 use potluck_engine::vault::keys::VaultSecret;
 use potluck_engine::vault::sheet::RecoverySheet;
 use potluck_proto::club::Prospect;

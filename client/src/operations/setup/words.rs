@@ -7,9 +7,10 @@ use std::time::Duration;
 
 use potluck_engine::cluster::address::NodeAddress;
 use potluck_engine::cluster::join::JoinError;
+use potluck_engine::local::home::VaultFolder;
 use potluck_engine::message::Message;
-use potluck_engine::session::local::paper;
-use potluck_engine::session::{Environment, Session, SessionError, State, VaultFolder, setup};
+use potluck_engine::session::access::phrase_check;
+use potluck_engine::session::{Environment, Session, SessionError, State, setup};
 use potluck_engine::tasks::waiting;
 use potluck_engine::vault::keyfile::Protection;
 use potluck_engine::vault::keys::VaultSecret;
@@ -140,7 +141,7 @@ pub(super) async fn open<G: Guide>(
         }
     };
     host.words.get_or_init(|| paper.secret.clone());
-    paper::check_words(&vault, &paper.secret, session.now_ms()).map_err(MachineError::from)?;
+    phrase_check::check_words(&vault, &paper.secret, session.now_ms()).map_err(MachineError::from)?;
     Ok((session, state, passphrase))
 }
 
@@ -208,7 +209,7 @@ async fn open_vault(
     let environment = host.environment;
     let protection = protection(passphrase);
     if vault.is_set_up() {
-        paper::check_words(vault, secret, (environment.clock)())?;
+        phrase_check::check_words(vault, secret, (environment.clock)())?;
         let session = host.open(vault, passphrase).await?;
         session.access().unlock(secret.clone())?;
         session.copies().read_from_chosen().await;

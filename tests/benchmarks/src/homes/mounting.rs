@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use potluck_engine::archive::{Pattern, Patterns, Restore, RestoreOptions, Selection};
-use potluck_engine::session::Home;
+use potluck_engine::local::home::Home;
 use potluck_engine::tasks::Unobserved;
 use potluck_engine::tasks::find::find;
 use potluck_engine::vault::snapshot::Snapshot;

@@ -132,7 +132,7 @@ impl Vault {
 
     /// The folder of the read cache.
     pub(super) fn cache(&self) -> Result<PathBuf> {
-        Ok(potluck_engine::session::Home::at(self.client.home().into()).only_or_default(None)?.path().join("cache"))
+        Ok(potluck_engine::local::home::Home::at(self.client.home().into()).only_or_default(None)?.path().join("cache"))
     }
 
     /// Nodes read past the page cache, so they are always cold.

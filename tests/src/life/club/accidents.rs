@@ -191,16 +191,16 @@ impl ClubLife {
         self.seat(at);
         let (environment, sockets) = self.desk.processes.environments(&self.desk.cluster, self.desk.device.ip);
         let session = potluck_engine::session::Session::open(&environment(), self.desk.vault.clone(), None).await?;
-        session.unlock(sheet.secret)?;
-        anyhow::ensure!(session.report_machine(former, fate).await?, "there is nothing to report");
+        session.access().unlock(sheet.secret)?;
+        anyhow::ensure!(session.own_node().report_machine(former, fate).await?, "there is nothing to report");
         self.settle().await;
         let is_first_loss = self.table()?.records().filter(|it| it.cert.zone() == self.friends[at].name).count() == 1;
-        let token = session.invite_successor().await;
+        let token = session.own_node().invite_successor().await;
         match &token {
             Ok(token) => {
                 self.friends[at].machine =
                     self.start_machine(Invitation::Short(token.clone()), self.friends[at].capacity).await?;
-                session.come_back(&environment(), token.clone()).await?;
+                session.own_node().come_back(&environment(), token.clone()).await?;
                 self.report.remedies.insert("succeed".into());
             }
             Err(why) if is_first_loss && self.inviter()?.is_some() => {

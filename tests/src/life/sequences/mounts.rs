@@ -50,10 +50,10 @@ pub(super) async fn mount(
     let work = async |environment: Environment, folder| {
         let settings = Settings { owner: (0, 0), ..Settings::default() };
         let (session, _) = Session::open_anyway(&environment, folder, None).await?;
-        session.cache_on_disk(settings.staging_limit)?;
+        session.offline().cache_on_disk(settings.staging_limit)?;
         let state = match connectivity {
             Connectivity::Online => session.state().await?,
-            Connectivity::Offline => session.last_state().await.context("no offline state")?,
+            Connectivity::Offline => session.offline().last_state().await.context("no offline state")?,
         };
         let staging = Staging::open(&session.folder().path().join("staged"))?;
         let (sender, mut events) = mpsc::channel(EVENTS_LIMIT);

@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use potluck_engine::local::home::Home;
 use potluck_engine::session::gifts::{Gift, GiftCode, GiftError, Recipient};
-use potluck_engine::session::{Environment, Home, Progress, Session, Writer};
+use potluck_engine::session::{Environment, Progress, Session, Writer};
 use potluck_engine::tasks::Unobserved;
 use potluck_proto::stripe::Scheme;
 use potluck_tests::cluster::{SimCluster, quick};

@@ -10,9 +10,9 @@ use tokio::time::Instant;
 
 use crate::archive::error::StoreError;
 use crate::archive::report::{Event, Reporter};
+use crate::local::home::{HomeError, VaultFolder};
 use crate::os::FileIdentity;
 use crate::os::metadata::{fstat, share};
-use crate::session::{HomeError, VaultFolder};
 
 /// How long a backup waits for the lock.
 const TIMEOUT: Duration = Duration::from_secs(600);

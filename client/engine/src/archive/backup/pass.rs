@@ -40,13 +40,14 @@ use crate::archive::secrets::{SEARCHED, Secret, Secrets};
 use crate::archive::upload::{OpenStream, checkpoint};
 use crate::archive::vanished::Vanished;
 use crate::archive::walk::{Found, Unreadable, Walk, key_of};
+use crate::local::catalog::journal::Journal;
+use crate::local::choices::Choices;
 use crate::os::metadata::{Stat, kind};
 use crate::os::xattrs::xattrs;
 use crate::os::{FileIdentity, FileMetadata, Xattrs, names, simulated};
 use crate::session::write::{dedup, unfinished};
 use crate::session::{
-    CHECKPOINT_INTERVAL, Choices, Draft, Holes, Journal, ListedSnapshot, Preparing, Progress, Reader, SessionError,
-    Taken, Writer,
+    CHECKPOINT_INTERVAL, Draft, Holes, ListedSnapshot, Preparing, Progress, Reader, SessionError, Taken, Writer,
 };
 use crate::vault::attributes::{Attributes, Provenance};
 use crate::vault::entry::{Entry, Kind};

@@ -10,7 +10,7 @@ use super::moves::MoveSource;
 use super::parent::{is_alike, was_mounted};
 use super::stat::if_unchanged;
 use crate::archive::walk::{Found, key_of};
-use crate::session::local::disks;
+use crate::local::disks;
 use crate::session::{ListedSnapshot, Reader, Session, State};
 use crate::vault::entry::Entry;
 use crate::vault::path::is_within;

@@ -6,7 +6,8 @@ use bytes::Bytes;
 
 use crate::computers::facts::{Stranger, setup_in, signer_of, strangers};
 use crate::computers::{list, own_devices, plain_name, successor};
-use crate::session::{Lineage, ListedSnapshot, Retired, Session, State, Twin};
+use crate::local::lineage::{Lineage, Retired, Twin};
+use crate::session::{ListedSnapshot, Session, State};
 use crate::vault::setup::Setup;
 
 /// Most other devices whose backups are searched for a former twin.

@@ -21,9 +21,10 @@ pub(super) use self::record::TreeSize;
 use crate::archive::databases::path_of;
 use crate::archive::syncer::Syncer;
 use crate::dates;
+use crate::local::home::{Home, VaultFolder};
 use crate::os::metadata::{lstat, set_owner, stat};
 use crate::os::{FileIdentity, FileMetadata, files};
-use crate::session::{Home, Session, VaultFolder};
+use crate::session::Session;
 
 /// The date and time follow this in the folder's name.
 const NAME_PREFIX: &str = "replaced-by-restore-";

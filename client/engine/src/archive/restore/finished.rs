@@ -9,9 +9,10 @@ use std::path::Path;
 use std::time::UNIX_EPOCH;
 
 use super::RestoreOptions;
+use crate::local::catalog::journal::Journal;
 use crate::os::metadata::lstat;
 use crate::os::{FileIdentity, FileMetadata, NameBytes, simulated};
-use crate::session::{Journal, Session};
+use crate::session::Session;
 use crate::vault::entry::Entry;
 
 pub(super) struct Finished {

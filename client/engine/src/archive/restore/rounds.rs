@@ -29,8 +29,9 @@ use crate::archive::local_repository::LocalRepository;
 use crate::archive::report::{Event, Phase, Reporter, leave_out};
 use crate::archive::syncer::Syncer;
 use crate::archive::unlisted::Unlisted;
+use crate::local::home::Home;
 use crate::os::{NameBytes, simulated};
-use crate::session::{Home, Reader, Session, SessionError};
+use crate::session::{Reader, Session, SessionError};
 use crate::vault::entry::{Content, Entry, Kind};
 
 /// Most files remembered while they wait for nodes. If there are more, the whole tree is scanned again.

@@ -7,8 +7,9 @@ use potluck_proto::verdict::Overview;
 use potluck_proto::wire;
 use serde::{Deserialize, Serialize};
 
+use crate::local::state_file::StateFile;
 use crate::nightly::HOUR_MS;
-use crate::session::{Session, StateFile};
+use crate::session::Session;
 
 /// One member.
 #[derive(Debug, Clone, Default, Serialize)]

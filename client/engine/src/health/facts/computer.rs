@@ -7,9 +7,10 @@ use crate::archive::hosts;
 use crate::archive::paths::as_stored;
 use crate::computers::facts::BackupFacts;
 use crate::health::policy::OVERDUE_MS;
+use crate::local::choices::Choices;
+use crate::local::recovery;
 use crate::nightly::{Profile, SelectionLog};
-use crate::session::local::recovery;
-use crate::session::{Choices, ListedSnapshot, Session, State};
+use crate::session::{ListedSnapshot, Session, State};
 use crate::vault::gaps::{GapKind, Gaps, is_within};
 
 /// A backup that a person starts by hand counts as recent for so many milliseconds.

@@ -7,9 +7,16 @@ use potluck_proto::id::DeviceId;
 
 use crate::health::dismissals::Dismissals;
 use crate::health::policy::ProblemKind;
+use crate::local::choices::Choices;
+use crate::local::copies::Copies;
+use crate::local::erasures::Erasures;
+use crate::local::home::VaultFolder;
+use crate::local::lineage::Lineage;
+use crate::local::omissions::Omissions;
+use crate::local::recovery;
+use crate::local::recovery::RecoveryStanding;
 use crate::nightly::{AgentFile, Hold, Journal, Record, Settings, waits_for_first_friend};
-use crate::session::local::{paper, recovery};
-use crate::session::{Choices, Copies, Erasures, Lineage, Omissions, RecoveryStanding, VaultFolder};
+use crate::session::access::phrase_check;
 use crate::vault::gaps::{Gap, GapKind, Gaps};
 
 /// The facts in a vault's folder. Times are milliseconds since 1970.
@@ -81,7 +88,7 @@ impl LocalFacts {
             is_shutting_out: recovery::shut_out_file(vault).exists(),
             waits_for_first_friend: waits_for_first_friend(vault),
             lineage: Lineage::of(vault),
-            words_checked_ms: paper::words_checked_ms(vault),
+            words_checked_ms: phrase_check::words_checked_ms(vault),
             dismissals: Dismissals::of(vault),
             copies: Copies::of(vault),
             omitted_mounts,

@@ -4,8 +4,8 @@ use potluck_proto::member::VETTING;
 use serde::Serialize;
 
 use crate::human;
+use crate::local::shortcuts;
 use crate::session::Session;
-use crate::session::local::shortcuts;
 
 /// Most machines in one sentence.
 const NAMED: usize = 5;

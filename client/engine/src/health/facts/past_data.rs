@@ -2,7 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::session::{Session, StateFile};
+use crate::local::state_file::StateFile;
+use crate::session::Session;
 
 /// Outlasts the history that the nodes keep.
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]

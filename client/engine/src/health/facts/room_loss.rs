@@ -3,8 +3,9 @@
 use serde::{Deserialize, Serialize};
 
 use super::reports::Reports;
+use crate::local::state_file::StateFile;
 use crate::nightly::{DAY_MS, HOUR_MS};
-use crate::session::{Session, StateFile};
+use crate::session::Session;
 
 /// A room that changes by less than one part in so many has not changed.
 const STEP: u64 = 20;

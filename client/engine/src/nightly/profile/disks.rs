@@ -8,8 +8,10 @@ use potluck_proto::text::Text;
 use super::{FILE_LIMIT, Profile, ProfileError};
 use crate::archive::paths::as_stored;
 use crate::disks::MountedDisks;
-use crate::session::local::disks;
-use crate::session::{Choices, Copies, VaultFolder};
+use crate::local::choices::Choices;
+use crate::local::copies::Copies;
+use crate::local::disks;
+use crate::local::home::VaultFolder;
 use crate::vault::gaps::{GapKind, Gaps, is_within};
 
 impl Profile {

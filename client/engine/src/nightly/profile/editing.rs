@@ -9,9 +9,8 @@ use toml::{Table, Value};
 
 use super::{Profile, ProfileError, Section, items};
 use crate::human;
+use crate::local::home::{DEFAULT_VAULT, VaultFolder, expanded};
 use crate::nightly::{StepId, StepKind};
-use crate::session::VaultFolder;
-use crate::session::home::{DEFAULT_VAULT, expanded};
 
 const PREFACE: &str = "# The nightly backup. 'potluck join' changes its paths, and keeps what else you write here: each key \
 under\n# [backup] is an option of 'potluck backup'. [forget] and [prune] work only on a locked machine.\n";

@@ -7,8 +7,8 @@ use std::path::PathBuf;
 use toml::{Table, Value};
 
 use super::{Profile, ProfileError, RUN_KEYS, is_heading, items};
+use crate::local::home::expanded;
 use crate::nightly::{StepId, StepKind};
-use crate::session::home::expanded;
 
 /// The keys of one step: its own, and those above the sections.
 pub struct Section<'a> {

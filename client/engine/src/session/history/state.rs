@@ -11,8 +11,8 @@ use potluck_proto::sync::Mutex;
 
 use super::merging::{Joined, Unheard};
 use crate::cluster::{HeadsRead, Stale};
+use crate::local::home::{DEFAULT_VAULT, Seen, VaultFolder};
 use crate::session::history::History;
-use crate::session::local::home::{DEFAULT_VAULT, Seen, VaultFolder};
 use crate::session::read::fetch::{Fetcher, Source};
 use crate::session::{Session, SessionError};
 use crate::vault::keys::VaultKeys;

@@ -1,6 +1,6 @@
 //! Read-only lookups, listings and diffs of one state of a vault. None shows the start of a half-sent file.
 
-pub(in crate::session) mod finding;
+pub(crate) mod finding;
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use potluck_proto::id::{ChunkId, Digest};
 pub use self::finding::{Found, Salvage};
 use super::Shared;
 use super::fetch::Source;
-use crate::session::{Session, SessionError, State};
+use crate::session::{Session, SessionError};
 use crate::vault::entry::{Entry, Kind};
 use crate::vault::keys::VaultKeys;
 use crate::vault::pointer::PendingPointer;
@@ -22,17 +22,21 @@ use crate::vault::{NodeStore, StoredObject, VaultError, path};
 /// A state opened for reading. Cheap to clone.
 #[derive(Clone)]
 pub struct Reader {
-    pub(super) shared: Arc<Shared>,
+    pub(in crate::session) shared: Arc<Shared>,
     pub(crate) root: Root,
     overlay: Arc<HashMap<Digest, Bytes>>,
     pub(in crate::session) source: Source,
 }
 
-pub(in crate::session) fn reader(session: &Session, state: &State) -> Reader {
-    let shared = session.inner.readers.clone();
-    let root = state.root.clone();
-    let overlay = state.overlay.clone();
-    Reader { shared, root, overlay, source: state.source.clone() }
+impl Reader {
+    pub(in crate::session) fn new(
+        shared: Arc<Shared>,
+        root: Root,
+        overlay: Arc<HashMap<Digest, Bytes>>,
+        source: Source,
+    ) -> Self {
+        Self { shared, root, overlay, source }
+    }
 }
 
 impl Session {

@@ -3,8 +3,9 @@
 //! The new device is first set up in a folder of its own. So a token that turns out to be of no use changes nothing.
 
 use super::{Wrap, admitted, members_for, owner_cert, prepare_owner};
-use crate::session::local::paper;
-use crate::session::{Environment, Home, HomeError, Recovered, Session, SessionError, VaultFolder};
+use crate::local::home::{Home, HomeError, VaultFolder};
+use crate::session::access::phrase_check;
+use crate::session::{Environment, Recovered, Session, SessionError};
 use crate::vault::keyfile::Protection;
 use crate::vault::keys::VaultSecret;
 use crate::vault::token::DeviceToken;
@@ -48,7 +49,7 @@ pub async fn renew(
     words: VaultSecret,
     protection: Protection<'_>,
 ) -> Result<(), SessionError> {
-    paper::check_words(folder, &words, (env.clock)())?;
+    phrase_check::check_words(folder, &words, (env.clock)())?;
     let new = Home::at(folder.path().into()).vault("successor")?;
     let wrap = Wrap::new(&protection);
     let renewed = async {

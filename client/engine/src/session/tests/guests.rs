@@ -4,8 +4,8 @@ use potluck_proto::id::ChunkId;
 use potluck_proto::stripe::SignedHeader;
 
 use super::*;
-use crate::session::upkeep::losses::let_go;
-use crate::session::upkeep::pruning;
+use crate::session::maintenance::losses::let_go;
+use crate::session::maintenance::pruning;
 use crate::vault::commit::{COMMIT_VERSION, RootPointer};
 use crate::vault::entry::{Entry, Kind};
 use crate::vault::pointer::{Place, StripeRef, Unsealed};

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::cluster::tests::fake::Fake;
-use crate::session::upkeep::{losses, mending, pruning};
+use crate::session::maintenance::{losses, mending, pruning};
 use crate::session::write::writer;
 
 /// Eight nodes, of which the vault's data needs four.

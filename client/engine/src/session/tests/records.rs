@@ -3,7 +3,7 @@
 use potluck_proto::head::VECTOR_LIMIT;
 
 use super::*;
-use crate::session::upkeep::{losses, pruning};
+use crate::session::maintenance::{losses, pruning};
 use crate::session::write::writer;
 use crate::vault::VaultError;
 use crate::vault::entry::{Entry, Kind};

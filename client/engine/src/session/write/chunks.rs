@@ -3,7 +3,8 @@
 use potluck_proto::id::ChunkId;
 
 use super::outcome::Stored;
-use crate::session::{Journal, SessionError};
+use crate::local::catalog::journal::Journal;
+use crate::session::SessionError;
 use crate::vault::NodeStore;
 use crate::vault::content::ContentBuilder;
 use crate::vault::entry::ChunkRef;

@@ -9,8 +9,8 @@ use potluck_proto::head::VersionVector;
 use tokio::time::Instant;
 
 use crate::cluster::Stale;
+use crate::local::home::Seen;
 use crate::session::history::state::{Heads, joined};
-use crate::session::local::home::Seen;
 use crate::session::write::writer;
 use crate::session::{Session, SessionError};
 

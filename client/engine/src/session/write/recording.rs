@@ -6,10 +6,10 @@ use bytes::Bytes;
 use potluck_proto::stripe::SignedHeader;
 
 use super::destination::Destination;
+use crate::local::catalog::chunks::Index;
+use crate::local::catalog::objects::Written;
+use crate::local::catalog::stripes::Facts;
 use crate::session::SessionError;
-use crate::session::local::catalog::chunks::Index;
-use crate::session::local::catalog::objects::Written;
-use crate::session::local::catalog::stripes::Facts;
 use crate::vault::entry::ChunkRef;
 use crate::vault::pack::SealedStripe;
 use crate::vault::pointer::{PendingPointer, Pointer};

@@ -10,8 +10,8 @@ use potluck_proto::scheme::{self, ASSUMED_UPTIME};
 use potluck_proto::stripe::Scheme;
 
 use super::writer::Writer;
+use crate::local::home;
 use crate::session::error::unless_lost;
-use crate::session::local::home;
 use crate::session::{Session, SessionError, State};
 use crate::vault::entry::{Entry, Kind};
 use crate::vault::pack::spine_scheme;

@@ -13,9 +13,9 @@ use potluck_sys::executor::Executor;
 use tokio::time::Instant;
 
 use super::intake::{self, Begun, Intake, Named};
+use crate::local::catalog::chunks::Index;
+use crate::local::disk_cache::Route;
 use crate::session::SessionError;
-use crate::session::local::catalog::chunks::Index;
-use crate::session::local::disk_cache::Route;
 use crate::session::read::fetch::Fetcher;
 use crate::vault::VaultError;
 use crate::vault::content::inline_file;

@@ -10,7 +10,8 @@ use potluck_proto::id::{ChunkId, ID_LEN};
 use super::chunks::{Chunks, note_name};
 use super::sealers::Prepared;
 use super::writer::{Preparing, Writer};
-use crate::session::{Journal, Progress, SessionError};
+use crate::local::catalog::journal::Journal;
+use crate::session::{Progress, SessionError};
 use crate::vault::content::ContentBuilder;
 use crate::vault::entry::Entry;
 

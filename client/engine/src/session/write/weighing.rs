@@ -4,7 +4,8 @@ use std::io::Read;
 
 use super::sealers::{Prepared, Sealed};
 use super::writer::{Preparing, Writer};
-use crate::session::{Journal, SessionError};
+use crate::local::catalog::journal::Journal;
+use crate::session::SessionError;
 
 /// The new chunks of a file, once they are compressed.
 pub(crate) struct Weight<'a> {

@@ -11,8 +11,9 @@ use super::Source;
 use crate::archive::local::Bounded;
 use crate::archive::{Displacer, Reporter, Restore, RestoreError, RestoreOptions, RestoreStats, databases};
 use crate::dates;
+use crate::local::home::Home;
 use crate::os::{FileMetadata, names};
-use crate::session::{Home, Session};
+use crate::session::Session;
 use crate::vault::entry::{Entry, Kind};
 use crate::vault::path;
 

@@ -3,8 +3,9 @@
 //! The live files are in the vault already, so this does not depend on the outcome of the run's backups.
 
 use super::{Chores, Housekeeping};
-use crate::session::upkeep::pruning;
-use crate::session::{Choices, Draft, ListedSnapshot, State, Writer};
+use crate::local::choices::Choices;
+use crate::session::maintenance::pruning;
+use crate::session::{Draft, ListedSnapshot, State, Writer};
 use crate::tasks::TaskError;
 use crate::vault::snapshot::{PRESENT_FILES, Snapshot};
 

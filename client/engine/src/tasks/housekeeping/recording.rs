@@ -8,7 +8,8 @@ use super::{Chores, Housekeeping};
 use crate::computers::facts::series_of;
 use crate::computers::notes::Notes;
 use crate::computers::{AgentRule, Consent, Note, Wish, own_devices, plain_name};
-use crate::session::{Choices, ListedSnapshot, OwnClock};
+use crate::local::choices::Choices;
+use crate::session::{ListedSnapshot, OwnClock};
 use crate::tasks::TaskError;
 
 impl Housekeeping<'_> {

@@ -9,8 +9,9 @@ use crate::computers::facts::{BackupFacts, series_of};
 use crate::computers::notes::Notes;
 use crate::computers::{self, ComputerRecord, DAY_MS, Keep};
 use crate::human;
-use crate::session::upkeep::pruning;
-use crate::session::{Lineage, ListedSnapshot, Mended, SessionError, State, Whose, is_loss};
+use crate::local::lineage::Lineage;
+use crate::session::maintenance::pruning;
+use crate::session::{ListedSnapshot, Mended, SessionError, State, Whose, is_loss};
 use crate::tasks::TaskError;
 
 /// The vault as one round of thinning finds it.

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use crate::human;
-use crate::session::upkeep::mending;
+use crate::session::maintenance::mending;
 use crate::session::{Mended, SessionError, Writer};
 use crate::tasks::Observer;
 

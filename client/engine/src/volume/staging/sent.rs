@@ -9,7 +9,7 @@ use bytes::Bytes;
 
 use super::format::Sent;
 use super::{Change, Frozen, SENT, Staging, Version, format};
-use crate::session::home::is_full;
+use crate::local::home::is_full;
 
 /// Comes before the key of an unpublished upload in [`Sent`]. No file's key begins with it.
 const UNPUBLISHED: &[u8] = b"\0";

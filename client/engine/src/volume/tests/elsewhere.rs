@@ -7,7 +7,7 @@ use potluck_proto::id::StripeId;
 
 use super::*;
 use crate::cluster::tests::fake::Fake;
-use crate::session::upkeep::pruning;
+use crate::session::maintenance::pruning;
 use crate::session::{Meta, Progress, Writer};
 use crate::volume::staging::Scope;
 

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use potluck_engine::disks::MountedDisks;
 use potluck_engine::human;
-use potluck_engine::session::home::expanded;
+use potluck_engine::local::home::expanded;
 use potluck_proto::text::{self, Line, Text, TextError};
 
 use crate::cli::backups::typed;

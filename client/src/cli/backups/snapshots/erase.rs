@@ -7,9 +7,9 @@ use std::sync::Arc;
 use anyhow::ensure;
 use potluck_engine::archive::paths::{absolute, as_stored};
 use potluck_engine::erase::{Erased, Erasure};
+use potluck_engine::local::home::expanded;
 use potluck_engine::message::Message;
 use potluck_engine::session::Progress;
-use potluck_engine::session::home::expanded;
 use potluck_engine::{ExitCode, human};
 use serde_json::json;
 

@@ -3,7 +3,7 @@
 use potluck_engine::human;
 use potluck_engine::nightly::unattended;
 use potluck_engine::session::Session;
-use potluck_engine::session::local::paper;
+use potluck_engine::session::access::phrase_check;
 use potluck_engine::vault::keys::VaultSecret;
 use potluck_proto::club::Consequences;
 use serde::Serialize;
@@ -181,7 +181,7 @@ impl Dialogue<'_> {
     /// Verifies the recovery phrase, and keeps it in the context for the rest of the action.
     pub(super) fn take_words(&self, typed: &str) -> anyhow::Result<()> {
         let words = VaultSecret::from_words(typed)?;
-        paper::check_words(&self.context.folder()?, &words, now_ms())?;
+        phrase_check::check_words(&self.context.folder()?, &words, now_ms())?;
         self.context.words.get_or_init(|| words);
         Ok(())
     }

@@ -5,9 +5,9 @@ use std::path::Path;
 
 use anyhow::ensure;
 use potluck_engine::human;
+use potluck_engine::local::home::expanded;
 use potluck_engine::message::Message;
 use potluck_engine::session::gifts::{Gift, GiftCode, Recipient};
-use potluck_engine::session::home::expanded;
 use potluck_proto::text::bare;
 
 use super::form::{Dialogue, Form};

@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use potluck_engine::human;
+use potluck_engine::local::home::VaultFolder;
 use potluck_engine::message::Message;
 use potluck_engine::nightly::Profile;
-use potluck_engine::session::{Session, VaultFolder};
+use potluck_engine::session::Session;
 use potluck_node::admin::Setting;
 use potluck_node::network::route::how_to_forward;
 use potluck_proto::human::ByteSize;

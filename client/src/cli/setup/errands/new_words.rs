@@ -7,9 +7,11 @@ use std::sync::OnceLock;
 
 use anyhow::ensure;
 use potluck_engine::ExitCode;
+use potluck_engine::local::copies::Copies;
+use potluck_engine::local::home::VaultFolder;
 use potluck_engine::message::Message;
+use potluck_engine::session::Session;
 use potluck_engine::session::setup::use_up;
-use potluck_engine::session::{Copies, Session, VaultFolder};
 use potluck_engine::vault::keyfile::Protection;
 use potluck_engine::vault::keys::VaultSecret;
 use potluck_proto::invite::{Invitation, ShortToken};

@@ -3,8 +3,9 @@
 use std::path::PathBuf;
 
 use potluck_engine::human;
+use potluck_engine::local::home::Home;
 use potluck_engine::recovery::{LostComputer, Plan, Recovery};
-use potluck_engine::session::{Home, Session};
+use potluck_engine::session::Session;
 
 use super::Recover;
 use crate::cli::context::Context;

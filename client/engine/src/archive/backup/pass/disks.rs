@@ -14,9 +14,9 @@ use crate::archive::backup::parent::{ParentScan, is_fleeting, is_older, place_of
 use crate::archive::error::FileError;
 use crate::archive::walk::{Found, Walk};
 use crate::known_paths::comes_and_goes;
+use crate::local::disks;
 use crate::loss_rule::FEW;
 use crate::os::{FileMetadata, names};
-use crate::session::local::disks;
 use crate::session::{Reader, SessionError};
 use crate::vault::attributes::Provenance;
 use crate::vault::entry::{Entry, Kind};

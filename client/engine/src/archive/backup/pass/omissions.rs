@@ -9,9 +9,11 @@ use crate::archive::backup::stat::birth_ns;
 use crate::archive::filter::CACHE_FILE;
 use crate::archive::walk::{Found, Walk, key_of};
 use crate::known_paths::{PathKind, comes_and_goes, is_precious};
+use crate::local::lineage::Lineage;
+use crate::local::omissions::Omissions;
 use crate::os::metadata::lstat;
 use crate::os::{FileMetadata, NameBytes, names};
-use crate::session::{Lineage, ListedSnapshot, Omissions, Reader, Session, SessionError, State};
+use crate::session::{ListedSnapshot, Reader, Session, SessionError, State};
 use crate::vault::gaps::{Gap, GapKind, Gaps, is_within};
 use crate::vault::snapshot::Snapshot;
 

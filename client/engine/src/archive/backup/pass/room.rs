@@ -10,8 +10,9 @@ use crate::archive::backup::parent::{ParentScan, Unread};
 use crate::archive::local::{allocated_len, open};
 use crate::archive::report::Event;
 use crate::archive::walk::Found;
+use crate::local::catalog::journal::Journal;
 use crate::session::write::weighing;
-use crate::session::{Journal, Reader, Session, SessionError, Weight, Writer};
+use crate::session::{Reader, Session, SessionError, Weight, Writer};
 
 /// A backup with fewer new bytes than this, and than a sixteenth of its room, is spared a second walk.
 const UNCHECKED: u64 = 8 << 20;

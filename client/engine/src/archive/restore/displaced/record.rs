@@ -6,8 +6,10 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
+use crate::local::home::{Home, VaultFolder};
+use crate::local::state_file::StateFile;
 use crate::os::NameBytes;
-use crate::session::{Home, Session, StateFile, VaultFolder};
+use crate::session::Session;
 
 /// Above this many records, those of folders that may only be on an unplugged disk are dropped too.
 const RECORD_LIMIT: usize = 1000;

@@ -14,9 +14,9 @@ use tokio::time::Instant;
 
 use super::offer::{Cause, Link, Offer, Offered, Unheard};
 use super::{Joined, guest_folder, tombstones};
+use crate::session::SessionError;
 use crate::session::error::is_loss;
 use crate::session::history::History;
-use crate::session::{Session, SessionError};
 use crate::vault::entry::{Entry, Kind};
 use crate::vault::keys::VaultKeys;
 use crate::vault::snapshot::{NEVER, Snapshot};

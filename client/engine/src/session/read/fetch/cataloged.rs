@@ -15,8 +15,8 @@ use potluck_proto::id::StripeId;
 
 use super::Fetcher;
 use crate::cluster::{Proof, ReadError};
-use crate::session::local::catalog::Catalog;
-use crate::session::local::catalog::journal::Journal;
+use crate::local::catalog::Catalog;
+use crate::local::catalog::journal::Journal;
 use crate::session::{Portion, SessionError};
 use crate::vault::VaultError;
 use crate::vault::pointer::Pointer;

@@ -15,8 +15,8 @@ use potluck_proto::sync::Mutex;
 use tokio::sync::OnceCell;
 
 use crate::cluster::{Cluster, Proof};
+use crate::local::disk_cache::{DiskCache, Route};
 use crate::lru::Lru;
-use crate::session::local::disk_cache::{DiskCache, Route};
 use crate::vault::keys::VaultKeys;
 use crate::vault::pages::Pages;
 

@@ -12,7 +12,7 @@ use tokio::sync::{OwnedMutexGuard, OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::JoinSet;
 
 use super::run::{Run, SLACK};
-use crate::session::local::disk_cache::Route;
+use crate::local::disk_cache::Route;
 use crate::session::read::fetch::Slot;
 use crate::session::read::file::{FileReader, GROUP_LIMIT};
 use crate::session::read::window_cost;

@@ -1,0 +1,6 @@
+//! Who may use a vault: its devices, its recovery sheet, and the policy that its recovery phrase signs.
+
+pub mod devices;
+pub mod phrase_check;
+pub mod sheet;
+pub mod vault_policy;

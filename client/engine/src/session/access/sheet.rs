@@ -1,0 +1,97 @@
+//! Picks the nodes that a recovery sheet or a token names, and notices when a printed sheet is out of date.
+
+use std::collections::BTreeSet;
+
+use potluck_proto::advertisement::is_global;
+use rand::seq::SliceRandom;
+
+use super::vault_policy::VaultAccess;
+use crate::local::home;
+use crate::session::{Session, SessionError};
+use crate::vault::sheet::{NODES_LIMIT, RecoverySheet, SheetNode, name_of};
+
+impl VaultAccess<'_> {
+    /// The recovery sheet. Show it to the vault's owner only.
+    pub fn recovery_sheet(self) -> Result<RecoverySheet, SessionError> {
+        let secret = self.session.secret()?.clone();
+        let nodes = self.contacts();
+        if let Err(error) = self.remember_sheet(&nodes) {
+            // Only the later warning about an outdated sheet depends on this.
+            tracing::warn!(%error, "cannot save the recovery sheet's list of nodes");
+        }
+        Ok(RecoverySheet { secret, cluster: self.session.cluster_id(), nodes })
+    }
+
+    /// A warning if the recovery sheet that this device last showed is outdated: one of its nodes has left the cluster,
+    /// or fewer than two still have the printed address.
+    #[must_use]
+    pub fn sheet_doubt(self) -> Option<String> {
+        let advice =
+            "If none of them is up, you must know another's address: print a new one with 'potluck vault sheet'";
+        outdated_sheet(self.session).map(|why| format!("{why}. {advice}"))
+    }
+
+    /// Picks bootstrap nodes for another machine, preferably up and in different zones. The pick is random, so an
+    /// operator cannot arrange to own them all. Each node comes with a local and a public address.
+    pub(crate) fn contacts(self) -> Vec<SheetNode> {
+        let view = self.session.inner.cluster.members().view();
+        let mut records: Vec<_> = view.table.members().filter(|record| !record.addresses.is_empty()).collect();
+        self.session.inner.with_rng(|rng| records.shuffle(rng));
+        // Include a node with a DNS name, since names outlast addresses.
+        if let Some(named) = records.iter().position(|record| name_of(&view.table, &record.node()).is_some()) {
+            records.swap(0, named);
+        }
+        let mut zones = BTreeSet::new();
+        // A new machine has no rendezvous node yet. A node that has just joined does not know whether it is hidden.
+        records.sort_by_cached_key(|record| {
+            (
+                view.table.way(&record.node()).is_hidden(),
+                !view.up.contains(&record.node()),
+                !view.table.way(&record.node()).is_open(),
+                !zones.insert(record.cert.zone()),
+            )
+        });
+        let nodes = records.iter().take(NODES_LIMIT).map(|record| {
+            // If all addresses are private, the second is the one that other nodes see.
+            let is_outer = is_global(record.addresses[0].ip());
+            let other = record.addresses.iter().skip(1).find(|address| is_global(address.ip()) != is_outer);
+            let other = other.or(record.addresses.get(1).filter(|_| !is_outer));
+            SheetNode {
+                node: record.node(),
+                addresses: record.addresses.iter().take(1).chain(other).copied().collect(),
+                name: name_of(&view.table, &record.node()),
+            }
+        });
+        nodes.collect()
+    }
+
+    pub(crate) fn remember_sheet(self, nodes: &[SheetNode]) -> Result<(), SessionError> {
+        let sheet = nodes.to_vec();
+        self.session.change_profile(|profile| home::VaultSettings { sheet, ..profile })
+    }
+}
+
+/// Why the sheet is out of date, if it is.
+pub(crate) fn outdated_sheet(session: &Session) -> Option<String> {
+    let named = session.inner.profile().sheet;
+    let members = session.inner.cluster.members();
+    let ring = members.ring();
+    let table = members.view().table;
+    let there: Vec<&SheetNode> = named.iter().filter(|named| ring.contains(&named.node)).collect();
+    let is_found = |named: &&&SheetNode| {
+        let record = table.record(&named.node);
+        (named.name.is_some() && named.name == name_of(&table, &named.node))
+            || record.is_some_and(|record| named.addresses.iter().any(|address| record.addresses.contains(address)))
+    };
+    let found = there.iter().filter(is_found).count();
+    // From another house, only an open machine is of any use.
+    let is_open = |node: &_| table.way(node).is_open();
+    let old = match table.members().filter(|record| is_open(&record.node())).count() {
+        _ if named.is_empty() => false,
+        0 => there.len() < NODES_LIMIT.min(ring.len()) || found < 2.min(ring.len()),
+        open => there.iter().filter(is_found).filter(|named| is_open(&named.node)).count() < open.min(2),
+    };
+    old.then(|| {
+        format!("the recovery sheet names {found} of the cluster's {} nodes at their current addresses", ring.len())
+    })
+}

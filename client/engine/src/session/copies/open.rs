@@ -1,0 +1,63 @@
+//! Opens a vault from folders alone: copies, and those of stopped nodes. It sends nothing, and changes nothing.
+
+mod fallback;
+
+use std::sync::Arc;
+
+use potluck_proto::cert::{DeviceCert, Rights};
+use potluck_proto::key::SecretKey;
+use zeroize::Zeroizing;
+
+use crate::copy::{CopyError, Sources};
+use crate::local::home::{Home, HomeError, VaultFolder, VaultSettings};
+use crate::session::copies::update::UpdateError;
+use crate::session::setup::{assemble, unwrap};
+use crate::session::{Environment, Session, SessionError};
+use crate::vault::keyfile::{Access, DeviceSecrets};
+use crate::vault::keys::VaultSecret;
+
+/// What opens a vault's folders.
+pub enum Opener<'a> {
+    /// The vault's words.
+    Words(VaultSecret),
+    /// A device that is set up on this machine, with its passphrase.
+    Device(&'a VaultFolder, Option<&'a str>),
+}
+
+pub(crate) async fn open(env: &Environment, sources: Sources, opener: Opener<'_>) -> Result<Session, UpdateError> {
+    let (secrets, cert) = match opener {
+        Opener::Words(words) => {
+            let device = SecretKey::generate(&mut env.rng()?);
+            let cert = DeviceCert::issue(&words.signing(), device.public().into(), Rights::ALL, (env.clock)(), 0);
+            (DeviceSecrets { device, vault: Access::Owner(words) }, cert)
+        }
+        Opener::Device(folder, passphrase) => {
+            let keyfile = folder.keyfile().map_err(SessionError::from)?;
+            let keyfile = keyfile.ok_or(SessionError::Mismatch("the key file is missing"))?;
+            let secrets = unwrap(env, keyfile, passphrase.map(|it| Zeroizing::new(it.into()))).await?;
+            (secrets, folder.certs().map_err(SessionError::from)?.0)
+        }
+    };
+    let (vault_cert, table) = sources.table().ok_or(CopyError::NoState)?;
+    let cluster = vault_cert.cluster();
+    let vault = vault_cert.vault();
+    let profile = VaultSettings { cluster, vault, scheme: None, noted: None, coded: None, sheet: Vec::new() };
+    // What it notes must not mix with what a device has seen of the cluster.
+    let scratch = tempfile::Builder::new().prefix("potluck-").tempdir();
+    let scratch = scratch.map_err(|source| SessionError::from(HomeError::Io { path: std::env::temp_dir(), source }))?;
+    let folder = Home::at(scratch.path().into()).vault("copy").map_err(SessionError::from)?;
+    folder.make().map_err(SessionError::from)?;
+    let session = assemble(env, folder, secrets, (cert, vault_cert), table, profile)?;
+    session.inner.fetcher.catalog().do_without();
+    *session.inner.scratch.lock() = Some(scratch);
+    let sources = Arc::new(sources);
+    session.cluster().read_only_from(sources.clone());
+    if session.history().read_heads().await?.heads.is_empty() {
+        session.close().await;
+        return Err(CopyError::NoState.into());
+    }
+    if let Some(warning) = fallback::choose_state(&session, &sources).await? {
+        session.inner.fallback.get_or_init(|| warning);
+    }
+    Ok(session)
+}

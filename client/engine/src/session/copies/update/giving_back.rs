@@ -1,0 +1,108 @@
+//! Gives the cluster back the stripes and the heads that only a copy has.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use potluck_proto::codec::Codec;
+use potluck_proto::head::{HeadSet, Offered, SignedHead};
+use potluck_proto::id::StripeId;
+use potluck_proto::stripe::SignedHeader;
+
+use super::{PASS_DEADLINE, STRIPE_DEADLINE, Update, UpdateError, Updated, newest_live_set};
+use crate::copy::{CopyError, CopyFolder, Saved, Sources};
+use crate::session::{Progress, Session};
+
+/// The nodes are asked about all stripes if there are no more than this, or if they miss any.
+const FEW: usize = 1024;
+
+/// The maximal heads of the cluster and a copy, and those of them that only the copy has.
+pub(super) fn join(session: &Session, of_cluster: &[SignedHead], of_copy: &[SignedHead]) -> (HeadSet, Vec<SignedHead>) {
+    let mut all = HeadSet::default();
+    let own = (session.vault_id(), session.cluster_id());
+    of_cluster.iter().for_each(|head| _ = all.offer(head.clone()));
+    let is_new = |head: &&SignedHead| (head.vault(), head.cluster) == own && all.offer((*head).clone()) == Offered::New;
+    let mut lost = Vec::from_iter(of_copy.iter().filter(is_new).cloned());
+    lost.retain(|head| all.contains(&head.id()));
+    (all, lost)
+}
+
+pub(crate) async fn take_back(session: &Session, copy: &CopyFolder) -> Result<bool, UpdateError> {
+    let update = Update { session, copy, progress: &Progress::default() };
+    let last = update.on_disk(STRIPE_DEADLINE, |copy| copy.last_state(u64::MAX)).await?.unwrap_or_default();
+    let heads = session.history().read_heads().await?.heads;
+    let lost_heads = update.with_heads_of(&heads, &last)?.1;
+    // A newer state may have pruned much of what the copy has.
+    if lost_heads.is_empty() && heads.iter().any(|head| !last.heads.contains(head)) {
+        return Ok(false);
+    }
+    // A copy may have got its last state without the blocks. Those heads would make the cluster unreadable too.
+    if !lost_heads.is_empty() {
+        let mut sources = Sources::new(session.vault_id());
+        let open = move |copy: &CopyFolder| sources.add_copy(copy.clone()).map(|_| sources);
+        session.cluster().read_from(update.on_disk(STRIPE_DEADLINE, open).await?);
+        update.target(&last).await?;
+    }
+    let mut needed = update.on_disk(PASS_DEADLINE, CopyFolder::stripes).await?;
+    needed.retain(|stripe| !last.is_leftover(stripe));
+    let live_set = newest_live_set(&heads).max(newest_live_set(&lost_heads));
+    update.give_back(needed, (&lost_heads, live_set), &mut Updated::default()).await?;
+    Ok(!lost_heads.is_empty())
+}
+
+impl Update<'_> {
+    /// Like [`join`]. The nodes take no head of a revoked device, and a state without it would give its backups up.
+    pub(super) fn with_heads_of(
+        &self,
+        heads: &[SignedHead],
+        last: &Saved,
+    ) -> Result<(HeadSet, Vec<SignedHead>), CopyError> {
+        let (all, lost) = join(self.session, heads, &last.heads);
+        if lost.iter().any(|head| self.session.cluster().members().table().revoked(&head.device)) {
+            return Err(CopyError::Ahead("the device that made them has been revoked".into()));
+        }
+        Ok((all, lost))
+    }
+
+    /// Puts those of the copy's stripes again that are lost whatever the absent nodes have, and then the lost heads.
+    pub(super) async fn give_back(
+        &self,
+        kept: BTreeSet<StripeId>,
+        (heads, live_set): (&[SignedHead], u64),
+        done: &mut Updated,
+    ) -> Result<(), UpdateError> {
+        let cluster = self.session.cluster();
+        if heads.is_empty() && kept.len() > FEW && !cluster.misses_data(self.session.vault_id()).await {
+            return Ok(());
+        }
+        let missing = cluster.missing_among_present(&Vec::from_iter(kept)).await;
+        let away = missing.silent.len();
+        for (stripe, lacking) in missing.stripes.into_iter().filter(|(_, lacking)| lacking.is_none_or(|it| it > away)) {
+            let code = move |copy: &CopyFolder| {
+                Ok(copy.load(&stripe).filter(|it| lacking.is_some() || it.0.scheme.k() > away).and_then(coded))
+            };
+            let Some((header, shards)) = self.on_disk(STRIPE_DEADLINE, code).await? else { continue };
+            Progress::add(&self.progress.bytes_sent, shards.iter().map(|shard| shard.len() as u64).sum());
+            match cluster.put_stripe(&header, shards, live_set).await {
+                Ok(_) => done.given_back += 1,
+                Err(why) => (done.not_taken, done.refusal) = (done.not_taken + 1, Some(why.to_string())),
+            }
+        }
+        for head in heads {
+            if let Some(why) = &done.refusal {
+                return Err(CopyError::Ahead(why.clone()).into());
+            }
+            cluster.write_head(head).await.map_err(|why| CopyError::Ahead(why.to_string()))?;
+        }
+        Ok(())
+    }
+}
+
+/// Adds the parity to a stripe's data shards.
+fn coded((header, data): (SignedHeader, Bytes)) -> Option<(SignedHeader, Vec<Bytes>)> {
+    let scheme = header.scheme;
+    let len = header.shard_len as usize;
+    let mut parity = vec![0; scheme.m() * len];
+    Codec::new(scheme).encode(&data, &mut parity).ok()?;
+    let shards = |bytes: Bytes| (0..bytes.len() / len).map(move |index| bytes.slice(index * len..(index + 1) * len));
+    Some((header, shards(data).chain(shards(parity.into())).collect()))
+}

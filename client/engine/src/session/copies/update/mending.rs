@@ -1,0 +1,31 @@
+//! Mends a vault with the chunks in a copy's stripes: those from before a prune or recode, and those that nodes refuse.
+
+use super::{PASS_DEADLINE, Update, UpdateError};
+use crate::session::Progress;
+use crate::session::maintenance::mending;
+use crate::session::maintenance::mending::CopiedData;
+use crate::session::read::fetch::Source;
+use crate::session::read::traversal::all_trees;
+
+impl Update<'_> {
+    /// Returns the stored bytes that the vault has again.
+    pub(super) async fn mend_vault(&self) -> Result<u64, UpdateError> {
+        let session = self.session;
+        let (mut states, stripes) = self.on_disk(PASS_DEADLINE, |copy| Ok((copy.states(), copy.stripes()?))).await?;
+        states.dedup_by(|later, earlier| later.heads == earlier.heads);
+        let mut trees = Vec::new();
+        for saved in states.into_iter().rev() {
+            session.inner.keyring.reach(&saved.heads);
+            match session.offline().recalled(saved.heads, Source::Cluster).await {
+                Ok(state) => trees.extend(all_trees(&state.root, &state.snapshots)),
+                Err(error) => tracing::warn!(%error, "an earlier state of a copy cannot be searched for lost data"),
+            }
+        }
+        if trees.is_empty() {
+            return Ok(0);
+        }
+        Ok(mending::mend_from(&mut session.writer().await?, CopiedData { trees, stripes }, &Progress::default())
+            .await?
+            .bytes)
+    }
+}

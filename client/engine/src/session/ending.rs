@@ -1,0 +1,27 @@
+//! A vault ends when its owner deletes its contents or the cluster's operator ends it.
+
+use potluck_proto::ending::Ending;
+
+use crate::session::{Ended, Session, SessionError, Writer};
+
+pub(crate) fn ended(session: &Session) -> Option<Ended> {
+    let table = session.inner.cluster.members().view().table;
+    let ending = table.ending(&session.vault_id()).filter(|ending| ending.ends());
+    ending.map(Ending::issued_ms).map(|since_ms| Ended { since_ms })
+}
+
+impl Session {
+    /// Fails if the vault has ended, or a revoked device could read the changes.
+    pub(crate) fn takes_changes(&self) -> Result<(), SessionError> {
+        self.inner.keyring.may_seal()?;
+        self.ended().map_or(Ok(()), |ended| Err(SessionError::Ended(ended)))
+    }
+}
+
+/// Removes all files, snapshots and devices in the next commit. A prune then frees their space.
+pub fn remove_all(writer: &mut Writer) -> Result<(), SessionError> {
+    writer.session.may_remove()?;
+    writer.changes.clear();
+    (writer.joined.files, writer.joined.snapshots, writer.dirty) = (None, None, true);
+    Ok(())
+}

@@ -1,0 +1,101 @@
+//! Lets a vault go on after the commit of an owner's head is lost, or a part of a tree that its merge needs.
+//!
+//! Only that commit leads to the files and snapshots of its state, so they go with it. Concurrent states and the
+//! snapshots that backup-only devices still offer are kept. Of states that cannot be merged, all readable parts are.
+
+use std::collections::HashMap;
+
+use potluck_proto::head::SignedHead;
+
+use crate::cluster::{ReadError, Stale};
+use crate::session::SessionError;
+use crate::session::history::History;
+use crate::session::history::merging::Joined;
+use crate::session::history::state::Heads;
+use crate::vault::commit::{Commit, RootPointer};
+
+/// The newest states of a vault whose commits cannot be read, or not be merged.
+#[derive(Debug, Clone)]
+pub struct LostState {
+    /// When the last of them was committed, milliseconds since 1970, by its writer's clock.
+    pub committed_ms: u64,
+    /// Nodes that may have it: those that do not answer, and those that were declared lost.
+    pub away: usize,
+    heads: Vec<SignedHead>,
+    /// A loss keeps the other heads from being merged.
+    blocks_merge: bool,
+}
+
+impl History<'_> {
+    /// Looks for owners' heads whose commits are out of reach. Without a quorum it finds none. A commit that can be
+    /// fetched but not decoded is no loss: a newer program may have written it.
+    pub async fn lost_state(self) -> Result<Option<LostState>, SessionError> {
+        let read = self.read_heads().await?;
+        let keys = &self.session.inner.keys;
+        if matches!(read.stale, Some(Stale::TooFew { .. })) {
+            return Ok(None);
+        }
+        let store = self.scratch();
+        let mut heads = Vec::new();
+        let mut commits = HashMap::new();
+        let mut others = Vec::new();
+        for head in read.heads.into_iter().filter(|head| !head.is_guests()) {
+            let root = RootPointer::open(keys, &head.root)?;
+            match Commit::load(&store, keys, &root).await.map_err(SessionError::from) {
+                Err(SessionError::Read(ReadError::NotFound { .. } | ReadError::Unreadable { .. })) => {
+                    // If all replicas have gone back to older images, no inventory lists this stripe.
+                    self.session
+                        .cluster()
+                        .enroll_lacking(self.session.vault_id(), [root.pointer.stripe].into_iter(), head.live_set)
+                        .await;
+                    commits.insert(root.pointer.into(), true);
+                    heads.push(head);
+                }
+                other => others.push(other.map(|_| head)?),
+            }
+        }
+        let mut joined = Joined::default();
+        if others.len() > 1 {
+            self.join(&mut self.scratch(), &mut joined, &others).await?;
+        }
+        let blocks_merge = !joined.lacking.is_empty();
+        let lacking = joined.lacking;
+        let struck = heads.iter().chain(others.iter().filter(|_| blocks_merge));
+        let Some(committed_ms) = struck.map(|head| head.created_ms).max() else { return Ok(None) };
+        let (away, is_passing) = self.session.maintenance().who_may_have(&commits).await;
+        let missing = self.session.cluster().missing_among(&lacking).await;
+        let is_passing = is_passing || lacking.iter().any(|stripe| !missing.stripes.contains_key(stripe));
+        let away = away.max(self.session.maintenance().with_those_called_lost(missing.silent).len());
+        Ok((!is_passing).then_some(LostState { committed_ms, away, heads, blocks_merge }))
+    }
+}
+
+impl LostState {
+    /// Gives up these heads, whatever they lead to.
+    pub(crate) fn of(heads: Vec<SignedHead>) -> Self {
+        Self { committed_ms: 0, away: 0, heads, blocks_merge: false }
+    }
+
+    /// Whether the loss only keeps states from being merged, so that accepting it keeps all that can be read.
+    #[must_use]
+    pub fn is_partial(&self) -> bool {
+        self.heads.is_empty()
+    }
+
+    /// Takes the lost heads out of those to be merged.
+    pub(crate) fn leave_out(&self, read: &mut Heads) {
+        read.heads.retain(|head| self.heads.iter().all(|lost| lost.id() != head.id()));
+        read.salvages = self.blocks_merge;
+    }
+
+    /// Makes the next commit supersede the lost heads. This must follow all merges: a state that includes a head but
+    /// lacks its files looks as if it had removed them.
+    pub(crate) fn supersede(&self, joined: &mut Joined) {
+        for head in &self.heads {
+            joined.vector.join(&head.vector);
+            joined.left_out.insert(head.id());
+            joined.live_set = joined.live_set.max((head.live_set, head.live_set_hash));
+        }
+        (joined.mixed, joined.salvages) = (true, false);
+    }
+}

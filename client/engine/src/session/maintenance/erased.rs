@@ -1,0 +1,63 @@
+//! Removes what has been erased from this computer's caches, and keeps the rest of them usable offline.
+
+use std::io;
+
+use super::Maintenance;
+use crate::local::disk_cache::Eviction;
+use crate::session::read::traversal::{Traversal, Visit};
+use crate::session::{SessionError, State};
+use crate::vault::pages::Pages;
+
+/// Chunks that are looked up in the cache in one job.
+const BATCH: usize = 4096;
+
+impl Maintenance<'_> {
+    /// Deletes the previews, and evicts from the disk cache all that no file or snapshot of this state has.
+    pub(crate) async fn forget_cached(self, state: &State) -> io::Result<()> {
+        let owners = self.session.folder().owners_or_own();
+        for folder in [&owners, self.session.folder()] {
+            match std::fs::remove_dir_all(folder.path().join("previews")) {
+                Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+                _ => {}
+            }
+        }
+        let cache = owners.path().join("cache");
+        let Some(mut eviction) = self.on_disk(move || Eviction::begin(&cache)).await? else { return Ok(()) };
+        let reader = self.session.reader(state).with_catalog();
+        let mut traversal = Traversal::of(reader.keys(), state.root.clone(), state.snapshots.clone());
+        loop {
+            let mut batch = Vec::new();
+            // The chunks below an unreadable part are evicted too.
+            while batch.len() < BATCH
+                && let Some(visit) = traversal.next(&reader).await
+            {
+                if let Visit::Chunk(_, chunk) = visit {
+                    batch.push(Pages::of_chunk(reader.keys(), &chunk.id));
+                }
+            }
+            if batch.is_empty() {
+                return self.on_disk(move || eviction.finish()).await;
+            }
+            let keep = move || {
+                batch.iter().for_each(|pages| eviction.keep(pages));
+                Ok(eviction)
+            };
+            eviction = self.on_disk(keep).await?;
+        }
+    }
+
+    async fn on_disk<T: Send + 'static>(self, job: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
+        self.session.blocking(job).await.map_err(io::Error::other)?
+    }
+
+    /// Makes this state the offline one, and removes the tree nodes that the catalog has spared for the one before.
+    pub(crate) async fn forget_erased_names(self, state: &State) -> Result<(), SessionError> {
+        self.session.offline().fetch_names(state).await?;
+        let Some(list) = state.live_set else { return Ok(()) };
+        let catalog = self.session.inner.fetcher.catalog().clone();
+        if let Some(live_set) = self.session.blocking(move || catalog.live_set(&list)).await? {
+            self.session.liveness().follow_in_catalog(list, live_set).await?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,515 @@
+//! Pruning frees the space that no file or snapshot needs. Forgotten snapshots can be restored until it is freed.
+//!
+//! A prune first repacks mostly dead stripes. It then writes a live set that lists the live stripes, and a head that
+//! names the live set. Nodes do the rest ([`potluck_proto::live_set`]). Concurrent writers are not blocked: a writer
+//! that finds a newer live set places a hold on its unlisted stripes before it commits ([`Writer::outlive`]).
+
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
+use std::sync::atomic::Ordering;
+
+use futures_util::StreamExt;
+use potluck_proto::id::{Digest, NodeId, StripeId};
+use potluck_proto::live_set::LiveSet;
+use potluck_proto::wire;
+
+use super::repack::Vacating;
+use super::{Maintenance, repack};
+use crate::cluster::ReadError;
+use crate::local::catalog::stripes::Facts;
+use crate::local::erasures::Erasures;
+use crate::session::capacity::{Sparse, worth_moving};
+use crate::session::gifts::record;
+use crate::session::gifts::record::{GiftRecord, PinnedGifts};
+use crate::session::history::ancestry::ANCESTORS;
+use crate::session::history::merging::{Cause, FORGOTTEN_MS, refuse_newer};
+use crate::session::liveness::{Liveness, OVERTAKEN_LIMIT};
+use crate::session::read::footprint::Footprint;
+use crate::session::read::traversal::{Broken, Traversal, Trees, Visit, Whose, all_trees};
+use crate::session::write::outcome::Committed;
+use crate::session::write::unpublished;
+use crate::session::write::writer::Writer;
+use crate::session::{ListedSnapshot, Losses, Moved, Progress, Reader, Session, SessionError, State, is_loss};
+use crate::vault::commit::{Commit, RootPointer};
+use crate::vault::entry::ChunkRef;
+use crate::vault::{VaultError, unwritable};
+
+/// Most commits searched for forgotten snapshots, within [`FORGOTTEN_MS`]. The last [`ANCESTORS`] always are.
+const FORGOTTEN: usize = 8192;
+
+/// Stripes per hold request.
+const HELD_AT_ONCE: usize = 128;
+
+/// Attempts per hold, since a busy node's proof may be late.
+const HOLD_TRIES: usize = 3;
+
+/// What a prune will do.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Plan {
+    /// Stripes that files and snapshots need.
+    pub stripes: u64,
+    /// Live bytes in them: compressed and deduplicated, before coding.
+    pub needed: u64,
+    /// Bytes of all of their shards, on all nodes together.
+    pub on_nodes: u64,
+    /// Mostly dead stripes to repack.
+    sparse: HashSet<StripeId>,
+    /// Stripes that no node knows. Their tree nodes may still be readable if identical ones are stored elsewhere.
+    lost: HashSet<StripeId>,
+    /// Some of the needed data cannot be read now.
+    pub(crate) lacks_data: bool,
+    /// Bytes to move.
+    pub moves: u64,
+    /// Bytes freed by repacking.
+    pub freed: u64,
+    /// Dead bytes left for a later prune, because there is no room to repack their stripes now.
+    pub put_off: u64,
+    /// Unreadable parts of files and snapshots. Their stripes are unknown, so the prune loses them for good: see
+    /// [`Writer::let_go`].
+    pub losses: Losses,
+}
+
+/// The part of a hold that failed.
+#[derive(Default)]
+struct Lost {
+    /// Stripes with too few shards left.
+    stripes: BTreeSet<StripeId>,
+    /// Nodes that did not answer and may hold more shards.
+    silent: BTreeSet<NodeId>,
+}
+
+/// The result of a prune.
+#[derive(Debug)]
+pub struct Pruned {
+    /// The commit.
+    pub committed: Committed,
+    /// What was moved.
+    pub moved: Moved,
+    /// The live set's number.
+    pub live_set: u64,
+}
+
+impl Maintenance<'_> {
+    /// The parts of a state that will be gone when a running delay ends, though nobody has deleted them. Only an
+    /// altered program prunes that way. If the vault was pruned after `state`, the newest state is judged.
+    pub async fn endangered(self, state: &State) -> Result<u64, SessionError> {
+        Box::pin(endangered(self.session, state)).await
+    }
+
+    /// The bytes that backups have added within the last delay. It is 0 if the snapshots cannot be listed.
+    pub(crate) async fn growth_in_one_delay(self, state: &State) -> u64 {
+        self.added_in_one_delay(state).await.into_iter().fold(0, u64::saturating_add)
+    }
+
+    /// The same without the largest backup, which may be the first.
+    pub(crate) async fn steady_growth(self, state: &State) -> u64 {
+        let mut added = self.added_in_one_delay(state).await;
+        added.sort_unstable();
+        added.into_iter().rev().skip(1).fold(0, u64::saturating_add)
+    }
+
+    async fn added_in_one_delay(self, state: &State) -> Vec<u64> {
+        let since_ms = self.session.now_ms().saturating_sub(self.session.access().guard().delay.as_millis() as u64);
+        let (kept, _) = self.session.snapshot_list().readable(state).await.unwrap_or_default();
+        let lately = kept.iter().filter(|kept| kept.snapshot.time_ms > since_ms);
+        lately.map(|kept| kept.snapshot.new_bytes).collect()
+    }
+
+    /// Plans a prune. A stripe is repacked if more than the fraction `dead` (0 to 1) of it is dead.
+    pub async fn plan_prune(self, state: &State, dead: f64) -> Result<Plan, SessionError> {
+        let needed = self.session.liveness().needed(state).await;
+        let mut plan = Plan { losses: self.losses(state, &needed.broken).await?, ..Plan::default() };
+        let mut sparse = Vec::new();
+        plan.lacks_data = needed.lacks_data;
+        let erased: HashSet<StripeId> =
+            Erasures::of(self.session.folder()).stripes.iter().flat_map(|id| id.parse()).collect();
+        // Repacking a stripe that a gift needs would free nothing.
+        let pinned = PinnedGifts::by(self.session, GiftRecord::open(self.session, state).await?).await.stripes();
+        let mut take = |stripe, live: u64, facts: Option<Facts>| {
+            (plan.stripes, plan.needed) = (plan.stripes + 1, plan.needed + live);
+            // An unavailable stripe stays where it is.
+            let Some(Facts { scheme, data_len, shard_len, .. }) = facts else {
+                plan.lost.insert(stripe);
+                return;
+            };
+            plan.on_nodes += u64::from(shard_len) * scheme.n() as u64;
+            let unused = u64::from(data_len).saturating_sub(live);
+            let is_sparse = unused as f64 > dead * f64::from(data_len) && !pinned.contains(&stripe);
+            let must_move = is_sparse || erased.contains(&stripe);
+            sparse.extend(must_move.then_some(Sparse { stripe, live, dead: unused }));
+        };
+        self.session.liveness().each_stripe(&needed, &mut take).await;
+        let room = if sparse.is_empty() {
+            0
+        } else {
+            self.session.capacity().room_to_move(self.growth_in_one_delay(state).await).await
+        };
+        plan.put_off = sparse.iter().map(|sparse| sparse.dead).sum();
+        for Sparse { stripe, live, dead } in worth_moving(sparse, room) {
+            plan.sparse.insert(stripe);
+            plan.moves += live;
+            plan.freed += dead;
+            plan.put_off -= dead;
+        }
+        Ok(plan)
+    }
+
+    /// Forgotten snapshots that a recent commit still lists, oldest first. Their data may be gone: see
+    /// [`Writer::bring_back`].
+    pub async fn forgotten(self, state: &State) -> Result<Vec<ListedSnapshot>, SessionError> {
+        self.search_forgotten(state, true).await
+    }
+
+    /// Those that were forgotten within the usual trash time. This reads far fewer commits.
+    pub async fn forgotten_recently(self, state: &State) -> Result<Vec<ListedSnapshot>, SessionError> {
+        self.search_forgotten(state, false).await
+    }
+
+    async fn search_forgotten(self, state: &State, is_thorough: bool) -> Result<Vec<ListedSnapshot>, SessionError> {
+        // Each commit costs a round trip, and a gateway makes many.
+        let reader = if is_thorough { self.session.reader(state) } else { self.session.catalog_reader() };
+        let keys = &self.session.inner.keys;
+        let same = ListedSnapshot::identity;
+        let mut known: BTreeSet<_> = self.session.snapshot_list().readable(state).await?.0.iter().map(same).collect();
+        let mut commits: VecDeque<Commit> = VecDeque::new();
+        for head in self.session.history().read_heads().await?.heads {
+            let commit = async { Commit::load(&reader, keys, &RootPointer::open(keys, &head.root)?).await };
+            match commit.await {
+                Ok(commit) => commits.push_back(commit),
+                // The state names that loss.
+                Err(_) if head.is_guests() => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+        let mut met = BTreeSet::new();
+        let mut trees = BTreeSet::new();
+        let mut forgotten = Vec::new();
+        let since = self.session.now_ms().saturating_sub(FORGOTTEN_MS);
+        // The head of a device that has long been silent lists what was forgotten long ago.
+        commits.retain(|head| is_thorough || head.time_ms >= since);
+        while let Some(commit) = commits.pop_front() {
+            let tree = commit.snapshots.as_ref().map(|root| root.id);
+            if trees.insert(tree)
+                && let Ok(then) = self
+                    .session
+                    .snapshot_list()
+                    .snapshots_beside(
+                        &State { snapshots: commit.snapshots, source: reader.source.clone(), ..state.clone() },
+                        &known,
+                    )
+                    .await
+            {
+                forgotten.extend(then.into_iter().filter(|kept| known.insert(same(kept))));
+            }
+            for parent in &commit.parents {
+                // Commits older than the trash time are gone.
+                let near = match is_thorough {
+                    true => met.len() < ANCESTORS || (met.len() < FORGOTTEN && commit.time_ms >= since),
+                    false => met.len() < ANCESTORS && commit.time_ms >= since,
+                };
+                if near
+                    && met.insert(parent.commit.id)
+                    && let Ok(older) = Commit::load(&reader, keys, &parent.commit).await
+                {
+                    commits.push_back(older);
+                }
+            }
+        }
+        forgotten.sort_by(|left, right| left.key.cmp(&right.key));
+        Ok(forgotten)
+    }
+}
+
+impl Liveness<'_> {
+    /// Announces a live set to all reachable nodes and returns their progress.
+    pub async fn follow_live_set(self, live_set: u64) -> Vec<wire::FollowLiveSetReply> {
+        self.session.inner.cluster.follow_live_set(self.session.vault_id(), live_set).await
+    }
+
+    /// Places a hold on stripes, so that they survive a live set that does not list them.
+    pub(crate) async fn hold(self, stripes: impl Iterator<Item = StripeId>, live_set: u64) -> Result<(), SessionError> {
+        let lost = self.hold_what_is_left(stripes, live_set).await?;
+        if lost.stripes.is_empty() { Ok(()) } else { Err(SessionError::Swept { stripes: lost.stripes.len() }) }
+    }
+
+    /// Like [`Session::hold`], but returns the stripes with too few shards left. Nodes short of space may be deleting
+    /// them, so a held stripe needs as many shards as a new put.
+    async fn hold_what_is_left(
+        self,
+        stripes: impl Iterator<Item = StripeId>,
+        live_set: u64,
+    ) -> Result<Lost, SessionError> {
+        let mut old = BTreeMap::new();
+        let mut lost = Lost::default();
+        let mut headers = self.headers(stripes.collect());
+        while let Some((stripe, header)) = headers.next().await {
+            match header {
+                Ok(header) if header.born >= live_set => {}
+                Ok(header) => _ = old.insert(stripe, header.scheme.degraded_minimum()),
+                Err(ReadError::NotFound { .. }) => _ = lost.stripes.insert(stripe),
+                Err(error) => return Err(error.into()),
+            }
+        }
+        let mut stripes: Vec<StripeId> = old.keys().copied().collect();
+        for some in stripes.chunks(HELD_AT_ONCE) {
+            let mut lacking = some.to_vec();
+            for _ in 0..HOLD_TRIES {
+                lost.silent.clear();
+                let proved = self.session.inner.cluster.prove_held(&lacking, Some(live_set), &mut lost.silent).await;
+                lacking.retain(|stripe| proved.get(stripe).map_or(0, |proved| proved.shards.len()) < old[stripe]);
+                if lacking.is_empty() {
+                    break;
+                }
+            }
+            lost.stripes.extend(lacking);
+        }
+        stripes.retain(|stripe| !lost.stripes.contains(stripe));
+        self.session.inner.cluster.enroll_held(self.session.vault_id(), &stripes, live_set).await;
+        Ok(lost)
+    }
+}
+
+pub(crate) async fn endangered(session: &Session, state: &State) -> Result<u64, SessionError> {
+    if session.access().guard().delay.is_zero() {
+        return Ok(0);
+    }
+    let mut state = state.clone();
+    let mut overtaken = 0;
+    loop {
+        let parts = condemned_parts(session, &state).await;
+        if parts == 0 || overtaken == OVERTAKEN_LIMIT {
+            return Ok(parts);
+        }
+        let Some(newer) = session.liveness().pruned_since(&state).await else { return Ok(parts) };
+        state = newer;
+        overtaken += 1;
+    }
+}
+
+/// How many parts of a state the live sets condemn that the nodes follow now.
+async fn condemned_parts(session: &Session, state: &State) -> u64 {
+    let waiting = session.liveness().follow_live_set(0).await.into_iter().filter(|reply| reply.delay_elapsed.is_some());
+    let lists = BTreeSet::from_iter(waiting.map(|reply| Digest::from_slice(&reply.list).unwrap_or_default()));
+    if lists.is_empty() {
+        return 0;
+    }
+    let survey = session.reader(state).with_catalog().survey(all_trees(&state.root, &state.snapshots)).await;
+    let misleading = survey.broken.iter().filter(|part| matches!(part.why, SessionError::Vault(_))).count() as u64;
+    // Only a stripe that a followed live set leaves out can be waiting. The catalog does not follow a suspect's live
+    // set.
+    let mut suspects = BTreeSet::new();
+    for list in lists {
+        let kept = session.inner.fetcher.catalog().live_set(&list);
+        match if kept.is_some() { kept } else { session.liveness().fetch_live_set(list).await.ok() } {
+            Some(live_set) => suspects.extend(session.liveness().left_out_by(&live_set, survey.footprint.stripes())),
+            None => suspects.extend(survey.footprint.stripes()),
+        }
+    }
+    misleading + session.cluster().count_waiting(&Vec::from_iter(suspects)).await
+}
+
+impl Writer {
+    /// Flushes, and returns the trees of the next commit with a reader for them.
+    pub(in crate::session) async fn stored_trees(
+        &mut self,
+        progress: &Progress,
+    ) -> Result<(Reader, Trees), SessionError> {
+        self.fold().await?;
+        self.upload.flush(progress).await?;
+        self.settle_roots()?;
+        Ok((self.session.catalog_reader(), all_trees(&self.joined.files, &self.joined.snapshots)))
+    }
+
+    /// Ensures that the next commit's stripes survive the live set that it names. Some come from a state that did not
+    /// follow that live set.
+    pub(crate) async fn outlive(&mut self, progress: &Progress) -> Result<(), SessionError> {
+        let (number, _) = self.joined.live_set;
+        if number > 0 {
+            let needed = needed(self, progress).await?;
+            self.upload.name_live_set(number);
+            let live_set = self.session.liveness().live_set_of(self.joined.live_set).await?;
+            let unlisted = self.session.liveness().left_out_by(&live_set, needed.stripes());
+            if self.takes_remains && self.session.cluster().missing_among(&unlisted).await.silent.is_empty() {
+                self.session.liveness().hold_what_is_left(unlisted.into_iter(), number).await?;
+            } else {
+                self.session.liveness().hold(unlisted.into_iter(), number).await?;
+            }
+            // A gift may have been made during that prune. One that is lost must not stop all commits.
+            let mut pinned = PinnedGifts::by(&self.session, Box::pin(self.gifts()).await?).await.stripes();
+            pinned.retain(|stripe| !live_set.lists(stripe));
+            if !pinned.is_empty() {
+                self.session.liveness().hold_what_is_left(pinned.into_iter(), number).await?;
+            }
+        }
+        self.joined.mixed = self.draws;
+        Ok(())
+    }
+}
+
+/// Commits any pending merge of other devices' states, and returns the state to plan from.
+pub async fn settle(writer: &mut Writer) -> Result<&State, SessionError> {
+    writer.checkpoint(&Progress::default()).await?;
+    Ok(&writer.base)
+}
+
+/// Whether the next commit would have the same files as the base.
+pub(crate) fn has_files_of_base(writer: &Writer) -> bool {
+    let [base, next] = [&writer.base.root, &writer.joined.files].map(|root| root.as_ref().map(|root| root.id));
+    base == next
+}
+
+/// Carries out a plan: repacks, commits, and has nodes free the dead stripes. Those stay in the trash for some days
+/// ([`Session::forgotten`]). Fails on any unreadable part that has not been dropped.
+pub async fn prune(writer: Writer, plan: &Plan, progress: &Progress) -> Result<Pruned, SessionError> {
+    Ok(prune_naming_gifts(writer, plan, progress).await?.0)
+}
+
+/// Also returns what it has found about gifts.
+pub(crate) async fn prune_naming_gifts(
+    mut writer: Writer,
+    plan: &Plan,
+    progress: &Progress,
+) -> Result<(Pruned, PinnedGifts), SessionError> {
+    writer.session.may_remove()?;
+    refuse_newer(&writer.joined.unheard, "a backup of another device")?;
+    if writer.joined.unheard.iter().any(|unheard| unheard.cause == Cause::Blocked) {
+        // The part of the list that was in their way may have been dropped since.
+        (writer.heard, writer.takes_remains) = (None, true);
+        writer.checkpoint(progress).await?;
+        writer.takes_remains = false;
+    }
+    if let Some(unheard) = writer.joined.unheard.first() {
+        return Err(SessionError::Unheard(unheard.to_string()));
+    }
+    writer.upload.name_live_set(writer.joined.live_set.0 + 1);
+    progress.total.store(plan.moves, Ordering::Relaxed);
+    let moved =
+        repack::vacate(&mut writer, Vacating { leaving: &plan.sparse, lost: &plan.lost, until_ms: u64::MAX }, progress)
+            .await?;
+    // Others may have pruned meanwhile. Everything written from now on, including the list, survives this live set.
+    let number = writer.joined.live_set.0 + 1;
+    writer.upload.name_live_set(number);
+    let gifts = Box::pin(record::prune_gifts(&mut writer)).await?;
+    Box::pin(unpublished::publish_abandoned_uploads(&mut writer)).await?;
+    let mut alive = alive(&mut writer, progress).await?;
+    alive.extend(gifts.stripes());
+    let listing = LiveSet::new(number, &alive);
+    let list = listing.encode();
+    LiveSet::decode(&list).map_err(unwritable("the list of live blocks"))?;
+    let list = writer.upload.put_plain(list).await?;
+    writer.joined.live_set = (number, Digest(list.0));
+    writer.dirty = true;
+    writer.moved = true;
+    let claim = writer.session.inner.folder.claim_live_set();
+    writer.checkpoint(progress).await?;
+    drop(claim);
+    let live_set = writer.joined.live_set.0;
+    let session = writer.session.clone();
+    let is_followed = writer.joined.live_set.1 == Digest(list.0);
+    let committed = writer.commit().await?;
+    if is_followed {
+        session.liveness().follow_in_catalog(Digest(list.0), listing).await?;
+    }
+    Ok((Pruned { committed, moved, live_set }, gifts))
+}
+
+/// Restores a forgotten snapshot in the next commit, which fails if too little of it is left.
+/// [`Writer::check_left`] reports the missing data beforehand.
+pub async fn bring_back(writer: &mut Writer, forgotten: &ListedSnapshot) -> Result<ListedSnapshot, SessionError> {
+    writer.joined.mixed = true;
+    writer.enter(forgotten.by, None, forgotten.snapshot.clone().clipped()).await
+}
+
+/// Fails if part of a forgotten snapshot is gone. Places a hold on the rest.
+pub async fn check_left(writer: &Writer, forgotten: &ListedSnapshot) -> Result<(), SessionError> {
+    let (number, _) = writer.joined.live_set;
+    if number == 0 {
+        return Ok(());
+    }
+    let too_late =
+        |bytes, example, away| SessionError::TooLate { snapshot: forgotten.id.clone(), bytes, example, away };
+    let reader = writer.session.catalog_reader();
+    let files = vec![(Whose::Files, forgotten.snapshot.files.clone())];
+    let mut needed = writer.session.liveness().needed_by(&reader, files.clone()).await;
+    match needed.broken.drain(..).next() {
+        Some(broken) if broken.is_node() => {
+            let view = writer.session.inner.cluster.members().view();
+            return Err(too_late(0, None, view.holders().iter().filter(|node| !view.up.contains(*node)).count()));
+        }
+        Some(broken) => return Err(broken.why),
+        None => {}
+    }
+    let live_set = writer.session.liveness().live_set_of(writer.joined.live_set).await?;
+    let unlisted: Vec<StripeId> = needed.footprint.stripes().filter(|stripe| !live_set.lists(stripe)).collect();
+    // A hold takes shards out of the trash. If too few are left, every member would hear that data is lost.
+    let lost = match writer.session.cluster().missing_among(&unlisted).await {
+        none if none.stripes.is_empty() => {
+            writer.session.liveness().hold_what_is_left(unlisted.into_iter(), number).await?
+        }
+        some => Lost { stripes: some.stripes.into_keys().collect(), silent: some.silent },
+    };
+    if lost.stripes.is_empty() {
+        return Ok(());
+    }
+    let mut all = Traversal::over(reader.keys(), files);
+    let mut example = None;
+    while example.is_none()
+        && let Some(met) = all.next(&reader).await
+    {
+        if let (Some(at), Visit::Chunk(path, _)) = (met.place(), met) {
+            example = lost.stripes.contains(&at.stripe).then(|| String::from_utf8_lossy(&path).into_owned());
+        }
+    }
+    let bytes = lost.stripes.iter().map(|stripe| needed.footprint.bytes_in(stripe)).sum();
+    Err(too_late(bytes, example, lost.silent.len()))
+}
+
+/// Places a hold on all that is left of the next commit's stripes. A state that follows a lost one cannot tell
+/// which of them the last live set has put into the trash.
+pub async fn hold_all(writer: &mut Writer) -> Result<(), SessionError> {
+    let needed = needed(writer, &Progress::default()).await?;
+    writer.session.liveness().hold_what_is_left(needed.stripes(), writer.joined.live_set.0).await.map(drop)
+}
+
+/// Flushes, and returns what the next commit needs.
+async fn needed(writer: &mut Writer, progress: &Progress) -> Result<Footprint, SessionError> {
+    let (reader, trees) = writer.stored_trees(progress).await?;
+    let survey = reader.survey(trees).await;
+    pass_over(writer, survey.broken).await.map(|()| survey.footprint)
+}
+
+/// The stripes for a live set's list. What the list lacks is deleted, so this takes no footprint from the catalog:
+/// it walks all trees, and verifies each node and list against the hash in its parent.
+pub(crate) async fn alive(writer: &mut Writer, progress: &Progress) -> Result<BTreeSet<StripeId>, SessionError> {
+    let (reader, trees) = writer.stored_trees(progress).await?;
+    // The survey fetches in batches what the catalog lacks.
+    drop(reader.survey(trees.clone()).await);
+    let mut all = Traversal::over(reader.keys(), trees);
+    let mut alive = BTreeSet::new();
+    let mut broken = Vec::new();
+    while let Some(met) = all.next(&reader).await {
+        match met {
+            Visit::Object(pointer) | Visit::Chunk(_, ChunkRef { pointer, .. }) => {
+                alive.insert(pointer.sealed().map_err(VaultError::from)?.stripe);
+            }
+            Visit::Entry => {}
+            Visit::Wrong(part) => broken.push(part),
+        }
+    }
+    pass_over(writer, broken).await.map(|()| alive)
+}
+
+/// Fails on any unreadable part, as all below it is unknown. A writer that takes remains accepts final losses.
+async fn pass_over(writer: &Writer, broken: Vec<Broken>) -> Result<(), SessionError> {
+    let mut lost = HashMap::new();
+    let mut why = None;
+    for part in broken {
+        let Some(object) = part.object.filter(|_| writer.takes_remains && is_loss(&part.why)) else {
+            return Err(part.why);
+        };
+        lost.insert(object, matches!(part.why, SessionError::Read(_)));
+        why = Some(part.why);
+    }
+    let Some(why) = why else { return Ok(()) };
+    let (away, passing) = writer.session.maintenance().who_may_have(&lost).await;
+    if passing || away > writer.session.maintenance().called_lost() { Err(why) } else { Ok(()) }
+}

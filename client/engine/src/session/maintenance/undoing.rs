@@ -1,0 +1,390 @@
+//! Brings back what a vault had at an earlier time, beside what is new.
+//!
+//! A file that has changed stays as it is, unless the undo reverts: it then gets its old contents back, and the newer
+//! version stays next to it under another name. A file group is treated as one file.
+//!
+//! Usually the old is added to the newest state. After a theft the new is added to the old state instead, since ids do
+//! not cover where data lies: a thief's tree may look unchanged and lead nowhere.
+
+mod groups;
+mod remains;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use serde::Serialize;
+
+use self::groups::IfChanged;
+use self::remains::Remains;
+use super::{Maintenance, pruning};
+use crate::local::home;
+use crate::session::gifts::record;
+use crate::session::gifts::record::GiftRecord;
+use crate::session::history::merging::Joined;
+use crate::session::write::footing::QUORUM_WAIT;
+use crate::session::write::writer;
+use crate::session::{
+    Differences, ListedSnapshot, LostState, Past, Plan, Progress, Reader, Session, SessionError, State, Writer,
+};
+use crate::vault::entry::{Entry, Kind};
+use crate::vault::merge::marked_name;
+use crate::vault::snapshot::{Identity, TAGS_LIMIT};
+use crate::vault::tree::Difference;
+
+/// Most names tried for a file that must stand aside.
+const NAMES: u32 = 1000;
+
+/// What to bring back. Times are milliseconds since 1970; one before the history means its beginning.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Undo {
+    /// The files that existed then come back.
+    pub since_ms: u64,
+    /// All snapshots and files that were deleted after this time return too. Default: `since_ms`.
+    pub deleted_since_ms: Option<u64>,
+    /// Files that have changed since then get their old contents back.
+    pub reverts: bool,
+    /// Build on nothing that was written after `since_ms`. This implies `reverts`.
+    pub distrusts: bool,
+}
+
+impl Undo {
+    /// Brings back what was deleted after this time.
+    #[must_use]
+    pub fn since(since_ms: u64) -> Self {
+        Self { since_ms, ..Self::default() }
+    }
+}
+
+/// What was brought back.
+#[derive(Debug, Clone, Default, Serialize)]
+pub struct Undone {
+    /// The time of the state that the files come from, in milliseconds since 1970.
+    pub state_ms: u64,
+    /// Snapshots that were missing.
+    pub snapshots: u64,
+    /// Files that were missing.
+    pub files: u64,
+    /// Files that have their old contents again. The newer version of each stands beside it.
+    pub reverted: u64,
+    /// Files that have changed, and were left as they are.
+    pub changed: u64,
+    /// Databases and repositories that have lost files, and whose old state now stands beside them.
+    pub older_copies: u64,
+    /// Databases and repositories that cannot be read completely, and whose readable files now stand beside them.
+    pub incomplete_copies: u64,
+    /// Snapshots, files and parts of lists that were left out, because they cannot be read now.
+    pub unreadable: u64,
+}
+
+impl ListedSnapshot {
+    pub(crate) fn identity(&self) -> Identity {
+        self.snapshot.identity()
+    }
+}
+
+struct Undoing<'a> {
+    session: &'a Session,
+    writer: Writer,
+    remains: Remains<'a>,
+    /// The writer began with the old state.
+    is_rebased: bool,
+    reverts: bool,
+    done: Undone,
+}
+
+impl Maintenance<'_> {
+    /// Brings back snapshots and present files as they were, beside what is new, in one commit.
+    pub async fn undo(self, past: &Past, options: &Undo) -> Result<Undone, SessionError> {
+        Box::pin(undo(self.session, past, options)).await
+    }
+}
+
+pub(crate) async fn undo(session: &Session, past: &Past, undo: &Undo) -> Result<Undone, SessionError> {
+    session.may_remove()?;
+    let first_ms = past.begins_ms().ok_or(SessionError::NoHistory(None))?;
+    let since_ms = undo.since_ms.max(first_ms);
+    let then = past.at(since_ms).await?;
+    let mut done = Undone::default();
+    let is_rebased = undo.distrusts && past.moments().iter().any(|it| it.time_ms == then.committed_ms && !it.is_swept);
+    let (writer, now) = if is_rebased {
+        let (writer, now) = rebased(session, past, since_ms).await?;
+        done.unreadable += u64::from(now.as_ref().is_none_or(State::lacks_commits));
+        (writer, now.unwrap_or_else(|| State { root: None, snapshots: None, ..then.clone() }))
+    } else {
+        let writer = session.writer().await?;
+        let now = writer.base().clone();
+        (writer, now)
+    };
+    done.state_ms = then.committed_ms;
+    let mut undoing = Undoing {
+        session,
+        writer,
+        remains: Remains::new(session),
+        is_rebased,
+        reverts: undo.reverts || undo.distrusts,
+        done,
+    };
+
+    // The state that held at a time was committed before it.
+    let deleted_since_ms = undo.deleted_since_ms.unwrap_or(since_ms).clamp(first_ms, since_ms);
+    let later = past.moments().iter().filter(|moment| moment.time_ms > deleted_since_ms);
+    let mut states = Vec::from_iter(past.at(deleted_since_ms).await);
+    states.extend(past.states(later.collect()).await);
+    undoing.snapshots(past, &then, &states, &now).await?;
+    undoing.files(&then, &now).await?;
+    undoing.files_in_between(&states, &now).await?;
+    undoing.commit().await
+}
+
+/// A writer that supersedes all heads with the state at that time, and the newest state if it can be read.
+/// A gift that has ended since then stays ended.
+async fn rebased(session: &Session, past: &Past, time_ms: u64) -> Result<(Writer, Option<State>), SessionError> {
+    let heads = writer::quorum(session, QUORUM_WAIT).await?;
+    let coded = session.inner.profile().coded;
+    let now = session.history().state_of(&heads).await.ok();
+    let mut writer = writer::writer_without(session, &LostState::of(heads.heads)).await?;
+    if writer.base.heads > 0 {
+        return Err(SessionError::Contended { attempts: 1 });
+    }
+    // That writer has taken the vault for empty.
+    session.change_profile(|profile| home::VaultSettings { coded, ..profile })?;
+    let mut old = Joined::default();
+    session.history().join(&mut writer.upload, &mut old, &past.heads_at(time_ms)?).await?;
+    (writer.joined.files, writer.joined.snapshots) = (old.files, old.snapshots);
+    let open = match &now {
+        Some(now) => GiftRecord::open(session, now).await.unwrap_or_default(),
+        None => Vec::new(),
+    };
+    let mut ended = writer.gifts().await?;
+    ended.retain(|gift| !open.iter().any(|other| other.is_same_as(gift)));
+    record::drop_gifts(&mut writer, &ended).await?;
+    Ok((writer, now))
+}
+
+impl Undoing<'_> {
+    async fn listed(&mut self, state: &State) -> Result<Vec<ListedSnapshot>, SessionError> {
+        let (listed, unlisted) = self.session.snapshot_list().readable(state).await?;
+        self.done.unreadable += u64::from(unlisted.lost > 0);
+        Ok(listed)
+    }
+
+    /// Makes the owner's own those of these snapshots that a nightly device has made before it was stolen.
+    async fn vouch_for(&mut self, before_theft: Vec<ListedSnapshot>) -> Result<(), SessionError> {
+        for listed in before_theft {
+            if listed.by.is_some_and(|by| self.session.devices().is_nightly(by))
+                && !self.session.snapshot_list().owns(&listed)
+            {
+                self.writer.enter(None, Some(listed.key), listed.snapshot.clipped()).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn snapshots(
+        &mut self,
+        past: &Past,
+        then: &State,
+        states: &[State],
+        now: &State,
+    ) -> Result<(), SessionError> {
+        let present = BTreeSet::from_iter(self.listed(now).await?.iter().map(ListedSnapshot::identity));
+        let before = self.listed(then).await?;
+        let old = BTreeSet::from_iter(before.iter().map(ListedSnapshot::identity));
+        if self.is_rebased {
+            self.vouch_for(before).await?;
+        }
+        let mut kept = if self.is_rebased { old.clone() } else { present.clone() };
+        let table = self.session.cluster().members().table();
+        let mut gone = BTreeSet::new();
+        let mut returning = Vec::<ListedSnapshot>::new();
+        let mut later_tags = BTreeMap::<Identity, BTreeSet<String>>::new();
+        for state in states.iter().chain([now]) {
+            let moment =
+                past.moments().iter().find(|it| it.time_ms == state.committed_ms && it.time_ms > then.committed_ms);
+            // What a thief has added must neither be the latest, nor lend its chunks to later backups.
+            let thief = moment
+                .map(|it| it.device())
+                .filter(|it| self.is_rebased && table.distrusts(self.session.vault_id(), *it));
+            for listed in self.listed(state).await? {
+                let identity = listed.identity();
+                if let Some(tags) = later_tags.get_mut(&identity).filter(|_| thief.is_none()) {
+                    tags.extend(listed.snapshot.tags.iter().cloned());
+                }
+                // A backup replaces its own incomplete snapshots.
+                let is_wanted = listed.snapshot.complete || old.contains(&identity) || present.contains(&identity);
+                if !is_wanted || kept.contains(&identity) || gone.contains(&identity) {
+                    continue;
+                }
+                if self.remains.has_tree(&self.session.reader(state), &listed.snapshot.files).await {
+                    returning.push(ListedSnapshot { by: listed.by.or(thief), ..listed });
+                    later_tags.insert(identity.clone(), BTreeSet::new());
+                    kept.insert(identity);
+                } else {
+                    gone.insert(identity);
+                }
+            }
+        }
+        for mut listed in returning {
+            // A tag protects a snapshot from retention, so it must return with the snapshot.
+            let later = later_tags.remove(&listed.identity()).unwrap_or_default();
+            let tags = &mut listed.snapshot.tags;
+            let added = Vec::from_iter(later.into_iter().filter(|tag| !tags.contains(tag)));
+            if !added.is_empty() {
+                tags.extend(added);
+                tags.truncate(TAGS_LIMIT);
+                tags.sort();
+            }
+            pruning::bring_back(&mut self.writer, &listed).await?;
+        }
+        // The nodes may have thinned out a short-lived state, to which the later commits still lead.
+        for listed in self.session.maintenance().forgotten(now).await.unwrap_or_default() {
+            let is_wanted =
+                listed.snapshot.complete && states.first().is_some_and(|it| listed.snapshot.time_ms > it.committed_ms);
+            if is_wanted
+                && !kept.contains(&listed.identity())
+                && self.remains.has_tree(&self.session.reader(now), &listed.snapshot.files).await
+            {
+                let is_late = self.is_rebased && listed.snapshot.time_ms > then.committed_ms;
+                kept.insert(listed.identity());
+                pruning::bring_back(
+                    &mut self.writer,
+                    &ListedSnapshot { by: listed.by.or(listed.snapshot.device.filter(|_| is_late)), ..listed },
+                )
+                .await?;
+            }
+        }
+        self.done.snapshots = kept.difference(&present).count() as u64;
+        self.done.unreadable += gone.len() as u64;
+        Ok(())
+    }
+
+    async fn files(&mut self, then: &State, now: &State) -> Result<(), SessionError> {
+        let older = self.session.reader(then);
+        let newer = self.session.reader(now);
+        // This asks for many stripes at once.
+        self.remains.has_tree(&older, &then.root).await;
+        let mut differences = older.differences(&newer);
+        let mut groups = BTreeSet::new();
+        while let Some(difference) = self.next(&mut differences).await? {
+            if let Some(group) = self.group_of(&difference, [&older, &newer]).await {
+                groups.insert(group);
+                continue;
+            }
+            let Difference { key, left, right } = difference;
+            let is_file = u64::from(!key.ends_with(b"/"));
+            match (left, right) {
+                (None, Some(new)) if self.is_rebased => _ = self.add(&newer, &key, new).await?,
+                (Some(old), None) if self.is_rebased || self.add(&older, &key, old.clone()).await? => {
+                    self.done.files += is_file
+                }
+                (Some(old), Some(new)) if is_file == 1 && !self.session.snapshot_list().same_content(&old, &new) => {
+                    if !self.reverts {
+                        self.done.changed += 1;
+                        continue;
+                    }
+                    if !self.is_rebased && !self.is_whole(&older, &old).await {
+                        continue;
+                    }
+                    // Of the newest state nothing is dropped, unless it is distrusted.
+                    let keeps_new = !self.is_rebased || self.is_whole(&newer, &new).await;
+                    self.writer.put_entry(key.clone(), old).await?;
+                    self.done.reverted += 1;
+                    if keeps_new {
+                        self.place(&key, new).await?;
+                    }
+                }
+                _ => {}
+            }
+        }
+        let if_changed = if self.reverts { IfChanged::Revert } else { IfChanged::CopyOldStateBeside };
+        for group in &groups {
+            if self.is_rebased {
+                self.add_newer_group(group, &newer).await?;
+            } else {
+                self.restore_group(group, &older, if_changed).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Brings back the last version of each file that only these states have.
+    async fn files_in_between(&mut self, states: &[State], now: &State) -> Result<(), SessionError> {
+        let mut newer = self.session.reader(now);
+        for older in states.iter().rev().filter(|state| state.root.is_some()).map(|it| self.session.reader(it)) {
+            let mut differences = older.differences(&newer);
+            let mut groups = BTreeSet::new();
+            while let Some(difference) = self.next(&mut differences).await? {
+                let Difference { key, left: Some(old), right: None } = &difference else { continue };
+                if self.writer.get(key).await?.is_some() {
+                    continue;
+                }
+                if let Some(group) = self.group_of(&difference, [&older, &newer]).await {
+                    groups.insert(group);
+                } else if self.add(&older, key, old.clone()).await? {
+                    self.done.files += u64::from(!key.ends_with(b"/"));
+                }
+            }
+            drop(differences);
+            for group in &groups {
+                self.restore_group(group, &older, IfChanged::Ignore).await?;
+            }
+            newer = older;
+        }
+        Ok(())
+    }
+
+    async fn next(&mut self, differences: &mut Differences<'_>) -> Result<Option<Difference>, SessionError> {
+        loop {
+            match differences.next().await {
+                Err(_) if differences.skip().is_some() => self.done.unreadable += 1,
+                next => return next,
+            }
+        }
+    }
+
+    async fn is_whole(&mut self, reader: &Reader, entry: &Entry) -> bool {
+        let is_whole = entry.kind != Kind::Snapshot && self.remains.has_file(reader, entry).await;
+        self.done.unreadable += u64::from(!is_whole);
+        is_whole
+    }
+
+    /// Returns whether the entry is new.
+    async fn add(&mut self, reader: &Reader, key: &Bytes, entry: Entry) -> Result<bool, SessionError> {
+        Ok(self.is_whole(reader, &entry).await && self.place(key, entry).await?)
+    }
+
+    /// Puts an entry under its name, or beside the file that has it. Where a file and a folder would share a name, it
+    /// goes below `undeleted/`. Returns false if it is there already.
+    async fn place(&mut self, key: &Bytes, entry: Entry) -> Result<bool, SessionError> {
+        let mut name = key.clone();
+        for number in 1..=NAMES {
+            let count = if number > 1 { format!(" {number}") } else { String::new() };
+            name = match self.writer.get(&name).await? {
+                Some(there) if self.session.snapshot_list().same_content(&there, &entry) => return Ok(false),
+                Some(_) => marked_name(key, &format!(" (newer{count})")),
+                None => match self.writer.put_entry(name, entry.clone()).await {
+                    Err(SessionError::WrongKind { .. }) => {
+                        [format!("undeleted{count}/").as_bytes(), key].concat().into()
+                    }
+                    Err(SessionError::Path(_)) => break,
+                    placed => return placed.map(|()| true),
+                },
+            };
+        }
+        self.done.unreadable += 1;
+        Ok(false)
+    }
+
+    async fn commit(mut self) -> Result<Undone, SessionError> {
+        self.writer.joined.mixed = true;
+        if self.session.access().guard().delay.is_zero() || self.writer.base.behind || self.writer.base.lacks_commits()
+        {
+            self.writer.commit().await?;
+        } else {
+            // The last live set may leave out even what was never deleted, or have no list at all.
+            pruning::hold_all(&mut self.writer).await?;
+            pruning::prune(self.writer, &Plan::default(), &Progress::default()).await?;
+        }
+        Ok(self.done)
+    }
+}

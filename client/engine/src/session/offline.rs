@@ -1,0 +1,251 @@
+//! Lets a mount work without the cluster, from the *offline state*: this computer's last commit of live files, or a
+//! newer state whose names are all here.
+//!
+//! That state's heads lie beside the cache on disk. The catalog has its commits, tree nodes and chunk lists, and
+//! spares them when it follows a live set. A commit does not sync the heads, so a second file names the last state that
+//! is complete and survives a power cut. All of it is a cache: losing it loses nothing.
+//! Layout: LOCAL-STATE.md, "Disk cache".
+
+mod names;
+pub(crate) mod pins;
+
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+
+use bytes::Bytes;
+use potluck_proto::encoding::{Decoder, Encoder};
+use potluck_proto::head::{Causality, SignedHead};
+use potluck_sys::durable;
+use potluck_sys::executor::Started;
+
+pub(crate) use self::names::NameKeeper;
+use crate::cluster::Stale;
+use crate::local::disk_cache::last_limit;
+use crate::session::history::state::{Heads, Origin, joined};
+use crate::session::read::fetch::Source;
+use crate::session::{Freshness, Session, SessionError, State};
+
+/// The files in `cache/` with the heads of the offline state, and of the last one that is complete and durable.
+const NEWEST: &str = "heads";
+const DURABLE: &str = "durable-heads";
+
+/// The reason why a recalled state may be stale.
+const RECALLED: &str = "it is the last that this machine has read";
+
+/// Keeps and reads the state that a mount uses while the cluster cannot be reached.
+#[derive(Clone, Copy)]
+pub struct Offline<'a> {
+    pub(crate) session: &'a Session,
+}
+
+impl Session {
+    /// Keeps and reads the state that a mount uses while the cluster cannot be reached.
+    #[must_use]
+    pub fn offline(&self) -> Offline<'_> {
+        Offline { session: self }
+    }
+}
+
+impl State {
+    /// Whether it comes from this machine, and not from the cluster.
+    pub fn is_recalled(&self) -> bool {
+        self.is_recalled
+    }
+
+    /// The bytes from which [`Session::files_of_heads`] gets its files again.
+    pub(crate) fn encoded_heads(&self) -> Bytes {
+        encode_heads(&self.file_heads).into()
+    }
+}
+
+/// What a commit has changed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum CommitEffect {
+    LiveFiles,
+    /// An older state does not hide anything that the user has saved.
+    Other,
+}
+
+fn encode_heads(heads: &[SignedHead]) -> Vec<u8> {
+    let mut sorted: Vec<&Bytes> = heads.iter().map(SignedHead::bytes).collect();
+    sorted.sort();
+    let mut all = Encoder::new();
+    for head in sorted {
+        all.bytes(head);
+    }
+    all.into_bytes()
+}
+
+fn is_newer(left: &[SignedHead], right: &[SignedHead]) -> bool {
+    joined(left).compare(&joined(right)) == Causality::After
+}
+
+/// Replaces a file atomically, although not for a power cut. The caller must be its only writer.
+fn replace_unsynced(path: &Path, contents: &[u8]) -> io::Result<()> {
+    let draft = path.with_extension("new");
+    durable::open_empty(&draft)?.write_all(contents)?;
+    std::fs::rename(draft, path)
+}
+
+impl Offline<'_> {
+    /// The state that sessions with a cache on disk keep for work without the cluster; `None` if the cache has lost it.
+    pub async fn last_state(self) -> Option<State> {
+        for heads in self.offline_heads() {
+            if let Ok(state) = self.recalled(heads, Source::Cluster).await {
+                return Some(state);
+            }
+        }
+        None
+    }
+
+    /// A state without files, on which a mount can show its staged changes alone.
+    pub async fn blank_state(self) -> Result<State, SessionError> {
+        self.recalled(Vec::new(), Source::Cluster).await
+    }
+
+    fn cache_file(self, name: &str) -> PathBuf {
+        self.session.inner.folder.of_computer().join("cache").join(name)
+    }
+
+    fn kept_heads(self, file: &str) -> Option<Vec<SignedHead>> {
+        self.decode_heads(&std::fs::read(self.cache_file(file)).ok()?).filter(|heads| !heads.is_empty())
+    }
+
+    /// The heads that a mount can start from, the best first. A power cut may have taken the newer ones back.
+    fn offline_heads(self) -> Vec<Vec<SignedHead>> {
+        let mut all = Vec::from_iter([NEWEST, DURABLE].into_iter().filter_map(|file| self.kept_heads(file)));
+        if matches!(&all[..], [newest, durable] if is_newer(durable, newest)) {
+            all.reverse();
+        }
+        all
+    }
+
+    /// Whether this session keeps the offline state up to date. A computer that has never mounted has none, and a
+    /// backup-only device needs one only for its own mount.
+    pub(crate) fn has_offline_state(self) -> bool {
+        self.session.inner.fetcher.has_disk() || (!self.session.is_guest() && self.cache_file("index").exists())
+    }
+
+    /// Keeps up to `bytes` of file contents in `cache/` of the vault's folder, encrypted, and reads all else through
+    /// the catalog. Several sessions may share both. Only the first call counts, and 0 does nothing. After an error,
+    /// reads work without the cache.
+    pub fn cache_on_disk(self, bytes: u64) -> io::Result<()> {
+        let bytes = if self.session.copies().has_only_folders() { 0 } else { bytes };
+        self.session.inner.fetcher.cache_on_disk(&self.cache_file(""), bytes)
+    }
+
+    /// Like [`Session::cache_on_disk`] with the limit of the last mount. It does nothing if there is no cache.
+    pub fn reopen_cache(self) -> io::Result<()> {
+        last_limit(&self.cache_file("")).map_or(Ok(()), |bytes| self.cache_on_disk(bytes))
+    }
+
+    /// The state with the files of [`State::encoded_heads`]; `None` if these are not heads of this vault.
+    pub(crate) async fn files_of_heads(self, encoded: &[u8]) -> Result<Option<State>, SessionError> {
+        let Some(heads) = self.decode_heads(encoded) else { return Ok(None) };
+        Ok(Some(self.recalled(heads, Source::Cluster).await?))
+    }
+
+    fn decode_heads(self, bytes: &[u8]) -> Option<Vec<SignedHead>> {
+        let mut input = Decoder::new(bytes);
+        let mut heads = Vec::new();
+        while input.left() > 0 {
+            let head = SignedHead::decode(Bytes::copy_from_slice(input.bytes("head", bytes.len()).ok()?)).ok()?;
+            heads.push(Some(head).filter(|head| head.vault() == self.session.vault_id())?);
+        }
+        Some(heads)
+    }
+
+    /// Without any offline state, one that lacks some names is better than none.
+    pub(crate) fn keep_first_heads(self, state: &State) {
+        if self.session.inner.fetcher.has_disk() && !self.cache_file(NEWEST).exists() {
+            self.keep_heads(&state.newest_heads);
+        }
+    }
+
+    /// Makes a state with a commit of this mount the offline one, even if it lacks names of other devices so far. The
+    /// staging is about to forget those changes, and an older state would hide them.
+    pub(crate) fn keep_own_commit(self, state: &State) {
+        if self.session.inner.fetcher.has_disk() {
+            self.keep_heads(&state.newest_heads);
+        }
+    }
+
+    /// Begins to sync what a mount's commit has entered into the catalog, so that this overlaps with sending the head.
+    /// Afterwards the staging records that commit as its base, which must then survive a power cut too.
+    pub(crate) fn begin_catalog_sync(self) -> Option<Started<io::Result<()>>> {
+        let catalog = self.session.inner.fetcher.catalog().clone();
+        self.session.inner.fetcher.has_disk().then(|| self.session.inner.executor.start(move || catalog.sync()))
+    }
+
+    /// Advances the offline state to the heads of an acknowledged commit, and has their names fetched.
+    pub(crate) fn advance_offline_state(self, heads: Vec<SignedHead>, effect: CommitEffect) {
+        // A guest's head is not a whole state.
+        if self.session.is_guest() || !self.has_offline_state() {
+            return;
+        }
+        if effect == CommitEffect::LiveFiles {
+            self.keep_heads(&heads);
+        }
+        self.fetch_names_soon(heads);
+    }
+
+    /// Whether a file should get these heads.
+    fn is_behind(self, file: &str, heads: &[SignedHead]) -> bool {
+        let is_current = |kept: Vec<SignedHead>| is_newer(&kept, heads) || encode_heads(&kept) == encode_heads(heads);
+        !heads.is_empty() && !self.kept_heads(file).is_some_and(is_current)
+    }
+
+    /// Saves the heads of the offline state, unless it has newer ones.
+    fn keep_heads(self, heads: &[SignedHead]) {
+        let save = || {
+            let lock = durable::open(&self.cache_file("heads.lock"))?;
+            lock.lock()?;
+            if !self.is_behind(NEWEST, heads) {
+                return Ok(());
+            }
+            self.pin_unrecorded_bases();
+            // A sync would slow each commit. Heads are signed, so damage shows.
+            replace_unsynced(&self.cache_file(NEWEST), &encode_heads(heads))
+        };
+        if let Err(error) = save() {
+            tracing::debug!(%error, "cannot keep the heads of the offline state");
+        }
+    }
+
+    /// The same for a state whose names were all entered into the catalog. It then survives a power cut.
+    async fn keep_complete_heads(self, heads: Vec<SignedHead>) -> Result<(), SessionError> {
+        let session = self.session.clone();
+        let save = move || {
+            let catalog = session.inner.fetcher.catalog();
+            let synced = catalog.sync();
+            session.offline().keep_heads(&heads);
+            synced?;
+            // After a fault, such as a full disk, the catalog may lack some of the names.
+            if catalog.first_fault().is_some() || !session.offline().is_behind(DURABLE, &heads) {
+                return Ok(());
+            }
+            durable::replace(&session.offline().cache_file(DURABLE), &encode_heads(&heads))
+        };
+        if let Err(error) = self.session.blocking(save).await? {
+            tracing::debug!(%error, "cannot make the offline state durable");
+        }
+        Ok(())
+    }
+
+    /// The state of these heads alone.
+    pub(crate) async fn recalled(self, heads: Vec<SignedHead>, source: Source) -> Result<State, SessionError> {
+        Ok(self.recalled_with_origin(heads, source).await?.0)
+    }
+
+    async fn recalled_with_origin(
+        self,
+        heads: Vec<SignedHead>,
+        source: Source,
+    ) -> Result<(State, Origin), SessionError> {
+        // No replica was asked, and none is to be.
+        let stale = Some(Stale::TooFew { answered: 0, needed: 1, replicas: 0, down: 0 });
+        let heads = Heads { heads, stale, behind: false, rollback: None, salvages: false };
+        let (state, origin) = Box::pin(self.session.history().state_and_origin(&heads, source)).await?;
+        Ok((State { freshness: Freshness::PossiblyStale(RECALLED.into()), is_recalled: true, ..state }, origin))
+    }
+}

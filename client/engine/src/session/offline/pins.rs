@@ -1,0 +1,72 @@
+//! Keeps the states that staged changes were made on readable, after the offline state has advanced beyond them.
+//!
+//! Each staging folder has a file with the heads of its *pinned bases*, the oldest first. So a process that follows a
+//! live set need not open the staging. Layout: LOCAL-STATE.md, "Staging".
+
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+
+use bytes::Bytes;
+use potluck_proto::encoding::{Decoder, Encoder};
+use potluck_proto::head::SignedHead;
+
+use super::{NEWEST, Offline, replace_unsynced};
+use crate::local::home::STAGING;
+
+const PINS: &str = "bases";
+
+/// Replaces the pinned bases of a staging folder. Each is a [`State::encoded_heads`](crate::State::encoded_heads).
+pub(crate) fn pin_bases(staging: &Path, bases: &[Bytes]) {
+    let mut encoder = Encoder::new();
+    for heads in bases {
+        encoder.bytes(heads);
+    }
+    // Without the file, a prune can cause a needless conflict copy, but no loss.
+    if let Err(error) = replace_unsynced(&staging.join(PINS), encoder.as_slice()) {
+        tracing::debug!(%error, "cannot pin the base of a staging");
+    }
+}
+
+fn pinned_bases(staging: &Path) -> io::Result<Vec<Bytes>> {
+    let bytes = fs::read(staging.join(PINS))?;
+    let mut decoder = Decoder::new(&bytes);
+    let bases = std::iter::from_fn(|| decoder.bytes("heads", bytes.len()).ok().map(Bytes::copy_from_slice));
+    Ok(bases.collect())
+}
+
+fn is_in_use(staging: &Path) -> bool {
+    File::open(staging.join("lock")).is_ok_and(|lock| lock.try_lock_shared().is_err())
+}
+
+impl Offline<'_> {
+    fn staging_folders(self) -> Vec<PathBuf> {
+        let entries =
+            fs::read_dir(self.session.inner.folder.of_computer().join(STAGING)).into_iter().flatten().flatten();
+        entries.map(|entry| entry.path()).filter(|path| path.is_dir()).collect()
+    }
+
+    pub(super) fn all_pinned_heads(self) -> Vec<Vec<SignedHead>> {
+        let bases = self.staging_folders().into_iter().flat_map(|folder| pinned_bases(&folder).unwrap_or_default());
+        bases.filter_map(|heads| self.decode_heads(&heads)).collect()
+    }
+
+    /// Version 0.6 recorded no base, and kept the offline state at what its mount showed. So this must come before
+    /// that state advances. A mount of that version which still runs moves on by itself.
+    pub(super) fn pin_unrecorded_bases(self) {
+        for folder in self.staging_folders() {
+            if !folder.join(PINS).exists() && !is_in_use(&folder) {
+                pin_bases(&folder, self.unrecorded_base(&folder).as_slice());
+            }
+        }
+    }
+
+    /// The base of a staging that has recorded none, as encoded heads.
+    pub(crate) fn unrecorded_base(self, staging: &Path) -> Option<Bytes> {
+        let heads = match pinned_bases(staging) {
+            Ok(bases) => bases.into_iter().next(),
+            Err(_) => fs::read(self.cache_file(NEWEST)).ok().map(Bytes::from),
+        };
+        heads.filter(|heads| !heads.is_empty())
+    }
+}

@@ -1,0 +1,21 @@
+//! A vault's quota, as errors and the status report it. `capacity` asks the nodes for it.
+
+use potluck_proto::stripe::Scheme;
+
+/// A vault's quota and usage.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Quota {
+    /// Most bytes of shards on all nodes together.
+    pub limit: u64,
+    /// Shard bytes stored, as reported by the nodes.
+    pub used: u64,
+}
+
+impl Quota {
+    /// File bytes that still fit with this scheme.
+    #[must_use]
+    pub fn room(&self, scheme: Scheme) -> u64 {
+        let left = self.limit.saturating_sub(self.used);
+        (u128::from(left) * scheme.k() as u128 / scheme.n() as u128) as u64
+    }
+}

@@ -1,0 +1,37 @@
+//! A member of a cluster of two has lost its machine. The other machine alone is no quorum until the lost one is
+//! retired.
+
+use super::OwnNode;
+use crate::cluster::join;
+use crate::session::setup::{CLOSE_DEADLINE, contacts, stranger};
+use crate::session::{Environment, SessionError};
+
+impl OwnNode<'_> {
+    /// Retires this member's machine by the words, if that is one of two and absent. Returns its label then.
+    pub async fn retire_own_machine(self, env: &Environment) -> Result<Option<String>, SessionError> {
+        let table = self.session.cluster().members().table();
+        let Some(owner) = table.owner(&self.session.vault_id()).filter(|_| table.members().count() == 2) else {
+            return Ok(None);
+        };
+        let nodes = self.session.cluster().status_for_verdict().await;
+        let is_silent = |id| nodes.iter().any(|node| node.node == id && node.reply().is_none());
+        let Some(lost) = table.members().find(|it| it.cert.zone() == owner.zone && is_silent(it.node())) else {
+            return Ok(None);
+        };
+        let mut survivor = self.session.access().contacts();
+        survivor.retain(|contact| contact.node != lost.node());
+        let endpoint = stranger(env, self.session.secret()?, table.cluster())?;
+        let asked = async {
+            let survivor = contacts(env, &endpoint, &survivor).await?;
+            join::fetch_vault_without(&endpoint, table.cluster(), &survivor, Some(lost)).await
+        };
+        let asked = asked.await;
+        endpoint.close(CLOSE_DEADLINE).await;
+        self.session.cluster().members().merge(&asked?.1);
+        if self.session.cluster().connect().await?.ring.contains(&lost.node()) {
+            return Err(join::JoinError::Refused("its Potluck is too old for this".into()).into());
+        }
+        self.wait_for_new_quorum().await;
+        Ok(table.labels().remove(&lost.node()))
+    }
+}
