@@ -191,14 +191,6 @@ impl Cluster {
         }
         Some(StripeBytes(pieces))
     }
-
-    /// Whether a data shard is probably unreachable. Rebuilding it fetches about as much as reading the whole stripe.
-    pub fn lacks_data(&self, stripe: &StripeId) -> bool {
-        let scheme = self.cache.header(stripe).map(|header| header.scheme).or_else(|| self.cache.scheme());
-        let (Some(scheme), view) = (scheme, self.members().view()) else { return false };
-        let homes = view.ring.walk_stripe(stripe, scheme).take(scheme.k());
-        homes.iter().any(|node| !view.up.contains(node) || self.calls.is_unreached(node))
-    }
 }
 
 /// Rebuilds the segments that have come as other shards.

@@ -94,9 +94,7 @@ impl Cluster {
         let schedule = &self.helpers.0;
         let k = header.scheme.k();
         let mut far = placing.first_choice(Instant::now());
-        let takes_help =
-            |node: &NodeId| view.table.advertisement(node).is_some_and(|signed| signed.capabilities.takes_help);
-        far.retain(|(_, node)| takes_help(node) && view.up.contains(node) && !self.calls.is_in_house(node));
+        far.retain(|(_, node)| view.up.contains(node) && !self.calls.is_in_house(node));
         // Nothing proves which live set a helper has named, so it gets only stripes whose header says that.
         if header.data_len < SMALL || far.len() <= k || live_set > header.born {
             return None;
@@ -156,9 +154,7 @@ impl Cluster {
             let is_apart = !self.calls.is_relayed(node) && !self.calls.is_in_house(node);
             is_apart.then_some(Offer { node: *node, shards, round_trip })
         };
-        // Versions before 0.6 send no time stamps. While they fill their uplinks, all that is sent to them crawls.
-        let stamps = |node: &&NodeId| view.table.record(node).is_some_and(|record| !record.is_older_than(6));
-        view.up.iter().filter(helps).filter(stamps).filter_map(offer).collect()
+        view.up.iter().filter(helps).filter_map(offer).collect()
     }
 
     /// Starts a stripe's departure. Returns its helper, unless it goes directly.

@@ -115,7 +115,6 @@ pub(crate) async fn preview(endpoint: &Endpoint, token: &ShortToken) -> Result<O
     match endpoint.redeem(&invitation, Claimed::Preview, "", DEADLINE).await {
         Ok(reply::Kind::Redeemed(reply)) => Ok(Some(reply)),
         Ok(_) => Err(JoinError::BadAnswer("not an answer to an invite".into())),
-        Err(error) if error.code() == Some(Code::BadRequest) => Ok(None),
         Err(error) if error.code() == Some(Code::InviteExpired) => Err(JoinError::ExpiredInvite(invitation.run_out(0))),
         Err(error) => Err(explain(&error, token.doors.len())),
     }
@@ -125,10 +124,6 @@ pub(crate) async fn preview(endpoint: &Endpoint, token: &ShortToken) -> Result<O
 pub async fn use_up(endpoint: &Endpoint, token: &ShortToken) -> Result<(), JoinError> {
     match endpoint.redeem(&Invitation::Short(token.clone()), Claimed::Nothing, "", DEADLINE).await {
         Ok(_) => Ok(()),
-        // Version 0.2.0 cannot decode this claim.
-        Err(error) if error.code() == Some(Code::BadRequest) => {
-            Err(JoinError::Refused("its Potluck is too old for this".into()))
-        }
         Err(error) => Err(explain(&error, token.doors.len())),
     }
 }
@@ -137,10 +132,7 @@ pub async fn use_up(endpoint: &Endpoint, token: &ShortToken) -> Result<(), JoinE
 pub(crate) async fn come_back(endpoint: &Endpoint, token: &ShortToken) -> Result<wire::Table, JoinError> {
     let claimed = endpoint.redeem(&Invitation::Short(token.clone()), Claimed::Return, "", DEADLINE).await;
     match claimed {
-        // Version 0.2.0 cannot decode this claim, and knows no vault's machine.
-        Err(error) if !matches!(error.code(), Some(Code::BadRequest | Code::InviteUsed)) => {
-            Err(explain(&error, token.doors.len()))
-        }
+        Err(error) if error.code() != Some(Code::InviteUsed) => Err(explain(&error, token.doors.len())),
         Ok(reply::Kind::Redeemed(reply)) => Ok(reply.table.unwrap_or_default()),
         _ => Ok(wire::Table::default()),
     }

@@ -34,22 +34,30 @@ enum LossSign {
 }
 
 impl LossSign {
-    fn of(status: wire::StatusReply, vault: &VaultId) -> Self {
-        let names_it = |it: wire::Share| it.vaults.contains(&mark(&vault.0)) || it.vaults.len() >= VAULTS_LIMIT;
-        let margin = status.margin.unwrap_or_default();
-        if margin.unreadable.is_some_and(names_it) || status.roll_call.and_then(|it| it.missing).is_some_and(names_it) {
-            return Self::Reported;
-        }
-        let count = status.count.unwrap_or_default();
-        let Some(own) = count.vaults.iter().find(|it| it.vault == long_mark(vault)) else { return Self::Unaware };
+    /// Reads a node's shard count, which lists each vault's stripes by their sets of holders.
+    fn of(count: &wire::Count, vault: &VaultId) -> Self {
         let is_counted = |place: &&u32| count.sources.get(**place as usize).is_some_and(|source| source.is_counted);
-        let is_short = |set: &wire::HolderSet| {
+        // A doubtful set may be the remains of an interrupted upload, which no commit needs.
+        let is_unreadable = |set: &wire::HolderSet| {
             !set.is_doubtful && set.holders.iter().filter(is_counted).count() < set.needed as usize
         };
-        match margin.partial {
-            true if own.sets.iter().any(is_short) => Self::Suspected,
-            false if count.is_whole && !count.lags => Self::RuledOut,
-            _ => Self::Unaware,
+        let has_unreadable = |counted: &&wire::VaultCount| counted.sets.iter().any(is_unreadable);
+        let own = count.vaults.iter().find(|counted| counted.vault == long_mark(vault));
+
+        let is_still_counting = count.complete_age_ms.is_none() || count.sources.iter().any(|source| source.is_behind);
+        if is_still_counting {
+            return if own.is_some_and(|own| has_unreadable(&own)) { Self::Suspected } else { Self::Unaware };
+        }
+
+        // In doubt, assume a loss: a short id prefix is enough for a match, and a loss in very many vaults counts for
+        // all.
+        let damaged = Vec::from_iter(count.vaults.iter().filter(has_unreadable).map(|counted| counted.vault as u32));
+        if damaged.contains(&mark(&vault.0)) || damaged.len() >= VAULTS_LIMIT {
+            Self::Reported
+        } else if own.is_some() && count.is_whole && !count.lags {
+            Self::RuledOut
+        } else {
+            Self::Unaware
         }
     }
 }
@@ -93,7 +101,7 @@ impl Cluster {
         nodes.retain(|node| view.up.contains(node) && (replicas.contains(node) || !view.ring.contains(node)));
         let answers = join_all(nodes.into_iter().map(|node| self.calls.ask(node, call.clone(), HAVE_DEADLINE))).await;
         let signs = answers.into_iter().filter_map(|answer| match answer {
-            Ok((reply::Kind::Status(status), _)) => Some(LossSign::of(status, &vault)),
+            Ok((reply::Kind::Status(status), _)) => Some(LossSign::of(&status.count?, &vault)),
             _ => None,
         });
         signs.max().unwrap_or(LossSign::Unaware)
@@ -151,22 +159,58 @@ impl Cluster {
 mod tests {
     use super::*;
 
+    const VAULT: VaultId = VaultId([7; 32]);
+
+    /// A finished count in which one of a stripe's two holders has answered.
+    fn count_of(vault: u64, needed: u32) -> wire::Count {
+        let sets = vec![wire::HolderSet { holders: vec![0, 1], needed, ..Default::default() }];
+        wire::Count {
+            vaults: vec![wire::VaultCount { vault, sets, ..Default::default() }],
+            sources: [true, false].map(|is_counted| wire::Source { is_counted, ..Default::default() }).into(),
+            is_whole: true,
+            complete_age_ms: Some(0),
+            ..Default::default()
+        }
+    }
+
+    #[test]
+    fn a_finished_count_reports_a_loss_or_rules_it_out() {
+        assert_eq!(LossSign::of(&count_of(long_mark(&VAULT), 2), &VAULT), LossSign::Reported);
+        assert_eq!(LossSign::of(&count_of(long_mark(&VAULT), 1), &VAULT), LossSign::RuledOut);
+
+        let mut interrupted_upload = count_of(long_mark(&VAULT), 2);
+        interrupted_upload.vaults[0].sets[0].is_doubtful = true;
+        assert_eq!(LossSign::of(&interrupted_upload, &VAULT), LossSign::RuledOut);
+    }
+
     #[test]
     fn a_node_that_is_still_counting_hides_no_loss() {
-        let vault = VaultId([7; 32]);
-        for (needed, partial, expected) in
-            [(2, true, LossSign::Suspected), (1, true, LossSign::Unaware), (1, false, LossSign::RuledOut)]
-        {
-            let sets = vec![wire::HolderSet { holders: vec![0, 1], needed, ..Default::default() }];
-            let count = wire::Count {
-                vaults: vec![wire::VaultCount { vault: long_mark(&vault), sets, ..Default::default() }],
-                sources: [true, false].map(|is_counted| wire::Source { is_counted, ..Default::default() }).into(),
-                is_whole: true,
-                ..Default::default()
-            };
-            let margin = Some(wire::Margin { partial, ..Default::default() });
-            let status = wire::StatusReply { count: Some(count), margin, ..Default::default() };
-            assert_eq!(LossSign::of(status, &vault), expected);
+        for (needed, expected) in [(2, LossSign::Suspected), (1, LossSign::Unaware)] {
+            let never_finished = wire::Count { complete_age_ms: None, ..count_of(long_mark(&VAULT), needed) };
+            assert_eq!(LossSign::of(&never_finished, &VAULT), expected);
+
+            let mut outdated = count_of(long_mark(&VAULT), needed);
+            outdated.sources[1].is_behind = true;
+            assert_eq!(LossSign::of(&outdated, &VAULT), expected);
         }
+    }
+
+    #[test]
+    fn a_count_that_may_lack_stripes_rules_nothing_out() {
+        let healthy = count_of(long_mark(&VAULT), 1);
+        let lagging = wire::Count { lags: true, ..healthy.clone() };
+        let incomplete = wire::Count { is_whole: false, ..healthy };
+        for count in [lagging, incomplete, count_of(1, 1), count_of(1, 2), wire::Count::default()] {
+            assert_eq!(LossSign::of(&count, &VAULT), LossSign::Unaware, "{count:?}");
+        }
+    }
+
+    #[test]
+    fn a_loss_in_a_similar_vault_or_in_very_many_counts_as_reported() {
+        let similar = count_of(long_mark(&VAULT) ^ (1 << 63), 2);
+        assert_eq!(LossSign::of(&similar, &VAULT), LossSign::Reported);
+
+        let vaults = (0..VAULTS_LIMIT as u64).flat_map(|vault| count_of(vault, 2).vaults).collect();
+        assert_eq!(LossSign::of(&wire::Count { vaults, ..similar }, &VAULT), LossSign::Reported);
     }
 }

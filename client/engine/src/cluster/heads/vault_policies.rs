@@ -72,34 +72,38 @@ impl Cluster {
         let replicas = list.len();
         let mut agreed = 0;
         let mut refused = 0;
-        let mut old = 0;
         let mut greatest = 0;
         while let Some(answer) = answers.next().await {
             let Ok((reply::Kind::Heads(reply), _)) = answer else { continue };
             self.take_vault_policy(&reply);
             // A replica may lie. So only what the words have signed counts, and only a quorum can say no.
             let promised = Promise::decode(&reply.promised).ok().filter(|it| it.vault == vault).map_or(0, |it| it.rank);
-            let agrees = reply.vault_policy_rank.map(|theirs| match round {
+            let Some(theirs) = reply.vault_policy_rank else { continue };
+            let agrees = match round {
                 Round::Share => theirs >= rank,
                 Round::Reserve(_, taken) => promised < taken && theirs <= rank,
                 Round::Publish(promise) => promised <= promise.rank && theirs == promise.rank,
-            });
-            match agrees {
-                Some(true) => agreed += 1,
-                Some(false) => (refused, greatest) = (refused + 1, promised.max(greatest)),
-                None => old += 1,
+            };
+            if agrees {
+                agreed += 1;
+            } else {
+                refused += 1;
+                greatest = greatest.max(promised);
             }
+
             if agreed >= needed {
                 return Ok(Vote::Carried);
             }
-            if agreed + refused >= needed && refused + old + down > replicas - needed {
+            let cannot_carry = refused + down > replicas - needed;
+            if agreed + refused >= needed && cannot_carry {
                 break;
             }
         }
-        match () {
-            () if agreed + refused >= needed && !matches!(round, Round::Share) => Ok(Vote::Outbid(greatest)),
-            () if agreed + old >= needed => Ok(Vote::TooOld),
-            () => Err(Stale::TooFew { answered: agreed, needed, replicas, down }),
+
+        if agreed + refused >= needed && !matches!(round, Round::Share) {
+            Ok(Vote::Outbid(greatest))
+        } else {
+            Err(Stale::TooFew { answered: agreed, needed, replicas, down })
         }
     }
 }
