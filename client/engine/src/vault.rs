@@ -27,6 +27,7 @@ pub mod seal;
 pub mod setup;
 pub mod sheet;
 pub mod snapshot;
+mod subtree;
 pub mod token;
 pub mod tree;
 
@@ -173,5 +174,3 @@ pub(crate) fn unwritable(what: &'static str) -> impl Fn(DecodeError) -> VaultErr
 
 #[cfg(test)]
 mod tests;
-#[cfg(test)]
-mod vectors;

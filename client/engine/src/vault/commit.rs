@@ -12,7 +12,7 @@ use zeroize::Zeroizing;
 use super::cipher::{self, NONCE_LEN};
 use super::keys::{EpochKeys, KEY_LEN, VaultKeys};
 use super::pointer::{PendingPointer, Place, Pointer, StripeRef, Unsealed};
-use super::tree::{Root, Subtree};
+use super::subtree::{Root, Subtree};
 use super::{NodeStore, StoredObject, VaultError, unreadable, unwritable};
 
 /// Newest format version of a commit.

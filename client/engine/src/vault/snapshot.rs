@@ -12,7 +12,7 @@ use super::commit::HOST_LIMIT;
 use super::entry::{ChunkRef, Content, ENTRY_LIMIT, Entry, Kind};
 use super::keys::VaultKeys;
 use super::path::PATH_LIMIT;
-use super::tree::{HEIGHT_LIMIT, Root, Subtree};
+use super::subtree::{HEIGHT_LIMIT, Root, Subtree};
 
 const TAG_SNAPSHOT: u64 = 16;
 const TAG_DEVICE: u64 = 17;

@@ -1,5 +1,7 @@
 //! The whole path without a network: a file becomes chunks, stripes, a tree and a commit, and is read back by range.
 
+mod vectors;
+
 use bytes::Bytes;
 use proptest::prelude::{ProptestConfig, prop_assert_eq, proptest};
 

@@ -24,17 +24,15 @@ pub use self::diff::{Diff, Difference};
 pub(crate) use self::group_state::GroupState;
 pub use self::missing::{Missing, without};
 use self::node::Items;
-pub use self::node::{HEIGHT_LIMIT, NODE_VERSION, Subtree};
+pub use self::node::NODE_VERSION;
 pub use self::relocate::{Relocated, relocate};
 pub use self::scan::{Listed, Listing, Part, Scan, Skipped, Walk};
 pub use self::seek::{Absent, Detail, Loaded};
 pub(crate) use self::sieve::Sieve;
 use super::entry::Entry;
 use super::keys::VaultKeys;
+pub use super::subtree::{HEIGHT_LIMIT, Root, Subtree};
 use super::{NodeStore, VaultError, path};
-
-/// A whole tree; `None` is the empty one.
-pub type Root = Option<Subtree>;
 
 /// The entry at exactly this key.
 pub async fn get<S: NodeStore>(

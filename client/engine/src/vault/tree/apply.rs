@@ -9,10 +9,11 @@ use bytes::Bytes;
 use potluck_proto::id::ChunkId;
 
 use super::Root;
-use super::node::{Items, Node, Subtree, level};
+use super::node::{Items, Node, level};
 use crate::vault::entry::Entry;
 use crate::vault::keys::VaultKeys;
 use crate::vault::path::check_key;
+use crate::vault::subtree::Subtree;
 use crate::vault::{NodeStore, VaultError};
 
 /// A key and its new entry; `None` removes it.

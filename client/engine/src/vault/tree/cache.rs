@@ -5,11 +5,12 @@ use std::sync::Arc;
 use potluck_proto::id::{ChunkId, Digest, StripeId};
 use potluck_proto::sync::Mutex;
 
-use super::node::{Node, Subtree};
+use super::node::Node;
 use super::outline::Outline;
 use crate::lru::Lru;
 use crate::vault::keys::VaultKeys;
 use crate::vault::pointer::StripeRef;
+use crate::vault::subtree::Subtree;
 use crate::vault::{NodeStore, VaultError};
 
 /// Most items in all cached nodes. Each takes about half a KiB.

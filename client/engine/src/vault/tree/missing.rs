@@ -8,11 +8,12 @@ use futures_util::future::BoxFuture;
 
 use super::Root;
 use super::apply::{Change, rebuild};
-use super::node::{Items, Node, Subtree};
+use super::node::{Items, Node};
 use crate::vault::entry::{Content, Kind};
 use crate::vault::keys::VaultKeys;
 use crate::vault::pointer::PendingPointer;
 use crate::vault::snapshot::Snapshot;
+use crate::vault::subtree::Subtree;
 use crate::vault::{NodeStore, VaultError};
 
 /// The unreadable parts of one tree, in key order.

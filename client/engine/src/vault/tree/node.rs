@@ -8,13 +8,11 @@ use crate::vault::entry::{ENTRY_LIMIT, Entry, Scratch};
 use crate::vault::keys::VaultKeys;
 use crate::vault::path::PATH_LIMIT;
 use crate::vault::pointer::{PendingPointer, Place, StripeRef, Unsealed};
+use crate::vault::subtree::{HEIGHT_LIMIT, Subtree};
 use crate::vault::{NodeStore, StoredObject, VaultError, unreadable, unwritable};
 
 /// Newest format version of a tree node.
 pub const NODE_VERSION: u16 = 1;
-
-/// Greatest height: one more than the levels that 64 hash bits allow.
-pub const HEIGHT_LIMIT: u8 = 13;
 
 /// Limit on a node's keys after prefix expansion, 16 MiB, so that a small node cannot expand without bound. Real nodes
 /// stay far below it.
@@ -25,44 +23,6 @@ const CUT_BITS: u32 = 5;
 
 /// Bytes of such an average node.
 const USUAL_LEN: usize = 8 << 10;
-
-/// A reference to a node and everything below it, as stored in a parent or a commit.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Subtree {
-    /// Hash of its contents, independent of their locations.
-    pub id: ChunkId,
-    /// 0 for a leaf, otherwise one more than its children's.
-    pub height: u8,
-    /// The node's location.
-    pub pointer: PendingPointer,
-    /// Entries below.
-    pub count: u64,
-    /// Bytes of content of those entries.
-    pub size: u64,
-}
-
-impl Subtree {
-    /// Encodes the reference for an object stored at `place`.
-    pub fn encode(&self, encoder: &mut Encoder, place: &dyn Place) -> Result<(), Unsealed> {
-        encoder.u8(self.height).raw(self.id.as_bytes()).varint(self.count).varint(self.size);
-        self.pointer.encode(encoder, place)
-    }
-
-    /// Decodes a reference from an object stored in `container`.
-    pub fn decode(decoder: &mut Decoder<'_>, container: StripeRef) -> Result<Self, DecodeError> {
-        let height = decoder.u8("height")?;
-        if height > HEIGHT_LIMIT {
-            return Err(DecodeError::Invalid { field: "height", why: "higher than its limit" });
-        }
-        Ok(Self {
-            height,
-            id: decoder.id("node id")?,
-            count: decoder.varint("count")?,
-            size: decoder.varint("size")?,
-            pointer: PendingPointer::decode(decoder, container)?,
-        })
-    }
-}
 
 /// How many levels of nodes end at this key: 0 for most.
 pub(super) fn level(keys: &VaultKeys, key: &[u8]) -> u8 {

@@ -9,12 +9,13 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 
 use super::Root;
-use super::node::{Items, Node, Subtree};
+use super::node::{Items, Node};
 use crate::vault::content::{relocate_chunks, relocate_list};
 use crate::vault::entry::{ChunkRef, Content, Entry, Kind};
 use crate::vault::keys::VaultKeys;
 use crate::vault::pointer::PendingPointer;
 use crate::vault::snapshot::Snapshot;
+use crate::vault::subtree::Subtree;
 use crate::vault::{Relocate, VaultError, unreadable};
 
 /// Maps the old location of each visited node, and of each moved list, to its new one.

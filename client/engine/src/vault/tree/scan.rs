@@ -3,11 +3,12 @@
 use bytes::Bytes;
 
 use super::Root;
-use super::node::{Items, Node, Subtree};
+use super::node::{Items, Node};
 use crate::vault::entry::Entry;
 use crate::vault::keys::VaultKeys;
 use crate::vault::path::after_prefix;
 use crate::vault::pointer::PendingPointer;
+use crate::vault::subtree::Subtree;
 use crate::vault::{NodeStore, VaultError};
 
 /// An entry or a subtree.

@@ -11,11 +11,12 @@ use potluck_proto::id::ChunkId;
 
 use super::Root;
 use super::cache::{self, NodeCache};
-use super::node::{Items, Node, Subtree};
+use super::node::{Items, Node};
 use super::outline::Outline;
 use crate::vault::entry::Entry;
 use crate::vault::keys::VaultKeys;
 use crate::vault::pointer::PendingPointer;
+use crate::vault::subtree::Subtree;
 use crate::vault::{NodeStore, VaultError};
 
 /// A node that a search needs.

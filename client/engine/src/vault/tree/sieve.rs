@@ -6,10 +6,11 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use potluck_proto::id::ChunkId;
 
-use super::node::{Items, Node, Subtree};
+use super::node::{Items, Node};
 use super::{Root, Skipped};
 use crate::vault::entry::{Entry, Kind};
 use crate::vault::keys::VaultKeys;
+use crate::vault::subtree::Subtree;
 use crate::vault::{NodeStore, VaultError, unreadable};
 
 /// Nodes that are fetched at once.

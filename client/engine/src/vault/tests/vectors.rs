@@ -4,17 +4,17 @@ use potluck_proto::cert::{DeviceCert, Rights};
 use potluck_proto::head::VersionVector;
 use potluck_proto::id::{ChunkId, Digest, StripeId};
 
-use super::commit::{Commit, RootPointer};
-use super::entry::{Entry, Kind};
-use super::keys::VaultSecret;
-use super::memory::{MemoryStore, now};
-use super::pointer::{Anywhere, Pointer};
-use super::roster::Roster;
-use super::seal::Sealer;
-use super::tree::{Subtree, apply};
-use super::{NodeStore, StoredObject};
+use crate::vault::commit::{Commit, RootPointer};
+use crate::vault::entry::{Entry, Kind};
+use crate::vault::keys::VaultSecret;
+use crate::vault::memory::{MemoryStore, now};
+use crate::vault::pointer::{Anywhere, Pointer};
+use crate::vault::roster::Roster;
+use crate::vault::seal::Sealer;
+use crate::vault::tree::{Subtree, apply};
+use crate::vault::{NodeStore, StoredObject};
 
-const FORMAT: &str = include_str!("../../../FORMAT.md");
+const FORMAT: &str = include_str!("../../../../FORMAT.md");
 
 fn block(name: &str, bytes: &[u8]) -> String {
     let line = |bytes: &[u8]| String::from_iter(bytes.iter().map(|byte| format!("{byte:02x}"))) + "\n";
