@@ -1,8 +1,8 @@
-//! The client's view of the cluster: its members, and the transfer of stripes and heads.
+//! The client side of the cluster protocol: tracks the members, and transfers stripes and heads.
 //!
-//! Decisions (which node to ask next, when a put is done, which answers form a quorum) are pure functions in their own
-//! files. The async code only makes the calls. Nothing here knows vault keys or plaintext: it moves shards and signed
-//! heads, and verifies every byte that comes back.
+//! A session owns one `Cluster` and does its network I/O through it. Decisions (which node to ask next, when a put is
+//! done, which replies form a quorum) are pure code in their own files, and the async code only makes the calls. This
+//! module never sees vault keys or plaintext. It moves shards and signed heads, and verifies every byte it receives.
 
 pub mod address;
 mod cache;
@@ -19,7 +19,7 @@ pub mod join;
 pub mod members;
 pub(crate) mod missing;
 mod nearby;
-mod placing;
+mod placement;
 mod proving;
 mod quorum;
 mod schedule;
@@ -33,9 +33,9 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use cache::Cache;
-use calls::Calls;
-use enrolling::Unnamed;
+use cache::StripeCache;
+use calls::NodeCalls;
+use enrolling::PendingEnrollments;
 pub use error::ReadError;
 pub use fetch::{Proof, StripeBytes};
 use futures_util::stream::{FuturesUnordered, StreamExt};
@@ -54,17 +54,17 @@ use tokio::time::Instant;
 pub(crate) use self::heads::vault_policies::{Round, Vote};
 pub(crate) use self::helpers::{Departure, Flow};
 
-/// Milliseconds since 1970.
+/// Returns the current time in milliseconds since 1970.
 pub type WallClock = Arc<dyn Fn() -> u64 + Send + Sync>;
 
-/// Most stripes whose headers and holders are remembered.
-const CACHE_STRIPES: usize = 1024;
+/// Most stripes whose headers and holders are cached.
+const MAX_CACHED_STRIPES: usize = 1024;
 
-/// Longest wait to learn which nodes answer. It ends sooner unless round trips are very slow.
-const LOOK_TIME: Duration = Duration::from_secs(3);
+/// Timeout for finding out which nodes are reachable. It is reached only if round trips are very slow.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Interval between checks for a new connection.
-const CONNECTION_LOOK: Duration = Duration::from_millis(5);
+const CONNECTION_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The arguments of [`Cluster::new`].
 pub struct Parts {
@@ -85,13 +85,13 @@ pub struct Parts {
 /// A client of one cluster. Clones share their state.
 #[derive(Clone)]
 pub struct Cluster {
-    calls: Arc<Calls>,
+    calls: Arc<NodeCalls>,
     executor: Executor,
-    cache: Arc<Cache>,
-    scheduler: Arc<fetch::Scheduler>,
-    unnamed: Arc<Unnamed>,
+    cache: Arc<StripeCache>,
+    scheduler: Arc<fetch::ReadScheduler>,
+    pending_enrollments: Arc<PendingEnrollments>,
     helpers: Arc<helpers::Helpers>,
-    nearby: Arc<nearby::Nearby>,
+    local_sources: Arc<nearby::LocalSources>,
     /// See [`Cluster::vital_zone`].
     vital_zone: Arc<OnceLock<String>>,
 }
@@ -102,16 +102,16 @@ impl Cluster {
     pub fn new(parts: Parts) -> Self {
         let members = Members::new(parts.cluster, &parts.table);
         members.guide(&parts.endpoint);
-        let calls = Calls::new(parts.endpoint, members, parts.rng);
-        let cache = Cache::new(CACHE_STRIPES);
+        let calls = NodeCalls::new(parts.endpoint, members, parts.rng);
+        let cache = StripeCache::new(MAX_CACHED_STRIPES);
         Self {
             calls: Arc::new(calls),
             executor: parts.executor,
             cache: Arc::new(cache),
-            scheduler: Arc::new(fetch::Scheduler::new(parts.download)),
-            unnamed: Arc::default(),
+            scheduler: Arc::new(fetch::ReadScheduler::new(parts.download)),
+            pending_enrollments: Arc::default(),
             helpers: Arc::default(),
-            nearby: Arc::default(),
+            local_sources: Arc::default(),
             vital_zone: Arc::default(),
         }
     }
@@ -122,7 +122,7 @@ impl Cluster {
         self.calls.members()
     }
 
-    /// Sends a request to the connected nodes, and waits for the quicker half.
+    /// Sends a request to all connected nodes, and waits until half of them have replied or failed.
     pub(crate) async fn tell_some(&self, request: &wire::request::Kind, deadline: Duration) {
         let nodes = Vec::from_iter(self.reached().into_iter().filter(|node| self.calls.is_connected(node)));
         let calls =
@@ -140,7 +140,7 @@ impl Cluster {
         self.calls.ask(node, request, deadline).await.map(|(reply, _)| reply)
     }
 
-    /// From now on, it asks for shards as the recipient of a gift, who may read those of other vaults.
+    /// Makes all later shard requests as the recipient of a gift, who may read the shards of other vaults.
     pub(crate) fn read_gifts(&self) {
         self.calls.reads_gifts.store(true, Ordering::Relaxed);
     }
@@ -150,68 +150,78 @@ impl Cluster {
         self.calls.settle().await;
     }
 
-    /// Waits for about this long before a retry that needs more nodes.
+    /// Reports a stall, and sleeps for roughly `about`. Call it before retrying an operation that lacked nodes.
     pub async fn pause(&self, about: Duration) {
         self.calls.stalled.notify_waiters();
         tokio::time::sleep(self.calls.jitter(about)).await;
     }
 
-    /// Returns when an operation next waits for more nodes, and names those that do not answer.
+    /// Waits until an operation stalls for lack of nodes, and returns the nodes that do not respond.
     pub(crate) async fn stalled(&self) -> Vec<NodeId> {
         self.calls.stalled.notified().await;
         self.silent()
     }
 
-    /// How many connections have been made so far, and how many have ended.
+    /// Returns how many connections have been dialled so far, and how many connections have closed.
     pub(crate) fn turnover(&self) -> (u64, u64) {
         self.calls.turnover()
     }
 
-    /// How many nodes of the ring can be reached, as far as is known.
+    /// Counts the ring's nodes that are believed to be reachable.
     pub(crate) fn count_reached(&self) -> usize {
         self.reached().len()
     }
 
-    /// How many of those have room.
+    /// Counts the reachable nodes that accept new shards.
     pub(crate) fn count_takers(&self) -> usize {
         let table = self.members().view().table;
         self.reached().iter().filter(|node| table.takes_shards(node)).count()
     }
 
-    /// Finds out whether `needed` nodes answer. Gossip takes some seconds to miss one that has just gone.
+    /// Dials nodes until `needed` are connected or the rest prove unreachable. Gossip alone takes some seconds to
+    /// notice that a node has gone.
     pub(crate) async fn look_for(&self, needed: usize) {
         self.try_refresh().await;
-        let over = Instant::now() + LOOK_TIME;
-        while Instant::now() < over {
+        let deadline = Instant::now() + PROBE_TIMEOUT;
+        while Instant::now() < deadline {
             let (connected, others): (Vec<_>, Vec<_>) =
-                self.reached().into_iter().partition(|it| self.calls.is_connected(it));
-            // With that many nodes, enough of them are there.
+                self.reached().into_iter().partition(|node| self.calls.is_connected(node));
+            // With this many untried nodes, assume that enough of them are up.
             if connected.len() >= needed || others.len() > 2 * needed {
                 return;
             }
             if others.is_empty() {
-                // Silence is measured against the slowest round trip, so a dead node may seem well a moment later.
-                let dead = self.members().view().up.into_iter().filter(|it| self.calls.is_unreached(it));
-                return dead.for_each(|node| self.members().failed(node));
+                // Silence is measured against the slowest round trip, so a dead node may seem alive a moment later.
+                // Record the failures now.
+                for node in self.members().view().up {
+                    if self.calls.is_unreached(&node) {
+                        self.members().failed(node);
+                    }
+                }
+                return;
             }
-            others.iter().filter_map(|node| self.members().peer(node)).for_each(|peer| self.calls.approach(&peer));
-            tokio::time::sleep(CONNECTION_LOOK).await;
+
+            for peer in others.iter().filter_map(|node| self.members().peer(node)) {
+                self.calls.approach(&peer);
+            }
+            tokio::time::sleep(CONNECTION_POLL_INTERVAL).await;
         }
     }
 
+    /// Returns the ring's nodes that are believed to be reachable.
     fn reached(&self) -> Vec<NodeId> {
         let members = self.members();
-        let is_reached =
+        let is_reachable =
             |node: &&NodeId| members.is_up(node) && !members.is_down(node) && !self.calls.is_unreached(node);
-        members.ring().nodes().iter().filter(is_reached).copied().collect()
+        members.ring().nodes().iter().filter(is_reachable).copied().collect()
     }
 
-    /// The number of ring nodes that are not [`Self::silent`].
+    /// Counts the ring's nodes that are neither down nor failed their last call.
     pub(crate) fn count_not_silent(&self) -> usize {
         self.members().ring().len().saturating_sub(self.silent().len())
     }
 
-    /// The nodes of the ring that are down, or were silent when they were last asked.
+    /// Returns the ring's nodes that are down, or that failed their last call.
     pub(crate) fn silent(&self) -> Vec<NodeId> {
         let members = self.members();
         members.ring().nodes().iter().copied().filter(|node| members.is_down(node) || members.is_silent(node)).collect()

@@ -1,4 +1,4 @@
-//! Node addresses as users type them.
+//! Node addresses as users type them, for example after `--node`. They name a node that the member table may lack.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -33,14 +33,14 @@ impl FromStr for NodeAddress {
             Some((key, places)) => (Some(node_key(key).map_err(NoAddress)?), places),
             None => (None, bare(text)),
         };
-        let places = places.trim_end_matches(',').split([',', ';']).map(|place| Address::read(place, NODE_PORT));
+        let places = places.trim_end_matches(',').split([',', ';']).map(|host| Address::read(host, NODE_PORT));
         Ok(Self { key, places: places.collect::<Result<_, _>>().map_err(|error| NoAddress(error.into()))? })
     }
 }
 
 impl From<Address> for NodeAddress {
-    fn from(place: Address) -> Self {
-        Self { key: None, places: vec![place] }
+    fn from(host: Address) -> Self {
+        Self { key: None, places: vec![host] }
     }
 }
 
@@ -52,24 +52,24 @@ impl fmt::Display for NodeAddress {
 }
 
 impl NodeAddress {
-    /// Whichever member is at one of these places.
+    /// Returns an address that accepts any member at one of these hosts.
     pub(crate) fn any_of(places: Vec<Address>) -> Self {
         Self { key: None, places }
     }
 
-    /// Its names and addresses.
+    /// Returns the host names and IP addresses.
     #[must_use]
     pub fn places(&self) -> &[Address] {
         &self.places
     }
 
-    /// The same places, for this member.
+    /// Restricts the address to the member with this key.
     #[must_use]
     pub fn of(self, node: NodeId) -> Self {
         Self { key: Some(node), ..self }
     }
 
-    /// The same places, for whichever member is there.
+    /// Removes the key, so that any member at these hosts is accepted.
     #[must_use]
     pub fn keyless(self) -> Self {
         Self { key: None, ..self }
@@ -79,8 +79,8 @@ impl NodeAddress {
     pub async fn look_up(&self) -> Result<Vec<SocketAddr>, String> {
         let mut found = Vec::new();
         let mut failure = String::new();
-        for place in &self.places {
-            match look_up(place).await {
+        for host in &self.places {
+            match look_up(host).await {
                 Ok(addresses) => found.extend(addresses),
                 Err(why) => failure = why,
             }
@@ -94,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_people_write_is_read() {
+    fn all_usual_spellings_are_parsed() {
         let key = NodeId([0xab; 32]);
         let read = |text: &str| text.parse::<NodeAddress>().map(|read| (read.key, read.places));
         let one = |host: &str, port| vec![Address::read(host, port).unwrap()];

@@ -1,4 +1,4 @@
-//! A bounded cache for reads: headers, known holders, and holders of damaged shards.
+//! A bounded cache of what reads and puts have learned about stripes: headers, holders, and damaged shards.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,12 +8,12 @@ use potluck_proto::sync::Mutex;
 
 use crate::lru::Lru;
 
-/// Most concurrent header lookups.
-const TURNS: usize = 256;
+/// The number of locks for header lookups, and so the most lookups that run at once.
+const LOOKUP_LOCKS: usize = 256;
 
 /// Cached facts about one stripe.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Known {
+pub(super) struct CachedStripe {
     pub(super) header: Option<SignedHeader>,
     /// Known holders by shard index.
     pub(super) holders: BTreeMap<usize, BTreeSet<NodeId>>,
@@ -22,25 +22,26 @@ pub(super) struct Known {
 }
 
 #[derive(Debug)]
-pub(super) struct Cache {
-    stripes: Mutex<Lru<StripeId, Known>>,
+pub(super) struct StripeCache {
+    stripes: Mutex<Lru<StripeId, CachedStripe>>,
     /// The scheme of the last header fetched, as a guess for the next.
     scheme: Mutex<Option<Scheme>>,
-    /// Locks sharded by the first byte of the stripe id.
-    turns: Vec<tokio::sync::Mutex<()>>,
+    /// Locks for header lookups, sharded by the last byte of the stripe id.
+    lookup_locks: Vec<tokio::sync::Mutex<()>>,
 }
 
-impl Cache {
+impl StripeCache {
     /// A cache for up to `stripes` stripes.
     pub(super) fn new(stripes: usize) -> Self {
         Self {
             stripes: Mutex::new(Lru::new(stripes)),
             scheme: Mutex::new(None),
-            turns: (0..TURNS).map(|_| tokio::sync::Mutex::new(())).collect(),
+            lookup_locks: (0..LOOKUP_LOCKS).map(|_| tokio::sync::Mutex::new(())).collect(),
         }
     }
 
-    pub(super) fn known(&self, stripe: &StripeId) -> Known {
+    /// Returns a copy of the stripe's entry, which is empty if nothing is cached.
+    pub(super) fn known(&self, stripe: &StripeId) -> CachedStripe {
         self.stripes.lock().get(stripe).cloned().unwrap_or_default()
     }
 
@@ -53,22 +54,24 @@ impl Cache {
     }
 
     /// Updates a stripe's entry, creating it if needed.
-    pub(super) fn note(&self, stripe: &StripeId, change: impl FnOnce(&mut Known)) {
+    pub(super) fn note(&self, stripe: &StripeId, change: impl FnOnce(&mut CachedStripe)) {
         let mut stripes = self.stripes.lock();
         if let Some(known) = stripes.get(stripe) {
             change(known);
             return;
         }
-        let mut known = Known::default();
+        let mut known = CachedStripe::default();
         change(&mut known);
         stripes.insert(*stripe, known, 1);
     }
 
-    /// The lock to hold while looking up the stripe's header. The last byte picks it, as stripes often come sorted.
+    /// Returns the lock to hold while looking up the stripe's header. The last byte picks it, as stripes often come
+    /// sorted.
     pub(super) fn turn(&self, StripeId([.., last]): &StripeId) -> &tokio::sync::Mutex<()> {
-        &self.turns[usize::from(*last) % TURNS]
+        &self.lookup_locks[usize::from(*last) % LOOKUP_LOCKS]
     }
 
+    /// Returns the scheme of the last header fetched.
     pub(super) fn scheme(&self) -> Option<Scheme> {
         *self.scheme.lock()
     }

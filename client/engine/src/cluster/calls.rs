@@ -1,4 +1,8 @@
-//! Makes single calls to nodes, with a concurrency limit and a deadline, and records success or failure.
+//! Makes single RPCs to nodes. Every request of the `cluster` module goes through here.
+//!
+//! Each call gets a per-node concurrency limit and a deadline, and its outcome updates the node's liveness and latency.
+//! A node's *silence* is how long it has left packets unacknowledged beyond its round trip. To *hedge* is to send the
+//! request to a second node because the first is late.
 
 mod latency;
 
@@ -21,69 +25,69 @@ use rand::rngs::StdRng;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 use tokio::time::{Instant, timeout, timeout_at};
 
-use self::latency::{HEDGE_MIN, Latency};
+use self::latency::{LatencyEstimate, MIN_HEDGE_DELAY};
 use super::Members;
-use super::schedule::{Distance, NodeFacts};
+use super::schedule::{ConnectionInfo, Distance};
 use super::uplink::Uplink;
 
 /// Most concurrent calls per node. A node serves 128 per connection.
-const CALLS_PER_NODE: usize = 32;
+const MAX_CALLS_PER_NODE: usize = 32;
 
 /// Shard bytes of all puts in flight. Further puts wait.
-const PUT_BYTES: usize = 160 << 20;
+const MAX_PUT_BYTES: usize = 160 << 20;
 
 /// Most bad-shard reports in flight. Further reports are dropped.
-const REPORTS: usize = 8;
+const MAX_REPORTS: usize = 8;
 
 /// Most head writes that continue in the background after their quorum. Beyond that, the writer waits briefly.
-const STRAGGLERS: usize = 16;
+const MAX_BACKGROUND_WRITES: usize = 16;
 
 /// Timeout for a small reply from a node that is known to be down. It is long enough if the node is back.
-pub(super) const DOWN_WAIT: Duration = Duration::from_millis(1500);
+pub(super) const DOWN_NODE_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// Budgets are counted in units of this many bytes.
-const UNIT: usize = 1 << 10;
+const BUDGET_UNIT: usize = 1 << 10;
 
 /// A node counts as away while a connection attempt's age is in this range. After that it is tried again.
-const UNREACHED: Range<Duration> = Duration::from_secs(1)..Duration::from_secs(10);
+const SLOW_DIAL: Range<Duration> = Duration::from_secs(1)..Duration::from_secs(10);
 
 /// After this much silence beyond the round trip, a node is probably away, although only the end of the connection
 /// attempt confirms it. A lost packet is retransmitted after 300 ms.
-pub(super) const SILENT: Duration = Duration::from_millis(400);
+pub(super) const SUSPECT_AFTER: Duration = Duration::from_millis(400);
 
-/// After this much silence we give up on a node. It is long enough for one that is merely busy.
-pub(super) const GONE: Duration = Duration::from_secs(1);
+/// After this much silence, calls to a node are given up. It is long enough for a node that is merely busy.
+pub(super) const GIVE_UP_AFTER: Duration = Duration::from_secs(1);
 
 /// Interval between checks for a silent node.
-pub(super) const LOOK: Duration = Duration::from_millis(50);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Longest wait for a node that others report down, and for background calls at shutdown.
-const MOMENT: Duration = Duration::from_millis(200);
+const BRIEF_WAIT: Duration = Duration::from_millis(200);
 
 /// Longest hedge delay for an unconnected node, which may be distant or away.
-const NOT_CONNECTED: Duration = Duration::from_secs(1);
+const MAX_UNCONNECTED_HEDGE: Duration = Duration::from_secs(1);
 
 /// One node's concurrency limit and statistics.
-struct Lane {
-    turn: Semaphore,
-    latency: Mutex<Latency>,
+struct NodeCallState {
+    permits: Semaphore,
+    latency: Mutex<LatencyEstimate>,
     /// When the connection attempt began. Stale if its caller was cancelled, so an open connection overrides it.
-    reaching: Mutex<Option<Instant>>,
+    dialling_since: Mutex<Option<Instant>>,
 }
 
-impl Lane {
+impl NodeCallState {
     fn hedge_after(&self, bytes: usize) -> Duration {
         self.latency.lock().hedge_after(bytes)
     }
 }
 
 /// A call's permit. Dropping it releases the permit and then wakes waiters.
-struct Turn<'a> {
+struct CallPermit<'a> {
     permit: Option<SemaphorePermit<'a>>,
     ended: &'a Notify,
 }
 
-impl Drop for Turn<'_> {
+impl Drop for CallPermit<'_> {
     fn drop(&mut self) {
         self.permit = None;
         self.ended.notify_waiters();
@@ -91,64 +95,64 @@ impl Drop for Turn<'_> {
 }
 
 /// A share of a byte budget, released on drop.
-pub(super) struct Share(#[expect(dead_code, reason = "held for its drop")] Option<OwnedSemaphorePermit>);
+pub(super) struct ByteReservation(#[expect(dead_code, reason = "held for its drop")] Option<OwnedSemaphorePermit>);
 
-/// Bytes that may be in memory at once.
-pub(super) struct Budget {
+/// Limits the bytes that are in memory at once.
+pub(super) struct ByteBudget {
     units: usize,
-    left: Arc<Semaphore>,
+    available: Arc<Semaphore>,
 }
 
-impl Budget {
+impl ByteBudget {
     fn new(bytes: usize) -> Self {
-        let units = (bytes / UNIT).clamp(1, u32::MAX as usize);
-        Self { units, left: Arc::new(Semaphore::new(units)) }
+        let units = (bytes / BUDGET_UNIT).clamp(1, u32::MAX as usize);
+        Self { units, available: Arc::new(Semaphore::new(units)) }
     }
 
     pub(super) fn is_used(&self) -> bool {
-        self.left.available_permits() < self.units
+        self.available.available_permits() < self.units
     }
 
-    /// Waits for `bytes`, capped at the whole budget.
-    pub(super) async fn take(&self, bytes: usize) -> Share {
-        let units = bytes.div_ceil(UNIT).min(self.units) as u32;
-        Share(self.left.clone().acquire_many_owned(units).await.ok())
+    /// Waits until `bytes` of the budget are free, and reserves them. A larger request takes the whole budget.
+    pub(super) async fn take(&self, bytes: usize) -> ByteReservation {
+        let units = bytes.div_ceil(BUDGET_UNIT).min(self.units) as u32;
+        ByteReservation(self.available.clone().acquire_many_owned(units).await.ok())
     }
 }
 
-/// Makes calls to nodes.
-pub(super) struct Calls {
+/// The endpoint and the state that all calls to nodes share.
+pub(super) struct NodeCalls {
     endpoint: Endpoint,
     members: Members,
     rng: Mutex<StdRng>,
-    lanes: Mutex<BTreeMap<NodeId, Arc<Lane>>>,
+    node_states: Mutex<BTreeMap<NodeId, Arc<NodeCallState>>>,
     /// Bytes of puts in flight.
-    pub(super) puts: Budget,
+    pub(super) puts: ByteBudget,
     pub(super) uplink: Uplink,
     /// Notified when an operation must be retried for lack of nodes.
     pub(super) stalled: Notify,
     reports: Arc<Semaphore>,
-    stragglers: Arc<Semaphore>,
+    background_writes: Arc<Semaphore>,
     /// Notified when a call ends.
     ended: Notify,
-    /// See [`super::Cluster::read_gifts`].
+    /// Shard requests are made as the recipient of a gift.
     pub(super) reads_gifts: AtomicBool,
-    /// See [`super::Cluster::spare_absent_nodes`].
+    /// Reads fail at once for nodes that are known to be down.
     pub(super) spares_absent: AtomicBool,
 }
 
-impl Calls {
+impl NodeCalls {
     pub(super) fn new(endpoint: Endpoint, members: Members, rng: StdRng) -> Self {
         Self {
             endpoint,
             members,
             rng: Mutex::new(rng),
-            lanes: Mutex::default(),
-            puts: Budget::new(PUT_BYTES),
+            node_states: Mutex::default(),
+            puts: ByteBudget::new(MAX_PUT_BYTES),
             uplink: Uplink::default(),
             stalled: Notify::new(),
-            reports: Arc::new(Semaphore::new(REPORTS)),
-            stragglers: Arc::new(Semaphore::new(STRAGGLERS)),
+            reports: Arc::new(Semaphore::new(MAX_REPORTS)),
+            background_writes: Arc::new(Semaphore::new(MAX_BACKGROUND_WRITES)),
             ended: Notify::new(),
             reads_gifts: AtomicBool::new(false),
             spares_absent: AtomicBool::new(false),
@@ -163,42 +167,42 @@ impl Calls {
         work(&mut self.rng.lock())
     }
 
-    /// A random duration of 0.5 to 1.5 times `about`.
+    /// Returns a random duration of 0.5 to 1.5 times `about`.
     pub(super) fn jitter(&self, about: Duration) -> Duration {
         about.mul_f64(self.with_rng(|rng| rng.random_range(0.5..1.5)))
     }
 
-    /// Only known nodes get lanes, so the member table bounds their number.
-    fn lane(&self, node: NodeId) -> Arc<Lane> {
-        let mut lanes = self.lanes.lock();
-        let lane = || {
-            Arc::new(Lane {
-                turn: Semaphore::new(CALLS_PER_NODE),
+    /// Returns a node's state. Only members get one, so the member table bounds their number.
+    fn node_state(&self, node: NodeId) -> Arc<NodeCallState> {
+        let mut node_states = self.node_states.lock();
+        let node_state = || {
+            Arc::new(NodeCallState {
+                permits: Semaphore::new(MAX_CALLS_PER_NODE),
                 latency: Mutex::default(),
-                reaching: Mutex::default(),
+                dialling_since: Mutex::default(),
             })
         };
-        lanes.entry(node).or_insert_with(lane).clone()
+        node_states.entry(node).or_insert_with(node_state).clone()
     }
 
-    /// How long a node has been silent after a request, beyond the round trip.
+    /// Returns how long a node has been silent after a request, beyond the round trip.
     pub(super) fn silence(&self, node: &NodeId) -> Duration {
         self.endpoint.silence((*node).into())
     }
 
     /// Whether a node seems unreachable: it is silent while others answer, or connecting takes too long.
     pub(super) fn is_unreached(&self, node: &NodeId) -> bool {
-        let since = *self.lane(*node).reaching.lock();
-        let is_away = since.is_some_and(|since| UNREACHED.contains(&since.elapsed())) && !self.is_connected(node);
-        is_away || self.silence(node) >= SILENT
+        let since = *self.node_state(*node).dialling_since.lock();
+        let is_away = since.is_some_and(|since| SLOW_DIAL.contains(&since.elapsed())) && !self.is_connected(node);
+        is_away || self.silence(node) >= SUSPECT_AFTER
     }
 
-    /// Bytes delivered so far over all open connections.
+    /// Returns the bytes delivered so far over all open connections.
     pub(super) fn delivered(&self) -> u64 {
         self.endpoint.delivered()
     }
 
-    /// How many connections have been made so far, and how many have ended.
+    /// Returns how many connections have been dialled so far, and how many connections have closed.
     pub(super) fn turnover(&self) -> (u64, u64) {
         let stats = self.endpoint.stats();
         (stats.dialled, (stats.dialled + stats.accepted).saturating_sub(stats.connections))
@@ -208,33 +212,39 @@ impl Calls {
         self.endpoint.is_connected((*node).into())
     }
 
-    /// The round trip to a node without queues; `None` without a connection.
+    /// Returns the round trip to a node without queueing delays, or `None` without a connection.
     pub(super) fn round_trip(&self, node: &NodeId) -> Option<Duration> {
         self.endpoint.round_trip((*node).into())
     }
 
-    /// Whether a node is known to be reached without the home's line.
+    /// Whether a node is known to be on this device's LAN.
     pub(super) fn is_in_house(&self, node: &NodeId) -> bool {
         self.endpoint.is_in_house((*node).into())
     }
 
     pub(super) fn distance(&self, node: &NodeId) -> Distance {
-        match self.is_connected(node) {
-            true if self.is_relayed(node) => Distance::Relayed,
-            true if self.is_in_house(node) => Distance::House,
-            true => Distance::Across,
-            false if self.members.table().way(node) == Way::Relayed => Distance::Relayed,
-            false => Distance::Unknown,
+        if self.is_connected(node) {
+            if self.is_relayed(node) {
+                Distance::Relayed
+            } else if self.is_in_house(node) {
+                Distance::Lan
+            } else {
+                Distance::Internet
+            }
+        } else if self.members.table().way(node) == Way::Relayed {
+            Distance::Relayed
+        } else {
+            Distance::Unknown
         }
     }
 
-    /// What the read schedule needs to know about a node.
-    pub(super) fn facts(&self, node: &NodeId) -> NodeFacts {
-        NodeFacts {
+    /// Returns what the read schedule needs to know about the connection to a node.
+    pub(super) fn facts(&self, node: &NodeId) -> ConnectionInfo {
+        ConnectionInfo {
             distance: self.distance(node),
             round_trip: self.round_trip(node),
-            patience: self.lane(*node).hedge_after(0),
-            is_silent: self.silence(node) >= HEDGE_MIN,
+            patience: self.node_state(*node).hedge_after(0),
+            is_silent: self.silence(node) >= MIN_HEDGE_DELAY,
         }
     }
 
@@ -243,25 +253,25 @@ impl Calls {
         self.endpoint.is_relayed((*node).into())
     }
 
-    /// How long to wait for `bytes` from this node before asking another one too.
+    /// Returns how long to wait for `bytes` from this node before asking another one too.
     pub(super) fn hedge_after(&self, node: NodeId, bytes: usize) -> Duration {
-        let after = self.lane(node).hedge_after(bytes);
+        let after = self.node_state(node).hedge_after(bytes);
         match self.silence(&node) {
-            // Its dial is overdue, so it has had its time.
-            silence if silence >= HEDGE_MIN && !self.is_connected(&node) => Duration::ZERO,
-            silence if silence >= HEDGE_MIN => HEDGE_MIN,
+            // The connection attempt is already overdue.
+            silence if silence >= MIN_HEDGE_DELAY && !self.is_connected(&node) => Duration::ZERO,
+            silence if silence >= MIN_HEDGE_DELAY => MIN_HEDGE_DELAY,
             _ if self.is_connected(&node) => after,
-            _ => after.min(NOT_CONNECTED),
+            _ => after.min(MAX_UNCONNECTED_HEDGE),
         }
     }
 
-    /// Caps a small reply's deadline at [`DOWN_WAIT`] if the node is known to be down.
+    /// Caps a small reply's deadline at [`DOWN_NODE_TIMEOUT`] if the node is known to be down.
     pub(super) fn patience(&self, node: &NodeId, deadline: Duration) -> Duration {
-        if self.members.is_down(node) { deadline.min(DOWN_WAIT) } else { deadline }
+        if self.members.is_down(node) { deadline.min(DOWN_NODE_TIMEOUT) } else { deadline }
     }
 
-    /// Like [`Calls::call`], for requests to all nodes that can do without some. Gives up on a silent node, and does so
-    /// sooner if others report it down.
+    /// Like [`NodeCalls::call`], for requests to all nodes that can do without some. Gives up on a silent node, and
+    /// does so sooner if others report it down.
     pub(super) async fn ask(
         &self,
         node: NodeId,
@@ -271,7 +281,7 @@ impl Calls {
         self.unless_silent(node, self.call(node, request, Bytes::new(), self.patience(&node, deadline))).await
     }
 
-    /// Waits for a call to `node` for as long as the node shows signs of life.
+    /// Waits for a call to `node`, but fails if the node stays silent for too long.
     pub(super) async fn unless_silent<T>(
         &self,
         node: NodeId,
@@ -279,10 +289,11 @@ impl Calls {
     ) -> Result<T, CallError> {
         let mut call = pin!(call);
         loop {
-            if let Ok(answer) = timeout(LOOK, &mut call).await {
+            if let Ok(answer) = timeout(POLL_INTERVAL, &mut call).await {
                 return answer;
             }
-            if self.silence(&node) >= if self.members.is_down(&node) { MOMENT } else { GONE } {
+            let max_silence = if self.members.is_down(&node) { BRIEF_WAIT } else { GIVE_UP_AFTER };
+            if self.silence(&node) >= max_silence {
                 self.members.failed(node);
                 return Err(CallError::Unreachable { peer: node.into(), reason: "it does not answer".into() });
             }
@@ -304,17 +315,19 @@ impl Calls {
         if is_read && self.spares_absent.load(Ordering::Relaxed) && self.members.is_down(&node) {
             return Err(CallError::Unreachable { peer: node.into(), reason: "it is known to be away".into() });
         }
-        let lane = self.lane(node);
+
+        let node_state = self.node_state(node);
         let until = Instant::now() + deadline;
-        let Ok(Ok(turn)) = timeout_at(until, lane.turn.acquire()).await else {
+        let Ok(Ok(permit)) = timeout_at(until, node_state.permits.acquire()).await else {
             return Err(CallError::Deadline);
         };
-        let _turn = Turn { permit: Some(turn), ended: &self.ended };
+        let _permit = CallPermit { permit: Some(permit), ended: &self.ended };
         let begun = Instant::now();
         if !self.is_connected(&node) {
-            let mut reaching = lane.reaching.lock();
-            *reaching = reaching.filter(|since| since.elapsed() < UNREACHED.end).or(Some(begun));
+            let mut dialling_since = node_state.dialling_since.lock();
+            *dialling_since = dialling_since.filter(|since| since.elapsed() < SLOW_DIAL.end).or(Some(begun));
         }
+
         let payload = if payload.is_empty() { Vec::new() } else { vec![payload] };
         let request = match (self.reads_gifts.load(Ordering::Relaxed), request) {
             (true, request::Kind::GetShard(call)) => request::Kind::GetGivenShard(call),
@@ -322,11 +335,12 @@ impl Calls {
             (_, request) => request,
         };
         let answer = self.endpoint.call(&peer, request, payload, until - begun).await;
-        *lane.reaching.lock() = None;
+        *node_state.dialling_since.lock() = None;
         tracing::trace!(node = %node.short(), took = ?begun.elapsed(), answered = answer.is_ok(), "a call has ended");
+
         match &answer {
             Ok((_, bytes)) => {
-                let mut latency = lane.latency.lock();
+                let mut latency = node_state.latency.lock();
                 latency.count(begun.elapsed(), bytes.len());
                 self.members.answered(node);
             }
@@ -349,9 +363,9 @@ impl Calls {
         self.endpoint.approach(peer);
     }
 
-    /// A permit to finish a head write in the background after its quorum; `None` if too many are running.
+    /// Returns a permit to finish a head write in the background after its quorum, or `None` if too many are running.
     pub(super) fn straggler(&self) -> Option<OwnedSemaphorePermit> {
-        self.stragglers.clone().try_acquire_owned().ok()
+        self.background_writes.clone().try_acquire_owned().ok()
     }
 
     /// Waits briefly for calls in flight, giving each node its usual latency. Ignores silent nodes.
@@ -360,27 +374,27 @@ impl Calls {
         loop {
             let mut ended = pin!(self.ended.notified());
             ended.as_mut().enable();
-            let lanes = self.lanes.lock().clone();
-            let is_busy = |(node, lane): &(&NodeId, &Arc<Lane>)| {
-                lane.turn.available_permits() < CALLS_PER_NODE && self.silence(node) < HEDGE_MIN
+            let node_states = self.node_states.lock().clone();
+            let is_busy = |(node, node_state): &(&NodeId, &Arc<NodeCallState>)| {
+                node_state.permits.available_permits() < MAX_CALLS_PER_NODE && self.silence(node) < MIN_HEDGE_DELAY
             };
-            let longest = lanes.iter().filter(is_busy).map(|(_, lane)| lane.hedge_after(0)).max();
-            let Some(until) = longest.map(|longest| begun + longest.min(MOMENT)) else { return };
+            let longest = node_states.iter().filter(is_busy).map(|(_, node_state)| node_state.hedge_after(0)).max();
+            let Some(until) = longest.map(|longest| begun + longest.min(BRIEF_WAIT)) else { return };
             let now = Instant::now();
             if now >= until {
                 return tracing::debug!("a node is slow: it will catch up from the others");
             }
             // Check again on either outcome.
-            let _ = timeout_at(until.min(now + LOOK), ended).await;
+            let _ = timeout_at(until.min(now + POLL_INTERVAL), ended).await;
         }
     }
 
     /// Sends a request without waiting for the reply. Drops it if too many are in flight.
     pub(super) fn report(self: &Arc<Self>, node: NodeId, request: request::Kind, deadline: Duration) {
-        let Ok(turn) = self.reports.clone().try_acquire_owned() else { return };
+        let Ok(permit) = self.reports.clone().try_acquire_owned() else { return };
         let calls = self.clone();
         tokio::spawn(async move {
-            let _turn = turn;
+            let _permit = permit;
             if let Err(error) = calls.call(node, request, Bytes::new(), deadline).await {
                 tracing::debug!(node = %node.short(), %error, "a report was not delivered");
             }

@@ -1,4 +1,4 @@
-//! Collects nodes' times from member exchanges, so that a wrong local clock is noticed.
+//! Collects the times that nodes report when member tables are exchanged, to detect a wrong local clock.
 
 use std::collections::BTreeMap;
 use std::future::ready;
@@ -14,21 +14,22 @@ use super::Cluster;
 
 /// Each node's last reported time in milliseconds since 1970, and when it arrived.
 #[derive(Debug, Default)]
-pub(super) struct Clocks(Mutex<BTreeMap<NodeId, (u64, Instant)>>);
+pub(super) struct NodeClocks(Mutex<BTreeMap<NodeId, (u64, Instant)>>);
 
-impl Clocks {
-    /// Records a node's time, received `round_trip` after the request. Older nodes send 0, which is ignored.
-    pub(super) fn heard(&self, from: NodeId, time_ms: u64, round_trip: Duration) {
+impl NodeClocks {
+    /// Records a node's time, received `round_trip` after the request. A time of 0 means none, and is ignored.
+    pub(super) fn record(&self, from: NodeId, time_ms: u64, round_trip: Duration) {
         if time_ms != 0 {
             let halfway = time_ms.saturating_add(round_trip.as_millis() as u64 / 2);
             self.0.lock().insert(from, (halfway, Instant::now()));
         }
     }
 
-    fn offsets(&self, now_ms: u64, counts: impl Fn(&NodeId) -> bool) -> Vec<i64> {
-        let heard = self.0.lock();
-        let counted = heard.iter().filter(|(node, _)| counts(node));
-        counted.map(|(_, (time_ms, at))| ahead_of(now_ms, *time_ms, 2 * at.elapsed())).collect()
+    /// Returns how many milliseconds `now_ms` is ahead of each node that `is_included` selects.
+    fn offsets(&self, now_ms: u64, is_included: impl Fn(&NodeId) -> bool) -> Vec<i64> {
+        let times = self.0.lock();
+        let included = times.iter().filter(|(node, _)| is_included(node));
+        included.map(|(_, (time_ms, at))| ahead_of(now_ms, *time_ms, 2 * at.elapsed())).collect()
     }
 
     fn ahead_ms(&self, now_ms: u64) -> Option<i64> {
@@ -44,13 +45,13 @@ impl Cluster {
         self.members().clocks.ahead_ms(now_ms)
     }
 
-    /// How many milliseconds `now_ms` is ahead of each clock that was heard, and may be relied on.
+    /// Returns how many milliseconds `now_ms` is ahead of each trusted node's clock.
     pub(crate) fn clock_offsets(&self, now_ms: u64) -> Vec<i64> {
         let relied_on = self.members().relied_on();
         self.members().clocks.offsets(now_ms, |node| relied_on.contains(node))
     }
 
-    /// Hears so many clocks anew, or as many as answer. What was heard before this machine slept is out of date.
+    /// Discards the recorded times, which are wrong after this machine has slept, and asks up to `count` nodes again.
     pub(crate) async fn hear_clocks(&self, count: usize) {
         self.members().clocks.0.lock().clear();
         let up = self.members().relied_on().into_iter().take(2 * count);
@@ -65,13 +66,13 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn the_time_since_an_answer_counts() {
-        let clocks = Clocks::default();
+        let clocks = NodeClocks::default();
         let node = |node: u8| NodeId([node; 32]);
-        clocks.heard(node(1), 1_000_000, Duration::from_secs(2));
-        clocks.heard(node(2), 0, Duration::ZERO);
+        clocks.record(node(1), 1_000_000, Duration::from_secs(2));
+        clocks.record(node(2), 0, Duration::ZERO);
         assert_eq!(clocks.ahead_ms(1_001_000), None);
         tokio::time::advance(Duration::from_secs(50)).await;
-        clocks.heard(node(2), 1_051_000, Duration::ZERO);
+        clocks.record(node(2), 1_051_000, Duration::ZERO);
         tokio::time::advance(Duration::from_secs(50)).await;
         assert_eq!((clocks.ahead_ms(1_101_000), clocks.ahead_ms(1_000)), (Some(0), Some(-1_100_000)));
     }

@@ -1,4 +1,4 @@
-//! The error that header lookups and data reads share.
+//! The error type for reading a stripe's header or data from the cluster.
 
 use potluck_proto::id::StripeId;
 
@@ -10,7 +10,7 @@ pub enum ReadError {
     Unreadable {
         /// The stripe.
         stripe: StripeId,
-        /// k.
+        /// The shards needed: the scheme's k.
         needed: usize,
         /// Distinct intact shards found.
         reachable: usize,
@@ -20,7 +20,7 @@ pub enum ReadError {
     NotFound {
         /// The stripe.
         stripe: StripeId,
-        /// Members asked. It is 0 if folders stand in for the cluster.
+        /// Members asked. It is 0 if local folders replace the cluster.
         asked: usize,
     },
     /// A data shard is gone, and the writer's parity does not match the data. A reader cannot fix that.

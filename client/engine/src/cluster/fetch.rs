@@ -1,7 +1,7 @@
-//! Reads ranges of stripes: from a folder on this machine if one has them, and otherwise from the nodes.
+//! Reads byte ranges of stripes: from a local folder if one has them, and otherwise from the nodes.
 //!
 //! A node's bytes are verified against the stripe's header, and the header against the stripe's id. `schedule` decides
-//! what to request; the modules here make the calls, and rebuild the data from what has come.
+//! what to request, `driver` and `shards` make the calls, and this file decodes the data from the shards received.
 
 mod driver;
 mod shards;
@@ -20,13 +20,13 @@ use potluck_proto::id::StripeId;
 use potluck_proto::stripe::SignedHeader;
 use potluck_sys::buffers::Pool;
 
-pub(super) use self::driver::Scheduler;
-use super::headers::Wanted;
-use super::schedule::{Circle, SHORT_READ, Segment, ShardRequest, StripeLayout};
+pub(super) use self::driver::ReadScheduler;
+use super::headers::ProbeKind;
+use super::schedule::{SHORT_READ_BYTES, SearchScope, Segment, ShardRequest, StripeLayout};
 use super::{Cluster, ReadError};
 
 /// Average pause before a read's second and last attempt.
-const PAUSE: Duration = Duration::from_millis(400);
+const RETRY_PAUSE: Duration = Duration::from_millis(400);
 
 /// Most bytes of idle rebuild buffers kept for reuse.
 const POOL_LIMIT: usize = 8 << 20;
@@ -38,30 +38,30 @@ static POOL: LazyLock<Pool> = LazyLock::new(|| Pool::new(POOL_LIMIT));
 pub enum Proof {
     /// Before they are returned.
     Now,
-    /// By the caller, as it decodes them. On a mismatch it reads again with [`Proof::Now`], which identifies and avoids
+    /// By the caller, as it decrypts them. On a mismatch the caller reads again with `Now`, which identifies and avoids
     /// the faulty source.
     Later,
 }
 
-/// How far one attempt to read goes in finding holders.
+/// How far one read attempt searches for holders.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Attempt {
-    /// It searches among the nodes that are up.
+enum ReadAttempt {
+    /// Searches among the nodes that are up.
     First,
-    /// It asks all members, also those that have just failed.
+    /// Asks all members, including those that have just failed.
     Second,
-    /// It does not search.
+    /// Uses only the holders that are already known.
     KnownHolders,
 }
 
 impl Cluster {
-    /// While this holds, a read asks no node that is known to be down, and makes no second attempt. So it fails at once
-    /// without the line. The caller must look for the nodes' return itself.
+    /// While `spares` is set, a read asks no node that is known to be down and makes no second attempt, so it fails at
+    /// once when offline. The caller must detect the nodes' return itself.
     pub(crate) fn spare_absent_nodes(&self, spares: bool) {
         self.calls.spares_absent.store(spares, Ordering::Relaxed);
     }
 
-    pub(super) fn tries_twice(&self) -> bool {
+    pub(super) fn retries_reads(&self) -> bool {
         !self.calls.spares_absent.load(Ordering::Relaxed)
     }
 
@@ -70,7 +70,7 @@ impl Cluster {
         self.read_pieces(stripe, range, Proof::Now).await.map(StripeBytes::join)
     }
 
-    /// Reads a range of a stripe's data without joining the pieces. Short ranges are cached.
+    /// Reads a range of a stripe's data without joining its segments. Short ranges are cached.
     pub fn read_pieces(
         &self,
         stripe: StripeId,
@@ -80,7 +80,7 @@ impl Cluster {
         self.read_ahead(stripe, range, proof, 0)
     }
 
-    /// The same for a caller that has `lead` bytes to go through before it needs these.
+    /// Reads a range ahead of time, for a caller that will consume `lead` other bytes before it needs these.
     pub(crate) fn read_ahead(
         &self,
         stripe: StripeId,
@@ -88,10 +88,10 @@ impl Cluster {
         proof: Proof,
         lead: u64,
     ) -> BoxFuture<'_, Result<StripeBytes, ReadError>> {
-        self.read_range(stripe, range, proof, lead, Attempt::First)
+        self.read_range(stripe, range, proof, lead, ReadAttempt::First)
     }
 
-    /// The same for a stripe in which another read has just failed. That read has found all holders, so this one fails
+    /// Reads from a stripe in which another read has just failed. That read has found all holders, so this one fails
     /// quickly if its own rows cannot be decoded either.
     pub(crate) fn read_after_failure(
         &self,
@@ -100,11 +100,13 @@ impl Cluster {
         proof: Proof,
         lead: u64,
     ) -> BoxFuture<'_, Result<StripeBytes, ReadError>> {
-        self.read_range(stripe, range, proof, lead, Attempt::KnownHolders)
+        self.read_range(stripe, range, proof, lead, ReadAttempt::KnownHolders)
     }
 
-    /// The blocks that can still be decoded of a stripe that has just failed, each with its offset in the data.
-    /// `None` if no node has sent its header. That excludes folders without nodes, whose bytes may be unverified.
+    /// Salvages the blocks that can still be decoded after a read of the stripe has failed, each with its offset in the
+    /// data.
+    ///
+    /// Returns `None` if no node has sent the header. That excludes local folders, whose bytes may be unverified.
     pub(crate) async fn read_remains(&self, stripe: StripeId) -> Option<(SignedHeader, Vec<(u64, Bytes)>)> {
         let header = self.cache.header(&stripe)?;
         let shard_len = u64::from(header.shard_len);
@@ -127,40 +129,45 @@ impl Cluster {
         range: Range<u64>,
         proof: Proof,
         lead: u64,
-        attempt: Attempt,
+        attempt: ReadAttempt,
     ) -> BoxFuture<'_, Result<StripeBytes, ReadError>> {
         Box::pin(async move {
             if range.is_empty() {
                 return Ok(StripeBytes::default());
             }
             let ticket = self.scheduler.ticket(lead);
-            if let Some(parts) = self.read_nearby(stripe, range.clone(), proof == Proof::Now).await? {
+            if let Some(parts) = self.read_local(stripe, range.clone(), proof == Proof::Now).await? {
                 return Ok(StripeBytes(parts));
             }
+
             // Only in a small stripe is the first block of any shard likely to help.
-            let wanted = if range.end <= SHORT_READ { Wanted::FirstBlock } else { Wanted::Header };
+            let wanted = if range.end <= SHORT_READ_BYTES { ProbeKind::FirstBlock } else { ProbeKind::Header };
             let header = match attempt {
-                Attempt::KnownHolders => self.cache.header(&stripe).ok_or_else(|| self.not_found(stripe))?,
-                Attempt::First | Attempt::Second => self.find_header(stripe, wanted).await?,
+                ReadAttempt::KnownHolders => self.cache.header(&stripe).ok_or_else(|| self.not_found(stripe))?,
+                ReadAttempt::First | ReadAttempt::Second => self.find_header(stripe, wanted).await?,
             };
             let data_len = u64::from(header.data_len);
             if range.end > data_len {
                 return Err(ReadError::Range { stripe, start: range.start, end: range.end, data_len });
             }
+
             let mut gathered = self.gather(ticket, &header, range.clone(), attempt).await;
-            if matches!(gathered, Err(ReadError::Unreadable { .. })) && attempt == Attempt::First && self.tries_twice()
+            if matches!(gathered, Err(ReadError::Unreadable { .. }))
+                && attempt == ReadAttempt::First
+                && self.retries_reads()
             {
-                tokio::time::sleep(self.calls.jitter(PAUSE)).await;
+                tokio::time::sleep(self.calls.jitter(RETRY_PAUSE)).await;
                 self.try_refresh().await;
-                gathered = self.gather(ticket, &header, range.clone(), Attempt::Second).await;
+                gathered = self.gather(ticket, &header, range.clone(), ReadAttempt::Second).await;
             }
             let segments = gathered?;
+
             let is_coded = segments.iter().any(|segment| matches!(segment, Segment::Coded { .. }));
-            let work = if is_coded { (range.end - range.start) as usize } else { 0 };
+            let decode_bytes = if is_coded { (range.end - range.start) as usize } else { 0 };
             let whole = range.clone();
-            let decoded = self.executor.run_on(work, move || {
+            let decoded = self.executor.run_on(decode_bytes, move || {
                 let data = decode(&header, segments)?;
-                let is_malformed = is_coded && proof == Proof::Now && !has_sound_shards(&header, &range, &data);
+                let is_malformed = is_coded && proof == Proof::Now && !shard_hashes_match(&header, &range, &data);
                 if is_malformed { Err(ReadError::Malformed { stripe }) } else { Ok(data) }
             });
             match decoded.await.map_err(|error| ReadError::Internal(error.to_string()))? {
@@ -170,14 +177,14 @@ impl Cluster {
         })
     }
 
-    /// Reads a range from the data shards alone, past the schedule. It is the last resort for rebuilt bytes that are
-    /// wrong: a writer with faulty memory may have signed wrong parity beside sound data.
+    /// Reads a range from the data shards alone, bypassing the schedule. This is the last resort if rebuilt bytes are
+    /// wrong: a writer with faulty memory may have signed wrong parity beside intact data.
     pub(crate) async fn read_without_parity(&self, stripe: StripeId, range: Range<u64>) -> Option<StripeBytes> {
         let header = self.cache.header(&stripe)?;
-        let mut holders = self.search(&header, Circle::Up).concat().await;
+        let mut holders = self.search(&header, SearchScope::Up).concat().await;
         let damaged = self.cache.damaged(&stripe);
         holders.sort_by_key(|holder| damaged.contains(holder));
-        let mut pieces = Vec::new();
+        let mut buffers = Vec::new();
         for (index, part) in StripeLayout::of(&header).parts(&range) {
             let (_, node) = *holders.iter().find(|(held, _)| *held == index)?;
             let range = widen(part.start, part.end - part.start, header.shard_len.into());
@@ -187,13 +194,13 @@ impl Cluster {
             if !answer.damaged_rows.is_empty() {
                 return None;
             }
-            pieces.push(answer.bytes.slice(within));
+            buffers.push(answer.bytes.slice(within));
         }
-        Some(StripeBytes(pieces))
+        Some(StripeBytes(buffers))
     }
 }
 
-/// Rebuilds the segments that have come as other shards.
+/// Turns segments into data, rebuilding those that were fetched as k other shards.
 fn decode(header: &SignedHeader, segments: Vec<Segment>) -> Result<StripeBytes, ReadError> {
     let decode = |segment| match segment {
         Segment::Fetched(bytes) => Ok(bytes),
@@ -212,7 +219,7 @@ fn decode(header: &SignedHeader, segments: Vec<Segment>) -> Result<StripeBytes, 
 }
 
 /// Whether the whole shards in this range of data match their hashes. They do unless the writer's parity was wrong.
-fn has_sound_shards(header: &SignedHeader, range: &Range<u64>, data: &StripeBytes) -> bool {
+fn shard_hashes_match(header: &SignedHeader, range: &Range<u64>, data: &StripeBytes) -> bool {
     let shard_len = u64::from(header.shard_len);
     (range.start.div_ceil(shard_len)..range.end.div_ceil(shard_len)).all(|index| {
         let start = index * shard_len;
@@ -223,7 +230,7 @@ fn has_sound_shards(header: &SignedHeader, range: &Range<u64>, data: &StripeByte
     })
 }
 
-/// A range of a stripe's data, in the pieces that nodes sent. Most pieces never need joining.
+/// A range of a stripe's data, in the buffers that nodes sent. Most callers never need to join them.
 #[derive(Debug, Clone, Default)]
 pub struct StripeBytes(Vec<Bytes>);
 
@@ -240,17 +247,17 @@ impl FromIterator<Self> for StripeBytes {
 }
 
 impl StripeBytes {
-    /// A subrange, copied only if it spans pieces; `None` if it extends past the end.
+    /// Returns a subrange, which is copied only if it spans buffers, or `None` if it extends past the end.
     #[must_use]
     pub fn get(&self, range: Range<usize>) -> Option<Bytes> {
         let mut begin = 0;
         let mut joined = BytesMut::new();
-        for piece in &self.0 {
-            let end = begin + piece.len();
+        for buffer in &self.0 {
+            let end = begin + buffer.len();
             let from = range.start.max(begin);
             let to = range.end.min(end);
             if from < to {
-                let part = piece.slice(from - begin..to - begin);
+                let part = buffer.slice(from - begin..to - begin);
                 if part.len() == range.len() {
                     return Some(part);
                 }
@@ -264,7 +271,7 @@ impl StripeBytes {
         (joined.len() == range.len() && range.end <= begin).then(|| joined.freeze())
     }
 
-    /// Joins the pieces.
+    /// Joins the buffers into one.
     #[must_use]
     pub fn join(self) -> Bytes {
         let len = self.0.iter().map(Bytes::len).sum();

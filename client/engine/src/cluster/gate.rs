@@ -1,4 +1,7 @@
-//! A client's side of the handshake: it presents its certificates and accepts only nodes of its cluster.
+//! The client's side of the connection handshake.
+//!
+//! The endpoint asks its *gate* what to send in the Hello, and whether to admit a peer. A client presents its
+//! certificates, and admits only nodes of its own cluster.
 
 use std::sync::OnceLock;
 
@@ -8,34 +11,34 @@ use potluck_proto::id::{ClusterId, NodeId};
 use potluck_proto::key::PublicKey;
 use potluck_proto::wire::{self, Code};
 
-/// A client's gate.
+/// The handshake policy of a client.
 #[derive(Debug, Clone)]
 pub struct ClientGate {
-    /// If it is not given, the first member that answers decides.
+    /// If it starts out empty, the first node that answers sets it.
     cluster: OnceLock<ClusterId>,
     certs: Option<(DeviceCert, VaultCert)>,
 }
 
 impl ClientGate {
-    /// The gate of a vault's device, which presents both certificates.
+    /// Creates the gate of a vault's device, which presents both certificates.
     #[must_use]
     pub fn device(cluster: ClusterId, device: DeviceCert, vault: VaultCert) -> Self {
         Self { cluster: cluster.into(), certs: Some((device, vault)) }
     }
 
-    /// The gate of a client with no certificate yet, for redeeming an invite or recovering.
+    /// Creates the gate of a client with no certificate yet, for redeeming an invite or recovering.
     #[must_use]
     pub fn stranger(cluster: ClusterId) -> Self {
         Self { cluster: cluster.into(), certs: None }
     }
 
-    /// The gate of a client that does not know its cluster. It must trust nothing that it hears through this.
+    /// Creates the gate of a client that does not know its cluster. Nothing received through it may be trusted.
     #[must_use]
     pub fn lost() -> Self {
         Self { cluster: OnceLock::new(), certs: None }
     }
 
-    /// The cluster whose members it accepts.
+    /// Returns the cluster whose members are admitted, if that is known yet.
     #[must_use]
     pub fn cluster(&self) -> Option<ClusterId> {
         self.cluster.get().copied()

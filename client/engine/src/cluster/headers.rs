@@ -1,4 +1,7 @@
-//! Asks nodes for a stripe's header and for the shards that they hold.
+//! Looks up a stripe's header, which every read needs first, and asks nodes which shards they hold.
+//!
+//! Every holder has the header. A *probe* asks one node for it, and more nodes are probed when a probe fails or is
+//! late.
 
 use std::time::Duration;
 
@@ -13,68 +16,68 @@ use tokio::time::Instant;
 
 use super::{Cluster, ReadError, verify};
 
-/// How long a node may take to send a header with one block.
-const PROBE_DEADLINE: Duration = Duration::from_secs(10);
+/// Timeout for a header with one block.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long a node may take to say what it holds.
-pub(super) const HAVE_DEADLINE: Duration = Duration::from_secs(5);
+/// Timeout for a node's list of its shards.
+pub(super) const HAVE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What a node of version 0.3 or older may take for each stripe beyond that: a seek, beside those of three other calls.
-const HAVE_EACH: Duration = Duration::from_millis(40);
+/// Extra time for each stripe in such a list: one seek, behind those of three other calls.
+const HAVE_TIME_PER_STRIPE: Duration = Duration::from_millis(40);
 
 /// Timeout for a hold, which writes a record per stripe to the node's disk.
-const HOLD_DEADLINE: Duration = Duration::from_secs(60);
+const HOLD_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Most nodes that are asked for a header at once.
-const PROBES: usize = 16;
+const MAX_PROBES: usize = 16;
 
-/// The homes that a stripe is taken to have while no scheme is known. A wrong guess costs one round trip.
-const USUAL_HOMES: usize = 4;
+/// The assumed number of a stripe's homes while no scheme is known. A wrong guess costs one round trip.
+const DEFAULT_HOMES: usize = 4;
 
 /// Most nodes asked for their holdings at once.
-pub(super) const SEARCHES: usize = 32;
+pub(super) const MAX_CONCURRENT_SEARCHES: usize = 32;
 
-/// A node that needs longer for a block is asked after the others. A finer order would send all probes to one disk.
+/// A node that needs longer than this for a block is probed last. A finer order would send all probes to one disk.
 const SLOW_BLOCK: Duration = Duration::from_millis(500);
 
 /// Pause before the retry when no node had the header.
-const PAUSE: Duration = Duration::from_millis(400);
+const RETRY_PAUSE: Duration = Duration::from_millis(400);
 
-/// What a node is asked for.
+/// What a probe asks for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Wanted {
+pub(super) enum ProbeKind {
     Header,
     /// The header and the shard's first block, which saves a round trip for a small stripe.
     FirstBlock,
 }
 
 impl Cluster {
-    /// The header of a stripe.
+    /// Returns a stripe's header, from a local folder or from the cluster.
     pub async fn header(&self, stripe: StripeId) -> Result<SignedHeader, ReadError> {
-        match self.header_nearby(stripe).await? {
+        match self.local_header(stripe).await? {
             Some(header) => Ok(header),
-            None => self.find_header(stripe, Wanted::Header).await,
+            None => self.find_header(stripe, ProbeKind::Header).await,
         }
     }
 
-    /// The header of a stripe, from the cache or from any holder.
-    pub(super) async fn find_header(&self, stripe: StripeId, wanted: Wanted) -> Result<SignedHeader, ReadError> {
+    /// Returns a stripe's header, from the cache or from any holder.
+    pub(super) async fn find_header(&self, stripe: StripeId, wanted: ProbeKind) -> Result<SignedHeader, ReadError> {
         if let Some(header) = self.cache.header(&stripe) {
             return Ok(header);
         }
         // One search per stripe, however many reads wait for it.
-        let _turn = self.cache.turn(&stripe).lock().await;
+        let _lookup_guard = self.cache.turn(&stripe).lock().await;
         if let Some(header) = self.cache.header(&stripe) {
             return Ok(header);
         }
         if let Some(header) = self.probe_all(stripe, wanted, false).await {
             return Ok(header);
         }
-        if !self.tries_twice() {
+        if !self.retries_reads() {
             return Err(self.not_found(stripe));
         }
         // Retry with a fresh member table, since nodes come and go.
-        tokio::time::sleep(self.calls.jitter(PAUSE)).await;
+        tokio::time::sleep(self.calls.jitter(RETRY_PAUSE)).await;
         self.try_refresh().await;
         self.probe_all(stripe, wanted, true).await.ok_or_else(|| self.not_found(stripe))
     }
@@ -85,8 +88,8 @@ impl Cluster {
 
     /// Asks nodes for any shard of the stripe, likeliest first. Each failed or slow probe starts more.
     ///
-    /// Absent nodes cost time, so they are asked only with `everyone`.
-    async fn probe_all(&self, stripe: StripeId, wanted: Wanted, everyone: bool) -> Option<SignedHeader> {
+    /// Absent nodes cost time, so they are asked only with `includes_absent`.
+    async fn probe_all(&self, stripe: StripeId, wanted: ProbeKind, includes_absent: bool) -> Option<SignedHeader> {
         let view = self.members().view();
         let walk: Vec<NodeId> = match self.cache.scheme() {
             Some(scheme) => view.ring.walk_stripe(&stripe, scheme).iter().collect(),
@@ -94,45 +97,46 @@ impl Cluster {
         };
         let leaving = view.holders().into_iter().filter(|node| !view.ring.contains(node));
         let mut nodes: Vec<NodeId> = walk.iter().copied().chain(leaving).collect();
-        nodes.retain(|node| everyone || view.up.contains(node));
+        nodes.retain(|node| includes_absent || view.up.contains(node));
         nodes.sort_by_key(|node| !view.up.contains(node));
-        // Among the likely holders, a connected one with a fast line answers sooner.
-        let homes = self.cache.scheme().map_or(USUAL_HOMES, Scheme::n).min(nodes.len());
+        // Among the likely holders, a connected node with a fast link answers sooner.
+        let homes = self.cache.scheme().map_or(DEFAULT_HOMES, Scheme::n).min(nodes.len());
         nodes[..homes]
             .sort_by_cached_key(|node| (!self.calls.is_connected(node), self.scheduler.block_delay(node) > SLOW_BLOCK));
+
         let mut nodes = nodes.into_iter();
         let mut probes = FuturesUnordered::new();
         let mut hedges = FuturesUnordered::new();
-        let mut more = 1;
+        let mut to_start = 1;
         loop {
-            for node in nodes.by_ref().take(more) {
+            for node in nodes.by_ref().take(to_start) {
                 let hedge = Instant::now() + self.calls.hedge_after(node, BLOCK_LEN);
                 hedges.push(tokio::time::sleep_until(hedge));
                 probes.push(async move { (node, self.probe(node, stripe, wanted).await) });
             }
-            let room = PROBES.saturating_sub(probes.len());
-            more = tokio::select! {
+            let free_slots = MAX_PROBES.saturating_sub(probes.len());
+            to_start = tokio::select! {
                 biased;
                 answer = probes.next() => match answer {
                     Some((_, Ok(header))) => return Some(header),
                     Some((node, Err(error))) => {
                         tracing::debug!(stripe = %stripe.short(), node = %node.short(), %error, "no header");
                         // Double the probes: in a large cluster the holders may be anywhere.
-                        room.min(2)
+                        free_slots.min(2)
                     }
                     None => return None,
                 },
-                Some(()) = hedges.next() => room.min(1),
+                Some(()) = hedges.next() => free_slots.min(1),
             };
         }
     }
 
-    /// Asks one node for the header, and caches any block in the reply. Older nodes always send one.
-    async fn probe(&self, node: NodeId, stripe: StripeId, wanted: Wanted) -> Result<SignedHeader, CallError> {
+    /// Asks one node for the header, and caches any block in the reply.
+    async fn probe(&self, node: NodeId, stripe: StripeId, wanted: ProbeKind) -> Result<SignedHeader, CallError> {
         let id = Bytes::copy_from_slice(stripe.as_bytes());
-        let header_only = wanted == Wanted::Header;
+        let header_only = wanted == ProbeKind::Header;
         let call = wire::GetShard { stripe: id, index: None, offset: 0, length: 1, header_only };
-        let deadline = self.calls.patience(&node, PROBE_DEADLINE);
+        let deadline = self.calls.patience(&node, PROBE_TIMEOUT);
         let answer = self.calls.call(node, request::Kind::GetShard(call), Bytes::new(), deadline).await?;
         let (reply::Kind::GetShard(reply), payload) = answer else {
             return Err(CallError::BadReply("not an answer to a get".into()));
@@ -159,20 +163,21 @@ impl Cluster {
         Ok(header)
     }
 
-    /// The shards of a stripe that a node holds.
+    /// Asks a node which shards of a stripe it holds.
     pub(super) async fn have(&self, node: NodeId, stripe: StripeId) -> Option<wire::Holding> {
         self.holdings_of(node, &[stripe], None).await?.into_iter().next()
     }
 
-    /// A node's shards of up to [`wire::HAVE_LIMIT`] stripes; `None` if it does not answer. With `hold`, the node also
-    /// protects them from that live set.
+    /// Asks a node for its shards of up to `wire::HAVE_LIMIT` stripes. Returns `None` if it does not answer. With
+    /// `hold`, the node also protects the shards from being deleted by that live set.
     pub(super) async fn holdings_of(
         &self,
         node: NodeId,
         stripes: &[StripeId],
         hold: Option<u64>,
     ) -> Option<Vec<wire::Holding>> {
-        let deadline = if hold.is_some() { HOLD_DEADLINE } else { HAVE_DEADLINE + HAVE_EACH * stripes.len() as u32 };
+        let deadline =
+            if hold.is_some() { HOLD_TIMEOUT } else { HAVE_TIMEOUT + HAVE_TIME_PER_STRIPE * stripes.len() as u32 };
         let stripes = stripes.iter().map(|stripe| Bytes::copy_from_slice(stripe.as_bytes())).collect();
         let deadline = self.calls.patience(&node, deadline);
         let call = wire::HaveShards { stripes, hold };

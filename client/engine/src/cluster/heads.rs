@@ -1,8 +1,8 @@
-//! Reads and writes a vault's heads. All replicas are asked, and a quorum decides.
+//! Reads and writes a vault's heads. All head replicas are asked, and a quorum decides.
 //!
-//! `quorum` judges the answers. This file makes the calls, exchanges members with replicas whose list differs, writes
-//! back heads that too few hold, and retries until a deadline. Without a quorum, a read is marked possibly stale and a
-//! write fails.
+//! `quorum` evaluates the replies. This file makes the calls, exchanges member tables with replicas whose replica list
+//! differs, writes back heads that too few hold, and retries until a deadline. Without a quorum, a read is marked as
+//! possibly stale and a write fails. A replica is *settled* once it has caught up after a change of the replica list.
 
 mod history;
 pub(crate) mod vault_policies;
@@ -21,40 +21,41 @@ use potluck_proto::wire::{self, Code, reply, request};
 use tokio::time::Instant;
 
 use super::Cluster;
-use super::calls::DOWN_WAIT;
-use super::quorum::{Answer, Tally, WriteVerdict};
+use super::calls::DOWN_NODE_TIMEOUT;
+use super::quorum::{Answer, QuorumTally, WriteVerdict};
 
-/// How long one replica may take; a write is synced to its disk.
-const DEADLINE: Duration = Duration::from_secs(8);
+/// Timeout for one replica. A write includes a sync to its disk.
+const REPLICA_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// How long a read waits for a quorum.
-const READ_TOTAL: Duration = Duration::from_secs(8);
+const READ_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// How long a write waits for a quorum.
-const WRITE_TOTAL: Duration = Duration::from_secs(60);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A write counts as stalled if it still lacks a quorum after this long.
-const STALLED: Duration = Duration::from_secs(3);
+const STALL_THRESHOLD: Duration = Duration::from_secs(3);
 
 /// Minimum time that a read allows for a write-back.
-const WRITE_BACK: Duration = Duration::from_secs(5);
+const WRITE_BACK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Timeout for asking all members for a vault's heads.
-const EVERYONE_TOTAL: Duration = Duration::from_secs(15);
+const ASK_ALL_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// How many members are asked at once.
-const AT_ONCE: usize = 64;
+/// Most members that are asked at once.
+const MAX_CONCURRENT_CALLS: usize = 64;
 
 /// Grace period for the remaining replicas once a quorum has answered.
-const GRACE: Duration = Duration::from_millis(200);
+const QUORUM_GRACE_PERIOD: Duration = Duration::from_millis(200);
 
 /// Average pause between retries.
-const PAUSE: Duration = Duration::from_millis(500);
+const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
 /// The result of reading a vault's heads.
 #[derive(Debug, Clone)]
 pub struct HeadsRead {
-    /// The maximal heads; several mean concurrent writers, none that the vault is new (or that nobody answered).
+    /// The maximal heads. Several mean concurrent writers. None means that the vault is new, or that no replica
+    /// answered.
     pub heads: Vec<SignedHead>,
     /// Why the answer may lack an acknowledged head; `None` if a settled quorum answered and holds these heads.
     pub stale: Option<Stale>,
@@ -73,7 +74,7 @@ pub enum Stale {
     TooFew {
         /// Replicas that answered.
         answered: usize,
-        /// A quorum.
+        /// The size of a quorum.
         needed: usize,
         /// All replicas.
         replicas: usize,
@@ -85,7 +86,7 @@ pub enum Stale {
     Unsettled {
         /// Replicas that have caught up.
         settled: usize,
-        /// A quorum.
+        /// The size of a quorum.
         needed: usize,
     },
     /// Less than a quorum holds one of the heads, and writing it back failed.
@@ -109,7 +110,7 @@ impl Stale {
     }
 }
 
-/// A head was acknowledged.
+/// The result of a head write that a quorum has acknowledged.
 #[derive(Debug, Clone)]
 pub struct Written {
     /// Replicas that have it on disk.
@@ -137,7 +138,7 @@ pub enum WriteHeadError {
     TooFew {
         /// Replicas that accepted it.
         reachable: usize,
-        /// A quorum.
+        /// The size of a quorum.
         needed: usize,
         /// All replicas of the list.
         replicas: usize,
@@ -150,84 +151,90 @@ impl Cluster {
     pub fn approach(&self, vault: VaultId) {
         let view = self.members().view();
         let peers = view.head_list(&vault).members().filter_map(|node| self.members().peer(&node)).collect::<Vec<_>>();
-        peers.iter().for_each(|peer| self.calls.approach(peer));
+        for peer in &peers {
+            self.calls.approach(peer);
+        }
     }
 
-    /// Tells the replicas that the vault is being created. Each would otherwise wait for a quorum of the list from
-    /// before it joined, and so for more nodes than a write needs.
+    /// Notifies the replicas that the vault is being created. Each would otherwise wait for a quorum of the replica
+    /// list from before it joined, and so for more nodes than a write needs.
     pub(crate) async fn begin_vault(&self, vault: VaultId) {
         let list = self.members().view().head_list(&vault);
         let vault = Bytes::copy_from_slice(vault.as_bytes());
         let id = Bytes::copy_from_slice(list.id().as_bytes());
         let call = request::Kind::ReadHeads(wire::ReadHeads { vault, list: id, is_new: true, ..Default::default() });
-        let tell = async |node: NodeId| {
-            // The node may not have heard of the vault, or of the newest member.
+        let notify = async |node: NodeId| {
+            // The node's member table may lack the vault, or the newest member.
             let exchanged = self.exchange(node).await.map(drop);
-            if let Err(error) = self.calls.call(node, call.clone(), Bytes::new(), DEADLINE).await {
+            if let Err(error) = self.calls.call(node, call.clone(), Bytes::new(), REPLICA_TIMEOUT).await {
                 tracing::debug!(node = %node.short(), %error, ?exchanged, "a replica was not told of the new vault");
             }
         };
-        let told = list.members().filter(|node| !self.members().is_down(node)).map(tell);
-        let _ = tokio::time::timeout(DEADLINE, join_all(told)).await;
+        let notifications = list.members().filter(|node| !self.members().is_down(node)).map(notify);
+        let _ = tokio::time::timeout(REPLICA_TIMEOUT, join_all(notifications)).await;
     }
 
     /// Reads a vault's maximal heads. Waits some seconds for a quorum, unless too many replicas are known to be down.
     /// Without a quorum, the result says why it may be stale.
     pub async fn read_heads(&self, vault: VaultId) -> HeadsRead {
-        if let Some((heads, _)) = self.heads_nearby() {
+        if let Some((heads, _)) = self.local_heads() {
             return HeadsRead { heads, stale: None, behind: false };
         }
-        let mut until = Instant::now() + READ_TOTAL;
-        let mut has_moved = false;
+        let mut until = Instant::now() + READ_TIMEOUT;
+        let mut has_restarted = false;
         let mut heads = HeadSet::default();
-        let mut swept = false;
+        let mut is_outdated = false;
         loop {
             let list = self.members().view().head_list(&vault);
-            let mut tally = Tally::new(list);
-            self.poll(vault, &mut tally, Question::Read, until).await;
+            let mut tally = QuorumTally::new(list);
+            self.poll(vault, &mut tally, HeadRequest::Read, until).await;
             tally.heads_into(&mut heads);
             let (stale, hopeless) = if tally.has_quorum() {
                 let unwritten = self.write_back(&tally, &mut heads, until).await.err();
                 // A head that predates a live set is refused for good. Retry once, in case its successor is in flight.
-                let was_swept = std::mem::replace(&mut swept, matches!(unwritten, Some(WriteHeadError::StaleSweep(_))));
-                (unwritten.map(|_| Stale::NotWrittenBack), was_swept && swept)
+                let was_outdated =
+                    std::mem::replace(&mut is_outdated, matches!(unwritten, Some(WriteHeadError::StaleSweep(_))));
+                (unwritten.map(|_| Stale::NotWrittenBack), was_outdated && is_outdated)
             } else {
-                let stale = self.why_stale(&tally, until).await;
-                // A session that has been idle for long may have asked nodes that are no replicas any more.
-                if self.members().view().head_list(&vault) != *tally.list() && !std::mem::replace(&mut has_moved, true)
-                {
-                    until = Instant::now() + READ_TOTAL;
+                let stale = self.staleness(&tally, until).await;
+                // A long-idle session may have asked nodes that are no longer replicas. Start over once with the new
+                // list.
+                if !has_restarted && self.members().view().head_list(&vault) != *tally.list() {
+                    has_restarted = true;
+                    until = Instant::now() + READ_TIMEOUT;
                     continue;
                 }
                 let hopeless = stale.is_hopeless();
                 (Some(stale), hopeless)
             };
-            let last = stale.is_none() || hopeless || Instant::now() >= until;
-            if !last {
+
+            let is_last_round = stale.is_none() || hopeless || Instant::now() >= until;
+            if !is_last_round {
                 self.prepare_retry(&tally, until).await;
             }
             // Give up if there is no time for another round.
-            if last || Instant::now() >= until {
+            if is_last_round || Instant::now() >= until {
                 let behind = tally.behind(&heads);
                 return HeadsRead { heads: heads.iter().cloned().collect(), stale, behind };
             }
         }
     }
 
-    /// Guests' former heads that no owner's head includes yet, oldest first. Waits for a quorum plus a grace period.
+    /// Returns guests' former heads that no owner's head includes yet, oldest first. Waits for a quorum plus a grace
+    /// period.
     pub async fn former_heads(&self, vault: VaultId) -> Vec<SignedHead> {
-        if let Some((_, former)) = self.heads_nearby() {
+        if let Some((_, former)) = self.local_heads() {
             return former;
         }
         let list = self.members().view().head_list(&vault);
         let call =
             wire::ReadHeads { vault: Bytes::copy_from_slice(vault.as_bytes()), former: true, ..Default::default() };
-        let ask = |node| self.calls.call(node, request::Kind::ReadHeads(call.clone()), Bytes::new(), DEADLINE);
-        let mut answers: FuturesUnordered<_> = list.members().map(ask).collect();
-        let mut until = Instant::now() + DEADLINE;
+        let ask = |node| self.calls.call(node, request::Kind::ReadHeads(call.clone()), Bytes::new(), REPLICA_TIMEOUT);
+        let mut replies: FuturesUnordered<_> = list.members().map(ask).collect();
+        let mut until = Instant::now() + REPLICA_TIMEOUT;
         let mut heard = 0;
         let mut former = BTreeMap::new();
-        while let Ok(Some(answer)) = tokio::time::timeout_at(until, answers.next()).await {
+        while let Ok(Some(answer)) = tokio::time::timeout_at(until, replies.next()).await {
             let Ok((reply::Kind::Heads(reply), _)) = answer else { continue };
             for head in
                 self.genuine(vault, &reply.former, CONCURRENT_LIMIT * FORMER_LIMIT).filter(|head| head.is_guests())
@@ -236,7 +243,7 @@ impl Cluster {
             }
             heard += 1;
             if heard == list.quorum() {
-                until = until.min(Instant::now() + GRACE);
+                until = until.min(Instant::now() + QUORUM_GRACE_PERIOD);
             }
         }
         former.into_values().collect()
@@ -253,41 +260,45 @@ impl Cluster {
         others.retain(|node| !list.contains(node));
         others.sort_by_key(|node| !view.up.contains(node));
         let mut heads = HeadSet::default();
-        read.heads.iter().for_each(|head| {
+        for head in &read.heads {
             heads.offer(head.clone());
-        });
-        let until = Instant::now() + EVERYONE_TOTAL;
-        // Send no list: these nodes are not asked as replicas.
-        let answers =
-            stream::iter(others).map(|node| self.clone().ask(vault, node, Question::Read.request(vault, None)));
-        let mut answers = std::pin::pin!(answers.buffer_unordered(AT_ONCE));
-        let mut kept = Tally::new(list);
-        while let Ok(Some((node, answer))) = tokio::time::timeout_at(until, answers.next()).await {
-            kept.take(node, answer);
         }
-        kept.heads_into(&mut heads);
+        let until = Instant::now() + ASK_ALL_TIMEOUT;
+        // Send no list: these nodes are not asked as replicas.
+        let replies =
+            stream::iter(others).map(|node| self.clone().ask(vault, node, HeadRequest::Read.request(vault, None)));
+        let mut replies = std::pin::pin!(replies.buffer_unordered(MAX_CONCURRENT_CALLS));
+        let mut other_replies = QuorumTally::new(list);
+        while let Ok(Some((node, answer))) = tokio::time::timeout_at(until, replies.next()).await {
+            other_replies.take(node, answer);
+        }
+        other_replies.heads_into(&mut heads);
+
         let known: BTreeSet<HeadId> = read.heads.iter().map(SignedHead::id).collect();
-        let news: Vec<SignedHead> = heads.iter().filter(|head| !known.contains(&head.id())).cloned().collect();
-        for head in &news {
-            if let Err(error) = self.offer(head, &[], Instant::now() + WRITE_BACK).await {
+        let found: Vec<SignedHead> = heads.iter().filter(|head| !known.contains(&head.id())).cloned().collect();
+        for head in &found {
+            if let Err(error) = self.offer(head, &[], Instant::now() + WRITE_BACK_TIMEOUT).await {
                 tracing::debug!(%error, "a head cannot be brought back to a quorum");
                 read.stale.get_or_insert(Stale::NotWrittenBack);
             }
         }
-        read.behind |= !news.is_empty();
+        read.behind |= !found.is_empty();
         read.heads = heads.iter().cloned().collect();
         read
     }
 
     /// Writes back every maximal head that less than a quorum holds. Newer heads found on the way replace them.
-    async fn write_back(&self, tally: &Tally, heads: &mut HeadSet, until: Instant) -> Result<(), WriteHeadError> {
-        let scarce: Vec<SignedHead> = heads.iter().filter(|head| !tally.quorum_holds(&head.id())).cloned().collect();
-        for head in scarce {
-            match self.offer(&head, &[], until.max(Instant::now() + WRITE_BACK)).await {
+    async fn write_back(&self, tally: &QuorumTally, heads: &mut HeadSet, until: Instant) -> Result<(), WriteHeadError> {
+        let below_quorum: Vec<SignedHead> =
+            heads.iter().filter(|head| !tally.quorum_holds(&head.id())).cloned().collect();
+        for head in below_quorum {
+            match self.offer(&head, &[], until.max(Instant::now() + WRITE_BACK_TIMEOUT)).await {
                 Ok(_) => {}
                 // A newer head turned up. The next poll shows which replicas hold it.
                 Err(WriteHeadError::Dominated(newer)) => {
-                    newer.iter().for_each(|head| _ = heads.offer(head.clone()));
+                    for head in &newer {
+                        heads.offer(head.clone());
+                    }
                     return Err(WriteHeadError::Dominated(newer));
                 }
                 Err(error) => {
@@ -301,12 +312,13 @@ impl Cluster {
 
     /// Writes a head to a quorum, with the stripes that were put since the last one. Waits and retries up to a minute.
     pub async fn write_head(&self, head: &SignedHead) -> Result<Written, WriteHeadError> {
-        let stripes = self.unnamed.all();
-        let written = self.offer(head, &stripes, Instant::now() + WRITE_TOTAL).await?;
-        self.unnamed.named(&stripes);
+        let stripes = self.pending_enrollments.all();
+        let written = self.offer(head, &stripes, Instant::now() + WRITE_TIMEOUT).await?;
+        self.pending_enrollments.named(&stripes);
         Ok(written)
     }
 
+    /// Sends a head to the replicas, and retries until a quorum has accepted or refused it, or `until` passes.
     async fn offer(
         &self,
         head: &SignedHead,
@@ -317,8 +329,8 @@ impl Cluster {
         let begun = Instant::now();
         loop {
             let list = self.members().view().head_list(&vault);
-            let mut tally = Tally::new(list);
-            self.poll(vault, &mut tally, Question::Write(head, stripes), until).await;
+            let mut tally = QuorumTally::new(list);
+            self.poll(vault, &mut tally, HeadRequest::Write(head, stripes), until).await;
             let mut heads = HeadSet::default();
             tally.heads_into(&mut heads);
             match tally.written(head) {
@@ -331,7 +343,7 @@ impl Cluster {
                     return Err(WriteHeadError::StaleSweep(error.message));
                 }
                 WriteVerdict::Refused(error) => return Err(WriteHeadError::Refused(error)),
-                WriteVerdict::Missing if begun.elapsed() >= STALLED => self.calls.stalled.notify_waiters(),
+                WriteVerdict::Missing if begun.elapsed() >= STALL_THRESHOLD => self.calls.stalled.notify_waiters(),
                 WriteVerdict::Missing => {}
             }
             if Instant::now() < until {
@@ -347,62 +359,66 @@ impl Cluster {
     }
 
     /// Asks all replicas, and the nodes that their answers name, until the result is decided or no node is left.
-    async fn poll(&self, vault: VaultId, tally: &mut Tally, question: Question<'_>, until: Instant) {
-        let request = question.request(vault, Some(tally.list().id()));
+    async fn poll(&self, vault: VaultId, tally: &mut QuorumTally, head_request: HeadRequest<'_>, until: Instant) {
+        let request = head_request.request(vault, Some(tally.list().id()));
         let ask = |node| self.clone().ask(vault, node, request.clone());
         let mut calls: FuturesUnordered<_> = tally.list().members().map(ask).collect();
-        let mut patience = until;
-        let down_until = until.min(Instant::now() + DOWN_WAIT);
+        let mut deadline = until;
+        let down_until = until.min(Instant::now() + DOWN_NODE_TIMEOUT);
         loop {
             let only_down =
                 !tally.list().members().any(|node| tally.is_awaited(&node) && !self.members().is_down(&node));
-            let wait = if only_down { patience.min(down_until) } else { patience };
+            let wait = if only_down { deadline.min(down_until) } else { deadline };
             let Ok(Some((node, answer))) = tokio::time::timeout_at(wait, calls.next()).await else { break };
             tally.take(node, answer);
-            if let Question::Write(..) = question {
+            if let HeadRequest::Write(..) = head_request {
                 for node in tally.more_to_ask() {
                     // Enter a placeholder, so that the node is asked only once.
                     tally.take(node, Answer::Away);
                     calls.push(ask(node));
                 }
             }
-            if !question.answered(tally) {
+
+            if !head_request.answered(tally) {
                 continue;
             }
-            match question {
-                Question::Read if tally.is_agreed() => break,
+            match head_request {
+                HeadRequest::Read if tally.is_agreed() => break,
                 // The remaining replicas seem to be away. They will catch up from the others.
-                Question::Write(..)
-                    if !tally.list().members().any(|node| tally.is_awaited(&node) && self.answers(&node)) =>
+                HeadRequest::Write(..)
+                    if !tally.list().members().any(|node| tally.is_awaited(&node) && self.is_responsive(&node)) =>
                 {
                     break;
                 }
                 _ => {}
             }
             // Finish the remaining writes in the background.
-            if let Some(turn) = matches!(question, Question::Write(..)).then(|| self.calls.straggler()).flatten() {
+            if matches!(head_request, HeadRequest::Write(..))
+                && let Some(permit) = self.calls.straggler()
+            {
                 tokio::spawn(async move {
                     while calls.next().await.is_some() {}
-                    drop(turn);
+                    drop(permit);
                 });
                 break;
             }
             // More answers may save a write-back.
-            patience = patience.min(Instant::now() + GRACE);
+            deadline = deadline.min(Instant::now() + QUORUM_GRACE_PERIOD);
         }
     }
 
     /// Whether a node that was asked is likely to answer.
-    fn answers(&self, node: &NodeId) -> bool {
+    fn is_responsive(&self, node: &NodeId) -> bool {
         self.members().is_up(node) && !self.calls.is_unreached(node)
     }
 
+    /// Calls one replica. Takes `self` by value, so that the call can outlive its caller.
     async fn ask(self, vault: VaultId, node: NodeId, mut request: request::Kind) -> (NodeId, Answer) {
         if let request::Kind::ReadHeads(read) = &mut request {
             read.vault_policy = Some(self.vault_policy_rank(vault));
         }
-        let answer = match self.calls.call(node, request, Bytes::new(), DEADLINE).await {
-            Ok((reply::Kind::Heads(reply), _)) => self.understand(vault, &reply),
+        let answer = match self.calls.call(node, request, Bytes::new(), REPLICA_TIMEOUT).await {
+            Ok((reply::Kind::Heads(reply), _)) => self.parse_reply(vault, &reply),
             Ok(_) => Answer::Away,
             Err(CallError::Refused(error)) => Answer::Refused(error),
             Err(error) => {
@@ -414,7 +430,7 @@ impl Cluster {
     }
 
     /// Parses a replica's reply, keeping only genuine heads.
-    fn understand(&self, vault: VaultId, reply: &wire::HeadsReply) -> Answer {
+    fn parse_reply(&self, vault: VaultId, reply: &wire::HeadsReply) -> Answer {
         let Some(heard) = Heard::read(reply) else { return Answer::Away };
         self.take_vault_policy(reply);
         let table = self.members().view().table;
@@ -436,8 +452,8 @@ impl Cluster {
             .filter(move |head| head.vault() == vault && head.cluster == table.cluster() && table.allows_live_set(head))
     }
 
-    /// Why these answers do not form a quorum.
-    async fn why_stale(&self, tally: &Tally, until: Instant) -> Stale {
+    /// Explains why these replies do not form a quorum.
+    async fn staleness(&self, tally: &QuorumTally, until: Instant) -> Stale {
         let answered = tally.answered();
         let settled = tally.settled();
         let needed = tally.list().quorum();
@@ -447,7 +463,7 @@ impl Cluster {
         }
         // Do not count a node as down based on old reports.
         if !self.members().fresh() {
-            let until = until.max(Instant::now() + DOWN_WAIT);
+            let until = until.max(Instant::now() + DOWN_NODE_TIMEOUT);
             let _ = tokio::time::timeout_at(until, self.try_refresh()).await;
         }
         let down = tally.silent().filter(|node| self.members().is_down(node)).count();
@@ -455,7 +471,7 @@ impl Cluster {
     }
 
     /// Exchanges members, preferably with a replica whose list differs, and pauses.
-    async fn prepare_retry(&self, tally: &Tally, until: Instant) {
+    async fn prepare_retry(&self, tally: &QuorumTally, until: Instant) {
         let exchanged = match tally.other_list() {
             Some(node) => self.exchange(node).await.map(|_| ()).map_err(|error| error.to_string()),
             None => self.refresh().await.map(|_| ()).map_err(|error| error.to_string()),
@@ -463,18 +479,19 @@ impl Cluster {
         if let Err(error) = exchanged {
             tracing::debug!(error, "members cannot be exchanged");
         }
-        let pause = Instant::now() + self.calls.jitter(PAUSE);
+        let pause = Instant::now() + self.calls.jitter(RETRY_PAUSE);
         tokio::time::sleep_until(pause.min(until)).await;
     }
 }
 
+/// The request that is sent to all replicas.
 #[derive(Debug, Clone, Copy)]
-enum Question<'a> {
+enum HeadRequest<'a> {
     Read,
     Write(&'a SignedHead, &'a [wire::Enrolled]),
 }
 
-impl Question<'_> {
+impl HeadRequest<'_> {
     /// Builds the request. Given a list, a node refuses if its own list differs.
     fn request(self, vault: VaultId, list: Option<Digest>) -> request::Kind {
         let vault = Bytes::copy_from_slice(vault.as_bytes());
@@ -489,10 +506,11 @@ impl Question<'_> {
         }
     }
 
-    fn answered(self, tally: &Tally) -> bool {
+    /// Whether the replies so far decide the request.
+    fn answered(self, tally: &QuorumTally) -> bool {
         match self {
-            Question::Read => tally.has_quorum(),
-            Question::Write(head, _) => !matches!(tally.written(head), WriteVerdict::Missing),
+            HeadRequest::Read => tally.has_quorum(),
+            HeadRequest::Write(head, _) => !matches!(tally.written(head), WriteVerdict::Missing),
         }
     }
 }

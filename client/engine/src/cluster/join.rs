@@ -1,8 +1,8 @@
-//! Bootstraps the member table from a few addresses.
+//! First contact with a cluster: fetches the member table from a few addresses, before a `Cluster` exists.
 //!
 //! A client without a certificate may redeem a vault's invite, or prove a vault's key to recover it. Both need an
-//! endpoint bound to the *vault* key with [`ClientGate::stranger`](super::gate::ClientGate). A device that has a
-//! certificate uses [`fetch_members`]. [`find`] identifies the node at a bare address.
+//! endpoint that is bound to the *vault* key, with the gate `ClientGate::anonymous`. A device that has a certificate
+//! uses `fetch_members`. A *short token* is an invite that holds only a secret and some bootstrap addresses.
 
 use std::net::SocketAddr;
 use std::pin::pin;
@@ -23,11 +23,11 @@ use tokio::time::Instant;
 use super::address::NodeAddress;
 use crate::vault::sheet::SheetNode;
 
-/// How long one call may take; an inviter may first have to ask another node.
-const DEADLINE: Duration = Duration::from_secs(20);
+/// Timeout for one call. The node may first have to ask another node.
+const CALL_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// After the first answer, wait twice as long as it took for the others, and at least this long.
-const OTHERS_LEAST: Duration = Duration::from_millis(500);
+const MIN_WAIT_FOR_OTHERS: Duration = Duration::from_millis(500);
 
 /// Most nodes that are tried, all at once.
 const CONTACTS_LIMIT: usize = 16;
@@ -97,42 +97,42 @@ pub async fn redeem_vault(
         Invitation::Single(token) => token.addresses.len(),
         Invitation::Short(token) => token.doors.len(),
     };
-    match endpoint.redeem(token, Claimed::Vault, "", DEADLINE).await {
+    match endpoint.redeem(token, Claimed::Vault, "", CALL_TIMEOUT).await {
         Ok(reply::Kind::Redeemed(reply)) => {
-            genuine(endpoint, token.cluster(), &reply.cert, reply.table.unwrap_or_default())
+            verify_admission(endpoint, token.cluster(), &reply.cert, reply.table.unwrap_or_default())
         }
         Ok(_) => Err(JoinError::BadAnswer("not an answer to an invite".into())),
         Err(error) if error.code() == Some(Code::InviteExpired) => {
             Err(JoinError::ExpiredInvite(token.run_out(now_ms / 1000)))
         }
-        Err(error) => Err(explain(&error, tried)),
+        Err(error) => Err(to_join_error(&error, tried)),
     }
 }
 
-/// The members and the terms of a short token, which stays unused. `None` if the inviter is older than 0.4.0.
+/// Fetches the members and the terms of a short token without redeeming it.
 pub(crate) async fn preview(endpoint: &Endpoint, token: &ShortToken) -> Result<Option<wire::Redeemed>, JoinError> {
     let invitation = Invitation::Short(token.clone());
-    match endpoint.redeem(&invitation, Claimed::Preview, "", DEADLINE).await {
+    match endpoint.redeem(&invitation, Claimed::Preview, "", CALL_TIMEOUT).await {
         Ok(reply::Kind::Redeemed(reply)) => Ok(Some(reply)),
         Ok(_) => Err(JoinError::BadAnswer("not an answer to an invite".into())),
         Err(error) if error.code() == Some(Code::InviteExpired) => Err(JoinError::ExpiredInvite(invitation.run_out(0))),
-        Err(error) => Err(explain(&error, token.doors.len())),
+        Err(error) => Err(to_join_error(&error, token.doors.len())),
     }
 }
 
-/// Voids what nobody has redeemed of a short token.
+/// Cancels the parts of a short token that have not been redeemed.
 pub async fn use_up(endpoint: &Endpoint, token: &ShortToken) -> Result<(), JoinError> {
-    match endpoint.redeem(&Invitation::Short(token.clone()), Claimed::Nothing, "", DEADLINE).await {
+    match endpoint.redeem(&Invitation::Short(token.clone()), Claimed::Nothing, "", CALL_TIMEOUT).await {
         Ok(_) => Ok(()),
-        Err(error) => Err(explain(&error, token.doors.len())),
+        Err(error) => Err(to_join_error(&error, token.doors.len())),
     }
 }
 
-/// Tells the inviter that the token's node is the new machine of the vault whose key `endpoint` proves.
+/// Notifies the inviter that the token's node now belongs to the vault whose key `endpoint` proves.
 pub(crate) async fn come_back(endpoint: &Endpoint, token: &ShortToken) -> Result<wire::Table, JoinError> {
-    let claimed = endpoint.redeem(&Invitation::Short(token.clone()), Claimed::Return, "", DEADLINE).await;
+    let claimed = endpoint.redeem(&Invitation::Short(token.clone()), Claimed::Return, "", CALL_TIMEOUT).await;
     match claimed {
-        Err(error) if error.code() != Some(Code::InviteUsed) => Err(explain(&error, token.doors.len())),
+        Err(error) if error.code() != Some(Code::InviteUsed) => Err(to_join_error(&error, token.doors.len())),
         Ok(reply::Kind::Redeemed(reply)) => Ok(reply.table.unwrap_or_default()),
         _ => Ok(wire::Table::default()),
     }
@@ -140,10 +140,10 @@ pub(crate) async fn come_back(endpoint: &Endpoint, token: &ShortToken) -> Result
 
 /// Fetches the sealed keys that were left for a device's short token.
 pub async fn fetch_key_bundle(endpoint: &Endpoint, token: &ShortToken) -> Result<Bytes, JoinError> {
-    match endpoint.redeem(&Invitation::Short(token.clone()), Claimed::Device, "", DEADLINE).await {
+    match endpoint.redeem(&Invitation::Short(token.clone()), Claimed::Device, "", CALL_TIMEOUT).await {
         Ok(reply::Kind::KeyBundle(key_bundle)) => Ok(key_bundle.sealed),
         Ok(_) => Err(JoinError::BadAnswer("not an answer to a device's token".into())),
-        Err(error) => Err(explain(&error, token.doors.len())),
+        Err(error) => Err(to_join_error(&error, token.doors.len())),
     }
 }
 
@@ -157,7 +157,7 @@ pub async fn fetch_vault(
     fetch_vault_without(endpoint, cluster, contacts, None).await
 }
 
-/// The same, after the node has retired the `lost` machine of the vault's member. A node before 0.5 retires none.
+/// Like `fetch_vault`, but first has each contact vote that the node `lost`, of the vault's owner, is lost.
 pub(crate) async fn fetch_vault_without(
     endpoint: &Endpoint,
     cluster: ClusterId,
@@ -171,14 +171,14 @@ pub(crate) async fn fetch_vault_without(
     });
     let answers = ask_all(endpoint, contacts, call, |reply| match reply {
         reply::Kind::FetchVault(reply) => {
-            genuine(endpoint, cluster, &reply.vault_cert, reply.table.unwrap_or_default())
+            verify_admission(endpoint, cluster, &reply.vault_cert, reply.table.unwrap_or_default())
         }
         _ => Err(JoinError::BadAnswer("not an answer to a recovery".into())),
     });
     let (certs, tables): (Vec<_>, Vec<_>) = answers.await?.into_iter().unzip();
     // Use the first certificate. Any newer quota is in the merged table.
     let cert = certs.into_iter().next().ok_or_else(|| JoinError::BadAnswer("nobody has the vault".into()))?;
-    Ok((cert, together(cluster, &tables)))
+    Ok((cert, merge_tables(cluster, &tables)))
 }
 
 /// Fetches the members as a certified device, merging the prompt answers of these nodes. Of a long table it gets
@@ -190,10 +190,10 @@ pub async fn fetch_members(
 ) -> Result<wire::Table, JoinError> {
     let call = request::Kind::Members(wire::Members { paged: true, pulls: true, ..Default::default() });
     let answers = ask_all(endpoint, contacts, call, |reply| match reply {
-        reply::Kind::Members(reply) => members_of(cluster, reply.table.unwrap_or_default()),
+        reply::Kind::Members(reply) => verify_members(cluster, reply.table.unwrap_or_default()),
         _ => Err(JoinError::BadAnswer("not an answer to an exchange of members".into())),
     });
-    Ok(together(cluster, &answers.await?))
+    Ok(merge_tables(cluster, &answers.await?))
 }
 
 /// Identifies the node at an address from the user. Without a given key, accepts the key of any node that answers. The
@@ -205,22 +205,24 @@ pub async fn find(endpoint: &Endpoint, named: &NodeAddress) -> Result<SheetNode,
     }
     let tried = addresses.len().min(CONTACTS_LIMIT);
     let meet = |address: SocketAddr| async move { (address, endpoint.meet(address).await) };
-    let mut meetings: FuturesUnordered<_> = addresses.into_iter().take(tried).map(meet).collect();
+    let mut handshakes: FuturesUnordered<_> = addresses.into_iter().take(tried).map(meet).collect();
     let mut failure = JoinError::Unreachable { tried, last: "no address given".into() };
-    while let Some((address, met)) = meetings.next().await {
-        failure = match met {
+    while let Some((address, handshake)) = handshakes.next().await {
+        failure = match handshake {
             Ok(key) => return Ok(SheetNode::at(key.into(), vec![address])),
             Err(CallError::Unreachable { reason, .. }) => JoinError::Unreachable { tried, last: reason },
-            Err(error) => explain(&error, tried),
+            Err(error) => to_join_error(&error, tried),
         };
     }
     Err(failure)
 }
 
-/// Merges member tables.
-fn together(cluster: ClusterId, tables: &[wire::Table]) -> wire::Table {
+/// Merges member tables into one.
+fn merge_tables(cluster: ClusterId, tables: &[wire::Table]) -> wire::Table {
     let mut members = MemberTable::new(cluster);
-    tables.iter().for_each(|table| _ = members.merge(table));
+    for table in tables {
+        members.merge(table);
+    }
     members.to_wire()
 }
 
@@ -242,18 +244,18 @@ async fn ask_all<T>(
             let name = contacts.iter().filter(|contact| contact.node == node).find_map(|contact| contact.name.clone());
             let call = call.clone();
             async move {
-                let at = |addresses| {
+                let call_at = |addresses| {
                     let peer = Peer { key: node.into(), addresses };
                     let call = call.clone();
-                    async move { endpoint.call(&peer, call, Vec::new(), DEADLINE).await }
+                    async move { endpoint.call(&peer, call, Vec::new(), CALL_TIMEOUT).await }
                 };
-                let Some(name) = name else { return at(addresses).await };
+                let Some(name) = name else { return call_at(addresses).await };
                 let named = async {
                     let found = look_up(&name).await;
-                    at(found.map_err(|reason| CallError::Unreachable { peer: node.into(), reason })?).await
+                    call_at(found.map_err(|reason| CallError::Unreachable { peer: node.into(), reason })?).await
                 };
                 // A slow name server does not hold up the addresses.
-                match select(pin!(at(addresses)), pin!(named)).await {
+                match select(pin!(call_at(addresses)), pin!(named)).await {
                     Either::Left((Err(error), named)) if error.is_unreachable() => named.await,
                     Either::Right((Err(error), known)) if error.is_unreachable() => known.await,
                     Either::Left((answer, _)) | Either::Right((answer, _)) => answer,
@@ -261,21 +263,22 @@ async fn ask_all<T>(
             }
         })
         .collect();
+
     let mut failure = JoinError::Unreachable { tried: 0, last: "no address given".into() };
     let begun = Instant::now();
     let mut found = Vec::new();
-    let mut over = begun + LOOKUP_TIME + DEADLINE + OTHERS_LEAST;
-    while let Ok(Some(answer)) = tokio::time::timeout_at(over, calls.next()).await {
+    let mut deadline = begun + LOOKUP_TIME + CALL_TIMEOUT + MIN_WAIT_FOR_OTHERS;
+    while let Ok(Some(answer)) = tokio::time::timeout_at(deadline, calls.next()).await {
         let error = match answer {
             Ok((reply, _)) => match read(reply) {
                 Ok(answer) => {
                     found.push(answer);
-                    over = over.min(Instant::now() + (2 * begun.elapsed()).max(OTHERS_LEAST));
+                    deadline = deadline.min(Instant::now() + (2 * begun.elapsed()).max(MIN_WAIT_FOR_OTHERS));
                     continue;
                 }
                 Err(error) => error,
             },
-            Err(error) => explain(&error, contacts.len()),
+            Err(error) => to_join_error(&error, contacts.len()),
         };
         // A node's refusal is more informative than an unreachable node.
         if matches!(failure, JoinError::Unreachable { .. }) {
@@ -286,7 +289,7 @@ async fn ask_all<T>(
 }
 
 /// Checks that the certificate is for this vault and cluster, and that the table lists members.
-fn genuine(
+fn verify_admission(
     endpoint: &Endpoint,
     cluster: ClusterId,
     cert: &[u8],
@@ -299,11 +302,11 @@ fn genuine(
     if cert.vault() != VaultId::from(endpoint.public_key()) {
         return Err(JoinError::BadAnswer("the certificate is for another vault".into()));
     }
-    Ok((cert, members_of(cluster, table)?))
+    Ok((cert, verify_members(cluster, table)?))
 }
 
 /// Keeps a table's genuine records. Fails if no member is left.
-fn members_of(cluster: ClusterId, table: wire::Table) -> Result<wire::Table, JoinError> {
+fn verify_members(cluster: ClusterId, table: wire::Table) -> Result<wire::Table, JoinError> {
     let mut members = MemberTable::new(cluster);
     members.merge(&table);
     if members.members().next().is_none() {
@@ -312,7 +315,8 @@ fn members_of(cluster: ClusterId, table: wire::Table) -> Result<wire::Table, Joi
     Ok(members.to_wire())
 }
 
-fn explain(error: &CallError, tried: usize) -> JoinError {
+/// Translates a failed call into the error that the user sees.
+fn to_join_error(error: &CallError, tried: usize) -> JoinError {
     match error.code() {
         Some(Code::InviteUnknown) => JoinError::UnknownInvite,
         Some(Code::InviteUsed) => match error {
@@ -337,13 +341,13 @@ mod tests {
 
     #[test]
     fn every_refusal_says_what_to_do() {
-        let refused = |code| explain(&CallError::Refused(wire::Error::new(code, "no")), 1);
+        let refused = |code| to_join_error(&CallError::Refused(wire::Error::new(code, "no")), 1);
         assert!(matches!(refused(Code::InviteUnknown), JoinError::UnknownInvite));
         assert!(matches!(refused(Code::InviteUsed), JoinError::UsedInvite));
         assert!(matches!(refused(Code::NotFound), JoinError::UnknownVault));
         assert!(matches!(refused(Code::Revoked), JoinError::Revoked));
         let unaccepted = CallError::Unaccepted(wire::Error::new(Code::ForeignCluster, "no"));
-        assert!(matches!(explain(&unaccepted, 1), JoinError::ForeignCluster));
-        assert!(matches!(explain(&CallError::Deadline, 3), JoinError::Unreachable { tried: 3, .. }));
+        assert!(matches!(to_join_error(&unaccepted, 1), JoinError::ForeignCluster));
+        assert!(matches!(to_join_error(&CallError::Deadline, 3), JoinError::Unreachable { tried: 3, .. }));
     }
 }

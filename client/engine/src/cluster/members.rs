@@ -1,7 +1,9 @@
-//! Membership and liveness: the signed table, nodes' reports about each other, and this client's own calls.
+//! Tracks the cluster's members and which of them are up, and keeps that current by exchanging member tables with
+//! nodes.
 //!
-//! The table is signed and needs no trust. Liveness reports are hearsay, so the client's own calls override them: a
-//! node that fails is away for some seconds, and one that answers is up.
+//! The member table is signed, so its source need not be trusted. Liveness is less certain. A node is *down* if other
+//! nodes report that they cannot reach it, and *away* for some seconds after a call from this client has failed. A node
+//! that answers this client is up, whatever the others report.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -27,32 +29,35 @@ use tokio::time::Instant;
 
 use super::Cluster;
 use super::address::NodeAddress;
-use super::clocks::Clocks;
+use super::clocks::NodeClocks;
 
 /// How long a failed node is avoided. It must exceed the time to detect the next absent node, or with many absent nodes
 /// the first would keep counting as back.
-const AWAY: Duration = Duration::from_secs(10);
+const AWAY_PERIOD: Duration = Duration::from_secs(10);
 
 /// How many nodes are asked for their members at the start.
-const ASKED: usize = 3;
+const NODES_ASKED: usize = 3;
 
 /// Most concurrent exchanges while no node has answered.
-const AT_ONCE: usize = 64;
+const MAX_CONCURRENT_EXCHANGES: usize = 64;
 
 /// After this long without an answer, the number of exchanges doubles.
-const HEDGE: Duration = Duration::from_millis(500);
+const HEDGE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// After this long without an answer, no new exchanges start. Running ones keep their deadlines.
-const TRYING: Duration = Duration::from_secs(4);
+const START_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// How long an exchange may take.
-const EXCHANGE_DEADLINE: Duration = Duration::from_secs(10);
+const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// After the first answer, wait as long again for the others, within these bounds.
-const OTHERS_WAIT: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
+/// After the first answer, wait as long again for the others, but at least this long.
+const MIN_WAIT_FOR_OTHERS: Duration = Duration::from_millis(50);
+
+/// The upper bound of that wait.
+const MAX_WAIT_FOR_OTHERS: Duration = Duration::from_secs(1);
 
 /// Shortest interval between refreshes.
-const FRESH: Duration = Duration::from_secs(3);
+const MIN_REFRESH_INTERVAL: Duration = Duration::from_secs(3);
 
 /// No member is reachable, or none admits this device.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -86,7 +91,7 @@ impl Disconnected {
     }
 }
 
-/// A client's knowledge of its cluster at one moment.
+/// A snapshot of the member table, the ring and the members' liveness.
 #[derive(Debug, Clone)]
 pub struct View {
     /// All signed records.
@@ -100,19 +105,19 @@ pub struct View {
 }
 
 impl View {
-    /// A node's addresses; `None` if the node is unknown.
+    /// Returns a node's addresses, or `None` if the node is unknown.
     #[must_use]
     pub fn peer(&self, node: &NodeId) -> Option<Peer> {
         self.table.peer(node)
     }
 
-    /// The nodes that replicate a vault's heads.
+    /// Returns the nodes that replicate a vault's heads.
     #[must_use]
     pub fn head_list(&self, vault: &VaultId) -> ReplicaList {
         ReplicaList::new(self.ring.head_replicas(vault))
     }
 
-    /// Nodes that may hold shards: all members, including those that are leaving.
+    /// Returns the nodes that may hold shards: all members, including those that are leaving.
     #[must_use]
     pub fn holders(&self) -> Vec<NodeId> {
         self.table.members().map(|record| record.node()).collect()
@@ -120,39 +125,43 @@ impl View {
 }
 
 #[derive(Debug)]
-struct State {
+struct MembershipState {
     table: Arc<MemberTable>,
     digest: Digest,
     ring: Arc<Ring>,
-    /// Worked out for this table when it is first asked for.
-    club: Option<KnownClub>,
+    /// Computed from the table on first use.
+    club: Option<CachedPlan>,
+    /// Decides which nodes have been members long enough to count as vetted.
     aged: Aged,
     /// Nodes reported up; empty until a node has reported.
-    said_up: BTreeSet<NodeId>,
+    reported_up: BTreeSet<NodeId>,
     /// When each failed node stops counting as away.
     away: BTreeMap<NodeId, Instant>,
     /// The time of the last successful exchange.
     heard: Option<Instant>,
     /// No node answered the last exchange.
-    alone: bool,
+    is_offline: bool,
     /// Why the last exchange failed, or that a node has refused this device since.
     cut_off: Option<Disconnected>,
     /// Further addresses of nodes, the best first.
-    shortcuts: Vec<NodeAddress>,
+    extra_addresses: Vec<NodeAddress>,
 }
 
+/// The cluster's planned scheme and capacity.
 #[derive(Debug)]
-struct KnownClub {
+struct CachedPlan {
+    /// The plan that the nodes have voted for.
     voted: Arc<Club>,
-    /// After the moves that suit even full shares. The nodes vote for those within seconds, unless a machine is off.
+    /// The plan after the scheme changes that suit even full shares. The nodes vote for those within seconds, unless
+    /// one of them is off.
     moved: Arc<Club>,
 }
 
-/// Tracks the cluster's members.
+/// The member table and the members' liveness, shared by all calls of a client.
 #[derive(Debug)]
 pub struct Members {
-    state: Arc<Mutex<State>>,
-    pub(super) clocks: Clocks,
+    state: Arc<Mutex<MembershipState>>,
+    pub(super) clocks: NodeClocks,
     /// Held while pages of a long table are fetched, so that each comes from one member only.
     paging: tokio::sync::Mutex<()>,
 }
@@ -167,32 +176,32 @@ impl Members {
             tracing::warn!(refused = merged.refused, "the known members have records that are not genuine");
         }
         Self {
-            state: Arc::new(Mutex::new(State {
+            state: Arc::new(Mutex::new(MembershipState {
                 digest: own.digest(),
                 ring: Arc::new(own.ring()),
                 table: Arc::new(own),
                 club: None,
                 aged: Aged::default(),
-                said_up: BTreeSet::new(),
+                reported_up: BTreeSet::new(),
                 away: BTreeMap::new(),
                 heard: None,
-                alone: false,
+                is_offline: false,
                 cut_off: None,
-                shortcuts: Vec::new(),
+                extra_addresses: Vec::new(),
             })),
-            clocks: Clocks::default(),
+            clocks: NodeClocks::default(),
             paging: tokio::sync::Mutex::default(),
         }
     }
 
-    /// Tells an endpoint how to reach members behind routers.
+    /// Gives the endpoint a callback that finds the routes to members behind NAT.
     pub(super) fn guide(&self, endpoint: &Endpoint) {
         let state = self.state.clone();
         endpoint.guide(move |key| {
             let state = state.lock();
             let now = Instant::now();
             let mut directions = state.table.directions(&key.into(), |node| state.up(node, now));
-            for place in state.shortcuts_to(key.into()) {
+            for place in state.extra_addresses_of(key.into()) {
                 if let Address::Named(host, port) = place {
                     directions.names.push((host.clone(), *port));
                 }
@@ -205,16 +214,16 @@ impl Members {
 
     /// Adds addresses that the table may lack. They are tried first.
     pub(crate) fn add_shortcuts(&self, more: impl IntoIterator<Item = NodeAddress>) {
-        self.state.lock().shortcuts.splice(..0, more);
+        self.state.lock().extra_addresses.splice(..0, more);
     }
 
-    /// A handle that names the absent members, also after the session has ended.
+    /// Returns a handle that lists the absent members, and that stays usable after the session has ended.
     #[must_use]
     pub fn absentees(&self) -> Absentees {
         Absentees(self.state.clone())
     }
 
-    /// The current view.
+    /// Returns the current view.
     #[must_use]
     pub fn view(&self) -> View {
         let now = Instant::now();
@@ -223,38 +232,38 @@ impl Members {
         View { table: state.table.clone(), digest: state.digest, ring: state.ring.clone(), up }
     }
 
-    /// The table alone, which is cheaper than a view.
+    /// Returns only the table, which is cheaper than a view.
     pub(crate) fn table(&self) -> Arc<MemberTable> {
         self.state.lock().table.clone()
     }
 
-    /// The ring of the members.
+    /// Returns the ring of the members.
     #[must_use]
     pub fn ring(&self) -> Arc<Ring> {
         self.state.lock().ring.clone()
     }
 
-    /// A node's addresses; `None` if the node is unknown.
+    /// Returns a node's addresses, or `None` if the node is unknown.
     #[must_use]
     pub fn peer(&self, node: &NodeId) -> Option<Peer> {
         self.state.lock().peer(node)
     }
 
-    /// The cluster of these members, as far as their table tells. A backup that begins right after a join may last for
-    /// days, so it does not wait for the votes on a move that is certain.
+    /// Returns the cluster's plan according to the member table. A backup that begins right after a join may last for
+    /// days, so a scheme change that is certain to be voted for counts at once.
     pub(crate) fn club(&self) -> Arc<Club> {
-        let State { club, table, aged, said_up, .. } = &mut *self.state.lock();
-        let KnownClub { voted, moved } = club.get_or_insert_with(|| {
+        let MembershipState { club, table, aged, reported_up, .. } = &mut *self.state.lock();
+        let CachedPlan { voted, moved } = club.get_or_insert_with(|| {
             let voted = Club::of(table, aged);
             let mut moved = voted.clone();
             moved.move_if_harmless();
-            KnownClub { voted: voted.into(), moved: moved.into() }
+            CachedPlan { voted: voted.into(), moved: moved.into() }
         });
-        if voted.has_heard_all(|node| said_up.contains(node)) { moved.clone() } else { voted.clone() }
+        if voted.has_heard_all(|node| reported_up.contains(node)) { moved.clone() } else { voted.clone() }
     }
 
-    /// The cluster's scheme. While some members are new, a stripe must be readable from the others, even without the
-    /// one that has invited them.
+    /// Returns the scheme for new data. While some members are unvetted, a stripe must be readable from the vetted
+    /// ones, even without the node that invited the others.
     #[must_use]
     pub fn planned(&self) -> Scheme {
         let club = self.club();
@@ -267,23 +276,24 @@ impl Members {
     pub(crate) fn set_aged(&self, aged: Aged) {
         let mut state = self.state.lock();
         if state.aged != aged {
-            (state.aged, state.club) = (aged, None);
+            state.aged = aged;
+            state.club = None;
         }
     }
 
-    /// Whether a machine is no longer new.
+    /// Whether a node is vetted, and so no longer counts as new.
     pub(crate) fn is_vetted(&self, node: &NodeId) -> bool {
         let state = self.state.lock();
         state.aged.vets(&state.table, node)
     }
 
-    /// Whether some machines are new, and the others can do without them.
+    /// Whether some nodes are unvetted, and the vetted ones are enough to do without them.
     pub(crate) fn has_vetted_nodes(&self) -> bool {
         let state = self.state.lock();
         state.aged.vetted_nodes(&state.table).is_some()
     }
 
-    /// The members that are up, without the new ones if the others can do without them.
+    /// Returns the members that are up, without the unvetted ones if the others are enough.
     pub(crate) fn relied_on(&self) -> BTreeSet<NodeId> {
         let mut up = self.view().up;
         let has_vetted_nodes = self.has_vetted_nodes();
@@ -302,10 +312,10 @@ impl Members {
     #[must_use]
     pub fn is_down(&self, node: &NodeId) -> bool {
         let state = self.state.lock();
-        state.alone || (!state.said_up.is_empty() && !state.said_up.contains(node))
+        state.is_offline || (!state.reported_up.is_empty() && !state.reported_up.contains(node))
     }
 
-    /// Why this device has no cluster, if no exchange of members has succeeded since that was found.
+    /// Returns why this device is disconnected, unless an exchange of members has succeeded since.
     #[must_use]
     pub fn cut_off(&self) -> Option<Disconnected> {
         self.state.lock().cut_off.clone()
@@ -316,7 +326,7 @@ impl Members {
         self.state.lock().away.contains_key(node)
     }
 
-    /// The table for storing on disk: an encoded [`wire::Table`], for [`Members::decode_table`].
+    /// Encodes the table for storing on disk. `Members::decode_table` reads it back.
     #[must_use]
     pub fn table_bytes(&self) -> Vec<u8> {
         self.state.lock().table.to_wire().encode_to_vec()
@@ -339,42 +349,47 @@ impl Members {
         if merged.news > 0 {
             state.digest = own.digest();
             state.ring = own.ring_after(&state.ring);
-            (state.table, state.club) = (Arc::new(own), None);
+            state.table = Arc::new(own);
+            state.club = None;
         }
     }
 
-    /// Records the nodes that `from` reports up. With `anew`, discards earlier reports.
-    fn hear(&self, up: &[Bytes], from: NodeId, anew: bool) {
+    /// Records the nodes that `from` reports up. With `replaces_earlier`, discards earlier reports.
+    fn record_report(&self, up: &[Bytes], from: NodeId, replaces_earlier: bool) {
         let mut state = self.state.lock();
-        if anew {
-            state.said_up.clear();
+        if replaces_earlier {
+            state.reported_up.clear();
         }
         let known: Vec<NodeId> =
             up.iter().filter_map(|id| NodeId::from_slice(id)).filter(|id| state.table.record(id).is_some()).collect();
-        state.said_up.extend(known);
-        state.said_up.insert(from);
-        (state.heard, state.alone, state.cut_off) = (Some(Instant::now()), false, None);
+        state.reported_up.extend(known);
+        state.reported_up.insert(from);
+        state.heard = Some(Instant::now());
+        state.is_offline = false;
+        state.cut_off = None;
     }
 
+    /// Records that a node has answered a call.
     pub(super) fn answered(&self, node: NodeId) {
         let mut state = self.state.lock();
         state.away.remove(&node);
-        state.alone = false;
-        if !state.said_up.is_empty() && state.table.record(&node).is_some() {
-            state.said_up.insert(node);
+        state.is_offline = false;
+        if !state.reported_up.is_empty() && state.table.record(&node).is_some() {
+            state.reported_up.insert(node);
         }
     }
 
-    /// Notes that a node could not be reached, or did not answer.
+    /// Records that a node could not be reached, or did not answer.
     pub(super) fn failed(&self, node: NodeId) {
         let mut state = self.state.lock();
         if state.table.record(&node).is_some() {
-            state.away.insert(node, Instant::now() + AWAY);
+            state.away.insert(node, Instant::now() + AWAY_PERIOD);
         }
     }
 
+    /// Whether an exchange succeeded moments ago.
     pub(super) fn fresh(&self) -> bool {
-        self.heard_within(FRESH)
+        self.heard_within(MIN_REFRESH_INTERVAL)
     }
 
     /// Whether an exchange succeeded within `age`.
@@ -383,36 +398,37 @@ impl Members {
     }
 }
 
-/// Names the members that a session has found absent.
+/// Lists the members that a session has found absent.
 #[derive(Debug, Clone)]
-pub struct Absentees(Arc<Mutex<State>>);
+pub struct Absentees(Arc<Mutex<MembershipState>>);
 
 impl Absentees {
-    /// Their ids and labels. There are none while no node answers, since the fault may then be here.
+    /// Returns their ids and labels. The list is empty while no node answers, since this device may then be at fault.
     #[must_use]
     pub fn list(&self) -> Vec<(NodeId, String)> {
         let state = self.0.lock();
         let now = Instant::now();
-        let is_absent = |node: &NodeId| !state.alone && state.ring.contains(node) && !state.up(node, now);
+        let is_absent = |node: &NodeId| !state.is_offline && state.ring.contains(node) && !state.up(node, now);
         state.table.labels().into_iter().filter(|(node, _)| is_absent(node)).collect()
     }
 }
 
-impl State {
-    fn shortcuts_to(&self, node: NodeId) -> impl Iterator<Item = &Address> {
-        self.shortcuts.iter().filter(move |it| it.key == Some(node)).flat_map(NodeAddress::places)
+impl MembershipState {
+    fn extra_addresses_of(&self, node: NodeId) -> impl Iterator<Item = &Address> {
+        self.extra_addresses.iter().filter(move |it| it.key == Some(node)).flat_map(NodeAddress::places)
     }
 
     fn peer(&self, node: &NodeId) -> Option<Peer> {
         let mut peer = self.table.peer(node)?;
-        let more =
-            self.shortcuts_to(*node).filter_map(|it| if let Address::Numeric(at) = it { Some(*at) } else { None });
+        let more = self
+            .extra_addresses_of(*node)
+            .filter_map(|it| if let Address::Numeric(at) = it { Some(*at) } else { None });
         peer.addresses.splice(..0, more);
         Some(peer)
     }
 
     fn up(&self, node: &NodeId, now: Instant) -> bool {
-        (self.said_up.is_empty() || self.said_up.contains(node))
+        (self.reported_up.is_empty() || self.reported_up.contains(node))
             && self.away.get(node).is_none_or(|&until| until <= now)
     }
 }
@@ -423,16 +439,19 @@ impl Cluster {
         Box::pin(self.exchange_with_some())
     }
 
+    /// Exchanges with a few nodes at first, and with ever more until one answers.
     async fn exchange_with_some(&self) -> Result<View, Disconnected> {
         let view = self.members().view();
         let mut nodes: Vec<NodeId> = view.table.members().map(|record| record.node()).collect();
         let known = nodes.len();
         self.calls.with_rng(|rng| nodes.shuffle(rng));
         // Prefer nodes that seem up, and among them those that need no rendezvous node.
-        let is_near = |node: &NodeId| self.members().state.lock().shortcuts_to(*node).next().is_some();
-        nodes.sort_by_cached_key(|node| (!view.up.contains(node), !is_near(node), view.table.way(node).is_hidden()));
-        let mut given_up: Vec<NodeId> =
-            view.table.electors().filter(|node| !nodes.contains(node)).take(AT_ONCE).collect();
+        let has_extra_address = |node: &NodeId| self.members().state.lock().extra_addresses_of(*node).next().is_some();
+        nodes.sort_by_cached_key(|node| {
+            (!view.up.contains(node), !has_extra_address(node), view.table.way(node).is_hidden())
+        });
+        let mut voted_lost: Vec<NodeId> =
+            view.table.electors().filter(|node| !nodes.contains(node)).take(MAX_CONCURRENT_EXCHANGES).collect();
         let mut nodes = nodes.into_iter();
         let mut pending = BTreeSet::new();
         let exchange = |node| async move { (node, self.exchange(node).await) };
@@ -442,30 +461,35 @@ impl Cluster {
                 exchanges.push(exchange(node));
             }
         };
+
         let mut exchanges = FuturesUnordered::new();
-        ask(ASKED, &mut exchanges, &mut pending);
+        ask(NODES_ASKED, &mut exchanges, &mut pending);
         let mut answers = Vec::new();
         let mut last = "no node is known".to_string();
         let mut revoked = false;
         let mut tried = exchanges.len();
-        let mut patience = None;
-        let mut hedge = Instant::now() + HEDGE;
+        let mut wait_until = None;
+        let mut hedge = Instant::now() + HEDGE_INTERVAL;
         let begun = Instant::now();
-        let stop = begun + TRYING;
+        let stop = begun + START_TIMEOUT;
         loop {
-            // A node that was voted lost may be back, and may be the only one with an open port.
-            if answers.is_empty() && !revoked && tried >= known && (exchanges.is_empty() || begun.elapsed() >= HEDGE) {
-                exchanges.extend(given_up.drain(..).map(exchange));
+            // A node that was voted lost may be back, and may be the only one that is publicly reachable.
+            if answers.is_empty()
+                && !revoked
+                && tried >= known
+                && (exchanges.is_empty() || begun.elapsed() >= HEDGE_INTERVAL)
+            {
+                exchanges.extend(voted_lost.drain(..).map(exchange));
             }
-            let until = patience.unwrap_or(hedge);
+            let until = wait_until.unwrap_or(hedge);
             let next = match tokio::time::timeout_at(until, exchanges.next()).await {
                 Ok(next) => next,
-                Err(_) if patience.is_some() => None,
+                Err(_) if wait_until.is_some() => None,
                 Err(_) => {
-                    hedge = Instant::now() + HEDGE;
-                    let room = AT_ONCE.saturating_sub(exchanges.len()).min(exchanges.len());
+                    hedge = Instant::now() + HEDGE_INTERVAL;
+                    let free_slots = MAX_CONCURRENT_EXCHANGES.saturating_sub(exchanges.len()).min(exchanges.len());
                     let before = exchanges.len();
-                    ask(if hedge < stop { room } else { 0 }, &mut exchanges, &mut pending);
+                    ask(if hedge < stop { free_slots } else { 0 }, &mut exchanges, &mut pending);
                     tried += exchanges.len() - before;
                     continue;
                 }
@@ -476,40 +500,45 @@ impl Cluster {
             match answer {
                 Ok((_, up)) => {
                     answers.push((node, up));
-                    let (least, most) = OTHERS_WAIT;
-                    patience.get_or_insert_with(|| Instant::now() + begun.elapsed().clamp(least, most));
+                    wait_until.get_or_insert_with(|| {
+                        Instant::now() + begun.elapsed().clamp(MIN_WAIT_FOR_OTHERS, MAX_WAIT_FOR_OTHERS)
+                    });
                 }
-                // An absent node must neither hide a refusal nor delay the news of it.
+                // An absent node's error must not replace a refusal, which is recorded at once below.
                 Err(_) if revoked => {}
                 Err(error) => {
-                    (last, revoked) = (error.to_string(), error.code() == Some(Code::Revoked));
+                    last = error.to_string();
+                    revoked = error.code() == Some(Code::Revoked);
                     if revoked && answers.is_empty() {
                         let why = Disconnected { known, tried, last: last.clone(), revoked };
                         self.members().state.lock().cut_off = Some(why);
                     }
                 }
             }
+
             if answers.is_empty() && Instant::now() < stop {
-                ask(AT_ONCE.saturating_sub(exchanges.len()), &mut exchanges, &mut pending);
+                ask(MAX_CONCURRENT_EXCHANGES.saturating_sub(exchanges.len()), &mut exchanges, &mut pending);
             } else if !answers.is_empty() {
-                ask(ASKED.saturating_sub(answers.len() + exchanges.len()), &mut exchanges, &mut pending);
+                ask(NODES_ASKED.saturating_sub(answers.len() + exchanges.len()), &mut exchanges, &mut pending);
                 // Do not wait for nodes that the others report down, unless those may be the ones that are cut off.
                 let sees_most = answers.iter().any(|(_, up)| 2 * up.len() > known);
                 let is_up = |node: &NodeId| answers.iter().any(|(_, up)| up.iter().any(|up| up[..] == node.0));
-                if answers.len() >= ASKED || (sees_most && !pending.iter().any(is_up)) {
+                if answers.len() >= NODES_ASKED || (sees_most && !pending.iter().any(is_up)) {
                     break;
                 }
             }
             tried += exchanges.len() - before;
         }
+
         if answers.is_empty() {
             let why = Disconnected { known, tried, last, revoked };
             let mut state = self.members().state.lock();
-            (state.alone, state.cut_off) = (true, Some(why.clone()));
+            state.is_offline = true;
+            state.cut_off = Some(why.clone());
             return Err(why);
         }
-        for (turn, (node, up)) in answers.iter().enumerate() {
-            self.members().hear(up, *node, turn == 0);
+        for (number, (node, up)) in answers.iter().enumerate() {
+            self.members().record_report(up, *node, number == 0);
         }
         Ok(self.members().view())
     }
@@ -529,13 +558,13 @@ impl Cluster {
     /// Synchronises the member table with a node, and returns the nodes that it reports up.
     pub(crate) async fn exchange(&self, node: NodeId) -> Result<(NodeId, Vec<Bytes>), CallError> {
         let mut sync = TableSync::new(None);
-        let mut turn = None;
+        let mut paging_guard = None;
         loop {
             let view = self.members().view();
             let call = request::Kind::Members(sync.call(view.digest, view.table.marks(&view.digest)));
             let is_named = view.table.advertisement(&node).is_some_and(|signed| !signed.said.names.is_empty());
             let looks_up = is_named && !self.calls.is_connected(&node);
-            let deadline = if looks_up { EXCHANGE_DEADLINE + LOOKUP_TIME } else { EXCHANGE_DEADLINE };
+            let deadline = if looks_up { EXCHANGE_TIMEOUT + LOOKUP_TIME } else { EXCHANGE_TIMEOUT };
             let began = Instant::now();
             let (reply, _) = self.calls.call(node, call, Bytes::new(), deadline).await?;
             let reply::Kind::Members(reply) = reply else {
@@ -544,13 +573,13 @@ impl Cluster {
             if let Some(theirs) = &reply.table {
                 self.members().merge(theirs);
             }
-            self.members().clocks.heard(node, reply.time_ms, began.elapsed());
+            self.members().clocks.record(node, reply.time_ms, began.elapsed());
             let view = self.members().view();
             if sync.is_over(&view.table, view.digest, &reply)? {
                 return Ok((node, reply.up));
             }
-            if reply.more && turn.is_none() {
-                turn = Some(self.members().paging.lock().await);
+            if reply.more && paging_guard.is_none() {
+                paging_guard = Some(self.members().paging.lock().await);
             }
         }
     }
@@ -590,20 +619,20 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn hearsay_and_own_observations_make_who_is_up() {
+    async fn own_calls_override_liveness_reports() {
         let (members, nodes) = members(3);
         let id = |node: NodeId| Bytes::copy_from_slice(node.as_bytes());
         assert_eq!(members.view().up.len(), 3, "nobody was heard: all may be up");
-        members.hear(&[id(nodes[0]), id(NodeId([9; 32]))], nodes[1], true);
+        members.record_report(&[id(nodes[0]), id(NodeId([9; 32]))], nodes[1], true);
         assert_eq!(members.view().up, BTreeSet::from([nodes[0], nodes[1]]));
         members.failed(nodes[0]);
         assert!(!members.is_up(&nodes[0]));
         members.answered(nodes[2]);
         assert!(members.is_up(&nodes[2]));
-        let later = Instant::now() + AWAY;
+        let later = Instant::now() + AWAY_PERIOD;
         assert!(members.state.lock().up(&nodes[0], later), "said to be up, and the failure is long ago");
         assert!(nodes.iter().all(|node| !members.is_down(node)), "a failure alone is no word of others");
-        members.hear(&[id(nodes[0])], nodes[1], true);
+        members.record_report(&[id(nodes[0])], nodes[1], true);
         assert!(members.is_down(&nodes[2]));
         members.answered(nodes[2]);
         assert!(!members.is_down(&nodes[2]));

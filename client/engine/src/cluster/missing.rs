@@ -1,4 +1,6 @@
-//! Finds out cheaply whether a vault lacks stripes, and which. Nothing is proved: this believes what nodes say.
+//! Finds out cheaply whether a vault has lost stripes, and which ones. Deduplication and prune depend on the answer.
+//!
+//! The nodes' replies are taken on trust. To have shards proved, use `audit`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -12,24 +14,25 @@ use potluck_proto::wire::{self, reply, request};
 use tokio::time::Instant;
 
 use super::Cluster;
-use super::headers::{HAVE_DEADLINE, SEARCHES};
+use super::headers::{HAVE_TIMEOUT, MAX_CONCURRENT_SEARCHES};
 
-/// Stripes per request. Up to version 0.3, a node looks up each stripe's owner on disk.
+/// Most stripes in one request for a node's shards.
 pub(crate) const ASKED_AT_ONCE: usize = 128;
 
 /// How long to wait for nodes that are still counting, and how often to ask them.
-const COUNT_WAIT: Duration = Duration::from_secs(3);
-const COUNT_PAUSE: Duration = Duration::from_millis(250);
+const COUNT_TIMEOUT: Duration = Duration::from_secs(3);
+const COUNT_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// What one node's status says of a vault's data. Among several nodes, the greatest decides.
+/// What one node's count says about a vault's data. Among several nodes, the greatest value decides.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum LossSign {
-    /// The node misses nothing, but may not know all stripes.
-    Unaware,
+    /// The node reports no loss, but may not know all stripes.
+    Unknown,
     /// A stripe has too few holders so far. The node is still counting, as after each commit and each suspension.
     Suspected,
-    /// A finished count of all stripes misses nothing.
+    /// A finished count of all stripes has found no loss.
     RuledOut,
+    /// A finished count has found an unreadable stripe.
     Reported,
 }
 
@@ -46,7 +49,7 @@ impl LossSign {
 
         let is_still_counting = count.complete_age_ms.is_none() || count.sources.iter().any(|source| source.is_behind);
         if is_still_counting {
-            return if own.is_some_and(|own| has_unreadable(&own)) { Self::Suspected } else { Self::Unaware };
+            return if own.is_some_and(|own| has_unreadable(&own)) { Self::Suspected } else { Self::Unknown };
         }
 
         // In doubt, assume a loss: a short id prefix is enough for a match, and a loss in very many vaults counts for
@@ -57,7 +60,7 @@ impl LossSign {
         } else if own.is_some() && count.is_whole && !count.lags {
             Self::RuledOut
         } else {
-            Self::Unaware
+            Self::Unknown
         }
     }
 }
@@ -72,7 +75,8 @@ pub(crate) struct MissingStripes {
 }
 
 impl MissingStripes {
-    /// Those that stay unreadable even if each silent node has a shard. One that nobody knows is taken to need `k`.
+    /// Returns the stripes that stay unreadable even if each silent node has a shard. An unknown stripe is assumed to
+    /// lack `k`.
     pub(crate) fn lost(&self, k: usize) -> Vec<StripeId> {
         let lost = self.stripes.iter().filter(|(_, lacking)| lacking.unwrap_or(k) > self.silent.len());
         lost.map(|(stripe, _)| *stripe).collect()
@@ -80,15 +84,15 @@ impl MissingStripes {
 }
 
 impl Cluster {
-    /// Whether a vault's head replicas or the leaving nodes report data of it as unreadable. Up to 15 nodes, these are
-    /// all. A suspicion counts too, unless the nodes clear it within some seconds.
+    /// Whether a vault's head replicas or the leaving nodes report some of its data as unreadable. In a cluster of up
+    /// to 15 nodes, that is all nodes. A suspected loss counts too, unless the nodes clear it within some seconds.
     pub(crate) async fn misses_data(&self, vault: VaultId) -> bool {
-        let until = Instant::now() + COUNT_WAIT;
+        let until = Instant::now() + COUNT_TIMEOUT;
         loop {
             match self.sign_of_loss(vault).await {
-                LossSign::Suspected if Instant::now() < until => tokio::time::sleep(COUNT_PAUSE).await,
+                LossSign::Suspected if Instant::now() < until => tokio::time::sleep(COUNT_POLL_INTERVAL).await,
                 LossSign::Suspected | LossSign::Reported => return true,
-                LossSign::Unaware | LossSign::RuledOut => return false,
+                LossSign::Unknown | LossSign::RuledOut => return false,
             }
         }
     }
@@ -99,20 +103,20 @@ impl Cluster {
         let replicas = view.head_list(&vault);
         let mut nodes = view.holders();
         nodes.retain(|node| view.up.contains(node) && (replicas.contains(node) || !view.ring.contains(node)));
-        let answers = join_all(nodes.into_iter().map(|node| self.calls.ask(node, call.clone(), HAVE_DEADLINE))).await;
+        let answers = join_all(nodes.into_iter().map(|node| self.calls.ask(node, call.clone(), HAVE_TIMEOUT))).await;
         let signs = answers.into_iter().filter_map(|answer| match answer {
             Ok((reply::Kind::Status(status), _)) => Some(LossSign::of(&status.count?, &vault)),
             _ => None,
         });
-        signs.max().unwrap_or(LossSign::Unaware)
+        signs.max().unwrap_or(LossSign::Unknown)
     }
 
-    /// Asks all members about these stripes. Unlike a hold, this takes nothing out of the trash.
+    /// Asks all members which of these stripes are unreadable. Unlike a hold, this takes nothing out of the trash.
     pub(crate) async fn missing_among(&self, stripes: &[StripeId]) -> MissingStripes {
         self.missing_without(stripes, BTreeSet::new()).await
     }
 
-    /// The same without waiting for the nodes that are known to be away. Those count as silent.
+    /// Like `find_missing`, but does not wait for nodes that are known to be away. They count as silent.
     pub(crate) async fn missing_among_present(&self, stripes: &[StripeId]) -> MissingStripes {
         let away = self.members().view().holders().into_iter().filter(|node| self.is_away(node));
         self.missing_without(stripes, away.collect()).await
@@ -123,8 +127,8 @@ impl Cluster {
         self.members().is_down(node) || self.calls.is_unreached(node)
     }
 
-    /// What each member holds of at most [`ASKED_AT_ONCE`] stripes. A member that does not answer joins the `silent`
-    /// ones, which are not waited for again.
+    /// Asks each member for its shards of at most `MAX_STRIPES_PER_REQUEST` stripes. A member that does not answer is
+    /// added to `silent`, and members in `silent` are not asked.
     pub(super) async fn holdings_of_members(
         &self,
         stripes: &[StripeId],
@@ -133,22 +137,23 @@ impl Cluster {
         let members = self.members().view().holders();
         let nodes = Vec::from_iter(members.iter().copied().filter(|node| !silent.contains(node)));
         let asked = stream::iter(nodes).map(|node| async move { (node, self.holdings_of(node, stripes, None).await) });
-        let replies: Vec<_> = asked.buffer_unordered(SEARCHES).collect().await;
+        let replies: Vec<_> = asked.buffer_unordered(MAX_CONCURRENT_SEARCHES).collect().await;
         silent.extend(replies.iter().filter(|(_, holdings)| holdings.is_none()).map(|(node, _)| *node));
         replies.into_iter().filter_map(|(node, holdings)| Some((node, holdings?))).collect()
     }
 
+    /// Finds the unreadable stripes without asking the `silent` nodes.
     async fn missing_without(&self, stripes: &[StripeId], silent: BTreeSet<NodeId>) -> MissingStripes {
         let mut missing = MissingStripes { silent, ..Default::default() };
-        for some in stripes.chunks(ASKED_AT_ONCE) {
-            let mut found = vec![(BTreeSet::new(), 0); some.len()];
-            for (_, holdings) in self.holdings_of_members(some, &mut missing.silent).await {
+        for batch in stripes.chunks(ASKED_AT_ONCE) {
+            let mut found = vec![(BTreeSet::new(), 0); batch.len()];
+            for (_, holdings) in self.holdings_of_members(batch, &mut missing.silent).await {
                 for ((shards, needed), holding) in found.iter_mut().zip(holdings) {
                     shards.extend(holding.live.into_iter().chain(holding.trash).take(SHARDS_LIMIT));
                     *needed = (holding.needed as usize).max(*needed);
                 }
             }
-            let short = some.iter().zip(found).filter(|(_, (shards, needed))| shards.len() < (*needed).max(1));
+            let short = batch.iter().zip(found).filter(|(_, (shards, needed))| shards.len() < (*needed).max(1));
             missing.stripes.extend(short.map(|(id, (shards, k))| (*id, (k > 0).then(|| k - shards.len()))));
         }
         missing
@@ -185,7 +190,7 @@ mod tests {
 
     #[test]
     fn a_node_that_is_still_counting_hides_no_loss() {
-        for (needed, expected) in [(2, LossSign::Suspected), (1, LossSign::Unaware)] {
+        for (needed, expected) in [(2, LossSign::Suspected), (1, LossSign::Unknown)] {
             let never_finished = wire::Count { complete_age_ms: None, ..count_of(long_mark(&VAULT), needed) };
             assert_eq!(LossSign::of(&never_finished, &VAULT), expected);
 
@@ -201,7 +206,7 @@ mod tests {
         let lagging = wire::Count { lags: true, ..healthy.clone() };
         let incomplete = wire::Count { is_whole: false, ..healthy };
         for count in [lagging, incomplete, count_of(1, 1), count_of(1, 2), wire::Count::default()] {
-            assert_eq!(LossSign::of(&count, &VAULT), LossSign::Unaware, "{count:?}");
+            assert_eq!(LossSign::of(&count, &VAULT), LossSign::Unknown, "{count:?}");
         }
     }
 

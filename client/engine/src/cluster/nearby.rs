@@ -1,4 +1,7 @@
-//! Folders on this machine that answer before the nodes do, or in their place. And the copies that get each new stripe.
+//! Reads stripes from local folders instead of the nodes, and writes new stripes to local copies.
+//!
+//! A *source* is a copy or a node's data directory, as given with `--from`. Sources are tried before the nodes. If
+//! there are no nodes, they replace the cluster entirely, and supply the heads too.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -17,102 +20,116 @@ use super::error::ReadError;
 use super::proving::Proved;
 use crate::copy::{CopyError, CopyFolder, Sources, Trust};
 
-/// How long a disk may take to read a stripe. After that the nodes, if there are any, do all the rest.
-const DEADLINE: Duration = Duration::from_secs(120);
+/// Timeout for reading a stripe from a disk. After it, all further reads go to the nodes, if there are any.
+const READ_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// How long a backup waits for a copy to take a stripe, which is enough to spin up. After that it gets no more.
-const FEED_DEADLINE: Duration = Duration::from_secs(20);
+/// Timeout for writing a stripe to a copy, which is enough for a disk to spin up. After it, the copy gets no more
+/// stripes.
+const COPY_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// A smaller stripe does not go to the copies at once. A short command must not wait for a disk to spin up.
-const FED_FROM: u32 = 1 << 20;
+/// A smaller stripe, in bytes, is left to the copies' next update. A short command must not wait for a disk to spin up.
+const MIN_COPIED_BYTES: u32 = 1 << 20;
 
+/// The local folders that a client reads from and writes to.
 #[derive(Default)]
-pub(super) struct Nearby {
+pub(super) struct LocalSources {
     sources: Mutex<Vec<Arc<Sources>>>,
-    /// Set if there are no nodes.
-    only: OnceLock<Arc<Sources>>,
-    /// Locked for each write, so that a disk that hangs keeps only one thread.
-    fed: tokio::sync::Mutex<Vec<PathBuf>>,
+    /// The sources that replace the cluster. Set only if there are no nodes.
+    exclusive: OnceLock<Arc<Sources>>,
+    /// The copies that get new stripes. Locked for each write, so that a disk that hangs blocks only one thread.
+    copy_paths: tokio::sync::Mutex<Vec<PathBuf>>,
 }
 
 impl Cluster {
-    /// Reads from these folders what they have.
+    /// Tries these folders before the nodes in all later reads.
     pub(crate) fn read_from(&self, sources: Sources) {
-        self.nearby.sources.lock().push(Arc::new(sources));
+        self.local_sources.sources.lock().push(Arc::new(sources));
     }
 
-    /// Takes the heads from them too. The member table must have no nodes.
+    /// Reads everything from these folders, including the heads. The member table must have no nodes.
     pub(crate) fn read_only_from(&self, sources: Arc<Sources>) {
-        let sources = self.nearby.only.get_or_init(|| sources);
-        self.nearby.sources.lock().push(sources.clone());
+        let sources = self.local_sources.exclusive.get_or_init(|| sources);
+        self.local_sources.sources.lock().push(sources.clone());
     }
 
-    /// Whether folders stand in for the whole cluster.
+    /// Whether local folders replace the whole cluster.
     pub(crate) fn is_folders(&self) -> bool {
-        self.nearby.only.get().is_some()
+        self.local_sources.exclusive.get().is_some()
     }
 
-    /// Has the copies at these paths get each large stripe that is put, while their disks are there.
+    /// Sets the copies that get each large stripe that is put, while their disks are present.
     pub(crate) fn feed(&self, copies: Vec<PathBuf>) {
-        self.nearby.fed.try_lock().iter_mut().for_each(|fed| fed.clone_from(&copies));
+        if let Ok(mut copy_paths) = self.local_sources.copy_paths.try_lock() {
+            *copy_paths = copies;
+        }
     }
 
-    /// The first answer of the sources.
-    async fn ask_nearby<T: Send + 'static>(&self, ask: impl Fn(&Sources) -> Option<T> + Send + 'static) -> Option<T> {
-        let sources = Some(self.nearby.sources.lock().clone()).filter(|sources| !sources.is_empty())?;
+    /// Asks the sources in order on a blocking thread, and returns the first answer.
+    async fn ask_sources<T: Send + 'static>(&self, ask: impl Fn(&Sources) -> Option<T> + Send + 'static) -> Option<T> {
+        let sources = self.local_sources.sources.lock().clone();
+        if sources.is_empty() {
+            return None;
+        }
         let asked = self.executor.run(move || sources.iter().find_map(|sources| ask(sources)));
-        let Ok(answer) = tokio::time::timeout(DEADLINE, asked).await else {
+        let Ok(answer) = tokio::time::timeout(READ_TIMEOUT, asked).await else {
             tracing::warn!("a disk that is read with --from does not answer");
-            self.nearby.sources.lock().retain(|_| self.is_folders());
+            if !self.is_folders() {
+                self.local_sources.sources.lock().clear();
+            }
             return None;
         };
         answer.ok()?
     }
 
-    /// `None` leaves it to the nodes, if there are any.
-    fn or_nodes<T>(&self, stripe: StripeId, found: Option<T>) -> Result<Option<T>, ReadError> {
+    /// Turns `None` into an error if there are no nodes to ask instead.
+    fn require_if_offline<T>(&self, stripe: StripeId, found: Option<T>) -> Result<Option<T>, ReadError> {
         if found.is_none() && self.is_folders() { Err(ReadError::NotFound { stripe, asked: 0 }) } else { Ok(found) }
     }
 
-    pub(super) async fn header_nearby(&self, stripe: StripeId) -> Result<Option<SignedHeader>, ReadError> {
-        self.or_nodes(stripe, self.ask_nearby(move |sources| sources.header(&stripe)).await)
+    pub(super) async fn local_header(&self, stripe: StripeId) -> Result<Option<SignedHeader>, ReadError> {
+        self.require_if_offline(stripe, self.ask_sources(move |sources| sources.header(&stripe)).await)
     }
 
-    /// Without nodes, a damaged shard is better than none: each chunk has its own tag, and most of them are sound.
-    pub(super) async fn read_nearby(
+    /// Reads a range of a stripe from the sources. Without nodes, a damaged shard is better than none: each chunk has
+    /// its own tag, and most chunks are intact.
+    pub(super) async fn read_local(
         &self,
         stripe: StripeId,
         range: Range<u64>,
         verifies: bool,
     ) -> Result<Option<Vec<Bytes>>, ReadError> {
         let first = if verifies { Trust::Verified } else { Trust::Unrefuted };
-        let ways = [Some(first), self.is_folders().then_some(Trust::Any)];
-        let read =
-            move |sources: &Sources| ways.iter().flatten().find_map(|it| sources.read(&stripe, range.clone(), *it));
-        self.or_nodes(stripe, self.ask_nearby(read).await)
+        let trust_levels = [Some(first), self.is_folders().then_some(Trust::Any)];
+        let read = move |sources: &Sources| {
+            trust_levels.iter().flatten().find_map(|it| sources.read(&stripe, range.clone(), *it))
+        };
+        self.require_if_offline(stripe, self.ask_sources(read).await)
     }
 
-    /// The maximal heads of the folders that stand in for the cluster, and the guests' former ones.
-    pub(super) fn heads_nearby(&self) -> Option<(Vec<SignedHead>, Vec<SignedHead>)> {
-        let mut all = self.nearby.only.get()?.heads(&self.members().table());
+    /// Returns the maximal heads and the guests' former heads, if local folders replace the cluster.
+    pub(super) fn local_heads(&self) -> Option<(Vec<SignedHead>, Vec<SignedHead>)> {
+        let mut all = self.local_sources.exclusive.get()?.heads(&self.members().table());
         let mut maximal = HeadSet::default();
-        all.iter().for_each(|head| _ = maximal.offer(head.clone()));
+        for head in &all {
+            maximal.offer(head.clone());
+        }
         all.retain(|head| head.is_guests() && !maximal.contains(&head.id()));
         all.sort_by_key(|head| (head.vector.clone(), head.id()));
         all.dedup();
         Some((maximal.iter().cloned().collect(), all))
     }
 
-    pub(super) async fn history_nearby(&self) -> Option<Vec<(u64, SignedHead)>> {
-        self.nearby.only.get()?;
-        Some(self.ask_nearby(|sources| Some(sources.history())).await.unwrap_or_default())
+    /// Returns the earlier heads, if local folders replace the cluster.
+    pub(super) async fn local_history(&self) -> Option<Vec<(u64, SignedHead)>> {
+        self.local_sources.exclusive.get()?;
+        Some(self.ask_sources(|sources| Some(sources.history())).await.unwrap_or_default())
     }
 
-    /// Nothing repairs a folder, so a stripe that can be read there counts as whole.
-    pub(super) async fn prove_nearby(&self, stripes: &[StripeId]) -> BTreeMap<StripeId, Proved> {
+    /// Audits stripes in the sources. Nothing repairs a folder, so a stripe that can be read there counts as whole.
+    pub(super) async fn audit_local(&self, stripes: &[StripeId]) -> BTreeMap<StripeId, Proved> {
         let mut all = BTreeMap::new();
         for &stripe in stripes {
-            let proved = self.ask_nearby(move |sources| sources.shards(&stripe)).await.map(|(header, shards)| {
+            let proved = self.ask_sources(move |sources| sources.shards(&stripe)).await.map(|(header, shards)| {
                 let scheme = header.scheme;
                 let is_readable = shards.len() >= header.scheme.k();
                 let shards = if is_readable { BTreeSet::from_iter(0..scheme.n()) } else { BTreeSet::from_iter(shards) };
@@ -123,21 +140,23 @@ impl Cluster {
         all
     }
 
-    /// Gives a stripe that the nodes have taken to the copies. After a failure, their next update fetches it.
+    /// Writes a stripe that the nodes have stored to the copies. If that fails, a copy fetches it at its next update.
     pub(crate) async fn give_to_copies(&self, header: &SignedHeader, shards: &[Bytes]) {
-        if header.data_len < FED_FROM {
+        if header.data_len < MIN_COPIED_BYTES {
             return;
         }
-        let mut fed = self.nearby.fed.lock().await;
-        for path in fed.clone() {
-            let (at, header, data) = (path.clone(), header.clone(), shards[..header.scheme.k()].to_vec());
+        let mut copy_paths = self.local_sources.copy_paths.lock().await;
+        for path in copy_paths.clone() {
+            let at = path.clone();
+            let header = header.clone();
+            let data = shards[..header.scheme.k()].to_vec();
             let store = move || CopyFolder::marked(&at, header.vault)?.store(&header, &data);
-            match tokio::time::timeout(FEED_DEADLINE, self.executor.apart(1).run(store)).await {
+            match tokio::time::timeout(COPY_TIMEOUT, self.executor.apart(1).run(store)).await {
                 Ok(Ok(Ok(()) | Err(CopyError::Absent(_))) | Err(_)) => {}
                 Ok(Ok(Err(error))) => tracing::debug!(%error, "a copy has not taken a stripe"),
                 Err(_) => {
                     tracing::info!(?path, "a copy is too slow, and gets the new stripes at its next update");
-                    fed.retain(|other| *other != path);
+                    copy_paths.retain(|other| *other != path);
                 }
             }
         }

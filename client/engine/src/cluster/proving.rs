@@ -1,4 +1,6 @@
-//! Audits stripes: asks nodes which shards they hold, and has them prove it.
+//! Audits stripes for checks and prunes: asks the nodes which shards they hold, and has them prove it.
+//!
+//! A node *proves* a shard by sending a random KiB of it, with the hashes that link it to the stripe's header.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,10 +13,10 @@ use potluck_proto::wire::{self, Code, reply, request};
 use rand::RngExt;
 
 use super::Cluster;
-use super::headers::{HAVE_DEADLINE, SEARCHES};
+use super::headers::{HAVE_TIMEOUT, MAX_CONCURRENT_SEARCHES};
 
 /// Most proofs in flight.
-const PROOFS: usize = 64;
+const MAX_CONCURRENT_PROOFS: usize = 64;
 
 /// The result of auditing a stripe.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -42,17 +44,18 @@ impl Cluster {
         silent: &mut BTreeSet<NodeId>,
     ) -> BTreeMap<StripeId, Proved> {
         if self.is_folders() {
-            return self.prove_nearby(stripes).await;
+            return self.audit_local(stripes).await;
         }
         let mut proved: BTreeMap<StripeId, Proved> = stripes.iter().map(|id| (*id, Proved::default())).collect();
         let nodes = self.members().view().holders();
-        let said: Vec<(NodeId, Option<Vec<wire::Holding>>)> = stream::iter(nodes)
+        let replies: Vec<(NodeId, Option<Vec<wire::Holding>>)> = stream::iter(nodes)
             .map(|node| async move { (node, self.holdings_of(node, stripes, outlives).await) })
-            .buffer_unordered(SEARCHES)
+            .buffer_unordered(MAX_CONCURRENT_SEARCHES)
             .collect()
             .await;
-        silent.extend(said.iter().filter(|(_, holdings)| holdings.is_none()).map(|(node, _)| *node));
-        let claims = said.into_iter().flat_map(|(node, holdings)| {
+        silent.extend(replies.iter().filter(|(_, holdings)| holdings.is_none()).map(|(node, _)| *node));
+        let claims = replies.into_iter().flat_map(|(node, holdings)| {
+            // One claim for each shard that a node says it holds.
             let claims = stripes.iter().zip(holdings.unwrap_or_default());
             claims.flat_map(move |(id, holding)| {
                 // Count each shard once, even if the node repeats it.
@@ -64,17 +67,17 @@ impl Cluster {
             .map(
                 |(stripe, node, index)| async move { (stripe, node, index, self.prove_one(stripe, node, index).await) },
             )
-            .buffer_unordered(PROOFS);
+            .buffer_unordered(MAX_CONCURRENT_PROOFS);
         while let Some((stripe, node, index, answer)) = answers.next().await {
-            let about = proved.entry(stripe).or_default();
+            let audit = proved.entry(stripe).or_default();
             match answer {
                 Some((scheme, true)) => {
-                    about.scheme = Some(scheme);
-                    about.shards.insert(index);
+                    audit.scheme = Some(scheme);
+                    audit.shards.insert(index);
                 }
                 Some((scheme, false)) => {
-                    about.scheme = Some(scheme);
-                    about.failed.push((node, index));
+                    audit.scheme = Some(scheme);
+                    audit.failed.push((node, index));
                     self.report_damage(node, stripe, index);
                 }
                 // The node became unreachable, so the shard is neither proved nor damaged.
@@ -90,20 +93,20 @@ impl Cluster {
         Some((header.scheme, self.challenge(&header, node, index).await?))
     }
 
-    /// Whether a node proves a shard; `None` if it does not answer.
+    /// Challenges a node to prove a shard. Returns whether it passed, or `None` if it does not answer.
     pub(super) async fn challenge(&self, header: &SignedHeader, node: NodeId, index: usize) -> Option<bool> {
         let root = header.shards.get(index)?;
         let len = u64::from(header.shard_len);
         let offset = self.calls.with_rng(|rng| rng.random_range(0..len));
         let stripe = Bytes::copy_from_slice(header.id().as_bytes());
         let call = request::Kind::ProveShard(wire::ProveShard { stripe, index: index as u32, offset });
-        let deadline = self.calls.patience(&node, HAVE_DEADLINE);
-        let sound = match self.calls.call(node, call, Bytes::new(), deadline).await {
+        let deadline = self.calls.patience(&node, HAVE_TIMEOUT);
+        let is_intact = match self.calls.call(node, call, Bytes::new(), deadline).await {
             Ok((reply::Kind::ProveShard(proof), _)) => proves(root, len, offset, &proof.chunk, &proof.siblings),
             Ok(_) => false,
             Err(error) if matches!(error.code(), Some(Code::NotFound | Code::Corrupt)) => false,
             Err(_) => return None,
         };
-        Some(sound)
+        Some(is_intact)
     }
 }

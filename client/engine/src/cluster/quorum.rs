@@ -1,7 +1,7 @@
-//! Decides which answers of head replicas form a quorum, and which heads win. Sends nothing.
+//! Decides which replies of head replicas form a quorum, and which heads win. This file sends nothing.
 //!
-//! An answer counts on its own only if the replica is settled and has the caller's list. Heads count from any sender:
-//! they are signed, so a liar can withhold one but not forge one.
+//! A reply counts on its own only if the replica has the caller's replica list and is *settled*: it has caught up since
+//! that list last changed. Heads count from any sender. They are signed, so a liar can withhold one but not forge one.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,9 +14,9 @@ use potluck_proto::wire::{self, Code};
 /// One replica's answer.
 #[derive(Debug, Clone)]
 pub(super) enum Answer {
-    /// It reported its heads.
+    /// The replica reported its heads.
     Told {
-        /// Its list, and whether it is settled.
+        /// The replica's list, and whether it is settled.
         heard: Heard,
         /// The genuine heads that it holds.
         heads: Vec<SignedHead>,
@@ -27,13 +27,20 @@ pub(super) enum Answer {
         accepted: bool,
     },
     Refused(wire::Error),
-    /// It was not reached.
+    /// The replica was not reached.
     Away,
 }
 
-/// All answers to one question.
+/// A reply that reported heads, with its sender.
+struct HeadReport<'a> {
+    node: NodeId,
+    status: &'a Heard,
+    heads: &'a [SignedHead],
+    accepted: bool,
+}
+/// The replies to one read or write of heads.
 #[derive(Debug, Clone)]
-pub(super) struct Tally {
+pub(super) struct QuorumTally {
     list: ReplicaList,
     answers: BTreeMap<NodeId, Answer>,
 }
@@ -56,7 +63,7 @@ pub(super) enum WriteVerdict {
     Missing,
 }
 
-impl Tally {
+impl QuorumTally {
     pub(super) fn new(list: ReplicaList) -> Self {
         Self { list, answers: BTreeMap::new() }
     }
@@ -65,13 +72,15 @@ impl Tally {
         &self.list
     }
 
-    /// Records an answer.
+    /// Records a reply. Heads of revoked devices become valid once enough replicas have reported them.
     pub(super) fn take(&mut self, node: NodeId, answer: Answer) {
         self.answers.insert(node, answer);
         let mut holders: BTreeMap<HeadId, BTreeSet<NodeId>> = BTreeMap::new();
         for (node, answer) in &self.answers {
             if let Answer::Told { heads, revoked, .. } = answer {
-                heads.iter().chain(revoked).for_each(|head| _ = holders.entry(head.id()).or_default().insert(*node));
+                for head in heads.iter().chain(revoked) {
+                    holders.entry(head.id()).or_default().insert(*node);
+                }
             }
         }
         for answer in self.answers.values_mut() {
@@ -81,22 +90,25 @@ impl Tally {
         }
     }
 
-    fn told(&self) -> impl Iterator<Item = (NodeId, &Heard, &[SignedHead], bool)> {
+    /// Returns the replies that reported heads.
+    fn reports(&self) -> impl Iterator<Item = HeadReport<'_>> {
         self.answers.iter().filter_map(|(node, answer)| match answer {
-            Answer::Told { heard, heads, accepted, .. } => Some((*node, heard, &heads[..], *accepted)),
+            Answer::Told { heard, heads, accepted, .. } => {
+                Some(HeadReport { node: *node, status: heard, heads, accepted: *accepted })
+            }
             Answer::Refused(_) | Answer::Away => None,
         })
     }
 
-    /// Replicas of the list that answered at all.
+    /// Counts the replicas of the list that reported their heads.
     pub(super) fn answered(&self) -> usize {
-        self.told().filter(|(node, ..)| self.list.contains(node)).count()
+        self.reports().filter(|report| self.list.contains(&report.node)).count()
     }
 
     /// Replicas of the list that have not reported their heads.
     pub(super) fn silent(&self) -> impl Iterator<Item = NodeId> {
-        let told = |node: &NodeId| matches!(self.answers.get(node), Some(Answer::Told { .. }));
-        self.list.members().filter(move |node| !told(node))
+        let reports = |node: &NodeId| matches!(self.answers.get(node), Some(Answer::Told { .. }));
+        self.list.members().filter(move |node| !reports(node))
     }
 
     /// Whether the call to a node has neither returned nor failed yet.
@@ -104,10 +116,15 @@ impl Tally {
         !self.answers.contains_key(node)
     }
 
-    /// Replicas that are settled on our list.
+    /// Counts the replicas that are settled on the caller's list.
     pub(super) fn settled(&self) -> usize {
+        self.settled_reports().count()
+    }
+
+    fn settled_reports(&self) -> impl Iterator<Item = HeadReport<'_>> {
         let id = self.list.id();
-        self.told().filter(|(node, heard, ..)| self.list.contains(node) && heard.settled && heard.list == id).count()
+        self.reports()
+            .filter(move |report| self.list.contains(&report.node) && report.status.settled && report.status.list == id)
     }
 
     /// Whether a read has its quorum.
@@ -118,12 +135,12 @@ impl Tally {
     /// Whether more replicas than could be lying report a loss that none of `heads` accepts.
     pub(super) fn behind(&self, heads: &HeadSet) -> bool {
         let accepted = heads.losses();
-        let says = |answer: &Answer| matches!(answer, Answer::Told { heard, .. } if heard.loss > accepted);
-        let say = self.answers.iter().filter(|(node, answer)| self.list.contains(node) && says(answer));
-        say.count() > head_faults(self.list.len())
+        let reports_loss = |answer: &Answer| matches!(answer, Answer::Told { heard, .. } if heard.loss > accepted);
+        let reporting = self.answers.iter().filter(|(node, answer)| self.list.contains(node) && reports_loss(answer));
+        reporting.count() > head_faults(self.list.len())
     }
 
-    /// A replica that holds another list, to exchange members with.
+    /// Returns a replica that has another list, so that the caller can exchange member tables with it.
     pub(super) fn other_list(&self) -> Option<NodeId> {
         let id = self.list.id();
         let differs = |answer: &Answer| match answer {
@@ -136,7 +153,7 @@ impl Tally {
 
     /// Adds all reported heads to `heads`.
     pub(super) fn heads_into(&self, heads: &mut HeadSet) {
-        for head in self.told().flat_map(|(_, _, heads, _)| heads) {
+        for head in self.reports().flat_map(|report| report.heads) {
             heads.offer(head.clone());
         }
     }
@@ -144,7 +161,7 @@ impl Tally {
     /// Whether a quorum of the list is known to hold `head` as maximal.
     pub(super) fn quorum_holds(&self, head: &HeadId) -> bool {
         let holds = |heads: &[SignedHead]| heads.iter().any(|held| held.id() == *head);
-        let holders = self.told().filter(|(node, _, heads, _)| self.list.contains(node) && holds(heads));
+        let holders = self.reports().filter(|report| self.list.contains(&report.node) && holds(report.heads));
         holders.count() >= self.list.quorum()
     }
 
@@ -155,20 +172,21 @@ impl Tally {
         heads.iter().all(|head| self.quorum_holds(&head.id()))
     }
 
-    /// Replicas of the list that accepted the head.
+    /// Counts the replicas of the list that accepted the head.
     pub(super) fn accepted(&self) -> usize {
-        self.takers().iter().filter(|node| self.list.contains(node)).count()
+        self.acceptors().iter().filter(|node| self.list.contains(node)).count()
     }
 
-    fn takers(&self) -> BTreeSet<NodeId> {
+    /// Returns the nodes that accepted the head under the caller's list.
+    fn acceptors(&self) -> BTreeSet<NodeId> {
         let id = self.list.id();
-        self.told().filter(|(_, heard, _, accepted)| *accepted && heard.list == id).map(|(node, ..)| node).collect()
+        self.reports().filter(|report| report.accepted && report.status.list == id).map(|report| report.node).collect()
     }
 
     /// Earlier lists that also need a quorum, because an accepting replica has not caught up with them yet.
     fn past_lists(&self) -> BTreeSet<Owed<'_>> {
-        let unsettled = self.told().filter(|(_, heard, _, accepted)| *accepted && !heard.settled);
-        unsettled.flat_map(|(_, heard, ..)| Owed::all(&heard.past)).collect()
+        let unsettled = self.reports().filter(|report| report.accepted && !report.status.settled);
+        unsettled.flat_map(|report| Owed::all(&report.status.past)).collect()
     }
 
     /// Nodes of earlier lists that were not asked yet.
@@ -177,23 +195,21 @@ impl Tally {
         past.filter(|node| !self.list.contains(node) && !self.answers.contains_key(node)).collect()
     }
 
-    /// The result of writing `head`, so far.
+    /// Evaluates the replies so far to a write of `head`.
     pub(super) fn written(&self, head: &SignedHead) -> WriteVerdict {
-        let takers = self.takers();
+        let acceptors = self.acceptors();
         let has_quorum =
-            |owed: Owed<'_>| owed.list.members().filter(|node| takers.contains(node)).count() >= owed.quorum();
-        let id = self.list.id();
-        let settled = |(node, heard, _, accepted): &(NodeId, &Heard, &[SignedHead], bool)| {
-            *accepted && heard.settled && heard.list == id && self.list.contains(node)
-        };
-        let settled = self.told().filter(settled).count() >= self.list.quorum();
+            |owed: Owed<'_>| owed.list.members().filter(|node| acceptors.contains(node)).count() >= owed.quorum();
+        let settled = self.settled_reports().filter(|report| report.accepted).count() >= self.list.quorum();
         if self.accepted() >= self.list.quorum() && (settled || self.past_lists().into_iter().all(has_quorum)) {
             return WriteVerdict::Acknowledged { replicas: self.accepted(), settled };
         }
+
         let newer = |other: &SignedHead| head.compare(other) == Causality::Before;
-        if self.told().any(|(_, _, heads, _)| heads.iter().any(newer)) {
+        if self.reports().any(|report| report.heads.iter().any(newer)) {
             return WriteVerdict::Dominated;
         }
+
         // A refusal needs more replicas than could be lying, and so many that the rest are not a quorum.
         let final_refusal = |answer: &&Answer| matches!(answer, Answer::Refused(error) if is_final(error.code()));
         let refusals = self.answers.iter().filter(|(node, _)| self.list.contains(node)).map(|(_, answer)| answer);
@@ -263,16 +279,16 @@ mod tests {
         ReplicaList::new((0..5).map(node))
     }
 
-    fn told(list: &ReplicaList, settled: bool, accepted: bool, heads: &[SignedHead]) -> Answer {
+    fn reports(list: &ReplicaList, settled: bool, accepted: bool, heads: &[SignedHead]) -> Answer {
         let heard = Heard { list: list.id(), settled, past: Vec::new(), loss: 0, forgotten: false };
         Answer::Told { heard, heads: heads.to_vec(), revoked: Vec::new(), accepted }
     }
 
     #[test]
-    fn what_a_revoked_device_wrote_counts_if_it_may_have_been_acknowledged() {
+    fn a_revoked_devices_head_counts_if_it_may_have_been_acknowledged() {
         let list = ReplicaList::new((0..7).map(node));
-        let mut tally = Tally::new(list.clone());
-        let mut told = |number: u8, counters: &[u64]| {
+        let mut tally = QuorumTally::new(list.clone());
+        let mut reports = |number: u8, counters: &[u64]| {
             let heard = Heard { list: list.id(), settled: true, past: Vec::new(), loss: 0, forgotten: false };
             let revoked = counters.iter().map(|counter| head(*counter)).collect();
             tally.take(node(number), Answer::Told { heard, heads: Vec::new(), revoked, accepted: false });
@@ -280,51 +296,51 @@ mod tests {
             tally.heads_into(&mut heads);
             heads.iter().map(SignedHead::id).collect::<Vec<_>>()
         };
-        assert_eq!(told(0, &[9]), [], "a single one may lie");
-        assert_eq!(told(1, &[1]), []);
-        assert_eq!(told(7, &[9]), [], "this one is no replica");
-        assert_eq!(told(2, &[1]), [head(1).id()], "of any five that answer, two have what was acknowledged");
-        assert_eq!(told(3, &[]), [head(1).id()]);
+        assert_eq!(reports(0, &[9]), [], "a single one may lie");
+        assert_eq!(reports(1, &[1]), []);
+        assert_eq!(reports(7, &[9]), [], "this one is no replica");
+        assert_eq!(reports(2, &[1]), [head(1).id()], "of any five that answer, two have what was acknowledged");
+        assert_eq!(reports(3, &[]), [head(1).id()]);
     }
 
     #[test]
     fn only_settled_answers_under_the_same_list_make_a_read() {
-        let mut tally = Tally::new(five());
-        tally.take(node(0), told(&five(), true, false, &[head(1)]));
-        tally.take(node(1), told(&five(), true, false, &[]));
-        tally.take(node(2), told(&five(), false, false, &[]));
-        tally.take(node(9), told(&five(), true, false, &[]));
+        let mut tally = QuorumTally::new(five());
+        tally.take(node(0), reports(&five(), true, false, &[head(1)]));
+        tally.take(node(1), reports(&five(), true, false, &[]));
+        tally.take(node(2), reports(&five(), false, false, &[]));
+        tally.take(node(9), reports(&five(), true, false, &[]));
         assert!(!tally.has_quorum(), "one is unsettled, one is no replica");
         assert_eq!(tally.other_list(), None);
-        tally.take(node(3), told(&ReplicaList::new([node(3)]), true, false, &[]));
+        tally.take(node(3), reports(&ReplicaList::new([node(3)]), true, false, &[]));
         assert!(!tally.has_quorum());
         assert_eq!(tally.other_list(), Some(node(3)));
-        tally.take(node(4), told(&five(), true, false, &[head(1)]));
+        tally.take(node(4), reports(&five(), true, false, &[head(1)]));
         assert!(tally.has_quorum());
         assert!(!tally.quorum_holds(&head(1).id()), "two of five");
-        tally.take(node(2), told(&five(), false, false, &[head(1)]));
+        tally.take(node(2), reports(&five(), false, false, &[head(1)]));
         assert!(tally.quorum_holds(&head(1).id()));
     }
 
     #[test]
     fn a_write_needs_a_quorum_and_those_of_the_lists_that_unsettled_takers_name() {
-        let mut tally = Tally::new(five());
-        (0..2).for_each(|number| tally.take(node(number), told(&five(), true, true, &[head(1)])));
+        let mut tally = QuorumTally::new(five());
+        (0..2).for_each(|number| tally.take(node(number), reports(&five(), true, true, &[head(1)])));
         assert!(matches!(tally.written(&head(1)), WriteVerdict::Missing));
         let past = ReplicaList::new((4..7).map(node));
         let heard = Heard { list: five().id(), settled: false, past: vec![past], loss: 0, forgotten: false };
         tally.take(node(4), Answer::Told { heard, heads: vec![head(1)], revoked: Vec::new(), accepted: true });
         assert!(matches!(tally.written(&head(1)), WriteVerdict::Missing), "one of the three of the earlier list");
         assert_eq!(tally.more_to_ask(), BTreeSet::from([node(5), node(6)]));
-        tally.take(node(5), told(&five(), true, true, &[head(1)]));
+        tally.take(node(5), reports(&five(), true, true, &[head(1)]));
         assert!(matches!(tally.written(&head(1)), WriteVerdict::Acknowledged { replicas: 3, settled: false }));
-        tally.take(node(2), told(&five(), true, true, &[head(1)]));
+        tally.take(node(2), reports(&five(), true, true, &[head(1)]));
         assert!(matches!(tally.written(&head(1)), WriteVerdict::Acknowledged { replicas: 4, settled: true }));
     }
 
     #[test]
     fn a_write_needs_all_nodes_of_a_merged_list() {
-        let mut tally = Tally::new(five());
+        let mut tally = QuorumTally::new(five());
         let past = vec![five(); potluck_proto::replica::PAST_LIMIT];
         for number in 0..5 {
             assert!(matches!(tally.written(&head(1)), WriteVerdict::Missing), "after {number} answers");
@@ -336,19 +352,19 @@ mod tests {
 
     #[test]
     fn a_newer_head_dominates_but_a_bare_no_does_not() {
-        let mut tally = Tally::new(five());
-        tally.take(node(0), told(&five(), true, false, &[]));
+        let mut tally = QuorumTally::new(five());
+        tally.take(node(0), reports(&five(), true, false, &[]));
         assert!(matches!(tally.written(&head(1)), WriteVerdict::Missing));
-        tally.take(node(1), told(&five(), true, false, &[head(2)]));
+        tally.take(node(1), reports(&five(), true, false, &[head(2)]));
         assert!(matches!(tally.written(&head(1)), WriteVerdict::Dominated));
     }
 
     #[test]
     fn a_vault_is_behind_until_a_head_accepts_that() {
-        let mut tally = Tally::new(five());
+        let mut tally = QuorumTally::new(five());
         let heard = Heard { list: five().id(), settled: true, past: Vec::new(), loss: 2, forgotten: false };
         tally.take(node(0), Answer::Told { heard, heads: Vec::new(), revoked: Vec::new(), accepted: false });
-        tally.take(node(1), told(&five(), true, false, &[head(1)]));
+        tally.take(node(1), reports(&five(), true, false, &[head(1)]));
         let behind = |accepted: u64| {
             let mut vector = VersionVector::default();
             vector.set(LOSSES, accepted);
@@ -361,7 +377,7 @@ mod tests {
 
     #[test]
     fn refusals_end_a_write_only_when_no_quorum_is_left() {
-        let mut tally = Tally::new(five());
+        let mut tally = QuorumTally::new(five());
         let no = |code| Answer::Refused(wire::Error::new(code, "no"));
         (0..2).for_each(|number| tally.take(node(number), no(Code::Revoked)));
         tally.take(node(2), no(Code::Overloaded));

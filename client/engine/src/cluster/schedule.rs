@@ -1,8 +1,8 @@
-//! Decides which node is asked for which bytes, for all reads of a session together. Sends nothing, and has no clock.
+//! Decides which node is asked for which bytes, for all reads of a session together. It sends nothing and has no clock.
 //!
-//! Reads of one stripe share its [rows](rows), so neighbouring files make whole columns, for which any k shards will
-//! do. A row that was only partly read is kept for a while, so no block crosses a line twice. After each event the
-//! [plan](planning) is made anew, and a node gets a request only when its line is about to fall idle.
+//! A *row* is the 64 KiB blocks at one offset in all shards of a stripe, and any k of them give the row's data. Reads
+//! of one stripe share its rows. A partly read row is cached for a while, so that no block is fetched twice. After each
+//! event, `planning` makes a new plan, and a node gets a request only when its link is about to fall idle.
 //!
 //! A damaged block rules its holder out for that row only, so a read fails only if one of its rows has too few blocks.
 
@@ -20,22 +20,23 @@ use potluck_proto::id::{NodeId, StripeId};
 use potluck_proto::schedule::LineEstimate;
 
 pub(super) use self::choice::Distance;
-pub(super) use self::holders::Circle;
-use self::holders::Holders;
-use self::rows::{ROW_LEN, Row, ShardPiece, overlap, rows_of};
+use self::holders::HolderSearch;
+pub(super) use self::holders::SearchScope;
+use self::rows::{ROW_LEN, Row, ShardSlice, overlap, rows_of};
 pub(super) use self::rows::{Segment, StripeLayout};
 use crate::lru::Lru;
 
-/// Most bytes of rows that no read waits for. It is more than a stripe, as its last read needs the rows of its first.
-const SPARE_BYTES: usize = 24 << 20;
+/// Most bytes of cached rows that no read waits for. This exceeds a stripe, whose last read needs the rows of its
+/// first.
+const ROW_CACHE_BYTES: usize = 24 << 20;
 
-/// What a spare row costs beside its bytes.
+/// The memory that a cached row takes besides its data, in bytes.
 const ROW_OVERHEAD: usize = 512;
 
-/// The rows of a read of up to so many bytes are always kept. Such reads are of small objects, which share blocks.
-pub(super) const SHORT_READ: u64 = 4 * ROW_LEN;
+/// The rows of a read of up to this many bytes are always cached. Such reads are of small objects, which share blocks.
+pub(super) const SHORT_READ_BYTES: u64 = 4 * ROW_LEN;
 
-/// Names a read. Reads are served in this order.
+/// Identifies a read. Reads are served in the order of their tickets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Ticket {
     /// The session's count of delivered bytes at which the caller will need the read.
@@ -43,7 +44,7 @@ pub(super) struct Ticket {
     number: u64,
 }
 
-/// Names a request or a search.
+/// Identifies a request or a search.
 pub(super) type CallId = u64;
 
 /// A read, as its caller describes it.
@@ -56,9 +57,9 @@ pub(super) struct WantedRange {
     pub(super) may_search: bool,
 }
 
-/// What the transport knows about a node.
+/// The state of the connection to a node.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct NodeFacts {
+pub(super) struct ConnectionInfo {
     pub(super) distance: Distance,
     pub(super) round_trip: Option<Duration>,
     /// The longest time that the node usually takes for a short answer.
@@ -93,9 +94,9 @@ impl ShardRequest {
     }
 }
 
-/// The bytes that a request has brought.
+/// The reply to a shard request.
 #[derive(Debug)]
-pub(super) struct ShardAnswer {
+pub(super) struct ShardReply {
     pub(super) bytes: Bytes,
     /// The rows whose blocks in `bytes` are wrong, in order. All other blocks are verified.
     pub(super) damaged_rows: Vec<u64>,
@@ -107,12 +108,12 @@ pub(super) struct TooFewShards {
     pub(super) reachable: usize,
 }
 
-/// What the driver has to do. A ticket in a call is that of a read which needs the call.
+/// What the driver has to do next. The ticket of a fetch or a search is that of a read that needs it.
 #[derive(Debug)]
 pub(super) enum ReadAction {
     Fetch(CallId, Ticket, ShardRequest),
-    /// Ask the nodes in this circle which shards they hold.
-    Search(CallId, Ticket, Circle),
+    /// Ask the nodes in this scope which shards they hold.
+    Search(CallId, Ticket, SearchScope),
     Cancel(CallId),
     Finish(Ticket, Result<Vec<Segment>, TooFewShards>),
 }
@@ -134,21 +135,23 @@ struct SentRequest {
 
 /// A stripe for which reads wait.
 #[derive(Debug)]
-struct OpenStripe {
+struct ActiveStripe {
     layout: StripeLayout,
-    holders: Holders,
+    holders: HolderSearch,
     /// Only the rows that those reads touch.
     rows: BTreeMap<u64, Row>,
-    /// All data shards are in this house, so fetching a block again costs less than keeping it.
+    /// All data shards are on the LAN, so fetching a block again costs less than caching it.
     is_local: bool,
 }
 
-impl OpenStripe {
+impl ActiveStripe {
+    /// Whether all rows of a read can be decoded.
     fn gives(&self, read: &PendingRead) -> bool {
         let k = self.layout.scheme.k();
         read.parts.iter().all(|(index, part)| self.rows.range(rows_of(part)).all(|(_, row)| row.gives(*index, k)))
     }
 
+    /// Returns the bytes of a read for which `can_serve` holds.
     fn segments(&self, read: &PendingRead) -> Vec<Segment> {
         let mut segments = Vec::new();
         for (index, part) in &read.parts {
@@ -162,15 +165,15 @@ impl OpenStripe {
         segments
     }
 
-    /// Puts each run of intact blocks into its rows, and notes the damaged blocks.
-    fn take_in(&mut self, request: &ShardRequest, answer: &ShardAnswer) {
+    /// Stores each run of intact blocks in its rows, and records the damaged blocks.
+    fn store_reply(&mut self, request: &ShardRequest, answer: &ShardReply) {
         let ShardRequest { index, node, ref range, .. } = *request;
         let Range { start: mut first, end } = rows_of(range);
         for run_end in answer.damaged_rows.iter().copied().chain([end]) {
             if first < run_end {
                 let span = self.layout.span(&(first..run_end));
                 let bytes = answer.bytes.slice((span.start - range.start) as usize..(span.end - range.start) as usize);
-                let piece = ShardPiece { index, start: span.start, bytes, is_detached: false };
+                let piece = ShardSlice { index, start: span.start, bytes, is_detached: false };
                 for (_, row) in self.rows.range_mut(first..run_end) {
                     row.put(piece.clone(), self.layout.scheme.k());
                 }
@@ -185,6 +188,7 @@ impl OpenStripe {
         }
     }
 
+    /// Stops expecting a request's blocks, so that the next plan may ask another holder.
     fn stop_counting_on(&mut self, request: &ShardRequest) {
         for (_, row) in self.rows.range_mut(rows_of(&request.range)) {
             row.coming &= !(1 << request.index);
@@ -192,16 +196,17 @@ impl OpenStripe {
     }
 }
 
-/// All reads that wait, and all calls that were made for them. Callers bound their reads by their windows.
+/// All waiting reads, and the calls made for them. The callers' read-ahead windows bound the number of reads.
 #[derive(Debug)]
 pub(super) struct ReadSchedule {
     reads: BTreeMap<Ticket, PendingRead>,
-    stripes: BTreeMap<StripeId, OpenStripe>,
+    stripes: BTreeMap<StripeId, ActiveStripe>,
     requests: BTreeMap<CallId, SentRequest>,
     searches: BTreeMap<CallId, StripeId>,
-    /// Only holders get one, so the member table bounds their number.
+    /// The estimated link of each holder. The member table bounds their number.
     lines: BTreeMap<NodeId, LineEstimate>,
-    spare: Lru<(StripeId, u64), Row>,
+    /// Rows that no read waits for, by stripe and row number.
+    row_cache: Lru<(StripeId, u64), Row>,
     /// Most bytes fetched per second, and the time up to which that allowance is spent.
     download_limit: Option<u64>,
     spent_until: Duration,
@@ -220,7 +225,7 @@ impl ReadSchedule {
             requests: BTreeMap::new(),
             searches: BTreeMap::new(),
             lines: BTreeMap::new(),
-            spare: Lru::new(SPARE_BYTES),
+            row_cache: Lru::new(ROW_CACHE_BYTES),
             download_limit: download_limit.map(|limit| limit.max(1)),
             spent_until: Duration::ZERO,
             delivered: 0,
@@ -239,29 +244,29 @@ impl ReadSchedule {
         self.counter
     }
 
-    /// A place in the order, for a caller that has `lead` bytes to go through before it needs this read. So a read that
-    /// somebody waits for passes the read-ahead of others, but cannot starve it.
+    /// Returns a position in the queue, for a caller that will consume `lead` other bytes before it needs this read. An
+    /// urgent read thus overtakes the read-ahead of others, but cannot starve it.
     pub(super) fn ticket(&mut self, lead: u64) -> Ticket {
         Ticket { needed_at: self.delivered.saturating_add(lead), number: self.next_number() }
     }
 
-    /// Adds a read. Returns its result if that is here already. Otherwise [`Self::suggest`] comes next.
+    /// Adds a read. Returns its result if all rows are cached. Otherwise the caller must add holders next.
     pub(super) fn add(&mut self, ticket: Ticket, wanted: &WantedRange) -> Option<Vec<Segment>> {
         let read = PendingRead {
             stripe: wanted.stripe,
             parts: wanted.layout.parts(&wanted.range),
             may_search: wanted.may_search,
         };
-        let stripe = self.stripes.entry(wanted.stripe).or_insert_with(|| OpenStripe {
+        let stripe = self.stripes.entry(wanted.stripe).or_insert_with(|| ActiveStripe {
             layout: wanted.layout,
-            holders: Holders::default(),
+            holders: HolderSearch::default(),
             rows: BTreeMap::new(),
             is_local: false,
         });
         for (index, part) in &read.parts {
             for number in rows_of(part) {
-                let kept = || self.spare.remove(&(wanted.stripe, number)).unwrap_or_default();
-                stripe.rows.entry(number).or_insert_with(kept).wanted.push(*index);
+                let cached = || self.row_cache.remove(&(wanted.stripe, number)).unwrap_or_default();
+                stripe.rows.entry(number).or_insert_with(cached).wanted.push(*index);
             }
         }
         let segments = stripe.gives(&read).then(|| stripe.segments(&read));
@@ -272,7 +277,7 @@ impl ReadSchedule {
         segments
     }
 
-    /// Names holders of a stripe that is being read, each with the index of its shard.
+    /// Adds possible holders of a stripe that is being read, each with the index of its shard.
     pub(super) fn suggest(&mut self, stripe: &StripeId, holders: impl IntoIterator<Item = (usize, NodeId)>) {
         let Some(stripe) = self.stripes.get_mut(stripe) else { return };
         for (index, node) in holders.into_iter().filter(|(index, _)| *index < stripe.layout.scheme.n()) {
@@ -280,7 +285,7 @@ impl ReadSchedule {
         }
     }
 
-    /// The same for holders of damaged shards, which are asked only if the others are too few.
+    /// Adds holders of damaged shards, which are asked only if the others are too few.
     pub(super) fn suggest_damaged(&mut self, stripe: &StripeId, holders: impl IntoIterator<Item = (usize, NodeId)>) {
         let Some(stripe) = self.stripes.get_mut(stripe) else { return };
         for (index, node) in holders {
@@ -302,31 +307,35 @@ impl ReadSchedule {
         }
     }
 
-    /// Keeps the verified first block of a shard, which has come with the stripe's header.
+    /// Caches the verified first block of a shard, which arrived with the stripe's header.
     pub(super) fn keep_first_block(&mut self, stripe: StripeId, k: usize, index: usize, bytes: Bytes) {
         let span = 0..bytes.len() as u64;
-        let mut row = self.spare.remove(&(stripe, 0)).unwrap_or_default();
-        row.put(ShardPiece { index, start: 0, bytes, is_detached: false }, k);
+        let mut row = self.row_cache.remove(&(stripe, 0)).unwrap_or_default();
+        row.put(ShardSlice { index, start: 0, bytes, is_detached: false }, k);
         let cost = row.detach(&span) + ROW_OVERHEAD;
-        self.spare.insert((stripe, 0), row, cost);
+        self.row_cache.insert((stripe, 0), row, cost);
     }
 
-    /// How long a node would take to send one more block.
+    /// Estimates how long a node would take to send one more block.
     pub(super) fn block_delay(&self, node: &NodeId, now: Duration) -> Duration {
         self.lines.get(node).copied().unwrap_or_default().delivers_in(ROW_LEN, now)
     }
 
-    /// Takes in the answer to a request, or its failure.
-    pub(super) fn answered(&mut self, call: CallId, answer: Result<ShardAnswer, Failure>, now: Duration) {
+    /// Records the reply to a request, or its failure.
+    pub(super) fn answered(&mut self, call: CallId, answer: Result<ShardReply, Failure>, now: Duration) {
         let Some(request) = self.end_request(call, answer.is_ok(), now) else { return };
         let Some(stripe) = self.stripes.get_mut(&request.stripe) else { return };
         match answer {
             Ok(answer) => {
-                stripe.take_in(&request, &answer);
+                stripe.store_reply(&request, &answer);
                 self.finish_reads(request.stripe);
             }
             Err(Failure::Refused) => stripe.holders.refused(request.index, request.node),
-            Err(Failure::Away) => self.stripes.values_mut().for_each(|it| it.holders.went_away(request.node)),
+            Err(Failure::Away) => {
+                for stripe in self.stripes.values_mut() {
+                    stripe.holders.went_away(request.node);
+                }
+            }
         }
     }
 
@@ -338,13 +347,15 @@ impl ReadSchedule {
 
     fn end_request(&mut self, call: CallId, has_delivered: bool, now: Duration) -> Option<ShardRequest> {
         let SentRequest { request, late_at } = self.requests.remove(&call)?;
-        let line = self.lines.entry(request.node).or_default();
+        let link = self.lines.entry(request.node).or_default();
         if has_delivered {
-            line.delivered(request.bytes(), now);
+            link.delivered(request.bytes(), now);
         } else {
-            line.abandoned(request.bytes(), now);
+            link.abandoned(request.bytes(), now);
         }
-        if let Some(stripe) = self.stripes.get_mut(&request.stripe).filter(|_| late_at.is_some()) {
+        if late_at.is_some()
+            && let Some(stripe) = self.stripes.get_mut(&request.stripe)
+        {
             stripe.stop_counting_on(&request);
         }
         Some(request)
@@ -359,27 +370,27 @@ impl ReadSchedule {
         }
     }
 
-    /// Lets go of a read's rows. Those that a later read may need become spare.
+    /// Releases a read's rows. Those that a later read may need move to the cache.
     fn release(&mut self, read: &PendingRead, was_served: bool) {
         let Some(stripe) = self.stripes.get_mut(&read.stripe) else { return };
         let bytes: u64 = read.parts.iter().map(|(_, part)| part.end - part.start).sum();
         self.delivered += if was_served { bytes } else { 0 };
         for (index, part) in &read.parts {
             let unwanted = stripe.rows.extract_if(rows_of(part), |number, row| {
-                if let Some(place) = row.wanted.iter().position(|wanted| wanted == index) {
-                    row.wanted.swap_remove(place);
+                if let Some(position) = row.wanted.iter().position(|wanted| wanted == index) {
+                    row.wanted.swap_remove(position);
                 }
                 row.served += if was_served { overlap(part, &stripe.layout.span(&(*number..number + 1))) } else { 0 };
                 row.wanted.is_empty()
             });
             for (number, mut row) in unwanted {
                 let has_unread_data = !stripe.is_local && row.served < stripe.layout.data_in(number);
-                if row.here != 0 && (bytes <= SHORT_READ || has_unread_data) {
+                if row.here != 0 && (bytes <= SHORT_READ_BYTES || has_unread_data) {
                     row.coming = 0;
                     // Repair may have replaced those blocks before the next read.
                     row.damaged.clear();
                     let cost = row.detach(&stripe.layout.span(&(number..number + 1))) + ROW_OVERHEAD;
-                    self.spare.insert((read.stripe, number), row, cost);
+                    self.row_cache.insert((read.stripe, number), row, cost);
                 }
             }
         }

@@ -1,4 +1,4 @@
-//! Collects every node's status and usage, for users who ask about the cluster.
+//! Collects each node's status and a vault's space usage, for `status`, the web UI and the health checks.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -13,20 +13,20 @@ use potluck_proto::shares::{Account, BOOKS_READ, Disks, Shares};
 use potluck_proto::wire::{self, reply, request};
 
 use super::Cluster;
-use super::headers::SEARCHES;
+use super::headers::MAX_CONCURRENT_SEARCHES;
 
-/// How long a node may take.
-const DEADLINE: Duration = Duration::from_secs(5);
+/// Timeout for one node's reply.
+const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How much longer a silent node gets if the others see it up. A packet is then sent four times.
-const SECOND_CHANCE: Duration = Duration::from_millis(1500);
+/// Extra time for a silent node that the others report up. It is enough to send a packet four times.
+const RETRY_TIMEOUT: Duration = Duration::from_millis(1500);
 
-const STATUS: request::Kind = request::Kind::Status(wire::Status { brief: false });
+const STATUS_REQUEST: request::Kind = request::Kind::Status(wire::Status { brief: false });
 
-/// How many nodes are asked at once.
-const AT_ONCE: usize = 64;
+/// Most nodes that are asked at once.
+const MAX_CONCURRENT_CALLS: usize = 64;
 
-/// One node's record and its own report.
+/// One node's member record and its status report.
 #[derive(Debug, Clone)]
 pub struct NodeStatus {
     /// The node.
@@ -40,7 +40,7 @@ pub struct NodeStatus {
 }
 
 impl NodeStatus {
-    /// Its report, if it has answered.
+    /// Returns the node's report, if it has answered.
     #[must_use]
     pub fn reply(&self) -> Option<&wire::StatusReply> {
         self.answer.as_ref()?.as_ref().ok()
@@ -53,12 +53,13 @@ impl Cluster {
         self.gather_status(false).await
     }
 
-    /// The same for a verdict, which calls silent nodes away. So one that all others see up gets more time.
+    /// Like `status`, but retries a silent node that all others report up. Use it for a verdict, which counts silent
+    /// nodes as absent.
     pub async fn status_for_verdict(&self) -> Vec<NodeStatus> {
         self.gather_status(true).await
     }
 
-    async fn gather_status(&self, is_patient: bool) -> Vec<NodeStatus> {
+    async fn gather_status(&self, retries_silent: bool) -> Vec<NodeStatus> {
         let view = self.members().view();
         let known: Vec<(NodeId, MemberRecord, Standing)> = (view.table.records())
             .filter_map(|record| Some((record.node(), (**record).clone(), view.table.standing(&record.node())?)))
@@ -71,16 +72,18 @@ impl Cluster {
         let mut all: Vec<NodeStatus> = stream::iter(known)
             .map(|(node, record, standing)| async move {
                 let answer = match standing {
-                    Standing::Member => Some(self.calls.ask(node, STATUS, DEADLINE).await.and_then(status_in)),
+                    Standing::Member => {
+                        Some(self.calls.ask(node, STATUS_REQUEST, CALL_TIMEOUT).await.and_then(parse_status))
+                    }
                     Standing::Left | Standing::Lost | Standing::Evicted => None,
                 };
                 NodeStatus { node, record, standing, answer }
             })
-            .buffered(AT_ONCE)
+            .buffered(MAX_CONCURRENT_CALLS)
             .collect()
             .await;
-        if is_patient {
-            self.ask_again(&mut all).await;
+        if retries_silent {
+            self.retry_silent(&mut all).await;
         }
         // A node that has left may still be running, but does not count as up.
         for answer in all.iter_mut().filter_map(|node| node.answer.as_mut()?.as_mut().ok()) {
@@ -89,18 +92,21 @@ impl Cluster {
         all
     }
 
-    /// A few lost packets silence a node for a second, and so does the way around a router.
-    async fn ask_again(&self, all: &mut [NodeStatus]) {
+    /// Retries the nodes that all others report up. A few lost packets, or NAT traversal, can silence a node for a
+    /// second.
+    async fn retry_silent(&self, all: &mut [NodeStatus]) {
         let is_seen_up = |node: &NodeStatus| {
-            let mut sightings =
+            let mut reports =
                 all.iter().filter_map(NodeStatus::reply).map(|it| it.up.iter().any(|up| **up == node.node.0));
-            matches!(node.answer, Some(Err(_))) && sightings.next() == Some(true) && sightings.all(|is_up| is_up)
+            matches!(node.answer, Some(Err(_))) && reports.next() == Some(true) && reports.all(|is_up| is_up)
         };
         let silent: BTreeSet<NodeId> = all.iter().filter(|node| is_seen_up(node)).map(|node| node.node).collect();
-        let asked = all.iter_mut().filter(|node| silent.contains(&node.node)).take(AT_ONCE).map(|node| async move {
-            let call = self.calls.call(node.node, STATUS, Bytes::new(), SECOND_CHANCE);
-            node.answer = Some(call.await.and_then(status_in));
-        });
+        let asked = all.iter_mut().filter(|node| silent.contains(&node.node)).take(MAX_CONCURRENT_CALLS).map(
+            |node| async move {
+                let call = self.calls.call(node.node, STATUS_REQUEST, Bytes::new(), RETRY_TIMEOUT);
+                node.answer = Some(call.await.and_then(parse_status));
+            },
+        );
         join_all(asked).await;
     }
 
@@ -113,33 +119,35 @@ impl Cluster {
                 let call = self.calls.ask(node, request.clone(), deadline);
                 async move { call.await.ok().map(|(reply, _)| (node, reply)) }
             })
-            .buffer_unordered(SEARCHES)
+            .buffer_unordered(MAX_CONCURRENT_SEARCHES)
             .filter_map(std::future::ready)
             .collect()
             .await
     }
 
-    /// A vault's shard bytes on all nodes, which its quota limits. Those on nodes that do not answer are estimated.
-    /// `None` if no node answers.
+    /// Returns the bytes of a vault's shards on all nodes, which its quota limits, or `None` if no node answers. The
+    /// bytes on nodes that do not answer are estimated.
     pub async fn used(&self, vault: VaultId) -> Option<u64> {
-        let answers = Vec::from_iter(self.ask_use(vault).await.into_iter().map(|(node, reply)| (node, reply.bytes)));
+        let answers = Vec::from_iter(self.ask_usage(vault).await.into_iter().map(|(node, reply)| (node, reply.bytes)));
         (!answers.is_empty()).then(|| self.disks().sum(&answers))
     }
 
-    /// The account that a vault counts in. `None` if shares are off, or if no node shows its books.
+    /// Returns the account that a vault is charged to. Returns `None` if shares are off, or if no node sends a usage
+    /// report.
     pub(crate) async fn account(&self, vault: VaultId) -> Option<Account> {
-        let answers = self.ask_use(vault).await;
+        let answers = self.ask_usage(vault).await;
         let books = answers.iter().filter_map(|(node, reply)| Some((*node, reply.books.as_ref()?)));
         Shares::of(&self.members().view().table, &self.disks(), books).of_vault(&vault).cloned()
     }
 
-    async fn ask_use(&self, vault: VaultId) -> Vec<(NodeId, wire::VaultUseReply)> {
+    /// Asks a bounded number of reachable nodes for a vault's usage.
+    async fn ask_usage(&self, vault: VaultId) -> Vec<(NodeId, wire::VaultUseReply)> {
         let call = request::Kind::VaultUse(wire::VaultUse { vault: Bytes::copy_from_slice(vault.as_bytes()) });
         let view = self.members().view();
         let walk = view.ring.walk(vault.as_bytes(), usize::MAX, usize::MAX);
         let leaving = view.up.iter().copied().filter(|node| !view.ring.contains(node));
         let nodes = Vec::from_iter(walk.iter().filter(|node| view.up.contains(node)).chain(leaving).take(BOOKS_READ));
-        let answers = join_all(nodes.iter().map(|node| self.calls.ask(*node, call.clone(), DEADLINE))).await;
+        let answers = join_all(nodes.iter().map(|node| self.calls.ask(*node, call.clone(), CALL_TIMEOUT))).await;
         let uses = nodes.into_iter().zip(answers).filter_map(|(node, answer)| match answer {
             Ok((reply::Kind::VaultUse(reply), _)) => Some((node, reply)),
             _ => None,
@@ -152,7 +160,7 @@ impl Cluster {
     }
 }
 
-fn status_in((reply, _): (reply::Kind, Bytes)) -> Result<wire::StatusReply, CallError> {
+fn parse_status((reply, _): (reply::Kind, Bytes)) -> Result<wire::StatusReply, CallError> {
     match reply {
         reply::Kind::Status(status) => Ok(status),
         _ => Err(CallError::BadReply("not an answer to a status request".into())),

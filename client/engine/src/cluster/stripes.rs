@@ -1,7 +1,8 @@
-//! Puts a stripe on the ring. The put succeeds once the shards are on the disks of distinct nodes.
+//! Uploads a stripe. This *put* succeeds once enough shards are on the disks of distinct nodes.
 //!
-//! `placing` decides which node gets which shard. This file makes the calls, with deadlines that grow with the shard's
-//! size, and watches for slow or silent nodes.
+//! `placement` decides which node gets which shard. This file makes the calls, with deadlines that grow with the
+//! shard's size, and watches for slow or silent nodes. A put is *degraded* if it stores fewer than n shards; repair
+//! adds the rest.
 
 mod locating;
 
@@ -20,25 +21,25 @@ use potluck_proto::wire::{self, Code, reply, request};
 use tokio::time::Instant;
 
 use super::Cluster;
-use super::calls::{LOOK, SILENT};
+use super::calls::{POLL_INTERVAL, SUSPECT_AFTER};
 use super::helpers::{Departure, Flow};
 use super::members::View;
-use super::placing::{Failure, Placing, Verdict, prefer_vetted};
+use super::placement::{Failure, Placement, Verdict, prefer_vetted};
 
 /// After this time plus the transfer time, a node counts as slow and another is asked too.
-const HEDGE: Duration = Duration::from_secs(5);
+const HEDGE_DELAY: Duration = Duration::from_secs(5);
 
 /// Timeout for storing a shard after it has arrived. The node's disk may be spinning up, or its queue full.
-const DEADLINE: Duration = Duration::from_secs(30);
+const STORE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Timeout for a whole put, excluding transfer time and waits for the uplink.
-const TOTAL: Duration = Duration::from_secs(120);
+const PUT_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Average backoff for a failed node. It grows with each attempt.
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
 /// If a home is away and the liveness reports are this old, they are refreshed in the background.
-const NEWS_OLD: Duration = Duration::from_secs(30);
+const MAX_LIVENESS_AGE: Duration = Duration::from_secs(30);
 
 /// Below this rate in bytes per second a node counts as slow, unless most others are slow too.
 const HEDGE_RATE: u64 = 1 << 20;
@@ -47,12 +48,12 @@ const HEDGE_RATE: u64 = 1 << 20;
 const SLOW_RATE: u64 = 128 << 10;
 
 /// Spare nodes beyond n that a put may turn to.
-const SPARES: usize = 16;
+const MAX_SPARE_NODES: usize = 16;
 
 /// Holders alerted after a degraded put. The first repairs the stripe, and the second is its fallback.
-const TOLD: usize = 2;
+const HOLDERS_ALERTED: usize = 2;
 
-/// A stripe is on disk.
+/// The result of a successful put.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Placed {
     /// The acknowledged shards and their nodes. Indices and nodes are both distinct.
@@ -89,7 +90,7 @@ pub enum PutError {
 }
 
 impl PutError {
-    /// Whether disks are so full that it would fail with all nodes up.
+    /// Whether the disks are so full that the put would fail even with all nodes up.
     #[must_use]
     pub fn is_for_space(&self) -> bool {
         let Self::TooFew { needed, reachable, away, refusal: Some(refusal), .. } = self else { return false };
@@ -107,19 +108,20 @@ fn too_few(needed: usize, reachable: usize, scheme: Scheme, refusal: Option<&wir
     format!("{} took the data, {scheme} needs at least {needed}{why}", human::many(reachable as u64, "node", "nodes"))
 }
 
-enum Event {
+/// What wakes a put that is in progress.
+enum PutEvent {
     Answer(NodeId, Result<(), CallError>),
-    Look,
-    Over,
+    Poll,
+    TimedOut,
 }
 
 impl Cluster {
-    /// Whether a stripe is being put.
+    /// Whether any put is in progress.
     pub fn is_putting(&self) -> bool {
         self.calls.puts.is_used()
     }
 
-    /// A zone whose machines hold so much of a stripe that was put that they must not fail together, if there is one.
+    /// Returns a zone whose failure alone would make a stripe unreadable, among the stripes that this client has put.
     pub fn vital_zone(&self) -> Option<&str> {
         self.vital_zone.get().map(String::as_str)
     }
@@ -134,8 +136,8 @@ impl Cluster {
         self.put(header, shards, live_set, false, Flow::ALONE).await
     }
 
-    /// As [`Cluster::put_stripe`]. A writer that `enrolls` commits through this cluster, so nodes need not count the
-    /// stripe until its next head names it.
+    /// Like `put_stripe`. Set `enrolls` if the writer commits through this client: the nodes then need not count the
+    /// stripe until the next head enrolls it.
     pub(crate) async fn put(
         &self,
         header: &SignedHeader,
@@ -145,9 +147,9 @@ impl Cluster {
         flow: Flow<'_>,
     ) -> Result<Placed, PutError> {
         let scheme = header.scheme;
-        check(header, &shards)?;
+        check_shards(header, &shards)?;
         let bytes: usize = shards.iter().map(Bytes::len).sum();
-        let _share = self.calls.puts.take(bytes).await;
+        let _reservation = self.calls.puts.take(bytes).await;
         let mut view = self.members().view();
         let placed = self.members().club().placed_as(scheme);
         if ready(&view).count() < placed.n() {
@@ -160,66 +162,72 @@ impl Cluster {
         if self.members().has_vetted_nodes() {
             prefer_vetted(scheme, &mut walk, ready(&view).copied().filter(|node| self.members().is_vetted(node)));
         }
-        let mut placing = Placing::new(scheme, walk);
+        let mut placement = Placement::new(scheme, walk);
         let call = wire::PutShard { header: header.bytes().clone(), live_set, enrolls, ..Default::default() };
-        let passage = Box::pin(self.seek_help(&view, header, &shards, &call, &mut placing, flow)).await;
+        let scheduled = Box::pin(self.upload_via_helper(&view, header, &shards, &call, &mut placement, flow)).await;
         let mut refusals = Refusals::default();
         let mut away = BTreeSet::new();
-        let moved = Mutex::new(Instant::now());
-        let longest = TOTAL + transfer(bytes);
+        let last_progress = Mutex::new(Instant::now());
+        let time_limit = PUT_TIMEOUT + transfer_time(bytes);
         let mut sends = FuturesUnordered::new();
-        let usual = HEDGE + Duration::from_secs(u64::from(header.shard_len) / HEDGE_RATE);
+        let usual = HEDGE_DELAY + Duration::from_secs(u64::from(header.shard_len) / HEDGE_RATE);
+
         let verdict = loop {
             let now = Instant::now();
-            while let Some((index, node)) = placing.next(now) {
+            while let Some((index, node)) = placement.next(now) {
                 let call = wire::PutShard { index: index as u32, ..call.clone() };
-                sends.push(self.put_shard(node, call, &shards[index], &moved));
+                sends.push(self.put_shard(node, call, &shards[index], &last_progress));
             }
-            if let Some(verdict) = placing.verdict() {
+            if let Some(verdict) = placement.verdict() {
                 break verdict;
             }
-            let over = *moved.lock() + longest;
-            // Look again at the very moment when a silent node is due to be replaced.
-            let waits = placing.sending().map(|node| SILENT.saturating_sub(self.calls.silence(&node)));
-            let look = waits.filter(|wait| !wait.is_zero()).fold(LOOK, Duration::min);
-            let wake = placing.wake(now).unwrap_or(over).min(over).min(Instant::now() + look);
+            let timeout_at = *last_progress.lock() + time_limit;
+            // Wake at the moment when a silent node is due to be replaced.
+            let waits = placement.sending().map(|node| SUSPECT_AFTER.saturating_sub(self.calls.silence(&node)));
+            let look = waits.filter(|wait| !wait.is_zero()).fold(POLL_INTERVAL, Duration::min);
+            let wake = placement.wake(now).unwrap_or(timeout_at).min(timeout_at).min(Instant::now() + look);
             let event = tokio::select! {
                 biased;
-                Some((node, answer)) = sends.next() => Event::Answer(node, answer),
-                () = tokio::time::sleep_until(wake) => if wake == over { Event::Over } else { Event::Look },
+                Some((node, answer)) = sends.next() => PutEvent::Answer(node, answer),
+                () = tokio::time::sleep_until(wake) => if wake == timeout_at { PutEvent::TimedOut } else { PutEvent::Poll },
             };
             match event {
-                Event::Answer(node, Ok(())) => {
-                    placing.took(node, Instant::now());
-                    passage.iter().for_each(|passage| passage.follow(&placing));
-                    if 2 * placing.taken().len() > scheme.n() {
+                PutEvent::Answer(node, Ok(())) => {
+                    placement.took(node, Instant::now());
+                    if let Some(scheduled) = &scheduled {
+                        scheduled.follow(&placement);
+                    }
+                    if 2 * placement.taken().len() > scheme.n() {
                         (flow.left)(Departure::ToHolders);
                     }
                 }
-                Event::Answer(node, Err(error)) => {
+                PutEvent::Answer(node, Err(error)) => {
                     tracing::debug!(stripe = %header.id().short(), node = %node.short(), %error, "a shard was not taken");
-                    let pause = self.calls.jitter(RETRY_PAUSE * placing.tries(node).max(1));
+                    let pause = self.calls.jitter(RETRY_PAUSE * placement.tries(node).max(1));
                     let failure = failure_of(&error);
-                    placing.failed(node, failure, Instant::now() + pause);
+                    placement.failed(node, failure, Instant::now() + pause);
                     if failure != Failure::Refused {
                         away.insert(node);
                     }
                     refusals.count(error);
                 }
-                Event::Look => {}
-                Event::Over => break placing.final_verdict(),
+                PutEvent::Poll => {}
+                PutEvent::TimedOut => break placement.final_verdict(),
             }
-            placing.look(Instant::now(), usual, |node| self.calls.silence(node));
+            placement.look(Instant::now(), usual, |node| self.calls.silence(node));
         };
-        drop((sends, passage));
+        drop((sends, scheduled));
+
         // Avoid the silent nodes for a while. Repair will bring them their shards.
-        placing.sending().filter(|node| self.calls.is_unreached(node)).for_each(|node| self.members().failed(node));
-        self.look_around(&view, header);
-        let nodes = placing.taken();
-        if verdict == Verdict::Degraded && nodes.len() < placed.n() {
-            self.tell_of_missing(&view, header, &nodes);
+        for node in placement.sending().filter(|node| self.calls.is_unreached(node)) {
+            self.members().failed(node);
         }
-        self.note_holders(header, &nodes);
+        self.refresh_if_home_is_away(&view, header);
+        let nodes = placement.taken();
+        if verdict == Verdict::Degraded && nodes.len() < placed.n() {
+            self.alert_holders(&view, header, &nodes);
+        }
+        self.cache_holders(header, &nodes);
         match verdict {
             Verdict::Whole | Verdict::Degraded => {
                 let losses_survived = nodes.len() - scheme.k();
@@ -232,14 +240,14 @@ impl Cluster {
             Verdict::TooFew => Err(PutError::TooFew {
                 needed: scheme.degraded_minimum(),
                 reachable: nodes.len(),
-                away: away.iter().filter(|node| nodes.iter().all(|(_, taker)| taker != *node)).count(),
+                away: away.iter().filter(|node| nodes.iter().all(|(_, holder)| holder != *node)).count(),
                 scheme,
-                refusal: refusals.most(),
+                refusal: refusals.most_common(),
             }),
         }
     }
 
-    fn note_holders(&self, header: &SignedHeader, nodes: &[(usize, NodeId)]) {
+    fn cache_holders(&self, header: &SignedHeader, nodes: &[(usize, NodeId)]) {
         self.cache.note(&header.id(), |known| {
             known.header = Some(header.clone());
             for (index, node) in nodes {
@@ -249,9 +257,9 @@ impl Cluster {
     }
 
     /// Refreshes old liveness reports in the background if a home is away. It may be back, or known to be down.
-    fn look_around(&self, view: &View, header: &SignedHeader) {
+    fn refresh_if_home_is_away(&self, view: &View, header: &SignedHeader) {
         let homes = view.ring.walk_stripe(&header.id(), header.scheme).take(header.scheme.n());
-        if self.members().heard_within(NEWS_OLD) || homes.iter().all(|node| self.members().is_up(node)) {
+        if self.members().heard_within(MAX_LIVENESS_AGE) || homes.iter().all(|node| self.members().is_up(node)) {
             return;
         }
         let cluster = self.clone();
@@ -260,33 +268,33 @@ impl Cluster {
         });
     }
 
-    /// Tells the first holders, which do the repair, that no absent node has the missing shards.
-    fn tell_of_missing(&self, view: &View, header: &SignedHeader, nodes: &[(usize, NodeId)]) {
+    /// Notifies the first holders, which do the repair, that no absent node has the missing shards.
+    fn alert_holders(&self, view: &View, header: &SignedHeader, nodes: &[(usize, NodeId)]) {
         let stripe = header.id();
         let walk = view.ring.walk_stripe(&stripe, header.scheme);
-        for node in walk.iter().filter(|node| nodes.iter().any(|(_, taker)| taker == node)).take(TOLD) {
+        for node in walk.iter().filter(|node| nodes.iter().any(|(_, holder)| holder == node)).take(HOLDERS_ALERTED) {
             let alert = wire::Alert { stripe: Bytes::copy_from_slice(stripe.as_bytes()), moved: Vec::new() };
-            self.calls.report(node, request::Kind::Alert(alert), DEADLINE);
+            self.calls.report(node, request::Kind::Alert(alert), STORE_TIMEOUT);
         }
     }
 
-    /// Sends a shard to a node. Waiting for the uplink resets `moved`, from which the put's timeout runs.
+    /// Sends a shard to a node. Waiting for the uplink resets `last_progress`, from which the put's timeout runs.
     async fn put_shard(
         &self,
         node: NodeId,
         call: wire::PutShard,
         shard: &Bytes,
-        moved: &Mutex<Instant>,
+        last_progress: &Mutex<Instant>,
     ) -> (NodeId, Result<(), CallError>) {
-        let deadline = DEADLINE + frame_time(shard.len());
+        let deadline = STORE_TIMEOUT + frame_time(shard.len());
         let answer = loop {
-            let place = self.calls.uplink.turn(shard.len() as u64, || note(moved)).await;
-            note(moved);
+            let slot = self.calls.uplink.turn(shard.len() as u64, || note(last_progress)).await;
+            note(last_progress);
             let request = request::Kind::PutShard(call.clone());
             tokio::select! {
                 biased;
                 answer = self.calls.call(node, request, shard.clone(), deadline) => break answer,
-                () = place.crowded(|| self.calls.delivered()) => {
+                () = slot.crowded(|| self.calls.delivered()) => {
                     tracing::debug!(node = %node.short(), index = call.index, "the uplink is too slow for all shards at once");
                 }
             }
@@ -300,17 +308,19 @@ impl Cluster {
     }
 }
 
-/// A zone with more of these holders than their stripe can `spare`. With nothing to spare, any one node is worse.
+/// Finds a zone with more of these holders than their stripe can lose. With no `spare` shard there is none, since any
+/// single node is then the greater risk.
 fn vital_zone<'a>(view: &'a View, nodes: &[(usize, NodeId)], spare: usize) -> Option<&'a str> {
     let zones = || nodes.iter().filter_map(|(_, node)| view.table.record(node)).map(|record| record.cert.zone());
     zones().find(|zone| spare > 0 && !zone.is_empty() && zones().filter(|other| other == zone).count() > spare)
 }
 
-fn note(moved: &Mutex<Instant>) {
-    *moved.lock() = Instant::now();
+fn note(last_progress: &Mutex<Instant>) {
+    *last_progress.lock() = Instant::now();
 }
 
-fn check(header: &SignedHeader, shards: &[Bytes]) -> Result<(), PutError> {
+/// Checks the number and the length of the shards against the header.
+fn check_shards(header: &SignedHeader, shards: &[Bytes]) -> Result<(), PutError> {
     if shards.len() != header.scheme.n() {
         return Err(PutError::Malformed(format!("{} pieces for scheme {}", shards.len(), header.scheme)));
     }
@@ -320,7 +330,7 @@ fn check(header: &SignedHeader, shards: &[Bytes]) -> Result<(), PutError> {
     }
 }
 
-/// Nodes of the ring that are up and take shards.
+/// Returns the ring's nodes that are up and accept shards.
 fn ready(view: &View) -> impl Iterator<Item = &NodeId> {
     view.ring.nodes().iter().filter(|node| is_ready(view, node))
 }
@@ -329,19 +339,19 @@ fn is_ready(view: &View, node: &NodeId) -> bool {
     view.up.contains(node) && view.table.takes_shards(node)
 }
 
-/// The nodes that a put may use: the homes, then the nodes that would be homes without the absent ones. The list is
-/// bounded even on a large ring.
+/// Lists the nodes that a put may use, each with whether it is ready: the homes, then the nodes that would be homes
+/// without the absent ones. The list is bounded even on a large ring.
 fn candidates(view: &View, header: &SignedHeader) -> Vec<(NodeId, bool)> {
     let n = header.scheme.n();
     let walk = view.ring.walk_stripe(&header.id(), header.scheme);
     let homes = walk.take(n);
     let present = view.ring.present(|node| is_ready(view, node));
     let is_other = |node: &NodeId| !homes.contains(node);
-    let stand_ins = walk.among(&present).iter().filter(is_other).take(n + SPARES);
+    let fallback_nodes = walk.among(&present).iter().filter(is_other).take(n + MAX_SPARE_NODES);
     // Absent nodes come last.
     let away = walk.iter().filter(|node| is_other(node) && !is_ready(view, node)).take(n);
     let homes = homes.iter().map(|node| (*node, is_ready(view, node)));
-    homes.chain(stand_ins.map(|node| (node, true))).chain(away.map(|node| (node, false))).collect()
+    homes.chain(fallback_nodes.map(|node| (node, true))).chain(away.map(|node| (node, false))).collect()
 }
 
 fn failure_of(error: &CallError) -> Failure {
@@ -361,7 +371,7 @@ fn failure_of(error: &CallError) -> Failure {
 }
 
 /// The transfer time allowed for `bytes`.
-fn transfer(bytes: usize) -> Duration {
+fn transfer_time(bytes: usize) -> Duration {
     Duration::from_secs(bytes as u64 / SLOW_RATE)
 }
 
@@ -377,7 +387,7 @@ impl Refusals {
     }
 
     /// The most common refusal.
-    fn most(self) -> Option<wire::Error> {
+    fn most_common(self) -> Option<wire::Error> {
         self.0.into_values().max_by_key(|(count, _)| *count).map(|(_, error)| error)
     }
 }

@@ -1,4 +1,7 @@
-//! Announces a vault's live sets to the nodes.
+//! Announces a vault's live sets to the nodes after a prune, and asks how the deletion is going.
+//!
+//! A *live set* is a numbered list of the stripes that the vault still needs. The nodes delete the others, in a locked
+//! vault only after its grace period.
 
 use std::time::Duration;
 
@@ -10,21 +13,22 @@ use super::Cluster;
 use super::missing::ASKED_AT_ONCE;
 
 /// Timeout for a node's progress report.
-const DEADLINE: Duration = Duration::from_secs(10);
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Cluster {
-    /// How many of these stripes only the vault's delay keeps, by the word of at least half of their holders.
+    /// Counts the stripes that only the vault's grace period keeps, according to at least half of their holders.
     pub(crate) async fn count_waiting(&self, stripes: &[StripeId]) -> u64 {
         let mut count = 0;
-        for some in stripes.chunks(ASKED_AT_ONCE) {
-            let stripes = some.iter().map(|stripe| Bytes::copy_from_slice(stripe.as_bytes())).collect();
+        for batch in stripes.chunks(ASKED_AT_ONCE) {
+            let stripes = batch.iter().map(|stripe| Bytes::copy_from_slice(stripe.as_bytes())).collect();
             let call = wire::HaveShards { stripes, hold: None };
-            let mut votes = vec![(0, 0); some.len()];
-            for (_, reply) in self.ask_holders(request::Kind::HaveShards(call), DEADLINE).await {
+            let mut votes = vec![(0, 0); batch.len()];
+            for (_, reply) in self.ask_holders(request::Kind::HaveShards(call), CALL_TIMEOUT).await {
                 let reply::Kind::HaveShards(reply) = reply else { continue };
                 for ((waiting, all), holding) in votes.iter_mut().zip(reply.holdings).filter(|it| !it.1.live.is_empty())
                 {
-                    (*waiting, *all) = (*waiting + u32::from(holding.waiting), *all + 1);
+                    *waiting += u32::from(holding.waiting);
+                    *all += 1;
                 }
             }
             count += votes.into_iter().filter(|(waiting, all)| *waiting > 0 && 2 * waiting >= *all).count() as u64;
@@ -35,7 +39,7 @@ impl Cluster {
     /// Announces a live set to all reachable nodes and returns their progress.
     pub async fn follow_live_set(&self, vault: VaultId, live_set: u64) -> Vec<wire::FollowLiveSetReply> {
         let call = wire::FollowLiveSet { vault: Bytes::copy_from_slice(vault.as_bytes()), live_set };
-        let replies = self.ask_holders(request::Kind::FollowLiveSet(call), DEADLINE).await;
+        let replies = self.ask_holders(request::Kind::FollowLiveSet(call), CALL_TIMEOUT).await;
         let progress =
             |(_, reply)| if let reply::Kind::FollowLiveSet(progress) = reply { Some(progress) } else { None };
         replies.into_iter().filter_map(progress).collect()

@@ -1,4 +1,4 @@
-//! A client against nodes in memory, over real endpoints on loopback, with faults that are switched on one by one.
+//! Tests the client against in-memory nodes over real loopback endpoints, with one injected fault at a time.
 
 pub(crate) mod fake;
 mod heads;

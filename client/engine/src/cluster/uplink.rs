@@ -12,24 +12,24 @@ use potluck_proto::sync::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 
-/// Measure only with more bytes than this in flight, because an idle uplink looks slow.
-const LITTLE: u64 = 1 << 20;
+/// The rate is measured only with more bytes than this in flight, because an idle uplink looks slow.
+const MIN_MEASURED_BYTES: u64 = 1 << 20;
 
-/// A shard up to this size does not wait for larger ones.
-const SMALL: u64 = 512 << 10;
+/// A shard of up to this many bytes does not wait for larger ones.
+const SMALL_SHARD: u64 = 512 << 10;
 
 /// The measuring window. Bytes queued in routers count as sent, and can be a second's worth on a slow uplink.
-const MEASURED: Duration = Duration::from_secs(2);
+const MEASURE_WINDOW: Duration = Duration::from_secs(2);
 
 /// Interval between checks for overload.
-const LOOK: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Percentage of a node's timeout to plan with, since the uplink may slow down.
-const RELIED_ON: u32 = 60;
+/// The percentage of a node's timeout to plan with, since the uplink may slow down.
+const TIMEOUT_PERCENT: u32 = 60;
 
 /// The shards in flight.
 #[derive(Debug, Default)]
-struct Sending {
+struct InFlight {
     /// Each shard's size in bytes, in starting order.
     shards: BTreeMap<u64, u64>,
     /// Shards started so far.
@@ -40,7 +40,8 @@ struct Sending {
     rate: Option<f64>,
 }
 
-impl Sending {
+impl InFlight {
+    /// Adds a shard, and returns its number.
     fn begin(&mut self, bytes: u64) -> u64 {
         self.count += 1;
         self.shards.insert(self.count, bytes);
@@ -48,107 +49,116 @@ impl Sending {
     }
 
     /// Updates the rate. `delivered` is the total of bytes delivered so far.
-    fn look(&mut self, now: Instant, delivered: u64) {
-        if self.shards.values().sum::<u64>() <= LITTLE {
+    fn update_rate(&mut self, now: Instant, delivered: u64) {
+        if self.shards.values().sum::<u64>() <= MIN_MEASURED_BYTES {
             self.since = None;
             return;
         }
         let (since, before) = *self.since.get_or_insert((now, delivered));
         let time = now.saturating_duration_since(since);
-        if time >= MEASURED {
+        if time >= MEASURE_WINDOW {
             // The total drops when a connection closes. Discard that sample.
-            let rate = delivered.checked_sub(before).map(|bytes| bytes as f64 / time.as_secs_f64());
-            // With only one shard left, the bottleneck may be its node's link.
-            let tells = |rate: &f64| self.shards.len() > 1 || self.rate.is_some_and(|before| before < *rate);
-            let mean = |rate: f64| self.rate.map_or(rate, |before| (before + rate) / 2.0);
-            self.rate = rate.filter(tells).map(mean).or(self.rate);
+            if let Some(bytes) = delivered.checked_sub(before) {
+                let sample = bytes as f64 / time.as_secs_f64();
+                // With only one shard left, the bottleneck may be its node's link. Such a sample may only raise the
+                // rate.
+                if self.shards.len() > 1 || self.rate.is_some_and(|rate| rate < sample) {
+                    self.rate = Some(self.rate.map_or(sample, |rate| (rate + sample) / 2.0));
+                }
+            }
             self.since = Some((now, delivered));
         }
     }
 
     /// Whether a shard of `bytes` arrives in time while sharing the uplink with `before` bytes.
     fn fits(&self, before: u64, bytes: u64) -> bool {
-        let time = frame_time(bytes as usize) * RELIED_ON / 100;
+        let time = frame_time(bytes as usize) * TIMEOUT_PERCENT / 100;
         before == 0 || self.rate.is_none_or(|rate| (before + bytes) as f64 <= rate * time.as_secs_f64())
     }
 
-    /// The bytes that go before a shard with this number and size.
+    /// Returns the bytes in flight that are ahead of a shard with this number and size.
     fn before(&self, number: u64, bytes: u64) -> u64 {
-        self.shards.range(..number).map(|(_, other)| *other).filter(|other| bytes > SMALL || *other <= SMALL).sum()
+        self.shards
+            .range(..number)
+            .map(|(_, other)| *other)
+            .filter(|other| bytes > SMALL_SHARD || *other <= SMALL_SHARD)
+            .sum()
     }
 
-    /// Whether a shard would not arrive in time even if half of all had been sent: the household has taken the line.
+    /// Whether a shard would be late even if half of the bytes ahead were sent, because other traffic has taken the
+    /// uplink.
     fn is_hopeless(&self, number: u64) -> bool {
         self.shards.get(&number).is_some_and(|&bytes| !self.fits(self.before(number, bytes) / 2, bytes))
     }
 
-    /// Whether this shard is one too many.
-    fn is_crowded(&self, number: u64) -> bool {
+    /// Whether a shard would be late behind the shards that started before it.
+    fn is_excess(&self, number: u64) -> bool {
         self.shards.get(&number).is_some_and(|&bytes| !self.fits(self.before(number, bytes), bytes))
     }
 }
 
+/// Admission control for shard uploads.
 #[derive(Debug, Default)]
 pub(super) struct Uplink {
-    sending: Mutex<Sending>,
+    in_flight: Mutex<InFlight>,
     /// Notified when a shard ends.
     ended: Notify,
     /// Held by the first waiter in the queue of small shards, and in that of large ones.
-    next: [tokio::sync::Mutex<()>; 2],
+    queue_head: [tokio::sync::Mutex<()>; 2],
 }
 
 impl Uplink {
-    /// Waits until a shard of `bytes` may be sent, calling `waits` periodically.
-    pub(super) async fn turn(&self, bytes: u64, mut waits: impl FnMut()) -> Place<'_> {
-        let mut next = std::pin::pin!(self.next[usize::from(bytes > SMALL)].lock());
-        let _next = loop {
-            match timeout(LOOK, &mut next).await {
-                Ok(next) => break next,
-                Err(_) => waits(),
+    /// Waits until a shard of `bytes` may be sent, calling `on_wait` periodically.
+    pub(super) async fn turn(&self, bytes: u64, mut on_wait: impl FnMut()) -> UplinkSlot<'_> {
+        let mut queue_head = std::pin::pin!(self.queue_head[usize::from(bytes > SMALL_SHARD)].lock());
+        let _queue_head = loop {
+            match timeout(POLL_INTERVAL, &mut queue_head).await {
+                Ok(queue_head) => break queue_head,
+                Err(_) => on_wait(),
             }
         };
         loop {
             let ended = self.ended.notified();
             {
-                let mut sending = self.sending.lock();
-                if sending.fits(sending.before(u64::MAX, bytes), bytes) {
-                    let on_trial = sending.rate.is_none();
-                    return Place { uplink: self, number: sending.begin(bytes), on_trial };
+                let mut in_flight = self.in_flight.lock();
+                if in_flight.fits(in_flight.before(u64::MAX, bytes), bytes) {
+                    let is_unmeasured = in_flight.rate.is_none();
+                    return UplinkSlot { uplink: self, number: in_flight.begin(bytes), is_unmeasured };
                 }
             }
             // Check again on either outcome.
-            let _ = timeout(LOOK, ended).await;
-            waits();
+            let _ = timeout(POLL_INTERVAL, ended).await;
+            on_wait();
         }
     }
 }
 
 /// A shard's slot on the uplink.
-pub(super) struct Place<'a> {
+pub(super) struct UplinkSlot<'a> {
     uplink: &'a Uplink,
     number: u64,
     /// The shard started before the rate was known.
-    on_trial: bool,
+    is_unmeasured: bool,
 }
 
-impl Place<'_> {
+impl UplinkSlot<'_> {
     /// Returns once this shard should be cancelled. `delivered` returns the total of bytes delivered so far.
     pub(super) async fn crowded(&self, delivered: impl Fn() -> u64) {
         loop {
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
             let delivered = delivered();
-            let mut sending = self.uplink.sending.lock();
-            sending.look(Instant::now(), delivered);
-            if sending.is_hopeless(self.number) || (self.on_trial && sending.is_crowded(self.number)) {
+            let mut in_flight = self.uplink.in_flight.lock();
+            in_flight.update_rate(Instant::now(), delivered);
+            if in_flight.is_hopeless(self.number) || (self.is_unmeasured && in_flight.is_excess(self.number)) {
                 return;
             }
         }
     }
 }
 
-impl Drop for Place<'_> {
+impl Drop for UplinkSlot<'_> {
     fn drop(&mut self) {
-        self.uplink.sending.lock().shards.remove(&self.number);
+        self.uplink.in_flight.lock().shards.remove(&self.number);
         self.uplink.ended.notify_waiters();
     }
 }
@@ -160,54 +170,54 @@ mod tests {
     /// Bytes of a shard of a full stripe.
     const SHARD: u64 = 3 << 20;
 
-    fn after(rate: u64, shards: u64) -> (Sending, Vec<u64>) {
-        let mut sending = Sending::default();
+    fn after(rate: u64, shards: u64) -> (InFlight, Vec<u64>) {
+        let mut in_flight = InFlight::default();
         let begun = Instant::now();
-        let numbers: Vec<u64> = (0..shards).map(|_| sending.begin(SHARD)).collect();
-        sending.look(begun, 7);
-        sending.look(begun + MEASURED / 2, 7 + rate);
-        assert!(!numbers.iter().any(|number| sending.is_crowded(*number)), "not measured yet");
-        sending.look(begun + MEASURED, 7 + rate * MEASURED.as_secs());
-        let stay = numbers.into_iter().filter(|number| !sending.is_crowded(*number)).collect();
-        (sending, stay)
+        let numbers: Vec<u64> = (0..shards).map(|_| in_flight.begin(SHARD)).collect();
+        in_flight.update_rate(begun, 7);
+        in_flight.update_rate(begun + MEASURE_WINDOW / 2, 7 + rate);
+        assert!(!numbers.iter().any(|number| in_flight.is_excess(*number)), "not measured yet");
+        in_flight.update_rate(begun + MEASURE_WINDOW, 7 + rate * MEASURE_WINDOW.as_secs());
+        let stay = numbers.into_iter().filter(|number| !in_flight.is_excess(*number)).collect();
+        (in_flight, stay)
     }
 
     #[tokio::test]
-    async fn a_fast_line_takes_all_and_a_slow_one_what_gets_there_in_time() {
+    async fn a_slow_uplink_admits_only_shards_that_arrive_in_time() {
         assert_eq!(after(12_500_000, 24).1.len(), 24);
         assert_eq!(after(1_000_000, 24).1, (1..=14).collect::<Vec<_>>());
         assert_eq!(after(125_000, 24).1, [1]);
-        let (mut sending, _) = after(10, 8);
-        assert!(!sending.is_crowded(1), "one always goes");
-        sending.shards.retain(|number, _| *number == 1);
-        assert!(!sending.fits(SHARD, SHARD) && sending.fits(0, SHARD));
-        assert!(!sending.is_crowded(8), "it is gone");
+        let (mut in_flight, _) = after(10, 8);
+        assert!(!in_flight.is_excess(1), "one always goes");
+        in_flight.shards.retain(|number, _| *number == 1);
+        assert!(!in_flight.fits(SHARD, SHARD) && in_flight.fits(0, SHARD));
+        assert!(!in_flight.is_excess(8), "it is gone");
     }
 
     #[tokio::test]
-    async fn a_line_with_little_to_do_is_not_taken_for_a_slow_one() {
-        let mut sending = Sending::default();
+    async fn an_idle_uplink_is_not_measured() {
+        let mut in_flight = InFlight::default();
         let begun = Instant::now();
-        sending.begin(LITTLE);
-        sending.look(begun, 0);
-        sending.look(begun + MEASURED, 10);
-        assert_eq!(sending.rate, None);
+        in_flight.begin(MIN_MEASURED_BYTES);
+        in_flight.update_rate(begun, 0);
+        in_flight.update_rate(begun + MEASURE_WINDOW, 10);
+        assert_eq!(in_flight.rate, None);
         // A connection has closed, so the total drops.
-        sending.begin(1);
-        sending.look(begun + MEASURED, 10);
-        sending.look(begun + MEASURED * 2, 9);
-        assert_eq!(sending.rate, None);
+        in_flight.begin(1);
+        in_flight.update_rate(begun + MEASURE_WINDOW, 10);
+        in_flight.update_rate(begun + MEASURE_WINDOW * 2, 9);
+        assert_eq!(in_flight.rate, None);
     }
 
     #[tokio::test]
-    async fn a_single_node_with_a_slow_line_says_nothing_of_this_one() {
-        let (mut sending, _) = after(12_500_000, 8);
-        let begun = Instant::now() + MEASURED;
-        sending.shards.retain(|number, _| *number == 3);
-        sending.look(begun, 0);
-        sending.look(begun + MEASURED, 100);
-        assert_eq!(sending.rate, Some(12_500_000.0));
-        sending.look(begun + MEASURED * 2, 100_000_000);
-        assert!(sending.rate > Some(12_500_000.0), "it has become faster");
+    async fn one_slow_node_does_not_lower_the_rate() {
+        let (mut in_flight, _) = after(12_500_000, 8);
+        let begun = Instant::now() + MEASURE_WINDOW;
+        in_flight.shards.retain(|number, _| *number == 3);
+        in_flight.update_rate(begun, 0);
+        in_flight.update_rate(begun + MEASURE_WINDOW, 100);
+        assert_eq!(in_flight.rate, Some(12_500_000.0));
+        in_flight.update_rate(begun + MEASURE_WINDOW * 2, 100_000_000);
+        assert!(in_flight.rate > Some(12_500_000.0), "it has become faster");
     }
 }

@@ -1,4 +1,6 @@
-//! Verifies shard bytes from a node against the hashes that the stripe's id commits to.
+//! Verifies shard bytes from a node against the hashes in the stripe's header. Nodes serve shards unchecked.
+//!
+//! Each 64 KiB block is verified by itself, so a damaged block does not spoil the rest of a reply.
 
 use std::ops::Range;
 
@@ -10,7 +12,7 @@ use potluck_proto::wire;
 /// A reply does not match the shard.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
-pub(super) struct Mismatch(String);
+pub(super) struct ShardMismatch(String);
 
 /// Checks that `payload` is bytes `range` (whole blocks) of shard `index`. Returns the rows whose blocks are wrong, in
 /// order, or an error if none of the blocks can be verified.
@@ -20,12 +22,12 @@ pub(super) fn damaged_rows(
     range: &Range<u64>,
     reply: &wire::GetShardReply,
     payload: &Bytes,
-) -> Result<Vec<u64>, Mismatch> {
+) -> Result<Vec<u64>, ShardMismatch> {
     check_answer(index, range, reply, payload)?;
-    let root = header.shards.get(index).ok_or_else(|| Mismatch(format!("no shard {index} in the stripe")))?;
+    let root = header.shards.get(index).ok_or_else(|| ShardMismatch(format!("no shard {index} in the stripe")))?;
     let tree = BlockTree::from_bytes(&reply.chaining_values, u64::from(header.shard_len));
-    let tree = tree.map_err(|error| Mismatch(error.to_string()))?;
-    tree.verify(root).map_err(|error| Mismatch(error.to_string()))?;
+    let tree = tree.map_err(|error| ShardMismatch(error.to_string()))?;
+    tree.verify(root).map_err(|error| ShardMismatch(error.to_string()))?;
     let blocks = (range.start / BLOCK_LEN as u64..).zip(payload.chunks(BLOCK_LEN));
     Ok(blocks.filter(|(row, block)| tree.check_block(*row, block).is_err()).map(|(row, _)| row).collect())
 }
@@ -36,12 +38,12 @@ fn check_answer(
     range: &Range<u64>,
     reply: &wire::GetShardReply,
     payload: &Bytes,
-) -> Result<(), Mismatch> {
+) -> Result<(), ShardMismatch> {
     if reply.index as usize != index {
-        return Err(Mismatch(format!("shard {} instead of {index}", reply.index)));
+        return Err(ShardMismatch(format!("shard {} instead of {index}", reply.index)));
     }
     if reply.offset != range.start || payload.len() as u64 != range.end - range.start {
-        return Err(Mismatch(format!("{} bytes from {} instead of {range:?}", payload.len(), reply.offset)));
+        return Err(ShardMismatch(format!("{} bytes from {} instead of {range:?}", payload.len(), reply.offset)));
     }
     Ok(())
 }

@@ -1,4 +1,7 @@
-//! Carries out the read schedule's plans. One task does that while reads wait, so a caller that pauses blocks no line.
+//! Runs the read schedule: sends the requests that it plans, and feeds the replies back into it.
+//!
+//! One background task, the *driver*, does this for as long as any read waits. So a caller that stops polling does not
+//! hold up the other reads.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -13,15 +16,15 @@ use tokio::sync::{Notify, oneshot};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, timeout};
 
-use super::Attempt;
+use super::ReadAttempt;
 use crate::cluster::schedule::{
-    CallId, Circle, ReadAction, ReadSchedule, SHORT_READ, Segment, ShardRequest, StripeLayout, Ticket, TooFewShards,
-    WantedRange,
+    CallId, ReadAction, ReadSchedule, SHORT_READ_BYTES, SearchScope, Segment, ShardRequest, StripeLayout, Ticket,
+    TooFewShards, WantedRange,
 };
 use crate::cluster::{Cluster, ReadError};
 
-/// The schedule of one client, with the callers that wait for it.
-pub(in crate::cluster) struct Scheduler {
+/// A client's read schedule, with the callers that wait for it.
+pub(in crate::cluster) struct ReadScheduler {
     state: Mutex<SchedulerState>,
     changed: Notify,
     /// The schedule's times count from here.
@@ -30,46 +33,48 @@ pub(in crate::cluster) struct Scheduler {
 
 struct SchedulerState {
     schedule: ReadSchedule,
-    waiting: BTreeMap<Ticket, Waiter>,
+    waiting: BTreeMap<Ticket, WaitingRead>,
     has_driver: bool,
 }
 
-struct Waiter {
+/// A caller that waits for a read.
+struct WaitingRead {
     header: SignedHeader,
     result: oneshot::Sender<Result<Vec<Segment>, TooFewShards>>,
 }
 
-impl Scheduler {
-    /// `download_limit` is in bytes per second.
+impl ReadScheduler {
+    /// Creates an idle scheduler. `download_limit` is in bytes per second.
     pub(in crate::cluster) fn new(download_limit: Option<u64>) -> Self {
         let schedule = ReadSchedule::new(download_limit);
         let state = Mutex::new(SchedulerState { schedule, waiting: BTreeMap::new(), has_driver: false });
         Self { state, changed: Notify::new(), origin: Instant::now() }
     }
 
-    /// See [`ReadSchedule::ticket`].
+    /// Returns a read's position in the queue, for a caller that will consume `lead` other bytes first.
     pub(super) fn ticket(&self, lead: u64) -> Ticket {
         self.state.lock().schedule.ticket(lead)
     }
 
-    /// See [`ReadSchedule::keep_first_block`].
+    /// Caches the verified first block of a shard, which arrived with the stripe's header.
     pub(in crate::cluster) fn keep_first_block(&self, header: &SignedHeader, index: usize, bytes: Bytes) {
         self.state.lock().schedule.keep_first_block(header.id(), header.scheme.k(), index, bytes);
     }
 
-    /// See [`ReadSchedule::block_delay`].
+    /// Estimates how long a node would take to send one more block.
     pub(in crate::cluster) fn block_delay(&self, node: &NodeId) -> Duration {
         self.state.lock().schedule.block_delay(node, self.origin.elapsed())
     }
 
-    fn tell(&self, event: impl FnOnce(&mut ReadSchedule, Duration)) {
+    /// Applies an event to the schedule, and wakes the driver.
+    fn update(&self, event: impl FnOnce(&mut ReadSchedule, Duration)) {
         event(&mut self.state.lock().schedule, self.origin.elapsed());
         self.changed.notify_one();
     }
 }
 
 /// Withdraws a read if its caller is dropped.
-struct WithdrawOnDrop<'a>(&'a Scheduler, Ticket);
+struct WithdrawOnDrop<'a>(&'a ReadScheduler, Ticket);
 
 impl Drop for WithdrawOnDrop<'_> {
     fn drop(&mut self) {
@@ -82,25 +87,25 @@ impl Drop for WithdrawOnDrop<'_> {
 }
 
 impl Cluster {
-    /// Makes one attempt to get the bytes from which a range of a stripe's data follows.
+    /// Makes one attempt to fetch enough shard bytes to decode a range of a stripe's data.
     pub(super) async fn gather(
         &self,
         ticket: Ticket,
         header: &SignedHeader,
         range: Range<u64>,
-        attempt: Attempt,
+        attempt: ReadAttempt,
     ) -> Result<Vec<Segment>, ReadError> {
         let stripe = header.id();
         let layout = StripeLayout::of(header);
-        let is_long = range.end - range.start > SHORT_READ;
-        let may_search = attempt != Attempt::KnownHolders;
+        let is_long = range.end - range.start > SHORT_READ_BYTES;
+        let may_search = attempt != ReadAttempt::KnownHolders;
         let (result, finished) = oneshot::channel();
         let needs_driver = {
             let mut state = self.scheduler.state.lock();
             if let Some(segments) = state.schedule.add(ticket, &WantedRange { stripe, layout, range, may_search }) {
                 return Ok(segments);
             }
-            if attempt == Attempt::Second {
+            if attempt == ReadAttempt::Second {
                 state.schedule.start_over(&stripe);
             }
             let holders = if may_search { self.likely_holders(header) } else { self.known_holders(&stripe) };
@@ -109,13 +114,13 @@ impl Cluster {
             }
             state.schedule.suggest(&stripe, holders);
             state.schedule.suggest_damaged(&stripe, self.reachable(self.cache.damaged(&stripe)));
-            state.waiting.insert(ticket, Waiter { header: header.clone(), result });
+            state.waiting.insert(ticket, WaitingRead { header: header.clone(), result });
             !std::mem::replace(&mut state.has_driver, true)
         };
         let _withdraw = WithdrawOnDrop(&self.scheduler, ticket);
         if needs_driver {
             let driver =
-                Driver { cluster: self.clone(), tasks: JoinSet::new(), calls: BTreeMap::new(), is_done: false };
+                ReadDriver { cluster: self.clone(), tasks: JoinSet::new(), calls: BTreeMap::new(), is_done: false };
             tokio::spawn(driver.run());
         } else {
             self.scheduler.changed.notify_one();
@@ -126,33 +131,34 @@ impl Cluster {
 
     async fn run_request(self, call: CallId, header: SignedHeader, request: ShardRequest) -> CallId {
         let answer = self.fetch_shard(&header, &request).await;
-        self.scheduler.tell(|schedule, now| schedule.answered(call, answer, now));
+        self.scheduler.update(|schedule, now| schedule.answered(call, answer, now));
         call
     }
 
-    async fn run_search(self, call: CallId, header: SignedHeader, circle: Circle) -> CallId {
+    async fn run_search(self, call: CallId, header: SignedHeader, circle: SearchScope) -> CallId {
         let mut answers = self.search(&header, circle);
         while let Some(holders) = answers.next().await {
             let damaged = self.cache.damaged(&header.id());
-            self.scheduler.tell(|schedule, _| {
+            self.scheduler.update(|schedule, _| {
                 schedule.suggest_damaged(&header.id(), holders.iter().copied().filter(|it| damaged.contains(it)));
                 schedule.suggest(&header.id(), holders);
             });
         }
-        self.scheduler.tell(|schedule, _| schedule.search_ended(call));
+        self.scheduler.update(|schedule, _| schedule.search_ended(call));
         call
     }
 }
 
-struct Driver {
+/// The background task that carries out the schedule's plans.
+struct ReadDriver {
     cluster: Cluster,
     tasks: JoinSet<CallId>,
     calls: BTreeMap<CallId, AbortHandle>,
-    /// It has ended because no read waits.
+    /// The task has ended normally, because no read waits.
     is_done: bool,
 }
 
-impl Driver {
+impl ReadDriver {
     async fn run(mut self) {
         let scheduler = self.cluster.scheduler.clone();
         loop {
@@ -167,11 +173,12 @@ impl Driver {
             if self.is_done {
                 return;
             }
-            // Both an event and the passing of time call for a new plan.
+            // Plan again after an event, or after the interval at the latest.
             let _ = timeout(ReadSchedule::INTERVAL, scheduler.changed.notified()).await;
         }
     }
 
+    /// Makes one plan and carries out its actions.
     fn step(&mut self, state: &mut SchedulerState) {
         let cluster = &self.cluster;
         for action in state.schedule.plan(cluster.scheduler.origin.elapsed(), &|node| cluster.calls.facts(node)) {
@@ -188,7 +195,9 @@ impl Driver {
                 }
                 ReadAction::Cancel(call) => {
                     tracing::trace!(call, "cancelled");
-                    self.calls.remove(&call).inspect(AbortHandle::abort);
+                    if let Some(task) = self.calls.remove(&call) {
+                        task.abort();
+                    }
                 }
                 ReadAction::Finish(ticket, result) => {
                     if let Some(waiter) = state.waiting.remove(&ticket) {
@@ -203,8 +212,8 @@ impl Driver {
     }
 }
 
-impl Drop for Driver {
-    /// After a panic or the end of its runtime, the reads fail instead of waiting for ever.
+impl Drop for ReadDriver {
+    /// Fails the waiting reads after a panic or a runtime shutdown, so that they do not wait forever.
     fn drop(&mut self) {
         if !self.is_done {
             let mut state = self.cluster.scheduler.state.lock();

@@ -1,4 +1,6 @@
-//! Finds the holders of a stripe's shards, and fetches a verified range from one of them.
+//! The calls behind a read: finds the holders of a stripe's shards, and fetches a verified range from one of them.
+//!
+//! A *holder* is a pair of a shard's index and a node that has, or probably has, that shard.
 
 use std::time::Duration;
 
@@ -9,63 +11,65 @@ use potluck_proto::id::{NodeId, StripeId};
 use potluck_proto::stripe::SignedHeader;
 use potluck_proto::wire::{self, reply, request};
 
-use crate::cluster::headers::SEARCHES;
+use crate::cluster::headers::MAX_CONCURRENT_SEARCHES;
 use crate::cluster::members::View;
-use crate::cluster::schedule::{Circle, Distance, Failure, ShardAnswer, ShardRequest};
+use crate::cluster::schedule::{Distance, Failure, SearchScope, ShardReply, ShardRequest};
 use crate::cluster::{Cluster, verify};
 
 /// Timeout for a shard range, excluding transfer time.
-const DEADLINE: Duration = Duration::from_secs(15);
+const FETCH_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// A transfer may always be as slow as this, in bytes per second.
 const SLOW_RATE: u64 = 128 << 10;
 
-/// A transfer may take this many times as long as predicted, up to a limit.
-const SLOWER: u32 = 4;
-const LONGEST_TRANSFER: Duration = Duration::from_secs(60);
+/// A transfer may take this many times as long as predicted, up to `MAX_TRANSFER_TIME`.
+const SLOWDOWN_FACTOR: u32 = 4;
+const MAX_TRANSFER_TIME: Duration = Duration::from_secs(60);
 
 /// Timeout for a holder's check of a shard that arrived damaged.
-const REPORT_DEADLINE: Duration = Duration::from_secs(30);
+const REPORT_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Cluster {
-    /// The known holders and the homes of a stripe, each with the index of its shard. Omits nodes that are unreachable
-    /// or have sent the shard damaged.
+    /// Returns the known holders and the homes of a stripe. Omits nodes that are unreachable or have sent the shard
+    /// damaged.
     pub(super) fn likely_holders(&self, header: &SignedHeader) -> Vec<(usize, NodeId)> {
         let known = self.cache.known(&header.id());
         let view = self.members().view();
         let seen = known.holders.iter().flat_map(|(index, nodes)| nodes.iter().map(|node| (*index, *node)));
         let homes = view.ring.walk_stripe(&header.id(), header.scheme).take(header.scheme.n());
-        // After a change of the ring, a home often has another shard than its place suggests.
+        // After the ring has changed, a home often has another shard than its position suggests.
         let is_unseen = |node: &NodeId| !known.holders.values().any(|nodes| nodes.contains(node));
         let guessed = homes.into_iter().enumerate().filter(|(_, node)| is_unseen(node));
-        let is_there = |node: &NodeId| view.up.contains(node) && !self.calls.is_unreached(node);
-        seen.chain(guessed).filter(|holder| is_there(&holder.1) && !known.damaged.contains(holder)).collect()
+        let is_reachable = |node: &NodeId| view.up.contains(node) && !self.calls.is_unreached(node);
+        seen.chain(guessed).filter(|holder| is_reachable(&holder.1) && !known.damaged.contains(holder)).collect()
     }
 
-    /// Those of the `holders` that are worth a request without a search.
+    /// Keeps the `holders` that are connected, or not known to be away.
     pub(super) fn reachable(&self, holders: impl IntoIterator<Item = (usize, NodeId)>) -> Vec<(usize, NodeId)> {
         holders.into_iter().filter(|(_, node)| self.calls.is_connected(node) || !self.is_away(node)).collect()
     }
 
-    /// The holders that searches and reads have found.
+    /// Returns the reachable holders that earlier searches and reads have found.
     pub(super) fn known_holders(&self, stripe: &StripeId) -> Vec<(usize, NodeId)> {
         let holders = self.cache.known(stripe).holders.into_iter();
         self.reachable(holders.flat_map(|(index, nodes)| nodes.into_iter().map(move |node| (index, node))))
     }
 
-    /// Connects to holders whose distance is unknown. The schedule would otherwise keep to those that it knows.
+    /// Dials holders whose distance is unknown. The schedule would otherwise use only the connected ones.
     pub(super) fn approach_holders(&self, holders: &[(usize, NodeId)]) {
         for (_, node) in holders.iter().filter(|(_, node)| self.calls.distance(node) == Distance::Unknown) {
-            self.members().peer(node).inspect(|peer| self.calls.approach(peer));
+            if let Some(peer) = self.members().peer(node) {
+                self.calls.approach(&peer);
+            }
         }
     }
 
-    /// Asks the nodes of a circle, in walk order, which shards they hold. Each item has the shards of one node,
-    /// damaged ones included.
+    /// Asks the nodes within `scope` which shards they hold, in the order of the preference list. Each item has the
+    /// shards of one node, including damaged ones.
     pub(super) fn search<'a>(
         &'a self,
         header: &'a SignedHeader,
-        circle: Circle,
+        scope: SearchScope,
     ) -> BoxStream<'a, Vec<(usize, NodeId)>> {
         let stripe = header.id();
         let ask = move |node| async move {
@@ -86,7 +90,10 @@ impl Cluster {
             });
             found
         };
-        stream::iter(circle_nodes(&self.members().view(), header, circle)).map(ask).buffer_unordered(SEARCHES).boxed()
+        stream::iter(nodes_in_scope(&self.members().view(), header, scope))
+            .map(ask)
+            .buffer_unordered(MAX_CONCURRENT_SEARCHES)
+            .boxed()
     }
 
     /// Fetches a shard range from a node, and verifies each of its blocks.
@@ -94,19 +101,20 @@ impl Cluster {
         &self,
         header: &SignedHeader,
         request: &ShardRequest,
-    ) -> Result<ShardAnswer, Failure> {
+    ) -> Result<ShardReply, Failure> {
         let ShardRequest { stripe, index, node, range, expected } = request.clone();
         let length = request.bytes();
         let id = Bytes::copy_from_slice(stripe.as_bytes());
         let call =
             wire::GetShard { stripe: id, index: Some(index as u32), offset: range.start, length, header_only: false };
-        let deadline = DEADLINE + Duration::from_secs(length / SLOW_RATE) + LONGEST_TRANSFER.min(SLOWER * expected);
+        let deadline =
+            FETCH_TIMEOUT + Duration::from_secs(length / SLOW_RATE) + MAX_TRANSFER_TIME.min(SLOWDOWN_FACTOR * expected);
         let checked = match self.calls.call(node, request::Kind::GetShard(call), Bytes::new(), deadline).await {
             Ok((reply::Kind::GetShard(reply), payload)) => {
                 let header = header.clone();
                 let check = move || {
                     let damaged_rows = verify::damaged_rows(&header, index, &range, &reply, &payload);
-                    damaged_rows.map(|damaged_rows| ShardAnswer { bytes: payload, damaged_rows })
+                    damaged_rows.map(|damaged_rows| ShardReply { bytes: payload, damaged_rows })
                 };
                 let checked = self.executor.run_on(length as usize, check).await.map_err(|_| Failure::Refused)?;
                 checked.map_err(|mismatch| mismatch.to_string())
@@ -134,7 +142,7 @@ impl Cluster {
         checked.map_err(|_| Failure::Refused)
     }
 
-    /// Records that a node sent a damaged shard, and tells the node.
+    /// Records that a node sent a damaged shard, and notifies the node.
     fn damaged(&self, stripe: StripeId, index: usize, node: NodeId, why: &str) {
         if !self.cache.damaged(&stripe).contains(&(index, node)) {
             tracing::warn!(stripe = %stripe.short(), index, node = %node.short(), why, "a node sent a damaged shard");
@@ -151,20 +159,20 @@ impl Cluster {
     /// Asks a node to check a shard that arrived damaged. Nodes serve clients without verifying the bytes.
     pub(in crate::cluster) fn report_damage(&self, node: NodeId, stripe: StripeId, index: usize) {
         let check = wire::CheckShard { stripe: Bytes::copy_from_slice(stripe.as_bytes()), index: index as u32 };
-        self.calls.report(node, request::Kind::CheckShard(check), REPORT_DEADLINE);
+        self.calls.report(node, request::Kind::CheckShard(check), REPORT_TIMEOUT);
     }
 }
 
-/// The nodes that a search asks, nearest on the walk first.
-fn circle_nodes(view: &View, header: &SignedHeader, circle: Circle) -> Vec<NodeId> {
+/// Returns the nodes that a search asks, in the order of the stripe's preference list.
+fn nodes_in_scope(view: &View, header: &SignedHeader, scope: SearchScope) -> Vec<NodeId> {
     let walk = view.ring.walk_stripe(&header.id(), header.scheme);
     let near = 2 * header.scheme.n();
     let up = |node: &NodeId| view.up.contains(node);
-    match circle {
-        Circle::Walk => walk.among(&view.ring.present(up)).take(near),
-        Circle::Up | Circle::All => {
+    match scope {
+        SearchScope::Walk => walk.among(&view.ring.present(up)).take(near),
+        SearchScope::Up | SearchScope::All => {
             let leaving = view.holders().into_iter().filter(|node| !view.ring.contains(node));
-            walk.iter().chain(leaving).filter(|node| circle == Circle::All || up(node)).collect()
+            walk.iter().chain(leaving).filter(|node| scope == SearchScope::All || up(node)).collect()
         }
     }
 }

@@ -1,4 +1,6 @@
-//! Collects a vault's earlier heads from its present and former replicas.
+//! Collects a vault's earlier heads from its current and former replicas, so that an owner can go back to them.
+//!
+//! A thief may run one of the nodes, so no single node's claim is trusted while others answer.
 
 use std::time::Duration;
 
@@ -12,21 +14,22 @@ use potluck_proto::wire::{self, reply, request};
 
 use crate::cluster::Cluster;
 
-/// How long one node may take.
-const DEADLINE: Duration = Duration::from_secs(10);
+/// Timeout for one node's reply.
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Nodes of the vault's walk that are asked. Newcomers push a former replica only a little way along it.
-const ASKED: usize = 24;
+/// How many nodes of the vault's preference list are asked. New nodes push a former replica only a little way down it.
+const NODES_ASKED: usize = 24;
 
-/// What two nodes vouch for, or the only one that says anything. A thief may run one of them.
-fn second<T>(ordered: impl IntoIterator<Item = T>) -> Option<T> {
+/// Returns the second value, which two nodes vouch for, or the first if there is only one.
+fn second_or_only<T>(ordered: impl IntoIterator<Item = T>) -> Option<T> {
     ordered.into_iter().take(2).last()
 }
 
 impl Cluster {
-    /// Earlier heads, oldest first, each with the time by which it had reached the nodes, and the newest ripe live set.
+    /// Returns the earlier heads, oldest first, each with the time by which it had reached the nodes. Also returns the
+    /// newest live set whose grace period has elapsed.
     pub(crate) async fn history(&self, vault: VaultId) -> (Vec<(u64, SignedHead)>, u64) {
-        if let Some(history) = self.history_nearby().await {
+        if let Some(history) = self.local_history().await {
             return (history, 0);
         }
         let view = self.members().view();
@@ -34,26 +37,32 @@ impl Cluster {
         let call = request::Kind::ReadHeads(wire::ReadHeads { vault: id, history: true, ..Default::default() });
         let mut nodes = view.ring.head_replicas(&vault);
         let walk = view.ring.walk(vault.as_bytes(), usize::MAX, usize::MAX);
-        nodes.extend(walk.iter().take(ASKED).chain(walk.iter().filter(|it| self.members().is_vetted(it)).take(ASKED)));
+        nodes.extend(
+            walk.iter()
+                .take(NODES_ASKED)
+                .chain(walk.iter().filter(|it| self.members().is_vetted(it)).take(NODES_ASKED)),
+        );
         nodes.retain(|node| view.up.contains(node));
         nodes.sort();
         nodes.dedup();
-        let answers = join_all(nodes.iter().map(|node| self.calls.ask(*node, call.clone(), DEADLINE))).await;
+        let answers = join_all(nodes.iter().map(|node| self.calls.ask(*node, call.clone(), CALL_TIMEOUT))).await;
 
         let mut replies = Vec::from_iter(nodes.into_iter().zip(answers).filter_map(|(node, answer)| match answer {
             Ok((reply::Kind::Heads(reply), _)) => Some((self.members().is_vetted(&node), reply)),
             _ => None,
         }));
+        // Ignore new nodes if enough vetted ones have a history.
         if replies.iter().filter(|(is_vetted, reply)| *is_vetted && !reply.history.is_empty()).count() >= FEWEST_VETTED
         {
             replies.retain(|(is_vetted, _)| *is_vetted);
         }
         let mut delay_elapsed = Vec::from_iter(replies.iter().filter_map(|(_, reply)| reply.delay_elapsed));
         delay_elapsed.sort_unstable();
-        let told = replies.into_iter().map(|(_, reply)| reply.history).filter(|history| !history.is_empty()).collect();
+        let histories =
+            replies.into_iter().map(|(_, reply)| reply.history).filter(|history| !history.is_empty()).collect();
         (
-            dated(told, |head| self.genuine(vault, &[head], 1).next()),
-            second(delay_elapsed.into_iter().rev()).unwrap_or(0),
+            dated(histories, |head| self.genuine(vault, &[head], 1).next()),
+            second_or_only(delay_elapsed.into_iter().rev()).unwrap_or(0),
         )
     }
 }

@@ -1,4 +1,7 @@
-//! Brings a vault's policy to a quorum of its replicas. Every later read of the heads then meets it.
+//! Gets a vault policy accepted by a quorum of the vault's head replicas. Every later read of the heads then finds it.
+//!
+//! A policy has a *rank*, and the highest wins. As in Paxos, an issuer first reserves a rank, for which the replicas
+//! store a *promise*, and then publishes the policy with that rank.
 
 use std::time::Duration;
 
@@ -10,37 +13,38 @@ use potluck_proto::wire::{self, reply, request};
 
 use crate::cluster::{Cluster, Stale};
 
-/// How long one replica may take.
-const DEADLINE: Duration = Duration::from_secs(8);
+/// Timeout for one replica's reply.
+const REPLICA_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// What a vault's replicas say.
+/// The outcome of one round.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Vote {
     /// A quorum agrees.
     Carried,
-    /// Some have promised this rank to another issuer, or have another vault policy.
+    /// Some replicas have promised this rank to another issuer, or have another policy.
     Outbid(u64),
     /// Replicas of versions without vault policies stand in the way.
     TooOld,
 }
 
-/// The steps of changing a vault policy. See [`Promise`].
+/// One step of changing a vault policy.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Round<'a> {
-    /// Tables are exchanged until a quorum has the vault policy that is known here, or a newer one.
+    /// Exchanges member tables until a quorum has the policy that this client knows, or a newer one.
     Share,
-    /// A quorum keeps a rank free, and has promised none from the second value on. Version 0.3 promises nothing, and
-    /// counts as if it did.
+    /// Asks a quorum to reserve the promise's rank. A replica refuses if it has promised the second value or more.
     Reserve(&'a Promise, u64),
-    /// A quorum gets the vault policy of that rank, and has promised no greater one.
+    /// Sends a quorum the policy of the promised rank. A replica refuses if it has promised a greater rank.
     Publish(&'a Promise),
 }
 
 impl Cluster {
+    /// Returns the rank of the vault's policy in the member table, or 0 without one.
     pub(super) fn vault_policy_rank(&self, vault: VaultId) -> u64 {
         self.members().table().vault_policy(&vault).map_or(0, VaultPolicy::rank)
     }
 
+    /// Merges the policy in a replica's reply, if there is one, into the member table.
     pub(super) fn take_vault_policy(&self, reply: &wire::HeadsReply) {
         if !reply.vault_policy.is_empty() {
             self.members()
@@ -48,7 +52,7 @@ impl Cluster {
         }
     }
 
-    /// Asks the replicas until the outcome is clear. A newer vault policy that they have is taken in.
+    /// Runs a round until its outcome is clear. A newer policy in any reply is merged into the member table.
     pub(crate) async fn vote_on_vault_policy(&self, vault: VaultId, round: Round<'_>) -> Result<Vote, Stale> {
         let list = self.members().view().head_list(&vault);
         let rank = self.vault_policy_rank(vault);
@@ -64,7 +68,7 @@ impl Cluster {
             if !matches!(round, Round::Reserve(..)) {
                 self.exchange(node).await?;
             }
-            self.calls.call(node, request::Kind::ReadHeads(call.clone()), Bytes::new(), DEADLINE).await
+            self.calls.call(node, request::Kind::ReadHeads(call.clone()), Bytes::new(), REPLICA_TIMEOUT).await
         };
         let mut answers = FuturesUnordered::from_iter(list.members().map(ask));
         let down = list.members().filter(|node| self.members().is_down(node)).count();

@@ -1,8 +1,8 @@
 //! Model-checks the real decision code of nodes and clients. Within small bounds, it tries every order in which
 //! replicas join, settle and fail while a head is written.
 //!
-//! The ring follows a story, and each node learns of changes in its own time. No settled quorum of any list may lack an
-//! acknowledged head unless it reports the vault as behind. It must never report that after orderly departures.
+//! The ring follows a scenario, and each node learns of changes in its own time. No settled quorum of any list may lack
+//! an acknowledged head unless it reports the vault as behind. It must never report that after orderly departures.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{LazyLock, Mutex, MutexGuard};
@@ -11,14 +11,14 @@ use potluck_proto::replica::{PAST_LIMIT, Replica, Settling};
 use stateright::{Checker, Model, Property};
 
 use super::tests::{head, node};
-use super::{Answer, Heard, ReplicaList, SignedHead, Tally, WriteVerdict};
+use super::{Answer, Heard, QuorumTally, ReplicaList, SignedHead, WriteVerdict};
 
 /// Most nodes in a story.
 const NODES: usize = 6;
 
 /// How the ring changes.
 #[derive(Debug)]
-struct Story {
+struct Scenario {
     /// The successive replica lists.
     lists: &'static [&'static [u8]],
     /// Nodes leave only after a quorum of a list without them has settled. If false, they fail before removal.
@@ -26,21 +26,21 @@ struct Story {
 }
 
 /// One joins, then the first is lost for good.
-const ONE_GOES: Story = Story { lists: &[&[0, 1, 2], &[0, 1, 2, 3], &[1, 2, 3]], leave: false };
+const ONE_GOES: Scenario = Scenario { lists: &[&[0, 1, 2], &[0, 1, 2, 3], &[1, 2, 3]], leave: false };
 
 /// The ring never changes.
-const ALL_STAY: Story = Story { lists: &[&[0, 1, 2]], leave: false };
+const ALL_STAY: Scenario = Scenario { lists: &[&[0, 1, 2]], leave: false };
 
 /// A whole quorum is lost at once and replaced.
-const TWO_ARE_LOST: Story = Story { lists: &[&[0, 1, 2], &[2, 3, 4]], leave: false };
+const TWO_ARE_LOST: Scenario = Scenario { lists: &[&[0, 1, 2], &[2, 3, 4]], leave: false };
 
 /// Two nodes leave in order and are replaced.
-const TWO_LEAVE: Story = Story { lists: &[&[0, 1, 2, 3], &[1, 3, 4, 5]], leave: true };
+const TWO_LEAVE: Scenario = Scenario { lists: &[&[0, 1, 2, 3], &[1, 3, 4, 5]], leave: true };
 
 /// Three nodes join at once.
-const THREE_JOIN: Story = Story { lists: &[&[0, 1, 2], &[0, 1, 2, 3, 4, 5]], leave: false };
+const THREE_JOIN: Scenario = Scenario { lists: &[&[0, 1, 2], &[0, 1, 2, 3, 4, 5]], leave: false };
 
-impl Story {
+impl Scenario {
     /// The first list that a node knows of; `None` if it is not in the story.
     fn first(&self, number: usize) -> Option<usize> {
         self.lists.iter().position(|list| list.contains(&(number as u8)))
@@ -70,7 +70,7 @@ const EVENTS: usize = 9;
 
 static HEAD: LazyLock<SignedHead> = LazyLock::new(|| head(1));
 
-/// Each node's answer, as an index into [`Met::answers`].
+/// Each node's answer, as an index into [`Interner::answers`].
 type Answers = [Option<u16>; NODES];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -84,7 +84,7 @@ struct Node {
 
 /// A replica that settles step by step, interleaved with other events. The others settle atomically.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-struct Slow {
+struct SlowSettle {
     me: usize,
     before: u16,
     view: usize,
@@ -99,19 +99,19 @@ struct Writer {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-struct State {
+struct ModelState {
     nodes: [Node; NODES],
-    slow: Option<Slow>,
+    slow: Option<SlowSettle>,
     writer: Option<Writer>,
     acknowledged: bool,
-    left: Bounds,
+    left: FaultBudget,
 }
 
 /// The remaining budget for each kind of event.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-struct Bounds {
+struct FaultBudget {
     /// Nodes fail, and may come back.
-    falls: u8,
+    failures: u8,
     /// Replicas settle step by step.
     slow: u8,
     /// An answer gets lost.
@@ -122,7 +122,7 @@ struct Bounds {
 
 /// A replica's state transition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-enum Change {
+enum Transition {
     Follow { me: usize, view: usize },
     Learn,
     Write,
@@ -133,7 +133,7 @@ enum Change {
 
 /// Cached properties of a replica.
 #[derive(Clone, Copy, Debug)]
-struct Facts {
+struct ReplicaFacts {
     /// The index of its list in the story, if any.
     list: Option<usize>,
     settled: bool,
@@ -143,7 +143,7 @@ struct Facts {
     members: [bool; NODES],
 }
 
-impl Facts {
+impl ReplicaFacts {
     fn of(replica: &Replica, all: &[ReplicaList]) -> Self {
         let lists = || replica.past().iter().chain([replica.list()]);
         Self {
@@ -164,19 +164,19 @@ impl Facts {
 /// Interns replicas and answers, so that a state takes a few bytes. Also memoises transitions, so that the checked code
 /// runs once per case.
 #[derive(Debug, Default)]
-struct Met {
+struct Interner {
     lists: Vec<ReplicaList>,
     /// Lists that the founders see after the first one. They pass too fast for any replica to settle.
     churn: Vec<ReplicaList>,
     /// The replica that a founder has a copy of.
     copy: u16,
     replicas: Vec<Replica>,
-    facts: Vec<Facts>,
+    facts: Vec<ReplicaFacts>,
     answers: Vec<Heard>,
     /// Memoised transitions, by replica.
-    changed: Vec<Vec<(Change, u16)>>,
+    changed: Vec<Vec<(Transition, u16)>>,
     told: HashMap<u16, u16>,
-    settled: HashMap<(Slow, usize, [bool; NODES]), Option<bool>>,
+    settled: HashMap<(SlowSettle, usize, [bool; NODES]), Option<bool>>,
     written: HashMap<Writer, bool>,
 }
 
@@ -190,7 +190,7 @@ fn number_of<T>(all: &mut Vec<T>, one: T, is_same: impl Fn(&T, &T) -> bool) -> u
     u16::try_from(number).unwrap()
 }
 
-impl Met {
+impl Interner {
     fn list(&self, number: usize) -> ReplicaList {
         self.lists[number].clone()
     }
@@ -199,25 +199,26 @@ impl Met {
         &self.replicas[usize::from(number)]
     }
 
-    fn facts(&self, of: Node) -> Facts {
+    fn facts(&self, of: Node) -> ReplicaFacts {
         self.facts[usize::from(of.replica)]
     }
 
     fn number(&mut self, replica: Replica) -> u16 {
         let number = number_of(&mut self.replicas, replica, Replica::eq);
-        self.facts.extend(self.replicas[self.facts.len()..].iter().map(|replica| Facts::of(replica, &self.lists)));
+        self.facts
+            .extend(self.replicas[self.facts.len()..].iter().map(|replica| ReplicaFacts::of(replica, &self.lists)));
         self.changed.resize(self.replicas.len(), Vec::new());
         number
     }
 
-    fn change(&mut self, number: u16, change: Change) -> u16 {
+    fn change(&mut self, number: u16, change: Transition) -> u16 {
         if let Some((_, changed)) = self.changed[usize::from(number)].iter().find(|(known, _)| *known == change) {
             return *changed;
         }
         let mut replica = self.replica(number).clone();
         match change {
             // A node follows the ring before it does anything else.
-            Change::Follow { me, view } => {
+            Transition::Follow { me, view } => {
                 let list = self.list(view);
                 if view > 0 && *replica.list() == self.lists[0] {
                     self.churn.iter().for_each(|passing| _ = replica.follow(passing, None));
@@ -226,11 +227,11 @@ impl Met {
                 let before = replica.list().is_empty().then_some(&before);
                 replica.follow(&list, before);
             }
-            Change::Learn => _ = replica.learn([HEAD.clone()]),
-            Change::Write => _ = replica.write(HEAD.clone()),
-            Change::Settle { view, behind } => _ = replica.settle(&self.list(view), behind),
-            Change::Unsettle => replica.unsettle(),
-            Change::Forget { me } => replica.has_forgotten(node(me as u8)),
+            Transition::Learn => _ = replica.learn([HEAD.clone()]),
+            Transition::Write => _ = replica.write(HEAD.clone()),
+            Transition::Settle { view, behind } => _ = replica.settle(&self.list(view), behind),
+            Transition::Unsettle => replica.unsettle(),
+            Transition::Forget { me } => replica.has_forgotten(node(me as u8)),
         }
         let changed = self.number(replica);
         self.changed[usize::from(number)].push((change, changed));
@@ -258,7 +259,7 @@ impl Met {
     }
 
     /// `Some(behind)` if the replica has heard enough to settle. `gone` marks nodes that are lost for good.
-    fn settles(&mut self, slow: Slow, unheard: usize, gone: [bool; NODES]) -> Option<bool> {
+    fn settles(&mut self, slow: SlowSettle, unheard: usize, gone: [bool; NODES]) -> Option<bool> {
         if let Some(settled) = self.settled.get(&(slow, unheard, gone)) {
             return *settled;
         }
@@ -278,7 +279,7 @@ impl Met {
         if let Some(written) = self.written.get(&writer) {
             return *written;
         }
-        let mut tally = Tally::new(self.list(writer.list));
+        let mut tally = QuorumTally::new(self.list(writer.list));
         for (from, heard) in self.heard(&writer.took) {
             let heads = vec![HEAD.clone()];
             let told = Answer::Told { heard, heads, revoked: Vec::new(), accepted: true };
@@ -290,65 +291,67 @@ impl Met {
     }
 }
 
-impl State {
-    fn change(&mut self, met: &mut Met, of: usize, change: Change) {
-        self.nodes[of].replica = met.change(self.nodes[of].replica, change);
+impl ModelState {
+    fn change(&mut self, interner: &mut Interner, of: usize, change: Transition) {
+        self.nodes[of].replica = interner.change(self.nodes[of].replica, change);
     }
 
-    fn follow(&mut self, met: &mut Met, me: usize) {
-        self.change(met, me, Change::Follow { me, view: self.nodes[me].view });
+    fn follow(&mut self, interner: &mut Interner, me: usize) {
+        self.change(interner, me, Transition::Follow { me, view: self.nodes[me].view });
     }
 
     /// One replica sends its heads to another and gets the other's back, unless the answer is lost.
-    fn exchange(&mut self, met: &mut Met, slow: &mut Slow, other: usize, is_lost: bool) {
-        self.follow(met, other);
-        if met.facts[usize::from(slow.before)].knows {
-            self.change(met, other, Change::Learn);
+    fn exchange(&mut self, interner: &mut Interner, slow: &mut SlowSettle, other: usize, is_lost: bool) {
+        self.follow(interner, other);
+        if interner.facts[usize::from(slow.before)].knows {
+            self.change(interner, other, Transition::Learn);
         }
         if is_lost {
             return;
         }
-        slow.answers[other] = Some(met.describe(self.nodes[other].replica));
-        if met.facts(self.nodes[other]).knows {
-            self.change(met, slow.me, Change::Learn);
+        slow.answers[other] = Some(interner.describe(self.nodes[other].replica));
+        if interner.facts(self.nodes[other]).knows {
+            self.change(interner, slow.me, Transition::Learn);
         }
     }
 
     /// Settles a replica if it has heard enough.
-    fn settle(&mut self, met: &mut Met, story: &Story, slow: Slow) {
-        let known = story.nodes().filter(|of| story.first(*of) <= Some(slow.view));
+    fn settle(&mut self, interner: &mut Interner, scenario: &Scenario, slow: SlowSettle) {
+        let known = scenario.nodes().filter(|of| scenario.first(*of) <= Some(slow.view));
         let unheard = known.filter(|of| *of != slow.me && self.nodes[*of].up && slow.answers[*of].is_none());
-        let gone = std::array::from_fn(|of| !self.nodes[of].up && story.is_left_out(slow.view, of));
-        if let Some(behind) = met.settles(slow, unheard.count(), gone) {
-            self.change(met, slow.me, Change::Settle { view: slow.view, behind });
+        let gone = std::array::from_fn(|of| !self.nodes[of].up && scenario.is_left_out(slow.view, of));
+        if let Some(behind) = interner.settles(slow, unheard.count(), gone) {
+            self.change(interner, slow.me, Transition::Settle { view: slow.view, behind });
         }
     }
 
-    fn put(&mut self, met: &mut Met, to: usize, is_lost: bool) {
+    fn put(&mut self, interner: &mut Interner, to: usize, is_lost: bool) {
         let Some(mut writer) = self.writer else { return };
-        self.follow(met, to);
-        let taker = met.facts(self.nodes[to]);
+        self.follow(interner, to);
+        let taker = interner.facts(self.nodes[to]);
         if taker.list != Some(writer.list) || !taker.members[to] {
             return;
         }
-        self.change(met, to, Change::Write);
+        self.change(interner, to, Transition::Write);
         if !is_lost {
-            writer.took[to] = Some(met.describe(self.nodes[to].replica));
-            self.acknowledged |= met.is_written(writer);
+            writer.took[to] = Some(interner.describe(self.nodes[to].replica));
+            self.acknowledged |= interner.is_written(writer);
             self.writer = Some(writer);
         }
     }
 
     /// Whether a quorum of settled replicas of a list has never heard of the head.
-    fn forgotten(&self, met: &Met, number: usize) -> bool {
-        let members = met.lists[number].members().map(|member| met.facts(self.nodes[usize::from(member.0[0])]));
+    fn forgotten(&self, interner: &Interner, number: usize) -> bool {
+        let members =
+            interner.lists[number].members().map(|member| interner.facts(self.nodes[usize::from(member.0[0])]));
         let blind = members.filter(|facts| facts.has_settled(number) && !facts.behind && !facts.knows);
-        blind.count() >= met.lists[number].quorum()
+        blind.count() >= interner.lists[number].quorum()
     }
 
-    fn has_settled(&self, met: &Met, number: usize) -> bool {
-        let members = met.lists[number].members().map(|member| met.facts(self.nodes[usize::from(member.0[0])]));
-        members.filter(|facts| facts.has_settled(number)).count() >= met.lists[number].quorum()
+    fn has_settled(&self, interner: &Interner, number: usize) -> bool {
+        let members =
+            interner.lists[number].members().map(|member| interner.facts(self.nodes[usize::from(member.0[0])]));
+        members.filter(|facts| facts.has_settled(number)).count() >= interner.lists[number].quorum()
     }
 }
 
@@ -366,7 +369,7 @@ enum Action {
     Write(usize),
     Put(usize, bool),
     /// A node fails, and comes back.
-    Fall(usize),
+    Fail(usize),
     Return(usize),
     /// A node's folder is restored from an older copy, and the others tell it so.
     SetBack(usize),
@@ -374,64 +377,72 @@ enum Action {
 
 #[derive(Debug)]
 struct Replicas {
-    story: Story,
-    bounds: Bounds,
+    scenario: Scenario,
+    bounds: FaultBudget,
     /// The head starts out acknowledged by a minimal quorum, so that few events suffice to lose it.
     written: bool,
     /// An injected bug: replicas settle without asking any other.
     hasty: bool,
     /// An injected bug: a node does not learn that it was restored.
     unaware: bool,
-    met: Mutex<Met>,
+    interner: Mutex<Interner>,
 }
 
 impl Replicas {
-    fn of(story: Story) -> Self {
+    fn of(scenario: Scenario) -> Self {
         let made = |members: &&[u8]| ReplicaList::new(members.iter().map(|number| node(*number)));
-        let met = Met { lists: story.lists.iter().map(made).collect(), ..Met::default() };
-        Self { story, bounds: Bounds::default(), written: false, hasty: false, unaware: false, met: Mutex::new(met) }
+        let interner = Interner { lists: scenario.lists.iter().map(made).collect(), ..Interner::default() };
+        Self {
+            scenario,
+            bounds: FaultBudget::default(),
+            written: false,
+            hasty: false,
+            unaware: false,
+            interner: Mutex::new(interner),
+        }
     }
 
-    fn met(&self) -> MutexGuard<'_, Met> {
-        self.met.lock().unwrap()
+    fn interner(&self) -> MutexGuard<'_, Interner> {
+        self.interner.lock().unwrap()
     }
 }
 
 impl Model for Replicas {
-    type State = State;
+    type State = ModelState;
     type Action = Action;
 
-    fn init_states(&self) -> Vec<State> {
-        let mut met = self.met();
-        let empty = met.number(Replica::default());
+    fn init_states(&self) -> Vec<ModelState> {
+        let mut interner = self.interner();
+        let empty = interner.number(Replica::default());
         let nodes = std::array::from_fn(|number| {
-            let first = self.story.first(number);
+            let first = self.scenario.first(number);
             Node { replica: empty, view: first.unwrap_or(0), up: first.is_some() }
         });
-        let mut state = State { nodes, slow: None, writer: None, acknowledged: false, left: self.bounds };
-        for founder in 0..self.story.lists[0].len() {
-            state.follow(&mut met, founder);
-            state.change(&mut met, founder, Change::Settle { view: 0, behind: false });
+        let mut state = ModelState { nodes, slow: None, writer: None, acknowledged: false, left: self.bounds };
+        for founder in 0..self.scenario.lists[0].len() {
+            state.follow(&mut interner, founder);
+            state.change(&mut interner, founder, Transition::Settle { view: 0, behind: false });
         }
-        met.copy = state.nodes[0].replica;
+        interner.copy = state.nodes[0].replica;
         if self.written {
-            (0..met.list(0).quorum()).for_each(|founder| state.change(&mut met, founder, Change::Write));
+            (0..interner.list(0).quorum()).for_each(|founder| state.change(&mut interner, founder, Transition::Write));
             state.acknowledged = true;
         }
         vec![state]
     }
 
-    fn actions(&self, state: &State, actions: &mut Vec<Action>) {
-        let met = self.met();
-        let story = &self.story;
-        for (number, node) in story.nodes().map(|number| (number, &state.nodes[number])) {
+    fn actions(&self, state: &ModelState, actions: &mut Vec<Action>) {
+        let interner = self.interner();
+        let scenario = &self.scenario;
+        for (number, node) in scenario.nodes().map(|number| (number, &state.nodes[number])) {
             // A running node is never declared lost, and a lost one never returns.
             let may_leave_out = |view| {
-                story.leave || story.nodes().all(|other| !story.is_left_out(view, other) || !state.nodes[other].up)
+                scenario.leave
+                    || scenario.nodes().all(|other| !scenario.is_left_out(view, other) || !state.nodes[other].up)
             };
-            let may_learn = node.view + 1 < story.lists.len() && may_leave_out(node.view + 1);
+            let may_learn = node.view + 1 < scenario.lists.len() && may_leave_out(node.view + 1);
             if !node.up {
-                if !story.goes(number) {
+                if !scenario.goes(number) {
                     actions.push(Action::Return(number));
                 }
                 continue;
@@ -440,20 +451,19 @@ impl Model for Replicas {
                 actions.push(Action::Learn(number));
             }
             // Permanent departures do not use the budget.
-            let may_go = match story.goes(number) {
-                true if story.leave => {
-                    (0..story.lists.len()).any(|view| story.is_left_out(view, number) && state.has_settled(&met, view))
-                }
+            let may_go = match scenario.goes(number) {
+                true if scenario.leave => (0..scenario.lists.len())
+                    .any(|view| scenario.is_left_out(view, number) && state.has_settled(&interner, view)),
                 true => true,
-                false => state.left.falls > 0,
+                false => state.left.failures > 0,
             };
             if may_go {
-                actions.push(Action::Fall(number));
+                actions.push(Action::Fail(number));
             }
-            if state.left.copies > 0 && story.first(number) == Some(0) {
+            if state.left.copies > 0 && scenario.first(number) == Some(0) {
                 actions.push(Action::SetBack(number));
             }
-            if !story.is_left_out(node.view, number) && !met.facts(*node).has_settled(node.view) {
+            if !scenario.is_left_out(node.view, number) && !interner.facts(*node).has_settled(node.view) {
                 actions.push(Action::Settle(number));
                 if state.slow.is_none() && state.left.slow > 0 {
                     actions.push(Action::Begin(number));
@@ -475,58 +485,58 @@ impl Model for Replicas {
         actions.extend((next..=known).filter(|_| !state.acknowledged).map(Action::Write));
     }
 
-    fn next_state(&self, state: &State, action: Action) -> Option<State> {
-        let met = &mut *self.met();
+    fn next_state(&self, state: &ModelState, action: Action) -> Option<ModelState> {
+        let interner = &mut *self.interner();
         let mut next = *state;
         match action {
             Action::Learn(number) => next.nodes[number].view += 1,
-            Action::Fall(number) => {
+            Action::Fail(number) => {
                 next.nodes[number].up = false;
-                next.left.falls -= u8::from(!self.story.goes(number));
+                next.left.failures -= u8::from(!self.scenario.goes(number));
                 next.slow = next.slow.filter(|slow| slow.me != number);
             }
             Action::Return(number) => {
                 next.nodes[number].up = true;
-                next.change(met, number, Change::Unsettle);
+                next.change(interner, number, Transition::Unsettle);
             }
             Action::SetBack(number) => {
-                next.nodes[number].replica = met.copy;
-                next.change(met, number, Change::Unsettle);
+                next.nodes[number].replica = interner.copy;
+                next.change(interner, number, Transition::Unsettle);
                 if !self.unaware {
-                    next.follow(met, number);
-                    next.change(met, number, Change::Forget { me: number });
+                    next.follow(interner, number);
+                    next.change(interner, number, Transition::Forget { me: number });
                 }
                 next.left.copies -= 1;
                 next.slow = next.slow.filter(|slow| slow.me != number);
             }
             Action::Settle(me) | Action::Begin(me) => {
-                next.follow(met, me);
+                next.follow(interner, me);
                 let Node { replica: before, view, .. } = next.nodes[me];
-                let mut slow = Slow { me, before, view, answers: [None; NODES] };
+                let mut slow = SlowSettle { me, before, view, answers: [None; NODES] };
                 if action == Action::Begin(me) {
                     (next.slow, next.left.slow) = (Some(slow), next.left.slow - 1);
                 } else if self.hasty {
-                    next.change(met, me, Change::Settle { view, behind: false });
+                    next.change(interner, me, Transition::Settle { view, behind: false });
                 } else {
                     for other in (0..NODES).filter(|other| *other != me && state.nodes[*other].up) {
-                        next.exchange(met, &mut slow, other, false);
+                        next.exchange(interner, &mut slow, other, false);
                     }
-                    next.settle(met, &self.story, slow);
+                    next.settle(interner, &self.scenario, slow);
                 }
             }
             Action::Hear(other, is_lost) => {
                 let mut slow = next.slow?;
-                next.exchange(met, &mut slow, other, is_lost);
+                next.exchange(interner, &mut slow, other, is_lost);
                 next.slow = Some(slow);
                 next.left.losses -= u8::from(is_lost);
             }
             Action::Decide => {
                 let slow = next.slow.take()?;
-                next.settle(met, &self.story, slow);
+                next.settle(interner, &self.scenario, slow);
             }
             Action::Write(list) => next.writer = Some(Writer { list, took: [None; NODES] }),
             Action::Put(number, is_lost) => {
-                next.put(met, number, is_lost);
+                next.put(interner, number, is_lost);
                 next.left.losses -= u8::from(is_lost);
             }
         }
@@ -535,33 +545,33 @@ impl Model for Replicas {
 
     fn properties(&self) -> Vec<Property<Self>> {
         vec![
-            Property::always(REMEMBERED, |model: &Self, state: &State| {
-                let lists = 0..model.story.lists.len();
-                !state.acknowledged || !lists.into_iter().any(|list| state.forgotten(&model.met(), list))
+            Property::always(REMEMBERED, |model: &Self, state: &ModelState| {
+                let lists = 0..model.scenario.lists.len();
+                !state.acknowledged || !lists.into_iter().any(|list| state.forgotten(&model.interner(), list))
             }),
-            Property::always(NEVER_BEHIND, |model: &Self, state: &State| {
-                let met = model.met();
-                !model.story.leave || !state.nodes.iter().any(|node| met.facts(*node).behind)
+            Property::always(NEVER_BEHIND, |model: &Self, state: &ModelState| {
+                let interner = model.interner();
+                !model.scenario.leave || !state.nodes.iter().any(|node| interner.facts(*node).behind)
             }),
             Property::sometimes(
                 "the head is acknowledged and the last list has settled",
-                |model: &Self, state: &State| {
-                    let (met, last) = (model.met(), model.story.lists.len() - 1);
-                    let settled = |node: &&Node| met.facts(**node).has_settled(last);
-                    state.acknowledged && state.nodes.iter().filter(settled).count() == met.lists[last].len()
+                |model: &Self, state: &ModelState| {
+                    let (interner, last) = (model.interner(), model.scenario.lists.len() - 1);
+                    let settled = |node: &&Node| interner.facts(**node).has_settled(last);
+                    state.acknowledged && state.nodes.iter().filter(settled).count() == interner.lists[last].len()
                 },
             ),
         ]
     }
 }
 
-const ONCE: Bounds = Bounds { falls: 1, slow: 1, losses: 1, copies: 0 };
+const ONCE: FaultBudget = FaultBudget { failures: 1, slow: 1, losses: 1, copies: 0 };
 
 /// One node fails and returns, and one answer is lost.
 #[test]
 #[ignore = "slow"]
 fn no_order_of_events_makes_replicas_forget_an_acknowledged_head() {
-    let bounds = Bounds { slow: 0, ..ONCE };
+    let bounds = FaultBudget { slow: 0, ..ONCE };
     let all = Replicas { bounds, ..Replicas::of(ONE_GOES) }.checker().spawn_bfs().join();
     println!("{} states", all.unique_state_count());
     all.assert_properties();
@@ -570,7 +580,7 @@ fn no_order_of_events_makes_replicas_forget_an_acknowledged_head() {
 #[test]
 #[ignore = "slow"]
 fn no_order_of_events_makes_a_replica_that_settles_step_by_step_forget() {
-    let bounds = Bounds { losses: 0, ..ONCE };
+    let bounds = FaultBudget { losses: 0, ..ONCE };
     let all = Replicas { bounds, written: true, ..Replicas::of(ONE_GOES) }.checker().spawn_bfs().join();
     println!("{} states", all.unique_state_count());
     all.assert_properties();
@@ -584,7 +594,7 @@ fn no_order_of_events_makes_a_replica_that_settles_step_by_step_forget() {
 /// A loss stays known until it is accepted, even if all other replicas have joined since.
 #[test]
 fn no_order_of_events_hides_that_too_many_were_lost() {
-    let bounds = Bounds { falls: 1, ..Bounds::default() };
+    let bounds = FaultBudget { failures: 1, ..FaultBudget::default() };
     let all = Replicas { bounds, written: true, ..Replicas::of(TWO_ARE_LOST) }.checker().spawn_bfs().join();
     println!("{} states", all.unique_state_count());
     all.assert_properties();
@@ -593,7 +603,7 @@ fn no_order_of_events_hides_that_too_many_were_lost() {
 /// One other node is away in the meantime.
 #[test]
 fn no_order_of_events_makes_a_loss_of_nodes_that_leave_in_good_order() {
-    let bounds = Bounds { falls: 1, ..Bounds::default() };
+    let bounds = FaultBudget { failures: 1, ..FaultBudget::default() };
     let all = Replicas { bounds, written: true, ..Replicas::of(TWO_LEAVE) }.checker().spawn_bfs().join();
     println!("{} states", all.unique_state_count());
     all.assert_properties();
@@ -602,9 +612,9 @@ fn no_order_of_events_makes_a_loss_of_nodes_that_leave_in_good_order() {
 #[test]
 #[ignore = "slow"]
 fn no_order_of_events_hides_a_head_from_which_a_node_was_set_back() {
-    let bounds = Bounds { falls: 1, copies: 1, ..Bounds::default() };
-    for story in [ALL_STAY, ONE_GOES] {
-        let all = Replicas { bounds, written: true, ..Replicas::of(story) }.checker().spawn_bfs().join();
+    let bounds = FaultBudget { failures: 1, copies: 1, ..FaultBudget::default() };
+    for scenario in [ALL_STAY, ONE_GOES] {
+        let all = Replicas { bounds, written: true, ..Replicas::of(scenario) }.checker().spawn_bfs().join();
         println!("{} states", all.unique_state_count());
         all.assert_properties();
     }
@@ -618,10 +628,13 @@ fn no_order_of_events_hides_a_head_from_which_a_node_was_set_back() {
 fn no_order_of_events_hides_a_head_behind_more_lists_than_a_replica_keeps() {
     let subset = |bits: u8| ReplicaList::new((0..NODES as u8).filter(|number| bits >> number & 1 == 1).map(node));
     let is_blind = |bits: &u8| (bits >> 2).count_ones() as usize >= subset(*bits).quorum();
-    let model =
-        Replicas { bounds: Bounds { falls: 2, ..Bounds::default() }, written: true, ..Replicas::of(THREE_JOIN) };
-    model.met().churn = (1..63).rev().filter(is_blind).take(PAST_LIMIT).map(subset).collect();
-    assert_eq!(model.met().churn.len(), PAST_LIMIT);
+    let model = Replicas {
+        bounds: FaultBudget { failures: 2, ..FaultBudget::default() },
+        written: true,
+        ..Replicas::of(THREE_JOIN)
+    };
+    model.interner().churn = (1..63).rev().filter(is_blind).take(PAST_LIMIT).map(subset).collect();
+    assert_eq!(model.interner().churn.len(), PAST_LIMIT);
     let all = model.checker().spawn_bfs().join();
     println!("{} states", all.unique_state_count());
     all.assert_properties();

@@ -7,24 +7,25 @@ use std::time::Duration;
 
 use potluck_proto::id::NodeId;
 
-/// A node in this house is asked first unless it would be this much later than a friend's.
-const HOUSE_LEAD: Duration = Duration::from_secs(1);
+/// A node on the LAN is preferred unless it would be this much later than a remote one.
+const LAN_PREFERENCE: Duration = Duration::from_secs(1);
 
-/// Extra bytes are fetched only if they halve the wait, and save this much beyond that.
-const WORTH_EXTRA_BYTES: Duration = Duration::from_millis(250);
+/// Extra bytes are fetched only if they halve the wait, and save this much time beyond that.
+const MIN_SAVING_FOR_EXTRA_BYTES: Duration = Duration::from_millis(250);
 
 /// A set of a stripe's shards, with one bit for each index.
 pub(super) type ShardSet = u128;
 
 const _: () = assert!(potluck_proto::stripe::SHARDS_LIMIT <= ShardSet::BITS as usize);
 
-/// What lies between this device and a node.
+/// The kind of network path between this device and a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::cluster) enum Distance {
-    House,
-    /// The lines of two homes.
-    Across,
-    /// Those, and the line of a third member.
+    /// The node is on the same LAN.
+    Lan,
+    /// The node is reached directly over the internet.
+    Internet,
+    /// The traffic also crosses the link of a relay node.
     Relayed,
     /// There is no connection yet.
     Unknown,
@@ -41,18 +42,19 @@ pub(super) struct Offer {
 }
 
 impl Offer {
-    /// The offer with the least rank is the best.
+    /// Returns the delay with the preference for the LAN applied. The lowest rank is the best.
     pub(super) fn rank(&self) -> Duration {
-        if self.distance == Distance::House { self.delay } else { self.delay + HOUSE_LEAD }
+        if self.distance == Distance::Lan { self.delay } else { self.delay + LAN_PREFERENCE }
     }
 }
 
-/// The state of a column.
+/// What a column still needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct ColumnNeed {
     pub(super) k: usize,
+    /// The data shards that reads wait for.
     pub(super) wanted: ShardSet,
-    /// The shards that are here, or on their way in good time.
+    /// The shards that have arrived, or are in flight and not late.
     pub(super) covered: ShardSet,
 }
 
@@ -67,6 +69,7 @@ impl ColumnNeed {
         self.k.saturating_sub(self.covered.count_ones() as usize)
     }
 
+    /// Whether the covered shards give all wanted ones, directly or by decoding.
     pub(super) fn is_met(self) -> bool {
         self.missing() == 0 || self.lacking() == 0
     }
@@ -78,23 +81,26 @@ impl ColumnNeed {
 
     /// Chooses among one offer for each shard that is not covered. Takes all if they are too few.
     ///
-    /// A read that `awaits_search` fetches no extra bytes in place of a shard whose holder may be found in a moment.
+    /// With `awaits_search`, no extra bytes are fetched to replace a shard whose holder may be found in a moment.
     pub(super) fn choose(self, mut offers: Vec<Offer>, awaits_search: bool) -> Vec<Offer> {
         offers.sort_by_key(Offer::rank);
         let direct = Vec::from_iter(offers.iter().copied().filter(|offer| self.missing() >> offer.index & 1 == 1));
-        let Some(first) = offers.get(..self.lacking()) else {
+        let Some(fastest) = offers.get(..self.lacking()) else {
             return if self.is_met_by(&direct) { direct } else { offers };
         };
         if direct.len() < self.missing().count_ones() as usize {
-            let costs_extra = first.len() > self.missing().count_ones() as usize;
-            return if awaits_search && costs_extra { direct } else { first.to_vec() };
+            let costs_extra = fastest.len() > self.missing().count_ones() as usize;
+            return if awaits_search && costs_extra { direct } else { fastest.to_vec() };
         }
-        // A node without a connection may be in this house too, unless the cluster is known to reach beyond it.
-        let has_line = offers.iter().any(|offer| matches!(offer.distance, Distance::Across | Distance::Relayed));
-        let crossing = |some: &[Offer]| some.iter().filter(|it| has_line && it.distance != Distance::House).count();
-        let delay = |some: &[Offer]| some.iter().map(|offer| offer.delay).max().unwrap_or_default();
-        let is_no_dearer = crossing(&direct) > 0 && crossing(first) <= crossing(&direct);
-        let is_much_sooner = delay(&direct) > 2 * delay(first) + WORTH_EXTRA_BYTES;
-        if first.len() < direct.len() || is_no_dearer || is_much_sooner { first.to_vec() } else { direct }
+
+        // An unconnected node may be on the LAN too, unless the cluster is known to extend beyond it.
+        let has_remote_nodes =
+            offers.iter().any(|offer| matches!(offer.distance, Distance::Internet | Distance::Relayed));
+        let remote_count =
+            |offers: &[Offer]| offers.iter().filter(|it| has_remote_nodes && it.distance != Distance::Lan).count();
+        let delay = |offers: &[Offer]| offers.iter().map(|offer| offer.delay).max().unwrap_or_default();
+        let costs_no_more = remote_count(&direct) > 0 && remote_count(fastest) <= remote_count(&direct);
+        let is_much_sooner = delay(&direct) > 2 * delay(fastest) + MIN_SAVING_FOR_EXTRA_BYTES;
+        if fastest.len() < direct.len() || costs_no_more || is_much_sooner { fastest.to_vec() } else { direct }
     }
 }

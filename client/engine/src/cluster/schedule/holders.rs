@@ -1,16 +1,16 @@
-//! The nodes that may hold a stripe's shards, and the search for more of them in widening circles. Sends nothing.
+//! Tracks the nodes that may hold a stripe's shards during a read, and widens the search for more of them step by step.
 
 use std::time::Duration;
 
 use potluck_proto::id::NodeId;
 
 /// How long a read waits for a search before it rebuilds the missing range from other shards.
-const SEARCH_PATIENCE: Duration = Duration::from_millis(500);
+const SEARCH_WAIT: Duration = Duration::from_millis(500);
 
 /// How far a search goes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(in crate::cluster) enum Circle {
-    /// The first nodes of the walk.
+pub(in crate::cluster) enum SearchScope {
+    /// The first nodes of the stripe's preference list.
     Walk,
     /// All nodes that are up.
     Up,
@@ -27,20 +27,21 @@ struct Holder {
     is_damaged: bool,
 }
 
-/// What the current reads of one stripe know about its holders.
+/// The possible holders of one stripe, shared by its current reads.
 #[derive(Debug, Default)]
-pub(super) struct Holders {
+pub(super) struct HolderSearch {
     all: Vec<Holder>,
-    searched: Option<Circle>,
+    /// The widest search that has begun.
+    searched: Option<SearchScope>,
     /// When the running search began.
-    searching: Option<Duration>,
+    searching_since: Option<Duration>,
     /// Absent nodes cost time, so only a second attempt asks them.
     asks_absent: bool,
     /// A node lacked the shard that it was expected to have.
     guessed_wrong: bool,
 }
 
-impl Holders {
+impl HolderSearch {
     pub(super) fn add(&mut self, index: usize, node: NodeId) {
         if !self.all.iter().any(|holder| holder.index == index && holder.node == node) {
             self.all.push(Holder { index, node, has_failed: false, is_damaged: false });
@@ -63,6 +64,7 @@ impl Holders {
         self.all.iter().filter(|holder| !holder.has_failed).map(|holder| (holder.index, holder.node))
     }
 
+    /// Records that a node has answered, but not with this shard.
     pub(super) fn refused(&mut self, index: usize, node: NodeId) {
         self.guessed_wrong = true;
         for holder in &mut self.all {
@@ -70,6 +72,7 @@ impl Holders {
         }
     }
 
+    /// Records that a node is unreachable.
     pub(super) fn went_away(&mut self, node: NodeId) {
         for holder in &mut self.all {
             holder.has_failed |= holder.node == node;
@@ -88,29 +91,30 @@ impl Holders {
         self.guessed_wrong && self.searched.is_none()
     }
 
-    /// Begins the next search, if there is one. Absent nodes are asked only if no request can still help.
-    pub(super) fn widen(&mut self, has_hope: bool, now: Duration) -> Option<Circle> {
-        let circle = match self.searched {
+    /// Begins the next wider search, if there is one. Absent nodes are asked only if no request `may_succeed`.
+    pub(super) fn widen(&mut self, may_succeed: bool, now: Duration) -> Option<SearchScope> {
+        let scope = match self.searched {
             _ if self.is_searching() => return None,
-            None => Circle::Walk,
-            Some(Circle::Walk) => Circle::Up,
-            Some(Circle::Up) if self.asks_absent && !has_hope => Circle::All,
+            None => SearchScope::Walk,
+            Some(SearchScope::Walk) => SearchScope::Up,
+            Some(SearchScope::Up) if self.asks_absent && !may_succeed => SearchScope::All,
             Some(_) => return None,
         };
-        self.searched = Some(circle);
-        self.searching = Some(now);
-        Some(circle)
+        self.searched = Some(scope);
+        self.searching_since = Some(now);
+        Some(scope)
     }
 
     pub(super) fn search_ended(&mut self) {
-        self.searching = None;
+        self.searching_since = None;
     }
 
     pub(super) fn is_searching(&self) -> bool {
-        self.searching.is_some()
+        self.searching_since.is_some()
     }
 
+    /// Whether a search has begun so recently that the read should wait for it.
     pub(super) fn is_worth_waiting(&self, now: Duration) -> bool {
-        self.searching.is_some_and(|since| now < since + SEARCH_PATIENCE)
+        self.searching_since.is_some_and(|since| now < since + SEARCH_WAIT)
     }
 }

@@ -1,8 +1,9 @@
-//! Deals the columns of all waiting reads out to the holders' lines, in the order of the reads. Sends nothing.
+//! Plans the requests of all waiting reads: assigns each *column*, a run of rows, to the holders that will deliver
+//! first.
 //!
-//! The plan covers all that waits, but only its first requests on each line are sent. So a slow line gets a column that
-//! is not needed until that line can deliver it, and near the end it gets none. A second holder is asked only for a
-//! request that is far later than predicted.
+//! The plan covers all waiting reads in their order, but only its first requests on each link are sent. So a slow link
+//! gets a column that is not needed until that link can deliver it, and near the end it gets none. A second holder is
+//! asked only for a request that is far later than predicted.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -13,56 +14,56 @@ use potluck_proto::schedule::{HOME_RATE, LineEstimate};
 
 use super::choice::{ColumnNeed, Distance, Offer};
 use super::rows::{ROW_LEN, overlap, rows_of};
-use super::{NodeFacts, ReadAction, ReadSchedule, SentRequest, ShardRequest, Ticket, TooFewShards};
+use super::{ConnectionInfo, ReadAction, ReadSchedule, SentRequest, ShardRequest, Ticket, TooFewShards};
 
-/// A line gets requests until it has work for this long beyond its round trip. An urgent read waits about as long.
-const LINE_LEAD: Duration = Duration::from_millis(300);
+/// A link gets requests until it has work for this long beyond its round trip. An urgent read waits about as long.
+const LINK_QUEUE_TIME: Duration = Duration::from_millis(300);
 
 /// Most requests to one node at a time. The node's other permits are left for other calls.
-const REQUESTS_PER_NODE: usize = 24;
+const MAX_REQUESTS_PER_NODE: usize = 24;
 
-/// A plan ends after so many bytes that are here, on their way or planned. That bounds the reads' memory.
-const PLANNED_BYTES: u64 = 80 << 20;
+/// A plan ends after this many bytes that have arrived, are in flight or are planned. That bounds the reads' memory.
+const MAX_PLANNED_BYTES: u64 = 80 << 20;
 
-/// A request is as long as a line delivers in this time, within these numbers of rows. Each answer repeats up to 9 kB
-/// of hashes, and may cost a seek.
+/// A request asks for what a link delivers in this time, within these numbers of rows. Each reply repeats up to 9 kB of
+/// hashes, and may cost a seek.
 const REQUEST_TIME: Duration = Duration::from_millis(200);
-const FEWEST_ROWS: u64 = 4;
-const MOST_ROWS: u64 = 64;
+const MIN_REQUEST_ROWS: u64 = 4;
+const MAX_REQUEST_ROWS: u64 = 64;
 
-/// The rate that is assumed for a node in this house, in bytes per second.
-const HOUSE_RATE: u64 = 25_000_000;
+/// The rate that is assumed for a node on the LAN, in bytes per second.
+const LAN_RATE: u64 = 25_000_000;
 
 /// The time that is assumed for connecting and asking.
-const UNKNOWN_ROUND_TRIP: Duration = Duration::from_millis(100);
+const DEFAULT_ROUND_TRIP: Duration = Duration::from_millis(100);
 
-/// A request is late after this many times its predicted time. Answers share a line, which alone can double that time.
+/// A request is late after this many times its predicted time. Replies share a link, which alone can double that time.
 const LATE_FACTOR: u32 = 3;
 
-/// No request is late while it keeps this many bytes per second. A busy processor must not look like a failing node.
-const BRISK_RATE: f64 = 4e6;
+/// No request is late while it averages this many bytes per second. A busy CPU must not look like a failing node.
+const NEVER_LATE_RATE: f64 = 4e6;
 
 /// Added to a node's delay, so that it is asked only if the others are too few. A damaged shard may lack the wanted
-/// blocks, and a relay uses a third member's line.
+/// blocks, and a relay uses a third member's bandwidth.
 const DAMAGED_PENALTY: Duration = Duration::from_secs(300);
 const RELAYED_PENALTY: Duration = Duration::from_secs(600);
 const STALLED_PENALTY: Duration = Duration::from_secs(1200);
 
-/// Packet headers and hashes add about one byte to so many of a shard.
-const HEADERS_PART: u64 = 25;
+/// Packet headers and hashes add about one byte to this many bytes of a shard.
+const BYTES_PER_OVERHEAD_BYTE: u64 = 25;
 
-/// A node's line as one plan sees it.
-struct PlannedLine {
-    facts: NodeFacts,
+/// A node's link during one planning pass.
+struct PlannedLink {
+    facts: ConnectionInfo,
     estimate: LineEstimate,
     requests: usize,
     /// The node is silent, or one of its requests is late.
     is_stalled: bool,
-    /// The bytes that this plan has given to the line without sending their requests.
+    /// The bytes that this plan has assigned to the link without sending their requests.
     queued: u64,
 }
 
-impl PlannedLine {
+impl PlannedLink {
     fn delay(&self, bytes: u64, now: Duration) -> Duration {
         let penalty = match self.facts.distance {
             _ if self.is_stalled => STALLED_PENALTY,
@@ -72,9 +73,9 @@ impl PlannedLine {
         self.estimate.delivers_in(self.queued + bytes, now) + penalty
     }
 
-    fn has_room(&self, now: Duration) -> bool {
-        let lead = LINE_LEAD + self.facts.round_trip.unwrap_or_default();
-        self.requests < REQUESTS_PER_NODE && self.estimate.backlog(now) < lead
+    fn has_capacity(&self, now: Duration) -> bool {
+        let lead = LINK_QUEUE_TIME + self.facts.round_trip.unwrap_or_default();
+        self.requests < MAX_REQUESTS_PER_NODE && self.estimate.backlog(now) < lead
     }
 }
 
@@ -90,29 +91,33 @@ struct Column {
 /// One plan while it is being made.
 struct Planner<'a> {
     schedule: &'a mut ReadSchedule,
-    facts: &'a dyn Fn(&NodeId) -> NodeFacts,
+    facts: &'a dyn Fn(&NodeId) -> ConnectionInfo,
     now: Duration,
     number: u64,
-    lines: BTreeMap<NodeId, PlannedLine>,
+    lines: BTreeMap<NodeId, PlannedLink>,
     late: Vec<ShardRequest>,
-    /// See [`PLANNED_BYTES`].
+    /// The bytes that this plan has covered so far.
     bytes: u64,
 }
 
 impl ReadSchedule {
-    /// The longest time between two plans while reads wait. Lines drain and requests turn late without any event.
+    /// The longest time between two plans while reads wait. Links drain and requests become late without any event.
     pub(in crate::cluster) const INTERVAL: Duration = Duration::from_millis(50);
 
-    /// What is to be done now.
-    pub(in crate::cluster) fn plan(&mut self, now: Duration, facts: &dyn Fn(&NodeId) -> NodeFacts) -> Vec<ReadAction> {
-        self.cancel_needless(now);
+    /// Makes a new plan, and returns the actions that are due now.
+    pub(in crate::cluster) fn plan(
+        &mut self,
+        now: Duration,
+        facts: &dyn Fn(&NodeId) -> ConnectionInfo,
+    ) -> Vec<ReadAction> {
+        self.cancel_unneeded(now);
         let number = self.next_number();
         let tickets = Vec::from_iter(self.reads.keys().copied());
         let mut planner =
             Planner { schedule: self, facts, now, number, lines: BTreeMap::new(), late: Vec::new(), bytes: 0 };
         planner.review_requests();
         for ticket in tickets {
-            if planner.bytes >= PLANNED_BYTES {
+            if planner.bytes >= MAX_PLANNED_BYTES {
                 break;
             }
             if let Err(failure) = planner.plan_read(ticket) {
@@ -121,62 +126,65 @@ impl ReadSchedule {
             }
         }
         let lines = planner.lines;
-        self.lines.extend(lines.into_iter().map(|(node, line)| (node, line.estimate)));
+        self.lines.extend(lines.into_iter().map(|(node, link)| (node, link.estimate)));
         if self.reads.is_empty() {
-            self.cancel_needless(now);
+            self.cancel_unneeded(now);
         }
         std::mem::take(&mut self.actions)
     }
 
     /// Cancels the requests for whose rows no read waits any more.
-    fn cancel_needless(&mut self, now: Duration) {
+    fn cancel_unneeded(&mut self, now: Duration) {
         let is_awaited = |request: &ShardRequest| {
             self.stripes.get(&request.stripe).is_some_and(|stripe| {
                 stripe.rows.range(rows_of(&request.range)).any(|(_, row)| row.is_awaited(stripe.layout.scheme.k()))
             })
         };
-        let needless = self.requests.iter().filter(|(_, sent)| !is_awaited(&sent.request)).map(|(call, _)| *call);
-        for call in Vec::from_iter(needless) {
+        let unneeded = self.requests.iter().filter(|(_, sent)| !is_awaited(&sent.request)).map(|(call, _)| *call);
+        for call in Vec::from_iter(unneeded) {
             self.end_request(call, false, now);
             self.actions.push(ReadAction::Cancel(call));
         }
     }
 
-    /// Takes so many bytes from the download limit, unless that is spent for now.
+    /// Charges `bytes` to the download limit. Returns false if the limit allows no request yet.
     fn spend(&mut self, bytes: u64, now: Duration) -> bool {
         let Some(limit) = self.download_limit else { return true };
         if self.spent_until > now {
             return false;
         }
-        // The time since the last plan may be made up for, but no longer pause.
+        // Unused allowance carries over from the last plan, but not from a longer pause.
         let from = self.spent_until.max(now.saturating_sub(2 * Self::INTERVAL));
-        self.spent_until = from + Duration::from_secs_f64((bytes + bytes / HEADERS_PART) as f64 / limit as f64);
+        self.spent_until =
+            from + Duration::from_secs_f64((bytes + bytes / BYTES_PER_OVERHEAD_BYTE) as f64 / limit as f64);
         true
     }
 }
 
 impl Planner<'_> {
-    fn line(&mut self, node: NodeId) -> &mut PlannedLine {
+    fn link(&mut self, node: NodeId) -> &mut PlannedLink {
         self.lines.entry(node).or_insert_with(|| {
             let facts = (self.facts)(&node);
             let mut estimate = self.schedule.lines.get(&node).copied().unwrap_or_default();
-            let rate = if facts.distance == Distance::House { HOUSE_RATE } else { HOME_RATE };
-            estimate.assume(facts.round_trip.unwrap_or(UNKNOWN_ROUND_TRIP), rate);
-            PlannedLine { facts, estimate, requests: 0, is_stalled: facts.is_silent, queued: 0 }
+            let rate = if facts.distance == Distance::Lan { LAN_RATE } else { HOME_RATE };
+            estimate.assume(facts.round_trip.unwrap_or(DEFAULT_ROUND_TRIP), rate);
+            PlannedLink { facts, estimate, requests: 0, is_stalled: facts.is_silent, queued: 0 }
         })
     }
 
-    /// Counts the requests of each line, and stops counting on the late ones. These go on, and may still be first.
+    /// Counts each link's requests, and stops relying on the late ones. They keep running, and may still finish first.
     fn review_requests(&mut self) {
         let now = self.now;
         let mut requests = std::mem::take(&mut self.schedule.requests);
         for SentRequest { request, late_at } in requests.values_mut() {
-            let line = self.line(request.node);
-            let turns_late = late_at.take_if(|at| *at <= now || line.facts.is_silent).is_some();
-            line.requests += 1;
-            line.is_stalled |= late_at.is_none();
-            self.late.extend(late_at.is_none().then(|| request.clone()));
-            if let Some(stripe) = self.schedule.stripes.get_mut(&request.stripe).filter(|_| turns_late) {
+            let link = self.link(request.node);
+            let turns_late = late_at.take_if(|at| *at <= now || link.facts.is_silent).is_some();
+            link.requests += 1;
+            link.is_stalled |= late_at.is_none();
+            if late_at.is_none() {
+                self.late.push(request.clone());
+            }
+            if turns_late && let Some(stripe) = self.schedule.stripes.get_mut(&request.stripe) {
                 stripe.stop_counting_on(request);
             }
         }
@@ -221,25 +229,25 @@ impl Planner<'_> {
         None
     }
 
-    /// Looks at the lines of a stripe's holders. Returns the rows of a request, which suit the k fastest of them.
+    /// Loads the links of a stripe's holders. Returns the number of rows per request that suits the k fastest of them.
     fn survey_holders(&mut self, id: StripeId) -> u64 {
         let now = self.now;
         let stripe = &self.schedule.stripes[&id];
         let k = stripe.layout.scheme.k();
         let mut rates = Vec::new();
-        let mut in_house = vec![false; stripe.layout.scheme.n()];
+        let mut is_on_lan = vec![false; stripe.layout.scheme.n()];
         for (index, node) in Vec::from_iter(stripe.holders.usable()) {
-            let line = self.line(node);
-            rates.push(line.estimate.rate(now) as u64);
-            in_house[index] |= line.facts.distance == Distance::House && !line.is_stalled;
+            let link = self.link(node);
+            rates.push(link.estimate.rate(now) as u64);
+            is_on_lan[index] |= link.facts.distance == Distance::Lan && !link.is_stalled;
         }
-        self.schedule.stripes.entry(id).and_modify(|stripe| stripe.is_local = !in_house[..k].contains(&false));
+        self.schedule.stripes.entry(id).and_modify(|stripe| stripe.is_local = !is_on_lan[..k].contains(&false));
         rates.sort_unstable();
         let rate = rates.get(rates.len().saturating_sub(k)).copied().unwrap_or(0);
         let rate = rate.min(self.schedule.download_limit.unwrap_or(u64::MAX));
         let rows = (rate as f64 * REQUEST_TIME.as_secs_f64()) as u64 / ROW_LEN;
         // Powers of two keep the columns' edges in place while the rates change.
-        1 << rows.clamp(FEWEST_ROWS, MOST_ROWS).ilog2()
+        1 << rows.clamp(MIN_REQUEST_ROWS, MAX_REQUEST_ROWS).ilog2()
     }
 
     /// The column from the row `first` up to the next multiple of `width`, or to the first row that differs.
@@ -272,12 +280,12 @@ impl Planner<'_> {
             if is_covered || self.late_requests(column).any(|late| late.index == index && late.node == node) {
                 continue;
             }
-            let line = &self.lines[&node];
-            let mut delay = line.delay(column.span.end - column.span.start, self.now);
+            let link = &self.lines[&node];
+            let mut delay = link.delay(column.span.end - column.span.start, self.now);
             if stripe.holders.is_damaged(index, node) {
                 delay += DAMAGED_PENALTY;
             }
-            let offer = Offer { index, node, distance: line.facts.distance, delay };
+            let offer = Offer { index, node, distance: link.facts.distance, delay };
             match offers.iter_mut().find(|other| other.index == index) {
                 Some(other) => *other = std::cmp::min_by_key(*other, offer, Offer::rank),
                 None => offers.push(offer),
@@ -292,42 +300,47 @@ impl Planner<'_> {
         let chosen = column.need.choose(self.offers(column), awaits_search);
         let shards = u64::from(column.need.covered.count_ones()) + chosen.len() as u64;
         self.bytes += shards * (column.span.end - column.span.start);
-        let sent = chosen.iter().filter(|offer| self.assign(ticket, column, offer));
-        let sent = sent.fold(0, |set, offer| set | 1 << offer.index);
+        let mut sent = 0;
+        for offer in &chosen {
+            if self.assign(ticket, column, offer) {
+                sent |= 1 << offer.index;
+            }
+        }
         let is_met = column.need.is_met_by(&chosen);
-        let mut has_hope = !chosen.is_empty() || self.late_requests(column).next().is_some();
+        let mut may_succeed = !chosen.is_empty() || self.late_requests(column).next().is_some();
         let Some(stripe) = self.schedule.stripes.get_mut(&column.stripe) else { return Ok(()) };
         for (_, row) in stripe.rows.range_mut(column.rows.clone()) {
             row.coming |= sent;
-            has_hope |= row.coming != 0;
-            // Each read has to find out for itself that a row has nobody left to ask.
-            row.planned = if has_hope { self.number } else { 0 };
+            may_succeed |= row.coming != 0;
+            // Each read has to find out for itself that a row has no holder left to ask.
+            row.planned = if may_succeed { self.number } else { 0 };
         }
+
         // A stalled node is a last resort, so other holders are looked for meanwhile.
         if is_met && chosen.iter().all(|offer| offer.delay < STALLED_PENALTY) {
             return Ok(());
         }
-        let is_searching = self.search(ticket, column.stripe, has_hope);
-        if has_hope || is_searching || column.need.covered >> index & 1 == 1 {
+        let is_searching = self.search(ticket, column.stripe, may_succeed);
+        if may_succeed || is_searching || column.need.covered >> index & 1 == 1 {
             return Ok(());
         }
         Err(TooFewShards { reachable: column.need.covered.count_ones() as usize })
     }
 
-    /// Gives one shard of a column to a line. Returns whether its request goes out now.
+    /// Assigns one shard of a column to a link. Returns whether its request is sent now.
     fn assign(&mut self, ticket: Ticket, column: &Column, &Offer { index, node, .. }: &Offer) -> bool {
         let now = self.now;
         let bytes = column.span.end - column.span.start;
-        if !self.line(node).has_room(now) || !self.schedule.spend(bytes, now) {
-            self.line(node).queued += bytes;
+        if !self.link(node).has_capacity(now) || !self.schedule.spend(bytes, now) {
+            self.link(node).queued += bytes;
             return false;
         }
-        let line = self.line(node);
-        let expected = line.estimate.delivers_in(bytes, now);
-        let allowed = (LATE_FACTOR * expected).max(Duration::from_secs_f64(bytes as f64 / BRISK_RATE));
-        let late_at = Some(now + line.facts.patience + allowed);
-        line.estimate.asked(bytes, now);
-        line.requests += 1;
+        let link = self.link(node);
+        let expected = link.estimate.delivers_in(bytes, now);
+        let allowed = (LATE_FACTOR * expected).max(Duration::from_secs_f64(bytes as f64 / NEVER_LATE_RATE));
+        let late_at = Some(now + link.facts.patience + allowed);
+        link.estimate.asked(bytes, now);
+        link.requests += 1;
         let request = ShardRequest { stripe: column.stripe, index, node, range: column.span.clone(), expected };
         let call = self.schedule.next_number();
         self.schedule.requests.insert(call, SentRequest { request: request.clone(), late_at });
@@ -336,14 +349,14 @@ impl Planner<'_> {
     }
 
     /// Widens the search for a stripe's holders if it can. Returns whether a search is running.
-    fn search(&mut self, ticket: Ticket, id: StripeId, has_hope: bool) -> bool {
+    fn search(&mut self, ticket: Ticket, id: StripeId, may_succeed: bool) -> bool {
         let call = self.schedule.next_number();
         let Some(stripe) = self.schedule.stripes.get_mut(&id) else { return false };
         if self.schedule.reads[&ticket].may_search
-            && let Some(circle) = stripe.holders.widen(has_hope, self.now)
+            && let Some(scope) = stripe.holders.widen(may_succeed, self.now)
         {
             self.schedule.searches.insert(call, id);
-            self.schedule.actions.push(ReadAction::Search(call, ticket, circle));
+            self.schedule.actions.push(ReadAction::Search(call, ticket, scope));
         }
         stripe.holders.is_searching()
     }

@@ -1,4 +1,5 @@
-//! The fetched bytes of a stripe, by *row*: the blocks at the same offset in all its shards.
+//! Holds the fetched bytes of a stripe for the read schedule, by *row*: the blocks at the same offset in all its
+//! shards.
 //!
 //! Any k blocks of a row give all its data, whichever read has fetched them.
 
@@ -12,6 +13,7 @@ use potluck_proto::stripe::{Scheme, SignedHeader};
 
 use super::choice::{ColumnNeed, ShardSet};
 
+/// The bytes of each shard in one row.
 pub(super) const ROW_LEN: u64 = BLOCK_LEN as u64;
 
 /// The sizes of a stripe, in bytes.
@@ -50,6 +52,7 @@ impl StripeLayout {
     }
 }
 
+/// Returns how many bytes two ranges share.
 pub(super) fn overlap(one: &Range<u64>, other: &Range<u64>) -> u64 {
     one.end.min(other.end).saturating_sub(one.start.max(other.start))
 }
@@ -61,7 +64,7 @@ pub(super) fn rows_of(range: &Range<u64>) -> Range<u64> {
 
 /// Verified bytes of one shard. They may reach beyond the row that holds them.
 #[derive(Debug, Clone)]
-pub(super) struct ShardPiece {
+pub(super) struct ShardSlice {
     pub(super) index: usize,
     pub(super) start: u64,
     pub(super) bytes: Bytes,
@@ -69,7 +72,7 @@ pub(super) struct ShardPiece {
     pub(super) is_detached: bool,
 }
 
-impl ShardPiece {
+impl ShardSlice {
     fn end(&self) -> u64 {
         self.start + self.bytes.len() as u64
     }
@@ -90,11 +93,13 @@ pub(in crate::cluster) enum Segment {
     },
 }
 
+/// The blocks of one row that have arrived, and the reads that wait for them.
 #[derive(Debug, Default)]
 pub(super) struct Row {
-    pieces: Vec<ShardPiece>,
+    slices: Vec<ShardSlice>,
+    /// The shards whose block has arrived.
     pub(super) here: ShardSet,
-    /// The shards that are on their way, and not late.
+    /// The shards that are in flight, and not late.
     pub(super) coming: ShardSet,
     /// The holders whose block in this row is damaged, each with the index of its shard.
     pub(super) damaged: BTreeSet<(usize, NodeId)>,
@@ -112,39 +117,42 @@ impl Row {
         ColumnNeed { k, wanted, covered: self.here | self.coming }
     }
 
-    /// Whether some read waits for more than is here.
+    /// Whether a read waits for a block that can be neither served nor decoded yet.
     pub(super) fn is_awaited(&self, k: usize) -> bool {
         self.wanted.iter().any(|index| !self.gives(*index, k))
     }
 
+    /// Whether the block of shard `index` has arrived or can be decoded.
     pub(super) fn gives(&self, index: usize, k: usize) -> bool {
-        self.here >> index & 1 == 1 || self.pieces.len() >= k
+        self.here >> index & 1 == 1 || self.slices.len() >= k
     }
 
-    pub(super) fn put(&mut self, piece: ShardPiece, k: usize) {
-        if !self.gives(piece.index, k) {
-            self.here |= 1 << piece.index;
-            self.pieces.push(piece);
+    /// Adds a shard's bytes, unless they are no longer needed.
+    pub(super) fn put(&mut self, slice: ShardSlice, k: usize) {
+        if !self.gives(slice.index, k) {
+            self.here |= 1 << slice.index;
+            self.slices.push(slice);
         }
     }
 
-    /// The longest start of a range that this row's pieces give, and its end. The row must [give](Self::gives) it.
+    /// Returns the longest prefix of `range` that this row's slices cover, and its end. `can_serve` must hold for
+    /// `index`.
     pub(super) fn segment(&self, index: usize, range: Range<u64>) -> (Segment, u64) {
-        if let Some(piece) = self.pieces.iter().find(|piece| piece.index == index) {
-            let end = range.end.min(piece.end());
-            return (Segment::Fetched(piece.slice(&(range.start..end))), end);
+        if let Some(slice) = self.slices.iter().find(|slice| slice.index == index) {
+            let end = range.end.min(slice.end());
+            return (Segment::Fetched(slice.slice(&(range.start..end))), end);
         }
-        let end = self.pieces.iter().map(ShardPiece::end).fold(range.end, u64::min);
-        let siblings = self.pieces.iter().map(|piece| (piece.index, piece.slice(&(range.start..end)))).collect();
+        let end = self.slices.iter().map(ShardSlice::end).fold(range.end, u64::min);
+        let siblings = self.slices.iter().map(|slice| (slice.index, slice.slice(&(range.start..end)))).collect();
         (Segment::Coded { index, siblings }, end)
     }
 
-    /// Copies the row's own bytes out of the answers that they came in. Returns how many they are.
+    /// Copies the row's bytes out of the larger replies that hold them, so that those can be freed. Returns their size.
     pub(super) fn detach(&mut self, span: &Range<u64>) -> usize {
-        for piece in self.pieces.iter_mut().filter(|piece| !piece.is_detached) {
-            let bytes = Bytes::copy_from_slice(&piece.slice(span));
-            *piece = ShardPiece { index: piece.index, start: span.start, bytes, is_detached: true };
+        for slice in self.slices.iter_mut().filter(|slice| !slice.is_detached) {
+            let bytes = Bytes::copy_from_slice(&slice.slice(span));
+            *slice = ShardSlice { index: slice.index, start: span.start, bytes, is_detached: true };
         }
-        self.pieces.iter().map(|piece| piece.bytes.len()).sum()
+        self.slices.iter().map(|slice| slice.bytes.len()).sum()
     }
 }

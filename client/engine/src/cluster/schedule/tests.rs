@@ -1,4 +1,4 @@
-//! The schedule against a model of nodes, each of which answers its requests in turn at its own rate.
+//! Tests the read schedule against modelled nodes, each of which answers its requests in turn at its own rate.
 
 use potluck_proto::stripe::Scheme;
 use proptest::collection::vec;
@@ -16,13 +16,13 @@ const MOVED: usize = 100;
 #[derive(Debug, Clone, Copy, PartialEq)]
 enum Home {
     /// At so many bytes per second.
-    Gives(Distance, u64),
+    Serves(Distance, u64),
     Away,
     Hangs,
     HasMovedIt,
 }
 
-const FRIEND: Home = Home::Gives(Distance::Across, 2 * MB);
+const REMOTE: Home = Home::Serves(Distance::Internet, 2 * MB);
 
 fn node(number: usize) -> NodeId {
     NodeId([number as u8; 32])
@@ -53,7 +53,7 @@ impl Model {
     }
 
     fn home(homes: &[Home], node: &NodeId) -> Home {
-        homes.get(usize::from(node.0[0])).copied().unwrap_or(FRIEND)
+        homes.get(usize::from(node.0[0])).copied().unwrap_or(REMOTE)
     }
 
     /// Reads these ranges at once, each with its lead. Returns when each has ended, or `None` if it has failed.
@@ -109,8 +109,8 @@ impl Model {
     }
 
     fn step(&mut self) -> Vec<(Ticket, Result<Vec<Segment>, TooFewShards>)> {
-        let facts = |node: &NodeId| NodeFacts {
-            distance: if let Home::Gives(it, _) = Self::home(&self.homes, node) { it } else { Distance::Across },
+        let facts = |node: &NodeId| ConnectionInfo {
+            distance: if let Home::Serves(it, _) = Self::home(&self.homes, node) { it } else { Distance::Internet },
             round_trip: Some(Duration::ZERO),
             patience: Duration::from_millis(100),
             is_silent: false,
@@ -137,7 +137,7 @@ impl Model {
         let last = self.calls.iter().rfind(|(_, other)| other.as_ref().is_some_and(|it| it.node == request.node));
         let free = last.map_or(self.now, |((time, _), _)| *time);
         let due = match Self::home(&self.homes, &request.node) {
-            Home::Gives(_, rate) => free + Duration::from_secs_f64(request.bytes() as f64 / rate as f64),
+            Home::Serves(_, rate) => free + Duration::from_secs_f64(request.bytes() as f64 / rate as f64),
             Home::Hangs => self.now + Duration::from_secs(15),
             Home::Away | Home::HasMovedIt => self.now,
         };
@@ -152,7 +152,7 @@ impl Model {
             return self.schedule.search_ended(call);
         };
         let answer = match Self::home(&self.homes, &request.node) {
-            Home::Gives(..) => Ok(ShardAnswer {
+            Home::Serves(..) => Ok(ShardReply {
                 bytes: vec![request.index as u8; request.bytes() as usize].into(),
                 damaged_rows: Vec::new(),
             }),
@@ -165,7 +165,7 @@ impl Model {
 
 #[test]
 fn a_short_read_asks_only_for_its_own_block_and_only_once() {
-    let mut model = Model::new(3, MB, &[FRIEND; 5]);
+    let mut model = Model::new(3, MB, &[REMOTE; 5]);
     model.read_all(&[(MB + 5..MB + 10, 0), (MB + 20..MB + 30, 0)]);
     model.read(MB + 40..MB + 50).unwrap();
     assert_eq!(model.asked, [0, ROW_LEN, 0, 0, 0]);
@@ -173,22 +173,22 @@ fn a_short_read_asks_only_for_its_own_block_and_only_once() {
 
 #[test]
 fn a_moved_shard_is_fetched_from_its_new_holder() {
-    let mut model = Model::new(2, MB, &[Home::HasMovedIt, FRIEND, FRIEND]);
+    let mut model = Model::new(2, MB, &[Home::HasMovedIt, REMOTE, REMOTE]);
     model.read(0..10).unwrap();
     assert_eq!(model.asked, [2 * ROW_LEN, 0, 0]);
 }
 
 #[test]
-fn unequal_lines_end_together() {
+fn unequal_links_finish_together() {
     let rates = [MB / 8, MB / 2, MB, 2 * MB, 2 * MB];
-    let mut model = Model::new(2, 8 * MB, &rates.map(|rate| Home::Gives(Distance::Across, rate)));
+    let mut model = Model::new(2, 8 * MB, &rates.map(|rate| Home::Serves(Distance::Internet, rate)));
     let seconds = model.read(0..16 * MB).unwrap().as_secs_f64();
     assert!(seconds < 1.2 * (16 * MB) as f64 / rates.iter().sum::<u64>() as f64, "{seconds}");
 }
 
 #[test]
 fn siblings_that_one_read_has_fetched_serve_the_next() {
-    let mut model = Model::new(3, MB, &[Home::Away, FRIEND, Home::Away, FRIEND, FRIEND]);
+    let mut model = Model::new(3, MB, &[Home::Away, REMOTE, Home::Away, REMOTE, REMOTE]);
     for start in (0..3 * MB).step_by(700_000) {
         model.read(start..(3 * MB).min(start + 700_000)).unwrap();
     }
@@ -199,34 +199,34 @@ fn siblings_that_one_read_has_fetched_serve_the_next() {
 }
 
 #[test]
-fn the_own_node_comes_first_and_a_relay_last() {
-    let relayed = Home::Gives(Distance::Relayed, 100 * MB);
-    let mut model = Model::new(2, 4 * MB, &[relayed, FRIEND, FRIEND, Home::Gives(Distance::House, 20 * MB)]);
+fn a_lan_node_comes_first_and_a_relay_last() {
+    let relayed = Home::Serves(Distance::Relayed, 100 * MB);
+    let mut model = Model::new(2, 4 * MB, &[relayed, REMOTE, REMOTE, Home::Serves(Distance::Lan, 20 * MB)]);
     model.read(0..8 * MB).unwrap();
     assert_eq!([model.asked[0], model.asked[1] + model.asked[2], model.asked[3]], [0, 4 * MB, 4 * MB]);
 }
 
 #[test]
 fn a_holder_that_hangs_is_not_waited_for() {
-    assert!(Model::new(2, MB, &[Home::Hangs, FRIEND, FRIEND]).read(0..10).unwrap() < Duration::from_secs(1));
+    assert!(Model::new(2, MB, &[Home::Hangs, REMOTE, REMOTE]).read(0..10).unwrap() < Duration::from_secs(1));
 }
 
 #[test]
-fn a_read_that_somebody_waits_for_passes_the_read_ahead() {
-    let ended = Model::new(1, 16 * MB, &[FRIEND]).read_all(&[(0..15 * MB, MB), (15 * MB..15 * MB + 10, 0)]);
+fn an_urgent_read_overtakes_the_read_ahead() {
+    let ended = Model::new(1, 16 * MB, &[REMOTE]).read_all(&[(0..15 * MB, MB), (15 * MB..15 * MB + 10, 0)]);
     assert!(ended[1].unwrap() < Duration::from_secs(1) && ended[0].unwrap() > Duration::from_secs(7), "{ended:?}");
 }
 
 #[test]
 fn a_download_limit_is_kept_and_causes_no_second_request() {
-    let mut model = Model { schedule: ReadSchedule::new(Some(MB / 4)), ..Model::new(2, 4 * MB, &[FRIEND; 4]) };
+    let mut model = Model { schedule: ReadSchedule::new(Some(MB / 4)), ..Model::new(2, 4 * MB, &[REMOTE; 4]) };
     assert!((32..34).contains(&model.read(0..8 * MB).unwrap().as_secs()), "{:?}", model.now);
     assert_eq!(model.asked.iter().sum::<u64>(), 8 * MB);
 }
 
 fn any_home() -> impl Strategy<Value = Home> {
-    let distance = prop_oneof![Just(Distance::House), Just(Distance::Across), Just(Distance::Relayed)];
-    let gives = (distance, 16..26).prop_map(|(distance, bits)| Home::Gives(distance, 1_u64 << bits));
+    let distance = prop_oneof![Just(Distance::Lan), Just(Distance::Internet), Just(Distance::Relayed)];
+    let gives = (distance, 16..26).prop_map(|(distance, bits)| Home::Serves(distance, 1_u64 << bits));
     prop_oneof![3 => gives, 2 => Just(Home::Away), 1 => Just(Home::Hangs), 1 => Just(Home::HasMovedIt)]
 }
 

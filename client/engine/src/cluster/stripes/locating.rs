@@ -1,4 +1,4 @@
-//! Finds out which nodes hold some stripes' shards. Nothing is proved: this believes what nodes say.
+//! Finds out which nodes hold the shards of some stripes, for `potluck stat`. The nodes' replies are taken on trust.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,7 +13,7 @@ use crate::cluster::missing::ASKED_AT_ONCE;
 pub(crate) struct Locations {
     /// How many of the shards each node holds.
     pub(crate) shards: BTreeMap<NodeId, u64>,
-    /// How many more nodes the weakest stripe can lose. `None` if it cannot be read now.
+    /// How many more node failures the weakest stripe tolerates. `None` if it cannot be read now.
     pub(crate) may_fail: Option<usize>,
     /// The members that did not answer.
     pub(crate) silent: BTreeSet<NodeId>,
@@ -29,25 +29,36 @@ struct StripeHolders {
 }
 
 impl StripeHolders {
-    /// Too careful only where two nodes hold the same shard, which passes.
+    /// Returns how many holders may fail, assuming that those with the most shards fail first. The result is too low
+    /// only while two nodes hold the same shard, which is temporary.
     fn may_fail(&self) -> Option<usize> {
-        let mut left = BTreeSet::from_iter(self.indices.iter().flatten()).len().checked_sub(self.needed)?;
-        let mut held = Vec::from_iter(self.indices.iter().map(BTreeSet::len));
-        held.sort_unstable();
-        let is_spared = |shards: &usize| left.checked_sub(*shards).map(|rest| left = rest).is_some();
-        (self.needed > 0).then_some(held.into_iter().rev().take_while(is_spared).count())
+        if self.needed == 0 {
+            return None;
+        }
+        let distinct_shards = BTreeSet::from_iter(self.indices.iter().flatten()).len();
+        let mut spare = distinct_shards.checked_sub(self.needed)?;
+        let mut shard_counts = Vec::from_iter(self.indices.iter().map(BTreeSet::len));
+        shard_counts.sort_unstable();
+
+        let mut failures = 0;
+        for shards in shard_counts.into_iter().rev() {
+            let Some(rest) = spare.checked_sub(shards) else { break };
+            spare = rest;
+            failures += 1;
+        }
+        Some(failures)
     }
 }
 
 impl Cluster {
-    /// Asks all members that are not known to be away.
+    /// Asks all members that are not known to be away for their shards of these stripes.
     pub(crate) async fn locate(&self, stripes: &[StripeId]) -> Locations {
         let members = self.members().view().holders();
         let silent = members.iter().copied().filter(|node| self.is_away(node)).collect();
         let mut found = Locations { silent, may_fail: Some(SHARDS_LIMIT), ..Locations::default() };
-        for some in stripes.chunks(ASKED_AT_ONCE) {
-            let mut holders = vec![StripeHolders::default(); some.len()];
-            for (node, holdings) in self.holdings_of_members(some, &mut found.silent).await {
+        for batch in stripes.chunks(ASKED_AT_ONCE) {
+            let mut holders = vec![StripeHolders::default(); batch.len()];
+            for (node, holdings) in self.holdings_of_members(batch, &mut found.silent).await {
                 let held = holders.iter_mut().zip(holdings).filter(|(_, it)| !it.live.is_empty());
                 for (stripe, holding) in held {
                     let indices = BTreeSet::from_iter(holding.live.into_iter().take(SHARDS_LIMIT));

@@ -1,4 +1,4 @@
-//! Nodes that keep shards and heads in memory, and misbehave when told to.
+//! Fake nodes for tests. They keep shards and heads in memory, and can be set to misbehave.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -379,7 +379,7 @@ impl World {
         client
     }
 
-    /// Gives the vault a quota: clients hear of it when they connect.
+    /// Gives the vault a quota. Clients receive it when they connect.
     pub(crate) fn set_quota(&self, bytes: u64) {
         for (_, fake) in self.nodes.values() {
             let mut table = fake.table();
@@ -392,7 +392,7 @@ impl World {
         self.nodes[&node].1.state().fault = fault;
     }
 
-    /// Switches a machine off, and lets the others know.
+    /// Stops a node, and makes the others report it down.
     pub(crate) fn kill(&self, node: NodeId) {
         self.nodes[&node].0.abort();
         for (_, fake) in self.nodes.values() {

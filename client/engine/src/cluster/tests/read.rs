@@ -42,20 +42,20 @@ async fn ranges_and_wholes_are_read_without_knowing_the_header() {
 }
 
 #[tokio::test]
-async fn wrong_bytes_are_never_returned_and_their_holder_is_told() {
+async fn wrong_bytes_are_never_returned_and_their_holder_is_notified() {
     let world = World::new(6);
     let (header, data) = stored(&world, "2+2").await;
     let homes = world.homes(&header);
     for bad in [0, 1] {
         world.set(homes[bad], Fault::WrongBytes);
-        let until_told = async {
+        let until_notified = async {
             // On a busy machine, other shards can complete a read before the wrong bytes arrive.
             while world.nodes[&homes[bad]].1.state().checks == 0 {
                 reads_everything(&world.client().await, &header, &data).await;
                 tokio::task::yield_now().await;
             }
         };
-        tokio::time::timeout(std::time::Duration::from_secs(60), until_told).await.unwrap();
+        tokio::time::timeout(std::time::Duration::from_secs(60), until_notified).await.unwrap();
     }
 }
 
@@ -102,7 +102,7 @@ async fn a_sound_shard_that_is_not_the_one_asked_for_is_never_returned() {
 }
 
 #[tokio::test]
-async fn silent_and_denying_holders_are_gone_round() {
+async fn silent_and_denying_holders_are_bypassed() {
     let world = World::new(6);
     let (header, data) = stored(&world, "2+2").await;
     let homes = world.homes(&header);

@@ -1,4 +1,4 @@
-//! The schedule on modelled lines, whose stripes share them evenly.
+//! Tests the write schedule on modelled links, which their stripes share evenly.
 
 use super::*;
 
@@ -6,7 +6,7 @@ const SHARD: usize = 6_000_000;
 const MBIT: f64 = 125_000.0;
 const STEP: Duration = Duration::from_millis(50);
 
-/// A stripe in the model: the bytes that it has left on its present line, and its helper.
+/// A stripe in the model: the bytes that remain on its current link, and its helper.
 struct Moving {
     ticket: Ticket,
     left: Option<f64>,
@@ -19,8 +19,8 @@ fn node(number: usize) -> NodeId {
     NodeId([number as u8; 32])
 }
 
-/// The time for so many `stripes` of 2+2 from a line of 20 Mbit/s, as a part of that for sending them directly.
-fn time_beside_direct(stripes: usize, helpers: &[f64]) -> f64 {
+/// Returns the time for `stripes` of 2+2 over 20 Mbit/s, as a fraction of the time for sending them directly.
+fn time_relative_to_direct(stripes: usize, helpers: &[f64]) -> f64 {
     let offer = |number| Offer { node: node(number), shards: 2, round_trip: Duration::from_millis(40) };
     let offers = Vec::from_iter((0..helpers.len()).map(offer));
     let began = Instant::now();
@@ -28,7 +28,7 @@ fn time_beside_direct(stripes: usize, helpers: &[f64]) -> f64 {
     let mut all = Vec::<Moving>::new();
     let mut now = began;
     let mut made = 0;
-    let load = |is_followed| Load { data: 2 * SHARD, shard: SHARD, far: 3, is_followed };
+    let load = |is_followed| StripeLoad { data: 2 * SHARD, shard: SHARD, far: 3, is_followed };
     while made < stripes || !all.is_empty() {
         if made < stripes && all.len() < 6 && all.iter().filter(|it| !it.is_handed_over).count() < 3 {
             made += 1;
@@ -55,7 +55,7 @@ fn time_beside_direct(stripes: usize, helpers: &[f64]) -> f64 {
             } else if left <= 0.0 && line.is_none() && it.helper.is_some() {
                 schedule.left(it.ticket, now);
                 (it.left, it.is_handed_over) = (Some(2.0 * SHARD as f64), true);
-                it.until = Some(now + schedule.patience(&load(true)));
+                it.until = Some(now + schedule.time_limit(&load(true)));
             } else if left <= 0.0 {
                 schedule.left(it.ticket, now);
                 schedule.helped(it.ticket, 0, now);
@@ -72,16 +72,16 @@ fn time_beside_direct(stripes: usize, helpers: &[f64]) -> f64 {
 #[test]
 fn enough_helpers_save_nearly_a_third() {
     for helpers in [&[20.0, 20.0, 20.0][..], &[1.0, 5.0, 10.0, 20.0], &[10.0, 10.0, 5.0], &[100.0]] {
-        let time = time_beside_direct(60, helpers);
+        let time = time_relative_to_direct(60, helpers);
         assert!(time < 0.76, "{helpers:?}: {time}");
     }
 }
 
 #[test]
-fn no_helpers_make_a_long_job_slower_by_much() {
+fn slow_helpers_barely_delay_a_long_job() {
     let rates = [0.2, 1.0, 2.0, 4.0, 8.0, 40.0];
     for (first, second) in rates.iter().flat_map(|first| rates.map(|second| (*first, second))) {
-        let time = time_beside_direct(60, &[first, second]);
+        let time = time_relative_to_direct(60, &[first, second]);
         assert!(time < 1.05, "{first} and {second}: {time}");
     }
 }
@@ -89,13 +89,13 @@ fn no_helpers_make_a_long_job_slower_by_much() {
 #[test]
 fn a_short_job_goes_directly() {
     for stripes in 1..=2 {
-        let time = time_beside_direct(stripes, &[1.0, 20.0]);
+        let time = time_relative_to_direct(stripes, &[1.0, 20.0]);
         assert!((0.99..1.03).contains(&time), "{stripes}: {time}");
     }
 }
 
-/// A schedule that has measured a line of 20 Mbit/s, and the time then.
-fn measured(load: Load) -> (WriteSchedule, Instant) {
+/// Returns a schedule that has measured an uplink of 20 Mbit/s, and the current time.
+fn measured(load: StripeLoad) -> (WriteSchedule, Instant) {
     let mut schedule = WriteSchedule::default();
     let began = Instant::now();
     let ticket = schedule.arrive(load, began);
@@ -107,8 +107,8 @@ fn measured(load: Load) -> (WriteSchedule, Instant) {
 }
 
 #[test]
-fn a_helper_rests_for_its_own_faults_only_and_ever_longer() {
-    let load = Load { data: 2 * SHARD, shard: SHARD, far: 3, is_followed: true };
+fn a_helper_backs_off_exponentially_and_only_for_its_own_faults() {
+    let load = StripeLoad { data: 2 * SHARD, shard: SHARD, far: 3, is_followed: true };
     let (mut schedule, now) = measured(load);
     let offers = [Offer { node: node(0), shards: 2, round_trip: Duration::ZERO }];
     let mut helps = |now, missing| {
@@ -119,13 +119,16 @@ fn a_helper_rests_for_its_own_faults_only_and_ever_longer() {
         [before, ticket].into_iter().for_each(|ticket| schedule.forget(ticket, now));
         helper.is_some()
     };
-    assert_eq!([helps(now, 1), helps(now, 2), helps(now + REST / 2, 0)], [true, true, false]);
-    assert_eq!([helps(now + REST, 2), helps(now + 2 * REST, 0), helps(now + 3 * REST, 0)], [true, false, true]);
+    assert_eq!([helps(now, 1), helps(now, 2), helps(now + FAILURE_BACKOFF / 2, 0)], [true, true, false]);
+    assert_eq!(
+        [helps(now + FAILURE_BACKOFF, 2), helps(now + 2 * FAILURE_BACKOFF, 0), helps(now + 3 * FAILURE_BACKOFF, 0)],
+        [true, false, true]
+    );
 }
 
 #[test]
 fn a_slow_handover_is_the_helpers_fault_only_if_a_later_stripe_was_faster() {
-    let load = Load { data: 2 * SHARD, shard: SHARD, far: 3, is_followed: true };
+    let load = StripeLoad { data: 2 * SHARD, shard: SHARD, far: 3, is_followed: true };
     let offers = [Offer { node: node(0), shards: 2, round_trip: Duration::ZERO }];
     for is_overtaken in [false, true] {
         let (mut schedule, now) = measured(load);
@@ -142,7 +145,7 @@ fn a_slow_handover_is_the_helpers_fault_only_if_a_later_stripe_was_faster() {
 
 #[test]
 fn a_far_helper_saves_nothing_on_a_short_stripe() {
-    let load = Load { data: 2 * SHARD / 10, shard: SHARD / 10, far: 3, is_followed: true };
+    let load = StripeLoad { data: 2 * SHARD / 10, shard: SHARD / 10, far: 3, is_followed: true };
     let (mut schedule, now) = measured(load);
     let offers = [Offer { node: node(0), shards: 2, round_trip: Duration::from_millis(200) }];
     let tickets = [(); 2].map(|()| schedule.arrive(load, now));

@@ -1,8 +1,9 @@
 //! Decides which node gets which shard of a stripe as nodes accept, refuse, lag or fail. Sends nothing.
 //!
-//! Shard i goes to the i-th node of the walk. A home that is down, fails, refuses, is slow or stays silent is replaced
-//! by the next node after the n-th. Each node gets one shard, so n stored shards are on n distinct nodes. With no spare
-//! left, the put waits for slow nodes but not for those that have been silent for long.
+//! Shard i goes to the i-th node of the stripe's preference list, its home. A home that is down, fails, refuses, is
+//! slow or stays silent is replaced by a *spare*: the next node after the n-th. Each node gets one shard, so n stored
+//! shards are on n distinct nodes. With no spare left, the put waits for slow nodes but not for those that have long
+//! been silent.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -11,13 +12,13 @@ use potluck_proto::id::NodeId;
 use potluck_proto::stripe::Scheme;
 use tokio::time::Instant;
 
-use super::calls::{GONE, SILENT};
+use super::calls::{GIVE_UP_AFTER, SUSPECT_AFTER};
 
 /// Most attempts per node.
-const TRIES: u32 = 3;
+const MAX_ATTEMPTS: u32 = 3;
 
 /// A node is slow only if it takes this many times as long as the slowest success, since a slow uplink delays all.
-const SLOWER: u32 = 2;
+const SLOW_FACTOR: u32 = 2;
 
 /// How a node failed to take its shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -41,54 +42,73 @@ pub(super) enum Verdict {
     TooFew,
 }
 
+/// What a put has done with one node. `index` is the shard's, and `gone` means that the node has long been silent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum State {
-    Fresh,
+enum CandidateState {
+    Untried,
     Sending { index: usize, since: Instant, slow: bool, gone: bool },
-    Took { index: usize },
+    Stored { index: usize },
     Waiting { index: usize, until: Instant, failure: Failure },
-    Out,
+    Excluded,
 }
 
+/// How far one shard has got.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum ShardProgress {
+    /// The shard is neither stored nor in flight.
+    Unassigned,
+    /// The shard is in flight, but only to slow nodes.
+    Slow,
+    /// The shard is stored, or in flight to a node that is not slow.
+    OnTrack,
+}
 #[derive(Debug, Clone)]
 struct Candidate {
     node: NodeId,
+    /// The node is believed to be up and to accept shards.
     ready: bool,
-    state: State,
+    state: CandidateState,
     tries: u32,
 }
 
 /// A put in progress.
 #[derive(Debug, Clone)]
-pub(super) struct Placing {
+pub(super) struct Placement {
     scheme: Scheme,
     candidates: Vec<Candidate>,
     /// The duration of the slowest success.
     longest: Duration,
 }
 
-/// Puts `vetted` nodes that are ready in the place of other homes, until k + 1 shards go to such nodes. The stripe is
-/// then readable without the new machines and their inviter. A displaced home is a spare, and gets a copy later.
-pub(super) fn prefer_vetted(scheme: Scheme, walk: &mut Vec<(NodeId, bool)>, vetted: impl Iterator<Item = NodeId>) {
+/// Swaps ready `vetted` nodes in for other homes, until k + 1 shards go to vetted nodes. The stripe is then readable
+/// without the unvetted nodes and their inviter. A displaced home becomes a spare, and gets its shard later.
+pub(super) fn prefer_vetted(
+    scheme: Scheme,
+    preference_list: &mut Vec<(NodeId, bool)>,
+    vetted: impl Iterator<Item = NodeId>,
+) {
     let mut vetted = BTreeSet::from_iter(vetted);
-    let n = scheme.n().min(walk.len());
-    let mut places = Vec::from_iter((0..n).filter(|at| !vetted.contains(&walk[*at].0)));
-    places.sort_by_key(|at| walk[*at].1);
-    places.truncate((scheme.k() + 1).saturating_sub(n - places.len()));
-    let mut spares = Vec::from_iter((0..walk.len()).filter(|at| vetted.remove(&walk[*at].0) && *at >= n));
-    // A flood of new machines may have pushed them off the walk.
-    for node in vetted.into_iter().take(places.len()) {
-        spares.push(walk.len());
-        walk.push((node, true));
+    let n = scheme.n().min(preference_list.len());
+    let mut positions = Vec::from_iter((0..n).filter(|at| !vetted.contains(&preference_list[*at].0)));
+    positions.sort_by_key(|at| preference_list[*at].1);
+    positions.truncate((scheme.k() + 1).saturating_sub(n - positions.len()));
+    let mut spares =
+        Vec::from_iter((0..preference_list.len()).filter(|at| vetted.remove(&preference_list[*at].0) && *at >= n));
+    // A flood of new nodes may have pushed the vetted ones off the preference list.
+    for node in vetted.into_iter().take(positions.len()) {
+        spares.push(preference_list.len());
+        preference_list.push((node, true));
     }
-    places.into_iter().zip(spares).for_each(|(place, spare)| walk.swap(place, spare));
+    for (position, spare) in positions.into_iter().zip(spares) {
+        preference_list.swap(position, spare);
+    }
 }
 
-impl Placing {
-    /// A put along `walk`. Each node's flag says whether it is known to be up and accepting shards.
-    pub(super) fn new(scheme: Scheme, walk: impl IntoIterator<Item = (NodeId, bool)>) -> Self {
-        let candidate = |(node, ready)| Candidate { node, ready, state: State::Fresh, tries: 0 };
-        Self { scheme, candidates: walk.into_iter().map(candidate).collect(), longest: Duration::ZERO }
+impl Placement {
+    /// Starts a put along a preference list. Each node's flag says whether it is known to be up and accepting shards.
+    pub(super) fn new(scheme: Scheme, preference_list: impl IntoIterator<Item = (NodeId, bool)>) -> Self {
+        let candidate = |(node, ready)| Candidate { node, ready, state: CandidateState::Untried, tries: 0 };
+        Self { scheme, candidates: preference_list.into_iter().map(candidate).collect(), longest: Duration::ZERO }
     }
 
     /// Returns the next shard to send and its node, and marks it as in flight.
@@ -97,38 +117,44 @@ impl Placing {
         let found = (0..n).find_map(|index| Some((index, self.candidate_for(index, now)?)));
         // Whether the last resort is needed shows only once all other shards are in flight.
         let found = found.or_else(|| {
-            let short = self.short();
-            (0..n).filter(|_| short).find_map(|index| Some((index, self.last_resort(index, now)?)))
+            if !self.has_too_few() {
+                return None;
+            }
+            (0..n).find_map(|index| Some((index, self.last_resort(index, now)?)))
         });
         let (index, position) = found?;
         let candidate = &mut self.candidates[position];
         candidate.tries += 1;
-        candidate.state = State::Sending { index, since: now, slow: false, gone: false };
+        candidate.state = CandidateState::Sending { index, since: now, slow: false, gone: false };
         Some((index, candidate.node))
     }
 
-    /// Whether shard `index` is taken or being sent; `None` if neither, `Some(true)` if it is being sent slowly.
-    fn sender(&self, index: usize) -> Option<bool> {
-        let mut sender = None;
+    fn progress(&self, index: usize) -> ShardProgress {
+        let mut progress = ShardProgress::Unassigned;
         for candidate in &self.candidates {
             match candidate.state {
-                State::Took { index: taken } if taken == index => return Some(false),
-                State::Sending { index: sent, slow: false, .. } if sent == index => return Some(false),
-                State::Sending { index: sent, slow: true, .. } if sent == index => sender = Some(true),
+                CandidateState::Stored { index: taken } if taken == index => return ShardProgress::OnTrack,
+                CandidateState::Sending { index: sent, slow: false, .. } if sent == index => {
+                    return ShardProgress::OnTrack;
+                }
+                CandidateState::Sending { index: sent, slow: true, .. } if sent == index => {
+                    progress = ShardProgress::Slow
+                }
                 _ => {}
             }
         }
-        sender
+        progress
     }
 
+    /// Returns the position of the node that should get shard `index` now, if any.
     fn candidate_for(&self, index: usize, now: Instant) -> Option<usize> {
         let n = self.scheme.n();
-        let sender = self.sender(index);
+        let progress = self.progress(index);
         // If most nodes are slow, our own uplink is the cause, and sending more would make it worse.
-        if sender == Some(false) || (sender == Some(true) && 2 * self.taken().len() < n) {
+        if progress == ShardProgress::OnTrack || (progress == ShardProgress::Slow && 2 * self.taken().len() < n) {
             return None;
         }
-        let usable = |candidate: &Candidate| candidate.ready && candidate.state == State::Fresh;
+        let usable = |candidate: &Candidate| candidate.ready && candidate.state == CandidateState::Untried;
         if self.candidates.get(index).is_some_and(usable) {
             return Some(index);
         }
@@ -136,33 +162,33 @@ impl Placing {
             return Some(n + spare);
         }
         // The slow node may still succeed, and nodes that have failed are no better.
-        if sender.is_some() { None } else { self.retry(index, now, |failure| failure == Failure::Busy) }
+        if progress == ShardProgress::Slow { None } else { self.retry(index, now, |failure| failure == Failure::Busy) }
     }
 
     /// A failed or absent node for shard `index`. These cost time, so they are used only when too few others remain.
     fn last_resort(&self, index: usize, now: Instant) -> Option<usize> {
-        if self.sender(index).is_some() {
+        if self.progress(index) != ShardProgress::Unassigned {
             return None;
         }
-        let fresh = |candidate: &Candidate| candidate.state == State::Fresh;
+        let fresh = |candidate: &Candidate| candidate.state == CandidateState::Untried;
         self.retry(index, now, |_| true).or_else(|| self.candidates.iter().position(fresh))
     }
 
     /// A node to retry with shard `index`. Prefers the one tried with it before, which may already have it.
     fn retry(&self, index: usize, now: Instant, which: impl Fn(Failure) -> bool) -> Option<usize> {
         let waiting = |candidate: &Candidate| match candidate.state {
-            State::Waiting { index, until, failure } if until <= now && which(failure) => Some(index),
+            CandidateState::Waiting { index, until, failure } if until <= now && which(failure) => Some(index),
             _ => None,
         };
         let same = self.candidates.iter().position(|candidate| waiting(candidate) == Some(index));
         same.or_else(|| self.candidates.iter().position(|candidate| waiting(candidate).is_some()))
     }
 
-    /// Whether shards taken and being sent are too few even for a degraded put.
-    fn short(&self) -> bool {
+    /// Whether the shards stored and in flight are too few even for a degraded put.
+    fn has_too_few(&self) -> bool {
         let mut indices = [false; potluck_proto::stripe::SHARDS_LIMIT];
         for candidate in &self.candidates {
-            if let State::Took { index } | State::Sending { index, .. } = candidate.state {
+            if let CandidateState::Stored { index } | CandidateState::Sending { index, .. } = candidate.state {
                 indices[index] = true;
             }
         }
@@ -173,20 +199,20 @@ impl Placing {
         self.candidates.iter_mut().find(|candidate| candidate.node == node)
     }
 
-    /// A node has its shard on disk.
+    /// Records that a node has its shard on disk.
     pub(super) fn took(&mut self, node: NodeId, now: Instant) {
         if let Some(candidate) = self.find(node)
-            && let State::Sending { index, since, .. } = candidate.state
+            && let CandidateState::Sending { index, since, .. } = candidate.state
         {
-            candidate.state = State::Took { index };
+            candidate.state = CandidateState::Stored { index };
             self.longest = self.longest.max(now.saturating_duration_since(since));
         }
     }
 
-    /// A node has proved a shard that a helper has brought it.
+    /// Records that a node has proved a shard that a helper delivered.
     pub(super) fn proved(&mut self, index: usize, node: NodeId) {
         if let Some(candidate) = self.find(node) {
-            candidate.state = State::Took { index };
+            candidate.state = CandidateState::Stored { index };
         }
     }
 
@@ -199,30 +225,30 @@ impl Placing {
     /// Marks pending nodes as slow, which allows a hedge. A node is slow if it is silent, or takes longer than both
     /// `usual` and the others. `silence` is [`Endpoint::silence`](potluck_net::Endpoint::silence).
     pub(super) fn look(&mut self, now: Instant, usual: Duration, silence: impl Fn(&NodeId) -> Duration) {
-        let usual = usual.max(self.longest * SLOWER);
+        let usual = usual.max(self.longest * SLOW_FACTOR);
         for candidate in &mut self.candidates {
-            if let State::Sending { since, slow, gone, .. } = &mut candidate.state {
+            if let CandidateState::Sending { since, slow, gone, .. } = &mut candidate.state {
                 let silence = silence(&candidate.node);
-                *slow = silence >= SILENT || now.saturating_duration_since(*since) >= usual;
-                *gone = silence >= GONE;
+                *slow = silence >= SUSPECT_AFTER || now.saturating_duration_since(*since) >= usual;
+                *gone = silence >= GIVE_UP_AFTER;
             }
         }
     }
 
     /// Nodes that were sent a shard and have not answered.
     pub(super) fn sending(&self) -> impl Iterator<Item = NodeId> {
-        let sending = |candidate: &&Candidate| matches!(candidate.state, State::Sending { .. });
+        let sending = |candidate: &&Candidate| matches!(candidate.state, CandidateState::Sending { .. });
         self.candidates.iter().filter(sending).map(|candidate| candidate.node)
     }
 
-    /// A node did not accept its shard. `retry` is the earliest time to ask it again.
+    /// Records that a node did not accept its shard. `retry` is the earliest time to ask it again.
     pub(super) fn failed(&mut self, node: NodeId, failure: Failure, retry: Instant) {
         let Some(candidate) = self.find(node) else { return };
-        let State::Sending { index, .. } = candidate.state else { return };
-        candidate.state = if failure == Failure::Refused || candidate.tries >= TRIES {
-            State::Out
+        let CandidateState::Sending { index, .. } = candidate.state else { return };
+        candidate.state = if failure == Failure::Refused || candidate.tries >= MAX_ATTEMPTS {
+            CandidateState::Excluded
         } else {
-            State::Waiting { index, until: retry, failure }
+            CandidateState::Waiting { index, until: retry, failure }
         };
     }
 
@@ -230,15 +256,16 @@ impl Placing {
         self.candidates.iter().find(|candidate| candidate.node == node).map_or(0, |candidate| candidate.tries)
     }
 
-    /// When the next retry becomes due. One that is due by `now` has no shard to take, and waits for an answer.
+    /// Returns when the next retry becomes due. A retry that is due by `now` has no shard to take until a reply
+    /// arrives.
     pub(super) fn wake(&self, now: Instant) -> Option<Instant> {
         self.retries().filter(|due| *due > now).min()
     }
 
     fn retries(&self) -> impl Iterator<Item = Instant> {
-        let short = self.short();
+        let has_too_few = self.has_too_few();
         self.candidates.iter().filter_map(move |candidate| match candidate.state {
-            State::Waiting { until, failure, .. } if short || failure == Failure::Busy => Some(until),
+            CandidateState::Waiting { until, failure, .. } if has_too_few || failure == Failure::Busy => Some(until),
             _ => None,
         })
     }
@@ -247,19 +274,19 @@ impl Placing {
     pub(super) fn taken(&self) -> Vec<(usize, NodeId)> {
         let mut taken = std::collections::BTreeMap::new();
         for candidate in &self.candidates {
-            if let State::Took { index } = candidate.state {
+            if let CandidateState::Stored { index } = candidate.state {
                 taken.entry(index).or_insert(candidate.node);
             }
         }
         taken.into_iter().collect()
     }
 
-    /// The result, once [`Placing::next`] returns nothing; `None` while the put continues.
+    /// The result, once [`Placement::next`] returns nothing; `None` while the put continues.
     pub(super) fn verdict(&self) -> Option<Verdict> {
         if self.taken().len() == self.scheme.n() {
             return Some(Verdict::Whole);
         }
-        let sending = |candidate: &Candidate| matches!(candidate.state, State::Sending { gone: false, .. });
+        let sending = |candidate: &Candidate| matches!(candidate.state, CandidateState::Sending { gone: false, .. });
         if self.candidates.iter().any(sending) || self.retries().next().is_some() {
             return None;
         }
@@ -291,19 +318,19 @@ mod tests {
         NodeId([number as u8; 32])
     }
 
-    fn placing(scheme: &str, ready: &[bool]) -> Placing {
+    fn placement(scheme: &str, ready: &[bool]) -> Placement {
         let scheme = scheme.parse().unwrap();
-        Placing::new(scheme, ready.iter().enumerate().map(|(number, &ready)| (node(number), ready)))
+        Placement::new(scheme, ready.iter().enumerate().map(|(number, &ready)| (node(number), ready)))
     }
 
-    fn all(placing: &mut Placing, now: Instant) -> Vec<(usize, NodeId)> {
-        std::iter::from_fn(|| placing.next(now)).collect()
+    fn all(placement: &mut Placement, now: Instant) -> Vec<(usize, NodeId)> {
+        std::iter::from_fn(|| placement.next(now)).collect()
     }
 
     #[tokio::test]
     async fn each_home_gets_its_index() {
         let now = Instant::now();
-        let mut put = placing("2+2", &[true; 6]);
+        let mut put = placement("2+2", &[true; 6]);
         assert_eq!(all(&mut put, now), (0..4).map(|index| (index, node(index))).collect::<Vec<_>>());
         (0..3).for_each(|number| put.took(node(number), now));
         assert_eq!(put.verdict(), None);
@@ -314,7 +341,7 @@ mod tests {
     #[tokio::test]
     async fn down_slow_full_and_failed_homes_are_replaced_in_walk_order() {
         let now = Instant::now();
-        let mut put = placing("2+2", &[true, false, true, true, true, true, true, true]);
+        let mut put = placement("2+2", &[true, false, true, true, true, true, true, true]);
         assert_eq!(all(&mut put, now), [(0, node(0)), (1, node(4)), (2, node(2)), (3, node(3))]);
         put.failed(node(2), Failure::Refused, now);
         assert_eq!(all(&mut put, now), [(2, node(5))]);
@@ -330,37 +357,37 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn those_that_keep_silent_are_replaced_and_then_not_waited_for() {
+    async fn silent_nodes_are_replaced_and_then_not_waited_for() {
         let now = Instant::now();
-        let mut put = placing("2+2", &[true; 5]);
+        let mut put = placement("2+2", &[true; 5]);
         all(&mut put, now);
         let all_heard = |_: &NodeId| Duration::ZERO;
         let quiet = |silence, who: &'static [usize]| {
             move |asked: &NodeId| if who.iter().any(|who| node(*who) == *asked) { silence } else { Duration::ZERO }
         };
-        put.look(now, USUAL, quiet(SILENT, &[1]));
+        put.look(now, USUAL, quiet(SUSPECT_AFTER, &[1]));
         assert_eq!((all(&mut put, now), put.verdict()), (vec![], None), "it may be this side that hears nothing");
         [0, 2, 3].into_iter().for_each(|number| put.took(node(number), now));
         assert_eq!((all(&mut put, now), put.verdict()), (vec![(1, node(4))], None));
-        put.look(now, USUAL, quiet(SILENT, &[1, 4]));
+        put.look(now, USUAL, quiet(SUSPECT_AFTER, &[1, 4]));
         assert_eq!((all(&mut put, now), put.verdict()), (vec![], None), "they may be busy");
-        put.look(now, USUAL, quiet(GONE, &[1, 4]));
+        put.look(now, USUAL, quiet(GIVE_UP_AFTER, &[1, 4]));
         assert_eq!((put.sending().count(), put.verdict()), (2, Some(Verdict::Degraded)));
         put.look(now, USUAL, all_heard);
         assert_eq!((put.sending().count(), put.verdict()), (2, None), "they are heard again");
         // With too few shards stored, the put waits for every node.
-        let mut put = placing("2+2", &[true; 4]);
+        let mut put = placement("2+2", &[true; 4]);
         all(&mut put, now);
         [0, 2].into_iter().for_each(|number| put.took(node(number), now));
-        put.look(now, USUAL, quiet(GONE, &[1, 3]));
+        put.look(now, USUAL, quiet(GIVE_UP_AFTER, &[1, 3]));
         assert_eq!((all(&mut put, now), put.verdict()), (vec![], None));
     }
 
     #[tokio::test]
-    async fn over_a_slow_line_nobody_is_slow() {
+    async fn a_slow_uplink_marks_no_node_as_slow() {
         let now = Instant::now();
         let minute = Duration::from_secs(60);
-        let mut put = placing("2+2", &[true; 5]);
+        let mut put = placement("2+2", &[true; 5]);
         all(&mut put, now);
         [0, 1].into_iter().for_each(|number| put.took(node(number), now + minute));
         put.look(now + minute * 3 / 2, USUAL, |_| Duration::ZERO);
@@ -373,7 +400,7 @@ mod tests {
     #[tokio::test]
     async fn too_few_nodes_up_is_degraded_without_reaching_for_the_others() {
         let now = Instant::now();
-        let mut put = placing("2+2", &[true, false, true, true, false]);
+        let mut put = placement("2+2", &[true, false, true, true, false]);
         assert_eq!(all(&mut put, now), [(0, node(0)), (2, node(2)), (3, node(3))]);
         [0, 2, 3].into_iter().for_each(|number| put.took(node(number), now));
         assert_eq!(put.next(now), None);
@@ -381,9 +408,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn those_away_are_the_last_resort_and_too_few_is_said() {
+    async fn absent_nodes_are_the_last_resort() {
         let now = Instant::now();
-        let mut put = placing("2+2", &[true, false, true, false]);
+        let mut put = placement("2+2", &[true, false, true, false]);
         assert_eq!(all(&mut put, now), [(0, node(0)), (2, node(2)), (1, node(1))]);
         [0, 2].into_iter().for_each(|number| put.took(node(number), now));
         put.failed(node(1), Failure::Refused, now);
@@ -399,7 +426,7 @@ mod tests {
     #[tokio::test]
     async fn a_busy_node_is_asked_again_and_a_lost_one_only_if_it_must_be() {
         let now = Instant::now();
-        let mut put = placing("1+2", &[true; 3]);
+        let mut put = placement("1+2", &[true; 3]);
         all(&mut put, now);
         put.took(node(0), now);
         put.failed(node(1), Failure::Busy, now + Duration::from_secs(1));
@@ -413,7 +440,7 @@ mod tests {
     #[tokio::test]
     async fn a_busy_node_whose_shard_is_on_its_way_elsewhere_wakes_nobody() {
         let now = Instant::now();
-        let mut put = placing("1+1", &[true; 3]);
+        let mut put = placement("1+1", &[true; 3]);
         all(&mut put, now);
         put.failed(node(1), Failure::Busy, now + USUAL);
         assert_eq!(all(&mut put, now), [(1, node(2))]);
@@ -423,16 +450,16 @@ mod tests {
     proptest! {
         /// A put always ends, no node gets two shards, and the verdict matches the stored shards.
         #[test]
-        fn every_put_ends_and_says_the_truth(
+        fn every_put_ends_with_a_correct_verdict(
             k in 1usize..5, m in 0usize..4, ready in proptest::collection::vec(any::<bool>(), 1..12),
-            fates in proptest::collection::vec(0u8..5, 256),
+            outcomes in proptest::collection::vec(0u8..5, 256),
         ) {
             let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
             let _guard = runtime.enter();
             let mut now = Instant::now();
             let scheme = Scheme::new(k, m).unwrap();
-            let mut put = Placing::new(scheme, ready.iter().enumerate().map(|(number, &ready)| (node(number), ready)));
-            let mut fates = fates.into_iter().cycle();
+            let mut put = Placement::new(scheme, ready.iter().enumerate().map(|(number, &ready)| (node(number), ready)));
+            let mut outcomes = outcomes.into_iter().cycle();
             let (mut sending, mut steps) = (Vec::new(), 0);
             let verdict = loop {
                 steps += 1;
@@ -442,12 +469,12 @@ mod tests {
                     break verdict;
                 }
                 match sending.pop() {
-                    Some(sender) => match fates.next() {
+                    Some(sender) => match outcomes.next() {
                         Some(0 | 1) => put.took(sender, now),
                         Some(2) => put.failed(sender, Failure::Refused, now),
                         Some(3) => put.failed(sender, Failure::Busy, now + Duration::from_secs(1)),
                         _ => {
-                            put.look(now + USUAL, USUAL, |node| GONE * u32::from(node.0[0] % 2));
+                            put.look(now + USUAL, USUAL, |node| GIVE_UP_AFTER * u32::from(node.0[0] % 2));
                             sending.extend(all(&mut put, now).into_iter().map(|(_, node)| node));
                             put.failed(sender, Failure::Away, now + Duration::from_secs(1));
                         }
