@@ -1,9 +1,9 @@
-//! The vault: one user's end-to-end encrypted map from paths to files, as pure computation.
+//! The vault's data model: one user's end-to-end encrypted map from paths to files.
 //!
-//! Bytes become chunks (`chunker`), sealed chunks (`seal`) and stripes (`pack`). Chunks form files (`entry`,
-//! `content`), files form a `tree`, and trees form a `commit` or a `snapshot`. `merge` combines commits. Secrets come
-//! from `keys` and are kept in a `keyfile`, on a paper `sheet` or in a `token`. Nothing here knows the network, disk,
-//! clock or command line: all storage goes through [`NodeStore`].
+//! A file's bytes are cut into chunks (`chunker`), which are compressed and encrypted, or *sealed* (`seal`), and packed
+//! into stripes (`pack`). Chunks form files (`entry`, `content`), files form a `tree`, and trees form a `commit` or a
+//! `snapshot`. `merge` combines concurrent commits. Secrets come from `keys`, and are kept in a `keyfile`, on a paper
+//! `sheet` or in a `token`. This module does no I/O and reads no clock: all storage goes through [`NodeStore`].
 
 pub mod attributes;
 pub mod chunker;
@@ -91,11 +91,11 @@ pub enum VaultError {
     Store(#[source] Box<dyn std::error::Error + Send + Sync>),
 }
 
-/// A structure of references that is stored as one chunk: a tree node, a chunk list or a commit.
+/// A metadata object that is stored as one chunk: a tree node, a chunk list or a commit.
 ///
 /// Its bytes depend on storage locations, but its id does not.
 pub trait StoredObject: Sync {
-    /// The object's id.
+    /// Computes the object's id.
     fn id(&self, keys: &VaultKeys) -> ChunkId;
 
     /// Encodes the object for `place`. Fails with [`Unsealed`] if it points into another stripe that has no id yet:
@@ -105,26 +105,26 @@ pub trait StoredObject: Sync {
     /// Checks that the output of [`StoredObject::encode`] decodes in the stripe `container`.
     fn read_back(&self, plain: &[u8], container: StripeRef) -> Result<(), VaultError>;
 
-    /// Whether so much depends on the object that it needs more parity than data ([`pack::spine_scheme`]).
+    /// Whether so much depends on the object that it needs more parity than file data (`pack::metadata_scheme`).
     fn is_spine(&self) -> bool {
         true
     }
 }
 
-/// Storage for tree nodes, chunk lists and commits.
+/// Storage for tree nodes, chunk lists and commits. *Node* means a tree node here, not a cluster node.
 ///
 /// The session implements it on top of the cluster. [`pack::Packer::place`] does most of the work of `store`.
 pub trait NodeStore: Sync {
-    /// The plaintext at `pointer`, verified against the pointer's hash. A store that cannot read its own open stripes
-    /// returns [`VaultError::Unsealed`] for them.
+    /// Loads the plaintext at `pointer`, verified against the pointer's hash. A store that cannot read its own open
+    /// stripes returns [`VaultError::Unsealed`] for them.
     fn load(&self, pointer: &PendingPointer) -> impl Future<Output = Result<Bytes, VaultError>> + Send;
 
-    /// Hears that these objects are about to be loaded, and may fetch them together.
+    /// Announces that these objects are about to be loaded, so that the store can fetch them together.
     fn prefetch(&self, _pointers: &[PendingPointer]) -> impl Future<Output = ()> + Send {
         async {}
     }
 
-    /// The store's cache of decoded tree nodes, if it has one.
+    /// Returns the store's cache of decoded tree nodes, if it has one.
     fn node_cache(&self) -> Option<&tree::NodeCache> {
         None
     }
@@ -136,7 +136,7 @@ pub trait NodeStore: Sync {
     ) -> impl Future<Output = Result<(ChunkId, PendingPointer), VaultError>> + Send;
 }
 
-/// A store that moves the contents of some stripes to others: see [`tree::relocate`].
+/// A store that moves the contents of some stripes to others, as a prune does. `tree::relocate` drives it.
 pub trait Relocate: NodeStore {
     /// Whether the data chunk at `pointer` must move.
     fn leaves(&self, pointer: &PendingPointer) -> bool;
@@ -151,7 +151,7 @@ pub trait Relocate: NodeStore {
         false
     }
 
-    /// Whether to leave all in place for now that has not moved yet.
+    /// Whether this round has moved enough, so that everything else should stay in place for now.
     fn is_enough(&self) -> bool;
 
     /// Reports an unreadable tree node or chunk list, which stays in place with everything below it. Returning an error
@@ -162,12 +162,12 @@ pub trait Relocate: NodeStore {
     fn relocate(&mut self, chunks: Vec<ChunkRef>) -> impl Future<Output = Result<Vec<ChunkRef>, VaultError>> + Send;
 }
 
-/// Wraps an error from decoding `what`.
+/// Returns a function that wraps an error from decoding `what`.
 pub fn unreadable(what: &'static str) -> impl Fn(DecodeError) -> VaultError {
     move |source| VaultError::Decode { what, source }
 }
 
-/// Wraps an error from the read-back check of `what`.
+/// Returns a function that wraps an error from the read-back check of `what`.
 pub(crate) fn unwritable(what: &'static str) -> impl Fn(DecodeError) -> VaultError {
     move |source| VaultError::Unwritable { what, source }
 }

@@ -1,24 +1,30 @@
-//! Reads Linux's mount table. Only `ask_server` touches a mount, which may be dead.
+//! Reads Linux's mount table, `/proc/self/mountinfo`. On other systems the table is empty.
+//!
+//! Accessing a dead network or FUSE mount can block forever, so only `wait_for_server` does that.
 
 use std::path::{Path, PathBuf};
 
+/// One line of the mount table.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Mount {
-    /// The numbers of the mount and of its device. They stay when a folder above it is renamed.
+    /// The mount's id and its device number. They stay the same when a folder above the mount is renamed.
     pub identity: Vec<u8>,
+    /// The mount point.
     pub path: PathBuf,
-    /// It was mounted by `potluck mount`.
+    /// The mount was made by `potluck mount`.
     pub is_vault: bool,
     /// An automounter waits here.
     pub is_automount: bool,
+    /// The mount is read-only.
     pub read_only: bool,
 }
 
-/// All mounts, the oldest first.
+/// Returns all mounts, the oldest first.
 pub fn all() -> Vec<Mount> {
     read(parse)
 }
 
+/// Parses each line of the table, and skips those for which `parse` returns `None`.
 pub(super) fn read<T>(parse: fn(&[u8]) -> Option<T>) -> Vec<T> {
     if !cfg!(target_os = "linux") {
         return Vec::new();
@@ -27,7 +33,7 @@ pub(super) fn read<T>(parse: fn(&[u8]) -> Option<T>) -> Vec<T> {
     table.split(|byte| *byte == b'\n').filter_map(parse).collect()
 }
 
-/// The file system mounted at exactly this path, if any.
+/// Returns the file system that is mounted at exactly this path, if any.
 pub fn at(path: &Path) -> Option<Mount> {
     let path = std::path::absolute(path).ok()?;
     let path = path.parent()?.canonicalize().ok()?.join(path.file_name()?);
@@ -35,7 +41,7 @@ pub fn at(path: &Path) -> Option<Mount> {
     all().into_iter().rfind(|mount| mount.path == path)
 }
 
-/// Returns once a mount's server has answered, if only with an error. That may be never.
+/// Blocks until a mount's server has answered, if only with an error. That may never happen.
 pub(crate) fn ask_server(point: &Path) {
     let _ = point.read_dir().map(|mut names| names.next());
     // A listing may come from the kernel's cache.
@@ -56,7 +62,7 @@ pub(super) fn parse(line: &[u8]) -> Option<Mount> {
     })
 }
 
-/// The table writes blanks and backslashes as a backslash and three octal digits.
+/// Decodes a path in the table, which writes spaces and backslashes as a backslash and three octal digits.
 fn unescaped(path: &[u8]) -> Option<PathBuf> {
     let mut parts = path.split(|byte| *byte == b'\\');
     let mut plain = parts.next()?.to_vec();

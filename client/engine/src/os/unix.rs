@@ -1,4 +1,4 @@
-//! Linux and macOS.
+//! The portability layer for Linux and macOS. The functions here document the contract that `windows` follows too.
 
 pub(crate) mod files;
 pub(crate) mod metadata;

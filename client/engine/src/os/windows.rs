@@ -1,4 +1,4 @@
-//! Windows. The namesakes under `unix` say what each function is for.
+//! The portability layer for Windows. The functions of the same names under `unix` document the contract.
 
 mod calls;
 pub(crate) mod files;

@@ -1,19 +1,23 @@
-//! The guard between a vault's names and a Windows disk. It is pure, so every system tests it.
+//! Escapes a vault's file names so that a restore on Windows cannot leave its target folder or write to a device.
 //!
-//! `..\outside`, `C:x` and `nul` are names like others on Linux. Form and rules: FORMAT.md, "Paths from Windows".
+//! `..\outside`, `C:x` and `nul` are ordinary names on Linux, but not on Windows. This file makes no system calls, so
+//! it is tested on every system. The rules are in FORMAT.md, "Paths from Windows".
 
-/// Most UTF-16 units in a name, and how many of a longer one are kept at its beginning and at its end.
-const LIMIT: usize = 255;
-const KEPT: (usize, usize) = (200, 20);
+/// Most UTF-16 units in a name.
+const MAX_NAME_UNITS: usize = 255;
 
-/// The devices, which hide a file of that name with any ending.
+/// The units that a longer name keeps at its beginning and at its end, around a hash.
+const KEPT_PREFIX: usize = 200;
+const KEPT_SUFFIX: usize = 20;
+
+/// The names of devices. They are reserved with any extension.
 const DEVICES: [&str; 6] = ["CON", "PRN", "AUX", "NUL", "CONIN$", "CONOUT$"];
 
 fn escaped(code: u16) -> impl Iterator<Item = u16> {
     format!("%{code:02X}").into_bytes().into_iter().map(u16::from)
 }
 
-/// Decodes WTF-8, which is UTF-8 with lone surrogates. Each other byte becomes `%XX`.
+/// Decodes WTF-8, which is UTF-8 with lone surrogates, into UTF-16. Each invalid byte becomes `%XX`.
 #[must_use]
 pub fn wide(mut bytes: &[u8]) -> Vec<u16> {
     let mut units = Vec::with_capacity(bytes.len());
@@ -34,31 +38,36 @@ pub fn wide(mut bytes: &[u8]) -> Vec<u16> {
     units
 }
 
-/// A name that means one ordinary entry of a folder. Two names may give the same, as may two that differ in case.
+/// Escapes a name so that it means one ordinary entry of a folder. Two names may give the same result, just as two may
+/// differ only in case.
 #[must_use]
 pub fn safe(name: &[u8]) -> Vec<u16> {
     let units = wide(name);
     let text = String::from_utf16_lossy(&units).to_ascii_uppercase();
-    let (stem, ending) = text.split_once('.').unwrap_or((&text, ""));
+    let (stem, extension) = text.split_once('.').unwrap_or((&text, ""));
     let port = ["COM", "LPT"].iter().find_map(|kind| stem.trim_end_matches(' ').strip_prefix(kind));
     let is_device = DEVICES.contains(&stem.trim_end_matches(' '))
         || port.is_some_and(|number| number.parse().is_ok_and(|digit: char| "0123456789¹²³".contains(digit)));
     // `PHOTOS~1` may be the short name of another file, which this one would replace.
-    let is_alias = stem.chars().count() <= 8
-        && ending.chars().count() <= 3
+    let is_short_name = stem.chars().count() <= 8
+        && extension.chars().count() <= 3
         && stem.rsplit_once('~').is_some_and(|(_, number)| number.parse::<u32>().is_ok());
+
     let mut safe = Vec::with_capacity(units.len());
     for (at, &unit) in units.iter().enumerate() {
         let is_forbidden = match u8::try_from(unit) {
             Ok(..b' ' | b'<' | b'>' | b':' | b'"' | b'/' | b'\\' | b'|' | b'?' | b'*') => true,
             Ok(b'.' | b' ') => at + 1 == units.len(),
-            Ok(b'~') => is_alias,
+            Ok(b'~') => is_short_name,
             _ => is_device && at == 0,
         };
         if is_forbidden { safe.extend(escaped(unit)) } else { safe.push(unit) }
     }
-    if safe.len() > LIMIT {
-        safe.splice(KEPT.0..safe.len() - KEPT.1, format!("%{}%", &blake3::hash(name).to_hex()[..16]).encode_utf16());
+    if safe.len() > MAX_NAME_UNITS {
+        safe.splice(
+            KEPT_PREFIX..safe.len() - KEPT_SUFFIX,
+            format!("%{}%", &blake3::hash(name).to_hex()[..16]).encode_utf16(),
+        );
     }
     safe
 }
@@ -87,7 +96,8 @@ mod tests {
         ] {
             assert_eq!(shown(name), expected);
         }
-        for name in ["100%", ".profile", "null", "com10", "a~", "IMG_0001~2.jpg", " ü😀", &"語".repeat(LIMIT)] {
+        for name in ["100%", ".profile", "null", "com10", "a~", "IMG_0001~2.jpg", " ü😀", &"語".repeat(MAX_NAME_UNITS)]
+        {
             assert_eq!(shown(name), name);
         }
         assert_eq!((shown(b"caf\xe9"), safe(b"a\xed\xa0\x80")), ("caf%E9".into(), vec![97, 0xd800]));
@@ -103,7 +113,7 @@ mod tests {
         #[test]
         fn any_name_becomes_one_plain_entry(names in vec(names(), 20)) {
             for name in names.iter().map(shown) {
-                assert!((1..=LIMIT).contains(&name.encode_utf16().count()) && !name.ends_with(['.', ' ']), "{name}");
+                assert!((1..=MAX_NAME_UNITS).contains(&name.encode_utf16().count()) && !name.ends_with(['.', ' ']), "{name}");
                 assert!(!name.contains(|sign| sign < ' ' || r#"<>:"/\|?*"#.contains(sign)), "{name}");
                 assert!(!["nul", "Com1"].contains(&name.split('.').next().unwrap().trim_end()), "{name}");
                 assert_eq!(shown(&name), name);

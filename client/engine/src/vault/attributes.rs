@@ -1,6 +1,8 @@
-//! File metadata that a backup stores in addition to permissions and modification time.
+//! Optional file metadata that a backup stores besides permissions and modification time: owner, inode, xattrs and
+//! more.
 //!
-//! Layout: FORMAT.md, "Entry".
+//! Each value is a tagged attribute in `Entry::other`. The types here decode and encode groups of them. Layout:
+//! FORMAT.md, "Entry".
 
 mod excluded;
 
@@ -17,11 +19,11 @@ const TAG_LINKED: u64 = 11;
 const TAG_DEVICE: u64 = 12;
 const TAG_XATTRS: u64 = 13;
 const TAG_SPARSE: u64 = 14;
-const TAG_LACKING: u64 = 15;
-const TAG_ABOVE: u64 = 19;
+const TAG_LACKS_XATTRS: u64 = 15;
+const TAG_ANCESTOR: u64 = 19;
 const TAG_ATIME: u64 = 20;
 const TAG_FLAGS: u64 = 22;
-const TAG_DOUBT: u64 = 24;
+const TAG_CHANGED_WHILE_READ: u64 = 24;
 const TAG_ALTERED: u64 = 26;
 const TAG_DISK: u64 = 27;
 const TAG_EXCLUDED: u64 = 28;
@@ -29,18 +31,19 @@ const TAG_EXCLUDED: u64 = 28;
 /// Longest name of an extended attribute on Linux, in bytes.
 const XATTR_NAME_LIMIT: usize = 255;
 
-/// What a backup has found out about a path, and hands on to the next backup.
+/// What a backup has found out about a path, and passes on to the next backup.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Provenance {
-    /// The file's bytes have changed in a way that may be damage, when it had this modification time.
+    /// The file's modification time when its bytes changed in a way that may be damage.
     pub(crate) altered_ns: Option<i64>,
-    /// For a mount point, a hash of the identity of the disk whose files the backup has there.
+    /// For a mount point, a hash of the identity of the disk whose files were backed up there.
     pub(crate) disk: Option<Bytes>,
     /// For a folder, the names in it that the backup has excluded.
     pub(crate) excluded: ExcludedNames,
 }
 
 impl Provenance {
+    /// Decodes the provenance in an entry. Missing attributes give the defaults.
     pub(crate) fn of(entry: &Entry) -> Self {
         let value = |wanted| entry.other.iter().find(|(tag, _)| *tag == wanted).map(|(_, value)| value);
         Self {
@@ -50,10 +53,14 @@ impl Provenance {
         }
     }
 
-    /// Adds it to a new entry.
+    /// Adds these attributes to a new entry.
     pub(crate) fn give(&self, entry: &mut Entry) {
-        entry.other.extend(self.altered_ns.map(|ns| (TAG_ALTERED, Bytes::copy_from_slice(&ns.to_le_bytes()))));
-        entry.other.extend(self.disk.clone().map(|disk| (TAG_DISK, disk)));
+        if let Some(altered_ns) = self.altered_ns {
+            entry.other.push((TAG_ALTERED, Bytes::copy_from_slice(&altered_ns.to_le_bytes())));
+        }
+        if let Some(disk) = &self.disk {
+            entry.other.push((TAG_DISK, disk.clone()));
+        }
         if !self.excluded.is_empty() {
             entry.other.push((TAG_EXCLUDED, self.excluded.0.clone()));
         }
@@ -110,8 +117,8 @@ impl Attributes {
                     }
                 }
                 TAG_SPARSE => attributes.sparse = true,
-                TAG_LACKING => attributes.lacks_xattrs = true,
-                TAG_ABOVE => attributes.above = true,
+                TAG_LACKS_XATTRS => attributes.lacks_xattrs = true,
+                TAG_ANCESTOR => attributes.above = true,
                 TAG_ATIME => attributes.atime_ns = Some(i64::from_le_bytes(decoder.array("atime")?)),
                 _ => continue,
             }
@@ -120,35 +127,35 @@ impl Attributes {
         Ok(attributes)
     }
 
-    /// The attributes that the file had on Windows.
+    /// Returns the attribute flags that the file had on Windows.
     pub(crate) fn flags(entry: &Entry) -> Option<u32> {
         let (_, value) = entry.other.iter().find(|(tag, _)| *tag == TAG_FLAGS)?;
         Decoder::new(value).varint("flags").ok()?.try_into().ok()
     }
 
-    /// Adds them to a new entry.
+    /// Adds Windows attribute flags to a new entry.
     pub(crate) fn give_flags(entry: &mut Entry, flags: u32) {
         let mut encoder = Encoder::new();
         encoder.varint(flags.into());
         entry.other.push((TAG_FLAGS, encoder.into_bytes().into()));
     }
 
-    /// `Some` if the file never held still while it was read. It then tells whether an earlier snapshot has a version
-    /// that did.
+    /// Returns `Some` if the file kept changing while it was read. The value says whether an earlier snapshot has a
+    /// version that was read without changes.
     #[must_use]
     pub fn doubt(entry: &Entry) -> Option<bool> {
-        entry.other.iter().find(|(tag, _)| *tag == TAG_DOUBT).map(|(_, value)| value.first() == Some(&1))
+        entry.other.iter().find(|(tag, _)| *tag == TAG_CHANGED_WHILE_READ).map(|(_, value)| value.first() == Some(&1))
     }
 
-    /// Adds that to a finished entry.
-    pub(crate) fn give_doubt(entry: &mut Entry, has_quiet_version: bool) {
-        entry.other.push((TAG_DOUBT, vec![has_quiet_version.into()].into()));
+    /// Marks a finished entry as changed while it was read.
+    pub(crate) fn give_doubt(entry: &mut Entry, has_stable_version: bool) {
+        entry.other.push((TAG_CHANGED_WHILE_READ, vec![has_stable_version.into()].into()));
         entry.other.sort_by_key(|(tag, _)| *tag);
     }
 
     /// Replaces an entry's attributes with these.
     pub fn give(&self, entry: &mut Entry) {
-        entry.other.retain(|(tag, _)| !matches!(*tag, TAG_OWNER..=TAG_LACKING | TAG_ABOVE | TAG_ATIME));
+        entry.other.retain(|(tag, _)| !matches!(*tag, TAG_OWNER..=TAG_LACKS_XATTRS | TAG_ANCESTOR | TAG_ATIME));
         let mut put = |tag: u64, write: &dyn Fn(&mut Encoder)| {
             let mut encoder = Encoder::new();
             write(&mut encoder);
@@ -175,10 +182,14 @@ impl Attributes {
         if !self.xattrs.is_empty() {
             put(TAG_XATTRS, &|value| {
                 value.varint(self.xattrs.len() as u64);
-                self.xattrs.iter().for_each(|(name, bytes)| _ = value.bytes(name).bytes(bytes));
+                for (name, bytes) in &self.xattrs {
+                    value.bytes(name).bytes(bytes);
+                }
             });
         }
-        for (tag, is_set) in [(TAG_SPARSE, self.sparse), (TAG_LACKING, self.lacks_xattrs), (TAG_ABOVE, self.above)] {
+        for (tag, is_set) in
+            [(TAG_SPARSE, self.sparse), (TAG_LACKS_XATTRS, self.lacks_xattrs), (TAG_ANCESTOR, self.above)]
+        {
             if is_set {
                 put(tag, &|_| {});
             }
@@ -227,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_unknown_stays_and_what_was_there_goes() {
+    fn writing_replaces_known_attributes_and_keeps_unknown_ones() {
         let mut entry = Entry { other: vec![(99, "new".into())], ..Entry::dir() };
         all().give(&mut entry);
         Attributes::default().give(&mut entry);

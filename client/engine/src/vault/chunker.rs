@@ -1,4 +1,4 @@
-//! Content-defined chunking: where a stream of plaintext is cut.
+//! Content-defined chunking: decides where a file is cut into chunks, so that an edit changes only nearby chunks.
 //!
 //! Uses FastCDC (Xia et al. 2020, from the crate `fastcdc`). The gear table derives from the vault's seed, so chunk
 //! lengths do not reveal known files. Cuts depend only on seed and content, never on read sizes. Parameters: FORMAT.md,
@@ -30,7 +30,7 @@ pub struct Chunker {
 }
 
 impl Chunker {
-    /// A chunker for the vault with this seed ([`super::keys::VaultKeys::chunking_seed`]).
+    /// Creates a chunker for the vault with this seed, from `VaultKeys::chunking_seed`.
     #[must_use]
     pub fn new(seed: &[u8; 32]) -> Self {
         let mut stream = blake3::Hasher::new_keyed(seed).update(b"gear").finalize_xof();
@@ -45,11 +45,13 @@ impl Chunker {
         Self { gear, gear_shifted, mask_small, mask_large }
     }
 
-    /// The length of the next chunk in `ahead`, the bytes after the last cut. `None` if `ahead` is empty, or if later
-    /// bytes could move the cut: it is shorter than [`CHUNK_MAX`] and not the `last` of the stream.
+    /// Returns the length of the next chunk in `ahead`, the bytes after the last cut.
+    ///
+    /// Returns `None` if `ahead` is empty, or if later bytes could move the cut: it is shorter than [`CHUNK_MAX`] and
+    /// not the end of the stream.
     #[must_use]
-    pub fn cut(&self, ahead: &[u8], last: bool) -> Option<usize> {
-        if ahead.is_empty() || (ahead.len() < CHUNK_MAX && !last) {
+    pub fn cut(&self, ahead: &[u8], is_end: bool) -> Option<usize> {
+        if ahead.is_empty() || (ahead.len() < CHUNK_MAX && !is_end) {
             return None;
         }
         let (_, len) = cut_gear(
@@ -84,14 +86,14 @@ mod tests {
     fn cut<'d>(chunker: &Chunker, data: &'d [u8], blocks: &[usize]) -> Vec<&'d [u8]> {
         let mut chunks = Vec::new();
         let mut from = 0;
-        let mut come = 0;
+        let mut received = 0;
         for &block in blocks.iter().cycle() {
-            come += block.min(data.len() - come);
-            while let Some(len) = chunker.cut(&data[from..come], come == data.len()) {
+            received += block.min(data.len() - received);
+            while let Some(len) = chunker.cut(&data[from..received], received == data.len()) {
                 chunks.push(&data[from..from + len]);
                 from += len;
             }
-            if come == data.len() {
+            if received == data.len() {
                 break;
             }
         }

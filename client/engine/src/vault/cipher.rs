@@ -1,4 +1,4 @@
-//! AES-256-GCM, as the vault uses it: one message per key and nonce.
+//! A thin wrapper around AES-256-GCM, the only cipher of a vault.
 //!
 //! Callers must never use one key and nonce for two messages. This file cannot check that.
 

@@ -1,7 +1,8 @@
-//! Commits: a vault's whole state at one moment, and how a head names one.
+//! Commits, which hold a vault's whole state at one moment, and the root pointers by which heads refer to them.
 //!
-//! A commit holds its tree roots and its parents. It is stored as a chunk like everything else, and the head carries
-//! only an encrypted pointer to it. Layout: FORMAT.md, "Commit" and "Root pointer".
+//! A commit holds the roots of two trees, the live files and the snapshots, and its parents. It is stored as a chunk
+//! like everything else, and the head carries only an encrypted pointer to it. Layout: FORMAT.md, "Commit" and "Root
+//! pointer".
 
 use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
 use potluck_proto::head::VersionVector;
@@ -21,7 +22,7 @@ pub const COMMIT_VERSION: u16 = 1;
 /// The format version of a root pointer in epoch 0.
 pub const ROOT_VERSION: u8 = 1;
 
-/// The same in later epochs. It makes older programs ask for an upgrade.
+/// The format version of a root pointer in later epochs. It makes older programs ask for an upgrade.
 const EPOCH_ROOT_VERSION: u8 = 2;
 
 /// Most parents: as many heads as can be concurrent.
@@ -30,10 +31,10 @@ pub const PARENTS_LIMIT: usize = 64;
 /// Longest host name, in bytes.
 pub const HOST_LIMIT: usize = 255;
 
-/// A state that a commit came from.
+/// A commit from which another one descends.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Parent {
-    /// The head that named it.
+    /// The head that pointed to it.
     pub head: HeadId,
     /// Where its commit is.
     pub commit: RootPointer,
@@ -42,7 +43,7 @@ pub struct Parent {
 /// A vault's state.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Commit {
-    /// The current files.
+    /// The live files.
     pub files: Root,
     /// The snapshots, a tree of their own.
     pub snapshots: Root,
@@ -157,14 +158,14 @@ impl StoredObject for Commit {
     }
 }
 
-/// The key for a nonce that is itself a keyed hash of the message.
+/// Derives the cipher key from a nonce that is itself a keyed hash of the message.
 fn root_key(keys: &EpochKeys, nonce: &[u8; NONCE_LEN]) -> Zeroizing<[u8; KEY_LEN]> {
     let message = [&b"key"[..], nonce].concat();
     Zeroizing::new(*blake3::keyed_hash(&keys.root_pointer, &message).as_bytes())
 }
 
 impl RootPointer {
-    /// Encrypts the pointer for a head's `root`. Nodes cannot read them.
+    /// Encrypts the pointer for a head's `root` field, so that nodes cannot read it.
     pub fn seal(&self, keys: &VaultKeys) -> Result<Vec<u8>, super::seal::SealError> {
         let keys = &keys.newest();
         let mut plain = Encoder::new();
@@ -179,6 +180,7 @@ impl RootPointer {
             .u32(self.pointer.len)
             .raw(self.pointer.hash.as_bytes());
         let mut plain = plain.into_bytes();
+
         let hash = blake3::keyed_hash(&keys.root_pointer, &[&b"nonce"[..], &plain].concat());
         let mut nonce = [0; NONCE_LEN];
         nonce.copy_from_slice(&hash.as_bytes()[..NONCE_LEN]);
@@ -187,30 +189,31 @@ impl RootPointer {
         Ok([&[version][..], &nonce, &epoch, &plain, &tag].concat())
     }
 
-    /// The epoch that a head's `root` claims, if that is not the first.
+    /// Returns the key epoch that an encrypted pointer names, unless that is epoch 0.
     pub(crate) fn epoch(sealed: &[u8]) -> Option<u16> {
         let number = sealed.strip_prefix(&[EPOCH_ROOT_VERSION])?.get(NONCE_LEN..)?.first_chunk()?;
         Some(u16::from_le_bytes(*number))
     }
 
-    /// Reads a head's `root`.
+    /// Decrypts and decodes a head's `root` field.
     pub fn open(keys: &VaultKeys, sealed: &[u8]) -> Result<Self, VaultError> {
-        let wrong = unreadable("a head's root pointer");
+        let malformed = unreadable("a head's root pointer");
         let mut decoder = Decoder::new(sealed);
-        let version = decoder.u8("version").map_err(&wrong)?;
+        let version = decoder.u8("version").map_err(&malformed)?;
         // Every version has a nonce, so anything shorter is malformed rather than new.
-        let nonce = decoder.array("nonce").map_err(&wrong)?;
-        let newer = |what, found, known| wrong(DecodeError::Version { what, found, known });
+        let nonce = decoder.array("nonce").map_err(&malformed)?;
+        let newer = |what, found, known| malformed(DecodeError::Version { what, found, known });
         let epoch = match version {
             ROOT_VERSION => 0,
-            EPOCH_ROOT_VERSION => decoder.u16("epoch").map_err(&wrong)?,
+            EPOCH_ROOT_VERSION => decoder.u16("epoch").map_err(&malformed)?,
             _ => return Err(newer("root pointer", version.into(), EPOCH_ROOT_VERSION.into())),
         };
-        // This is no damage, so no prune goes past it.
+        // An unknown epoch is reported as a newer version and not as damage, so that no prune skips the commit.
         let keys = &keys.of_epoch(epoch).ok_or_else(|| newer("key epoch", epoch, keys.newest().epoch))?;
-        let rest = decoder.raw("root pointer", decoder.left()).map_err(&wrong)?;
+        let rest = decoder.raw("root pointer", decoder.left()).map_err(&malformed)?;
         let plain = cipher::decrypt(&root_key(keys, &nonce), nonce, &[version], rest)
             .map_err(|_| VaultError::Open(super::seal::OpenError::Tag))?;
+
         let mut decoder = Decoder::new(&plain);
         let mut read = || -> Result<Self, DecodeError> {
             let id = decoder.id("commit id")?;
@@ -219,8 +222,8 @@ impl RootPointer {
             let len = decoder.u32("length")?;
             Ok(Self { id, pointer: Pointer { stripe, offset, len, hash: decoder.id("hash")? } })
         };
-        let root = read().map_err(&wrong)?;
-        decoder.finish().map_err(&wrong)?;
+        let root = read().map_err(&malformed)?;
+        decoder.finish().map_err(&malformed)?;
         Ok(root)
     }
 }

@@ -1,8 +1,8 @@
-//! A file's chunks: collects them into an entry for writing, and finds those of a byte range for reading.
+//! A file's sequence of chunks: collects them into an entry for writing, and finds those of a byte range for reading.
 //!
-//! A file with more than a few chunks has nested lists of references, each stored as a chunk. Memory stays bounded for
-//! any file size, and finding a range takes one step per level. File data never passes through here. Layout: FORMAT.md,
-//! "Chunk list".
+//! A file with more than a few chunks refers to them through nested *chunk lists*, each stored as a chunk. Memory stays
+//! bounded for any file size, and finding a range takes one step per level. Only references pass through here, never
+//! file data. Layout: FORMAT.md, "Chunk list".
 
 use std::ops::Range;
 
@@ -25,12 +25,12 @@ pub const LIST_VERSION: u16 = 1;
 
 /// References to chunks, or to lists one level down.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct List {
+struct ChunkList {
     depth: u8,
     refs: Vec<ChunkRef>,
 }
 
-impl List {
+impl ChunkList {
     fn decode(bytes: &[u8], container: StripeRef) -> Result<Self, DecodeError> {
         let mut decoder = Decoder::new(bytes);
         decoder.version("chunk list", LIST_VERSION)?;
@@ -54,7 +54,7 @@ impl List {
     }
 }
 
-impl StoredObject for List {
+impl StoredObject for ChunkList {
     fn id(&self, keys: &VaultKeys) -> ChunkId {
         let mut hasher = blake3::Hasher::new_keyed(&keys.tree_id);
         hasher.update(b"list").update(&[self.depth]);
@@ -79,13 +79,13 @@ impl StoredObject for List {
 /// Gathers a file's chunks, in order, into the content of an entry.
 #[derive(Debug, Clone, Default)]
 pub struct ContentBuilder {
-    /// Index 0: chunks; index d: lists of depth d.
+    /// The references that are not in a stored list yet. Index 0 has chunks, and index d has lists of depth d.
     levels: Vec<Vec<ChunkRef>>,
     size: u64,
 }
 
 impl ContentBuilder {
-    /// An empty file.
+    /// Starts an empty file.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
@@ -111,6 +111,7 @@ impl ContentBuilder {
         self.flush_full(store, depth).await
     }
 
+    /// Stores the pending list at this level if it is full, and then any above it that become full.
     async fn flush_full<S: NodeStore>(&mut self, store: &mut S, mut level: usize) -> Result<(), VaultError> {
         while self.levels.get(level).is_some_and(|items| items.len() == LIST_LEN) {
             self.flush(store, level).await?;
@@ -125,12 +126,12 @@ impl ContentBuilder {
         self.levels.is_empty()
     }
 
-    /// Bytes of the chunks so far.
+    /// Returns the plaintext bytes of the chunks so far.
     pub(crate) fn size(&self) -> u64 {
         self.size
     }
 
-    /// The references that [`ContentBuilder::finish`] has to store in lists. 0 if they fit into the entry.
+    /// Counts the references that `finish` will have to store in lists. Returns 0 if they fit into the entry.
     pub(crate) fn unlisted(&self) -> usize {
         match &self.levels[..] {
             [chunks] if chunks.len() <= DIRECT_LIMIT => 0,
@@ -138,7 +139,7 @@ impl ContentBuilder {
         }
     }
 
-    /// The file's content and its size in bytes.
+    /// Stores the remaining lists, and returns the file's size in bytes and its content.
     pub async fn finish<S: NodeStore>(mut self, store: &mut S) -> Result<(u64, Content), VaultError> {
         if self.is_empty() {
             return Ok((0, Content::Inline(Bytes::new())));
@@ -168,8 +169,9 @@ impl ContentBuilder {
         self.levels[level].push(item);
     }
 
+    /// Stores the pending references of a level as a list, and adds that list to the level above.
     async fn flush<S: NodeStore>(&mut self, store: &mut S, level: usize) -> Result<(), VaultError> {
-        let list = List { depth: level as u8 + 1, refs: std::mem::take(&mut self.levels[level]) };
+        let list = ChunkList { depth: level as u8 + 1, refs: std::mem::take(&mut self.levels[level]) };
         let size = total(&list.refs).map_err(unreadable("a chunk list"))?;
         let (id, pointer) = store.store(&list).await?;
         self.add(level + 1, ChunkRef { id, size, pointer });
@@ -177,18 +179,18 @@ impl ContentBuilder {
     }
 }
 
-/// A file small enough to live in its entry; `None` if `bytes` is too long for that.
+/// Returns an entry that holds the file's bytes itself, or `None` if they are too many for that.
 #[must_use]
 pub fn inline_file(bytes: &[u8]) -> Option<Entry> {
     (bytes.len() <= INLINE_LIMIT).then(|| Entry::inline(Kind::File, Bytes::copy_from_slice(bytes)))
 }
 
-/// A part of a file's bytes.
+/// A part of a file's bytes, as a read gets it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Piece {
-    /// These bytes.
+    /// Bytes that are stored in the entry.
     Inline(Bytes),
-    /// A range of a chunk's plaintext: fetch the chunk, open it, take the range.
+    /// A range of a chunk's plaintext. The reader must fetch and open the chunk.
     Chunk {
         /// The chunk.
         chunk: ChunkRef,
@@ -208,7 +210,7 @@ impl Piece {
     }
 }
 
-/// The pieces of a byte range of a file, in order; lists are loaded as they are needed.
+/// Iterates over the parts of a file's byte range in order, and loads chunk lists as they are needed.
 #[derive(Debug, Clone)]
 pub struct Pieces {
     range: Range<u64>,
@@ -218,7 +220,7 @@ pub struct Pieces {
 }
 
 impl Pieces {
-    /// The pieces of `range`, clipped to the end of the file.
+    /// Starts at `range`, which is clipped to the end of the file.
     #[must_use]
     pub fn new(entry: &Entry, range: Range<u64>) -> Self {
         let range = range.start.min(entry.size)..range.end.min(entry.size);
@@ -238,13 +240,13 @@ impl Pieces {
         pieces
     }
 
-    /// All pieces of the file.
+    /// Covers the whole file.
     #[must_use]
     pub fn whole(entry: &Entry) -> Self {
         Self::new(entry, 0..u64::MAX)
     }
 
-    /// The next piece; `None` at the end. May be retried after an error.
+    /// Returns the next part, or `None` at the end. May be retried after an error.
     pub async fn next<S: NodeStore>(&mut self, store: &S, keys: &VaultKeys) -> Result<Option<Piece>, VaultError> {
         if let Some(bytes) = self.inline.take() {
             return Ok(Some(Piece::Inline(bytes)));
@@ -259,7 +261,7 @@ impl Pieces {
                 };
                 return Ok(Some(Piece::Chunk { chunk: item, from, to }));
             }
-            let list = List::load(store, keys, &item, depth).await?;
+            let list = ChunkList::load(store, keys, &item, depth).await?;
             self.stack.pop();
             self.push_all(&list.refs, depth - 1, start);
         }
@@ -272,8 +274,8 @@ impl Pieces {
         start.saturating_add(list.size).min(self.range.end) - start.max(self.range.start)
     }
 
-    /// Takes the next list with its depth, unread, if it lies wholly in the range. The range's last list is never
-    /// taken, so that appended chunks join it.
+    /// Returns the next chunk list and its depth without loading it, if it lies wholly in the range. The range's last
+    /// list is never returned, so that appended chunks can join it.
     pub async fn next_list<S: NodeStore>(
         &mut self,
         store: &S,
@@ -284,7 +286,7 @@ impl Pieces {
                 self.stack.pop();
                 return Ok(Some((item, depth)));
             }
-            let list = List::load(store, keys, &item, depth).await?;
+            let list = ChunkList::load(store, keys, &item, depth).await?;
             self.stack.pop();
             self.push_all(&list.refs, depth - 1, start);
         }
@@ -305,22 +307,22 @@ impl Pieces {
     }
 }
 
-/// The verified references in a list of this depth.
+/// Loads a chunk list of this depth, and returns its verified references.
 pub(crate) async fn list_items<S: NodeStore>(
     store: &S,
     keys: &VaultKeys,
     list: &ChunkRef,
     depth: u8,
 ) -> Result<Vec<ChunkRef>, VaultError> {
-    Ok(List::load(store, keys, list, depth).await?.refs)
+    Ok(ChunkList::load(store, keys, list, depth).await?.refs)
 }
 
-/// All lists and chunks of a file, in pre-order.
+/// Iterates over all chunk lists and chunks of a file, in pre-order.
 #[derive(Debug, Clone)]
 pub struct References(Vec<(ChunkRef, u8)>);
 
 impl References {
-    /// The references of an entry's content.
+    /// Starts at an entry's content.
     #[must_use]
     pub fn of(entry: &Entry) -> Self {
         Self(match &entry.content {
@@ -330,8 +332,8 @@ impl References {
         })
     }
 
-    /// The next reference that is not `known`, with its depth (0 for a chunk). Skips the contents of known and
-    /// unreadable lists.
+    /// Returns the next reference for which `known` is false, with its depth (0 for a chunk). Skips the contents of
+    /// known and unreadable lists.
     pub async fn next_new<S: NodeStore>(
         &mut self,
         store: &S,
@@ -343,7 +345,7 @@ impl References {
                 continue;
             }
             if depth > 0 {
-                let list = List::load(store, keys, &item, depth).await?;
+                let list = ChunkList::load(store, keys, &item, depth).await?;
                 self.0.extend(list.refs.into_iter().rev().map(|below| (below, depth - 1)));
             }
             return Ok(Some((item, depth)));
@@ -357,17 +359,17 @@ pub(super) async fn relocate_chunks<S: Relocate + Send>(
     store: &mut S,
     chunks: &mut [&mut ChunkRef],
 ) -> Result<bool, VaultError> {
-    let leaving: Vec<usize> = (0..chunks.len()).filter(|index| store.leaves(&chunks[*index].pointer)).collect();
-    if leaving.is_empty() {
+    let to_move: Vec<usize> = (0..chunks.len()).filter(|index| store.leaves(&chunks[*index].pointer)).collect();
+    if to_move.is_empty() {
         return Ok(false);
     }
-    let moved = store.relocate(leaving.iter().map(|index| chunks[*index].clone()).collect()).await?;
-    let mut any = false;
-    for (index, chunk) in leaving.into_iter().zip(moved) {
-        any |= chunk.pointer != chunks[index].pointer;
+    let moved = store.relocate(to_move.iter().map(|index| chunks[*index].clone()).collect()).await?;
+    let mut has_moved = false;
+    for (index, chunk) in to_move.into_iter().zip(moved) {
+        has_moved |= chunk.pointer != chunks[index].pointer;
         *chunks[index] = chunk;
     }
-    Ok(any)
+    Ok(has_moved)
 }
 
 /// Relocates a list and its contents as needed. Returns whether anything moved.
@@ -378,7 +380,7 @@ pub(super) fn relocate_list<'a, S: Relocate + Send>(
     depth: u8,
 ) -> BoxFuture<'a, Result<bool, VaultError>> {
     async move {
-        let mut inner = match List::load(&*store, keys, list, depth).await {
+        let mut inner = match ChunkList::load(&*store, keys, list, depth).await {
             Ok(inner) => inner,
             Err(why) => return store.leave(why).map(|()| false),
         };
@@ -405,7 +407,7 @@ mod tests {
     use potluck_proto::id::{ChunkId, Digest};
     use proptest::prelude::{ProptestConfig, prop_assert, prop_assert_eq, proptest};
 
-    use super::{ContentBuilder, List, Piece, Pieces};
+    use super::{ChunkList, ContentBuilder, Piece, Pieces};
     use crate::vault::StoredObject;
     use crate::vault::entry::{ChunkRef, Content, Entry, Kind};
     use crate::vault::keys::VaultSecret;
@@ -431,13 +433,13 @@ mod tests {
     /// Golden: FORMAT.md, "Chunk list".
     #[test]
     fn a_list_is_as_documented() {
-        let list = List { depth: 1, refs: vec![chunk(9, 300)] };
+        let list = ChunkList { depth: 1, refs: vec![chunk(9, 300)] };
         let bytes = list.encode(&Anywhere).unwrap();
         let id = [&[9][..], &[0; 31]].concat();
         let pointer = [&[1][..], &[0; 32], &[0, 0, 0, 0, 1, 0, 0, 0], &[0; 32]].concat();
         assert_eq!(bytes, [&[1, 0, 1, 1][..], &id, &[0xac, 2], &pointer].concat());
         let keys = VaultSecret::from_bytes([3; 32]).keys();
-        assert_eq!(list.id(&keys), List::decode(&bytes, StripeRef::Open(0)).unwrap().id(&keys));
+        assert_eq!(list.id(&keys), ChunkList::decode(&bytes, StripeRef::Open(0)).unwrap().id(&keys));
     }
 
     #[test]

@@ -1,7 +1,8 @@
-//! Entries: the values of the tree.
+//! Entries, the values of a tree. An entry describes one file, folder or link: its kind, size, mode, time and content.
 //!
-//! An entry is a sequence of attributes, sorted by tag. Rewriting an entry preserves attributes from newer versions.
-//! Its identity excludes locations, so moving chunks changes no id. Layout: FORMAT.md, "Entry".
+//! It is encoded as a sequence of attributes, sorted by tag, and rewriting it preserves attributes from newer versions.
+//! Its *identity* is its encoding without storage locations, so moving chunks changes no id. Layout: FORMAT.md,
+//! "Entry".
 
 use bytes::Bytes;
 use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
@@ -13,7 +14,7 @@ use super::pointer::{Anywhere, PendingPointer, Place, StripeRef, Unsealed};
 /// Longest encoded entry, in bytes.
 pub const ENTRY_LIMIT: usize = 16 << 10;
 
-/// How the key of a half-sent file begins.
+/// The prefix of the keys of partly uploaded files.
 pub(crate) const HALF_SENT_PREFIX: &str = ".potluck-half-sent-";
 
 /// Files up to this many bytes live in their entry.
@@ -52,7 +53,7 @@ pub enum Kind {
 }
 
 impl Kind {
-    /// The chunks that an incomplete backup has sent of a large file. Readers never show such an entry.
+    /// The chunks that an incomplete backup has uploaded of a large file. Readers never show such an entry.
     pub(crate) const HALF_SENT: Self = Self::Other(9);
 
     fn code(self) -> u8 {
@@ -137,27 +138,27 @@ const TAG_CHUNKS: u64 = 6;
 const TAG_LIST: u64 = 7;
 
 /// Buffer size that fits most entries, in bytes.
-const USUAL_LEN: usize = 192;
+const TYPICAL_ENTRY_LEN: usize = 192;
 
 /// Whether references are encoded with their locations.
 #[derive(Clone, Copy)]
-enum Form<'a> {
+enum RefEncoding<'a> {
     Located(&'a dyn Place),
     Identity,
 }
 
 impl ChunkRef {
-    fn write(&self, encoder: &mut Encoder, form: Form<'_>) -> Result<(), Unsealed> {
+    fn write(&self, encoder: &mut Encoder, encoding: RefEncoding<'_>) -> Result<(), Unsealed> {
         encoder.raw(self.id.as_bytes()).varint(self.size);
-        match form {
-            Form::Located(place) => self.pointer.encode(encoder, place),
-            Form::Identity => Ok(()),
+        match encoding {
+            RefEncoding::Located(place) => self.pointer.encode(encoder, place),
+            RefEncoding::Identity => Ok(()),
         }
     }
 
     /// Encodes the reference for an object stored at `place`.
     pub fn encode(&self, encoder: &mut Encoder, place: &dyn Place) -> Result<(), Unsealed> {
-        self.write(encoder, Form::Located(place))
+        self.write(encoder, RefEncoding::Located(place))
     }
 
     /// Decodes a reference from an object stored in `container`.
@@ -177,7 +178,7 @@ pub(crate) fn total(refs: &[ChunkRef]) -> Result<u64, DecodeError> {
         .ok_or(DecodeError::Invalid { field: "size", why: "the sum is over 64 bits" })
 }
 
-/// The buffers in which an entry is encoded: the whole entry, and one attribute's value.
+/// Reusable buffers for encoding entries: one for the whole entry, and one for an attribute's value.
 pub(crate) struct Scratch {
     all: Encoder,
     value: Encoder,
@@ -185,12 +186,12 @@ pub(crate) struct Scratch {
 
 impl Default for Scratch {
     fn default() -> Self {
-        Self { all: Encoder::with_capacity(USUAL_LEN), value: Encoder::with_capacity(USUAL_LEN) }
+        Self { all: Encoder::with_capacity(TYPICAL_ENTRY_LEN), value: Encoder::with_capacity(TYPICAL_ENTRY_LEN) }
     }
 }
 
 impl Entry {
-    /// An entry with inline content. Mode and time are 0.
+    /// Creates an entry with inline content. Its mode and time are 0.
     #[must_use]
     pub fn inline(kind: Kind, bytes: impl Into<Bytes>) -> Self {
         let bytes = bytes.into();
@@ -198,19 +199,19 @@ impl Entry {
         Self { kind, size, mode: 0, mtime_ns: 0, content: Content::Inline(bytes), other: Vec::new() }
     }
 
-    /// A directory.
+    /// Creates a directory's entry.
     #[must_use]
     pub fn dir() -> Self {
         Self::inline(Kind::Dir, Bytes::new())
     }
 
-    /// A symbolic link to `target`, at most [`TARGET_LIMIT`] bytes.
+    /// Creates a symbolic link to `target`, which may have at most [`TARGET_LIMIT`] bytes.
     #[must_use]
     pub fn symlink(target: impl Into<Bytes>) -> Self {
         Self::inline(Kind::Symlink, target)
     }
 
-    /// The modification time, if recorded. Data from a pipe has neither a time nor a mode.
+    /// Returns the modification time, if one was recorded. Data from a pipe has neither a time nor a mode.
     #[must_use]
     pub fn modified_ns(&self) -> Option<i64> {
         (self.mtime_ns != 0 || self.mode != 0 || !self.other.is_empty()).then_some(self.mtime_ns)
@@ -218,7 +219,7 @@ impl Entry {
 
     /// Encodes the entry for a tree node stored at `place`.
     pub fn encode(&self, place: &dyn Place) -> Result<Vec<u8>, Unsealed> {
-        self.write(Form::Located(place))
+        self.write(RefEncoding::Located(place))
     }
 
     /// Checks that the entry can be read back once it is written.
@@ -232,21 +233,21 @@ impl Entry {
         Self::decode(&bytes, anywhere).map(drop)
     }
 
-    /// The encoding without locations. It is the same wherever the entry's chunks are stored.
+    /// Returns the encoding without locations. It is the same wherever the entry's chunks are stored.
     #[must_use]
     pub fn identity(&self) -> Vec<u8> {
         // Cannot fail without locations.
-        self.write(Form::Identity).unwrap_or_default()
+        self.write(RefEncoding::Identity).unwrap_or_default()
     }
 
-    /// The same without an allocation, for many entries in a row.
+    /// Like `identity`, but reuses a buffer, for many entries in a row.
     pub(crate) fn identity_in<'a>(&self, scratch: &'a mut Scratch) -> &'a [u8] {
         // Cannot fail without locations.
-        let _ = self.write_in(Form::Identity, scratch);
+        let _ = self.write_in(RefEncoding::Identity, scratch);
         scratch.all.as_slice()
     }
 
-    /// A keyed hash of the content, independent of name, times and location.
+    /// Returns a keyed hash of the content, independent of name, times and location.
     #[must_use]
     pub fn content_id(&self, keys: &VaultKeys) -> Digest {
         let bare = Self { mode: 0, mtime_ns: 0, other: Vec::new(), ..self.clone() };
@@ -254,13 +255,13 @@ impl Entry {
         Digest(*blake3::keyed_hash(&keys.tree_id, &bytes).as_bytes())
     }
 
-    fn write(&self, form: Form<'_>) -> Result<Vec<u8>, Unsealed> {
+    fn write(&self, encoding: RefEncoding<'_>) -> Result<Vec<u8>, Unsealed> {
         let mut scratch = Scratch::default();
-        self.write_in(form, &mut scratch)?;
+        self.write_in(encoding, &mut scratch)?;
         Ok(scratch.all.into_bytes())
     }
 
-    fn write_in(&self, form: Form<'_>, Scratch { all, value }: &mut Scratch) -> Result<(), Unsealed> {
+    fn write_in(&self, encoding: RefEncoding<'_>, Scratch { all, value }: &mut Scratch) -> Result<(), Unsealed> {
         all.clear();
         all.varint(TAG_KIND).bytes(&[self.kind.code()]);
         for (tag, number) in [(TAG_SIZE, self.size), (TAG_MODE, self.mode.into())] {
@@ -280,12 +281,12 @@ impl Entry {
             }
             Content::Chunks(chunks) => {
                 value.varint(chunks.len() as u64);
-                chunks.iter().try_for_each(|chunk| chunk.write(value, form))?;
+                chunks.iter().try_for_each(|chunk| chunk.write(value, encoding))?;
                 all.varint(TAG_CHUNKS).bytes(value.as_slice());
             }
             Content::List { list, depth } => {
                 value.u8(*depth);
-                list.write(value, form)?;
+                list.write(value, encoding)?;
                 all.varint(TAG_LIST).bytes(value.as_slice());
             }
         }
@@ -309,8 +310,9 @@ impl Entry {
             last_tag = tag;
             let value = decoder.bytes("attribute", ENTRY_LIMIT)?;
             contents += usize::from((TAG_INLINE..=TAG_LIST).contains(&tag));
-            entry.set(tag, value, container)?;
+            entry.decode_attribute(tag, value, container)?;
         }
+
         if entry.kind == Kind::Other(0) {
             return Err(DecodeError::Invalid { field: "entry kind", why: "missing" });
         }
@@ -325,9 +327,11 @@ impl Entry {
         Ok(entry)
     }
 
-    fn set(&mut self, tag: u64, value: &[u8], container: StripeRef) -> Result<(), DecodeError> {
+    /// Decodes one attribute into the entry. Rejects default values, which must be omitted so that the encoding is
+    /// unique.
+    fn decode_attribute(&mut self, tag: u64, value: &[u8], container: StripeRef) -> Result<(), DecodeError> {
         let mut decoder = Decoder::new(value);
-        let default = match tag {
+        let is_invalid = match tag {
             TAG_KIND => {
                 let code = decoder.u8("entry kind")?;
                 self.kind = Kind::from_code(code);
@@ -353,7 +357,7 @@ impl Entry {
             }
             TAG_CHUNKS => {
                 let count = decoder.count("chunks", DIRECT_LIMIT)?;
-                // Collecting would make room for four, and most files have one.
+                // `collect` would allocate space for four, and most files have one.
                 let mut chunks = Vec::with_capacity(count);
                 for _ in 0..count {
                     chunks.push(ChunkRef::decode(&mut decoder, container)?);
@@ -371,7 +375,7 @@ impl Entry {
                 return Ok(());
             }
         };
-        if default {
+        if is_invalid {
             return Err(DecodeError::Invalid { field: "attribute", why: "a value that is out of range or left out" });
         }
         decoder.finish()

@@ -1,7 +1,7 @@
-//! Epochs of a vault's keys. A revoked device never gets a later one.
+//! Key rotation. Revoking a device starts a new *epoch*, whose keys that device never gets.
 //!
-//! The epochs' seeds are a hash chain that runs backwards from the words. So the words give every seed, and a seed
-//! gives the earlier ones and no other. Epoch 0 has the vault's first keys. Derivation: FORMAT.md, "Epochs".
+//! The epochs' seeds form a hash chain that runs backwards from the vault's secret. So the secret gives every seed, and
+//! a seed gives only the earlier ones. Epoch 0 uses the vault's original keys. Derivation: FORMAT.md, "Epochs".
 
 use std::sync::PoisonError;
 
@@ -10,23 +10,24 @@ use zeroize::Zeroizing;
 
 use super::keys::{EpochKeys, Key, VaultKeys, VaultSecret};
 
-/// The last epoch. A vault cannot revoke as many devices.
+/// The last epoch. A vault cannot revoke that many devices.
 pub(crate) const LAST_EPOCH: u16 = 4095;
 
-/// With the epoch, it ends the hash in each pointer to a chunk of a later epoch than 0.
-const MARK: &[u8; 8] = b"potepoch";
-const MARK_AT: usize = ID_LEN - MARK.len() - 2;
+/// After epoch 0, this marker and the epoch's number replace the end of the hash in each pointer.
+const EPOCH_MARKER: &[u8; 8] = b"potepoch";
+const MARKER_OFFSET: usize = ID_LEN - EPOCH_MARKER.len() - 2;
 
+/// Derives a key from a seed.
 pub(super) fn derive(context: &str, seed: &Key) -> Key {
     Zeroizing::new(blake3::derive_key(context, &**seed))
 }
 
-fn earlier(seed: &Key) -> Key {
+fn previous_seed(seed: &Key) -> Key {
     derive("potluck 2026 vault 1 earlier epoch", seed)
 }
 
 impl VaultSecret {
-    /// The keys that read all epochs up to this one, without a vault policy.
+    /// Derives the keys that read all epochs up to this one. It needs no vault policy.
     #[must_use]
     pub fn keys_until(&self, epoch: u16) -> VaultKeys {
         let keys = self.keys();
@@ -34,15 +35,16 @@ impl VaultSecret {
         keys
     }
 
+    /// Derives an epoch's seed by walking the hash chain down from the last epoch.
     pub(crate) fn epoch_seed(&self, epoch: u16) -> Key {
-        (epoch..LAST_EPOCH).fold(self.derive("potluck 2026 vault 1 last epoch"), |seed, _| earlier(&seed))
+        (epoch..LAST_EPOCH).fold(self.derive("potluck 2026 vault 1 last epoch"), |seed, _| previous_seed(&seed))
     }
 }
 
 impl VaultKeys {
-    /// Adds an epoch and all before it. New data is sealed in the newest.
+    /// Adds the keys of an epoch and of all before it. New data is sealed in the newest known epoch.
     pub(crate) fn learn(&self, epoch: u16, seed: &Key) {
-        let seeds = std::iter::successors(Some(seed.clone()), |seed| Some(earlier(seed)));
+        let seeds = std::iter::successors(Some(seed.clone()), |seed| Some(previous_seed(seed)));
         let mut later = self.later.write().unwrap_or_else(PoisonError::into_inner);
         let new = (1..=epoch).skip(later.len()).rev().zip(seeds).map(|(epoch, seed)| EpochKeys {
             epoch,
@@ -52,35 +54,37 @@ impl VaultKeys {
         later.extend(Vec::from_iter(new).into_iter().rev());
     }
 
+    /// Returns the keys of the newest known epoch.
     pub(crate) fn newest(&self) -> EpochKeys {
         let last = self.later.read().unwrap_or_else(PoisonError::into_inner).last().cloned();
-        last.unwrap_or_else(|| self.first())
+        last.unwrap_or_else(|| self.original())
     }
 
+    /// Returns an epoch's keys, or `None` if this device does not have them.
     pub(crate) fn of_epoch(&self, epoch: u16) -> Option<EpochKeys> {
-        let Some(index) = usize::from(epoch).checked_sub(1) else { return Some(self.first()) };
+        let Some(index) = usize::from(epoch).checked_sub(1) else { return Some(self.original()) };
         self.later.read().unwrap_or_else(PoisonError::into_inner).get(index).cloned()
     }
 
-    fn first(&self) -> EpochKeys {
+    fn original(&self) -> EpochKeys {
         EpochKeys { epoch: 0, content: self.content.clone(), root_pointer: self.root_pointer.clone() }
     }
 }
 
-/// A pointer's hash that names this epoch.
+/// Writes an epoch's number into a pointer's hash.
 pub(super) fn marked(mut hash: Digest, epoch: u16) -> Digest {
     if epoch > 0 {
-        let (mark, number) = hash.0[MARK_AT..].split_at_mut(MARK.len());
-        mark.copy_from_slice(MARK);
+        let (marker, number) = hash.0[MARKER_OFFSET..].split_at_mut(EPOCH_MARKER.len());
+        marker.copy_from_slice(EPOCH_MARKER);
         number.copy_from_slice(&epoch.to_le_bytes());
     }
     hash
 }
 
-/// The epoch that a pointer's hash names.
+/// Returns the epoch that a pointer's hash names.
 pub(super) fn epoch_of(hash: &Digest) -> u16 {
     let [.., low, high] = hash.0;
-    if hash.0[MARK_AT..].starts_with(MARK) { u16::from_le_bytes([low, high]) } else { 0 }
+    if hash.0[MARKER_OFFSET..].starts_with(EPOCH_MARKER) { u16::from_le_bytes([low, high]) } else { 0 }
 }
 
 #[cfg(test)]

@@ -1,8 +1,8 @@
-//! What a snapshot lacks, or holds in doubt. Exit codes, `status`, notices and `restore` all read this one record.
+//! A snapshot's *gaps*: the paths that a backup lacks, or has stored in a doubtful state, each with the cause.
 //!
-//! It is an attribute of the snapshot's first folder, because a prune of version 0.3 fails on a new attribute of the
-//! snapshot itself. So it is small: when it grows too long, a folder takes the place of the paths in it. The counts
-//! stay exact. Layout: FORMAT.md, "Gaps".
+//! Exit codes, `status`, notifications and `restore` all read this one record. A gap is *open* until the user accepts
+//! it. The record is an attribute of the snapshot's first folder, so it must be small: when it grows too long, a folder
+//! replaces the paths in it. The counts stay exact. Layout: FORMAT.md, "Gaps".
 
 use std::collections::BTreeMap;
 
@@ -14,14 +14,14 @@ use super::entry::{ENTRY_LIMIT, Entry};
 
 const TAG_GAPS: u64 = 23;
 
-/// Most gaps that are named one by one.
-const NAMED: usize = 64;
+/// Most gaps in one record.
+const MAX_GAPS: usize = 64;
 
 /// Most bytes of a gap's encoding without its path.
-const FIXED_LEN: usize = 34;
+const GAP_OVERHEAD: usize = 34;
 
 /// Most bytes of the attribute besides its gaps.
-const FRAME_LEN: usize = 16;
+const RECORD_OVERHEAD: usize = 16;
 
 /// Why a backup lacks something. The worst comes first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -29,40 +29,42 @@ const FRAME_LEN: usize = 16;
 pub enum GapKind {
     /// A disk or a named folder was absent.
     Disk,
-    /// The vault's share or quota had no room.
+    /// The vault's share or quota was full.
     Room,
-    /// It could not be read.
+    /// The path could not be read.
     Unreadable,
     /// A link leads out of the folders that are backed up.
     Link,
-    /// Only a cloud has the file's bytes.
+    /// The file is a placeholder, and only a cloud service has its bytes.
     Cloud,
-    /// Another program kept it locked.
+    /// Another program kept the file locked.
     Locked,
-    /// It never held still, and is stored as it was read.
+    /// The file kept changing, and is stored as it was read.
     Changed,
-    /// It is stored without some extended attributes.
+    /// The file is stored without some extended attributes.
     Attributes,
-    /// A recovery has not brought it back, so only the lost computer's backup has it.
+    /// A recovery has not restored the path, so only the lost computer's backup has it.
     Unrecovered = 9,
     /// The folder of a database server was read while the server ran, so its files may not fit together.
     Database,
-    /// A cloud or a decrypted view is mounted here, and the member has not chosen it. Such a gap is always accepted.
+    /// A cloud drive or a decrypted view is mounted here, and the user has not selected it. Such a gap is always
+    /// accepted.
     Mount,
-    /// Its bytes have changed on the computer's disk, although nobody seems to have edited it.
+    /// The file's bytes have changed on disk, although nobody seems to have edited it.
     Damaged,
-    /// Its bytes have changed in a way that may be damage. They are stored, and the earlier version is kept too.
+    /// The file's bytes have changed in a way that may be damage. They are stored, and the earlier version is kept too.
     Altered,
     /// Another disk is mounted here, and was not read. Accepting the gap confirms that disk.
     Exchanged,
-    /// The same, but the disk has most of the old files. It was read, and the files that it lacks are kept.
+    /// Another disk is mounted here, but it has most of the old files. It was read, and the files that it lacks are
+    /// kept.
     Cloned,
     /// Another computer has erased a path in this folder from the backup.
     Erased,
-    /// A `CACHEDIR.TAG` leaves out a folder that was backed up before, or that looks like a project. If the folder only
-    /// has documents or photos, this is a remark.
+    /// A `CACHEDIR.TAG` excludes a folder that was backed up before, or that looks like a project. If the folder only
+    /// has documents or photos, the gap is accepted automatically.
     Cache,
-    /// A file has one of the vault's secrets among other text, and is not stored.
+    /// A file contains one of the vault's secrets among other text, and is not stored.
     Secret,
     /// A new file or folder has the name of an erased one, which is still excluded.
     Excluded,
@@ -71,7 +73,7 @@ pub enum GapKind {
     Unknown = 8,
 }
 
-/// By their codes.
+/// The kinds, indexed by their stored codes.
 const KINDS: &[GapKind] = &[
     GapKind::Unknown,
     GapKind::Disk,
@@ -100,15 +102,15 @@ const KINDS: &[GapKind] = &[
 pub struct Gap {
     /// The cause.
     pub kind: GapKind,
-    /// As in [`Snapshot::paths`](super::snapshot::Snapshot::paths). Bytes that are no UTF-8 are replaced.
+    /// The path, in the form of `Snapshot::paths`. Bytes that are not UTF-8 are replaced.
     pub path: String,
     /// The number of paths. A folder that could not be listed counts as one.
     pub count: u64,
-    /// Their size, as far as it is known.
+    /// Their size in bytes, as far as it is known.
     pub bytes: u64,
-    /// For how many of them an earlier version stands in.
+    /// How many of them the snapshot has in an earlier version instead.
     pub stand_ins: u64,
-    /// The member has accepted it for good.
+    /// The user has accepted the gap permanently.
     pub accepted: bool,
 }
 
@@ -122,26 +124,29 @@ fn parent(path: &str) -> &str {
 }
 
 impl Gap {
-    pub(crate) fn new(kind: GapKind, path: &[u8], bytes: u64, has_stand_in: bool) -> Self {
+    /// Creates an open gap for one path.
+    pub(crate) fn new(kind: GapKind, path: &[u8], bytes: u64, has_earlier_version: bool) -> Self {
         let path = String::from_utf8_lossy(path).into();
-        Self { kind, path, count: 1, bytes, stand_ins: has_stand_in.into(), accepted: false }
+        Self { kind, path, count: 1, bytes, stand_ins: has_earlier_version.into(), accepted: false }
     }
 
-    fn is_like(&self, other: &Self) -> bool {
+    fn has_same_class(&self, other: &Self) -> bool {
         (self.kind, self.accepted) == (other.kind, other.accepted)
     }
 
-    fn holds(&self, other: &Self) -> bool {
-        self.is_like(other) && is_within(&other.path, &self.path)
+    /// Whether `other` is of the same class, and lies at or below this gap's path.
+    fn covers(&self, other: &Self) -> bool {
+        self.has_same_class(other) && is_within(&other.path, &self.path)
     }
 
-    fn take_in(&mut self, other: &Self) {
+    /// Adds the counts of `other`.
+    fn absorb(&mut self, other: &Self) {
         self.count = self.count.saturating_add(other.count);
         self.bytes = self.bytes.saturating_add(other.bytes);
         self.stand_ins = self.stand_ins.saturating_add(other.stand_ins);
     }
 
-    /// Whether it is at or below this path, or is a folder above it.
+    /// Whether the gap is at or below this path, or is a folder above it.
     #[must_use]
     pub fn touches(&self, path: &str) -> bool {
         is_within(&self.path, path) || is_within(path, &self.path)
@@ -154,18 +159,18 @@ impl Gap {
 pub struct Gaps(Vec<Gap>);
 
 impl Gaps {
-    /// The accepted ones too.
+    /// Returns all gaps, including the accepted ones.
     #[must_use]
     pub fn all(&self) -> &[Gap] {
         &self.0
     }
 
-    /// Those that the member has not accepted.
+    /// Returns the gaps that the user has not accepted.
     pub fn open(&self) -> impl Iterator<Item = &Gap> {
         self.0.iter().filter(|gap| !gap.accepted)
     }
 
-    /// The *remarks*, as open gaps. A backup accepts a remark by itself, and the member hears of it once.
+    /// Returns the gaps that a backup has accepted automatically, marked as open. The user is notified of each once.
     #[must_use]
     pub fn remarks(&self) -> Self {
         let remarks = self
@@ -175,63 +180,70 @@ impl Gaps {
         remarks.map(|gap| Gap { accepted: false, ..gap.clone() }).collect()
     }
 
-    /// The count and the bytes of each kind that is open.
+    /// Returns the number of paths and their bytes for each kind of open gap.
     #[must_use]
     pub fn totals(&self) -> BTreeMap<GapKind, (u64, u64)> {
         let mut totals = BTreeMap::<_, (u64, u64)>::new();
         for gap in self.open() {
             let (count, bytes) = totals.entry(gap.kind).or_default();
-            (*count, *bytes) = (count.saturating_add(gap.count), bytes.saturating_add(gap.bytes));
+            *count = count.saturating_add(gap.count);
+            *bytes = bytes.saturating_add(gap.bytes);
         }
         totals
     }
 
-    /// The open gaps that are new since the record `before`, or have more paths than in it.
+    /// Returns the open gaps that are new since the record `before`, or have more paths than in it.
     pub(crate) fn grown_since<'a>(&'a self, before: &'a Self) -> impl Iterator<Item = &'a Gap> {
         // The two records may name different folders for the same paths.
         self.open().filter(move |gap| {
-            let old = before.0.iter().find(|old| old.holds(gap));
+            let old = before.0.iter().find(|old| old.covers(gap));
             let folder = old.unwrap_or(gap);
             let count =
-                |gaps: &Self| gaps.0.iter().filter(|it| folder.holds(it)).map(|it| u128::from(it.count)).sum::<u128>();
+                |gaps: &Self| gaps.0.iter().filter(|it| folder.covers(it)).map(|it| u128::from(it.count)).sum::<u128>();
             count(self) > count(before) || (old.is_none() && gap.count == 1)
         })
     }
 
+    /// Adds a gap, and merges gaps if the record then has too many.
     pub(crate) fn add(&mut self, mut gap: Gap) {
-        if let Some(folder) = self.0.iter_mut().find(|known| known.holds(&gap)) {
-            return folder.take_in(&gap);
+        if let Some(folder) = self.0.iter_mut().find(|known| known.covers(&gap)) {
+            return folder.absorb(&gap);
         }
-        let inside = Vec::from_iter(self.0.extract_if(.., |known| gap.holds(known)));
-        inside.iter().for_each(|known| gap.take_in(known));
+        let inside = Vec::from_iter(self.0.extract_if(.., |known| gap.covers(known)));
+        for known in &inside {
+            gap.absorb(known);
+        }
         let at = self.0.partition_point(|it| (it.accepted, it.kind, &it.path) < (gap.accepted, gap.kind, &gap.path));
         self.0.insert(at, gap);
-        while self.0.len() > NAMED && self.merge_nearest() {}
+        while self.0.len() > MAX_GAPS && self.merge_nearest() {}
     }
 
-    /// Lets a folder stand for the two gaps of a kind that share the deepest one. Returns false if no kind has two.
+    /// Merges the two gaps of one class that share the deepest folder into that folder. Returns false if no class has
+    /// two.
     fn merge_nearest(&mut self) -> bool {
         let shared = |pair: &[Gap]| {
             let mut folders = std::iter::successors(Some(&pair[0].path[..]), |it| (*it != "/").then(|| parent(it)));
             let path = folders.find(|folder| is_within(&pair[1].path, folder)).unwrap_or("/").into();
             Gap { path, count: 0, bytes: 0, stand_ins: 0, ..pair[0] }
         };
-        let folders = self.0.windows(2).filter(|pair| pair[0].is_like(&pair[1])).map(shared);
+        let folders = self.0.windows(2).filter(|pair| pair[0].has_same_class(&pair[1])).map(shared);
         let Some(folder) = folders.max_by_key(|folder| folder.path.split_terminator('/').count()) else { return false };
         let before = self.0.len();
         self.add(folder);
         self.0.len() < before
     }
 
-    /// Gives a folder the record of the snapshot of this time, with as many names as its entry has room for.
+    /// Stores the record in a folder's entry, for the snapshot of this time. Gaps are merged until the record fits.
     pub(crate) fn give(&self, entry: &mut Entry, time_ms: u64) {
         entry.other.retain(|(tag, _)| *tag != TAG_GAPS);
         let mut gaps = self.clone();
-        let room = ENTRY_LIMIT.saturating_sub(entry.identity().len() + FRAME_LEN);
-        let fits = |gaps: &Self| gaps.0.iter().map(|gap| FIXED_LEN + gap.path.len()).sum::<usize>() <= room;
+        let available = ENTRY_LIMIT.saturating_sub(entry.identity().len() + RECORD_OVERHEAD);
+        let fits = |gaps: &Self| gaps.0.iter().map(|gap| GAP_OVERHEAD + gap.path.len()).sum::<usize>() <= available;
         while !fits(&gaps) && gaps.merge_nearest() {}
         if !fits(&gaps) {
-            gaps.0.iter_mut().for_each(|gap| gap.path = "/".into());
+            for gap in &mut gaps.0 {
+                gap.path = "/".into();
+            }
         }
         let mut encoder = Encoder::new();
         encoder.u64(time_ms).varint(gaps.0.len() as u64);
@@ -239,7 +251,9 @@ impl Gaps {
             encoder.u8(KINDS.iter().position(|known| known == kind).unwrap_or(0) as u8).u8((*accepted).into());
             encoder.varint(*count).varint(*bytes).varint(*stand_ins).bytes(path.as_bytes());
         }
-        entry.other.extend(fits(&gaps).then(|| (TAG_GAPS, Bytes::from(encoder.into_bytes()))));
+        if fits(&gaps) {
+            entry.other.push((TAG_GAPS, encoder.into_bytes().into()));
+        }
         entry.other.sort_by_key(|(tag, _)| *tag);
     }
 
@@ -249,8 +263,8 @@ impl Gaps {
         record.and_then(|it| Self::decode(it).ok()).is_some_and(|it| it.0.iter().any(|gap| is_within(&gap.path, path)))
     }
 
-    /// The record in a folder's entry, if it is that of the snapshot of this time. A later snapshot without gaps
-    /// inherits the entry as it is.
+    /// Returns the record in a folder's entry, if it belongs to the snapshot of this time. A later snapshot without
+    /// gaps inherits the entry unchanged.
     pub(crate) fn of(entry: &Entry, time_ms: u64) -> Option<Self> {
         let (_, value) = entry.other.iter().find(|(tag, _)| *tag == TAG_GAPS)?;
         Self::decode(value.strip_prefix(&time_ms.to_le_bytes())?).ok()
@@ -260,7 +274,7 @@ impl Gaps {
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let mut decoder = Decoder::new(bytes);
         let mut gaps = Self::default();
-        for _ in 0..decoder.count("gaps", NAMED)? {
+        for _ in 0..decoder.count("gaps", MAX_GAPS)? {
             let kind = KINDS.get(usize::from(decoder.u8("kind")?)).copied().unwrap_or(GapKind::Unknown);
             let accepted = decoder.u8("flags")? & 1 == 1;
             let count = decoder.varint("count")?;
@@ -272,7 +286,7 @@ impl Gaps {
         Ok(gaps)
     }
 
-    /// All that a snapshot without a record tells: how many paths it has left out.
+    /// Creates the record for a snapshot that has none, and that only states how many paths it has left out.
     pub(crate) fn unnamed(count: u64) -> Self {
         Self::from_iter((count > 0).then(|| Gap { count, ..Gap::new(GapKind::Unknown, b"/", 0, false) }))
     }
@@ -281,7 +295,9 @@ impl Gaps {
 impl FromIterator<Gap> for Gaps {
     fn from_iter<I: IntoIterator<Item = Gap>>(all: I) -> Self {
         let mut gaps = Self::default();
-        all.into_iter().for_each(|gap| gaps.add(gap));
+        for gap in all {
+            gaps.add(gap);
+        }
         gaps
     }
 }
@@ -344,7 +360,7 @@ mod tests {
             prop_assert!(entry.check().is_ok());
             let read = Gaps::of(&entry, 1).unwrap_or_default();
             prop_assert_eq!(read.all().iter().map(|gap| gap.count).sum::<u64>(), all.len() as u64);
-            prop_assert!(all.iter().all(|gap| read.all().iter().any(|named| named.holds(gap))));
+            prop_assert!(all.iter().all(|gap| read.all().iter().any(|named| named.covers(gap))));
         }
     }
 }

@@ -54,7 +54,7 @@ impl Cost {
     /// Most lanes that a file may ask for.
     pub const LANES_LIMIT: u32 = 16;
 
-    /// A cost; `None` if it is outside the limits, or below 8 KiB of memory per lane.
+    /// Returns a cost, or `None` if it is outside the limits or below 8 KiB of memory per lane.
     #[must_use]
     pub fn new(memory_kib: u32, passes: u32, lanes: u32) -> Option<Self> {
         let lanes_fit = (1..=Self::LANES_LIMIT).contains(&lanes);
@@ -91,7 +91,7 @@ pub enum Access {
 }
 
 impl Access {
-    /// The keys that open the vault's contents.
+    /// Returns the keys that open the vault's contents.
     #[must_use]
     pub fn keys(&self) -> VaultKeys {
         match self {
@@ -100,7 +100,7 @@ impl Access {
         }
     }
 
-    /// The vault's secret, if this is an owner's device.
+    /// Returns the vault's secret, if this is an owner's device.
     #[must_use]
     pub fn secret(&self) -> Option<&VaultSecret> {
         match self {
@@ -136,14 +136,15 @@ pub enum KeyfileError {
     Derivation(String),
 }
 
-struct Header {
+/// The unencrypted start of a key file. `cost` is `None` without a passphrase.
+struct KeyfileHeader {
     version: u16,
     cost: Option<Cost>,
     salt: [u8; SALT_LEN],
     nonce: [u8; NONCE_LEN],
 }
 
-impl Header {
+impl KeyfileHeader {
     fn encode(&self) -> Encoder {
         let mut encoder = Encoder::new();
         encoder.raw(&MAGIC).u16(self.version);
@@ -169,6 +170,7 @@ impl Header {
         Ok(Self { version, cost, salt: decoder.array("salt")?, nonce: decoder.array("nonce")? })
     }
 
+    /// Derives the cipher key from a passphrase.
     fn key(&self, passphrase: &str) -> Result<Zeroizing<[u8; KEY_LEN]>, KeyfileError> {
         let Some(cost) = self.cost else {
             return Ok(Zeroizing::new(blake3::derive_key(BARE_CONTEXT, &self.salt)));
@@ -198,15 +200,15 @@ pub fn spelling(passphrase: &str) -> Zeroizing<String> {
     Zeroizing::new(composed(&spaced).into_owned())
 }
 
-/// Spellings to try, likeliest first. Earlier versions used the raw passphrase, including invisible characters added by
-/// an editor or shell.
+/// Returns the spellings of a passphrase to try, likeliest first. Old key files were made from the raw passphrase,
+/// including invisible characters that an editor or a shell had added.
 fn spellings(passphrase: &str) -> Vec<Zeroizing<String>> {
     let plain = spelling(passphrase);
     let added = [("\u{feff}", ""), ("", "\n"), ("", "\r"), ("", "\r\n"), ("", " ")];
     let added = added.map(|(before, behind)| [before, &plain, behind].concat());
     let mut all = vec![plain.clone()];
-    let with_mark = ["\u{feff}", passphrase.trim_start_matches('\u{feff}')].concat();
-    for other in [passphrase.into(), decomposed(&plain), with_mark].into_iter().chain(added).map(Zeroizing::new) {
+    let with_bom = ["\u{feff}", passphrase.trim_start_matches('\u{feff}')].concat();
+    for other in [passphrase.into(), decomposed(&plain), with_bom].into_iter().chain(added).map(Zeroizing::new) {
         if !all.contains(&other) {
             all.push(other);
         }
@@ -214,7 +216,7 @@ fn spellings(passphrase: &str) -> Vec<Zeroizing<String>> {
     all
 }
 
-/// The bytes of a key file with these secrets; salt and nonce come from `rng`.
+/// Encodes a key file with these secrets. The salt and the nonce come from `rng`.
 pub fn write(
     secrets: &DeviceSecrets,
     protection: &Protection<'_>,
@@ -237,7 +239,8 @@ pub fn write(
             KEYFILE_VERSION
         }
     };
-    let mut header = Header { version, cost, salt: [0; SALT_LEN], nonce: [0; NONCE_LEN] };
+
+    let mut header = KeyfileHeader { version, cost, salt: [0; SALT_LEN], nonce: [0; NONCE_LEN] };
     rng.fill_bytes(&mut header.salt);
     rng.fill_bytes(&mut header.nonce);
     let key = header.key(&spelling(passphrase))?;
@@ -251,18 +254,21 @@ pub fn write(
 }
 
 /// Verifies the checksum, and returns the header, the header's bytes and the ciphertext.
-fn parts(file: &[u8]) -> Result<(Header, &[u8], &[u8]), KeyfileError> {
+fn split_verified(file: &[u8]) -> Result<(KeyfileHeader, &[u8], &[u8]), KeyfileError> {
     let rest = file.strip_prefix(&MAGIC).ok_or(KeyfileError::NotAKeyfile)?;
     let damaged = |why| KeyfileError::Damaged(DecodeError::Invalid { field: "key file", why });
     // The version comes first: a newer format may have its checksum elsewhere.
     Decoder::new(rest).version("key file", KEYFILE_VERSION)?;
-    let split = file.len().checked_sub(CHECKSUM_LEN).filter(|_| file.len() <= KEYFILE_LIMIT);
-    let (body, sum) = file.split_at(split.ok_or_else(|| damaged("of the wrong length"))?);
+    if !(CHECKSUM_LEN..=KEYFILE_LIMIT).contains(&file.len()) {
+        return Err(damaged("of the wrong length"));
+    }
+    let (body, sum) = file.split_at(file.len() - CHECKSUM_LEN);
     if checksum(body) != *sum {
         return Err(damaged("its checksum does not match"));
     }
+
     let mut decoder = Decoder::new(&body[MAGIC.len()..]);
-    let header = Header::decode(&mut decoder)?;
+    let header = KeyfileHeader::decode(&mut decoder)?;
     let (head, sealed) = body.split_at(body.len() - decoder.left());
     let vault_len = if header.version == OWNER_VERSION { KEY_LEN } else { KEYS_LEN };
     if sealed.len() != KEY_LEN + vault_len + TAG_LEN {
@@ -273,12 +279,12 @@ fn parts(file: &[u8]) -> Result<(Header, &[u8], &[u8]), KeyfileError> {
 
 /// Whether a key file needs a passphrase.
 pub fn needs_passphrase(file: &[u8]) -> Result<bool, KeyfileError> {
-    Ok(parts(file)?.0.cost.is_some())
+    Ok(split_verified(file)?.0.cost.is_some())
 }
 
 /// Decrypts a key file. The passphrase is ignored if the file is unprotected.
 pub fn read(file: &[u8], passphrase: Option<&str>) -> Result<DeviceSecrets, KeyfileError> {
-    let (header, head, sealed) = parts(file)?;
+    let (header, head, sealed) = split_verified(file)?;
     if header.cost.is_some() && passphrase.is_none() {
         return Err(KeyfileError::PassphraseNeeded);
     }
@@ -286,6 +292,7 @@ pub fn read(file: &[u8], passphrase: Option<&str>) -> Result<DeviceSecrets, Keyf
         header.key(spelling).map(|key| cipher::decrypt(&key, header.nonce, head, sealed).ok()).transpose()
     });
     let secret = Zeroizing::new(opened.ok_or(KeyfileError::WrongPassphrase)??);
+
     let mut device = Zeroizing::new([0; KEY_LEN]);
     device.copy_from_slice(&secret[..KEY_LEN]);
     let vault = if header.version == OWNER_VERSION {
@@ -345,13 +352,13 @@ mod tests {
     }
 
     #[test]
-    fn a_passphrase_opens_in_each_spelling_also_a_file_that_was_made_with_its_bytes() {
+    fn each_spelling_opens_new_files_and_files_made_from_the_raw_passphrase() {
         assert_eq!(*super::spelling("a\u{a0} b"), "a  b");
         for typed in ["\u{feff}süßer Brei", "süßer Brei\n", "süßer Brei\r", "süßer Brei ", "su\u{308}ßer Brei"]
         {
             let new = file(&Protection::Passphrase(typed, CHEAP));
             assert_eq!(new, file(&Protection::Passphrase("süßer Brei", CHEAP)));
-            let (header, head, _) = super::parts(&new).unwrap();
+            let (header, head, _) = super::split_verified(&new).unwrap();
             let mut sealed = vec![1; 64];
             let tag = super::cipher::encrypt(&header.key(typed).unwrap(), header.nonce, head, &mut sealed).unwrap();
             let earlier = forged(&new, head.len(), &[&sealed[..], &tag].concat());

@@ -1,4 +1,4 @@
-//! The vault's one secret, its 24 words, and the keys that derive from it.
+//! The vault's one secret, its recovery phrase of 24 words, and the keys that derive from it.
 //!
 //! Secrets are zeroed on drop and never printed. The owner keeps the secret in a `keyfile` or on a `sheet`. Guests get
 //! only the derived keys, which read and write but cannot sign for the vault. Derivation: FORMAT.md, "Keys".
@@ -31,7 +31,7 @@ impl VaultSecret {
         Self(bytes)
     }
 
-    /// A fresh secret from `rng`.
+    /// Generates a new secret from `rng`.
     #[must_use]
     pub fn generate(rng: &mut impl rand::Rng) -> Self {
         let mut secret = Self([0; KEY_LEN]);
@@ -39,18 +39,18 @@ impl VaultSecret {
         secret
     }
 
-    /// The secret's bytes.
+    /// Returns the secret's bytes.
     #[must_use]
     pub fn as_bytes(&self) -> &[u8; KEY_LEN] {
         &self.0
     }
 
-    /// Finds 24 BIP-39 words (English) in a text, however they are written down.
+    /// Parses a recovery phrase: finds 24 English BIP-39 words in a text, however they are laid out.
     pub fn from_words(text: &str) -> Result<Self, PhraseError> {
         phrase::read(text).map(|key| Self(*key))
     }
 
-    /// The 24 words, in order.
+    /// Returns the 24 words of the recovery phrase, in order.
     #[must_use]
     pub fn words(&self) -> Vec<&'static str> {
         match bip39::Mnemonic::from_entropy_in(bip39::Language::English, &self.0) {
@@ -63,7 +63,7 @@ impl VaultSecret {
         Zeroizing::new(blake3::derive_key(context, &self.0))
     }
 
-    /// The vault's own key, which certifies and revokes its devices.
+    /// Derives the vault's signing key, which certifies and revokes its devices.
     #[must_use]
     pub fn signing(&self) -> SecretKey {
         SecretKey::from_seed(&self.derive("potluck 2026 vault 1 signing key"))
@@ -90,7 +90,7 @@ impl VaultSecret {
             tree_cut: derive("potluck 2026 vault 1 tree cut key"),
             tree_id: derive("potluck 2026 vault 1 tree id key"),
             root_pointer: derive("potluck 2026 vault 1 root pointer key"),
-            later: Later::default(),
+            later: LaterEpochs::default(),
         }
     }
 }
@@ -101,20 +101,28 @@ impl fmt::Debug for VaultSecret {
     }
 }
 
+/// A symmetric key, which is zeroed on drop.
 pub(crate) type Key = Zeroizing<[u8; KEY_LEN]>;
 
 /// The keys for a vault's contents. Zeroed on drop.
 #[derive(Clone)]
 pub struct VaultKeys {
     vault: VaultId,
+    /// Derives the cipher keys of chunks in epoch 0.
     pub(crate) content: Key,
+    /// Keys the hash that gives a data chunk its id.
     pub(crate) chunk_id: Key,
+    /// Keys the hash in a pointer.
     pub(crate) stored_hash: Key,
+    /// Seeds the chunker.
     pub(crate) chunking: Key,
+    /// Keys the hash that decides where tree nodes end.
     pub(crate) tree_cut: Key,
+    /// Keys the ids of tree nodes, chunk lists, commits and snapshots.
     pub(crate) tree_id: Key,
+    /// Encrypts the heads' root pointers in epoch 0.
     pub(crate) root_pointer: Key,
-    pub(super) later: Later,
+    pub(super) later: LaterEpochs,
 }
 
 /// The keys that change with the epoch.
@@ -125,17 +133,17 @@ pub(crate) struct EpochKeys {
     pub(crate) root_pointer: Key,
 }
 
-/// The known epochs from 1 on. All clones of a [`VaultKeys`] learn of a new one together.
-type Later = Arc<RwLock<Vec<EpochKeys>>>;
+/// The keys of the known epochs from 1 on. All clones of a [`VaultKeys`] share them.
+type LaterEpochs = Arc<RwLock<Vec<EpochKeys>>>;
 
 impl VaultKeys {
-    /// The vault's id: the public half of its signing key.
+    /// Returns the vault's id: the public half of its signing key.
     #[must_use]
     pub fn vault(&self) -> VaultId {
         self.vault
     }
 
-    /// Encodes the vault's id and first keys, for a device that does not get the secret.
+    /// Encodes the vault's id and its keys of epoch 0, for a device that does not get the secret.
     #[must_use]
     pub fn to_bytes(&self) -> Zeroizing<[u8; KEYS_LEN]> {
         let keys = [
@@ -172,11 +180,11 @@ impl VaultKeys {
             tree_cut: part(5),
             tree_id: part(6),
             root_pointer: part(7),
-            later: Later::default(),
+            later: LaterEpochs::default(),
         }
     }
 
-    /// The seed for this vault's [`super::chunker::Chunker`].
+    /// Returns the seed for this vault's chunker.
     #[must_use]
     pub fn chunking_seed(&self) -> &[u8; KEY_LEN] {
         &self.chunking

@@ -13,7 +13,7 @@ use super::pointer::{PendingPointer, Pointer, Unsealed};
 use super::seal::{Opener, ReadyChunk, SealError, Sealer};
 use super::{NodeStore, StoredObject, VaultError};
 
-/// Stripes in a map. Their ids are made up.
+/// Keeps stripes in a map, under made-up ids.
 pub(crate) struct MemoryStore {
     packer: Packer,
     sealer: Sealer,
@@ -56,7 +56,7 @@ impl MemoryStore {
         pointer.resolve(|sequence| self.packer.resolve(sequence))
     }
 
-    /// Objects stored and objects loaded since the last call.
+    /// Returns how many objects were stored and how many were loaded since the last call.
     pub(crate) fn take_counts(&mut self) -> (usize, usize) {
         let loaded = match self.loaded.get_mut() {
             Ok(loaded) => std::mem::take(loaded),

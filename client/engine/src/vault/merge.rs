@@ -5,8 +5,8 @@
 //! with a directory, the file becomes a conflict copy. A removed directory stays, with its mode, if the other side has
 //! changed something in it. Nothing that either side wrote is lost.
 //!
-//! A file group comes from one side as a whole. An edit of a file that the other side has renamed
-//! stays under the old name, and is reported as a conflict with the new one.
+//! A file group, such as a SQLite database with its journals, comes from one side as a whole. An edit of a file that
+//! the other side has renamed stays under the old name, and is reported as a conflict with the new one.
 //!
 //! The result does not depend on which side is ours. Without conflicts it does not depend on the order of merges
 //! either; with conflicts, the names may differ. Merging a state with itself, or with its own ancestor as both side and
@@ -40,9 +40,9 @@ const NAME_LIMIT: usize = 255;
 const LABEL_LIMIT: usize = 64;
 
 /// What follows the stem in the name of a conflict copy.
-const MARK: &str = " (conflict ";
+const CONFLICT_MARKER: &str = " (conflict ";
 
-/// One of the two states.
+/// One of the two states that are merged.
 #[derive(Debug, Clone)]
 pub struct Side {
     /// Its files.
@@ -53,13 +53,13 @@ pub struct Side {
     pub time_ms: u64,
 }
 
-/// What both sides descend from.
+/// The common ancestor of both sides.
 #[derive(Debug, Clone)]
 pub enum Base {
     /// One commit's tree. The empty tree stands for no common ancestor.
     Tree(Root),
-    /// Two common ancestors of which neither includes the other, and last their own base. Both sides have merged them,
-    /// so either one alone would make the other's changes look new.
+    /// Two common ancestors of which neither includes the other, followed by their own base. Both sides have merged
+    /// them, so either one alone would make the other's changes look new.
     Merged(Box<[Base; 3]>),
 }
 
@@ -70,7 +70,8 @@ impl From<&Root> for Base {
 }
 
 impl Base {
-    /// The entry at a key. Only the keys that a merge asks for are merged, and without conflict copies.
+    /// Returns the entry at a key. A merged base is computed only for the keys that are asked for, without conflict
+    /// copies.
     fn get<'a, S: NodeStore>(
         &'a self,
         store: &'a S,
@@ -104,14 +105,14 @@ pub struct Conflict {
 }
 
 impl Conflict {
-    /// How it came about.
+    /// Returns the cause of the conflict.
     #[must_use]
     pub fn kind(&self) -> ConflictKind {
         ConflictKind::of(&self.path, &self.copy)
     }
 }
 
-/// How a conflict came about.
+/// The cause of a conflict.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ConflictKind {
     /// Both sides have changed the file.
@@ -126,13 +127,14 @@ pub enum ConflictKind {
 pub(crate) const UNFINISHED_LABEL: &str = "unfinished";
 
 impl ConflictKind {
-    /// The names tell it, so every computer knows.
+    /// Infers the kind from the names alone, so that every device gets the same result.
     pub(crate) fn of(path: &[u8], copy: &[u8]) -> Self {
-        let mark = format!("{MARK}{UNFINISHED_LABEL} ");
-        let count_marks = |key| path::name(key).windows(mark.len()).filter(|part| *part == mark.as_bytes()).count();
+        let suffix = format!("{CONFLICT_MARKER}{UNFINISHED_LABEL} ");
+        let count_suffixes =
+            |key| path::name(key).windows(suffix.len()).filter(|part| *part == suffix.as_bytes()).count();
         if original_of(copy).is_none() || path::name(path) == path::name(copy) {
             Self::Renamed
-        } else if count_marks(copy) > count_marks(path) {
+        } else if count_suffixes(copy) > count_suffixes(path) {
             Self::Unfinished
         } else {
             Self::BothChanged
@@ -140,8 +142,8 @@ impl ConflictKind {
     }
 }
 
-/// A file in the result. A later key may still show that its name is also a directory's.
-struct File<'s> {
+/// An entry of the result, with the side that it comes from.
+struct ResultEntry<'s> {
     key: Bytes,
     entry: Entry,
     side: &'s Side,
@@ -167,7 +169,7 @@ pub async fn merge<S: NodeStore>(
     merge_by(store, keys, base.into(), [ours, theirs], None).await
 }
 
-/// Like [`merge`]. With the sides' commits, a conflict copy is named after its writer, and not after its side.
+/// Like [`merge`]. Given the sides' `history`, a conflict copy is named after the file's writer instead of its side.
 pub(crate) async fn merge_by<S: NodeStore>(
     store: &S,
     keys: &VaultKeys,
@@ -179,10 +181,10 @@ pub(crate) async fn merge_by<S: NodeStore>(
     let mut changes: Vec<Change> = Vec::new();
     // Result files whose keys are prefixes of the current key, shortest first. Neither side has a file and a directory
     // of one name, so both halves of such a clash appear in the diff.
-    let mut files: Vec<File<'_>> = Vec::new();
+    let mut files: Vec<ResultEntry<'_>> = Vec::new();
     let mut displaced: BTreeSet<Bytes> = BTreeSet::new();
     // Directories above the current key that one side has removed, each with the side that still has it.
-    let mut emptied: Vec<File<'_>> = Vec::new();
+    let mut removed_dirs: Vec<ResultEntry<'_>> = Vec::new();
     let mut groups = GroupMerger::new(store, keys, &base, [ours, theirs]);
     let mut orphaned_edits = Vec::new();
     let mut diff = Diff::new(keys, &ours.files, &theirs.files);
@@ -190,40 +192,51 @@ pub(crate) async fn merge_by<S: NodeStore>(
         let old = base.get(store, keys, &difference.key).await?;
         orphaned_edits.extend(OrphanedEdit::of(keys, old.as_ref(), &difference));
         let Difference { left: our, right: their, .. } = &difference;
-        let verdict = decide(keys, old.as_ref(), (our.as_ref(), ours.time_ms), (their.as_ref(), theirs.time_ms));
-        let verdict = groups.overrule(verdict, &difference).await?;
+        let winner = decide(keys, old.as_ref(), (our.as_ref(), ours.time_ms), (their.as_ref(), theirs.time_ms));
+        let winner = groups.overrule(winner, &difference).await?;
+
         let Difference { key, left: our, right: their } = difference;
-        let ours_stays = verdict.is_ours();
-        let (kept, lost) = if ours_stays { ((our, ours), (their, theirs)) } else { ((their, theirs), (our, ours)) };
-        if let Verdict::Both { .. } = verdict {
-            // In a conflict, both entries exist.
-            copies.extend(lost.0.clone().map(|entry| (key.clone(), entry, lost.1)));
+        let ours_stays = winner.is_ours();
+        let ((kept_entry, kept_side), (lost_entry, lost_side)) =
+            if ours_stays { ((our, ours), (their, theirs)) } else { ((their, theirs), (our, ours)) };
+        // In a conflict, both entries exist.
+        if let (Winner::Both { .. }, Some(entry)) = (winner, &lost_entry) {
+            copies.push((key.clone(), entry.clone(), lost_side));
         }
-        emptied.retain(|dir| key.starts_with(&dir.key));
-        if let (None, (Some(entry), side), true) = (&kept.0, lost, key.ends_with(b"/")) {
-            emptied.push(File { key: key.clone(), entry, side });
+        removed_dirs.retain(|dir| key.starts_with(&dir.key));
+        if kept_entry.is_none()
+            && key.ends_with(b"/")
+            && let Some(entry) = lost_entry
+        {
+            removed_dirs.push(ResultEntry { key: key.clone(), entry, side: lost_side });
         }
         if !ours_stays {
-            changes.push((key.clone(), kept.0.clone()));
+            changes.push((key.clone(), kept_entry.clone()));
         }
-        let (Some(entry), side) = kept else { continue };
-        for dir in emptied.extract_if(.., |dir| std::ptr::eq(dir.side, side)) {
+        let Some(entry) = kept_entry else { continue };
+
+        // This entry stays, so the removed directories above it must stay too.
+        for dir in removed_dirs.extract_if(.., |dir| std::ptr::eq(dir.side, kept_side)) {
             match changes.iter().rposition(|(key, _)| *key == dir.key) {
                 Some(removal) => _ = changes.remove(removal),
                 None => changes.push((dir.key, Some(dir.entry))),
             }
         }
+
+        // A file whose name is also a directory's becomes a conflict copy.
         files.retain(|file| key.starts_with(&file.key));
         for file in files.extract_if(.., |file| key.get(file.key.len()) == Some(&b'/')) {
             displaced.insert(file.key.clone());
             copies.push((file.key, file.entry, file.side));
         }
         if !key.ends_with(b"/") {
-            files.push(File { key, entry, side });
+            files.push(ResultEntry { key, entry, side: kept_side });
         }
     }
     changes.retain(|(key, _)| !displaced.contains(key));
     changes.extend(displaced.into_iter().map(|key| (key, None)));
+
+    // Give each conflict copy a free name.
     copies.sort_by(|a, b| a.0.cmp(&b.0));
     let mut conflicts = Vec::new();
     let mut taken = BTreeSet::new();
@@ -237,6 +250,8 @@ pub(crate) async fn merge_by<S: NodeStore>(
         changes.push((copy.clone(), Some(entry)));
         conflicts.push(Conflict { path, copy });
     }
+
+    // Add the conflicts of file groups and of renames.
     orphaned_edits.append(&mut groups.orphans);
     for displaced in groups.displaced {
         let (copy, members) = displaced.conflict_copy(store, keys, [&ours.files, &theirs.files], history).await?;
@@ -244,19 +259,24 @@ pub(crate) async fn merge_by<S: NodeStore>(
         changes.extend(members.into_iter().map(|(key, entry)| (key, Some(entry))));
     }
     conflicts.extend(renames::conflicts(store, keys, &base, [ours, theirs], orphaned_edits).await?);
+
     conflicts.sort_by(|a, b| (&a.path, &a.copy).cmp(&(&b.path, &b.copy)));
     changes.sort_by(|a, b| a.0.cmp(&b.0));
     Ok(Merged { changes, conflicts })
 }
 
+/// Which side's entry keeps a path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Verdict {
+enum Winner {
     Ours,
     Theirs,
-    Both { ours_first: bool },
+    /// The sides conflict. The first keeps the path, and the other becomes a conflict copy.
+    Both {
+        ours_first: bool,
+    },
 }
 
-impl Verdict {
+impl Winner {
     fn is_ours(self) -> bool {
         matches!(self, Self::Ours | Self::Both { ours_first: true })
     }
@@ -268,28 +288,31 @@ fn decide(
     old: Option<&Entry>,
     (our, ours): (Option<&Entry>, u64),
     (their, theirs): (Option<&Entry>, u64),
-) -> Verdict {
+) -> Winner {
     let same = |a: Option<&Entry>, b: Option<&Entry>| a.map(Entry::identity) == b.map(Entry::identity);
     let (our_entry, their_entry) = match (our, their) {
-        _ if same(our, old) => return Verdict::Theirs,
-        _ if same(their, old) => return Verdict::Ours,
-        (None, _) => return Verdict::Theirs,
-        (_, None) => return Verdict::Ours,
+        _ if same(our, old) => return Winner::Theirs,
+        _ if same(their, old) => return Winner::Ours,
+        (None, _) => return Winner::Theirs,
+        (_, None) => return Winner::Ours,
         (Some(our), Some(their)) => (our, their),
     };
     let our_content = our_entry.content_id(keys);
     let their_content = their_entry.content_id(keys);
     let rank = |entry: &Entry, content, time_ms| (entry.mtime_ns, time_ms, content, entry.identity());
+    // The later change wins. The other fields break ties, so that both sides get the same result.
     let ours_first = rank(our_entry, our_content, ours) > rank(their_entry, their_content, theirs);
-    match (our_content == their_content, ours_first) {
-        // Equal bytes: only times or permissions differ, and a copy would save nothing.
-        (true, true) => Verdict::Ours,
-        (true, false) => Verdict::Theirs,
-        (false, ours_first) => Verdict::Both { ours_first },
+    if our_content != their_content {
+        Winner::Both { ours_first }
+    } else if ours_first {
+        // The bytes are equal. Only times or permissions differ, and a copy would save nothing.
+        Winner::Ours
+    } else {
+        Winner::Theirs
     }
 }
 
-/// A name for a conflict copy that no file or directory on either side uses, and no other copy.
+/// Finds a name for a conflict copy that no file or directory on either side uses, and no other copy.
 async fn free_name<S: NodeStore>(
     store: &S,
     keys: &VaultKeys,
@@ -329,43 +352,43 @@ pub(crate) async fn is_free<S: NodeStore>(
     Ok(Scan::new(keys, root, path::dir_of(&name)).next(store).await?.is_none())
 }
 
-/// `dir/name (conflict DEVICE DATE).ext`, numbered from the second copy on.
+/// Returns `dir/name (conflict DEVICE DATE).ext`, numbered from the second copy on.
 pub(crate) fn copy_name(path: &[u8], entry: &Entry, side: &Side, number: u64) -> Bytes {
     let changed_ms = if entry.mtime_ns > 0 { entry.mtime_ns as u64 / 1_000_000 } else { side.time_ms };
     let count = if number > 1 { format!(" {number}") } else { String::new() };
-    let mark = format!("{MARK}{} {}{count})", label(&side.device), utc(changed_ms).date());
-    marked_name(path, &mark)
+    let suffix = format!("{CONFLICT_MARKER}{} {}{count})", label(&side.device), utc(changed_ms).date());
+    marked_name(path, &suffix)
 }
 
-/// The path with a mark before its extension.
-pub(crate) fn marked_name(path: &[u8], mark: &str) -> Bytes {
+/// Inserts a suffix before a path's extension, and shortens the name if necessary.
+pub(crate) fn marked_name(path: &[u8], suffix: &str) -> Bytes {
     let dir = path::parent(path);
     let slash = if path.ends_with(b"/") { &b"/"[..] } else { b"" };
     let name = path::name(path);
     let (stem, extension) = name.split_at(stem_len(name));
-    let room = NAME_LIMIT.saturating_sub(mark.len() + extension.len());
-    let file = [clip(stem, room), mark.as_bytes(), extension, slash].concat();
+    let max_stem_len = NAME_LIMIT.saturating_sub(suffix.len() + extension.len());
+    let file = [clip(stem, max_stem_len), suffix.as_bytes(), extension, slash].concat();
     // If the path is still too long, put the copy in the root.
     let dir = if dir.len() + file.len() > PATH_LIMIT { b"" } else { dir };
     [dir, &file].concat().into()
 }
 
-/// A leading dot does not start an extension, and a very long suffix is not one either.
+/// Returns the length of a name without its extension. A leading dot or a very long suffix is no extension.
 fn stem_len(name: &[u8]) -> usize {
     let dot = name.iter().rposition(|&byte| byte == b'.').filter(|&dot| dot > 0 && name.len() - dot <= 16);
     dot.unwrap_or(name.len())
 }
 
-/// How the names of a name's conflict copies begin, unless they had to be shortened.
+/// Returns how the names of a file's conflict copies begin, unless they had to be shortened.
 pub(crate) fn copy_prefix(name: &[u8]) -> Vec<u8> {
-    [&name[..stem_len(name)], MARK.as_bytes()].concat()
+    [&name[..stem_len(name)], CONFLICT_MARKER.as_bytes()].concat()
 }
 
-/// The path of which a key is a conflict copy, as far as its name tells.
+/// Returns the path of which a key is a conflict copy, judging by its name.
 pub(crate) fn original_of(copy: &[u8]) -> Option<Bytes> {
     let dir = path::parent(copy);
     let name = path::name(copy);
-    let start = name.windows(MARK.len()).rposition(|part| part == MARK.as_bytes())?;
+    let start = name.windows(CONFLICT_MARKER.len()).rposition(|part| part == CONFLICT_MARKER.as_bytes())?;
     let end = start + name[start..].iter().rposition(|&byte| byte == b')')?;
     let is_dated = name[start..end]
         .split(|&byte| byte == b' ')
@@ -374,7 +397,7 @@ pub(crate) fn original_of(copy: &[u8]) -> Option<Bytes> {
     is_dated.then(|| [dir, &name[..start], &name[end + 1..], slash].concat().into())
 }
 
-/// The longest prefix of `bytes` within `limit` that does not split a UTF-8 character.
+/// Returns the longest prefix of `bytes` within `limit` that does not split a UTF-8 character.
 fn clip(bytes: &[u8], limit: usize) -> &[u8] {
     let mut end = bytes.len().min(limit);
     while end > 0 && end < bytes.len() && bytes[end] & 0xc0 == 0x80 {
@@ -383,6 +406,7 @@ fn clip(bytes: &[u8], limit: usize) -> &[u8] {
     &bytes[..end]
 }
 
+/// Makes a device's name safe for use in a file name.
 fn label(device: &str) -> String {
     let clean = |letter: char| if letter.is_control() || matches!(letter, '/' | '\\' | ':') { '-' } else { letter };
     let mut label = String::new();

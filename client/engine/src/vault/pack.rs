@@ -1,8 +1,9 @@
-//! Packing: sealed chunks go into stripes, full stripes are coded and signed.
+//! Packs sealed chunks into stripes, and erasure-codes and signs the full stripes.
 //!
-//! The packer owns one open stripe and never waits. It tells the caller when to close a stripe or wait for its id.
-//! Coding and hashing work on an owned value, so any thread can do them. Chunks keep their own memory until then, and
-//! are encrypted straight into the buffer that backs the shards.
+//! A stripe is *open* while it takes chunks, *closed* once it is full, and *sealed* when it is coded and has an id.
+//! Until then it has only a sequence number. The packer never waits: its results say when to close a stripe or to wait
+//! for an id. A closed stripe is an owned value, so any thread can seal it. Chunks are encrypted straight into the
+//! shards' buffer.
 
 use std::collections::BTreeMap;
 
@@ -20,10 +21,10 @@ use super::seal::{ReadyChunk, SealError, Sealer};
 use super::{StoredObject, VaultError};
 
 /// Most bytes of stripe buffers kept for reuse. Allocating one costs as much as coding it.
-const BUFFERS: usize = 56 << 20;
+const POOL_LIMIT: usize = 56 << 20;
 
-/// The scheme for a vault's spine, its tree nodes and commits: the same n as `data`, but half the k. The spine is then
-/// never lost before the data that depends on it.
+/// Returns the scheme for a vault's metadata, such as tree nodes and commits: the same n as `data`, but half the k. The
+/// metadata is then never lost before the data that depends on it.
 #[must_use]
 pub fn spine_scheme(data: Scheme) -> Scheme {
     let k = data.k().div_ceil(2);
@@ -37,7 +38,7 @@ pub struct Packer {
     sequence: u64,
     /// The increment between sequence numbers.
     step: u64,
-    chunks: Chunks,
+    chunks: PackedChunks,
     buffers: Pool,
     finished: BTreeMap<u64, StripeId>,
 }
@@ -45,24 +46,24 @@ pub struct Packer {
 /// The result of packing an object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Placed {
-    /// It is in the open stripe.
+    /// The object is in the open stripe.
     At(PendingPointer),
-    /// The open stripe has no room for it: [`Packer::close`] it, then try again.
+    /// The object does not fit into the open stripe. Call [`Packer::close`], then try again.
     Full,
-    /// It points into a closed stripe that has no id yet. Retry after [`Packer::finished`].
+    /// The object points into a closed stripe that has no id yet. Retry once that id has been recorded.
     Waits(Unsealed),
 }
 
 impl Packer {
-    /// An empty packer.
+    /// Creates an empty packer.
     #[must_use]
     pub fn new(scheme: Scheme) -> Self {
-        let chunks = Chunks::default();
-        let buffers = Pool::new(BUFFERS);
+        let chunks = PackedChunks::default();
+        let buffers = Pool::new(POOL_LIMIT);
         Self { scheme, sequence: 0, step: 1, chunks, buffers, finished: BTreeMap::new() }
     }
 
-    /// Two empty packers with disjoint sequence numbers, so that objects in one can point into the other's stripes.
+    /// Creates two packers with disjoint sequence numbers, so that objects in one can point into the other's stripes.
     #[must_use]
     pub fn pair(first: Scheme, second: Scheme) -> [Self; 2] {
         let first = Self { step: 2, ..Self::new(first) };
@@ -76,13 +77,13 @@ impl Packer {
         std::mem::swap(&mut self.chunks, &mut other.chunks);
     }
 
-    /// The open stripe's sequence number. [`Packer::close`] advances it unless the stripe is empty.
+    /// Returns the open stripe's sequence number. [`Packer::close`] advances it unless the stripe is empty.
     #[must_use]
     pub fn sequence(&self) -> u64 {
         self.sequence
     }
 
-    /// Bytes in the open stripe.
+    /// Returns the bytes in the open stripe.
     #[must_use]
     pub fn open_len(&self) -> usize {
         self.chunks.len
@@ -111,8 +112,8 @@ impl Packer {
         Ok(self.append(&chunk).map_or(Placed::Full, Placed::At))
     }
 
-    /// Closes the open stripe and starts the next; `None` if it is empty. The caller seals it and reports its id to
-    /// [`Packer::finished`].
+    /// Closes the open stripe and starts the next. Returns `None` if it is empty. The caller must seal the stripe, and
+    /// pass its id to `record_id`.
     pub fn close(&mut self) -> Option<OpenStripe> {
         if self.chunks.len == 0 {
             return None;
@@ -124,7 +125,7 @@ impl Packer {
         Some(closed)
     }
 
-    /// The chunk at `pointer`, if it is in the open stripe.
+    /// Returns the chunk at `pointer`, if it is in the open stripe.
     #[must_use]
     pub fn read_open(&self, pointer: &PendingPointer) -> Option<&ReadyChunk> {
         let chunk = self.chunks.at(pointer.offset as usize)?;
@@ -137,14 +138,14 @@ impl Packer {
         self.finished.insert(sequence, id);
     }
 
-    /// The id of the stripe with this sequence number, if known.
+    /// Returns the id of the stripe with this sequence number, if it is known.
     #[must_use]
     pub fn resolve(&self, sequence: u64) -> Option<StripeId> {
         self.finished.get(&sequence).copied()
     }
 }
 
-/// The open stripe as the place of an object.
+/// Encodes objects for the open stripe.
 impl Place for Packer {
     fn name(&self, stripe: StripeRef) -> Result<Location, Unsealed> {
         match stripe {
@@ -166,15 +167,16 @@ pub struct Writer {
     pub born: u64,
 }
 
+/// The chunks of one stripe.
 #[derive(Default)]
-struct Chunks {
+struct PackedChunks {
     /// Each chunk with its offset, in order.
     placed: Vec<(usize, ReadyChunk)>,
     /// Total bytes.
     len: usize,
 }
 
-impl Chunks {
+impl PackedChunks {
     fn push(&mut self, chunk: ReadyChunk) {
         let begin = self.len;
         self.len += chunk.stored_len();
@@ -196,7 +198,7 @@ impl Chunks {
 pub struct OpenStripe {
     sequence: u64,
     scheme: Scheme,
-    chunks: Chunks,
+    chunks: PackedChunks,
     buffers: Pool,
 }
 
@@ -223,7 +225,7 @@ pub struct SealedStripe {
 }
 
 impl OpenStripe {
-    /// The sequence number and the packed chunks, without padding.
+    /// Returns the sequence number and the packed chunks, without padding.
     #[cfg(test)]
     pub(super) fn into_data(self) -> Result<(u64, Vec<u8>), SealError> {
         let mut data = vec![0; self.chunks.len];
@@ -234,7 +236,7 @@ impl OpenStripe {
     /// Encrypts, pads, codes, hashes and signs, in milliseconds of CPU time. `created_ms` is only for display.
     pub fn seal(self, writer: &Writer, created_ms: u64) -> Result<SealedStripe, CloseError> {
         let Self { sequence, scheme, chunks, buffers } = self;
-        let (header, shards) = code(scheme, &buffers, chunks.len, |room| chunks.write(room), writer, created_ms)?;
+        let (header, shards) = code(scheme, &buffers, chunks.len, |buffer| chunks.write(buffer), writer, created_ms)?;
         Ok(SealedStripe { sequence, header, shards })
     }
 }
@@ -246,14 +248,14 @@ pub fn plain_stripe(
     writer: &Writer,
     created_ms: u64,
 ) -> Result<(SignedHeader, Vec<Bytes>), CloseError> {
-    let write = |room: &mut [u8]| {
-        room.copy_from_slice(data);
+    let write = |buffer: &mut [u8]| {
+        buffer.copy_from_slice(data);
         Ok(())
     };
     code(scheme, &Pool::new(0), data.len(), write, writer, created_ms)
 }
 
-/// Pads, codes, hashes and signs the `len` bytes that `write` writes.
+/// Pads, codes, hashes and signs the `len` bytes that `write` produces.
 fn code(
     scheme: Scheme,
     buffers: &Pool,
@@ -271,6 +273,7 @@ fn code(
     let (packed, padding) = data.split_at_mut(len);
     write(packed)?;
     padding.fill(0);
+
     let mut trees = vec![TreeBuilder::new(shard as u64); distinct.n()];
     // Hash the blocks while they are in the CPU cache.
     Codec::new(distinct).encode_stepwise(data, parity, BLOCK_LEN, |index, block| trees[index].push(block))?;
@@ -278,6 +281,7 @@ fn code(
     let roots = Vec::from_iter(trees.into_iter().map(|tree| tree.finish().root()));
     let places = (0..distinct.n()).cycle().take(scheme.n());
     let shards: Vec<Bytes> = places.clone().map(|at| buffer.slice(at * shard..(at + 1) * shard)).collect();
+
     let header = StripeHeader {
         vault: writer.cert.vault(),
         device: writer.cert.clone(),
@@ -377,16 +381,18 @@ mod tests {
     }
 
     #[test]
-    fn a_spine_has_as_many_shards_and_bears_no_fewer_losses() {
-        for (data, spine) in
+    fn metadata_has_as_many_shards_and_tolerates_no_fewer_failures() {
+        for (data, metadata) in
             [("1+0", "1+0"), ("1+3", "1+3"), ("2+2", "1+3"), ("4+4", "2+6"), ("5+3", "3+5"), ("10+4", "5+9")]
         {
-            assert_eq!(super::spine_scheme(data.parse().unwrap()).to_string(), spine);
+            assert_eq!(super::spine_scheme(data.parse().unwrap()).to_string(), metadata);
         }
         for k in 1..=20 {
             let data = Scheme::new(k, 3).unwrap();
-            let spine = super::spine_scheme(data);
-            assert!(spine.n() == data.n() && spine.m() >= 3 && spine.degraded_minimum() <= data.degraded_minimum());
+            let metadata = super::spine_scheme(data);
+            assert!(
+                metadata.n() == data.n() && metadata.m() >= 3 && metadata.degraded_minimum() <= data.degraded_minimum()
+            );
         }
     }
 
@@ -394,16 +400,18 @@ mod tests {
     fn an_open_stripe_goes_to_the_other_packer_and_keeps_its_number() {
         let keys = VaultSecret::from_bytes([3; 32]).keys();
         let mut sealer = Sealer::new(&keys).unwrap();
-        let [mut data, mut spine] = Packer::pair(Scheme::new(2, 2).unwrap(), Scheme::new(1, 3).unwrap());
+        let [mut data, mut metadata] = Packer::pair(Scheme::new(2, 2).unwrap(), Scheme::new(1, 3).unwrap());
         let child = data.append(&sealer.seal(b"child").unwrap()).unwrap();
-        assert_eq!(spine.place(&mut sealer, PARENT, &Parent(child)).unwrap(), Placed::Waits(Unsealed(0)));
-        data.swap_open(&mut spine);
-        let Placed::At(near) = spine.place(&mut sealer, PARENT, &Parent(child)).unwrap() else { panic!("it is there") };
+        assert_eq!(metadata.place(&mut sealer, PARENT, &Parent(child)).unwrap(), Placed::Waits(Unsealed(0)));
+        data.swap_open(&mut metadata);
+        let Placed::At(near) = metadata.place(&mut sealer, PARENT, &Parent(child)).unwrap() else {
+            panic!("it is there")
+        };
         assert_eq!((near.stripe, data.open_len()), (child.stripe, 0));
         data.append(&sealer.seal(b"more").unwrap()).unwrap();
-        let closed = [&mut data, &mut spine].map(|packer| packer.close().unwrap().seal(&writer(), 5).unwrap());
+        let closed = [&mut data, &mut metadata].map(|packer| packer.close().unwrap().seal(&writer(), 5).unwrap());
         assert_eq!(closed.each_ref().map(|stripe| (stripe.sequence, stripe.header.scheme.k())), [(1, 2), (0, 1)]);
-        assert_eq!((data.sequence(), spine.sequence()), (3, 2));
+        assert_eq!((data.sequence(), metadata.sequence()), (3, 2));
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Paths: the keys of a tree.
+//! Converts paths into the keys of a tree, and takes keys apart.
 //!
 //! A key is a byte string without a leading slash. A directory's key ends in `/`, so it sorts just before its contents
 //! and prefix listings are in S3 order. The tree accepts any key. Paths from users and file systems go through
@@ -34,7 +34,8 @@ pub fn check_key(key: &[u8]) -> Result<(), PathError> {
     }
 }
 
-fn normal(path: &[u8], end: &[u8]) -> Result<Bytes, PathError> {
+/// Validates a path, strips a leading and a trailing slash, and appends `end`.
+fn normalize(path: &[u8], end: &[u8]) -> Result<Bytes, PathError> {
     let path = path.strip_prefix(b"/").unwrap_or(path);
     let path = path.strip_suffix(b"/").unwrap_or(path);
     check_key(path)?;
@@ -47,42 +48,42 @@ fn normal(path: &[u8], end: &[u8]) -> Result<Bytes, PathError> {
     Ok(key.into())
 }
 
-/// The key of the file at `path`; a leading or trailing slash is dropped.
+/// Returns the key of the file at `path`. A leading or trailing slash is dropped.
 pub fn file(path: impl AsRef<[u8]>) -> Result<Bytes, PathError> {
-    normal(path.as_ref(), b"")
+    normalize(path.as_ref(), b"")
 }
 
-/// The key of the directory at `path`, which is also the prefix of its contents. The root (`""` or `/`) has the empty
-/// prefix, which is not a valid key.
+/// Returns the key of the directory at `path`, which is also the prefix of its contents. The root (`""` or `/`) has the
+/// empty prefix, which is not a valid key.
 pub fn dir(path: impl AsRef<[u8]>) -> Result<Bytes, PathError> {
     match path.as_ref() {
         b"" | b"/" => Ok(Bytes::new()),
-        path => normal(path, b"/"),
+        path => normalize(path, b"/"),
     }
 }
 
-/// The key of a directory with the same name as this file.
+/// Returns the key of a directory with the same name as this file.
 #[must_use]
 pub fn dir_of(key: &[u8]) -> Bytes {
     [key, b"/"].concat().into()
 }
 
-/// The last part of a key, without a directory's slash.
+/// Returns the last component of a key, without a directory's slash.
 #[must_use]
 pub fn name(key: &[u8]) -> &[u8] {
     let key = key.strip_suffix(b"/").unwrap_or(key);
     key.rsplit(|&byte| byte == b'/').next().unwrap_or(key)
 }
 
-/// The prefix of the directory that a key is in; empty at the root.
+/// Returns the prefix of the directory that contains a key. It is empty for the root.
 #[must_use]
 pub fn parent(key: &[u8]) -> &[u8] {
     let inner = key.strip_suffix(b"/").unwrap_or(key);
     &key[..inner.len() - name(inner).len()]
 }
 
-/// The rest of a key or absolute path behind another one, if it is that one or lies in it. The rest is empty or begins
-/// with a slash, unless `outer` is the root.
+/// Strips `outer` from a key or absolute path that equals it or lies in it. The rest is empty or begins with a slash,
+/// unless `outer` is the root.
 pub(crate) fn behind<'a>(inner: &'a [u8], outer: &[u8]) -> Option<&'a [u8]> {
     let inner = inner.strip_prefix(b"/").unwrap_or(inner);
     let outer = outer.strip_prefix(b"/").unwrap_or(outer);
@@ -90,12 +91,12 @@ pub(crate) fn behind<'a>(inner: &'a [u8], outer: &[u8]) -> Option<&'a [u8]> {
     inner.strip_prefix(outer).filter(|rest| outer.is_empty() || rest.is_empty() || rest.starts_with(b"/"))
 }
 
-/// Whether a key or absolute path is another one, or lies in it.
+/// Whether the key or absolute path `inner` equals `outer` or lies in it.
 pub(crate) fn is_within(inner: &[u8], outer: &[u8]) -> bool {
     behind(inner, outer).is_some()
 }
 
-/// The first key after all keys that start with `prefix`; `None` if the prefix is empty or all 0xff.
+/// Returns the first key after all keys that start with `prefix`, or `None` if the prefix is empty or all 0xff.
 #[must_use]
 pub fn after_prefix(prefix: &[u8]) -> Option<Bytes> {
     let end = prefix.iter().rposition(|&byte| byte != 0xff)?;
@@ -104,7 +105,7 @@ pub fn after_prefix(prefix: &[u8]) -> Option<Bytes> {
     Some(bytes.into())
 }
 
-/// The range of a directory's key and of all keys below it. The directory is not the root.
+/// Returns the range of a directory's key and all keys below it. The directory must not be the root.
 pub(crate) fn range_of(dir: &Bytes) -> Range<Bytes> {
     dir.clone()..after_prefix(dir).unwrap_or_else(|| dir.clone())
 }

@@ -1,8 +1,8 @@
-//! A chunk's location: stripe, offset, length, and the hash of its bytes before encryption.
+//! Pointers, which locate a chunk: its stripe, offset and length, and the hash of its bytes before encryption.
 //!
-//! An open stripe has no id, only a sequence number, so pointers into it are *pending*. A stored pointer may say "my
-//! own stripe", because a stripe's id depends on its contents and so cannot appear in them. Layout: FORMAT.md,
-//! "Pointer".
+//! A stripe that is still being filled has no id, only a sequence number, so pointers into it are *pending*. A stripe's
+//! id depends on its contents and cannot appear in them, so a stored pointer may also say "the stripe that contains
+//! me". Layout: FORMAT.md, "Pointer".
 
 use std::ops::Range;
 
@@ -12,7 +12,7 @@ use potluck_proto::id::{Digest, StripeId};
 /// A stripe, finished or not.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum StripeRef {
-    /// Finished: its id is known.
+    /// A finished stripe, whose id is known.
     Sealed(StripeId),
     /// The packer's stripe with this sequence number, which may still be open.
     Open(u64),
@@ -32,7 +32,7 @@ pub struct Pointer {
 }
 
 impl Pointer {
-    /// The chunk's bytes in the stripe's data.
+    /// Returns the chunk's byte range in the stripe's data.
     pub(crate) fn range(&self) -> Range<u64> {
         u64::from(self.offset)..u64::from(self.offset) + u64::from(self.len)
     }
@@ -56,23 +56,23 @@ pub struct PendingPointer {
 #[error("block number {0} of this upload is not finished yet")]
 pub struct Unsealed(pub u64);
 
-/// How an object names a stripe.
+/// How a stored object refers to a stripe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Location {
     /// The stripe that contains the object.
     Own,
-    /// Another one.
+    /// Another stripe.
     Stripe(StripeId),
 }
 
-/// The place that an object is encoded for.
+/// The stripe that an object is being encoded for. It decides how the object's pointers are written.
 pub trait Place {
-    /// How an object at this place names `stripe`.
+    /// Returns how an object in this stripe refers to `stripe`. Fails if that is another stripe without an id.
     fn name(&self, stripe: StripeRef) -> Result<Location, Unsealed>;
 }
 
-/// A place that gives every stripe a full-length id, made up if needed. Used to check and measure an encoding before
-/// its real place is known.
+/// A placeholder stripe that gives every stripe a full-length id, made up if needed. It serves to check and measure an
+/// encoding before the real stripe is known.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Anywhere;
 
@@ -85,8 +85,8 @@ impl Place for Anywhere {
     }
 }
 
-const OWN: u8 = 0;
-const NAMED: u8 = 1;
+const KIND_OWN_STRIPE: u8 = 0;
+const KIND_OTHER_STRIPE: u8 = 1;
 
 impl PendingPointer {
     /// Converts the pointer, if it already has a stripe id.
@@ -106,8 +106,8 @@ impl PendingPointer {
     /// Encodes the pointer for an object stored at `place`.
     pub fn encode(&self, encoder: &mut Encoder, place: &dyn Place) -> Result<(), Unsealed> {
         match place.name(self.stripe)? {
-            Location::Own => encoder.u8(OWN),
-            Location::Stripe(id) => encoder.u8(NAMED).raw(id.as_bytes()),
+            Location::Own => encoder.u8(KIND_OWN_STRIPE),
+            Location::Stripe(id) => encoder.u8(KIND_OTHER_STRIPE).raw(id.as_bytes()),
         };
         encoder.u32(self.offset).u32(self.len).raw(self.hash.as_bytes());
         Ok(())
@@ -116,8 +116,8 @@ impl PendingPointer {
     /// Decodes a pointer from an object stored in `container`.
     pub fn decode(decoder: &mut Decoder<'_>, container: StripeRef) -> Result<Self, DecodeError> {
         let stripe = match decoder.u8("pointer kind")? {
-            OWN => container,
-            NAMED => StripeRef::Sealed(decoder.id("stripe")?),
+            KIND_OWN_STRIPE => container,
+            KIND_OTHER_STRIPE => StripeRef::Sealed(decoder.id("stripe")?),
             _ => return Err(DecodeError::Invalid { field: "pointer kind", why: "neither own nor named" }),
         };
         Ok(Self { stripe, offset: decoder.u32("offset")?, len: decoder.u32("length")?, hash: decoder.id("hash")? })

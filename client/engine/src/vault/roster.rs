@@ -1,9 +1,9 @@
-//! The part of a vault policy that only the vault can read: its devices, and the epoch's seed for each that still has
-//! access.
+//! The roster: the encrypted part of a vault policy. It lists the vault's devices, and gives the current epoch's seed
+//! to each that still has access.
 //!
-//! A seed is masked with a secret that derives from the device's key. That secret is there too, masked for the words,
-//! so the words can give an absent device the next seed. The vault policy's signature guards all of it against changes.
-//! Layout: FORMAT.md, "Roster".
+//! To *mask* is to XOR with a keyed stream. The seed is masked with a secret that derives from the device's key. That
+//! secret is also held in *escrow*, masked with the vault's secret, so that the owner can give an offline device the
+//! next seed. The policy's signature protects all of it against changes. Layout: FORMAT.md, "Roster".
 
 use std::collections::BTreeMap;
 
@@ -25,18 +25,18 @@ const NAME_LIMIT: usize = 255;
 /// A vault's devices.
 #[derive(Clone, Default)]
 pub struct Roster {
-    /// By name. Revoked ones stay.
+    /// All devices by name, including revoked ones.
     pub(crate) devices: BTreeMap<String, DeviceCert>,
-    /// Those that get the seed, each with its secret masked for the words.
+    /// The devices that get the seed, each with its escrowed secret.
     pub(crate) holders: BTreeMap<DeviceId, [u8; KEY_LEN]>,
 }
 
-/// Who opens a roster.
+/// The key that opens a roster.
 #[derive(Clone, Copy)]
 pub enum Bearer<'a> {
-    /// Somebody with the vault's words.
+    /// The vault's secret, from the recovery phrase.
     Words(&'a VaultSecret),
-    /// The device with this key.
+    /// A device's key.
     Device(&'a SecretKey),
 }
 
@@ -48,12 +48,13 @@ fn mask<T: AsMut<[u8]>>(key: &Key, purpose: &[u8], mut message: T) -> T {
     message
 }
 
-fn secret_of(device: &SecretKey) -> Key {
+fn device_secret(device: &SecretKey) -> Key {
     derive("potluck 2026 vault 1 device secret", &device.seed())
 }
 
-fn for_words(words: &VaultSecret, device: &DeviceId, secret: [u8; KEY_LEN]) -> Key {
-    mask(&words.derive("potluck 2026 vault 1 escrow key"), device.as_bytes(), Zeroizing::new(secret))
+/// Masks a device's secret for escrow, or unmasks an escrowed one.
+fn mask_escrow(vault_secret: &VaultSecret, device: &DeviceId, secret: [u8; KEY_LEN]) -> Key {
+    mask(&vault_secret.derive("potluck 2026 vault 1 escrow key"), device.as_bytes(), Zeroizing::new(secret))
 }
 
 fn list_key(seed: &Key) -> Key {
@@ -62,44 +63,48 @@ fn list_key(seed: &Key) -> Key {
 
 impl Roster {
     /// Lists a device, and gives it access.
-    pub fn admit(&mut self, words: &VaultSecret, name: &str, key: &SecretKey, cert: DeviceCert) {
-        self.holders.insert(cert.device(), *for_words(words, &cert.device(), *secret_of(key)));
+    pub fn admit(&mut self, vault_secret: &VaultSecret, name: &str, key: &SecretKey, cert: DeviceCert) {
+        self.holders.insert(cert.device(), *mask_escrow(vault_secret, &cert.device(), *device_secret(key)));
         self.devices.insert(name.into(), cert);
     }
 
-    /// The bytes for a vault policy of this epoch.
+    /// Encrypts the roster for a vault policy of this epoch.
     #[must_use]
-    pub fn seal(&self, words: &VaultSecret, epoch: u16) -> Bytes {
-        let seed = words.epoch_seed(epoch);
+    pub fn seal(&self, vault_secret: &VaultSecret, epoch: u16) -> Bytes {
+        let seed = vault_secret.epoch_seed(epoch);
         let mut encoder = Encoder::new();
         let mut list = Encoder::new();
         encoder.u16(VERSION).varint(self.holders.len() as u64);
         for (device, escrow) in &self.holders {
-            let masked = mask(&for_words(words, device, *escrow), &epoch.to_le_bytes(), seed.clone());
+            let masked = mask(&mask_escrow(vault_secret, device, *escrow), &epoch.to_le_bytes(), seed.clone());
             encoder.raw(device.as_bytes()).raw(escrow).raw(&*masked);
         }
-        self.devices.iter().for_each(|(name, cert)| _ = list.bytes(name.as_bytes()).bytes(cert.as_bytes()));
+        for (name, cert) in &self.devices {
+            list.bytes(name.as_bytes()).bytes(cert.as_bytes());
+        }
         let nonce = blake3::keyed_hash(&derive("potluck 2026 vault 1 roster nonce key", &seed), list.as_slice());
         encoder.raw(nonce.as_bytes()).raw(&mask(&list_key(&seed), nonce.as_bytes(), list.into_bytes()));
         encoder.into_bytes().into()
     }
 
-    /// Reads the bytes of a vault policy, and returns the epoch's seed too. `None` for a device without access.
-    pub fn open(sealed: &[u8], epoch: u16, by: Bearer<'_>) -> Result<Option<(Self, Key)>, DecodeError> {
+    /// Decrypts a roster, and returns it with the epoch's seed. Returns `None` for a device without access.
+    pub fn open(sealed: &[u8], epoch: u16, opener: Bearer<'_>) -> Result<Option<(Self, Key)>, DecodeError> {
         let mut decoder = Decoder::new(sealed);
         let mut roster = Self::default();
-        let mut seed = if let Bearer::Words(words) = by { Some(words.epoch_seed(epoch)) } else { None };
+        let mut seed =
+            if let Bearer::Words(vault_secret) = opener { Some(vault_secret.epoch_seed(epoch)) } else { None };
         decoder.version("roster", VERSION)?;
         for _ in 0..decoder.count("holders", sealed.len())? {
             let device: DeviceId = decoder.id("device")?;
             roster.holders.insert(device, decoder.array("escrow")?);
             let masked = Zeroizing::new(decoder.array("seed")?);
-            if let Bearer::Device(key) = by
+            if let Bearer::Device(key) = opener
                 && device == key.public().into()
             {
-                seed = Some(mask(&secret_of(key), &epoch.to_le_bytes(), masked));
+                seed = Some(mask(&device_secret(key), &epoch.to_le_bytes(), masked));
             }
         }
+
         let (Some(seed), nonce) = (seed, decoder.raw("nonce", KEY_LEN)?) else { return Ok(None) };
         let list = mask(&list_key(&seed), nonce, decoder.raw("devices", decoder.left())?.to_vec());
         let mut list = Decoder::new(&list);
@@ -118,26 +123,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_words_give_a_new_seed_to_an_absent_device_and_not_to_a_dropped_one() {
-        let words = VaultSecret::from_bytes([1; 32]);
+    fn the_owner_gives_a_new_seed_to_an_offline_device_and_not_to_a_revoked_one() {
+        let vault_secret = VaultSecret::from_bytes([1; 32]);
         let mut roster = Roster::default();
         let [stays, goes] = [2, 3].map(|seed| SecretKey::from_seed(&[seed; 32]));
         for (name, key) in [("stays", &stays), ("goes", &goes)] {
             roster.admit(
-                &words,
+                &vault_secret,
                 name,
                 key,
-                DeviceCert::issue(&words.signing(), key.public().into(), Rights::ALL, 0, 0),
+                DeviceCert::issue(&vault_secret.signing(), key.public().into(), Rights::ALL, 0, 0),
             );
         }
-        let (mut roster, _) = Roster::open(&roster.seal(&words, 1), 1, Bearer::Words(&words)).unwrap().unwrap();
+        let (mut roster, _) =
+            Roster::open(&roster.seal(&vault_secret, 1), 1, Bearer::Words(&vault_secret)).unwrap().unwrap();
         roster.holders.remove(&goes.public().into());
-        let sealed = roster.seal(&words, 2);
+        let sealed = roster.seal(&vault_secret, 2);
 
         let (read, seed) = Roster::open(&sealed, 2, Bearer::Device(&stays)).unwrap().unwrap();
-        assert!(read.devices == roster.devices && seed == words.epoch_seed(2));
+        assert!(read.devices == roster.devices && seed == vault_secret.epoch_seed(2));
         assert!(Roster::open(&sealed, 2, Bearer::Device(&goes)).unwrap().is_none());
-        for secret in [&b"stays"[..], &*seed, &*secret_of(&stays)] {
+        for secret in [&b"stays"[..], &*seed, &*device_secret(&stays)] {
             assert!(!sealed.windows(secret.len()).any(|window| window == secret));
         }
     }

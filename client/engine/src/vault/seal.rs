@@ -1,8 +1,8 @@
-//! Sealing: plaintext chunk to stored bytes, and back.
+//! Compresses and encrypts a chunk for storage (*sealing*), and reverses that (*opening*).
 //!
-//! A chunk is compressed if that pays, hashed with a key, and encrypted with a key and nonce derived from the hash.
-//! Equal inputs give equal stored bytes, and different inputs never share a key. Opening returns exactly the sealed
-//! bytes or an error. Layout: FORMAT.md, "Chunk".
+//! A chunk is compressed if that saves space, and a *form* byte that says so is appended. This *message* is hashed with
+//! a key, and encrypted with a key and nonce derived from the hash. Equal inputs give equal stored bytes, and different
+//! inputs never share a key. Opening returns exactly the original bytes or an error. Layout: FORMAT.md, "Chunk".
 //!
 //! An incompressible data chunk is hashed only once: its hash covers its id, which is already a keyed hash of every
 //! byte. Chunks are not copied, but encrypted straight into their destination.
@@ -28,8 +28,8 @@ pub const OVERHEAD: usize = 1 + TAG_LEN;
 /// files that are already compressed.
 pub const ZSTD_LEVEL: i32 = 1;
 
-/// Compression pays if it saves at least this fraction: 1/16.
-const LEAST_SAVING: usize = 16;
+/// Compression is used if it saves at least one byte in this many.
+const MIN_SAVING_DIVISOR: usize = 16;
 
 /// An uncompressed object.
 const FORM_OBJECT: u8 = 0;
@@ -41,12 +41,12 @@ const FORM_CHUNK: u8 = 2;
 /// Size of the length field before a zstd frame.
 const ZSTD_PREFIX: usize = 4;
 
-/// Sample size and spacing in bytes: one byte in 16 is sampled.
-const SAMPLE: usize = 4 << 10;
+/// The size and spacing of the samples that predict whether a chunk compresses, in bytes.
+const SAMPLE_LEN: usize = 4 << 10;
 const SAMPLE_DISTANCE: usize = 64 << 10;
 
 /// Chunks of at least this many bytes are opened into pooled buffers.
-const POOLED_FROM: usize = 64 << 10;
+const MIN_POOLED_LEN: usize = 64 << 10;
 
 /// Most bytes of idle buffers kept for reuse.
 const POOL_LIMIT: usize = 48 << 20;
@@ -104,20 +104,20 @@ pub struct ReadyChunk {
 }
 
 impl ReadyChunk {
-    /// Length of the stored bytes.
+    /// Returns the length of the stored bytes.
     #[must_use]
     pub fn stored_len(&self) -> usize {
         self.body.len() + OVERHEAD
     }
 
-    /// Writes ciphertext and tag into `place`, which must fit them exactly.
-    pub fn write(&self, place: &mut [u8]) -> Result<(), SealError> {
+    /// Writes the ciphertext and the tag into `output`, which must fit them exactly.
+    pub fn write(&self, output: &mut [u8]) -> Result<(), SealError> {
         Cipher::new(&self.key)
-            .and_then(|cipher| cipher.encrypt_into(self.nonce, &self.body, self.form, place))
+            .and_then(|cipher| cipher.encrypt_into(self.nonce, &self.body, self.form, output))
             .map_err(|_| SealError::Library("cipher"))
     }
 
-    /// The stored bytes, ciphertext and tag.
+    /// Returns the stored bytes: the ciphertext and the tag.
     pub fn stored(&self) -> Result<Vec<u8>, SealError> {
         let mut stored = vec![0; self.stored_len()];
         self.write(&mut stored)?;
@@ -129,7 +129,7 @@ fn keyed(key: &[u8; KEY_LEN], bytes: &[u8]) -> [u8; 32] {
     *blake3::keyed_hash(key, bytes).as_bytes()
 }
 
-/// The id of a data chunk with this plaintext.
+/// Computes the id of a data chunk with this plaintext.
 #[must_use]
 pub fn chunk_id(keys: &VaultKeys, plain: &[u8]) -> ChunkId {
     ChunkId(keyed(&keys.chunk_id, plain))
@@ -144,7 +144,7 @@ fn key_and_nonce(keys: &EpochKeys, hash: &Digest) -> (Zeroizing<[u8; KEY_LEN]>, 
     (key, nonce)
 }
 
-/// What opens one data chunk, and no other, without the vault's keys.
+/// The key to a single data chunk. It lets a gift's recipient open that chunk without the vault's keys.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct ChunkKey {
     pub(crate) key: Zeroizing<[u8; KEY_LEN]>,
@@ -154,7 +154,7 @@ pub(crate) struct ChunkKey {
 }
 
 impl ChunkKey {
-    /// For the chunk whose pointer has `hash`.
+    /// Derives the key of the chunk whose pointer has `hash`.
     pub(crate) fn of(keys: &VaultKeys, hash: &Digest, size: u64) -> Result<Self, OpenError> {
         let (key, nonce) = key_and_nonce(&keys.of_epoch(epoch_of(hash)).ok_or(OpenError::Tag)?, hash);
         Ok(Self { key, nonce, size: size.try_into().map_err(|_| OpenError::Id)? })
@@ -166,7 +166,7 @@ fn decrypt(key: &[u8; KEY_LEN], nonce: [u8; NONCE_LEN], stored: &[u8]) -> Result
     if stored.len() > PLAIN_LIMIT + OVERHEAD {
         return Err(OpenError::Tag);
     }
-    let message = if stored.len() < POOLED_FROM {
+    let message = if stored.len() < MIN_POOLED_LEN {
         cipher::decrypt(key, nonce, &[], stored).map_err(|_| OpenError::Tag)?.into()
     } else {
         let mut message = POOL.take(stored.len() - TAG_LEN);
@@ -193,18 +193,18 @@ pub struct Sealer {
 }
 
 impl Sealer {
-    /// A sealer with the default zstd level.
+    /// Creates a sealer with the default zstd level.
     pub fn new(keys: &VaultKeys) -> Result<Self, SealError> {
         Self::with_level(keys, ZSTD_LEVEL)
     }
 
-    /// A sealer with the given zstd level.
+    /// Creates a sealer with the given zstd level.
     pub fn with_level(keys: &VaultKeys, level: i32) -> Result<Self, SealError> {
         let zstd = zstd::bulk::Compressor::new(level).map_err(|_| SealError::Library("compressor"))?;
         Ok(Self { keys: keys.clone(), zstd, scratch: Vec::new() })
     }
 
-    /// The vault's keys.
+    /// Returns the vault's keys.
     #[must_use]
     pub fn keys(&self) -> &VaultKeys {
         &self.keys
@@ -219,8 +219,8 @@ impl Sealer {
     pub fn seal_chunk(&mut self, id: ChunkId, plain: Bytes) -> Result<ReadyChunk, SealError> {
         let plain_len = plain_len(&plain)?;
         match self.compress(&plain, plain_len) {
-            Some(body) => Ok(self.ready(id, plain_len, hash_of(&self.keys, &body, FORM_ZSTD), body, FORM_ZSTD)),
-            None => Ok(self.ready(id, plain_len, hash_of(&self.keys, id.as_bytes(), FORM_CHUNK), plain, FORM_CHUNK)),
+            Some(body) => Ok(self.prepare(id, plain_len, hash_of(&self.keys, &body, FORM_ZSTD), body, FORM_ZSTD)),
+            None => Ok(self.prepare(id, plain_len, hash_of(&self.keys, id.as_bytes(), FORM_CHUNK), plain, FORM_CHUNK)),
         }
     }
 
@@ -231,27 +231,28 @@ impl Sealer {
             Some(body) => (body, FORM_ZSTD),
             None => (Bytes::copy_from_slice(plain), FORM_OBJECT),
         };
-        Ok(self.ready(id, plain_len, hash_of(&self.keys, &body, form), body, form))
+        Ok(self.prepare(id, plain_len, hash_of(&self.keys, &body, form), body, form))
     }
 
-    fn ready(&self, id: ChunkId, plain_len: u32, hash: Digest, body: Bytes, form: u8) -> ReadyChunk {
+    /// Derives a message's key and nonce in the newest epoch.
+    fn prepare(&self, id: ChunkId, plain_len: u32, hash: Digest, body: Bytes, form: u8) -> ReadyChunk {
         let keys = self.keys.newest();
         let hash = marked(hash, keys.epoch);
         let (key, nonce) = key_and_nonce(&keys, &hash);
         ReadyChunk { id, plain_len, hash, body, form, key, nonce }
     }
 
-    /// The length and a zstd frame, if that pays.
+    /// Returns the plaintext's length and a zstd frame, if that saves enough.
     fn compress(&mut self, plain: &[u8], plain_len: u32) -> Option<Bytes> {
-        // Limit the output to the size that pays, so that zstd stops early otherwise.
-        let room = (plain.len() - plain.len() / LEAST_SAVING).checked_sub(ZSTD_PREFIX)?;
-        if room == 0 || room + ZSTD_PREFIX == plain.len() || !self.promises(plain) {
+        // Limit the output to the largest useful size, so that zstd stops early on incompressible data.
+        let max_len = (plain.len() - plain.len() / MIN_SAVING_DIVISOR).checked_sub(ZSTD_PREFIX)?;
+        if max_len == 0 || max_len + ZSTD_PREFIX == plain.len() || !self.seems_compressible(plain) {
             return None;
         }
-        if self.scratch.len() < room {
-            self.scratch.resize(room, 0);
+        if self.scratch.len() < max_len {
+            self.scratch.resize(max_len, 0);
         }
-        let len = self.zstd.compress_to_buffer(plain, &mut self.scratch[..room]).ok()?;
+        let len = self.zstd.compress_to_buffer(plain, &mut self.scratch[..max_len]).ok()?;
         let mut body = BytesMut::with_capacity(ZSTD_PREFIX + len);
         body.extend_from_slice(&plain_len.to_le_bytes());
         body.extend_from_slice(&self.scratch[..len]);
@@ -260,24 +261,26 @@ impl Sealer {
 
     /// Whether any sample of a long chunk compresses. Most user data is already compressed, and sampling costs a
     /// sixteenth of a full attempt.
-    fn promises(&mut self, plain: &[u8]) -> bool {
+    fn seems_compressible(&mut self, plain: &[u8]) -> bool {
         if plain.len() < 2 * SAMPLE_DISTANCE {
             return true;
         }
-        let room = SAMPLE - SAMPLE / LEAST_SAVING;
-        if self.scratch.len() < room {
-            self.scratch.resize(room, 0);
+        let max_len = SAMPLE_LEN - SAMPLE_LEN / MIN_SAVING_DIVISOR;
+        if self.scratch.len() < max_len {
+            self.scratch.resize(max_len, 0);
         }
         plain
             .chunks(SAMPLE_DISTANCE)
-            .filter_map(|piece| piece.get(..SAMPLE))
-            .any(|sample| self.zstd.compress_to_buffer(sample, &mut self.scratch[..room]).is_ok())
+            .filter_map(|part| part.get(..SAMPLE_LEN))
+            .any(|sample| self.zstd.compress_to_buffer(sample, &mut self.scratch[..max_len]).is_ok())
     }
 }
 
 fn plain_len(plain: &[u8]) -> Result<u32, SealError> {
-    let len = u32::try_from(plain.len()).ok().filter(|_| plain.len() <= PLAIN_LIMIT);
-    len.ok_or(SealError::TooLong(plain.len()))
+    match u32::try_from(plain.len()) {
+        Ok(len) if plain.len() <= PLAIN_LIMIT => Ok(len),
+        _ => Err(SealError::TooLong(plain.len())),
+    }
 }
 
 /// Opens chunks. Use one per thread: it holds a decompressor.
@@ -287,7 +290,7 @@ pub struct Opener {
 }
 
 impl Opener {
-    /// An opener for the vault with these keys.
+    /// Creates an opener for the vault with these keys.
     pub fn new(keys: &VaultKeys) -> Result<Self, OpenError> {
         let zstd = zstd::bulk::Decompressor::new().map_err(|_| OpenError::Library)?;
         Ok(Self { keys: keys.clone(), zstd })
@@ -298,7 +301,7 @@ impl Opener {
         Ok(self.open_any(hash, stored)?.0)
     }
 
-    /// The plaintext of a data chunk, checked against its id too.
+    /// Opens a data chunk, and checks it against its id too.
     pub fn open_chunk(&mut self, id: &ChunkId, hash: &Digest, stored: &[u8]) -> Result<Bytes, OpenError> {
         let (plain, found) = self.open_any(hash, stored)?;
         if found.unwrap_or_else(|| chunk_id(&self.keys, &plain)) != *id {
@@ -307,7 +310,7 @@ impl Opener {
         Ok(plain)
     }
 
-    /// The plaintext of another vault's chunk. Its keyed hashes cannot be checked, so the cipher's tag decides.
+    /// Opens a chunk of a gift from another vault. Its keyed hashes cannot be checked, so only the cipher's tag is.
     pub(crate) fn open_given(&mut self, key: &ChunkKey, stored: &[u8]) -> Result<Bytes, OpenError> {
         let plain = match decrypt(&key.key, key.nonce, stored)? {
             (body, FORM_CHUNK | FORM_OBJECT) => body,
@@ -324,10 +327,10 @@ impl Opener {
         let (body, form) = decrypt(&key, nonce, stored)?;
         if form == FORM_CHUNK {
             let id = chunk_id(&self.keys, &body);
-            return match marked(hash_of(&self.keys, id.as_bytes(), form), epoch) == *hash {
-                true => Ok((body, Some(id))),
-                false => Err(OpenError::Hash),
-            };
+            if marked(hash_of(&self.keys, id.as_bytes(), form), epoch) != *hash {
+                return Err(OpenError::Hash);
+            }
+            return Ok((body, Some(id)));
         }
         if marked(hash_of(&self.keys, &body, form), epoch) != *hash {
             return Err(OpenError::Hash);

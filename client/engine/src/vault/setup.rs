@@ -1,6 +1,7 @@
-//! How the computer that made a snapshot was set up, so that its successor can be set up alike.
+//! Records how the computer that made a snapshot was set up, so that a replacement can be set up the same way.
 //!
-//! The record is an attribute of the snapshot's first folder. Layout: FORMAT.md, "A computer's set-up".
+//! The nightly backup writes the record, as JSON in an attribute of the snapshot's first folder, and recovery reads it.
+//! Layout: FORMAT.md, "A computer's set-up".
 
 use std::collections::BTreeMap;
 
@@ -16,28 +17,30 @@ const TAG_SETUP: u64 = 25;
 const RECORD_LIMIT: usize = 10 << 10;
 
 /// Bytes of an entry that its own fields and the attribute's frame may take.
-const FRAME_LEN: usize = 64;
+const ENTRY_OVERHEAD: usize = 64;
 
-/// The times at which one computer has begun its last nightly backups, in milliseconds since 1970. They only rise.
+/// The start times of one computer's last nightly backups, in milliseconds since 1970, in ascending order.
 ///
-/// A copy of that computer has the same key, and perhaps the same name. But from then on each lacks the other's times.
+/// They detect a cloned computer. A clone has the same key, and perhaps the same name, but from then on each of the two
+/// lacks the other's times.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub(crate) struct Trail(Vec<u64>);
 
 impl Trail {
-    /// Most times that it keeps.
+    /// Most times that are kept.
     pub(crate) const LIMIT: usize = 32;
 
-    /// Most bytes that it adds to a record: its key, and 20 digits and a comma for each time.
-    const ROOM: usize = 16 + 21 * Self::LIMIT;
+    /// Most bytes that the times add to a record: the JSON key, and 20 digits and a comma for each.
+    const MAX_ENCODED_LEN: usize = 16 + 21 * Self::LIMIT;
 
     fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
+    /// Appends a backup's start time, and drops the oldest times beyond the limit.
     pub(crate) fn push(&mut self, time_ms: u64) {
-        // After a clock was set back, twins must still get different numbers.
+        // After a clock was set back, two clones must still get different numbers.
         let after_last = self.0.last().filter(|last| **last >= time_ms).map(|it| it.saturating_add(1 + time_ms % 1000));
         self.0.push(after_last.unwrap_or(time_ms));
         self.0.drain(..self.0.len().saturating_sub(Self::LIMIT));
@@ -47,31 +50,31 @@ impl Trail {
         self.0.contains(&time_ms)
     }
 
-    /// Whether it reaches back to this time, and does not have it.
+    /// Whether the list reaches back to this time, but does not contain it.
     pub(crate) fn lacks(&self, time_ms: u64) -> bool {
         self.0.first().is_some_and(|first| *first < time_ms) && !self.has(time_ms)
     }
 
-    /// Whether the other's last backup is one of its own.
+    /// Whether this list contains the other's last backup.
     pub(crate) fn continues(&self, other: &Self) -> bool {
         other.0.last().is_some_and(|last| self.has(*last))
     }
 
-    /// Whether the other has backed up after this one had gone its own way. A computer that was restored from an image
-    /// has parted from its former self too, but that one never comes again.
+    /// Whether the other computer has backed up after the two diverged. A computer that was restored from a disk image
+    /// also diverges from its former self, but that one never backs up again.
     pub(crate) fn is_rivalled_by(&self, other: &Self) -> bool {
         let Some(&last) = other.0.last() else { return false };
         self.lacks(last) && self.0.iter().any(|own| *own < last && other.lacks(*own))
     }
 
-    /// Whether each has a backup that the other lacks.
+    /// Whether each list has a backup that the other lacks.
     pub(crate) fn has_parted_from(&self, other: &Self) -> bool {
         let is_unknown_to = |one: &Self, other: &Self| one.0.last().is_some_and(|last| other.lacks(*last));
         is_unknown_to(self, other) && is_unknown_to(other, self)
     }
 }
 
-/// A copy that a computer looks after.
+/// A copy of the vault that a computer keeps up to date.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RecordedCopy {
@@ -104,30 +107,32 @@ pub struct Setup {
     pub choices: Option<String>,
     /// The text of `nightly.toml`.
     pub profile: Option<String>,
+    /// The copies that the computer keeps up to date.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) copies: Vec<RecordedCopy>,
-    /// The folders and copies on other disks than the computer's own, in the form of a snapshot's paths.
+    /// The folders and copies that are not on the computer's own disk, by their paths in the form of a snapshot's.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) disks: BTreeMap<String, FolderOnDisk>,
+    /// When the computer's last nightly backups began.
     #[serde(skip_serializing_if = "Trail::is_empty")]
     pub(crate) trail: Trail,
-    /// The computer has heard of its successor, and backs up no more if this backup is complete and has no open gap.
-    /// A run sets it in the record for its final backup, which clears it unless it finds a successor.
+    /// The computer knows that it has been replaced, and stops backing up if this backup is complete and has no open
+    /// gap. A run sets this for its final backup, and that backup clears it unless it finds a successor.
     #[serde(rename = "last", skip_serializing_if = "std::ops::Not::not")]
     pub is_last: bool,
 }
 
-/// Where a folder lies that is not on the computer's own disk.
+/// The location of a folder that is not on the computer's own disk.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct FolderOnDisk {
-    /// Its path from the top of the disk.
+    /// The folder's path from the top of the disk.
     pub(crate) inside: std::path::PathBuf,
-    /// The identities of its disks, the last one first. Not every disk has one.
+    /// The identities of the disks that take turns holding it, the latest first. Not every disk has one.
     pub(crate) ids: Vec<String>,
-    /// It is not built into the computer, so it has probably outlived that.
+    /// The disk is not built into the computer, so it has probably survived the computer's loss.
     pub(crate) is_external: bool,
-    /// A snapshot of this computer's predecessor that has the folder, until its disk has been here.
+    /// A snapshot of the previous computer that has the folder. It counts until the disk has been connected here.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) stand_in: Option<String>,
 }
@@ -139,60 +144,68 @@ impl FolderOnDisk {
 }
 
 impl Setup {
-    /// Its record. If that would be too long, the longest texts are left out. Also returns whether all are in it.
+    /// Encodes the record, and returns whether it is complete. If it would be too long, the longest texts are left out.
     #[must_use]
     pub fn encode(mut self) -> (Bytes, bool) {
-        let mut is_whole = true;
+        let mut is_complete = true;
         loop {
             let record = serde_json::to_vec(&self).unwrap_or_default();
             let texts = [&mut self.agent, &mut self.choices, &mut self.profile].into_iter().filter(|it| it.is_some());
-            let is_too_long = record.len() + Trail::ROOM > RECORD_LIMIT;
+            let is_too_long = record.len() + Trail::MAX_ENCODED_LEN > RECORD_LIMIT;
             match texts.max_by_key(|text| text.as_ref().map(String::len)) {
-                Some(longest) if is_too_long => (*longest, is_whole) = (None, false),
-                None if is_too_long && self.disks.pop_last().is_some() => is_whole = false,
-                None if is_too_long && self.copies.pop().is_some() => is_whole = false,
-                _ => return (record.into(), is_whole),
+                Some(longest) if is_too_long => {
+                    *longest = None;
+                    is_complete = false;
+                }
+                None if is_too_long && self.disks.pop_last().is_some() => is_complete = false,
+                None if is_too_long && self.copies.pop().is_some() => is_complete = false,
+                _ => return (record.into(), is_complete),
             }
         }
     }
 
-    /// A record that also says which paths and tags it was made for.
+    /// Adds to an encoded record which paths and tags it was made for.
     pub(crate) fn with_selection(record: Bytes, paths: &[Bytes], tags: &[String]) -> Bytes {
         let selection = Some(selection_id(paths, tags));
         serde_json::from_slice(&record).map_or(record, |setup| Self { selection, ..setup }.encode().0)
     }
 
-    /// Its record with a trail, for which [`Setup::encode`] has left room.
+    /// Encodes the record with the backup times, for which [`Setup::encode`] has left space.
     pub(crate) fn with_trail(self, trail: Trail) -> Bytes {
         serde_json::to_vec(&Self { trail, ..self }).unwrap_or_default().into()
     }
 
+    /// Returns the encoded record in a folder's entry.
     pub(crate) fn record_in(entry: &Entry) -> Option<&Bytes> {
         entry.other.iter().find(|(tag, _)| *tag == TAG_SETUP).map(|(_, record)| record)
     }
 
-    /// The set-up in a folder's entry, if it has one that can be read.
+    /// Returns the set-up in a folder's entry, if it has one that can be read.
     #[must_use]
     pub fn of(entry: &Entry) -> Option<Self> {
         serde_json::from_slice(Self::record_in(entry)?).ok()
     }
 
-    /// Gives an entry a record, if it has room for it.
+    /// Stores an encoded record in an entry, if it fits.
     pub(crate) fn give(record: Bytes, entry: &mut Entry) {
         entry.other.retain(|(tag, _)| *tag != TAG_SETUP);
-        if entry.identity().len() + record.len() + FRAME_LEN <= ENTRY_LIMIT {
+        if entry.identity().len() + record.len() + ENTRY_OVERHEAD <= ENTRY_LIMIT {
             entry.other.push((TAG_SETUP, record));
             entry.other.sort_by_key(|(tag, _)| *tag);
         }
     }
 }
 
-/// The id of a snapshot's paths and tags.
+/// Returns a hash that identifies a snapshot's paths and tags.
 pub(crate) fn selection_id(paths: &[Bytes], tags: &[String]) -> String {
     let mut encoder = Encoder::new();
     encoder.varint(paths.len() as u64);
-    paths.iter().for_each(|path| _ = encoder.bytes(path));
-    tags.iter().for_each(|tag| _ = encoder.bytes(tag.as_bytes()));
+    for path in paths {
+        encoder.bytes(path);
+    }
+    for tag in tags {
+        encoder.bytes(tag.as_bytes());
+    }
     blake3::hash(encoder.as_slice()).to_hex()[..32].into()
 }
 
@@ -219,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn trails_part_only_if_both_go_on() {
+    fn backup_times_diverge_only_if_both_computers_continue() {
         let mut states = vec![Trail::default()];
         for time_ms in (1..50).chain([9000, 50, 2]).chain(51..100) {
             let mut next = states[states.len() - 1].clone();
@@ -234,11 +247,11 @@ mod tests {
     }
 
     #[test]
-    fn a_long_profile_does_not_cost_the_notices() {
+    fn a_long_profile_does_not_displace_the_agents_settings() {
         let setup = Setup { agent: Some("a".into()), profile: Some("p".repeat(20_000)), ..Setup::default() };
-        let (record, is_whole) = setup.clone().encode();
+        let (record, is_complete) = setup.clone().encode();
         let mut entry = Entry::dir();
         Setup::give(record, &mut entry);
-        assert_eq!((Setup::of(&entry), is_whole), (Some(Setup { profile: None, ..setup }), false));
+        assert_eq!((Setup::of(&entry), is_complete), (Some(Setup { profile: None, ..setup }), false));
     }
 }

@@ -1,6 +1,7 @@
-//! The recovery sheet: what a person keeps on paper to get everything back on a new machine.
+//! The recovery sheet, which a user keeps on paper to restore everything on a new computer.
 //!
-//! It has 24 words, the cluster's id and a few nodes to contact. `parse` reads it back from a hand-typed copy.
+//! It has the recovery phrase, the cluster's id and a few nodes to contact. This file prints it, and `parse` reads it
+//! back from a hand-typed copy.
 
 mod parse;
 
@@ -36,14 +37,14 @@ pub struct SheetNode {
 }
 
 impl SheetNode {
-    /// A node without a DNS name.
+    /// Creates a contact without a DNS name.
     #[must_use]
     pub fn at(node: NodeId, addresses: Vec<SocketAddr>) -> Self {
         Self { node, addresses, name: None }
     }
 }
 
-/// The DNS name to print for a member.
+/// Returns the DNS name to print for a member.
 pub(crate) fn name_of(table: &MemberTable, node: &NodeId) -> Option<Address> {
     let mut names = table.advertisement(node)?.said.names.iter();
     names.find_map(|(host, port)| node_name(&format!("{}:{port}", host.trim_end_matches('.'))))
@@ -72,19 +73,19 @@ pub struct RecoverySheet {
 }
 
 impl RecoverySheet {
-    /// Its names and addresses without the keys, those that work from other houses first. With the words, any one of
-    /// them is enough.
+    /// Returns the nodes' names and addresses without their keys, the public ones first. Any one of them and the
+    /// recovery phrase are enough to recover.
     #[must_use]
     pub fn addresses(&self) -> Vec<String> {
-        let places = |node: &SheetNode| {
+        let hosts = |node: &SheetNode| {
             let numeric = node.addresses.iter().take(ADDRESSES_LIMIT).copied().map(Address::Numeric);
             Vec::from_iter(node.name.clone().into_iter().chain(numeric))
         };
-        let mut all = Vec::from_iter(self.nodes.iter().take(NODES_LIMIT).flat_map(places));
+        let mut all = Vec::from_iter(self.nodes.iter().take(NODES_LIMIT).flat_map(hosts));
         all.sort_by_key(Address::is_inner);
-        let is_mixed = all.iter().any(|it| !it.is_inner());
+        let has_public = all.iter().any(|it| !it.is_inner());
         all.iter()
-            .map(|it| format!("{it}{}", if is_mixed && it.is_inner() { " (only in its own house)" } else { "" }))
+            .map(|it| format!("{it}{}", if has_public && it.is_inner() { " (only in its own house)" } else { "" }))
             .collect()
     }
 }
@@ -122,8 +123,8 @@ pub enum NodeError {
 impl fmt::Display for SheetNode {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let addresses = self.addresses.iter().take(ADDRESSES_LIMIT).map(SocketAddr::to_string);
-        let places: Vec<String> = self.name.iter().map(Address::to_string).chain(addresses).collect();
-        write!(f, "{}@{}", self.node, places.join(","))
+        let hosts: Vec<String> = self.name.iter().map(Address::to_string).chain(addresses).collect();
+        write!(f, "{}@{}", self.node, hosts.join(","))
     }
 }
 
@@ -235,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn what_people_type_is_read() {
+    fn usual_layouts_are_parsed() {
         let sheet = sheet([0x5a; 32], 2);
         let words = sheet.secret.words();
         let typed = format!("{}\n{}\n{} {}", words.join(" "), sheet.cluster, sheet.nodes[0], sheet.nodes[1]);
@@ -253,15 +254,15 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_named() {
+    fn errors_name_the_mistake() {
         let text = sheet([0x5a; 32], 1).to_string();
         let words = sheet([0x5a; 32], 1).secret.words();
         let wrong = text.replacen(&format!(" 1. {}", words[0]), " 1. potluck", 1);
         let unknown = PhraseError::Unknown { line: 10, position: 1, word: "potluck".into() };
         assert_eq!(wrong.parse::<RecoverySheet>(), Err(SheetError::Words(unknown)));
-        let said = |right, slip| text.replacen(right, slip, 1).parse::<RecoverySheet>().unwrap_err();
-        for slip in ["", "070e1", "070x15", "070e155"] {
-            assert_eq!(said("070e15", slip), SheetError::Cluster(18), "{slip}");
+        let said = |right, typo| text.replacen(right, typo, 1).parse::<RecoverySheet>().unwrap_err();
+        for typo in ["", "070e1", "070x15", "070e155"] {
+            assert_eq!(said("070e15", typo), SheetError::Cluster(18), "{typo}");
         }
         assert!(matches!(said("2.9:", "2.lO:"), SheetError::Node(22, NodeError::Address(_))));
         assert_eq!(said("01@", "1@"), SheetError::Node(22, NodeError::Key));

@@ -1,7 +1,7 @@
-//! Snapshots are frozen file trees. Each is an entry in the snapshot tree.
+//! Snapshots: frozen file trees, each with the time, host and paths of its backup.
 //!
-//! The entry's content is the root of the file tree, and an attribute holds the metadata. Listing all snapshots is
-//! therefore one short scan. Layout: FORMAT.md, "Snapshot".
+//! A commit has a tree of snapshots, in which each is one entry. The entry's content is the root of the file tree, and
+//! an attribute holds the metadata. Listing all snapshots is therefore one short scan. Layout: FORMAT.md, "Snapshot".
 
 use bytes::Bytes;
 use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
@@ -28,7 +28,7 @@ pub const TAGS_LIMIT: usize = 64;
 pub const TAG_LIMIT: usize = 100;
 
 /// A snapshot dated more than this far ahead, in milliseconds, comes from a wrong clock.
-const AHEAD_MS: u64 = 24 * 3_600_000;
+const MAX_CLOCK_LEAD_MS: u64 = 24 * 3_600_000;
 
 /// Hexadecimal digits of an id that are in a snapshot's key.
 const KEY_DIGITS: usize = 16;
@@ -36,13 +36,13 @@ const KEY_DIGITS: usize = 16;
 /// A saved state of files.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Snapshot {
-    /// The files, under their paths on the source machine.
+    /// The files, under their paths on the source computer.
     pub files: Root,
-    /// The start time, in milliseconds since 1970 by that machine's clock.
+    /// The start time, in milliseconds since 1970 by that computer's clock.
     pub time_ms: u64,
-    /// That machine's name.
+    /// That computer's name.
     pub host: String,
-    /// The device that made it, since machines can share a name. `None` if the user chose a name for them all.
+    /// The device that made the snapshot, since computers can share a name. `None` if the user chose the host name.
     pub device: Option<DeviceId>,
     /// The absolute paths requested.
     pub paths: Vec<Bytes>,
@@ -50,7 +50,7 @@ pub struct Snapshot {
     pub tags: Vec<String>,
     /// Whether the backup finished. If not, the remaining files are those of the previous snapshot.
     pub complete: bool,
-    /// The paths in its open [gaps](super::gaps).
+    /// The number of paths in the snapshot's open gaps.
     pub left_out: u64,
     /// Bytes that the vault did not have before.
     pub new_bytes: u64,
@@ -62,56 +62,64 @@ pub struct Snapshot {
     pub after_ms: u64,
 }
 
-/// The only path of a snapshot of the vault's present files.
+/// The only path of a snapshot of the vault's live files.
 pub const PRESENT_FILES: &str = "(present files)";
 
-/// A snapshot stays the same one when its tags change.
+/// A snapshot's time, host and root id. Unlike its id, these stay the same when its tags change.
 pub(crate) type Identity = (u64, String, Option<ChunkId>);
 
 impl Snapshot {
-    /// Whether it holds the vault's present files, and not a machine's.
+    /// Whether the snapshot holds the vault's live files, and not a computer's.
     #[must_use]
     pub fn is_of_present_files(&self) -> bool {
         self.paths == [PRESENT_FILES]
     }
 
-    /// Bytes of content in its files.
+    /// Returns the total size of the files, in bytes.
     #[must_use]
     pub fn size(&self) -> u64 {
         self.files.as_ref().map_or(0, |root| root.size)
     }
 
-    /// Its entry; [`Entry::check`] refuses one with too many paths.
+    /// Encodes the snapshot as an entry. [`Entry::check`] refuses one with too many paths.
     #[must_use]
     pub fn entry(&self) -> Entry {
-        let mut about = Encoder::new();
+        let mut metadata = Encoder::new();
         let (height, count) = self.files.as_ref().map_or((0, 0), |root| (root.height, root.count));
-        about.u8(height).varint(count).u8(u8::from(self.complete));
-        about.varint(self.left_out).varint(self.new_bytes).varint(self.took_ms).u64(self.time_ms);
-        about.bytes(self.host.as_bytes()).varint(self.paths.len() as u64);
-        self.paths.iter().for_each(|path| _ = about.bytes(path));
-        about.varint(self.tags.len() as u64);
-        self.tags.iter().for_each(|tag| _ = about.bytes(tag.as_bytes()));
+        metadata.u8(height).varint(count).u8(u8::from(self.complete));
+        metadata.varint(self.left_out).varint(self.new_bytes).varint(self.took_ms).u64(self.time_ms);
+        metadata.bytes(self.host.as_bytes()).varint(self.paths.len() as u64);
+        for path in &self.paths {
+            metadata.bytes(path);
+        }
+        metadata.varint(self.tags.len() as u64);
+        for tag in &self.tags {
+            metadata.bytes(tag.as_bytes());
+        }
         let root = self.files.iter().map(|root| ChunkRef { id: root.id, size: root.size, pointer: root.pointer });
         let content = match self.files {
             None => Content::Inline(Bytes::new()),
             Some(_) => Content::Chunks(root.collect()),
         };
         let size = self.size();
-        let mut other = vec![(TAG_SNAPSHOT, about.into_bytes().into())];
-        other.extend(self.device.map(|device| (TAG_DEVICE, Bytes::copy_from_slice(device.as_bytes()))));
-        other.extend((self.after_ms > 0).then(|| (TAG_AFTER, Bytes::copy_from_slice(&self.after_ms.to_le_bytes()))));
+        let mut other = vec![(TAG_SNAPSHOT, metadata.into_bytes().into())];
+        if let Some(device) = self.device {
+            other.push((TAG_DEVICE, Bytes::copy_from_slice(device.as_bytes())));
+        }
+        if self.after_ms > 0 {
+            other.push((TAG_AFTER, Bytes::copy_from_slice(&self.after_ms.to_le_bytes())));
+        }
         Entry { size, content, other, ..Entry::inline(Kind::Snapshot, Bytes::new()) }
     }
 
-    /// Its entry, with those attributes of `old` that this version does not know.
+    /// Like `entry`, but keeps the attributes of `old` that this version does not know.
     pub(crate) fn entry_like(&self, old: &Entry) -> Entry {
         let mut entry = self.entry();
         entry.other.extend(old.other.iter().filter(|(tag, _)| *tag > TAG_AFTER).cloned());
         entry
     }
 
-    /// Fails unless every version can decode its entry.
+    /// Checks that every version of Potluck can decode the snapshot's entry.
     pub fn check(&self) -> Result<(), DecodeError> {
         let too_long = |field| Err(DecodeError::Invalid { field, why: "longer than its limit" });
         if self.host.len() > HOST_LIMIT {
@@ -127,7 +135,9 @@ impl Snapshot {
     #[must_use]
     pub fn clipped(mut self) -> Self {
         self.host.truncate(clip(&self.host, HOST_LIMIT).len());
-        self.paths.iter_mut().for_each(|path| path.truncate(PATH_LIMIT));
+        for path in &mut self.paths {
+            path.truncate(PATH_LIMIT);
+        }
         self
     }
 
@@ -135,9 +145,9 @@ impl Snapshot {
     pub fn of(entry: &Entry) -> Result<Self, DecodeError> {
         let value = |wanted| entry.other.iter().find(|(tag, _)| *tag == wanted).map(|(_, value)| Decoder::new(value));
         let missing = || DecodeError::Invalid { field: "snapshot", why: "missing" };
-        let mut about = value(TAG_SNAPSHOT).ok_or_else(missing)?;
-        let height = about.u8("height")?;
-        let count = about.varint("count")?;
+        let mut metadata = value(TAG_SNAPSHOT).ok_or_else(missing)?;
+        let height = metadata.u8("height")?;
+        let count = metadata.varint("count")?;
         let files = match &entry.content {
             Content::Inline(bytes) if bytes.is_empty() && count == 0 => None,
             Content::Chunks(chunks) if chunks.len() == 1 && height <= HEIGHT_LIMIT => {
@@ -146,19 +156,20 @@ impl Snapshot {
             }
             _ => return Err(DecodeError::Invalid { field: "snapshot", why: "without a tree" }),
         };
-        let complete = about.u8("complete")? == 1;
-        let left_out = about.varint("left out")?;
-        let new_bytes = about.varint("new bytes")?;
-        let took_ms = about.varint("duration")?;
-        let time_ms = about.u64("time")?;
-        let host = about.text("host", ENTRY_LIMIT)?.to_string();
-        let paths = (0..about.count("paths", ENTRY_LIMIT)?)
-            .map(|_| Ok(Bytes::copy_from_slice(about.bytes("path", ENTRY_LIMIT)?)))
+        let complete = metadata.u8("complete")? == 1;
+        let left_out = metadata.varint("left out")?;
+        let new_bytes = metadata.varint("new bytes")?;
+        let took_ms = metadata.varint("duration")?;
+        let time_ms = metadata.u64("time")?;
+        let host = metadata.text("host", ENTRY_LIMIT)?.to_string();
+        let paths = (0..metadata.count("paths", ENTRY_LIMIT)?)
+            .map(|_| Ok(Bytes::copy_from_slice(metadata.bytes("path", ENTRY_LIMIT)?)))
             .collect::<Result<_, DecodeError>>()?;
-        let tags = (0..about.count("tags", TAGS_LIMIT)?)
-            .map(|_| Ok(about.text("tag", TAG_LIMIT)?.to_string()))
+        let tags = (0..metadata.count("tags", TAGS_LIMIT)?)
+            .map(|_| Ok(metadata.text("tag", TAG_LIMIT)?.to_string()))
             .collect::<Result<_, DecodeError>>()?;
-        about.finish()?;
+        metadata.finish()?;
+
         let device = value(TAG_DEVICE).map(|mut value| value.id("device")).transpose()?;
         let after_ms = value(TAG_AFTER).map_or(Ok(0), |mut value| value.u64("heard of after"))?;
         Ok(Self { files, time_ms, host, device, paths, tags, complete, left_out, new_bytes, took_ms, after_ms })
@@ -168,38 +179,41 @@ impl Snapshot {
         (self.time_ms, clip(&self.host, HOST_LIMIT).into(), self.files.as_ref().map(|root| root.id))
     }
 
-    /// A host's name may change from day to day, so it counts only where the user has chosen it.
+    /// Whether one computer made both snapshots. A host name may change from day to day, so it counts only if the user
+    /// chose it.
     pub(crate) fn is_of_same_machine(&self, other: &Self) -> bool {
         self.device == other.device && (self.device.is_some() || self.host == other.host)
     }
 
-    /// Whether it is dated in the future. Then a clock was wrong, and it does not count as newer than others.
+    /// Whether the snapshot is dated in the future. A clock was then wrong, and it does not count as newer than others.
     #[must_use]
     pub fn is_ahead(&self, now_ms: u64) -> bool {
         self.after_ms == NEVER || is_ahead(self.time_ms, now_ms)
     }
 
-    /// The best estimate of when it was made, in milliseconds since 1970.
+    /// Returns the best estimate of when the snapshot was made, in milliseconds since 1970.
     #[must_use]
     pub fn made_ms(&self, now_ms: u64) -> u64 {
         // Ignore a bound that came from a wrong clock on an owner's device.
         if is_ahead(self.after_ms, now_ms) { self.time_ms } else { self.time_ms.max(self.after_ms) }
     }
 
-    /// Orders it after `older` even if the clock was set back. Otherwise retention would drop the newest snapshot.
+    /// Orders the snapshot after `older` even if the clock was set back. Retention would otherwise drop the newest
+    /// snapshot.
     pub fn after<'a>(&mut self, older: impl IntoIterator<Item = &'a Self>) {
         let made = older.into_iter().map(|older| older.made_ms(NEVER)).filter(|&made_ms| made_ms < NEVER - 1);
         self.after_ms = made.max().filter(|&made_ms| made_ms >= self.time_ms).map_or(0, |made_ms| made_ms + 1);
     }
 
-    /// Its id: a keyed hash of all fields that its author sets, as 64 hex digits. A short prefix identifies it.
+    /// Returns the id: a keyed hash of all fields that the author sets, as 64 hex digits. Users give a short prefix of
+    /// it.
     #[must_use]
     pub fn id(&self, keys: &VaultKeys) -> String {
         let bytes = [&b"snapshot"[..], &Self { after_ms: 0, ..self.clone() }.entry().identity()].concat();
         blake3::keyed_hash(&keys.tree_id, &bytes).to_hex().to_string()
     }
 
-    /// Its tree key. Keys sort by time, and different snapshots have different keys.
+    /// Returns the key in the tree of snapshots. Keys sort by time, and different snapshots have different keys.
     #[must_use]
     pub fn key(&self, keys: &VaultKeys) -> Bytes {
         format!("{:016x}-{}", self.time_ms, &self.id(keys)[..KEY_DIGITS]).into()
@@ -207,7 +221,7 @@ impl Snapshot {
 }
 
 fn is_ahead(time_ms: u64, now_ms: u64) -> bool {
-    time_ms > now_ms.saturating_add(AHEAD_MS)
+    time_ms > now_ms.saturating_add(MAX_CLOCK_LEAD_MS)
 }
 
 #[cfg(test)]
@@ -240,10 +254,10 @@ mod tests {
     #[test]
     fn a_snapshot_is_as_documented() {
         let entry = snapshot().entry();
-        let about = b"\x01\x04\x01\x06\x07\x08\x02\x01\0\0\0\0\0\0\x01h\x01\x02/a\x01\x01t";
+        let metadata = b"\x01\x04\x01\x06\x07\x08\x02\x01\0\0\0\0\0\0\x01h\x01\x02/a\x01\x01t";
         let device = [4; 32];
         let after = [3, 1, 0, 0, 0, 0, 0, 0];
-        let other = [(16, &about[..]), (17, &device[..]), (18, &after[..])];
+        let other = [(16, &metadata[..]), (17, &device[..]), (18, &after[..])];
         assert_eq!(entry.other, other.map(|(tag, value)| (tag, Bytes::copy_from_slice(value))));
         let bytes = entry.encode(&Anywhere).unwrap();
         let read = Entry::decode(&bytes, StripeRef::Open(0)).unwrap();
@@ -254,12 +268,12 @@ mod tests {
     }
 
     #[test]
-    fn what_a_guest_says_of_its_time_is_believed_within_limits() {
+    fn a_guests_time_is_trusted_within_limits() {
         let keys = VaultSecret::from_bytes([3; 32]).keys();
         let snapshot = snapshot();
         assert_eq!(snapshot.made_ms(1_000), 259);
         assert_eq!(Snapshot { time_ms: 300, ..snapshot.clone() }.made_ms(1_000), 300);
-        assert_eq!(Snapshot { after_ms: 1_001 + AHEAD_MS, ..snapshot.clone() }.made_ms(1_000), 258);
+        assert_eq!(Snapshot { after_ms: 1_001 + MAX_CLOCK_LEAD_MS, ..snapshot.clone() }.made_ms(1_000), 258);
         assert!(Snapshot { after_ms: NEVER, ..snapshot.clone() }.is_ahead(1_000) && !snapshot.is_ahead(1_000));
         assert_eq!(Snapshot { after_ms: 0, ..snapshot.clone() }.id(&keys), snapshot.id(&keys));
     }
@@ -282,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn one_without_files_is_one_too() {
+    fn an_empty_snapshot_round_trips() {
         let empty = Snapshot { files: None, ..snapshot() };
         assert_eq!(Snapshot::of(&empty.entry()), Ok(empty.clone()));
         let keys = VaultSecret::from_bytes([3; 32]).keys();

@@ -1,9 +1,10 @@
-//! Device tokens let another machine or person use a vault. The owner issues them.
+//! Device tokens, which the owner issues to let another computer or person use a vault.
 //!
 //! A token holds a device's key, its certificate and the content keys, but not the vault's secret. Its holder can
 //! neither admit other devices nor change its own rights. Layout: FORMAT.md, "Device token".
 //!
-//! A *key bundle* is a token sealed for a [`ShortToken`], which then stands in for it.
+//! A token is too long to type. So it can be encrypted into a *key bundle* and left on a node, from which the new
+//! device fetches it with a [`ShortToken`].
 
 use std::fmt;
 use std::str::FromStr;
@@ -28,10 +29,10 @@ const TOKEN_VERSION: u8 = 1;
 
 const PREFIX: &str = "potdevice";
 
-/// Length of its checksum, in bytes.
-const SUM_LEN: usize = 16;
+/// Length of a token's checksum, in bytes.
+const CHECKSUM_LEN: usize = 16;
 
-/// A device of a vault, ready to be set up on another machine.
+/// Everything that a new device needs to use a vault.
 #[derive(Clone)]
 pub struct DeviceToken {
     /// The device's key.
@@ -49,7 +50,7 @@ pub struct DeviceToken {
 /// Why a text is not a device token.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DeviceTokenError {
-    /// It does not start like one.
+    /// The text has no token's prefix.
     #[error(
         "a device token starts with potluck1 or {PREFIX}1; one that starts with potvault1 is for 'potluck vault create'"
     )]
@@ -66,13 +67,13 @@ pub enum DeviceTokenError {
 }
 
 impl DeviceToken {
-    /// The cluster that stores the vault.
+    /// Returns the cluster that stores the vault.
     #[must_use]
     pub fn cluster(&self) -> ClusterId {
         self.vault_cert.cluster()
     }
 
-    /// The short token that opens this one's key bundle. A device always has the same secret.
+    /// Returns the short token that opens this token's key bundle. A device always gets the same secret.
     #[must_use]
     pub fn short(&self, doors: Vec<Address>) -> ShortToken {
         let secret = Zeroizing::new(blake3::derive_key("potluck 2026 token 1 device secret", &*self.device.seed()));
@@ -84,7 +85,7 @@ impl DeviceToken {
         }
     }
 
-    /// Seals it into a key bundle. `nonce` must be random. `None` if the cipher fails.
+    /// Encrypts the token into a key bundle. `nonce` must be random. Returns `None` if the cipher fails.
     #[must_use]
     pub fn seal(&self, nonce: [u8; NONCE_LEN]) -> Option<Vec<u8>> {
         let mut text = Zeroizing::new(self.to_string().into_bytes());
@@ -92,7 +93,7 @@ impl DeviceToken {
         Some([&nonce[..], &text, &tag].concat())
     }
 
-    /// Opens a key bundle; `None` if it was not sealed for this short token.
+    /// Decrypts a key bundle. Returns `None` if it was not made for this short token.
     #[must_use]
     pub fn unseal(short: &ShortToken, key_bundle: &[u8]) -> Option<Self> {
         let (nonce, sealed) = key_bundle.split_first_chunk()?;
@@ -101,18 +102,18 @@ impl DeviceToken {
     }
 }
 
-fn sum(bytes: &[u8]) -> [u8; SUM_LEN] {
-    let mut sum = [0; SUM_LEN];
-    sum.copy_from_slice(&blake3::hash(bytes).as_bytes()[..SUM_LEN]);
-    sum
+fn checksum(bytes: &[u8]) -> [u8; CHECKSUM_LEN] {
+    let mut checksum = [0; CHECKSUM_LEN];
+    checksum.copy_from_slice(&blake3::hash(bytes).as_bytes()[..CHECKSUM_LEN]);
+    checksum
 }
 
 /// Decodes a token's bytes, and verifies and strips the checksum.
 fn body(token: &str) -> Option<Zeroizing<Vec<u8>>> {
     let mut bytes = Zeroizing::new(CheckedHrpstring::new::<NoChecksum>(token).ok()?.byte_iter().collect::<Vec<u8>>());
-    let length = bytes.len().checked_sub(SUM_LEN)?;
+    let length = bytes.len().checked_sub(CHECKSUM_LEN)?;
     let end = bytes.split_off(length);
-    (sum(&bytes) == *end).then_some(bytes)
+    (checksum(&bytes) == *end).then_some(bytes)
 }
 
 impl fmt::Display for DeviceToken {
@@ -121,12 +122,14 @@ impl fmt::Display for DeviceToken {
         encoder.u8(TOKEN_VERSION).raw(&*self.device.seed()).raw(&*self.keys.to_bytes());
         encoder.bytes(self.cert.as_bytes()).bytes(self.vault_cert.as_bytes());
         let nodes = &self.nodes[..self.nodes.len().min(NODES_LIMIT)];
-        let places =
+        let contacts =
             nodes.iter().flat_map(|node| node.addresses.iter().take(ADDRESSES_LIMIT).map(|at| (node.node, *at)));
-        encoder.u8(places.clone().count() as u8);
-        places.for_each(|(node, address)| encode_address(encoder.raw(node.as_bytes()), address));
-        let sum = sum(encoder.as_slice());
-        encoder.raw(&sum);
+        encoder.u8(contacts.clone().count() as u8);
+        for (node, address) in contacts {
+            encode_address(encoder.raw(node.as_bytes()), address);
+        }
+        let checksum = checksum(encoder.as_slice());
+        encoder.raw(&checksum);
         let bytes = Zeroizing::new(encoder.into_bytes());
         let text = bech32::encode::<NoChecksum>(Hrp::parse_unchecked(PREFIX), &bytes).map_err(|_| fmt::Error)?;
         f.write_str(&Zeroizing::new(text))
@@ -150,6 +153,7 @@ impl FromStr for DeviceToken {
             [_, _, ..] => return Err(DeviceTokenError::Several),
             found => found.first().and_then(|token| body(token)).ok_or(DeviceTokenError::Checksum)?,
         };
+
         let mut decoder = Decoder::new(&body);
         let version = decoder.u8("version")?;
         if version != TOKEN_VERSION {
@@ -175,6 +179,7 @@ impl FromStr for DeviceToken {
             }
         }
         decoder.finish()?;
+
         if cert.device() != DeviceId::from(device.public())
             || [cert.vault(), vault_cert.vault()] != [keys.vault(), keys.vault()]
         {

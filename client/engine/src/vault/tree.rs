@@ -1,8 +1,9 @@
 //! The tree: an immutable, encrypted, ordered map from path to entry.
 //!
-//! A keyed hash of each key decides where nodes end. So equal contents give equal trees whatever their history, a
-//! change writes one path of nodes, and a diff costs as much as the difference. A node's id covers its contents but not
-//! their locations. All I/O goes through a [`NodeStore`]. Layout: FORMAT.md, "Tree node".
+//! A commit has one tree for its live files and one for its snapshots, and each snapshot has one. It is a search tree
+//! in which a keyed hash of each key decides where nodes end (a *prolly tree*). So equal contents give equal trees
+//! whatever their history, a change writes one path of nodes, and a diff costs as much as the difference. A node's id
+//! covers its contents but not their locations. All I/O goes through a [`NodeStore`]. Layout: FORMAT.md, "Tree node".
 
 mod apply;
 mod cache;
@@ -34,7 +35,7 @@ use super::keys::VaultKeys;
 pub use super::subtree::{HEIGHT_LIMIT, Root, Subtree};
 use super::{NodeStore, VaultError, path};
 
-/// The entry at exactly this key.
+/// Returns the entry at exactly this key.
 pub async fn get<S: NodeStore>(
     store: &S,
     keys: &VaultKeys,
@@ -45,7 +46,7 @@ pub async fn get<S: NodeStore>(
     while let Some(subtree) = next.take() {
         match &cache::load(store, keys, &subtree).await?.items {
             Items::Entries(entries) => {
-                let found = entries.binary_search_by(|(have, _)| have[..].cmp(key));
+                let found = entries.binary_search_by(|(other, _)| other[..].cmp(key));
                 return Ok(found.ok().map(|index| entries[index].1.clone()));
             }
             Items::Children(children) => {
@@ -79,7 +80,7 @@ pub async fn lookup<S: NodeStore>(
     Ok(first.map(|(key, entry)| (dir.clone(), (key == dir).then_some(entry))))
 }
 
-/// Bytes of the entries whose keys begin with `prefix`. A subtree that lies wholly among them is not loaded.
+/// Sums the sizes of the entries whose keys begin with `prefix`. A subtree that lies wholly among them is not loaded.
 pub(crate) async fn size_below<S: NodeStore>(
     store: &S,
     keys: &VaultKeys,
@@ -87,9 +88,9 @@ pub(crate) async fn size_below<S: NodeStore>(
     prefix: &[u8],
 ) -> Result<u64, VaultError> {
     // Each subtree, with whether its first key and its last are known to have the prefix.
-    let mut open = Vec::from_iter(root.clone().map(|root| (root, prefix.is_empty(), prefix.is_empty())));
+    let mut pending = Vec::from_iter(root.clone().map(|root| (root, prefix.is_empty(), prefix.is_empty())));
     let mut bytes = 0_u64;
-    while let Some((subtree, mut begins_within, ends_within)) = open.pop() {
+    while let Some((subtree, mut begins_within, ends_within)) = pending.pop() {
         if begins_within && ends_within {
             bytes = bytes.saturating_add(subtree.size);
             continue;
@@ -101,7 +102,7 @@ pub(crate) async fn size_below<S: NodeStore>(
             }
             Items::Children(children) => {
                 for (last, child) in children.iter().skip_while(|(last, _)| last[..] < *prefix) {
-                    open.push((child.clone(), begins_within, last.starts_with(prefix)));
+                    pending.push((child.clone(), begins_within, last.starts_with(prefix)));
                     begins_within = last.starts_with(prefix);
                     if !begins_within {
                         break;

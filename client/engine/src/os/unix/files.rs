@@ -1,4 +1,5 @@
-//! Opens, reads and makes files in ways that differ between systems: by position, with holes, past the cache.
+//! File operations for Linux and macOS that the standard library lacks, or that differ on Windows: positional I/O,
+//! sparse files, direct I/O, reflinks and syncing. Backups, restores and the mount use them.
 
 use std::ffi::OsStr;
 use std::fs::{DirBuilder, File};
@@ -28,7 +29,7 @@ impl FileAt for File {
     }
 }
 
-/// Opens for reading. It follows no link, and does not wait for the writer of a pipe.
+/// Opens a file for reading, without following a symbolic link or waiting for the writer of a pipe.
 pub(crate) fn open_unfollowed(path: &Path) -> io::Result<File> {
     let with = |flags: OFlags| File::options().read(true).custom_flags(flags.bits() as i32).open(path);
     match with(OFlags::NONBLOCK | OFlags::NOFOLLOW) {
@@ -38,13 +39,14 @@ pub(crate) fn open_unfollowed(path: &Path) -> io::Result<File> {
     }
 }
 
-/// `None` where there is no direct I/O.
+/// Opens a file for writing with direct I/O. Returns `None` where that is not supported.
 pub(crate) fn open_direct(path: &Path) -> Option<File> {
     let flags = DIRECT.bits() as i32;
-    File::options().write(true).custom_flags(flags).open(path).ok().filter(|_| flags != 0)
+    let file = File::options().write(true).custom_flags(flags).open(path).ok()?;
+    (flags != 0).then_some(file)
 }
 
-/// A copy without a name that shares the file's blocks. It lies beside the file, or else in the folder `scratch`.
+/// Makes an unnamed copy that shares the file's blocks (a reflink), in the folder `scratch` or else beside the file.
 #[cfg(target_os = "linux")]
 pub(crate) fn clone(path: &Path, scratch: &Path) -> io::Result<File> {
     let source = open_unfollowed(path)?;
@@ -64,13 +66,13 @@ pub(crate) fn clone(path: &Path, scratch: &Path) -> io::Result<File> {
     File::options().read(true).write(true).open(folder.path().join("clone"))
 }
 
-/// The size of a file's disk and its free bytes.
+/// Returns the total and the free bytes of the file system that a file is on.
 pub(crate) fn space(file: &File) -> io::Result<(u64, u64)> {
     let disk = rustix::fs::fstatvfs(file)?;
     Ok((disk.f_blocks.saturating_mul(disk.f_frsize), disk.f_bavail.saturating_mul(disk.f_frsize)))
 }
 
-/// Where the hole at `offset` ends; `None` if the file system cannot tell. It may move the cursor.
+/// Returns where the hole at `offset` ends, or `None` if the file system cannot tell. It may move the cursor.
 pub(crate) fn hole_end(file: &File, offset: u64) -> io::Result<Option<u64>> {
     match rustix::fs::seek(file, SeekFrom::Data(offset)) {
         Err(Errno::NXIO) => Ok(Some(file.metadata()?.len())),
@@ -78,7 +80,7 @@ pub(crate) fn hole_end(file: &File, offset: u64) -> io::Result<Option<u64>> {
     }
 }
 
-/// Asks the kernel to load these bytes. It need not.
+/// Advises the kernel to load these bytes.
 pub(crate) fn prefetch(file: &File, offset: u64, len: usize) {
     #[cfg(target_os = "linux")]
     let _ = rustix::fs::fadvise(file, offset, (len as u64).try_into().ok(), rustix::fs::Advice::WillNeed);
@@ -101,7 +103,8 @@ pub(crate) fn read_cached(file: &File, into: &mut [u8], offset: u64) -> io::Resu
     Err(io::ErrorKind::WouldBlock.into())
 }
 
-/// A path to the same file that is short enough, and the open folder that it may lead through.
+/// Shortens a path that exceeds the system's limit, by going through its folder's descriptor. Keep the returned folder
+/// open while the path is used.
 pub(crate) fn short_way(path: PathBuf) -> io::Result<(PathBuf, Option<File>)> {
     let (Some(folder), Some(name), PATH_LIMIT..) = (path.parent(), path.file_name(), path.as_os_str().len()) else {
         return Ok((path, None));
@@ -110,7 +113,7 @@ pub(crate) fn short_way(path: PathBuf) -> io::Result<(PathBuf, Option<File>)> {
     Ok((Path::new("/proc/self/fd").join(folder.as_raw_fd().to_string()).join(name), Some(folder)))
 }
 
-/// Whether the error says that a path is not there, or no longer on its network share.
+/// Whether the error says that a path does not exist, or no longer exists on its network share.
 pub(crate) fn is_gone(error: &io::Error) -> bool {
     matches!(Errno::from_io_error(error), Some(Errno::NOENT | Errno::STALE))
 }
@@ -119,19 +122,19 @@ pub(crate) fn make_folder(path: &Path, mode: u32) -> io::Result<()> {
     DirBuilder::new().mode(mode).create(path)
 }
 
-/// Replaces a file or link that is there, in one step.
+/// Creates a symbolic link, and atomically replaces any file or link at that path.
 pub(crate) fn make_link(target: &OsStr, path: &Path) -> io::Result<()> {
     if path.symlink_metadata().is_err() {
         return std::os::unix::fs::symlink(target, path);
     }
-    let (draft, _folder) = short_way(path.with_file_name(format!(".potluck-{}", std::process::id())))?;
+    let (temporary, _folder) = short_way(path.with_file_name(format!(".potluck-{}", std::process::id())))?;
     // An earlier process with the same id may have left one.
-    let _ = std::fs::remove_file(&draft);
-    std::os::unix::fs::symlink(target, &draft)?;
-    replace(&draft, path).inspect_err(|_| _ = std::fs::remove_file(&draft))
+    let _ = std::fs::remove_file(&temporary);
+    std::os::unix::fs::symlink(target, &temporary)?;
+    replace(&temporary, path).inspect_err(|_| _ = std::fs::remove_file(&temporary))
 }
 
-/// Renames a file over any other.
+/// Renames a file, replacing any file at the destination.
 pub(crate) fn replace(from: &Path, to: &Path) -> io::Result<()> {
     std::fs::rename(from, to)
 }
@@ -141,12 +144,12 @@ pub(crate) fn open_to_sync(path: &Path) -> io::Result<File> {
     File::options().read(true).custom_flags(OFlags::NONBLOCK.bits() as i32).open(path)
 }
 
-/// A number that all files of one file system share.
+/// Returns a number that all files of one file system share.
 pub(crate) fn disk_of(file: &File) -> io::Result<u64> {
     file.metadata().map(|metadata| std::os::unix::fs::MetadataExt::dev(&metadata))
 }
 
-/// Whether [`sync_disk`] is known to cover all files there. FUSE, for one, does not pass that call on to its server.
+/// Whether `sync_disk` is known to cover all files of this file system. FUSE, for one, does not pass that call on.
 #[cfg(target_os = "linux")]
 pub(crate) fn can_sync_disk(file: &File) -> bool {
     // ext2 to ext4, btrfs, XFS, F2FS, FAT, exFAT, tmpfs and overlayfs, as in linux/magic.h.
@@ -171,17 +174,17 @@ pub(crate) fn sync_disk(_: &File) -> io::Result<()> {
     Err(io::ErrorKind::Unsupported.into())
 }
 
-/// Hands a file to its drive. On macOS it may stay in the drive's cache until the next full sync.
+/// Writes a file out to its drive. On macOS it may stay in the drive's cache until the next full sync.
 pub(crate) fn flush(file: &File) -> io::Result<()> {
     Ok(rustix::fs::fsync(file)?)
 }
 
-/// Whether a sync has failed only because the file system has none.
+/// Whether a sync has failed only because the file system does not support it.
 pub(crate) fn has_no_sync(error: &io::Error) -> bool {
     matches!(Errno::from_io_error(error), Some(Errno::INVAL | Errno::NOTSUP | Errno::NOSYS))
 }
 
-/// Asks the kernel to begin writing these bytes to the disk. It need not.
+/// Advises the kernel to begin writing these bytes to the disk.
 pub(crate) fn write_behind(file: &File, offset: u64, len: u64) {
     #[cfg(target_os = "linux")]
     let _ = rustix::fs::fadvise(file, offset, len.try_into().ok(), rustix::fs::Advice::DontNeed);
@@ -189,19 +192,19 @@ pub(crate) fn write_behind(file: &File, offset: u64, len: u64) {
     let _ = (file, offset, len);
 }
 
-/// After this, closing the file leaves its time alone.
+/// Ensures that closing the file will not change its modification time. On Unix it never does.
 pub(crate) fn end_writing(_: &File) {}
 
 pub(crate) fn list(folder: &Path) -> io::Result<std::fs::ReadDir> {
     folder.read_dir()
 }
 
-/// Whether a name in a folder is one that the system keeps on every disk, and that nobody can read.
+/// Whether a name in a folder is a system file that every disk has and that nobody can read. Only Windows has those.
 pub(crate) fn is_systems_own(_: &Path, _: &OsStr) -> bool {
     false
 }
 
-/// Makes a pipe, a socket or a device, open to its owner only.
+/// Creates a pipe, a socket or a device file, accessible only to its owner.
 #[cfg(target_os = "linux")]
 pub(crate) fn make_special(path: &Path, kind: Kind, device: u64) -> io::Result<()> {
     use rustix::fs::{CWD, FileType, Mode};

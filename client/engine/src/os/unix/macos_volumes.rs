@@ -1,4 +1,4 @@
-//! The mounted file systems of macOS. `volumes.rs` says what each function is for.
+//! Lists the mounted file systems of macOS, and identifies their disks. `volumes.rs` has the same functions for Linux.
 
 #![expect(unsafe_code, reason = "rustix does not wrap getfsstat")]
 
@@ -7,20 +7,22 @@ use std::time::UNIX_EPOCH;
 use crate::os::Volume;
 
 /// Most mounts that are listed.
-const MOUNTS: usize = 256;
+const MAX_MOUNTS: usize = 256;
 
+/// Converts a zero-terminated C string.
 fn text(letters: &[libc::c_char]) -> String {
     let bytes = letters.iter().take_while(|letter| **letter != 0).map(|letter| letter.cast_unsigned());
     String::from_utf8_lossy(&Vec::from_iter(bytes)).into()
 }
 
+/// Returns the mounted file systems without accessing them.
 pub(crate) fn all() -> Vec<Volume> {
-    let mut mounts = Vec::<libc::statfs>::with_capacity(MOUNTS);
-    let bytes = (MOUNTS * size_of::<libc::statfs>()) as libc::c_int;
+    let mut mounts = Vec::<libc::statfs>::with_capacity(MAX_MOUNTS);
+    let bytes = (MAX_MOUNTS * size_of::<libc::statfs>()) as libc::c_int;
     // SAFETY: the buffer has so many bytes, and the call returns how many entries it has filled.
     unsafe {
         let count = libc::getfsstat(mounts.as_mut_ptr(), bytes, libc::MNT_NOWAIT);
-        mounts.set_len(usize::try_from(count).unwrap_or(0).min(MOUNTS));
+        mounts.set_len(usize::try_from(count).unwrap_or(0).min(MAX_MOUNTS));
     }
     let volume = |mount: &libc::statfs| Volume {
         path: text(&mount.f_mntonname).into(),
@@ -32,13 +34,13 @@ pub(crate) fn all() -> Vec<Volume> {
     mounts.iter().map(volume).collect()
 }
 
-/// The time of its formatting, which FAT does not keep.
+/// Identifies a file system by the time at which it was formatted. FAT does not record that.
 pub(crate) fn identity(volume: &Volume) -> Option<String> {
     let top = ["apfs", "hfs"].contains(&volume.file_system.as_str()).then(|| volume.path.metadata())?;
     Some(top.ok()?.created().ok()?.duration_since(UNIX_EPOCH).ok()?.as_nanos().to_string())
 }
 
-/// `/dev/disk3s1` lies on the disk 3.
+/// Returns the drive that a volume is on. For example, `/dev/disk3s1` is on drive 3.
 pub(crate) fn drives(volume: &Volume) -> Vec<String> {
     let number = volume.source.strip_prefix("/dev/disk").and_then(|rest| rest.split('s').next());
     vec![number.unwrap_or(&volume.source).into()]

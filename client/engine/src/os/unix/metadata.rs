@@ -1,4 +1,4 @@
-//! Reads and sets what a file system knows of a file besides its contents.
+//! Reads and sets file metadata on Linux and macOS: kind, mode, owner and times. Backups and restores use it.
 
 use std::fs::{self, Metadata, Permissions};
 use std::io;
@@ -13,7 +13,7 @@ use crate::vault::entry::Kind;
 const SECOND_NS: i64 = 1_000_000_000;
 
 /// The `statfs` types that may renumber inodes at each mount: FAT, exFAT, FUSE, CIFS and SMB2.
-const RENUMBERING: [u32; 5] = [0x4d44, 0x2011_bab0, 0x6573_5546, 0xff53_4d42, 0xfe53_4d42];
+const WITH_UNSTABLE_INODES: [u32; 5] = [0x4d44, 0x2011_bab0, 0x6573_5546, 0xff53_4d42, 0xfe53_4d42];
 
 /// Linux's `statfs` types on which each write sets the change time: ext4, XFS, btrfs, ZFS and F2FS.
 const WITH_CHANGE_TIMES: [u32; 5] = [0xef53, 0x5846_5342, 0x9123_683e, 0x2fc1_2fc1, 0xf2f5_2010];
@@ -25,7 +25,7 @@ pub(crate) fn stat(path: &Path) -> io::Result<Stat> {
     path.metadata()
 }
 
-/// Follows no link.
+/// Like `stat`, but does not follow a symbolic link.
 pub(crate) fn lstat(path: &Path) -> io::Result<Stat> {
     path.symlink_metadata()
 }
@@ -70,7 +70,7 @@ impl FileMetadata for Metadata {
     }
 
     fn mtime_ns(&self) -> i64 {
-        // The system dates a folder by the real clock.
+        // A folder's time comes from the real clock, which would make a simulation nondeterministic.
         if self.is_dir() && simulated::is_on() {
             return 0;
         }
@@ -92,41 +92,47 @@ impl FileMetadata for Metadata {
 
 pub(crate) fn kind(metadata: &Metadata) -> Kind {
     let kind = metadata.file_type();
-    match () {
-        () if kind.is_dir() => Kind::Dir,
-        () if kind.is_symlink() => Kind::Symlink,
-        () if kind.is_fifo() => Kind::Fifo,
-        () if kind.is_socket() => Kind::Socket,
-        () if kind.is_char_device() => Kind::CharDevice,
-        () if kind.is_block_device() => Kind::BlockDevice,
-        () => Kind::File,
+    if kind.is_dir() {
+        Kind::Dir
+    } else if kind.is_symlink() {
+        Kind::Symlink
+    } else if kind.is_fifo() {
+        Kind::Fifo
+    } else if kind.is_socket() {
+        Kind::Socket
+    } else if kind.is_char_device() {
+        Kind::CharDevice
+    } else if kind.is_block_device() {
+        Kind::BlockDevice
+    } else {
+        Kind::File
     }
 }
 
-/// Whether the file system at `place` may give its files other inode numbers at each mount.
+/// Whether the file system at `path` may give its files other inode numbers at each mount.
 #[allow(clippy::unnecessary_cast, reason = "the type differs between systems")]
-pub(crate) fn renumbers(place: &Path) -> bool {
-    rustix::fs::statfs(place).is_ok_and(|statfs| RENUMBERING.contains(&(statfs.f_type as u32)))
+pub(crate) fn renumbers(path: &Path) -> bool {
+    rustix::fs::statfs(path).is_ok_and(|statfs| WITH_UNSTABLE_INODES.contains(&(statfs.f_type as u32)))
 }
 
-/// Whether no program can write to a file at `place` without giving it a new change time.
+/// Whether no program can write to a file at `path` without giving it a new change time.
 #[allow(clippy::unnecessary_cast, reason = "the type differs between systems")]
-pub(crate) fn traces_writes(place: &Path) -> bool {
-    rustix::fs::statfs(place).is_ok_and(|statfs| WITH_CHANGE_TIMES.contains(&(statfs.f_type as u32)))
+pub(crate) fn traces_writes(path: &Path) -> bool {
+    rustix::fs::statfs(path).is_ok_and(|statfs| WITH_CHANGE_TIMES.contains(&(statfs.f_type as u32)))
 }
 
-/// The major and the minor number of a device.
+/// Splits a device number into its major and minor parts.
 pub(crate) fn device_numbers(device: u64) -> (u32, u32) {
     let device = device as rustix::fs::Dev;
     (rustix::fs::major(device), rustix::fs::minor(device))
 }
 
-/// Lets every user read a file, if its file system has modes.
+/// Makes a file readable by every user, if its file system has modes.
 pub(crate) fn share(file: &fs::File) {
     let _ = file.set_permissions(Permissions::from_mode(0o644));
 }
 
-/// The mode has all of them that mean anything here.
+/// Sets Windows attributes. It does nothing here, since the mode covers those that have a meaning on Unix.
 pub(crate) fn set_flags(_: &Path, _: u32) -> io::Result<()> {
     Ok(())
 }
@@ -135,12 +141,12 @@ pub(crate) fn set_mode(path: &Path, mode: u32) -> io::Result<()> {
     fs::set_permissions(path, Permissions::from_mode(mode))
 }
 
-/// Follows no link.
+/// Sets the owner, without following a symbolic link.
 pub(crate) fn set_owner(path: &Path, user: u32, group: u32) -> io::Result<()> {
     std::os::unix::fs::lchown(path, Some(user), Some(group))
 }
 
-/// Follows no link, and leaves the time of the last access alone.
+/// Sets the modification time, without following a symbolic link or changing the access time.
 pub(crate) fn set_mtime(path: &Path, ns: i64) -> io::Result<()> {
     let times = Timestamps {
         last_access: Timespec { tv_sec: 0, tv_nsec: rustix::fs::UTIME_OMIT },

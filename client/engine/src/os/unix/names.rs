@@ -1,4 +1,4 @@
-//! Names and paths as the bytes that a vault stores, and back. Here they are the same.
+//! Converts between local paths and the bytes that a vault stores. On Unix the bytes are the same, unlike on Windows.
 
 use std::borrow::Cow;
 use std::ffi::OsStr;
@@ -12,25 +12,25 @@ pub(in crate::os) fn decoded(bytes: &[u8]) -> Cow<'_, OsStr> {
     OsStr::from_bytes(bytes).into()
 }
 
-/// The local names for a stored name, or for several with slashes between them.
+/// Returns a name that this system can hold for a stored name, or for several with slashes between them.
 #[must_use]
 pub fn holdable(names: &[u8]) -> Cow<'_, OsStr> {
     decoded(names)
 }
 
-/// A path with slashes between its names.
+/// Returns a path's bytes, with slashes between its components.
 #[must_use]
 pub fn slashed(path: &Path) -> Cow<'_, [u8]> {
     path.as_os_str().as_bytes().into()
 }
 
-/// A local path as a snapshot has it.
+/// Returns a local path in the form that a snapshot stores.
 #[must_use]
 pub fn stored(path: &Path) -> Cow<'_, [u8]> {
     slashed(path)
 }
 
-/// The local path of a snapshot's key or path; `None` if this system has no such place.
+/// Returns the local path of a snapshot's key or path, or `None` if this system cannot have such a path.
 #[must_use]
 pub fn local(key: &[u8]) -> Option<PathBuf> {
     Some(Path::new("/").join(decoded(key.strip_suffix(b"/").unwrap_or(key))))

@@ -1,9 +1,9 @@
-//! This process's user, and other processes.
+//! Process and user information on Linux and macOS: ids, uptime, whether a process runs, and the user's data folder.
 
 use rustix::io::Errno;
 use rustix::process::{Pid, getegid, geteuid, test_kill_process};
 
-/// The id of the user who may do everything.
+/// The superuser's id.
 pub(crate) const ROOT: u32 = 0;
 
 pub(crate) fn user() -> u32 {
@@ -14,7 +14,7 @@ pub(crate) fn group() -> u32 {
     getegid().as_raw()
 }
 
-/// The time since this machine started, with its sleep.
+/// Returns the time since this computer started, including the time that it slept.
 pub(crate) fn uptime() -> std::time::Duration {
     #[cfg(target_os = "linux")]
     let seconds = rustix::system::sysinfo().uptime;
@@ -28,7 +28,7 @@ pub(crate) fn has_ended(id: i32) -> bool {
     Pid::from_raw(id).is_some_and(|process| test_kill_process(process) == Err(Errno::SRCH))
 }
 
-/// Where programs keep what belongs to this user on this machine.
+/// Returns the folder for this user's data that must stay on this computer.
 pub(crate) fn data_folder(base: &impl etcetera::BaseStrategy) -> std::path::PathBuf {
     base.data_dir()
 }

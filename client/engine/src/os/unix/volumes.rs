@@ -1,16 +1,18 @@
-//! Linux's mounted file systems, and what tells each from all others.
+//! Lists Linux's mounted file systems, and identifies each one and the drives under it.
+//!
+//! Backups use this to notice that a disk is absent or has been swapped.
 
 use std::path::Path;
 
 use crate::os::{Volume, mount_table};
 
-/// These derive their `f_fsid` from their UUID. Most others take the number of the device, which changes.
-const WITH_LASTING_FSID: [&str; 5] = ["ext2", "ext3", "ext4", "btrfs", "zfs"];
+/// These file systems derive their `f_fsid` from their UUID. Most others use the device number, which can change.
+const WITH_STABLE_FSID: [&str; 5] = ["ext2", "ext3", "ext4", "btrfs", "zfs"];
 
 /// Most layers between a file system and its drives, such as LVM on LUKS on RAID.
-const LAYERS: usize = 8;
+const MAX_LAYERS: usize = 8;
 
-/// The oldest mount comes first. Those of vaults are left out.
+/// Returns the mounted file systems, the oldest first. Mounts of vaults are left out.
 pub(crate) fn all() -> Vec<Volume> {
     mount_table::read(parse)
 }
@@ -20,7 +22,7 @@ fn parse(line: &[u8]) -> Option<Volume> {
     let line = String::from_utf8_lossy(line);
     let [_, _, _, subfolder, .., file_system, source, _] = Vec::from_iter(line.split(' '))[..] else { return None };
     Some(Volume {
-        // A desktop mounts there what is plugged in.
+        // Desktops mount plugged-in disks there.
         is_removable: path.starts_with("/media") || path.starts_with("/run/media"),
         path,
         file_system: file_system.into(),
@@ -29,9 +31,9 @@ fn parse(line: &[u8]) -> Option<Volume> {
     })
 }
 
-/// A name of a local file system that is the same at each mount point, and on each computer with this system.
+/// Returns an id of a local file system that is the same at every mount point, and on every Linux computer.
 pub(crate) fn identity(volume: &Volume) -> Option<String> {
-    if WITH_LASTING_FSID.contains(&volume.file_system.as_str()) {
+    if WITH_STABLE_FSID.contains(&volume.file_system.as_str()) {
         return Some(format!("{:x}", rustix::fs::statvfs(&volume.path).ok()?.f_fsid));
     }
     let device = Some(Path::new(&volume.source)).filter(|source| source.starts_with("/dev"))?.canonicalize().ok()?;
@@ -39,20 +41,21 @@ pub(crate) fn identity(volume: &Volume) -> Option<String> {
     links.find(|link| link.path().canonicalize().is_ok_and(|target| target == device))?.file_name().into_string().ok()
 }
 
-/// Names of the drives that a volume lies on. A pool of ZFS counts as one drive, and so does a network share.
+/// Returns the names of the drives that a volume is on. A ZFS pool counts as one drive, and so does a network share.
 pub(crate) fn drives(volume: &Volume) -> Vec<String> {
     let source = Path::new(&volume.source);
     if volume.file_system == "zfs" {
         return volume.source.split('/').take(1).map(String::from).collect();
     }
     if !source.starts_with("/dev") {
-        return volume.source.contains([':', '/']).then(|| volume.source.clone()).into_iter().collect();
+        let is_network_share = volume.source.contains([':', '/']);
+        return if is_network_share { vec![volume.source.clone()] } else { Vec::new() };
     }
     let device = source.canonicalize().unwrap_or(source.into());
-    drives_below(&Path::new("/sys/class/block").join(device.file_name().unwrap_or_default()), LAYERS)
+    drives_below(&Path::new("/sys/class/block").join(device.file_name().unwrap_or_default()), MAX_LAYERS)
 }
 
-/// Follows a device's folder in sysfs to the whole drives.
+/// Follows a device's folder in sysfs down to the physical drives.
 fn drives_below(device: &Path, layers: usize) -> Vec<String> {
     let mut device = device.canonicalize().unwrap_or(device.into());
     if device.join("partition").exists() {
@@ -75,6 +78,9 @@ mod tests {
             std::fs::create_dir_all(at(path)).unwrap();
         }
         std::os::unix::fs::symlink("../../sda/sda2", at("dm-0/slaves/sda2")).unwrap();
-        assert_eq!(["dm-0", "sda/sda1", "sdb"].map(|it| drives_below(&at(it), LAYERS)), [["sda"], ["sda"], ["sdb"]]);
+        assert_eq!(
+            ["dm-0", "sda/sda1", "sdb"].map(|it| drives_below(&at(it), MAX_LAYERS)),
+            [["sda"], ["sda"], ["sdb"]]
+        );
     }
 }

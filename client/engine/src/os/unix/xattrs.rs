@@ -1,4 +1,6 @@
-//! The extended attributes of files on this machine.
+//! Reads a file's extended attributes for a backup, and sets them for a restore, on Linux and macOS.
+//!
+//! An entry has limited space, so a file may lose some of them. Those that control access are kept first.
 
 use std::io;
 use std::path::Path;
@@ -10,12 +12,14 @@ use rustix::io::Errno;
 use crate::os::Xattrs;
 use crate::vault::attributes::Attributes;
 
-/// Most bytes of extended attributes kept per file, and the overhead of each attribute in an entry.
-const XATTRS: usize = 8 << 10;
-const LENGTHS: usize = 4;
+/// Most bytes of extended attributes kept per file.
+const MAX_XATTR_BYTES: usize = 8 << 10;
+
+/// The bytes that each attribute takes in an entry besides its name and value.
+const XATTR_OVERHEAD: usize = 4;
 
 /// Linux's limit for the list of names, in bytes.
-const XATTR_NAMES: usize = 64 << 10;
+const MAX_NAME_LIST_BYTES: usize = 64 << 10;
 
 /// The error for an attribute that a file lacks.
 #[cfg(target_os = "linux")]
@@ -28,7 +32,7 @@ pub(crate) fn xattrs(path: &Path, unwanted: &[String]) -> io::Result<Xattrs> {
     let mut names = vec![0; 1024];
     let mut listed = rustix::fs::llistxattr(path, &mut names[..]);
     if listed == Err(Errno::RANGE) {
-        names.resize(XATTR_NAMES, 0);
+        names.resize(MAX_NAME_LIST_BYTES, 0);
         listed = rustix::fs::llistxattr(path, &mut names[..]);
     }
     // Many file systems have none.
@@ -42,12 +46,12 @@ fn gather<'a>(
     names: impl Iterator<Item = &'a [u8]>,
     read: impl Fn(&[u8], &mut [u8]) -> Result<usize, Errno>,
 ) -> Xattrs {
-    let too_long = || io::Error::other(format!("a snapshot holds {} KiB of them for each file", XATTRS >> 10));
+    let too_long = || io::Error::other(format!("a snapshot holds {} KiB of them for each file", MAX_XATTR_BYTES >> 10));
     let mut all = Vec::new();
     let mut xattrs = Xattrs::default();
     let mut value = Vec::new();
     for name in names.map(Bytes::copy_from_slice) {
-        value.resize(XATTRS, 0);
+        value.resize(MAX_XATTR_BYTES, 0);
         match read(&name, &mut value) {
             Ok(len) => all.push((name, Bytes::copy_from_slice(&value[..len]))),
             // It was removed meanwhile, or the file system lists attributes that it lacks.
@@ -56,12 +60,13 @@ fn gather<'a>(
             Err(error) => xattrs.lacking.push((name, error.into())),
         }
     }
+
     all.sort_by_key(|(name, value)| (name.starts_with(b"user."), name.len() + value.len()));
-    let mut room = XATTRS;
+    let mut available = MAX_XATTR_BYTES;
     for (name, value) in all {
-        match room.checked_sub(name.len() + value.len() + LENGTHS) {
+        match available.checked_sub(name.len() + value.len() + XATTR_OVERHEAD) {
             Some(left) => {
-                room = left;
+                available = left;
                 xattrs.kept.push((name, value));
             }
             None => xattrs.lacking.push((name, too_long())),
@@ -76,19 +81,19 @@ fn gather<'a>(
 /// Removes those that the snapshot lacks, including inherited ACLs, so that nobody gains access. Attributes that the
 /// system manages stay, and so do those that the snapshot could not hold.
 pub(crate) fn set_xattrs(path: &Path, attributes: &Attributes) -> io::Result<()> {
-    let there = xattrs(path, &[]).unwrap_or_default().kept;
-    let had = |name: &[u8]| attributes.xattrs.iter().any(|(known, _)| known == name);
-    let given = |name: &[u8]| {
+    let existing = xattrs(path, &[]).unwrap_or_default().kept;
+    let is_in_snapshot = |name: &[u8]| attributes.xattrs.iter().any(|(known, _)| known == name);
+    let is_removable = |name: &[u8]| {
         (name.starts_with(b"user.") && !attributes.lacks_xattrs)
             || name.starts_with(b"system.posix_acl_")
             || name == b"security.capability"
     };
     let mut result = Ok(());
-    for (name, _) in there.iter().filter(|(name, _)| given(name) && !had(name)) {
+    for (name, _) in existing.iter().filter(|(name, _)| is_removable(name) && !is_in_snapshot(name)) {
         result = result.and(rustix::fs::lremovexattr(path, &name[..]));
     }
     // ACLs come last, because they may forbid setting the others.
-    for (name, value) in attributes.xattrs.iter().rev().filter(|xattr| !there.contains(xattr)) {
+    for (name, value) in attributes.xattrs.iter().rev().filter(|xattr| !existing.contains(xattr)) {
         result = result.and(rustix::fs::lsetxattr(path, &name[..], value, XattrFlags::empty()));
     }
     Ok(result?)
@@ -99,13 +104,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_that_fails_or_does_not_fit_takes_no_other_along() {
+    fn an_unreadable_or_oversized_attribute_does_not_affect_the_others() {
         let names = ["user.closed", "user.large", "user.small", "user.gone", "system.posix_acl_access"];
         let Xattrs { kept, lacking } = gather(names.iter().map(|name| name.as_bytes()), |name, _| match name {
             b"user.closed" => Err(Errno::ACCESS),
             b"user.gone" => Err(ABSENT),
             b"user.small" => Ok(5),
-            _ => Ok(XATTRS * 2 / 3),
+            _ => Ok(MAX_XATTR_BYTES * 2 / 3),
         });
         assert_eq!(kept.into_iter().map(|(name, _)| name).collect::<Vec<_>>(), [names[4], names[2]]);
         assert_eq!(lacking.into_iter().map(|(name, _)| name).collect::<Vec<_>>(), names[..2]);

@@ -1,4 +1,4 @@
-//! Safe forms of the system's calls.
+//! Safe wrappers around the Win32 calls that the standard library does not expose.
 
 #![expect(unsafe_code, reason = "the standard library does not wrap these")]
 
@@ -16,6 +16,7 @@ use windows_sys::Win32::System::Threading::{OpenProcess, PROCESS_SYNCHRONIZE, Wa
 
 const BASIC_LEN: u32 = size_of::<FILE_BASIC_INFO>() as u32;
 
+/// Returns a file's ids and link count, and its times and attributes.
 pub(super) fn information(file: &File) -> io::Result<(BY_HANDLE_FILE_INFORMATION, FILE_BASIC_INFO)> {
     let mut ids = BY_HANDLE_FILE_INFORMATION::default();
     let mut basic = FILE_BASIC_INFO::default();
@@ -27,7 +28,7 @@ pub(super) fn information(file: &File) -> io::Result<(BY_HANDLE_FILE_INFORMATION
     Ok((ids, basic))
 }
 
-/// Sets the fields that are not zero.
+/// Sets a file's times and attributes. Fields that are zero stay unchanged.
 pub(super) fn set_basic(file: &File, basic: FILE_BASIC_INFO) -> io::Result<()> {
     // SAFETY: the handle is open, and the input has the type of its class.
     checked(unsafe {
@@ -35,17 +36,20 @@ pub(super) fn set_basic(file: &File, basic: FILE_BASIC_INFO) -> io::Result<()> {
     })
 }
 
+/// Returns the type of the drive with this letter, such as `DRIVE_FIXED`.
 pub(super) fn drive_type(letter: u8) -> u32 {
     let root = [letter, b':', b'\\', 0].map(u16::from);
     // SAFETY: the name ends in a zero.
     unsafe { windows_sys::Win32::Storage::FileSystem::GetDriveTypeW(root.as_ptr()) }
 }
 
+/// Returns the time since this computer started.
 pub(crate) fn uptime() -> std::time::Duration {
-    // SAFETY: it takes nothing.
+    // SAFETY: the call has no arguments and no preconditions.
     std::time::Duration::from_millis(unsafe { windows_sys::Win32::System::SystemInformation::GetTickCount64() })
 }
 
+/// Whether it is certain that no running process has this id.
 pub(crate) fn has_ended(id: i32) -> bool {
     // SAFETY: the handle is used only if there is one, and closed once.
     unsafe {

@@ -1,4 +1,5 @@
-//! Opens, reads and makes files. Every handle lets other programs write, rename and delete.
+//! File operations for Windows. `unix/files.rs` documents the contract of each function, and the comments here explain
+//! what differs. Every handle lets other programs write, rename and delete the file.
 
 use std::ffi::OsStr;
 use std::fs::{self, File};
@@ -16,11 +17,12 @@ use crate::vault::entry::Kind;
 
 pub(crate) const MAKES_SPECIAL: bool = false;
 
-const SYSTEMS_OWN: [&str; 6] =
+/// The files and folders that Windows keeps at the top of a disk, and that nobody can read.
+const SYSTEM_FILES: [&str; 6] =
     ["$Recycle.Bin", "System Volume Information", "pagefile.sys", "swapfile.sys", "hiberfil.sys", "DumpStack.log.tmp"];
 
-/// Repeats a `step` until `len` bytes are done. Each moves the cursor, so that is put back.
-fn whole(
+/// Repeats a `step` until `len` bytes are done. Each step moves the cursor, so it is restored at the end.
+fn transfer_all(
     mut file: &File,
     len: usize,
     short: ErrorKind,
@@ -38,33 +40,37 @@ fn whole(
 
 impl FileAt for File {
     fn read_exact_at(&self, into: &mut [u8], offset: u64) -> io::Result<()> {
-        whole(self, into.len(), ErrorKind::UnexpectedEof, |at| self.seek_read(&mut into[at..], offset + at as u64))
+        transfer_all(self, into.len(), ErrorKind::UnexpectedEof, |at| {
+            self.seek_read(&mut into[at..], offset + at as u64)
+        })
     }
 
     fn write_all_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
-        whole(self, bytes.len(), ErrorKind::WriteZero, |at| self.seek_write(&bytes[at..], offset + at as u64))
+        transfer_all(self, bytes.len(), ErrorKind::WriteZero, |at| self.seek_write(&bytes[at..], offset + at as u64))
     }
 }
 
-/// The flag against links would also pass by the drivers that supply a compressed or deduplicated file's bytes.
+/// Checks the path before and after opening it. The flag that refuses links would also bypass the drivers that supply a
+/// compressed or deduplicated file's bytes.
 pub(crate) fn open_unfollowed(path: &Path) -> io::Result<File> {
-    let there = lstat(path)?;
-    let file = (there.is_file() && !there.is_placeholder()).then(|| File::open(verbatim(path)?)).transpose()?;
+    let existing = lstat(path)?;
+    let file = (existing.is_file() && !existing.is_placeholder()).then(|| File::open(verbatim(path)?)).transpose()?;
     // Some shares give a file another id each time.
-    let is_it = |file: &File| fstat(file).is_ok_and(|opened| opened.ino() == there.ino()) || !path.is_symlink();
-    file.filter(is_it).ok_or_else(|| io::Error::other("it is no longer a regular file"))
+    let is_same_file =
+        |file: &File| fstat(file).is_ok_and(|opened| opened.ino() == existing.ino()) || !path.is_symlink();
+    file.filter(is_same_file).ok_or_else(|| io::Error::other("it is no longer a regular file"))
 }
 
 pub(crate) fn open_direct(_: &Path) -> Option<File> {
     None
 }
 
-/// NTFS cannot share blocks between files.
+/// Always fails, because NTFS cannot share blocks between files.
 pub(crate) fn clone(_: &Path, _: &Path) -> io::Result<File> {
     Err(ErrorKind::Unsupported.into())
 }
 
-/// Only mounts ask.
+/// Always fails. Only mounts need this, and Windows has none.
 pub(crate) fn space(_: &File) -> io::Result<(u64, u64)> {
     Err(ErrorKind::Unsupported.into())
 }
@@ -79,7 +85,7 @@ pub(crate) fn read_cached(_: &File, _: &mut [u8], _: u64) -> io::Result<()> {
     Err(ErrorKind::WouldBlock.into())
 }
 
-/// A path may be eight times as long as a key.
+/// Returns the path unchanged. Windows allows paths eight times as long as a key.
 pub(crate) fn short_way(path: PathBuf) -> io::Result<(PathBuf, Option<File>)> {
     Ok((path, None))
 }
@@ -90,45 +96,48 @@ pub(crate) fn is_gone(error: &io::Error) -> bool {
 
 pub(crate) fn make_folder(path: &Path, mode: u32) -> io::Result<()> {
     fs::create_dir(path)?;
-    // A share's server knows this user under another id, and would lock it out.
+    // A share's server knows this user under another id, so restricting access would lock the user out.
     let is_local = || canonical(path).is_ok_and(|real| !real.as_os_str().as_encoded_bytes().starts_with(br"\\"));
     if mode & 0o077 == 0 && is_local() { shut_out_others(path) } else { Ok(()) }
 }
 
-/// Most users may make no link, so what is there goes only once the new one exists.
+/// Most users may not create links, so an existing file is removed only once the new link exists.
 pub(crate) fn make_link(target: &OsStr, path: &Path) -> io::Result<()> {
     let target: PathBuf = Path::new(target).components().collect();
-    let draft = path.with_file_name(format!(".potluck-{}", std::process::id()));
-    let meant = path.with_file_name(&target);
-    // Looking at a share would log on to a server that the snapshot has chosen.
+    let temporary = path.with_file_name(format!(".potluck-{}", std::process::id()));
+    let resolved = path.with_file_name(&target);
+    // Accessing a share would log on to a server that the snapshot has chosen. So guess the target's kind from its
+    // name.
     let is_remote =
         matches!(target.components().next(), Some(Component::Prefix(it)) if !matches!(it.kind(), Prefix::Disk(_)));
-    let is_hidden = is_remote
+    let cannot_inspect = is_remote
         || target.starts_with(r"\??")
-        || Vec::from_iter(meant.ancestors()).iter().rev().any(|it| it.is_symlink());
-    let is_folder = if is_hidden { target.extension().is_none() } else { meant.is_dir() };
-    let made = if is_folder { symlink_dir(&target, &draft) } else { symlink_file(&target, &draft) };
-    made.and_then(|()| draft.symlink_metadata())
+        || Vec::from_iter(resolved.ancestors()).iter().rev().any(|it| it.is_symlink());
+    let is_folder = if cannot_inspect { target.extension().is_none() } else { resolved.is_dir() };
+    let made = if is_folder { symlink_dir(&target, &temporary) } else { symlink_file(&target, &temporary) };
+    made.and_then(|()| temporary.symlink_metadata())
         .map_err(|why| io::Error::other(format!("a link needs NTFS, and an administrator or Developer Mode: {why}")))?;
     match path.symlink_metadata() {
-        Ok(there) if there.file_type().is_symlink_dir() => fs::remove_dir(path)?,
+        Ok(existing) if existing.file_type().is_symlink_dir() => fs::remove_dir(path)?,
         Ok(_) => fs::remove_file(path)?,
         Err(_) => {}
     }
-    fs::rename(draft, path)
+    fs::rename(temporary, path)
 }
 
+/// Clears the destination's read-only attribute first, which would make the rename fail.
 pub(crate) fn replace(from: &Path, to: &Path) -> io::Result<()> {
-    let is_guarded = to.symlink_metadata().is_ok_and(|there| there.is_file() && there.permissions().readonly());
-    if is_guarded {
+    let is_read_only =
+        to.symlink_metadata().is_ok_and(|existing| existing.is_file() && existing.permissions().readonly());
+    if is_read_only {
         set_mode(to, 0o600)?;
     }
-    when_free(|| fs::rename(from, to)).inspect_err(|_| _ = is_guarded.then(|| set_mode(to, 0o400)))
+    when_free(|| fs::rename(from, to)).inspect_err(|_| _ = is_read_only.then(|| set_mode(to, 0o400)))
 }
 
-/// A handle that has written sets the time when it is closed, unless a time was set through it.
+/// A handle that has written sets the modification time when it is closed, unless a time was set through it.
 pub(crate) fn end_writing(file: &File) {
-    // Setting the true time reports a failure.
+    // Ignore an error here. It is reported when the real time is set.
     let _ = file.set_modified(SystemTime::now());
 }
 
@@ -138,12 +147,12 @@ pub(crate) fn open_to_sync(path: &Path) -> io::Result<File> {
     File::options().write(true).custom_flags(flags).open(path)
 }
 
-/// Each file is synced by itself, so disks need not be told apart.
+/// Returns 0 for all disks. Each file is synced by itself, so disks need not be distinguished.
 pub(crate) fn disk_of(_: &File) -> io::Result<u64> {
     Ok(0)
 }
 
-/// Only an administrator may sync a volume.
+/// Returns false, because only an administrator may sync a volume.
 pub(crate) fn can_sync_disk(_: &File) -> bool {
     false
 }
@@ -168,7 +177,7 @@ pub(crate) fn list(folder: &Path) -> io::Result<fs::ReadDir> {
 }
 
 pub(crate) fn is_systems_own(folder: &Path, name: &OsStr) -> bool {
-    folder.parent().is_none() && SYSTEMS_OWN.iter().any(|own| name.eq_ignore_ascii_case(own))
+    folder.parent().is_none() && SYSTEM_FILES.iter().any(|own| name.eq_ignore_ascii_case(own))
 }
 
 pub(crate) fn make_special(_: &Path, _: Kind, _: u64) -> io::Result<()> {

@@ -1,4 +1,5 @@
-//! Reads and sets what a file system knows of a file besides its contents.
+//! Reads and sets file metadata on Windows. `unix/metadata.rs` documents the contract of each function, and the
+//! comments here explain what differs.
 
 use std::fs::{File, Metadata};
 use std::io;
@@ -14,13 +15,19 @@ use super::calls;
 use crate::os::{FileIdentity, FileMetadata};
 use crate::vault::entry::Kind;
 
-/// The system counts ticks of so many nanoseconds from 1601, and had so many in 1970.
+/// Windows counts time in ticks of this many nanoseconds since 1601.
 const TICK_NS: i64 = 100;
-const EPOCH: i64 = 116_444_736_000_000_000;
 
-const KEPT: u32 = FILE_ATTRIBUTE_READONLY | system::FILE_ATTRIBUTE_HIDDEN | system::FILE_ATTRIBUTE_SYSTEM;
-const ELSEWHERE: u32 = system::FILE_ATTRIBUTE_RECALL_ON_DATA_ACCESS | system::FILE_ATTRIBUTE_OFFLINE;
+/// The ticks at the start of 1970.
+const UNIX_EPOCH_TICKS: i64 = 116_444_736_000_000_000;
 
+/// The attributes that a backup stores.
+const STORED_ATTRIBUTES: u32 = FILE_ATTRIBUTE_READONLY | system::FILE_ATTRIBUTE_HIDDEN | system::FILE_ATTRIBUTE_SYSTEM;
+
+/// The attributes of a file whose contents are only in a cloud service.
+const PLACEHOLDER_ATTRIBUTES: u32 = system::FILE_ATTRIBUTE_RECALL_ON_DATA_ACCESS | system::FILE_ATTRIBUTE_OFFLINE;
+
+/// A file's metadata, with the ids and the change time that the standard library does not expose.
 #[derive(Debug, Clone)]
 pub struct Stat {
     metadata: Metadata,
@@ -39,10 +46,10 @@ impl std::ops::Deref for Stat {
 }
 
 fn ns(ticks: i64) -> i64 {
-    ticks.saturating_sub(EPOCH).saturating_mul(TICK_NS)
+    ticks.saturating_sub(UNIX_EPOCH_TICKS).saturating_mul(TICK_NS)
 }
 
-/// A handle for metadata alone. No lock is in its way, and it fetches no placeholder.
+/// Opens a handle only for metadata. It is not blocked by locks, and does not download a placeholder.
 fn handle(path: &Path, access: u32, flags: u32) -> io::Result<File> {
     let mut options = File::options();
     options.access_mode(system::FILE_READ_ATTRIBUTES | access);
@@ -91,12 +98,14 @@ impl FileMetadata for Metadata {
         self.len().div_ceil(512)
     }
 
-    /// Who else could read it is not stored, so on Linux nobody else can.
+    /// Access lists are not stored, so the mode gives access only to the owner.
     fn mode(&self) -> u32 {
-        match self.is_file() {
-            true if self.permissions().readonly() => 0o400,
-            true => 0o600,
-            false => 0o700,
+        if !self.is_file() {
+            0o700
+        } else if self.permissions().readonly() {
+            0o400
+        } else {
+            0o600
         }
     }
 
@@ -109,34 +118,36 @@ impl FileMetadata for Metadata {
     }
 
     fn flags(&self) -> Option<u32> {
-        Some(self.file_attributes() & KEPT)
+        Some(self.file_attributes() & STORED_ATTRIBUTES)
     }
 
     fn is_placeholder(&self) -> bool {
-        self.is_file() && self.file_attributes() & ELSEWHERE != 0
+        self.is_file() && self.file_attributes() & PLACEHOLDER_ATTRIBUTES != 0
     }
 }
 
-/// A junction is a link too.
+/// A junction counts as a symbolic link.
 pub(crate) fn kind(metadata: &Metadata) -> Kind {
-    match () {
-        () if metadata.is_symlink() => Kind::Symlink,
-        () if metadata.is_dir() => Kind::Dir,
-        () => Kind::File,
+    if metadata.is_symlink() {
+        Kind::Symlink
+    } else if metadata.is_dir() {
+        Kind::Dir
+    } else {
+        Kind::File
     }
 }
 
-/// FAT and exFAT number a file by its place on the disk.
-pub(crate) fn renumbers(place: &Path) -> bool {
-    potluck_sys::os::lacks_modes(place)
+/// FAT and exFAT number a file by its position on the disk.
+pub(crate) fn renumbers(path: &Path) -> bool {
+    potluck_sys::os::lacks_modes(path)
 }
 
-/// A program can set the change time too.
+/// Returns false, because a program can set the change time too.
 pub(crate) fn traces_writes(_: &Path) -> bool {
     false
 }
 
-/// As Linux has packed them.
+/// Splits a device number from a Linux backup, as Linux has packed it.
 pub(crate) fn device_numbers(device: u64) -> (u32, u32) {
     let bits = |from: u32| (device >> from) as u32;
     ((bits(8) & 0xfff) | (bits(32) & !0xfff), (bits(0) & 0xff) | (bits(12) & !0xff))
@@ -157,7 +168,7 @@ fn set_attributes(path: &Path, mask: u32, wanted: u32) -> io::Result<()> {
 }
 
 pub(crate) fn set_flags(path: &Path, flags: u32) -> io::Result<()> {
-    set_attributes(path, KEPT, flags)
+    set_attributes(path, STORED_ATTRIBUTES, flags)
 }
 
 /// On a folder, the attribute only says that it has an icon of its own.
@@ -172,7 +183,7 @@ pub(crate) fn set_owner(_: &Path, _: u32, _: u32) -> io::Result<()> {
 }
 
 pub(crate) fn set_mtime(path: &Path, ns: i64) -> io::Result<()> {
-    let basic = FILE_BASIC_INFO { LastWriteTime: ns.div_euclid(TICK_NS) + EPOCH, ..Default::default() };
+    let basic = FILE_BASIC_INFO { LastWriteTime: ns.div_euclid(TICK_NS) + UNIX_EPOCH_TICKS, ..Default::default() };
     calls::set_basic(&handle(path, FILE_WRITE_ATTRIBUTES, FILE_FLAG_OPEN_REPARSE_POINT)?, basic)
 }
 

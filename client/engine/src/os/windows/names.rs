@@ -1,4 +1,6 @@
-//! Names and paths as the bytes that a vault stores, and back: FORMAT.md, "Paths from Windows".
+//! Converts between Windows paths and the bytes that a vault stores. For example, `C:\Photos` is stored as `/C/Photos`.
+//!
+//! The rules are in FORMAT.md, "Paths from Windows".
 
 use std::borrow::Cow;
 use std::ffi::{OsStr, OsString};
@@ -7,22 +9,26 @@ use std::path::{Component, Path, PathBuf, Prefix};
 
 use crate::os::windows_names::{safe, wide};
 
+/// Whether names that differ in case are usually the same.
 pub const IGNORES_CASE: bool = true;
 
 pub(in crate::os) fn decoded(bytes: &[u8]) -> Cow<'_, OsStr> {
     str::from_utf8(bytes).map_or_else(|_| OsString::from_wide(&wide(bytes)).into(), |text| OsStr::new(text).into())
 }
 
+/// Escapes what Windows cannot hold in a stored name, or in several with slashes between them.
 #[must_use]
 pub fn holdable(names: &[u8]) -> Cow<'_, OsStr> {
     OsString::from_wide(&Vec::from_iter(names.split(|byte| *byte == b'/').map(safe)).join(&u16::from(b'/'))).into()
 }
 
+/// Returns a path's bytes, with slashes between its components.
 #[must_use]
 pub fn slashed(path: &Path) -> Cow<'_, [u8]> {
     path.as_os_str().as_encoded_bytes().iter().map(|byte| if *byte == b'\\' { b'/' } else { *byte }).collect()
 }
 
+/// Returns a local path in the form that a snapshot stores. The drive or share becomes its first components.
 #[must_use]
 pub fn stored(path: &Path) -> Cow<'_, [u8]> {
     let all = slashed(path);
@@ -39,6 +45,7 @@ pub fn stored(path: &Path) -> Cow<'_, [u8]> {
     [&b"/"[..], &root, if rest == b"/" { &[] } else { rest }].concat().into()
 }
 
+/// Returns the local path of a snapshot's key or path, or `None` if it names neither a drive nor a share.
 #[must_use]
 pub fn local(key: &[u8]) -> Option<PathBuf> {
     let mut names = key.split(|byte| *byte == b'/').filter(|name| !name.is_empty());

@@ -1,4 +1,6 @@
-//! This process, and others. Users have no numbers, and no folder's mode is in the way, as for root.
+//! Process and user information on Windows.
+//!
+//! Users have no numeric ids, and no folder's mode restricts access. So every user counts as root.
 
 use std::path::PathBuf;
 
@@ -14,7 +16,7 @@ pub(crate) fn group() -> u32 {
     ROOT
 }
 
-/// Local AppData. Roaming would copy the keys and their counters to other machines.
+/// Returns the local AppData folder. The roaming one would copy the keys and their counters to other computers.
 pub(crate) fn data_folder(base: &impl etcetera::BaseStrategy) -> PathBuf {
     base.cache_dir()
 }

@@ -1,4 +1,4 @@
-//! The drives that have a letter.
+//! Lists and identifies the Windows drives that have a letter. `unix/volumes.rs` documents the contract.
 
 use windows_sys::Win32::System::WindowsProgramming::{DRIVE_FIXED, DRIVE_REMOTE, DRIVE_REMOVABLE};
 
@@ -18,12 +18,12 @@ pub(crate) fn all() -> Vec<Volume> {
     (b'C'..=b'Z').filter_map(drive).collect()
 }
 
-/// Its serial number.
+/// Returns the volume's serial number.
 pub(crate) fn identity(volume: &Volume) -> Option<String> {
     Some(metadata::stat(&volume.path).ok()?.dev()).filter(|serial| *serial != 0).map(|serial| format!("{serial:x}"))
 }
 
-/// Each letter counts as a drive of its own, also if it is only a partition.
+/// Counts each letter as a drive of its own, even if it is only a partition.
 pub(crate) fn drives(volume: &Volume) -> Vec<String> {
     vec![volume.path.to_string_lossy().into()]
 }

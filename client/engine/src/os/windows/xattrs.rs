@@ -1,4 +1,4 @@
-//! Files have no extended attributes here. Their further streams and access lists are not stored.
+//! Stubs for extended attributes, which Windows lacks. Its alternate data streams and access lists are not stored.
 
 use std::io;
 use std::path::Path;

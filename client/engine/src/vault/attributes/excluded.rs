@@ -1,4 +1,6 @@
-//! The names that a backup has seen in a folder and has excluded. They tell an excluded file from a deleted one.
+//! Records which names in a folder a backup has excluded, so that an excluded file is not mistaken for a deleted one.
+//!
+//! The folder's entry stores short hashes of the names.
 //!
 //! Layout: FORMAT.md, "Excluded names".
 
@@ -7,9 +9,9 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 
 /// Most hashes in one folder's entry. A name that does not fit looks deleted, which is the cautious side.
-const LIMIT: usize = 512;
+const MAX_HASHES: usize = 512;
 
-/// No name has a slash. Alone it stands for all names, and before an extension for all names with that extension.
+/// A slash, which no name contains. Alone it matches all names, and before an extension all names with that extension.
 const WILDCARD: &[u8] = b"/";
 
 type NameHash = [u8; 4];
@@ -23,7 +25,7 @@ fn hash(name: &[u8]) -> NameHash {
     [a, b, c, d]
 }
 
-/// The part of a name from its last dot on.
+/// Returns the part of a name from its last dot on.
 fn extension(name: &[u8]) -> Option<&[u8]> {
     name.iter().rposition(|byte| *byte == b'.').map(|dot| &name[dot..])
 }
@@ -33,27 +35,30 @@ fn hash_of_extension(extension: &[u8]) -> NameHash {
 }
 
 impl ExcludedNames {
-    /// The backup has not looked into the folder.
+    /// Matches all names, for a folder that the backup has not read.
     pub(crate) fn all() -> Self {
         Self(Bytes::copy_from_slice(&hash(WILDCARD)))
     }
 
-    /// If the names are too many, an extension stands for its names, provided that a rule `excludes_extension` as such.
+    /// Records these names. If they are too many, an extension replaces its names, provided that `excludes_extension`
+    /// says that a rule excludes the whole extension.
     pub(crate) fn new(names: &[impl AsRef<[u8]>], excludes_extension: impl Fn(&[u8]) -> bool) -> Self {
         let hash_of = |name: &[u8]| match extension(name) {
-            Some(extension) if names.len() > LIMIT && excludes_extension(extension) => hash_of_extension(extension),
+            Some(extension) if names.len() > MAX_HASHES && excludes_extension(extension) => {
+                hash_of_extension(extension)
+            }
             _ => hash(name),
         };
         let hashes = BTreeSet::from_iter(names.iter().map(|name| hash_of(name.as_ref())));
-        Self(hashes.into_iter().take(LIMIT).flatten().collect())
+        Self(hashes.into_iter().take(MAX_HASHES).flatten().collect())
     }
 
-    fn has(&self, hash: NameHash) -> bool {
+    fn has_hash(&self, hash: NameHash) -> bool {
         self.0.as_chunks().0.binary_search(&hash).is_ok()
     }
 
     pub(crate) fn is_subset(&self, other: &Self) -> bool {
-        self.0.as_chunks().0.iter().all(|hash| other.has(*hash))
+        self.0.as_chunks().0.iter().all(|hash| other.has_hash(*hash))
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -61,8 +66,8 @@ impl ExcludedNames {
     }
 
     pub(crate) fn contains(&self, name: &[u8]) -> bool {
-        let has_extension = || extension(name).is_some_and(|extension| self.has(hash_of_extension(extension)));
-        !self.is_empty() && (self.has(hash(name)) || self.has(hash(WILDCARD)) || has_extension())
+        let has_extension = || extension(name).is_some_and(|extension| self.has_hash(hash_of_extension(extension)));
+        !self.is_empty() && (self.has_hash(hash(name)) || self.has_hash(hash(WILDCARD)) || has_extension())
     }
 }
 
@@ -89,6 +94,6 @@ mod tests {
         assert!(!by_pattern.contains(b"2.jpg"));
         let by_size = ExcludedNames::new(&names, |_| false);
         assert!(!by_size.contains(b"deleted.raw"));
-        assert_eq!(by_size.0.len(), 4 * LIMIT);
+        assert_eq!(by_size.0.len(), 4 * MAX_HASHES);
     }
 }

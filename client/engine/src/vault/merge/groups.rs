@@ -1,11 +1,14 @@
 //! Makes a merge take each file group from one side, and keeps the other side's group as one conflict copy.
+//!
+//! A *file group* is a set of files, its *members*, that are valid only together: a SQLite database with its journals,
+//! or a Git repository. Merging them one by one could mix two versions and corrupt both.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
 use super::renames::OrphanedEdit;
-use super::{Base, Conflict, History, Side, Verdict, copy_name, is_free};
+use super::{Base, Conflict, History, Side, Winner, copy_name, is_free};
 use crate::file_group::FileGroup;
 use crate::vault::entry::Entry;
 use crate::vault::keys::VaultKeys;
@@ -14,16 +17,16 @@ use crate::vault::{NodeStore, VaultError};
 
 /// How the members of one group are merged.
 #[derive(Clone, Copy)]
-enum Resolution {
-    /// They are ordinary files after all.
+enum GroupResolution {
+    /// The files only look like a group, and are merged one by one.
     NoGroup,
     /// The sides differ only in metadata and in what readers write.
     Equivalent,
-    /// This verdict holds for all of them.
-    Whole(Verdict),
+    /// This side wins for all members.
+    Whole(Winner),
 }
 
-/// The state of a group that has lost its name in a conflict.
+/// The losing side's version of a group, which becomes a conflict copy.
 pub(super) struct DisplacedGroup<'a> {
     state: GroupState,
     side: &'a Side,
@@ -37,7 +40,7 @@ pub(super) struct GroupMerger<'a, S> {
     keys: &'a VaultKeys,
     base: &'a Base,
     sides: [&'a Side; 2],
-    resolved: BTreeMap<FileGroup, Resolution>,
+    resolved: BTreeMap<FileGroup, GroupResolution>,
     pub(super) displaced: Vec<DisplacedGroup<'a>>,
     /// The groups that one side has changed and the other has deleted or renamed.
     pub(super) orphans: Vec<OrphanedEdit>,
@@ -48,12 +51,16 @@ impl<'a, S: NodeStore> GroupMerger<'a, S> {
         Self { store, keys, base, sides, resolved: BTreeMap::new(), displaced: Vec::new(), orphans: Vec::new() }
     }
 
-    /// The verdict for a key, given the one that it would get as a file by itself.
-    pub(super) async fn overrule(&mut self, alone: Verdict, difference: &Difference) -> Result<Verdict, VaultError> {
+    /// Returns the winner for a key, given the one that it would have as an ordinary file.
+    pub(super) async fn overrule(
+        &mut self,
+        as_single_file: Winner,
+        difference: &Difference,
+    ) -> Result<Winner, VaultError> {
         let Difference { key, left, right } = difference;
-        let Some(group) = FileGroup::of(key) else { return Ok(alone) };
+        let Some(group) = FileGroup::of(key) else { return Ok(as_single_file) };
         if !group.is_implied_by(key) && !left.iter().chain(right).any(|root| group.allows_root_size(root.size)) {
-            return Ok(alone);
+            return Ok(as_single_file);
         }
         let resolution = match self.resolved.get(&group) {
             Some(resolution) => *resolution,
@@ -65,24 +72,25 @@ impl<'a, S: NodeStore> GroupMerger<'a, S> {
         };
         let content = |entry: &Option<Entry>| entry.as_ref().map(|entry| entry.content_id(self.keys));
         Ok(match resolution {
-            Resolution::NoGroup => alone,
-            Resolution::Whole(verdict) if content(left) != content(right) => verdict,
-            _ if alone.is_ours() => Verdict::Ours,
-            _ => Verdict::Theirs,
+            GroupResolution::NoGroup => as_single_file,
+            GroupResolution::Whole(winner) if content(left) != content(right) => winner,
+            _ if as_single_file.is_ours() => Winner::Ours,
+            _ => Winner::Theirs,
         })
     }
 
-    async fn resolve(&mut self, group: &FileGroup) -> Result<Resolution, VaultError> {
+    /// Compares both sides' versions of a group with the base.
+    async fn resolve(&mut self, group: &FileGroup) -> Result<GroupResolution, VaultError> {
         let ours = GroupState::load(self.store, self.keys, &self.sides[0].files, group).await?;
         let theirs = GroupState::load(self.store, self.keys, &self.sides[1].files, group).await?;
         if !GroupState::form_a_group(&[&ours, &theirs]) {
-            return Ok(Resolution::NoGroup);
+            return Ok(GroupResolution::NoGroup);
         }
         let differing = ours.differing_keys(&theirs, self.keys);
         let our_changes = self.changes_of(&ours, &differing).await?;
         let their_changes = self.changes_of(&theirs, &differing).await?;
         let ours_stays = match (our_changes.is_empty(), their_changes.is_empty()) {
-            (true, true) => return Ok(Resolution::Equivalent),
+            (true, true) => return Ok(GroupResolution::Equivalent),
             (false, true) => true,
             (true, false) => false,
             // A change beats a deletion.
@@ -101,10 +109,10 @@ impl<'a, S: NodeStore> GroupMerger<'a, S> {
                 ours_stays
             }
         };
-        Ok(Resolution::Whole(if ours_stays { Verdict::Ours } else { Verdict::Theirs }))
+        Ok(GroupResolution::Whole(if ours_stays { Winner::Ours } else { Winner::Theirs }))
     }
 
-    /// Those of the `differing` keys at which a side differs from the base.
+    /// Returns those of the `differing` keys at which a side differs from the base.
     async fn changes_of(&self, state: &GroupState, differing: &[&Bytes]) -> Result<Vec<Bytes>, VaultError> {
         let mut changed = Vec::new();
         for key in differing.iter().copied() {
@@ -118,13 +126,14 @@ impl<'a, S: NodeStore> GroupMerger<'a, S> {
         Ok(changed)
     }
 
-    /// The greater state keeps the name. The order does not depend on which side is ours.
+    /// Ranks a version of a group. The greater one keeps the name, whichever side is ours.
     fn rank(&self, state: &GroupState, side: &Side) -> impl Ord + use<S> {
         let contents =
             Vec::from_iter(state.significant().map(|(key, entry)| (key.clone(), entry.content_id(self.keys))));
         (state.newest().map(|(_, entry)| entry.mtime_ns), side.time_ms, contents)
     }
 
+    /// Records the losing version of a group, so that it becomes a conflict copy.
     fn displace(&mut self, state: GroupState, side: &'a Side, changes: &[Bytes]) {
         let written = changes.iter().find_map(|key| state.members.get_key_value(key)).or(state.newest());
         if let Some((key, entry)) = written {
@@ -133,7 +142,7 @@ impl<'a, S: NodeStore> GroupMerger<'a, S> {
         }
     }
 
-    /// The side that has deleted a group may have renamed it. The first member that it knew leads to the new name.
+    /// Records an edited group for the search for renames, by its first member that the base has too.
     async fn note_orphan(&mut self, edited: &GroupState, is_ours: bool) -> Result<(), VaultError> {
         for (key, _) in edited.significant() {
             if let Some(old) = self.base.get(self.store, self.keys, key).await? {
@@ -146,7 +155,7 @@ impl<'a, S: NodeStore> GroupMerger<'a, S> {
 }
 
 impl DisplacedGroup<'_> {
-    /// The conflict, and the entries of its copy under a name that neither of the `trees` uses.
+    /// Returns the conflict, and the entries of its copy under a name that neither of the `trees` uses.
     pub(super) async fn conflict_copy<S: NodeStore>(
         &self,
         store: &S,

@@ -1,6 +1,6 @@
-//! Asks earlier commits what a tree does not record: who wrote a file, and what a removed folder was like.
+//! Searches earlier commits for what a tree does not record: who wrote a file, and the metadata of a removed folder.
 //!
-//! The answers only name and describe things. So a commit that is pruned or unreadable ends a search without an error.
+//! The results are used only for names and metadata. So a pruned or unreadable commit ends a search without an error.
 
 use std::collections::{HashSet, VecDeque};
 
@@ -11,21 +11,21 @@ use crate::vault::keys::VaultKeys;
 use crate::vault::tree;
 
 /// Most commits that one search reads.
-const SEARCHED: usize = 1000;
+const MAX_COMMITS_SEARCHED: usize = 1000;
 
-/// The writer in a conflict copy's name, if the commits do not tell.
+/// The writer in a conflict copy's name, if the commits do not show it.
 pub(crate) const UNKNOWN_WRITER: &str = "unknown";
 
 /// The commits that lead to a state.
 pub(crate) struct History<'a> {
-    /// The newest ones.
+    /// The newest commits.
     pub(crate) tips: Vec<RootPointer>,
-    /// The host of changes that no commit has yet, if there can be any.
+    /// The host that made the uncommitted changes, if there can be any.
     pub(crate) own: Option<&'a str>,
 }
 
 impl History<'_> {
-    /// The host whose commit gave a file this content.
+    /// Returns the host whose commit gave a file this content.
     pub(crate) async fn writer_of<S: NodeStore>(
         &self,
         store: &S,
@@ -35,36 +35,38 @@ impl History<'_> {
     ) -> String {
         let content = Some(file.content_id(keys));
         let mut host = self.own.unwrap_or(UNKNOWN_WRITER).to_string();
-        let mut earlier = VecDeque::from(self.tips.clone());
-        let mut is_whole = true;
-        for _ in 0..SEARCHED {
-            let Some(next) = earlier.pop_front() else { return if is_whole { host } else { UNKNOWN_WRITER.into() } };
+        let mut queue = VecDeque::from(self.tips.clone());
+        let mut all_readable = true;
+        for _ in 0..MAX_COMMITS_SEARCHED {
+            let Some(next) = queue.pop_front() else { return if all_readable { host } else { UNKNOWN_WRITER.into() } };
             let Ok(commit) = Commit::load(store, keys, &next).await else {
-                is_whole = false;
+                all_readable = false;
                 continue;
             };
-            let had = tree::get(store, keys, &commit.files, key).await;
-            is_whole &= had.is_ok();
-            if had.is_ok_and(|had| had.map(|entry| entry.content_id(keys)) == content) {
-                (host, is_whole) = (commit.host, true);
-                earlier = commit.parents.iter().map(|parent| parent.commit).collect();
+            let old_entry = tree::get(store, keys, &commit.files, key).await;
+            all_readable &= old_entry.is_ok();
+            if old_entry.is_ok_and(|old_entry| old_entry.map(|entry| entry.content_id(keys)) == content) {
+                // This commit already had the content, so follow its parents to find the first one that did.
+                host = commit.host;
+                all_readable = true;
+                queue = commit.parents.iter().map(|parent| parent.commit).collect();
             }
         }
         UNKNOWN_WRITER.into()
     }
 
-    /// The last entry of a folder that is gone.
+    /// Returns the last entry of a folder that has been removed.
     pub(crate) async fn folder<S: NodeStore>(&self, store: &S, keys: &VaultKeys, key: &[u8]) -> Option<Entry> {
-        let mut earlier = VecDeque::from(self.tips.clone());
-        let mut met = HashSet::new();
-        for _ in 0..SEARCHED {
-            let Ok(commit) = Commit::load(store, keys, &earlier.pop_front()?).await else { continue };
+        let mut queue = VecDeque::from(self.tips.clone());
+        let mut visited = HashSet::new();
+        for _ in 0..MAX_COMMITS_SEARCHED {
+            let Ok(commit) = Commit::load(store, keys, &queue.pop_front()?).await else { continue };
             if let Ok(Some((found, entry))) = tree::lookup(store, keys, &commit.files, key).await
                 && found == key
             {
                 return Some(entry.unwrap_or_else(Entry::dir));
             }
-            earlier.extend(commit.parents.iter().map(|parent| parent.commit).filter(|parent| met.insert(parent.id)));
+            queue.extend(commit.parents.iter().map(|parent| parent.commit).filter(|parent| visited.insert(parent.id)));
         }
         None
     }

@@ -1,4 +1,4 @@
-//! Notices that one writer has renamed a file which another has edited, so that the user learns of both names.
+//! Detects that one side of a merge has renamed a file which the other has edited, so that both names are reported.
 //!
 //! A tree does not record renames. The new name is guessed among the files that the renaming side has added: one with
 //! the old contents, or else one with the same file name. The guess moves nothing, so a wrong one costs only a message.
@@ -20,11 +20,12 @@ pub(crate) struct RenameSearch<C> {
     /// The old keys, each with the contents before the edit.
     edited: Vec<(Bytes, C)>,
     /// The first added file with each of those contents and file names, and with each pair of both.
-    added: BTreeMap<Likeness<C>, Option<Bytes>>,
+    added: BTreeMap<MatchKey<C>, Option<Bytes>>,
 }
 
+/// What an added file may have in common with an edited one.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-enum Likeness<C> {
+enum MatchKey<C> {
     Both(C, Bytes),
     Contents(C),
     FileName(Bytes),
@@ -34,8 +35,8 @@ fn group_root(key: &Bytes) -> Bytes {
     FileGroup::of(key).map_or_else(|| key.clone(), |group| group.root().clone())
 }
 
-impl<C: Copy + Ord> Likeness<C> {
-    /// The strongest evidence comes first.
+impl<C: Copy + Ord> MatchKey<C> {
+    /// Returns all ways to match a file, the strongest first.
     fn all_of(key: &Bytes, contents: C) -> [Self; 3] {
         // A repository shares most of its files with its copies, so a member's name includes the repository's.
         let name = key.slice(path::parent(&group_root(key)).len()..);
@@ -45,26 +46,27 @@ impl<C: Copy + Ord> Likeness<C> {
 
 impl<C: Copy + Ord> RenameSearch<C> {
     pub(crate) fn new(edited: Vec<(Bytes, C)>) -> Self {
-        let wanted = edited.iter().flat_map(|(key, contents)| Likeness::all_of(key, *contents));
-        Self { added: wanted.map(|likeness| (likeness, None)).collect(), edited }
+        let wanted = edited.iter().flat_map(|(key, contents)| MatchKey::all_of(key, *contents));
+        Self { added: wanted.map(|match_key| (match_key, None)).collect(), edited }
     }
 
     /// Considers a file that the renaming side has added.
     pub(crate) fn offer(&mut self, key: &Bytes, contents: C) {
-        for likeness in Likeness::all_of(key, contents) {
-            if let Some(first @ None) = self.added.get_mut(&likeness) {
+        for match_key in MatchKey::all_of(key, contents) {
+            if let Some(first @ None) = self.added.get_mut(&match_key) {
                 *first = Some(key.clone());
             }
         }
     }
 
-    /// One conflict for each edited file or file group that has a new name.
+    /// Returns one conflict for each edited file or file group that has a new name.
     pub(crate) fn into_conflicts(self) -> Vec<Conflict> {
         let mut renamed = BTreeMap::new();
         for (old, contents) in &self.edited {
-            let found = Likeness::all_of(old, *contents).into_iter().find_map(|it| self.added.get(&it)?.as_ref());
+            let found = MatchKey::all_of(old, *contents).into_iter().find_map(|it| self.added.get(&it)?.as_ref());
             let Some(new) = found else { continue };
-            // Only a repository is named by its root here. A file may merely be called like a journal.
+            // Only a repository is reported by its root. An ordinary file may merely be named like a database's
+            // journal.
             let is_repository = group_root(old).ends_with(b"/") && group_root(new).ends_with(b"/");
             if !is_repository {
                 renamed.insert(old.clone(), new.clone());
@@ -84,6 +86,7 @@ pub(super) struct OrphanedEdit {
 }
 
 impl OrphanedEdit {
+    /// Returns the edit if only one side has the key, and has changed its contents since `old`.
     pub(super) fn of(keys: &VaultKeys, old: Option<&Entry>, difference: &Difference) -> Option<Self> {
         let edited = difference.left.as_ref().xor(difference.right.as_ref())?;
         let key = &difference.key;
@@ -94,7 +97,7 @@ impl OrphanedEdit {
     }
 }
 
-/// The conflicts between these edits and the other side's renames.
+/// Finds the conflicts between these edits and the other side's renames.
 pub(super) async fn conflicts<S: NodeStore>(
     store: &S,
     keys: &VaultKeys,

@@ -1,7 +1,8 @@
 //! Changes a tree by writing a new one that shares all untouched nodes with the old.
 //!
-//! The builder fills one node per height. A key's level decides which nodes end after it, and the nodes at the right
-//! edge end with the map. An untouched subtree is reused whole if nothing is pending below its height.
+//! The builder fills one node at each height. A key's *level*, which comes from its hash, says how many of those nodes
+//! end after it. The nodes at the right edge end with the last key. An untouched subtree is reused whole if no node
+//! below its height is partly filled.
 
 use std::iter::Peekable;
 
@@ -46,33 +47,35 @@ where
     C: IntoIterator<Item = Change>,
     C::IntoIter: Send,
 {
-    let mut changes = Changes { source: changes.into_iter().peekable(), last: Bytes::new() };
+    let mut changes = SortedChanges { source: changes.into_iter().peekable(), last: Bytes::new() };
     let mut gone = gone.iter().peekable();
     if changes.next_key().is_none() && gone.peek().is_none() {
         return Ok(root.clone());
     }
-    let mut builder = Builder::new(store, keys);
+
+    let mut builder = TreeBuilder::new(store, keys);
     // The remaining old subtrees, next on top. Each has its last key (unknown for the root) and a flag for the right
     // edge, where it also receives all larger keys.
-    let mut rest: Vec<(Bytes, Subtree, bool)> = Vec::new();
-    rest.extend(root.clone().map(|subtree| (Bytes::new(), subtree, true)));
-    while let Some((last, subtree, at_edge)) = rest.pop() {
+    let mut pending: Vec<(Bytes, Subtree, bool)> = Vec::new();
+    pending.extend(root.clone().map(|subtree| (Bytes::new(), subtree, true)));
+    while let Some((last, subtree, at_edge)) = pending.pop() {
         if gone.next_if(|(_, lost)| lost.pointer == subtree.pointer).is_some() {
             continue;
         }
         let touched = changes.next_key().is_some_and(|key| at_edge || *key <= last)
             || gone.peek().is_some_and(|(lost, _)| at_edge || *lost <= last);
-        if !touched && builder.aligned(subtree.height) {
+        if !touched && builder.can_reuse(subtree.height) {
             builder.take(last, subtree).await?;
             continue;
         }
+
         let node = Node::load(&*builder.store, keys, &subtree).await?;
         builder.remember(&node, &subtree);
         match node.items {
             Items::Children(children) => {
                 let edge = children.len() - 1;
                 let parts = children.into_iter().enumerate();
-                rest.extend(parts.map(|(index, (last, child))| (last, child, at_edge && index == edge)).rev());
+                pending.extend(parts.map(|(index, (last, child))| (last, child, at_edge && index == edge)).rev());
             }
             Items::Entries(entries) => {
                 for (key, entry) in entries {
@@ -94,12 +97,12 @@ where
 }
 
 /// The remaining changes. Their order is checked as they are taken.
-struct Changes<C: Iterator<Item = Change>> {
+struct SortedChanges<C: Iterator<Item = Change>> {
     source: Peekable<C>,
     last: Bytes,
 }
 
-impl<C: Iterator<Item = Change>> Changes<C> {
+impl<C: Iterator<Item = Change>> SortedChanges<C> {
     fn next_key(&mut self) -> Option<&Bytes> {
         self.source.peek().map(|(key, _)| key)
     }
@@ -122,12 +125,13 @@ fn lossy(key: &[u8]) -> String {
     String::from_utf8_lossy(key).into_owned()
 }
 
-struct Builder<'a, S> {
+/// Builds a tree bottom-up from entries and whole subtrees, which must arrive in key order.
+struct TreeBuilder<'a, S> {
     store: &'a mut S,
     keys: &'a VaultKeys,
     /// Items of the leaf that is being filled.
     entries: Vec<(Bytes, Entry)>,
-    /// Index h: children of height h, items of the node of height h + 1 that is being filled.
+    /// At index h, the children of the node of height h + 1 that is being filled.
     children: Vec<Vec<(Bytes, Subtree)>>,
     /// The last node loaded at each height, which is the only one that a new node can equal.
     old: Vec<Option<(Node, Subtree)>>,
@@ -135,18 +139,19 @@ struct Builder<'a, S> {
     written: Vec<Option<(ChunkId, Option<Subtree>)>>,
 }
 
-impl<'a, S: NodeStore> Builder<'a, S> {
+impl<'a, S: NodeStore> TreeBuilder<'a, S> {
     fn new(store: &'a mut S, keys: &'a VaultKeys) -> Self {
         Self { store, keys, entries: Vec::new(), children: Vec::new(), old: Vec::new(), written: Vec::new() }
     }
 
     /// Whether a subtree of this height can be reused whole, because nothing is pending at or below its height.
-    fn aligned(&self, height: u8) -> bool {
+    fn can_reuse(&self, height: u8) -> bool {
         self.entries.is_empty() && self.children.iter().take(height.into()).all(Vec::is_empty)
     }
 
+    /// Records an old node, so that an identical new one is not stored again.
     fn remember(&mut self, node: &Node, subtree: &Subtree) {
-        set(&mut self.old, node.height, (node.clone(), subtree.clone()));
+        set_at_height(&mut self.old, node.height, (node.clone(), subtree.clone()));
     }
 
     async fn change(&mut self, key: Bytes, change: Option<Entry>) -> Result<(), VaultError> {
@@ -157,16 +162,17 @@ impl<'a, S: NodeStore> Builder<'a, S> {
     }
 
     async fn add(&mut self, key: Bytes, entry: Entry) -> Result<(), VaultError> {
-        let ends = level(self.keys, &key);
+        let key_level = level(self.keys, &key);
         self.entries.push((key, entry));
-        self.end(0, ends).await
+        self.end(0, key_level).await
     }
 
+    /// Adds an old subtree without loading it.
     async fn take(&mut self, last: Bytes, subtree: Subtree) -> Result<(), VaultError> {
-        let ends = level(self.keys, &last);
+        let key_level = level(self.keys, &last);
         let height = subtree.height;
         self.push(last, subtree);
-        self.end(height + 1, ends).await
+        self.end(height + 1, key_level).await
     }
 
     fn push(&mut self, last: Bytes, subtree: Subtree) {
@@ -208,12 +214,12 @@ impl<'a, S: NodeStore> Builder<'a, S> {
             Items::Children(mut children) if children.len() == 1 => children.pop().map(|(_, child)| child),
             _ => None,
         };
-        set(&mut self.written, height, (subtree.id, single));
+        set_at_height(&mut self.written, height, (subtree.id, single));
         self.push(last, subtree);
         Ok(())
     }
 
-    /// Ends the nodes at the right edge, up to the height that has one node only.
+    /// Ends the nodes at the right edge, up to the height that has only one node, and returns the root.
     async fn finish(mut self) -> Result<Root, VaultError> {
         self.write(0).await?;
         let mut height = 0;
@@ -247,7 +253,7 @@ impl<'a, S: NodeStore> Builder<'a, S> {
     }
 }
 
-fn set<T>(slots: &mut Vec<Option<T>>, height: u8, value: T) {
+fn set_at_height<T>(slots: &mut Vec<Option<T>>, height: u8, value: T) {
     let height = usize::from(height);
     if slots.len() <= height {
         slots.resize_with(height + 1, || None);

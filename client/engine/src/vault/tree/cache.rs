@@ -1,4 +1,6 @@
 //! Caches decoded and verified tree nodes, because every lookup passes through the upper ones.
+//!
+//! For many more leaves it caches an *outline*, which has only their keys and kinds.
 
 use std::sync::Arc;
 
@@ -14,25 +16,25 @@ use crate::vault::subtree::Subtree;
 use crate::vault::{NodeStore, VaultError};
 
 /// Most items in all cached nodes. Each takes about half a KiB.
-const ITEMS: usize = 32 << 10;
+const MAX_CACHED_ITEMS: usize = 32 << 10;
 
-/// Most bytes in all cached outlines: those of 100,000 usual paths.
-const OUTLINE_BYTES: usize = 8 << 20;
+/// Most bytes in all cached outlines, enough for 100,000 typical paths.
+const MAX_OUTLINE_BYTES: usize = 8 << 20;
 
 /// A node's id, its hash and its stripe. The stripe matters because pointers into it omit its id.
-type Key = (ChunkId, Digest, StripeId);
+type NodeKey = (ChunkId, Digest, StripeId);
 
 /// Recently used tree nodes.
 #[derive(Debug)]
 pub struct NodeCache {
-    nodes: Mutex<Lru<Key, Arc<Node>>>,
-    /// By the id of their leaf, as they hold no pointers.
+    nodes: Mutex<Lru<NodeKey, Arc<Node>>>,
+    /// Keyed by the leaf's id alone, since outlines hold no pointers.
     outlines: Mutex<Lru<ChunkId, Arc<Outline>>>,
 }
 
 impl Default for NodeCache {
     fn default() -> Self {
-        Self { nodes: Mutex::new(Lru::new(ITEMS)), outlines: Mutex::new(Lru::new(OUTLINE_BYTES)) }
+        Self { nodes: Mutex::new(Lru::new(MAX_CACHED_ITEMS)), outlines: Mutex::new(Lru::new(MAX_OUTLINE_BYTES)) }
     }
 }
 

@@ -1,4 +1,5 @@
-//! Compares two trees at a cost proportional to their difference. Subtrees with equal ids are never loaded.
+//! Compares two trees, for merges and for listing changes. Subtrees with equal ids are never loaded, so the cost is
+//! proportional to the difference.
 
 use std::cmp::Ordering;
 
@@ -21,7 +22,7 @@ pub struct Difference {
     pub right: Option<Entry>,
 }
 
-/// The differences between two trees, in key order.
+/// Iterates over the differences between two trees, in key order.
 #[derive(Debug, Clone)]
 pub struct Diff<'k> {
     left: Walker<'k>,
@@ -45,12 +46,13 @@ impl<'k> Diff<'k> {
         Self { left, right, opening: Side::Left, has_moved: false }
     }
 
-    /// Whether anything that it has passed as equal is stored in different places. Only a read proves such bytes equal.
+    /// Whether any data that was skipped as equal is stored in different places. Only reading it proves such data
+    /// equal.
     pub(crate) fn has_moved(&self) -> bool {
         self.has_moved
     }
 
-    /// The next difference; `None` at the end. May be retried after an error.
+    /// Returns the next difference, or `None` at the end. May be retried after an error.
     pub async fn next<S: NodeStore>(&mut self, store: &S) -> Result<Option<Difference>, VaultError> {
         loop {
             match (self.left.peek(), self.right.peek()) {
@@ -103,7 +105,7 @@ impl<'k> Diff<'k> {
         self.sides().0.open(store).await
     }
 
-    /// The side of the last attempted load, and the other side.
+    /// Returns the side of the last attempted load, and the other side.
     fn sides(&mut self) -> (&mut Walker<'k>, &mut Walker<'k>) {
         match self.opening {
             Side::Left => (&mut self.left, &mut self.right),
@@ -111,10 +113,10 @@ impl<'k> Diff<'k> {
         }
     }
 
-    /// Takes the entry on top of one side or of both; `None` if they are equal.
+    /// Takes the next entry of one side or of both. Returns `None` if they are equal.
     fn step(&mut self, take_left: bool, take_right: bool) -> Option<Difference> {
-        let left = take_left.then(|| self.left.pop()).flatten().and_then(entry);
-        let right = take_right.then(|| self.right.pop()).flatten().and_then(entry);
+        let left = if take_left { self.left.pop().and_then(into_entry) } else { None };
+        let right = if take_right { self.right.pop().and_then(into_entry) } else { None };
         match (left, right) {
             (Some((key, left)), Some((_, right))) => {
                 let differs = left.identity() != right.identity();
@@ -128,7 +130,7 @@ impl<'k> Diff<'k> {
     }
 }
 
-fn entry(part: Part) -> Option<(Bytes, Entry)> {
+fn into_entry(part: Part) -> Option<(Bytes, Entry)> {
     match part {
         Part::Entry(key, entry) => Some((key, entry)),
         Part::Subtree(..) => None,

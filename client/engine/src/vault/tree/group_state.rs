@@ -1,4 +1,8 @@
-//! The members that one tree has of a file group.
+//! Loads the version of a file group that one tree has, so that merges, undo and restores can treat it as a unit.
+//!
+//! A *file group* is a SQLite database with its journals, or a Git repository. Its *root* is the database file or the
+//! repository's folder. A member is *significant* if it holds the group's data, unlike the files that mere readers
+//! write.
 
 use std::collections::BTreeMap;
 
@@ -19,6 +23,7 @@ pub(crate) struct GroupState {
 }
 
 impl GroupState {
+    /// Loads all members of the group that the tree has.
     pub(crate) async fn load<S: NodeStore>(
         store: &S,
         keys: &VaultKeys,
@@ -44,28 +49,29 @@ impl GroupState {
         Ok(Self { group: group.clone(), members })
     }
 
-    /// Whether these states of the same keys are a group at all, and not just an ordinary file or similar names.
+    /// Whether these versions of the same keys really are a group, and not ordinary files with similar names.
     pub(crate) fn form_a_group(states: &[&Self]) -> bool {
         states.iter().any(|state| state.has_implying_name()) && states.iter().any(|state| state.has_plausible_root())
     }
 
+    /// Whether a member has a name that only occurs in a group, such as a journal's.
     pub(crate) fn has_implying_name(&self) -> bool {
         self.members.keys().any(|key| self.group.is_implied_by(key))
     }
 
-    /// Whether it is a repository, or has a file that can be a database.
+    /// Whether the group is a repository, or its root is a file that can be a database.
     pub(crate) fn has_plausible_root(&self) -> bool {
         let may_be_database = |root: &Entry| root.kind == Kind::File && self.group.allows_root_size(root.size);
         matches!(self.group, FileGroup::Repository(_))
             || self.members.get(self.group.root()).is_some_and(may_be_database)
     }
 
-    /// The members that are [significant](FileGroup::is_significant).
+    /// Returns the significant members.
     pub(crate) fn significant(&self) -> impl Iterator<Item = (&Bytes, &Entry)> {
         self.members.iter().filter(|(key, entry)| self.group.is_significant(key, entry.size))
     }
 
-    /// The member with this key, if it is significant.
+    /// Returns the member with this key, if it is significant.
     pub(crate) fn significant_at(&self, key: &[u8]) -> Option<&Entry> {
         self.members.get(key).filter(|entry| self.group.is_significant(key, entry.size))
     }
@@ -75,26 +81,26 @@ impl GroupState {
         self.significant().next().is_none()
     }
 
-    /// The significant member that was modified last.
+    /// Returns the significant member that was modified last.
     pub(crate) fn newest(&self) -> Option<(&Bytes, &Entry)> {
         self.significant().max_by_key(|(_, entry)| entry.mtime_ns)
     }
 
-    /// The keys of the significant members that the states do not have with the same contents.
+    /// Returns the keys of the significant members whose contents differ between the two versions.
     pub(crate) fn differing_keys<'s>(&'s self, other: &'s Self, keys: &VaultKeys) -> Vec<&'s Bytes> {
         let content = |state: &Self, key: &Bytes| state.significant_at(key).map(|entry| entry.content_id(keys));
         let only_in_other = other.members.keys().filter(|key| !self.members.contains_key(*key));
         self.members.keys().chain(only_in_other).filter(|key| content(self, key) != content(other, key)).collect()
     }
 
-    /// The name for a copy of the group: `root`, or its last part at the top of the tree if keys would get too long.
+    /// Returns `root` as the name for a copy of the group, or only its last component if keys would get too long.
     pub(crate) fn fitting_root(&self, root: Bytes) -> Bytes {
         let longest = self.members.keys().map(Bytes::len).max().unwrap_or(0);
         let fits = longest + root.len() <= PATH_LIMIT + self.group.root().len();
         if fits { root } else { root.slice(path::parent(&root).len()..) }
     }
 
-    /// The entries of a copy of the group at another `root`, without reader traces. The root comes first.
+    /// Returns the entries of a copy of the group at another `root`, without the files that only readers write.
     pub(crate) fn copied_to(&self, root: &Bytes) -> BTreeMap<Bytes, Entry> {
         let members = self.members.iter().filter(|(key, entry)| !self.group.is_reader_trace(key, entry.size));
         let mut copy = BTreeMap::from_iter(members.map(|(key, entry)| (self.group.relocate(key, root), entry.clone())));

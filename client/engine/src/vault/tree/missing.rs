@@ -1,4 +1,6 @@
-//! Finds the entries that a tree has lost with some of its nodes, and rebuilds the tree without them.
+//! Finds the entries that a tree has lost with some of its nodes or chunk lists, and rebuilds the tree without them.
+//!
+//! This makes a vault usable again after its owner has accepted a loss of data.
 
 use std::collections::HashSet;
 
@@ -23,25 +25,25 @@ pub struct Missing {
     pub(super) nodes: Vec<(Bytes, Subtree)>,
     /// Files with a lost chunk list, and undecodable snapshots.
     files: Vec<Bytes>,
-    /// Entries that are missing.
+    /// The number of entries that are missing.
     pub entries: u64,
-    /// Bytes of their contents.
+    /// Their total size, in bytes.
     pub bytes: u64,
 }
 
 impl Missing {
-    /// Finds the parts affected by the `lost` tree nodes and top chunk lists. Intact subtrees are added to `sound`, so
-    /// that other trees that share them are searched quickly.
+    /// Finds the parts affected by the `lost` tree nodes and top chunk lists. Subtrees without a loss are added to
+    /// `intact`, so that other trees that share them are searched quickly.
     pub async fn of<S: NodeStore>(
         store: &S,
         keys: &VaultKeys,
         root: &Root,
         lost: &HashSet<PendingPointer>,
-        sound: &mut HashSet<PendingPointer>,
+        intact: &mut HashSet<PendingPointer>,
     ) -> Result<Self, VaultError> {
         let mut missing = Self::default();
         if let Some(root) = root {
-            missing.look(store, keys, (&Bytes::new(), root), lost, sound).await?;
+            missing.visit(store, keys, (&Bytes::new(), root), lost, intact).await?;
         }
         Ok(missing)
     }
@@ -52,43 +54,46 @@ impl Missing {
         self.nodes.is_empty() && self.files.is_empty()
     }
 
-    fn look<'a, S: NodeStore>(
+    fn visit<'a, S: NodeStore>(
         &'a mut self,
         store: &'a S,
         keys: &'a VaultKeys,
         (last, subtree): (&'a Bytes, &'a Subtree),
         lost: &'a HashSet<PendingPointer>,
-        sound: &'a mut HashSet<PendingPointer>,
+        intact: &'a mut HashSet<PendingPointer>,
     ) -> BoxFuture<'a, Result<(), VaultError>> {
         async move {
-            if sound.contains(&subtree.pointer) {
+            if intact.contains(&subtree.pointer) {
                 return Ok(());
             }
             if lost.contains(&subtree.pointer) {
                 self.nodes.push((last.clone(), subtree.clone()));
-                (self.entries, self.bytes) = (self.entries + subtree.count, self.bytes + subtree.size);
+                self.entries += subtree.count;
+                self.bytes += subtree.size;
                 return Ok(());
             }
             let before = self.nodes.len() + self.files.len();
             match &Node::load(store, keys, subtree).await?.items {
                 Items::Children(children) => {
                     for (last, child) in children {
-                        self.look(store, keys, (last, child), lost, sound).await?;
+                        self.visit(store, keys, (last, child), lost, intact).await?;
                     }
                 }
                 Items::Entries(entries) => {
                     for (key, entry) in entries {
-                        if matches!(&entry.content, Content::List { list, .. } if lost.contains(&list.pointer))
-                            || (entry.kind == Kind::Snapshot && Snapshot::of(entry).is_err())
-                        {
+                        let has_lost_list =
+                            matches!(&entry.content, Content::List { list, .. } if lost.contains(&list.pointer));
+                        let is_broken_snapshot = entry.kind == Kind::Snapshot && Snapshot::of(entry).is_err();
+                        if has_lost_list || is_broken_snapshot {
                             self.files.push(key.clone());
-                            (self.entries, self.bytes) = (self.entries + 1, self.bytes + entry.size);
+                            self.entries += 1;
+                            self.bytes += entry.size;
                         }
                     }
                 }
             }
             if self.nodes.len() + self.files.len() == before {
-                sound.insert(subtree.pointer);
+                intact.insert(subtree.pointer);
             }
             Ok(())
         }

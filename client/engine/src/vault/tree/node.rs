@@ -1,4 +1,7 @@
-//! One node of a tree: its bytes, its id, and where the keyed hash cuts.
+//! One node of a tree: its encoding, its id, and the hash that decides where nodes end.
+//!
+//! A leaf holds entries. An inner node holds references to its children, each with the last key below it. Layout:
+//! FORMAT.md, "Tree node".
 
 use bytes::Bytes;
 use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
@@ -22,9 +25,9 @@ const KEYS_LIMIT: usize = 16 << 20;
 const CUT_BITS: u32 = 5;
 
 /// Bytes of such an average node.
-const USUAL_LEN: usize = 8 << 10;
+const TYPICAL_NODE_LEN: usize = 8 << 10;
 
-/// How many levels of nodes end at this key: 0 for most.
+/// Returns a key's level: how many nodes, from its leaf upwards, end at this key. It is 0 for most keys.
 pub(super) fn level(keys: &VaultKeys, key: &[u8]) -> u8 {
     let hash = blake3::keyed_hash(&keys.tree_cut, key);
     let mut first = [0; 8];
@@ -33,6 +36,7 @@ pub(super) fn level(keys: &VaultKeys, key: &[u8]) -> u8 {
     (u64::from_be_bytes(first).leading_zeros() / CUT_BITS) as u8
 }
 
+/// The contents of a node, sorted by key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Items {
     Entries(Vec<(Bytes, Entry)>),
@@ -61,15 +65,15 @@ impl Node {
         Self::verified(&store.load(&subtree.pointer).await?, keys, subtree)
     }
 
-    /// Whether an encoded leaf has a key that `fits`.
-    pub(super) fn leaf_has(bytes: &[u8], fits: impl Fn(&[u8]) -> bool) -> Result<bool, DecodeError> {
+    /// Whether an encoded leaf has a key that `matches`. The entries are neither decoded nor verified.
+    pub(super) fn leaf_has(bytes: &[u8], matches: impl Fn(&[u8]) -> bool) -> Result<bool, DecodeError> {
         let mut decoder = Decoder::new(bytes);
         let mut key = Vec::new();
         decoder.version("tree node", NODE_VERSION)?;
         decoder.u8("height")?;
         for _ in 0..decoder.count("items", bytes.len())? {
             key = read_key(&mut decoder, &key)?;
-            if fits(&key) {
+            if matches(&key) {
                 return Ok(true);
             }
             decoder.bytes("entry", ENTRY_LIMIT)?;
@@ -77,6 +81,7 @@ impl Node {
         Ok(false)
     }
 
+    /// Decodes a subtree's node, and verifies its height and id.
     pub(super) fn verified(bytes: &[u8], keys: &VaultKeys, subtree: &Subtree) -> Result<Self, VaultError> {
         let node = Self::decode(bytes, subtree.pointer.stripe).map_err(unreadable("a tree node"))?;
         if node.height != subtree.height || node.id(keys) != subtree.id {
@@ -85,7 +90,7 @@ impl Node {
         Ok(node)
     }
 
-    /// The reference that the node's parent stores.
+    /// Returns the reference that the node's parent stores.
     pub(super) fn subtree(&self, id: ChunkId, pointer: PendingPointer) -> Subtree {
         let (count, size) = match &self.items {
             Items::Entries(entries) => {
@@ -111,10 +116,10 @@ impl Node {
         let mut entries = Vec::<(Bytes, Entry)>::new();
         let mut children = Vec::<(Bytes, Subtree)>::new();
         for _ in 0..count {
-            let before = entries.last().map(|(key, _)| &key[..]).or(children.last().map(|(key, _)| &key[..]));
-            let key = Bytes::from(read_key(&mut decoder, before.unwrap_or_default())?);
+            let previous = entries.last().map(|(key, _)| &key[..]).or(children.last().map(|(key, _)| &key[..]));
+            let key = Bytes::from(read_key(&mut decoder, previous.unwrap_or_default())?);
             keys_len += key.len();
-            if before.is_some_and(|before| key[..] <= *before) {
+            if previous.is_some_and(|previous| key[..] <= *previous) {
                 return Err(DecodeError::Invalid { field: "key", why: "not ascending" });
             }
             if keys_len > KEYS_LIMIT {
@@ -138,16 +143,16 @@ impl Node {
 }
 
 /// Encodes a key as the length of the prefix shared with the previous key, and the rest.
-fn write_key(encoder: &mut Encoder, before: &[u8], key: &[u8]) {
-    let shared = before.iter().zip(key).take_while(|(a, b)| a == b).count();
+fn write_key(encoder: &mut Encoder, previous: &[u8], key: &[u8]) {
+    let shared = previous.iter().zip(key).take_while(|(a, b)| a == b).count();
     encoder.varint(shared as u64).bytes(&key[shared..]);
 }
 
-fn read_key(decoder: &mut Decoder<'_>, before: &[u8]) -> Result<Vec<u8>, DecodeError> {
-    let shared = decoder.count("shared key", before.len())?;
+fn read_key(decoder: &mut Decoder<'_>, previous: &[u8]) -> Result<Vec<u8>, DecodeError> {
+    let shared = decoder.count("shared key", previous.len())?;
     let rest = decoder.bytes("key", PATH_LIMIT)?;
-    let more_shared = !rest.is_empty() && rest.first() == before.get(shared);
-    let key = [&before[..shared], rest].concat();
+    let more_shared = !rest.is_empty() && rest.first() == previous.get(shared);
+    let key = [&previous[..shared], rest].concat();
     if more_shared || key.is_empty() || key.len() > PATH_LIMIT {
         return Err(DecodeError::Invalid { field: "key", why: "empty, too long, or sharing too little" });
     }
@@ -156,16 +161,20 @@ fn read_key(decoder: &mut Decoder<'_>, before: &[u8]) -> Result<Vec<u8>, DecodeE
 
 impl StoredObject for Node {
     fn id(&self, keys: &VaultKeys) -> ChunkId {
-        let mut encoder = Encoder::with_capacity(USUAL_LEN);
+        let mut encoder = Encoder::with_capacity(TYPICAL_NODE_LEN);
         let mut scratch = Scratch::default();
         encoder.raw(b"node").u8(self.height);
         match &self.items {
-            Items::Entries(entries) => entries.iter().for_each(|(key, entry)| {
-                encoder.bytes(key).bytes(entry.identity_in(&mut scratch));
-            }),
-            Items::Children(children) => children.iter().for_each(|(last, child)| {
-                encoder.bytes(last).raw(child.id.as_bytes()).varint(child.count).varint(child.size);
-            }),
+            Items::Entries(entries) => {
+                for (key, entry) in entries {
+                    encoder.bytes(key).bytes(entry.identity_in(&mut scratch));
+                }
+            }
+            Items::Children(children) => {
+                for (last, child) in children {
+                    encoder.bytes(last).raw(child.id.as_bytes()).varint(child.count).varint(child.size);
+                }
+            }
         }
         ChunkId(*blake3::keyed_hash(&keys.tree_id, encoder.as_slice()).as_bytes())
     }
@@ -173,22 +182,22 @@ impl StoredObject for Node {
     fn encode(&self, place: &dyn Place) -> Result<Vec<u8>, Unsealed> {
         let mut encoder = Encoder::new();
         encoder.u16(NODE_VERSION).u8(self.height);
-        let mut before: &[u8] = &[];
+        let mut previous: &[u8] = &[];
         match &self.items {
             Items::Entries(entries) => {
                 encoder.varint(entries.len() as u64);
                 for (key, entry) in entries {
-                    write_key(&mut encoder, before, key);
+                    write_key(&mut encoder, previous, key);
                     encoder.bytes(&entry.encode(place)?);
-                    before = key;
+                    previous = key;
                 }
             }
             Items::Children(children) => {
                 encoder.varint(children.len() as u64);
                 for (last, child) in children {
-                    write_key(&mut encoder, before, last);
+                    write_key(&mut encoder, previous, last);
                     child.encode(&mut encoder, place)?;
-                    before = last;
+                    previous = last;
                 }
             }
         }

@@ -1,6 +1,7 @@
-//! Moves a tree's nodes and chunks to other stripes.
+//! Moves a tree's nodes and chunks to other stripes, so that a prune or a recode can delete the old stripes.
 //!
-//! Ids do not depend on locations, so a moved tree is the same tree. Shared subtrees are moved once.
+//! The store decides what must move. Ids do not depend on locations, so a moved tree is the same tree. Shared subtrees
+//! are moved once.
 
 use std::collections::HashMap;
 
@@ -23,8 +24,8 @@ pub type Relocated = HashMap<PendingPointer, PendingPointer>;
 
 /// Relocates a tree and its snapshots' trees as needed.
 ///
-/// Once [`Relocate::is_enough`], it only points the other snapshots to the nodes that have moved. Otherwise each would
-/// get copies of its own in a later call.
+/// Once the store has moved enough for one round, this only points the other snapshots to the nodes that have moved.
+/// Each snapshot would otherwise get copies of its own in a later round.
 pub async fn relocate<S: Relocate + Send>(
     store: &mut S,
     keys: &VaultKeys,
@@ -32,11 +33,12 @@ pub async fn relocate<S: Relocate + Send>(
     known: &mut Relocated,
 ) -> Result<Root, VaultError> {
     let Some(root) = root else { return Ok(None) };
-    let pointer = node(store, keys, root, false, known).await?;
+    let pointer = relocate_subtree(store, keys, root, false, known).await?;
     Ok(Some(Subtree { pointer, ..root.clone() }))
 }
 
-fn node<'a, S: Relocate + Send>(
+/// Relocates one subtree, and returns its new location.
+fn relocate_subtree<'a, S: Relocate + Send>(
     store: &'a mut S,
     keys: &'a VaultKeys,
     old: &'a Subtree,
@@ -59,16 +61,17 @@ fn node<'a, S: Relocate + Send>(
                 return Ok(old.pointer);
             }
         };
+
         let mut moved = !is_enough && store.leaves_object(&old.pointer);
         match &mut loaded.items {
             Items::Children(children) => {
                 for (_, child) in children {
-                    let pointer = node(store, keys, child, in_snapshot, known).await?;
+                    let pointer = relocate_subtree(store, keys, child, in_snapshot, known).await?;
                     moved |= pointer != child.pointer;
                     child.pointer = pointer;
                 }
             }
-            Items::Entries(items) => moved |= entries(store, keys, items, known).await?,
+            Items::Entries(items) => moved |= relocate_entries(store, keys, items, known).await?,
         }
         let pointer = if moved { store.store(&loaded).await?.1 } else { old.pointer };
         known.insert(old.pointer, pointer);
@@ -78,7 +81,7 @@ fn node<'a, S: Relocate + Send>(
 }
 
 /// Relocates a leaf's entries, moving their chunks in one batch. Returns whether anything moved.
-async fn entries<S: Relocate + Send>(
+async fn relocate_entries<S: Relocate + Send>(
     store: &mut S,
     keys: &VaultKeys,
     items: &mut [(Bytes, Entry)],
@@ -97,7 +100,7 @@ async fn entries<S: Relocate + Send>(
                 }
             };
             let Some(root) = &snapshot.files else { continue };
-            let pointer = node(store, keys, root, true, known).await?;
+            let pointer = relocate_subtree(store, keys, root, true, known).await?;
             if pointer != root.pointer {
                 moved = true;
                 *entry = Snapshot { files: Some(Subtree { pointer, ..root.clone() }), ..snapshot }.entry_like(entry);
@@ -134,7 +137,7 @@ mod tests {
     use crate::vault::tree::apply;
     use crate::vault::{NodeStore, StoredObject};
 
-    /// Moves all that it has not stored itself, so many objects in each round.
+    /// Moves everything that it has not stored itself, `most` objects in each round.
     struct Mover {
         store: MemoryStore,
         new: HashSet<PendingPointer>,

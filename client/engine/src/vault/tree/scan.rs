@@ -1,4 +1,7 @@
-//! Reads a tree in key order: from a key, by prefix, or one directory's children.
+//! Reads a tree in key order, loading nodes as they are needed.
+//!
+//! There are three iterators: `Walk` over all nodes and entries, `Scan` over the entries with a prefix, and `Listing`
+//! over one directory's children. After an error, each can retry or skip the unreadable subtree.
 
 use bytes::Bytes;
 
@@ -14,20 +17,20 @@ use crate::vault::{NodeStore, VaultError};
 /// An entry or a subtree.
 #[derive(Debug, Clone)]
 pub enum Part {
-    /// With its key.
+    /// An entry with its key.
     Entry(Bytes, Entry),
-    /// With its last key, unless it is the root.
+    /// A subtree with its last key, which is unknown for the root.
     Subtree(Option<Bytes>, Subtree),
 }
 
 /// An unreadable subtree that a walk skipped.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Skipped {
-    /// The node.
+    /// The location of the subtree's node.
     pub(crate) pointer: PendingPointer,
-    /// Entries below it.
+    /// The number of entries in the subtree.
     pub entries: u64,
-    /// Bytes of their contents.
+    /// Their total size, in bytes.
     pub bytes: u64,
 }
 
@@ -36,10 +39,11 @@ pub struct Skipped {
 pub(super) struct Walker<'k> {
     keys: &'k VaultKeys,
     parts: Vec<Part>,
+    /// Keys before this one are skipped.
     from: Bytes,
-    /// Nodes are fetched ahead only for keys that begin so.
+    /// Nodes are prefetched only for keys with this prefix.
     prefix: Bytes,
-    /// Nothing will be skipped, so two levels of nodes are fetched ahead: about a thousand.
+    /// Nothing will be skipped, so two levels of nodes are prefetched: about a thousand.
     reads_all: bool,
 }
 
@@ -77,7 +81,7 @@ impl<'k> Walker<'k> {
         }
     }
 
-    /// The children that end within the rest of the walk.
+    /// Returns the children that end within the rest of the walk.
     fn ahead<'c>(&self, children: &'c [(Bytes, Subtree)]) -> Vec<&'c Subtree> {
         let ahead = children.iter().filter(|(last, _)| *last >= self.from && last.starts_with(&self.prefix));
         ahead.map(|(_, child)| child).collect()
@@ -93,7 +97,7 @@ impl<'k> Walker<'k> {
             store.prefetch(&Vec::from_iter(children.iter().map(|child| child.pointer))).await;
             let mut grandchildren = Vec::new();
             for child in children.iter().filter(|child| self.reads_all && child.height > 0) {
-                // An error shows again when the walk gets there.
+                // The error recurs when the walk reaches this child.
                 let Ok(Node { items: Items::Children(below), .. }) = Node::load(store, self.keys, child).await else {
                     break;
                 };
@@ -101,6 +105,7 @@ impl<'k> Walker<'k> {
             }
             store.prefetch(&grandchildren).await;
         }
+
         self.parts.pop();
         match node.items {
             Items::Entries(entries) => {
@@ -126,18 +131,18 @@ impl<'k> Walker<'k> {
     }
 }
 
-/// All nodes and entries of a tree, in pre-order.
+/// Iterates over all nodes and entries of a tree, in pre-order.
 #[derive(Debug, Clone)]
 pub struct Walk<'k>(Walker<'k>);
 
 impl<'k> Walk<'k> {
-    /// All parts of a tree.
+    /// Starts at the root.
     #[must_use]
     pub fn new(keys: &'k VaultKeys, root: &Root) -> Self {
         Self(Walker::new(keys, root, Bytes::new()))
     }
 
-    /// The next part; `None` at the end. May be retried after an error.
+    /// Returns the next node or entry, or `None` at the end. May be retried after an error.
     pub async fn next<S: NodeStore>(&mut self, store: &S) -> Result<Option<Part>, VaultError> {
         let Some(node @ Part::Subtree(..)) = self.0.peek().cloned() else { return Ok(self.0.pop()) };
         self.0.open(store).await?;
@@ -164,25 +169,25 @@ impl<'k> Walk<'k> {
     }
 }
 
-/// All entries whose keys begin with a prefix, in order.
+/// Iterates over all entries whose keys begin with a prefix, in order.
 #[derive(Debug, Clone)]
 pub struct Scan<'k> {
     walker: Walker<'k>,
 }
 
 impl<'k> Scan<'k> {
-    /// All entries under `prefix`. The empty prefix matches everything.
+    /// Starts a scan of the entries under `prefix`. The empty prefix matches everything.
     #[must_use]
     pub fn new(keys: &'k VaultKeys, root: &Root, prefix: Bytes) -> Self {
         Self { walker: Walker::new(keys, root, prefix) }
     }
 
-    /// The same for a caller that will read all those entries. It waits less often, as it fetches further ahead.
+    /// Like `new`, for a caller that will read all those entries. It prefetches further ahead, and so waits less often.
     pub(crate) fn whole(keys: &'k VaultKeys, root: &Root, prefix: Bytes) -> Self {
         Self { walker: Walker { reads_all: true, ..Walker::new(keys, root, prefix) } }
     }
 
-    /// The next entry; `None` at the end. May be retried after an error.
+    /// Returns the next entry, or `None` at the end. May be retried after an error.
     pub async fn next<S: NodeStore>(&mut self, store: &S) -> Result<Option<(Bytes, Entry)>, VaultError> {
         let next = self.walker.next(store).await?;
         Ok(next.filter(|(key, _)| key.starts_with(&self.walker.prefix)))
@@ -214,29 +219,29 @@ pub struct Listed {
     pub entry: Option<Entry>,
 }
 
-/// A directory's children in order. The contents of subdirectories are skipped.
+/// Iterates over a directory's children in order. The contents of subdirectories are skipped.
 #[derive(Debug, Clone)]
 pub struct Listing<'k>(Scan<'k>);
 
 impl<'k> Listing<'k> {
-    /// The contents of the directory with this key ([`crate::vault::path::dir`]); empty for the root.
+    /// Starts a listing of the directory with this key, which is empty for the root.
     #[must_use]
     pub fn new(keys: &'k VaultKeys, root: &Root, dir: Bytes) -> Self {
         Self(Scan::new(keys, root, dir))
     }
 
-    /// See [`Scan::skip`].
+    /// After an error, skips the unreadable part and returns its size.
     pub fn skip(&mut self) -> Option<Skipped> {
         self.0.skip()
     }
 
-    /// Skips all children up to this one.
+    /// Skips all children up to and including this one.
     pub fn resume_after(&mut self, child: &[u8]) {
-        let next = after_prefix(child).filter(|_| child.ends_with(b"/"));
+        let next = if child.ends_with(b"/") { after_prefix(child) } else { None };
         self.0.seek(next.unwrap_or_else(|| [child, &[0]].concat().into()).max(self.0.walker.prefix.clone()));
     }
 
-    /// The next child; `None` at the end.
+    /// Returns the next child, or `None` at the end.
     pub async fn next<S: NodeStore>(&mut self, store: &S) -> Result<Option<Listed>, VaultError> {
         let dir = self.0.walker.prefix.len();
         loop {

@@ -1,6 +1,7 @@
-//! Searches a tree without waiting, so that a caller can do it under a lock.
+//! Searches a tree without awaiting, so that a mount can do it while it holds a lock.
 //!
-//! A search that needs a node which is not in memory names that node. The caller loads it and searches again.
+//! If a search needs a node that is not in memory, it fails and names that node. The caller releases its lock, loads
+//! the node, and searches again.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry::{Occupied, Vacant};
@@ -19,7 +20,7 @@ use crate::vault::pointer::PendingPointer;
 use crate::vault::subtree::Subtree;
 use crate::vault::{NodeStore, VaultError};
 
-/// A node that a search needs.
+/// A tree node that must be loaded before a search can continue.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Absent {
     subtree: Subtree,
@@ -30,22 +31,22 @@ pub struct Absent {
 /// How much of an entry a search needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Detail {
-    /// All of it.
+    /// The whole entry.
     Whole,
-    /// Only its kind; the rest is blank. The cache has room for many more such entries.
+    /// Only the entry's kind, with the rest blank. The cache holds many more such entries.
     Kind,
 }
 
-/// The nodes that one task has met. They stay whatever the cache evicts, so a repeated search always gets further.
+/// The nodes that one task has used. They stay whatever the cache evicts, so a repeated search always gets further.
 #[derive(Debug, Default)]
 pub struct Loaded {
     nodes: BTreeMap<(ChunkId, PendingPointer), Arc<Node>>,
-    /// The leaf of the last search for a kind, with the id of its tree. The next search mostly ends there too.
+    /// The leaf of the last search for a kind, with the id of its tree. The next search usually ends there too.
     latest: Option<(ChunkId, Arc<Outline>)>,
 }
 
 impl Loaded {
-    /// The first entry whose key is at least `key`.
+    /// Returns the first entry whose key is at least `key`, or the node that must be loaded first.
     pub fn seek(
         &mut self,
         cache: &NodeCache,
@@ -60,6 +61,7 @@ impl Loaded {
         {
             return Ok(outline.first_from(key));
         }
+
         let mut last = None;
         let mut subtree = root.clone();
         let outline = loop {
@@ -70,14 +72,17 @@ impl Loaded {
             }
             let id = subtree.id;
             let node = match self.nodes.entry((id, subtree.pointer)) {
-                Occupied(met) => met.into_mut(),
-                Vacant(place) => place.insert(cache.get(&subtree).ok_or(Absent { subtree, last })?),
+                Occupied(loaded) => loaded.into_mut(),
+                Vacant(slot) => slot.insert(cache.get(&subtree).ok_or(Absent { subtree, last })?),
             };
             match &node.items {
                 Items::Entries(entries) if detail == Detail::Whole => return Ok(first_from(entries, key)),
                 Items::Entries(entries) => break cache.keep_outline(id, Outline::of(entries)),
                 Items::Children(children) => match first_from(children, key) {
-                    Some((key, child)) => (last, subtree) = (Some(key), child),
+                    Some((key, child)) => {
+                        last = Some(key);
+                        subtree = child;
+                    }
                     None => return Ok(None),
                 },
             }
@@ -94,5 +99,5 @@ impl Loaded {
 }
 
 fn first_from<T: Clone>(items: &[(Bytes, T)], key: &[u8]) -> Option<(Bytes, T)> {
-    items.get(items.partition_point(|(have, _)| have[..] < *key)).cloned()
+    items.get(items.partition_point(|(other, _)| other[..] < *key)).cloned()
 }

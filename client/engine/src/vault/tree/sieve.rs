@@ -1,4 +1,7 @@
-//! Searches the keys of many similar trees. A node that they share is read once, and many nodes are fetched at a time.
+//! Searches the keys of many similar trees, such as all snapshots of a vault, for matching names.
+//!
+//! A node that the trees share is read only once, so each match is reported for the first tree that has it. Many nodes
+//! are fetched at a time.
 
 use std::collections::HashSet;
 
@@ -13,71 +16,84 @@ use crate::vault::keys::VaultKeys;
 use crate::vault::subtree::Subtree;
 use crate::vault::{NodeStore, VaultError, unreadable};
 
-/// Nodes that are fetched at once.
-const AT_ONCE: usize = 32;
+/// Most nodes that are fetched at once.
+const MAX_CONCURRENT_LOADS: usize = 32;
 
-/// Most nodes that are remembered: those of 30 million files. Others may be read again.
-const MET_LIMIT: usize = 1 << 20;
+/// Most visited nodes that are remembered, enough for 30 million files. Further nodes may be read again.
+const MAX_VISITED: usize = 1 << 20;
 
-/// An entry that fits, or a part of the tree that cannot be read.
+/// A matching entry, or a part of the tree that cannot be read.
 pub(crate) type Sifted = Result<(Bytes, Entry), (Skipped, VaultError)>;
 
 /// A search among the keys with one prefix.
 pub(crate) struct Sieve {
     prefix: Bytes,
-    met: HashSet<ChunkId>,
-    /// What is left of the tree, the first node on top.
+    visited: HashSet<ChunkId>,
+    /// The unvisited subtrees of the current tree, the next on top.
     stack: Vec<Subtree>,
     reads_leaves: bool,
 }
 
 impl Sieve {
     pub(crate) fn new(prefix: Bytes) -> Self {
-        Self { prefix, met: HashSet::new(), stack: Vec::new(), reads_leaves: true }
+        Self { prefix, visited: HashSet::new(), stack: Vec::new(), reads_leaves: true }
     }
 
-    /// Turns to the next tree. Unless it `reads_leaves`, it only learns what later trees share with this one.
+    /// Starts on the next tree. Without `reads_leaves`, nothing is matched: the tree's nodes are only marked as
+    /// visited, so that later trees skip what they share with it.
     pub(crate) fn begin(&mut self, root: &Root, reads_leaves: bool) {
-        (self.stack, self.reads_leaves) = (Vec::new(), reads_leaves);
-        root.iter().for_each(|root| self.push(root.clone()));
+        self.stack = Vec::new();
+        self.reads_leaves = reads_leaves;
+        if let Some(root) = root {
+            self.push(root.clone());
+        }
     }
 
     fn push(&mut self, node: Subtree) {
-        let is_new = if self.met.len() < MET_LIMIT { self.met.insert(node.id) } else { !self.met.contains(&node.id) };
-        self.stack.extend((is_new && (self.reads_leaves || node.height > 0)).then_some(node));
+        let is_new = if self.visited.len() < MAX_VISITED {
+            self.visited.insert(node.id)
+        } else {
+            !self.visited.contains(&node.id)
+        };
+        if is_new && (self.reads_leaves || node.height > 0) {
+            self.stack.push(node);
+        }
     }
 
-    /// What the next few nodes give, in order; `None` at the end of the tree.
+    /// Reads the next few nodes, and returns their results in key order. Returns `None` at the end of the tree.
     pub(crate) async fn next<S: NodeStore>(
         &mut self,
         store: &S,
         keys: &VaultKeys,
-        fits: &(dyn Fn(&[u8]) -> bool + Sync),
+        matches: &(dyn Fn(&[u8]) -> bool + Sync),
     ) -> Option<Vec<Sifted>> {
         let height = self.stack.last()?.height;
         let prefix = self.prefix.clone();
-        let count = self.stack.iter().rev().take(AT_ONCE).take_while(|node| node.height == height).count();
+        let count = self.stack.iter().rev().take(MAX_CONCURRENT_LOADS).take_while(|node| node.height == height).count();
         let nodes = self.stack.split_off(self.stack.len() - count);
-        let fits = |key: &[u8]| key.starts_with(&prefix) && fits(key);
+        let matches = |key: &[u8]| key.starts_with(&prefix) && matches(key);
         let loaded = join_all(nodes.iter().map(|node| store.load(&node.pointer))).await;
+
         let mut found = Vec::new();
         for (node, bytes) in nodes.iter().zip(loaded) {
-            // Decoding and verifying the entries would take most of the time.
+            // Check a leaf's keys first. Decoding and verifying its entries would take most of the time.
             let items = bytes.and_then(|bytes| {
-                let is_wanted = height > 0 || Node::leaf_has(&bytes, fits).map_err(unreadable("a tree node"))?;
+                let is_wanted = height > 0 || Node::leaf_has(&bytes, matches).map_err(unreadable("a tree node"))?;
                 Ok(if is_wanted { Node::verified(&bytes, keys, node)?.items } else { Items::Entries(Vec::new()) })
             });
             match items {
                 Ok(Items::Entries(all)) => found.extend(
-                    all.into_iter().rev().filter(|(key, entry)| fits(key) && entry.kind != Kind::HALF_SENT).map(Ok),
+                    all.into_iter().rev().filter(|(key, entry)| matches(key) && entry.kind != Kind::HALF_SENT).map(Ok),
                 ),
                 Ok(Items::Children(mut all)) => {
                     all.truncate(all.partition_point(|(last, _)| *last < prefix || last.starts_with(&prefix)) + 1);
-                    all.into_iter().rev().take_while(|(last, _)| *last >= prefix).for_each(|(_, it)| self.push(it));
+                    for (_, child) in all.into_iter().rev().take_while(|(last, _)| *last >= prefix) {
+                        self.push(child);
+                    }
                 }
                 Err(why) => {
                     // Another tree may have a copy elsewhere.
-                    self.met.remove(&node.id);
+                    self.visited.remove(&node.id);
                     found.push(Err((Skipped { pointer: node.pointer, entries: node.count, bytes: node.size }, why)));
                 }
             }
