@@ -2,6 +2,8 @@
 //!
 //! A node *proves* a shard by sending a random KiB of it, with the hashes that link it to the stripe's header.
 
+mod locating;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;

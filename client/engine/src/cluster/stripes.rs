@@ -4,8 +4,6 @@
 //! shard's size, and watches for slow or silent nodes. A put is *degraded* if it stores fewer than n shards; repair
 //! adds the rest.
 
-mod locating;
-
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
