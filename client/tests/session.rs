@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use potluck_engine::session::upkeep::recoding;
+use potluck_engine::session::maintenance::recoding;
 use potluck_engine::session::{
     CHECKPOINT_INTERVAL, Draft, Environment, Freshness, Meta, Progress, Session, SessionError, State, Writer,
 };

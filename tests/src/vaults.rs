@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use bytes::Bytes;
+use potluck_engine::session::maintenance::pruning;
 use potluck_engine::session::objects::{ObjectError, Objects, Uploaded};
-use potluck_engine::session::upkeep::pruning;
 use potluck_engine::session::{Freshness, Meta, Progress, Reader, Session, SessionError, Writer};
 use potluck_engine::vault::entry::Content;
 use potluck_engine::vault::keyfile::Protection;

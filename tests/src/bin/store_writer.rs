@@ -4,9 +4,8 @@ use std::fs::File;
 use std::os::fd::AsFd;
 
 use clap::Parser;
+use potluck_tests::store_writer::{Plan, Told, run};
 use rustix::process::{Signal, set_parent_process_death_signal};
-
-use crate::store_writer::{Plan, Told, run};
 
 fn main() -> anyhow::Result<()> {
     // Do not keep filling the disk after the test has died.

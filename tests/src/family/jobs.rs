@@ -9,7 +9,7 @@ use anyhow::{Context, Result, ensure};
 use potluck_engine::archive::{Backup, BackupOptions, Event, Restore, RestoreOptions, Selection, Source};
 use potluck_engine::health::{Guarded, Status};
 use potluck_engine::local::home::{Home, VaultFolder};
-use potluck_engine::session::upkeep::pruning;
+use potluck_engine::session::maintenance::pruning;
 use potluck_engine::session::{Progress, Session};
 use potluck_engine::tasks::Unobserved;
 use potluck_engine::tasks::housekeeping::{Chores, Housekeeping, Keep};

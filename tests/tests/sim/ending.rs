@@ -4,7 +4,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use potluck_engine::session::{Progress, Session, SessionError};
+use potluck_engine::session::maintenance::pruning;
+use potluck_engine::session::{Progress, Session, SessionError, ending};
 use potluck_node::config::Settings;
 use potluck_proto::cert::Rights;
 use potluck_proto::human::Span;
@@ -55,16 +56,16 @@ fn a_vault_that_its_owner_deletes_gives_its_space_back_and_can_be_used_again() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         let (cluster, session) = founded(network).await;
         store(&session, &BTreeMap::from([("photos", noise(1, 3_000_000)), ("notes", b"few bytes".to_vec())])).await;
-        session.add_device("nas", Rights::READ, 0).await.unwrap();
+        session.devices().add("nas", Rights::READ, 0).await.unwrap();
         let mut writer = session.writer().await.unwrap();
-        writer.remove_all().unwrap();
+        ending::remove_all(&mut writer).unwrap();
         writer.commit().await.unwrap();
         let state = session.state().await.unwrap();
-        assert_eq!((state.files, session.devices(&state).await.unwrap().len()), (0, 0));
+        assert_eq!((state.files, session.devices().list(&state).await.unwrap().len()), (0, 0));
         let writer = session.writer().await.unwrap();
-        let plan = session.plan_prune(writer.base(), 0.3).await.unwrap();
-        let pruned = writer.prune(&plan, &Progress::default()).await.unwrap();
-        session.follow_live_set(pruned.live_set).await;
+        let plan = session.maintenance().plan_prune(writer.base(), 0.3).await.unwrap();
+        let pruned = pruning::prune(writer, &plan, &Progress::default()).await.unwrap();
+        session.liveness().follow_live_set(pruned.live_set).await;
         cluster.until("its space is free", 4 * TRASH, |cluster| held(cluster) < 100_000).await.unwrap();
         let files = BTreeMap::from([("again", noise(2, 100_000))]);
         store(&session, &files).await;

@@ -106,7 +106,7 @@ fn a_backup_goes_on_while_two_of_five_sleep() {
         homes.cluster.stop(4).await;
         sleep(seconds(60)).await;
         homes.store("file", &noise(1, 100_000)).await.unwrap();
-        assert!(homes.session.coding_doubt().unwrap().contains("coded 2+2"));
+        assert!(homes.session.scheme_choice().coding_doubt().unwrap().contains("coded 2+2"));
         homes.cluster.start(3).await.unwrap();
         homes
             .cluster
@@ -126,7 +126,7 @@ fn sleep_costs_no_repair_and_a_loss_little_more_than_it_must() {
     let settings = Settings { repair_lazy_after: three_days, lost_after: three_days, ..Settings::default() };
     among(8, settings, async |mut homes| {
         homes.store("wide", &noise(1, 3 << 20)).await.unwrap();
-        homes.session.set_scheme("2+2".parse().ok()).unwrap();
+        homes.session.scheme_choice().set("2+2".parse().ok()).unwrap();
         for number in 0..6 {
             homes.store(&format!("narrow {number}"), &noise(2 + number, 200_000)).await.unwrap();
         }

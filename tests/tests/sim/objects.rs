@@ -94,7 +94,7 @@ fn a_view_is_the_newest_or_none_and_a_refusal_rests_on_what_is_stored() {
         store(&other, &BTreeMap::from([("read", bytes)])).await;
         let view = objects.view().await.unwrap();
         let [pushed, read] = [view.get(b"pushed").await, view.get(b"read").await].map(|it| it.unwrap().unwrap());
-        assert!(other.same_content(&pushed, &read));
+        assert!(other.snapshot_list().same_content(&pushed, &read));
         let mut noted = objects.noted(pushed, &Notes::from([("etag".into(), "1".into())]));
         assert_eq!(objects.notes(&noted).len(), 1);
         noted.size -= 1;

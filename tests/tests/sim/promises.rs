@@ -5,6 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
+use potluck_engine::session::maintenance::pruning;
 use potluck_engine::session::{Freshness, Session};
 use potluck_net::CallError;
 use potluck_node::config::Settings;
@@ -325,8 +326,8 @@ fn nothing_stalls_in_silence() {
         session.cluster().refresh().await.unwrap();
         let pruning = async {
             let writer = session.writer().await?;
-            let plan = session.plan_prune(writer.base(), 0.3).await?;
-            writer.prune(&plan, &Default::default()).await
+            let plan = session.maintenance().plan_prune(writer.base(), 0.3).await?;
+            pruning::prune(writer, &plan, &Default::default()).await
         };
         let more = BTreeMap::from([("more", noise(2, 100_000))]);
         for error in [pruning.await.unwrap_err(), try_store(&session, &more).await.unwrap_err()] {

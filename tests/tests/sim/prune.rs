@@ -9,6 +9,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use potluck_engine::session::maintenance::pruning;
 use potluck_engine::session::{Draft, Progress, Session, SessionError};
 use potluck_engine::vault::keyfile::Protection;
 use potluck_engine::vault::snapshot::Snapshot;
@@ -141,9 +142,9 @@ fn a_full_cluster_takes_back_the_space_of_what_was_pruned_a_day_ago() {
         compare(&session, &new).await;
 
         // Undeleting the snapshot reports the loss and changes nothing.
-        let forgotten = session.forgotten(&session.state().await.unwrap()).await.unwrap();
+        let forgotten = session.maintenance().forgotten(&session.state().await.unwrap()).await.unwrap();
         let writer = session.writer().await.unwrap();
-        let error = writer.check_left(&forgotten[0]).await.unwrap_err();
+        let error = pruning::check_left(&writer, &forgotten[0]).await.unwrap_err();
         assert!(matches!(error, SessionError::TooLate { away: 0, .. }), "{error}");
         drop(writer);
         compare(&session, &kept).await;
@@ -252,7 +253,7 @@ fn a_backup_that_was_killed_before_three_prunes_goes_on_after_them() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         let (mut cluster, session) = founded(network).await;
         let Device { environment, folder, .. } = cluster.device(3_000).unwrap();
-        let sheet = session.recovery_sheet().unwrap();
+        let sheet = session.access().recovery_sheet().unwrap();
         let (laptop, _) = Session::recover(&environment, folder.clone(), &sheet, Protection::Bare).await.unwrap();
         let begun = BTreeMap::from([("one", noise(1, 2_500_000))]);
         let under_way = BTreeMap::from([("two", noise(2, 900_000)), ("three", noise(3, 90_000))]);
@@ -294,8 +295,8 @@ fn two_prunes_at_once_lose_nothing() {
         files.extend(added.into_iter().filter(|(name, _)| *name != "gone"));
         let pruning = async |session: &Session| {
             let writer = session.writer().await?;
-            let plan = session.plan_prune(writer.base(), 0.3).await?;
-            writer.prune(&plan, &Progress::default()).await
+            let plan = session.maintenance().plan_prune(writer.base(), 0.3).await?;
+            pruning::prune(writer, &plan, &Progress::default()).await
         };
         let (ours, theirs) = tokio::join!(pruning(&session), pruning(&other));
         assert!(ours.is_ok() || theirs.is_ok(), "{ours:?} {theirs:?}");
@@ -345,7 +346,7 @@ fn a_prune_that_ends_anywhere_loses_nothing_and_the_next_two_give_the_space_back
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         let (mut cluster, session) = founded(network).await;
         let Device { environment, folder, .. } = cluster.device(3_000).unwrap();
-        let sheet = session.recovery_sheet().unwrap();
+        let sheet = session.access().recovery_sheet().unwrap();
         drop(Session::recover(&environment, folder.clone(), &sheet, Protection::Bare).await.unwrap());
         // A snapshot has a file that is nowhere else.
         let old = BTreeMap::from([("old", noise(1, 200_000))]);
@@ -385,8 +386,8 @@ fn a_prune_that_ends_anywhere_loses_nothing_and_the_next_two_give_the_space_back
             let life = if round == 0 { u64::MAX } else { whole * round as u64 / ROUNDS as u64 };
             let (steps, done) = Mortal::new(life, async {
                 let writer = pruner.writer().await?;
-                let plan = pruner.plan_prune(writer.base(), 0.3).await?;
-                writer.prune(&plan, &Progress::default()).await
+                let plan = pruner.maintenance().plan_prune(writer.base(), 0.3).await?;
+                pruning::prune(writer, &plan, &Progress::default()).await
             })
             .await;
             drop(pruner);
@@ -439,7 +440,7 @@ fn what_was_forgotten_is_found_behind_hundreds_of_commits() {
         for number in 0..300 {
             store(&session, &BTreeMap::from([("diary", noise(number, 10))])).await;
         }
-        let forgotten = session.forgotten(&session.state().await.unwrap()).await.unwrap();
+        let forgotten = session.maintenance().forgotten(&session.state().await.unwrap()).await.unwrap();
         assert_eq!(forgotten.into_iter().map(|one| one.id).collect::<Vec<_>>(), [kept.id]);
     });
 }
@@ -465,17 +466,17 @@ fn a_forgotten_snapshot_can_be_brought_back_for_a_while() {
             swept(&session, live_set, NODES).await;
             let state = session.state().await.unwrap();
             assert!(session.snapshots(&state).await.unwrap().is_empty());
-            session.forgotten(&state).await.unwrap()
+            session.maintenance().forgotten(&state).await.unwrap()
         };
         let forgotten = forget().await;
         assert_eq!(forgotten.iter().map(|one| &one.id).collect::<Vec<_>>(), [&kept.id]);
         let mut writer = session.writer().await.unwrap();
-        writer.check_left(&forgotten[0]).await.unwrap();
-        writer.bring_back(&forgotten[0]).await.unwrap();
+        pruning::check_left(&writer, &forgotten[0]).await.unwrap();
+        pruning::bring_back(&mut writer, &forgotten[0]).await.unwrap();
         writer.commit().await.unwrap();
         tokio::time::sleep(3 * TRASH).await;
         let state = session.state().await.unwrap();
-        assert!(session.forgotten(&state).await.unwrap().is_empty());
+        assert!(session.maintenance().forgotten(&state).await.unwrap().is_empty());
         let reader = session.reader(&state.at(&session.snapshots(&state).await.unwrap()[0].snapshot));
         let (_, entry) = reader.lookup("photos/one").await.unwrap().unwrap();
         assert!(reader.open(entry).read_at(0, 2_000_000).await.unwrap()[..] == files["photos/one"][..]);
@@ -483,9 +484,9 @@ fn a_forgotten_snapshot_can_be_brought_back_for_a_while() {
         let forgotten = forget().await;
         tokio::time::sleep(3 * TRASH).await;
         let mut writer = session.writer().await.unwrap();
-        let error = writer.check_left(&forgotten[0]).await.unwrap_err();
+        let error = pruning::check_left(&writer, &forgotten[0]).await.unwrap_err();
         assert!(matches!(error, SessionError::TooLate { away: 0, .. }), "{error}");
-        writer.bring_back(&forgotten[0]).await.unwrap();
+        pruning::bring_back(&mut writer, &forgotten[0]).await.unwrap();
         let error = writer.commit().await.unwrap_err();
         assert_eq!(error.exit_code(), 5, "{error}");
     });

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
+use potluck_engine::session::maintenance::pruning;
 use potluck_engine::session::{Progress, SessionError};
 use potluck_net::{CallError, frame_time};
 use potluck_node::node::Node;
@@ -143,14 +144,14 @@ fn a_quota_below_what_is_stored_locks_no_vault() {
             writer.rename(from, to).await.unwrap();
             writer.commit().await.unwrap();
         }
-        session.add_device("nas", Rights::READ, 0).await.unwrap();
+        session.devices().add("nas", Rights::READ, 0).await.unwrap();
         let mut writer = session.writer().await.unwrap();
         writer.remove("a", false).await.unwrap();
         writer.commit().await.unwrap();
         let writer = session.writer().await.unwrap();
-        let plan = session.plan_prune(writer.base(), 0.3).await.unwrap();
-        let pruned = writer.prune(&plan, &Progress::default()).await.unwrap();
-        session.follow_live_set(pruned.live_set).await;
+        let plan = session.maintenance().plan_prune(writer.base(), 0.3).await.unwrap();
+        let pruned = pruning::prune(writer, &plan, &Progress::default()).await.unwrap();
+        session.liveness().follow_live_set(pruned.live_set).await;
         let freed = |sim: &SimCluster| (0..3).all(|number| sim.store(number).owned(&vault) < 40_000_000);
         sim.until("what was removed is in the trash", seconds(600), freed).await.unwrap();
         compare(&session, &BTreeMap::from([("b", noise(1, 16_000_000)), ("c", noise(2, 16_000_000))])).await;

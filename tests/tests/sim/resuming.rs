@@ -11,6 +11,7 @@ use std::task::Poll;
 use potluck_engine::archive::{Backup, BackupOptions, Event, Restore, RestoreOptions, Selection, Source};
 use potluck_engine::local::home::Home;
 use potluck_engine::os::simulated;
+use potluck_engine::session::maintenance::pruning;
 use potluck_engine::session::{ListedSnapshot, Portion, Progress, Session};
 use potluck_engine::tasks::Unobserved;
 use potluck_engine::tasks::moving::Move;
@@ -116,7 +117,10 @@ fn a_backup_goes_on_inside_its_last_file_although_another_device_has_pruned() {
         assert_eq!(snapshots(&session).await[0].snapshot.files.as_ref().unwrap().count, folders + 1);
         fs::write(&film, &bytes).unwrap();
         back_up(&session, &folder).await;
-        assert!(session.same_content(&resumed, &stored(&session, &film).await.0), "it was cut elsewhere");
+        assert!(
+            session.snapshot_list().same_content(&resumed, &stored(&session, &film).await.0),
+            "it was cut elsewhere"
+        );
     });
 }
 
@@ -127,7 +131,7 @@ fn the_lists_of_large_files_lie_together_and_end_no_stripe() {
         (0..).zip(&photos).for_each(|(seed, photo)| fs::write(photo, noise(seed, 7 * MB as usize)).unwrap());
         back_up(&session, &folder).await;
         let reader = newest(&session).await.unwrap();
-        let keys = session.recovery_sheet().unwrap().secret.keys();
+        let keys = session.access().recovery_sheet().unwrap().secret.keys();
         let mut lists = Vec::new();
         let mut chunks = BTreeSet::new();
         for photo in photos {
@@ -152,11 +156,11 @@ fn a_prune_keeps_its_copies_with_and_without_a_checkpoint() {
         let mut writer = session.writer().await.unwrap();
         writer.forget([snapshots(&session).await[0].key.clone()]).await.unwrap();
         writer.commit().await.unwrap();
-        let plan = async || session.plan_prune(&session.state().await.unwrap(), 0.2).await.unwrap();
+        let plan = async || session.maintenance().plan_prune(&session.state().await.unwrap(), 0.2).await.unwrap();
         let prune = async |progress| {
             let mut writer = session.writer().await.unwrap();
-            writer.settle().await.unwrap();
-            writer.prune(&plan().await, progress).await.unwrap()
+            pruning::settle(&mut writer).await.unwrap();
+            pruning::prune(writer, &plan().await, progress).await.unwrap()
         };
 
         let all = plan().await.moves;
@@ -171,8 +175,11 @@ fn a_prune_keeps_its_copies_with_and_without_a_checkpoint() {
 
         assert!(plan().await.moves < MB);
         let other = another(cluster, &session).await;
-        let checked =
-            other.check(&other.state().await.unwrap(), Some(Portion::all()), &Progress::default()).await.unwrap();
+        let checked = other
+            .maintenance()
+            .check(&other.state().await.unwrap(), Some(Portion::all()), &Progress::default())
+            .await
+            .unwrap();
         assert_eq!((checked.read, checked.wrong.len(), checked.lacking.len()), (100 * MB, 0, 0));
     });
 }
@@ -187,12 +194,12 @@ fn a_check_and_a_restore_go_on_where_they_were() {
         back_up(&session, &folder).await;
         let state = session.state().await.unwrap();
         let progress = Progress::default();
-        let reads = || session.traffic();
+        let reads = || session.connection().traffic();
 
-        let check = session.check(&state, Some(Portion::all()), &progress);
+        let check = session.maintenance().check(&state, Some(Portion::all()), &progress);
         kill_after_rest(check, &progress.bytes_read, [80 * MB, 85 * MB]).await;
         let before = reads();
-        let checked = session.check(&state, Some(Portion::all()), &Progress::default()).await.unwrap();
+        let checked = session.maintenance().check(&state, Some(Portion::all()), &Progress::default()).await.unwrap();
         assert_eq!((checked.read, checked.wrong.len(), checked.whole), (100 * MB, 0, checked.stripes));
         assert!(reads() - before < 30 * MB);
 
@@ -237,7 +244,7 @@ fn a_move_goes_on_inside_a_snapshot_and_a_file() {
         let planned = Move::plan(&from, &state, &to).await.unwrap();
         kill_after_rest(planned.copy(&progress), &progress.bytes_read, [20 * MB, 70 * MB]).await;
 
-        let reads = || from.traffic();
+        let reads = || from.connection().traffic();
         let before = reads();
         planned.copy(&Progress::default()).await.unwrap();
         assert!(reads() - before < 60 * MB, "{}", reads() - before);

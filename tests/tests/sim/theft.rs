@@ -61,10 +61,10 @@ impl Scene {
         cluster.grow(ALL.len(), ALL.len()).await.unwrap();
         cluster.settled(seconds(60)).await.unwrap();
         let first = create(&mut cluster, Scheme::new(2, 2).unwrap()).await.unwrap();
-        let sheet = first.recovery_sheet().unwrap();
+        let sheet = first.access().recovery_sheet().unwrap();
         let files = BTreeMap::from([("photos", noise(1, PHOTOS as usize))]);
         store(&first, &files).await;
-        first.lock(Protection::Bare).await.unwrap();
+        first.access().lock(Protection::Bare).await.unwrap();
         let laptop =
             Session::open(&cluster.device(1).unwrap().environment, first.folder().clone(), None).await.unwrap();
         first.close().await;
@@ -75,7 +75,7 @@ impl Scene {
     async fn new_machine(&mut self) -> Session {
         let Device { environment, folder, .. } = self.cluster.device(2).unwrap();
         let (session, _) = Session::recover(&environment, folder, &self.sheet, Protection::Bare).await.unwrap();
-        session.lock(Protection::Bare).await.unwrap();
+        session.access().lock(Protection::Bare).await.unwrap();
         session
     }
 
@@ -154,7 +154,7 @@ impl Scene {
         let (header, shards) = pack::plain_stripe(self.laptop.scheme(), &list, &writer, 1).unwrap();
         self.laptop.cluster().put_stripe(&header, shards, number).await.unwrap();
         assert!(self.forge(|head| (head.live_set, head.live_set_hash) = (number, Digest(header.id().0))).await);
-        self.laptop.follow_live_set(number + 1).await;
+        self.laptop.liveness().follow_live_set(number + 1).await;
         sleep(seconds(60)).await;
     }
 
@@ -190,7 +190,7 @@ fn deleted_data_is_counted_and_repaired_for_30_days_whatever_one_clock_says() {
         let vault = scene.laptop.vault_id();
         let before_ms = scene.laptop.now_ms();
         scene.delete_all().await;
-        assert!(scene.laptop.on_nodes().await.unwrap() > 2 * PHOTOS);
+        assert!(scene.laptop.capacity().on_nodes().await.unwrap() > 2 * PHOTOS);
         scene.cluster.set_clock(1, 10 * 365 * 86_400_000);
         scene.wait(29).await;
 
@@ -204,7 +204,7 @@ fn deleted_data_is_counted_and_repaired_for_30_days_whatever_one_clock_says() {
         scene.cluster.destroy(lost).await;
         scene.cluster.until("it is repaired", seconds(1800), |cluster| holders(cluster).len() == 4).await.unwrap();
         scene.laptop.cluster().connect().await.unwrap();
-        let then = scene.laptop.past().await.at(before_ms).await.unwrap();
+        let then = scene.laptop.history().past().await.at(before_ms).await.unwrap();
         assert!(read(&scene.laptop.reader(&then), "photos").await.unwrap().unwrap() == scene.files["photos"]);
 
         scene.age(&holders(&scene.cluster), 1).await;
@@ -217,7 +217,8 @@ fn deleted_data_is_counted_and_repaired_for_30_days_whatever_one_clock_says() {
 fn machines_that_run_three_hours_a_day_free_the_space_after_30_days() {
     play(async |mut scene| {
         scene.delete_all().await;
-        let waits_s = async |scene: &Scene| scene.laptop.follow_live_set(0).await.iter().map(|it| it.waits_s).max();
+        let waits_s =
+            async |scene: &Scene| scene.laptop.liveness().follow_live_set(0).await.iter().map(|it| it.waits_s).max();
         for (day, running_days) in [(29, 3), (31, 1)] {
             assert!(used(&scene.cluster) > 2 * PHOTOS);
             ALL.iter().for_each(|number| scene.cluster.set_clock(*number, day * 86_400_000));
@@ -263,12 +264,12 @@ fn of_many_changes_of_the_vault_policy_at_once_none_is_lost() {
                 let Device { environment, folder, .. } = scene.cluster.device(10 * round as u64 + number).unwrap();
                 machines.push(Session::recover(&environment, folder, &scene.sheet, Protection::Bare).await.unwrap().0);
             }
-            for locked in join_all(machines.iter().map(|machine| machine.lock(Protection::Bare))).await {
+            for locked in join_all(machines.iter().map(|machine| machine.access().lock(Protection::Bare))).await {
                 locked.unwrap();
             }
             sleep(seconds(120)).await;
             let state = scene.laptop.state().await.unwrap();
-            assert_eq!(scene.laptop.devices(&state).await.unwrap().len(), 1 + 3 * round);
+            assert_eq!(scene.laptop.devices().list(&state).await.unwrap().len(), 1 + 3 * round);
         }
     });
 }
@@ -288,7 +289,7 @@ fn the_history_follows_the_data_to_new_machines() {
             scene.cluster.stop(old).await;
             scene.laptop.cluster().connect().await.unwrap();
         }
-        let then = scene.laptop.past().await.at(before_ms).await.unwrap();
+        let then = scene.laptop.history().past().await.at(before_ms).await.unwrap();
         assert!(read(&scene.laptop.reader(&then), "photos").await.unwrap().unwrap() == scene.files["photos"]);
     });
 }
@@ -316,13 +317,13 @@ fn only_the_words_free_space_at_once_and_a_check_beside_that_prune_finds_no_faul
         let overtaken = scene.laptop.state().await.unwrap();
         let live_set = scene.delete_all().await;
         let laptop = &scene.laptop;
-        assert_eq!(laptop.endangered(&overtaken).await.unwrap(), 0);
-        assert!(matches!(laptop.free(live_set).await, Err(SessionError::NotOwner)));
-        laptop.unlock(scene.sheet.secret.clone()).unwrap();
-        laptop.free(live_set).await.unwrap();
-        laptop.follow_live_set(live_set).await;
+        assert_eq!(laptop.maintenance().endangered(&overtaken).await.unwrap(), 0);
+        assert!(matches!(laptop.access().free(live_set).await, Err(SessionError::NotOwner)));
+        laptop.access().unlock(scene.sheet.secret.clone()).unwrap();
+        laptop.access().free(live_set).await.unwrap();
+        laptop.liveness().follow_live_set(live_set).await;
         scene.cluster.until("the space is free", 8 * TRASH, |cluster| used(cluster) < PHOTOS / 4).await.unwrap();
-        let checked = laptop.check(&overtaken, Some(Portion::all()), &Progress::default()).await.unwrap();
+        let checked = laptop.maintenance().check(&overtaken, Some(Portion::all()), &Progress::default()).await.unwrap();
         assert!(checked.wrong.is_empty() && checked.lacking.is_empty(), "{checked:?}");
     });
 }
@@ -336,11 +337,11 @@ fn no_flood_of_backdated_commits_hides_a_deletion() {
         for _ in 0..800 {
             assert!(scene.forge(|_| ()).await);
         }
-        let past = other.past().await;
+        let past = other.history().past().await;
         let now = other.state().await.ok();
         // The forged heads do not fit their commit, so the newest state is no help.
         assert!(now.is_none());
-        let large = LargeDeletion::find(&other, &past, &other.blank_state().await.unwrap()).await.unwrap()[0];
+        let large = LargeDeletion::find(&other, &past, &other.offline().blank_state().await.unwrap()).await.unwrap()[0];
         assert_eq!((large.files, past.at(large.since_ms).await.unwrap().files), (1, 1));
     });
 }
@@ -374,12 +375,12 @@ fn a_live_set_that_leaves_out_needed_data_is_noticed_and_waits_even_under_an_old
         let live_set = prune(&scene.laptop).await;
         swept(&scene.laptop, live_set, ALL.len()).await;
         let state = scene.laptop.state().await.unwrap();
-        assert_eq!(scene.laptop.endangered(&state).await.unwrap(), 0);
+        assert_eq!(scene.laptop.maintenance().endangered(&state).await.unwrap(), 0);
         scene.wait(31).await;
         scene.laptop.cluster().connect().await.unwrap();
         scene.forge_live_set(live_set).await;
         scene.forge_live_set(live_set + 1).await;
-        assert!(scene.laptop.endangered(&state).await.unwrap() > 0);
+        assert!(scene.laptop.maintenance().endangered(&state).await.unwrap() > 0);
         scene.wait(29).await;
         let (owner, _) = scene.lock_out().await;
         scene.wait(31).await;
@@ -406,16 +407,16 @@ fn a_running_device_stops_at_a_revocation_without_new_keys_and_goes_on_with_them
     play(async |mut scene| {
         let owner = scene.new_machine().await;
         let new = BTreeMap::from([("new", noise(2, 100_000))]);
-        let friend = owner.add_device("friend", Rights::READ, 0).await.unwrap().cert.device();
+        let friend = owner.devices().add("friend", Rights::READ, 0).await.unwrap().cert.device();
         let revocations = vec![Revocation::issue(&scene.sheet.secret.signing(), friend, 1).as_bytes().clone()];
         scene.laptop.cluster().members().merge(&wire::Table { revocations, ..Default::default() });
         assert!(matches!(try_store(&scene.laptop, &new).await, Err(SessionError::KeysExposed { .. })));
 
         let before = used(&scene.cluster);
-        owner.revoke_device("friend").await.unwrap();
+        owner.devices().revoke("friend").await.unwrap();
         assert!(used(&scene.cluster) < before + 100_000, "nothing is uploaded again");
         store(&scene.laptop, &new).await;
-        assert_eq!(scene.laptop.guard().epoch, 2);
+        assert_eq!(scene.laptop.access().guard().epoch, 2);
         compare(&owner, &new).await;
         compare(&owner, &scene.files).await;
     });

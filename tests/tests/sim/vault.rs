@@ -5,6 +5,7 @@ mod undo;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use potluck_engine::session::maintenance::pruning;
 use potluck_engine::session::{Draft, Environment, Portion, Progress, Session, SessionError};
 use potluck_engine::vault::keyfile::Protection;
 use potluck_engine::vault::snapshot::Snapshot;
@@ -87,7 +88,7 @@ fn what_a_disk_has_spoiled_is_found_by_a_check_and_rebuilt() {
         store(&session, &files).await;
         let check = async || {
             let state = session.state().await.unwrap();
-            session.check(&state, Some(Portion::all()), &Progress::default()).await.unwrap()
+            session.maintenance().check(&state, Some(Portion::all()), &Progress::default()).await.unwrap()
         };
         let sound = check().await;
         assert_eq!((sound.whole, sound.unproved, sound.wrong.len()), (sound.stripes, 0, 0), "{sound:?}");
@@ -151,7 +152,7 @@ fn a_backup_outlasts_a_network_that_is_gone_at_any_time() {
         let mut files: BTreeMap<&str, Vec<u8>> =
             names.iter().zip(0..).map(|(name, seed)| (&**name, noise(seed, 200))).collect();
         store(&session, &files).await;
-        let sheet = session.recovery_sheet().unwrap();
+        let sheet = session.access().recovery_sheet().unwrap();
         let Device { environment, folder, ips } = cluster.device(2_000).unwrap();
         let nodes: Vec<_> = (0..9).map(|number| cluster.ip(number)).collect();
         Session::recover(&environment, folder.clone(), &sheet, Protection::Bare).await.unwrap().0.close().await;
@@ -165,7 +166,7 @@ fn a_backup_outlasts_a_network_that_is_gone_at_any_time() {
         };
         let mut writer = device.writer().await.unwrap();
         let changed = BTreeMap::from([(&*names[1500], noise(3, 200_000))]);
-        device.outlast(seconds(600));
+        device.connection().outlast(seconds(600));
         // The network fails while the writer reads the tree, then at each stage of a commit.
         tokio::join!(put(&mut writer, &changed), gone_after(Duration::ZERO, 2));
         writer.commit().await.unwrap();
@@ -184,7 +185,7 @@ fn a_backup_outlasts_a_network_that_is_gone_at_any_time() {
         compare(&session, &files).await;
 
         // The wait has a limit.
-        device.outlast(seconds(60));
+        device.connection().outlast(seconds(60));
         let mut writer = device.writer().await.unwrap();
         put(&mut writer, &BTreeMap::from([("late", vec![3])])).await;
         cluster.network.partition(&ips, &nodes);
@@ -334,7 +335,7 @@ fn a_device_that_knows_only_old_addresses_can_be_told_one() {
 fn two_devices_that_write_at_once_both_keep_their_files() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         let (mut cluster, session) = founded(network, 8, 8).await;
-        let sheet = session.recovery_sheet().unwrap();
+        let sheet = session.access().recovery_sheet().unwrap();
         let Device { environment, folder, .. } = cluster.device(2_000).unwrap();
         let (other, _) = Session::recover(&environment, folder, &sheet, Protection::Bare).await.unwrap();
         let ours = BTreeMap::from([("ours", noise(7, 90_000))]);
@@ -356,8 +357,8 @@ fn a_device_that_was_let_in_has_the_rights_it_was_given_until_they_are_taken_bac
         let theirs = BTreeMap::from([("theirs", noise(8, 90_000))]);
         store(&session, &ours).await;
         let mut join = async |name: &str, rights, seed| {
-            let token = session.add_device(name, rights, 0).await.unwrap();
-            assert_eq!(session.add_device(name, rights, 0).await.unwrap().cert, token.cert);
+            let token = session.devices().add(name, rights, 0).await.unwrap();
+            assert_eq!(session.devices().add(name, rights, 0).await.unwrap().cert, token.cert);
             let token = token.to_string().parse().unwrap();
             let Device { environment, folder, .. } = cluster.device(seed).unwrap();
             Session::join_vault(&environment, folder, &token, Protection::Bare).await.map(|(session, _)| session)
@@ -392,13 +393,16 @@ fn a_device_that_was_let_in_has_the_rights_it_was_given_until_they_are_taken_bac
         let mut change = writer.writer().await.unwrap();
         assert_eq!(refused(writer.writer().await).exit_code(), 7, "it has one number for its heads");
         assert!(matches!(change.forget([]).await.unwrap_err(), SessionError::NoRight(_)));
-        let plan = writer.plan_prune(change.base(), 0.3).await.unwrap();
-        assert!(matches!(change.prune(&plan, &Progress::default()).await.unwrap_err(), SessionError::NoRight(_)));
-        assert!(matches!(writer.recovery_sheet().unwrap_err(), SessionError::NotOwner));
-        assert!(matches!(writer.add_device("mine", backup, 0).await.unwrap_err(), SessionError::NotOwner));
-        assert!(matches!(writer.revoke_device("friend").await.unwrap_err(), SessionError::NotOwner));
+        let plan = writer.maintenance().plan_prune(change.base(), 0.3).await.unwrap();
         assert!(matches!(
-            session.add_device("nas", Rights::READ, 0).await.unwrap_err(),
+            pruning::prune(change, &plan, &Progress::default()).await.unwrap_err(),
+            SessionError::NoRight(_)
+        ));
+        assert!(matches!(writer.access().recovery_sheet().unwrap_err(), SessionError::NotOwner));
+        assert!(matches!(writer.devices().add("mine", backup, 0).await.unwrap_err(), SessionError::NotOwner));
+        assert!(matches!(writer.devices().revoke("friend").await.unwrap_err(), SessionError::NotOwner));
+        assert!(matches!(
+            session.devices().add("nas", Rights::READ, 0).await.unwrap_err(),
             SessionError::DeviceName { .. }
         ));
 
@@ -410,14 +414,14 @@ fn a_device_that_was_let_in_has_the_rights_it_was_given_until_they_are_taken_bac
         change.commit().await.unwrap();
         assert_eq!(hosts(&session).await.len(), 1);
         store(&laptop, &BTreeMap::from([("changed", noise(10, 90_000))])).await;
-        assert!(matches!(laptop.add_device("mine", backup, 0).await.unwrap_err(), SessionError::NotOwner));
+        assert!(matches!(laptop.devices().add("mine", backup, 0).await.unwrap_err(), SessionError::NotOwner));
 
-        session.revoke_device("laptop").await.unwrap();
-        session.revoke_device("nas").await.unwrap();
-        let listed = session.devices(&session.state().await.unwrap()).await.unwrap();
+        session.devices().revoke("laptop").await.unwrap();
+        session.devices().revoke("nas").await.unwrap();
+        let listed = session.devices().list(&session.state().await.unwrap()).await.unwrap();
         let listed: Vec<_> = listed.iter().map(|device| (&*device.name, device.revoked)).collect();
         assert_eq!(listed, [("friend", false), ("laptop", true), ("nas", true)]);
-        assert!(matches!(session.add_device("nas", backup, 0).await.unwrap_err(), SessionError::DeviceName { .. }));
+        assert!(matches!(session.devices().add("nas", backup, 0).await.unwrap_err(), SessionError::DeviceName { .. }));
         // The nodes tell each other.
         tokio::time::sleep(Duration::from_secs(120)).await;
         let more = BTreeMap::from([("more", noise(9, 90_000))]);

@@ -241,9 +241,9 @@ fn where_headers_are_enough_no_data_is_fetched() {
             session.snapshots(&state).await.unwrap();
             let before = sent();
             match command {
-                "prune" => _ = session.plan_prune(&state, 1.0).await.unwrap(),
-                "recode" => _ = session.weak(&state).await.unwrap(),
-                _ => _ = session.check(&state, None, &Progress::default()).await.unwrap(),
+                "prune" => _ = session.maintenance().plan_prune(&state, 1.0).await.unwrap(),
+                "recode" => _ = session.maintenance().weak(&state).await.unwrap(),
+                _ => _ = session.maintenance().check(&state, None, &Progress::default()).await.unwrap(),
             }
             fetched.push((sent() - before) / 24);
             session.close().await;

@@ -103,7 +103,7 @@ async fn copy(homes: &mut Homes, kind: &str, bytes: usize, size: impl Fn(&mut St
     // `cp -r` takes the files of each folder in no useful order.
     files.chunks_mut(100).for_each(|folder| folder.shuffle(&mut rng));
     let laptop = Laptop::new(homes, 1).await?;
-    laptop.session.cache_on_disk(CACHE)?;
+    laptop.session.offline().cache_on_disk(CACHE)?;
     let copied = measure(homes, async {
         let mount = laptop.mount(REFRESH).await?;
         for (name, content) in &files {
@@ -124,7 +124,7 @@ async fn copy(homes: &mut Homes, kind: &str, bytes: usize, size: impl Fn(&mut St
 async fn database(homes: &mut Homes) -> Result<Vec<Figure>> {
     const PAGE: usize = 4096;
     let laptop = Laptop::new(homes, 0).await?;
-    laptop.session.cache_on_disk(CACHE)?;
+    laptop.session.offline().cache_on_disk(CACHE)?;
     let mut rng = StdRng::seed_from_u64(SEED);
     let first = async {
         let mount = laptop.mount(REFRESH).await?;

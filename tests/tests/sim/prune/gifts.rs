@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use potluck_engine::local::home::Home;
-use potluck_engine::session::gifts::{Gift, GiftCode, GiftError, Recipient};
+use potluck_engine::session::gifts::{Gift, GiftCode, GiftError, Recipient, giving};
+use potluck_engine::session::maintenance::{pruning, recoding};
 use potluck_engine::session::{Environment, Progress, Session, Writer};
 use potluck_engine::tasks::Unobserved;
 use potluck_proto::stripe::Scheme;
@@ -46,7 +47,7 @@ impl Friends {
     async fn give(&self, writer: Writer) -> GiftCode {
         let reader = self.ann.reader(writer.base());
         let found = reader.lookup("trip").await.unwrap().unwrap();
-        writer.give(&reader, found, &Recipient::named(&self.ann, "zone-1").unwrap()).await.unwrap().code
+        giving::give(writer, &reader, found, &Recipient::named(&self.ann, "zone-1").unwrap()).await.unwrap().code
     }
 
     /// Another session of the same device, so many days later.
@@ -78,10 +79,10 @@ fn a_gift_outlasts_a_recode_and_prunes_for_thirty_days_and_then_frees_its_room()
     among_friends(async |mut friends| {
         let ann = friends.ann.clone();
         let code = friends.give(ann.writer().await.unwrap()).await;
-        ann.set_scheme("2+2".parse().ok()).unwrap();
+        ann.scheme_choice().set("2+2".parse().ok()).unwrap();
         let mut writer = ann.writer().await.unwrap();
-        let weak = ann.weak(writer.base()).await.unwrap();
-        assert!(writer.recode(&weak, &Progress::default()).await.unwrap().chunks > 0);
+        let weak = ann.maintenance().weak(writer.base()).await.unwrap();
+        assert!(recoding::recode(&mut writer, &weak, &Progress::default()).await.unwrap().chunks > 0);
         writer.commit().await.unwrap();
         remove(&ann, "trip/day/photo").await;
         remove(&ann, "diary").await;
@@ -105,10 +106,11 @@ fn a_gift_survives_a_prune_that_has_not_heard_of_it() {
             let giving = friends.ann.writer().await.unwrap();
             remove(&other, "trip/day/photo").await;
             let pruning = other.writer().await.unwrap();
-            let plan = other.plan_prune(pruning.base(), 0.3).await.unwrap();
+            let plan = other.maintenance().plan_prune(pruning.base(), 0.3).await.unwrap();
             assert!(plan.moves > 0);
             let pruned = async {
-                swept(&other, pruning.prune(&plan, &Progress::default()).await.unwrap().live_set, NODES).await;
+                swept(&other, pruning::prune(pruning, &plan, &Progress::default()).await.unwrap().live_set, NODES)
+                    .await;
             };
             let code = if is_prune_first {
                 pruned.await;

@@ -78,7 +78,7 @@ fn housekeeping_mends_what_was_stored_again_and_gives_nothing_else_up() {
         cluster.settled(seconds(60)).await.unwrap();
         until_answer(&session, Answer::No).await;
 
-        session.set_scheme(Scheme::new(1, 2).ok()).unwrap();
+        session.scheme_choice().set(Scheme::new(1, 2).ok()).unwrap();
         let made = [back_up(&session, 0, &photo).await];
         let mut keep = Keep::default();
         [keep.days, keep.weeks, keep.months, keep.years] = [1, 0, 0, 0];
@@ -120,7 +120,7 @@ fn housekeeping_mends_what_was_stored_again_and_gives_nothing_else_up() {
         until_answer(&session, Answer::Yes).await;
         let other = another(&mut cluster, &session).await;
         let state = other.state().await.unwrap();
-        let checked = other.check(&state, Some(Portion::all()), &Progress::default()).await.unwrap();
+        let checked = other.maintenance().check(&state, Some(Portion::all()), &Progress::default()).await.unwrap();
         assert!(checked.wrong.is_empty() && listed(&other, &with_letter).await.is_some(), "{checked:?}");
     });
 }

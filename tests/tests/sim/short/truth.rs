@@ -182,7 +182,8 @@ fn a_stripe_without_holders_is_missed_by_later_members_and_after_a_check_until_i
         }
         all_say(&cluster, "Yes").await;
         session.cluster().refresh().await.unwrap();
-        let checked = session.check(&session.state().await.unwrap(), None, &Progress::default()).await.unwrap();
+        let checked =
+            session.maintenance().check(&session.state().await.unwrap(), None, &Progress::default()).await.unwrap();
         assert!(checked.lacking.iter().any(|stripe| stripe.proved == 0));
         says(&cluster, 0, LOST, &[]).await;
 
@@ -414,7 +415,7 @@ fn nodes_that_cannot_finish_their_leave_keep_the_newest_head() {
         }
         sleep(seconds(60)).await;
         session.cluster().refresh().await.unwrap();
-        session.set_scheme(None).unwrap();
+        session.scheme_choice().set(None).unwrap();
         vaults::store(&session, &[("new", vec![1])].into()).await;
         sleep(seconds(70)).await;
         wipe(&mut cluster, &[0]).await;
@@ -553,7 +554,7 @@ fn a_running_writer_does_not_commit_on_a_state_that_all_replicas_have_lost() {
 fn nor_does_it_while_the_older_images_start_one_by_one() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         let (mut cluster, session) = with_vault(network, 7, "1+2").await;
-        session.outlast(potluck_engine::session::OUTAGE);
+        session.connection().outlast(potluck_engine::session::OUTAGE);
         let images = Vec::from_iter((0..7).map(|number| cluster.copy_of(number).unwrap()));
         commit(&cluster, &session, "lost").await;
         let mut writer = session.writer().await.unwrap();
@@ -585,7 +586,7 @@ fn leaving_nodes_miss_what_was_put_after_their_leave() {
         cluster.node(1).unwrap().core().leave().await.unwrap();
         sleep(seconds(60)).await;
         session.cluster().refresh().await.unwrap();
-        session.set_scheme(None).unwrap();
+        session.scheme_choice().set(None).unwrap();
         assert_eq!(commit(&cluster, &session, "new").await, [0]);
         sleep(seconds(10)).await;
         cluster.stop(0).await;

@@ -38,7 +38,7 @@ async fn change(session: &Session, words: &str) {
 /// A time between the last commit and the next.
 async fn moment(session: &Session) -> u64 {
     sleep(seconds(5)).await;
-    let last_ms = session.past().await.moments().last().unwrap().time_ms;
+    let last_ms = session.history().past().await.moments().last().unwrap().time_ms;
     last_ms + 1000
 }
 
@@ -116,7 +116,7 @@ fn a_theft_recovery_revives_no_old_journal_and_keeps_the_thiefs_state_apart() {
         let mut undo = Undo::since(since);
         undo.distrusts = true;
         undo.deleted_since_ms = Some(0);
-        session.undo(&session.past().await, &undo).await.unwrap();
+        session.maintenance().undo(&session.history().past().await, &undo).await.unwrap();
         assert_eq!(listing(session).await, "a.db=2 b(newer).db=1 b(newer).db-wal=thief b.db=1");
     });
 }
@@ -176,7 +176,7 @@ fn rewritten_documents_that_raise_the_alarm_are_reverted() {
         moment(session).await;
         change(session, &files(100, "pdf", "encrypted")).await;
         let now = session.state().await.unwrap();
-        let alarms = LargeDeletion::find(session, &session.past().await, &now).await.unwrap();
+        let alarms = LargeDeletion::find(session, &session.history().past().await, &now).await.unwrap();
         let undone = undelete_since(session, alarms[0].since_ms, Revert::AfterMassRewrite).await.unwrap();
         assert_eq!((undone.reverted, undone.changed), (100, 0));
     });
