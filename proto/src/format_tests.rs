@@ -58,7 +58,7 @@ fn certificates() {
 #[test]
 fn delegations() {
     let delegation = Delegation::issue(&key(1), key(2).public().into(), 7, Says::Invites);
-    assert_vector("mandate", delegation.as_bytes());
+    assert_vector("delegation", delegation.as_bytes());
     let issuer = Issuer { key: &key(2), delegation: Some(&delegation) };
     assert_vector("delegated certificate", VaultCert::issue(issuer, VaultId([3; 32]), 5, 6).as_bytes());
 }
@@ -106,10 +106,10 @@ fn membership_and_heads() {
     assert_vector("vote", vote.as_bytes());
     assert_vector("ending", Ending::issue(&key(1), VaultId([2; 32]), 7, true, 6).as_bytes());
     let terms = Terms { number: 3, epoch: 2, delay: DEFAULT_DELAY, freed: 7, keys: "keys".into() };
-    assert_vector("charter", terms.sign(&key(1)).unwrap().as_bytes());
+    assert_vector("vault policy", terms.sign(&key(1)).unwrap().as_bytes());
     assert_vector("promise", &terms.promise(&key(1)).bytes);
     assert_vector("head", head().bytes());
-    assert_vector("sweep", &LiveSet::new(7, &[StripeId([3; 32]), StripeId([2; 32])]).encode());
+    assert_vector("live set", &LiveSet::new(7, &[StripeId([3; 32]), StripeId([2; 32])]).encode());
     let token = InviteToken {
         kind: InviteKind::Vault,
         cluster: ClusterId([1; 32]),
