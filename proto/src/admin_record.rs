@@ -1,7 +1,8 @@
-//! What an inviter says beside its certificates, which have no room for more.
+//! Admin records: signed administrative decisions, such as which member owns a vault or which scheme was chosen.
 //!
-//! Versions up to 0.2.0 neither read admin records nor pass them on, so none changes the ring by itself. Layout:
-//! FORMAT.md, "Decrees".
+//! The cluster key or a delegate (a node that may invite) signs them, and they travel in the member table. They hold
+//! the facts for which the fixed layout of certificates has no field. No admin record changes the ring by itself.
+//! Layout: FORMAT.md, "Admin records".
 
 use std::sync::Arc;
 
@@ -18,29 +19,29 @@ use crate::text::clip;
 
 const VERSION: u16 = 1;
 
-/// What an admin record says.
+/// The content of an admin record.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Ruling {
-    /// Whether shares limit the vaults. Only the cluster's key says this.
+    /// Turns the enforcement of shares on or off. Only the cluster key may sign this.
     Shares(bool),
-    /// Whose a vault is.
+    /// Assigns a vault to a member.
     Belongs(VaultId, Owner),
-    /// Another machine has joined in place of this one, as of its record with this generation.
+    /// Another node has joined to replace this one. This holds while the node's record has the given generation.
     Replaced(NodeId, u64),
-    /// The scheme that a person has chosen for a cluster of so many machines. Only the cluster's key says this.
+    /// A person chose this scheme while the ring had this many nodes. Only the cluster key may sign this.
     Scheme(Scheme, u16),
 }
 
-/// The member that a vault belongs to.
+/// The member (a person) that a vault belongs to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Owner {
-    /// The zone of the member's machines.
+    /// The zone of the member's nodes, which also identifies the member.
     pub zone: String,
-    /// The machine that joined with the vault, if one has.
+    /// The node that joined together with the vault, if there was one.
     pub node: Option<NodeId>,
 }
 
-/// What an admin record is about. A table keeps one admin record for each.
+/// What an admin record is about. The member table keeps one record per subject.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Subject {
     Shares,
@@ -60,18 +61,20 @@ impl Ruling {
     }
 }
 
-/// A ruling, signed by the cluster's key or by a delegate.
+/// A decision with its signed bytes. The signer is the cluster key or a delegate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AdminRecord {
     pub(crate) cluster: ClusterId,
-    /// The highest wins.
+    /// Among the records on one subject, the highest number wins.
     pub(crate) number: u64,
     pub(crate) ruling: Ruling,
+    /// The signer's delegation; `None` if the cluster key has signed.
     pub(crate) delegation: Option<Arc<Delegation>>,
     pub(crate) bytes: Bytes,
 }
 
 impl AdminRecord {
+    /// Encodes and signs a decision.
     pub(crate) fn sign(issuer: Issuer<'_>, number: u64, ruling: &Ruling) -> Bytes {
         let mut encoder = Encoder::new();
         encoder.u16(VERSION).raw(issuer.cluster().as_bytes()).u64(number);

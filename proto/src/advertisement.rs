@@ -1,7 +1,7 @@
-//! A node's signed statement of its name, and of how it can be reached.
+//! A node's advertisement: its signed statement of its name, its reachability and its capabilities.
 //!
-//! It is a separate entry in the member table, because released nodes refuse records with new fields. It does not
-//! affect the ring. Layout: FORMAT.md, "Whereabouts".
+//! Advertisements travel in the member table beside the member records, whose layout cannot be extended. They do not
+//! affect the ring. Layout: FORMAT.md, "Advertisements".
 
 mod scheme_vote;
 
@@ -18,60 +18,70 @@ use crate::name::NodeName;
 use crate::signed::{check, seal, signed_part};
 pub use crate::wire::reach::Way;
 
-/// Newest format version.
+/// The newest format version.
 pub const ADVERTISEMENT_VERSION: u16 = 1;
 
-/// Most host names of a node.
+/// The most host names that a node may advertise.
 pub const NAMES_LIMIT: usize = 2;
 
-/// Longest host name, in bytes (RFC 1035).
+/// The longest host name, in bytes (RFC 1035).
 const NAME_LIMIT: usize = 255;
 
-/// Rendezvous nodes that a node stays connected to. A caller tries one more, as the two may disagree on which are up.
+/// How many rendezvous nodes a node behind a NAT stays connected to. A caller tries one more, because the two sides
+/// may disagree about which are up.
 pub const RENDEZVOUS_NODES: usize = 3;
 
-/// How a node says that it can be reached.
+// The bits of the flags byte.
+const FLAG_RELAYS: u8 = 1;
+const FLAG_READS_DELEGATIONS: u8 = 1 << 1;
+const FLAG_HELPS: u8 = 1 << 2;
+const FLAG_TAKES_HELP: u8 = 1 << 3;
+const FLAG_DELAYS: u8 = 1 << 4;
+const FLAG_SERVES_GIFTS: u8 = 1 << 5;
+const FLAG_USES_DHT: u8 = 1 << 6;
+
+/// The part of an advertisement that says how to reach the node.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Advertisement {
-    /// The way that it has detected.
+    /// The reachability that the node has detected.
     pub way: Way,
-    /// It relays packets for others.
+    /// Whether the node relays packets for others.
     pub relays: bool,
-    /// It accepts delegates' certificates, and takes short tokens.
+    /// Whether the node accepts delegates' certificates and short tokens. Always set, because 0.6 reads it.
     pub reads_delegations: bool,
-    /// Its host names, each with a port.
+    /// The node's host names, each with a port.
     pub names: Vec<(String, u16)>,
-    /// What people call it.
+    /// The node's display name.
     pub name: Option<NodeName>,
 }
 
-/// What a node says about its work. Versions up to 0.2.0 say nothing, which is the default.
+/// The part of an advertisement that says which services the node offers, and how it votes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Capabilities {
-    /// How much of the last weeks it has run, from 0 to 100. `None` until it has measured that.
+    /// The node's uptime over the last weeks, from 0 to 100. `None` until the node has measured it.
     pub uptime_percent: Option<u8>,
-    /// It spreads stripes for devices.
+    /// Whether the node acts as a helper: it encodes stripes and distributes their shards for devices.
     pub helps: bool,
-    /// It counts a helper's shard like a device's.
+    /// Whether the node treats a shard from a helper like one from the device. Always set, because 0.6 reads it.
     pub takes_help: bool,
-    /// It keeps to the delay in a vault's policy.
+    /// Whether the node enforces a vault's deletion grace period. Always set, because 0.6 reads it.
     pub delays: bool,
-    /// It serves the recipients of gifts.
+    /// Whether the node serves the recipients of gifts. Always set, because 0.6 reads it.
     pub serves_gifts: bool,
-    /// Its owner has switched the DHT on.
+    /// Whether the node's owner has switched the DHT on.
     pub uses_dht: bool,
-    /// Its vote on the cluster's scheme.
+    /// The node's vote on the cluster's scheme.
     pub vote: Option<SchemeVote>,
 }
 
-/// [`Advertisement`] with their exact bytes and a checked signature.
+/// An advertisement with its exact bytes and a verified signature.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SignedAdvertisement {
-    /// The contents.
+    /// How to reach the node.
     pub said: Advertisement,
-    /// The rest of the contents.
+    /// What the node offers.
     pub capabilities: Capabilities,
-    /// Grows with each entry that the node makes. The highest wins.
+    /// Increases with each advertisement that the node signs. The highest number wins.
     pub number: u64,
     pub(crate) cluster: ClusterId,
     pub(crate) node: NodeId,
@@ -79,13 +89,13 @@ pub struct SignedAdvertisement {
 }
 
 impl Advertisement {
-    /// Signs it with the node's key.
+    /// Signs the advertisement with the node's key, without any capabilities.
     #[must_use]
     pub fn sign(self, cluster: ClusterId, number: u64, key: &SecretKey) -> SignedAdvertisement {
         self.sign_with(Capabilities::default(), cluster, number, key)
     }
 
-    /// Signs it together with the node's habits.
+    /// Signs the advertisement and the capabilities with the node's key.
     #[must_use]
     pub fn sign_with(
         self,
@@ -97,15 +107,27 @@ impl Advertisement {
         let mut encoder = Encoder::new();
         let node = NodeId::from(key.public());
         encoder.u16(ADVERTISEMENT_VERSION).raw(cluster.as_bytes()).raw(node.as_bytes()).u64(number);
-        let flags = u8::from(self.relays) | u8::from(self.reads_delegations) << 1;
-        let flags = flags
-            | u8::from(capabilities.helps) << 2
-            | u8::from(capabilities.takes_help) << 3
-            | u8::from(capabilities.delays) << 4;
-        let flags = flags | u8::from(capabilities.serves_gifts) << 5 | u8::from(capabilities.uses_dht) << 6;
+
+        let mut flags = 0;
+        for (is_set, flag) in [
+            (self.relays, FLAG_RELAYS),
+            (self.reads_delegations, FLAG_READS_DELEGATIONS),
+            (capabilities.helps, FLAG_HELPS),
+            (capabilities.takes_help, FLAG_TAKES_HELP),
+            (capabilities.delays, FLAG_DELAYS),
+            (capabilities.serves_gifts, FLAG_SERVES_GIFTS),
+            (capabilities.uses_dht, FLAG_USES_DHT),
+        ] {
+            if is_set {
+                flags |= flag;
+            }
+        }
         encoder.u8(self.way as u8).u8(flags).varint(self.names.len() as u64);
-        self.names.iter().for_each(|(name, port)| _ = encoder.bytes(name.as_bytes()).u16(*port));
-        // A later field needs all before it. An uptime above 100 is none.
+        for (name, port) in &self.names {
+            encoder.bytes(name.as_bytes()).u16(*port);
+        }
+
+        // The remaining fields are optional, but each requires all before it. An uptime above 100 means "unknown".
         let uptime = capabilities.uptime_percent.or(capabilities.vote.map(|_| u8::MAX));
         if self.name.is_some() || uptime.is_some() {
             encoder.bytes(self.name.as_ref().map_or("", NodeName::as_str).as_bytes());
@@ -128,10 +150,10 @@ impl Advertisement {
 }
 
 impl SignedAdvertisement {
-    /// Decodes an entry and checks the node's signature. Fields that a later version appends are passed on unread.
+    /// Decodes an advertisement and verifies the node's signature. Fields that a later version appends are kept unread.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        const LIMIT: usize = 1024;
-        if bytes.len() > LIMIT {
+        const MAX_LEN: usize = 1024;
+        if bytes.len() > MAX_LEN {
             return Err(DecodeError::Invalid { field: "whereabouts", why: "longer than their limit" });
         }
         let mut decoder = signed_part(bytes, "whereabouts")?;
@@ -141,24 +163,25 @@ impl SignedAdvertisement {
         let number = decoder.u64("number")?;
         let way = Way::try_from(i32::from(decoder.u8("way")?)).unwrap_or_default();
         let flags = decoder.u8("flags")?;
-        let relays = flags & 1 != 0;
-        let reads_delegations = flags & 2 != 0;
+        let relays = flags & FLAG_RELAYS != 0;
+        let reads_delegations = flags & FLAG_READS_DELEGATIONS != 0;
         let names = (0..decoder.count("names", NAMES_LIMIT)?)
             .map(|_| Ok((decoder.text("name", NAME_LIMIT)?.into(), decoder.u16("port")?)))
             .collect::<Result<_, DecodeError>>()?;
-        // A bad name does not void the entry: versions differ in the characters that they know, but tables must agree.
-        let name = decoder.text("name", LIMIT).ok().and_then(|name| NodeName::new(name).ok());
+        // An invalid name is ignored, and the rest is kept. Versions differ in which characters they accept, but their
+        // member tables must still agree.
+        let name = decoder.text("name", MAX_LEN).ok().and_then(|name| NodeName::new(name).ok());
         let uptime_percent = decoder.u8("uptime").ok().filter(|percent| *percent <= 100);
         check(bytes, Context::Advertisement, node.into(), "whereabouts")?;
         Ok(Self {
             said: Advertisement { way, relays, reads_delegations, names, name },
             capabilities: Capabilities {
                 uptime_percent,
-                helps: flags & 4 != 0,
-                takes_help: flags & 8 != 0,
-                delays: flags & 16 != 0,
-                serves_gifts: flags & 32 != 0,
-                uses_dht: flags & 64 != 0,
+                helps: flags & FLAG_HELPS != 0,
+                takes_help: flags & FLAG_TAKES_HELP != 0,
+                delays: flags & FLAG_DELAYS != 0,
+                serves_gifts: flags & FLAG_SERVES_GIFTS != 0,
+                uses_dht: flags & FLAG_USES_DHT != 0,
                 vote: SchemeVote::decode(&mut decoder),
             },
             number,
@@ -168,26 +191,26 @@ impl SignedAdvertisement {
         })
     }
 
-    /// A node's entry with the greater rank wins.
+    /// Orders the advertisements of one node: the greater rank wins.
     pub(crate) fn rank(&self) -> (u64, &[u8]) {
         (self.number, &self.bytes)
     }
 }
 
 impl Way {
-    /// Whether anybody can dial the node.
+    /// Whether the node is publicly reachable.
     #[must_use]
     pub fn is_open(self) -> bool {
         matches!(self, Self::Direct | Self::Mapped)
     }
 
-    /// Whether it is known that others cannot simply dial the node.
+    /// Whether the node is known to need hole punching or a relay, or to be unreachable.
     #[must_use]
     pub fn is_hidden(self) -> bool {
         matches!(self, Self::Punched | Self::Relayed | Self::Nobody)
     }
 
-    /// One word, for tables and JSON.
+    /// Returns the name that tables and JSON show.
     #[must_use]
     pub fn name(self) -> String {
         self.as_str_name().to_lowercase()
@@ -207,7 +230,7 @@ pub fn is_global(ip: IpAddr) -> bool {
     }
 }
 
-/// Whether an address is globally routable without IPv6.
+/// Whether an address is a globally routable IPv4 address.
 #[must_use]
 pub fn is_global_ipv4(ip: IpAddr) -> bool {
     ip.is_ipv4() && is_global(ip)
@@ -218,7 +241,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_missing_or_bad_name_is_no_name_and_the_rest_counts() {
+    fn a_missing_or_invalid_name_is_ignored() {
         let key = SecretKey::from_seed(&[2; 32]);
         let nameless = Advertisement { way: Way::Direct, ..Advertisement::default() }.sign(ClusterId([1; 32]), 7, &key);
         for name in [&b""[..], b"\0", b"\x03a\nb", b"\x01\xff", b"\x09a", &[33; 34]] {
@@ -229,9 +252,9 @@ mod tests {
         }
     }
 
-    /// Golden: FORMAT.md, "Whereabouts".
+    /// The layout is that of FORMAT.md, "Advertisements".
     #[test]
-    fn advertisement_are_as_documented_and_no_byte_can_be_changed() {
+    fn the_layout_is_as_documented_and_every_changed_byte_is_refused() {
         let key = SecretKey::from_seed(&[2; 32]);
         let said = Advertisement {
             way: Way::Punched,

@@ -1,20 +1,20 @@
-//! Decides which home of a stripe keeps which shard, given the current holdings.
+//! Decides which home node of a stripe should hold which shard, given what the nodes hold now.
 //!
-//! In walk order each home claims the lowest unclaimed index that it holds; then the empty homes get the remaining
-//! indices in order; everything else is surplus. So a join moves one shard per affected stripe, and two planners with
-//! the same knowledge reach the same plan. Nothing here moves a shard or knows who is up.
+//! In the order of the ring's preference list, each home claims the lowest unclaimed index that it holds. The homes
+//! without a claim then get the remaining indices in order, and every other copy is surplus. So a join moves one shard
+//! per affected stripe, and two nodes with the same information compute the same assignment. Repair acts on the result.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::id::NodeId;
 
-/// Which index each home of a stripe is to hold.
+/// The shard index that each home of a stripe should hold.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Assignment {
     by_home: Vec<(NodeId, usize)>,
 }
 
-/// Assigns the `n` shards of a stripe whose walk begins with `homes`. `holdings` gives the indices that a node holds.
+/// Assigns a stripe's `n` shards to its `homes`. `holdings` returns the indices that a node holds.
 ///
 /// Only the first `n` homes count. With fewer homes each still gets exactly one index, and the remaining indices have
 /// no home. Holdings of other nodes, and indices of `n` or more, are ignored.
@@ -35,31 +35,31 @@ pub fn assign<'a>(homes: &[NodeId], n: usize, holdings: impl Fn(&NodeId) -> Opti
 }
 
 impl Assignment {
-    /// Homes and their indices, in walk order.
+    /// Returns the homes with their indices, in preference order.
     #[must_use]
     pub fn by_home(&self) -> &[(NodeId, usize)] {
         &self.by_home
     }
 
-    /// The home of shard `index`; `None` where there are fewer homes than shards and this one has none.
+    /// Returns the home of shard `index`; `None` if there are fewer homes than shards and this shard has none.
     #[must_use]
     pub fn home_of(&self, index: usize) -> Option<NodeId> {
         self.by_home.iter().find(|(_, assigned)| *assigned == index).map(|(home, _)| *home)
     }
 
-    /// The index that `node` should hold; `None` if it is not a home.
+    /// Returns the index that `node` should hold; `None` if the node is not a home.
     #[must_use]
     pub fn index_for(&self, node: &NodeId) -> Option<usize> {
         self.by_home.iter().find(|(home, _)| home == node).map(|(_, index)| *index)
     }
 
-    /// Whether shard `index` on `node` is not where it belongs.
+    /// Whether shard `index` does not belong on `node`.
     #[must_use]
     pub fn is_surplus(&self, node: &NodeId, index: usize) -> bool {
         self.index_for(node) != Some(index)
     }
 
-    /// The homes that still lack their shard, with its index, in walk order.
+    /// Returns the homes that still lack their shard, each with that shard's index, in preference order.
     pub fn wanting<'a>(
         &'a self,
         holdings: &'a BTreeMap<NodeId, BTreeSet<usize>>,
@@ -120,7 +120,7 @@ mod tests {
         }
 
         #[test]
-        fn carried_out_it_stays_as_it_is(homes in homes(), n in 1usize..14, holdings in holdings()) {
+        fn an_assignment_is_stable_once_carried_out(homes in homes(), n in 1usize..14, holdings in holdings()) {
             let assignment = assign(&homes, n, |home| holdings.get(home));
             let after = carry_out(&assignment, &holdings);
             prop_assert_eq!(assignment.wanting(&after).count(), 0);

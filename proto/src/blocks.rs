@@ -1,7 +1,8 @@
-//! The BLAKE3 tree of a shard, cut at blocks of 64 KiB. It lets a reader verify any block on its own.
+//! The BLAKE3 hash tree of a shard, cut at blocks of 64 KiB, which lets a reader verify any block on its own.
 //!
-//! The values are BLAKE3's internal ones, so they combine to the shard's plain hash in the stripe header. Untrusted
-//! values prove nothing until [`BlockTree::verify`] has tied them to that hash. Layout: FORMAT.md, "Block tree".
+//! The tree consists of BLAKE3's internal *chaining values*, so they combine to the shard's plain hash in the stripe
+//! header. Values from a peer prove nothing until [`BlockTree::verify`] has checked them against that hash. Layout:
+//! FORMAT.md, "Block tree".
 
 use std::ops::Range;
 
@@ -9,16 +10,16 @@ use blake3::hazmat::{ChainingValue, HasherExt, Mode, merge_subtrees_non_root, me
 
 use crate::id::Digest;
 
-/// Bytes of a block; the last one of a shard may be shorter.
+/// The length of a block, in bytes. The last block of a shard may be shorter.
 pub const BLOCK_LEN: usize = 64 << 10;
 
-/// Bytes of a block's chaining value.
+/// The length of a chaining value, in bytes.
 pub const VALUE_LEN: usize = blake3::OUT_LEN;
 
-/// Why values from outside are not the block tree of a shard.
+/// Why untrusted values are not the block tree of a shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum BlockTreeError {
-    /// Not 32 bytes for each block of a shard of this length.
+    /// There is not exactly one value for each block of the shard.
     #[error("{found} bytes of chaining values, {needed} expected")]
     Length {
         /// Bytes given.
@@ -49,13 +50,13 @@ pub struct BlockTree {
     values: Vec<ChainingValue>,
 }
 
-/// Blocks of a shard of `shard_len` bytes; at least one.
+/// Returns the number of blocks in a shard of `shard_len` bytes, which is at least one.
 #[must_use]
 pub fn block_count(shard_len: u64) -> u64 {
     shard_len.div_ceil(BLOCK_LEN as u64).max(1)
 }
 
-/// The range of whole blocks that covers `len` bytes from `offset`, cut off at the shard's end.
+/// Returns the range of whole blocks that covers `len` bytes from `offset`, cut off at the shard's end.
 ///
 /// If `len` is 0, the range is empty at a block's start. If `offset` is past the shard's end, it is empty at that end.
 #[must_use]
@@ -72,15 +73,17 @@ pub fn widen(offset: u64, len: u64, shard_len: u64) -> Range<u64> {
     start..end
 }
 
-/// The tree of a whole shard; its [`root`](BlockTree::root) is the shard's hash. Hashes every byte once.
+/// Computes the tree of a whole shard. Its [`root`](BlockTree::root) is the shard's hash.
 #[must_use]
 pub fn chaining_values(shard: &[u8]) -> BlockTree {
     let mut builder = TreeBuilder::new(shard.len() as u64);
-    shard.chunks(BLOCK_LEN).for_each(|block| builder.push(block));
+    for block in shard.chunks(BLOCK_LEN) {
+        builder.push(block);
+    }
     builder.finish()
 }
 
-/// Makes the tree of a shard whose blocks come one by one, in order.
+/// Builds the tree of a shard whose blocks arrive one by one, in order.
 #[derive(Debug, Clone)]
 pub struct TreeBuilder {
     shard_len: u64,
@@ -88,7 +91,7 @@ pub struct TreeBuilder {
 }
 
 impl TreeBuilder {
-    /// For a shard of `shard_len` bytes.
+    /// Starts the tree of a shard of `shard_len` bytes.
     #[must_use]
     pub fn new(shard_len: u64) -> Self {
         Self { shard_len, values: Vec::new() }
@@ -96,11 +99,11 @@ impl TreeBuilder {
 
     /// Adds the next block of [`BLOCK_LEN`] bytes. The shard's last block may be shorter.
     pub fn push(&mut self, block: &[u8]) {
-        let alone = block_count(self.shard_len) == 1;
-        self.values.push(block_value(self.values.len() as u64, block, alone));
+        let is_only_block = block_count(self.shard_len) == 1;
+        self.values.push(block_value(self.values.len() as u64, block, is_only_block));
     }
 
-    /// The finished tree. With too few or too many blocks it matches no shard.
+    /// Returns the finished tree. With too few or too many blocks, it matches no shard.
     #[must_use]
     pub fn finish(mut self) -> BlockTree {
         if self.shard_len == 0 && self.values.is_empty() {
@@ -110,15 +113,15 @@ impl TreeBuilder {
     }
 }
 
-/// The hash of a whole shard and its tree together. Hashes every byte once.
+/// Computes a shard's hash and its tree in one pass.
 #[must_use]
 pub fn hash_shard(shard: &[u8]) -> (Digest, BlockTree) {
     let tree = chaining_values(shard);
     (tree.root(), tree)
 }
 
-fn block_value(index: u64, bytes: &[u8], alone: bool) -> ChainingValue {
-    if alone {
+fn block_value(index: u64, bytes: &[u8], is_only_block: bool) -> ChainingValue {
+    if is_only_block {
         return *blake3::hash(bytes).as_bytes();
     }
     blake3::Hasher::new().set_input_offset(index * BLOCK_LEN as u64).update(bytes).finalize_non_root()
@@ -135,19 +138,19 @@ impl BlockTree {
         Ok(BlockTree { shard_len, values })
     }
 
-    /// The values one after the other, 32 bytes each.
+    /// Returns the concatenated chaining values, 32 bytes each.
     #[must_use]
     pub fn as_bytes(&self) -> &[u8] {
         self.values.as_flattened()
     }
 
-    /// Bytes of the shard.
+    /// Returns the length of the shard, in bytes.
     #[must_use]
     pub fn shard_len(&self) -> u64 {
         self.shard_len
     }
 
-    /// The BLAKE3 hash of the whole shard that the values add up to.
+    /// Combines the values to the BLAKE3 hash of the whole shard.
     #[must_use]
     pub fn root(&self) -> Digest {
         match &merge_down_to(2, self.values.clone())[..] {
@@ -156,7 +159,7 @@ impl BlockTree {
         }
     }
 
-    /// The chaining value of a range of blocks that forms a proper subtree.
+    /// Returns the chaining value of a range of blocks, which must form a proper subtree.
     pub(crate) fn above(&self, blocks: Range<usize>) -> ChainingValue {
         merge_down_to(1, self.values[blocks].to_vec())[0]
     }
@@ -178,7 +181,7 @@ impl BlockTree {
         Ok(())
     }
 
-    /// Checks whole blocks from `offset` on, as [`widen`] gives them. An offset inside a block does not match.
+    /// Checks consecutive whole blocks that start at `offset`. An offset inside a block is a mismatch.
     pub fn check_range(&self, offset: u64, bytes: &[u8]) -> Result<(), BlockMismatch> {
         let first = offset / BLOCK_LEN as u64;
         if !offset.is_multiple_of(BLOCK_LEN as u64) {
@@ -188,10 +191,10 @@ impl BlockTree {
     }
 }
 
-/// Merges chaining values until `most` are left. BLAKE3's left subtrees are the largest full ones. Pairing neighbours
-/// layer by layer, and moving an odd one up, builds exactly these.
-fn merge_down_to(most: usize, mut layer: Vec<ChainingValue>) -> Vec<ChainingValue> {
-    while layer.len() > most {
+/// Merges chaining values until `max_values` are left. BLAKE3's left subtrees are the largest full ones. Pairing
+/// neighbours layer by layer, and moving an odd one up, builds exactly these.
+fn merge_down_to(max_values: usize, mut layer: Vec<ChainingValue>) -> Vec<ChainingValue> {
+    while layer.len() > max_values {
         layer = layer
             .chunks(2)
             .map(|pair| match pair {

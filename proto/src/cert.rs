@@ -1,7 +1,8 @@
-//! Certificates and revocations: they admit nodes and vaults, and name the devices that act for a vault.
+//! Certificates and revocations. They admit nodes and vaults to a cluster, and devices to a vault.
 //!
-//! A certificate keeps its signed bytes and its fields. Decoding checks the signature, so these values are always
-//! genuine. The caller must check that one belongs to *this* cluster and is still in force. Layout: FORMAT.md.
+//! The cluster key, or a *delegate* (a node that it has allowed to invite), signs the certificates of nodes and vaults.
+//! A vault's key signs those of its devices. Decoding verifies the signature, but the caller must still check that a
+//! certificate belongs to *this* cluster and is still in force. Layout: FORMAT.md, "Certificates".
 
 use std::fmt;
 use std::sync::Arc;
@@ -16,18 +17,18 @@ pub use crate::signed::CERT_LIMIT;
 use crate::signed::{check, seal, signed_part};
 use crate::text::clip;
 
-/// Longest zone name, in bytes.
+/// The longest zone name, in bytes.
 pub const ZONE_LIMIT: usize = 64;
 
-/// Newest format version of every kind of certificate here.
+/// The newest format version of all certificates and revocations.
 pub const CERT_VERSION: u16 = 1;
 
-/// The key that admits a node or a vault: the cluster's, or a delegate's with its delegation.
+/// The signer of a node's or a vault's certificate: the cluster key, or a delegate's key with its delegation.
 #[derive(Debug, Clone, Copy)]
 pub struct Issuer<'a> {
     /// The key that signs.
     pub key: &'a SecretKey,
-    /// `None` for the cluster's key.
+    /// The delegate's permission to invite; `None` for the cluster key.
     pub delegation: Option<&'a Delegation>,
 }
 
@@ -42,7 +43,7 @@ impl Issuer<'_> {
         self.delegation.map_or_else(|| self.key.public().into(), Delegation::cluster)
     }
 
-    /// Ends a certificate with the chain of delegates and the signature.
+    /// Completes a certificate by appending the delegation, if any, and the signature.
     pub(crate) fn seal(self, mut encoder: Encoder, context: Context) -> Bytes {
         encoder.varint(self.delegation.is_some().into());
         if let Some(delegation) = self.delegation {
@@ -52,7 +53,7 @@ impl Issuer<'_> {
     }
 }
 
-/// Reads the end of a certificate: its delegation, if it has one, and the key that must have signed it.
+/// Decodes the end of a certificate. Returns its delegation, if any, and the key that must have signed it.
 pub(crate) fn chain(
     mut decoder: Decoder<'_>,
     cluster: ClusterId,
@@ -69,7 +70,7 @@ pub(crate) fn chain(
     Ok((Some(Arc::new(delegation)), signer))
 }
 
-/// The cluster key, or a delegate, admits a node.
+/// A certificate by which the cluster key or a delegate admits a node.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct MemberCert {
     cluster: ClusterId,
@@ -121,44 +122,45 @@ impl MemberCert {
         Ok(Self { cluster, node, zone, capacity_limit, issued_ms, delegation, bytes: Bytes::copy_from_slice(bytes) })
     }
 
-    /// The delegation of the delegate that has signed it. The member table knows whether that still holds.
+    /// Returns the signer's delegation, if a delegate has signed. Only the member table shows whether it is still
+    /// valid.
     #[must_use]
     pub fn delegation(&self) -> Option<&Delegation> {
         self.delegation.as_deref()
     }
 
-    /// The issuing cluster.
+    /// Returns the issuing cluster.
     #[must_use]
     pub fn cluster(&self) -> ClusterId {
         self.cluster
     }
 
-    /// The node that is admitted.
+    /// Returns the admitted node.
     #[must_use]
     pub fn node(&self) -> NodeId {
         self.node
     }
 
-    /// Its failure domain.
+    /// Returns the node's failure domain.
     #[must_use]
     pub fn zone(&self) -> &str {
         &self.zone
     }
 
-    /// Most bytes it may offer; 0 is no limit.
+    /// Returns the most bytes that the node may offer. 0 means no limit, which only a founder's certificate has.
     #[must_use]
     pub fn capacity_limit(&self) -> u64 {
         self.capacity_limit
     }
 
-    /// The signed bytes.
+    /// Returns the signed bytes.
     #[must_use]
     pub fn as_bytes(&self) -> &Bytes {
         &self.bytes
     }
 }
 
-/// The cluster key, or a delegate, gives a vault a quota.
+/// A certificate by which the cluster key or a delegate admits a vault, and sets its quota.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct VaultCert {
     cluster: ClusterId,
@@ -201,31 +203,31 @@ impl VaultCert {
         self.delegation.as_deref()
     }
 
-    /// The issuing cluster.
+    /// Returns the issuing cluster.
     #[must_use]
     pub fn cluster(&self) -> ClusterId {
         self.cluster
     }
 
-    /// The vault that is admitted.
+    /// Returns the admitted vault.
     #[must_use]
     pub fn vault(&self) -> VaultId {
         self.vault
     }
 
-    /// Bytes of shards the vault may have on all nodes together; 0 is no limit.
+    /// Returns the most bytes of shards that the vault may store on all nodes together. 0 means no limit.
     #[must_use]
     pub fn quota(&self) -> u64 {
         self.quota
     }
 
-    /// When it was issued, in milliseconds since 1970. A later certificate replaces an earlier one.
+    /// Returns the time of issue, in milliseconds since 1970. A later certificate replaces an earlier one.
     #[must_use]
     pub fn issued_ms(&self) -> u64 {
         self.issued_ms
     }
 
-    /// The signed bytes.
+    /// Returns the signed bytes.
     #[must_use]
     pub fn as_bytes(&self) -> &Bytes {
         &self.bytes
@@ -237,29 +239,29 @@ impl VaultCert {
 pub struct Rights(u8);
 
 impl Rights {
-    /// List and restore.
+    /// The right to list and restore.
     pub const READ: Rights = Rights(1);
-    /// Store and commit.
+    /// The right to store and commit.
     pub const WRITE: Rights = Rights(2);
-    /// Remove snapshots and publish live sets.
+    /// The right to remove snapshots and publish live sets.
     pub const LIVE_SET: Rights = Rights(4);
-    /// All of them.
+    /// All rights.
     pub const ALL: Rights = Rights(7);
 
-    /// The union of both sets of rights.
+    /// Returns the union of both sets of rights.
     #[must_use]
     pub fn and(self, other: Rights) -> Rights {
         Rights(self.0 | other.0)
     }
 
-    /// Whether all of `other` are among these.
+    /// Whether these rights include all of `other`.
     #[must_use]
     pub fn contains(self, other: Rights) -> bool {
         self.0 & other.0 == other.0
     }
 }
 
-/// The vault key lets a device act for the vault.
+/// A certificate by which a vault's key lets a device act for the vault.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct DeviceCert {
     vault: VaultId,
@@ -294,7 +296,7 @@ impl DeviceCert {
         Ok(cert)
     }
 
-    /// Reads a certificate inside something whose hash already proves that it was checked.
+    /// Decodes a certificate without verifying it. Use this only inside data whose hash proves that it was verified.
     pub(crate) fn decode_signed_elsewhere(bytes: &[u8]) -> Result<Self, DecodeError> {
         let mut decoder = signed_part(bytes, "device certificate")?;
         decoder.version("device certificate", CERT_VERSION)?;
@@ -307,60 +309,63 @@ impl DeviceCert {
         Ok(Self { vault, device, rights, issued_ms, expires_ms, bytes: Bytes::copy_from_slice(bytes) })
     }
 
-    /// The vault it acts for.
+    /// Returns the vault that the device acts for.
     #[must_use]
     pub fn vault(&self) -> VaultId {
         self.vault
     }
 
-    /// The device.
+    /// Returns the certified device.
     #[must_use]
     pub fn device(&self) -> DeviceId {
         self.device
     }
 
-    /// What it may do.
+    /// Returns the device's rights.
     #[must_use]
     pub fn rights(&self) -> Rights {
         self.rights
     }
 
-    /// A *guest's* device number, the only one that its heads may name; `None` for the owner's devices.
+    /// Returns a *guest's* device number, the only one that its heads may name; `None` for the owner's devices.
     ///
-    /// A guest is a device that may not live set. Its number derives from its key, so its heads never replace another
-    /// device's. The owner's devices decide what enters the vault from them.
+    /// A guest is a device without the right to prune. Its number derives from its key, so its heads never replace
+    /// another device's. The owner's devices decide what enters the vault from a guest's heads.
     #[must_use]
     pub fn guest_number(&self) -> Option<u64> {
+        if self.rights.contains(Rights::LIVE_SET) {
+            return None;
+        }
         let [a, b, c, d, e, f, g, h, ..] = self.device.0;
-        (!self.rights.contains(Rights::LIVE_SET)).then_some(u64::from_le_bytes([a, b, c, d, e, f, g, h]))
+        Some(u64::from_le_bytes([a, b, c, d, e, f, g, h]))
     }
 
-    /// When it was issued, milliseconds since 1970.
+    /// Returns the time of issue, in milliseconds since 1970.
     #[must_use]
     pub fn issued_ms(&self) -> u64 {
         self.issued_ms
     }
 
-    /// When it expires, in milliseconds since 1970; 0 is never.
+    /// Returns the time of expiry, in milliseconds since 1970. 0 means never.
     #[must_use]
     pub fn expires_ms(&self) -> u64 {
         self.expires_ms
     }
 
-    /// Whether it has expired at `now_ms`.
+    /// Whether the certificate has expired at `now_ms`.
     #[must_use]
     pub fn expired(&self, now_ms: u64) -> bool {
         self.expires_ms != 0 && now_ms >= self.expires_ms
     }
 
-    /// The signed bytes.
+    /// Returns the signed bytes.
     #[must_use]
     pub fn as_bytes(&self) -> &Bytes {
         &self.bytes
     }
 }
 
-/// The vault key revokes a device's certificate permanently.
+/// A statement by which a vault's key revokes a device's certificate permanently.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Revocation {
     vault: VaultId,
@@ -370,16 +375,16 @@ pub struct Revocation {
 }
 
 impl Revocation {
-    /// Stands for the time in a retirement. Its bytes sort last, so a member table prefers any other revocation.
+    /// The time of issue that marks a retirement. It sorts last, so the member table prefers any other revocation.
     const RETIRED: u64 = u64::MAX;
 
-    /// Revokes a `device` that is no longer needed, and was in the right hands to the end.
+    /// Revokes a `device` that is no longer needed but was never compromised. Its snapshots stay trusted.
     #[must_use]
     pub fn retire(vault: &SecretKey, device: DeviceId) -> Self {
         Self::issue(vault, device, Self::RETIRED)
     }
 
-    /// Whether [`Revocation::retire`] has made it.
+    /// Whether this revocation was made by [`Revocation::retire`].
     #[must_use]
     pub fn is_retirement(&self) -> bool {
         self.issued_ms == Self::RETIRED
@@ -406,19 +411,19 @@ impl Revocation {
         Ok(Self { vault, device, issued_ms, bytes: Bytes::copy_from_slice(bytes) })
     }
 
-    /// The vault.
+    /// Returns the vault whose key has signed.
     #[must_use]
     pub fn vault(&self) -> VaultId {
         self.vault
     }
 
-    /// The device that no longer acts for it.
+    /// Returns the revoked device.
     #[must_use]
     pub fn device(&self) -> DeviceId {
         self.device
     }
 
-    /// The signed bytes.
+    /// Returns the signed bytes.
     #[must_use]
     pub fn as_bytes(&self) -> &Bytes {
         &self.bytes

@@ -1,54 +1,56 @@
-//! Checks a clock against the clocks of other nodes.
+//! Defences against wrong clocks: detecting skew against other nodes, and measuring long periods safely.
 //!
-//! A node's clock dates its history, and ends invites and certificates. A device's clock dates its snapshots.
+//! A node's clock dates its vaults' history and expires invites and certificates, and a device's clock dates its
+//! snapshots. Periods that protect data, such as the deletion grace period, must not end early because a clock jumps.
 
 use std::time::Duration;
 
 use crate::encoding::{DecodeError, Decoder, Encoder};
 use crate::human::Span;
 
-/// A clock further off than this is wrong. Network time is accurate to a second, and latency adds a few more.
+/// The largest skew of a correct clock. Network time is accurate to a second, and latency adds a few more.
 pub const TOLERANCE: Duration = Duration::from_secs(60);
 
-/// Fewest other clocks to compare with. If only two clocks differ, either may be wrong.
+/// The fewest other clocks that a comparison needs. If only two clocks differ, either may be wrong.
 pub const OTHERS: usize = 2;
 
-/// What a node's wrong clock means, for its operator.
+/// The advice for the operator of a node whose clock is wrong.
 pub const ADVICE: &str =
     "set it right. Until then invites, and device tokens with an end, run out too early or too late";
 
-/// The calendar ends a span only if the machine has run for one part in so many of it: 48 minutes a day.
-const LEAST_RUNNING: u32 = 30;
+/// Wall time can end a period only if the machine has run for 1/30 of it, which is 48 minutes a day.
+const MIN_RUNNING_DIVISOR: u32 = 30;
 
-/// A moment by two clocks, from which a span is measured that no wrong clock may cut short.
+/// A moment measured by two clocks. It starts a period that a wrong wall clock must not cut short.
 ///
-/// The running time cannot jump, but stands still while the machine is off. The calendar counts as well, if other
-/// machines have confirmed it at both ends.
+/// The running time cannot jump, but stands still while the machine is off. So the wall clock counts as well, if other
+/// machines have confirmed it at both ends of the period.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Stamp {
-    /// Milliseconds since 1970; `None` unless they are confirmed.
+    /// Milliseconds since 1970; `None` unless other machines have confirmed the wall clock.
     pub wall_ms: Option<u64>,
     /// The machine's total running time, in milliseconds.
     pub running_ms: u64,
 }
 
 impl Stamp {
-    /// Whether so much time has surely passed since this moment.
+    /// Whether `span` has certainly elapsed between this moment and `now`.
     #[must_use]
     pub fn has_lasted(self, span: Duration, now: Self) -> bool {
         let ran = Duration::from_millis(now.running_ms.saturating_sub(self.running_ms));
-        ran >= span / LEAST_RUNNING && self.left(span, now).is_zero()
+        ran >= span / MIN_RUNNING_DIVISOR && self.left(span, now).is_zero()
     }
 
-    /// What remains of the span, if the machine goes on as usual.
+    /// Returns what remains of `span` by the faster of the two clocks.
     #[must_use]
     pub fn left(self, span: Duration, now: Self) -> Duration {
         let passed_ms = now.wall_ms.zip(self.wall_ms).map_or(0, |(now, then)| now.saturating_sub(then));
         span.saturating_sub(Duration::from_millis(passed_ms.max(now.running_ms.saturating_sub(self.running_ms))))
     }
 
-    /// Adds a date that was not confirmed then, and restarts a running time that was lost. A date in the future stays,
-    /// as today's clock may be the wrong one. Returns whether anything has changed.
+    /// Fills in a wall time that was unconfirmed when this stamp was taken, and lowers a running time that exceeds the
+    /// present one because the counter was lost. A wall time in the future is kept, as today's clock may be the wrong
+    /// one. Returns whether anything has changed.
     pub fn mend(&mut self, now: Self) -> bool {
         let before = *self;
         let running_ms = self.running_ms.min(now.running_ms);
@@ -57,29 +59,29 @@ impl Stamp {
         *self != before
     }
 
-    /// Writes it as two u64. A date that is not confirmed is 0.
+    /// Writes the stamp as two u64. An unconfirmed wall time is written as 0.
     pub fn encode(self, encoder: &mut Encoder) {
         encoder.u64(self.wall_ms.unwrap_or(0)).u64(self.running_ms);
     }
 
-    /// Reads [`Stamp::encode`].
+    /// Reads what [`Stamp::encode`] wrote.
     pub fn decode(decoder: &mut Decoder<'_>) -> Result<Self, DecodeError> {
         Ok(Self { wall_ms: Some(decoder.u64("date")?).filter(|ms| *ms > 0), running_ms: decoder.u64("running time")? })
     }
 }
 
-/// Milliseconds by which this clock is ahead of another; negative if it is behind. `here_ms` is the local time when the
-/// answer arrived. The other clock is assumed to have been read halfway through `round_trip`.
+/// Returns the milliseconds by which the local clock is ahead of a remote one; negative if it is behind. `local_ms` is
+/// the time when the reply arrived. The remote clock is assumed to have been read halfway through `round_trip`.
 #[must_use]
-pub fn ahead_of(here_ms: u64, there_ms: u64, round_trip: Duration) -> i64 {
+pub fn ahead_of(local_ms: u64, remote_ms: u64, round_trip: Duration) -> i64 {
     let way = u64::try_from(round_trip.as_millis() / 2).unwrap_or(u64::MAX);
-    let there_ms = there_ms.saturating_add(way);
-    let apart = i64::try_from(here_ms.abs_diff(there_ms)).unwrap_or(i64::MAX);
-    if here_ms < there_ms { -apart } else { apart }
+    let remote_ms = remote_ms.saturating_add(way);
+    let apart = i64::try_from(local_ms.abs_diff(remote_ms)).unwrap_or(i64::MAX);
+    if local_ms < remote_ms { -apart } else { apart }
 }
 
-/// A clock's offset in milliseconds: the median of its offsets from others, so that one wrong clock or liar does not
-/// count. Between two middle values it takes the point nearest to zero. `None` with fewer than [`OTHERS`] offsets.
+/// Returns the median of a clock's offsets from other clocks, in milliseconds, so that one wrong or lying peer has no
+/// effect. Between two middle values, it takes the point nearest to zero. Returns `None` with too few offsets.
 #[must_use]
 pub fn judge(mut ahead_ms: Vec<i64>) -> Option<i64> {
     if ahead_ms.len() < OTHERS {
@@ -100,7 +102,7 @@ pub fn wrong(ahead_ms: Option<i64>) -> Option<String> {
     (off > TOLERANCE).then(|| format!("{} {way}", rough(off)))
 }
 
-/// Rounds a span to its two largest units.
+/// Rounds a duration to its two largest units.
 pub(crate) fn rough(span: Duration) -> Span {
     const MINUTE: u64 = 60;
     let seconds = span.as_secs();
@@ -159,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_is_wrong_is_said_and_roughly() {
+    fn only_a_skew_beyond_the_tolerance_is_described() {
         let said = |ahead_ms| wrong(Some(ahead_ms)).unwrap_or_default();
         assert_eq!(
             (wrong(None), said(0), said(60_000), said(-60_000)),

@@ -1,8 +1,9 @@
-//! A cluster's scheme, and what a change of its machines or members would do. Rules: client/manual/every-day/shares.md.
+//! A model of the cluster's nodes, members and usage, which decides the erasure scheme for new data.
 //!
-//! Each node signs a vote, and the median vote is in force (`record`). A node changes its vote only if that stops
-//! nobody's backups (`moves`). A preview applies the same functions to the changed cluster (`change`), and `advice` has
-//! what a person is offered. All of it is pure.
+//! Each node signs a vote on the scheme, and the median vote is in force (`voting`). A node changes its vote only if
+//! that stops nobody's backups (`transitions`). `preview` applies the same rules to a hypothetical change, and `advice`
+//! finds the schemes that a person is offered. A *member* is a person, identified by the zone of their nodes; a *share*
+//! is how much a member may store. The rules for users are in client/manual/every-day/shares.md.
 
 mod advice;
 mod change;
@@ -26,50 +27,59 @@ use crate::shares::{self, BOOKS_READ, CREDIT, Disk, Disks, Draft};
 use crate::stripe::Scheme;
 use crate::wire::{Books, StatusReply};
 
-/// The machines and members of a cluster, and its scheme.
+/// A snapshot of a cluster's nodes, members and scheme. It can be cloned and changed to try out alternatives.
 #[derive(Debug, Clone)]
 pub struct Club {
+    /// The current scheme and reserve.
     decision: Decision,
-    /// The ring that the decision holds for, and what held before that ring.
+    /// A hash of the ring that the decision applies to.
     ring_hash: u64,
+    /// The decision for the previous ring.
     former: Option<RingDecision>,
-    /// The nodes' votes decide. If not, the planner does at each change.
+    /// Whether the nodes' votes decide the scheme. If not, the planner does at each change.
     is_recorded: bool,
+    /// The scheme that a person has last chosen.
     choice: Option<SchemeChoice>,
-    /// It has never had a second machine.
+    /// Whether the cluster has never had a second node.
     is_founding: bool,
+    /// Whether shares are enforced.
     has_shares: bool,
+    /// The disks that count for shares, including those of lost nodes.
     disks: Vec<Disk>,
-    /// Those on the ring.
-    machines: BTreeMap<NodeId, ClubMachine>,
+    /// The nodes on the ring.
+    machines: BTreeMap<NodeId, ModelNode>,
+    /// What each member stores and has earned.
     members: Vec<Draft>,
-    /// What the members take is known. If not, a move must suit full shares.
+    /// Whether the members' usage is known. If not, a change of scheme must assume that all shares are full.
     has_books: bool,
-    /// The part of its usable space that each member has earned, by its zone.
+    /// The fraction of their usable space that each member has earned as a share, by zone.
     merits: BTreeMap<String, f64>,
 }
 
+/// What the model needs of a node on the ring, besides its disk.
 #[derive(Debug, Clone, Default)]
-struct ClubMachine {
-    /// It is being vetted, and the others can do without it.
+struct ModelNode {
+    /// Whether the node is not vetted yet, while enough others are.
     is_new: bool,
-    /// Bytes of shards.
+    /// The bytes of shards that the node holds.
     held: u64,
     is_full: bool,
+    /// Whether the node cannot be dialled from outside its LAN.
     is_hidden: bool,
+    /// Whether the node can invite.
     invites: bool,
-    /// The ring that its last vote was for.
+    /// The hash of the ring that the node's last vote was for.
     voted_on: Option<u64>,
 }
 
 impl Club {
-    /// The cluster as far as its table tells, for somebody who has known the `aged` machines for long.
+    /// Builds the model from the member table alone. `aged` has the nodes that the caller has known for long enough.
     #[must_use]
     pub fn of(table: &MemberTable, aged: &Aged) -> Self {
         let has_vetted_nodes = aged.vetted_nodes(table).is_some();
         let machine = |record: &SignedRecord| {
             let node = record.node();
-            let machine = ClubMachine {
+            let machine = ModelNode {
                 is_new: has_vetted_nodes && !aged.vets(table, &node),
                 held: record.used(),
                 is_full: record.full,
@@ -80,7 +90,7 @@ impl Club {
             };
             (node, machine)
         };
-        let mut club = Self {
+        let mut model = Self {
             decision: copies(1).into(),
             ring_hash: 0,
             former: None,
@@ -94,32 +104,39 @@ impl Club {
             has_books: !table.has_shares(),
             merits: BTreeMap::new(),
         };
-        club.members = shares::drafts(table, &club.disks(), &[]);
-        club.ring_hash = club.hash_of_ring();
-        if let Some(vote) = club.median_vote(table) {
-            club.decision = vote.present.decision;
-            club.former = vote.former;
-            club.is_recorded = true;
+
+        model.members = shares::drafts(table, &model.disks(), &[]);
+        model.ring_hash = model.hash_of_ring();
+        if let Some(vote) = model.median_vote(table) {
+            model.decision = vote.present.decision;
+            model.former = vote.former;
+            model.is_recorded = true;
         }
-        club.follow_machines();
-        club
+        model.follow_machines();
+        model
     }
 
-    /// Adds what the members take and have earned.
+    /// Adds what the members store and have earned, from the nodes' usage reports.
     #[must_use]
-    pub fn with_books<'a>(mut self, table: &MemberTable, books: impl IntoIterator<Item = (NodeId, &'a Books)>) -> Self {
-        let books = Vec::from_iter(books.into_iter().take(BOOKS_READ));
+    pub fn with_books<'a>(
+        mut self,
+        table: &MemberTable,
+        reports: impl IntoIterator<Item = (NodeId, &'a Books)>,
+    ) -> Self {
+        let reports = Vec::from_iter(reports.into_iter().take(BOOKS_READ));
         let disks = self.disks();
         let contributions = disks.contributions();
-        self.members = shares::drafts(table, &disks, &books);
-        let heard = shares::held(&books);
-        for (node, held) in &heard {
+        self.members = shares::drafts(table, &disks, &reports);
+
+        let reported = shares::held(&reports);
+        for (node, held) in &reported {
             self.machines.entry(*node).and_modify(|machine| machine.held = *held);
         }
-        // A machine with more than all the others has single copies, which only its own books show.
+        // A node that holds more than all others together has data without a second copy. Only its own report shows
+        // that.
         let half = self.held() / 2.0;
-        let hides_data = self.machines.iter().any(|(node, it)| !heard.contains_key(node) && it.held as f64 > half);
-        self.has_books |= !books.is_empty() && !hides_data;
+        let hides_data = self.machines.iter().any(|(node, it)| !reported.contains_key(node) && it.held as f64 > half);
+        self.has_books |= !reports.is_empty() && !hides_data;
         for member in &self.members {
             let Some((zone, own)) = member.zone.as_deref().and_then(|zone| contributions.get_key_value(zone)) else {
                 continue;
@@ -130,93 +147,98 @@ impl Club {
         self
     }
 
-    /// The same from the nodes' reports, which also say who has the cluster's key.
+    /// Adds the nodes' status replies. Besides the usage reports, they show which nodes are full or have the cluster
+    /// key.
     #[must_use]
     pub fn with_reports<'a>(
         mut self,
         table: &MemberTable,
-        reports: impl IntoIterator<Item = (NodeId, &'a StatusReply)>,
+        replies: impl IntoIterator<Item = (NodeId, &'a StatusReply)>,
     ) -> Self {
-        let mut books = Vec::new();
-        for (node, report) in reports {
-            books.extend(report.books.as_ref().map(|books| (node, books)));
+        let mut reports = Vec::new();
+        for (node, report) in replies {
+            reports.extend(report.books.as_ref().map(|usage| (node, usage)));
             if let Some(machine) = self.machines.get_mut(&node) {
                 machine.invites |= report.governs;
                 machine.held = report.used;
                 machine.is_full = report.full;
             }
         }
-        self.with_books(table, books)
+        self.with_books(table, reports)
     }
 
-    /// The scheme for new data.
+    /// Returns the scheme for new data.
     #[must_use]
     pub fn scheme(&self) -> Scheme {
         self.decision.scheme
     }
 
-    /// The scheme that new stripes name. On two machines they name a third copy, so that repair can add it later.
+    /// Returns the scheme for new stripe headers. With two nodes it names a third copy, so that repair can add it
+    /// later.
     #[must_use]
     pub fn signed_scheme(&self) -> Scheme {
         if self.machines.len() == 2 && self.decision.reserve == Reserve::ForThree { copies(3) } else { self.scheme() }
     }
 
-    /// The scheme by which a put places a stripe that names this one.
+    /// Returns the scheme by which a put places a stripe whose header names `signed`.
     #[must_use]
     pub fn placed_as(&self, signed: Scheme) -> Scheme {
         if signed == self.signed_scheme() { self.scheme() } else { signed }
     }
 
-    /// What the shares are worked out from.
+    /// Returns the usable space of each disk, from which the shares are computed.
     #[must_use]
     pub fn disks(&self) -> Disks {
-        // Repair adds third copies as soon as a third machine runs. The vote on that machine may take weeks.
+        // Repair adds third copies as soon as a third node runs, but the vote on that node may take weeks.
         let is_undecided = self.decision.reserve == Reserve::ForThree && self.machines.len() > 2;
         self.disks_for(if is_undecided { self.scheme().into() } else { self.decision })
     }
 
-    /// The number of vetted machines, if some others are new and these can do without them.
+    /// Returns the number of vetted nodes, if some nodes are unvetted and enough are vetted to do without them.
     #[must_use]
     pub fn vetted_nodes(&self) -> Option<usize> {
-        Some(self.machines.values().filter(|machine| !machine.is_new).count()).filter(|all| *all < self.machines.len())
+        let vetted = self.machines.values().filter(|machine| !machine.is_new).count();
+        (vetted < self.machines.len()).then_some(vetted)
     }
 
-    /// The bytes of shards that a vault's member can count on without borrowing, once its data is spread evenly.
+    /// Returns the bytes of shards that a vault's member can store without borrowing, once their data is spread evenly.
     ///
-    /// Its account leaves bytes out while a few nodes report far more than the others. After a recode, those count too.
+    /// The member's account ignores some bytes while a few nodes report far more than the others. After a recode those
+    /// bytes count, so they are subtracted here.
     #[must_use]
     pub fn lasting_share(&self, vault: &VaultId) -> u64 {
-        let foreseen = self.foresee(&[]).members.into_iter().find(|member| member.vaults.contains(vault));
-        let files = foreseen.and_then(|member| member.room_before).unwrap_or(0);
+        let previewed = self.foresee(&[]).members.into_iter().find(|member| member.vaults.contains(vault));
+        let files = previewed.and_then(|member| member.room_before).unwrap_or(0);
         let share = (files / self.scheme().k() as u64).saturating_mul(self.scheme().n() as u64);
         let member = self.members.iter().find(|member| member.account.vaults.contains(vault));
         let uncounted = member.map_or(0, |it| (it.reported() as u64).saturating_sub(it.account.taken_bytes));
         share.saturating_sub(uncounted)
     }
 
-    /// The machines that can invite.
+    /// Returns the nodes that can invite.
     pub fn inviters(&self) -> impl Iterator<Item = NodeId> + '_ {
         self.machines.iter().filter(|(_, machine)| machine.invites).map(|(node, _)| *node)
     }
 
-    /// Whether some machine may be dialled from outside.
+    /// Whether some node may be reachable from outside its LAN.
     #[must_use]
     pub fn has_way_in(&self) -> bool {
         self.machines.values().any(|machine| !machine.is_hidden)
     }
 
+    /// Returns the usable space under a decision, of which the reserve keeps a part free.
     fn disks_for(&self, decision: Decision) -> Disks {
         let part = match (decision.reserve, self.machines.len()) {
             (Reserve::ForTwo, 1) if self.is_founding => 1.0 / 2.0,
             (Reserve::ForThree, 1) if self.is_founding => 1.0 / 3.0,
             (Reserve::ForThree | Reserve::Kept, 2..) => 2.0 / 3.0,
-            // The survivor of two keeps no room: both members must go on there.
+            // The survivor of two nodes keeps no reserve, because both members must continue to back up there.
             _ => 1.0,
         };
         Disks::new(self.disks.clone(), decision.scheme, part)
     }
 
-    fn ring(&self) -> impl Iterator<Item = (&Disk, &ClubMachine)> {
+    fn ring(&self) -> impl Iterator<Item = (&Disk, &ModelNode)> {
         self.disks.iter().filter_map(|disk| Some((disk, self.machines.get(&disk.node)?)))
     }
 
@@ -224,41 +246,42 @@ impl Club {
         Planner::new(self.ring().map(|(disk, _)| disk.machine.clone()))
     }
 
-    /// The cluster without the machines that are being vetted. A thief may have made their disks up.
+    /// Returns the cluster without its unvetted nodes, whose disks a thief may have made up.
     fn vetted(&self) -> Self {
-        let mut club = self.clone();
-        let new = BTreeSet::from_iter(club.machines.extract_if(.., |_, it| it.is_new).map(|(node, _)| node));
-        club.disks.retain(|disk| !new.contains(&disk.node));
-        club
+        let mut model = self.clone();
+        let new = BTreeSet::from_iter(model.machines.extract_if(.., |_, it| it.is_new).map(|(node, _)| node));
+        model.disks.retain(|disk| !new.contains(&disk.node));
+        model
     }
 
-    /// The part of its usable space that a member has earned.
+    /// Returns the fraction of their usable space that a member has earned.
     fn merit(&self, zone: &str) -> f64 {
         self.merits.get(zone).copied().unwrap_or(CREDIT)
     }
 
-    /// The bytes of shards that a member's machines are good for if they serve well.
+    /// Returns a member's share in bytes of shards, assuming that their nodes serve reliably.
     fn whole_share(&self, zone: &str) -> f64 {
         let disks = self.disks();
         disks.contributions().get(zone).map_or(0.0, |own| disks.share(*own, CREDIT * own.usable))
     }
 
-    /// The bytes of shards that each member may take without borrowing, for good.
+    /// Returns the bytes of shards that each member may store in the long run, without borrowing.
     fn limits(&self, decision: Decision) -> Vec<f64> {
         self.limits_above(decision, |_| 0.0)
     }
 
-    /// The same while a member may count as having earned more than its machines do, as that falls slowly.
+    /// Returns the limits right after a change. They may be higher, because what a member has earned falls only slowly.
     fn limits_at_first(&self) -> Vec<f64> {
         self.limits_above(self.decision, |member| member.earned.unwrap_or(0.0))
     }
 
+    /// Returns each member's limit, where each counts as having earned at least `least_earned`.
     fn limits_above(&self, decision: Decision, least_earned: fn(&Draft) -> f64) -> Vec<f64> {
         let disks = self.disks_for(decision);
         let contributions = disks.contributions();
         let mut members = self.members.clone();
         for member in &mut members {
-            // A member whose machines are all lost has only what it has earned so far.
+            // A member whose nodes are all lost has only what they have earned so far.
             let own = member.zone.as_deref().and_then(|zone| contributions.get_key_value(zone));
             if let Some((zone, own)) = own.filter(|(_, own)| own.usable > 0.0) {
                 member.earned = Some(least_earned(member).max(own.usable * self.merit(zone)));
@@ -273,12 +296,13 @@ impl Club {
         members.iter().zip(shares::shares(&disks, &members)).map(limit).collect()
     }
 
+    /// Returns the bytes of shards on all nodes.
     fn held(&self) -> f64 {
         self.machines.values().map(|machine| machine.held as f64).sum()
     }
 }
 
-/// Bytes stored for each byte of files.
+/// Returns the bytes that a scheme stores for each byte of files.
 fn overhead(scheme: Scheme) -> f64 {
     scheme.n() as f64 / scheme.k() as f64
 }

@@ -13,12 +13,12 @@ use std::sync::Arc;
 use crate::stripe::{SHARDS_LIMIT, Scheme};
 use crate::sync::Mutex;
 pub use kernel::Level;
-use plan::Planner;
+use plan::MatrixCache;
 
-/// Most codecs cached. A cluster uses few schemes, and the crate's own cache makes each cost up to 4 MiB.
+/// The most cached codecs. A cluster uses few schemes, and the library's own cache makes each cost up to 4 MiB.
 const CODECS_LIMIT: usize = 8;
 
-static CODECS: Mutex<BTreeMap<(Level, Scheme), Arc<Planner>>> = Mutex::new(BTreeMap::new());
+static CODECS: Mutex<BTreeMap<(Level, Scheme), Arc<MatrixCache>>> = Mutex::new(BTreeMap::new());
 
 /// Why shards could not be coded. The outputs are then invalid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -75,7 +75,7 @@ pub enum CodecError {
 #[derive(Clone)]
 pub struct Codec {
     scheme: Scheme,
-    planner: Arc<Planner>,
+    matrices: Arc<MatrixCache>,
 }
 
 impl Codec {
@@ -89,15 +89,15 @@ impl Codec {
     #[must_use]
     pub fn at(scheme: Scheme, level: Level) -> Codec {
         let mut codecs = CODECS.lock();
-        if let Some(planner) = codecs.get(&(level, scheme)) {
-            return Codec { scheme, planner: planner.clone() };
+        if let Some(matrices) = codecs.get(&(level, scheme)) {
+            return Codec { scheme, matrices: matrices.clone() };
         }
         if codecs.len() >= CODECS_LIMIT {
             codecs.pop_first();
         }
-        let planner = Arc::new(Planner::new(scheme, level));
-        codecs.insert((level, scheme), planner.clone());
-        Codec { scheme, planner }
+        let matrices = Arc::new(MatrixCache::new(scheme, level));
+        codecs.insert((level, scheme), matrices.clone());
+        Codec { scheme, matrices }
     }
 
     /// Writes the m parity shards of `data` into `parity`. Both hold consecutive shards of equal length.
@@ -105,14 +105,14 @@ impl Codec {
         self.encode_stepwise(data, parity, usize::MAX, |_, _| {})
     }
 
-    /// Like [`encode`](Self::encode), but `step` bytes (at least one) of each shard at a time. After each step `seen`
+    /// Like [`encode`](Self::encode), but `step` bytes (at least one) of each shard at a time. After each step `visit`
     /// gets every shard's index and those bytes, while they are still in the CPU cache.
     pub fn encode_stepwise(
         &self,
         data: &[u8],
         parity: &mut [u8],
         step: usize,
-        mut seen: impl FnMut(usize, &[u8]),
+        mut visit: impl FnMut(usize, &[u8]),
     ) -> Result<(), CodecError> {
         let k = self.scheme.k();
         let m = self.scheme.m();
@@ -132,9 +132,9 @@ impl Codec {
         for _ in 0..shard_len.div_ceil(step) {
             let inputs: Vec<&[u8]> = inputs.iter_mut().filter_map(Iterator::next).collect();
             let mut outputs: Vec<&mut [u8]> = outputs.iter_mut().filter_map(Iterator::next).collect();
-            self.planner.parity_rows().combine(&inputs, &mut outputs);
-            let pieces = inputs.iter().copied().chain(outputs.iter().map(|output| &output[..]));
-            pieces.enumerate().for_each(|(index, piece)| seen(index, piece));
+            self.matrices.parity_rows().combine(&inputs, &mut outputs);
+            let parts = inputs.iter().copied().chain(outputs.iter().map(|output| &output[..]));
+            parts.enumerate().for_each(|(index, part)| visit(index, part));
         }
         Ok(())
     }
@@ -146,8 +146,8 @@ impl Codec {
     pub fn rebuild(&self, present: &[(usize, &[u8])], wanted: &[usize]) -> Result<Vec<Vec<u8>>, CodecError> {
         let len = present.first().map_or(0, |(_, bytes)| bytes.len());
         let mut rebuilt: Vec<Vec<u8>> = wanted.iter().map(|_| vec![0; len]).collect();
-        let mut room: Vec<&mut [u8]> = rebuilt.iter_mut().map(Vec::as_mut_slice).collect();
-        self.rebuild_into(present, wanted, &mut room)?;
+        let mut buffers: Vec<&mut [u8]> = rebuilt.iter_mut().map(Vec::as_mut_slice).collect();
+        self.rebuild_into(present, wanted, &mut buffers)?;
         Ok(rebuilt)
     }
 
@@ -156,7 +156,7 @@ impl Codec {
         &self,
         present: &[(usize, &[u8])],
         wanted: &[usize],
-        room: &mut [&mut [u8]],
+        buffers: &mut [&mut [u8]],
     ) -> Result<(), CodecError> {
         let k = self.scheme.k();
         let n = self.scheme.n();
@@ -176,15 +176,15 @@ impl Codec {
         }
         let mut asked = [false; SHARDS_LIMIT];
         for &index in wanted {
-            let seen = asked[..n].get_mut(index).ok_or(CodecError::OutOfRange { index, n })?;
-            if std::mem::replace(seen, true) {
+            let visit = asked[..n].get_mut(index).ok_or(CodecError::OutOfRange { index, n })?;
+            if std::mem::replace(visit, true) {
                 return Err(CodecError::Duplicate(index));
             }
         }
-        if room.len() != wanted.len() {
-            return Err(CodecError::Room { found: room.len(), needed: wanted.len() });
+        if buffers.len() != wanted.len() {
+            return Err(CodecError::Room { found: buffers.len(), needed: wanted.len() });
         }
-        if let Some(buffer) = room.iter().find(|buffer| buffer.len() != len) {
+        if let Some(buffer) = buffers.iter().find(|buffer| buffer.len() != len) {
             return Err(CodecError::Unequal(len, buffer.len()));
         }
 
@@ -192,7 +192,7 @@ impl Codec {
             shards.iter().enumerate().filter_map(|(index, shard)| Some((index, (*shard)?))).take(k).unzip();
         let mut missing = Vec::new();
         let mut outputs = Vec::new();
-        for (&index, buffer) in wanted.iter().zip(room) {
+        for (&index, buffer) in wanted.iter().zip(buffers) {
             match shards[index] {
                 Some(shard) => buffer.copy_from_slice(shard),
                 None => {
@@ -202,7 +202,7 @@ impl Codec {
             }
         }
         if !missing.is_empty() {
-            self.planner.rows(&used, &missing).combine(&inputs, &mut outputs);
+            self.matrices.rows(&used, &missing).combine(&inputs, &mut outputs);
         }
         Ok(())
     }

@@ -1,7 +1,7 @@
-//! Statements by which the cluster's key lets a member invite, and takes that right back.
+//! Delegations: statements by which the cluster key lets a node invite others, or takes that right back.
 //!
-//! Such a member is a *delegate*. It signs certificates with its node key, and puts its delegation into each. No date
-//! plays a part, because a dismissed delegate could write any. Layout: FORMAT.md, "Mandates".
+//! Such a node is a *delegate*. It signs certificates with its node key, and embeds its delegation in each. Validity
+//! never depends on a date, because a dismissed delegate could write any. Layout: FORMAT.md, "Delegations".
 
 use bytes::Bytes;
 
@@ -10,17 +10,17 @@ use crate::id::{ClusterId, NodeId};
 use crate::key::{Context, SecretKey};
 use crate::signed::{check, seal, signed_part};
 
-/// Newest format version of a delegation.
+/// The newest format version of a delegation.
 pub const DELEGATION_VERSION: u16 = 1;
 
-/// What a delegation says of its node.
+/// What a delegation states about its node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Says {
-    /// It may admit nodes and vaults.
+    /// The node may admit nodes and vaults.
     Invites = 1,
-    /// It may not any more. Its certificates are void.
+    /// The node may no longer admit any. The certificates that it has signed are void.
     Dismissed = 2,
-    /// A delegate has admitted it, and it stays whatever becomes of that delegate.
+    /// The node was admitted by a delegate, and stays a member even if that delegate is dismissed.
     Endorsed = 3,
 }
 
@@ -35,7 +35,7 @@ pub struct Delegation {
 }
 
 impl Delegation {
-    /// Makes a delegation. `number` is that of the node's last one plus one.
+    /// Signs a delegation. `number` must be one more than that of the node's previous delegation.
     #[must_use]
     pub fn issue(cluster: &SecretKey, node: NodeId, number: u64, says: Says) -> Self {
         let cluster_id = ClusterId::from(cluster.public());
@@ -62,37 +62,37 @@ impl Delegation {
         Ok(Self { cluster, node, number, says, bytes: Bytes::copy_from_slice(bytes) })
     }
 
-    /// The cluster whose key has signed.
+    /// Returns the cluster whose key has signed.
     #[must_use]
     pub fn cluster(&self) -> ClusterId {
         self.cluster
     }
 
-    /// The node that it is about.
+    /// Returns the node that the delegation is about.
     #[must_use]
     pub fn node(&self) -> NodeId {
         self.node
     }
 
-    /// What it says.
+    /// Returns what the delegation states.
     #[must_use]
     pub fn says(&self) -> Says {
         self.says
     }
 
-    /// Its number. The highest wins.
+    /// Returns the sequence number. The highest wins.
     #[must_use]
     pub fn number(&self) -> u64 {
         self.number
     }
 
-    /// The signed bytes.
+    /// Returns the signed bytes.
     #[must_use]
     pub fn as_bytes(&self) -> &Bytes {
         &self.bytes
     }
 
-    /// The delegation with the greater rank wins. With equal numbers that is the dismissal.
+    /// Orders the delegations of one node: the greater rank wins. With equal numbers, a dismissal wins.
     pub(crate) fn rank(&self) -> (u64, Says) {
         (self.number, self.says)
     }

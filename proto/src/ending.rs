@@ -1,8 +1,8 @@
-//! Statements by which the cluster's key ends a vault, or reinstates it.
+//! Statements by which the cluster key ends a vault, which closes it for good, or reinstates it.
 //!
 //! An ended vault is read-only. Each node counts its own running time since it received the statement, and moves the
-//! vault's shards to its trash after [`READ_ONLY`]. Dates play no part. The newest statement about a vault wins.
-//! Layout: FORMAT.md, "Endings".
+//! vault's shards to its trash after [`READ_ONLY`]; wall clocks play no part. The statements travel in the member
+//! table, where the newest one about a vault wins. Layout: FORMAT.md, "Endings".
 
 use std::time::Duration;
 
@@ -13,13 +13,13 @@ use crate::id::{ClusterId, VaultId};
 use crate::key::{Context, SecretKey};
 use crate::signed::{check, seal, signed_part};
 
-/// Newest format version of such a statement.
+/// The newest format version of these statements.
 pub const ENDING_VERSION: u16 = 1;
 
 /// How long a node keeps the shards of an ended vault, in its own running time: 90 days.
 pub const READ_ONLY: Duration = Duration::from_secs(90 * 86_400);
 
-/// A statement that a vault ends, or that it stays.
+/// A signed statement that a vault is ended, or that it is reinstated.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Ending {
     cluster: ClusterId,
@@ -31,7 +31,7 @@ pub struct Ending {
 }
 
 impl Ending {
-    /// States that `vault` ends or, if `ends` is false, that it stays. `number` is the previous statement's plus one.
+    /// States that `vault` is ended or, if `ends` is false, reinstated. `number` is the previous statement's plus one.
     #[must_use]
     pub fn issue(cluster: &SecretKey, vault: VaultId, number: u64, ends: bool, issued_ms: u64) -> Self {
         let cluster_id = ClusterId::from(cluster.public());
@@ -65,43 +65,43 @@ impl Ending {
         Ok(Self { cluster, vault, number, ends, issued_ms, bytes: Bytes::copy_from_slice(bytes) })
     }
 
-    /// The cluster whose key has signed.
+    /// Returns the cluster whose key has signed.
     #[must_use]
     pub fn cluster(&self) -> ClusterId {
         self.cluster
     }
 
-    /// The vault that it is about.
+    /// Returns the vault that the statement is about.
     #[must_use]
     pub fn vault(&self) -> VaultId {
         self.vault
     }
 
-    /// Its number. The statement with the highest number wins.
+    /// Returns the sequence number. The highest wins.
     #[must_use]
     pub fn number(&self) -> u64 {
         self.number
     }
 
-    /// Whether the vault ends or stays.
+    /// Whether the statement ends the vault, rather than reinstating it.
     #[must_use]
     pub fn ends(&self) -> bool {
         self.ends
     }
 
-    /// When it was issued, in milliseconds since 1970. Informational only.
+    /// Returns the time of issue, in milliseconds since 1970. It is only informational.
     #[must_use]
     pub fn issued_ms(&self) -> u64 {
         self.issued_ms
     }
 
-    /// The signed bytes.
+    /// Returns the signed bytes.
     #[must_use]
     pub fn as_bytes(&self) -> &Bytes {
         &self.bytes
     }
 
-    /// The statement with the greater rank wins. With equal numbers the vault stays.
+    /// Orders the statements about one vault: the greater rank wins. With equal numbers, a reinstatement wins.
     pub(crate) fn rank(&self) -> (u64, bool, &[u8]) {
         (self.number, !self.ends, &self.bytes)
     }

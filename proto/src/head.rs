@@ -1,8 +1,8 @@
-//! Heads: device-signed pointers to a vault's state, and the rule by which they win over each other.
+//! Heads: a device's signed pointers to a state of its vault, and the rule that decides which heads supersede others.
 //!
-//! A head dominates another when its version vector does. Heads that do not dominate each other are concurrent. All
-//! maximal heads are kept, and a client merges their commits. A guest's head ([`DeviceCert::guest_number`]) dominates
-//! only that guest's heads. Layout: FORMAT.md, "Heads".
+//! A head *dominates* another if its version vector does. Heads that do not dominate each other are concurrent: head
+//! replicas keep all of them, and a client merges their commits. The head of a guest, a device that may not prune,
+//! dominates only that guest's earlier heads. Layout: FORMAT.md, "Heads".
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -12,10 +12,10 @@ use crate::encoding::{DecodeError, Decoder, Encoder};
 use crate::id::{ClusterId, Digest, HeadId, VaultId};
 use crate::key::{Context, SIGNATURE_LEN, SecretKey};
 
-/// Newest format version of a head.
+/// The newest format version of a head.
 pub const HEAD_VERSION: u16 = 1;
 
-/// Most entries of a version vector: one per device number that ever wrote.
+/// The most entries in a version vector. It has one for each device number that ever wrote.
 pub const VECTOR_LIMIT: usize = 4096;
 
 /// A reserved device number. Its counter is the number of head losses that the vault's owner has accepted. Every head
@@ -25,33 +25,33 @@ pub const LOSSES: u64 = 0;
 /// Another reserved device number. Its counter is the number of prunes that have given up lost files or snapshots.
 pub const GIVEN_UP: u64 = u64::MAX;
 
-/// Longest root, in bytes. The root leads a client to the commit, and is opaque to nodes.
+/// The longest root, in bytes. The root leads a client to the commit, and is opaque to nodes.
 pub const ROOT_LIMIT: usize = 512;
 
-/// Longest head, in bytes.
+/// The longest head, in bytes.
 pub const HEAD_LIMIT: usize = 128 << 10;
 
-/// Most concurrent heads that a replica takes from writers; more means that nobody merges.
+/// The most concurrent heads that a replica accepts from writers. Reaching it means that nobody merges.
 pub const CONCURRENT_LIMIT: usize = 64;
 
-/// Most bytes of concurrent heads that a replica takes from writers.
+/// The most bytes of concurrent heads that a replica accepts from writers.
 pub const CONCURRENT_BYTES: usize = 3 << 19;
 
-/// How much a set of heads may grow.
+/// The size to which a set of heads may grow.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SetLimit {
-    /// Most heads.
+    /// The most heads.
     pub heads: usize,
-    /// Most bytes of all heads together.
+    /// The most bytes of all heads together.
     pub bytes: usize,
 }
 
 impl SetLimit {
-    /// For heads from writers.
+    /// The limit for heads from writers.
     pub const WRITTEN: SetLimit = SetLimit { heads: CONCURRENT_LIMIT, bytes: CONCURRENT_BYTES };
 
-    /// For heads from other replicas, which may each have accepted different ones. The whole set still fits into one
-    /// message, with room for the replica lists.
+    /// The limit for heads from other replicas, which may each have accepted different ones. The whole set still fits
+    /// into one message, together with the replica lists.
     pub const LEARNED: SetLimit = SetLimit { heads: 2 * CONCURRENT_LIMIT, bytes: 2 * CONCURRENT_BYTES };
 
     /// No limit, for sets that peers cannot fill.
@@ -79,7 +79,7 @@ pub enum Causality {
 }
 
 impl VersionVector {
-    /// The counter of a device number; 0 if it never wrote.
+    /// Returns the counter of a device number; 0 if that device never wrote.
     #[must_use]
     pub fn get(&self, device_number: u64) -> u64 {
         self.0.get(&device_number).copied().unwrap_or(0)
@@ -90,7 +90,7 @@ impl VersionVector {
         self.0.insert(device_number, counter);
     }
 
-    /// The entries in order of device number.
+    /// Returns the pairs of device number and counter, ordered by device number.
     pub fn entries(&self) -> impl Iterator<Item = (u64, u64)> + '_ {
         self.0.iter().map(|(&number, &counter)| (number, counter))
     }
@@ -142,13 +142,13 @@ impl VersionVector {
 /// The record that a device signs to publish a new state of its vault.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Head {
-    /// The cluster that it is for: a head is void elsewhere.
+    /// The cluster that the head is for. It is invalid in any other.
     pub cluster: ClusterId,
-    /// The writer.
+    /// The writer's certificate.
     pub device: DeviceCert,
     /// The commits that this state includes.
     pub vector: VersionVector,
-    /// The newest live set that the writer follows.
+    /// The number of the newest live set that the writer follows.
     pub live_set: u64,
     /// That live set's hash; zero at live set 0.
     pub live_set_hash: Digest,
@@ -178,10 +178,8 @@ impl Head {
         let id = HeadId(*blake3::hash(&bytes).as_bytes());
         SignedHead { head: self, bytes, id }
     }
-}
 
-impl Head {
-    /// Whether a guest wrote it: a device that may neither remove nor live set.
+    /// Whether the writer is a guest: a device that may neither remove snapshots nor publish live sets.
     #[must_use]
     pub fn is_guests(&self) -> bool {
         self.device.guest_number().is_some()
@@ -220,19 +218,19 @@ impl SignedHead {
         Ok(Self { head: Head { cluster, device, vector, live_set, live_set_hash, created_ms, root }, bytes, id })
     }
 
-    /// The head's id: BLAKE3 of its bytes.
+    /// Returns the head's id, which is the BLAKE3 hash of its bytes.
     #[must_use]
     pub fn id(&self) -> HeadId {
         self.id
     }
 
-    /// The vault.
+    /// Returns the vault that the head belongs to.
     #[must_use]
     pub fn vault(&self) -> VaultId {
         self.head.device.vault()
     }
 
-    /// The signed bytes.
+    /// Returns the signed bytes.
     #[must_use]
     pub fn bytes(&self) -> &bytes::Bytes {
         &self.bytes
@@ -264,20 +262,20 @@ impl fmt::Debug for SignedHead {
     }
 }
 
-/// What became of a head offered to a set.
+/// The outcome of offering a head to a `HeadSet`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Offered {
-    /// It is maximal, and was not here before.
+    /// The head is maximal, and was added.
     New,
-    /// The set already has it.
+    /// The set already has the head.
     Known,
-    /// A head in the set dominates it.
+    /// A head in the set dominates the offered one.
     Dominated,
-    /// It is maximal, but the set would grow beyond its limit: nothing was changed.
+    /// The head is maximal, but the set would exceed its limit. Nothing was changed.
     NoRoom,
 }
 
-/// The maximal heads among all that were offered. Heads of equal vectors but different bytes are concurrent.
+/// The maximal heads: those that no other offered head dominates. Equal vectors with different bytes are concurrent.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct HeadSet(BTreeMap<HeadId, SignedHead>);
 
@@ -296,35 +294,43 @@ impl HeadSet {
         if self.0.values().any(|held| head.compare(held) == Causality::Before) {
             return Offered::Dominated;
         }
-        let kept = self.0.values().filter(|held| head.compare(held) != Causality::After);
-        let (heads, bytes) =
-            kept.fold((1, head.bytes.len()), |(heads, bytes), held| (heads + 1, bytes + held.bytes.len()));
-        if (heads > limit.heads && heads > self.len()) || (bytes > limit.bytes && bytes > self.bytes()) {
+
+        let mut heads = 1;
+        let mut bytes = head.bytes.len();
+        for kept in self.0.values().filter(|held| head.compare(held) != Causality::After) {
+            heads += 1;
+            bytes += kept.bytes.len();
+        }
+        let has_too_many = heads > limit.heads && heads > self.len();
+        let is_too_large = bytes > limit.bytes && bytes > self.bytes();
+        if has_too_many || is_too_large {
             return Offered::NoRoom;
         }
+
+        // The head fits, and replaces those that it dominates.
         self.0.retain(|_, held| head.compare(held) != Causality::After);
         self.0.insert(head.id, head);
         Offered::New
     }
 
-    /// The maximal heads, by id.
+    /// Returns the heads, ordered by id.
     pub fn iter(&self) -> impl Iterator<Item = &SignedHead> {
         self.0.values()
     }
 
-    /// Whether `head` is held as maximal.
+    /// Whether the set has the head with this id.
     #[must_use]
     pub fn contains(&self, head: &HeadId) -> bool {
         self.0.contains_key(head)
     }
 
-    /// How many concurrent heads there are.
+    /// Returns the number of concurrent heads.
     #[must_use]
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
-    /// Bytes of all heads together.
+    /// Returns the total length of the heads, in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.iter().map(|head| head.bytes.len()).sum()
@@ -336,21 +342,23 @@ impl HeadSet {
         self.0.is_empty()
     }
 
-    /// The newest live set that a head in the set names, ignoring guests' heads.
+    /// Returns the number of the newest live set that a head names, ignoring guests' heads.
     #[must_use]
     pub fn live_set(&self) -> u64 {
         self.iter().filter(|head| !head.is_guests()).map(|head| head.live_set).max().unwrap_or(0)
     }
 
-    /// How many losses of heads the vault's owner has accepted ([`LOSSES`]).
+    /// Returns how many losses of heads the vault's owner has accepted ([`LOSSES`]).
     #[must_use]
     pub fn losses(&self) -> u64 {
         self.iter().filter(|head| !head.is_guests()).map(|head| head.vector.get(LOSSES)).max().unwrap_or(0)
     }
 
-    /// Whether the live set that a head names allows it into the set. An older live set than the set's never does. With
-    /// a newer live set, the head must dominate all heads in the set. If two concurrent live sets share a number, a
-    /// head that follows one must dominate the heads that follow the other.
+    /// Whether a head may enter the set, judged by the live set that it names.
+    ///
+    /// A head that names an older live set than the set's never may. One that names a newer live set must dominate all
+    /// heads in the set. If two concurrent live sets share a number, a head that follows one of them must dominate the
+    /// heads that follow the other.
     #[must_use]
     pub fn live_set_allows(&self, head: &Head) -> bool {
         let dominates = |held: &SignedHead| head.vector.compare(&held.vector) == Causality::After;
@@ -427,7 +435,7 @@ mod tests {
     }
 
     #[test]
-    fn a_guests_head_takes_the_place_of_none_but_its_own() {
+    fn a_guests_head_replaces_only_that_guests_heads() {
         let is_taken = |head: SignedHead| SignedHead::decode(head.bytes().clone()).is_ok();
         assert!(is_taken(guests(3, &[(0, u64::MAX)], 0, 0)));
         assert!(!is_taken(guests(3, &[(0, 1), (1, 9)], 0, 0)) && !is_taken(guests(3, &[(1, 9)], 0, 0)));
@@ -451,14 +459,14 @@ mod tests {
     }
 
     #[test]
-    fn what_a_guest_says_of_live_sets_binds_nobody() {
+    fn the_live_set_in_a_guests_head_is_ignored() {
         let held = set(&[head(&[(1, 1)], 0), guests(3, &[(0, 1)], u64::MAX, 0)]);
         assert_eq!(held.live_set(), 0);
         assert!(held.live_set_allows(&head(&[(1, 2)], 0)));
         let device = SecretKey::from_seed(&[2; 32]);
-        let swept = set(&[Head { live_set: 5, ..(*head(&[(1, 2)], 0)).clone() }.sign(&device)]);
-        assert!(!swept.live_set_allows(&guests(3, &[(0, 1)], 4, 0)), "it has to hear of the sweep first");
-        assert!(swept.live_set_allows(&guests(3, &[(0, 1)], 5, 0)));
+        let pruned = set(&[Head { live_set: 5, ..(*head(&[(1, 2)], 0)).clone() }.sign(&device)]);
+        assert!(!pruned.live_set_allows(&guests(3, &[(0, 1)], 4, 0)), "it has to hear of the sweep first");
+        assert!(pruned.live_set_allows(&guests(3, &[(0, 1)], 5, 0)));
     }
 
     #[test]
@@ -472,19 +480,19 @@ mod tests {
     }
 
     #[test]
-    fn a_sweeping_head_must_dominate_and_ends_older_live_sets() {
+    fn a_head_with_a_new_live_set_must_dominate_and_excludes_older_live_sets() {
         let held = set(&[head(&[(1, 1)], 1), head(&[(2, 1)], 2)]);
-        let sweeping = |entries: &[(u64, u64)], live_set| Head { live_set, ..(*head(entries, 0)).clone() };
-        assert!(!held.live_set_allows(&sweeping(&[(1, 2)], 1)));
-        assert!(held.live_set_allows(&sweeping(&[(1, 2), (2, 1)], 1)));
+        let with_live_set = |entries: &[(u64, u64)], live_set| Head { live_set, ..(*head(entries, 0)).clone() };
+        assert!(!held.live_set_allows(&with_live_set(&[(1, 2)], 1)));
+        assert!(held.live_set_allows(&with_live_set(&[(1, 2), (2, 1)], 1)));
         let device = SecretKey::from_seed(&[2; 32]);
-        let swept = set(&[sweeping(&[(1, 2), (2, 1)], 1).sign(&device)]);
-        assert!(!swept.live_set_allows(&sweeping(&[(1, 9), (2, 9)], 0)));
+        let pruned = set(&[with_live_set(&[(1, 2), (2, 1)], 1).sign(&device)]);
+        assert!(!pruned.live_set_allows(&with_live_set(&[(1, 9), (2, 9)], 0)));
         // A different live set with the same number requires a full merge first.
-        let other = |entries: &[(u64, u64)]| Head { live_set_hash: Digest([9; 32]), ..sweeping(entries, 1) };
-        assert!(!swept.live_set_allows(&other(&[(1, 1), (2, 2)])));
-        assert!(swept.live_set_allows(&other(&[(1, 3), (2, 1)])));
-        assert!(swept.live_set_allows(&sweeping(&[(1, 1), (2, 2)], 1)));
+        let other = |entries: &[(u64, u64)]| Head { live_set_hash: Digest([9; 32]), ..with_live_set(entries, 1) };
+        assert!(!pruned.live_set_allows(&other(&[(1, 1), (2, 2)])));
+        assert!(pruned.live_set_allows(&other(&[(1, 3), (2, 1)])));
+        assert!(pruned.live_set_allows(&with_live_set(&[(1, 1), (2, 2)], 1)));
     }
 
     proptest! {

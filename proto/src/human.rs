@@ -26,6 +26,7 @@ pub struct HumanError {
     fault: Fault,
 }
 
+/// What is wrong with a text. Each message continues a sentence that begins with the quoted text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 enum Fault {
     #[error("does not begin with a number")]

@@ -1,7 +1,7 @@
-//! Identifiers: 32 bytes each, a type each, so that one is never taken for another.
+//! Identifiers of 32 bytes. Each kind has its own type, so that the compiler keeps them apart.
 //!
-//! Nodes, clusters, vaults and devices are named by their Ed25519 public keys; stripes, heads and chunks by BLAKE3
-//! hashes. This file makes and prints ids; it never checks a signature (`key`) and never hashes contents.
+//! Nodes, clusters, vaults and devices are identified by their Ed25519 public keys, and stripes, heads and chunks by
+//! BLAKE3 hashes. This file only parses, compares and prints ids.
 
 use std::cmp::Ordering;
 use std::fmt;
@@ -155,7 +155,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn they_are_in_the_order_of_their_bytes() {
+    fn ids_sort_like_their_bytes() {
         let ids: Vec<[u8; ID_LEN]> = (0..ID_LEN)
             .flat_map(|place| {
                 [0, 1, 0x7f, 0x80, 0xff].map(|byte| {

@@ -1,9 +1,12 @@
-//! Invite tokens: what a newcomer pastes to become a node or to get a vault.
+//! Invite tokens: the text that a newcomer pastes to join as a node or to get a vault.
 //!
-//! A token is bech32m text, which detects typos, with the prefix `potnode` or `potvault`. Its holder can redeem it
-//! once. It names the cluster, so that a newcomer can verify its peer. Layout: FORMAT.md, "Invite tokens".
+//! A token is bech32m text, which detects typos. It can be redeemed once, and names the cluster so that the newcomer
+//! can verify its peer. There are two forms:
 //!
-//! A [`ShortToken`] admits both at once, through any member, and its secret is never sent.
+//! - An [`InviteToken`] (`potnode1…` or `potvault1…`) admits a node or a vault. Its secret is sent to the inviter.
+//! - A [`ShortToken`] (`potluck1…`) admits both at once, through any member. Its secret is never sent.
+//!
+//! Layout: FORMAT.md, "Invite tokens" and "Short tokens".
 
 mod claim;
 mod short;
@@ -25,16 +28,16 @@ use crate::human::Address;
 use crate::id::{ClusterId, NodeId};
 use crate::text::{has_token_prefix, tokens};
 
-/// Newest format version of a token.
+/// The newest format version of a token.
 const TOKEN_VERSION: u8 = 1;
 
-/// Most addresses in a token.
+/// The most addresses in a token.
 pub const TOKEN_ADDRESS_LIMIT: usize = 4;
 
 /// Length of a token's secret, in bytes.
 pub const SECRET_LEN: usize = 16;
 
-const RUN_OUT: &str = "this invite has run out: ask for a new one";
+const EXPIRED: &str = "this invite has run out: ask for a new one";
 
 /// What a token admits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -45,18 +48,18 @@ pub enum InviteKind {
     Vault,
 }
 
-/// An invite.
+/// A token that admits one node or one vault.
 #[derive(Clone, PartialEq, Eq)]
 pub struct InviteToken {
-    /// What it admits.
+    /// What the token admits.
     pub kind: InviteKind,
     /// The cluster to join.
     pub cluster: ClusterId,
-    /// The node that made it and redeems it.
+    /// The node that issued the token, and redeems it.
     pub inviter: NodeId,
     /// Proves that the holder was invited.
     pub secret: [u8; SECRET_LEN],
-    /// When it expires, in seconds since 1970.
+    /// The time of expiry, in seconds since 1970.
     pub expires_s: u64,
     /// Where the inviter can be reached.
     pub addresses: Vec<SocketAddr>,
@@ -65,14 +68,14 @@ pub struct InviteToken {
 /// An invite in either form.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Invitation {
-    /// For a node or for a vault. Its secret goes to the inviter, which must be dialled.
+    /// A token for a node or for a vault.
     Single(InviteToken),
-    /// For both.
+    /// A short token, for a node and a vault together.
     Short(ShortToken),
 }
 
 impl Invitation {
-    /// Where the token says that members are.
+    /// Returns the addresses at which the newcomer first contacts the cluster.
     #[must_use]
     pub fn doors(&self) -> Vec<Address> {
         match self {
@@ -81,7 +84,7 @@ impl Invitation {
         }
     }
 
-    /// The cluster to join.
+    /// Returns the cluster to join.
     #[must_use]
     pub fn cluster(&self) -> ClusterId {
         match self {
@@ -90,12 +93,12 @@ impl Invitation {
         }
     }
 
-    /// See [`InviteToken::run_out`]. A short token does not say when it expires.
+    /// Returns the message for an expired invite. A short token has no expiry time, so it never blames the clocks.
     #[must_use]
     pub fn run_out(&self, now_s: u64) -> String {
         match self {
             Self::Single(token) => token.run_out(now_s),
-            Self::Short(_) => RUN_OUT.into(),
+            Self::Short(_) => EXPIRED.into(),
         }
     }
 }
@@ -120,8 +123,8 @@ impl FromStr for Invitation {
     }
 }
 
-/// The message with which a node refuses a cancelled invite. It is a part of the protocol, as a used invite has the
-/// same code.
+/// The message with which a node refuses a cancelled invite. Clients compare this text, because a used invite gets the
+/// same error code. So it is a part of the protocol.
 pub const CANCELLED: &str = "this invite was cancelled: ask for a new one";
 
 /// Why a text is not a token.
@@ -132,7 +135,7 @@ pub enum TokenError {
         "an invite token starts with potluck1, potnode1 or potvault1; one that starts with potdevice1 is for 'potluck vault join'"
     )]
     Prefix,
-    /// It is a device's short token.
+    /// The text is a short token that adds a device.
     #[error("this token adds a device to a vault: give it to 'potluck vault join'")]
     Device,
     /// Characters are missing or wrong.
@@ -141,19 +144,19 @@ pub enum TokenError {
     /// The text has more than one token.
     #[error("the text has several invite tokens: give only one")]
     Several,
-    /// It was made by a newer program, or is malformed.
+    /// The token was made by a newer program, or is malformed.
     #[error("the invite token cannot be read: {0}")]
     Format(#[from] DecodeError),
 }
 
 impl InviteToken {
-    /// The message for an invite that its node refused as expired. If it is still valid at the local time `now_s`, the
-    /// message says that the clocks disagree.
+    /// Returns the message for an invite that its node has refused as expired. If the invite is still valid at the
+    /// local time `now_s`, the message says that the clocks disagree.
     #[must_use]
     pub fn run_out(&self, now_s: u64) -> String {
         let left = Duration::from_secs(self.expires_s.saturating_sub(now_s));
         if left <= TOLERANCE {
-            return RUN_OUT.into();
+            return EXPIRED.into();
         }
         format!(
             "this invite has run out by the clock of the node that made it, and is good for {} more by this \
@@ -202,15 +205,17 @@ impl FromStr for InviteToken {
     type Err = TokenError;
 
     fn from_str(text: &str) -> Result<Self, TokenError> {
-        let is_whole = |token: &str| CheckedHrpstring::new::<Bech32m>(token).is_ok();
+        let has_valid_checksum = |token: &str| CheckedHrpstring::new::<Bech32m>(token).is_ok();
         let kinds = [InviteKind::Node, InviteKind::Vault].map(|kind| (kind, format!("{}1", kind.prefix())));
-        let mut found = kinds.iter().flat_map(|(kind, prefix)| repeat(*kind).zip(tokens(text, prefix, is_whole)));
+        let mut found =
+            kinds.iter().flat_map(|(kind, prefix)| repeat(*kind).zip(tokens(text, prefix, has_valid_checksum)));
         let (kind, token) = match (found.next(), found.next()) {
             (Some(only), None) => only,
             (Some(_), Some(_)) => return Err(TokenError::Several),
             _ if kinds.iter().any(|(_, prefix)| has_token_prefix(text, prefix)) => return Err(TokenError::Checksum),
             _ => return Err(TokenError::Prefix),
         };
+
         let checked = CheckedHrpstring::new::<Bech32m>(&token).map_err(|_| TokenError::Checksum)?;
         let bytes: Vec<u8> = checked.byte_iter().collect();
         let mut decoder = Decoder::new(&bytes);

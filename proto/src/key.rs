@@ -1,6 +1,6 @@
-//! Ed25519 identities and signatures bound to a context.
+//! Ed25519 keys, and signatures with domain separation.
 //!
-//! Each kind of signed thing has its own context string, so that a signature over one kind never passes for another.
+//! Each kind of signed record has its own context string, so that a signature over one kind is never valid for another.
 //! Secret keys are zeroed when dropped and never printed.
 
 mod verified;
@@ -9,7 +9,7 @@ use std::fmt;
 
 use ed25519_dalek::{Signer, SigningKey, VerifyingKey};
 
-use self::verified::Mark;
+use self::verified::CacheKey;
 use crate::id::{ClusterId, DeviceId, ID_LEN, NodeId, VaultId};
 
 /// Length of a signature, in bytes.
@@ -24,7 +24,7 @@ pub struct PublicKey(pub [u8; ID_LEN]);
 #[error("the signature does not match")]
 pub struct BadSignature;
 
-/// The kind of thing that is signed. The signature covers it.
+/// The kind of record that is signed. Its context string is a part of the signed message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Context {
     /// A `MemberCert`.
@@ -35,7 +35,7 @@ pub enum Context {
     DeviceCert,
     /// A `MemberRecord`.
     MemberRecord,
-    /// A `Statement` (lost, evicted).
+    /// A `RemovalStatement`: a node is lost or evicted.
     Statement,
     /// A vote that a node is lost.
     Vote,
@@ -45,19 +45,19 @@ pub enum Context {
     StripeHeader,
     /// A head.
     Head,
-    /// An `Ending` of a vault.
+    /// A `VaultEnding`.
     Ending,
     /// A node's `Advertisement`.
     Advertisement,
     /// A `Delegation`.
     Delegation,
-    /// A `Claim` to a short token.
+    /// A `TokenClaim`, which redeems a short token.
     Claim,
-    /// A `AdminRecord`.
+    /// An `AdminRecord`.
     AdminRecord,
     /// A `VaultPolicy`.
     VaultPolicy,
-    /// A `Promise` for a vault policy.
+    /// A `RankPromise` for a vault policy.
     Promise,
 }
 
@@ -91,14 +91,14 @@ impl Context {
 impl PublicKey {
     /// Checks that `signature` is this key's over `bytes` in `context`. Weak keys are refused.
     pub fn verify(&self, context: Context, bytes: &[u8], signature: &[u8]) -> Result<(), BadSignature> {
-        let mark = Mark::of(self, context, bytes, signature);
-        if mark.is_known() {
+        let cache_key = CacheKey::of(self, context, bytes, signature);
+        if cache_key.is_verified() {
             return Ok(());
         }
         let key = VerifyingKey::from_bytes(&self.0).map_err(|_| BadSignature)?;
         let signature = ed25519_dalek::Signature::from_slice(signature).map_err(|_| BadSignature)?;
         key.verify_strict(&context.message(bytes), &signature).map_err(|_| BadSignature)?;
-        mark.remember();
+        cache_key.remember();
         Ok(())
     }
 }
@@ -120,13 +120,13 @@ impl fmt::Debug for PublicKey {
 pub struct SecretKey(SigningKey);
 
 impl SecretKey {
-    /// The key that these 32 secret bytes stand for.
+    /// Derives the key from a secret seed.
     #[must_use]
     pub fn from_seed(seed: &[u8; 32]) -> Self {
         Self(SigningKey::from_bytes(seed))
     }
 
-    /// A fresh key from `rng`.
+    /// Generates a new key from `rng`.
     #[must_use]
     pub fn generate(rng: &mut impl rand::Rng) -> Self {
         let mut seed = zeroize::Zeroizing::new([0u8; 32]);

@@ -1,16 +1,18 @@
-//! What Potluck's nodes and clients share.
+//! The data formats and the pure rules that Potluck's nodes and clients share.
 //!
-//! Everything here is pure: a function of its arguments, without a clock, a disk or a socket. The crates `potluck-sys`
-//! and `potluck-net` have the system calls and the transport.
+//! Everything here is a function of its arguments: nothing reads a clock, a disk or a socket. The crates `potluck-sys`
+//! and `potluck-net` have the system calls and the transport. FORMAT.md defines every stored or signed byte.
 
 pub mod admin_record;
 pub mod advertisement;
 pub mod assignment;
 pub mod blocks;
+pub mod capacity;
 pub mod cert;
 pub mod clocks;
 pub mod club;
 pub mod codec;
+pub mod coding;
 pub mod delegation;
 pub mod encoding;
 pub mod ending;
@@ -25,9 +27,11 @@ pub mod name;
 pub mod node_folder;
 pub mod notice;
 pub mod peer;
+pub mod placement;
 pub mod planner;
 pub mod proof;
 pub mod quorum;
+pub mod records;
 pub mod replica;
 pub mod ring;
 pub mod schedule;

@@ -1,12 +1,13 @@
-//! Live sets: a vault's numbered lists of live stripes, and the rule that condemns unlisted ones.
+//! Live sets: a vault's numbered lists of the stripes that it still references. They drive garbage collection.
 //!
-//! The list is the unencrypted data of a stripe, so it is stored, repaired and audited like any other. The header
-//! proves that its writer may live set. Heads name the live set's number and that stripe. Layout: FORMAT.md, "Sweeps".
+//! A prune publishes a live set, and nodes then delete the vault's older stripes that it does not list. The list is the
+//! unencrypted data of a stripe, so it is stored, repaired and audited like any other. That stripe's header proves the
+//! writer's right to prune, and heads name the stripe and the number. Layout: FORMAT.md, "Live sets".
 
 use crate::encoding::{DecodeError, Decoder, Encoder};
 use crate::id::StripeId;
 
-/// Newest format version of a list.
+/// The newest format version of a live set.
 pub const LIVE_SET_VERSION: u16 = 1;
 
 /// Begins every list, so that ciphertext is not mistaken for one.
@@ -16,7 +17,7 @@ const MAGIC: &[u8; 8] = b"potsweep";
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LiveSet {
     number: u64,
-    /// Ascending.
+    /// The prefixes, in ascending order.
     alive: Vec<u64>,
 }
 
@@ -26,7 +27,7 @@ fn prefix(stripe: &StripeId) -> u64 {
 }
 
 impl LiveSet {
-    /// A live set that lists the `alive` stripes. A vault's first live set has number 1.
+    /// Creates a live set of the `alive` stripes. A vault's first live set has number 1.
     #[must_use]
     pub fn new<'a>(number: u64, alive: impl IntoIterator<Item = &'a StripeId>) -> Self {
         let mut alive: Vec<u64> = alive.into_iter().map(prefix).collect();
@@ -35,31 +36,35 @@ impl LiveSet {
         Self { number, alive }
     }
 
-    /// Its number.
+    /// Returns the sequence number.
     #[must_use]
     pub fn number(&self) -> u64 {
         self.number
     }
 
-    /// Whether it lists a stripe.
+    /// Whether the set lists a stripe.
     #[must_use]
     pub fn lists(&self, stripe: &StripeId) -> bool {
         self.alive.binary_search(&prefix(stripe)).is_ok()
     }
 
-    /// Whether a stripe should be deleted. `born` is the newest live set that its writer knew, and `touched` the newest
-    /// that a put or a hold has named. A device that writes during a live set names the new live set before it commits.
+    /// Whether a stripe is garbage: it is not listed, and it predates this live set.
+    ///
+    /// `born` is the newest live set that the stripe's writer knew, and `touched` the newest that a put or a hold of
+    /// the stripe has named. A device that writes during a prune names the new live set before it commits.
     #[must_use]
     pub fn condemns(&self, stripe: &StripeId, born: u64, touched: u64) -> bool {
         born.max(touched) < self.number && !self.lists(stripe)
     }
 
-    /// The data of its stripe.
+    /// Encodes the set as the data of its stripe.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut encoder = Encoder::new();
         encoder.raw(MAGIC).u16(LIVE_SET_VERSION).u64(self.number).varint(self.alive.len() as u64);
-        self.alive.iter().for_each(|prefix| _ = encoder.raw(&prefix.to_be_bytes()));
+        for prefix in &self.alive {
+            encoder.raw(&prefix.to_be_bytes());
+        }
         encoder.into_bytes()
     }
 
@@ -95,10 +100,10 @@ mod tests {
     }
 
     #[test]
-    fn only_what_is_older_and_not_listed_is_condemned() {
+    fn only_older_unlisted_stripes_are_unreferenced() {
         let live_set = LiveSet::new(3, &[stripe(1)]);
-        for (id, born, touched, condemned) in [(2, 2, 0, true), (2, 3, 0, false), (2, 0, 3, false), (1, 0, 0, false)] {
-            assert_eq!(live_set.condemns(&stripe(id), born, touched), condemned, "{id} {born} {touched}");
+        for (id, born, touched, is_garbage) in [(2, 2, 0, true), (2, 3, 0, false), (2, 0, 3, false), (1, 0, 0, false)] {
+            assert_eq!(live_set.condemns(&stripe(id), born, touched), is_garbage, "{id} {born} {touched}");
         }
     }
 

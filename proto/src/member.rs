@@ -1,7 +1,10 @@
-//! The member table: signed records of nodes, statements about them, and the cluster's vaults and revocations.
+//! The member table: all signed facts about a cluster's nodes and vaults, replicated in full to every node and client.
 //!
-//! Every entry is signed, and merging is commutative, associative and idempotent. Anyone may therefore exchange tables
-//! in any order, any number of times. The table does not say which nodes are *up*: each node observes that itself.
+//! It holds each node's *record* (addresses, capacity, version), removals and loss votes, vault certificates,
+//! revocations, delegations and admin records. The table is a CRDT: merging is commutative, associative and idempotent,
+//! so anyone may exchange tables in any order. It does not say which nodes are *up*; each node observes that itself.
+//!
+//! This file has the entries' merge rules and the membership itself. The submodules answer further queries.
 
 mod admin_records;
 mod arrivals;
@@ -37,43 +40,43 @@ use crate::vault_policy::VaultPolicy;
 use crate::vote::{Vote, witnesses};
 use crate::wire;
 
-/// Newest format version of a member record and of a statement.
+/// The newest format version of a member record and of a removal statement.
 pub const MEMBER_VERSION: u16 = 1;
 
-/// Most addresses of a node.
+/// The most addresses in a record.
 pub const ADDRESS_LIMIT: usize = 8;
 
 /// A node reports its used space in units of its capacity divided by this.
 pub const FILL_PARTS: u64 = 16;
 
-/// Longest software version text, in bytes.
+/// The longest software version text, in bytes.
 const SOFTWARE_LIMIT: usize = 64;
 
-/// Most revocations kept per vault, so that an owner cannot fill every node's memory.
+/// The most revocations that are kept per vault, so that an owner cannot fill every node's memory.
 const REVOCATION_LIMIT: usize = 1024;
 
 /// A node's description of itself, signed by its own key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MemberRecord {
-    /// Its admission.
+    /// The certificate that admits the node.
     pub cert: MemberCert,
-    /// Grows with every record that the node makes. The highest wins.
+    /// Increases with every record that the node signs. The highest wins.
     pub generation: u64,
-    /// How often it has started. Gossip uses this to tell its runs apart.
+    /// How often the node has started. Gossip uses this to tell its runs apart.
     pub life: u64,
-    /// Where it can be reached, best first.
+    /// The node's addresses, the best first.
     pub addresses: Vec<SocketAddr>,
-    /// Bytes it offers.
+    /// The bytes that the node offers.
     pub capacity: u64,
-    /// It has left for good and holds nothing.
+    /// Whether the node has left for good, and holds nothing.
     pub left: bool,
-    /// It is on its way out: its shards are moving elsewhere.
+    /// Whether the node is moving its shards elsewhere in order to leave.
     pub leaving: bool,
-    /// It takes no new shards.
+    /// Whether the node refuses new shards for lack of space.
     pub full: bool,
-    /// Roughly how many sixteenths of its capacity are in use, 0 to 15. Others rely on this while it is away.
+    /// The used capacity in rough sixteenths, 0 to 15. Others rely on this while the node is away.
     pub fill: u8,
-    /// Its software version, as "potluck 0.5.0".
+    /// The node's software and version, such as "potluck 0.7.0".
     pub software: String,
 }
 
@@ -103,14 +106,14 @@ impl MemberRecord {
         SignedRecord { bytes: seal(encoder, Context::MemberRecord, node), record: self }
     }
 
-    /// Whether it runs a release before 0.`minor`. Software with an unknown name counts as new.
+    /// Whether the record names a release before 0.`minor`. Software with an unknown name counts as new.
     #[must_use]
     pub fn is_older_than(&self, minor: u32) -> bool {
-        let runs = self.software.strip_prefix("potluck 0.").and_then(|rest| rest.split('.').next()?.parse().ok());
-        runs.is_some_and(|runs: u32| runs < minor)
+        let version = self.software.strip_prefix("potluck 0.").and_then(|rest| rest.split('.').next()?.parse().ok());
+        version.is_some_and(|version: u32| version < minor)
     }
 
-    /// Bytes that count for the ring: what it offers, within the limit of its certificate.
+    /// Returns the node's weight on the ring: the bytes that it offers, within the limit of its certificate.
     #[must_use]
     pub fn weight(&self) -> u64 {
         match self.cert.capacity_limit() {
@@ -119,7 +122,7 @@ impl MemberRecord {
         }
     }
 
-    /// Bytes in use, within a sixteenth of the capacity.
+    /// Returns the bytes in use, accurate to a sixteenth of the capacity.
     #[must_use]
     pub fn used(&self) -> u64 {
         self.capacity / FILL_PARTS * u64::from(self.fill)
@@ -158,7 +161,7 @@ impl SignedRecord {
         Ok(Self { record, bytes: Bytes::copy_from_slice(bytes) })
     }
 
-    /// The node.
+    /// Returns the node that the record describes.
     #[must_use]
     pub fn node(&self) -> NodeId {
         self.record.cert.node()
@@ -185,7 +188,7 @@ impl std::ops::Deref for SignedRecord {
     }
 }
 
-/// What the cluster key can say of a node.
+/// Why the cluster key has removed a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Verdict {
     /// The node and its data are gone. A record with a higher generation voids this.
@@ -197,7 +200,7 @@ pub enum Verdict {
     Evicted,
 }
 
-/// A signed verdict about a node.
+/// A statement by the cluster key that a node is lost or evicted.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Statement {
     cluster: ClusterId,
@@ -207,7 +210,7 @@ pub struct Statement {
 }
 
 impl Statement {
-    /// The cluster key says `verdict` of `node`.
+    /// Signs a statement that removes `node`.
     #[must_use]
     pub fn issue(cluster: &SecretKey, node: NodeId, verdict: Verdict, issued_ms: u64) -> Self {
         let cluster_id = ClusterId::from(cluster.public());
@@ -261,25 +264,25 @@ impl Statement {
 /// A node's status in the cluster, according to the signed entries alone.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Standing {
-    /// Admitted, and on the ring.
+    /// The node is admitted, and has not been removed.
     Member,
-    /// It said that it has left.
+    /// The node has announced that it has left.
     Left,
-    /// Declared gone.
+    /// The cluster key or the node's witnesses have declared it lost. It becomes a member again if it returns.
     Lost,
-    /// Thrown out.
+    /// The node is expelled permanently, or its certificate is void.
     Evicted,
 }
 
-/// All signed records that a process knows of its cluster.
+/// All signed entries that a process has about its cluster.
 #[derive(Clone)]
 pub struct MemberTable {
     cluster: ClusterId,
     records: BTreeMap<NodeId, Arc<SignedRecord>>,
     statements: BTreeMap<NodeId, Statement>,
-    /// Keyed by subject, then by voter. Void votes are removed.
+    /// Keyed by the absent node, then by the voter. Void votes are removed.
     votes: BTreeMap<(NodeId, NodeId), Vote>,
-    /// Nodes that most of their witnesses call lost.
+    /// The nodes that most of their witnesses have voted lost.
     voted_lost: BTreeSet<NodeId>,
     vaults: BTreeMap<VaultId, VaultCert>,
     revocations: BTreeMap<(VaultId, DeviceId), Revocation>,
@@ -292,10 +295,10 @@ pub struct MemberTable {
     vault_policies: BTreeMap<VaultId, Arc<VaultPolicy>>,
 }
 
-/// An entry with a bad signature counts as this many useless entries. An honest table has none.
+/// The cost of an entry with a bad signature in `merge_within`. An honest table has no such entry.
 pub const FORGED: usize = 64;
 
-/// What a merge did.
+/// The result of a merge.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Merged {
     /// Entries that were new.
@@ -305,7 +308,7 @@ pub struct Merged {
 }
 
 impl MemberTable {
-    /// An empty table of `cluster`.
+    /// Creates an empty table for `cluster`.
     #[must_use]
     pub fn new(cluster: ClusterId) -> Self {
         Self {
@@ -324,21 +327,21 @@ impl MemberTable {
         }
     }
 
-    /// The cluster.
+    /// Returns the cluster that the table describes.
     #[must_use]
     pub fn cluster(&self) -> ClusterId {
         self.cluster
     }
 
-    /// Adds a record; true if the table changed.
+    /// Adds a record. Returns whether the table has changed.
     pub fn add_record(&mut self, record: SignedRecord) -> bool {
-        let news = self.take_record(record);
+        let news = self.insert_record(record);
         self.trim_void();
         self.count_votes();
         news
     }
 
-    fn take_record(&mut self, record: SignedRecord) -> bool {
+    fn insert_record(&mut self, record: SignedRecord) -> bool {
         if record.cert.cluster() != self.cluster || self.is_surplus_node(&record.cert) {
             return false;
         }
@@ -351,26 +354,26 @@ impl MemberTable {
         }
     }
 
-    /// Adds a statement; true if the table changed.
+    /// Adds a removal statement. Returns whether the table has changed.
     pub fn add_statement(&mut self, statement: Statement) -> bool {
-        let news = self.take_statement(statement);
+        let news = self.insert_statement(statement);
         self.count_votes();
         news
     }
 
-    /// Adds a vote; true if the table changed. Only members' votes about members are kept, unless they are void.
+    /// Adds a vote, unless it is void or names an unknown node. Returns whether the table has changed.
     pub fn add_vote(&mut self, vote: Vote) -> bool {
-        let news = self.take_vote(vote);
+        let news = self.insert_vote(vote);
         self.count_votes();
         news
     }
 
-    fn take_vote(&mut self, vote: Vote) -> bool {
-        let key = (vote.about(), vote.by());
-        let void = self.records.get(&key.0).is_none_or(|record| record.generation > vote.generation());
-        if vote.cluster() != self.cluster || void || !self.records.contains_key(&key.1) {
+    fn insert_vote(&mut self, vote: Vote) -> bool {
+        let is_void = self.records.get(&vote.about()).is_none_or(|record| record.generation > vote.generation());
+        if vote.cluster() != self.cluster || is_void || !self.records.contains_key(&vote.by()) {
             return false;
         }
+        let key = (vote.about(), vote.by());
         match self.votes.get(&key) {
             Some(old) if old.rank() >= vote.rank() => false,
             _ => {
@@ -387,25 +390,26 @@ impl MemberTable {
         let records = &self.records;
         self.votes
             .retain(|(about, _), vote| records.get(about).is_some_and(|record| record.generation <= vote.generation()));
-        let mut about: BTreeSet<NodeId> = self.votes.keys().map(|(about, _)| *about).collect();
+
+        let mut candidates: BTreeSet<NodeId> = self.votes.keys().map(|(about, _)| *about).collect();
         self.voted_lost.clear();
         loop {
-            let (lost, others): (BTreeSet<NodeId>, _) = about.into_iter().partition(|about| {
+            let (lost, others): (BTreeSet<NodeId>, _) = candidates.into_iter().partition(|about| {
                 let witnesses = witnesses(about, self.members().map(SignedRecord::node));
-                2 * witnesses.iter().filter(|by| self.votes.contains_key(&(*about, **by))).count() > witnesses.len()
+                let votes = witnesses.iter().filter(|by| self.votes.contains_key(&(*about, **by))).count();
+                2 * votes > witnesses.len()
             });
             if lost.is_empty() {
                 return;
             }
             self.voted_lost.extend(lost);
-            about = others;
+            candidates = others;
         }
     }
 
-    /// Members, and nodes that are lost only by votes.
+    /// Returns the members, plus the nodes that are lost only by votes. Those may come back, and still hold shards.
     pub fn electors(&self) -> impl Iterator<Item = NodeId> + '_ {
-        let standing = |record: &SignedRecord| self.standing_by(record, false);
-        self.records().filter(move |record| standing(record) == Standing::Member).map(SignedRecord::node)
+        self.records().filter(|record| self.status_ignoring_votes(record) == Standing::Member).map(SignedRecord::node)
     }
 
     /// Whether the table has a valid vote by `by` about `about`.
@@ -414,7 +418,7 @@ impl MemberTable {
         self.votes.contains_key(&(about, by))
     }
 
-    fn take_statement(&mut self, statement: Statement) -> bool {
+    fn insert_statement(&mut self, statement: Statement) -> bool {
         if statement.cluster != self.cluster {
             return false;
         }
@@ -427,29 +431,26 @@ impl MemberTable {
         }
     }
 
-    /// Adds a vault's certificate; true if the table changed.
+    /// Adds a vault's certificate. Returns whether the table has changed.
     pub fn add_vault(&mut self, cert: VaultCert) -> bool {
-        let news = self.take_vault(cert);
+        let news = self.insert_vault(cert);
         if news {
             self.trim_void();
         }
         news
     }
 
-    fn take_vault(&mut self, cert: VaultCert) -> bool {
+    fn insert_vault(&mut self, cert: VaultCert) -> bool {
         if cert.cluster() != self.cluster || self.is_surplus_vault(&cert) {
             return false;
         }
-        // No delegate overrules the cluster's key or lowers a quota, and no dismissed one overrules anybody.
+        // A delegate can neither overrule the cluster key nor lower a quota, and a dismissed one overrules nobody.
         let rank = |cert: &VaultCert| {
-            let room = cert.delegation().map(|_| cert.quota().wrapping_sub(1));
-            (
-                cert.delegation().is_none(),
-                self.upholds(cert.delegation()),
-                room,
-                cert.issued_ms(),
-                cert.as_bytes().to_vec(),
-            )
+            let is_by_cluster_key = cert.delegation().is_none();
+            let is_valid = self.upholds(cert.delegation());
+            // The subtraction makes 0, which means no limit, the greatest quota.
+            let delegated_quota = cert.delegation().map(|_| cert.quota().wrapping_sub(1));
+            (is_by_cluster_key, is_valid, delegated_quota, cert.issued_ms(), cert.as_bytes().to_vec())
         };
         match self.vaults.get(&cert.vault()) {
             Some(old) if rank(old) >= rank(&cert) => false,
@@ -460,7 +461,7 @@ impl MemberTable {
         }
     }
 
-    /// Adds a revocation, unless its vault is unknown; true if the table changed.
+    /// Adds a revocation, unless its vault is unknown. Returns whether the table has changed.
     pub fn add_revocation(&mut self, revocation: Revocation) -> bool {
         let key = (revocation.vault(), revocation.device());
         let vault = revocation.vault();
@@ -478,104 +479,83 @@ impl MemberTable {
         true
     }
 
-    /// Adds an ending statement, unless its vault is unknown; true if the table changed.
+    /// Adds a statement that ends or reinstates a known vault. Returns whether the table has changed.
     pub fn add_ending(&mut self, ending: Ending) -> bool {
         let old = self.endings.get(&ending.vault());
-        let is_news = old.is_none_or(|old| old.rank() < ending.rank())
+        let is_new = old.is_none_or(|old| old.rank() < ending.rank())
             && ending.cluster() == self.cluster
             && self.vaults.contains_key(&ending.vault());
-        if is_news {
+        if is_new {
             self.endings.insert(ending.vault(), ending);
         }
-        is_news
+        is_new
     }
 
-    /// Adds a node's advertisement, unless the node is unknown; true if the table changed.
+    /// Adds a node's advertisement, unless the node is unknown. Returns whether the table has changed.
     pub fn add_advertisement(&mut self, signed: SignedAdvertisement) -> bool {
         let is_known = signed.cluster == self.cluster && self.records.contains_key(&signed.node);
-        let is_news = is_known && self.advertisement(&signed.node).is_none_or(|old| old.rank() < signed.rank());
-        self.advertisement.extend(is_news.then(|| (signed.node, Arc::new(signed))));
-        is_news
+        let is_new = is_known && self.advertisement(&signed.node).is_none_or(|old| old.rank() < signed.rank());
+        if is_new {
+            self.advertisement.insert(signed.node, Arc::new(signed));
+        }
+        is_new
     }
 
-    /// A node's newest advertisement.
+    /// Returns a node's newest advertisement.
     #[must_use]
     pub fn advertisement(&self, node: &NodeId) -> Option<&SignedAdvertisement> {
         self.advertisement.get(node).map(Arc::as_ref)
     }
 
-    /// Adds every genuine entry of `table`.
+    /// Adds every valid entry of `table`.
     pub fn merge(&mut self, table: &wire::Table) -> Merged {
         self.merge_within(table, usize::MAX)
     }
 
-    /// Like [`MemberTable::merge`], for a sender that may be hostile: it gives up after checking `vain` useless
-    /// entries. A forged entry counts as [`FORGED`].
-    pub fn merge_within(&mut self, table: &wire::Table, mut vain: usize) -> Merged {
-        let mut merged = Merged::default();
-        let mut goes_on = |added: Result<bool, DecodeError>| {
-            match added {
-                Ok(true) => merged.news += 1,
-                Ok(false) => vain = vain.saturating_sub(1),
-                Err(error) => {
-                    merged.refused += 1;
-                    vain = vain.saturating_sub(if matches!(error, DecodeError::Signature(_)) { FORGED } else { 1 });
-                }
-            }
-            vain > 0
-        };
-        // Most entries are known already: equal bytes need no signature check.
+    /// Like [`MemberTable::merge`], but limits the work that a hostile sender can cause.
+    ///
+    /// Each entry that adds nothing uses up one unit of `budget`, and a forged one uses [`FORGED`]. Once the budget is
+    /// spent, each kind of entry is abandoned after its next entry.
+    pub fn merge_within(&mut self, table: &wire::Table, budget: usize) -> Merged {
+        // Most entries are known already, and equal bytes need no signature check.
         let own = self.to_wire();
-        let known: BTreeSet<&[u8]> = parts(&own).into_iter().flatten().map(|entry| &entry[..]).collect();
-        let [
-            mut records,
-            mut statements,
-            mut vaults,
-            mut revocations,
-            mut votes,
-            mut endings,
-            mut advertisement,
-            mut delegations,
-            mut admin_records,
-            mut vault_policies,
-        ] = parts(table).map(|part| part.iter().filter(|entry| !known.contains(&entry[..])));
-        let _ = delegations
-            .all(|bytes| goes_on(Delegation::decode(bytes).map(|delegation| self.take_delegation(delegation))));
-        let _ = vaults.all(|bytes| goes_on(VaultCert::decode(bytes).map(|cert| self.take_vault(cert))));
-        let _ = records.all(|bytes| goes_on(SignedRecord::decode(bytes).map(|record| self.take_record(record))));
-        let _ = statements.all(|bytes| goes_on(Statement::decode(bytes).map(|said| self.take_statement(said))));
-        // Votes need the records, so they come after them.
-        let _ = votes.all(|bytes| goes_on(Vote::decode(bytes).map(|vote| self.take_vote(vote))));
-        let _ = revocations.all(|bytes| goes_on(Revocation::decode(bytes).map(|taken| self.add_revocation(taken))));
-        let _ = endings.all(|bytes| goes_on(Ending::decode(bytes).map(|said| self.add_ending(said))));
-        let _ = advertisement
-            .all(|bytes| goes_on(SignedAdvertisement::decode(bytes).map(|said| self.add_advertisement(said))));
-        let _ = admin_records
-            .all(|bytes| goes_on(AdminRecord::decode(bytes).map(|admin_record| self.take_admin_record(admin_record))));
-        let _ = vault_policies
-            .all(|bytes| goes_on(VaultPolicy::decode(bytes).map(|vault_policy| self.take_vault_policy(vault_policy))));
-        if merged.news > 0 {
-            // Only now, as the certificates that a dismissal renews come after it.
+        let known = entries_by_kind(&own).into_iter().flatten().map(|entry| &entry[..]).collect();
+        let mut merge = Merge { known, budget, stats: Merged::default() };
+
+        // Each kind of entry comes after the kinds that it refers to.
+        merge.add_all(&table.delegations, Delegation::decode, |entry| self.insert_delegation(entry));
+        merge.add_all(&table.vaults, VaultCert::decode, |entry| self.insert_vault(entry));
+        merge.add_all(&table.records, SignedRecord::decode, |entry| self.insert_record(entry));
+        merge.add_all(&table.statements, Statement::decode, |entry| self.insert_statement(entry));
+        merge.add_all(&table.votes, Vote::decode, |entry| self.insert_vote(entry));
+        merge.add_all(&table.revocations, Revocation::decode, |entry| self.add_revocation(entry));
+        merge.add_all(&table.endings, Ending::decode, |entry| self.add_ending(entry));
+        merge.add_all(&table.advertisement, SignedAdvertisement::decode, |entry| self.add_advertisement(entry));
+        merge.add_all(&table.admin_records, AdminRecord::decode, |entry| self.insert_admin_record(entry));
+        merge.add_all(&table.vault_policies, VaultPolicy::decode, |entry| self.insert_vault_policy(entry));
+
+        if merge.stats.news > 0 {
+            // Trim only now, because the certificates that a dismissal renews are merged after the dismissal.
             self.trim_void();
             self.count_votes();
         }
-        merged
+        merge.stats
     }
 
-    /// The whole table in wire form.
+    /// Returns the whole table in wire form.
     #[must_use]
     pub fn to_wire(&self) -> wire::Table {
-        self.table_of(|_| true)
+        self.to_wire_filtered(|_| true)
     }
 
-    /// The entries missing from a table with this digest and these [marks](MemberTable::marks); without marks, all.
+    /// Returns the entries that a table with this digest and these entry hashes lacks. Without hashes, returns all.
     #[must_use]
     pub fn news_to(&self, digest: &[u8], marks: &[u64]) -> wire::Table {
         let marks: HashSet<u64> = marks.iter().copied().collect();
-        self.table_of(|entry| marks.is_empty() || !marks.contains(&mark(digest, entry)))
+        self.to_wire_filtered(|entry| marks.is_empty() || !marks.contains(&entry_hash(digest, entry)))
     }
 
-    fn table_of(&self, wanted: impl Fn(&[u8]) -> bool) -> wire::Table {
+    fn to_wire_filtered(&self, wanted: impl Fn(&[u8]) -> bool) -> wire::Table {
         let take = |entry: &Bytes| wanted(entry).then(|| entry.clone());
         wire::Table {
             records: self.records.values().filter_map(|record| take(&record.bytes)).collect(),
@@ -595,24 +575,29 @@ impl MemberTable {
         }
     }
 
-    /// A short hash of each entry, from which a peer can tell what this table lacks. The table's own `digest` salts
-    /// them, so a collision lasts only until the next change.
+    /// Returns a short hash of each entry, from which a peer can determine what this table lacks. The table's own
+    /// `digest` is the salt, so a collision lasts only until the next change.
     #[must_use]
     pub fn marks(&self, digest: &Digest) -> Vec<u64> {
-        parts(&self.to_wire()).into_iter().flatten().map(|entry| mark(digest.as_bytes(), entry)).collect()
+        entries_by_kind(&self.to_wire())
+            .into_iter()
+            .flatten()
+            .map(|entry| entry_hash(digest.as_bytes(), entry))
+            .collect()
     }
 
-    /// A hash of the whole table: equal tables have equal digests.
+    /// Returns a hash of the whole table. Equal tables have equal digests.
     #[must_use]
     pub fn digest(&self) -> Digest {
         let mut hasher = blake3::Hasher::new();
         let table = self.to_wire();
-        let [known @ .., endings, advertisement, delegations, admin_records, vault_policies] = parts(&table);
-        // The newer parts are skipped if they are empty, so that versions without them get the same digest.
-        let newer = [endings, advertisement, delegations, admin_records, vault_policies]
+        let [required @ .., endings, advertisement, delegations, admin_records, vault_policies] =
+            entries_by_kind(&table);
+        // The format leaves these parts out of the digest while they are empty.
+        let optional = [endings, advertisement, delegations, admin_records, vault_policies]
             .into_iter()
             .filter(|part| !part.is_empty());
-        for part in known.into_iter().chain(newer) {
+        for part in required.into_iter().chain(optional) {
             hasher.update(&(part.len() as u64).to_le_bytes());
             for bytes in part {
                 hasher.update(blake3::hash(bytes).as_bytes());
@@ -621,53 +606,55 @@ impl MemberTable {
         Digest(*hasher.finalize().as_bytes())
     }
 
-    /// A node's newest record.
+    /// Returns a node's newest record.
     #[must_use]
     pub fn record(&self, node: &NodeId) -> Option<&SignedRecord> {
         self.records.get(node).map(Arc::as_ref)
     }
 
-    /// All records, of members and of those that have gone.
+    /// Returns the records of all nodes, including former members.
     pub fn records(&self) -> impl Iterator<Item = &SignedRecord> {
         self.records.values().map(Arc::as_ref)
     }
 
-    /// The standing of `node`; `None` if it is unknown.
+    /// Returns the status of `node`; `None` if the node is unknown.
     #[must_use]
     pub fn standing(&self, node: &NodeId) -> Option<Standing> {
-        let verdict = self.statements.get(node).map(|statement| statement.verdict);
-        match self.records.get(node) {
-            Some(record) => Some(self.standing_by(record, true)),
-            None => (verdict == Some(Verdict::Evicted)).then_some(Standing::Evicted),
+        let Some(record) = self.records.get(node) else {
+            let is_evicted = self.statements.get(node).is_some_and(|statement| statement.verdict == Verdict::Evicted);
+            return is_evicted.then_some(Standing::Evicted);
+        };
+        match self.status_ignoring_votes(record) {
+            Standing::Member if self.voted_lost.contains(node) => Some(Standing::Lost),
+            status => Some(status),
         }
     }
 
-    /// Whether a node may get new shards: a member that is neither full nor on its way out.
+    /// Whether a node may get new shards: it is a member that is neither full nor leaving.
     #[must_use]
     pub fn takes_shards(&self, node: &NodeId) -> bool {
         self.standing(node) == Some(Standing::Member)
             && self.record(node).is_some_and(|record| !record.full && !record.leaving)
     }
 
-    /// A node's standing by its record and the statements, and also by the votes if `votes` is set.
-    fn standing_by(&self, record: &SignedRecord, votes: bool) -> Standing {
+    /// Returns a node's status by its record, its certificate and the cluster key's statements.
+    fn status_ignoring_votes(&self, record: &SignedRecord) -> Standing {
         let node = record.node();
         match self.statements.get(&node).map(|statement| statement.verdict) {
             Some(Verdict::Evicted) => Standing::Evicted,
             _ if self.voids(&record.cert) => Standing::Evicted,
             Some(Verdict::Lost { generation }) if record.generation <= generation => Standing::Lost,
             _ if record.left => Standing::Left,
-            _ if votes && self.voted_lost.contains(&node) => Standing::Lost,
             _ => Standing::Member,
         }
     }
 
-    /// The nodes on the ring.
+    /// Returns the records of the current members, including those that are leaving.
     pub fn members(&self) -> impl Iterator<Item = &SignedRecord> {
         self.records().filter(|record| self.standing(&record.node()) == Some(Standing::Member))
     }
 
-    /// The other member, if there are two and `node` is one of them.
+    /// Returns the other member, if there are exactly two and `node` is one of them.
     #[must_use]
     pub fn partner(&self, node: NodeId) -> Option<NodeId> {
         match Vec::from_iter(self.members().take(3).map(SignedRecord::node))[..] {
@@ -676,7 +663,7 @@ impl MemberTable {
         }
     }
 
-    /// The ring of all members that are not leaving. A leaving node's shards thus become surplus and move away.
+    /// Builds the ring of all members that are not leaving. A leaving node's shards thus become surplus and move away.
     #[must_use]
     pub fn ring(&self) -> Ring {
         Ring::new(self.on_ring())
@@ -696,24 +683,24 @@ impl MemberTable {
         })
     }
 
-    /// A vault's certificate, unless a dismissed delegate has signed it.
+    /// Returns a vault's certificate, unless a dismissed delegate has signed it.
     #[must_use]
     pub fn vault(&self, vault: &VaultId) -> Option<&VaultCert> {
         self.vaults.get(vault).filter(|cert| self.upholds(cert.delegation()))
     }
 
-    /// All vaults.
+    /// Returns the valid certificates of all vaults.
     pub fn vaults(&self) -> impl Iterator<Item = &VaultCert> {
         self.vaults.values().filter(|cert| self.upholds(cert.delegation()))
     }
 
-    /// A vault's newest ending statement.
+    /// Returns the newest statement that ends or reinstates a vault.
     #[must_use]
     pub fn ending(&self, vault: &VaultId) -> Option<&Ending> {
         self.endings.get(vault)
     }
 
-    /// The newest ending statements of all vaults.
+    /// Returns the newest such statement of each vault.
     pub fn endings(&self) -> impl Iterator<Item = &Ending> {
         self.endings.values()
     }
@@ -730,7 +717,7 @@ impl MemberTable {
         self.has_revoked(device.vault(), device.device())
     }
 
-    /// The same by ids.
+    /// Whether the vault has revoked or retired the device with this id.
     #[must_use]
     pub fn has_revoked(&self, vault: VaultId, device: DeviceId) -> bool {
         self.revocations.contains_key(&(vault, device))
@@ -743,8 +730,44 @@ impl MemberTable {
     }
 }
 
-/// The entries of a table by kind, in the order in which its digest takes them.
-fn parts(table: &wire::Table) -> [&Vec<Bytes>; 10] {
+/// The progress of one merge.
+struct Merge<'a> {
+    /// The entries that the table had before.
+    known: BTreeSet<&'a [u8]>,
+    /// How many more useless entries may be checked.
+    budget: usize,
+    stats: Merged,
+}
+
+impl Merge<'_> {
+    /// Decodes the unknown `entries` of one kind and passes them to `insert`, which returns whether an entry was new.
+    fn add_all<T>(
+        &mut self,
+        entries: &[Bytes],
+        decode: fn(&[u8]) -> Result<T, DecodeError>,
+        mut insert: impl FnMut(T) -> bool,
+    ) {
+        for entry in entries {
+            if self.known.contains(&entry[..]) {
+                continue;
+            }
+            match decode(entry).map(&mut insert) {
+                Ok(true) => self.stats.news += 1,
+                Ok(false) => self.budget = self.budget.saturating_sub(1),
+                Err(error) => {
+                    self.stats.refused += 1;
+                    let cost = if matches!(error, DecodeError::Signature(_)) { FORGED } else { 1 };
+                    self.budget = self.budget.saturating_sub(cost);
+                }
+            }
+            if self.budget == 0 {
+                return;
+            }
+        }
+    }
+}
+/// Returns the entries of a table by kind, in the order in which its digest hashes them.
+fn entries_by_kind(table: &wire::Table) -> [&Vec<Bytes>; 10] {
     [
         &table.records,
         &table.statements,
@@ -759,8 +782,8 @@ fn parts(table: &wire::Table) -> [&Vec<Bytes>; 10] {
     ]
 }
 
-/// An entry's short hash, salted with a table's `digest`.
-fn mark(digest: &[u8], entry: &[u8]) -> u64 {
+/// Returns an entry's short hash, salted with a table's `digest`.
+fn entry_hash(digest: &[u8], entry: &[u8]) -> u64 {
     let mut first = [0; 8];
     blake3::Hasher::new().update(digest).update(entry).finalize_xof().fill(&mut first);
     u64::from_le_bytes(first)

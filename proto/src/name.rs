@@ -1,41 +1,41 @@
-//! The name that people give a node.
+//! A node's display name: validation and quoting.
 //!
-//! A name is only shown. Nothing is decided by it, and several nodes may have the same one. Its node may be hostile, so
-//! a name can neither hide nor pass for a part of the sentence around it.
+//! Names are only shown. No decision depends on them, and several nodes may have the same one. A hostile node chooses
+//! its own name, so a name must not contain invisible characters, or pass for a part of the sentence around it.
 
 use std::str::FromStr;
 
 use crate::text::{bare, composed, folded, plain};
 
-/// Most characters of a name.
+/// The most characters in a name.
 pub const NAME_LENGTH: usize = 32;
 
 /// Characters that look like the quotes around a name.
 const QUOTES: &str = "\"“”„‟″‶ʺ˝ˮ״〃〝〞〟＂❝❞";
 
-/// Two of these in a row look like such a quote too.
+/// Apostrophes. Two in a row also look like a quote.
 const APOSTROPHES: &str = "'`´‘’‛′ʹʻʼ＇";
 
 /// One to [`NAME_LENGTH`] printable characters in normal form C, with no space at either end.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize)]
 pub struct NodeName(String);
 
-/// Why a text is no name.
+/// Why a text is not a valid name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum NameError {
-    /// It has nothing but blanks.
+    /// The text is blank.
     #[error("the name is empty")]
     Empty,
-    /// It has this many characters.
+    /// The text is too long, with this many characters.
     #[error("the name has {0} characters: use at most {NAME_LENGTH}")]
     Long(usize),
-    /// It has this character.
+    /// The text has this unprintable character.
     #[error("the name has the unprintable character U+{:04X}: retype it", u32::from(*.0))]
     Unprintable(char),
 }
 
 impl NodeName {
-    /// Checks a text. Every run of spaces becomes one plain space, as a web page would show it.
+    /// Validates a name. Every run of spaces becomes one plain space, as a web page would show it.
     pub fn new(text: &str) -> Result<Self, NameError> {
         let words = text.split(|letter: char| letter.is_whitespace() && !letter.is_control());
         let name = composed(&words.filter(|word| !word.is_empty()).collect::<Vec<_>>().join(" ")).into_owned();
@@ -47,7 +47,7 @@ impl NodeName {
         }
     }
 
-    /// A host's name without its domain, cut to fit. `None` if the host has no name of its own.
+    /// Derives a name from a host name, without the domain and cut to fit. Returns `None` for `localhost` and the like.
     #[must_use]
     pub fn of_host(host: &str) -> Option<Self> {
         let own = host.split('.').next().filter(|own| !["localhost", "(none)"].contains(own))?;
@@ -55,13 +55,13 @@ impl NodeName {
         Self::new(&fitting).ok()
     }
 
-    /// The bare name, for machines. People get it [quoted](Self::quoted).
+    /// Returns the bare name, for programs. Text for people uses [`quoted`](Self::quoted).
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
     }
 
-    /// The name in quotes. A backslash marks everything inside that could pass for the closing one.
+    /// Returns the name in quotes. A backslash escapes everything inside that could pass for the closing quote.
     #[must_use]
     pub fn quoted(&self) -> String {
         let mut quoted = String::from('"');
@@ -75,7 +75,8 @@ impl NodeName {
         quoted + "\""
     }
 
-    /// A text that is equal for names that differ only in case or Unicode form, wide letters and ligatures included.
+    /// Returns a key that is equal for names that differ only in case or Unicode form, including wide letters and
+    /// ligatures.
     pub(crate) fn likeness(&self) -> String {
         folded(&plain(&self.0))
     }

@@ -1,13 +1,16 @@
-//! The names that a node owns in its folder (node/FORMAT.md), which may be a whole disk with the user's files too.
-//! Leaving deletes them, and a restore spares them.
+//! The names of the files that a node owns in its data directory (node/FORMAT.md).
+//!
+//! That directory may be a whole disk that also has the user's files. So leaving deletes only these names, and a
+//! restore does not overwrite them.
 
-/// The cluster's key, which outlasts the node.
+/// The file with the cluster key, which is kept when the node is removed.
 pub const CLUSTER_KEY: &str = "cluster.key";
 
-/// Its settings, which the node only reads.
+/// The settings file, which the node only reads.
 pub const SETTINGS: &str = "node.toml";
 
-/// All others, in the order of their deletion. The certificate makes it a node, so it follows the data.
+/// All names but the cluster key's, in the order of deletion. The certificate marks the directory as a node's, so it is
+/// deleted after the data.
 #[rustfmt::skip]
 pub const NAMES: &[&str] = &[
     "store", "table", "invites", "parcels", "running", "capacity", "peers", "http.token", "listening", "reserves",

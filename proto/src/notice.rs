@@ -1,33 +1,33 @@
-//! A notice to a person, and the places that it can go to. The crate `potluck-notify` sends it.
+//! Notifications for people, and the channels that deliver them. The crate `potluck-notify` does the sending.
 
 use serde::{Deserialize, Serialize};
 
-/// What a person is told. It names no file.
+/// A message for a person. It never names one of the user's files.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Notice {
     /// One word for scripts, such as "overdue".
     pub cause: String,
-    /// One line.
+    /// A summary in one line.
     pub title: String,
     /// What has happened, and what to do.
     pub text: String,
-    /// Whether it says that all is well.
+    /// Whether the notification reports that all is well.
     pub is_good: bool,
 }
 
-/// How much a notice may disturb.
+/// The priority of a notification.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Urgency {
-    /// It can wait for some days.
+    /// The problem can wait for some days.
     Normal,
-    /// Backups have stopped, or lack something.
+    /// Backups have stopped, or are incomplete.
     High,
     /// Data is lost, or will be unless somebody acts.
     Urgent,
 }
 
-/// One way to reach a person.
+/// A way to deliver notifications.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 #[expect(missing_docs, reason = "the fields of `Targets` describe them")]
@@ -40,7 +40,7 @@ pub enum Channel {
 }
 
 impl Channel {
-    /// Its name in flags and files.
+    /// Returns the name that flags and files use.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -53,28 +53,28 @@ impl Channel {
     }
 }
 
-/// Where notices go. An empty text means that they do not go that way.
+/// The configured destinations of notifications. An empty text disables that channel.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub struct Targets {
-    /// The desktop of the user who is logged in.
+    /// Whether to notify the desktop of the user who is logged in.
     pub desktop: bool,
-    /// A mail address.
+    /// The recipient's mail address.
     pub mail: String,
-    /// The sender's address. Default: the same.
+    /// The sender's address. It defaults to the recipient's.
     pub mail_from: String,
-    /// The mail server: `smtp://USER:PASSWORD@HOST:PORT`. With `smtps://`, an unusual port speaks TLS at once.
+    /// The mail server: `smtp://USER:PASSWORD@HOST:PORT`. `smtps://` selects implicit TLS on a non-standard port.
     pub smtp: String,
-    /// The address of an ntfy topic.
+    /// The URL of an ntfy topic.
     pub ntfy: String,
-    /// An address that gets each notice as JSON.
+    /// A URL that receives each notification as JSON.
     pub webhook: String,
-    /// An address that is called when all is well, and with `/fail` when it is not.
+    /// A URL that is requested when all is well, and with `/fail` appended otherwise.
     pub ping: String,
 }
 
 impl Targets {
-    /// The ways that are set up.
+    /// Returns the enabled channels.
     #[must_use]
     pub fn channels(&self) -> Vec<Channel> {
         let all = [

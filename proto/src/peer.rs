@@ -13,17 +13,17 @@ pub struct Peer {
     pub addresses: Vec<SocketAddr>,
 }
 
-/// Other ways to reach a peer than its known addresses.
+/// Further ways to reach a peer, for when dialling its known addresses is not enough.
 #[derive(Clone, Debug, Default)]
 pub struct Directions {
-    /// Its newest addresses, for trying to replace a relayed connection with a direct one.
+    /// The peer's newest addresses, which are tried in order to replace a relayed connection with a direct one.
     pub addresses: Vec<SocketAddr>,
     /// Host names and ports, resolved at each attempt.
     pub names: Vec<(String, u16)>,
-    /// It cannot simply be dialled: its rendezvous nodes are asked at once.
+    /// Whether the peer is behind a NAT. If so, its rendezvous nodes are asked at once.
     pub is_hidden: bool,
-    /// It is believed to be up.
+    /// Whether the peer is believed to be up.
     pub is_up: bool,
-    /// Members that are likely to have a connection to it, the best first.
+    /// Publicly reachable members that probably have a connection to the peer, the best first.
     pub rendezvous_nodes: Vec<Peer>,
 }

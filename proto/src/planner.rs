@@ -1,6 +1,7 @@
-//! Proposes schemes from the machines' capacities, zones and uptime. The module `club` decides which is in force.
+//! Proposes erasure schemes from the nodes' capacities, zones and uptime, and estimates what each scheme gives.
 //!
-//! It goes by what machines offer, not by what is free. client/manual/every-day/shares.md has its results.
+//! The planner looks at offered capacity, not at free space. Its proposal is in force only in a cluster that does not
+//! vote; otherwise the module `cluster` decides. client/manual/every-day/shares.md lists its results.
 
 mod goal;
 mod odds;
@@ -18,35 +19,36 @@ use crate::member::{MemberTable, SignedRecord};
 use crate::scheme::ASSUMED_UPTIME;
 use crate::stripe::Scheme;
 
-/// Repair reads k shards to rebuild one. Going from 7 to 10 would save a tenth of the space, for 40 % more repair.
+/// The most data shards. Repair reads k shards to rebuild one, and 10 instead of 7 would save 10 % for 40 % more
+/// repair.
 const K_LIMIT: usize = 7;
 
-/// Most shards. Each costs a request and a sync.
+/// The most shards. Each costs a request and a sync.
 const N_LIMIT: usize = 30;
 
-/// A file that is unreadable for this part of the time is readable enough. More parity then earns nothing.
-const UNREADABLE_ENOUGH: f64 = 0.0015;
+/// A file that is unavailable for this fraction of the time is available enough. More parity then adds no score.
+const ACCEPTABLE_UNAVAILABILITY: f64 = 0.0015;
 
-/// The exponent that trades room for readability: a tenth of the unreadable time is worth 37 % of the room.
-const READABILITY_WEIGHT: f64 = 0.2;
+/// The exponent that trades capacity for availability: a tenth of the downtime is worth 37 % of the capacity.
+const AVAILABILITY_WEIGHT: f64 = 0.2;
 
-/// What room is worth if the loss of one zone would take data with it.
-const WORTH_IN_ONE_ZONE: f64 = 0.5;
+/// The weight of capacity that is usable only if a stripe may depend on a single zone.
+const SINGLE_ZONE_WEIGHT: f64 = 0.5;
 
-/// Three machines keep three copies, unless two copies give more than this many times the room.
-const THIRD_COPY: f64 = 3.0;
+/// Three nodes keep three copies, unless two copies give more than this many times the capacity.
+const MAX_THIRD_COPY_COST: f64 = 3.0;
 
-/// A machine with less than one part in so many of the second largest disk does not raise the losses to survive.
-const TINY: u64 = 100;
+/// A node is tiny if the second largest disk is this many times larger. Tiny nodes do not raise the required parity.
+const TINY_RATIO: u64 = 100;
 
-/// What the planner knows of a machine.
+/// The properties of a node that matter for planning.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Machine {
-    /// Bytes that it offers.
+    /// The bytes that the node offers.
     pub capacity: u64,
-    /// Its failure domain. An empty name is a zone of its own.
+    /// The node's failure domain. An empty name is a zone of its own.
     pub zone: String,
-    /// The part of the time that it is up, from 0 to 1.
+    /// The fraction of the time that the node is up, from 0 to 1.
     pub uptime: f64,
 }
 
@@ -58,7 +60,7 @@ impl Machine {
     }
 }
 
-/// The machines that new data is spread over.
+/// Evaluates schemes for a fixed set of nodes.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Planner {
     /// The largest first.
@@ -66,14 +68,14 @@ pub struct Planner {
 }
 
 impl Planner {
-    /// Plans for these machines.
+    /// Plans for these nodes.
     #[must_use]
     pub fn new(machines: impl IntoIterator<Item = Machine>) -> Self {
-        let sound = |it: Machine| {
+        let sanitize = |it: Machine| {
             let uptime = if it.uptime.is_nan() { ASSUMED_UPTIME } else { it.uptime.clamp(0.0, 1.0) };
             Machine { capacity: it.capacity.max(1), uptime, ..it }
         };
-        let mut machines: Vec<Machine> = machines.into_iter().map(sound).collect();
+        let mut machines: Vec<Machine> = machines.into_iter().map(sanitize).collect();
         machines.sort_by_key(|machine| Reverse(machine.capacity));
         Self { machines }
     }
@@ -84,69 +86,79 @@ impl Planner {
         Self::new(table.members().filter(|record| !record.leaving).map(|record| Machine::of(table, record)))
     }
 
-    /// Plans for equal machines, each in a zone of its own.
+    /// Plans for identical nodes, each in a zone of its own.
     #[must_use]
     pub fn of_equals(count: usize, uptime: f64) -> Self {
         Self::new(vec![Machine { capacity: 1 << 40, zone: String::new(), uptime }; count.min(odds::TOLD_APART)])
     }
 
-    /// The machines' mean uptime.
+    /// Returns the nodes' mean uptime.
     #[must_use]
     pub fn uptime(&self) -> f64 {
         let sum: f64 = self.machines.iter().map(|machine| machine.uptime).sum();
         if self.machines.is_empty() { ASSUMED_UPTIME } else { sum / self.machines.len() as f64 }
     }
 
-    /// The scheme of a cluster that records none: a large one, or one with older nodes. It takes some milliseconds.
+    /// Returns the scheme with the best score, for a cluster that does not vote. This takes some milliseconds.
     #[must_use]
     pub fn scheme(&self) -> Scheme {
-        // A good month says little about the years that data lasts, and the chance of a loss needs this width too.
-        let luck = (self.uptime() - ASSUMED_UPTIME).max(0.0);
-        let wary = Self::new(self.machines.iter().map(|it| Machine { uptime: it.uptime - luck, ..it.clone() }));
-        let judged = self.candidates().into_iter().map(|scheme| (wary.worth(scheme), scheme));
-        // Among equals the first wins, which has the fewest shards.
-        let best = judged.reduce(|best, other| if other.0 > best.0 * (1.0 + 1e-6) { other } else { best });
+        // Cap the mean uptime at the assumed one. A good month says little about the years that data must last, and
+        // durability needs this much parity too.
+        let excess_uptime = (self.uptime() - ASSUMED_UPTIME).max(0.0);
+        let cautious =
+            Self::new(self.machines.iter().map(|node| Machine { uptime: node.uptime - excess_uptime, ..node.clone() }));
+
+        // Among equal scores the first scheme wins, which has the fewest shards.
+        let mut best: Option<(f64, Scheme)> = None;
+        for scheme in self.candidates() {
+            let score = cautious.score(scheme);
+            if best.is_none_or(|(best_score, _)| score > best_score * (1.0 + 1e-6)) {
+                best = Some((score, scheme));
+            }
+        }
         best.map_or_else(|| copies(self.machines.len().clamp(1, 2)), |(_, scheme)| scheme)
     }
 
-    /// The schemes that survive two losses, narrowest first; none if the disks allow only fewer. At least half of a
-    /// stripe is parity, or a put would need nearly all machines.
+    /// Returns the schemes that tolerate two failures, the narrowest first; none if the disks do not allow that. At
+    /// least half of a stripe is parity, because otherwise a put would need nearly all nodes.
     fn candidates(&self) -> Vec<Scheme> {
-        if self.not_tiny() < 4 && self.room(copies(3)) as f64 * THIRD_COPY <= self.room(copies(2)) as f64 {
+        if self.not_tiny() < 4 && self.room(copies(3)) as f64 * MAX_THIRD_COPY_COST <= self.room(copies(2)) as f64 {
             return Vec::new();
         }
         let widths = 3..=self.machines.len().min(N_LIMIT);
         let all = widths.flat_map(|n| (1..=K_LIMIT.min(n / 2)).filter_map(move |k| Scheme::new(k, n - k).ok()));
-        // Whole copies are only for disks that leave a code less room.
+        // Plain replication is a candidate only if it gives more capacity than every erasure code.
         let coded = all.clone().filter(|scheme| scheme.k() > 1).map(|scheme| self.room(scheme)).max();
         all.filter(|scheme| scheme.k() > 1 || Some(self.room(*scheme)) > coded).collect()
     }
 
+    /// Counts the nodes that are not tiny.
     fn not_tiny(&self) -> usize {
         let second = self.machines.get(1).map_or(0, |machine| machine.capacity);
-        self.machines.iter().filter(|machine| machine.capacity >= second / TINY).count()
+        self.machines.iter().filter(|machine| machine.capacity >= second / TINY_RATIO).count()
     }
 
+    /// Returns a scheme's capacity, discounted if it can be used only by depending on a single zone.
     fn room_by_zones(&self, scheme: Scheme) -> f64 {
-        self.room_beyond_a_zone(scheme).max(self.room(scheme) as f64 * WORTH_IN_ONE_ZONE)
+        self.zone_tolerant_capacity(scheme).max(self.room(scheme) as f64 * SINGLE_ZONE_WEIGHT)
     }
 
-    /// A scheme's room, less what its unreadable times cost.
-    fn worth(&self, scheme: Scheme) -> f64 {
+    /// Scores a scheme by its capacity and its availability.
+    fn score(&self, scheme: Scheme) -> f64 {
         let room = self.room_by_zones(scheme);
-        let readable = self.odds(scheme).readable.min(1.0 - UNREADABLE_ENOUGH);
-        // The second factor tells 99 % from 99.9 %, and the first 40 % from 80 %.
-        room * readable.powi(2) * (1.0 - readable).powf(-READABILITY_WEIGHT)
+        let readable = self.odds(scheme).readable.min(1.0 - ACCEPTABLE_UNAVAILABILITY);
+        // The first factor separates 40 % from 80 %, and the second 99 % from 99.9 %.
+        room * readable.powi(2) * (1.0 - readable).powf(-AVAILABILITY_WEIGHT)
     }
 
-    /// Bytes of files that empty disks would hold with a scheme.
+    /// Returns the bytes of files that the empty disks would hold with a scheme.
     #[must_use]
     pub fn room(&self, scheme: Scheme) -> u64 {
         room_for_shards(self.machines.iter().map(|machine| machine.capacity).collect(), scheme.k(), scheme.n())
     }
 
-    /// The same if no zone may hold more of a stripe than the stripe can lose.
-    fn room_beyond_a_zone(&self, scheme: Scheme) -> f64 {
+    /// Returns the capacity if no zone may hold more than m shards of a stripe, found by bisection.
+    fn zone_tolerant_capacity(&self, scheme: Scheme) -> f64 {
         let mut zones: BTreeMap<(&str, usize), Vec<f64>> = BTreeMap::new();
         for (number, Machine { zone, capacity, .. }) in self.machines.iter().enumerate() {
             zones.entry((zone, if zone.is_empty() { number } else { 0 })).or_default().push(*capacity as f64);
@@ -162,40 +174,45 @@ impl Planner {
         }
         for _ in 0..24 {
             let middle = f64::midpoint(low, high);
-            *if fits(middle) { &mut low } else { &mut high } = middle;
+            if fits(middle) {
+                low = middle;
+            } else {
+                high = middle;
+            }
         }
         low
     }
 }
 
+/// Returns the scheme that stores `count` plain copies.
 #[expect(clippy::expect_used, reason = "callers ask for one to three copies")]
 pub(crate) fn copies(count: usize) -> Scheme {
     Scheme::new(1, count - 1).expect("a count in range")
 }
 
-/// The scheme for a put while only `up` machines answer: the `planned` one if they suffice for it, or else the one
-/// with the most parity for which they do. That is never less than two shards.
+/// Returns the scheme for a put while only `up` nodes answer: the `planned` one if they suffice for it, or else the one
+/// with the most parity for which they do. It keeps at least two parity shards, if the planned scheme has that many.
 #[must_use]
 pub fn narrowed(planned: Scheme, up: usize) -> Scheme {
     let parity = 2 * up.saturating_sub(planned.k()).max(1);
     Scheme::new(planned.k(), parity.min(planned.m())).unwrap_or(planned)
 }
 
-/// The losses that data survives on a ring of `nodes`. Machines may have left since it was stored.
+/// Returns how many failures a scheme tolerates on a ring of `nodes`, which may have shrunk since the data was stored.
 #[must_use]
 pub fn losses_survived(scheme: Scheme, nodes: usize) -> usize {
     scheme.n().min(nodes).saturating_sub(scheme.k())
 }
 
-/// Orders schemes, the weakest first: by the losses survived, then by the machines that a read needs.
+/// Orders schemes, the weakest first: by the failures tolerated, then by the number of nodes that a read needs.
 #[must_use]
 pub fn strength(scheme: Scheme, nodes: usize) -> impl Ord {
-    // A third copy counts on two machines too, as repair adds it when the next one joins.
+    // A third copy also counts on two nodes, because repair adds it when the next node joins.
     (losses_survived(scheme, nodes.max(3)), Reverse(scheme.k()), Reverse(scheme.n()))
 }
 
-/// Whether data of an `old` scheme gains enough from the `new` one to be uploaded again unasked: it would survive 50 %
-/// more losses. While three machines remain, it also keeps two spare shards, as the others may come back.
+/// Whether data should be recoded automatically from the `old` scheme to the `new` one: it would tolerate 50 % more
+/// failures. While three nodes remain, it must also keep two parity shards, as the other nodes may come back.
 #[must_use]
 pub fn is_worth_recoding(old: Scheme, new: Scheme, nodes: usize) -> bool {
     let keeps_spares = nodes < 3 || new.m() >= old.m().min(2);

@@ -1,6 +1,7 @@
-//! Proof that a node holds a shard: an unpredictable 1 KiB of it, with the sibling hashes up the BLAKE3 tree.
+//! Merkle proofs that a node holds a shard, as used by audits.
 //!
-//! The hashes add a few hundred bytes, whatever the shard's length. Checking needs only the hash in the stripe's
+//! The auditor picks an unpredictable offset. The holder answers with the 1 KiB BLAKE3 chunk at that offset and the
+//! sibling hashes up the tree, which add a few hundred bytes. Verifying needs only the shard's hash from the stripe
 //! header. Layout: the siblings' chaining values, 32 bytes each, from the root down.
 
 use std::ops::Range;
@@ -10,10 +11,10 @@ use blake3::hazmat::{ChainingValue, HasherExt, Mode, left_subtree_len, merge_sub
 use crate::blocks::{BLOCK_LEN, BlockTree, VALUE_LEN};
 use crate::id::Digest;
 
-/// Bytes of a chunk, BLAKE3's smallest piece; the last one of a shard may be shorter.
+/// The length of a BLAKE3 chunk, the leaf of its tree. The last chunk of a shard may be shorter.
 pub const CHUNK_LEN: usize = blake3::CHUNK_LEN;
 
-/// The chunk that contains byte `offset` of a shard.
+/// Returns the byte range of the chunk that contains byte `offset` of a shard.
 #[must_use]
 pub fn chunk_around(offset: u64, shard_len: u64) -> Range<u64> {
     let chunk = CHUNK_LEN as u64;
@@ -21,20 +22,31 @@ pub fn chunk_around(offset: u64, shard_len: u64) -> Range<u64> {
     from..(from + chunk).min(shard_len)
 }
 
-/// The path from the root to a chunk. For each step: whether it goes left, and the sibling subtree's byte range.
-fn way(shard_len: u64, chunk: u64) -> Vec<(bool, Range<u64>)> {
-    let mut here = 0..shard_len;
-    let mut way = Vec::new();
-    while here.end - here.start > CHUNK_LEN as u64 {
-        let middle = here.start + left_subtree_len(here.end - here.start);
-        let left = chunk < middle;
-        way.push((left, if left { middle..here.end } else { here.start..middle }));
-        here = if left { here.start..middle } else { middle..here.end };
-    }
-    way
+/// One step down the hash tree.
+struct PathStep {
+    goes_left: bool,
+    /// The bytes of the subtree that the path does not enter.
+    sibling: Range<u64>,
 }
 
-fn value(offset: u64, bytes: &[u8]) -> ChainingValue {
+/// Returns the path from the root to the chunk that contains byte `offset`.
+fn path_to_chunk(shard_len: u64, offset: u64) -> Vec<PathStep> {
+    let mut subtree = 0..shard_len;
+    let mut path = Vec::new();
+    while subtree.end - subtree.start > CHUNK_LEN as u64 {
+        let middle = subtree.start + left_subtree_len(subtree.end - subtree.start);
+        if offset < middle {
+            path.push(PathStep { goes_left: true, sibling: middle..subtree.end });
+            subtree.end = middle;
+        } else {
+            path.push(PathStep { goes_left: false, sibling: subtree.start..middle });
+            subtree.start = middle;
+        }
+    }
+    path
+}
+
+fn chaining_value(offset: u64, bytes: &[u8]) -> ChainingValue {
     blake3::Hasher::new().set_input_offset(offset).update(bytes).finalize_non_root()
 }
 
@@ -48,38 +60,41 @@ pub fn prove(tree: &BlockTree, block: &[u8], offset: u64) -> Option<Vec<u8>> {
     if offset >= shard_len || block.len() as u64 != block_end - block_at {
         return None;
     }
-    let passed = way(shard_len, offset).into_iter().map(|(_, passed)| {
-        if passed.start >= block_at && passed.end <= block_end {
-            let within = (passed.start - block_at) as usize..(passed.end - block_at) as usize;
-            value(passed.start, &block[within])
+
+    let siblings = path_to_chunk(shard_len, offset).into_iter().map(|PathStep { sibling, .. }| {
+        if sibling.start >= block_at && sibling.end <= block_end {
+            let within = (sibling.start - block_at) as usize..(sibling.end - block_at) as usize;
+            chaining_value(sibling.start, &block[within])
         } else {
-            let blocks = passed.start / BLOCK_LEN as u64..passed.end.div_ceil(BLOCK_LEN as u64);
+            let blocks = sibling.start / BLOCK_LEN as u64..sibling.end.div_ceil(BLOCK_LEN as u64);
             tree.above(blocks.start as usize..blocks.end as usize)
         }
     });
-    Some(passed.collect::<Vec<_>>().as_flattened().to_vec())
+    Some(siblings.collect::<Vec<_>>().as_flattened().to_vec())
 }
 
-/// Whether `chunk` is the chunk around `offset` of a shard with this hash and length.
+/// Whether `siblings` prove that `chunk` is the chunk around `offset` of the shard with this hash and length.
 #[must_use]
 pub fn proves(root: &Digest, shard_len: u64, offset: u64, chunk: &[u8], siblings: &[u8]) -> bool {
     let expected = chunk_around(offset, shard_len);
-    let way = way(shard_len, offset);
+    let path = path_to_chunk(shard_len, offset);
     let (siblings, rest) = siblings.as_chunks::<VALUE_LEN>();
     if offset >= shard_len
         || chunk.len() as u64 != expected.end - expected.start
-        || siblings.len() != way.len()
+        || siblings.len() != path.len()
         || !rest.is_empty()
     {
         return false;
     }
-    let Some((top, below)) = way.split_first() else { return Digest::of(chunk) == *root };
-    let steps = below.iter().zip(&siblings[1..]).rev();
-    let below = steps.fold(value(expected.start, chunk), |value, ((left, _), sibling)| {
-        let (left, right) = if *left { (&value, sibling) } else { (sibling, &value) };
-        merge_subtrees_non_root(left, right, Mode::Hash)
-    });
-    let (left, right) = if top.0 { (&below, &siblings[0]) } else { (&siblings[0], &below) };
+
+    // Hash upwards from the chunk. BLAKE3 finalizes the root differently from the nodes below it.
+    let Some((top, below)) = path.split_first() else { return Digest::of(chunk) == *root };
+    let mut value = chaining_value(expected.start, chunk);
+    for (step, sibling) in below.iter().zip(&siblings[1..]).rev() {
+        let (left, right) = if step.goes_left { (&value, sibling) } else { (sibling, &value) };
+        value = merge_subtrees_non_root(left, right, Mode::Hash);
+    }
+    let (left, right) = if top.goes_left { (&value, &siblings[0]) } else { (&siblings[0], &value) };
     Digest(*merge_subtrees_root(left, right, Mode::Hash).as_bytes()) == *root
 }
 

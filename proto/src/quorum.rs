@@ -1,23 +1,23 @@
-//! How many replicas a vault's head has, how many of them may lie, and how many make a quorum.
+//! The quorum arithmetic for a vault's heads: the number of replicas (r), of tolerated liars (f), and of a quorum (q).
 //!
-//! This is only the arithmetic. The ring picks the replicas, and the head rules say what they do.
+//! Any two quorums share more than f replicas, so at least one honest replica is in both. The ring picks the replicas.
 
-/// Most replicas of a head.
+/// The most replicas of a head.
 pub const HEAD_REPLICAS_LIMIT: usize = 15;
 
-/// Replicas of a head in a ring of `nodes` nodes: r = min(N, 15).
+/// Returns the number of head replicas in a ring of `nodes` nodes: r = min(N, 15).
 #[must_use]
 pub fn head_replicas(nodes: usize) -> usize {
     nodes.min(HEAD_REPLICAS_LIMIT)
 }
 
-/// How many of `replicas` may lie: f = floor(r/7).
+/// Returns how many of `replicas` may lie: f = floor(r/7).
 #[must_use]
 pub fn head_faults(replicas: usize) -> usize {
     replicas / 7
 }
 
-/// How many of `replicas` must agree: q = ceil((r+f+1)/2). With no replicas it is 1, which cannot be reached.
+/// Returns how many of `replicas` must agree: q = ceil((r+f+1)/2). Without replicas it is 1, which cannot be reached.
 #[must_use]
 pub fn head_quorum(replicas: usize) -> usize {
     (replicas + head_faults(replicas) + 1).div_ceil(2)

@@ -1,36 +1,42 @@
-//! Head replicas: one vault's heads on one node, and when that node's answers count.
+//! The state of one vault's heads on one head replica, and the rules for when that replica's answers count.
 //!
-//! A replica list is the first `r` nodes of the vault's walk, and changes with the ring. Up to `f` of them may lie. A
-//! replica is *settled* when it has heard enough of every earlier list that it cannot have missed an acknowledged head:
+//! A vault's *replica list* is the first `r` nodes of its preference list, so it changes with the ring. Up to `f` of
+//! the replicas may lie. After a change or a restart, a replica must *settle*: it exchanges heads with enough nodes
+//! that it cannot have missed an acknowledged head. This file only decides; the node sends the messages and stores the
+//! state.
 //!
-//! - It must exchange heads with a quorum of its own list, itself included.
-//! - It must exchange heads with a quorum of each *past* list. These are the lists that it was in or that were current
-//!   before it came, and those that more than `f` unsettled replicas still have to hear.
-//! - A past list that fewer replicas name may be invented, or one honest node's memory. It delays settling until a
-//!   quorum of it, or all but `f` of the live nodes, have answered. It never makes a vault "behind".
-//! - A past list may have lost so many nodes that no quorum can ever answer. A head may then be *lost*, and the replica
-//!   is *behind*, unless more than `f` others in its list have heard their past lists and are not behind. Those know
-//!   every head acknowledged before their list. So if nodes leave one by one and their successors settle in time, a
-//!   replica that was offline meanwhile has lost nothing.
+//! # Settling
+//!
+//! - The replica must exchange heads with a quorum of its own list, itself included.
+//! - It must also do so with a quorum of each *past* list. These are the lists that it was in, those that were current
+//!   before it joined, and those that more than `f` unsettled replicas still wait for.
+//! - A past list that fewer replicas name may be invented, or may be one honest node's memory. It delays settling until
+//!   a quorum of it, or all but `f` of the live nodes, have answered. It never makes a replica *behind*.
+//! - Only answers from nodes that already have the same current list count. Such a node refuses writes under any other
+//!   list. So once a quorum of a past list has answered, that list can acknowledge no more heads, and some node in the
+//!   quorum holds each head that the list acknowledged earlier.
 //! - A replica keeps [`PAST_LIMIT`] past lists, and merges the oldest beyond that. A quorum of the merged list need not
-//!   share a node with a quorum of its parts, so it must hear all of its nodes. Others that have heard their own past
-//!   lists stand in for those nodes, as they do for a lost list.
-//! - If more than `f` of the replicas that answer are behind, this one is behind too, because it knows no more than
+//!   share a node with a quorum of its parts, so all of its nodes must answer. Replicas that have settled substitute
+//!   for those nodes, as they do for a lost list.
+//!
+//! # Being behind
+//!
+//! - A past list may have lost so many nodes that no quorum can ever answer. A head may then be lost, and the replica
+//!   is *behind*, unless more than `f` others in its list have finished their past lists and are not behind. Those have
+//!   every head that was acknowledged before their list. So if nodes leave one by one and their successors settle in
+//!   time, a replica that was offline meanwhile has lost nothing.
+//! - If more than `f` of the answering replicas are behind, this one is too, because it has no more information than
 //!   they do. A loss is therefore remembered after the nodes that found it have gone.
-//! - Only answers from nodes that already have the same list count. Such a node refuses writes under any other list.
-//!   Once a quorum of a past list has answered, that list can acknowledge no more heads, and some node in the quorum
-//!   holds each head that it acknowledged earlier.
+//! - A replica stops being behind when the vault's owner accepts the loss, with a head that names the loss's number. A
+//!   new loss gets the number after those that the replica's heads accept ([`crate::head::LOSSES`]). So all replicas
+//!   number a loss alike, even one that is away when it is accepted, and a later loss gets a new number.
 //!
-//! A replica stops being behind when the vault's owner accepts the loss with a head that names its number. A new loss
-//! gets the number after those that the replica's heads accept ([`crate::head::LOSSES`]). So all replicas give a loss
-//! the same number, even one that is away when it is accepted, and a later loss gets a new number.
+//! # Having forgotten
 //!
-//! A replica has *forgotten* if its folder is an older copy or its disk has lost a record. It may have acknowledged a
-//! head that it no longer knows. Its answer then counts neither for itself nor for others, until it has heard enough
-//! nodes that remember: in each list, enough to share more than `f` with any quorum. A newcomer has acknowledged
-//! nothing, so it has not forgotten.
-//!
-//! This file decides; it sends nothing and stores nothing.
+//! A replica has *forgotten* if its data directory was rolled back, or its disk has lost a record. It may have
+//! acknowledged a head that it no longer has. Its answer then counts neither for itself nor for others, until enough
+//! intact nodes have answered it: in each list, enough to share more than `f` with any quorum. A newcomer has
+//! acknowledged nothing, so it has not forgotten.
 
 mod dating;
 mod former;
@@ -46,18 +52,19 @@ use crate::id::{Digest, NodeId};
 use crate::quorum::{head_faults, head_quorum};
 use crate::wire;
 
-/// Most nodes in a decoded list. Merged lists are long.
+/// The most nodes in a decoded list. Merged lists are long.
 const LIST_LIMIT: usize = 4096;
 
-/// Most past lists that a replica keeps. Beyond this, the two oldest are merged.
+/// The most past lists that a replica keeps. Beyond this, the two oldest are merged.
 pub const PAST_LIMIT: usize = 32;
 
 /// Newest format version of a stored replica.
 const REPLICA_VERSION: u16 = 2;
 
-/// Flags of a stored replica. A new flag needs no new version: older programs ignore it, so a downgrade loses no heads.
+/// The flags of a stored replica. A new flag needs no new format version, because readers ignore unknown ones.
 const SETTLED: u8 = 1;
 const BEHIND: u8 = 2;
+/// Accompanies `BEHIND`. It is missing in records that were stored before losses had numbers.
 const COUNTED: u8 = 4;
 const FORGOTTEN: u8 = 8;
 
@@ -66,12 +73,12 @@ const FORGOTTEN: u8 = 8;
 pub struct ReplicaList(BTreeSet<NodeId>);
 
 impl ReplicaList {
-    /// The list of these nodes.
+    /// Creates the list of these nodes.
     pub fn new(members: impl IntoIterator<Item = NodeId>) -> Self {
         Self(members.into_iter().collect())
     }
 
-    /// The list's hash, by which callers and replicas compare theirs.
+    /// Returns the list's hash, by which callers and replicas compare their lists.
     #[must_use]
     pub fn id(&self) -> Digest {
         let mut hasher = blake3::Hasher::new();
@@ -82,7 +89,7 @@ impl ReplicaList {
         Digest(*hasher.finalize().as_bytes())
     }
 
-    /// The nodes, in order of their ids.
+    /// Returns the nodes, ordered by id.
     pub fn members(&self) -> impl Iterator<Item = NodeId> + '_ {
         self.0.iter().copied()
     }
@@ -93,26 +100,26 @@ impl ReplicaList {
         self.0.contains(node)
     }
 
-    /// How many nodes it has.
+    /// Returns the number of nodes.
     #[must_use]
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
-    /// Whether it has no node.
+    /// Whether the list has no node.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// The size of its quorum.
+    /// Returns the size of a quorum of this list.
     #[must_use]
     pub fn quorum(&self) -> usize {
         head_quorum(self.len())
     }
 
-    /// Fewest nodes that share more than `f` with every quorum of the list.
-    fn witnesses(&self) -> usize {
+    /// Returns the fewest nodes that share more than `f` with every quorum of the list.
+    fn min_intact(&self) -> usize {
         self.len() + head_faults(self.len()) + 1 - self.quorum()
     }
 
@@ -120,56 +127,56 @@ impl ReplicaList {
         Self(self.members().filter(|member| *member != node).collect())
     }
 
-    /// Whether this list may have acknowledged a head that `holders` have. Any quorum then has more than `f` holders.
+    /// Whether this list may have acknowledged a head that only `holders` have. That takes more than `f` of its nodes.
     #[must_use]
     pub fn may_have_acknowledged(&self, holders: &BTreeSet<NodeId>) -> bool {
-        self.heard(holders) > head_faults(self.len())
+        self.count_among(holders) > head_faults(self.len())
     }
 
-    fn heard(&self, by: &BTreeSet<NodeId>) -> usize {
+    fn count_among(&self, by: &BTreeSet<NodeId>) -> usize {
         self.0.intersection(by).count()
     }
 }
 
-/// A list that must be heard.
+/// A list from which a replica needs answers before it can settle.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Owed<'a> {
-    /// Its nodes.
+    /// The list's nodes.
     pub list: &'a ReplicaList,
-    /// It may be the union of several lists.
+    /// Whether the list may be the union of several lists.
     is_merged: bool,
 }
 
 impl<'a> Owed<'a> {
-    /// What a replica with these past lists must hear. Every version merges lists only into the first of a full past.
+    /// Returns the requirements for these past lists. Only the first of a full set of past lists can be a merged one.
     pub fn all(past: &'a [ReplicaList]) -> impl Iterator<Item = Self> {
         let lists = past.iter().enumerate().filter(|(_, list)| !list.is_empty());
         lists.map(|(index, list)| Self { list, is_merged: index == 0 && past.len() >= PAST_LIMIT })
     }
 
-    /// Fewest nodes of the list that include a quorum of each list that it stands for.
+    /// Returns the fewest nodes that include a quorum of each list that this one stands for.
     #[must_use]
     pub fn quorum(&self) -> usize {
         if self.is_merged { self.list.len() } else { self.list.quorum() }
     }
 
-    fn witnesses(&self) -> usize {
-        if self.is_merged { self.list.len() } else { self.list.witnesses() }
+    fn min_intact(&self) -> usize {
+        if self.is_merged { self.list.len() } else { self.list.min_intact() }
     }
 }
 
 /// Another node's answer in an exchange of heads.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Heard {
-    /// Its own list's hash.
+    /// The hash of that node's current list.
     pub list: Digest,
-    /// Whether it is settled under that list.
+    /// Whether the node is settled under that list.
     pub settled: bool,
-    /// The past lists that it still has to hear, if it is unsettled.
+    /// The past lists that the node still waits for, if it is unsettled.
     pub past: Vec<ReplicaList>,
-    /// The loss for which it is behind ([`Replica::loss`]); 0 if it is not.
+    /// The number of the loss for which the node is behind ([`Replica::loss`]); 0 if it is not behind.
     pub loss: u64,
-    /// Whether it may have lost heads that it once held.
+    /// Whether the node may have lost heads that it once held.
     pub forgotten: bool,
 }
 
@@ -181,7 +188,7 @@ impl Heard {
             ReplicaList::new(list.members.iter().take(LIST_LIMIT).filter_map(|id| NodeId::from_slice(id)))
         };
         let past = reply.past.iter().take(PAST_LIMIT).map(ids).collect();
-        // Versions that do not count losses stay behind for ever. Treat their report as the first loss.
+        // A reply that is behind without a number counts as the first loss.
         let loss = if reply.behind { reply.loss.max(1) } else { 0 };
         let forgotten = reply.memory.is_some_and(|memory| memory.forgotten);
         Some(Self { list: Digest::from_slice(&reply.list)?, settled: reply.settled, past, loss, forgotten })
@@ -191,10 +198,10 @@ impl Heard {
 /// The progress of settling.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Settling {
-    /// Every list was heard: the replica may say that it is settled.
+    /// Enough nodes of every list have answered, so the replica may settle.
     Done,
-    /// Settling can get no further, and acknowledged heads may be lost. A quorum of a past list is gone for good, and
-    /// no remaining node heard it in time.
+    /// Settling cannot get further, and acknowledged heads may be lost. A quorum of a past list is gone for good, and
+    /// no remaining node has exchanged heads with it in time.
     Behind,
     /// Too few nodes of this list have answered.
     Missing {
@@ -205,7 +212,7 @@ pub enum Settling {
     },
 }
 
-/// One vault's heads on one node.
+/// One vault's heads on one node, with that node's progress in settling.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Replica {
     heads: HeadSet,
@@ -220,10 +227,10 @@ pub struct Replica {
 /// Why a replica did not take a head.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RefusedHead {
-    /// A head held here dominates it.
+    /// A stored head dominates the new one.
     #[error("a newer head is known")]
     Dominated,
-    /// It names an older live set than is known here, or a newer one without dominating all stored heads.
+    /// The head names an older live set than the stored ones, or a newer one without dominating all stored heads.
     #[error("the head does not follow the newest sweep")]
     LiveSet,
     /// There are too many concurrent heads, or they are too large. No stored head was dropped.
@@ -232,13 +239,13 @@ pub enum RefusedHead {
 }
 
 impl Replica {
-    /// The maximal heads held.
+    /// Returns the maximal heads.
     #[must_use]
     pub fn heads(&self) -> &HeadSet {
         &self.heads
     }
 
-    /// Superseded heads of guests that no owner's head includes yet.
+    /// Returns the superseded heads of guests that no owner's head includes yet.
     pub fn former(&self) -> impl Iterator<Item = &SignedHead> {
         self.former.iter()
     }
@@ -248,7 +255,7 @@ impl Replica {
         self.former.follow(&before.heads, &self.heads, now_ms);
     }
 
-    /// The current list, as far as this node knows.
+    /// Returns the current replica list, as this node sees it.
     #[must_use]
     pub fn list(&self) -> &ReplicaList {
         &self.list
@@ -260,31 +267,32 @@ impl Replica {
         self.settled
     }
 
-    /// The past lists still to hear.
+    /// Returns the past lists from which answers are still needed.
     #[must_use]
     pub fn past(&self) -> &[ReplicaList] {
         &self.past
     }
 
-    /// Whether acknowledged heads may be lost for good, and no head held here accepts that.
+    /// Whether acknowledged heads may be lost for good, and no stored head accepts that loss.
     #[must_use]
     pub fn behind(&self) -> bool {
         self.behind
     }
 
-    /// The number of the current loss: one more than the accepted losses. 0 if the replica is not behind.
+    /// Returns the number of the current loss, which is one more than the accepted losses; 0 if the replica is not
+    /// behind.
     #[must_use]
     pub fn loss(&self) -> u64 {
         if self.behind { self.heads.losses().saturating_add(1) } else { 0 }
     }
 
     /// Clears `behind` once a head accepts more losses than were accepted before.
-    fn is_over(&mut self, accepted_before: u64) {
+    fn clear_behind_if_accepted(&mut self, accepted_before: u64) {
         self.behind &= self.heads.losses() <= accepted_before;
     }
 
-    /// Switches to `list`; true if that is a change. `before` is the list that was current before this node knew the
-    /// vault or joined the ring. It matters only for the first list.
+    /// Switches to `list`, and returns whether that is a change. `before` is the list that was current before this node
+    /// learned of the vault or joined the ring. It matters only for the first list.
     pub fn follow(&mut self, list: &ReplicaList, before: Option<&ReplicaList>) -> bool {
         if self.list == *list {
             return false;
@@ -294,11 +302,14 @@ impl Replica {
         if was_settled {
             self.past.clear();
         }
-        [Some(&old), before].into_iter().flatten().for_each(|past| self.must_hear(past));
+        self.require_quorum_of(&old);
+        if let Some(before) = before {
+            self.require_quorum_of(before);
+        }
         true
     }
 
-    /// Notes that the vault is being created under the current list. No earlier one can have acknowledged a head.
+    /// Records that the vault is being created under the current list, so no earlier list can have acknowledged a head.
     pub fn begin(&mut self) {
         if self.heads.is_empty() && !self.forgotten {
             self.past.clear();
@@ -306,7 +317,7 @@ impl Replica {
     }
 
     /// Adds a list whose quorum must answer before this replica settles.
-    fn must_hear(&mut self, past: &ReplicaList) {
+    fn require_quorum_of(&mut self, past: &ReplicaList) {
         if !past.is_empty() && *past != self.list && !self.past.contains(past) {
             self.past.push(past.clone());
         }
@@ -317,17 +328,20 @@ impl Replica {
         }
     }
 
-    /// Notes that this node, `me`, may have lost heads. A head that it acknowledged with just one other node may now
+    /// Records that this node, `me`, may have lost heads. A head that it acknowledged with just one other node may now
     /// survive only there.
-    ///
-    /// Older versions do not know this flag. Past lists without this node have the same effect on them.
     pub fn has_forgotten(&mut self, me: NodeId) {
-        (self.settled, self.forgotten) = (false, true);
+        self.settled = false;
+        self.forgotten = true;
+
+        // Also require a quorum of each list without this node.
         let lists: Vec<ReplicaList> = self.past.iter().chain([&self.list]).map(|list| list.without(me)).collect();
-        lists.iter().for_each(|others| self.must_hear(others));
+        for others in &lists {
+            self.require_quorum_of(others);
+        }
     }
 
-    /// Whether it may have lost heads and has not settled since.
+    /// Whether the replica may have lost heads, and has not settled since.
     #[must_use]
     pub fn forgotten(&self) -> bool {
         self.forgotten
@@ -338,28 +352,28 @@ impl Replica {
         self.settled = false;
     }
 
-    /// Adds verified heads from other replicas; true if anything changed.
+    /// Adds verified heads from other replicas. Returns whether anything has changed.
     ///
     /// On an error, the heads that fitted were added and none was dropped to make room, but some are missing. The
     /// replica must then neither count the answer nor settle on it.
     pub fn learn(&mut self, heads: impl IntoIterator<Item = SignedHead>) -> Result<bool, RefusedHead> {
-        let mut news = false;
+        let mut has_changed = false;
         let mut refused = false;
         let accepted = self.heads.losses();
         for head in heads {
-            // A settled replica has heard every acknowledged head, so it refuses heads of older live sets. An unsettled
-            // one may learn of the live set before such a head.
+            // A settled replica has every acknowledged head, so it ignores heads of older live sets. An unsettled one
+            // may receive the new live set before such a head.
             if head.live_set >= self.heads.live_set() || !self.settled {
                 let offered = self.heads.offer_within(head, SetLimit::LEARNED);
-                news |= offered == Offered::New;
+                has_changed |= offered == Offered::New;
                 refused |= offered == Offered::NoRoom;
             }
         }
-        self.is_over(accepted);
-        if refused { Err(RefusedHead::Concurrent) } else { Ok(news) }
+        self.clear_behind_if_accepted(accepted);
+        if refused { Err(RefusedHead::Concurrent) } else { Ok(has_changed) }
     }
 
-    /// Adds a writer's head; true if it is new. The caller has checked the lists.
+    /// Adds a writer's head, and returns whether it is new. The caller must have compared the replica lists.
     pub fn write(&mut self, head: SignedHead) -> Result<bool, RefusedHead> {
         if self.heads.contains(&head.id()) {
             return Ok(false);
@@ -369,7 +383,7 @@ impl Replica {
         }
         let accepted = self.heads.losses();
         let offered = self.heads.offer_within(head, SetLimit::WRITTEN);
-        self.is_over(accepted);
+        self.clear_behind_if_accepted(accepted);
         match offered {
             Offered::New => Ok(true),
             Offered::Known => Ok(false),
@@ -378,86 +392,106 @@ impl Replica {
         }
     }
 
-    /// The progress of settling after these answers. `gone` is true for nodes that have left, are lost or were evicted,
-    /// but not for unknown ones. `unheard` counts the other live members of the ring that gave no answer.
+    /// Returns the progress of settling after these answers. `gone` is true for nodes that have left, are lost or were
+    /// evicted, but not for unknown ones. `silent` counts the other live members of the ring that gave no answer.
     #[must_use]
     pub fn settling(
         &self,
         me: NodeId,
         answers: &BTreeMap<NodeId, Heard>,
         gone: impl Fn(&NodeId) -> bool,
-        unheard: usize,
+        silent: usize,
     ) -> Settling {
+        // Only answers under the same list count. This node counts for itself.
         let list_id = self.list.id();
-        let mut heard: BTreeSet<NodeId> =
+        let mut answered: BTreeSet<NodeId> =
             answers.iter().filter(|(_, answer)| answer.list == list_id).map(|(node, _)| *node).collect();
-        heard.insert(me);
+        answered.insert(me);
         let has_forgotten = |node: &NodeId| match answers.get(node) {
             Some(answer) => answer.forgotten,
             None => *node == me && self.forgotten,
         };
-        let remember: BTreeSet<NodeId> = heard.iter().filter(|node| !has_forgotten(node)).copied().collect();
-        let liars = head_faults(self.list.len());
-        let accepted = self.heads.losses();
+        let intact: BTreeSet<NodeId> = answered.iter().filter(|node| !has_forgotten(node)).copied().collect();
+
+        let max_liars = head_faults(self.list.len());
+        let accepted_losses = self.heads.losses();
         let replicas = answers.iter().filter(|(node, answer)| answer.list == list_id && self.list.contains(node));
-        let (behind, others): (Vec<&Heard>, _) =
-            replicas.map(|(_, answer)| answer).partition(|answer| answer.loss > accepted);
+        let (behind, not_behind): (Vec<&Heard>, _) =
+            replicas.map(|(_, answer)| answer).partition(|answer| answer.loss > accepted_losses);
+
         // A replica that has settled under this list, even before its last start, has no past lists.
-        let knows = (self.past.is_empty() && !self.behind && !self.forgotten)
-            || others.iter().filter(|answer| answer.past.is_empty() && !answer.forgotten).count() > liars;
-        // Whether each list certainly existed: it is known here, or more than `f` replicas name it.
+        let has_settled_before = self.past.is_empty() && !self.behind && !self.forgotten;
+        let settled_others = not_behind.iter().filter(|answer| answer.past.is_empty() && !answer.forgotten).count();
+        let is_past_covered = has_settled_before || settled_others > max_liars;
+
+        // The value says whether the list certainly existed: it is known here, or more than `f` replicas name it.
         let mut required: BTreeMap<Owed<'_>, bool> = BTreeMap::new();
-        for (owed, named_by) in Self::named(&heard, answers) {
-            required.insert(owed, named_by.intersection(&self.list.0).count() > liars);
+        for (requirement, named_by) in Self::named_lists(&answered, answers) {
+            required.insert(requirement, named_by.intersection(&self.list.0).count() > max_liars);
         }
-        let ruling = Owed { list: &self.list, is_merged: false };
-        required.extend(Owed::all(&self.past).chain([ruling]).map(|owed| (owed, true)));
+        let current = Owed { list: &self.list, is_merged: false };
+        required.extend(Owed::all(&self.past).chain([current]).map(|requirement| (requirement, true)));
+
         let mut is_past_lost = false;
-        let mut is_lost = false;
-        for (owed, certain) in required {
-            let list = owed.list;
-            let count = owed.list.heard(&heard);
-            let is_heard = count >= owed.quorum() && list.heard(&remember) >= owed.witnesses();
-            if is_heard || (!certain && unheard <= liars) || (owed.is_merged && knows) {
+        let mut is_current_lost = false;
+        for (requirement, is_certain) in required {
+            let list = requirement.list;
+            let count = list.count_among(&answered);
+            let has_quorum = count >= requirement.quorum() && list.count_among(&intact) >= requirement.min_intact();
+            let is_presumed_invented = !is_certain && silent <= max_liars;
+            if has_quorum || is_presumed_invented || (requirement.is_merged && is_past_covered) {
                 continue;
             }
-            let left = list.members().filter(|node| !gone(node)).count();
-            if certain && count == left && unheard == 0 {
-                // Hearing earlier lists does not reveal the heads that the current list acknowledged.
-                (is_lost, is_past_lost) = (is_lost || owed == ruling, is_past_lost || owed != ruling);
-            } else {
+
+            let remaining = list.members().filter(|node| !gone(node)).count();
+            let is_hopeless = is_certain && count == remaining && silent == 0;
+            if !is_hopeless {
                 return Settling::Missing { list: list.clone(), heard: count };
             }
-        }
-        if is_lost || behind.len() > liars || (is_past_lost && !knows) { Settling::Behind } else { Settling::Done }
-    }
-
-    /// The past lists that unsettled replicas among `heard` named, and who named them.
-    fn named<'a>(
-        heard: &BTreeSet<NodeId>,
-        answers: &'a BTreeMap<NodeId, Heard>,
-    ) -> BTreeMap<Owed<'a>, BTreeSet<NodeId>> {
-        let mut named: BTreeMap<Owed<'_>, BTreeSet<NodeId>> = BTreeMap::new();
-        for (node, answer) in answers.iter().filter(|(node, answer)| heard.contains(*node) && !answer.settled) {
-            for owed in Owed::all(&answer.past) {
-                named.entry(owed).or_default().insert(*node);
+            if requirement == current {
+                // Answers from earlier lists do not reveal the heads that the current list has acknowledged.
+                is_current_lost = true;
+            } else {
+                is_past_lost = true;
             }
         }
-        named
+
+        if is_current_lost || behind.len() > max_liars || (is_past_lost && !is_past_covered) {
+            Settling::Behind
+        } else {
+            Settling::Done
+        }
     }
 
-    /// Records that settling under `list` has ended; nothing happens if the list has changed meanwhile.
+    /// Returns the past lists that the unsettled replicas among `answered` have named, each with the nodes that named
+    /// it.
+    fn named_lists<'a>(
+        answered: &BTreeSet<NodeId>,
+        answers: &'a BTreeMap<NodeId, Heard>,
+    ) -> BTreeMap<Owed<'a>, BTreeSet<NodeId>> {
+        let mut named_lists: BTreeMap<Owed<'_>, BTreeSet<NodeId>> = BTreeMap::new();
+        for (node, answer) in answers.iter().filter(|(node, answer)| answered.contains(*node) && !answer.settled) {
+            for requirement in Owed::all(&answer.past) {
+                named_lists.entry(requirement).or_default().insert(*node);
+            }
+        }
+        named_lists
+    }
+
+    /// Records that settling under `list` has ended. Returns false, and does nothing, if the list has changed
+    /// meanwhile.
     pub fn settle(&mut self, list: &ReplicaList, behind: bool) -> bool {
         if self.list != *list {
             return false;
         }
-        (self.settled, self.forgotten) = (true, false);
+        self.settled = true;
+        self.forgotten = false;
         self.behind |= behind;
         self.past.clear();
         true
     }
 
-    /// The replica as it is stored.
+    /// Encodes the replica for the node's log. Layout: node/FORMAT.md, "Replicas".
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut encoder = Encoder::new();
@@ -503,7 +537,7 @@ impl Replica {
         }
         let former = Former::decode(&mut decoder)?;
         decoder.finish()?;
-        // Versions that do not count losses never cleared the flag.
+        // Records from before losses had numbers never cleared the flag. There, any accepted loss clears it.
         let behind = flags & BEHIND != 0 && (flags & COUNTED != 0 || heads.losses() == 0);
         let settled = flags & SETTLED != 0;
         let forgotten = flags & FORGOTTEN != 0;

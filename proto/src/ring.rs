@@ -1,7 +1,8 @@
-//! The ring: where the shards of a stripe and the replicas of a head belong.
+//! The consistent-hashing ring, which determines the nodes for a stripe's shards and for a vault's head replicas.
 //!
-//! It is a pure function of its entries, so the same member table gives the same homes everywhere. It does not know
-//! which nodes are up. The caller leaves out lost, left and evicted nodes. Exact definition: FORMAT.md, "Ring".
+//! Each node has virtual *points* in proportion to its capacity. Walking clockwise from a key gives that key's
+//! *preference list* of nodes, spread over zones. The ring is a pure function of its entries, so the same member table
+//! gives the same homes everywhere, whichever nodes are up. Exact definition: FORMAT.md, "Ring".
 
 mod walk;
 
@@ -17,11 +18,11 @@ use crate::stripe::Scheme;
 /// Capacity that each virtual point stands for, in bytes: 256 MiB.
 pub const BYTES_PER_POINT: u64 = 256 << 20;
 
-/// Fewest virtual points of a node: with fewer, the smallest nodes' shares would be a matter of luck.
+/// The fewest virtual points of a node. With fewer, the load on the smallest nodes would vary too much.
 pub const POINTS_MIN: u64 = 64;
 
-/// Most virtual points of a node, reached at 16 TiB. One node's claim thus costs others at most 512 KiB of memory, at 8
-/// bytes a point. A ring takes 32 bytes per GiB offered, or 32 MiB for 1 PiB.
+/// The most virtual points of a node, reached at 16 TiB. So one node's claimed capacity costs the others at most 512
+/// KiB of memory, at 8 bytes a point. A ring takes 32 bytes per GiB offered, or 32 MiB for 1 PiB.
 pub const POINTS_MAX: u64 = 65_536;
 
 /// A point is its position in the upper bits and its node's number in the lower ones. Nodes are numbered in the order
@@ -31,7 +32,7 @@ const NODE_BITS: u32 = 24;
 const POINTS_CONTEXT: &str = "potluck 1 ring points";
 const HEADS_CONTEXT: &str = "potluck 1 ring heads";
 
-/// What the ring needs to know of a node.
+/// A node as the ring sees it. The caller leaves out the nodes that are lost, evicted, or have left.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RingEntry {
     /// The node.
@@ -45,7 +46,7 @@ pub struct RingEntry {
 /// The virtual points of all nodes, in order.
 #[derive(Clone, Default)]
 pub struct Ring {
-    /// Ascending.
+    /// The nodes in ascending order. A node's index here is its *number*.
     nodes: Vec<NodeId>,
     /// Each node's zone number.
     zones: Vec<u32>,
@@ -56,7 +57,7 @@ pub struct Ring {
     /// Ascending: position << NODE_BITS | node number.
     points: Vec<u64>,
     /// Digest of the entries that it was built from.
-    made_of: [u8; 32],
+    entries_digest: [u8; 32],
 }
 
 /// Virtual points of a node that offers `capacity` bytes.
@@ -70,7 +71,7 @@ pub fn points_of(capacity: u64) -> u64 {
     (capacity / BYTES_PER_POINT).clamp(POINTS_MIN, POINTS_MAX)
 }
 
-/// The most data that a writer gathers for one stripe. Disks fill evenly only if that is a small part of each.
+/// Returns the most data that a writer gathers for one stripe. Disks fill evenly only if that is a small part of each.
 #[must_use]
 pub fn stripe_target() -> usize {
     #[cfg(feature = "testing")]
@@ -82,7 +83,8 @@ pub fn stripe_target() -> usize {
 
 #[cfg(feature = "testing")]
 thread_local! {
-    /// Each byte of a simulation on this thread stands for so many. Unscaled, all disks below 16 GiB weigh the same.
+    /// The real bytes that one simulated byte on this thread represents. Unscaled, all disks below 16 GiB weigh the
+    /// same.
     pub static MODEL_SCALE: std::cell::Cell<u64> = const { std::cell::Cell::new(1) };
 }
 
@@ -112,7 +114,7 @@ fn position(bytes: [u8; 8]) -> u64 {
 }
 
 impl Ring {
-    /// The ring of these nodes. A node's last entry wins. Beyond 2^24 nodes, only the lowest ids count.
+    /// Builds the ring of these nodes. A node's last entry wins. Beyond 2^24 nodes, only the lowest ids count.
     #[must_use]
     pub fn new(entries: impl IntoIterator<Item = RingEntry>) -> Ring {
         Self::of(entries.into_iter().map(|entry| (entry.node, entry)).collect(), &Ring::default())
@@ -122,19 +124,20 @@ impl Ring {
     #[must_use]
     pub fn follow(old: &Arc<Ring>, entries: impl IntoIterator<Item = RingEntry>) -> Arc<Ring> {
         let entries = entries.into_iter().map(|entry| (entry.node, entry)).collect();
-        if old.made_of == digest(&entries) { old.clone() } else { Arc::new(Self::of(entries, old)) }
+        if old.entries_digest == digest(&entries) { old.clone() } else { Arc::new(Self::of(entries, old)) }
     }
 
-    /// Reuses the points of `old`, because computing points takes most of the time.
+    /// Builds a ring, reusing the points of `old`, because computing points takes most of the time.
     fn of(entries: BTreeMap<NodeId, RingEntry>, old: &Ring) -> Ring {
-        let mut ring = Ring { made_of: digest(&entries), ..Ring::default() };
+        let mut ring = Ring { entries_digest: digest(&entries), ..Ring::default() };
         let mut zone_numbers: BTreeMap<String, u32> = BTreeMap::new();
         // Maps a node's old number to its new one, if its points are unchanged.
-        let mut kept = vec![None; old.nodes.len()];
+        let mut new_numbers = vec![None; old.nodes.len()];
         for (number, (node, entry)) in (0..1u64 << NODE_BITS).zip(entries) {
-            let fresh = ring.zone_sizes.len() as u32;
-            let zone = if entry.zone.is_empty() { fresh } else { *zone_numbers.entry(entry.zone).or_insert(fresh) };
-            if zone == fresh {
+            let new_zone = ring.zone_sizes.len() as u32;
+            let zone =
+                if entry.zone.is_empty() { new_zone } else { *zone_numbers.entry(entry.zone).or_insert(new_zone) };
+            if zone == new_zone {
                 ring.zone_sizes.push(0);
             }
             ring.zone_sizes[zone as usize] += 1;
@@ -143,13 +146,13 @@ impl Ring {
             let count = points_of(entry.capacity);
             ring.weights.push(count as u32);
             match old.nodes.binary_search(&node) {
-                Ok(before) if u64::from(old.weights[before]) == count => kept[before] = Some(number),
+                Ok(before) if u64::from(old.weights[before]) == count => new_numbers[before] = Some(number),
                 _ => ring.points.extend(positions(&node, count).map(|position| position << NODE_BITS | number)),
             }
         }
         ring.points.sort_unstable();
         let renumbered = |point: &u64| {
-            let number = kept[(point & ((1 << NODE_BITS) - 1)) as usize]?;
+            let number = new_numbers[(point & ((1 << NODE_BITS) - 1)) as usize]?;
             Some(point >> NODE_BITS << NODE_BITS | number)
         };
         // The kept points stay in order, so the sort merges two ascending runs in one pass.
@@ -158,19 +161,19 @@ impl Ring {
         ring
     }
 
-    /// How many nodes it has.
+    /// Returns the number of nodes.
     #[must_use]
     pub fn len(&self) -> usize {
         self.nodes.len()
     }
 
-    /// Whether it has no node.
+    /// Whether the ring has no node.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.nodes.is_empty()
     }
 
-    /// Whether `node` is on it.
+    /// Whether `node` is on the ring.
     #[must_use]
     pub fn contains(&self, node: &NodeId) -> bool {
         self.nodes.binary_search(node).is_ok()
@@ -202,7 +205,7 @@ impl Ring {
         }
     }
 
-    /// All nodes in walk order from `key`.
+    /// Returns the preference list of `key`, which has all nodes.
     ///
     /// The walk goes clockwise from the key's position and meets each node once. A first pass over the whole ring takes
     /// nodes whose zone has fewer than `zone_cap` taken; then come those passed over, in ring order, whose zone has
@@ -231,13 +234,14 @@ impl Ring {
         }
     }
 
-    /// The walk of a stripe: its first n nodes are the stripe's homes.
+    /// Returns the preference list of a stripe. Its first n nodes are the stripe's homes.
     #[must_use]
     pub fn walk_stripe(&self, stripe: &StripeId, scheme: Scheme) -> Walk<'_> {
         self.walk(stripe.as_bytes(), scheme.zone_cap(), scheme.m())
     }
 
-    /// The walk of a vault's head: its first `replicas` nodes are the replicas. The zone rule uses r - q in place of m.
+    /// Returns the preference list of a vault's heads, whose first `replicas` nodes are the replicas. The zone rule
+    /// uses the number of replicas beyond a quorum where a stripe uses m.
     #[must_use]
     pub fn walk_heads(&self, vault: &VaultId, replicas: usize) -> Walk<'_> {
         let key = blake3::derive_key(HEADS_CONTEXT, vault.as_bytes());
@@ -245,7 +249,7 @@ impl Ring {
         self.walk(&key, spare.div_ceil(2).max(1), spare)
     }
 
-    /// The replicas of a vault's head: as many as a ring of this size has, in walk order.
+    /// Returns the head replicas of a vault, in preference order.
     #[must_use]
     pub fn head_replicas(&self, vault: &VaultId) -> Vec<NodeId> {
         let replicas = head_replicas(self.len());

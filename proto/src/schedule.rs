@@ -1,33 +1,35 @@
-//! Predicts when a node will have delivered more bytes. Readers and repair ask the holders that will be first.
+//! Estimates the throughput and the backlog of the link to one node, to predict when a further request would complete.
 //!
-//! This is list scheduling by the earliest finish time. A fast line gets requests until its backlog makes it as late as
-//! a slow one, so all lines end together. Pure: a time is a duration since any moment that the caller keeps to.
+//! Readers and repair ask the holders with the earliest predicted finish time (list scheduling). A fast link gets
+//! requests until its backlog makes it as late as a slow one, so all links finish together. The caller passes the time,
+//! as a duration since any fixed moment.
 
 use std::time::Duration;
 
 use crate::blocks::BLOCK_LEN;
 
-/// A measurement loses most of its weight once the line has been busy for this long again.
-const MEMORY: Duration = Duration::from_secs(2);
+/// The time constant of the moving average, counted in busy time.
+const DECAY_TIME: Duration = Duration::from_secs(2);
 
-/// A line that has been idle for this long is measured anew. Otherwise one slow moment would exclude it for ever.
-const FORGOTTEN_AFTER: Duration = Duration::from_secs(20);
+/// The measurements are reset after this much idle time. Otherwise one slow moment would exclude a link for ever.
+const IDLE_RESET_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The assumed rate weighs as much as a measurement of this length.
 const ASSUMPTION_WEIGHT: Duration = Duration::from_millis(20);
 
-/// The rate that is assumed for an uplink in another home, in bytes per second: 8 Mbit/s.
+/// The rate that is assumed for a residential uplink, in bytes per second: 8 Mbit/s.
 pub const HOME_RATE: u64 = 1_000_000;
 
-/// The measured rate of one node's answers, and the bytes that the node still owes.
+/// The measured rate of one node's replies, and the bytes that are still outstanding.
 #[derive(Debug, Clone, Copy)]
 pub struct LineEstimate {
     round_trip: Duration,
     assumed_rate: u64,
-    /// The bytes delivered, and the busy time that they took. Both fade together.
+    /// The bytes delivered, and the busy time that they took. Both decay together.
     bytes: f64,
     seconds: f64,
-    owed: u64,
+    /// The bytes that were requested and have not arrived.
+    outstanding: u64,
     /// When the last request ended, or when the first bytes were due after an idle time.
     since: Duration,
 }
@@ -39,90 +41,91 @@ impl Default for LineEstimate {
             assumed_rate: HOME_RATE,
             bytes: 0.0,
             seconds: 0.0,
-            owed: 0,
+            outstanding: 0,
             since: Duration::ZERO,
         }
     }
 }
 
-/// A short answer counts as a block, because its time is that of a seek and says little about the line.
+/// A short reply counts as a whole block, because its time is that of a seek and says little about the link.
 fn cost(bytes: u64) -> u64 {
     bytes.max(BLOCK_LEN as u64)
 }
 
 impl LineEstimate {
-    /// Sets the round trip without queues, and the bytes per second to assume before any answer.
+    /// Sets the round-trip time without queueing, and the bytes per second to assume before any reply.
     pub fn assume(&mut self, round_trip: Duration, rate: u64) {
         self.round_trip = round_trip;
         self.assumed_rate = rate.max(1);
     }
 
-    /// Counts a request. It must end with [`Self::delivered`] or [`Self::abandoned`], for as many bytes.
+    /// Records a request. It must end with [`Self::delivered`] or [`Self::abandoned`], for as many bytes.
     pub fn asked(&mut self, bytes: u64, now: Duration) {
-        if self.is_forgotten(now) {
+        if self.is_stale(now) {
             self.bytes = 0.0;
             self.seconds = 0.0;
         }
-        if self.owed == 0 {
+        if self.outstanding == 0 {
             self.since = now + self.round_trip;
         }
-        self.owed += cost(bytes);
+        self.outstanding += cost(bytes);
     }
 
-    /// Counts an answer.
+    /// Records a complete reply.
     pub fn delivered(&mut self, bytes: u64, now: Duration) {
         self.end(bytes, cost(bytes) as f64, now);
     }
 
-    /// Counts a request that has failed or was cancelled. It can only lower the rate.
+    /// Records a request that has failed or was cancelled. This can only lower the rate.
     pub fn abandoned(&mut self, bytes: u64, now: Duration) {
-        let usual = self.rate(now) * self.waited(now);
+        let usual = self.rate(now) * self.busy_seconds(now);
         self.end(bytes, usual.min(cost(bytes) as f64 / 2.0), now);
     }
 
-    /// Counts a request of which the caller knows how many bytes have `arrived`.
+    /// Records the end of a request, of which the given number of bytes have `arrived`.
     pub fn ended(&mut self, asked: u64, arrived: u64, now: Duration) {
-        self.end(asked, if arrived < asked { arrived } else { cost(asked) } as f64, now);
+        let credited = if arrived < asked { arrived } else { cost(asked) };
+        self.end(asked, credited as f64, now);
     }
 
     fn end(&mut self, asked: u64, arrived: f64, now: Duration) {
-        let waited = self.waited(now);
-        let weight = (-waited / MEMORY.as_secs_f64()).exp();
+        let busy_seconds = self.busy_seconds(now);
+        let weight = (-busy_seconds / DECAY_TIME.as_secs_f64()).exp();
         self.bytes = self.bytes * weight + arrived;
-        self.seconds = self.seconds * weight + waited;
-        self.owed = self.owed.saturating_sub(cost(asked));
+        self.seconds = self.seconds * weight + busy_seconds;
+        self.outstanding = self.outstanding.saturating_sub(cost(asked));
         self.since = self.since.max(now);
     }
 
-    fn waited(&self, now: Duration) -> f64 {
+    fn busy_seconds(&self, now: Duration) -> f64 {
         now.saturating_sub(self.since).as_secs_f64()
     }
 
-    fn is_forgotten(&self, now: Duration) -> bool {
-        self.owed == 0 && now >= self.since + FORGOTTEN_AFTER
+    fn is_stale(&self, now: Duration) -> bool {
+        self.outstanding == 0 && now >= self.since + IDLE_RESET_TIMEOUT
     }
 
-    /// Bytes per second, at least 1. It falls while answers are overdue.
+    /// Returns the estimated bytes per second, at least 1. The estimate falls while replies are overdue.
     #[must_use]
     pub fn rate(&self, now: Duration) -> f64 {
-        if self.is_forgotten(now) {
+        if self.is_stale(now) {
             return self.assumed_rate as f64;
         }
         let weight = ASSUMPTION_WEIGHT.as_secs_f64();
         let measured = (self.bytes + self.assumed_rate as f64 * weight) / (self.seconds + weight);
-        let possible = if self.owed > 0 { self.owed as f64 / self.waited(now) } else { measured };
+        let possible = if self.outstanding > 0 { self.outstanding as f64 / self.busy_seconds(now) } else { measured };
         measured.min(possible).max(1.0)
     }
 
-    /// How long the line will stay busy with what it owes.
+    /// Returns how long the outstanding requests will keep the link busy.
     #[must_use]
     pub fn backlog(&self, now: Duration) -> Duration {
-        let whole = self.owed as f64 / self.rate(now);
-        // Only whole answers are seen, so at most half of the bytes are taken on trust.
-        Duration::from_secs_f64((whole - self.waited(now)).max(whole / 2.0))
+        let whole = self.outstanding as f64 / self.rate(now);
+        // Progress within a reply is not visible, so assume that at most half of the bytes have arrived.
+        Duration::from_secs_f64((whole - self.busy_seconds(now)).max(whole / 2.0))
     }
 
-    /// How long it would take from now until so many further bytes have arrived.
+    /// Returns how long a new request for `bytes` would take, including the backlog.
     #[must_use]
     pub fn delivers_in(&self, bytes: u64, now: Duration) -> Duration {
         self.backlog(now).max(self.round_trip) + Duration::from_secs_f64(bytes as f64 / self.rate(now))
@@ -133,36 +136,36 @@ impl LineEstimate {
 mod tests {
     use super::*;
 
-    const PIECE: u64 = 250_000;
+    const SHARD: u64 = 250_000;
 
     /// A line that has delivered a piece in each tenth of a second, and the time then.
     fn measured() -> (LineEstimate, Duration) {
-        let mut line = LineEstimate::default();
+        let mut link = LineEstimate::default();
         let mut now = Duration::ZERO;
         for _ in 0..50 {
-            line.asked(PIECE, now);
+            link.asked(SHARD, now);
             now += Duration::from_millis(100);
-            line.delivered(PIECE, now);
+            link.delivered(SHARD, now);
         }
-        (line, now)
+        (link, now)
     }
 
     #[test]
     fn a_backlog_delays_further_bytes() {
-        let (mut line, now) = measured();
-        assert!((95..105).contains(&line.delivers_in(PIECE, now).as_millis()));
-        line.asked(9 * PIECE, now);
-        assert!((950..1050).contains(&line.delivers_in(PIECE, now).as_millis()));
+        let (mut link, now) = measured();
+        assert!((95..105).contains(&link.delivers_in(SHARD, now).as_millis()));
+        link.asked(9 * SHARD, now);
+        assert!((950..1050).contains(&link.delivers_in(SHARD, now).as_millis()));
     }
 
     #[test]
-    fn a_line_that_stalls_is_slow_before_it_answers_and_gets_another_chance() {
-        let (mut line, mut now) = measured();
-        line.asked(PIECE, now);
+    fn a_stalled_link_counts_as_slow_until_the_idle_reset() {
+        let (mut link, mut now) = measured();
+        link.asked(SHARD, now);
         now += Duration::from_secs(10);
-        assert!(line.delivers_in(PIECE, now) > Duration::from_secs(10));
-        line.abandoned(PIECE, now);
-        assert!(line.delivers_in(PIECE, now) > Duration::from_secs(10));
-        assert!(line.delivers_in(PIECE, now + FORGOTTEN_AFTER) < Duration::from_secs(1));
+        assert!(link.delivers_in(SHARD, now) > Duration::from_secs(10));
+        link.abandoned(SHARD, now);
+        assert!(link.delivers_in(SHARD, now) > Duration::from_secs(10));
+        assert!(link.delivers_in(SHARD, now + IDLE_RESET_TIMEOUT) < Duration::from_secs(1));
     }
 }

@@ -1,7 +1,8 @@
-//! How often a stripe can be read on equal nodes, and the defaults of released versions.
-//! The [`planner`](crate::planner) chooses today's default.
+//! The availability of stripes and files on identical nodes, each of which is up independently of the others.
 //!
-//! This only advises and checks. A stripe's header gives its actual [`stripe::Scheme`](crate::stripe::Scheme).
+//! `cluster plan` and the checks of a chosen scheme use these formulas. The file also has `default_scheme`, which
+//! applies where no scheme is recorded. A cluster's actual scheme comes from the module `capacity`, and a stripe's from
+//! its header.
 
 use std::cmp::Ordering;
 
@@ -10,17 +11,17 @@ use crate::stripe::{DATA_LIMIT, SHARDS_LIMIT, Scheme};
 /// The assumed uptime of a node until it has been measured.
 pub const ASSUMED_UPTIME: f64 = 0.8;
 
-/// Readability of a stripe that the computed default asks for.
+/// The availability of a stripe that the computed default must reach.
 pub const READABILITY_GOAL: f64 = 0.999;
 
-/// Most shards of the computed default. Going from 40 to 80 shards saves less than a fifth of the overhead, but doubles
-/// the requests per stripe and the coding work.
+/// The most shards of the computed default. Going from 40 to 80 shards saves less than a fifth of the overhead, but
+/// doubles the requests per stripe and the coding work.
 pub const DEFAULT_SHARDS_LIMIT: usize = 40;
 
-/// Fewest losses that the computed default survives. It matches 4+4, so that growth never weakens the default.
+/// The fewest failures that the computed default tolerates. It matches 4+4, so that growth never weakens the default.
 const DEFAULT_LOSSES_MIN: usize = 4;
 
-/// Lowest uptime to plan for. No affordable scheme makes up for less, and the printed readability shows that.
+/// The lowest uptime to plan for. No affordable scheme makes up for less, and the printed availability shows that.
 const PLANNED_UPTIME_MIN: f64 = 0.5;
 
 /// From this many nodes on the default is computed.
@@ -38,13 +39,13 @@ pub struct TooSmall {
     pub fitting: Scheme,
 }
 
-/// A scheme that the rules here have made; their numbers are always in range.
+/// Builds a scheme from numbers that are known to be in range.
 #[expect(clippy::expect_used, reason = "callers give 1 <= k and k + m <= 40, well inside what a Scheme allows")]
 fn scheme(k: usize, m: usize) -> Scheme {
     Scheme::new(k, m).expect("k and m in range")
 }
 
-/// The default of versions up to 0.2.0 for `nodes` admitted nodes, each up for the fraction `uptime` (0 to 1).
+/// Returns the fallback scheme for `nodes` admitted nodes, each up for the fraction `uptime` (0 to 1).
 ///
 /// Fewer than 5 nodes: 1+(N-1). 5 to 9: 2+2. 10 to 15: 4+4. From 16 on, the candidates have n <= 0.7 N (at most
 /// [`DEFAULT_SHARDS_LIMIT`]), survive 4 losses and meet [`READABILITY_GOAL`]. The lowest overhead wins, then the fewest
@@ -74,15 +75,15 @@ fn by_overhead(left: &Scheme, right: &Scheme) -> Ordering {
     (left.n() * right.k()).cmp(&(right.n() * left.k())).then(left.n().cmp(&right.n()))
 }
 
-/// The probability that at least k of a stripe's n holders are up, each being up with probability `uptime` (0 to 1) and
+/// Returns the probability that at least k of a stripe's n holders are up, each with probability `uptime` (0 to 1) and
 /// independently of the others.
 #[must_use]
 pub fn readability(scheme: Scheme, uptime: f64) -> f64 {
-    1.0 - unreadability(scheme, uptime)
+    1.0 - unavailability(scheme, uptime)
 }
 
-/// Most nodes that [`file_readability`] models. In larger clusters stripes share hardly any nodes.
-const NODES_TOLD_APART: usize = 2000;
+/// The most nodes that the formula for files models. In larger clusters, stripes share hardly any nodes.
+const MAX_MODELLED_NODES: usize = 2000;
 
 /// The probability that all `stripes` stripes of a file are readable in a cluster of `nodes` nodes. Each node is up
 /// independently with probability `uptime` (0 to 1), and each stripe has n random holders.
@@ -93,7 +94,7 @@ const NODES_TOLD_APART: usize = 2000;
 pub fn file_readability(scheme: Scheme, nodes: usize, uptime: f64, stripes: u64) -> f64 {
     let k = scheme.k();
     let n = scheme.n();
-    let nodes = nodes.clamp(n, NODES_TOLD_APART.max(n));
+    let nodes = nodes.clamp(n, MAX_MODELLED_NODES.max(n));
     let up = if uptime.is_nan() { 0.0 } else { uptime.clamp(0.0, 1.0) };
     // Logarithms of factorials, because the factorials themselves overflow.
     let mut factorials = vec![0.0; nodes + 1];
@@ -105,9 +106,9 @@ pub fn file_readability(scheme: Scheme, nodes: usize, uptime: f64, stripes: u64)
     let power = |base: f64, times: usize| if times == 0 { 0.0 } else { times as f64 * base.ln() };
     let mut unreadable = 0.0;
     for alive in 0..=nodes {
-        let likely = (choose(nodes, alive) + power(up, alive) + power(1.0 - up, nodes - alive)).exp();
+        let probability = (choose(nodes, alive) + power(up, alive) + power(1.0 - up, nodes - alive)).exp();
         // These terms are negligible, even in sum.
-        if likely < 1e-30 {
+        if probability < 1e-30 {
             continue;
         }
         let fewest = n.saturating_sub(nodes - alive);
@@ -115,12 +116,12 @@ pub fn file_readability(scheme: Scheme, nodes: usize, uptime: f64, stripes: u64)
             .map(|there| (choose(alive, there) + choose(nodes - alive, n - there) - choose(nodes, n)).exp())
             .sum();
         // 1 - (1 - lacking)^stripes, accurate even for tiny values.
-        unreadable -= likely * (stripes as f64 * (-lacking.min(1.0)).ln_1p()).exp_m1();
+        unreadable -= probability * (stripes as f64 * (-lacking.min(1.0)).ln_1p()).exp_m1();
     }
     (1.0 - unreadable).clamp(0.0, 1.0)
 }
 
-/// Stripes that a file of `bytes` bytes fills, if nothing of it is shared or compressed; at least one.
+/// Returns how many stripes a file of `bytes` bytes fills without deduplication or compression; at least one.
 #[must_use]
 pub fn stripes_of_file(bytes: u64) -> u64 {
     bytes.div_ceil(DATA_LIMIT as u64).max(1)
@@ -141,15 +142,16 @@ pub fn schemes_for(nodes: usize, uptime: f64, stripes: u64, goal: f64) -> Vec<Sc
     let mut k = 0;
     for n in losses + 1..=most.min(SHARDS_LIMIT) {
         // More data shards lower readability, and one more shard allows at most one more data shard.
-        let bolder = Scheme::new(k + 1, n - k - 1);
-        let does = |of: &Scheme| of.m() >= losses && file_readability(*of, nodes, uptime, stripes) >= goal;
-        if bolder.as_ref().is_ok_and(does) {
+        let meets_goal = |wider: Scheme| wider.m() >= losses && file_readability(wider, nodes, uptime, stripes) >= goal;
+        if Scheme::new(k + 1, n - k - 1).is_ok_and(meets_goal) {
             k += 1;
         }
-        // n1/k1 below n2/k2, without rounding.
-        let stores_less = |new: &Scheme| found.last().is_none_or(|last| new.n() * last.k() < last.n() * new.k());
-        let new = Scheme::new(k, n - k).ok().filter(stores_less);
-        found.extend(new);
+
+        let Ok(candidate) = Scheme::new(k, n - k) else { continue };
+        // Compare the overheads n/k without rounding.
+        if found.last().is_none_or(|last| candidate.n() * last.k() < last.n() * candidate.k()) {
+            found.push(candidate);
+        }
     }
     found
 }
@@ -165,15 +167,15 @@ pub fn fits(scheme: Scheme, admitted: usize) -> Result<(), TooSmall> {
 }
 
 /// The probability that fewer than k of n holders are up: the binomial lower tail, summed directly for accuracy.
-fn unreadability(scheme: Scheme, uptime: f64) -> f64 {
+fn unavailability(scheme: Scheme, uptime: f64) -> f64 {
     let k = scheme.k();
     let n = scheme.n();
     let up = if uptime.is_nan() { 0.0 } else { uptime.clamp(0.0, 1.0) };
-    let mut ways = 1.0;
+    let mut combinations = 1.0;
     let mut sum = 0.0;
     for alive in 0..k {
-        sum += ways * up.powi(alive as i32) * (1.0 - up).powi((n - alive) as i32);
-        ways *= (n - alive) as f64 / (alive + 1) as f64;
+        sum += combinations * up.powi(alive as i32) * (1.0 - up).powi((n - alive) as i32);
+        combinations *= (n - alive) as f64 / (alive + 1) as f64;
     }
     sum.min(1.0)
 }
@@ -209,8 +211,11 @@ mod tests {
                 assert!(nodes >= 1000 || chosen.n() * 10 <= nodes * 7, "{nodes} {uptime}: {chosen}");
                 assert!(readability(chosen, uptime) >= READABILITY_GOAL, "{nodes} {uptime}: {chosen}");
                 // One more data shard in place of a parity shard would be too much.
-                let bolder = scheme(chosen.k() + 1, chosen.m() - 1);
-                assert!(bolder.m() < DEFAULT_LOSSES_MIN || readability(bolder, uptime) < READABILITY_GOAL);
+                let with_less_parity = scheme(chosen.k() + 1, chosen.m() - 1);
+                assert!(
+                    with_less_parity.m() < DEFAULT_LOSSES_MIN
+                        || readability(with_less_parity, uptime) < READABILITY_GOAL
+                );
             }
         }
         assert_eq!(default_scheme(29, 0.8), of("9+9"), "as 10+10, with fewer shards");
@@ -233,7 +238,7 @@ mod tests {
         assert_eq!(readability(of("4+4"), 0.0), 0.0);
         assert_eq!(readability(of("4+4"), f64::NAN), 0.0);
         // The fraction of stripes lost if a tenth of the nodes fail without repair.
-        let lost = |scheme| format!("{:.3e}", unreadability(of(scheme), 0.9));
+        let lost = |scheme| format!("{:.3e}", unavailability(of(scheme), 0.9));
         assert_eq!((&lost("4+2")[..], &lost("20+20")[..]), ("1.585e-2", "1.960e-11"));
     }
 
@@ -266,20 +271,26 @@ mod tests {
         assert!(found.is_sorted_by(|left, right| left.n() < right.n() && by_overhead(left, right).is_gt()));
         for scheme in &found {
             assert!(file_readability(*scheme, 40, uptime, stripes) >= goal, "{scheme}");
-            let bolder = of(&format!("{}+{}", scheme.k() + 1, scheme.m() - 1));
-            assert!(file_readability(bolder, 40, uptime, stripes) < goal, "{scheme} could store less");
+            let with_less_parity = of(&format!("{}+{}", scheme.k() + 1, scheme.m() - 1));
+            assert!(file_readability(with_less_parity, 40, uptime, stripes) < goal, "{scheme} could store less");
         }
         assert_eq!(schemes_for(4, uptime, stripes, goal), [], "1+3 is readable 99.84 % of the time");
         // Disks die, however high the uptime is.
-        let bears = |nodes, losses| schemes_for(nodes, 0.9999, stripes, goal).iter().all(|scheme| scheme.m() >= losses);
-        assert!(bears(2, 1) && bears(6, 2) && bears(20, 4) && !schemes_for(20, 0.9999, stripes, goal).is_empty());
+        let tolerates =
+            |nodes, losses| schemes_for(nodes, 0.9999, stripes, goal).iter().all(|scheme| scheme.m() >= losses);
+        assert!(
+            tolerates(2, 1)
+                && tolerates(6, 2)
+                && tolerates(20, 4)
+                && !schemes_for(20, 0.9999, stripes, goal).is_empty()
+        );
         // A shorter file needs fewer shards.
         let fewest = |stripes| schemes_for(40, uptime, stripes, goal).first().map(|scheme| scheme.n());
         assert!(fewest(1) < fewest(stripes));
     }
 
     #[test]
-    fn too_small_a_cluster_is_told_what_fits() {
+    fn the_error_for_a_small_cluster_names_a_scheme_that_fits() {
         assert_eq!(fits(of("5+3"), 8), Ok(()));
         let refused = fits(of("5+3"), 7).map_err(|error| (error.fitting, error.to_string()));
         assert_eq!(

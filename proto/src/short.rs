@@ -1,4 +1,6 @@
-//! The reasons that nodes report for stripes that still lack shards, with advice for operators.
+//! Shortfalls: the reasons why stripes still lack shards, as nodes report them, with advice for the operator.
+//!
+//! Each node's status has one wire message for each reason. `status` sums them over all nodes, and prints these texts.
 
 use std::time::Duration;
 
@@ -19,7 +21,7 @@ impl Reason {
         Self::Repairing,
     ];
 
-    /// Its name in metrics and JSON.
+    /// Returns the name that metrics and JSON use.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -37,60 +39,60 @@ impl Reason {
 }
 
 impl Short {
-    /// A message with the number of stripes, their problem and the remedy.
+    /// Returns a sentence with the number of stripes, their problem and the remedy.
     #[must_use]
     pub fn told(&self) -> String {
         format!("{} {}", self.stripes, self.predicate())
     }
 
-    /// What that message says of the stripes, such as "are being repaired".
+    /// Returns that sentence without the number, such as "are being repaired".
     #[must_use]
     pub fn predicate(&self) -> String {
-        let say = |it: &str, they: &str| String::from(if self.stripes == 1 { it } else { they });
+        let inflect = |singular: &str, plural: &str| String::from(if self.stripes == 1 { singular } else { plural });
         match self.reason() {
-            Reason::Repairing => say("is being repaired", "are being repaired"),
+            Reason::Repairing => inflect("is being repaired", "are being repaired"),
             Reason::Away => {
                 let wait = minutes(self.wait_ms);
-                let waits = say("waits for nodes that may come back", "wait for nodes that may come back");
+                let waits = inflect("waits for nodes that may come back", "wait for nodes that may come back");
                 format!("{waits}: if they do not, repair begins in {wait}")
             }
             Reason::TooFewShards => {
-                let left = say("has too few shards left to be repaired", "have too few shards left to be repaired");
+                let left = inflect("has too few shards left to be repaired", "have too few shards left to be repaired");
                 format!("{left}: bring nodes back. If all are up, 'potluck check' names the files to back up again")
             }
             Reason::CutOff => {
-                let cut = say("is with nodes", "are with nodes");
+                let cut = inflect("is with nodes", "are with nodes");
                 format!("{cut} that reach no more than half of the others: bring nodes back, or fix the network")
             }
             Reason::TooFewNodes => {
-                let need = say("needs more nodes than are up", "need more nodes than are up");
+                let need = inflect("needs more nodes than are up", "need more nodes than are up");
                 format!("{need}: bring nodes back, or add some")
             }
             Reason::Full => {
                 let full =
-                    say("finds no node with room for what it lacks", "find no nodes with room for what they lack");
+                    inflect("finds no node with room for what it lacks", "find no nodes with room for what they lack");
                 format!("{full}: offer more space, or add nodes")
             }
             Reason::Quota => {
-                let quota = say("is refused", "are refused");
+                let quota = inflect("is refused", "are refused");
                 format!(
                     "{quota} by nodes, as the vault has used up its quota: raise it ('potluck node quota'), or update \
                      these nodes"
                 )
             }
             Reason::Malformed => {
-                let lies = say("cannot be repaired, as it was", "cannot be repaired, as they were");
-                format!("{lies} stored by a faulty program: store the files anew that 'potluck check' names")
+                let malformed = inflect("cannot be repaired, as it was", "cannot be repaired, as they were");
+                format!("{malformed} stored by a faulty program: store the files anew that 'potluck check' names")
             }
             Reason::Unknown => {
-                let why = say("lacks shards", "lack shards");
+                let why = inflect("lacks shards", "lack shards");
                 format!("{why} for a reason that this version does not know: update it")
             }
         }
     }
 }
 
-/// A message about the bytes that a node holds beyond its capacity. `left_ms` is `u64::MAX` if no node takes them.
+/// Describes the bytes that a node holds beyond its capacity. `left_ms` is `u64::MAX` if no other node takes them.
 #[must_use]
 pub fn excess_told(bytes: u64, left_ms: u64) -> String {
     let much = format!("{} more than it offers", rough(bytes));
@@ -100,7 +102,7 @@ pub fn excess_told(bytes: u64, left_ms: u64) -> String {
     }
 }
 
-/// Rounded up to whole minutes.
+/// Rounds milliseconds up to whole minutes.
 fn minutes(ms: u64) -> Span {
     Span(Duration::from_secs(ms.div_ceil(60_000).saturating_mul(60)))
 }
@@ -147,13 +149,13 @@ mod tests {
     }
 
     #[test]
-    fn what_is_too_much_says_how_long_it_takes_or_what_would_help() {
+    fn an_excess_is_described_with_its_duration_or_a_remedy() {
         assert_eq!(excess_told(5_000_000, 61_000), "5 MB more than it offers: others take it over, in about 2m");
         assert!(excess_told(5 << 20, u64::MAX).ends_with("no other node takes it: offer more space, or add nodes"));
     }
 
     #[test]
-    fn what_nodes_tell_is_summed_by_reason_and_what_needs_somebody_comes_first() {
+    fn reports_are_summed_by_reason_with_urgent_ones_first() {
         let newer = Short { reason: 99, ..short(Reason::Unknown, 1, 0) };
         let told = [
             short(Reason::Away, 2, 700),

@@ -1,11 +1,11 @@
-//! The frame of all small signed things: their fields, then a signature over those.
+//! The envelope that certificates and other small signed records share: their fields, then a signature over those.
 
 use bytes::Bytes;
 
 use crate::encoding::{DecodeError, Decoder, Encoder};
 use crate::key::{Context, PublicKey, SIGNATURE_LEN, SecretKey};
 
-/// Longest certificate or other signed thing, in bytes.
+/// The longest certificate or other signed record, in bytes.
 pub const CERT_LIMIT: usize = 1024;
 
 /// Appends `signer`'s signature over all that `encoder` holds.
@@ -25,7 +25,7 @@ pub(crate) fn check(bytes: &[u8], context: Context, signer: PublicKey, what: &'s
     signer.verify(context, &bytes[..split], &bytes[split..]).map_err(|_| DecodeError::Signature(what))
 }
 
-/// The signed part of signed bytes.
+/// Returns a decoder for the fields before the signature, without verifying it. `what` names the record in errors.
 pub(crate) fn signed_part<'a>(bytes: &'a [u8], what: &'static str) -> Result<Decoder<'a>, DecodeError> {
     if bytes.len() > CERT_LIMIT {
         return Err(DecodeError::Invalid { field: what, why: "longer than its limit" });

@@ -1,7 +1,7 @@
-//! Stripes: their scheme, geometry and signed header.
+//! Stripes: their erasure scheme, their geometry and their signed header.
 //!
-//! A header says everything that a holder needs in order to check any sibling and to rebuild it, without vault keys. It
-//! never says where the shards are: that is the ring's business. Layout: FORMAT.md, "Stripe header".
+//! The header has everything that a node needs in order to verify and rebuild any shard of the stripe, without the
+//! vault's keys. It does not say where the shards are; the ring determines that. Layout: FORMAT.md, "Stripe header".
 
 use std::fmt;
 use std::str::FromStr;
@@ -12,13 +12,13 @@ use crate::id::{Digest, StripeId, VaultId};
 use crate::key::{Context, SIGNATURE_LEN, SecretKey};
 use crate::text::{bare, excerpt};
 
-/// Most data bytes of a stripe: 16 MiB.
+/// The most data in a stripe, in bytes: 16 MiB.
 pub const DATA_LIMIT: usize = 16 << 20;
 
 /// Shard lengths are multiples of this many bytes.
 pub const SHARD_ALIGN: usize = 64;
 
-/// Most shards of a stripe; the field GF(2^8) allows 256, and the readability table needs no more.
+/// The most shards in a stripe. The field GF(2^8) would allow 256, but no useful scheme needs more than this.
 pub const SHARDS_LIMIT: usize = 128;
 
 /// Newest format version of a stripe header.
@@ -43,7 +43,7 @@ pub enum SchemeError {
 }
 
 impl Scheme {
-    /// `k` data and `m` parity shards.
+    /// Creates the scheme with `k` data shards and `m` parity shards.
     pub fn new(k: usize, m: usize) -> Result<Self, SchemeError> {
         match (u8::try_from(k), u8::try_from(m)) {
             (Ok(small_k), Ok(small_m)) if k >= 1 && k + m <= SHARDS_LIMIT => Ok(Self { k: small_k, m: small_m }),
@@ -51,31 +51,31 @@ impl Scheme {
         }
     }
 
-    /// Data shards.
+    /// Returns the number of data shards.
     #[must_use]
     pub fn k(self) -> usize {
         self.k.into()
     }
 
-    /// Parity shards: losses survived.
+    /// Returns the number of parity shards, which is the number of failures that a stripe tolerates.
     #[must_use]
     pub fn m(self) -> usize {
         self.m.into()
     }
 
-    /// All shards.
+    /// Returns the total number of shards.
     #[must_use]
     pub fn n(self) -> usize {
         self.k() + self.m()
     }
 
-    /// Shards that must be on disk where fewer than `n` nodes are up: k + ceil(m/2).
+    /// Returns how many shards a put must store when fewer than `n` nodes are up: k + ceil(m/2).
     #[must_use]
     pub fn degraded_minimum(self) -> usize {
         self.k() + self.m().div_ceil(2)
     }
 
-    /// Most nodes of one zone among a stripe's homes: max(1, ceil(m/2)).
+    /// Returns the most homes of a stripe that should be in one zone: max(1, ceil(m/2)).
     #[must_use]
     pub fn zone_cap(self) -> usize {
         self.m().div_ceil(2).max(1)
@@ -113,7 +113,7 @@ pub fn padded_len(len: usize) -> usize {
     len.next_multiple_of(step).min(DATA_LIMIT.max(len))
 }
 
-/// Bytes of each shard of a stripe with `data_len` bytes in `k` data shards.
+/// Returns the length of each shard of a stripe with `data_len` bytes in `k` data shards.
 #[must_use]
 pub fn shard_len(data_len: usize, k: usize) -> usize {
     data_len.div_ceil(k).next_multiple_of(SHARD_ALIGN)
@@ -130,7 +130,7 @@ pub struct StripeHeader {
     pub born: u64,
     /// Milliseconds since 1970 by the writer's clock. Informational only.
     pub created_ms: u64,
-    /// How it is coded.
+    /// The erasure scheme.
     pub scheme: Scheme,
     /// Bytes of each shard.
     pub shard_len: u32,
@@ -175,7 +175,7 @@ impl StripeHeader {
         SignedHeader { header: self, bytes, id }
     }
 
-    /// The data shard that holds data byte `offset`, and the offset in it.
+    /// Returns the index of the data shard that holds data byte `offset`, and the offset within that shard.
     #[must_use]
     pub fn locate(&self, offset: u64) -> (usize, u64) {
         let len = u64::from(self.shard_len);

@@ -1,7 +1,7 @@
-//! Text that people write: reads their files, compares their names, and quotes their input in messages.
+//! Text that people write: decoding their files, comparing names, finding pasted tokens, and quoting input in messages.
 //!
-//! Editors, spreadsheets and mail add invisible differences: byte order marks, line ends, surrounding blanks and
-//! Unicode forms. This module removes them. It opens no file and does not interpret lines.
+//! Editors, spreadsheets and mail programs add invisible differences: byte order marks, line ends, surrounding blanks
+//! and Unicode forms. This module removes them. It opens no file and does not interpret lines.
 
 pub mod gauges;
 pub mod phrase;
@@ -17,18 +17,18 @@ use unicode_normalization::UnicodeNormalization;
 use zeroize::{Zeroize, Zeroizing};
 
 /// The byte order mark in UTF-8.
-const MARK: &[u8] = "\u{feff}".as_bytes();
+const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
 
 /// Old Windows programs end a file with this byte.
 const CONTROL_Z: u8 = 0x1a;
 
 /// Initial buffer size in bytes. Every secret is shorter, so no reallocation leaves a copy behind.
-const FIRST_ROOM: usize = 16 << 10;
+const INITIAL_CAPACITY: usize = 16 << 10;
 
 /// Most characters of an input that a message quotes.
 const EXCERPT_LIMIT: usize = 80;
 
-/// Characters kept at the start and the end of a long message. The start names the fault, and the end the remedy.
+/// Characters kept at the start and the end of a long message. The start names the problem, and the end the remedy.
 const MESSAGE_ENDS: (usize, usize) = (160, 320);
 
 /// Longest token, in characters, and most token prefixes examined in one text.
@@ -114,12 +114,12 @@ pub enum TextError {
 impl Text {
     /// Reads at most `limit` bytes. A byte order mark selects UTF-16. Invalid UTF-8 is kept, as paths may contain it.
     pub fn read(source: impl Read, limit: u64) -> Result<Self, TextError> {
-        let mut bytes = Zeroizing::new(Vec::with_capacity(FIRST_ROOM));
+        let mut bytes = Zeroizing::new(Vec::with_capacity(INITIAL_CAPACITY));
         if source.take(limit.saturating_add(1)).read_to_end(&mut bytes)? as u64 > limit {
             return Err(TextError::TooLong(limit));
         }
         let mut bytes = transcoded(&bytes)?.unwrap_or(bytes);
-        unify(&mut bytes);
+        normalize_line_ends(&mut bytes);
         match bytes.iter().position(|byte| *byte == 0) {
             Some(offset) => Err(TextError::Nul(line_after(&bytes[..offset]))),
             None => Ok(Self(bytes)),
@@ -175,13 +175,13 @@ fn transcoded(bytes: &[u8]) -> Result<Option<Zeroizing<Vec<u8>>>, TextError> {
 }
 
 /// Converts line ends to `\n`. Drops byte order marks at the start of any line, as concatenated files have them.
-fn unify(bytes: &mut Vec<u8>) {
+fn normalize_line_ends(bytes: &mut Vec<u8>) {
     bytes.pop_if(|last| *last == CONTROL_Z);
     let mut from = 0;
     let mut to = 0;
     while let Some(&byte) = bytes.get(from) {
-        if (to == 0 || bytes[to - 1] == b'\n') && bytes[from..].starts_with(MARK) {
-            from += MARK.len();
+        if (to == 0 || bytes[to - 1] == b'\n') && bytes[from..].starts_with(BYTE_ORDER_MARK) {
+            from += BYTE_ORDER_MARK.len();
             continue;
         }
         from += if byte == b'\r' && bytes.get(from + 1) == Some(&b'\n') { 2 } else { 1 };
@@ -277,21 +277,23 @@ pub fn in_home(path: &Path, home: Option<&Path>) -> PathBuf {
     }
 }
 
-/// The distinct tokens in a pasted text that begin with `prefix` and that `is_whole` accepts, in lower case.
+/// The distinct tokens in a pasted text that begin with `prefix` and that `is_valid` accepts, in lower case.
 ///
 /// Mail wraps and quotes a token, and surrounds it with words. People write it in groups, which split the prefix too.
 /// Only the checksum tells where it ends.
-pub fn tokens(text: &str, prefix: &str, is_whole: impl Fn(&str) -> bool) -> Vec<Zeroizing<String>> {
+pub fn tokens(text: &str, prefix: &str, is_valid: impl Fn(&str) -> bool) -> Vec<Zeroizing<String>> {
     let text = plain(text);
     let mut found = Vec::new();
     for begin in token_starts(&text, prefix).take(TOKENS_LIMIT) {
         let mut token = Zeroizing::new(String::with_capacity(TOKEN_LIMIT));
-        for piece in text[begin..].split(|letter: char| !letter.is_alphanumeric()).filter(|piece| !piece.is_empty()) {
-            if token.len() + piece.len() > TOKEN_LIMIT {
+        for fragment in
+            text[begin..].split(|letter: char| !letter.is_alphanumeric()).filter(|fragment| !fragment.is_empty())
+        {
+            if token.len() + fragment.len() > TOKEN_LIMIT {
                 break;
             }
-            token.push_str(piece);
-            if is_whole(&token) {
+            token.push_str(fragment);
+            if is_valid(&token) {
                 if !found.contains(&token) {
                     found.push(token);
                 }
@@ -362,7 +364,7 @@ pub fn shortened(message: &str) -> String {
     escaped(message).take(head).chain(" ... ".chars()).chain(escaped(message).skip(count - tail)).collect()
 }
 
-/// A parser's complaint about the byte at `offset`, with the number and the beginning of that line.
+/// Formats a parser's error at byte `offset`, with the number and the beginning of that line.
 #[must_use]
 pub fn complaint(text: &str, offset: Option<usize>, message: &str) -> String {
     let message = shortened(message.trim());

@@ -1,6 +1,8 @@
-//! A vault's policy: what only its words can decide. That is which devices have its keys, and how long deleting takes.
+//! Vault policies: the settings of a locked vault that only its recovery phrase can change.
 //!
-//! Vault policies travel in the member table, and the newest wins. Layout: FORMAT.md, "Charters".
+//! A policy names the devices that get the current *epoch's* keys, and sets the `delay`, the grace period before nodes
+//! delete unreferenced data. So a stolen device can neither add devices nor destroy backups at once. Policies travel in
+//! the member table, where the newest wins. Layout: FORMAT.md, "Vault policies".
 
 mod promise;
 
@@ -14,31 +16,31 @@ use crate::id::VaultId;
 use crate::key::{Context, SIGNATURE_LEN, SecretKey};
 use crate::signed::{check, seal};
 
-/// Newest format version of a vault policy.
+/// The newest format version of a vault policy.
 pub const VAULT_POLICY_VERSION: u16 = 1;
 
-/// The delay of a vault whose owner has chosen none: 30 days.
+/// The deletion grace period of a vault whose owner has chosen none: 30 days.
 pub const DEFAULT_DELAY: Duration = Duration::from_secs(30 * 86_400);
 
 /// Longest [`Terms::keys`], in bytes: enough for some hundred devices.
 pub const KEYS_LIMIT: usize = 128 << 10;
 
-/// What a vault policy says.
+/// The content of a vault policy.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Terms {
-    /// One more than the previous vault policy's, from 1.
+    /// The sequence number, from 1.
     pub number: u32,
     /// The epoch of the keys for new data, from 1.
     pub epoch: u16,
-    /// How long live sets must have left a stripe out before it is condemned, in whole seconds.
+    /// The deletion grace period: how long live sets must have omitted a stripe before it is deleted. Whole seconds.
     pub delay: Duration,
-    /// Live sets up to this number need not wait.
+    /// Live sets up to this number take effect without the grace period.
     pub freed: u64,
     /// The devices, and the epoch's key for each. Nodes cannot read it.
     pub keys: Bytes,
 }
 
-/// Terms that a vault's key has signed.
+/// Policy terms with their signed bytes. The signer is the vault's key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct VaultPolicy {
     vault: VaultId,
@@ -47,13 +49,13 @@ pub struct VaultPolicy {
 }
 
 impl Terms {
-    /// The number after which a first vault policy must come, so that it allows a live set that its vault has reached.
+    /// Returns the number that a first policy must exceed, so that it allows the live set that its vault has reached.
     #[must_use]
     pub fn number_for(live_set: u64) -> u32 {
         (live_set >> 32) as u32
     }
 
-    /// Signs them with the vault's key. Fails if no reader would take them.
+    /// Signs the terms with the vault's key. Fails if the result could not be decoded again.
     pub fn sign(&self, vault: &SecretKey) -> Result<VaultPolicy, DecodeError> {
         let mut encoder = Encoder::new();
         encoder
@@ -86,25 +88,25 @@ impl VaultPolicy {
         Ok(Self { vault, terms: Terms { number, epoch, delay, freed, keys }, bytes: Bytes::copy_from_slice(bytes) })
     }
 
-    /// The vault.
+    /// Returns the vault that the policy is for.
     #[must_use]
     pub fn vault(&self) -> VaultId {
         self.vault
     }
 
-    /// The signed bytes.
+    /// Returns the signed bytes.
     #[must_use]
     pub fn as_bytes(&self) -> &Bytes {
         &self.bytes
     }
 
-    /// Orders a vault's vault policies. The epoch comes first, so that it never falls.
+    /// Orders the policies of one vault. The epoch is compared first, so that it never decreases.
     #[must_use]
     pub fn rank(&self) -> u64 {
         self.terms.rank()
     }
 
-    /// The greatest live set that a head may name. Each vault policy raises it, so no device can use the numbers up.
+    /// Returns the highest live set that a head may name. Each policy raises it, so no device can exhaust the numbers.
     #[must_use]
     pub fn live_set_limit(&self) -> u64 {
         u64::from(self.number) << 32 | u64::from(u32::MAX)

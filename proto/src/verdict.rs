@@ -1,7 +1,9 @@
-//! Is the data safe? One pure function answers, from the member table and what each member reports.
+//! The verdict: the answer to "is the data safe?", computed from the member table and each member's status reply.
 //!
-//! Commands, the page and the metrics all show [`Overview::of`]. `spare` reads one node's count of one vault,
-//! `cluster` combines the counts, and `words` says the result.
+//! Commands, the web UI and the metrics all show the result of this pure function. Its main input is each head
+//! replica's *count*, which lists the sets of nodes that hold each vault's stripes. `spare` evaluates one count,
+//! `cluster` combines the counts, and `rules` picks the answer and its text. verdict/README.md has the rules and
+//! limits.
 
 mod cluster;
 mod entrances;
@@ -29,18 +31,18 @@ use crate::member::{MemberTable, Standing};
 use crate::ring::Ring;
 use crate::wire::StatusReply;
 
-/// What to try when machines that are switched on do not reach each other.
+/// The advice for when nodes that are switched on do not reach each other.
 pub const CUT_OFF: &str = "If they are switched on, a firewall may block UDP, or the open machine has a new address: \
                            then run 'potluck node meet NEW-ADDRESS' on any one of the other machines";
 
-/// Most vaults in one list of a report.
+/// The most vaults in one list of a status reply.
 pub const VAULTS_LIMIT: usize = 1024;
 
 /// Whether the data is safe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Answer {
-    /// Everything can be read, also after one more machine has failed.
+    /// Everything can be read, even if one more node fails.
     Yes,
     /// No data is known to be unreadable, but somebody should act.
     Careful,
@@ -54,7 +56,7 @@ impl Answer {
     /// All answers.
     pub const ALL: [Self; 4] = [Self::Yes, Self::Careful, Self::No, Self::Unknown];
 
-    /// Its name in metrics and JSON.
+    /// Returns the name that metrics and JSON use.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -75,15 +77,15 @@ pub struct Verdict {
     pub text: String,
     /// What to do, if anything.
     pub advice: Option<String>,
-    /// At least so many more machines may fail, whichever they are. `None` if that is unknown, or nothing is stored.
+    /// How many more node failures all data tolerates, at least. `None` if that is unknown, or nothing is stored.
     pub may_fail: Option<u64>,
-    /// The answer is unknown only because the nodes are still counting.
+    /// Whether the answer is unknown only because the nodes are still counting.
     #[serde(skip)]
     pub counting: bool,
 }
 
 impl Verdict {
-    /// No answer yet, for a `reason` that passes by itself.
+    /// Returns the verdict "not known yet", for a `reason` that is temporary.
     #[must_use]
     pub fn pending(reason: &str) -> Self {
         let text = format!("Not known yet: {reason}.");
@@ -92,30 +94,30 @@ impl Verdict {
     }
 }
 
-/// A cluster at one glance.
+/// The verdict on a whole cluster, with the figures that `status` shows beside it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Overview {
     /// Whether the data is safe.
     pub verdict: Verdict,
-    /// More than half of the ring has answered.
+    /// Whether more than half of the ring has answered.
     pub majority: bool,
-    /// Bytes that the members offer, also those that are away.
+    /// The bytes that the members offer, including those that are away.
     pub capacity_bytes: u64,
-    /// Bytes that they hold.
+    /// The bytes that the members hold.
     pub used_bytes: u64,
-    /// Bytes of data that bear no further failure, or only one while repair is stuck.
+    /// The bytes of data that tolerate no further failure, or only one while repair is stuck.
     pub at_risk_bytes: u64,
-    /// Bytes of data that cannot be read.
+    /// The bytes of data that cannot be read.
     pub unreadable_bytes: u64,
     /// The stripes by condition, and the work of repair.
     pub stripes: Stripes,
-    /// Every vault. Only nodes are told the use.
+    /// The usage of every vault. Only nodes receive the figures that it is computed from.
     pub vaults: Vec<VaultUse>,
-    /// Members, and lost nodes without a successor, by zone and label.
+    /// The members, and the lost nodes without a successor, ordered by zone and label.
     pub members: Vec<Member>,
 }
 
-/// All that a node shows of its cluster, worked out in one pass.
+/// Everything that a node shows about its cluster, computed in one pass.
 pub struct ClusterJudgement {
     /// As [`Overview::of`].
     pub overview: Overview,
@@ -136,20 +138,20 @@ impl ClusterJudgement {
     ) -> (Self, Wording) {
         let cluster = Cluster::of(table, members_among(table, replies), narrowest);
         let findings = cluster.by_vault(Some(ring));
-        let by_vault = findings.iter().map(|(vault, found)| (*vault, words::verdict(&cluster, found))).collect();
-        let found = Findings::worst(findings.into_values());
-        let vaults_without_quorum = found.without_quorum.len();
-        let wording = words::wording(&cluster, &found, Reader { owns: false, place: ReadingPlace::Dashboard });
-        (Self { overview: Overview::with(cluster, found), by_vault, vaults_without_quorum }, wording)
+        let by_vault = findings.iter().map(|(vault, worst)| (*vault, words::verdict(&cluster, worst))).collect();
+        let worst = Findings::worst(findings.into_values());
+        let vaults_without_quorum = worst.without_quorum.len();
+        let wording = words::wording(&cluster, &worst, Reader { owns: false, place: ReadingPlace::Dashboard });
+        (Self { overview: Overview::with(cluster, worst), by_vault, vaults_without_quorum }, wording)
     }
 }
 
-/// The verdict that a member gets: on the own vault, or on the whole cluster if the vault has none.
+/// The verdict for one member: on their own vault, or on the whole cluster if that vault is unknown or ended.
 #[derive(Debug, Clone)]
 pub struct MemberVerdict {
-    /// It may name commands and ids.
+    /// The text for the terminal, which may name commands and ids.
     pub at_terminal: Wording,
-    /// It names neither.
+    /// The text for the web UI, which names neither.
     pub on_page: Wording,
 }
 
@@ -166,20 +168,20 @@ impl MemberVerdict {
         let mut findings = cluster.by_vault(None);
         let own = findings.remove(&vault);
         let owns = own.is_some();
-        let found = own.unwrap_or_else(|| Findings::worst(findings.into_values()));
+        let worst = own.unwrap_or_else(|| Findings::worst(findings.into_values()));
         Self {
-            at_terminal: words::wording(&cluster, &found, Reader { owns, place: ReadingPlace::Terminal }),
-            on_page: words::wording(&cluster, &found, Reader { owns, place: ReadingPlace::MemberPage }),
+            at_terminal: words::wording(&cluster, &worst, Reader { owns, place: ReadingPlace::Terminal }),
+            on_page: words::wording(&cluster, &worst, Reader { owns, place: ReadingPlace::MemberPage }),
         }
     }
 }
 
-/// The reports of the members that answered.
-type Heard<'a> = BTreeMap<NodeId, &'a StatusReply>;
+/// The status replies of the members that have answered.
+type Replies<'a> = BTreeMap<NodeId, &'a StatusReply>;
 
 impl Overview {
-    /// Judges a cluster. A member without a reply is silent. `narrowest` is the smallest n that the caller knows a
-    /// stripe to have: such a stripe may lie on silent members alone.
+    /// Assesses a cluster. A member without a reply counts as *silent*. `narrowest` is the smallest number of shards
+    /// that the caller knows a stripe to have; such a stripe may lie on silent members alone.
     #[must_use]
     pub fn of<'a>(
         table: &MemberTable,
@@ -187,26 +189,26 @@ impl Overview {
         narrowest: Option<usize>,
     ) -> Self {
         let cluster = Cluster::of(table, members_among(table, replies), narrowest);
-        let found = Findings::worst(cluster.by_vault(None).into_values());
-        Self::with(cluster, found)
+        let worst = Findings::worst(cluster.by_vault(None).into_values());
+        Self::with(cluster, worst)
     }
 
-    fn with(cluster: Cluster<'_>, found: Findings) -> Self {
+    fn with(cluster: Cluster<'_>, worst: Findings) -> Self {
         let present = || cluster.members.iter().filter(|member| member.state != State::Lost);
         Self {
-            verdict: words::verdict(&cluster, &found),
+            verdict: words::verdict(&cluster, &worst),
             majority: cluster.majority,
             capacity_bytes: total(present().map(|member| member.capacity_bytes)),
             used_bytes: total(present().map(|member| member.used_bytes)),
-            at_risk_bytes: if cluster.is_thin(&found) { found.weakest.bytes } else { 0 },
-            unreadable_bytes: found.unreadable.map_or(0, |amount| amount.bytes),
-            vaults: members::vaults(cluster.table, &cluster.heard, &cluster.members),
+            at_risk_bytes: if cluster.is_thin(&worst) { worst.weakest.bytes } else { 0 },
+            unreadable_bytes: worst.unreadable.map_or(0, |amount| amount.bytes),
+            vaults: members::vaults(cluster.table, &cluster.replies, &cluster.members),
             stripes: cluster.stripes,
             members: cluster.members,
         }
     }
 
-    /// The verdict on one of them, in words for its owner.
+    /// Returns the verdict on one vault, worded for its owner; `None` if the vault is unknown or ended.
     #[must_use]
     pub fn for_owner<'a>(
         table: &MemberTable,
@@ -215,35 +217,34 @@ impl Overview {
         vault: VaultId,
     ) -> Option<Verdict> {
         let cluster = Cluster::of(table, members_among(table, replies), narrowest);
-        let own = cluster.by_vault(None).into_iter().find(|(other, _)| *other == vault);
-        own.map(|(_, found)| {
-            words::wording(&cluster, &found, Reader { owns: true, place: ReadingPlace::Terminal }).into()
-        })
+        let findings = cluster.by_vault(None).remove(&vault)?;
+        Some(words::wording(&cluster, &findings, Reader { owns: true, place: ReadingPlace::Terminal }).into())
     }
 }
 
-fn members_among<'a>(table: &MemberTable, replies: impl IntoIterator<Item = (NodeId, &'a StatusReply)>) -> Heard<'a> {
+/// Drops the replies of nodes that are not members.
+fn members_among<'a>(table: &MemberTable, replies: impl IntoIterator<Item = (NodeId, &'a StatusReply)>) -> Replies<'a> {
     replies.into_iter().filter(|(node, _)| table.standing(node) == Some(Standing::Member)).collect()
 }
 
-/// What stands for an id in a report's margin: its first four bytes.
+/// Returns the first four bytes of an id, by which `Margin` and `Stall` name nodes and vaults.
 #[must_use]
 pub fn mark(id: &[u8]) -> u32 {
     id.first_chunk().copied().map_or(0, u32::from_le_bytes)
 }
 
-/// What stands for a vault in a report of its use. It is too long for another vault to imitate.
+/// Returns the first eight bytes of a vault's id, by which reports name it. That is too long for another to imitate.
 #[must_use]
 pub fn long_mark(vault: &VaultId) -> u64 {
     first_eight(&vault.0)
 }
 
-/// What stands for a node or a vault in a count.
+/// Returns the first eight bytes of an id, by which a count names nodes and vaults.
 fn first_eight(id: &[u8]) -> u64 {
     id.first_chunk().copied().map_or(0, u64::from_le_bytes)
 }
 
-/// A sum that no lie can overflow.
+/// Adds up figures with saturation, so that a lying node cannot cause an overflow.
 fn total(figures: impl IntoIterator<Item = u64>) -> u64 {
     figures.into_iter().fold(0, u64::saturating_add)
 }

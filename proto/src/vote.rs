@@ -1,8 +1,8 @@
-//! Votes by which a node's witnesses declare it lost without an operator.
+//! Votes by which a node's *witnesses* declare it lost, without an operator.
 //!
-//! Each node has up to 15 witnesses, which follow from the set of members. When more than half report a long absence,
-//! the node leaves the ring and stops being a witness. Its next record voids the votes. The node crate decides when to
-//! vote. Layout: FORMAT.md, "Votes".
+//! Each node has up to 15 witnesses, chosen by hashing from the members. Once more than half of them report a long
+//! absence, the node leaves the ring and stops being a witness itself. Its next member record voids the votes. The node
+//! crate decides when to vote, and the member table counts. Layout: FORMAT.md, "Votes".
 
 use bytes::Bytes;
 
@@ -11,10 +11,10 @@ use crate::id::{ClusterId, NodeId};
 use crate::key::{Context, SecretKey};
 use crate::signed::{check, seal, signed_part};
 
-/// Newest format version of a vote.
+/// The newest format version of a vote.
 pub const VOTE_VERSION: u16 = 1;
 
-/// Most witnesses of a node.
+/// The most witnesses of a node.
 pub const WITNESSES: usize = 15;
 
 /// One witness's vote that a node is lost.
@@ -28,7 +28,7 @@ pub struct Vote {
 }
 
 impl Vote {
-    /// `by` votes that the node `about` is lost, as of its record with this generation.
+    /// Signs, with the witness's key `by`, a vote that the node `about` is lost as of its record with this generation.
     #[must_use]
     pub fn cast(cluster: ClusterId, about: NodeId, generation: u64, by: &SecretKey, issued_ms: u64) -> Self {
         let witness = NodeId::from(by.public());
@@ -57,31 +57,31 @@ impl Vote {
         Ok(Self { cluster, about, generation, by, bytes: Bytes::copy_from_slice(bytes) })
     }
 
-    /// The cluster that it is for.
+    /// Returns the cluster that the vote is for.
     #[must_use]
     pub fn cluster(&self) -> ClusterId {
         self.cluster
     }
 
-    /// The node that it is about.
+    /// Returns the absent node.
     #[must_use]
     pub fn about(&self) -> NodeId {
         self.about
     }
 
-    /// The newest generation that is said to be lost.
+    /// Returns the newest generation of that node's record to which the vote applies.
     #[must_use]
     pub fn generation(&self) -> u64 {
         self.generation
     }
 
-    /// The voter.
+    /// Returns the witness that has voted.
     #[must_use]
     pub fn by(&self) -> NodeId {
         self.by
     }
 
-    /// The signed bytes.
+    /// Returns the signed bytes.
     #[must_use]
     pub fn as_bytes(&self) -> &Bytes {
         &self.bytes
@@ -97,14 +97,14 @@ impl Vote {
 /// leaves changes at most one witness, whatever its capacity.
 #[must_use]
 pub fn witnesses(about: &NodeId, others: impl IntoIterator<Item = NodeId>) -> Vec<NodeId> {
-    let place = |node: &NodeId| {
+    let score = |node: &NodeId| {
         let mut hasher = blake3::Hasher::new();
         *hasher.update(about.as_bytes()).update(node.as_bytes()).finalize().as_bytes()
     };
     let others = others.into_iter().filter(|node| node != about);
-    let mut places: Vec<([u8; 32], NodeId)> = others.map(|node| (place(&node), node)).collect();
-    places.sort_unstable();
-    places.into_iter().take(WITNESSES).map(|(_, node)| node).collect()
+    let mut scores: Vec<([u8; 32], NodeId)> = others.map(|node| (score(&node), node)).collect();
+    scores.sort_unstable();
+    scores.into_iter().take(WITNESSES).map(|(_, node)| node).collect()
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
-//! The wire schema: messages generated from `wire/potluck.proto`, and their limits.
+//! The protobuf messages that are generated from `wire/*.proto`, and their size limits.
 //!
-//! It knows shapes, not meanings: ids and signed things are bytes here, and are decoded where they are used.
+//! Ids and signed records are plain bytes here. The code that uses them decodes and verifies them.
 
 use crate::encoding::DecodeError;
 
@@ -23,19 +23,19 @@ pub use messages::{
 /// The protocol versions that this program speaks, oldest and newest.
 pub const PROTOCOL_VERSIONS: (u32, u32) = (1, 1);
 
-/// Longest message, in bytes. A longer member table travels in pages.
+/// The longest message, in bytes. A longer member table travels in pages.
 pub const MESSAGE_LIMIT: usize = 4 << 20;
 
-/// Longest payload, in bytes: one shard of the widest stripe with k = 1.
+/// The longest payload, in bytes: one shard of the largest stripe with k = 1.
 pub const PAYLOAD_LIMIT: usize = crate::stripe::DATA_LIMIT;
 
-/// Most stripes asked for in one `HaveShards`.
+/// The most stripes in one `HaveShards`.
 pub const HAVE_LIMIT: usize = 4096;
 
-/// Most stripes in one `Enroll` or `WriteHead`.
+/// The most stripes in one `Enroll` or `WriteHead`.
 pub const ENROLL_LIMIT: usize = 16_384;
 
-/// The id in a message's field of 32 bytes.
+/// Decodes an id from a message's field, which must have exactly 32 bytes.
 pub fn id<T: From<crate::encoding::RawId>>(field: &'static str, bytes: &[u8]) -> Result<T, DecodeError> {
     let mut decoder = crate::encoding::Decoder::new(bytes);
     let id = decoder.id(field)?;
@@ -66,12 +66,12 @@ mod tests {
         let files = [&include_bytes!("../wire/potluck.proto")[..], include_bytes!("../wire/admin.proto")];
         let schema = blake3::hash(&files.concat());
         let line = format!("//! Schema: {schema}\n");
-        let told = "the schema has changed: run `cargo run --manifest-path proto/wire/Cargo.toml`";
-        assert!(include_str!("wire/messages.rs").contains(&line), "{told}");
+        let advice = "the schema has changed: run `cargo run --manifest-path proto/wire/Cargo.toml`";
+        assert!(include_str!("wire/messages.rs").contains(&line), "{advice}");
     }
 
     #[test]
-    fn fields_that_are_not_known_are_passed_over() {
+    fn unknown_fields_are_ignored() {
         let holding = Holding { live: vec![1, 7], trash: vec![3], home: true, needed: 4, ..Holding::default() };
         let known = holding.encode_to_vec();
         assert_eq!(Holding::decode(&known[..]).as_ref(), Ok(&holding));

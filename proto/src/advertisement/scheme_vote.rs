@@ -1,42 +1,47 @@
-//! A node's vote on the cluster's scheme, as its advertisement carry it. The module `club` counts the votes.
+//! The encoding of a node's vote on the cluster's scheme, which is the last part of its advertisement.
+//!
+//! The module `capacity::cluster` casts and counts these votes. A vote names the ring that it applies to, and remembers
+//! the decision for the previous ring, so that a scheme comes back when a lost node does.
 
 use crate::encoding::{Decoder, Encoder};
 use crate::stripe::Scheme;
 
-/// The room that a cluster keeps free for the copies that later machines will bring.
+/// The capacity that a small cluster keeps free for the copies that it will add once more nodes join.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Reserve {
+    /// Nothing is kept free.
     None = 0,
-    /// Three or more machines keep two copies, and room for a third.
+    /// Three or more nodes store two copies, and keep space free for a third.
     Kept = 1,
-    /// A founder has stored too much for three copies.
+    /// A lone founder keeps space for a second copy only, having stored too much for three.
     ForTwo = 2,
-    /// One or two machines expect a third.
+    /// One or two nodes keep space for three copies.
     ForThree = 3,
 }
 
-/// How a cluster codes new data.
+/// The scheme for new data, and the reserve that goes with it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Decision {
     pub(crate) scheme: Scheme,
     pub(crate) reserve: Reserve,
 }
 
-/// A decision, and the ring that it holds for.
+/// A decision, and the ring that it applies to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct RingDecision {
     pub(crate) decision: Decision,
-    /// A hash of the machines' zones and sizes. It is 0 in a vote of version 0.5.
+    /// A hash of the nodes' zones and capacities. It is 0 in a stored vote of version 0.5.
     pub(crate) ring: u64,
 }
 
-/// The scheme that a node holds the cluster to have.
+/// One node's opinion of the cluster's scheme.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SchemeVote {
+    /// The decision for the ring as the node last saw it.
     pub(crate) present: RingDecision,
-    /// What held before the ring last changed.
+    /// The decision that applied before the ring last changed.
     pub(crate) former: Option<RingDecision>,
-    /// The number of the person's choice that it follows on, or 0.
+    /// The number of the newest manual choice of a scheme that the node has seen, or 0.
     pub(crate) choice: u64,
 }
 
@@ -62,8 +67,7 @@ impl Decision {
 impl SchemeVote {
     pub(super) fn encode(self, encoder: &mut Encoder) {
         self.present.decision.encode(encoder);
-        // Version 0.5 reads these as the room that was promised, and the bytes that were given for it. With the
-        // largest promise it cuts nobody's room.
+        // Two filler words follow the choice. Version 0.5 gave them a meaning, and every reader still skips them.
         encoder.u64(self.choice).u64(u64::MAX).u64(0);
         encoder.u64(self.present.ring);
         if let Some(former) = self.former {
@@ -72,6 +76,7 @@ impl SchemeVote {
         }
     }
 
+    /// Returns `None` if the advertisement ends before the vote, or if the vote is invalid.
     pub(super) fn decode(decoder: &mut Decoder<'_>) -> Option<Self> {
         let decision = Decision::decode(decoder)?;
         let choice = decoder.u64("choice").ok()?;
@@ -89,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_vote_begins_as_in_version_0_5_and_reads_those() {
+    fn the_layout_extends_that_of_version_0_5() {
         let decision = Decision { scheme: Scheme::new(1, 1).unwrap(), reserve: Reserve::ForThree };
         let former = RingDecision { decision: Scheme::new(2, 2).unwrap().into(), ring: 8 };
         let vote = SchemeVote { present: RingDecision { decision, ring: 9 }, former: Some(former), choice: 7 };

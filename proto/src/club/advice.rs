@@ -1,4 +1,6 @@
-//! What a person is offered where the cluster does not move by itself.
+//! Finds the schemes that a person is offered when the cluster does not change its scheme by itself.
+//!
+//! The cluster changes automatically only if no member loses much capacity. A trade-off needs a person's decision.
 
 use super::moves::GROWTH;
 use super::{Club, overhead};
@@ -6,44 +8,49 @@ use crate::id::VaultId;
 use crate::stripe::Scheme;
 
 impl Club {
-    /// A scheme that everybody's data fits, but that costs too much room to come by itself. It brings the second loss,
-    /// or it makes files more readable on machines that are often off.
+    /// Returns a safer scheme into which everybody's data fits, but which costs too much capacity to be adopted
+    /// automatically. It either tolerates a second failure, or makes files more available on nodes that are often off.
     #[must_use]
     pub fn safer(&self) -> Option<Scheme> {
         let old = self.scheme();
         let planner = self.vetted().planner();
-        let is_open = self.is_recorded && !self.is_chosen();
-        let steadier = planner.goal();
-        let steadier = Some(steadier).filter(|new| is_open && planner.readable(*new) > planner.readable(old));
-        let with_second_loss = self.better_schemes().into_iter().filter(|_| old.m() < 2);
-        let safer = with_second_loss.chain(steadier).find(|new| new.m() > old.m() && self.data_fits(*new));
-        safer.filter(|_| self.stays())
+        let is_automatic = self.is_recorded && !self.is_chosen();
+
+        let mut candidates = if old.m() < 2 { self.better_schemes() } else { Vec::new() };
+        let goal = planner.goal();
+        if is_automatic && planner.readable(goal) > planner.readable(old) {
+            candidates.push(goal);
+        }
+
+        let safer = candidates.into_iter().find(|new| new.m() > old.m() && self.data_fits(*new))?;
+        self.is_scheme_stable().then_some(safer)
     }
 
-    /// Whether three or more machines survive only one loss, and nobody has chosen that.
+    /// Whether three or more nodes tolerate only one failure, although nobody has chosen that.
     #[must_use]
     pub fn misses_goal(&self) -> bool {
-        self.scheme().m() < 2 && self.has_better_scheme() && self.stays()
+        self.scheme().m() < 2 && self.has_better_scheme() && self.is_scheme_stable()
     }
 
-    fn stays(&self) -> bool {
+    /// Whether the cluster will keep its scheme unless a person chooses another.
+    fn is_scheme_stable(&self) -> bool {
         let mut later = self.clone();
         later.move_if_harmless();
         later.scheme() == self.scheme()
     }
 
-    /// The safest scheme that gives a vault's member room to grow. Giving up the second loss is never advised.
+    /// Returns the safest scheme that lets a vault's member grow. It never gives up tolerating two failures.
     #[must_use]
     pub fn roomier(&self, vault: &VaultId) -> Option<Scheme> {
-        let at = self.members.iter().position(|member| self.is_recorded && member.account.vaults.contains(vault))?;
-        let taken = self.members[at].reported();
-        let wanted = GROWTH * taken.max(self.limits(self.decision)[at]);
-        let dearer = |new: Scheme| (overhead(new) / overhead(self.scheme())).max(1.0);
+        let index = self.members.iter().position(|member| self.is_recorded && member.account.vaults.contains(vault))?;
+        let taken = self.members[index].reported();
+        let wanted = GROWTH * taken.max(self.limits(self.decision)[index]);
+        let cost_factor = |new: Scheme| (overhead(new) / overhead(self.scheme())).max(1.0);
         let mut safe = self.choices().into_iter().filter(|new| new.m() >= self.scheme().m().min(2));
-        safe.rfind(|new| self.limits((*new).into())[at] >= wanted * dearer(*new))
+        safe.rfind(|new| self.limits((*new).into())[index] >= wanted * cost_factor(*new))
     }
 
-    /// Whether a larger disk would raise the share of a vault's member. It does not if the others cannot match it.
+    /// Whether a larger disk would raise the share of a vault's member. It would not if the others cannot match it.
     #[must_use]
     pub fn gains_by_giving(&self, vault: &VaultId) -> bool {
         let member = self.members.iter().find(|member| member.account.vaults.contains(vault));
@@ -55,7 +62,7 @@ impl Club {
         larger.whole_share(zone) > GROWTH * self.whole_share(zone)
     }
 
-    /// The schemes worth a person's look, the weakest first.
+    /// Returns the schemes that are worth showing to a person, the weakest first.
     #[must_use]
     pub fn choices(&self) -> Vec<Scheme> {
         let planner = self.planner();

@@ -1,25 +1,27 @@
-//! What a change would do to a cluster, before anybody makes it.
+//! Previews what a change would do to the cluster's scheme and to each member's capacity, before anybody makes it.
+//!
+//! A preview applies the change to a copy of the model, lets the scheme follow by the usual rules, and compares.
 
 use serde::{Deserialize, Serialize};
 
-use super::{Club, ClubMachine, overhead};
+use super::{Club, ModelNode, overhead};
 use crate::id::{NodeId, VaultId};
 use crate::member::SchemeChoice;
 use crate::planner::{Machine, fits};
 use crate::shares::{Account, Disk, Draft};
 use crate::stripe::Scheme;
 
-/// Something that a member is about to do. Capacities are bytes.
+/// A change that a member is about to make. Capacities are in bytes.
 #[derive(Debug, Clone)]
 #[expect(missing_docs, reason = "each variant describes its fields")]
 pub enum Change {
-    /// A machine joins for the member of this `zone`.
+    /// A node joins for the member with this `zone`.
     Join { zone: String, capacity: u64 },
-    /// A machine gives more or less.
+    /// A node offers another capacity.
     Resize { node: NodeId, capacity: u64 },
-    /// A machine hands its data over, and goes.
+    /// A node hands its shards over, and leaves.
     Leave(NodeId),
-    /// A machine is declared lost, or evicted.
+    /// A node is declared lost, or is evicted.
     Retire(NodeId),
     /// A member's vault is ended.
     End(VaultId),
@@ -27,57 +29,57 @@ pub enum Change {
     Choose(Scheme),
 }
 
-/// A cluster after a change, once its new machines are vetted.
+/// The predicted state of a cluster after a change, once its new nodes are vetted.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Consequences {
     /// The scheme for new data, as "k+m".
     pub scheme: String,
-    /// The scheme that follows by itself with somewhat less data, or more uptime. The books are no more than an
-    /// estimate while a machine is silent or new, and one holiday weighs much in a young machine's uptime.
+    /// The scheme that would follow automatically with somewhat less data, or more uptime. It is named because usage is
+    /// only an estimate while a node is silent or new, and one holiday distorts a young node's uptime.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub later_scheme: Option<String>,
-    /// The scheme that comes instead if an eighth more is stored by then. Vetting takes weeks.
+    /// The scheme that applies instead if the stored data grows by an eighth during the weeks of vetting.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fuller_scheme: Option<String>,
-    /// How many machines new data may lose.
+    /// How many node failures new data tolerates.
     pub losses: usize,
-    /// The same before the change.
+    /// How many it tolerated before the change.
     pub losses_before: usize,
-    /// Those that still back up.
+    /// The capacities of the members who still back up.
     pub members: Vec<MemberRoom>,
     /// An estimate of the bytes that the nodes send each other.
     pub moved_bytes: u64,
-    /// The machines that remain lack the room for what is stored.
+    /// Whether the stored data no longer fits on the remaining nodes.
     #[serde(default)]
     pub overfills: bool,
-    /// No machine can be dialled from outside any more.
+    /// Whether the change removes the last publicly reachable node.
     pub loses_way_in: bool,
-    /// No machine can invite any more.
+    /// Whether the change removes the last node that can invite.
     pub loses_inviter: bool,
 }
 
-/// The bytes of files that a member can keep without borrowing.
+/// The bytes of files that a member can store without borrowing, before and after a change.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberRoom {
-    /// The member.
+    /// The member's name.
     pub name: String,
-    /// Its vaults.
+    /// The member's vaults.
     #[serde(skip)]
     pub vaults: Vec<VaultId>,
-    /// `None` for a newcomer.
+    /// The capacity before the change; `None` for a newcomer.
     pub room_before: Option<u64>,
-    /// After the change, for good.
+    /// The capacity after the change, in the long run.
     pub room: u64,
-    /// Right after the change. A share falls only slowly.
+    /// The capacity right after the change. A share falls only slowly.
     pub room_at_first: u64,
-    /// Its room falls below what it stores.
+    /// Whether the capacity falls below what the member stores.
     pub is_crowded_out: bool,
-    /// It has a share, but no machine that earns it.
+    /// Whether the member has a share, but no node that earns it.
     #[serde(default)]
     pub gives_nothing: bool,
 }
 
-/// So many more machines, each with so many bytes.
+/// A number of additional nodes, and the bytes that each must offer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[expect(missing_docs, reason = "the struct describes them")]
 pub struct NeededDisks {
@@ -94,38 +96,39 @@ impl Consequences {
 }
 
 impl Club {
-    /// What these changes would do together.
+    /// Predicts what these changes would do together.
     #[must_use]
     pub fn foresee(&self, changes: &[Change]) -> Consequences {
         let mut after = self.clone();
         let moved = after.apply(changes);
         let limits_before = self.limits(self.decision);
         let limits_at_first = after.limits_at_first();
+
         let mut members = Vec::new();
-        for (at, (member, limit)) in after.members.iter().zip(after.limits(after.decision)).enumerate() {
-            let before = limits_before.get(at).copied();
-            let has_machine = after.ring().any(|(disk, _)| Some(&disk.machine.zone) == member.zone.as_ref());
-            members.extend((member.is_active && before.is_none_or(|before| before + limit > 0.0)).then(|| {
-                MemberRoom {
-                    name: member.account.name.clone(),
-                    vaults: member.account.vaults.clone(),
-                    room_before: before.map(|limit| (limit / overhead(self.scheme())) as u64),
-                    room: (limit / overhead(after.scheme())) as u64,
-                    room_at_first: (limits_at_first[at] / overhead(after.scheme())) as u64,
-                    is_crowded_out: limit < member.reported() && Some(limit) < before,
-                    gives_nothing: member.has_share && !has_machine,
-                }
-            }));
+        for (index, (member, limit)) in after.members.iter().zip(after.limits(after.decision)).enumerate() {
+            let before = limits_before.get(index).copied();
+            let has_any_capacity = before.is_none_or(|before| before + limit > 0.0);
+            if !member.is_active || !has_any_capacity {
+                continue;
+            }
+            let has_node = after.ring().any(|(disk, _)| Some(&disk.machine.zone) == member.zone.as_ref());
+            members.push(MemberRoom {
+                name: member.account.name.clone(),
+                vaults: member.account.vaults.clone(),
+                room_before: before.map(|limit| (limit / overhead(self.scheme())) as u64),
+                room: (limit / overhead(after.scheme())) as u64,
+                room_at_first: (limits_at_first[index] / overhead(after.scheme())) as u64,
+                is_crowded_out: limit < member.reported() && Some(limit) < before,
+                gives_nothing: member.has_share && !has_node,
+            });
         }
+
+        let later_scheme = after.scheme_with_less_data().or_else(|| after.scheme_with_more_uptime());
+        let fuller_scheme = self.scheme_with_more_data(changes);
         Consequences {
             scheme: after.scheme().to_string(),
-            later_scheme: after
-                .scheme_with_less_data()
-                .or_else(|| after.scheme_with_more_uptime())
-                .map(|scheme| scheme.to_string()),
-            fuller_scheme: Some(self.scheme_with_more_data(changes))
-                .filter(|scheme| *scheme != after.scheme())
-                .map(|scheme| scheme.to_string()),
+            later_scheme: later_scheme.map(|scheme| scheme.to_string()),
+            fuller_scheme: (fuller_scheme != after.scheme()).then(|| fuller_scheme.to_string()),
             losses: after.scheme().m(),
             losses_before: self.scheme().m(),
             members,
@@ -136,55 +139,73 @@ impl Club {
         }
     }
 
-    /// The first move that the cluster makes while its data shrinks to about half.
+    /// Returns the first other scheme that the cluster adopts while its data shrinks to about half.
     fn scheme_with_less_data(&self) -> Option<Scheme> {
-        let mut club = self.has_better_scheme().then(|| self.clone())?;
-        club.machines.values_mut().for_each(|machine| machine.is_full = false);
-        (0..5).find_map(|_| {
-            club.scale_data(|bytes| bytes - bytes / 8);
-            club.move_if_harmless();
-            Some(club.scheme()).filter(|scheme| *scheme != self.scheme())
-        })
+        if !self.has_better_scheme() {
+            return None;
+        }
+        let mut model = self.clone();
+        for machine in model.machines.values_mut() {
+            machine.is_full = false;
+        }
+        for _ in 0..5 {
+            model.scale_data(|bytes| bytes - bytes / 8);
+            model.move_if_harmless();
+            if model.scheme() != self.scheme() {
+                return Some(model.scheme());
+            }
+        }
+        None
     }
 
-    /// The first move that the cluster makes while its machines come to be off less than half as often.
+    /// Returns the first other scheme that the cluster adopts while its nodes' downtime shrinks to less than half.
     fn scheme_with_more_uptime(&self) -> Option<Scheme> {
-        let mut club = self.clone();
-        (0..3).find_map(|_| {
-            club.disks.iter_mut().for_each(|disk| disk.machine.uptime += (1.0 - disk.machine.uptime) / 4.0);
-            club.move_if_harmless();
-            Some(club.scheme()).filter(|scheme| *scheme != self.scheme())
-        })
+        let mut model = self.clone();
+        for _ in 0..3 {
+            for disk in &mut model.disks {
+                disk.machine.uptime += (1.0 - disk.machine.uptime) / 4.0;
+            }
+            model.move_if_harmless();
+            if model.scheme() != self.scheme() {
+                return Some(model.scheme());
+            }
+        }
+        None
     }
 
+    /// Returns the scheme after the changes, if the data grows by an eighth first.
     fn scheme_with_more_data(&self, changes: &[Change]) -> Scheme {
-        let mut club = self.clone();
-        club.scale_data(|bytes| bytes.saturating_add(bytes / 8));
-        club.apply(changes);
-        club.scheme()
+        let mut model = self.clone();
+        model.scale_data(|bytes| bytes.saturating_add(bytes / 8));
+        model.apply(changes);
+        model.scheme()
     }
 
     fn scale_data(&mut self, scale: fn(u64) -> u64) {
         for member in &mut self.members {
             member.account.taken_bytes = scale(member.account.taken_bytes);
-            member.spread.values_mut().for_each(|bytes| *bytes = scale(*bytes));
+            for bytes in member.spread.values_mut() {
+                *bytes = scale(*bytes);
+            }
         }
-        self.machines.values_mut().for_each(|machine| machine.held = scale(machine.held));
+        for machine in self.machines.values_mut() {
+            machine.held = scale(machine.held);
+        }
     }
 
-    /// Whether what is stored fits on the machines of an `other` cluster.
+    /// Whether the stored data fits on the nodes of an `other` cluster.
     fn fits_on(&self, other: &Self) -> bool {
         fits(other.ring().map(|(disk, _)| disk.offered()), self.scheme().n(), self.held() as u64)
     }
 
-    /// The bytes that a usual machine of this cluster gives.
+    /// Returns the median capacity of the nodes, in bytes.
     #[must_use]
     pub fn usual_capacity(&self) -> u64 {
         let all = self.capacities();
         all.get(all.len() / 2).copied().unwrap_or(0)
     }
 
-    /// The fewest and smallest machines with which the cluster would move by itself to survive one more loss.
+    /// Returns the fewest and smallest additional nodes with which the cluster would come to tolerate one more failure.
     #[must_use]
     pub fn disks_for_next_loss(&self) -> Option<NeededDisks> {
         let mut sizes = self.capacities();
@@ -205,38 +226,44 @@ impl Club {
         all
     }
 
-    /// Makes the changes, and the moves that follow once all machines are heard and vetted. Returns the moved bytes.
+    /// Applies the changes, and updates the scheme as if all nodes were up and vetted. Returns the bytes that move.
     pub(super) fn apply(&mut self, changes: &[Change]) -> f64 {
-        self.machines.values_mut().for_each(|machine| machine.is_new = false);
-        let moved = changes.iter().map(|change| self.alter(change)).sum();
+        for machine in self.machines.values_mut() {
+            machine.is_new = false;
+        }
+        let moved = changes.iter().map(|change| self.apply_one(change)).sum();
         self.follow_machines();
         self.move_if_harmless();
         moved
     }
 
-    /// Returns the bytes that move. The scheme does not follow yet, as a replacement is two changes at once.
-    fn alter(&mut self, change: &Change) -> f64 {
+    /// Applies one change, and returns the bytes that move. The scheme stays, because a replacement is two changes.
+    fn apply_one(&mut self, change: &Change) -> f64 {
         match change {
             Change::Join { zone, capacity } => self.join(zone, *capacity),
             Change::Resize { node, capacity } => {
-                let before = self.part_on(node);
+                let before = self.fraction_on(node);
                 let disk = self.disks.iter_mut().find(|disk| disk.node == *node);
                 if let Some((disk, machine)) = disk.zip(self.machines.get_mut(node)) {
                     machine.is_full &= *capacity <= disk.machine.capacity;
                     disk.machine.capacity = *capacity;
                 }
-                (self.part_on(node) - before).abs() * self.held()
+                (self.fraction_on(node) - before).abs() * self.held()
             }
             Change::Leave(node) => {
                 self.disks.retain(|disk| disk.node != *node);
                 self.remove(node)
             }
             Change::Retire(node) => {
-                self.disks.iter_mut().for_each(|disk| disk.is_on_ring &= disk.node != *node);
+                for disk in &mut self.disks {
+                    disk.is_on_ring &= disk.node != *node;
+                }
                 self.remove(node)
             }
             Change::End(vault) => {
-                self.members.iter_mut().for_each(|member| member.is_active &= member.account.vaults != [*vault]);
+                for member in &mut self.members {
+                    member.is_active &= member.account.vaults != [*vault];
+                }
                 0.0
             }
             Change::Choose(scheme) => {
@@ -247,19 +274,20 @@ impl Club {
         }
     }
 
-    /// The id that the next machine to join gets in a preview.
+    /// Returns the made-up id that the next joining node gets in a preview.
     pub(super) fn next_node(&self) -> NodeId {
         let mut ids = (0..=u8::MAX).map(|number| NodeId([number; 32]));
         ids.find(|node| self.disks.iter().all(|disk| disk.node != *node)).unwrap_or(NodeId([0; 32]))
     }
 
+    /// Adds a node, and its member if that is new. Returns the bytes that move to the node.
     fn join(&mut self, zone: &str, capacity: u64) -> f64 {
         let node = self.next_node();
         let gets_third_copy = self.signed_scheme() != self.scheme();
         let machine = Machine { capacity, zone: zone.into(), uptime: self.planner().uptime() };
         let is_first_of_member = self.ring().all(|(disk, _)| disk.machine.zone != zone);
         self.disks.push(Disk { node, machine, is_on_ring: true });
-        self.machines.insert(node, ClubMachine { is_hidden: true, ..ClubMachine::default() });
+        self.machines.insert(node, ModelNode { is_hidden: true, ..ModelNode::default() });
         self.is_founding = false;
         if is_first_of_member {
             self.merits.remove(zone);
@@ -273,29 +301,30 @@ impl Club {
                 ..Draft::default()
             });
         }
-        let part = if gets_third_copy { 0.5 } else { self.part_on(&node) };
+        let part = if gets_third_copy { 0.5 } else { self.fraction_on(&node) };
         (part * self.held()).min(capacity as f64)
     }
 
-    /// The part of all shards that belongs on a machine.
-    fn part_on(&self, node: &NodeId) -> f64 {
+    /// Returns the fraction of all shards that belongs on a node.
+    fn fraction_on(&self, node: &NodeId) -> f64 {
         let disks = self.disks();
         disks.usable(node) as f64 / disks.room().max(1) as f64
     }
 
-    /// The others take a machine's shards, unless each has a shard of every stripe already.
+    /// Removes a node, and returns the bytes that move. None move if every other node has a shard of each stripe
+    /// already.
     fn remove(&mut self, node: &NodeId) -> f64 {
         let Some(gone) = self.machines.remove(node) else { return 0.0 };
         let others = self.machines.len() as u64;
         if others >= self.scheme().n() as u64 {
-            self.machines
-                .values_mut()
-                .for_each(|machine| machine.held = machine.held.saturating_add(gone.held / others));
+            for machine in self.machines.values_mut() {
+                machine.held = machine.held.saturating_add(gone.held / others);
+            }
             return gone.held as f64;
         }
         for member in &mut self.members {
             member.account.taken_bytes -= member.account.taken_bytes / (others + 1);
-            // What no other machine has is handed over.
+            // Data that no other node has is handed over.
             let held = member.spread.remove(node).unwrap_or(0);
             if let Some(most) = member.spread.values_mut().max() {
                 *most = held.max(*most);

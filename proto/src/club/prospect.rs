@@ -1,4 +1,4 @@
-//! What a newcomer gets for the space that it gives, as the set-up shows it.
+//! Estimates how much a newcomer could store for the space that they offer. The setup wizard shows this.
 
 use super::{Change, Club, overhead};
 use crate::human::rough;
@@ -6,44 +6,48 @@ use crate::member::{Aged, MemberTable};
 use crate::planner::for_shards;
 use crate::shares::CREDIT;
 
-/// What one offer of space would bring.
+/// The estimated result of one offer of space.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize)]
 pub struct Prospect {
-    /// The bytes that are given.
+    /// The bytes that are offered.
     pub given: u64,
     /// Bytes of files that the member could keep without borrowing.
     pub files: u64,
-    /// How many machines may be lost then.
+    /// How many node failures the cluster would tolerate.
     pub losses: usize,
     /// The disk that keeps a part of the offer from being used, such as `the 32 GB of "attic"`.
     pub limit: Option<String>,
 }
 
 impl Prospect {
-    /// For a founder, once two friends give as much.
+    /// Estimates a founder's offer, assuming that two friends will offer as much.
     #[must_use]
     pub fn of_founder(given: u64) -> Self {
         Self { given, files: (CREDIT * for_shards(given) as f64 / 3.0) as u64, losses: 2, limit: None }
     }
 
-    /// For a machine of the member `zone` that gives so many bytes, perhaps none. A `quota` of 0 is none.
+    /// Estimates an offer of `given` bytes, perhaps 0, by the member with this `zone`. A `quota` of 0 means none.
     #[must_use]
     pub fn of(table: &MemberTable, zone: &str, quota: u64, given: u64) -> Self {
-        let mut club = Club::of(table, &Aged::default()).with_even_use();
-        let node = club.next_node();
-        let smallest = club.ring().map(|(disk, _)| (disk.machine.capacity, disk.node)).min();
-        club.apply((given > 0).then(|| Change::Join { zone: zone.into(), capacity: given }).as_slice());
-        let disks = club.disks();
+        let mut model = Club::of(table, &Aged::default()).with_even_use();
+        let node = model.next_node();
+        let smallest = model.ring().map(|(disk, _)| (disk.machine.capacity, disk.node)).min();
+        if given > 0 {
+            model.apply(&[Change::Join { zone: zone.into(), capacity: given }]);
+        } else {
+            model.apply(&[]);
+        }
+        let disks = model.disks();
         let shards = match quota {
-            0 if club.has_shares => club.whole_share(zone),
+            0 if model.has_shares => model.whole_share(zone),
             0 => disks.part * disks.room() as f64,
             quota => disks.part * quota.min(disks.room()) as f64,
         };
-        let limit = smallest.filter(|_| for_shards(given) > disks.usable(&node));
+        let limit = if for_shards(given) > disks.usable(&node) { smallest } else { None };
         Self {
             given,
-            files: (shards / overhead(club.scheme())) as u64,
-            losses: club.scheme().m(),
+            files: (shards / overhead(model.scheme())) as u64,
+            losses: model.scheme().m(),
             limit: limit
                 .and_then(|(size, node)| Some(format!("the {} of {}", rough(size), table.labels().get(&node)?))),
         }
@@ -51,8 +55,8 @@ impl Prospect {
 }
 
 impl Club {
-    /// A newcomer may not read the books. So each member is taken to fill its limit as far as the records show the
-    /// disks to be filled.
+    /// Guesses the usage, since a newcomer may not read the usage reports. Every member is assumed to fill the same
+    /// fraction of their limit, so that the total matches the member records.
     fn with_even_use(mut self) -> Self {
         let limits = self.limits(self.decision);
         let filled = self.held() / limits.iter().sum::<f64>().max(1.0);

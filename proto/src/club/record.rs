@@ -1,7 +1,8 @@
-//! The votes that record a cluster's scheme.
+//! Casts and counts the nodes' votes on the cluster's scheme. The median vote is in force.
 //!
-//! A vote is a part of the node's advertisement, which released nodes pass on unread. So no inviter has to be up, and a
-//! stolen one has one vote like any other. Layout: FORMAT.md, "Whereabouts".
+//! Each vetted node puts its vote into its advertisement. So no inviter has to be up for the scheme to change, and a
+//! stolen inviter has one vote like any other node. A cluster whose votes decide is said to *record* its scheme.
+//! Layout: FORMAT.md, "Advertisements".
 
 use super::Club;
 use crate::advertisement::{Reserve, RingDecision, SchemeVote};
@@ -10,13 +11,13 @@ use crate::member::{MemberTable, SignedRecord};
 use crate::planner::losses_survived;
 use crate::stripe::Scheme;
 
-/// A cluster with more vetted machines records no scheme. One machine hardly changes what the planner finds there.
+/// A cluster with more vetted nodes than this does not vote. There, one node hardly changes the planner's result.
 pub const VOTERS_LIMIT: usize = 32;
 
-/// With so many sixteenths of its disk in use, a founder has more than a share of three copies would hold.
+/// With this many sixteenths of the disk in use, a founder stores more than a share would hold with three copies.
 const TOO_FULL_FOR_THREE: u8 = 3;
 
-/// Why a cluster cannot take a scheme.
+/// Why a person may not choose a scheme for the cluster.
 #[derive(Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "their messages describe them")]
 pub enum ChoiceError {
@@ -38,11 +39,13 @@ pub fn outdated_nodes(table: &MemberTable) -> impl Iterator<Item = NodeId> + '_ 
 }
 
 impl SchemeVote {
-    /// What this vote means on a `ring` with so many `vetted` machines. A scheme returns with its ring, unless it is
-    /// weaker on those. A thief could make a machine up that looks like a lost one. So it may have to wait, as the
-    /// former decision for the present ring.
+    /// Translates this vote to the `ring` with this hash, which has `vetted` vetted nodes.
+    ///
+    /// If the ring is the previous one again, the previous decision comes back, unless it is weaker on the vetted
+    /// nodes: a thief could make up a node that looks like a lost one. A decision that only waits for vetting stays in
+    /// `former`.
     pub(super) fn on_ring(self, ring: u64, vetted: usize) -> Self {
-        let losses = |held: &RingDecision| losses_survived(held.decision.scheme, vetted);
+        let losses = |decided: &RingDecision| losses_survived(decided.decision.scheme, vetted);
         let before = if self.present.ring == ring { None } else { Some(self.present) };
         let staying = RingDecision { ring, ..self.present };
         let (present, former) = match self.former.filter(|former| former.ring == ring) {
@@ -55,6 +58,7 @@ impl SchemeVote {
 }
 
 impl Club {
+    /// Returns the nodes whose votes count.
     pub(super) fn voters(&self) -> impl Iterator<Item = &NodeId> {
         self.machines.iter().filter(|(_, machine)| !machine.is_new).map(|(node, _)| node)
     }
@@ -75,7 +79,7 @@ impl Club {
         }
     }
 
-    /// Stands for the machines' zones and sizes. So an equal replacement leaves it as it is.
+    /// Hashes the nodes' zones and capacities, but not their ids. So replacing a node by an equal one changes nothing.
     pub(super) fn hash_of_ring(&self) -> u64 {
         let mut machines = Vec::from_iter(self.ring().map(|(disk, _)| (&disk.machine.zone, disk.machine.capacity)));
         machines.sort_unstable();
@@ -86,16 +90,16 @@ impl Club {
         hasher.finalize().as_bytes().first_chunk().copied().map_or(0, u64::from_le_bytes)
     }
 
-    /// Whether each voter was heard since the ring last changed: it has voted on this ring, or it `is_up` now.
+    /// Whether each voter has been seen since the ring last changed: it has voted on this ring, or it `is_up` now.
     ///
-    /// A move must wait for that, or it could count on a dead machine beside its successor.
+    /// A change of scheme must wait for that. Otherwise it could count both a dead node and its successor.
     #[must_use]
     pub fn has_heard_all(&self, is_up: impl Fn(&NodeId) -> bool) -> bool {
         let mut voters = self.machines.iter().filter(|(_, machine)| !machine.is_new);
         self.is_recorded && voters.all(|(node, machine)| machine.voted_on == Some(self.ring_hash) || is_up(node))
     }
 
-    /// What a node's vote means now. A person's later choice takes its place.
+    /// Returns a node's vote as it applies to the current ring. A person's later choice replaces it.
     fn counted_vote(&self, table: &MemberTable, node: &NodeId) -> Option<SchemeVote> {
         let vote = vote_of(table, node)?;
         Some(match self.choice {
@@ -108,8 +112,10 @@ impl Club {
         })
     }
 
-    /// `None` unless as many nodes have voted as have just been upgraded. Between two
-    /// halves the safer scheme wins.
+    /// Returns the median vote. Between two halves, the safer scheme wins.
+    ///
+    /// Returns `None` if there are fewer votes than restarted nodes without one. So after an upgrade from a version
+    /// that did not vote, the first vote does not decide alone.
     pub(super) fn median_vote(&self, table: &MemberTable) -> Option<SchemeVote> {
         if self.voters().count() > VOTERS_LIMIT {
             return None;
@@ -118,12 +124,13 @@ impl Club {
         let mut votes = Vec::from_iter(self.voters().filter_map(|node| self.counted_vote(table, node)));
         votes.retain(|vote| scheme(vote).k() <= scheme(vote).m().max(1));
         votes.sort_by_key(|vote| (scheme(vote).m(), scheme(vote).k(), vote.present.decision.reserve));
+
         let has_restarted = |node: &NodeId| table.record(node).is_some_and(|record| record.life > 1);
         let silent = self.voters().filter(|node| has_restarted(node) && vote_of(table, node).is_none()).count();
         (!votes.is_empty() && votes.len() >= silent).then(|| votes[votes.len() / 2])
     }
 
-    /// The vote of a `node` for the present scheme; `None` if the cluster records none.
+    /// Returns the vote that `node` should cast for the current scheme; `None` if the cluster is too large to vote.
     #[must_use]
     pub fn vote(&self, table: &MemberTable, node: NodeId) -> Option<SchemeVote> {
         let record = table.record(&node)?;
@@ -133,15 +140,15 @@ impl Club {
         let earlier = self.counted_vote(table, &node);
         let mut decision = self.decision;
         if self.is_founding {
-            // A founder who has filled its node before an upgrade keeps all of it.
-            let awaits = earlier.map_or(record.fill == 0, |_| decision.reserve != Reserve::None);
+            // A founder who stored data before the first vote keeps the whole disk, without a reserve.
+            let expects_friends = earlier.map_or(record.fill == 0, |_| decision.reserve != Reserve::None);
             let reserve = if record.fill < TOO_FULL_FOR_THREE { Reserve::ForThree } else { Reserve::ForTwo };
-            decision.reserve = if awaits { reserve } else { Reserve::None };
+            decision.reserve = if expects_friends { reserve } else { Reserve::None };
         }
         let has_moved = earlier.is_some_and(|vote| vote.present.decision.scheme != decision.scheme);
         Some(SchemeVote {
             present: RingDecision { decision, ring: self.ring_hash },
-            // Each node goes by its own memory. In the median vote, one stolen node could make a past up.
+            // Each node uses its own former vote. If it copied the median's, one stolen node could invent a history.
             former: earlier.and_then(|vote| vote.former).filter(|former| former.ring != self.ring_hash || !has_moved),
             choice: self.choice.map_or(0, |choice| choice.number),
         })

@@ -1,4 +1,4 @@
-//! Clusters with signed votes.
+//! Tests the choice of the scheme on clusters whose nodes cast signed votes.
 
 mod histories;
 
@@ -38,13 +38,13 @@ fn vote_for(text: &str, reserve: Reserve) -> Option<SchemeVote> {
     Some(SchemeVote { present, former: None, choice: 0 })
 }
 
-struct SignedClub(MemberTable);
+struct VotingCluster(MemberTable);
 
-impl SignedClub {
+impl VotingCluster {
     fn of(gigabytes: &[u64]) -> Self {
-        let mut club = Self(MemberTable::new(key(99).public().into()));
-        gigabytes.iter().for_each(|size| club.join(*size, NEW));
-        club
+        let mut model = Self(MemberTable::new(key(99).public().into()));
+        gigabytes.iter().for_each(|size| model.join(*size, NEW));
+        model
     }
 
     fn join(&mut self, gigabytes: u64, software: &str) {
@@ -83,11 +83,11 @@ impl SignedClub {
 
     fn all_vote(&mut self) {
         for number in (0..self.0.records().count()).rev() {
-            let mut club = self.club();
-            club.move_if_harmless();
+            let mut model = self.model();
+            model.move_if_harmless();
             let is_there = self.0.members().any(|record| record.node() == node(number));
             if is_there && self.0.confirms(&node(number)) {
-                self.cast(number, club.vote(&self.0, node(number)));
+                self.cast(number, model.vote(&self.0, node(number)));
             }
         }
     }
@@ -99,69 +99,69 @@ impl SignedClub {
     }
 
     /// The cluster while nobody stores anything.
-    fn club(&self) -> Club {
+    fn model(&self) -> Club {
         Club { has_books: true, ..Club::of(&self.0, &Aged::default()) }
     }
 }
 
 #[test]
 fn equal_machines_stay_near_two_bytes_for_one_with_good_odds() {
-    let mut signed = SignedClub::of(&[]);
+    let mut signed = VotingCluster::of(&[]);
     for (count, expected) in (1..).zip("1+0 1+1 1+2 2+2 2+2 3+3 3+3 4+4 4+4 5+5 5+5 6+6 6+6 7+7".split(' ')) {
         signed.join(2000, NEW);
-        let club = signed.club();
-        assert_eq!([club.scheme(), club.planner().goal()], [scheme(expected); 2], "{count}");
+        let model = signed.model();
+        assert_eq!([model.scheme(), model.planner().goal()], [scheme(expected); 2], "{count}");
         let full = StatusReply { used: 2000 * GB, ..StatusReply::default() };
-        let odds = Planner::odds_in(&signed.0, [&full].into_iter(), club.scheme());
+        let odds = Planner::odds_in(&signed.0, [&full].into_iter(), model.scheme());
         assert!(count < 6 || odds.yearly_loss < 1.0 / 2000.0, "{count}: {odds:?}");
-        assert_eq!(odds.replacement_ms > 0, club.scheme().n() == count);
-        assert!(price(&club) <= if count < 4 { 3.95 } else { 2.65 }, "{count}: {}", price(&club));
+        assert_eq!(odds.replacement_ms > 0, model.scheme().n() == count);
+        assert!(price(&model) <= if count < 4 { 3.95 } else { 2.65 }, "{count}: {}", price(&model));
     }
 }
 
 /// Bytes given for a byte kept, with the 4.7 % of padding that photos have.
-fn price(club: &Club) -> f64 {
-    1.047 * (2000 * GB) as f64 / club.foresee(&[]).members[0].room as f64
+fn price(model: &Club) -> f64 {
+    1.047 * (2000 * GB) as f64 / model.foresee(&[]).members[0].room as f64
 }
 
 #[test]
 fn laptops_are_offered_more_parity_and_pay_only_for_that() {
-    let mut club = SignedClub::of(&[2000; 8]).club();
-    club.disks.iter_mut().for_each(|disk| disk.machine.uptime = 0.4);
-    assert_eq!(club.safer(), Some(scheme("2+6")));
-    club.apply(&[Change::Choose(scheme("2+6"))]);
-    assert!(price(&club) <= 5.5);
+    let mut model = VotingCluster::of(&[2000; 8]).model();
+    model.disks.iter_mut().for_each(|disk| disk.machine.uptime = 0.4);
+    assert_eq!(model.safer(), Some(scheme("2+6")));
+    model.apply(&[Change::Choose(scheme("2+6"))]);
+    assert!(price(&model) <= 5.5);
 }
 
 #[test]
-fn a_club_of_two_names_a_third_copy_and_keeps_its_room_with_three() {
-    let signed = SignedClub::of(&[900, 900]);
-    assert_eq!(signed.club().signed_scheme(), scheme("1+2"));
+fn two_nodes_name_a_third_copy_and_keep_their_capacity_when_a_third_joins() {
+    let signed = VotingCluster::of(&[900, 900]);
+    assert_eq!(signed.model().signed_scheme(), scheme("1+2"));
     for (capacity, expected) in [(900 * GB, "1+2"), (2000 * GB, "1+2"), (20 * GB, "1+1")] {
-        let after = signed.club().foresee(&[Change::Join { zone: "new".into(), capacity }]);
+        let after = signed.model().foresee(&[Change::Join { zone: "new".into(), capacity }]);
         assert_eq!(after.scheme, expected);
         assert!(after.members[0].room + 1 >= Prospect::of_founder(900 * GB).files, "{after}");
     }
-    assert_eq!(Prospect::of(&SignedClub::of(&[900]).0, "new", 0, 900 * GB).files / GB, 239);
+    assert_eq!(Prospect::of(&VotingCluster::of(&[900]).0, "new", 0, 900 * GB).files / GB, 239);
 }
 
 #[test]
 fn small_disks_move_nothing_until_a_person_has_chosen() {
-    let mut signed = SignedClub::of(&[1600, 1600, 100, 100]);
-    assert_eq!((signed.club().scheme().m(), signed.club().safer().map(Scheme::m)), (1, Some(2)));
-    assert_eq!(signed.club().disks_for_next_loss(), Some(NeededDisks { machines: 1, bytes: 1600 * GB }));
+    let mut signed = VotingCluster::of(&[1600, 1600, 100, 100]);
+    assert_eq!((signed.model().scheme().m(), signed.model().safer().map(Scheme::m)), (1, Some(2)));
+    assert_eq!(signed.model().disks_for_next_loss(), Some(NeededDisks { machines: 1, bytes: 1600 * GB }));
     for chosen in ["2+2", "1+1"].map(scheme) {
         signed.0.merge(&signed.0.choose_scheme(&key(99), chosen));
-        assert_eq!(signed.club().scheme(), chosen);
+        assert_eq!(signed.model().scheme(), chosen);
         signed.all_vote();
-        assert_eq!((signed.club().scheme(), signed.club().safer()), (chosen, None));
+        assert_eq!((signed.model().scheme(), signed.model().safer()), (chosen, None));
     }
 }
 
 #[test]
 fn a_stolen_delegate_moves_the_scheme_neither_by_votes_nor_by_disks_nor_by_admin_record() {
     for (wish, software) in [("1+0", NEW), ("1+9", NEW), ("7+7", "potluck 0.4.0")] {
-        let mut signed = SignedClub::of(&[100; 4]);
+        let mut signed = VotingCluster::of(&[100; 4]);
         signed.0.merge(&signed.0.delegation_entry(&key(99), node(0)));
         let delegation = signed.0.delegation(&node(0)).cloned();
         let stolen = key(0);
@@ -169,76 +169,76 @@ fn a_stolen_delegate_moves_the_scheme_neither_by_votes_nor_by_disks_nor_by_admin
         (4..20).for_each(|number| signed.run(number, 100, software, thief));
         signed.0.merge(&signed.0.admin_record(thief, [Ruling::Scheme(scheme(wish), 20)]));
         (4..20).chain([0]).for_each(|number| signed.cast(number, vote_for(wish, Reserve::ForThree)));
-        assert_eq!(signed.club().scheme(), scheme("2+2"));
+        assert_eq!(signed.model().scheme(), scheme("2+2"));
         signed.all_vote();
-        assert_eq!(signed.club().scheme(), scheme("2+2"));
+        assert_eq!(signed.model().scheme(), scheme("2+2"));
     }
 }
 
 #[test]
 fn a_vote_with_too_little_parity_is_void_even_from_most_nodes() {
-    let mut signed = SignedClub::of(&[100; 5]);
+    let mut signed = VotingCluster::of(&[100; 5]);
     (0..3).for_each(|number| signed.cast(number, vote_for("4+1", Reserve::None)));
-    assert_eq!(signed.club().scheme(), scheme("2+2"));
+    assert_eq!(signed.model().scheme(), scheme("2+2"));
 }
 
 #[test]
 fn members_before_0_6_count_as_outdated() {
-    let mut signed = SignedClub::of(&[100]);
+    let mut signed = VotingCluster::of(&[100]);
     signed.join(100, "potluck 0.5.0");
     assert_eq!(Vec::from_iter(outdated_nodes(&signed.0)), [node(1)]);
 }
 
 #[test]
 fn the_first_vote_after_an_upgrade_decides_nothing() {
-    let mut signed = SignedClub::of(&[]);
+    let mut signed = VotingCluster::of(&[]);
     for software in ["potluck 0.4.0", NEW] {
         (0..6).for_each(|number| signed.run(number, 100, software, (&key(99)).into()));
     }
     signed.cast(0, vote_for("1+1", Reserve::None));
-    assert!(!signed.club().is_recorded());
-    assert_eq!(signed.club().scheme(), scheme("2+4"));
+    assert!(!signed.model().is_recorded());
+    assert_eq!(signed.model().scheme(), scheme("2+4"));
 }
 
 #[test]
 fn a_replacement_by_an_equal_machine_is_foreseen_to_change_nothing() {
     for machines in 3..=8 {
-        let club = SignedClub::of(&vec![100; machines]).club();
-        let after = club.foresee(&[Change::Join { zone: "1".into(), capacity: 100 * GB }, Change::Retire(node(1))]);
-        assert_eq!(after.scheme, club.scheme().to_string());
+        let model = VotingCluster::of(&vec![100; machines]).model();
+        let after = model.foresee(&[Change::Join { zone: "1".into(), capacity: 100 * GB }, Change::Retire(node(1))]);
+        assert_eq!(after.scheme, model.scheme().to_string());
     }
 }
 
 #[test]
 fn a_scheme_that_is_offered_for_more_room_holds_more_files() {
-    let mut club = SignedClub::of(&[120, 360, 240, 240, 160]).club();
-    club.apply(&[Change::Choose(scheme("2+3"))]);
-    club.members.iter_mut().for_each(|member| member.account.taken_bytes = 110 * GB);
-    assert_eq!(club.roomier(&vault(1)), Some(scheme("2+2")));
+    let mut model = VotingCluster::of(&[120, 360, 240, 240, 160]).model();
+    model.apply(&[Change::Choose(scheme("2+3"))]);
+    model.members.iter_mut().for_each(|member| member.account.taken_bytes = 110 * GB);
+    assert_eq!(model.roomier(&vault(1)), Some(scheme("2+2")));
 }
 
 #[test]
-fn no_advice_gives_up_the_second_loss_for_room() {
-    let mut club = SignedClub::of(&[100, 400, 400, 400]).club();
-    club.apply(&[Change::Choose(scheme("2+2"))]);
-    assert!(club.choices().contains(&scheme("1+1")), "a person can still choose it");
-    club.members.iter_mut().for_each(|member| member.account.taken_bytes = 79 * GB);
-    assert_eq!(club.roomier(&vault(1)), Some(scheme("1+2")));
-    club.members.iter_mut().for_each(|member| member.account.taken_bytes = 190 * GB);
-    assert_eq!(club.roomier(&vault(1)), None);
+fn no_advice_gives_up_tolerating_two_failures() {
+    let mut model = VotingCluster::of(&[100, 400, 400, 400]).model();
+    model.apply(&[Change::Choose(scheme("2+2"))]);
+    assert!(model.choices().contains(&scheme("1+1")), "a person can still choose it");
+    model.members.iter_mut().for_each(|member| member.account.taken_bytes = 79 * GB);
+    assert_eq!(model.roomier(&vault(1)), Some(scheme("1+2")));
+    model.members.iter_mut().for_each(|member| member.account.taken_bytes = 190 * GB);
+    assert_eq!(model.roomier(&vault(1)), None);
 }
 
 #[test]
-fn a_leave_names_the_way_in_and_the_inviter() {
-    let mut club = SignedClub::of(&[100; 4]).club();
-    club.machines.iter_mut().for_each(|(id, machine)| machine.is_hidden = *id != node(0));
-    let [founder, friend] = [0, 1].map(|number| club.foresee(&[Change::Leave(node(number))]));
+fn a_preview_warns_when_the_last_reachable_node_or_inviter_leaves() {
+    let mut model = VotingCluster::of(&[100; 4]).model();
+    model.machines.iter_mut().for_each(|(id, machine)| machine.is_hidden = *id != node(0));
+    let [founder, friend] = [0, 1].map(|number| model.foresee(&[Change::Leave(node(number))]));
     assert!(founder.loses_way_in && founder.loses_inviter && !friend.is_harmful());
 }
 
 #[test]
-fn a_newcomer_hears_which_disk_limits_it_and_what_a_quota_holds() {
-    let table = SignedClub::of(&[100, 101, 102, 103]).0;
+fn a_newcomer_sees_which_disk_limits_the_offer_and_what_a_quota_holds() {
+    let table = VotingCluster::of(&[100, 101, 102, 103]).0;
     let [small, large, larger] = [20, 536, 4000].map(|given| Prospect::of(&table, "new", 0, given * GB));
     assert!(small.files < large.files && large.files == larger.files && small.limit.is_none());
     assert!(large.limit.unwrap().contains(&node(0).short()));
@@ -248,50 +248,50 @@ fn a_newcomer_hears_which_disk_limits_it_and_what_a_quota_holds() {
 
 #[test]
 fn the_unequal_friends_of_the_manual_get_the_second_loss() {
-    let mut signed = SignedClub::of(&[1000]);
+    let mut signed = VotingCluster::of(&[1000]);
     let steps =
         [(500, "1+1", 133.0), (1000, "1+2", 133.0), (4000, "1+2", 267.0), (2000, "1+2", 267.0), (2000, "2+2", 400.0)];
     for (joins, expected, room) in steps {
         signed.join(joins, NEW);
-        let club = signed.club();
-        assert_eq!(club.scheme(), scheme(expected));
-        assert!((club.whole_share("0") / overhead(club.scheme()) / GB as f64 - room).abs() < 1.0, "{expected}");
+        let model = signed.model();
+        assert_eq!(model.scheme(), scheme(expected));
+        assert!((model.whole_share("0") / overhead(model.scheme()) / GB as f64 - room).abs() < 1.0, "{expected}");
     }
 }
 
 #[test]
 fn a_scheme_returns_with_its_machines_even_if_it_was_chosen() {
     for (chosen, meanwhile) in [("2+2", "1+2"), ("1+3", "1+2")] {
-        let mut signed = SignedClub::of(&[1600, 1600, 100, 100]);
+        let mut signed = VotingCluster::of(&[1600, 1600, 100, 100]);
         signed.0.merge(&signed.0.choose_scheme(&key(99), scheme(chosen)));
         signed.all_vote();
         signed.lose(3);
-        assert_eq!(signed.club().scheme(), scheme(meanwhile));
+        assert_eq!(signed.model().scheme(), scheme(meanwhile));
         signed.run(3, 100, NEW, (&key(99)).into());
-        assert_eq!(signed.club().scheme(), scheme(chosen));
+        assert_eq!(signed.model().scheme(), scheme(chosen));
         signed.all_vote();
-        assert_eq!(signed.club().scheme(), scheme(chosen));
+        assert_eq!(signed.model().scheme(), scheme(chosen));
     }
 }
 
 #[test]
 fn a_chosen_scheme_returns_after_two_machines_were_lost() {
-    let mut signed = SignedClub::of(&[100; 6]);
+    let mut signed = VotingCluster::of(&[100; 6]);
     signed.0.merge(&signed.0.choose_scheme(&key(99), scheme("2+4")));
     signed.all_vote();
     [4, 5].into_iter().for_each(|number| signed.lose(number));
-    assert_eq!(signed.club().scheme(), scheme("2+2"));
+    assert_eq!(signed.model().scheme(), scheme("2+2"));
     for number in [4, 5] {
         signed.run(number, 100, NEW, (&key(99)).into());
         signed.all_vote();
     }
-    assert_eq!(signed.club().scheme(), scheme("2+4"));
+    assert_eq!(signed.model().scheme(), scheme("2+4"));
 }
 
 #[test]
 fn a_wider_scheme_returns_only_once_its_machines_are_vetted() {
-    let mut signed = SignedClub::of(&[100; 4]);
-    let wide = signed.club().ring_hash;
+    let mut signed = VotingCluster::of(&[100; 4]);
+    let wide = signed.model().ring_hash;
     signed.lose(3);
     let vote = record::vote_of(&signed.0, &node(0)).unwrap();
     assert_eq!([3, 4].map(|vetted| vote.on_ring(wide, vetted).present.decision.scheme), ["1+2", "2+2"].map(scheme));
@@ -302,85 +302,85 @@ fn a_wider_scheme_returns_only_once_its_machines_are_vetted() {
 
 #[test]
 fn third_copies_have_room_while_the_vote_on_the_third_machine_waits() {
-    let mut signed = SignedClub::of(&[900, 900]);
-    let before = signed.club().whole_share("0");
+    let mut signed = VotingCluster::of(&[900, 900]);
+    let before = signed.model().whole_share("0");
     signed.run(2, 900, NEW, (&key(99)).into());
-    assert_eq!(signed.club().scheme(), scheme("1+1"));
-    assert!(signed.club().whole_share("0") >= 1.499 * before);
+    assert_eq!(signed.model().scheme(), scheme("1+1"));
+    assert!(signed.model().whole_share("0") >= 1.499 * before);
 }
 
 #[test]
 fn a_scheme_does_not_return_with_a_much_smaller_machine() {
-    let mut signed = SignedClub::of(&[1000; 4]);
+    let mut signed = VotingCluster::of(&[1000; 4]);
     signed.lose(3);
     signed.join(10, NEW);
-    assert_eq!(signed.club().scheme(), scheme("1+2"));
+    assert_eq!(signed.model().scheme(), scheme("1+2"));
 }
 
 #[test]
 fn no_move_counts_on_a_machine_that_was_not_heard_since_the_join() {
-    let mut signed = SignedClub::of(&[100; 3]);
+    let mut signed = VotingCluster::of(&[100; 3]);
     signed.run(3, 100, NEW, (&key(99)).into());
-    assert_eq!(signed.club().scheme(), scheme("1+2"));
+    assert_eq!(signed.model().scheme(), scheme("1+2"));
     for number in 1..4 {
-        signed.cast(number, signed.club().vote(&signed.0, node(number)));
+        signed.cast(number, signed.model().vote(&signed.0, node(number)));
     }
-    assert!(!signed.club().has_heard_all(|up| *up != node(0)) && signed.club().has_heard_all(|up| *up == node(0)));
-    signed.cast(0, signed.club().vote(&signed.0, node(0)));
-    assert!(signed.club().has_heard_all(|_| false));
+    assert!(!signed.model().has_heard_all(|up| *up != node(0)) && signed.model().has_heard_all(|up| *up == node(0)));
+    signed.cast(0, signed.model().vote(&signed.0, node(0)));
+    assert!(signed.model().has_heard_all(|_| false));
 }
 
 #[test]
-fn without_books_a_move_must_suit_full_shares() {
+fn without_usage_reports_a_change_must_suit_full_shares() {
     for (third, expected) in [(160, "1+2"), (100, "1+1")] {
-        let mut signed = SignedClub::of(&[160, 160]);
+        let mut signed = VotingCluster::of(&[160, 160]);
         signed.run(2, third, NEW, (&key(99)).into());
-        let mut club = Club::of(&signed.0, &Aged::default());
-        club.move_if_harmless();
-        assert_eq!(club.scheme(), scheme(expected));
+        let mut model = Club::of(&signed.0, &Aged::default());
+        model.move_if_harmless();
+        assert_eq!(model.scheme(), scheme(expected));
     }
 }
 
 #[test]
 fn a_tiny_third_machine_frees_the_reserve_only_if_the_third_copies_need_it() {
     for (taken, reserve) in [(200, Reserve::Kept), (450, Reserve::None)] {
-        let mut club = SignedClub::of(&[900, 900]).club();
-        club.members[0].account.taken_bytes = taken * GB;
-        club.apply(&[Change::Join { zone: "new".into(), capacity: 200 * GB }]);
-        assert_eq!(club.decision, Decision { scheme: scheme("1+1"), reserve });
-        assert!(club.limits(club.decision)[0] > 1.5 * (taken * GB) as f64);
+        let mut model = VotingCluster::of(&[900, 900]).model();
+        model.members[0].account.taken_bytes = taken * GB;
+        model.apply(&[Change::Join { zone: "new".into(), capacity: 200 * GB }]);
+        assert_eq!(model.decision, Decision { scheme: scheme("1+1"), reserve });
+        assert!(model.limits(model.decision)[0] > 1.5 * (taken * GB) as f64);
     }
 }
 
 #[test]
 fn third_copies_that_repair_has_made_before_the_vote_do_not_count_twice() {
     for third in [0, 125, 250] {
-        let mut club = SignedClub::of(&[1500, 1500]).club();
-        club.members[0].account.taken_bytes = (500 + third) * GB;
-        club.members[0].spread = BTreeMap::from([(node(0), 250 * GB), (node(1), 250 * GB), (node(2), third * GB)]);
-        club.apply(&[Change::Join { zone: "new".into(), capacity: 400 * GB }]);
-        assert_eq!(club.decision, Decision { scheme: scheme("1+1"), reserve: Reserve::Kept }, "{third}");
+        let mut model = VotingCluster::of(&[1500, 1500]).model();
+        model.members[0].account.taken_bytes = (500 + third) * GB;
+        model.members[0].spread = BTreeMap::from([(node(0), 250 * GB), (node(1), 250 * GB), (node(2), third * GB)]);
+        model.apply(&[Change::Join { zone: "new".into(), capacity: 400 * GB }]);
+        assert_eq!(model.decision, Decision { scheme: scheme("1+1"), reserve: Reserve::Kept }, "{third}");
     }
 }
 
 /// The founder has stored so many gigabytes alone, and 10 of them have a second copy yet.
-fn with_single_copies(signed: &SignedClub, gigabytes: u64, heard: Range<usize>) -> Club {
+fn with_single_copies(signed: &VotingCluster, gigabytes: u64, heard: Range<usize>) -> Club {
     let books = [gigabytes, 10, 0].map(|gigabytes| Books {
         taken: vec![books::Taken { vault: long_mark(&vault(0)), bytes: gigabytes * GB, daily: 0 }],
         earned: Vec::new(),
     });
-    let mut club = Club::of(&signed.0, &Aged::default());
-    club.machines.get_mut(&node(0)).unwrap().held = gigabytes * GB;
-    club.with_books(&signed.0, heard.map(|number| (node(number), &books[number])))
+    let mut model = Club::of(&signed.0, &Aged::default());
+    model.machines.get_mut(&node(0)).unwrap().held = gigabytes * GB;
+    model.with_books(&signed.0, heard.map(|number| (node(number), &books[number])))
 }
 
 #[test]
 fn unevenly_spread_data_is_no_free_space_for_a_recode() {
-    let signed = SignedClub::of(&[1000, 500, 500]);
+    let signed = VotingCluster::of(&[1000, 500, 500]);
     let free_after_recode = |gigabytes: u64| {
-        let club = with_single_copies(&signed, gigabytes, 0..3);
-        let own = club.members.iter().find(|member| member.account.vaults.contains(&vault(0))).unwrap();
-        (club.lasting_share(&vault(0)) - own.account.taken_bytes, own.account.taken_bytes)
+        let model = with_single_copies(&signed, gigabytes, 0..3);
+        let own = model.members.iter().find(|member| member.account.vaults.contains(&vault(0))).unwrap();
+        (model.lasting_share(&vault(0)) - own.account.taken_bytes, own.account.taken_bytes)
     };
     let (free_before, counted_before) = free_after_recode(100);
     let (free, counted) = free_after_recode(200);
@@ -391,41 +391,41 @@ fn unevenly_spread_data_is_no_free_space_for_a_recode() {
 #[test]
 fn data_that_only_one_machine_holds_counts_when_a_third_joins() {
     for (stored, third, expected) in [(200, 300, "1+1"), (200, 100, "1+1"), (150, 500, "1+1"), (80, 500, "1+2")] {
-        let mut signed = SignedClub::of(&[1000, 500]);
-        let mut foreseen = with_single_copies(&signed, stored, 0..2);
-        foreseen.apply(&[Change::Join { zone: "2".into(), capacity: third * GB }]);
+        let mut signed = VotingCluster::of(&[1000, 500]);
+        let mut previewed = with_single_copies(&signed, stored, 0..2);
+        previewed.apply(&[Change::Join { zone: "2".into(), capacity: third * GB }]);
         signed.run(2, third, NEW, (&key(99)).into());
-        let mut club = with_single_copies(&signed, stored, 0..3);
-        club.move_if_harmless();
-        assert_eq!((club.scheme(), club.decision), (scheme(expected), foreseen.decision), "{stored} and {third}");
+        let mut model = with_single_copies(&signed, stored, 0..3);
+        model.move_if_harmless();
+        assert_eq!((model.scheme(), model.decision), (scheme(expected), previewed.decision), "{stored} and {third}");
     }
 }
 
 #[test]
 fn data_that_only_one_machine_holds_counts_while_that_is_silent() {
-    let mut signed = SignedClub::of(&[1000, 500]);
+    let mut signed = VotingCluster::of(&[1000, 500]);
     signed.run(2, 300, NEW, (&key(99)).into());
     for (stored, expected) in [(200, "1+1"), (10, "1+2")] {
-        let mut club = with_single_copies(&signed, stored, 1..3);
-        club.move_if_harmless();
-        assert_eq!(club.scheme(), scheme(expected), "{stored}");
+        let mut model = with_single_copies(&signed, stored, 1..3);
+        model.move_if_harmless();
+        assert_eq!(model.scheme(), scheme(expected), "{stored}");
     }
 }
 
 #[test]
 fn a_preview_counts_data_that_only_one_machine_holds() {
-    let mut club = with_single_copies(&SignedClub::of(&[1000, 500, 500]), 200, 0..3);
-    let after = club.foresee(&[Change::Resize { node: node(2), capacity: 200 * GB }]);
+    let mut model = with_single_copies(&VotingCluster::of(&[1000, 500, 500]), 200, 0..3);
+    let after = model.foresee(&[Change::Resize { node: node(2), capacity: 200 * GB }]);
     assert!(after.members[0].is_crowded_out && !after.members[1].is_crowded_out, "{after:?}");
-    club.apply(&[Change::Leave(node(0))]);
-    assert_eq!(club.members[0].reported() as u64, 200 * GB);
+    model.apply(&[Change::Leave(node(0))]);
+    assert_eq!(model.members[0].reported() as u64, 200 * GB);
 }
 
 #[test]
 fn an_evicted_machine_earns_nothing_beside_its_successor() {
-    let mut signed = SignedClub::of(&[100; 4]);
+    let mut signed = VotingCluster::of(&[100; 4]);
     let mut record = MemberRecord::clone(signed.0.record(&node(3)).unwrap());
-    let earnable = |signed: &SignedClub| signed.club().disks().contributions()["3"].earnable;
+    let earnable = |signed: &VotingCluster| signed.model().disks().contributions()["3"].earnable;
     let before = earnable(&signed);
     signed.0.add_statement(Statement::issue(&key(99), node(3), Verdict::Evicted, 0));
     assert!(earnable(&signed) > 0.0, "the share of a thief's victim falls slowly");
@@ -434,73 +434,73 @@ fn an_evicted_machine_earns_nothing_beside_its_successor() {
     assert_eq!(earnable(&signed), before);
     (record.left, record.generation) = (true, record.generation + 1);
     signed.0.add_record(record.sign(&key(4)));
-    assert!(!signed.club().disks().contributions().contains_key("3"), "nor once that has left");
+    assert!(!signed.model().disks().contributions().contains_key("3"), "nor once that has left");
 }
 
 #[test]
-fn an_upgraded_club_of_two_copies_keeps_its_shares_until_it_can_move_up() {
-    let mut signed = SignedClub::of(&[1000; 4]);
+fn an_upgraded_cluster_with_two_copies_keeps_its_shares() {
+    let mut signed = VotingCluster::of(&[1000; 4]);
     (0..4).for_each(|number| signed.cast(number, vote_for("1+1", Reserve::None)));
-    let mut club = signed.club();
-    let before = club.limits(club.decision);
+    let mut model = signed.model();
+    let before = model.limits(model.decision);
     assert_eq!(before[0] as u64 / GB, 799);
-    club.members.iter_mut().for_each(|member| member.account.taken_bytes = 790 * GB);
-    assert!(club.move_if_harmless());
-    assert_eq!((club.scheme(), club.limits(club.decision)), (scheme("2+2"), before));
+    model.members.iter_mut().for_each(|member| member.account.taken_bytes = 790 * GB);
+    assert!(model.move_if_harmless());
+    assert_eq!((model.scheme(), model.limits(model.decision)), (scheme("2+2"), before));
 }
 
 #[test]
 fn a_preview_says_when_the_data_no_longer_fits() {
-    let mut club = SignedClub::of(&[100; 5]).club();
-    club.machines.values_mut().for_each(|machine| machine.held = 70 * GB);
+    let mut model = VotingCluster::of(&[100; 5]).model();
+    model.machines.values_mut().for_each(|machine| machine.held = 70 * GB);
     let less = |gigabytes| Change::Resize { node: node(4), capacity: gigabytes * GB };
-    let overfills = |change| club.foresee(&[change]).overfills;
+    let overfills = |change| model.foresee(&[change]).overfills;
     assert_eq!([less(50), less(1), Change::Leave(node(4))].map(overfills), [false, false, false]);
-    club.machines.values_mut().for_each(|machine| machine.held = 78 * GB);
-    let overfills = |change| club.foresee(&[change]).overfills;
+    model.machines.values_mut().for_each(|machine| machine.held = 78 * GB);
+    let overfills = |change| model.foresee(&[change]).overfills;
     assert_eq!([less(50), less(10), Change::Leave(node(4))].map(overfills), [false, true, true]);
 }
 
 #[test]
 fn a_larger_disk_does_not_stand_against_the_scheme_that_it_allows() {
-    let mut signed = SignedClub::of(&[240, 240, 240, 20]);
-    let foreseen = signed.club().foresee(&[Change::Resize { node: node(3), capacity: 2000 * GB }]);
+    let mut signed = VotingCluster::of(&[240, 240, 240, 20]);
+    let previewed = signed.model().foresee(&[Change::Resize { node: node(3), capacity: 2000 * GB }]);
     signed.run(3, 2000, NEW, (&key(99)).into());
-    signed.cast(3, signed.club().vote(&signed.0, node(3)));
+    signed.cast(3, signed.model().vote(&signed.0, node(3)));
     signed.all_vote();
-    assert_eq!([signed.club().scheme(), scheme(&foreseen.scheme)], [scheme("2+2"); 2]);
+    assert_eq!([signed.model().scheme(), scheme(&previewed.scheme)], [scheme("2+2"); 2]);
 }
 
 #[test]
 fn a_leaving_machines_shards_move_only_if_the_others_lack_a_shard_of_those_stripes() {
     for (machines, moved) in [(5, 40), (4, 0)] {
-        let mut club = SignedClub::of(&vec![100; machines]).club();
-        club.machines.values_mut().for_each(|machine| machine.held = 40 * GB);
-        assert_eq!(club.foresee(&[Change::Leave(node(3))]).moved_bytes, moved * GB);
+        let mut model = VotingCluster::of(&vec![100; machines]).model();
+        model.machines.values_mut().for_each(|machine| machine.held = 40 * GB);
+        assert_eq!(model.foresee(&[Change::Leave(node(3))]).moved_bytes, moved * GB);
     }
 }
 
 #[test]
 fn a_machine_that_is_being_vetted_is_no_reason_for_a_narrower_scheme() {
     for count in [4, 6] {
-        let mut club = SignedClub::of(&vec![100; count]).club();
-        club.machines.get_mut(&node(1)).unwrap().is_new = true;
-        assert!(!club.has_better_scheme(), "{count}");
+        let mut model = VotingCluster::of(&vec![100; count]).model();
+        model.machines.get_mut(&node(1)).unwrap().is_new = true;
+        assert!(!model.has_better_scheme(), "{count}");
     }
 }
 
 #[test]
 fn a_member_without_a_machine_is_shown_no_room() {
-    let words = SignedClub::of(&[100; 2]).club().foresee(&[Change::Retire(node(0))]).to_string();
+    let words = VotingCluster::of(&[100; 2]).model().foresee(&[Change::Retire(node(0))]).to_string();
     assert!(words.contains("\"0\" gives no space") && words.contains("\"1\" has room"), "{words}");
 }
 
 #[test]
 fn a_preview_names_a_scheme_that_waits_only_for_less_data() {
-    let mut club = SignedClub::of(&[240, 120, 200, 160]).club();
+    let mut model = VotingCluster::of(&[240, 120, 200, 160]).model();
     let mut foresee = |gigabytes| {
-        club.members[0].account.taken_bytes = gigabytes * GB;
-        let after = club.foresee(&[Change::Join { zone: "new".into(), capacity: 120 * GB }]);
+        model.members[0].account.taken_bytes = gigabytes * GB;
+        let after = model.foresee(&[Change::Join { zone: "new".into(), capacity: 120 * GB }]);
         (after.scheme, after.later_scheme)
     };
     assert_eq!(foresee(100), ("2+2".into(), None));
@@ -509,10 +509,10 @@ fn a_preview_names_a_scheme_that_waits_only_for_less_data() {
 
 #[test]
 fn a_preview_names_the_scheme_that_comes_if_data_grows_meanwhile() {
-    let mut club = SignedClub::of(&[240, 120, 200, 160]).club();
+    let mut model = VotingCluster::of(&[240, 120, 200, 160]).model();
     let previews = Vec::from_iter((80..160).map(|gigabytes| {
-        club.members[0].account.taken_bytes = gigabytes * GB;
-        club.foresee(&[Change::Join { zone: "new".into(), capacity: 120 * GB }])
+        model.members[0].account.taken_bytes = gigabytes * GB;
+        model.foresee(&[Change::Join { zone: "new".into(), capacity: 120 * GB }])
     }));
     let turn = previews.windows(2).find(|pair| pair[0].scheme != pair[1].scheme).unwrap();
     assert_eq!(turn[0].fuller_scheme.as_ref(), Some(&turn[1].scheme));
@@ -521,17 +521,17 @@ fn a_preview_names_the_scheme_that_comes_if_data_grows_meanwhile() {
 
 #[test]
 fn a_preview_names_a_scheme_that_waits_only_for_full_disks() {
-    let mut club = SignedClub::of(&[240, 120, 200, 160]).club();
-    club.machines.values_mut().take(2).for_each(|machine| machine.is_full = true);
-    let after = club.foresee(&[Change::Join { zone: "new".into(), capacity: 120 * GB }]);
+    let mut model = VotingCluster::of(&[240, 120, 200, 160]).model();
+    model.machines.values_mut().take(2).for_each(|machine| machine.is_full = true);
+    let after = model.foresee(&[Change::Join { zone: "new".into(), capacity: 120 * GB }]);
     assert_eq!((after.scheme, after.later_scheme), ("1+2".into(), Some("2+2".into())));
 }
 
 #[test]
 fn a_preview_names_a_scheme_that_waits_only_for_a_holiday_to_fade() {
-    let mut club = SignedClub::of(&[120, 200, 160, 160]).club();
-    club.decision = copies(3).into();
-    club.disks.iter_mut().zip([1.0, 0.78, 0.0, 1.0]).for_each(|(disk, uptime)| disk.machine.uptime = uptime);
-    let after = club.foresee(&[Change::Join { zone: "new".into(), capacity: 360 * GB }]);
+    let mut model = VotingCluster::of(&[120, 200, 160, 160]).model();
+    model.decision = copies(3).into();
+    model.disks.iter_mut().zip([1.0, 0.78, 0.0, 1.0]).for_each(|(disk, uptime)| disk.machine.uptime = uptime);
+    let after = model.foresee(&[Change::Join { zone: "new".into(), capacity: 360 * GB }]);
     assert_eq!((after.scheme, after.later_scheme), ("1+2".into(), Some("2+2".into())));
 }

@@ -1,23 +1,23 @@
-//! Puts the consequences of a change into words.
+//! Formats the preview of a change as the text that a person sees before confirming it.
 
 use std::fmt;
 
 use super::change::{Consequences, MemberRoom, NeededDisks};
 use crate::human::{many, rough};
 
-/// Most members that are listed.
-const LISTED: usize = 16;
+/// The most members that are listed.
+const MAX_LISTED_MEMBERS: usize = 16;
 
 const OVERFULL: &str = "What is stored no longer fits on the disks with all its spare pieces.";
 
-const NO_WAY_IN: &str = "No machine can be reached from outside any more, so no backup and no recovery finds the club. \
+const NO_REACHABLE_NODE: &str = "No machine can be reached from outside any more, so no backup and no recovery finds the club. \
                          First open a port for another machine: 'potluck node doctor' there says how.";
 
 const NO_INVITER: &str = "Nobody can invite any more. To hand the club over, give the paper with its key to a member \
                           who stays, and who runs 'potluck node restore-key'.";
 
 impl MemberRoom {
-    /// For example "300 GB instead of 450 GB".
+    /// Describes the new capacity against the old one, for example "300 GB instead of 450 GB".
     #[must_use]
     pub fn price(&self) -> String {
         let room = rough(self.room);
@@ -48,7 +48,7 @@ impl fmt::Display for Consequences {
         }
         let mut members = Vec::from_iter(&self.members);
         members.sort_by_key(|member| !member.is_crowded_out);
-        for member in members.iter().take(LISTED) {
+        for member in members.iter().take(MAX_LISTED_MEMBERS) {
             if member.gives_nothing {
                 write!(f, "\n  {:?} gives no space, so its room runs out and new backups MAY STOP.", member.name)?;
                 continue;
@@ -61,14 +61,20 @@ impl fmt::Display for Consequences {
                 write!(f, " What is stored takes more, so new backups MAY STOP.")?;
             }
         }
-        if members.len() > LISTED {
-            write!(f, "\n  {} more members are not listed.", members.len() - LISTED)?;
+        if members.len() > MAX_LISTED_MEMBERS {
+            write!(f, "\n  {} more members are not listed.", members.len() - MAX_LISTED_MEMBERS)?;
         }
         if self.moved_bytes > 0 {
             write!(f, "\n  About {} move between the machines.", rough(self.moved_bytes))?;
         }
-        let warnings = [(self.overfills, OVERFULL), (self.loses_way_in, NO_WAY_IN), (self.loses_inviter, NO_INVITER)];
-        warnings.into_iter().try_for_each(|(holds, text)| if holds { write!(f, "\n  {text}") } else { Ok(()) })
+        let warnings =
+            [(self.overfills, OVERFULL), (self.loses_way_in, NO_REACHABLE_NODE), (self.loses_inviter, NO_INVITER)];
+        for (applies, text) in warnings {
+            if applies {
+                write!(f, "\n  {text}")?;
+            }
+        }
+        Ok(())
     }
 }
 

@@ -1,8 +1,8 @@
-//! The inner loops: sums of products of shards in GF(2^8), by the best instructions that the processor has.
+//! The inner loop of the erasure code: multiplying a matrix with shards in GF(2^8), by the best available SIMD kernel.
 //!
-//! A [`Level`] is an instruction set detected at run time, and exists only if this processor has it. All levels produce
-//! the same bytes. This file knows neither encoding nor rebuilding. All `unsafe` code is in one file per instruction
-//! set.
+//! A [`Level`] is an instruction set that was detected at run time, so a value exists only if this processor has the
+//! instructions. All levels produce the same bytes. Encoding and rebuilding differ only in the matrix that they pass.
+//! All `unsafe` code is in one file per instruction set.
 
 mod factors;
 mod fused;

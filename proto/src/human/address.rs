@@ -1,4 +1,4 @@
-//! Addresses of machines, with or without their ports. No name is looked up here.
+//! Parses network addresses as people type them, with or without a port. Host names are not resolved here.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use super::{Fault, HumanError, parsed};
 use crate::text::{bare, is_blank, trimmed};
 
-/// Where nodes listen unless they are told otherwise.
+/// The default UDP port of a node.
 pub const NODE_PORT: u16 = 4701;
 
 /// Longest name of a machine, in bytes (RFC 1035).
@@ -36,7 +36,7 @@ impl Address {
         })
     }
 
-    /// Whether it can lead to its machine only from the same network.
+    /// Whether the address works only within its own network, like a private IP address or a `.local` name.
     #[must_use]
     pub fn is_inner(&self) -> bool {
         match self {
@@ -49,7 +49,7 @@ impl Address {
         }
     }
 
-    /// Its port.
+    /// Returns the port.
     #[must_use]
     pub fn port(&self) -> u16 {
         match self {
@@ -58,7 +58,7 @@ impl Address {
         }
     }
 
-    /// The entries of a list that has commas, semicolons or blanks between them.
+    /// Splits a list at commas, semicolons, quotes and blanks.
     pub fn list(text: &str) -> impl Iterator<Item = &str> {
         bare(text).split(|letter| is_blank(letter) || ",;\"'".contains(letter)).filter(|entry| !entry.is_empty())
     }
@@ -79,23 +79,23 @@ impl serde::Serialize for Address {
     }
 }
 
-fn address(text: &str, usual: u16) -> Result<Address, Fault> {
+fn address(text: &str, default_port: u16) -> Result<Address, Fault> {
     if let Ok(address) = text.parse() {
         return Ok(Address::Numeric(address));
     }
     let (host, port) = text.rsplit_once(':').map_or((text, None), |(host, port)| (trimmed(host), Some(trimmed(port))));
     // `2001:db8::7:4701` is a valid address, but probably not the intended one.
     if host.parse::<Ipv6Addr>().is_ok() && port.is_some_and(|port| port.len() >= 4 && port.parse::<u16>().is_ok()) {
-        return Err(Fault::Brackets(usual));
+        return Err(Fault::Brackets(default_port));
     }
     let ip = |text: &str| text.strip_prefix('[').and_then(|ip| ip.strip_suffix(']')).unwrap_or(text).parse::<IpAddr>();
     if let Ok(ip) = ip(text) {
-        return Ok(Address::Numeric((ip, usual).into()));
+        return Ok(Address::Numeric((ip, default_port).into()));
     }
     if let Ok(port) = text.strip_prefix(':').unwrap_or(text).parse() {
         return Err(Fault::OnlyPort(port));
     }
-    let port = port.map_or(Ok(usual), str::parse).map_err(|_| Fault::Port(usual));
+    let port = port.map_or(Ok(default_port), str::parse).map_err(|_| Fault::Port(default_port));
     // A name needs a letter: a resolver would read `192.168.7` as 192.168.0.7, and `010` as 8.
     let is_name = host.len() <= NAME_LIMIT
         && host.contains(char::is_alphabetic)
@@ -103,6 +103,6 @@ fn address(text: &str, usual: u16) -> Result<Address, Fault> {
     match ip(host) {
         Ok(ip) => Ok(Address::Numeric((ip, port?).into())),
         Err(_) if is_name && !text.contains('/') => Ok(Address::Named(host.into(), port?)),
-        Err(_) => Err(Fault::Address(usual)),
+        Err(_) => Err(Fault::Address(default_port)),
     }
 }

@@ -35,32 +35,32 @@ const SIZES: [(&str, &str, u64); 11] = [
 /// Nobody means thousands of this unit or a larger one: `1.819TiB` is a fraction.
 const TERA: u64 = 1_000_000_000_000;
 
-/// Smallest number that means bytes without a unit. With smaller ones people mean megabytes or gigabytes.
-const BARE_LEAST: u64 = 10_000;
+/// The smallest number that counts as bytes without a unit. With smaller ones, people mean megabytes or gigabytes.
+const MIN_UNITLESS: u64 = 10_000;
 
-/// The same for space on disks.
-const BARE_SPACE_LEAST: u64 = 1_000_000;
+/// The same for a capacity or a quota.
+const MIN_UNITLESS_SPACE: u64 = 1_000_000;
 
 impl ByteSize {
     /// Reads a capacity or a quota. A number below a million needs a unit here.
     pub fn space(text: &str) -> Result<Self, HumanError> {
-        parsed(text, |text| size(text, BARE_SPACE_LEAST))
+        parsed(text, |text| size(text, MIN_UNITLESS_SPACE))
     }
 
     /// Parses bytes per second: `2MB`, `2MB/s`, or in bits, `16Mbit/s` and `16Mbps`.
     pub fn speed(text: &str) -> Result<Self, HumanError> {
         parsed(text, |text| {
-            let each_second = without(text, &["/s", "/ s", "/sec", "/second", "per second"]).map(trimmed);
+            let each_second = strip_any_suffix(text, &["/s", "/ s", "/sec", "/second", "per second"]).map(trimmed);
             let amount = each_second.unwrap_or(text);
-            match without(amount, &["bit", "bits", "bps"]) {
+            match strip_any_suffix(amount, &["bit", "bits", "bps"]) {
                 Some(number) => {
-                    let in_a_byte = if amount.ends_with("Bps") { 1 } else { 8 };
-                    Ok(Self(size(&format!("{number}B"), 0)?.0 / in_a_byte))
+                    let units_per_byte = if amount.ends_with("Bps") { 1 } else { 8 };
+                    Ok(Self(size(&format!("{number}B"), 0)?.0 / units_per_byte))
                 }
                 None if each_second.is_some() && amount.ends_with('b') && amount.contains(char::is_uppercase) => {
                     Err(Fault::Bits)
                 }
-                None => size(amount, BARE_LEAST),
+                None => size(amount, MIN_UNITLESS),
             }
         })
     }
@@ -70,15 +70,15 @@ impl FromStr for ByteSize {
     type Err = HumanError;
 
     fn from_str(text: &str) -> Result<Self, HumanError> {
-        parsed(text, |text| size(text, BARE_LEAST))
+        parsed(text, |text| size(text, MIN_UNITLESS))
     }
 }
 
-fn size(text: &str, bare_least: u64) -> Result<ByteSize, Fault> {
+fn size(text: &str, min_unitless: u64) -> Result<ByteSize, Fault> {
     let (number, unit) = Number::split(text)?;
     if unit.is_empty() && !number.has_fraction() {
         let bytes = number.times(1)?;
-        return if (1..bare_least).contains(&bytes) { Err(Fault::FewBytes(bytes)) } else { Ok(ByteSize(bytes)) };
+        return if (1..min_unitless).contains(&bytes) { Err(Fault::FewBytes(bytes)) } else { Ok(ByteSize(bytes)) };
     }
     let factor = factor(unit).ok_or(if unit.ends_with("/s") { Fault::Speed } else { Fault::SizeUnit })?;
     if number.may_be_thousands() && factor < TERA {
@@ -93,14 +93,14 @@ fn size(text: &str, bare_least: u64) -> Result<ByteSize, Fault> {
 
 fn factor(unit: &str) -> Option<u64> {
     // Kubernetes writes `500Gi`.
-    let prefix = without(unit, &["b", "byte", "bytes"]).or(unit.ends_with('i').then_some(unit))?;
+    let prefix = strip_any_suffix(unit, &["b", "byte", "bytes"]).or(unit.ends_with('i').then_some(unit))?;
     let found =
         SIZES.iter().find(|(long, short, _)| [long, short].iter().any(|name| name.eq_ignore_ascii_case(prefix)));
     found.map(|(.., factor)| *factor)
 }
 
 /// Strips one of these suffixes, ignoring case.
-fn without<'a>(text: &'a str, endings: &[&str]) -> Option<&'a str> {
+fn strip_any_suffix<'a>(text: &'a str, endings: &[&str]) -> Option<&'a str> {
     endings.iter().find_map(|ending| {
         let (rest, end) = text.split_at_checked(text.len().checked_sub(ending.len())?)?;
         end.eq_ignore_ascii_case(ending).then_some(rest)

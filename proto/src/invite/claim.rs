@@ -1,7 +1,7 @@
-//! A claim says which key is to get what a short token opens.
+//! Claims: the signed requests with which the holder of a short token redeems it.
 //!
-//! The token's key signs it. So a member that passes it on can neither use it for another key nor learn the secret.
-//! Layout: FORMAT.md, "Short tokens".
+//! A claim names the newcomer's key, and is signed with a key that derives from the token's secret. So a member that
+//! forwards it can neither redirect it to another key nor learn the secret. Layout: FORMAT.md, "Short tokens".
 
 use bytes::Bytes;
 
@@ -14,7 +14,7 @@ use crate::text::clip;
 
 const CLAIM_VERSION: u16 = 1;
 
-/// What is asked for.
+/// What a claim asks for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Claimed {
     /// A member certificate.
@@ -23,26 +23,26 @@ pub enum Claimed {
     Vault = 2,
     /// A device's sealed keys.
     Device = 3,
-    /// Nothing: the parts of the invite that nobody has redeemed become void.
+    /// Nothing: the parts of the invite that have not been redeemed become void.
     Nothing = 4,
-    /// Nothing new, for a vault of this cluster. The token's node takes the place of the vault's absent machine.
+    /// The return of a vault that the cluster already has. The token's node replaces the vault's absent node.
     Return = 5,
-    /// Nothing yet: the holder wants to see the members and the terms first.
+    /// A preview of the members and the invite's terms, which does not use the invite up.
     Preview = 6,
 }
 
-/// A claim whose signature was checked.
+/// A decoded claim whose signature is valid.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Claim {
     /// The token's cluster.
     pub cluster: ClusterId,
-    /// The token's public key, which names the invite.
+    /// The token's public key, which identifies the invite.
     pub token: PublicKey,
-    /// What is asked for.
+    /// What the claim asks for.
     pub claimed: Claimed,
     /// The newcomer's key.
     pub key: PublicKey,
-    /// The zone that a node asks for; the invite's own zone wins.
+    /// The zone that a node asks for. If the invite names a zone, that one is used instead.
     pub zone: String,
 }
 

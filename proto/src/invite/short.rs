@@ -1,7 +1,7 @@
-//! Short tokens: at most 200 letters, with a secret, the cluster and two addresses.
+//! Short tokens: at most 200 characters that hold a secret, the cluster's id and up to two bootstrap addresses.
 //!
-//! The secret never leaves its holder. It signs a [`Claim`], and opens the keys that were sealed for it. Layout:
-//! FORMAT.md, "Short tokens".
+//! The secret never leaves its holder. Two keys derive from it: one signs a [`Claim`], and the other decrypts the key
+//! bundle that was left on a node for a new device. Layout: FORMAT.md, "Short tokens".
 
 use std::fmt;
 use std::str::FromStr;
@@ -22,19 +22,19 @@ use crate::wire;
 
 const PREFIX: &str = "potluck";
 
-/// Most addresses in a token.
+/// The most bootstrap addresses in a token.
 pub const DOORS: usize = 2;
 
-/// Longest host name in a token, in bytes. It leaves room for an IPv6 address.
+/// The longest host name in a token, in bytes. It leaves space for an IPv6 address.
 pub const HOST_LIMIT: usize = 35;
 
-/// Most bytes of addresses, so that a token has at most 200 letters.
-const DOORS_LEN: usize = 58;
+/// The most bytes of all addresses together, so that a token has at most 200 characters.
+const MAX_ADDRESS_BYTES: usize = 58;
 
-/// Bytes of the inviter's id in a token.
+/// How many bytes of the inviter's id a token holds.
 pub const INVITER_LEN: usize = 8;
 
-/// What a short token opens.
+/// What a short token gives access to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Opens {
     /// The cluster, for one node and one vault.
@@ -42,20 +42,20 @@ pub enum Opens {
         /// The first bytes of the id of the node that keeps the invite.
         inviter: [u8; INVITER_LEN],
     },
-    /// A vault, for a further device.
+    /// An existing vault, for one more device.
     Device,
 }
 
-/// A short token.
+/// A token that is short enough to be typed or sent in a chat.
 #[derive(Clone, PartialEq, Eq)]
 pub struct ShortToken {
-    /// What it opens.
+    /// What the token gives access to.
     pub opens: Opens,
     /// The cluster.
     pub cluster: ClusterId,
-    /// The secret.
+    /// The secret from which the token's keys derive.
     pub secret: [u8; SECRET_LEN],
-    /// Where members can be reached. At most [`DOORS`] are written, as far as they fit.
+    /// Addresses of members. Printing keeps at most [`DOORS`] of them, as far as they fit.
     pub doors: Vec<Address>,
 }
 
@@ -64,19 +64,19 @@ impl ShortToken {
         SecretKey::from_seed(&Zeroizing::new(blake3::derive_key("potluck 2026 token 1 signing key", &self.secret)))
     }
 
-    /// The public key by which nodes know the token.
+    /// Returns the public key by which nodes identify the token.
     #[must_use]
     pub fn name(&self) -> PublicKey {
         self.key().public()
     }
 
-    /// The key that seals a device's key bundle.
+    /// Returns the key that encrypts a device's key bundle.
     #[must_use]
     pub fn sealing_key(&self) -> Zeroizing<[u8; 32]> {
         Zeroizing::new(blake3::derive_key("potluck 2026 token 1 sealing key", &self.secret))
     }
 
-    /// The request that claims something for `key`.
+    /// Builds the signed request that redeems the token for `key`.
     #[must_use]
     pub fn claim(&self, claimed: Claimed, key: PublicKey, zone: &str) -> wire::Claim {
         let claim = Claim { cluster: self.cluster, token: self.name(), claimed, key, zone: zone.into() };
@@ -96,20 +96,23 @@ impl ShortToken {
         };
         let cluster = decoder.id("cluster")?;
         let secret = decoder.array("secret")?;
-        let doors = (0..decoder.count("addresses", DOORS)?).map(|_| door(&mut decoder)).collect::<Result<_, _>>()?;
+        let doors = (0..decoder.count("addresses", DOORS)?)
+            .map(|_| decode_bootstrap_address(&mut decoder))
+            .collect::<Result<_, _>>()?;
         decoder.finish()?;
         Ok(Self { opens, cluster, secret, doors })
     }
 }
 
-fn door(decoder: &mut Decoder<'_>) -> Result<Address, DecodeError> {
-    match decoder.text("host", HOST_LIMIT)? {
-        "" => decode_address(decoder).map(Address::Numeric),
-        host => {
-            let door = Address::read(host, decoder.u16("port")?).ok();
-            let door = door.filter(|door| matches!(door, Address::Named(name, _) if name == host));
-            door.ok_or(DecodeError::Invalid { field: "host", why: "not a name" })
-        }
+/// Decodes a host name and its port or, after an empty name, an IP address.
+fn decode_bootstrap_address(decoder: &mut Decoder<'_>) -> Result<Address, DecodeError> {
+    let host = decoder.text("host", HOST_LIMIT)?;
+    if host.is_empty() {
+        return decode_address(decoder).map(Address::Numeric);
+    }
+    match Address::read(host, decoder.u16("port")?) {
+        Ok(Address::Named(name, port)) if name == host => Ok(Address::Named(name, port)),
+        _ => Err(DecodeError::Invalid { field: "host", why: "not a name" }),
     }
 }
 
@@ -120,21 +123,25 @@ impl fmt::Display for ShortToken {
             Opens::Cluster { inviter } => encoder.u8(1).raw(inviter),
             Opens::Device => encoder.u8(2),
         };
+
         let mut count = 0;
-        let mut doors = Encoder::new();
-        for door in &self.doors {
-            let mut one = Encoder::new();
-            match door {
-                Address::Numeric(address) => encode_address(one.bytes(b""), *address),
+        let mut addresses = Encoder::new();
+        for address in &self.doors {
+            let mut encoded = Encoder::new();
+            match address {
+                Address::Numeric(address) => encode_address(encoded.bytes(b""), *address),
                 Address::Named(host, _) if host.len() > HOST_LIMIT => continue,
-                Address::Named(host, port) => _ = one.bytes(host.as_bytes()).u16(*port),
+                Address::Named(host, port) => {
+                    encoded.bytes(host.as_bytes()).u16(*port);
+                }
             }
-            if count < DOORS && doors.as_slice().len() + one.as_slice().len() <= DOORS_LEN {
+            if count < DOORS && addresses.as_slice().len() + encoded.as_slice().len() <= MAX_ADDRESS_BYTES {
                 count += 1;
-                doors.raw(one.as_slice());
+                addresses.raw(encoded.as_slice());
             }
         }
-        encoder.raw(self.cluster.as_bytes()).raw(&self.secret).varint(count as u64).raw(doors.as_slice());
+
+        encoder.raw(self.cluster.as_bytes()).raw(&self.secret).varint(count as u64).raw(addresses.as_slice());
         let bytes = Zeroizing::new(encoder.into_bytes());
         bech32::encode_to_fmt::<Bech32m, _>(f, Hrp::parse_unchecked(PREFIX), &bytes).map_err(|_| fmt::Error)
     }
@@ -168,7 +175,7 @@ mod tests {
     use crate::invite::Invitation;
 
     fn token(doors: [&str; 2]) -> ShortToken {
-        let doors = doors.iter().map(|door| Address::read(door, 4701).unwrap()).collect();
+        let doors = doors.iter().map(|address| Address::read(address, 4701).unwrap()).collect();
         ShortToken { opens: Opens::Cluster { inviter: [2; 8] }, cluster: ClusterId([1; 32]), secret: [3; 16], doors }
     }
 

@@ -7,22 +7,22 @@ use std::sync::LazyLock;
 use super::{Context, PublicKey};
 use crate::sync::Mutex;
 
-/// Signatures per generation, at 32 bytes each.
-const GENERATION: usize = 4096;
+/// The most signatures in one generation of the cache, at 32 bytes each.
+const GENERATION_SIZE: usize = 4096;
 
-static VERIFIED: LazyLock<Mutex<Verified>> = LazyLock::new(Mutex::default);
+static VERIFIED: LazyLock<Mutex<SignatureCache>> = LazyLock::new(Mutex::default);
 
-/// The old generation is dropped when the young one is full.
+/// Two generations of verified signatures. The old generation is dropped when the young one is full.
 #[derive(Default)]
-struct Verified {
+struct SignatureCache {
     young: HashSet<[u8; 32]>,
     old: HashSet<[u8; 32]>,
 }
 
 /// The cache key: a hash of everything that the verification depends on.
-pub(super) struct Mark([u8; 32]);
+pub(super) struct CacheKey([u8; 32]);
 
-impl Mark {
+impl CacheKey {
     pub(super) fn of(key: &PublicKey, context: Context, bytes: &[u8], signature: &[u8]) -> Self {
         let mut hasher = blake3::Hasher::new();
         // The concatenation is unambiguous: a context ends at its only zero, and the signature has a length prefix.
@@ -31,14 +31,14 @@ impl Mark {
         Self(*hasher.finalize().as_bytes())
     }
 
-    pub(super) fn is_known(&self) -> bool {
+    pub(super) fn is_verified(&self) -> bool {
         let verified = VERIFIED.lock();
         verified.young.contains(&self.0) || verified.old.contains(&self.0)
     }
 
     pub(super) fn remember(self) {
         let mut verified = VERIFIED.lock();
-        if verified.young.len() >= GENERATION {
+        if verified.young.len() >= GENERATION_SIZE {
             verified.old = std::mem::take(&mut verified.young);
         }
         verified.young.insert(self.0);

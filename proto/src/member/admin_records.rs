@@ -1,5 +1,7 @@
-//! The admin records of a table: whether shares are on, the chosen scheme, whose each vault is, and the replaced
-//! machines.
+//! What a member table's admin records say: whether shares are enforced, which scheme was chosen, which member owns
+//! each vault, and which nodes were replaced.
+//!
+//! A *member* here is a person, who is identified by the zone of their nodes. The table keeps one record per subject.
 
 use bytes::Bytes;
 
@@ -13,16 +15,19 @@ use crate::stripe::Scheme;
 use crate::text::same_name;
 use crate::wire;
 
-/// The scheme that a person has last chosen.
+/// The scheme that a person has last chosen for the cluster.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct SchemeChoice {
+    /// The number of the admin record. Votes name it to show that they have seen the choice.
     pub(crate) number: u64,
     pub(crate) scheme: Scheme,
+    /// How many nodes the ring had then.
     pub(crate) machines: usize,
 }
 
 impl MemberTable {
-    pub(super) fn take_admin_record(&mut self, admin_record: AdminRecord) -> bool {
+    /// Keeps the record if its subject is known and it outranks the stored one. Returns whether it was kept.
+    pub(super) fn insert_admin_record(&mut self, admin_record: AdminRecord) -> bool {
         let subject = admin_record.ruling.subject();
         let is_known = match subject {
             Subject::Shares | Subject::Scheme => true,
@@ -32,13 +37,16 @@ impl MemberTable {
         let rank = |admin_record: &AdminRecord| {
             (self.upholds(admin_record.delegation.as_deref()), admin_record.number, admin_record.bytes.clone())
         };
-        let is_news = is_known
+        let is_new = is_known
             && admin_record.cluster == self.cluster
             && self.admin_records.get(&subject).is_none_or(|old| rank(old) < rank(&admin_record));
-        self.admin_records.extend(is_news.then(|| (subject, admin_record.into())));
-        is_news
+        if is_new {
+            self.admin_records.insert(subject, admin_record.into());
+        }
+        is_new
     }
 
+    /// Returns the decision on a subject, unless a dismissed delegate has signed it.
     fn ruling(&self, subject: Subject) -> Option<&Ruling> {
         self.admin_records
             .get(&subject)
@@ -46,12 +54,12 @@ impl MemberTable {
             .map(|admin_record| &admin_record.ruling)
     }
 
-    /// The entries that put these rulings in force. Those that are in force already get none.
+    /// Signs the entries that put these decisions in force. Decisions that are in force already get no entry.
     #[must_use]
     pub fn admin_record(&self, issuer: Issuer<'_>, rulings: impl IntoIterator<Item = Ruling>) -> wire::Table {
-        let news = rulings.into_iter().filter(|ruling| self.ruling(ruling.subject()) != Some(ruling));
+        let changes = rulings.into_iter().filter(|ruling| self.ruling(ruling.subject()) != Some(ruling));
         wire::Table {
-            admin_records: news.map(|ruling| self.next_admin_record(issuer, &ruling)).collect(),
+            admin_records: changes.map(|ruling| self.next_admin_record(issuer, &ruling)).collect(),
             ..Default::default()
         }
     }
@@ -64,13 +72,14 @@ impl MemberTable {
         )
     }
 
-    /// The admin records of a delegate, signed again so that they outlast its dismissal.
-    pub(super) fn renewed_admin_records(&self, cluster: &SecretKey, held: &Delegation) -> Vec<Bytes> {
-        let own = self.admin_records.values().filter(|admin_record| admin_record.delegation.as_deref() == Some(held));
+    /// Signs a delegate's admin records again with the cluster key, so that they outlast its dismissal.
+    pub(super) fn renewed_admin_records(&self, cluster: &SecretKey, delegation: &Delegation) -> Vec<Bytes> {
+        let own =
+            self.admin_records.values().filter(|admin_record| admin_record.delegation.as_deref() == Some(delegation));
         own.map(|admin_record| self.next_admin_record(cluster.into(), &admin_record.ruling)).collect()
     }
 
-    /// The entry by which the cluster's key chooses a scheme. It outdates all votes, even if it repeats an earlier one.
+    /// Signs the entry that chooses a scheme. It overrides all earlier votes, even if it repeats an earlier choice.
     #[must_use]
     pub fn choose_scheme(&self, cluster: &SecretKey, scheme: Scheme) -> wire::Table {
         let ruling = Ruling::Scheme(scheme, self.on_ring().count().try_into().unwrap_or(u16::MAX));
@@ -89,59 +98,66 @@ impl MemberTable {
         self.ruling(Subject::Shares) == Some(&Ruling::Shares(true))
     }
 
-    /// The member that a vault belongs to. A vault that was invited without a node has none.
+    /// Returns the member that a vault belongs to. A vault that was invited without a node has none.
     #[must_use]
     pub fn owner(&self, vault: &VaultId) -> Option<&Owner> {
         if let Ruling::Belongs(_, owner) = self.ruling(Subject::Vault(*vault))? { Some(owner) } else { None }
     }
 
-    /// What people call that member: the name on its invite, or else that of its machine.
+    /// Returns the name of a vault's member: the zone from the invite or, if that was generated, the node's name.
     #[must_use]
     pub fn owner_name(&self, vault: &VaultId) -> Option<&str> {
         let Owner { zone, node } = self.owner(vault)?;
-        let is_made_up =
+        let is_generated =
             zone.strip_prefix("node-").is_some_and(|id| id.len() == 8 && u32::from_str_radix(id, 16).is_ok());
-        node.filter(|_| is_made_up).and_then(|node| self.name(&node)).or(Some(zone))
+        let node_name = if is_generated { node.and_then(|node| self.name(&node)) } else { None };
+        node_name.or(Some(zone))
     }
 
-    /// The zone for another machine of the member with this name. A founder may go by the name of its first machine.
+    /// Returns the zone for another node of the member with this name. A founder may go by their first node's name.
     #[must_use]
     pub fn zone_of<'a>(&'a self, name: &'a str) -> &'a str {
         let zone = self.records().map(|record| record.cert.zone()).find(|zone| same_name(zone, name));
-        // Machines name themselves, so only the founder's own name counts.
+        // Nodes choose their own names, so only the name of the founder's node is trusted.
         let is_founders = |node: NodeId| self.record(&node).is_some_and(|record| record.cert.capacity_limit() == 0);
         let named = self.vaults.keys().filter(|vault| self.owner_name(vault).is_some_and(|it| same_name(it, name)));
         let founder = named.filter_map(|vault| self.owner(vault)).find(|owner| owner.node.is_some_and(is_founders));
         zone.or(founder.map(|owner| owner.zone.as_str())).unwrap_or(name)
     }
 
-    /// Whether a vault's member has had a machine, and has none any more.
+    /// Whether a vault's member once had a node, and has none any more.
     #[must_use]
     pub fn has_departed(&self, vault: &VaultId) -> bool {
-        let has_machine = |zone: &str| self.members().any(|record| record.cert.zone() == zone);
-        let had_machine = |owner: &Owner| owner.node.is_some_and(|node| self.record(&node).is_some());
-        self.owner(vault).is_some_and(|owner| had_machine(owner) && !has_machine(&owner.zone))
+        let has_node = |zone: &str| self.members().any(|record| record.cert.zone() == zone);
+        let had_node = |owner: &Owner| owner.node.is_some_and(|node| self.record(&node).is_some());
+        self.owner(vault).is_some_and(|owner| had_node(owner) && !has_node(&owner.zone))
     }
 
-    /// The zone of a vault's member, unless that member has no machine or the vault has been ended. A machine that is
-    /// lost counts, since it may come back at any time.
+    /// Returns the zone of a vault's member, unless that member has no node or the vault has been ended. A node that is
+    /// lost only by votes counts, since it may come back at any time.
     #[must_use]
     pub fn serving_zone(&self, vault: &VaultId) -> Option<&str> {
-        let zone = self.owner(vault).filter(|_| !self.ends(vault))?.zone.as_str();
-        self.electors().filter_map(|node| self.record(&node)).any(|record| record.cert.zone() == zone).then_some(zone)
+        if self.ends(vault) {
+            return None;
+        }
+        let zone = self.owner(vault)?.zone.as_str();
+        let has_node = self.electors().filter_map(|node| self.record(&node)).any(|record| record.cert.zone() == zone);
+        has_node.then_some(zone)
     }
 
-    /// Whether a share limits this vault. A quota takes its place.
+    /// Whether a share limits this vault. A vault with a quota is limited by that instead.
     #[must_use]
     pub fn has_share(&self, vault: &VaultId) -> bool {
         self.has_shares() && self.owner(vault).is_some() && self.vault(vault).is_some_and(|cert| cert.quota() == 0)
     }
 
-    /// The machines that were replaced and have not run since, with the generations of their records.
+    /// Returns the nodes that were replaced and have not run since, with the generations of their records.
     pub fn replaced(&self) -> impl Iterator<Item = (NodeId, u64)> + '_ {
         self.admin_records.range(Subject::Node(NodeId([0; 32]))..).filter_map(|(subject, _)| {
             match *self.ruling(*subject)? {
-                Ruling::Replaced(node, then) => (self.record(&node)?.generation == then).then_some((node, then)),
+                Ruling::Replaced(node, generation_then) => {
+                    (self.record(&node)?.generation == generation_then).then_some((node, generation_then))
+                }
                 _ => None,
             }
         })

@@ -1,7 +1,8 @@
-//! Which machines are new. A thief with a machine that invites can admit any number, so the others do not rely on a
-//! machine until they have known it for 30 days, or the cluster's key has confirmed it.
+//! Vetting: tracks when each node was first seen, and decides which nodes can be relied on.
 //!
-//! Each node and device goes by when it has first seen a machine itself: an inviter could write any date.
+//! A thief who has stolen an inviting node can admit any number of fake nodes. So a node counts as *vetted* only once
+//! it has been known for 30 days, or the cluster key has confirmed it. Every node and device uses the time of its own
+//! first sighting, because an inviter could write any date into a certificate.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -11,72 +12,76 @@ use crate::clocks::Stamp;
 use crate::encoding::{DecodeError, Decoder, Encoder};
 use crate::id::NodeId;
 
-/// How long a machine is new.
+/// How long a node must be known before it is vetted.
 pub const VETTING: Duration = Duration::from_secs(30 * 86_400);
 
-/// With fewer vetted machines, a cluster has no choice but to rely on its new ones.
+/// With fewer vetted nodes than this, a cluster has no choice but to rely on its new ones.
 pub const FEWEST_VETTED: usize = 3;
 
 const VERSION: u16 = 1;
 
-/// When each machine was first seen here. Layout: FORMAT.md, "Arrivals".
+/// When each node was first seen on this machine. Layout: FORMAT.md, "Arrivals".
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Arrivals(BTreeMap<NodeId, Arrival>);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Arrival {
     seen: Stamp,
-    /// It was not there at the first look.
+    /// Whether the node joined later, rather than being in the first table that this machine saw.
     has_joined: bool,
 }
 
 impl Arrivals {
-    /// Notes the machines of a table. Returns whether there is anything to save.
+    /// Records the nodes of a table. Returns whether anything has changed and should be saved.
     pub fn follow(&mut self, table: &MemberTable, now: Stamp) -> bool {
         let before = self.clone();
         let has_joined = !self.0.is_empty();
         for node in table.records().map(SignedRecord::node) {
-            // A machine that hides as gone is in no notice, so its time starts when it shows itself.
+            // A node that has left triggers no notification, so it must not age meanwhile. It starts over on its
+            // return.
+            let is_vetted = self.0.get(&node).is_some_and(|arrival| arrival.seen.left(VETTING, now).is_zero());
             match table.standing(&node) {
                 Some(Standing::Member) => {
-                    _ = self.0.entry(node).or_insert(Arrival { seen: now, has_joined }).seen.mend(now)
+                    self.0.entry(node).or_insert(Arrival { seen: now, has_joined }).seen.mend(now);
                 }
-                Some(Standing::Lost) if self.0.get(&node).is_some_and(|it| it.seen.left(VETTING, now).is_zero()) => {}
-                _ => _ = self.0.remove(&node),
+                Some(Standing::Lost) if is_vetted => {}
+                _ => {
+                    self.0.remove(&node);
+                }
             }
         }
-        // A table that was lost fills again, and its machines are not new for that.
+        // Keep unknown nodes as long as there is space: a lost table fills again, and its nodes should stay vetted.
         if self.0.len() > 2 * super::MEMBER_LIMIT {
             self.0.retain(|node, _| table.record(node).is_some());
         }
         *self != before
     }
 
-    /// The machines that have been known for long enough.
+    /// Returns the nodes that have been known for the whole vetting period.
     #[must_use]
     pub fn aged(&self, now: Stamp) -> Aged {
         self.aged_by(|seen| seen.has_lasted(VETTING, now))
     }
 
-    /// The same by the date alone, in milliseconds since 1970.
+    /// Like `aged`, but judges only by the wall time, in milliseconds since 1970.
     #[must_use]
     pub fn aged_at(&self, wall_ms: u64) -> Aged {
         self.aged_by(|seen| seen.left(VETTING, Stamp { wall_ms: Some(wall_ms), running_ms: 0 }).is_zero())
     }
 
-    /// The same by another rule, for a device, which has no running time.
+    /// Like `aged`, with the caller's own test of each first sighting. Devices use this, as they have no running time.
     #[must_use]
     pub fn aged_by(&self, is_old: impl Fn(Stamp) -> bool) -> Aged {
-        Aged(self.0.iter().filter(|(_, it)| is_old(it.seen)).map(|(node, _)| *node).collect())
+        Aged(self.0.iter().filter(|(_, arrival)| is_old(arrival.seen)).map(|(node, _)| *node).collect())
     }
 
-    /// When a machine has joined, in milliseconds since 1970; `None` if that was before the first look.
+    /// Returns when a node joined, in milliseconds since 1970; `None` if it was in the first table that was seen.
     #[must_use]
     pub fn joined_ms(&self, node: &NodeId) -> Option<u64> {
-        self.0.get(node).filter(|it| it.has_joined)?.seen.wall_ms
+        self.0.get(node).filter(|arrival| arrival.has_joined)?.seen.wall_ms
     }
 
-    /// The bytes of its file.
+    /// Encodes the file `arrivals`.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut encoder = Encoder::new();
@@ -87,7 +92,7 @@ impl Arrivals {
         encoder.into_bytes()
     }
 
-    /// Reads [`Arrivals::encode`].
+    /// Reads what [`Arrivals::encode`] wrote.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let mut decoder = Decoder::new(bytes);
         let mut all = BTreeMap::new();
@@ -101,18 +106,19 @@ impl Arrivals {
     }
 }
 
-/// The machines that have been known for [`VETTING`].
+/// The nodes that have been known for the whole vetting period.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Aged(BTreeSet<NodeId>);
 
 impl Aged {
-    /// Whether a machine may be relied on.
+    /// Whether a node is vetted, by its age or by the cluster key's confirmation.
     #[must_use]
     pub fn vets(&self, table: &MemberTable, node: &NodeId) -> bool {
         self.0.contains(node) || table.confirms(node)
     }
 
-    /// The number of vetted machines on the ring, if some others are new and these can do without them.
+    /// Returns the number of vetted nodes on the ring, if some nodes are unvetted and enough are vetted to do without
+    /// them.
     #[must_use]
     pub fn vetted_nodes(&self, table: &MemberTable) -> Option<usize> {
         let ring = || table.members().filter(|record| !record.leaving).map(SignedRecord::node);
@@ -156,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn only_time_or_the_words_vet_a_delegates_guest_and_no_dismissal_does() {
+    fn only_time_or_a_confirmation_vets_a_node_that_a_delegate_has_admitted() {
         let cluster = key(1);
         let mut arrivals = Arrivals::default();
         let mut table = MemberTable::new(cluster.public().into());
@@ -166,21 +172,21 @@ mod tests {
         assert!(arrivals.follow(&table, day(0)) && !arrivals.follow(&table, day(1)));
 
         let delegation = table.delegation(&founder).cloned();
-        let guests =
+        let admitted =
             [5, 6].map(|seed| admit(&mut table, Issuer { key: &key(2), delegation: delegation.as_ref() }, seed));
         arrivals.follow(&table, day(10));
         table.merge(&table.dismissal(&cluster, founder));
-        assert_eq!([founder, guests[0]].map(|node| arrivals.joined_ms(&node)), [None, day(10).wall_ms]);
+        assert_eq!([founder, admitted[0]].map(|node| arrivals.joined_ms(&node)), [None, day(10).wall_ms]);
         assert_eq!([39, 40].map(|then| arrivals.aged(day(then)).vetted_nodes(&table)), [Some(3), None]);
-        table.merge(&MemberTable::confirmation(&cluster, guests[1]));
-        assert_eq!(guests.map(|node| arrivals.aged(day(11)).vets(&table, &node)), [false, true]);
+        table.merge(&MemberTable::confirmation(&cluster, admitted[1]));
+        assert_eq!(admitted.map(|node| arrivals.aged(day(11)).vets(&table, &node)), [false, true]);
         assert_eq!(Arrivals::decode(&arrivals.encode()).unwrap(), arrivals);
 
         for (generation, left, then) in [(2, true, 12), (3, false, 50)] {
-            let old = MemberRecord::clone(table.record(&guests[0]).unwrap());
+            let old = MemberRecord::clone(table.record(&admitted[0]).unwrap());
             table.add_record(MemberRecord { generation, left, ..old }.sign(&key(5)));
             arrivals.follow(&table, day(then));
         }
-        assert_eq!(arrivals.joined_ms(&guests[0]), day(50).wall_ms, "it has hidden as gone");
+        assert_eq!(arrivals.joined_ms(&admitted[0]), day(50).wall_ms, "it has hidden as gone");
     }
 }

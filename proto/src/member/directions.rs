@@ -1,4 +1,7 @@
-//! How to reach a member, derived from the table's records and advertisement. Nothing here dials.
+//! How to reach the members, derived from their records and advertisements. The transport does the dialling.
+//!
+//! A node behind a NAT is reached through *rendezvous nodes*: publicly reachable members to which it stays connected.
+//! *Bootstrap addresses* are those that an invite token names for a newcomer's first contact.
 
 use super::{MemberTable, SignedRecord};
 use crate::advertisement::{RENDEZVOUS_NODES, SignedAdvertisement, Way, is_global, is_global_ipv4};
@@ -9,19 +12,19 @@ use crate::peer::{Directions, Peer};
 use crate::vote::witnesses;
 
 impl MemberTable {
-    /// How a node says that it is reached.
+    /// Returns the reachability that a node advertises.
     #[must_use]
     pub fn way(&self, node: &NodeId) -> Way {
         self.advertisement(node).map_or(Way::Unknown, |signed| signed.said.way)
     }
 
-    /// Whether a node says that it relays.
+    /// Whether a node advertises that it relays packets.
     #[must_use]
     pub fn relays(&self, node: &NodeId) -> bool {
         self.advertisement(node).is_some_and(|signed| signed.said.relays)
     }
 
-    /// A node with the addresses of its record.
+    /// Returns a node's key with the addresses of its record.
     #[must_use]
     pub fn peer(&self, node: &NodeId) -> Option<Peer> {
         Some(Peer { key: (*node).into(), addresses: self.record(node)?.addresses.clone() })
@@ -31,72 +34,76 @@ impl MemberTable {
     /// with IPv4, then those that relay. Each node has its own order, which spreads the load.
     #[must_use]
     pub fn rendezvous_nodes(&self, node: &NodeId, is_up: impl Fn(&NodeId) -> bool) -> Vec<NodeId> {
-        let open = self.members().map(SignedRecord::node).filter(|other| self.way(other).is_open());
-        let (up, down): (Vec<_>, Vec<_>) = open.partition(&is_up);
-        let mut open = [witnesses(node, up), witnesses(node, down)].concat();
+        let public = self.members().map(SignedRecord::node).filter(|other| self.way(other).is_open());
+        let (up, down): (Vec<_>, Vec<_>) = public.partition(&is_up);
+        let mut public = [witnesses(node, up), witnesses(node, down)].concat();
         let has_ipv4 = |other: &NodeId| {
             self.record(other).is_some_and(|record| record.addresses.iter().any(|at| is_global_ipv4(at.ip())))
         };
-        open.sort_by_cached_key(|other| (!is_up(other), !has_ipv4(other), !self.relays(other)));
-        open
+        public.sort_by_cached_key(|other| (!is_up(other), !has_ipv4(other), !self.relays(other)));
+        public
     }
 
-    /// The addresses for a short token. Its holder has no rendezvous node yet, so open members come first, and `own`
-    /// before others. If only one member is open, the second address is for a newcomer in the same house.
+    /// Returns the bootstrap addresses for a short token.
+    ///
+    /// The token's holder has no rendezvous node yet, so publicly reachable members come first, and the inviter's `own`
+    /// node before others. If only one member is publicly reachable, the second address is for a newcomer on the LAN.
     #[must_use]
     pub fn doors(&self, own: Option<NodeId>, is_up: impl Fn(&NodeId) -> bool) -> Vec<(NodeId, Address)> {
-        let serves = |node: &NodeId| Some(*node) == own || (is_up(node) && self.advertisement(node).is_some());
-        let mut nodes: Vec<NodeId> = self.members().map(SignedRecord::node).filter(serves).collect();
+        let is_usable = |node: &NodeId| Some(*node) == own || (is_up(node) && self.advertisement(node).is_some());
+        let mut nodes: Vec<NodeId> = self.members().map(SignedRecord::node).filter(is_usable).collect();
         nodes.sort_by_key(|node| (!self.way(node).is_open(), Some(*node) != own));
         let Some(first) = nodes.first().copied() else { return Vec::new() };
+
         let is_local = |(_, at): &(NodeId, Address)| matches!(at, Address::Numeric(at) if !is_global(at.ip()));
-        let best = |node: &NodeId| self.places(*node).into_iter().next();
-        let open = nodes.iter().skip(1).filter(|node| self.way(node).is_open()).filter_map(best);
-        let house = self.places(own.unwrap_or(first)).into_iter().filter(is_local);
-        let mut doors = Vec::new();
-        let rest = self.places(first).into_iter().chain(nodes.iter().filter_map(best));
-        for door in best(&first).into_iter().chain(open).chain(house).chain(rest) {
-            if doors.len() < DOORS && !doors.contains(&door) {
-                doors.push(door);
+        let best_address = |node: &NodeId| self.addresses_of(*node).into_iter().next();
+        let other_public = nodes.iter().skip(1).filter(|node| self.way(node).is_open()).filter_map(best_address);
+        let on_lan = self.addresses_of(own.unwrap_or(first)).into_iter().filter(is_local);
+        let rest = self.addresses_of(first).into_iter().chain(nodes.iter().filter_map(best_address));
+
+        let mut chosen = Vec::new();
+        for candidate in best_address(&first).into_iter().chain(other_public).chain(on_lan).chain(rest) {
+            if chosen.len() < DOORS && !chosen.contains(&candidate) {
+                chosen.push(candidate);
             }
         }
-        doors
+        chosen
     }
 
-    /// The members that anybody can dial, each with its best address.
+    /// Returns the publicly reachable members, each with its best address.
     #[must_use]
     pub fn open_doors(&self) -> Vec<(NodeId, Address)> {
-        let open = self.members().map(SignedRecord::node).filter(|node| self.way(node).is_open());
-        open.filter_map(|node| self.places(node).into_iter().next()).collect()
+        let public = self.members().map(SignedRecord::node).filter(|node| self.way(node).is_open());
+        public.filter_map(|node| self.addresses_of(node).into_iter().next()).collect()
     }
 
-    /// Whether the cluster's open machines announce themselves on the DHT. The choice outlasts the founder's machine.
+    /// Whether the founder has switched the DHT on. The choice outlasts the founder's node.
     #[must_use]
     pub fn has_founder_chosen_dht(&self) -> bool {
         self.records().any(|record| record.cert.capacity_limit() == 0 && self.has_chosen_dht(&record.node()))
     }
 
-    /// Whether any machine may be found there.
+    /// Whether any node may have published its address on the DHT.
     #[must_use]
     pub fn uses_dht(&self) -> bool {
         self.has_founder_chosen_dht() || self.electors().any(|node| self.has_chosen_dht(&node))
     }
 
     fn has_chosen_dht(&self, node: &NodeId) -> bool {
-        self.advertisement(node).is_some_and(|said| said.capabilities.uses_dht)
+        self.advertisement(node).is_some_and(|signed| signed.capabilities.uses_dht)
     }
 
-    /// A node's short names, which outlast addresses, then its addresses by how many can use them.
-    fn places(&self, node: NodeId) -> Vec<(NodeId, Address)> {
+    /// Returns a node's short host names, which outlast addresses, then its IP addresses, the most widely usable first.
+    fn addresses_of(&self, node: NodeId) -> Vec<(NodeId, Address)> {
         let mut addresses = self.peer(&node).map(|peer| peer.addresses).unwrap_or_default();
         addresses.sort_by_key(|at| (!is_global_ipv4(at.ip()), !is_global(at.ip())));
         let names = self.advertisement(&node).into_iter().flat_map(|signed| &signed.said.names);
         let names = names.filter(|(host, _)| host.len() <= HOST_LIMIT);
         let names = names.filter_map(|(host, port)| Address::read(host, *port).ok());
-        names.chain(addresses.into_iter().map(Address::Numeric)).map(|place| (node, place)).collect()
+        names.chain(addresses.into_iter().map(Address::Numeric)).map(|address| (node, address)).collect()
     }
 
-    /// What the transport has to know to reach a node. A node without an advertisement is only dialled.
+    /// Returns what the transport needs in order to reach a node. Without an advertisement, there are no hints.
     #[must_use]
     pub fn directions(&self, node: &NodeId, is_up: impl Fn(&NodeId) -> bool) -> Directions {
         let Some(SignedAdvertisement { said, .. }) = self.advertisement(node) else { return Directions::default() };

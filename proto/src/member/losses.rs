@@ -1,7 +1,8 @@
-//! What a member's words say of the member's own machine: that it is lost, or stolen.
+//! Loss reports, by which a member declares their own node lost or stolen, and the rules for replacing that node.
 //!
-//! A report travels as the revocation of a device that does not exist. So every released node keeps it and passes it
-//! on, and no other member can forge it. Layout: FORMAT.md, "Revocation".
+//! The vault's key signs a report, so it takes the recovery phrase and no other member can forge it. A report is
+//! encoded as the revocation of a device that does not exist, and travels in the member table. Recovery uses these
+//! queries to bring in a *successor* without asking the founder. Layout: FORMAT.md, "Revocation".
 
 use super::{MemberTable, SignedRecord, Standing};
 use crate::admin_record::{Owner, Ruling};
@@ -11,49 +12,49 @@ use crate::key::SecretKey;
 use crate::name::NodeName;
 use crate::text::same_name;
 
-/// Begins the id of the device. No real key begins so, except by a search of 2^56 steps.
+/// The first bytes of the made-up device id. Finding a real key that begins with them takes 2^56 steps.
 const TAG: &[u8; 7] = b"machine";
 
-/// So many bytes of the node's id end it.
+/// How many bytes of the node's id are at the end of the device id.
 const NODE_PREFIX: usize = 16;
 
-/// A member's words admit at most one machine in this time. A machine that was reported lost can come back, so any
-/// member could otherwise bring a majority in.
-const SUCCESSION_GAP_MS: u64 = 365 * 86_400_000;
+/// A recovery phrase admits at most one node in this time. A node that was reported lost can come back, so any member
+/// could otherwise bring in a majority.
+const MIN_SUCCESSION_INTERVAL_MS: u64 = 365 * 86_400_000;
 
-/// What has become of a machine.
+/// What has happened to a reported node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fate {
-    /// It is gone for good. That is void once it runs again.
+    /// The node is gone for good. The report is void if the node runs again.
     Lost = 0,
-    /// The same, but it stays a danger if it runs.
+    /// The node was stolen. The report stays in force if the node runs again.
     Stolen = 1,
 }
 
-/// A report by a vault about a machine of its member.
+/// A vault's report that a node of its member is lost or stolen.
 #[derive(Debug, Clone, Copy)]
 pub struct LossReport<'a> {
     vault: VaultId,
-    /// The machine's newest record.
+    /// The node's newest record.
     pub record: &'a SignedRecord,
     fate: Fate,
-    /// The machine has not run since.
+    /// Whether the node has not run since the report.
     is_absent: bool,
-    /// When it was made, by its maker's clock, in milliseconds since 1970.
+    /// When the report was made, by its signer's clock, in milliseconds since 1970.
     pub issued_ms: u64,
 }
 
-/// The node that has run on a member's computer.
+/// Which node ran on a given computer of a member.
 #[derive(Debug, PartialEq, Eq)]
 pub enum NodeOfComputer {
-    /// This one.
+    /// It was this node.
     Known(NodeId),
-    /// Perhaps one of these, which are on the ring.
+    /// It may have been any of these current members.
     Among(Vec<NodeId>),
 }
 
 impl LossReport<'_> {
-    /// The entry by which a `vault`'s key reports the machine with this `record`.
+    /// Signs, with a `vault`'s key, the entry that reports the node with this `record`.
     #[must_use]
     pub fn sign(vault: &SecretKey, record: &SignedRecord, fate: Fate, issued_ms: u64) -> Revocation {
         let mut id = [0; 32];
@@ -64,80 +65,84 @@ impl LossReport<'_> {
 }
 
 impl MemberTable {
+    /// Decodes a revocation as a loss report; `None` if it is an ordinary one, or names another member's node.
     fn loss_report(&self, revocation: &Revocation) -> Option<LossReport<'_>> {
         let device = revocation.device();
         let (fate, rest) = device.0.strip_prefix(TAG)?.split_first()?;
         let fate = *[Fate::Lost, Fate::Stolen].get(usize::from(*fate))?;
         let (generation, prefix) = rest.split_first_chunk()?;
-        let mut machines = self.machines_of(&revocation.vault());
-        let record = machines.find(|record| record.node().0.starts_with(prefix))?;
+        let mut records = self.nodes_of_member(&revocation.vault());
+        let record = records.find(|record| record.node().0.starts_with(prefix))?;
         let is_absent = record.generation == u64::from_le_bytes(*generation);
         Some(LossReport { vault: revocation.vault(), record, fate, is_absent, issued_ms: revocation.issued_ms })
     }
 
-    /// The reports that still hold.
+    /// Returns the reports that are still in force.
     fn loss_reports(&self) -> impl Iterator<Item = LossReport<'_>> {
         let all = self.revocations.values().filter_map(|revocation| self.loss_report(revocation));
         all.filter(|report| report.is_absent || report.fate == Fate::Stolen)
     }
 
-    /// All machines that a vault's member has ever had.
-    fn machines_of(&self, vault: &VaultId) -> impl Iterator<Item = &SignedRecord> + use<'_> {
+    /// Returns all nodes that a vault's member has ever had.
+    fn nodes_of_member(&self, vault: &VaultId) -> impl Iterator<Item = &SignedRecord> + use<'_> {
         let zone = self.owner(vault).map(|owner| owner.zone.as_str());
         self.records().filter(move |record| Some(record.cert.zone()) == zone)
     }
 
-    /// The reports about machines that have not run since.
+    /// Returns the reports about nodes that have not run since.
     pub fn reported_lost(&self) -> impl Iterator<Item = LossReport<'_>> {
         self.loss_reports().filter(|report| report.is_absent)
     }
 
-    /// Whether the words of a machine's owner have called it stolen.
+    /// Whether a node's owner has reported it stolen.
     #[must_use]
     pub fn is_stolen(&self, node: &NodeId) -> bool {
         self.loss_reports().any(|report| report.fate == Fate::Stolen && report.record.node() == *node)
     }
 
-    /// The reported machine in whose place a vault's member may bring another, without asking anybody. The cluster's
-    /// decision to remove a member or a machine stands against that.
+    /// Returns the reported node that a vault's member may replace without asking anybody. There is none if the cluster
+    /// has ended the vault or evicted the node, or if the member has added a node within the last year.
     #[must_use]
     pub fn to_succeed(&self, vault: &VaultId, now_ms: u64) -> Option<&SignedRecord> {
-        let mut admitted_ms = Vec::from_iter(self.machines_of(vault).map(|record| record.cert.issued_ms));
+        let mut admitted_ms = Vec::from_iter(self.nodes_of_member(vault).map(|record| record.cert.issued_ms));
         admitted_ms.sort_unstable();
-        let has_waited = admitted_ms.iter().skip(1).all(|ms| now_ms.saturating_sub(*ms) >= SUCCESSION_GAP_MS);
+        let has_waited = admitted_ms.iter().skip(1).all(|ms| now_ms.saturating_sub(*ms) >= MIN_SUCCESSION_INTERVAL_MS);
+        if !has_waited || self.ends(vault) {
+            return None;
+        }
+
         let is_removed_since = |lost: &SignedRecord| {
-            let mut later = self.machines_of(vault).filter(|record| record.cert.issued_ms >= lost.cert.issued_ms);
+            let mut later = self.nodes_of_member(vault).filter(|record| record.cert.issued_ms >= lost.cert.issued_ms);
             later.any(|record| self.standing(&record.node()) == Some(Standing::Evicted))
         };
         let is_vacant = |record: &&SignedRecord| {
             !record.left && !is_removed_since(record) && self.replaced().all(|(node, _)| node != record.node())
         };
-        let vacant = self.reported_by(vault).filter(is_vacant).max_by_key(|record| record.cert.issued_ms);
-        vacant.filter(|_| has_waited && !self.ends(vault))
+        self.reported_by(vault).filter(is_vacant).max_by_key(|record| record.cert.issued_ms)
     }
 
-    /// Whether a node is no member any more, or its owner has reported it.
+    /// Whether a node is no longer a member, or its owner has reported it.
     fn is_gone(&self, node: NodeId) -> bool {
         self.standing(&node) != Some(Standing::Member) || self.loss_reports().any(|report| report.record.node() == node)
     }
 
-    /// The newest node of a vault's member that has no successor, preferably one that is gone.
+    /// Returns the newest node of a vault's member that has no successor, preferably one that is gone.
     #[must_use]
     pub fn former_node(&self, vault: &VaultId) -> Option<&SignedRecord> {
         let is_replaced = |record: &SignedRecord| self.replaced().any(|(node, _)| node == record.node());
-        let nodes = self.machines_of(vault);
+        let nodes = self.nodes_of_member(vault);
         nodes.max_by_key(|record| (!is_replaced(record), self.is_gone(record.node()), record.cert.issued_ms))
     }
 
-    /// Whether a vault's member probably has the paper with the cluster's key: it has founded the cluster, or its
-    /// nodes are the only ones that could invite.
+    /// Whether a vault's member probably has the printed cluster key: they have founded the cluster, or only their
+    /// nodes could invite.
     #[must_use]
     pub fn may_hold_cluster_key(&self, vault: &VaultId) -> bool {
         let is_founders = |record: &SignedRecord| record.cert.capacity_limit() == 0;
         let invites = |record: &SignedRecord| is_founders(record) || self.delegation(&record.node()).is_some();
-        let is_own = |record: &SignedRecord| self.machines_of(vault).any(|own| own.node() == record.node());
+        let is_own = |record: &SignedRecord| self.nodes_of_member(vault).any(|own| own.node() == record.node());
         let has_other_inviter = self.members().any(|record| invites(record) && !is_own(record));
-        self.machines_of(vault).any(|record| is_founders(record) || (invites(record) && !has_other_inviter))
+        self.nodes_of_member(vault).any(|record| is_founders(record) || (invites(record) && !has_other_inviter))
     }
 
     /// Admits `node` by the cluster's `key`, as a node of the vault's member. If that member's
@@ -160,26 +165,27 @@ impl MemberTable {
         self.loss_reports().filter(move |report| report.vault == *vault).map(|report| report.record)
     }
 
-    /// Whether nobody can be asked to recode a vault's data: it has ended, or its member has gone. A member who has
-    /// reported its last machine is still there.
+    /// Whether nobody can be asked to recode a vault's data, because the vault has ended or its member has departed. A
+    /// member who has reported the loss of their last node has not departed.
     #[must_use]
     pub fn is_left_behind(&self, vault: &VaultId) -> bool {
-        let last = || self.machines_of(vault).max_by_key(|record| record.cert.issued_ms);
+        let last = || self.nodes_of_member(vault).max_by_key(|record| record.cert.issued_ms);
         self.ends(vault) || (self.has_departed(vault) && self.reported_by(vault).all(|record| Some(record) != last()))
     }
 
-    /// The node of a computer of a vault's member. The computer is called `host`, and has last backed up at `last_ms`.
-    /// Its backups may not say whether it `has_node`.
+    /// Finds the node that ran on a computer of a vault's member. The computer is called `host`, and last backed up at
+    /// `last_ms`. `has_node` is true if its backups show that it ran a node.
     ///
-    /// In doubt it names none, as the cluster would go on without a sound machine.
+    /// If more than one node could be meant, none is named. Otherwise the cluster might give up a healthy node.
     #[must_use]
     pub fn node_of_computer(&self, vault: &VaultId, host: &str, last_ms: u64, has_node: bool) -> NodeOfComputer {
-        let mut machines = Vec::from_iter(self.machines_of(vault));
-        if machines.len() > 1 {
-            machines.retain(|record| record.cert.issued_ms <= last_ms && !record.left);
+        let mut records = Vec::from_iter(self.nodes_of_member(vault));
+        if records.len() > 1 {
+            records.retain(|record| record.cert.issued_ms <= last_ms && !record.left);
         }
-        let mut nodes = Vec::from_iter(machines.into_iter().map(SignedRecord::node));
+        let mut nodes = Vec::from_iter(records.into_iter().map(SignedRecord::node));
         nodes.retain(|node| self.replaced().all(|(replaced, _)| replaced != *node));
+
         let host = NodeName::of_host(host);
         let is_namesake = |node: &NodeId| {
             self.name(node).zip(host.as_ref()).is_some_and(|(name, host)| same_name(name, host.as_str()))
@@ -187,7 +193,7 @@ impl MemberTable {
         let namesakes = Vec::from_iter(nodes.iter().copied().filter(is_namesake));
         // The computer's node may have been invited under another name.
         let is_elsewhere = self.members().map(SignedRecord::node).any(|node| is_namesake(&node));
-        let own = self.owner(vault).and_then(|owner| owner.node).filter(|_| has_node && !is_elsewhere);
+        let own = if has_node && !is_elsewhere { self.owner(vault).and_then(|owner| owner.node) } else { None };
         match (&namesakes[..], &nodes[..]) {
             ([only], _) => NodeOfComputer::Known(*only),
             (_, [only]) if own == Some(*only) => NodeOfComputer::Known(*only),
@@ -223,7 +229,7 @@ mod tests {
     }
 
     /// Machine 1 is Ann's, and 2 is Bob's.
-    fn club() -> MemberTable {
+    fn two_members() -> MemberTable {
         let mut table = MemberTable::new(key(CLUSTER).public().into());
         for (member, zone, machine) in [(ANN, "ann", 1), (BOB, "bob", 2)] {
             run(&mut table, machine, zone, 0);
@@ -263,7 +269,7 @@ mod tests {
 
     #[test]
     fn only_the_owner_reports_and_only_a_theft_outlasts_a_start() {
-        let mut table = club();
+        let mut table = two_members();
         report(&mut table, ANN, 2, Fate::Stolen);
         assert_eq!((lost(&table), table.is_stolen(&node(2)), vacant(&table, 0)), (vec![], false, None));
         for (fate, is_stolen) in [(Fate::Lost, false), (Fate::Stolen, true)] {
@@ -276,8 +282,8 @@ mod tests {
     }
 
     #[test]
-    fn the_words_admit_one_machine_a_year_and_no_member_that_was_removed() {
-        let mut table = club();
+    fn the_recovery_phrase_admits_one_node_a_year_and_no_removed_member() {
+        let mut table = two_members();
         report(&mut table, BOB, 2, Fate::Lost);
         let mut evicted = table.clone();
         let mut ended = table.clone();
@@ -288,14 +294,14 @@ mod tests {
         run(&mut table, 3, "bob", 10);
         let mut evicted = table.clone();
         evicted.add_statement(Statement::issue(&key(CLUSTER), node(3), Verdict::Evicted, 0));
-        assert_eq!(vacant(&evicted, 2 * SUCCESSION_GAP_MS), None, "an older machine is no way back");
+        assert_eq!(vacant(&evicted, 2 * MIN_SUCCESSION_INTERVAL_MS), None, "an older machine is no way back");
         report(&mut table, BOB, 3, Fate::Lost);
-        assert_eq!([9, 10].map(|ms| vacant(&table, SUCCESSION_GAP_MS + ms)), [None, Some(node(3))]);
+        assert_eq!([9, 10].map(|ms| vacant(&table, MIN_SUCCESSION_INTERVAL_MS + ms)), [None, Some(node(3))]);
     }
 
     #[test]
     fn a_member_who_reports_its_machine_has_not_left_its_data_behind() {
-        let mut table = club();
+        let mut table = two_members();
         assert!(!table.is_left_behind(&vault(BOB)));
         table.add_statement(Statement::issue(&key(CLUSTER), node(2), Verdict::Lost { generation: 1 }, 0));
         assert!(table.is_left_behind(&vault(BOB)));
@@ -305,7 +311,7 @@ mod tests {
 
     #[test]
     fn a_computers_node_is_named_only_if_no_other_can_be_meant() {
-        let mut table = club();
+        let mut table = two_members();
         let of = |table: &MemberTable, last_ms, has_node| table.node_of_computer(&vault(BOB), "pc", last_ms, has_node);
         assert_eq!(of(&table, 5, true), NodeOfComputer::Known(node(2)));
         assert_eq!(of(&table, 5, false), NodeOfComputer::Among(vec![node(2)]));
@@ -321,7 +327,7 @@ mod tests {
 
     #[test]
     fn the_clusters_key_admits_a_node_that_replaces_only_one_that_is_gone() {
-        let mut table = club();
+        let mut table = two_members();
         let further = table.readmit(&key(CLUSTER), vault(ANN), node(3), 5).unwrap();
         assert_eq!((further.zone(), table.replaced().count()), ("ann", 0));
         assert_eq!(table.owner(&vault(ANN)).unwrap().node, Some(node(1)));

@@ -1,7 +1,7 @@
-//! Moves a table that is too long for one message: in pages, and only the entries that the other side lacks.
+//! The exchange of member tables between two peers. Only missing entries are sent, in pages of limited size.
 //!
-//! There is no cursor. Each call has the marks of all that its sender has by then, so an exchange can stop anywhere,
-//! and go on with any member.
+//! Each request carries a short hash of every entry that its sender has. There is no cursor, so an exchange can stop at
+//! any point and continue with any other member. `TableSync` is the caller's side, and `answer` the other.
 
 use bytes::Bytes;
 use prost::Message;
@@ -15,28 +15,28 @@ use crate::wire::{self, Code, MESSAGE_LIMIT};
 #[error("its member table has no end")]
 pub struct EndlessTable;
 
-/// Most machines that a cluster admits, former members included.
+/// The most nodes that a cluster admits, including former members.
 pub const MEMBER_LIMIT: usize = 12_000;
 
-/// Nobody is admitted to a table of so many bytes. A node keeps its table in one record, of at most 16 MiB.
+/// A table of this many bytes admits nobody. A node stores its table in one log record of at most 16 MiB.
 const TABLE_LIMIT: usize = 14 << 20;
 
-/// Bytes of entries in a page.
-const PAGE: usize = 1 << 20;
+/// The most bytes of entries in a page.
+const PAGE_BYTES: usize = 1 << 20;
 
-/// Most calls of one exchange: enough for the longest table in both directions.
-const CALLS: usize = 64;
+/// The most calls in one exchange: enough to send the largest table in both directions.
+const MAX_CALLS: usize = 64;
 
-/// With more entries than this, the other side's marks are fetched only if it lacks something.
-const MANY: usize = 1024;
+/// With more entries than this, the peer's entry hashes are requested only once it turns out to lack something.
+const LARGE_TABLE_ENTRIES: usize = 1024;
 
-/// Members that a newcomer is told of if the table is too long.
+/// How many members a newcomer gets if the whole table does not fit into one message.
 const FIRST_CONTACTS: usize = 64;
 
-/// Bytes of a message that are kept for a certificate and the frame.
-const SLACK: usize = 4096;
+/// The bytes of a message that are reserved for a certificate and the frame.
+const RESERVED_BYTES: usize = 4096;
 
-/// Cuts a table down to a page, and returns whether anything was cut. No entry comes before one that it needs.
+/// Cuts a table down to one page, and returns whether anything was cut. Entries that others refer to are kept first.
 fn cut_to_page(table: &mut wire::Table) -> bool {
     let wire::Table {
         delegations,
@@ -65,14 +65,14 @@ fn cut_to_page(table: &mut wire::Table) -> bool {
     ] {
         part.retain(|entry| {
             bytes += entry.len();
-            bytes <= PAGE
+            bytes <= PAGE_BYTES
         });
     }
-    bytes > PAGE
+    bytes > PAGE_BYTES
 }
 
 impl MemberTable {
-    /// Fails if the table has no room for another machine or vault.
+    /// Fails if the table is too large to admit another node or vault.
     pub fn check_room(&self) -> Result<(), wire::Error> {
         if self.records.len() < MEMBER_LIMIT && self.to_wire().encoded_len() < TABLE_LIMIT {
             return Ok(());
@@ -85,14 +85,15 @@ impl MemberTable {
         Err(wire::Error::new(Code::Full, message))
     }
 
-    /// What a newcomer gets: the whole table if one message holds it, or else the way to the first of the `contacts`.
+    /// Returns a newcomer's first table: all entries if one message holds them, or else those of the first `contacts`.
     #[must_use]
     pub fn for_newcomer(&self, contacts: impl Iterator<Item = NodeId>) -> wire::Table {
         let whole = self.to_wire();
-        if whole.encoded_len() + SLACK <= MESSAGE_LIMIT { whole } else { self.ways_to(contacts) }
+        if whole.encoded_len() + RESERVED_BYTES <= MESSAGE_LIMIT { whole } else { self.contact_entries(contacts) }
     }
 
-    fn ways_to(&self, contacts: impl Iterator<Item = NodeId>) -> wire::Table {
+    /// Returns the entries that are needed to reach the first of these nodes.
+    fn contact_entries(&self, contacts: impl Iterator<Item = NodeId>) -> wire::Table {
         let mut table = wire::Table::default();
         for node in contacts.take(FIRST_CONTACTS) {
             table.records.extend(self.records.get(&node).map(|record| record.bytes.clone()));
@@ -101,21 +102,21 @@ impl MemberTable {
         table
     }
 
-    /// Adds what the sender of `call` lacks to a `reply` that is otherwise complete. One that knows nothing yet hears
-    /// of the `contacts` first.
+    /// Adds the entries that the sender of `call` lacks to a `reply` that is otherwise complete. If the table needs
+    /// several pages, a sender that has no entries yet first gets those of the `contacts`.
     pub fn answer(
         &self,
         call: &wire::Members,
         mut reply: wire::MembersReply,
         contacts: impl Iterator<Item = NodeId>,
     ) -> Result<wire::MembersReply, wire::Error> {
-        let mut news = self.news_to(&call.digest, &call.marks);
-        reply.more = call.paged && cut_to_page(&mut news);
+        let mut outgoing = self.news_to(&call.digest, &call.marks);
+        reply.more = call.paged && cut_to_page(&mut outgoing);
         if reply.more {
             reply.up.clear();
         }
-        reply.table = Some(if reply.more && call.marks.is_empty() { self.ways_to(contacts) } else { news });
-        if reply.encoded_len() + SLACK > MESSAGE_LIMIT {
+        reply.table = Some(if reply.more && call.marks.is_empty() { self.contact_entries(contacts) } else { outgoing });
+        if reply.encoded_len() + RESERVED_BYTES > MESSAGE_LIMIT {
             let message = "this cluster has too many members for your version of Potluck: upgrade it";
             return Err(wire::Error::new(Code::UnsupportedVersion, message));
         }
@@ -126,31 +127,36 @@ impl MemberTable {
 /// The caller's side of an exchange of tables. It first fetches what is missing here, then sends what is missing there.
 #[derive(Debug, Default)]
 pub struct TableSync {
-    news: Option<wire::Table>,
+    /// The entries to send with the next call.
+    outgoing: Option<wire::Table>,
     calls: usize,
-    /// The own digest at the last call.
+    /// The digest of the local table at the last call.
     digest: Digest,
-    wants_marks: bool,
+    /// Whether the next call asks for the peer's entry hashes.
+    wants_hashes: bool,
     has_sent_all: bool,
 }
 
 impl TableSync {
     /// Begins an exchange, with the entries that the other side probably lacks.
     #[must_use]
-    pub fn new(mut news: Option<wire::Table>) -> Self {
-        news.iter_mut().for_each(|news| _ = cut_to_page(news));
-        Self { news, ..Self::default() }
+    pub fn new(mut outgoing: Option<wire::Table>) -> Self {
+        if let Some(outgoing) = &mut outgoing {
+            cut_to_page(outgoing);
+        }
+        Self { outgoing, ..Self::default() }
     }
 
-    /// The next call, from the own table's present digest and [marks](MemberTable::marks).
+    /// Builds the next call from the local table's current digest and entry hashes.
     pub fn call(&mut self, digest: Digest, marks: Vec<u64>) -> wire::Members {
-        (self.calls, self.digest) = (self.calls + 1, digest);
+        self.calls += 1;
+        self.digest = digest;
         let digest = Bytes::copy_from_slice(digest.as_bytes());
-        let pulls = marks.len() > MANY && !self.wants_marks;
-        wire::Members { digest, table: self.news.take(), marks, probe: false, paged: true, pulls }
+        let pulls = marks.len() > LARGE_TABLE_ENTRIES && !self.wants_hashes;
+        wire::Members { digest, table: self.outgoing.take(), marks, probe: false, paged: true, pulls }
     }
 
-    /// Whether the exchange is over, once the `reply` is merged into the own `table`, which has this `digest`.
+    /// Whether the exchange is complete. Call this after merging the `reply` into `table`, which now has this `digest`.
     pub fn is_over(
         &mut self,
         table: &MemberTable,
@@ -160,15 +166,16 @@ impl TableSync {
         if !reply.more && (self.has_sent_all || reply.digest == digest.as_bytes()[..]) {
             return Ok(true);
         }
-        if self.calls >= CALLS {
+        if self.calls >= MAX_CALLS {
             return Err(EndlessTable);
         }
-        // A page without news has only entries that are outdated here, so the other side must hear the newer ones.
+        // A page that changed nothing here has only outdated entries, so the peer needs the newer ones.
         if !reply.more || digest == self.digest {
-            let has_marks = self.wants_marks || !reply.marks.is_empty();
-            self.wants_marks = true;
-            if has_marks {
-                self.has_sent_all = !cut_to_page(self.news.insert(table.news_to(&reply.digest, &reply.marks)));
+            let has_hashes = self.wants_hashes || !reply.marks.is_empty();
+            self.wants_hashes = true;
+            if has_hashes {
+                let missing = self.outgoing.insert(table.news_to(&reply.digest, &reply.marks));
+                self.has_sent_all = !cut_to_page(missing);
             }
         }
         Ok(false)

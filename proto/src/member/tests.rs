@@ -38,14 +38,14 @@ fn releases_compare_by_number_and_unknown_software_counts_as_new() {
 
 #[test]
 fn labels_tell_alike_names_apart() {
-    let mut told = empty();
+    let mut source = empty();
     let mut table = empty();
     for (number, name) in (2..).zip(["attic", "Büro", "ＢU\u{308}RO", ""]) {
         let said = crate::advertisement::Advertisement { name: name.parse().ok(), ..Default::default() };
-        told.add_record(record(number, 1));
-        told.add_advertisement(said.sign(told.cluster(), 1, &node(number)));
+        source.add_record(record(number, 1));
+        source.add_advertisement(said.sign(source.cluster(), 1, &node(number)));
     }
-    table.merge(&told.to_wire());
+    table.merge(&source.to_wire());
     let ids = [2, 3, 4, 5].map(|number| NodeId::from(node(number).public()));
     let [_, one, other, nameless] = ids.map(|id| id.short());
     let expected = ["\"attic\"".into(), format!("\"Büro\" ({one})"), format!("\"ＢÜRO\" ({other})"), nameless];
@@ -186,7 +186,7 @@ fn entries(steps: &[(u8, u64, u8)]) -> Vec<wire::Table> {
 }
 
 #[test]
-fn the_newest_word_on_a_vaults_end_holds_and_changes_no_table_without_one() {
+fn the_newest_ending_wins_and_a_table_without_endings_keeps_its_digest() {
     let mut table = empty();
     let vault = VaultId([7; 32]);
     let say = |number, ends| Ending::issue(&cluster(), vault, number, ends, 0);
@@ -218,7 +218,7 @@ proptest! {
     }
 
     #[test]
-    fn two_tables_are_equal_once_each_has_what_the_other_has_no_mark_of(
+    fn two_tables_are_equal_after_exchanging_missing_entries(
         steps in proptest::collection::vec((2u8..6, 0u64..4, 0u8..6), 0..16),
         split in 0usize..16,
     ) {
@@ -303,7 +303,7 @@ fn a_delegate_lowers_no_quota() {
 }
 
 #[test]
-fn a_dismissed_delegate_keeps_its_guests_and_gets_no_more_in() {
+fn a_dismissal_keeps_earlier_admissions_and_voids_later_ones() {
     let mut founder = empty();
     let delegate = NodeId::from(node(2).public());
     let entry = founder.delegation_entry(&cluster(), delegate);
@@ -391,7 +391,7 @@ fn a_retired_device_is_revoked_and_trusted_until_it_is_revoked_in_earnest() {
 }
 
 #[test]
-fn a_token_names_doors_that_a_stranger_can_open() {
+fn a_token_names_addresses_that_a_stranger_can_reach() {
     use crate::advertisement::{Advertisement, Way};
     let doors = |members: &[(Way, &[&str])]| {
         let mut table = empty();

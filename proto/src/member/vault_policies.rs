@@ -1,4 +1,4 @@
-//! The vaults' vault policies in a member table.
+//! The vault policies in a member table. It keeps the one with the highest rank for each known vault.
 
 use std::sync::Arc;
 
@@ -8,22 +8,25 @@ use crate::id::VaultId;
 use crate::vault_policy::VaultPolicy;
 
 impl MemberTable {
-    pub(super) fn take_vault_policy(&mut self, vault_policy: VaultPolicy) -> bool {
+    /// Keeps the policy if its vault is known and it outranks the stored one. Returns whether it was kept.
+    pub(super) fn insert_vault_policy(&mut self, vault_policy: VaultPolicy) -> bool {
         let is_newer =
             |old: &VaultPolicy| (old.rank(), old.as_bytes()) < (vault_policy.rank(), vault_policy.as_bytes());
-        let is_news = self.vaults.contains_key(&vault_policy.vault())
+        let is_new = self.vaults.contains_key(&vault_policy.vault())
             && self.vault_policy(&vault_policy.vault()).is_none_or(is_newer);
-        self.vault_policies.extend(is_news.then(|| (vault_policy.vault(), Arc::new(vault_policy))));
-        is_news
+        if is_new {
+            self.vault_policies.insert(vault_policy.vault(), Arc::new(vault_policy));
+        }
+        is_new
     }
 
-    /// A vault's newest vault policy.
+    /// Returns a vault's newest policy.
     #[must_use]
     pub fn vault_policy(&self, vault: &VaultId) -> Option<&VaultPolicy> {
         self.vault_policies.get(vault).map(Arc::as_ref)
     }
 
-    /// Whether a head keeps to its vault's [`VaultPolicy::live_set_limit`].
+    /// Whether the live set that a head names is within its vault's [`VaultPolicy::live_set_limit`].
     #[must_use]
     pub fn allows_live_set(&self, head: &SignedHead) -> bool {
         self.vault_policy(&head.vault()).is_none_or(|vault_policy| head.live_set <= vault_policy.live_set_limit())

@@ -1,52 +1,54 @@
-//! Ranks the schemes for a cluster, and picks those that are worth a person's choice.
+//! Ranks the schemes that fit a cluster, and picks the best ones for each number of tolerated failures.
+//!
+//! Automatic changes of the scheme follow the ranking. The picks are what a person is offered.
 
 use std::cmp::Reverse;
 
 use super::{K_LIMIT, Planner, copies};
 use crate::stripe::Scheme;
 
-/// From so many machines on, data should survive three losses. Its yearly chance of a loss is then below 1 in 2,000.
+/// From this many nodes on, data should tolerate three failures. Its annual probability of loss is then below 1/2,000.
 const THREE_LOSSES_FROM: usize = 6;
 
-/// A file should be readable for this part of the time. A restore waits for the rest.
-const READABLE: f64 = 0.85;
+/// The fraction of the time for which a file should be available. A restore waits during the rest.
+const TARGET_AVAILABILITY: f64 = 0.85;
 
-/// Most bytes that are stored for one.
+/// The most bytes that are stored for one byte of files.
 const OVERHEAD_LIMIT: usize = 4;
 
-/// A scheme with this part of the best room is as good, and wins if it survives more losses.
-const AS_ROOMY: f64 = 0.95;
+/// A scheme with this fraction of the best capacity counts as equal, and wins if it tolerates more failures.
+const NEARLY_BEST_CAPACITY: f64 = 0.95;
 
-/// In a ranking, a further loss is worth this factor of room.
-const LOSS_WORTH: f64 = 1.05;
+/// In the ranking, each further tolerated failure is worth this factor of capacity.
+const VALUE_PER_PARITY_SHARD: f64 = 1.05;
 
 impl Planner {
-    /// All schemes that fit these machines, the best first.
+    /// Returns all schemes that fit these nodes, the best first.
     pub(crate) fn ranked(&self) -> Vec<Scheme> {
         let mut all = Vec::from_iter(self.fitting(1));
         all.sort_by_cached_key(|scheme| Reverse(self.rank(*scheme)));
         all
     }
 
-    /// The greater is better: two losses come first, and then the room.
+    /// Returns a scheme's rank; greater is better. Tolerating two failures takes priority over capacity.
     pub(crate) fn rank(&self, scheme: Scheme) -> (usize, u128) {
-        (scheme.m().min(2), (self.room_by_zones(scheme) * LOSS_WORTH.powi(scheme.m() as i32)) as u128)
+        (scheme.m().min(2), (self.room_by_zones(scheme) * VALUE_PER_PARITY_SHARD.powi(scheme.m() as i32)) as u128)
     }
 
-    /// The schemes that fit these machines, and survive at least so many `losses`.
+    /// Returns the schemes that fit these nodes, and tolerate at least `losses` failures.
     fn fitting(&self, losses: usize) -> impl Iterator<Item = Scheme> {
-        // With less parity than data, a put would need nearly all machines.
+        // With less parity than data, a put would need nearly all nodes.
         let with_k = move |k: usize| (k.max(losses)..=(OVERHEAD_LIMIT - 1) * k).flat_map(move |m| Scheme::new(k, m));
         (1..=K_LIMIT).flat_map(with_k).filter(|scheme| scheme.n() <= self.machines.len())
     }
 
-    /// The scheme with the most room among those that are safe and readable enough.
+    /// Returns the scheme with the most capacity among those that are durable and available enough.
     #[must_use]
     pub fn goal(&self) -> Scheme {
         self.best_for(self.losses_wanted()).first().copied().unwrap_or(copies(1))
     }
 
-    /// The fewest losses that data should survive on these machines.
+    /// Returns the fewest failures that data should tolerate on these nodes.
     pub(crate) fn losses_wanted(&self) -> usize {
         match self.not_tiny() {
             THREE_LOSSES_FROM.. => 3,
@@ -55,17 +57,24 @@ impl Planner {
         }
     }
 
-    /// The schemes that survive at least so many `losses`, the best first. Those for sleepy machines precede those that
-    /// only have the most room.
+    /// Returns the best schemes that tolerate at least `losses` failures. The most available ones come first, followed
+    /// by those that only have the most capacity.
     pub(crate) fn best_for(&self, losses: usize) -> Vec<Scheme> {
-        // More machines than the widest stripe make a file depend on more of them, and that needs more parity.
-        let beyond_a_club = (self.machines.len() > 2 * K_LIMIT).then(|| self.scheme()).filter(|it| it.m() >= losses);
+        let mut best = Vec::new();
+        // With more nodes than the widest stripe has shards, a file depends on more of them, and needs more parity.
+        if self.machines.len() > 2 * K_LIMIT {
+            let for_large_cluster = self.scheme();
+            if for_large_cluster.m() >= losses {
+                best.push(for_large_cluster);
+            }
+        }
+
         let all = Vec::from_iter(self.fitting(losses));
-        let judged = Vec::from_iter(all.iter().map(|scheme| (*scheme, self.readable(*scheme))));
-        let most = judged.iter().map(|(_, readable)| *readable).fold(0.0, f64::max);
-        let readable = judged.into_iter().filter(|(_, readable)| *readable >= most).map(|(scheme, _)| scheme);
-        let mut best = Vec::from_iter(beyond_a_club);
-        for scheme in self.roomiest(readable.collect()).into_iter().chain(self.roomiest(all)) {
+        let rated = Vec::from_iter(all.iter().map(|scheme| (*scheme, self.readable(*scheme))));
+        let highest = rated.iter().map(|(_, availability)| *availability).fold(0.0, f64::max);
+        let most_available = rated.into_iter().filter(|(_, availability)| *availability >= highest);
+        let most_available = most_available.map(|(scheme, _)| scheme).collect();
+        for scheme in self.with_most_capacity(most_available).into_iter().chain(self.with_most_capacity(all)) {
             if !best.contains(&scheme) {
                 best.push(scheme);
             }
@@ -73,14 +82,15 @@ impl Planner {
         best
     }
 
-    /// How readable a file is, as far as that matters.
+    /// Returns the availability of a file, capped at the target, above which it makes no difference.
     pub(crate) fn readable(&self, scheme: Scheme) -> f64 {
-        self.odds(scheme).readable.min(READABLE)
+        self.odds(scheme).readable.min(TARGET_AVAILABILITY)
     }
 
-    fn roomiest(&self, mut schemes: Vec<Scheme>) -> Vec<Scheme> {
+    /// Keeps the schemes with nearly the most capacity, and puts the safest first.
+    fn with_most_capacity(&self, mut schemes: Vec<Scheme>) -> Vec<Scheme> {
         let most = schemes.iter().map(|scheme| self.room_by_zones(*scheme)).fold(0.0, f64::max);
-        schemes.retain(|scheme| self.room_by_zones(*scheme) >= most * AS_ROOMY);
+        schemes.retain(|scheme| self.room_by_zones(*scheme) >= most * NEARLY_BEST_CAPACITY);
         schemes.sort_by_cached_key(|scheme| Reverse((scheme.m(), self.room(*scheme))));
         schemes
     }

@@ -1,4 +1,6 @@
-//! How many bytes of files still fit on the machines, and which of them set that limit.
+//! Computes how many bytes of files still fit into a cluster, and which nodes set that limit.
+//!
+//! A node holds at most one shard of each stripe. So a large disk is usable only as far as the other disks match it.
 
 use std::cmp::Reverse;
 
@@ -9,54 +11,67 @@ use crate::ring::points_of;
 use crate::stripe::Scheme;
 use crate::wire::StatusReply;
 
-/// Most bytes of its capacity that a node reserves for its log, and never more than a tenth.
-const SET_ASIDE: u64 = 512 << 20;
+/// The bytes of its capacity that a node reserves for its log, but never more than a tenth.
+const LOG_RESERVE: u64 = 512 << 20;
 
-/// Machines are named as a limit if the room uses less than this part of all free space.
-const WELL_USED: f64 = 0.8;
+/// The limiting nodes are named if less than this fraction of all free space is usable.
+const MIN_USABLE_FRACTION: f64 = 0.8;
 
-/// Most machines that a sentence names.
-const NAMED: usize = 3;
+/// The most nodes that the message names.
+const MAX_NAMED_NODES: usize = 3;
 
-/// Among more machines than this, the ring fills the disks nearly as well as any placing could.
-const UNEVEN_UP_TO: usize = 64;
+/// With more nodes than this, the ring fills the disks nearly as well as any placement could.
+const MAX_SIMULATED_NODES: usize = 64;
 
-/// The room that is left on a cluster.
+/// The capacity that is left in a cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Room {
     /// Bytes of files that fit with all their parity.
     pub bytes: u64,
-    /// A sentence about the machines that keep the others' disks from being used, if there are any.
+    /// A sentence about the small nodes that keep the other disks from being used, if there are any.
     pub limit: Option<String>,
 }
 
 impl Room {
-    /// The room for a scheme. A member without a `report` counts by its last record.
+    /// Computes the free capacity for a scheme. For a member without a `report`, its last record is used.
     pub fn of<'a>(table: &MemberTable, scheme: Scheme, report: impl Fn(&NodeId) -> Option<&'a StatusReply>) -> Self {
         let staying = table.members().filter(|record| !record.leaving);
-        let mut all: Vec<_> = staying.map(|record| (free_on(record, report(&record.node())), record)).collect();
-        all.sort_by_key(|(free, _)| Reverse(*free));
-        let each = room_for_shards(all.iter().map(|(free, _)| *free).collect(), 1, scheme.n());
-        let disks =
-            all.iter().map(|(free, record)| RingDisk { weight: points_of(record.weight()) as f64, free: *free as f64 });
-        let reached = if all.len() > UNEVEN_UP_TO { each } else { reach(disks.collect(), scheme.n()).min(each) };
-        let bytes = reached.saturating_mul(scheme.k() as u64);
-        let free = all.iter().map(|(free, _)| *free as f64).sum::<f64>();
-        all.retain(|(free, _)| *free <= each);
-        let limit = (!all.is_empty() && each as f64 * (scheme.n() as f64) < WELL_USED * free).then(|| {
-            let labels = table.labels();
-            let named = all.iter().rev().take(NAMED).map(|(_, record)| {
-                let on_disk = report(&record.node()).and_then(|status| status.disk_holds).unwrap_or(u64::MAX);
-                let label = labels.get(&record.node()).map_or("", String::as_str);
-                format!("the {} of {label}", rough(record.weight().min(on_disk)))
-            });
-            let more = (all.len() > NAMED).then(|| format!("{} more", all.len() - NAMED));
-            let mut parts: Vec<String> = named.chain(more).collect();
-            let last = parts.split_off(parts.len().saturating_sub(2)).join(" and ");
-            parts.push(last);
-            format!("{} limit the room", parts.join(", "))
-        });
-        Self { bytes, limit }
+        let mut nodes: Vec<_> = staying.map(|record| (free_on(record, report(&record.node())), record)).collect();
+        nodes.sort_by_key(|(free, _)| Reverse(*free));
+
+        // Both figures are the bytes of one shard of each stripe.
+        let with_ideal_placement = room_for_shards(nodes.iter().map(|(free, _)| *free).collect(), 1, scheme.n());
+        let with_ring = if nodes.len() > MAX_SIMULATED_NODES {
+            with_ideal_placement
+        } else {
+            let disks = nodes
+                .iter()
+                .map(|(free, record)| RingDisk { weight: points_of(record.weight()) as f64, free: *free as f64 });
+            simulate_fill(disks.collect(), scheme.n()).min(with_ideal_placement)
+        };
+        let bytes = with_ring.saturating_mul(scheme.k() as u64);
+
+        let total_free = nodes.iter().map(|(free, _)| *free as f64).sum::<f64>();
+        let is_space_wasted = with_ideal_placement as f64 * (scheme.n() as f64) < MIN_USABLE_FRACTION * total_free;
+        // The nodes that would fill up completely are the limit.
+        nodes.retain(|(free, _)| *free <= with_ideal_placement);
+        if nodes.is_empty() || !is_space_wasted {
+            return Self { bytes, limit: None };
+        }
+
+        let labels = table.labels();
+        let mut parts = Vec::new();
+        for (_, record) in nodes.iter().rev().take(MAX_NAMED_NODES) {
+            let on_disk = report(&record.node()).and_then(|status| status.disk_holds).unwrap_or(u64::MAX);
+            let label = labels.get(&record.node()).map_or("", String::as_str);
+            parts.push(format!("the {} of {label}", rough(record.weight().min(on_disk))));
+        }
+        if nodes.len() > MAX_NAMED_NODES {
+            parts.push(format!("{} more", nodes.len() - MAX_NAMED_NODES));
+        }
+        let last_two = parts.split_off(parts.len().saturating_sub(2)).join(" and ");
+        parts.push(last_two);
+        Self { bytes, limit: Some(format!("{} limit the room", parts.join(", "))) }
     }
 }
 
@@ -66,18 +81,19 @@ struct RingDisk {
     free: f64,
 }
 
-/// The bytes of one shard of each stripe that the ring places before fewer than `n` disks have room.
+/// Simulates filling the disks through the ring until fewer than `n` have space. Returns the bytes that were placed,
+/// counting one shard of each stripe.
 ///
-/// The ring draws disks by their weights, and passes over full ones. A draw never repeats a disk, so the small disks
-/// get more than their part, and fill up first.
-fn reach(mut disks: Vec<RingDisk>, n: usize) -> u64 {
+/// The ring draws disks by their weights, and skips full ones. A draw never repeats a disk, so the small disks get more
+/// than their proportion, and fill up first.
+fn simulate_fill(mut disks: Vec<RingDisk>, n: usize) -> u64 {
     let mut placed = 0.0;
     loop {
         disks.retain(|disk| disk.free >= 1.0);
         if disks.len() < n {
             return f64::round(placed) as u64;
         }
-        let parts = parts_of_stripes(&disks, n);
+        let parts = stripe_fractions(&disks, n);
         let until_full = |(disk, part): (&RingDisk, &f64)| disk.free / part;
         let step = disks.iter().zip(&parts).map(until_full).fold(f64::INFINITY, f64::min);
         for (disk, part) in disks.iter_mut().zip(&parts) {
@@ -87,37 +103,42 @@ fn reach(mut disks: Vec<RingDisk>, n: usize) -> u64 {
     }
 }
 
-/// The part of all stripes that each disk gets a shard of, by the approximation of Rosén (1972) for drawing without
-/// replacement: each disk turns up at the rate of its weight, and the draw ends when `n` are expected to have.
-fn parts_of_stripes(disks: &[RingDisk], n: usize) -> Vec<f64> {
+/// Returns the fraction of all stripes of which each disk gets a shard, by the approximation of Rosén (1972) for
+/// drawing without replacement: each disk appears at the rate of its weight, and the draw ends when `n` are expected to
+/// have.
+fn stripe_fractions(disks: &[RingDisk], n: usize) -> Vec<f64> {
     let parts = |time: f64| disks.iter().map(move |disk| -(-disk.weight * time).exp_m1());
-    // No weight is below 64, so by the time 1 each disk has turned up.
+    // Find that time by bisection. No weight is below 64, so every disk has appeared by the time 1.
     let mut early = 0.0;
     let mut late = 1.0;
     for _ in 0..48 {
         let middle = f64::midpoint(early, late);
-        *if parts(middle).sum::<f64>() <= n as f64 { &mut early } else { &mut late } = middle;
+        if parts(middle).sum::<f64>() <= n as f64 {
+            early = middle;
+        } else {
+            late = middle;
+        }
     }
     parts(late).collect()
 }
 
-/// Whether so many `stored` bytes of shards fit on machines that each `hold` so many, if each stripe has `n` shards.
-/// A stripe that is too wide for them does without some. A tenth stays free, for the backups that go on meanwhile.
+/// Whether `stored` bytes of shards fit on nodes with these `capacities`, if each stripe has `n` shards. A stripe that
+/// is too wide for the nodes omits some shards. A tenth stays free for the backups that continue meanwhile.
 ///
-/// The odds, a leave and a smaller offer all ask this of the machines that would remain.
+/// The durability estimate, leaving and shrinking a node all use this for the nodes that would remain.
 #[must_use]
-pub fn fits(hold: impl IntoIterator<Item = u64>, n: usize, stored: u64) -> bool {
-    let hold = Vec::from_iter(hold);
-    let width = n.min(hold.len());
-    room_for_shards(hold, n, width) / 10 * 9 >= stored
+pub fn fits(capacities: impl IntoIterator<Item = u64>, n: usize, stored: u64) -> bool {
+    let capacities = Vec::from_iter(capacities);
+    let width = n.min(capacities.len());
+    room_for_shards(capacities, n, width) / 10 * 9 >= stored
 }
 
-/// The bytes of an offer that a node fills with shards.
+/// Returns the bytes of an offer that a node fills with shards.
 pub(crate) fn for_shards(offered: u64) -> u64 {
-    offered - SET_ASIDE.min(offered / 10)
+    offered - LOG_RESERVE.min(offered / 10)
 }
 
-/// Bytes of shards that a node still takes, by its record and by its report if there is one.
+/// Returns the bytes of shards that a node can still take, by its record and by its report if there is one.
 #[must_use]
 pub fn free_on(record: &MemberRecord, report: Option<&StatusReply>) -> u64 {
     let by_record = for_shards(record.weight()).saturating_sub(record.used());
@@ -132,7 +153,7 @@ pub fn free_on(record: &MemberRecord, report: Option<&StatusReply>) -> u64 {
     }
 }
 
-/// Bytes of files that fit into the nodes' `free` space, if each stripe of `k` data shards lies on `n` of them.
+/// Returns the bytes of files that fit into the nodes' `free` space, if each stripe of `k` data shards needs `n` nodes.
 #[must_use]
 pub fn room_for_shards(mut free: Vec<u64>, k: usize, n: usize) -> u64 {
     free.sort_unstable_by(|left, right| right.cmp(left));
@@ -168,14 +189,14 @@ mod tests {
     }
 
     #[test]
-    fn the_room_is_what_the_ring_reaches() {
+    fn the_simulated_fill_matches_the_real_ring() {
         for (terabytes, k) in [(&[1, 1, 2, 2, 2][..], 2), (&[2; 6], 3), (&[1, 2, 4, 8], 2), (&[1, 1, 2, 2, 3, 4, 4], 2)]
         {
             let sizes = Vec::from_iter(terabytes.iter().map(|size| size * TB));
             let disks = sizes.iter().map(|size| RingDisk { weight: points_of(*size) as f64, free: *size as f64 });
-            let said = reach(disks.collect(), 2 * k);
+            let estimated = simulate_fill(disks.collect(), 2 * k);
             let real = fill(&sizes, Scheme::new(k, k).unwrap());
-            assert!(said.abs_diff(real) < real / 15, "{terabytes:?}: {said}, not {real}");
+            assert!(estimated.abs_diff(real) < real / 15, "{terabytes:?}: {estimated}, not {real}");
         }
     }
 }

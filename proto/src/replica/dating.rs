@@ -1,4 +1,7 @@
-//! Makes one history of those that several nodes tell.
+//! Merges the histories of a vault's heads that several nodes report into one, with a trustworthy time for each head.
+//!
+//! After a theft, the owner goes back to the state before a given time. So a minority of wrong clocks or lying nodes
+//! must not be able to move a head across that time.
 
 use std::collections::BTreeMap;
 
@@ -7,38 +10,71 @@ use bytes::Bytes;
 use crate::head::{Causality, SignedHead};
 use crate::wire;
 
-/// Most heads taken from one node. An honest one keeps fewer.
+/// The most heads that are taken from one node. An honest node keeps fewer.
 const HEADS_LIMIT: usize = 1024;
 
-/// The `genuine` heads in these nodes' histories, oldest first, each with its time in milliseconds since 1970.
+/// A head with its time, in milliseconds since 1970.
+struct DatedHead {
+    time_ms: u64,
+    head: SignedHead,
+    /// How many nodes have reported the head.
+    reporters: usize,
+}
+
+impl DatedHead {
+    fn includes(&self, other: &Self) -> bool {
+        self.head.vector.compare(&other.head.vector) == Causality::After
+    }
+}
+
+/// Returns the heads in these nodes' histories that `verify` accepts, oldest first, each with its time in milliseconds
+/// since 1970.
 ///
-/// That is the median of the nodes' times, or the later of two middle ones: a head that is dated too early would count
-/// as from before a theft. No head is dated before one that it includes. Of two such dates, that of more nodes stays.
-pub fn dated(told: Vec<Vec<wire::PastHead>>, genuine: impl Fn(Bytes) -> Option<SignedHead>) -> Vec<(u64, SignedHead)> {
+/// A head's time is the median of the nodes' times, or the later of two middle ones, because a head that is dated too
+/// early would count as from before a theft. No head is dated before one that it includes. Where two times contradict
+/// that, the one that more nodes have reported stays.
+pub fn dated(
+    histories: Vec<Vec<wire::PastHead>>,
+    verify: impl Fn(Bytes) -> Option<SignedHead>,
+) -> Vec<(u64, SignedHead)> {
     let mut times = BTreeMap::<Bytes, Vec<u64>>::new();
-    for history in told {
-        let own = BTreeMap::from_iter(history.into_iter().take(HEADS_LIMIT).map(|past| (past.head, past.time_ms)));
-        own.into_iter().for_each(|(head, time_ms)| times.entry(head).or_default().push(time_ms));
+    for history in histories {
+        // The map keeps a node from gaining weight by repeating a head.
+        let distinct = BTreeMap::from_iter(history.into_iter().take(HEADS_LIMIT).map(|past| (past.head, past.time_ms)));
+        for (head, time_ms) in distinct {
+            times.entry(head).or_default().push(time_ms);
+        }
     }
-    let mut heads = Vec::from_iter(times.into_iter().filter_map(|(head, mut times)| {
+
+    let mut heads = Vec::new();
+    for (bytes, mut times) in times {
+        let Some(head) = verify(bytes) else { continue };
         times.sort_unstable();
-        Some((times[times.len() / 2], genuine(head)?, times.len()))
-    }));
-    heads.sort_by_cached_key(|(_, head, _)| head.vector.entries().map(|(_, count)| u128::from(count)).sum::<u128>());
-    let includes = |head: &SignedHead, other: &SignedHead| head.vector.compare(&other.vector) == Causality::After;
-    for at in 0..heads.len() {
-        let (time_ms, head, witnesses) = &heads[at];
-        let later =
-            heads[..at].iter().filter(|(ms, other, count)| ms > time_ms && count >= witnesses && includes(head, other));
-        heads[at].0 = later.map(|(ms, ..)| *ms).max().unwrap_or(*time_ms);
+        heads.push(DatedHead { time_ms: times[times.len() / 2], head, reporters: times.len() });
     }
-    for at in (0..heads.len()).rev() {
-        let (time_ms, head, _) = &heads[at];
-        let earlier = heads[at..].iter().filter(|(ms, other, _)| ms < time_ms && includes(other, head));
-        heads[at].0 = earlier.map(|(ms, ..)| *ms).min().unwrap_or(*time_ms);
+
+    // In this order, each head comes after all that it includes.
+    heads.sort_by_cached_key(|dated| dated.head.vector.entries().map(|(_, count)| u128::from(count)).sum::<u128>());
+
+    // Move each head forward to the time of any ancestor that has at least as many reporters.
+    for index in 0..heads.len() {
+        let current = &heads[index];
+        let ancestors = heads[..index].iter().filter(|other| {
+            other.time_ms > current.time_ms && other.reporters >= current.reporters && current.includes(other)
+        });
+        heads[index].time_ms = ancestors.map(|other| other.time_ms).max().unwrap_or(current.time_ms);
     }
-    heads.sort_by_key(|(time_ms, ..)| *time_ms);
-    heads.into_iter().map(|(time_ms, head, _)| (time_ms, head)).collect()
+
+    // Resolve the remaining contradictions by moving the ancestor back.
+    for index in (0..heads.len()).rev() {
+        let current = &heads[index];
+        let descendants =
+            heads[index..].iter().filter(|other| other.time_ms < current.time_ms && other.includes(current));
+        heads[index].time_ms = descendants.map(|other| other.time_ms).min().unwrap_or(current.time_ms);
+    }
+
+    heads.sort_by_key(|dated| dated.time_ms);
+    heads.into_iter().map(|dated| (dated.time_ms, dated.head)).collect()
 }
 
 #[cfg(test)]
@@ -49,8 +85,8 @@ mod tests {
     use crate::id::{ClusterId, Digest};
     use crate::key::SecretKey;
 
-    /// Each node tells pairs of a commit's number and a time.
-    fn dates(told: &[&[(u64, u64)]]) -> Vec<(u64, u64)> {
+    /// Each node reports pairs of a commit's number and a time.
+    fn dates(reported: &[&[(u64, u64)]]) -> Vec<(u64, u64)> {
         let key = SecretKey::from_seed(&[1; 32]);
         let past = |(counter, time_ms): &(u64, u64)| {
             let device = DeviceCert::issue(&key, key.public().into(), Rights::ALL, 0, 0);
@@ -61,8 +97,11 @@ mod tests {
             let head = Head { cluster, device, vector, live_set: 0, live_set_hash, created_ms: 0, root: Vec::new() };
             wire::PastHead { head: head.sign(&key).bytes().clone(), time_ms: *time_ms }
         };
-        let told = told.iter().map(|node| node.iter().map(past).collect()).collect();
-        dated(told, |head| SignedHead::decode(head).ok()).iter().map(|(ms, head)| (head.vector.get(1), *ms)).collect()
+        let reported = reported.iter().map(|node| node.iter().map(past).collect()).collect();
+        dated(reported, |head| SignedHead::decode(head).ok())
+            .iter()
+            .map(|(ms, head)| (head.vector.get(1), *ms))
+            .collect()
     }
 
     #[test]

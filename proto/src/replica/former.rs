@@ -1,4 +1,4 @@
-//! Superseded heads of guests that no owner's head includes yet.
+//! Keeps the superseded heads of guests (devices that may not prune) until an owner's head includes them.
 //!
 //! A guest's snapshots are safe once an owner's device has merged them. Until then a thief with the guest's key could
 //! publish a head without them. So replicas keep the earlier heads, and the owner's next commit merges them all.
@@ -9,55 +9,75 @@ use crate::encoding::{DecodeError, Decoder, Encoder};
 use crate::head::{Causality, HEAD_LIMIT, HeadSet, SignedHead};
 use crate::id::DeviceId;
 
-/// Most former heads of one guest.
+/// The most superseded heads that are kept for one guest.
 pub const FORMER_LIMIT: usize = 16;
 
-/// The former heads of all guests, each with when it was replaced, in milliseconds since 1970 by the replica's clock.
+/// The superseded heads of all guests, in the order in which they were replaced.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Former(Vec<(u64, SignedHead)>);
+pub(super) struct Former(Vec<SupersededHead>);
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct SupersededHead {
+    /// When the head was replaced, in milliseconds since 1970 by the replica's clock.
+    replaced_ms: u64,
+    head: SignedHead,
+}
 
 impl Former {
     pub(super) fn iter(&self) -> impl Iterator<Item = &SignedHead> {
-        self.0.iter().map(|(_, head)| head)
+        self.0.iter().map(|entry| &entry.head)
     }
 
-    /// Updates the former heads after the stored heads have changed.
-    pub(super) fn follow(&mut self, before: &HeadSet, held: &HeadSet, now_ms: u64) {
-        let replaced = before.iter().filter(|head| head.is_guests() && !held.contains(&head.id()));
-        self.0.extend(replaced.map(|head| (now_ms, head.clone())));
-        let includes =
-            |owners: &SignedHead, head: &SignedHead| !owners.is_guests() && owners.compare(head) == Causality::After;
-        self.0.retain(|(_, head)| !held.iter().any(|owners| includes(owners, head)));
+    /// Updates the list after the replica's maximal heads have changed from `before` to `current`.
+    pub(super) fn follow(&mut self, before: &HeadSet, current: &HeadSet, now_ms: u64) {
+        let replaced = before.iter().filter(|head| head.is_guests() && !current.contains(&head.id()));
+        self.0.extend(replaced.map(|head| SupersededHead { replaced_ms: now_ms, head: head.clone() }));
+
+        let is_merged = |head: &SignedHead| {
+            current.iter().any(|other| !other.is_guests() && other.compare(head) == Causality::After)
+        };
+        self.0.retain(|entry| !is_merged(&entry.head));
+
         let guests: BTreeSet<DeviceId> = self.iter().map(|head| head.device.device()).collect();
-        guests.into_iter().for_each(|guest| self.thin(guest));
+        for guest in guests {
+            self.enforce_limit(guest);
+        }
     }
 
-    /// Drops the heads that were replaced soonest after their predecessors. However many heads a thief writes, pushing
-    /// out the guest's takes as long as the guest took to write them. The last head always stays: a clone of the
-    /// guest's machine may have written it concurrently, and the writer that replaced it is about to look for it.
-    fn thin(&mut self, guest: DeviceId) {
+    /// Drops those of a guest's heads that were replaced soonest after their predecessors, until the limit is met.
+    ///
+    /// However many heads a thief writes, pushing out the guest's own takes as long as the guest took to write them.
+    /// The last head always stays: a clone of the guest's machine may have written it concurrently, and the writer that
+    /// replaced it is about to look for it.
+    fn enforce_limit(&mut self, guest: DeviceId) {
         loop {
-            let own = (0..self.0.len()).filter(|at| self.0[*at].1.device.device() == guest).collect::<Vec<_>>();
-            let gap = |pair: &&[usize]| self.0[pair[1]].0.saturating_sub(self.0[pair[0]].0);
-            match own[..own.len().saturating_sub(1)].windows(2).rev().min_by_key(gap) {
-                Some(pair) if own.len() > FORMER_LIMIT => _ = self.0.remove(pair[1]),
-                _ => return,
+            let indices =
+                Vec::from_iter((0..self.0.len()).filter(|index| self.0[*index].head.device.device() == guest));
+            if indices.len() <= FORMER_LIMIT {
+                return;
             }
+            let all_but_last = &indices[..indices.len() - 1];
+            let gap = |pair: &&[usize]| self.0[pair[1]].replaced_ms.saturating_sub(self.0[pair[0]].replaced_ms);
+            let Some(closest) = all_but_last.windows(2).rev().min_by_key(gap) else { return };
+            self.0.remove(closest[1]);
         }
     }
 
     pub(super) fn encode(&self, encoder: &mut Encoder) {
         encoder.varint(self.0.len() as u64);
-        self.0.iter().for_each(|(replaced_ms, head)| _ = encoder.u64(*replaced_ms).bytes(head.bytes()));
+        for entry in &self.0 {
+            encoder.u64(entry.replaced_ms).bytes(entry.head.bytes());
+        }
     }
 
     pub(super) fn decode(decoder: &mut Decoder<'_>) -> Result<Self, DecodeError> {
-        let mut former = Vec::new();
+        let mut entries = Vec::new();
         for _ in 0..decoder.count("former heads", 1 << 16)? {
             let replaced_ms = decoder.u64("replaced")?;
             let head = decoder.bytes("former head", HEAD_LIMIT)?;
-            former.push((replaced_ms, SignedHead::decode(bytes::Bytes::copy_from_slice(head))?));
+            entries
+                .push(SupersededHead { replaced_ms, head: SignedHead::decode(bytes::Bytes::copy_from_slice(head))? });
         }
-        Ok(Self(former))
+        Ok(Self(entries))
     }
 }

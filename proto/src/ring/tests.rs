@@ -278,6 +278,6 @@ proptest! {
         let (new, fresh) = (Ring::follow(&old, entries(&after)), Ring::new(entries(&after)));
         prop_assert_eq!(&new.points, &fresh.points);
         prop_assert_eq!((&new.nodes, &new.zones, &new.weights), (&fresh.nodes, &fresh.zones, &fresh.weights));
-        prop_assert_eq!(Arc::ptr_eq(&new, &old), old.made_of == fresh.made_of);
+        prop_assert_eq!(Arc::ptr_eq(&new, &old), old.entries_digest == fresh.entries_digest);
     }
 }

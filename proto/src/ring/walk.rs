@@ -1,4 +1,7 @@
-//! The walk round the ring: a total order of all nodes for each key, computed lazily.
+//! Preference lists: the order of all nodes for one key, computed lazily by walking round the ring.
+//!
+//! To spread a stripe over zones, the walk makes three passes. The first takes at most `zone_cap` nodes of each zone,
+//! the second at most `zone_limit`, and the third all that remain.
 
 use std::collections::VecDeque;
 
@@ -21,31 +24,40 @@ pub struct Walk<'a> {
 #[derive(Debug, Clone, Default)]
 pub struct Present {
     /// Indexed by node number.
-    there: Vec<bool>,
+    flags: Vec<bool>,
     /// Present nodes per zone.
     zone_sizes: Vec<u32>,
     count: usize,
 }
 
 impl Ring {
-    /// The nodes for which `is_there` is true.
+    /// Returns the subset of the nodes for which `is_present` is true.
     #[must_use]
-    pub fn present(&self, is_there: impl Fn(&NodeId) -> bool) -> Present {
-        let there: Vec<bool> = self.nodes.iter().map(is_there).collect();
+    pub fn present(&self, is_present: impl Fn(&NodeId) -> bool) -> Present {
+        let flags: Vec<bool> = self.nodes.iter().map(is_present).collect();
         let mut zone_sizes = vec![0; self.zone_sizes.len()];
-        let zones = self.zones.iter().zip(&there).filter(|(_, there)| **there);
-        zones.for_each(|(zone, _)| zone_sizes[*zone as usize] += 1);
-        let count = there.iter().filter(|there| **there).count();
-        Present { there, zone_sizes, count }
+        let mut count = 0;
+        for (zone, is_present) in self.zones.iter().zip(&flags) {
+            if *is_present {
+                zone_sizes[*zone as usize] += 1;
+                count += 1;
+            }
+        }
+        Present { flags, zone_sizes, count }
     }
 
     /// Records that a node has come or gone. `present` must belong to this ring.
-    pub fn note(&self, present: &mut Present, node: &NodeId, is_there: bool) {
+    pub fn note(&self, present: &mut Present, node: &NodeId, is_present: bool) {
         let Ok(number) = self.nodes.binary_search(node) else { return };
-        if std::mem::replace(&mut present.there[number], is_there) != is_there {
+        if std::mem::replace(&mut present.flags[number], is_present) != is_present {
             let size = &mut present.zone_sizes[self.zones[number] as usize];
-            (*size, present.count) =
-                if is_there { (*size + 1, present.count + 1) } else { (*size - 1, present.count - 1) };
+            if is_present {
+                *size += 1;
+                present.count += 1;
+            } else {
+                *size -= 1;
+                present.count -= 1;
+            }
         }
     }
 }
@@ -55,14 +67,14 @@ impl<'a> Walk<'a> {
         Self { ring, start, zone_cap, zone_limit, among: None }
     }
 
-    /// The walk as if only the `present` nodes were on the ring. Each absent home gets a stand-in, and the zone rule
-    /// still holds. `present` must belong to the same ring.
+    /// Restricts the list as if only the `present` nodes were on the ring. A fallback node moves up for each absent
+    /// home, and the zone rule still holds. `present` must belong to the same ring.
     #[must_use]
     pub fn among(self, present: &'a Present) -> Walk<'a> {
         Self { among: Some(present), ..self }
     }
 
-    /// How many nodes it meets.
+    /// Returns the number of nodes in the list.
     fn len(&self) -> usize {
         self.among.map_or(self.ring.nodes.len(), |present| present.count)
     }
@@ -71,7 +83,7 @@ impl<'a> Walk<'a> {
         self.among.map_or(&self.ring.zone_sizes, |present| &present.zone_sizes)
     }
 
-    /// Iterates over all nodes in walk order.
+    /// Iterates over all nodes in preference order.
     #[must_use]
     pub fn iter(&self) -> Steps<'a> {
         Steps::new(*self)
@@ -88,7 +100,7 @@ impl<'a> Walk<'a> {
     #[must_use]
     pub fn zones_crowded(&self, count: usize) -> bool {
         let mut steps = self.iter();
-        // Not past the last node: looking for one more would loosen the rule.
+        // Stop at the last node: asking for one more would start the next pass.
         steps.by_ref().take(count.min(self.len())).for_each(drop);
         steps.pass != Pass::Spread
     }
@@ -114,7 +126,7 @@ enum Pass {
     Rest,
 }
 
-/// The nodes of a walk, one after the other.
+/// The iterator over a preference list.
 ///
 /// A pass ends as soon as no eligible node is left, and the next pass continues the scan from there. So finding the
 /// first nodes does not take a full circle, even if they are all in one zone.
@@ -124,16 +136,16 @@ pub struct Steps<'a> {
     next_point: usize,
     points_left: usize,
     /// A bit for each node: whether the scan of the points has met it.
-    met: Vec<u64>,
+    seen: Vec<u64>,
     /// Nodes taken per zone.
     taken: Vec<u32>,
     pass: Pass,
     /// Untaken nodes whose zone is still below this pass's limit.
     eligible: usize,
-    /// Skipped in an earlier pass and not yet examined in this one; in ring order.
+    /// Nodes that an earlier pass has skipped and this one has not examined yet, in ring order.
     waiting: VecDeque<u32>,
-    /// Passed over in this pass; in ring order.
-    passed: Vec<u32>,
+    /// Nodes that this pass has skipped, in ring order.
+    skipped: Vec<u32>,
 }
 
 impl<'a> Steps<'a> {
@@ -143,12 +155,12 @@ impl<'a> Steps<'a> {
             walk,
             next_point: walk.start,
             points_left: ring.points.len(),
-            met: vec![0; ring.nodes.len().div_ceil(64)],
+            seen: vec![0; ring.nodes.len().div_ceil(64)],
             taken: vec![0; ring.zone_sizes.len()],
             pass: Pass::Spread,
             eligible: 0,
             waiting: VecDeque::new(),
-            passed: Vec::new(),
+            skipped: Vec::new(),
         };
         // No node has been taken yet.
         steps.eligible = if walk.zone_cap > 0 { walk.len() } else { 0 };
@@ -170,8 +182,8 @@ impl<'a> Steps<'a> {
         zones.filter(|&(_, &taken)| (taken as usize) < limit).map(|(size, taken)| (size - taken) as usize).sum()
     }
 
-    /// The next node that the scan of the points meets for the first time.
-    fn meet(&mut self) -> Option<u32> {
+    /// Scans the points for the next present node that has not been seen yet.
+    fn next_unseen(&mut self) -> Option<u32> {
         let points = &self.walk.ring.points;
         while self.points_left > 0 {
             if self.next_point >= points.len() {
@@ -182,9 +194,9 @@ impl<'a> Steps<'a> {
             self.points_left -= 1;
             let word = (number / 64) as usize;
             let bit = 1u64 << (number % 64);
-            if self.met[word] & bit == 0 {
-                self.met[word] |= bit;
-                if self.walk.among.is_none_or(|present| present.there[number as usize]) {
+            if self.seen[word] & bit == 0 {
+                self.seen[word] |= bit;
+                if self.walk.among.is_none_or(|present| present.flags[number as usize]) {
                     return Some(number as u32);
                 }
             }
@@ -192,10 +204,10 @@ impl<'a> Steps<'a> {
         None
     }
 
-    fn loosen(&mut self, pass: Pass) {
+    fn start_pass(&mut self, pass: Pass) {
         self.pass = pass;
         self.eligible = self.count_eligible();
-        for number in self.passed.drain(..).rev() {
+        for number in self.skipped.drain(..).rev() {
             self.waiting.push_front(number);
         }
     }
@@ -208,21 +220,21 @@ impl Iterator for Steps<'_> {
         loop {
             if self.eligible == 0 {
                 match self.pass {
-                    Pass::Spread => self.loosen(Pass::Crowded),
-                    Pass::Crowded => self.loosen(Pass::Rest),
+                    Pass::Spread => self.start_pass(Pass::Crowded),
+                    Pass::Crowded => self.start_pass(Pass::Rest),
                     Pass::Rest => return None,
                 }
                 continue;
             }
             let number = match self.waiting.pop_front() {
                 Some(number) => number,
-                None => self.meet()?,
+                None => self.next_unseen()?,
             };
             let ring = self.walk.ring;
             let zone = ring.zones[number as usize] as usize;
             let limit = self.limit();
             if self.taken[zone] as usize >= limit {
-                self.passed.push(number);
+                self.skipped.push(number);
                 continue;
             }
             self.taken[zone] += 1;

@@ -1,4 +1,7 @@
-//! How much of each disk a scheme can use, and sums over all nodes from the answers of some.
+//! The *usable* space of each disk under a scheme, and estimates of cluster-wide sums from some nodes' reports.
+//!
+//! A node holds at most one shard of each stripe, so a large disk is usable only as far as the other disks match it.
+//! Shares are fractions of the usable space.
 
 use std::collections::BTreeMap;
 
@@ -12,26 +15,28 @@ use crate::stripe::Scheme;
 #[derive(Debug, Clone)]
 pub struct Disks {
     usable: BTreeMap<NodeId, u64>,
+    /// The sum of `usable`.
     room: u64,
     all: Vec<Disk>,
+    /// The shards per stripe.
     shards: usize,
-    /// What the largest disk can hold.
-    most: u64,
-    /// The part of the room that is shared out. The rest is for the copies that the next machines will bring.
+    /// The most that any one disk can use.
+    max_per_disk: u64,
+    /// The fraction of the usable space that is shared out. The rest is reserved for the copies that later nodes add.
     pub(crate) part: f64,
 }
 
-/// A machine that counts for its member's share.
+/// A node's disk, as it counts for its member's share.
 #[derive(Debug, Clone)]
 pub(crate) struct Disk {
     pub(crate) node: NodeId,
     pub(crate) machine: Machine,
-    /// If not, it is lost, and what it has earned falls slowly.
+    /// False for a lost node. What such a node has earned falls slowly.
     pub(crate) is_on_ring: bool,
 }
 
 impl Disk {
-    /// All but the machines that have left, are leaving, or have a successor.
+    /// Returns the disks of all nodes, except those that have left, are leaving, or have a successor.
     pub(crate) fn all(table: &MemberTable) -> Vec<Self> {
         let replaced = Vec::from_iter(table.replaced().map(|(node, _)| node));
         let has_successor = |record: &SignedRecord| {
@@ -52,23 +57,23 @@ impl Disk {
         table.records().filter(|record| !record.left && !record.leaving).filter_map(disk).collect()
     }
 
-    /// The bytes of shards that it could hold if the others matched it.
+    /// Returns the bytes of shards that the disk could hold if the others matched it.
     pub(crate) fn offered(&self) -> u64 {
         for_shards(self.machine.capacity)
     }
 }
 
-/// What the machines of one member give, in bytes.
+/// What the nodes of one member provide, in bytes.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Contribution {
     pub(crate) given: u64,
     pub(crate) usable: f64,
-    /// The most that it can have earned. That includes its lost machines.
+    /// The most that the member can have earned. This includes their lost nodes.
     pub(crate) earnable: f64,
 }
 
 impl Disks {
-    /// No disk takes more than one shard of each stripe, however large it is.
+    /// Computes the usable space of a table's nodes under a scheme, without any reserve.
     #[must_use]
     pub fn of(table: &MemberTable, scheme: Scheme) -> Self {
         Self::new(Disk::all(table), scheme, 1.0)
@@ -76,18 +81,18 @@ impl Disks {
 
     pub(crate) fn new(all: Vec<Disk>, scheme: Scheme, part: f64) -> Self {
         let ring = || all.iter().filter(|disk| disk.is_on_ring);
-        let most = room_for_shards(ring().map(Disk::offered).collect(), 1, scheme.n());
-        let usable = BTreeMap::from_iter(ring().map(|disk| (disk.node, most.min(disk.offered()))));
+        let max_per_disk = room_for_shards(ring().map(Disk::offered).collect(), 1, scheme.n());
+        let usable = BTreeMap::from_iter(ring().map(|disk| (disk.node, max_per_disk.min(disk.offered()))));
         let room = usable.values().copied().fold(0, u64::saturating_add);
-        Self { usable, room, all, shards: scheme.n(), most, part }
+        Self { usable, room, all, shards: scheme.n(), max_per_disk, part }
     }
 
-    /// By member.
+    /// Returns each member's contribution, keyed by zone.
     pub(crate) fn contributions(&self) -> BTreeMap<&str, Contribution> {
         let mut all = BTreeMap::<_, Contribution>::new();
         for disk in &self.all {
             let sum = all.entry(disk.machine.zone.as_str()).or_default();
-            sum.earnable += self.most.min(disk.offered()) as f64;
+            sum.earnable += self.max_per_disk.min(disk.offered()) as f64;
             if disk.is_on_ring {
                 sum.given = sum.given.saturating_add(disk.machine.capacity);
                 sum.usable += self.usable(&disk.node) as f64;
@@ -96,35 +101,36 @@ impl Disks {
         all
     }
 
-    /// The share of a member with these machines, which have `earned` so many bytes.
+    /// Returns the share of a member with this contribution, whose nodes have `earned` this many bytes.
     pub(crate) fn share(&self, own: Contribution, earned: f64) -> f64 {
         self.part * earned.min(SHARED * own.earnable)
     }
 
-    /// Whether a founder is alone, and keeps room for friends.
+    /// Whether a founder is alone, and keeps space free for friends.
     pub(super) fn awaits_friends(&self) -> bool {
         self.usable.len() == 1 && self.part < 1.0
     }
 
-    /// Whether there are too many nodes to read all books. Those that were not asked are no guess about an absence.
+    /// Whether the usage reports are only a sample, because there are too many nodes. A missing one then implies no
+    /// absence.
     pub(super) fn are_sampled(&self) -> bool {
         self.usable.len() > super::BOOKS_READ
     }
 
-    /// What one node can hold; nothing if it is not on the ring.
+    /// Returns the usable bytes of one node; 0 if it is not on the ring.
     #[must_use]
     pub fn usable(&self, node: &NodeId) -> u64 {
         self.usable.get(node).copied().unwrap_or(0)
     }
 
-    /// What all can hold.
+    /// Returns the usable bytes of all nodes together.
     #[must_use]
     pub fn room(&self) -> u64 {
         self.room
     }
 
-    /// The part of the `taken` bytes that uses no room, as a founder's first backups on a disk that the others cannot
-    /// match. `held` is what some of the nodes hold.
+    /// Returns how many of the `taken` bytes lie outside the usable space, such as a founder's first backups on a disk
+    /// that the others cannot match. `held` has the total bytes on each node that has reported.
     pub(super) fn beside_room(&self, taken: f64, held: &BTreeMap<NodeId, u64>) -> f64 {
         let usual = |node| (taken * self.usable(node) as f64 / self.room.max(1) as f64) as u64;
         let ring = self.all.iter().filter(|disk| disk.is_on_ring);
@@ -133,43 +139,63 @@ impl Disks {
         (taken + left - self.room as f64).max(0.0)
     }
 
-    /// The bytes on these nodes that whole stripes of the scheme cannot explain.
+    /// Returns the bytes on these nodes that cannot be part of complete stripes.
     pub(super) fn uneven(&self, spread: &BTreeMap<NodeId, u64>) -> f64 {
         let even = room_for_shards(spread.values().copied().collect(), 1, self.shards) as f64 * self.shards as f64;
         (spread.values().map(|bytes| *bytes as f64).sum::<f64>() - even).max(0.0)
     }
 
-    /// The least that each silent node holds of data with this `spread`: for its size, as much as the emptiest of those
-    /// that were `heard`.
+    /// Returns a lower estimate of what each silent node holds of the data with this `spread`. Each is assumed to be as
+    /// full, for its size, as the emptiest of the nodes that have `reported`.
     pub(super) fn least_on_silent(
         &self,
         spread: &BTreeMap<NodeId, u64>,
-        heard: &BTreeMap<NodeId, u64>,
+        reported: &BTreeMap<NodeId, u64>,
     ) -> Vec<(NodeId, u64)> {
-        let (heard, silent): (Vec<_>, Vec<_>) = self.usable.iter().partition(|(node, _)| heard.contains_key(*node));
+        let (reported, silent): (Vec<_>, Vec<_>) =
+            self.usable.iter().partition(|(node, _)| reported.contains_key(*node));
         let fill = |(node, usable): (&NodeId, &u64)| *spread.get(node).unwrap_or(&0) as f64 / (*usable).max(1) as f64;
-        let least = heard.into_iter().map(fill).reduce(f64::min).unwrap_or(0.0);
+        let least = reported.into_iter().map(fill).reduce(f64::min).unwrap_or(0.0);
         silent.into_iter().map(|(node, usable)| (*node, (least * *usable as f64) as u64)).collect()
     }
 
-    /// Estimates the bytes on all nodes. Up to a third of the `answers` may exaggerate to use up somebody's room, so
-    /// each counts as at most twice the others', per node or per usable byte.
+    /// Estimates the bytes on all nodes from the `answers` of some.
+    ///
+    /// Up to a third of the answers may exaggerate in order to use up somebody's share. So each is capped at twice the
+    /// largest answer outside the top third, per node or per usable byte, whichever allows more.
     #[must_use]
     pub fn sum(&self, answers: &[(NodeId, u64)]) -> u64 {
-        let silent =
-            self.usable.len().saturating_sub(answers.iter().filter(|it| self.usable.contains_key(&it.0)).count());
-        let answers: Vec<(f64, f64)> =
-            answers.iter().map(|(node, bytes)| (self.usable(node) as f64, *bytes as f64)).collect();
-        let honest = |figure: fn(&(f64, f64)) -> f64| {
-            let mut all: Vec<f64> = answers.iter().map(figure).collect();
+        struct Sample {
+            usable: f64,
+            bytes: f64,
+        }
+
+        let answered = answers.iter().filter(|(node, _)| self.usable.contains_key(node)).count();
+        let silent = self.usable.len().saturating_sub(answered);
+        let samples: Vec<Sample> = answers
+            .iter()
+            .map(|(node, bytes)| Sample { usable: self.usable(node) as f64, bytes: *bytes as f64 })
+            .collect();
+
+        let cap = |figure: fn(&Sample) -> f64| {
+            let mut all: Vec<f64> = samples.iter().map(figure).collect();
             all.sort_by(|left, right| right.total_cmp(left));
             2.0 * all.get(all.len() / 3).copied().unwrap_or(0.0)
         };
-        let per_byte = honest(|it| if it.0 > 0.0 { it.1 / it.0 } else { 0.0 });
-        let per_node = honest(|it| it.1);
-        let believed = answers.iter().map(|(usable, bytes)| bytes.min(per_node.max(per_byte * usable)));
-        let (held, most) = believed.fold((0.0, 0.0), |(held, most), bytes| (held + bytes, bytes.max(most)));
-        let heard: f64 = answers.iter().map(|it| it.0).sum();
-        (held + (held * (self.room as f64 - heard) / heard.max(1.0)).clamp(0.0, most * silent as f64)) as u64
+        let cap_per_byte = cap(|sample| if sample.usable > 0.0 { sample.bytes / sample.usable } else { 0.0 });
+        let cap_per_node = cap(|sample| sample.bytes);
+
+        let mut held = 0.0;
+        let mut largest = 0.0;
+        for sample in &samples {
+            let bytes = sample.bytes.min(cap_per_node.max(cap_per_byte * sample.usable));
+            held += bytes;
+            largest = bytes.max(largest);
+        }
+
+        // Extrapolate to the silent nodes, but assume that none holds more than the largest answer.
+        let sampled_space: f64 = samples.iter().map(|sample| sample.usable).sum();
+        let on_silent = held * (self.room as f64 - sampled_space) / sampled_space.max(1.0);
+        (held + on_silent.clamp(0.0, largest * silent as f64)) as u64
     }
 }

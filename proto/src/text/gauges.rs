@@ -67,13 +67,13 @@ impl Gauges {
         self.add(name, help, value.into().map(|value| (Labels::default(), value)));
     }
 
-    /// What stands before a value on its line.
+    /// Returns the name of a series with its labels, as it precedes the value.
     #[must_use]
     pub fn series(&self, name: &str, labels: &Labels) -> String {
         format!("{}{name}{{{}}}", self.prefix, [&self.common.0[..], &labels.0].concat().join(","))
     }
 
-    /// The page.
+    /// Returns the finished page.
     #[must_use]
     pub fn into_text(self) -> String {
         self.text

@@ -1,4 +1,5 @@
-//! The 24 words of a key (BIP-39, English), found among the titles, numbers, bullets and notes that people write.
+//! Parses a recovery phrase (24 English BIP-39 words) from the text that people keep it in, with its titles, numbers,
+//! bullets and notes.
 //!
 //! Numbered words are ordered by their numbers. Other words are read in order, in whole lines. No word is ever
 //! corrected: the checksum has only eight bits, so one guess in 256 would give a wrong key.
@@ -8,17 +9,17 @@ use zeroize::Zeroizing;
 
 use super::{excerpt, plain};
 
-/// Words of a key.
+/// The number of words in a phrase.
 const WORDS: usize = 24;
 
 /// This many letters identify a word of the list. Metal backup plates have room for no more.
-const TELLING_LETTERS: usize = 4;
+const UNIQUE_PREFIX_LEN: usize = 4;
 
-/// Most wrong letters in a word that gets a suggestion, and most words that are suggested.
-const SLIPS: usize = 2;
-const SUGGESTED: usize = 5;
+/// The largest edit distance at which a word is suggested, and the most words that are suggested.
+const MAX_EDIT_DISTANCE: usize = 2;
+const MAX_SUGGESTIONS: usize = 5;
 
-/// The bytes that the words stand for.
+/// The secret that a phrase encodes.
 pub type Key = Zeroizing<[u8; 32]>;
 
 /// Why a text has no key.
@@ -64,19 +65,21 @@ fn between(lines: Option<(usize, usize)>) -> String {
     }
 }
 
-/// What a person may do about a word that is not in the list, such as: perhaps it is "rabbit".
+/// Returns advice on a word that is not in the list, such as: perhaps it is "rabbit".
 #[must_use]
 pub fn hint(typed: &str) -> String {
-    let judged = Language::English.word_list().map(|word| (strsim::osa_distance(typed, word), word));
-    let least = judged.iter().map(|(slips, _)| *slips).fold(SLIPS, usize::min);
-    let nearest =
-        Vec::from_iter(judged.iter().filter(|(slips, _)| *slips == least).map(|(_, word)| format!("{word:?}")));
+    let distances = Language::English.word_list().map(|word| (strsim::osa_distance(typed, word), word));
+    let least = distances.iter().map(|(distance, _)| *distance).fold(MAX_EDIT_DISTANCE, usize::min);
+    let nearest = Vec::from_iter(
+        distances.iter().filter(|(distance, _)| *distance == least).map(|(_, word)| format!("{word:?}")),
+    );
     match nearest.len() {
-        1..=SUGGESTED => format!("perhaps it is {}", nearest.join(" or ")),
+        1..=MAX_SUGGESTIONS => format!("perhaps it is {}", nearest.join(" or ")),
         _ => "look for a slip of the pen".into(),
     }
 }
 
+/// A word of the input, with its position.
 #[derive(Clone, Copy)]
 struct Word<'a> {
     typed: &'a str,
@@ -87,11 +90,11 @@ struct Word<'a> {
     line: usize,
     /// The part of its line. Colons and brackets split a line, because they set off labels and remarks.
     part: usize,
-    /// Numbers in its line that have no word, and words that have no number. A date or a sentence has many.
+    /// How many numbers in its line lack a word, and words a number. A date or a sentence has many, a list has none.
     strays: usize,
 }
 
-/// The key whose words are in this text. `#` begins a comment, unless it stands right before a number.
+/// Finds the phrase in a text, and returns its key. `#` begins a comment, unless a number follows it directly.
 pub fn read(text: &str) -> Result<Key, PhraseError> {
     let text = plain(text);
     let words = words(&text);
@@ -116,6 +119,7 @@ pub fn uncommented(line: &str) -> &str {
     signs.find(|at| !line[at + 1..].starts_with(|next: char| next.is_ascii_digit())).map_or(line, |at| &line[..at])
 }
 
+/// Splits a text into words, and attaches to each the number that precedes it.
 fn words(text: &str) -> Vec<Word<'_>> {
     let mut words = Vec::new();
     let mut number = None;
@@ -144,26 +148,29 @@ fn words(text: &str) -> Vec<Word<'_>> {
         if words.len() > before || strays > 0 {
             strays += usize::from(number.take().is_some());
         }
-        words[before..].iter_mut().for_each(|word| word.strays = strays);
+        for word in &mut words[before..] {
+            word.strays = strays;
+        }
     }
     words
 }
 
+/// Returns the BIP-39 word that `typed` spells, or abbreviates to four letters.
 fn listed(typed: &str) -> Option<&'static str> {
     let list = Language::English.word_list();
     let next = *list.get(list.partition_point(|word| *word < typed))?;
-    (next == typed || typed.len() == TELLING_LETTERS && next.starts_with(typed)).then_some(next)
+    (next == typed || typed.len() == UNIQUE_PREFIX_LEN && next.starts_with(typed)).then_some(next)
 }
 
 /// The likeliest candidates for the word with this number.
 fn numbered<'a>(words: &[Word<'a>], number: usize) -> Vec<Word<'a>> {
-    let doubt = |word: &Word<'_>| (word.known.is_none(), word.strays);
-    let with_it = words.iter().copied().filter(|word| word.number == Some(number));
-    let least = with_it.clone().map(|word| doubt(&word)).min();
-    with_it.filter(|word| Some(doubt(word)) == least).collect()
+    let penalty = |word: &Word<'_>| (word.known.is_none(), word.strays);
+    let candidates = words.iter().copied().filter(|word| word.number == Some(number));
+    let least = candidates.clone().map(|word| penalty(&word)).min();
+    candidates.filter(|word| Some(penalty(word)) == least).collect()
 }
 
-fn together(one: &Word<'_>, next: &Word<'_>) -> bool {
+fn in_same_part(one: &Word<'_>, next: &Word<'_>) -> bool {
     (one.line, one.part) == (next.line, next.part)
 }
 
@@ -174,16 +181,16 @@ fn known(words: &[Word<'_>]) -> usize {
 /// All runs of 24 words that split no part of a line. Runs set off by blank lines come first.
 fn runs<'a, 'b>(words: &'a [Word<'b>]) -> Vec<&'a [Word<'b>]> {
     let around = |at: usize| words[..at].last().zip(words.get(at));
-    let cuts = |at| around(at).is_some_and(|(one, next)| together(one, next));
+    let cuts = |at| around(at).is_some_and(|(one, next)| in_same_part(one, next));
     let touches = |at| usize::from(around(at).is_some_and(|(one, next)| next.line <= one.line + 1));
     let mut ends: Vec<usize> = (WORDS..=words.len()).filter(|end| !cuts(end - WORDS) && !cuts(*end)).collect();
     ends.sort_by_key(|end| touches(end - WORDS) + touches(*end));
     ends.into_iter().map(|end| &words[end - WORDS..end]).collect()
 }
 
-/// The key of words without numbers.
+/// Finds the key among words without numbers. It tries whole lines, then columns, then lines with other words in them.
 fn in_order(words: &[Word<'_>]) -> Result<Key, PhraseError> {
-    let parts = || words.chunk_by(together);
+    let parts = || words.chunk_by(in_same_part);
     let sure: Vec<Word<'_>> = parts().filter(|part| known(part) == part.len()).flatten().copied().collect();
     let whole = runs(&sure);
     let mut keys = whole.iter().filter_map(|run| Some((run[0].line, run[WORDS - 1].line, key(run).ok()?)));
@@ -214,11 +221,12 @@ fn in_order(words: &[Word<'_>]) -> Result<Key, PhraseError> {
 
 /// The words of a table, column by column, as a recovery sheet prints them.
 fn down_the_columns<'a>(run: &[Word<'a>]) -> Option<Vec<Word<'a>>> {
-    let width = run.chunk_by(together).next()?.len();
-    let is_table = run.chunk_by(together).all(|row| row.len() == width);
+    let width = run.chunk_by(in_same_part).next()?.len();
+    let is_table = run.chunk_by(in_same_part).all(|row| row.len() == width);
     is_table.then(|| (0..width).flat_map(|column| run[column..].iter().step_by(width)).copied().collect())
 }
 
+/// Converts exactly 24 words to their key, and verifies the checksum.
 fn key(words: &[Word<'_>]) -> Result<Key, PhraseError> {
     let known = (1..).zip(words).map(|(position, word)| {
         word.known.ok_or_else(|| PhraseError::Unknown { line: word.line, position, word: excerpt(word.typed) })
@@ -285,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slip_is_named() {
+    fn a_mistake_is_named() {
         let mut words = words_of(sample(1));
         assert_eq!(read(&written(&words[..23], "N. X\n")), Err(PhraseError::Missing(24)));
         assert_eq!(read(&written(&words[..23], "X\n")), Err(PhraseError::Count { count: 23, lines: Some((1, 23)) }));

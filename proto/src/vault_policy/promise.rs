@@ -1,9 +1,9 @@
-//! Makes a change of the vault policy a compare-and-swap, by single-decree Paxos with the vault policy's rank as the
-//! ballot.
+//! Makes changing a vault policy a compare-and-swap, by single-decree Paxos with the policy's rank as the ballot.
 //!
-//! The issuer first asks a quorum of the vault's replicas to promise the new rank. Each does so if it has promised no
-//! rank as great, and tells its own vault policy. If none of those is news, the issuer publishes. It has succeeded once
-//! a quorum has the vault policy and has promised nothing greater. Layout: FORMAT.md, "Charters".
+//! The issuer first asks a quorum of the vault's head replicas to promise the new rank. A replica agrees if it has
+//! promised only lower ranks, and returns its own policy. If none of those policies is newer than the issuer's, the
+//! issuer publishes. It has succeeded once a quorum stores the new policy and has promised no higher rank. Layout:
+//! FORMAT.md, "Vault policies".
 
 use bytes::Bytes;
 
@@ -13,22 +13,23 @@ use crate::id::{ID_LEN, VaultId};
 use crate::key::{Context, SIGNATURE_LEN, SecretKey};
 use crate::signed::{check, seal, signed_part};
 
-/// The words' request to keep a rank free. A device without them could otherwise block every change.
+/// The Paxos prepare request for a rank. The vault's key signs it, because otherwise any device could block every
+/// change by asking for a high rank.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Promise {
-    /// Whose key has signed.
+    /// The vault whose key has signed.
     pub vault: VaultId,
-    /// As [`super::VaultPolicy::rank`].
+    /// The requested rank, as in [`super::VaultPolicy::rank`].
     pub rank: u64,
     /// The signed bytes.
     pub bytes: Bytes,
 }
 
 impl Promise {
-    /// The length of its bytes.
+    /// The encoded length, in bytes.
     pub const LEN: usize = 2 + ID_LEN + 8 + SIGNATURE_LEN;
 
-    /// Reads one and checks its signature.
+    /// Decodes a promise and verifies its signature.
     pub fn decode(bytes: &Bytes) -> Result<Self, DecodeError> {
         let mut decoder = signed_part(bytes, "promise")?;
         decoder.version("promise", VAULT_POLICY_VERSION)?;
@@ -45,14 +46,14 @@ impl Terms {
         u64::from(self.epoch) << 32 | u64::from(self.number)
     }
 
-    /// Gives these terms a rank above their own and the `promised` one. New keys skip a promised epoch, as an attempt
-    /// that has failed may have given its seed to the very device that is now revoked.
+    /// Raises the rank of these terms above their own and the `promised` one. New keys also skip a promised epoch,
+    /// because a failed attempt may have given that epoch's seed to the very device that is now being revoked.
     pub fn succeed(&mut self, promised: u64, has_new_keys: bool) {
         self.number = self.number.max(promised as u32).saturating_add(1);
         self.epoch = self.epoch.max((promised >> 32) as u16).saturating_add(has_new_keys.into());
     }
 
-    /// The request for their rank.
+    /// Signs the request that replicas promise the rank of these terms.
     #[must_use]
     pub fn promise(&self, key: &SecretKey) -> Promise {
         let vault = VaultId::from(key.public());

@@ -1,4 +1,7 @@
-//! Combines what the replicas' counts prove of each vault, and decides whether they cover all its stripes.
+//! Combines the head replicas' counts into findings on each vault, and decides whether they cover all its stripes.
+//!
+//! A count may be stale or incomplete, and a *silent* node (a member that has not answered) may hold stripes that no
+//! count lists. The findings then carry that uncertainty, so that the verdict is never better than the truth.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -7,7 +10,7 @@ use super::entrances::Entrances;
 use super::findings::Findings;
 use super::quorums::Quorums;
 use super::spare::{self, Nodes};
-use super::{Heard, Member, State, Stripes, first_eight, members};
+use super::{Member, Replies, State, Stripes, first_eight, members};
 use crate::id::{NodeId, VaultId};
 use crate::member::{MemberTable, Standing};
 use crate::quorum::head_replicas;
@@ -17,58 +20,69 @@ use crate::short::Reason;
 use crate::stripe::SHARDS_LIMIT;
 use crate::wire::{Count, StatusReply, VaultCount};
 
-/// What holds for all vaults of a cluster.
+/// The facts that apply to all vaults of a cluster.
 pub(super) struct Cluster<'a> {
     pub table: &'a MemberTable,
-    pub heard: Heard<'a>,
+    pub replies: Replies<'a>,
     pub labels: BTreeMap<NodeId, String>,
     pub members: Vec<Member>,
     pub stripes: Stripes,
+    /// Whether more than half of the ring has answered.
     pub majority: bool,
+    /// The members that have not answered.
     pub away: Vec<NodeId>,
-    /// The nodes whose shards repair puts back.
+    /// The nodes whose shards repair is rebuilding.
     pub replaced: BTreeSet<NodeId>,
-    /// Why repair cannot go on without a person.
+    /// Why repair cannot continue without a person's help.
     pub stuck: Option<Reason>,
-    /// Who can be dialled from outside.
+    /// Which nodes are publicly reachable.
     pub entrances: Entrances,
-    /// The time since some node last had a complete count.
+    /// The milliseconds since any node last had a complete count.
     pub complete_age_ms: Option<u64>,
-    /// The smallest n of any stripe. If nobody knows one, it is that of the default scheme.
+    /// The fewest shards of any stripe. If no node reports that, it is taken from the default scheme.
     narrowest: usize,
 }
 
-/// One node's count of a vault.
-type Counted<'a> = (&'a StatusReply, &'a Count, &'a VaultCount);
+/// One head replica's count of one vault.
+struct ReplicaCount<'a> {
+    status: &'a StatusReply,
+    count: &'a Count,
+    of_vault: &'a VaultCount,
+}
 
 impl<'a> Cluster<'a> {
-    pub(super) fn of(table: &'a MemberTable, heard: Heard<'a>, narrowest: Option<usize>) -> Self {
+    pub(super) fn of(table: &'a MemberTable, replies: Replies<'a>, narrowest: Option<usize>) -> Self {
         let labels = table.labels();
         let ring = || table.members().filter(|record| !record.leaving);
-        let members = members::list(table, &heard, &labels);
-        let margins = || heard.values().filter_map(|status| status.margin.as_ref());
-        let narrowest = margins().filter_map(|it| it.narrowest).map(|n| n as usize).chain(narrowest).min();
+        let members = members::list(table, &replies, &labels);
+
+        let margins = || replies.values().filter_map(|status| status.margin.as_ref());
+        let narrowest = margins().filter_map(|margin| margin.narrowest).map(|n| n as usize).chain(narrowest).min();
         let narrowest = narrowest.unwrap_or_else(|| default_scheme(table.members().count().max(1), ASSUMED_UPTIME).n());
         let narrowest = narrowest.clamp(1, SHARDS_LIMIT);
-        let stripes = Stripes::sum(table, &heard, narrowest);
-        let away: Vec<NodeId> = members.iter().filter(|it| it.state == State::Away).map(|it| it.id).collect();
-        let replaced: BTreeSet<u32> = margins().flat_map(|margin| margin.replaced.iter().copied()).collect();
+        let stripes = Stripes::sum(table, &replies, narrowest);
+
+        let away: Vec<NodeId> =
+            members.iter().filter(|member| member.state == State::Away).map(|member| member.id).collect();
+        let replaced_prefixes: BTreeSet<u32> = margins().flat_map(|margin| margin.replaced.iter().copied()).collect();
+        let nodes = table.records().map(|record| record.node());
         let replaced: BTreeSet<NodeId> =
-            table.records().map(|record| record.node()).filter(|it| replaced.contains(&super::mark(&it.0))).collect();
+            nodes.filter(|node| replaced_prefixes.contains(&super::mark(&node.0))).collect();
+
         let needs_a_person = |reason: &Reason| match reason {
             Reason::Away | Reason::Repairing => false,
-            // A stripe as wide as the cluster gets its last shards when the sleepers wake.
+            // A stripe that is as wide as the cluster gets its last shards when the absent nodes return.
             Reason::TooFewNodes => away.is_empty() || !replaced.is_empty(),
             _ => true,
         };
         let stuck = stripes.short.iter().map(|short| short.reason()).filter(needs_a_person);
         Self {
             stuck: stuck.min_by_key(|reason| *reason == Reason::TooFewNodes && away.is_empty()),
-            majority: 2 * ring().filter(|record| heard.contains_key(&record.node())).count() > ring().count(),
-            entrances: Entrances::of(table, &heard),
-            complete_age_ms: heard.values().filter_map(|status| status.count.as_ref()?.complete_age_ms).min(),
+            majority: 2 * ring().filter(|record| replies.contains_key(&record.node())).count() > ring().count(),
+            entrances: Entrances::of(table, &replies),
+            complete_age_ms: replies.values().filter_map(|status| status.count.as_ref()?.complete_age_ms).min(),
             table,
-            heard,
+            replies,
             labels,
             members,
             stripes,
@@ -78,70 +92,91 @@ impl<'a> Cluster<'a> {
         }
     }
 
-    /// Whether the weakest data bears no failure, or only one while repair is stuck.
-    pub(super) fn is_thin(&self, found: &Findings) -> bool {
-        found.spare.is_some_and(|spare| spare <= i64::from(self.stuck.is_some()))
+    /// Whether the weakest data tolerates no failure, or only one while repair is stuck.
+    pub(super) fn is_thin(&self, findings: &Findings) -> bool {
+        findings.spare.is_some_and(|spare| spare <= i64::from(self.stuck.is_some()))
     }
 
-    /// The findings on each vault. Nobody misses the data of one that has been ended. Passing the `ring` saves time.
+    /// Returns the findings on each vault that has not been ended. Passing the `ring` saves building it.
     pub(super) fn by_vault(&self, ring: Option<&Ring>) -> BTreeMap<VaultId, Findings> {
-        // Votes declare a node lost without anybody having looked at what it held.
-        let nodes = self.table.electors().map(|node| (first_eight(&node.0), (node, self.heard.get(&node).copied())));
+        // Include the nodes that are lost only by votes, because nobody has checked what they held.
+        let nodes = self.table.electors().map(|node| (first_eight(&node.0), (node, self.replies.get(&node).copied())));
         let nodes = nodes.collect();
-        let mut counts: BTreeMap<u64, BTreeMap<NodeId, Counted<'_>>> = BTreeMap::new();
-        for (node, status, count) in self.heard.iter().filter_map(|(node, it)| Some((node, *it, it.count.as_ref()?))) {
-            for counted in &count.vaults {
-                counts.entry(counted.vault).or_default().insert(*node, (status, count, counted));
+
+        // Keyed by vault, then by replica, so that a replica that repeats a vault counts once.
+        let mut counts: BTreeMap<u64, BTreeMap<NodeId, ReplicaCount<'_>>> = BTreeMap::new();
+        for (node, status) in &self.replies {
+            let Some(count) = &status.count else { continue };
+            for of_vault in &count.vaults {
+                counts.entry(of_vault.vault).or_default().insert(*node, ReplicaCount { status, count, of_vault });
             }
         }
-        let vaults = self.table.vaults().map(|cert| cert.vault()).filter(|vault| !self.table.ends(vault));
-        let mut counts_of = |vault: VaultId| counts.remove(&first_eight(&vault.0)).unwrap_or_default().into_values();
-        let quorums = Quorums::of(self.table, &self.heard, ring);
-        let judge = |vault: VaultId| {
-            let mut found = self.vault(vault, counts_of(vault).collect(), &nodes);
-            found.without_quorum.extend(quorums.missing(&vault).map(|missing| (vault, missing)));
-            (vault, found)
-        };
-        vaults.map(judge).collect()
+
+        let quorums = Quorums::of(self.table, &self.replies, ring);
+        let mut by_vault = BTreeMap::new();
+        for vault in self.table.vaults().map(|cert| cert.vault()).filter(|vault| !self.table.ends(vault)) {
+            let counts = counts.remove(&first_eight(&vault.0)).unwrap_or_default().into_values().collect();
+            let mut findings = self.combine_counts(vault, counts, &nodes);
+            if let Some(missing) = quorums.missing(&vault) {
+                findings.without_quorum.insert(vault, missing);
+            }
+            by_vault.insert(vault, findings);
+        }
+        by_vault
     }
 
-    fn vault(&self, vault: VaultId, counts: Vec<Counted<'_>>, nodes: &Nodes<'_>) -> Findings {
-        // Every commit has reached a majority of the replicas. So any half of them lists every stripe.
+    fn combine_counts(&self, vault: VaultId, counts: Vec<ReplicaCount<'_>>, nodes: &Nodes<'_>) -> Findings {
+        // Every commit has reached a majority of the replicas. So any half of them together list every stripe.
         let half = head_replicas(self.table.members().filter(|record| !record.leaving).count()).div_ceil(2).max(1);
-        let answering = counts.iter().filter(|(status, ..)| !status.leaving).count();
-        let has_caught_up = self.majority || counts.iter().any(|(_, count, _)| !count.lags);
-        let read = |(status, count, counted): Counted<'_>| {
-            (spare::read(self.table, nodes, (status, count), (vault, counted)), count.is_whole && !count.lags)
-        };
-        let mut readings: Vec<_> = counts.into_iter().map(read).collect();
+        let answering = counts.iter().filter(|counted| !counted.status.leaving).count();
+        let has_caught_up = self.majority || counts.iter().any(|counted| !counted.count.lags);
+
+        let mut readings = Vec::new();
+        for ReplicaCount { status, count, of_vault } in counts {
+            let is_complete = count.is_whole && !count.lags;
+            readings.push((spare::read(self.table, nodes, status, count, vault, of_vault), is_complete));
+        }
         let is_any_exact = readings.iter().any(|(reading, _)| reading.is_exact);
-        // The worst count decides. But a lower bound says nothing against better ones from half of the replicas.
-        readings.sort_by_key(|(it, _)| (it.found.is_counting, Reverse(it.found.spare.unwrap_or(i64::MAX))));
-        let mut whole = 0;
-        let mut all = Vec::new();
-        for (reading, is_whole) in readings {
-            all.extend(
-                (whole < half || reading.is_exact || reading.found.unreadable.is_some()).then_some(reading.found),
-            );
-            whole += usize::from(is_whole);
+
+        // The worst count decides, but a mere lower bound is ignored if half of the replicas have better complete
+        // counts.
+        readings.sort_by_key(|(reading, _)| {
+            (reading.findings.is_counting, Reverse(reading.findings.spare.unwrap_or(i64::MAX)))
+        });
+        let mut complete = 0;
+        let mut relevant = Vec::new();
+        for (reading, is_complete) in readings {
+            if complete < half || reading.is_exact || reading.findings.unreadable.is_some() {
+                relevant.push(reading.findings);
+            }
+            complete += usize::from(is_complete);
         }
-        let mut found = Findings::worst_of_same(all);
-        // While no quorum answers, nothing new can be committed through these nodes.
-        if whole >= half || (whole > 0 && (answering < half || !self.majority)) {
-            return found;
+        let mut findings = Findings::worst_of_same(relevant);
+
+        // While no quorum answers, nothing new can be committed through these nodes, so one complete count is enough.
+        let lacks_quorum = answering < half || !self.majority;
+        if complete >= half || (complete > 0 && lacks_quorum) {
+            return findings;
         }
-        // Otherwise a stripe must have a holder that reports it. With nothing left, even lost nodes may have had all.
+
+        // The counts may omit stripes, which could lie on silent nodes alone. If the answering nodes hold nothing at
+        // all, even lost and evicted nodes may have held everything.
         let is_empty = self.stripes.shards == 0;
-        let was_dropped = |node: &NodeId| matches!(self.table.standing(node), Some(Standing::Lost | Standing::Evicted));
-        let dropped = self.table.records().map(|record| record.node()).filter(|node| is_empty && was_dropped(node));
-        let silent = nodes.values().filter(|(_, status)| status.is_none()).map(|(node, _)| *node);
-        let silent: BTreeSet<NodeId> = silent.chain(dropped).collect();
-        let uncounted = if is_any_exact { 0 } else { self.heard.len() };
-        if !silent.is_empty() && (is_empty || silent.len() >= self.narrowest || !has_caught_up) {
-            (found.hiding, found.is_understated) = (silent, true);
-        } else {
-            found.is_counting |= silent.len() + uncounted >= self.narrowest.min(nodes.len());
+        let mut silent: BTreeSet<NodeId> =
+            nodes.values().filter(|(_, status)| status.is_none()).map(|(node, _)| *node).collect();
+        if is_empty {
+            let was_dropped =
+                |node: &NodeId| matches!(self.table.standing(node), Some(Standing::Lost | Standing::Evicted));
+            silent.extend(self.table.records().map(|record| record.node()).filter(was_dropped));
         }
-        found
+
+        if !silent.is_empty() && (is_empty || silent.len() >= self.narrowest || !has_caught_up) {
+            findings.hiding = silent;
+            findings.is_understated = true;
+        } else {
+            let uncounted = if is_any_exact { 0 } else { self.replies.len() };
+            findings.is_counting |= silent.len() + uncounted >= self.narrowest.min(nodes.len());
+        }
+        findings
     }
 }

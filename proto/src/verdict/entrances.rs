@@ -1,30 +1,33 @@
-//! Finds the members through which a device gets in. It must dial one before it can reach those behind routers.
+//! Finds the cluster's entry points: its publicly reachable members.
+//!
+//! A device must dial one of them before it can reach the nodes behind NATs, so the verdict warns if few are left.
 
-use super::Heard;
+use super::Replies;
 use crate::id::NodeId;
 use crate::member::MemberTable;
 
-/// The answering members that may be dialled from outside. One whose way is not known counts among them.
+/// The publicly reachable members among those that have answered. A node of unknown reachability counts as one.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) enum Entrances {
-    /// There are several, or no member is behind a router.
+    /// There are several, or no member is behind a NAT.
     #[default]
     Enough,
-    /// All others depend on this one.
+    /// All other members depend on this one.
     One(NodeId),
-    /// There is none. These absent members were open.
+    /// There is none. The listed members were publicly reachable, but are absent.
     Shut(Vec<NodeId>),
 }
 
 impl Entrances {
-    pub(super) fn of(table: &MemberTable, heard: &Heard<'_>) -> Self {
-        let is_hidden = |node: &NodeId| heard[node].reach.as_ref().is_some_and(|reach| reach.way().is_hidden());
-        let (hidden, open): (Vec<NodeId>, Vec<NodeId>) = heard.keys().partition(|node| is_hidden(node));
-        match open[..] {
+    pub(super) fn of(table: &MemberTable, replies: &Replies<'_>) -> Self {
+        let is_hidden = |node: &NodeId| replies[node].reach.as_ref().is_some_and(|reach| reach.way().is_hidden());
+        let (hidden, public): (Vec<NodeId>, Vec<NodeId>) = replies.keys().partition(|node| is_hidden(node));
+        match public[..] {
             _ if hidden.is_empty() => Self::Enough,
             [] => {
-                let was_open = |node: &NodeId| table.advertisement(node).is_some_and(|it| it.said.way.is_open());
-                Self::Shut(table.electors().filter(|node| !heard.contains_key(node) && was_open(node)).collect())
+                let was_public =
+                    |node: &NodeId| table.advertisement(node).is_some_and(|signed| signed.said.way.is_open());
+                Self::Shut(table.electors().filter(|node| !replies.contains_key(node) && was_public(node)).collect())
             }
             [one] => Self::One(one),
             _ => Self::Enough,

@@ -1,11 +1,13 @@
-//! What is known of the weakest data, and how two such findings add up.
+//! The findings from which the verdict is chosen, and how those on several vaults or from several counts combine.
+//!
+//! A stripe's *spare* shards are its reachable shards beyond the k that a read needs: the failures that it tolerates.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::quorums::MissingQuorum;
 use crate::id::{NodeId, VaultId};
 
-/// Some data.
+/// An amount of data, and the vaults that it belongs to.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Amount {
     pub bytes: u64,
@@ -24,28 +26,31 @@ impl Amount {
 pub(super) struct Findings {
     /// A lower bound of the spare shards of all stripes that are not known to be unreadable.
     pub spare: Option<i64>,
+    /// The data that has only that many spare shards.
     pub weakest: Amount,
+    /// The data that cannot be read now.
     pub unreadable: Option<Amount>,
     /// At least `needed` of the `awaited` nodes must return before everything can be read.
     pub needed: u32,
     pub awaited: BTreeSet<NodeId>,
-    /// Absent nodes that may have stripes to themselves, of which no count knows.
+    /// Absent nodes that may be the only holders of stripes that no count lists.
     pub hiding: BTreeSet<NodeId>,
-    /// Some stripes will be counted in a moment.
+    /// Whether some stripes have not been counted yet, but will be in a moment.
     pub is_counting: bool,
-    /// The amounts may be larger.
+    /// Whether the real amounts may be larger.
     pub is_understated: bool,
     /// The zones that have several holders of some stripe, and without which it is unreadable.
     pub vital: BTreeSet<String>,
-    /// The vaults that can save no backup now.
+    /// The vaults that cannot save a backup now.
     pub without_quorum: BTreeMap<VaultId, MissingQuorum>,
 }
 
 impl Findings {
-    /// Adds data with so many `spare` shards.
+    /// Adds readable data with this many `spare` shards. Only the weakest data is kept.
     pub(super) fn lower(&mut self, spare: i64, amount: &Amount) {
         if self.spare.is_none_or(|fewest| spare < fewest) {
-            (self.spare, self.weakest) = (Some(spare), Amount::default());
+            self.spare = Some(spare);
+            self.weakest = Amount::default();
         }
         if self.spare == Some(spare) {
             self.weakest.add(amount);
@@ -59,30 +64,36 @@ impl Findings {
         self.awaited.extend(awaited);
     }
 
-    /// The findings on different data together.
+    /// Combines findings on different data, whose amounts add up.
     pub(super) fn worst(all: impl IntoIterator<Item = Self>) -> Self {
         let mut worst = Self::default();
-        for found in all {
-            found.spare.inspect(|spare| worst.lower(*spare, &found.weakest));
-            found.unreadable.inspect(|amount| worst.lose(amount, found.needed, found.awaited));
-            worst.hiding.extend(found.hiding);
-            worst.vital.extend(found.vital);
-            worst.without_quorum.extend(found.without_quorum);
-            worst.is_counting |= found.is_counting;
-            worst.is_understated |= found.is_understated;
+        for findings in all {
+            if let Some(spare) = findings.spare {
+                worst.lower(spare, &findings.weakest);
+            }
+            if let Some(amount) = &findings.unreadable {
+                worst.lose(amount, findings.needed, findings.awaited);
+            }
+            worst.hiding.extend(findings.hiding);
+            worst.vital.extend(findings.vital);
+            worst.without_quorum.extend(findings.without_quorum);
+            worst.is_counting |= findings.is_counting;
+            worst.is_understated |= findings.is_understated;
         }
         worst
     }
 
-    /// The same for several findings on the same data, whose bytes do not add up.
+    /// Combines findings on the same data. Each amount is the largest one found, not the sum.
     pub(super) fn worst_of_same(all: Vec<Self>) -> Self {
         let most = |bytes: &dyn Fn(&Self) -> Option<u64>| all.iter().filter_map(bytes).max().unwrap_or(0);
-        let fewest = all.iter().filter_map(|found| found.spare).min();
-        let weakest = most(&|found| (found.spare == fewest).then_some(found.weakest.bytes));
-        let unreadable = most(&|found| Some(found.unreadable.as_ref()?.bytes));
+        let fewest = all.iter().filter_map(|findings| findings.spare).min();
+        let weakest = most(&|findings| (findings.spare == fewest).then_some(findings.weakest.bytes));
+        let unreadable = most(&|findings| Some(findings.unreadable.as_ref()?.bytes));
         let mut worst = Self::worst(all);
         worst.weakest.bytes = weakest;
-        worst.unreadable.iter_mut().for_each(|amount| amount.bytes = unreadable);
+        if let Some(amount) = &mut worst.unreadable {
+            amount.bytes = unreadable;
+        }
         worst
     }
 }

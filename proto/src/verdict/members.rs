@@ -1,30 +1,32 @@
-//! Lists the members and the vaults. No member's figure exceeds what its signed record offers.
+//! Summarizes each member and each vault for the cluster's overview.
+//!
+//! The figures come from the nodes' own status replies, so each is capped at the capacity in the node's signed record.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Heard, VAULTS_LIMIT, long_mark, total};
+use super::{Replies, VAULTS_LIMIT, long_mark, total};
 use crate::id::{NodeId, VaultId};
 use crate::member::{FILL_PARTS, MemberTable, SignedRecord, Standing};
 
-/// How a member stands.
+/// The state of a node, as the overview shows it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum State {
-    /// It answers and takes shards.
+    /// The node answers and accepts shards.
     Up,
-    /// It does not answer.
+    /// The node does not answer.
     Away,
-    /// It was declared lost.
+    /// The node was declared lost.
     Lost,
-    /// It has no room.
+    /// The node has no free space.
     Full,
-    /// A third of the answering members, and at least two, give it no shards.
+    /// A third of the answering members, and at least two, refuse to give the node shards.
     Excluded,
-    /// It hands its shards over.
+    /// The node is handing its shards over.
     Leaving,
 }
 
 impl State {
-    /// Its name in metrics and JSON.
+    /// Returns the name that metrics and JSON use.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -38,56 +40,60 @@ impl State {
     }
 }
 
-/// One machine.
+/// One node's row in the overview.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Member {
-    /// Its id.
+    /// The node's id.
     pub id: NodeId,
     /// The name that its operator gave it.
     pub name: Option<String>,
-    /// What sentences call it.
+    /// The label by which messages refer to the node.
     pub label: String,
     /// The zone of its certificate.
     pub zone: String,
-    /// How it stands.
+    /// The node's state.
     pub state: State,
-    /// Bytes that it holds; an estimate if it is silent.
+    /// The bytes that the node holds; an estimate if it has not answered.
     pub used_bytes: u64,
-    /// Bytes that it offers.
+    /// The bytes that the node offers.
     pub capacity_bytes: u64,
-    /// How others reach it, if it says so.
+    /// The node's reachability, if it has reported one.
     pub reached: Option<String>,
-    /// Its program and version.
+    /// The node's software and version.
     pub software: String,
 }
 
-/// What one vault takes.
+/// How much one vault stores.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct VaultUse {
     /// The vault.
     pub vault: VaultId,
-    /// Bytes of its shards on all members. The part on silent and older nodes is an estimate.
+    /// The bytes of the vault's shards on all members. The part on nodes that have not answered is an estimate.
     pub used_bytes: u64,
-    /// Its limit, if it has one.
+    /// The vault's quota, if it has one.
     pub quota_bytes: Option<u64>,
 }
 
-pub(super) fn list(table: &MemberTable, heard: &Heard<'_>, labels: &BTreeMap<NodeId, String>) -> Vec<Member> {
+/// Summarizes the members, and the lost nodes without a successor, ordered by zone and label.
+pub(super) fn list(table: &MemberTable, replies: &Replies<'_>, labels: &BTreeMap<NodeId, String>) -> Vec<Member> {
     let mut accusers: BTreeMap<NodeId, usize> = BTreeMap::new();
-    for status in heard.values() {
+    for status in replies.values() {
         let accused: BTreeSet<NodeId> = status.excluded.iter().filter_map(|id| NodeId::from_slice(id)).collect();
-        accused.into_iter().for_each(|node| *accusers.entry(node).or_default() += 1);
+        for node in accused {
+            *accusers.entry(node).or_default() += 1;
+        }
     }
+    let min_accusers = replies.len().div_ceil(3).max(2);
     let replaced = BTreeSet::from_iter(table.replaced().map(|(node, _)| node));
     let member = |record: &SignedRecord| {
         let id = record.node();
-        let status = heard.get(&record.node());
+        let status = replies.get(&record.node());
         let state = match (table.standing(&id)?, status) {
             (Standing::Left | Standing::Evicted, _) => return None,
             (Standing::Lost, _) if replaced.contains(&id) => return None,
             (Standing::Lost, _) => State::Lost,
             (_, None) => State::Away,
-            _ if accusers.get(&id).is_some_and(|count| *count >= heard.len().div_ceil(3).max(2)) => State::Excluded,
+            _ if accusers.get(&id).is_some_and(|count| *count >= min_accusers) => State::Excluded,
             (_, Some(status)) if status.leaving => State::Leaving,
             (_, Some(status)) if status.full => State::Full,
             _ => State::Up,
@@ -106,15 +112,16 @@ pub(super) fn list(table: &MemberTable, heard: &Heard<'_>, labels: &BTreeMap<Nod
     };
     let mut members: Vec<Member> = table.records().filter_map(member).collect();
     members.sort_by(|left, right| (&left.zone, &left.label).cmp(&(&right.zone, &right.label)));
-    estimate_away(&mut members, heard);
+    estimate_away(&mut members, replies);
     members
 }
 
-/// A record gives the use in whole sixteenths. Within that step, a silent member counts as full as the others are.
-fn estimate_away(members: &mut [Member], heard: &Heard<'_>) {
-    let others = || members.iter().filter(|member| heard.contains_key(&member.id));
-    let used = total(others().map(|it| it.used_bytes));
-    let offered = total(others().map(|it| it.capacity_bytes));
+/// Refines the usage of absent members. A record gives it only in whole sixteenths; within that step, an absent member
+/// is assumed to be as full as the others.
+fn estimate_away(members: &mut [Member], replies: &Replies<'_>) {
+    let others = || members.iter().filter(|member| replies.contains_key(&member.id));
+    let used = total(others().map(|other| other.used_bytes));
+    let offered = total(others().map(|other| other.capacity_bytes));
     // In a small cluster a large disk holds no more than the others.
     let most = others().map(|member| member.used_bytes).max().unwrap_or(0);
     for Member { used_bytes, capacity_bytes, .. } in members.iter_mut().filter(|member| member.state == State::Away) {
@@ -123,28 +130,30 @@ fn estimate_away(members: &mut [Member], heard: &Heard<'_>) {
     }
 }
 
-/// `bytes * times / by`, without overflow.
+/// Computes `bytes * times / by` without overflow.
 fn scaled(bytes: u64, times: u64, by: u64) -> u64 {
     (u128::from(bytes) * u128::from(times) / u128::from(by.max(1))).try_into().unwrap_or(u64::MAX)
 }
 
-pub(super) fn vaults(table: &MemberTable, heard: &Heard<'_>, members: &[Member]) -> Vec<VaultUse> {
+/// Adds up each vault's usage on all members.
+pub(super) fn vaults(table: &MemberTable, replies: &Replies<'_>, members: &[Member]) -> Vec<VaultUse> {
     let mut used: BTreeMap<u64, u64> = table.vaults().map(|cert| (long_mark(&cert.vault()), 0)).collect();
     for member in members {
         let mut left = member.capacity_bytes;
-        for claim in heard.get(&member.id).into_iter().flat_map(|status| &status.vaults).take(VAULTS_LIMIT) {
+        for claim in replies.get(&member.id).into_iter().flat_map(|status| &status.vaults).take(VAULTS_LIMIT) {
             let bytes = claim.bytes.min(left);
             left -= bytes;
             used.entry(claim.vault).and_modify(|sum| *sum = sum.saturating_add(bytes));
         }
     }
-    // The members that name no vaults are taken to hold the same mix as the others.
-    let is_mute = |member: &&Member| !heard.contains_key(&member.id);
-    let untold = total(members.iter().filter(is_mute).filter(|it| it.state != State::Lost).map(|it| it.used_bytes));
-    let told = total(used.values().copied());
+
+    // The members that have not answered are assumed to hold the same mix of vaults as the others.
+    let silent = members.iter().filter(|member| !replies.contains_key(&member.id) && member.state != State::Lost);
+    let unreported = total(silent.map(|member| member.used_bytes));
+    let reported = total(used.values().copied());
     let uses = table.vaults().map(|cert| VaultUse {
         vault: cert.vault(),
-        used_bytes: scaled(used[&long_mark(&cert.vault())], told.saturating_add(untold), told),
+        used_bytes: scaled(used[&long_mark(&cert.vault())], reported.saturating_add(unreported), reported),
         quota_bytes: Some(cert.quota()).filter(|quota| *quota > 0),
     });
     uses.collect()

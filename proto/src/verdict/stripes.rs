@@ -1,82 +1,84 @@
-//! Sums the members' counts of stripes. Each stripe is counted by its first holder that is up.
+//! Sums the stripe statistics in the members' status replies, for `cluster status` and the metrics.
+//!
+//! Each node *surveys* the stripes for which it is the first holder that is up, so each stripe is counted once.
 
 use std::collections::BTreeSet;
 
-use super::{Heard, total};
+use super::{Replies, total};
 use crate::id::NodeId;
 use crate::member::MemberTable;
 use crate::short;
 use crate::wire::{Short, StatusReply};
 
-/// Buckets in the histogram of spare shards.
+/// The number of buckets in the histogram of spare shards.
 pub const SPARES: usize = 16;
 
-/// An older count is stale. Nodes count once a minute by default.
-const COUNT_OLD_MS: u64 = 10 * 60_000;
+/// A survey that is older than this is stale. Nodes survey once a minute by default.
+const MAX_SURVEY_AGE_MS: u64 = 10 * 60_000;
 
 /// Stripes by condition, summed over the nodes that answered.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Stripes {
-    /// All shards are on nodes that are up.
+    /// Stripes whose shards are all on nodes that are up.
     pub whole: u64,
-    /// Some shards are on sleeping nodes.
+    /// Stripes with some shards on nodes that are temporarily away.
     pub waiting: u64,
-    /// Some shards are missing.
+    /// Stripes with missing shards.
     pub degraded: u64,
-    /// Shards are missing or asleep, and at most one is spare.
+    /// Stripes with missing or unreachable shards that tolerate at most one more failure.
     pub at_risk: u64,
-    /// Fewer than k shards are reachable.
+    /// Stripes with fewer than k reachable shards.
     pub unreadable: u64,
-    /// Never seen whole: most likely interrupted uploads.
+    /// Stripes that were never seen complete, most likely from interrupted uploads.
     pub unconfirmed: u64,
-    /// Rebuilt shards do not match the header.
+    /// Stripes whose rebuilt shards do not match the header.
     pub malformed: u64,
-    /// Not looked at yet.
+    /// Stripes that have not been surveyed yet.
     pub unknown: u64,
     /// Members, whether they answered or not.
     pub members: u64,
     /// Members that did not answer.
     pub silent: u64,
-    /// So many are silent that some stripes may be counted by no node.
+    /// Whether so many members are silent that some stripes may be counted by no node.
     pub blind: bool,
-    /// Nodes whose count is missing, old, or from before nodes came or went.
+    /// Nodes whose survey is missing, stale, or from before nodes came or went.
     pub unsurveyed: u64,
     /// Shards that the nodes hold.
     pub shards: u64,
     /// The remaining repair time of the busiest node, in milliseconds.
     pub repair_left_ms: u64,
-    /// The same without the work that waits, as for sleeping nodes. Older nodes do not report this.
+    /// `repair_left_ms` without the work that has to wait, for example for absent nodes.
     pub repairing_ms: u64,
     /// Stripes queued for repair.
     pub queued: u64,
     /// Stripes by the number of shards that they can still lose. The last bucket includes higher numbers.
     pub by_spare: Vec<u64>,
-    /// Shards that are still to move from nodes that leave.
+    /// Shards that have yet to move off leaving nodes.
     pub leaving_shards: u64,
     /// Shards moving to new homes because nodes joined or left.
     pub moving_shards: u64,
-    /// Why stripes still lack shards; reasons that need an operator come first. Older nodes do not report this.
+    /// Why stripes still lack shards. Reasons that need an operator come first.
     pub short: Vec<Short>,
 }
 
 impl Stripes {
-    pub(super) fn sum(table: &MemberTable, heard: &Heard<'_>, narrowest: usize) -> Self {
+    pub(super) fn sum(table: &MemberTable, replies: &Replies<'_>, narrowest: usize) -> Self {
         let members: BTreeSet<NodeId> = table.members().map(|record| record.node()).collect();
-        let sum = |figure: &dyn Fn(&StatusReply) -> u64| total(heard.values().map(|status| figure(status)));
+        let sum = |figure: &dyn Fn(&StatusReply) -> u64| total(replies.values().map(|status| figure(status)));
         // A survey from before a node came up describes an outdated ring.
-        let oldest_ms = heard.values().map(|status| status.uptime_ms).fold(COUNT_OLD_MS, u64::min);
+        let oldest_ms = replies.values().map(|status| status.uptime_ms).fold(MAX_SURVEY_AGE_MS, u64::min);
         let is_current = |node: NodeId, status: &StatusReply| {
             let up = status.up.iter().filter_map(|id| NodeId::from_slice(id)).filter(|id| members.contains(id));
             let sees_the_same = if status.up.is_empty() {
-                status.members_up == heard.len() as u64
+                status.members_up == replies.len() as u64
             } else {
-                up.chain([node]).collect::<BTreeSet<_>>().iter().eq(heard.keys())
+                up.chain([node]).collect::<BTreeSet<_>>().iter().eq(replies.keys())
             };
             sees_the_same && !status.survey_outdated && status.survey_age_ms <= oldest_ms
         };
-        let buckets = heard.values().map(|status| status.stripes_by_spare.len().min(SPARES)).max().unwrap_or(0);
+        let buckets = replies.values().map(|status| status.stripes_by_spare.len().min(SPARES)).max().unwrap_or(0);
         let bucket = |spare: usize| sum(&|status| status.stripes_by_spare.get(spare).copied().unwrap_or(0));
-        let silent = members.len() - heard.len();
+        let silent = members.len() - replies.len();
         Self {
             whole: sum(&|status| status.stripes_whole),
             waiting: sum(&|status| status.stripes_waiting),
@@ -89,25 +91,30 @@ impl Stripes {
             members: members.len() as u64,
             silent: silent as u64,
             blind: silent >= narrowest,
-            unsurveyed: heard.iter().filter(|(node, status)| !is_current(**node, status)).count() as u64,
+            unsurveyed: replies.iter().filter(|(node, status)| !is_current(**node, status)).count() as u64,
             shards: sum(&|status| status.shards),
-            repair_left_ms: heard.values().map(|status| status.repair_left_ms).max().unwrap_or(0),
-            repairing_ms: heard.values().flat_map(|it| &it.margin).map(|it| it.repairing_ms).max().unwrap_or(0),
+            repair_left_ms: replies.values().map(|status| status.repair_left_ms).max().unwrap_or(0),
+            repairing_ms: replies
+                .values()
+                .flat_map(|item| &item.margin)
+                .map(|item| item.repairing_ms)
+                .max()
+                .unwrap_or(0),
             queued: sum(&|status| status.repair_queue),
             by_spare: (0..buckets).map(bucket).collect(),
             leaving_shards: sum(&|status| if status.leaving { status.shards } else { 0 }),
             moving_shards: sum(&|status| status.moving_shards),
-            short: short::sum(heard.values().flat_map(|status| &status.short)),
+            short: short::sum(replies.values().flat_map(|status| &status.short)),
         }
     }
 
-    /// The stripes that were once complete.
+    /// Returns the number of stripes that were once complete.
     #[must_use]
     pub fn total(&self) -> u64 {
         total([self.whole, self.waiting, self.degraded, self.at_risk, self.unreadable])
     }
 
-    /// The counts under their names in metrics and JSON.
+    /// Returns the counts under their names in metrics and JSON.
     #[must_use]
     pub fn conditions(&self) -> [(&'static str, u64); 8] {
         [
@@ -122,7 +129,7 @@ impl Stripes {
         ]
     }
 
-    /// The worst condition, as scripts know it from the field `verdict` of `cluster status --json`.
+    /// Returns the worst condition, which is the field `verdict` of `cluster status --json`.
     #[must_use]
     pub fn released_verdict(&self) -> &'static str {
         let in_doubt = self.blind || (self.unconfirmed > 0 && self.silent > 0);

@@ -104,12 +104,12 @@ impl World {
         self
     }
 
-    fn heard(&self) -> impl Iterator<Item = (NodeId, &StatusReply)> {
+    fn reports(&self) -> impl Iterator<Item = (NodeId, &StatusReply)> {
         self.replies.iter().map(|(node, reply)| (self.ids[*node], reply))
     }
 
     fn overview(&self) -> Overview {
-        Overview::of(&self.table, self.heard(), None)
+        Overview::of(&self.table, self.reports(), None)
     }
 
     /// The text and the advice, with the nodes called A, B and so on.
@@ -140,7 +140,7 @@ fn set(status: &mut StatusReply) -> &mut HolderSet {
 #[track_caller]
 /// A member gets the same answer in both front ends, and on the page no command, id or word of an operator.
 fn is_plain_on_the_page(world: &World) {
-    let MemberVerdict { at_terminal, on_page } = MemberVerdict::of(&world.table, world.heard(), None, VAULT);
+    let MemberVerdict { at_terminal, on_page } = MemberVerdict::of(&world.table, world.reports(), None, VAULT);
     assert_eq!((on_page.answer, on_page.advice.is_some()), (at_terminal.answer, at_terminal.advice.is_some()));
     let said = on_page.reason + &on_page.advice.map(|advice| advice.text).unwrap_or_default();
     let words = ["potluck ", "vault", "zone", "node"].map(String::from);
@@ -203,7 +203,7 @@ fn each_situation_has_its_sentence() {
 }
 
 #[test]
-fn a_holder_counts_only_while_it_has_kept_what_it_told_of() {
+fn a_holder_counts_only_while_it_still_has_what_it_reported() {
     let loses = |vault, change| move |status: &mut StatusReply| count(status).losses = vec![Loss { vault, change }];
     let restarts = |status: &mut StatusReply| (status.uptime_ms, count(status).run) = (100, 2);
     let two = "Yes. Any two machines may fail.";
@@ -295,7 +295,7 @@ fn each_vault_has_its_own_verdict_and_the_weak_one_is_named() {
     let world = world.change_all(|status| count(status).vaults.push(lost.clone()));
     let no = "No: 1 MB of one vault cannot be read, as too many of its pieces are lost.";
     assert_eq!(world.overview().verdict.text, format!("{no} It belongs to the vault {}.", other.short()));
-    let each = ClusterJudgement::with_wording(&world.table, &world.table.ring(), world.heard(), None).0.by_vault;
+    let each = ClusterJudgement::with_wording(&world.table, &world.table.ring(), world.reports(), None).0.by_vault;
     assert_eq!((each[&VAULT].may_fail, each[&other].answer), (Some(2), Answer::No));
 }
 
@@ -331,7 +331,7 @@ fn in_a_large_cluster_only_a_vaults_own_replicas_make_its_quorum() {
         [(&others[..7], Answer::Yes, 0), (&replicas[..6], Answer::Yes, 0), (&replicas[..7], Answer::Careful, 1)]
     {
         let world = world.with(&[others[11..].to_vec()], silent, silent);
-        let (judged, _) = ClusterJudgement::with_wording(&world.table, &ring, world.heard(), None);
+        let (judged, _) = ClusterJudgement::with_wording(&world.table, &ring, world.reports(), None);
         assert_eq!((judged.by_vault[&VAULT].answer, judged.vaults_without_quorum), (answer, vaults));
         assert_eq!(judged.overview, world.overview());
     }

@@ -1,29 +1,29 @@
-//! A verdict in its parts, so that no front end has to take its text apart.
+//! A verdict's text in separate parts, so that the terminal and the web UI can lay it out without parsing sentences.
 
 use super::{Answer, Verdict};
 
-/// What a reader can do about a verdict, where a front end may have a button for it.
+/// An action that fixes a problem, and for which the web UI may show a button.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Cure {
-    /// Add a machine.
+    /// Add a node.
     Invite,
-    /// Let other homes reach one.
+    /// Make a node publicly reachable.
     OpenPort,
-    /// Offer more.
+    /// Offer more space.
     GiveSpace,
 }
 
-/// What to do.
+/// What the reader should do about a verdict.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Advice {
-    /// In whole sentences.
+    /// The advice, in whole sentences.
     pub text: String,
-    /// The same for a program.
+    /// The advice as a value, if the web UI can act on it.
     pub cure: Option<Cure>,
 }
 
 impl Advice {
-    pub(super) fn by(self, cure: Cure) -> Self {
+    pub(super) fn with_remedy(self, cure: Cure) -> Self {
         Self { cure: Some(cure), ..self }
     }
 }
@@ -33,13 +33,13 @@ impl Advice {
 pub struct Wording {
     /// The answer.
     pub answer: Answer,
-    /// What follows the [lead](Self::lead). It goes on with the lead's sentence, unless that has ended.
+    /// The text after the [lead](Self::lead). It continues the lead's sentence, unless that ends with a full stop.
     pub reason: String,
     /// What to do, if anything.
     pub advice: Option<Advice>,
-    /// The reason begins by qualifying a Yes.
+    /// Whether the reason begins by qualifying a Yes, as in "Yes, but repair cannot go on."
     pub is_qualified: bool,
-    /// The answer is unknown only because the nodes are still counting.
+    /// Whether the answer is unknown only because the nodes are still counting.
     pub is_counting: bool,
     may_fail: Option<u64>,
 }
@@ -50,16 +50,17 @@ impl Wording {
         Self { answer, reason, advice, is_qualified: false, is_counting: false, may_fail }
     }
 
-    /// No answer yet, for a `reason` that passes by itself.
+    /// Returns the text "not known yet", for a `reason` that is temporary.
     pub(super) fn pending(reason: &str, advice: Advice) -> Self {
         Self { is_counting: true, ..Self::new(Answer::Unknown, format!("{reason}."), Some(advice), None) }
     }
 
+    /// Puts a clause between the Yes and its reason.
     pub(super) fn qualified(self, clause: &str) -> Self {
         Self { reason: format!("{clause}. {}", self.reason), is_qualified: true, ..self }
     }
 
-    /// The first words of the verdict, with their punctuation.
+    /// Returns the first words of the verdict, with their punctuation.
     #[must_use]
     pub fn lead(&self) -> &'static str {
         match self.answer {

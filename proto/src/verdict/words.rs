@@ -1,4 +1,7 @@
-//! Picks the answer that the findings allow, and says it in the words of its reader.
+//! The rules that turn findings into an answer, and the sentences that explain it.
+//!
+//! `wording` has the rules in order of priority, as in README.md. Most advice has two versions: one for the terminal,
+//! which names commands, and one for the web UI, which avoids technical terms.
 
 use std::collections::BTreeSet;
 
@@ -13,29 +16,30 @@ use crate::name::is_one_word;
 use crate::quorum::HEAD_REPLICAS_LIMIT;
 use crate::short::Reason;
 
-/// Most machines that one sentence names.
-const NAMED: usize = 6;
+/// The most nodes that one sentence names.
+const MAX_NAMED_NODES: usize = 6;
 
 const BRING_BACK: &str = "Bring machines back, or check the network.";
 const SWITCH_ON: &str = "Ask your friends to switch their machines on, and check your own connection.";
 
-const SHUT: &str = "no machine that is up can be reached from outside its home, so backups and restores may fail";
+const NO_ENTRY_POINT: &str =
+    "no machine that is up can be reached from outside its home, so backups and restores may fail";
 
-/// Who reads a verdict.
+/// The audience of a verdict.
 #[derive(Clone, Copy)]
 pub(super) struct Reader {
-    /// The findings are about the reader's own vault.
+    /// Whether the findings are about the reader's own vault.
     pub owns: bool,
     pub place: ReadingPlace,
 }
 
-/// Where a verdict is read.
+/// Where a verdict is shown.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum ReadingPlace {
     Terminal,
-    /// The terminal's sentences as a headline, where a name of one word has no quotes.
+    /// The dashboard, which shows the terminal's sentences as a headline. Names of one word have no quotes there.
     Dashboard,
-    /// The reader has no terminal, and knows neither ids nor zones nor vaults.
+    /// A member's web UI. Its text names no commands, ids, zones or vaults.
     MemberPage,
 }
 
@@ -45,66 +49,72 @@ impl Reader {
     }
 }
 
-struct Case<'a> {
+/// Builds the sentences about one set of findings, for one reader.
+struct SentenceBuilder<'a> {
     cluster: &'a Cluster<'a>,
-    found: &'a Findings,
+    findings: &'a Findings,
     stripes: &'a Stripes,
     reader: Reader,
 }
 
-/// The verdict for whoever runs the cluster.
-pub(super) fn verdict(cluster: &Cluster<'_>, found: &Findings) -> Verdict {
-    wording(cluster, found, Reader { owns: false, place: ReadingPlace::Terminal }).into()
+/// Returns the verdict for the cluster's operator.
+pub(super) fn verdict(cluster: &Cluster<'_>, findings: &Findings) -> Verdict {
+    wording(cluster, findings, Reader { owns: false, place: ReadingPlace::Terminal }).into()
 }
 
-/// The first rule that applies gives the verdict.
-pub(super) fn wording(cluster: &Cluster<'_>, found: &Findings, reader: Reader) -> Wording {
+/// Applies the first rule that matches the findings.
+pub(super) fn wording(cluster: &Cluster<'_>, findings: &Findings, reader: Reader) -> Wording {
     let stripes = &cluster.stripes;
-    let case = Case { cluster, found, stripes, reader };
-    let unknown =
-        |why: &str, advice| Wording::new(Answer::Unknown, format!("{why}.{}", case.last_count()), Some(advice), None);
+    let builder = SentenceBuilder { cluster, findings, stripes, reader };
+    let unknown = |why: &str, advice| {
+        Wording::new(Answer::Unknown, format!("{why}.{}", builder.last_count()), Some(advice), None)
+    };
     let careful = |why: &str, advice, spare| Wording::new(Answer::Careful, format!("{why}."), Some(advice), spare);
-    if let Some(amount) = &found.unreadable {
-        return case.unreadable(amount);
+    if let Some(amount) = &findings.unreadable {
+        return builder.unreadable(amount);
     }
-    match found.spare {
-        _ if stripes.silent == stripes.members => unknown("no machine answers", case.bring_back()),
-        _ if !found.hiding.is_empty() => unknown(
-            &format!("some data may lie only on machines that do not answer: {}", case.names(&found.hiding)),
-            case.advise(
+    match findings.spare {
+        _ if stripes.silent == stripes.members => unknown("no machine answers", builder.bring_back()),
+        _ if !findings.hiding.is_empty() => unknown(
+            &format!("some data may lie only on machines that do not answer: {}", builder.names(&findings.hiding)),
+            builder.advise(
                 "Bring them back. If they are gone for good, run 'potluck node lost', and 'potluck check' for each \
                  vault.",
                 "Ask their owners to switch them on. If a machine is gone for good, the founder retires it under Club.",
             ),
         ),
-        Some(..0) => {
-            unknown("so many machines have just gone or restarted that some data may be unreadable", case.bring_back())
-        }
-        // "Not known yet" would end with code 0, and so be better than Careful.
-        Some(0) if found.is_counting => unknown(
-            "machines have just found each other, and some data may be unreadable",
-            case.advise("Ask again in a moment.", "This page asks again in a moment."),
+        Some(..0) => unknown(
+            "so many machines have just gone or restarted that some data may be unreadable",
+            builder.bring_back(),
         ),
-        Some(0) => case.thin(0),
-        _ if found.is_counting => {
-            let advice = case.advise("Ask again in a moment.", "This page asks again in a moment.");
+        // "Not known yet" exits with code 0, which would look better than the Careful that is already certain.
+        Some(0) if findings.is_counting => unknown(
+            "machines have just found each other, and some data may be unreadable",
+            builder.advise("Ask again in a moment.", "This page asks again in a moment."),
+        ),
+        Some(0) => builder.at_risk(0),
+        _ if findings.is_counting => {
+            let advice = builder.advise("Ask again in a moment.", "This page asks again in a moment.");
             Wording::pending("the machines are still counting what they hold", advice)
         }
-        Some(1) if cluster.is_thin(found) => case.thin(1),
-        spare if case.is_shut() => careful(&case.shut(), case.how_to_open(), spare),
+        Some(1) if cluster.is_thin(findings) => builder.at_risk(1),
+        spare if builder.has_no_entry_point() => {
+            careful(&builder.describe_no_entry_point(), builder.advise_opening_port(), spare)
+        }
         spare if !cluster.majority => {
-            careful(&format!("{}, so backups may fail", case.minority()), case.bring_back(), spare)
+            careful(&format!("{}, so backups may fail", builder.minority()), builder.bring_back(), spare)
         }
-        _ if stripes.malformed > 0 => careful("some data cannot be repaired", case.remedy(Reason::Malformed), None),
-        spare if !found.without_quorum.is_empty() => {
-            careful(&format!("{}. What is stored can still be read", case.no_backups()), case.bring_back(), spare)
+        _ if stripes.malformed > 0 => careful("some data cannot be repaired", builder.remedy(Reason::Malformed), None),
+        spare if !findings.without_quorum.is_empty() => {
+            careful(&format!("{}. What is stored can still be read", builder.no_backups()), builder.bring_back(), spare)
         }
-        Some(spare) => case.safe(spare),
+        Some(spare) => builder.safe(spare),
         None => Wording::new(Answer::Yes, "Nothing is stored yet.".into(), None, None),
     }
 }
 
-impl Case<'_> {
+impl SentenceBuilder<'_> {
+    /// Picks the version of some advice that suits the reader.
     fn advise(&self, at_terminal: &str, on_page: &str) -> Advice {
         Advice { text: if self.reader.is_on_page() { on_page } else { at_terminal }.into(), cure: None }
     }
@@ -113,10 +123,11 @@ impl Case<'_> {
         self.advise(BRING_BACK, SWITCH_ON)
     }
 
+    /// Returns the No for data that cannot be read.
     fn unreadable(&self, amount: &Amount) -> Wording {
-        let found = self.found;
-        let needed = self.found.needed as usize;
-        let awaited = &found.awaited;
+        let findings = self.findings;
+        let needed = self.findings.needed as usize;
+        let awaited = &findings.awaited;
         let names = self.names(awaited);
         let verb = if needed == 1 { "is" } else { "are" };
         let bring = self.advise("Bring machines back. 'potluck check' names the files.", SWITCH_ON);
@@ -129,41 +140,43 @@ impl Case<'_> {
         } else if awaited.len() == needed {
             (format!(" until {names} {verb} back"), bring)
         } else {
-            (format!(" until at least {} of these machines {verb} back: {names}", number(needed)), bring)
+            (format!(" until at least {} of these machines {verb} back: {names}", spell_number(needed)), bring)
         };
         let reason = format!("{} cannot be read{until}.{}{}", self.amount(amount), self.owners(amount), self.caveat());
         Wording::new(Answer::No, reason, Some(advice), Some(0))
     }
 
-    fn thin(&self, spare: i64) -> Wording {
-        let amount = self.amount(&self.found.weakest);
-        // A machine that is away may still have the rest.
-        let fate = if self.cluster.away.is_empty() { "may be lost" } else { "cannot be read" };
+    /// Returns the Careful for data that tolerates only `spare` more failures.
+    fn at_risk(&self, spare: i64) -> Wording {
+        let amount = self.amount(&self.findings.weakest);
+        // A node that is away may still have the other shards.
+        let outcome = if self.cluster.away.is_empty() { "may be lost" } else { "cannot be read" };
         let risk = match spare {
             0 if self.reader.is_on_page() && self.cluster.away.is_empty() => {
-                format!("if one machine fails, {amount} {fate}")
+                format!("if one machine fails, {amount} {outcome}")
             }
-            0 => format!("if one more machine fails, {amount} {fate}"),
-            _ if self.reader.is_on_page() => format!("if two more machines fail, {amount} {fate}"),
-            _ => format!("one more machine may fail, after that {amount} {fate}"),
+            0 => format!("if one more machine fails, {amount} {outcome}"),
+            _ if self.reader.is_on_page() => format!("if two more machines fail, {amount} {outcome}"),
+            _ => format!("one more machine may fail, after that {amount} {outcome}"),
         };
         let away = self.away().map(|away| format!(" {away}.")).unwrap_or_default();
-        let also = if self.is_shut() {
-            format!(" Also, {SHUT}.")
-        } else if self.cluster.majority && !self.found.without_quorum.is_empty() {
+        let also = if self.has_no_entry_point() {
+            format!(" Also, {NO_ENTRY_POINT}.")
+        } else if self.cluster.majority && !self.findings.without_quorum.is_empty() {
             format!(" Also, {}.", self.no_backups())
         } else {
             String::new()
         };
-        let reason = format!("{risk}.{}{away}{also}{}", self.owners(&self.found.weakest), self.caveat());
-        Wording::new(Answer::Careful, reason, Some(self.how_to_thicken()), Some(spare))
+        let reason = format!("{risk}.{}{away}{also}{}", self.owners(&self.findings.weakest), self.caveat());
+        Wording::new(Answer::Careful, reason, Some(self.advise_more_redundancy()), Some(spare))
     }
 
-    fn how_to_thicken(&self) -> Advice {
+    /// Returns the advice on how to get more redundancy.
+    fn advise_more_redundancy(&self) -> Advice {
         const SPREADS: &str =
             "Potluck adds spare copies by itself. If this stays for a day, the club needs another machine.";
         match (self.cluster.stuck, self.repair()) {
-            _ if self.is_shut() => self.how_to_open(),
+            _ if self.has_no_entry_point() => self.advise_opening_port(),
             (Some(reason), _) => self.remedy(reason),
             (None, Some(repair)) => Advice { text: format!("Keep the machines on while {repair}."), cure: None },
             (None, None) if !self.cluster.away.is_empty() => self.bring_back(),
@@ -176,7 +189,7 @@ impl Case<'_> {
                      recode --prune' spreads the older data.",
                     "One machine cannot keep a spare copy. Invite a friend.",
                 )
-                .by(Cure::Invite),
+                .with_remedy(Cure::Invite),
             (None, None) if self.reader.owns => {
                 self.advise("Run 'potluck vault recode --prune'. If that changes nothing, add machines first.", SPREADS)
             }
@@ -187,22 +200,23 @@ impl Case<'_> {
         }
     }
 
+    /// Returns the Yes for data that tolerates `spare` more failures.
     fn safe(&self, spare: i64) -> Wording {
         let repair = match (self.cluster.stuck, self.repair()) {
-            // All machines have a shard: one has left a stripe that was as wide as the cluster.
+            // Every node has a shard already: a node has left, and the stripe was as wide as the cluster.
             (Some(Reason::TooFewNodes), _) if self.cluster.away.is_empty() => None,
             (Some(_), _) => Some("but repair cannot go on".into()),
             (None, Some(repair)) if self.reader.is_on_page() => Some(repair),
             (None, repair) => repair.map(|repair| format!("and {repair}")),
         };
         let margin = match self.away() {
-            Some(away) => format!("{away}; {} more may fail.", number(spare as usize)),
+            Some(away) => format!("{away}; {} more may fail.", spell_number(spare as usize)),
             None if self.reader.is_on_page() => {
-                format!("Your backups survive the loss of {}.", counted(spare as usize, "machine"))
+                format!("Your backups survive the loss of {}.", spell_count(spare as usize, "machine"))
             }
-            None => format!("Any {} may fail.", counted(spare as usize, "machine")),
+            None => format!("Any {} may fail.", spell_count(spare as usize, "machine")),
         };
-        let advice = self.cluster.stuck.map(|reason| self.remedy(reason)).or_else(|| self.one_entrance());
+        let advice = self.cluster.stuck.map(|reason| self.remedy(reason)).or_else(|| self.warn_of_single_entry_point());
         let wording = Wording::new(Answer::Yes, margin + &self.zones(), advice, Some(spare));
         match repair {
             Some(repair) => wording.qualified(&repair),
@@ -210,7 +224,7 @@ impl Case<'_> {
         }
     }
 
-    /// What helps repair. While every machine is up, none can be brought back.
+    /// Returns the advice for a reason that blocks repair. If all nodes are up, it never says to bring one back.
     fn remedy(&self, reason: Reason) -> Advice {
         let are_all_up = self.cluster.away.is_empty();
         match reason {
@@ -223,14 +237,14 @@ impl Case<'_> {
                     "To replace the spare copies of a machine that has gone, add one.",
                     "The club needs one more machine, to replace the spare copies of one that has gone.",
                 )
-                .by(Cure::Invite),
+                .with_remedy(Cure::Invite),
             Reason::CutOff if are_all_up => self.advise(
                 "Some machines miss each other: check the network.",
                 "Some machines cannot reach each other. Under Club, each member can test the own machine.",
             ),
             Reason::Full => self
                 .advise("Repair needs room: ask for more space.", "Repair needs room, so members must give more space.")
-                .by(Cure::GiveSpace),
+                .with_remedy(Cure::GiveSpace),
             Reason::Quota => self.advise(
                 "A quota stops repair on older machines: update them, or raise it ('potluck node quota').",
                 "Some machines run an old Potluck, which stops the repair. Ask their owners to upgrade.",
@@ -240,7 +254,7 @@ impl Case<'_> {
                     "Repair needs more machines: bring some back, or add some.",
                     "Repair needs more machines. Have some switched on, or have a friend invited.",
                 )
-                .by(Cure::Invite),
+                .with_remedy(Cure::Invite),
             Reason::Malformed => self.advise(
                 "A faulty program stored some data: back up the files again that 'potluck check' names.",
                 "A faulty program has stored that data. Upgrade Potluck on your computers, and back up again.",
@@ -253,51 +267,54 @@ impl Case<'_> {
         }
     }
 
-    /// A sentence about the zones that must not fail as a whole, if there are any.
+    /// Returns a sentence about the zones whose failure would make data unreadable, if there are any.
     fn zones(&self) -> String {
-        let zones = self.found.vital.iter().map(|zone| match self.reader.place {
+        let zones = self.findings.vital.iter().map(|zone| match self.reader.place {
             ReadingPlace::Dashboard if is_one_word(zone) => zone.to_string(),
             _ => format!("'{}'", zone.escape_debug()),
         });
-        let which = match self.found.vital.len() {
+        let which = match self.findings.vital.len() {
             0 => return String::new(),
             1 if self.reader.is_on_page() => "the home",
             _ if self.reader.is_on_page() => "one of the homes",
             1 => "the zone",
             _ => "one of the zones",
         };
-        format!(" But if all machines of {which} {} fail together, some data cannot be read.", list(zones.collect()))
+        format!(
+            " But if all machines of {which} {} fail together, some data cannot be read.",
+            join_names(zones.collect())
+        )
     }
 
-    /// Which machines must return before every vault has a quorum of its head replicas again.
+    /// Says which nodes must return before every vault has a quorum of its head replicas again.
     fn no_backups(&self) -> String {
-        let quorums = &self.found.without_quorum;
+        let quorums = &self.findings.without_quorum;
         let lacking = quorums.values().map(|quorum| quorum.needed - quorum.up).max().unwrap_or(0);
         let away: BTreeSet<NodeId> = quorums.values().flat_map(|quorum| quorum.away.iter().copied()).collect();
         // In a small cluster, all vaults have the same replicas.
         let whose = if self.reader.owns || self.cluster.members.len() <= HEAD_REPLICAS_LIMIT {
             String::new()
         } else {
-            format!(" of {}", counted(quorums.len(), if self.reader.is_on_page() { "member" } else { "vault" }))
+            format!(" of {}", spell_count(quorums.len(), if self.reader.is_on_page() { "member" } else { "vault" }))
         };
         let verb = if lacking == 1 { "is" } else { "are" };
         let names = self.names(&away);
         format!(
             "no backup{whose} can be saved until at least {} of these machines {verb} back: {names}",
-            number(lacking)
+            spell_number(lacking)
         )
     }
 
-    fn is_shut(&self) -> bool {
+    fn has_no_entry_point(&self) -> bool {
         matches!(self.cluster.entrances, Entrances::Shut(_))
     }
 
-    fn shut(&self) -> String {
+    fn describe_no_entry_point(&self) -> String {
         let away = self.away().map(|away| format!(". {away}")).unwrap_or_default();
-        format!("{SHUT}{away}")
+        format!("{NO_ENTRY_POINT}{away}")
     }
 
-    fn how_to_open(&self) -> Advice {
+    fn advise_opening_port(&self) -> Advice {
         let advice = match &self.cluster.entrances {
             Entrances::Shut(absent) if !absent.is_empty() => {
                 let names = self.names(absent);
@@ -311,11 +328,11 @@ impl Case<'_> {
                 "Let your friends reach one of the machines.",
             ),
         };
-        advice.by(Cure::OpenPort)
+        advice.with_remedy(Cure::OpenPort)
     }
 
-    /// A warning if one machine's failure would keep everybody out.
-    fn one_entrance(&self) -> Option<Advice> {
+    /// Returns a warning if only one node is publicly reachable.
+    fn warn_of_single_entry_point(&self) -> Option<Advice> {
         let Entrances::One(node) = self.cluster.entrances else { return None };
         let name = self.names([&node]);
         Some(self.advise(
@@ -330,6 +347,7 @@ impl Case<'_> {
         ))
     }
 
+    /// Describes the running repair, if there is one.
     fn repair(&self) -> Option<String> {
         let replaced = &self.cluster.replaced;
         let what = match replaced.len() {
@@ -338,21 +356,22 @@ impl Case<'_> {
             _ => format!("was on the disks of {}", self.names(replaced)),
         };
         let left_ms = self.stripes.repairing_ms;
-        (left_ms > 0).then(|| format!("repair puts back what {what}: {} left", time(left_ms)))
+        (left_ms > 0).then(|| format!("repair puts back what {what}: {} left", format_duration(left_ms)))
     }
 
+    /// Names the absent nodes, if there are any.
     fn away(&self) -> Option<String> {
         match self.cluster.away.len() {
             0 => None,
             1 => Some(format!("The machine {} is away", self.names(&self.cluster.away))),
-            2..=NAMED => Some(format!("The machines {} are away", self.names(&self.cluster.away))),
+            2..=MAX_NAMED_NODES => Some(format!("The machines {} are away", self.names(&self.cluster.away))),
             away => Some(format!("{away} of {} machines are away", self.stripes.members)),
         }
     }
 
-    /// A sentence about what cannot be seen from here, if anything.
+    /// Returns a sentence about the limits of this view of the cluster, if there are any.
     fn caveat(&self) -> String {
-        match (self.cluster.majority, self.found.hiding.is_empty()) {
+        match (self.cluster.majority, self.findings.hiding.is_empty()) {
             (true, true) => String::new(),
             (false, true) => format!(" From here, {}.", self.minority()),
             (_, false) => format!(" From here, {}, and more data may be affected.", self.minority()),
@@ -367,17 +386,17 @@ impl Case<'_> {
     fn amount(&self, amount: &Amount) -> String {
         let bytes = match amount.bytes {
             0 => "some data".into(),
-            bytes if self.found.is_understated => format!("about {} or more", rough(bytes)),
+            bytes if self.findings.is_understated => format!("about {} or more", rough(bytes)),
             bytes => rough(bytes),
         };
         match amount.vaults.len() {
             _ if self.reader.is_on_page() => bytes,
             0 => bytes,
-            vaults => format!("{bytes} of {}", counted(vaults, "vault")),
+            vaults => format!("{bytes} of {}", spell_count(vaults, "vault")),
         }
     }
 
-    /// A sentence about whose data this is, if there is more than one vault.
+    /// Returns a sentence about whose data this is, if there is more than one vault.
     fn owners(&self, amount: &Amount) -> String {
         let table = self.cluster.table;
         let owner = |vault: &VaultId| match table.owner_name(vault) {
@@ -389,27 +408,29 @@ impl Case<'_> {
         if self.reader.owns || owners.is_empty() || table.vaults().count() == 1 {
             return String::new();
         }
-        format!(" It belongs to {}.", list(owners.into_iter().collect()))
+        format!(" It belongs to {}.", join_names(owners.into_iter().collect()))
     }
 
-    /// A sentence about the age of the last complete count, unless that is recent or there was none.
+    /// Returns a sentence about the age of the last complete count, unless that is recent or there was none.
     fn last_count(&self) -> String {
         let age = self.cluster.complete_age_ms.filter(|ms| *ms >= 60_000);
-        age.map(|ms| format!(" The last complete count was {} ago.", time(ms))).unwrap_or_default()
+        age.map(|ms| format!(" The last complete count was {} ago.", format_duration(ms))).unwrap_or_default()
     }
 
     fn names<'a>(&self, nodes: impl IntoIterator<Item = &'a NodeId>) -> String {
         let table = self.cluster.table;
         let labels = match self.reader.place {
-            ReadingPlace::MemberPage => return list(nodes.into_iter().map(|node| table.plain_label(node)).collect()),
+            ReadingPlace::MemberPage => {
+                return join_names(nodes.into_iter().map(|node| table.plain_label(node)).collect());
+            }
             ReadingPlace::Dashboard => &table.word_labels(),
             ReadingPlace::Terminal => &self.cluster.labels,
         };
-        list(nodes.into_iter().map(|node| labels.get(node).cloned().unwrap_or_else(|| node.short())).collect())
+        join_names(nodes.into_iter().map(|node| labels.get(node).cloned().unwrap_or_else(|| node.short())).collect())
     }
 }
 
-fn time(ms: u64) -> String {
+fn format_duration(ms: u64) -> String {
     match ms.div_ceil(60_000) {
         minutes @ ..120 => many(minutes, "minute", "minutes"),
         minutes @ 120..2880 => format!("{} hours", minutes.div_ceil(60)),
@@ -417,20 +438,24 @@ fn time(ms: u64) -> String {
     }
 }
 
-fn list(mut names: Vec<String>) -> String {
+/// Joins names as in "A, B and C", and replaces those beyond the limit by their number.
+fn join_names(mut names: Vec<String>) -> String {
     let count = names.len();
     names.sort();
-    names.truncate(NAMED);
-    names.extend((count > NAMED).then(|| format!("{} more", count - NAMED)));
+    names.truncate(MAX_NAMED_NODES);
+    if count > MAX_NAMED_NODES {
+        names.push(format!("{} more", count - MAX_NAMED_NODES));
+    }
     let last = names.pop().unwrap_or_default();
     if names.is_empty() { last } else { format!("{} and {last}", names.join(", ")) }
 }
 
-fn number(count: usize) -> String {
+/// Spells out a number below ten.
+fn spell_number(count: usize) -> String {
     let words = ["no", "one", "two", "three", "four", "five", "six", "seven", "eight", "nine"];
     words.get(count).map_or_else(|| count.to_string(), |word| (*word).into())
 }
 
-fn counted(count: usize, thing: &str) -> String {
-    format!("{} {thing}{}", number(count), if count == 1 { "" } else { "s" })
+fn spell_count(count: usize, thing: &str) -> String {
+    format!("{} {thing}{}", spell_number(count), if count == 1 { "" } else { "s" })
 }

@@ -23,14 +23,14 @@ struct Tally {
     cutting_joins: u32,
     deepest_cut: f64,
     /// Looks at clusters of four or more, and those that found fewer than two losses.
-    looks: u32,
-    weak_looks: u32,
+    samples: u32,
+    weak_samples: u32,
     /// The parts of their files that members have stored again.
     recodes: f64,
 }
 
 struct History<'a> {
-    club: Club,
+    model: Club,
     /// Each member's bytes of files, by their scheme.
     files: BTreeMap<String, Vec<(Scheme, f64)>>,
     fill: f64,
@@ -41,43 +41,43 @@ struct History<'a> {
 impl History<'_> {
     /// The members with a machine, each with its share.
     fn shares(&self) -> BTreeMap<String, f64> {
-        let zones = self.club.ring().map(|(disk, _)| &disk.machine.zone);
-        zones.map(|zone| (zone.clone(), self.club.whole_share(zone))).collect()
+        let zones = self.model.ring().map(|(disk, _)| &disk.machine.zone);
+        zones.map(|zone| (zone.clone(), self.model.whole_share(zone))).collect()
     }
 
     fn taken(&self, member: &str) -> f64 {
-        let machines = self.club.machines.len();
+        let machines = self.model.machines.len();
         let shards = |(scheme, bytes): &(Scheme, f64)| bytes * scheme.n().min(machines) as f64 / scheme.k() as f64;
         self.files.get(member).into_iter().flatten().map(shards).sum()
     }
 
-    fn keep_books(&mut self) {
+    fn update_usage(&mut self) {
         let taken = BTreeMap::from_iter(self.shares().into_keys().map(|name| (name.clone(), self.taken(&name))));
-        for member in &mut self.club.members {
+        for member in &mut self.model.members {
             member.account.taken_bytes = taken.get(member.zone.as_ref().unwrap()).copied().unwrap_or(0.0) as u64;
         }
-        let disks = self.club.disks();
+        let disks = self.model.disks();
         let part = taken.values().sum::<f64>() / disks.room() as f64;
-        for (node, machine) in &mut self.club.machines {
+        for (node, machine) in &mut self.model.machines {
             machine.held = (part * disks.usable(node) as f64) as u64;
         }
     }
 
     fn fill_shares(&mut self) {
-        let scheme = self.club.scheme();
+        let scheme = self.model.scheme();
         for (member, share) in self.shares() {
             let more = (self.fill * share - self.taken(&member)) / overhead(scheme);
             self.files.entry(member).or_default().extend((more > 1.0).then_some((scheme, more)));
         }
-        self.keep_books();
+        self.update_usage();
     }
 
     /// Makes the changes. Then the members recode what is worth it, and fits.
     fn change(&mut self, changes: &[Change]) {
-        let old = self.club.scheme();
-        self.club.apply(changes);
-        let new = self.club.scheme();
-        let machines = self.club.machines.len();
+        let old = self.model.scheme();
+        self.model.apply(changes);
+        let new = self.model.scheme();
+        let machines = self.model.machines.len();
         assert!(new.m() >= losses_survived(old, machines) && new.n() <= machines, "seed {}", self.seed);
         for (member, share) in self.shares() {
             let mut taken = self.taken(&member);
@@ -93,16 +93,16 @@ impl History<'_> {
                 }
             }
         }
-        self.keep_books();
+        self.update_usage();
     }
 
     /// Makes changes that must harm nobody. Returns the deepest cut of a member's room.
     fn change_harmlessly(&mut self, changes: &[Change]) -> f64 {
-        let old = self.club.scheme();
+        let old = self.model.scheme();
         let mut before = self.shares();
         before.retain(|member, share| self.taken(member) < *share);
         self.change(changes);
-        let new = self.club.scheme();
+        let new = self.model.scheme();
         let after = self.shares();
         assert!(new.m() >= old.m(), "seed {}: {old} has become {new}", self.seed);
         assert!(before.keys().all(|member| self.taken(member) < after[member]), "seed {}: a backup stops", self.seed);
@@ -119,7 +119,7 @@ impl History<'_> {
     }
 
     fn some_machine(&self, rng: &mut StdRng) -> Disk {
-        Vec::from_iter(self.club.ring().map(|(disk, _)| disk)).choose(rng).copied().unwrap().clone()
+        Vec::from_iter(self.model.ring().map(|(disk, _)| disk)).choose(rng).copied().unwrap().clone()
     }
 
     /// A holiday changes no table. After months the machine is lost, and it is back, or replaced by an equal one.
@@ -131,15 +131,15 @@ impl History<'_> {
             0 | 1 => _ = self.change_harmlessly(&[]),
             2 => _ = self.change_harmlessly(&[back, Change::Leave(node)]),
             _ => {
-                let old = self.club.scheme();
+                let old = self.model.scheme();
                 self.change(&[Change::Leave(node)]);
                 self.change(&[back]);
-                assert!(self.club.scheme().m() >= old.m(), "seed {}: {old} has not returned", self.seed);
+                assert!(self.model.scheme().m() >= old.m(), "seed {}: {old} has not returned", self.seed);
             }
         }
-        if self.club.machines.len() >= 4 {
-            self.tally.looks += 1;
-            self.tally.weak_looks += u32::from(self.club.scheme().m() < 2);
+        if self.model.machines.len() >= 4 {
+            self.tally.samples += 1;
+            self.tally.weak_samples += u32::from(self.model.scheme().m() < 2);
         }
     }
 }
@@ -147,27 +147,27 @@ impl History<'_> {
 #[test]
 #[ignore = "slow"]
 fn in_ten_thousand_histories_clubs_get_two_losses_and_no_join_stops_a_backup() {
-    let pair = SignedClub::of(&[1000, 1000]).club();
+    let pair = VotingCluster::of(&[1000, 1000]).model();
     let mut tally = Tally::default();
     for seed in 0..HISTORIES {
         let mut rng = StdRng::seed_from_u64(seed);
         let (smallest, spread) = SIZES[seed as usize % 3];
         let sizes: [u64; 8] = std::array::from_fn(|_| (smallest * GB as f64 * spread.powf(rng.random())) as u64);
         let fill = FILLS[seed as usize / 3 % 3];
-        let mut history = History { club: pair.clone(), files: BTreeMap::new(), fill, seed, tally: &mut tally };
+        let mut history = History { model: pair.clone(), files: BTreeMap::new(), fill, seed, tally: &mut tally };
         history.change(&[0, 1].map(|number| Change::Resize { node: node(number), capacity: sizes[number] }));
         for (number, capacity) in sizes.into_iter().enumerate().skip(2) {
             history.join(number.to_string(), capacity);
             history.mishap(&mut rng);
         }
-        while history.club.machines.len() > 3 {
+        while history.model.machines.len() > 3 {
             history.fill_shares();
             let gone = history.some_machine(&mut rng).node;
             history.change(&[Change::Leave(gone)]);
             history.mishap(&mut rng);
         }
     }
-    let weak = f64::from(tally.weak_looks) / f64::from(tally.looks);
+    let weak = f64::from(tally.weak_samples) / f64::from(tally.samples);
     let cutting = f64::from(tally.cutting_joins) / f64::from(tally.joins);
     let recodes = tally.recodes / (8 * HISTORIES) as f64;
     println!(

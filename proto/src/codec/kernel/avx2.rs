@@ -1,4 +1,4 @@
-//! AVX2: shuffles look up the products of 32 nibbles at once.
+//! The GF(2^8) multiplication kernel for AVX2. Byte shuffles look up the products of 32 nibbles at once.
 #![expect(unsafe_code, reason = "vector instructions")]
 
 use std::arch::x86_64::{

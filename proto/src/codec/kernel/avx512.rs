@@ -1,4 +1,4 @@
-//! GFNI with AVX-512: one instruction multiplies 64 bytes.
+//! The GF(2^8) multiplication kernel for GFNI with AVX-512. One instruction multiplies 64 bytes.
 #![expect(unsafe_code, reason = "vector instructions")]
 
 use std::arch::x86_64::{

@@ -1,4 +1,4 @@
-//! The loop around the vector instructions: all inputs into several outputs at a time, block by block.
+//! The matrix multiplication loop that all SIMD kernels share. It computes several output shards at a time, by blocks.
 //!
 //! A few vectors of several outputs stay in registers while the inputs stream by. Each input is thus loaded once for
 //! several outputs, and each output is stored once. A block's outputs are all computed while its inputs are in the
@@ -29,7 +29,9 @@ pub(super) trait Vectors: Copy {
     fn load(self, bytes: &[u8]) -> Self::Vector;
     /// Overwrites the first [`Self::LEN`] bytes, which must exist.
     fn store(self, vector: Self::Vector, bytes: &mut [u8]);
+    /// Prepares a vector for multiplication, for example by splitting its bytes into nibbles.
     fn parts(self, vector: Self::Vector) -> Self::Parts;
+    /// Loads the table or the bit matrix of a coefficient.
     fn factor(self, coefficient: u8) -> Self::Factor;
     /// Adds a product to `sum`.
     fn add_product(self, sum: Self::Vector, factor: Self::Factor, parts: Self::Parts) -> Self::Vector;
@@ -84,31 +86,31 @@ fn blocks<V: Vectors, const OUTPUTS: usize, const LANES: usize, const FEW: usize
     while start < len {
         let mut rest = &mut outputs[..];
         for group in &rows.groups {
-            let (now, behind) = rest.split_at_mut(group.outputs);
-            let job = Job { inputs, start, end: end.min(len) };
+            let (now, later) = rest.split_at_mut(group.outputs);
+            let block = InputBlock { inputs, start, end: end.min(len) };
             match group.outputs {
-                1 => job.group::<V, 1, LANES>(vectors, group, now),
-                2 if OUTPUTS >= 2 => job.group::<V, 2, LANES>(vectors, group, now),
-                3 if OUTPUTS >= 3 => job.group::<V, 3, LANES>(vectors, group, now),
-                4 if OUTPUTS >= 4 => job.group::<V, 4, LANES>(vectors, group, now),
-                5 if OUTPUTS >= 5 => job.group::<V, 5, FEW>(vectors, group, now),
-                6 if OUTPUTS >= 6 => job.group::<V, 6, FEW>(vectors, group, now),
+                1 => block.group::<V, 1, LANES>(vectors, group, now),
+                2 if OUTPUTS >= 2 => block.group::<V, 2, LANES>(vectors, group, now),
+                3 if OUTPUTS >= 3 => block.group::<V, 3, LANES>(vectors, group, now),
+                4 if OUTPUTS >= 4 => block.group::<V, 4, LANES>(vectors, group, now),
+                5 if OUTPUTS >= 5 => block.group::<V, 5, FEW>(vectors, group, now),
+                6 if OUTPUTS >= 6 => block.group::<V, 6, FEW>(vectors, group, now),
                 _ => unreachable!("groups have at most {OUTPUTS} outputs"),
             }
-            rest = behind;
+            rest = later;
         }
         (start, end) = (end, end + BLOCK);
     }
 }
 
 /// A block of the inputs.
-struct Job<'a> {
+struct InputBlock<'a> {
     inputs: &'a [&'a [u8]],
     start: usize,
     end: usize,
 }
 
-impl Job<'_> {
+impl InputBlock<'_> {
     /// A step may cross the block's end. One that would cross the shard's end starts earlier and recomputes some bytes.
     #[inline(always)]
     fn group<V: Vectors, const OUTPUTS: usize, const LANES: usize>(
@@ -161,7 +163,7 @@ impl Job<'_> {
     }
 }
 
-/// Vectors of an input.
+/// Loads `LANES` vectors of an input from offset `at`, prepared for multiplication.
 #[inline(always)]
 fn load<V: Vectors, const LANES: usize>(vectors: V, input: &[u8], at: usize) -> [V::Parts; LANES] {
     let step = V::LEN * LANES;

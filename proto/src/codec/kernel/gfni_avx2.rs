@@ -1,4 +1,4 @@
-//! GFNI with AVX2: one instruction multiplies 32 bytes.
+//! The GF(2^8) multiplication kernel for GFNI with AVX2. One instruction multiplies 32 bytes.
 #![expect(unsafe_code, reason = "vector instructions")]
 
 use std::arch::x86_64::{

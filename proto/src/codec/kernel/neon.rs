@@ -1,4 +1,4 @@
-//! NEON: table instructions look up the products of 16 nibbles at once.
+//! The GF(2^8) multiplication kernel for NEON. Table instructions look up the products of 16 nibbles at once.
 #![expect(unsafe_code, reason = "vector instructions")]
 
 use std::arch::aarch64::{uint8x16_t, vandq_u8, vdupq_n_u8, veorq_u8, vld1q_u8, vqtbl1q_u8, vshrq_n_u8, vst1q_u8};

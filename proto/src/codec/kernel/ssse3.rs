@@ -1,4 +1,4 @@
-//! SSSE3: shuffles look up the products of 16 nibbles at once.
+//! The GF(2^8) multiplication kernel for SSSE3. Byte shuffles look up the products of 16 nibbles at once.
 #![expect(unsafe_code, reason = "vector instructions")]
 
 use std::arch::x86_64::{

@@ -1,0 +1,2 @@
+//! Where data goes: the consistent-hashing ring, the assignment of shards to nodes, the quorums of head replicas, and
+//! the choice of the fastest holders for a read.

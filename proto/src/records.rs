@@ -1,0 +1,3 @@
+//! The signed records that travel in the member table, besides certificates and the member records themselves.
+//!
+//! Each module has one record's layout and signature. The module `member` merges and interprets them.
