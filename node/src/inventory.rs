@@ -1,6 +1,6 @@
 //! The inventory: for each vault, the stripes whose put was acknowledged, and who holds their shards.
 //!
-//! README.md in this module's folder tells how it is kept. Nothing here uses the network: [`crate::counting`] feeds it.
+//! README.md in this module's folder tells how it is kept. Nothing here uses the network: [`self::sync`] feeds it.
 
 mod assurance;
 pub(crate) mod book;
@@ -12,6 +12,7 @@ pub(crate) mod report;
 mod saved;
 pub(crate) mod sources;
 pub(crate) mod stripes;
+pub(crate) mod sync;
 #[cfg(any(test, feature = "testing"))]
 pub(crate) mod testing;
 mod vault;
@@ -145,7 +146,7 @@ pub(crate) struct Inventory {
     book: std::sync::Mutex<Book>,
     folder: PathBuf,
     pub own: Own,
-    /// Each wakes one of the loops of [`crate::counting`].
+    /// Each wakes one of the loops of [`self::sync`].
     pub following_due: Notify,
     pub question_due: Notify,
     pub sharing_due: Notify,

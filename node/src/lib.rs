@@ -3,9 +3,10 @@
 //! [`node::Node`] puts the parts together; the binary and the client's `potluck node` are thin layers over it.
 
 pub mod admin;
+mod alerts;
 pub mod config;
+mod context;
 pub mod core;
-mod counting;
 pub mod identity;
 mod inventory;
 pub mod log;
@@ -20,8 +21,9 @@ pub mod policy;
 pub mod repair;
 pub mod rpc;
 pub mod simulate;
+pub mod storage;
 pub mod store;
-pub mod upkeep;
+mod throttle;
 pub mod vaults;
 
 #[cfg(feature = "testing")]

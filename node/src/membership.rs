@@ -3,6 +3,7 @@
 //! The table holds signed facts and merges without conflict. Which nodes are up is this node's own observation, from
 //! gossip confirmed by probes. Every change makes a new immutable [`View`]. No other module holds membership state.
 
+pub mod absence;
 pub mod clocks;
 pub(crate) mod dismissals;
 pub mod exchange;
@@ -12,9 +13,11 @@ pub mod import;
 pub mod invites;
 pub mod join;
 pub mod outside;
+pub(crate) mod own_record;
 pub(crate) mod pace;
 pub(crate) mod replacements;
 pub mod swim;
+pub(crate) mod vetting;
 
 use std::collections::BTreeMap;
 use std::io;

@@ -4,4 +4,5 @@ pub(crate) mod activity;
 pub mod http;
 pub mod overview;
 pub mod page;
+pub mod stale_backups;
 pub(crate) mod status;

@@ -2,7 +2,6 @@
 //!
 //! README.md in this module's folder tells how the parts work together.
 
-pub mod absence;
 pub mod audit;
 pub(crate) mod challenge;
 pub(crate) mod damaged;
@@ -12,3 +11,4 @@ pub(crate) mod poll;
 pub(crate) mod rebuild;
 mod retrial;
 pub mod survey;
+pub(crate) mod uploads;

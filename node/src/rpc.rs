@@ -1,7 +1,6 @@
 //! Serves calls: dispatches each one, checks the caller's rights, and records its cost.
 
 mod admission;
-mod last_backups;
 mod operator;
 mod quota;
 mod report;
@@ -22,12 +21,12 @@ use potluck_proto::wire::{self, Code, reply, request};
 use tokio::time::Instant;
 
 use crate::core::Core;
-use crate::counting::{self, share};
-use crate::inventory::Enrolled;
+use crate::inventory::sync::replicate;
+use crate::inventory::{Enrolled, sync};
 use crate::membership::exchange;
 use crate::metrics::label::{Call, Direction};
-use crate::upkeep::history;
-use crate::upkeep::sweeping::{check_named, follow_live_set};
+use crate::vaults::live_sets::task::{check_named, follow_live_set};
+use crate::vaults::{head_reads, last_backups};
 
 /// Answers calls for one node. The reference is weak because the node's own endpoint holds the service.
 pub struct NodeService(pub Weak<Core>);
@@ -130,7 +129,7 @@ async fn answer(
             if call.is_new && device_of(caller, Rights::ALL)?.is_none() {
                 return Err(wire::Error::new(Code::Forbidden, "only a vault's device can say that it is new"));
             }
-            reply::Kind::Heads(history::read_heads(core, &call).await?)
+            reply::Kind::Heads(head_reads::read_heads(core, &call).await?)
         }
         Kind::WriteHead(call) => {
             // Readers also write heads back to replicas that lack them. The head's signer needs the right to write.
@@ -140,11 +139,11 @@ async fn answer(
         Kind::Enroll(call) => {
             may_use_vault(caller, &call.vault, Rights::WRITE)?;
             check_stripes(core, caller, &call.stripes).await?;
-            reply::Kind::Enroll(share::answer(core, node_of(caller).ok(), call).await?)
+            reply::Kind::Enroll(replicate::answer(core, node_of(caller).ok(), call).await?)
         }
         Kind::Holdings(call) => {
             node_of(caller)?;
-            reply::Kind::Holdings(counting::answer::holdings(core, call).await?)
+            reply::Kind::Holdings(sync::serve::holdings(core, call).await?)
         }
         Kind::HoldingsChanged(call) => {
             core.inventory.ask(&node_of(caller)?);
@@ -191,8 +190,10 @@ async fn write_head(
     check_stripes(core, caller, &call.stripes).await?;
     let is_known = core.membership.view().table.vault(&vault).is_some();
     // The puts were acknowledged, whatever becomes of the head.
-    let (enrolled, reply) =
-        tokio::join!(share::enroll(core, vault, if is_known { stripes } else { Vec::new() }), core.heads.write(call));
+    let (enrolled, reply) = tokio::join!(
+        replicate::enroll(core, vault, if is_known { stripes } else { Vec::new() }),
+        core.heads.write(call)
+    );
     if is_known && !call.enrolls {
         core.inventory.note_unnamed();
     }
@@ -207,7 +208,7 @@ async fn exchange_heads(
 ) -> Result<wire::HeadsReply, wire::Error> {
     let reply = core.heads.exchange(caller, call).await?;
     if reply.heads.iter().any(|head| !call.heads.contains(head)) {
-        share::tell_ahead(core, caller, wire::id("vault", &call.vault)?).await;
+        replicate::tell_ahead(core, caller, wire::id("vault", &call.vault)?).await;
     }
     Ok(reply)
 }

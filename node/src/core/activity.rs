@@ -1,14 +1,12 @@
 //! What this node did and saw lately. Nothing is decided by any of it, so the loss of its file does no harm.
 
-pub(crate) mod history;
-
 use std::io;
 use std::path::Path;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use potluck_sys::durable;
 
-use self::history::History;
+use crate::monitoring::activity::history::History;
 use crate::store::segments::scrub::Cursor;
 
 /// The history's file in the data folder.

@@ -1,13 +1,11 @@
 //! How this node's port mappings stand.
 
-mod state;
-
 use std::net::SocketAddr;
 
 use potluck_proto::sync::Mutex;
 
-pub use self::state::{Failure, Protocol, State};
 use crate::config::Config;
+pub use crate::network::mapping::state::{Failure, Protocol, State};
 use crate::os::route::Family;
 
 /// The state of this node's port mappings.

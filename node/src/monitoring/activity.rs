@@ -4,4 +4,5 @@
 
 mod changes;
 pub(crate) mod follow;
+pub(crate) mod history;
 mod json;

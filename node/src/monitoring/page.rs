@@ -14,8 +14,8 @@ use potluck_proto::wire;
 use super::http::{Page, Report};
 use crate::core::Core;
 use crate::network::reach;
+use crate::storage::scrub;
 use crate::store::segments::recovery::Progress;
-use crate::upkeep;
 
 #[derive(Default)]
 pub(crate) struct NodePage {
@@ -56,7 +56,7 @@ impl Page for NodePage {
         metrics.members.set(gauge(status.members));
         metrics.members_up.set(gauge(status.members_up));
         metrics.clock_offset_seconds.set(status.clock_ahead_ms.map_or(0.0, |ahead_ms| ahead_ms as f64 / 1000.0));
-        upkeep::show(core, &status);
+        scrub::show(core, &status);
         metrics.text(core.uptime(), Duration::from_millis((core.clock)()))
     }
 

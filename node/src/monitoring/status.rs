@@ -12,15 +12,15 @@ use potluck_proto::wire;
 use tokio::time::Instant;
 
 use crate::core::{Core, SOFTWARE};
-use crate::counting;
 use crate::inventory::report::as_released;
+use crate::inventory::sync;
 use crate::membership::View;
 use crate::metrics::label::AuditResult;
 use crate::network::reach;
 use crate::policy::counts::Counts;
 use crate::policy::progress::Progress;
 use crate::policy::scores::Trust;
-use crate::upkeep::scrubbing;
+use crate::storage::scrub::schedule;
 
 /// Most absent members that a status names.
 const ABSENCES_LIMIT: usize = 64;
@@ -55,9 +55,9 @@ impl Core {
         let (for_count, for_pass) =
             if is_node { (NODE_WAIT, NODE_WAIT) } else { (COMMAND_COUNT_WAIT, COMMAND_PASS_WAIT) };
         let began = Instant::now();
-        let _ = join(counting::renew(self, for_count), tokio::time::timeout(for_pass, pass)).await;
+        let _ = join(sync::renew(self, for_count), tokio::time::timeout(for_pass, pass)).await;
         // A commit may have come while the pass ran.
-        counting::settle(self, for_count.saturating_sub(began.elapsed())).await;
+        sync::settle(self, for_count.saturating_sub(began.elapsed())).await;
         let mut status = wire::StatusReply { books: self.books(), last_backups, ..self.status() };
         if call.brief {
             status.up.clear();
@@ -131,7 +131,7 @@ impl Core {
             None => (Counts { unknown: usage.shards, ..Counts::default() }, u64::MAX, true),
         };
         let progress = self.repair.progress.borrow().clone();
-        let count = counting::count(self, &view);
+        let count = sync::count(self, &view);
         let (mut margin, roll_call) = as_released(&count, &view);
         let repair_rate = self.repair.speed.lock().rate(&self.config);
         let repair_bytes = progress.as_ref().map_or(0, |progress| progress.repair_bytes);
@@ -182,7 +182,7 @@ impl Core {
             up: view.up_on_wire(),
             repair_left_ms: repair_bytes * 1000 / repair_rate,
             repair_rate,
-            scrub_ms: scrubbing::period(&self.config, stats.bytes).as_millis() as u64,
+            scrub_ms: schedule::period(&self.config, stats.bytes).as_millis() as u64,
             suspect: self.doubted(Trust::Suspect),
             excluded: self.doubted(Trust::Excluded),
             clock_ahead_ms: self.membership.clocks.ahead_ms(self.membership.now()),

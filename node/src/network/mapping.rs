@@ -7,6 +7,7 @@ mod lease;
 mod pcp;
 pub(crate) mod renew;
 mod request;
+pub(crate) mod state;
 mod upnp;
 
 #[cfg(feature = "testing")]

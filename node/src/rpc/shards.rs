@@ -17,10 +17,11 @@ use super::{device_of, quota};
 use crate::core::Core;
 use crate::metrics::label::FoundBy;
 use crate::policy::census::live_indices;
+use crate::storage::trash;
 use crate::store::segments::format::shard_extent;
 use crate::store::{Check, Held, ShardKey, ShardRead, ShardState, StoreError, VaultTag};
-use crate::upkeep::{sweeping, trash};
 use crate::vaults::live_sets::followed::Fate;
+use crate::vaults::live_sets::task;
 
 /// A shard with so many bytes belongs to an upload that takes the line for a while.
 const LARGE_SHARD: usize = 512 << 10;
@@ -85,7 +86,7 @@ pub(super) async fn put(
     if let Some(vault) = writer {
         core.serves_client();
         let born = StripeHeader::born_of(&call.header).unwrap_or(0);
-        sweeping::check_named(core, vault, born.max(call.live_set)).await?;
+        task::check_named(core, vault, born.max(call.live_set)).await?;
     }
     let known = match &caller.role {
         // No quota binds repair, but other nodes must confirm that this is a repair.
@@ -349,7 +350,7 @@ async fn holdings(
     }
     let stripes = call.stripes.iter().map(|id| wire::id("stripe", id)).collect::<Result<Vec<StripeId>, _>>()?;
     if let (Some(vault), Some(live_set)) = (asks, call.hold) {
-        sweeping::check_named(core, vault, live_set).await?;
+        task::check_named(core, vault, live_set).await?;
     }
     work(core, move |core| {
         let view = core.membership.view();

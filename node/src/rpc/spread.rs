@@ -2,6 +2,8 @@
 //!
 //! Nobody has to trust this. Each holder checks its shard against the device's header, and the device asks for proofs.
 
+pub(crate) mod budget;
+
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;

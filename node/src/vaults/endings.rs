@@ -4,6 +4,8 @@
 //! up, the shards are repaired and served as usual. Then they go to the trash, as if the vault had pruned everything. A
 //! newer statement cancels the ending: the count is dropped, and the shards still in the trash are revived.
 
+pub(crate) mod task;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};

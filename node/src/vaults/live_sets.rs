@@ -9,6 +9,7 @@ pub(crate) mod claims;
 pub(crate) mod followed;
 #[cfg(test)]
 mod model;
+pub(crate) mod task;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;

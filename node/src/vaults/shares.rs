@@ -1,7 +1,9 @@
 //! This node's part in the members' shares. `history` makes its figures change slowly, and
-//! [`crate::upkeep::shares`] asks the other nodes while devices store here. The quotas then enforce the result.
+//! [`self::task`] asks the other nodes while devices store here. The quotas then enforce the result.
 
 pub(crate) mod history;
+pub(crate) mod task;
+pub(crate) mod usage_report;
 
 use std::collections::BTreeMap;
 use std::io;

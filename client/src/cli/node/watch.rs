@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use clap::Args;
-use potluck_node::upkeep::silence::{WATCHES, Watch, read};
+use potluck_node::monitoring::stale_backups::{WATCHES, Watch, read};
 use potluck_notify::TargetFlags;
 use potluck_proto::human::Span;
 use potluck_proto::notice::{Channel, Targets};

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use potluck_proto::human::many;
 use potluck_proto::id::NodeId;
 
-use crate::core::activity::history::{Event, Level};
+use super::history::{Event, Level};
 
 /// Most machines that one event names.
 const NAMED: usize = 5;

@@ -9,11 +9,11 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::changes::{Presence, State};
+use super::history::{Event, Hour, Level};
 use crate::core::Core;
-use crate::core::activity::history::{Event, Hour, Level};
 use crate::metrics::label::AuditResult;
 use crate::policy::shift;
-use crate::upkeep::rest;
+use crate::storage::scrub::rest;
 
 /// Time between two looks. A shorter change may go untold.
 const TICK: Duration = Duration::from_secs(5);

@@ -10,8 +10,8 @@ use tokio::time::Instant;
 
 use super::Survey;
 use crate::core::Core;
-use crate::counting;
 use crate::inventory::stripes::Need;
+use crate::inventory::sync;
 use crate::membership::View;
 use crate::policy::agenda::BATCH;
 use crate::policy::census::live_indices;
@@ -108,7 +108,7 @@ impl Survey<'_> {
     }
 
     async fn visit_all(&mut self) -> Passed {
-        counting::settle(self.core, SETTLING + for_each_shard(self.core, SETTLING_A_SHARD)).await;
+        sync::settle(self.core, SETTLING + for_each_shard(self.core, SETTLING_A_SHARD)).await;
         let versions = versions(self.core);
         let at = self.follow().await;
         let core = self.core;

@@ -11,7 +11,7 @@ use potluck_proto::id::NodeId;
 use potluck_proto::wire::{self, Code, HoldingsReply, reply, request};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{CALL_DEADLINE, answer, backoff, for_each_due};
+use super::{CALL_DEADLINE, backoff, for_each_due, serve};
 use crate::core::Core;
 use crate::inventory::holdings::{self, STRIPES_A_REPLY, bounds};
 use crate::inventory::sources::{Answered, Cursor, Question};
@@ -36,7 +36,7 @@ const COMPARE_DEADLINE: Duration = Duration::from_secs(60);
 const PAUSE: Duration = Duration::from_secs(1);
 const ROUNDS_AT_ONCE: u32 = 4;
 
-pub(super) async fn run(core: &Arc<Core>) {
+pub(crate) async fn run(core: &Arc<Core>) {
     let period = ASKED_EVERY.min(refresh::period(core.config.lost_after, core.config.survey_interval));
     let mut due = || core.inventory.due(&core.membership.view(), period);
     for_each_due(&core.inventory.question_due, &mut due, &|node| ask(core, node).map(move |()| node).boxed()).await;
@@ -158,7 +158,7 @@ impl Asking<'_> {
         let vaults = self.vaults.iter().map(|vault| u64::from_le_bytes(vault.0)).collect();
         let call = wire::Holdings { vaults, run: cursor.run, since: cursor.next, compare };
         if self.node == self.view.me {
-            return answer::holdings(self.core, call).await.map_err(|_| None);
+            return serve::holdings(self.core, call).await.map_err(|_| None);
         }
         let peer = self.view.peer(&self.node).ok_or(None)?;
         match self.core.endpoint.call(&peer, request::Kind::Holdings(call), Vec::new(), deadline).await {

@@ -18,7 +18,7 @@ use crate::store::VaultTag;
 /// How long changes are gathered before a call.
 const GATHER: Duration = Duration::from_secs(1);
 
-pub(super) async fn run(core: &Arc<Core>) {
+pub(crate) async fn run(core: &Arc<Core>) {
     let untold = &Mutex::new(BTreeSet::new());
     let mut next = 0;
     let mut due = || {

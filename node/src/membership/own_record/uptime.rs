@@ -69,7 +69,7 @@ pub(crate) struct Attendance {
 
 impl Attendance {
     /// Measuring begins anew if the file is missing or damaged.
-    pub(super) fn open(folder: &Path) -> io::Result<Self> {
+    pub(crate) fn open(folder: &Path) -> io::Result<Self> {
         let file = folder.join(FILE);
         let measured = durable::read(&file)?.and_then(|bytes| Measured::decode(&bytes)).unwrap_or_default();
         Ok(Self { file, measured: Mutex::new(measured) })
@@ -81,7 +81,7 @@ impl Attendance {
     }
 
     /// Takes a sample if the last is a day old. Blocks on the disk.
-    pub(super) fn sample(&self, at_ms: u64, running_ms: u64) -> io::Result<()> {
+    pub(crate) fn sample(&self, at_ms: u64, running_ms: u64) -> io::Result<()> {
         let before = *self.measured.lock();
         let next = before.next(at_ms, running_ms);
         if next != before {

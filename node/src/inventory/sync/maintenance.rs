@@ -26,7 +26,7 @@ const SAVED_EVERY: Duration = Duration::from_secs(4 * 3600);
 /// The shortest time between two looks at all stripes for such as must be listed, for each stripe.
 const PAUSE_A_STRIPE: Duration = Duration::from_micros(100);
 
-pub(super) async fn run(core: &Arc<Core>) {
+pub(crate) async fn run(core: &Arc<Core>) {
     let inventory = &core.inventory;
     let untagged = core.blocking(find_untagged).await.unwrap_or_default();
     let _ = inventory.own.untagged.set(untagged);

@@ -74,14 +74,14 @@ pub(crate) fn falls_short(holds: u64, capacity: u64) -> bool {
 
 /// Caps a configured offer by what its disk holds.
 #[derive(Debug, Default)]
-pub(super) struct OfferCap {
+pub(crate) struct OfferCap {
     /// The running time since which the disk has been too small for what is announced, in milliseconds.
     short_since_ms: Option<u64>,
 }
 
 impl OfferCap {
     /// The capacity to announce. `before` is that of the node's last record.
-    pub(super) fn next(&mut self, before: Option<u64>, offered: u64, holds: u64, running_ms: u64) -> u64 {
+    pub(crate) fn next(&mut self, before: Option<u64>, offered: u64, holds: u64, running_ms: u64) -> u64 {
         let announced = before.unwrap_or(offered).min(offered);
         let real = holds.clamp(1, offered.max(1));
         let is_short = falls_short(real, announced);

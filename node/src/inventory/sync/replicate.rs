@@ -84,7 +84,7 @@ pub(crate) async fn tell_ahead(core: &Arc<Core>, node: NodeId, vault: VaultId) {
 }
 
 /// Compares a vault's list with another replica's whenever it has changed, or that replica has returned or restarted.
-pub(super) async fn run(core: &Arc<Core>) {
+pub(crate) async fn run(core: &Arc<Core>) {
     let mut views = core.membership.watch();
     // For each replica and vault: the list's fingerprint and epoch, and the replica's uptime and life, when it was last
     // told.

@@ -10,7 +10,7 @@ use potluck_proto::id::NodeId;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::shares::gather;
+use super::shares::task::gather;
 use crate::core::Core;
 use crate::membership::View;
 

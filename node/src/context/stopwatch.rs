@@ -5,14 +5,14 @@ use std::time::Duration;
 use potluck_sys::os::running_time;
 use tokio::time::Instant;
 
-pub(super) struct Stopwatch {
+pub(crate) struct Stopwatch {
     started: Instant,
     #[cfg(feature = "testing")]
-    pub(super) slept: potluck_proto::sync::Mutex<Duration>,
+    pub(crate) slept: potluck_proto::sync::Mutex<Duration>,
 }
 
 impl Stopwatch {
-    pub(super) fn start() -> Self {
+    pub(crate) fn start() -> Self {
         Self {
             started: running_time(),
             #[cfg(feature = "testing")]
@@ -20,7 +20,7 @@ impl Stopwatch {
         }
     }
 
-    pub(super) fn elapsed(&self) -> Duration {
+    pub(crate) fn elapsed(&self) -> Duration {
         let started = self.started;
         #[cfg(feature = "testing")]
         let started = started + *self.slept.lock();

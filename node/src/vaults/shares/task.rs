@@ -1,7 +1,5 @@
 //! Reads the other nodes' books while devices store here. No put waits for that, and an idle cluster sends nothing.
 
-mod books;
-
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -38,7 +36,7 @@ pub(crate) async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
 }
 
 /// This node's books, and those of the others that answer.
-pub(super) async fn gather(core: &Core, view: &View) -> Vec<(NodeId, Books)> {
+pub(crate) async fn gather(core: &Core, view: &View) -> Vec<(NodeId, Books)> {
     let own = core.books().map(|books| (view.me, books));
     // Each node asks those that follow it, which spreads the load.
     let others = view.others_up().filter(|node| *node > view.me).chain(view.others_up().filter(|node| *node < view.me));

@@ -6,7 +6,7 @@ use std::io::Read;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use super::Core;
+use crate::core::Core;
 
 /// The file in the data folder that says until when.
 pub const PAUSE: &str = "pause";

@@ -6,13 +6,13 @@ use crate::config::{Config, SCRUB_TIME};
 use crate::policy::shift;
 
 /// Longest pause between two steps, so that a nearly empty node still notices new shards.
-pub(super) const REST: Duration = Duration::from_secs(60);
+pub(crate) const REST: Duration = Duration::from_secs(60);
 
 /// Shortest pause between two steps, so that scrub never monopolises the disk.
-pub(super) const PAUSE: Duration = Duration::from_millis(20);
+pub(crate) const PAUSE: Duration = Duration::from_millis(20);
 
 /// Bytes read per step. Other reads wait about a millisecond for it.
-pub(super) const STEP: u64 = 1 << 20;
+pub(crate) const STEP: u64 = 1 << 20;
 
 /// The most bytes per second that these steps and pauses allow.
 const RATE: u64 = STEP * 1000 / PAUSE.as_millis() as u64;
@@ -32,7 +32,7 @@ pub(crate) fn period(config: &Config, bytes: u64) -> Duration {
 }
 
 /// Whether the shifts suffice to read so many `bytes` in time, with half of the budget.
-pub(super) fn fits_in_shifts(config: &Config, bytes: u64) -> bool {
+pub(crate) fn fits_in_shifts(config: &Config, bytes: u64) -> bool {
     let time = period(config, bytes);
     let rate = config.background_budget.min(RATE) / 2;
     time >= IN_SHIFTS && bytes <= (time / shift::ONE_IN).as_secs().saturating_mul(rate)

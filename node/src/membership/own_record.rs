@@ -1,5 +1,8 @@
 //! What a node says of itself in the member table: its addresses, its capacity, and whether it is leaving.
 
+pub mod capacity;
+pub(crate) mod uptime;
+
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -7,8 +10,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use potluck_proto::member::{ADDRESS_LIMIT, MemberRecord, Standing};
 
-use super::{Core, SOFTWARE};
-use crate::core::capacity::{self, Announced, OfferCap};
+use self::capacity::{Announced, OfferCap};
+use crate::core::{Core, SOFTWARE};
 use crate::membership::View;
 use crate::store::segments::disk::{STORE_FOLDER, shelves};
 
@@ -28,7 +31,7 @@ pub enum Renewal {
 }
 
 /// What goes into the node's next record.
-pub(super) struct OwnRecord {
+pub(crate) struct OwnRecord {
     announced: Mutex<Option<Announced>>,
     cap: Mutex<OfferCap>,
     /// The bytes that the operator has offered since the start. They take the place of the setting.
@@ -39,7 +42,7 @@ pub(super) struct OwnRecord {
 }
 
 impl OwnRecord {
-    pub(super) fn open(folder: &Path, view: &View) -> std::io::Result<Self> {
+    pub(crate) fn open(folder: &Path, view: &View) -> std::io::Result<Self> {
         Ok(Self {
             announced: Mutex::new(Announced::read(folder)?),
             cap: Mutex::default(),

@@ -4,11 +4,11 @@
 //! answers from its store (`answer`). `share` passes the list of acknowledged stripes
 //! between replicas, and `upkeep` does the work on the disk.
 
-pub(crate) mod answer;
-mod ask;
-pub(crate) mod share;
-mod tell;
-mod upkeep;
+mod maintenance;
+mod notify;
+mod poll;
+pub(crate) mod replicate;
+pub(crate) mod serve;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -44,10 +44,10 @@ pub(crate) async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
         biased;
         _ = stop.wait_for(|stop| *stop) => {}
         () = keep_following(&core) => {}
-        () = upkeep::run(&core) => {}
-        () = tell::run(&core) => {}
-        () = ask::run(&core) => {}
-        () = share::run(&core) => {}
+        () = maintenance::run(&core) => {}
+        () = notify::run(&core) => {}
+        () = poll::run(&core) => {}
+        () = replicate::run(&core) => {}
     }
 }
 

@@ -3,6 +3,8 @@
 //! Peers remember which shards a node holds, and ask again only when it begins a new life. So a new lineage of the
 //! store is announced as a new life, which gossip carries to all.
 
+pub(crate) mod folders;
+
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -10,10 +12,10 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
+use self::folders::OpenFolders;
+use super::scrub::{rest, rewrite};
 use crate::core::{Core, Ended, Renewal};
 use crate::store::segments::vanished::Watch;
-use crate::upkeep::unplugged::OpenFolders;
-use crate::upkeep::{rest, rewrite};
 
 /// Time between two looks at the store's folder and lineage. The system answers from its cache, so no disk spins up.
 const INTERVAL: Duration = Duration::from_secs(5);

@@ -29,14 +29,14 @@ impl Folder {
 }
 
 /// The folders that a node has opened. A shelf that is added later is not used before the next start.
-pub(super) struct OpenFolders {
+pub(crate) struct OpenFolders {
     data: PathBuf,
     store: Folder,
     shelves: Vec<Folder>,
 }
 
 impl OpenFolders {
-    pub(super) fn of(data: &Path) -> Self {
+    pub(crate) fn of(data: &Path) -> Self {
         let store = data.join(STORE_FOLDER);
         // The store has just read the same list.
         let shelves = shelves::listed(&store).inspect_err(|error| {
@@ -47,7 +47,7 @@ impl OpenFolders {
     }
 
     /// The first that is gone. The system answers from its cache, so no disk spins up.
-    pub(super) fn missing(&self) -> Option<PathBuf> {
+    pub(crate) fn missing(&self) -> Option<PathBuf> {
         let Self { data, store, shelves } = self;
         // The store's own folder has no mark. A working file system answers "not found", and a dead one fails.
         let is_dead =

@@ -17,11 +17,11 @@ use rand::RngExt;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::history;
 use crate::core::Core;
 use crate::membership::View;
 use crate::metrics::label::Loop;
 use crate::store::{Check, ShardKey, StoreError};
+use crate::vaults::head_reads;
 use crate::vaults::live_sets::agreed_on;
 use crate::vaults::live_sets::claims::{Answer, is_ahead};
 
@@ -196,7 +196,7 @@ pub(crate) async fn look(core: &Arc<Core>, view: &View, vault: VaultId) -> Optio
 /// newest live set that most of them call ripe. `None` if no settled quorum agrees.
 async fn agreed(core: &Arc<Core>, view: &View, vault: VaultId) -> Option<(u64, StripeId, u64)> {
     let list = view.head_list(&vault);
-    let answers = history::ask_replicas(core, view, vault).await;
+    let answers = head_reads::ask_replicas(core, view, vault).await;
     // A node that knows of no delay has condemned everything at once.
     let mut delay_elapsed = Vec::from_iter(answers.iter().map(|answer| answer.delay_elapsed.unwrap_or(u64::MAX)));
     delay_elapsed.sort_unstable();

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
+use super::scrub::rest;
 use crate::core::Core;
-use crate::upkeep::rest;
 
 /// Segments that are compared in one step. Each takes a seek, and another for its inode.
 const VERIFIED_AT_ONCE: usize = 16;

@@ -3,18 +3,7 @@
 //! The modules below look after the rest of the disk: its `checkpoint` and `trash`, and `losses` of files. Others keep
 //! what [`crate::vaults`] knows current: `sweeping`, `endings`, `history`, `shares` and `silence`.
 
-pub(crate) mod checkpoint;
-pub(crate) mod endings;
-pub(crate) mod history;
-pub(crate) mod losses;
-pub(crate) mod scrubbing;
-pub(crate) mod shares;
-pub mod silence;
-pub(crate) mod sweeping;
-pub mod trash;
-mod unplugged;
-pub(crate) mod vetting;
-pub(crate) mod voting;
+pub(crate) mod schedule;
 
 use std::path::Path;
 use std::sync::Arc;
@@ -65,19 +54,19 @@ pub async fn scrub(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
     core.metrics.loop_started(Loop::Scrub, core.uptime());
     let mut at = read_cursor(&core.identity.folder);
     let mut noted = Instant::now();
-    let mut pause = scrubbing::PAUSE;
+    let mut pause = schedule::PAUSE;
     while rest(&mut stop, pause).await {
         let stored = core.store.with_table(|table| table.bytes());
-        let keeps_shifts = scrubbing::fits_in_shifts(&core.config, stored);
-        let scrub_time = scrubbing::period(&core.config, stored) / if keeps_shifts { shift::ONE_IN } else { 1 };
+        let keeps_shifts = schedule::fits_in_shifts(&core.config, stored);
+        let scrub_time = schedule::period(&core.config, stored) / if keeps_shifts { shift::ONE_IN } else { 1 };
         if keeps_shifts && core.uptime() > SCRUB_AT_START && !shift::is_on((core.clock)()) {
             core.metrics.loop_ran(Loop::Scrub, Duration::ZERO, core.uptime());
-            pause = scrubbing::REST;
+            pause = schedule::REST;
             continue;
         }
         let began = Instant::now();
         let shared = core.clone();
-        let step = core.executor.run(move || shared.store.scrub(at, scrubbing::STEP)).await;
+        let step = core.executor.run(move || shared.store.scrub(at, schedule::STEP)).await;
         let (next, bytes) = match step {
             Ok(Ok(found)) => {
                 let done = (found.next, found.bytes);
@@ -94,8 +83,8 @@ pub async fn scrub(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
             }
         };
         // Pause in proportion to the share of the log read. If nothing was, the pass is over or the disk is failing.
-        let share = scrub_time.mul_f64(f64::min(bytes as f64 / stored.max(1) as f64, 1.0)).min(scrubbing::REST);
-        pause = if bytes == 0 && next.is_none_or(|next| next == at) { scrubbing::REST } else { scrubbing::PAUSE };
+        let share = scrub_time.mul_f64(f64::min(bytes as f64 / stored.max(1) as f64, 1.0)).min(schedule::REST);
+        pause = if bytes == 0 && next.is_none_or(|next| next == at) { schedule::REST } else { schedule::PAUSE };
         at = next.unwrap_or_default();
         *core.activity.scrub() = at;
         if noted.elapsed() >= shift::SAVE_INTERVAL {

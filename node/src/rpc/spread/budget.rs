@@ -48,7 +48,7 @@ impl Drop for Job {
 }
 
 impl Helping {
-    pub(super) fn new(budget: u64) -> Self {
+    pub(crate) fn new(budget: u64) -> Self {
         Self { budget, work: watch::Sender::default() }
     }
 

@@ -17,8 +17,8 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-use super::history;
 use crate::core::Core;
+use crate::vaults::head_reads;
 
 /// The operator's wishes, and what the node has seen and told. Both are by the vault's id.
 pub const WATCHES: &str = "watches.json";
@@ -113,7 +113,7 @@ async fn follow(core: &Arc<Core>) {
 async fn look(core: &Arc<Core>, vault: VaultId, watch: &Watch, seen: &mut Seen) {
     let view = core.membership.view();
     let list = view.head_list(&vault);
-    let answers = history::ask_replicas(core, &view, vault).await;
+    let answers = head_reads::ask_replicas(core, &view, vault).await;
     let could_miss_one = list.members().count() - answers.len() >= list.quorum();
     let heads = BTreeSet::from_iter(answers.into_iter().flat_map(|answer| answer.heads));
     let mut counters = BTreeMap::<u64, u64>::new();

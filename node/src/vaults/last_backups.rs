@@ -67,7 +67,7 @@ fn read_all(folder: &Path, vaults: Vec<VaultId>) -> Vec<wire::LastBackup> {
 }
 
 /// Takes the word of a device that `may_tell`, and lists all vaults.
-pub(super) async fn answer(
+pub(crate) async fn answer(
     core: &Arc<Core>,
     call: wire::LastBackups,
     may_tell: bool,

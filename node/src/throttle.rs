@@ -1,0 +1,3 @@
+//! WRITE A HEADER.
+
+pub(crate) mod pause;
