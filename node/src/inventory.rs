@@ -55,9 +55,6 @@ const ROWS_A_LOCK: usize = 4096;
 /// About so many stripes share a range. One change costs the list of its range, and each range eight bytes.
 const STRIPES_A_RANGE: usize = 128;
 
-/// An older node is asked again for a verdict, once its last answer has this age.
-const OLDER_LASTS: Duration = Duration::from_secs(2);
-
 /// A stripe that is to be listed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Enrolled {
@@ -109,8 +106,6 @@ struct State {
     assurance: Assurance,
     /// No holder knows an acknowledged stripe that is not listed here.
     is_whole: bool,
-    /// A program of 0.2 or older has written a head, and has not named its stripes.
-    has_unnamed: bool,
     is_loaded: bool,
     /// Lines that have yet to reach the book, and the number of those in it that are no longer needed.
     unwritten: Vec<Line>,
@@ -200,8 +195,7 @@ impl Inventory {
         if !state.unrevised.is_empty() {
             self.upkeep_due.notify_one();
         }
-        let has_written = state.is_loaded && std::mem::take(&mut state.has_unnamed);
-        state.is_whole = state.is_loaded && state.assurance.follow(view, has_written, Instant::now());
+        state.is_whole = state.is_loaded && state.assurance.follow(view, Instant::now());
         is_new
     }
 
@@ -213,11 +207,6 @@ impl Inventory {
     /// The vaults whose holders are followed, sorted.
     pub(crate) fn counted(&self) -> Vec<VaultTag> {
         self.state.lock().counted.clone()
-    }
-
-    /// The stripes of those vaults.
-    pub(crate) fn len(&self) -> usize {
-        self.state.lock().len()
     }
 
     /// Changes with every change of a stripe or its holders.
@@ -259,34 +248,6 @@ impl Inventory {
     /// The number of the last live set that all stripes of a vault have been held against.
     pub(crate) fn swept(&self, vault: VaultTag) -> u64 {
         self.state.lock().vaults.get(&vault).map_or(0, |vault| vault.swept)
-    }
-
-    /// Whether some node is known to be older than 0.4.
-    pub(crate) fn has_older(&self) -> bool {
-        self.state.lock().sources.current.values().flat_map(|source| &source.answered).any(Answered::is_older)
-    }
-
-    /// Has all nodes asked, if an older one is up and was not heard just now.
-    pub(crate) fn ask_older(&self, view: &View) {
-        let is_due = |(node, source): (&NodeId, &Source)| {
-            let is_old = source.heard.is_some_and(|heard| heard.elapsed() >= OLDER_LASTS);
-            is_old && view.is_up(node) && source.answered.as_ref().is_some_and(Answered::is_older)
-        };
-        let is_due = self.state.lock().sources.current.iter().any(is_due);
-        is_due.then(|| self.ask_all());
-    }
-
-    /// Has the older nodes asked about a stripe whose shards may have changed.
-    pub(crate) fn doubt(&self, vault: VaultTag, stripe: StripeId) {
-        if self.state.lock().sources.doubt((self.own.vault_of(&stripe, vault), stripe)) {
-            self.question_due.notify_one();
-        }
-    }
-
-    /// Whether a node is known to be older than 0.4. Such a node does not tell of its changes.
-    pub(crate) fn is_older(&self, node: &NodeId) -> bool {
-        let state = self.state.lock();
-        state.sources.current.get(node).and_then(|source| source.answered.as_ref()).is_some_and(Answered::is_older)
     }
 
     /// Has all nodes asked. No count is exact until they have answered.

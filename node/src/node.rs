@@ -426,7 +426,7 @@ async fn serve_page(
         let stopped = async move {
             let _ = stopping.wait_for(|stop| *stop).await;
         };
-        if let Err(error) = http::serve_with(listener, page, access, stopped).await {
+        if let Err(error) = http::serve(listener, page, access, stopped).await {
             tracing::error!(%error, "the HTTP page has ended");
         }
     });

@@ -17,7 +17,8 @@ use potluck_proto::blocks::BLOCK_LEN;
 use potluck_proto::cert::{DeviceCert, Rights};
 use potluck_proto::id::{NodeId, StripeId, VaultId};
 use potluck_proto::stripe::DATA_LIMIT;
-use potluck_proto::wire::{self, Code, reply, request};
+use potluck_proto::wire;
+use potluck_proto::wire::{Code, reply, request};
 use tokio::time::Instant;
 
 use crate::core::Core;
@@ -194,9 +195,6 @@ async fn write_head(
         replicate::enroll(core, vault, if is_known { stripes } else { Vec::new() }),
         core.heads.write(call)
     );
-    if is_known && !call.enrolls {
-        core.inventory.note_unnamed();
-    }
     enrolled.and(reply)
 }
 

@@ -32,7 +32,6 @@ pub(super) struct Assurance {
     unsure: Option<Instant>,
     /// Since when all members are up.
     all_up: Option<Instant>,
-    has_met_older: bool,
     /// It has called a leave off or has found its folder to be an older copy, and has been unsure ever since.
     has_returned: bool,
     /// The time of day less the running time, at the last look.
@@ -68,8 +67,8 @@ impl Assurance {
     }
 
     fn forget(&mut self) {
-        let Self { epoch, unsure, has_met_older, has_returned, start_ms, .. } = *self;
-        *self = Self { epoch: epoch + 1, unsure, has_met_older, has_returned, start_ms, ..Self::default() };
+        let Self { epoch, unsure, has_returned, start_ms, .. } = *self;
+        *self = Self { epoch: epoch + 1, unsure, has_returned, start_ms, ..Self::default() };
     }
 
     /// Notes that another replica has the same list of a vault. Returns whether it is news that its list `is_whole`.
@@ -78,21 +77,15 @@ impl Assurance {
         is_whole && self.whole.insert((vault, node))
     }
 
-    /// Takes in a view, and whether an older program `has_written` a head. Returns whether the list has all that
-    /// holders know.
-    pub(super) fn follow(&mut self, view: &View, has_written: bool, now: Instant) -> bool {
+    /// Applies a new view. Returns whether the list contains every stripe that any holder knows.
+    pub(super) fn follow(&mut self, view: &View, now: Instant) -> bool {
         if view.majority() && view.others_up().next().is_some() {
             self.older.get_or_insert_with(|| view.table.vaults().map(|cert| VaultTag::from(&cert.vault())).collect());
-        }
-        // Versions before 0.3 keep no list, and so pass nothing on.
-        if has_written || view.table.members().any(|record| record.is_older_than(3)) {
-            (self.unsure, self.has_met_older) = (Some(now), true);
         }
         let is_all_up = view.table.members().all(|record| view.is_up(&record.node()));
         self.all_up = is_all_up.then(|| self.all_up.unwrap_or(now));
         let has_caught_up = |since: Instant| self.all_up.is_some_and(|up| now - up.max(since) >= CATCH_UP);
-        self.unsure =
-            self.unsure.filter(|since| !has_caught_up(*since) && (self.has_met_older || !self.is_filled(view)));
+        self.unsure = self.unsure.filter(|since| !has_caught_up(*since) && !self.is_filled(view));
         self.has_returned &= self.unsure.is_some();
         self.unsure.is_none()
     }
@@ -139,14 +132,6 @@ impl Inventory {
             self.sharing_due.notify_one();
             self.ask_all();
         }
-    }
-
-    /// Notes a head of a program up to 0.2, which may need any stripe of its vault that was put lately.
-    pub(crate) fn note_unnamed(&self) {
-        let mut state = self.state.lock();
-        (state.has_unnamed, state.is_whole) = (true, false);
-        state.sources.ask_all();
-        self.following_due.notify_one();
     }
 
     /// Notes that another replica has the same list of a vault, and whether it knows that to be whole.

@@ -1,4 +1,4 @@
-//! Puts the counts of all vaults into a node's status, also in the form that clients up to 0.3 read.
+//! Turns the inventory into the `Count` and `Margin` of a node's status reply.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -17,9 +17,6 @@ use crate::store::VaultTag;
 /// Most sets that are reported one by one: for a vault, and for all vaults.
 const SETS_A_VAULT: usize = 8;
 const SETS: usize = 128;
-
-/// An older node may have gained shards unnoticed, once it has not been asked about all for this long.
-const PARTIAL_LASTS: Duration = Duration::from_secs(600);
 
 /// The last counts, each with the version of its stripes.
 #[derive(Default)]
@@ -45,7 +42,6 @@ impl State {
     }
 
     fn sources(&self, view: &View) -> Vec<Source> {
-        let is_outdated = |it: &Answered| it.is_partial && it.compared.elapsed() >= PARTIAL_LASTS;
         let told = self.sources.current.iter().map(|(node, source)| {
             let cursor = source.answered.as_ref().map(|answered| answered.cursor).unwrap_or_default();
             Source {
@@ -55,7 +51,7 @@ impl State {
                 age_ms: source.heard.map(|heard| heard.elapsed().as_millis() as u64),
                 is_counted: source.is_counted(view, node),
                 is_behind: self.is_behind(view, node, source),
-                is_partial: source.answered.as_ref().is_some_and(is_outdated),
+                ..Source::default()
             }
         });
         told.collect()
@@ -107,51 +103,21 @@ impl Inventory {
     }
 }
 
-/// A count as clients up to 0.3 read it. They add up the shares of all replicas that answer.
-pub(crate) fn as_released(count: &Count, view: &View) -> (Margin, RollCall) {
-    let source = |place: &u32| count.sources.get(*place as usize);
-    let marks = |places: &[u32], is_counted| {
-        Vec::from_iter(
-            places.iter().filter_map(source).filter(|it| it.is_counted == is_counted).map(|it| it.node as u32),
-        )
-    };
+/// Summarizes a count as the `Margin` that version 0.6 reads.
+///
+/// A client of 0.6 takes a status without a margin to mean that nothing is lost, and would deduplicate against lost
+/// chunks. It needs `partial` and `unreadable` for that decision, and `narrowest` for the verdict.
+pub(crate) fn margin(count: &Count) -> Margin {
     let narrowest = count.vaults.iter().filter_map(|vault| vault.narrowest).min();
-    let reached = view.table.members().filter(|record| view.is_up(&record.node())).count();
-    let mut margin = Margin { narrowest, reached: reached as u32, ..Margin::default() };
     if count.complete_age_ms.is_none() || count.sources.iter().any(|source| source.is_behind) {
-        let call = RollCall { age_ms: u64::MAX, lags: count.lags, ..RollCall::default() };
-        return (Margin { age_ms: u64::MAX, partial: true, ..margin }, call);
+        return Margin { narrowest, partial: true, ..Margin::default() };
     }
-    let replicas = potluck_proto::quorum::head_replicas(reached).max(1) as u64;
-    let add = |share: &mut Option<Share>, vault: &VaultCount, set: &HolderSet| {
-        let share = share.get_or_insert_default();
-        share.bytes += set.bytes / replicas;
-        share.vaults.extend(Some(vault.vault as u32).filter(|mark| share.vaults.last() != Some(mark)));
-    };
-    let mut holders = BTreeSet::new();
-    for (vault, set) in count.vaults.iter().flat_map(|vault| vault.sets.iter().map(move |set| (vault, set))) {
-        let there = marks(&set.holders, true);
-        match (there.len() as u32).checked_sub(set.needed) {
-            None if set.is_doubtful => margin.doubtful = true,
-            None => {
-                add(&mut margin.unreadable, vault, set);
-                margin.needed = margin.needed.max(set.needed - there.len() as u32);
-                margin.awaited.extend(marks(&set.holders, false));
-            }
-            Some(spare) if margin.spare.is_none_or(|fewest| spare <= fewest) => {
-                margin.weakest.take_if(|_| margin.spare.replace(spare) != Some(spare));
-                margin.spare = Some(spare);
-                add(&mut margin.weakest, vault, set);
-            }
-            Some(_) => {}
-        }
-        holders.extend(there);
-    }
-    margin.awaited = BTreeSet::from_iter(margin.awaited).into_iter().collect();
-    let vital = count.vaults.iter().flat_map(|vault| &vault.vital).filter_map(source).map(|source| source.node as u32);
-    (margin.holders, margin.vital) = (holders.into_iter().collect(), BTreeSet::from_iter(vital).into_iter().collect());
-    let counts_all = count.vaults.len() == view.table.vaults().filter(|it| !view.table.ends(&it.vault())).count();
-    let keepers = margin.holders.clone();
-    let covers_all = count.is_whole && counts_all;
-    (margin, RollCall { keepers, covers_all, narrowest, lags: count.lags, ..RollCall::default() })
+
+    let is_counted = |position: &&u32| count.sources.get(**position as usize).is_some_and(|source| source.is_counted);
+    let is_unreadable =
+        |set: &HolderSet| !set.is_doubtful && set.holders.iter().filter(is_counted).count() < set.needed as usize;
+    let damaged = count.vaults.iter().filter(|vault| vault.sets.iter().any(is_unreadable));
+    let vaults = Vec::from_iter(damaged.map(|vault| vault.vault as u32));
+    let unreadable = (!vaults.is_empty()).then(|| Share { vaults, ..Share::default() });
+    Margin { narrowest, unreadable, ..Margin::default() }
 }

@@ -12,9 +12,6 @@ use crate::store::VaultTag;
 /// A node counts as away after so many questions in a row without an answer.
 const GIVEN_UP_AFTER: u32 = 3;
 
-/// Most stripes that wait for the next question to an older node.
-const DOUBTED: usize = potluck_proto::wire::HAVE_LIMIT;
-
 /// A place in a node's changes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Cursor {
@@ -33,24 +30,11 @@ pub(crate) struct Answered {
     pub live_sets: BTreeMap<VaultTag, u64>,
     /// When all its holdings were last compared.
     pub compared: Instant,
-    /// It is older than 0.4, and was asked only about some stripes since then.
-    pub is_partial: bool,
-}
-
-impl Answered {
-    /// Whether the node is older than 0.4.
-    pub(crate) fn is_older(&self) -> bool {
-        self.cursor.run == 0
-    }
 }
 
 /// A question to a node, from its beginning to its end.
 pub(crate) struct Question {
     pub last: Option<Answered>,
-    /// The node has been away or has restarted since it last answered.
-    pub is_back: bool,
-    /// The stripes that may have changed on an older node.
-    pub doubted: BTreeSet<(VaultTag, StripeId)>,
     session: Option<Session>,
     round: u64,
     began: Instant,
@@ -66,7 +50,6 @@ pub(super) struct Source {
     session: Option<Session>,
     round: u64,
     has_called: bool,
-    doubted: BTreeSet<(VaultTag, StripeId)>,
     /// Questions in a row without an answer, and the session of the last.
     failures: u32,
     asked_in: Option<Session>,
@@ -135,16 +118,6 @@ impl Sources {
         self.current.get_mut(node).into_iter().for_each(|source| source.has_called = true);
     }
 
-    /// Adds a stripe to the next question to each older node. Returns whether there is one.
-    pub(super) fn doubt(&mut self, stripe: (VaultTag, StripeId)) -> bool {
-        let mut is_any = false;
-        for source in self.current.values_mut().filter(|it| it.answered.as_ref().is_some_and(Answered::is_older)) {
-            source.doubted.extend((source.doubted.len() < DOUBTED).then_some(stripe));
-            (source.has_called, is_any) = (true, true);
-        }
-        is_any
-    }
-
     /// Whether a node has answered all that a count must know.
     pub(super) fn is_heard(&self, view: &View, node: &NodeId, source: &Source) -> bool {
         source.is_counted(view, node) && source.failures == 0 && source.round == self.round
@@ -172,15 +145,7 @@ impl Sources {
         source.failures = if source.asked_in == session { source.failures } else { 0 };
         source.asked_in = session;
         let last = source.answered.clone();
-        let is_back = source.session != session;
-        session.map(|_| Question {
-            last,
-            is_back,
-            doubted: std::mem::take(&mut source.doubted),
-            session,
-            round: self.round,
-            began: now,
-        })
+        session.map(|_| Question { last, session, round: self.round, began: now })
     }
 
     /// Ends a question. Returns how many in a row have failed.
@@ -191,7 +156,6 @@ impl Sources {
             (source.session, source.round) = (question.session, question.round);
         } else {
             source.failures = source.failures.saturating_add(1);
-            source.doubted.extend(question.doubted.iter().take(DOUBTED - source.doubted.len()));
         }
         source.failures
     }

@@ -65,12 +65,6 @@ pub(crate) async fn settle(core: &Core, patience: Duration) {
     let _ = timeout(patience, core.inventory.settled(|| core.membership.view())).await;
 }
 
-/// The same for somebody who wants a verdict. Older nodes do not tell of changes, so they are asked now.
-pub(crate) async fn renew(core: &Core, patience: Duration) {
-    core.inventory.ask_older(&core.membership.view());
-    settle(core, patience).await;
-}
-
 /// The vaults that this node counts. A leaving node is no replica any more, but still tells what is missing.
 fn counted(core: &Core, view: &View) -> Vec<VaultId> {
     if core.leaving() { view.table.vaults().map(|cert| cert.vault()).collect() } else { replicated(view) }

@@ -56,7 +56,7 @@ impl Club {
         for node in answering.into_iter().map(|node| self.ids[node]) {
             let cursor = Cursor { run: 1, next: 0 };
             let live_sets = BTreeMap::new();
-            let answered = Answered { cursor, live_sets, compared: Instant::now(), is_partial: false };
+            let answered = Answered { cursor, live_sets, compared: Instant::now() };
             let question = self.inventory.begin(&self.view, &node);
             question.inspect(|question| _ = self.inventory.end(&node, question, Some(answered)));
         }
@@ -96,9 +96,8 @@ pub fn parse_inventory(folder: &Path, parts: &[(u8, &[u8])]) -> bool {
     };
     let accepted = parts.iter().filter(|(kind, bytes)| take(*kind, bytes)).count();
     let count = club.count(0..6);
-    let (margin, roll_call) = super::report::as_released(&count, &club.view);
-    let own =
-        StatusReply { count: Some(count), margin: Some(margin), roll_call: Some(roll_call), ..Default::default() };
+    let margin = super::report::margin(&count);
+    let own = StatusReply { count: Some(count), margin: Some(margin), ..Default::default() };
     _ = Overview::of(&TABLE, club.ids.iter().copied().zip([&own].into_iter().chain(&reports)), None);
     assert!(club.inventory.save().is_ok());
     accepted == parts.len()

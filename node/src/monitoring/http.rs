@@ -108,20 +108,11 @@ pub trait Page: Send + Sync + 'static {
     }
 }
 
-/// As [`serve_with`], without a token and without TLS.
-pub async fn serve(
-    listener: TcpListener,
-    page: Arc<dyn Page>,
-    stop: impl Future<Output = ()> + Send + 'static,
-) -> io::Result<()> {
-    serve_with(listener, page, Access::default(), stop).await
-}
-
 /// Serves `page` until `stop` resolves, then finishes open requests within [`CONNECTION_TIME`].
 ///
 /// # Errors
 /// Only if the listener is unusable. A failed connection does not affect others.
-pub async fn serve_with(
+pub async fn serve(
     listener: TcpListener,
     page: Arc<dyn Page>,
     access: Access,

@@ -12,7 +12,7 @@ use potluck_proto::wire;
 use tokio::time::Instant;
 
 use crate::core::{Core, SOFTWARE};
-use crate::inventory::report::as_released;
+use crate::inventory::report;
 use crate::inventory::sync;
 use crate::membership::View;
 use crate::metrics::label::AuditResult;
@@ -55,7 +55,7 @@ impl Core {
         let (for_count, for_pass) =
             if is_node { (NODE_WAIT, NODE_WAIT) } else { (COMMAND_COUNT_WAIT, COMMAND_PASS_WAIT) };
         let began = Instant::now();
-        let _ = join(sync::renew(self, for_count), tokio::time::timeout(for_pass, pass)).await;
+        let _ = join(sync::settle(self, for_count), tokio::time::timeout(for_pass, pass)).await;
         // A commit may have come while the pass ran.
         sync::settle(self, for_count.saturating_sub(began.elapsed())).await;
         let mut status = wire::StatusReply { books: self.books(), last_backups, ..self.status() };
@@ -132,7 +132,7 @@ impl Core {
         };
         let progress = self.repair.progress.borrow().clone();
         let count = sync::count(self, &view);
-        let (mut margin, roll_call) = as_released(&count, &view);
+        let mut margin = report::margin(&count);
         let repair_rate = self.repair.speed.lock().rate(&self.config);
         let repair_bytes = progress.as_ref().map_or(0, |progress| progress.repair_bytes);
         if let Some(progress) = progress {
@@ -188,15 +188,10 @@ impl Core {
             clock_ahead_ms: self.membership.clocks.ahead_ms(self.membership.now()),
             key_also_at: self.membership.key_also_at().iter().map(ToString::to_string).collect(),
             margin: Some(margin),
-            roll_call: Some(roll_call),
             count: Some(count),
             stalls: self.heads.stalls(),
             disk_holds: record.and_then(|record| self.disk_shortage(record.capacity)),
             absences: self.longest_absences(&view),
-            last_backups: Vec::new(),
-            vaults: Vec::new(),
-            work: None,
-            books: None,
             governs: self.identity.cluster_key.is_some(),
             reach: Some(reach::status(self)),
             store: Some(wire::StoreStatus {
@@ -209,6 +204,7 @@ impl Core {
                 failures: stats.failures,
                 deleted: self.overview.deleted.load(Ordering::Relaxed),
             }),
+            ..wire::StatusReply::default()
         }
     }
 }

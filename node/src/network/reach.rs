@@ -75,16 +75,13 @@ async fn keep(core: &Core) {
     }
 }
 
-/// The peers to stay connected to: rendezvous nodes and, behind a router, 0.1.0 nodes, which know no other way in.
+/// Returns the peers to stay connected to: the rendezvous nodes, and direct peers if there are too few of those.
 fn to_keep(core: &Core, view: &View) -> Vec<Peer> {
-    let may_be_hidden =
-        !is_local(core) && (!view.table.way(&view.me).is_open() || routers_address(&addresses(view)).is_some());
-    let released = view.others_up().filter(|node| may_be_hidden && view.table.advertisement(node).is_none());
     // Without a rendezvous node, a connection that ends may never be made again.
     let is_shut_in =
         view.table.way(&view.me).is_hidden() && rendezvous_nodes(view).filter(|it| view.is_up(it)).count() < 2;
     let linked = view.others_up().filter(|node| is_shut_in && !core.endpoint.is_relayed((*node).into()));
-    rendezvous_nodes(view).chain(released).chain(linked.take(KEPT_LINKS)).filter_map(|node| view.peer(&node)).collect()
+    rendezvous_nodes(view).chain(linked.take(KEPT_LINKS)).filter_map(|node| view.peer(&node)).collect()
 }
 
 fn rendezvous_nodes(view: &View) -> impl Iterator<Item = NodeId> {

@@ -35,7 +35,6 @@ pub(super) async fn moved_after_looks(
         let nodes = changed.iter().map(|node| Bytes::copy_from_slice(node.as_bytes())).collect();
         let told = wire::Moved { stripe: Bytes::copy_from_slice(stripe.as_bytes()), nodes };
         ledger.locations.doubt(stripe, changed);
-        core.inventory.doubt(found.stripes[&stripe].vault, stripe);
         for node in found.placement(&at, &stripe).audience() {
             news.entry(node).or_default().push(told.clone());
         }

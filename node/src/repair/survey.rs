@@ -153,7 +153,7 @@ impl<'a> Survey<'a> {
     async fn follow(&mut self) -> Situation<'a> {
         let core = self.core;
         let at = self.core.situation();
-        for node in core.inventory.holders().into_iter().filter(|_| trusts_inventory(core)) {
+        for node in core.inventory.holders() {
             let generation = at.view.table.record(&node).map(|record| record.generation);
             self.ledger.locations.meet(node, || core.scores.away_since(&node, generation, at.now));
         }
@@ -209,7 +209,7 @@ impl<'a> Survey<'a> {
         ledger.follow(&at, core.alerts.take_moved());
         let is_wanted = |stripe: &&StripeId| !core.live_sets.is_given_up(stripe, &core.store.held(stripe));
         let wanted: Vec<_> = stripes.iter().filter(is_wanted).copied().collect();
-        for stripe in wanted.iter().filter(|_| trusts_inventory(core)) {
+        for stripe in &wanted {
             if ledger.locations.scheme(stripe).is_none()
                 && let Some(known) = inventoried(core, &at.view, *stripe, &core.store.held(stripe))
             {

@@ -187,11 +187,6 @@ pub(super) async fn redeem(core: &Arc<Core>, caller: &Caller, call: wire::Redeem
         let call = wire::Redeem { for_key: Bytes::copy_from_slice(&key.0), ..call };
         return forward(core, Some(inviter), request::Kind::Redeem(call)).await;
     }
-    if !call.reads_delegations && core.membership.view().table.has_delegations() {
-        let message =
-            "this cluster has members that an old Potluck would refuse: upgrade it, and use this invite again";
-        return Err(wire::Error::new(Code::UnsupportedVersion, message));
-    }
     let kind = if call.vault { InviteKind::Vault } else { InviteKind::Node };
     admit(core, Mark::of_secret(&call.secret), kind, key, call.zone, false).await
 }

@@ -145,23 +145,12 @@ async fn declare(
     Ok(wire::AdminReply { text: if lost { "lost".into() } else { "evicted".into() }, ..Default::default() })
 }
 
-/// Lets a member invite, once every member can read its certificates.
+/// Gives a member the right to invite.
 async fn delegate(core: &Arc<Core>, by: Authority<'_>, node: NodeId) -> Result<wire::AdminReply, wire::Error> {
     let key = by.key()?;
     let view = core.membership.view();
     if view.table.standing(&node) != Some(Standing::Member) {
         return Err(wire::Error::new(Code::NotFound, "that node is no member of this cluster"));
-    }
-    let labels = view.table.labels();
-    let is_old = |other: &NodeId| *other != view.me && !view.table.reads_delegations(other);
-    let old = view.table.members().map(SignedRecord::node).filter(is_old);
-    let old: Vec<&str> = old.filter_map(|other| labels.get(&other)).map(String::as_str).collect();
-    if !old.is_empty() {
-        let message = format!(
-            "nothing was changed, because these nodes would refuse its guests: {}. Upgrade and restart them first",
-            old.join(", ")
-        );
-        return Err(wire::Error::new(Code::UnsupportedVersion, message));
     }
     core.membership.merge(&view.table.delegation_entry(key, node));
     keep_table(core).await.map(|()| wire::AdminReply::default())

@@ -465,8 +465,7 @@ pub(super) async fn alert(
         let nodes = moved.nodes.iter().take(SHARDS_LIMIT).map(|id| wire::id("node", id));
         let nodes = nodes.collect::<Result<Vec<NodeId>, _>>()?;
         // Only nodes move shards, and only nodes that are up can be asked.
-        if let Some(held) = core.store.held(&stripe).first().filter(|_| asks.is_none()) {
-            core.inventory.doubt(held.vault, stripe);
+        if asks.is_none() && !core.store.held(&stripe).is_empty() {
             core.alerts.add_moved(stripe, nodes.into_iter().filter(|node| view.is_up(node)).collect());
         }
     }
@@ -478,7 +477,6 @@ pub(super) async fn alert(
         // A node with only trashed shards does not repair the stripe, and would echo the alert to the others.
         let held = core.store.held(&stripe);
         if live_indices(&held).next().is_some() && !foreign(core, &stripe, asks)? {
-            core.inventory.doubt(held[0].vault, stripe);
             core.alerts.add(stripe);
         }
         Ok(wire::AlertReply {})

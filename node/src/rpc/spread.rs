@@ -37,7 +37,7 @@ pub(super) async fn answer(
     let device = device_of(caller, Rights::WRITE)?;
     let vault = device.ok_or_else(|| wire::Error::new(Code::Forbidden, "this call is for devices"))?.vault();
     let header = work(core, move |core| read_header(core, call.header, Some(vault))).await?;
-    let targets = read_targets(core, &header, &call.targets)?;
+    let targets = read_targets(&header, &call.targets)?;
     let others = targets.iter().filter(|(_, node)| *node != core.identity.node()).count();
     let bytes = u64::from(header.shard_len) * others.max(1) as u64;
     if data.is_empty() {
@@ -83,18 +83,16 @@ pub(super) async fn answer(
 }
 
 /// The shards to put, each with its node.
-fn read_targets(core: &Core, header: &SignedHeader, named: &[Bytes]) -> Result<Vec<(usize, NodeId)>, wire::Error> {
+fn read_targets(header: &SignedHeader, named: &[Bytes]) -> Result<Vec<(usize, NodeId)>, wire::Error> {
     let n = header.scheme.n();
     if named.len() != n || header.shard_len as usize > CODED_LIMIT / n {
         return Err(wire::Error::new(Code::BadRequest, "the stripe is too large, or has another number of shards"));
     }
-    let view = core.membership.view();
     let mut seen = BTreeSet::new();
     let mut targets = Vec::new();
     for (index, node) in named.iter().enumerate().filter(|(_, node)| !node.is_empty()) {
         let node: NodeId = wire::id("target", node)?;
-        // An older node would take the shard for a repair, which no quota binds.
-        if seen.insert(node) && view.table.advertisement(&node).is_some_and(|signed| signed.capabilities.takes_help) {
+        if seen.insert(node) {
             targets.push((index, node));
         }
     }

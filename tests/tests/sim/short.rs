@@ -195,8 +195,7 @@ fn the_verdict_names_a_wiped_disk_and_each_side_of_a_split_tells_what_it_sees() 
 #[test]
 #[ignore = "slow"]
 fn the_verdict_is_never_yes_when_holders_die_before_their_stripe_is_counted() {
-    // A program up to 0.2 does not name the stripes of its head.
-    for (dead, enrolls) in [(3, true), (4, true), (3, false), (4, false)] {
+    for dead in [3, 4] {
         sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
             let (mut cluster, mut writer) = ready(network, 9).await;
             let (stripe, _) = writer.put(scheme(), 70_000).await.unwrap();
@@ -205,12 +204,10 @@ fn the_verdict_is_never_yes_when_holders_die_before_their_stripe_is_counted() {
             for number in &holders[..dead] {
                 cluster.kill(*number).await;
             }
-            let stripes = Vec::from_iter(
-                enrolls.then(|| wire::Enrolled { stripe: stripe.0.to_vec().into(), ..Default::default() }),
-            );
+            let stripes = vec![wire::Enrolled { stripe: stripe.0.to_vec().into(), ..Default::default() }];
             let head = wire::WriteHead {
                 vault: writer.device.vault().0.to_vec().into(),
-                enrolls,
+                enrolls: true,
                 stripes,
                 ..Default::default()
             };
@@ -223,8 +220,7 @@ fn the_verdict_is_never_yes_when_holders_die_before_their_stripe_is_counted() {
             }
             for _ in 0..45 {
                 let verdict = &overview(&cluster, others[0]).await["verdict"];
-                let is_unknown = !enrolls && verdict["text"].as_str().unwrap().starts_with("Not known: ");
-                assert!(is_unknown || verdict["answer"] == "no", "seed {}: {verdict}", seed());
+                assert!(verdict["answer"] == "no", "seed {}: {verdict}", seed());
                 tokio::time::sleep(seconds(1)).await;
             }
         });

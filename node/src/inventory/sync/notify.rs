@@ -88,8 +88,7 @@ async fn tell(core: &Core, node: NodeId) -> bool {
         core.inventory.ask(&node);
         return true;
     }
-    let Some(peer) = view.peer(&node).filter(|_| !core.inventory.is_older(&node)) else { return true };
+    let Some(peer) = view.peer(&node) else { return true };
     let call = request::Kind::HoldingsChanged(wire::HoldingsChanged {});
-    let told = core.endpoint.call(&peer, call, Vec::new(), CALL_DEADLINE).await;
-    told.err().is_none_or(|error| error.code() == Some(Code::BadRequest))
+    core.endpoint.call(&peer, call, Vec::new(), CALL_DEADLINE).await.is_ok()
 }

@@ -1,19 +1,19 @@
 //! Asks the nodes what they hold of the vaults that are counted here.
 
-mod older;
-
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
 use potluck_proto::id::NodeId;
-use potluck_proto::wire::{self, Code, HoldingsReply, reply, request};
+use potluck_proto::wire;
+use potluck_proto::wire::{Code, HoldingsReply, reply, request};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{CALL_DEADLINE, backoff, for_each_due, serve};
 use crate::core::Core;
-use crate::inventory::holdings::{self, STRIPES_A_REPLY, bounds};
+use crate::inventory::holdings;
+use crate::inventory::holdings::{STRIPES_A_REPLY, bounds};
 use crate::inventory::sources::{Answered, Cursor, Question};
 use crate::inventory::stripes::Prefix;
 use crate::membership::View;
@@ -77,12 +77,7 @@ impl Asking<'_> {
             if round >= ROUNDS_AT_ONCE {
                 sleep(PAUSE).await;
             }
-            let reply = match self.call(cursor, None).await {
-                Err(Some(Code::BadRequest)) => {
-                    return older::ask(self, last.filter(|_| !question.is_back), question).await;
-                }
-                reply => reply.ok().filter(|reply| reply.run != 0)?,
-            };
+            let reply = self.call(cursor, None).await.filter(|reply| reply.run != 0)?;
             cursor = Cursor { run: reply.run, next: reply.next };
             if reply.has_forgotten {
                 // What changes meanwhile comes after the cursor.
@@ -94,7 +89,7 @@ impl Asking<'_> {
             if !reply.has_more {
                 let live_sets = self.vaults.iter().copied().zip(reply.live_sets).collect();
                 self.catch_up_with(&live_sets);
-                return Some(Answered { cursor, live_sets, compared, is_partial: false });
+                return Some(Answered { cursor, live_sets, compared });
             }
         }
         None
@@ -108,7 +103,7 @@ impl Asking<'_> {
             let vaults = self.vaults.clone();
             let ranges = self.core.blocking(move |core| core.inventory.ranges(&node, &vaults, first)).await.ok()?;
             let all: Vec<(Prefix, Prefix)> = bounds(&ranges).collect();
-            let reply = self.call(Cursor::default(), Some(ranges)).await.ok().filter(|reply| reply.last >= first)?;
+            let reply = self.call(Cursor::default(), Some(ranges)).await.filter(|reply| reply.last >= first)?;
             let differing = reply.differing.iter().take(all.len()).filter_map(|place| all.get(*place as usize));
             has_lost |=
                 self.hear(&reply, differing.map(|(first, last)| (*first, reply.last.min(*last))).collect()).await?;
@@ -152,21 +147,21 @@ impl Asking<'_> {
         }
     }
 
-    /// The error is the code of the node's refusal, if it has answered.
-    async fn call(&self, cursor: Cursor, compare: Option<wire::Ranges>) -> Result<HoldingsReply, Option<Code>> {
+    /// Sends one `Holdings` request. Returns `None` if the node gives no valid reply.
+    async fn call(&self, cursor: Cursor, compare: Option<wire::Ranges>) -> Option<HoldingsReply> {
         let deadline = if compare.is_some() { COMPARE_DEADLINE } else { CALL_DEADLINE };
         let vaults = self.vaults.iter().map(|vault| u64::from_le_bytes(vault.0)).collect();
         let call = wire::Holdings { vaults, run: cursor.run, since: cursor.next, compare };
         if self.node == self.view.me {
-            return serve::holdings(self.core, call).await.map_err(|_| None);
+            return serve::holdings(self.core, call).await.ok();
         }
-        let peer = self.view.peer(&self.node).ok_or(None)?;
+        let peer = self.view.peer(&self.node)?;
         match self.core.endpoint.call(&peer, request::Kind::Holdings(call), Vec::new(), deadline).await {
-            Ok((reply::Kind::Holdings(reply), _)) if reply.live_sets.len() == self.vaults.len() => Ok(reply),
-            Ok(_) => Err(None),
+            Ok((reply::Kind::Holdings(reply), _)) if reply.live_sets.len() == self.vaults.len() => Some(reply),
+            Ok(_) => None,
             Err(error) => {
                 tracing::debug!(%error, "a node did not say what it holds");
-                Err(error.code())
+                None
             }
         }
     }

@@ -26,9 +26,6 @@ const PAUSE: Duration = Duration::from_secs(5);
 /// Most comparisons at once.
 const AT_ONCE: usize = 16;
 
-/// A node of 0.3 stops listing at some size, and then differs for good. So it gets only the newest pages of the book.
-const PAGES_FOR_OLDER: usize = 4;
-
 /// Lists those of `stripes` that no live set has condemned. Returns whether all have found room.
 pub(crate) async fn enroll(core: &Arc<Core>, vault: VaultId, mut stripes: Vec<Enrolled>) -> Result<bool, wire::Error> {
     stripes.retain(|it| !core.live_sets.has_dropped(&vault, &it.stripe, it.live_set));
@@ -55,7 +52,6 @@ pub(crate) async fn answer(
     if call.lacking {
         let is_held = |stripe: &StripeId| core.store.held(stripe).iter().any(|held| held.vault == tag);
         stripes.iter().map(|it| it.stripe).filter(is_held).for_each(|stripe| core.alerts.add(stripe));
-        stripes.iter().for_each(|it| core.inventory.doubt(tag, it.stripe));
         core.inventory.ask_all();
     }
     let own = if call.sums.is_empty() { Some(Vec::new()) } else { core.inventory.sums(tag).filter(|_| is_all) };
@@ -136,15 +132,12 @@ async fn tell(core: &Arc<Core>, view: &View, node: NodeId, vault: VaultId) -> Op
         let call = wire::Enroll { vault: Bytes::copy_from_slice(vault.as_bytes()), stripes, sums, lacking: false };
         match core.endpoint.call(&peer, request::Kind::Enroll(call), Vec::new(), CALL_DEADLINE).await {
             Ok((reply::Kind::Enroll(reply), _)) => Some(reply),
-            // A node up to 0.2 keeps no list.
-            Err(error) if error.code() == Some(Code::BadRequest) => Some(wire::EnrollReply::default()),
             _ => None,
         }
     };
     let mut reply = send(Vec::new()).await?;
     let lines = if reply.differing.is_empty() { 0 } else { core.blocking(|core| core.inventory.lines()).await.ok()? };
-    let is_older = view.table.record(&node).is_some_and(|record| record.is_older_than(4));
-    for page in pages(0..lines).take(if is_older { PAGES_FOR_OLDER } else { usize::MAX }) {
+    for page in pages(0..lines) {
         let mut differs = [false; 256];
         reply
             .differing

@@ -76,7 +76,7 @@ impl Round<'_> {
     }
 
     pub(super) fn is_shared(&self, header: &SignedHeader) -> bool {
-        sharing::is_large(header.shard_len) && sharing::is_known_to_all(&self.view.table)
+        sharing::is_large(header.shard_len)
     }
 
     /// Returns once a faster holder has brought a shard to its target, so that a slow line is free for other work.

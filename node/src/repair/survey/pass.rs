@@ -53,11 +53,6 @@ fn for_each_shard(core: &Core, time: Duration) -> Duration {
     time * u32::try_from(core.store.usage().shards).unwrap_or(u32::MAX)
 }
 
-/// Whether the inventory hears of every change. Nodes up to 0.3 tell of none.
-pub(super) fn trusts_inventory(core: &Core) -> bool {
-    !core.inventory.has_older()
-}
-
 /// A local stripe as the inventory knows it; `None` if it is not counted here, or its put may still be running.
 pub(super) fn inventoried(core: &Core, view: &View, stripe: StripeId, held: &[Held]) -> Option<Inventoried> {
     let first = *held.first()?;
@@ -115,7 +110,6 @@ impl Survey<'_> {
         let ledger = &mut self.ledger;
         let had_unheard = !core.inventory.unheard(&at.view).is_empty();
         let resume = ledger.resume();
-        let is_trusted = trusts_inventory(core);
         let is_full = core.store.full();
         if ledger.begin_pass(&at) {
             self.shedding.retry_now();
@@ -135,7 +129,7 @@ impl Survey<'_> {
                     if is_first_form {
                         held.iter().for_each(|shard| uncharged.add_first_form(shard));
                     }
-                    match is_trusted.then(|| inventoried(core, &at.view, *stripe, held)).flatten() {
+                    match inventoried(core, &at.view, *stripe, held) {
                         Some(known) => {
                             if !is_first_form {
                                 uncharged.add(known.held.vault, known.copied_bytes(&at.view));
