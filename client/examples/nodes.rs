@@ -22,14 +22,13 @@ const NODES: usize = 3;
 
 /// A token of the `founder` that holds for a minute.
 fn invite(founder: &Node, kind: InviteKind) -> Result<InviteToken, Box<dyn Error>> {
-    let core = founder.core();
     let secret = rand::random::<[u8; 16]>();
     let now_s = system_clock()() / 1000;
-    let cluster = core.identity.cert.cluster();
-    let inviter = core.identity.node();
+    let cluster = founder.identity().cert.cluster();
+    let inviter = founder.identity().node();
     let expires_s = now_s + 60;
-    core.invites.add(&[Invite::new(Mark::of_secret(&secret), kind, "", 0, expires_s)], now_s)?;
-    Ok(InviteToken { kind, cluster, inviter, secret, expires_s, addresses: vec![core.endpoint.local_address()] })
+    founder.invites().add(&[Invite::new(Mark::of_secret(&secret), kind, "", 0, expires_s)], now_s)?;
+    Ok(InviteToken { kind, cluster, inviter, secret, expires_s, addresses: vec![founder.endpoint().local_address()] })
 }
 
 #[tokio::main]
@@ -53,7 +52,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     }
     let sees_all = |view: &View| view.table.members().filter(|member| view.is_up(&member.node())).count() == NODES;
     for node in &nodes {
-        tokio::time::timeout(Duration::from_secs(60), node.core().membership.watch().wait_for(|view| sees_all(view)))
+        tokio::time::timeout(Duration::from_secs(60), node.membership().watch().wait_for(|view| sees_all(view)))
             .await??;
     }
 

@@ -1,72 +1,77 @@
-//! The stripes that the survey should look at out of turn, as other parts of the node report them.
+//! The queue through which the rest of the node asks repair to check a stripe ahead of its schedule.
+//!
+//! Scrub, the inventory and the RPC handlers add alerts, and repair's survey takes them. A *loss* alert says that a
+//! shard is gone. A *move* alert says that some nodes hold other shards of a stripe than before. Alerts are only hints:
+//! if the queue is full they are dropped, and the survey finds the change in a later pass.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, PoisonError};
 
 use potluck_proto::id::{NodeId, StripeId};
+use potluck_proto::sync::Mutex;
 use tokio::sync::Notify;
 
-/// Most stripes with a pending alert. The survey reaches the others in time.
-const ALERTS: usize = 65_536;
+/// The maximum number of stripes with a pending alert of each kind.
+const MAX_STRIPES: usize = 65_536;
 
-/// Most nodes remembered per stripe as holding different shards than before.
-const MOVED_TO: usize = 16;
+/// The maximum number of nodes in the move alert of one stripe.
+const MAX_NODES_PER_MOVE: usize = 16;
 
-/// Stripes that need a look out of turn.
+/// The pending alerts.
 #[derive(Debug, Default)]
 pub struct Alerts {
-    stripes: Mutex<BTreeSet<StripeId>>,
-    moved: Mutex<BTreeMap<StripeId, BTreeSet<NodeId>>>,
-    wake: Notify,
+    losses: Mutex<BTreeSet<StripeId>>,
+    moves: Mutex<BTreeMap<StripeId, BTreeSet<NodeId>>>,
+    loss_reported: Notify,
     /// Notified when a move is reported.
     pub(crate) move_reported: Notify,
+    /// Notified to request a pass over all stripes, because a caller needs current figures or many shards are gone.
+    pub(crate) pass_wanted: Notify,
 }
 
 impl Alerts {
     /// Reports that a shard of this stripe is gone.
     pub fn add(&self, stripe: StripeId) {
-        let mut stripes = self.stripes.lock().unwrap_or_else(PoisonError::into_inner);
-        if stripes.len() < ALERTS {
-            stripes.insert(stripe);
+        let mut losses = self.losses.lock();
+        if losses.len() < MAX_STRIPES {
+            losses.insert(stripe);
         }
-        self.wake.notify_one();
+        self.loss_reported.notify_one();
     }
 
-    /// Whether any loss is pending.
+    /// Returns whether any loss alert is pending.
     #[must_use]
     pub fn is_any(&self) -> bool {
-        !self.stripes.lock().unwrap_or_else(PoisonError::into_inner).is_empty()
+        !self.losses.lock().is_empty()
     }
 
-    /// Takes all pending losses.
+    /// Takes all pending loss alerts.
     pub fn take(&self) -> BTreeSet<StripeId> {
-        std::mem::take(&mut self.stripes.lock().unwrap_or_else(PoisonError::into_inner))
-    }
-
-    /// Reports that `nodes` hold different shards of a stripe than before. Reports over the limits are dropped, and
-    /// the periodic refresh finds those moves.
-    pub fn add_moved(&self, stripe: StripeId, nodes: BTreeSet<NodeId>) {
-        let mut moved = self.moved.lock().unwrap_or_else(PoisonError::into_inner);
-        if moved.len() < ALERTS || moved.contains_key(&stripe) {
-            let known = moved.entry(stripe).or_default();
-            let room = MOVED_TO.saturating_sub(known.len());
-            known.extend(nodes.into_iter().take(room));
-        }
-        self.move_reported.notify_one();
-    }
-
-    /// Whether any move is pending.
-    pub(crate) fn has_moved(&self) -> bool {
-        !self.moved.lock().unwrap_or_else(PoisonError::into_inner).is_empty()
-    }
-
-    /// Takes the moves reported since the last call.
-    pub fn take_moved(&self) -> BTreeMap<StripeId, BTreeSet<NodeId>> {
-        std::mem::take(&mut self.moved.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut self.losses.lock())
     }
 
     /// Waits until a loss is reported.
     pub async fn wait(&self) {
-        self.wake.notified().await;
+        self.loss_reported.notified().await;
+    }
+
+    /// Reports that `nodes` hold other shards of a stripe than before.
+    pub fn add_moved(&self, stripe: StripeId, nodes: BTreeSet<NodeId>) {
+        let mut moves = self.moves.lock();
+        if moves.len() < MAX_STRIPES || moves.contains_key(&stripe) {
+            let known = moves.entry(stripe).or_default();
+            let free = MAX_NODES_PER_MOVE.saturating_sub(known.len());
+            known.extend(nodes.into_iter().take(free));
+        }
+        self.move_reported.notify_one();
+    }
+
+    /// Returns whether any move alert is pending.
+    pub(crate) fn has_moved(&self) -> bool {
+        !self.moves.lock().is_empty()
+    }
+
+    /// Takes all pending move alerts.
+    pub fn take_moved(&self) -> BTreeMap<StripeId, BTreeSet<NodeId>> {
+        std::mem::take(&mut self.moves.lock())
     }
 }

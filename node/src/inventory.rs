@@ -39,7 +39,7 @@ use self::book::{Book, Line};
 use self::holdings::{Holding, RANGES_A_CALL, VAULTS_A_CALL, bounds, summand};
 use self::own::Own;
 use self::report::Cached;
-use self::sources::{Answered, Question, Source, Sources};
+use self::sources::{Answered, Question, Sources};
 use self::stripes::{Need, Prefix, prefix};
 use self::vault::Vault;
 use crate::membership::View;

@@ -3,7 +3,7 @@
 //! The table holds signed facts and merges without conflict. Which nodes are up is this node's own observation, from
 //! gossip confirmed by probes. Every change makes a new immutable [`View`]. No other module holds membership state.
 
-pub mod absence;
+pub(crate) mod absence;
 pub mod clocks;
 pub(crate) mod dismissals;
 pub mod exchange;
@@ -29,6 +29,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use potluck_proto::advertisement::{Advertisement, Capabilities, SchemeVote};
 use potluck_proto::cert::VaultCert;
+use potluck_proto::clocks::Stamp;
 use potluck_proto::club::Club;
 use potluck_proto::ending::Ending;
 use potluck_proto::id::{Digest, NodeId, VaultId};
@@ -309,6 +310,12 @@ impl Membership {
     #[must_use]
     pub fn view(&self) -> Arc<View> {
         self.view.borrow().clone()
+    }
+
+    /// Returns the current time for periods that a wrong clock must not cut short. The wall clock time is included only
+    /// if peers confirm it.
+    pub(crate) fn stamp(&self, running_ms: u64) -> Stamp {
+        Stamp { wall_ms: self.clocks.confirmed_ms(self.now()), running_ms }
     }
 
     /// Subscribes to changes of the view.

@@ -1,4 +1,8 @@
-//! How other machines find and reach this one: its addresses, its router's port, the local beacon and the DHT.
+//! How other nodes and clients find and reach this node.
+//!
+//! `reach` tests whether the node is publicly reachable, and `mapping` asks the router to forward its port. `beacon`
+//! finds members on the LAN, and `dht` finds them on the internet after all addresses have changed. `rival` detects a
+//! second process that uses this node's key. The transport itself is the crate `potluck-net`.
 
 pub(crate) mod beacon;
 pub(crate) mod dht;
@@ -6,4 +10,44 @@ pub mod mapping;
 pub mod reach;
 pub mod rival;
 
+use std::sync::Arc;
+
+use potluck_net::Witness;
+use potluck_proto::sync::Mutex;
+use tokio::time::Instant;
+
+use self::mapping::Mapping;
+use crate::context::{NodeContext, Subsystem};
+use crate::membership::Membership;
+use crate::membership::handle::SwimHandle;
+use crate::membership::own_record::OwnRecord;
 pub use crate::os::route;
+
+/// The handle of the network subsystem.
+pub(crate) struct Network {
+    pub(crate) ctx: Arc<NodeContext>,
+    pub(crate) membership: Arc<Membership>,
+    pub(crate) swim: SwimHandle,
+    pub(crate) record: Arc<OwnRecord>,
+
+    /// The ports that the router forwards to this node.
+    pub(crate) mapping: Arc<Mapping>,
+    pub(crate) last_reach_test: Mutex<ReachTest>,
+    /// Whether the node may publish its address on the DHT without its owner's consent. See `dht::follows_founder`.
+    pub(crate) dht_follows_founder: bool,
+}
+
+/// The result of asking some members to dial this node.
+#[derive(Default)]
+pub(crate) struct ReachTest {
+    /// What each of those members observed.
+    witnesses: Vec<Witness>,
+    /// When the test ended, or `None` before the first test.
+    at: Option<Instant>,
+}
+
+impl Subsystem for Network {
+    fn context(&self) -> &NodeContext {
+        &self.ctx
+    }
+}

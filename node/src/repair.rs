@@ -1,6 +1,8 @@
-//! The loops that ask other nodes, and carry out what [`crate::policy`] decides: repair, rebalance and audits.
+//! Repair: finds stripes that lack shards, rebuilds those shards, and moves misplaced ones to their homes.
 //!
-//! README.md in this module's folder tells how the parts work together.
+//! The modules here talk to peers and to the store. The decisions are made by the pure code in `policy`. Three tasks
+//! run: `survey` drives repair and rebalancing, `audit` challenges peers, and `damaged` rebuilds local shards row by
+//! row. README.md in this folder explains how they work together.
 
 pub mod audit;
 pub(crate) mod challenge;
@@ -12,3 +14,135 @@ pub(crate) mod rebuild;
 mod retrial;
 pub mod survey;
 pub(crate) mod uploads;
+
+use std::collections::BTreeSet;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use potluck_proto::id::{NodeId, StripeId};
+use potluck_proto::sync::Mutex;
+use potluck_proto::wire::RebuildingReply;
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use self::uploads::Uploads;
+use crate::alerts::Alerts;
+use crate::context::{NodeContext, Subsystem};
+use crate::inventory::Inventory;
+use crate::inventory::sync::InventorySync;
+use crate::membership::Membership;
+use crate::membership::handle::SwimHandle;
+use crate::membership::own_record::OwnRecord;
+use crate::policy::census::live_indices;
+use crate::policy::counts::Counts;
+use crate::policy::failed_audits::FailedAudits;
+use crate::policy::progress::Progress;
+use crate::policy::refusals::Refusals;
+use crate::policy::scores::Scores;
+use crate::policy::sharing::Awaited;
+use crate::policy::situation::Situation;
+use crate::policy::speed::Speed;
+use crate::store::Held;
+use crate::store::segments::SegmentStore;
+use crate::throttle::Throttle;
+use crate::vaults::Vaults;
+
+/// The handle of the repair subsystem.
+pub struct Repair {
+    pub(crate) ctx: Arc<NodeContext>,
+    pub(crate) membership: Arc<Membership>,
+    pub(crate) swim: SwimHandle,
+    pub(crate) record: Arc<OwnRecord>,
+    pub(crate) store: Arc<SegmentStore>,
+    pub(crate) throttle: Arc<Throttle>,
+    pub(crate) vaults: Arc<Vaults>,
+    pub(crate) inventory: Arc<Inventory>,
+    pub(crate) inventory_sync: Arc<InventorySync>,
+    /// The stripes that the survey should check ahead of their schedule.
+    pub alerts: Arc<Alerts>,
+    /// How far each peer is trusted.
+    pub scores: Arc<Scores>,
+
+    /// The shards that peers have claimed to hold and have failed to prove.
+    pub failed_audits: FailedAudits,
+    /// The peers that have recently refused shards.
+    pub(crate) refusals: Refusals,
+    /// The shards that peers are rebuilding for this node.
+    pub(crate) awaited: Awaited,
+    /// The stripes that clients may still be uploading.
+    pub(crate) uploads: Uploads,
+    /// The work that is left, as the survey has last published it.
+    pub(crate) progress: watch::Sender<Option<Arc<Progress>>>,
+    /// The measured throughput of repair.
+    pub(crate) speed: Mutex<Speed>,
+    pub(crate) last_survey: Mutex<Option<SurveyResult>>,
+}
+
+/// The result of one pass of the survey over all local stripes.
+pub(crate) struct SurveyResult {
+    pub(crate) counts: Counts,
+    /// The nodes that were up when the pass began.
+    pub(crate) up: BTreeSet<NodeId>,
+    pub(crate) ended: Instant,
+}
+
+impl Subsystem for Repair {
+    fn context(&self) -> &NodeContext {
+        &self.ctx
+    }
+}
+
+impl Repair {
+    /// Starts leaving the cluster. The node goes off the ring, so all its shards become surplus and move away.
+    pub async fn leave(&self) -> io::Result<()> {
+        self.record.start_leaving().await?;
+        // A leaving node may free what the others have freed while it was down. The next check could be hours away.
+        for cert in self.membership.view().table.vaults() {
+            self.vaults.live_sets.tell(cert.vault(), u64::MAX);
+        }
+        Ok(())
+    }
+
+    /// Cancels the departure, which puts the node back on the ring. Returns false if it has left already.
+    pub async fn stay(&self) -> io::Result<bool> {
+        let inventory = self.inventory.clone();
+        self.record.cancel_leaving(move || inventory.note_return()).await?;
+        Ok(!self.record.is_leaving())
+    }
+
+    /// Returns the current inputs of repair's decisions.
+    pub(crate) fn situation(&self) -> Situation<'_> {
+        Situation {
+            view: self.membership.view(),
+            scores: &self.scores,
+            refusals: &self.refusals,
+            config: &self.ctx.config,
+            leaving: self.record.is_leaving(),
+            uptime: self.ctx.uptime(),
+            now: Instant::now(),
+        }
+    }
+
+    /// Returns the local shards of a stripe. They also count as complete if the inventory lists the stripe.
+    pub(crate) fn local_shards(&self, stripe: &StripeId) -> Vec<Held> {
+        let mut shards = self.store.held(stripe);
+        for shard in &mut shards {
+            shard.complete = shard.complete || self.inventory.lists(shard.vault, stripe);
+        }
+        shards
+    }
+
+    /// Decides whether `node`, which would need `duration` for it, should rebuild a shard for this node.
+    pub(crate) fn assign_rebuild(&self, shard: (StripeId, usize), node: NodeId, duration: Duration) -> RebuildingReply {
+        let (stripe, index) = shard;
+        let is_held = live_indices(&self.store.held(&stripe)).any(|held| held == index);
+        // A held shard is assigned too, because the caller may know that it is damaged.
+        RebuildingReply { is_held, is_awaited: !self.awaited.assign(shard, node, duration, Instant::now()) }
+    }
+
+    /// Publishes the counts of a finished pass, with the nodes that were up when it began.
+    fn publish_survey(&self, counts: Counts, up: BTreeSet<NodeId>) {
+        *self.last_survey.lock() = Some(SurveyResult { counts, up, ended: Instant::now() });
+    }
+}

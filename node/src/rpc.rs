@@ -1,11 +1,11 @@
 //! Serves calls: dispatches each one, checks the caller's rights, and records its cost.
 
-mod admission;
+pub(crate) mod admission;
 mod operator;
 mod quota;
 mod report;
 mod shards;
-mod spread;
+pub(crate) mod spread;
 
 use std::sync::{Arc, Weak};
 
@@ -21,16 +21,55 @@ use potluck_proto::wire;
 use potluck_proto::wire::{Code, reply, request};
 use tokio::time::Instant;
 
-use crate::core::Core;
-use crate::inventory::sync::replicate;
+use self::admission::Admission;
+use self::spread::budget::Helping;
+use crate::context::{NodeContext, Subsystem};
+use crate::inventory::sync::{InventorySync, replicate};
 use crate::inventory::{Enrolled, sync};
-use crate::membership::exchange;
+use crate::membership::gate::MemberGate;
+use crate::membership::handle::SwimHandle;
+use crate::membership::own_record::OwnRecord;
+use crate::membership::{Membership, exchange};
 use crate::metrics::label::{Call, Direction};
+use crate::monitoring::Monitor;
+use crate::network::Network;
+use crate::repair::Repair;
+use crate::storage::Storage;
+use crate::store::segments::SegmentStore;
+use crate::throttle::Throttle;
 use crate::vaults::live_sets::task::{check_named, follow_live_set};
-use crate::vaults::{head_reads, last_backups};
+use crate::vaults::{Vaults, head_reads, last_backups};
+
+/// The subsystems that the handlers of incoming calls use.
+pub(crate) struct Rpc {
+    pub(crate) ctx: Arc<NodeContext>,
+    pub(crate) membership: Arc<Membership>,
+    pub(crate) swim: SwimHandle,
+    pub(crate) record: Arc<OwnRecord>,
+    pub(crate) store: Arc<SegmentStore>,
+    pub(crate) throttle: Arc<Throttle>,
+    pub(crate) vaults: Arc<Vaults>,
+    pub(crate) inventory_sync: Arc<InventorySync>,
+    pub(crate) repair: Arc<Repair>,
+    pub(crate) storage: Arc<Storage>,
+    pub(crate) network: Arc<Network>,
+    pub(crate) monitor: Arc<Monitor>,
+
+    pub(crate) admission: Arc<Admission>,
+    /// The gate that admitted each caller. It is asked again after the node has caught up with the member table.
+    pub(crate) gate: MemberGate,
+    /// The stripes that this node is spreading for devices, as a helper.
+    pub(crate) helping: Helping,
+}
+
+impl Subsystem for Rpc {
+    fn context(&self) -> &NodeContext {
+        &self.ctx
+    }
+}
 
 /// Answers calls for one node. The reference is weak because the node's own endpoint holds the service.
-pub struct NodeService(pub Weak<Core>);
+pub(crate) struct NodeService(pub(crate) Weak<Rpc>);
 
 impl Service for NodeService {
     fn call(
@@ -40,16 +79,16 @@ impl Service for NodeService {
         payload: Bytes,
     ) -> BoxFuture<'static, Result<Answer, wire::Error>> {
         async move {
-            let core = &self.0.upgrade().ok_or_else(|| wire::Error::new(Code::Stopping, "this node has stopped"))?;
+            let rpc = &self.0.upgrade().ok_or_else(|| wire::Error::new(Code::Stopping, "this node has stopped"))?;
             let began = Instant::now();
             let call = Call::of(Some(&request));
-            core.metrics.payload_bytes.with(Direction::In).inc_by(payload.len() as u64);
-            let result = answer(core, &caller, request, payload).await;
+            rpc.ctx.metrics.payload_bytes.with(Direction::In).inc_by(payload.len() as u64);
+            let result = answer(rpc, &caller, request, payload).await;
             if let Ok(answer) = &result {
                 let sent = answer.payload.iter().map(Bytes::len).sum::<usize>();
-                core.metrics.payload_bytes.with(Direction::Out).inc_by(sent as u64);
+                rpc.ctx.metrics.payload_bytes.with(Direction::Out).inc_by(sent as u64);
             }
-            core.metrics.request_done(call, result.as_ref().err().map(wire::Error::code), began.elapsed());
+            rpc.ctx.metrics.request_done(call, result.as_ref().err().map(wire::Error::code), began.elapsed());
             result
         }
         .boxed()
@@ -62,29 +101,29 @@ impl Service for NodeService {
                 asked.saturating_add(2 * BLOCK_LEN).min(DATA_LIMIT)
             }
             request::Kind::GetShard(call) | request::Kind::GetGivenShard(call) => {
-                self.0.upgrade().map_or(0, |core| whole_shard(&core, call))
+                self.0.upgrade().map_or(0, |rpc| whole_shard(&rpc, call))
             }
             _ => 0,
         }
     }
 
     fn datagram(&self, caller: &Caller, data: Bytes) {
-        if let (Role::Node(cert), Some(core)) = (&caller.role, self.0.upgrade()) {
-            core.swim.datagram(cert.node(), data);
+        if let (Role::Node(cert), Some(rpc)) = (&caller.role, self.0.upgrade()) {
+            rpc.swim.datagram(cert.node(), data);
         }
     }
 }
 
 /// Most bytes that a request for a whole shard can return.
-fn whole_shard(core: &Core, call: &wire::GetShard) -> usize {
+fn whole_shard(rpc: &Rpc, call: &wire::GetShard) -> usize {
     let Some(stripe) = StripeId::from_slice(&call.stripe) else { return 0 };
-    let held = core.store.held(&stripe);
+    let held = rpc.store.held(&stripe);
     let asked = held.iter().filter(|held| call.index.is_none_or(|index| held.index == index as usize));
     asked.map(|held| held.len as usize).max().unwrap_or(0)
 }
 
 async fn answer(
-    core: &Arc<Core>,
+    rpc: &Arc<Rpc>,
     caller: &Caller,
     request: request::Kind,
     payload: Bytes,
@@ -95,17 +134,19 @@ async fn answer(
         request,
         Kind::Members(_) | Kind::Redeem(_) | Kind::Claim(_) | Kind::FetchVault(_) | Kind::Status(_) | Kind::Admin(_)
     );
-    if !needs_no_news && core.membership.informed().await {
-        core.gate().still_admitted(caller)?;
+    if !needs_no_news && rpc.membership.informed().await {
+        rpc.gate.still_admitted(caller)?;
     }
     let reply = match request {
-        Kind::Redeem(call) => admission::redeem(core, caller, call).await?,
-        Kind::Claim(call) => admission::claim(core, caller, call).await?,
+        Kind::Redeem(call) => admission::redeem(&rpc.admission, caller, call).await?,
+        Kind::Claim(call) => admission::claim(&rpc.admission, caller, call).await?,
         Kind::KeyBundle(call) => {
-            reply::Kind::KeyBundle(admission::key_bundle(core, vault_of_owner(caller)?, call).await?)
+            reply::Kind::KeyBundle(admission::key_bundle(&rpc.admission, vault_of_owner(caller)?, call).await?)
         }
-        Kind::Succeed(_) => reply::Kind::Admin(admission::invite_successor(core, vault_of_owner(caller)?).await?),
-        Kind::FetchVault(call) => reply::Kind::FetchVault(admission::fetch_vault(core, caller, &call).await?),
+        Kind::Succeed(_) => {
+            reply::Kind::Admin(admission::invite_successor(&rpc.admission, vault_of_owner(caller)?).await?)
+        }
+        Kind::FetchVault(call) => reply::Kind::FetchVault(admission::fetch_vault(&rpc.admission, caller, &call).await?),
         Kind::Members(call) => {
             let node = match &caller.role {
                 Role::Node(cert) => Some(cert.node()),
@@ -113,66 +154,66 @@ async fn answer(
                 Role::Stranger => return Err(not_admitted()),
             };
             let from = (!caller.is_relayed()).then(|| caller.address.ip());
-            reply::Kind::Members(exchange::answer(&core.membership, &core.swim, (node, from), &call)?)
+            reply::Kind::Members(exchange::answer(&rpc.membership, &rpc.swim, (node, from), &call)?)
         }
-        Kind::PutShard(call) => reply::Kind::PutShard(shards::put(core, caller, call, payload).await?),
-        Kind::Spread(call) => reply::Kind::Spread(spread::answer(core, caller, call, payload).await?),
-        Kind::GetShard(call) => return shards::get(core, caller, call).await,
-        Kind::HaveShards(call) => reply::Kind::HaveShards(shards::have(core, caller, call).await?),
-        Kind::GetGivenShard(call) => return shards::get_given(core, caller, call).await,
-        Kind::HaveGivenShards(call) => reply::Kind::HaveShards(shards::have_given(core, caller, call).await?),
-        Kind::CheckShard(call) => reply::Kind::CheckShard(shards::check(core, caller, call).await?),
-        Kind::ProveShard(call) => reply::Kind::ProveShard(shards::prove(core, caller, call).await?),
-        Kind::Alert(call) => reply::Kind::Alert(shards::alert(core, caller, call).await?),
-        Kind::Rebuilding(call) => reply::Kind::Rebuilding(shards::rebuilding(core, node_of(caller)?, &call)?),
+        Kind::PutShard(call) => reply::Kind::PutShard(shards::put(rpc, caller, call, payload).await?),
+        Kind::Spread(call) => reply::Kind::Spread(spread::answer(rpc, caller, call, payload).await?),
+        Kind::GetShard(call) => return shards::get(rpc, caller, call).await,
+        Kind::HaveShards(call) => reply::Kind::HaveShards(shards::have(rpc, caller, call).await?),
+        Kind::GetGivenShard(call) => return shards::get_given(rpc, caller, call).await,
+        Kind::HaveGivenShards(call) => reply::Kind::HaveShards(shards::have_given(rpc, caller, call).await?),
+        Kind::CheckShard(call) => reply::Kind::CheckShard(shards::check(rpc, caller, call).await?),
+        Kind::ProveShard(call) => reply::Kind::ProveShard(shards::prove(rpc, caller, call).await?),
+        Kind::Alert(call) => reply::Kind::Alert(shards::alert(rpc, caller, call).await?),
+        Kind::Rebuilding(call) => reply::Kind::Rebuilding(shards::rebuilding(rpc, node_of(caller)?, &call)?),
         Kind::ReadHeads(call) => {
             may_use_vault(caller, &call.vault, Rights::READ)?;
             if call.is_new && device_of(caller, Rights::ALL)?.is_none() {
                 return Err(wire::Error::new(Code::Forbidden, "only a vault's device can say that it is new"));
             }
-            reply::Kind::Heads(head_reads::read_heads(core, &call).await?)
+            reply::Kind::Heads(head_reads::read_heads(&rpc.vaults, &call).await?)
         }
         Kind::WriteHead(call) => {
             // Readers also write heads back to replicas that lack them. The head's signer needs the right to write.
             may_use_vault(caller, &call.vault, Rights::READ)?;
-            reply::Kind::Heads(write_head(core, caller, &call).await?)
+            reply::Kind::Heads(write_head(rpc, caller, &call).await?)
         }
         Kind::Enroll(call) => {
             may_use_vault(caller, &call.vault, Rights::WRITE)?;
-            check_stripes(core, caller, &call.stripes).await?;
-            reply::Kind::Enroll(replicate::answer(core, node_of(caller).ok(), call).await?)
+            check_stripes(rpc, caller, &call.stripes).await?;
+            reply::Kind::Enroll(replicate::answer(&rpc.inventory_sync, node_of(caller).ok(), call).await?)
         }
         Kind::Holdings(call) => {
             node_of(caller)?;
-            reply::Kind::Holdings(sync::serve::holdings(core, call).await?)
+            reply::Kind::Holdings(sync::serve::holdings(&rpc.inventory_sync, call).await?)
         }
         Kind::HoldingsChanged(call) => {
-            core.inventory.ask(&node_of(caller)?);
+            rpc.inventory_sync.inventory.ask(&node_of(caller)?);
             reply::Kind::HoldingsChanged(call)
         }
-        Kind::ExchangeHeads(call) => reply::Kind::Heads(exchange_heads(core, node_of(caller)?, &call).await?),
+        Kind::ExchangeHeads(call) => reply::Kind::Heads(exchange_heads(rpc, node_of(caller)?, &call).await?),
         Kind::FollowLiveSet(call) => {
             may_use_vault(caller, &call.vault, Rights::READ)?;
             let vault = wire::id("vault", &call.vault)?;
-            reply::Kind::FollowLiveSet(follow_live_set(core, vault, call.live_set).await?)
+            reply::Kind::FollowLiveSet(follow_live_set(&rpc.vaults, vault, call.live_set).await?)
         }
         Kind::VaultUse(call) => {
             may_use_vault(caller, &call.vault, Rights::READ)?;
-            let bytes = core.charged(&wire::id("vault", &call.vault)?);
-            reply::Kind::VaultUse(wire::VaultUseReply { bytes, books: core.books() })
+            let bytes = rpc.vaults.charged_bytes(&wire::id("vault", &call.vault)?);
+            reply::Kind::VaultUse(wire::VaultUseReply { bytes, books: rpc.vaults.usage_report() })
         }
         Kind::LastBackups(call) => {
             may_use_vault(caller, &call.vault, Rights::READ)?;
             let may_tell = matches!(device_of(caller, Rights::WRITE), Ok(Some(_)));
-            reply::Kind::LastBackups(last_backups::answer(core, call, may_tell).await?)
+            reply::Kind::LastBackups(last_backups::answer(&rpc.vaults, call, may_tell).await?)
         }
         Kind::Status(call) => {
             if matches!(caller.role, Role::Stranger) {
                 return Err(not_admitted());
             }
-            reply::Kind::Status(core.report(call, matches!(caller.role, Role::Node(_))).await)
+            reply::Kind::Status(rpc.monitor.report(call, matches!(caller.role, Role::Node(_))).await)
         }
-        Kind::Admin(call) => reply::Kind::Admin(operator::admin(core, caller, call).await?),
+        Kind::Admin(call) => reply::Kind::Admin(operator::admin(rpc, caller, call).await?),
         Kind::Hello(_) | Kind::Introduce(_) | Kind::Summon(_) | Kind::Knock(_) => {
             return Err(wire::Error::new(Code::BadRequest, "this call is the transport's own"));
         }
@@ -181,42 +222,38 @@ async fn answer(
 }
 
 /// Takes a head, and lists the stripes that come with it.
-async fn write_head(
-    core: &Arc<Core>,
-    caller: &Caller,
-    call: &wire::WriteHead,
-) -> Result<wire::HeadsReply, wire::Error> {
+async fn write_head(rpc: &Arc<Rpc>, caller: &Caller, call: &wire::WriteHead) -> Result<wire::HeadsReply, wire::Error> {
     let vault = wire::id("vault", &call.vault)?;
     let stripes = Enrolled::read(&call.stripes)?;
-    check_stripes(core, caller, &call.stripes).await?;
-    let is_known = core.membership.view().table.vault(&vault).is_some();
+    check_stripes(rpc, caller, &call.stripes).await?;
+    let is_known = rpc.membership.view().table.vault(&vault).is_some();
     // The puts were acknowledged, whatever becomes of the head.
     let (enrolled, reply) = tokio::join!(
-        replicate::enroll(core, vault, if is_known { stripes } else { Vec::new() }),
-        core.heads.write(call)
+        replicate::enroll(&rpc.inventory_sync, vault, if is_known { stripes } else { Vec::new() }),
+        rpc.vaults.heads.write(call)
     );
     enrolled.and(reply)
 }
 
 /// Gives another replica the heads that it lacks, after the stripes that they need.
 async fn exchange_heads(
-    core: &Arc<Core>,
+    rpc: &Arc<Rpc>,
     caller: NodeId,
     call: &wire::ExchangeHeads,
 ) -> Result<wire::HeadsReply, wire::Error> {
-    let reply = core.heads.exchange(caller, call).await?;
+    let reply = rpc.vaults.heads.exchange(caller, call).await?;
     if reply.heads.iter().any(|head| !call.heads.contains(head)) {
-        replicate::tell_ahead(core, caller, wire::id("vault", &call.vault)?).await;
+        replicate::tell_ahead(&rpc.inventory_sync, caller, wire::id("vault", &call.vault)?).await;
     }
     Ok(reply)
 }
 
 /// Only a device that may write can name stripes, and only with a live set that its vault has reached. No prune would
 /// take a stripe with a later one off the list.
-async fn check_stripes(core: &Arc<Core>, caller: &Caller, stripes: &[wire::Enrolled]) -> Result<(), wire::Error> {
+async fn check_stripes(rpc: &Arc<Rpc>, caller: &Caller, stripes: &[wire::Enrolled]) -> Result<(), wire::Error> {
     let Some(newest) = stripes.iter().map(|stripe| stripe.live_set).max() else { return Ok(()) };
     match device_of(caller, Rights::WRITE)? {
-        Some(cert) => check_named(core, cert.vault(), newest).await,
+        Some(cert) => check_named(&rpc.vaults, cert.vault(), newest).await,
         None => Ok(()),
     }
 }

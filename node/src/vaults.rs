@@ -1,4 +1,8 @@
-//! What a node knows of each vault besides its shards. It can read none of a vault's contents.
+//! What a node keeps about each vault besides its shards, and the tasks that keep that current.
+//!
+//! A node cannot read a vault's contents. It replicates the vault's heads (`heads`), collects garbage by the vault's
+//! live sets (`live_sets`), deletes a vault that was ended (`endings`), and limits the space that a vault takes
+//! (`quota` and `shares`).
 
 pub mod endings;
 pub(crate) mod head_reads;
@@ -11,3 +15,69 @@ pub(crate) mod promises;
 pub mod quota;
 pub(crate) mod scheme_vote;
 pub(crate) mod shares;
+
+use std::sync::Arc;
+
+use potluck_proto::clocks::Stamp;
+use potluck_proto::id::{StripeId, VaultId};
+
+use self::endings::Endings;
+use self::heads::Heads;
+use self::live_sets::LiveSets;
+use self::promises::Promises;
+use self::quota::Quotas;
+use self::shares::Bookkeeper;
+use crate::context::{NodeContext, Subsystem};
+use crate::membership::Membership;
+use crate::membership::own_record::OwnRecord;
+use crate::policy::scores::Scores;
+use crate::store::Held;
+use crate::store::segments::SegmentStore;
+use crate::throttle::Throttle;
+
+/// The handle of the vault subsystem.
+pub struct Vaults {
+    pub(crate) ctx: Arc<NodeContext>,
+    pub(crate) membership: Arc<Membership>,
+    pub(crate) record: Arc<OwnRecord>,
+    pub(crate) scores: Arc<Scores>,
+    pub(crate) store: Arc<SegmentStore>,
+    pub(crate) throttle: Arc<Throttle>,
+
+    /// The heads that this node replicates.
+    pub heads: Arc<Heads>,
+    /// The newest live set of each vault.
+    pub live_sets: LiveSets,
+    /// The countdowns of ended vaults.
+    pub endings: Endings,
+    /// The ranks that are reserved for the vaults' next policies.
+    pub(crate) promises: Promises,
+    /// The reserves of vaults that have reached their quota.
+    pub(crate) quotas: Quotas,
+    /// The space that each member contributes and uses.
+    pub(crate) shares: Bookkeeper,
+}
+
+impl Subsystem for Vaults {
+    fn context(&self) -> &NodeContext {
+        &self.ctx
+    }
+}
+
+impl Vaults {
+    /// Returns the bytes of a vault's local shards that count towards its share or quota.
+    pub(crate) fn charged_bytes(&self, vault: &VaultId) -> u64 {
+        let uncharged = self.shares.uncharged.lock().of(vault);
+        self.store.owned(vault).saturating_sub(uncharged)
+    }
+
+    /// Returns whether a stripe is going to be deleted: its vault was ended, or only the grace period still keeps it.
+    pub(crate) fn is_pending_deletion(&self, stripe: &StripeId, held: &[Held]) -> bool {
+        self.endings.is_ending(held) || self.live_sets.is_waiting(stripe, held)
+    }
+
+    /// Returns the current time as grace periods measure it.
+    fn stamp(&self) -> Stamp {
+        self.membership.stamp(self.ctx.running_ms())
+    }
+}

@@ -242,7 +242,7 @@ pub async fn run(network: Network, seed: u64, churn: Churn) -> anyhow::Result<Re
     let gone = BTreeSet::new();
     let files = BTreeMap::new();
     let since = BTreeMap::new();
-    let ring = cluster.node(0).context("the founder is away")?.core().membership.view().ring.clone();
+    let ring = cluster.node(0).context("the founder is away")?.membership().view().ring.clone();
     let blow = Instant::now() + churn.weather.peace;
     let blown = false;
     let flapping = None;
@@ -372,7 +372,7 @@ impl Run {
     /// Counts the shards that must move because the ring changed.
     fn follow_ring(&mut self) {
         let Some(node) = self.cluster.running().next() else { return };
-        let ring = node.core().membership.view().ring.clone();
+        let ring = node.membership().view().ring.clone();
         let old = std::mem::replace(&mut self.ring, ring);
         let scheme = self.churn.scheme;
         if !Arc::ptr_eq(&old, &self.ring) {
@@ -398,8 +398,8 @@ impl Run {
     /// Collects a node's counters before it stops.
     fn count(&mut self, number: usize) {
         if let Some(node) = self.cluster.node(number) {
-            self.report.rebuilt += node.core().metrics.repaired_shards.get();
-            self.report.moved += node.core().metrics.rebalanced_shards.get();
+            self.report.rebuilt += node.metrics().repaired_shards.get();
+            self.report.moved += node.metrics().rebalanced_shards.get();
         }
     }
 
@@ -493,12 +493,11 @@ impl Run {
         }
         // A node cannot be declared lost while it seems up.
         let id = self.cluster.id(gone);
-        let is_down =
-            |cluster: &SimCluster| cluster.node(0).is_some_and(|node| !node.core().membership.view().is_up(&id));
+        let is_down = |cluster: &SimCluster| cluster.node(0).is_some_and(|node| !node.membership().view().is_up(&id));
         self.cluster.until("the founder notices the absence", PATIENCE, is_down).await?;
         // The others may already have voted it lost.
         let founder = self.cluster.node(0).context("the founder is away")?;
-        if founder.core().membership.view().table.standing(&id) != Some(Standing::Lost) {
+        if founder.membership().view().table.standing(&id) != Some(Standing::Lost) {
             self.cluster.declare_lost(gone).await?;
         }
         let number = self.cluster.len();
@@ -632,7 +631,7 @@ impl Run {
         })?;
         (self.report.healing, self.report.packets) = (began.elapsed().as_secs(), self.cluster.network.stats().sent);
         let are_released = |cluster: &SimCluster| {
-            cluster.running().all(|node| stripes.iter().all(|stripe| node.core().store.damaged(stripe).is_empty()))
+            cluster.running().all(|node| stripes.iter().all(|stripe| node.store().damaged(stripe).is_empty()))
         };
         self.cluster.until("no damaged shard is left", RELEASING, are_released).await?;
         (0..self.cluster.len()).for_each(|number| self.count(number));

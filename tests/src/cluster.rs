@@ -11,7 +11,8 @@ use potluck_engine::local::home::{Home, VaultFolder};
 use potluck_engine::session::Environment;
 use potluck_net::Limits;
 use potluck_node::config::{Config, HttpAddress, Settings};
-use potluck_node::core::{RUNNING, running_ms};
+use potluck_node::context::running_ms;
+use potluck_node::identity::RUNNING;
 use potluck_node::membership::gate::OperatorGate;
 use potluck_node::membership::join::{find_again, join};
 use potluck_node::node::Node;
@@ -523,7 +524,7 @@ impl SimCluster {
             std::fs::rename(folder.join(CLUSTER_KEY), folder.join(PAPER))?;
             std::fs::write(folder.join("cluster.locked"), "")?;
         }
-        let knows = |node: &Node| node.core().membership.view().table.delegation(&self.id(number)).is_some();
+        let knows = |node: &Node| node.membership().view().table.delegation(&self.id(number)).is_some();
         self.until("all know of the delegate", Duration::from_secs(300), |cluster| cluster.running().all(knows)).await
     }
 
@@ -590,7 +591,7 @@ impl SimCluster {
         let mut mistaken = Vec::new();
         for (number, slot) in self.slots.iter().enumerate() {
             let Some(node) = &slot.node else { continue };
-            let view = node.core().membership.view();
+            let view = node.membership().view();
             for (other, other_slot) in self.slots.iter().enumerate() {
                 match (other_slot.node.is_some(), view.is_up(&other_slot.id)) {
                     (true, false) => mistaken.push(format!("{number} sees {other} as down")),

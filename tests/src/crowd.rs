@@ -30,7 +30,7 @@ pub fn crowd(cluster: &SecretKey, numbers: Range<u64>, life: u64, left: bool) ->
             leaving: left,
             full: false,
             fill: 0,
-            software: potluck_node::core::SOFTWARE.into(),
+            software: potluck_node::context::SOFTWARE.into(),
         };
         let mut one = MemberTable::new(cluster.public().into());
         let said = Advertisement { way: Way::Punched, name: zone.parse().ok(), ..Advertisement::default() };

@@ -208,7 +208,7 @@ impl Family {
 
     /// The reads of shards that all nodes have answered so far.
     fn reads(&self) -> u64 {
-        let pages = self.cluster.running().map(|node| node.core().metrics.text(Duration::ZERO, Duration::ZERO));
+        let pages = self.cluster.running().map(|node| node.metrics().text(Duration::ZERO, Duration::ZERO));
         let all = pages.collect::<String>();
         let lines = all.lines().filter(|line| line.starts_with("potluck_requests_total{call=\"get_shard\""));
         lines.filter_map(|line| line.rsplit(' ').next()?.parse::<u64>().ok()).sum()
@@ -237,7 +237,7 @@ impl Family {
 
 /// Restarts the nodes on spinning disks, each with its shards of these stripes.
 async fn load(cluster: &mut SimCluster, stripes: &[Arc<Stripe>]) -> Result<Vec<Arc<Head>>> {
-    let ring = cluster.node(0).unwrap().core().membership.view().ring.clone();
+    let ring = cluster.node(0).unwrap().membership().view().ring.clone();
     let mut held = BTreeMap::<_, Vec<_>>::new();
     for stripe in stripes {
         let homes = ring.walk_stripe(&stripe.id, stripe.scheme()).take(stripe.scheme().n());

@@ -73,7 +73,7 @@ impl Homes {
         cluster.routers = routers;
         cluster.grow(count, count).await?;
         let knows_all = |cluster: &SimCluster| {
-            let mut views = cluster.running().map(|node| node.core().membership.view());
+            let mut views = cluster.running().map(|node| node.membership().view());
             views.all(|view| (0..count).all(|number| view.table.advertisement(&cluster.id(number)).is_some()))
         };
         cluster.until("all know each other", Duration::from_secs(300), knows_all).await?;
@@ -87,7 +87,7 @@ impl Homes {
     /// Chooses the cluster's scheme.
     pub async fn choose(&mut self, k: u32, m: u32) -> Result<()> {
         self.cluster.operate_at(0, admin::Kind::Scheme(admin::Scheme { k, m })).await?;
-        let view = self.cluster.node(0).context("the founder is off")?.core().membership.view();
+        let view = self.cluster.node(0).context("the founder is off")?.membership().view();
         self.session.cluster().members().merge(&view.table.to_wire());
         ensure!(self.session.scheme().m() == m as usize, "the device does not follow the choice");
         Ok(())

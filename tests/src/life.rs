@@ -211,7 +211,7 @@ impl Life {
             Event::Leap(time) | Event::Standby(time) => {
                 self.until_idle().await?;
                 if matches!(event, Event::Standby(_)) {
-                    self.machines.cluster.running().for_each(|node| node.core().sleep_through(time));
+                    self.machines.cluster.running().for_each(|node| node.context().sleep_through(time));
                 }
                 // A packet that arrived afterwards would count as a round trip of a day.
                 self.machines.cluster.network.lose_all();

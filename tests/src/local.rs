@@ -68,7 +68,7 @@ impl LocalCluster {
         cluster
             .until("all nodes know all", patience, |cluster| {
                 cluster.running().all(|node| {
-                    let status = node.core().status();
+                    let status = node.status();
                     (status.members, status.members_up) == (all, all)
                 })
             })
@@ -80,16 +80,16 @@ impl LocalCluster {
     pub fn invite(&mut self, kind: InviteKind) -> anyhow::Result<InviteToken> {
         let mut secret = [0; SECRET_LEN];
         self.rng.fill_bytes(&mut secret);
-        let core = self.nodes[0].as_ref().context("the founder does not run")?.core();
+        let node = self.nodes[0].as_ref().context("the founder does not run")?;
         let now_s = system_clock()() / 1000;
-        core.invites.add(&[Invite::new(Mark::of_secret(&secret), kind, "", 0, now_s + VALID_S)], now_s)?;
+        node.invites().add(&[Invite::new(Mark::of_secret(&secret), kind, "", 0, now_s + VALID_S)], now_s)?;
         Ok(InviteToken {
             kind,
-            cluster: core.identity.cert.cluster(),
-            inviter: core.identity.node(),
+            cluster: node.identity().cert.cluster(),
+            inviter: node.identity().node(),
             secret,
             expires_s: now_s + VALID_S,
-            addresses: vec![core.endpoint.local_address()],
+            addresses: vec![node.endpoint().local_address()],
         })
     }
 

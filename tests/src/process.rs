@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use potluck_node::config::{HttpAddress, Settings};
-use potluck_node::core::LISTENING;
+use potluck_node::identity::LISTENING;
 use potluck_proto::human::{ByteSize, Span};
 use rustix::process::Signal;
 use serde_json::Value;

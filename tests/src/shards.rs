@@ -150,8 +150,7 @@ pub async fn repair_reads(network: Network, seed: u64, scheme: Scheme, lost: usi
         sim.destroy(number).await;
     }
     let noticed = |sim: &SimCluster| {
-        sim.node(0)
-            .is_some_and(|node| doomed.clone().all(|number| !node.core().membership.view().is_up(&sim.id(number))))
+        sim.node(0).is_some_and(|node| doomed.clone().all(|number| !node.membership().view().is_up(&sim.id(number))))
     };
     sim.until("the founder notices the absence", Duration::from_secs(60), noticed).await?;
     for number in doomed {
@@ -159,7 +158,7 @@ pub async fn repair_reads(network: Network, seed: u64, scheme: Scheme, lost: usi
     }
     let all = |sim: &SimCluster| writer.put.keys().all(|stripe| whole(sim, stripe, scheme));
     sim.until("every stripe is whole", Duration::from_secs(3600), all).await?;
-    let sum = |of: fn(&Metrics) -> u64| sim.running().map(|node| of(&node.core().metrics)).sum();
+    let sum = |of: fn(&Metrics) -> u64| sim.running().map(|node| of(node.metrics())).sum();
     let least = lacking * scheme.k() * shard_len(LEN, scheme.k());
     Ok([sum(|metrics| metrics.repair_read_bytes.get()), sum(|metrics| metrics.repaired_bytes.get()), least as u64])
 }

@@ -182,7 +182,7 @@ pub fn used(cluster: &SimCluster) -> u64 {
 
 /// Whether all running head replicas have settled.
 pub fn have_settled(cluster: &SimCluster) -> bool {
-    cluster.running().all(|node| node.core().heads.counts().unsettled == 0)
+    cluster.running().all(|node| node.vaults().heads.counts().unsettled == 0)
 }
 
 /// Commits an uploaded file under a name.

@@ -33,7 +33,7 @@ use potluck_node::admin::operator::Operator;
 use potluck_node::admin::which::Which;
 use potluck_node::admin::{Decision, keep, setup};
 use potluck_node::config::{Config, ConfigArgs, path, variable, zone};
-use potluck_node::core::Ended;
+use potluck_node::context::Ended;
 use potluck_node::identity::IdentityError;
 use potluck_node::membership::join::JoinError;
 use potluck_node::monitoring::page::status_json;

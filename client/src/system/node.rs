@@ -3,7 +3,8 @@
 //! The service has its own user, so that the process that faces the network cannot read the vault's keys. Every call is
 //! therefore a typed request to a child process (`potluck service call`), which runs through sudo if necessary.
 
-use std::fs::{self, File};
+use std::fs;
+use std::fs::File;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -20,14 +21,14 @@ use potluck_proto::text::phrase;
 use potluck_sys::{durable, os};
 use zeroize::Zeroizing;
 
-use super::elevation::{self, Ended};
+use super::elevation::Ended;
 use super::error::{MachineError, step};
 use super::host::{Host, Listener, Notice};
 use super::job::program;
 use super::os::{service, service_data};
 use super::service::erase_node;
 use super::waiting::{FOR_NODE, patiently};
-use super::{OWN_NODE as OWN, container};
+use super::{OWN_NODE as OWN, container, elevation};
 use crate::os::{detach, is_root, may_write, point, pointed, runs_with, user_id};
 
 /// The files in the home that hold the log and the process id of a node that runs as a background process.
@@ -59,14 +60,14 @@ pub(crate) fn usual_folder() -> Option<PathBuf> {
 /// Pauses the repairs of the node of `home` until `until_ms`. Does nothing if there is no node.
 pub(crate) fn pause(home: &Path, until_ms: u64, now_ms: u64) -> std::io::Result<()> {
     let Some(data) = own_node(home) else { return Ok(()) };
-    let text = until_ms.min(now_ms + potluck_node::core::LONGEST_PAUSE_MS).to_string();
+    let text = until_ms.min(now_ms + potluck_node::throttle::LONGEST_PAUSE_MS).to_string();
     if data == service_data() {
         // The user owns this file but not its folder, so it has to be overwritten in place.
         let mut file = File::create(service::pause_file())?;
         return file.write_all(text.as_bytes()).and_then(|()| durable::sync_all(&file));
     }
     // Replace the file: in a container, the node's user owns this folder and could plant a symlink there.
-    durable::publish(&data.join(potluck_node::core::PAUSE), text.as_bytes())
+    durable::publish(&data.join(potluck_node::throttle::PAUSE), text.as_bytes())
 }
 
 /// Returns whether this user needs sudo to access the node in `data`.

@@ -93,9 +93,9 @@ impl Cluster {
         };
         let all = async {
             // Check each node in turn, and then again in case one has changed its view meanwhile.
-            while !self.nodes.iter().flatten().all(|node| sees(&node.core().membership.view())) {
+            while !self.nodes.iter().flatten().all(|node| sees(&node.membership().view())) {
                 for node in self.nodes.iter().flatten() {
-                    node.core().membership.watch().wait_for(|view| sees(view)).await.unwrap();
+                    node.membership().watch().wait_for(|view| sees(view)).await.unwrap();
                 }
             }
         };
@@ -103,18 +103,18 @@ impl Cluster {
     }
 
     pub(crate) fn invite(&self, kind: InviteKind, seed: u64) -> InviteToken {
-        let core = self.nodes[0].as_ref().unwrap().core();
+        let node = self.nodes[0].as_ref().unwrap();
         let mut secret = [0; 16];
         rng(1000 + seed).fill_bytes(&mut secret);
         let now_s = system_clock()() / 1000;
-        core.invites.add(&[Invite::new(Mark::of_secret(&secret), kind, "", 0, now_s + 3600)], now_s).unwrap();
+        node.invites().add(&[Invite::new(Mark::of_secret(&secret), kind, "", 0, now_s + 3600)], now_s).unwrap();
         InviteToken {
             kind,
-            cluster: core.identity.cert.cluster(),
-            inviter: core.identity.node(),
+            cluster: node.identity().cert.cluster(),
+            inviter: node.identity().node(),
             secret,
             expires_s: now_s + 3600,
-            addresses: vec![core.endpoint.local_address()],
+            addresses: vec![node.endpoint().local_address()],
         }
     }
 

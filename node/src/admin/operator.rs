@@ -15,8 +15,8 @@ use potluck_proto::wire::{self, admin, reply, request};
 use potluck_sys::durable;
 
 use super::error::{ControlError, Failure};
-use crate::core::LISTENING;
 use crate::identity;
+use crate::identity::LISTENING;
 use crate::membership::gate::OperatorGate;
 use crate::membership::join::why;
 

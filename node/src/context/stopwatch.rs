@@ -1,29 +1,31 @@
-//! Running time, by which the trash, the deletion delay and votes on lost peers go. It stops while the machine sleeps.
+//! Measures the time since the node started, without the time in which the machine was suspended.
+//!
+//! The trash, the deletion grace period and the votes on absent peers all go by this clock.
 
 use std::time::Duration;
 
 use potluck_sys::os::running_time;
 use tokio::time::Instant;
 
-pub(crate) struct Stopwatch {
+pub(super) struct Stopwatch {
     started: Instant,
     #[cfg(feature = "testing")]
-    pub(crate) slept: potluck_proto::sync::Mutex<Duration>,
+    pub(super) suspended: potluck_proto::sync::Mutex<Duration>,
 }
 
 impl Stopwatch {
-    pub(crate) fn start() -> Self {
+    pub(super) fn start() -> Self {
         Self {
             started: running_time(),
             #[cfg(feature = "testing")]
-            slept: Default::default(),
+            suspended: Default::default(),
         }
     }
 
-    pub(crate) fn elapsed(&self) -> Duration {
+    pub(super) fn elapsed(&self) -> Duration {
         let started = self.started;
         #[cfg(feature = "testing")]
-        let started = started + *self.slept.lock();
+        let started = started + *self.suspended.lock();
         running_time() - started
     }
 }

@@ -1,16 +1,14 @@
 //! Turns the inventory into the `Count` and `Margin` of a node's status reply.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
 use potluck_proto::id::NodeId;
 use potluck_proto::verdict::VAULTS_LIMIT;
-use potluck_proto::wire::{Count, HolderSet, Margin, RollCall, Share, Source, VaultCount};
+use potluck_proto::wire::{Count, HolderSet, Margin, Share, Source, VaultCount};
 use tokio::time::Instant;
 
 use super::count::{Basis, Node};
-use super::sources::{self, Answered};
-use super::{Inventory, State};
+use super::{Inventory, State, sources};
 use crate::membership::View;
 use crate::store::VaultTag;
 

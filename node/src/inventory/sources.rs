@@ -1,9 +1,9 @@
 //! The nodes whose holdings the inventory follows, and how current it is for each.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use potluck_proto::id::{NodeId, StripeId};
+use potluck_proto::id::NodeId;
 use tokio::time::Instant;
 
 use crate::membership::View;

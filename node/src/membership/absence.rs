@@ -13,9 +13,10 @@ use potluck_proto::member::Standing;
 use potluck_proto::vote::{Vote, WITNESSES, witnesses};
 use tokio::sync::watch;
 
-use crate::core::Core;
+use super::Membership;
+use crate::context::NodeContext;
 use crate::membership::View;
-use crate::policy::scores::Absence;
+use crate::policy::scores::{Absence, Scores};
 
 /// Time between two checks.
 const INTERVAL: Duration = Duration::from_secs(60);
@@ -142,8 +143,8 @@ impl Absences {
 }
 
 /// In a small cluster, a new witness would make the votes on a lost node too few, and bring it back onto the ring.
-fn second_earlier_votes(core: &Core) {
-    let view = core.membership.view();
+fn second_earlier_votes(ctx: &NodeContext, membership: &Membership) {
+    let view = membership.view();
     let table = &view.table;
     let is_newcomer = table.record(&view.me).is_some_and(|record| record.life <= 1);
     if !is_newcomer || view.ring.len() > WITNESSES + 1 {
@@ -153,40 +154,45 @@ fn second_earlier_votes(core: &Core) {
         let node = record.node();
         let earlier = witnesses(&node, table.members().map(|record| record.node()).filter(|by| *by != view.me));
         if 2 * earlier.iter().filter(|by| table.has_vote(node, **by)).count() > earlier.len() {
-            let key = &core.identity.key;
-            core.membership.vote(Vote::cast(table.cluster(), node, record.generation, key, (core.clock)()));
+            let key = &ctx.identity.key;
+            membership.vote(Vote::cast(table.cluster(), node, record.generation, key, ctx.now_ms()));
         }
     }
 }
 
 /// Votes on absent nodes until `stop` is set.
-pub async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
-    second_earlier_votes(&core);
-    let lost_after = core.config.lost_after;
-    let mut absences = Absences::after(core.scores.absences(), core.scores.checked_ms());
+pub(crate) async fn run(
+    ctx: Arc<NodeContext>,
+    membership: Arc<Membership>,
+    scores: Arc<Scores>,
+    mut stop: watch::Receiver<bool>,
+) {
+    second_earlier_votes(&ctx, &membership);
+    let lost_after = ctx.config.lost_after;
+    let mut absences = Absences::after(scores.absences(), scores.checked_ms());
     let interval = INTERVAL.min(lost_after / 4).max(Duration::from_secs(1));
-    let mut last = core.uptime();
+    let mut last = ctx.uptime();
     loop {
         tokio::select! {
             biased;
             _ = stop.wait_for(|stop| *stop) => return,
             () = tokio::time::sleep(interval) => {}
         }
-        let view = core.membership.view();
-        let passed = core.uptime().saturating_sub(last);
+        let view = membership.view();
+        let passed = ctx.uptime().saturating_sub(last);
         last += passed;
-        for node in absences.follow(&Seen::of(&view, (core.clock)()), passed, lost_after) {
+        for node in absences.follow(&Seen::of(&view, ctx.now_ms()), passed, lost_after) {
             let Some(record) = view.table.record(&node) else { continue };
             let mine = witnesses(&node, view.table.members().map(|record| record.node())).contains(&view.me);
             if mine && !view.table.has_vote(node, view.me) {
                 tracing::warn!(node = %node.short(), "a node has been away too long: voting that it is lost");
                 let cluster = view.table.cluster();
-                let vote = Vote::cast(cluster, node, record.generation, &core.identity.key, (core.clock)());
-                core.membership.vote(vote);
+                let vote = Vote::cast(cluster, node, record.generation, &ctx.identity.key, ctx.now_ms());
+                membership.vote(vote);
             }
         }
-        core.scores.set_absences(&absences.away);
-        core.scores.set_checked_ms(absences.checked_ms);
+        scores.set_absences(&absences.away);
+        scores.set_checked_ms(absences.checked_ms);
     }
 }
 

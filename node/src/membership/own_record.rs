@@ -1,123 +1,145 @@
-//! What a node says of itself in the member table: its addresses, its capacity, and whether it is leaving.
+//! Maintains this node's own signed record in the member table: its addresses, its capacity, and whether it is leaving.
+//!
+//! Each renewal raises the record's *generation*, and gossip then spreads it. The record also has a *life* number,
+//! which rises when the node restarts or loses shards. A new life makes peers ask again which shards the node holds.
 
-pub mod capacity;
-pub(crate) mod uptime;
+mod capacity;
+pub(crate) mod farewell;
+mod uptime;
 
+use std::io;
 use std::net::SocketAddr;
-use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 
 use potluck_proto::member::{ADDRESS_LIMIT, MemberRecord, Standing};
+use potluck_proto::sync::Mutex;
+use potluck_sys::durable;
 
 use self::capacity::{Announced, OfferCap};
-use crate::core::{Core, SOFTWARE};
-use crate::membership::View;
+use self::uptime::Attendance;
+use super::{Membership, View};
+use crate::context::{NodeContext, SOFTWARE, Subsystem};
+use crate::identity::RUNNING;
+use crate::store::segments::SegmentStore;
 use crate::store::segments::disk::{STORE_FOLDER, shelves};
 
-/// Why a node signs a new record of itself.
+/// The reason why a node signs a new record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Renewal {
-    /// It has started, which begins a new life.
-    Start,
+pub(crate) enum Renewal {
     /// Something in the record has changed.
     Change,
-    /// Peers know a record or a life of this node that this process did not make, or shards that it has lost.
-    Outdo,
-    /// It is empty and has left for good, unless its leave was called off meanwhile.
+    /// The node has started, has lost shards, or must supersede a record that this process did not sign.
+    NewLife,
+    /// The node is empty and has left for good, unless its departure was cancelled meanwhile.
     Left,
-    /// Its leave is called off, unless it has left meanwhile.
+    /// The departure is cancelled, unless the node has left meanwhile.
     Stay,
 }
 
-/// What goes into the node's next record.
+/// Adds the addresses that the router has mapped for this node to a list of addresses.
+pub(crate) type AddMappedAddresses = Box<dyn Fn(Vec<SocketAddr>) -> Vec<SocketAddr> + Send + Sync>;
+
+/// The state from which this node's next record is built.
 pub(crate) struct OwnRecord {
-    announced: Mutex<Option<Announced>>,
-    cap: Mutex<OfferCap>,
-    /// The bytes that the operator has offered since the start. They take the place of the setting.
+    ctx: Arc<NodeContext>,
+    membership: Arc<Membership>,
+    store: Arc<SegmentStore>,
+    add_mapped_addresses: AddMappedAddresses,
+    uptime: Attendance,
+    /// The capacity that was derived from the free space. Only used if none is configured. Held while it is saved.
+    measured_capacity: std::sync::Mutex<Option<Announced>>,
+    offer_cap: Mutex<OfferCap>,
+    /// The capacity in bytes that the operator has set since the start. It overrides the configured one.
     offered: Mutex<Option<u64>>,
-    leaving: AtomicBool,
-    /// The node has left, and its peers know.
-    left: AtomicBool,
+    is_leaving: AtomicBool,
+    /// The node has left, and enough peers know that.
+    has_left: AtomicBool,
+}
+
+impl Subsystem for OwnRecord {
+    fn context(&self) -> &NodeContext {
+        &self.ctx
+    }
 }
 
 impl OwnRecord {
-    pub(crate) fn open(folder: &Path, view: &View) -> std::io::Result<Self> {
+    /// Loads the saved capacity and uptime from the data folder.
+    pub(crate) fn open(
+        ctx: Arc<NodeContext>,
+        membership: Arc<Membership>,
+        store: Arc<SegmentStore>,
+        add_mapped_addresses: AddMappedAddresses,
+    ) -> io::Result<Self> {
         Ok(Self {
-            announced: Mutex::new(Announced::read(folder)?),
-            cap: Mutex::default(),
+            measured_capacity: Announced::read(&ctx.config.data)?.into(),
+            uptime: Attendance::open(&ctx.config.data)?,
+            offer_cap: Mutex::default(),
             offered: Mutex::default(),
-            leaving: AtomicBool::new(view.table.record(&view.me).is_some_and(|record| record.leaving)),
-            left: AtomicBool::new(false),
-        })
-    }
-}
-
-impl Core {
-    /// Whether the node is leaving the cluster.
-    #[must_use]
-    pub fn leaving(&self) -> bool {
-        self.record.leaving.load(Ordering::Relaxed)
-    }
-
-    /// Notes that enough peers know that the node has left.
-    pub(crate) fn note_left(&self) {
-        self.record.left.store(true, Ordering::Relaxed);
-    }
-
-    /// Whether the node has left and its peers know, so that it may be switched off.
-    #[must_use]
-    pub fn left(&self) -> bool {
-        self.record.left.load(Ordering::Relaxed)
-    }
-
-    /// Starts leaving: the node goes off the ring, so all its shards become surplus and move away.
-    pub async fn leave(self: &Arc<Self>) -> std::io::Result<()> {
-        self.record.leaving.store(true, Ordering::Relaxed);
-        self.renew_course(Renewal::Change).await?;
-        // It may now free what the others have freed while it was away. The next check for that could be hours off.
-        self.membership.view().table.vaults().for_each(|cert| self.live_sets.tell(cert.vault(), u64::MAX));
-        Ok(())
-    }
-
-    /// Calls the leave off: the node goes back on the ring. Returns false if it has left already.
-    pub async fn stay(self: &Arc<Self>) -> std::io::Result<bool> {
-        self.renew_course(Renewal::Stay).await.map(|()| !self.leaving())
-    }
-
-    /// Publishes whether this node is leaving. After an error it goes on as its record says.
-    async fn renew_course(self: &Arc<Self>, why: Renewal) -> std::io::Result<()> {
-        self.blocking(move |core| core.renew_record(why)).await.flatten().inspect_err(|_| {
-            let view = self.membership.view();
-            self.record
-                .leaving
-                .store(view.table.record(&view.me).is_some_and(|record| record.leaving), Ordering::Relaxed);
+            is_leaving: AtomicBool::new(is_marked_leaving(&membership.view())),
+            has_left: AtomicBool::new(false),
+            ctx,
+            membership,
+            store,
+            add_mapped_addresses,
         })
     }
 
-    /// Signs a new record of this node. After an error the old one stays in force. Blocks on the disk.
-    pub fn renew_record(&self, why: Renewal) -> std::io::Result<()> {
+    /// Returns whether the node is leaving the cluster.
+    pub(crate) fn is_leaving(&self) -> bool {
+        self.is_leaving.load(Ordering::Relaxed)
+    }
+
+    /// Returns whether the node has left and its peers know that, so that it may be switched off.
+    pub(crate) fn has_left(&self) -> bool {
+        self.has_left.load(Ordering::Relaxed)
+    }
+
+    /// Publishes that the node is leaving, which takes it off the ring.
+    pub(crate) async fn start_leaving(self: &Arc<Self>) -> io::Result<()> {
+        self.is_leaving.store(true, Ordering::Relaxed);
+        let renewed = self.blocking(|record| record.renew(Renewal::Change)).await.flatten();
+        renewed.inspect_err(|_| self.reset_leaving())
+    }
+
+    /// Publishes that the node stays, unless it has left already. If it was leaving, `on_return` runs first.
+    pub(crate) async fn cancel_leaving(self: &Arc<Self>, on_return: impl FnOnce() + Send + 'static) -> io::Result<()> {
+        let renewed = self.blocking(|record| record.sign(Renewal::Stay, on_return)).await.flatten();
+        renewed.inspect_err(|_| self.reset_leaving())
+    }
+
+    /// Makes the flag agree with the published record again, after a renewal has failed.
+    fn reset_leaving(&self) {
+        self.is_leaving.store(is_marked_leaving(&self.membership.view()), Ordering::Relaxed);
+    }
+
+    /// Signs and publishes a new record. After an error the old one stays in force. Blocks on the disk.
+    pub(crate) fn renew(&self, reason: Renewal) -> io::Result<()> {
+        self.sign(reason, || {})
+    }
+
+    fn sign(&self, reason: Renewal, on_return: impl FnOnce()) -> io::Result<()> {
         let addresses = self.addresses();
         let capacity = self.capacity()?;
         // Another process's record has its own life, which the new record must exceed.
-        let new_life = matches!(why, Renewal::Start | Renewal::Outdo) || self.membership.rival().is_some();
+        let is_new_life = reason == Renewal::NewLife || self.membership.rival().is_some();
         self.membership.renew(|old| {
-            // Renewals take turns, so only one of `Left` and `Stay` takes effect.
-            let left = (why == Renewal::Left && self.leaving()) || old.is_some_and(|old| old.left);
-            if why == Renewal::Stay && !left {
-                if self.leaving() {
-                    self.inventory.note_return();
+            // Renewals are serialized, so only one of `Left` and `Stay` takes effect.
+            let left = (reason == Renewal::Left && self.is_leaving()) || old.is_some_and(|old| old.left);
+            if reason == Renewal::Stay && !left {
+                if self.is_leaving() {
+                    on_return();
                 }
-                self.record.leaving.store(false, Ordering::Relaxed);
+                self.is_leaving.store(false, Ordering::Relaxed);
             }
             MemberRecord {
-                cert: self.identity.cert.clone(),
+                cert: self.ctx.identity.cert.clone(),
                 generation: 0,
-                life: old.map_or(0, |old| old.life) + u64::from(new_life),
-                addresses: self.mapping.added_to(addresses),
+                life: old.map_or(0, |old| old.life) + u64::from(is_new_life),
+                addresses: (self.add_mapped_addresses)(addresses),
                 capacity,
                 left,
-                leaving: self.leaving(),
+                leaving: self.is_leaving(),
                 full: self.store.full(),
                 fill: self.fill(old.map(|old| old.fill), capacity),
                 software: SOFTWARE.into(),
@@ -125,94 +147,122 @@ impl Core {
         })
     }
 
-    /// Offers so many bytes until the next start, and tells the others. Returns false if that needs a start. Blocks on
-    /// the disk.
-    pub(crate) fn offer(&self, bytes: u64) -> std::io::Result<bool> {
-        if !self.store.resize(bytes)? {
-            return Ok(false);
-        }
-        *self.record.offered.lock().unwrap_or_else(PoisonError::into_inner) = Some(bytes);
-        self.refresh_record().map(|()| true)
-    }
-
-    /// The bytes that a person has offered, if any.
-    fn offered(&self) -> Option<u64> {
-        self.record.offered.lock().unwrap_or_else(PoisonError::into_inner).or(self.config.capacity)
-    }
-
-    /// What the disks hold, if that is clearly less than this node offers.
-    pub(crate) fn disk_shortage(&self, announced: u64) -> Option<u64> {
-        let offered = self.offered().unwrap_or(announced);
-        self.store.disk_holds().ok().filter(|holds| capacity::falls_short(*holds, offered))
-    }
-
-    /// Bytes that this node offers to the ring: as configured, or from the free space and its last announcement.
-    fn capacity(&self) -> std::io::Result<u64> {
-        if let Some(offered) = self.offered() {
-            let view = self.membership.view();
-            let before = view.table.record(&view.me).map(|record| record.capacity);
-            // The record must still say that the node is full if its disk fails.
-            let holds = self.store.disk_holds().unwrap_or(before.unwrap_or(offered));
-            let mut cap = self.record.cap.lock().unwrap_or_else(PoisonError::into_inner);
-            return Ok(cap.next(before, offered, holds, self.running_ms()));
-        }
-        let mut announced = self.record.announced.lock().unwrap_or_else(PoisonError::into_inner);
-        // The store may be on a separate disk.
-        let store = self.identity.folder.join(STORE_FOLDER);
-        let disk =
-            shelves::space(if store.is_dir() { &store } else { &self.identity.folder }, &shelves::in_use(&store)?)?;
-        let usage = self.store.usage();
-        let measured = self.config.capacity_on(disk.free, usage.live + usage.trash);
-        let next = Announced::next(*announced, measured, self.running_ms());
-        if *announced != Some(next) {
-            next.write(&self.identity.folder)?;
-            *announced = Some(next);
-        }
-        Ok(next.bytes)
-    }
-
-    fn fill(&self, before: Option<u8>, capacity: u64) -> u8 {
-        // A full node earns only for what it holds. After a change, much of that is trash, which must stay for a week.
-        let usage = self.store.usage();
-        capacity::fill(before, usage.live + if self.store.full() { usage.trash } else { 0 }, capacity)
-    }
-
-    /// Renews the record if it is stale. Blocks on the disk.
-    pub(crate) fn refresh_record(&self) -> std::io::Result<()> {
-        // A rival's record is superseded elsewhere, at a limited rate.
-        let is_due = self.record_is_stale()? && self.membership.rival().is_none();
-        let renewed = if is_due { self.renew_record(Renewal::Change) } else { Ok(()) };
+    /// Renews the record if it is out of date. Blocks on the disk.
+    pub(crate) fn refresh(&self) -> io::Result<()> {
+        // The record of another process with this key is superseded by `network::rival`, at a limited rate.
+        let is_due = self.is_stale()? && self.membership.rival().is_none();
+        let renewed = if is_due { self.renew(Renewal::Change) } else { Ok(()) };
         if renewed.is_err() {
             self.membership.renew_room(self.capacity()?, self.store.full());
         }
         renewed
     }
 
-    fn record_is_stale(&self) -> std::io::Result<bool> {
+    fn is_stale(&self) -> io::Result<bool> {
         let view = self.membership.view();
         let Some(record) = view.table.record(&view.me) else { return Ok(true) };
         Ok(record.full != self.store.full()
-            || record.addresses != self.mapping.added_to(self.addresses())
+            || record.addresses != (self.add_mapped_addresses)(self.addresses())
             || record.capacity != self.capacity()?
             || record.fill != self.fill(Some(record.fill), record.capacity)
-            || is_lost(&view))
+            || is_declared_lost(&view))
     }
 
-    /// This node's addresses: the configured ones, then the discovered ones. Not every router lets its own house in
-    /// from outside, and a provider may change the address.
+    /// Saves the running time, and updates the uptime percentage from it. Blocks on the disk.
+    pub(crate) fn save_running_time(&self) -> io::Result<()> {
+        let running_ms = self.ctx.running_ms();
+        durable::replace(&self.ctx.identity.folder.join(RUNNING), &running_ms.to_le_bytes())?;
+        self.uptime.sample(self.ctx.now_ms(), running_ms)
+    }
+
+    /// Returns the percentage of the time in which this node runs, or `None` during its first week.
+    pub(crate) fn uptime_percent(&self) -> Option<u8> {
+        self.uptime.percent()
+    }
+
+    /// Sets the capacity until the next start, and publishes it. Returns false if so large a change needs a restart.
+    /// Blocks on the disk.
+    pub(crate) fn set_capacity(&self, bytes: u64) -> io::Result<bool> {
+        if !self.store.resize(bytes)? {
+            return Ok(false);
+        }
+        *self.offered.lock() = Some(bytes);
+        self.refresh()?;
+        Ok(true)
+    }
+
+    /// Returns the capacity that the operator has chosen, if any.
+    fn offered(&self) -> Option<u64> {
+        self.offered.lock().or(self.ctx.config.capacity)
+    }
+
+    /// Returns the bytes of live shards beyond the capacity. There are some only after the operator has lowered it.
+    pub(crate) fn excess_bytes(&self) -> u64 {
+        self.store.usage().live.saturating_sub(self.store.capacity())
+    }
+
+    /// Returns the bytes that the disks can hold, if that is clearly less than this node offers.
+    pub(crate) fn disk_shortage(&self, announced: u64) -> Option<u64> {
+        let offered = self.offered().unwrap_or(announced);
+        self.store.disk_holds().ok().filter(|holds| capacity::falls_short(*holds, offered))
+    }
+
+    /// Returns the capacity to publish: the operator's choice, or else one that is derived from the free space.
+    fn capacity(&self) -> io::Result<u64> {
+        if let Some(offered) = self.offered() {
+            let view = self.membership.view();
+            let before = view.table.record(&view.me).map(|record| record.capacity);
+            // A failing disk must not prevent the record that says that the node is full.
+            let holds = self.store.disk_holds().unwrap_or(before.unwrap_or(offered));
+            return Ok(self.offer_cap.lock().next(before, offered, holds, self.ctx.running_ms()));
+        }
+
+        let mut announced = self.measured_capacity.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+        let folder = &self.ctx.identity.folder;
+        // The store may be on a separate disk.
+        let store = folder.join(STORE_FOLDER);
+        let disk = shelves::space(if store.is_dir() { &store } else { folder }, &shelves::in_use(&store)?)?;
+        let usage = self.store.usage();
+        let measured = self.ctx.config.capacity_on(disk.free, usage.live + usage.trash);
+        let next = Announced::next(*announced, measured, self.ctx.running_ms());
+        if *announced != Some(next) {
+            next.write(folder)?;
+            *announced = Some(next);
+        }
+        Ok(next.bytes)
+    }
+
+    /// Returns the fill level to publish, given the last one.
+    fn fill(&self, before: Option<u8>, capacity: u64) -> u8 {
+        // A full node earns its member a share only for what it holds. After a change of the ring, much of that is
+        // trash, which must stay for a week.
+        let usage = self.store.usage();
+        let trash = if self.store.full() { usage.trash } else { 0 };
+        capacity::fill(before, usage.live + trash, capacity)
+    }
+
+    /// Returns this node's addresses: the configured ones, and then the discovered ones.
+    ///
+    /// Both kinds are needed: not every router lets its own LAN use the public address, and a provider may change it.
     fn addresses(&self) -> Vec<SocketAddr> {
         let view = self.membership.view();
-        let before = view.table.record(&view.me).map_or(&[][..], |record| &record.addresses);
-        let given = &self.config.advertise;
-        let others = view.ring.len().saturating_sub(1);
-        let before: Vec<SocketAddr> = before.iter().filter(|at| !given.contains(at)).copied().collect();
-        let found = self.membership.outside.addresses(self.endpoint.local_address(), others, &before);
-        let adds = |at: &SocketAddr| given.iter().all(|given| given.ip() != at.ip() && !at.ip().is_loopback());
-        given.iter().copied().chain(found.into_iter().filter(adds)).take(ADDRESS_LIMIT).collect()
+        let configured = &self.ctx.config.advertise;
+        let published = view.table.record(&view.me).map_or(&[][..], |record| &record.addresses);
+        let discovered_before = Vec::from_iter(published.iter().filter(|at| !configured.contains(at)).copied());
+        let peers = view.ring.len().saturating_sub(1);
+        let discovered =
+            self.membership.outside.addresses(self.ctx.endpoint.local_address(), peers, &discovered_before);
+        let is_useful =
+            |at: &SocketAddr| configured.iter().all(|other| other.ip() != at.ip() && !at.ip().is_loopback());
+        configured.iter().copied().chain(discovered.into_iter().filter(is_useful)).take(ADDRESS_LIMIT).collect()
     }
 }
 
-/// Whether this node's own table declares it lost. A record of a higher generation revokes that.
-pub(crate) fn is_lost(view: &View) -> bool {
+fn is_marked_leaving(view: &View) -> bool {
+    view.table.record(&view.me).is_some_and(|record| record.leaving)
+}
+
+/// Returns whether the member table declares this node lost. A record of a higher generation revokes that.
+pub(crate) fn is_declared_lost(view: &View) -> bool {
     view.table.standing(&view.me) == Some(Standing::Lost)
 }

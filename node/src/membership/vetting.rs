@@ -9,7 +9,8 @@ use potluck_proto::member::Arrivals;
 use potluck_sys::durable;
 use tokio::sync::watch;
 
-use crate::core::Core;
+use super::Membership;
+use crate::context::NodeContext;
 use crate::identity::ARRIVALS;
 
 /// Longest and shortest time between two looks. A machine that was not seen yet counts as new.
@@ -17,27 +18,29 @@ const INTERVAL: Duration = Duration::from_secs(60);
 const PAUSE: Duration = Duration::from_secs(2);
 
 /// Runs until `stop` is set.
-pub(crate) async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
-    let read = core.blocking(|core| crate::identity::arrivals(&core.config.data)).await;
+pub(crate) async fn run(ctx: Arc<NodeContext>, membership: Arc<Membership>, mut stop: watch::Receiver<bool>) {
+    let folder = ctx.config.data.clone();
+    let read = ctx.executor.run(move || crate::identity::arrivals(&folder)).await;
     let mut arrivals = read.map_err(io::Error::other).flatten().unwrap_or_else(|error| {
         tracing::warn!(%error, "the list of arrivals cannot be read: all machines are vetted anew");
         Arrivals::default()
     });
     let mut is_unsaved = false;
     let mut confirmed_ms = None;
-    let mut views = core.membership.watch();
+    let mut views = membership.watch();
     loop {
-        let view = core.membership.view();
-        let now = core.stamp();
+        let view = membership.view();
+        let now = membership.stamp(ctx.running_ms());
         // A node that has just joined does not know the others yet.
-        let is_informed = core.membership.is_informed();
+        let is_informed = membership.is_informed();
         is_unsaved |= is_informed && arrivals.follow(&view.table, now);
         // A clock that is in doubt for a while makes no machine new again.
         confirmed_ms = now.wall_ms.or(confirmed_ms);
-        core.membership.set_aged(arrivals.aged(Stamp { wall_ms: confirmed_ms, ..now }));
+        membership.set_aged(arrivals.aged(Stamp { wall_ms: confirmed_ms, ..now }));
         if is_unsaved {
             let bytes = arrivals.encode();
-            let saved = core.blocking(move |core| durable::replace(&core.config.data.join(ARRIVALS), &bytes)).await;
+            let path = ctx.config.data.join(ARRIVALS);
+            let saved = ctx.executor.run(move || durable::replace(&path, &bytes)).await;
             match saved.map_err(io::Error::other).flatten() {
                 Ok(()) => is_unsaved = false,
                 Err(error) => tracing::warn!(%error, "the list of arrivals cannot be saved: will retry"),

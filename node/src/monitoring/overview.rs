@@ -6,3 +6,58 @@
 pub mod gather;
 mod gauges;
 mod json;
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use potluck_proto::id::{NodeId, VaultId};
+use potluck_proto::planner::Room;
+use potluck_proto::shares::Shares;
+use potluck_proto::stripe::Scheme;
+use potluck_proto::verdict::{Overview, Verdict, Wording};
+use potluck_proto::wire;
+use tokio::sync::{Notify, watch};
+use tokio::time::Instant;
+
+use crate::membership::View;
+
+/// The latest overview, and the signal that requests a newer one.
+#[derive(Default)]
+pub(crate) struct OverviewCache {
+    pub gathered: watch::Sender<Option<Arc<Gathered>>>,
+    pub gather_wanted: Notify,
+}
+
+/// The result of asking the members once.
+#[derive(Clone)]
+pub(crate) struct Gathered {
+    pub overview: Overview,
+    /// Its verdict in parts. `None` if that verdict is only a stand-in for one that is out of date.
+    pub wording: Option<Wording>,
+    /// The verdict on each vault by itself.
+    pub by_vault: BTreeMap<VaultId, Verdict>,
+    /// How many vaults can save no backup, because too few of their head replicas answer.
+    pub vaults_without_quorum: usize,
+    /// The planner's scheme, and the room that is left with it.
+    pub planned: (Scheme, Room),
+    pub shares: Shares,
+    /// The time of each vault's last backup, as its devices have told this node.
+    pub backed_up_ms: BTreeMap<VaultId, u64>,
+    /// What each member that has answered has done since it started.
+    pub work: BTreeMap<NodeId, MemberWork>,
+    /// Since when each member that is away has been so, in milliseconds since 1970.
+    pub away_since_ms: BTreeMap<NodeId, u64>,
+    /// Where each member last said that its page listens.
+    pub pages: BTreeMap<NodeId, SocketAddr>,
+    /// The view and the time before the first question.
+    pub view: Arc<View>,
+    pub at: Instant,
+}
+
+#[derive(Clone, Copy)]
+pub(crate) struct MemberWork {
+    pub repaired_bytes: u64,
+    /// `None` for a node before 0.6.
+    pub rest: Option<wire::Work>,
+}

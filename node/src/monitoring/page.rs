@@ -12,9 +12,8 @@ use potluck_proto::verdict::Verdict;
 use potluck_proto::wire;
 
 use super::http::{Page, Report};
-use crate::core::Core;
+use super::{Monitor, gauges};
 use crate::network::reach;
-use crate::storage::scrub;
 use crate::store::segments::recovery::Progress;
 
 #[derive(Default)]
@@ -22,17 +21,17 @@ pub(crate) struct NodePage {
     /// Progress of opening the store.
     pub(crate) opening: Arc<Progress>,
     /// The node, once it runs.
-    running: OnceLock<Arc<Core>>,
+    running: OnceLock<Arc<Monitor>>,
 }
 
 impl NodePage {
     /// Switches from showing progress to showing the running node.
-    pub(crate) fn runs(&self, core: Arc<Core>) {
-        let _ = self.running.set(core);
+    pub(crate) fn runs(&self, monitor: Arc<Monitor>) {
+        let _ = self.running.set(monitor);
     }
 
     /// The running node, or a sentence about its start.
-    fn core(&self) -> Result<&Arc<Core>, String> {
+    fn monitor(&self) -> Result<&Arc<Monitor>, String> {
         self.running.get().ok_or_else(|| {
             let (read, segments) = self.opening.now();
             format!("the node is starting: {read} of the log's {segments} segments are read")
@@ -43,9 +42,9 @@ impl NodePage {
 impl Page for NodePage {
     fn metrics(&self) -> String {
         // An empty scrape is valid.
-        let Some(core) = self.running.get() else { return "# the node is starting\n".into() };
-        let status = core.status();
-        let metrics = &core.metrics;
+        let Some(monitor) = self.running.get() else { return "# the node is starting\n".into() };
+        let status = monitor.status();
+        let metrics = &monitor.ctx.metrics;
         let gauge = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
         metrics.capacity_bytes.set(gauge(status.capacity));
         metrics.used_bytes.set(gauge(status.used));
@@ -56,16 +55,16 @@ impl Page for NodePage {
         metrics.members.set(gauge(status.members));
         metrics.members_up.set(gauge(status.members_up));
         metrics.clock_offset_seconds.set(status.clock_ahead_ms.map_or(0.0, |ahead_ms| ahead_ms as f64 / 1000.0));
-        scrub::show(core, &status);
-        metrics.text(core.uptime(), Duration::from_millis((core.clock)()))
+        gauges::update(monitor, &status);
+        metrics.text(monitor.ctx.uptime(), Duration::from_millis(monitor.ctx.now_ms()))
     }
 
     fn health(&self) -> Result<(), String> {
-        let core = self.core()?;
-        if core.store.is_closed() {
+        let monitor = self.monitor()?;
+        if monitor.store.is_closed() {
             return Err("nothing can be stored here any more: the log says why; a restart may help".into());
         }
-        let view = core.membership.view();
+        let view = monitor.membership.view();
         if view.majority() {
             Ok(())
         } else {
@@ -76,9 +75,9 @@ impl Page for NodePage {
 
     fn status(&self) -> serde_json::Value {
         match self.running.get() {
-            Some(core) => {
-                let mut status = status_json(&core.status());
-                status["verdict"] = core.verdict_json();
+            Some(monitor) => {
+                let mut status = status_json(&monitor.status());
+                status["verdict"] = monitor.verdict_json();
                 status
             }
             None => {
@@ -90,19 +89,19 @@ impl Page for NodePage {
     }
 
     fn report(&self, report: Report) -> Result<String, String> {
-        let core = self.core()?;
+        let monitor = self.monitor()?;
         Ok(match report {
-            Report::Cluster => core.cluster_json().to_string(),
-            Report::Activity => core.activity_json().to_string(),
-            Report::ClusterMetrics => core.cluster_metrics(),
-            Report::Discovery => core.discovery_json().to_string(),
+            Report::Cluster => monitor.cluster_json().to_string(),
+            Report::Activity => monitor.activity_json().to_string(),
+            Report::ClusterMetrics => monitor.cluster_metrics(),
+            Report::Discovery => monitor.discovery_json().to_string(),
         })
     }
 
     fn freshen(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {
-            if let Some(core) = self.running.get() {
-                core.await_overview().await;
+            if let Some(monitor) = self.running.get() {
+                monitor.await_overview().await;
             }
         })
     }

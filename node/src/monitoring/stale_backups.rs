@@ -17,8 +17,8 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-use crate::core::Core;
-use crate::vaults::head_reads;
+use crate::context::Subsystem;
+use crate::vaults::{Vaults, head_reads};
 
 /// The operator's wishes, and what the node has seen and told. Both are by the vault's id.
 pub const WATCHES: &str = "watches.json";
@@ -66,16 +66,16 @@ pub fn read<T: DeserializeOwned>(path: &Path) -> io::Result<BTreeMap<String, T>>
     durable::read(path)?.map_or(Ok(BTreeMap::new()), |bytes| Ok(serde_json::from_slice(&bytes)?))
 }
 
-pub async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
+pub(crate) async fn run(vaults: Arc<Vaults>, mut stop: watch::Receiver<bool>) {
     tokio::select! {
         biased;
         _ = stop.wait_for(|stop| *stop) => {}
-        () = follow(&core) => {}
+        () = follow(&vaults) => {}
     }
 }
 
-async fn follow(core: &Arc<Core>) {
-    let folder = &core.identity.folder;
+async fn follow(vaults: &Arc<Vaults>) {
+    let folder = &vaults.ctx.identity.folder;
     let mut looked_ms = 0_u64;
     let mut all: BTreeMap<String, Seen> = read(&folder.join(SEEN)).unwrap_or_else(|error| {
         tracing::warn!(%error, "the silence of watched vaults is counted anew");
@@ -84,7 +84,7 @@ async fn follow(core: &Arc<Core>) {
     loop {
         tokio::time::sleep(TICK).await;
         let watches = read::<Watch>(&folder.join(WATCHES));
-        let now_ms = (core.clock)();
+        let now_ms = vaults.ctx.now_ms();
         let interval = watches.iter().flatten().map(|(_, watch)| watch.after_ms / 4).fold(LOOK_MS, u64::min);
         if now_ms.abs_diff(looked_ms) < interval {
             continue;
@@ -95,25 +95,25 @@ async fn follow(core: &Arc<Core>) {
         };
         let before = all.clone();
         all.retain(|vault, _| watches.contains_key(vault));
-        for cert in core.membership.view().table.vaults() {
+        for cert in vaults.membership.view().table.vaults() {
             if let Some((id, watch)) = watches.get_key_value(&cert.vault().to_string()) {
-                look(core, cert.vault(), watch, all.entry(id.clone()).or_default()).await;
+                look(vaults, cert.vault(), watch, all.entry(id.clone()).or_default()).await;
             }
         }
         if all != before {
             let path = folder.join(SEEN);
             let bytes = serde_json::to_vec(&all);
-            if let Err(error) = core.blocking(move |_| durable::replace(&path, &bytes?)).await.flatten() {
+            if let Err(error) = vaults.blocking(move |_| durable::replace(&path, &bytes?)).await.flatten() {
                 tracing::warn!(%error, "{SEEN} cannot be written");
             }
         }
     }
 }
 
-async fn look(core: &Arc<Core>, vault: VaultId, watch: &Watch, seen: &mut Seen) {
-    let view = core.membership.view();
+async fn look(vaults: &Arc<Vaults>, vault: VaultId, watch: &Watch, seen: &mut Seen) {
+    let view = vaults.membership.view();
     let list = view.head_list(&vault);
-    let answers = head_reads::ask_replicas(core, &view, vault).await;
+    let answers = head_reads::ask_replicas(vaults, &view, vault).await;
     let could_miss_one = list.members().count() - answers.len() >= list.quorum();
     let heads = BTreeSet::from_iter(answers.into_iter().flat_map(|answer| answer.heads));
     let mut counters = BTreeMap::<u64, u64>::new();
@@ -126,7 +126,7 @@ async fn look(core: &Arc<Core>, vault: VaultId, watch: &Watch, seen: &mut Seen) 
     if could_miss_one {
         return;
     }
-    let now_ms = (core.clock)();
+    let now_ms = vaults.ctx.now_ms();
     let (is_good, channels) = seen.judge(counters, watch, now_ms);
     let whose = view.table.owner_name(&vault).map_or(vault.short(), |name| format!("{name:?}"));
     let (cause, title, text) = match is_good {

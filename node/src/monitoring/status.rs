@@ -11,9 +11,9 @@ use potluck_proto::verdict::{VAULTS_LIMIT, long_mark, mark};
 use potluck_proto::wire;
 use tokio::time::Instant;
 
-use crate::core::{Core, SOFTWARE};
-use crate::inventory::report;
-use crate::inventory::sync;
+use super::Monitor;
+use crate::context::SOFTWARE;
+use crate::inventory::{report, sync};
 use crate::membership::View;
 use crate::metrics::label::AuditResult;
 use crate::network::reach;
@@ -36,29 +36,29 @@ const COMMAND_PASS_WAIT: Duration = Duration::from_millis(250);
 const CHANGING_PASS_LASTS: Duration = Duration::from_secs(2);
 const PASS_LASTS: Duration = Duration::from_secs(300);
 
-impl Core {
+impl Monitor {
     /// The status for a caller, with new figures if the last are outdated. A device learns what each vault uses only
     /// while shares are on. One that asks briefly is about to write, and gets the last figures at once.
     pub(crate) async fn report(&self, call: wire::Status, is_node: bool) -> wire::StatusReply {
         if call.brief && !is_node {
             return wire::StatusReply { up: Vec::new(), ..self.status() };
         }
-        let last_backups = if is_node { self.last_backups().await } else { Vec::new() };
+        let last_backups = if is_node { self.vaults.last_backups().await } else { Vec::new() };
         let mut progress = self.repair.progress.subscribe();
         let last = progress.borrow().clone();
         let pass = async {
             if last.is_none_or(|last| self.is_outdated(&last)) {
-                self.repair.pass_wanted.notify_one();
+                self.repair.alerts.pass_wanted.notify_one();
                 while progress.changed().await.is_ok() && progress.borrow().as_ref().is_some_and(|it| it.is_interim) {}
             }
         };
         let (for_count, for_pass) =
             if is_node { (NODE_WAIT, NODE_WAIT) } else { (COMMAND_COUNT_WAIT, COMMAND_PASS_WAIT) };
         let began = Instant::now();
-        let _ = join(sync::settle(self, for_count), tokio::time::timeout(for_pass, pass)).await;
+        let _ = join(sync::settle(&self.inventory_sync, for_count), tokio::time::timeout(for_pass, pass)).await;
         // A commit may have come while the pass ran.
-        sync::settle(self, for_count.saturating_sub(began.elapsed())).await;
-        let mut status = wire::StatusReply { books: self.books(), last_backups, ..self.status() };
+        sync::settle(&self.inventory_sync, for_count.saturating_sub(began.elapsed())).await;
+        let mut status = wire::StatusReply { books: self.vaults.usage_report(), last_backups, ..self.status() };
         if call.brief {
             status.up.clear();
         }
@@ -70,25 +70,30 @@ impl Core {
     }
 
     fn work(&self) -> wire::Work {
-        let transport = self.endpoint.stats();
-        let audits = |result| self.metrics.audits.with(result).get();
+        let transport = self.ctx.endpoint.stats();
+        let audits = |result| self.ctx.metrics.audits.with(result).get();
         wire::Work {
             received_bytes: transport.bytes_in,
             sent_bytes: transport.bytes_out,
-            failed_requests: self.metrics.failed_requests(),
+            failed_requests: self.ctx.metrics.failed_requests(),
             audits_passed: audits(AuditResult::Passed),
             audits_failed: audits(AuditResult::Failed),
             audits_unanswered: audits(AuditResult::Unanswered),
-            scrubbed_bytes: self.metrics.scrubbed_bytes.get(),
+            scrubbed_bytes: self.ctx.metrics.scrubbed_bytes.get(),
         }
     }
 
     fn is_outdated(&self, last: &Progress) -> bool {
-        let is_changing = last.is_changing || self.alerts.has_moved();
+        let is_changing = last.is_changing || self.repair.alerts.has_moved();
         last.is_interim
-            || self.surveyed().as_ref().is_none_or(|survey| !survey.up.iter().eq(self.membership.view().up.keys()))
+            || self
+                .repair
+                .last_survey
+                .lock()
+                .as_ref()
+                .is_none_or(|survey| !survey.up.iter().eq(self.membership.view().up.keys()))
             || last.shards != self.store.usage().shards
-            || self.alerts.is_any()
+            || self.repair.alerts.is_any()
             || last.at.elapsed() >= if is_changing { CHANGING_PASS_LASTS } else { PASS_LASTS }
     }
 
@@ -102,7 +107,8 @@ impl Core {
     }
 
     fn longest_absences(&self, view: &View) -> Vec<wire::Absence> {
-        let away = self.scores.absences().into_iter().filter(|(node, _)| view.ring.contains(node) && !view.is_up(node));
+        let away =
+            self.repair.scores.absences().into_iter().filter(|(node, _)| view.ring.contains(node) && !view.is_up(node));
         let mut all = Vec::from_iter(away.map(|(node, absence)| wire::Absence {
             node: Bytes::copy_from_slice(node.as_bytes()),
             ms: absence.time.as_millis() as u64,
@@ -113,7 +119,7 @@ impl Core {
     }
 
     fn doubted(&self, trust: Trust) -> Vec<Bytes> {
-        let doubted = self.scores.doubted().into_iter().filter(|(_, found)| *found == trust);
+        let doubted = self.repair.scores.doubted().into_iter().filter(|(_, found)| *found == trust);
         doubted.map(|(node, _)| Bytes::copy_from_slice(node.as_bytes())).collect()
     }
 
@@ -123,7 +129,7 @@ impl Core {
         let view = self.membership.view();
         let usage = self.store.usage();
         let stats = self.store.stats();
-        let (counts, survey_age_ms, survey_outdated) = match &*self.surveyed() {
+        let (counts, survey_age_ms, survey_outdated) = match &*self.repair.last_survey.lock() {
             Some(survey) => {
                 let age = survey.ended.elapsed().as_millis() as u64;
                 (survey.counts, age, !survey.up.iter().eq(view.up.keys()))
@@ -131,9 +137,9 @@ impl Core {
             None => (Counts { unknown: usage.shards, ..Counts::default() }, u64::MAX, true),
         };
         let progress = self.repair.progress.borrow().clone();
-        let count = sync::count(self, &view);
+        let count = sync::count(&self.inventory_sync, &view);
         let mut margin = report::margin(&count);
-        let repair_rate = self.repair.speed.lock().rate(&self.config);
+        let repair_rate = self.repair.speed.lock().rate(&self.ctx.config);
         let repair_bytes = progress.as_ref().map_or(0, |progress| progress.repair_bytes);
         if let Some(progress) = progress {
             margin.replaced = progress.replaced.iter().map(|node| mark(&node.0)).collect();
@@ -143,8 +149,8 @@ impl Core {
         wire::StatusReply {
             node: Bytes::copy_from_slice(view.me.as_bytes()),
             software: SOFTWARE.into(),
-            zone: self.identity.cert.zone().into(),
-            uptime_ms: self.uptime().as_millis() as u64,
+            zone: self.ctx.identity.cert.zone().into(),
+            uptime_ms: self.ctx.uptime().as_millis() as u64,
             capacity: record.map_or(0, |record| record.weight()),
             used: usage.live,
             trash: usage.trash,
@@ -160,40 +166,40 @@ impl Core {
             stripes_malformed: counts.malformed,
             stripes_unknown: counts.unknown,
             short: short_on_wire(&counts, Instant::now()),
-            excess: self.excess(),
+            excess: self.record.excess_bytes(),
             excess_left_ms: match counts.is_stuck {
                 true => u64::MAX,
-                false => self.excess().saturating_mul(1000) / repair_rate,
+                false => self.record.excess_bytes().saturating_mul(1000) / repair_rate,
             },
-            repair_queue: self.metrics.repair_queue.get().max(0) as u64,
-            repaired_shards: self.metrics.repaired_shards.get(),
-            repaired_bytes: self.metrics.repaired_bytes.get(),
+            repair_queue: self.ctx.metrics.repair_queue.get().max(0) as u64,
+            repaired_shards: self.ctx.metrics.repaired_shards.get(),
+            repaired_bytes: self.ctx.metrics.repaired_bytes.get(),
             members: view.table.members().count() as u64,
             members_up: view.table.members().filter(|record| view.is_up(&record.node())).count() as u64,
-            rebalanced_shards: self.metrics.rebalanced_shards.get(),
-            moving_shards: self.metrics.moving_shards.get().max(0) as u64,
+            rebalanced_shards: self.ctx.metrics.rebalanced_shards.get(),
+            moving_shards: self.ctx.metrics.moving_shards.get().max(0) as u64,
             corrupt_shards: self.store.lost(),
             full: self.store.full(),
-            leaving: self.leaving(),
-            left: self.left(),
+            leaving: self.record.is_leaving(),
+            left: self.record.has_left(),
             survey_age_ms,
             survey_outdated,
             http: self.http.map(|address| address.to_string()).unwrap_or_default(),
             up: view.up_on_wire(),
             repair_left_ms: repair_bytes * 1000 / repair_rate,
             repair_rate,
-            scrub_ms: schedule::period(&self.config, stats.bytes).as_millis() as u64,
+            scrub_ms: schedule::period(&self.ctx.config, stats.bytes).as_millis() as u64,
             suspect: self.doubted(Trust::Suspect),
             excluded: self.doubted(Trust::Excluded),
             clock_ahead_ms: self.membership.clocks.ahead_ms(self.membership.now()),
             key_also_at: self.membership.key_also_at().iter().map(ToString::to_string).collect(),
             margin: Some(margin),
             count: Some(count),
-            stalls: self.heads.stalls(),
-            disk_holds: record.and_then(|record| self.disk_shortage(record.capacity)),
+            stalls: self.vaults.heads.stalls(),
+            disk_holds: record.and_then(|record| self.record.disk_shortage(record.capacity)),
             absences: self.longest_absences(&view),
-            governs: self.identity.cluster_key.is_some(),
-            reach: Some(reach::status(self)),
+            governs: self.ctx.identity.cluster_key.is_some(),
+            reach: Some(reach::status(&self.network)),
             store: Some(wire::StoreStatus {
                 segments: stats.segments,
                 bytes: stats.bytes,
@@ -202,7 +208,7 @@ impl Core {
                 gaps: stats.gaps,
                 unusable: stats.unusable,
                 failures: stats.failures,
-                deleted: self.overview.deleted.load(Ordering::Relaxed),
+                deleted: self.storage.deleted_segments.load(Ordering::Relaxed),
             }),
             ..wire::StatusReply::default()
         }

@@ -14,7 +14,7 @@ use potluck_sys::durable;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-use crate::core::Core;
+use super::Network;
 use crate::membership::{View, exchange};
 
 /// Time between two looks at the members.
@@ -60,46 +60,49 @@ fn is_open_in_dht_club(view: &View) -> bool {
     view.table.way(&view.me).is_open() && view.table.has_founder_chosen_dht()
 }
 
-fn may_use_dht(core: &Core) -> bool {
-    core.config.dht != Some(false) && !core.endpoint.local_address().ip().is_loopback() && Dht::is_allowed()
+fn may_use_dht(network: &Network) -> bool {
+    network.ctx.config.dht != Some(false)
+        && !network.ctx.endpoint.local_address().ip().is_loopback()
+        && Dht::is_allowed()
 }
 
 /// Whether this node could publish in a cluster that uses the DHT, and its owner has said neither yes nor no.
-pub(crate) fn is_undecided(core: &Core, view: &View) -> bool {
-    core.config.dht.is_none() && may_use_dht(core) && is_open_in_dht_club(view)
+pub(crate) fn is_undecided(network: &Network, view: &View) -> bool {
+    network.ctx.config.dht.is_none() && may_use_dht(network) && is_open_in_dht_club(view)
 }
 
 /// Whether this node publishes its address now.
-pub(crate) fn publishes(core: &Core, view: &View) -> bool {
+pub(crate) fn publishes(network: &Network, view: &View) -> bool {
     // A node that nobody has tested yet may be hidden. Only its own owner's yes covers that.
-    let is_chosen = core.config.dht.unwrap_or_else(|| core.dht_follows_founder && is_open_in_dht_club(view));
-    is_chosen && may_use_dht(core) && !view.table.way(&view.me).is_hidden() && !core.left()
+    let is_chosen = network.ctx.config.dht.unwrap_or_else(|| network.dht_follows_founder && is_open_in_dht_club(view));
+    is_chosen && may_use_dht(network) && !view.table.way(&view.me).is_hidden() && !network.record.has_left()
 }
 
 /// Runs until `stop` is set.
-pub(crate) async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
-    if !may_use_dht(&core) {
+pub(crate) async fn run(network: Arc<Network>, mut stop: watch::Receiver<bool>) {
+    if !may_use_dht(&network) {
         return;
     }
     tokio::select! {
         biased;
         _ = stop.wait_for(|stop| *stop) => {}
-        () = keep_announcing(&core) => {}
-        () = keep_searching(&core) => {}
+        () = keep_announcing(&network) => {}
+        () = keep_searching(&network) => {}
     }
 }
 
-async fn keep_announcing(core: &Core) {
+async fn keep_announcing(network: &Network) {
     let mut last: Option<(Instant, Announcement)> = None;
     let mut pause = TICK;
     let mut has_failed = false;
     let mut announcer = Announcer::default();
     loop {
         sleep(TICK).await;
-        let view = core.membership.view();
-        let Some(announcement) = Announcement::of(core, &view) else { continue };
+        let view = network.membership.view();
+        let Some(announcement) = Announcement::of(network, &view) else { continue };
         // A node behind a router cannot see its address change. It only notices that nobody comes in any more.
-        let is_outside = |node: NodeId| core.endpoint.direct_address(node.into()).is_some_and(|at| is_global(at.ip()));
+        let is_outside =
+            |node: NodeId| network.ctx.endpoint.direct_address(node.into()).is_some_and(|at| is_global(at.ip()));
         let is_urgent = has_failed || !view.others_up().any(is_outside);
         if !is_urgent {
             pause = TICK;
@@ -108,7 +111,7 @@ async fn keep_announcing(core: &Core) {
         if last.as_ref().is_some_and(|(at, last)| *last == announcement && at.elapsed() < lasts) {
             continue;
         }
-        let made = announcer.announce(&announcement.ids, announcement.port, (core.clock)()).await;
+        let made = announcer.announce(&announcement.ids, announcement.port, network.ctx.now_ms()).await;
         match &made {
             Ok(()) if has_failed || last.is_none() => tracing::info!(port = announcement.port, "announced on the DHT"),
             Err(error) if !has_failed => tracing::warn!(%error, "this node is not announced: will retry"),
@@ -131,14 +134,15 @@ struct Announcement {
 
 impl Announcement {
     /// `None` if this node is not to be announced.
-    fn of(core: &Core, view: &View) -> Option<Self> {
-        if !publishes(core, view) {
+    fn of(network: &Network, view: &View) -> Option<Self> {
+        if !publishes(network, view) {
             return None;
         }
         let addresses = Vec::from_iter(view.peer(&view.me)?.addresses.into_iter().filter(|at| is_global_ipv4(at.ip())));
         // A port that was chosen or mapped is the open one, whatever the node listens on.
-        let listening = core.endpoint.local_address().port();
-        let mut ports = core.config.names.iter().map(|(_, port)| *port).chain(addresses.iter().map(|at| at.port()));
+        let listening = network.ctx.endpoint.local_address().port();
+        let mut ports =
+            network.ctx.config.names.iter().map(|(_, port)| *port).chain(addresses.iter().map(|at| at.port()));
         let port = ports.find(|port| *port != listening).unwrap_or(listening);
         let vaults = view.table.vaults().map(|cert| cert.vault()).filter(|vault| !view.table.ends(vault));
         let ids = [view.table.cluster().0].into_iter().chain(vaults.take(VAULTS).map(|vault| vault.0)).collect();
@@ -146,18 +150,18 @@ impl Announcement {
     }
 }
 
-async fn keep_searching(core: &Core) {
+async fn keep_searching(network: &Network) {
     let mut pause = TICK;
     loop {
         sleep(pause).await;
-        let view = core.membership.view();
+        let view = network.membership.view();
         if !view.table.uses_dht() || !is_stranded(&view) {
             pause = TICK;
             continue;
         }
         pause = LONGEST_SEARCHING_PAUSE.min(2 * pause);
-        match Dht::hints(view.table.cluster().0, (core.clock)()).await {
-            Ok(hints) => match exchange::at(&core.membership, &core.swim, &core.endpoint, &hints).await {
+        match Dht::hints(view.table.cluster().0, network.ctx.now_ms()).await {
+            Ok(hints) => match exchange::at(&network.membership, &network.swim, &network.ctx.endpoint, &hints).await {
                 Ok(node) => tracing::info!(node = %node.short(), "found through the DHT"),
                 Err(error) => tracing::debug!(?hints, %error, "no member answers where the DHT says"),
             },

@@ -18,9 +18,8 @@ use tokio::time::{Instant, sleep};
 
 use self::verdict::Facts;
 pub use self::verdict::{json, told};
-use crate::core::Core;
+use super::{Network, ReachTest};
 use crate::membership::View;
-use crate::membership::outside::routers_address;
 use crate::os::route::Family;
 
 /// Time between two checks of the kept connections.
@@ -36,39 +35,39 @@ const KEPT_LINKS: usize = 32;
 const WITNESSES: usize = 4;
 
 /// Lets this node's endpoint find the members behind routers.
-pub(crate) fn guide(core: &Core) {
-    let views = core.membership.watch();
-    core.endpoint.guide(move |key| {
+pub(crate) fn guide(network: &Network) {
+    let views = network.membership.watch();
+    network.ctx.endpoint.guide(move |key| {
         let view = views.borrow().clone();
         view.table.directions(&key.into(), |node| view.is_up(node))
     });
 }
 
 /// Keeps the node reachable until `stop` is set.
-pub(crate) async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
+pub(crate) async fn run(network: Arc<Network>, mut stop: watch::Receiver<bool>) {
     tokio::select! {
         biased;
         _ = stop.wait_for(|stop| *stop) => {}
-        () = keep(&core) => {}
-        () = examine_now_and_then(&core) => {}
+        () = keep(&network) => {}
+        () = examine_now_and_then(&network) => {}
     }
 }
 
-async fn keep(core: &Core) {
-    let mut views = core.membership.watch();
+async fn keep(network: &Network) {
+    let mut views = network.membership.watch();
     let mut kept = Vec::new();
     let mut told = None;
     views.mark_changed();
     loop {
-        if views.has_changed().unwrap_or(false) || told != core.attendance.percent() {
-            told = core.attendance.percent();
+        if views.has_changed().unwrap_or(false) || told != network.record.uptime_percent() {
+            told = network.record.uptime_percent();
             let view = views.borrow_and_update().clone();
-            kept = to_keep(core, &view);
-            tell(core);
+            kept = to_keep(network, &view);
+            tell(network);
         }
-        kept.iter().for_each(|peer| core.endpoint.hold(peer));
-        let stats = core.endpoint.stats();
-        let metrics = &core.metrics;
+        kept.iter().for_each(|peer| network.ctx.endpoint.hold(peer));
+        let stats = network.ctx.endpoint.stats();
+        let metrics = &network.ctx.metrics;
         metrics.relayed_bytes.inc_by(stats.relayed_bytes - metrics.relayed_bytes.get());
         metrics.relay_drops.inc_by(stats.relay_drops - metrics.relay_drops.get());
         sleep(TICK).await;
@@ -76,11 +75,11 @@ async fn keep(core: &Core) {
 }
 
 /// Returns the peers to stay connected to: the rendezvous nodes, and direct peers if there are too few of those.
-fn to_keep(core: &Core, view: &View) -> Vec<Peer> {
+fn to_keep(network: &Network, view: &View) -> Vec<Peer> {
     // Without a rendezvous node, a connection that ends may never be made again.
     let is_shut_in =
         view.table.way(&view.me).is_hidden() && rendezvous_nodes(view).filter(|it| view.is_up(it)).count() < 2;
-    let linked = view.others_up().filter(|node| is_shut_in && !core.endpoint.is_relayed((*node).into()));
+    let linked = view.others_up().filter(|node| is_shut_in && !network.ctx.endpoint.is_relayed((*node).into()));
     rendezvous_nodes(view).chain(linked.take(KEPT_LINKS)).filter_map(|node| view.peer(&node)).collect()
 }
 
@@ -91,19 +90,19 @@ fn rendezvous_nodes(view: &View) -> impl Iterator<Item = NodeId> {
     all.into_iter().filter(move |node| is_stranded || view.is_up(node)).take(RENDEZVOUS_NODES)
 }
 
-async fn examine_now_and_then(core: &Arc<Core>) {
+async fn examine_now_and_then(network: &Arc<Network>) {
     let mut before = None;
     let mut pause = PAUSE.0;
     let mut next = Instant::now();
     loop {
         // New addresses or more witnesses may change the verdict. A changed verdict is rechecked soon.
-        let view = core.membership.view();
+        let view = network.membership.view();
         let outside = view
             .others_up()
-            .filter(|node| core.endpoint.direct_address((*node).into()).is_some_and(|at| is_global(at.ip())));
+            .filter(|node| network.ctx.endpoint.direct_address((*node).into()).is_some_and(|at| is_global(at.ip())));
         let now = Some((
             addresses(&view),
-            core.mapping.state_for(Family::V4),
+            network.mapping.state_for(Family::V4),
             view.table.way(&view.me),
             view.up.len().min(WITNESSES + 1),
             outside.take(2).count(),
@@ -112,7 +111,7 @@ async fn examine_now_and_then(core: &Arc<Core>) {
             (before, pause, next) = (now, PAUSE.0, Instant::now());
         }
         if Instant::now() >= next {
-            examine(core).await;
+            examine(network).await;
             (next, pause) = (Instant::now() + pause, (2 * pause).min(PAUSE.1));
         }
         sleep(TICK).await;
@@ -120,29 +119,29 @@ async fn examine_now_and_then(core: &Arc<Core>) {
 }
 
 /// Asks some members to knock, and publishes the way if it changed. If none answers, the last verdict stays.
-pub(crate) async fn examine(core: &Arc<Core>) {
-    if is_local(core) {
+pub(crate) async fn examine(network: &Arc<Network>) {
+    if is_local(network) {
         return;
     }
-    let view = core.membership.view();
+    let view = network.membership.view();
     let mut linked: Vec<_> =
-        view.others_up().filter_map(|node| Some((node, core.endpoint.direct_address(node.into())?))).collect();
-    linked.shuffle(&mut core.rng());
+        view.others_up().filter_map(|node| Some((node, network.ctx.endpoint.direct_address(node.into())?))).collect();
+    linked.shuffle(&mut network.ctx.rng());
     // 0.1.0 nodes do not knock, nodes in the same network always get in, and not every node has IPv6.
     linked.sort_by_key(|(node, at)| (view.table.advertisement(node).is_none(), !is_global(at.ip()), at.is_ipv6()));
     let asked: Vec<(NodeId, Peer)> =
         linked.iter().take(WITNESSES).filter_map(|(node, _)| Some((*node, view.peer(node)?))).collect();
-    let named = core.config.names.iter().map(|(_, port)| *port);
+    let named = network.ctx.config.names.iter().map(|(_, port)| *port);
     let mut ports: Vec<u16> = addresses(&view).iter().map(SocketAddr::port).chain(named).collect();
     // Only two ports are tried, so explicitly chosen ones go first.
-    ports.sort_unstable_by_key(|port| (*port == core.endpoint.local_address().port(), *port));
+    ports.sort_unstable_by_key(|port| (*port == network.ctx.endpoint.local_address().port(), *port));
     ports.dedup();
-    let answers = join_all(asked.iter().map(|(_, peer)| core.endpoint.witness(peer, &ports))).await;
+    let answers = join_all(asked.iter().map(|(_, peer)| network.ctx.endpoint.witness(peer, &ports))).await;
     let mut witnesses = Vec::new();
     for ((node, _), answer) in asked.iter().zip(answers) {
         match answer {
             Ok(witness) => {
-                core.membership.outside.heard(*node, witness.sees.ip());
+                network.membership.outside.heard(*node, witness.sees.ip());
                 witnesses.push(witness);
             }
             Err(error) => tracing::debug!(node = %node.short(), %error, "a witness did not knock"),
@@ -150,65 +149,70 @@ pub(crate) async fn examine(core: &Arc<Core>) {
     }
     if !witnesses.is_empty() {
         if witnesses.iter().any(|witness| addresses(&view).iter().all(|known| known.ip() != witness.sees.ip())) {
-            tell_addresses(core).await;
+            tell_addresses(network).await;
         }
-        *core.witnesses() = (witnesses, Some(Instant::now()));
-        tell(core);
+        *network.last_reach_test.lock() = ReachTest { witnesses, at: Some(Instant::now()) };
+        tell(network);
     }
 }
 
 /// Puts new addresses into the node's record at once.
-pub(crate) async fn tell_addresses(core: &Arc<Core>) {
-    let shared = core.clone();
-    let written = core.executor.run(move || shared.refresh_record()).await;
+pub(crate) async fn tell_addresses(network: &Arc<Network>) {
+    let shared = network.clone();
+    let written = network.ctx.executor.run(move || shared.record.refresh()).await;
     if let Err(error) = written.map_err(std::io::Error::other).flatten() {
         tracing::error!(%error, "this node's record cannot be written to disk");
     }
 }
 
-fn tell(core: &Core) {
-    let view = core.membership.view();
-    let name = core.config.name.clone();
-    let names = core.config.names.clone();
+fn tell(network: &Network) {
+    let view = network.membership.view();
+    let name = network.ctx.config.name.clone();
+    let names = network.ctx.config.names.clone();
     let has_nothing_to_say =
-        is_local(core) && name.is_none() && names.is_empty() && view.table.advertisement(&view.me).is_none();
+        is_local(network) && name.is_none() && names.is_empty() && view.table.advertisement(&view.me).is_none();
     // Two processes with one key would supersede each other forever.
-    if has_nothing_to_say || core.membership.rival().is_some() {
+    if has_nothing_to_say || network.membership.rival().is_some() {
         return;
     }
-    let facts = facts(core, &view);
-    let relays = core.config.relay_budget > 0;
+    let facts = facts(network, &view);
+    let relays = network.ctx.config.relay_budget > 0;
     let said = Advertisement { way: facts.way(), relays, reads_delegations: true, names, name };
     let mut capabilities = Capabilities::default();
-    capabilities.uptime_percent = core.attendance.percent();
-    (capabilities.helps, capabilities.takes_help, capabilities.delays) = (core.config.helper_budget > 0, true, true);
+    capabilities.uptime_percent = network.record.uptime_percent();
+    (capabilities.helps, capabilities.takes_help, capabilities.delays) =
+        (network.ctx.config.helper_budget > 0, true, true);
     capabilities.serves_gifts = true;
-    capabilities.uses_dht = core.config.dht == Some(true);
-    if core.membership.tell_with(said, capabilities) && facts.way() != Way::Unknown {
+    capabilities.uses_dht = network.ctx.config.dht == Some(true);
+    if network.membership.tell_with(said, capabilities) && facts.way() != Way::Unknown {
         tracing::info!(way = facts.way().name(), "published how this node is reached");
     }
 }
 
 /// How this node is reached now, with the reason.
-pub(crate) fn status(core: &Core) -> wire::Reach {
-    let age_ms = core.witnesses().1.map(|at| at.elapsed().as_millis() as u64);
-    let view = core.membership.view();
-    let is_on_dht = super::dht::publishes(core, &view);
-    let is_dht_undecided = super::dht::is_undecided(core, &view);
-    wire::Reach { age_ms, is_on_dht, is_dht_undecided, ..facts(core, &view).status() }
+pub(crate) fn status(network: &Network) -> wire::Reach {
+    let age_ms = network.last_reach_test.lock().at.map(|at| at.elapsed().as_millis() as u64);
+    let view = network.membership.view();
+    let is_on_dht = super::dht::publishes(network, &view);
+    let is_dht_undecided = super::dht::is_undecided(network, &view);
+    wire::Reach { age_ms, is_on_dht, is_dht_undecided, ..facts(network, &view).status() }
 }
 
-fn facts(core: &Core, view: &View) -> Facts {
+fn facts(network: &Network, view: &View) -> Facts {
     let linked: Vec<NodeId> = rendezvous_nodes(view)
-        .filter(|node| view.is_up(node) && core.endpoint.direct_address((*node).into()).is_some())
+        .filter(|node| view.is_up(node) && network.ctx.endpoint.direct_address((*node).into()).is_some())
         .collect();
     Facts {
-        listening: core.endpoint.local_address(),
-        addresses: if core.config.advertise.is_empty() { addresses(view) } else { core.config.advertise.clone() },
-        is_advertised: !core.config.advertise.is_empty(),
-        has_names: !core.config.names.is_empty(),
-        mapping: [Family::V4, Family::V6].map(|family| core.mapping.state_for(family)),
-        witnesses: core.witnesses().0.clone(),
+        listening: network.ctx.endpoint.local_address(),
+        addresses: if network.ctx.config.advertise.is_empty() {
+            addresses(view)
+        } else {
+            network.ctx.config.advertise.clone()
+        },
+        is_advertised: !network.ctx.config.advertise.is_empty(),
+        has_names: !network.ctx.config.names.is_empty(),
+        mapping: [Family::V4, Family::V6].map(|family| network.mapping.state_for(family)),
+        witnesses: network.last_reach_test.lock().witnesses.clone(),
         before: view.table.way(&view.me),
         rendezvous_nodes: linked.len() as u64,
         relays: linked.iter().filter(|node| view.table.relays(node)).count() as u64,
@@ -220,6 +224,6 @@ fn addresses(view: &View) -> Vec<SocketAddr> {
     view.peer(&view.me).map(|own| own.addresses).unwrap_or_default()
 }
 
-fn is_local(core: &Core) -> bool {
-    core.endpoint.local_address().ip().is_loopback()
+fn is_local(network: &Network) -> bool {
+    network.ctx.endpoint.local_address().ip().is_loopback()
 }

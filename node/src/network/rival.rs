@@ -15,8 +15,11 @@ use rand::RngExt;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::core::{Core, Ended, Renewal};
+use super::Network;
+use crate::context::Ended;
+use crate::membership::own_record::Renewal;
 use crate::membership::pace::Pace;
+use crate::vaults::heads::Heads;
 
 /// This soon after a start, an unknown newer record may only mean that the folder was restored from an older copy. Once
 /// that record is superseded, only a running process can make another.
@@ -35,34 +38,34 @@ const ASK_DEADLINE: Duration = Duration::from_secs(5);
 const SAY_AGAIN: Duration = Duration::from_secs(600);
 
 /// Reports and supersedes records of this node that this process did not sign, until `stop` is set.
-pub async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
-    let mut changes = core.membership.watch();
+pub(crate) async fn run(network: Arc<Network>, heads: Arc<Heads>, mut stop: watch::Receiver<bool>) {
+    let mut changes = network.membership.watch();
     let mut pace = Pace::new(QUIET);
-    let mut rng = core.rng();
+    let mut rng = network.ctx.rng();
     let mut said: Option<(Vec<SocketAddr>, Instant)> = None;
     loop {
         tokio::select! {
             biased;
             _ = stop.wait_for(|stop| *stop) => return,
             _ = changes.changed() => {}
-            () = core.membership.outlived() => {}
+            () = network.membership.outlived() => {}
         }
-        let rival = core.membership.rival();
-        let outlived = core.membership.take_outlived();
+        let rival = network.membership.rival();
+        let outlived = network.membership.take_outlived();
         if rival.is_none() && !outlived {
             continue;
         }
         let wait = pace.wait(Instant::now(), rng.random());
         if rival.is_some() {
-            core.heads.have_forgotten().await;
+            heads.have_forgotten().await;
         }
         if let Some(rival) = rival
-            && report(&core, &rival, pace.row(), &mut said)
-            && core.uptime() < YOUNG
-            && is_older(&core, &rival).await
+            && report(&network, &rival, pace.row(), &mut said)
+            && network.ctx.uptime() < YOUNG
+            && is_older(&network, &rival).await
         {
             tracing::error!(there = ?rival.addresses, "this node runs already, and has for longer there: this process ends");
-            core.end(Ended::Elsewhere);
+            network.ctx.end(Ended::Elsewhere);
             return;
         }
         tokio::select! {
@@ -70,8 +73,8 @@ pub async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
             _ = stop.wait_for(|stop| *stop) => return,
             () = tokio::time::sleep(wait) => {}
         }
-        let shared = core.clone();
-        match core.executor.run(move || shared.renew_record(Renewal::Outdo)).await {
+        let shared = network.clone();
+        match network.ctx.executor.run(move || shared.record.renew(Renewal::NewLife)).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => tracing::error!(%error, "this node's record cannot be written to disk"),
             Err(error) => tracing::error!(%error, "this node's record cannot be written to disk"),
@@ -80,11 +83,11 @@ pub async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
 }
 
 /// Whether the other process answers, and has run for longer than this one.
-async fn is_older(core: &Core, rival: &SignedRecord) -> bool {
-    let peer = Peer { key: core.identity.key.public(), addresses: rival.addresses.clone() };
+async fn is_older(network: &Network, rival: &SignedRecord) -> bool {
+    let peer = Peer { key: network.ctx.identity.key.public(), addresses: rival.addresses.clone() };
     let call = request::Kind::Status(wire::Status::default());
-    match core.endpoint.call(&peer, call, Vec::new(), ASK_DEADLINE).await {
-        Ok((reply::Kind::Status(status), _)) => u128::from(status.uptime_ms) > core.uptime().as_millis(),
+    match network.ctx.endpoint.call(&peer, call, Vec::new(), ASK_DEADLINE).await {
+        Ok((reply::Kind::Status(status), _)) => u128::from(status.uptime_ms) > network.ctx.uptime().as_millis(),
         Ok(_) => false,
         Err(error) => {
             tracing::debug!(%error, "the other process with this node's key does not answer");
@@ -94,18 +97,18 @@ async fn is_older(core: &Core, rival: &SignedRecord) -> bool {
 }
 
 /// Logs the conflict. Returns false if the record is only from this node's own past.
-fn report(core: &Core, rival: &SignedRecord, row: u32, said: &mut Option<(Vec<SocketAddr>, Instant)>) -> bool {
-    let here = core.membership.made().map(|made| made.addresses.clone()).unwrap_or_default();
+fn report(network: &Network, rival: &SignedRecord, row: u32, said: &mut Option<(Vec<SocketAddr>, Instant)>) -> bool {
+    let here = network.membership.made().map(|made| made.addresses.clone()).unwrap_or_default();
     // A restored node may meet its peers much later. A real rival with the same addresses will sign again.
-    if row == 1 && (core.uptime() < RESTORED_TIME || rival.addresses == here) {
+    if row == 1 && (network.ctx.uptime() < RESTORED_TIME || rival.addresses == here) {
         tracing::warn!(
             here = ?here, there = ?rival.addresses,
             "others know a newer record of this node than its folder: the folder is an older copy"
         );
         return false;
     }
-    core.metrics.identity_conflicts.inc();
-    core.membership.set_key_also_at(rival.addresses.clone());
+    network.ctx.metrics.identity_conflicts.inc();
+    network.membership.set_key_also_at(rival.addresses.clone());
     let now = Instant::now();
     let known = said.as_ref().is_some_and(|(there, at)| *there == rival.addresses && now - *at < SAY_AGAIN);
     if !known {

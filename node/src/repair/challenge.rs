@@ -13,7 +13,8 @@ use potluck_proto::wire::{self, Code, reply, request};
 use rand::RngExt;
 use tokio::time::Instant;
 
-use crate::core::Core;
+use super::Repair;
+use crate::context::Subsystem;
 use crate::membership::View;
 use crate::metrics::label::AuditResult;
 use crate::policy::census::live_indices;
@@ -26,9 +27,15 @@ const PLACES: usize = 4;
 const PROOF_BYTES: usize = 4096;
 
 /// Whether a node proves a shard in several places, so that another copy may be dropped.
-pub(crate) async fn is_safe_with(core: &Arc<Core>, view: &View, stripe: StripeId, node: NodeId, index: usize) -> bool {
+pub(crate) async fn is_safe_with(
+    repair: &Arc<Repair>,
+    view: &View,
+    stripe: StripeId,
+    node: NodeId,
+    index: usize,
+) -> bool {
     for _ in 0..PLACES {
-        if challenge(core, view, stripe, node, index).await != AuditResult::Passed {
+        if challenge(repair, view, stripe, node, index).await != AuditResult::Passed {
             return false;
         }
     }
@@ -37,21 +44,21 @@ pub(crate) async fn is_safe_with(core: &Arc<Core>, view: &View, stripe: StripeId
 
 /// Challenges a peer for a random kibibyte of a shard, with the hashes that link it to the header.
 pub(crate) async fn challenge(
-    core: &Arc<Core>,
+    repair: &Arc<Repair>,
     view: &View,
     stripe: StripeId,
     node: NodeId,
     index: usize,
 ) -> AuditResult {
-    match core.blocking(move |core| core.store.header(&stripe)).await {
-        Ok(Ok(header)) => challenge_by(core, view, &header, node, index).await,
+    match repair.blocking(move |repair| repair.store.header(&stripe)).await {
+        Ok(Ok(header)) => challenge_by(repair, view, &header, node, index).await,
         _ => AuditResult::Unanswered,
     }
 }
 
 /// As [`challenge`], with the header already read.
 pub(super) async fn challenge_by(
-    core: &Arc<Core>,
+    repair: &Arc<Repair>,
     view: &View,
     header: &SignedHeader,
     node: NodeId,
@@ -59,12 +66,12 @@ pub(super) async fn challenge_by(
 ) -> AuditResult {
     let stripe = header.id();
     let Some(peer) = view.peer(&node) else { return AuditResult::Unanswered };
-    let offset = core.rng().random_range(0..u64::from(header.shard_len));
+    let offset = repair.ctx.rng().random_range(0..u64::from(header.shard_len));
     let stripe_id = Bytes::copy_from_slice(stripe.as_bytes());
     let call = request::Kind::ProveShard(wire::ProveShard { stripe: stripe_id, index: index as u32, offset });
-    core.pace(PROOF_BYTES).await;
+    repair.throttle.pace(PROOF_BYTES).await;
     let began = Instant::now();
-    let result = match core.endpoint.call(&peer, call, Vec::new(), CALL_DEADLINE).await {
+    let result = match repair.ctx.endpoint.call(&peer, call, Vec::new(), CALL_DEADLINE).await {
         Ok((reply::Kind::ProveShard(proof), _)) => {
             let root = header.shards.get(index);
             let len = u64::from(header.shard_len);
@@ -76,32 +83,32 @@ pub(super) async fn challenge_by(
         Err(error) => {
             let evades = matches!(error, CallError::Deadline | CallError::Refused(_));
             if evades && error.code() != Some(Code::Stopping) {
-                core.scores.evaded(node, Instant::now());
+                repair.scores.evaded(node, Instant::now());
             }
             AuditResult::Unanswered
         }
     };
-    core.metrics.audits.with(result).inc();
+    repair.ctx.metrics.audits.with(result).inc();
     if result != AuditResult::Unanswered {
-        core.scores.audited(node, result == AuditResult::Passed);
+        repair.scores.audited(node, result == AuditResult::Passed);
     }
     if result == AuditResult::Failed {
-        core.failed_audits.add(stripe, node, index);
+        repair.failed_audits.add(stripe, node, index);
         // The remembered holders are now wrong, so the stripe needs another look.
-        core.alerts.add_moved(stripe, BTreeSet::from([node]));
+        repair.alerts.add_moved(stripe, BTreeSet::from([node]));
         tracing::warn!(%stripe, index, node = %node.short(), took = ?began.elapsed(), "an audit failed");
-        ask_to_check(core, view, stripe, node, index).await;
+        ask_to_check(repair, view, stripe, node, index).await;
     }
     result
 }
 
 /// Asks a holder to re-read a shard. Returns whether it has found the shard intact. The holder finishes even if the
 /// call times out.
-pub(crate) async fn ask_to_check(core: &Core, view: &View, stripe: StripeId, node: NodeId, index: usize) -> bool {
+pub(crate) async fn ask_to_check(repair: &Repair, view: &View, stripe: StripeId, node: NodeId, index: usize) -> bool {
     let Some(peer) = view.peer(&node) else { return false };
     let stripe = Bytes::copy_from_slice(stripe.as_bytes());
     let call = request::Kind::CheckShard(wire::CheckShard { stripe, index: index as u32 });
-    match core.endpoint.call(&peer, call, Vec::new(), CALL_DEADLINE).await {
+    match repair.ctx.endpoint.call(&peer, call, Vec::new(), CALL_DEADLINE).await {
         Ok((reply, _)) => matches!(reply, reply::Kind::CheckShard(check) if check.sound),
         Err(error) => {
             tracing::debug!(%error, "a node did not re-read a doubtful shard");
@@ -111,17 +118,17 @@ pub(crate) async fn ask_to_check(core: &Core, view: &View, stripe: StripeId, nod
 }
 
 /// Records on a stripe's local shards that k of its shards have been proved.
-pub(crate) async fn mark_complete(core: &Arc<Core>, stripe: StripeId) {
-    let marked = core.blocking(move |core| {
-        for index in live_indices(&core.store.held(&stripe)) {
-            core.store.set_complete(ShardKey { stripe, index })?;
+pub(crate) async fn mark_complete(repair: &Arc<Repair>, stripe: StripeId) {
+    let marked = repair.blocking(move |repair| {
+        for index in live_indices(&repair.store.held(&stripe)) {
+            repair.store.set_complete(ShardKey { stripe, index })?;
         }
         Ok::<_, StoreError>(())
     });
     if let Err(error) = marked.await.map_err(StoreError::Io).flatten() {
         tracing::error!(%error, "a stripe cannot be marked complete");
     }
-    core.inventory.own.nominate([stripe]);
+    repair.inventory.own.nominate([stripe]);
 }
 
 /// Timeout for a call about one shard, not counting the transfer of its bytes.

@@ -21,8 +21,8 @@ use tokio::time::Instant;
 use self::rows::RowRebuild;
 use self::sources::{Source, SourceState};
 use super::challenge::{ask_to_check, challenge_by};
-use super::notify;
-use crate::core::Core;
+use super::{Repair, notify};
+use crate::context::Subsystem;
 use crate::membership::View;
 use crate::metrics::label::AuditResult;
 use crate::policy::agenda::BATCH;
@@ -52,33 +52,33 @@ struct FailedRebuild {
 }
 
 struct DamagedShardRepair<'a> {
-    core: &'a Arc<Core>,
+    repair: &'a Arc<Repair>,
     failed: BTreeMap<ShardKey, FailedRebuild>,
     /// The next pass begins after this shard.
     after: Option<ShardKey>,
 }
 
 /// Rebuilds and deletes damaged shards until `stop` is set.
-pub(crate) async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
-    let mut repair = DamagedShardRepair { core: &core, failed: BTreeMap::new(), after: None };
+pub(crate) async fn run(repair: Arc<Repair>, mut stop: watch::Receiver<bool>) {
+    let mut task = DamagedShardRepair { repair: &repair, failed: BTreeMap::new(), after: None };
     tokio::select! {
         biased;
         _ = stop.wait_for(|stop| *stop) => {}
-        () = repair.run() => {}
+        () = task.run() => {}
     }
 }
 
 /// Whether an acknowledged stripe that its vault needs cannot do without a damaged shard of this node.
-pub(super) async fn is_any_needed(core: &Core) -> bool {
-    let view = core.membership.view();
-    for keys in core.store.damaged_keys(None, usize::MAX).chunks(BATCH) {
-        for (key, sources) in keys.iter().zip(sources::find(core, &view, keys).await) {
+pub(super) async fn is_any_needed(repair: &Repair) -> bool {
+    let view = repair.membership.view();
+    for keys in repair.store.damaged_keys(None, usize::MAX).chunks(BATCH) {
+        for (key, sources) in keys.iter().zip(sources::find(repair, &view, keys).await) {
             let is_needed = |held: &Held| {
-                (held.complete || core.inventory.lists(held.vault, &key.stripe))
-                    && core.live_sets.fate_of_damaged(&key.stripe, held) == Fate::Needed
+                (held.complete || repair.inventory.lists(held.vault, &key.stripe))
+                    && repair.vaults.live_sets.fate_of_damaged(&key.stripe, held) == Fate::Needed
                     && !has_k_intact(held, &sources)
             };
-            if core.store.damaged(&key.stripe).iter().any(is_needed) {
+            if repair.store.damaged(&key.stripe).iter().any(is_needed) {
                 return true;
             }
         }
@@ -98,12 +98,12 @@ impl DamagedShardRepair<'_> {
         let mut last_seen = None;
         loop {
             tokio::time::sleep(SHORTEST_PAUSE).await;
-            let damaged_bytes = self.core.store.usage().damaged;
+            let damaged_bytes = self.repair.store.usage().damaged;
             if damaged_bytes == 0 {
                 last_seen = None;
                 continue;
             }
-            let seen = Some((damaged_bytes, self.core.membership.view().up.clone()));
+            let seen = Some((damaged_bytes, self.repair.membership.view().up.clone()));
             if seen != last_seen {
                 pause = SHORTEST_PAUSE;
             } else if Instant::now() < next_pass {
@@ -120,15 +120,15 @@ impl DamagedShardRepair<'_> {
 
     /// Visits the damaged shards. A failure does not keep the others waiting; the last one is returned.
     async fn pass(&mut self) -> Result<(), StoreError> {
-        let core = self.core;
+        let repair = self.repair;
         self.failed.retain(|_, failed| failed.at.elapsed() < 2 * LONGEST_RETRY_PAUSE);
         let after = self.after;
-        let keys = core.blocking(move |core| core.store.damaged_keys(after, PASS_SHARDS)).await?;
+        let keys = repair.blocking(move |repair| repair.store.damaged_keys(after, PASS_SHARDS)).await?;
         self.after = keys.get(PASS_SHARDS - 1).copied();
         let mut result = Ok(());
         for keys in keys.chunks(BATCH) {
-            let view = core.membership.view();
-            for (key, sources) in keys.iter().zip(sources::find(core, &view, keys).await) {
+            let view = repair.membership.view();
+            for (key, sources) in keys.iter().zip(sources::find(repair, &view, keys).await) {
                 result = self.visit(&view, *key, sources).await.and(result);
             }
         }
@@ -136,18 +136,18 @@ impl DamagedShardRepair<'_> {
     }
 
     async fn visit(&mut self, view: &View, key: ShardKey, sources: Vec<Source>) -> Result<(), StoreError> {
-        let core = self.core;
-        let shards = core.store.damaged(&key.stripe);
+        let repair = self.repair;
+        let shards = repair.store.damaged(&key.stripe);
         let Some(held) = shards.into_iter().find(|held| held.index == key.index) else { return Ok(()) };
-        let fate = core.live_sets.fate_of_damaged(&key.stripe, &held);
+        let fate = repair.vaults.live_sets.fate_of_damaged(&key.stripe, &held);
         self.record_fate(key, &held, fate != Fate::Needed).await?;
         let is_condemned = fate == Fate::Condemned;
         // An unreadable shard stays, as its disk may come back. So does all on a node that is cut off from the others.
-        let may_delete = view.majority() && core.store.with_table(|table| table.damaged_entry(&key).is_some());
+        let may_delete = view.majority() && repair.store.with_table(|table| table.damaged_entry(&key).is_some());
         if may_delete
             && ((is_condemned && self.has_expired(view, &held)) || self.is_replaced(view, key, &sources).await)
         {
-            return core.blocking(move |core| core.store.delete_damaged(key)).await?.map(drop);
+            return repair.blocking(move |repair| repair.store.delete_damaged(key)).await?.map(drop);
         }
         if is_condemned || has_k_intact(&held, &sources) {
             return Ok(());
@@ -168,11 +168,11 @@ impl DamagedShardRepair<'_> {
     /// Notes since when the shard's vault has no longer needed it.
     async fn record_fate(&self, key: ShardKey, held: &Held, is_left_out: bool) -> Result<(), StoreError> {
         let state = match held.state {
-            ShardState::Live if is_left_out => ShardState::Trash { since_ms: self.core.running_ms() },
+            ShardState::Live if is_left_out => ShardState::Trash { since_ms: self.repair.ctx.running_ms() },
             ShardState::Trash { .. } if !is_left_out => ShardState::Live,
             _ => return Ok(()),
         };
-        self.core.blocking(move |core| core.store.set_damaged_state(key, state)).await?
+        self.repair.blocking(move |repair| repair.store.set_damaged_state(key, state)).await?
     }
 
     /// Whether the shard has been left out for as long as an intact one would stay: its vault's delay, and the trash.
@@ -183,16 +183,17 @@ impl DamagedShardRepair<'_> {
             .and_then(|vault| view.table.vault_policy(&vault))
             .map(|vault_policy| vault_policy.delay)
             .unwrap_or_default();
-        Duration::from_millis(self.core.running_ms().saturating_sub(since_ms)) >= delay + self.core.config.trash_time
+        Duration::from_millis(self.repair.ctx.running_ms().saturating_sub(since_ms))
+            >= delay + self.repair.ctx.config.trash_time
     }
 
     /// Whether another node has verified all of its own copy, and proves that it holds it.
     async fn is_replaced(&self, view: &View, key: ShardKey, sources: &[Source]) -> bool {
-        let core = self.core;
+        let repair = self.repair;
         for copy in sources.iter().filter(|source| source.index == key.index && source.state == SourceState::Live) {
-            if ask_to_check(core, view, key.stripe, copy.node, key.index).await
-                && let Some(header) = sources::header(core, view, key, sources).await
-                && challenge_by(core, view, &header, copy.node, key.index).await == AuditResult::Passed
+            if ask_to_check(repair, view, key.stripe, copy.node, key.index).await
+                && let Some(header) = sources::header(repair, view, key, sources).await
+                && challenge_by(repair, view, &header, copy.node, key.index).await == AuditResult::Passed
             {
                 return true;
             }
@@ -202,8 +203,8 @@ impl DamagedShardRepair<'_> {
 
     /// Returns whether there were enough intact blocks.
     async fn rebuild(&self, view: &View, key: ShardKey, held: Held, sources: &[Source]) -> Result<bool, StoreError> {
-        let core = self.core;
-        let Some(header) = sources::header(core, view, key, sources).await else { return Ok(false) };
+        let repair = self.repair;
+        let Some(header) = sources::header(repair, view, key, sources).await else { return Ok(false) };
         let own = Source { state: SourceState::Damaged, node: view.me, index: key.index };
         // Fewer than k siblings decode no row, so then only copies of this shard are worth fetching.
         let siblings = sources.iter().map(|source| source.index).filter(|index| *index != key.index);
@@ -212,11 +213,13 @@ impl DamagedShardRepair<'_> {
         let mut rows = RowRebuild::new(header.clone(), key.index);
         for source in [&own].into_iter().chain(useful) {
             for range in rows.wanted_from(source.index) {
-                let Some(blocks) = sources::fetch(core, view, key.stripe, source, range).await else { break };
-                rows = core.executor.run(move || rows.with(&blocks)).await.map_err(std::io::Error::other)?;
+                let Some(blocks) = sources::fetch(repair, view, key.stripe, source, range).await else { break };
+                rows = repair.ctx.executor.run(move || rows.with(&blocks)).await.map_err(std::io::Error::other)?;
             }
         }
-        let Some((shard, tree)) = core.executor.run(move || rows.finish()).await.map_err(std::io::Error::other)? else {
+        let Some((shard, tree)) =
+            repair.ctx.executor.run(move || rows.finish()).await.map_err(std::io::Error::other)?
+        else {
             tracing::warn!(stripe = %key.stripe, index = key.index, "too few intact blocks to rebuild a damaged shard");
             return Ok(false);
         };
@@ -226,20 +229,26 @@ impl DamagedShardRepair<'_> {
     }
 
     async fn store(&self, header: SignedHeader, held: Held, shard: Bytes, tree: BlockTree) -> Result<(), StoreError> {
-        let stored = self.core.blocking(move |core| {
+        let stored = self.repair.blocking(move |repair| {
             let key = ShardKey { stripe: header.id(), index: held.index };
-            core.store.put(&header, key.index, &shard, &tree, held.touched.max(core.live_sets.touched(&key.stripe)))?;
-            core.metrics.repaired_shards.inc();
-            core.metrics.repaired_bytes.inc_by(shard.len() as u64);
+            repair.store.put(
+                &header,
+                key.index,
+                &shard,
+                &tree,
+                held.touched.max(repair.vaults.live_sets.touched(&key.stripe)),
+            )?;
+            repair.ctx.metrics.repaired_shards.inc();
+            repair.ctx.metrics.repaired_bytes.inc_by(shard.len() as u64);
             tracing::info!(stripe = %key.stripe, index = key.index, "a damaged shard was rebuilt row by row");
-            if held.complete { core.store.set_complete(key) } else { Ok(()) }
+            if held.complete { repair.store.set_complete(key) } else { Ok(()) }
         });
         stored.await?
     }
 
     async fn announce(&self, view: &View, stripe: StripeId, sources: &[Source]) {
-        self.core.alerts.add(stripe);
+        self.repair.alerts.add(stripe);
         let others = sources.iter().map(|source| source.node).filter(|node| *node != view.me);
-        notify::rebuilt_here(self.core, view, stripe, others.collect()).await;
+        notify::rebuilt_here(self.repair, view, stripe, others.collect()).await;
     }
 }

@@ -11,7 +11,7 @@ use potluck_proto::peer::Peer;
 use potluck_proto::stripe::Scheme;
 use potluck_proto::wire::{self, reply, request};
 
-use crate::core::Core;
+use super::Repair;
 use crate::membership::View;
 use crate::policy::census::{Answers, Census, Claim};
 use crate::store::VaultTag;
@@ -24,55 +24,57 @@ pub(crate) const ASK_DEADLINE: Duration = Duration::from_secs(10);
 
 /// Asks about each of `stripes` that is held here. `whom` names the nodes to ask.
 pub(crate) async fn ask(
-    core: &Core,
+    repair: &Repair,
     view: &View,
     stripes: &[StripeId],
     whom: impl Fn(&StripeId, Scheme) -> BTreeSet<NodeId>,
 ) -> Answers {
-    let mut answers = Answers { lineages: [(view.me, Some(core.store.lineage()))].into(), ..Answers::default() };
+    let mut answers = Answers { lineages: [(view.me, Some(repair.store.lineage()))].into(), ..Answers::default() };
     let mut questions: BTreeMap<NodeId, Vec<StripeId>> = BTreeMap::new();
     for stripe in stripes {
-        let held = core.held(stripe);
-        let Some(mut census) = Census::new(view.me, &held, core.is_on_its_way_out(stripe, &held)) else { continue };
+        let held = repair.local_shards(stripe);
+        let Some(mut census) = Census::new(view.me, &held, repair.vaults.is_pending_deletion(stripe, &held)) else {
+            continue;
+        };
         if !census.complete {
-            census.claim = claim(core, view, census.vault);
+            census.claim = claim(repair, view, census.vault);
         }
-        census.arrives_until = core.uploads.until(stripe, view);
+        census.arrives_until = repair.uploads.until(stripe, view);
         let nodes = whom(stripe, census.scheme);
         nodes.iter().for_each(|node| questions.entry(*node).or_default().push(*stripe));
         answers.asked.insert(*stripe, nodes);
         answers.stripes.insert(*stripe, census);
     }
-    gather(core, view, &mut answers, view.others_up().filter_map(|node| questions.remove_entry(&node))).await;
+    gather(repair, view, &mut answers, view.others_up().filter_map(|node| questions.remove_entry(&node))).await;
     answers
 }
 
 /// What this node knows of the claim to a stripe that its inventory does not list.
-fn claim(core: &Core, view: &View, vault: VaultTag) -> Claim {
+fn claim(repair: &Repair, view: &View, vault: VaultTag) -> Claim {
     let mut vaults = view.table.vaults().map(|cert| cert.vault());
     let vault = vaults.find(|id| VaultTag::from(id) == vault);
     match vault.filter(|vault| view.head_list(vault).contains(&view.me)) {
-        Some(_) if core.inventory.lists_all(view) => Claim::Pending,
+        Some(_) if repair.inventory.lists_all(view) => Claim::Pending,
         Some(_) => Claim::Unheard,
         None => Claim::Unknown,
     }
 }
 
 /// Asks all remaining nodes about the `short` stripes among the `answers`.
-pub(crate) async fn ask_everybody(core: &Core, view: &View, answers: &mut Answers, short: &[StripeId]) {
+pub(crate) async fn ask_everybody(repair: &Repair, view: &View, answers: &mut Answers, short: &[StripeId]) {
     let asked = std::mem::take(&mut answers.asked);
     // A node that has just timed out would hold the look up again.
     let nodes: Vec<_> = view.others_up().filter(|node| answers.lineages.get(node) != Some(&None)).collect();
     let open = |node| (node, short.iter().filter(|stripe| !asked[stripe].contains(&node)).copied().collect::<Vec<_>>());
-    gather(core, view, answers, nodes.into_iter().map(open).filter(|(_, stripes)| !stripes.is_empty())).await;
+    gather(repair, view, answers, nodes.into_iter().map(open).filter(|(_, stripes)| !stripes.is_empty())).await;
     answers.asked = asked;
 }
 
 /// Asks evicted nodes about the stripes that cannot be rebuilt without them. Hashes prove whatever they later give.
-pub(super) async fn ask_evicted(core: &Core, view: &View, answers: &mut Answers) {
-    let short = view.evicted().next().map(|_| short_of(core, answers, |_, scheme| scheme.k())).unwrap_or_default();
+pub(super) async fn ask_evicted(repair: &Repair, view: &View, answers: &mut Answers) {
+    let short = view.evicted().next().map(|_| short_of(repair, answers, |_, scheme| scheme.k())).unwrap_or_default();
     let mut replies =
-        ask_each(core, view, view.evicted().filter(|_| !short.is_empty()).map(|node| (node, short.clone())));
+        ask_each(repair, view, view.evicted().filter(|_| !short.is_empty()).map(|node| (node, short.clone())));
     while let Some((node, stripes, reply)) = replies.next().await {
         for (stripe, holding) in stripes.iter().zip(reply.into_iter().flat_map(|reply| reply.holdings)) {
             let Some(census) = answers.stripes.get_mut(stripe) else { continue };
@@ -83,15 +85,24 @@ pub(super) async fn ask_evicted(core: &Core, view: &View, answers: &mut Answers)
 }
 
 /// The stripes with fewer than `enough` shards that count.
-pub(super) fn short_of(core: &Core, answers: &Answers, enough: impl Fn(&StripeId, Scheme) -> usize) -> Vec<StripeId> {
-    let excluded = core.scores.excluded();
+pub(super) fn short_of(
+    repair: &Repair,
+    answers: &Answers,
+    enough: impl Fn(&StripeId, Scheme) -> usize,
+) -> Vec<StripeId> {
+    let excluded = repair.scores.excluded();
     answers.short_of(enough, |stripe, node, index| {
-        !excluded.contains(&node) && !core.failed_audits.of(stripe).contains(&(node, index))
+        !excluded.contains(&node) && !repair.failed_audits.of(stripe).contains(&(node, index))
     })
 }
 
-async fn gather(core: &Core, view: &View, answers: &mut Answers, asked: impl Iterator<Item = (NodeId, Vec<StripeId>)>) {
-    let mut replies = ask_each(core, view, asked);
+async fn gather(
+    repair: &Repair,
+    view: &View,
+    answers: &mut Answers,
+    asked: impl Iterator<Item = (NodeId, Vec<StripeId>)>,
+) {
+    let mut replies = ask_each(repair, view, asked);
     while let Some((node, stripes, reply)) = replies.next().await {
         answers.lineages.entry(node).or_insert(reply.as_ref().map(|reply| reply.lineage.clone()));
         for (stripe, holding) in stripes.iter().zip(reply.into_iter().flat_map(|reply| reply.holdings)) {
@@ -105,13 +116,13 @@ async fn gather(core: &Core, view: &View, answers: &mut Answers, asked: impl Ite
 
 /// Asks each of these nodes, a few at a time, what it holds of its stripes; `None` where no answer came.
 pub(crate) fn ask_each<'a>(
-    core: &'a Core,
+    repair: &'a Repair,
     view: &'a View,
     asked: impl Iterator<Item = (NodeId, Vec<StripeId>)> + 'a,
 ) -> impl Stream<Item = (NodeId, Vec<StripeId>, Option<wire::HaveShardsReply>)> + Unpin + 'a {
     let answers = asked.map(move |(node, stripes)| async move {
         let answer = match view.peer(&node) {
-            Some(peer) => ask_one(&core.endpoint, &peer, &stripes).await,
+            Some(peer) => ask_one(&repair.ctx.endpoint, &peer, &stripes).await,
             None => None,
         };
         (node, stripes, answer)

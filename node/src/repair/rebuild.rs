@@ -26,8 +26,9 @@ use tokio::time::Instant;
 
 use self::sources::download;
 use self::turn::Slots;
+use super::Repair;
 use super::challenge::{CALL_DEADLINE, ask_to_check, challenge, challenge_by, is_safe_with, mark_complete};
-use crate::core::Core;
+use crate::context::Subsystem;
 use crate::membership::View;
 use crate::metrics::label::AuditResult;
 use crate::policy::budget::shard_cost;
@@ -108,26 +109,26 @@ pub(super) struct RepairResult {
 
 /// Carries out orders as they come, a few at once, within the budget. It runs beside the survey, so the lines stay
 /// busy during a look.
-pub(super) async fn carry_out(core: &Arc<Core>, mut orders: mpsc::Receiver<RepairOrder>) {
+pub(super) async fn carry_out(repair: &Arc<Repair>, mut orders: mpsc::Receiver<RepairOrder>) {
     let memory = &Semaphore::new(STRIPES_AT_ONCE);
     let fetches = &Semaphore::new(TRANSFER_SLOTS);
     let places = &Semaphore::new(TRANSFER_SLOTS);
     let targets = &Mutex::default();
     let lines = &Mutex::new(SourceLines::new(Instant::now()));
-    let repair = |RepairOrder { batch, stripe, plan, done }| async move {
+    let carry_out_one = |RepairOrder { batch, stripe, plan, done }| async move {
         let RepairBatch { found, slow } = &*batch;
-        let round = Round { core, view: &found.view, found, slow, lines, memory, fetches, places, targets };
+        let round = Round { repair, view: &found.view, found, slow, lines, memory, fetches, places, targets };
         let mut changed = BTreeSet::new();
-        let outcome = round.repair(stripe, plan, &mut changed).await;
+        let outcome = round.repair_stripe(stripe, plan, &mut changed).await;
         // The survey stops listening only when the node stops.
         let _ = done.send(RepairResult { batch, stripe, outcome, changed });
     };
-    stream::poll_fn(|context| orders.poll_recv(context)).for_each_concurrent(STRIPES_AT_ONCE, repair).await;
+    stream::poll_fn(|context| orders.poll_recv(context)).for_each_concurrent(STRIPES_AT_ONCE, carry_out_one).await;
 }
 
 /// The state that a repair shares with others.
 struct Round<'a> {
-    core: &'a Arc<Core>,
+    repair: &'a Arc<Repair>,
     view: &'a View,
     found: &'a Assessed,
     slow: &'a Slow,
@@ -141,8 +142,8 @@ struct Round<'a> {
 }
 
 impl Round<'_> {
-    async fn repair(&self, stripe: StripeId, plan: Plan, changed: &mut BTreeSet<NodeId>) -> Outcome {
-        let core = self.core;
+    async fn repair_stripe(&self, stripe: StripeId, plan: Plan, changed: &mut BTreeSet<NodeId>) -> Outcome {
+        let repair = self.repair;
         let view = self.view;
         let began = Instant::now();
         let mut outcome = Outcome::Whole;
@@ -151,7 +152,7 @@ impl Round<'_> {
         for step in plan.steps {
             match step {
                 Step::Revive { node, index } => {
-                    if revive(core, view, stripe, node, index).await {
+                    if revive(repair, view, stripe, node, index).await {
                         changed.insert(node);
                     } else {
                         outcome = Outcome::Partly;
@@ -163,8 +164,8 @@ impl Round<'_> {
         if to_rebuild.is_empty() {
             return outcome;
         }
-        let shared = core.clone();
-        let header = match core.executor.run(move || shared.store.header(&stripe)).await {
+        let shared = repair.clone();
+        let header = match repair.ctx.executor.run(move || shared.store.header(&stripe)).await {
             Ok(Ok(header)) => Arc::new(header),
             _ => return Outcome::Partly,
         };
@@ -187,7 +188,7 @@ impl Round<'_> {
             // The rebuilt shards match the header, which proves their k sources.
             let place = self.place_all(&header, shards, to_rebuild, urgent, began, changed);
             // They do not prove that its put was acknowledged.
-            tokio::join!(place, OptionFuture::from(is_confirmed.then(|| mark_complete(core, stripe)))).0
+            tokio::join!(place, OptionFuture::from(is_confirmed.then(|| mark_complete(repair, stripe)))).0
         };
         let placed = tokio::select! {
             biased;
@@ -221,7 +222,7 @@ impl Round<'_> {
         wanted: &[usize],
         urgent: bool,
     ) -> Result<Vec<(usize, Bytes, BlockTree)>, Outcome> {
-        let core = self.core;
+        let repair = self.repair;
         let view = self.view;
         let stripe = header.id();
         let mut wrong = BTreeSet::new();
@@ -230,7 +231,7 @@ impl Round<'_> {
             let siblings = self.fetch(header, &wrong, urgent).await;
             self.lines.lock().transferred(asked.elapsed(), deadline(header.shard_len as usize), Instant::now());
             let siblings = Arc::new(siblings.ok_or(Outcome::Partly)?);
-            match rebuild(core, header, &siblings, wanted).await {
+            match rebuild(repair, header, &siblings, wanted).await {
                 Ok(Some(shards)) => return Ok(shards),
                 Ok(None) => {}
                 Err(error) => {
@@ -238,7 +239,7 @@ impl Round<'_> {
                     return Err(Outcome::Partly);
                 }
             }
-            let unsound = unsound(core, header, &siblings).await;
+            let unsound = unsound(repair, header, &siblings).await;
             if unsound.is_empty() {
                 tracing::error!(%stripe, "malformed: its shards match their hashes, but the rebuilt ones do not match the header");
                 return Err(Outcome::Malformed);
@@ -246,10 +247,10 @@ impl Round<'_> {
             for (node, index) in unsound {
                 tracing::warn!(from = %node.short(), %stripe, index, "a node gave wrong bytes");
                 if node != view.me {
-                    core.scores.audited(node, false);
-                    core.failed_audits.add(stripe, node, index);
+                    repair.scores.audited(node, false);
+                    repair.failed_audits.add(stripe, node, index);
                 }
-                ask_to_check(core, view, stripe, node, index).await;
+                ask_to_check(repair, view, stripe, node, index).await;
                 wrong.insert((node, index));
             }
         }
@@ -265,17 +266,17 @@ impl Round<'_> {
         began: Instant,
         changed: &mut BTreeSet<NodeId>,
     ) -> Outcome {
-        let core = self.core;
+        let repair = self.repair;
         let view = self.view;
         let stripe = header.id();
         let mut outcome = Outcome::Whole;
         let mut taken = BTreeSet::new();
         let vault = VaultTag::from(&header.vault);
-        let is_precaution = self.found.placement(&core.situation(), &stripe).is_precaution();
+        let is_precaution = self.found.placement(&repair.situation(), &stripe).is_precaution();
         for ((index, shard, tree), (_, targets)) in shards.into_iter().zip(to_rebuild) {
             let mut placed = false;
             for target in targets {
-                let refuses = || core.refusals.of(vault, header.shard_len, Instant::now()).has(&target);
+                let refuses = || repair.refusals.of(vault, header.shard_len, Instant::now()).has(&target);
                 if taken.contains(&target) || refuses() {
                     continue;
                 }
@@ -283,10 +284,10 @@ impl Round<'_> {
                 let _targets_turn = self.permits_of(target).acquire_owned().await;
                 let _turn = self.places.acquire_many(self.slots(header)).await;
                 // A refused shard costs budget too, since it was sent.
-                core.pace_for(shard_cost(shard.len()), urgent).await;
+                repair.throttle.pace_transfer(shard_cost(shard.len()), urgent).await;
                 let piece = Piece { header, index, shard: &shard, tree: &tree, is_precaution };
                 let sent = Instant::now();
-                let is_taken = place(core, view, self.slow, piece, target).await;
+                let is_taken = place(repair, view, self.slow, piece, target).await;
                 self.lines.lock().transferred(sent.elapsed(), deadline(shard.len()), Instant::now());
                 if !is_taken {
                     continue;
@@ -294,9 +295,9 @@ impl Round<'_> {
                 // Even without a proof the target may have this shard, so it gets no other.
                 taken.insert(target);
                 changed.insert(target);
-                if target == view.me || challenge_by(core, view, header, target, index).await == AuditResult::Passed {
-                    core.metrics.repaired_shards.inc();
-                    core.metrics.repaired_bytes.inc_by(shard.len() as u64);
+                if target == view.me || challenge_by(repair, view, header, target, index).await == AuditResult::Passed {
+                    repair.ctx.metrics.repaired_shards.inc();
+                    repair.ctx.metrics.repaired_bytes.inc_by(shard.len() as u64);
                     let took_ms = began.elapsed().as_millis() as u64;
                     tracing::debug!(stripe = %stripe.short(), index, on = %target.short(), took_ms, "a shard was rebuilt");
                     placed = true;
@@ -323,7 +324,7 @@ struct Sibling {
 /// A match proves the siblings too: each of the k contributes to every other shard, so one wrong sibling gives a wrong
 /// result. Only crafted errors could cancel out, and then the result is still right.
 async fn rebuild(
-    core: &Arc<Core>,
+    repair: &Arc<Repair>,
     header: &Arc<SignedHeader>,
     siblings: &Arc<Vec<Sibling>>,
     wanted: &[usize],
@@ -331,7 +332,7 @@ async fn rebuild(
     let header = header.clone();
     let siblings = siblings.clone();
     let wanted = wanted.to_vec();
-    let rebuilt = core.executor.run(move || {
+    let rebuilt = repair.ctx.executor.run(move || {
         let present: Vec<(usize, &[u8])> = siblings.iter().map(|sibling| (sibling.index, &sibling.bytes[..])).collect();
         let mut shards: Vec<Buffer> = wanted.iter().map(|_| POOL.take(header.shard_len as usize)).collect();
         let mut room: Vec<&mut [u8]> = shards.iter_mut().map(|shard| &mut shard[..]).collect();
@@ -346,27 +347,37 @@ async fn rebuild(
 }
 
 /// Whether a node delivers all of a shard, with the right bytes. That costs less than to rebuild the shard.
-pub(super) async fn is_whole_with(core: &Arc<Core>, view: &View, stripe: StripeId, node: NodeId, index: usize) -> bool {
-    let Ok(Ok(header)) = core.blocking(move |core| core.store.header(&stripe)).await else { return false };
-    let Some(bytes) = download(core, view, &Slow::default(), &header, (node, index), false).await else {
-        core.scores.evaded(node, Instant::now());
+pub(super) async fn is_whole_with(
+    repair: &Arc<Repair>,
+    view: &View,
+    stripe: StripeId,
+    node: NodeId,
+    index: usize,
+) -> bool {
+    let Ok(Ok(header)) = repair.blocking(move |repair| repair.store.header(&stripe)).await else { return false };
+    let Some(bytes) = download(repair, view, &Slow::default(), &header, (node, index), false).await else {
+        repair.scores.evaded(node, Instant::now());
         return false;
     };
     let is_sound = move || header.shards.get(index).is_some_and(|root| *blake3::hash(&bytes).as_bytes() == root.0);
-    let Ok(is_sound) = core.executor.run(is_sound).await else { return false };
+    let Ok(is_sound) = repair.ctx.executor.run(is_sound).await else { return false };
     if !is_sound {
         // A holder that has not noticed the damage would keep its copy in place of the rebuilt shard.
-        core.scores.audited(node, false);
-        ask_to_check(core, view, stripe, node, index).await;
+        repair.scores.audited(node, false);
+        ask_to_check(repair, view, stripe, node, index).await;
     }
     is_sound
 }
 
 /// The node and index of each sibling that does not match its hash in the header.
-async fn unsound(core: &Arc<Core>, header: &Arc<SignedHeader>, siblings: &Arc<Vec<Sibling>>) -> Vec<(NodeId, usize)> {
+async fn unsound(
+    repair: &Arc<Repair>,
+    header: &Arc<SignedHeader>,
+    siblings: &Arc<Vec<Sibling>>,
+) -> Vec<(NodeId, usize)> {
     let header = header.clone();
     let siblings = siblings.clone();
-    let checked = core.executor.run(move || {
+    let checked = repair.ctx.executor.run(move || {
         let wrong = |sibling: &&Sibling| *blake3::hash(&sibling.bytes).as_bytes() != header.shards[sibling.index].0;
         siblings.iter().filter(wrong).map(|sibling| (sibling.node, sibling.index)).collect()
     });
@@ -383,18 +394,18 @@ struct Piece<'a> {
 }
 
 /// Stores a shard on `target`, which may be this node. Returns whether it is verified and on disk there.
-async fn place(core: &Arc<Core>, view: &View, slow: &Slow, piece: Piece<'_>, target: NodeId) -> bool {
+async fn place(repair: &Arc<Repair>, view: &View, slow: &Slow, piece: Piece<'_>, target: NodeId) -> bool {
     let Piece { header, index, shard, tree, is_precaution } = piece;
-    let refused = |refused| core.refusals.add(target, refused, &view.table, Instant::now());
+    let refused = |refused| repair.refusals.add(target, refused, &view.table, Instant::now());
     let no_room = Refused::Room { len: header.shard_len };
     // The receiver must know which live sets the shard outlives.
-    let live_set = core.live_sets.touched(&header.id());
+    let live_set = repair.vaults.live_sets.touched(&header.id());
     if target == view.me {
-        let shared = core.clone();
+        let shared = repair.clone();
         let header = header.clone();
         let shard = shard.clone();
         let tree = tree.clone();
-        let put = core.executor.run(move || shared.store.put(&header, index, &shard, &tree, live_set)).await;
+        let put = repair.ctx.executor.run(move || shared.store.put(&header, index, &shard, &tree, live_set)).await;
         return match put {
             Ok(Ok(_)) => true,
             Ok(Err(error)) => {
@@ -413,9 +424,9 @@ async fn place(core: &Arc<Core>, view: &View, slow: &Slow, piece: Piece<'_>, tar
         is_precaution,
         ..Default::default()
     });
-    match core.endpoint.call(&peer, call, vec![shard.clone()], deadline(shard.len())).await {
+    match repair.ctx.endpoint.call(&peer, call, vec![shard.clone()], deadline(shard.len())).await {
         Ok((reply::Kind::PutShard(_), _)) => {
-            core.refusals.remove(target, &header.vault);
+            repair.refusals.remove(target, &header.vault);
             true
         }
         Ok(_) => false,
@@ -423,7 +434,9 @@ async fn place(core: &Arc<Core>, view: &View, slow: &Slow, piece: Piece<'_>, tar
             slow.note(target, &error);
             tracing::debug!(on = %target.short(), %error, "a shard could not be placed");
             match error.code() {
-                Some(Code::VaultEnded) => core.refusals.add_deleted(target, header.vault, &view.table, Instant::now()),
+                Some(Code::VaultEnded) => {
+                    repair.refusals.add_deleted(target, header.vault, &view.table, Instant::now())
+                }
                 Some(Code::Quota) => refused(Refused::Quota { vault: header.vault }),
                 // A failing disk counts as full.
                 Some(Code::Full | Code::Internal) => refused(no_room),
@@ -434,38 +447,40 @@ async fn place(core: &Arc<Core>, view: &View, slow: &Slow, piece: Piece<'_>, tar
     }
 }
 
-async fn revive(core: &Arc<Core>, view: &View, stripe: StripeId, node: NodeId, index: usize) -> bool {
-    take_from_trash(core, view, stripe, node, index).await
-        && (node == view.me || challenge(core, view, stripe, node, index).await == AuditResult::Passed)
+async fn revive(repair: &Arc<Repair>, view: &View, stripe: StripeId, node: NodeId, index: usize) -> bool {
+    take_from_trash(repair, view, stripe, node, index).await
+        && (node == view.me || challenge(repair, view, stripe, node, index).await == AuditResult::Passed)
 }
 
 /// Has a node take a shard out of its trash. Returns whether it says that it has.
 pub(crate) async fn take_from_trash(
-    core: &Arc<Core>,
+    repair: &Arc<Repair>,
     view: &View,
     stripe: StripeId,
     node: NodeId,
     index: usize,
 ) -> bool {
     if node == view.me {
-        let shared = core.clone();
-        let revived = core.executor.run(move || {
+        let shared = repair.clone();
+        let revived = repair.ctx.executor.run(move || {
             // After a start the set of condemned stripes fills only gradually, so check the header.
-            let is_condemned = shared.live_sets.condemns_held(&shared.store.header(&stripe)?);
+            let is_condemned = shared.vaults.live_sets.condemns_held(&shared.store.header(&stripe)?);
             if is_condemned { Ok(false) } else { shared.store.revive(ShardKey { stripe, index }).map(|()| true) }
         });
         return matches!(revived.await, Ok(Ok(true)));
     }
     let Some(peer) = view.peer(&node) else { return false };
     let stripes = vec![Bytes::copy_from_slice(stripe.as_bytes())];
-    let call = request::Kind::HaveShards(wire::HaveShards { stripes, hold: Some(core.live_sets.touched(&stripe)) });
-    let Ok((reply::Kind::HaveShards(reply), _)) = core.endpoint.call(&peer, call, Vec::new(), CALL_DEADLINE).await
+    let call =
+        request::Kind::HaveShards(wire::HaveShards { stripes, hold: Some(repair.vaults.live_sets.touched(&stripe)) });
+    let Ok((reply::Kind::HaveShards(reply), _)) =
+        repair.ctx.endpoint.call(&peer, call, Vec::new(), CALL_DEADLINE).await
     else {
         return false;
     };
     if !reply.holdings.first().is_some_and(|holding| holding.live.contains(&(index as u32))) {
         // The node may have no room to record the revival. The next plan does without this copy.
-        core.failed_audits.add(stripe, node, index);
+        repair.failed_audits.add(stripe, node, index);
         return false;
     }
     true
@@ -483,44 +498,44 @@ pub(crate) enum Sent {
 }
 
 /// Sends a local shard to another node.
-pub(crate) async fn send(core: &Arc<Core>, view: &View, stripe: StripeId, index: usize, to: NodeId) -> Sent {
-    let shared = core.clone();
-    let read = core.executor.run(move || {
-        let read = shared.live_sets.read(ShardKey { stripe, index }, 0..0, Check::Here)?;
+pub(crate) async fn send(repair: &Arc<Repair>, view: &View, stripe: StripeId, index: usize, to: NodeId) -> Sent {
+    let shared = repair.clone();
+    let read = repair.ctx.executor.run(move || {
+        let read = shared.vaults.live_sets.read(ShardKey { stripe, index }, 0..0, Check::Here)?;
         let header = shared.store.header(&stripe)?;
         Ok::<_, StoreError>((Arc::new(header), read))
     });
     let Ok(Ok((header, read))) = read.await else { return Sent::Refused };
-    core.pace_for(shard_cost(read.data.len()), core.leaving()).await;
+    repair.throttle.pace_transfer(shard_cost(read.data.len()), repair.record.is_leaving()).await;
     let slow = Slow::default();
     let piece = Piece { header: &header, index, shard: &read.data, tree: &read.tree, is_precaution: false };
-    if !place(core, view, &slow, piece, to).await {
+    if !place(repair, view, &slow, piece, to).await {
         return if slow.is(&to) { Sent::Unheard } else { Sent::Refused };
     }
     // The holder that is first in the walk is charged. The next pass finds the same, but on a slow line hours later.
     if view.ring.walk_stripe(&stripe, header.scheme).iter().find(|node| [to, view.me].contains(node)) == Some(to) {
-        core.shares.uncharged.lock().add((&header.vault).into(), header.shard_len.into());
+        repair.vaults.shares.uncharged.lock().add((&header.vault).into(), header.shard_len.into());
     }
-    core.metrics.rebalanced_shards.inc();
+    repair.ctx.metrics.rebalanced_shards.inc();
     tracing::debug!(stripe = %stripe.short(), index, to = %to.short(), "a surplus shard was sent");
     Sent::Taken
 }
 
 /// Trashes a local shard once `home` has proved its own copy. Returns whether it did.
-pub(crate) async fn hand_over(core: &Arc<Core>, view: &View, stripe: StripeId, index: usize, home: NodeId) -> bool {
-    let copy = core.store.held(&stripe).into_iter().find(|held| held.index == index);
-    let is_trashed = is_safe_with(core, view, stripe, home, index).await && trash(core, stripe, index).await;
+pub(crate) async fn hand_over(repair: &Arc<Repair>, view: &View, stripe: StripeId, index: usize, home: NodeId) -> bool {
+    let copy = repair.store.held(&stripe).into_iter().find(|held| held.index == index);
+    let is_trashed = is_safe_with(repair, view, stripe, home, index).await && trash(repair, stripe, index).await;
     if let Some(copy) = copy.filter(|_| is_trashed) {
-        core.shares.uncharged.lock().remove(&copy);
+        repair.vaults.shares.uncharged.lock().remove(&copy);
     }
     is_trashed
 }
 
 /// Trashes a local shard that its stripe can do without. Returns whether it did.
-pub(super) async fn trash(core: &Arc<Core>, stripe: StripeId, index: usize) -> bool {
-    let shared = core.clone();
-    let trash = move || shared.store.trash(ShardKey { stripe, index }, shared.running_ms());
-    let trashed = core.executor.run(trash).await;
+pub(super) async fn trash(repair: &Arc<Repair>, stripe: StripeId, index: usize) -> bool {
+    let shared = repair.clone();
+    let trash = move || shared.store.trash(ShardKey { stripe, index }, shared.ctx.running_ms());
+    let trashed = repair.ctx.executor.run(trash).await;
     match trashed {
         Ok(Ok(())) => {
             tracing::debug!(stripe = %stripe.short(), index, "a surplus copy is trashed");

@@ -4,29 +4,29 @@
 
 use std::sync::Arc;
 
+use super::Repair;
 use super::challenge::challenge;
 use super::rebuild::is_whole_with;
-use crate::core::Core;
 use crate::membership::View;
 use crate::metrics::label::AuditResult;
 use crate::policy::census::Answers;
 
 /// Stops counting the claims that have failed an audit. With `retry` each node may first show its shard.
-pub(super) async fn discount(core: &Arc<Core>, view: &View, answers: &mut Answers, retry: bool) {
+pub(super) async fn discount(repair: &Arc<Repair>, view: &View, answers: &mut Answers, retry: bool) {
     // A node that times out, or fails to deliver, is not waited for twice.
-    let mut silent = core.scores.excluded();
+    let mut silent = repair.scores.excluded();
     for ((stripe, census), asked) in answers.stripes.iter_mut().zip(answers.asked.values()) {
-        for (node, index) in core.failed_audits.of(stripe) {
+        for (node, index) in repair.failed_audits.of(stripe) {
             if !census.claims(&node, index) {
                 if asked.contains(&node) && answers.lineages.get(&node).is_some_and(Option::is_some) {
-                    core.failed_audits.remove(stripe, node, index);
+                    repair.failed_audits.remove(stripe, node, index);
                 }
                 continue;
             }
             if retry && !silent.contains(&node) {
-                match challenge(core, view, *stripe, node, index).await {
-                    AuditResult::Passed if is_whole_with(core, view, *stripe, node, index).await => {
-                        core.failed_audits.remove(stripe, node, index);
+                match challenge(repair, view, *stripe, node, index).await {
+                    AuditResult::Passed if is_whole_with(repair, view, *stripe, node, index).await => {
+                        repair.failed_audits.remove(stripe, node, index);
                         continue;
                     }
                     AuditResult::Failed => {}

@@ -20,12 +20,13 @@ use potluck_proto::wire::{self, Code, admin, reply, request};
 use rand::Rng;
 
 use crate::config::zone;
-use crate::core::Core;
+use crate::context::{NodeContext, Subsystem};
 use crate::identity;
-use crate::membership::View;
 use crate::membership::gate::shut_out;
-use crate::membership::invites::{Invite, Mark, usual_limit};
+use crate::membership::invites::{Invite, Invites, Mark, usual_limit};
 use crate::membership::join::why;
+use crate::membership::{Membership, View};
+use crate::vaults::key_bundles::KeyBundles;
 
 /// Timeout for forwarding an invite to the inviter.
 const FORWARD_DEADLINE: Duration = Duration::from_secs(10);
@@ -39,8 +40,25 @@ const VALID_LIMIT_S: u64 = 366 * 86_400;
 /// How long a successor's invite lasts after each request for it.
 const SUCCESSOR_VALID_S: u64 = 86_400;
 
-fn check_cluster(core: &Core, cluster: &[u8]) -> Result<(), wire::Error> {
-    let own = core.membership.view().table.cluster();
+/// The state of the calls that admit new nodes, vaults and devices.
+pub(crate) struct Admission {
+    pub(crate) ctx: Arc<NodeContext>,
+    pub(crate) membership: Arc<Membership>,
+
+    /// The invites that this node has issued.
+    pub(crate) invites: Invites,
+    /// The sealed keys that wait for new devices.
+    pub(crate) key_bundles: KeyBundles,
+}
+
+impl Subsystem for Admission {
+    fn context(&self) -> &NodeContext {
+        &self.ctx
+    }
+}
+
+fn check_cluster(admission: &Admission, cluster: &[u8]) -> Result<(), wire::Error> {
+    let own = admission.membership.view().table.cluster();
     let message = || format!("this node belongs to cluster {}, the token to another", own.short());
     if own.as_bytes() == cluster { Ok(()) } else { Err(wire::Error::new(Code::ForeignCluster, message())) }
 }
@@ -50,9 +68,9 @@ fn internal(error: impl ToString) -> wire::Error {
 }
 
 /// The key with which this node admits others, if it may.
-fn issuer<'a>(core: &'a Core, table: &'a MemberTable) -> Result<Issuer<'a>, wire::Error> {
-    let node = core.identity.node();
-    match (core.identity.usable_cluster_key(), table.delegation(&node)) {
+fn issuer<'a>(admission: &'a Admission, table: &'a MemberTable) -> Result<Issuer<'a>, wire::Error> {
+    let node = admission.ctx.identity.node();
+    match (admission.ctx.identity.usable_cluster_key(), table.delegation(&node)) {
         (Some(key), _) => Ok(key.into()),
         (None, _) if table.standing(&node) != Some(Standing::Member) => {
             let message = format!(
@@ -61,7 +79,7 @@ fn issuer<'a>(core: &'a Core, table: &'a MemberTable) -> Result<Issuer<'a>, wire
             );
             Err(wire::Error::new(Code::Forbidden, message))
         }
-        (None, delegation @ Some(_)) => Ok(Issuer { key: &core.identity.key, delegation }),
+        (None, delegation @ Some(_)) => Ok(Issuer { key: &admission.ctx.identity.key, delegation }),
         (None, None) => {
             let message = format!(
                 "node {0} has no right to invite: the node that founded the cluster has, and gives it with \
@@ -75,38 +93,47 @@ fn issuer<'a>(core: &'a Core, table: &'a MemberTable) -> Result<Issuer<'a>, wire
 }
 
 /// Gossip takes a while to notice a death, so a machine that counts as up is asked.
-async fn is_absent(core: &Core, node: NodeId) -> bool {
-    let view = core.membership.view();
+async fn is_absent(admission: &Admission, node: NodeId) -> bool {
+    let view = admission.membership.view();
     let Some(peer) = view.peer(&node).filter(|_| view.is_up(&node)) else { return true };
     let call = request::Kind::Status(wire::Status::default());
     let is_silence = |error: CallError| error.code().is_none();
-    node != view.me && core.endpoint.call(&peer, call, Vec::new(), PROBE_DEADLINE).await.is_err_and(is_silence)
+    node != view.me && admission.ctx.endpoint.call(&peer, call, Vec::new(), PROBE_DEADLINE).await.is_err_and(is_silence)
 }
 
 /// Votes that the other machine of two is lost. Only a person may ask for that: by a timer, two machines that cannot
 /// see each other would retire each other.
-pub(super) async fn retire_partner(core: &Arc<Core>, node: NodeId) -> Result<(), wire::Error> {
-    let view = core.membership.view();
+pub(super) async fn retire_partner(admission: &Arc<Admission>, node: NodeId) -> Result<(), wire::Error> {
+    let view = admission.membership.view();
     let record = view.table.record(&node).filter(|_| view.table.partner(view.me) == Some(node));
     let record = record.ok_or_else(|| wire::Error::new(Code::BadRequest, "that is not the other machine of two"))?;
-    if !is_absent(core, node).await {
+    if !is_absent(admission, node).await {
         return Err(wire::Error::new(Code::BadRequest, "that node is up: it is not lost"));
     }
-    core.membership.vote(Vote::cast(view.table.cluster(), node, record.generation, &core.identity.key, (core.clock)()));
-    core.blocking(|core| core.membership.persist()).await.map_err(internal)?.map_err(internal)
+    admission.membership.vote(Vote::cast(
+        view.table.cluster(),
+        node,
+        record.generation,
+        &admission.ctx.identity.key,
+        admission.ctx.now_ms(),
+    ));
+    admission.blocking(|admission| admission.membership.persist()).await.map_err(internal)?.map_err(internal)
 }
 
 /// Makes an invite for the operator.
-pub(super) async fn invite(core: &Arc<Core>, mut call: admin::Invite) -> Result<wire::AdminReply, wire::Error> {
-    let view = core.membership.view();
-    issuer(core, &view.table)?;
+pub(super) async fn invite(
+    admission: &Arc<Admission>,
+    mut call: admin::Invite,
+) -> Result<wire::AdminReply, wire::Error> {
+    let view = admission.membership.view();
+    issuer(admission, &view.table)?;
     view.table.check_room()?;
     if call.zone.len() > ZONE_LIMIT {
         return Err(wire::Error::new(Code::BadRequest, "the zone's name is too long"));
     }
     let replaces = (!call.replaces.is_empty()).then(|| wire::id::<NodeId>("node", &call.replaces)).transpose()?;
     if let Some(node) = replaces {
-        let record = if is_absent(core, node).await { view.table.record(&node) } else { None };
+        let record = if is_absent(admission, node).await { view.table.record(&node) } else { None };
         let record = record
             .ok_or_else(|| wire::Error::new(Code::BadRequest, "only a machine that is absent can be replaced"))?;
         if call.zone.is_empty() {
@@ -115,9 +142,9 @@ pub(super) async fn invite(core: &Arc<Core>, mut call: admin::Invite) -> Result<
     }
     call.zone = view.table.zone_of(&call.zone).into();
     let mut secret = [0; SECRET_LEN];
-    core.rng().fill_bytes(&mut secret);
+    admission.ctx.rng().fill_bytes(&mut secret);
     let cluster = view.table.cluster();
-    let now_s = (core.clock)() / 1000;
+    let now_s = admission.ctx.now_ms() / 1000;
     let expires_s = now_s + call.valid_for_s.clamp(1, VALID_LIMIT_S);
     let part = |mark, kind| match kind {
         InviteKind::Node => {
@@ -138,7 +165,11 @@ pub(super) async fn invite(core: &Arc<Core>, mut call: admin::Invite) -> Result<
         let token = InviteToken { kind, cluster, inviter: view.me, secret, expires_s, addresses };
         (token.to_string(), vec![part(Mark::of_secret(&secret), kind)])
     };
-    core.blocking(move |core| core.invites.add(&invites, now_s)).await.map_err(internal)?.map_err(internal)?;
+    admission
+        .blocking(move |admission| admission.invites.add(&invites, now_s))
+        .await
+        .map_err(internal)?
+        .map_err(internal)?;
     Ok(wire::AdminReply { token, ..Default::default() })
 }
 
@@ -152,10 +183,13 @@ fn short_token(view: &View, secret: [u8; SECRET_LEN]) -> ShortToken {
 ///
 /// Until another machine of that member runs, each request gets the same token. So it admits only one, however often
 /// it is asked for. It admits no further vault, which would have no quota.
-pub(super) async fn invite_successor(core: &Arc<Core>, vault: VaultId) -> Result<wire::AdminReply, wire::Error> {
-    let view = core.membership.view();
-    let now_ms = (core.clock)();
-    issuer(core, &view.table)?;
+pub(super) async fn invite_successor(
+    admission: &Arc<Admission>,
+    vault: VaultId,
+) -> Result<wire::AdminReply, wire::Error> {
+    let view = admission.membership.view();
+    let now_ms = admission.ctx.now_ms();
+    issuer(admission, &view.table)?;
     view.table.check_room()?;
     let (former, cert) = view.table.to_succeed(&vault, now_ms).zip(view.table.vault(&vault)).ok_or_else(|| {
         wire::Error::new(Code::Forbidden, "that member has no lost machine whose place a new one may take unasked")
@@ -163,38 +197,46 @@ pub(super) async fn invite_successor(core: &Arc<Core>, vault: VaultId) -> Result
     let zone = former.cert.zone();
     let machines = view.table.records().filter(|record| record.cert.zone() == zone).count() as u64;
     let mut hasher = blake3::Hasher::new_derive_key("potluck 2027 successor 1 secret");
-    hasher.update(&core.identity.key.seed()[..]).update(&machines.to_le_bytes()).update(zone.as_bytes());
+    hasher.update(&admission.ctx.identity.key.seed()[..]).update(&machines.to_le_bytes()).update(zone.as_bytes());
     let token = short_token(&view, hasher.finalize().as_bytes().as_chunks().0[0]);
     let mark = Mark::of_name(token.name());
     let now_s = now_ms / 1000;
     let node = Invite::new(mark, InviteKind::Node, zone, former.cert.capacity_limit(), now_s + SUCCESSOR_VALID_S);
     let cert = cert.clone();
-    let added = core.blocking(move |core| core.invites.add_successor(node, &cert, now_s));
+    let added = admission.blocking(move |admission| admission.invites.add_successor(node, &cert, now_s));
     added.await.map_err(internal)?.map_err(internal)?;
     Ok(wire::AdminReply { token: token.to_string(), ..Default::default() })
 }
 
 /// Redeems a token whose secret is sent.
-pub(super) async fn redeem(core: &Arc<Core>, caller: &Caller, call: wire::Redeem) -> Result<reply::Kind, wire::Error> {
-    check_cluster(core, &call.cluster)?;
+pub(super) async fn redeem(
+    admission: &Arc<Admission>,
+    caller: &Caller,
+    call: wire::Redeem,
+) -> Result<reply::Kind, wire::Error> {
+    check_cluster(admission, &call.cluster)?;
     let inviter: NodeId = wire::id("inviter", &call.inviter)?;
     let key: PublicKey = match (&caller.role, call.for_key.is_empty()) {
         (_, true) => caller.key,
         (Role::Node(_), false) => wire::id("key", &call.for_key)?,
         (_, false) => return Err(wire::Error::new(Code::Forbidden, "only members forward invites")),
     };
-    if inviter != core.identity.node() {
+    if inviter != admission.ctx.identity.node() {
         let call = wire::Redeem { for_key: Bytes::copy_from_slice(&key.0), ..call };
-        return forward(core, Some(inviter), request::Kind::Redeem(call)).await;
+        return forward(admission, Some(inviter), request::Kind::Redeem(call)).await;
     }
     let kind = if call.vault { InviteKind::Vault } else { InviteKind::Node };
-    admit(core, Mark::of_secret(&call.secret), kind, key, call.zone, false).await
+    admit(admission, Mark::of_secret(&call.secret), kind, key, call.zone, false).await
 }
 
 /// Redeems a short token.
-pub(super) async fn claim(core: &Arc<Core>, caller: &Caller, call: wire::Claim) -> Result<reply::Kind, wire::Error> {
+pub(super) async fn claim(
+    admission: &Arc<Admission>,
+    caller: &Caller,
+    call: wire::Claim,
+) -> Result<reply::Kind, wire::Error> {
     let Claim { cluster, token, claimed, key, zone } = Claim::decode(&call.claim)?;
-    check_cluster(core, cluster.as_bytes())?;
+    check_cluster(admission, cluster.as_bytes())?;
     let is_forwarded = matches!(caller.role, Role::Node(_)) && claimed != Claimed::Device;
     if key != caller.key && !is_forwarded {
         return Err(wire::Error::new(Code::Forbidden, "the claim is for another key"));
@@ -202,64 +244,70 @@ pub(super) async fn claim(core: &Arc<Core>, caller: &Caller, call: wire::Claim) 
     let kind = match claimed {
         Claimed::Node => Some(InviteKind::Node),
         Claimed::Vault => Some(InviteKind::Vault),
-        Claimed::Return if core.membership.view().table.vault(&key.into()).is_some() => Some(InviteKind::Vault),
+        Claimed::Return if admission.membership.view().table.vault(&key.into()).is_some() => Some(InviteKind::Vault),
         Claimed::Return => return Err(wire::Error::new(Code::NotFound, "this cluster does not know the vault")),
         Claimed::Nothing | Claimed::Preview => None,
         Claimed::Device => {
-            let sealed = core.blocking(move |core| core.key_bundles.get(token)).await.map_err(internal)?;
+            let sealed =
+                admission.blocking(move |admission| admission.key_bundles.get(token)).await.map_err(internal)?;
             let sealed = sealed.ok_or_else(|| wire::Error::new(Code::InviteUnknown, "no such token"))?;
             return Ok(reply::Kind::KeyBundle(wire::KeyBundle { name: Bytes::new(), sealed }));
         }
     };
-    let view = core.membership.view();
+    let view = admission.membership.view();
     if view.me.0.starts_with(&call.inviter) {
         let mark = Mark::of_name(token);
         if let Some(kind) = kind {
-            return admit(core, mark, kind, key, zone, claimed == Claimed::Return).await;
+            return admit(admission, mark, kind, key, zone, claimed == Claimed::Return).await;
         }
         if claimed == Claimed::Preview {
-            let terms = core.blocking(move |core| core.invites.terms(mark, (core.clock)() / 1000));
+            let terms =
+                admission.blocking(move |admission| admission.invites.terms(mark, admission.ctx.now_ms() / 1000));
             let (zone, quota) = terms.await.map_err(internal)??;
             let table = view.table.for_newcomer(view.contacts());
             return Ok(reply::Kind::Redeemed(wire::Redeemed { table: Some(table), zone, quota, ..Default::default() }));
         }
-        core.blocking(move |core| core.invites.use_up(mark)).await.map_err(internal)??;
+        admission.blocking(move |admission| admission.invites.use_up(mark)).await.map_err(internal)??;
         return Ok(reply::Kind::Redeemed(wire::Redeemed::default()));
     }
     let inviter = view.table.members().map(SignedRecord::node).find(|node| node.0.starts_with(&call.inviter));
-    forward(core, inviter, request::Kind::Claim(wire::Claim { inviter: Bytes::new(), ..call })).await
+    forward(admission, inviter, request::Kind::Claim(wire::Claim { inviter: Bytes::new(), ..call })).await
 }
 
 /// Issues the certificate for an invite of this node. A vault that `returns` keeps the one that it has.
 async fn admit(
-    core: &Arc<Core>,
+    admission: &Arc<Admission>,
     mark: Mark,
     kind: InviteKind,
     key: PublicKey,
     wished: String,
     returns: bool,
 ) -> Result<reply::Kind, wire::Error> {
-    if core.identity.usable_cluster_key().is_none() {
+    if admission.ctx.identity.usable_cluster_key().is_none() {
         // A delegate that was off may have been dismissed meanwhile.
-        core.membership.informed().await;
+        admission.membership.informed().await;
     }
     let former = match kind {
-        InviteKind::Node => core.blocking(move |core| core.invites.replaces(mark)).await.map_err(internal)?,
-        InviteKind::Vault => core.membership.view().table.owner(&key.into()).filter(|_| returns).and_then(|it| it.node),
+        InviteKind::Node => {
+            admission.blocking(move |admission| admission.invites.replaces(mark)).await.map_err(internal)?
+        }
+        InviteKind::Vault => {
+            admission.membership.view().table.owner(&key.into()).filter(|_| returns).and_then(|it| it.node)
+        }
     };
     let absent = match former {
-        Some(node) if is_absent(core, node).await => former,
+        Some(node) if is_absent(admission, node).await => former,
         _ => None,
     };
-    let redeemed = core.blocking(move |core| {
-        let view = core.membership.view();
-        let now_ms = (core.clock)();
-        let issuer = issuer(core, &view.table)?;
+    let redeemed = admission.blocking(move |admission| {
+        let view = admission.membership.view();
+        let now_ms = admission.ctx.now_ms();
+        let issuer = issuer(admission, &view.table)?;
         if kind == InviteKind::Node && view.table.record(&key.into()).is_none() {
             view.table.check_room()?;
         }
         let kept = view.table.vault(&key.into()).filter(|_| returns);
-        let cert = core.invites.redeem(mark, kind, key, now_ms / 1000, |invite, all| match kind {
+        let cert = admission.invites.redeem(mark, kind, key, now_ms / 1000, |invite, all| match kind {
             InviteKind::Node => {
                 let zone = match (invite.zone.as_str(), wished.as_str()) {
                     ("", "") => identity::default_zone(key.into()),
@@ -279,13 +327,13 @@ async fn admit(
             }
         })?;
         if kind == InviteKind::Vault {
-            core.membership.learn_vault(VaultCert::decode(&cert)?);
+            admission.membership.learn_vault(VaultCert::decode(&cert)?);
         }
-        let owner = core.invites.owners().into_iter().find(|(of, ..)| *of == mark);
+        let owner = admission.invites.owners().into_iter().find(|(of, ..)| *of == mark);
         let rulings = rulings(&view, absent, owner.map(|(_, vault, owner)| (vault, owner)), returns);
-        let decreed = core.membership.merge(&view.table.admin_record(issuer, rulings)).news > 0;
+        let decreed = admission.membership.merge(&view.table.admin_record(issuer, rulings)).news > 0;
         if (kind == InviteKind::Vault || decreed)
-            && let Err(error) = core.membership.persist()
+            && let Err(error) = admission.membership.persist()
         {
             tracing::error!(%error, "the member table cannot be written to disk");
             return Err(internal("the inviting node cannot write to its disk"));
@@ -294,7 +342,7 @@ async fn admit(
     });
     let cert = redeemed.await.map_err(internal)??;
     tracing::info!(key = %NodeId::from(key).short(), ?kind, "an invite was redeemed");
-    let view = core.membership.view();
+    let view = admission.membership.view();
     Ok(reply::Kind::Redeemed(wire::Redeemed {
         cert: cert.into(),
         table: Some(view.table.for_newcomer(view.contacts())),
@@ -316,14 +364,14 @@ fn rulings(view: &View, absent: Option<NodeId>, owned: Option<(VaultId, Owner)>,
 }
 
 /// Lists the open invites, or cancels and lists those that the operator names.
-pub(super) async fn invites(core: &Arc<Core>, call: admin::Invites) -> Result<wire::AdminReply, wire::Error> {
-    let listed = core.blocking(move |core| {
-        let mut open = core.invites.open_ones((core.clock)() / 1000);
+pub(super) async fn invites(admission: &Arc<Admission>, call: admin::Invites) -> Result<wire::AdminReply, wire::Error> {
+    let listed = admission.blocking(move |admission| {
+        let mut open = admission.invites.open_ones(admission.ctx.now_ms() / 1000);
         if let Some(named) = call.cancel {
             open.retain(|(_, it)| {
                 it.id.eq_ignore_ascii_case(&named) || (!named.is_empty() && zone::same(&it.zone, &named))
             });
-            open.iter().try_for_each(|(mark, _)| core.invites.use_up(*mark))?;
+            open.iter().try_for_each(|(mark, _)| admission.invites.use_up(*mark))?;
         }
         Ok(wire::AdminReply { invites: open.into_iter().map(|(_, invite)| invite).collect(), ..Default::default() })
     });
@@ -331,11 +379,15 @@ pub(super) async fn invites(core: &Arc<Core>, call: admin::Invites) -> Result<wi
 }
 
 /// Passes a request on to the member that made its invite.
-async fn forward(core: &Core, inviter: Option<NodeId>, call: request::Kind) -> Result<reply::Kind, wire::Error> {
-    let peer = inviter.and_then(|inviter| core.membership.view().peer(&inviter)).ok_or_else(|| {
+async fn forward(
+    admission: &Admission,
+    inviter: Option<NodeId>,
+    call: request::Kind,
+) -> Result<reply::Kind, wire::Error> {
+    let peer = inviter.and_then(|inviter| admission.membership.view().peer(&inviter)).ok_or_else(|| {
         wire::Error::new(Code::InviteUnknown, "the node that made this invite is not known here: ask for a new one")
     })?;
-    match core.endpoint.call(&peer, call, Vec::new(), FORWARD_DEADLINE).await {
+    match admission.ctx.endpoint.call(&peer, call, Vec::new(), FORWARD_DEADLINE).await {
         Ok((redeemed @ reply::Kind::Redeemed(_), _)) => Ok(redeemed),
         Ok(_) => Err(internal("the inviter sent an unexpected reply")),
         Err(CallError::Refused(error)) => Err(error),
@@ -349,12 +401,15 @@ async fn forward(core: &Core, inviter: Option<NodeId>, call: request::Kind) -> R
 
 /// Keeps a key bundle for a new device of `vault`.
 pub(super) async fn key_bundle(
-    core: &Arc<Core>,
+    admission: &Arc<Admission>,
     vault: VaultId,
     call: wire::KeyBundle,
 ) -> Result<wire::KeyBundle, wire::Error> {
     let name = wire::id("name", &call.name)?;
-    core.blocking(move |core| core.key_bundles.leave(vault, name, &call.sealed)).await.map_err(internal)??;
+    admission
+        .blocking(move |admission| admission.key_bundles.leave(vault, name, &call.sealed))
+        .await
+        .map_err(internal)??;
     Ok(wire::KeyBundle::default())
 }
 
@@ -362,12 +417,12 @@ pub(super) async fn key_bundle(
 ///
 /// In a cluster of two, that key also retires its own member's machine.
 pub(super) async fn fetch_vault(
-    core: &Arc<Core>,
+    admission: &Arc<Admission>,
     caller: &Caller,
     call: &wire::FetchVault,
 ) -> Result<wire::FetchVaultReply, wire::Error> {
-    check_cluster(core, &call.cluster)?;
-    let view = core.membership.view();
+    check_cluster(admission, &call.cluster)?;
+    let view = admission.membership.view();
     let vault = VaultId::from(caller.key);
     if view.table.void_vault(&vault).is_some() {
         return Err(shut_out(vault));
@@ -382,10 +437,10 @@ pub(super) async fn fetch_vault(
         if !is_own {
             return Err(wire::Error::new(Code::Forbidden, "that machine is another member's, or has run since"));
         }
-        retire_partner(core, lost).await?;
+        retire_partner(admission, lost).await?;
     }
     Ok(wire::FetchVaultReply {
         vault_cert: cert.as_bytes().clone(),
-        table: Some(core.membership.view().table.for_newcomer(view.contacts())),
+        table: Some(admission.membership.view().table.for_newcomer(view.contacts())),
     })
 }

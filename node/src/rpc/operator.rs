@@ -15,12 +15,12 @@ use potluck_proto::ending::Ending;
 use potluck_proto::human::rough;
 use potluck_proto::id::{NodeId, VaultId};
 use potluck_proto::key::SecretKey;
-use potluck_proto::member::{ADDRESS_LIMIT, MemberTable, SignedRecord, Standing, Statement, Verdict};
+use potluck_proto::member::{ADDRESS_LIMIT, MemberTable, Standing, Statement, Verdict};
 use potluck_proto::stripe::Scheme;
 use potluck_proto::wire::{self, Code, admin, reply, request};
 
-use super::admission;
-use crate::core::Core;
+use super::{Rpc, admission};
+use crate::context::Subsystem;
 use crate::membership::exchange;
 use crate::membership::join::{NO_WAY_IN, why};
 use crate::network::reach;
@@ -41,50 +41,46 @@ impl<'a> Authority<'a> {
     }
 }
 
-pub(super) async fn admin(
-    core: &Arc<Core>,
-    caller: &Caller,
-    call: wire::Admin,
-) -> Result<wire::AdminReply, wire::Error> {
-    if caller.key != core.identity.key.public() {
+pub(super) async fn admin(rpc: &Arc<Rpc>, caller: &Caller, call: wire::Admin) -> Result<wire::AdminReply, wire::Error> {
+    if caller.key != rpc.ctx.identity.key.public() {
         return Err(wire::Error::new(Code::Forbidden, "only the node's own operator may do that"));
     }
     let lent = call.cluster_key[..].try_into().ok().map(SecretKey::from_seed);
-    let lent = lent.filter(|key| core.identity.cert.cluster() == key.public().into());
-    let by = Authority(lent.as_ref().or(core.identity.usable_cluster_key()));
+    let lent = lent.filter(|key| rpc.ctx.identity.cert.cluster() == key.public().into());
+    let by = Authority(lent.as_ref().or(rpc.ctx.identity.usable_cluster_key()));
     match call.kind {
-        Some(admin::Kind::Invite(invite)) => admission::invite(core, invite).await,
-        Some(admin::Kind::Invites(call)) => admission::invites(core, call).await,
-        Some(admin::Kind::Delegate(state)) => delegate(core, by, wire::id("node", &state.node)?).await,
-        Some(admin::Kind::Dismiss(state)) => dismiss(core, by, wire::id("node", &state.node)?).await,
-        Some(admin::Kind::Confirm(state)) => confirm(core, by, wire::id("node", &state.node)?).await,
-        Some(admin::Kind::Weigh(_)) => Ok(leaving::weigh(core, true).await),
-        Some(admin::Kind::Leave(_)) => leaving::leave(core).await,
-        Some(admin::Kind::Stay(_)) => leaving::stay(core).await,
-        Some(admin::Kind::Lost(state)) => declare(core, by, &state, true).await,
-        Some(admin::Kind::Evict(state)) => declare(core, by, &state, false).await,
-        Some(admin::Kind::Quota(quota)) => set_quota(core, by, &quota).await,
-        Some(admin::Kind::End(call)) => state_end(core, by, &call, true).await,
-        Some(admin::Kind::Keep(call)) => state_end(core, by, &call, false).await,
-        Some(admin::Kind::Report(state)) => Ok(super::report::of(core, wire::id("node", &state.node)?).await),
-        Some(admin::Kind::Meet(call)) => meet(core, &call).await,
+        Some(admin::Kind::Invite(invite)) => admission::invite(&rpc.admission, invite).await,
+        Some(admin::Kind::Invites(call)) => admission::invites(&rpc.admission, call).await,
+        Some(admin::Kind::Delegate(state)) => delegate(rpc, by, wire::id("node", &state.node)?).await,
+        Some(admin::Kind::Dismiss(state)) => dismiss(rpc, by, wire::id("node", &state.node)?).await,
+        Some(admin::Kind::Confirm(state)) => confirm(rpc, by, wire::id("node", &state.node)?).await,
+        Some(admin::Kind::Weigh(_)) => Ok(leaving::weigh(rpc, true).await),
+        Some(admin::Kind::Leave(_)) => leaving::leave(rpc).await,
+        Some(admin::Kind::Stay(_)) => leaving::stay(rpc).await,
+        Some(admin::Kind::Lost(state)) => declare(rpc, by, &state, true).await,
+        Some(admin::Kind::Evict(state)) => declare(rpc, by, &state, false).await,
+        Some(admin::Kind::Quota(quota)) => set_quota(rpc, by, &quota).await,
+        Some(admin::Kind::End(call)) => state_end(rpc, by, &call, true).await,
+        Some(admin::Kind::Keep(call)) => state_end(rpc, by, &call, false).await,
+        Some(admin::Kind::Report(state)) => Ok(super::report::of(rpc, wire::id("node", &state.node)?).await),
+        Some(admin::Kind::Meet(call)) => meet(rpc, &call).await,
         Some(admin::Kind::Examine(_)) => {
-            reach::examine(core).await;
+            reach::examine(&rpc.network).await;
             Ok(wire::AdminReply::default())
         }
-        Some(admin::Kind::Shares(call)) => switch_shares(core, by, call.on).await,
-        Some(admin::Kind::Assign(call)) => assign(core, by, &call).await,
-        Some(admin::Kind::Scheme(call)) => choose_scheme(core, by, call).await,
-        Some(admin::Kind::Offer(call)) => offer(core, call.bytes).await,
+        Some(admin::Kind::Shares(call)) => switch_shares(rpc, by, call.on).await,
+        Some(admin::Kind::Assign(call)) => assign(rpc, by, &call).await,
+        Some(admin::Kind::Scheme(call)) => choose_scheme(rpc, by, call).await,
+        Some(admin::Kind::Offer(call)) => offer(rpc, call.bytes).await,
         None => Err(wire::Error::new(Code::BadRequest, "an operator's call that this version does not know")),
     }
 }
 
-async fn offer(core: &Arc<Core>, bytes: u64) -> Result<wire::AdminReply, wire::Error> {
+async fn offer(rpc: &Arc<Rpc>, bytes: u64) -> Result<wire::AdminReply, wire::Error> {
     if bytes == 0 {
         return Err(wire::Error::new(Code::BadRequest, "a node cannot offer nothing: let it leave"));
     }
-    match core.blocking(move |core| core.offer(bytes)).await.flatten() {
+    match rpc.blocking(move |rpc| rpc.record.set_capacity(bytes)).await.flatten() {
         Ok(true) => Ok(wire::AdminReply::default()),
         Ok(false) => Err(wire::Error::new(Code::BadRequest, "so large a change needs a restart")),
         Err(error) => Err(wire::Error::new(Code::Internal, format!("the others are not told yet: {error}"))),
@@ -92,23 +88,23 @@ async fn offer(core: &Arc<Core>, bytes: u64) -> Result<wire::AdminReply, wire::E
 }
 
 /// Finds a member at a new address. The others then hear of it from this node.
-async fn meet(core: &Arc<Core>, call: &admin::Meet) -> Result<wire::AdminReply, wire::Error> {
+async fn meet(rpc: &Arc<Rpc>, call: &admin::Meet) -> Result<wire::AdminReply, wire::Error> {
     let addresses: Vec<_> = call.addresses.iter().filter_map(|at| at.parse().ok()).take(ADDRESS_LIMIT).collect();
-    let node = exchange::at(&core.membership, &core.swim, &core.endpoint, &addresses).await.map_err(|error| {
+    let node = exchange::at(&rpc.membership, &rpc.swim, &rpc.ctx.endpoint, &addresses).await.map_err(|error| {
         wire::Error::new(Code::NotFound, format!("no other member answers there ({}). {NO_WAY_IN}", why(&error)))
     })?;
-    let text = core.membership.view().table.labels().remove(&node).unwrap_or_else(|| node.short());
+    let text = rpc.membership.view().table.labels().remove(&node).unwrap_or_else(|| node.short());
     Ok(wire::AdminReply { text, ..Default::default() })
 }
 
 async fn declare(
-    core: &Arc<Core>,
+    rpc: &Arc<Rpc>,
     by: Authority<'_>,
     state: &admin::State,
     lost: bool,
 ) -> Result<wire::AdminReply, wire::Error> {
     let node: NodeId = wire::id("node", &state.node)?;
-    let view = core.membership.view();
+    let view = rpc.membership.view();
     let Some(standing) = view.table.standing(&node) else {
         return Err(wire::Error::new(Code::NotFound, "no such node in this cluster"));
     };
@@ -116,7 +112,7 @@ async fn declare(
         return Err(wire::Error::new(Code::BadRequest, "that is this node itself: use 'leave'"));
     }
     if lost && by.0.is_none() && view.table.partner(view.me) == Some(node) {
-        admission::retire_partner(core, node).await?;
+        admission::retire_partner(&rpc.admission, node).await?;
         return Ok(wire::AdminReply { text: "lost".into(), ..Default::default() });
     }
     let verdict = if lost {
@@ -136,44 +132,44 @@ async fn declare(
         Verdict::Evicted
     };
     // A node that keeps the key dismisses a lost delegate by itself.
-    let is_last_chance = core.identity.usable_cluster_key().is_none() && view.majority();
+    let is_last_chance = rpc.ctx.identity.usable_cluster_key().is_none() && view.majority();
     if (!lost || is_last_chance) && view.table.delegation(&node).is_some() {
-        dismiss(core, by, node).await?;
+        dismiss(rpc, by, node).await?;
     }
-    core.membership.state(Statement::issue(by.key()?, node, verdict, (core.clock)()));
-    keep_table(core).await?;
+    rpc.membership.state(Statement::issue(by.key()?, node, verdict, rpc.ctx.now_ms()));
+    keep_table(rpc).await?;
     Ok(wire::AdminReply { text: if lost { "lost".into() } else { "evicted".into() }, ..Default::default() })
 }
 
 /// Gives a member the right to invite.
-async fn delegate(core: &Arc<Core>, by: Authority<'_>, node: NodeId) -> Result<wire::AdminReply, wire::Error> {
+async fn delegate(rpc: &Arc<Rpc>, by: Authority<'_>, node: NodeId) -> Result<wire::AdminReply, wire::Error> {
     let key = by.key()?;
-    let view = core.membership.view();
+    let view = rpc.membership.view();
     if view.table.standing(&node) != Some(Standing::Member) {
         return Err(wire::Error::new(Code::NotFound, "that node is no member of this cluster"));
     }
-    core.membership.merge(&view.table.delegation_entry(key, node));
-    keep_table(core).await.map(|()| wire::AdminReply::default())
+    rpc.membership.merge(&view.table.delegation_entry(key, node));
+    keep_table(rpc).await.map(|()| wire::AdminReply::default())
 }
 
 /// Vouches for a new member.
-async fn confirm(core: &Arc<Core>, by: Authority<'_>, node: NodeId) -> Result<wire::AdminReply, wire::Error> {
+async fn confirm(rpc: &Arc<Rpc>, by: Authority<'_>, node: NodeId) -> Result<wire::AdminReply, wire::Error> {
     let key = by.key()?;
-    let view = core.membership.view();
+    let view = rpc.membership.view();
     if view.table.standing(&node) != Some(Standing::Member) {
         return Err(wire::Error::new(Code::NotFound, "that node is no member of this cluster"));
     }
     if !view.table.confirms(&node) {
-        core.membership.merge(&MemberTable::confirmation(key, node));
+        rpc.membership.merge(&MemberTable::confirmation(key, node));
     }
-    keep_table(core).await.map(|()| wire::AdminReply::default())
+    keep_table(rpc).await.map(|()| wire::AdminReply::default())
 }
 
 /// Takes the right to invite back. The nodes and vaults that this node knows of stay.
-async fn dismiss(core: &Arc<Core>, by: Authority<'_>, node: NodeId) -> Result<wire::AdminReply, wire::Error> {
-    core.membership.informed().await;
+async fn dismiss(rpc: &Arc<Rpc>, by: Authority<'_>, node: NodeId) -> Result<wire::AdminReply, wire::Error> {
+    rpc.membership.informed().await;
     let key = by.key()?;
-    let view = core.membership.view();
+    let view = rpc.membership.view();
     if view.table.delegation(&node).is_none() {
         return Err(wire::Error::new(Code::BadRequest, "that node has no right to invite"));
     }
@@ -182,24 +178,24 @@ async fn dismiss(core: &Arc<Core>, by: Authority<'_>, node: NodeId) -> Result<wi
                        that delegate has admitted, and would shut them out. Wait for more, or declare the dead ones lost";
         return Err(wire::Error::new(Code::Overloaded, message));
     }
-    core.membership.merge(&view.table.dismissal(key, node));
-    keep_table(core).await.map(|()| wire::AdminReply::default())
+    rpc.membership.merge(&view.table.dismissal(key, node));
+    keep_table(rpc).await.map(|()| wire::AdminReply::default())
 }
 
 /// Changes a vault's quota by issuing a new certificate, which replaces the old one on every node. That also
 /// readmits a vault whose certificate is void.
-async fn set_quota(core: &Arc<Core>, by: Authority<'_>, call: &admin::Quota) -> Result<wire::AdminReply, wire::Error> {
+async fn set_quota(rpc: &Arc<Rpc>, by: Authority<'_>, call: &admin::Quota) -> Result<wire::AdminReply, wire::Error> {
     let key = by.key()?;
     let vault: VaultId = wire::id("vault", &call.vault)?;
-    let view = core.membership.view();
+    let view = rpc.membership.view();
     let Some(old) = view.table.vault(&vault).or_else(|| view.table.void_vault(&vault)) else {
         return Err(wire::Error::new(Code::NotFound, "no such vault in this cluster"));
     };
     // The newer certificate wins, so this one must be newer even if a clock was wrong.
-    let issued_ms = (core.clock)().max(old.issued_ms() + 1);
-    core.membership.learn_vault(VaultCert::issue(key, vault, call.bytes, issued_ms));
-    keep_table(core).await?;
-    let used = if call.bytes == 0 { 0 } else { used_by(core, vault).await };
+    let issued_ms = rpc.ctx.now_ms().max(old.issued_ms() + 1);
+    rpc.membership.learn_vault(VaultCert::issue(key, vault, call.bytes, issued_ms));
+    keep_table(rpc).await?;
+    let used = if call.bytes == 0 { 0 } else { used_by(rpc, vault).await };
     let text = (used > call.bytes && call.bytes > 0).then(|| {
         format!(
             "it stores about {} already, which is more. All of that stays, and is repaired as before. Its devices can \
@@ -212,55 +208,56 @@ async fn set_quota(core: &Arc<Core>, by: Authority<'_>, call: &admin::Quota) -> 
 }
 
 /// Switches shares. The vaults that an older version has admitted here get their members too.
-async fn switch_shares(core: &Arc<Core>, by: Authority<'_>, on: bool) -> Result<wire::AdminReply, wire::Error> {
-    let table = core.membership.view().table.clone();
-    let older = core
+async fn switch_shares(rpc: &Arc<Rpc>, by: Authority<'_>, on: bool) -> Result<wire::AdminReply, wire::Error> {
+    let table = rpc.membership.view().table.clone();
+    let older = rpc
+        .admission
         .invites
         .owners()
         .into_iter()
         .filter(|(_, vault, owner)| table.owner(vault).is_none() && owner.node.is_some());
     let older = older.map(|(_, vault, owner)| Ruling::Belongs(vault, owner));
-    core.membership.merge(&table.admin_record(by.key()?.into(), older.chain([Ruling::Shares(on)])));
-    keep_table(core).await.map(|()| wire::AdminReply::default())
+    rpc.membership.merge(&table.admin_record(by.key()?.into(), older.chain([Ruling::Shares(on)])));
+    keep_table(rpc).await.map(|()| wire::AdminReply::default())
 }
 
 /// Records a person's choice of the cluster's scheme, once every member can read that.
 async fn choose_scheme(
-    core: &Arc<Core>,
+    rpc: &Arc<Rpc>,
     by: Authority<'_>,
     call: admin::Scheme,
 ) -> Result<wire::AdminReply, wire::Error> {
-    core.membership.informed().await;
-    let view = core.membership.view();
+    rpc.membership.informed().await;
+    let view = rpc.membership.view();
     let refusal = |why: String| wire::Error::new(Code::BadRequest, format!("nothing was changed: {why}"));
     let scheme = Scheme::new(call.k as usize, call.m as usize).map_err(|why| refusal(why.to_string()))?;
     view.club().check_choice(&view.table, scheme).map_err(|why| refusal(why.to_string()))?;
-    core.membership.merge(&view.table.choose_scheme(by.key()?, scheme));
-    keep_table(core).await.map(|()| wire::AdminReply::default())
+    rpc.membership.merge(&view.table.choose_scheme(by.key()?, scheme));
+    keep_table(rpc).await.map(|()| wire::AdminReply::default())
 }
 
 /// Says whose a vault is.
-async fn assign(core: &Arc<Core>, by: Authority<'_>, call: &admin::Assign) -> Result<wire::AdminReply, wire::Error> {
+async fn assign(rpc: &Arc<Rpc>, by: Authority<'_>, call: &admin::Assign) -> Result<wire::AdminReply, wire::Error> {
     let vault = wire::id("vault", &call.vault)?;
     let node = wire::id("node", &call.node)?;
-    let view = core.membership.view();
+    let view = rpc.membership.view();
     let record = view.table.vault(&vault).and(view.table.record(&node));
     let record = record.ok_or_else(|| wire::Error::new(Code::NotFound, "no such vault or node in this cluster"))?;
     let belongs = Ruling::Belongs(vault, Owner { zone: record.cert.zone().into(), node: Some(node) });
-    core.membership.merge(&view.table.admin_record(by.key()?.into(), [belongs]));
-    keep_table(core).await.map(|()| wire::AdminReply::default())
+    rpc.membership.merge(&view.table.admin_record(by.key()?.into(), [belongs]));
+    keep_table(rpc).await.map(|()| wire::AdminReply::default())
 }
 
 /// Ends a vault, or cancels its ending.
 async fn state_end(
-    core: &Arc<Core>,
+    rpc: &Arc<Rpc>,
     by: Authority<'_>,
     call: &admin::Vault,
     ends: bool,
 ) -> Result<wire::AdminReply, wire::Error> {
     let key = by.key()?;
     let vault: VaultId = wire::id("vault", &call.vault)?;
-    let view = core.membership.view();
+    let view = rpc.membership.view();
     if view.table.vault(&vault).is_none() {
         return Err(wire::Error::new(Code::NotFound, "no such vault in this cluster"));
     }
@@ -269,30 +266,30 @@ async fn state_end(
         return Err(wire::Error::new(Code::BadRequest, message));
     }
     let number = view.table.ending(&vault).map_or(0, Ending::number) + 1;
-    core.membership.state_end(Ending::issue(key, vault, number, ends, (core.clock)()));
-    keep_table(core).await?;
+    rpc.membership.state_end(Ending::issue(key, vault, number, ends, rpc.ctx.now_ms()));
+    keep_table(rpc).await?;
     Ok(wire::AdminReply::default())
 }
 
 /// Bytes of a vault's shards on all nodes that answer.
-async fn used_by(core: &Arc<Core>, vault: VaultId) -> u64 {
-    let view = core.membership.view();
+async fn used_by(rpc: &Arc<Rpc>, vault: VaultId) -> u64 {
+    let view = rpc.membership.view();
     let others = view.others_up().filter_map(|node| view.peer(&node));
     let answers = stream::iter(others).map(|peer| async move {
         let call = request::Kind::VaultUse(wire::VaultUse { vault: Bytes::copy_from_slice(vault.as_bytes()) });
-        match core.endpoint.call(&peer, call, Vec::new(), USE_DEADLINE).await {
+        match rpc.ctx.endpoint.call(&peer, call, Vec::new(), USE_DEADLINE).await {
             Ok((reply::Kind::VaultUse(reply), _)) => reply.bytes,
             _ => 0,
         }
     });
-    let here = core.charged(&vault);
+    let here = rpc.vaults.charged_bytes(&vault);
     answers.buffer_unordered(ASKED_AT_ONCE).fold(here, async |sum, bytes| sum.saturating_add(bytes)).await
 }
 
 /// Saves the member table after a statement.
-async fn keep_table(core: &Arc<Core>) -> Result<(), wire::Error> {
-    let shared = core.clone();
-    let written = core.executor.run(move || shared.membership.persist()).await;
+async fn keep_table(rpc: &Arc<Rpc>) -> Result<(), wire::Error> {
+    let shared = rpc.clone();
+    let written = rpc.ctx.executor.run(move || shared.membership.persist()).await;
     written.map_err(std::io::Error::other).and_then(|written| written).map_err(|error| {
         tracing::error!(%error, "the member table cannot be written to disk");
         let message = format!("the statement is being sent to other nodes, but cannot be saved on this one: {error}");

@@ -10,7 +10,7 @@ use potluck_proto::id::NodeId;
 use potluck_proto::stripe::SignedHeader;
 use potluck_proto::wire::{self, Code};
 
-use crate::core::Core;
+use super::Rpc;
 use crate::policy::scores::Trust;
 use crate::repair::poll;
 use crate::store::ShardState;
@@ -34,55 +34,55 @@ pub(crate) enum Room {
     Repair,
 }
 
-fn account(core: &Core, header: &SignedHeader) -> Option<Account> {
-    let view = core.membership.view();
+fn account(rpc: &Rpc, header: &SignedHeader) -> Option<Account> {
+    let view = rpc.membership.view();
     let quota = view.table.vault(&header.vault).map_or(0, VaultCert::quota);
     (quota > 0).then(|| Account {
         part: part_of(quota, view.ring.share(&view.me), header.scheme),
-        owned: core.charged(&header.vault),
-        ground: core.quotas.ground(&header.vault),
+        owned: rpc.vaults.charged_bytes(&header.vault),
+        ground: rpc.vaults.quotas.ground(&header.vault),
     })
 }
 
 /// The same for a vault with a share: what it had here, and this node's part of what its member had left.
-fn account_by_share(core: &Core, header: &SignedHeader, Balance { here, taken, allowed, .. }: Balance) -> Account {
-    let view = core.membership.view();
+fn account_by_share(rpc: &Rpc, header: &SignedHeader, Balance { here, taken, allowed, .. }: Balance) -> Account {
+    let view = rpc.membership.view();
     let part = match allowed.checked_sub(taken) {
         Some(left) => here.saturating_add(part_of(left, view.ring.share(&view.me), header.scheme)),
         None => (here as f64 * allowed as f64 / taken as f64) as u64,
     };
-    let ground = core.quotas.ground(&header.vault);
-    Account { part, owned: core.charged(&header.vault), ground }
+    let ground = rpc.vaults.quotas.ground(&header.vault);
+    Account { part, owned: rpc.vaults.charged_bytes(&header.vault), ground }
 }
 
 /// Checks a shard against its vault's quota. `by_node` means that a node sent it, not a device. May block on the disk.
-pub(crate) fn check(core: &Core, header: &SignedHeader, index: usize, by_node: bool) -> Result<Room, wire::Error> {
-    let has_share = core.membership.view().table.has_share(&header.vault);
+pub(crate) fn check(rpc: &Rpc, header: &SignedHeader, index: usize, by_node: bool) -> Result<Room, wire::Error> {
+    let has_share = rpc.membership.view().table.has_share(&header.vault);
     if has_share && by_node {
         // Nobody could confirm the repair of a last copy, and being beyond a share is no fault.
         return Ok(Room::Repair);
     }
-    let balance = has_share.then(|| core.shares.balance(&header.vault)).flatten();
-    let by_share = balance.map(|balance| account_by_share(core, header, balance));
-    let Some(account) = by_share.or_else(|| account(core, header)) else { return Ok(Room::Within) };
+    let balance = has_share.then(|| rpc.vaults.shares.balance(&header.vault)).flatten();
+    let by_share = balance.map(|balance| account_by_share(rpc, header, balance));
+    let Some(account) = by_share.or_else(|| account(rpc, header)) else { return Ok(Room::Within) };
     let vault = header.vault;
     let bytes = u64::from(header.shard_len);
     if account.is_within(bytes) {
         if account.ground.is_some() {
-            core.quotas.set_ground(vault, None);
+            rpc.vaults.quotas.set_ground(vault, None);
         }
         return Ok(Room::Within);
     }
-    let held = core.store.held(&header.id());
+    let held = rpc.store.held(&header.id());
     if held.iter().any(|held| held.index == index && held.state == ShardState::Live) {
         return Ok(Room::Within);
     }
-    if by_node && core.quotas.recall(&header.id()) == Some(true) {
+    if by_node && rpc.vaults.quotas.recall(&header.id()) == Some(true) {
         return Ok(Room::Repair);
     }
-    let epoch = core.membership.view().table.vault_policy(&vault).map_or(0, |vault_policy| vault_policy.epoch);
-    if account.takes(bytes, header.born > core.live_sets.number(&vault), epoch) {
-        core.quotas.set_ground(vault, Some(account.ground()));
+    let epoch = rpc.membership.view().table.vault_policy(&vault).map_or(0, |vault_policy| vault_policy.epoch);
+    if account.takes(bytes, header.born > rpc.vaults.live_sets.number(&vault), epoch) {
+        rpc.vaults.quotas.set_ground(vault, Some(account.ground()));
         return Ok(Room::Reserve);
     }
     Err(match balance {
@@ -95,26 +95,26 @@ pub(crate) fn check(core: &Core, header: &SignedHeader, index: usize, by_node: b
 }
 
 /// Accounts for a stored shard, so that a repair uses none of the reserve. Blocks on the disk.
-pub(crate) fn stored(core: &Core, header: &SignedHeader, room: Room) {
-    let ground = core.quotas.ground(&header.vault);
+pub(crate) fn stored(rpc: &Rpc, header: &SignedHeader, room: Room) {
+    let ground = rpc.vaults.quotas.ground(&header.vault);
     if let (Room::Repair, Some(ground)) = (room, ground) {
-        core.quotas.set_ground(header.vault, Some(ground + u64::from(header.shard_len)));
+        rpc.vaults.quotas.set_ground(header.vault, Some(ground + u64::from(header.shard_len)));
     }
 }
 
 /// If a shard sent by `by` exceeds the quota, finds out whether its stripe was stored before, and caches that for
 /// [`check`]. It asks other nodes, since the sender's word does not count.
-pub(crate) async fn look_for_others(core: &Arc<Core>, header: &SignedHeader, by: NodeId) -> Result<(), wire::Error> {
+pub(crate) async fn look_for_others(rpc: &Arc<Rpc>, header: &SignedHeader, by: NodeId) -> Result<(), wire::Error> {
     let stripe = header.id();
-    let needs_it = account(core, header).is_some_and(|account| !account.is_within(u64::from(header.shard_len)));
-    if !needs_it || core.quotas.recall(&stripe).is_some() {
+    let needs_it = account(rpc, header).is_some_and(|account| !account.is_within(u64::from(header.shard_len)));
+    if !needs_it || rpc.vaults.quotas.recall(&stripe).is_some() {
         return Ok(());
     }
     let k = header.scheme.k();
     let found = tokio::time::timeout(ASK_TIME, async {
-        let _turn = core.quotas.asking.acquire().await.ok()?;
-        let view = core.membership.view();
-        let mut others: BTreeSet<usize> = core.store.held(&stripe).iter().map(|held| held.index).collect();
+        let _turn = rpc.vaults.quotas.asking.acquire().await.ok()?;
+        let view = rpc.membership.view();
+        let mut others: BTreeSet<usize> = rpc.store.held(&stripe).iter().map(|held| held.index).collect();
         let walk: Vec<NodeId> = view.ring.walk_stripe(&stripe, header.scheme).iter().collect();
         let leaving = view.others_up().filter(|node| !walk.contains(node));
         let asked: Vec<NodeId> = walk
@@ -122,10 +122,10 @@ pub(crate) async fn look_for_others(core: &Arc<Core>, header: &SignedHeader, by:
             .copied()
             .filter(|node| view.is_up(node) && *node != view.me)
             .chain(leaving)
-            .filter(|node| *node != by && core.scores.trust(node) != Trust::Excluded)
+            .filter(|node| *node != by && rpc.repair.scores.trust(node) != Trust::Excluded)
             .take(ASKED)
             .collect();
-        let mut answers = poll::ask_each(core, &view, asked.into_iter().map(|node| (node, vec![stripe])));
+        let mut answers = poll::ask_each(&rpc.repair, &view, asked.into_iter().map(|node| (node, vec![stripe])));
         while !is_stored(k, &others) {
             let Some((_, _, answer)) = answers.next().await else { return Some(false) };
             let holding = answer.and_then(|answer| answer.holdings.into_iter().next()).unwrap_or_default();
@@ -139,7 +139,7 @@ pub(crate) async fn look_for_others(core: &Arc<Core>, header: &SignedHeader, by:
     });
     match found.await {
         Ok(Some(found)) => {
-            core.quotas.remember(stripe, found);
+            rpc.vaults.quotas.remember(stripe, found);
             Ok(())
         }
         // Not a quota error, which would stop the sender from retrying.

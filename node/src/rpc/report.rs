@@ -7,19 +7,19 @@ use std::time::Duration;
 use potluck_proto::id::NodeId;
 use potluck_proto::wire::{self, reply, request};
 
-use crate::core::Core;
+use super::Rpc;
 
 const DEADLINE: Duration = Duration::from_secs(3);
 
 /// A node that has run for less may not know yet which members are up.
 const SETTLING: Duration = Duration::from_secs(30);
 
-pub(super) async fn of(core: &Core, node: NodeId) -> wire::AdminReply {
-    let view = core.membership.view();
+pub(super) async fn of(rpc: &Rpc, node: NodeId) -> wire::AdminReply {
+    let view = rpc.membership.view();
     let mut answer = wire::AdminReply::default();
     let call = request::Kind::Status(wire::Status::default());
-    if let Some(peer) = view.peer(&node).filter(|_| view.is_up(&node) || core.uptime() < SETTLING)
-        && let Ok((reply::Kind::Status(status), _)) = core.endpoint.call(&peer, call, Vec::new(), DEADLINE).await
+    if let Some(peer) = view.peer(&node).filter(|_| view.is_up(&node) || rpc.ctx.uptime() < SETTLING)
+        && let Ok((reply::Kind::Status(status), _)) = rpc.ctx.endpoint.call(&peer, call, Vec::new(), DEADLINE).await
     {
         answer.report = Some(status);
     }

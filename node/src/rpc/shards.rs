@@ -13,15 +13,15 @@ use potluck_proto::stripe::{SHARDS_LIMIT, SignedHeader, StripeHeader};
 use potluck_proto::wire::{self, Code, reply};
 use potluck_proto::{blocks, proof};
 
-use super::{device_of, quota};
-use crate::core::Core;
+use super::{Rpc, device_of, quota};
+use crate::context::Subsystem;
 use crate::metrics::label::FoundBy;
 use crate::policy::census::live_indices;
 use crate::storage::trash;
 use crate::store::segments::format::shard_extent;
 use crate::store::{Check, Held, ShardKey, ShardRead, ShardState, StoreError, VaultTag};
 use crate::vaults::live_sets::followed::Fate;
-use crate::vaults::live_sets::task;
+use crate::vaults::live_sets::task::check_named;
 
 /// A shard with so many bytes belongs to an upload that takes the line for a while.
 const LARGE_SHARD: usize = 512 << 10;
@@ -45,11 +45,11 @@ pub(super) fn refuse(error: StoreError) -> wire::Error {
 }
 
 /// As [`refuse`], but tells the sender to retry if space can be reclaimed.
-fn refuse_put(core: &Core, error: StoreError, bytes: u64) -> wire::Error {
-    if !matches!(error, StoreError::Full) || !core.store.will_take(bytes) {
+fn refuse_put(rpc: &Rpc, error: StoreError, bytes: u64) -> wire::Error {
+    if !matches!(error, StoreError::Full) || !rpc.store.will_take(bytes) {
         return refuse(error);
     }
-    core.space_wanted.notify_one();
+    rpc.storage.space_wanted.notify_one();
     wire::Error::new(Code::Overloaded, "this node is making room for new shards")
 }
 
@@ -59,14 +59,14 @@ fn condemned() -> wire::Error {
 
 /// Runs disk and CPU work of one call.
 pub(super) async fn work<T: Send + 'static>(
-    core: &Arc<Core>,
-    work: impl FnOnce(&Core) -> Result<T, wire::Error> + Send + 'static,
+    rpc: &Arc<Rpc>,
+    work: impl FnOnce(&Rpc) -> Result<T, wire::Error> + Send + 'static,
 ) -> Result<T, wire::Error> {
-    core.blocking(work).await.map_err(|error| wire::Error::new(Code::Internal, error.to_string()))?
+    rpc.blocking(work).await.map_err(|error| wire::Error::new(Code::Internal, error.to_string()))?
 }
 
 pub(super) async fn put(
-    core: &Arc<Core>,
+    rpc: &Arc<Rpc>,
     caller: &Caller,
     call: wire::PutShard,
     payload: Bytes,
@@ -74,39 +74,39 @@ pub(super) async fn put(
     let device = device_of(caller, Rights::WRITE)?.map(|cert| cert.vault());
     // A helper's shard meets every check that the device's own would, its quota among them.
     let writer = match (device, call.header.clone()) {
-        (None, header) if call.helped => Some(work(core, move |core| read_header(core, header, None)).await?.vault),
+        (None, header) if call.helped => Some(work(rpc, move |rpc| read_header(rpc, header, None)).await?.vault),
         _ => device,
     };
-    if core.leaving() {
+    if rpc.record.is_leaving() {
         return Err(wire::Error::new(Code::Full, "this node is leaving the cluster"));
     }
-    if device.is_some() && payload.len() >= LARGE_SHARD && core.endpoint.is_in_house(caller.key) {
-        core.helping.house_uploads();
+    if device.is_some() && payload.len() >= LARGE_SHARD && rpc.ctx.endpoint.is_in_house(caller.key) {
+        rpc.helping.house_uploads();
     }
     if let Some(vault) = writer {
-        core.serves_client();
+        rpc.throttle.note_client_activity();
         let born = StripeHeader::born_of(&call.header).unwrap_or(0);
-        task::check_named(core, vault, born.max(call.live_set)).await?;
+        check_named(&rpc.vaults, vault, born.max(call.live_set)).await?;
     }
     let known = match &caller.role {
         // No quota binds repair, but other nodes must confirm that this is a repair.
         Role::Node(cert) if writer.is_none() => {
             let bytes = call.header.clone();
-            let header = work(core, move |core| read_header(core, bytes, None)).await?;
-            quota::look_for_others(core, &header, cert.node()).await?;
+            let header = work(rpc, move |rpc| read_header(rpc, bytes, None)).await?;
+            quota::look_for_others(rpc, &header, cert.node()).await?;
             Some(header)
         }
         _ => None,
     };
     let extent = shard_extent(call.header.len(), payload.len());
-    trash::wait_for_room(core, extent).await;
-    let stored = work(core, move |core| {
-        if call.is_precaution && !core.store.can_spare(extent) {
+    trash::wait_for_room(&rpc.storage, extent).await;
+    let stored = work(rpc, move |rpc| {
+        if call.is_precaution && !rpc.store.can_spare(extent) {
             return Err(wire::Error::new(Code::Full, "this node keeps the rest of its room for backups"));
         }
-        let header = known.map_or_else(|| read_header(core, call.header, writer), Ok)?;
+        let header = known.map_or_else(|| read_header(rpc, call.header, writer), Ok)?;
         let index = call.index as usize;
-        let room = quota::check(core, &header, index, writer.is_none())?;
+        let room = quota::check(rpc, &header, index, writer.is_none())?;
         let Some(expected) = header.shards.get(index) else {
             return Err(wire::Error::new(Code::BadRequest, "the index lies outside the stripe's scheme"));
         };
@@ -118,20 +118,20 @@ pub(super) async fn put(
             return Err(wire::Error::new(Code::BadRequest, "the shard does not match its hash in the header"));
         }
         // A device may be about to commit, and will first place a hold on the stripes that it needs.
-        if device.is_none() && core.live_sets.condemns(&header, call.live_set) {
+        if device.is_none() && rpc.vaults.live_sets.condemns(&header, call.live_set) {
             return Err(condemned());
         }
         // A shard that comes again must not put repair off again.
-        if call.enrolls && payload.len() >= LARGE_SHARD && core.store.held(&header.id()).is_empty() {
-            core.uploads.add(header.id(), payload.len() * header.scheme.n(), core.membership.view());
+        if call.enrolls && payload.len() >= LARGE_SHARD && rpc.store.held(&header.id()).is_empty() {
+            rpc.repair.uploads.add(header.id(), payload.len() * header.scheme.n(), rpc.membership.view());
         }
-        let stored = core.store.put(&header, index, &payload, &tree, call.live_set);
-        let stored = stored.map_err(|error| refuse_put(core, error, extent))?;
+        let stored = rpc.store.put(&header, index, &payload, &tree, call.live_set);
+        let stored = stored.map_err(|error| refuse_put(rpc, error, extent))?;
         if stored {
-            quota::stored(core, &header, room);
+            quota::stored(rpc, &header, room);
         }
-        if !core.live_sets.condemns_held(&header) {
-            core.live_sets.forget(&header.id());
+        if !rpc.vaults.live_sets.condemns_held(&header) {
+            rpc.vaults.live_sets.forget(&header.id());
         }
         Ok(stored)
     });
@@ -140,30 +140,30 @@ pub(super) async fn put(
 
 /// Tells a `node` whether it should rebuild a shard for this one.
 pub(super) fn rebuilding(
-    core: &Core,
+    rpc: &Rpc,
     node: NodeId,
     call: &wire::Rebuilding,
 ) -> Result<wire::RebuildingReply, wire::Error> {
     let shard = (wire::id("stripe", &call.stripe)?, call.index as usize);
-    Ok(core.assign_rebuild(shard, node, Duration::from_millis(call.takes_ms.into())))
+    Ok(rpc.repair.assign_rebuild(shard, node, Duration::from_millis(call.takes_ms.into())))
 }
 
 /// Decodes and checks the header of a put. `writer` is `None` for a node.
-pub(super) fn read_header(core: &Core, bytes: Bytes, writer: Option<VaultId>) -> Result<SignedHeader, wire::Error> {
+pub(super) fn read_header(rpc: &Rpc, bytes: Bytes, writer: Option<VaultId>) -> Result<SignedHeader, wire::Error> {
     let header = SignedHeader::decode(bytes)?;
-    check_owner(core, &header, writer)?;
+    check_owner(rpc, &header, writer)?;
     Ok(header)
 }
 
 /// A device may store its own vault's stripes, signed by any of its unrevoked devices. A node may pass on the stripes
 /// of any vault in the cluster.
-fn check_owner(core: &Core, header: &SignedHeader, writer: Option<VaultId>) -> Result<(), wire::Error> {
-    let view = core.membership.view();
+fn check_owner(rpc: &Rpc, header: &SignedHeader, writer: Option<VaultId>) -> Result<(), wire::Error> {
+    let view = rpc.membership.view();
     if view.table.vault(&header.vault).is_none() {
         return Err(wire::Error::new(Code::NotAdmitted, "the stripe's vault is not known in this cluster"));
     }
     match writer {
-        None if core.live_sets.has_ended(&header.vault) => Err(wire::Error::new(
+        None if rpc.vaults.live_sets.has_ended(&header.vault) => Err(wire::Error::new(
             Code::VaultEnded,
             "the stripe's vault has ended, and nothing of it is kept here any more",
         )),
@@ -183,13 +183,13 @@ fn check_owner(core: &Core, header: &SignedHeader, writer: Option<VaultId>) -> R
 
 /// Whether a local stripe is hidden from the caller. A device sees only its own vault's stripes, and a node sees all. A
 /// hidden stripe is reported as absent.
-fn foreign(core: &Core, stripe: &StripeId, asks: Option<VaultId>) -> Result<bool, wire::Error> {
+fn foreign(rpc: &Rpc, stripe: &StripeId, asks: Option<VaultId>) -> Result<bool, wire::Error> {
     let Some(vault) = asks else { return Ok(false) };
     // The header would cost a seek. Only the oldest records name no vault.
-    if let Some(held) = core.store.held(stripe).iter().find(|held| held.vault != VaultTag::default()) {
+    if let Some(held) = rpc.store.held(stripe).iter().find(|held| held.vault != VaultTag::default()) {
         return Ok(held.vault != VaultTag::from(&vault));
     }
-    match core.store.header(stripe) {
+    match rpc.store.header(stripe) {
         Ok(header) => Ok(header.vault != vault),
         // With its header unreadable, the stripe is only of use to repair.
         Err(StoreError::NotFound | StoreError::Corrupt(_)) => Ok(true),
@@ -197,56 +197,60 @@ fn foreign(core: &Core, stripe: &StripeId, asks: Option<VaultId>) -> Result<bool
     }
 }
 
-pub(super) async fn get(core: &Arc<Core>, caller: &Caller, call: wire::GetShard) -> Result<Answer, wire::Error> {
+pub(super) async fn get(rpc: &Arc<Rpc>, caller: &Caller, call: wire::GetShard) -> Result<Answer, wire::Error> {
     let reader = device_of(caller, Rights::READ)?.map(|cert| cert.vault());
     if reader.is_some() {
-        core.serves_client();
+        rpc.throttle.note_client_activity();
     }
-    read(core, reader, call).await
+    read(rpc, reader, call).await
 }
 
 /// A member's node may read all ciphertext, so that member's devices gain nothing by reading a gift from its holders.
-fn check_recipient(core: &Core, caller: &Caller) -> Result<(), wire::Error> {
+fn check_recipient(rpc: &Rpc, caller: &Caller) -> Result<(), wire::Error> {
     let vault = device_of(caller, Rights::READ)?.map(|cert| cert.vault());
-    match vault.is_some_and(|vault| core.membership.view().table.serving_zone(&vault).is_some()) {
+    match vault.is_some_and(|vault| rpc.membership.view().table.serving_zone(&vault).is_some()) {
         true => Ok(()),
         false => Err(wire::Error::new(Code::Forbidden, "only a member with a node can receive gifts")),
     }
 }
 
 /// What a prune has left out is there only for its owner to bring back.
-fn is_pruned(core: &Core, stripe: &StripeId) -> bool {
-    core.live_sets.has_condemned(stripe)
-        || core.live_sets.is_waiting(stripe, &core.store.held(stripe))
-        || core.store.damaged(stripe).iter().any(|held| core.live_sets.fate_of_damaged(stripe, held) != Fate::Needed)
+fn is_pruned(rpc: &Rpc, stripe: &StripeId) -> bool {
+    rpc.vaults.live_sets.has_condemned(stripe)
+        || rpc.vaults.live_sets.is_waiting(stripe, &rpc.store.held(stripe))
+        || rpc
+            .store
+            .damaged(stripe)
+            .iter()
+            .any(|held| rpc.vaults.live_sets.fate_of_damaged(stripe, held) != Fate::Needed)
 }
 
-pub(super) async fn get_given(core: &Arc<Core>, caller: &Caller, call: wire::GetShard) -> Result<Answer, wire::Error> {
-    check_recipient(core, caller)?;
-    if is_pruned(core, &wire::id("stripe", &call.stripe)?) {
+pub(super) async fn get_given(rpc: &Arc<Rpc>, caller: &Caller, call: wire::GetShard) -> Result<Answer, wire::Error> {
+    check_recipient(rpc, caller)?;
+    if is_pruned(rpc, &wire::id("stripe", &call.stripe)?) {
         return Err(refuse(StoreError::NotFound));
     }
-    core.serves_client();
-    read(core, None, call).await
+    rpc.throttle.note_client_activity();
+    read(rpc, None, call).await
 }
 
 pub(super) async fn have_given(
-    core: &Arc<Core>,
+    rpc: &Arc<Rpc>,
     caller: &Caller,
     call: wire::HaveShards,
 ) -> Result<wire::HaveShardsReply, wire::Error> {
-    check_recipient(core, caller)?;
-    let mut reply = holdings(core, None, wire::HaveShards { hold: None, ..call }).await?;
+    check_recipient(rpc, caller)?;
+    let mut reply = holdings(rpc, None, wire::HaveShards { hold: None, ..call }).await?;
     reply.holdings.iter_mut().filter(|it| it.condemned || it.waiting).for_each(|it| *it = wire::Holding::default());
     Ok(reply)
 }
 
 /// Reads a shard of the `reader`'s vault, or of any.
-async fn read(core: &Arc<Core>, reader: Option<VaultId>, call: wire::GetShard) -> Result<Answer, wire::Error> {
+async fn read(rpc: &Arc<Rpc>, reader: Option<VaultId>, call: wire::GetShard) -> Result<Answer, wire::Error> {
     let stripe: StripeId = wire::id("stripe", &call.stripe)?;
-    work(core, move |core| match read_held(core, reader, stripe, &call) {
+    work(rpc, move |rpc| match read_held(rpc, reader, stripe, &call) {
         Err(error) if matches!(error.code(), Code::NotFound | Code::Corrupt) => {
-            read_damaged(core, reader, stripe, &call).ok_or(error)
+            read_damaged(rpc, reader, stripe, &call).ok_or(error)
         }
         answer => answer,
     })
@@ -254,26 +258,26 @@ async fn read(core: &Arc<Core>, reader: Option<VaultId>, call: wire::GetShard) -
 }
 
 fn read_held(
-    core: &Core,
+    rpc: &Rpc,
     reader: Option<VaultId>,
     stripe: StripeId,
     call: &wire::GetShard,
 ) -> Result<Answer, wire::Error> {
-    let held = core.store.held(&stripe);
+    let held = rpc.store.held(&stripe);
     let wanted = wanted_shard(&held, call).ok_or_else(|| refuse(StoreError::NotFound))?;
-    if foreign(core, &stripe, reader)? {
+    if foreign(rpc, &stripe, reader)? {
         return Err(refuse(StoreError::NotFound));
     }
-    if reader.is_none() && core.live_sets.has_condemned(&stripe) {
+    if reader.is_none() && rpc.vaults.live_sets.has_condemned(&stripe) {
         return Err(condemned());
     }
     if call.header_only {
-        return Ok(header_answer(wanted, &core.store.header(&stripe).map_err(refuse)?));
+        return Ok(header_answer(wanted, &rpc.store.header(&stripe).map_err(refuse)?));
     }
     let key = ShardKey { stripe, index: wanted.index };
-    let read = core.live_sets.read(key, wanted_range(wanted, call), Check::Reader).map_err(|error| {
+    let read = rpc.vaults.live_sets.read(key, wanted_range(wanted, call), Check::Reader).map_err(|error| {
         if error.lost() {
-            core.found_corrupt(stripe, FoundBy::Read);
+            rpc.storage.report_corrupt(stripe, FoundBy::Read);
         }
         refuse(error)
     })?;
@@ -281,26 +285,26 @@ fn read_held(
 }
 
 /// Reads from a damaged shard. The reader finds out which of the blocks are intact.
-fn read_damaged(core: &Core, reader: Option<VaultId>, stripe: StripeId, call: &wire::GetShard) -> Option<Answer> {
-    let damaged = visible_damaged(core, &stripe, reader);
+fn read_damaged(rpc: &Rpc, reader: Option<VaultId>, stripe: StripeId, call: &wire::GetShard) -> Option<Answer> {
+    let damaged = visible_damaged(rpc, &stripe, reader);
     let wanted = wanted_shard(&damaged, call)?;
     let key = ShardKey { stripe, index: wanted.index };
     if call.header_only {
-        return Some(header_answer(wanted, &core.store.header_of_damaged(key)?));
+        return Some(header_answer(wanted, &rpc.store.header_of_damaged(key)?));
     }
-    Some(range_answer(wanted, core.store.read_damaged(key, wanted_range(wanted, call)).ok()?))
+    Some(range_answer(wanted, rpc.store.read_damaged(key, wanted_range(wanted, call)).ok()?))
 }
 
 /// The damaged shards of a stripe that the caller may see: see [`foreign`].
-fn visible_damaged(core: &Core, stripe: &StripeId, asks: Option<VaultId>) -> Vec<Held> {
-    let mut damaged = core.store.damaged(stripe);
+fn visible_damaged(rpc: &Rpc, stripe: &StripeId, asks: Option<VaultId>) -> Vec<Held> {
+    let mut damaged = rpc.store.damaged(stripe);
     if let Some(vault) = asks {
         damaged.retain(|held| {
             if held.vault != VaultTag::default() {
                 return held.vault == VaultTag::from(&vault);
             }
             let key = ShardKey { stripe: *stripe, index: held.index };
-            core.store.header_of_damaged(key).is_some_and(|header| header.vault == vault)
+            rpc.store.header_of_damaged(key).is_some_and(|header| header.vault == vault)
         });
     }
     damaged
@@ -332,16 +336,16 @@ fn range_answer(shard: &Held, ShardRead { header, tree, offset, data }: ShardRea
 }
 
 pub(super) async fn have(
-    core: &Arc<Core>,
+    rpc: &Arc<Rpc>,
     caller: &Caller,
     call: wire::HaveShards,
 ) -> Result<wire::HaveShardsReply, wire::Error> {
     let rights = if call.hold.is_some() { Rights::WRITE } else { Rights::READ };
-    holdings(core, device_of(caller, rights)?.map(|cert| cert.vault()), call).await
+    holdings(rpc, device_of(caller, rights)?.map(|cert| cert.vault()), call).await
 }
 
 async fn holdings(
-    core: &Arc<Core>,
+    rpc: &Arc<Rpc>,
     asks: Option<VaultId>,
     call: wire::HaveShards,
 ) -> Result<wire::HaveShardsReply, wire::Error> {
@@ -350,22 +354,22 @@ async fn holdings(
     }
     let stripes = call.stripes.iter().map(|id| wire::id("stripe", id)).collect::<Result<Vec<StripeId>, _>>()?;
     if let (Some(vault), Some(live_set)) = (asks, call.hold) {
-        task::check_named(core, vault, live_set).await?;
+        check_named(&rpc.vaults, vault, live_set).await?;
     }
-    work(core, move |core| {
-        let view = core.membership.view();
+    work(rpc, move |rpc| {
+        let view = rpc.membership.view();
         // Peers must not rely on shards that this node is about to hand on.
-        let offers_enough = core.excess() == 0;
+        let offers_enough = rpc.record.excess_bytes() == 0;
         let holding = |stripe: &StripeId| {
-            let mut held = core.held(stripe);
-            if !held.is_empty() && foreign(core, stripe, asks)? {
+            let mut held = rpc.repair.local_shards(stripe);
+            if !held.is_empty() && foreign(rpc, stripe, asks)? {
                 held.clear();
             }
             if let (false, Some(live_set)) = (held.is_empty(), call.hold) {
-                match core.live_sets.hold(stripe, live_set) {
+                match rpc.vaults.live_sets.hold(stripe, live_set) {
                     // A damaged shard is reported as missing below.
                     Err(error) if !error.lost() => return Err(refuse(error)),
-                    _ => held = core.held(stripe),
+                    _ => held = rpc.repair.local_shards(stripe),
                 }
             }
             let of = |live: bool| held.iter().filter(move |held| (held.state == ShardState::Live) == live);
@@ -376,9 +380,9 @@ async fn holdings(
             Ok(wire::Holding {
                 live: of(true).map(|held| held.index as u32).collect(),
                 trash: of(false).map(|held| held.index as u32).collect(),
-                damaged: visible_damaged(core, stripe, asks).iter().map(|held| held.index as u32).collect(),
-                condemned: core.live_sets.has_condemned(stripe),
-                waiting: core.live_sets.is_waiting(stripe, &held),
+                damaged: visible_damaged(rpc, stripe, asks).iter().map(|held| held.index as u32).collect(),
+                condemned: rpc.vaults.live_sets.has_condemned(stripe),
+                waiting: rpc.vaults.live_sets.is_waiting(stripe, &held),
                 complete: held.iter().any(|held| held.complete),
                 needed: held.first().map_or(0, |held| held.scheme.k() as u32),
                 width: held.first().map_or(0, |held| held.scheme.n() as u32),
@@ -386,44 +390,45 @@ async fn holdings(
             })
         };
         let holdings = stripes.iter().map(holding).collect::<Result<_, wire::Error>>()?;
-        Ok(wire::HaveShardsReply { holdings, lineage: core.store.lineage() })
+        Ok(wire::HaveShardsReply { holdings, lineage: rpc.store.lineage() })
     })
     .await
 }
 
 /// Runs `act` on one shard, if the caller may see it.
 async fn on_shard<T: Send + 'static>(
-    core: &Arc<Core>,
+    rpc: &Arc<Rpc>,
     caller: &Caller,
     stripe: &Bytes,
     index: u32,
-    act: impl FnOnce(&Core, ShardKey) -> Result<T, wire::Error> + Send + 'static,
+    act: impl FnOnce(&Rpc, ShardKey) -> Result<T, wire::Error> + Send + 'static,
 ) -> Result<T, wire::Error> {
     let asks = device_of(caller, Rights::READ)?.map(|cert| cert.vault());
     let stripe: StripeId = wire::id("stripe", stripe)?;
-    work(core, move |core| {
-        if foreign(core, &stripe, asks)? {
+    work(rpc, move |rpc| {
+        if foreign(rpc, &stripe, asks)? {
             return Err(refuse(StoreError::NotFound));
         }
-        act(core, ShardKey { stripe, index: index as usize })
+        act(rpc, ShardKey { stripe, index: index as usize })
     })
     .await
 }
 
 /// Proves that a shard is here. The bytes read for the proof are verified first.
 pub(super) async fn prove(
-    core: &Arc<Core>,
+    rpc: &Arc<Rpc>,
     caller: &Caller,
     call: wire::ProveShard,
 ) -> Result<wire::ProveShardReply, wire::Error> {
-    on_shard(core, caller, &call.stripe, call.index, move |core, key| {
-        let read =
-            core.live_sets.read(key, call.offset..call.offset.saturating_add(1), Check::Here).map_err(|error| {
+    on_shard(rpc, caller, &call.stripe, call.index, move |rpc, key| {
+        let read = rpc.vaults.live_sets.read(key, call.offset..call.offset.saturating_add(1), Check::Here).map_err(
+            |error| {
                 if error.lost() {
-                    core.found_corrupt(key.stripe, FoundBy::Audit);
+                    rpc.storage.report_corrupt(key.stripe, FoundBy::Audit);
                 }
                 refuse(error)
-            })?;
+            },
+        )?;
         let chunk = proof::chunk_around(call.offset, read.tree.shard_len());
         let within = (chunk.start - read.offset) as usize..(chunk.end - read.offset) as usize;
         match proof::prove(&read.tree, &read.data, call.offset) {
@@ -435,14 +440,14 @@ pub(super) async fn prove(
 }
 
 pub(super) async fn check(
-    core: &Arc<Core>,
+    rpc: &Arc<Rpc>,
     caller: &Caller,
     call: wire::CheckShard,
 ) -> Result<wire::CheckShardReply, wire::Error> {
-    on_shard(core, caller, &call.stripe, call.index, |core, key| match core.store.verify(key) {
+    on_shard(rpc, caller, &call.stripe, call.index, |rpc, key| match rpc.store.verify(key) {
         Ok(_) => Ok(wire::CheckShardReply { sound: true }),
         Err(error) if error.lost() => {
-            core.found_corrupt(key.stripe, FoundBy::Audit);
+            rpc.storage.report_corrupt(key.stripe, FoundBy::Audit);
             Ok(wire::CheckShardReply { sound: false })
         }
         Err(error) => Err(refuse(error)),
@@ -450,34 +455,30 @@ pub(super) async fn check(
     .await
 }
 
-pub(super) async fn alert(
-    core: &Arc<Core>,
-    caller: &Caller,
-    call: wire::Alert,
-) -> Result<wire::AlertReply, wire::Error> {
+pub(super) async fn alert(rpc: &Arc<Rpc>, caller: &Caller, call: wire::Alert) -> Result<wire::AlertReply, wire::Error> {
     let asks = device_of(caller, Rights::READ)?.map(|cert| cert.vault());
     if call.moved.len() > wire::HAVE_LIMIT {
         return Err(wire::Error::new(Code::BadRequest, format!("more than {} stripes", wire::HAVE_LIMIT)));
     }
-    let view = core.membership.view();
+    let view = rpc.membership.view();
     for moved in &call.moved {
         let stripe: StripeId = wire::id("stripe", &moved.stripe)?;
         let nodes = moved.nodes.iter().take(SHARDS_LIMIT).map(|id| wire::id("node", id));
         let nodes = nodes.collect::<Result<Vec<NodeId>, _>>()?;
         // Only nodes move shards, and only nodes that are up can be asked.
-        if asks.is_none() && !core.store.held(&stripe).is_empty() {
-            core.alerts.add_moved(stripe, nodes.into_iter().filter(|node| view.is_up(node)).collect());
+        if asks.is_none() && !rpc.store.held(&stripe).is_empty() {
+            rpc.repair.alerts.add_moved(stripe, nodes.into_iter().filter(|node| view.is_up(node)).collect());
         }
     }
     if call.stripe.is_empty() && !call.moved.is_empty() {
         return Ok(wire::AlertReply {});
     }
     let stripe: StripeId = wire::id("stripe", &call.stripe)?;
-    work(core, move |core| {
+    work(rpc, move |rpc| {
         // A node with only trashed shards does not repair the stripe, and would echo the alert to the others.
-        let held = core.store.held(&stripe);
-        if live_indices(&held).next().is_some() && !foreign(core, &stripe, asks)? {
-            core.alerts.add(stripe);
+        let held = rpc.store.held(&stripe);
+        if live_indices(&held).next().is_some() && !foreign(rpc, &stripe, asks)? {
+            rpc.repair.alerts.add(stripe);
         }
         Ok(wire::AlertReply {})
     })

@@ -18,9 +18,8 @@ use potluck_proto::stripe::SignedHeader;
 use potluck_proto::wire::{self, Code, request};
 use tokio::time::{Instant, sleep};
 
-use super::device_of;
 use super::shards::{self, read_header, work};
-use crate::core::Core;
+use super::{Rpc, device_of};
 
 /// Most bytes of all shards of a stripe. Devices make none above 32 MiB.
 const CODED_LIMIT: usize = 40 << 20;
@@ -29,23 +28,23 @@ const CODED_LIMIT: usize = 40 << 20;
 const LOOK: Duration = Duration::from_secs(4);
 
 pub(super) async fn answer(
-    core: &Arc<Core>,
+    rpc: &Arc<Rpc>,
     caller: &Caller,
     call: wire::Spread,
     data: Bytes,
 ) -> Result<wire::SpreadReply, wire::Error> {
     let device = device_of(caller, Rights::WRITE)?;
     let vault = device.ok_or_else(|| wire::Error::new(Code::Forbidden, "this call is for devices"))?.vault();
-    let header = work(core, move |core| read_header(core, call.header, Some(vault))).await?;
+    let header = work(rpc, move |rpc| read_header(rpc, call.header, Some(vault))).await?;
     let targets = read_targets(&header, &call.targets)?;
-    let others = targets.iter().filter(|(_, node)| *node != core.identity.node()).count();
+    let others = targets.iter().filter(|(_, node)| *node != rpc.ctx.identity.node()).count();
     let bytes = u64::from(header.shard_len) * others.max(1) as u64;
     if data.is_empty() {
         return Ok(wire::SpreadReply {
-            ready: core.helping.is_ready_after(header.id(), bytes).await && !core.is_paused(),
+            ready: rpc.helping.is_ready_after(header.id(), bytes).await && !rpc.throttle.is_paused(),
         });
     }
-    let Some(job) = core.helping.begin(header.id(), bytes) else { return Ok(wire::SpreadReply { ready: false }) };
+    let Some(job) = rpc.helping.begin(header.id(), bytes) else { return Ok(wire::SpreadReply { ready: false }) };
     let put = wire::PutShard {
         header: header.bytes().clone(),
         index: 0,
@@ -54,15 +53,15 @@ pub(super) async fn answer(
         helped: true,
         is_precaution: false,
     };
-    let shards = work(core, move |_| code(&header, &data)).await?;
-    let core = core.clone();
+    let shards = work(rpc, move |_| code(&header, &data)).await?;
+    let rpc = rpc.clone();
     let caller = caller.clone();
     let patience = Duration::from_millis(call.patience_ms.into());
     tokio::spawn(async move {
         let own = async {
-            if let Some(&(index, _)) = targets.iter().find(|(_, node)| *node == core.identity.node()) {
+            if let Some(&(index, _)) = targets.iter().find(|(_, node)| *node == rpc.ctx.identity.node()) {
                 let put = wire::PutShard { index: index as u32, ..put.clone() };
-                if let Err(error) = shards::put(&core, &caller, put, shards[index].clone()).await {
+                if let Err(error) = shards::put(&rpc, &caller, put, shards[index].clone()).await {
                     tracing::debug!(index, error = error.message, "a helper cannot keep its own shard");
                 }
             }
@@ -70,8 +69,8 @@ pub(super) async fn answer(
         let others = async {
             tokio::select! {
                 biased;
-                () = pass_on(&core, &put, &shards, &targets) => {}
-                () = falls_behind(&core, bytes, patience), if !patience.is_zero() => {
+                () = pass_on(&rpc, &put, &shards, &targets) => {}
+                () = falls_behind(&rpc, bytes, patience), if !patience.is_zero() => {
                     tracing::debug!("this line is too slow to help now");
                 }
             }
@@ -114,13 +113,13 @@ fn code(header: &SignedHeader, data: &[u8]) -> Result<Vec<Bytes>, wire::Error> {
 }
 
 /// Returns once `bytes` will not have left within the device's `patience`. It then sends them itself, and sooner.
-async fn falls_behind(core: &Core, bytes: u64, patience: Duration) {
+async fn falls_behind(rpc: &Rpc, bytes: u64, patience: Duration) {
     let began = Instant::now();
-    let mut before = core.endpoint.delivered();
+    let mut before = rpc.ctx.endpoint.delivered();
     let mut sent = 0;
     loop {
         sleep(LOOK).await;
-        let delivered = core.endpoint.delivered();
+        let delivered = rpc.ctx.endpoint.delivered();
         // The total drops when a connection closes, and then says nothing.
         sent += delivered.checked_sub(before).unwrap_or(bytes);
         before = delivered;
@@ -131,14 +130,14 @@ async fn falls_behind(core: &Core, bytes: u64, patience: Duration) {
 }
 
 /// Tries each of the other targets once. The device sends whatever is missing then.
-async fn pass_on(core: &Core, put: &wire::PutShard, shards: &[Bytes], targets: &[(usize, NodeId)]) {
-    let view = core.membership.view();
+async fn pass_on(rpc: &Rpc, put: &wire::PutShard, shards: &[Bytes], targets: &[(usize, NodeId)]) {
+    let view = rpc.membership.view();
     let others = targets.iter().filter(|(_, node)| *node != view.me);
     let sends = others.filter_map(|(index, node)| Some((*index, view.peer(node)?))).map(|(index, peer)| async move {
         let call = request::Kind::PutShard(wire::PutShard { index: index as u32, ..put.clone() });
         let shard = &shards[index];
-        match core.endpoint.call(&peer, call, vec![shard.clone()], frame_time(shard.len())).await {
-            Ok(_) => core.metrics.helped_bytes.inc_by(shard.len() as u64),
+        match rpc.ctx.endpoint.call(&peer, call, vec![shard.clone()], frame_time(shard.len())).await {
+            Ok(_) => rpc.ctx.metrics.helped_bytes.inc_by(shard.len() as u64),
             Err(error) => tracing::debug!(index, %error, "a shard was not passed on"),
         }
     });

@@ -84,11 +84,11 @@ fn device_with(vault: &SecretKey, rights: Rights) -> Caller {
 async fn a_device_is_told_nothing_of_another_vaults_stripes() {
     let folder = tempfile::tempdir().unwrap();
     let node = node(folder.path()).await;
-    let core = node.core();
+    let rpc = node.rpc();
     let data = Bytes::from(vec![5; 128 << 10]);
     let header = stripe(&key(3), &data);
     let (_, tree) = blocks::hash_shard(&data);
-    assert!(core.store.put(&header, 2, &data, &tree, 0).unwrap());
+    assert!(rpc.store.put(&header, 2, &data, &tree, 0).unwrap());
     let id = Bytes::copy_from_slice(header.id().as_bytes());
     let get = wire::GetShard { stripe: id.clone(), index: Some(2), ..Default::default() };
     let check = wire::CheckShard { stripe: id.clone(), index: 2 };
@@ -98,33 +98,33 @@ async fn a_device_is_told_nothing_of_another_vaults_stripes() {
 
     let stranger = device_of_vault(&key(4));
     // Its member has no node.
-    assert_eq!(shards::get_given(core, &stranger, get.clone()).await.unwrap_err().code(), Code::Forbidden);
-    assert_eq!(shards::have_given(core, &stranger, have.clone()).await.unwrap_err().code(), Code::Forbidden);
-    assert_eq!(shards::get(core, &stranger, get.clone()).await.unwrap_err().code(), Code::NotFound);
-    assert_eq!(shards::check(core, &stranger, check.clone()).await.unwrap_err().code(), Code::NotFound);
-    assert_eq!(shards::prove(core, &stranger, prove(0)).await.unwrap_err().code(), Code::NotFound);
-    let told = shards::have(core, &stranger, have.clone()).await.unwrap();
+    assert_eq!(shards::get_given(rpc, &stranger, get.clone()).await.unwrap_err().code(), Code::Forbidden);
+    assert_eq!(shards::have_given(rpc, &stranger, have.clone()).await.unwrap_err().code(), Code::Forbidden);
+    assert_eq!(shards::get(rpc, &stranger, get.clone()).await.unwrap_err().code(), Code::NotFound);
+    assert_eq!(shards::check(rpc, &stranger, check.clone()).await.unwrap_err().code(), Code::NotFound);
+    assert_eq!(shards::prove(rpc, &stranger, prove(0)).await.unwrap_err().code(), Code::NotFound);
+    let told = shards::have(rpc, &stranger, have.clone()).await.unwrap();
     assert_eq!(told.holdings, [wire::Holding::default()]);
-    core.alerts.take();
-    shards::alert(core, &stranger, alert.clone()).await.unwrap();
-    assert!(core.alerts.take().is_empty());
+    rpc.repair.alerts.take();
+    shards::alert(rpc, &stranger, alert.clone()).await.unwrap();
+    assert!(rpc.repair.alerts.take().is_empty());
 
-    let cert = core.identity.cert.clone();
+    let cert = rpc.ctx.identity.cert.clone();
     let peer = Caller { key: key(2).public(), role: Role::Node(cert), address: ([127, 0, 0, 1], 1).into() };
     for caller in [device_of_vault(&key(3)), peer] {
-        assert_eq!(shards::get(core, &caller, get.clone()).await.unwrap().payload.concat().len(), data.len());
-        assert!(shards::check(core, &caller, check.clone()).await.unwrap().sound);
+        assert_eq!(shards::get(rpc, &caller, get.clone()).await.unwrap().payload.concat().len(), data.len());
+        assert!(shards::check(rpc, &caller, check.clone()).await.unwrap().sound);
         let last = data.len() as u64 - 1;
         let len = data.len() as u64;
-        let proof = shards::prove(core, &caller, prove(last)).await.unwrap();
+        let proof = shards::prove(rpc, &caller, prove(last)).await.unwrap();
         assert!(potluck_proto::proof::proves(&header.shards[2], len, last, &proof.chunk, &proof.siblings));
         for behind in [len, u64::MAX] {
-            assert_eq!(shards::prove(core, &caller, prove(behind)).await.unwrap_err().code(), Code::BadRequest);
+            assert_eq!(shards::prove(rpc, &caller, prove(behind)).await.unwrap_err().code(), Code::BadRequest);
         }
-        let told = shards::have(core, &caller, have.clone()).await.unwrap();
+        let told = shards::have(rpc, &caller, have.clone()).await.unwrap();
         assert_eq!(told.holdings[0].live, [2]);
-        shards::alert(core, &caller, alert.clone()).await.unwrap();
-        assert!(core.alerts.take().contains(&header.id()));
+        shards::alert(rpc, &caller, alert.clone()).await.unwrap();
+        assert!(rpc.repair.alerts.take().contains(&header.id()));
     }
     node.stop().await;
 }
@@ -133,7 +133,7 @@ async fn a_device_is_told_nothing_of_another_vaults_stripes() {
 async fn a_device_that_may_only_read_stores_nothing_and_holds_nothing() {
     let folder = tempfile::tempdir().unwrap();
     let node = node(folder.path()).await;
-    let core = node.core();
+    let rpc = node.rpc();
     let data = Bytes::from(vec![5; 1024]);
     let header = stripe(&key(3), &data);
     let id = Bytes::copy_from_slice(header.id().as_bytes());
@@ -144,12 +144,12 @@ async fn a_device_that_may_only_read_stores_nothing_and_holds_nothing() {
     let hold = || request::Kind::HaveShards(wire::HaveShards { stripes: vec![id.clone()], hold: Some(1) });
     let reader = device_with(&key(3), Rights::READ);
     for call in [put(), hold()] {
-        assert_eq!(answer(core, &reader, call, data.clone()).await.unwrap_err().code(), Code::Forbidden);
+        assert_eq!(answer(rpc, &reader, call, data.clone()).await.unwrap_err().code(), Code::Forbidden);
     }
-    assert!(core.store.held(&header.id()).is_empty());
+    assert!(rpc.store.held(&header.id()).is_empty());
     // A device that may write is judged by its stripe, whose vault is not in this cluster.
     let writer = device_with(&key(3), Rights::READ.and(Rights::WRITE));
-    assert_eq!(answer(core, &writer, put(), data.clone()).await.unwrap_err().code(), Code::NotAdmitted);
+    assert_eq!(answer(rpc, &writer, put(), data.clone()).await.unwrap_err().code(), Code::NotAdmitted);
     node.stop().await;
 }
 
@@ -157,20 +157,20 @@ async fn a_device_that_may_only_read_stores_nothing_and_holds_nothing() {
 async fn a_vault_stores_no_more_here_than_its_quota_lets_it_whoever_sends() {
     let folder = tempfile::tempdir().unwrap();
     let node = node(folder.path()).await;
-    let core = node.core();
+    let rpc = node.rpc();
     let vault = VaultId::from(key(3).public());
     let operator = Caller {
-        key: core.identity.key.public(),
-        role: Role::Node(core.identity.cert.clone()),
+        key: rpc.ctx.identity.key.public(),
+        role: Role::Node(rpc.ctx.identity.cert.clone()),
         address: ([127, 0, 0, 1], 1).into(),
     };
-    let cluster_key = core.identity.cluster_key.as_ref().unwrap();
-    core.membership.learn_vault(VaultCert::issue(cluster_key, vault, 0, 5));
+    let cluster_key = rpc.ctx.identity.cluster_key.as_ref().unwrap();
+    rpc.membership.learn_vault(VaultCert::issue(cluster_key, vault, 0, 5));
     let id = Bytes::copy_from_slice(vault.as_bytes());
     let set = async |bytes| {
         let quota = wire::admin::Quota { vault: id.clone(), bytes };
         operator::admin(
-            core,
+            rpc,
             &operator,
             wire::Admin { kind: Some(wire::admin::Kind::Quota(quota)), ..Default::default() },
         )
@@ -181,14 +181,14 @@ async fn a_vault_stores_no_more_here_than_its_quota_lets_it_whoever_sends() {
         let data = Bytes::from(vec![fill; 8 << 20]);
         let header = stripe(&key(3), &data);
         let call = wire::PutShard { header: header.bytes().clone(), index: 1, ..Default::default() };
-        answer(core, caller, request::Kind::PutShard(call), data)
+        answer(rpc, caller, request::Kind::PutShard(call), data)
             .await
             .map(|_| header.id())
             .map_err(|error| error.code())
     };
     let used = async || {
         let call = request::Kind::VaultUse(wire::VaultUse { vault: id.clone() });
-        match answer(core, &device_of_vault(&key(3)), call, Bytes::new()).await.unwrap().reply {
+        match answer(rpc, &device_of_vault(&key(3)), call, Bytes::new()).await.unwrap().reply {
             reply::Kind::VaultUse(reply) => reply.bytes,
             other => panic!("{other:?}"),
         }
@@ -206,7 +206,7 @@ async fn a_vault_stores_no_more_here_than_its_quota_lets_it_whoever_sends() {
     }
     // A repeated put adds nothing, and the trash does not count.
     put(&device, 1).await.unwrap();
-    core.store.trash(ShardKey { stripe: first, index: 1 }, 1).unwrap();
+    rpc.store.trash(ShardKey { stripe: first, index: 1 }, 1).unwrap();
     assert_eq!(used().await, 32 << 20);
     put(&device, 6).await.unwrap();
     assert_eq!(put(&device, 1).await, Err(Code::Quota), "what comes back from the trash counts");
@@ -223,8 +223,8 @@ async fn a_whole_shard_is_reserved_for_at_its_full_length() {
     let data = Bytes::from(vec![5; 9 << 20]);
     let header = stripe(&key(3), &data);
     let (_, tree) = blocks::hash_shard(&data);
-    assert!(node.core().store.put(&header, 0, &data, &tree, 0).unwrap());
-    let service = NodeService(Arc::downgrade(node.core()));
+    assert!(node.store().put(&header, 0, &data, &tree, 0).unwrap());
+    let service = NodeService(Arc::downgrade(node.rpc()));
     let reserved = |stripe: &[u8], index, length| {
         let call = wire::GetShard { stripe: Bytes::copy_from_slice(stripe), index, length, ..Default::default() };
         service.answer_bytes(&request::Kind::GetShard(call))
@@ -243,23 +243,23 @@ async fn a_whole_shard_is_reserved_for_at_its_full_length() {
 async fn a_node_that_cannot_become_empty_says_so_when_it_is_asked_to_leave() {
     let folder = tempfile::tempdir().unwrap();
     let node = node(folder.path()).await;
-    let core = node.core();
+    let rpc = node.rpc();
     let operator = Caller {
-        key: core.identity.key.public(),
-        role: Role::Node(core.identity.cert.clone()),
+        key: rpc.ctx.identity.key.public(),
+        role: Role::Node(rpc.ctx.identity.cert.clone()),
         address: ([127, 0, 0, 1], 1).into(),
     };
     let leave = wire::Admin { kind: Some(wire::admin::Kind::Leave(wire::admin::Leave {})), ..Default::default() };
     let data = Bytes::from(vec![5; 1024]);
     let header = stripe(&key(3), &data);
     let (_, tree) = blocks::hash_shard(&data);
-    assert!(core.store.put(&header, 0, &data, &tree, 0).unwrap());
-    let said = operator::admin(core, &operator, leave.clone()).await.unwrap().text;
+    assert!(rpc.store.put(&header, 0, &data, &tree, 0).unwrap());
+    let said = operator::admin(rpc, &operator, leave.clone()).await.unwrap().text;
     assert!(said.contains("1 of the stripes") && said.contains("2 nodes"), "{said}");
-    assert!(core.leaving() && !core.left());
-    core.store.trash(ShardKey { stripe: header.id(), index: 0 }, 0).unwrap();
-    assert!(core.store.delete(ShardKey { stripe: header.id(), index: 0 }, 1).unwrap());
-    assert_eq!(operator::admin(core, &operator, leave).await.unwrap().text, "");
+    assert!(node.is_leaving() && !node.has_left());
+    rpc.store.trash(ShardKey { stripe: header.id(), index: 0 }, 0).unwrap();
+    assert!(rpc.store.delete(ShardKey { stripe: header.id(), index: 0 }, 1).unwrap());
+    assert_eq!(operator::admin(rpc, &operator, leave).await.unwrap().text, "");
     node.stop().await;
 }
 
@@ -268,12 +268,12 @@ async fn a_node_that_cannot_become_empty_says_so_when_it_is_asked_to_leave() {
 async fn a_device_names_no_live_set_that_its_vault_has_not_come_to() {
     let folder = tempfile::tempdir().unwrap();
     let node = node(folder.path()).await;
-    let core = node.core();
-    let cluster_key = core.identity.cluster_key.as_ref().unwrap();
-    core.membership.learn_vault(VaultCert::issue(cluster_key, VaultId::from(key(3).public()), 0, 5));
+    let rpc = node.rpc();
+    let cluster_key = rpc.ctx.identity.cluster_key.as_ref().unwrap();
+    rpc.membership.learn_vault(VaultCert::issue(cluster_key, VaultId::from(key(3).public()), 0, 5));
     let peer = Caller {
         key: key(2).public(),
-        role: Role::Node(core.identity.cert.clone()),
+        role: Role::Node(rpc.ctx.identity.cert.clone()),
         address: ([127, 0, 0, 1], 1).into(),
     };
     let device = device_of_vault(&key(3));
@@ -281,7 +281,7 @@ async fn a_device_names_no_live_set_that_its_vault_has_not_come_to() {
         let data = Bytes::from(vec![live_set as u8; 1024]);
         let header = StripeHeader { born, ..(*stripe(&key(3), &data)).clone() }.sign(&key(9));
         let call = wire::PutShard { header: header.bytes().clone(), index: 1, live_set, ..Default::default() };
-        answer(core, caller, request::Kind::PutShard(call), data)
+        answer(rpc, caller, request::Kind::PutShard(call), data)
             .await
             .map(|_| header.id())
             .map_err(|error| error.code())
@@ -294,10 +294,10 @@ async fn a_device_names_no_live_set_that_its_vault_has_not_come_to() {
     let hold = async |caller: &Caller, live_set| {
         let stripes = vec![Bytes::copy_from_slice(stripe.as_bytes())];
         let call = request::Kind::HaveShards(wire::HaveShards { stripes, hold: Some(live_set) });
-        answer(core, caller, call, Bytes::new()).await.map(drop).map_err(|error| error.code())
+        answer(rpc, caller, call, Bytes::new()).await.map(drop).map_err(|error| error.code())
     };
     assert_eq!([hold(&device, 1).await, hold(&device, 99).await], [Ok(()), Err(Code::BadRequest)]);
-    assert_eq!(core.live_sets.touched(&stripe), 1);
+    assert_eq!(rpc.vaults.live_sets.touched(&stripe), 1);
     // Nodes are believed, which saves stripes that have few shards.
     assert_eq!(hold(&peer, 99).await, Ok(()));
     put(&peer, 5, 77).await.unwrap();
@@ -316,11 +316,11 @@ async fn the_trash_sets_the_running_time_only_where_that_is_lost() {
             store.put(&header, 0, &data, &blocks::hash_shard(&data).1, 0).unwrap();
             store.trash(ShardKey { stripe: header.id(), index: 0 }, 6 * DAY_MS).unwrap();
             if let Some(running_ms) = written {
-                std::fs::write(folder.path().join(crate::core::RUNNING), running_ms.to_le_bytes()).unwrap();
+                std::fs::write(folder.path().join(identity::RUNNING), running_ms.to_le_bytes()).unwrap();
             }
         };
         let node = node_with(folder.path(), fill).await;
-        assert_eq!(node.core().running_ms() / DAY_MS, days);
+        assert_eq!(node.context().running_ms() / DAY_MS, days);
         node.stop().await;
     }
 }

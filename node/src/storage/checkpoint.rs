@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
-use super::scrub::rest;
-use crate::core::Core;
+use super::Storage;
+use crate::context::{Subsystem, sleep_unless_stopped};
 
 /// Segments that are compared in one step. Each takes a seek, and another for its inode.
 const VERIFIED_AT_ONCE: usize = 16;
@@ -21,20 +21,20 @@ const INTERVAL: Duration = Duration::from_secs(60);
 const RETRY: Duration = Duration::from_secs(5 * 3600);
 
 /// Runs until `stop` is set.
-pub(crate) async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
+pub(crate) async fn run(storage: Arc<Storage>, mut stop: watch::Receiver<bool>) {
     let mut pause = Duration::ZERO;
-    while rest(&mut stop, pause).await {
+    while sleep_unless_stopped(&mut stop, pause).await {
         pause = INTERVAL;
-        if !core.store.needs_checkpoint() {
+        if !storage.store.needs_checkpoint() {
             continue;
         }
-        let step = |core: &Core| match core.store.verify_checkpoint(VERIFIED_AT_ONCE)? {
-            0 => core.store.checkpoint_step(),
+        let step = |storage: &Storage| match storage.store.verify_checkpoint(VERIFIED_AT_ONCE)? {
+            0 => storage.store.checkpoint_step(),
             compared => Ok(compared),
         };
-        match core.blocking(step).await.flatten() {
+        match storage.blocking(step).await.flatten() {
             Ok(0) => {}
-            Ok(files) => pause = (PAUSE_A_FILE * files as u32).max(core.seek_pause(2 * files as u64)),
+            Ok(files) => pause = (PAUSE_A_FILE * files as u32).max(storage.throttle.seek_pause(2 * files as u64)),
             Err(error) => {
                 tracing::warn!(%error, "the store's checkpoint cannot be kept up to date: the next start may take longer");
                 pause = RETRY;

@@ -13,8 +13,10 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 use self::folders::OpenFolders;
-use super::scrub::{rest, rewrite};
-use crate::core::{Core, Ended, Renewal};
+use super::Storage;
+use super::scrub::rewrite;
+use crate::context::{Ended, Subsystem, sleep_unless_stopped};
+use crate::membership::own_record::Renewal;
 use crate::store::segments::vanished::Watch;
 
 /// Time between two looks at the store's folder and lineage. The system answers from its cache, so no disk spins up.
@@ -27,30 +29,30 @@ const FAILED_LOOKS: u32 = 3;
 const RETRY: Duration = Duration::from_secs(1);
 
 /// Watches the store until `stop` is set.
-pub(crate) async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
-    let mut announced = core.store.lineage();
+pub(crate) async fn run(storage: Arc<Storage>, mut stop: watch::Receiver<bool>) {
+    let mut announced = storage.store.lineage();
     let mut reported = BTreeSet::new();
     let mut folder = Watch::default();
-    let opened = Arc::new(OpenFolders::of(&core.identity.folder));
+    let opened = Arc::new(OpenFolders::of(&storage.ctx.identity.folder));
     let mut failures = 0;
-    while rest(&mut stop, if failures > 0 { RETRY } else { INTERVAL }).await {
+    while sleep_unless_stopped(&mut stop, if failures > 0 { RETRY } else { INTERVAL }).await {
         let opened = opened.clone();
-        if let Ok(Some(missing)) = core.blocking(move |_| opened.missing()).await {
+        if let Ok(Some(missing)) = storage.blocking(move |_| opened.missing()).await {
             failures += 1;
             if failures < FAILED_LOOKS {
                 continue;
             }
-            core.missing_folder.get_or_init(|| missing);
-            return core.end(Ended::Folder);
+            storage.ctx.missing_folder.get_or_init(|| missing);
+            return storage.ctx.end(Ended::Folder);
         }
         failures = 0;
-        if let Err(error) = salvage(&core, &mut folder, &mut reported).await {
+        if let Err(error) = salvage(&storage, &mut folder, &mut reported).await {
             tracing::warn!(%error, "the store's folder cannot be listed: deleted segments would go unnoticed");
         }
-        core.store.take_lost().into_iter().for_each(|stripe| core.alerts.add(stripe));
-        let lineage = core.store.lineage();
+        storage.store.take_lost().into_iter().for_each(|stripe| storage.alerts.add(stripe));
+        let lineage = storage.store.lineage();
         if lineage != announced {
-            match core.blocking(|core| core.renew_record(Renewal::Outdo)).await.flatten() {
+            match storage.blocking(|storage| storage.record.renew(Renewal::NewLife)).await.flatten() {
                 Ok(()) => announced = lineage,
                 Err(error) => tracing::error!(%error, "the others cannot be told that this node has lost shards"),
             }
@@ -59,14 +61,14 @@ pub(crate) async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
 }
 
 /// Saves what is left of deleted segments. Each is `reported` once, although a failing disk makes it come up again.
-async fn salvage(core: &Arc<Core>, folder: &mut Watch, reported: &mut BTreeSet<u64>) -> std::io::Result<()> {
+async fn salvage(storage: &Arc<Storage>, folder: &mut Watch, reported: &mut BTreeSet<u64>) -> std::io::Result<()> {
     let mut watch = std::mem::take(folder);
-    let (vanished, watch) = core.blocking(move |core| (core.store.vanished_since(&mut watch), watch)).await?;
+    let (vanished, watch) = storage.blocking(move |storage| (storage.store.vanished_since(&mut watch), watch)).await?;
     *folder = watch;
     let vanished = vanished?;
     reported.retain(|segment| vanished.contains(segment));
     for segment in vanished {
-        let salvaged = core.blocking(move |core| core.store.salvage(segment)).await?;
+        let salvaged = storage.blocking(move |storage| storage.store.salvage(segment)).await?;
         if reported.insert(segment) {
             tracing::error!(
                 segment,
@@ -77,10 +79,10 @@ async fn salvage(core: &Arc<Core>, folder: &mut Watch, reported: &mut BTreeSet<u
             );
         }
         for (kind, key) in salvaged.facts {
-            rewrite(core, kind, key).await;
+            rewrite(storage, kind, key).await;
         }
     }
-    let left = if reported.is_empty() { 0 } else { core.blocking(|core| core.store.vanished()).await??.len() };
-    core.overview.deleted.store(left as u64, Ordering::Relaxed);
+    let left = if reported.is_empty() { 0 } else { storage.blocking(|storage| storage.store.vanished()).await??.len() };
+    storage.deleted_segments.store(left as u64, Ordering::Relaxed);
     Ok(())
 }

@@ -12,9 +12,10 @@ use potluck_proto::id::StripeId;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::core::Core;
+use super::Storage;
+use crate::context::Subsystem;
 use crate::metrics::label::Loop;
-use crate::repair::{challenge, poll};
+use crate::repair::{Repair, challenge, poll};
 use crate::store::segments::space::Need;
 use crate::store::{ShardKey, StoreError};
 
@@ -80,15 +81,15 @@ impl Ready {
 }
 
 /// Empties the trash and retries unreadable shards, until `stop` is set.
-pub async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
-    core.metrics.loop_started(Loop::Trash, core.uptime());
+pub(crate) async fn run(storage: Arc<Storage>, repair: Arc<Repair>, mut stop: watch::Receiver<bool>) {
+    storage.ctx.metrics.loop_started(Loop::Trash, storage.ctx.uptime());
     let mut after = None;
     let mut earliest = Instant::now() + PAUSE;
     let mut next = Instant::now() + START;
     loop {
         let wanted = async {
             tokio::time::sleep_until(earliest).await;
-            core.space_wanted.notified().await;
+            storage.space_wanted.notified().await;
         };
         tokio::select! {
             biased;
@@ -98,55 +99,60 @@ pub async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
         }
         let began = Instant::now();
         (earliest, next) = (began + PAUSE, began + INTERVAL);
-        if let Ok(back) = core.blocking(move |core| core.store.retry_unreadable()).await {
-            back.iter().for_each(|key| core.alerts.add(key.stripe));
+        if let Ok(back) = storage.blocking(move |storage| storage.store.retry_unreadable()).await {
+            back.iter().for_each(|key| storage.alerts.add(key.stripe));
         }
-        after = match empty(&core, after, &stop).await {
+        after = match empty(&storage, &repair, after, &stop).await {
             Ok(after) => after,
             Err(error) => {
                 tracing::error!(%error, "the trash cannot be emptied");
                 None
             }
         };
-        core.metrics.loop_ran(Loop::Trash, began.elapsed(), core.uptime());
+        storage.ctx.metrics.loop_ran(Loop::Trash, began.elapsed(), storage.ctx.uptime());
     }
 }
 
 /// Waits, for a limited time, while a put of `bytes` needs space that is still to be reclaimed.
-pub async fn wait_for_room(core: &Core, bytes: u64) {
+pub(crate) async fn wait_for_room(storage: &Storage, bytes: u64) {
     let end = Instant::now() + PATIENCE;
-    while core.store.must_wait(bytes) && Instant::now() < end {
-        core.space_wanted.notify_one();
+    while storage.store.must_wait(bytes) && Instant::now() < end {
+        storage.space_wanted.notify_one();
         tokio::time::sleep(LOOK).await;
     }
 }
 
 /// One round. Returns where the next one resumes.
 async fn empty(
-    core: &Arc<Core>,
+    storage: &Arc<Storage>,
+    repair: &Arc<Repair>,
     after: Option<ShardKey>,
     stop: &watch::Receiver<bool>,
 ) -> Result<Option<ShardKey>, StoreError> {
     // A node that reaches no more than half of the ring deletes nothing.
-    if !core.membership.view().majority() {
-        core.store.set_ready(0);
+    if !storage.membership.view().majority() {
+        storage.store.set_ready(0);
         return Ok(after);
     }
-    let after = delete_expired(core, after).await?;
-    while !*stop.borrow() && make_room(core).await? {}
+    let after = delete_expired(storage, repair, after).await?;
+    while !*stop.borrow() && make_room(storage).await? {}
     Ok(after)
 }
 
 /// Deletes a batch of expired shards after `after`, and returns where to resume. A shard must be condemned, or another
 /// node must have just proved that it holds it. Any other may be the last copy of its index, and stays.
-async fn delete_expired(core: &Arc<Core>, after: Option<ShardKey>) -> Result<Option<ShardKey>, StoreError> {
-    let Some(since_ms) = gone_by(core.running_ms(), core.config.trash_time) else { return Ok(None) };
-    let expired = core.blocking(move |core| core.store.trashed_by(since_ms, after, AT_ONCE)).await?;
-    let needed = expired.iter().map(|key| key.stripe).filter(|stripe| !core.live_sets.has_condemned(stripe));
+async fn delete_expired(
+    storage: &Arc<Storage>,
+    repair: &Arc<Repair>,
+    after: Option<ShardKey>,
+) -> Result<Option<ShardKey>, StoreError> {
+    let Some(since_ms) = gone_by(storage.ctx.running_ms(), storage.ctx.config.trash_time) else { return Ok(None) };
+    let expired = storage.blocking(move |storage| storage.store.trashed_by(since_ms, after, AT_ONCE)).await?;
+    let needed = expired.iter().map(|key| key.stripe).filter(|stripe| !storage.vaults.live_sets.has_condemned(stripe));
     let stripes: BTreeSet<StripeId> = needed.collect();
-    let at = core.situation();
+    let at = repair.situation();
     let stripes = Vec::from_iter(stripes);
-    let mut answers = poll::ask(core, &at.view, &stripes, |stripe, scheme| at.nearby(stripe, scheme)).await;
+    let mut answers = poll::ask(repair, &at.view, &stripes, |stripe, scheme| at.nearby(stripe, scheme)).await;
     let is_last = |key: &&ShardKey| {
         answers
             .stripes
@@ -154,21 +160,21 @@ async fn delete_expired(core: &Arc<Core>, after: Option<ShardKey>) -> Result<Opt
             .is_some_and(|census| census.live.values().all(|held| !held.contains(&key.index)))
     };
     let unfound: Vec<StripeId> = expired.iter().filter(is_last).map(|key| key.stripe).collect();
-    poll::ask_everybody(core, &at.view, &mut answers, &unfound).await;
+    poll::ask_everybody(repair, &at.view, &mut answers, &unfound).await;
     let view = at.view;
     let mut deleted = 0;
     for key in &expired {
         let live = answers.stripes.get(&key.stripe).into_iter().flat_map(|census| &census.live);
         let mut others = live.filter(|(node, held)| **node != view.me && held.contains(&key.index));
-        let mut may_go = core.live_sets.has_condemned(&key.stripe);
+        let mut may_go = storage.vaults.live_sets.has_condemned(&key.stripe);
         while let (false, Some((node, _))) = (may_go, others.next()) {
-            may_go = challenge::is_safe_with(core, &view, key.stripe, *node, key.index).await;
+            may_go = challenge::is_safe_with(repair, &view, key.stripe, *node, key.index).await;
         }
-        if may_go && delete(core, *key, since_ms).await? {
+        if may_go && delete(storage, *key, since_ms).await? {
             deleted += 1;
             // A write and its sync. While space is short, puts may be waiting for the end of this round.
-            if !core.seek_pause(2).is_zero() && core.store.need() == Need::None {
-                core.yield_disk(2).await;
+            if !storage.throttle.seek_pause(2).is_zero() && storage.store.need() == Need::None {
+                storage.throttle.yield_disk(2).await;
             }
         }
     }
@@ -180,19 +186,22 @@ async fn delete_expired(core: &Arc<Core>, after: Option<ShardKey>) -> Result<Opt
 
 /// Deletes the oldest condemned shards if space is short, and tells the store how much more is reclaimable. Returns
 /// whether there may be more to do.
-async fn make_room(core: &Arc<Core>) -> Result<bool, StoreError> {
-    let Some(since_ms) = gone_by(core.running_ms(), LEAST.min(core.config.trash_time)) else { return Ok(false) };
-    let (ready, lacking) = core.blocking(move |core| (find_ready(core, since_ms), core.store.lacking())).await?;
+async fn make_room(storage: &Arc<Storage>) -> Result<bool, StoreError> {
+    let Some(since_ms) = gone_by(storage.ctx.running_ms(), LEAST.min(storage.ctx.config.trash_time)) else {
+        return Ok(false);
+    };
+    let (ready, lacking) =
+        storage.blocking(move |storage| (find_ready(storage, since_ms), storage.store.lacking())).await?;
     let mut left = ready.bytes;
     let mut deleted = 0;
-    core.store.set_ready(left);
+    storage.store.set_ready(left);
     for (key, bytes) in ready.first(lacking) {
         // A newer live set may list it by now.
-        if core.live_sets.has_condemned(&key.stripe) && delete(core, key, since_ms).await? {
+        if storage.vaults.live_sets.has_condemned(&key.stripe) && delete(storage, key, since_ms).await? {
             deleted += 1;
         }
         left -= bytes;
-        core.store.set_ready(left);
+        storage.store.set_ready(left);
     }
     if deleted > 0 {
         tracing::info!(shards = deleted, "deleted from the trash early to free space");
@@ -201,15 +210,15 @@ async fn make_room(core: &Arc<Core>) -> Result<bool, StoreError> {
 }
 
 /// The condemned shards that were trashed at running time `since_ms` or earlier.
-fn find_ready(core: &Core, since_ms: u64) -> Ready {
+fn find_ready(storage: &Storage, since_ms: u64) -> Ready {
     let mut ready = Ready::default();
     let mut after = None;
     loop {
-        let keys = core.store.trashed_by(since_ms, after, BATCH);
+        let keys = storage.store.trashed_by(since_ms, after, BATCH);
         let Some(last) = keys.last() else { return ready };
         after = Some(*last);
-        for key in keys.into_iter().filter(|key| core.live_sets.has_condemned(&key.stripe)) {
-            if let Some((since_ms, bytes)) = core.store.with_table(|table| table.in_trash(&key)) {
+        for key in keys.into_iter().filter(|key| storage.vaults.live_sets.has_condemned(&key.stripe)) {
+            if let Some((since_ms, bytes)) = storage.store.with_table(|table| table.in_trash(&key)) {
                 ready.add(since_ms, key, bytes);
             }
         }
@@ -217,10 +226,10 @@ fn find_ready(core: &Core, since_ms: u64) -> Ready {
 }
 
 /// Deletes a shard if it is still in the trash, and has been since `since_ms` or earlier.
-async fn delete(core: &Arc<Core>, key: ShardKey, since_ms: u64) -> Result<bool, StoreError> {
-    let gone = core.blocking(move |core| core.store.delete(key, since_ms)).await??;
-    if core.store.held(&key.stripe).is_empty() {
-        core.live_sets.forget(&key.stripe);
+async fn delete(storage: &Arc<Storage>, key: ShardKey, since_ms: u64) -> Result<bool, StoreError> {
+    let gone = storage.blocking(move |storage| storage.store.delete(key, since_ms)).await??;
+    if storage.store.held(&key.stripe).is_empty() {
+        storage.vaults.live_sets.forget(&key.stripe);
     }
     Ok(gone)
 }

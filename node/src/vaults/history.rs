@@ -2,6 +2,7 @@
 //!
 //! The history is saved once a minute, not with each commit. A crash thins it.
 
+pub(crate) mod task;
 pub(crate) mod timeline;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -13,7 +13,8 @@ use potluck_proto::wire::{self, Code};
 use potluck_sys::durable;
 use serde::{Deserialize, Serialize};
 
-use crate::core::Core;
+use super::Vaults;
+use crate::context::Subsystem;
 
 const FOLDER: &str = "backups";
 
@@ -48,39 +49,39 @@ fn note(folder: &Path, vault: &VaultId, call: &wire::LastBackups, now_ms: u64) -
     durable::replace(&folder.join(vault.to_string()), &serde_json::to_vec(&Told { told_ms: now_ms, ..new })?)
 }
 
-impl Core {
+impl Vaults {
     /// When each vault's last backup was made. Nothing if the disk is slow.
     pub(crate) async fn last_backups(&self) -> Vec<wire::LastBackup> {
-        let folder = self.identity.folder.join(FOLDER);
-        let vaults = Vec::from_iter(self.membership.view().table.vaults().map(|cert| cert.vault()).take(VAULTS));
-        let all = self.executor.run(move || read_all(&folder, vaults));
+        let folder = self.ctx.identity.folder.join(FOLDER);
+        let vault_ids = Vec::from_iter(self.membership.view().table.vaults().map(|cert| cert.vault()).take(VAULTS));
+        let all = self.ctx.executor.run(move || read_all(&folder, vault_ids));
         tokio::time::timeout(STATUS_PATIENCE, all).await.ok().and_then(Result::ok).unwrap_or_default()
     }
 }
 
-fn read_all(folder: &Path, vaults: Vec<VaultId>) -> Vec<wire::LastBackup> {
+fn read_all(folder: &Path, vault_ids: Vec<VaultId>) -> Vec<wire::LastBackup> {
     let last = |vault: VaultId| {
         let Told { made_ms, tells_club, told_ms } = read(folder, &vault)?;
         Some(wire::LastBackup { vault: Bytes::copy_from_slice(vault.as_bytes()), made_ms, tells_club, told_ms })
     };
-    vaults.into_iter().filter_map(last).collect()
+    vault_ids.into_iter().filter_map(last).collect()
 }
 
 /// Takes the word of a device that `may_tell`, and lists all vaults.
 pub(crate) async fn answer(
-    core: &Arc<Core>,
+    vaults: &Arc<Vaults>,
     call: wire::LastBackups,
     may_tell: bool,
 ) -> Result<wire::LastBackupsReply, wire::Error> {
     let own = wire::id("vault", &call.vault)?;
-    let folder = core.identity.folder.join(FOLDER);
-    let now_ms = (core.clock)();
-    let vaults = Vec::from_iter(core.membership.view().table.vaults().map(|cert| cert.vault()).take(VAULTS));
-    let all = core.blocking(move |_| {
+    let folder = vaults.ctx.identity.folder.join(FOLDER);
+    let now_ms = vaults.ctx.now_ms();
+    let vault_ids = Vec::from_iter(vaults.membership.view().table.vaults().map(|cert| cert.vault()).take(VAULTS));
+    let all = vaults.blocking(move |_| {
         if may_tell && let Err(error) = note(&folder, &own, &call, now_ms) {
             tracing::warn!(%error, "the time of a vault's last backup cannot be saved");
         }
-        read_all(&folder, vaults)
+        read_all(&folder, vault_ids)
     });
     all.await
         .map(|all| wire::LastBackupsReply { all })

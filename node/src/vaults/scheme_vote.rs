@@ -10,8 +10,8 @@ use potluck_proto::id::NodeId;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::Vaults;
 use super::shares::task::gather;
-use crate::core::Core;
 use crate::membership::View;
 
 /// Shortest and longest time between two looks. Data and merits change without a word in the table.
@@ -25,29 +25,29 @@ const RETRY: Duration = Duration::from_secs(600);
 const UNANSWERED: Duration = Duration::from_secs(60);
 
 /// Runs until `stop` is set.
-pub(crate) async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
+pub(crate) async fn run(vaults: Arc<Vaults>, mut stop: watch::Receiver<bool>) {
     tokio::select! {
         biased;
         _ = stop.wait_for(|stop| *stop) => {}
-        () = follow(&core) => {}
+        () = follow(&vaults) => {}
     }
 }
 
-async fn follow(core: &Core) {
-    let mut views = core.membership.watch();
+async fn follow(vaults: &Vaults) {
+    let mut views = vaults.membership.watch();
     let mut refused: Option<(Arc<View>, Instant)> = None;
     let mut replacing: Option<Instant> = None;
     // A vote must not count machines as vetted before their ages are read.
-    core.membership.ages_are_known().await;
+    vaults.membership.ages_are_known().await;
     loop {
-        if core.membership.view().table.records().nth(1).is_some() {
-            core.membership.informed().await;
+        if vaults.membership.view().table.records().nth(1).is_some() {
+            vaults.membership.informed().await;
         }
         let view = views.borrow_and_update().clone();
         // The planner takes long for a large cluster, whose table changes all the time.
         if view.ring.nodes().iter().filter(|node| votes(&view, node)).count() > VOTERS_LIMIT {
-            if core.membership.rival().is_none() {
-                core.membership.vote_on_scheme(None);
+            if vaults.membership.rival().is_none() {
+                vaults.membership.vote_on_scheme(None);
             }
             sleep(RETRY).await;
             continue;
@@ -59,10 +59,10 @@ async fn follow(core: &Core) {
         let mut wait = INTERVAL;
         let may_move = refused.is_none() && view.majority() && club.has_heard_all(|node| view.is_up(node));
         if may_move && club.has_better_scheme() {
-            match with_books(core, &view).await {
+            match with_books(vaults, &view).await {
                 // The move has won meanwhile, and the books count by its scheme. Weighed against the old one, they
                 // could make this node take its vote back.
-                Some(_) if core.membership.view().club().scheme() != club.scheme() => continue,
+                Some(_) if vaults.membership.view().club().scheme() != club.scheme() => continue,
                 Some(informed) => {
                     club = informed;
                     tracing::trace!(?club, "a better scheme is weighed");
@@ -74,10 +74,10 @@ async fn follow(core: &Core) {
                 }
             }
         }
-        replacing = awaits_replacement(&view, (core.clock)()).then(|| replacing.unwrap_or_else(Instant::now));
+        replacing = awaits_replacement(&view, vaults.ctx.now_ms()).then(|| replacing.unwrap_or_else(Instant::now));
         // Two processes with one key would supersede each other forever.
-        let may_vote = core.membership.rival().is_none() && replacing.is_none_or(|since| since.elapsed() >= INTERVAL);
-        if may_vote && core.membership.vote_on_scheme(club.vote(&view.table, view.me)) {
+        let may_vote = vaults.membership.rival().is_none() && replacing.is_none_or(|since| since.elapsed() >= INTERVAL);
+        if may_vote && vaults.membership.vote_on_scheme(club.vote(&view.table, view.me)) {
             tracing::debug!(scheme = %club.scheme(), "voted on the club's scheme");
         }
         if view.table.advertisement(&view.me).is_some() {
@@ -103,11 +103,11 @@ fn awaits_replacement(view: &View, now_ms: u64) -> bool {
 }
 
 /// `None` unless most nodes have answered. While shares are off, there are no books to wait for.
-async fn with_books(core: &Core, view: &View) -> Option<Club> {
+async fn with_books(vaults: &Vaults, view: &View) -> Option<Club> {
     if !view.table.has_shares() {
         return Some(view.club().clone());
     }
-    let mut books = gather(core, view).await;
+    let mut books = gather(vaults, view).await;
     books.retain(|(node, _)| votes(view, node));
     let are_enough = 2 * books.len() > view.ring.nodes().iter().filter(|node| votes(view, node)).count();
     are_enough.then(|| view.club().clone().with_books(&view.table, books.iter().map(|(node, books)| (*node, books))))

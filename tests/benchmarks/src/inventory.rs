@@ -149,7 +149,7 @@ async fn measured(network: Network, stripes: usize) -> Result<Vec<Figure>> {
 
 /// Bytes that a node sends to another in a survey's interval, as an average over so many.
 async fn spent(cluster: &SimCluster, rounds: u32) -> f64 {
-    let sent = || -> u64 { cluster.running().map(|node| node.core().endpoint.stats().bytes_out).sum() };
+    let sent = || -> u64 { cluster.running().map(|node| node.endpoint().stats().bytes_out).sum() };
     let before = sent();
     tokio::time::sleep(rounds * INTERVAL).await;
     (sent() - before) as f64 / f64::from(rounds) / (NODES * (NODES - 1)) as f64

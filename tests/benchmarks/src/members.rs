@@ -87,10 +87,10 @@ fn real_report() -> Result<wire::StatusReply> {
         sim.grow(4, 4).await?;
         sim.settled(Duration::from_secs(60)).await?;
         Writer::admitted(&mut sim, 1).await?.put(Scheme::new(2, 2)?, 100_000).await?;
-        let core = sim.node(0).context("no node")?.core();
-        let peer = core.membership.view().peer(&sim.id(1)).context("no peer")?;
+        let node = sim.node(0).context("no node")?;
+        let peer = node.membership().view().peer(&sim.id(1)).context("no peer")?;
         let call = wire::Status { brief: true };
-        match core.endpoint.call(&peer, request::Kind::Status(call), Vec::new(), Duration::from_secs(10)).await?.0 {
+        match node.endpoint().call(&peer, request::Kind::Status(call), Vec::new(), Duration::from_secs(10)).await?.0 {
             reply::Kind::Status(report) => Ok(report),
             _ => anyhow::bail!("another kind of answer"),
         }

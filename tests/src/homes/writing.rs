@@ -105,7 +105,7 @@ impl<'a> WriteCase<'a> {
             // The own node holds its even part of the shards.
             limit: limit(self.uplinks, scheme.k() as f64, scheme.n() as f64 * (count - 1.0) / count),
             sent,
-            rebuilt: cluster.running().map(|node| node.core().metrics.repaired_shards.get()).sum(),
+            rebuilt: cluster.running().map(|node| node.metrics().repaired_shards.get()).sum(),
             household,
         })
     }

@@ -35,10 +35,10 @@ impl Life {
         let running = self.machines.those(|number, _| self.machines.runs(number));
         if let Some((number, node)) = running.choose(rng).and_then(|at| Some((*at, self.machines.cluster.node(*at)?))) {
             let asker = Asker::Page(number);
-            let core = node.core().clone();
+            let monitor = node.monitor().clone();
             let look = async move {
-                core.await_overview().await;
-                Exit { code: 0, out: json!({ "safety": core.verdict_json() }).to_string(), err: String::new() }
+                monitor.await_overview().await;
+                Exit { code: 0, out: json!({ "safety": monitor.verdict_json() }).to_string(), err: String::new() }
             };
             asked.push((asker, self.processes.spawn("browser", look, Purpose::Ask(asker))));
         }

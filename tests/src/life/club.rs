@@ -166,7 +166,7 @@ impl ClubLife {
     /// Lets the nodes run until no shard has moved for a while.
     async fn settle(&self) {
         let cluster = &self.desk.cluster;
-        let held = || Vec::from_iter(cluster.running().map(|node| node.core().store.usage().live));
+        let held = || Vec::from_iter(cluster.running().map(|node| node.store().usage().live));
         for _ in 0..30 {
             let before = held();
             tokio::time::sleep(Duration::from_secs(35)).await;

@@ -3,9 +3,9 @@
 use futures_util::FutureExt;
 use potluck_net::Limits;
 use potluck_node::config::{HttpAddress, Settings};
-use potluck_node::core::PAUSE;
 use potluck_node::store::segments::disk::Disk;
 use potluck_node::store::segments::log::segment_number;
+use potluck_node::throttle::PAUSE;
 use potluck_proto::human::ByteSize;
 use potluck_proto::member::Standing;
 
@@ -99,7 +99,7 @@ impl Machines {
 
     /// Whether a running node takes that machine for lost.
     pub(super) fn is_lost(&self, number: usize) -> bool {
-        let mut views = self.cluster.running().map(|node| node.core().membership.view());
+        let mut views = self.cluster.running().map(|node| node.membership().view());
         views.any(|view| view.table.standing(&self.cluster.id(number)) == Some(Standing::Lost))
     }
 
@@ -107,7 +107,7 @@ impl Machines {
     fn is_end_forgotten(&self, number: usize) -> bool {
         let nodes = (0..self.all.len()).filter_map(|other| self.cluster.node(other));
         let known: Vec<_> =
-            nodes.filter_map(|node| node.core().membership.view().table.standing(&self.cluster.id(number))).collect();
+            nodes.filter_map(|node| node.membership().view().table.standing(&self.cluster.id(number))).collect();
         !known.is_empty() && known.iter().all(|standing| *standing == Standing::Member)
     }
 
@@ -134,7 +134,7 @@ impl Machines {
     pub(super) async fn hit(&mut self, number: usize, blow: Blow) -> anyhow::Result<bool> {
         let cluster = &mut self.cluster;
         let machine = &mut self.all[number];
-        let Some(core) = cluster.node(number).map(|node| node.core().clone()) else { return Ok(false) };
+        let Some(node) = cluster.node(number) else { return Ok(false) };
         match blow {
             Blow::Leave | Blow::Die if number == FOUNDER => return Ok(false),
             Blow::Sleep => cluster.stop(number).await,
@@ -157,16 +157,16 @@ impl Machines {
             Blow::Rot => {}
             Blow::Pause => {
                 machine.is_paused = true;
-                let until_ms = (core.clock)() + potluck_node::core::LONGEST_PAUSE_MS;
-                std::fs::write(core.identity.folder.join(PAUSE), until_ms.to_string())?;
+                let until_ms = node.context().now_ms() + potluck_node::throttle::LONGEST_PAUSE_MS;
+                std::fs::write(node.identity().folder.join(PAUSE), until_ms.to_string())?;
             }
             Blow::Fill => {
                 cluster.fill(number);
                 machine.is_full = true;
             }
-            Blow::Leave if core.leave().await.is_err() => return Ok(false),
+            Blow::Leave if node.leave().await.is_err() => return Ok(false),
             Blow::Leave => machine.fate = Fate::Leaving,
-            Blow::Stay if machine.fate == Fate::Leaving && core.stay().await.is_ok_and(|stays| stays) => {
+            Blow::Stay if machine.fate == Fate::Leaving && node.stay().await.is_ok_and(|stays| stays) => {
                 machine.fate = Fate::Member;
             }
             Blow::Stay => return Ok(false),
@@ -186,7 +186,7 @@ impl Machines {
             self.all[number].is_full = false;
             self.cluster.start(number).await?;
             // An image from the time of a leave takes that up again.
-            if self.cluster.node(number).is_some_and(|node| node.core().leaving()) {
+            if self.cluster.node(number).is_some_and(|node| node.is_leaving()) {
                 self.all[number].fate = Fate::Leaving;
             }
         }
@@ -200,7 +200,7 @@ impl Machines {
             (self.all[number].is_full, self.all[number].is_paused) = (false, false);
             self.start(number).await?;
         }
-        self.cluster.running().try_for_each(|node| std::fs::write(node.core().identity.folder.join(PAUSE), "0"))?;
+        self.cluster.running().try_for_each(|node| std::fs::write(node.identity().folder.join(PAUSE), "0"))?;
         for number in self.those(|number, machine| machine.fate == Fate::Dead && number % 2 == 0) {
             self.replace(number).await?;
         }
@@ -209,7 +209,7 @@ impl Machines {
             // The founder refuses while it still takes the node for up. After an older image it may not know the node.
             let declared = self.cluster.declare_lost(number).await;
             let id = self.cluster.id(number);
-            let founder = self.cluster.node(FOUNDER).map(|node| node.core().membership.view());
+            let founder = self.cluster.node(FOUNDER).map(|node| node.membership().view());
             if declared.is_ok() || founder.is_some_and(|view| view.table.standing(&id).is_none()) {
                 self.all[number].fate = Fate::Gone;
             }
@@ -233,7 +233,7 @@ impl Machines {
         let mut changed = false;
         for number in 0..self.all.len() {
             let Some(node) = self.cluster.node(number) else { continue };
-            let has_left = node.core().left();
+            let has_left = node.has_left();
             if has_left || node.failed().now_or_never().is_some() {
                 self.cluster.stop(number).await;
                 if has_left {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use foca::{Codec as _, PostcardCodec};
 use potluck_net::CallError;
-use potluck_node::core::{Core, Ended};
+use potluck_node::context::Ended;
 use potluck_node::membership::swim::Life;
 use potluck_node::node::Node;
 use potluck_proto::id::{Digest, NodeId};
@@ -32,12 +32,11 @@ fn twelve_nodes_join_over_a_lossy_network_and_all_see_all() {
         cluster.grow(12, 4).await.unwrap();
         cluster.settled(seconds(60)).await.unwrap();
         let equal = |cluster: &SimCluster| {
-            let digests: BTreeSet<Digest> =
-                cluster.running().map(|node| node.core().membership.view().digest).collect();
+            let digests: BTreeSet<Digest> = cluster.running().map(|node| node.membership().view().digest).collect();
             digests.len() == 1
         };
         cluster.until("all tables are equal", seconds(300), equal).await.unwrap();
-        assert_eq!(cluster.node(3).unwrap().core().membership.view().ring.len(), 12);
+        assert_eq!(cluster.node(3).unwrap().membership().view().ring.len(), 12);
     });
 }
 
@@ -52,7 +51,7 @@ fn the_dead_are_noticed_and_the_returned_too() {
         cluster.stop(7).await;
         cluster.settled(seconds(60)).await.unwrap();
         // Down is not lost: the ring waits for them.
-        assert_eq!(cluster.node(0).unwrap().core().membership.view().ring.len(), 8);
+        assert_eq!(cluster.node(0).unwrap().membership().view().ring.len(), 8);
         for number in 5..8 {
             cluster.start(number).await.unwrap();
         }
@@ -68,13 +67,13 @@ fn two_halves_of_a_partition_find_each_other_again() {
         cluster.settled(seconds(60)).await.unwrap();
         let ips: Vec<_> = (0..9).map(|number| cluster.ip(number)).collect();
         cluster.network.partition(&ips[..3], &ips[3..]);
-        let sees = |node: &Node| node.core().membership.view().up.len();
+        let sees = |node: &Node| node.membership().view().up.len();
         let split = |cluster: &SimCluster| {
             (0..9).all(|number| sees(cluster.node(number).unwrap()) == if number < 3 { 3 } else { 6 })
         };
         cluster.until("each half sees itself alone", seconds(120), split).await.unwrap();
-        assert!(!cluster.node(0).unwrap().core().membership.view().majority());
-        assert!(cluster.node(8).unwrap().core().membership.view().majority());
+        assert!(!cluster.node(0).unwrap().membership().view().majority());
+        assert!(cluster.node(8).unwrap().membership().view().majority());
         cluster.network.heal();
         cluster.settled(seconds(600)).await.unwrap();
     });
@@ -112,7 +111,7 @@ fn nodes_declared_lost_are_looked_for_too() {
             cluster.declare_lost(number).await.unwrap();
         }
         let standing = |cluster: &SimCluster, number: usize, of: usize| {
-            cluster.node(number).unwrap().core().membership.view().table.standing(&cluster.id(of))
+            cluster.node(number).unwrap().membership().view().table.standing(&cluster.id(of))
         };
         let told = |cluster: &SimCluster| {
             (4..8).all(|number| (1..4).all(|of| standing(cluster, number, of) == Some(Standing::Lost)))
@@ -150,12 +149,12 @@ fn absences(ahead: i64) {
         cluster.kill(5).await;
         cluster.kill(6).await;
         let lost = |cluster: &SimCluster, node: &Node| {
-            let view = node.core().membership.view();
+            let view = node.membership().view();
             (5..7).filter(|number| view.table.standing(&cluster.id(*number)) == Some(Standing::Lost)).count()
         };
         let all_say = |count| move |cluster: &SimCluster| cluster.running().all(|node| lost(cluster, node) == count);
         cluster.until("one is called lost", seconds(600), all_say(1)).await.unwrap();
-        assert_eq!(cluster.node(0).unwrap().core().membership.view().ring.len(), 7);
+        assert_eq!(cluster.node(0).unwrap().membership().view().ring.len(), 7);
         tokio::time::sleep(seconds(3600)).await;
         assert!(all_say(1)(&cluster));
         // Correct those clocks, and make another one wrong.
@@ -164,7 +163,7 @@ fn absences(ahead: i64) {
         cluster.start(5).await.unwrap();
         cluster.start(6).await.unwrap();
         cluster.until("nobody is lost any more", seconds(600), all_say(0)).await.unwrap();
-        assert_eq!(cluster.node(0).unwrap().core().membership.view().ring.len(), 8);
+        assert_eq!(cluster.node(0).unwrap().membership().view().ring.len(), 8);
     });
 }
 
@@ -177,13 +176,13 @@ fn an_evicted_node_is_refused_by_all() {
         let evicted = cluster.id(4);
         // Gossip may be ahead of the record that makes it a member.
         let known = |cluster: &SimCluster| {
-            cluster.node(0).unwrap().core().membership.view().table.standing(&evicted) == Some(Standing::Member)
+            cluster.node(0).unwrap().membership().view().table.standing(&evicted) == Some(Standing::Member)
         };
         cluster.until("the founder has its record", seconds(60), known).await.unwrap();
         cluster.evict(4).await.unwrap();
         let told = |cluster: &SimCluster| {
             (0..4).all(|number| {
-                let view = cluster.node(number).unwrap().core().membership.view();
+                let view = cluster.node(number).unwrap().membership().view();
                 view.table.standing(&evicted) == Some(Standing::Evicted)
                     && !view.is_up(&evicted)
                     && view.ring.len() == 4
@@ -204,7 +203,7 @@ async fn evicted_unheard(network: Network, runs: bool) -> SimCluster {
     cluster.network.partition(&ips[..3], &ips[3..]);
     if !runs {
         // The kill would otherwise lose its latest news.
-        cluster.node(3).unwrap().core().membership.persist().unwrap();
+        cluster.node(3).unwrap().membership().persist().unwrap();
         cluster.kill(3).await;
     }
     cluster.evict(4).await.unwrap();
@@ -214,14 +213,14 @@ async fn evicted_unheard(network: Network, runs: bool) -> SimCluster {
 }
 
 fn standing_of_last(cluster: &SimCluster, number: usize) -> Option<Standing> {
-    cluster.node(number).unwrap().core().membership.view().table.standing(&cluster.id(4))
+    cluster.node(number).unwrap().membership().view().table.standing(&cluster.id(4))
 }
 
 /// Sends a request from the last node to node 3.
 fn ask(cluster: &SimCluster) -> JoinHandle<Result<(), CallError>> {
     assert_eq!(standing_of_last(cluster, 3), Some(Standing::Member));
-    let stranger = cluster.node(4).unwrap().core().endpoint.clone();
-    let peer = cluster.node(3).unwrap().core().membership.view().peer(&cluster.id(3)).unwrap();
+    let stranger = cluster.node(4).unwrap().endpoint().clone();
+    let peer = cluster.node(3).unwrap().membership().view().peer(&cluster.id(3)).unwrap();
     let call = request::Kind::HaveShards(wire::HaveShards::default());
     tokio::spawn(async move { stranger.call(&peer, call, Vec::new(), seconds(30)).await.map(drop) })
 }
@@ -272,7 +271,7 @@ fn a_node_with_a_wrong_clock_knows_it_and_no_other_is_blamed() {
         const WRONG: usize = 3;
         const AHEAD: i64 = 3 * 86_400_000;
         let is_ahead = |cluster: &SimCluster, number: usize, by: i64| {
-            let ahead_ms = cluster.node(number).unwrap().core().status().clock_ahead_ms;
+            let ahead_ms = cluster.node(number).unwrap().status().clock_ahead_ms;
             ahead_ms.is_some_and(|ahead_ms| (ahead_ms - by).abs() < 1000)
         };
         let mut cluster = SimCluster::found(network, seed(), quick()).await.unwrap();
@@ -315,10 +314,10 @@ fn a_running_node_that_gets_another_address_is_soon_reached_by_all() {
         tokio::time::sleep(seconds(60)).await;
         cluster.settled(seconds(60)).await.unwrap();
         for number in (0..cluster.len()).filter(|number| *number != MOVED) {
-            let core = cluster.node(number).unwrap().core();
+            let host = cluster.node(number).unwrap();
             let call = request::Kind::HaveShards(wire::HaveShards::default());
-            let peer = core.membership.view().peer(&cluster.id(MOVED)).unwrap();
-            core.endpoint.call(&peer, call, Vec::new(), seconds(10)).await.unwrap();
+            let peer = host.membership().view().peer(&cluster.id(MOVED)).unwrap();
+            host.endpoint().call(&peer, call, Vec::new(), seconds(10)).await.unwrap();
         }
     });
 }
@@ -354,8 +353,8 @@ fn a_node_that_was_off_while_all_got_other_addresses_comes_back_with_an_invite()
 
 /// How many exchanges of the member table a node has answered.
 fn exchanges(cluster: &SimCluster, number: usize) -> u64 {
-    let core = cluster.node(number).unwrap().core();
-    let text = core.metrics.text(core.uptime(), Duration::ZERO);
+    let host = cluster.node(number).unwrap();
+    let text = host.metrics().text(host.context().uptime(), Duration::ZERO);
     let counts =
         text.lines().filter_map(|line| line.strip_prefix("potluck_requests_total{call=\"members\",code=\"ok\"} "));
     counts.map(|count| count.parse::<u64>().unwrap()).sum()
@@ -458,21 +457,21 @@ fn goodbyes(config: NetConfig) {
 }
 
 /// The incarnation of a node that is `later` steps after the first one of its record.
-fn life_of(core: &Core, node: NodeId, later: u64) -> Life {
-    let first = Life::new(node, core.membership.view().table.record(&node).unwrap().life);
+fn life_of(host: &Node, node: NodeId, later: u64) -> Life {
+    let first = Life::new(node, host.membership().view().table.record(&node).unwrap().life);
     Life { incarnation: first.incarnation + later, ..first }
 }
 
 /// Delivers gossip to a node as if `from` had sent it.
-fn tell(core: &Core, from: NodeId, said: &[foca::Member<Life>]) {
-    let src = life_of(core, from, 0);
-    let dst = life_of(core, core.membership.view().me, 0);
+fn tell(host: &Node, from: NodeId, said: &[foca::Member<Life>]) {
+    let src = life_of(host, from, 0);
+    let dst = life_of(host, host.membership().view().me, 0);
     let header = foca::Header { src, src_incarnation: 0, dst, message: foca::Message::Gossip };
     let mut data = Vec::new();
     PostcardCodec.encode_header(&header, &mut data).unwrap();
     data.extend((said.len() as u16).to_be_bytes());
     said.iter().for_each(|member| PostcardCodec.encode_member(member, &mut data).unwrap());
-    core.swim.datagram(from, data.into());
+    host.swim().datagram(from, data.into());
 }
 
 /// A lying node must not make the others count on a dead node's shards.
@@ -492,12 +491,12 @@ fn a_dead_node_is_down_though_one_says_again_and_again_that_it_is_up() {
         for (half, seen_up) in seen_up.iter_mut().enumerate() {
             for _ in 0..1200 {
                 lives += 1;
-                for node in cluster.running().filter(|node| node.core().membership.view().me != liar) {
-                    let life = life_of(node.core(), dead, lives);
+                for node in cluster.running().filter(|node| node.membership().view().me != liar) {
+                    let life = life_of(node, dead, lives);
                     let ended = half == 1 && lives % 2 == 0;
                     let member = if ended { foca::Member::down(life) } else { foca::Member::alive(life) };
-                    tell(node.core(), liar, &[member]);
-                    *seen_up += u32::from(node.core().membership.view().is_up(&dead));
+                    tell(node, liar, &[member]);
+                    *seen_up += u32::from(node.membership().view().is_up(&dead));
                 }
                 tokio::time::sleep(Duration::from_millis(500)).await;
             }
@@ -522,9 +521,9 @@ fn a_node_stays_up_though_one_says_again_and_again_that_it_is_in_another_life() 
         let node = cluster.id(5);
         let mut mistaken = 0;
         for lives in 1..1200 {
-            for told in cluster.running().filter(|told| told.core().membership.view().me != liar) {
-                tell(told.core(), liar, &[foca::Member::alive(life_of(told.core(), node, lives))]);
-                mistaken += u32::from(!told.core().membership.view().is_up(&node));
+            for told in cluster.running().filter(|told| told.membership().view().me != liar) {
+                tell(told, liar, &[foca::Member::alive(life_of(told, node, lives))]);
+                mistaken += u32::from(!told.membership().view().is_up(&node));
             }
             tokio::time::sleep(Duration::from_millis(500)).await;
         }
@@ -534,7 +533,7 @@ fn a_node_stays_up_though_one_says_again_and_again_that_it_is_in_another_life() 
 
 /// Counts the gossip datagrams that running nodes send in the next minute.
 async fn gossip(cluster: &SimCluster) -> u64 {
-    let sent = || cluster.running().map(|node| node.core().endpoint.stats().datagrams_out).sum::<u64>();
+    let sent = || cluster.running().map(|node| node.endpoint().stats().datagrams_out).sum::<u64>();
     let before = sent();
     tokio::time::sleep(seconds(60)).await;
     sent() - before
@@ -553,16 +552,16 @@ fn two_with_one_key_are_noticed_and_all_is_quiet_once_one_stops() {
 
             let copied = cluster.copy_of(3).unwrap();
             let copy = cluster.start_copy(copied).await.unwrap();
-            let here = cluster.node(3).unwrap().core().clone();
+            let here = cluster.node(3).unwrap();
             let noticed = |_: &SimCluster| {
-                let at = |core: &Core| core.membership.made().unwrap().addresses.clone();
-                sees(copy.core(), &at(&here)) && sees(&here, &at(copy.core()))
+                let at = |host: &Node| host.membership().made().unwrap().addresses.clone();
+                sees(&copy, &at(here)) && sees(here, &at(&copy))
             };
             cluster.until("each says where the other is", seconds(60), noticed).await.unwrap();
             assert_eq!(tokio::time::timeout(seconds(60), copy.failed()).await, Ok(Ended::Elsewhere));
             assert!(tokio::time::timeout(seconds(60), cluster.node(3).unwrap().failed()).await.is_err());
             let together = gossip(&cluster).await;
-            let refuted = here.metrics.refutations.get() + copy.core().metrics.refutations.get();
+            let refuted = here.metrics().refutations.get() + copy.metrics().refutations.get();
             assert!(refuted <= 40 && together <= 3 * usual, "{refuted} refutations; {together} of {usual} datagrams");
             if orderly {
                 copy.stop().await;
@@ -571,10 +570,10 @@ fn two_with_one_key_are_noticed_and_all_is_quiet_once_one_stops() {
             }
             cluster.settled(seconds(120)).await.unwrap();
             tokio::time::sleep(seconds(180)).await;
-            let refuted = here.metrics.refutations.get();
+            let refuted = here.metrics().refutations.get();
             let after = gossip(&cluster).await;
             assert!(after <= usual + usual / 4, "{after} datagrams a minute, {usual} before");
-            assert_eq!(here.metrics.refutations.get(), refuted);
+            assert_eq!(here.metrics().refutations.get(), refuted);
             cluster.settled(Duration::ZERO).await.unwrap();
         });
     }
@@ -586,14 +585,14 @@ fn a_node_whose_folder_was_deleted_ends() {
         let mut cluster = SimCluster::found(network, seed(), quick()).await.unwrap();
         cluster.grow(3, 3).await.unwrap();
         let node = cluster.node(2).unwrap();
-        std::fs::remove_dir_all(&node.core().identity.folder).unwrap();
+        std::fs::remove_dir_all(&node.identity().folder).unwrap();
         assert_eq!(tokio::time::timeout(seconds(120), node.failed()).await, Ok(Ended::Folder));
     });
 }
 
 /// Whether a node says that another process with its key is at one of these addresses.
-fn sees(core: &Core, there: &[SocketAddr]) -> bool {
-    core.status().key_also_at.iter().any(|shown| there.iter().any(|address| address.to_string() == *shown))
+fn sees(host: &Node, there: &[SocketAddr]) -> bool {
+    host.status().key_also_at.iter().any(|shown| there.iter().any(|address| address.to_string() == *shown))
 }
 
 #[test]
@@ -619,9 +618,9 @@ fn a_node_whose_folder_was_restored_from_an_older_copy_is_up_again_and_blames_no
             cluster.settled(seconds(30)).await.unwrap();
             tokio::time::sleep(seconds(300)).await;
             cluster.settled(Duration::ZERO).await.unwrap();
-            let core = cluster.node(3).unwrap().core();
-            assert_eq!(core.status().key_also_at, Vec::<String>::new());
-            assert!(core.metrics.refutations.get() <= 3, "{}", core.metrics.refutations.get());
+            let host = cluster.node(3).unwrap();
+            assert_eq!(host.status().key_also_at, Vec::<String>::new());
+            assert!(host.metrics().refutations.get() <= 3, "{}", host.metrics().refutations.get());
         });
     }
 }
@@ -635,10 +634,10 @@ fn a_node_declared_lost_while_it_was_cut_off_counts_again_without_a_restart() {
         let ips: Vec<_> = (0..5).map(|number| cluster.ip(number)).collect();
         let lost = cluster.id(4);
         let standing = |cluster: &SimCluster, number: usize| {
-            cluster.node(number).unwrap().core().membership.view().table.standing(&lost)
+            cluster.node(number).unwrap().membership().view().table.standing(&lost)
         };
         cluster.network.partition(&ips[..4], &ips[4..]);
-        let down = |cluster: &SimCluster| !cluster.node(0).unwrap().core().membership.view().is_up(&lost);
+        let down = |cluster: &SimCluster| !cluster.node(0).unwrap().membership().view().is_up(&lost);
         cluster.until("the founder sees it as down", seconds(120), down).await.unwrap();
         cluster.declare_lost(4).await.unwrap();
         let told = |cluster: &SimCluster| (0..4).all(|number| standing(cluster, number) == Some(Standing::Lost));
@@ -646,7 +645,7 @@ fn a_node_declared_lost_while_it_was_cut_off_counts_again_without_a_restart() {
         cluster.network.heal();
         let back = |cluster: &SimCluster| (0..5).all(|number| standing(cluster, number) == Some(Standing::Member));
         cluster.until("it has revoked its loss", seconds(120), back).await.unwrap();
-        assert_eq!(cluster.node(0).unwrap().core().membership.view().ring.len(), 5);
+        assert_eq!(cluster.node(0).unwrap().membership().view().ring.len(), 5);
     });
 }
 
@@ -659,18 +658,18 @@ fn a_node_says_that_it_has_left_only_when_others_know() {
         let ips: Vec<_> = (0..5).map(|number| cluster.ip(number)).collect();
         let leaver = cluster.id(4);
         cluster.network.partition(&ips[..4], &ips[4..]);
-        cluster.node(4).unwrap().core().leave().await.unwrap();
+        cluster.node(4).unwrap().leave().await.unwrap();
         let written = |cluster: &SimCluster| {
-            cluster.node(4).unwrap().core().membership.view().table.standing(&leaver) == Some(Standing::Left)
+            cluster.node(4).unwrap().membership().view().table.standing(&leaver) == Some(Standing::Left)
         };
         cluster.until("it is empty, and its record says so", seconds(300), written).await.unwrap();
-        assert!(!cluster.node(4).unwrap().core().status().left, "nobody knows of it yet");
+        assert!(!cluster.node(4).unwrap().status().left, "nobody knows of it yet");
         cluster.network.heal();
-        let left = |cluster: &SimCluster| cluster.node(4).unwrap().core().status().left;
+        let left = |cluster: &SimCluster| cluster.node(4).unwrap().status().left;
         cluster.until("it says that it has left", seconds(600), left).await.unwrap();
         cluster.kill(4).await;
         let known = (0..4).filter(|number| {
-            let view = cluster.node(*number).unwrap().core().membership.view();
+            let view = cluster.node(*number).unwrap().membership().view();
             view.table.standing(&leaver) == Some(Standing::Left)
         });
         assert!(known.count() >= 3);
@@ -684,7 +683,7 @@ fn a_device_reaches_a_node_that_was_voted_lost_if_no_member_answers() {
         cluster.grow(4, 4).await.unwrap();
         let session = vaults::create(&mut cluster, "1+1".parse().unwrap()).await.unwrap();
         cluster.stop(0).await;
-        let is_voted_lost = |it: &SimCluster| it.running().all(|node| node.core().membership.view().ring.len() == 3);
+        let is_voted_lost = |it: &SimCluster| it.running().all(|node| node.membership().view().ring.len() == 3);
         cluster.until("the sleeper is voted lost", seconds(600), is_voted_lost).await.unwrap();
         assert_eq!(session.cluster().connect().await.unwrap().holders().len(), 3);
         for number in 1..4 {
@@ -704,17 +703,19 @@ fn a_retired_partner_stays_lost_while_friends_join_and_its_survivor_leaves() {
         cluster.settled(seconds(60)).await.unwrap();
         let dead = cluster.id(1);
         cluster.destroy(1).await;
-        let survivor = cluster.node(0).unwrap().core().clone();
-        let table = survivor.membership.view().table.clone();
+        let survivor = cluster.node(0).unwrap();
+        let membership = survivor.membership().clone();
+        let table = membership.view().table.clone();
         let generation = table.record(&dead).unwrap().generation;
-        survivor.membership.vote(Vote::cast(table.cluster(), dead, generation, &survivor.identity.key, 0));
+        membership.vote(Vote::cast(table.cluster(), dead, generation, &survivor.identity().key, 0));
         for number in 2..4 {
             cluster.grow(number + 1, 4).await.unwrap();
-            let has_voted = |it: &SimCluster| survivor.membership.view().table.has_vote(dead, it.id(number));
+            let has_voted = |it: &SimCluster| membership.view().table.has_vote(dead, it.id(number));
             cluster.until("the newcomer has voted too", seconds(20), has_voted).await.unwrap();
         }
+        let survivor = cluster.node(0).unwrap();
         survivor.leave().await.unwrap();
-        cluster.until("the survivor has left", seconds(600), |_| survivor.left()).await.unwrap();
-        assert_eq!(survivor.membership.view().table.standing(&dead), Some(Standing::Lost));
+        cluster.until("the survivor has left", seconds(600), |_| survivor.has_left()).await.unwrap();
+        assert_eq!(membership.view().table.standing(&dead), Some(Standing::Lost));
     });
 }

@@ -28,8 +28,7 @@ const LIMIT: Duration = Duration::from_secs(24 * 3600);
 
 /// Waits until all nodes have heard whether a vault ends.
 async fn heard(cluster: &SimCluster, vault: VaultId, ends: bool) {
-    let all =
-        |cluster: &SimCluster| cluster.running().all(|node| node.core().membership.view().table.ends(&vault) == ends);
+    let all = |cluster: &SimCluster| cluster.running().all(|node| node.membership().view().table.ends(&vault) == ends);
     cluster.until("all know whether the vault ends", Duration::from_secs(300), all).await.unwrap();
 }
 
@@ -102,8 +101,7 @@ fn an_ended_vault_is_read_only_for_90_days_of_each_nodes_running_time() {
         let repaired = |cluster: &SimCluster| {
             let whole =
                 |status: &potluck_proto::wire::StatusReply| status.stripes_degraded + status.stripes_at_risk == 0;
-            owned(cluster, vault).iter().sum::<u64>() > before
-                && cluster.running().all(|node| whole(&node.core().status()))
+            owned(cluster, vault).iter().sum::<u64>() > before && cluster.running().all(|node| whole(&node.status()))
         };
         cluster.until("the vault is repaired", Duration::from_secs(1800), repaired).await.unwrap();
 
@@ -149,7 +147,7 @@ fn a_node_can_leave_with_an_ended_vault_that_another_has_deleted() {
         let vault = session.vault_id();
         store(&session, &BTreeMap::from([("left behind", noise(1, 100_000))])).await;
         cluster.end_vault(vault, true).await.unwrap();
-        let all_count = |cluster: &SimCluster| cluster.running().all(|node| node.core().endings.of(&vault).is_some());
+        let all_count = |cluster: &SimCluster| cluster.running().all(|node| node.vaults().endings.of(&vault).is_some());
         cluster.until("the countdowns have begun", Duration::from_secs(300), all_count).await.unwrap();
         let late = (1..NODES).max_by_key(|number| owned(&cluster, vault)[*number]).unwrap();
         // No other node lacks a shard of the file's stripe.
@@ -158,8 +156,8 @@ fn a_node_can_leave_with_an_ended_vault_that_another_has_deleted() {
         let is_deleted = |cluster: &SimCluster| owned(cluster, vault)[early] == 0;
         cluster.until("one node has deleted it", Duration::from_secs(1800), is_deleted).await.unwrap();
         assert!(owned(&cluster, vault)[late] > 0);
-        cluster.node(late).unwrap().core().leave().await.unwrap();
-        let has_left = |cluster: &SimCluster| cluster.node(late).is_some_and(|node| node.core().left());
+        cluster.node(late).unwrap().leave().await.unwrap();
+        let has_left = |cluster: &SimCluster| cluster.node(late).is_some_and(|node| node.has_left());
         cluster.until("it has left", Duration::from_secs(1800), has_left).await.unwrap();
     });
 }

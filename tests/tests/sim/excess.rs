@@ -63,7 +63,7 @@ async fn offer(cluster: &mut SimCluster, number: usize, capacity: u64) {
 }
 
 fn status(cluster: &SimCluster, number: usize) -> StatusReply {
-    cluster.node(number).unwrap().core().status()
+    cluster.node(number).unwrap().status()
 }
 
 fn all_whole(cluster: &SimCluster, writer: &Writer) -> bool {
@@ -73,7 +73,7 @@ fn all_whole(cluster: &SimCluster, writer: &Writer) -> bool {
 
 /// The numbers of shards moved and rebuilt.
 fn moved(cluster: &SimCluster) -> [u64; 2] {
-    let metrics = || cluster.running().map(|node| &node.core().metrics);
+    let metrics = || cluster.running().map(|node| node.metrics());
     [metrics().map(|it| it.rebalanced_shards.get()).sum(), metrics().map(|it| it.repaired_shards.get()).sum()]
 }
 

@@ -29,7 +29,7 @@ fn among(count: usize, settings: Settings, scenario: impl AsyncFnOnce(Homes)) {
 }
 
 fn sum(cluster: &SimCluster, figure: impl Fn(&Metrics) -> u64) -> u64 {
-    cluster.running().map(|node| figure(&node.core().metrics)).sum()
+    cluster.running().map(|node| figure(node.metrics())).sum()
 }
 
 fn is_whole(cluster: &SimCluster) -> bool {
@@ -79,7 +79,7 @@ fn a_slow_helper_gives_up_at_once_and_repair_waits_for_the_writer() {
 fn helpers_keep_their_owners_budget() {
     among(3, Settings { helper_budget: Some(ByteSize(10_000_000)), ..Settings::default() }, async |homes| {
         homes.store("file", &noise(1, 48 << 20)).await.unwrap();
-        let helped = Vec::from_iter(homes.cluster.running().map(|node| node.core().metrics.helped_bytes.get() >> 22));
+        let helped = Vec::from_iter(homes.cluster.running().map(|node| node.metrics().helped_bytes.get() >> 22));
         assert!(helped[0] == 0 && helped[1..].iter().all(|it| (1..=2).contains(it)), "{helped:?} times 4 MiB");
     });
 }
@@ -159,17 +159,25 @@ fn machines_leave_wide_stripes_until_no_shard_would_be_spare() {
     among(5, Settings::default(), async |homes| {
         let file = noise(1, 200_000);
         homes.store("file", &file).await.unwrap();
-        let core = |number| homes.cluster.node(number).unwrap().core();
-        core(4).leave().await.unwrap();
-        homes.cluster.until("one has left", seconds(600), |_| core(4).left()).await.unwrap();
+        let node = |number| homes.cluster.node(number).unwrap();
+        node(4).leave().await.unwrap();
+        homes.cluster.until("one has left", seconds(600), |_| node(4).has_left()).await.unwrap();
         // Each of these two alone could leave 2+3.
-        core(2).leave().await.unwrap();
-        core(3).leave().await.unwrap();
+        node(2).leave().await.unwrap();
+        node(3).leave().await.unwrap();
         assert!(
-            homes.cluster.until("both have left", seconds(400), |_| core(2).left() && core(3).left()).await.is_err()
+            homes
+                .cluster
+                .until("both have left", seconds(400), |_| node(2).has_left() && node(3).has_left())
+                .await
+                .is_err()
         );
-        let _ = core(2).stay().await.unwrap() || core(3).stay().await.unwrap();
-        homes.cluster.until("another has left", seconds(600), |_| core(2).left() || core(3).left()).await.unwrap();
+        let _ = node(2).stay().await.unwrap() || node(3).stay().await.unwrap();
+        homes
+            .cluster
+            .until("another has left", seconds(600), |_| node(2).has_left() || node(3).has_left())
+            .await
+            .unwrap();
         homes.restore("file", &file).await.unwrap();
     });
 }
@@ -183,7 +191,7 @@ fn an_idle_disk_rests_for_hours() {
         let mut states = Vec::new();
         for _ in 0..18 {
             sleep(seconds(1800)).await;
-            let folder = std::fs::read_dir(&cluster.node(1).unwrap().core().identity.folder).unwrap();
+            let folder = std::fs::read_dir(&cluster.node(1).unwrap().identity().folder).unwrap();
             let written = folder.map(|file| file.unwrap().metadata().unwrap().modified().unwrap()).max();
             states.push((cluster.disk(1).reads(), cluster.disk(1).syncs(), written));
         }

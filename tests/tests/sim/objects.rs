@@ -179,7 +179,7 @@ fn large_files_and_small_ones_share_one_quota() {
         let (mut cluster, objects, other) = founded(network).await;
         cluster.set_quota(other.vault_id(), 16 << 20).await.unwrap();
         let has_quota = |cluster: &SimCluster| {
-            let mut views = cluster.running().map(|node| node.core().membership.view());
+            let mut views = cluster.running().map(|node| node.membership().view());
             views.all(|view| view.table.vault(&other.vault_id()).is_some_and(|cert| cert.quota() == 16 << 20))
         };
         cluster.until("all know the quota", seconds(300), has_quota).await.unwrap();

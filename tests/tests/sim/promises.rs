@@ -203,9 +203,10 @@ fn nodes_need_not_be_trusted() {
 
 /// Node 0 sends another node a changed shard, forged heads, and news of a live set that never happened.
 async fn lie_to(cluster: &SimCluster, number: usize, session: &Session) {
-    let core = cluster.node(0).unwrap().core();
-    let peer = core.membership.view().peer(&cluster.id(number)).unwrap();
-    let call = async |kind, payload| core.endpoint.call(&peer, kind, payload, seconds(30)).await.map(|answer| answer.0);
+    let node = cluster.node(0).unwrap();
+    let peer = node.membership().view().peer(&cluster.id(number)).unwrap();
+    let call =
+        async |kind, payload| node.endpoint().call(&peer, kind, payload, seconds(30)).await.map(|answer| answer.0);
 
     let key = shards_on(cluster, 0)[0];
     let shard = cluster.store(0).read(key, 0..0, Check::Here).unwrap();
@@ -293,7 +294,7 @@ fn background_work_yields_to_users() {
             }
             // Rebuilding a shard moves as many bytes as its stripe has data. A burst may use one second's budget.
             for node in cluster.running() {
-                let moved = node.core().metrics.repaired_shards.get() << 20;
+                let moved = node.metrics().repaired_shards.get() << 20;
                 assert!(moved <= (began.elapsed().as_secs() + 2) * BUDGET, "{moved} bytes in {:?}", began.elapsed());
             }
             began.elapsed()
@@ -312,7 +313,7 @@ fn nothing_stalls_in_silence() {
         store(&session, &files).await;
         sleep(seconds(60)).await;
         let stalled = |cluster: &SimCluster| {
-            short::sum(&cluster.running().flat_map(|node| node.core().status().short).collect::<Vec<_>>())
+            short::sum(&cluster.running().flat_map(|node| node.status().short).collect::<Vec<_>>())
         };
         cluster.destroy(3).await;
         let explained =

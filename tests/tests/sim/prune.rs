@@ -59,13 +59,13 @@ fn space_comes_back_after_its_time_in_the_trash() {
         compare(&session, &kept).await;
         assert!(used(&cluster) >= before, "nothing is deleted before the trash time");
         // A proof takes nothing out of the trash that a live set has put there.
-        let asker = cluster.node(0).unwrap().core();
+        let asker = cluster.node(0).unwrap();
         let holder = cluster.store(1);
         let trashed = holder.trashed_by(u64::MAX, None, 100);
-        let peer = asker.membership.view().peer(&cluster.id(1));
+        let peer = asker.membership().view().peer(&cluster.id(1));
         let proof =
             wire::ProveShard { stripe: trashed[0].stripe.0.to_vec().into(), index: trashed[0].index as u32, offset: 0 };
-        asker.endpoint.call(&peer.unwrap(), wire::request::Kind::ProveShard(proof), Vec::new(), TRASH).await.unwrap();
+        asker.endpoint().call(&peer.unwrap(), wire::request::Kind::ProveShard(proof), Vec::new(), TRASH).await.unwrap();
         assert_eq!(holder.trashed_by(u64::MAX, None, 100), trashed);
         cluster.start(7).await.unwrap();
         // The removed file takes 14.4 MB on the nodes, the kept ones a ninth of that.
@@ -81,7 +81,7 @@ fn space_comes_back_after_its_time_in_the_trash() {
                     + status.stripes_unreadable
                     + status.stripes_unconfirmed
             };
-            cluster.running().all(|node| lacking(&node.core().status()) == 0)
+            cluster.running().all(|node| lacking(&node.status()) == 0)
         };
         cluster.until("all is whole", TRASH, calm).await.unwrap();
         assert!(used(&cluster) < before / 4);
@@ -91,8 +91,9 @@ fn space_comes_back_after_its_time_in_the_trash() {
 /// Adds `by` to the running time that each node keeps in its folder.
 async fn age(cluster: &mut SimCluster, by: Duration) {
     for number in 0..cluster.len() {
-        let core = cluster.node(number).unwrap().core();
-        let (running, file) = (core.running_ms() + by.as_millis() as u64, core.identity.folder.join("running"));
+        let node = cluster.node(number).unwrap();
+        let (running, file) =
+            (node.context().running_ms() + by.as_millis() as u64, node.identity().folder.join("running"));
         cluster.stop(number).await;
         std::fs::write(file, running.to_le_bytes()).unwrap();
         cluster.start(number).await.unwrap();
@@ -124,7 +125,7 @@ fn a_full_cluster_takes_back_the_space_of_what_was_pruned_a_day_ago() {
         let live_set = prune(&session).await;
         swept(&session, live_set, 8).await;
         (0..8).for_each(|number| cluster.fill(number));
-        let full = |cluster: &SimCluster| cluster.running().filter(|node| node.core().status().full).count();
+        let full = |cluster: &SimCluster| cluster.running().filter(|node| node.status().full).count();
         assert_eq!(full(&cluster), 8);
         // Nothing is deleted for a day, however full the nodes are.
         age(&mut cluster, Duration::from_secs(23 * 3600)).await;
@@ -161,13 +162,13 @@ fn a_node_that_is_full_of_trash_still_counts_as_giving_its_space() {
         store(&session, &BTreeMap::from([("gone", noise(1, 6_000_000))])).await;
         remove(&session, "gone").await;
         swept(&session, prune(&session).await, 3).await;
-        let trash = |cluster: &SimCluster| cluster.node(0).unwrap().core().store.usage().trash;
+        let trash = |cluster: &SimCluster| cluster.node(0).unwrap().store().usage().trash;
         cluster.until("it is in the trash", Duration::from_secs(300), |it| trash(it) > 6_000_000).await.unwrap();
         let capacity = trash(&cluster) + 500_000;
         cluster.stop(0).await;
         cluster.offer(0, capacity);
         cluster.start(0).await.unwrap();
-        let view = cluster.node(0).unwrap().core().membership.view();
+        let view = cluster.node(0).unwrap().membership().view();
         let record = view.table.record(&view.me).unwrap();
         assert!(record.full && record.used() > capacity / 4 * 3, "{record:?}");
     });

@@ -38,17 +38,17 @@ async fn three_small_nodes(network: sim::Network) -> SimCluster {
 
 /// Waits until all nodes know a vault's quota.
 async fn has_quota(sim: &SimCluster, vault: VaultId, bytes: u64) {
-    let quota = |node: &Node| node.core().membership.view().table.vault(&vault).map(VaultCert::quota);
+    let quota = |node: &Node| node.membership().view().table.vault(&vault).map(VaultCert::quota);
     let heard = |sim: &SimCluster| sim.running().all(|node| quota(node) == Some(bytes));
     sim.until("all know the quota", seconds(300), heard).await.unwrap();
 }
 
 /// Sends a shard from one node to another and returns the answer.
 async fn bring(sim: &SimCluster, from: usize, to: usize, stripe: (&wire::PutShard, &Bytes)) -> Result<(), Code> {
-    let core = sim.node(from).unwrap().core();
-    let peer = core.membership.view().peer(&sim.id(to)).unwrap();
+    let node = sim.node(from).unwrap();
+    let peer = node.membership().view().peer(&sim.id(to)).unwrap();
     let call = request::Kind::PutShard(stripe.0.clone());
-    match core.endpoint.call(&peer, call, vec![stripe.1.clone()], frame_time(stripe.1.len())).await {
+    match node.endpoint().call(&peer, call, vec![stripe.1.clone()], frame_time(stripe.1.len())).await {
         Ok(_) => Ok(()),
         Err(CallError::Refused(refusal)) => Err(refusal.code()),
         Err(error) => panic!("seed {}: {error}", seed()),
@@ -80,8 +80,8 @@ fn no_quota_stops_repair_or_leaving_and_no_node_stores_its_own_past_it() {
         let stripes: Vec<StripeId> = writer.put.keys().copied().collect();
         let all = |sim: &SimCluster| stripes.iter().all(|stripe| whole(sim, stripe, scheme));
         sim.until("every stripe is whole", seconds(1800), all).await.unwrap();
-        sim.node(3).unwrap().core().leave().await.unwrap();
-        sim.until("a node has left", seconds(1800), |sim| sim.node(3).unwrap().core().left()).await.unwrap();
+        sim.node(3).unwrap().leave().await.unwrap();
+        sim.until("a node has left", seconds(1800), |sim| sim.node(3).unwrap().has_left()).await.unwrap();
         sim.stop(3).await;
         sim.until("every stripe is whole without it", seconds(600), all).await.unwrap();
         writer.read_all().await.unwrap();
@@ -172,8 +172,7 @@ fn nodes_hold_a_device_to_its_share_without_the_founder_and_still_repair_its_dat
         for (vault, number) in [(vault, 1), (other.vault_id(), 2)] {
             sim.give_share(vault, number).await.unwrap();
         }
-        let all_know =
-            |sim: &SimCluster| sim.running().all(|node| node.core().membership.view().table.has_share(&vault));
+        let all_know = |sim: &SimCluster| sim.running().all(|node| node.membership().view().table.has_share(&vault));
         sim.until("all know of the share", seconds(60), all_know).await.unwrap();
         sim.stop(0).await;
         let refusal = loop {
@@ -186,7 +185,7 @@ fn nodes_hold_a_device_to_its_share_without_the_founder_and_still_repair_its_dat
         assert!(refusal.contains("used up its share"), "seed {}: {refusal}", seed());
         // Half of the room is lent. The manual allows the reserve beyond that, the puts of ten seconds, and half of
         // what the absent node is guessed to hold.
-        let half = Disks::of(&sim.node(1).unwrap().core().membership.view().table, scheme).usable(&sim.id(1)) / 2;
+        let half = Disks::of(&sim.node(1).unwrap().membership().view().table, scheme).usable(&sim.id(1)) / 2;
         let owned = sim.store(1).owned(&vault);
         let most = half + half / 5 + (32 << 20) + 4 * LEN as u64;
         assert!((half..most).contains(&owned), "seed {}: {owned} bytes, not {half} to {most}", seed());

@@ -69,7 +69,7 @@ async fn all_whole(cluster: &SimCluster, writer: &Writer, limit: Duration) {
 
 /// Sums a status field over all running nodes.
 fn count(cluster: &SimCluster, of: impl Fn(&StatusReply) -> u64) -> u64 {
-    cluster.running().map(|node| of(&node.core().status())).sum()
+    cluster.running().map(|node| of(&node.status())).sum()
 }
 
 #[test]
@@ -111,10 +111,10 @@ fn what_one_node_repairs_no_other_does() {
         let stripes: Vec<StripeId> = writer.put.keys().copied().collect();
         let whole = |cluster: &SimCluster| stripes.iter().all(|stripe| whole(cluster, stripe, scheme));
         cluster.until("every stripe is whole", seconds(3600), whole).await.unwrap();
-        let rebuilt: u64 = cluster.running().map(|node| node.core().metrics.repaired_shards.get()).sum();
+        let rebuilt: u64 = cluster.running().map(|node| node.metrics().repaired_shards.get()).sum();
         assert!(rebuilt <= lost + lost / 8, "{rebuilt} shards were rebuilt for {lost} that were lost");
         // Metrics record each repair: its time in the queue, and the time from detection until the stripe is whole.
-        let metrics = || cluster.running().map(|node| &node.core().metrics);
+        let metrics = || cluster.running().map(|node| node.metrics());
         let begun: u64 = metrics().map(|metrics| metrics.repair_wait_seconds.get_sample_count()).sum();
         let done: u64 = metrics().map(|metrics| metrics.repair_seconds.get_sample_count()).sum();
         assert!(begun >= done && done * 10 >= lost * 9, "{begun} begun, {done} done, of {lost}");
@@ -124,7 +124,7 @@ fn what_one_node_repairs_no_other_does() {
         // No single node exceeds its budget either. A burst may use one second's worth.
         let most = (began.elapsed().as_secs() + 2) * BUDGET;
         for node in cluster.running() {
-            let moved = node.core().metrics.repaired_shards.get() << 20;
+            let moved = node.metrics().repaired_shards.get() << 20;
             assert!(moved <= most, "{moved} bytes by a node that may move {most}");
         }
     });
@@ -140,7 +140,7 @@ fn what_is_sent_home_is_not_sent_again_and_again() {
         let settings = Settings { lost_after: Some(Span(seconds(7200))), ..quick() };
         let (cluster, mut writer) = ready(network, seed(), 7, 7, settings).await;
         let scheme = Scheme::new(2, 3).unwrap();
-        let ring = cluster.node(0).unwrap().core().membership.view().ring.clone();
+        let ring = cluster.node(0).unwrap().membership().view().ring.clone();
         let mut sent_home = Vec::new();
         for _ in 0..5 {
             let (header, shards, _) = writer.stripe(scheme, 1000).unwrap();
@@ -156,10 +156,10 @@ fn what_is_sent_home_is_not_sent_again_and_again() {
         }
         tokio::time::sleep(seconds(60)).await;
         for node in cluster.running() {
-            sent_home.iter().for_each(|(stripe, home)| node.core().failed_audits.add(*stripe, *home, 4));
+            sent_home.iter().for_each(|(stripe, home)| node.repair().failed_audits.add(*stripe, *home, 4));
         }
         tokio::time::sleep(seconds(7000)).await;
-        let sent: u64 = cluster.running().map(|node| node.core().metrics.rebalanced_shards.get()).sum();
+        let sent: u64 = cluster.running().map(|node| node.metrics().rebalanced_shards.get()).sum();
         assert!((5..=10).contains(&sent), "{sent} shards were sent, of 5 that had to be");
     });
 }
@@ -184,7 +184,7 @@ fn what_can_be_repaired_again_is_repaired_by_one() {
         }
         let whole = |cluster: &SimCluster| writer.put.keys().all(|stripe| whole(cluster, stripe, scheme));
         cluster.until("every stripe is whole", seconds(600), whole).await.unwrap();
-        let rebuilt: u64 = cluster.running().map(|node| node.core().metrics.repaired_shards.get()).sum();
+        let rebuilt: u64 = cluster.running().map(|node| node.metrics().repaired_shards.get()).sum();
         assert!(rebuilt <= lost + lost / 4, "{rebuilt} shards were rebuilt for {lost} that were lost");
     });
 }
@@ -348,14 +348,14 @@ fn a_whole_stripe_is_counted_once_although_its_first_holder_has_failed_an_audit(
         let (mut cluster, writer) = pairs(network, seed(), 5, Settings { lost_after: None, ..quick() }, 1).await;
         let stripe = *writer.put.keys().next().unwrap();
         let scheme = Scheme::new(2, 2).unwrap();
-        let homes = cluster.node(0).unwrap().core().membership.view().ring.walk_stripe(&stripe, scheme).take(2);
+        let homes = cluster.node(0).unwrap().membership().view().ring.walk_stripe(&stripe, scheme).take(2);
         let [first, second] = [0, 1].map(|place| (0..5).find(|number| cluster.id(*number) == homes[place]).unwrap());
         cluster.kill(first).await;
         cluster.until("a stand-in has it", seconds(600), |cluster| whole(cluster, &stripe, scheme)).await.unwrap();
         cluster.start(first).await.unwrap();
         tokio::time::sleep(seconds(180)).await;
-        let doubter = cluster.node(second).unwrap().core();
-        doubter.failed_audits.add(stripe, homes[0], cluster.store(first).held(&stripe)[0].index);
+        let doubter = cluster.node(second).unwrap();
+        doubter.repair().failed_audits.add(stripe, homes[0], cluster.store(first).held(&stripe)[0].index);
         tokio::time::sleep(seconds(360)).await;
         assert_eq!((count(&cluster, |it| it.shards), count(&cluster, |it| it.stripes_whole)), (5, 1));
     });
@@ -394,7 +394,7 @@ fn a_node_that_returns_gets_its_shards_back_and_copies_are_given_up_after_proof(
         cluster.destroy(4).await;
         all_whole(&cluster, &writer, seconds(600)).await;
         let homes_of_4 = |cluster: &SimCluster| {
-            let view = cluster.node(0).unwrap().core().membership.view();
+            let view = cluster.node(0).unwrap().membership().view();
             let homes = |stripe: &StripeId| view.ring.walk_stripe(stripe, scheme()).take(8).contains(&cluster.id(4));
             writer.put.keys().copied().filter(homes).collect::<Vec<_>>()
         };
@@ -422,9 +422,9 @@ fn a_leaving_node_is_emptied_and_says_when_it_has_left() {
         let (mut cluster, writer) = stored(network, 12).await;
         let before = cluster.store(7).usage().shards;
         assert!(before > 0);
-        cluster.node(7).unwrap().core().leave().await.unwrap();
+        cluster.node(7).unwrap().leave().await.unwrap();
         let left = |cluster: &SimCluster| {
-            let view = cluster.node(0).unwrap().core().membership.view();
+            let view = cluster.node(0).unwrap().membership().view();
             cluster.store(7).usage().shards == 0 && view.table.record(&cluster.id(7)).is_some_and(|record| record.left)
         };
         cluster.until("node 7 has left", seconds(1800), left).await.unwrap();
@@ -440,10 +440,10 @@ fn a_node_leaves_also_where_the_next_home_of_what_it_holds_is_full() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         let (mut cluster, writer) = stored(network, 12).await;
         let stripe = writer.put.keys().find(|stripe| !cluster.store(7).held(stripe).is_empty()).unwrap();
-        let view = cluster.node(0).unwrap().core().membership.view();
+        let view = cluster.node(0).unwrap().membership().view();
         let next = view.ring.walk_stripe(stripe, scheme()).iter().nth(scheme().n()).unwrap();
         cluster.fill((0..cluster.len()).find(|number| cluster.id(*number) == next).unwrap());
-        cluster.node(7).unwrap().core().leave().await.unwrap();
+        cluster.node(7).unwrap().leave().await.unwrap();
         let empty = |cluster: &SimCluster| cluster.store(7).usage().shards == 0;
         cluster.until("node 7 is empty", seconds(1800), empty).await.unwrap();
         cluster.destroy(7).await;
@@ -461,7 +461,7 @@ fn what_a_node_says_it_holds_does_not_count_once_it_has_failed_to_prove_others()
         let stripes: Vec<StripeId> = writer.put.keys().copied().collect();
         assert!(stripes.iter().any(|stripe| !cluster.store(5).held(stripe).is_empty()));
         for node in cluster.running().filter(|node| node.id() != liar) {
-            (0..60).for_each(|_| node.core().scores.audited(liar, false));
+            (0..60).for_each(|_| node.repair().scores.audited(liar, false));
         }
         let with_others = |cluster: &SimCluster, stripe: &StripeId| {
             let held = (0..12).filter(|number| *number != 5).flat_map(|number| cluster.store(number).held(stripe));
@@ -494,10 +494,7 @@ fn a_minority_cut_off_trashes_nothing_and_the_rest_goes_on() {
 /// The running nodes that have rebuilt shards since their start, and how many.
 fn rebuilt(cluster: &SimCluster) -> Vec<(usize, u64)> {
     let running = (0..cluster.len()).filter_map(|number| Some((number, cluster.node(number)?)));
-    running
-        .map(|(number, node)| (number, node.core().status().repaired_shards))
-        .filter(|(_, count)| *count > 0)
-        .collect()
+    running.map(|(number, node)| (number, node.status().repaired_shards)).filter(|(_, count)| *count > 0).collect()
 }
 
 /// Asserts that nothing is rebuilt for the next `for_s` seconds.
@@ -511,7 +508,7 @@ async fn nothing_is_rebuilt(cluster: &SimCluster, for_s: u64) {
 
 /// The numbers of the nodes that are the stripe's homes, along its walk.
 fn homes(cluster: &SimCluster, stripe: &StripeId) -> Vec<usize> {
-    let view = cluster.node(0).unwrap().core().membership.view();
+    let view = cluster.node(0).unwrap().membership().view();
     let number_of = |id| (0..cluster.len()).find(|number| cluster.id(*number) == id).unwrap();
     view.ring.walk_stripe(stripe, scheme()).iter().take(scheme().n()).map(number_of).collect()
 }
@@ -602,7 +599,7 @@ fn a_restart_does_not_forget_what_sleepers_keep() {
 /// How often these nodes were asked what they hold.
 fn asked(cluster: &SimCluster, numbers: impl Iterator<Item = usize>) -> u64 {
     let asked = |number| {
-        let text = cluster.node(number).unwrap().core().metrics.text(Duration::ZERO, Duration::ZERO);
+        let text = cluster.node(number).unwrap().metrics().text(Duration::ZERO, Duration::ZERO);
         let lines = text.lines().filter(|line| line.starts_with("potluck_requests_total{call=\"have_shards\""));
         lines.filter_map(|line| line.rsplit(' ').next()?.parse::<u64>().ok()).sum::<u64>()
     };
@@ -611,7 +608,7 @@ fn asked(cluster: &SimCluster, numbers: impl Iterator<Item = usize>) -> u64 {
 
 /// The number of passed audits.
 fn audits(cluster: &SimCluster) -> u64 {
-    cluster.running().map(|node| node.core().metrics.audits.with(AuditResult::Passed).get()).sum()
+    cluster.running().map(|node| node.metrics().audits.with(AuditResult::Passed).get()).sum()
 }
 
 /// A stripe's id sets its turn in the cycle. Each holder is then challenged by one other.
@@ -692,7 +689,7 @@ fn a_starting_node_asks_only_likely_holders() {
         cluster.settled(seconds(120)).await.unwrap();
         tokio::time::sleep(seconds(60)).await;
         // The sleeper's stand-in, which depends on the zones, is a likely holder too.
-        let view = cluster.node(homes[0]).unwrap().core().membership.view();
+        let view = cluster.node(homes[0]).unwrap().membership().view();
         let likely = view.ring.walk_stripe(&stripe, scheme()).among(view.present()).take(scheme().n());
         let strangers: Vec<usize> =
             (0..16).filter(|number| !homes.contains(number) && !likely.contains(&cluster.id(*number))).collect();
@@ -783,12 +780,12 @@ fn a_node_that_failed_a_proof_may_retry_before_the_shard_is_rebuilt() {
         let holds = |number: &usize| cluster.store(*number).held(&stripe).first().map(|held| (*number, held.index));
         let (holder, index) = (0..cluster.len()).find_map(|number| holds(&number)).unwrap();
         for node in cluster.running() {
-            node.core().failed_audits.add(stripe, cluster.id(holder), index);
-            node.core().alerts.add(stripe);
+            node.repair().failed_audits.add(stripe, cluster.id(holder), index);
+            node.repair().alerts.add(stripe);
         }
         let settled = |cluster: &SimCluster| {
             // Only the repair's leader challenges again; the others keep their record for now.
-            cluster.running().any(|node| node.core().failed_audits.of(&stripe).is_empty())
+            cluster.running().any(|node| node.repair().failed_audits.of(&stripe).is_empty())
         };
         cluster.until("somebody has asked again", seconds(600), settled).await.unwrap();
         assert_eq!(rebuilt(&cluster), []);

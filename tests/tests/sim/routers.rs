@@ -260,7 +260,7 @@ fn three_of_twelve_are_lost(seed: u64, routers: bool) -> Duration {
                 (cluster.routers)(number)
                     .map_or(Way::Direct, |ports| if ports == Ports::Kept { Way::Punched } else { Way::Relayed })
             };
-            let mut views = cluster.running().map(|node| node.core().membership.view());
+            let mut views = cluster.running().map(|node| node.membership().view());
             views.all(|view| (0..12).all(|number| view.table.way(&cluster.id(number)) == way(number)))
         };
         cluster.until("all know how each is reached", MINUTE, know_all_ways).await.unwrap();

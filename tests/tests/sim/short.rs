@@ -53,7 +53,7 @@ async fn ready_within(network: Network, count: usize, budget: u64) -> (SimCluste
 /// The number of short stripes for each reason, as these nodes report it.
 fn reasons(cluster: &SimCluster, numbers: impl IntoIterator<Item = usize>) -> BTreeMap<&'static str, u64> {
     let running = numbers.into_iter().filter_map(|number| cluster.node(number));
-    let told: Vec<_> = running.flat_map(|node| node.core().status().short).collect();
+    let told: Vec<_> = running.flat_map(|node| node.status().short).collect();
     short::sum(&told).iter().map(|part| (part.reason().name(), part.stripes)).collect()
 }
 
@@ -66,9 +66,9 @@ async fn until(cluster: &SimCluster, limit: Duration, expected: &[(&'static str,
 
 /// What a request for `/api/v1/cluster` gets from a node.
 async fn overview(cluster: &SimCluster, number: usize) -> serde_json::Value {
-    let core = cluster.node(number).unwrap().core();
-    core.await_overview().await;
-    core.cluster_json()
+    let node = cluster.node(number).unwrap();
+    node.monitor().await_overview().await;
+    node.monitor().cluster_json()
 }
 
 /// Looks each second until the verdict's text has `words`, for at most 15 s. No answer on the way may be `wrong`.
@@ -99,7 +99,7 @@ async fn says_within(
 }
 
 fn label(cluster: &SimCluster, number: usize) -> String {
-    cluster.node(0).unwrap().core().membership.view().table.labels()[&cluster.id(number)].clone()
+    cluster.node(0).unwrap().membership().view().table.labels()[&cluster.id(number)].clone()
 }
 
 async fn store(writer: &mut Writer, stripes: usize) {
@@ -122,7 +122,7 @@ fn the_verdict_follows_a_backup_a_sleeper_and_unreadable_data() {
         }
         // No node is asked while nobody looks, and the old answer is not served.
         tokio::time::sleep(seconds(100)).await;
-        let old = cluster.node(0).unwrap().core().cluster_json();
+        let old = cluster.node(0).unwrap().monitor().cluster_json();
         assert!(old["verdict"]["answer"] == "unknown" && old["age_ms"].as_u64() > Some(95_000), "{old}");
         overview(&cluster, 0).await;
 
@@ -212,11 +212,11 @@ fn the_verdict_is_never_yes_when_holders_die_before_their_stripe_is_counted() {
                 ..Default::default()
             };
             for (from, to) in others.iter().zip(others.iter().cycle().skip(1)) {
-                let core = cluster.node(*from).unwrap().core();
-                let peer = core.membership.view().peer(&cluster.id(*to)).unwrap();
+                let node = cluster.node(*from).unwrap();
+                let peer = node.membership().view().peer(&cluster.id(*to)).unwrap();
                 let call = request::Kind::WriteHead(head.clone());
                 // The stripes count, whatever becomes of the head.
-                core.endpoint.call(&peer, call, Vec::new(), seconds(5)).await.unwrap_err();
+                node.endpoint().call(&peer, call, Vec::new(), seconds(5)).await.unwrap_err();
             }
             for _ in 0..45 {
                 let verdict = &overview(&cluster, others[0]).await["verdict"];
@@ -233,12 +233,12 @@ fn a_shard_that_has_failed_its_audit_is_proved_again_or_rebuilt() {
         let (cluster, mut writer) = ready(network, 5).await;
         let (stripe, _) = writer.put(scheme(), 70_000).await.unwrap();
         tokio::time::sleep(seconds(180)).await;
-        let homes = cluster.node(0).unwrap().core().membership.view().ring.walk_stripe(&stripe, scheme()).take(2);
+        let homes = cluster.node(0).unwrap().membership().view().ring.walk_stripe(&stripe, scheme()).take(2);
         let [first, second] = [0, 1].map(|place| (0..5).find(|number| cluster.id(*number) == homes[place]).unwrap());
-        let core = cluster.node(first).unwrap().core();
-        core.failed_audits.add(stripe, homes[1], cluster.store(second).held(&stripe)[0].index);
+        let node = cluster.node(first).unwrap();
+        node.repair().failed_audits.add(stripe, homes[1], cluster.store(second).held(&stripe)[0].index);
         let is_settled =
-            |_: &SimCluster| core.failed_audits.of(&stripe).is_empty() || core.status().repaired_shards > 0;
+            |_: &SimCluster| node.repair().failed_audits.of(&stripe).is_empty() || node.status().repaired_shards > 0;
         cluster.until("the doubt is settled", seconds(180), is_settled).await.unwrap();
     });
 }
@@ -258,7 +258,7 @@ fn repair_reports_how_long_it_waits_and_then_that_nodes_are_missing() {
         assert!(held > 0, "seed {}", seed());
         cluster.destroy(4).await;
         until(&cluster, seconds(180), &[("away", held)]).await;
-        let told: Vec<_> = cluster.running().flat_map(|node| node.core().status().short).collect();
+        let told: Vec<_> = cluster.running().flat_map(|node| node.status().short).collect();
         let wait = short::sum(&told)[0].wait_ms;
         assert!((400_000..=600_000).contains(&wait), "{wait} ms");
         until(&cluster, 2 * LAZY, &[]).await;
@@ -326,7 +326,7 @@ fn what_nobody_takes_is_hardly_ever_fetched_until_somebody_has_room() {
             cluster.offer(number, LITTLE);
             cluster.start(number).await.unwrap();
         }
-        let view = |cluster: &SimCluster| cluster.node(0).unwrap().core().membership.view();
+        let view = |cluster: &SimCluster| cluster.node(0).unwrap().membership().view();
         let offers = |cluster: &SimCluster| {
             [4, 5]
                 .iter()
@@ -350,9 +350,9 @@ fn what_nobody_takes_is_hardly_ever_fetched_until_somebody_has_room() {
         tokio::time::sleep(seconds(180)).await;
         cluster.destroy(3).await;
         until(&cluster, 3 * LAZY, &[("full", 3)]).await;
-        assert!(cluster.running().all(|node| !node.core().status().full), "seed {}: none says so", seed());
+        assert!(cluster.running().all(|node| !node.status().full), "seed {}: none says so", seed());
         tokio::time::sleep(seconds(2 * 3600)).await;
-        let read: u64 = cluster.running().map(|node| node.core().metrics.repair_read_bytes.get()).sum();
+        let read: u64 = cluster.running().map(|node| node.metrics().repair_read_bytes.get()).sum();
         println!("{} stripes' data were fetched", read / DATA as u64);
         // Three holders try in turn, with all three stripes, after 1, 2, 4, ... minutes.
         assert!((1..=3 * 3 * 8).contains(&(read / DATA as u64)), "seed {}: {read} bytes for nothing", seed());
@@ -375,7 +375,7 @@ fn a_node_tells_what_has_happened_also_after_a_restart() {
         for _ in 0..30 {
             writer.put(scheme(), 70_000).await.unwrap();
         }
-        let activity = |cluster: &SimCluster| cluster.node(0).unwrap().core().activity_json();
+        let activity = |cluster: &SimCluster| cluster.node(0).unwrap().monitor().activity_json();
         let times = |cluster: &SimCluster, text: &str| activity(cluster)["events"].to_string().matches(text).count();
         let tells = async |cluster: &SimCluster, text: &str| {
             let told = cluster.until(text, 2 * LAZY, |cluster| times(cluster, text) > 0).await;
@@ -411,7 +411,7 @@ fn a_node_tells_what_has_happened_also_after_a_restart() {
 fn a_node_says_that_it_is_full_also_if_it_cannot_write_that_down() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         let (mut cluster, _) = ready(network, 3).await;
-        let table = |cluster: &SimCluster| cluster.node(0).unwrap().core().membership.view().table.clone();
+        let table = |cluster: &SimCluster| cluster.node(0).unwrap().membership().view().table.clone();
         let is_full = |cluster: &SimCluster| table(cluster).record(&cluster.id(1)).unwrap().full;
         cluster.fill(1);
         let store = cluster.store(1).clone();

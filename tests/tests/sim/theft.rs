@@ -92,7 +92,7 @@ impl Scene {
     async fn age(&mut self, nodes: &[usize], days: u32) {
         self.cluster.age(nodes, days * DAY).await.unwrap();
         sleep(seconds(60)).await;
-        self.cluster.running().for_each(|node| node.core().live_sets.tell(self.laptop.vault_id(), u64::MAX));
+        self.cluster.running().for_each(|node| node.vaults().live_sets.tell(self.laptop.vault_id(), u64::MAX));
         sleep(4 * TRASH).await;
     }
 
@@ -236,7 +236,7 @@ fn a_node_that_hears_of_a_prune_late_keeps_its_own_delay_and_troubles_nobody() {
     play(async |mut scene| {
         let late = scene.miss_prune().await;
         assert!((PHOTOS / 2..PHOTOS).contains(&used(&scene.cluster)), "{}", used(&scene.cluster));
-        let status = scene.cluster.node(late).unwrap().core().status();
+        let status = scene.cluster.node(late).unwrap().status();
         assert_eq!((status.stripes_at_risk, status.stripes_unreadable, status.stripes_degraded), (0, 0, 0));
         scene.wait(20).await;
         assert!(used(&scene.cluster) < PHOTOS / 4);
@@ -248,9 +248,9 @@ fn a_node_that_hears_of_a_prune_late_keeps_its_own_delay_and_troubles_nobody() {
 fn a_node_that_has_heard_of_a_prune_late_leaves_without_waiting() {
     play(async |mut scene| {
         let late = scene.miss_prune().await;
-        let core = scene.cluster.node(late).unwrap().core().clone();
-        core.leave().await.unwrap();
-        scene.cluster.until("it has left", seconds(600), |_| core.left()).await.unwrap();
+        let node = scene.cluster.node(late).unwrap();
+        node.leave().await.unwrap();
+        scene.cluster.until("it has left", seconds(600), |_| node.has_left()).await.unwrap();
     });
 }
 
@@ -283,9 +283,9 @@ fn the_history_follows_the_data_to_new_machines() {
         scene.cluster.grow(10, 10).await.unwrap();
         scene.cluster.until("all have settled", seconds(600), have_settled).await.unwrap();
         for old in ALL {
-            let core = scene.cluster.node(old).unwrap().core().clone();
-            core.leave().await.unwrap();
-            scene.cluster.until("it has left", seconds(3600), |_| core.left()).await.unwrap();
+            let node = scene.cluster.node(old).unwrap();
+            node.leave().await.unwrap();
+            scene.cluster.until("it has left", seconds(3600), |_| node.has_left()).await.unwrap();
             scene.cluster.stop(old).await;
             scene.laptop.cluster().connect().await.unwrap();
         }

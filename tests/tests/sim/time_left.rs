@@ -15,7 +15,7 @@ use crate::{seconds, seed};
 const LINE: u64 = 100_000;
 
 fn rebuilt(cluster: &SimCluster) -> u64 {
-    cluster.running().map(|node| node.core().metrics.repaired_shards.get()).sum()
+    cluster.running().map(|node| node.metrics().repaired_shards.get()).sum()
 }
 
 #[test]
@@ -32,7 +32,7 @@ fn the_time_that_is_shown_follows_the_lines() {
         cluster.destroy(4).await;
         cluster.until("a third is rebuilt", seconds(1800), |it| rebuilt(it) >= lost / 3).await.unwrap();
         let began = Instant::now();
-        let shown_ms = cluster.running().map(|it| it.core().status().repair_left_ms).max();
+        let shown_ms = cluster.running().map(|it| it.status().repair_left_ms).max();
         cluster.until("all is rebuilt", seconds(1800), |it| rebuilt(it) >= lost).await.unwrap();
         let shown = shown_ms.unwrap() as f64 / 1e3;
         let took = began.elapsed().as_secs_f64();

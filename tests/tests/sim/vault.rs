@@ -58,7 +58,7 @@ fn join_put_lose_m_repair_lose_m_more_read() {
             compare(&session, &files).await;
             let whole = |cluster: &SimCluster| {
                 cluster.running().all(|node| {
-                    let status = node.core().status();
+                    let status = node.status();
                     status.stripes_degraded + status.stripes_at_risk + status.stripes_unreadable == 0
                         && status.survey_age_ms < 10_000
                 })
@@ -231,7 +231,7 @@ fn a_node_that_was_away_while_others_were_replaced_tells_of_no_loss() {
             cluster.grow(cluster.len() + 1, 4).await.unwrap();
             cluster.settled(seconds(60)).await.unwrap();
             cluster.until("the newcomer has settled", seconds(300), have_settled).await.unwrap();
-            cluster.node(leaver).unwrap().core().leave().await.unwrap();
+            cluster.node(leaver).unwrap().leave().await.unwrap();
             // The others learn its heads and rebuild its shards. Whether it hands them off itself does not matter.
             tokio::time::sleep(seconds(120)).await;
             cluster.until("the others have settled without it", seconds(300), have_settled).await.unwrap();
@@ -239,8 +239,7 @@ fn a_node_that_was_away_while_others_were_replaced_tells_of_no_loss() {
             cluster.settled(seconds(60)).await.unwrap();
             // It may have left by itself.
             let _ = cluster.declare_lost(leaver).await;
-            let is_gone =
-                |cluster: &SimCluster| cluster.node(0).unwrap().core().membership.view().gone(&cluster.id(leaver));
+            let is_gone = |cluster: &SimCluster| cluster.node(0).unwrap().membership().view().gone(&cluster.id(leaver));
             cluster.until("it is gone for good", seconds(60), is_gone).await.unwrap();
             tokio::time::sleep(seconds(120)).await;
         }
@@ -248,7 +247,7 @@ fn a_node_that_was_away_while_others_were_replaced_tells_of_no_loss() {
         cluster.settled(seconds(60)).await.unwrap();
         tokio::time::sleep(seconds(15)).await;
         cluster.until("all have settled", seconds(300), have_settled).await.unwrap();
-        assert_eq!(cluster.running().map(|node| node.core().heads.counts().behind).sum::<u64>(), 0);
+        assert_eq!(cluster.running().map(|node| node.vaults().heads.counts().behind).sum::<u64>(), 0);
         session.cluster().refresh().await.unwrap();
         assert!(!session.state().await.unwrap().behind);
         compare(&session, &files).await;
@@ -275,7 +274,7 @@ fn a_loss_is_told_until_its_owner_accepts_it() {
         tokio::time::sleep(seconds(15)).await;
         cluster.until("all have settled", seconds(300), have_settled).await.unwrap();
         let behind =
-            |cluster: &SimCluster| cluster.running().map(|node| node.core().heads.counts().behind).sum::<u64>();
+            |cluster: &SimCluster| cluster.running().map(|node| node.vaults().heads.counts().behind).sum::<u64>();
         assert_eq!(behind(&cluster), 3);
         session.cluster().refresh().await.unwrap();
         assert!(session.state().await.unwrap().behind);

@@ -6,7 +6,7 @@ use anyhow::bail;
 use bytes::Bytes;
 use clap::{Args, Subcommand};
 use potluck_node::config::{path, variable, zone};
-use potluck_node::core::running_ms;
+use potluck_node::context::running_ms;
 use potluck_node::vaults::endings::Endings;
 use potluck_proto::club::Change;
 use potluck_proto::ending::READ_ONLY;

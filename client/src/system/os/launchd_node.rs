@@ -48,7 +48,7 @@ pub(crate) fn copy() -> Option<PathBuf> {
 }
 
 pub(crate) fn pause_file() -> PathBuf {
-    service_data().join(potluck_node::core::PAUSE)
+    service_data().join(potluck_node::throttle::PAUSE)
 }
 
 /// Each user of a Mac may have a node.

@@ -196,7 +196,7 @@ fn share_pause_file(user: u32) -> std::io::Result<()> {
     if !Path::new(PAUSE_FILE).exists() {
         durable::publish(Path::new(PAUSE_FILE), b"0")?;
     }
-    let link = Path::new(SERVICE_DATA).join(potluck_node::core::PAUSE);
+    let link = Path::new(SERVICE_DATA).join(potluck_node::throttle::PAUSE);
     let data = fs::metadata(SERVICE_DATA)?;
     if link.symlink_metadata().is_err() {
         symlink(PAUSE_FILE, &link)?;

@@ -41,7 +41,7 @@ pub(crate) fn copy() -> Option<PathBuf> {
 }
 
 pub(crate) fn pause_file() -> PathBuf {
-    service_data().join(potluck_node::core::PAUSE)
+    service_data().join(potluck_node::throttle::PAUSE)
 }
 
 pub(crate) fn program() -> PathBuf {

@@ -8,8 +8,8 @@ use std::time::Duration;
 use potluck_proto::id::StripeId;
 use tokio::time::{Instant, sleep};
 
-use super::INTERVAL;
-use crate::core::Core;
+use super::{INTERVAL, InventorySync};
+use crate::context::Subsystem;
 use crate::inventory::Enrolled;
 use crate::inventory::holdings::Shards;
 use crate::inventory::stripes::Need;
@@ -26,11 +26,11 @@ const SAVED_EVERY: Duration = Duration::from_secs(4 * 3600);
 /// The shortest time between two looks at all stripes for such as must be listed, for each stripe.
 const PAUSE_A_STRIPE: Duration = Duration::from_micros(100);
 
-pub(crate) async fn run(core: &Arc<Core>) {
-    let inventory = &core.inventory;
-    let untagged = core.blocking(find_untagged).await.unwrap_or_default();
+pub(crate) async fn run(sync: &Arc<InventorySync>) {
+    let inventory = &sync.inventory;
+    let untagged = sync.blocking(find_untagged).await.unwrap_or_default();
     let _ = inventory.own.untagged.set(untagged);
-    if let Err(error) = core.blocking(load).await {
+    if let Err(error) = sync.blocking(load).await {
         tracing::error!(%error, "the inventory cannot be read: this node counts nothing");
     }
     [&inventory.following_due, &inventory.sharing_due].into_iter().for_each(|due| due.notify_one());
@@ -38,19 +38,19 @@ pub(crate) async fn run(core: &Arc<Core>) {
     let mut adopt_from = Instant::now();
     loop {
         for vault in inventory.take_unrevised() {
-            if let Err(error) = core.blocking(move |core| core.inventory.revise(vault)).await.flatten() {
+            if let Err(error) = sync.blocking(move |sync| sync.inventory.revise(vault)).await.flatten() {
                 tracing::warn!(%error, "the list of acknowledged stripes cannot be written");
             }
         }
         if Instant::now() >= adopt_from {
-            adopt_from = Instant::now() + adopt_nominees(core).await;
+            adopt_from = Instant::now() + adopt_nominees(sync).await;
         }
         if inventory.has_unwritten() {
-            let _ = core.blocking(|core| core.inventory.write_lines()).await;
+            let _ = sync.blocking(|sync| sync.inventory.write_lines()).await;
         }
-        if saved.elapsed() >= SAVED_EVERY && shift::is_time_to_save((core.clock)(), saved.elapsed()) {
+        if saved.elapsed() >= SAVED_EVERY && shift::is_time_to_save(sync.ctx.now_ms(), saved.elapsed()) {
             saved = Instant::now();
-            if let Err(error) = core.blocking(|core| core.inventory.save()).await.flatten() {
+            if let Err(error) = sync.blocking(|sync| sync.inventory.save()).await.flatten() {
                 tracing::warn!(%error, "the holders cannot be saved: after a restart, the nodes are asked again");
             }
         }
@@ -63,54 +63,54 @@ pub(crate) async fn run(core: &Arc<Core>) {
 }
 
 /// Blocks on the disk.
-fn load(core: &Core) {
-    core.inventory.load();
+fn load(sync: &InventorySync) {
+    sync.inventory.load();
     memory::give_back();
 }
 
 /// Reads the vaults of the stripes whose records name none. Blocks on the disk.
-fn find_untagged(core: &Core) -> BTreeMap<StripeId, VaultTag> {
-    let untagged = core.store.with_table(|table| table.untagged());
-    let vault = |stripe| Some((stripe, VaultTag::from(&core.store.header(&stripe).ok()?.vault)));
+fn find_untagged(sync: &InventorySync) -> BTreeMap<StripeId, VaultTag> {
+    let untagged = sync.store.with_table(|table| table.untagged());
+    let vault = |stripe| Some((stripe, VaultTag::from(&sync.store.header(&stripe).ok()?.vault)));
     untagged.into_iter().filter_map(vault).collect()
 }
 
 /// Lists the nominees that have as many holders as an acknowledged put, or that an audit has proved. Returns the pause
 /// that this calls for.
-async fn adopt_nominees(core: &Arc<Core>) -> Duration {
-    let own = &core.inventory.own;
-    let counted = Arc::new(core.inventory.counted());
+async fn adopt_nominees(sync: &Arc<InventorySync>) -> Duration {
+    let own = &sync.inventory.own;
+    let counted = Arc::new(sync.inventory.counted());
     let adopt_all = async |page: Vec<(StripeId, Vec<Held>)>| {
         let counted = counted.clone();
-        let adopted = core.blocking(move |core| adopt(core, &counted, &page));
+        let adopted = sync.blocking(move |sync| adopt(sync, &counted, &page));
         own.nominate(adopted.await.unwrap_or_default());
     };
     if let Some(nominees) = own.take_nominees() {
         if !nominees.is_empty() {
-            adopt_all(nominees.into_iter().map(|stripe| (stripe, core.store.held(&stripe))).collect()).await;
+            adopt_all(nominees.into_iter().map(|stripe| (stripe, sync.store.held(&stripe))).collect()).await;
         }
         return Duration::ZERO;
     }
     let mut after = None;
     let mut pause = Duration::ZERO;
     while !counted.is_empty() {
-        let page = core.store.page(after, PAGE);
+        let page = sync.store.page(after, PAGE);
         let Some((last, _)) = page.last() else { break };
         (after, pause) = (Some(*last), pause + PAUSE_A_STRIPE * page.len() as u32);
-        let unlisted = page.into_iter().filter(|(stripe, held)| !core.inventory.lists(held[0].vault, stripe));
+        let unlisted = page.into_iter().filter(|(stripe, held)| !sync.inventory.lists(held[0].vault, stripe));
         adopt_all(unlisted.map(|(stripe, held)| (stripe, held.into_vec())).collect()).await;
     }
     pause
 }
 
 /// Returns the stripes that may yet get enough holders. Blocks on the disk.
-fn adopt(core: &Core, counted: &[VaultTag], stripes: &[(StripeId, Vec<Held>)]) -> Vec<StripeId> {
+fn adopt(sync: &InventorySync, counted: &[VaultTag], stripes: &[(StripeId, Vec<Held>)]) -> Vec<StripeId> {
     let mut new = BTreeMap::<VaultTag, Vec<Enrolled>>::new();
     let mut open = Vec::new();
     for (stripe, held) in stripes {
         let Some(Shards { bytes, live_set, .. }) = Shards::among(held) else { continue };
-        let vault = core.inventory.own.vault_of(stripe, held[0].vault);
-        match core.inventory.known(vault, stripe) {
+        let vault = sync.inventory.own.vault_of(stripe, held[0].vault);
+        match sync.inventory.known(vault, stripe) {
             _ if counted.binary_search(&vault).is_err() => {}
             Some(known) if known.need != Need::Unlisted => {}
             Some(known) if known.is_placed || held.iter().any(|held| held.complete) => {
@@ -119,6 +119,6 @@ fn adopt(core: &Core, counted: &[VaultTag], stripes: &[(StripeId, Vec<Held>)]) -
             _ => open.push(*stripe),
         }
     }
-    new.iter().for_each(|(vault, stripes)| _ = core.inventory.list(*vault, stripes));
+    new.iter().for_each(|(vault, stripes)| _ = sync.inventory.list(*vault, stripes));
     open
 }

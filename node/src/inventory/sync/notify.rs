@@ -7,23 +7,23 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use potluck_proto::id::NodeId;
 use potluck_proto::sync::Mutex;
-use potluck_proto::wire::{self, Code, request};
+use potluck_proto::wire;
+use potluck_proto::wire::request;
 use tokio::time::{Instant, sleep};
 
-use super::{CALL_DEADLINE, for_each_due};
-use crate::core::Core;
+use super::{CALL_DEADLINE, InventorySync, for_each_due};
 use crate::membership::View;
 use crate::store::VaultTag;
 
 /// How long changes are gathered before a call.
 const GATHER: Duration = Duration::from_secs(1);
 
-pub(crate) async fn run(core: &Arc<Core>) {
+pub(crate) async fn run(sync: &Arc<InventorySync>) {
     let untold = &Mutex::new(BTreeSet::new());
     let mut next = 0;
     let mut due = || {
-        let view = core.membership.view();
-        let changed = take_changes(core, &mut next);
+        let view = sync.membership.view();
+        let changed = take_changes(sync, &mut next);
         let mut untold = untold.lock();
         if !changed.is_empty() {
             untold.extend(counters(&view, &changed));
@@ -35,22 +35,22 @@ pub(crate) async fn run(core: &Arc<Core>) {
         let work = async move {
             sleep(GATHER).await;
             untold.lock().remove(&node);
-            if !tell(core, node).await {
+            if !tell(sync, node).await {
                 untold.lock().insert(node);
             }
             node
         };
         work.boxed()
     };
-    for_each_due(&core.inventory.own.changed, &mut due, &work).await;
+    for_each_due(&sync.inventory.own.changed, &mut due, &work).await;
 }
 
 /// Takes in the store's changes from the number `next` on, and returns their vaults.
-fn take_changes(core: &Core, next: &mut u64) -> BTreeSet<VaultTag> {
-    let own = &core.inventory.own;
+fn take_changes(sync: &InventorySync, next: &mut u64) -> BTreeSet<VaultTag> {
+    let own = &sync.inventory.own;
     let now = Instant::now();
     let first = *next;
-    let changes = core.store.with_table(|table| {
+    let changes = sync.store.with_table(|table| {
         *next = table.changes().next();
         table.changes().since(first).map(|since| Vec::from_iter(since.copied()))
     });
@@ -63,7 +63,7 @@ fn take_changes(core: &Core, next: &mut u64) -> BTreeSet<VaultTag> {
         }
         own.nominate(changes.iter().filter(|change| !change.is_loss).map(|change| change.stripe));
     } else {
-        let view = core.membership.view();
+        let view = sync.membership.view();
         changed.extend(view.table.vaults().map(|cert| (VaultTag::from(&cert.vault()), next.checked_sub(1))));
         own.nominate_all();
     }
@@ -82,13 +82,13 @@ fn counters(view: &View, vaults: &BTreeSet<VaultTag>) -> BTreeSet<NodeId> {
 }
 
 /// Returns whether the node has heard it, or has no use for it.
-async fn tell(core: &Core, node: NodeId) -> bool {
-    let view = core.membership.view();
+async fn tell(sync: &InventorySync, node: NodeId) -> bool {
+    let view = sync.membership.view();
     if node == view.me {
-        core.inventory.ask(&node);
+        sync.inventory.ask(&node);
         return true;
     }
     let Some(peer) = view.peer(&node) else { return true };
     let call = request::Kind::HoldingsChanged(wire::HoldingsChanged {});
-    core.endpoint.call(&peer, call, Vec::new(), CALL_DEADLINE).await.is_ok()
+    sync.ctx.endpoint.call(&peer, call, Vec::new(), CALL_DEADLINE).await.is_ok()
 }

@@ -7,17 +7,16 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use potluck_proto::id::NodeId;
 use potluck_proto::wire;
-use potluck_proto::wire::{Code, HoldingsReply, reply, request};
+use potluck_proto::wire::{HoldingsReply, reply, request};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{CALL_DEADLINE, backoff, for_each_due, serve};
-use crate::core::Core;
+use super::{CALL_DEADLINE, InventorySync, backoff, for_each_due, serve};
+use crate::context::Subsystem;
 use crate::inventory::holdings;
 use crate::inventory::holdings::{STRIPES_A_REPLY, bounds};
 use crate::inventory::sources::{Answered, Cursor, Question};
 use crate::inventory::stripes::Prefix;
 use crate::membership::View;
-use crate::policy::refresh;
 use crate::store::VaultTag;
 
 /// A node is asked at least this often. That finds changes whose notice was lost, and nodes that no longer answer.
@@ -36,24 +35,24 @@ const COMPARE_DEADLINE: Duration = Duration::from_secs(60);
 const PAUSE: Duration = Duration::from_secs(1);
 const ROUNDS_AT_ONCE: u32 = 4;
 
-pub(crate) async fn run(core: &Arc<Core>) {
-    let period = ASKED_EVERY.min(refresh::period(core.config.lost_after, core.config.survey_interval));
-    let mut due = || core.inventory.due(&core.membership.view(), period);
-    for_each_due(&core.inventory.question_due, &mut due, &|node| ask(core, node).map(move |()| node).boxed()).await;
+pub(crate) async fn run(sync: &Arc<InventorySync>) {
+    let period = ASKED_EVERY.min(sync.max_holdings_age);
+    let mut due = || sync.inventory.due(&sync.membership.view(), period);
+    for_each_due(&sync.inventory.question_due, &mut due, &|node| ask(sync, node).map(move |()| node).boxed()).await;
 }
 
-async fn ask(core: &Arc<Core>, node: NodeId) {
-    let view = core.membership.view();
-    let Some(question) = core.inventory.begin(&view, &node) else { return sleep(backoff(1)).await };
-    let asking = Asking { core, view: &view, node, vaults: core.inventory.counted() };
-    let mut views = core.membership.watch();
+async fn ask(sync: &Arc<InventorySync>, node: NodeId) {
+    let view = sync.membership.view();
+    let Some(question) = sync.inventory.begin(&view, &node) else { return sleep(backoff(1)).await };
+    let asking = Asking { sync, view: &view, node, vaults: sync.inventory.counted() };
+    let mut views = sync.membership.watch();
     let answered = tokio::select! {
         biased;
         answered = timeout(QUESTION_DEADLINE, asking.ask(&question)) => answered.ok().flatten(),
         // The answer of a node that has gone or restarted will not come.
         _ = views.wait_for(|now| !question.is_current(now, &node)) => None,
     };
-    match core.inventory.end(&node, &question, answered) {
+    match sync.inventory.end(&node, &question, answered) {
         0 => {}
         failures => sleep(backoff(failures)).await,
     }
@@ -61,7 +60,7 @@ async fn ask(core: &Arc<Core>, node: NodeId) {
 
 /// A question under way.
 struct Asking<'a> {
-    core: &'a Arc<Core>,
+    sync: &'a Arc<InventorySync>,
     view: &'a View,
     node: NodeId,
     vaults: Vec<VaultTag>,
@@ -101,7 +100,7 @@ impl Asking<'_> {
         while let Some(first) = next {
             let node = self.node;
             let vaults = self.vaults.clone();
-            let ranges = self.core.blocking(move |core| core.inventory.ranges(&node, &vaults, first)).await.ok()?;
+            let ranges = self.sync.blocking(move |sync| sync.inventory.ranges(&node, &vaults, first)).await.ok()?;
             let all: Vec<(Prefix, Prefix)> = bounds(&ranges).collect();
             let reply = self.call(Cursor::default(), Some(ranges)).await.filter(|reply| reply.last >= first)?;
             let differing = reply.differing.iter().take(all.len()).filter_map(|place| all.get(*place as usize));
@@ -115,7 +114,7 @@ impl Asking<'_> {
             }
         }
         if has_lost {
-            self.core.repair.pass_wanted.notify_one();
+            self.sync.alerts.pass_wanted.notify_one();
         }
         Some(())
     }
@@ -128,9 +127,9 @@ impl Asking<'_> {
         let nodes = (self.node, self.view.me);
         let vaults = self.vaults.clone();
         let lines = reply.lines.clone();
-        let heard = self.core.blocking(move |core| {
+        let heard = self.sync.blocking(move |sync| {
             let all = holdings::decode(&vaults, &lines).inspect_err(|error| tracing::debug!(%error, "bad holdings"));
-            core.inventory.hear((&nodes.0, &nodes.1), all.ok()?, (&vaults, &replaced))
+            sync.inventory.hear((&nodes.0, &nodes.1), all.ok()?, (&vaults, &replaced))
         });
         heard.await.ok()?
     }
@@ -139,10 +138,10 @@ impl Asking<'_> {
     fn catch_up_with(&self, live_sets: &BTreeMap<VaultTag, u64>) {
         for vault in self.view.table.vaults().map(|cert| cert.vault()) {
             let theirs = live_sets.get(&VaultTag::from(&vault)).copied().unwrap_or(0);
-            if theirs > self.core.live_sets.number(&vault) {
-                self.core.live_sets.tell(vault, theirs);
-            } else if theirs > self.core.inventory.swept(VaultTag::from(&vault)) {
-                self.core.inventory.following_due.notify_one();
+            if theirs > self.sync.vaults.live_sets.number(&vault) {
+                self.sync.vaults.live_sets.tell(vault, theirs);
+            } else if theirs > self.sync.inventory.swept(VaultTag::from(&vault)) {
+                self.sync.inventory.following_due.notify_one();
             }
         }
     }
@@ -153,10 +152,10 @@ impl Asking<'_> {
         let vaults = self.vaults.iter().map(|vault| u64::from_le_bytes(vault.0)).collect();
         let call = wire::Holdings { vaults, run: cursor.run, since: cursor.next, compare };
         if self.node == self.view.me {
-            return serve::holdings(self.core, call).await.ok();
+            return serve::holdings(self.sync, call).await.ok();
         }
         let peer = self.view.peer(&self.node)?;
-        match self.core.endpoint.call(&peer, request::Kind::Holdings(call), Vec::new(), deadline).await {
+        match self.sync.ctx.endpoint.call(&peer, request::Kind::Holdings(call), Vec::new(), deadline).await {
             Ok((reply::Kind::Holdings(reply), _)) if reply.live_sets.len() == self.vaults.len() => Some(reply),
             Ok(_) => None,
             Err(error) => {

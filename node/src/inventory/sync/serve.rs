@@ -5,7 +5,8 @@ use std::sync::Arc;
 
 use potluck_proto::wire::{self, Code, HoldingsReply};
 
-use crate::core::Core;
+use super::InventorySync;
+use crate::context::Subsystem;
 use crate::inventory::holdings::{self, Holding, RANGES_A_CALL, STRIPES_A_REPLY, Shards, VAULTS_A_CALL, summand};
 use crate::inventory::stripes::{Prefix, lowest, prefix};
 use crate::store::{Held, VaultTag};
@@ -13,34 +14,36 @@ use crate::store::{Held, VaultTag};
 /// Shards that are read from the store's table at once.
 const PAGE: usize = 1024;
 
-pub(crate) async fn holdings(core: &Arc<Core>, call: wire::Holdings) -> Result<HoldingsReply, wire::Error> {
+pub(crate) async fn holdings(sync: &Arc<InventorySync>, call: wire::Holdings) -> Result<HoldingsReply, wire::Error> {
     let vaults: Vec<VaultTag> = call.vaults.iter().map(|vault| VaultTag(vault.to_le_bytes())).collect();
     let has_many_ranges = call.compare.as_ref().is_some_and(|it| !(1..=RANGES_A_CALL).contains(&it.sums.len()));
     if vaults.len() > VAULTS_A_CALL || !vaults.is_sorted() || has_many_ranges {
         return Err(wire::Error::new(Code::BadRequest, "the vaults or the ranges are out of order, or too many"));
     }
-    if core.inventory.own.untagged.get().is_none() {
+    if sync.inventory.own.untagged.get().is_none() {
         return Err(wire::Error::new(Code::Overloaded, "this node is still reading its store"));
     }
-    let answer = core.blocking(move |core| {
+    let answer = sync.blocking(move |sync| {
         let (all, reply) = match &call.compare {
-            Some(ranges) => compare(core, &vaults, ranges),
-            None => changes(core, &vaults, &call),
+            Some(ranges) => compare(sync, &vaults, ranges),
+            None => changes(sync, &vaults, &call),
         };
         // Read last, so that the caller learns of each live set that has taken one of these shards.
-        let view = core.membership.view();
-        let known =
-            view.table.vaults().map(|cert| (VaultTag::from(&cert.vault()), core.live_sets.number(&cert.vault())));
+        let view = sync.membership.view();
+        let known = view
+            .table
+            .vaults()
+            .map(|cert| (VaultTag::from(&cert.vault()), sync.vaults.live_sets.number(&cert.vault())));
         let known: BTreeMap<VaultTag, u64> = known.collect();
         let live_sets = vaults.iter().map(|vault| known.get(vault).copied().unwrap_or(0)).collect();
-        HoldingsReply { lines: holdings::encode(&vaults, &all).into(), live_sets, run: core.inventory.own.run, ..reply }
+        HoldingsReply { lines: holdings::encode(&vaults, &all).into(), live_sets, run: sync.inventory.own.run, ..reply }
     });
     answer.await.map_err(|error| wire::Error::new(Code::Internal, error.to_string()))
 }
 
-fn changes(core: &Core, vaults: &[VaultTag], call: &wire::Holdings) -> (Vec<Holding>, HoldingsReply) {
-    let own = &core.inventory.own;
-    let (changes, end) = core.store.with_table(|table| {
+fn changes(sync: &InventorySync, vaults: &[VaultTag], call: &wire::Holdings) -> (Vec<Holding>, HoldingsReply) {
+    let own = &sync.inventory.own;
+    let (changes, end) = sync.store.with_table(|table| {
         let since = table.changes().since(call.since).filter(|_| call.run == own.run);
         (since.map(|since| Vec::from_iter(since.take(STRIPES_A_REPLY).copied())), table.changes().next())
     });
@@ -50,16 +53,16 @@ fn changes(core: &Core, vaults: &[VaultTag], call: &wire::Holdings) -> (Vec<Hold
     let stripes: BTreeMap<_, _> = changes.iter().map(|it| (it.stripe, own.vault_of(&it.stripe, it.vault))).collect();
     let wanted = stripes.into_iter().filter(|(_, vault)| vaults.binary_search(vault).is_ok());
     let holding =
-        |(stripe, vault)| Holding { vault, prefix: prefix(&stripe), shards: Shards::among(&core.store.held(&stripe)) };
+        |(stripe, vault)| Holding { vault, prefix: prefix(&stripe), shards: Shards::among(&sync.store.held(&stripe)) };
     let next = call.since + changes.len() as u64;
     (wanted.map(holding).collect(), HoldingsReply { next, has_more: next < end, ..HoldingsReply::default() })
 }
 
 /// Lists the ranges whose sums differ, until the reply is full.
-fn compare(core: &Core, vaults: &[VaultTag], ranges: &wire::Ranges) -> (Vec<Holding>, HoldingsReply) {
+fn compare(sync: &InventorySync, vaults: &[VaultTag], ranges: &wire::Ranges) -> (Vec<Holding>, HoldingsReply) {
     let mut all = Vec::<Holding>::new();
     let mut reply = HoldingsReply::default();
-    let mut own = live_from(core, vaults, ranges.first).peekable();
+    let mut own = live_from(sync, vaults, ranges.first).peekable();
     for (((_, last), theirs), place) in holdings::bounds(ranges).zip(&ranges.sums).zip(0..) {
         let before = all.len();
         let mut sum = 0_u64;
@@ -90,13 +93,13 @@ fn compare(core: &Core, vaults: &[VaultTag], ranges: &wire::Ranges) -> (Vec<Hold
 }
 
 /// The stripes of these vaults with live shards here, in order.
-fn live_from(core: &Core, vaults: &[VaultTag], first: Prefix) -> impl Iterator<Item = Holding> {
+fn live_from(sync: &InventorySync, vaults: &[VaultTag], first: Prefix) -> impl Iterator<Item = Holding> {
     let mut after = (first > 0).then(|| lowest(first));
     let pages = std::iter::from_fn(move || {
-        let page = core.store.page(after, PAGE);
+        let page = sync.store.page(after, PAGE);
         after = Some(page.last()?.0);
         let holding = |(stripe, held): &(_, smallvec::SmallVec<[Held; 1]>)| {
-            let vault = core.inventory.own.vault_of(stripe, held[0].vault);
+            let vault = sync.inventory.own.vault_of(stripe, held[0].vault);
             vaults.binary_search(&vault).ok()?;
             Some(Holding { vault, prefix: prefix(stripe), shards: Some(Shards::among(held)?) })
         };

@@ -13,7 +13,7 @@ use potluck_proto::member::FILL_PARTS;
 use potluck_sys::durable;
 
 /// Least running time between two changes of the announced capacity.
-pub const KEEP_TIME: Duration = Duration::from_secs(86_400);
+pub(super) const KEEP_TIME: Duration = Duration::from_secs(86_400);
 
 /// The announced capacity changes only if the measured one differs by more than this percentage.
 const CHANGE_PERCENT: u64 = 10;
@@ -26,7 +26,7 @@ const FILE: &str = "capacity";
 
 /// The announced capacity, and when it was chosen.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Announced {
+pub(super) struct Announced {
     /// Bytes offered.
     pub bytes: u64,
     /// Milliseconds of the node's running time at which it was chosen.
@@ -36,7 +36,7 @@ pub struct Announced {
 impl Announced {
     /// The capacity to announce with room for `measured` bytes. Keeps `old` while it is recent or close enough.
     #[must_use]
-    pub fn next(old: Option<Self>, measured: u64, running_ms: u64) -> Self {
+    pub(super) fn next(old: Option<Self>, measured: u64, running_ms: u64) -> Self {
         let new = Self { bytes: measured, since_ms: running_ms };
         let Some(old) = old else { return new };
         let recent = running_ms.saturating_sub(old.since_ms) < KEEP_TIME.as_millis() as u64;
@@ -45,7 +45,7 @@ impl Announced {
     }
 
     /// Reads the saved capacity from `folder`. Returns `None` if the file is missing or damaged.
-    pub fn read(folder: &Path) -> io::Result<Option<Self>> {
+    pub(super) fn read(folder: &Path) -> io::Result<Option<Self>> {
         let Some(bytes) = durable::read(&folder.join(FILE))? else { return Ok(None) };
         let mut decoder = Decoder::new(&bytes);
         let announced = decoder.u64("capacity").and_then(|bytes| {
@@ -60,7 +60,7 @@ impl Announced {
     }
 
     /// Saves the capacity; durable on return.
-    pub fn write(self, folder: &Path) -> io::Result<()> {
+    pub(super) fn write(self, folder: &Path) -> io::Result<()> {
         let mut encoder = Encoder::new();
         encoder.u64(self.bytes).u64(self.since_ms);
         durable::replace(&folder.join(FILE), encoder.as_slice())
@@ -96,7 +96,7 @@ impl OfferCap {
 /// The fill level to report, in sixteenths of the capacity. Keeps `before` while it is close enough, so that a node
 /// near a boundary does not flap.
 #[must_use]
-pub fn fill(before: Option<u8>, used: u64, capacity: u64) -> u8 {
+pub(super) fn fill(before: Option<u8>, used: u64, capacity: u64) -> u8 {
     // Count in half parts: the hysteresis is half a part beyond either boundary.
     let steps = u128::from(used) * 2 * u128::from(FILL_PARTS) / u128::from(capacity.max(1));
     let is_right = |fill: &u8| (2 * u128::from(*fill)..2 * u128::from(*fill) + 4).contains(&(steps + 1));

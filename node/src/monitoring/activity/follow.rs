@@ -10,10 +10,10 @@ use tokio::time::Instant;
 
 use super::changes::{Presence, State};
 use super::history::{Event, Hour, Level};
-use crate::core::Core;
+use crate::context::sleep_unless_stopped;
 use crate::metrics::label::AuditResult;
+use crate::monitoring::Monitor;
 use crate::policy::shift;
-use crate::storage::scrub::rest;
 
 /// Time between two looks. A shorter change may go untold.
 const TICK: Duration = Duration::from_secs(5);
@@ -25,41 +25,42 @@ const STARTING: Duration = Duration::from_secs(30);
 const REPAIR_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Keeps the history until `stop` is set.
-pub(crate) async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
-    let mut state = look(&core).at_start();
+pub(crate) async fn run(monitor: Arc<Monitor>, mut stop: watch::Receiver<bool>) {
+    let mut state = look(&monitor).at_start();
     let mut counted = Hour::default();
-    let mut repair = Repair::default();
+    let mut repair = RepairTotals::default();
     let mut saved = Instant::now();
     let mut summed = Instant::now();
     let mut could_save = true;
-    note(&core, Event::routine("This node has started."));
-    count(&core, &mut counted);
-    while rest(&mut stop, TICK).await {
-        let next = state.next(look(&core), core.uptime() < STARTING);
-        let events = if next == state { vec![] } else { next.events(&state, &core.membership.view().table.labels()) };
+    note(&monitor, Event::routine("This node has started."));
+    count(&monitor, &mut counted);
+    while sleep_unless_stopped(&mut stop, TICK).await {
+        let next = state.next(look(&monitor), monitor.ctx.uptime() < STARTING);
+        let events =
+            if next == state { vec![] } else { next.events(&state, &monitor.membership.view().table.labels()) };
         let matters = events.iter().any(|event| !event.routine);
-        events.into_iter().for_each(|event| note(&core, event));
+        events.into_iter().for_each(|event| note(&monitor, event));
         state = next;
-        count(&core, &mut counted);
+        count(&monitor, &mut counted);
         if summed.elapsed() >= REPAIR_INTERVAL {
             summed = Instant::now();
-            if !repair.log(&core) {
-                repair.note(&core);
+            if !repair.log(&monitor) {
+                repair.note(&monitor);
             }
         }
-        if matters || shift::is_time_to_save((core.clock)(), saved.elapsed()) {
-            (could_save, saved) = (save(&core, could_save).await, Instant::now());
+        if matters || shift::is_time_to_save(monitor.ctx.now_ms(), saved.elapsed()) {
+            (could_save, saved) = (save(&monitor, could_save).await, Instant::now());
         }
     }
-    count(&core, &mut counted);
-    repair.log(&core);
-    repair.note(&core);
-    note(&core, Event::routine("This node has stopped."));
-    save(&core, could_save).await;
+    count(&monitor, &mut counted);
+    repair.log(&monitor);
+    repair.note(&monitor);
+    note(&monitor, Event::routine("This node has stopped."));
+    save(&monitor, could_save).await;
 }
 
-fn look(core: &Core) -> State {
-    let view = core.membership.view();
+fn look(monitor: &Monitor) -> State {
+    let view = monitor.membership.view();
     let others = view.table.records().map(|record| record.node()).filter(|node| *node != view.me);
     let presence = |node| match view.table.standing(&node) {
         Some(Standing::Member) if view.is_up(&node) => Presence::Up,
@@ -67,45 +68,45 @@ fn look(core: &Core) -> State {
         Some(Standing::Lost) => Presence::Lost,
         _ => Presence::Gone,
     };
-    let unreadable = core.surveyed().as_ref().map_or(0, |survey| survey.counts.unreadable);
+    let unreadable = monitor.repair.last_survey.lock().as_ref().map_or(0, |survey| survey.counts.unreadable);
     State {
-        is_full: core.store.full(),
-        is_cut_off: !view.majority() && !core.left(),
+        is_full: monitor.store.full(),
+        is_cut_off: !view.majority() && !monitor.record.has_left(),
         unreadable,
-        damaged: core.store.lost(),
+        damaged: monitor.store.lost(),
         others: others.map(|node| (node, presence(node))).collect(),
     }
 }
 
 /// Adds the work since the counters were last read to the present hour.
-fn count(core: &Core, counted: &mut Hour) {
-    let traffic = core.endpoint.stats();
+fn count(monitor: &Monitor, counted: &mut Hour) {
+    let traffic = monitor.ctx.endpoint.stats();
     let results = [AuditResult::Passed, AuditResult::Failed, AuditResult::Unanswered];
     let now = Hour {
-        start_ms: (core.clock)(),
+        start_ms: monitor.ctx.now_ms(),
         in_bytes: traffic.bytes_in,
         out_bytes: traffic.bytes_out,
-        scrubbed_bytes: core.metrics.scrubbed_bytes.get(),
-        audits: results.into_iter().map(|result| core.metrics.audits.with(result).get()).sum(),
-        used_bytes: core.store.usage().live,
+        scrubbed_bytes: monitor.ctx.metrics.scrubbed_bytes.get(),
+        audits: results.into_iter().map(|result| monitor.ctx.metrics.audits.with(result).get()).sum(),
+        used_bytes: monitor.store.usage().live,
     };
-    core.activity.history().count(std::mem::replace(counted, now), now);
+    monitor.activity.history().count(std::mem::replace(counted, now), now);
 }
 
-fn note(core: &Core, event: Event) {
+fn note(monitor: &Monitor, event: Event) {
     match event.level {
         _ if event.routine => {}
         Level::Info => tracing::info!("{}", event.text),
         Level::Warn => tracing::warn!("{}", event.text),
         Level::Error => tracing::error!("{}", event.text),
     }
-    core.activity.history().note((core.clock)(), event);
+    monitor.activity.history().note(monitor.ctx.now_ms(), event);
 }
 
 /// Returns whether it worked. Only the first of several failures in a row is logged.
-async fn save(core: &Arc<Core>, worked_before: bool) -> bool {
-    let shared = core.clone();
-    let written = core.executor.run(move || shared.activity.write(&shared.identity.folder)).await;
+async fn save(monitor: &Arc<Monitor>, worked_before: bool) -> bool {
+    let shared = monitor.clone();
+    let written = monitor.ctx.executor.run(move || shared.activity.write(&shared.ctx.identity.folder)).await;
     let Err(error) = written.map_err(std::io::Error::other).flatten() else { return true };
     if worked_before {
         tracing::warn!(%error, "the history of this node's activity cannot be saved: a restart will lose it");
@@ -115,35 +116,36 @@ async fn save(core: &Arc<Core>, worked_before: bool) -> bool {
 
 /// Repair's counters as they were last told: shards rebuilt, their bytes, and shards moved.
 #[derive(Default)]
-struct Repair {
+struct RepairTotals {
     logged: [u64; 3],
     noted: [u64; 3],
 }
 
-impl Repair {
+impl RepairTotals {
     /// Logs the work since the last line. Returns whether there was any.
-    fn log(&mut self, core: &Core) -> bool {
-        let [rebuilt, rebuilt_bytes, moved] = Self::news(core, &mut self.logged);
+    fn log(&mut self, monitor: &Monitor) -> bool {
+        let [rebuilt, rebuilt_bytes, moved] = Self::news(monitor, &mut self.logged);
         if rebuilt + moved > 0 {
-            let queued = core.metrics.repair_queue.get();
+            let queued = monitor.ctx.metrics.repair_queue.get();
             tracing::info!(rebuilt, rebuilt_bytes, moved, queued, "shards that repair handled in the last minute");
         }
         rebuilt + moved > 0
     }
 
     /// Sums up a whole spell of work in the history.
-    fn note(&mut self, core: &Core) {
-        let [rebuilt, bytes, moved] = Self::news(core, &mut self.noted);
+    fn note(&mut self, monitor: &Monitor) {
+        let [rebuilt, bytes, moved] = Self::news(monitor, &mut self.noted);
         let pieces = |count| many(count, "piece of data", "pieces of data");
         if rebuilt > 0 {
-            note(core, Event::routine(format!("This node has rebuilt {} ({}).", pieces(rebuilt), rough(bytes))));
+            note(monitor, Event::routine(format!("This node has rebuilt {} ({}).", pieces(rebuilt), rough(bytes))));
         }
         if moved > 0 {
-            note(core, Event::routine(format!("This node has moved {} to other machines.", pieces(moved))));
+            note(monitor, Event::routine(format!("This node has moved {} to other machines.", pieces(moved))));
         }
     }
 
-    fn news(Core { metrics, .. }: &Core, told: &mut [u64; 3]) -> [u64; 3] {
+    fn news(monitor: &Monitor, told: &mut [u64; 3]) -> [u64; 3] {
+        let metrics = &monitor.ctx.metrics;
         let now = [metrics.repaired_shards.get(), metrics.repaired_bytes.get(), metrics.rebalanced_shards.get()];
         let before = std::mem::replace(told, now);
         std::array::from_fn(|at| now[at] - before[at])

@@ -4,20 +4,20 @@ use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
 
-use crate::core::Core;
 use crate::metrics::label::AuditResult;
+use crate::monitoring::Monitor;
 use crate::network::reach;
 use crate::store::segments::scrub::Cursor;
 use crate::store::segments::table::SegmentFacts;
 
-impl Core {
+impl Monitor {
     /// This node's disk, hours and events. Damage and audits are counted since its start.
     #[must_use]
     pub fn activity_json(&self) -> Value {
         let status = self.status();
-        let at = *self.activity.scrub();
+        let at = *self.storage.scrub_cursor.lock();
         let progress = self.store.with_table(|table| progress(table.segments(), at)).filter(|_| status.shards > 0);
-        let audits = |result| self.metrics.audits.with(result).get();
+        let audits = |result| self.ctx.metrics.audits.with(result).get();
         let history = self.activity.history();
         let events = history.events().map(|(time, it)| json!({ "time_ms": time, "level": it.level, "text": it.text }));
         json!({
@@ -34,7 +34,7 @@ impl Core {
                 "unanswered": audits(AuditResult::Unanswered),
             },
             "reached": reach::told(&status.reach.unwrap_or_default()),
-            "hours": history.hours((self.clock)()),
+            "hours": history.hours(self.ctx.now_ms()),
             "events": events.collect::<Value>(),
         })
     }

@@ -16,9 +16,9 @@ use prost::Message;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use crate::core::Core;
-use crate::core::overview::{Gathered, MemberWork};
 use crate::membership::View;
+use crate::monitoring::Monitor;
+use crate::monitoring::overview::{Gathered, MemberWork};
 
 /// The shortest time from one round's start to the next.
 const PAUSE: Duration = Duration::from_secs(1);
@@ -62,9 +62,9 @@ struct Memory {
     heard_ms: u64,
 }
 
-impl Core {
+impl Monitor {
     /// Waits until the overview is current, for at most eight seconds. A request awaits this before it calls
-    /// [`Core::verdict_json`], [`Core::cluster_json`], [`Core::cluster_metrics`] or [`Core::discovery_json`].
+    /// [`Monitor::verdict_json`], [`Monitor::cluster_json`], [`Monitor::cluster_metrics`] or [`Monitor::discovery_json`].
     /// Without it, the first look after a pause gets the answer "unknown".
     pub async fn await_overview(&self) {
         let mut gathered = self.overview.gathered.subscribe();
@@ -95,7 +95,7 @@ impl Core {
         let mut old = match last {
             Some(last) if last.at.elapsed() < EXPIRED => return last,
             Some(last) => Arc::unwrap_or_clone(last),
-            None => Memory::default().judge(self.membership.view(), &[], Instant::now() - self.uptime()),
+            None => Memory::default().judge(self.membership.view(), &[], Instant::now() - self.ctx.uptime()),
         };
         old.overview.verdict = Verdict::pending("this node is asking the other machines");
         old.wording = None;
@@ -106,20 +106,20 @@ impl Core {
 }
 
 /// Gathers on demand until `stop` is set.
-pub async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
+pub async fn run(monitor: Arc<Monitor>, mut stop: watch::Receiver<bool>) {
     let mut memory = Memory::default();
     let rounds = async {
         loop {
-            core.overview.gather_wanted.notified().await;
-            if core.overview_holds(RENEWED) {
+            monitor.overview.gather_wanted.notified().await;
+            if monitor.overview_holds(RENEWED) {
                 continue;
             }
-            let view = core.membership.view();
+            let view = monitor.membership.view();
             let at = Instant::now();
-            let replies = ask_all(&core, &view).await;
-            memory.hear_of_backups(&view, &replies, (core.clock)());
-            memory.hear_of_absences(view.table.members().map(|record| record.node()), &replies, (core.clock)());
-            core.overview.gathered.send_replace(Some(Arc::new(memory.judge(view, &replies, at))));
+            let replies = ask_all(&monitor, &view).await;
+            memory.hear_of_backups(&view, &replies, monitor.ctx.now_ms());
+            memory.hear_of_absences(view.table.members().map(|record| record.node()), &replies, monitor.ctx.now_ms());
+            monitor.overview.gathered.send_replace(Some(Arc::new(memory.judge(view, &replies, at))));
             sleep_until(at + PAUSE).await;
         }
     };
@@ -203,26 +203,26 @@ impl Memory {
     }
 }
 
-async fn ask_all(core: &Core, view: &View) -> Vec<(NodeId, StatusReply)> {
+async fn ask_all(monitor: &Monitor, view: &View) -> Vec<(NodeId, StatusReply)> {
     let mut nodes: Vec<NodeId> = view.table.members().map(|record| record.node()).collect();
-    nodes.retain(|node| view.is_up(node) || core.uptime() < SETTLING);
+    nodes.retain(|node| view.is_up(node) || monitor.ctx.uptime() < SETTLING);
     nodes.sort_by_key(|node| !view.is_up(node));
-    let replies = stream::iter(nodes).map(|node| async move { Some((node, ask(core, view, node).await?)) });
+    let replies = stream::iter(nodes).map(|node| async move { Some((node, ask(monitor, view, node).await?)) });
     let replies = replies.buffer_unordered(ASKED_AT_ONCE).take_until(sleep(ROUND_DEADLINE));
     replies.filter_map(std::future::ready).collect().await
 }
 
-async fn ask(core: &Core, view: &View, node: NodeId) -> Option<StatusReply> {
+async fn ask(monitor: &Monitor, view: &View, node: NodeId) -> Option<StatusReply> {
     let call = wire::Status { brief: true };
     if node == view.me {
-        return Some(core.report(call, true).await);
+        return Some(monitor.report(call, true).await);
     }
     let most = REPLY_BYTES + REPLY_BYTES_A_NODE * view.table.records().count();
     let peer = view.peer(&node)?;
-    let mut views = core.membership.watch();
+    let mut views = monitor.membership.watch();
     let answer = tokio::select! {
         biased;
-        answer = core.endpoint.call(&peer, request::Kind::Status(call), Vec::new(), ASK_DEADLINE) => answer,
+        answer = monitor.ctx.endpoint.call(&peer, request::Kind::Status(call), Vec::new(), ASK_DEADLINE) => answer,
         _ = views.wait_for(|now| view.is_up(&node) && !now.is_up(&node)) => return None,
     };
     match answer {

@@ -13,14 +13,14 @@ use potluck_proto::short::Reason;
 use potluck_proto::text::gauges::{Gauges, label};
 use potluck_proto::verdict::{Answer, Member, Overview, Verdict};
 
-use crate::core::Core;
-use crate::core::overview::Gathered;
+use crate::monitoring::Monitor;
+use crate::monitoring::overview::Gathered;
 
 /// Most vaults that have series about their backups.
 const NAMED_VAULTS: usize = 256;
 
-impl Core {
-    /// The body of `/metrics/cluster`. See [`Core::await_overview`].
+impl Monitor {
+    /// The body of `/metrics/cluster`. See [`Monitor::await_overview`].
     #[must_use]
     pub fn cluster_metrics(&self) -> String {
         let last = self.look();

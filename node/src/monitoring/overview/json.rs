@@ -7,16 +7,16 @@ use potluck_proto::verdict::State;
 use serde_json::{Value, json};
 
 use super::gauges::plain_name;
-use crate::core::Core;
+use crate::monitoring::Monitor;
 
-impl Core {
-    /// The object `verdict` of `/api/v1/status`. See [`Core::await_overview`].
+impl Monitor {
+    /// The object `verdict` of `/api/v1/status`. See [`Monitor::await_overview`].
     #[must_use]
     pub fn verdict_json(&self) -> Value {
         json!(self.look().overview.verdict)
     }
 
-    /// The body of `/api/v1/cluster`. See [`Core::await_overview`].
+    /// The body of `/api/v1/cluster`. See [`Monitor::await_overview`].
     #[must_use]
     pub fn cluster_json(&self) -> Value {
         let last = self.look();
@@ -75,7 +75,7 @@ impl Core {
         })
     }
 
-    /// The body of `/sd`. A member that is away stays listed. See [`Core::await_overview`].
+    /// The body of `/sd`. A member that is away stays listed. See [`Monitor::await_overview`].
     #[must_use]
     pub fn discovery_json(&self) -> Value {
         let last = self.look();

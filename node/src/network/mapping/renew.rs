@@ -11,7 +11,7 @@ use super::lease::Lease;
 use super::pcp::Ban;
 use super::request::Wish;
 use super::{Failure, State};
-use crate::core::Core;
+use crate::network::Network;
 use crate::os::route::{Family, Route};
 
 /// Time between two checks for a change of network.
@@ -24,8 +24,8 @@ const RETRY: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs
 const STOP_PATIENCE: Duration = Duration::from_secs(3);
 
 /// Keeps the port open until `stop` is set, then releases it.
-pub(crate) async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
-    let kept = [Family::V4, Family::V6].map(|family| keep(&core, family, stop.clone()));
+pub(crate) async fn run(network: Arc<Network>, mut stop: watch::Receiver<bool>) {
+    let kept = [Family::V4, Family::V6].map(|family| keep(&network, family, stop.clone()));
     let overdue = async {
         let _ = stop.wait_for(|stop| *stop).await;
         sleep(STOP_PATIENCE).await;
@@ -37,20 +37,20 @@ pub(crate) async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
     }
 }
 
-async fn keep(core: &Arc<Core>, family: Family, mut stop: watch::Receiver<bool>) {
-    if core.mapping.state_for(family) != State::Asking {
+async fn keep(network: &Arc<Network>, family: Family, mut stop: watch::Receiver<bool>) {
+    if network.mapping.state_for(family) != State::Asking {
         return;
     }
-    let port = core.endpoint.local_address().port();
+    let port = network.ctx.endpoint.local_address().port();
     let mut held = None;
     let mut retry = RETRY.0;
-    let mut rng = core.rng();
+    let mut rng = network.ctx.rng();
     let mut ban = Ban::default();
     loop {
         let route = Route::find(family);
         // A stop does not cancel this, so that a port opened meanwhile gets released.
         let asked = match route {
-            Some(route) => ask(Wish::new(route, port, &core.identity.key), held.take(), &mut ban).await,
+            Some(route) => ask(Wish::new(route, port, &network.ctx.identity.key), held.take(), &mut ban).await,
             None => Err(Failure::NoRouter),
         };
         let (state, pause) = match asked {
@@ -65,7 +65,7 @@ async fn keep(core: &Arc<Core>, family: Family, mut stop: watch::Receiver<bool>)
                 (State::Failed { why }, pause)
             }
         };
-        publish(core, family, state).await;
+        publish(network, family, state).await;
         tokio::select! {
             biased;
             _ = stop.wait_for(|stop| *stop) => break,
@@ -108,10 +108,10 @@ async fn moved(family: Family, from: Option<Route>) {
     }
 }
 
-async fn publish(core: &Arc<Core>, family: Family, state: State) {
-    if !core.mapping.set(family, state) {
+async fn publish(network: &Arc<Network>, family: Family, state: State) {
+    if !network.mapping.set(family, state) {
         return;
     }
-    crate::network::reach::tell_addresses(core).await;
+    crate::network::reach::tell_addresses(network).await;
     tracing::info!("port mapping for {family}: {state}");
 }

@@ -8,8 +8,8 @@ use potluck_proto::advertisement::{Way, is_global};
 use potluck_proto::human::many;
 use potluck_proto::wire;
 
-use crate::core::mapping::{Failure, State};
 use crate::membership::outside::routers_address;
+use crate::network::mapping::{Failure, State};
 
 const KEPT_OUT: &str = "a router or firewall keeps others out";
 const CHANGING: &str = "its router has another port for each destination";
@@ -233,8 +233,10 @@ mod tests {
 
     #[test]
     fn a_port_counts_as_opened_once_somebody_has_come_in() {
-        let opened =
-            State::Opened { outside: "192.0.2.7:4701".parse().unwrap(), protocol: crate::core::mapping::Protocol::Pcp };
+        let opened = State::Opened {
+            outside: "192.0.2.7:4701".parse().unwrap(),
+            protocol: crate::network::mapping::Protocol::Pcp,
+        };
         let shared = State::Failed { why: Failure::Shared([100, 64, 0, 1].into()) };
         for (state, came_in, words) in [
             (opened, true, "through a port that the router opened"),

@@ -11,11 +11,11 @@ use potluck_proto::stripe::{SHARDS_LIMIT, SignedHeader};
 use potluck_proto::wire::{self, reply, request};
 
 use super::rows::Blocks;
-use crate::core::Core;
+use crate::context::Subsystem;
 use crate::membership::View;
 use crate::policy::budget::shard_cost;
-use crate::repair::poll;
 use crate::repair::rebuild::deadline;
+use crate::repair::{Repair, poll};
 use crate::store::{Check, ShardKey, ShardState};
 
 /// How far a source can be relied on, best first.
@@ -36,13 +36,13 @@ pub(super) struct Source {
 }
 
 /// For each of these damaged shards, all other shards of its stripe on the nodes that answer, best first.
-pub(super) async fn find(core: &Core, view: &View, keys: &[ShardKey]) -> Vec<Vec<Source>> {
-    let mut found = Vec::from_iter(keys.iter().map(|key| local(core, view.me, *key)));
+pub(super) async fn find(repair: &Repair, view: &View, keys: &[ShardKey]) -> Vec<Vec<Source>> {
+    let mut found = Vec::from_iter(keys.iter().map(|key| local(repair, view.me, *key)));
     let stripes = Vec::from_iter(keys.iter().map(|key| key.stripe));
     let mut distrusted = BTreeSet::from_iter(view.evicted());
     let nodes = BTreeSet::from_iter(view.others_up().chain(distrusted.iter().copied()));
-    distrusted.extend(core.scores.excluded());
-    let mut replies = poll::ask_each(core, view, nodes.into_iter().map(|node| (node, stripes.clone())));
+    distrusted.extend(repair.scores.excluded());
+    let mut replies = poll::ask_each(repair, view, nodes.into_iter().map(|node| (node, stripes.clone())));
     while let Some((node, _, reply)) = replies.next().await {
         let live = if distrusted.contains(&node) { SourceState::Uncounted } else { SourceState::Live };
         for (sources, holding) in found.iter_mut().zip(reply.into_iter().flat_map(|reply| reply.holdings)) {
@@ -60,28 +60,33 @@ pub(super) async fn find(core: &Core, view: &View, keys: &[ShardKey]) -> Vec<Vec
     found.into_iter().map(Vec::from_iter).collect()
 }
 
-fn local(core: &Core, node: NodeId, key: ShardKey) -> BTreeSet<Source> {
+fn local(repair: &Repair, node: NodeId, key: ShardKey) -> BTreeSet<Source> {
     let mut sources = BTreeSet::new();
-    for held in core.store.held(&key.stripe) {
+    for held in repair.store.held(&key.stripe) {
         let state = if held.state == ShardState::Live { SourceState::Live } else { SourceState::Uncounted };
         sources.insert(Source { state, node, index: held.index });
     }
-    for held in core.store.damaged(&key.stripe).into_iter().filter(|held| held.index != key.index) {
+    for held in repair.store.damaged(&key.stripe).into_iter().filter(|held| held.index != key.index) {
         sources.insert(Source { state: SourceState::Damaged, node, index: held.index });
     }
     sources
 }
 
 /// The stripe's header, from this node if it has an intact one.
-pub(super) async fn header(core: &Arc<Core>, view: &View, key: ShardKey, sources: &[Source]) -> Option<SignedHeader> {
-    let own =
-        core.blocking(move |core| core.store.header_of_damaged(key).or_else(|| core.store.header(&key.stripe).ok()));
+pub(super) async fn header(
+    repair: &Arc<Repair>,
+    view: &View,
+    key: ShardKey,
+    sources: &[Source],
+) -> Option<SignedHeader> {
+    let own = repair
+        .blocking(move |repair| repair.store.header_of_damaged(key).or_else(|| repair.store.header(&key.stripe).ok()));
     if let Ok(Some(header)) = own.await {
         return Some(header);
     }
     for source in sources.iter().filter(|source| source.node != view.me) {
         let call = wire::GetShard { header_only: true, ..get_shard(key.stripe, source, &(0..1)) };
-        if let Some((reply, _)) = call_peer(core, view, source.node, call).await
+        if let Some((reply, _)) = call_peer(repair, view, source.node, call).await
             && let Ok(header) = SignedHeader::decode_known(reply.header, &key.stripe)
         {
             return Some(header);
@@ -92,7 +97,7 @@ pub(super) async fn header(core: &Arc<Core>, view: &View, key: ShardKey, sources
 
 /// Reads whole blocks of a shard without verifying them. `None` if its holder does not deliver.
 pub(super) async fn fetch(
-    core: &Arc<Core>,
+    repair: &Arc<Repair>,
     view: &View,
     stripe: StripeId,
     source: &Source,
@@ -100,17 +105,17 @@ pub(super) async fn fetch(
 ) -> Option<Blocks> {
     let index = source.index;
     let offset = range.start;
-    core.pace_for(shard_cost((range.end - range.start) as usize), true).await;
+    repair.throttle.pace_transfer(shard_cost((range.end - range.start) as usize), true).await;
     if source.node == view.me {
         let key = ShardKey { stripe, index };
-        let read = core.blocking(move |core| {
-            core.store.peek(key, range.clone(), Check::Reader).or_else(|_| core.store.read_damaged(key, range))
+        let read = repair.blocking(move |repair| {
+            repair.store.peek(key, range.clone(), Check::Reader).or_else(|_| repair.store.read_damaged(key, range))
         });
         let read = read.await.ok()?.ok()?;
         return Some(Blocks { index, offset, tree: Bytes::copy_from_slice(read.tree.as_bytes()), data: read.data });
     }
-    let (reply, data) = call_peer(core, view, source.node, get_shard(stripe, source, &range)).await?;
-    core.metrics.repair_read_bytes.inc_by(data.len() as u64);
+    let (reply, data) = call_peer(repair, view, source.node, get_shard(stripe, source, &range)).await?;
+    repair.ctx.metrics.repair_read_bytes.inc_by(data.len() as u64);
     Some(Blocks { index, offset, tree: reply.chaining_values, data })
 }
 
@@ -125,13 +130,13 @@ fn get_shard(stripe: StripeId, source: &Source, range: &Range<u64>) -> wire::Get
 }
 
 async fn call_peer(
-    core: &Core,
+    repair: &Repair,
     view: &View,
     node: NodeId,
     call: wire::GetShard,
 ) -> Option<(wire::GetShardReply, Bytes)> {
     let deadline = deadline(call.length as usize);
-    match core.endpoint.call(&view.peer(&node)?, request::Kind::GetShard(call), Vec::new(), deadline).await {
+    match repair.ctx.endpoint.call(&view.peer(&node)?, request::Kind::GetShard(call), Vec::new(), deadline).await {
         Ok((reply::Kind::GetShard(reply), data)) => Some((reply, data)),
         Ok(_) => None,
         Err(error) => {

@@ -12,10 +12,10 @@ use potluck_proto::wire::{self, request};
 use tokio::time::{Instant, timeout};
 
 use super::{Round, Sibling, Slow, deadline};
-use crate::core::Core;
 use crate::membership::View;
 use crate::policy::budget::{shard_cost, stretch};
 use crate::policy::lines::ShardFetch;
+use crate::repair::Repair;
 use crate::repair::challenge::ask_to_check;
 use crate::store::{Check, ShardKey};
 
@@ -41,7 +41,7 @@ struct Owed<'a> {
 impl Owed<'_> {
     /// The node's other answers count too, so this may be too many bytes.
     fn arrived(&self) -> u64 {
-        self.round.core.endpoint.received_from(self.fetch.node.into()).saturating_sub(self.before)
+        self.round.repair.ctx.endpoint.received_from(self.fetch.node.into()).saturating_sub(self.before)
     }
 }
 
@@ -61,14 +61,15 @@ impl Round<'_> {
         wrong: &BTreeSet<(NodeId, usize)>,
         urgent: bool,
     ) -> Option<Vec<Sibling>> {
-        let core = self.core;
+        let repair = self.repair;
         let k = header.scheme.k();
         let shard_len = u64::from(header.shard_len);
         let now = Instant::now();
         let delivers_in = |node: &NodeId| self.lines.lock().delivers_in(node, shard_len, now);
         // A relayed shard takes a second member's line too.
-        let cost = |node: &NodeId| (self.slow.is(node), core.endpoint.is_relayed((*node).into()), delivers_in(node));
-        let mut sources = self.found.placement(&core.situation(), &header.id()).sources(cost);
+        let cost =
+            |node: &NodeId| (self.slow.is(node), repair.ctx.endpoint.is_relayed((*node).into()), delivers_in(node));
+        let mut sources = self.found.placement(&repair.situation(), &header.id()).sources(cost);
         sources.retain(|source| !wrong.contains(source));
         let mut sources = sources.into_iter();
         let mut waiting = Vec::new();
@@ -89,7 +90,7 @@ impl Round<'_> {
                     continue;
                 }
                 let fetch = self.lines.lock().ask(node, shard_len, Instant::now());
-                let before = core.endpoint.received_from(node.into());
+                let before = repair.ctx.endpoint.received_from(node.into());
                 owed.insert((node, index), Owed { round: self, fetch, before, is_delivered: false, is_hedged: false });
                 calls.push(async move { (node, index, self.fetch_one(header, (node, index), urgent).await) });
             }
@@ -108,7 +109,7 @@ impl Round<'_> {
             owed.remove(&(node, index)).into_iter().for_each(|mut owed| owed.is_delivered = shard.is_some());
             match shard {
                 Some(bytes) => {
-                    core.metrics.repair_read_bytes.inc_by(bytes.len() as u64);
+                    repair.ctx.metrics.repair_read_bytes.inc_by(bytes.len() as u64);
                     got.insert(index, Sibling { node, index, bytes });
                 }
                 None => tracing::debug!(from = %node.short(), index, "a sibling could not be fetched"),
@@ -126,24 +127,27 @@ impl Round<'_> {
         (node, index): (NodeId, usize),
         urgent: bool,
     ) -> Option<Bytes> {
-        let core = self.core;
+        let repair = self.repair;
         let view = self.view;
         let stripe = header.id();
         let whole = header.shard_len as usize;
         if node == view.me {
-            core.pace_for(shard_cost(whole), urgent).await;
-            let shared = core.clone();
-            let read =
-                core.executor.run(move || shared.live_sets.read(ShardKey { stripe, index }, 0..0, Check::Here)).await;
+            repair.throttle.pace_transfer(shard_cost(whole), urgent).await;
+            let shared = repair.clone();
+            let read = repair
+                .ctx
+                .executor
+                .run(move || shared.vaults.live_sets.read(ShardKey { stripe, index }, 0..0, Check::Here))
+                .await;
             return read.ok()?.ok().map(|read| read.data);
         }
-        download(core, view, self.slow, header, (node, index), urgent).await
+        download(repair, view, self.slow, header, (node, index), urgent).await
     }
 }
 
 /// Fetches a shard from another node. Verifies only its length.
 pub(super) async fn download(
-    core: &Arc<Core>,
+    repair: &Arc<Repair>,
     view: &View,
     slow: &Slow,
     header: &SignedHeader,
@@ -157,8 +161,8 @@ pub(super) async fn download(
     let mut had = 0;
     let mut left = deadline(whole);
     while had < whole {
-        let length = stretch(whole - had, core.since_client());
-        core.pace_for(shard_cost(length), urgent).await;
+        let length = stretch(whole - had, repair.throttle.since_client());
+        repair.throttle.pace_transfer(shard_cost(length), urgent).await;
         let call = request::Kind::GetShard(wire::GetShard {
             header_only: false,
             stripe: Bytes::copy_from_slice(stripe.as_bytes()),
@@ -167,12 +171,12 @@ pub(super) async fn download(
             length: length as u64,
         });
         let asked = Instant::now();
-        let answer = core.endpoint.call(&peer, call, Vec::new(), left).await;
+        let answer = repair.ctx.endpoint.call(&peer, call, Vec::new(), left).await;
         left = left.saturating_sub(asked.elapsed());
         let (_, piece) = answer.inspect_err(|error| slow.note(node, error)).ok()?;
         if piece.len() != length {
             tracing::warn!(from = %node.short(), %stripe, index, "a node sent the wrong number of bytes of a shard");
-            ask_to_check(core, view, stripe, node, index).await;
+            ask_to_check(repair, view, stripe, node, index).await;
             return None;
         }
         had += length;

@@ -50,7 +50,7 @@ impl Round<'_> {
             let fetch = self.fetches.acquire_many(self.slots(header)).await;
             // Other repairs may have met refusals meanwhile.
             let is_slow = |node: &NodeId| self.slow.is(node);
-            self.found.placement(&self.core.situation(), &header.id()).choose_targets(lacking, is_slow);
+            self.found.placement(&self.repair.situation(), &header.id()).choose_targets(lacking, is_slow);
             let Some((index, targets)) = lacking.first() else { return (done, None) };
             let first @ (_, target) = (*index, targets[0]);
             let pause = match self.turn(header, first, waits_since).await {
@@ -116,20 +116,20 @@ impl Round<'_> {
         target: NodeId,
         takes: Duration,
     ) -> Option<wire::RebuildingReply> {
-        let core = self.core;
+        let repair = self.repair;
         let stripe = header.id();
         if !self.is_shared(header) || self.slow.is(&target) {
             return None;
         }
         if target == self.view.me {
-            return Some(core.assign_rebuild((stripe, index), target, takes));
+            return Some(repair.assign_rebuild((stripe, index), target, takes));
         }
         let call = request::Kind::Rebuilding(wire::Rebuilding {
             stripe: Bytes::copy_from_slice(stripe.as_bytes()),
             index: index as u32,
             takes_ms: u32::try_from(takes.as_millis()).unwrap_or(u32::MAX),
         });
-        let answer = core.endpoint.call(&self.view.peer(&target)?, call, Vec::new(), CALL_DEADLINE).await;
+        let answer = repair.ctx.endpoint.call(&self.view.peer(&target)?, call, Vec::new(), CALL_DEADLINE).await;
         let (reply::Kind::Rebuilding(reply), _) = answer.inspect_err(|error| self.slow.note(target, error)).ok()?
         else {
             return None;
@@ -140,15 +140,15 @@ impl Round<'_> {
     /// A node that has failed an audit of this stripe could pass the next one by luck. So it must show all of the
     /// shard, which is worth the traffic only if another holder `was_at_it`.
     async fn is_proved(&self, header: &SignedHeader, index: usize, target: NodeId, was_at_it: bool) -> bool {
-        let core = self.core;
+        let repair = self.repair;
         let view = self.view;
         let stripe = header.id();
-        let is_believed = core.failed_audits.of(&stripe).iter().all(|(node, _)| *node != target);
+        let is_believed = repair.failed_audits.of(&stripe).iter().all(|(node, _)| *node != target);
         if target == view.me {
             return is_believed;
         }
         (is_believed || was_at_it)
-            && challenge_by(core, view, header, target, index).await == AuditResult::Passed
-            && (is_believed || is_whole_with(core, view, stripe, target, index).await)
+            && challenge_by(repair, view, header, target, index).await == AuditResult::Passed
+            && (is_believed || is_whole_with(repair, view, stripe, target, index).await)
     }
 }

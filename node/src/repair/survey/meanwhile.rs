@@ -19,12 +19,12 @@ const PAUSE_A_STRIPE: Duration = Duration::from_micros(100);
 impl Survey<'_> {
     /// Waits for `work`, and looks at the losses that are reported meanwhile.
     pub(super) async fn heeding<T>(&mut self, work: impl Future<Output = T>) -> T {
-        let core = self.core;
+        let repair = self.repair;
         let mut work = pin!(work);
         loop {
             let next_update = self.next_update;
             let loss = async {
-                core.alerts.wait().await;
+                repair.alerts.wait().await;
                 sleep_until(next_update).await;
             };
             tokio::select! {
@@ -52,7 +52,7 @@ impl Survey<'_> {
             let lost = self.ledger.agenda.take_for(Cause::Loss, Instant::now());
             for (stripes, cause) in [(lost, Cause::Loss), (self.ledger.unsettled(&view), Cause::Change)] {
                 let found = self.look(&stripes, cause).await;
-                self.ledger.moves(&self.core.situation(), &found, Cause::Repair, false);
+                self.ledger.moves(&self.repair.situation(), &found, Cause::Repair, false);
             }
             self.publish(false);
         })
@@ -67,8 +67,8 @@ impl Survey<'_> {
 
     /// Figures that `are_interim` come before looks that are due.
     pub(super) fn publish(&mut self, are_interim: bool) {
-        let progress = self.ledger.progress(&self.core.situation(), self.core.store.usage().shards, are_interim);
-        self.core.repair.progress.send_replace(Some(Arc::new(progress)));
+        let progress = self.ledger.progress(&self.repair.situation(), self.repair.store.usage().shards, are_interim);
+        self.repair.progress.send_replace(Some(Arc::new(progress)));
         let short = u32::try_from(self.ledger.short()).unwrap_or(u32::MAX);
         self.next_update = Instant::now() + SHORTEST_PAUSE.max(PAUSE_A_STRIPE * short);
     }

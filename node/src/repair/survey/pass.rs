@@ -9,7 +9,6 @@ use potluck_proto::id::StripeId;
 use tokio::time::Instant;
 
 use super::Survey;
-use crate::core::Core;
 use crate::inventory::stripes::Need;
 use crate::inventory::sync;
 use crate::membership::View;
@@ -17,7 +16,7 @@ use crate::policy::agenda::BATCH;
 use crate::policy::census::live_indices;
 use crate::policy::counts::Counts;
 use crate::policy::ledger::Inventoried;
-use crate::repair::departure;
+use crate::repair::{Repair, departure};
 use crate::store::Held;
 use crate::vaults::shares::Uncharged;
 
@@ -45,22 +44,22 @@ pub(super) struct Passed {
     at: Instant,
 }
 
-fn versions(core: &Core) -> (u64, u64) {
-    (core.inventory.version(), core.store.with_table(|table| table.changes().next()))
+fn versions(repair: &Repair) -> (u64, u64) {
+    (repair.inventory.version(), repair.store.with_table(|table| table.changes().next()))
 }
 
-fn for_each_shard(core: &Core, time: Duration) -> Duration {
-    time * u32::try_from(core.store.usage().shards).unwrap_or(u32::MAX)
+fn for_each_shard(repair: &Repair, time: Duration) -> Duration {
+    time * u32::try_from(repair.store.usage().shards).unwrap_or(u32::MAX)
 }
 
 /// A local stripe as the inventory knows it; `None` if it is not counted here, or its put may still be running.
-pub(super) fn inventoried(core: &Core, view: &View, stripe: StripeId, held: &[Held]) -> Option<Inventoried> {
+pub(super) fn inventoried(repair: &Repair, view: &View, stripe: StripeId, held: &[Held]) -> Option<Inventoried> {
     let first = *held.first()?;
-    let mut known = core.inventory.known(core.inventory.own.vault_of(&stripe, first.vault), &stripe)?;
+    let mut known = repair.inventory.known(repair.inventory.own.vault_of(&stripe, first.vault), &stripe)?;
     if (known.need == Need::Unlisted && !known.is_placed) || known.scheme != Some(first.scheme) {
         return None;
     }
-    let failed = core.failed_audits.of(&stripe);
+    let failed = repair.failed_audits.of(&stripe);
     let has_lost = known.has_lost || !failed.is_empty() || known.shards.iter().any(|(node, _)| view.gone(node));
     let unproved = failed.iter().filter(|shard| known.shards.contains(shard)).map(|(node, _)| *node).collect();
     known.shards.retain(|shard| shard.0 != view.me && !failed.contains(shard));
@@ -72,45 +71,45 @@ pub(super) fn inventoried(core: &Core, view: &View, stripe: StripeId, held: &[He
 impl Survey<'_> {
     /// The pause between a pass and one that a caller wants.
     pub(super) fn pause(&self) -> Duration {
-        for_each_shard(self.core, PAUSE_A_SHARD).clamp(SHORTEST_PAUSE, LONGEST_PAUSE)
+        for_each_shard(self.repair, PAUSE_A_SHARD).clamp(SHORTEST_PAUSE, LONGEST_PAUSE)
     }
 
     /// The counts of the last pass, if another would find the same.
     fn unchanged(&self) -> Option<Counts> {
-        let core = self.core;
-        let view = self.core.membership.view();
-        let last = self.passed.as_ref().filter(|last| last.at.elapsed() < for_each_shard(core, REST_A_SHARD))?;
-        let is_same = last.view.up == view.up && last.view.digest == view.digest && last.versions == versions(core);
-        let is_idle = self.ledger.is_idle(Instant::now()) && !core.alerts.has_moved() && !core.leaving();
-        (is_same && is_idle && !last.had_unheard && core.inventory.unheard(&view).is_empty()).then_some(last.counts)
+        let repair = self.repair;
+        let view = self.repair.membership.view();
+        let last = self.passed.as_ref().filter(|last| last.at.elapsed() < for_each_shard(repair, REST_A_SHARD))?;
+        let is_same = last.view.up == view.up && last.view.digest == view.digest && last.versions == versions(repair);
+        let is_idle = self.ledger.is_idle(Instant::now()) && !repair.alerts.has_moved() && !repair.record.is_leaving();
+        (is_same && is_idle && !last.had_unheard && repair.inventory.unheard(&view).is_empty()).then_some(last.counts)
     }
 
     pub(super) async fn pass(&mut self) {
-        let core = self.core;
+        let repair = self.repair;
         let (counts, up) = match self.unchanged() {
-            Some(counts) => (counts, core.membership.view().up.keys().copied().collect()),
+            Some(counts) => (counts, repair.membership.view().up.keys().copied().collect()),
             None => {
                 let passed = self.visit_all().await;
                 let passed = self.passed.insert(passed);
                 (passed.counts, passed.view.up.keys().copied().collect())
             }
         };
-        core.metrics.repair_queue.set(self.ledger.backlog() as i64);
-        core.set_counts(Counts { is_stuck: self.shedding.is_stuck(), ..counts }, up);
+        repair.ctx.metrics.repair_queue.set(self.ledger.backlog() as i64);
+        repair.publish_survey(Counts { is_stuck: self.shedding.is_stuck(), ..counts }, up);
         self.publish(false);
         self.shed(Duration::MAX).await;
-        departure::finish(core).await;
+        departure::finish(repair).await;
     }
 
     async fn visit_all(&mut self) -> Passed {
-        sync::settle(self.core, SETTLING + for_each_shard(self.core, SETTLING_A_SHARD)).await;
-        let versions = versions(self.core);
+        sync::settle(&self.repair.inventory_sync, SETTLING + for_each_shard(self.repair, SETTLING_A_SHARD)).await;
+        let versions = versions(self.repair);
         let at = self.follow().await;
-        let core = self.core;
+        let repair = self.repair;
         let ledger = &mut self.ledger;
-        let had_unheard = !core.inventory.unheard(&at.view).is_empty();
+        let had_unheard = !repair.inventory.unheard(&at.view).is_empty();
         let resume = ledger.resume();
-        let is_full = core.store.full();
+        let is_full = repair.store.full();
         if ledger.begin_pass(&at) {
             self.shedding.retry_now();
         }
@@ -118,18 +117,20 @@ impl Survey<'_> {
         // From where the last pass ran out of room to the end, then from the beginning to there.
         for (mut after, until) in [(resume, None)].into_iter().chain(resume.map(|_| (None, resume))) {
             loop {
-                let mut page = core.store.page(after, BATCH);
+                let mut page = repair.store.page(after, BATCH);
                 page.retain(|(stripe, _)| until.is_none_or(|until| *stripe <= until));
                 let Some((last, _)) = page.last() else { break };
                 after = Some(*last);
-                for (stripe, held) in page.iter().filter(|(stripe, held)| !core.live_sets.is_given_up(stripe, held)) {
+                for (stripe, held) in
+                    page.iter().filter(|(stripe, held)| !repair.vaults.live_sets.is_given_up(stripe, held))
+                {
                     ledger.note_live(&at, *stripe, held);
                     let is_first_form =
-                        held.iter().any(|it| it.scheme.m() == 0) && core.live_sets.is_waiting(stripe, held);
+                        held.iter().any(|it| it.scheme.m() == 0) && repair.vaults.live_sets.is_waiting(stripe, held);
                     if is_first_form {
                         held.iter().for_each(|shard| uncharged.add_first_form(shard));
                     }
-                    match inventoried(core, &at.view, *stripe, held) {
+                    match inventoried(repair, &at.view, *stripe, held) {
                         Some(known) => {
                             if !is_first_form {
                                 uncharged.add(known.held.vault, known.copied_bytes(&at.view));
@@ -142,15 +143,15 @@ impl Survey<'_> {
                 tokio::task::yield_now().await;
             }
         }
-        *core.shares.uncharged.lock() = uncharged;
+        *repair.vaults.shares.uncharged.lock() = uncharged;
         for stripe in ledger.draw() {
-            let known = inventoried(core, &at.view, stripe, &core.store.held(&stripe));
+            let known = inventoried(repair, &at.view, stripe, &repair.store.held(&stripe));
             known.into_iter().for_each(|known| ledger.admit(&at, known, is_full));
         }
         self.work_agenda().await;
         let counts = self.ledger.end_pass(|stripe| {
-            let held = core.store.held(stripe);
-            !held.is_empty() && !core.live_sets.is_given_up(stripe, &held)
+            let held = repair.store.held(stripe);
+            !held.is_empty() && !repair.vaults.live_sets.is_given_up(stripe, &held)
         });
         Passed { counts, view: at.view, versions, had_unheard, at: at.now }
     }

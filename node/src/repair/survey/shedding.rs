@@ -63,27 +63,28 @@ impl Survey<'_> {
     }
 
     async fn shed_until(&mut self, until: Instant) {
-        let core = self.core;
+        let repair = self.repair;
         let began = Instant::now();
-        if core.excess() == 0 {
+        if repair.record.excess_bytes() == 0 {
             self.shedding = Shedding::default();
             return;
         }
-        let view = core.membership.view();
+        let view = repair.membership.view();
         // Rebalance and repair come first.
-        let waits = core.leaving() || !view.majority() || !self.ledger.is_settled(&view);
+        let waits = repair.record.is_leaving() || !view.majority() || !self.ledger.is_settled(&view);
         if waits || self.shedding.retry.is_some_and(|retry| began < retry) {
             return;
         }
-        while core.excess() > 0 && Instant::now() < until {
-            let usage = core.store.usage();
-            let enough = core.excess() / (usage.live / usage.shards.max(1)).max(1);
-            let stripes = core.store.stripes(self.shedding.after, (2 * enough as usize).clamp(LOOKED_AT_LEAST, BATCH));
+        while repair.record.excess_bytes() > 0 && Instant::now() < until {
+            let usage = repair.store.usage();
+            let enough = repair.record.excess_bytes() / (usage.live / usage.shards.max(1)).max(1);
+            let stripes =
+                repair.store.stripes(self.shedding.after, (2 * enough as usize).clamp(LOOKED_AT_LEAST, BATCH));
             let Some(last) = stripes.last().copied() else {
-                self.shedding.lap(Instant::now(), core.config.survey_interval);
+                self.shedding.lap(Instant::now(), repair.ctx.config.survey_interval);
                 return;
             };
-            let is_live = |stripe: &StripeId| live_indices(&core.store.held(stripe)).next().is_some();
+            let is_live = |stripe: &StripeId| live_indices(&repair.store.held(stripe)).next().is_some();
             let here: Vec<StripeId> = stripes.into_iter().filter(is_live).collect();
             if !self.hand_on(&here, until).await {
                 return;
@@ -95,16 +96,16 @@ impl Survey<'_> {
     /// Hands on shards of these stripes, least harmful first. Returns false if it had to yield to other work.
     async fn hand_on(&mut self, stripes: &[StripeId], until: Instant) -> bool {
         let found = self.look(stripes, Cause::Verify).await;
-        let core = self.core;
+        let repair = self.repair;
         let view = &found.view;
-        let at = self.core.situation();
+        let at = self.repair.situation();
         let mut reliefs: Vec<_> =
             found.stripes.keys().flat_map(|stripe| found.placement(&at, stripe).reliefs()).collect();
         reliefs.sort_unstable();
         let mut moved = NodesByStripe::new();
         let mut goes_on = true;
         for (relief, stripe, index) in reliefs {
-            if core.excess() == 0 {
+            if repair.record.excess_bytes() == 0 {
                 break;
             }
             if self.yield_to_repair().await || Instant::now() >= until {
@@ -114,20 +115,20 @@ impl Survey<'_> {
             let keeper = match relief {
                 Relief::Drop { keeper } => Some(keeper),
                 Relief::Pass { targets } | Relief::Move { targets } => {
-                    self.heeding(departure::offer(core, view, stripe, index, targets)).await
+                    self.heeding(departure::offer(repair, view, stripe, index, targets)).await
                 }
             };
             // A node that has just begun to leave would hand the shard back.
-            let stays = |node: &NodeId| core.membership.view().ring.contains(node);
+            let stays = |node: &NodeId| repair.membership.view().ring.contains(node);
             if let Some(keeper) = keeper.filter(stays) {
                 moved.entry(stripe).or_default().insert(keeper);
-                if rebuild::hand_over(core, view, stripe, index, keeper).await {
+                if rebuild::hand_over(repair, view, stripe, index, keeper).await {
                     moved.entry(stripe).or_default().insert(view.me);
                     (self.shedding.has_moved, self.shedding.failures) = (true, 0);
                 }
             }
         }
-        notify::moved(core, &mut self.ledger, &found, moved).await;
+        notify::moved(repair, &mut self.ledger, &found, moved).await;
         goes_on
     }
 }

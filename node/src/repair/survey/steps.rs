@@ -5,7 +5,6 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
@@ -14,14 +13,13 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
 use super::Survey;
-use crate::core::Core;
 use crate::policy::agenda::Cause;
 use crate::policy::budget::repair_cost;
 use crate::policy::ledger::Outcome;
 use crate::policy::plan::Step;
 use crate::policy::queue::TOGETHER;
-use crate::repair::notify;
 use crate::repair::rebuild::{RepairBatch, RepairOrder, RepairResult, STRIPES_AT_ONCE};
+use crate::repair::{Repair, notify};
 
 /// One step repairs as much as the background budget allows in this time.
 const REPAIR_STEP: Duration = Duration::from_secs(4);
@@ -44,9 +42,9 @@ impl RunningRepairs {
         (Self { orders, stripes: BTreeSet::new(), results, since: Instant::now(), pauses: 0 }, ordered)
     }
 
-    fn measure_from_now(&mut self, core: &Core) {
+    fn measure_from_now(&mut self, repair: &Repair) {
         self.since = Instant::now();
-        self.pauses = core.repair.pauses.load(Ordering::Relaxed);
+        self.pauses = repair.throttle.pause_count();
     }
 }
 
@@ -56,10 +54,10 @@ impl Survey<'_> {
     }
 
     /// Repairs the stripes that can wait least. If more are queued, it returns before the last ones are done.
-    pub(super) async fn repair(&mut self) {
+    pub(super) async fn repair_step(&mut self) {
         // A look may have queued a stripe again while it is being repaired.
         self.running.stripes.iter().for_each(|stripe| self.ledger.queue.remove(stripe));
-        let due = self.ledger.queue.take(self.core.config.background_budget * REPAIR_STEP.as_secs());
+        let due = self.ledger.queue.take(self.repair.ctx.config.background_budget * REPAIR_STEP.as_secs());
         if !due.is_empty() {
             self.order(&due).await;
         }
@@ -74,18 +72,18 @@ impl Survey<'_> {
 
     /// Takes the last look at these stripes, and orders the repairs that they still need.
     async fn order(&mut self, stripes: &[StripeId]) {
-        let core = self.core;
+        let repair = self.repair;
         if self.running.results.is_empty() {
-            self.running.measure_from_now(core);
+            self.running.measure_from_now(repair);
         }
         let batch = Arc::new(RepairBatch::new(self.look(stripes, Cause::Repair).await));
-        self.ledger.moves(&core.situation(), &batch.found, Cause::Repair, false);
+        self.ledger.moves(&repair.situation(), &batch.found, Cause::Repair, false);
         // The queue's order differs between nodes, so they seldom want the same stripe at once.
         let mut plans = batch.found.plans.clone();
         plans.sort_by_key(|(stripe, _)| stripes.iter().position(|queued| queued == stripe));
         for (stripe, plan) in plans {
             if let Some(waited) = self.ledger.short_for(&stripe, Instant::now()) {
-                core.metrics.repair_wait_seconds.observe(waited.as_secs_f64());
+                repair.ctx.metrics.repair_wait_seconds.observe(waited.as_secs_f64());
             }
             let (done, result) = oneshot::channel();
             // The channel closes only when the node stops.
@@ -98,23 +96,23 @@ impl Survey<'_> {
 
     /// Waits until only so many repairs are `left`. Tells the ledger and the peers of the others.
     async fn book_results(&mut self, left: usize) {
-        let core = self.core;
+        let repair = self.repair;
         let mut results = std::mem::take(&mut self.running.results);
         let count = results.len().saturating_sub(left);
         let ended: Vec<_> = self.heeding(results.by_ref().take(count).collect()).await;
         self.running.results = results;
         let ended = Vec::from_iter(ended.into_iter().flatten());
         let bytes = ended.iter().map(|result| self.book(result)).sum();
-        core.metrics.repair_queue.set(self.ledger.backlog() as i64);
+        repair.ctx.metrics.repair_queue.set(self.ledger.backlog() as i64);
         let changes = Vec::from_iter(ended.iter().map(|it| (&it.batch.found, it.stripe, it.changed.clone())));
-        notify::moved_after_looks(core, &mut self.ledger, changes).await;
+        notify::moved_after_looks(repair, &mut self.ledger, changes).await;
         self.publish_if_due();
         // A failure or a user's pause says nothing about the lines.
-        if bytes > 0 && core.repair.pauses.load(Ordering::Relaxed) == self.running.pauses {
-            core.repair.speed.lock().add(bytes, self.running.since.elapsed());
+        if bytes > 0 && repair.throttle.pause_count() == self.running.pauses {
+            repair.speed.lock().add(bytes, self.running.since.elapsed());
         }
         if count > 0 {
-            self.running.measure_from_now(core);
+            self.running.measure_from_now(repair);
         }
     }
 
@@ -122,9 +120,9 @@ impl Survey<'_> {
     fn book(&mut self, result: &RepairResult) -> u64 {
         let &RepairResult { ref batch, stripe, outcome, ref changed } = result;
         if let (Outcome::Whole, Some(took)) = (outcome, self.ledger.short_for(&stripe, Instant::now())) {
-            self.core.metrics.repair_seconds.observe(took.as_secs_f64());
+            self.repair.ctx.metrics.repair_seconds.observe(took.as_secs_f64());
         }
-        self.ledger.repaired(&self.core.situation(), stripe, outcome, !changed.is_empty());
+        self.ledger.repaired(&self.repair.situation(), stripe, outcome, !changed.is_empty());
         self.running.stripes.remove(&stripe);
         self.has_moved |= !changed.is_empty();
         let plan = batch.found.plans.iter().find(|(planned, _)| *planned == stripe && outcome == Outcome::Whole);
@@ -135,9 +133,9 @@ impl Survey<'_> {
     /// Moves can take hours, so repair gets a step now and then. Returns whether a loss needs a look first.
     pub(super) async fn yield_to_repair(&mut self) -> bool {
         if self.repaired.elapsed() >= REPAIR_STEP {
-            self.repair().await;
+            self.repair_step().await;
         }
         self.publish_if_due();
-        self.core.alerts.is_any() || self.ledger.misses_anybody(&self.core.membership.view())
+        self.repair.alerts.is_any() || self.ledger.misses_anybody(&self.repair.membership.view())
     }
 }

@@ -14,9 +14,9 @@ use potluck_proto::planner::{fits, free_on};
 use potluck_proto::stripe::Scheme;
 use potluck_proto::wire::{self, Code};
 
-use crate::core::Core;
+use crate::context::Subsystem;
 use crate::policy::moves::{holders_to_forgo, is_left_behind};
-use crate::rpc::report;
+use crate::rpc::{Rpc, report};
 use crate::store::{Held, ShardState, VaultTag};
 
 /// Most stripes whose width is checked, so that the operator gets an answer in seconds.
@@ -36,17 +36,17 @@ const WAIT_FOR_TRASH: &str =
     ". If a node is full only because of its trash, wait: by default that is emptied within a week";
 
 /// Starts leaving. The reply's text warns of anything that will keep the node from becoming empty.
-pub(super) async fn leave(core: &Arc<Core>) -> Result<wire::AdminReply, wire::Error> {
-    core.leave().await.map_err(|error| {
+pub(super) async fn leave(rpc: &Arc<Rpc>) -> Result<wire::AdminReply, wire::Error> {
+    rpc.repair.leave().await.map_err(|error| {
         let message = format!("this node cannot write to its disk that it is leaving, so it stays ({error})");
         wire::Error::new(Code::Internal, message)
     })?;
-    Ok(weigh(core, false).await)
+    Ok(weigh(rpc, false).await)
 }
 
 /// Calls a leave off. It does no harm to a node that is not leaving.
-pub(super) async fn stay(core: &Arc<Core>) -> Result<wire::AdminReply, wire::Error> {
-    match core.stay().await {
+pub(super) async fn stay(rpc: &Arc<Rpc>) -> Result<wire::AdminReply, wire::Error> {
+    match rpc.repair.stay().await {
         Ok(true) => Ok(wire::AdminReply::default()),
         Ok(false) => {
             let message = "this node has left already, and cannot come back: join with a new invite and a new folder";
@@ -61,12 +61,12 @@ pub(super) async fn stay(core: &Arc<Core>) -> Result<wire::AdminReply, wire::Err
 
 /// The reply's text names anything that would keep this node from becoming empty. With `now`, nodes that are away or
 /// full count as missing. Room is always counted on the nodes that answer.
-pub(super) async fn weigh(core: &Arc<Core>, now: bool) -> wire::AdminReply {
+pub(super) async fn weigh(rpc: &Arc<Rpc>, now: bool) -> wire::AdminReply {
     let unknown = |why: String| format!("cannot check whether all shards have somewhere to go: {why}");
-    let text = match core.blocking(holdings).await {
-        Ok(kinds) => match too_wide(core, &kinds, now) {
+    let text = match rpc.blocking(holdings).await {
+        Ok(kinds) => match too_wide(rpc, &kinds, now) {
             Some(text) => text,
-            None => match tokio::time::timeout(COUNT_DEADLINE, too_large(core, &kinds)).await {
+            None => match tokio::time::timeout(COUNT_DEADLINE, too_large(rpc, &kinds)).await {
                 Ok(text) => text.unwrap_or_default(),
                 Err(_) => unknown("the other nodes answer too slowly".into()),
             },
@@ -86,14 +86,14 @@ struct StripeKind {
 }
 
 /// Sorts the first [`SCAN`] stripes. Ids are hashes, so they are a fair sample.
-fn holdings(core: &Core) -> Vec<StripeKind> {
+fn holdings(rpc: &Rpc) -> Vec<StripeKind> {
     let mut kinds = BTreeMap::new();
     let mut after = None;
     for _ in 0..SCAN.div_ceil(PAGE) {
-        let page = core.store.stripes(after, PAGE);
+        let page = rpc.store.stripes(after, PAGE);
         let Some(last) = page.last() else { break };
         after = Some(*last);
-        let live = |stripe| core.store.held(stripe).into_iter().find(|held| held.state == ShardState::Live);
+        let live = |stripe| rpc.store.held(stripe).into_iter().find(|held| held.state == ShardState::Live);
         for Held { vault, scheme, len, .. } in page.iter().filter_map(live) {
             let new = StripeKind { vault, scheme, stripes: 0, bytes: 0 };
             let kind = kinds.entry((vault, scheme.k(), scheme.m())).or_insert(new);
@@ -105,8 +105,8 @@ fn holdings(core: &Core) -> Vec<StripeKind> {
 }
 
 /// A warning about stripes that need more nodes than are left; `None` if there are none.
-fn too_wide(core: &Core, kinds: &[StripeKind], now: bool) -> Option<String> {
-    let view = core.membership.view();
+fn too_wide(rpc: &Rpc, kinds: &[StripeKind], now: bool) -> Option<String> {
+    let view = rpc.membership.view();
     let helps = |node: &&NodeId| **node != view.me && (!now || (view.is_up(node) && view.table.takes_shards(node)));
     let left = view.ring.nodes().iter().filter(helps).count();
     let how = if now { " up and with room" } else { "" };
@@ -146,14 +146,14 @@ fn ways_to_narrow(table: &MemberTable, tags: &BTreeSet<VaultTag>, ring: usize) -
 }
 
 /// A warning if the data does not fit on the other nodes that answer.
-async fn too_large(core: &Core, kinds: &[StripeKind]) -> Option<String> {
-    let view = core.membership.view();
+async fn too_large(rpc: &Rpc, kinds: &[StripeKind]) -> Option<String> {
+    let view = rpc.membership.view();
     let sampled: u64 = kinds.iter().map(|kind| kind.bytes).sum();
     let width = kinds.iter().map(|kind| kind.bytes * kind.scheme.n() as u64).sum::<u64>().checked_div(sampled)?;
     let others = stream::iter(view.others_up().filter(|node| view.ring.contains(node)).collect::<Vec<_>>());
-    let reports = others.map(|node| async move { Some((node, report::of(core, node).await.report?)) });
+    let reports = others.map(|node| async move { Some((node, report::of(rpc, node).await.report?)) });
     let reports: Vec<_> = reports.buffer_unordered(super::ASKED_AT_ONCE).filter_map(std::future::ready).collect().await;
-    let held = core.store.usage().live;
+    let held = rpc.store.usage().live;
     let stored = reports.iter().map(|(_, report)| report.used).fold(held, u64::saturating_add);
     let hold = |(node, report): &(NodeId, wire::StatusReply)| {
         Some(report.used.saturating_add(free_on(view.table.record(node)?, Some(report))))

@@ -17,13 +17,13 @@ use rand::RngExt;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::core::Core;
+use crate::context::Subsystem;
 use crate::membership::View;
 use crate::metrics::label::Loop;
 use crate::store::{Check, ShardKey, StoreError};
-use crate::vaults::head_reads;
 use crate::vaults::live_sets::agreed_on;
 use crate::vaults::live_sets::claims::{Answer, is_ahead};
+use crate::vaults::{Vaults, head_reads};
 
 /// Delay after a start before checking for missed live sets.
 const START: Duration = Duration::from_secs(10);
@@ -51,12 +51,12 @@ const DEADLINE: Duration = Duration::from_secs(10);
 const LOOK_BYTES: usize = 4096;
 
 /// Looks for newer live sets and carries them out, until `stop` is set.
-pub async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
-    core.metrics.loop_started(Loop::LiveSet, core.uptime());
-    let mut rng = core.rng();
+pub(crate) async fn run(vaults: Arc<Vaults>, mut stop: watch::Receiver<bool>) {
+    vaults.ctx.metrics.loop_started(Loop::LiveSet, vaults.ctx.uptime());
+    let mut rng = vaults.ctx.rng();
     let mut backoff = RETRY;
     let mut next = Instant::now() + START.mul_f64(rng.random_range(0.5..1.5));
-    if let Err(error) = recall(&core).await {
+    if let Err(error) = recall(&vaults).await {
         tracing::error!(%error, "cannot determine which trashed shards are condemned");
     }
     loop {
@@ -64,34 +64,34 @@ pub async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
             biased;
             _ = stop.wait_for(|stop| *stop) => return,
             () = tokio::time::sleep_until(next) => {}
-            () = core.live_sets.wake.notified() => {}
+            () = vaults.live_sets.wake.notified() => {}
         }
         let began = Instant::now();
-        let view = core.membership.view();
-        let told = core.live_sets.take_told();
+        let view = vaults.membership.view();
+        let told = vaults.live_sets.take_told();
         let everything = began >= next;
-        let vaults: Vec<VaultId> = view.table.vaults().map(|cert| cert.vault()).collect();
-        let interval = (INTERVAL_A_VAULT * vaults.len() as u32).clamp(SHORTEST_INTERVAL, LONGEST_INTERVAL);
+        let vault_ids: Vec<VaultId> = view.table.vaults().map(|cert| cert.vault()).collect();
+        let interval = (INTERVAL_A_VAULT * vault_ids.len() as u32).clamp(SHORTEST_INTERVAL, LONGEST_INTERVAL);
         let mut left = false;
         let mut is_unknown = false;
-        for vault in vaults.into_iter().filter(|vault| everything || told.contains(vault)) {
-            let found = look(&core, &view, vault).await;
+        for vault in vault_ids.into_iter().filter(|vault| everything || told.contains(vault)) {
+            let found = look(&vaults, &view, vault).await;
             // Retry if an announced live set cannot be confirmed.
             left |= found.is_none() && told.contains(&vault);
             is_unknown |= found.is_none();
         }
-        let undone = |core: &Core| !core.live_sets.following(true).is_empty();
-        if undone(&core) && view.majority() {
+        let undone = |vaults: &Vaults| !vaults.live_sets.following(true).is_empty();
+        if undone(&vaults) && view.majority() {
             tokio::select! {
                 biased;
                 _ = stop.wait_for(|stop| *stop) => return,
-                carried_out = carry_out(&core) => if let Err(error) = carried_out {
+                carried_out = carry_out(&vaults) => if let Err(error) = carried_out {
                     tracing::error!(%error, "a sweep cannot be carried out");
                 }
             }
         }
         let pause = match () {
-            () if left || undone(&core) => RETRY,
+            () if left || undone(&vaults) => RETRY,
             // A node that starts before its peers would count pruned stripes as at risk until its next check.
             () if is_unknown => backoff,
             () => interval,
@@ -99,24 +99,24 @@ pub async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
         if everything {
             backoff = if is_unknown { interval.min(2 * backoff) } else { RETRY };
         }
-        if everything || left || undone(&core) {
+        if everything || left || undone(&vaults) {
             next = Instant::now() + pause.mul_f64(rng.random_range(0.5..1.5));
         }
-        core.metrics.loop_ran(Loop::LiveSet, began.elapsed(), core.uptime());
+        vaults.ctx.metrics.loop_ran(Loop::LiveSet, began.elapsed(), vaults.ctx.uptime());
     }
 }
 
 /// Works out which trashed stripes are condemned, since a restart forgets that.
-async fn recall(core: &Arc<Core>) -> Result<(), StoreError> {
+async fn recall(vaults: &Arc<Vaults>) -> Result<(), StoreError> {
     let mut after = None;
-    let vaults = Arc::new(BTreeSet::from_iter(core.live_sets.following(false).into_keys()));
-    let running_ms = core.running_ms();
-    while !vaults.is_empty() {
-        let vaults = Arc::clone(&vaults);
-        let sorted = core.blocking(move |core| {
-            let trashed = core.store.trashed_by(u64::MAX, after, BATCH);
+    let vault_ids = Arc::new(BTreeSet::from_iter(vaults.live_sets.following(false).into_keys()));
+    let running_ms = vaults.ctx.running_ms();
+    while !vault_ids.is_empty() {
+        let vault_ids = Arc::clone(&vault_ids);
+        let sorted = vaults.blocking(move |vaults| {
+            let trashed = vaults.store.trashed_by(u64::MAX, after, BATCH);
             let stripes: BTreeSet<StripeId> = trashed.iter().map(|key| key.stripe).collect();
-            core.live_sets.sort_out(&vaults, &stripes.into_iter().collect::<Vec<_>>(), running_ms)?;
+            vaults.live_sets.sort_out(&vault_ids, &stripes.into_iter().collect::<Vec<_>>(), running_ms)?;
             Ok::<_, StoreError>(trashed.last().copied())
         });
         after = sorted.await??;
@@ -128,65 +128,67 @@ async fn recall(core: &Arc<Core>) -> Result<(), StoreError> {
 }
 
 /// Applies the pending live sets to all local stripes.
-async fn carry_out(core: &Arc<Core>) -> Result<(), StoreError> {
-    let following = core.live_sets.following(true);
-    let vaults: Arc<BTreeSet<VaultId>> = Arc::new(following.keys().copied().collect());
+async fn carry_out(vaults: &Arc<Vaults>) -> Result<(), StoreError> {
+    let following = vaults.live_sets.following(true);
+    let vault_ids: Arc<BTreeSet<VaultId>> = Arc::new(following.keys().copied().collect());
     let mut after = None;
     let mut gone = 0;
     let mut waiting = BTreeMap::new();
     loop {
-        let stripes = core.store.stripes(after, if core.seek_pause(1).is_zero() { BATCH } else { BESIDE_CLIENTS });
+        let stripes =
+            vaults.store.stripes(after, if vaults.throttle.seek_pause(1).is_zero() { BATCH } else { BESIDE_CLIENTS });
         let Some(last) = stripes.last() else { break };
         after = Some(*last);
-        let vaults = vaults.clone();
-        let running_ms = core.running_ms();
-        let sorted = core.blocking(move |core| core.live_sets.sort_out(&vaults, &stripes, running_ms)).await??;
-        core.pace(sorted.read as usize * LOOK_BYTES).await;
-        core.yield_disk(sorted.read + 2 * sorted.gone).await;
-        core.metrics.swept_shards.inc_by(sorted.gone);
+        let vault_ids = vault_ids.clone();
+        let running_ms = vaults.ctx.running_ms();
+        let sorted =
+            vaults.blocking(move |vaults| vaults.live_sets.sort_out(&vault_ids, &stripes, running_ms)).await??;
+        vaults.throttle.pace(sorted.read as usize * LOOK_BYTES).await;
+        vaults.throttle.yield_disk(sorted.read + 2 * sorted.gone).await;
+        vaults.ctx.metrics.swept_shards.inc_by(sorted.gone);
         gone += sorted.gone;
         sorted.waiting.into_iter().for_each(|(vault, bytes)| *waiting.entry(vault).or_default() += bytes);
     }
     tracing::info!(shards = gone, "moved condemned shards to the trash");
     for (vault, version) in following {
-        if core.live_sets.applied(&vault, version, waiting.remove(&vault).unwrap_or(0)) {
-            core.blocking(move |core| core.live_sets.write(vault)).await??;
+        if vaults.live_sets.applied(&vault, version, waiting.remove(&vault).unwrap_or(0)) {
+            vaults.blocking(move |vaults| vaults.live_sets.write(vault)).await??;
         }
     }
     Ok(())
 }
 
 /// Follows a vault's newer live set, if it has one. Returns `None` if that cannot be determined now.
-pub(crate) async fn look(core: &Arc<Core>, view: &View, vault: VaultId) -> Option<()> {
-    let (number, list, delay_elapsed_elsewhere) = agreed(core, view, vault).await?;
-    if core.live_sets.is_news(&vault, (number, list)) {
-        let (header, data) = read_stripe(core, view, list).await?;
+pub(crate) async fn look(vaults: &Arc<Vaults>, view: &View, vault: VaultId) -> Option<()> {
+    let (number, list, delay_elapsed_elsewhere) = agreed(vaults, view, vault).await?;
+    if vaults.live_sets.is_news(&vault, (number, list)) {
+        let (header, data) = read_stripe(vaults, view, list).await?;
         let device = &header.device;
         let is_own = header.vault == vault;
         let may = is_own && device.rights().contains(Rights::LIVE_SET) && !view.table.revoked(device);
         match LiveSet::decode(&data) {
             Ok(live_set) if may && live_set.number() == number => {
-                core.live_sets.follow(vault, list, live_set, core.stamp())
+                vaults.live_sets.follow(vault, list, live_set, vaults.stamp())
             }
             Ok(_) => tracing::warn!(%vault, number, "a sweep by a device that may not sweep, or under a wrong number"),
             Err(error) => tracing::warn!(%vault, number, %error, "heads name a malformed sweep"),
         }
     }
     // Only a node that follows the newest live set ends a delay: the data may have been brought back meanwhile.
-    if core.live_sets.is_news(&vault, (number, list)) {
+    if vaults.live_sets.is_news(&vault, (number, list)) {
         return Some(());
     }
-    let table = core.membership.view().table.clone();
+    let table = vaults.membership.view().table.clone();
     let (delay, freed) =
         table.vault_policy(&vault).map(|vault_policy| (vault_policy.delay, vault_policy.freed)).unwrap_or_default();
     // A leaving node could hand those stripes to nobody.
-    let freed = if core.leaving() { freed.max(delay_elapsed_elsewhere) } else { freed };
-    let now = core.stamp();
-    let has_new_dates = core.live_sets.with(&vault, |followed| {
+    let freed = if vaults.record.is_leaving() { freed.max(delay_elapsed_elsewhere) } else { freed };
+    let now = vaults.stamp();
+    let has_new_dates = vaults.live_sets.with(&vault, |followed| {
         followed.delay_elapsed_elsewhere = delay_elapsed_elsewhere;
         followed.ripen(delay, freed, now)
     });
-    if has_new_dates && let Ok(Err(error)) = core.blocking(move |core| core.live_sets.write(vault)).await {
+    if has_new_dates && let Ok(Err(error)) = vaults.blocking(move |vaults| vaults.live_sets.write(vault)).await {
         tracing::warn!(%vault, %error, "the date of a sweep cannot be saved: its delay may last longer");
     }
     Some(())
@@ -194,9 +196,9 @@ pub(crate) async fn look(core: &Arc<Core>, view: &View, vault: VaultId) -> Optio
 
 /// The live set that a quorum of a vault's head replicas name (0 before the first), the stripe with its list, and the
 /// newest live set that most of them call ripe. `None` if no settled quorum agrees.
-async fn agreed(core: &Arc<Core>, view: &View, vault: VaultId) -> Option<(u64, StripeId, u64)> {
+async fn agreed(vaults: &Arc<Vaults>, view: &View, vault: VaultId) -> Option<(u64, StripeId, u64)> {
     let list = view.head_list(&vault);
-    let answers = head_reads::ask_replicas(core, view, vault).await;
+    let answers = head_reads::ask_replicas(vaults, view, vault).await;
     // A node that knows of no delay has condemned everything at once.
     let mut delay_elapsed = Vec::from_iter(answers.iter().map(|answer| answer.delay_elapsed.unwrap_or(u64::MAX)));
     delay_elapsed.sort_unstable();
@@ -214,10 +216,10 @@ async fn agreed(core: &Arc<Core>, view: &View, vault: VaultId) -> Option<(u64, S
 }
 
 /// Reads a whole stripe from its holders, verified against its id.
-async fn read_stripe(core: &Arc<Core>, view: &View, stripe: StripeId) -> Option<(SignedHeader, Vec<u8>)> {
+async fn read_stripe(vaults: &Arc<Vaults>, view: &View, stripe: StripeId) -> Option<(SignedHeader, Vec<u8>)> {
     let walk: Vec<NodeId> = view.ring.walk(stripe.as_bytes(), usize::MAX, usize::MAX).iter().collect();
     let holders = walk.into_iter().filter(|node| view.is_up(node));
-    let answers = stream::iter(holders).map(|node| one_shard(core, view, node, stripe)).buffer_unordered(AT_ONCE);
+    let answers = stream::iter(holders).map(|node| one_shard(vaults, view, node, stripe)).buffer_unordered(AT_ONCE);
     let mut answers = std::pin::pin!(answers);
     let mut shards: BTreeMap<usize, Bytes> = BTreeMap::new();
     while let Some(answer) = answers.next().await {
@@ -227,7 +229,7 @@ async fn read_stripe(core: &Arc<Core>, view: &View, stripe: StripeId) -> Option<
             continue;
         }
         let len = header.data_len as usize;
-        let data = core.executor.run(move || {
+        let data = vaults.ctx.executor.run(move || {
             let present: Vec<(usize, &[u8])> = shards.iter().map(|(index, shard)| (*index, &shard[..])).collect();
             let wanted: Vec<usize> = (0..header.scheme.k()).collect();
             let mut data = Codec::new(header.scheme).rebuild(&present, &wanted).ok()?.concat();
@@ -241,22 +243,22 @@ async fn read_stripe(core: &Arc<Core>, view: &View, stripe: StripeId) -> Option<
 
 /// Fetches and verifies any shard of a stripe from one node.
 async fn one_shard(
-    core: &Arc<Core>,
+    vaults: &Arc<Vaults>,
     view: &View,
     node: NodeId,
     stripe: StripeId,
 ) -> Option<(SignedHeader, usize, Bytes)> {
     let (header, index, shard) = if node == view.me {
-        let read = core.blocking(move |core| {
-            let index = core.store.held(&stripe).first()?.index;
-            let read = core.live_sets.read(ShardKey { stripe, index }, 0..0, Check::Here).ok()?;
+        let read = vaults.blocking(move |vaults| {
+            let index = vaults.store.held(&stripe).first()?.index;
+            let read = vaults.live_sets.read(ShardKey { stripe, index }, 0..0, Check::Here).ok()?;
             Some((read.header, index, read.data))
         });
         read.await.ok()??
     } else {
         let stripe = Bytes::copy_from_slice(stripe.as_bytes());
         let call = request::Kind::GetShard(wire::GetShard { stripe, ..Default::default() });
-        let (reply, shard) = core.endpoint.call(&view.peer(&node)?, call, Vec::new(), 3 * DEADLINE).await.ok()?;
+        let (reply, shard) = vaults.ctx.endpoint.call(&view.peer(&node)?, call, Vec::new(), 3 * DEADLINE).await.ok()?;
         let reply::Kind::GetShard(reply) = reply else { return None };
         (reply.header, reply.index as usize, shard)
     };
@@ -267,34 +269,34 @@ async fn one_shard(
 
 /// Takes a device's hint of a live set, and tells this node's progress.
 pub(crate) async fn follow_live_set(
-    core: &Arc<Core>,
+    vaults: &Arc<Vaults>,
     vault: VaultId,
     number: u64,
 ) -> Result<wire::FollowLiveSetReply, wire::Error> {
-    core.live_sets.tell(vault, number);
-    let progress = core.blocking(move |core| core.live_sets.progress(&vault)).await;
+    vaults.live_sets.tell(vault, number);
+    let progress = vaults.blocking(move |vaults| vaults.live_sets.progress(&vault)).await;
     let progress = progress.map_err(|error| wire::Error::new(Code::Internal, error.to_string()))?;
     let delay =
-        core.membership.view().table.vault_policy(&vault).map(|vault_policy| vault_policy.delay).unwrap_or_default();
-    let now = core.stamp();
+        vaults.membership.view().table.vault_policy(&vault).map(|vault_policy| vault_policy.delay).unwrap_or_default();
+    let now = vaults.stamp();
     Ok(wire::FollowLiveSetReply {
-        waits_s: core.live_sets.with(&vault, |it| it.left(delay, now)).as_secs(),
+        waits_s: vaults.live_sets.with(&vault, |it| it.left(delay, now)).as_secs(),
         ..progress
     })
 }
 
 /// Fails if a device names a live set that its vault has not reached, according to a settled quorum of head replicas.
 /// They are asked only if the number is well ahead of the followed live set.
-pub(crate) async fn check_named(core: &Arc<Core>, vault: VaultId, number: u64) -> Result<(), wire::Error> {
-    if !is_ahead(number, core.live_sets.number(&vault)) {
+pub(crate) async fn check_named(vaults: &Arc<Vaults>, vault: VaultId, number: u64) -> Result<(), wire::Error> {
+    if !is_ahead(number, vaults.live_sets.number(&vault)) {
         return Ok(());
     }
-    let Some(answer) = core.live_sets.claims.about(vault, Instant::now()) else { return Ok(()) };
+    let Some(answer) = vaults.live_sets.claims.about(vault, Instant::now()) else { return Ok(()) };
     let mut answer = answer.lock().await;
     if !answer.is_fresh(Instant::now()) {
-        let newest = agreed(core, &core.membership.view(), vault).await.map(|(number, ..)| number);
+        let newest = agreed(vaults, &vaults.membership.view(), vault).await.map(|(number, ..)| number);
         *answer = Answer { at: Some(Instant::now()), newest };
-        newest.filter(|newest| *newest > 0).into_iter().for_each(|newest| core.live_sets.tell(vault, newest));
+        newest.filter(|newest| *newest > 0).into_iter().for_each(|newest| vaults.live_sets.tell(vault, newest));
     }
     if !answer.refuses(number) {
         return Ok(());

@@ -11,20 +11,20 @@ use potluck_proto::wire::{self, Books, reply, request};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-use crate::core::Core;
 use crate::membership::View;
+use crate::vaults::Vaults;
 use crate::vaults::shares::{Balance, PAUSE};
 
 /// The time that a node has to answer.
 const DEADLINE: Duration = Duration::from_secs(3);
 
 /// Runs until `stop` is set.
-pub(crate) async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
+pub(crate) async fn run(vaults: Arc<Vaults>, mut stop: watch::Receiver<bool>) {
     let rounds = async {
         loop {
-            core.shares.wanted.notified().await;
-            let balances = round(&core, &core.membership.view()).await;
-            *core.shares.balances.lock() = balances;
+            vaults.shares.wanted.notified().await;
+            let balances = round(&vaults, &vaults.membership.view()).await;
+            *vaults.shares.balances.lock() = balances;
             sleep(PAUSE).await;
         }
     };
@@ -36,18 +36,18 @@ pub(crate) async fn run(core: Arc<Core>, mut stop: watch::Receiver<bool>) {
 }
 
 /// This node's books, and those of the others that answer.
-pub(crate) async fn gather(core: &Core, view: &View) -> Vec<(NodeId, Books)> {
-    let own = core.books().map(|books| (view.me, books));
+pub(crate) async fn gather(vaults: &Vaults, view: &View) -> Vec<(NodeId, Books)> {
+    let own = vaults.usage_report().map(|books| (view.me, books));
     // Each node asks those that follow it, which spreads the load.
     let others = view.others_up().filter(|node| *node > view.me).chain(view.others_up().filter(|node| *node < view.me));
-    let answers = join_all(others.take(BOOKS_READ - 1).map(|node| ask(core, view, node))).await;
+    let answers = join_all(others.take(BOOKS_READ - 1).map(|node| ask(vaults, view, node))).await;
     own.into_iter().chain(answers.into_iter().flatten()).collect()
 }
 
-async fn round(core: &Core, view: &View) -> BTreeMap<VaultId, Balance> {
+async fn round(vaults: &Vaults, view: &View) -> BTreeMap<VaultId, Balance> {
     let at = Instant::now();
-    let here = BTreeMap::from_iter(view.table.vaults().map(|cert| (cert.vault(), core.charged(&cert.vault()))));
-    let books = gather(core, view).await;
+    let here = BTreeMap::from_iter(view.table.vaults().map(|cert| (cert.vault(), vaults.charged_bytes(&cert.vault()))));
+    let books = gather(vaults, view).await;
     let books = books.iter().map(|(node, books)| (*node, books));
     let mut balances = BTreeMap::new();
     for account in Shares::of(&view.table, &view.club().disks(), books).accounts() {
@@ -59,9 +59,9 @@ async fn round(core: &Core, view: &View) -> BTreeMap<VaultId, Balance> {
     balances
 }
 
-async fn ask(core: &Core, view: &View, node: NodeId) -> Option<(NodeId, Books)> {
+async fn ask(vaults: &Vaults, view: &View, node: NodeId) -> Option<(NodeId, Books)> {
     let call = request::Kind::VaultUse(wire::VaultUse { vault: vec![0; ID_LEN].into() });
-    match core.endpoint.call(&view.peer(&node)?, call, Vec::new(), DEADLINE).await {
+    match vaults.ctx.endpoint.call(&view.peer(&node)?, call, Vec::new(), DEADLINE).await {
         Ok((reply::Kind::VaultUse(reply), _)) => Some((node, reply.books?)),
         _ => None,
     }

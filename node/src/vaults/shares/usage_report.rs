@@ -10,16 +10,16 @@ use potluck_proto::verdict::{VAULTS_LIMIT, long_mark};
 use potluck_proto::wire::Books;
 use potluck_proto::wire::books::{Earned, Taken};
 
-use crate::core::Core;
 use crate::membership::View;
+use crate::vaults::Vaults;
 use crate::vaults::shares::history::Sample;
 
 /// A peer that should hold a shard of so many of this node's stripes is bound to be audited within a month.
 const AUDITED_FROM: f64 = 50.0;
 
-impl Core {
+impl Vaults {
     /// This node's books; none while shares are off.
-    pub(crate) fn books(&self) -> Option<Books> {
+    pub(crate) fn usage_report(&self) -> Option<Books> {
         let Sample { taken, mut earned } = self.sample(&self.membership.view())?;
         let history = self.shares.history.lock();
         let present = earned.clone();
@@ -34,14 +34,14 @@ impl Core {
     }
 
     /// Adds to the history if a day has passed. Blocks on the disk.
-    pub(crate) fn keep_books(&self) -> io::Result<()> {
+    pub(crate) fn record_daily_usage(&self) -> io::Result<()> {
         let before = self.shares.history.lock().clone();
-        let now_ms = (self.clock)();
+        let now_ms = self.ctx.now_ms();
         if before.is_due(now_ms)
             && let Some(sample) = self.sample(&self.membership.view())
         {
             let next = before.next(sample, now_ms);
-            next.write(&self.identity.folder)?;
+            next.write(&self.ctx.identity.folder)?;
             *self.shares.history.lock() = next;
         }
         Ok(())
@@ -51,7 +51,7 @@ impl Core {
         let disks = view.table.has_shares().then(|| view.club().disks())?;
         let stripes_a_byte = self.store.usage().shards as f64 / disks.room().max(1) as f64;
         let mut earned: BTreeMap<u64, u64> = BTreeMap::new();
-        let usual = self.scores.usual_uptime(self.attendance.percent().map(|percent| f64::from(percent) / 100.0));
+        let usual = self.scores.usual_uptime(self.record.uptime_percent().map(|percent| f64::from(percent) / 100.0));
         for record in view.table.members() {
             let usable = disks.usable(&record.node());
             let merit = self.scores.merit(&record.node(), usable as f64 * stripes_a_byte >= AUDITED_FROM, usual);
@@ -61,7 +61,7 @@ impl Core {
             let sum = earned.entry(member_mark(record.cert.zone())).or_default();
             *sum = sum.saturating_add((usable.min(real) as f64 * merit) as u64);
         }
-        let taken = view.table.vaults().map(|cert| (long_mark(&cert.vault()), self.charged(&cert.vault())));
+        let taken = view.table.vaults().map(|cert| (long_mark(&cert.vault()), self.charged_bytes(&cert.vault())));
         Some(Sample { taken: taken.filter(|(_, bytes)| *bytes > 0).collect(), earned })
     }
 }

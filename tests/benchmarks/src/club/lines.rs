@@ -53,13 +53,13 @@ fn repair(effort: Effort, uplinks: [u64; NODES], goal: Option<Goal>) -> Result<V
         tokio::time::sleep(Duration::from_secs(120)).await;
         let lost = cluster.store(NODES - 1).usage().shards;
         cluster.destroy(NODES - 1).await;
-        let rebuilt = |it: &SimCluster| it.running().map(|node| node.core().metrics.repaired_shards.get()).sum::<u64>();
+        let rebuilt = |it: &SimCluster| it.running().map(|node| node.metrics().repaired_shards.get()).sum::<u64>();
         // The start and the end take no time at a real size, so only the steady middle counts.
         let from = lost / 10;
         let to = lost * 7 / 10;
         cluster.until("repair runs", LIMIT, |it| rebuilt(it) >= from).await?;
         let began = Instant::now();
-        let shown_ms = cluster.running().map(|node| node.core().status().repair_left_ms).max().unwrap_or(0);
+        let shown_ms = cluster.running().map(|node| node.status().repair_left_ms).max().unwrap_or(0);
         cluster.until("most is rebuilt", LIMIT, |it| rebuilt(it) >= to).await?;
         let a_shard = began.elapsed().as_secs_f64() / (to - from) as f64;
         cluster.until("all is rebuilt", LIMIT, |it| rebuilt(it) >= lost).await?;

@@ -132,9 +132,8 @@ async fn database(homes: &mut Homes) -> Result<Vec<Figure>> {
         Ok(mount.volume.flush().await?)
     };
     measure(homes, first).await?;
-    let payload = || {
-        homes.cluster.running().map(|node| node.core().metrics.payload_bytes.with(Direction::Out).get()).sum::<u64>()
-    };
+    let payload =
+        || homes.cluster.running().map(|node| node.metrics().payload_bytes.with(Direction::Out).get()).sum::<u64>();
     let before = payload();
     let updates = async {
         let mount = laptop.mount(REFRESH).await?;

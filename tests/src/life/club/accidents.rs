@@ -74,7 +74,7 @@ impl ClubLife {
             self.fault("a disk that was full for an hour moves shards", String::new());
         }
         // What the node holds already counts, so a disk may be large enough all the same.
-        let shortage = |life: &Self| life.desk.cluster.node(machine).and_then(|node| node.core().status().disk_holds);
+        let shortage = |life: &Self| life.desk.cluster.node(machine).and_then(|node| node.status().disk_holds);
         let was_short = shortage(self).is_some();
         let announced = self.announced_after(4 * HOUR, machine).await?;
         if let Some(holds) = shortage(self).filter(|_| was_short) {

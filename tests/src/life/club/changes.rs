@@ -181,7 +181,7 @@ impl ClubLife {
         self.friends.remove(at);
         let cluster = &mut self.desk.cluster;
         cluster.operate_at(machine, admin::Kind::Leave(admin::Leave {})).await?;
-        let has_left = |it: &crate::cluster::SimCluster| it.node(machine).is_some_and(|node| node.core().left());
+        let has_left = |it: &crate::cluster::SimCluster| it.node(machine).is_some_and(|node| node.has_left());
         let mut has_waited = false;
         while let Err(error) =
             self.desk.cluster.until("the machine has left", Duration::from_secs(1800), has_left).await
@@ -208,8 +208,8 @@ impl ClubLife {
         let is_live = |stripe: &_| own.held(stripe).iter().any(|it| it.state == ShardState::Live);
         let stripes = Vec::from_iter(own.stripes(None, usize::MAX).into_iter().filter(is_live).take(4));
         let line = |node: &potluck_node::node::Node| {
-            let status = node.core().status();
-            let store = &node.core().store;
+            let status = node.status();
+            let store = node.store();
             let held = Vec::from_iter(stripes.iter().map(|stripe| {
                 Vec::from_iter(store.held(stripe).iter().map(|it| (it.scheme.to_string(), it.len, it.index, it.state)))
             }));

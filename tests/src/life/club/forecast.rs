@@ -17,14 +17,14 @@ use crate::life::processes::field;
 impl ClubLife {
     pub(super) fn table(&self) -> anyhow::Result<Arc<MemberTable>> {
         let node = self.desk.cluster.node(self.friends[self.host()].machine).context("no machine runs")?;
-        Ok(node.core().membership.view().table.clone())
+        Ok(node.membership().view().table.clone())
     }
 
     fn aged_for(&self, machine: usize) -> anyhow::Result<Aged> {
         let node = self.desk.cluster.node(machine).context("the machine does not run")?;
-        let file = potluck_sys::durable::read(&node.core().identity.folder.join("arrivals"))?;
+        let file = potluck_sys::durable::read(&node.identity().folder.join("arrivals"))?;
         let arrivals = file.map(|bytes| Arrivals::decode(&bytes)).transpose()?.unwrap_or_default();
-        Ok(arrivals.aged_at((node.core().clock)()))
+        Ok(arrivals.aged_at(node.context().now_ms()))
     }
 
     /// Whether some node does not rely on all the others yet. A forecast is for the time after that.

@@ -183,7 +183,7 @@ impl ClubLife {
                     self.settle().await;
                 }
                 ["node", "vaults", "end", id] => {
-                    let view = cluster.node(host).context("no machine runs")?.core().membership.view();
+                    let view = cluster.node(host).context("no machine runs")?.membership().view();
                     let cert = view.table.vaults().find(|cert| cert.vault().short() == id).context("no such vault")?;
                     self.govern(admin::Kind::End(admin::Vault { vault: cert.vault().0.to_vec().into() })).await?;
                 }

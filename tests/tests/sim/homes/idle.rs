@@ -33,7 +33,7 @@ async fn megabytes_a_day(cluster: &SimCluster) -> u64 {
 
 async fn heads(cluster: &SimCluster, number: usize, vault: VaultId) -> Vec<Bytes> {
     let call = wire::ReadHeads { vault: Bytes::copy_from_slice(&vault.0), ..Default::default() };
-    cluster.node(number).unwrap().core().heads.read(&call).await.unwrap().heads
+    cluster.node(number).unwrap().vaults().heads.read(&call).await.unwrap().heads
 }
 
 #[test]
@@ -76,8 +76,8 @@ fn replicas_that_wait_for_their_predecessors_say_so_and_wait_quietly() {
         let sent = megabytes_a_day(&cluster).await;
         assert!(!have_settled(&cluster));
 
-        let core = cluster.node(3).unwrap().core().clone();
-        let says = |text: &str| core.cluster_metrics().contains(text);
+        let monitor = cluster.node(3).unwrap().monitor().clone();
+        let says = |text: &str| monitor.cluster_metrics().contains(text);
         let stalled = "no backup can be saved until at least one of these machines is back";
         cluster.until("the verdict names the sleepers", seconds(20), |_| says(stalled)).await.unwrap();
         assert!(sent <= 100, "{sent} MB a day");

@@ -35,25 +35,25 @@ fn an_alert_asks_far_nodes_only_when_too_few_shards_are_near() {
         cluster.grow(10, 10).await.unwrap();
         cluster.settled(minute).await.unwrap();
         let (stripe, _) = Writer::admitted(&mut cluster, seed()).await.unwrap().put(scheme, 1000).await.unwrap();
-        let core = |number| cluster.node(number).unwrap().core();
-        let walk = core(0).membership.view().ring.walk_stripe(&stripe, scheme).take(10);
+        let node = |number| cluster.node(number).unwrap();
+        let walk = node(0).membership().view().ring.walk_stripe(&stripe, scheme).take(10);
         let walk: Vec<usize> =
             walk.iter().map(|id| (0..10).find(|number| cluster.id(*number) == *id).unwrap()).collect();
         let was_asked = |place: usize| {
-            let metrics = core(walk[place]).metrics.text(minute, minute);
+            let metrics = node(walk[place]).metrics().text(minute, minute);
             !metrics.contains("requests_total{call=\"have_shards\",code=\"ok\"} 0\n")
         };
-        cluster.until("it is counted", 2 * minute, |_| core(walk[0]).status().stripes_whole == 1).await.unwrap();
+        cluster.until("it is counted", 2 * minute, |_| node(walk[0]).status().stripes_whole == 1).await.unwrap();
 
-        core(walk[0]).alerts.add(stripe);
+        node(walk[0]).repair().alerts.add(stripe);
         cluster.until("the near nodes are asked", minute, |_| (1..6).all(was_asked)).await.unwrap();
         assert!(cluster.until("a far node is asked", minute, |_| (6..10).any(was_asked)).await.is_err());
 
         [(1, 6), (2, 7)].into_iter().for_each(|(from, to)| displace(&cluster, stripe, walk[from], walk[to]));
-        core(walk[0]).alerts.add(stripe);
+        node(walk[0]).repair().alerts.add(stripe);
         cluster.until("all are asked", Duration::from_secs(5), |_| (6..10).all(was_asked)).await.unwrap();
         let are_home = |_: &SimCluster| walk[..3].iter().all(|home| !cluster.store(*home).held(&stripe).is_empty());
         cluster.until("the shards are home", 10 * minute, are_home).await.unwrap();
-        assert!(cluster.running().all(|node| node.core().status().repaired_shards == 0));
+        assert!(cluster.running().all(|node| node.status().repaired_shards == 0));
     });
 }

@@ -171,7 +171,7 @@ fn without_parity_a_bad_sector_costs_one_block_until_a_sibling_returns() {
         cluster.start(weak).await.unwrap();
         let is_reported = |cluster: &SimCluster| count(cluster, |status| status.stripes_unreadable) > 0;
         cluster.until("the stripe counts as unreadable", seconds(600), is_reported).await.unwrap();
-        let fetched = || cluster.node(weak).unwrap().core().metrics.repair_read_bytes.get();
+        let fetched = || cluster.node(weak).unwrap().metrics().repair_read_bytes.get();
         tokio::time::sleep(seconds(120)).await;
         assert_eq!(fetched(), 0, "one sibling cannot rebuild a row, so it is not fetched");
         writer.cluster.refresh().await.unwrap();
@@ -184,10 +184,10 @@ fn without_parity_a_bad_sector_costs_one_block_until_a_sibling_returns() {
         }
         assert!(writer.read_all().await.is_err());
         let has_left = |cluster: &SimCluster| {
-            let view = cluster.node(weak).unwrap().core().membership.view();
+            let view = cluster.node(weak).unwrap().membership().view();
             view.table.record(&view.me).is_some_and(|record| record.left)
         };
-        cluster.node(weak).unwrap().core().leave().await.unwrap();
+        cluster.node(weak).unwrap().leave().await.unwrap();
         tokio::time::sleep(seconds(300)).await;
         assert!(!has_left(&cluster), "it has the only copy of three blocks");
         cluster.start(away).await.unwrap();

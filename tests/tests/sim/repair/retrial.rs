@@ -22,7 +22,7 @@ fn a_shard_that_has_failed_an_audit_counts_again_only_if_all_of_it_is_sound() {
         let [(doubter, _), sound, damaged, ..] = Vec::from_iter(holders)[..] else { panic!("too few holders") };
         assert!(cluster.damage_one_byte(damaged.0, ShardKey { stripe, index: damaged.1 }));
         for (number, index) in [sound, damaged] {
-            cluster.node(doubter).unwrap().core().failed_audits.add(stripe, cluster.id(number), index);
+            cluster.node(doubter).unwrap().repair().failed_audits.add(stripe, cluster.id(number), index);
         }
         let rebuilt = |cluster: &SimCluster| count(cluster, |status| status.repaired_shards);
         cluster.until("a shard is rebuilt", seconds(600), |cluster| rebuilt(cluster) > 0).await.unwrap();

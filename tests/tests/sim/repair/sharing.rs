@@ -20,8 +20,8 @@ fn a_node_that_announces_every_repair_and_does_none_prevents_none() {
         }
         cluster.destroy(5).await;
         cluster.destroy(6).await;
-        let core = cluster.node(0).unwrap().core();
-        let peers = Vec::from_iter((1..5).map(|number| core.membership.view().peer(&cluster.id(number)).unwrap()));
+        let node = cluster.node(0).unwrap();
+        let peers = Vec::from_iter((1..5).map(|number| node.membership().view().peer(&cluster.id(number)).unwrap()));
         let began = tokio::time::Instant::now();
         while !writer.put.keys().all(|stripe| whole(&cluster, stripe, scheme)) {
             assert!(began.elapsed() < seconds(600), "repair does not end");
@@ -30,7 +30,7 @@ fn a_node_that_announces_every_repair_and_does_none_prevents_none() {
                 for peer in &peers {
                     let call =
                         request::Kind::Rebuilding(wire::Rebuilding { stripe: stripe.clone(), index, takes_ms: 0 });
-                    core.endpoint.call(peer, call, Vec::new(), seconds(30)).await.unwrap();
+                    node.endpoint().call(peer, call, Vec::new(), seconds(30)).await.unwrap();
                 }
             }
         }

@@ -168,12 +168,12 @@ fn a_stripe_without_holders_is_missed_by_later_members_and_after_a_check_until_i
         wipe(&mut cluster, &holders).await;
         cluster.grow(10, 10).await.unwrap();
         all_say(&cluster, LOST).await;
-        let newcomer = cluster.node(9).unwrap().core().status().count.unwrap();
+        let newcomer = cluster.node(9).unwrap().status().count.unwrap();
         assert!(newcomer.vaults.iter().flat_map(|it| &it.sets).any(|set| set.holders.is_empty()), "{newcomer:?}");
 
         // As if an older program had stored and lost the data.
         for number in 0..10 {
-            let folder = cluster.node(number).unwrap().core().identity.folder.clone();
+            let folder = cluster.node(number).unwrap().identity().folder.clone();
             cluster.stop(number).await;
             std::fs::remove_file(folder.join("rolls")).unwrap();
         }
@@ -235,7 +235,7 @@ fn what_a_refused_put_leaves_is_not_at_risk() {
         cluster.stop(0).await;
         cluster.start(0).await.unwrap();
         all_say(&cluster, SAFE).await;
-        assert!(cluster.running().all(|node| node.core().status().stripes_at_risk == 0));
+        assert!(cluster.running().all(|node| node.status().stripes_at_risk == 0));
     });
 }
 
@@ -248,8 +248,8 @@ fn no_answer_right_after_a_commit_is_too_good() {
         vaults::store(&session, &[("large", noise(1, 2_000_000))].into()).await;
         session.cluster().settle().await;
         cluster.kill(7).await;
-        let view = cluster.node(0).unwrap().core().membership.view();
-        let replies: Vec<_> = cluster.running().map(|node| (node.id(), node.core().status())).collect();
+        let view = cluster.node(0).unwrap().membership().view();
+        let replies: Vec<_> = cluster.running().map(|node| (node.id(), node.status())).collect();
         let verdict = Overview::of(&view.table, replies.iter().map(|(node, reply)| (*node, reply)), None).verdict;
         assert!(matches!(verdict.may_fail, None | Some(1 | 2)), "{verdict:?}");
         says_within(seconds(60), &cluster, 0, "is away; two more may fail.", &["no", "careful"]).await;
@@ -334,7 +334,7 @@ fn a_last_copy_in_the_trash_is_brought_back() {
         let stripe = store.stripes(None, 999).into_iter().find(|id| store.held(id)[0].len >= 200_000).unwrap();
         store.trash(ShardKey { stripe, index: store.held(&stripe)[0].index }, 0).unwrap();
         cluster.kill(sleeper).await;
-        let has_it = |node: &&Node| node.core().store.held(&stripe).iter().any(|it| it.state == ShardState::Live);
+        let has_it = |node: &&Node| node.store().held(&stripe).iter().any(|it| it.state == ShardState::Live);
         cluster.until("it is back", seconds(180), |it| it.running().filter(has_it).count() == 1).await.unwrap();
     });
 }
@@ -367,9 +367,9 @@ fn a_node_that_may_have_missed_commits_vouches_only_after_it_has_met_the_others(
             cluster.kill(1).await;
             all_say(&cluster, "Careful: if one more machine fails").await;
             if was_leaving {
-                let core = cluster.node(2).unwrap().core();
-                core.leave().await.unwrap();
-                assert!(core.stay().await.unwrap());
+                let node = cluster.node(2).unwrap();
+                node.leave().await.unwrap();
+                assert!(node.stay().await.unwrap());
             } else {
                 // The time of day leaps like this when a laptop wakes.
                 cluster.set_clock(2, 60_000);
@@ -411,7 +411,7 @@ fn nodes_that_cannot_finish_their_leave_keep_the_newest_head() {
         let (mut cluster, session) = with_vault(network, 3, "1+2").await;
         commit(&cluster, &session, "old").await;
         for number in [1, 2] {
-            cluster.node(number).unwrap().core().leave().await.unwrap();
+            cluster.node(number).unwrap().leave().await.unwrap();
         }
         sleep(seconds(60)).await;
         session.cluster().refresh().await.unwrap();
@@ -429,7 +429,7 @@ fn nodes_that_cannot_finish_their_leave_keep_the_newest_head() {
 fn a_copy_of_the_member_table_that_has_failed_is_made_later() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         let (mut cluster, _) = ready(network, 3).await;
-        let copy = cluster.node(1).unwrap().core().identity.folder.join("table");
+        let copy = cluster.node(1).unwrap().identity().folder.join("table");
         std::fs::remove_file(&copy).unwrap();
         std::fs::create_dir(&copy).unwrap();
         vaults::create(&mut cluster, "1+2".parse().unwrap()).await.unwrap();
@@ -480,7 +480,7 @@ fn a_head_that_passes_between_two_older_images_brings_its_stripes() {
         let images = [0, 1].map(|number| cluster.copy_of(number).unwrap());
         commit(&cluster, &session, "lost").await;
         let call = wire::ReadHeads { vault: session.vault_id().0.to_vec().into(), ..Default::default() };
-        let heads = async |it: &SimCluster, number| it.node(number).unwrap().core().heads.read(&call).await.unwrap();
+        let heads = async |it: &SimCluster, number| it.node(number).unwrap().vaults().heads.read(&call).await.unwrap();
         let newest = heads(&cluster, 0).await.heads;
         for (number, image) in images.into_iter().enumerate() {
             cluster.kill(number).await;
@@ -506,7 +506,7 @@ fn an_image_that_knows_none_of_its_peers_asks_the_first_that_speaks() {
             cluster.kill(0).await;
             cluster.restore(0, image).unwrap();
             cluster.start(0).await.unwrap();
-            let view = |it: &SimCluster| it.node(0).unwrap().core().membership.view();
+            let view = |it: &SimCluster| it.node(0).unwrap().membership().view();
             assert_eq!(view(&cluster).ring.len(), 1);
             cluster.until("it knows all members", seconds(15), |it| view(it).ring.len() == 4).await.unwrap();
         }
@@ -583,7 +583,7 @@ fn leaving_nodes_miss_what_was_put_after_their_leave() {
     sim::run(seed(), NetConfig::homes(), LIMIT, |network| async move {
         let (mut cluster, session) = with_vault(network, 2, "1+1").await;
         commit(&cluster, &session, "old").await;
-        cluster.node(1).unwrap().core().leave().await.unwrap();
+        cluster.node(1).unwrap().leave().await.unwrap();
         sleep(seconds(60)).await;
         session.cluster().refresh().await.unwrap();
         session.scheme_choice().set(None).unwrap();
@@ -635,7 +635,7 @@ fn a_node_that_wakes_alone_soon_follows_the_prune_that_it_missed() {
         for number in 0..3 {
             cluster.start(number).await.unwrap();
         }
-        let follows = |it: &SimCluster| it.node(3).unwrap().core().metrics.swept_shards.get() > 0;
+        let follows = |it: &SimCluster| it.node(3).unwrap().metrics().swept_shards.get() > 0;
         cluster.until("the node follows the sweep", seconds(300), follows).await.unwrap();
     });
 }

@@ -7,7 +7,7 @@ use potluck_proto::verdict::{Member, State};
 use potluck_proto::wire::Work;
 
 use super::plain_name;
-use crate::core::overview::Gathered;
+use crate::monitoring::overview::Gathered;
 
 /// The graphs go by the label `machine`, so it tells machines of one name apart.
 fn labels(member: &Member, namesakes: usize) -> Labels {

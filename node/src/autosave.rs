@@ -1,0 +1,114 @@
+//! Two tasks that save small files in the data folder while the node runs, so that a crash loses little.
+//!
+//! One keeps a copy of the member table outside the log. The other saves the running time and the daily usage
+//! figures, and renews this node's record when it is out of date.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use potluck_sys::durable;
+use prost::Message;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, sleep_until};
+
+use crate::context::{NodeContext, Subsystem};
+use crate::identity::TABLE;
+use crate::membership::Membership;
+use crate::membership::own_record::is_declared_lost;
+use crate::policy::shift;
+use crate::vaults::Vaults;
+
+/// The time between two saves of the running time, while the log changes.
+const RUNNING_TIME_INTERVAL: Duration = Duration::from_secs(60);
+
+/// The pause after a copy of the member table, for each node in it. A large table is long, and changes often.
+const TABLE_PAUSE_PER_NODE: Duration = Duration::from_millis(200);
+
+/// The pause after a copy of the member table has failed, for example because the disk is full.
+const TABLE_RETRY_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Saves the running time and refreshes this node's record periodically, until `stop` is set. If the node is declared
+/// lost, it renews the record at once.
+pub(crate) async fn run_for_running_time(vaults: Arc<Vaults>, mut stop: watch::Receiver<bool>) {
+    let mut views = vaults.membership.watch();
+    let mut next_tick = Instant::now() + RUNNING_TIME_INTERVAL;
+    // A declaration is contested only once in each tick, so that a failing disk causes no busy loop.
+    let mut has_contested = false;
+    let mut saved_at = Instant::now();
+    let mut saved_log_bytes = 0;
+    loop {
+        let declared_lost = async { views.wait_for(|view| is_declared_lost(view)).await.is_ok() };
+        let is_lost = tokio::select! {
+            biased;
+            _ = stop.wait_for(|stop| *stop) => return,
+            is_lost = declared_lost, if !has_contested => is_lost,
+            () = sleep_until(next_tick) => false,
+        };
+        has_contested = is_lost;
+        if is_lost {
+            tracing::warn!("this node was declared lost: announcing that it is back");
+        } else {
+            next_tick = Instant::now() + RUNNING_TIME_INTERVAL;
+        }
+
+        // An idle node saves rarely, to let its disk spin down. A crash then only keeps the trash for longer.
+        let log_bytes = vaults.store.with_table(|table| table.bytes());
+        let must_save = log_bytes != saved_log_bytes || shift::is_time_to_save(vaults.ctx.now_ms(), saved_at.elapsed());
+        if must_save {
+            saved_at = Instant::now();
+            saved_log_bytes = log_bytes;
+        }
+        let written = vaults.blocking(move |vaults| {
+            vaults.record.refresh()?;
+            if must_save {
+                vaults.record.save_running_time()?;
+                vaults.record_daily_usage()?;
+            }
+            Ok(())
+        });
+        if let Err(error) = written.await.flatten() {
+            tracing::error!(%error, "the node's state cannot be written to disk");
+        }
+    }
+}
+
+/// Saves the member table outside the log, so that the node can find its peers if the log is lost. Blocks on the disk.
+pub(crate) fn save_member_table(ctx: &NodeContext, membership: &Membership) -> io::Result<()> {
+    let table = membership.view().table.to_wire().encode_to_vec();
+    durable::replace(&ctx.identity.folder.join(TABLE), &table)
+}
+
+/// Saves the member table whenever it changes, until `stop` is set.
+///
+/// With an old copy, a node that loses its log would forget vaults and members, and could take its cluster for empty.
+pub(crate) async fn run_for_member_table(
+    ctx: Arc<NodeContext>,
+    membership: Arc<Membership>,
+    mut stop: watch::Receiver<bool>,
+) {
+    let mut views = membership.watch();
+    let mut saved_digest = None;
+    let save_changes = async {
+        while let Ok(digest) = views.wait_for(|view| Some(view.digest) != saved_digest).await.map(|view| view.digest) {
+            let save = {
+                let ctx = ctx.clone();
+                let membership = membership.clone();
+                move || save_member_table(&ctx, &membership)
+            };
+            match ctx.executor.run(save).await.map_err(io::Error::other).flatten() {
+                Ok(()) => saved_digest = Some(digest),
+                Err(error) => {
+                    tracing::warn!(%error, "the copy of the member table cannot be written");
+                    sleep(TABLE_RETRY_INTERVAL).await;
+                }
+            }
+            sleep(TABLE_PAUSE_PER_NODE * membership.view().table.records().count() as u32).await;
+        }
+    };
+    tokio::select! {
+        biased;
+        _ = stop.wait_for(|stop| *stop) => {}
+        () = save_changes => {}
+    }
+}

@@ -1,0 +1,282 @@
+//! Creates a node's subsystems, connects them, and spawns their background tasks.
+//!
+//! Each subsystem is created after those that it refers to. A new background task is added in `Subsystems::start`.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+use potluck_proto::member::MemberTable;
+use rand::Rng;
+use rand::rngs::StdRng;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+
+use super::StartError;
+use crate::alerts::Alerts;
+use crate::config::Config;
+use crate::context::{NodeContext, running_ms};
+use crate::identity::Identity;
+use crate::inventory::Inventory;
+use crate::inventory::sync::InventorySync;
+use crate::membership::gate::MemberGate;
+use crate::membership::handle::SwimQueue;
+use crate::membership::invites::Invites;
+use crate::membership::own_record::{OwnRecord, farewell};
+use crate::membership::swim::Swim;
+use crate::membership::{Membership, absence, dismissals, exchange, handle, replacements, vetting};
+use crate::monitoring::activity::Activity;
+use crate::monitoring::{Monitor, activity, overview, stale_backups};
+use crate::network::mapping::Mapping;
+use crate::network::{Network, beacon, dht, mapping, reach, rival};
+use crate::parts::Parts;
+use crate::policy::refresh;
+use crate::policy::scores::Scores;
+use crate::repair::{Repair, audit, damaged, survey};
+use crate::rpc::admission::Admission;
+use crate::rpc::spread::budget::Helping;
+use crate::rpc::{NodeService, Rpc};
+use crate::storage::{Storage, checkpoint, compaction, disk_watch, scrub, trash};
+use crate::store::segments::SegmentStore;
+use crate::store::segments::table::Table;
+use crate::throttle::Throttle;
+use crate::vaults::endings::Endings;
+use crate::vaults::heads::Heads;
+use crate::vaults::key_bundles::KeyBundles;
+use crate::vaults::live_sets::LiveSets;
+use crate::vaults::promises::Promises;
+use crate::vaults::quota::Quotas;
+use crate::vaults::shares::Bookkeeper;
+use crate::vaults::{Vaults, endings, history, live_sets, scheme_vote, shares};
+use crate::{autosave, inventory};
+
+/// The handles of all subsystems of one node.
+pub(super) struct Subsystems {
+    pub(super) rpc: Arc<Rpc>,
+    pub(super) monitor: Arc<Monitor>,
+    network: Arc<Network>,
+    storage: Arc<Storage>,
+    pub(super) repair: Arc<Repair>,
+    pub(super) inventory_sync: Arc<InventorySync>,
+    pub(super) vaults: Arc<Vaults>,
+    pub(super) record: Arc<OwnRecord>,
+    pub(super) membership: Arc<Membership>,
+    pub(super) ctx: Arc<NodeContext>,
+}
+
+/// The inputs that the gossip task takes over when it starts.
+pub(super) struct GossipInputs {
+    queue: SwimQueue,
+    seed: u64,
+}
+
+impl Subsystems {
+    /// Binds the socket, and loads each subsystem's state from the store and the data folder. Starts no task.
+    pub(super) fn open(
+        config: Config,
+        identity: Identity,
+        parts: Parts,
+        store: Arc<SegmentStore>,
+        mut seeds: StdRng,
+        http: Option<SocketAddr>,
+    ) -> Result<(Self, GossipInputs), StartError> {
+        let Parts { bind, executor, clock, limits, .. } = parts;
+        let folder = config.data.clone();
+
+        let empty_table = MemberTable::new(identity.cert.cluster());
+        let membership = Arc::new(Membership::open(store.clone(), identity.key.clone(), empty_table, clock.clone())?);
+        let gossip_seed = seeds.next_u64();
+        let leap = (gossip_seed >> 32) as u32;
+        let heads = Arc::new(Heads::open(store.clone(), executor.clone(), membership.clone(), clock.clone(), leap)?);
+        let new_gate = || MemberGate::new(&identity, &membership, &clock);
+        let endpoint = bind(&identity.key, Arc::new(new_gate()), limits)?;
+        let gate = new_gate();
+        let (swim, queue) = handle::queue();
+        let dht_follows_founder = dht::follows_founder(&folder, config.dht, &membership.view());
+        heads.load_history(&folder);
+
+        // The clock is mixed in because a simulation gives each run of a node the same seed.
+        let inventory_run = seeds.next_u64() ^ clock();
+        let ran_before_ms = match running_ms(&folder)? {
+            // The trash's times are only a fallback, because older records may hold a time in the future.
+            0 => store.with_table(Table::last_trashed),
+            saved_ms => saved_ms,
+        };
+        let ctx = Arc::new(NodeContext::new(config, identity, endpoint, executor, clock, seeds, ran_before_ms)?);
+
+        let mapping = Arc::new(Mapping::new(&ctx.config, ctx.endpoint.local_address()));
+        let add_mapped_addresses = {
+            let mapping = mapping.clone();
+            Box::new(move |addresses| mapping.added_to(addresses))
+        };
+        let record = Arc::new(OwnRecord::open(ctx.clone(), membership.clone(), store.clone(), add_mapped_addresses)?);
+        let scores = Arc::new(Scores::read(&folder)?);
+        let throttle = Arc::new(Throttle::new(ctx.clone()));
+        let alerts = Arc::new(Alerts::default());
+        let inventory = Arc::new(Inventory::open(&folder, inventory_run));
+
+        let vaults = Arc::new(Vaults {
+            ctx: ctx.clone(),
+            membership: membership.clone(),
+            record: record.clone(),
+            scores: scores.clone(),
+            store: store.clone(),
+            throttle: throttle.clone(),
+            heads,
+            promises: Promises::open(&folder)?,
+            quotas: Quotas::open(&folder)?,
+            shares: Bookkeeper::open(&folder)?,
+            endings: Endings::open(&folder)?,
+            live_sets: LiveSets::open(store.clone()),
+        });
+        let inventory_sync = Arc::new(InventorySync {
+            ctx: ctx.clone(),
+            membership: membership.clone(),
+            record: record.clone(),
+            scores: scores.clone(),
+            store: store.clone(),
+            alerts: alerts.clone(),
+            vaults: vaults.clone(),
+            inventory: inventory.clone(),
+            max_holdings_age: refresh::period(ctx.config.lost_after, ctx.config.survey_interval),
+        });
+        let repair = Arc::new(Repair {
+            ctx: ctx.clone(),
+            membership: membership.clone(),
+            swim: swim.clone(),
+            record: record.clone(),
+            store: store.clone(),
+            throttle: throttle.clone(),
+            vaults: vaults.clone(),
+            inventory_sync: inventory_sync.clone(),
+            alerts: alerts.clone(),
+            inventory,
+            scores,
+            failed_audits: Default::default(),
+            refusals: Default::default(),
+            awaited: Default::default(),
+            uploads: Default::default(),
+            progress: Default::default(),
+            speed: Default::default(),
+            last_survey: Default::default(),
+        });
+        let storage = Arc::new(Storage {
+            ctx: ctx.clone(),
+            membership: membership.clone(),
+            record: record.clone(),
+            store: store.clone(),
+            throttle: throttle.clone(),
+            vaults: vaults.clone(),
+            alerts,
+            space_wanted: Default::default(),
+            scrub_cursor: Default::default(),
+            deleted_segments: Default::default(),
+        });
+        let network = Arc::new(Network {
+            ctx: ctx.clone(),
+            membership: membership.clone(),
+            swim: swim.clone(),
+            record: record.clone(),
+            mapping,
+            dht_follows_founder,
+            last_reach_test: Default::default(),
+        });
+        let monitor = Arc::new(Monitor {
+            ctx: ctx.clone(),
+            membership: membership.clone(),
+            record: record.clone(),
+            store: store.clone(),
+            vaults: vaults.clone(),
+            inventory_sync: inventory_sync.clone(),
+            repair: repair.clone(),
+            storage: storage.clone(),
+            network: network.clone(),
+            activity: Activity::open(&folder),
+            overview: Default::default(),
+            http,
+        });
+        let admission = Arc::new(Admission {
+            ctx: ctx.clone(),
+            membership: membership.clone(),
+            invites: Invites::open(&folder)?,
+            key_bundles: KeyBundles::open(&folder)?,
+        });
+        let rpc = Arc::new(Rpc {
+            ctx: ctx.clone(),
+            membership: membership.clone(),
+            record: record.clone(),
+            vaults: vaults.clone(),
+            inventory_sync: inventory_sync.clone(),
+            repair: repair.clone(),
+            storage: storage.clone(),
+            network: network.clone(),
+            monitor: monitor.clone(),
+            swim,
+            store,
+            throttle,
+            admission,
+            gate,
+            helping: Helping::new(ctx.config.helper_budget),
+        });
+
+        let subsystems =
+            Self { rpc, monitor, network, storage, repair, inventory_sync, vaults, record, membership, ctx };
+        Ok((subsystems, GossipInputs { queue, seed: gossip_seed }))
+    }
+
+    /// Starts serving calls, and spawns all background tasks. They end when `stop` is set.
+    ///
+    /// Tasks draw their random seeds in the order in which they start, so that order determines a seeded simulation.
+    pub(super) fn start(&self, gossip: GossipInputs, tasks: &mut JoinSet<()>, stop: &watch::Receiver<bool>) {
+        let Self { rpc, monitor, network, storage, repair, inventory_sync, vaults, record, membership, ctx } = self;
+        let Rpc { swim, .. } = &**rpc;
+        let endpoint = &ctx.endpoint;
+        let cluster_key = &ctx.identity.cluster_key;
+        let refutations = ctx.metrics.refutations.clone();
+        let detector = Swim::new(gossip.queue, membership.clone(), endpoint.clone(), refutations, gossip.seed);
+        reach::guide(network);
+        endpoint.serve(Arc::new(NodeService(Arc::downgrade(rpc))));
+
+        // All tasks are boxed, so that tokio's code for a task is compiled only once.
+        let mut spawn = |task: BoxFuture<'static, ()>| drop(tasks.spawn(task));
+        let exchange_parts = || (membership.clone(), swim.clone(), endpoint.clone(), ctx.rng());
+        spawn(detector.run(stop.clone()).boxed());
+        spawn(exchange::run(exchange_parts(), stop.clone()).boxed());
+        spawn(exchange::search(exchange_parts(), stop.clone()).boxed());
+        spawn(exchange::greet(membership.clone(), swim.clone(), endpoint.clone(), stop.clone()).boxed());
+        spawn(absence::run(ctx.clone(), membership.clone(), repair.scores.clone(), stop.clone()).boxed());
+        spawn(dismissals::run(membership.clone(), cluster_key.clone(), stop.clone()).boxed());
+        spawn(replacements::run(membership.clone(), cluster_key.clone(), stop.clone()).boxed());
+        spawn(reach::run(network.clone(), stop.clone()).boxed());
+        spawn(rival::run(network.clone(), vaults.heads.clone(), stop.clone()).boxed());
+        spawn(vaults.heads.clone().run(endpoint.clone(), stop.clone()).boxed());
+        spawn(survey::run(repair.clone(), stop.clone()).boxed());
+        spawn(overview::gather::run(monitor.clone(), stop.clone()).boxed());
+        spawn(inventory::sync::run(inventory_sync.clone(), stop.clone()).boxed());
+        spawn(shares::task::run(vaults.clone(), stop.clone()).boxed());
+        spawn(audit::run(repair.clone(), stop.clone()).boxed());
+        spawn(damaged::run(repair.clone(), stop.clone()).boxed());
+        spawn(live_sets::task::run(vaults.clone(), stop.clone()).boxed());
+        spawn(history::task::run(vaults.clone(), stop.clone()).boxed());
+        spawn(vetting::run(ctx.clone(), membership.clone(), stop.clone()).boxed());
+        spawn(scheme_vote::run(vaults.clone(), stop.clone()).boxed());
+        spawn(stale_backups::run(vaults.clone(), stop.clone()).boxed());
+        spawn(endings::task::run(vaults.clone(), stop.clone()).boxed());
+        spawn(activity::follow::run(monitor.clone(), stop.clone()).boxed());
+        spawn(scrub::run(storage.clone(), stop.clone()).boxed());
+        spawn(disk_watch::run(storage.clone(), stop.clone()).boxed());
+        spawn(trash::run(storage.clone(), repair.clone(), stop.clone()).boxed());
+        spawn(compaction::run(storage.clone(), stop.clone()).boxed());
+        spawn(checkpoint::run(storage.clone(), stop.clone()).boxed());
+        spawn(mapping::renew::run(network.clone(), stop.clone()).boxed());
+        spawn(dht::run(network.clone(), stop.clone()).boxed());
+        if ctx.config.beacon {
+            let (membership, swim, endpoint, rng) = exchange_parts();
+            spawn(beacon::run(beacon::Beacon { membership, swim, endpoint }, rng, stop.clone()).boxed());
+        }
+        spawn(autosave::run_for_member_table(ctx.clone(), membership.clone(), stop.clone()).boxed());
+        spawn(autosave::run_for_running_time(vaults.clone(), stop.clone()).boxed());
+        spawn(farewell::run(record.clone(), swim.clone(), stop.clone()).boxed());
+    }
+}

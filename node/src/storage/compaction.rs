@@ -1,0 +1,75 @@
+//! The task that reclaims the space of dead records in the log, and keeps the store's index up to date.
+//!
+//! Each step copies live records out of a mostly dead segment, which is deleted once it is empty.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use super::Storage;
+use crate::context::sleep_unless_stopped;
+use crate::metrics::label::Loop;
+use crate::store::segments::compaction::Step;
+use crate::store::segments::space::Need;
+
+/// Time between two checks for a segment worth compacting.
+const COMPACT_INTERVAL: Duration = Duration::from_secs(5);
+
+/// A look for work goes through all segments. So a large store with enough room looks less often.
+const COMPACT_REST_A_SEGMENT: Duration = Duration::from_millis(2);
+
+/// Most finished segments indexed in one step.
+const INDEXED_AT_ONCE: usize = 4;
+
+/// Reclaims the space of dead records and keeps the index up to date, until `stop` is set.
+pub(crate) async fn run(storage: Arc<Storage>, mut stop: watch::Receiver<bool>) {
+    storage.ctx.metrics.loop_started(Loop::Compact, storage.ctx.uptime());
+    let mut rests_until = Instant::now();
+    while sleep_unless_stopped(&mut stop, COMPACT_INTERVAL).await {
+        let began = Instant::now();
+        if began < rests_until && storage.store.need() == Need::None {
+            continue;
+        }
+        loop {
+            let shared = storage.clone();
+            match storage.ctx.executor.run(move || shared.store.compact_step()).await {
+                Ok(Ok(Step::Idle)) => break,
+                Ok(Ok(Step::Copied(bytes))) => {
+                    storage.ctx.metrics.compaction_copied_bytes.inc_by(bytes);
+                    // Refusing puts for lack of space is worse than a busy disk.
+                    if storage.store.need() < Need::Urgent {
+                        // Read, written, and read back.
+                        storage.throttle.pace(3 * bytes as usize).await;
+                    }
+                }
+                Ok(Ok(Step::Emptied(done))) => {
+                    storage.ctx.metrics.compaction_freed_bytes.inc_by(done.bytes - done.copied.min(done.bytes));
+                    tracing::debug!(segment = done.segment, bytes = done.bytes, copied = done.copied, "emptied");
+                }
+                Ok(Err(error)) => {
+                    tracing::error!(%error, "a segment could not be emptied");
+                    break;
+                }
+                Err(error) => {
+                    tracing::error!(%error, "compaction failed");
+                    break;
+                }
+            }
+            if *stop.borrow() {
+                return;
+            }
+        }
+        let shared = storage.clone();
+        match storage.ctx.executor.run(move || shared.store.index_segments(INDEXED_AT_ONCE)).await {
+            Ok(0) => {
+                let segments = storage.store.with_table(|table| table.segments().len());
+                rests_until = began + COMPACT_REST_A_SEGMENT * segments as u32;
+            }
+            Ok(_) => {}
+            Err(error) => tracing::error!(%error, "the index cannot be kept up to date"),
+        }
+        storage.ctx.metrics.loop_ran(Loop::Compact, began.elapsed(), storage.ctx.uptime());
+    }
+}
