@@ -1,6 +1,6 @@
-//! Plain counters of what an endpoint has done, for metrics.
+//! An endpoint's counters, which the node exports as metrics.
 
-/// What an endpoint has done so far. All but `connections` only grow.
+/// An endpoint's counters since it was created. `connections` is a gauge; all others only grow.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Stats {
     /// Connections open now.

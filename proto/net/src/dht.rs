@@ -1,9 +1,11 @@
-//! Finds a cluster's open machines through BitTorrent's Mainline DHT (BEP 5), after their addresses have changed.
+//! Finds a cluster's publicly reachable nodes through BitTorrent's Mainline DHT (BEP 5), after their addresses have
+//! changed.
 //!
-//! Anybody can write to the DHT, so an answer is only a *hint* where to dial: the certificate there decides. A [`Dht`]
-//! lives for one round, on a port of its own, and serves nobody. Layout: FORMAT.md, "DHT".
+//! Nodes announce themselves under a *topic*: an info hash derived from the cluster's or vault's id and the day.
+//! Anybody can write to the DHT, so a result is only a *hint* where to dial; the peer's certificate decides. A `Dht` is
+//! a short-lived, read-only client on a port of its own. Layout: FORMAT.md, "DHT".
 
-mod announcing;
+mod announcer;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,21 +22,22 @@ use rand::Rng;
 use rand::seq::SliceRandom;
 use tokio::time::{sleep, timeout};
 
-pub use self::announcing::{Announcer, token_in};
+pub use self::announcer::{Announcer, token_in};
 use super::lookup::look_up;
 
-/// Names the nodes through which the DHT is entered, with commas between them. If it is empty, the DHT is never used.
+/// The environment variable that lists the DHT's bootstrap nodes, separated by commas. If it is empty, the DHT is never
+/// used.
 pub const BOOTSTRAP_VARIABLE: &str = "POTLUCK_DHT_BOOTSTRAP";
 const BOOTSTRAP_PORT: u16 = 6881;
 
 /// Timeout for one search or announcement.
-const DEADLINE: Duration = Duration::from_secs(20);
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Most answers that a search reads. Each is one packet from one node.
-const ANSWERS: usize = 256;
+const MAX_ANSWERS: usize = 256;
 
 /// Most addresses that a search returns.
-const HINTS: usize = 8;
+const MAX_HINTS: usize = 8;
 
 const DAY_MS: u64 = 86_400_000;
 
@@ -51,7 +54,7 @@ fn failed(why: impl ToString) -> DhtError {
 pub struct Dht(AsyncDht);
 
 impl Dht {
-    /// Whether this machine's owner has left it any way into the DHT.
+    /// Returns false if the DHT is disabled by an empty list of bootstrap nodes.
     #[must_use]
     pub fn is_allowed() -> bool {
         !bootstrap_names().is_empty()
@@ -59,10 +62,10 @@ impl Dht {
 
     /// Joins the DHT through its bootstrap nodes.
     pub async fn enter() -> Result<Self, DhtError> {
-        let places = bootstrap_names().into_iter().map(|name| Address::read(&name, BOOTSTRAP_PORT));
-        let places: Vec<_> =
-            places.collect::<Result<_, _>>().map_err(|why| failed(format!("{BOOTSTRAP_VARIABLE}: {why}")))?;
-        let found = join_all(places.iter().map(look_up)).await.into_iter().flatten().flatten();
+        let addresses = bootstrap_names().into_iter().map(|name| Address::read(&name, BOOTSTRAP_PORT));
+        let addresses: Vec<_> =
+            addresses.collect::<Result<_, _>>().map_err(|why| failed(format!("{BOOTSTRAP_VARIABLE}: {why}")))?;
+        let found = join_all(addresses.iter().map(look_up)).await.into_iter().flatten().flatten();
         let nodes = Vec::from_iter(found.filter(SocketAddr::is_ipv4));
         if nodes.is_empty() {
             return Err(failed("no bootstrap node has an IPv4 address"));
@@ -70,34 +73,35 @@ impl Dht {
         Ok(Self(mainline::Dht::builder().bootstrap(&nodes).port(0).build().map_err(failed)?.as_async()))
     }
 
-    /// Says that the cluster or the vault with this id is at this port of the address from which this machine is seen.
+    /// Announces the cluster or vault `id` at `port` of this machine's external address.
     pub async fn announce(&self, id: &[u8; 32], port: u16, now_ms: u64) -> Result<(), DhtError> {
-        announcing::find_keepers(self, topic(id, now_ms / DAY_MS), port).await.map(drop)
+        announcer::announce_to_nearest(self, topic(id, now_ms / DAY_MS), port).await.map(drop)
     }
 
-    /// The nodes that are nearest to a topic, the nearest first. Some may not answer.
+    /// Returns the DHT nodes that are nearest to a topic, the nearest first. Some may not answer.
     async fn nearest(&self, topic: Id) -> Result<Vec<SocketAddrV4>, DhtError> {
         let dht = self.0.clone();
         // The library panics if its thread has died. A task of its own turns that into an error.
-        let search = tokio::spawn(timeout(DEADLINE, async move { dht.find_node(topic).await }));
+        let search = tokio::spawn(timeout(SEARCH_TIMEOUT, async move { dht.find_node(topic).await }));
         Ok(search.await.map_err(failed)?.map_err(failed)?.iter().map(mainline::Node::address).collect())
     }
 
-    /// A few public addresses that were announced for this id, the likeliest first. Clocks may be a day apart.
+    /// Returns a few public addresses that were announced for `id`, the likeliest first. Searches the topics of three
+    /// days, since clocks may differ.
     pub async fn hints(id: [u8; 32], now_ms: u64) -> Result<Vec<SocketAddr>, DhtError> {
         let Self(dht) = Self::enter().await?;
         let today = now_ms / DAY_MS;
         let search = async move {
             let days = [today, today.saturating_sub(1), today + 1].map(|day| dht.get_peers(topic(&id, day)));
-            stream::select_all(days).take_until(sleep(DEADLINE)).take(ANSWERS).collect().await
+            stream::select_all(days).take_until(sleep(SEARCH_TIMEOUT)).take(MAX_ANSWERS).collect().await
         };
-        Ok(choose(tokio::spawn(search).await.map_err(failed)?, &mut rand::rng()))
+        Ok(choose_hints(tokio::spawn(search).await.map_err(failed)?, &mut rand::rng()))
     }
 }
 
-/// Half of the hints are what most nodes name, since a single node can invent any number of addresses. The others are
-/// drawn by chance, since anybody can announce false addresses to all nodes.
-fn choose(answers: Vec<Vec<SocketAddrV4>>, rng: &mut impl Rng) -> Vec<SocketAddr> {
+/// Picks the hints from the DHT nodes' answers. Half are the addresses that most nodes return, since a single node can
+/// invent any number of them. The rest are random, since anybody can announce false addresses to all nodes.
+fn choose_hints(answers: Vec<Vec<SocketAddrV4>>, rng: &mut impl Rng) -> Vec<SocketAddr> {
     let mut votes = BTreeMap::<_, usize>::new();
     for address in answers.into_iter().flat_map(BTreeSet::from_iter).filter(may_be_dialled) {
         *votes.entry(address).or_default() += 1;
@@ -105,10 +109,10 @@ fn choose(answers: Vec<Vec<SocketAddrV4>>, rng: &mut impl Rng) -> Vec<SocketAddr
     let mut ranked = Vec::from_iter(votes);
     ranked.shuffle(rng);
     ranked.sort_by_key(|&(_, votes)| Reverse(votes));
-    if let Some(others) = ranked.get_mut(HINTS / 2..) {
+    if let Some(others) = ranked.get_mut(MAX_HINTS / 2..) {
         others.shuffle(rng);
     }
-    ranked.into_iter().take(HINTS).map(|(address, _)| address.into()).collect()
+    ranked.into_iter().take(MAX_HINTS).map(|(address, _)| address.into()).collect()
 }
 
 fn bootstrap_names() -> Vec<String> {
@@ -117,7 +121,7 @@ fn bootstrap_names() -> Vec<String> {
     names.split(',').map(str::trim).filter(|name| !name.is_empty()).map(String::from).collect()
 }
 
-/// The info hash. Without the id, those of two days cannot be linked.
+/// Returns the info hash for `id` on `day`. Without the id, the hashes of two days cannot be linked.
 fn topic(id: &[u8; 32], day: u64) -> Id {
     let mut hash = [0; 20];
     blake3::Hasher::new_derive_key("potluck 2027 dht topic")
@@ -128,7 +132,8 @@ fn topic(id: &[u8; 32], day: u64) -> Id {
     hash.into()
 }
 
-/// A stranger must not direct this machine's packets into its own network, or at many machines at once.
+/// Accepts only public unicast addresses: an untrusted hint must not direct packets into the LAN or at many machines at
+/// once.
 fn may_be_dialled(address: &SocketAddrV4) -> bool {
     let is_special = matches!(address.ip().octets(), [0 | 224.., ..] | [192, 0, 0, _] | [198, 18 | 19, ..]);
     is_global((*address.ip()).into()) && !is_special && address.port() != 0
@@ -141,25 +146,26 @@ mod tests {
 
     use super::*;
 
-    const CLUB: SocketAddrV4 = SocketAddrV4::new(std::net::Ipv4Addr::new(203, 0, 113, 7), 4701);
+    const CLUSTER: SocketAddrV4 = SocketAddrV4::new(std::net::Ipv4Addr::new(203, 0, 113, 7), 4701);
 
     fn false_addresses(count: u16) -> Vec<SocketAddrV4> {
         (1..=count).map(|port| SocketAddrV4::new([198, 51, 100, 1].into(), port)).collect()
     }
 
     #[test]
-    fn what_two_nodes_name_comes_before_all_that_one_node_invents_or_repeats() {
-        let answers = vec![false_addresses(100).repeat(3), vec![CLUB], vec![CLUB]];
+    fn an_address_from_two_nodes_outranks_many_from_one() {
+        let answers = vec![false_addresses(100).repeat(3), vec![CLUSTER], vec![CLUSTER]];
         for seed in 0..50 {
-            let hints = choose(answers.clone(), &mut StdRng::seed_from_u64(seed));
-            assert_eq!((hints[0], hints.len()), (CLUB.into(), HINTS), "seed {seed}");
+            let hints = choose_hints(answers.clone(), &mut StdRng::seed_from_u64(seed));
+            assert_eq!((hints[0], hints.len()), (CLUSTER.into(), MAX_HINTS), "seed {seed}");
         }
     }
 
     #[test]
-    fn addresses_that_all_nodes_name_do_not_hide_the_club_from_every_search() {
-        let answers = [vec![false_addresses(12); 8], vec![vec![CLUB]]].concat();
-        let finds = |seed: &u64| choose(answers.clone(), &mut StdRng::seed_from_u64(*seed)).contains(&CLUB.into());
+    fn widely_announced_false_addresses_do_not_always_hide_the_cluster() {
+        let answers = [vec![false_addresses(12); 8], vec![vec![CLUSTER]]].concat();
+        let finds =
+            |seed: &u64| choose_hints(answers.clone(), &mut StdRng::seed_from_u64(*seed)).contains(&CLUSTER.into());
         assert!((0..100).filter(finds).count() > 25);
     }
 

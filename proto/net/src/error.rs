@@ -1,4 +1,4 @@
-//! What can go wrong with an endpoint and with a call.
+//! The transport's errors: `BindError` for creating an endpoint, and `CallError` for a call.
 
 use std::net::SocketAddr;
 
@@ -25,7 +25,7 @@ pub enum BindError {
     Tls(String),
 }
 
-/// A node that is dialled by its address alone has no id yet.
+/// Names a node in an error message. A node that was dialled by address alone has an all-zero id.
 fn name_of(node: NodeId) -> String {
     if node.0 == [0; 32] { "the machine at that address".into() } else { node.short() }
 }

@@ -1,14 +1,17 @@
-//! One QUIC endpoint per process: calls and datagrams between peers that are known by their Ed25519 keys.
+//! Potluck's transport: calls and datagrams over QUIC, between peers that are identified by their Ed25519 keys.
 //!
-//! A process holds an [`Endpoint`].
+//! A process holds one [`Endpoint`]. The modules form layers, and each imports only from those listed after it:
 //!
-//! - `connection`: the `pool` picks one connection per peer, and `dial` makes one when there is none. A connection
-//!   that has passed the `hello` is a `link`.
-//! - `calls`: either side may `call` over a link. Each `exchange` takes one stream, and the other side answers in
-//!   `serve`.
-//! - `detour`: a rendezvous node (`between`) has a peer behind a router punch a hole, and as a last resort forwards the
-//!   packets (`relay`). The `switch` below QUIC separates such packets and knocks from QUIC's own.
-//! - `line`: the socket, the upload limit and congestion control.
+//! - `endpoint`: the public handle.
+//! - `rpc`: makes and serves calls, including those for NAT traversal.
+//! - `connection`: dials and accepts connections, and exchanges the *Hello*, in which both sides show their
+//!   certificates.
+//! - `exchange`: one request and its reply, on one stream.
+//! - `context`: the state that all tasks of an endpoint share.
+//! - `link`: a connection that has passed the Hello, and the pool that picks one link per peer.
+//! - `quic`: the configuration of QUIC and TLS, and framing.
+//! - `nat`: the relay, and the demultiplexer that separates relayed packets from QUIC's own.
+//! - `udp`: the socket, the upload limit and congestion control.
 //!
 //! The transport only moves messages: the [`Gate`] admits peers, and the [`Service`] answers them. Every queue, buffer
 //! and wait has a limit, in [`Limits`] or as a constant in `limits`.
@@ -16,17 +19,20 @@
 //! A request whose connection breaks is retried over another, so every request must be idempotent. The transport never
 //! retries a request that was answered, even with an error.
 
-mod calls;
 mod connection;
+mod context;
 mod counters;
-mod detour;
 pub mod dht;
 mod endpoint;
 mod error;
+mod exchange;
 mod limits;
-mod line;
+mod link;
 mod lookup;
-mod shared;
+mod nat;
+mod quic;
+mod rpc;
+mod udp;
 
 #[cfg(test)]
 mod tests;
@@ -40,14 +46,14 @@ use potluck_proto::cert::{DeviceCert, MemberCert};
 use potluck_proto::key::PublicKey;
 use potluck_proto::wire;
 
-pub use self::connection::tls::provider;
 pub use self::counters::Stats;
-pub use self::detour::between::Witness;
 pub use self::endpoint::Endpoint;
 pub use self::error::{BindError, CallError};
 pub use self::limits::{LARGEST_PACKET, Limits, SMALLEST_PACKET, SPEED_MIN, frame_time};
-pub use self::line::rate::Rate;
 pub use self::lookup::{LOOKUP_TIME, look_up};
+pub use crate::quic::tls::provider;
+pub use crate::rpc::rendezvous::Witness;
+pub use crate::udp::rate::Rate;
 
 /// Largest datagram that always fits into one packet, in bytes.
 pub const DATAGRAM_LIMIT: usize = 1162;
@@ -78,7 +84,7 @@ impl Caller {
     /// Whether its packets come through a relay. Its address then means nothing outside this process.
     #[must_use]
     pub fn is_relayed(&self) -> bool {
-        detour::routes::is_virtual(self.address)
+        nat::routes::is_virtual(self.address)
     }
 }
 
@@ -99,12 +105,12 @@ pub trait Gate: Send + Sync + 'static {
     }
 }
 
-/// What a service answers.
+/// A service's response to a request.
 #[derive(Clone, Debug)]
 pub struct Answer {
     /// The reply.
     pub reply: wire::reply::Kind,
-    /// The payload, in pieces that are sent in order without copying.
+    /// The payload, as buffers that are sent in order without copying.
     pub payload: Vec<Bytes>,
 }
 
@@ -127,7 +133,7 @@ pub trait Service: Send + Sync + 'static {
         payload: Bytes,
     ) -> BoxFuture<'static, Result<Answer, wire::Error>>;
 
-    /// Takes one datagram. Must be quick and must not block.
+    /// Handles one datagram. Must be quick and must not block.
     fn datagram(&self, caller: &Caller, data: Bytes);
 
     /// Estimates the payload bytes of the answer to `request`. They are reserved in [`Limits::answer_budget`] from

@@ -1,4 +1,7 @@
-//! The limits of an endpoint: how much, how many, how long.
+//! All limits and timeouts of the transport: the configurable ones in `Limits`, then the fixed ones as constants.
+//!
+//! A *stranger* is a peer without a certificate. A peer's *silence* is the time for which it has acknowledged no
+//! packet.
 
 use std::time::Duration;
 
@@ -54,14 +57,14 @@ pub struct Limits {
 /// The UDP payload that every path carries, in bytes. Connections start with this size.
 pub const SMALLEST_PACKET: u16 = 1200;
 
-/// Segmentation offload sends ten packets at once, and fails silently if they exceed 65,535 bytes together. 6,500 is
-/// the fastest size below that.
+/// The largest UDP payload, in bytes. Segmentation offload sends ten packets at once, and fails silently if they exceed
+/// 65,535 bytes together. 6,500 is the fastest size below that.
 pub const LARGEST_PACKET: u16 = 6500;
 
 const _: () = assert!(LARGEST_PACKET as u32 * 10 <= 65_535);
 
 impl Limits {
-    /// For a node.
+    /// Returns the limits for a node.
     #[must_use]
     pub fn node() -> Self {
         Self {
@@ -81,13 +84,13 @@ impl Limits {
             idle_timeout: Duration::from_secs(45),
             unused_timeout: Duration::from_secs(120),
             upload: None,
-            // A gigabit line. Those who send through a relay give way to its household by themselves.
+            // A gigabit link. The senders' congestion control already yields to other traffic on the relay's uplink.
             relay: 125_000_000,
             largest_packet: LARGEST_PACKET,
         }
     }
 
-    /// For a client, which serves nobody.
+    /// Returns the limits for a client, which serves no requests.
     #[must_use]
     pub fn client() -> Self {
         Self {
@@ -120,8 +123,8 @@ pub(crate) const CONNECTION_WINDOW: u32 = 16 << 20;
 /// A frame up to this length does not wait behind longer ones.
 pub(crate) const SHORT_FRAME: usize = MIB;
 
-/// Bytes of such requests that may be unanswered beyond [`CONNECTION_WINDOW`]. If a peer has no budget for them, they
-/// hold the others up for [`ADMISSION_TIME`] at worst.
+/// Bytes of short requests that may be unanswered beyond [`CONNECTION_WINDOW`]. If a peer has no budget for them, they
+/// delay the others by [`ADMISSION_TIMEOUT`] at worst.
 pub(crate) const SHORT_WINDOW: usize = MIB;
 
 /// The most that a connection keeps unacknowledged, in bytes.
@@ -131,7 +134,7 @@ pub(crate) const SEND_WINDOW: u64 = 8 << 20;
 pub(crate) const STRANGER_MESSAGE_LIMIT: usize = 16 << 10;
 
 /// Most requests served at once for a stranger.
-pub(crate) const STRANGER_REQUESTS: u32 = 4;
+pub(crate) const MAX_STRANGER_REQUESTS: u32 = 4;
 
 /// Strangers get one request slot for every this many regular slots.
 pub(crate) const STRANGERS_ONE_IN: usize = 8;
@@ -144,58 +147,61 @@ pub(crate) const SMALL_REQUEST: usize = 64 << 10;
 pub(crate) const DECODED_FACTOR: usize = 16;
 
 /// How long a request may wait for a slot and for the budget before the answer is OVERLOADED.
-pub(crate) const ADMISSION_TIME: Duration = Duration::from_secs(20);
+pub(crate) const ADMISSION_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Slowest tolerated peer, in bytes per second. A frame's timeout grows by its length divided by this.
-pub(crate) const SLOWEST: u64 = 64 << 10;
+pub(crate) const MIN_PEER_RATE: u64 = 64 << 10;
 
 /// Base timeout of a frame, whatever its length.
-pub(crate) const FRAME_TIME: Duration = Duration::from_secs(30);
+pub(crate) const BASE_FRAME_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The timeout for transferring a frame of `length` bytes.
 #[must_use]
 pub fn frame_time(length: usize) -> Duration {
-    FRAME_TIME + Duration::from_secs(length as u64 / SLOWEST)
+    BASE_FRAME_TIMEOUT + Duration::from_secs(length as u64 / MIN_PEER_RATE)
 }
 
 /// Timeout for delivering a refusal before closing, and for sending close frames at shutdown.
 pub(crate) const GOODBYE_TIME: Duration = Duration::from_secs(2);
 
 /// How often to check whether the close frames were sent.
-pub(crate) const GOODBYE_POLL: Duration = Duration::from_millis(1);
+pub(crate) const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Most incoming handshakes at once. Above half of this, peers must prove their address first.
-pub(crate) const HANDSHAKES: usize = 256;
+pub(crate) const MAX_HANDSHAKES: usize = 256;
 
 /// Most datagrams that wait for a connection to be made.
-pub(crate) const WAITING_DATAGRAMS: usize = 256;
+pub(crate) const MAX_WAITING_DATAGRAMS: usize = 256;
 
 /// Most addresses of a peer that are tried.
-pub(crate) const ADDRESSES: usize = 8;
+pub(crate) const MAX_ADDRESSES: usize = 8;
 
 /// Delay before each further address is tried.
-pub(crate) const STAGGER: Duration = Duration::from_millis(200);
+pub(crate) const ATTEMPT_STAGGER: Duration = Duration::from_millis(200);
 
 /// Two connections made within this time count as a simultaneous dial. The one that the lower key dialled wins.
-pub(crate) const SIMULTANEOUS: Duration = Duration::from_secs(5);
+pub(crate) const SIMULTANEOUS_DIAL_WINDOW: Duration = Duration::from_secs(5);
 
 /// How long a spare connection is kept: the peer may not have seen the preferred one yet.
-pub(crate) const SPARE_TIME: Duration = Duration::from_secs(10);
+pub(crate) const SPARE_LINK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Most connections to one peer; one more closes the worst.
-pub(crate) const LINKS_PER_PEER: usize = 4;
+pub(crate) const MAX_LINKS_PER_PEER: usize = 4;
 
 /// How often unused connections and stale peers are removed.
-pub(crate) const LIVE_SET_INTERVAL: Duration = Duration::from_secs(5);
+pub(crate) const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// How often a waiting call checks for packets from the peer.
-pub(crate) const LISTEN_INTERVAL: Duration = Duration::from_millis(250);
+pub(crate) const LIVENESS_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// After this much silence a waiting call pings the peer, because a slow service is silent too.
 pub(crate) const PING_AFTER: Duration = Duration::from_millis(500);
 
-/// The time between two time stamps while a long frame arrives, and at least between those that go with gossip.
-pub(crate) const STAMP_INTERVAL: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(30));
+/// The interval between timestamps for congestion control while a long frame is being received.
+pub(crate) const TRANSFER_TIMESTAMP_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The shortest interval between the timestamps that accompany gossip on an otherwise idle link.
+pub(crate) const IDLE_TIMESTAMP_INTERVAL: Duration = Duration::from_secs(30);
 
 /// After this much silence, a call at its deadline reports the peer as unreachable rather than slow.
 pub(crate) const UNREACHABLE_AFTER: Duration = Duration::from_secs(1);
@@ -204,24 +210,26 @@ pub(crate) const UNREACHABLE_AFTER: Duration = Duration::from_secs(1);
 /// that is merely starved on a busy machine.
 pub(crate) const DEAD_AFTER: Duration = Duration::from_secs(3);
 
-/// A longer round trip was measured across a pause of the machine. QUIC would then resend nothing for as long, and its
-/// idle timeout grows with it.
-pub(crate) const SPOILED_RTT: Duration = Duration::from_secs(20);
+/// A round-trip time this long was measured while the machine was suspended. Such a connection is closed: QUIC would
+/// delay retransmissions for as long, and its idle timeout grows too.
+pub(crate) const MAX_PLAUSIBLE_RTT: Duration = Duration::from_secs(20);
 
 /// Round trips allowed for the answer to a ping.
-pub(crate) const LIFE_ROUND_TRIPS: u32 = 8;
+pub(crate) const PING_ROUND_TRIPS: u32 = 8;
 
 /// Round trips allowed for a dial. It takes two, but the peer may be farther away than any connected one.
 pub(crate) const DIAL_ROUND_TRIPS: u32 = 4;
 
-/// A hidden peer gets this much extra time and three times the round trips, because the relay is tried last.
-pub(crate) const DETOUR_TIME: Duration = Duration::from_secs(1);
+/// A dial to a peer behind NAT gets this much extra time and three times the round trips, because the relay is tried
+/// last.
+pub(crate) const RENDEZVOUS_EXTRA_TIME: Duration = Duration::from_secs(1);
 
 /// Shortest and longest pause between attempts to connect directly to a relayed peer.
-pub(crate) const RETRY_DIRECT: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(600));
+pub(crate) const MIN_DIRECT_RETRY_INTERVAL: Duration = Duration::from_secs(5);
+pub(crate) const MAX_DIRECT_RETRY_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Longer deadlines are capped at this.
-pub(crate) const LONGEST_DEADLINE: Duration = Duration::from_secs(24 * 60 * 60);
+pub(crate) const MAX_DEADLINE: Duration = Duration::from_secs(24 * 60 * 60);
 
 // A frame's lengths are 32 bits each.
 const _: () = assert!(wire::PAYLOAD_LIMIT <= u32::MAX as usize);

@@ -1,4 +1,4 @@
-//! Turns a host name into addresses. Nothing is cached, because homes change their addresses.
+//! Resolves host names, with a timeout. Nothing is cached, because members' homes have dynamic addresses.
 
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::time::Duration;
@@ -8,7 +8,7 @@ use potluck_proto::text::excerpt;
 use tokio::sync::{Semaphore, oneshot};
 use tokio::time::timeout;
 
-use super::limits::ADDRESSES;
+use super::limits::MAX_ADDRESSES;
 
 /// How long a look-up may take. glibc gives each of three name servers five seconds, twice.
 pub const LOOKUP_TIME: Duration = Duration::from_secs(30);
@@ -16,9 +16,9 @@ pub const LOOKUP_TIME: Duration = Duration::from_secs(30);
 /// Limits concurrent look-ups, which cannot be cancelled.
 static LOOKUPS: Semaphore = Semaphore::const_new(8);
 
-/// The first addresses of a place, at least one, or a sentence that says why it has none.
-pub async fn look_up(place: &Address) -> Result<Vec<SocketAddr>, String> {
-    let (host, port) = match place {
+/// Resolves an address to at least one and at most eight socket addresses. The error is a sentence for the user.
+pub async fn look_up(address: &Address) -> Result<Vec<SocketAddr>, String> {
+    let (host, port) = match address {
         Address::Numeric(address) => return Ok(vec![*address]),
         Address::Named(host, port) => (host, *port),
     };
@@ -32,11 +32,11 @@ pub async fn look_up(place: &Address) -> Result<Vec<SocketAddr>, String> {
 
 /// Uses its own thread, so that a hanging resolver holds up neither disk work nor the program's end.
 async fn resolve(host: String, port: u16) -> std::io::Result<Vec<SocketAddr>> {
-    let turn = LOOKUPS.acquire().await;
-    let (tell, told) = oneshot::channel();
+    let permit = LOOKUPS.acquire().await;
+    let (sender, receiver) = oneshot::channel();
     std::thread::Builder::new().name("look-up".into()).spawn(move || {
-        let _ = tell.send((host, port).to_socket_addrs().map(|found| found.take(ADDRESSES).collect()));
-        drop(turn);
+        let _ = sender.send((host, port).to_socket_addrs().map(|found| found.take(MAX_ADDRESSES).collect()));
+        drop(permit);
     })?;
-    told.await.map_err(std::io::Error::other)?
+    receiver.await.map_err(std::io::Error::other)?
 }

@@ -1,4 +1,5 @@
-//! Accepts incoming connections, within the limits.
+//! The accept loop: takes incoming connections within the limits on handshakes, connections and connections per
+//! address, and runs the TLS handshake and the Hello for each.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};
@@ -8,80 +9,85 @@ use potluck_proto::sync::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
-use super::link::Greeted;
-use super::{close_code, hello, tls};
-use crate::detour::routes;
-use crate::limits::HANDSHAKES;
-use crate::shared::{Shared, State};
+use super::hello;
+use crate::context::{EndpointContext, Lifecycle};
+use crate::limits::MAX_HANDSHAKES;
+use crate::link::{Direction, Greeted};
+use crate::nat::routes;
+use crate::quic::{close_code, tls};
 use crate::{Gate, Limits};
 
 /// Accepts connections until the endpoint ends, and marks it as failed unless it was closed.
-pub(crate) async fn run(shared: Arc<Shared>) {
-    let door = Door {
-        handshakes: Arc::new(Semaphore::new(HANDSHAKES)),
-        connections: Arc::new(Semaphore::new(shared.limits.connections.clamp(1, Semaphore::MAX_PERMITS))),
+pub(crate) async fn run(context: Arc<EndpointContext>) {
+    let acceptor = Acceptor {
+        handshakes: Arc::new(Semaphore::new(MAX_HANDSHAKES)),
+        connections: Arc::new(Semaphore::new(context.limits.connections.clamp(1, Semaphore::MAX_PERMITS))),
         per_ip: Arc::default(),
     };
-    while let Some(incoming) = shared.quinn.accept().await {
-        door.open(&shared, incoming);
+    while let Some(incoming) = context.quinn.accept().await {
+        acceptor.handle(&context, incoming);
     }
-    shared.state.send_if_modified(|state| {
-        let failed = !matches!(state, State::Closed);
+    context.state.send_if_modified(|state| {
+        let failed = !matches!(state, Lifecycle::Closed);
         if failed {
             tracing::error!("the endpoint's socket has failed: nothing is sent or received any more");
-            *state = State::Failed;
+            *state = Lifecycle::Failed;
         }
         failed
     });
 }
 
-/// Connections by the network that they come from.
-type PerIp = Arc<Mutex<BTreeMap<IpAddr, usize>>>;
+/// The number of incoming connections from each `network`.
+type ConnectionCounts = Arc<Mutex<BTreeMap<IpAddr, usize>>>;
 
-struct Door {
+/// The limits on incoming connections.
+struct Acceptor {
     handshakes: Arc<Semaphore>,
     connections: Arc<Semaphore>,
-    per_ip: PerIp,
+    per_ip: ConnectionCounts,
 }
 
-impl Door {
-    fn open(&self, shared: &Arc<Shared>, incoming: quinn::Incoming) {
-        let serving = shared.service.get().is_some() && *shared.state.borrow() == State::Open;
+impl Acceptor {
+    /// Starts the handshake in a new task, or refuses the connection if a limit is reached.
+    fn handle(&self, context: &Arc<EndpointContext>, incoming: quinn::Incoming) {
+        let serving = context.service.get().is_some() && *context.state.borrow() == Lifecycle::Open;
         if !serving {
-            shared.stats.lock().turned_away += 1;
+            context.stats.lock().turned_away += 1;
             return incoming.refuse();
         }
+
         // Under load, a peer that cannot prove its address costs one packet and no memory.
-        let crowded = self.handshakes.available_permits() < HANDSHAKES / 2;
-        if crowded && !incoming.remote_address_validated() && incoming.may_retry() {
+        let is_under_load = self.handshakes.available_permits() < MAX_HANDSHAKES / 2;
+        if is_under_load && !incoming.remote_address_validated() && incoming.may_retry() {
             if let Err(error) = incoming.retry() {
                 error.into_incoming().refuse();
             }
             return;
         }
+
         // Relayed callers have no address, and a relay could invent them, so they all share one limit.
-        let Limits { connections, connections_per_ip, .. } = shared.limits;
+        let Limits { connections, connections_per_ip, .. } = context.limits;
         let is_relayed = routes::is_virtual(incoming.remote_address());
-        let limit = if is_relayed { connections / 4 } else { connections_per_ip };
-        let places = (
-            self.handshakes.clone().try_acquire_owned(),
-            self.connections.clone().try_acquire_owned(),
-            self.ip_place(
-                if is_relayed { Ipv6Addr::UNSPECIFIED.into() } else { incoming.remote_address().ip() },
-                limit,
-            ),
-        );
-        let (Ok(handshake), Ok(connection), Some(ip)) = places else {
-            shared.stats.lock().turned_away += 1;
+        let (ip, limit) = if is_relayed {
+            (Ipv6Addr::UNSPECIFIED.into(), connections / 4)
+        } else {
+            (incoming.remote_address().ip(), connections_per_ip)
+        };
+        let handshake = self.handshakes.clone().try_acquire_owned();
+        let connection = self.connections.clone().try_acquire_owned();
+        let (Ok(handshake), Ok(connection), Some(ip)) = (handshake, connection, self.ip_permit(ip, limit)) else {
+            context.stats.lock().turned_away += 1;
             return incoming.refuse();
         };
-        tokio::spawn(accept(shared.clone(), incoming, handshake, connection, ip));
+        tokio::spawn(accept(context.clone(), incoming, handshake, connection, ip));
     }
 
-    fn ip_place(&self, ip: IpAddr, limit: usize) -> Option<IpPlace> {
+    /// Counts a connection from `ip`, or returns `None` if its network has `limit` connections already. Loopback is
+    /// exempt.
+    fn ip_permit(&self, ip: IpAddr, limit: usize) -> Option<IpPermit> {
         let network = network(ip);
         if network.is_loopback() {
-            return Some(IpPlace(None));
+            return Some(IpPermit(None));
         }
         let mut per_ip = self.per_ip.lock();
         let count = per_ip.entry(network).or_insert(0);
@@ -89,7 +95,7 @@ impl Door {
             return None;
         }
         *count += 1;
-        Some(IpPlace(Some((self.per_ip.clone(), network))))
+        Some(IpPermit(Some((self.per_ip.clone(), network))))
     }
 }
 
@@ -105,9 +111,9 @@ fn network(ip: IpAddr) -> IpAddr {
 }
 
 /// Counts one connection against its address's limit until dropped.
-struct IpPlace(Option<(PerIp, IpAddr)>);
+struct IpPermit(Option<(ConnectionCounts, IpAddr)>);
 
-impl Drop for IpPlace {
+impl Drop for IpPermit {
     fn drop(&mut self) {
         let Some((per_ip, network)) = &self.0 else { return };
         let mut per_ip = per_ip.lock();
@@ -121,34 +127,34 @@ impl Drop for IpPlace {
 }
 
 async fn accept(
-    shared: Arc<Shared>,
+    context: Arc<EndpointContext>,
     incoming: quinn::Incoming,
     _handshake: OwnedSemaphorePermit,
-    connection_place: OwnedSemaphorePermit,
-    ip_place: IpPlace,
+    connection_permit: OwnedSemaphorePermit,
+    ip_permit: IpPermit,
 ) {
     let address = incoming.remote_address();
-    match timeout(shared.limits.hello_timeout, handshake(&shared, incoming)).await {
+    match timeout(context.limits.hello_timeout, handshake(&context, incoming)).await {
         Ok(Ok(greeted)) => {
-            shared.stats.lock().accepted += 1;
-            shared.admit(greeted, false, Box::new((connection_place, ip_place)));
+            context.stats.lock().accepted += 1;
+            context.admit(greeted, Direction::Incoming, Box::new((connection_permit, ip_permit)));
         }
         failed => {
-            shared.stats.lock().turned_away += 1;
+            context.stats.lock().turned_away += 1;
             let reason = failed.map_or("too slow".to_string(), |result| result.err().unwrap_or_default());
             tracing::debug!(%address, reason, "incoming connection turned away");
         }
     }
 }
 
-async fn handshake(shared: &Shared, incoming: quinn::Incoming) -> Result<Greeted, String> {
+async fn handshake(context: &EndpointContext, incoming: quinn::Incoming) -> Result<Greeted, String> {
     let connecting = incoming.accept().map_err(|error| error.to_string())?;
     let connection = connecting.await.map_err(|error| error.to_string())?;
     let Some(key) = tls::peer_key(&connection) else {
         connection.close(close_code::REFUSED, b"no key");
         return Err("it has proved no key".into());
     };
-    let gate: &dyn Gate = &*shared.gate;
+    let gate: &dyn Gate = &*context.gate;
     hello::hear(&connection, gate, key).await
 }
 
@@ -165,18 +171,18 @@ mod tests {
     }
 
     #[test]
-    fn an_address_gets_its_places_back() {
-        let door = Door {
+    fn dropped_permits_are_returned_to_their_address() {
+        let acceptor = Acceptor {
             handshakes: Arc::new(Semaphore::new(1)),
             connections: Arc::new(Semaphore::new(1)),
             per_ip: Arc::default(),
         };
         let ip = "192.0.2.7".parse().unwrap();
-        let first = door.ip_place(ip, 2);
-        let second = door.ip_place(ip, 2);
-        assert!(first.is_some() && second.is_some() && door.ip_place(ip, 2).is_none());
+        let first = acceptor.ip_permit(ip, 2);
+        let second = acceptor.ip_permit(ip, 2);
+        assert!(first.is_some() && second.is_some() && acceptor.ip_permit(ip, 2).is_none());
         drop((first, second));
-        assert!(door.per_ip.lock().is_empty());
-        assert!((0..9).map(|_| door.ip_place("127.0.0.1".parse().unwrap(), 2)).all(|place| place.is_some()));
+        assert!(acceptor.per_ip.lock().is_empty());
+        assert!((0..9).map(|_| acceptor.ip_permit("127.0.0.1".parse().unwrap(), 2)).all(|permit| permit.is_some()));
     }
 }

@@ -1,7 +1,10 @@
-//! Connects to a peer: races its addresses and detours with staggered starts, and keeps the first connection that
-//! passes the Hello.
+//! Connects to a peer. All routes to it are raced with staggered starts, as in Happy Eyeballs (RFC 8305): its
+//! addresses, its host names, hole punching and a relay. The first connection that passes the Hello wins.
+//!
+//! A *dial* is the whole race, shared by all callers that wait for that peer. An *attempt* is one connection to one
+//! address. A *hidden* peer is behind NAT, and is reached through a rendezvous node.
 
-mod detour;
+mod traversal;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -14,44 +17,57 @@ use potluck_proto::peer::{Directions, Peer};
 use quinn::{ConnectError, ConnectionError};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use super::link::{Greeted, Link};
-use super::pool::Next;
-use super::{close_code, hello, tls};
-use crate::limits::{ADDRESSES, STAGGER};
-use crate::shared::{Shared, State};
+use super::hello;
+use crate::context::{EndpointContext, Lifecycle};
+use crate::limits::{ATTEMPT_STAGGER, MAX_ADDRESSES};
+use crate::link::pool::PoolDecision;
+use crate::link::{Greeted, Link};
+use crate::quic::{close_code, tls};
 use crate::{CallError, Gate};
 
 /// Placeholder in errors for a peer whose key is unknown.
-const NOBODY: PublicKey = PublicKey([0; ID_LEN]);
+const UNKNOWN_KEY: PublicKey = PublicKey([0; ID_LEN]);
 
-type Made = Result<Greeted, CallError>;
+/// Whether a dial may fall back to a relay.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Relaying {
+    Allowed,
+    Forbidden,
+}
+
+type AttemptResult = Result<Greeted, CallError>;
 
 /// Returns a link to `peer`, and whether it already existed.
-pub(crate) async fn connect(shared: &Arc<Shared>, peer: &Peer, end: Instant) -> Result<(Arc<Link>, bool), CallError> {
-    let next = shared.pool().next(peer, Instant::now());
+pub(crate) async fn connect(
+    context: &Arc<EndpointContext>,
+    peer: &Peer,
+    end: Instant,
+) -> Result<(Arc<Link>, bool), CallError> {
+    let next = context.pool().decide(peer, Instant::now());
     let mut dial = match next {
-        Next::Use(link) => return Ok((link, true)),
-        Next::Fail(error) => return Err(error),
-        Next::Wait(dial) => {
-            if shared.pool().take_move(peer) {
-                tokio::spawn(follow(shared.clone(), peer.clone()));
+        PoolDecision::Use(link) => return Ok((link, true)),
+        PoolDecision::Fail(error) => return Err(error),
+        PoolDecision::Wait(dial) => {
+            if context.pool().take_address_change(peer) {
+                tokio::spawn(dial_new_addresses(context.clone(), peer.clone()));
             }
             dial
         }
-        Next::Dial(dial) => {
-            start(shared, peer.clone());
+        PoolDecision::Dial(dial) => {
+            start(context, peer.clone());
             dial
         }
     };
-    let mut state = shared.state.subscribe();
+
+    let mut state = context.state.subscribe();
     // Drop the guard at once: reading the state again while holding it would deadlock with a writer.
-    let closing = async { drop(state.wait_for(|state| *state != State::Open).await) };
+    let closing = async { drop(state.wait_for(|state| *state != Lifecycle::Open).await) };
     let dialled = tokio::select! {
         biased;
         dialled = timeout_at(end, dial.wait_for(Option::is_some)) => dialled,
         // A closing endpoint does not wait for dials.
         () = closing => {
-            return Err(shared.stopped().unwrap_or(CallError::Stopped("it is closing")));
+            return Err(context.stopped().unwrap_or(CallError::Stopped("it is closing")));
         }
     };
     let result = match dialled {
@@ -66,76 +82,87 @@ pub(crate) async fn connect(shared: &Arc<Shared>, peer: &Peer, end: Instant) -> 
 }
 
 /// Dials in the background and reports the result to the pool.
-pub(crate) fn start(shared: &Arc<Shared>, peer: Peer) {
-    let directions = shared.directions(peer.key);
-    start_with(shared.clone(), peer, directions);
+pub(crate) fn start(context: &Arc<EndpointContext>, peer: Peer) {
+    let directions = context.directions(peer.key);
+    start_with(context.clone(), peer, directions);
 }
 
 /// Dials a rendezvous node if needed. That dial uses only rendezvous nodes that are already connected, which ends the
 /// recursion.
-fn approach_rendezvous_node(shared: &Arc<Shared>, peer: &Peer) {
-    let next = shared.pool().next(peer, Instant::now());
-    if matches!(next, Next::Dial(_)) {
-        let mut directions = shared.directions(peer.key);
-        directions.rendezvous_nodes.retain(|between| shared.pool().direct(between.key).is_some());
-        start_with(shared.clone(), peer.clone(), directions);
+fn preconnect_rendezvous_node(context: &Arc<EndpointContext>, peer: &Peer) {
+    let next = context.pool().decide(peer, Instant::now());
+    if matches!(next, PoolDecision::Dial(_)) {
+        let mut directions = context.directions(peer.key);
+        directions.rendezvous_nodes.retain(|node| context.pool().direct_link(node.key).is_some());
+        start_with(context.clone(), peer.clone(), directions);
     }
 }
 
-fn start_with(shared: Arc<Shared>, peer: Peer, directions: Directions) {
+fn start_with(context: Arc<EndpointContext>, peer: Peer, directions: Directions) {
     if directions.is_hidden && directions.is_up {
-        shared.pool().expect_detour(peer.key);
+        context.pool().expect_rendezvous(peer.key);
     }
     tokio::spawn(async move {
-        let mut told = Told { shared: &shared, peer: &peer, result: None };
-        let result = dial(&shared, &peer, &directions, true).await;
-        told.result = Some(result);
+        let mut reporter = DialReporter { context: &context, peer: &peer, result: None };
+        let result = dial(&context, &peer, &directions, Relaying::Allowed).await;
+        reporter.result = Some(result);
     });
 }
 
-/// Tries a peer's new addresses while a dial to its old ones runs. A link goes to those who wait for that dial.
-async fn follow(shared: Arc<Shared>, peer: Peer) {
-    let dialled = dial(&shared, &peer, &Directions::default(), false).await;
+/// Tries a peer's new addresses while a dial to its old ones is still running. On success, the callers that wait for
+/// that dial get the new link.
+async fn dial_new_addresses(context: Arc<EndpointContext>, peer: Peer) {
+    let dialled = dial(&context, &peer, &Directions::default(), Relaying::Forbidden).await;
     tracing::debug!(peer = ?peer.key, found = dialled.is_ok(), "tried a peer's new addresses");
 }
 
 /// Tries a direct connection to a relayed peer. New calls use it; running calls finish over the relay.
-pub(crate) async fn improve(shared: Arc<Shared>, key: PublicKey) {
-    let directions = shared.directions(key);
-    let dialled = dial(&shared, &Peer { key, addresses: directions.addresses.clone() }, &directions, false).await;
+pub(crate) async fn try_direct(context: Arc<EndpointContext>, key: PublicKey) {
+    let directions = context.directions(key);
+    let peer = Peer { key, addresses: directions.addresses.clone() };
+    let dialled = dial(&context, &peer, &directions, Relaying::Forbidden).await;
     tracing::debug!(peer = ?key, direct = dialled.is_ok(), "tried a direct connection");
 }
 
+/// Races the peer's host names against all other routes, and adds the winning connection to the pool.
 async fn dial(
-    shared: &Arc<Shared>,
+    context: &Arc<EndpointContext>,
     peer: &Peer,
     directions: &Directions,
-    may_relay: bool,
+    relaying: Relaying,
 ) -> Result<Arc<Link>, CallError> {
-    let turns = if directions.is_hidden { &shared.detours } else { &shared.dials };
-    shared
-        .dial_in_turn(peer.key, turns, async {
-            let mut ways: FuturesUnordered<_> = detour::by_names(shared, peer.key, directions).collect();
-            ways.push(race(shared, peer, directions, may_relay).boxed());
+    let permits = if directions.is_hidden { &context.rendezvous_dials } else { &context.dials };
+    context
+        .dial_with_permits(peer.key, permits, async {
+            let mut routes: FuturesUnordered<_> = traversal::by_names(context, peer.key, directions).collect();
+            routes.push(race(context, peer, directions, relaying).boxed());
             let mut failures = Vec::new();
-            while let Some(result) = ways.next().await {
+            while let Some(result) = routes.next().await {
                 match result {
                     Err(error) if error.code().is_none() => failures.push(error),
-                    // Only the peer itself can refuse.
-                    settled => return settled,
+                    // A refusal can only come from the peer itself, so it is as final as a success.
+                    outcome => return outcome,
                 }
             }
-            Err(failures.into_iter().max_by_key(weight).unwrap_or(CallError::Stopped("its dial was interrupted")))
+            Err(failures
+                .into_iter()
+                .max_by_key(informativeness)
+                .unwrap_or(CallError::Stopped("its dial was interrupted")))
         })
         .await
 }
 
-/// Makes a connection to `peer`, within the dial timeout.
-async fn race(shared: &Arc<Shared>, peer: &Peer, directions: &Directions, may_relay: bool) -> Made {
+/// Races the peer's numeric addresses and the routes through other nodes, within the dial timeout.
+async fn race(
+    context: &Arc<EndpointContext>,
+    peer: &Peer,
+    directions: &Directions,
+    relaying: Relaying,
+) -> AttemptResult {
     let unreachable = |reason: String| CallError::Unreachable { peer: peer.key, reason };
     let mut addresses: Vec<SocketAddr> = Vec::new();
     for address in &peer.addresses {
-        if !addresses.contains(address) && addresses.len() < ADDRESSES {
+        if !addresses.contains(address) && addresses.len() < MAX_ADDRESSES {
             addresses.push(*address);
         }
     }
@@ -143,59 +170,69 @@ async fn race(shared: &Arc<Shared>, peer: &Peer, directions: &Directions, may_re
         .iter()
         .zip(0u32..)
         .map(|(&address, number)| async move {
-            sleep(STAGGER * number).await;
-            attempt(shared, Some(peer.key), address).await
+            sleep(ATTEMPT_STAGGER * number).await;
+            attempt(context, Some(peer.key), address).await
         })
         .map(FutureExt::boxed)
-        .chain(detour::tries(shared, peer.key, directions, may_relay))
+        .chain(traversal::through_rendezvous_nodes(context, peer.key, directions, relaying))
         .collect();
-    let mut worst: Option<CallError> = None;
-    let all = async {
+
+    let mut best_error: Option<CallError> = None;
+    let first_success = async {
         while let Some(result) = attempts.next().await {
             match result {
-                Ok(made) => return Some(made),
+                Ok(established) => return Some(established),
                 Err(error) => {
                     tracing::debug!(peer = ?peer.key, %error, "cannot connect");
-                    if worst.as_ref().is_none_or(|worst| weight(worst) < weight(&error)) {
-                        worst = Some(error);
+                    if best_error
+                        .as_ref()
+                        .is_none_or(|best_error| informativeness(best_error) < informativeness(&error))
+                    {
+                        best_error = Some(error);
                     }
                 }
             }
         }
         None
     };
-    let is_elsewhere = peer.key != shared.key && directions.addresses.iter().any(|at| !at.ip().is_loopback());
-    let neighbours = detour::through_neighbours(shared, peer.key, directions, may_relay);
-    let all = async {
+    let is_remote = peer.key != context.key && directions.addresses.iter().any(|at| !at.ip().is_loopback());
+    let neighbours = traversal::through_neighbours(context, peer.key, directions, relaying);
+    let first_success = async {
         tokio::select! {
             biased;
-            made = all => made,
-            Ok(made) = neighbours, if is_elsewhere => Some(made),
+            established = first_success => established,
+            Ok(established) = neighbours, if is_remote => Some(established),
         }
     };
-    match timeout(shared.limits.dial_timeout, all).await {
-        Ok(Some(made)) => Ok(made),
-        Ok(None) => Err(worst.unwrap_or_else(|| unreachable("it has no address".into()))),
+
+    match timeout(context.limits.dial_timeout, first_success).await {
+        Ok(Some(established)) => Ok(established),
+        Ok(None) => Err(best_error.unwrap_or_else(|| unreachable("it has no address".into()))),
         // An actual answer says more than a timeout. A hidden peer's own addresses always time out.
-        Err(_) => Err(worst.filter(|error| weight(error) > 0 || directions.is_hidden).unwrap_or_else(|| {
-            unreachable(format!("no answer from {addresses:?} within {:?}", shared.limits.dial_timeout))
-        })),
+        Err(_) => {
+            Err(best_error.filter(|error| informativeness(error) > 0 || directions.is_hidden).unwrap_or_else(|| {
+                unreachable(format!("no answer from {addresses:?} within {:?}", context.limits.dial_timeout))
+            }))
+        }
     }
 }
 
 /// Connects to any peer at `address` that the gate admits, whatever its key.
-pub(crate) async fn meet(shared: &Arc<Shared>, address: SocketAddr) -> Result<Arc<Link>, CallError> {
+pub(crate) async fn connect_to_address(
+    context: &Arc<EndpointContext>,
+    address: SocketAddr,
+) -> Result<Arc<Link>, CallError> {
     let met = async {
-        timeout(shared.limits.dial_timeout, attempt(shared, None, address)).await.unwrap_or_else(|_| {
-            let reason = format!("no answer from {address} within {:?}", shared.limits.dial_timeout);
-            Err(CallError::Unreachable { peer: NOBODY, reason })
+        timeout(context.limits.dial_timeout, attempt(context, None, address)).await.unwrap_or_else(|_| {
+            let reason = format!("no answer from {address} within {:?}", context.limits.dial_timeout);
+            Err(CallError::Unreachable { peer: UNKNOWN_KEY, reason })
         })
     };
-    shared.dial_in_turn(NOBODY, &shared.dials, met).await
+    context.dial_with_permits(UNKNOWN_KEY, &context.dials, met).await
 }
 
 /// Ranks errors by how informative they are: a refusal, a wrong key, a bad reply, then silence.
-fn weight(error: &CallError) -> u8 {
+fn informativeness(error: &CallError) -> u8 {
     match error {
         CallError::Refused(_) | CallError::Unaccepted(_) => 3,
         CallError::WrongPeer { .. } => 2,
@@ -205,11 +242,11 @@ fn weight(error: &CallError) -> u8 {
 }
 
 /// Connects to `address`. The peer must prove the `expected` key, if one is given.
-async fn attempt(shared: &Shared, expected: Option<PublicKey>, address: SocketAddr) -> Made {
-    let peer = expected.unwrap_or(NOBODY);
+async fn attempt(context: &EndpointContext, expected: Option<PublicKey>, address: SocketAddr) -> AttemptResult {
+    let peer = expected.unwrap_or(UNKNOWN_KEY);
     let unreachable = |reason: String| CallError::Unreachable { peer, reason };
-    let name = expected.map_or_else(|| tls::ANYONE.into(), tls::server_name);
-    let connecting = shared.quinn.connect(address, &name).map_err(|error| match error {
+    let name = expected.map_or_else(|| tls::ANY_KEY_NAME.into(), tls::server_name);
+    let connecting = context.quinn.connect(address, &name).map_err(|error| match error {
         ConnectError::EndpointStopping => CallError::Stopped("its socket has failed"),
         error => unreachable(error.to_string()),
     })?;
@@ -228,28 +265,28 @@ async fn attempt(shared: &Shared, expected: Option<PublicKey>, address: SocketAd
         connection.close(close_code::REFUSED, b"wrong key");
         return Err(CallError::WrongPeer { expected: peer });
     };
-    let gate: &dyn Gate = &*shared.gate;
+    let gate: &dyn Gate = &*context.gate;
     match hello::say(&connection, gate, key).await {
         Err(CallError::Closed(reason)) => Err(unreachable(reason)),
         greeted => greeted,
     }
 }
 
-/// Reports a dial's result to the pool on drop, so that waiters hear of it even after a panic.
-struct Told<'a> {
-    shared: &'a Shared,
+/// Reports a dial's result to the pool when dropped, so that waiting callers are woken even after a panic.
+struct DialReporter<'a> {
+    context: &'a EndpointContext,
     peer: &'a Peer,
     result: Option<Result<Arc<Link>, CallError>>,
 }
 
-impl Drop for Told<'_> {
+impl Drop for DialReporter<'_> {
     fn drop(&mut self) {
-        let Told { shared, peer, .. } = self;
+        let DialReporter { context, peer, .. } = self;
         let result = self.result.take().unwrap_or(Err(CallError::Stopped("its dial was interrupted")));
         if result.is_err() {
-            shared.stats.lock().dial_failures += 1;
+            context.stats.lock().dial_failures += 1;
         }
-        let wait = |failures| shared.backoff(failures);
-        shared.pool().dialled(peer.key, peer.addresses.clone(), result, Instant::now(), wait);
+        let wait = |failures| context.backoff(failures);
+        context.pool().finish_dial(peer.key, peer.addresses.clone(), result, Instant::now(), wait);
     }
 }

@@ -13,11 +13,10 @@ use potluck_proto::wire::{PROTOCOL_VERSIONS, reply, request};
 use quinn::Connection;
 use tokio::time::timeout;
 
-use super::close_code;
-use super::link::{Greeted, address_of};
-use crate::calls::frame;
-use crate::calls::frame::{FrameError, FrameLimit};
 use crate::limits::{GOODBYE_TIME, STRANGER_MESSAGE_LIMIT};
+use crate::link::{Greeted, address_of};
+use crate::quic::frame::{FrameError, FrameLimit};
+use crate::quic::{close_code, frame};
 use crate::{CallError, Caller, Gate, Role};
 
 const SOFTWARE: &str = concat!("potluck ", env!("CARGO_PKG_VERSION"));

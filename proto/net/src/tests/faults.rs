@@ -32,7 +32,7 @@ async fn a_service_that_never_answers_ends_at_the_deadline() {
 }
 
 #[tokio::test]
-async fn a_service_that_takes_too_long_is_dropped_and_its_caller_told() {
+async fn a_service_that_takes_too_long_is_dropped_with_an_error() {
     let limits = Limits { service_timeout: Duration::from_millis(50), ..Limits::node() };
     let a = Rig::node(1);
     let b = Rig::with(2, TestGate::node(2), limits);
@@ -125,7 +125,7 @@ async fn callers_share_one_dial() {
 }
 
 #[tokio::test]
-async fn a_call_that_is_dropped_is_given_up_and_harms_no_other() {
+async fn a_dropped_call_is_cancelled_and_harms_no_other() {
     let a = Rig::node(1);
     let b = Rig::node(2);
     a.call(&b, get(1), Vec::new()).await.unwrap();

@@ -10,11 +10,10 @@ use prost::Message;
 use quinn::{ClientConfig, Connection};
 
 use super::rig::{Rig, TestGate, bytes_of, get, patience, secret, until};
-use crate::calls::frame;
-use crate::calls::frame::FrameLimit;
-use crate::connection::quic;
-use crate::connection::tls::{Tls, server_name};
-use crate::{CallError, Gate, Limits};
+use crate::quic::frame;
+use crate::quic::frame::FrameLimit;
+use crate::quic::tls::{Tls, server_name};
+use crate::{CallError, Gate, Limits, quic};
 
 /// A raw connection to `rig` with a valid key. The returned endpoint keeps it alive.
 async fn connect(rig: &Rig, number: u8) -> (quinn::Endpoint, Connection) {
@@ -84,7 +83,7 @@ async fn a_version_from_the_future_is_refused_by_name() {
 #[tokio::test]
 async fn an_acceptor_of_another_version_is_refused_by_the_dialler() {
     let limits = Limits::node();
-    let quic::Quic { server, .. } = quic::Quic::new(&secret(8), &limits, None).unwrap();
+    let quic::QuicConfig { server, .. } = quic::QuicConfig::new(&secret(8), &limits, None).unwrap();
     let raw = quinn::Endpoint::server(server, ([127, 0, 0, 1], 0).into()).unwrap();
     let peer = Peer { key: secret(8).public(), addresses: vec![raw.local_addr().unwrap()] };
     let future = tokio::spawn(async move {
@@ -190,7 +189,7 @@ async fn a_caller_that_reads_no_answers_keeps_nobody_else_waiting() {
 }
 
 #[tokio::test]
-async fn a_request_that_is_given_up_is_never_served() {
+async fn a_cancelled_request_is_never_served() {
     let rig = Rig::node(1);
     let (_endpoint, connection) = connect(&rig, 9).await;
     ask(&connection, &request(request::Kind::Hello(hello(9)))).await.unwrap();
@@ -233,7 +232,7 @@ async fn random_bytes_on_the_port_disturb_nobody() {
 
 #[tokio::test]
 async fn a_reply_that_breaks_the_protocol_is_a_bad_reply() {
-    let quic::Quic { server, .. } = quic::Quic::new(&secret(8), &Limits::node(), None).unwrap();
+    let quic::QuicConfig { server, .. } = quic::QuicConfig::new(&secret(8), &Limits::node(), None).unwrap();
     let mut server = server;
     server.transport_config(Arc::new(quinn::TransportConfig::default()));
     let raw = quinn::Endpoint::server(server, ([127, 0, 0, 1], 0).into()).unwrap();

@@ -1,0 +1,281 @@
+//! `EndpointContext`: the state that all tasks of one endpoint share, namely its configuration, connection pool,
+//! budgets and lifecycle.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::{Arc, MutexGuard, OnceLock};
+use std::time::Duration;
+
+use potluck_proto::key::PublicKey;
+use potluck_proto::peer::Directions;
+use potluck_proto::sync::Mutex;
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::counters::Stats;
+use super::limits::{CLOSE_POLL_INTERVAL, GOODBYE_TIME, MAX_WAITING_DATAGRAMS, STRANGERS_ONE_IN};
+use super::{CallError, Gate, Limits, Service};
+use crate::link::budget::{Budget, Shares};
+use crate::link::pool::Pool;
+use crate::link::{ConnectionPermits, Direction, Greeted, Link, backoff};
+use crate::nat::demux::Demux;
+use crate::quic;
+use crate::udp::token_bucket::TokenBucket;
+
+/// An endpoint's life cycle.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Lifecycle {
+    Open,
+    /// New calls are refused, and running ones may finish.
+    Stopping,
+    Closed,
+    /// Its socket broke.
+    Failed,
+}
+
+/// Sends a packet from a port other than the endpoint's own.
+pub(crate) type KnockSender = Arc<dyn Fn(SocketAddr, &[u8]) + Send + Sync>;
+
+/// The state that all tasks of one endpoint share.
+pub(crate) struct EndpointContext {
+    pub(crate) quinn: quinn::Endpoint,
+    pub(crate) key: PublicKey,
+    pub(crate) gate: Arc<dyn Gate>,
+    pub(crate) limits: Limits,
+    pub(crate) service: OnceLock<Arc<dyn Service>>,
+    pub(crate) stats: Mutex<Stats>,
+    pub(crate) demux: Arc<Demux>,
+    /// Looks up a peer's host names and rendezvous nodes.
+    pub(crate) directions_source: OnceLock<Box<dyn Fn(PublicKey) -> Directions + Send + Sync>>,
+    pub(crate) knock_sender: OnceLock<KnockSender>,
+    /// The rate limit of each node and vault on the calls for NAT traversal.
+    pub(crate) rendezvous_limits: Mutex<BTreeMap<[u8; 32], TokenBucket>>,
+    pub(crate) state: watch::Sender<Lifecycle>,
+    /// Calls and requests under way.
+    running: watch::Sender<usize>,
+    /// Called with each new link, with no lock held.
+    on_link: fn(&Arc<EndpointContext>, &Arc<Link>),
+    pool: Mutex<Pool>,
+    rng: Mutex<StdRng>,
+    /// Limits the requests that are served at once.
+    request_slots: Budget,
+    /// Strangers have separate slots. They can create any number of keys, and could hold all slots by sending slowly.
+    stranger_slots: Budget,
+    /// Limits the bytes of requests in memory.
+    pub(crate) request_budget: Budget,
+    /// Limits the bytes of responses in memory.
+    pub(crate) answer_budget: Budget,
+    /// Limits the outgoing connections.
+    outgoing: Arc<Semaphore>,
+    pub(crate) dials: Semaphore,
+    /// Limits dials to peers behind NAT. They wait for dials to rendezvous nodes, so they must not take those dials'
+    /// permits.
+    pub(crate) rendezvous_dials: Semaphore,
+    /// Limits the datagrams that wait for a connection.
+    pub(crate) waiting: Arc<Semaphore>,
+}
+
+impl EndpointContext {
+    pub(crate) fn new(
+        quinn: quinn::Endpoint,
+        demux: Arc<Demux>,
+        key: PublicKey,
+        gate: Arc<dyn Gate>,
+        limits: Limits,
+        seed: [u8; 32],
+        on_link: fn(&Arc<EndpointContext>, &Arc<Link>),
+    ) -> Self {
+        let semaphore = |permits: usize| Semaphore::new(permits.clamp(1, u32::MAX as usize));
+        Self {
+            quinn,
+            key,
+            gate,
+            service: OnceLock::new(),
+            stats: Mutex::default(),
+            demux,
+            directions_source: OnceLock::new(),
+            knock_sender: OnceLock::new(),
+            rendezvous_limits: Mutex::default(),
+            state: watch::Sender::new(Lifecycle::Open),
+            running: watch::Sender::new(0),
+            on_link,
+            pool: Mutex::new(Pool::new(key)),
+            rng: Mutex::new(StdRng::from_seed(seed)),
+            request_slots: Budget::in_thirds(limits.requests),
+            stranger_slots: Budget::in_thirds(limits.requests / STRANGERS_ONE_IN),
+            request_budget: Budget::in_thirds(limits.request_budget),
+            answer_budget: Budget::in_quarters(limits.answer_budget),
+            outgoing: Arc::new(semaphore(limits.connections)),
+            dials: semaphore(limits.dials),
+            rendezvous_dials: semaphore(limits.dials),
+            waiting: Arc::new(semaphore(MAX_WAITING_DATAGRAMS)),
+            limits,
+        }
+    }
+
+    pub(crate) fn pool(&self) -> MutexGuard<'_, Pool> {
+        self.pool.lock()
+    }
+
+    /// The error for new calls, unless the endpoint is open.
+    pub(crate) fn stopped(&self) -> Option<CallError> {
+        match *self.state.borrow() {
+            Lifecycle::Open => None,
+            Lifecycle::Stopping => Some(CallError::Stopped("it is closing")),
+            Lifecycle::Closed => Some(CallError::Stopped("it is closed")),
+            Lifecycle::Failed => Some(CallError::Stopped("its socket has failed")),
+        }
+    }
+
+    /// Waits for a request slot.
+    pub(crate) async fn slot(&self, link: &Link) -> Option<Vec<OwnedSemaphorePermit>> {
+        if link.is_stranger() {
+            return self.stranger_slots.take(&Shares::new(), 1).await;
+        }
+        self.request_slots.take(&link.slot_shares, 1).await
+    }
+
+    /// Counts a call or request as running until the guard is dropped.
+    pub(crate) fn running(self: &Arc<Self>) -> RunningGuard {
+        self.running.send_modify(|count| *count += 1);
+        RunningGuard(self.clone())
+    }
+
+    /// Waits until no call or request is running, for at most `time`.
+    pub(crate) async fn wait_until_idle(&self, time: Duration) {
+        let mut running = self.running.subscribe();
+        // The endpoint closes next, whether or not this times out.
+        let _ = timeout(time, running.wait_for(|count| *count == 0)).await;
+    }
+
+    /// Turns a connection that passed its Hello into a link, adds it to the pool and passes it to `on_link`.
+    pub(crate) fn admit(
+        self: &Arc<Self>,
+        greeted: Greeted,
+        direction: Direction,
+        permits: ConnectionPermits,
+    ) -> Arc<Link> {
+        let now = Instant::now();
+        let budgets = [&self.request_slots, &self.request_budget, &self.answer_budget];
+        let shares = budgets.map(|budget| budget.shares_of(&greeted.caller));
+        let link = Arc::new(Link::new(greeted, direction, now, shares, permits));
+        if link.is_stranger() {
+            quic::raise_limits_for_stranger(&link.connection);
+        } else {
+            quic::raise_limits(&link.connection, self.limits.requests_per_connection);
+        }
+        link.send_idle_timestamp();
+        self.pool().add(&link);
+        (self.on_link)(self, &link);
+        link
+    }
+
+    pub(crate) fn directions(&self, key: PublicKey) -> Directions {
+        self.directions_source.get().map(|source| source(key)).unwrap_or_default()
+    }
+
+    /// Closes the connections that were relayed by the peer at `gone`, which has stopped.
+    pub(crate) fn close_relayed_by(&self, gone: SocketAddr) {
+        let relayed: Vec<Arc<Link>> =
+            self.pool().open_links().filter(|link| link.caller.is_relayed()).cloned().collect();
+        for link in relayed {
+            let route = self.demux.routes.lock().route_of(link.caller.address);
+            if route.is_some_and(|(relay, _)| relay.address == gone) {
+                link.connection.close(quic::close_code::UNUSED, b"its relay has stopped");
+            }
+        }
+    }
+
+    /// Returns an unpredictable non-zero number, for a knock's token or a circuit.
+    pub(crate) fn token(&self) -> u64 {
+        self.rng.lock().random_range(1..=u64::MAX)
+    }
+
+    /// Runs `dial` once a permit from `dial_permits` and one for an outgoing connection are available, and adds the
+    /// result to the pool.
+    pub(crate) async fn dial_with_permits(
+        self: &Arc<Self>,
+        peer: PublicKey,
+        dial_permits: &Semaphore,
+        dial: impl Future<Output = Result<Greeted, CallError>>,
+    ) -> Result<Arc<Link>, CallError> {
+        let busy = |what: &str| CallError::Unreachable { peer, reason: format!("too many {what}") };
+        let time = self.limits.dial_timeout;
+        let _dial = match timeout(time, dial_permits.acquire()).await {
+            Ok(Ok(permit)) => permit,
+            _ => return Err(busy("dials at once")),
+        };
+        if self.outgoing.available_permits() == 0 {
+            self.pool().close_unused(Instant::now());
+        }
+        let permits = match timeout(time, self.outgoing.clone().acquire_owned()).await {
+            Ok(Ok(permit)) => permit,
+            _ => return Err(busy("connections")),
+        };
+        let greeted = dial.await?;
+        self.stats.lock().dialled += 1;
+        Ok(self.admit(greeted, Direction::Outgoing, Box::new(permits)))
+    }
+
+    pub(crate) fn backoff(&self, failures: u32) -> Duration {
+        let jitter = self.rng.lock().random_range(0.0..1.0);
+        backoff::wait(failures, self.limits.backoff, jitter)
+    }
+
+    /// Removes idle links, expired circuits and rate limits that have refilled.
+    pub(crate) fn remove_expired(&self, now: Instant) {
+        self.pool().remove_expired(&self.limits, now);
+        let unused = self.limits.idle_timeout + self.limits.dial_timeout;
+        self.demux.routes.lock().remove_expired(unused, now);
+        self.demux.relay.lock().remove_expired(unused, |end| self.gate.still_admitted(end).is_ok(), now);
+        self.rendezvous_limits.lock().retain(|_, allowance| !allowance.is_full(now));
+    }
+
+    /// Closes all connections and releases the socket. A lost close frame is not resent; that peer times out instead.
+    /// Waiting for quinn to become idle would take three probe timeouts.
+    pub(crate) async fn shut_down(&self, code: quinn::VarInt, reason: &[u8]) {
+        let open: Vec<Arc<Link>> = self.pool().open_links().cloned().collect();
+        let closing = open.into_iter().map(|link| {
+            // Read the count first: the close frame may be sent before `close` returns.
+            let sent = link.datagrams_sent();
+            link.connection.close(code, reason);
+            (link, sent)
+        });
+        let mut closing: Vec<(Arc<Link>, u64)> = closing.collect();
+        self.quinn.close(code, reason);
+        let all_sent = async {
+            loop {
+                // The first packet after closing is the close frame. quinn has no event for it, so poll.
+                closing.retain(|(link, sent)| link.closed_here() && link.datagrams_sent() == *sent);
+                if closing.is_empty() {
+                    return;
+                }
+                sleep(CLOSE_POLL_INTERVAL).await;
+            }
+        };
+        let _ = timeout(GOODBYE_TIME, all_sent).await;
+        self.release_socket();
+    }
+
+    /// Releases the socket. Later packets are discarded.
+    pub(crate) fn release_socket(&self) {
+        let Ok(address) = self.quinn.local_addr() else { return };
+        // quinn keeps the previous socket until a packet arrives, so only the second rebind drops the real one.
+        for _ in 0..2 {
+            if let Err(error) = self.quinn.rebind_abstract(Arc::new(crate::udp::null_socket::NullSocket(address))) {
+                tracing::debug!(%error, "the socket stays open until its connections have ended");
+            }
+        }
+    }
+}
+
+/// Counts a call or request as running until dropped.
+pub(crate) struct RunningGuard(Arc<EndpointContext>);
+
+impl Drop for RunningGuard {
+    fn drop(&mut self) {
+        self.0.running.send_modify(|count| *count -= 1);
+    }
+}

@@ -1,0 +1,198 @@
+//! Estimates a path's minimum round-trip time (RTT), queueing delay and loss rate, for the delay-based window.
+//!
+//! A *round* lasts about one RTT. Its lowest RTT, minus the path's minimum, is the queueing delay.
+
+use std::time::{Duration, Instant};
+
+use super::timestamps::ReturnDelay;
+
+/// The target queueing delay is the minimum RTT divided by this, within the bounds below. Less is noise, and more
+/// disturbs other users of the link.
+const TARGET_DELAY_DIVISOR: u32 = 8;
+const MIN_TARGET_DELAY: Duration = Duration::from_millis(5);
+const MAX_TARGET_DELAY: Duration = Duration::from_millis(10);
+
+/// Acknowledgements needed before a round's lowest RTT is trusted.
+const MIN_SAMPLES: u32 = 4;
+
+/// A delay below `MAX_JITTER` may be a radio link's jitter. It counts only if `JITTER_SAMPLES` acknowledgements in a
+/// row show it.
+const MAX_JITTER: Duration = Duration::from_millis(15);
+const JITTER_SAMPLES: u32 = 16;
+
+/// The minimum RTT is taken over the current and the previous period of this length, so that a path that has become
+/// longer is not mistaken for a queue for ever. Each period includes a pause of all connections.
+const MIN_RTT_PERIOD: Duration = Duration::from_secs(60);
+
+/// A link that loses more than one byte in this many is full, even without a queue.
+const TOLERATED_LOSS_ONE_IN: u64 = 16;
+
+/// Most and fewest bytes over which loss is measured. Older bytes decay, and a few losses in fewer bytes are noise.
+const MAX_LOSS_WINDOW: u64 = 1 << 20;
+const MIN_LOSS_WINDOW: u64 = 256 << 10;
+
+/// One acknowledgement.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Ack {
+    /// When the newest acknowledged packet was sent.
+    pub(crate) newest: Option<Instant>,
+    pub(crate) packets: u32,
+    pub(crate) bytes: u64,
+    pub(crate) return_delay: ReturnDelay,
+}
+
+impl Ack {
+    pub(crate) fn add(&mut self, sent: Instant, bytes: u64) {
+        self.newest = self.newest.max(Some(sent));
+        self.packets += 1;
+        self.bytes += bytes;
+    }
+}
+
+/// A minimum over the current and the previous period.
+#[derive(Debug, Clone, Copy)]
+struct PeriodMin<T> {
+    current: T,
+    previous: T,
+}
+
+/// The estimates for one connection's path.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct PathEstimator {
+    period_start: Instant,
+    rtt: PeriodMin<Duration>,
+    /// The one-way delay of the return path, in seconds.
+    return_delay: PeriodMin<f64>,
+    /// The queueing delay on the return path.
+    return_queue: Duration,
+    /// When the window last shrank. Packets sent before then are ignored.
+    shrunk_at: Instant,
+    /// Start of the current round. It ends when a packet sent in it is first acknowledged.
+    round_start: Option<Instant>,
+    /// The lowest RTT in the current round, and the number of samples.
+    round_rtt: Duration,
+    round_samples: u32,
+    previous_round_rtt: Duration,
+    /// Recent bytes that were acknowledged or lost.
+    total_bytes: u64,
+    lost_bytes: u64,
+}
+
+impl PathEstimator {
+    pub(crate) fn new(now: Instant) -> Self {
+        Self {
+            period_start: now,
+            rtt: PeriodMin { current: Duration::MAX, previous: Duration::MAX },
+            return_delay: PeriodMin { current: f64::INFINITY, previous: f64::INFINITY },
+            return_queue: Duration::ZERO,
+            shrunk_at: now,
+            round_start: None,
+            round_rtt: Duration::MAX,
+            round_samples: 0,
+            previous_round_rtt: Duration::ZERO,
+            total_bytes: 0,
+            lost_bytes: 0,
+        }
+    }
+
+    /// Records an acknowledgement whose newest packet was sent at `newest`. Returns whether it ends a round.
+    pub(crate) fn on_ack(&mut self, now: Instant, newest: Instant, ack: Ack) -> bool {
+        let rtt = now.saturating_duration_since(newest);
+        if now.saturating_duration_since(self.period_start) >= MIN_RTT_PERIOD {
+            self.period_start = now;
+            self.rtt = PeriodMin { current: Duration::MAX, previous: self.rtt.current };
+            self.return_delay = PeriodMin { current: f64::INFINITY, previous: self.return_delay.current };
+        }
+        self.rtt.current = self.rtt.current.min(rtt);
+
+        // Sending less cannot shorten a queue on the return path, so it is subtracted from the sample.
+        self.return_delay.current = self.return_delay.current.min(ack.return_delay.minimum);
+        let min_return_delay = self.return_delay.current.min(self.return_delay.previous);
+        let return_queue = ack.return_delay.current.map_or(0.0, |delay| delay - min_return_delay);
+        self.return_queue = Duration::try_from_secs_f64(return_queue).unwrap_or_default().min(rtt - self.min_rtt());
+        let rtt = rtt - self.return_queue;
+
+        if newest < self.shrunk_at {
+            return false;
+        }
+        self.count(ack.bytes, 0);
+
+        let round_ended = self.round_start.is_some_and(|start| newest >= start) && !self.may_be_jitter();
+        if round_ended {
+            if self.round_samples > 0 {
+                self.previous_round_rtt = self.round_rtt;
+            }
+            self.round_rtt = Duration::MAX;
+            self.round_samples = 0;
+        }
+        if round_ended || self.round_start.is_none() {
+            self.round_start = Some(now);
+        }
+
+        // The peer acknowledges every second packet at once, but delays a single one by up to 25 ms, even with no
+        // queue.
+        if ack.packets > 1 {
+            self.round_rtt = self.round_rtt.min(rtt);
+            self.round_samples += 1;
+        }
+        round_ended
+    }
+
+    /// Records lost packets, the newest sent at `newest`. Returns false if the window has already shrunk since then:
+    /// one burst of losses is reported over many acknowledgements.
+    pub(crate) fn lost(&mut self, newest: Instant, bytes: u64) -> bool {
+        let is_new = newest > self.shrunk_at;
+        if is_new {
+            self.count(0, bytes);
+        }
+        is_new
+    }
+
+    fn count(&mut self, arrived: u64, lost: u64) {
+        self.total_bytes += arrived + lost;
+        self.lost_bytes += lost;
+        if self.total_bytes > MAX_LOSS_WINDOW {
+            self.total_bytes /= 2;
+            self.lost_bytes /= 2;
+        }
+    }
+
+    /// Returns whether the loss rate is too high to be random.
+    pub(crate) fn is_loss_heavy(&self) -> bool {
+        self.lost_bytes * TOLERATED_LOSS_ONE_IN > self.total_bytes.max(MIN_LOSS_WINDOW)
+    }
+
+    /// Restarts measuring after the window shrank. The effect shows one round trip later.
+    pub(crate) fn on_window_shrunk(&mut self, now: Instant) {
+        let Self { period_start, rtt, return_delay, return_queue, .. } = *self;
+        *self = Self { period_start, rtt, return_delay, return_queue, ..Self::new(now) };
+    }
+
+    /// Returns the RTT without any queue.
+    pub(crate) fn min_rtt(&self) -> Duration {
+        self.rtt.current.min(self.rtt.previous)
+    }
+
+    /// Returns the RTT without a queue on the outgoing path.
+    pub(crate) fn unloaded_rtt(&self) -> Duration {
+        self.min_rtt().saturating_add(self.return_queue)
+    }
+
+    fn may_be_jitter(&self) -> bool {
+        let delay = self.round_rtt.saturating_sub(self.min_rtt());
+        self.round_samples < JITTER_SAMPLES && (MIN_TARGET_DELAY..MAX_JITTER).contains(&delay)
+    }
+
+    /// Returns the queueing delay on the outgoing path.
+    pub(crate) fn queue(&self) -> Duration {
+        let is_trusted = self.round_samples >= MIN_SAMPLES && !self.may_be_jitter();
+        let rtt = if is_trusted { self.round_rtt } else { self.previous_round_rtt };
+        rtt.saturating_sub(self.min_rtt())
+    }
+
+    /// Returns the queueing delay as a fraction of the target. At 1 or more, the queue is too long.
+    pub(crate) fn queue_ratio(&self) -> f64 {
+        let target = (self.min_rtt() / TARGET_DELAY_DIVISOR).clamp(MIN_TARGET_DELAY, MAX_TARGET_DELAY);
+        self.queue().as_secs_f64() / target.as_secs_f64()
+    }
+}
