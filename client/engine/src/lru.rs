@@ -1,37 +1,39 @@
-//! A map that evicts its least recently used entries when their total cost exceeds a limit.
+//! A cache that evicts its least recently used entries when their total cost exceeds a limit. `hashlink` keeps the
+//! order, and this file adds the costs.
 
-use std::collections::{BTreeMap, HashMap};
 use std::hash::Hash;
+
+use hashlink::LruCache;
 
 /// Costs and the limit share a unit of the caller's choice.
 #[derive(Debug)]
 pub(crate) struct Lru<K, V> {
-    entries: HashMap<K, (V, usize, u64)>,
-    order: BTreeMap<u64, K>,
-    turn: u64,
+    entries: LruCache<K, Weighted<V>, std::hash::RandomState>,
     cost: usize,
     limit: usize,
 }
 
-impl<K: Hash + Eq + Clone, V> Lru<K, V> {
+#[derive(Debug)]
+struct Weighted<V> {
+    value: V,
+    cost: usize,
+}
+
+impl<K: Hash + Eq, V> Lru<K, V> {
     pub(crate) fn new(limit: usize) -> Self {
-        Self { entries: HashMap::new(), order: BTreeMap::new(), turn: 0, cost: 0, limit }
+        // The standard hasher resists collisions that somebody provokes with chosen keys.
+        Self { entries: LruCache::with_hasher(usize::MAX, std::hash::RandomState::new()), cost: 0, limit }
     }
 
+    /// Returns a value, and marks it as the most recently used.
     pub(crate) fn get(&mut self, key: &K) -> Option<&mut V> {
-        let (value, _, turn) = self.entries.get_mut(key)?;
-        self.order.remove(turn);
-        self.turn += 1;
-        *turn = self.turn;
-        self.order.insert(self.turn, key.clone());
-        Some(value)
+        self.entries.get_mut(key).map(|entry| &mut entry.value)
     }
 
     pub(crate) fn remove(&mut self, key: &K) -> Option<V> {
-        let (value, cost, turn) = self.entries.remove(key)?;
-        self.order.remove(&turn);
-        self.cost -= cost;
-        Some(value)
+        let entry = self.entries.remove(key)?;
+        self.cost -= entry.cost;
+        Some(entry.value)
     }
 
     /// Inserts or replaces a value. A value that costs more than the limit is not stored.
@@ -40,15 +42,13 @@ impl<K: Hash + Eq + Clone, V> Lru<K, V> {
         if cost > self.limit {
             return;
         }
-        self.turn += 1;
-        self.entries.insert(key.clone(), (value, cost, self.turn));
-        self.order.insert(self.turn, key);
+
+        self.entries.insert(key, Weighted { value, cost });
         self.cost += cost;
-        while self.cost > self.limit {
-            let Some((_, oldest)) = self.order.pop_first() else { break };
-            if let Some((_, cost, _)) = self.entries.remove(&oldest) {
-                self.cost -= cost;
-            }
+        while self.cost > self.limit
+            && let Some((_, oldest)) = self.entries.remove_lru()
+        {
+            self.cost -= oldest.cost;
         }
     }
 }
@@ -70,6 +70,6 @@ mod tests {
         assert_eq!((lru.get(&1).copied(), lru.get(&3).copied()), (Some('d'), None));
         lru.insert(4, 'e', 11);
         assert_eq!(lru.get(&4), None, "what is larger than the limit is not kept");
-        assert_eq!((lru.cost, lru.entries.len(), lru.order.len()), (8, 1, 1));
+        assert_eq!((lru.cost, lru.entries.len()), (8, 1));
     }
 }
