@@ -1,4 +1,8 @@
-//! The vault as one key sees it. Every change of a file passes the key's rights here.
+//! Authorization. A `Caller` is the vault as one access key sees it: confined to the key's folder, and limited by its
+//! rights. All three protocols make their changes through it.
+//!
+//! In this crate, a byte string called `key` is a path in the vault's tree; a folder's ends in a slash. A `Change` is
+//! the engine's transaction on that tree.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -11,34 +15,45 @@ use potluck_engine::vault::path;
 use potluck_engine::{Entry, Kind, Reader};
 use tokio::sync::Semaphore;
 
-use crate::body::Pieces;
-use crate::fault::{Fault, Outcome};
+use crate::body::ByteStream;
+use crate::error::{GatewayError, GatewayResult};
 use crate::keys::{Key, RESERVED, Rights};
 
-/// So many downloads read so many bytes ahead. Only a window of two stripes fills all friends' lines.
-const WINDOWS: [(usize, usize); 2] = [(1, 40 << 20), (4, 8 << 20)];
-
-/// The bytes that any further download reads ahead.
-const NARROW: usize = 512 << 10;
-
-/// What all callers share.
-pub(crate) struct Store {
-    pub(crate) objects: Objects,
-    windows: [(Arc<Semaphore>, usize); 2],
+/// A read-ahead window that a limited number of downloads may use at once.
+struct DownloadWindow {
+    bytes: usize,
+    permits: Arc<Semaphore>,
 }
 
-impl Store {
+/// The bytes that a download reads ahead if all larger windows are in use.
+const SMALL_WINDOW: usize = 512 << 10;
+
+/// The vault's files and the download windows, shared by all callers.
+pub(crate) struct VaultStore {
+    pub(crate) objects: Objects,
+    windows: [DownloadWindow; 2],
+}
+
+impl VaultStore {
     pub(crate) fn new(objects: Objects) -> Arc<Self> {
-        Arc::new(Self { objects, windows: WINDOWS.map(|(count, bytes)| (Arc::new(Semaphore::new(count)), bytes)) })
+        let window = |downloads, bytes| DownloadWindow { bytes, permits: Arc::new(Semaphore::new(downloads)) };
+        // Only a window of two stripes saturates the uplinks of all holders.
+        Arc::new(Self { objects, windows: [window(1, 40 << 20), window(4, 8 << 20)] })
     }
 
-    /// A range of a file.
-    pub(crate) fn read(&self, view: &Reader, entry: Entry, range: Range<u64>) -> Pieces {
-        let mut windows = self.windows.iter().filter(|_| range.end - range.start > NARROW as u64);
-        let wide = windows.find_map(|(free, bytes)| Some((free.clone().try_acquire_owned().ok()?, *bytes)));
-        let file = view.open(entry).stream(range).within(wide.as_ref().map_or(NARROW, |(_, bytes)| *bytes));
+    /// Streams a range of a file, with the largest read-ahead window that is free.
+    pub(crate) fn read(&self, view: &Reader, entry: Entry, range: Range<u64>) -> ByteStream {
+        let wide = if range.end - range.start > SMALL_WINDOW as u64 {
+            self.windows
+                .iter()
+                .find_map(|window| Some((window.permits.clone().try_acquire_owned().ok()?, window.bytes)))
+        } else {
+            None
+        };
+        let file = view.open(entry).stream(range).within(wide.as_ref().map_or(SMALL_WINDOW, |(_, bytes)| *bytes));
+        // The stream holds the window's permit until it is dropped.
         stream::unfold((file, wide), |(mut file, wide)| async {
-            Some((file.next().await?.map_err(Fault::from), (file, wide)))
+            Some((file.next().await?.map_err(GatewayError::from), (file, wide)))
         })
         .boxed()
     }
@@ -47,33 +62,33 @@ impl Store {
         i64::try_from(self.objects.session().now_ms()).unwrap_or(0).saturating_mul(1_000_000)
     }
 
-    /// The entry as one that is written now.
-    pub(crate) fn stamped(&self, entry: Entry) -> Entry {
+    /// Gives an entry the current time and the default mode.
+    pub(crate) fn with_current_time(&self, entry: Entry) -> Entry {
         let mode = if entry.kind == Kind::Dir { 0o755 } else { 0o644 };
         Entry { mode, mtime_ns: self.now_ns(), other: Vec::new(), ..entry }
     }
 }
 
-/// When an entry was changed. HTTP has whole seconds, and none before 1970.
+/// Returns an entry's modification time for HTTP, which has whole seconds and no dates before 1970.
 pub(crate) fn modified(entry: &Entry) -> SystemTime {
     SystemTime::UNIX_EPOCH + Duration::from_secs(u64::try_from(entry.mtime_ns / 1_000_000_000).unwrap_or(0))
 }
 
-/// Whether a name is one that restic gives its files.
+/// Returns whether a name is a SHA-256 in hexadecimal, as restic names its files.
 pub(crate) fn is_hash(name: &[u8]) -> bool {
     name.len() == 64 && name.iter().all(|digit| matches!(digit, b'0'..=b'9' | b'a'..=b'f'))
 }
 
-/// Whether a path looks like one of restic's files of this kind, by whichever protocol it comes.
-fn is_restics(path: &[u8], kind: &str) -> bool {
+/// Returns whether a path looks like a file in restic's folder `kind`. restic may also use S3 or WebDAV.
+fn is_restic_file(path: &[u8], kind: &str) -> bool {
     let mut names = path.rsplit(|byte| *byte == b'/');
     names.next().is_some_and(is_hash) && names.next() == Some(kind.as_bytes())
 }
 
-/// Somebody who has shown a key.
+/// An authenticated client, with its access key.
 #[derive(Clone)]
 pub(crate) struct Caller {
-    pub(crate) store: Arc<Store>,
+    pub(crate) store: Arc<VaultStore>,
     pub(crate) key: Key,
 }
 
@@ -82,55 +97,60 @@ impl Caller {
         &self.store.objects
     }
 
-    /// The key of a file in the caller's folder. The path has no slash at its ends.
-    pub(crate) fn file(&self, path: &[u8]) -> Outcome<Bytes> {
-        let key = path::file([self.key.folder.as_bytes(), path].concat()).map_err(Fault::bad)?;
+    /// Resolves a path within the caller's folder to a key in the vault. `path` has no slash at either end.
+    pub(crate) fn file(&self, path: &[u8]) -> GatewayResult<Bytes> {
+        let key = path::file([self.key.folder.as_bytes(), path].concat()).map_err(GatewayError::bad)?;
         let mut names = key.split(|byte| *byte == b'/');
         let is_outside = !key.starts_with(self.key.folder.as_bytes()) || names.next() == Some(RESERVED.as_bytes());
-        if is_outside { Err(Fault::denied("that name is the gateway's own")) } else { Ok(key) }
+        if is_outside { Err(GatewayError::denied("that name is the gateway's own")) } else { Ok(key) }
     }
 
-    pub(crate) fn needs(&self, rights: Rights) -> Outcome {
+    /// Fails unless the access key has at least these rights.
+    pub(crate) fn require(&self, rights: Rights) -> GatewayResult {
         match self.key.rights {
             own if own >= rights => Ok(()),
-            Rights::ReadOnly => Err(Fault::denied("this key may only read")),
-            _ => Err(Fault::denied("this key may only add files, and not change or remove any")),
+            Rights::ReadOnly => Err(GatewayError::denied("this key may only read")),
+            _ => Err(GatewayError::denied("this key may only add files, and not change or remove any")),
         }
     }
 
-    /// Begins the upload of a file with this path.
-    pub(crate) async fn upload(&self, path: &[u8], size: Option<u64>) -> Outcome<Incoming> {
-        self.needs(Rights::AppendOnly)?;
-        // restic can make room only by writing these first.
-        if is_restics(path, "locks") || is_restics(path, "index") {
+    /// Starts an upload, after checking that the quota has space for `size` bytes.
+    pub(crate) async fn upload(&self, path: &[u8], size: Option<u64>) -> GatewayResult<Incoming> {
+        self.require(Rights::AppendOnly)?;
+        // restic must write these before it can prune, so they may exceed the quota a little.
+        if is_restic_file(path, "locks") || is_restic_file(path, "index") {
             return Ok(self.objects().upload_with_grace());
         }
         self.objects().make_sure_of(size.unwrap_or(0)).await?;
         Ok(self.objects().upload())
     }
 
-    pub(crate) async fn change(&self) -> Outcome<Change> {
-        self.needs(Rights::AppendOnly)?;
+    /// Starts a transaction. Fails for a read-only key.
+    pub(crate) async fn change(&self) -> GatewayResult<Change> {
+        self.require(Rights::AppendOnly)?;
         Ok(self.objects().change().await?)
     }
 
-    /// The entry of an uploaded file. Even a restore takes a lock, so a vault that is full beyond all grace must too.
-    pub(crate) async fn take(&self, change: &mut Change, path: &[u8], file: Uploaded) -> Outcome<Entry> {
-        match file.inline().filter(|_| is_restics(path, "locks")) {
-            Some(entry) => Ok(entry),
-            None => Ok(change.take(file).await?),
+    /// Adds an uploaded file's data to the transaction, and returns its entry.
+    pub(crate) async fn take(&self, change: &mut Change, path: &[u8], file: Uploaded) -> GatewayResult<Entry> {
+        // Even a restic restore writes a lock, so locks are stored inline: that works in a completely full vault.
+        if let Some(entry) = file.inline()
+            && is_restic_file(path, "locks")
+        {
+            return Ok(entry);
         }
+        Ok(change.take(file).await?)
     }
 
-    /// A backup that only adds must still give up its lock.
-    pub(crate) fn may_remove(&self, path: &[u8]) -> Outcome {
-        self.needs(if is_restics(path, "locks") { Rights::AppendOnly } else { Rights::ReadWrite })
+    /// Fails unless the access key may remove `path`. An append-only key may remove restic's locks.
+    pub(crate) fn may_remove(&self, path: &[u8]) -> GatewayResult {
+        self.require(if is_restic_file(path, "locks") { Rights::AppendOnly } else { Rights::ReadWrite })
     }
 
-    /// Puts an entry. A key that only adds may fill an empty file, as Finder does. It may also send the same bytes
-    /// again, which changes nothing unless the cluster has lost them.
-    pub(crate) async fn put(&self, change: &mut Change, key: Bytes, entry: Entry) -> Outcome {
-        if let Err(refusal) = self.needs(Rights::ReadWrite) {
+    /// Writes an entry. An append-only key may overwrite only an empty file, which Finder creates first. It may also
+    /// send the same bytes again, which changes nothing unless the cluster has lost them.
+    pub(crate) async fn put(&self, change: &mut Change, key: Bytes, entry: Entry) -> GatewayResult {
+        if let Err(refusal) = self.require(Rights::ReadWrite) {
             match change.get(&key).await? {
                 Some(old) if self.objects().session().snapshot_list().same_content(&old, &entry) => {
                     return Ok(change.repair(key, entry).await?);
@@ -142,15 +162,15 @@ impl Caller {
         Ok(change.put(key, entry).await?)
     }
 
-    pub(crate) fn remove(&self, change: &mut Change, key: Bytes) -> Outcome {
+    pub(crate) fn remove(&self, change: &mut Change, key: Bytes) -> GatewayResult {
         self.may_remove(&key)?;
         Ok(change.remove(key)?)
     }
 
-    /// Gives a folder an entry of its own, so that it stays when it is empty.
-    pub(crate) async fn keep_folder(&self, change: &mut Change, key: &[u8]) -> Outcome {
+    /// Gives a folder an entry of its own, so that it continues to exist when it is empty.
+    pub(crate) async fn ensure_folder(&self, change: &mut Change, key: &[u8]) -> GatewayResult {
         if !key.is_empty() && change.get(key).await?.is_none() {
-            change.put(Bytes::copy_from_slice(key), self.store.stamped(Entry::dir())).await?;
+            change.put(Bytes::copy_from_slice(key), self.store.with_current_time(Entry::dir())).await?;
         }
         Ok(())
     }

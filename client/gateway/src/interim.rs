@@ -1,6 +1,7 @@
-//! Sends a client further "100 Continue" answers while its request waits for the line. hyper sends only the first.
+//! Sends further `100 Continue` responses while an upload is stalled behind other traffic. hyper sends only the first.
 //!
-//! aws and boto3 give up after a minute without a byte. HTTP lets a server send any number of interim answers.
+//! The AWS CLI and boto3 give up after a minute without a byte. HTTP lets a server send any number of interim
+//! responses.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -16,42 +17,48 @@ use crate::body::text;
 
 const CONTINUE: &[u8] = b"HTTP/1.1 100 Continue\r\n\r\n";
 
-/// Go's client before 1.24 fails at the sixth interim answer, and names itself as its program likes.
-const FEW: usize = 4;
+/// Most extra interim responses for clients other than Python's. Go's client before 1.24 fails at the sixth, and cannot
+/// be recognised by its `User-Agent`.
+const MAX_INTERIM_RESPONSES: usize = 4;
 
-/// Asks a connection for interim answers.
+/// A flag that makes a connection send an interim response at its next flush.
 #[derive(Clone, Default)]
-pub(crate) struct Interim(Arc<AtomicBool>);
+pub(crate) struct InterimSignal(Arc<AtomicBool>);
 
-impl Interim {
-    /// Returns what sends this request one, if its client is known to skip them: it has asked for the first.
+impl InterimSignal {
+    /// Returns a function that sends this request an interim response. It does nothing unless the client has sent
+    /// `Expect`, which shows that it can handle them.
     ///
-    /// Call that from the request's handler, after which hyper flushes.
+    /// Call it from the request's handler, after which hyper flushes.
     pub(crate) fn sender(self, head: &Parts) -> impl FnMut() + use<> {
         let is_python = text(&head.headers, "user-agent").is_some_and(|name| name.to_lowercase().contains("python"));
-        let mut allowed = match head.version == Version::HTTP_11 && head.headers.contains_key(header::EXPECT) {
-            true if is_python => 0..usize::MAX,
-            true => 0..FEW,
-            false => 0..0,
+        let expects_continue = head.version == Version::HTTP_11 && head.headers.contains_key(header::EXPECT);
+        let limit = if !expects_continue {
+            0
+        } else if is_python {
+            usize::MAX
+        } else {
+            MAX_INTERIM_RESPONSES
         };
+        let mut allowed = 0..limit;
         move || self.0.store(allowed.next().is_some(), Ordering::Relaxed)
     }
 
-    pub(crate) fn on<T>(&self, stream: T) -> Interjecting<T> {
-        Interjecting { stream, due: self.clone(), rest: b"" }
+    pub(crate) fn on<T>(&self, stream: T) -> InterimStream<T> {
+        InterimStream { stream, due: self.clone(), rest: b"" }
     }
 }
 
-/// A connection that puts interim answers between hyper's writes.
-pub(crate) struct Interjecting<T> {
+/// A connection that inserts interim responses between hyper's writes.
+pub(crate) struct InterimStream<T> {
     stream: T,
-    due: Interim,
-    /// What is not written yet of one that has begun.
+    due: InterimSignal,
+    /// The unwritten rest of an interim response.
     rest: &'static [u8],
 }
 
-impl<T: AsyncWrite + Unpin> Interjecting<T> {
-    /// Ends an interim answer that has begun, and drops one that has not.
+impl<T: AsyncWrite + Unpin> InterimStream<T> {
+    /// Finishes an interim response that is partly written, and cancels one that has not begun.
     fn poll_rest(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<Pin<&mut T>>> {
         self.due.0.store(false, Ordering::Relaxed);
         while !self.rest.is_empty() {
@@ -64,7 +71,7 @@ impl<T: AsyncWrite + Unpin> Interjecting<T> {
     }
 }
 
-impl<T: AsyncWrite + Unpin> AsyncWrite for Interjecting<T> {
+impl<T: AsyncWrite + Unpin> AsyncWrite for InterimStream<T> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         ready!(self.poll_rest(cx))?.poll_write(cx, bytes)
     }
@@ -81,7 +88,7 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for Interjecting<T> {
         self.stream.is_write_vectored()
     }
 
-    /// hyper flushes only when it has written all that it has, so no other answer is cut.
+    /// hyper flushes only after writing all that it has buffered, so this never splits another response.
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         if self.rest.is_empty() && self.due.0.load(Ordering::Relaxed) {
             self.rest = CONTINUE;
@@ -94,7 +101,7 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for Interjecting<T> {
     }
 }
 
-impl<T: AsyncRead + Unpin> AsyncRead for Interjecting<T> {
+impl<T: AsyncRead + Unpin> AsyncRead for InterimStream<T> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         Pin::new(&mut self.stream).poll_read(cx, buffer)
     }
@@ -115,24 +122,25 @@ mod tests {
     use tokio::time::{sleep, timeout};
 
     use super::*;
-    use crate::body::{Inflow, ReadAhead};
+    use crate::body::{ReadAhead, RequestBody};
 
-    /// What a client hears that sends 8 MiB, and whose request waits five minutes. `None` if it loses its patience.
-    async fn heard(name: &str) -> Option<String> {
+    /// Returns what a client receives that sends 8 MiB while its request stalls for five minutes. `None` if it times
+    /// out.
+    async fn received(name: &str) -> Option<String> {
         let (mut client, server) = tokio::io::duplex(1 << 20);
-        let interim = Interim::default();
-        let patience = Duration::from_secs(60);
+        let interim = InterimSignal::default();
+        let client_timeout = Duration::from_secs(60);
         let stream = TokioIo::new(interim.on(server));
         let answer = move |request: Request<_>| {
             let (head, body) = request.into_parts();
             let interim = interim.clone();
-            let inflow = Inflow::new(Body::new(body), &head.headers, IntCounter::new("n", "n").unwrap());
+            let request_body = RequestBody::new(Body::new(body), &head.headers, IntCounter::new("n", "n").unwrap());
             async move {
-                let read = axum::body::to_bytes(inflow.body(), usize::MAX);
+                let read = axum::body::to_bytes(request_body.body(), usize::MAX);
                 let ahead = ReadAhead::default();
                 let body = tokio::select! {
-                    body = async { sleep(5 * patience).await; read.await } => body.unwrap(),
-                    never = inflow.keep_alive(&ahead, interim.sender(&head), || true) => match never {},
+                    body = async { sleep(5 * client_timeout).await; read.await } => body.unwrap(),
+                    never = request_body.keep_alive(&ahead, interim.sender(&head), || true) => match never {},
                 };
                 Ok::<_, Infallible>(Response::new(Body::from(format!("{} bytes", body.len()))))
             }
@@ -141,18 +149,18 @@ mod tests {
         let head = "PUT / HTTP/1.1\r\nconnection: close\r\nexpect: 100-continue\r\ncontent-length: 8388608";
         client.write_all(format!("{head}\r\nuser-agent: {name}\r\n\r\n").as_bytes()).await.unwrap();
         for _ in 0..8 {
-            timeout(patience, client.write_all(&vec![0; 1 << 20])).await.ok()?.unwrap();
+            timeout(client_timeout, client.write_all(&vec![0; 1 << 20])).await.ok()?.unwrap();
         }
-        let mut heard = Vec::new();
-        while timeout(patience, client.read_buf(&mut heard)).await.ok()?.unwrap() > 0 {}
-        String::from_utf8(heard).ok()
+        let mut received = Vec::new();
+        while timeout(client_timeout, client.read_buf(&mut received)).await.ok()?.unwrap() > 0 {}
+        String::from_utf8(received).ok()
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_client_with_a_minute_of_patience_waits_for_five() {
-        let all = heard("Boto3/1.26 Python/3.11").await.unwrap();
+    async fn a_client_with_a_one_minute_timeout_survives_a_five_minute_stall() {
+        let all = received("Boto3/1.26 Python/3.11").await.unwrap();
         let last = all.trim_start_matches(str::from_utf8(CONTINUE).unwrap());
         assert!(last.starts_with("HTTP/1.1 200") && last.ends_with("\r\n8388608 bytes"), "{all}");
-        assert_eq!(heard("rclone/v1.60").await, None);
+        assert_eq!(received("rclone/v1.60").await, None);
     }
 }

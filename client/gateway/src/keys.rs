@@ -1,4 +1,5 @@
-//! The gateway's keys. They lie in one private file that each request reads, so a removal acts at once.
+//! The access keys with which programs authenticate to the gateway, managed by `potluck serve key`. They are stored in
+//! one private file. Each request reads that file, so revoking a key takes effect at once.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -14,18 +15,20 @@ use serde::{Deserialize, Serialize};
 
 use crate::settings::{self, SetupError, at};
 
-/// The folder in which the gateway keeps what is no file of the user's.
+/// The name of the folder in which the gateway stores its own data, such as multipart uploads. Clients cannot access
+/// it.
 pub(crate) const RESERVED: &str = ".potluck-gateway";
 
-/// No Base64 has this length. rclone would take a secret that reads as Base64 for one that it has obscured.
+/// No Base64 text has this length. rclone would mistake a secret that is valid Base64 for one that it has obscured.
 const SECRET_LEN: usize = 37;
 
-/// Most keys, and most bytes of a key's name and of its folder. A backup searches only small files for secrets.
-const KEYS: usize = 100;
+/// Limits on the number of keys, and on the bytes of a key's name and folder. They keep the file small, because a
+/// backup scans only small files for secrets.
+const MAX_KEYS: usize = 100;
 const NAME_LIMIT: usize = 64;
 const FOLDER_LIMIT: usize = 255;
 
-/// What a key may do. Each includes those before it.
+/// What an access key may do. Each level includes those before it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Rights {
@@ -41,17 +44,17 @@ pub enum Rights {
 #[derive(Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Key {
-    /// What its owner calls it.
+    /// A label that the user has chosen.
     pub name: String,
     /// The user name, or S3's access key.
     pub id: String,
     /// The password. S3's signatures need it in the clear.
     pub secret: String,
-    /// What it may do.
+    /// What the key may do.
     pub rights: Rights,
-    /// All that it sees, with a slash at the end; empty for the whole vault.
+    /// The folder to which the key is confined, with a trailing slash; empty for the whole vault.
     pub folder: String,
-    /// Over WebDAV it also sees all backups, read-only, in the folder `.snapshots`.
+    /// Whether the key can also read all backups over WebDAV, in the folder `.snapshots`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub snapshots: bool,
 }
@@ -67,35 +70,37 @@ pub(crate) fn is_same(one: &str, other: &str) -> bool {
     blake3::hash(one.as_bytes()) == blake3::hash(other.as_bytes())
 }
 
-/// So many random bytes, as hexadecimal digits.
+/// Returns `len` random bytes as hexadecimal digits.
 pub(crate) fn random(len: usize) -> std::io::Result<String> {
     let mut bytes = vec![0; len];
     rand::rngs::SysRng.try_fill_bytes(&mut bytes).map_err(std::io::Error::other)?;
     Ok(hex(&bytes))
 }
 
-/// The field's name keeps the file out of backups: see [`potluck_engine::archive::Secret::GATEWAY_MARK`].
+/// The contents of the key file. The field's name is the marker by which backups recognise and skip the file.
 #[derive(Default, Serialize, Deserialize)]
 struct KeyFile {
     #[serde(rename = "potluck_gateway_keys")]
     all: Vec<Key>,
 }
 
-/// The keys of one vault on this machine.
+/// The file with one vault's access keys on this machine.
 #[derive(Clone)]
 pub struct Keys(PathBuf);
 
 impl Keys {
-    /// Those of this vault.
+    /// Returns the key store of this vault.
     #[must_use]
     pub fn of(vault: &VaultFolder) -> Self {
         Self(vault.path().join("gateway-keys.json"))
     }
 
-    /// All, the oldest first.
+    /// Returns all keys, the oldest first.
     pub fn list(&self) -> Result<Vec<Key>, SetupError> {
         let KeyFile { mut all } = settings::read(&self.0)?.unwrap_or_default();
-        all.iter_mut().try_for_each(|key| folder(&key.folder).map(|folder| key.folder = folder))?;
+        for key in &mut all {
+            key.folder = folder(&key.folder)?;
+        }
         Ok(all)
     }
 
@@ -103,12 +108,12 @@ impl Keys {
         Ok(self.list()?.into_iter().find(|key| is_same(&key.id, id)))
     }
 
-    /// Makes a key for a folder of the vault.
+    /// Creates a key that is confined to the folder `path`.
     pub fn add(&self, name: &str, rights: Rights, path: &str) -> Result<Key, SetupError> {
         self.insert(name, rights, path, false)
     }
 
-    /// Makes a key for the whole vault that also sees its backups.
+    /// Creates a key for the whole vault that can also read its backups.
     pub fn add_with_snapshots(&self, name: &str, rights: Rights) -> Result<Key, SetupError> {
         self.insert(name, rights, "/", true)
     }
@@ -116,7 +121,7 @@ impl Keys {
     fn insert(&self, name: &str, rights: Rights, path: &str, snapshots: bool) -> Result<Key, SetupError> {
         let name = text::trimmed(name);
         let folder = folder(path)?;
-        let _turn = self.turn()?;
+        let _lock = self.lock()?;
         let mut all = self.list()?;
         let refuse = |why: String| Err(SetupError::Usage(why));
         if !(1..=NAME_LIMIT).contains(&name.len()) || name.contains(char::is_control) {
@@ -125,8 +130,8 @@ impl Keys {
         if all.iter().any(|key| text::same_name(&key.name, name)) {
             return refuse(format!("there is a key {name:?} already: choose another name, or remove that key"));
         }
-        if all.len() >= KEYS {
-            return refuse(format!("there are {KEYS} keys already: remove one"));
+        if all.len() >= MAX_KEYS {
+            return refuse(format!("there are {MAX_KEYS} keys already: remove one"));
         }
         let id = format!("PL{}", random(9).map_err(at(&self.0))?.to_uppercase());
         let secret = random(20).map_err(at(&self.0))?[..SECRET_LEN].into();
@@ -138,14 +143,14 @@ impl Keys {
     /// Removes the key with this name or id; `None` if there is none.
     pub fn remove(&self, name: &str) -> Result<Option<Key>, SetupError> {
         let name = text::trimmed(name);
-        let _turn = self.turn()?;
+        let _lock = self.lock()?;
         let mut all = self.list()?;
         let key = all.extract_if(.., |key| key.id == name || text::same_name(&key.name, name)).next();
         settings::write(&self.0, &KeyFile { all }).map(|()| key)
     }
 
-    /// Waits a few seconds for other commands that change the keys.
-    fn turn(&self) -> Result<std::fs::File, SetupError> {
+    /// Locks the key file against other commands, waiting up to five seconds. Dropping the result unlocks it.
+    fn lock(&self) -> Result<std::fs::File, SetupError> {
         let path = self.0.with_extension("lock");
         let file = durable::open_empty(&path).map_err(at(&path))?;
         for _ in 0..500 {
@@ -158,6 +163,7 @@ impl Keys {
     }
 }
 
+/// Normalises and validates the folder of an access key.
 fn folder(path: &str) -> Result<String, SetupError> {
     let key = path::dir(path).map_err(|why| SetupError::Usage(why.to_string()))?;
     if key.len() > FOLDER_LIMIT || key.starts_with(RESERVED.as_bytes()) {

@@ -1,11 +1,13 @@
-//! Opens a vault's present files to programs that speak S3, WebDAV or restic's REST protocol.
+//! The gateway behind `potluck serve`: gives programs access to a vault's live files over S3, WebDAV or restic's REST
+//! protocol.
 //!
-//! `server` bounds the connections, `keys` says who calls, and `caller` what a key may do. The three protocols only
-//! translate: the engine's `Objects` decides what is fresh and what is stored.
+//! `server` accepts connections, `keys` authenticates clients, and `caller` enforces each access key's rights. `s3`,
+//! `webdav` and `restic` only translate requests. Consistency and storage are left to the engine's `Objects`, and a
+//! write is acknowledged only after its commit.
 
 mod body;
 mod caller;
-mod fault;
+mod error;
 mod interim;
 mod keys;
 mod metrics;
@@ -21,7 +23,7 @@ pub use self::server::{Doors, serve};
 pub use self::settings::{Protocol, Settings, SetupError};
 pub use self::tls::Certificate;
 
-/// Feeds bytes to every parser of this crate, for the fuzzer. It panics if one breaks its promise.
+/// Feeds bytes to every parser of this crate, for the fuzzer. Panics if a parser violates an invariant.
 pub fn parse_all(bytes: &[u8]) {
     let text = String::from_utf8_lossy(bytes);
     restic::check_parser(&text);

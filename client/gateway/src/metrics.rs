@@ -1,4 +1,4 @@
-//! What a gateway counts, for Prometheus.
+//! The gateway's Prometheus metrics: requests by outcome, their latency, and bytes transferred, for each protocol.
 
 use prometheus::{HistogramOpts, HistogramVec, IntCounterVec, Opts, Registry, TextEncoder};
 
@@ -25,9 +25,11 @@ impl Metrics {
         registry.register(Box::new(requests.clone()))?;
         registry.register(Box::new(bytes.clone()))?;
         registry.register(Box::new(seconds.clone()))?;
-        // A series that begins at its first failure would show no increase.
+        // Create every series at zero. One that appeared at its first failure would show no increase.
         for name in protocols.map(Protocol::name) {
-            OUTCOMES.iter().for_each(|outcome| requests.with_label_values(&[name, outcome]).reset());
+            for outcome in OUTCOMES {
+                requests.with_label_values(&[name, outcome]).reset();
+            }
         }
         Ok(Self { registry, requests, seconds, bytes })
     }

@@ -1,4 +1,5 @@
-//! restic's REST protocol. A repository is laid out as on a disk, so restic can also read it from a mount.
+//! Serves restic's REST protocol. A repository is stored in the same layout as on a disk, so restic can also read it
+//! from a mount.
 
 use aws_lc_rs::digest::{Context, SHA256};
 use axum::body::Body;
@@ -12,10 +13,12 @@ use potluck_engine::human::hex;
 use potluck_engine::vault::path;
 use potluck_engine::{Kind, Reader};
 
-use crate::body::{self, LIST_HEAD, broken, primed};
+use crate::body;
+use crate::body::{LISTING_BUFFER_LEN, buffer_head, incomplete_body};
 use crate::caller::{Caller, is_hash};
-use crate::fault::{Fault, Outcome};
+use crate::error::{GatewayError, GatewayResult};
 
+/// A repository's subfolders, one for each kind of file.
 const KINDS: [&str; 5] = ["data", "index", "keys", "locks", "snapshots"];
 const V1: &str = "application/vnd.x.restic.rest.v1";
 const V2: &str = "application/vnd.x.restic.rest.v2";
@@ -23,28 +26,30 @@ const V2: &str = "application/vnd.x.restic.rest.v2";
 /// Largest file. restic's own limit for a pack is 4 GiB.
 const SIZE_LIMIT: u64 = 5 << 30;
 
-/// Bytes in a piece of a list.
-const PIECE: usize = 64 << 10;
+/// A listing is streamed in buffers of about this many bytes.
+const LIST_BUFFER_LEN: usize = 64 << 10;
 
+/// What a request's path refers to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Target<'a> {
+enum ResticTarget<'a> {
     Repository,
     Config,
     List(&'a str),
-    /// With its kind and its name.
+    /// A file, by its kind and name.
     Blob(&'a str, &'a str),
 }
 
-/// Splits a path into its repository, which is empty or ends in a slash, and the rest.
-fn parse(path: &str, creates: bool) -> Option<(&str, Target<'_>)> {
+/// Splits a path into its repository, which is empty or ends in a slash, and the target within it. `creates` is whether
+/// the query is `create=true`.
+fn parse(path: &str, creates: bool) -> Option<(&str, ResticTarget<'_>)> {
     let path = path.strip_prefix('/')?;
     let (above, last) = path.split_at(path.rfind('/').map_or(0, |slash| slash + 1));
     let kind = above.strip_suffix('/').and_then(|above| above.rsplit('/').next()).filter(|it| KINDS.contains(it));
     Some(match (kind.map(|kind| (&above[..above.len() - kind.len() - 1], kind)), last) {
-        (_, "") if creates => (above, Target::Repository),
-        (_, "config") => (above, Target::Config),
-        (Some((repository, kind)), "") => (repository, Target::List(kind)),
-        (Some((repository, kind)), name) if is_hash(name.as_bytes()) => (repository, Target::Blob(kind, name)),
+        (_, "") if creates => (above, ResticTarget::Repository),
+        (_, "config") => (above, ResticTarget::Config),
+        (Some((repository, kind)), "") => (repository, ResticTarget::List(kind)),
+        (Some((repository, kind)), name) if is_hash(name.as_bytes()) => (repository, ResticTarget::Blob(kind, name)),
         _ => return None,
     })
 }
@@ -55,26 +60,31 @@ pub(crate) fn check_parser(path: &str) {
     }
 }
 
-pub(crate) async fn answer(caller: Caller, request: Request) -> Outcome<Response> {
+/// Serves one request of an authenticated client.
+pub(crate) async fn answer(caller: Caller, request: Request) -> GatewayResult<Response> {
     let (head, body) = request.into_parts();
     if head.headers.contains_key(header::ORIGIN) {
         // A web site can POST with a password that the browser remembers.
-        return Err(Fault::denied("web pages may not call this port"));
+        return Err(GatewayError::denied("web pages may not call this port"));
     }
-    let path = percent_decode_str(head.uri.path()).decode_utf8().map_err(Fault::bad)?;
+
+    let path = percent_decode_str(head.uri.path()).decode_utf8().map_err(GatewayError::bad)?;
     let parsed = parse(&path, head.uri.query() == Some("create=true"));
-    let (repository, target) = parsed.ok_or_else(|| Fault::bad("this is no path of a restic repository"))?;
+    let (repository, target) = parsed.ok_or_else(|| GatewayError::bad("this is no path of a restic repository"))?;
     let within = |rest: &str| caller.file(format!("{repository}{rest}").as_bytes());
     let key = match target {
-        Target::Repository | Target::Config => within("config")?,
-        Target::List(kind) => path::dir_of(&within(kind)?),
-        Target::Blob("data", name) => within(&format!("data/{}/{name}", &name[..2]))?,
-        Target::Blob(kind, name) => within(&format!("{kind}/{name}"))?,
+        ResticTarget::Repository | ResticTarget::Config => within("config")?,
+        ResticTarget::List(kind) => path::dir_of(&within(kind)?),
+        ResticTarget::Blob("data", name) => within(&format!("data/{}/{name}", &name[..2]))?,
+        ResticTarget::Blob(kind, name) => within(&format!("{kind}/{name}"))?,
     };
+
     match (head.method, target) {
-        (Method::POST, Target::Repository) => create(&caller, path::parent(&key)).await?,
-        (Method::GET, Target::List(_)) => return list(caller.objects().view().await?, key, &head.headers).await,
-        (_, Target::Repository | Target::List(_)) => return Ok(StatusCode::METHOD_NOT_ALLOWED.into_response()),
+        (Method::POST, ResticTarget::Repository) => create(&caller, path::parent(&key)).await?,
+        (Method::GET, ResticTarget::List(_)) => return list(caller.objects().view().await?, key, &head.headers).await,
+        (_, ResticTarget::Repository | ResticTarget::List(_)) => {
+            return Ok(StatusCode::METHOD_NOT_ALLOWED.into_response());
+        }
         (method @ (Method::GET | Method::HEAD), _) => return load(&caller, &key, &method, &head.headers).await,
         (Method::POST, _) => save(&caller, key, target, &head.headers, body).await?,
         (Method::DELETE, _) => {
@@ -87,38 +97,39 @@ pub(crate) async fn answer(caller: Caller, request: Request) -> Outcome<Response
     Ok(StatusCode::OK.into_response())
 }
 
-async fn create(caller: &Caller, repository: &[u8]) -> Outcome {
+async fn create(caller: &Caller, repository: &[u8]) -> GatewayResult {
     let mut change = caller.change().await?;
     for kind in KINDS {
-        caller.keep_folder(&mut change, &[repository, kind.as_bytes(), b"/"].concat()).await?;
+        caller.ensure_folder(&mut change, &[repository, kind.as_bytes(), b"/"].concat()).await?;
     }
     change.end(Ok(())).await
 }
 
-async fn save(caller: &Caller, key: Bytes, target: Target<'_>, headers: &HeaderMap, body: Body) -> Outcome {
+async fn save(caller: &Caller, key: Bytes, target: ResticTarget<'_>, headers: &HeaderMap, body: Body) -> GatewayResult {
     let size = body::text(headers, "content-length").and_then(|size| size.parse().ok());
     let mut file = caller.upload(&key, size).await?;
-    let mut pieces = body.into_data_stream();
+    let mut buffers = body.into_data_stream();
     let mut hash = Context::new(&SHA256);
     let mut size = 0;
-    while let Some(piece) = pieces.try_next().await.map_err(broken)? {
-        size += piece.len() as u64;
+    while let Some(buffer) = buffers.try_next().await.map_err(incomplete_body)? {
+        size += buffer.len() as u64;
         if size > SIZE_LIMIT {
-            return Err(Fault::new(StatusCode::PAYLOAD_TOO_LARGE, "a file of a repository has at most 5 GiB"));
+            return Err(GatewayError::new(StatusCode::PAYLOAD_TOO_LARGE, "a file of a repository has at most 5 GiB"));
         }
-        hash.update(&piece);
-        file.write(&piece).await?;
+        hash.update(&buffer);
+        file.write(&buffer).await?;
     }
-    if matches!(target, Target::Blob(_, name) if name != hex(hash.finish().as_ref())) {
-        return Err(Fault::bad("the name is not the SHA-256 of the bytes. Nothing was stored"));
+    if matches!(target, ResticTarget::Blob(_, name) if name != hex(hash.finish().as_ref())) {
+        return Err(GatewayError::bad("the name is not the SHA-256 of the bytes. Nothing was stored"));
     }
     let file = file.finish().await?;
+
     let mut change = caller.change().await?;
     let saved = async {
-        let entry = caller.store.stamped(caller.take(&mut change, &key, file).await?);
+        let entry = caller.store.with_current_time(caller.take(&mut change, &key, file).await?);
         let differs = |old| !caller.objects().session().snapshot_list().same_content(&old, &entry);
-        if target == Target::Config && change.get(&key).await?.is_some_and(differs) {
-            return Err(Fault::denied("there is a repository here already"));
+        if target == ResticTarget::Config && change.get(&key).await?.is_some_and(differs) {
+            return Err(GatewayError::denied("there is a repository here already"));
         }
         caller.put(&mut change, key, entry).await
     }
@@ -126,9 +137,9 @@ async fn save(caller: &Caller, key: Bytes, target: Target<'_>, headers: &HeaderM
     change.end(saved).await
 }
 
-async fn load(caller: &Caller, key: &[u8], method: &Method, headers: &HeaderMap) -> Outcome<Response> {
+async fn load(caller: &Caller, key: &[u8], method: &Method, headers: &HeaderMap) -> GatewayResult<Response> {
     let view = caller.objects().view().await?;
-    let entry = view.get(key).await?.filter(|entry| entry.kind == Kind::File).ok_or_else(Fault::missing)?;
+    let entry = view.get(key).await?.filter(|entry| entry.kind == Kind::File).ok_or_else(GatewayError::missing)?;
     let part = body::range(headers, entry.size)?;
     let mut response = Response::builder();
     if let Some(part) = &part {
@@ -136,42 +147,59 @@ async fn load(caller: &Caller, key: &[u8], method: &Method, headers: &HeaderMap)
     }
     let range = part.unwrap_or(0..entry.size);
     response = response.header(header::CONTENT_LENGTH, range.end - range.start).header(header::ACCEPT_RANGES, "bytes");
-    let body =
-        if method == Method::GET { primed(caller.store.read(&view, entry, range), 1).await? } else { Body::empty() };
-    response.header(header::CONTENT_TYPE, "application/octet-stream").body(body).map_err(Fault::later)
+    let body = if method == Method::GET {
+        buffer_head(caller.store.read(&view, entry, range), 1).await?
+    } else {
+        Body::empty()
+    };
+    response.header(header::CONTENT_TYPE, "application/octet-stream").body(body).map_err(GatewayError::unavailable)
 }
 
-async fn list(view: Reader, folder: Bytes, headers: &HeaderMap) -> Outcome<Response> {
+/// How far a streamed listing has got.
+enum ListCursor {
+    Start,
+    /// The next buffer begins with this key.
+    At(Bytes),
+    Done,
+}
+
+/// Streams the names of the files in `folder` as JSON, with their sizes if the client speaks version 2.
+async fn list(view: Reader, folder: Bytes, headers: &HeaderMap) -> GatewayResult<Response> {
     let has_sizes = body::text(headers, "accept").is_some_and(|types| types.contains(V2));
-    let pieces = stream::try_unfold(Some(None), move |from: Option<Option<Bytes>>| {
+    // A name has 64 digits. Below `data`, it is preceded by a subfolder of two digits and a slash.
+    let path_len = if path::name(&folder) == b"data" { 67 } else { 64 };
+    let buffers = stream::try_unfold(ListCursor::Start, move |cursor| {
         let view = view.clone();
         let folder = folder.clone();
         async move {
-            let Some(from) = from else { return Ok(None) };
+            let (mut text, from) = match cursor {
+                ListCursor::Start => (String::from("["), Bytes::new()),
+                ListCursor::At(key) => (String::new(), key),
+                ListCursor::Done => return Ok(None),
+            };
             let mut scan = view.scan(folder.clone());
-            let mut text = String::from(if from.is_some() { "" } else { "[" });
-            scan.seek(from.unwrap_or_default());
+            scan.seek(from);
             while let Some((key, entry)) = scan.next().await? {
-                // Another repository may lie below this one.
+                // Skip the files of another repository that lies below this one.
                 let name = path::name(&key);
-                let is_own = key.len() - folder.len() == if path::name(&folder) == b"data" { 67 } else { 64 };
-                if entry.kind != Kind::File || !is_hash(name) || !is_own {
+                if entry.kind != Kind::File || !is_hash(name) || key.len() - folder.len() != path_len {
                     continue;
                 }
-                if text.len() >= PIECE {
-                    return Ok(Some((text.into(), Some(Some(key)))));
+                if text.len() >= LIST_BUFFER_LEN {
+                    return Ok(Some((text.into(), ListCursor::At(key))));
                 }
                 let comma = if text == "[" { "" } else { "," };
                 let name = String::from_utf8_lossy(name);
-                text += &match has_sizes {
-                    true => format!(r#"{comma}{{"name":"{name}","size":{}}}"#, entry.size),
-                    false => format!(r#"{comma}"{name}""#),
+                text += &if has_sizes {
+                    format!(r#"{comma}{{"name":"{name}","size":{}}}"#, entry.size)
+                } else {
+                    format!(r#"{comma}"{name}""#)
                 };
             }
-            Ok(Some(((text + "]").into(), None)))
+            Ok(Some(((text + "]").into(), ListCursor::Done)))
         }
     });
-    let body = primed(pieces.boxed(), LIST_HEAD).await?;
+    let body = buffer_head(buffers.boxed(), LISTING_BUFFER_LEN).await?;
     Ok(([(header::CONTENT_TYPE, if has_sizes { V2 } else { V1 })], body).into_response())
 }
 
@@ -182,10 +210,10 @@ mod tests {
     #[test]
     fn a_repository_may_have_the_name_of_a_kind() {
         let name = "a".repeat(64);
-        assert_eq!(parse("/data/", true), Some(("data/", Target::Repository)));
-        assert_eq!(parse("/data/", false), Some(("", Target::List("data"))));
-        assert_eq!(parse("/data/config", false), Some(("data/", Target::Config)));
-        assert_eq!(parse(&format!("/keys/data/{name}"), false), Some(("keys/", Target::Blob("data", &name))));
+        assert_eq!(parse("/data/", true), Some(("data/", ResticTarget::Repository)));
+        assert_eq!(parse("/data/", false), Some(("", ResticTarget::List("data"))));
+        assert_eq!(parse("/data/config", false), Some(("data/", ResticTarget::Config)));
+        assert_eq!(parse(&format!("/keys/data/{name}"), false), Some(("keys/", ResticTarget::Blob("data", &name))));
         assert_eq!(parse("/mydata/", false), None);
         assert_eq!(parse("/data/short", false), None);
     }

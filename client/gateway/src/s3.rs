@@ -1,15 +1,18 @@
-//! S3, through the crate s3s, which reads the requests and checks their signatures. Buckets are folders.
+//! Serves S3. The crate `s3s` parses requests and verifies their signatures, then calls `operations`.
+//!
+//! A bucket is a folder of the vault, and an object is a file. An object's ETag, checksums, tags and headers are stored
+//! as *notes*: string attributes of the file's entry.
 
 mod attributes;
+mod aws_chunked;
 mod bucket;
-mod chunks;
-mod front;
+mod checksums;
 mod listing;
 mod multipart;
 mod names;
 mod object;
 mod operations;
-mod sums;
+mod validation;
 
 use std::sync::{Arc, OnceLock};
 
@@ -24,18 +27,19 @@ use s3s::config::{S3Config, StaticConfigProvider};
 use s3s::service::{S3Service, S3ServiceBuilder};
 use s3s::{S3Error, S3ErrorCode, S3Result};
 
+use self::checksums::UnsizedBody;
 pub(crate) use self::multipart::clear_abandoned;
-use self::sums::Unsized;
 use crate::caller::Caller;
-use crate::fault::{Fault, Outcome};
+use crate::error::{GatewayError, GatewayResult};
 use crate::keys::{Key, Keys};
 
 /// Most bytes of XML in a request: a list of 10,000 parts.
 const XML_LIMIT: usize = 2 << 20;
 
-/// Tells the server that a request has shown this key.
+/// A callback that marks the request as authenticated with this access key, and returns its `Caller`.
 pub(crate) type Admit = Arc<dyn Fn(Key) -> Caller + Send + Sync>;
 
+/// The S3 front end.
 pub(crate) struct Service(S3Service);
 
 impl Service {
@@ -44,34 +48,37 @@ impl Service {
         let mut config = S3Config::default();
         config.xml_max_body_size = XML_LIMIT;
         builder.set_config(Arc::new(StaticConfigProvider::new(Arc::new(config))));
-        builder.set_auth(Guard(keys.clone()));
-        builder.set_access(Guard(keys));
+        builder.set_auth(Authenticator(keys.clone()));
+        builder.set_access(Authenticator(keys));
         Self(builder.build())
     }
 
-    pub(crate) async fn answer(&self, request: Request, admit: Admit) -> Outcome<Response> {
+    pub(crate) async fn answer(&self, request: Request, admit: Admit) -> GatewayResult<Response> {
         let (mut head, body) = request.into_parts();
-        let refuse = |fault| Ok(S3Error::from(fault).to_http_response().map_err(Fault::later)?.map(Body::new));
-        if let Err(fault) = front::check(&head) {
-            return refuse(fault);
+        let refuse =
+            |error| Ok(S3Error::from(error).to_http_response().map_err(GatewayError::unavailable)?.map(Body::new));
+        if let Err(error) = validation::check(&head) {
+            return refuse(error);
         }
-        let in_body = Arc::new(OnceLock::new());
+
+        let body_error = Arc::new(OnceLock::new());
         head.extensions.insert(admit);
         let body = match head.method {
             Method::POST if !body.is_end_stream() => {
-                s3s::Body::http_body_unsync(front::without_cdata(body, in_body.clone()))
+                s3s::Body::http_body_unsync(validation::without_cdata(body, body_error.clone()))
             }
-            Method::PUT if Unsized::fits(&head) => {
-                head.extensions.insert(Unsized::new(body));
+            Method::PUT if UnsizedBody::fits(&head) => {
+                head.extensions.insert(UnsizedBody::new(body));
                 s3s::Body::empty()
             }
-            _ => s3s::Body::http_body_unsync(chunks::bounded(&head.headers, body)),
+            _ => s3s::Body::http_body_unsync(aws_chunked::bounded(&head.headers, body)),
         };
+
         let response = self.0.call(Request::from_parts(head, body)).await;
-        if let Some(fault) = in_body.get() {
-            return refuse(fault.clone());
+        if let Some(error) = body_error.get() {
+            return refuse(error.clone());
         }
-        let mut response = response.map_err(|error| Fault::bad(s3s::StdError::from(error)))?;
+        let mut response = response.map_err(|error| GatewayError::bad(s3s::StdError::from(error)))?;
         if response.status() == StatusCode::OK && response.headers().contains_key(header::CONTENT_RANGE) {
             *response.status_mut() = StatusCode::PARTIAL_CONTENT;
         }
@@ -79,23 +86,26 @@ impl Service {
     }
 }
 
-struct Guard(Keys);
+/// Gives `s3s` the secret for verifying a signature, and afterwards attaches the `Caller` to the request.
+struct Authenticator(Keys);
 
-impl Guard {
-    fn key(&self, id: &str) -> Outcome<Key> {
-        self.0.find(id)?.ok_or_else(|| Fault::s3(S3ErrorCode::InvalidAccessKeyId, "see 'potluck serve key list'"))
+impl Authenticator {
+    fn key(&self, id: &str) -> GatewayResult<Key> {
+        self.0
+            .find(id)?
+            .ok_or_else(|| GatewayError::s3(S3ErrorCode::InvalidAccessKeyId, "see 'potluck serve key list'"))
     }
 }
 
 #[async_trait]
-impl S3Auth for Guard {
+impl S3Auth for Authenticator {
     async fn get_secret_key(&self, id: &str) -> S3Result<SecretKey> {
         Ok(self.key(id)?.secret.into())
     }
 }
 
 #[async_trait]
-impl S3Access for Guard {
+impl S3Access for Authenticator {
     async fn check(&self, request: &mut S3AccessContext<'_>) -> S3Result<()> {
         let key = self.key(&request.credentials().ok_or(S3ErrorCode::AccessDenied)?.access_key)?;
         let admit = request.extensions_mut().remove::<Admit>().ok_or(S3ErrorCode::InternalError)?;
@@ -105,8 +115,8 @@ impl S3Access for Guard {
 }
 
 pub(crate) fn check_parsers(bytes: &[u8], text: &str) {
-    chunks::check_parser(bytes);
-    front::check_parser(text);
+    aws_chunked::check_parser(bytes);
+    validation::check_parser(text);
     names::check_parser(text);
-    let _ = (object::tags_of(text), object::part_range(text, 3));
+    let _ = (object::parse_tags(text), object::part_range(text, 3));
 }

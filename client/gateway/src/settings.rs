@@ -1,4 +1,5 @@
-//! What a gateway serves, and where. The agent finds this in the vault's folder.
+//! A gateway's settings: which protocols it serves, on which addresses, and with which certificate. `potluck serve`
+//! saves them in the vault's folder, from where the agent reads them to run the gateway in the background.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -20,14 +21,15 @@ pub enum SetupError {
     /// The certificate or its key cannot be used.
     #[error(transparent)]
     Tls(#[from] potluck_web::FileError),
-    /// The address is taken, or not this machine's.
+    /// The address is in use, or does not belong to this machine.
     #[error("cannot listen on {0} ({1}): if no other gateway runs there, name another address with --listen")]
     Listen(SocketAddr, std::io::Error),
-    /// What was asked for is wrong.
+    /// The user's request is invalid.
     #[error("{0}")]
     Usage(String),
 }
 
+/// Returns a function that turns an error into one about the file `path`.
 pub(crate) fn at<E: ToString>(path: &Path) -> impl FnOnce(E) -> SetupError {
     move |why| SetupError::File(path.into(), why.to_string())
 }
@@ -42,7 +44,7 @@ pub(crate) fn write(path: &Path, value: &impl Serialize) -> Result<(), SetupErro
     durable::replace(path, &serde_json::to_vec_pretty(value).map_err(at(path))?).map_err(at(path))
 }
 
-/// What a gateway speaks.
+/// A protocol that the gateway can serve.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Protocol {
@@ -55,19 +57,27 @@ pub enum Protocol {
 }
 
 impl Protocol {
-    /// All of them.
+    /// All protocols.
     pub const ALL: [Self; 3] = [Self::Restic, Self::Webdav, Self::S3];
 
-    /// Its name in commands and metrics.
+    /// Returns the name that commands and metrics use.
     #[must_use]
     pub fn name(self) -> &'static str {
-        ["restic", "webdav", "s3"][self as usize]
+        match self {
+            Self::Restic => "restic",
+            Self::Webdav => "webdav",
+            Self::S3 => "s3",
+        }
     }
 
-    /// Its usual TCP port.
+    /// Returns the default TCP port.
     #[must_use]
     pub fn port(self) -> u16 {
-        4851 + self as u16
+        match self {
+            Self::Restic => 4851,
+            Self::Webdav => 4852,
+            Self::S3 => 4853,
+        }
     }
 }
 
@@ -78,27 +88,27 @@ pub struct Settings {
     pub listen: Vec<(Protocol, SocketAddr)>,
     /// No key may change or remove a file.
     pub append_only: bool,
-    /// TLS on loopback too.
+    /// Whether to use TLS on loopback addresses too.
     pub tls: bool,
-    /// A certificate and its key, in the place of the gateway's own.
+    /// The files of a certificate and its private key, to use instead of a self-issued one.
     pub certificate: Option<(PathBuf, PathBuf)>,
-    /// Further names and addresses for its own certificate.
+    /// Further host names and addresses for the self-issued certificate.
     pub names: Vec<String>,
 }
 
 impl Settings {
-    /// What the agent is to serve for a vault, if anything.
+    /// Reads the saved settings of a vault; `None` if the agent has nothing to serve for it.
     pub fn read(vault: &VaultFolder) -> Result<Option<Self>, SetupError> {
         Ok(read::<Self>(&vault.path().join(FILE))?.filter(|it| !it.listen.is_empty()))
     }
 
-    /// Leaves them for the agent.
+    /// Saves the settings for the agent.
     pub fn write(&self, vault: &VaultFolder) -> Result<(), SetupError> {
         write(&vault.path().join(FILE), self)
     }
 
-    /// Adds the protocols that only the `earlier` settings have. Fails if their clients would notice, or if keys
-    /// would gain the right to remove files.
+    /// Adds the protocols that only the `earlier` settings have. Fails if that would change TLS or `append_only` for
+    /// those protocols, or if access keys would gain the right to remove files.
     pub fn keep(&mut self, earlier: &Self) -> Result<(), SetupError> {
         if earlier.append_only && !self.append_only {
             return Err(SetupError::Usage(
@@ -121,13 +131,13 @@ impl Settings {
         Ok(())
     }
 
-    /// The address for clients of a protocol that listens there.
+    /// Returns the URL for clients of a protocol that listens on `address`.
     #[must_use]
     pub fn url(&self, address: SocketAddr) -> String {
         url(self.needs_tls(address), address)
     }
 
-    /// Whether a protocol that listens there speaks TLS.
+    /// Returns whether a protocol that listens on `address` uses TLS.
     #[must_use]
     pub fn needs_tls(&self, address: SocketAddr) -> bool {
         self.tls || self.certificate.is_some() || !address.ip().to_canonical().is_loopback()

@@ -1,4 +1,5 @@
-//! The gateway's certificate: a given one, or one from its own authority.
+//! Sets up TLS for the gateway, with either the user's certificate or one from the gateway's own certificate authority,
+//! which is renewed automatically.
 
 mod authority;
 
@@ -16,23 +17,24 @@ use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 use tokio_rustls::TlsAcceptor;
 
-use self::authority::{Authority, Issued};
+use self::authority::{CertificateAuthority, IssuedCertificate};
 use crate::settings::{Settings, SetupError, at};
 
-/// The certificate that the gateway has made for itself.
+/// Describes the gateway's self-issued certificate, so that the user can make clients trust it.
 pub struct Certificate {
     /// The file that clients are to trust.
     pub file: PathBuf,
-    /// The SHA-256 of the certificate that the gateway shows, as OpenSSL writes it.
+    /// The SHA-256 fingerprint of the server certificate, in OpenSSL's format.
     pub fingerprint: String,
-    /// The same for the file, if that is an authority. Phones install no other.
+    /// The fingerprint of `file`, if that is a certificate authority. Phones can install only those.
     pub authority: Option<String>,
-    /// The names and addresses that it holds for.
+    /// The host names and addresses that the certificate is valid for.
     pub names: BTreeSet<String>,
-    /// The file has just replaced one that lacked a name.
+    /// Whether `file` has just replaced one that lacked a name, so that clients must trust it anew.
     pub is_replaced: bool,
 }
 
+/// Builds the TLS acceptor. Also returns the self-issued certificate, unless the settings name another.
 pub(crate) fn acceptor(
     vault: &VaultFolder,
     settings: &Settings,
@@ -49,8 +51,9 @@ pub(crate) fn acceptor(
     }
     let addresses = settings.listen.iter().map(|(_, address)| address.ip()).filter(|ip| !ip.is_unspecified());
     let wanted = addresses.map(|ip| ip.to_string()).chain(settings.names.iter().cloned()).collect();
-    let usual = ["localhost", "127.0.0.1", "::1", host, &format!("{host}.local")].map(String::from);
-    let authority = Authority::new(vault.path(), wanted, usual.into_iter().filter(is_name).collect());
+    let machine_names = ["localhost", "127.0.0.1", "::1", host, &format!("{host}.local")].map(String::from);
+    let authority =
+        CertificateAuthority::new(vault.path(), wanted, machine_names.into_iter().filter(is_name).collect());
     let issued = authority.issue()?;
     let file = authority.trusted();
     let certificate = Certificate {
@@ -61,7 +64,8 @@ pub(crate) fn acceptor(
         is_replaced: issued.is_trust_new,
     };
     let mut config = config(&issued.chain, &issued.key)?;
-    config.cert_resolver = Arc::new(Renewing { authority, shown: Mutex::new((issued, config.cert_resolver)) });
+    let current = CurrentCertificate { issued, resolver: config.cert_resolver };
+    config.cert_resolver = Arc::new(RenewingResolver { authority, current: Mutex::new(current) });
     Ok((Arc::new(config).into(), Some(certificate)))
 }
 
@@ -74,22 +78,36 @@ fn fingerprint(file: &Path) -> Result<String, SetupError> {
     Ok(Vec::from_iter(hash.as_ref().iter().map(|byte| format!("{byte:02X}"))).join(":"))
 }
 
-/// Renews the certificate of a gateway that runs for years.
+/// Renews the certificate during a handshake when it is due, since a gateway may run for years.
 #[derive(Debug)]
-struct Renewing {
-    authority: Authority,
-    shown: Mutex<(Issued, Arc<dyn ResolvesServerCert>)>,
+struct RenewingResolver {
+    authority: CertificateAuthority,
+    current: Mutex<CurrentCertificate>,
 }
 
-impl ResolvesServerCert for Renewing {
+#[derive(Debug)]
+struct CurrentCertificate {
+    issued: IssuedCertificate,
+    resolver: Arc<dyn ResolvesServerCert>,
+}
+
+impl RenewingResolver {
+    fn renew(&self) -> Result<CurrentCertificate, SetupError> {
+        let issued = self.authority.issue()?;
+        let resolver = config(&issued.chain, &issued.key)?.cert_resolver;
+        Ok(CurrentCertificate { issued, resolver })
+    }
+}
+
+impl ResolvesServerCert for RenewingResolver {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        let mut shown = self.shown.lock();
-        if shown.0.is_due() {
-            match self.authority.issue().and_then(|new| Ok((config(&new.chain, &new.key)?.cert_resolver, new))) {
-                Ok((resolver, new)) => *shown = (new, resolver),
+        let mut current = self.current.lock();
+        if current.issued.is_due() {
+            match self.renew() {
+                Ok(renewed) => *current = renewed,
                 Err(error) => tracing::warn!("the gateway's certificate cannot be renewed: {error}"),
             }
         }
-        shown.1.resolve(hello)
+        current.resolver.resolve(hello)
     }
 }

@@ -1,14 +1,15 @@
-//! WebDAV, through the crate dav-server.
+//! Serves WebDAV, through the crate `dav-server`.
 //!
-//! That crate skips what it cannot read, changes folders file by file, and writes before it checks a length. So each
-//! request gets one view of the vault, which notes failures and only plans changes. The plan is committed at the end.
+//! That crate skips what it cannot read, changes folders file by file, and writes before it checks a length. To make
+//! requests atomic, each one gets its own file system (`filesystem`), which records the first error and only *plans*
+//! changes. The plan is committed at the end, if the whole request has succeeded.
 
 mod checksums;
+mod filesystem;
 mod locks;
+mod overwrites;
 mod plan;
 mod snapshots;
-mod updates;
-mod view;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant, UNIX_EPOCH};
@@ -25,49 +26,60 @@ use potluck_engine::Reader;
 use potluck_proto::sync::Mutex;
 use xmltree::Element;
 
-use self::locks::{Locks, Table};
-use self::plan::{Plan, Step};
+use self::filesystem::{QuotaCache, RequestFileSystem, RequestPurpose, etag, key_of};
+use self::locks::{LockTable, RequestLocks};
+use self::overwrites::{OverwriteGuard, OverwriteTracker};
+use self::plan::{ChangePlan, PlanStep};
 use self::snapshots::SnapshotCache;
-use self::updates::{Update, Updates};
-use self::view::{Purpose, Room, View, etag, key_of};
-use crate::body::{self, LIST_HEAD, primed};
+use crate::body::{self, LISTING_BUFFER_LEN, buffer_head};
 use crate::caller::Caller;
-use crate::fault::{Fault, Outcome};
+use crate::error::{GatewayError, GatewayResult};
 use crate::keys::Rights;
 
-/// Most bytes and tags in a request's XML. Its parser recurses for each level.
-const XML_LIMITS: (usize, usize) = (64 << 10, 400);
+/// Most bytes and tags in a request's XML. The parser recurses for each level of nesting.
+const MAX_XML_LEN: usize = 64 << 10;
+const MAX_XML_TAGS: usize = 400;
 
-/// Finder asks for a `._` file beside every other. A miss of such a name may come from a view of this age.
-const MISS_AGE: Duration = Duration::from_secs(1);
+/// Finder looks for a `._` file beside every other file. "Not found" for such a name may be answered from a cached view
+/// up to this old.
+const MAX_CACHED_MISS_AGE: Duration = Duration::from_secs(1);
 
 /// Headers that make a change depend on what is there.
 const CONDITIONS: [&str; 4] = ["if", "if-match", "if-none-match", "if-unmodified-since"];
 
-/// What a listing has for Explorer, which asks for everything and reads only a megabyte of it.
-const FOR_EXPLORER: &str = r#"<D:propfind xmlns:D="DAV:" xmlns:Z="urn:schemas-microsoft-com:"><D:prop><D:resourcetype/>
+/// The PROPFIND body that replaces Windows Explorer's. Explorer asks for all properties, but reads only a megabyte of
+/// the response.
+const EXPLORER_PROPFIND: &str = r#"<D:propfind xmlns:D="DAV:" xmlns:Z="urn:schemas-microsoft-com:"><D:prop><D:resourcetype/>
     <D:getcontentlength/><D:getlastmodified/><Z:Win32FileAttributes/></D:prop></D:propfind>"#;
 
-/// A view, and when it was asked for.
-type Dated = (Instant, Reader);
-
-/// What outlives a request.
-#[derive(Default)]
-pub(crate) struct Shared {
-    locks: Arc<Table>,
-    room: Arc<Room>,
-    updates: Updates,
-    snapshots: SnapshotCache,
-    /// The last view with the time before it was asked for, and the time of the last change.
-    recent: Mutex<(Option<Dated>, Option<Instant>)>,
+/// The latest view of the vault's files.
+#[derive(Clone, Default)]
+struct ViewCache {
+    /// The view, with the time just before it was requested.
+    view: Option<(Instant, Reader)>,
+    /// When this gateway last committed a WebDAV change.
+    changed_at: Option<Instant>,
 }
 
-impl Shared {
-    async fn files(&self, caller: &Caller, key: &[u8], only_reads: bool) -> Outcome<Reader> {
-        let (recent, changed) = self.recent.lock().clone();
-        if let Some((at, files)) =
-            recent.filter(|_| only_reads && potluck_engine::vault::path::name(key).starts_with(b"._"))
-            && at.elapsed() < MISS_AGE
+/// The state that all WebDAV requests share.
+#[derive(Default)]
+pub(crate) struct WebdavState {
+    locks: Arc<LockTable>,
+    room: Arc<QuotaCache>,
+    updates: OverwriteTracker,
+    snapshots: SnapshotCache,
+    recent: Mutex<ViewCache>,
+}
+
+impl WebdavState {
+    /// Returns a view of the vault's files for a request about `key`. It is up to date, except for reads of missing
+    /// `._` files.
+    async fn files(&self, caller: &Caller, key: &[u8], rights: Rights) -> GatewayResult<Reader> {
+        let ViewCache { view, changed_at: changed } = self.recent.lock().clone();
+        let is_finder_probe = rights == Rights::ReadOnly && potluck_engine::vault::path::name(key).starts_with(b"._");
+        if is_finder_probe
+            && let Some((at, files)) = view
+            && at.elapsed() < MAX_CACHED_MISS_AGE
             && Some(at) > changed
             && matches!(files.lookup(key).await, Ok(None))
         {
@@ -75,138 +87,157 @@ impl Shared {
         }
         let at = Instant::now();
         let files = caller.objects().view().await?;
-        self.recent.lock().0 = Some((at, files.clone()));
+        self.recent.lock().view = Some((at, files.clone()));
         Ok(files)
     }
 }
 
-pub(crate) async fn answer(shared: Arc<Shared>, caller: Caller, request: Request) -> Outcome<Response> {
+/// Serves one request of an authenticated client.
+pub(crate) async fn answer(shared: Arc<WebdavState>, caller: Caller, request: Request) -> GatewayResult<Response> {
     let method = request.method().clone();
     let rights = rights_for(&request)?;
-    caller.needs(rights)?;
-    let key = key_of(&caller, &DavPath::new(request.uri().path()).map_err(Fault::bad)?)?;
+    caller.require(rights)?;
+    let key = key_of(&caller, &DavPath::new(request.uri().path()).map_err(GatewayError::bad)?)?;
     if rights > Rights::ReadOnly && snapshots::holds(&caller, &key) {
-        return Err(Fault::denied("backups cannot be changed"));
+        return Err(GatewayError::denied("backups cannot be changed"));
     }
     if method == "DELETE" {
         caller.may_remove(&key)?;
         shared.updates.may_delete(&caller.key.id, &key)?;
     }
+
     let mut update = (method == "PUT").then(|| shared.updates.begin(&caller.key.id, &key));
-    let answered = handle(&shared, caller, (key, rights), request, &mut update).await;
-    let mut response = answered.into_response();
-    // Whoever sends conditions or locks knows that the old file stays.
-    if response.status().is_success() || matches!(response.status().as_u16(), 412 | 423) {
-        update.into_iter().for_each(Update::forget);
+    let mut response = handle(&shared, caller, key, rights, request, &mut update).await.into_response();
+    // A client that uses conditions or locks knows that the old file is intact after 412 or 423.
+    let is_harmless = response.status().is_success() || matches!(response.status().as_u16(), 412 | 423);
+    if is_harmless && let Some(update) = update.take() {
+        update.forget();
     }
-    amend(&mut response, method == "PROPFIND");
+    fix_response(&mut response, method == "PROPFIND");
     Ok(response)
 }
 
-/// Corrects what dav-server says of itself.
-fn amend(response: &mut Response, is_listing: bool) {
-    // That is its answer to an infinite depth.
+/// Corrects `dav-server`'s response: it advertises partial updates, which are unsupported here.
+fn fix_response(response: &mut Response, is_listing: bool) {
+    // dav-server answers 501 to a PROPFIND of infinite depth, for which RFC 4918 specifies 403.
     if is_listing && response.status() == StatusCode::NOT_IMPLEMENTED {
         *response.status_mut() = StatusCode::FORBIDDEN;
     }
     let headers = response.headers_mut();
-    for (name, lacking) in [("dav", ",sabredav-partialupdate"), ("allow", "PATCH,")] {
-        if let Some(value) = body::text(headers, name).and_then(|value| value.replace(lacking, "").parse().ok()) {
+    for (name, unsupported) in [("dav", ",sabredav-partialupdate"), ("allow", "PATCH,")] {
+        if let Some(value) = body::text(headers, name).and_then(|value| value.replace(unsupported, "").parse().ok()) {
             headers.insert(name, value);
         }
     }
 }
 
+/// Runs `dav-server` on a request for `key` that needs `rights`, and commits the changes that it plans.
 async fn handle(
-    shared: &Shared,
+    shared: &WebdavState,
     caller: Caller,
-    (key, rights): (Bytes, Rights),
+    key: Bytes,
+    rights: Rights,
     request: Request,
-    update: &mut Option<Update<'_>>,
-) -> Outcome<Response> {
+    update: &mut Option<OverwriteGuard<'_>>,
+) -> GatewayResult<Response> {
     let (mut head, body) = request.into_parts();
     let method = head.method.clone();
     let (body, mtime_ns) = match method.as_str() {
-        "PUT" => (body, body::text(&head.headers, "x-oc-mtime").and_then(seconds)),
+        "PUT" => (body, body::text(&head.headers, "x-oc-mtime").and_then(parse_mtime)),
         _ => {
-            let xml = axum::body::to_bytes(body, XML_LIMITS.0).await.map_err(body::broken)?;
+            let xml = axum::body::to_bytes(body, MAX_XML_LEN).await.map_err(body::incomplete_body)?;
             let time = windows_time(&xml)?;
             let is_explorer = body::text(&head.headers, "user-agent").is_some_and(|name| name.contains("MiniRedir"));
             let lists_all = method == "PROPFIND" && xml.is_empty() && body::text(&head.headers, "depth") != Some("0");
             (
-                if is_explorer && lists_all { FOR_EXPLORER.into() } else { xml.into() },
+                if is_explorer && lists_all { EXPLORER_PROPFIND.into() } else { xml.into() },
                 time.filter(|_| method == "PROPPATCH"),
             )
         }
     };
-    let backups = match snapshots::holds(&caller, &key) {
-        true => Some(shared.snapshots.get(caller.objects().session()).await?),
-        false => None,
+
+    // Find the tree that the request is about: a snapshot's, or the live files.
+    let backups = if snapshots::holds(&caller, &key) {
+        Some(shared.snapshots.get(caller.objects().session()).await?)
+    } else {
+        None
     };
     let (files, inner) = match &backups {
-        Some(backups) => backups.locate(&key).unwrap_or_else(|| (backups.present_files(), Bytes::new())),
-        None => (shared.files(&caller, &key, rights == Rights::ReadOnly).await?, key.clone()),
+        Some(backups) => backups.locate(&key).unwrap_or_else(|| (backups.live_files(), Bytes::new())),
+        None => (shared.files(&caller, &key, rights).await?, key.clone()),
     };
     let before = files.get(&inner).await?;
     let is_top = key == caller.key.root() || backups.as_ref().is_some_and(|it| it.above(&key).is_some());
-    update.take_if(|_| before.as_ref().is_none_or(|old| old.size == 0)).into_iter().for_each(Update::forget);
+    let has_old_contents = before.as_ref().is_some_and(|old| old.size > 0);
+    if !has_old_contents && let Some(update) = update.take() {
+        update.forget();
+    }
     if method == "HEAD" && before.is_none() && (is_top || (!inner.is_empty() && files.lookup(&inner).await?.is_some()))
     {
         return Ok([(header::CONTENT_TYPE, "httpd/unix-directory")].into_response());
     }
-    let end = tame(&mut head, before.as_ref().map(|entry| entry.size))?;
+
+    let end = sanitize_headers(&mut head, before.as_ref().map(|entry| entry.size))?;
     let purpose = match rights {
-        Rights::ReadOnly => Purpose::Read(end),
-        _ if method == "COPY" => Purpose::Copy(key.clone()),
-        _ => Purpose::Change,
+        Rights::ReadOnly => RequestPurpose::Read(end),
+        _ if method == "COPY" => RequestPurpose::Copy(key.clone()),
+        _ => RequestPurpose::Change,
     };
     let is_conditional = CONDITIONS.iter().any(|name| head.headers.contains_key(*name));
-    let plan = Plan { expected: is_conditional.then(|| (key.clone(), before)), mtime_ns, ..Plan::default() };
-    let view = View::new(caller.clone(), files, backups, shared.room.clone(), plan, purpose);
-    let locks = Locks::new(&shared.locks, &caller.key)?;
+    let plan =
+        ChangePlan { expected: is_conditional.then(|| (key.clone(), before)), mtime_ns, ..ChangePlan::default() };
+    let view = RequestFileSystem::new(caller.clone(), files, backups, shared.room.clone(), plan, purpose);
+    let locks = RequestLocks::new(&shared.locks, &caller.key)?;
     let handler = DavHandler::builder().filesystem(Box::new(view.clone())).locksystem(Box::new(locks.clone()));
     let handler = handler.principal(&caller.key.id).read_buf_size(2 << 20).build_handler();
     let (mut head, body) = Box::pin(handler.handle(Request::from_parts(head, body))).await.into_parts();
+
+    // dav-server skips entries that fail, so any recorded error must fail the whole response.
     let watched = view.clone();
-    let pieces = body.map(move |piece| watched.trouble().and_then(|()| piece.map_err(Fault::later)));
-    let body = primed(pieces.boxed(), if method == "GET" { 1 } else { LIST_HEAD }).await?;
-    view.trouble()?;
+    let buffers =
+        body.map(move |buffer| watched.first_error().and_then(|()| buffer.map_err(GatewayError::unavailable)));
+    let body = buffer_head(buffers.boxed(), if method == "GET" { 1 } else { LISTING_BUFFER_LEN }).await?;
+    view.first_error()?;
     if head.status == StatusCode::MULTI_STATUS && !method.as_str().starts_with("PROP") {
-        return Err(Fault::new(StatusCode::CONFLICT, "that cannot be done for all files. Nothing was changed"));
+        return Err(GatewayError::new(StatusCode::CONFLICT, "that cannot be done for all files. Nothing was changed"));
     }
     if head.status == StatusCode::METHOD_NOT_ALLOWED && method == "GET" {
-        return Err(Fault::new(head.status, "this is a WebDAV folder: open its address in a file manager"));
+        return Err(GatewayError::new(head.status, "this is a WebDAV folder: open its address in a file manager"));
     }
+
     let mut plan = view.take_plan();
-    if method == "PROPPATCH" && mtime_ns.is_some() && caller.needs(Rights::ReadWrite).is_ok() {
-        plan.steps.push(Step::Describe(key, Vec::new()));
+    if method == "PROPPATCH" && mtime_ns.is_some() && caller.require(Rights::ReadWrite).is_ok() {
+        plan.steps.push(PlanStep::SetProperties(key, Vec::new()));
     }
     if head.status.is_success() && !plan.steps.is_empty() {
         let written = Box::pin(plan.commit(&caller)).await;
-        shared.recent.lock().1 = Some(Instant::now());
+        shared.recent.lock().changed_at = Some(Instant::now());
         if let Some(entry) = written? {
             head.headers.extend(format!("\"{}\"", etag(&caller, &entry)).parse().map(|tag| (header::ETAG, tag)));
-            mtime_ns.inspect(|_| _ = head.headers.insert("x-oc-mtime", HeaderValue::from_static("accepted")));
+            if mtime_ns.is_some() {
+                head.headers.insert("x-oc-mtime", HeaderValue::from_static("accepted"));
+            }
         }
     }
     locks.confirm();
     Ok(Response::from_parts(head, body))
 }
 
-fn rights_for(request: &Request) -> Outcome<Rights> {
+fn rights_for(request: &Request) -> GatewayResult<Rights> {
     Ok(match request.method().as_str() {
         "GET" | "HEAD" | "OPTIONS" | "PROPFIND" => Rights::ReadOnly,
         "PUT" if request.headers().contains_key(header::CONTENT_RANGE) => {
-            return Err(Fault::bad("send the whole file"));
+            return Err(GatewayError::bad("send the whole file"));
         }
         "PUT" | "MKCOL" | "COPY" | "LOCK" | "UNLOCK" | "PROPPATCH" | "DELETE" => Rights::AppendOnly,
         "MOVE" => Rights::ReadWrite,
-        _ => return Err(Fault::unsupported("such method")),
+        _ => return Err(GatewayError::unsupported("such method")),
     })
 }
 
-/// Leaves only a range and a depth that are bounded. Returns where a download of a file of this `size` ends.
-fn tame(head: &mut Parts, size: Option<u64>) -> Outcome<Option<u64>> {
+/// Rewrites the `Range` and `Depth` headers so that `dav-server` does only bounded work. `size` is that of the
+/// requested file, if it is one. Returns the end of the requested range.
+fn sanitize_headers(head: &mut Parts, size: Option<u64>) -> GatewayResult<Option<u64>> {
     let headers = &mut head.headers;
     let reads = head.method == "GET" || head.method == "HEAD";
     let range = match size.filter(|size| reads && *size > 0).map(|size| body::range(headers, size)).transpose() {
@@ -221,23 +252,24 @@ fn tame(head: &mut Parts, size: Option<u64>) -> Outcome<Option<u64>> {
     match head.method.as_str() {
         "PROPFIND" => _ = headers.entry("depth").or_insert(HeaderValue::from_static("1")),
         "DELETE" if size.is_none() && headers.get("depth").is_some_and(|depth| depth == "0") => {
-            return Err(Fault::bad("a folder is deleted with all that it has, or not at all"));
+            return Err(GatewayError::bad("a folder is deleted with all that it has, or not at all"));
         }
         _ => {}
     }
     Ok(range.map(|range| range.end))
 }
 
-/// Seconds since 1970, as nanoseconds.
-fn seconds(text: &str) -> Option<i64> {
+/// Parses seconds since 1970, and returns nanoseconds.
+fn parse_mtime(text: &str) -> Option<i64> {
     text.split('.').next()?.parse::<i64>().ok()?.checked_mul(1_000_000_000)
 }
 
-/// Refuses XML that is not safe to parse. Returns the file time that Explorer sets with it, which dav-server drops.
-fn windows_time(xml: &[u8]) -> Outcome<Option<i64>> {
+/// Refuses XML that is not safe to parse. Returns the modification time that Explorer sets in it, which `dav-server`
+/// drops.
+fn windows_time(xml: &[u8]) -> GatewayResult<Option<i64>> {
     let has = |part: &[u8]| xml.windows(part.len()).any(|window| window == part);
-    if xml.iter().filter(|byte| **byte == b'<').count() > XML_LIMITS.1 || has(b"\0") || has(b"<!DOCTYPE") {
-        return Err(Fault::bad("send short XML in UTF-8, without a DOCTYPE"));
+    if xml.iter().filter(|byte| **byte == b'<').count() > MAX_XML_TAGS || has(b"\0") || has(b"<!DOCTYPE") {
+        return Err(GatewayError::bad("send short XML in UTF-8, without a DOCTYPE"));
     }
     const NAME: &str = "Win32LastModifiedTime";
     let time = || {
@@ -249,5 +281,5 @@ fn windows_time(xml: &[u8]) -> Outcome<Option<i64>> {
 }
 
 pub(crate) fn check_parser(bytes: &[u8]) {
-    let _ = (windows_time(bytes), seconds(&String::from_utf8_lossy(bytes)));
+    let _ = (windows_time(bytes), parse_mtime(&String::from_utf8_lossy(bytes)));
 }

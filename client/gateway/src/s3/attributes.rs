@@ -1,15 +1,18 @@
-//! The answer to GetObjectAttributes.
+//! Builds the response to S3's `GetObjectAttributes` from an object's notes.
 
 use s3s::{S3ErrorCode, dto};
 
 use super::bucket::Object;
+use super::checksums::{CHECKSUM, FULL, TYPE};
 use super::listing::{self, PAGE};
 use super::object::{PARTS, part_count, part_range};
-use super::sums::{CHECKSUM, FULL, TYPE};
-use crate::fault::{Fault, Outcome};
+use crate::error::{GatewayError, GatewayResult};
 
-/// The attributes that are asked for. Parts have their sizes, but no checksums of their own.
-pub(super) fn of(object: &Object, input: &dto::GetObjectAttributesInput) -> Outcome<dto::GetObjectAttributesOutput> {
+/// Returns the requested attributes. Parts are listed with their sizes, but without checksums.
+pub(super) fn of(
+    object: &Object,
+    input: &dto::GetObjectAttributesInput,
+) -> GatewayResult<dto::GetObjectAttributesOutput> {
     let mut output = dto::GetObjectAttributesOutput { last_modified: object.time(), ..Default::default() };
     for name in input.object_attributes.iter().flat_map(|list| list.as_str().split(',')) {
         match name.trim() {
@@ -22,14 +25,14 @@ pub(super) fn of(object: &Object, input: &dto::GetObjectAttributesInput) -> Outc
                 let most = listing::most(input.max_parts)?;
                 output.object_parts = parts(object, after.max(0), most.try_into().unwrap_or(PAGE));
             }
-            _ => return Err(Fault::s3(S3ErrorCode::InvalidArgument, "an object has no such attribute")),
+            _ => return Err(GatewayError::s3(S3ErrorCode::InvalidArgument, "an object has no such attribute")),
         }
     }
     Ok(output)
 }
 
 fn checksum(object: &Object) -> Option<dto::Checksum> {
-    // Here a sum of sums comes without the number of its parts.
+    // In this response, a composite checksum omits its `-N` suffix with the number of parts.
     let sum = |name| Some(object.note(&format!("{CHECKSUM}{name}"))?.split('-').next()?.to_owned());
     let sums = dto::Checksum {
         checksum_crc32: sum("crc32"),

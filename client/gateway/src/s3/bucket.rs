@@ -1,4 +1,7 @@
-//! Finds, puts and removes the objects of one bucket.
+//! Finds, writes and removes the objects of one bucket.
+//!
+//! An object normally lies at the path that equals its S3 key. If that is impossible, it lies at an *escaped* path (see
+//! `names`), so every lookup tries both.
 
 use bytes::Bytes;
 use potluck_engine::human::hex;
@@ -10,37 +13,39 @@ use s3s::dto::{ETag, Timestamp};
 
 use super::names;
 use crate::caller::{Caller, modified};
-use crate::fault::{Fault, Outcome};
+use crate::error::{GatewayError, GatewayResult};
 use crate::keys::{RESERVED, Rights};
 
-/// The note that every object from S3 has.
+/// The name of the note with the ETag, which every object written through S3 has.
 pub(super) const ETAG: &str = "etag";
 
-/// The files that a request looks at.
+/// Where a lookup reads from: a committed view of the vault, or an open transaction.
 #[derive(Clone, Copy)]
-pub(super) enum Files<'a> {
-    Seen(&'a Reader),
-    Changing(&'a Change),
+pub(super) enum FileSource<'a> {
+    Committed(&'a Reader),
+    Pending(&'a Change),
 }
 
-impl Files<'_> {
-    pub(super) async fn get(self, key: &[u8]) -> Outcome<Option<Entry>> {
+impl FileSource<'_> {
+    pub(super) async fn get(self, key: &[u8]) -> GatewayResult<Option<Entry>> {
         Ok(match self {
-            Self::Seen(view) => Box::pin(view.get(key)).await?,
-            Self::Changing(change) => change.get(key).await?,
+            Self::Committed(view) => Box::pin(view.get(key)).await?,
+            Self::Pending(change) => change.get(key).await?,
         })
     }
 
-    async fn has_folder(self, key: &Bytes) -> Outcome<bool> {
-        Ok(self.get(key).await?.is_some()
-            || match self {
-                Self::Seen(view) => Box::pin(view.scan(key.clone()).next()).await?.is_some(),
-                Self::Changing(change) => !change.below(key, 1).await?.is_empty(),
-            })
+    async fn has_folder(self, key: &Bytes) -> GatewayResult<bool> {
+        if self.get(key).await?.is_some() {
+            return Ok(true);
+        }
+        Ok(match self {
+            Self::Committed(view) => Box::pin(view.scan(key.clone()).next()).await?.is_some(),
+            Self::Pending(change) => !change.below(key, 1).await?.is_empty(),
+        })
     }
 }
 
-/// A file with its notes.
+/// An S3 object: a file's entry and its decoded notes.
 #[derive(Clone)]
 pub(super) struct Object {
     pub(super) entry: Entry,
@@ -65,38 +70,44 @@ impl Object {
     }
 }
 
-/// A bucket that need not exist.
+/// A bucket as one caller sees it. It need not exist.
 pub(super) struct Bucket {
     pub(super) caller: Caller,
     pub(super) folder: Bytes,
 }
 
 impl Bucket {
-    pub(super) fn new(caller: Caller, name: &str) -> Outcome<Self> {
+    pub(super) fn new(caller: Caller, name: &str) -> GatewayResult<Self> {
         Ok(Self { folder: path::dir_of(&caller.file(name.as_bytes())?), caller })
     }
 
-    pub(super) fn at(&self, place: impl AsRef<[u8]>) -> Bytes {
-        [&self.folder, place.as_ref()].concat().into()
+    /// Returns the vault key for a path within the bucket.
+    pub(super) fn at(&self, location: impl AsRef<[u8]>) -> Bytes {
+        [&self.folder, location.as_ref()].concat().into()
     }
 
-    /// The folder of its multipart uploads.
+    /// Returns the folder that holds the bucket's multipart uploads.
     pub(super) fn uploads(&self) -> String {
         format!("{RESERVED}/{}/", hex(&blake3::hash(&self.folder).as_bytes()[..16]))
     }
 
-    pub(super) async fn exists(&self, files: Files<'_>) -> Outcome {
-        let missing = || Fault::s3(S3ErrorCode::NoSuchBucket, "there is no such bucket");
-        files.has_folder(&self.folder).await?.then_some(()).ok_or_else(missing)
+    /// Fails with `NoSuchBucket` unless the bucket exists.
+    pub(super) async fn exists(&self, files: FileSource<'_>) -> GatewayResult {
+        if files.has_folder(&self.folder).await? {
+            Ok(())
+        } else {
+            Err(GatewayError::s3(S3ErrorCode::NoSuchBucket, "there is no such bucket"))
+        }
     }
 
-    /// The newest files, if they have this bucket.
-    pub(super) async fn view(&self) -> Outcome<Reader> {
+    /// Returns a view of the vault's latest files. Fails unless the bucket exists.
+    pub(super) async fn view(&self) -> GatewayResult<Reader> {
         let view = self.caller.objects().view().await?;
-        self.exists(Files::Seen(&view)).await.map(|()| view)
+        self.exists(FileSource::Committed(&view)).await.map(|()| view)
     }
 
-    /// A folder is an object only if S3 has made it. A file from elsewhere gets a tag that nobody takes for its MD5.
+    /// Interprets an entry as an object. A folder is one only if it was created through S3. A file that was written in
+    /// another way gets an ETag in the multipart form, so that no client takes it for an MD5.
     pub(super) fn object(&self, entry: Entry) -> Option<Object> {
         let objects = self.caller.objects();
         let mut notes = objects.notes(&entry);
@@ -106,76 +117,90 @@ impl Bucket {
         notes.contains_key(ETAG).then_some(Object { entry, notes })
     }
 
-    /// The object with a key, and its place.
-    pub(super) async fn find(&self, files: Files<'_>, key: &str) -> Outcome<Option<(Bytes, Object)>> {
-        for place in names::is_path(key).then(|| self.at(key)).into_iter().chain([self.at(names::aside(key))]) {
-            if let Some(object) = files.get(&place).await?.and_then(|entry| self.object(entry)) {
-                return Ok(Some((place, object)));
+    /// Returns the object with this S3 key, and its key in the vault.
+    pub(super) async fn find(&self, files: FileSource<'_>, key: &str) -> GatewayResult<Option<(Bytes, Object)>> {
+        let plain = names::is_path(key).then(|| self.at(key));
+        let escaped = self.at(names::escaped_path(key));
+        for location in plain.into_iter().chain([escaped]) {
+            if let Some(object) = files.get(&location).await?.and_then(|entry| self.object(entry)) {
+                return Ok(Some((location, object)));
             }
         }
         self.exists(files).await.map(|()| None)
     }
 
-    pub(super) async fn get(&self, files: Files<'_>, key: &str) -> Outcome<Object> {
-        Ok(self.find(files, key).await?.ok_or_else(Fault::missing)?.1)
+    pub(super) async fn get(&self, files: FileSource<'_>, key: &str) -> GatewayResult<Object> {
+        Ok(self.find(files, key).await?.ok_or_else(GatewayError::missing)?.1)
     }
 
-    /// Puts an object, if the one that is there `fits`.
+    /// Writes an object. `precondition` is given the existing object, and checks the request's preconditions.
     pub(super) async fn put(
         &self,
         change: &mut Change,
         key: &str,
         Object { entry, notes }: Object,
-        fits: impl FnOnce(Option<&Object>) -> Outcome,
-    ) -> Outcome<Object> {
-        let (old_place, old) = self.find(Files::Changing(change), key).await?.unzip();
-        fits(old.as_ref())?;
-        let own = self.at(key);
+        precondition: impl FnOnce(Option<&Object>) -> GatewayResult,
+    ) -> GatewayResult<Object> {
+        let (old_location, old) = self.find(FileSource::Pending(change), key).await?.unzip();
+        precondition(old.as_ref())?;
+
+        let plain_path = self.at(key);
         let is_folder = key.ends_with('/');
-        // A key that only adds can neither move an object nor mark a folder that is there.
-        let stays_aside = self.caller.needs(Rights::ReadWrite).is_err()
-            && old_place.as_ref() != Some(&own)
-            && (old.is_some() || (is_folder && change.get(&own).await?.is_some()));
-        let is_own = names::is_path(key)
-            && (names::fits_disks(key) || old_place.as_ref() == Some(&own))
+        // An append-only key can neither move an object nor add notes to an existing folder.
+        let must_escape = self.caller.require(Rights::ReadWrite).is_err()
+            && old_location.as_ref() != Some(&plain_path)
+            && (old.is_some() || (is_folder && change.get(&plain_path).await?.is_some()));
+        let uses_plain_path = names::is_path(key)
+            && (names::fits_file_systems(key) || old_location.as_ref() == Some(&plain_path))
             && !(is_folder && entry.size > 0)
-            && !stays_aside
-            && change.has_place(&own).await?;
-        let place = if is_own { own } else { self.at(names::aside(key)) };
-        if let Some(old_place) = old_place.filter(|old| *old != place) {
-            self.caller.remove(change, old_place)?;
+            && !must_escape
+            && change.has_place(&plain_path).await?;
+        let location = if uses_plain_path { plain_path } else { self.at(names::escaped_path(key)) };
+
+        if let Some(old_location) = old_location.filter(|old| *old != location) {
+            self.caller.remove(change, old_location)?;
         }
-        let entry = if is_own && is_folder { Entry::dir() } else { Entry { kind: Kind::File, ..entry } };
-        let entry = self.caller.objects().noted(self.caller.store.stamped(entry), &notes);
-        self.caller.put(change, place, entry.clone()).await.map(|()| Object { entry, notes })
+        let entry = if uses_plain_path && is_folder { Entry::dir() } else { Entry { kind: Kind::File, ..entry } };
+        let entry = self.caller.objects().noted(self.caller.store.with_current_time(entry), &notes);
+        self.caller.put(change, location, entry.clone()).await.map(|()| Object { entry, notes })
     }
 
-    /// Removes an object if it `fits`. Another front end may have put a file at the path of one that lies aside.
+    /// Removes an object if `precondition` accepts it. Both paths are cleared, because another front end may have
+    /// created a file at the plain path of an escaped object.
     pub(super) async fn delete(
         &self,
         change: &mut Change,
         key: &str,
-        fits: impl FnOnce(&Object) -> Outcome,
-    ) -> Outcome {
-        let mut fits = Some(fits);
+        precondition: impl FnOnce(&Object) -> GatewayResult,
+    ) -> GatewayResult {
+        let mut precondition = Some(precondition);
         self.caller.may_remove(key.as_bytes())?;
-        while let Some((place, object)) = self.find(Files::Changing(change), key).await? {
-            fits.take().map_or(Ok(()), |fits| fits(&object))?;
-            self.caller.keep_folder(change, &self.folder).await?;
-            self.caller.remove(change, place)?;
+        while let Some((location, object)) = self.find(FileSource::Pending(change), key).await? {
+            if let Some(precondition) = precondition.take() {
+                precondition(&object)?;
+            }
+            self.caller.ensure_folder(change, &self.folder).await?;
+            self.caller.remove(change, location)?;
         }
         Ok(())
     }
 
     /// Removes the bucket with its empty folders and its unfinished uploads.
-    pub(super) async fn remove(&self, change: &mut Change) -> Outcome {
-        self.caller.needs(Rights::ReadWrite)?;
-        self.exists(Files::Changing(change)).await?;
+    pub(super) async fn remove(&self, change: &mut Change) -> GatewayResult {
+        self.caller.require(Rights::ReadWrite)?;
+        self.exists(FileSource::Pending(change)).await?;
         for folder in [self.folder.clone(), self.uploads().into()] {
-            while let Some(some) = Some(change.below(&folder, 1000).await?).filter(|some| !some.is_empty()) {
-                for (key, entry) in some {
+            loop {
+                let batch = change.below(&folder, 1000).await?;
+                if batch.is_empty() {
+                    break;
+                }
+                for (key, entry) in batch {
                     if folder == self.folder && (entry.kind != Kind::Dir || self.object(entry).is_some()) {
-                        return Err(Fault::s3(S3ErrorCode::BucketNotEmpty, "the bucket's folder still has files"));
+                        return Err(GatewayError::s3(
+                            S3ErrorCode::BucketNotEmpty,
+                            "the bucket's folder still has files",
+                        ));
                     }
                     self.caller.remove(change, key)?;
                 }

@@ -1,4 +1,7 @@
-//! One page of a bucket's keys, in the order of their bytes. It costs what it returns, whatever the bucket's size.
+//! Lists one page of a bucket's keys in byte order, for all of S3's list operations. The cost depends on the page, not
+//! on the bucket's size.
+//!
+//! It merges two ordered scans: of the objects at their plain paths, and of those at escaped paths (see `names`).
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use potluck_engine::session::Scan;
@@ -8,90 +11,96 @@ use s3s::dto::{CommonPrefix, EncodingType};
 
 use super::bucket::{Bucket, Object};
 use super::names;
-use crate::fault::{Fault, Outcome};
+use crate::error::{GatewayError, GatewayResult};
 
 /// Most items on a page.
 pub(super) const PAGE: i32 = 1000;
 
-const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~').remove(b'/');
+const URL_ENCODED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~').remove(b'/');
 
-/// The number of items that a request may have.
-pub(super) fn most(asked: Option<i32>) -> Outcome<usize> {
+/// Returns the page size for a request: what it asks for, up to `PAGE`.
+pub(super) fn most(asked: Option<i32>) -> GatewayResult<usize> {
     asked
         .unwrap_or(PAGE)
         .min(PAGE)
         .try_into()
-        .map_err(|_| Fault::s3(S3ErrorCode::InvalidArgument, "a count is negative"))
+        .map_err(|_| GatewayError::s3(S3ErrorCode::InvalidArgument, "a count is negative"))
 }
 
-/// What all kinds of lists ask for.
-pub(super) struct Query {
+/// The parameters that all list operations have in common.
+pub(super) struct ListQuery {
     pub(super) prefix: String,
     delimiter: Option<String>,
     pub(super) most: usize,
     is_encoded: bool,
 }
 
+/// One page of a listing.
 #[derive(Default)]
-pub(super) struct Page {
-    /// With their keys as the answer writes them.
+pub(super) struct ListPage {
+    /// The objects, with their keys encoded for the response.
     pub(super) objects: Vec<(Option<String>, Object)>,
     pub(super) prefixes: Vec<CommonPrefix>,
     /// The last key or prefix, if more follow.
     pub(super) next: Option<String>,
 }
 
-impl Query {
+impl ListQuery {
     pub(super) fn new(
         prefix: Option<String>,
         delimiter: Option<String>,
         count: Option<i32>,
         encoding: Option<&EncodingType>,
-    ) -> Outcome<Self> {
+    ) -> GatewayResult<Self> {
         let prefix = prefix.unwrap_or_default();
         let delimiter = delimiter.filter(|it| !it.is_empty());
         Ok(Self { prefix, delimiter, most: most(count)?, is_encoded: encoding.is_some() })
     }
 
-    /// A key as the answer writes it.
+    /// Encodes a key for the response, as the request's `encoding-type` demands.
     pub(super) fn shown(&self, key: &str) -> Option<String> {
-        Some(if self.is_encoded { utf8_percent_encode(key, ESCAPED).to_string() } else { key.into() })
+        Some(if self.is_encoded { utf8_percent_encode(key, URL_ENCODED).to_string() } else { key.into() })
     }
 
     pub(super) fn delimiter(&self) -> Option<String> {
         self.shown(self.delimiter.as_ref()?)
     }
 
-    /// The common prefix that stands for a key.
+    /// Returns the common prefix into which a key is rolled up, if the delimiter occurs after the query's prefix.
     pub(super) fn group<'a>(&self, key: &'a str) -> Option<&'a str> {
         let delimiter = self.delimiter.as_ref()?;
         Some(&key[..self.prefix.len() + key.strip_prefix(&self.prefix)?.find(delimiter)? + delimiter.len()])
     }
 
-    /// The least key that may follow this key or prefix.
+    /// Returns the lowest key that may follow this key or common prefix.
     fn after(&self, last: &str) -> Vec<u8> {
         let after_group = self.group(last).and_then(|group| after_prefix(group.as_bytes()));
         after_group.map_or_else(|| [last.as_bytes(), &[0]].concat(), Vec::from)
     }
 
-    pub(super) async fn page(&self, bucket: &Bucket, marker: Option<&str>) -> Outcome<Page> {
+    /// Returns the page that starts after `marker`.
+    pub(super) async fn page(&self, bucket: &Bucket, marker: Option<&str>) -> GatewayResult<ListPage> {
         let view = bucket.view().await?;
-        let mut rows = [false, true].map(|is_aside| Row {
-            scan: view.scan(Row::place(bucket, is_aside, self.prefix.as_bytes())),
-            is_aside,
+        let mut cursors = [false, true].map(|is_escaped| ObjectCursor {
+            scan: view.scan(ObjectCursor::location(bucket, is_escaped, self.prefix.as_bytes())),
+            is_escaped,
             first: None,
-            is_over: false,
+            is_exhausted: false,
         });
-        let mut page = Page::default();
+        let mut page = ListPage::default();
         let mut last = marker.filter(|it| !it.is_empty()).map(String::from);
-        for count in (0..=self.most).filter(|_| self.most > 0) {
+        if self.most == 0 {
+            return Ok(page);
+        }
+        // One item more than the page holds is fetched, to learn whether the listing is truncated.
+        for count in 0..=self.most {
             let from = last.as_ref().map(|last| self.after(last)).unwrap_or_default();
-            for row in &mut rows {
-                row.advance(bucket, &from).await?;
+            for cursor in &mut cursors {
+                cursor.advance(bucket, &from).await?;
             }
-            let firsts = rows.iter_mut().map(|row| &mut row.first).filter(|first| first.is_some());
-            let least = firsts.min_by(|one, other| one.as_ref().map(|it| &it.0).cmp(&other.as_ref().map(|it| &it.0)));
-            let Some((key, object)) = least.and_then(Option::take) else { break };
+            let firsts = cursors.iter_mut().map(|cursor| &mut cursor.first).filter(|first| first.is_some());
+            let lowest = firsts.min_by(|one, other| one.as_ref().map(|it| &it.0).cmp(&other.as_ref().map(|it| &it.0)));
+            let Some((key, object)) = lowest.and_then(Option::take) else { break };
             match self.group(&key) {
                 _ if count == self.most => page.next = last,
                 Some(group) => page.prefixes.push(CommonPrefix { prefix: self.shown(group) }),
@@ -103,33 +112,35 @@ impl Query {
     }
 }
 
-/// The objects that lie at their paths, or those that lie aside.
-struct Row<'a> {
+/// A cursor over either the plain or the escaped objects of a bucket.
+struct ObjectCursor<'a> {
     scan: Scan<'a>,
-    is_aside: bool,
+    is_escaped: bool,
+    /// The next object, with its S3 key.
     first: Option<(String, Object)>,
-    is_over: bool,
+    is_exhausted: bool,
 }
 
-impl Row<'_> {
-    fn place(bucket: &Bucket, is_aside: bool, start: &[u8]) -> bytes::Bytes {
-        if is_aside { bucket.at(names::aside_prefix(start)) } else { bucket.at(start) }
+impl ObjectCursor<'_> {
+    fn location(bucket: &Bucket, is_escaped: bool, start: &[u8]) -> bytes::Bytes {
+        if is_escaped { bucket.at(names::escaped_prefix(start)) } else { bucket.at(start) }
     }
 
     /// Finds the first object whose key is at least `from`.
-    async fn advance(&mut self, bucket: &Bucket, from: &[u8]) -> Outcome {
+    async fn advance(&mut self, bucket: &Bucket, from: &[u8]) -> GatewayResult {
         self.first.take_if(|(key, _)| key.as_bytes() < from);
-        while self.first.is_none() && !self.is_over {
-            self.scan.seek(Self::place(bucket, self.is_aside, from));
-            let Some((place, entry)) = Box::pin(self.scan.next()).await? else {
-                self.is_over = true;
+        while self.first.is_none() && !self.is_exhausted {
+            self.scan.seek(Self::location(bucket, self.is_escaped, from));
+            let Some((location, entry)) = Box::pin(self.scan.next()).await? else {
+                self.is_exhausted = true;
                 break;
             };
-            let place = &place[bucket.folder.len()..];
-            let own = || str::from_utf8(place).ok().filter(|key| names::is_path(key)).map(String::from);
-            let key = if self.is_aside { names::key_at(place) } else { own() };
-            if key.is_none() && !self.is_aside && place.starts_with(names::aside_prefix(b"").as_bytes()) {
-                self.scan.seek(after_prefix(&Self::place(bucket, true, b"")).unwrap_or_default());
+            let location = &location[bucket.folder.len()..];
+            let plain_key = || str::from_utf8(location).ok().filter(|key| names::is_path(key)).map(String::from);
+            let key = if self.is_escaped { names::unescape(location) } else { plain_key() };
+            // The plain scan skips the folder of escaped objects in one step.
+            if key.is_none() && !self.is_escaped && location.starts_with(names::escaped_prefix(b"").as_bytes()) {
+                self.scan.seek(after_prefix(&Self::location(bucket, true, b"")).unwrap_or_default());
             }
             self.first = key.zip(bucket.object(entry));
         }

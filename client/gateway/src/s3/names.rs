@@ -1,16 +1,17 @@
-//! Where in its bucket's folder an object lies. See FORMAT.md, "Gateways".
+//! Maps S3 keys to paths in a bucket's folder. See FORMAT.md, "Gateways".
 //!
-//! A key that is no path, or whose path is taken, lies aside under its bytes in hexadecimal. Those names sort as the
-//! keys do, so a listing merges two ordered scans.
+//! Most keys are used as paths unchanged. A key that is not a valid path (such as `a//b`), or whose path is taken, is
+//! *escaped*: it is stored in a reserved subfolder under its bytes in hexadecimal. Escaped paths sort in the same order
+//! as their keys, so a listing can merge two ordered scans.
 
 use potluck_engine::human::hex;
 
 use crate::keys::RESERVED;
 
-/// Bytes of a key in one name.
-const PIECE: usize = 120;
+/// Bytes of a key per component of an escaped path.
+const BYTES_PER_COMPONENT: usize = 120;
 
-/// Ends a key's last name. It sorts before the slash and the digits.
+/// Ends an escaped path. It sorts before the slash and the digits.
 const END: char = '-';
 
 /// Whether a key can be a file's path or, with its last slash, a folder's.
@@ -19,24 +20,24 @@ pub(super) fn is_path(key: &str) -> bool {
     key.strip_suffix('/').unwrap_or(key).split('/').all(is_name) && key.split('/').next() != Some(RESERVED)
 }
 
-/// Whether a restore or a mount could hold its names.
-pub(super) fn fits_disks(key: &str) -> bool {
+/// Returns whether all of a key's components are short enough for a restore or a mount.
+pub(super) fn fits_file_systems(key: &str) -> bool {
     key.split('/').all(|name| name.len() <= 255)
 }
 
-/// What the places of all keys with this beginning begin with.
-pub(super) fn aside_prefix(start: &[u8]) -> String {
-    format!("{RESERVED}/{}", Vec::from_iter(start.chunks(PIECE).map(hex)).join("/"))
+/// Returns the common prefix of the escaped paths of all keys that begin with `start`.
+pub(super) fn escaped_prefix(start: &[u8]) -> String {
+    format!("{RESERVED}/{}", Vec::from_iter(start.chunks(BYTES_PER_COMPONENT).map(hex)).join("/"))
 }
 
-pub(super) fn aside(key: &str) -> String {
-    format!("{}{END}", aside_prefix(key.as_bytes()))
+pub(super) fn escaped_path(key: &str) -> String {
+    format!("{}{END}", escaped_prefix(key.as_bytes()))
 }
 
-/// The key that lies aside at this place.
-pub(super) fn key_at(place: &[u8]) -> Option<String> {
-    let digits = str::from_utf8(place).ok()?.strip_prefix(RESERVED)?.strip_suffix(END)?.replace('/', "");
-    String::from_utf8(unhex(&digits)?).ok().filter(|key| aside(key).as_bytes() == place)
+/// Decodes an escaped path to its key; `None` if it is not one.
+pub(super) fn unescape(path: &[u8]) -> Option<String> {
+    let digits = str::from_utf8(path).ok()?.strip_prefix(RESERVED)?.strip_suffix(END)?.replace('/', "");
+    String::from_utf8(unhex(&digits)?).ok().filter(|key| escaped_path(key).as_bytes() == path)
 }
 
 pub(super) fn unhex(digits: &str) -> Option<Vec<u8>> {
@@ -44,8 +45,8 @@ pub(super) fn unhex(digits: &str) -> Option<Vec<u8>> {
 }
 
 pub(super) fn check_parser(key: &str) {
-    assert_eq!(key_at(aside(key).as_bytes()).as_deref(), Some(key));
-    key_at(key.as_bytes());
+    assert_eq!(unescape(escaped_path(key).as_bytes()).as_deref(), Some(key));
+    unescape(key.as_bytes());
 }
 
 #[cfg(test)]
@@ -56,13 +57,13 @@ mod tests {
 
     proptest! {
         #[test]
-        fn places_sort_and_begin_as_their_keys(stem in "x{117,121}|", one in "[a/é\0.]{1,4}", other in "[a/é\0.]{1,4}") {
+        fn escaped_paths_keep_order_and_prefixes(stem in "x{117,121}|", one in "[a/é\0.]{1,4}", other in "[a/é\0.]{1,4}") {
             let (one, other) = (stem.clone() + &one, stem + &other);
             check_parser(&one);
-            prop_assert!(potluck_engine::vault::path::file(aside(&one)).is_ok());
-            prop_assert_eq!(aside(&one).cmp(&aside(&other)), one.cmp(&other));
-            prop_assert_eq!(aside(&one).starts_with(&aside_prefix(other.as_bytes())), one.starts_with(&other));
-            prop_assert_eq!(aside(&one) >= aside_prefix(other.as_bytes()), one >= other);
+            prop_assert!(potluck_engine::vault::path::file(escaped_path(&one)).is_ok());
+            prop_assert_eq!(escaped_path(&one).cmp(&escaped_path(&other)), one.cmp(&other));
+            prop_assert_eq!(escaped_path(&one).starts_with(&escaped_prefix(other.as_bytes())), one.starts_with(&other));
+            prop_assert_eq!(escaped_path(&one) >= escaped_prefix(other.as_bytes()), one >= other);
         }
     }
 }

@@ -1,4 +1,5 @@
-//! An object's headers, tags and conditions, and reading it.
+//! Translates between HTTP headers and an S3 object: its stored metadata and tags, conditional requests, and the
+//! response headers of GET and HEAD.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -8,11 +9,11 @@ use potluck_engine::Reader;
 use potluck_engine::session::objects::Notes;
 use s3s::{S3Error, S3ErrorCode, S3Result};
 
-use super::bucket::{Bucket, ETAG, Files, Object};
-use super::sums::CHECKSUM;
+use super::bucket::{Bucket, ETAG, FileSource, Object};
+use super::checksums::CHECKSUM;
 use crate::body::{self, text};
 use crate::caller::modified;
-use crate::fault::{Fault, Outcome};
+use crate::error::{GatewayError, GatewayResult};
 
 /// The notes with an object's tags, and with the sizes of its parts, such as `5242880x3 17x1`.
 pub(super) const TAGS: &str = "x-amz-tagging";
@@ -28,8 +29,8 @@ pub(super) fn is_metadata(name: &str) -> bool {
         || name.starts_with("x-amz-meta-")
 }
 
-/// The headers and tags that a request gives its object.
-pub(super) fn metadata(headers: &HeaderMap) -> Outcome<Notes> {
+/// Extracts the metadata and tags that a request sets, as notes.
+pub(super) fn metadata(headers: &HeaderMap) -> GatewayResult<Notes> {
     let joined =
         |name| Vec::from_iter(headers.get_all(name).iter().map(|it| String::from_utf8_lossy(it.as_bytes()))).join(",");
     let mut notes = Notes::from_iter(
@@ -37,24 +38,28 @@ pub(super) fn metadata(headers: &HeaderMap) -> Outcome<Notes> {
     );
     if let Some((name, value)) = notes.remove_entry("content-encoding") {
         let value = Vec::from_iter(value.split(',').filter(|it| it.trim() != "aws-chunked")).join(",");
-        notes.extend((!value.is_empty()).then(|| (name, value.trim().into())));
+        if !value.is_empty() {
+            notes.insert(name, value.trim().into());
+        }
     }
     if notes.iter().map(|(name, value)| name.len() + value.len()).sum::<usize>() > METADATA_LIMIT {
-        return Err(Fault::s3(S3ErrorCode::MetadataTooLarge, "an object has at most 4 KiB of headers"));
+        return Err(GatewayError::s3(S3ErrorCode::MetadataTooLarge, "an object has at most 4 KiB of headers"));
     }
-    if let Some(tags) = text(headers, TAGS) {
-        notes.extend((!tags_of(tags)?.is_empty()).then(|| (TAGS.into(), tags.into())));
+    if let Some(tags) = text(headers, TAGS)
+        && !parse_tags(tags)?.is_empty()
+    {
+        notes.insert(TAGS.into(), tags.into());
     }
     Ok(notes)
 }
 
-/// Reads tags that are written as a query.
-pub(super) fn tags_of(text: &str) -> Outcome<BTreeMap<String, String>> {
+/// Parses and validates tags in URL query form.
+pub(super) fn parse_tags(text: &str) -> GatewayResult<BTreeMap<String, String>> {
     let mut tags = BTreeMap::new();
     for (name, value) in form_urlencoded::parse(text.as_bytes()).into_owned() {
         let fits = (1..=128).contains(&name.chars().count()) && value.chars().count() <= 256 && tags.len() < 10;
         if !fits || tags.insert(name, value).is_some() {
-            return Err(Fault::s3(
+            return Err(GatewayError::s3(
                 S3ErrorCode::InvalidTag,
                 "there are up to 10 different tags, of 128 and 256 letters",
             ));
@@ -63,7 +68,7 @@ pub(super) fn tags_of(text: &str) -> Outcome<BTreeMap<String, String>> {
     Ok(tags)
 }
 
-/// The notes with the `wanted` names, as headers.
+/// Converts the notes with the `wanted` names to headers.
 pub(super) fn headers_of(notes: &Notes, wanted: impl Fn(&str) -> bool) -> HeaderMap {
     let header = |(name, value): (&String, &String)| {
         let value = if name == ETAG { format!("\"{value}\"") } else { value.clone() };
@@ -72,41 +77,42 @@ pub(super) fn headers_of(notes: &Notes, wanted: impl Fn(&str) -> bool) -> Header
     notes.iter().filter(|(name, _)| wanted(name)).filter_map(header).collect()
 }
 
-/// Whether a list of ETags names the object.
-pub(super) fn is_among(object: &Object, tags: &str) -> bool {
+/// Returns whether the object's ETag is in this list from an `If-Match` or similar header.
+pub(super) fn etag_matches(object: &Object, tags: &str) -> bool {
     tags.split(',').any(|tag| {
         tag.trim() == "*" || Some(tag.trim().trim_start_matches("W/").trim_matches('"')) == object.note(ETAG)
     })
 }
 
-/// Checks the conditions of a write.
-pub(super) fn may_replace(headers: &HeaderMap, old: Option<&Object>) -> Outcome {
+/// Checks the preconditions of a write against the existing object.
+pub(super) fn may_replace(headers: &HeaderMap, old: Option<&Object>) -> GatewayResult {
     match old {
-        None if headers.contains_key("if-match") => Err(Fault::missing()),
-        Some(old) if !is_news(headers, "", old)? => Err(Fault::unmet()),
+        None if headers.contains_key("if-match") => Err(GatewayError::missing()),
+        Some(old) if !check_conditions(headers, "", old)? => Err(GatewayError::precondition_failed()),
         _ => Ok(()),
     }
 }
 
-/// Checks the conditions whose names have this beginning. Returns false if the client has the object.
-pub(super) fn is_news(headers: &HeaderMap, start: &str, object: &Object) -> Outcome<bool> {
+/// Evaluates the conditional headers whose names begin with `start`. Fails if `If-Match` or `If-Unmodified-Since` is
+/// not met, and returns false if `If-None-Match` or `If-Modified-Since` shows that the client has this version.
+pub(super) fn check_conditions(headers: &HeaderMap, start: &str, object: &Object) -> GatewayResult<bool> {
     let value = |name| text(headers, &format!("{start}if-{name}"));
     let is_same = |tags, date| {
         let by_date = || Some(modified(&object.entry) <= httpdate::parse_http_date(value(date)?).ok()?);
-        value(tags).map(|tags| is_among(object, tags)).or_else(by_date)
+        value(tags).map(|tags| etag_matches(object, tags)).or_else(by_date)
     };
     match is_same("match", "unmodified-since") {
-        Some(false) => Err(Fault::unmet()),
+        Some(false) => Err(GatewayError::precondition_failed()),
         _ => Ok(is_same("none-match", "modified-since") != Some(true)),
     }
 }
 
-/// How many parts an object was made of, as its ETag says.
+/// Returns the number of parts of a multipart object, from the suffix of its ETag.
 pub(super) fn part_count(object: &Object) -> Option<&str> {
     Some(object.note(ETAG)?.split_once('-')?.1)
 }
 
-/// The bytes of the part with this number, by the note [`PARTS`].
+/// Returns the byte range of the part with this number, given the value of the `PARTS` note.
 pub(super) fn part_range(parts: &str, number: u64) -> Option<Range<u64>> {
     let mut start = 0u64;
     let mut before = number.checked_sub(1)?;
@@ -123,58 +129,75 @@ pub(super) fn part_range(parts: &str, number: u64) -> Option<Range<u64>> {
     None
 }
 
-/// What a GET and a HEAD have in common.
-pub(super) struct Opened {
+/// An object that is ready to be sent: the range to read, and the response headers.
+pub(super) struct OpenedObject {
     pub(super) view: Reader,
     pub(super) object: Object,
     pub(super) range: Range<u64>,
     pub(super) headers: HeaderMap,
 }
 
+/// Looks up an object for GET or HEAD, and evaluates the request's conditions, range and part number.
 pub(super) async fn open(
     bucket: &Bucket,
     key: &str,
     part: Option<i32>,
     uri: &Uri,
-    asked: &HeaderMap,
-) -> S3Result<Opened> {
-    let view = bucket.caller.objects().view().await.map_err(Fault::from)?;
-    let object = bucket.get(Files::Seen(&view), key).await?;
+    request_headers: &HeaderMap,
+) -> S3Result<OpenedObject> {
+    let view = bucket.caller.objects().view().await.map_err(GatewayError::from)?;
+    let object = bucket.get(FileSource::Committed(&view), key).await?;
     let size = object.entry.size;
     let mut notes = object.notes.clone();
     let time = httpdate::fmt_http_date(modified(&object.entry));
     notes.retain(|name, _| is_metadata(name) || name == ETAG || name.starts_with(CHECKSUM));
     notes.insert("last-modified".into(), time.clone());
-    if !is_news(asked, "", &object)? {
+
+    if !check_conditions(request_headers, "", &object)? {
         let mut error = S3Error::new(S3ErrorCode::NotModified);
         error.set_status_code(StatusCode::NOT_MODIFIED);
         error.set_headers(headers_of(&notes, |name| matches!(name, ETAG | "last-modified" | "cache-control")));
         return Err(error);
     }
+
     let range = match (part, object.note(PARTS)) {
-        (None, _) if text(asked, "if-range").is_some_and(|it| it != time && !is_among(&object, it)) => None,
-        (None, _) => body::range(asked, size)?,
+        (None, _) if text(request_headers, "if-range").is_some_and(|it| it != time && !etag_matches(&object, it)) => {
+            None
+        }
+        (None, _) => body::range(request_headers, size)?,
         (Some(1), None) => None,
         (Some(number), parts) => {
             notes.extend(part_count(&object).map(|count| ("x-amz-mp-parts-count".into(), count.into())));
             let range = parts.zip(number.try_into().ok()).and_then(|(parts, number)| part_range(parts, number));
-            Some(range.ok_or_else(|| Fault::s3(S3ErrorCode::InvalidPart, "no such part is known"))?)
+            Some(range.ok_or_else(|| GatewayError::s3(S3ErrorCode::InvalidPart, "no such part is known"))?)
         }
     };
-    let has_sums = range.is_none() && asked.contains_key("x-amz-checksum-mode");
-    notes.extend(
-        range.iter().filter(|it| !it.is_empty()).map(|it| ("content-range".into(), body::content_range(it, size))),
-    );
+
+    let has_sums = range.is_none() && request_headers.contains_key("x-amz-checksum-mode");
+    if let Some(range) = &range
+        && !range.is_empty()
+    {
+        notes.insert("content-range".into(), body::content_range(range, size));
+    }
     let range = range.unwrap_or(0..size);
     notes.insert("content-length".into(), (range.end - range.start).to_string());
     notes.insert("accept-ranges".into(), "bytes".into());
     notes.entry("content-type".into()).or_insert_with(|| "application/octet-stream".into());
-    notes.extend(
-        object.note(TAGS).and_then(|it| tags_of(it).ok()).map(|it| (format!("{TAGS}-count"), it.len().to_string())),
-    );
+    if let Some(tags) = object.note(TAGS)
+        && let Ok(tags) = parse_tags(tags)
+    {
+        notes.insert(format!("{TAGS}-count"), tags.len().to_string());
+    }
+
+    // Query parameters such as `response-content-type` override the stored headers.
     let query = form_urlencoded::parse(uri.query().unwrap_or_default().as_bytes());
     notes.extend(query.filter_map(|(name, value)| {
         Some((name.strip_prefix("response-").filter(|name| is_metadata(name))?.into(), value.into()))
     }));
-    Ok(Opened { headers: headers_of(&notes, |name| has_sums || !name.starts_with(CHECKSUM)), view, object, range })
+    Ok(OpenedObject {
+        headers: headers_of(&notes, |name| has_sums || !name.starts_with(CHECKSUM)),
+        view,
+        object,
+        range,
+    })
 }

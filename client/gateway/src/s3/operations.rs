@@ -1,4 +1,7 @@
-//! S3's operations, from the inputs of s3s to its outputs. Those that are not here answer 501.
+//! Implements the `S3` trait of `s3s`: one method for each supported S3 operation. All others answer 501.
+//!
+//! An operation that writes follows one pattern: open a transaction with `change`, apply the changes, and pass their
+//! result to `Change::end`, which commits only on success.
 
 use std::collections::BTreeMap;
 
@@ -10,32 +13,33 @@ use potluck_engine::human::hex;
 use potluck_engine::vault::path;
 use s3s::{S3, S3ErrorCode, S3Request, S3Response, S3Result, dto};
 
-use super::attributes;
-use super::bucket::{Bucket, Files, Object};
-use super::front::no_version;
-use super::listing::{self, PAGE, Query};
-use super::multipart::{self, Upload, part_name};
+use super::bucket::{Bucket, FileSource, Object};
+use super::checksums::{BodyChecksums, CHECKSUM};
+use super::listing::{ListQuery, PAGE};
+use super::multipart::{MultipartUpload, part_name};
 use super::names::unhex;
-use super::object::{self, TAGS, headers_of};
-use super::sums::{self, CHECKSUM, Sums};
-use crate::body::{primed, text};
+use super::object::{TAGS, headers_of};
+use super::validation::no_version;
+use super::{attributes, checksums, listing, multipart, object};
+use crate::body::{buffer_head, text};
 use crate::caller::{Caller, modified};
-use crate::fault::{Fault, Outcome};
+use crate::error::{GatewayError, GatewayResult};
 use crate::keys::Rights;
 
 /// Most buckets on a page.
-const BUCKETS: i32 = 10_000;
+const MAX_BUCKETS_PER_PAGE: i32 = 10_000;
 
-/// A longer put is checked before its body too, so that the line carries nothing that is then refused.
-const SMALL: i64 = 256 << 10;
+/// For a PUT of more bytes than this, the preconditions are also checked before the body is read, so that no upload is
+/// wasted.
+const EARLY_CHECK_MIN_LEN: i64 = 256 << 10;
 
-/// Everything belongs to the vault, whichever key has put it.
+/// The owner that is reported for everything, whichever access key has written it.
 const OWNER: &str = "potluck";
 
-type Answer<T> = S3Result<S3Response<T>>;
+type OperationResult<T> = S3Result<S3Response<T>>;
 
 /// An output with these fields, and with an object's ETag and checksums.
-macro_rules! with_sums {
+macro_rules! with_checksums {
     ($object:ident, $output:ident { $($field:ident: $value:expr),* }) => {{
         let sum = |name| $object.note(&format!("{CHECKSUM}{name}")).map(String::from);
         #[allow(clippy::needless_update, reason = "only some outputs have further fields")]
@@ -56,14 +60,14 @@ pub(super) struct Operations;
 
 #[async_trait]
 impl S3 for Operations {
-    async fn list_buckets(&self, request: S3Request<dto::ListBucketsInput>) -> Answer<dto::ListBucketsOutput> {
+    async fn list_buckets(&self, request: S3Request<dto::ListBucketsInput>) -> OperationResult<dto::ListBucketsOutput> {
         let caller = caller(&request)?;
         let input = request.input;
-        let view = caller.objects().view().await.map_err(Fault::from)?;
-        let mut listing = view.list(&caller.key.folder).map_err(Fault::from)?;
+        let view = caller.objects().view().await.map_err(GatewayError::from)?;
+        let mut listing = view.list(&caller.key.folder).map_err(GatewayError::from)?;
         let mut found = BTreeMap::new();
-        let most = input.max_buckets.unwrap_or(BUCKETS).clamp(1, BUCKETS) as usize;
-        while let Some(child) = Box::pin(listing.next()).await.map_err(Fault::from)? {
+        let most = input.max_buckets.unwrap_or(MAX_BUCKETS_PER_PAGE).clamp(1, MAX_BUCKETS_PER_PAGE) as usize;
+        while let Some(child) = Box::pin(listing.next()).await.map_err(GatewayError::from)? {
             let name = String::from_utf8_lossy(path::name(&child.key)).into_owned();
             let is_asked = name.starts_with(input.prefix.as_deref().unwrap_or_default())
                 && Some(&name) > input.continuation_token.as_ref();
@@ -80,7 +84,7 @@ impl S3 for Operations {
             creation_date: Some(time.into()),
             ..Default::default()
         });
-        answer(dto::ListBucketsOutput {
+        respond(dto::ListBucketsOutput {
             buckets: Some(buckets.collect()),
             continuation_token,
             owner: owner(),
@@ -88,22 +92,28 @@ impl S3 for Operations {
         })
     }
 
-    async fn create_bucket(&self, request: S3Request<dto::CreateBucketInput>) -> Answer<dto::CreateBucketOutput> {
+    async fn create_bucket(
+        &self,
+        request: S3Request<dto::CreateBucketInput>,
+    ) -> OperationResult<dto::CreateBucketOutput> {
         let bucket = bucket(&request, &request.input.bucket)?;
         let input = request.input;
         if input.bucket.contains(".-") || input.bucket.contains("-.") {
-            return Err(Fault::s3(S3ErrorCode::InvalidBucketName, "a dot cannot stand beside a hyphen").into());
+            return Err(GatewayError::s3(S3ErrorCode::InvalidBucketName, "a dot cannot stand beside a hyphen").into());
         }
         if input.object_lock_enabled_for_bucket == Some(true) {
-            return Err(Fault::unsupported("object locks").into());
+            return Err(GatewayError::unsupported("object locks").into());
         }
         let mut change = bucket.caller.change().await?;
-        let made = bucket.caller.keep_folder(&mut change, &bucket.folder).await;
+        let made = bucket.caller.ensure_folder(&mut change, &bucket.folder).await;
         change.end(made).await?;
-        answer(dto::CreateBucketOutput { location: Some(format!("/{}", input.bucket)) })
+        respond(dto::CreateBucketOutput { location: Some(format!("/{}", input.bucket)) })
     }
 
-    async fn delete_bucket(&self, request: S3Request<dto::DeleteBucketInput>) -> Answer<dto::DeleteBucketOutput> {
+    async fn delete_bucket(
+        &self,
+        request: S3Request<dto::DeleteBucketInput>,
+    ) -> OperationResult<dto::DeleteBucketOutput> {
         let bucket = bucket(&request, &request.input.bucket)?;
         let mut change = bucket.caller.change().await?;
         let removed = bucket.remove(&mut change).await;
@@ -111,7 +121,7 @@ impl S3 for Operations {
         empty()
     }
 
-    async fn head_bucket(&self, request: S3Request<dto::HeadBucketInput>) -> Answer<dto::HeadBucketOutput> {
+    async fn head_bucket(&self, request: S3Request<dto::HeadBucketInput>) -> OperationResult<dto::HeadBucketOutput> {
         bucket(&request, &request.input.bucket)?.view().await?;
         empty()
     }
@@ -119,7 +129,7 @@ impl S3 for Operations {
     async fn get_bucket_location(
         &self,
         request: S3Request<dto::GetBucketLocationInput>,
-    ) -> Answer<dto::GetBucketLocationOutput> {
+    ) -> OperationResult<dto::GetBucketLocationOutput> {
         bucket(&request, &request.input.bucket)?.view().await?;
         empty()
     }
@@ -127,40 +137,50 @@ impl S3 for Operations {
     async fn get_bucket_versioning(
         &self,
         request: S3Request<dto::GetBucketVersioningInput>,
-    ) -> Answer<dto::GetBucketVersioningOutput> {
+    ) -> OperationResult<dto::GetBucketVersioningOutput> {
         bucket(&request, &request.input.bucket)?.view().await?;
         empty()
     }
 
-    async fn get_bucket_acl(&self, request: S3Request<dto::GetBucketAclInput>) -> Answer<dto::GetBucketAclOutput> {
+    async fn get_bucket_acl(
+        &self,
+        request: S3Request<dto::GetBucketAclInput>,
+    ) -> OperationResult<dto::GetBucketAclOutput> {
         bucket(&request, &request.input.bucket)?.view().await?;
-        answer(dto::GetBucketAclOutput { grants: grants(), owner: owner() })
+        respond(dto::GetBucketAclOutput { grants: grants(), owner: owner() })
     }
 
-    async fn get_object_acl(&self, request: S3Request<dto::GetObjectAclInput>) -> Answer<dto::GetObjectAclOutput> {
+    async fn get_object_acl(
+        &self,
+        request: S3Request<dto::GetObjectAclInput>,
+    ) -> OperationResult<dto::GetObjectAclOutput> {
         let bucket = bucket(&request, &request.input.bucket)?;
         let input = request.input;
-        bucket.get(Files::Seen(&bucket.view().await?), &input.key).await?;
-        answer(dto::GetObjectAclOutput { grants: grants(), owner: owner(), ..Default::default() })
+        bucket.get(FileSource::Committed(&bucket.view().await?), &input.key).await?;
+        respond(dto::GetObjectAclOutput { grants: grants(), owner: owner(), ..Default::default() })
     }
 
-    async fn put_object_acl(&self, request: S3Request<dto::PutObjectAclInput>) -> Answer<dto::PutObjectAclOutput> {
+    async fn put_object_acl(
+        &self,
+        request: S3Request<dto::PutObjectAclInput>,
+    ) -> OperationResult<dto::PutObjectAclOutput> {
         let bucket = bucket(&request, &request.input.bucket)?;
         let input = request.input;
-        bucket.get(Files::Seen(&bucket.view().await?), &input.key).await?;
+        bucket.get(FileSource::Committed(&bucket.view().await?), &input.key).await?;
         let mut grants = input.access_control_policy.and_then(|it| it.grants).into_iter().flatten();
-        match grants.all(|grant| grant.grantee.is_some_and(|it| it.id.as_deref() == Some(OWNER))) {
-            true => empty(),
-            false => Err(Fault::unsupported("access lists").into()),
+        if grants.all(|grant| grant.grantee.is_some_and(|it| it.id.as_deref() == Some(OWNER))) {
+            empty()
+        } else {
+            Err(GatewayError::unsupported("access lists").into())
         }
     }
 
-    async fn list_objects(&self, request: S3Request<dto::ListObjectsInput>) -> Answer<dto::ListObjectsOutput> {
+    async fn list_objects(&self, request: S3Request<dto::ListObjectsInput>) -> OperationResult<dto::ListObjectsOutput> {
         let bucket = bucket(&request, &request.input.bucket)?;
         let input = request.input;
-        let query = Query::new(input.prefix, input.delimiter, input.max_keys, input.encoding_type.as_ref())?;
+        let query = ListQuery::new(input.prefix, input.delimiter, input.max_keys, input.encoding_type.as_ref())?;
         let page = query.page(&bucket, input.marker.as_deref()).await?;
-        answer(dto::ListObjectsOutput {
+        respond(dto::ListObjectsOutput {
             name: Some(input.bucket),
             prefix: query.shown(&query.prefix),
             delimiter: query.delimiter(),
@@ -175,15 +195,18 @@ impl S3 for Operations {
         })
     }
 
-    async fn list_objects_v2(&self, request: S3Request<dto::ListObjectsV2Input>) -> Answer<dto::ListObjectsV2Output> {
+    async fn list_objects_v2(
+        &self,
+        request: S3Request<dto::ListObjectsV2Input>,
+    ) -> OperationResult<dto::ListObjectsV2Output> {
         let bucket = bucket(&request, &request.input.bucket)?;
         let input = request.input;
-        let query = Query::new(input.prefix, input.delimiter, input.max_keys, input.encoding_type.as_ref())?;
+        let query = ListQuery::new(input.prefix, input.delimiter, input.max_keys, input.encoding_type.as_ref())?;
         let token = input.continuation_token.as_deref().filter(|token| !token.is_empty());
         let last =
             token.map(|it| unhex(it).and_then(|it| String::from_utf8(it).ok()).ok_or(S3ErrorCode::InvalidArgument));
         let page = query.page(&bucket, last.transpose()?.or(input.start_after.clone()).as_deref()).await?;
-        answer(dto::ListObjectsV2Output {
+        respond(dto::ListObjectsV2Output {
             key_count: (page.objects.len() + page.prefixes.len()).try_into().ok(),
             name: Some(input.bucket),
             prefix: query.shown(&query.prefix),
@@ -203,10 +226,10 @@ impl S3 for Operations {
     async fn list_object_versions(
         &self,
         request: S3Request<dto::ListObjectVersionsInput>,
-    ) -> Answer<dto::ListObjectVersionsOutput> {
+    ) -> OperationResult<dto::ListObjectVersionsOutput> {
         let bucket = bucket(&request, &request.input.bucket)?;
         let input = request.input;
-        let query = Query::new(input.prefix, input.delimiter, input.max_keys, input.encoding_type.as_ref())?;
+        let query = ListQuery::new(input.prefix, input.delimiter, input.max_keys, input.encoding_type.as_ref())?;
         let page = query.page(&bucket, input.key_marker.as_deref()).await?;
         let version = |(key, object): (_, Object)| dto::ObjectVersion {
             key,
@@ -218,7 +241,7 @@ impl S3 for Operations {
             owner: owner(),
             ..Default::default()
         };
-        answer(dto::ListObjectVersionsOutput {
+        respond(dto::ListObjectVersionsOutput {
             name: Some(input.bucket),
             prefix: query.shown(&query.prefix),
             delimiter: query.delimiter(),
@@ -234,18 +257,18 @@ impl S3 for Operations {
         })
     }
 
-    async fn head_object(&self, request: S3Request<dto::HeadObjectInput>) -> Answer<dto::HeadObjectOutput> {
+    async fn head_object(&self, request: S3Request<dto::HeadObjectInput>) -> OperationResult<dto::HeadObjectOutput> {
         let bucket = bucket(&request, &request.input.bucket)?;
         let input = request.input;
         let opened = object::open(&bucket, &input.key, input.part_number, &request.uri, &request.headers).await?;
         Ok(S3Response::with_headers(Default::default(), opened.headers))
     }
 
-    async fn get_object(&self, request: S3Request<dto::GetObjectInput>) -> Answer<dto::GetObjectOutput> {
+    async fn get_object(&self, request: S3Request<dto::GetObjectInput>) -> OperationResult<dto::GetObjectOutput> {
         let bucket = bucket(&request, &request.input.bucket)?;
         let input = request.input;
         let opened = object::open(&bucket, &input.key, input.part_number, &request.uri, &request.headers).await?;
-        let body = primed(bucket.caller.store.read(&opened.view, opened.object.entry, opened.range), 1).await?;
+        let body = buffer_head(bucket.caller.store.read(&opened.view, opened.object.entry, opened.range), 1).await?;
         let body = Some(s3s::Body::http_body_unsync(body).into());
         Ok(S3Response::with_headers(dto::GetObjectOutput { body, ..Default::default() }, opened.headers))
     }
@@ -253,30 +276,29 @@ impl S3 for Operations {
     async fn get_object_attributes(
         &self,
         request: S3Request<dto::GetObjectAttributesInput>,
-    ) -> Answer<dto::GetObjectAttributesOutput> {
+    ) -> OperationResult<dto::GetObjectAttributesOutput> {
         let bucket = bucket(&request, &request.input.bucket)?;
         let input = request.input;
-        let object = bucket.get(Files::Seen(&bucket.view().await?), &input.key).await?;
-        answer(attributes::of(&object, &input)?)
+        let object = bucket.get(FileSource::Committed(&bucket.view().await?), &input.key).await?;
+        respond(attributes::of(&object, &input)?)
     }
 
-    async fn put_object(&self, request: S3Request<dto::PutObjectInput>) -> Answer<dto::PutObjectOutput> {
+    async fn put_object(&self, request: S3Request<dto::PutObjectInput>) -> OperationResult<dto::PutObjectOutput> {
         let bucket = bucket(&request, &request.input.bucket)?;
         let input = request.input;
         let headers = &request.headers;
         let mut notes = object::metadata(&request.headers)?;
-        if input.content_length.is_none_or(|length| length > SMALL) {
-            let old = bucket.find(Files::Seen(&bucket.view().await?), &input.key).await?;
+        if input.content_length.is_none_or(|length| length > EARLY_CHECK_MIN_LEN) {
+            let old = bucket.find(FileSource::Committed(&bucket.view().await?), &input.key).await?;
             object::may_replace(headers, old.as_ref().map(|(_, old)| old))?;
         }
-        let (file, sums) = sums::receive(
-            &bucket.caller,
-            &input.key,
-            (input.body, headers, request.trailing_headers),
-            request.extensions.get(),
-            None,
-        )
-        .await?;
+        let body = checksums::UploadBody {
+            stream: input.body,
+            headers,
+            trailers: request.trailing_headers,
+            bypassed: request.extensions.get(),
+        };
+        let (file, sums) = checksums::receive(&bucket.caller, &input.key, body, None).await?;
         notes.extend(sums.clone());
         let mut change = bucket.caller.change().await?;
         let put = async {
@@ -288,7 +310,7 @@ impl S3 for Operations {
         Ok(S3Response::with_headers(Default::default(), headers_of(&sums, |_| true)))
     }
 
-    async fn copy_object(&self, request: S3Request<dto::CopyObjectInput>) -> Answer<dto::CopyObjectOutput> {
+    async fn copy_object(&self, request: S3Request<dto::CopyObjectInput>) -> OperationResult<dto::CopyObjectOutput> {
         let bucket = bucket(&request, &request.input.bucket)?;
         let input = request.input;
         let headers = &request.headers;
@@ -296,16 +318,16 @@ impl S3 for Operations {
         let [new_metadata, new_tags] =
             ["metadata", "tagging"].map(|what| text(headers, &format!("x-amz-{what}-directive")) == Some("REPLACE"));
         if (&from.folder, key) == (&bucket.folder, &input.key) {
-            bucket.caller.needs(Rights::ReadWrite)?;
+            bucket.caller.require(Rights::ReadWrite)?;
             if !new_metadata && !new_tags && input.storage_class.is_none() {
-                return Err(Fault::bad("a copy onto itself must change the metadata").into());
+                return Err(GatewayError::bad("a copy onto itself must change the metadata").into());
             }
         }
         let is_new = |name: &str| (new_metadata && object::is_metadata(name)) || (new_tags && name == TAGS);
         let given = object::metadata(headers)?.into_iter().filter(|(name, _)| is_new(name));
         let mut change = bucket.caller.change().await?;
         let copied = async {
-            let mut object = copied(&from, Files::Changing(&change), key, headers).await?;
+            let mut object = copied(&from, FileSource::Pending(&change), key, headers).await?;
             object.notes.retain(|name, _| !is_new(name));
             object.notes.extend(given);
             bucket.put(&mut change, &input.key, object, |old| object::may_replace(headers, old)).await
@@ -313,10 +335,13 @@ impl S3 for Operations {
         .await;
         let object = change.end(copied).await?;
         let result = dto::CopyObjectResult { e_tag: object.etag(), last_modified: object.time(), ..Default::default() };
-        answer(dto::CopyObjectOutput { copy_object_result: Some(result), ..Default::default() })
+        respond(dto::CopyObjectOutput { copy_object_result: Some(result), ..Default::default() })
     }
 
-    async fn delete_object(&self, request: S3Request<dto::DeleteObjectInput>) -> Answer<dto::DeleteObjectOutput> {
+    async fn delete_object(
+        &self,
+        request: S3Request<dto::DeleteObjectInput>,
+    ) -> OperationResult<dto::DeleteObjectOutput> {
         let bucket = bucket(&request, &request.input.bucket)?;
         let input = request.input;
         let mut change = bucket.caller.change().await?;
@@ -326,11 +351,14 @@ impl S3 for Operations {
         empty()
     }
 
-    async fn delete_objects(&self, request: S3Request<dto::DeleteObjectsInput>) -> Answer<dto::DeleteObjectsOutput> {
+    async fn delete_objects(
+        &self,
+        request: S3Request<dto::DeleteObjectsInput>,
+    ) -> OperationResult<dto::DeleteObjectsOutput> {
         let bucket = bucket(&request, &request.input.bucket)?;
         let input = request.input;
         if input.delete.objects.len() > PAGE as usize {
-            return Err(Fault::s3(S3ErrorCode::MalformedXML, "name at most 1,000 keys").into());
+            return Err(GatewayError::s3(S3ErrorCode::MalformedXML, "name at most 1,000 keys").into());
         }
         let mut change = bucket.caller.change().await?;
         let mut deleted = Vec::new();
@@ -338,32 +366,31 @@ impl S3 for Operations {
         let done = async {
             for dto::ObjectIdentifier { key, version_id, e_tag, size, last_modified_time: time } in input.delete.objects
             {
-                let fits = |old: &Object| {
-                    let is_same = e_tag.is_none_or(|tag| object::is_among(old, tag.value()))
+                let precondition = |old: &Object| {
+                    let is_same = e_tag.is_none_or(|tag| object::etag_matches(old, tag.value()))
                         && (size.is_none() || size == old.size())
                         && (time.is_none() || time == old.time());
-                    (is_same && version_id.as_deref().is_none_or(|id| matches!(id, "" | "null")))
-                        .then_some(())
-                        .ok_or_else(Fault::unmet)
+                    let is_null_version = version_id.as_deref().is_none_or(|id| matches!(id, "" | "null"));
+                    if is_same && is_null_version { Ok(()) } else { Err(GatewayError::precondition_failed()) }
                 };
-                match (bucket.delete(&mut change, &key, fits).await, Some(key)) {
+                match (bucket.delete(&mut change, &key, precondition).await, Some(key)) {
                     (Ok(()), key) => deleted.push(dto::DeletedObject { key, version_id, ..Default::default() }),
-                    (Err(fault), key) if fault.code == S3ErrorCode::PreconditionFailed => {
+                    (Err(error), key) if error.code == S3ErrorCode::PreconditionFailed => {
                         errors.push(dto::Error {
-                            code: Some(fault.code.as_str().into()),
-                            message: Some(fault.to_string()),
+                            code: Some(error.code.as_str().into()),
+                            message: Some(error.to_string()),
                             key,
                             version_id,
                         });
                     }
-                    (Err(fault), _) => return Err(fault),
+                    (Err(error), _) => return Err(error),
                 }
             }
             Ok(())
         }
         .await;
         change.end(done).await?;
-        answer(dto::DeleteObjectsOutput {
+        respond(dto::DeleteObjectsOutput {
             deleted: (input.delete.quiet != Some(true)).then_some(deleted),
             errors: Some(errors),
             ..Default::default()
@@ -373,19 +400,19 @@ impl S3 for Operations {
     async fn get_object_tagging(
         &self,
         request: S3Request<dto::GetObjectTaggingInput>,
-    ) -> Answer<dto::GetObjectTaggingOutput> {
+    ) -> OperationResult<dto::GetObjectTaggingOutput> {
         let bucket = bucket(&request, &request.input.bucket)?;
         let input = request.input;
-        let object = bucket.get(Files::Seen(&bucket.view().await?), &input.key).await?;
-        let tags = object::tags_of(object.note(TAGS).unwrap_or_default())?.into_iter();
+        let object = bucket.get(FileSource::Committed(&bucket.view().await?), &input.key).await?;
+        let tags = object::parse_tags(object.note(TAGS).unwrap_or_default())?.into_iter();
         let tag_set = tags.map(|(key, value)| dto::Tag { key: Some(key), value: Some(value) }).collect();
-        answer(dto::GetObjectTaggingOutput { tag_set, version_id: None })
+        respond(dto::GetObjectTaggingOutput { tag_set, version_id: None })
     }
 
     async fn put_object_tagging(
         &self,
         request: S3Request<dto::PutObjectTaggingInput>,
-    ) -> Answer<dto::PutObjectTaggingOutput> {
+    ) -> OperationResult<dto::PutObjectTaggingOutput> {
         let bucket = bucket(&request, &request.input.bucket)?;
         let input = request.input;
         let tags =
@@ -398,7 +425,7 @@ impl S3 for Operations {
     async fn delete_object_tagging(
         &self,
         request: S3Request<dto::DeleteObjectTaggingInput>,
-    ) -> Answer<dto::DeleteObjectTaggingOutput> {
+    ) -> OperationResult<dto::DeleteObjectTaggingOutput> {
         let bucket = bucket(&request, &request.input.bucket)?;
         let input = request.input;
         retag(&bucket, &input.key, String::new()).await?;
@@ -408,7 +435,7 @@ impl S3 for Operations {
     async fn create_multipart_upload(
         &self,
         request: S3Request<dto::CreateMultipartUploadInput>,
-    ) -> Answer<dto::CreateMultipartUploadOutput> {
+    ) -> OperationResult<dto::CreateMultipartUploadOutput> {
         let bucket = bucket(&request, &request.input.bucket)?;
         let input = request.input;
         let (id, notes) = multipart::begin(&bucket, &input.key, &request.headers).await?;
@@ -421,20 +448,19 @@ impl S3 for Operations {
         Ok(S3Response::with_headers(output, headers_of(&notes, |name| name.starts_with(CHECKSUM))))
     }
 
-    async fn upload_part(&self, request: S3Request<dto::UploadPartInput>) -> Answer<dto::UploadPartOutput> {
+    async fn upload_part(&self, request: S3Request<dto::UploadPartInput>) -> OperationResult<dto::UploadPartOutput> {
         let bucket = bucket(&request, &request.input.bucket)?;
         let input = request.input;
-        let upload = Upload { bucket: &bucket, key: &input.key, id: &input.upload_id };
+        let upload = MultipartUpload { bucket: &bucket, key: &input.key, id: &input.upload_id };
         let name = part_name(input.part_number)?;
         let wanted = upload.checksum(&bucket.view().await?).await?;
-        let (file, sums) = sums::receive(
-            &bucket.caller,
-            &name,
-            (input.body, &request.headers, request.trailing_headers),
-            request.extensions.get(),
-            wanted,
-        )
-        .await?;
+        let body = checksums::UploadBody {
+            stream: input.body,
+            headers: &request.headers,
+            trailers: request.trailing_headers,
+            bypassed: request.extensions.get(),
+        };
+        let (file, sums) = checksums::receive(&bucket.caller, &name, body, wanted).await?;
         let mut change = bucket.caller.change().await?;
         let added = async {
             let entry = change.take(file).await?;
@@ -448,62 +474,64 @@ impl S3 for Operations {
     async fn upload_part_copy(
         &self,
         request: S3Request<dto::UploadPartCopyInput>,
-    ) -> Answer<dto::UploadPartCopyOutput> {
+    ) -> OperationResult<dto::UploadPartCopyOutput> {
         let bucket = bucket(&request, &request.input.bucket)?;
         let input = request.input;
-        let upload = Upload { bucket: &bucket, key: &input.key, id: &input.upload_id };
+        let upload = MultipartUpload { bucket: &bucket, key: &input.key, id: &input.upload_id };
         let caller = &bucket.caller;
         let name = part_name(input.part_number)?;
         let (from, key) = source(&bucket, &input.copy_source)?;
-        caller.needs(Rights::AppendOnly)?;
+        caller.require(Rights::AppendOnly)?;
         let view = bucket.view().await?;
-        let mut sums = Sums::new(upload.checksum(&view).await?)?;
-        let seen = copied(&from, Files::Seen(&view), key, &request.headers).await?.entry;
+        let mut sums = BodyChecksums::new(upload.checksum(&view).await?)?;
+        let seen = copied(&from, FileSource::Committed(&view), key, &request.headers).await?.entry;
         let range = match input.copy_source_range.as_deref().map(dto::Range::parse) {
             None => 0..seen.size,
             Some(Ok(dto::Range::Int { first, last: Some(last) })) if last < seen.size => first..last + 1,
             Some(Ok(dto::Range::Int { last: Some(_), .. })) => {
-                return Err(Fault::s3(S3ErrorCode::InvalidRange, "the range ends beyond the source").into());
+                return Err(GatewayError::s3(S3ErrorCode::InvalidRange, "the range ends beyond the source").into());
             }
             Some(_) => {
-                return Err(Fault::s3(S3ErrorCode::InvalidArgument, "write the range as bytes=FIRST-LAST").into());
+                return Err(
+                    GatewayError::s3(S3ErrorCode::InvalidArgument, "write the range as bytes=FIRST-LAST").into()
+                );
             }
         };
-        // The bytes are read for their sums, but not stored again.
-        let mut pieces = caller.store.read(&view, seen.clone(), range.clone());
-        while let Some(piece) = pieces.try_next().await? {
-            sums.update(&piece);
+        // The bytes are read to compute their checksums, but not stored again.
+        let mut buffers = caller.store.read(&view, seen.clone(), range.clone());
+        while let Some(buffer) = buffers.try_next().await? {
+            sums.update(&buffer);
         }
         let notes = sums.finish();
         let mut change = caller.change().await?;
         let added = async {
-            let now = from.get(Files::Changing(&change), key).await?.entry;
+            let now = from.get(FileSource::Pending(&change), key).await?.entry;
             if !caller.objects().session().snapshot_list().same_content(&now, &seen) {
-                return Err(Fault::later("the source has changed meanwhile"));
+                return Err(GatewayError::unavailable("the source has changed meanwhile"));
             }
-            let entry = caller.store.stamped(change.join(&[(now, range)]).await?);
+            let entry = caller.store.with_current_time(change.join(&[(now, range)]).await?);
             upload.add(&mut change, &name, entry.clone(), &notes).await.map(|()| Object { entry, notes })
         }
         .await;
         let part = change.end(added).await?;
-        let result = with_sums!(part, CopyPartResult { last_modified: part.time() });
-        answer(dto::UploadPartCopyOutput { copy_part_result: Some(result), ..Default::default() })
+        let result = with_checksums!(part, CopyPartResult { last_modified: part.time() });
+        respond(dto::UploadPartCopyOutput { copy_part_result: Some(result), ..Default::default() })
     }
 
     async fn complete_multipart_upload(
         &self,
         request: S3Request<dto::CompleteMultipartUploadInput>,
-    ) -> Answer<dto::CompleteMultipartUploadOutput> {
+    ) -> OperationResult<dto::CompleteMultipartUploadOutput> {
         let bucket = bucket(&request, &request.input.bucket)?;
         let input = request.input;
-        let upload = Upload { bucket: &bucket, key: &input.key, id: &input.upload_id };
+        let upload = MultipartUpload { bucket: &bucket, key: &input.key, id: &input.upload_id };
         let parts = input.multipart_upload.and_then(|it| it.parts).unwrap_or_default();
         let mut change = bucket.caller.change().await?;
         let completed = upload.complete(&mut change, &parts, &request.headers).await;
         let object = change.end(completed).await?;
         let location = request.uri.path().to_owned();
-        let kind = object.note(sums::TYPE).map(|it| it.to_owned().into());
-        answer(with_sums!(
+        let kind = object.note(checksums::TYPE).map(|it| it.to_owned().into());
+        respond(with_checksums!(
             object,
             CompleteMultipartUploadOutput {
                 bucket: Some(input.bucket),
@@ -517,27 +545,29 @@ impl S3 for Operations {
     async fn abort_multipart_upload(
         &self,
         request: S3Request<dto::AbortMultipartUploadInput>,
-    ) -> Answer<dto::AbortMultipartUploadOutput> {
+    ) -> OperationResult<dto::AbortMultipartUploadOutput> {
         let bucket = bucket(&request, &request.input.bucket)?;
         let input = request.input;
-        let upload = Upload { bucket: &bucket, key: &input.key, id: &input.upload_id };
+        let upload = MultipartUpload { bucket: &bucket, key: &input.key, id: &input.upload_id };
         let mut change = bucket.caller.change().await?;
         let aborted = upload.abort(&mut change).await;
         change.end(aborted).await?;
         empty()
     }
 
-    async fn list_parts(&self, request: S3Request<dto::ListPartsInput>) -> Answer<dto::ListPartsOutput> {
+    async fn list_parts(&self, request: S3Request<dto::ListPartsInput>) -> OperationResult<dto::ListPartsOutput> {
         let bucket = bucket(&request, &request.input.bucket)?;
         let input = request.input;
-        let upload = Upload { bucket: &bucket, key: &input.key, id: &input.upload_id };
+        let upload = MultipartUpload { bucket: &bucket, key: &input.key, id: &input.upload_id };
         let most = listing::most(input.max_parts)?;
         let mut parts = upload.parts(input.part_number_marker.unwrap_or(0), most + 1).await?;
-        let is_truncated = Some(parts.len() > most && parts.pop().is_some() && most > 0);
+        let has_more = parts.len() > most;
+        parts.truncate(most);
+        let is_truncated = Some(has_more && most > 0);
         let part = |(number, part): &(i32, Object)| {
-            with_sums!(part, Part { part_number: Some(*number), size: part.size(), last_modified: part.time() })
+            with_checksums!(part, Part { part_number: Some(*number), size: part.size(), last_modified: part.time() })
         };
-        answer(dto::ListPartsOutput {
+        respond(dto::ListPartsOutput {
             bucket: Some(input.bucket),
             key: Some(input.key),
             upload_id: Some(input.upload_id),
@@ -554,16 +584,19 @@ impl S3 for Operations {
     async fn list_multipart_uploads(
         &self,
         request: S3Request<dto::ListMultipartUploadsInput>,
-    ) -> Answer<dto::ListMultipartUploadsOutput> {
+    ) -> OperationResult<dto::ListMultipartUploadsOutput> {
         let bucket = bucket(&request, &request.input.bucket)?;
         let input = request.input;
-        let query = Query::new(input.prefix, input.delimiter, input.max_uploads, input.encoding_type.as_ref())?;
+        let query = ListQuery::new(input.prefix, input.delimiter, input.max_uploads, input.encoding_type.as_ref())?;
         let after = (
             input.key_marker.as_deref().unwrap_or_default(),
             input.upload_id_marker.as_deref().filter(|id| !id.is_empty()),
         );
         let mut found = multipart::list(&bucket, &query, after).await?;
-        let has_more = found.len() > query.most && found.pop_last().is_some();
+        let has_more = found.len() > query.most;
+        if has_more {
+            found.pop_last();
+        }
         let (next_key, next_id) = found.keys().next_back().filter(|_| has_more).cloned().unzip();
         let mut uploads = Vec::new();
         let mut prefixes = Vec::new();
@@ -581,7 +614,7 @@ impl S3 for Operations {
                 None => prefixes.push(dto::CommonPrefix { prefix: key }),
             }
         }
-        answer(dto::ListMultipartUploadsOutput {
+        respond(dto::ListMultipartUploadsOutput {
             bucket: Some(input.bucket),
             prefix: query.shown(&query.prefix),
             delimiter: query.delimiter(),
@@ -599,19 +632,19 @@ impl S3 for Operations {
     }
 }
 
-fn answer<T>(output: T) -> Answer<T> {
+fn respond<T>(output: T) -> OperationResult<T> {
     Ok(S3Response::new(output))
 }
 
-fn empty<T: Default>() -> Answer<T> {
-    answer(T::default())
+fn empty<T: Default>() -> OperationResult<T> {
+    respond(T::default())
 }
 
-fn caller<T>(request: &S3Request<T>) -> Outcome<Caller> {
-    request.extensions.get().cloned().ok_or_else(|| Fault::denied("the request has shown no key"))
+fn caller<T>(request: &S3Request<T>) -> GatewayResult<Caller> {
+    request.extensions.get().cloned().ok_or_else(|| GatewayError::denied("the request has shown no key"))
 }
 
-fn bucket<T>(request: &S3Request<T>, name: &str) -> Outcome<Bucket> {
+fn bucket<T>(request: &S3Request<T>, name: &str) -> GatewayResult<Bucket> {
     Bucket::new(caller(request)?, name)
 }
 
@@ -639,31 +672,39 @@ fn contents(objects: Vec<(Option<String>, Object)>, with_owner: bool) -> Option<
     Some(objects.into_iter().map(listed).collect())
 }
 
-/// The bucket and the key that a copy comes from.
-fn source<'a>(target: &Bucket, source: &'a dto::CopySource) -> Outcome<(Bucket, &'a str)> {
+/// Returns the source bucket and key of a copy.
+fn source<'a>(target: &Bucket, source: &'a dto::CopySource) -> GatewayResult<(Bucket, &'a str)> {
     match source {
         dto::CopySource::Bucket { version_id: Some(id), .. } if &**id != "null" => Err(no_version()),
         dto::CopySource::Bucket { bucket, key, .. } => Ok((Bucket::new(target.caller.clone(), bucket)?, key)),
-        _ => Err(Fault::unsupported("access points")),
+        _ => Err(GatewayError::unsupported("access points")),
     }
 }
 
-/// The object that a copy comes from, if it meets the conditions.
-async fn copied(from: &Bucket, files: Files<'_>, key: &str, headers: &HeaderMap) -> Outcome<Object> {
+/// Returns the source object of a copy, if it meets the `x-amz-copy-source-if-*` conditions.
+async fn copied(from: &Bucket, files: FileSource<'_>, key: &str, headers: &HeaderMap) -> GatewayResult<Object> {
     let object = from.get(files, key).await?;
-    object::is_news(headers, "x-amz-copy-source-", &object)?.then_some(object).ok_or_else(Fault::unmet)
+    if object::check_conditions(headers, "x-amz-copy-source-", &object)? {
+        Ok(object)
+    } else {
+        Err(GatewayError::precondition_failed())
+    }
 }
 
-async fn retag(bucket: &Bucket, key: &str, tags: String) -> Outcome {
+/// Replaces an object's tags, which are given in URL query form.
+async fn retag(bucket: &Bucket, key: &str, tags: String) -> GatewayResult {
     let caller = &bucket.caller;
-    let has_tags = !object::tags_of(&tags)?.is_empty();
-    caller.needs(Rights::ReadWrite)?;
+    let has_tags = !object::parse_tags(&tags)?.is_empty();
+    caller.require(Rights::ReadWrite)?;
     let mut change = caller.change().await?;
     let tagged = async {
-        let (place, mut object) = bucket.find(Files::Changing(&change), key).await?.ok_or_else(Fault::missing)?;
+        let (location, mut object) =
+            bucket.find(FileSource::Pending(&change), key).await?.ok_or_else(GatewayError::missing)?;
         object.notes.remove(TAGS);
-        object.notes.extend(has_tags.then(|| (TAGS.into(), tags)));
-        caller.put(&mut change, place, caller.objects().noted(object.entry, &object.notes)).await
+        if has_tags {
+            object.notes.insert(TAGS.into(), tags);
+        }
+        caller.put(&mut change, location, caller.objects().noted(object.entry, &object.notes)).await
     }
     .await;
     change.end(tagged).await

@@ -1,17 +1,18 @@
-//! ownCloud's checksums, by which rclone tells that a file of the same size has changed.
+//! ownCloud's checksum extension to WebDAV. rclone uses it to detect that a file of the same size has changed. The
+//! checksums are computed during an upload, and stored as a note (a string attribute) of the file.
 
 use aws_lc_rs::digest::{Context, SHA1_FOR_LEGACY_USE_ONLY};
 use md5::{Digest, Md5};
 use potluck_engine::human::hex;
 use potluck_engine::session::objects::Notes;
 
-use crate::fault::{Fault, Outcome};
+use crate::error::{GatewayError, GatewayResult};
 
 /// The note with a file's checksums, such as `SHA1:… MD5:…`, and the property that shows it.
 pub(super) const NOTE: &str = "oc-checksum";
 pub(super) const PROPERTY: &str = "{http://owncloud.org/ns}checksums";
 
-/// The sums of one upload. It needs both, since rclone sends the one and compares the other.
+/// The running checksums of one upload. Both are needed, since rclone sends one kind and compares the other.
 pub(super) struct Checksums {
     sha1: Context,
     md5: Md5,
@@ -29,19 +30,19 @@ impl Checksums {
         self.md5.update(bytes);
     }
 
-    /// The note's text, unless the client has given another sum of one of these kinds.
-    pub(super) fn finish(self) -> Outcome<String> {
+    /// Returns the note's value. Fails if the client has sent a checksum that differs.
+    pub(super) fn finish(self) -> GatewayResult<String> {
         let sums = [("SHA1", hex(self.sha1.finish().as_ref())), ("MD5", hex(&self.md5.finalize()))];
         for (kind, given) in self.given.iter().flat_map(|all| all.split(' ')).filter_map(|one| one.split_once(':')) {
             if sums.iter().any(|(own, sum)| own.eq_ignore_ascii_case(kind) && !sum.eq_ignore_ascii_case(given)) {
-                return Err(Fault::bad("the bytes do not have this OC-Checksum. Nothing was stored"));
+                return Err(GatewayError::bad("the bytes do not have this OC-Checksum. Nothing was stored"));
             }
         }
         Ok(sums.map(|(kind, sum)| format!("{kind}:{sum}")).join(" "))
     }
 }
 
-/// The property's XML. A file that S3 has stored in one piece has its MD5 as its ETag.
+/// Returns the property's XML. For a file that was stored through S3 in one part, the ETag supplies the MD5.
 pub(super) fn property(notes: &Notes) -> Option<String> {
     let from_s3 = || notes.get("etag").filter(|tag| tag.len() == 32).map(|md5| format!("MD5:{md5}"));
     let sums = notes.get(NOTE).cloned().or_else(from_s3)?;

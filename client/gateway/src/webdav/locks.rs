@@ -1,4 +1,5 @@
-//! WebDAV's locks. They are few, run out, and end with the process. dav-server's own do neither of the first two.
+//! WebDAV locks, kept in memory. This replaces `dav-server`'s lock system, whose locks are unlimited in number and
+//! never expire.
 
 use std::future::ready;
 use std::sync::{Arc, MutexGuard};
@@ -10,53 +11,57 @@ use potluck_proto::sync::Mutex;
 use tokio::time::Instant;
 use xmltree::Element;
 
-use crate::fault::{Fault, Outcome};
+use crate::error::{GatewayError, GatewayResult};
 use crate::keys::{Key, random};
 
-/// Most locks of one key, and their longest life without a refresh.
-const LIMIT: usize = 512;
-const LIFE: Duration = Duration::from_secs(600);
+/// Most locks per access key, and the longest time for which a lock lasts without a refresh.
+const MAX_LOCKS_PER_KEY: usize = 512;
+const MAX_LOCK_TIME: Duration = Duration::from_secs(600);
 
+/// A lock that a client holds.
 #[derive(Debug)]
-pub(super) struct Held {
+pub(super) struct HeldLock {
     /// The path in the vault, with a slash at both ends.
-    place: Vec<u8>,
-    until: Instant,
+    vault_path: Vec<u8>,
+    expires_at: Instant,
     lock: DavLock,
 }
 
-impl Held {
-    /// Whether it bears on a path or, if `deep`, on anything below that.
-    fn meets(&self, place: &[u8], deep: bool) -> bool {
-        self.place == place
-            || (self.lock.deep && place.starts_with(&self.place))
-            || (deep && self.place.starts_with(place))
+impl HeldLock {
+    /// Returns whether the lock covers `vault_path` or, if `deep`, anything below it.
+    fn covers(&self, vault_path: &[u8], deep: bool) -> bool {
+        self.vault_path == vault_path
+            || (self.lock.deep && vault_path.starts_with(&self.vault_path))
+            || (deep && self.vault_path.starts_with(vault_path))
     }
 
     fn renew(&mut self, life: Option<Duration>) -> DavLock {
-        let life = life.unwrap_or(LIFE).min(LIFE);
-        (self.until, self.lock.timeout) = (Instant::now() + life, Some(life));
+        let life = life.unwrap_or(MAX_LOCK_TIME).min(MAX_LOCK_TIME);
+        self.expires_at = Instant::now() + life;
+        self.lock.timeout = Some(life);
         self.lock.timeout_at = Some(SystemTime::now() + life);
         self.lock.clone()
     }
 }
 
-pub(super) type Table = Mutex<Vec<Held>>;
+pub(super) type LockTable = Mutex<Vec<HeldLock>>;
 
-/// The locks as one request sees them. Unless it is confirmed, its new lock goes, and those of removed files stay.
+/// One request's transaction on the lock table. Unless it is confirmed, its new lock is released, and the locks of the
+/// files that it removed remain.
 #[derive(Debug, Clone)]
-pub(super) struct Locks(Arc<Inner>);
+pub(super) struct RequestLocks(Arc<LockTransaction>);
 
 #[derive(Debug)]
-struct Inner {
-    table: Arc<Table>,
+struct LockTransaction {
+    table: Arc<LockTable>,
     folder: String,
+    /// The token for a lock that this request takes.
     token: String,
-    /// The removed places; `None` once confirmed.
+    /// The paths that this request has removed; `None` once it is confirmed.
     removed: Mutex<Option<Vec<Vec<u8>>>>,
 }
 
-impl Drop for Inner {
+impl Drop for LockTransaction {
     fn drop(&mut self) {
         if self.removed.lock().is_some() {
             self.table.lock().retain(|held| held.lock.token != self.token);
@@ -64,31 +69,37 @@ impl Drop for Inner {
     }
 }
 
-impl Locks {
-    pub(super) fn new(table: &Arc<Table>, key: &Key) -> Outcome<Self> {
-        let mut token = random(16).map_err(Fault::later)?;
-        [20, 16, 12, 8].into_iter().for_each(|at| token.insert(at, '-'));
+impl RequestLocks {
+    pub(super) fn new(table: &Arc<LockTable>, key: &Key) -> GatewayResult<Self> {
+        let mut token = random(16).map_err(GatewayError::unavailable)?;
+        for at in [20, 16, 12, 8] {
+            token.insert(at, '-');
+        }
         let token = format!("opaquelocktoken:{token}");
         let removed = Mutex::new(Some(Vec::new()));
-        Ok(Self(Arc::new(Inner { table: table.clone(), folder: key.folder.clone(), token, removed })))
+        Ok(Self(Arc::new(LockTransaction { table: table.clone(), folder: key.folder.clone(), token, removed })))
     }
 
+    /// Marks the request as successful: keeps its new lock, and releases the locks of the files that it removed.
     pub(super) fn confirm(&self) {
         let removed = self.0.removed.lock().take().unwrap_or_default();
-        self.0.table.lock().retain(|held| !removed.iter().any(|place| held.place.starts_with(place)));
+        self.0.table.lock().retain(|held| !removed.iter().any(|vault_path| held.vault_path.starts_with(vault_path)));
     }
 
-    fn at(&self, path: &DavPath) -> (MutexGuard<'_, Vec<Held>>, Vec<u8>) {
-        let mut place = [b"/", self.0.folder.as_bytes(), path.as_bytes().get(1..).unwrap_or_default()].concat();
-        place.extend((!place.ends_with(b"/")).then_some(b'/'));
+    /// Returns the table without expired locks, and the vault path for `path`.
+    fn at(&self, path: &DavPath) -> (MutexGuard<'_, Vec<HeldLock>>, Vec<u8>) {
+        let mut vault_path = [b"/", self.0.folder.as_bytes(), path.as_bytes().get(1..).unwrap_or_default()].concat();
+        if !vault_path.ends_with(b"/") {
+            vault_path.push(b'/');
+        }
         let mut table = self.0.table.lock();
         let now = Instant::now();
-        table.retain(|held| held.until > now);
-        (table, place)
+        table.retain(|held| held.expires_at > now);
+        (table, vault_path)
     }
 }
 
-impl DavLockSystem for Locks {
+impl DavLockSystem for RequestLocks {
     fn lock(
         &self,
         path: &DavPath,
@@ -98,10 +109,11 @@ impl DavLockSystem for Locks {
         shared: bool,
         deep: bool,
     ) -> LsFuture<'_, Result<DavLock, DavLock>> {
-        let (mut table, place) = self.at(path);
-        let rival = table.iter().find(|held| held.meets(&place, deep) && !(shared && held.lock.shared));
-        let last = || table.iter().filter(|held| held.lock.principal.as_deref() == principal).nth(LIMIT - 1);
-        if let Some(held) = rival.or_else(last) {
+        let (mut table, vault_path) = self.at(path);
+        let conflict = table.iter().find(|held| held.covers(&vault_path, deep) && !(shared && held.lock.shared));
+        let over_limit =
+            || table.iter().filter(|held| held.lock.principal.as_deref() == principal).nth(MAX_LOCKS_PER_KEY - 1);
+        if let Some(held) = conflict.or_else(over_limit) {
             return Box::pin(ready(Err(held.lock.clone())));
         }
         let token = self.0.token.clone();
@@ -117,21 +129,21 @@ impl DavLockSystem for Locks {
             shared,
             deep,
         };
-        let mut held = Held { place, until: Instant::now(), lock };
+        let mut held = HeldLock { vault_path, expires_at: Instant::now(), lock };
         let lock = held.renew(timeout);
         table.push(held);
         Box::pin(ready(Ok(lock)))
     }
 
     fn unlock(&self, path: &DavPath, token: &str) -> LsFuture<'_, Result<(), ()>> {
-        let (mut table, place) = self.at(path);
-        let gone = table.extract_if(.., |held| held.lock.token == token && held.meets(&place, false)).next();
+        let (mut table, vault_path) = self.at(path);
+        let gone = table.extract_if(.., |held| held.lock.token == token && held.covers(&vault_path, false)).next();
         Box::pin(ready(gone.map(drop).ok_or(())))
     }
 
     fn refresh(&self, path: &DavPath, token: &str, timeout: Option<Duration>) -> LsFuture<'_, Result<DavLock, ()>> {
-        let (mut table, place) = self.at(path);
-        let held = table.iter_mut().find(|held| held.lock.token == token && held.meets(&place, false));
+        let (mut table, vault_path) = self.at(path);
+        let held = table.iter_mut().find(|held| held.lock.token == token && held.covers(&vault_path, false));
         Box::pin(ready(held.map(|held| held.renew(timeout)).ok_or(())))
     }
 
@@ -143,23 +155,27 @@ impl DavLockSystem for Locks {
         deep: bool,
         tokens: &[String],
     ) -> LsFuture<'_, Result<(), DavLock>> {
-        let (table, place) = self.at(path);
-        let is_own = |held: &&Held| {
+        let (table, vault_path) = self.at(path);
+        let is_own = |held: &&HeldLock| {
             tokens.contains(&held.lock.token) && (ignore_principal || held.lock.principal.as_deref() == principal)
         };
-        let (own, others): (Vec<_>, Vec<_>) = table.iter().filter(|held| held.meets(&place, deep)).partition(is_own);
-        let rival = others.iter().find(|held| !held.lock.shared || !own.iter().any(|own| own.meets(&held.place, true)));
-        Box::pin(ready(rival.map(|held| held.lock.clone()).map_or(Ok(()), Err)))
+        let (own, others): (Vec<_>, Vec<_>) =
+            table.iter().filter(|held| held.covers(&vault_path, deep)).partition(is_own);
+        let conflict =
+            others.iter().find(|held| !held.lock.shared || !own.iter().any(|own| own.covers(&held.vault_path, true)));
+        Box::pin(ready(conflict.map(|held| held.lock.clone()).map_or(Ok(()), Err)))
     }
 
     fn discover(&self, path: &DavPath) -> LsFuture<'_, Vec<DavLock>> {
-        let (table, place) = self.at(path);
-        Box::pin(ready(table.iter().filter(|held| held.meets(&place, false)).map(|held| held.lock.clone()).collect()))
+        let (table, vault_path) = self.at(path);
+        Box::pin(ready(
+            table.iter().filter(|held| held.covers(&vault_path, false)).map(|held| held.lock.clone()).collect(),
+        ))
     }
 
     fn delete(&self, path: &DavPath) -> LsFuture<'_, Result<(), ()>> {
-        let place = self.at(path).1;
-        self.0.removed.lock().get_or_insert_default().push(place);
+        let vault_path = self.at(path).1;
+        self.0.removed.lock().get_or_insert_default().push(vault_path);
         Box::pin(ready(Ok(())))
     }
 }
@@ -174,7 +190,7 @@ mod tests {
         let table = Arc::default();
         let takes = async |folder: &str, path, succeeds| {
             let (name, id, secret) = Default::default();
-            let locks = Locks::new(
+            let locks = RequestLocks::new(
                 &table,
                 &Key { name, id, secret, rights: Rights::ReadWrite, folder: folder.into(), snapshots: false },
             );
@@ -189,7 +205,7 @@ mod tests {
         assert!(takes("a/", "/f", true).await, "a failed request has left its lock");
         assert!(takes("b/", "/f", true).await);
         assert!(!takes("", "/a/f", true).await && !takes("", "/", true).await);
-        tokio::time::advance(LIFE).await;
+        tokio::time::advance(MAX_LOCK_TIME).await;
         assert!(takes("", "/", true).await);
     }
 }

@@ -1,4 +1,5 @@
-//! The changes of one request. They take effect together, on the newest files.
+//! The changes that one WebDAV request has planned, and their atomic commit on the vault's latest files. *Notes* are a
+//! file's string attributes, which hold its checksums and WebDAV properties.
 
 use axum::http::StatusCode;
 use bytes::Bytes;
@@ -8,86 +9,92 @@ use potluck_engine::{Entry, Kind};
 
 use super::checksums;
 use crate::caller::Caller;
-use crate::fault::{Fault, Outcome};
+use crate::error::{GatewayError, GatewayResult};
 use crate::keys::Rights;
 
 /// One change. Its keys have no slash at the end, whatever they name.
-pub(super) enum Step {
-    /// With the file's checksums.
+pub(super) enum PlanStep {
+    /// Writes an uploaded file, with its checksums.
     Write(Bytes, Box<Uploaded>, String),
     /// Makes an empty file, unless there is one.
     Touch(Bytes),
     MakeFolder(Bytes),
-    /// Removes a file, or a folder with all that it has.
+    /// Removes a file, or a folder with its contents.
     Remove(Bytes),
     Copy(Bytes, Bytes),
     Move(Bytes, Bytes),
     /// Sets or removes notes.
-    Describe(Bytes, Vec<(String, Option<String>)>),
+    SetProperties(Bytes, Vec<(String, Option<String>)>),
 }
 
+/// All changes of one request.
 #[derive(Default)]
-pub(super) struct Plan {
-    pub(super) steps: Vec<Step>,
-    /// The file as the request's conditions have found it.
+pub(super) struct ChangePlan {
+    pub(super) steps: Vec<PlanStep>,
+    /// For a conditional request: the key and the entry against which the conditions were checked. The commit fails if
+    /// the entry has changed.
     pub(super) expected: Option<(Bytes, Option<Entry>)>,
-    /// The file time that the client gives.
+    /// The modification time that the client has sent.
     pub(super) mtime_ns: Option<i64>,
 }
 
-impl Plan {
-    /// Returns the file that was written, if any.
-    pub(super) async fn commit(self, caller: &Caller) -> Outcome<Option<Entry>> {
+impl ChangePlan {
+    /// Applies all steps in one transaction. Returns the entry of the file that was written, if any.
+    pub(super) async fn commit(self, caller: &Caller) -> GatewayResult<Option<Entry>> {
         let mut change = caller.change().await?;
         let applied = self.apply(caller, &mut change).await;
         change.end(applied).await
     }
 
-    async fn apply(self, caller: &Caller, change: &mut Change) -> Outcome<Option<Entry>> {
+    async fn apply(self, caller: &Caller, change: &mut Change) -> GatewayResult<Option<Entry>> {
         if let Some((key, entry)) = &self.expected
             && change.get(key).await?.as_ref().map(Entry::identity) != entry.as_ref().map(Entry::identity)
         {
-            return Err(Fault::unmet());
+            return Err(GatewayError::precondition_failed());
         }
         let objects = caller.objects();
         let mut written = None;
-        let dated = |entry: Entry| Entry { mtime_ns: self.mtime_ns.unwrap_or(entry.mtime_ns), ..entry };
+        let with_mtime = |entry: Entry| Entry { mtime_ns: self.mtime_ns.unwrap_or(entry.mtime_ns), ..entry };
         for step in self.steps {
             match step {
-                Step::Write(key, file, sums) => {
-                    let entry = dated(caller.store.stamped(caller.take(change, &key, *file).await?));
+                PlanStep::Write(key, file, sums) => {
+                    let entry = with_mtime(caller.store.with_current_time(caller.take(change, &key, *file).await?));
                     let old = change.get(&key).await?.filter(|old| old.kind == Kind::File);
                     let mut notes = old.as_ref().map(|old| objects.notes(old)).unwrap_or_default();
+                    // Keep the WebDAV properties, whose names have the form `{namespace}name`. Other notes describe the
+                    // old contents.
                     notes.retain(|name, _| name.starts_with('{'));
                     notes.insert(checksums::NOTE.into(), sums);
                     let entry = objects.noted(Entry { mode: old.map_or(entry.mode, |old| old.mode), ..entry }, &notes);
                     caller.put(change, key, written.insert(entry).clone()).await?;
                 }
-                Step::Touch(key) if change.get(&key).await?.is_some() => {}
-                Step::Touch(key) => {
-                    caller.put(change, key, caller.store.stamped(Entry::inline(Kind::File, ""))).await?
+                PlanStep::Touch(key) if change.get(&key).await?.is_some() => {}
+                PlanStep::Touch(key) => {
+                    caller.put(change, key, caller.store.with_current_time(Entry::inline(Kind::File, ""))).await?
                 }
-                Step::MakeFolder(key) => caller.keep_folder(change, &path::dir_of(&key)).await?,
-                Step::Remove(key) => _ = remove(caller, change, &key).await?,
-                Step::Copy(from, to) => {
-                    let entries = named(change, &from, Change::LIMIT).await?;
-                    place(caller, change, entries, &from, &to).await?;
+                PlanStep::MakeFolder(key) => caller.ensure_folder(change, &path::dir_of(&key)).await?,
+                PlanStep::Remove(key) => _ = remove(caller, change, &key).await?,
+                PlanStep::Copy(from, to) => {
+                    let entries = entries_at(change, &from, Change::LIMIT).await?;
+                    write_entries(caller, change, entries, &from, &to).await?;
                 }
-                Step::Move(from, to) => {
+                PlanStep::Move(from, to) => {
                     let entries = remove(caller, change, &from).await?;
-                    place(caller, change, entries, &from, &to).await?;
+                    write_entries(caller, change, entries, &from, &to).await?;
                 }
-                Step::Describe(key, changes) => {
-                    caller.needs(Rights::ReadWrite)?;
-                    let (first, _) = named(change, &key, 0).await?.pop().ok_or_else(Fault::missing)?;
+                PlanStep::SetProperties(key, changes) => {
+                    caller.require(Rights::ReadWrite)?;
+                    let (first, _) = entries_at(change, &key, 0).await?.pop().ok_or_else(GatewayError::missing)?;
                     let key = if first == key { key } else { path::dir_of(&key) };
-                    let entry = change.get(&key).await?.unwrap_or_else(|| caller.store.stamped(Entry::dir()));
+                    let entry = change.get(&key).await?.unwrap_or_else(|| caller.store.with_current_time(Entry::dir()));
                     let mut notes = objects.notes(&entry);
                     for (name, value) in changes {
-                        notes.remove(&name);
-                        notes.extend(value.map(|value| (name, value)));
+                        match value {
+                            Some(value) => notes.insert(name, value),
+                            None => notes.remove(&name),
+                        };
                     }
-                    caller.put(change, key, objects.noted(dated(entry), &notes)).await?;
+                    caller.put(change, key, objects.noted(with_mtime(entry), &notes)).await?;
                 }
             }
         }
@@ -95,39 +102,43 @@ impl Plan {
     }
 }
 
-/// The file with this key, or what the folder has. More than `most` entries mean that there are too many.
-async fn named(change: &Change, key: &Bytes, most: usize) -> Outcome<Vec<(Bytes, Entry)>> {
+/// Returns the file with this key, or the entries below the folder with this key. Returns one more than `most` if there
+/// are too many.
+async fn entries_at(change: &Change, key: &Bytes, most: usize) -> GatewayResult<Vec<(Bytes, Entry)>> {
     Ok(match change.get(key).await? {
         Some(entry) => vec![(key.clone(), entry)],
         None => change.below(&path::dir_of(key), most + 1).await?,
     })
 }
 
-async fn remove(caller: &Caller, change: &mut Change, key: &Bytes) -> Outcome<Vec<(Bytes, Entry)>> {
-    let entries = named(change, key, Change::LIMIT).await?;
-    entries.iter().try_for_each(|(key, _)| caller.remove(change, key.clone()))?;
+async fn remove(caller: &Caller, change: &mut Change, key: &Bytes) -> GatewayResult<Vec<(Bytes, Entry)>> {
+    let entries = entries_at(change, key, Change::LIMIT).await?;
+    for (key, _) in &entries {
+        caller.remove(change, key.clone())?;
+    }
     if !entries.is_empty() {
-        caller.keep_folder(change, path::parent(key)).await?;
+        caller.ensure_folder(change, path::parent(key)).await?;
     }
     Ok(entries)
 }
 
-/// What was to be overwritten is removed by now, so anything at `to` is another request's.
-async fn place(
+/// Writes the `entries` that were below `from` to `to`. Anything to be overwritten was removed by an earlier step, so
+/// an entry at `to` is from a concurrent request.
+async fn write_entries(
     caller: &Caller,
     change: &mut Change,
     entries: Vec<(Bytes, Entry)>,
     from: &Bytes,
     to: &Bytes,
-) -> Outcome {
+) -> GatewayResult {
     if entries.is_empty() || to.starts_with(&path::dir_of(from)) {
-        return Err(Fault::new(
+        return Err(GatewayError::new(
             StatusCode::CONFLICT,
             "the source is gone, or one path is in the other. Nothing was changed",
         ));
     }
-    if !named(change, to, 0).await?.is_empty() {
-        return Err(Fault::unmet());
+    if !entries_at(change, to, 0).await?.is_empty() {
+        return Err(GatewayError::precondition_failed());
     }
     for (key, entry) in entries {
         caller.put(change, [to, &key[from.len()..]].concat().into(), entry).await?;

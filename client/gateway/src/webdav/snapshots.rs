@@ -1,4 +1,5 @@
-//! The read-only folder `.snapshots`, for the keys that were made to see it. Its names are those of the mount.
+//! The virtual, read-only folder `.snapshots`, in which WebDAV shows all backups to access keys that may see them. The
+//! folder names are the same as in the mount.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -9,44 +10,45 @@ use potluck_engine::volume::view::snapshot_folders;
 use potluck_engine::{Reader, Session, Snapshot, State};
 
 use crate::caller::Caller;
-use crate::fault::Outcome;
+use crate::error::GatewayResult;
 
 pub(super) const FOLDER: &[u8] = b".snapshots/";
 
-/// How long the list is not asked for again. A file manager sends dozens of requests for one window.
-const AGE: Duration = Duration::from_secs(5);
+/// How long the list of snapshots is cached. A file manager sends dozens of requests for one window.
+const CACHE_TIME: Duration = Duration::from_secs(5);
 
-/// Whether a key without a slash at its end is that folder for this caller, or lies in it.
+/// Returns whether `key` is that folder or lies in it, for this caller. `key` has no trailing slash.
 pub(super) fn holds(caller: &Caller, key: &[u8]) -> bool {
     caller.key.snapshots && [key, b"/"].concat().starts_with(FOLDER)
 }
 
+/// The vault's snapshots, by their folders below `.snapshots`.
 pub(super) struct SnapshotFolders {
     session: Session,
     state: State,
     folders: BTreeMap<Bytes, Snapshot>,
-    read: Instant,
+    loaded_at: Instant,
 }
 
 #[derive(Default)]
 pub(super) struct SnapshotCache(tokio::sync::Mutex<Option<Arc<SnapshotFolders>>>);
 
 impl SnapshotCache {
-    pub(super) async fn get(&self, session: &Session) -> Outcome<Arc<SnapshotFolders>> {
+    pub(super) async fn get(&self, session: &Session) -> GatewayResult<Arc<SnapshotFolders>> {
         let mut last = self.0.lock().await;
-        if let Some(fresh) = last.as_ref().filter(|last| last.read.elapsed() < AGE) {
+        if let Some(fresh) = last.as_ref().filter(|last| last.loaded_at.elapsed() < CACHE_TIME) {
             return Ok(fresh.clone());
         }
         let state = Box::pin(session.state()).await?;
         let folders = snapshot_folders(session, &Box::pin(session.snapshots(&state)).await?, FOLDER);
         Ok(last
-            .insert(Arc::new(SnapshotFolders { session: session.clone(), state, folders, read: Instant::now() }))
+            .insert(Arc::new(SnapshotFolders { session: session.clone(), state, folders, loaded_at: Instant::now() }))
             .clone())
     }
 }
 
 impl SnapshotFolders {
-    /// The files of the snapshot that a key is or lies in, and its key there.
+    /// Returns the files of the snapshot that contains `key`, and the key within that snapshot.
     pub(super) fn locate(&self, key: &Bytes) -> Option<(Reader, Bytes)> {
         let slashed = Bytes::from([key, &b"/"[..]].concat());
         let (top, snapshot) =
@@ -54,7 +56,8 @@ impl SnapshotFolders {
         Some((self.session.reader(&self.state.at(snapshot)), key.slice(top.len().min(key.len())..)))
     }
 
-    /// The names in a folder above the snapshots, and the time of the newest one below it.
+    /// For a virtual folder above the snapshots, returns the names of its subfolders and the time of the newest
+    /// snapshot below it.
     pub(super) fn above(&self, key: &[u8]) -> Option<(BTreeSet<&[u8]>, u64)> {
         let slashed = [key, b"/"].concat();
         let below = self.folders.iter().filter(|(top, _)| top.starts_with(&slashed));
@@ -63,7 +66,7 @@ impl SnapshotFolders {
         Some((names.collect(), time_ms))
     }
 
-    pub(super) fn present_files(&self) -> Reader {
+    pub(super) fn live_files(&self) -> Reader {
         self.session.reader(&self.state)
     }
 }

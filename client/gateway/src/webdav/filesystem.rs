@@ -1,4 +1,7 @@
-//! The file system that dav-server gets for one request.
+//! The file system that `dav-server` operates on during one request.
+//!
+//! Reads come from a fixed view of the vault, or of a snapshot below `.snapshots`. Writes only add steps to a plan,
+//! which `webdav` commits afterwards. The first error is recorded, because `dav-server` ignores some errors.
 
 use std::fmt;
 use std::future::ready;
@@ -22,27 +25,28 @@ use potluck_engine::{Entry, Kind, Reader};
 use potluck_proto::sync::Mutex;
 
 use super::checksums::{self, Checksums};
-use super::plan::{Plan, Step};
+use super::plan::{ChangePlan, PlanStep};
 use super::snapshots::{self, SnapshotFolders};
-use crate::body::Pieces;
+use crate::body::ByteStream;
 use crate::caller::{Caller, modified};
-use crate::fault::{Fault, Outcome};
+use crate::error::{GatewayError, GatewayResult};
 use crate::keys::RESERVED;
 
 /// Entries that are listed at a time.
-const PAGE: usize = 512;
+const PAGE_LEN: usize = 512;
 
 /// Deepest folder in a copy. dav-server recurses for each level.
-const DEPTH: usize = 100;
+const MAX_COPY_DEPTH: usize = 100;
 
-/// How long the room is not asked for again.
-const ROOM_AGE: Duration = Duration::from_secs(10);
+/// How long the vault's quota is cached.
+const QUOTA_CACHE_TIME: Duration = Duration::from_secs(10);
 
-/// The bytes that the vault has taken and those left, and when they were asked for.
-pub(super) type Room = Mutex<Option<(Instant, (u64, u64))>>;
+/// The cached quota: when it was fetched, and the bytes used and free.
+pub(super) type QuotaCache = Mutex<Option<(Instant, (u64, u64))>>;
 
-/// The key of a path, without a slash at its end. That of the caller's own folder has one, or is empty.
-pub(super) fn key_of(caller: &Caller, path: &DavPath) -> Outcome<Bytes> {
+/// Returns the vault key for a path, without a trailing slash. Only the key of the caller's root folder has one, unless
+/// it is empty.
+pub(super) fn key_of(caller: &Caller, path: &DavPath) -> GatewayResult<Bytes> {
     match path.as_bytes().get(1..).unwrap_or_default() {
         b"" => Ok(caller.key.root()),
         path => caller.file(path),
@@ -54,151 +58,168 @@ pub(super) fn etag(caller: &Caller, entry: &Entry) -> String {
 }
 
 /// What the request is for.
-pub(super) enum Purpose {
-    /// With the end of a download's range.
+pub(super) enum RequestPurpose {
+    /// A read, with the end of the requested range.
     Read(Option<u64>),
-    /// With the source.
+    /// A copy from this source.
     Copy(Bytes),
-    /// Any other change. It sees folders as empty, since a step takes a whole one.
+    /// Any other change. Folders appear empty, since one step moves or removes a whole folder.
     Change,
 }
 
+/// The file system of one request. Clones share it.
 #[derive(Clone)]
-pub(super) struct View(Arc<Inner>);
+pub(super) struct RequestFileSystem(Arc<FileSystemState>);
 
-struct Inner {
+struct FileSystemState {
     caller: Caller,
-    /// The present files, or those of the snapshot that the request is for.
+    /// The live files, or those of the snapshot that the request is for.
     files: Reader,
     backups: Option<Arc<SnapshotFolders>>,
-    room: Arc<Room>,
-    purpose: Purpose,
-    plan: Mutex<Plan>,
-    /// The first failure, which becomes the answer.
-    trouble: Mutex<Option<Fault>>,
+    room: Arc<QuotaCache>,
+    purpose: RequestPurpose,
+    plan: Mutex<ChangePlan>,
+    /// The first error, which becomes the response.
+    first_error: Mutex<Option<GatewayError>>,
 }
 
-impl View {
+impl RequestFileSystem {
     pub(super) fn new(
         caller: Caller,
         files: Reader,
         backups: Option<Arc<SnapshotFolders>>,
-        room: Arc<Room>,
-        plan: Plan,
-        purpose: Purpose,
+        room: Arc<QuotaCache>,
+        plan: ChangePlan,
+        purpose: RequestPurpose,
     ) -> Self {
-        Self(Arc::new(Inner {
+        Self(Arc::new(FileSystemState {
             caller,
             files,
             backups,
             room,
             purpose,
             plan: Mutex::new(plan),
-            trouble: Mutex::default(),
+            first_error: Mutex::default(),
         }))
     }
 
-    pub(super) fn trouble(&self) -> Outcome {
-        self.0.trouble.lock().clone().map_or(Ok(()), Err)
+    /// Returns the first error that has occurred, if any.
+    pub(super) fn first_error(&self) -> GatewayResult {
+        self.0.first_error.lock().clone().map_or(Ok(()), Err)
     }
 
-    pub(super) fn take_plan(&self) -> Plan {
+    pub(super) fn take_plan(&self) -> ChangePlan {
         std::mem::take(&mut self.0.plan.lock())
     }
 
-    fn noted<T>(&self, result: Result<T, impl Into<Fault>>) -> FsResult<T> {
-        result.map_err(|fault| {
-            self.0.trouble.lock().get_or_insert(fault.into());
+    /// Records an error, and converts it to `dav-server`'s type, which has no room for a message.
+    fn record_error<T>(&self, result: Result<T, impl Into<GatewayError>>) -> FsResult<T> {
+        result.map_err(|error| {
+            self.0.first_error.lock().get_or_insert(error.into());
             FsError::GeneralFailure
         })
     }
 
-    /// The key of a path that is to change.
+    /// Returns the key for a path that is to be changed. Fails for snapshots and for the root folder.
     fn target(&self, path: &DavPath) -> FsResult<Bytes> {
-        let key = self.noted(key_of(&self.0.caller, path))?;
+        let key = self.record_error(key_of(&self.0.caller, path))?;
         if snapshots::holds(&self.0.caller, &key) {
-            return self.noted(Err(Fault::denied("backups cannot be changed")));
+            return self.record_error(Err(GatewayError::denied("backups cannot be changed")));
         }
-        self.noted(
-            (key != self.0.caller.key.root()).then_some(key).ok_or_else(|| Fault::denied("the top folder stays")),
-        )
+        if key == self.0.caller.key.root() {
+            return self.record_error(Err(GatewayError::denied("the top folder stays")));
+        }
+        Ok(key)
     }
 
-    fn plan(&self, step: Step) -> FsResult<()> {
-        if let (Purpose::Copy(source), Step::Remove(key) | Step::MakeFolder(key)) = (&self.0.purpose, &step) {
+    /// Adds a step to the plan.
+    fn plan(&self, step: PlanStep) -> FsResult<()> {
+        if let (RequestPurpose::Copy(source), PlanStep::Remove(key) | PlanStep::MakeFolder(key)) =
+            (&self.0.purpose, &step)
+        {
             let [source, key] = [source, key].map(|key| path::dir(key).unwrap_or_default());
             if source.starts_with(&key) || key.starts_with(&source) {
-                return self.noted(Err(Fault::new(StatusCode::CONFLICT, "one path is in the other")));
+                return self.record_error(Err(GatewayError::new(StatusCode::CONFLICT, "one path is in the other")));
             }
         }
         let steps = &mut self.0.plan.lock().steps;
-        if let Step::Remove(folder) = &step {
-            // Its files have come just before it, one by one.
+        if let PlanStep::Remove(folder) = &step {
+            // dav-server has just removed the folder's files one by one. This step replaces those steps.
             let folder = path::dir_of(folder);
-            while steps.pop_if(|last| matches!(last, Step::Remove(key) if key.starts_with(&folder))).is_some() {}
+            while steps.pop_if(|last| matches!(last, PlanStep::Remove(key) if key.starts_with(&folder))).is_some() {}
         }
-        self.noted((steps.len() < Change::LIMIT).then(|| steps.push(step)).ok_or(Change::TOO_MANY))
+        if steps.len() >= Change::LIMIT {
+            return self.record_error(Err(Change::TOO_MANY));
+        }
+        steps.push(step);
+        Ok(())
     }
 
-    /// The tree that has a key, and its key there.
+    /// Returns the tree that contains `key`, and the key within that tree.
     fn locate(&self, key: &Bytes) -> Option<(Reader, Bytes)> {
         self.0.backups.as_ref().map_or_else(|| Some((self.0.files.clone(), key.clone())), |it| it.locate(key))
     }
 
-    /// The entry of a snapshot's top, or of a folder above that.
-    fn folder_of_backups(&self, key: &[u8]) -> Option<Entry> {
+    /// Returns a synthetic entry if `key` is a snapshot's root or a virtual folder above the snapshots.
+    fn virtual_folder(&self, key: &[u8]) -> Option<Entry> {
         let Some(backups) = &self.0.backups else { return snapshots::holds(&self.0.caller, key).then(Entry::dir) };
         let (_, time_ms) = backups.above(key)?;
         Some(Entry { mtime_ns: i64::try_from(time_ms).unwrap_or(0).saturating_mul(1_000_000), ..Entry::dir() })
     }
 
-    /// Such folders in this one.
-    fn backups_in(&self, folder: &Bytes) -> Vec<About> {
+    /// Returns the virtual snapshot folders in `folder`.
+    fn virtual_folders_in(&self, folder: &Bytes) -> Vec<FileInfo> {
         if folder.is_empty() && self.0.caller.key.snapshots {
-            return vec![self.about(path::name(snapshots::FOLDER), &Entry::dir())];
+            return vec![self.info(path::name(snapshots::FOLDER), &Entry::dir())];
         }
         let names = self.0.backups.iter().filter_map(|backups| backups.above(folder)).flat_map(|(names, _)| names);
         names
-            .filter_map(|name| Some(self.about(name, &self.folder_of_backups(&[folder, &b"/"[..], name].concat())?)))
+            .filter_map(|name| Some(self.info(name, &self.virtual_folder(&[folder, &b"/"[..], name].concat())?)))
             .collect()
     }
 
-    /// Links and devices are not shown.
+    /// Looks up a file or folder. Symbolic links and devices count as missing.
     async fn entry(&self, path: &DavPath) -> FsResult<Entry> {
-        let key = self.noted(key_of(&self.0.caller, path))?;
-        if let Some(folder) = self.folder_of_backups(&key) {
+        let key = self.record_error(key_of(&self.0.caller, path))?;
+        if let Some(folder) = self.virtual_folder(&key) {
             return Ok(folder);
         }
         let (files, inner) = self.locate(&key).ok_or(FsError::NotFound)?;
-        let found = self.noted(Box::pin(files.lookup(&inner)).await)?.map(|(_, entry)| entry);
+        let found = self.record_error(Box::pin(files.lookup(&inner)).await)?.map(|(_, entry)| entry);
         let found = found.or_else(|| (key == self.0.caller.key.root()).then(Entry::dir));
         found.filter(|entry| matches!(entry.kind, Kind::File | Kind::Dir)).ok_or(FsError::NotFound)
     }
 
-    async fn needs_parent(&self, path: &DavPath) -> FsResult<()> {
+    async fn require_parent(&self, path: &DavPath) -> FsResult<()> {
         if self.entry(&path.parent()).await?.kind == Kind::Dir { Ok(()) } else { Err(FsError::NotFound) }
     }
 
-    fn about(&self, name: &[u8], entry: &Entry) -> About {
-        // A folder has no tag, since a client would take the same one to mean that nothing below it has changed.
+    fn info(&self, name: &[u8], entry: &Entry) -> FileInfo {
+        // A folder has no ETag, since a client would take an unchanged one to mean that nothing below it has changed.
         let etag = (entry.kind == Kind::File).then(|| etag(&self.0.caller, entry));
-        About { name: name.into(), len: entry.size, modified: modified(entry), etag }
+        FileInfo { name: name.into(), len: entry.size, modified: modified(entry), etag }
     }
 
-    /// Some children of a folder, and the key of the last one; `None` at the end.
-    async fn page(&self, folder: &Bytes, mut last: Option<Bytes>) -> Outcome<Option<(Vec<About>, Option<Bytes>)>> {
+    /// Returns the next children of a folder after `last`, and the key of the last one; `None` at the end.
+    async fn page(
+        &self,
+        folder: &Bytes,
+        mut last: Option<Bytes>,
+    ) -> GatewayResult<Option<(Vec<FileInfo>, Option<Bytes>)>> {
         match self.0.purpose {
-            Purpose::Change => return Ok(None),
-            Purpose::Copy(_) if folder.split(|byte| *byte == b'/').count() > DEPTH => {
-                return Err(Fault::bad("these folders are too deep to copy"));
+            RequestPurpose::Change => return Ok(None),
+            RequestPurpose::Copy(_) if folder.split(|byte| *byte == b'/').count() > MAX_COPY_DEPTH => {
+                return Err(GatewayError::bad("these folders are too deep to copy"));
             }
             _ => {}
         }
         let Some((files, inner)) = self.locate(folder) else { return Ok(None) };
         let mut listing = files.list(&inner)?;
         let mut page = Vec::new();
-        last.iter().for_each(|last| listing.resume_after(last));
-        while page.len() < PAGE
+        if let Some(last) = &last {
+            listing.resume_after(last);
+        }
+        while page.len() < PAGE_LEN
             && let Some(child) = listing.next().await?
         {
             let entry = child.entry.unwrap_or_else(Entry::dir);
@@ -206,50 +227,52 @@ impl View {
             let is_shown = matches!(entry.kind, Kind::File | Kind::Dir)
                 && !(inner.is_empty() && path::name(key) == RESERVED.as_bytes())
                 && !(folder.is_empty() && snapshots::holds(&self.0.caller, key));
-            page.extend(is_shown.then(|| self.about(path::name(key), &entry)));
+            if is_shown {
+                page.push(self.info(path::name(key), &entry));
+            }
         }
         Ok((!page.is_empty()).then_some((page, last)))
     }
 }
 
-/// A property's name among the notes.
+/// Returns the name of the note (a file's string attribute) that stores a WebDAV property.
 fn note_name(property: &DavProp) -> String {
     format!("{{{}}}{}", property.namespace.as_deref().unwrap_or_default(), property.name)
 }
 
-impl DavFileSystem for View {
+impl DavFileSystem for RequestFileSystem {
     fn open<'a>(&'a self, path: &'a DavPath, options: OpenOptions) -> FsFuture<'a, Box<dyn DavFile>> {
         Box::pin(async move {
             let view = self.clone();
             let old = self.entry(path).await;
-            let work = match old {
-                old if !options.write => Work::Reading { entry: old?, at: 0, pieces: None, rest: Bytes::new() },
+            let state = match old {
+                old if !options.write => FileState::Reading { entry: old?, at: 0, buffers: None, rest: Bytes::new() },
                 Ok(old) if old.kind == Kind::Dir || options.create_new => return Err(FsError::Exists),
                 Err(error) if error != FsError::NotFound || !options.create => return Err(error),
                 _ => {
-                    self.needs_parent(path).await?;
-                    match options.truncate {
-                        true => {
-                            let key = self.target(path)?;
-                            let file = self.noted(self.0.caller.upload(&key, options.size).await)?;
-                            Work::Writing(key, Box::new((file, Checksums::new(options.checksum))))
-                        }
-                        false => self.plan(Step::Touch(self.target(path)?)).map(|()| Work::Done)?,
+                    self.require_parent(path).await?;
+                    if options.truncate {
+                        let key = self.target(path)?;
+                        let file = self.record_error(self.0.caller.upload(&key, options.size).await)?;
+                        FileState::Writing(key, Box::new((file, Checksums::new(options.checksum))))
+                    } else {
+                        self.plan(PlanStep::Touch(self.target(path)?))?;
+                        FileState::Done
                     }
                 }
             };
-            Ok(Box::new(File { view, work: work.into() }) as _)
+            Ok(Box::new(OpenFile { view, state: state.into() }) as _)
         })
     }
 
     fn read_dir<'a>(&'a self, path: &'a DavPath, _: ReadDirMeta) -> FsFuture<'a, FsStream<Box<dyn DavDirEntry>>> {
         Box::pin(async move {
-            let start = (self.clone(), self.noted(key_of(&self.0.caller, path))?, None);
+            let start = (self.clone(), self.record_error(key_of(&self.0.caller, path))?, None);
             let backups =
-                self.backups_in(&start.1).into_iter().map(|about| Ok(Box::new(about) as Box<dyn DavDirEntry>));
+                self.virtual_folders_in(&start.1).into_iter().map(|info| Ok(Box::new(info) as Box<dyn DavDirEntry>));
             let pages = stream::try_unfold(start, |(view, folder, last)| async {
-                let page = view.noted(view.page(&folder, last).await)?;
-                let boxed = |about| Ok(Box::new(about) as Box<dyn DavDirEntry>);
+                let page = view.record_error(view.page(&folder, last).await)?;
+                let boxed = |info| Ok(Box::new(info) as Box<dyn DavDirEntry>);
                 FsResult::Ok(page.map(|(page, last)| {
                     (stream::iter(Vec::from_iter(page.into_iter().map(boxed))), (view, folder, last))
                 }))
@@ -259,19 +282,20 @@ impl DavFileSystem for View {
     }
 
     fn metadata<'a>(&'a self, path: &'a DavPath) -> FsFuture<'a, Box<dyn DavMetaData>> {
-        Box::pin(async { Ok(Box::new(self.about(b"", &self.entry(path).await?)) as _) })
+        Box::pin(async { Ok(Box::new(self.info(b"", &self.entry(path).await?)) as _) })
     }
 
     fn create_dir<'a>(&'a self, path: &'a DavPath) -> FsFuture<'a, ()> {
         Box::pin(async {
-            // The view lacks what the earlier steps of a copy have removed and made.
+            // Check only the first step: the view does not reflect what earlier steps of a copy have removed and
+            // created.
             if self.0.plan.lock().steps.is_empty() {
                 if self.entry(path).await.is_ok() {
                     return Err(FsError::Exists);
                 }
-                self.needs_parent(path).await?;
+                self.require_parent(path).await?;
             }
-            self.plan(Step::MakeFolder(self.target(path)?))
+            self.plan(PlanStep::MakeFolder(self.target(path)?))
         })
     }
 
@@ -280,15 +304,15 @@ impl DavFileSystem for View {
     }
 
     fn remove_file<'a>(&'a self, path: &'a DavPath) -> FsFuture<'a, ()> {
-        Box::pin(async { self.plan(Step::Remove(self.target(path)?)) })
+        Box::pin(async { self.plan(PlanStep::Remove(self.target(path)?)) })
     }
 
     fn rename<'a>(&'a self, from: &'a DavPath, to: &'a DavPath) -> FsFuture<'a, ()> {
-        Box::pin(async { self.plan(Step::Move(self.target(from)?, self.target(to)?)) })
+        Box::pin(async { self.plan(PlanStep::Move(self.target(from)?, self.target(to)?)) })
     }
 
     fn copy<'a>(&'a self, from: &'a DavPath, to: &'a DavPath) -> FsFuture<'a, ()> {
-        Box::pin(async { self.plan(Step::Copy(self.target(from)?, self.target(to)?)) })
+        Box::pin(async { self.plan(PlanStep::Copy(self.target(from)?, self.target(to)?)) })
     }
 
     fn have_props<'a>(&'a self, _: &'a DavPath) -> BoxFuture<'a, bool> {
@@ -303,7 +327,7 @@ impl DavFileSystem for View {
         Box::pin(async move {
             let xml = |it: &DavProp| String::from_utf8_lossy(it.xml.as_deref().unwrap_or_default()).into_owned();
             let changes = patch.iter().map(|(is_set, it)| (note_name(it), is_set.then(|| xml(it))));
-            self.plan(Step::Describe(self.target(path)?, changes.collect()))?;
+            self.plan(PlanStep::SetProperties(self.target(path)?, changes.collect()))?;
             Ok(patch.into_iter().map(|(_, it)| (StatusCode::OK, DavProp { xml: None, ..it })).collect())
         })
     }
@@ -330,7 +354,7 @@ impl DavFileSystem for View {
 
     fn get_quota(&self) -> FsFuture<'_, (u64, Option<u64>)> {
         Box::pin(async {
-            let known = self.0.room.lock().filter(|(at, _)| at.elapsed() < ROOM_AGE);
+            let known = self.0.room.lock().filter(|(at, _)| at.elapsed() < QUOTA_CACHE_TIME);
             let (at, (used, left)) = match known {
                 Some(known) => known,
                 None => (Instant::now(), self.0.caller.objects().room().await.ok_or(FsError::GeneralFailure)?),
@@ -341,8 +365,9 @@ impl DavFileSystem for View {
     }
 }
 
+/// The metadata of a file or folder, as `dav-server` needs it.
 #[derive(Debug, Clone)]
-struct About {
+struct FileInfo {
     name: Vec<u8>,
     len: u64,
     modified: SystemTime,
@@ -350,7 +375,7 @@ struct About {
     etag: Option<String>,
 }
 
-impl DavMetaData for About {
+impl DavMetaData for FileInfo {
     fn len(&self) -> u64 {
         self.len
     }
@@ -368,7 +393,7 @@ impl DavMetaData for About {
     }
 }
 
-impl DavDirEntry for About {
+impl DavDirEntry for FileInfo {
     fn name(&self) -> Vec<u8> {
         self.name.clone()
     }
@@ -378,28 +403,28 @@ impl DavDirEntry for About {
     }
 }
 
-enum Work {
-    Reading { entry: Entry, at: u64, pieces: Option<Pieces>, rest: Bytes },
+enum FileState {
+    Reading { entry: Entry, at: u64, buffers: Option<ByteStream>, rest: Bytes },
     Writing(Bytes, Box<(Incoming, Checksums)>),
     Done,
 }
 
-struct File {
-    view: View,
+struct OpenFile {
+    view: RequestFileSystem,
     /// Never locked. It only makes the file `Sync`.
-    work: tokio::sync::Mutex<Work>,
+    state: tokio::sync::Mutex<FileState>,
 }
 
-impl fmt::Debug for File {
+impl fmt::Debug for OpenFile {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("File").finish_non_exhaustive()
     }
 }
 
-impl DavFile for File {
+impl DavFile for OpenFile {
     fn metadata(&mut self) -> FsFuture<'_, Box<dyn DavMetaData>> {
-        Box::pin(ready(match self.work.get_mut() {
-            Work::Reading { entry, .. } => Ok(Box::new(self.view.about(b"", entry)) as _),
+        Box::pin(ready(match self.state.get_mut() {
+            FileState::Reading { entry, .. } => Ok(Box::new(self.view.info(b"", entry)) as _),
             _ => Err(FsError::NotImplemented),
         }))
     }
@@ -410,27 +435,29 @@ impl DavFile for File {
 
     fn write_bytes(&mut self, bytes: Bytes) -> FsFuture<'_, ()> {
         Box::pin(async move {
-            let Work::Writing(_, upload) = self.work.get_mut() else { return Err(FsError::Forbidden) };
+            let FileState::Writing(_, upload) = self.state.get_mut() else { return Err(FsError::Forbidden) };
             let (file, sums) = &mut **upload;
             sums.update(&bytes);
-            self.view.noted(file.write(&bytes).await)
+            self.view.record_error(file.write(&bytes).await)
         })
     }
 
     fn read_bytes(&mut self, most: usize) -> FsFuture<'_, Bytes> {
         Box::pin(async move {
-            let Work::Reading { entry, at, pieces, rest } = self.work.get_mut() else { return Err(FsError::Forbidden) };
-            let Inner { caller, files, purpose: Purpose::Read(end), .. } = &*self.view.0 else {
+            let FileState::Reading { entry, at, buffers, rest } = self.state.get_mut() else {
+                return Err(FsError::Forbidden);
+            };
+            let FileSystemState { caller, files, purpose: RequestPurpose::Read(end), .. } = &*self.view.0 else {
                 return Err(FsError::Forbidden);
             };
             if rest.is_empty() {
                 // With an outdated If-Range the download goes on past the range.
-                pieces.take_if(|_| Some(*at) == *end);
+                buffers.take_if(|_| Some(*at) == *end);
                 let range = *at..end.filter(|end| end > at).unwrap_or(entry.size);
-                let piece =
-                    pieces.get_or_insert_with(|| caller.store.read(files, entry.clone(), range)).try_next().await;
-                // dav-server would fill a short file up with zeros.
-                *rest = self.view.noted(piece)?.ok_or(FsError::GeneralFailure)?;
+                let buffer =
+                    buffers.get_or_insert_with(|| caller.store.read(files, entry.clone(), range)).try_next().await;
+                // A short file must be an error, because dav-server would pad it with zeros.
+                *rest = self.view.record_error(buffer)?.ok_or(FsError::GeneralFailure)?;
                 *at += rest.len() as u64;
             }
             Ok(rest.split_to(most.min(rest.len())))
@@ -438,8 +465,8 @@ impl DavFile for File {
     }
 
     fn seek(&mut self, to: SeekFrom) -> FsFuture<'_, u64> {
-        Box::pin(ready(match (self.work.get_mut(), to) {
-            (Work::Reading { at, pieces: None, .. }, SeekFrom::Start(to)) => {
+        Box::pin(ready(match (self.state.get_mut(), to) {
+            (FileState::Reading { at, buffers: None, .. }, SeekFrom::Start(to)) => {
                 *at = to;
                 Ok(to)
             }
@@ -449,10 +476,12 @@ impl DavFile for File {
 
     fn flush(&mut self) -> FsFuture<'_, ()> {
         Box::pin(async {
-            let Work::Writing(key, upload) = std::mem::replace(self.work.get_mut(), Work::Done) else { return Ok(()) };
+            let FileState::Writing(key, upload) = std::mem::replace(self.state.get_mut(), FileState::Done) else {
+                return Ok(());
+            };
             let (file, sums) = *upload;
-            let sums = self.view.noted(sums.finish())?;
-            self.view.plan(Step::Write(key, Box::new(self.view.noted(file.finish().await)?), sums))
+            let sums = self.view.record_error(sums.finish())?;
+            self.view.plan(PlanStep::Write(key, Box::new(self.view.record_error(file.finish().await)?), sums))
         })
     }
 }

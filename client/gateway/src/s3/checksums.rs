@@ -1,4 +1,5 @@
-//! Computes a body's ETag and checksums, and holds them and its length against what the client has said.
+//! Receives an S3 upload: computes its ETag and checksums, and verifies them and its length against the request. Also
+//! combines the checksums of a multipart upload's parts.
 
 use std::sync::Arc;
 
@@ -18,11 +19,11 @@ use s3s::{S3ErrorCode, TrailingHeaders};
 
 use super::bucket::{ETAG, Object};
 use super::names::unhex;
-use crate::body::{broken, text};
+use crate::body::{incomplete_body, text};
 use crate::caller::Caller;
-use crate::fault::{Fault, Outcome};
+use crate::error::{GatewayError, GatewayResult};
 
-/// What the headers and notes of checksums begin with.
+/// The prefix of the headers and notes that hold checksums.
 pub(super) const CHECKSUM: &str = "x-amz-checksum-";
 pub(super) const TYPE: &str = "x-amz-checksum-type";
 pub(super) const FULL: &str = "FULL_OBJECT";
@@ -32,15 +33,16 @@ const PAYLOAD: &str = "x-amz-content-sha256";
 /// Most bytes in one request, as in S3.
 const SIZE_LIMIT: u64 = 5 << 30;
 
-enum Sum {
-    /// With its length in bytes.
+/// A running checksum of one algorithm.
+enum Checksum {
+    /// A CRC, with the length of its result in bytes.
     Crc(CrcAlgorithm, usize, Box<crc_fast::Digest>),
     Sha(Context),
 }
 
-impl Sum {
-    /// By the name of its header.
-    fn new(name: &str) -> Outcome<Self> {
+impl Checksum {
+    /// Starts the checksum that belongs to the header `name`.
+    fn new(name: &str) -> GatewayResult<Self> {
         let crc = |kind, len| Self::Crc(kind, len, Box::new(crc_fast::Digest::new(kind)));
         Ok(match name.strip_prefix(CHECKSUM).unwrap_or_default() {
             "crc32" => crc(CrcAlgorithm::Crc32IsoHdlc, 4),
@@ -48,7 +50,7 @@ impl Sum {
             "crc64nvme" => crc(CrcAlgorithm::Crc64Nvme, 8),
             "sha1" => Self::Sha(Context::new(&SHA1_FOR_LEGACY_USE_ONLY)),
             "sha256" => Self::Sha(Context::new(&SHA256)),
-            _ => return Err(Fault::unsupported("such checksum")),
+            _ => return Err(GatewayError::unsupported("such checksum")),
         })
     }
 
@@ -69,38 +71,41 @@ impl Sum {
     }
 }
 
-/// The header for an algorithm's name, if it is known.
-pub(super) fn header_of(algorithm: &str) -> Outcome<String> {
+/// Returns the header name for a checksum algorithm. Fails if the algorithm is unsupported.
+pub(super) fn header_for_algorithm(algorithm: &str) -> GatewayResult<String> {
     let name = format!("{CHECKSUM}{}", algorithm.to_lowercase());
-    Sum::new(&name).map(|_| name)
+    Checksum::new(&name).map(|_| name)
 }
 
-/// The names of the checksums that a request gives, now or in a trailer.
+/// Returns the header names of the checksums that a request supplies, as headers or trailers.
 pub(super) fn named(headers: &HeaderMap) -> Vec<String> {
     let trailers = text(headers, "x-amz-trailer").into_iter().flat_map(|list| list.split(',')).map(str::trim);
     let names = headers.keys().map(|name| name.as_str()).chain(trailers).map(str::to_lowercase);
     names.filter(|name| !matches!(name.strip_prefix(CHECKSUM), None | Some("algorithm" | "type" | "mode"))).collect()
 }
 
-pub(super) fn mismatch(name: &str) -> Fault {
-    Fault::s3(S3ErrorCode::BadDigest, format!("the bytes do not have this {name}. Nothing was stored"))
+pub(super) fn mismatch(name: &str) -> GatewayError {
+    GatewayError::s3(S3ErrorCode::BadDigest, format!("the bytes do not have this {name}. Nothing was stored"))
 }
 
-/// The sums of one body.
-pub(super) struct Sums {
+/// The running MD5 and other checksums of one body.
+pub(super) struct BodyChecksums {
     md5: Md5,
-    others: std::collections::BTreeMap<String, Sum>,
+    others: std::collections::BTreeMap<String, Checksum>,
 }
 
-impl Sums {
-    pub(super) fn new(names: impl IntoIterator<Item = String>) -> Outcome<Self> {
-        let others = names.into_iter().map(|name| Sum::new(&name).map(|sum| (name, sum))).collect::<Outcome<_>>()?;
+impl BodyChecksums {
+    pub(super) fn new(names: impl IntoIterator<Item = String>) -> GatewayResult<Self> {
+        let others =
+            names.into_iter().map(|name| Checksum::new(&name).map(|sum| (name, sum))).collect::<GatewayResult<_>>()?;
         Ok(Self { md5: Md5::new(), others })
     }
 
     pub(super) fn update(&mut self, bytes: &[u8]) {
         self.md5.update(bytes);
-        self.others.values_mut().for_each(|sum| sum.update(bytes));
+        for sum in self.others.values_mut() {
+            sum.update(bytes);
+        }
     }
 
     pub(super) fn finish(self) -> Notes {
@@ -109,11 +114,11 @@ impl Sums {
     }
 }
 
-/// The body of an upload that does not say its length. It goes around s3s, which would refuse it.
+/// The body of an upload without a length. It bypasses `s3s`, which would refuse it, as a request extension.
 #[derive(Clone)]
-pub(super) struct Unsized(Arc<Mutex<Body>>);
+pub(super) struct UnsizedBody(Arc<Mutex<Body>>);
 
-impl Unsized {
+impl UnsizedBody {
     pub(super) fn fits(Parts { headers, uri, .. }: &Parts) -> bool {
         let is_xml = |pair: &str| matches!(pair.split('=').next(), Some("acl" | "tagging"));
         headers.contains_key("transfer-encoding")
@@ -126,71 +131,95 @@ impl Unsized {
     }
 }
 
-/// Uploads a body, and returns it with its sums. Those include the `wanted` one.
+/// The parts of a request that make up an upload.
+pub(super) struct UploadBody<'a> {
+    pub(super) stream: Option<StreamingBlob>,
+    pub(super) headers: &'a HeaderMap,
+    pub(super) trailers: Option<TrailingHeaders>,
+    /// Replaces `stream` if the request has no length.
+    pub(super) bypassed: Option<&'a UnsizedBody>,
+}
+
+/// Uploads a body and verifies it. Returns the file, and its ETag and checksums as notes. The checksum `wanted` is
+/// computed even if the request does not supply it.
 pub(super) async fn receive(
     caller: &Caller,
     key: &str,
-    (body, headers, trailers): (Option<StreamingBlob>, &HeaderMap, Option<TrailingHeaders>),
-    around: Option<&Unsized>,
+    upload: UploadBody<'_>,
     wanted: Option<String>,
-) -> Outcome<(Uploaded, Notes)> {
+) -> GatewayResult<(Uploaded, Notes)> {
+    let UploadBody { stream: body, headers, trailers, bypassed } = upload;
     let length = text(headers, "x-amz-decoded-content-length").or(text(headers, "content-length"));
-    let too_large = || Fault::s3(S3ErrorCode::EntityTooLarge, "send more than 5 GiB in parts");
+    let too_large = || GatewayError::s3(S3ErrorCode::EntityTooLarge, "send more than 5 GiB in parts");
     let (length, mut left) = match length.map(|length| length.parse::<u64>()) {
-        // HTTP's own chunks tell a whole body from one that breaks off.
-        None if around.is_some() => (None, SIZE_LIMIT),
-        None | Some(Err(_)) => return Err(Fault::s3(S3ErrorCode::MissingContentLength, "say how long the body is")),
+        // HTTP's chunked encoding still distinguishes a complete body from a truncated one.
+        None if bypassed.is_some() => (None, SIZE_LIMIT),
+        None | Some(Err(_)) => {
+            return Err(GatewayError::s3(S3ErrorCode::MissingContentLength, "say how long the body is"));
+        }
         Some(Ok(length @ ..=SIZE_LIMIT)) => (Some(length), length),
         Some(Ok(_)) => return Err(too_large()),
     };
     let md5 = headers.get("content-md5").map(|it| BASE64.decode_to_vec(it).ok().filter(|sum| sum.len() == 16));
-    let md5 = md5.map(|sum| sum.ok_or_else(|| Fault::s3(S3ErrorCode::InvalidDigest, "that is no MD5"))).transpose()?;
+    let md5 =
+        md5.map(|sum| sum.ok_or_else(|| GatewayError::s3(S3ErrorCode::InvalidDigest, "that is no MD5"))).transpose()?;
+
     let mut file = caller.upload(key.as_bytes(), length).await?;
-    let mut sums = Sums::new(named(headers).into_iter().chain(wanted))?;
-    let around = around.map(|it| s3s::Body::http_body_unsync(std::mem::take(&mut *it.0.lock())).into());
-    // s3s has not seen these bytes, so their signed hash is ours to check.
-    let signed = text(headers, PAYLOAD).filter(|_| around.is_some()).and_then(unhex);
+    let mut sums = BodyChecksums::new(named(headers).into_iter().chain(wanted))?;
+    let bypassed = bypassed.map(|it| s3s::Body::http_body_unsync(std::mem::take(&mut *it.0.lock())).into());
+    // s3s has not seen these bytes, so their signed hash is checked here.
+    let signed = text(headers, PAYLOAD).filter(|_| bypassed.is_some()).and_then(unhex);
     let mut hash = signed.as_ref().map(|_| Context::new(&SHA256));
-    let mut pieces = futures_util::StreamExt::flatten(stream::iter(around.or(body)));
-    while let Some(piece) = pieces.try_next().await.map_err(broken)? {
+    let mut buffers = futures_util::StreamExt::flatten(stream::iter(bypassed.or(body)));
+    while let Some(buffer) = buffers.try_next().await.map_err(incomplete_body)? {
         left = left
-            .checked_sub(piece.len() as u64)
-            .ok_or_else(|| length.map_or_else(too_large, |_| broken("it is too long")))?;
-        sums.update(&piece);
-        hash.iter_mut().for_each(|hash| hash.update(&piece));
-        file.write(&piece).await?;
+            .checked_sub(buffer.len() as u64)
+            .ok_or_else(|| length.map_or_else(too_large, |_| incomplete_body("it is too long")))?;
+        sums.update(&buffer);
+        if let Some(hash) = &mut hash {
+            hash.update(&buffer);
+        }
+        file.write(&buffer).await?;
     }
+
     let sums = sums.finish();
     let trailers = trailers.and_then(|it| it.take()).unwrap_or_default();
     let is_wrong = |name: &String| text(headers, name).or(text(&trailers, name)) != sums.get(name).map(String::as_str);
-    match named(headers).into_iter().find(is_wrong) {
-        _ if length.is_some() && left > 0 => Err(broken("it is too short")),
-        _ if hash.map(|hash| hash.finish().as_ref().to_vec()) != signed => Err(mismatch(PAYLOAD)),
-        _ if md5.is_some_and(|md5| sums.get(ETAG) != Some(&hex(&md5))) => Err(mismatch("MD5")),
-        Some(name) => Err(mismatch(&name)),
-        None => Ok((file.finish().await?, sums)),
+    if length.is_some() && left > 0 {
+        return Err(incomplete_body("it is too short"));
     }
+    if hash.map(|hash| hash.finish().as_ref().to_vec()) != signed {
+        return Err(mismatch(PAYLOAD));
+    }
+    if md5.is_some_and(|md5| sums.get(ETAG) != Some(&hex(&md5))) {
+        return Err(mismatch("MD5"));
+    }
+    if let Some(name) = named(headers).into_iter().find(is_wrong) {
+        return Err(mismatch(&name));
+    }
+    Ok((file.finish().await?, sums))
 }
 
-/// The ETag of an object that is made of these parts.
-pub(super) fn joined_etag(parts: &[Object]) -> String {
+/// Returns the ETag of an object that is made of these parts.
+pub(super) fn multipart_etag(parts: &[Object]) -> String {
     let tags = Vec::from_iter(parts.iter().filter_map(|part| unhex(part.note(ETAG)?)).flatten());
     format!("{}-{}", hex(&Md5::digest(tags)), parts.len())
 }
 
-/// Its checksum: that of all bytes if it `is_full`, or else that of the parts' checksums.
-pub(super) fn joined(parts: &[Object], name: &str, is_full: bool) -> Outcome<String> {
+/// Returns the checksum `name` of an object that is made of these parts: over all its bytes if `is_full`, otherwise
+/// over the parts' checksums.
+pub(super) fn joined(parts: &[Object], name: &str, is_full: bool) -> GatewayResult<String> {
     let sums: Option<Vec<_>> = parts.iter().map(|part| BASE64.decode_to_vec(part.note(name)?).ok()).collect();
-    let sums = sums.ok_or_else(|| Fault::bad(format!("a part has no {name}")))?;
-    match Sum::new(name)? {
-        Sum::Crc(kind, len, _) if is_full => {
+    let sums = sums.ok_or_else(|| GatewayError::bad(format!("a part has no {name}")))?;
+    match Checksum::new(name)? {
+        Checksum::Crc(kind, len, _) if is_full => {
             let numbers = sums.iter().map(|sum| sum.iter().fold(0u64, |number, byte| number << 8 | u64::from(*byte)));
             let all = numbers
                 .zip(parts)
                 .fold(0, |all, (sum, part)| crc_fast::checksum_combine(kind, all, sum, part.entry.size));
             Ok(BASE64.encode_to_string(&all.to_be_bytes()[8 - len..]))
         }
-        _ if is_full => Err(Fault::bad("only a CRC can cover a whole object of several parts")),
+        _ if is_full => Err(GatewayError::bad("only a CRC can cover a whole object of several parts")),
         mut sum => {
             sum.update(&sums.concat());
             Ok(format!("{}-{}", sum.finish(), parts.len()))
@@ -207,9 +236,9 @@ mod tests {
     #[test]
     fn the_crcs_of_parts_add_up_to_the_standard_check_values() {
         for (algorithm, check) in [("CRC32", "cbf43926"), ("CRC32C", "e3069283"), ("CRC64NVME", "ae8b14860a799888")] {
-            let name = header_of(algorithm).unwrap();
+            let name = header_for_algorithm(algorithm).unwrap();
             let parts = ["1234", "56789", ""].map(|bytes| {
-                let mut sums = Sums::new([name.clone()]).unwrap();
+                let mut sums = BodyChecksums::new([name.clone()]).unwrap();
                 sums.update(bytes.as_bytes());
                 Object { entry: Entry::inline(Kind::File, bytes), notes: sums.finish() }
             });

@@ -1,4 +1,5 @@
-//! Why a request fails, in words that each protocol has.
+//! The error of a failed request, and its mapping from the engine's errors. S3 sends it as XML with an error code;
+//! WebDAV and restic send the HTTP status and the message.
 
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
@@ -11,18 +12,18 @@ use s3s::{S3Error, S3ErrorCode};
 
 use crate::settings::SetupError;
 
-/// A status, with S3's name for it and a sentence.
+/// An HTTP status, with an S3 error code and a message for the client.
 #[derive(Debug, Clone, thiserror::Error)]
 #[error("{why}")]
-pub(crate) struct Fault {
+pub(crate) struct GatewayError {
     pub(crate) status: StatusCode,
     pub(crate) code: S3ErrorCode,
     why: String,
 }
 
-pub(crate) type Outcome<T = ()> = Result<T, Fault>;
+pub(crate) type GatewayResult<T = ()> = Result<T, GatewayError>;
 
-impl Fault {
+impl GatewayError {
     pub(crate) fn s3(code: S3ErrorCode, why: impl ToString) -> Self {
         Self { status: code.status_code().unwrap_or(StatusCode::BAD_REQUEST), code, why: why.to_string() }
     }
@@ -43,7 +44,7 @@ impl Fault {
         Self::s3(S3ErrorCode::NoSuchKey, "there is no such file")
     }
 
-    pub(crate) fn unmet() -> Self {
+    pub(crate) fn precondition_failed() -> Self {
         Self::s3(S3ErrorCode::PreconditionFailed, "the file is not as the request expects it")
     }
 
@@ -51,14 +52,14 @@ impl Fault {
         Self::s3(S3ErrorCode::NotImplemented, format!("this gateway has no {what}"))
     }
 
-    /// The protocol's "try again".
-    pub(crate) fn later(why: impl ToString) -> Self {
+    /// A temporary failure (503), which the client should retry.
+    pub(crate) fn unavailable(why: impl ToString) -> Self {
         Self::s3(S3ErrorCode::ServiceUnavailable, why)
     }
 }
 
-/// Logs a failure, but not for each of the requests that it hits.
-fn complain(error: &dyn std::error::Error) {
+/// Logs an error at most once in ten seconds, since one outage fails many requests.
+fn log_rate_limited(error: &dyn std::error::Error) {
     static LAST: Mutex<Option<Instant>> = Mutex::new(None);
     if let Ok(mut last) = LAST.lock()
         && last.is_none_or(|at| at.elapsed() >= Duration::from_secs(10))
@@ -68,14 +69,14 @@ fn complain(error: &dyn std::error::Error) {
     }
 }
 
-impl From<ObjectError> for Fault {
-    /// No failure of the vault is a 404: restic would take that for an empty list, and prune everything.
+impl From<ObjectError> for GatewayError {
+    /// Never returns 404 for a failure of the vault: restic would take that for an empty list, and prune everything.
     fn from(error: ObjectError) -> Self {
         let full = || Self {
             status: StatusCode::INSUFFICIENT_STORAGE,
             ..Self::s3(S3ErrorCode::Custom("QuotaExceeded".into()), &error)
         };
-        let fault = match &error {
+        let converted = match &error {
             ObjectError::Session(cause) => match &**cause {
                 SessionError::OverQuota(_) => full(),
                 SessionError::Put(why) if why.is_for_space() => full(),
@@ -84,42 +85,42 @@ impl From<ObjectError> for Fault {
                     Self::new(StatusCode::CONFLICT, "a name cannot be a file and a folder")
                 }
                 SessionError::Path(why) => Self::bad(why),
-                _ => Self::later(&error),
+                _ => Self::unavailable(&error),
             },
             ObjectError::NoRoom { .. } => full(),
             ObjectError::Busy => Self::s3(S3ErrorCode::SlowDown, &error),
             ObjectError::TooMuch(_) => Self::bad(&error),
-            _ => Self::later(&error),
+            _ => Self::unavailable(&error),
         };
-        if fault.status.is_server_error() {
-            complain(&error);
+        if converted.status.is_server_error() {
+            log_rate_limited(&error);
         }
-        fault
+        converted
     }
 }
 
-impl From<SessionError> for Fault {
+impl From<SessionError> for GatewayError {
     fn from(error: SessionError) -> Self {
         ObjectError::from(error).into()
     }
 }
 
-impl From<SetupError> for Fault {
+impl From<SetupError> for GatewayError {
     fn from(error: SetupError) -> Self {
-        complain(&error);
-        Self::later("the gateway cannot read its keys")
+        log_rate_limited(&error);
+        Self::unavailable("the gateway cannot read its keys")
     }
 }
 
-impl From<Fault> for S3Error {
-    fn from(fault: Fault) -> Self {
-        let mut error = Self::with_message(fault.code, fault.why);
-        error.set_status_code(fault.status);
-        error
+impl From<GatewayError> for S3Error {
+    fn from(error: GatewayError) -> Self {
+        let mut converted = Self::with_message(error.code, error.why);
+        converted.set_status_code(error.status);
+        converted
     }
 }
 
-impl IntoResponse for Fault {
+impl IntoResponse for GatewayError {
     fn into_response(self) -> Response {
         (self.status, self.why + "\n").into_response()
     }
