@@ -1,4 +1,5 @@
-//! Shows a notice on the desktop, through the first of the system's own programs that is installed.
+//! Shows a desktop notification, through the first of these programs that is installed: `osascript`, `busctl`,
+//! `notify-send` or PowerShell.
 
 use std::io::ErrorKind;
 use std::process::Stdio;
@@ -9,7 +10,8 @@ use tokio::process::Command;
 const SERVICE: &str = "org.freedesktop.Notifications";
 const APPLE_SCRIPT: &str = "on run a\ndisplay notification (item 2 of a) with title (item 1 of a)\nend run";
 
-/// It takes the words from its environment, so that they stay text. The name is PowerShell's own, which is registered.
+/// The PowerShell script for a Windows toast. It reads the text from environment variables, so that the text cannot be
+/// run as code. It uses PowerShell's own application id, since that is registered.
 const TOAST: &str = "$ErrorActionPreference = 'Stop'; \
     $m = [Windows.UI.Notifications.ToastNotificationManager, Windows.UI.Notifications, ContentType = WindowsRuntime]; \
     $x = $m::GetTemplateContent('ToastText02'); $t = @($x.GetElementsByTagName('text')); \
@@ -17,28 +19,29 @@ const TOAST: &str = "$ErrorActionPreference = 'Stop'; \
     $n = $m::CreateToastNotifier('{1AC14E77-02E7-4E5D-B744-2EB1AE5198B7}\\WindowsPowerShell\\v1.0\\powershell.exe'); \
     $n.Show([Windows.UI.Notifications.ToastNotification]::new($x))";
 
-/// Whether only a person can tell that a notice was shown. macOS reports success also when it is not allowed.
+/// Returns whether the user must confirm that a test notification was shown. macOS reports success even if
+/// notifications are blocked.
 #[must_use]
 pub fn desktop_needs_witness() -> bool {
     std::env::split_paths(&std::env::var_os("PATH").unwrap_or_default()).any(|it| it.join("osascript").is_file())
 }
 
 pub(crate) async fn show(Notice { title, text, is_good, .. }: &Notice) -> Result<(), String> {
-    // A body is markup, and a title is not.
+    // The freedesktop specification treats the body as markup, but not the title.
     let body = text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
-    // Bad news stays until it is closed.
+    // A notification about a problem stays until it is dismissed.
     let expiry = if *is_good { "-1" } else { "0" };
     let call = ["--user", "--", "call", SERVICE, "/org/freedesktop/Notifications", SERVICE, "Notify", "susssasa{sv}i"];
-    let unescapable = body.replace('\\', "\\\\");
-    let ways = [
+    let notify_send_body = body.replace('\\', "\\\\");
+    let programs = [
         ("osascript", vec!["-e", APPLE_SCRIPT, "--", title, text]),
         ("busctl", [&call[..], &["Potluck", "0", "drive-harddisk", title, &body, "0", "0", expiry]].concat()),
-        ("notify-send", vec!["--app-name=Potluck", "--expire-time", expiry, "--", title, &unescapable]),
+        ("notify-send", vec!["--app-name=Potluck", "--expire-time", expiry, "--", title, &notify_send_body]),
         ("powershell", vec!["-NoProfile", "-NonInteractive", "-Command", TOAST]),
     ];
-    for (program, words) in ways {
+    for (program, arguments) in programs {
         let mut command = Command::new(program);
-        command.args(words).envs([("POTLUCK_TITLE", title), ("POTLUCK_TEXT", text)]);
+        command.args(arguments).envs([("POTLUCK_TITLE", title), ("POTLUCK_TEXT", text)]);
         match command.stdin(Stdio::null()).kill_on_drop(true).output().await {
             Err(error) if error.kind() == ErrorKind::NotFound => {}
             Err(error) => return Err(format!("{program}: {error}")),

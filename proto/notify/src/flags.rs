@@ -1,11 +1,12 @@
-//! The flags that say where notices go.
+//! The command-line flags that configure where notifications are sent, and how they change the saved targets. The
+//! agent's and the node's commands share them.
 
 use clap::Args;
 use potluck_proto::notice::{Channel, Targets};
 use potluck_proto::text::trimmed;
 
 use crate::NotifyError;
-use crate::server::Server;
+use crate::server::SmtpServer;
 
 /// Changes to the targets. The value `off` removes one.
 #[derive(Debug, Args)]
@@ -43,7 +44,7 @@ pub struct TargetFlags {
 }
 
 impl TargetFlags {
-    /// The targets with these changes, if all addresses are well formed.
+    /// Returns `targets` with these flags applied. Fails if an address is malformed.
     pub fn over(&self, mut targets: Targets) -> Result<Targets, NotifyError> {
         let former = targets.smtp.parse().ok();
         let Targets { mail, mail_from, smtp, ntfy, webhook, ping, .. } = &mut targets;
@@ -59,9 +60,9 @@ impl TargetFlags {
         crate::check(&targets).map(|()| targets)
     }
 
-    /// The server's address with the login that is given. The `former` login stays with its host.
-    fn server(&self, targets: &Targets, former: Option<Server>) -> Result<String, String> {
-        let mut server: Server = targets.smtp.parse()?;
+    /// Returns the mail server's address, including the login. The `former` login is kept if the host is unchanged.
+    fn server(&self, targets: &Targets, former: Option<SmtpServer>) -> Result<String, String> {
+        let mut server: SmtpServer = targets.smtp.parse()?;
         server.login = server.login.or(former.filter(|it| it.host == server.host).and_then(|it| it.login));
         if let Some(password) = &self.smtp_password {
             let known = self.smtp_user.as_deref().map(|user| trimmed(user).to_owned());

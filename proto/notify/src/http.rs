@@ -1,4 +1,5 @@
-//! Notices over HTTP: ntfy, a webhook and a ping. No part of a notice goes into a header, and no redirect is followed.
+//! Sends notifications over HTTP: to ntfy, to a webhook, or as a Healthchecks ping. A notification's text never goes
+//! into a header, and redirects are not followed.
 
 use std::io::Read;
 use std::sync::Arc;
@@ -11,22 +12,26 @@ use ureq::{Agent, RequestBuilder};
 
 use crate::server::split_login;
 
-/// Most letters that Discord takes, less the room for escapes. Slack takes more.
+/// Most characters of a chat message: Discord's limit, minus space for escapes. Slack allows more.
 const CHAT_LIMIT: usize = 1500;
 
-/// An address without its login, and the header for that.
-pub(crate) struct Address {
+/// A URL without its login, and the `Authorization` header for that login.
+pub(crate) struct TargetUrl {
     plain: String,
     authorization: Option<String>,
 }
 
-impl Address {
+impl TargetUrl {
     fn authorize<B>(&self, request: RequestBuilder<B>) -> RequestBuilder<B> {
-        self.authorization.iter().fold(request, |request, value| request.header("authorization", value))
+        match &self.authorization {
+            Some(value) => request.header("authorization", value),
+            None => request,
+        }
     }
 }
 
-pub(crate) fn address(targets: &Targets, channel: Channel) -> Result<Address, String> {
+/// Parses and validates the URL that `targets` has for an HTTP channel.
+pub(crate) fn address(targets: &Targets, channel: Channel) -> Result<TargetUrl, String> {
     let text = match channel {
         Channel::Ntfy => &targets.ntfy,
         Channel::Webhook => &targets.webhook,
@@ -45,7 +50,7 @@ pub(crate) fn address(targets: &Targets, channel: Channel) -> Result<Address, St
             Err("its port is no number. In a password, write / ? # as %2F %3F %23".into())
         }
         Some(uri) if channel == Channel::Ntfy && uri.path() == "/" => Err("the address must end in the topic".into()),
-        Some(_) => Ok(Address { plain, authorization }),
+        Some(_) => Ok(TargetUrl { plain, authorization }),
     }
 }
 
@@ -58,7 +63,7 @@ pub(crate) fn send(targets: &Targets, channel: Channel, notice: &Notice, urgency
     };
     let address = address(targets, channel)?;
     let post = || address.authorize(client().post(&address.plain));
-    let answer = match channel {
+    let response = match channel {
         Channel::Ntfy => post().query("title", &notice.title).query("priority", ntfy_priority).send(&notice.text),
         Channel::Webhook => post().content_type("application/json").send(as_json(notice, gotify_priority).to_string()),
         _ if notice.is_good => address.authorize(client().get(&address.plain)).call(),
@@ -67,35 +72,43 @@ pub(crate) fn send(targets: &Targets, channel: Channel, notice: &Notice, urgency
             address.authorize(client().get(format!("{}/fail{query}", path.trim_end_matches('/')))).call()
         }
     };
-    let (head, body) = answer.map_err(|error| error.to_string())?.into_parts();
+    let (head, body) = response.map_err(|error| error.to_string())?.into_parts();
     if !head.status.is_success() {
         return Err(format!("the server answers {}", head.status));
     }
-    let mut said = Vec::new();
+    let mut response_text = Vec::new();
     if channel == Channel::Ping {
-        body.into_reader().take(64).read_to_end(&mut said).map_err(|error| error.to_string())?;
+        body.into_reader().take(64).read_to_end(&mut response_text).map_err(|error| error.to_string())?;
     }
     // Healthchecks drops these pings, and still answers with 200.
-    match said.trim_ascii() {
+    match response_text.trim_ascii() {
         b"OK (not found)" => Err("the server knows no such check: compare the address".into()),
         b"OK (rate limited)" => Err("the server has dropped it, as it gets too many".into()),
         _ => Ok(()),
     }
 }
 
-/// Our own fields, then those of Gotify, Discord and Slack. Each of them ignores the others'.
+/// Builds a webhook's payload: Potluck's own fields, then those of Gotify, Discord and Slack. Each service ignores the
+/// others' fields.
 fn as_json(Notice { cause, title, text, is_good }: &Notice, priority: u8) -> Value {
     let whole = String::from_iter(format!("{title}\n{text}").chars().take(CHAT_LIMIT));
-    let escaped = whole.chars().flat_map(|sign| "\\*_~`|[<#".contains(sign).then_some('\\').into_iter().chain([sign]));
+    let mut escaped = Vec::new();
+    for character in whole.chars() {
+        if "\\*_~`|[<#".contains(character) {
+            escaped.push('\\');
+        }
+        escaped.push(character);
+    }
     json!({
         "cause": cause, "good": is_good, "title": title, "text": text,
         "message": text, "priority": priority,
-        "content": String::from_iter(escaped.take(2000)), "allowed_mentions": { "parse": [] },
+    "content": String::from_iter(escaped.into_iter().take(2000)), "allowed_mentions": { "parse": [] },
         "blocks": [{ "type": "section", "text": { "type": "plain_text", "text": whole } }], "mrkdwn": false,
     })
 }
 
-/// The system verifies certificates, since Windows fetches most of its roots only when one is needed.
+/// Builds the HTTP client. It uses the platform's certificate verifier, since Windows fetches most root certificates
+/// only on demand.
 fn client() -> Agent {
     let ciphers = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let tls = TlsConfig::builder().root_certs(RootCerts::PlatformVerifier).unversioned_rustls_crypto_provider(ciphers);

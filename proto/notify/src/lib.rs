@@ -1,6 +1,8 @@
-//! Sends a notice to a person, for the agent and for a node that watches a vault. It decides nothing and never retries.
+//! Delivers a notification to a person: on the desktop, by mail, or over HTTP. The agent uses it, and so does a node
+//! that watches a vault. The caller decides what to send and when; nothing here retries.
 //!
-//! A notice may hold names that other members chose. They stay text: in a header, in markup and in a command.
+//! A notification may contain names that other members have chosen. They are always escaped, and never interpreted as a
+//! header, markup or a command.
 
 mod desktop;
 mod flags;
@@ -15,7 +17,7 @@ use potluck_proto::notice::{Channel, Notice, Targets, Urgency};
 pub use self::desktop::desktop_needs_witness;
 pub use self::flags::TargetFlags;
 
-/// How long one notice may take on one channel.
+/// The timeout for one notification on one channel.
 const DEADLINE: Duration = Duration::from_secs(20);
 
 /// Why a channel cannot be used. The text has no password and no secret part of an address.
@@ -26,7 +28,7 @@ pub struct NotifyError {
     why: String,
 }
 
-/// Checks the form of all addresses. It calls none.
+/// Validates the syntax of all addresses, without contacting any.
 pub fn check(targets: &Targets) -> Result<(), NotifyError> {
     targets.channels().into_iter().try_for_each(|channel| {
         let checked = match channel {
@@ -38,13 +40,13 @@ pub fn check(targets: &Targets) -> Result<(), NotifyError> {
     })
 }
 
-/// Sends a notice on one channel, within 20 seconds. Bad news has a high urgency.
+/// Sends a notification on one channel, within 20 seconds. One about a problem has a high urgency.
 pub async fn send(targets: &Targets, channel: Channel, notice: &Notice) -> Result<(), NotifyError> {
     let urgency = if notice.is_good { Urgency::Normal } else { Urgency::High };
     send_with_urgency(targets, channel, notice, urgency).await
 }
 
-/// The same with a chosen urgency, which ntfy and Gotify turn into a sound or a banner.
+/// Like `send`, with a chosen urgency, which ntfy and Gotify turn into a sound or a banner.
 pub async fn send_with_urgency(
     targets: &Targets,
     channel: Channel,
@@ -70,7 +72,7 @@ pub async fn send_with_urgency(
     sent.map_err(|why| NotifyError { channel, why: why.replace(char::is_control, " ").chars().take(300).collect() })
 }
 
-/// Sends a test on every channel, and says how each has gone.
+/// Sends a test notification on every configured channel, and returns the result of each.
 pub async fn test(targets: &Targets) -> Vec<Result<Channel, NotifyError>> {
     let title = "Potluck: a test".into();
     let text = "Notices about backups will reach you this way.".into();

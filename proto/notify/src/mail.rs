@@ -1,4 +1,4 @@
-//! Notices by mail. Only a server on this machine is used without TLS.
+//! Sends notifications by SMTP, and adds advice to common errors. TLS is required unless the server is on this machine.
 
 use lettre::message::header::ContentType;
 use lettre::message::{Mailbox, MessageBuilder};
@@ -8,9 +8,9 @@ use lettre::transport::smtp::extension::ClientId;
 use lettre::{Message, SmtpTransport, Transport};
 use potluck_proto::notice::{Notice, Targets};
 
-use crate::server::{Security, Server};
+use crate::server::{Security, SmtpServer};
 
-/// What to do about an error that has these words. The first that fits counts.
+/// Advice for an error that contains the given text. The first match is used.
 const ADVICE: [(&str, &str); 7] = [
     ("Application-specific password required", GMAIL),
     ("Username and Password not accepted", GMAIL),
@@ -28,22 +28,22 @@ const OUTLOOK: &str = "Outlook refuses this login. Try an app password. Many of 
                        from other programs: then send through another provider";
 
 pub(crate) fn check(targets: &Targets) -> Result<(), String> {
-    envelope(targets).and(targets.smtp.parse::<Server>()).map(drop)
+    envelope(targets).and(targets.smtp.parse::<SmtpServer>()).map(drop)
 }
 
 pub(crate) fn send(targets: &Targets, notice: &Notice) -> Result<(), String> {
-    let (letter, domain) = envelope(targets)?;
-    // Spam filters distrust a letter or a greeting from "localhost".
+    let (message, domain) = envelope(targets)?;
+    // Spam filters distrust a message id or an EHLO name of "localhost".
     let id = format!("<{:032x}@{domain}>", rand::random::<u128>());
-    let letter = letter.subject(&notice.title).message_id(Some(id)).header(ContentType::TEXT_PLAIN);
-    let letter = letter.body(notice.text.clone()).map_err(|error| error.to_string())?;
-    let sent = transport(targets.smtp.parse()?, domain).and_then(|server| server.send(&letter));
+    let message = message.subject(&notice.title).message_id(Some(id)).header(ContentType::TEXT_PLAIN);
+    let message = message.body(notice.text.clone()).map_err(|error| error.to_string())?;
+    let sent = transport(targets.smtp.parse()?, domain).and_then(|server| server.send(&message));
     sent.map(drop).map_err(|error| with_advice(&error.to_string()))
 }
 
-fn with_advice(said: &str) -> String {
-    let advice = ADVICE.iter().find(|(sign, _)| said.contains(sign));
-    advice.map_or_else(|| said.into(), |(_, advice)| format!("{advice} ({said})"))
+fn with_advice(error_text: &str) -> String {
+    let advice = ADVICE.iter().find(|(pattern, _)| error_text.contains(pattern));
+    advice.map_or_else(|| error_text.into(), |(_, advice)| format!("{advice} ({error_text})"))
 }
 
 fn mailbox(text: &str) -> Result<Mailbox, String> {
@@ -54,7 +54,7 @@ pub(crate) fn sender(Targets { mail, mail_from, .. }: &Targets) -> Result<Mailbo
     mailbox(if mail_from.is_empty() { mail } else { mail_from })
 }
 
-/// Also returns the sender's domain.
+/// Returns a message builder with the sender and recipient set, and the sender's domain.
 fn envelope(targets: &Targets) -> Result<(MessageBuilder, String), String> {
     let to = mailbox(&targets.mail)?;
     let from = sender(targets)?;
@@ -62,12 +62,12 @@ fn envelope(targets: &Targets) -> Result<(MessageBuilder, String), String> {
     Ok((Message::builder().to(to).from(from), domain))
 }
 
-fn transport(server: Server, domain: String) -> Result<SmtpTransport, lettre::transport::smtp::Error> {
+fn transport(server: SmtpServer, domain: String) -> Result<SmtpTransport, lettre::transport::smtp::Error> {
     let tls = TlsParameters::builder(server.host.clone());
     let tls = match server.security() {
         Security::Tls => Tls::Wrapper(tls.build()?),
         Security::StartTls => Tls::Required(tls.build()?),
-        // A bridge has a certificate of its own making, and nobody sits between two programs of one machine.
+        // A local mail bridge has a self-signed certificate, and loopback traffic cannot be intercepted.
         Security::IfOffered => Tls::Opportunistic(tls.dangerous_accept_invalid_certs(true).build()?),
     };
     let mut transport = SmtpTransport::builder_dangerous(&server.host).port(server.port()).tls(tls);
@@ -84,13 +84,13 @@ mod tests {
 
     #[test]
     fn the_large_providers_get_advice_of_their_own() {
-        for (said, advice) in [
+        for (error_text, advice) in [
             ("(534): 5.7.9 Application-specific password required.", GMAIL),
             ("(535): 5.7.8 Username and Password not accepted.", GMAIL),
             ("(535): 5.7.139 Authentication unsuccessful, basic authentication is disabled.", OUTLOOK),
             ("(535): 5.7.8 Authentication failed", "the server refuses"),
         ] {
-            assert!(with_advice(said).starts_with(advice), "{said}");
+            assert!(with_advice(error_text).starts_with(advice), "{error_text}");
         }
     }
 }

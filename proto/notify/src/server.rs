@@ -1,4 +1,5 @@
-//! Reads and writes a mail server's address: `[smtp[s]://][USER:PASSWORD@]HOST[:PORT][/GREETING]`. Pure.
+//! Parses and formats a mail server's address, `[smtp[s]://][USER:PASSWORD@]HOST[:PORT][/GREETING]`, and derives its
+//! port and kind of TLS.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv6Addr};
@@ -6,53 +7,56 @@ use std::str::FromStr;
 
 use percent_encoding::{NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 
-const FORM: &str = "name the mail server as HOST or HOST:PORT, with its user and its password";
+const SYNTAX_HINT: &str = "name the mail server as HOST or HOST:PORT, with its user and its password";
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Server {
-    /// It was written with `smtps://`.
+pub(crate) struct SmtpServer {
+    /// Whether the address began with `smtps://`.
     asks_for_tls: bool,
     /// The user and the password.
     pub(crate) login: Option<(String, String)>,
     pub(crate) host: String,
     port: Option<u16>,
-    /// The name with which to greet it.
+    /// The name to send in EHLO.
     pub(crate) greeting: Option<String>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Security {
-    /// From the first byte on.
+    /// Implicit TLS, from the first byte.
     Tls,
+    /// STARTTLS is required.
     StartTls,
+    /// STARTTLS is used if the server offers it.
     IfOffered,
 }
 
-impl Server {
-    fn is_here(&self) -> bool {
+impl SmtpServer {
+    fn is_local(&self) -> bool {
         self.host == "localhost" || self.host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
     }
 
     pub(crate) fn port(&self) -> u16 {
-        self.port.unwrap_or(match () {
-            () if self.asks_for_tls => 465,
-            () if self.is_here() => 25,
-            () => 587,
-        })
+        match self.port {
+            Some(port) => port,
+            None if self.asks_for_tls => 465,
+            None if self.is_local() => 25,
+            None => 587,
+        }
     }
 
-    /// The usual ports decide, whatever the address begins with.
+    /// Returns the kind of TLS. A well-known port takes precedence over the scheme.
     pub(crate) fn security(&self) -> Security {
         match self.port() {
             465 => Security::Tls,
             port if self.asks_for_tls && port != 587 && port != 25 => Security::Tls,
-            _ if self.is_here() => Security::IfOffered,
+            _ if self.is_local() => Security::IfOffered,
             _ => Security::StartTls,
         }
     }
 }
 
-/// Splits `USER:PASSWORD@REST`. A password may have any sign. Escapes such as `%2F` are decoded.
+/// Splits `USER:PASSWORD@REST`. The password may contain any character. Escapes such as `%2F` are decoded.
 pub(crate) fn split_login(text: &str) -> (Option<(String, String)>, &str) {
     let Some((login, rest)) = text.rsplit_once('@') else { return (None, text) };
     let (user, password) = login.split_once(':').unwrap_or((login, ""));
@@ -60,39 +64,39 @@ pub(crate) fn split_login(text: &str) -> (Option<(String, String)>, &str) {
     (Some((decoded(user), decoded(password))), rest)
 }
 
-impl FromStr for Server {
+impl FromStr for SmtpServer {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
         let after = |scheme: &str| text.split_at_checked(scheme.len()).filter(|it| it.0.eq_ignore_ascii_case(scheme));
         let (login, rest) = split_login(after("smtps://").or(after("smtp://")).map_or(text, |(_, rest)| rest));
-        let (place, greeting) = rest.split_once('/').unwrap_or((rest, ""));
-        let (host, port) = match place.rsplit_once(':').filter(|_| !place.ends_with(']')) {
-            Some((host, port)) => (host, Some(port.parse().map_err(|_| FORM)?)),
-            None => (place, None),
+        let (authority, greeting) = rest.split_once('/').unwrap_or((rest, ""));
+        let (host, port) = match authority.rsplit_once(':').filter(|_| !authority.ends_with(']')) {
+            Some((host, port)) => (host, Some(port.parse().map_err(|_| SYNTAX_HINT)?)),
+            None => (authority, None),
         };
         let is_name = |name: &str| name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._".contains(&byte));
-        let six =
+        let ipv6 =
             host.strip_prefix('[').and_then(|it| it.strip_suffix(']')).filter(|it| it.parse::<Ipv6Addr>().is_ok());
         let greeting = greeting.trim_matches('/');
         let is_other_scheme = login.as_ref().is_some_and(|(user, password)| {
             password.starts_with("//") && after("smtps://").or(after("smtp://")).is_none() && is_name(user)
         });
-        if host.is_empty() || !(six.is_some() || is_name(host)) || !is_name(greeting) || is_other_scheme {
-            return Err(FORM.into());
+        if host.is_empty() || !(ipv6.is_some() || is_name(host)) || !is_name(greeting) || is_other_scheme {
+            return Err(SYNTAX_HINT.into());
         }
         Ok(Self {
             asks_for_tls: after("smtps://").is_some(),
             login: login.filter(|(_, password)| !password.is_empty()),
-            host: six.unwrap_or(host).to_lowercase(),
+            host: ipv6.unwrap_or(host).to_lowercase(),
             port,
             greeting: (!greeting.is_empty()).then(|| greeting.into()),
         })
     }
 }
 
-/// The form that the settings keep.
-impl fmt::Display for Server {
+/// Formats the address as the settings store it, including the password.
+impl fmt::Display for SmtpServer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(if self.asks_for_tls { "smtps://" } else { "smtp://" })?;
         if let Some((user, password)) = &self.login {
@@ -104,8 +108,13 @@ impl fmt::Display for Server {
         } else {
             f.write_str(&self.host)?
         }
-        self.port.iter().try_for_each(|port| write!(f, ":{port}"))?;
-        self.greeting.iter().try_for_each(|name| write!(f, "/{name}"))
+        if let Some(port) = self.port {
+            write!(f, ":{port}")?;
+        }
+        if let Some(name) = &self.greeting {
+            write!(f, "/{name}")?;
+        }
+        Ok(())
     }
 }
 
@@ -128,26 +137,26 @@ mod tests {
             ("smtp://a:b@127.0.0.1:1025", 1025, Security::IfOffered),
             ("127.0.0.1:x@mail.test:25", 25, Security::StartTls),
         ] {
-            let server: Server = text.parse().unwrap();
+            let server: SmtpServer = text.parse().unwrap();
             assert_eq!((server.port(), server.security()), (port, security), "{text}");
         }
         for text in ["", "https://mail.test", "imap://a:b@mail.test", "mail.test:x", "mail.test?tls=no", "a/b%0D"] {
-            assert!(text.parse::<Server>().is_err(), "{text}");
+            assert!(text.parse::<SmtpServer>().is_err(), "{text}");
         }
     }
 
     proptest! {
         #[test]
         fn any_login_is_kept(user in ".*", password in ".+") {
-            let server = Server { login: Some((user, password)), ..Server::from_str("[::1]:25/me.test").unwrap() };
+            let server = SmtpServer { login: Some((user, password)), ..SmtpServer::from_str("[::1]:25/me.test").unwrap() };
             prop_assert_eq!(server.to_string().parse(), Ok(server));
         }
 
         #[test]
         fn a_password_needs_no_escapes(password in "[^%]+", other in ".*") {
-            let server: Server = format!("smtp://ann@mail.test:{password}@mail.test").parse().unwrap();
+            let server: SmtpServer = format!("smtp://ann@mail.test:{password}@mail.test").parse().unwrap();
             prop_assert_eq!(server.login, Some(("ann@mail.test".into(), password)));
-            if let Ok(server) = other.parse::<Server>() {
+            if let Ok(server) = other.parse::<SmtpServer>() {
                 prop_assert_eq!(server.to_string().parse(), Ok(server));
             }
         }

@@ -1,4 +1,5 @@
-//! How Potluck's programs treat signals and closed pipes. The client and the node share these rules.
+//! How the `potluck` program behaves as a Unix process: what it does at a terminating signal (`signals`), and when its
+//! output is closed (`output`).
 
 mod os;
 pub mod output;

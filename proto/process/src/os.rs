@@ -1,4 +1,4 @@
-//! The parts that differ between operating systems.
+//! Selects the Unix or Windows implementation of signal handling and of child processes' output.
 
 #[cfg(unix)]
 mod unix;

@@ -1,7 +1,8 @@
-//! A closed pipe ends only the output. It changes neither a command's work nor its exit code.
+//! Writes to standard output and error so that a closed pipe, as in `potluck … | head`, affects neither a command's
+//! work nor its exit code.
 //!
-//! Once the reader of standard output is gone, all that is printed there is discarded. The same holds for a terminal
-//! that has hung up. A command that only prints may ask [`is_closed`], and stop early.
+//! Once the reader of standard output is gone, or the terminal has hung up, all further output is discarded. A command
+//! that only prints can check [`is_closed`], and stop early.
 
 use std::io::{self, ErrorKind, Write};
 use std::process::{Child, Command, ExitStatus, Stdio};
@@ -14,7 +15,7 @@ static IS_CLOSED: AtomicBool = AtomicBool::new(false);
 /// Writes to standard output.
 ///
 /// # Errors
-/// The output is still wanted but cannot be written, as on a full disk.
+/// Fails if the output still has a reader but cannot be written, as on a full disk.
 pub fn write(print: impl FnOnce(&mut dyn Write) -> io::Result<()>) -> io::Result<()> {
     if is_closed() {
         return Ok(());
@@ -44,7 +45,7 @@ pub fn is_closed_pipe(error: &io::Error) -> bool {
 /// Runs a user's command under the same rule: it shares this process's output, and does not fail if that is closed.
 ///
 /// # Errors
-/// It cannot be started.
+/// Fails if the command cannot be started.
 pub fn run(command: Command) -> io::Result<ExitStatus> {
     os::run_with_lasting_output(command)
 }
@@ -52,13 +53,14 @@ pub fn run(command: Command) -> io::Result<ExitStatus> {
 /// Starts a user's command whose output this process reads. Its standard error is shared as in [`run`].
 ///
 /// # Errors
-/// It cannot be started.
+/// Fails if the command cannot be started.
 pub fn spawn_piped(mut command: Command) -> io::Result<Child> {
     command.stdout(Stdio::piped());
     os::spawn_with_lasting_errors(command)
 }
 
-/// Replaces the standard macro, which panics if standard error is closed. There is nobody to tell of such a failure.
+/// Replaces the standard macro, which panics if standard error is closed. Errors are ignored, since they cannot be
+/// reported.
 #[macro_export]
 macro_rules! eprint {
     ($($text:tt)*) => {{

@@ -1,7 +1,7 @@
-//! The signals that end a program: it cleans up, and then dies by the signal.
+//! Handles terminating signals: the program catches the signal, cleans up, and then dies by that same signal.
 //!
-//! An exit code would tell a shell that the program has dealt with Ctrl-C, and the script would go on to its next line.
-//! All terminating signals are treated alike. One that was ignored at the start, as under `nohup`, stays ignored.
+//! If it exited with a code instead, a shell would assume that it had handled Ctrl-C, and would continue with its
+//! script. All terminating signals are treated alike. One that was ignored at startup, as under `nohup`, stays ignored.
 
 use std::io;
 
@@ -12,7 +12,7 @@ use crate::os::{self, HANG_UP, INTERRUPT, SignalNumber, TERMINATE};
 pub struct StopSignal(SignalNumber);
 
 impl StopSignal {
-    /// The first one that has arrived since the first [`StopSignals::catch`].
+    /// Returns the first signal that has arrived since the first [`StopSignals::catch`].
     #[must_use]
     pub fn caught() -> Option<Self> {
         os::caught().map(Self)
@@ -34,7 +34,8 @@ impl StopSignal {
 pub struct StopSignals(os::Listener);
 
 impl StopSignals {
-    /// From now on these signals do not end the process, so its `main` must call [`die_if_caught`]. Needs a runtime.
+    /// Installs the handlers. From now on these signals do not end the process, so its `main` must call
+    /// [`die_if_caught`]. Needs a tokio runtime.
     ///
     /// # Errors
     /// The system refuses a handler.
@@ -42,7 +43,7 @@ impl StopSignals {
         os::Listener::new().map(Self)
     }
 
-    /// Waits for the next one.
+    /// Waits for the next signal.
     pub async fn next(&mut self) -> StopSignal {
         StopSignal(self.0.next().await)
     }
@@ -62,15 +63,15 @@ pub fn forward_ctrl_c<T>(prompt: impl FnOnce() -> io::Result<T>) -> io::Result<T
 /// How a command has ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CommandEnd {
-    /// A job that ends by itself, or any command whose cleaning up was cut short.
+    /// A command that ends by itself, or any command whose cleanup was interrupted.
     Job,
     /// A command that runs until it is stopped has shut down cleanly.
     ServiceStopped,
-    /// Such a command has failed.
+    /// A command that runs until it is stopped has failed.
     ServiceFailed,
 }
 
-/// The last call of `main`. It returns if the exit code is to count.
+/// Re-raises the signal that was caught, if any. This is the last call of `main`; if it returns, the exit code applies.
 ///
 /// For a service, Ctrl-C, SIGTERM and SIGHUP are the regular way to end, and its manager needs the exit code. But a
 /// script must not go on after Ctrl-C if the service has failed.

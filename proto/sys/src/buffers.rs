@@ -1,4 +1,5 @@
-//! A pool of large buffers. Faulting in fresh memory costs as much as copying its contents.
+//! A pool of large buffers, for network payloads and disk I/O. Reuse matters because faulting in fresh memory costs as
+//! much as copying its contents.
 //!
 //! Buffers are page-aligned for direct disk I/O. They are mapped from the system, because the allocator would not
 //! release tens of megabytes that lie between small allocations.
@@ -25,27 +26,28 @@ const HUGE_PAGE: usize = 2 << 20;
 
 /// Reusable buffers. Clones share them.
 #[derive(Clone)]
-pub struct Pool(Arc<Kept>);
+pub struct Pool(Arc<PoolState>);
 
-struct Kept {
+struct PoolState {
     limit: usize,
     /// Buffers of at least this many bytes ask for huge pages.
     huge_from: usize,
-    /// In the order in which they came back.
+    /// The idle buffers, in the order in which they were returned.
     buffers: Mutex<Vec<MmapMut>>,
 }
 
 impl Pool {
-    /// A pool that keeps up to `limit` bytes of idle buffers.
+    /// Creates a pool that keeps up to `limit` bytes of idle buffers.
     #[must_use]
     pub fn new(limit: usize) -> Self {
-        Self(Arc::new(Kept { limit, huge_from: usize::MAX, buffers: Mutex::default() }))
+        Self(Arc::new(PoolState { limit, huge_from: usize::MAX, buffers: Mutex::default() }))
     }
 
-    /// Like [`Pool::new`], with huge pages for large buffers. Direct I/O pins each page and names it to the disk.
+    /// Like [`Pool::new`], with huge pages for large buffers. Direct I/O pins each page and lists it in the disk
+    /// request, so fewer pages are faster.
     #[must_use]
     pub fn for_disk(limit: usize) -> Self {
-        Self(Arc::new(Kept { limit, huge_from: HUGE_PAGE / 2, buffers: Mutex::default() }))
+        Self(Arc::new(PoolState { limit, huge_from: HUGE_PAGE / 2, buffers: Mutex::default() }))
     }
 
     /// Frees all idle buffers. Call it when buffers of another size will be needed.
@@ -53,26 +55,27 @@ impl Pool {
         self.0.buffers.lock().clear();
     }
 
-    /// A buffer of `len` bytes with arbitrary contents. The smallest idle buffer that fits is reused.
+    /// Returns a buffer of `len` bytes with arbitrary contents. The smallest idle buffer that fits is reused.
     #[must_use]
     pub fn take(&self, len: usize) -> Buffer {
-        let mut kept = self.0.buffers.lock();
-        let fitting = kept.iter().enumerate().filter(|(_, memory)| memory.len() >= len);
-        let fits = fitting.min_by_key(|(_, memory)| memory.len()).map(|(place, _)| place);
-        let memory = fits.map(|place| kept.remove(place));
-        drop(kept);
-        let memory = memory.unwrap_or_else(|| if len < self.0.huge_from { fresh(len, STEP) } else { huge(len) });
-        Buffer { memory: Some(memory), len, home: self.0.clone() }
+        let mut idle = self.0.buffers.lock();
+        let fitting = idle.iter().enumerate().filter(|(_, memory)| memory.len() >= len);
+        let fits = fitting.min_by_key(|(_, memory)| memory.len()).map(|(index, _)| index);
+        let memory = fits.map(|index| idle.remove(index));
+        drop(idle);
+        let memory =
+            memory.unwrap_or_else(|| if len < self.0.huge_from { allocate(len, STEP) } else { allocate_huge(len) });
+        Buffer { memory: Some(memory), len, pool: self.0.clone() }
     }
 }
 
-fn huge(len: usize) -> MmapMut {
-    let memory = fresh(len, HUGE_PAGE);
+fn allocate_huge(len: usize) -> MmapMut {
+    let memory = allocate(len, HUGE_PAGE);
     os::prefer_huge_pages(&memory);
     memory
 }
 
-fn fresh(len: usize, step: usize) -> MmapMut {
+fn allocate(len: usize, step: usize) -> MmapMut {
     let len = len.max(1).next_multiple_of(step);
     // Running out of memory aborts, as with any other allocation.
     MmapMut::map_anon(len).unwrap_or_else(|_| handle_alloc_error(Layout::new::<[u8; STEP]>()))
@@ -89,7 +92,7 @@ pub struct Buffer {
     /// `None` only during drop.
     memory: Option<MmapMut>,
     len: usize,
-    home: Arc<Kept>,
+    pool: Arc<PoolState>,
 }
 
 impl Buffer {
@@ -123,22 +126,22 @@ impl AsRef<[u8]> for Buffer {
 impl Drop for Buffer {
     fn drop(&mut self) {
         let Some(memory) = self.memory.take() else { return };
-        if memory.len() > self.home.limit {
+        if memory.len() > self.pool.limit {
             return;
         }
-        let mut kept = self.home.buffers.lock();
-        kept.push(memory);
+        let mut idle = self.pool.buffers.lock();
+        idle.push(memory);
         // Evict the oldest: the newest buffer has the size that is needed now.
-        let mut beyond = kept.iter().map(|memory| memory.len()).sum::<usize>().saturating_sub(self.home.limit);
-        let mut old = Vec::new();
-        while beyond > 0 {
-            let oldest = kept.remove(0);
-            beyond = beyond.saturating_sub(oldest.len());
-            old.push(oldest);
+        let mut excess = idle.iter().map(|memory| memory.len()).sum::<usize>().saturating_sub(self.pool.limit);
+        let mut evicted = Vec::new();
+        while excess > 0 {
+            let oldest = idle.remove(0);
+            excess = excess.saturating_sub(oldest.len());
+            evicted.push(oldest);
         }
         // Unmapping is slow, so unlock first.
-        drop(kept);
-        drop(old);
+        drop(idle);
+        drop(evicted);
     }
 }
 
@@ -147,7 +150,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn buffers_lie_at_pages_come_back_and_are_bounded() {
+    fn buffers_are_aligned_reused_and_bounded() {
         let pool = Pool::new(3 * STEP);
         for len in [0, 1, PAGE, STEP, 5 * STEP + 1] {
             let mut buffer = pool.take(len);
@@ -169,13 +172,13 @@ mod tests {
     #[test]
     fn the_size_that_was_used_last_is_kept() {
         let pool = Pool::new(3 * STEP);
-        let kept = || pool.0.buffers.lock().iter().map(|memory| memory.len() / STEP).collect::<Vec<_>>();
+        let idle = || pool.0.buffers.lock().iter().map(|memory| memory.len() / STEP).collect::<Vec<_>>();
         let small = [pool.take(STEP), pool.take(STEP)];
         drop(small);
         drop(pool.take(3 * STEP));
-        assert_eq!(kept(), [3], "small ones do not keep a large one out for good");
+        assert_eq!(idle(), [3], "small ones do not keep a large one out for good");
         let small = [pool.take(STEP), pool.take(STEP)];
         drop(small);
-        assert_eq!(kept(), [1], "nor a large one small ones");
+        assert_eq!(idle(), [1], "nor a large one small ones");
     }
 }

@@ -1,7 +1,9 @@
-//! Small files that must survive a crash: written under another name, synced, renamed, and the folder synced.
+//! Crash-safe files and folders. To replace a file, a temporary *draft* is written, synced and renamed, and then the
+//! folder is synced.
 //!
 //! A reader finds the old contents or the new ones, never a mixture. Among several writers the last rename wins. A file
-//! that root makes in a user's folder goes to that user, so one command with `sudo` locks nobody out.
+//! that root creates in a user's folder is given to that user, so that one command with `sudo` does not lock the user
+//! out.
 
 use std::fs::{self, File};
 use std::hash::{BuildHasher, Hasher, RandomState};
@@ -12,8 +14,8 @@ use crate::os;
 
 /// Replaces the contents of `path` durably. Only the file's owner can read it.
 ///
-/// After an error the file has its old contents. If only the folder's sync failed it has the new ones, which a crash
-/// may take back.
+/// After an error the file has its old contents. If only the folder's sync failed, it has the new ones, but a crash may
+/// revert them.
 pub fn replace(path: &Path, contents: &[u8]) -> io::Result<()> {
     replace_with(path, |file, _| file.write_all(contents))
 }
@@ -59,7 +61,7 @@ pub fn remove_drafts(folder: &Path) {
     }
 }
 
-/// Reads a file whole; `None` if there is none.
+/// Reads a whole file; `None` if it does not exist.
 pub fn read(path: &Path) -> io::Result<Option<Vec<u8>>> {
     match os::when_free(|| fs::read(path)) {
         Ok(contents) => Ok(Some(contents)),
@@ -89,7 +91,8 @@ fn create(path: &Path) -> io::Result<File> {
     os::shut_out_others(path).map(|()| made)
 }
 
-/// Creates a private folder in an existing one, unless it is there. If root creates it, it goes to that one's owner.
+/// Creates a private folder in an existing parent, unless it exists. If root creates it, it is given to the parent's
+/// owner.
 pub fn make_inner_folder(folder: &Path) -> io::Result<()> {
     if !folder.exists() {
         folder.parent().map_or(Ok(()), |above| above.metadata().map(drop))?;
@@ -118,15 +121,15 @@ pub fn make_plain_folder(folder: &Path) -> io::Result<()> {
     missing.into_iter().try_for_each(sync_name)
 }
 
-/// This folder and those above it, as far as they do not exist.
+/// Returns those of `folder` and its ancestors that do not exist, the deepest first.
 fn missing_folders(folder: &Path) -> Vec<&Path> {
     folder.ancestors().take_while(|above| above.file_name().is_some() && !above.exists()).collect()
 }
 
 /// Makes the creation, renaming or removal of `path` durable, by a sync of the folder that holds it.
 ///
-/// It succeeds without a sync where none is possible: in a folder that the user may add to but not open, and on a share
-/// that has no such call.
+/// Succeeds without a sync where none is possible: in a folder that the user may add to but not open, and on a network
+/// share that does not support it.
 pub fn sync_name(path: &Path) -> io::Result<()> {
     use io::ErrorKind::{InvalidInput, PermissionDenied, Unsupported};
     match sync_folder(&path.with_file_name(".")) {
@@ -135,12 +138,12 @@ pub fn sync_name(path: &Path) -> io::Result<()> {
     }
 }
 
-/// Makes a file's bytes durable, also on a disk that lacks the system's strongest way.
+/// Makes a file's contents durable. Falls back to a plain `fsync` on a file system without macOS's full sync.
 pub fn sync_data(file: &File) -> io::Result<()> {
     file.sync_data().or_else(|refusal| os::sync_weakly(file, refusal))
 }
 
-/// The same for its bytes and its metadata.
+/// Like `sync_data`, but also syncs the file's metadata.
 pub fn sync_all(file: &File) -> io::Result<()> {
     file.sync_all().or_else(|refusal| os::sync_weakly(file, refusal))
 }

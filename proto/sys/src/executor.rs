@@ -1,6 +1,5 @@
-//! Runs CPU-heavy and disk work: on a bounded number of threads, or inline in a simulation.
-//!
-//! It never runs async code.
+//! Runs blocking work, such as hashing and disk I/O, off the async threads. In production it uses a bounded number of
+//! threads. In a simulation it runs the work inline, which is deterministic, and can add a simulated disk latency.
 
 mod threads;
 
@@ -14,23 +13,24 @@ use tokio::sync::oneshot;
 
 use self::threads::{Threads, Ticket};
 
-/// Work on at most this many bytes is quicker than the handover to another thread.
-const IN_PLACE: usize = 64 << 10;
+/// Work on at most this many bytes takes less time than handing it to another thread.
+const MAX_INLINE_BYTES: usize = 64 << 10;
 
 /// Runs blocking work outside the async threads.
 #[derive(Clone, Debug)]
-pub struct Executor(Way);
+pub struct Executor(ExecutorMode);
 
 #[derive(Clone, Debug)]
-enum Way {
+enum ExecutorMode {
     /// On other threads.
     Threads(Arc<Threads>),
     /// In the calling task.
-    Here,
+    Inline,
     /// In the calling task, after this many milliseconds.
-    Later(Arc<AtomicU64>),
-    /// In the calling task. The result comes as many milliseconds later as the work has left here.
-    Timed(Arc<AtomicU64>),
+    DelayedBefore(Arc<AtomicU64>),
+    /// In the calling task. The work stores its simulated duration here, in milliseconds, and the result is delayed by
+    /// that.
+    DelayedAfter(Arc<AtomicU64>),
 }
 
 /// Why work gave no result.
@@ -45,62 +45,68 @@ pub enum ExecutorError {
 }
 
 impl Executor {
-    /// Work runs on tokio's blocking threads, at most `limit` (at least one) at a time; more waits.
+    /// Creates an executor that runs work on tokio's blocking threads, at most `limit` (at least one) at a time.
+    /// Further work is queued.
     #[must_use]
     pub fn threads(limit: usize) -> Self {
-        Self(Way::Threads(Threads::new(limit)))
+        Self(ExecutorMode::Threads(Threads::new(limit)))
     }
 
-    /// Work runs at once in the calling task. Without threads a simulation is deterministic.
+    /// Creates an executor that runs work at once in the calling task, for deterministic simulations.
     #[must_use]
     pub fn inline() -> Self {
-        Self(Way::Here)
+        Self(ExecutorMode::Inline)
     }
 
-    /// Like [`Executor::inline`], but first waits `by_ms` milliseconds, to simulate a slow disk.
+    /// Like [`Executor::inline`], but first waits `delay_ms` milliseconds, to simulate a slow disk.
     #[must_use]
-    pub fn slow(by_ms: Arc<AtomicU64>) -> Self {
-        Self(Way::Later(by_ms))
+    pub fn slow(delay_ms: Arc<AtomicU64>) -> Self {
+        Self(ExecutorMode::DelayedBefore(delay_ms))
     }
 
-    /// Like [`Executor::inline`], for a simulated disk that writes to `owed_ms` how long the work would have taken.
+    /// Like [`Executor::inline`], for a simulated disk that writes to `duration_ms` how long the work would have taken.
     #[must_use]
-    pub fn timed(owed_ms: Arc<AtomicU64>) -> Self {
-        Self(Way::Timed(owed_ms))
+    pub fn timed(duration_ms: Arc<AtomicU64>) -> Self {
+        Self(ExecutorMode::DelayedAfter(duration_ms))
     }
 
-    /// One of the same kind with so many threads of its own, for work that may hang.
+    /// Creates a separate executor with `limit` threads of its own, for work that may hang. An inline executor is only
+    /// cloned.
     #[must_use]
     pub fn apart(&self, limit: usize) -> Self {
-        if matches!(self.0, Way::Threads(..)) { Self::threads(limit) } else { self.clone() }
+        if matches!(self.0, ExecutorMode::Threads(..)) { Self::threads(limit) } else { self.clone() }
     }
 
-    /// Runs `work` and gives its result. Work that has begun runs to its end even if this future is dropped.
+    /// Runs `work` and returns its result. Work that has begun runs to its end even if this future is dropped.
     pub async fn run<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Result<T, ExecutorError> {
-        if matches!(self.0, Way::Threads(_)) { self.start(work).result().await } else { self.run_here(work).await }
+        if matches!(self.0, ExecutorMode::Threads(_)) {
+            self.start(work).result().await
+        } else {
+            self.run_inline(work).await
+        }
     }
 
     /// Like [`Executor::run`], but the work is queued at once, before anybody waits for it.
     pub fn start<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Started<T> {
-        let (give, given) = oneshot::channel();
-        // The caller may be gone by the end.
-        let ticket = if let Way::Threads(threads) = &self.0 {
-            threads.push(Box::new(move || drop(give.send(here(work)))))
+        let (sender, receiver) = oneshot::channel();
+        // Sending fails if the caller has been dropped meanwhile, which is fine.
+        let ticket = if let ExecutorMode::Threads(threads) = &self.0 {
+            threads.push(Box::new(move || drop(sender.send(catch_panic(work)))))
         } else {
             let executor = self.clone();
-            tokio::spawn(async move { drop(give.send(executor.run_here(work).await)) });
+            tokio::spawn(async move { drop(sender.send(executor.run_inline(work).await)) });
             None
         };
-        Started { given: AssertUnwindSafe(given), _ticket: ticket }
+        Started { receiver: AssertUnwindSafe(receiver), _ticket: ticket }
     }
 
-    async fn run_here<T>(&self, work: impl FnOnce() -> T) -> Result<T, ExecutorError> {
-        if let Way::Later(by_ms) = &self.0 {
-            pause(by_ms.load(Ordering::Relaxed)).await;
+    async fn run_inline<T>(&self, work: impl FnOnce() -> T) -> Result<T, ExecutorError> {
+        if let ExecutorMode::DelayedBefore(delay_ms) = &self.0 {
+            pause(delay_ms.load(Ordering::Relaxed)).await;
         }
-        let result = here(work);
-        if let Way::Timed(owed_ms) = &self.0 {
-            pause(owed_ms.swap(0, Ordering::Relaxed)).await;
+        let result = catch_panic(work);
+        if let ExecutorMode::DelayedAfter(duration_ms) = &self.0 {
+            pause(duration_ms.swap(0, Ordering::Relaxed)).await;
         }
         result
     }
@@ -111,28 +117,29 @@ impl Executor {
         bytes: usize,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, ExecutorError> {
-        if bytes <= IN_PLACE { Self::inline().run(work).await } else { self.run(work).await }
+        if bytes <= MAX_INLINE_BYTES { Self::inline().run(work).await } else { self.run(work).await }
     }
 
-    /// Waits for the work on other threads, and tells whether it ended in time. Afterwards no clone begins any there.
+    /// Stops accepting work, also through clones, and waits for the queued and running work. Returns whether it
+    /// finished within `deadline`.
     pub async fn close(&self, deadline: Duration) -> bool {
-        let Way::Threads(threads) = &self.0 else { return true };
+        let ExecutorMode::Threads(threads) = &self.0 else { return true };
         threads.close(deadline).await
     }
 }
 
-/// Work that [`Executor::start`] has queued. Dropping it withdraws work that still waits for a thread.
+/// Work that [`Executor::start`] has queued. Dropping it cancels the work, unless that has begun.
 #[derive(Debug)]
 #[must_use]
 pub struct Started<T> {
-    given: AssertUnwindSafe<oneshot::Receiver<Result<T, ExecutorError>>>,
+    receiver: AssertUnwindSafe<oneshot::Receiver<Result<T, ExecutorError>>>,
     _ticket: Option<Ticket>,
 }
 
 impl<T> Started<T> {
     /// Waits for the work.
     pub async fn result(mut self) -> Result<T, ExecutorError> {
-        (&mut self.given.0).await.map_err(|_| ExecutorError::ShuttingDown)?
+        (&mut self.receiver.0).await.map_err(|_| ExecutorError::ShuttingDown)?
     }
 }
 
@@ -142,11 +149,11 @@ async fn pause(ms: u64) {
     }
 }
 
-fn here<T>(work: impl FnOnce() -> T) -> Result<T, ExecutorError> {
+fn catch_panic<T>(work: impl FnOnce() -> T) -> Result<T, ExecutorError> {
     catch_unwind(AssertUnwindSafe(work)).map_err(|panic| ExecutorError::Panicked(message(&*panic)))
 }
 
-/// The text of a panic.
+/// Returns the message in a panic's payload.
 pub fn message(panic: &(dyn Any + Send)) -> String {
     let text = panic.downcast_ref::<&str>().copied();
     text.or_else(|| panic.downcast_ref::<String>().map(String::as_str)).unwrap_or("without a message").to_string()
@@ -205,7 +212,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn work_behind_a_hung_thread_goes_with_its_caller() {
+    async fn queued_work_is_dropped_with_its_caller() {
         let executor = Executor::threads(1);
         let held = Arc::new(());
         let (begin, begun) = oneshot::channel();

@@ -1,4 +1,5 @@
-//! What nodes and clients need of the operating system: durable files, pooled buffers and worker threads.
+//! The operating-system services that nodes and clients share: crash-safe files (`durable`), pooled buffers
+//! (`buffers`), threads for blocking work (`executor`), and the differences between Unix and Windows (`os`).
 
 pub mod buffers;
 pub mod durable;

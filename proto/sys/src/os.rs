@@ -1,11 +1,14 @@
-//! What nodes and clients need of the operating system beyond the standard library. Nothing else here names it.
+//! The platform-specific code that nodes and clients share, behind one interface for Unix and Windows: private files,
+//! syncing, disk space, clocks and requests to stop.
 
+mod command;
 mod sleep;
 #[cfg(unix)]
 mod unix;
 #[cfg(windows)]
 pub mod windows;
 
+pub use self::command::command_output;
 pub use self::sleep::sleep_warning;
 pub use self::system::{
     BUFFER_FACTOR, concerns_one_packet, hand_over, make_public, open_folder, prefer_huge_pages, prepare_plain_socket,
@@ -23,8 +26,8 @@ use self::windows as system;
 /// The size of a file system, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DiskSpace {
-    /// What an ordinary user may still write.
+    /// The bytes that an unprivileged user may still write.
     pub free: u64,
-    /// All of it.
+    /// The total capacity.
     pub total: u64,
 }

@@ -1,7 +1,7 @@
-//! Decides which callers may read a guarded answer: this machine freely, all others with the token.
+//! Authorizes HTTP requests: those from this machine are always admitted, and all others need the bearer token.
 //!
-//! A loopback address alone does not prove that a request is this machine's. A web site can point its own name at
-//! 127.0.0.1, and a proxy passes on the requests of strangers. The headers give both away.
+//! A loopback address alone does not prove that a request is local. A web site can point its own name at 127.0.0.1 (DNS
+//! rebinding), and a proxy forwards remote requests. The `Host`, `Origin` and proxy headers reveal both.
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -14,27 +14,27 @@ use tokio_rustls::TlsAcceptor;
 use crate::files::{self, FileError};
 
 /// Headers that proxies add.
-const PROXIED: [&str; 6] =
+const PROXY_HEADERS: [&str; 6] =
     ["forwarded", "via", "x-forwarded-for", "x-forwarded-host", "x-forwarded-proto", "x-real-ip"];
 
-/// The page's token and certificate. The default has neither, and admits only this machine.
+/// A server's token and certificate. The default has neither, and admits only this machine.
 #[derive(Clone, Default)]
 pub struct Access {
     /// The token's hash. This type compares in constant time, and hides the token's length.
     token: Option<blake3::Hash>,
-    /// Serves the callers that begin with a TLS handshake.
+    /// The acceptor for clients that begin with a TLS handshake, if there is a certificate.
     pub tls: Option<TlsAcceptor>,
 }
 
-/// The other end of a connection.
+/// The client at the other end of a connection.
 pub struct Caller {
-    /// Where it calls from.
+    /// The client's IP address.
     pub address: IpAddr,
-    /// Whether it speaks TLS.
+    /// Whether the connection uses TLS.
     pub encrypted: bool,
 }
 
-/// Why a caller is not admitted. The server words it, since only the server knows where its files are.
+/// Why a request is refused. The server supplies the message, since only it knows where its files are.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Refusal {
     /// A page of another site has sent the request.
@@ -48,7 +48,7 @@ pub enum Refusal {
 }
 
 impl Refusal {
-    /// The response, with `text` as its body.
+    /// Returns the HTTP response for this refusal, with `text` as its body.
     #[must_use]
     pub fn response(self, text: String) -> Response {
         match self {
@@ -59,7 +59,8 @@ impl Refusal {
 }
 
 impl Access {
-    /// Reads the token and the certificate in a data folder. Makes a missing token unless `listening` is loopback.
+    /// Reads the token and the certificate from a data folder. Creates a missing token unless `listening` is a loopback
+    /// address.
     ///
     /// # Errors
     /// A file exists but cannot be used.
@@ -72,7 +73,7 @@ impl Access {
         Ok(Self { token, tls })
     }
 
-    /// Whether this caller may have an answer to a request with these headers.
+    /// Checks whether this client's request, with these headers, may be served.
     pub fn admit(&self, caller: &Caller, headers: &HeaderMap) -> Result<(), Refusal> {
         let text = |name| headers.get(name).map(|value| value.to_str().unwrap_or_default());
         let host = text(header::HOST).unwrap_or_default();
@@ -80,18 +81,21 @@ impl Access {
         if !text(header::ORIGIN).is_none_or(is_ours) {
             return Err(Refusal::Origin);
         }
-        let is_proxied = PROXIED.iter().any(|name| headers.contains_key(*name));
+
+        let is_proxied = PROXY_HEADERS.iter().any(|name| headers.contains_key(*name));
         if is_loopback(caller.address) && names_loopback(host) && !is_proxied {
             return Ok(());
         }
-        // This comes first, so that the page does not ask for a token that would travel in the clear.
+
+        // This is checked first, so that the web UI does not ask for a token that would be sent unencrypted.
         if self.tls.is_some() && !caller.encrypted {
             return Err(Refusal::Unencrypted);
         }
         let token = self.token.ok_or(Refusal::NoToken)?;
-        let (scheme, shown) = text(header::AUTHORIZATION).and_then(|value| value.split_once(' ')).unwrap_or_default();
-        let is_right = scheme.eq_ignore_ascii_case("bearer") && blake3::hash(shown.trim().as_bytes()) == token;
-        is_right.then_some(()).ok_or(Refusal::Token)
+        let (scheme, presented) =
+            text(header::AUTHORIZATION).and_then(|value| value.split_once(' ')).unwrap_or_default();
+        let is_right = scheme.eq_ignore_ascii_case("bearer") && blake3::hash(presented.trim().as_bytes()) == token;
+        if is_right { Ok(()) } else { Err(Refusal::Token) }
     }
 }
 
@@ -99,7 +103,7 @@ fn is_loopback(address: IpAddr) -> bool {
     address.to_canonical().is_loopback()
 }
 
-/// Whether a `Host` header means this machine, whatever a name server says. Any port will do, as tunnels change it.
+/// Returns whether a `Host` header means this machine, whatever DNS says. Any port is accepted, as tunnels change it.
 fn names_loopback(host: &str) -> bool {
     let name = host.rsplit_once(':').filter(|(_, port)| port.parse::<u16>().is_ok()).map_or(host, |(name, _)| name);
     name.eq_ignore_ascii_case("localhost") || name.trim_matches(['[', ']']).parse().is_ok_and(is_loopback)

@@ -1,4 +1,5 @@
-//! The page's token, certificate and key in the data folder. No message quotes their contents.
+//! Loads a web server's token, TLS certificate and key from its data folder, and creates the token. Error messages
+//! never quote the files' contents.
 
 use std::fs::{self, File};
 use std::io;
@@ -20,10 +21,11 @@ const KEY: &str = "http.key";
 /// Longest file, in bytes. A long chain of certificates has a tenth of it.
 const FILE_LIMIT: u64 = 128 << 10;
 
-/// Fewest and most characters of a token. Nothing slows down guessing, so a token must be long.
-const TOKEN_LENGTHS: (usize, usize) = (16, 512);
+/// Fewest and most characters of a token. Guesses are not rate-limited, so a token must be long.
+const MIN_TOKEN_LEN: usize = 16;
+const MAX_TOKEN_LEN: usize = 512;
 
-/// A file of the page that cannot be used. It is left as it is.
+/// A token, certificate or key file that cannot be used. The file is left unchanged.
 #[derive(Debug, thiserror::Error)]
 #[error("{}: {why}", path.display())]
 pub struct FileError {
@@ -31,22 +33,21 @@ pub struct FileError {
     why: String,
 }
 
-fn fault(path: &Path, why: impl ToString) -> FileError {
+fn file_error(path: &Path, why: impl ToString) -> FileError {
     FileError { path: path.into(), why: why.to_string() }
 }
 
-/// The hash of the token, if there is one.
+/// Returns the hash of the token, if there is one.
 pub(crate) fn token(folder: &Path) -> Result<Option<blake3::Hash>, FileError> {
     let path = &folder.join(TOKEN);
     let Some(text) = read(path, "text in UTF-8")? else { return Ok(None) };
     let [line] = text.lines().collect::<Vec<_>>()[..] else {
-        return Err(fault(path, "it must hold one line with the token: correct the file, or delete it"));
+        return Err(file_error(path, "it must hold one line with the token: correct the file, or delete it"));
     };
-    let token = text::bare(line.as_str().map_err(|error| fault(path, error))?);
-    let (fewest, most) = TOKEN_LENGTHS;
-    if !(fewest..=most).contains(&token.len()) || !token.bytes().all(|byte| byte.is_ascii_graphic()) {
-        let rule = format!("a token has {fewest} to {most} ASCII characters, without blanks");
-        return Err(fault(path, format!("{rule}: 'openssl rand -hex 16' makes one")));
+    let token = text::bare(line.as_str().map_err(|error| file_error(path, error))?);
+    if !(MIN_TOKEN_LEN..=MAX_TOKEN_LEN).contains(&token.len()) || !token.bytes().all(|byte| byte.is_ascii_graphic()) {
+        let rule = format!("a token has {MIN_TOKEN_LEN} to {MAX_TOKEN_LEN} ASCII characters, without blanks");
+        return Err(file_error(path, format!("{rule}: 'openssl rand -hex 16' makes one")));
     }
     Ok(Some(blake3::hash(token.as_bytes())))
 }
@@ -65,39 +66,39 @@ pub(crate) fn make_token(folder: &Path) -> Option<blake3::Hash> {
     Some(blake3::hash(token.as_bytes()))
 }
 
-/// The settings for TLS, if the folder has a certificate.
+/// Returns the TLS configuration, if the folder has a certificate.
 pub(crate) fn tls(folder: &Path) -> Result<Option<ServerConfig>, FileError> {
     tls_from(&folder.join(CERTIFICATE), &folder.join(KEY))
 }
 
-/// The settings for TLS with a certificate and its key; `None` if both files are missing.
+/// Builds a TLS configuration from the PEM files of a certificate chain and its key; `None` if both files are missing.
 pub fn tls_from(chain_path: &Path, key_path: &Path) -> Result<Option<ServerConfig>, FileError> {
     let [chain_name, key_name] = [chain_path, key_path].map(|path| path.file_name().unwrap_or_default().display());
-    let missing = |path| fault(path, format!("it is missing: TLS needs both {chain_name} and {key_name}"));
+    let missing = |path| file_error(path, format!("it is missing: TLS needs both {chain_name} and {key_name}"));
     let (chain, key) = match (read(chain_path, "PEM")?, read(key_path, "PEM")?) {
         (None, None) => return Ok(None),
         (chain, key) => (chain.ok_or_else(|| missing(chain_path))?, key.ok_or_else(|| missing(key_path))?),
     };
     let chain = CertificateDer::pem_slice_iter(&unindented(&chain)).collect::<Result<Vec<_>, _>>().unwrap_or_default();
     if chain.is_empty() {
-        return Err(fault(chain_path, "it holds no certificate in PEM (BEGIN CERTIFICATE), or a damaged one"));
+        return Err(file_error(chain_path, "it holds no certificate in PEM (BEGIN CERTIFICATE), or a damaged one"));
     }
     if ["BEGIN ENCRYPTED", ",ENCRYPTED"].iter().any(|mark| key.lossy().contains(mark)) {
-        return Err(fault(key_path, "it has a passphrase: remove that with 'openssl pkey'"));
+        return Err(file_error(key_path, "it has a passphrase: remove that with 'openssl pkey'"));
     }
     let key = PrivateKeyDer::from_pem_slice(&unindented(&key))
-        .map_err(|_| fault(key_path, "it holds no private key in PEM, or a damaged one"))?;
+        .map_err(|_| file_error(key_path, "it holds no private key in PEM, or a damaged one"))?;
     let config = ServerConfig::builder_with_provider(aws_lc_rs::default_provider().into())
         .with_safe_default_protocol_versions()
         .and_then(|config| config.with_no_client_auth().with_single_cert(chain, key));
     config.map(Some).map_err(|error| match error {
         rustls::Error::InconsistentKeys(_) => {
-            fault(key_path, format!("it is not the key of the first certificate in {chain_name}"))
+            file_error(key_path, format!("it is not the key of the first certificate in {chain_name}"))
         }
         rustls::Error::InvalidCertificate(why) => {
-            fault(chain_path, format!("the first certificate is not valid X.509 of version 3 ({why})"))
+            file_error(chain_path, format!("the first certificate is not valid X.509 of version 3 ({why})"))
         }
-        _ => fault(key_path, "the key cannot be used: it must be ECDSA, Ed25519, or RSA of at least 2048 bits"),
+        _ => file_error(key_path, "the key cannot be used: it must be ECDSA, Ed25519, or RSA of at least 2048 bits"),
     })
 }
 
@@ -105,16 +106,17 @@ fn unindented(text: &Text) -> Vec<u8> {
     text.lines().map(|line| line.bytes).collect::<Vec<_>>().join(&b'\n')
 }
 
-/// Reads a file that should be in `format`. A link to nowhere is an error: it must not turn TLS off in silence.
+/// Reads a text file; `None` if it is missing. `format` is for the error message. A dangling link is an error, because
+/// it must not silently disable TLS.
 fn read(path: &Path, format: &str) -> Result<Option<Text>, FileError> {
     if fs::symlink_metadata(path).is_err_and(|error| error.kind() == io::ErrorKind::NotFound) {
         return Ok(None);
     }
-    if !fs::metadata(path).map_err(|error| fault(path, error))?.is_file() {
-        return Err(fault(path, "it is not a plain file"));
+    if !fs::metadata(path).map_err(|error| file_error(path, error))?.is_file() {
+        return Err(file_error(path, "it is not a plain file"));
     }
-    match Text::read(File::open(path).map_err(|error| fault(path, error))?, FILE_LIMIT) {
-        Err(TextError::Nul(_)) => Err(fault(path, format!("it is a binary file: convert it to {format}"))),
-        read => read.map(Some).map_err(|error| fault(path, error)),
+    match Text::read(File::open(path).map_err(|error| file_error(path, error))?, FILE_LIMIT) {
+        Err(TextError::Nul(_)) => Err(file_error(path, format!("it is a binary file: convert it to {format}"))),
+        read => read.map(Some).map_err(|error| file_error(path, error)),
     }
 }

@@ -1,7 +1,8 @@
-//! The guards of an HTTP server, for the node's page and for front ends of the client. It has no routes of its own.
+//! What Potluck's HTTP servers share: connection limits, TLS, and authorization. The node's dashboard, the agent's web
+//! UI and the gateway use it. It has no routes of its own.
 //!
-//! Serve with a [`Bounded`] listener, and with [`Line`] as axum's connection info. Then ask [`Access::admit`] before
-//! each answer that is not for everybody.
+//! Serve with a [`Bounded`] listener, and with [`Line`] as axum's connection info. Then call [`Access::admit`] before
+//! each response that is not public.
 
 mod access;
 mod files;

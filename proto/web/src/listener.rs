@@ -1,4 +1,8 @@
-//! Accepts connections, and bounds their number and their time. A TLS handshake counts as a part of the request.
+//! A TCP listener for axum and hyper that limits the number of connections and their duration, so that slow or idle
+//! clients cannot lock others out.
+//!
+//! A connection has a short deadline until its first request has arrived, including the TLS handshake, and a longer one
+//! afterwards.
 
 use std::{
     collections::VecDeque,
@@ -25,7 +29,7 @@ use tokio::{
 };
 use tokio_rustls::TlsAcceptor;
 
-use crate::{access::Caller, stream::Stream};
+use crate::{access::Caller, stream::MaybeTlsStream};
 
 /// How many connections a server keeps, and for how long.
 #[derive(Debug, Clone, Copy)]
@@ -44,32 +48,32 @@ pub struct Bounded {
     tls: Option<TlsAcceptor>,
     limits: Limits,
     /// The connections, oldest first; some may have ended.
-    open: VecDeque<Open>,
+    open: VecDeque<ConnectionHandle>,
 }
 
-/// The listener's end of a connection. Dropping it ends the connection.
-struct Open {
-    held: oneshot::Sender<()>,
-    /// See [`Line::work`].
+/// The listener's handle on a connection. Dropping it closes the connection.
+struct ConnectionHandle {
+    close_on_drop: oneshot::Sender<()>,
+    /// Has further references while a request is being served.
     work: Arc<()>,
-    /// Whether the answer has begun, or the work on it.
+    /// Whether a request has arrived, so that the longer deadline applies.
     answered: Arc<AtomicBool>,
 }
 
 impl Bounded {
-    /// With `tls`, the port serves both plain and encrypted callers.
+    /// Wraps a listener. With `tls`, the port serves both plain and encrypted clients.
     #[must_use]
     pub fn new(listener: TcpListener, tls: Option<TlsAcceptor>, limits: Limits) -> Self {
         Self { listener, tls, limits, open: VecDeque::new() }
     }
 
     /// At the limit, closes the oldest connection that has sent no request, else the oldest idle one, else the oldest.
-    fn make_room(&mut self) {
-        self.open.retain(|open| !open.held.is_closed());
+    fn evict_if_full(&mut self) {
+        self.open.retain(|open| !open.close_on_drop.is_closed());
         if self.open.len() >= self.limits.connections {
-            let dawdler = self.open.iter().position(|open| !open.answered.load(Ordering::Relaxed));
+            let without_request = self.open.iter().position(|open| !open.answered.load(Ordering::Relaxed));
             let idle = || self.open.iter().position(|open| Arc::strong_count(&open.work) == 1);
-            self.open.remove(dawdler.or_else(idle).unwrap_or(0));
+            self.open.remove(without_request.or_else(idle).unwrap_or(0));
         }
     }
 }
@@ -80,13 +84,15 @@ impl Listener for Bounded {
 
     async fn accept(&mut self) -> (Connection, SocketAddr) {
         let (stream, address) = Listener::accept(&mut self.listener).await;
-        // A body would otherwise wait until its head is acknowledged. This fails only on a dead socket.
+        // Disable Nagle's algorithm, or a body would wait until its headers are acknowledged. This fails only on a dead
+        // socket.
         let _ = stream.set_nodelay(true);
-        let stream = Stream::new(stream, self.tls.clone());
-        self.make_room();
-        let (held, ended) = oneshot::channel();
+        let stream = MaybeTlsStream::new(stream, self.tls.clone());
+        self.evict_if_full();
+
+        let (close_on_drop, evicted) = oneshot::channel();
         let answered = Arc::new(AtomicBool::new(false));
-        let open = Open { held, work: Arc::default(), answered: answered.clone() };
+        let open = ConnectionHandle { close_on_drop, work: Arc::default(), answered: answered.clone() };
         let work = Arc::downgrade(&open.work);
         self.open.push_back(open);
         let now = Instant::now();
@@ -96,10 +102,10 @@ impl Listener for Bounded {
                 stream,
                 deadline,
                 end: now + self.limits.connection_time,
-                patience: None,
-                stall: None,
+                write_timeout: None,
+                write_deadline: None,
                 work,
-                ended,
+                evicted,
                 answered,
             },
             address,
@@ -113,20 +119,21 @@ impl Listener for Bounded {
 
 /// A connection whose reads and writes fail after its deadline, and once the listener has dropped its end.
 pub struct Connection {
-    stream: Stream,
+    stream: MaybeTlsStream,
     /// The request's deadline at first, then the whole connection's.
     deadline: Pin<Box<Sleep>>,
     end: Instant,
     work: Weak<()>,
-    patience: Option<Duration>,
-    /// The deadline of the write that waits.
-    stall: Option<Pin<Box<Sleep>>>,
-    ended: oneshot::Receiver<()>,
+    /// How long a write may be blocked, if that is limited.
+    write_timeout: Option<Duration>,
+    /// The deadline of the blocked write.
+    write_deadline: Option<Pin<Box<Sleep>>>,
+    evicted: oneshot::Receiver<()>,
     answered: Arc<AtomicBool>,
 }
 
 impl Connection {
-    /// What its requests see of it.
+    /// Returns the handle through which request handlers see this connection.
     #[must_use]
     pub fn line(&self, address: SocketAddr) -> Line {
         Line {
@@ -137,17 +144,19 @@ impl Connection {
         }
     }
 
-    /// Makes a write fail that waits for so long.
+    /// Makes a write fail once it has been blocked for this long.
     #[must_use]
-    pub fn with_patience(self, patience: Duration) -> Self {
-        Self { patience: Some(patience), ..self }
+    pub fn with_patience(self, write_timeout: Duration) -> Self {
+        Self { write_timeout: Some(write_timeout), ..self }
     }
 
-    /// Like [`Self::bounded`], for writing.
-    fn patiently<T>(&mut self, polled: Poll<io::Result<T>>, cx: &mut Context<'_>) -> Poll<io::Result<T>> {
-        self.stall.take_if(|_| polled.is_ready());
-        if let (Poll::Pending, Some(patience)) = (&polled, self.patience)
-            && self.stall.get_or_insert_with(|| Box::pin(sleep(patience))).as_mut().poll(cx).is_ready()
+    /// Like `bounded`, but also applies the write timeout.
+    fn bounded_write<T>(&mut self, polled: Poll<io::Result<T>>, cx: &mut Context<'_>) -> Poll<io::Result<T>> {
+        if polled.is_ready() {
+            self.write_deadline = None;
+        }
+        if let (Poll::Pending, Some(write_timeout)) = (&polled, self.write_timeout)
+            && self.write_deadline.get_or_insert_with(|| Box::pin(sleep(write_timeout))).as_mut().poll(cx).is_ready()
         {
             return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
         }
@@ -162,7 +171,7 @@ impl Connection {
         if self.answered.load(Ordering::Relaxed) && self.deadline.deadline() != self.end {
             self.deadline.as_mut().reset(self.end);
         }
-        if !self.ended.is_terminated() && Pin::new(&mut self.ended).poll(cx).is_pending() {
+        if !self.evicted.is_terminated() && Pin::new(&mut self.evicted).poll(cx).is_pending() {
             ready!(self.deadline.as_mut().poll(cx));
         }
         Poll::Ready(Err(io::ErrorKind::TimedOut.into()))
@@ -180,7 +189,7 @@ impl AsyncWrite for Connection {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         self.answered.store(true, Ordering::Relaxed);
         let polled = self.stream.poll(cx, |stream, cx| stream.poll_write(cx, bytes));
-        self.patiently(polled, cx)
+        self.bounded_write(polled, cx)
     }
 
     fn poll_write_vectored(
@@ -190,7 +199,7 @@ impl AsyncWrite for Connection {
     ) -> Poll<io::Result<usize>> {
         self.answered.store(true, Ordering::Relaxed);
         let polled = self.stream.poll(cx, |stream, cx| stream.poll_write_vectored(cx, slices));
-        self.patiently(polled, cx)
+        self.bounded_write(polled, cx)
     }
 
     /// Otherwise hyper copies each body into a buffer of its own.
@@ -200,16 +209,16 @@ impl AsyncWrite for Connection {
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let polled = self.stream.poll(cx, |stream, cx| stream.poll_flush(cx));
-        if polled.is_ready() { polled } else { self.patiently(polled, cx) }
+        if polled.is_ready() { polled } else { self.bounded_write(polled, cx) }
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let polled = self.stream.poll(cx, |stream, cx| stream.poll_shutdown(cx));
-        self.patiently(polled, cx)
+        self.bounded_write(polled, cx)
     }
 }
 
-/// A request's view of its connection.
+/// A request handler's view of its connection.
 #[derive(Clone)]
 pub struct Line {
     address: SocketAddr,
@@ -219,25 +228,27 @@ pub struct Line {
 }
 
 impl Line {
-    /// The other end.
+    /// Returns the client's IP address, and whether it uses TLS.
     #[must_use]
     pub fn caller(&self) -> Caller {
         Caller { address: self.address.ip(), encrypted: self.encrypted.load(Ordering::Relaxed) }
     }
 
-    /// The other end's socket.
+    /// Returns the client's socket address.
     #[must_use]
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// While the result lives, idle connections are closed before this one.
+    /// Marks the connection as busy for as long as the result lives. At the connection limit, idle connections are
+    /// closed first.
     #[must_use]
     pub fn work(&self) -> Option<Arc<()>> {
         self.work.upgrade()
     }
 
-    /// Ends the request's short timeout. An answer that waits for other nodes needs the connection's longer one.
+    /// Switches from the short request deadline to the connection's longer one. Call it before a response that takes a
+    /// while.
     pub fn hold(&self) {
         self.answered.store(true, Ordering::Relaxed);
     }

@@ -1,4 +1,4 @@
-//! The look that the node's page and the member's page share.
+//! The style sheet and icon that the node's dashboard and the agent's web UI share.
 
 /// The style sheet.
 pub const STYLE: &str = include_str!("look/page.css");

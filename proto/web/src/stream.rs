@@ -1,7 +1,7 @@
-//! A connection's bytes, with TLS if the caller begins with a handshake.
+//! A connection's byte stream: TLS if the client begins with a handshake, and plain TCP otherwise.
 //!
-//! Both kinds share the port, so a certificate breaks no health check and no scraper. The handshake runs within the
-//! first read, and so never holds up the listener.
+//! Both kinds share one port, so adding a certificate breaks no health check or metrics scraper. The handshake runs
+//! within the first read, so it never blocks the listener.
 
 use std::{
     io,
@@ -21,22 +21,22 @@ use tokio::{
 use tokio_rustls::TlsAcceptor;
 
 /// The first byte of a TLS handshake. No HTTP request begins with it.
-const HANDSHAKE: u8 = 0x16;
+const TLS_HANDSHAKE_BYTE: u8 = 0x16;
 
 pub(crate) trait Duplex: AsyncRead + AsyncWrite + Send {}
 
 impl<T: AsyncRead + AsyncWrite + Send> Duplex for T {}
 
-type Opened = Pin<Box<dyn Duplex>>;
+type BoxedStream = Pin<Box<dyn Duplex>>;
 
-pub(crate) struct Stream {
-    opening: BoxFuture<'static, io::Result<Opened>>,
-    opened: Option<io::Result<Opened>>,
+pub(crate) struct MaybeTlsStream {
+    opening: BoxFuture<'static, io::Result<BoxedStream>>,
+    opened: Option<io::Result<BoxedStream>>,
     /// Set once a handshake has succeeded.
     pub(crate) encrypted: Arc<AtomicBool>,
 }
 
-impl Stream {
+impl MaybeTlsStream {
     pub(crate) fn new(tcp: TcpStream, tls: Option<TlsAcceptor>) -> Self {
         let encrypted = Arc::new(AtomicBool::new(false));
         Self { opening: Box::pin(open(tcp, tls, encrypted.clone())), opened: None, encrypted }
@@ -56,11 +56,11 @@ impl Stream {
     }
 }
 
-async fn open(tcp: TcpStream, tls: Option<TlsAcceptor>, encrypted: Arc<AtomicBool>) -> io::Result<Opened> {
+async fn open(tcp: TcpStream, tls: Option<TlsAcceptor>, encrypted: Arc<AtomicBool>) -> io::Result<BoxedStream> {
     let mut first = [0];
     if let Some(tls) = tls
         && tcp.peek(&mut first).await? == 1
-        && first == [HANDSHAKE]
+        && first == [TLS_HANDSHAKE_BYTE]
     {
         let stream = tls.accept(tcp).await?;
         encrypted.store(true, Ordering::Relaxed);

@@ -1,4 +1,4 @@
-//! Linux and macOS.
+//! The implementation of signal handling and of child processes' output for Linux and macOS.
 
 mod signals;
 mod streams;

@@ -1,4 +1,5 @@
-//! Windows. Ctrl-C counts as SIGINT, and all other requests to stop as SIGTERM.
+//! The implementation of signal handling and of child processes' output for Windows. Ctrl-C counts as SIGINT, and all
+//! other requests to stop as SIGTERM.
 
 use std::io;
 use std::process::{Child, Command, ExitStatus};

@@ -1,7 +1,7 @@
-//! A queue of jobs for a bounded number of tokio's blocking threads.
+//! The executor's job queue, served by a bounded number of tokio's blocking threads.
 //!
-//! A thread goes straight from one job to the next. So a caller that is not polled holds no thread up, and a run of
-//! small jobs needs few thread switches.
+//! A thread goes straight from one job to the next. So a caller that is not being polled cannot block a thread, and a
+//! run of small jobs needs few thread switches.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -11,23 +11,24 @@ use std::time::{Duration, Instant};
 use potluck_proto::sync::Mutex;
 use tokio::sync::Notify;
 
-/// After this time a worker queues again for a thread, since the runtime's other blocking work may have none.
+/// After this time a worker returns its thread to tokio and queues for another, so that the runtime's other blocking
+/// work is not starved.
 pub(super) const TIME_SLICE: Duration = Duration::from_millis(10);
 
-type Job = Box<dyn FnOnce() + Send>;
+type BlockingJob = Box<dyn FnOnce() + Send>;
 
 pub(super) struct Threads {
     limit: usize,
-    queue: Mutex<Queue>,
-    /// A thread has found no more jobs.
+    queue: Mutex<JobQueue>,
+    /// Notified when a worker has ended.
     has_ended: Notify,
 }
 
-/// Jobs are dropped outside its lock, as that runs their callers' code.
+/// Jobs must be dropped outside this queue's lock, because dropping one runs its caller's destructors.
 #[derive(Default)]
-struct Queue {
-    /// By their tickets.
-    waiting: BTreeMap<u64, Job>,
+struct JobQueue {
+    /// The queued jobs, by ticket number.
+    waiting: BTreeMap<u64, BlockingJob>,
     tickets: u64,
     threads: usize,
     is_closed: bool,
@@ -38,8 +39,8 @@ impl Threads {
         Arc::new(Self { limit: limit.max(1), queue: Mutex::default(), has_ended: Notify::new() })
     }
 
-    /// `None` if the queue is closed.
-    pub(super) fn push(self: &Arc<Self>, job: Job) -> Option<Ticket> {
+    /// Queues a job, and starts a worker if the limit allows it. Returns `None` if the queue is closed.
+    pub(super) fn push(self: &Arc<Self>, job: BlockingJob) -> Option<Ticket> {
         let mut queue = self.queue.lock();
         if queue.is_closed {
             return None;
@@ -56,7 +57,8 @@ impl Threads {
         Some(Ticket { threads: self.clone(), number })
     }
 
-    /// Takes no more jobs, and tells whether the earlier ones have ended in time. If not, no other one begins.
+    /// Stops accepting jobs, and returns whether the earlier ones finished in time. If not, those that have not begun
+    /// are dropped.
     pub(super) async fn close(&self, deadline: Duration) -> bool {
         self.queue.lock().is_closed = true;
         let all_ended = async {
@@ -80,7 +82,7 @@ impl fmt::Debug for Threads {
     }
 }
 
-/// Dropping it withdraws its job, unless that has begun.
+/// A handle on a queued job. Dropping it cancels the job, unless that has begun.
 #[derive(Debug)]
 pub(super) struct Ticket {
     threads: Arc<Threads>,
@@ -93,7 +95,7 @@ impl Drop for Ticket {
     }
 }
 
-/// Counts as one of the threads until it has ended.
+/// Runs jobs until the queue is empty. It counts against the thread limit until then.
 struct Worker {
     threads: Arc<Threads>,
     has_ended: bool,
@@ -111,10 +113,12 @@ impl Worker {
         }
     }
 
-    fn next_job(&mut self) -> Option<Job> {
+    fn next_job(&mut self) -> Option<BlockingJob> {
         let mut queue = self.threads.queue.lock();
         self.has_ended = queue.waiting.is_empty();
-        queue.threads -= usize::from(self.has_ended);
+        if self.has_ended {
+            queue.threads -= 1;
+        }
         queue.waiting.pop_first().map(|(_, job)| job)
     }
 }

@@ -1,4 +1,5 @@
-//! Linux and macOS.
+//! The shared platform-specific functions on Linux and macOS. `windows.rs` has the same interface, so some functions
+//! here do nothing.
 
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, File, OpenOptions, Permissions};
@@ -40,7 +41,8 @@ pub fn is_same_disk(one: &Path, other: &Path) -> bool {
     matches!([one, other].map(fs::metadata), [Ok(one), Ok(other)] if one.dev() == other.dev())
 }
 
-/// Whether a private file in this folder would be open to others, as on FAT and exFAT. It tries that with one.
+/// Returns whether this folder's file system ignores permissions, as FAT and exFAT do. It finds out by creating a
+/// temporary file.
 #[must_use]
 pub fn lacks_modes(folder: &Path) -> bool {
     let probe = folder.join(format!(".potluck-probe-{}", std::process::id()));
@@ -51,7 +53,7 @@ pub fn lacks_modes(folder: &Path) -> bool {
     is_open
 }
 
-/// This machine's name, without blanks around it. It may be empty.
+/// Returns this machine's host name, without surrounding whitespace. It may be empty.
 #[must_use]
 pub fn host_name() -> OsString {
     OsStr::from_bytes(rustix::system::uname().nodename().to_bytes().trim_ascii()).into()
@@ -64,7 +66,7 @@ pub fn is_foreground() -> bool {
     rustix::termios::tcgetpgrp(io::stdin()).is_ok_and(|group| group == rustix::process::getpgrp())
 }
 
-/// Options with which a new file is open to its owner only.
+/// Returns options that create a file which only its owner can access.
 #[must_use]
 pub fn private_file() -> OpenOptions {
     let mut options = File::options();
@@ -93,12 +95,12 @@ pub fn hand_over(made: &File, path: &Path) {
         && let Ok(around) = fs::metadata(path.with_file_name("."))
         && around.uid() != 0
     {
-        // Some file systems have no owners, and there nobody is locked out.
+        // Errors are ignored: on a file system without owners, nobody is locked out.
         let _ = fchown(made, Some(around.uid()), Some(around.gid()));
     }
 }
 
-/// Asks for huge pages. Small pages work too.
+/// Advises the kernel to back `memory` with huge pages. Failure is harmless.
 pub fn prefer_huge_pages(memory: &MmapMut) {
     #[cfg(target_os = "linux")]
     let _ = memory.advise(memmap2::Advice::HugePage);
@@ -106,17 +108,19 @@ pub fn prefer_huge_pages(memory: &MmapMut) {
     let _ = memory;
 }
 
-/// Closes a file that [`private_file`] has just made to other users. Its mode does that already.
+/// Denies other users access to a file that [`private_file`] has just created. On Unix, its mode does that already.
 pub fn shut_out_others(_: &Path) -> io::Result<()> {
     Ok(())
 }
 
+/// Makes a folder's entries durable.
 pub fn sync_folder(folder: &Path) -> io::Result<()> {
     let folder = File::open(folder)?;
     folder.sync_all().or_else(|refusal| sync_weakly(&folder, refusal))
 }
 
-/// Syncs a file as far as its disk allows, if that has refused the full sync of macOS, as shares do.
+/// Falls back to a plain `fsync` if `refusal` says that the file system lacks macOS's full sync, as network shares do.
+/// Otherwise returns `refusal`.
 pub fn sync_weakly(file: &File, refusal: io::Error) -> io::Result<()> {
     use rustix::io::Errno;
     match Errno::from_io_error(&refusal) {
@@ -125,52 +129,56 @@ pub fn sync_weakly(file: &File, refusal: io::Error) -> io::Result<()> {
     }
 }
 
-/// The absolute path without links.
+/// Returns the absolute path, with symbolic links resolved.
 pub fn canonical(path: &Path) -> io::Result<PathBuf> {
     path.canonicalize()
 }
 
-/// Whether another program keeps a file to itself. None can.
+/// Returns whether an error means that another program has locked the file. That happens only on Windows.
 #[must_use]
 pub fn is_in_use(_: &io::Error) -> bool {
     false
 }
 
-/// Opens, renames or removes a file, for which no other program has to be awaited.
+/// Runs an operation that opens, renames or removes a file. On Windows it is retried while another program has the file
+/// locked.
 pub fn when_free<T>(mut change: impl FnMut() -> io::Result<T>) -> io::Result<T> {
     change()
 }
 
-/// The time on a clock that stops while the machine sleeps.
+/// Returns the time on a monotonic clock that stops while the machine is suspended.
 #[must_use]
 pub fn running_time() -> Instant {
     Instant::now()
 }
 
-/// `None`: the transport's own socket works here.
+/// Configures a socket for the transport's fallback mode, on systems that need it. Unix does not, so this returns
+/// `None`.
 pub fn prepare_plain_socket(_: &UdpSocket) -> Option<io::Result<()>> {
     None
 }
 
+/// Returns whether an error from receiving on a UDP socket concerns only one packet, so that the socket is still
+/// usable.
 pub fn concerns_one_packet(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::ConnectionReset
 }
 
-/// Hears a supervisor's requests to stop: SIGTERM.
+/// Receives a supervisor's requests to stop: SIGTERM.
 pub struct Termination(Signal);
 
 impl Termination {
-    /// From now on such a request does not end the process.
+    /// Installs the handler. From now on, such a request does not end the process.
     pub fn listen() -> io::Result<Self> {
         signal(SignalKind::terminate()).map(Self)
     }
 
-    /// Waits for the next one.
+    /// Waits for the next request.
     pub async fn asked(&mut self) {
         self.0.recv().await;
     }
 
-    /// Sends one to a process of this program.
+    /// Asks another Potluck process to stop.
     pub fn ask(process: u32) -> io::Result<()> {
         let process =
             process.try_into().ok().and_then(rustix::process::Pid::from_raw).ok_or(io::ErrorKind::NotFound)?;

@@ -1,4 +1,5 @@
-//! Windows.
+//! The shared platform-specific functions on Windows, with the same interface as `unix.rs`, and helpers for other
+//! crates' Win32 calls.
 
 pub mod access;
 mod calls;
@@ -35,40 +36,45 @@ pub const SERVICE: &str = "potluck-node";
 /// No file is opened for direct I/O.
 pub const DIRECT: u32 = 0;
 
+/// Windows reports a socket's buffer size as it was requested.
 pub const BUFFER_FACTOR: usize = 1;
 
-/// The longest pause for a file that is in use, in milliseconds. Many short ones find a gap between other users.
+/// The longest pause between retries on a locked file, in milliseconds. Many short pauses are likelier to find it
+/// unlocked.
 const LONGEST_PAUSE: u64 = 64;
 
-/// A text as the system's calls take it.
+/// Encodes text as null-terminated UTF-16, for Win32 calls.
 pub fn wide(text: impl AsRef<OsStr>) -> Vec<u16> {
     text.as_ref().encode_wide().chain([0]).collect()
 }
 
-/// The outcome of a call that has just returned this `BOOL`.
+/// Converts the `BOOL` that a Win32 call has just returned to a result.
 pub fn checked(returned: i32) -> io::Result<()> {
     if returned == 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
 
-/// Whether an error has one of the system's codes.
+/// Returns whether an error has one of these Win32 codes.
 #[must_use]
 pub fn is_among(error: &io::Error, codes: &[u32]) -> bool {
     error.raw_os_error().is_some_and(|code| codes.contains(&code.cast_unsigned()))
 }
 
-/// The form of a path that may have any length, and in which `nul` and `a.` are names like others.
+/// Converts a path to the verbatim form (`\\?\`), which may have any length, and in which `nul` and `a.` are ordinary
+/// names.
 pub fn verbatim(path: &Path) -> io::Result<PathBuf> {
     let is_plain =
         matches!(path.components().next(), Some(Component::Normal(_) | Component::CurDir | Component::ParentDir));
-    let whole = match path.is_absolute() {
-        true => path.into(),
-        false if is_plain => std::env::current_dir()?.join(path),
-        false => std::path::absolute(path)?,
+    let whole = if path.is_absolute() {
+        path.into()
+    } else if is_plain {
+        std::env::current_dir()?.join(path)
+    } else {
+        std::path::absolute(path)?
     };
     Ok(with_prefix(&whole, r"\\?\", r"\\?\UNC\"))
 }
 
-/// The absolute path without links, as people write it.
+/// Returns the absolute path with links resolved, without the verbatim prefix.
 pub fn canonical(path: &Path) -> io::Result<PathBuf> {
     Ok(with_prefix(&path.canonicalize()?, "", r"\\"))
 }
@@ -121,37 +127,40 @@ pub fn private_file() -> OpenOptions {
     File::options()
 }
 
+/// Opens a folder to query it. A link is opened itself, not followed.
 pub fn open_folder(path: &Path) -> io::Result<File> {
     File::options().access_mode(0).custom_flags(FILE_FLAG_BACKUP_SEMANTICS | FILE_FLAG_OPEN_REPARSE_POINT).open(path)
 }
 
-/// There is only one kind of sync.
+/// Returns `refusal`: Windows has no weaker sync to fall back to.
 pub fn sync_weakly(_: &File, refusal: io::Error) -> io::Result<()> {
     Err(refusal)
 }
 
+/// Makes a folder's entries durable.
 pub fn sync_folder(folder: &Path) -> io::Result<()> {
     let folder = when_free(|| File::options().write(true).custom_flags(FILE_FLAG_BACKUP_SEMANTICS).open(folder))?;
     match folder.sync_all() {
-        // Shares have no such call.
+        // Network shares do not support this.
         Err(error) if is_among(&error, &[ERROR_INVALID_FUNCTION, ERROR_NOT_SUPPORTED]) => Ok(()),
         synced => synced,
     }
 }
 
-/// An administrator's new file inherits its folder's access list, and so locks nobody out.
+/// Does nothing: an administrator's new file inherits its folder's access list, and so locks nobody out.
 pub fn hand_over(_: &File, _: &Path) {}
 
-/// Large pages need a privilege.
+/// Does nothing, because large pages need a privilege.
 pub fn prefer_huge_pages(_: &MmapMut) {}
 
-/// Whether another program keeps a file to itself.
+/// Returns whether an error means that another program has locked the file.
 #[must_use]
 pub fn is_in_use(error: &io::Error) -> bool {
     is_among(error, &[ERROR_SHARING_VIOLATION, ERROR_LOCK_VIOLATION])
 }
 
-/// Opens, renames or removes a file. It waits two seconds for a virus scanner, which can also cause a denial.
+/// Runs an operation that opens, renames or removes a file, and retries it for two seconds while the file is locked.
+/// "Access denied" is retried too, since a virus scanner can cause it.
 pub fn when_free<T>(mut change: impl FnMut() -> io::Result<T>) -> io::Result<T> {
     for pause in (1..=LONGEST_PAUSE).map(Duration::from_millis) {
         match change() {
@@ -162,11 +171,13 @@ pub fn when_free<T>(mut change: impl FnMut() -> io::Result<T>) -> io::Result<T> 
     change()
 }
 
-/// The time on a clock that stops while the machine sleeps, as [`Instant::now`] does not.
+/// Returns the time on a monotonic clock that stops while the machine is suspended. [`Instant::now`] keeps running
+/// then.
 #[must_use]
 pub fn running_time() -> Instant {
     static CLOCK: LazyLock<Mutex<Clock>> = LazyLock::new(|| {
-        // Without this thread the clock is slow, which deletes nothing early.
+        // This thread reads the clock more often than `LONGEST_STEP`. If it cannot start, the clock runs slow, which is
+        // safe: nothing expires early.
         let _ = std::thread::Builder::new().spawn(|| {
             loop {
                 std::thread::sleep(LONGEST_STEP / 3);
@@ -178,7 +189,8 @@ pub fn running_time() -> Instant {
     CLOCK.lock().read(calls::time_awake())
 }
 
-/// In Modern Standby the system counts as awake while it holds its processes. So no gap counts for more than this.
+/// The most that the clock advances between two readings. In Modern Standby, Windows counts as awake although its
+/// processes are frozen.
 const LONGEST_STEP: Duration = Duration::from_secs(3);
 
 struct Clock {
@@ -193,19 +205,22 @@ impl Clock {
     }
 }
 
-/// Every Windows machine uses the socket that can be tested under Wine. An error means that packets may be split.
+/// Sets "don't fragment" on a socket for the transport's fallback mode. Windows always uses that mode, because it can
+/// be tested under Wine. An error means that packets may be fragmented.
 pub fn prepare_plain_socket(socket: &UdpSocket) -> Option<io::Result<()>> {
     let for_ipv4 = calls::switch_on(socket, IPPROTO_IP, IP_DONTFRAGMENT);
     let is_ipv4 = socket.local_addr().is_ok_and(|own| own.is_ipv4());
     Some(if is_ipv4 { for_ipv4 } else { calls::switch_on(socket, IPPROTO_IPV6, IPV6_DONTFRAG).and(for_ipv4) })
 }
 
-/// Receiving reports that an earlier packet has met a closed port or too many routers, or that this one is too long.
+/// Returns whether an error from receiving on a UDP socket concerns only one packet: an earlier one met a closed port
+/// or ran out of hops, or this one is too long.
 pub fn concerns_one_packet(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(WSAECONNRESET | WSAENETRESET | WSAEMSGSIZE))
 }
 
-/// Hears requests to stop: an event with the process's id in its name, Ctrl-Break, and the closing of the console.
+/// Receives requests to stop: a named event with the process id in its name, Ctrl-Break, and the closing of the
+/// console.
 pub struct Termination(watch::Receiver<()>, CtrlBreak, CtrlClose);
 
 impl Termination {
@@ -213,7 +228,7 @@ impl Termination {
         format!(r"Local\potluck-stop-{process}")
     }
 
-    /// Begins to hear them.
+    /// Installs the handlers.
     pub fn listen() -> io::Result<Self> {
         static REQUESTS: LazyLock<io::Result<watch::Sender<()>>> = LazyLock::new(|| {
             let event = calls::new_event(&Termination::event(std::process::id()))?;
@@ -231,7 +246,7 @@ impl Termination {
         Ok(Self(REQUESTS.as_ref().map_err(io::Error::other)?.subscribe(), ctrl_break()?, ctrl_close()?))
     }
 
-    /// Waits for the next one.
+    /// Waits for the next request.
     pub async fn asked(&mut self) {
         tokio::select! {
             _ = self.0.changed() => {}
@@ -240,7 +255,7 @@ impl Termination {
         }
     }
 
-    /// Sends one to a process of this program in this session. Fails if it does not listen yet.
+    /// Asks another Potluck process in this logon session to stop. Fails if that process does not listen yet.
     pub fn ask(process: u32) -> io::Result<()> {
         calls::set_event(&Self::event(process))
     }

@@ -1,4 +1,4 @@
-//! Catches the terminating signals, and raises one again.
+//! Catches the terminating Unix signals, so that a command can clean up, and re-raises the first one afterwards.
 
 #![allow(unsafe_code, reason = "the standard library has no calls for the disposition of a signal")]
 
@@ -39,6 +39,7 @@ fn is_ignored(number: SignalNumber) -> bool {
     }
 }
 
+/// Receives the handled signals asynchronously.
 pub(crate) struct Listener(Vec<(SignalNumber, Signal)>);
 
 impl Listener {
@@ -69,7 +70,8 @@ pub(crate) fn caught() -> Option<SignalNumber> {
 pub(crate) fn forward_ctrl_c<T>(prompt: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
     let mut interrupt = MaybeUninit::<libc::sigset_t>::zeroed();
     let mut old_mask = MaybeUninit::<libc::sigset_t>::zeroed();
-    // The signal that the prompt raises on this thread must not end the process before the others have theirs.
+    // Block SIGINT on this thread: the prompt raises it there, which must not end the process before the whole process
+    // group has been signalled.
     // SAFETY: both pointers are valid for a set, and `sigemptyset` initializes the one that is read.
     unsafe {
         libc::sigemptyset(interrupt.as_mut_ptr());

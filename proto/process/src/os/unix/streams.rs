@@ -1,4 +1,7 @@
-//! Standard streams that can go away: pipes, and terminals that hang up.
+//! Keeps child processes alive when this process's output goes away, because a pipe is closed or a terminal hangs up.
+//!
+//! Instead of writing to a pipe directly, a child writes to a *relay*: a small shell process that forwards the output
+//! while it can, and then discards it.
 
 use std::fs::{File, Metadata};
 use std::io::{self, Write};
@@ -7,12 +10,13 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
-/// Copies its input for as long as that works, and discards the rest. It ends when its last writer does.
-const RELAY: &str = "trap '' HUP INT QUIT TERM; cat 2>/dev/null; exec cat >/dev/null";
+/// The relay's script. It ends when its last writer closes the pipe.
+const RELAY_SCRIPT: &str = "trap '' HUP INT QUIT TERM; cat 2>/dev/null; exec cat >/dev/null";
 
-/// How long the relays may take to pass the last output on. A program in the background keeps them running for longer.
+/// How long to wait for the relays to forward the last output. A background process that the child has started keeps
+/// them running for longer.
 const RELAY_DEADLINE: Duration = Duration::from_millis(200);
-const POLL: Duration = Duration::from_millis(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 fn duplicate(stream: &impl AsFd) -> io::Result<(File, Metadata)> {
     let file = File::from(stream.as_fd().try_clone_to_owned()?);
@@ -26,11 +30,11 @@ pub(crate) fn is_hung_up(stream: &impl AsFd) -> bool {
     metadata.file_type().is_char_device() && file.write(&[]).is_err_and(|error| error.raw_os_error() == Some(libc::EIO))
 }
 
-/// What a child gets in the place of one of this process's streams.
+/// Returns the descriptor that a child gets instead of one of this process's output streams.
 ///
 /// A pipe gets a relay, as SIGPIPE would kill the child. The relay is a process of its own, because a server that the
 /// child starts may go on writing after this process has ended.
-fn lasting(stream: &impl AsFd, relays: &mut Vec<Child>) -> io::Result<OwnedFd> {
+fn protected_stream(stream: &impl AsFd, relays: &mut Vec<Child>) -> io::Result<OwnedFd> {
     let (file, metadata) = duplicate(stream)?;
     if is_hung_up(stream) {
         return Ok(File::options().write(true).open("/dev/null")?.into());
@@ -40,30 +44,30 @@ fn lasting(stream: &impl AsFd, relays: &mut Vec<Child>) -> io::Result<OwnedFd> {
     }
     let (reader, writer) = io::pipe()?;
     let mut relay = Command::new("sh");
-    relay.args(["-c", RELAY]).current_dir("/").stdin(reader).stdout(file).stderr(Stdio::null());
+    relay.args(["-c", RELAY_SCRIPT]).current_dir("/").stdin(reader).stdout(file).stderr(Stdio::null());
     relays.push(relay.spawn()?);
     Ok(writer.into())
 }
 
 pub(crate) fn spawn_with_lasting_errors(mut command: Command) -> io::Result<Child> {
     // The relay ends with the child, and nothing needs to wait for it.
-    command.stderr(lasting(&io::stderr(), &mut Vec::new())?).spawn()
+    command.stderr(protected_stream(&io::stderr(), &mut Vec::new())?).spawn()
 }
 
 pub(crate) fn run_with_lasting_output(mut command: Command) -> io::Result<ExitStatus> {
     let mut relays = Vec::new();
-    let out = lasting(&io::stdout(), &mut relays)?;
+    let out = protected_stream(&io::stdout(), &mut relays)?;
     let identity = |(_, metadata): (File, Metadata)| (metadata.dev(), metadata.ino());
     // Two relays into one pipe would reorder the lines.
     let is_shared = !relays.is_empty() && identity(duplicate(&io::stdout())?) == identity(duplicate(&io::stderr())?);
-    let err = if is_shared { out.try_clone()? } else { lasting(&io::stderr(), &mut relays)? };
+    let err = if is_shared { out.try_clone()? } else { protected_stream(&io::stderr(), &mut relays)? };
     let status = command.stdout(out).stderr(err).status();
     // This closes the relays' input.
     drop(command);
     let deadline = Instant::now() + RELAY_DEADLINE;
     for relay in &mut relays {
         while matches!(relay.try_wait(), Ok(None)) && Instant::now() < deadline {
-            std::thread::sleep(POLL);
+            std::thread::sleep(POLL_INTERVAL);
         }
     }
     status

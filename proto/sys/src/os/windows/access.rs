@@ -1,4 +1,5 @@
-//! Access lists, in their text form SDDL.
+//! Reads and sets Windows access control lists, for private files, the node's data folder and its service. Lists are
+//! handled as text, in the Security Descriptor Definition Language (SDDL).
 
 use std::fs::{self, File};
 use std::io;
@@ -9,29 +10,31 @@ use windows_sys::Win32::Security::Authorization::{SE_FILE_OBJECT, SE_KERNEL_OBJE
 pub use super::calls::user;
 use super::{SERVICE, calls, open_folder, verbatim};
 
-/// The id of the service's account, which Windows derives from its name: `sc showsid potluck-node`.
+/// The security id (SID) of the service's account, which Windows derives from its name: `sc showsid potluck-node`.
 pub const ACCOUNT: &str = "S-1-5-80-951887814-1507955584-3761480832-1997891575-3790229193";
 
-/// Whoever owns a file. On a share, that is the id under which its server knows this user.
+/// The SID that stands for a file's owner. On a share, it is the id under which the server knows this user.
 const OWNER: &str = "S-1-3-4";
 
-/// Everyone, users, those who have logged on in any way, guests, and a domain's users.
-const CROWDS: [&str; 8] = ["WD", "BU", "AU", "IU", "NU", "AN", "BG", "DU"];
+/// The SDDL codes of broad groups: Everyone, Users, authenticated, interactive, network and anonymous users, Guests,
+/// and Domain Users.
+const BROAD_GROUPS: [&str; 8] = ["WD", "BU", "AU", "IU", "NU", "AN", "BG", "DU"];
 
-/// The list of a file, or of a folder with its contents, for the system, administrators and these users alone.
+/// Returns a list that grants a file, or a folder with its contents, only to the system, administrators and `users`.
 fn only_for(users: &[&str]) -> String {
     ["SY", "BA"].iter().chain(users).fold("D:P".into(), |list, user| format!("{list}(A;OICI;FA;;;{user})"))
 }
 
-fn admits_crowd(list: &str) -> bool {
-    let admits =
-        |entry: &str| entry.starts_with("A;") && CROWDS.iter().any(|crowd| entry.ends_with(&format!(";{crowd})")));
+fn admits_broad_group(list: &str) -> bool {
+    let admits = |entry: &str| {
+        entry.starts_with("A;") && BROAD_GROUPS.iter().any(|group| entry.ends_with(&format!(";{group})")))
+    };
     !list.contains("D:") || list.contains("NO_ACCESS_CONTROL") || list.split('(').any(admits)
 }
 
 /// Whether a file's access list lets the machine's other users in.
 pub fn is_open_to_others(path: &Path) -> io::Result<bool> {
-    Ok(admits_crowd(&calls::security(&verbatim(path)?)?))
+    Ok(admits_broad_group(&calls::security(&verbatim(path)?)?))
 }
 
 /// Whether a folder's file system has no access lists, as FAT and exFAT.
@@ -40,7 +43,8 @@ pub fn lacks_modes(folder: &Path) -> bool {
     open_folder(folder).and_then(|folder| calls::volume(&folder)).is_ok_and(|volume| !volume.has_access_lists)
 }
 
-/// Closes a new file to other users. In a private folder it keeps what it has inherited, which may admit the service.
+/// Denies other users access to a new file. In a private folder the file keeps its inherited list, which may admit the
+/// service.
 pub fn shut_out_others(path: &Path) -> io::Result<()> {
     if lacks_modes(path) || !is_open_to_others(path)? {
         return Ok(());
@@ -59,7 +63,7 @@ pub fn make_public(_: &File, path: &Path) {
     let _ = list.and_then(|list| calls::set_access(verbatim(path)?.as_os_str(), SE_FILE_OBJECT, &list));
 }
 
-/// Makes a folder for these users alone. It refuses a link, and a folder that somebody else has put there first.
+/// Creates a folder that only these users can access. Refuses a link, and a folder that another user has created first.
 pub fn reserve_folder(folder: &Path, users: &[&str]) -> io::Result<()> {
     let folder = verbatim(folder)?;
     let maker = user()?;
@@ -75,16 +79,16 @@ pub fn reserve_folder(folder: &Path, users: &[&str]) -> io::Result<()> {
     calls::set_access(folder.as_os_str(), SE_FILE_OBJECT, &only_for(users))
 }
 
-/// Lets this user's ordinary processes set an event, even if one with an administrator's rights has made it.
+/// Lets this user's unelevated processes set an event, even if an elevated process has created it.
 pub(super) fn lend_event(name: &str) -> io::Result<()> {
     calls::set_access(name.as_ref(), SE_KERNEL_OBJECT, &format!("D:(A;;GA;;;SY)(A;;GA;;;BA)(A;;GA;;;{})", user()?))
 }
 
-/// Lets a user start and stop the node's service. All may look at it, and only administrators change it.
+/// Lets a user start and stop the node's service. Everyone may query it, and only administrators may change it.
 pub fn lend_service(user: &str) -> io::Result<()> {
-    let look = "CCLCSWLORC";
+    let query = "CCLCSWLORC";
     let manage = "DCRPWPDTCRSDWDWO";
-    let list = format!("D:P(A;;{look}{manage};;;SY)(A;;{look}{manage};;;BA)(A;;{look};;;AU)(A;;RPWP;;;{user})");
+    let list = format!("D:P(A;;{query}{manage};;;SY)(A;;{query}{manage};;;BA)(A;;{query};;;AU)(A;;RPWP;;;{user})");
     calls::set_access(SERVICE.as_ref(), SE_SERVICE, &list)
 }
 
@@ -93,15 +97,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_private_list_inherits_nothing_and_admits_no_crowd() {
+    fn a_private_list_inherits_nothing_and_admits_no_broad_group() {
         let own = user().unwrap();
         assert!(own.starts_with("S-1-5-"), "{own}");
         assert_eq!(only_for(&[&own]), format!("D:P(A;OICI;FA;;;SY)(A;OICI;FA;;;BA)(A;OICI;FA;;;{own})"));
         for closed in [&only_for(&[&own]), "O:BAD:(D;;FA;;;WD)(A;ID;FA;;;SY)", "O:BAD:"] {
-            assert!(!admits_crowd(closed), "{closed}");
+            assert!(!admits_broad_group(closed), "{closed}");
         }
         for open in ["O:BAD:AI(A;ID;0x1200a9;;;BU)(A;ID;FA;;;SY)", "D:(A;;FR;;;WD)", "D:NO_ACCESS_CONTROL", "O:WD"] {
-            assert!(admits_crowd(open), "{open}");
+            assert!(admits_broad_group(open), "{open}");
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Safe forms of the system's calls.
+//! Safe wrappers for the Win32 calls that this crate needs: security descriptors, volumes, clocks, socket options and
+//! events.
 
 #![expect(unsafe_code, reason = "the standard library does not wrap these")]
 
@@ -31,19 +32,19 @@ use windows_sys::Win32::System::WindowsProgramming::QueryUnbiasedInterruptTime;
 
 use super::{checked, wide};
 
-/// Memory that a call has allocated, or null.
+/// Memory that a Win32 call has allocated, or null. It is freed with `LocalFree`.
 struct Local<T>(*mut T);
 
 impl<T> Drop for Local<T> {
     fn drop(&mut self) {
-        // SAFETY: each call that fills a `Local` asks for this.
+        // SAFETY: every call that fills a `Local` documents that its result is freed this way.
         unsafe { LocalFree(self.0.cast()) };
     }
 }
 
 impl Local<u16> {
     /// # Safety
-    /// A call has filled it with a terminated text.
+    /// A call must have filled it with null-terminated text.
     unsafe fn text(&self) -> String {
         // SAFETY: reading ends at the terminator.
         String::from_utf16_lossy(&Vec::from_iter(
@@ -77,7 +78,7 @@ pub fn user() -> io::Result<String> {
     }
 }
 
-/// A file's owner and access list.
+/// Returns a file's owner and access list, in SDDL.
 pub(super) fn security(path: &Path) -> io::Result<String> {
     let path = wide(path);
     let parts = OWNER_SECURITY_INFORMATION | DACL_SECURITY_INFORMATION;
@@ -101,7 +102,7 @@ pub(super) fn security(path: &Path) -> io::Result<String> {
     }
 }
 
-/// Replaces an access list, and ends its inheriting.
+/// Replaces an object's access list with one in SDDL. A file also stops inheriting from its folder.
 pub(super) fn set_access(name: &OsStr, kind: SE_OBJECT_TYPE, list: &str) -> io::Result<()> {
     let name = wide(name);
     let text = wide(list);
@@ -117,7 +118,7 @@ pub(super) fn set_access(name: &OsStr, kind: SE_OBJECT_TYPE, list: &str) -> io::
     }
 }
 
-/// The free bytes of a folder's disk, and all.
+/// Returns the free and the total bytes of a folder's volume.
 pub(super) fn space(folder: &Path) -> io::Result<(u64, u64)> {
     let folder = wide(folder);
     let mut free = 0;
@@ -156,7 +157,7 @@ pub(super) fn switch_on(socket: &UdpSocket, level: i32, option: i32) -> io::Resu
     checked((failure == 0).into())
 }
 
-/// An event that each wait resets.
+/// Creates a named auto-reset event.
 pub(super) fn new_event(name: &str) -> io::Result<OwnedHandle> {
     let name = wide(name);
     // SAFETY: the name is terminated, and the handle is new.
