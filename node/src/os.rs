@@ -1,4 +1,5 @@
-//! What the node needs of the operating system beyond the standard library. Nothing else in the node names it.
+//! The node's platform-specific code, behind one interface for Unix and Windows. What clients need too is in
+//! `potluck_sys::os`.
 
 pub mod memory;
 pub mod route;
@@ -18,5 +19,5 @@ use self::unix as system;
 #[cfg(windows)]
 use self::windows as system;
 
-/// A check of the machine's set-up, with its name and one sentence. A flaw is an error.
+/// One result of `potluck doctor`: the check's name, and a sentence that is an `Err` if there is a problem.
 pub type Check = (&'static str, Result<String, String>);

@@ -1,7 +1,7 @@
 //! Returns freed memory to the operating system.
 
-/// Trims the heap. glibc keeps freed memory that lies below a live allocation; after reading sled, that is as much as
-/// the table itself. Other allocators need no help.
+/// Trims the heap. glibc keeps freed memory that lies below a live allocation; after loading the index from sled, that
+/// is as much as the index itself. Other allocators need no help.
 pub(crate) fn give_back() {
     #[cfg(all(target_os = "linux", target_env = "gnu"))]
     #[expect(unsafe_code, reason = "malloc_trim has no safe wrapper")]

@@ -1,4 +1,8 @@
-//! Finds this machine's outgoing address and default router. It only queries the kernel and sends nothing.
+//! Finds this machine's outgoing address and default router, for port mapping and for the addresses that the node
+//! advertises. It only queries the kernel and sends nothing.
+//!
+//! On Linux it parses the routing tables in `/proc`. The crate `netdev` would add a netlink stack of three crates to
+//! every build to replace that.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6, UdpSocket};
@@ -8,7 +12,7 @@ use potluck_proto::advertisement::is_global;
 use crate::os::{self, network_table};
 
 /// Flags of IPv6 addresses that should not be advertised: temporary, duplicate, deprecated, tentative (`IFA_F_*`).
-const FLEETING: u32 = 0x01 | 0x08 | 0x20 | 0x40;
+const UNSTABLE_FLAGS: u32 = 0x01 | 0x08 | 0x20 | 0x40;
 
 /// A version of IP.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -28,6 +32,7 @@ impl fmt::Display for Family {
 /// The default route of one family.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Route {
+    /// This machine's source address.
     pub(crate) own: IpAddr,
     pub(crate) router: IpAddr,
     /// The interface's index; 0 for IPv4, which needs none.
@@ -35,6 +40,7 @@ pub(crate) struct Route {
 }
 
 impl Route {
+    /// Returns the default route, or `None` if there is no router that can reach this machine's source address.
     pub(crate) fn find(family: Family) -> Option<Self> {
         let own = own_address(family)?;
         let listed = match own {
@@ -55,33 +61,35 @@ impl Route {
     }
 }
 
-/// The address to bind for `wanted`: `[::]` becomes `0.0.0.0` if IPv6 is switched off.
+/// Returns the address to bind for `wanted`: `[::]` becomes `0.0.0.0` if IPv6 is disabled.
 #[must_use]
 pub fn bindable(wanted: SocketAddr) -> SocketAddr {
     let has_ipv6 = || UdpSocket::bind((Ipv6Addr::LOCALHOST, 0)).is_ok() || own_address(Family::V6).is_some();
-    match wanted.ip() == Ipv6Addr::UNSPECIFIED && !has_ipv6() {
-        true => (Ipv4Addr::UNSPECIFIED, wanted.port()).into(),
-        false => wanted,
+    if wanted.ip() == Ipv6Addr::UNSPECIFIED && !has_ipv6() {
+        (Ipv4Addr::UNSPECIFIED, wanted.port()).into()
+    } else {
+        wanted
     }
 }
 
 /// This machine's outgoing address. Prefers a stable IPv6 address to a temporary one in the same network.
 #[must_use]
 pub fn own_address(family: Family) -> Option<IpAddr> {
-    // Documentation addresses (RFC 5737, RFC 3849).
-    let far = match family {
+    // Documentation addresses (RFC 5737, RFC 3849), which only the default route matches.
+    let remote = match family {
         Family::V4 => IpAddr::from([192, 0, 2, 1]),
         Family::V6 => IpAddr::from([0x2001, 0xdb8, 0xffff, 0, 0, 0, 0, 1]),
     };
-    match source(far)? {
+    match source(remote)? {
         ip if ip.is_unspecified() => None,
         IpAddr::V6(ip) if ip.is_unicast_link_local() || ip.is_loopback() => None,
-        IpAddr::V6(ip) => Some(lasting(ip, &network_table("if_inet6")).into()),
+        IpAddr::V6(ip) => Some(stable_address(ip, &network_table("if_inet6")).into()),
         ip => Some(ip),
     }
 }
 
-/// Whether this machine has that address in a private network besides its home's, as with Tailscale or WireGuard.
+/// Returns whether `ip` is this machine's address in a private network other than its LAN, as with Tailscale or
+/// WireGuard.
 #[must_use]
 pub fn is_in_private_network(ip: IpAddr) -> bool {
     let is_usual =
@@ -89,7 +97,7 @@ pub fn is_in_private_network(ip: IpAddr) -> bool {
     !is_usual && !is_global(ip) && own_address(Family::V4).is_some() && source(ip) == Some(ip)
 }
 
-/// What a person has to do in this machine's router, so that others can dial this UDP port.
+/// Returns instructions for forwarding this UDP port by hand, in the router's settings.
 #[must_use]
 pub fn how_to_forward(port: u16) -> String {
     match Route::find(Family::V4).filter(|route| !is_global(route.own)) {
@@ -116,41 +124,41 @@ pub(crate) fn same_network(one: Ipv6Addr, other: Ipv6Addr) -> bool {
     one.segments()[..4] == other.segments()[..4]
 }
 
-/// The first `N` columns of each row that has as many.
+/// Returns the first `N` columns of each row that has that many.
 fn rows<const N: usize>(table: &str) -> impl Iterator<Item = [&str; N]> {
     table.lines().filter_map(|line| line.split_whitespace().take(N).collect::<Vec<_>>().try_into().ok())
 }
 
-fn number(hex: &str) -> Option<u32> {
+fn parse_hex(hex: &str) -> Option<u32> {
     u32::from_str_radix(hex, 16).ok()
 }
 
-fn ipv6(hex: &str) -> Option<Ipv6Addr> {
+fn parse_ipv6(hex: &str) -> Option<Ipv6Addr> {
     u128::from_str_radix(hex, 16).ok().map(Ipv6Addr::from)
 }
 
 /// Keeps `chosen` if it is stable. Otherwise picks the lowest stable address in its network, if there is one.
-fn lasting(chosen: Ipv6Addr, addresses: &str) -> Ipv6Addr {
-    let all = rows(addresses).filter_map(|[ip, _, _, _, flags]| Some((ipv6(ip)?, number(flags)?)));
-    let lasting = all.filter(|(ip, flags)| flags & FLEETING == 0 && same_network(*ip, chosen));
-    lasting.map(|(ip, _)| ip).min_by_key(|ip| (*ip != chosen, *ip)).unwrap_or(chosen)
+fn stable_address(chosen: Ipv6Addr, addresses: &str) -> Ipv6Addr {
+    let all = rows(addresses).filter_map(|[ip, _, _, _, flags]| Some((parse_ipv6(ip)?, parse_hex(flags)?)));
+    let stable_address = all.filter(|(ip, flags)| flags & UNSTABLE_FLAGS == 0 && same_network(*ip, chosen));
+    stable_address.map(|(ip, _)| ip).min_by_key(|ip| (*ip != chosen, *ip)).unwrap_or(chosen)
 }
 
 /// The router of the default route with the lowest metric.
 fn ipv4_router(routes: &str) -> Option<IpAddr> {
     let defaults = rows(routes).filter_map(|[_, _, router, _, _, _, metric, mask]| {
-        (number(mask)? == 0).then_some((metric.parse::<u32>().ok()?, IpAddr::from(number(router)?.to_ne_bytes())))
+        (parse_hex(mask)? == 0).then_some((metric.parse::<u32>().ok()?, IpAddr::from(parse_hex(router)?.to_ne_bytes())))
     });
     defaults.min().map(|(_, router)| router).filter(|router| !router.is_unspecified())
 }
 
 /// The default router on the interface that has the address `own`, and that interface's index.
 fn ipv6_router(own: Ipv6Addr, addresses: &str, routes: &str) -> Option<(IpAddr, u32)> {
-    let [_, index, _, _, _, interface] = rows(addresses).find(|row: &[&str; 6]| ipv6(row[0]) == Some(own))?;
+    let [_, index, _, _, _, interface] = rows(addresses).find(|row: &[&str; 6]| parse_ipv6(row[0]) == Some(own))?;
     let defaults = rows(routes).filter_map(|[_, bits, _, _, router, metric, _, _, _, name]| {
-        (number(bits)? == 0 && name == interface).then_some((number(metric)?, IpAddr::from(ipv6(router)?)))
+        (parse_hex(bits)? == 0 && name == interface).then_some((parse_hex(metric)?, IpAddr::from(parse_ipv6(router)?)))
     });
-    defaults.min().map(|(_, router)| router).filter(|router| !router.is_unspecified()).zip(number(index))
+    defaults.min().map(|(_, router)| router).filter(|router| !router.is_unspecified()).zip(parse_hex(index))
 }
 
 #[cfg(test)]
@@ -181,11 +189,11 @@ mod tests {
     }
 
     #[test]
-    fn a_temporary_address_gives_way_to_a_lasting_one_of_its_network() {
-        for (chosen, told) in [("1::2", "1::3"), ("1::4", "1::4"), ("2::2", "2::2")] {
+    fn a_stable_address_is_preferred_to_a_temporary_one() {
+        for (chosen, expected) in [("1::2", "1::3"), ("1::4", "1::4"), ("2::2", "2::2")] {
             let ip = |end| format!("2001:db8:{end}").parse::<Ipv6Addr>().unwrap();
-            assert_eq!(lasting(ip(chosen), ADDRESSES), ip(told));
-            assert_eq!(lasting(ip(chosen), ""), ip(chosen));
+            assert_eq!(stable_address(ip(chosen), ADDRESSES), ip(expected));
+            assert_eq!(stable_address(ip(chosen), ""), ip(chosen));
         }
     }
 }

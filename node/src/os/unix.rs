@@ -1,4 +1,5 @@
-//! Linux and macOS.
+//! The node's platform-specific functions on Linux and macOS: file limits and ownership, the routing table, and the
+//! checks of `potluck doctor`.
 
 pub mod owner;
 pub mod unbuffered;
@@ -9,20 +10,21 @@ use std::net::IpAddr;
 use std::os::unix::fs::{MetadataExt, fchown};
 use std::path::{Path, PathBuf};
 
+use potluck_sys::os::command_output;
 use rustix::fs::{Access, Mode, OFlags};
 use rustix::io::Errno;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// The limit of open files that a node asks for. macOS may refuse a higher one.
-const OPEN_FILES: u64 = 10_240;
+const WANTED_OPEN_FILES: u64 = 10_240;
 
-/// The system's words for a missing permission.
+/// Returns the system's error message for a missing permission.
 pub fn denied_text() -> String {
     Errno::ACCESS.to_string()
 }
 
-/// A path that exists for as long as the folder's block device is attached. Only Linux has one, and not for btrfs, ZFS
-/// or a network drive.
+/// Returns a path that exists for as long as the folder's block device is attached, to detect an unplugged disk. Only
+/// Linux has one, and not for btrfs, ZFS or a network drive.
 pub fn device_entry(folder: &Path) -> Option<PathBuf> {
     let device = rustix::fs::stat(folder).ok()?.st_dev;
     let entry = PathBuf::from(format!("/sys/dev/block/{}:{}", rustix::fs::major(device), rustix::fs::minor(device)));
@@ -44,10 +46,10 @@ pub fn open_files_limit() -> Option<u64> {
     getrlimit(Resource::Nofile).current
 }
 
-/// Raises that limit as far as the system lets it. launchd starts a program with 256.
+/// Raises the limit on open files, as far as the system allows. launchd starts a program with only 256.
 pub fn raise_open_files_limit() -> io::Result<()> {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
-    let wanted = maximum.map_or(OPEN_FILES, |maximum| maximum.min(OPEN_FILES));
+    let wanted = maximum.map_or(WANTED_OPEN_FILES, |maximum| maximum.min(WANTED_OPEN_FILES));
     if current.is_some_and(|current| current < wanted) {
         setrlimit(Resource::Nofile, Rlimit { current: Some(wanted), maximum })?;
     }
@@ -70,7 +72,8 @@ pub fn other_owner(file: &Metadata) -> Option<u32> {
     Some(file.uid()).filter(|owner| *owner != rustix::process::geteuid().as_raw())
 }
 
-/// Gives a file the owner and the mode of the one that it has replaced, as far as this user and file system can.
+/// Gives the file at `path` the owner and mode of the file that it has replaced, as far as this user and file system
+/// allow.
 pub fn inherit(path: &Path, old: &Metadata) {
     if let Ok(new) = rustix::fs::open(path, OFlags::NOFOLLOW | OFlags::NONBLOCK, Mode::empty()).map(File::from) {
         let _ = fchown(&new, Some(old.uid()), Some(old.gid()));
@@ -78,7 +81,8 @@ pub fn inherit(path: &Path, old: &Metadata) {
     }
 }
 
-/// Whether standard error leads to the journal. The variable alone does not tell, as redirected children inherit it.
+/// Returns whether standard error goes to systemd's journal. `JOURNAL_STREAM` alone does not prove that, as redirected
+/// children inherit it.
 pub fn is_stderr_the_journal() -> bool {
     let own = rustix::fs::fstat(io::stderr()).map(|stream| format!("{}:{}", stream.st_dev, stream.st_ino));
     own.is_ok_and(|own| std::env::var("JOURNAL_STREAM") == Ok(own))
@@ -89,29 +93,27 @@ pub fn network_table(name: &str) -> String {
     std::fs::read_to_string(format!("/proc/self/net/{name}")).unwrap_or_default()
 }
 
-/// The default router for the address `own` and its interface, where there are no such tables: macOS, for IPv4.
+/// Returns the default router for the address `own`, and its interface, where there are no tables in `/proc`. Only IPv4
+/// on macOS is supported.
 pub fn router(own: IpAddr) -> Option<(IpAddr, u32)> {
-    let ask = || std::process::Command::new("/sbin/route").args(["-n", "get", "default"]).output().ok();
-    let told = String::from_utf8((cfg!(target_os = "macos") && own.is_ipv4()).then(ask)??.stdout).ok()?;
-    told.lines().find_map(|line| Some((line.trim().strip_prefix("gateway: ")?.parse().ok()?, 0)))
+    if !cfg!(target_os = "macos") || !own.is_ipv4() {
+        return None;
+    }
+    let output = command_output("/sbin/route", &["-n", "get", "default"])?;
+    output.lines().find_map(|line| Some((line.trim().strip_prefix("gateway: ")?.parse().ok()?, 0)))
 }
 
-fn said(program: &str, words: &[&str]) -> Option<String> {
-    let told = std::process::Command::new(program).args(words).output().ok().filter(|told| told.status.success())?;
-    Some(String::from_utf8_lossy(&told.stdout).trim().into())
-}
-
-/// The system's version.
+/// Returns the kernel's version.
 pub fn release() -> Option<String> {
-    said("uname", &["-r"])
+    command_output("uname", &["-r"])
 }
 
-/// What `doctor` finds of the machine's own setup. Linux's modes and units need no such check.
+/// Runs the platform's checks for `potluck doctor`: on macOS, of the launchd daemon and the firewall. Linux needs none.
 pub fn examine(_: &Path) -> Vec<super::Check> {
     if !cfg!(target_os = "macos") {
         return Vec::new();
     }
-    let daemon = match said(
+    let daemon = match command_output(
         "/bin/launchctl",
         &["print", &format!("system/potluck-node-{}", rustix::process::getuid().as_raw())],
     ) {
@@ -119,7 +121,7 @@ pub fn examine(_: &Path) -> Vec<super::Check> {
         Some(_) => Err("The node's daemon does not run: see ~/Library/Logs/potluck-node*.log."),
         None => Err("The node is no daemon, so macOS may cut it off from this house: run 'potluck join'."),
     };
-    let firewall = match said("/usr/libexec/ApplicationFirewall/socketfilterfw", &["--getglobalstate"]) {
+    let firewall = match command_output("/usr/libexec/ApplicationFirewall/socketfilterfw", &["--getglobalstate"]) {
         Some(state) if state.contains("State = 2") => Err("The firewall blocks all incoming connections."),
         Some(_) => Ok("The firewall does not block everything."),
         None => Err("The firewall's state cannot be read."),

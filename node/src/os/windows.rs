@@ -1,4 +1,5 @@
-//! Windows. Files inherit their folder's access list there, so their owners do not matter.
+//! The node's platform-specific functions on Windows; `unix.rs` documents the interface. Files inherit their folder's
+//! access list here, so the functions for ownership do almost nothing.
 
 mod doctor;
 pub mod files;
@@ -21,9 +22,10 @@ pub mod owner {
 
     pub fn hand_over(_: &Path) {}
 
-    /// Lets the service into a folder on a further disk. If that fails, its next start names the folder.
-    pub fn hand_over_to(_: &Path, shelf: &Path) {
-        let _ = access::user().and_then(|user| access::reserve_folder(shelf, &[access::ACCOUNT, &user]));
+    /// Grants the node's service access to a data directory on another disk. If that fails, the service's next start
+    /// reports the directory.
+    pub fn hand_over_to(_: &Path, data_directory: &Path) {
+        let _ = access::user().and_then(|user| access::reserve_folder(data_directory, &[access::ACCOUNT, &user]));
     }
 
     pub fn advice(_: &Path) -> Option<String> {

@@ -1,48 +1,52 @@
-//! Acquires, renews and releases one port mapping, by any protocol. The caller decides when.
+//! A *lease* is one port mapping that a router has granted for a limited time. This file acquires, renews and releases
+//! it, by whichever protocol the router speaks. `renew` decides when.
 
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::pcp::Ban;
-use super::request::{Grant, LEASE_S, Wish, check_outside};
+use super::pcp::PcpErrorCache;
+use super::request::{Grant, LEASE_S, MappingRequest, check_external_ip};
 use super::{Failure, Protocol, State, pcp, upnp};
 
 /// Bounds on the time between renewals. Only a renewal reveals a new external address or a lost mapping.
-const PAUSE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(120));
+const MIN_RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
+const MAX_RENEWAL_INTERVAL: Duration = Duration::from_secs(120);
 
-/// The router service that holds a lease.
+/// The service on the router that has granted a lease.
 #[derive(Clone)]
-enum Lessor {
+enum RouterService {
     Pcp,
     NatPmp,
-    Upnp(upnp::Service),
+    Upnp(upnp::UpnpService),
 }
 
-/// A port that is open.
+/// A port mapping that the router has granted.
 pub(super) struct Lease {
-    pub(super) wish: Wish,
-    pub(super) ends: Instant,
+    pub(super) mapping: MappingRequest,
+    pub(super) expires_at: Instant,
+    /// The external address and port.
     outside: SocketAddr,
-    lessor: Lessor,
+    service: RouterService,
 }
 
 impl Lease {
     /// Tries each protocol, cheapest first. If all fail, returns the error of the last one that answered.
-    pub(super) async fn get(wish: Wish, ban: &mut Ban) -> Result<Self, Failure> {
+    pub(super) async fn get(mapping: MappingRequest, error_cache: &mut PcpErrorCache) -> Result<Self, Failure> {
         let mut failure = Failure::Silent;
         for protocol in [Protocol::Pcp, Protocol::NatPmp, Protocol::Upnp] {
-            let lessors = match protocol {
-                Protocol::Pcp => vec![Lessor::Pcp],
-                Protocol::NatPmp if wish.route.own.is_ipv6() => continue,
-                Protocol::NatPmp => vec![Lessor::NatPmp],
-                Protocol::Upnp => upnp::services(wish.route).await.into_iter().map(Lessor::Upnp).collect(),
+            let services = match protocol {
+                Protocol::Pcp => vec![RouterService::Pcp],
+                Protocol::NatPmp if mapping.route.own.is_ipv6() => continue,
+                Protocol::NatPmp => vec![RouterService::NatPmp],
+                Protocol::Upnp => upnp::services(mapping.route).await.into_iter().map(RouterService::Upnp).collect(),
             };
-            for lessor in lessors {
-                match Self::ask(wish, lessor, wish.port, ban).await {
+            for service in services {
+                match Self::request_from(mapping, service, mapping.port, error_cache).await {
                     Ok(lease) => return Ok(lease),
-                    // A router may have a second line, which only UPnP can name.
+                    // The router's external address is private. It may have a second uplink, which only UPnP can
+                    // select.
                     Err(why @ Failure::Shared(_)) if protocol != Protocol::Upnp => return Err(why),
                     Err(Failure::Silent) => {}
                     Err(why) => failure = why,
@@ -52,37 +56,47 @@ impl Lease {
         Err(failure)
     }
 
-    pub(super) async fn renewed(&self, ban: &mut Ban) -> Result<Self, Failure> {
-        Self::ask(self.wish, self.lessor.clone(), self.outside.port(), ban).await
+    /// Asks the same service to extend this lease, at the same external port.
+    pub(super) async fn renewed(&self, error_cache: &mut PcpErrorCache) -> Result<Self, Failure> {
+        Self::request_from(self.mapping, self.service.clone(), self.outside.port(), error_cache).await
     }
 
-    async fn ask(wish: Wish, mut lessor: Lessor, outside_port: u16, ban: &mut Ban) -> Result<Self, Failure> {
-        let Grant { outside, seconds } = match &mut lessor {
-            Lessor::Pcp => pcp::map(wish, outside_port, LEASE_S, ban).await?,
-            Lessor::NatPmp => pcp::map_by_nat_pmp(wish, outside_port, LEASE_S).await?,
-            Lessor::Upnp(service) => service.open(wish.port, outside_port).await?,
+    /// Requests a mapping from one service. A grant that is useless, such as one on a private address, is released
+    /// again.
+    async fn request_from(
+        mapping: MappingRequest,
+        mut service: RouterService,
+        external_port: u16,
+        error_cache: &mut PcpErrorCache,
+    ) -> Result<Self, Failure> {
+        let Grant { outside, seconds } = match &mut service {
+            RouterService::Pcp => pcp::map(mapping, external_port, LEASE_S, error_cache).await?,
+            RouterService::NatPmp => pcp::map_by_nat_pmp(mapping, external_port, LEASE_S).await?,
+            RouterService::Upnp(service) => service.open(mapping.port, external_port).await?,
         };
-        let ends = Instant::now() + Duration::from_secs(seconds.min(LEASE_S).into());
-        let lease = Self { wish, ends, outside, lessor };
-        let useless = match check_outside(outside.ip()) {
+        let expires_at = Instant::now() + Duration::from_secs(seconds.min(LEASE_S).into());
+        let lease = Self { mapping, expires_at, outside, service };
+        let why_useless = match check_external_ip(outside.ip()) {
             Err(why) => why,
             _ if outside.port() == 0 || seconds == 0 => Failure::Garbled(lease.protocol()),
             _ => return Ok(lease),
         };
-        lease.give_back().await;
-        Err(useless)
+        lease.release().await;
+        Err(why_useless)
     }
 
-    /// Whether this mapping would stay in the router beside a `new` one. Only UPnP has several for one inner port.
-    pub(super) fn is_left_by(&self, new: &Self) -> bool {
+    /// Returns whether this mapping must be released explicitly after `new` has replaced it. Only UPnP keeps several
+    /// mappings for one internal port.
+    pub(super) fn needs_release_after(&self, new: &Self) -> bool {
         self.protocol() == Protocol::Upnp && self.outside.port() != new.outside.port()
     }
 
-    pub(super) async fn give_back(self) {
-        let closed = match &self.lessor {
-            Lessor::Pcp => pcp::map(self.wish, 0, 0, &mut Ban::default()).await.map(drop),
-            Lessor::NatPmp => pcp::map_by_nat_pmp(self.wish, 0, 0).await.map(drop),
-            Lessor::Upnp(service) => service.close(self.wish.port, self.outside.port()).await,
+    /// Asks the router to remove the mapping. A failure is only logged.
+    pub(super) async fn release(self) {
+        let closed = match &self.service {
+            RouterService::Pcp => pcp::map(self.mapping, 0, 0, &mut PcpErrorCache::default()).await.map(drop),
+            RouterService::NatPmp => pcp::map_by_nat_pmp(self.mapping, 0, 0).await.map(drop),
+            RouterService::Upnp(service) => service.close(self.mapping.port, self.outside.port()).await,
         };
         if let Err(error) = closed {
             tracing::debug!(%error, outside = %self.outside, "the router did not remove the mapping");
@@ -93,16 +107,16 @@ impl Lease {
         State::Opened { outside: self.outside, protocol: self.protocol() }
     }
 
-    /// The time to the next renewal: half the remaining lifetime (RFC 6887, 11.2.1).
+    /// Returns the time until the next renewal: half the remaining lifetime (RFC 6887, 11.2.1).
     pub(super) fn pause(&self, now: Instant) -> Duration {
-        (self.ends.saturating_duration_since(now) / 2).clamp(PAUSE.0, PAUSE.1)
+        (self.expires_at.saturating_duration_since(now) / 2).clamp(MIN_RENEWAL_INTERVAL, MAX_RENEWAL_INTERVAL)
     }
 
     fn protocol(&self) -> Protocol {
-        match self.lessor {
-            Lessor::Pcp => Protocol::Pcp,
-            Lessor::NatPmp => Protocol::NatPmp,
-            Lessor::Upnp(_) => Protocol::Upnp,
+        match self.service {
+            RouterService::Pcp => Protocol::Pcp,
+            RouterService::NatPmp => Protocol::NatPmp,
+            RouterService::Upnp(_) => Protocol::Upnp,
         }
     }
 }
@@ -112,7 +126,7 @@ mod tests {
     use crate::network::mapping::request::is_public;
 
     #[test]
-    fn addresses_of_homes_and_providers_are_not_public() {
+    fn private_and_carrier_grade_nat_addresses_are_not_public() {
         for ip in ["10.0.0.1", "100.64.0.1", "100.127.9.9", "192.0.0.2", "127.0.0.1", "224.0.0.1", "fd00::1", "::1"] {
             assert!(!is_public(ip.parse().unwrap()), "{ip}");
         }

@@ -1,4 +1,5 @@
-//! The loop that asks the router for the port, renews the lease, and releases it at the end.
+//! The node's background task for port mapping. For IPv4 and IPv6 separately, it acquires a lease from the router,
+//! renews it, starts over when the machine changes networks, and releases it at shutdown.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,8 +9,8 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use super::lease::Lease;
-use super::pcp::Ban;
-use super::request::Wish;
+use super::pcp::PcpErrorCache;
+use super::request::MappingRequest;
 use super::{Failure, State};
 use crate::network::Network;
 use crate::os::route::{Family, Route};
@@ -17,97 +18,113 @@ use crate::os::route::{Family, Route};
 /// Time between two checks for a change of network.
 const ROUTE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The first and the longest wait after a failure; it doubles.
-const RETRY: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(600));
+/// The wait after a failure doubles between these bounds.
+const MIN_RETRY_DELAY: Duration = Duration::from_secs(2);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(600);
 
 /// How long a stopping node waits for the router to release its port.
-const STOP_PATIENCE: Duration = Duration::from_secs(3);
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Keeps the port open until `stop` is set, then releases it.
 pub(crate) async fn run(network: Arc<Network>, mut stop: watch::Receiver<bool>) {
-    let kept = [Family::V4, Family::V6].map(|family| keep(&network, family, stop.clone()));
+    let mappings = [Family::V4, Family::V6].map(|family| maintain_mapping(&network, family, stop.clone()));
     let overdue = async {
         let _ = stop.wait_for(|stop| *stop).await;
-        sleep(STOP_PATIENCE).await;
+        sleep(RELEASE_TIMEOUT).await;
     };
     tokio::select! {
         biased;
-        _ = futures_util::future::join_all(kept) => {}
+        _ = futures_util::future::join_all(mappings) => {}
         () = overdue => tracing::debug!("timed out waiting for the router"),
     }
 }
 
-async fn keep(network: &Arc<Network>, family: Family, mut stop: watch::Receiver<bool>) {
+/// Maintains the mapping for one IP version, unless port mapping is disabled for it.
+async fn maintain_mapping(network: &Arc<Network>, family: Family, mut stop: watch::Receiver<bool>) {
     if network.mapping.state_for(family) != State::Asking {
         return;
     }
     let port = network.ctx.endpoint.local_address().port();
     let mut held = None;
-    let mut retry = RETRY.0;
+    let mut retry = MIN_RETRY_DELAY;
     let mut rng = network.ctx.rng();
-    let mut ban = Ban::default();
+    let mut error_cache = PcpErrorCache::default();
     loop {
         let route = Route::find(family);
-        // A stop does not cancel this, so that a port opened meanwhile gets released.
-        let asked = match route {
-            Some(route) => ask(Wish::new(route, port, &network.ctx.identity.key), held.take(), &mut ban).await,
+        // Shutdown does not cancel this request, so that a port that it opens is released afterwards.
+        let result = match route {
+            Some(route) => {
+                renew_or_acquire(
+                    MappingRequest::new(route, port, &network.ctx.identity.key),
+                    held.take(),
+                    &mut error_cache,
+                )
+                .await
+            }
             None => Err(Failure::NoRouter),
         };
-        let (state, pause) = match asked {
+        let (state, pause) = match result {
             Ok(lease) => {
-                retry = RETRY.0;
+                retry = MIN_RETRY_DELAY;
                 let lease = held.insert(lease);
                 (lease.state(), lease.pause(Instant::now()))
             }
             Err(why) => {
                 let pause = retry;
-                retry = (2 * retry).min(RETRY.1);
+                retry = (2 * retry).min(MAX_RETRY_DELAY);
                 (State::Failed { why }, pause)
             }
         };
         publish(network, family, state).await;
         tokio::select! {
-            biased;
-            _ = stop.wait_for(|stop| *stop) => break,
-            () = sleep(pause.mul_f64(rng.random_range(0.8..1.0))) => {}
-            () = moved(family, route) => retry = RETRY.0,
-        }
+                    biased;
+                    _ = stop.wait_for(|stop| *stop) => break,
+                    () = sleep(pause.mul_f64(rng.random_range(0.8..1.0))) => {}
+        () = route_changed(family, route) => retry = MIN_RETRY_DELAY,
+                }
     }
     if let Some(lease) = held {
-        lease.give_back().await;
+        lease.release().await;
     }
 }
 
 /// Renews the lease that is held, or gets a new one.
-async fn ask(wish: Wish, held: Option<Lease>, ban: &mut Ban) -> Result<Lease, Failure> {
-    let Some(held) = held else { return Lease::get(wish, ban).await };
-    if held.wish != wish {
-        // From another network this fails at once, and the lease simply expires.
-        held.give_back().await;
-        return Lease::get(wish, ban).await;
+async fn renew_or_acquire(
+    mapping: MappingRequest,
+    held: Option<Lease>,
+    error_cache: &mut PcpErrorCache,
+) -> Result<Lease, Failure> {
+    let Some(held) = held else { return Lease::get(mapping, error_cache).await };
+    if held.mapping != mapping {
+        // The machine has changed networks. If the old router is out of reach, this fails at once and the lease
+        // expires.
+        held.release().await;
+        return Lease::get(mapping, error_cache).await;
     }
-    // A restarted router may answer elsewhere. A silent one still honours the lease.
-    let got = match held.renewed(ban).await {
-        Err(_) => Lease::get(wish, ban).await,
+    // A restarted router may serve at another URL or by another protocol. One that does not answer still honours the
+    // lease.
+    let result = match held.renewed(error_cache).await {
+        Err(_) => Lease::get(mapping, error_cache).await,
         renewed => renewed,
     };
-    match got {
-        Err(Failure::Silent) if Instant::now() < held.ends => Ok(held),
-        Ok(new) if held.is_left_by(&new) => {
-            held.give_back().await;
+    match result {
+        Err(Failure::Silent) if Instant::now() < held.expires_at => Ok(held),
+        Ok(new) if held.needs_release_after(&new) => {
+            held.release().await;
             Ok(new)
         }
-        got => got,
+        result => result,
     }
 }
 
 /// Waits until the machine's address or router changes.
-async fn moved(family: Family, from: Option<Route>) {
+async fn route_changed(family: Family, from: Option<Route>) {
     while Route::find(family) == from {
         sleep(ROUTE_INTERVAL).await;
     }
 }
 
+/// Records the mapping's state. If it has changed, advertises the node's new addresses.
 async fn publish(network: &Arc<Network>, family: Family, state: State) {
     if !network.mapping.set(family, state) {
         return;

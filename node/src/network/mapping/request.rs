@@ -1,4 +1,5 @@
-//! A request for a port and the router's grant, independent of the protocol.
+//! The types that PCP, NAT-PMP and UPnP share: a request for a port mapping and the router's grant. Also decides
+//! whether a granted address is publicly reachable.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -12,15 +13,16 @@ pub(super) const LEASE_S: u32 = 3600;
 
 /// A request to one router for one port.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) struct Wish {
+pub(super) struct MappingRequest {
     pub(super) route: Route,
     /// The port that the node listens on.
     pub(super) port: u16,
-    /// PCP requires this to change a lease. It is derived from the node key, so it survives a crash.
+    /// PCP requires the same nonce to renew or delete a mapping. It is derived from the node key, so it survives a
+    /// crash.
     pub(super) nonce: [u8; 12],
 }
 
-impl Wish {
+impl MappingRequest {
     pub(super) fn new(route: Route, port: u16, key: &SecretKey) -> Self {
         let mut hasher = blake3::Hasher::new_derive_key("potluck 2026 port mapping nonce");
         let mut nonce = [0; 12];
@@ -36,12 +38,14 @@ pub(super) struct Grant {
     pub(super) seconds: u32,
 }
 
-/// Fails if a port at this outside address would be useless.
-pub(super) fn check_outside(ip: IpAddr) -> Result<(), Failure> {
-    match ip {
-        _ if ip.is_unspecified() => Err(Failure::Offline),
-        _ if !is_public(ip) => Err(Failure::Shared(ip)),
-        _ => Ok(()),
+/// Fails if a mapping at this external address would be useless: the router is offline, or behind another NAT.
+pub(super) fn check_external_ip(ip: IpAddr) -> Result<(), Failure> {
+    if ip.is_unspecified() {
+        Err(Failure::Offline)
+    } else if !is_public(ip) {
+        Err(Failure::Shared(ip))
+    } else {
+        Ok(())
     }
 }
 

@@ -1,7 +1,11 @@
-//! UPnP-IGD: an SSDP search finds the router's description, which lists the services to call by SOAP.
+//! Requests a port mapping by UPnP-IGD. An SSDP search finds the router's XML description, which lists the services to
+//! call by SOAP. IPv4 gets a port forwarding, and IPv6 a *pinhole* in the router's firewall.
 //!
-//! Any machine on the local network may answer the search. So a URL in an answer supplies only the port and path, and
-//! the connection always goes to the router.
+//! Any machine on the LAN may answer the search. So a URL in an answer supplies only the port and path, and the
+//! connection always goes to the default router.
+//!
+//! The crate `igd-next` is not used because its HTTP requests cannot be sent from the address being mapped, which
+//! pinholes need. It also lacks `GetSpecificPortMappingEntry` and the `dslforum-org` services.
 
 mod forward;
 mod http;
@@ -12,13 +16,13 @@ use std::time::Duration;
 use tokio::net::UdpSocket;
 use tokio::time::{Instant, timeout_at};
 
-use self::forward::Written;
+use self::forward::CreatedMapping;
 use self::http::Url;
 use super::request::{Grant, LEASE_S};
 use super::{Failure, Protocol};
 use crate::os::route::Route;
 
-/// The number of UDP among the protocols of IP.
+/// UDP's IP protocol number.
 const UDP: u8 = 17;
 
 const SEARCH_PORT: u16 = 1900;
@@ -26,57 +30,59 @@ const GROUP_V4: Ipv4Addr = Ipv4Addr::new(239, 255, 255, 250);
 const GROUP_V6: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 0xc);
 const GATEWAY: &str = ":device:InternetGatewayDevice:";
 
-/// The domains that each search names. Routers that know both want a password for the second.
+/// The device domains of the first and the second search. The first omits `dslforum-org`, because routers that support
+/// both require a password for it.
 const SEARCHES: [&[&str]; 2] = [&["schemas-upnp-org"], &["schemas-upnp-org", "dslforum-org"]];
 
 /// The timeout of a search. The router is asked to answer within a second.
-const SEARCH_TIME: Duration = Duration::from_millis(1250);
+const SEARCH_TIMEOUT: Duration = Duration::from_millis(1250);
 
 /// Most descriptions read, and most services tried per description.
 const FOUND_LIMIT: usize = 4;
 
 /// The services that forward an IPv4 port, and the one that opens a pinhole for IPv6.
-const FORWARDERS: [&str; 5] = [
+const IPV4_SERVICES: [&str; 5] = [
     "urn:schemas-upnp-org:service:WANIPConnection:2",
     "urn:schemas-upnp-org:service:WANIPConnection:1",
     "urn:schemas-upnp-org:service:WANPPPConnection:1",
     "urn:dslforum-org:service:WANIPConnection:1",
     "urn:dslforum-org:service:WANPPPConnection:1",
 ];
-const FIREWALLS: [&str; 1] = ["urn:schemas-upnp-org:service:WANIPv6FirewallControl:1"];
+const IPV6_SERVICES: [&str; 1] = ["urn:schemas-upnp-org:service:WANIPv6FirewallControl:1"];
 
 const GARBLED: Failure = Failure::Garbled(Protocol::Upnp);
 
-/// A service of the router that opens ports.
+/// A service on the router that opens ports, with the mapping that this node has made through it.
 #[derive(Clone)]
-pub(super) struct Service {
+pub(super) struct UpnpService {
     route: Route,
     kind: &'static str,
     control: Url,
-    /// The router's number for the pinhole that was opened here.
+    /// The router's id for this node's IPv6 pinhole.
     pinhole: Option<u16>,
-    /// The IPv4 mapping that was made here.
-    written: Option<Written>,
+    /// This node's IPv4 mapping.
+    created: Option<CreatedMapping>,
 }
 
-impl Service {
+impl UpnpService {
     /// Opens or renews the mapping to the node's `port`.
-    pub(super) async fn open(&mut self, port: u16, outside_port: u16) -> Result<Grant, Failure> {
+    pub(super) async fn open(&mut self, port: u16, external_port: u16) -> Result<Grant, Failure> {
         let outside = match self.route.own {
-            IpAddr::V4(_) => self.forward(port, outside_port).await?,
-            IpAddr::V6(_) => self.pierce(port).await?,
+            IpAddr::V4(_) => self.forward(port, external_port).await?,
+            IpAddr::V6(_) => self.open_pinhole(port).await?,
         };
         Ok(Grant { outside, seconds: LEASE_S })
     }
 
-    pub(super) async fn close(&self, port: u16, outside_port: u16) -> Result<(), Failure> {
+    pub(super) async fn close(&self, port: u16, external_port: u16) -> Result<(), Failure> {
         match self.pinhole {
             Some(id) => self.call("DeletePinhole", &[tag("UniqueID", id)]).await.map(drop),
-            None => self.withdraw(port, outside_port).await,
+            None => self.remove_forwarding(port, external_port).await,
         }
     }
 
-    async fn pierce(&mut self, port: u16) -> Result<SocketAddr, Failure> {
+    /// Opens or renews the IPv6 pinhole.
+    async fn open_pinhole(&mut self, port: u16) -> Result<SocketAddr, Failure> {
         if let Some(id) = self.pinhole {
             self.call("UpdatePinhole", &[tag("UniqueID", id), tag("NewLeaseTime", LEASE_S)]).await?;
         } else {
@@ -93,6 +99,7 @@ impl Service {
         Ok((self.route.own, port).into())
     }
 
+    /// Makes a SOAP call, and returns the body of its response.
     async fn call(&self, action: &str, arguments: &[String]) -> Result<String, Failure> {
         let kind = self.kind;
         let arguments = arguments.concat();
@@ -109,63 +116,66 @@ impl Service {
     }
 }
 
-/// The router's services for this route's version of IP.
-pub(super) async fn services(route: Route) -> Vec<Service> {
+/// Discovers the router's services for this route's IP version.
+pub(super) async fn services(route: Route) -> Vec<UpnpService> {
     search(route).await.inspect_err(|error| tracing::debug!(%error, "the UPnP search failed")).unwrap_or_default()
 }
 
-async fn search(route: Route) -> std::io::Result<Vec<Service>> {
+async fn search(route: Route) -> std::io::Result<Vec<UpnpService>> {
     let socket = UdpSocket::bind((route.own, 0)).await?;
     let group: IpAddr = if route.own.is_ipv4() { GROUP_V4.into() } else { GROUP_V6.into() };
-    let mut read = Vec::new();
+    let mut tried_urls = Vec::new();
     let mut answer = vec![0; 2048];
     for domains in SEARCHES {
-        // This machine's firewall lets the answer in only if the router itself was asked too.
-        let questions = |domain: &&'static str| [(route.router, *domain, 1), (group, *domain, 2), (group, *domain, 1)];
-        for (to, domain, version) in Vec::from_iter(domains.iter().flat_map(questions)) {
+        // Also ask the router directly: only then does this machine's firewall let the answer in.
+        let queries = |domain: &&'static str| [(route.router, *domain, 1), (group, *domain, 2), (group, *domain, 1)];
+        for (to, domain, version) in Vec::from_iter(domains.iter().flat_map(queries)) {
             let host = SocketAddr::new(to, SEARCH_PORT);
-            let question = format!(
+            let query = format!(
                 "M-SEARCH * HTTP/1.1\r\nHOST: {host}\r\nST: urn:{domain}{GATEWAY}{version}\r\n\
                  MAN: \"ssdp:discover\"\r\nMX: 1\r\n\r\n"
             );
-            socket.send_to(question.as_bytes(), route.on_link(to, SEARCH_PORT)).await?;
+            socket.send_to(query.as_bytes(), route.on_link(to, SEARCH_PORT)).await?;
         }
-        let end = Instant::now() + SEARCH_TIME;
+        let end = Instant::now() + SEARCH_TIMEOUT;
         while Instant::now() < end
-            && read.len() < FOUND_LIMIT
+            && tried_urls.len() < FOUND_LIMIT
             && let Ok(received) = timeout_at(end, socket.recv_from(&mut answer)).await
         {
             let (length, _) = received?;
-            // A router may answer from any of its addresses: the gateway's may float between two of them.
+            // The sender is not checked: a router may answer from any of its addresses, and the default gateway's may
+            // be a virtual one that two routers share.
             if let Some(url) = location(&String::from_utf8_lossy(&answer[..length]))
-                && !read.contains(&url)
+                && !tried_urls.contains(&url)
             {
-                let found = url.get(route).await.map(|page| described(route, &url, &page.body)).unwrap_or_default();
+                let found =
+                    url.get(route).await.map(|page| parse_services(route, &url, &page.body)).unwrap_or_default();
                 if !found.is_empty() {
                     return Ok(found);
                 }
-                read.push(url);
+                tried_urls.push(url);
             }
         }
     }
     Ok(Vec::new())
 }
 
-/// The URL of the description, if the answer comes from a gateway.
+/// Returns the URL of the description in an SSDP answer, if that comes from an Internet gateway device.
 fn location(answer: &str) -> Option<Url> {
     let mut headers = answer.lines().filter_map(|line| line.split_once(':'));
     let (_, url) = headers.find(|(name, _)| name.eq_ignore_ascii_case("location"))?;
     Url::parse(url.trim()).filter(|_| answer.contains(GATEWAY))
 }
 
-fn described(route: Route, location: &Url, description: &str) -> Vec<Service> {
-    let kinds: &[&str] = if route.own.is_ipv4() { &FORWARDERS } else { &FIREWALLS };
+/// Extracts the usable services from a device description that was fetched from `location`.
+fn parse_services(route: Route, location: &Url, description: &str) -> Vec<UpnpService> {
+    let kinds: &[&str] = if route.own.is_ipv4() { &IPV4_SERVICES } else { &IPV6_SERVICES };
     let base = text(description, "URLBase").and_then(Url::parse).unwrap_or_else(|| location.clone());
     let services = description.split("service>").filter_map(|part| {
         let named = text(part, "serviceType")?;
         let kind = kinds.iter().find(|kind| **kind == named)?;
         let control = base.join(&text(part, "controlURL")?.replace("&amp;", "&"))?;
-        Some(Service { route, kind, control, pinhole: None, written: None })
+        Some(UpnpService { route, kind, control, pinhole: None, created: None })
     });
     services.take(FOUND_LIMIT).collect()
 }
@@ -174,7 +184,7 @@ fn tag(name: &str, value: impl std::fmt::Display) -> String {
     format!("<{name}>{value}</{name}>")
 }
 
-/// The text of the first element called `name`, in any namespace. The XML is not validated.
+/// Returns the text of the first element called `name`, in any namespace. The XML is not validated.
 fn text<'a>(xml: &'a str, name: &str) -> Option<&'a str> {
     xml.split('<').find_map(|part| {
         let (tag, text) = part.split_once('>')?;
@@ -192,8 +202,8 @@ fn value<T: std::str::FromStr>(xml: &str, name: &str) -> Option<T> {
 #[must_use]
 pub fn parse_upnp(own: IpAddr, answer: &[u8]) -> (Vec<String>, bool) {
     let route = Route { own, router: own, interface: 0 };
-    let body = http::whole(answer, true).map(|answer| answer.body).unwrap_or_default();
-    let services = Url::parse("http://router/").map(|base| described(route, &base, &body)).unwrap_or_default();
+    let body = http::parse_response(answer, true).map(|answer| answer.body).unwrap_or_default();
+    let services = Url::parse("http://router/").map(|base| parse_services(route, &base, &body)).unwrap_or_default();
     let urls = services.into_iter().map(|service| service.control).chain(location(&String::from_utf8_lossy(answer)));
     let has_value = value::<Ipv4Addr>(&body, "NewExternalIPAddress").is_some()
         | ["UniqueID", "errorCode"].iter().any(|name| value::<u16>(&body, name).is_some());
@@ -216,12 +226,13 @@ mod tests {
         let service = |kind, url| tag("service", tag("controlURL", url) + &tag("serviceType", kind));
         let description = [
             tag("URLBase", "http://10.0.0.1:81"),
-            service(FIREWALLS[0], "/six"),
-            service(FORWARDERS[2], "ppp?a&amp;b"),
+            service(IPV6_SERVICES[0], "/six"),
+            service(IPV4_SERVICES[2], "ppp?a&amp;b"),
         ];
         let route = Route { own: [10, 0, 0, 2].into(), router: [10, 0, 0, 1].into(), interface: 0 };
         let url = location(&format!("HTTP/1.1 200 OK\r\nST: {GATEWAY}1\r\nLocation:http://10.0.0.1/a\r\n")).unwrap();
-        let found: Vec<Url> = described(route, &url, &description.concat()).into_iter().map(|s| s.control).collect();
+        let found: Vec<Url> =
+            parse_services(route, &url, &description.concat()).into_iter().map(|s| s.control).collect();
         assert_eq!(found, [Url::parse("http://10.0.0.1:81/ppp?a&b").unwrap()]);
     }
 }

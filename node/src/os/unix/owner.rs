@@ -1,7 +1,7 @@
 //! File ownership in the data folder. Files that root creates go to the folder's owner, so that one `sudo` command does
 //! not keep the service from starting.
 //!
-//! That owner could plant links, so no symbolic link is followed and no hard-linked file is given away.
+//! That owner could plant links, so no symbolic link is followed, and a file with several hard links keeps its owner.
 
 use std::fs::{self, File};
 use std::io;
@@ -14,22 +14,23 @@ use rustix::fs::{Access, CWD, Dir, Mode, OFlags, Stat, access, openat};
 use rustix::process::geteuid;
 
 /// The recursion limit. It covers the store, its index and the index's subfolders.
-const DEPTH: usize = 4;
+const MAX_DEPTH: usize = 4;
 
-/// The file system's own folder at a mount point.
-const LOST: &str = "lost+found";
+/// The file system's own folder at a mount point, which must stay root's.
+const LOST_AND_FOUND: &str = "lost+found";
 
 /// Recursively gives root's files at `path`, an entry of the data folder, to the data folder's owner.
 pub fn hand_over(path: &Path) {
-    give_as(path, |folder| rustix::fs::fstat(folder));
+    chown_to(path, |folder| rustix::fs::fstat(folder));
 }
 
-/// The same for a folder that root has just made outside the `data` folder.
+/// Like `hand_over`, for a folder that root has just created outside the `data` folder.
 pub fn hand_over_to(data: &Path, path: &Path) {
-    give_as(path, |_| rustix::fs::stat(data));
+    chown_to(path, |_| rustix::fs::stat(data));
 }
 
-fn give_as(path: &Path, owner: impl FnOnce(&OwnedFd) -> rustix::io::Result<Stat>) {
+/// If this process is root, transfers `path` to the user and group that `owner` returns when given `path`'s parent.
+fn chown_to(path: &Path, owner: impl FnOnce(&OwnedFd) -> rustix::io::Result<Stat>) {
     // Errors are ignored, as some file systems have no owners. The next startup names any file that matters.
     if geteuid().is_root()
         && let Some(name) = path.file_name()
@@ -37,11 +38,11 @@ fn give_as(path: &Path, owner: impl FnOnce(&OwnedFd) -> rustix::io::Result<Stat>
         && let Ok(owner) = owner(&folder)
         && owner.st_uid != 0
     {
-        let _ = give(&folder, Path::new(name), (owner.st_uid, owner.st_gid), DEPTH);
+        let _ = chown_recursively(&folder, Path::new(name), (owner.st_uid, owner.st_gid), MAX_DEPTH);
     }
 }
 
-fn give(folder: &dyn AsFd, name: &Path, (user, group): (u32, u32), depth: usize) -> io::Result<()> {
+fn chown_recursively(folder: &dyn AsFd, name: &Path, (user, group): (u32, u32), depth: usize) -> io::Result<()> {
     let file = File::from(openat(folder, name, OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC, Mode::empty())?);
     let found = file.metadata()?;
     if found.uid() == 0 && (found.is_dir() || found.is_file() && found.nlink() == 1) {
@@ -49,8 +50,10 @@ fn give(folder: &dyn AsFd, name: &Path, (user, group): (u32, u32), depth: usize)
     }
     if found.is_dir() && depth > 0 {
         for entry in Dir::read_from(&file)? {
-            if let Some(name) = entry?.file_name().to_str().ok().filter(|name| ![".", "..", LOST].contains(name)) {
-                let _ = give(&file, Path::new(name), (user, group), depth - 1);
+            if let Some(name) =
+                entry?.file_name().to_str().ok().filter(|name| ![".", "..", LOST_AND_FOUND].contains(name))
+            {
+                let _ = chown_recursively(&file, Path::new(name), (user, group), depth - 1);
             }
         }
     }
@@ -60,16 +63,16 @@ fn give(folder: &dyn AsFd, name: &Path, (user, group): (u32, u32), depth: usize)
 /// Advice for a user whose data folder holds a root-owned file that they cannot write.
 pub fn advice(folder: &Path) -> Option<String> {
     let user = fs::metadata(folder).ok().map(|found| found.uid()).filter(|user| *user == geteuid().as_raw())?;
-    let path = left_by_root(folder, DEPTH)?;
+    let path = find_inaccessible_root_file(folder, MAX_DEPTH)?;
     Some(format!("{} belongs to root: take it back with: sudo chown -R {user} {folder:?}", path.display()))
 }
 
-fn left_by_root(folder: &Path, depth: usize) -> Option<PathBuf> {
-    fs::read_dir(folder).ok()?.flatten().filter(|entry| entry.file_name() != LOST).find_map(|entry| {
+fn find_inaccessible_root_file(folder: &Path, depth: usize) -> Option<PathBuf> {
+    fs::read_dir(folder).ok()?.flatten().filter(|entry| entry.file_name() != LOST_AND_FOUND).find_map(|entry| {
         let needed = if entry.file_name() == SETTINGS { Access::READ_OK } else { Access::WRITE_OK };
         if entry.metadata().ok()?.uid() == 0 && access(entry.path(), needed).is_err() {
             return Some(entry.path());
         }
-        left_by_root(&entry.path(), depth.checked_sub(1)?)
+        find_inaccessible_root_file(&entry.path(), depth.checked_sub(1)?)
     })
 }

@@ -1,4 +1,4 @@
-//! Direct I/O (O_DIRECT), where the file system supports it.
+//! Reads and writes the store's segment files, with direct I/O (`O_DIRECT`) where the file system supports it.
 //!
 //! Shards are written once and seldom read soon, so caching them wastes CPU time and other programs' memory. Direct I/O
 //! needs block alignment in memory and in the file. Aligned data is written without copying, and the rest goes through
@@ -18,13 +18,13 @@ use rustix::fs::{FallocateFlags, OFlags, fallocate};
 /// Alignment of addresses, offsets and lengths, in bytes. No disk has larger blocks.
 const BLOCK: usize = PAGE;
 
-/// Bytes written at once.
-const PIECE: usize = 1 << 20;
+/// Length of the bounce buffer, in bytes.
+const BOUNCE_BUFFER_LEN: usize = 1 << 20;
 
 /// Bytes of buffers kept for reuse.
-const KEPT: usize = 24 << 20;
+const POOL_LIMIT: usize = 24 << 20;
 
-/// How files below one folder are written and read.
+/// The I/O mode and the buffer pool for the files below one folder.
 pub(crate) struct Disk {
     direct: bool,
     pool: Pool,
@@ -33,7 +33,7 @@ pub(crate) struct Disk {
 impl Disk {
     /// Probes for direct I/O with a temporary file in `folder`.
     pub(crate) fn new(folder: &Path) -> io::Result<Self> {
-        let disk = Self { direct: !DIRECT.is_empty(), pool: Pool::for_disk(KEPT) };
+        let disk = Self { direct: !DIRECT.is_empty(), pool: Pool::for_disk(POOL_LIMIT) };
         let probe = folder.join("probe");
         let remove = || match std::fs::remove_file(&probe) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
@@ -59,7 +59,7 @@ impl Disk {
 
     /// Probes for direct I/O without writing, by reading the file `sample` if there is one.
     pub(crate) fn to_read(sample: Option<&Path>) -> Self {
-        let disk = Self { direct: !DIRECT.is_empty(), pool: Pool::for_disk(KEPT) };
+        let disk = Self { direct: !DIRECT.is_empty(), pool: Pool::for_disk(POOL_LIMIT) };
         let reads = sample.is_none_or(|path| disk.open(path).and_then(|file| disk.read(&file, 0..1)).is_ok());
         Self { direct: disk.direct && reads, ..disk }
     }
@@ -74,11 +74,11 @@ impl Disk {
     pub(crate) fn read(&self, file: &File, range: Range<u64>) -> io::Result<Bytes> {
         let block = BLOCK as u64;
         let from = range.start / block * block;
-        let room = (range.end.next_multiple_of(block) - from) as usize;
-        let mut buffer = self.pool.take(room);
+        let capacity = (range.end.next_multiple_of(block) - from) as usize;
+        let mut buffer = self.pool.take(capacity);
         let mut filled = 0;
-        while filled < room {
-            match file.read_at(&mut buffer[filled..room], from + filled as u64) {
+        while filled < capacity {
+            match file.read_at(&mut buffer[filled..capacity], from + filled as u64) {
                 Ok(0) => break,
                 Ok(read) => filled += read,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
@@ -102,15 +102,15 @@ impl Disk {
         &self.pool
     }
 
-    /// Creates a file for [`Disk::write_at`] and preallocates `room` bytes. Syncs nothing.
-    pub(crate) fn create(&self, path: &Path, room: u64) -> io::Result<File> {
+    /// Creates a file for [`Disk::write_at`] and preallocates `capacity` bytes. Syncs nothing.
+    pub(crate) fn create(&self, path: &Path, capacity: u64) -> io::Result<File> {
         let flags = if self.direct { DIRECT } else { OFlags::empty() };
         let file =
             OpenOptions::new().read(true).write(true).create_new(true).custom_flags(flags.bits() as i32).open(path)?;
-        match hold_room(&file, room) {
+        match preallocate(&file, capacity) {
             Ok(()) => Ok(file),
             Err(error) => {
-                // It would make the next attempt fail.
+                // A leftover file would make the next attempt fail.
                 let _ = std::fs::remove_file(path);
                 Err(error)
             }
@@ -124,24 +124,24 @@ impl Disk {
             let mut slices: Vec<IoSlice<'_>> = parts.iter().map(|part| IoSlice::new(part)).collect();
             return write_all(file, &mut slices);
         }
-        write_through(file, &mut self.pool.take(PIECE), parts)
+        write_via_buffer(file, &mut self.pool.take(BOUNCE_BUFFER_LEN), parts)
     }
 }
 
-/// Whether a file or folder lies on btrfs. That keeps a preallocated extent whole for as long as a byte of it is in
-/// use, so cutting a file frees nothing.
+/// Returns whether truncating a file there frees no space. That is so on btrfs, which keeps a preallocated extent whole
+/// for as long as one byte of it is in use.
 #[allow(clippy::unnecessary_cast, reason = "the type differs between systems")]
 pub(crate) fn keeps_cut_space(file: &File) -> bool {
     const BTRFS: u32 = 0x9123_683e;
     rustix::fs::fstatfs(file).is_ok_and(|system| system.f_type as u32 == BTRFS)
 }
 
-/// Preallocates `room` bytes, if the file system supports it and can take them back.
-fn hold_room(file: &File, room: u64) -> io::Result<()> {
-    if room == 0 || keeps_cut_space(file) {
+/// Preallocates `capacity` bytes, if the file system supports that and can free them again.
+fn preallocate(file: &File, capacity: u64) -> io::Result<()> {
+    if capacity == 0 || keeps_cut_space(file) {
         return Ok(());
     }
-    match fallocate(file, FallocateFlags::empty(), 0, room) {
+    match fallocate(file, FallocateFlags::empty(), 0, capacity) {
         Ok(()) | Err(rustix::io::Errno::OPNOTSUPP) => Ok(()),
         Err(error) => Err(error.into()),
     }
@@ -152,16 +152,17 @@ fn is_aligned(bytes: &[u8]) -> bool {
 }
 
 /// Writes `parts` through the bounce buffer. They must add up to whole blocks.
-fn write_through(file: &File, buffer: &mut [u8], parts: &[&[u8]]) -> io::Result<()> {
+fn write_via_buffer(file: &File, buffer: &mut [u8], parts: &[&[u8]]) -> io::Result<()> {
     let mut filled = 0;
     for part in parts {
         let mut rest = *part;
         while !rest.is_empty() {
-            let (now, later) = rest.split_at(rest.len().min(PIECE - filled));
+            let (now, later) = rest.split_at(rest.len().min(BOUNCE_BUFFER_LEN - filled));
             buffer[filled..filled + now.len()].copy_from_slice(now);
-            (filled, rest) = (filled + now.len(), later);
-            if filled == PIECE {
-                write_all(file, &mut [IoSlice::new(&buffer[..PIECE])])?;
+            filled += now.len();
+            rest = later;
+            if filled == BOUNCE_BUFFER_LEN {
+                write_all(file, &mut [IoSlice::new(&buffer[..BOUNCE_BUFFER_LEN])])?;
                 filled = 0;
             }
         }
@@ -190,16 +191,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn whole_blocks_are_written_wherever_they_lie() {
+    fn whole_blocks_are_written_at_any_alignment() {
         let folder = tempfile::tempdir().unwrap();
         std::fs::write(folder.path().join("probe"), "of a start that was cut off").unwrap();
         let direct = Disk::new(folder.path()).unwrap();
         assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 0, "the probe is removed");
-        let buffered = Disk { direct: false, pool: Pool::new(KEPT) };
-        let memory: Vec<u8> =
-            (0..(3 * PIECE + BLOCK) as u32).map(|at| (at.wrapping_mul(2_654_435_761) >> 13) as u8).collect();
+        let buffered = Disk { direct: false, pool: Pool::new(POOL_LIMIT) };
+        let memory: Vec<u8> = (0..(3 * BOUNCE_BUFFER_LEN + BLOCK) as u32)
+            .map(|at| (at.wrapping_mul(2_654_435_761) >> 13) as u8)
+            .collect();
         let bytes = &memory[memory.as_ptr().align_offset(BLOCK)..];
-        for len in [0, BLOCK, PIECE, PIECE + BLOCK, 3 * PIECE - BLOCK] {
+        for len in [0, BLOCK, BOUNCE_BUFFER_LEN, BOUNCE_BUFFER_LEN + BLOCK, 3 * BOUNCE_BUFFER_LEN - BLOCK] {
             // The second part is aligned in memory, in the file, in both, or in neither.
             for (from, split) in [(0, 0), (0, BLOCK), (0, 700), (1, BLOCK), (1, BLOCK - 1)] {
                 let (first, second) = bytes[from..][..len].split_at(split.min(len));

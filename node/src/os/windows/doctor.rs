@@ -1,4 +1,5 @@
-//! Checks what `join` has asked of Windows: the keys' access lists, the firewall's rule and the service.
+//! The Windows checks of `potluck doctor`. They verify what `potluck join` has set up: the keys' access lists, the
+//! firewall rule and the service.
 //!
 //! Wine imitates none of them well, so only this check on a real machine shows that they work.
 
@@ -11,7 +12,7 @@ use winreg::types::FromRegValue;
 
 use crate::os::Check;
 
-/// `netsh` prints these only in the user's language.
+/// The registry key of the firewall's rules. `netsh` prints them only in the user's language.
 const RULES: &str = r"SYSTEM\CurrentControlSet\Services\SharedAccess\Parameters\FirewallPolicy\FirewallRules";
 
 const VERSION: &str = r"SOFTWARE\Microsoft\Windows NT\CurrentVersion";
@@ -19,7 +20,7 @@ const CODE_POLICY: &str = r"SYSTEM\CurrentControlSet\Control\CI\Policy";
 
 pub fn examine(data: &Path) -> Vec<Check> {
     let rules = rules().map_err(|why| format!("The firewall's rules cannot be read: {why}"));
-    let firewall = rules.and_then(|rules| judge(rules.into_iter()));
+    let firewall = rules.and_then(|rules| check_firewall_rules(rules.into_iter()));
     vec![("keys", keys(data)), ("firewall", firewall), ("service", service()), ("app-control", app_control())]
 }
 
@@ -28,7 +29,7 @@ pub fn release() -> Option<String> {
     winreg::HKLM.open_subkey(VERSION).ok()?.get_value("CurrentBuild").ok()
 }
 
-/// Smart App Control first watches a machine for some weeks, and may then switch itself on.
+/// Checks Smart App Control, which evaluates a machine for some weeks and may then enable itself.
 fn app_control() -> Result<String, String> {
     match winreg::HKLM.open_subkey(CODE_POLICY).and_then(|key| key.get_value("VerifiedAndReputablePolicyState")) {
         Ok(1_u32) => Err("Smart App Control is on, and may stop this unsigned program at any start.".into()),
@@ -58,7 +59,8 @@ fn rules() -> std::io::Result<Vec<String>> {
     Ok(key.enum_values().flatten().flat_map(|(_, rule)| String::from_reg_value(&rule)).collect())
 }
 
-fn judge(rules: impl Iterator<Item = String>) -> Result<String, String> {
+/// Checks that an active inbound rule allows the node's program, and that none blocks it.
+fn check_firewall_rules(rules: impl Iterator<Item = String>) -> Result<String, String> {
     let rules = Vec::from_iter(rules.map(|rule| rule.to_lowercase()));
     let applies =
         |rule: &&String| rule.contains("|active=true|") && rule.contains("|dir=in|") && !rule.contains("|protocol=6|");
@@ -105,7 +107,7 @@ mod tests {
     fn only_an_active_rule_counts_and_a_block_beats_it() {
         let own = r"v2.30|Action=Allow|Active=TRUE|Dir=In|Protocol=17|App=C:\P\potluck.exe|Name=potluck-node|";
         let block = r"v2.10|Action=Block|Active=TRUE|Dir=In|Protocol=17|App=C:\p\potluck.exe|Name=potluck|";
-        let passes = |rules: &[&str]| judge(rules.iter().map(ToString::to_string)).is_ok();
+        let passes = |rules: &[&str]| check_firewall_rules(rules.iter().map(ToString::to_string)).is_ok();
         assert!(
             passes(&[own]) && passes(&[own, &block.replace("=17", "=6")]) && passes(&[own, &block.replace("C:", "D:")])
         );

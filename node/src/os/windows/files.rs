@@ -1,4 +1,5 @@
-//! The store's files, through the system's cache. Each read moves a file's cursor, so nothing relies on that.
+//! Reads and writes the store's segment files on Windows, through the system's cache. It has the same interface as
+//! `unix/unbuffered.rs`. Positioned reads move a file's cursor here, so nothing relies on the cursor.
 
 use std::fs::File;
 use std::io;
@@ -11,25 +12,25 @@ use potluck_sys::buffers::Pool;
 use potluck_sys::os::when_free;
 
 /// Bytes of buffers kept for reuse.
-const KEPT: usize = 24 << 20;
+const POOL_LIMIT: usize = 24 << 20;
 
 /// How files below one folder are written and read.
 pub struct Disk {
-    /// Only a handle that may write can sync.
+    /// Whether files are opened for writing, which Windows requires for a sync.
     syncs: bool,
     pool: Pool,
 }
 
 impl Disk {
     pub fn new(_: &Path) -> io::Result<Self> {
-        Ok(Self { syncs: true, pool: Pool::for_disk(KEPT) })
+        Ok(Self { syncs: true, pool: Pool::for_disk(POOL_LIMIT) })
     }
 
     pub fn to_read(_: Option<&Path>) -> Self {
-        Self { syncs: false, pool: Pool::for_disk(KEPT) }
+        Self { syncs: false, pool: Pool::for_disk(POOL_LIMIT) }
     }
 
-    /// A file that cannot be written is still served.
+    /// Opens a file. If it cannot be opened for writing, it is opened read-only, so that its shards are still served.
     pub fn open(&self, path: &Path) -> io::Result<File> {
         when_free(|| File::options().read(true).write(self.syncs).open(path)).or_else(|_| File::open(path))
     }
@@ -56,11 +57,11 @@ impl Disk {
         &self.pool
     }
 
-    /// Creates a file of `room` bytes, which NTFS reserves without writing them.
-    pub fn create(&self, path: &Path, room: u64) -> io::Result<File> {
+    /// Creates a file of `capacity` bytes, which NTFS reserves without writing them.
+    pub fn create(&self, path: &Path, capacity: u64) -> io::Result<File> {
         let file = when_free(|| File::create_new(path))?;
         // A file that is left would make the next attempt fail.
-        file.set_len(room).map(|()| file).inspect_err(|_| _ = std::fs::remove_file(path))
+        file.set_len(capacity).map(|()| file).inspect_err(|_| _ = std::fs::remove_file(path))
     }
 
     pub fn write_at(&self, file: &File, mut at: u64, parts: &[&[u8]]) -> io::Result<()> {

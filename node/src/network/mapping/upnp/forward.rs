@@ -1,28 +1,29 @@
-//! An IPv4 port mapping, around the quirks of routers.
+//! Creates, renews and deletes an IPv4 port mapping by UPnP, working around the quirks of routers.
 //!
-//! Some write each mapping to flash. So a renewal reads the entry, and writes it only if it is gone or half over.
+//! Some routers write each mapping to flash. So a renewal reads the router's entry first, and rewrites it only if it is
+//! missing or half of its lifetime has passed.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use potluck_proto::human::NODE_PORT;
 use tokio::time::Instant;
 
-use super::{Service, tag, text, value};
-use crate::network::mapping::request::{LEASE_S, check_outside};
+use super::{UpnpService, tag, text, value};
+use crate::network::mapping::request::{LEASE_S, check_external_ip};
 use crate::network::mapping::{Failure, Protocol};
 
 /// Most attempts at a mapping. Other nodes behind the router may hold the first ports.
-const ATTEMPTS: usize = 18;
+const MAX_ATTEMPTS: usize = 18;
 
 /// Many routers map no port below this.
 const LOW_PORTS: u16 = 1024;
 
 /// An entry with fewer seconds left would not last for two more renewals.
-const SOON_S: u32 = 300;
+const MIN_REMAINING_S: u32 = 300;
 
 const DESCRIPTION: &str = "Potluck";
 
-/// Error codes that have a remedy.
+/// The UPnP error codes that are handled specially.
 const INVALID_ARGUMENTS: u16 = 402;
 const NOT_AUTHORIZED: u16 = 606;
 const NO_SUCH_ENTRY: u16 = 714;
@@ -32,87 +33,88 @@ const TAKEN_OTHERWISE: u16 = 729;
 
 /// A mapping that the router has accepted.
 #[derive(Clone, Copy)]
-pub(super) struct Written {
+pub(super) struct CreatedMapping {
     at: Instant,
     /// Its lifetime; 0 if it is permanent.
     seconds: u32,
-    /// This node has made it, whatever description the router shows.
+    /// Whether this node has created it, whatever description the router shows.
     is_own: bool,
 }
 
-/// What the router says of an outside port.
+/// The router's entry for an external port.
 #[derive(Clone, Copy)]
-enum Entry {
-    /// It leads to this node, for so many more seconds; 0 if no end is given.
+enum RouterEntry {
+    /// This node's own mapping, with its remaining seconds; 0 if it does not expire.
     Ours(u32),
-    /// Somebody else has made it lead to this node, so it is used and never deleted.
-    Given,
-    /// It is free, switched off, or leads elsewhere.
+    /// A mapping to this node that somebody else has created, perhaps by hand. It is used, but never deleted.
+    Manual,
+    /// The port is free, disabled, or mapped to another address.
     NotOurs,
-    /// The router shows no entries.
-    Hidden,
+    /// The router does not report its entries.
+    Unknown,
 }
 
-impl Service {
-    /// Opens or renews the mapping to `port`, at `outside_port` or soon after it.
-    pub(super) async fn forward(&mut self, port: u16, outside_port: u16) -> Result<SocketAddr, Failure> {
+impl UpnpService {
+    /// Opens or renews the mapping to `port`, at `external_port` or soon after it.
+    pub(super) async fn forward(&mut self, port: u16, external_port: u16) -> Result<SocketAddr, Failure> {
         let answer = self.call("GetExternalIPAddress", &[]).await?;
         let ip: Ipv4Addr = value(&answer, "NewExternalIPAddress").ok_or(Failure::Offline)?;
-        check_outside(ip.into())?;
-        if let Some(Written { at, seconds, .. }) = self.written {
+        check_external_ip(ip.into())?;
+        if let Some(CreatedMapping { at, seconds, .. }) = self.created {
             let is_young = at.elapsed().as_secs() < u64::from(LEASE_S / 2);
-            let stands = match self.entry(port, outside_port).await? {
-                Entry::NotOurs | Entry::Ours(1..SOON_S) => false,
-                Entry::Ours(_) => is_young || seconds == 0,
-                Entry::Given => true,
-                Entry::Hidden => is_young,
+            let is_still_valid = match self.entry(port, external_port).await? {
+                RouterEntry::NotOurs | RouterEntry::Ours(1..MIN_REMAINING_S) => false,
+                RouterEntry::Ours(_) => is_young || seconds == 0,
+                RouterEntry::Manual => true,
+                RouterEntry::Unknown => is_young,
             };
-            if stands {
-                return Ok((ip, outside_port).into());
+            if is_still_valid {
+                return Ok((ip, external_port).into());
             }
         }
-        Ok((ip, self.write(port, outside_port).await?).into())
+        Ok((ip, self.write(port, external_port).await?).into())
     }
 
-    /// Returns the outside port that the router has accepted.
-    async fn write(&mut self, port: u16, wished: u16) -> Result<u16, Failure> {
-        let mut outside_port = wished;
+    /// Adds a mapping at the external port `preferred_port`, or at a later one if that is taken. Returns the port that
+    /// the router has accepted.
+    async fn write(&mut self, port: u16, preferred_port: u16) -> Result<u16, Failure> {
+        let mut external_port = preferred_port;
         let mut seconds = LEASE_S;
         let mut cleared = None;
-        for _ in 0..ATTEMPTS {
+        for _ in 0..MAX_ATTEMPTS {
             let arguments = [
-                outer_end(outside_port),
+                mapping_key(external_port),
                 tag("NewInternalPort", port),
                 tag("NewInternalClient", self.route.own),
                 tag("NewEnabled", 1),
                 tag("NewPortMappingDescription", DESCRIPTION),
                 tag("NewLeaseDuration", seconds),
             ];
-            let next = outside_port.checked_add(1).unwrap_or(NODE_PORT);
+            let next = external_port.checked_add(1).unwrap_or(NODE_PORT);
             match self.call("AddPortMapping", &arguments).await {
                 Ok(_) => {
-                    self.written = Some(Written { at: Instant::now(), seconds, is_own: true });
-                    return Ok(outside_port);
+                    self.created = Some(CreatedMapping { at: Instant::now(), seconds, is_own: true });
+                    return Ok(external_port);
                 }
                 Err(Failure::Refused(_, ONLY_PERMANENT | INVALID_ARGUMENTS)) if seconds > 0 => seconds = 0,
-                Err(Failure::Refused(_, NOT_AUTHORIZED)) if outside_port < LOW_PORTS => outside_port = NODE_PORT,
-                // Some routers find a conflict with the very entry that is being renewed.
-                Err(Failure::Refused(_, PORT_TAKEN)) if cleared != Some(outside_port) => {
-                    let was_ours = self.written.is_some() && outside_port == wished;
-                    match (self.entry(port, outside_port).await?, was_ours) {
-                        (entry @ (Entry::Ours(0) | Entry::Given), _) => {
-                            let is_own = matches!(entry, Entry::Ours(_));
-                            self.written = Some(Written { at: Instant::now(), seconds: 0, is_own });
-                            return Ok(outside_port);
+                Err(Failure::Refused(_, NOT_AUTHORIZED)) if external_port < LOW_PORTS => external_port = NODE_PORT,
+                // Some routers report a conflict with the very entry that is being renewed.
+                Err(Failure::Refused(_, PORT_TAKEN)) if cleared != Some(external_port) => {
+                    let was_ours = self.created.is_some() && external_port == preferred_port;
+                    match (self.entry(port, external_port).await?, was_ours) {
+                        (entry @ (RouterEntry::Ours(0) | RouterEntry::Manual), _) => {
+                            let is_own = matches!(entry, RouterEntry::Ours(_));
+                            self.created = Some(CreatedMapping { at: Instant::now(), seconds: 0, is_own });
+                            return Ok(external_port);
                         }
-                        (Entry::Ours(_), _) | (Entry::Hidden, true) => {
-                            self.delete(outside_port).await?;
-                            cleared = Some(outside_port);
+                        (RouterEntry::Ours(_), _) | (RouterEntry::Unknown, true) => {
+                            self.delete(external_port).await?;
+                            cleared = Some(external_port);
                         }
-                        _ => outside_port = next,
+                        _ => external_port = next,
                     }
                 }
-                Err(Failure::Refused(_, PORT_TAKEN | TAKEN_OTHERWISE)) => outside_port = next,
+                Err(Failure::Refused(_, PORT_TAKEN | TAKEN_OTHERWISE)) => external_port = next,
                 Err(why) => return Err(why),
             }
         }
@@ -120,36 +122,36 @@ impl Service {
     }
 
     /// Deletes the mapping, unless the port has gone to another machine.
-    pub(super) async fn withdraw(&self, port: u16, outside_port: u16) -> Result<(), Failure> {
-        match self.entry(port, outside_port).await? {
-            Entry::NotOurs | Entry::Given => Ok(()),
-            Entry::Ours(_) | Entry::Hidden => self.delete(outside_port).await,
+    pub(super) async fn remove_forwarding(&self, port: u16, external_port: u16) -> Result<(), Failure> {
+        match self.entry(port, external_port).await? {
+            RouterEntry::NotOurs | RouterEntry::Manual => Ok(()),
+            RouterEntry::Ours(_) | RouterEntry::Unknown => self.delete(external_port).await,
         }
     }
 
-    async fn delete(&self, outside_port: u16) -> Result<(), Failure> {
-        self.call("DeletePortMapping", &[outer_end(outside_port)]).await.map(drop)
+    async fn delete(&self, external_port: u16) -> Result<(), Failure> {
+        self.call("DeletePortMapping", &[mapping_key(external_port)]).await.map(drop)
     }
 
-    async fn entry(&self, port: u16, outside_port: u16) -> Result<Entry, Failure> {
-        let entry = match self.call("GetSpecificPortMappingEntry", &[outer_end(outside_port)]).await {
-            Err(Failure::Refused(_, NO_SUCH_ENTRY)) => return Ok(Entry::NotOurs),
-            Err(Failure::Refused(..) | Failure::Garbled(_)) => return Ok(Entry::Hidden),
+    async fn entry(&self, port: u16, external_port: u16) -> Result<RouterEntry, Failure> {
+        let entry = match self.call("GetSpecificPortMappingEntry", &[mapping_key(external_port)]).await {
+            Err(Failure::Refused(_, NO_SUCH_ENTRY)) => return Ok(RouterEntry::NotOurs),
+            Err(Failure::Refused(..) | Failure::Garbled(_)) => return Ok(RouterEntry::Unknown),
             entry => entry?,
         };
-        let is_own = self.written.is_some_and(|written| written.is_own)
+        let is_own = self.created.is_some_and(|created| created.is_own)
             || text(&entry, "NewPortMappingDescription").is_none_or(|by| by == DESCRIPTION);
         Ok(match value::<IpAddr>(&entry, "NewInternalClient").zip(value(&entry, "NewInternalPort")) {
-            Some(inner) if inner != (self.route.own, port) => Entry::NotOurs,
-            Some(_) if !is_own && value(&entry, "NewEnabled") == Some(0) => Entry::NotOurs,
-            Some(_) if !is_own => Entry::Given,
-            Some(_) => Entry::Ours(value(&entry, "NewLeaseDuration").unwrap_or(0)),
-            None => Entry::Hidden,
+            Some(inner) if inner != (self.route.own, port) => RouterEntry::NotOurs,
+            Some(_) if !is_own && value(&entry, "NewEnabled") == Some(0) => RouterEntry::NotOurs,
+            Some(_) if !is_own => RouterEntry::Manual,
+            Some(_) => RouterEntry::Ours(value(&entry, "NewLeaseDuration").unwrap_or(0)),
+            None => RouterEntry::Unknown,
         })
     }
 }
 
 /// The arguments that identify a port mapping.
-fn outer_end(port: u16) -> String {
+fn mapping_key(port: u16) -> String {
     [tag("NewRemoteHost", ""), tag("NewExternalPort", port), tag("NewProtocol", "UDP")].concat()
 }

@@ -1,5 +1,5 @@
-//! A minimal HTTP client for routers: one request per connection, sent from the address being mapped. It resolves no
-//! names, uses no proxy and follows no redirects.
+//! A minimal HTTP client for UPnP: one request per connection, always to the default router, and sent from the address
+//! being mapped. It resolves no names, uses no proxy and follows no redirects.
 
 use std::io;
 use std::time::Duration;
@@ -13,10 +13,10 @@ use crate::network::mapping::Failure;
 use crate::os::route::Route;
 
 /// Timeout of a request. Some routers write each change to flash before they answer.
-const DEADLINE: Duration = Duration::from_secs(8);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Longest answer, in bytes. Descriptions have 2 to 20 kB.
-const ANSWER_LIMIT: usize = 128 << 10;
+const RESPONSE_LIMIT: usize = 128 << 10;
 
 /// Most headers of an answer.
 const HEADER_LIMIT: usize = 48;
@@ -31,7 +31,7 @@ pub(super) struct Url {
     path: String,
 }
 
-pub(super) struct Answer {
+pub(super) struct HttpResponse {
     pub(super) status: u16,
     pub(super) body: String,
 }
@@ -46,17 +46,18 @@ impl Url {
 
     /// Resolves a link. Routers expect a relative one to start at the root.
     pub(super) fn join(&self, link: &str) -> Option<Self> {
-        match link.contains("://") {
-            true => Self::parse(link),
-            false => Self::parse(&format!("http://{}/{}", self.host, link.trim_start_matches('/'))),
+        if link.contains("://") {
+            Self::parse(link)
+        } else {
+            Self::parse(&format!("http://{}/{}", self.host, link.trim_start_matches('/')))
         }
     }
 
-    pub(super) async fn get(&self, route: Route) -> Result<Answer, Failure> {
+    pub(super) async fn get(&self, route: Route) -> Result<HttpResponse, Failure> {
         self.request(route, "GET", "\r\n").await
     }
 
-    pub(super) async fn post(&self, route: Route, action: &str, body: &str) -> Result<Answer, Failure> {
+    pub(super) async fn post(&self, route: Route, action: &str, body: &str) -> Result<HttpResponse, Failure> {
         let rest = format!(
             "Content-Type: text/xml; charset=\"utf-8\"\r\nContent-Length: {}\r\nSOAPAction: \"{action}\"\r\n\r\n{body}",
             body.len()
@@ -69,50 +70,51 @@ impl Url {
         format!("{method} /{} HTTP/1.1\r\nHost: {}\r\nConnection: close\r\n", self.path, self.host)
     }
 
-    async fn request(&self, route: Route, method: &str, rest: &str) -> Result<Answer, Failure> {
+    async fn request(&self, route: Route, method: &str, rest: &str) -> Result<HttpResponse, Failure> {
         let port = self.port;
         let request = self.head(method) + rest;
-        let answer = tokio::time::timeout(DEADLINE, exchange(route, port, &request)).await;
-        let answer = answer.map_err(io::Error::from).flatten().map_err(|error| {
+        let response = tokio::time::timeout(REQUEST_TIMEOUT, exchange(route, port, &request)).await;
+        let response = response.map_err(io::Error::from).flatten().map_err(|error| {
             tracing::debug!(%error, router = %route.router, port, "no answer by UPnP");
             Failure::Silent
         })?;
-        answer.ok_or(GARBLED)
+        response.ok_or(GARBLED)
     }
 }
 
-async fn exchange(route: Route, port: u16, request: &str) -> io::Result<Option<Answer>> {
+async fn exchange(route: Route, port: u16, request: &str) -> io::Result<Option<HttpResponse>> {
     let socket = if route.own.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
     socket.bind((route.own, 0).into())?;
     let mut stream = socket.connect(route.on_link(route.router, port)).await?;
     stream.write_all(request.as_bytes()).await?;
     let mut bytes = Vec::new();
-    while bytes.len() < ANSWER_LIMIT {
+    while bytes.len() < RESPONSE_LIMIT {
         let has_ended = stream.read_buf(&mut bytes).await? == 0;
-        let answer = whole(&bytes, has_ended);
-        if answer.is_some() || has_ended {
-            return Ok(answer);
+        let response = parse_response(&bytes, has_ended);
+        if response.is_some() || has_ended {
+            return Ok(response);
         }
     }
     Ok(None)
 }
 
-/// Parses the answer once it is complete. Some routers leave the connection open afterwards.
-pub(super) fn whole(bytes: &[u8], has_ended: bool) -> Option<Answer> {
+/// Parses a response; `None` if it is incomplete or malformed. This cannot wait for the end of the connection, which
+/// some routers leave open.
+pub(super) fn parse_response(bytes: &[u8], has_ended: bool) -> Option<HttpResponse> {
     let mut headers = [httparse::EMPTY_HEADER; HEADER_LIMIT];
     let mut head = httparse::Response::new(&mut headers);
     let Ok(Complete(length)) = head.parse(bytes) else { return None };
     let header = |name| head.headers.iter().find(|header| header.name.eq_ignore_ascii_case(name));
     let rest = &bytes[length..];
     let body = match (header("transfer-encoding"), header("content-length")) {
-        (Some(_), _) => unchunked(rest)?,
+        (Some(_), _) => decode_chunked(rest)?,
         (None, Some(length)) => rest.get(..str::from_utf8(length.value).ok()?.trim().parse().ok()?)?.to_vec(),
         (None, None) => has_ended.then(|| rest.to_vec())?,
     };
-    Some(Answer { status: head.code?, body: String::from_utf8_lossy(&body).into_owned() })
+    Some(HttpResponse { status: head.code?, body: String::from_utf8_lossy(&body).into_owned() })
 }
 
-fn unchunked(mut rest: &[u8]) -> Option<Vec<u8>> {
+fn decode_chunked(mut rest: &[u8]) -> Option<Vec<u8>> {
     let mut body = Vec::new();
     while let Ok(Complete((start, length))) = httparse::parse_chunk_size(rest) {
         if length == 0 {
@@ -130,17 +132,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_answer_is_taken_when_it_is_whole_and_no_sooner() {
+    fn a_response_is_parsed_only_when_complete() {
         for (rest, has_ended) in [
             ("CONTENT-LENGTH: 5\r\n\r\nhello", false),
             ("Transfer-Encoding: chunked\r\n\r\n2\r\nhe\r\n3\r\nllo\r\n0\r\n", false),
             ("\r\nhello", true),
         ] {
             let bytes = format!("HTTP/1.1 200 OK\r\n{rest}").into_bytes();
-            assert_eq!(whole(&bytes, has_ended).unwrap().body, "hello");
-            assert!((0..bytes.len()).all(|length| whole(&bytes[..length], false).is_none()), "{rest}");
+            assert_eq!(parse_response(&bytes, has_ended).unwrap().body, "hello");
+            assert!((0..bytes.len()).all(|length| parse_response(&bytes[..length], false).is_none()), "{rest}");
         }
-        assert_eq!(unchunked(b"ffffffffffffffff\r\nhello"), None);
+        assert_eq!(decode_chunked(b"ffffffffffffffff\r\nhello"), None);
     }
 
     #[test]
