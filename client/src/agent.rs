@@ -4,5 +4,5 @@
 //! be stopped, returns its memory, and cannot crash the agent. The scheduling rules are in `potluck_engine::nightly`.
 
 mod hung_shares;
-pub(crate) mod resident;
+pub(crate) mod supervisor;
 mod worker;

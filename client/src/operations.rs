@@ -5,7 +5,7 @@
 //! never reads from a terminal or prints, and it changes the local computer through the `system` module.
 
 pub(crate) mod erase;
-pub(crate) mod govern;
+pub(crate) mod governance;
 pub(crate) mod invite;
 pub(crate) mod leave;
 pub(crate) mod selection;

@@ -3,18 +3,18 @@
 //! A browser trades a one-time *login code* from `potluck open` for the *secret* of a `UiSession`, and sends that with
 //! every API call. `api` handles those calls, and `guard` rejects requests from other users and other web sites.
 
+mod api;
 mod browse;
-mod calls;
 mod deleted;
+mod dialogue;
 mod files;
 mod folders;
 mod guard;
-mod guiding;
 mod lan;
-mod putting;
+mod restore;
 mod storage;
 pub(crate) mod thumbnail;
-mod visit;
+mod ui_session;
 
 use std::io;
 use std::net::Ipv4Addr;
@@ -35,8 +35,8 @@ use potluck_web::{Bounded, Limits, Line, look};
 use tokio::net::TcpListener;
 
 use self::lan::Lan;
-pub(crate) use self::visit::Key;
-use self::visit::Visit;
+pub(crate) use self::ui_session::Key;
+use self::ui_session::Visit;
 use crate::explain;
 use crate::system::agent_folder::{AgentFolder, is_same};
 
@@ -192,7 +192,7 @@ async fn call(State(page): State<Arc<Page>>, ConnectInfo(connection): ConnectInf
         return guard::locked();
     };
     let work =
-        async { calls::answer(visit, serde_json::from_slice(&bytes::Bytes::from_request(request, &()).await?)?).await };
+        async { api::answer(visit, serde_json::from_slice(&bytes::Bytes::from_request(request, &()).await?)?).await };
     with_timeout(work).await.unwrap_or_else(|(status, message)| (status, Json(message)).into_response())
 }
 

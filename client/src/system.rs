@@ -16,15 +16,15 @@ pub(crate) mod gateway;
 pub(crate) mod host;
 pub(crate) mod job;
 pub(crate) mod join;
-pub(crate) mod line;
+pub(crate) mod metered;
 pub(crate) mod migrate;
 pub(crate) mod nightly;
 pub(crate) mod node;
 pub(crate) mod os;
-pub(crate) mod retiring;
+mod polling;
+pub(crate) mod revocation_queue;
 pub(crate) mod scheduled;
 pub(crate) mod service;
-mod waiting;
 
 use std::time::{SystemTime, UNIX_EPOCH};
 

@@ -4,7 +4,7 @@
 //! start them, so their names and their JSON must not change.
 
 mod devices;
-mod look;
+mod health_check;
 mod set;
 mod work;
 
@@ -23,7 +23,7 @@ use super::failure::{Missing, Usage};
 use super::open::{start, start_with_node};
 use super::options::Options;
 use super::{signalled, status};
-use crate::agent::resident;
+use crate::agent::supervisor;
 use crate::page::thumbnail;
 use crate::system::agent::OwnAgent;
 use crate::system::agent_folder::AgentFolder;
@@ -140,7 +140,7 @@ pub(super) async fn run(context: &Context<'_>, args: Agent) -> anyhow::Result<Ex
     match args.command {
         None => {
             let home = Home::at(std::path::absolute(context.home.path())?);
-            if !Box::pin(resident::run(home, &program()?, signalled())).await.context("the agent cannot run")? {
+            if !Box::pin(supervisor::run(home, &program()?, signalled())).await.context("the agent cannot run")? {
                 screen.remark("The agent runs already: 'potluck agent log' says what it does.")?;
             }
         }
@@ -163,7 +163,7 @@ pub(super) async fn run(context: &Context<'_>, args: Agent) -> anyhow::Result<Ex
         Some(AgentCommand::Log(_)) => log(context, &report(context)?.1)?,
         Some(AgentCommand::Set(args)) => set::set(context, args)?,
         Some(AgentCommand::Work) => Box::pin(work::work(context)).await?,
-        Some(AgentCommand::Look) => Box::pin(look::look(context)).await?,
+        Some(AgentCommand::Look) => Box::pin(health_check::look(context)).await?,
         Some(AgentCommand::Copy) => Box::pin(super::upkeep::copy::update_chosen(context)).await?,
         Some(AgentCommand::Serve) => Box::pin(super::serve::as_saved(context)).await?,
         Some(AgentCommand::Verdict) => {

@@ -1,13 +1,13 @@
 //! Connects the commands to `system`: builds the `HostContext`, prints setup events, and checks on the local node.
 
-mod notices;
+mod events;
 
 use potluck_engine::health::Status;
 use potluck_engine::human;
 use potluck_engine::nightly::Settings;
 
-use self::notices::Worded;
-pub(super) use self::notices::node_command;
+use self::events::Worded;
+pub(super) use self::events::node_command;
 use crate::cli::context::Context;
 use crate::cli::terminal::exposure::tell_of_search;
 use crate::system::host::{Host, Listener, Notice};
@@ -59,7 +59,7 @@ impl Listener for Context<'_> {
                 self.tell_of_end(session);
                 self.tell_of_clock(session);
             }
-            notice => match notices::word(notice) {
+            notice => match events::word(notice) {
                 Some(Worded::Warning(message)) => screen.tell(message),
                 Some(Worded::Note(text)) => screen.note(text),
                 Some(Worded::Remark(text)) => _ = screen.remark(text),

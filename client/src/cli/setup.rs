@@ -3,14 +3,14 @@
 //! The wizard's logic is in `operations/setup.rs`. The submodules hold its two front ends (`terminal` and `relay`), the
 //! related commands `invite`, `leave` and `recover`, and the web UI's actions.
 
-mod errands;
+mod actions;
 mod invite;
 mod leave;
 mod pdf;
 mod recover;
-mod relay;
 mod service;
-mod terminal;
+mod terminal_prompter;
+mod web_prompter;
 
 use std::ffi::OsStr;
 use std::io::IsTerminal;
@@ -29,13 +29,13 @@ use potluck_proto::human::{ByteSize, Span};
 use serde_json::json;
 use zeroize::Zeroizing;
 
-pub(super) use self::errands::errand;
+pub(super) use self::actions::errand;
 pub(super) use self::invite::{Invite, invite};
 pub(super) use self::leave::{Leave, leave};
 pub(super) use self::recover::{Recover, recover};
-pub(super) use self::relay::{guide, reach};
 pub(super) use self::service::Service;
-use self::terminal::Terminal;
+use self::terminal_prompter::Terminal;
+pub(super) use self::web_prompter::{guide, reach};
 use super::context::Context;
 use super::failure::{NoPassphrase, Usage};
 use super::machine::host;

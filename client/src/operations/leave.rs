@@ -21,7 +21,7 @@ use crate::system::error::{MachineError, Obstacle};
 use crate::system::host::{Host, Notice, Occasion, Passphrase, refuse_sudo};
 use crate::system::nightly::Nightly;
 use crate::system::node::{OwnNode, unexpected};
-use crate::system::retiring::Retiring;
+use crate::system::revocation_queue::Retiring;
 
 /// The state of this computer before it leaves.
 pub(crate) struct Leave<'a> {

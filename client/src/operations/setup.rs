@@ -5,17 +5,17 @@
 //! web UI) only presents them, and `system::join` makes the changes. No node is created before the last question about
 //! space, and an interrupted run can be repeated.
 
-mod door;
+mod existing_vault;
 mod folders;
-mod guide;
-mod inherit;
-mod lost;
-mod paper;
-mod planning;
-mod shut_out;
+mod inherited_settings;
+mod lost_computer;
+mod printed_paper;
+mod prompter;
+mod reachability;
+mod recovery_plan;
+mod revocation;
 mod space;
 mod succession;
-mod words;
 
 use std::path::PathBuf;
 
@@ -36,21 +36,21 @@ use potluck_proto::notice::Targets;
 use potluck_proto::text::{bare, same_name};
 use zeroize::Zeroizing;
 
-pub(crate) use self::door::{DHT_TERMS, has_way_in, in_the_house, outside_address, second_door};
 use self::folders::Belongings;
-use self::guide::{Asker, refuse};
-pub(crate) use self::guide::{
+use self::lost_computer::Found;
+pub(crate) use self::lost_computer::{named_computer, which_computer};
+pub(crate) use self::printed_paper::{PaperBlock, PrintedPaper};
+use self::prompter::{Asker, refuse};
+pub(crate) use self::prompter::{
     Choice, FoldersAnswer, FoldersQuestion, Guide, Listed, ListedBackup, LostComputerAnswer, LostComputerQuestion,
     ModeAnswer, Outlook, Plan, RecoveryAnswer, RecoveryPhraseAnswer, SharedDiskAnswer, TextQuestion, YesNoQuestion,
     ask_until_valid,
 };
-use self::lost::Found;
-pub(crate) use self::lost::{named_computer, which_computer};
-pub(crate) use self::paper::{PaperBlock, PrintedPaper};
-pub(crate) use self::planning::as_of;
+pub(crate) use self::reachability::{DHT_TERMS, has_way_in, in_the_house, outside_address, second_door};
+pub(crate) use self::recovery_plan::as_of;
 use self::succession::Succession;
 pub(crate) use self::succession::cluster_key;
-use crate::operations::govern::Governor;
+use super::governance::Governor;
 use crate::system::agent_folder::AgentFolder;
 use crate::system::error::{MachineError, step};
 use crate::system::host::{Host, Notice};
@@ -224,21 +224,23 @@ pub(crate) async fn set_up<'a, G: Guide>(
         mode => mode,
     };
 
-    let is_begun = lost::begun(&host.chosen_vault()?).exists();
+    let is_begun = lost_computer::begun(&host.chosen_vault()?).exists();
     let (admission, found) = match mode {
         Way::Unsaid | Way::Invited(_) if is_begun && !wishes.asks => return Err(MachineError::RecoveryBegun.into()),
         Way::Invited(token) if is_begun => {
-            (Admission::Invited(token), Some(Box::pin(lost::recover(host, asker, wishes, None)).await?))
+            (Admission::Invited(token), Some(Box::pin(lost_computer::recover(host, asker, wishes, None)).await?))
         }
-        Way::Unsaid if is_begun => (Admission::Known, Some(Box::pin(lost::recover(host, asker, wishes, None)).await?)),
+        Way::Unsaid if is_begun => {
+            (Admission::Known, Some(Box::pin(lost_computer::recover(host, asker, wishes, None)).await?))
+        }
         Way::Unsaid | Way::Asked => (Admission::Known, None),
         Way::Found => (Admission::Founding, None),
         Way::Invited(token) => (Admission::Invited(token), None),
-        Way::Another(Some(code)) => words::use_code(host, code).await.map(|()| (Admission::Known, None))?,
-        Way::Another(None) => (Admission::Known, Some(Box::pin(lost::add(host, asker, wishes)).await?)),
-        Way::Replaces => (Admission::Known, Some(Box::pin(lost::replace(host, asker, wishes)).await?)),
-        Way::NewKey => (Admission::Known, Some(Box::pin(lost::renew(host, asker)).await?)),
-        Way::Lost => (Admission::Known, Some(Box::pin(lost::recover(host, asker, wishes, None)).await?)),
+        Way::Another(Some(code)) => existing_vault::use_code(host, code).await.map(|()| (Admission::Known, None))?,
+        Way::Another(None) => (Admission::Known, Some(Box::pin(lost_computer::add(host, asker, wishes)).await?)),
+        Way::Replaces => (Admission::Known, Some(Box::pin(lost_computer::replace(host, asker, wishes)).await?)),
+        Way::NewKey => (Admission::Known, Some(Box::pin(lost_computer::renew(host, asker)).await?)),
+        Way::Lost => (Admission::Known, Some(Box::pin(lost_computer::recover(host, asker, wishes, None)).await?)),
     };
 
     // A recovery adds its node only at the end.
@@ -270,7 +272,8 @@ pub(crate) async fn set_up<'a, G: Guide>(
         && asker.confirm(YesNoQuestion::RecoverExistingVault { name: &cluster.zone })?
     {
         let doors = Vec::from_iter(token.doors.iter().map(ToString::to_string)).join(",");
-        answers.found = Some(Box::pin(lost::recover(host, asker, wishes, doors.parse::<NodeAddress>().ok())).await?);
+        answers.found =
+            Some(Box::pin(lost_computer::recover(host, asker, wishes, doors.parse::<NodeAddress>().ok())).await?);
         return finish(host, asker, wishes, survey(admission)?, answers).await;
     }
     finish(host, asker, wishes, join, answers).await
@@ -315,8 +318,8 @@ async fn finish<'a, G: Guide>(
     let is_new = !join.vault.is_set_up();
     let about = match join.start_node(&options)? {
         Some(about) => {
-            let about = door::follow_dht(asker, &join, about, wishes)?;
-            Some(door::settle(host, asker, &join, about, wishes)?)
+            let about = reachability::follow_dht(asker, &join, about, wishes)?;
+            Some(reachability::settle(host, asker, &join, about, wishes)?)
         }
         None => None,
     };
@@ -334,7 +337,7 @@ async fn finish<'a, G: Guide>(
         host.listener.tell(Notice::SecondVault(&cluster.zone));
     }
     if join.has_older_vault() && !options.folders.is_empty() {
-        Box::pin(inherit::notices(host, &join.vault, &options.passphrase)).await;
+        Box::pin(inherited_settings::notices(host, &join.vault, &options.passphrase)).await;
     }
 
     let hand_over = |secrets: crate::system::join::Secrets| {
@@ -439,8 +442,8 @@ fn complete_options<G: Guide>(
     };
     let mut settings = wishes.settings.clone();
     settings.extend(answers.name.clone().map(|name| (Setting::Zone, name)));
-    settings.extend(door::port_mapping(asker, join, wishes)?);
-    settings.extend(door::dht(asker, join, wishes)?);
+    settings.extend(reachability::port_mapping(asker, join, wishes)?);
+    settings.extend(reachability::dht(asker, join, wishes)?);
     Ok(JoinOptions {
         space,
         disks,

@@ -24,7 +24,7 @@ use tokio::sync::mpsc;
 
 use super::deleted;
 use super::files::media_type;
-use super::visit::{Item, Key, Opened};
+use super::ui_session::{Item, Key, Opened};
 use crate::explain;
 
 /// The maximum number of entries in one folder listing, and of hits in one search.

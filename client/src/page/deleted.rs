@@ -13,7 +13,7 @@ use potluck_engine::tasks::browse;
 use potluck_engine::tasks::browse::{Hit, Query, Source};
 use potluck_engine::vault::path;
 
-use super::visit::Opened;
+use super::ui_session::Opened;
 
 /// The maximum number of hits. An unplugged disk inside a backed-up folder also looks deleted, and must not fill the
 /// list.

@@ -17,7 +17,7 @@ use potluck_engine::vault::entry::Kind;
 use potluck_engine::vault::path;
 use tokio::sync::mpsc;
 
-use super::visit::{Ticket, Visit};
+use super::ui_session::{Ticket, Visit};
 use crate::system::awake::StayAwake;
 
 /// The media types that are displayed inline, each with its file extensions. HTML and SVG are served as plain text.

@@ -7,7 +7,7 @@ use potluck_engine::tasks::storage::{LargestChildren, SizedPath, computer_of, co
 use potluck_engine::vault::path;
 use serde::Serialize;
 
-use super::visit::{Item, Opened};
+use super::ui_session::{Item, Opened};
 
 /// One level of the view.
 #[derive(Default, Serialize)]

@@ -16,7 +16,7 @@ use potluck_engine::session::Preview;
 use potluck_engine::vault::chunker::CHUNK_FIRST;
 use tokio::io::AsyncWriteExt;
 
-use super::visit::{Item, Visit};
+use super::ui_session::{Item, Visit};
 use crate::system::agent;
 
 /// The maximum width and height of a thumbnail, in pixels.

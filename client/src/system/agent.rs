@@ -17,7 +17,7 @@ use potluck_sys::os::Termination;
 use super::agent_folder::{AgentFolder, LOG, Running};
 use super::error::{MachineError, step};
 use super::os::Login;
-use super::waiting::{FOR_AGENT, patiently};
+use super::polling::{FOR_AGENT, patiently};
 
 /// Controls the agent of one home, which is the folder that holds a user's vaults.
 pub(crate) struct OwnAgent {

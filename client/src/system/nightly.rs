@@ -17,7 +17,7 @@ use toml::Table;
 use super::error::{MachineError, at, step};
 use super::host::{Host, Notice};
 use super::migrate::LegacyTimer;
-use super::retiring::Retiring;
+use super::revocation_queue::Retiring;
 
 /// The nightly backup of one vault on this computer.
 pub(crate) struct Nightly {

@@ -26,8 +26,8 @@ use super::error::{MachineError, step};
 use super::host::{Host, Listener, Notice};
 use super::job::program;
 use super::os::{service, service_data};
+use super::polling::{FOR_NODE, patiently};
 use super::service::erase_node;
-use super::waiting::{FOR_NODE, patiently};
 use super::{OWN_NODE as OWN, container, elevation};
 use crate::os::{detach, is_root, may_write, point, pointed, runs_with, user_id};
 

@@ -53,7 +53,8 @@ pub(crate) async fn leave(context: &Context<'_>, args: Leave) -> anyhow::Result<
     let mut ends_vault = args.end_vault;
     if !args.yes {
         if leave.may_end_vault().is_ok() && !ends_vault && std::io::stdin().is_terminal() {
-            let answer = super::terminal::line("Do your backups stay in the cluster? Type delete to end them", "stay")?;
+            let answer =
+                super::terminal_prompter::line("Do your backups stay in the cluster? Type delete to end them", "stay")?;
             ends_vault = answer.eq_ignore_ascii_case("delete");
         }
         let node = match &leave.about {

@@ -17,7 +17,7 @@ use potluck_engine::recovery::{Plan, Recovery};
 use potluck_engine::{ExitCode, dates, human};
 use potluck_proto::text::same_name;
 
-use super::terminal::Terminal;
+use super::terminal_prompter::Terminal;
 use super::{arrive, needs_terminal, read_cluster_key, switch};
 use crate::cli::context::Context;
 use crate::cli::context::from::Folders;

@@ -11,7 +11,7 @@ use potluck_engine::message::Message;
 use potluck_engine::nightly::Profile;
 use potluck_proto::text::bare;
 
-use super::guide::{Asker, FoldersAnswer, FoldersQuestion, Guide, YesNoQuestion, refuse};
+use super::prompter::{Asker, FoldersAnswer, FoldersQuestion, Guide, YesNoQuestion, refuse};
 use crate::system::error::MachineError;
 use crate::system::host::{Host, Notice};
 

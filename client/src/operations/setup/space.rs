@@ -14,7 +14,7 @@ use potluck_proto::club::Prospect;
 use potluck_proto::human::ByteSize;
 use zeroize::Zeroizing;
 
-use super::guide::{Asker, Guide, Outlook, SharedDiskAnswer, TextQuestion, YesNoQuestion, refuse};
+use super::prompter::{Asker, Guide, Outlook, SharedDiskAnswer, TextQuestion, YesNoQuestion, refuse};
 use super::{Answers, Club, folders};
 use crate::operations::space::{self, LEAST_OFFER, SpaceChange};
 use crate::system::copies::real_path;

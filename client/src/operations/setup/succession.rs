@@ -14,7 +14,7 @@ use potluck_proto::text::phrase;
 use potluck_proto::text::phrase::Key;
 use zeroize::Zeroizing;
 
-use super::guide::{Asker, Guide, TextQuestion};
+use super::prompter::{Asker, Guide, TextQuestion};
 use super::{Wishes, space};
 use crate::system::error::MachineError;
 use crate::system::host::{Host, Notice, Passphrase};

@@ -80,7 +80,7 @@ export interface Form {
   is_question: boolean; is_open_choice: boolean;
 }
 
-/** See `operations/setup/prompter.rs` and `cli/setup/relay.rs`. */
+/** See `operations/setup/prompter.rs` and `cli/setup/web_prompter.rs`. */
 export type Question =
   | ({ ask: "form" } & Form)
   | { ask: "way" } | { ask: "address" } | { ask: "router" } | { ask: "seen" } | { ask: "cluster-key" }

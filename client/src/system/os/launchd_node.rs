@@ -17,8 +17,8 @@ use crate::os::replace_with_mode;
 use crate::system::FOR_PAGE;
 use crate::system::error::{MachineError, step, unwritten};
 use crate::system::job::launchd_job;
+use crate::system::polling::{FOR_NODE, patiently};
 use crate::system::service::{ServiceNotice, erase_node, run, update_for};
-use crate::system::waiting::{FOR_NODE, patiently};
 
 pub(crate) const USES_SUDO: bool = false;
 

@@ -23,8 +23,8 @@ use super::windows_host;
 use super::windows_logon::{LOGS, service_data};
 use crate::os::windows::{calls, folder, quoted, system_program};
 use crate::system::error::{MachineError, at, step, unwritten};
+use crate::system::polling::{FOR_NODE, patiently};
 use crate::system::service::{ServiceNotice, erase_node, run, update_for};
-use crate::system::waiting::{FOR_NODE, patiently};
 
 /// How long the elevated step may take, and the delay before a failed service restarts.
 const ELEVATION_TIMEOUT: Duration = Duration::from_secs(300);

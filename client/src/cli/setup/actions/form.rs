@@ -11,7 +11,7 @@ use zeroize::Zeroizing;
 
 use crate::cli::context::Context;
 use crate::cli::failure;
-use crate::cli::setup::relay::Relay;
+use crate::cli::setup::web_prompter::Relay;
 use crate::operations::setup::ask_until_valid;
 use crate::system::now_ms;
 

@@ -36,14 +36,14 @@ const DRAIN_POLL_INTERVAL: Duration = Duration::from_secs(10);
 const NO_FORECAST: &str = "This machine does not answer, so the consequences cannot be shown.";
 
 /// Inspects this computer, and fails unless it has a node.
-pub(super) fn own<'a>(page: &'a Dialogue<'_>) -> anyhow::Result<Join<'a>> {
+pub(crate) fn own<'a>(page: &'a Dialogue<'_>) -> anyhow::Result<Join<'a>> {
     let join = Join::survey(host(page.context), Admission::Known, None, false)?;
     ensure!(join.about().is_some(), Message::plain("this computer gives no space"));
     Ok(join)
 }
 
 /// Asks for the external address on `form`, and advertises it. Returns whether one was entered.
-pub(super) fn ask_address(page: &Dialogue<'_>, join: &Join<'_>, form: Form) -> anyhow::Result<bool> {
+pub(crate) fn ask_address(page: &Dialogue<'_>, join: &Join<'_>, form: Form) -> anyhow::Result<bool> {
     let port = join.about().ok_or(MachineError::NoNode)?.listen.port();
     let form = form
         .say(format!("First, {}.", how_to_forward(port)))
@@ -52,7 +52,7 @@ pub(super) fn ask_address(page: &Dialogue<'_>, join: &Join<'_>, form: Form) -> a
     Ok(place.map(|place| join.advertise(&place)).transpose()?.is_some())
 }
 
-pub(super) fn address(page: &Dialogue<'_>) -> anyhow::Result<()> {
+pub(crate) fn address(page: &Dialogue<'_>) -> anyhow::Result<()> {
     let is_set = ask_address(page, &own(page)?, Form::new("The way in from other houses", "Save"))?;
     page.show(if is_set {
         Form::last("The address is saved").say("Write it on your recovery sheet too.")
@@ -61,7 +61,7 @@ pub(super) fn address(page: &Dialogue<'_>) -> anyhow::Result<()> {
     })
 }
 
-pub(super) fn dht(page: &Dialogue<'_>) -> anyhow::Result<()> {
+pub(crate) fn dht(page: &Dialogue<'_>) -> anyhow::Result<()> {
     let join = own(page)?;
     let form = Form::question("If your address changes")
         .say(setup::DHT_TERMS)
@@ -72,7 +72,7 @@ pub(super) fn dht(page: &Dialogue<'_>) -> anyhow::Result<()> {
     page.show(Form::last(if publishes { "This machine publishes its address" } else { "The address stays private" }))
 }
 
-pub(super) fn start(page: &Dialogue<'_>) -> anyhow::Result<()> {
+pub(crate) fn start(page: &Dialogue<'_>) -> anyhow::Result<()> {
     let join = own(page)?;
     let space = ByteSize(join.present_space().context(Message::plain("first choose how much space you give"))?);
     join.start_node(&JoinOptions { space, ..JoinOptions::default() })?;
@@ -85,7 +85,7 @@ async fn stored_bytes(session: &Session, node: &str) -> Option<u64> {
     Some(all.iter().find(|it| it.node.to_string() == node)?.reply()?.used)
 }
 
-pub(super) fn space(page: &Dialogue<'_>) -> anyhow::Result<()> {
+pub(crate) fn space(page: &Dialogue<'_>) -> anyhow::Result<()> {
     let join = own(page)?;
     let present = join.present_space().unwrap_or(0);
     let max_offer = space::limit(&join, &[])?;
@@ -106,7 +106,7 @@ pub(super) fn space(page: &Dialogue<'_>) -> anyhow::Result<()> {
     page.show(Form::last(format!("You give {amount}")))
 }
 
-pub(super) fn move_to_disk(page: &Dialogue<'_>) -> anyhow::Result<()> {
+pub(crate) fn move_to_disk(page: &Dialogue<'_>) -> anyhow::Result<()> {
     let disks = copies::disks(None);
     ensure!(!disks.is_empty(), Message::plain("this computer shows no other disk. Plug one in, and try again"));
     let join = own(page)?;
@@ -130,7 +130,7 @@ pub(super) fn move_to_disk(page: &Dialogue<'_>) -> anyhow::Result<()> {
     page.show(form)
 }
 
-pub(super) async fn join_again(page: &Dialogue<'_>) -> anyhow::Result<()> {
+pub(crate) async fn join_again(page: &Dialogue<'_>) -> anyhow::Result<()> {
     let vault = page.context.folder()?;
     let profile = vault.profile()?;
     let holds_key = vault.known_members()?.may_hold_cluster_key(&profile.vault);
@@ -155,7 +155,7 @@ pub(super) async fn join_again(page: &Dialogue<'_>) -> anyhow::Result<()> {
 }
 
 /// Extracts the invite token from a pasted text.
-pub(super) fn invitation(text: &str) -> anyhow::Result<ShortToken> {
+pub(crate) fn invitation(text: &str) -> anyhow::Result<ShortToken> {
     match Way::of_token(text)? {
         Way::Invited(token) => Ok(token),
         _ => anyhow::bail!(Message::plain("that is the code for another computer, and no invitation")),
@@ -163,7 +163,7 @@ pub(super) fn invitation(text: &str) -> anyhow::Result<ShortToken> {
 }
 
 /// Runs the setup wizard again. When it only adds a node, the question about the folders is skipped.
-pub(super) async fn set_up_again(page: &Dialogue<'_>, way: Way, wishes: Wishes) -> anyhow::Result<()> {
+pub(crate) async fn set_up_again(page: &Dialogue<'_>, way: Way, wishes: Wishes) -> anyhow::Result<()> {
     let folders = Profile::nightly(&page.context.folder()?)?.folders()?;
     let only_adds_node = matches!(way, Way::Invited(_)) || wishes.cluster_key.is_some();
     let are_known = only_adds_node && !folders.is_empty() && folders.iter().all(|it| it.exists());
@@ -228,7 +228,7 @@ fn address_reminder(leave: &Leave<'_>) -> Option<String> {
         .map(|addresses| format!("Write these addresses of the club on your sheet: {}.", addresses.join(", ")))
 }
 
-pub(super) async fn leave(page: &Dialogue<'_>) -> anyhow::Result<()> {
+pub(crate) async fn leave(page: &Dialogue<'_>) -> anyhow::Result<()> {
     let leave = Leave::survey(host(page.context), None)?;
     let (checked, form) = preview_leave(&leave, Form::new("Take this computer out of the club", "Take it out"))?;
     let form = form
@@ -248,7 +248,7 @@ pub(super) async fn leave(page: &Dialogue<'_>) -> anyhow::Result<()> {
     })
 }
 
-pub(super) async fn uninstall(page: &Dialogue<'_>) -> anyhow::Result<()> {
+pub(crate) async fn uninstall(page: &Dialogue<'_>) -> anyhow::Result<()> {
     let vault = page.context.folder()?;
     let leave = Leave::survey(host(page.context), None)?;
     let (checked, form) = preview_leave(&leave, Form::new("Remove Potluck from this computer", "Remove it"))?;

@@ -25,7 +25,7 @@ use crate::cli::terminal::prompt;
 use crate::cli::terminal::screen::Screen;
 use crate::cli::vault::theft_advice;
 use crate::explain;
-use crate::operations::govern::Governor;
+use crate::operations::governance::Governor;
 use crate::operations::selection::on_disk;
 use crate::operations::setup;
 use crate::operations::setup::{

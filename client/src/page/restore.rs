@@ -11,7 +11,7 @@ use potluck_engine::message::Message;
 use potluck_engine::tasks::browse::{Placing, PutBack};
 use potluck_sys::durable;
 
-use super::visit::{Item, Opened, Putting, Visit};
+use super::ui_session::{Item, Opened, Putting, Visit};
 use crate::explain;
 use crate::system::awake::StayAwake;
 

@@ -20,7 +20,7 @@ use potluck_proto::sync::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, OnceCell, Semaphore};
 
-use super::guiding::Guiding;
+use super::dialogue::Guiding;
 use crate::system::agent_folder::{is_same, secret};
 
 /// How many of the newest tickets stay valid.

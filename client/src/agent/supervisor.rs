@@ -24,7 +24,7 @@ use super::worker::{Worker, WorkerExit};
 use crate::page::Page;
 use crate::system::agent_folder::AgentFolder;
 use crate::system::agent_report::{Activity, Report};
-use crate::system::{copies, line, migrate, now_ms, power};
+use crate::system::{copies, metered, migrate, now_ms, power};
 
 /// The time between two ticks while idle, and while a worker runs or the web UI is open.
 const TICK: Duration = Duration::from_secs(2);
@@ -291,7 +291,7 @@ impl VaultSupervisor {
             return circumstances;
         }
         let mut circumstances = Circumstances::default();
-        circumstances.is_metered = line::is_metered().await;
+        circumstances.is_metered = metered::is_metered().await;
         circumstances.is_battery_low = power::is_battery_low();
         self.cached_circumstances.insert((Instant::now(), circumstances)).1
     }

@@ -24,10 +24,10 @@ use potluck_proto::member::Fate;
 use potluck_proto::text::{bare, same_name};
 use potluck_sys::durable;
 
-use super::guide::{Asker, Guide, Listed, LostComputerAnswer, LostComputerQuestion, refuse};
-use super::planning::{Agreed, Planning};
-use super::shut_out::{lock, lock_out, retire, retire_machine};
-use super::{Loss, Wishes, succession, words};
+use super::prompter::{Asker, Guide, Listed, LostComputerAnswer, LostComputerQuestion, refuse};
+use super::recovery_plan::{Agreed, Planning};
+use super::revocation::{lock, lock_out, retire, retire_machine};
+use super::{Loss, Wishes, existing_vault, succession};
 use crate::system::agent::OwnAgent;
 use crate::system::agent_folder::AgentFolder;
 use crate::system::container;
@@ -104,7 +104,7 @@ pub(super) async fn recover<G: Guide>(
     wishes: &Wishes,
     address: Option<NodeAddress>,
 ) -> Result<Found, G::Error> {
-    let (session, state, passphrase) = words::open(host, asker, wishes, address).await?;
+    let (session, state, passphrase) = existing_vault::open(host, asker, wishes, address).await?;
     let mut found = Found { passphrase, folders: None, locked_out: None, has_reported_node: false };
     let marker = begun(session.folder());
     let done = Box::pin(plan_recovery(host, asker, wishes, (&session, state), &mut found)).await;

@@ -106,7 +106,7 @@ fn events_and_errors_match_the_snapshot() {
     let errors = errors().into_iter().map(|error| render_both(&failure::message(&error.into())));
     let all = Vec::from_iter(notices.chain(errors)).join("\n");
     assert!(all.contains("--keep \"/mnt/My Passport\"") && all.contains("--data \"/mnt/My Passport\""));
-    let file = concat!(env!("CARGO_MANIFEST_DIR"), "/src/cli/machine/notices/wording.txt");
+    let file = concat!(env!("CARGO_MANIFEST_DIR"), "/src/cli/machine/events/wording.txt");
     if std::env::var_os("POTLUCK_REWORD").is_some() {
         std::fs::write(file, &all).unwrap();
     }

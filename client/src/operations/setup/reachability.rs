@@ -13,7 +13,7 @@ use potluck_proto::human::Address;
 use potluck_proto::invite::HOST_LIMIT;
 
 use super::Wishes;
-use super::guide::{Asker, Guide, TextQuestion, YesNoQuestion, refuse};
+use super::prompter::{Asker, Guide, TextQuestion, YesNoQuestion, refuse};
 use crate::system::error::MachineError;
 use crate::system::host::{Host, Notice};
 use crate::system::join::Join;

@@ -5,9 +5,9 @@ use potluck_engine::human;
 use potluck_node::admin::{Admits, Decision, InviteTerms, OpenInvite, Text};
 
 use super::form::{Dialogue, Form};
-use super::machine::{ask_address, own};
+use super::node::{ask_address, own};
 use crate::cli::machine::host;
-use crate::operations::govern::Governor;
+use crate::operations::governance::Governor;
 use crate::operations::invite::Inviter;
 use crate::operations::setup;
 
@@ -20,7 +20,7 @@ fn decide(page: &Dialogue<'_>, governor: &Governor<'_>, form: Form, decisions: &
     })
 }
 
-pub(super) fn invite(page: &Dialogue<'_>) -> anyhow::Result<()> {
+pub(crate) fn invite(page: &Dialogue<'_>) -> anyhow::Result<()> {
     let join = own(page)?;
     let mut is_reachable = join.about().is_some_and(setup::has_way_in);
     if !is_reachable {
@@ -75,7 +75,7 @@ fn ask_for_name(page: &Dialogue<'_>, inviter: &Inviter<'_>) -> anyhow::Result<St
     }
 }
 
-pub(super) fn cancel_invite(page: &Dialogue<'_>) -> anyhow::Result<()> {
+pub(crate) fn cancel_invite(page: &Dialogue<'_>) -> anyhow::Result<()> {
     let join = own(page)?;
     let inviter = Inviter::of(&join.node)?;
     let open = inviter.open(None)?;
@@ -100,7 +100,7 @@ pub(super) fn cancel_invite(page: &Dialogue<'_>) -> anyhow::Result<()> {
     page.show(Form::last(format!("The invitation for {} is cancelled", whom(cancelled))))
 }
 
-pub(super) fn confirm(page: &Dialogue<'_>, ids: &[String]) -> anyhow::Result<()> {
+pub(crate) fn confirm(page: &Dialogue<'_>, ids: &[String]) -> anyhow::Result<()> {
     let governor = Governor::find(host(page.context))?;
     let machines = governor.machines(ids);
     let line = |node| {
@@ -116,7 +116,7 @@ pub(super) fn confirm(page: &Dialogue<'_>, ids: &[String]) -> anyhow::Result<()>
     page.show(Form::last("They are confirmed"))
 }
 
-pub(super) fn remove(
+pub(crate) fn remove(
     page: &Dialogue<'_>,
     machines: &[String],
     vaults: &[String],
@@ -151,7 +151,7 @@ pub(super) fn remove(
     page.show(Form::last(outcome))
 }
 
-pub(super) fn scheme(page: &Dialogue<'_>) -> anyhow::Result<()> {
+pub(crate) fn scheme(page: &Dialogue<'_>) -> anyhow::Result<()> {
     let governor = Governor::find(host(page.context))?;
     let choices = governor.choices()?;
     let own = page.context.folder()?.profile()?.vault;
@@ -170,7 +170,7 @@ pub(super) fn scheme(page: &Dialogue<'_>) -> anyhow::Result<()> {
     page.show(Form::last("The choice holds for all members"))
 }
 
-pub(super) fn hand_over(page: &Dialogue<'_>) -> anyhow::Result<()> {
+pub(crate) fn hand_over(page: &Dialogue<'_>) -> anyhow::Result<()> {
     let form = Form::last("Hand the club over")
         .say("Choose a member whose machine is on most of the time. Give that member the paper with the club’s key.")
         .say("On the page there, under Club, your successor chooses “Set the address”, and then “Take the club over”.")
@@ -178,7 +178,7 @@ pub(super) fn hand_over(page: &Dialogue<'_>) -> anyhow::Result<()> {
     page.show(form)
 }
 
-pub(super) fn take_over(page: &Dialogue<'_>) -> anyhow::Result<()> {
+pub(crate) fn take_over(page: &Dialogue<'_>) -> anyhow::Result<()> {
     let governor = Governor::find(host(page.context))?;
     let form = Form::new("Take the club over", "Take it over")
         .say("You can then invite friends, confirm newcomers and remove members. Nobody’s backups change.")

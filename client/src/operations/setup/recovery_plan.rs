@@ -11,8 +11,8 @@ use potluck_engine::recovery::{self, LostComputer, Recovery};
 use potluck_engine::session::{ListedSnapshot, Session, State};
 use potluck_proto::text::bare;
 
-use super::guide::{Asker, Guide, ListedBackup, Plan, RecoveryAnswer, YesNoQuestion, refuse};
-use super::inherit::Inheritance;
+use super::inherited_settings::Inheritance;
+use super::prompter::{Asker, Guide, ListedBackup, Plan, RecoveryAnswer, YesNoQuestion, refuse};
 use super::{Loss, folders};
 use crate::system::error::MachineError;
 use crate::system::node::free_in;

@@ -1,7 +1,7 @@
 //! Runs the setup wizard or a UI action in a child process, and relays its questions and answers for the browser.
 //!
 //! The child waits at each question, and the browser polls for it, so a tab can be closed at any step. If the child
-//! exits, the setup can be repeated and resumes from what exists. `cli/setup/relay.rs` is the child's side.
+//! exits, the setup can be repeated and resumes from what exists. `cli/setup/web_prompter.rs` is the child's side.
 
 use std::path::Path;
 use std::process::Stdio;

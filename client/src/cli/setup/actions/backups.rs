@@ -12,7 +12,7 @@ use potluck_engine::tasks::prune::{Prune, PruneOptions};
 use potluck_engine::{ExitCode, human};
 
 use super::form::{Dialogue, Form, SHEET};
-use super::machine::set_up_again;
+use super::node::set_up_again;
 use crate::cli::backups::snapshots::erase;
 use crate::cli::status;
 use crate::operations::erase::Erasing;

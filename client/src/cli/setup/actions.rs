@@ -5,16 +5,16 @@
 //! memory. The code here only asks and displays; the logic is in `operations`.
 
 mod backups;
-mod club;
+mod cluster;
 mod form;
 mod gifts;
-mod machine;
-mod new_words;
+mod new_phrase;
+mod node;
 
 use serde::Deserialize;
 
 use self::form::Dialogue;
-use super::relay::read_line;
+use super::web_prompter::read_line;
 use crate::cli::context::Context;
 use crate::page::Key;
 
@@ -76,23 +76,23 @@ enum Errand {
 pub(crate) async fn errand(context: &Context<'_>) -> anyhow::Result<()> {
     let page = Dialogue { context };
     match read_line()? {
-        Errand::Address => machine::address(&page),
-        Errand::Dht => machine::dht(&page),
-        Errand::Space => machine::space(&page),
-        Errand::Start => machine::start(&page),
+        Errand::Address => node::address(&page),
+        Errand::Dht => node::dht(&page),
+        Errand::Space => node::space(&page),
+        Errand::Start => node::start(&page),
         Errand::FreeDeleted => Box::pin(backups::free_deleted(&page)).await,
-        Errand::NewWords => Box::pin(new_words::move_to_new_words(&page)).await,
-        Errand::Move => machine::move_to_disk(&page),
-        Errand::JoinAgain => Box::pin(machine::join_again(&page)).await,
-        Errand::Leave => Box::pin(machine::leave(&page)).await,
-        Errand::Uninstall => Box::pin(machine::uninstall(&page)).await,
-        Errand::Invite => club::invite(&page),
-        Errand::CancelInvite => club::cancel_invite(&page),
-        Errand::Confirm { machines } => club::confirm(&page, &machines),
-        Errand::Remove { machines, vaults, for_good } => club::remove(&page, &machines, &vaults, for_good),
-        Errand::Scheme => club::scheme(&page),
-        Errand::HandOver => club::hand_over(&page),
-        Errand::TakeOver => club::take_over(&page),
+        Errand::NewWords => Box::pin(new_phrase::move_to_new_words(&page)).await,
+        Errand::Move => node::move_to_disk(&page),
+        Errand::JoinAgain => Box::pin(node::join_again(&page)).await,
+        Errand::Leave => Box::pin(node::leave(&page)).await,
+        Errand::Uninstall => Box::pin(node::uninstall(&page)).await,
+        Errand::Invite => cluster::invite(&page),
+        Errand::CancelInvite => cluster::cancel_invite(&page),
+        Errand::Confirm { machines } => cluster::confirm(&page, &machines),
+        Errand::Remove { machines, vaults, for_good } => cluster::remove(&page, &machines, &vaults, for_good),
+        Errand::Scheme => cluster::scheme(&page),
+        Errand::HandOver => cluster::hand_over(&page),
+        Errand::TakeOver => cluster::take_over(&page),
         Errand::Erase { key } => Box::pin(backups::erase(&page, &key.0)).await,
         Errand::Give { source, key } => Box::pin(gifts::give(&page, &source, &key.0)).await,
         Errand::Receive => Box::pin(gifts::receive(&page)).await,

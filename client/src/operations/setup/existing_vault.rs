@@ -18,8 +18,8 @@ use potluck_engine::vault::sheet::{RecoverySheet, SheetError};
 use tokio::time::Instant;
 use zeroize::Zeroizing;
 
-use super::guide::{Asker, Guide, RecoveryPhraseAnswer, TextQuestion, YesNoQuestion, refuse};
-use super::paper::{ADDRESSES_HEADING, RECOVERY_HEADING};
+use super::printed_paper::{ADDRESSES_HEADING, RECOVERY_HEADING};
+use super::prompter::{Asker, Guide, RecoveryPhraseAnswer, TextQuestion, YesNoQuestion, refuse};
 use super::{Code, Wishes};
 use crate::system::error::MachineError;
 use crate::system::host::{Host, Notice, Passphrase, refuse_sudo};

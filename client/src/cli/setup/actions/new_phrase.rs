@@ -17,7 +17,7 @@ use potluck_engine::vault::keys::VaultSecret;
 use potluck_proto::invite::{Invitation, ShortToken};
 
 use super::form::{Dialogue, Form};
-use super::machine::invitation;
+use super::node::invitation;
 use crate::cli::context::Context;
 use crate::cli::machine::host;
 use crate::cli::vault::moving::move_into;
@@ -27,7 +27,7 @@ use crate::system::agent_folder::AgentFolder;
 use crate::system::host::Notice;
 use crate::system::join::note_sheet_shown;
 
-pub(super) async fn move_to_new_words(page: &Dialogue<'_>) -> anyhow::Result<()> {
+pub(crate) async fn move_to_new_words(page: &Dialogue<'_>) -> anyhow::Result<()> {
     let context = page.context;
     let old = context.folder()?.profile()?;
     let new = context.home.vault(&format!("after-{}", old.vault.short()))?;

@@ -23,8 +23,8 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use zeroize::Zeroizing;
 
-use super::visit::{Item, Key, Ticket, Visit};
-use super::{browse, folders, guiding, putting, storage, thumbnail};
+use super::ui_session::{Item, Key, Ticket, Visit};
+use super::{browse, dialogue, folders, restore, storage, thumbnail};
 use crate::explain;
 use crate::operations::selection::{Selection, keep_targets};
 use crate::system::agent::{entrust, require_right_to_thin, settings};
@@ -148,12 +148,12 @@ pub(super) async fn answer(visit: Arc<Visit>, call: Call) -> anyhow::Result<Resp
     let folder = AgentFolder::of(&visit.home);
     let value = match call {
         Call::Guide { answer, anew } => {
-            guiding::step(&mut *visit.guiding.lock().await, (&visit.program, vault), answer, anew).await?
+            dialogue::step(&mut *visit.guiding.lock().await, (&visit.program, vault), answer, anew).await?
         }
         Call::Doors => node_addresses(vault)?,
         Call::Reach { deputy, key } => {
             let deputy = deputy.map(|id| format!("--deputy={id}"));
-            guiding::run(
+            dialogue::run(
                 (&visit.program, vault),
                 &Vec::from_iter(["agent", "reach"].into_iter().chain(deputy.as_deref())),
                 &Zeroizing::new(key),
@@ -161,7 +161,7 @@ pub(super) async fn answer(visit: Arc<Visit>, call: Call) -> anyhow::Result<Resp
             .await?
         }
         Call::Errand { errand } => {
-            json!(guiding::begin_errand(&mut *visit.guiding.lock().await, (&visit.program, vault), &errand).await?)
+            json!(dialogue::begin_errand(&mut *visit.guiding.lock().await, (&visit.program, vault), &errand).await?)
         }
         Call::Dismiss { token } => json!(Dismissals::add(vault, &token, now_ms())?),
         Call::Disks => {
@@ -215,8 +215,8 @@ pub(super) async fn answer(visit: Arc<Visit>, call: Call) -> anyhow::Result<Resp
             source.reader.open(entry).read_at(0, 1).await?;
             json!(visit.issue(ticket))
         }
-        Call::HasConflict { items } => json!(Box::pin(putting::has_conflict(&visit, &items)).await?),
-        Call::PutBack { items, replace, into } => json!(putting::start(visit.clone(), items, replace, into)?),
+        Call::HasConflict { items } => json!(Box::pin(restore::has_conflict(&visit, &items)).await?),
+        Call::PutBack { items, replace, into } => json!(restore::start(visit.clone(), items, replace, into)?),
         Call::Putting { cancel } => {
             let putting = visit.putting.lock().clone();
             if cancel && let Some(putting) = &putting {
@@ -263,7 +263,7 @@ fn choose_copy(vault: &VaultFolder, folder: &Path, keeps: bool) -> anyhow::Resul
 
 /// Runs the code of `potluck status` in a child process, so that both always agree.
 async fn verdict(visit: &Visit) -> anyhow::Result<Value> {
-    let ran = guiding::run((&visit.program, &visit.vault), &["agent", "verdict"], "").await;
+    let ran = dialogue::run((&visit.program, &visit.vault), &["agent", "verdict"], "").await;
     ran.context(Message::plain("your backups cannot be opened on this computer"))
 }
 
@@ -352,5 +352,5 @@ async fn devices(session: &Session) -> anyhow::Result<Value> {
 
 /// Passes the recovery phrase to a child process, so that the agent never derives a key from it.
 async fn change_device(visit: &Visit, command: &str, name: &str, words: Zeroizing<String>) -> anyhow::Result<Value> {
-    guiding::run((&visit.program, &visit.vault), &["agent", command, "--", name], &words).await
+    dialogue::run((&visit.program, &visit.vault), &["agent", command, "--", name], &words).await
 }
