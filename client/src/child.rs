@@ -9,14 +9,14 @@ use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, BufReader};
 use zeroize::Zeroizing;
 
-use crate::system::FOR_PAGE;
+use crate::system::WEB_UI_VARIABLE;
 
 /// The value of `WEB_UI_VARIABLE` with which a parent requests a `Message` in each warning and error.
 pub(crate) const WITH_MESSAGES: &str = "2";
 
 /// Returns whether this process is a child whose parent has requested messages.
 pub(crate) fn sends_messages() -> bool {
-    std::env::var_os(FOR_PAGE).is_some_and(|value| value == WITH_MESSAGES)
+    std::env::var_os(WEB_UI_VARIABLE).is_some_and(|value| value == WITH_MESSAGES)
 }
 
 /// One line of a child's output.
@@ -54,7 +54,7 @@ impl ChildEvent {
 }
 
 /// Reads `pipe` to its end, and passes each event to `handle`. A line over `limit` bytes arrives as several warnings.
-pub(crate) async fn each_event(pipe: impl AsyncRead + Unpin, limit: u64, handle: impl Fn(ChildEvent)) {
+pub(crate) async fn for_each_event(pipe: impl AsyncRead + Unpin, limit: u64, handle: impl Fn(ChildEvent)) {
     let mut pipe = BufReader::new(pipe);
     // A question may contain a recovery phrase.
     let mut line = Zeroizing::new(Vec::new());

@@ -14,9 +14,9 @@ pub(crate) mod windows;
 pub(crate) use potluck_engine::os::{NameBytes, names};
 
 pub(crate) use self::system::{
-    CACHES, Group, HAS_TIMERS, HOME_VARIABLE, become_process, browse, columns, detach, enter, has_terminal, identity,
-    is_double_clicked, is_own_user, is_root, is_same_file, lacks_disk_access, may_write, point, pointed, roots,
-    runs_with, shell, shows_colour, try_lock_readable, unbuffered, user_id,
+    CACHES, Group, HAS_TIMERS, HOME_VARIABLE, browse, columns, create_folder_link, detach, enter, exec_replacing,
+    has_command_line, has_terminal, identity, is_double_clicked, is_own_user, is_root, is_same_file, lacks_disk_access,
+    may_write, read_folder_link, roots, shell, shows_colour, try_lock_readable, unbuffered, user_id,
 };
 #[cfg(unix)]
 use self::unix as system;

@@ -36,7 +36,7 @@ use tokio::net::TcpListener;
 
 use self::lan::Lan;
 pub(crate) use self::ui_session::Key;
-use self::ui_session::Visit;
+use self::ui_session::UiSession;
 use crate::explain;
 use crate::system::agent_folder::{AgentFolder, is_same};
 
@@ -87,7 +87,7 @@ pub(crate) struct Page {
     home: Home,
     program: PathBuf,
     /// One session for each vault whose web UI is open.
-    sessions: Mutex<Vec<Arc<Visit>>>,
+    sessions: Mutex<Vec<Arc<UiSession>>>,
     last_used: Mutex<Instant>,
     was_used: AtomicBool,
 }
@@ -136,27 +136,27 @@ impl Page {
         *self.last_used.lock() = Instant::now();
         self.was_used.store(true, Ordering::Relaxed);
         let mut sessions = self.sessions.lock();
-        let visit = sessions.iter().find(|visit| visit.vault == vault).cloned().unwrap_or_else(|| {
-            let visit = Arc::new(Visit::new(self.home.clone(), vault, self.program.clone()));
-            sessions.push(visit.clone());
-            visit
+        let ui_session = sessions.iter().find(|ui_session| ui_session.vault == vault).cloned().unwrap_or_else(|| {
+            let ui_session = Arc::new(UiSession::new(self.home.clone(), vault, self.program.clone()));
+            sessions.push(ui_session.clone());
+            ui_session
         });
-        visit.secret.clone().into_response()
+        ui_session.secret.clone().into_response()
     }
 
     /// Ends the sessions if they are idle, and returns whether any is left.
     pub(crate) fn is_open(&self) -> bool {
         let mut sessions = self.sessions.lock();
         // Another reference means that a download or a restore is still using the session.
-        if sessions.iter().any(|visit| Arc::strong_count(visit) > 1) {
+        if sessions.iter().any(|ui_session| Arc::strong_count(ui_session) > 1) {
             *self.last_used.lock() = Instant::now();
-        } else if self.is_forsaken() {
+        } else if self.is_idle() {
             sessions.clear();
         }
         !sessions.is_empty()
     }
 
-    pub(crate) fn is_forsaken(&self) -> bool {
+    pub(crate) fn is_idle(&self) -> bool {
         self.last_used.lock().elapsed() >= IDLE_TIMEOUT
     }
 
@@ -166,7 +166,7 @@ impl Page {
 
     /// Returns the first result of `find` among the sessions. A match resets the idle timer, and keeps the connection
     /// open.
-    fn admit<T>(&self, connection: &Line, find: impl Fn(&Arc<Visit>) -> Option<T>) -> Option<T> {
+    fn admit<T>(&self, connection: &Line, find: impl Fn(&Arc<UiSession>) -> Option<T>) -> Option<T> {
         let found = self.sessions.lock().iter().find_map(find)?;
         *self.last_used.lock() = Instant::now();
         connection.hold();
@@ -188,11 +188,14 @@ async fn enter(
 /// Handles an API call, which must carry a session's secret.
 async fn call(State(page): State<Arc<Page>>, ConnectInfo(connection): ConnectInfo<Line>, request: Request) -> Response {
     let presented = guard::bearer(request.headers());
-    let Some(visit) = page.admit(&connection, |visit| is_same(&visit.secret, presented).then(|| visit.clone())) else {
+    let Some(ui_session) =
+        page.admit(&connection, |ui_session| is_same(&ui_session.secret, presented).then(|| ui_session.clone()))
+    else {
         return guard::locked();
     };
-    let work =
-        async { api::answer(visit, serde_json::from_slice(&bytes::Bytes::from_request(request, &()).await?)?).await };
+    let work = async {
+        api::answer(ui_session, serde_json::from_slice(&bytes::Bytes::from_request(request, &()).await?)?).await
+    };
     with_timeout(work).await.unwrap_or_else(|(status, message)| (status, Json(message)).into_response())
 }
 
@@ -204,11 +207,12 @@ async fn file(
     Path(presented): Path<String>,
     headers: HeaderMap,
 ) -> Response {
-    let Some((visit, ticket)) = page.admit(&connection, |visit| Some((visit.clone(), visit.ticket(&presented)?)))
+    let Some((ui_session, ticket)) =
+        page.admit(&connection, |ui_session| Some((ui_session.clone(), ui_session.ticket(&presented)?)))
     else {
         return guard::locked();
     };
-    let work = files::serve(visit, ticket, headers.get(header::RANGE).and_then(|range| range.to_str().ok()));
+    let work = files::serve(ui_session, ticket, headers.get(header::RANGE).and_then(|range| range.to_str().ok()));
     // The browser displays this error directly, so it is plain text.
     with_timeout(work).await.unwrap_or_else(|(status, message)| {
         (status, if message.plain.is_empty() { message.text } else { message.plain }).into_response()

@@ -35,7 +35,7 @@ pub(crate) use self::os::power;
 pub(crate) const OWN_NODE: &str = ".node";
 
 /// The web UI sets this variable for its child processes, which then get root rights from the desktop instead of sudo.
-pub(crate) const FOR_PAGE: &str = "POTLUCK_FOR_PAGE";
+pub(crate) const WEB_UI_VARIABLE: &str = "POTLUCK_FOR_PAGE";
 
 /// Returns the wall-clock time in milliseconds since 1970.
 pub(crate) fn now_ms() -> u64 {

@@ -16,16 +16,16 @@ const STALL_THRESHOLD: Duration = Duration::from_secs(120);
 
 /// Probes the shares below a vault's backed-up folders, on a separate thread.
 #[derive(Default)]
-pub(super) struct HungShares {
+pub(super) struct HungShareDetector {
     search: Option<JoinHandle<Vec<PathBuf>>>,
     searched: Option<Instant>,
     /// The hung shares found so far. Each causes only one restart, as the stall may have another cause.
     known: BTreeSet<PathBuf>,
 }
 
-impl HungShares {
+impl HungShareDetector {
     /// Returns whether to restart a backup that has made no progress for `stalled_for`.
-    pub(super) fn hold_up(&mut self, vault: &VaultFolder, stalled_for: Duration) -> bool {
+    pub(super) fn should_restart_backup(&mut self, vault: &VaultFolder, stalled_for: Duration) -> bool {
         let is_stuck = stalled_for >= STALL_THRESHOLD;
         if is_stuck && self.search.is_none() && self.searched.is_none_or(|at| at.elapsed() >= STALL_THRESHOLD) {
             self.searched = Some(Instant::now());

@@ -19,7 +19,7 @@ use potluck_engine::recovery::Recovery;
 use potluck_sys::durable;
 use tokio::task::JoinHandle;
 
-use super::hung_shares::HungShares;
+use super::hung_shares::HungShareDetector;
 use super::worker::{Worker, WorkerExit};
 use crate::page::Page;
 use crate::system::agent_folder::AgentFolder;
@@ -79,7 +79,7 @@ pub(crate) async fn run(home: Home, program: &Path, stop: impl Future<Output = (
     let own_version = version();
     let mut is_ending = false;
     loop {
-        is_ending |= folder.has_lost(&claim);
+        is_ending |= folder.is_lock_file_gone(&claim);
         for vault in home.vaults().unwrap_or_default().iter().flat_map(|name| home.vault(name)) {
             supervisors.entry(vault.name().into()).or_insert_with(|| VaultSupervisor::new(vault));
         }
@@ -89,7 +89,7 @@ pub(crate) async fn run(home: Home, program: &Path, stop: impl Future<Output = (
 
         let has_workers = supervisors.values().any(|it| it.backup.runs() || it.health_check.runs() || it.copy.runs());
         let is_busy = page.is_open() || has_workers;
-        let may_renew = !is_busy && version().is_some() && !folder.awaits_visitor();
+        let may_renew = !is_busy && version().is_some() && !folder.has_unused_code();
         let is_outdated = may_renew && version() != own_version;
         for supervisor in supervisors.values_mut() {
             supervisor.tick_gateway(program, is_ending || is_outdated).await;
@@ -99,7 +99,7 @@ pub(crate) async fn run(home: Home, program: &Path, stop: impl Future<Output = (
         let has_duties = supervisors
             .values()
             .any(|supervisor| supervisor.settings.is_some() || supervisor.gateway_settings.is_some());
-        let is_unneeded = !is_busy && !serves && page.is_forsaken() && !has_duties && !serves_lan;
+        let is_unneeded = !is_busy && !serves && page.is_idle() && !has_duties && !serves_lan;
         if (is_ending && !has_workers && !serves) || is_unneeded {
             return Ok(true);
         }
@@ -123,7 +123,7 @@ fn renew(folder: &AgentFolder, home: &Home, program: &Path) {
         tracing::debug!(%error, "commands may miss the agent while it renews itself");
     }
     let mut agent = std::process::Command::new(program);
-    let error = crate::os::become_process(agent.args(["agent", "--home"]).arg(home.path()));
+    let error = crate::os::exec_replacing(agent.args(["agent", "--home"]).arg(home.path()));
     folder.end_renewal();
     tracing::debug!(%error, "the agent cannot renew itself now");
 }
@@ -138,7 +138,7 @@ struct VaultSupervisor {
     health_check: Worker,
     copy: Worker,
     gateway: Worker,
-    hung_shares: HungShares,
+    hung_shares: HungShareDetector,
     /// Set while a backup runs on the user's request. Holds the end of the pause at that time; only a new pause stops
     /// it.
     requested_during_pause: Option<u64>,
@@ -164,7 +164,7 @@ impl VaultSupervisor {
             health_check: Worker::new("look", CHECK_STALL_TIMEOUT, CHECK_BACKOFF),
             copy: Worker::new("copy", COPY_STALL_TIMEOUT, COPY_BACKOFF),
             gateway: Worker::new("serve", Duration::MAX, GATEWAY_BACKOFF),
-            hung_shares: HungShares::default(),
+            hung_shares: HungShareDetector::default(),
             requested_during_pause: None,
             disk_search: None,
             disk_search_ms: 0,
@@ -185,7 +185,7 @@ impl VaultSupervisor {
             }
             self.backup.is_backing_off = !self.record_exit(exit);
         }
-        if self.hung_shares.hold_up(&self.vault, self.backup.stalled_for()) {
+        if self.hung_shares.should_restart_backup(&self.vault, self.backup.stalled_for()) {
             tracing::warn!("a share has stopped answering: the backup starts again without it");
             self.backup.stop(SHORT_BACKUP_STOP_TIMEOUT);
         }

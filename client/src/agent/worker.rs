@@ -16,7 +16,7 @@ use tokio::process::ChildStderr;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use crate::child::{ChildEvent, each_event};
+use crate::child::{ChildEvent, for_each_event};
 use crate::os::Group;
 use crate::system::agent::{options, usable};
 use crate::system::now_ms;
@@ -147,7 +147,7 @@ impl Worker {
 }
 
 async fn listen(pipe: ChildStderr, output: Arc<Mutex<ChildOutput>>) {
-    each_event(pipe, LINE_LIMIT, |event| output.lock().take(event)).await;
+    for_each_event(pipe, LINE_LIMIT, |event| output.lock().take(event)).await;
 }
 
 impl ChildOutput {

@@ -25,7 +25,7 @@ use super::options::Options;
 use super::{signalled, status};
 use crate::agent::supervisor;
 use crate::page::thumbnail;
-use crate::system::agent::OwnAgent;
+use crate::system::agent::LocalAgent;
 use crate::system::agent_folder::AgentFolder;
 use crate::system::agent_report::Report;
 use crate::system::job::program;
@@ -151,7 +151,7 @@ pub(super) async fn run(context: &Context<'_>, args: Agent) -> anyhow::Result<Ex
             screen.remark(format!("The agent runs, as process {}.", start_with_node(context)?.pid))?;
         }
         Some(AgentCommand::Stop(_)) => {
-            OwnAgent::of(&context.home)?.stop()?;
+            LocalAgent::of(&context.home)?.stop()?;
             screen
                 .remark("The agent is stopped: no backup starts, and no gateway runs, until 'potluck agent start'.")?;
         }
@@ -174,8 +174,8 @@ pub(super) async fn run(context: &Context<'_>, args: Agent) -> anyhow::Result<Ex
         }
         Some(AgentCommand::AddDevice { name }) => Box::pin(devices::add(context, &name)).await?,
         Some(AgentCommand::RevokeDevice { name }) => Box::pin(devices::revoke(context, &name)).await?,
-        Some(AgentCommand::Guide) => Box::pin(super::setup::guide(context)).await?,
-        Some(AgentCommand::Errand) => Box::pin(super::setup::errand(context)).await?,
+        Some(AgentCommand::Guide) => Box::pin(super::setup::run_wizard(context)).await?,
+        Some(AgentCommand::Errand) => Box::pin(super::setup::run_action(context)).await?,
         Some(AgentCommand::Reach { deputy }) => super::setup::reach(context, deputy.as_deref())?,
         Some(AgentCommand::Thumbnail { embedded }) => screen.raw(&thumbnail::shrink(std::io::stdin(), embedded)?)?,
     }

@@ -6,17 +6,17 @@ use potluck_engine::health::Status;
 use potluck_engine::human;
 use potluck_engine::nightly::Settings;
 
-use self::events::Worded;
+use self::events::EventText;
 pub(super) use self::events::node_command;
 use crate::cli::context::Context;
 use crate::cli::terminal::exposure::tell_of_search;
-use crate::system::host::{Host, Listener, Notice};
+use crate::system::host::{HostContext, SetupEvent, SetupListener};
 use crate::system::node::OwnNode;
 
 /// Returns the `HostContext` for a command. Events are printed on the command's screen.
-pub(super) fn host<'a>(context: &'a Context<'_>) -> Host<'a> {
+pub(super) fn host<'a>(context: &'a Context<'_>) -> HostContext<'a> {
     let Context { home, vault, environment, screen, words, .. } = context;
-    Host { home, vault: vault.as_deref(), words, environment, observer: *screen, listener: context }
+    HostContext { home, vault: vault.as_deref(), words, environment, observer: *screen, listener: context }
 }
 
 /// Starts the local node if no service manager does. A failure only causes a warning.
@@ -42,27 +42,27 @@ pub(super) fn note_absent_node(context: &Context<'_>, status: &mut Status) {
             human::path(&folder)
         ),
         None if !node.is_stopped() => return,
-        None if node.is_contained() => format!("{STOPPED}: start the container 'node', and read its log"),
+        None if node.is_in_container() => format!("{STOPPED}: start the container 'node', and read its log"),
         None => format!("{STOPPED}. If its disk is unplugged, connect that first"),
     });
-    status.local.can_start_node = !node.is_contained();
+    status.local.can_start_node = !node.is_in_container();
 }
 
-impl Listener for Context<'_> {
-    fn tell(&self, notice: Notice<'_>) {
+impl SetupListener for Context<'_> {
+    fn report(&self, event: SetupEvent<'_>) {
         let screen = self.screen;
-        match notice {
-            Notice::Warnings(lines) => eprint!("{lines}"),
-            Notice::Searched { exposure, knows_time } => tell_of_search(screen, exposure, knows_time),
-            Notice::Opened(session) => {
+        match event {
+            SetupEvent::Warnings(lines) => eprint!("{lines}"),
+            SetupEvent::Searched { exposure, knows_time } => tell_of_search(screen, exposure, knows_time),
+            SetupEvent::Opened(session) => {
                 screen.watch(session.cluster().members().absentees());
                 self.tell_of_end(session);
                 self.tell_of_clock(session);
             }
-            notice => match events::word(notice) {
-                Some(Worded::Warning(message)) => screen.tell(message),
-                Some(Worded::Note(text)) => screen.note(text),
-                Some(Worded::Remark(text)) => _ = screen.remark(text),
+            event => match events::describe(event) {
+                Some(EventText::Warning(message)) => screen.tell(message),
+                Some(EventText::Note(text)) => screen.note(text),
+                Some(EventText::Remark(text)) => _ = screen.remark(text),
                 None => {}
             },
         }

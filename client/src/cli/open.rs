@@ -11,7 +11,7 @@ use super::context::Context;
 use super::failure::Usage;
 use super::options::Options;
 use super::os;
-use crate::system::agent::OwnAgent;
+use crate::system::agent::LocalAgent;
 use crate::system::agent_folder::{AgentFolder, Running};
 use crate::system::job::program;
 
@@ -66,7 +66,7 @@ pub(super) fn start_with_node(context: &Context<'_>) -> anyhow::Result<Running> 
 
 /// Starts the agent unless it is running.
 pub(super) fn start(context: &Context<'_>) -> anyhow::Result<Running> {
-    let (running, service_error) = OwnAgent::of(&context.home)?.start(&program()?)?;
+    let (running, service_error) = LocalAgent::of(&context.home)?.start(&program()?)?;
     if let Some(why) = service_error {
         context.screen.warn(format!("the agent runs in the background, not as a service: {why}"));
     }

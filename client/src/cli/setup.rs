@@ -1,7 +1,7 @@
 //! The commands `potluck join` and `potluck found`: their flags, the first backup and the final summary.
 //!
-//! The wizard's logic is in `operations/setup.rs`. The submodules hold its two front ends (`terminal` and `relay`), the
-//! related commands `invite`, `leave` and `recover`, and the web UI's actions.
+//! The wizard's logic is in `operations/setup.rs`. The submodules hold its two front ends (`terminal` and `prompter`),
+//! the related commands `invite`, `leave` and `recover`, and the web UI's actions.
 
 mod actions;
 mod invite;
@@ -29,13 +29,13 @@ use potluck_proto::human::{ByteSize, Span};
 use serde_json::json;
 use zeroize::Zeroizing;
 
-pub(super) use self::actions::errand;
+pub(super) use self::actions::run_action;
 pub(super) use self::invite::{Invite, invite};
 pub(super) use self::leave::{Leave, leave};
 pub(super) use self::recover::{Recover, recover};
 pub(super) use self::service::Service;
-use self::terminal_prompter::Terminal;
-pub(super) use self::web_prompter::{guide, reach};
+use self::terminal_prompter::TerminalPrompter;
+pub(super) use self::web_prompter::{reach, run_wizard};
 use super::context::Context;
 use super::failure::{NoPassphrase, Usage};
 use super::machine::host;
@@ -48,7 +48,7 @@ use super::terminal::words::whole_sheet;
 use super::terminal::{passphrase, prompt};
 use super::vault::tell_of_theft;
 use crate::operations::setup;
-use crate::operations::setup::{Arrived, Way, Wishes};
+use crate::operations::setup::{SetupMode, SetupOptions, SetupOutcome};
 use crate::system::host::Passphrase;
 use crate::system::node::usual_folder;
 
@@ -184,27 +184,36 @@ fn read_cluster_key(file: Option<&Path>) -> anyhow::Result<Option<Zeroizing<Stri
 pub(super) async fn join(context: &Context<'_>, args: Join) -> anyhow::Result<ExitCode> {
     let Join { token, new_key, cluster_key, setup } = args;
     let way = if !token.is_empty() {
-        Way::of_token(&prompt::token(&token)?)?
+        SetupMode::of_token(&prompt::token(&token)?)?
     } else if new_key {
-        Way::NewKey
+        SetupMode::NewKey
     } else {
-        Way::Unsaid
+        SetupMode::Unsaid
     };
-    let wishes = Wishes { cluster_key: read_cluster_key(cluster_key.as_deref())?, ..setup.wishes(&context.options) };
-    Box::pin(set_up(context, &setup, way, &wishes)).await
+    let setup_options = SetupOptions {
+        cluster_key: read_cluster_key(cluster_key.as_deref())?,
+        ..setup.setup_options(&context.options)
+    };
+    Box::pin(set_up(context, &setup, way, &setup_options)).await
 }
 
 pub(super) async fn found(context: &Context<'_>, setup: Setup) -> anyhow::Result<ExitCode> {
-    Box::pin(set_up(context, &setup, Way::Found, &setup.wishes(&context.options))).await
+    Box::pin(set_up(context, &setup, SetupMode::Found, &setup.setup_options(&context.options))).await
 }
 
-async fn set_up(context: &Context<'_>, args: &Setup, way: Way, wishes: &Wishes) -> anyhow::Result<ExitCode> {
+async fn set_up(
+    context: &Context<'_>,
+    args: &Setup,
+    way: SetupMode,
+    setup_options: &SetupOptions,
+) -> anyhow::Result<ExitCode> {
     needs_terminal(args.yes)?;
     let words = context.options.words.as_deref();
     let sheet = args.sheet.as_deref();
     let writes_key = args.lock || (args.yes && !args.no_lock);
-    let guide = Terminal { context, yes: args.yes, words, sheet, writes_key, no_passphrase: args.no_passphrase };
-    let arrived = Box::pin(setup::set_up(host(context), &guide, way, wishes)).await?;
+    let prompter =
+        TerminalPrompter { context, yes: args.yes, words, sheet, writes_key, no_passphrase: args.no_passphrase };
+    let outcome = Box::pin(setup::set_up(host(context), &prompter, way, setup_options)).await?;
     if let Some(file) = sheet
         && !file.exists()
     {
@@ -213,7 +222,7 @@ async fn set_up(context: &Context<'_>, args: &Setup, way: Way, wishes: &Wishes) 
             human::path(file)
         ));
     }
-    let code = arrive(context, &arrived, !args.no_backup).await?;
+    let code = arrive(context, &outcome, !args.no_backup).await?;
     if !args.yes
         && let Ok(address) = open::page_address(context)
     {
@@ -223,9 +232,9 @@ async fn set_up(context: &Context<'_>, args: &Setup, way: Way, wishes: &Wishes) 
 }
 
 /// Prints the summary of a setup. If `waits` is set, also runs the first backup or follows the recovery.
-async fn arrive(context: &Context<'_>, arrived: &Arrived<'_>, waits: bool) -> anyhow::Result<ExitCode> {
+async fn arrive(context: &Context<'_>, outcome: &SetupOutcome<'_>, waits: bool) -> anyhow::Result<ExitCode> {
     let screen = context.screen;
-    let Arrived { join, joined, recovers, began_ms, locked_out, .. } = arrived;
+    let SetupOutcome { join, joined, recovers, began_ms, locked_out, .. } = outcome;
     let mut code = ExitCode::Success;
     if waits_for_first_friend(&join.vault) {
         screen.remark("\nYour backups begin when the first friend has joined.")?;
@@ -236,11 +245,11 @@ async fn arrive(context: &Context<'_>, arrived: &Arrived<'_>, waits: bool) -> an
         screen.remark("\nBacking up now. If you stop it with Ctrl-C, the next night goes on from there.")?;
         code = Box::pin(run_by_hand(profile, std::time::Duration::ZERO, &[], &Options::default(), screen)).await?;
     }
-    print_summary(screen, arrived)?;
+    print_summary(screen, outcome)?;
     if let Some(advice) = crate::os::lacks_disk_access() {
         screen.warn(advice);
     }
-    if joined.about.as_ref().is_some_and(setup::second_door) {
+    if joined.about.as_ref().is_some_and(setup::could_add_second_entry) {
         screen.note(
             "only one machine can be reached from outside, so all depend on it. 'potluck join --port-mapping' asks your \
              router to open a second way in, and 'potluck node doctor' says how to do it by hand",
@@ -271,7 +280,7 @@ fn passphrase_if_any(context: &Context<'_>, vault: &VaultFolder) -> anyhow::Resu
 }
 
 impl Setup {
-    fn wishes(&self, options: &Options) -> Wishes {
+    fn setup_options(&self, options: &Options) -> SetupOptions {
         let Self { name, advertise, port_mapping, dht, listen, http, .. } = self;
         let limit = &options.limit_upload.map(|limit| limit.to_string());
         let settings = [
@@ -283,8 +292,8 @@ impl Setup {
             (Setting::Http, http),
             (Setting::LimitUpload, limit),
         ];
-        Wishes {
-            asks: !self.yes,
+        SetupOptions {
+            is_interactive: !self.yes,
             space: self.space,
             disks: self.disk.clone(),
             moves: self.moves,
@@ -310,7 +319,10 @@ fn status_page_url(about: &About) -> Option<String> {
     about.http.map(|address| format!("http://{}/", local(address)))
 }
 
-fn print_summary(screen: &Screen, Arrived { join, options: answers, joined, .. }: &Arrived<'_>) -> anyhow::Result<()> {
+fn print_summary(
+    screen: &Screen,
+    SetupOutcome { join, join_options: answers, joined, .. }: &SetupOutcome<'_>,
+) -> anyhow::Result<()> {
     let node = &join.node;
     let vault = &join.vault;
     let about = joined.about.as_ref();
@@ -328,7 +340,7 @@ fn print_summary(screen: &Screen, Arrived { join, options: answers, joined, .. }
 
     let folders = answers.folders.iter().map(|path| human::path(path)).collect::<Vec<_>>().join(", ");
     let mut table = Table::new(0, &[]);
-    let stays = node.is_service() || node.is_contained();
+    let stays = node.is_service() || node.is_in_container();
     let life = if stays { "starts with the machine" } else { "runs only until the machine stops" };
     match about {
         Some(_) => table.fact("node", format!("gives {}, and {life}", answers.space)),

@@ -155,7 +155,7 @@ impl<'a> Erasing<'a> {
         }
 
         // Lock out the agent, because a running backup would build on a snapshot that still contains the path.
-        let turn = waiting(observer, "the running backup to end", AgentFolder::of(home).next_turn(vault)).await.ok();
+        let turn = waiting(observer, "the running backup to end", AgentFolder::of(home).lock_work(vault)).await.ok();
         let _turn = turn.context(Message::plain("a backup is running, so nothing was erased. Try again after it"))?;
         let edited = self.edited_profile()?;
         if let Some(profile) = &edited {

@@ -11,18 +11,18 @@ use potluck_proto::member::{MemberTable, Standing};
 use potluck_proto::text::phrase;
 
 use crate::system::MachineError;
-use crate::system::host::Host;
+use crate::system::host::HostContext;
 use crate::system::node::{OwnNode, unexpected};
 
 /// Makes decisions through the local node. The node must be running: a stopped one would store the cluster key on disk.
-pub(crate) struct Governor<'a> {
+pub(crate) struct ClusterAdmin<'a> {
     node: OwnNode<'a>,
     about: About,
     pub(crate) table: MemberTable,
 }
 
 /// A plan to remove nodes and vaults from the cluster.
-pub(crate) struct Removal {
+pub(crate) struct RemovalPlan {
     pub(crate) machines: Vec<NodeId>,
     pub(crate) vaults: Vec<VaultId>,
     /// At least one of the nodes can never rejoin.
@@ -32,7 +32,7 @@ pub(crate) struct Removal {
     retirements: Vec<Decision>,
 }
 
-impl Removal {
+impl RemovalPlan {
     /// Returns the decisions that carry out the plan. The vaults are ended if `ends_vaults` is set, or if the plan
     /// removes no node.
     pub(crate) fn decisions(&self, ends_vaults: bool) -> Vec<Decision> {
@@ -52,9 +52,9 @@ fn read_key(words: &str) -> Result<[u8; 32], MachineError> {
     phrase::read(words).map(|key| *key).map_err(|why| MachineError::Garbled(Message::plain(why)))
 }
 
-impl<'a> Governor<'a> {
+impl<'a> ClusterAdmin<'a> {
     /// Connects to the local node. Fails if there is none, or if it is not running.
-    pub(crate) fn find(host: Host<'a>) -> Result<Self, MachineError> {
+    pub(crate) fn find(host: HostContext<'a>) -> Result<Self, MachineError> {
         let node = OwnNode::find(host, None)?;
         let about = node.running()?;
         Ok(Self { table: about.known_members().ok_or(MachineError::NoNode)?, node, about })
@@ -82,7 +82,7 @@ impl<'a> Governor<'a> {
         vaults: &[String],
         own: VaultId,
         for_good: bool,
-    ) -> Result<Removal, MachineError> {
+    ) -> Result<RemovalPlan, MachineError> {
         let Self { about, table, .. } = self;
         let mut machines = self.machines(machines);
         machines.retain(|node| for_good || table.standing(node) == Some(Standing::Member));
@@ -102,7 +102,7 @@ impl<'a> Governor<'a> {
         let needs_key = is_final || !vaults.is_empty() || !has_partner;
         let may_return = |node: &NodeId| !needs_key || (!for_good && is_offline(node) && !table.is_stolen(node));
         let retire = |node: &NodeId| if may_return(node) { Decision::Lost(*node) } else { Decision::Evict(*node) };
-        Ok(Removal { retirements: machines.iter().map(retire).collect(), machines, vaults, is_final, needs_key })
+        Ok(RemovalPlan { retirements: machines.iter().map(retire).collect(), machines, vaults, is_final, needs_key })
     }
 
     /// Returns the schemes that the cluster can choose from, starting with the current one.

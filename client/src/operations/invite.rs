@@ -15,7 +15,7 @@ pub(crate) struct Inviter<'a> {
 }
 
 /// A member node that is currently offline.
-pub(crate) struct AbsentMachine {
+pub(crate) struct OfflineNode {
     pub(crate) node: NodeId,
     pub(crate) label: String,
 }
@@ -41,14 +41,14 @@ impl<'a> Inviter<'a> {
     }
 
     /// Returns the offline nodes that have this name, or whose owner has it. The invite may be meant to replace one.
-    pub(crate) fn absent_namesakes(&self, name: &str) -> Vec<AbsentMachine> {
+    pub(crate) fn offline_nodes_named(&self, name: &str) -> Vec<OfflineNode> {
         let Some(table) = self.about.known_members() else { return Vec::new() };
         let mut labels = table.labels();
         labels.retain(|node, _| {
             let mut names = table.record(node).map(|record| record.cert.zone()).into_iter().chain(table.name(node));
             names.any(|known| same_name(known, name)) && self.about.absent.contains(&node.to_string())
         });
-        labels.into_iter().map(|(node, label)| AbsentMachine { node, label }).collect()
+        labels.into_iter().map(|(node, label)| OfflineNode { node, label }).collect()
     }
 
     /// Finds a node by its name or by a prefix of its id.

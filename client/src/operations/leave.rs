@@ -16,16 +16,16 @@ use potluck_node::admin::{About, Reply, Request};
 use potluck_proto::club::Consequences;
 use serde::Serialize;
 
-use crate::system::agent::OwnAgent;
+use crate::system::agent::LocalAgent;
 use crate::system::error::{MachineError, Obstacle};
-use crate::system::host::{Host, Notice, Occasion, Passphrase, refuse_sudo};
-use crate::system::nightly::Nightly;
+use crate::system::host::{HostContext, Passphrase, RevocationCause, SetupEvent, refuse_sudo};
+use crate::system::nightly::NightlyBackup;
 use crate::system::node::{OwnNode, unexpected};
-use crate::system::revocation_queue::Retiring;
+use crate::system::revocation_queue::RevocationQueue;
 
 /// The state of this computer before it leaves.
 pub(crate) struct Leave<'a> {
-    host: Host<'a>,
+    host: HostContext<'a>,
     pub(crate) node: OwnNode<'a>,
     pub(crate) about: Option<About>,
     /// The local vaults that belong to the node's cluster. Without a node, this is the selected vault, if any.
@@ -56,7 +56,7 @@ pub(crate) enum MountOutcome {
 
 /// The result of a leave, as `--json` prints it.
 #[derive(Serialize)]
-pub(crate) struct Left {
+pub(crate) struct LeaveOutcome {
     /// The node has handed its data to the others.
     pub(crate) emptied: bool,
     /// The node's data directory was deleted.
@@ -66,10 +66,10 @@ pub(crate) struct Left {
 
 impl<'a> Leave<'a> {
     /// Finds the node and the vaults that a join has set up, or the node in `data`. Changes nothing.
-    pub(crate) fn survey(host: Host<'a>, data: Option<PathBuf>) -> Result<Self, MachineError> {
+    pub(crate) fn survey(host: HostContext<'a>, data: Option<PathBuf>) -> Result<Self, MachineError> {
         refuse_sudo()?;
         let node = OwnNode::find(host, data)?;
-        let about = if node.is_meant { node.about()? } else { None };
+        let about = if node.is_explicit { node.about()? } else { None };
         let vaults = vaults(host, about.as_ref())?;
         if about.is_none() && vaults.is_empty() && !node.is_set_up() {
             return Err(MachineError::NothingSetUp);
@@ -96,7 +96,7 @@ impl<'a> Leave<'a> {
         let is_among_others = |about: &&About| !about.leaves && about.members.is_some_and(|(_, all)| all > 1);
         let preview = self.about.as_ref().filter(is_among_others).and_then(|_| self.node.foresee(0));
         if let Some(consequences) = &preview {
-            self.host.listener.tell(Notice::Foreseen(format!("Without this machine:\n{consequences}")));
+            self.host.listener.report(SetupEvent::Foreseen(format!("Without this machine:\n{consequences}")));
         }
 
         let about_to_drain = if force { None } else { self.about.as_ref() };
@@ -157,7 +157,7 @@ impl CheckedLeave<'_> {
         settle_mounts: impl AsyncFn(&VaultFolder, StagedChanges) -> Result<MountOutcome, E>,
         ask: impl Fn(&VaultFolder) -> Result<Passphrase, E>,
         progress: Stdio,
-    ) -> Result<Left, E> {
+    ) -> Result<LeaveOutcome, E> {
         let Leave { host, node, about, vaults } = self.leave;
         let vault_ended = ending.is_some();
         let ended_vault = ending.as_ref().map(|session| session.folder().clone());
@@ -173,14 +173,14 @@ impl CheckedLeave<'_> {
                 return Err(MachineError::CannotLeave(obstacle).into());
             }
             // Deleting a vault revokes all its devices.
-            let nightly = Nightly::of(vault)?;
+            let nightly = NightlyBackup::of(vault)?;
             let needs_passphrase = !is_ended
                 && nightly.has_device_to_revoke()
                 && vault.needs_passphrase().map_err(MachineError::from)? == Some(true);
             nightlies.push((nightly, if needs_passphrase { ask(vault)? } else { None }));
         }
 
-        OwnAgent::of(host.home)?.release(vaults)?;
+        LocalAgent::of(host.home)?.release(vaults)?;
         let members = about.as_ref().and_then(|about| Members::decode_table(&about.table)).unwrap_or_default();
         for (vault, (nightly, _)) in vaults.iter().zip(&nightlies) {
             // Save the member table, because the vault may have no other address than this node's.
@@ -189,9 +189,9 @@ impl CheckedLeave<'_> {
             Lineage::part_with_key(vault).map_err(MachineError::from)?;
         }
         if let Some(session) = ending {
-            let retiring = Retiring::of(session.folder());
+            let revocations = RevocationQueue::of(session.folder());
             let code = delete(session).await?;
-            retiring.clear()?;
+            revocations.clear()?;
             if code != ExitCode::Success {
                 return Err(MachineError::VaultRemains.into());
             }
@@ -202,7 +202,7 @@ impl CheckedLeave<'_> {
         }
         // Revoking writes to the vault. Before the drain, those stripes might be too wide for the node to leave.
         for (nightly, passphrase) in &nightlies {
-            nightly.retiring.revoke(*host, passphrase, Occasion::Leave).await;
+            nightly.revocations.revoke(*host, passphrase, RevocationCause::Leave).await;
         }
         for vault in vaults.iter().filter(|vault| ended_vault.as_ref() != Some(*vault)) {
             settle_mounts(vault, StagedChanges::Upload).await?;
@@ -211,12 +211,12 @@ impl CheckedLeave<'_> {
         if node.is_set_up() {
             node.remove(erased)?;
         }
-        Ok(Left { emptied: self.empties, erased, vault_ended })
+        Ok(LeaveOutcome { emptied: self.empties, erased, vault_ended })
     }
 }
 
 /// Returns the local vaults in the cluster of the node, or only the selected vault if there is no node.
-fn vaults(host: Host<'_>, about: Option<&About>) -> Result<Vec<VaultFolder>, SessionError> {
+fn vaults(host: HostContext<'_>, about: Option<&About>) -> Result<Vec<VaultFolder>, SessionError> {
     // A vault that was named explicitly must exist, so that a typo is reported.
     let chosen = if host.vault.is_some() { Some(host.folder()?) } else { host.folder().ok() };
     let Some(about) = about else { return Ok(chosen.into_iter().collect()) };

@@ -36,28 +36,30 @@ use potluck_proto::notice::Targets;
 use potluck_proto::text::{bare, same_name};
 use zeroize::Zeroizing;
 
-use self::folders::Belongings;
+use self::folders::FolderChoice;
 use self::lost_computer::Found;
 pub(crate) use self::lost_computer::{named_computer, which_computer};
 pub(crate) use self::printed_paper::{PaperBlock, PrintedPaper};
-use self::prompter::{Asker, refuse};
 pub(crate) use self::prompter::{
-    Choice, FoldersAnswer, FoldersQuestion, Guide, Listed, ListedBackup, LostComputerAnswer, LostComputerQuestion,
-    ModeAnswer, Outlook, Plan, RecoveryAnswer, RecoveryPhraseAnswer, SharedDiskAnswer, TextQuestion, YesNoQuestion,
-    ask_until_valid,
+    BackupSummary, ComputerSummary, FoldersAnswer, FoldersQuestion, LostComputerAnswer, LostComputerQuestion,
+    ModeAnswer, ModeChoice, Plan, Prompter, RecoveryAnswer, RecoveryPhraseAnswer, SharedDiskAnswer, SpaceOffers,
+    TextQuestion, YesNoQuestion, ask_until_valid,
 };
-pub(crate) use self::reachability::{DHT_TERMS, has_way_in, in_the_house, outside_address, second_door};
+use self::prompter::{Wizard, refuse};
+pub(crate) use self::reachability::{
+    DHT_TERMS, could_add_second_entry, has_external_address, lan_address, parse_external_address,
+};
 pub(crate) use self::recovery_plan::as_of;
 use self::succession::Succession;
 pub(crate) use self::succession::cluster_key;
-use super::governance::Governor;
+use super::governance::ClusterAdmin;
 use crate::system::agent_folder::AgentFolder;
 use crate::system::error::{MachineError, step};
-use crate::system::host::{Host, Notice};
+use crate::system::host::{HostContext, SetupEvent};
 use crate::system::join::{Admission, Join, JoinOptions, Joined, Locking, PassphraseUse};
 
 /// The kind of setup to run.
-pub(crate) enum Way {
+pub(crate) enum SetupMode {
     /// Continue with the existing setup. If there is none, ask the user.
     Unsaid,
     /// Ask the user, even if an earlier run has done part of a setup.
@@ -67,7 +69,7 @@ pub(crate) enum Way {
     /// Join a cluster with an invite.
     Invited(ShortToken),
     /// Add a computer to an existing vault, with a code from another computer or else with the recovery phrase.
-    Another(Option<Code>),
+    Another(Option<DeviceCode>),
     /// Take over from a lost computer.
     Lost,
     /// Take over from a computer that still works.
@@ -77,16 +79,16 @@ pub(crate) enum Way {
 }
 
 /// The code that `potluck device add` prints.
-pub(crate) enum Code {
+pub(crate) enum DeviceCode {
     Short(ShortToken),
     Long(Box<DeviceToken>),
 }
 
 /// Choices that were made in advance, usually by flags. Anything else is asked for, or takes its default.
 #[derive(Default, Clone)]
-pub(crate) struct Wishes {
+pub(crate) struct SetupOptions {
     /// Whether a user is present to answer questions.
-    pub(crate) asks: bool,
+    pub(crate) is_interactive: bool,
     /// The capacity to offer. Zero means that the computer gets no node.
     pub(crate) space: Option<ByteSize>,
     /// Folders on additional disks for the node's shards.
@@ -112,14 +114,14 @@ pub(crate) struct Wishes {
     pub(crate) has_words: bool,
     /// Whether the prompter writes a new vault's recovery sheet to a file.
     pub(crate) writes_sheet: bool,
-    pub(crate) loss: Loss,
+    pub(crate) loss: RecoveryOptions,
     /// The words of the cluster key. With them, a member who has had a node can add another without an invite.
     pub(crate) cluster_key: Option<Zeroizing<String>>,
 }
 
 /// Choices about the lost or old computer whose files are to be recovered.
 #[derive(Default, Clone)]
-pub(crate) struct Loss {
+pub(crate) struct RecoveryOptions {
     /// The computer's name, a prefix of its last snapshot's id, or "none".
     pub(crate) computer: Option<String>,
     /// A prefix of the id of the backup to restore. Default: the last backup.
@@ -134,9 +136,9 @@ pub(crate) struct Loss {
 }
 
 /// The result of a completed setup.
-pub(crate) struct Arrived<'a> {
+pub(crate) struct SetupOutcome<'a> {
     pub(crate) join: Join<'a>,
-    pub(crate) options: JoinOptions,
+    pub(crate) join_options: JoinOptions,
     pub(crate) joined: Joined,
     /// Whether the agent is restoring a lost computer's files.
     pub(crate) recovers: bool,
@@ -146,14 +148,14 @@ pub(crate) struct Arrived<'a> {
     pub(crate) locked_out: Option<LockedOut>,
 }
 
-impl Way {
+impl SetupMode {
     /// Returns the mode that an invite token or a device code calls for.
     pub(crate) fn of_token(text: &str) -> Result<Self, MachineError> {
         let short = text.parse::<ShortToken>().map(Invitation::Short);
         match (text.parse::<DeviceToken>(), short.or_else(|_| text.parse())) {
-            (Ok(long), _) => Ok(Self::Another(Some(Code::Long(long.into())))),
+            (Ok(long), _) => Ok(Self::Another(Some(DeviceCode::Long(long.into())))),
             (_, Ok(Invitation::Short(short))) if short.opens == Opens::Device => {
-                Ok(Self::Another(Some(Code::Short(short))))
+                Ok(Self::Another(Some(DeviceCode::Short(short))))
             }
             (_, Ok(Invitation::Short(short))) => Ok(Self::Invited(short)),
             (_, Ok(Invitation::Single(_))) => Err(MachineError::Garbled(Message::new(
@@ -175,16 +177,16 @@ fn unreadable_token(what: &str, why: String) -> MachineError {
 }
 
 /// What an invited person may see of the cluster before joining.
-struct Club {
+struct ClusterPreview {
     table: MemberTable,
     /// The name of the invited member, or an empty string if the invite names nobody.
     zone: String,
     quota: u64,
 }
 
-impl Club {
+impl ClusterPreview {
     /// Asks the inviter. Returns `None` if it provides no preview.
-    async fn preview(host: Host<'_>, token: &ShortToken) -> Result<Option<Self>, SessionError> {
+    async fn preview(host: HostContext<'_>, token: &ShortToken) -> Result<Option<Self>, SessionError> {
         let shown = Box::pin(setup::preview(host.environment, token.clone()));
         Ok(waiting(host.observer, "the inviter to answer", shown).await?.map(|shown| {
             let mut table = MemberTable::new(token.cluster);
@@ -207,98 +209,106 @@ impl Club {
 }
 
 /// Sets this computer up. The caller starts the first backup.
-pub(crate) async fn set_up<'a, G: Guide>(
-    host: Host<'a>,
-    guide: &G,
-    mode: Way,
-    wishes: &Wishes,
-) -> Result<Arrived<'a>, G::Error> {
-    let asker = &Asker { guide, asks: wishes.asks };
+pub(crate) async fn set_up<'a, P: Prompter>(
+    host: HostContext<'a>,
+    prompter: &P,
+    mode: SetupMode,
+    options: &SetupOptions,
+) -> Result<SetupOutcome<'a>, P::Error> {
+    let wizard = &Wizard { prompter, is_interactive: options.is_interactive };
     let began_ms = (host.environment.clock)();
-    let survey = |admission| Join::survey(host, admission, wishes.data.clone(), wishes.no_service);
+    let survey = |admission| Join::survey(host, admission, options.data.clone(), options.no_service);
     let mode = match mode {
-        Way::Unsaid if matches!(survey(Admission::Known), Err(MachineError::NotInvited)) && !host.has_vault() => {
-            choose_mode(asker, wishes)?
+        SetupMode::Unsaid if matches!(survey(Admission::Known), Err(MachineError::NotInvited)) && !host.has_vault() => {
+            choose_mode(wizard, options)?
         }
-        Way::Asked => choose_mode(asker, wishes)?,
+        SetupMode::Asked => choose_mode(wizard, options)?,
         mode => mode,
     };
 
     let is_begun = lost_computer::begun(&host.chosen_vault()?).exists();
     let (admission, found) = match mode {
-        Way::Unsaid | Way::Invited(_) if is_begun && !wishes.asks => return Err(MachineError::RecoveryBegun.into()),
-        Way::Invited(token) if is_begun => {
-            (Admission::Invited(token), Some(Box::pin(lost_computer::recover(host, asker, wishes, None)).await?))
+        SetupMode::Unsaid | SetupMode::Invited(_) if is_begun && !options.is_interactive => {
+            return Err(MachineError::RecoveryBegun.into());
         }
-        Way::Unsaid if is_begun => {
-            (Admission::Known, Some(Box::pin(lost_computer::recover(host, asker, wishes, None)).await?))
+        SetupMode::Invited(token) if is_begun => {
+            (Admission::Invited(token), Some(Box::pin(lost_computer::recover(host, wizard, options, None)).await?))
         }
-        Way::Unsaid | Way::Asked => (Admission::Known, None),
-        Way::Found => (Admission::Founding, None),
-        Way::Invited(token) => (Admission::Invited(token), None),
-        Way::Another(Some(code)) => existing_vault::use_code(host, code).await.map(|()| (Admission::Known, None))?,
-        Way::Another(None) => (Admission::Known, Some(Box::pin(lost_computer::add(host, asker, wishes)).await?)),
-        Way::Replaces => (Admission::Known, Some(Box::pin(lost_computer::replace(host, asker, wishes)).await?)),
-        Way::NewKey => (Admission::Known, Some(Box::pin(lost_computer::renew(host, asker)).await?)),
-        Way::Lost => (Admission::Known, Some(Box::pin(lost_computer::recover(host, asker, wishes, None)).await?)),
+        SetupMode::Unsaid if is_begun => {
+            (Admission::Known, Some(Box::pin(lost_computer::recover(host, wizard, options, None)).await?))
+        }
+        SetupMode::Unsaid | SetupMode::Asked => (Admission::Known, None),
+        SetupMode::Found => (Admission::Founding, None),
+        SetupMode::Invited(token) => (Admission::Invited(token), None),
+        SetupMode::Another(Some(code)) => {
+            existing_vault::use_code(host, code).await.map(|()| (Admission::Known, None))?
+        }
+        SetupMode::Another(None) => {
+            (Admission::Known, Some(Box::pin(lost_computer::add(host, wizard, options)).await?))
+        }
+        SetupMode::Replaces => (Admission::Known, Some(Box::pin(lost_computer::replace(host, wizard, options)).await?)),
+        SetupMode::NewKey => (Admission::Known, Some(Box::pin(lost_computer::renew(host, wizard)).await?)),
+        SetupMode::Lost => {
+            (Admission::Known, Some(Box::pin(lost_computer::recover(host, wizard, options, None)).await?))
+        }
     };
 
     // A recovery adds its node only at the end.
-    let wants_node = wishes.space.map_or(wishes.cluster_key.is_some() && found.is_none(), |space| space.0 > 0);
+    let wants_node = options.space.map_or(options.cluster_key.is_some() && found.is_none(), |space| space.0 > 0);
     let join = match survey(admission.clone()) {
         Ok(join) if join.may_have_node() || !wants_node => join,
         // A successor that was interrupted before it joined has left an empty data directory.
         surveyed @ (Ok(_) | Err(MachineError::NotInvited)) => {
-            match (Succession { host, asker, wishes }).survey_later().await? {
+            match (Succession { host, wizard, options }).survey_recovered().await? {
                 Some(successor) => successor,
                 None => surveyed?,
             }
         }
         Err(why) => return Err(why.into()),
     };
-    guide.prepare(&join.vault)?;
+    prompter.prepare(&join.vault)?;
 
-    let mut answers = Answers { cluster: None, name: None, found, began_ms };
-    let Admission::Invited(token) = &admission else { return finish(host, asker, wishes, join, answers).await };
-    if !join.vault.is_set_up() && (wishes.asks || wishes.space == Some(ByteSize(0))) {
+    let mut answers = EarlyAnswers { cluster: None, name: None, found, began_ms };
+    let Admission::Invited(token) = &admission else { return finish(host, wizard, options, join, answers).await };
+    if !join.vault.is_set_up() && (options.is_interactive || options.space == Some(ByteSize(0))) {
         answers.cluster = match join.about() {
-            Some(about) => Club::of_node(about),
+            Some(about) => ClusterPreview::of_node(about),
             // An earlier run may already have used the token.
             None if join.vault.needs_passphrase().map_err(MachineError::from)?.is_some() => None,
-            None => Club::preview(host, token).await.map_err(MachineError::from)?,
+            None => ClusterPreview::preview(host, token).await.map_err(MachineError::from)?,
         };
     }
-    if let Some(cluster) = answers.cluster.as_ref().filter(|cluster| wishes.asks && cluster.has_backups())
-        && asker.confirm(YesNoQuestion::RecoverExistingVault { name: &cluster.zone })?
+    if let Some(cluster) = answers.cluster.as_ref().filter(|cluster| options.is_interactive && cluster.has_backups())
+        && wizard.confirm(YesNoQuestion::RecoverExistingVault { name: &cluster.zone })?
     {
         let doors = Vec::from_iter(token.doors.iter().map(ToString::to_string)).join(",");
         answers.found =
-            Some(Box::pin(lost_computer::recover(host, asker, wishes, doors.parse::<NodeAddress>().ok())).await?);
-        return finish(host, asker, wishes, survey(admission)?, answers).await;
+            Some(Box::pin(lost_computer::recover(host, wizard, options, doors.parse::<NodeAddress>().ok())).await?);
+        return finish(host, wizard, options, survey(admission)?, answers).await;
     }
-    finish(host, asker, wishes, join, answers).await
+    finish(host, wizard, options, join, answers).await
 }
 
-fn choose_mode<G: Guide>(asker: &Asker<'_, G>, wishes: &Wishes) -> Result<Way, G::Error> {
-    if wishes.has_words {
-        return Ok(Way::Another(None));
+fn choose_mode<P: Prompter>(wizard: &Wizard<'_, P>, options: &SetupOptions) -> Result<SetupMode, P::Error> {
+    if options.has_words {
+        return Ok(SetupMode::Another(None));
     }
-    if !asker.asks {
+    if !wizard.is_interactive {
         return Err(MachineError::NotInvited.into());
     }
-    asker.until(G::ask_mode, |answer| match answer.choice {
-        Some(Choice::Found) => Ok(Way::Found),
-        Some(Choice::Lost) => Ok(Way::Lost),
-        Some(Choice::Replaces) => Ok(Way::Replaces),
-        Some(Choice::Another) if answer.token.trim().is_empty() => Ok(Way::Another(None)),
-        Some(Choice::Another | Choice::Invited) => Way::of_token(&answer.token),
+    wizard.until(P::ask_mode, |answer| match answer.choice {
+        Some(ModeChoice::Found) => Ok(SetupMode::Found),
+        Some(ModeChoice::Lost) => Ok(SetupMode::Lost),
+        Some(ModeChoice::Replaces) => Ok(SetupMode::Replaces),
+        Some(ModeChoice::Another) if answer.token.trim().is_empty() => Ok(SetupMode::Another(None)),
+        Some(ModeChoice::Another | ModeChoice::Invited) => SetupMode::of_token(&answer.token),
         None => refuse("choose one of the ways"),
     })
 }
 
 /// What the wizard has learned before the questions about folders and space.
-struct Answers {
-    cluster: Option<Club>,
+struct EarlyAnswers {
+    cluster: Option<ClusterPreview>,
     /// The member's name, if the user has typed one.
     name: Option<String>,
     /// The existing vault, if it was opened with its recovery phrase.
@@ -307,49 +317,50 @@ struct Answers {
 }
 
 /// Runs the steps that all modes share: the remaining questions, the node, the vault and the nightly backup.
-async fn finish<'a, G: Guide>(
-    host: Host<'a>,
-    asker: &Asker<'_, G>,
-    wishes: &Wishes,
+async fn finish<'a, P: Prompter>(
+    host: HostContext<'a>,
+    wizard: &Wizard<'_, P>,
+    options: &SetupOptions,
     join: Join<'a>,
-    mut answers: Answers,
-) -> Result<Arrived<'a>, G::Error> {
-    let mut options = complete_options(asker, wishes, &join, &mut answers)?;
+    mut answers: EarlyAnswers,
+) -> Result<SetupOutcome<'a>, P::Error> {
+    let mut join_options = complete_options(wizard, options, &join, &mut answers)?;
     let is_new = !join.vault.is_set_up();
-    let about = match join.start_node(&options)? {
+    let about = match join.start_node(&join_options)? {
         Some(about) => {
-            let about = reachability::follow_dht(asker, &join, about, wishes)?;
-            Some(reachability::settle(host, asker, &join, about, wishes)?)
+            let about = reachability::offer_dht_to_joiner(wizard, &join, about, options)?;
+            Some(reachability::settle(host, wizard, &join, about, options)?)
         }
         None => None,
     };
 
     // An earlier run may have been interrupted between the node's admission and its delegation.
-    if let Some(words) = &wishes.cluster_key
+    if let Some(words) = &options.cluster_key
         && about.as_ref().is_some_and(|about| !about.is_founders())
     {
-        Governor::find(host)?.take_over(words)?;
+        ClusterAdmin::find(host)?.take_over(words)?;
     }
-    if !wishes.asks
+    if !options.is_interactive
         && !join.vault.is_set_up()
-        && let Some(cluster) = about.as_ref().and_then(Club::of_node).or(answers.cluster).filter(Club::has_backups)
+        && let Some(cluster) =
+            about.as_ref().and_then(ClusterPreview::of_node).or(answers.cluster).filter(ClusterPreview::has_backups)
     {
-        host.listener.tell(Notice::SecondVault(&cluster.zone));
+        host.listener.report(SetupEvent::SecondVault(&cluster.zone));
     }
-    if join.has_older_vault() && !options.folders.is_empty() {
-        Box::pin(inherited_settings::notices(host, &join.vault, &options.passphrase)).await;
+    if join.has_older_vault() && !join_options.folders.is_empty() {
+        Box::pin(inherited_settings::notices(host, &join.vault, &join_options.passphrase)).await;
     }
 
     let hand_over = |secrets: crate::system::join::Secrets| {
-        let is_safe = asker.guide.hand_over(&secrets.sheet, secrets.is_new)?;
+        let is_safe = wizard.prompter.hand_over(&secrets.sheet, secrets.is_new)?;
         if secrets.governs
-            && let Some(words) = asker.guide.hand_over_key(&join.node)?
-            && wishes.lock != Some(false)
+            && let Some(words) = wizard.prompter.deliver_cluster_key(&join.node)?
+            && options.lock != Some(false)
             && let Err(why) = join.node.lock_key(&words)
         {
-            host.listener.tell(Notice::KeyStays { data: join.node.data(), why });
+            host.listener.report(SetupEvent::KeyStays { data: join.node.data(), why });
         }
-        Ok::<_, G::Error>(is_safe)
+        Ok::<_, P::Error>(is_safe)
     };
     let is_unfinished =
         Recovery::is_pending(&join.vault) || (answers.found.is_some() && Recovery::unfinished(&join.vault).is_some());
@@ -357,9 +368,9 @@ async fn finish<'a, G: Guide>(
     if is_unfinished {
         AgentFolder::of(host.home).request(&join.vault).map_err(MachineError::from)?;
     }
-    let mut joined = Box::pin(join.run(about, &options, hand_over)).await?;
+    let mut joined = Box::pin(join.run(about, &join_options, hand_over)).await?;
 
-    let restores_only = options.folders.is_empty();
+    let restores_only = join_options.folders.is_empty();
     Choices::change(&join.vault, |it| it.restores_only = restores_only).map_err(step("the choices are not saved"))?;
     let began_ms = answers.began_ms;
     // An agent that was already running may have finished the recovery before the setup got here.
@@ -372,85 +383,86 @@ async fn finish<'a, G: Guide>(
         let pending_bytes =
             Recovery::unfinished(&join.vault).map_or(0, |it| it.plan.total.saturating_sub(it.tally.bytes));
         joined.about =
-            Box::pin(Succession { host, asker, wishes }.take_place(&options.passphrase, pending_bytes)).await?;
-        options.space = joined.about.as_ref().and_then(|it| it.capacity).map_or(options.space, ByteSize);
+            Box::pin(Succession { host, wizard, options }.create_successor(&join_options.passphrase, pending_bytes))
+                .await?;
+        join_options.space = joined.about.as_ref().and_then(|it| it.capacity).map_or(join_options.space, ByteSize);
     }
 
     if joined.about.is_some()
         && let Some(warning) = potluck_sys::os::sleep_warning()
     {
-        host.listener.tell(Notice::Sleeps(warning));
+        host.listener.report(SetupEvent::Sleeps(warning));
     }
-    if (is_new || answers.found.is_some()) && joined.settings.notify.desktop && !test_notifications(asker).await? {
-        host.listener.tell(Notice::Unseen);
+    if (is_new || answers.found.is_some()) && joined.settings.notify.desktop && !test_notifications(wizard).await? {
+        host.listener.report(SetupEvent::Unseen);
     }
     let locked_out = answers.found.and_then(|found| found.locked_out);
-    Ok(Arrived { join, options, joined, recovers, began_ms, locked_out })
+    Ok(SetupOutcome { join, join_options, joined, recovers, began_ms, locked_out })
 }
 
 /// Sends a test notification and asks whether it appeared, on systems that cannot confirm delivery themselves. Returns
 /// true if no test is needed or nobody can be asked.
-async fn test_notifications<G: Guide>(asker: &Asker<'_, G>) -> Result<bool, G::Error> {
-    if !asker.asks || !potluck_notify::desktop_needs_witness() {
+async fn test_notifications<P: Prompter>(wizard: &Wizard<'_, P>) -> Result<bool, P::Error> {
+    if !wizard.is_interactive || !potluck_notify::desktop_needs_witness() {
         return Ok(true);
     }
     let mut desktop = Targets::default();
     desktop.desktop = true;
     let is_sent = potluck_notify::test(&desktop).await.iter().all(Result::is_ok);
-    Ok(is_sent && asker.confirm(YesNoQuestion::SawNotification)?)
+    Ok(is_sent && wizard.confirm(YesNoQuestion::SawNotification)?)
 }
 
 /// Asks for everything that the options leave open, and returns the complete options for the join.
-fn complete_options<G: Guide>(
-    asker: &Asker<'_, G>,
-    wishes: &Wishes,
+fn complete_options<P: Prompter>(
+    wizard: &Wizard<'_, P>,
+    options: &SetupOptions,
     join: &Join<'_>,
-    answers: &mut Answers,
-) -> Result<JoinOptions, G::Error> {
-    let mut disks: Vec<PathBuf> = wishes.disks.iter().map(|disk| folders::disk(disk)).collect::<Result<_, _>>()?;
+    answers: &mut EarlyAnswers,
+) -> Result<JoinOptions, P::Error> {
+    let mut disks: Vec<PathBuf> = options.disks.iter().map(|disk| folders::disk(disk)).collect::<Result<_, _>>()?;
     let is_nameless = join.founds() || answers.cluster.as_ref().is_some_and(|cluster| cluster.zone.is_empty());
-    let is_named = wishes.settings.iter().any(|(flag, _)| *flag == Setting::Name);
-    let given = wishes.folders.as_ref().map(|named| named.iter().map(|path| folders::folder(path)).collect());
+    let is_named = options.settings.iter().any(|(flag, _)| *flag == Setting::Name);
+    let given = options.folders.as_ref().map(|named| named.iter().map(|path| folders::folder(path)).collect());
     let given = given.transpose()?.or_else(|| answers.found.as_mut()?.folders.take());
-    let Belongings { name, mut folders, skipped } =
-        folders::choose(asker, is_nameless && !is_named, given, join.present_folders()?)?;
+    let FolderChoice { name, mut folders, skipped } =
+        folders::choose(wizard, is_nameless && !is_named, given, join.current_folders()?)?;
     answers.name = name;
-    if folders.is_empty() && wishes.folders.is_none() {
-        folders::refuse_to_end_list(&join.vault)?;
+    if folders.is_empty() && options.folders.is_none() {
+        folders::refuse_to_end_custom_backup(&join.vault)?;
     }
-    let secrets = [&wishes.secrets[..], &skipped].concat();
-    if !folders::are_kept_by_hand(&join.vault, &folders, &secrets)? {
-        folders = folders::with_targets(join.host(), asker, folders)?;
-        folders::tell_of_known_paths(join.host(), &join.vault, &folders)?;
+    let secrets = [&options.secrets[..], &skipped].concat();
+    if !folders::is_covered_by_manual_profile(&join.vault, &folders, &secrets)? {
+        folders = folders::with_link_targets(join.host(), wizard, folders)?;
+        folders::report_default_exclusions(join.host(), &join.vault, &folders)?;
     }
 
-    let awaits_friend = space::when_alone(asker, join, &folders, &mut disks)?;
-    let space = match wishes.space {
+    let awaits_friend = space::resolve_shared_disk(wizard, join, &folders, &mut disks)?;
+    let space = match options.space {
         Some(ByteSize(0)) if join.founds() => return Err(MachineError::FounderGivesNothing.into()),
         Some(ByteSize(1..)) if !join.may_have_node() => return Err(MachineError::SpaceWithoutInvitation.into()),
         Some(space) => space::given(join, &disks, space)?,
         None if !join.may_have_node() => ByteSize(0),
-        None => space::choose(asker, join, (&disks, &folders, &skipped), answers)?,
+        None => space::choose(wizard, join, (&disks, &folders, &skipped), answers)?,
     };
-    space::show_change(asker, join, space)?;
+    space::confirm_change(wizard, join, space)?;
 
-    let locking = locking(asker, wishes, join)?;
+    let locking = locking(wizard, options, join)?;
     let passphrase = match (join.passphrase_use(&folders, locking)?, &answers.found) {
         (_, Some(found)) => found.passphrase.clone(),
         (PassphraseUse::Nothing, _) => None,
-        (need, _) => asker.guide.passphrase(need, &join.vault, asker.asks && locking == Locking::No)?,
+        (need, _) => wizard.prompter.passphrase(need, &join.vault, wizard.is_interactive && locking == Locking::No)?,
     };
-    let mut settings = wishes.settings.clone();
+    let mut settings = options.settings.clone();
     settings.extend(answers.name.clone().map(|name| (Setting::Zone, name)));
-    settings.extend(reachability::port_mapping(asker, join, wishes)?);
-    settings.extend(reachability::dht(asker, join, wishes)?);
+    settings.extend(reachability::port_mapping(wizard, join, options)?);
+    settings.extend(reachability::dht(wizard, join, options)?);
     Ok(JoinOptions {
         space,
         disks,
-        moves: wishes.moves,
+        moves: options.moves,
         settings,
         folders,
-        time: wishes.time,
+        time: options.time,
         passphrase,
         locking,
         secrets,
@@ -468,15 +480,17 @@ pub(crate) fn name(typed: &str) -> Result<String, MachineError> {
 }
 
 /// Decides whether to lock the vault. Also obtains the recovery phrase if this run needs it and will not display it.
-fn locking<G: Guide>(asker: &Asker<'_, G>, wishes: &Wishes, join: &Join<'_>) -> Result<Locking, G::Error> {
-    let shows_words = join.hands_over()? && (asker.asks || wishes.writes_sheet);
-    let locks = wishes.lock == Some(true);
+fn locking<P: Prompter>(wizard: &Wizard<'_, P>, options: &SetupOptions, join: &Join<'_>) -> Result<Locking, P::Error> {
+    let shows_words = join.shows_sheet()? && (wizard.is_interactive || options.writes_sheet);
+    let locks = options.lock == Some(true);
     let is_needed = locks && !shows_words && !join.vault.has_one_key().map_err(MachineError::from)?;
-    if join.host().words.get().is_none() && (is_needed || wishes.has_words || (asker.asks && join.returns_locked()?)) {
-        let words = asker.guide.words(is_needed)?;
+    if join.host().words.get().is_none()
+        && (is_needed || options.has_words || (wizard.is_interactive && join.needs_phrase_for_new_node()?))
+    {
+        let words = wizard.prompter.words(is_needed)?;
         join.host().words.get_or_init(|| words);
     }
-    Ok(match wishes.lock {
+    Ok(match options.lock {
         Some(true) => Locking::Yes,
         None if shows_words && !join.has_older_vault() => Locking::IfNew,
         _ => Locking::No,

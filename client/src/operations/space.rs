@@ -11,12 +11,12 @@ use crate::system::MachineError;
 use crate::system::join::{Join, JoinOptions};
 
 /// The smallest offer, in bytes. A smaller node could hardly hold a shard, so the user has probably mistyped the unit.
-pub(crate) const LEAST_OFFER: u64 = 10_000_000;
+pub(crate) const MIN_OFFER: u64 = 10_000_000;
 
 /// Rejects an offer below `MIN_OFFER`, unless it is zero or the node's current capacity.
-pub(crate) fn check_least(join: &Join<'_>, space: ByteSize) -> Result<ByteSize, MachineError> {
-    if (1..LEAST_OFFER).contains(&space.0) && join.present_space() != Some(space.0) {
-        let why = format!("{} is too little: give at least {}", human::size(space.0), human::size(LEAST_OFFER));
+pub(crate) fn check_minimum(join: &Join<'_>, space: ByteSize) -> Result<ByteSize, MachineError> {
+    if (1..MIN_OFFER).contains(&space.0) && join.current_capacity() != Some(space.0) {
+        let why = format!("{} is too little: give at least {}", human::size(space.0), human::size(MIN_OFFER));
         return Err(MachineError::Refused(Message::plain(why)));
     }
     Ok(space)
@@ -25,7 +25,7 @@ pub(crate) fn check_least(join: &Join<'_>, space: ByteSize) -> Result<ByteSize, 
 /// Returns the largest possible offer in bytes, counting the additional `disks`: the free space plus what the node
 /// already stores. The result is never less than the current capacity.
 pub(crate) fn limit(join: &Join<'_>, disks: &[PathBuf]) -> Result<u64, MachineError> {
-    let present = join.present_space().unwrap_or(0);
+    let present = join.current_capacity().unwrap_or(0);
     // If the node does not report its usage, assume that it is full.
     Ok(join.free(disks)?.saturating_add(join.held_bytes.unwrap_or(present)).max(present))
 }
@@ -42,7 +42,7 @@ pub(crate) fn check(join: &Join<'_>, space: ByteSize, max_offer: u64) -> Result<
         bytes if bytes > max_offer && human::size(bytes) != human::size(max_offer) => {
             Message::plain(format!("the disk has not that much: it has room for {}", human::size(max_offer)))
         }
-        _ => return check_least(join, space),
+        _ => return check_minimum(join, space),
     };
     Err(MachineError::Refused(refusal))
 }

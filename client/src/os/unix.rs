@@ -130,12 +130,12 @@ pub(crate) fn detach(command: &mut Command) -> &mut Command {
 }
 
 /// Replaces this process with `command`. Returns only on failure.
-pub(crate) fn become_process(command: &mut Command) -> io::Error {
+pub(crate) fn exec_replacing(command: &mut Command) -> io::Error {
     command.exec()
 }
 
 /// Returns whether the command line of process `pid` contains `words`.
-pub(crate) fn runs_with(pid: u32, words: &str) -> bool {
+pub(crate) fn has_command_line(pid: u32, words: &str) -> bool {
     let by_ps = || Command::new("ps").args(["-ww", "-o", "args=", "-p", &pid.to_string()]).output().map(|ps| ps.stdout);
     let line = fs::read(format!("/proc/{pid}/cmdline")).or_else(|_| by_ps()).unwrap_or_default();
     String::from_utf8_lossy(&line).replace('\0', " ").contains(words)
@@ -209,12 +209,12 @@ pub(crate) fn replace_with_mode(path: &Path, contents: &[u8], mode: u32) -> io::
 }
 
 /// Creates `name` as a link to `folder`.
-pub(crate) fn point(name: &Path, folder: &Path) -> io::Result<()> {
+pub(crate) fn create_folder_link(name: &Path, folder: &Path) -> io::Result<()> {
     std::os::unix::fs::symlink(folder, name).and_then(|()| durable::sync_name(name))
 }
 
 /// Returns the target of a link that `create_folder_link` has made.
-pub(crate) fn pointed(name: &Path) -> Option<PathBuf> {
+pub(crate) fn read_folder_link(name: &Path) -> Option<PathBuf> {
     name.read_link().ok()
 }
 

@@ -110,12 +110,12 @@ pub(crate) fn detach(command: &mut Command) -> &mut Command {
     command.current_dir(folder("SystemRoot", "Windows")).creation_flags(CREATE_NO_WINDOW)
 }
 
-pub(crate) fn become_process(command: &mut Command) -> io::Error {
+pub(crate) fn exec_replacing(command: &mut Command) -> io::Error {
     command.spawn().map_or_else(|error| error, |_| std::process::exit(0))
 }
 
 /// No check is needed, because other programs ignore Potluck's stop request.
-pub(crate) fn runs_with(_: u32, _: &str) -> bool {
+pub(crate) fn has_command_line(_: u32, _: &str) -> bool {
     true
 }
 
@@ -158,11 +158,11 @@ pub(crate) fn is_same_file(file: &File, path: &Path) -> bool {
 }
 
 /// Creating a symlink needs a privilege, so this writes a file that contains the path.
-pub(crate) fn point(name: &Path, folder: &Path) -> io::Result<()> {
+pub(crate) fn create_folder_link(name: &Path, folder: &Path) -> io::Result<()> {
     potluck_sys::durable::replace(name, folder.to_str().ok_or(io::ErrorKind::InvalidFilename)?.as_bytes())
 }
 
-pub(crate) fn pointed(name: &Path) -> Option<PathBuf> {
+pub(crate) fn read_folder_link(name: &Path) -> Option<PathBuf> {
     fs::read_to_string(name).ok().map(PathBuf::from)
 }
 

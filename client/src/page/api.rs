@@ -23,11 +23,11 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use zeroize::Zeroizing;
 
-use super::ui_session::{Item, Key, Ticket, Visit};
+use super::ui_session::{Item, Key, Ticket, UiSession};
 use super::{browse, dialogue, folders, restore, storage, thumbnail};
 use crate::explain;
 use crate::operations::selection::{Selection, keep_targets};
-use crate::system::agent::{entrust, require_right_to_thin, settings};
+use crate::system::agent::{require_right_to_prune, save_settings, settings};
 use crate::system::agent_folder::AgentFolder;
 use crate::system::agent_report::Report;
 use crate::system::migrate::refuse_timer;
@@ -116,7 +116,8 @@ pub(super) enum Call {
         into: Option<PathBuf>,
     },
     /// Polls or cancels the running restore.
-    Putting {
+    #[serde(rename = "putting")]
+    RestoreProgress {
         cancel: bool,
     },
     Folders {
@@ -143,38 +144,41 @@ pub(super) enum Call {
 }
 
 /// Executes an API call for a logged-in session.
-pub(super) async fn answer(visit: Arc<Visit>, call: Call) -> anyhow::Result<Response> {
-    let vault = &visit.vault;
-    let folder = AgentFolder::of(&visit.home);
+pub(super) async fn answer(ui_session: Arc<UiSession>, call: Call) -> anyhow::Result<Response> {
+    let vault = &ui_session.vault;
+    let folder = AgentFolder::of(&ui_session.home);
     let value = match call {
         Call::Guide { answer, anew } => {
-            dialogue::step(&mut *visit.guiding.lock().await, (&visit.program, vault), answer, anew).await?
+            dialogue::step(&mut *ui_session.dialogue.lock().await, (&ui_session.program, vault), answer, anew).await?
         }
         Call::Doors => node_addresses(vault)?,
         Call::Reach { deputy, key } => {
             let deputy = deputy.map(|id| format!("--deputy={id}"));
             dialogue::run(
-                (&visit.program, vault),
+                (&ui_session.program, vault),
                 &Vec::from_iter(["agent", "reach"].into_iter().chain(deputy.as_deref())),
                 &Zeroizing::new(key),
             )
             .await?
         }
         Call::Errand { errand } => {
-            json!(dialogue::begin_errand(&mut *visit.guiding.lock().await, (&visit.program, vault), &errand).await?)
+            json!(
+                dialogue::begin_action(&mut *ui_session.dialogue.lock().await, (&ui_session.program, vault), &errand)
+                    .await?
+            )
         }
         Call::Dismiss { token } => json!(Dismissals::add(vault, &token, now_ms())?),
         Call::Disks => {
             let own = vault.clone();
             json!(tokio::task::spawn_blocking(move || copies::disks(Some(&own))).await?)
         }
-        Call::Storage { folder } => json!(storage::level(&*visit.open(folder.is_none()).await?, folder).await?),
+        Call::Storage { folder } => json!(storage::level(&*ui_session.open(folder.is_none()).await?, folder).await?),
         Call::RoomUse => {
-            let opened = visit.open(false).await?;
+            let opened = ui_session.open(false).await?;
             json!(Box::pin(room_use(&opened.session, opened.sources())).await?)
         }
         Call::Activity => json!(Report::of(vault, now_ms())?.map(|report| report.object())),
-        Call::Verdict => verdict(&visit).await?,
+        Call::Verdict => verdict(&ui_session).await?,
         Call::BackUp => json!(folder.request(vault)?),
         Call::Pause { minutes } => match folder.pause(Duration::from_secs(60) * minutes.into())? {
             (_, Some(why)) => {
@@ -198,48 +202,50 @@ pub(super) async fn answer(visit: Arc<Visit>, call: Call) -> anyhow::Result<Resp
             let own = vault.clone();
             tokio::task::spawn_blocking(move || choose_copy(&own, &folder, keep)).await??
         }
-        Call::Sources => browse::sources(&*visit.open(true).await?),
+        Call::Sources => browse::sources(&*ui_session.open(true).await?),
         Call::List { source, key, after } => {
-            browse::list(visit.open(false).await?.source(&source).await?, key, after).await?
+            browse::list(ui_session.open(false).await?.source(&source).await?, key, after).await?
         }
         Call::Search { part, below, deleted } => {
-            return Ok(browse::search(visit.open(false).await?, visit.vault.clone(), part, below, deleted));
+            return Ok(browse::search(ui_session.open(false).await?, ui_session.vault.clone(), part, below, deleted));
         }
-        Call::Versions { item } => browse::versions(&*visit.open(false).await?, &item).await?,
-        Call::Thumbnail { item } => return Ok(thumbnail::of(&visit, &item).await?.into_response()),
+        Call::Versions { item } => browse::versions(&*ui_session.open(false).await?, &item).await?,
+        Call::Thumbnail { item } => return Ok(thumbnail::of(&ui_session, &item).await?.into_response()),
         Call::Ticket(ticket) => {
             // Read the first byte now, because a browser does not show why a download has failed.
-            let opened = visit.open(false).await?;
+            let opened = ui_session.open(false).await?;
             let (source, _, entry) =
                 opened.find(ticket.items.first().context(Message::plain("choose a file"))?).await?;
             source.reader.open(entry).read_at(0, 1).await?;
-            json!(visit.issue(ticket))
+            json!(ui_session.issue(ticket))
         }
-        Call::HasConflict { items } => json!(Box::pin(restore::has_conflict(&visit, &items)).await?),
-        Call::PutBack { items, replace, into } => json!(restore::start(visit.clone(), items, replace, into)?),
-        Call::Putting { cancel } => {
-            let putting = visit.putting.lock().clone();
-            if cancel && let Some(putting) = &putting {
-                putting.cancel.notify_one();
+        Call::HasConflict { items } => json!(Box::pin(restore::has_conflict(&ui_session, &items)).await?),
+        Call::PutBack { items, replace, into } => json!(restore::start(ui_session.clone(), items, replace, into)?),
+        Call::RestoreProgress { cancel } => {
+            let restore = ui_session.restore.lock().clone();
+            if cancel && let Some(restore) = &restore {
+                restore.cancel.notify_one();
             }
-            json!(putting)
+            json!(restore)
         }
-        Call::Folders { path } => tokio::task::spawn_blocking(move || folders::list(path, visit.home.path())).await??,
-        Call::Size { path } => {
-            serde_json::to_value(tokio::task::spawn_blocking(move || folders::size(path, visit.home.path())).await?)?
+        Call::Folders { path } => {
+            tokio::task::spawn_blocking(move || folders::list(path, ui_session.home.path())).await??
         }
-        Call::Settings => settings_json(&visit)?,
+        Call::Size { path } => serde_json::to_value(
+            tokio::task::spawn_blocking(move || folders::size(path, ui_session.home.path())).await?,
+        )?,
+        Call::Settings => settings_json(&ui_session)?,
         Call::Save { settings, selection } => {
             check_desktop_notifications(vault, &settings).await?;
-            save(&visit, *settings, selection).and_then(|()| settings_json(&visit))?
+            save(&ui_session, *settings, selection).and_then(|()| settings_json(&ui_session))?
         }
         Call::TestNotices => json!(test_notices(vault).await?),
-        Call::Devices => devices(&visit.open(false).await?.session).await?,
-        Call::AddDevice { name, words } => change_device(&visit, "add-device", &name, words.into()).await?,
+        Call::Devices => devices(&ui_session.open(false).await?.session).await?,
+        Call::AddDevice { name, words } => change_device(&ui_session, "add-device", &name, words.into()).await?,
         Call::Revoke { name, words } => {
-            change_device(&visit, "revoke-device", &name, words.into()).await?;
+            change_device(&ui_session, "revoke-device", &name, words.into()).await?;
             // Open a new session, because the cached one may still have the keys from before the revocation.
-            devices(&visit.session().await?).await?
+            devices(&ui_session.session().await?).await?
         }
     };
     Ok(Json(value).into_response())
@@ -262,8 +268,8 @@ fn choose_copy(vault: &VaultFolder, folder: &Path, keeps: bool) -> anyhow::Resul
 }
 
 /// Runs the code of `potluck status` in a child process, so that both always agree.
-async fn verdict(visit: &Visit) -> anyhow::Result<Value> {
-    let ran = dialogue::run((&visit.program, &visit.vault), &["agent", "verdict"], "").await;
+async fn verdict(ui_session: &UiSession) -> anyhow::Result<Value> {
+    let ran = dialogue::run((&ui_session.program, &ui_session.vault), &["agent", "verdict"], "").await;
     ran.context(Message::plain("your backups cannot be opened on this computer"))
 }
 
@@ -291,7 +297,7 @@ fn node_addresses(vault: &VaultFolder) -> anyhow::Result<Value> {
 }
 
 /// Returns the agent's settings and the backup selection, with the mail password masked.
-fn settings_json(Visit { vault, .. }: &Visit) -> anyhow::Result<Value> {
+fn settings_json(UiSession { vault, .. }: &UiSession) -> anyhow::Result<Value> {
     let mut settings = settings(vault)?;
     let selection = Selection::read(vault);
     settings.notify.smtp = masked(&settings.notify.smtp);
@@ -314,7 +320,7 @@ async fn check_desktop_notifications(vault: &VaultFolder, new: &Settings) -> any
     }
 }
 
-fn save(Visit { vault, .. }: &Visit, mut new: Settings, selection: Option<Selection>) -> anyhow::Result<()> {
+fn save(UiSession { vault, .. }: &UiSession, mut new: Settings, selection: Option<Selection>) -> anyhow::Result<()> {
     let old = settings(vault)?;
     // A request must not be able to name a file that the agent writes to.
     new.metrics = old.metrics;
@@ -325,13 +331,13 @@ fn save(Visit { vault, .. }: &Visit, mut new: Settings, selection: Option<Select
     ensure!(!new.notify.smtp.contains(":***@"), Message::plain("type the mail server's password again"));
     potluck_notify::check(&new.notify).map_err(|why| Message::plain(format!("notices cannot go by {why}")))?;
     if new.thin && !old.thin {
-        require_right_to_thin(vault)?;
+        require_right_to_prune(vault)?;
     }
     refuse_timer(vault)?;
     if let Some(selection) = selection {
         selection.write(vault)?;
     }
-    Ok(entrust(vault, &new, now_ms())?)
+    Ok(save_settings(vault, &new, now_ms())?)
 }
 
 async fn devices(session: &Session) -> anyhow::Result<Value> {
@@ -351,6 +357,11 @@ async fn devices(session: &Session) -> anyhow::Result<Value> {
 }
 
 /// Passes the recovery phrase to a child process, so that the agent never derives a key from it.
-async fn change_device(visit: &Visit, command: &str, name: &str, words: Zeroizing<String>) -> anyhow::Result<Value> {
-    dialogue::run((&visit.program, &visit.vault), &["agent", command, "--", name], &words).await
+async fn change_device(
+    ui_session: &UiSession,
+    command: &str,
+    name: &str,
+    words: Zeroizing<String>,
+) -> anyhow::Result<Value> {
+    dialogue::run((&ui_session.program, &ui_session.vault), &["agent", command, "--", name], &words).await
 }

@@ -24,7 +24,7 @@ use tokio::sync::mpsc;
 
 use super::deleted;
 use super::files::media_type;
-use super::ui_session::{Item, Key, Opened};
+use super::ui_session::{Item, Key, OpenVault};
 use crate::explain;
 
 /// The maximum number of entries in one folder listing, and of hits in one search.
@@ -56,7 +56,7 @@ fn source_json(session: &Session, source: &Source) -> Value {
     })
 }
 
-pub(super) fn sources(opened: &Opened) -> Value {
+pub(super) fn sources(opened: &OpenVault) -> Value {
     opened.sources().iter().map(|source| source_json(&opened.session, source)).collect()
 }
 
@@ -91,7 +91,7 @@ pub(super) async fn list(source: &Source, wanted: Option<Key>, after: Option<Key
 
 /// Searches the snapshots, and then the forgotten ones. Returns the error if some of the former are unreadable.
 async fn search_all(
-    opened: &Opened,
+    opened: &OpenVault,
     query: &Query,
     mut found: impl FnMut(Hit<'_>) -> ControlFlow<()>,
 ) -> Result<Option<SessionError>, SessionError> {
@@ -107,7 +107,7 @@ async fn search_all(
 
 /// Streams one line of JSON for each hit. A final line says whether the results are incomplete, and why.
 pub(super) fn search(
-    opened: Arc<Opened>,
+    opened: Arc<OpenVault>,
     vault: VaultFolder,
     part: String,
     Key(below): Key,
@@ -163,7 +163,7 @@ pub(super) fn search(
 }
 
 /// Lists the versions of a file across the snapshots.
-pub(super) async fn versions(opened: &Opened, item: &Item) -> anyhow::Result<Value> {
+pub(super) async fn versions(opened: &OpenVault, item: &Item) -> anyhow::Result<Value> {
     let (source, key, own) = opened.find(item).await?;
     let (all, unread) = browse::versions(&opened.session, opened.sources(), source, &key).await;
     let shown = all.iter().position(|version| opened.session.snapshot_list().same_content(&version.entry, &own));

@@ -13,7 +13,7 @@ use potluck_engine::tasks::browse;
 use potluck_engine::tasks::browse::{Hit, Query, Source};
 use potluck_engine::vault::path;
 
-use super::ui_session::Opened;
+use super::ui_session::OpenVault;
 
 /// The maximum number of hits. An unplugged disk inside a backed-up folder also looks deleted, and must not fill the
 /// list.
@@ -21,7 +21,7 @@ const MAX_HITS: usize = 250;
 
 /// Passes each deleted file that matches `query` to `found`, until that breaks. Returns whether there may be more.
 pub(super) async fn since_last_backup(
-    opened: &Opened,
+    opened: &OpenVault,
     nightly: &[PathBuf],
     query: &Query,
     mut found: impl FnMut(Hit<'_>) -> ControlFlow<()>,
@@ -51,7 +51,7 @@ pub(super) async fn since_last_backup(
 }
 
 /// Returns a predicate for files that the last backup lacks, but that are on the disk again, as after a restore.
-pub(super) fn is_back<'a>(opened: &'a Opened, nightly: &'a [PathBuf]) -> impl Fn(&Hit<'_>) -> bool + 'a {
+pub(super) fn is_back<'a>(opened: &'a OpenVault, nightly: &'a [PathBuf]) -> impl Fn(&Hit<'_>) -> bool + 'a {
     let out_of_reach = disks::out_of_reach(opened.session.folder(), nightly);
     move |hit| {
         // An erased file may still be on the disk. It stays in the list, so that the erase can be undone.

@@ -19,9 +19,9 @@ use tokio::process::{Child, ChildStdin, Command};
 use tokio::task::AbortHandle;
 use zeroize::Zeroizing;
 
-use crate::child::{ChildEvent, WITH_MESSAGES, each_event};
+use crate::child::{ChildEvent, WITH_MESSAGES, for_each_event};
 use crate::system::agent_folder::AgentFolder;
-use crate::system::{FOR_PAGE, agent};
+use crate::system::{WEB_UI_VARIABLE, agent};
 
 /// The maximum length of a line from the child in bytes, and the maximum number of warnings kept of each kind.
 const LINE_LIMIT: u64 = 4 << 20;
@@ -36,24 +36,25 @@ struct DialogueState {
     asked: Option<Value>,
     warnings: Vec<Message>,
     error: Option<Message>,
-    is_errand: bool,
+    #[serde(rename = "is_errand")]
+    is_action: bool,
     /// The latest progress report since the last question.
     progress: Option<Value>,
     ended: bool,
 }
 
 /// A child process that runs the setup wizard or an action.
-pub(super) struct Guiding {
+pub(super) struct ChildDialogue {
     state: Arc<Mutex<DialogueState>>,
     answers: ChildStdin,
     /// The task that owns the child and reads its output. Aborting it kills the child.
     listener: AbortHandle,
 }
 
-impl Drop for Guiding {
+impl Drop for ChildDialogue {
     fn drop(&mut self) {
         // An action finishes its work after the session has expired, and exits at its next question.
-        if !self.state.lock().is_errand {
+        if !self.state.lock().is_action {
             self.listener.abort();
         }
     }
@@ -65,7 +66,12 @@ pub(super) type ChildTarget<'a> = (&'a Path, &'a VaultFolder);
 /// Builds a command that runs this program on that vault.
 pub(super) fn command((program, vault): ChildTarget<'_>, args: &[&str]) -> Command {
     let mut command = Command::new(agent::usable(program));
-    command.args(agent::options(vault)).args(args).env(FOR_PAGE, WITH_MESSAGES).stdin(Stdio::null()).kill_on_drop(true);
+    command
+        .args(agent::options(vault))
+        .args(args)
+        .env(WEB_UI_VARIABLE, WITH_MESSAGES)
+        .stdin(Stdio::null())
+        .kill_on_drop(true);
     command
 }
 
@@ -112,17 +118,17 @@ impl DialogueState {
     }
 }
 
-impl Guiding {
-    fn start(target @ (_, vault): ChildTarget<'_>, is_errand: bool) -> anyhow::Result<Self> {
-        if !is_errand {
+impl ChildDialogue {
+    fn start(target @ (_, vault): ChildTarget<'_>, is_action: bool) -> anyhow::Result<Self> {
+        if !is_action {
             AgentFolder::beside(vault).open(&marker(vault))?;
         }
-        let mut process = piped(command(target, &["agent", if is_errand { "errand" } else { "guide" }]))?;
+        let mut process = piped(command(target, &["agent", if is_action { "errand" } else { "guide" }]))?;
         let pipes = process.stdin.take().zip(process.stdout.take()).zip(process.stderr.take());
         let ((answers, questions), stderr) = pipes.context("no pipes")?;
         let state = Arc::<Mutex<DialogueState>>::default();
         // Start at a random number, so that an answer from a tab that shows an earlier process never matches.
-        *state.lock() = DialogueState { is_errand, turn: rand::random::<u32>().into(), ..DialogueState::default() };
+        *state.lock() = DialogueState { is_action, turn: rand::random::<u32>().into(), ..DialogueState::default() };
         let shared = state.clone();
         let marker = AgentFolder::beside(vault).path(&marker(vault));
         let listen = async move {
@@ -135,8 +141,8 @@ impl Guiding {
                 state.progress = None;
             };
             let (.., status) = tokio::join!(
-                each_event(questions, LINE_LIMIT, ask),
-                each_event(stderr, LINE_LIMIT, |event| shared.lock().record(event)),
+                for_each_event(questions, LINE_LIMIT, ask),
+                for_each_event(stderr, LINE_LIMIT, |event| shared.lock().record(event)),
                 process.wait()
             );
             let mut state = shared.lock();
@@ -159,41 +165,41 @@ fn marker(vault: &VaultFolder) -> String {
 }
 
 /// Starts an action, replacing one that is only waiting for an answer. The child validates the request.
-pub(super) async fn begin_errand(
-    guiding: &mut Option<Guiding>,
+pub(super) async fn begin_action(
+    dialogue: &mut Option<ChildDialogue>,
     target: ChildTarget<'_>,
     errand: &Value,
 ) -> anyhow::Result<()> {
-    let state = guiding.as_ref().map(|it| it.state.lock().clone());
+    let state = dialogue.as_ref().map(|it| it.state.lock().clone());
     ensure!(
-        state.is_none_or(|it| it.ended || (it.is_errand && it.asked.is_some())),
+        state.is_none_or(|it| it.ended || (it.is_action && it.asked.is_some())),
         Message::plain("Potluck is busy in another tab")
     );
-    Ok(guiding.insert(Guiding::start(target, true)?).answers.write_all(format!("{errand}\n").as_bytes()).await?)
+    Ok(dialogue.insert(ChildDialogue::start(target, true)?).answers.write_all(format!("{errand}\n").as_bytes()).await?)
 }
 
 /// Passes `answer` to the child if it is for the current question, and starts the setup wizard if the computer needs
 /// it. `restart` discards the running dialogue first. Returns the dialogue's state, or null if there is none.
 pub(super) async fn step(
-    guiding: &mut Option<Guiding>,
+    dialogue: &mut Option<ChildDialogue>,
     target @ (_, vault): ChildTarget<'_>,
     answer: Option<(u64, Value)>,
     restart: bool,
 ) -> anyhow::Result<Value> {
     let is_begun = AgentFolder::beside(vault).path(&marker(vault)).exists();
     let is_due = (is_begun || !vault.is_set_up()) && !Settings::read(vault)?.is_some_and(|it| it.enabled);
-    if restart || guiding.is_none() {
+    if restart || dialogue.is_none() {
         // Drop the old child before the new one starts.
-        *guiding = None;
+        *dialogue = None;
         if is_due {
-            *guiding = Some(Guiding::start(target, false)?);
+            *dialogue = Some(ChildDialogue::start(target, false)?);
         }
     }
-    let Some(Guiding { state, answers, .. }) = guiding else { return Ok(Value::Null) };
+    let Some(ChildDialogue { state, answers, .. }) = dialogue else { return Ok(Value::Null) };
     let is_awaited = |turn: u64| {
         let mut state = state.lock();
         let is_awaited = state.turn == turn && state.asked.take().is_some();
-        if is_awaited && state.is_errand {
+        if is_awaited && state.is_action {
             state.warnings.clear();
         }
         is_awaited

@@ -17,7 +17,7 @@ use potluck_engine::vault::entry::Kind;
 use potluck_engine::vault::path;
 use tokio::sync::mpsc;
 
-use super::ui_session::{Ticket, Visit};
+use super::ui_session::{Ticket, UiSession};
 use crate::system::awake::StayAwake;
 
 /// The media types that are displayed inline, each with its file extensions. HTML and SVG are served as plain text.
@@ -62,15 +62,19 @@ fn range(header: &str, size: u64) -> Option<Range<u64>> {
 }
 
 /// Serves the files of `ticket`. `wanted` is the request's `Range` header.
-pub(super) async fn serve(visit: Arc<Visit>, ticket: Ticket, wanted: Option<&str>) -> anyhow::Result<Response> {
-    let opened = visit.open(false).await?;
+pub(super) async fn serve(
+    ui_session: Arc<UiSession>,
+    ticket: Ticket,
+    wanted: Option<&str>,
+) -> anyhow::Result<Response> {
+    let opened = ui_session.open(false).await?;
     let mut found = Vec::new();
     for item in &ticket.items {
         found.push(opened.find(item).await?);
     }
     let (source, key, entry) = match &found[..] {
         [one] if one.2.kind == Kind::File => one,
-        _ => return zip(visit, found.into_iter().map(|(source, key, _)| (source.reader.clone(), key)).collect()),
+        _ => return zip(ui_session, found.into_iter().map(|(source, key, _)| (source.reader.clone(), key)).collect()),
     };
     let size = entry.size;
     let kind = media_type(key).filter(|_| !ticket.download);
@@ -92,7 +96,7 @@ pub(super) async fn serve(visit: Arc<Visit>, ticket: Ticket, wanted: Option<&str
     // A paused video keeps its stream open, so only a download keeps the computer awake.
     let awake = kind.is_none().then(StayAwake::begin);
     // The stream holds the session, which keeps it from expiring.
-    let file = (source.reader.open(entry.clone()).stream(part.clone()), visit, awake);
+    let file = (source.reader.open(entry.clone()).stream(part.clone()), ui_session, awake);
     let body = stream::unfold(file, async |mut file| Some((file.0.next().await?, file)));
     Ok(response.header(header::CONTENT_LENGTH, part.end - part.start).body(Body::from_stream(body))?)
 }
@@ -112,7 +116,7 @@ impl Write for ChannelWriter {
 }
 
 /// Streams a zip archive. If a file is unreadable the response is aborted, so a partial archive never looks complete.
-fn zip(visit: Arc<Visit>, parts: Vec<(Reader, Bytes)>) -> anyhow::Result<Response> {
+fn zip(ui_session: Arc<UiSession>, parts: Vec<(Reader, Bytes)>) -> anyhow::Result<Response> {
     let name = match &parts[..] {
         [(_, key)] if !key.is_empty() => [path::name(key), b".zip"].concat(),
         _ => b"Potluck.zip".into(),
@@ -124,7 +128,7 @@ fn zip(visit: Arc<Visit>, parts: Vec<(Reader, Bytes)>) -> anyhow::Result<Respons
         if !packed.is_ok_and(|packed| packed.lost == 0 && packed.unlisted.why.is_none()) {
             let _ = sender.send(Err(io::ErrorKind::UnexpectedEof.into())).await;
         }
-        drop(visit);
+        drop(ui_session);
     });
     let response = Response::builder()
         .header(header::CONTENT_TYPE, "application/zip")

@@ -64,7 +64,7 @@ impl Lan {
 
     /// Writes the URL with the current login code to the log.
     pub(super) fn announce(&self) {
-        let place = crate::operations::setup::in_the_house(self.local_address);
+        let place = crate::operations::setup::lan_address(self.local_address);
         let code = self.code.lock();
         let fingerprint = &self.fingerprint;
         // Write to standard error directly, so that no log filter can hide the only way to log in.

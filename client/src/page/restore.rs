@@ -11,7 +11,7 @@ use potluck_engine::message::Message;
 use potluck_engine::tasks::browse::{Placing, PutBack};
 use potluck_sys::durable;
 
-use super::ui_session::{Item, Opened, Putting, Visit};
+use super::ui_session::{Item, OpenVault, RestoreProgress, UiSession};
 use crate::explain;
 use crate::system::awake::StayAwake;
 
@@ -22,7 +22,12 @@ const MAX_LISTED: usize = 20;
 const COMPARE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Starts restoring `items`, to their original paths or `into` a folder. Fails if another restore is running.
-pub(super) fn start(visit: Arc<Visit>, items: Vec<Item>, replace: bool, into: Option<PathBuf>) -> anyhow::Result<()> {
+pub(super) fn start(
+    ui_session: Arc<UiSession>,
+    items: Vec<Item>,
+    replace: bool,
+    into: Option<PathBuf>,
+) -> anyhow::Result<()> {
     let into = into.map(|folder| crate::operations::selection::on_disk(&folder).unwrap_or(folder));
     ensure!(
         into.as_ref().is_none_or(|folder| folder.is_absolute() && folder.is_dir()),
@@ -30,30 +35,30 @@ pub(super) fn start(visit: Arc<Visit>, items: Vec<Item>, replace: bool, into: Op
     );
     let placing = into.map_or(if replace { Placing::Replace } else { Placing::KeepBoth }, Placing::Into);
     let cancel = {
-        let mut putting = visit.putting.lock();
-        ensure!(putting.as_ref().is_none_or(|it| it.ended), Message::plain("other files are still being put back"));
-        putting.insert(Putting::default()).cancel.clone()
+        let mut restore = ui_session.restore.lock();
+        ensure!(restore.as_ref().is_none_or(|it| it.ended), Message::plain("other files are still being put back"));
+        restore.insert(RestoreProgress::default()).cancel.clone()
     };
     tokio::spawn(async move {
         let _awake = StayAwake::begin();
         tokio::select! {
-            () = cancel.notified() => update_progress(&visit, |it| it.cancelled = true),
-            done = Box::pin(restore_all(&visit, &items, &placing)) => if let Err(why) = done {
-                record_failure(&visit, items.len() as u64, explain::failure(&why));
+            () = cancel.notified() => update_progress(&ui_session, |it| it.cancelled = true),
+            done = Box::pin(restore_all(&ui_session, &items, &placing)) => if let Err(why) = done {
+                record_failure(&ui_session, items.len() as u64, explain::failure(&why));
             }
         }
-        update_progress(&visit, |it| it.ended = true);
+        update_progress(&ui_session, |it| it.ended = true);
     });
     Ok(())
 }
 
 /// Returns whether restoring `items` would conflict with different files at their original paths.
-pub(super) async fn has_conflict(visit: &Visit, items: &[Item]) -> anyhow::Result<bool> {
-    let opened = visit.open(false).await?;
+pub(super) async fn has_conflict(ui_session: &UiSession, items: &[Item]) -> anyhow::Result<bool> {
+    let opened = ui_session.open(false).await?;
     let compare = async {
         for item in items {
             let (source, key, entry) = opened.find(item).await?;
-            let task = |placing| PutBack { session: &opened.session, home: &visit.home, source, placing };
+            let task = |placing| PutBack { session: &opened.session, home: &ui_session.home, source, placing };
             let beside = task(&Placing::KeepBoth);
             let in_place = task(&Placing::Replace);
             if beside.target(&key, &entry).await != in_place.target(&key, &entry).await {
@@ -73,15 +78,15 @@ fn file_error(name: &str, error: &anyhow::Error) -> Message {
     message
 }
 
-fn update_progress(visit: &Visit, change: impl FnOnce(&mut Putting)) {
-    if let Some(progress) = visit.putting.lock().as_mut() {
+fn update_progress(ui_session: &UiSession, change: impl FnOnce(&mut RestoreProgress)) {
+    if let Some(progress) = ui_session.restore.lock().as_mut() {
         change(progress);
     }
 }
 
 /// Records that `count` files were not restored, with the reason.
-fn record_failure(visit: &Visit, count: u64, why: Message) {
-    update_progress(visit, |it| {
+fn record_failure(ui_session: &UiSession, count: u64, why: Message) {
+    update_progress(ui_session, |it| {
         it.left_out += count;
         if it.problems.len() < MAX_LISTED {
             it.problems.push(why);
@@ -89,67 +94,73 @@ fn record_failure(visit: &Visit, count: u64, why: Message) {
     });
 }
 
-async fn restore_all(visit: &Visit, items: &[Item], placing: &Placing) -> anyhow::Result<()> {
-    let opened = visit.open(false).await?;
+async fn restore_all(ui_session: &UiSession, items: &[Item], placing: &Placing) -> anyhow::Result<()> {
+    let opened = ui_session.open(false).await?;
     let mut targets = Vec::new();
     for item in items {
         // Items that cannot be found are reported in the second pass.
         if let Ok((source, key, entry)) = opened.find(item).await {
             let bytes = size_of(&source.reader, &key, &entry).await?;
-            update_progress(visit, |it| it.total += bytes);
+            update_progress(ui_session, |it| it.total += bytes);
             if *placing == Placing::Replace {
-                let task = PutBack { session: &opened.session, home: &visit.home, source, placing };
+                let task = PutBack { session: &opened.session, home: &ui_session.home, source, placing };
                 targets.extend(task.target(&key, &entry).await);
             }
         }
     }
-    let displacer = Displacer::new(&opened.session, &visit.home, &targets);
+    let displacer = Displacer::new(&opened.session, &ui_session.home, &targets);
     for item in items {
-        if let Err(why) = restore_one(visit, &opened, item, placing, &displacer).await {
-            record_failure(visit, 1, file_error(&human::name(potluck_engine::vault::path::name(&item.key.0)), &why));
+        if let Err(why) = restore_one(ui_session, &opened, item, placing, &displacer).await {
+            record_failure(
+                ui_session,
+                1,
+                file_error(&human::name(potluck_engine::vault::path::name(&item.key.0)), &why),
+            );
         }
     }
     Ok(())
 }
 
 async fn restore_one(
-    visit: &Visit,
-    opened: &Opened,
+    ui_session: &UiSession,
+    opened: &OpenVault,
     item: &Item,
     placing: &Placing,
     displacer: &Displacer,
 ) -> anyhow::Result<()> {
     let (source, key, entry) = opened.find(item).await?;
-    let task = PutBack { session: &opened.session, home: &visit.home, source, placing };
+    let task = PutBack { session: &opened.session, home: &ui_session.home, source, placing };
     let target = task.target(&key, &entry).await.map_err(Message::plain)?;
     if let Some(parent) = target.parent() {
         durable::make_plain_folder(parent)?;
     }
     let reporter = |event: Event<'_>| match event {
-        Event::Advanced(bytes) => update_progress(visit, |it| it.bytes += bytes),
-        Event::LeftOut { path, reason, .. } => record_failure(visit, 0, file_error(&human::path(path), &reason.into())),
+        Event::Advanced(bytes) => update_progress(ui_session, |it| it.bytes += bytes),
+        Event::LeftOut { path, reason, .. } => {
+            record_failure(ui_session, 0, file_error(&human::path(path), &reason.into()))
+        }
         Event::Replaced { moved_to: Some(_), .. } | Event::Displaced { .. } => {
             let folders = displacer.displaced().folders;
-            update_progress(visit, |it| it.moved_to = folders.iter().map(|folder| human::path(folder)).collect());
+            update_progress(ui_session, |it| it.moved_to = folders.iter().map(|folder| human::path(folder)).collect());
         }
-        Event::Protected(why) => record_failure(visit, 0, Message::plain(why)),
+        Event::Protected(why) => record_failure(ui_session, 0, Message::plain(why)),
         Event::Unavailable { files, .. } => record_failure(
-            visit,
+            ui_session,
             0,
             Message::plain(format!("{}: on machines that are off", human::count(files, "file"))),
         ),
         Event::Unlisted(part) if part.why.is_some() => record_failure(
-            visit,
+            ui_session,
             0,
             Message::plain(format!("{}: cannot be listed now", human::count(part.files, "file"))),
         ),
         _ => {}
     };
     let stats = task.run(key, entry, &target, displacer, &reporter).await.map_err(|error| {
-        update_progress(visit, |it| it.files += error.restored);
+        update_progress(ui_session, |it| it.files += error.restored);
         error.source
     })?;
-    update_progress(visit, |it| {
+    update_progress(ui_session, |it| {
         it.files += stats.files;
         it.same += stats.same;
         it.left_out += stats.left_out + stats.kept;

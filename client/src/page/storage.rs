@@ -7,7 +7,7 @@ use potluck_engine::tasks::storage::{LargestChildren, SizedPath, computer_of, co
 use potluck_engine::vault::path;
 use serde::Serialize;
 
-use super::ui_session::{Item, Opened};
+use super::ui_session::{Item, OpenVault};
 
 /// One level of the view.
 #[derive(Default, Serialize)]
@@ -44,7 +44,7 @@ fn part(SizedPath { source, key, bytes }: &SizedPath<'_>, label: &[u8]) -> Stora
 }
 
 /// Returns the largest entries of `folder`, or one entry for each computer if no folder is given.
-pub(super) async fn level(opened: &Opened, folder: Option<Item>) -> anyhow::Result<StorageLevel> {
+pub(super) async fn level(opened: &OpenVault, folder: Option<Item>) -> anyhow::Result<StorageLevel> {
     let mut level = StorageLevel::default();
     if let Some(Item { source, key }) = folder {
         let source = opened.source(&source).await?;

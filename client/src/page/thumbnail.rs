@@ -16,7 +16,7 @@ use potluck_engine::session::Preview;
 use potluck_engine::vault::chunker::CHUNK_FIRST;
 use tokio::io::AsyncWriteExt;
 
-use super::ui_session::{Item, Visit};
+use super::ui_session::{Item, UiSession};
 use crate::system::agent;
 
 /// The maximum width and height of a thumbnail, in pixels.
@@ -27,8 +27,8 @@ const MEMORY_LIMIT: u64 = 4 * PIXELS_LIMIT;
 const DECODE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Returns the thumbnail as a JPEG, or no bytes if none can be made. Results are cached.
-pub(super) async fn of(visit: &Visit, item: &Item) -> anyhow::Result<Vec<u8>> {
-    let opened = visit.open(false).await?;
+pub(super) async fn of(ui_session: &UiSession, item: &Item) -> anyhow::Result<Vec<u8>> {
+    let opened = ui_session.open(false).await?;
     let (source, _, entry) = opened.find(item).await?;
     let cache = Preview::of(&opened.session, &entry);
     if let Some(known) = cache.read() {
@@ -41,17 +41,17 @@ pub(super) async fn of(visit: &Visit, item: &Item) -> anyhow::Result<Vec<u8>> {
         head = file.read_at(0, 2 * CHUNK_FIRST).await?;
     }
     let mut thumbnail_bytes =
-        if head.starts_with(&[0xff, 0xd8]) { decode(visit, &head, true).await? } else { Vec::new() };
+        if head.starts_with(&[0xff, 0xd8]) { decode(ui_session, &head, true).await? } else { Vec::new() };
     if thumbnail_bytes.is_empty() && file.size() <= BYTES_LIMIT {
-        let _permit = visit.decoders.acquire().await?;
-        thumbnail_bytes = decode(visit, &file.read_at(0, file.size() as usize).await?, false).await?;
+        let _permit = ui_session.decoders.acquire().await?;
+        thumbnail_bytes = decode(ui_session, &file.read_at(0, file.size() as usize).await?, false).await?;
     }
     cache.write(&thumbnail_bytes).unwrap_or_else(|error| tracing::debug!(%error, "a thumbnail is not cached"));
     Ok(thumbnail_bytes)
 }
 
-async fn decode(visit: &Visit, picture: &[u8], embedded: bool) -> anyhow::Result<Vec<u8>> {
-    let mut command = tokio::process::Command::new(agent::usable(&visit.program));
+async fn decode(ui_session: &UiSession, picture: &[u8], embedded: bool) -> anyhow::Result<Vec<u8>> {
+    let mut command = tokio::process::Command::new(agent::usable(&ui_session.program));
     command.args(["--home=/", "agent", "thumbnail"]).args(embedded.then_some("--embedded")).kill_on_drop(true);
     let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn()?;
     let work = async {

@@ -20,7 +20,7 @@ use potluck_proto::sync::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, OnceCell, Semaphore};
 
-use super::dialogue::Guiding;
+use super::dialogue::ChildDialogue;
 use crate::system::agent_folder::{is_same, secret};
 
 /// How many of the newest tickets stay valid.
@@ -30,7 +30,7 @@ const MAX_TICKETS: usize = 64;
 const MAX_DECODERS: usize = 3;
 
 /// One vault's login session.
-pub(super) struct Visit {
+pub(super) struct UiSession {
     /// The bearer token that the browser sends with each API call.
     pub(super) secret: String,
     pub(super) home: Home,
@@ -38,14 +38,14 @@ pub(super) struct Visit {
     /// The path of this program, for child processes.
     pub(super) program: PathBuf,
     pub(super) decoders: Semaphore,
-    pub(super) putting: Mutex<Option<Putting>>,
-    pub(super) guiding: tokio::sync::Mutex<Option<Guiding>>,
-    opened: tokio::sync::Mutex<Option<Arc<Opened>>>,
+    pub(super) restore: Mutex<Option<RestoreProgress>>,
+    pub(super) dialogue: tokio::sync::Mutex<Option<ChildDialogue>>,
+    opened: tokio::sync::Mutex<Option<Arc<OpenVault>>>,
     tickets: Mutex<VecDeque<(String, Ticket)>>,
 }
 
 /// An open vault with its list of snapshots.
-pub(super) struct Opened {
+pub(super) struct OpenVault {
     pub(super) session: Session,
     sources: Sources,
     /// Loaded lazily, because only a search needs them, and finding them reads the vault's history.
@@ -73,7 +73,7 @@ pub(super) struct Ticket {
 
 /// The progress of the most recent restore.
 #[derive(Clone, Default, Serialize)]
-pub(super) struct Putting {
+pub(super) struct RestoreProgress {
     pub(super) ended: bool,
     pub(super) cancelled: bool,
     pub(super) bytes: u64,
@@ -100,17 +100,17 @@ impl TryFrom<String> for Key {
     }
 }
 
-impl Visit {
+impl UiSession {
     pub(super) fn new(home: Home, vault: VaultFolder, program: PathBuf) -> Self {
-        let (putting, guiding, opened, tickets) = Default::default();
+        let (restore, dialogue, opened, tickets) = Default::default();
         Self {
             secret: secret(),
             home,
             vault,
             program,
             decoders: Semaphore::new(MAX_DECODERS),
-            putting,
-            guiding,
+            restore,
+            dialogue,
             opened,
             tickets,
         }
@@ -122,7 +122,7 @@ impl Visit {
     }
 
     /// Returns the open vault. Its list of snapshots is cached, unless `refresh` is set.
-    pub(super) async fn open(&self, refresh: bool) -> Result<Arc<Opened>, SessionError> {
+    pub(super) async fn open(&self, refresh: bool) -> Result<Arc<OpenVault>, SessionError> {
         let mut opened = self.opened.lock().await;
         let session = match opened.take() {
             Some(old) if !refresh => return Ok(opened.insert(old).clone()),
@@ -132,7 +132,7 @@ impl Visit {
         // The status view reports an unreadable recovery file.
         let recovered = Recovery::read(&self.vault).ok().flatten().map(|it| it.plan.places.recovered_paths());
         let sources = Box::pin(Sources::read(&session, recovered.as_ref())).await?;
-        Ok(opened.insert(Arc::new(Opened { session, sources, forgotten: OnceCell::new() })).clone())
+        Ok(opened.insert(Arc::new(OpenVault { session, sources, forgotten: OnceCell::new() })).clone())
     }
 
     /// Stores `ticket`, and returns its URL.
@@ -149,7 +149,7 @@ impl Visit {
     }
 }
 
-impl Opened {
+impl OpenVault {
     pub(super) fn sources(&self) -> &[Source] {
         &self.sources.listed
     }

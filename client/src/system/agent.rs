@@ -16,14 +16,14 @@ use potluck_sys::os::Termination;
 
 use super::agent_folder::{AgentFolder, LOG, Running};
 use super::error::{MachineError, step};
-use super::os::Login;
-use super::polling::{FOR_AGENT, patiently};
+use super::os::AgentAutostart;
+use super::polling::{AGENT_TIMEOUT, poll_until};
 
 /// Controls the agent of one home, which is the folder that holds a user's vaults.
-pub(crate) struct OwnAgent {
+pub(crate) struct LocalAgent {
     home: PathBuf,
     folder: AgentFolder,
-    pub(super) login: Login,
+    pub(super) login: AgentAutostart,
 }
 
 /// Returns a path by which `program` can be started. If the file was deleted, Linux still has the running executable.
@@ -42,7 +42,7 @@ pub(crate) fn settings(vault: &VaultFolder) -> Result<Settings, MachineError> {
 }
 
 /// Saves the agent's settings for `vault`. This starts no backup: the first one runs at its scheduled time.
-pub(crate) fn entrust(vault: &VaultFolder, settings: &Settings, now_ms: u64) -> Result<(), MachineError> {
+pub(crate) fn save_settings(vault: &VaultFolder, settings: &Settings, now_ms: u64) -> Result<(), MachineError> {
     const FAILED: &str = "the agent's settings are not saved";
     let mut journal = Journal::read(vault);
     if journal.since_ms == 0 {
@@ -67,14 +67,14 @@ pub(crate) fn hand_over(old: &VaultFolder, new: &VaultFolder, now_ms: u64) -> Re
         let mut profile = Profile::nightly(old).map_err(step(FAILED))?;
         profile.path = new.nightly_profile();
         profile.point_at(&unattended(new)?).and_then(|()| profile.save()).map_err(step(FAILED))?;
-        entrust(new, &settings, now_ms)?;
+        save_settings(new, &settings, now_ms)?;
     }
     settings.enabled = false;
     settings.write(old).map_err(step(FAILED))
 }
 
 /// Fails unless the agent may delete backups on this computer, which retention requires.
-pub(crate) fn require_right_to_thin(vault: &VaultFolder) -> Result<(), MachineError> {
+pub(crate) fn require_right_to_prune(vault: &VaultFolder) -> Result<(), MachineError> {
     if vault.prunes_unasked()? {
         return Ok(());
     }
@@ -94,18 +94,18 @@ pub(crate) fn require_right_to_thin(vault: &VaultFolder) -> Result<(), MachineEr
     }))
 }
 
-impl OwnAgent {
+impl LocalAgent {
     pub(crate) fn of(home: &Home) -> Result<Self, MachineError> {
         let folder = AgentFolder::of(home);
         let home = std::path::absolute(home.path())?.components().collect::<PathBuf>();
-        Ok(Self { login: Login::of(&home), home, folder })
+        Ok(Self { login: AgentAutostart::of(&home), home, folder })
     }
 
     /// Starts the agent unless it is running, and waits for it. Also returns the error, if starting it as a service
     /// failed.
     pub(crate) fn start(&self, program: &Path) -> Result<(Running, Option<MachineError>), MachineError> {
-        let settled = || self.folder.running().map(Some).or_else(|| self.folder.is_vacant().then_some(None));
-        if let Some(running) = patiently(FOR_AGENT, settled).flatten() {
+        let settled = || self.folder.running().map(Some).or_else(|| self.folder.is_absent().then_some(None));
+        if let Some(running) = poll_until(AGENT_TIMEOUT, settled).flatten() {
             return Ok((running, None));
         }
         let service_result = self.login.start();
@@ -127,7 +127,7 @@ impl OwnAgent {
                 .spawn()
                 .map_err(step("cannot start the agent"))?;
         }
-        let running = patiently(FOR_AGENT, || self.folder.running()).ok_or_else(|| {
+        let running = poll_until(AGENT_TIMEOUT, || self.folder.running()).ok_or_else(|| {
             let log =
                 fs::read_to_string(self.folder.path(LOG)).ok().and_then(|log| log.lines().last().map(String::from));
             MachineError::Process(format!(
@@ -142,11 +142,11 @@ impl OwnAgent {
     pub(crate) fn stop(&self) -> Result<(), MachineError> {
         let mut stop_request = Ok(());
         // Repeat the request at every poll, because an agent that re-executes itself forgets it.
-        let stopped = patiently(FOR_AGENT, || {
+        let stopped = poll_until(AGENT_TIMEOUT, || {
             if let Some(Running { pid, .. }) = self.folder.running() {
                 stop_request = Termination::ask(pid);
             }
-            self.folder.is_vacant().then_some(())
+            self.folder.is_absent().then_some(())
         });
         if stopped.is_none() {
             stop_request.map_err(step("cannot stop the agent"))?;
@@ -176,7 +176,7 @@ impl OwnAgent {
         self.login.remove()?;
         // The web UI still needs the agent, which exits by itself once the UI is closed. In a container, stopping the
         // agent would stop the container, and this command with it.
-        if std::env::var_os(super::FOR_PAGE).is_some() || super::container::is_for_agent() {
+        if std::env::var_os(super::WEB_UI_VARIABLE).is_some() || super::container::is_for_agent() {
             Ok(())
         } else {
             self.stop()

@@ -112,7 +112,7 @@ impl AgentFolder {
     }
 
     /// Returns whether the lock file is gone, as when the home was deleted, or was locked at logout.
-    pub(crate) fn has_lost(&self, claim: &File) -> bool {
+    pub(crate) fn is_lock_file_gone(&self, claim: &File) -> bool {
         !crate::os::is_same_file(claim, &self.path(LOCK))
     }
 
@@ -132,7 +132,7 @@ impl AgentFolder {
     }
 
     /// Returns whether no agent is running, and none is about to return from a renewal.
-    pub(crate) fn is_vacant(&self) -> bool {
+    pub(crate) fn is_absent(&self) -> bool {
         let is_renewing =
             || self.read::<u64>(RENEWING).is_some_and(|since_ms| now_ms().abs_diff(since_ms) < RENEWAL_TIMEOUT_MS);
         // Check the lock twice, because a renewal may begin or end between the checks.
@@ -141,7 +141,7 @@ impl AgentFolder {
 
     /// Returns whether an agent was started here once, but is not running now.
     pub(crate) fn has_died(&self) -> bool {
-        (self.path(LOCK).exists() || self.path(LOG).exists()) && self.is_vacant()
+        (self.path(LOCK).exists() || self.path(LOG).exists()) && self.is_absent()
     }
 
     pub(crate) fn paused_until_ms(&self) -> u64 {
@@ -164,7 +164,7 @@ impl AgentFolder {
     }
 
     /// Like `try_lock_work`, but waits up to `WORK_LOCK_TIMEOUT` for the lock.
-    pub(crate) async fn next_turn(&self, vault: &VaultFolder) -> io::Result<File> {
+    pub(crate) async fn lock_work(&self, vault: &VaultFolder) -> io::Result<File> {
         let turn = self.open_work_lock(vault)?;
         let deadline = Instant::now() + WORK_LOCK_TIMEOUT;
         loop {
@@ -200,7 +200,7 @@ impl AgentFolder {
 
     /// Returns whether an unused login code exists. Its URL contains the current port, so the agent must not renew
     /// itself.
-    pub(crate) fn awaits_visitor(&self) -> bool {
+    pub(crate) fn has_unused_code(&self) -> bool {
         self.read::<(String, String, u64)>(CODE)
             .is_some_and(|(.., made_ms)| now_ms().abs_diff(made_ms) < CODE_LIFETIME_MS)
     }

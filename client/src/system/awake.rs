@@ -5,7 +5,7 @@
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, SyncSender};
 use std::time::Duration;
 
-use super::os::inhibitor::{FIRST_LOOK, Inhibitor};
+use super::os::inhibitor::{INITIAL_DELAY, Inhibitor};
 use super::os::power;
 
 /// The time between two checks of the power supply and of the sleep inhibitor.
@@ -30,7 +30,7 @@ impl StayAwake {
 
 fn inhibit_sleep_until(dropped: &Receiver<()>) {
     let mut inhibitor: Option<Inhibitor> = None;
-    let mut pause = FIRST_LOOK;
+    let mut pause = INITIAL_DELAY;
     while dropped.recv_timeout(pause) == Err(RecvTimeoutError::Timeout) {
         pause = POLL_INTERVAL;
         match &mut inhibitor {

@@ -14,7 +14,7 @@ use potluck_node::admin::Request;
 use potluck_proto::sync::Mutex;
 use serde::{Deserialize, Serialize};
 
-use super::FOR_PAGE;
+use super::WEB_UI_VARIABLE;
 use super::error::MachineError;
 use super::os::service_data;
 
@@ -50,8 +50,8 @@ pub(crate) fn run(command: &mut Command, input: &str) -> io::Result<Ended> {
 }
 
 /// Returns whether root rights must come from the desktop instead of sudo.
-pub(super) fn come_from_desktop() -> bool {
-    std::env::var_os(FOR_PAGE).is_some()
+pub(super) fn uses_desktop_prompt() -> bool {
+    std::env::var_os(WEB_UI_VARIABLE).is_some()
 }
 
 /// Runs this program as root through the helper, which is started if necessary.

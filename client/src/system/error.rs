@@ -182,6 +182,6 @@ pub(crate) fn at<E: Into<Cause>>(path: &Path) -> impl FnOnce(E) -> MachineError 
 }
 
 /// Returns a function for `map_err` that says that `path` cannot be written.
-pub(crate) fn unwritten(path: &Path) -> impl FnOnce(io::Error) -> MachineError {
+pub(crate) fn write_error(path: &Path) -> impl FnOnce(io::Error) -> MachineError {
     step(format!("cannot write {}", human::path(path)))
 }

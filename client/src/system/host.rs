@@ -23,7 +23,7 @@ pub(crate) type Passphrase = Option<Zeroizing<String>>;
 
 /// The local computer's vaults and network environment, with the front end's callbacks.
 #[derive(Clone, Copy)]
-pub(crate) struct Host<'a> {
+pub(crate) struct HostContext<'a> {
     /// The folder that holds the vaults.
     pub(crate) home: &'a Home,
     /// The name of the vault that the user has selected, if any.
@@ -33,16 +33,16 @@ pub(crate) struct Host<'a> {
     pub(crate) environment: &'a Environment,
     /// Receives notice of long waits.
     pub(crate) observer: &'a dyn Observer,
-    pub(crate) listener: &'a dyn Listener,
+    pub(crate) listener: &'a dyn SetupListener,
 }
 
 /// Receives the events of a setup or a leave.
-pub(crate) trait Listener {
-    fn tell(&self, notice: Notice<'_>);
+pub(crate) trait SetupListener {
+    fn report(&self, notice: SetupEvent<'_>);
 }
 
 /// A warning or a progress message for the user. None of these stops the operation.
-pub(crate) enum Notice<'a> {
+pub(crate) enum SetupEvent<'a> {
     /// A child process succeeded, but printed these warnings.
     Warnings(&'a str),
     /// A general warning, for example that the vault's state may be out of date.
@@ -121,18 +121,18 @@ pub(crate) enum Notice<'a> {
     /// The nightly device cannot be revoked, because its folder is too damaged to identify it.
     UnknownDevice(SessionError),
     /// A former nightly device of `vault` is not revoked yet. Repeating the command retries that.
-    NotRevoked { vault: &'a VaultFolder, why: MachineError, after: Occasion },
+    NotRevoked { vault: &'a VaultFolder, why: MachineError, after: RevocationCause },
 }
 
 /// The command during which a nightly device could not be revoked.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Occasion {
+pub(crate) enum RevocationCause {
     Join,
     JoinWithoutFolders,
     Leave,
 }
 
-impl Host<'_> {
+impl HostContext<'_> {
     /// Returns the selected vault, or else the only or the default one.
     pub(crate) fn folder(&self) -> Result<VaultFolder, SessionError> {
         Ok(self.home.only_or_default(self.vault)?)
@@ -156,7 +156,7 @@ impl Host<'_> {
     pub(crate) async fn open(&self, vault: &VaultFolder, passphrase: &Passphrase) -> Result<Session, SessionError> {
         let open = Session::open(self.environment, vault.clone(), passphrase.as_ref().map(|text| text.as_str()));
         let session = waiting(self.observer, "any node of the cluster to answer", open).await?;
-        self.listener.tell(Notice::Opened(&session));
+        self.listener.report(SetupEvent::Opened(&session));
         self.unlock(&session).map(|()| session)
     }
 

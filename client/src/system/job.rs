@@ -9,7 +9,7 @@ use std::process::Command;
 use potluck_sys::durable;
 use potluck_sys::os::canonical;
 
-use super::error::{MachineError, step, unwritten};
+use super::error::{MachineError, step, write_error};
 
 /// How long a scheduled run keeps retrying.
 const RETRY_PERIOD: &str = "2h";
@@ -79,7 +79,7 @@ pub(super) fn write_unit(place: &Path, text: &str) -> Result<(), MachineError> {
     // Follow a symlink, because the user may keep such files elsewhere.
     let file = canonical(place).ok().filter(|file| file.is_file()).unwrap_or_else(|| place.into());
     let made = durable::make_plain_folder(&file.with_file_name(""));
-    made.and_then(|()| durable::publish(&file, text.as_bytes())).map_err(unwritten(place))
+    made.and_then(|()| durable::publish(&file, text.as_bytes())).map_err(write_error(place))
 }
 
 /// Returns the folder that the environment `variable` names, or else the `usual` path below the user's home folder.

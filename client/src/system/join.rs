@@ -23,14 +23,14 @@ use potluck_proto::human::{Address, ByteSize};
 use potluck_proto::invite::{Invitation, ShortToken};
 use potluck_sys::{durable, os};
 
-use super::agent::{self, OwnAgent};
-use super::container;
-use super::error::{MachineError, step, unwritten};
-use super::host::{Host, Notice, Occasion, Passphrase, refuse_sudo};
+use super::agent::LocalAgent;
+use super::error::{MachineError, step, write_error};
+use super::host::{HostContext, Passphrase, RevocationCause, SetupEvent, refuse_sudo};
 use super::migrate::LegacyTimer;
-use super::nightly::Nightly;
+use super::nightly::NightlyBackup;
 use super::node::OwnNode;
 use super::os::service;
+use super::{agent, container};
 
 /// An empty marker file that exists once the owner has received the recovery sheet.
 const SHEET_SHOWN: &str = "sheet.shown";
@@ -113,7 +113,7 @@ pub(crate) struct Joined {
 
 /// The state of this computer before a join, with the methods that change it.
 pub(crate) struct Join<'a> {
-    host: Host<'a>,
+    host: HostContext<'a>,
     admission: Admission,
     pub(crate) node: OwnNode<'a>,
     about: Option<About>,
@@ -121,7 +121,7 @@ pub(crate) struct Join<'a> {
     pub(crate) held_bytes: Option<u64>,
     /// The vault's folder, which may not be set up yet.
     pub(crate) vault: VaultFolder,
-    nightly: Nightly,
+    nightly: NightlyBackup,
     lacks_device: bool,
     no_service: bool,
     /// The new node is an additional one. The vault's original node remains a member, even if it is offline.
@@ -133,7 +133,7 @@ pub(crate) struct Join<'a> {
 impl<'a> Join<'a> {
     /// Inspects the computer. A new node will use `data`, or be a system service unless that is unwanted or impossible.
     pub(crate) fn survey(
-        host: Host<'a>,
+        host: HostContext<'a>,
         admission: Admission,
         data: Option<PathBuf>,
         no_service: bool,
@@ -145,9 +145,9 @@ impl<'a> Join<'a> {
         let about = facts.map(|facts| facts.about);
         let vault = host.chosen_vault()?;
         // A node whose data directory has vanished must not be mistaken for a computer without a node.
-        let may_lack_node = vault.is_set_up() && !node.is_meant && node.missing_folder().is_none();
+        let may_lack_node = vault.is_set_up() && !node.is_explicit && node.missing_folder().is_none();
         check_cluster(&admission, (about.as_ref(), may_lack_node), &vault)?;
-        let nightly = Nightly::of(&vault)?;
+        let nightly = NightlyBackup::of(&vault)?;
         Ok(Self {
             host,
             admission,
@@ -163,7 +163,7 @@ impl<'a> Join<'a> {
         })
     }
 
-    pub(crate) fn host(&self) -> Host<'a> {
+    pub(crate) fn host(&self) -> HostContext<'a> {
         self.host
     }
 
@@ -178,18 +178,18 @@ impl<'a> Join<'a> {
     }
 
     /// Returns the existing node's capacity in bytes.
-    pub(crate) fn present_space(&self) -> Option<u64> {
+    pub(crate) fn current_capacity(&self) -> Option<u64> {
         self.about.as_ref()?.capacity
     }
 
     /// Returns the folders of the current nightly backup, or `None` if there is no profile yet.
-    pub(crate) fn present_folders(&self) -> Result<Option<Vec<PathBuf>>, MachineError> {
+    pub(crate) fn current_folders(&self) -> Result<Option<Vec<PathBuf>>, MachineError> {
         self.nightly.folders()
     }
 
     /// Returns what a join with these options needs the passphrase for.
     pub(crate) fn passphrase_use(&self, folders: &[PathBuf], locking: Locking) -> Result<PassphraseUse, MachineError> {
-        let revokes = self.nightly.retiring.is_any() || (folders.is_empty() && self.nightly.has_device());
+        let revokes = self.nightly.revocations.is_any() || (folders.is_empty() && self.nightly.has_device());
         Ok(match self.vault.needs_passphrase()? {
             Some(true) if self.needs_vault(folders) || locking == Locking::Yes => PassphraseUse::Opening,
             Some(true) if revokes => PassphraseUse::Revoking,
@@ -199,7 +199,7 @@ impl<'a> Join<'a> {
     }
 
     /// Returns whether this join will show the recovery sheet.
-    pub(crate) fn hands_over(&self) -> Result<bool, MachineError> {
+    pub(crate) fn shows_sheet(&self) -> Result<bool, MachineError> {
         Ok(!self.vault.is_set_up() || !(self.sheet_shown().exists() || self.vault.backs_up_itself()?))
     }
 
@@ -211,7 +211,7 @@ impl<'a> Join<'a> {
 
     /// Returns whether a locked computer is getting a new node. Replacing the former node then needs the recovery
     /// phrase.
-    pub(crate) fn returns_locked(&self) -> Result<bool, MachineError> {
+    pub(crate) fn needs_phrase_for_new_node(&self) -> Result<bool, MachineError> {
         let has_cluster_key = matches!(self.admission, Admission::ByClusterKey(_));
         Ok(self.about.is_none() && self.may_have_node() && !has_cluster_key && self.vault.has_one_key()?)
     }
@@ -269,14 +269,14 @@ impl<'a> Join<'a> {
             self.claim_vault(about)?;
         }
         if backs_up && nightly.may_have_foreign_job() {
-            host.listener.tell(Notice::ForeignScheduler);
+            host.listener.report(SetupEvent::ForeignScheduler);
         }
         // Retention is on for a new setup. An existing one deletes nothing until the user asks for that.
         if is_new || (!nightly.profile().exists() && self.vault.has_one_key().map_err(MachineError::from)?) {
             let mut settings = agent::settings(&self.vault)?;
             settings.enabled = false;
             settings.thin = true;
-            agent::entrust(&self.vault, &settings, (host.environment.clock)())?;
+            agent::save_settings(&self.vault, &settings, (host.environment.clock)())?;
         }
         let former_latest = match &session {
             Some(session) if backs_up && !is_new && !nightly.has_device() && !nightly.has_own_key() => {
@@ -307,9 +307,9 @@ impl<'a> Join<'a> {
             if is_on_paper && session.access().guard().has_secret {
                 self.lock(&session, options).await?;
             }
-            note_sheet_shown(&self.vault)?;
+            record_sheet_shown(&self.vault)?;
             if session.scheme().m() == 0 && !options.awaits_friend {
-                host.listener.tell(Notice::NoSpareCopy { spreads: passphrase.is_none() && backs_up });
+                host.listener.report(SetupEvent::NoSpareCopy { spreads: passphrase.is_none() && backs_up });
             }
             if backs_up && self.lacks_device {
                 self.provide_nightly_key(&session, passphrase).await?;
@@ -322,11 +322,14 @@ impl<'a> Join<'a> {
 
         // Repeat this, because the devices may have been created since the first call.
         self.save_loopback_address(&about)?;
-        let occasion =
-            if backs_up { Occasion::Join } else { nightly.remove(*host).map(|()| Occasion::JoinWithoutFolders)? };
+        let occasion = if backs_up {
+            RevocationCause::Join
+        } else {
+            nightly.remove(*host).map(|()| RevocationCause::JoinWithoutFolders)?
+        };
         let settings = self.start_agent(options.time)?;
         // A cancelled leave may also have left a device to revoke.
-        nightly.retiring.revoke(*host, passphrase, occasion).await;
+        nightly.revocations.revoke(*host, passphrase, occasion).await;
         Ok(Joined { about, profile: backs_up.then(|| nightly.profile()), settings, former_latest })
     }
 
@@ -343,7 +346,7 @@ impl<'a> Join<'a> {
         match nightly.add_device(*host, session).await {
             // Reading needs fewer nodes than writing, so a recovery should not wait for the device.
             Err(why) if passphrase.is_none() && Recovery::unfinished(vault).is_some() => {
-                host.listener.tell(Notice::OwnKeyAtNight(why));
+                host.listener.report(SetupEvent::OwnKeyAtNight(why));
                 nightly.use_own_key(*host)
             }
             added => added,
@@ -368,7 +371,7 @@ impl<'a> Join<'a> {
     async fn come_back(&self, session: &Session) {
         if let (Admission::Invited(token), false) = (&self.admission, self.is_further_machine) {
             let replaced = Box::pin(session.own_node().come_back(self.host.environment, token.clone())).await;
-            self.host.listener.tell(Notice::CameBack(replaced));
+            self.host.listener.report(SetupEvent::CameBack(replaced));
         }
     }
 
@@ -379,17 +382,17 @@ impl<'a> Join<'a> {
         let mut settings = agent::settings(&self.vault)?;
         settings.enabled = true;
         settings.time = time.or(timer.time()).unwrap_or(settings.time);
-        agent::entrust(vault, &settings, (host.environment.clock)())?;
-        let agent = OwnAgent::of(host.home)?;
+        agent::save_settings(vault, &settings, (host.environment.clock)())?;
+        let agent = LocalAgent::of(host.home)?;
         let program = node.program()?;
-        if node.is_contained() {
+        if node.is_in_container() {
             return Ok(settings);
         }
         let at_login = node.is_service() || !(self.no_service || service::is_available());
         let installed = agent.login.install(&program, at_login, node.is_service());
         let why = installed.err().or(agent.start(&program)?.1);
         if why.is_some() || !node.is_service() {
-            host.listener.tell(Notice::NoAgentService(why));
+            host.listener.report(SetupEvent::NoAgentService(why));
         } else {
             timer.remove()?;
         }
@@ -407,7 +410,7 @@ impl<'a> Join<'a> {
         match waiting(self.host.observer, "nodes to list this machine", session.access().lock(protection(passphrase)))
             .await
         {
-            Err(why) if *locking == Locking::IfNew => self.host.listener.tell(Notice::NotLocked(why)),
+            Err(why) if *locking == Locking::IfNew => self.host.listener.report(SetupEvent::NotLocked(why)),
             locked => locked.map_err(step("the vault is there, but this machine is not locked yet"))?,
         }
         Ok(())
@@ -422,7 +425,7 @@ impl<'a> Join<'a> {
             return Ok(None);
         }
         // In the agent's container, the node would face the internet as root, next to the vault's keys.
-        if self.about.is_none() && container::is_for_agent() && !self.node.is_contained() && !self.no_service {
+        if self.about.is_none() && container::is_for_agent() && !self.node.is_in_container() && !self.no_service {
             return Err(MachineError::NoContainer);
         }
 
@@ -449,7 +452,7 @@ impl<'a> Join<'a> {
                 }
             }
             (None, Admission::Invited(token)) => {
-                self.host.listener.tell(Notice::Joining);
+                self.host.listener.report(SetupEvent::Joining);
                 let doors = doors.iter().map(Address::to_string).collect();
                 self.node.call(&Request::Join { token: token.to_string(), doors, settings })?;
             }
@@ -467,14 +470,14 @@ impl<'a> Join<'a> {
         }
 
         if self.about.is_some() && !disks.is_empty() {
-            self.host.listener.tell(Notice::DiskAdded { moves: *moves });
+            self.host.listener.report(SetupEvent::DiskAdded { moves: *moves });
         }
         if about.members.is_some_and(|(up, all)| up == 1 && all > 1) {
-            self.host.listener.tell(Notice::CutOff { data: self.node.data() });
+            self.host.listener.report(SetupEvent::CutOff { data: self.node.data() });
         } else if !self.vault.is_set_up() && about.members.is_some_and(|(up, all)| 2 * up <= all) {
             let labels = about.known_members().map(|table| table.labels()).unwrap_or_default().into_iter();
             let absent = labels.filter(|(node, _)| about.absent.contains(&node.to_string()));
-            self.host.listener.tell(Notice::TooFew(absent.map(|(_, label)| label).collect()));
+            self.host.listener.report(SetupEvent::TooFew(absent.map(|(_, label)| label).collect()));
         }
         Ok(Some(about))
     }
@@ -521,7 +524,7 @@ impl<'a> Join<'a> {
         let Admission::Invited(token) = &self.admission else { return };
         let used = Box::pin(setup::use_up(self.host.environment, token.clone()));
         if let Err(error) = waiting(self.host.observer, "the inviter to strike the token off", used).await {
-            self.host.listener.tell(Notice::TokenLives(error));
+            self.host.listener.report(SetupEvent::TokenLives(error));
         }
     }
 
@@ -574,9 +577,9 @@ impl<'a> Join<'a> {
 }
 
 /// Records that the owner has received the recovery sheet.
-pub(crate) fn note_sheet_shown(vault: &VaultFolder) -> Result<(), MachineError> {
+pub(crate) fn record_sheet_shown(vault: &VaultFolder) -> Result<(), MachineError> {
     let file = vault.path().join(SHEET_SHOWN);
-    durable::replace(&file, b"").map_err(unwritten(&file))
+    durable::replace(&file, b"").map_err(write_error(&file))
 }
 
 /// Returns how a key file is protected with this passphrase, if any.
@@ -585,13 +588,13 @@ pub(crate) fn protection(passphrase: &Passphrase) -> Protection<'_> {
 }
 
 /// Switches the nightly backup of a newly locked computer to its own key, unless that key has a passphrase.
-pub(crate) async fn use_one_key(host: Host<'_>, vault: &VaultFolder) -> Result<(), MachineError> {
-    let nightly = Nightly::of(vault)?;
+pub(crate) async fn use_one_key(host: HostContext<'_>, vault: &VaultFolder) -> Result<(), MachineError> {
+    let nightly = NightlyBackup::of(vault)?;
     if vault.has_one_key()? {
         if nightly.has_device() && nightly.profile().exists() {
             nightly.use_own_key(host)?;
         }
-        nightly.retiring.revoke(host, &None, Occasion::Join).await;
+        nightly.revocations.revoke(host, &None, RevocationCause::Join).await;
     }
     Ok(())
 }

@@ -12,8 +12,7 @@ use potluck_engine::session::VaultFolder;
 use potluck_engine::session::home::DEFAULT_VAULT;
 
 use super::error::{MachineError, step};
-use super::job::{self, Job};
-use super::{now_ms, service};
+use super::{job, now_ms, service};
 
 /// The name of the default vault's timer, and the prefix of the other vaults' timers.
 const TIMER_NAME: &str = "potluck-nightly";

@@ -15,19 +15,19 @@ use potluck_proto::human::ByteSize;
 use toml::Table;
 
 use super::error::{MachineError, at, step};
-use super::host::{Host, Notice};
+use super::host::{HostContext, SetupEvent};
 use super::migrate::LegacyTimer;
-use super::revocation_queue::Retiring;
+use super::revocation_queue::RevocationQueue;
 
 /// The nightly backup of one vault on this computer.
-pub(crate) struct Nightly {
+pub(crate) struct NightlyBackup {
     profile: PathBuf,
     /// The folder that holds the nightly device's keys.
     home: PathBuf,
     device: VaultFolder,
     vault: VaultFolder,
     /// Former nightly devices that are not revoked yet.
-    pub(crate) retiring: Retiring,
+    pub(crate) revocations: RevocationQueue,
 }
 
 fn set_folders(profile: &mut Profile, folders: &[PathBuf], secrets: &[PathBuf]) -> Result<(), ProfileError> {
@@ -42,12 +42,12 @@ fn set_folders(profile: &mut Profile, folders: &[PathBuf], secrets: &[PathBuf]) 
     profile.leave_out(&unwanted, folders)
 }
 
-impl Nightly {
+impl NightlyBackup {
     pub(crate) fn of(vault: &VaultFolder) -> Result<Self, MachineError> {
         let home = std::path::absolute(vault.nightly_home().path())?;
         let profile = std::path::absolute(vault.nightly_profile())?;
         let device = vault.nightly_home().vault(DEFAULT_VAULT)?;
-        Ok(Self { profile, home, device, vault: vault.clone(), retiring: Retiring::of(vault) })
+        Ok(Self { profile, home, device, vault: vault.clone(), revocations: RevocationQueue::of(vault) })
     }
 
     pub(crate) fn profile(&self) -> PathBuf {
@@ -84,7 +84,7 @@ impl Nightly {
     }
 
     /// Switches the backup to the computer's own key, and queues any nightly device for revocation.
-    pub(super) fn use_own_key(&self, host: Host<'_>) -> Result<(), MachineError> {
+    pub(super) fn use_own_key(&self, host: HostContext<'_>) -> Result<(), MachineError> {
         self.point_at(&self.vault)?;
         Record::hand_over(&self.device, &self.vault, &self.profile)
             .and_then(|()| Record::update(&self.vault, &self.profile, News::Installed, &[], (host.environment.clock)()))
@@ -119,7 +119,7 @@ impl Nightly {
     }
 
     /// Creates the nightly device, authorized by the `owner` session.
-    pub(super) async fn add_device(&self, host: Host<'_>, owner: &Session) -> Result<(), MachineError> {
+    pub(super) async fn add_device(&self, host: HostContext<'_>, owner: &Session) -> Result<(), MachineError> {
         self.point_at(&self.device)?;
         if self.has_own_key() {
             Record::end(&self.vault, &self.profile).map_err(step("the nightly backup is not set up yet"))?;
@@ -169,14 +169,14 @@ impl Nightly {
 
     /// Returns whether ending the nightly backup involves revoking a device.
     pub(crate) fn has_device_to_revoke(&self) -> bool {
-        self.has_device() || self.retiring.is_any()
+        self.has_device() || self.revocations.is_any()
     }
 
     /// Deletes the nightly device's keys, queues the device for revocation, and removes any legacy timer. The profile
     /// stays, as the default for a later join.
-    pub(crate) fn remove(&self, host: Host<'_>) -> Result<(), MachineError> {
+    pub(crate) fn remove(&self, host: HostContext<'_>) -> Result<(), MachineError> {
         if self.may_have_foreign_job() {
-            host.listener.tell(Notice::ForeignScheduler);
+            host.listener.report(SetupEvent::ForeignScheduler);
         }
         LegacyTimer::of(&self.vault).remove()?;
         if self.has_own_key() {
@@ -185,11 +185,11 @@ impl Nightly {
         self.remove_device(host)
     }
 
-    fn remove_device(&self, host: Host<'_>) -> Result<(), MachineError> {
+    fn remove_device(&self, host: HostContext<'_>) -> Result<(), MachineError> {
         // Delete the keys even if the folder is too damaged to identify its device.
         match self.has_device().then(|| self.device.device()) {
-            Some(Ok(device)) => self.retiring.add(device)?,
-            Some(Err(error)) => host.listener.tell(Notice::UnknownDevice(error)),
+            Some(Ok(device)) => self.revocations.add(device)?,
+            Some(Err(error)) => host.listener.report(SetupEvent::UnknownDevice(error)),
             None => {}
         }
         if self.home.exists() { fs::remove_dir_all(&self.home).map_err(at(&self.home)) } else { Ok(()) }

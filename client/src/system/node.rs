@@ -23,13 +23,13 @@ use zeroize::Zeroizing;
 
 use super::elevation::Ended;
 use super::error::{MachineError, step};
-use super::host::{Host, Listener, Notice};
+use super::host::{HostContext, SetupEvent, SetupListener};
 use super::job::program;
 use super::os::{service, service_data};
-use super::polling::{FOR_NODE, patiently};
+use super::polling::{NODE_TIMEOUT, poll_until};
 use super::service::erase_node;
 use super::{OWN_NODE as OWN, container, elevation};
-use crate::os::{detach, is_root, may_write, point, pointed, runs_with, user_id};
+use crate::os::{create_folder_link, detach, has_command_line, is_root, may_write, read_folder_link, user_id};
 
 /// The files in the home that hold the log and the process id of a node that runs as a background process.
 const LOG: &str = ".node.log";
@@ -41,14 +41,14 @@ pub(crate) struct OwnNode<'a> {
     /// The folder that holds the vaults.
     home: PathBuf,
     /// Whether the user named `data`, or a join set it up. Otherwise a node in it may belong to another user.
-    pub(crate) is_meant: bool,
-    listener: &'a dyn Listener,
+    pub(crate) is_explicit: bool,
+    listener: &'a dyn SetupListener,
 }
 
 /// Returns the data directory of the node that a join has set up for `home`.
 fn own_node(home: &Path) -> Option<PathBuf> {
     let own = Some(home.join(OWN)).filter(|own| own.symlink_metadata().is_ok())?;
-    Some(pointed(&own).unwrap_or(own))
+    Some(read_folder_link(&own).unwrap_or(own))
 }
 
 /// Returns the local node's data directory, as the default for commands that are not given one.
@@ -82,11 +82,11 @@ pub(crate) fn unexpected<T>() -> Result<T, MachineError> {
 
 impl<'a> OwnNode<'a> {
     /// Finds the node in the `named` folder, or else the one that a join has set up, or else the system service.
-    pub(crate) fn find(host: Host<'a>, named: Option<PathBuf>) -> Result<Self, MachineError> {
+    pub(crate) fn find(host: HostContext<'a>, named: Option<PathBuf>) -> Result<Self, MachineError> {
         let home = std::path::absolute(host.home.path())?;
         let data = named.map(expanded).or_else(|| own_node(&home));
         Ok(Self {
-            is_meant: data.is_some(),
+            is_explicit: data.is_some(),
             data: std::path::absolute(data.unwrap_or_else(service_data))?,
             home,
             listener: host.listener,
@@ -94,22 +94,26 @@ impl<'a> OwnNode<'a> {
     }
 
     /// Like `find`, but chooses the location for a new node. It is a service only if that is wanted and possible.
-    pub(crate) fn choose(host: Host<'a>, named: Option<PathBuf>, no_service: bool) -> Result<Self, MachineError> {
+    pub(crate) fn choose(
+        host: HostContext<'a>,
+        named: Option<PathBuf>,
+        no_service: bool,
+    ) -> Result<Self, MachineError> {
         let known = Self::find(host, None)?;
         let found = Self::find(host, named)?;
-        if known.is_meant && known.data != found.data {
+        if known.is_explicit && known.data != found.data {
             return Err(MachineError::OtherNode(known.data));
         }
-        if !found.is_meant
+        if !found.is_explicit
             && let Some(data) = container::offered()
         {
             return Ok(Self { data, ..found });
         }
-        if !found.is_meant && (no_service || !service::is_available()) {
+        if !found.is_explicit && (no_service || !service::is_available()) {
             return Ok(Self { data: found.home.join(OWN), ..found });
         }
         if needs_sudo(&found.data) && found.data.exists() {
-            host.listener.tell(Notice::NeedsSudo);
+            host.listener.report(SetupEvent::NeedsSudo);
         }
         Ok(found)
     }
@@ -119,7 +123,7 @@ impl<'a> OwnNode<'a> {
     }
 
     /// Returns whether the node runs in a container. The agent then runs in one too.
-    pub(crate) fn is_contained(&self) -> bool {
+    pub(crate) fn is_in_container(&self) -> bool {
         container::keeps(&self.data)
     }
 
@@ -171,7 +175,7 @@ impl<'a> OwnNode<'a> {
         // If there is no answer, standard error has the reason from sudo or the system.
         let answer: Result<Reply, ControlError> =
             serde_json::from_str(&out).map_err(|_| MachineError::Process(err.trim().into()))?;
-        self.listener.tell(Notice::Warnings(&err));
+        self.listener.report(SetupEvent::Warnings(&err));
         Ok(answer?)
     }
 
@@ -202,7 +206,7 @@ impl<'a> OwnNode<'a> {
             Ok(_) => {}
             Err(why) => {
                 let text = format!("the consequences cannot be shown: {why}");
-                self.listener.tell(Notice::Doubt(Message::folded(text)));
+                self.listener.report(SetupEvent::Doubt(Message::folded(text)));
             }
         }
         None
@@ -241,13 +245,13 @@ impl<'a> OwnNode<'a> {
 
     /// Returns the data directory if it has vanished although the node has not left the cluster.
     pub(crate) fn missing_folder(&self) -> Option<PathBuf> {
-        let folder = if self.is_meant { self.data.clone() } else { self.home.join(OWN) };
-        let was_set_up = self.is_meant || self.home.join(PID).exists();
+        let folder = if self.is_explicit { self.data.clone() } else { self.home.join(OWN) };
+        let was_set_up = self.is_explicit || self.home.join(PID).exists();
         (was_set_up && matches!(folder.try_exists(), Ok(false))).then_some(folder)
     }
 
     pub(crate) fn is_set_up(&self) -> bool {
-        self.is_meant && self.data.exists()
+        self.is_explicit && self.data.exists()
     }
 
     /// Runs `potluck service` with these arguments as root.
@@ -257,14 +261,14 @@ impl<'a> OwnNode<'a> {
             // Strip the program's name, which is added again when this error is printed.
             return Err(MachineError::Process(ended.err.trim().trim_start_matches("potluck: ").into()));
         }
-        self.listener.tell(Notice::Warnings(&ended.err));
+        self.listener.report(SetupEvent::Warnings(&ended.err));
         Ok(())
     }
 
     /// Creates the data directory, and everything that the service needs.
     pub(crate) fn prepare(&self, disks: &[PathBuf]) -> Result<(), MachineError> {
         if needs_sudo(&self.data) && !self.data.exists() {
-            self.listener.tell(Notice::NeedsSudo);
+            self.listener.report(SetupEvent::NeedsSudo);
         }
         if self.is_service() {
             let disks = Vec::from_iter(disks.iter().map(|disk| format!("--disk={}", disk.display())));
@@ -275,9 +279,9 @@ impl<'a> OwnNode<'a> {
         let made = missing.try_for_each(|folder| durable::make_folder(folder));
         let apart = Some(&self.data).filter(|data| !data.starts_with(&self.home));
         for folder in [&self.home].into_iter().chain(apart).chain(disks).filter(|folder| os::lacks_modes(folder)) {
-            self.listener.tell(Notice::NoModes { folder, has_keys: !disks.contains(folder) });
+            self.listener.report(SetupEvent::NoModes { folder, has_keys: !disks.contains(folder) });
         }
-        let linked = || if own.exists() { Ok(()) } else { point(&own, &self.data) };
+        let linked = || if own.exists() { Ok(()) } else { create_folder_link(&own, &self.data) };
         made.and_then(|()| linked()).map_err(step(format!("cannot make {}", human::path(&self.data))))
     }
 
@@ -296,7 +300,7 @@ impl<'a> OwnNode<'a> {
             let user = format!("--user={}", user_id());
             self.service(&[&["start", &user][..], if restart { &["--anew"] } else { &[] }].concat())?;
             self.wait_for_answer(|| (!service::is_active()).then_some(MachineError::ServiceDoesNotStart))?;
-        } else if restart && self.is_contained() {
+        } else if restart && self.is_in_container() {
             self.stop_unless_service()?;
             container::start(&self.data).map_err(step("cannot start the node"))?;
             self.wait_for_answer(|| None).map_err(step("the log of the container 'node' may say more"))?;
@@ -306,7 +310,7 @@ impl<'a> OwnNode<'a> {
         }
         if !doors.is_empty() {
             let met = self.call(&Request::Meet { doors: doors.iter().map(Address::to_string).collect() });
-            self.listener.tell(Notice::Met(met.and_then(|reply| match reply {
+            self.listener.report(SetupEvent::Met(met.and_then(|reply| match reply {
                 Reply::Met(label) => Ok(label),
                 _ => unexpected(),
             })));
@@ -320,7 +324,7 @@ impl<'a> OwnNode<'a> {
     /// Restarts a node that ran as a background process and has stopped, as after a reboot. A service or a container
     /// has its own supervisor.
     pub(crate) fn resume_background_process(&self) -> Result<(), MachineError> {
-        let is_background_process = !self.is_service() && !self.is_contained() && self.home.join(PID).exists();
+        let is_background_process = !self.is_service() && !self.is_in_container() && self.home.join(PID).exists();
         if is_background_process && self.is_set_up() && !self.is_folder_locked() {
             self.start_background_process()
         } else {
@@ -336,7 +340,7 @@ impl<'a> OwnNode<'a> {
     /// Waits until a starting node answers, or until `failure` reports that it has exited.
     fn wait_for_answer(&self, mut failure: impl FnMut() -> Option<MachineError>) -> Result<(), MachineError> {
         let mut last_error = String::new();
-        let outcome = patiently(FOR_NODE, || {
+        let outcome = poll_until(NODE_TIMEOUT, || {
             let Err(error) = self.call(&Request::Ping) else { return Some(Ok(())) };
             last_error = error.to_string();
             failure().map(Err)
@@ -359,9 +363,9 @@ impl<'a> OwnNode<'a> {
 
     fn stop_unless_service(&self) -> Result<(), MachineError> {
         let runs = || self.is_folder_locked();
-        if self.is_contained() {
+        if self.is_in_container() {
             container::stop(&self.data).map_err(step("cannot stop the node"))?;
-            let stopped = patiently(FOR_NODE, || (!runs()).then_some(()));
+            let stopped = poll_until(NODE_TIMEOUT, || (!runs()).then_some(()));
             return stopped.ok_or(MachineError::Process("the container 'node' does not stop its node".into()));
         }
         if !runs() {
@@ -369,20 +373,20 @@ impl<'a> OwnNode<'a> {
         }
         let pid = self.background_pid().ok_or_else(|| MachineError::StartedOtherwise(self.data.clone()))?;
         os::Termination::ask(pid).map_err(step("cannot stop the node"))?;
-        patiently(FOR_NODE, || (!runs()).then_some(())).ok_or(MachineError::DoesNotStop(pid))
+        poll_until(NODE_TIMEOUT, || (!runs()).then_some(())).ok_or(MachineError::DoesNotStop(pid))
     }
 
     /// Returns the id of the background process, after checking that no other process has reused it since a reboot.
     fn background_pid(&self) -> Option<u32> {
         let pid = fs::read_to_string(self.home.join(PID)).ok()?.parse().ok()?;
-        runs_with(pid, &format!("node run --data {}", self.data.display())).then_some(pid)
+        has_command_line(pid, &format!("node run --data {}", self.data.display())).then_some(pid)
     }
 
     /// Hands all shards to other nodes, and writes the progress to `progress`.
     pub(crate) fn empty(&self, progress: Stdio) -> Result<(), MachineError> {
         match self.call_with(&Request::Leave, progress) {
             Err(MachineError::Node(why)) => {
-                self.listener.tell(Notice::Doubt(Message::folded(why.to_string())));
+                self.listener.report(SetupEvent::Doubt(Message::folded(why.to_string())));
                 Err(MachineError::NotLeft)
             }
             // Ctrl-C ends the child process without any message.
@@ -394,7 +398,7 @@ impl<'a> OwnNode<'a> {
     /// Stops the node permanently. With `erase`, also deletes its data.
     pub(crate) fn remove(&self, erase: bool) -> Result<(), MachineError> {
         let own = self.home.join(OWN);
-        let is_linked = self.data == own || pointed(&own).is_some_and(|data| data == self.data);
+        let is_linked = self.data == own || read_folder_link(&own).is_some_and(|data| data == self.data);
         if self.is_service() {
             self.service(if erase { &["remove", "--erase"] } else { &["remove"] })?;
         } else {
@@ -414,7 +418,7 @@ impl<'a> OwnNode<'a> {
     /// Runs `command` to completion. For the web UI, the root helper takes the place of sudo.
     fn ended(&self, command: &mut Command, input: &str) -> Result<Ended, MachineError> {
         let needs_root = command.get_program() == "sudo";
-        if needs_root && elevation::come_from_desktop() {
+        if needs_root && elevation::uses_desktop_prompt() {
             let words = command.get_args().skip(2).map(|word| word.to_string_lossy().into_owned());
             return elevation::run_as_root(&Vec::from_iter(words), input);
         }

@@ -28,7 +28,7 @@ use self::freedesktop as session;
 use self::launchd as session;
 #[cfg(target_os = "macos")]
 pub(crate) use self::launchd_node as service;
-pub(super) use self::session::Login;
+pub(super) use self::session::AgentAutostart;
 pub(crate) use self::session::{service_data, service_log};
 #[cfg(all(unix, not(target_os = "macos")))]
 pub(crate) use self::systemd as service;

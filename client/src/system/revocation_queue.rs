@@ -11,17 +11,17 @@ use potluck_engine::tasks::waiting;
 use potluck_proto::id::DeviceId;
 use potluck_sys::durable;
 
-use super::error::{MachineError, at, unwritten};
-use super::host::{Host, Notice, Occasion, Passphrase};
+use super::error::{MachineError, at, write_error};
+use super::host::{HostContext, Passphrase, RevocationCause, SetupEvent};
 
 /// The queue of one vault's devices that are waiting to be revoked.
-pub(crate) struct Retiring {
+pub(crate) struct RevocationQueue {
     vault: VaultFolder,
     /// The file with their concatenated ids.
     list: PathBuf,
 }
 
-impl Retiring {
+impl RevocationQueue {
     pub(crate) fn of(vault: &VaultFolder) -> Self {
         Self { vault: vault.clone(), list: vault.path().join("retiring") }
     }
@@ -36,7 +36,7 @@ impl Retiring {
 
     pub(crate) fn add(&self, device: DeviceId) -> Result<(), MachineError> {
         let ids = [&self.read()?[..], device.as_bytes()].concat();
-        durable::replace(&self.list, &ids).map_err(unwritten(&self.list))
+        durable::replace(&self.list, &ids).map_err(write_error(&self.list))
     }
 
     /// Empties the queue.
@@ -45,17 +45,17 @@ impl Retiring {
     }
 
     /// Revokes all queued devices. A failure only causes a warning.
-    pub(crate) async fn revoke(&self, host: Host<'_>, passphrase: &Passphrase, after: Occasion) {
+    pub(crate) async fn revoke(&self, host: HostContext<'_>, passphrase: &Passphrase, after: RevocationCause) {
         if !self.is_any() {
             return;
         }
         let revoked = Box::pin(self.try_revoke(host, passphrase.as_ref().map(|text| text.as_str())));
         if let Err(why) = waiting(host.observer, "the cluster to revoke the nightly device", revoked).await {
-            host.listener.tell(Notice::NotRevoked { vault: &self.vault, why, after });
+            host.listener.report(SetupEvent::NotRevoked { vault: &self.vault, why, after });
         }
     }
 
-    async fn try_revoke(&self, host: Host<'_>, passphrase: Option<&str>) -> Result<(), MachineError> {
+    async fn try_revoke(&self, host: HostContext<'_>, passphrase: Option<&str>) -> Result<(), MachineError> {
         let ids = self.read()?;
         let session = Session::open(host.environment, self.vault.clone(), passphrase).await?;
         let revoked = async {

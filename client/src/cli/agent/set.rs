@@ -20,7 +20,7 @@ use crate::cli::context::Context;
 use crate::cli::failure::Usage;
 use crate::cli::options::Options;
 use crate::cli::terminal::table::Table;
-use crate::system::agent::{entrust, require_right_to_thin, settings};
+use crate::system::agent::{require_right_to_prune, save_settings, settings};
 use crate::system::migrate::refuse_timer;
 
 /// Which computer applies the retention policy to this computer's backups.
@@ -98,7 +98,7 @@ pub(crate) struct Notify {
 fn save(context: &Context<'_>, vault: &VaultFolder, new: &Settings) -> anyhow::Result<()> {
     refuse_timer(vault)?;
     crate::cli::open::refuse_passphrase(vault)?;
-    entrust(vault, new, (context.environment.clock)())?;
+    save_settings(vault, new, (context.environment.clock)())?;
     if super::report(context)?.1.activity.is_none() {
         context.screen.warn("the agent does not run: 'potluck agent start' starts it");
     }
@@ -120,7 +120,7 @@ pub(super) fn set(context: &Context<'_>, args: Set) -> anyhow::Result<()> {
     new.hours = args.hours.unwrap_or(old.hours);
     new.metered = args.metered.unwrap_or(old.metered);
     if args.thin == Some(Thinning::On) {
-        require_right_to_thin(&vault)?;
+        require_right_to_prune(&vault)?;
     }
     new.thin = args.thin.map_or(old.thin, |thin| thin == Thinning::On);
     let Keep { days, weeks, months, years, .. } = &mut new.keep;

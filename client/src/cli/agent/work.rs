@@ -31,7 +31,7 @@ pub(super) async fn work(context: &Context<'_>) -> anyhow::Result<()> {
     {
         screen.warn(advice);
     }
-    let _work_lock = AgentFolder::beside(&vault).next_turn(&vault).await.context("another run has not ended")?;
+    let _work_lock = AgentFolder::beside(&vault).lock_work(&vault).await.context("another run has not ended")?;
     // If the settings are unreadable, use the defaults, which delete nothing.
     let settings = Settings::read(&vault).inspect_err(|why| screen.warn(why)).ok().flatten().unwrap_or_default();
     let path = &std::path::absolute(vault.nightly_profile())?;

@@ -13,12 +13,12 @@ use potluck_proto::member::Fate;
 
 use crate::cli::failure;
 use crate::system::MachineError;
-use crate::system::host::{Notice, Occasion};
+use crate::system::host::{RevocationCause, SetupEvent};
 use crate::system::job::program;
 use crate::system::node::needs_sudo;
 
 /// The text of an event. The web UI shows only warnings, because its own screens cover the rest.
-pub(super) enum Worded {
+pub(super) enum EventText {
     Warning(Message),
     /// A hint on standard error.
     Note(String),
@@ -26,8 +26,8 @@ pub(super) enum Worded {
     Remark(String),
 }
 
-fn warning(plain: impl Into<String>, text: impl Into<String>) -> Worded {
-    Worded::Warning(Message::new(plain, text))
+fn warning(plain: impl Into<String>, text: impl Into<String>) -> EventText {
+    EventText::Warning(Message::new(plain, text))
 }
 
 /// Returns the command line that this user must type to run `potluck node VERB` on the node in `data`.
@@ -38,93 +38,93 @@ pub(crate) fn node_command(verb: &str, data: &Path) -> String {
 }
 
 /// Returns the text for an event, or `None` if it needs none or the caller prints it.
-pub(super) fn word(notice: Notice<'_>) -> Option<Worded> {
-    Some(match notice {
-        Notice::Warnings(_) | Notice::Searched { .. } | Notice::Opened(_) => return None,
-        Notice::NoticesTaken(Ok(None)) | Notice::CameBack(Ok(None)) => return None,
-        Notice::Doubt(doubt) => Worded::Warning(doubt),
-        Notice::Door(door) => Worded::Remark(format!("Friends will look for this machine at {door}.")),
-        Notice::LinkLeadsOut { link, target } => link_leads_out(link, target),
-        Notice::MountLeftOut(point) => mount_left_out(point),
-        Notice::TrashLeftOut { bytes } => {
-            Worded::Remark(format!("Trash and caches are left out, which saves at least {}.", human::size(bytes)))
+pub(super) fn describe(event: SetupEvent<'_>) -> Option<EventText> {
+    Some(match event {
+        SetupEvent::Warnings(_) | SetupEvent::Searched { .. } | SetupEvent::Opened(_) => return None,
+        SetupEvent::NoticesTaken(Ok(None)) | SetupEvent::CameBack(Ok(None)) => return None,
+        SetupEvent::Doubt(doubt) => EventText::Warning(doubt),
+        SetupEvent::Door(door) => EventText::Remark(format!("Friends will look for this machine at {door}.")),
+        SetupEvent::LinkLeadsOut { link, target } => link_leads_out(link, target),
+        SetupEvent::MountLeftOut(point) => mount_left_out(point),
+        SetupEvent::TrashLeftOut { bytes } => {
+            EventText::Remark(format!("Trash and caches are left out, which saves at least {}.", human::size(bytes)))
         }
-        Notice::DiskAdded { moves } => disk_added(moves),
-        Notice::KeepsTrash { profile } => keeps_trash(profile),
-        Notice::SecondVault(name) => second_vault(name),
-        Notice::KeyStays { data, why } => warning(
+        SetupEvent::DiskAdded { moves } => disk_added(moves),
+        SetupEvent::KeepsTrash { profile } => keeps_trash(profile),
+        SetupEvent::SecondVault(name) => second_vault(name),
+        SetupEvent::KeyStays { data, why } => warning(
             "The club's key could not be taken off this computer. Whoever steals it has that key too.",
             format!("the cluster's key stays here until '{}' succeeds ({why})", node_command("lock-key", data)),
         ),
-        Notice::ShutOutLater { name, why } => shut_out_later(name, why),
-        Notice::ShutOut { name, names } => shut_out(name, names),
-        Notice::CommandsLeftOut(file) => commands_left_out(file),
-        Notice::NoticesTaken(Ok(Some((name, targets)))) => Worded::Note(format!(
+        SetupEvent::ShutOutLater { name, why } => shut_out_later(name, why),
+        SetupEvent::ShutOut { name, names } => shut_out(name, names),
+        SetupEvent::CommandsLeftOut(file) => commands_left_out(file),
+        SetupEvent::NoticesTaken(Ok(Some((name, targets)))) => EventText::Note(format!(
             "as on {name}, notices go to {targets}. If that computer is lost, 'potluck recover' brings its files and \
              its other settings back"
         )),
-        Notice::NoticesTaken(Err(why)) => warning(
+        SetupEvent::NoticesTaken(Err(why)) => warning(
             "It is not known how your other computers tell you of trouble. Choose that under Settings.",
             format!("your other computers' notices are not known ({why}): set them again with 'potluck notify'"),
         ),
-        Notice::OwnKeyAtNight(why) => warning(
+        SetupEvent::OwnKeyAtNight(why) => warning(
             "Too few machines are on to finish the set-up. Your files come back all the same.",
             format!(
                 "{}. Your files come back all the same: run 'potluck join' once more machines are up",
                 error_text(why)
             ),
         ),
-        Notice::NeedsSudo => {
-            Worded::Note("the node runs as a system service, so sudo may ask for your password".into())
+        SetupEvent::NeedsSudo => {
+            EventText::Note("the node runs as a system service, so sudo may ask for your password".into())
         }
-        Notice::Sleeps(text) => {
+        SetupEvent::Sleeps(text) => {
             warning("This computer falls asleep by itself, and then does not serve the club.", text)
         }
-        Notice::Unseen => unseen(),
-        Notice::Joining => Worded::Remark("Joining the cluster.".into()),
-        Notice::CutOff { data } => warning(
+        SetupEvent::Unseen => unseen(),
+        SetupEvent::Joining => EventText::Remark("Joining the cluster.".into()),
+        SetupEvent::CutOff { data } => warning(
             "This machine reaches no other one yet. “Test this machine”, under Club, finds out why.",
             format!("the node reaches no other member yet: '{}' finds out why", node_command("doctor", data)),
         ),
-        Notice::TooFew(absent) => too_few(&absent),
-        Notice::NotLocked(why) => warning(
+        SetupEvent::TooFew(absent) => too_few(&absent),
+        SetupEvent::NotLocked(why) => warning(
             "Your 24 words are still stored on this computer. Whoever steals it has them too.",
             format!("this machine has the words until 'potluck vault lock' succeeds ({why})"),
         ),
-        Notice::Met(Ok(label)) => {
-            Worded::Remark(format!("This node has reached {label}, and tells the other members where that is."))
+        SetupEvent::Met(Ok(label)) => {
+            EventText::Remark(format!("This node has reached {label}, and tells the other members where that is."))
         }
-        Notice::Met(Err(why)) => warning("No machine of the club answers at that address.", why.to_string()),
-        Notice::MachineRetired(result) => machine_retired(result),
-        Notice::MachineReported { label, fate, failure } => machine_reported(&label, fate, failure),
-        Notice::MachineUnclear { labels, fate } => machine_unclear(&labels, fate),
-        Notice::NoSuccessor(why) => no_successor(why),
-        Notice::Foreseen(text) => Worded::Remark(text),
-        Notice::OfferBeyondDisks(most) => offer_beyond_disks(most),
-        Notice::CameBack(Ok(Some(former))) => Worded::Remark(format!(
+        SetupEvent::Met(Err(why)) => warning("No machine of the club answers at that address.", why.to_string()),
+        SetupEvent::MachineRetired(result) => machine_retired(result),
+        SetupEvent::MachineReported { label, fate, failure } => machine_reported(&label, fate, failure),
+        SetupEvent::MachineUnclear { labels, fate } => machine_unclear(&labels, fate),
+        SetupEvent::NoSuccessor(why) => no_successor(why),
+        SetupEvent::Foreseen(text) => EventText::Remark(text),
+        SetupEvent::OfferBeyondDisks(most) => offer_beyond_disks(most),
+        SetupEvent::CameBack(Ok(Some(former))) => EventText::Remark(format!(
             "This machine takes the place of {former}, which counts as lost until it runs again."
         )),
-        Notice::CameBack(Err(why)) => former_machine_counts(&why),
-        Notice::NoModes { folder, has_keys } => no_modes(folder, has_keys),
-        Notice::TokenLives(why) => warning(
+        SetupEvent::CameBack(Err(why)) => former_machine_counts(&why),
+        SetupEvent::NoModes { folder, has_keys } => no_modes(folder, has_keys),
+        SetupEvent::TokenLives(why) => warning(
             "Your invitation may still admit somebody else until it runs out. Keep it secret.",
             format!(
                 "the token may still admit somebody else until it runs out ({why}): keep it secret, or run this again \
                  later"
             ),
         ),
-        Notice::NoSpareCopy { spreads } => no_spare_copy(spreads),
-        Notice::NoAgentService(why) => no_agent_service(why),
-        Notice::ForeignScheduler => {
-            Worded::Warning(Message::plain("if you have given the nightly backup to cron or launchd, remove that job"))
-        }
-        Notice::UnknownDevice(why) => warning(
+        SetupEvent::NoSpareCopy { spreads } => no_spare_copy(spreads),
+        SetupEvent::NoAgentService(why) => no_agent_service(why),
+        SetupEvent::ForeignScheduler => EventText::Warning(Message::plain(
+            "if you have given the nightly backup to cron or launchd, remove that job",
+        )),
+        SetupEvent::UnknownDevice(why) => warning(
             "The key of the nightly backup could not be withdrawn. Shut it out under Settings.",
             format!(
                 "the nightly device cannot be revoked ({why}): see 'potluck device list' and 'potluck device revoke'"
             ),
         ),
-        Notice::NotRevoked { vault, why, after } => not_revoked(vault.name(), why, after),
+        SetupEvent::NotRevoked { vault, why, after } => not_revoked(vault.name(), why, after),
     })
 }
 
@@ -132,46 +132,46 @@ fn error_text(why: MachineError) -> String {
     failure::text(&why.into())
 }
 
-fn link_leads_out(link: &str, target: &str) -> Worded {
-    Worded::Note(format!(
+fn link_leads_out(link: &str, target: &str) -> EventText {
+    EventText::Note(format!(
         "{link} is a link to {target}, outside the folders that you keep. To keep that too: potluck gaps --keep {}",
         shell_word(link)
     ))
 }
 
-fn mount_left_out(point: &Path) -> Worded {
-    Worded::Note(format!(
+fn mount_left_out(point: &Path) -> EventText {
+    EventText::Note(format!(
         "{} is left out, as it is a mounted cloud or an open encrypted folder. To keep it too: potluck gaps --keep {}",
         human::path(point),
         shell_word(point)
     ))
 }
 
-fn keeps_trash(profile: &Path) -> Worded {
+fn keeps_trash(profile: &Path) -> EventText {
     let kinds = PathKind::LEFT_OUT_BY_DEFAULT.map(PathKind::name);
-    Worded::Note(format!(
+    EventText::Note(format!(
         "your backup also keeps the trash, some caches and mounted clouds. To leave those out, tick them under \
          Settings on your page, or write this under [backup] in {}: exclude-kind = {kinds:?}",
         human::path(profile)
     ))
 }
 
-fn disk_added(moves: bool) -> Worded {
+fn disk_added(moves: bool) -> EventText {
     let text = if moves {
         "The shards move in the background. Leave an old disk plugged in while 'potluck node disks' lists it."
     } else {
         "New shards go to that disk. To move the older ones there too, repeat this command with --move."
     };
-    Worded::Remark(text.into())
+    EventText::Remark(text.into())
 }
 
-fn offer_beyond_disks(most: u64) -> Worded {
+fn offer_beyond_disks(most: u64) -> EventText {
     let fact = format!("disk has room for only {}, and only so much of the offer counts", human::size(most));
     warning(format!("The {fact}."), format!("the {fact}. To offer less, run 'potluck join --space SIZE'"))
 }
 
-fn no_modes(folder: &Path, has_keys: bool) -> Worded {
-    Worded::Warning(Message::plain(format!(
+fn no_modes(folder: &Path, has_keys: bool) -> EventText {
+    EventText::Warning(Message::plain(format!(
         "{} is on a file system without owners, such as exFAT. {}exFAT also has no journal, so a power cut or a pulled \
          plug can damage the whole disk. ext4 has neither flaw",
         human::path(folder),
@@ -179,7 +179,7 @@ fn no_modes(folder: &Path, has_keys: bool) -> Worded {
     )))
 }
 
-fn second_vault(name: &str) -> Worded {
+fn second_vault(name: &str) -> EventText {
     let name = human::name(name.as_bytes());
     warning(
         format!("{name} has earlier backups in this club. They stay apart from these, and need their own 24 words."),
@@ -191,15 +191,15 @@ fn second_vault(name: &str) -> Worded {
     )
 }
 
-fn too_few(absent: &[String]) -> Worded {
-    Worded::Note(format!(
+fn too_few(absent: &[String]) -> EventText {
+    EventText::Note(format!(
         "a new vault needs more than half of all machines. Not reached yet: {}. If one is gone for good, the founder \
          says so with 'potluck node lost NAME'",
         absent.join(", ")
     ))
 }
 
-fn unseen() -> Worded {
+fn unseen() -> EventText {
     let advice = "will not hear if your backups stop. Allow notices from Script Editor under System Settings, \
                   Notifications";
     warning(
@@ -208,7 +208,7 @@ fn unseen() -> Worded {
     )
 }
 
-fn no_spare_copy(spreads: bool) -> Worded {
+fn no_spare_copy(spreads: bool) -> EventText {
     let (remedy, plain) = if spreads {
         (
             "The first nightly backup after a friend has joined spreads them",
@@ -223,7 +223,7 @@ fn no_spare_copy(spreads: bool) -> Worded {
     warning(plain, format!("your backups have no spare copy yet. {remedy}"))
 }
 
-fn no_agent_service(why: Option<MachineError>) -> Worded {
+fn no_agent_service(why: Option<MachineError>) -> EventText {
     let text = match why {
         Some(why) => format!("the agent is no service ({why}): after each boot it needs 'potluck agent start'"),
         None => "no service is installed. After each boot, 'potluck agent start' starts the node and the agent".into(),
@@ -231,11 +231,11 @@ fn no_agent_service(why: Option<MachineError>) -> Worded {
     warning("Potluck may not start by itself on this computer. After a restart, open it once.", text)
 }
 
-fn not_revoked(vault: &str, why: MachineError, after: Occasion) -> Worded {
+fn not_revoked(vault: &str, why: MachineError, after: RevocationCause) -> EventText {
     let command = match after {
-        Occasion::Join => "join",
-        Occasion::JoinWithoutFolders => "join --no-folders",
-        Occasion::Leave => "leave",
+        RevocationCause::Join => "join",
+        RevocationCause::JoinWithoutFolders => "join --no-folders",
+        RevocationCause::Leave => "leave",
     };
     warning(
         "The key of the nightly backup is deleted here, but a copy of it could still read your backups.",
@@ -247,7 +247,7 @@ fn not_revoked(vault: &str, why: MachineError, after: Occasion) -> Worded {
     )
 }
 
-fn commands_left_out(file: &Path) -> Worded {
+fn commands_left_out(file: &Path) -> EventText {
     let file = human::path(file);
     warning(
         "Not all settings of the lost computer were taken over. Under Settings, check which folders are backed up.",
@@ -258,12 +258,12 @@ fn commands_left_out(file: &Path) -> Worded {
     )
 }
 
-fn shut_out(name: &str, devices: Result<Vec<String>, MachineError>) -> Worded {
+fn shut_out(name: &str, devices: Result<Vec<String>, MachineError>) -> EventText {
     let name = human::name(name.as_bytes());
     let advice = "If others may get at that disk, see \"After a theft\" in the manual";
     match devices {
         Ok(devices) if devices.iter().any(|device| !device.starts_with("nightly:")) => {
-            Worded::Remark(format!("{name} is shut out."))
+            EventText::Remark(format!("{name} is shut out."))
         }
         Ok(_) => warning(
             format!("Your 24 words are stored on the disk of {name}. {advice}."),
@@ -280,13 +280,13 @@ fn shut_out(name: &str, devices: Result<Vec<String>, MachineError>) -> Worded {
     }
 }
 
-fn shut_out_later(name: &str, why: MachineError) -> Worded {
+fn shut_out_later(name: &str, why: MachineError) -> EventText {
     let fact = format!("{} is not shut out yet", human::name(name.as_bytes()));
     let next = "Potluck does that by itself as soon as it can, and keeps your words on this computer for it";
     warning(format!("{fact}. {next}."), format!("{fact} ({}). {next}", error_text(why)))
 }
 
-fn machine_retired(result: Result<String, SessionError>) -> Worded {
+fn machine_retired(result: Result<String, SessionError>) -> EventText {
     const RISK: &str = "counts as lost, so backups have no spare copy until another machine gives space";
     match result {
         Ok(label) => warning(format!("Your old machine {RISK}."), format!("{label} {RISK}")),
@@ -308,21 +308,21 @@ fn founder_remedy(fate: Fate) -> (&'static str, &'static str) {
     }
 }
 
-fn machine_reported(label: &str, fate: Fate, failure: Option<SessionError>) -> Worded {
+fn machine_reported(label: &str, fate: Fate, failure: Option<SessionError>) -> EventText {
     let (ask, command) = founder_remedy(fate);
     match (failure, fate) {
         (Some(why), _) => warning(
             format!("The club is not told that your machine is gone. {ask}"),
             format!("the club is not told of {label} ({why}): ask the founder to run {command}"),
         ),
-        (None, Fate::Lost) => Worded::Remark(format!("The club is told that {label} is lost.")),
-        (None, Fate::Stolen) => Worded::Remark(format!(
+        (None, Fate::Lost) => EventText::Remark(format!("The club is told that {label} is lost.")),
+        (None, Fate::Stolen) => EventText::Remark(format!(
             "The club is told that {label} is stolen. If it runs, the founder is urged to evict it."
         )),
     }
 }
 
-fn machine_unclear(labels: &[String], fate: Fate) -> Worded {
+fn machine_unclear(labels: &[String], fate: Fate) -> EventText {
     let (ask, command) = founder_remedy(fate);
     warning(
         format!("It is not certain which of your machines the lost computer was, so the club is not told of it. {ask}"),
@@ -335,7 +335,7 @@ fn machine_unclear(labels: &[String], fate: Fate) -> Worded {
     )
 }
 
-fn no_successor(why: MachineError) -> Worded {
+fn no_successor(why: MachineError) -> EventText {
     if matches!(why, MachineError::SpaceWithoutClusterKey | MachineError::Garbled(_)) {
         return warning(
             "This computer gives no space yet. Choose “Give space” under Club, and type the 24 words of the club's key.",
@@ -354,7 +354,7 @@ fn no_successor(why: MachineError) -> Worded {
     warning(plain, text)
 }
 
-fn former_machine_counts(why: &SessionError) -> Worded {
+fn former_machine_counts(why: &SessionError) -> EventText {
     warning(
         "The club may still count on your former machine. Ask the founder to retire it, under Club.",
         format!(

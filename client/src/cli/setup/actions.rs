@@ -13,7 +13,7 @@ mod node;
 
 use serde::Deserialize;
 
-use self::form::Dialogue;
+use self::form::FormDialogue;
 use super::web_prompter::read_line;
 use crate::cli::context::Context;
 use crate::page::Key;
@@ -21,7 +21,7 @@ use crate::page::Key;
 /// The request that starts an action. Nodes and vaults are identified by their short ids.
 #[derive(Deserialize)]
 #[serde(tag = "do", rename_all = "kebab-case", deny_unknown_fields)]
-enum Errand {
+enum ActionRequest {
     /// Set the node's external address.
     Address,
     /// Switch publishing on the DHT on or off.
@@ -73,29 +73,29 @@ enum Errand {
 }
 
 /// Runs `potluck agent errand`. The first line of standard input is the request.
-pub(crate) async fn errand(context: &Context<'_>) -> anyhow::Result<()> {
-    let page = Dialogue { context };
+pub(crate) async fn run_action(context: &Context<'_>) -> anyhow::Result<()> {
+    let ui = FormDialogue { context };
     match read_line()? {
-        Errand::Address => node::address(&page),
-        Errand::Dht => node::dht(&page),
-        Errand::Space => node::space(&page),
-        Errand::Start => node::start(&page),
-        Errand::FreeDeleted => Box::pin(backups::free_deleted(&page)).await,
-        Errand::NewWords => Box::pin(new_phrase::move_to_new_words(&page)).await,
-        Errand::Move => node::move_to_disk(&page),
-        Errand::JoinAgain => Box::pin(node::join_again(&page)).await,
-        Errand::Leave => Box::pin(node::leave(&page)).await,
-        Errand::Uninstall => Box::pin(node::uninstall(&page)).await,
-        Errand::Invite => cluster::invite(&page),
-        Errand::CancelInvite => cluster::cancel_invite(&page),
-        Errand::Confirm { machines } => cluster::confirm(&page, &machines),
-        Errand::Remove { machines, vaults, for_good } => cluster::remove(&page, &machines, &vaults, for_good),
-        Errand::Scheme => cluster::scheme(&page),
-        Errand::HandOver => cluster::hand_over(&page),
-        Errand::TakeOver => cluster::take_over(&page),
-        Errand::Erase { key } => Box::pin(backups::erase(&page, &key.0)).await,
-        Errand::Give { source, key } => Box::pin(gifts::give(&page, &source, &key.0)).await,
-        Errand::Receive => Box::pin(gifts::receive(&page)).await,
-        Errand::Remedy { action, subject } => Box::pin(backups::remedy(&page, &action, &subject)).await,
+        ActionRequest::Address => node::address(&ui),
+        ActionRequest::Dht => node::dht(&ui),
+        ActionRequest::Space => node::space(&ui),
+        ActionRequest::Start => node::start(&ui),
+        ActionRequest::FreeDeleted => Box::pin(backups::free_deleted(&ui)).await,
+        ActionRequest::NewWords => Box::pin(new_phrase::move_to_new_words(&ui)).await,
+        ActionRequest::Move => node::move_to_disk(&ui),
+        ActionRequest::JoinAgain => Box::pin(node::join_again(&ui)).await,
+        ActionRequest::Leave => Box::pin(node::leave(&ui)).await,
+        ActionRequest::Uninstall => Box::pin(node::uninstall(&ui)).await,
+        ActionRequest::Invite => cluster::invite(&ui),
+        ActionRequest::CancelInvite => cluster::cancel_invite(&ui),
+        ActionRequest::Confirm { machines } => cluster::confirm(&ui, &machines),
+        ActionRequest::Remove { machines, vaults, for_good } => cluster::remove(&ui, &machines, &vaults, for_good),
+        ActionRequest::Scheme => cluster::scheme(&ui),
+        ActionRequest::HandOver => cluster::hand_over(&ui),
+        ActionRequest::TakeOver => cluster::take_over(&ui),
+        ActionRequest::Erase { key } => Box::pin(backups::erase(&ui, &key.0)).await,
+        ActionRequest::Give { source, key } => Box::pin(gifts::give(&ui, &source, &key.0)).await,
+        ActionRequest::Receive => Box::pin(gifts::receive(&ui)).await,
+        ActionRequest::Remedy { action, subject } => Box::pin(backups::remedy(&ui, &action, &subject)).await,
     }
 }

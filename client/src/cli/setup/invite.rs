@@ -16,7 +16,7 @@ use crate::cli::machine::host;
 use crate::cli::options::Options;
 use crate::cli::terminal::prompt;
 use crate::cli::terminal::screen::Screen;
-use crate::operations::invite::{AbsentMachine, Inviter};
+use crate::operations::invite::{Inviter, OfflineNode};
 use crate::system::node::OwnNode;
 
 #[derive(Debug, Args)]
@@ -117,7 +117,7 @@ fn confirm_same_member(screen: &Screen, inviter: &Inviter<'_>, name: &str) -> an
 
 /// Asks whether the new node replaces an offline node with that name, and returns that node if so.
 fn offer_replacement(screen: &Screen, inviter: &Inviter<'_>, name: &str) -> anyhow::Result<Option<NodeId>> {
-    for AbsentMachine { node, label } in inviter.absent_namesakes(name) {
+    for OfflineNode { node, label } in inviter.offline_nodes_named(name) {
         let id = node.short();
         if !can_ask(screen) {
             screen.warn(format!("{label} is absent: if it is gone for good, invite with '--replace {id}' instead"));

@@ -17,7 +17,7 @@ use potluck_engine::recovery::{Plan, Recovery};
 use potluck_engine::{ExitCode, dates, human};
 use potluck_proto::text::same_name;
 
-use super::terminal_prompter::Terminal;
+use super::terminal_prompter::TerminalPrompter;
 use super::{arrive, needs_terminal, read_cluster_key, switch};
 use crate::cli::context::Context;
 use crate::cli::context::from::Folders;
@@ -28,7 +28,7 @@ use crate::cli::terminal::meter::Meter;
 use crate::cli::terminal::prompt;
 use crate::cli::{open, signalled};
 use crate::operations::setup;
-use crate::operations::setup::{Loss, Way, Wishes};
+use crate::operations::setup::{RecoveryOptions, SetupMode, SetupOptions};
 use crate::system::agent_folder::AgentFolder;
 use crate::system::agent_report::{Report, recovery_object};
 
@@ -139,7 +139,7 @@ pub(crate) async fn recover(context: &Context<'_>, args: Recover) -> anyhow::Res
 
     needs_terminal(args.yes)?;
     let words = args.sheet.as_deref().or(context.options.words.as_deref());
-    let loss = Loss {
+    let loss = RecoveryOptions {
         computer: args.computer,
         is_stolen: args.stolen,
         since_ms: args.since,
@@ -148,24 +148,25 @@ pub(crate) async fn recover(context: &Context<'_>, args: Recover) -> anyhow::Res
         still_works: args.replace,
     };
     let secrets = words.map(PathBuf::from).into_iter().chain(context.options.passphrase_file.clone()).collect();
-    let wishes = Wishes {
-        asks: !args.yes,
+    let setup_options = SetupOptions {
+        is_interactive: !args.yes,
         no_service: args.no_service,
         searches_dht: args.dht,
         cluster_key: read_cluster_key(args.cluster_key.as_deref())?,
         secrets,
         loss,
-        ..Wishes::default()
+        ..SetupOptions::default()
     };
-    let guide = Terminal { context, yes: args.yes, words, sheet: None, writes_key: false, no_passphrase: false };
-    let arrived = Box::pin(setup::set_up(host(context), &guide, Way::Lost, &wishes)).await;
+    let prompter =
+        TerminalPrompter { context, yes: args.yes, words, sheet: None, writes_key: false, no_passphrase: false };
+    let outcome = Box::pin(setup::set_up(host(context), &prompter, SetupMode::Lost, &setup_options)).await;
     for copy in copies.iter().filter(|copy| !vault.profile().is_ok_and(|it| it.vault == copy.vault())) {
         Copies::forget(&vault, copy.path())?;
-        if arrived.is_ok() {
+        if outcome.is_ok() {
             context.screen.warn(format!("{} is a copy of another vault, and is not used", human::path(copy.path())));
         }
     }
-    arrive(context, &arrived?, true).await
+    arrive(context, &outcome?, true).await
 }
 
 /// Restores from the copies in `folders` alone, and sets nothing up.

@@ -19,24 +19,25 @@ use crate::cli::sheet::{self, NewSheet};
 use crate::cli::terminal::words::words_or_sheet;
 use crate::cli::terminal::{passphrase, prompt};
 use crate::operations::setup::{
-    Choice, FoldersAnswer, FoldersQuestion, Guide, Listed, ListedBackup, LostComputerAnswer, LostComputerQuestion,
-    ModeAnswer, Outlook, Plan, RecoveryAnswer, RecoveryPhraseAnswer, SharedDiskAnswer, TextQuestion, YesNoQuestion,
+    BackupSummary, ComputerSummary, FoldersAnswer, FoldersQuestion, LostComputerAnswer, LostComputerQuestion,
+    ModeAnswer, ModeChoice, Plan, Prompter, RecoveryAnswer, RecoveryPhraseAnswer, SharedDiskAnswer, SpaceOffers,
+    TextQuestion, YesNoQuestion,
 };
 use crate::system::MachineError;
 use crate::system::host::Passphrase;
 use crate::system::join::PassphraseUse;
 use crate::system::node::OwnNode;
 
-const MODES: [(Choice, &str); 5] = [
-    (Choice::Invited, "I have an invitation."),
-    (Choice::Another, "This is another computer of mine."),
-    (Choice::Lost, "I have lost my computer, and want my files back."),
-    (Choice::Found, "I start a club."),
-    (Choice::Replaces, "This computer replaces my old one, which still works."),
+const MODES: [(ModeChoice, &str); 5] = [
+    (ModeChoice::Invited, "I have an invitation."),
+    (ModeChoice::Another, "This is another computer of mine."),
+    (ModeChoice::Lost, "I have lost my computer, and want my files back."),
+    (ModeChoice::Found, "I start a club."),
+    (ModeChoice::Replaces, "This computer replaces my old one, which still works."),
 ];
 
 /// The terminal's `Prompter`, with the command-line flags that affect it.
-pub(super) struct Terminal<'a> {
+pub(super) struct TerminalPrompter<'a> {
     pub(super) context: &'a Context<'a>,
     /// `--yes`: ask nothing.
     pub(super) yes: bool,
@@ -76,7 +77,7 @@ fn choose_computer(
     LostComputerQuestion { computers, replaces, .. }: LostComputerQuestion<'_>,
 ) -> anyhow::Result<Option<usize>> {
     eprintln!("\nThese computers have backups:");
-    for (number, Listed { name, time_ms, bytes, folders, remark, .. }) in (1..).zip(computers) {
+    for (number, ComputerSummary { name, time_ms, bytes, folders, remark, .. }) in (1..).zip(computers) {
         let date = human::date(*time_ms);
         let size = human::size(*bytes);
         let folders = folders.join(", ");
@@ -92,7 +93,7 @@ fn choose_computer(
 fn backup_before_loss(plan: &Plan) -> anyhow::Result<Option<String>> {
     let offers = Vec::from_iter(plan.backups.iter().filter(|backup| backup.lost_after.is_some()));
     eprintln!("\n  1  The last backup, of {}: those files went on purpose.", human::date(plan.time_ms));
-    for (number, ListedBackup { time_ms, lost_after, .. }) in (2..).zip(&offers) {
+    for (number, BackupSummary { time_ms, lost_after, .. }) in (2..).zip(&offers) {
         let files = human::count(lost_after.unwrap_or_default(), "file");
         eprintln!("  {number}  The backup of {}, before the loss of {files}.", human::date(*time_ms));
     }
@@ -112,7 +113,7 @@ fn plan_text(Plan { name, time_ms, moves, aside, bytes, notes, settings, .. }: &
     )
 }
 
-fn offers_text(Outlook { need, is_measured, seconds, prospects, premise, .. }: &Outlook) -> String {
+fn offers_text(SpaceOffers { need, is_measured, seconds, prospects, premise, .. }: &SpaceOffers) -> String {
     let [slow, fast] = seconds.map(|seconds| human::span(Duration::from_secs(seconds.max(1))));
     let mut text = match need {
         0 => String::new(),
@@ -156,7 +157,7 @@ fn ask_for_cluster_key() -> anyhow::Result<Zeroizing<String>> {
     Ok(text)
 }
 
-impl Terminal<'_> {
+impl TerminalPrompter<'_> {
     /// Returns the file for the cluster key, or `None` if the key is displayed or stays on this computer.
     fn key_file(&self) -> Option<PathBuf> {
         if !self.writes_key {
@@ -168,7 +169,7 @@ impl Terminal<'_> {
     }
 }
 
-impl Guide for Terminal<'_> {
+impl Prompter for TerminalPrompter<'_> {
     type Error = anyhow::Error;
 
     fn confirm(&self, question: YesNoQuestion<'_>) -> anyhow::Result<bool> {
@@ -208,13 +209,13 @@ impl Guide for Terminal<'_> {
             TextQuestion::ClusterKey => return ask_for_cluster_key(),
             TextQuestion::MemberAddress if is_repeated => line("Another address, or Enter to try again", "")?,
             TextQuestion::MemberAddress => line("An address from your sheet (what stands behind the @)", "")?,
-            TextQuestion::Space(outlook) => {
+            TextQuestion::Space(offers) => {
                 if !is_repeated {
-                    eprint!("{}", offers_text(outlook));
+                    eprint!("{}", offers_text(offers));
                 }
-                let none = if outlook.may_give_nothing { ", or none" } else { "" };
-                let question = format!("How much space do you give? Up to {}{none}", human::size(outlook.free));
-                line(&question, &ByteSize(outlook.default).to_string())?
+                let none = if offers.may_give_nothing { ", or none" } else { "" };
+                let question = format!("How much space do you give? Up to {}{none}", human::size(offers.free));
+                line(&question, &ByteSize(offers.default).to_string())?
             }
             TextQuestion::ExternalAddress { forward, has_refused } => {
                 if !is_repeated {
@@ -238,11 +239,11 @@ impl Guide for Terminal<'_> {
         }
         let (choice, _) = MODES[number("Which is it?", (1, MODES.len()), true)? - 1];
         let token = match choice {
-            Choice::Invited => line("Paste the invitation", "")?,
-            Choice::Another => {
+            ModeChoice::Invited => line("Paste the invitation", "")?,
+            ModeChoice::Another => {
                 line("Paste the code from your first computer, or press Enter to type your 24 words", "")?
             }
-            Choice::Lost | Choice::Replaces | Choice::Found => String::new(),
+            ModeChoice::Lost | ModeChoice::Replaces | ModeChoice::Found => String::new(),
         };
         Ok(ModeAnswer { choice: Some(choice), token: token.into() })
     }
@@ -404,7 +405,7 @@ impl Guide for Terminal<'_> {
         Ok(true)
     }
 
-    fn hand_over_key(&self, node: &OwnNode<'_>) -> anyhow::Result<Option<Zeroizing<String>>> {
+    fn deliver_cluster_key(&self, node: &OwnNode<'_>) -> anyhow::Result<Option<Zeroizing<String>>> {
         let screen = self.context.screen;
         let file = self.key_file();
         if self.yes && file.is_none() {

@@ -25,13 +25,13 @@ use crate::cli::terminal::prompt;
 use crate::cli::terminal::screen::Screen;
 use crate::cli::vault::theft_advice;
 use crate::explain;
-use crate::operations::governance::Governor;
+use crate::operations::governance::ClusterAdmin;
 use crate::operations::selection::on_disk;
 use crate::operations::setup;
 use crate::operations::setup::{
-    Choice, FoldersAnswer, FoldersQuestion, Guide, LostComputerAnswer, LostComputerQuestion, ModeAnswer, Plan,
-    PrintedPaper, RecoveryAnswer, RecoveryPhraseAnswer, SharedDiskAnswer, TextQuestion, Way, Wishes, YesNoQuestion,
-    ask_until_valid,
+    FoldersAnswer, FoldersQuestion, LostComputerAnswer, LostComputerQuestion, ModeAnswer, ModeChoice, Plan,
+    PrintedPaper, Prompter, RecoveryAnswer, RecoveryPhraseAnswer, SetupMode, SetupOptions, SharedDiskAnswer,
+    TextQuestion, YesNoQuestion, ask_until_valid,
 };
 use crate::system::MachineError;
 use crate::system::agent_folder::AgentFolder;
@@ -43,7 +43,7 @@ use crate::system::node::OwnNode;
 const ANSWER_LIMIT: u64 = 1 << 20;
 
 /// Exchanges questions and answers with the web UI.
-pub(super) struct Relay<'a>(pub(super) &'a Screen);
+pub(super) struct WebPrompter<'a>(pub(super) &'a Screen);
 
 /// The JSON form of the questions that have their own method in `Prompter`.
 #[derive(Serialize)]
@@ -67,7 +67,7 @@ enum WireQuestion<'a> {
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(super) struct WireAnswer {
-    way: Option<Choice>,
+    way: Option<ModeChoice>,
     #[serde(deserialize_with = "deserialize_secret")]
     pub(super) text: Zeroizing<String>,
     address: String,
@@ -96,16 +96,17 @@ struct PaperQuestion<'a> {
 }
 
 /// Runs `potluck agent guide`, which sets this computer up and leaves the first backup to the agent.
-pub(crate) async fn guide(context: &Context<'_>) -> anyhow::Result<()> {
-    let wishes = Wishes { asks: true, ..Wishes::default() };
-    let arrived = Box::pin(setup::set_up(host(context), &Relay(context.screen), Way::Asked, &wishes)).await?;
-    let theft = arrived.locked_out.iter().flat_map(|out| theft_advice(&arrived.join.vault, out));
+pub(crate) async fn run_wizard(context: &Context<'_>) -> anyhow::Result<()> {
+    let options = SetupOptions { is_interactive: true, ..SetupOptions::default() };
+    let outcome =
+        Box::pin(setup::set_up(host(context), &WebPrompter(context.screen), SetupMode::Asked, &options)).await?;
+    let theft = outcome.locked_out.iter().flat_map(|out| theft_advice(&outcome.join.vault, out));
     for advice in theft.chain(crate::os::lacks_disk_access().map(Message::plain)) {
         context.screen.tell(advice);
     }
     // A recovery ends with a backup of its own.
-    if !arrived.recovers {
-        AgentFolder::of(&context.home).request(&arrived.join.vault)?;
+    if !outcome.recovers {
+        AgentFolder::of(&context.home).request(&outcome.join.vault)?;
     }
     Ok(())
 }
@@ -114,13 +115,13 @@ pub(crate) async fn guide(context: &Context<'_>) -> anyhow::Result<()> {
 /// one is given. Standard input holds the cluster key, if that is needed.
 pub(crate) fn reach(context: &Context<'_>, deputy: Option<&str>) -> anyhow::Result<()> {
     let key = prompt::read_bounded(std::io::stdin().lock())?;
-    let governor = Governor::find(host(context))?;
+    let admin = ClusterAdmin::find(host(context))?;
     if let Some(deputy) = deputy {
-        let decisions = governor.machines(&[deputy.into()]).into_iter().map(Decision::Delegate).collect::<Vec<_>>();
+        let decisions = admin.machines(&[deputy.into()]).into_iter().map(Decision::Delegate).collect::<Vec<_>>();
         anyhow::ensure!(!decisions.is_empty(), Message::plain("that machine is no member any more"));
-        governor.apply(decisions, governor.lacks_key().then_some(&key))?;
+        admin.apply(decisions, admin.lacks_key().then_some(&key))?;
     }
-    Ok(context.screen.object(&json!(governor.examine()?))?)
+    Ok(context.screen.object(&json!(admin.examine()?))?)
 }
 
 /// Reads one line of JSON from standard input. The end of the input counts as an interruption.
@@ -137,7 +138,7 @@ fn to_local(path: &Path) -> PathBuf {
     on_disk(path).unwrap_or_else(|| path.into())
 }
 
-impl Relay<'_> {
+impl WebPrompter<'_> {
     /// Sends `question` with the rejection of the previous answer, and waits for the next answer.
     pub(super) fn exchange(&self, question: &impl Serialize, rejection: Option<Message>) -> anyhow::Result<WireAnswer> {
         let line = json!({ "question": serde_json::to_value(question)?, "trouble": rejection });
@@ -162,7 +163,7 @@ impl Relay<'_> {
     }
 }
 
-impl Guide for Relay<'_> {
+impl Prompter for WebPrompter<'_> {
     type Error = anyhow::Error;
 
     fn confirm(&self, question: YesNoQuestion<'_>) -> anyhow::Result<bool> {
@@ -268,7 +269,7 @@ impl Guide for Relay<'_> {
         self.show("sheet", &PrintedPaper::of_sheet(sheet)).map(|()| true)
     }
 
-    fn hand_over_key(&self, node: &OwnNode<'_>) -> anyhow::Result<Option<Zeroizing<String>>> {
+    fn deliver_cluster_key(&self, node: &OwnNode<'_>) -> anyhow::Result<Option<Zeroizing<String>>> {
         let words = Zeroizing::new(node.cluster_key()?);
         self.show("key", &PrintedPaper::of_cluster_key(&phrase::read(&words)?)).map(|()| Some(words))
     }

@@ -19,10 +19,10 @@ use tokio::time::Instant;
 use zeroize::Zeroizing;
 
 use super::printed_paper::{ADDRESSES_HEADING, RECOVERY_HEADING};
-use super::prompter::{Asker, Guide, RecoveryPhraseAnswer, TextQuestion, YesNoQuestion, refuse};
-use super::{Code, Wishes};
+use super::prompter::{Prompter, RecoveryPhraseAnswer, TextQuestion, Wizard, YesNoQuestion, refuse};
+use super::{DeviceCode, SetupOptions};
 use crate::system::error::MachineError;
-use crate::system::host::{Host, Notice, Passphrase, refuse_sudo};
+use crate::system::host::{HostContext, Passphrase, SetupEvent, refuse_sudo};
 use crate::system::join::{PassphraseUse, protection};
 
 const ADDRESS_ADVICE: &str = "Nothing is lost by that. Take this computer to any member's house, and give the address of \
@@ -74,12 +74,12 @@ fn printed_addresses(text: &str) -> Option<NodeAddress> {
 /// Asks for the recovery phrase, and opens its vault. The `known` address is used if the user gives none.
 ///
 /// If the vault's newest state is unreadable, this returns an earlier one.
-pub(super) async fn open<G: Guide>(
-    host: Host<'_>,
-    asker: &Asker<'_, G>,
-    wishes: &Wishes,
+pub(super) async fn open<P: Prompter>(
+    host: HostContext<'_>,
+    wizard: &Wizard<'_, P>,
+    options: &SetupOptions,
     known: Option<NodeAddress>,
-) -> Result<(Session, State, Passphrase), G::Error> {
+) -> Result<(Session, State, Passphrase), P::Error> {
     refuse_sudo()?;
     let vault = host.chosen_vault()?;
     let known = host.environment.node.clone().or(known);
@@ -87,30 +87,30 @@ pub(super) async fn open<G: Guide>(
         Some(true) => Some(PassphraseUse::Opening),
         _ => (!vault.is_set_up()).then_some(PassphraseUse::Protecting),
     };
-    let passphrase = need.map(|need| asker.guide.passphrase(need, &vault, false)).transpose()?.flatten();
+    let passphrase = need.map(|need| wizard.prompter.passphrase(need, &vault, false)).transpose()?.flatten();
 
     let needs_address = || known.is_none() && !vault.is_set_up();
     let ask_phrase =
-        |guide: &G, rejection: Option<&MachineError>| guide.ask_recovery_phrase(needs_address(), rejection);
-    let mut paper = asker.until(ask_phrase, paper)?;
-    let mut searches_dht = if host.environment.has_dht() { wishes.searches_dht } else { Some(false) };
+        |prompter: &P, rejection: Option<&MachineError>| prompter.ask_recovery_phrase(needs_address(), rejection);
+    let mut paper = wizard.until(ask_phrase, paper)?;
+    let mut searches_dht = if host.environment.has_dht() { options.searches_dht } else { Some(false) };
     let may_ask_for_dht = searches_dht.is_none();
     let (session, state) = loop {
         let node = paper.address.clone().or(known.clone()).or(paper.printed.clone());
         let environment = Environment { node, ..host.environment.clone() };
-        let at_address = Host { environment: &environment, ..host };
+        let at_address = HostContext { environment: &environment, ..host };
         let mut found = Box::pin(open_vault(at_address, &vault, &paper, &passphrase)).await;
         if is_cluster_unreachable(&found)
-            && agrees_to_search(host, asker, &mut searches_dht)?
+            && agrees_to_search(host, wizard, &mut searches_dht)?
             && let Some(by_dht) = Box::pin(open_vault_by_dht(host, &vault, &paper, &passphrase)).await.transpose()
         {
             found = by_dht.map(Some);
         }
         let rejection = match found {
             Ok(Some(found)) => break found,
-            Ok(None) => (!asker.asks).then_some(MachineError::NoAddress),
+            Ok(None) => (!wizard.is_interactive).then_some(MachineError::NoAddress),
             Err(why @ (SessionError::OtherWords | SessionError::Join(JoinError::UnknownVault))) => {
-                let other = asker.after(Some(why.into()), ask_phrase, self::paper)?;
+                let other = wizard.after(Some(why.into()), ask_phrase, self::paper)?;
                 paper = EnteredSheet { address: other.address.or(paper.address), ..other };
                 continue;
             }
@@ -132,8 +132,8 @@ pub(super) async fn open<G: Guide>(
             address => Ok(address),
         };
         let ask_address =
-            |guide: &G, rejection: Option<&MachineError>| guide.ask_text(TextQuestion::MemberAddress, rejection);
-        match asker.after(rejection, ask_address, validate)? {
+            |prompter: &P, rejection: Option<&MachineError>| prompter.ask_text(TextQuestion::MemberAddress, rejection);
+        match wizard.after(rejection, ask_address, validate)? {
             Some(address) => paper.address = Some(address),
             // A user who has no other address may want the DHT search after all.
             None if may_ask_for_dht && searches_dht == Some(false) => searches_dht = None,
@@ -152,16 +152,16 @@ fn is_cluster_unreachable(found: &Result<Option<(Session, State)>, SessionError>
 
 /// Asks for `consent` to search the DHT, unless that is already decided. The recovery phrase does not reveal whether
 /// its cluster uses the DHT, so a non-interactive run does not search.
-fn agrees_to_search<G: Guide>(
-    host: Host<'_>,
-    asker: &Asker<'_, G>,
+fn agrees_to_search<P: Prompter>(
+    host: HostContext<'_>,
+    wizard: &Wizard<'_, P>,
     consent: &mut Option<bool>,
-) -> Result<bool, G::Error> {
+) -> Result<bool, P::Error> {
     let agrees = match *consent {
         Some(agrees) => agrees,
-        None if asker.asks => asker.confirm(YesNoQuestion::SearchDht { terms: SEARCH_TERMS })?,
+        None if wizard.is_interactive => wizard.confirm(YesNoQuestion::SearchDht { terms: SEARCH_TERMS })?,
         None => {
-            host.listener.tell(Notice::Doubt(Message::folded(DHT_HINT)));
+            host.listener.report(SetupEvent::Doubt(Message::folded(DHT_HINT)));
             false
         }
     };
@@ -171,7 +171,7 @@ fn agrees_to_search<G: Guide>(
 
 /// Like `open_vault`, but tries the addresses that the DHT returns. Returns `None` if none of them leads to the vault.
 async fn open_vault_by_dht(
-    host: Host<'_>,
+    host: HostContext<'_>,
     vault: &VaultFolder,
     paper: &EnteredSheet,
     passphrase: &Passphrase,
@@ -189,7 +189,7 @@ async fn open_vault_by_dht(
         for hint in hints.into_iter().take_while(|_| Instant::now() < deadline) {
             tried.push(hint.clone());
             let environment = &Environment { node: Some(hint.into()), ..host.environment.clone() };
-            match Box::pin(open_vault(Host { environment, ..host }, vault, paper, passphrase)).await {
+            match Box::pin(open_vault(HostContext { environment, ..host }, vault, paper, passphrase)).await {
                 Err(SessionError::Join(_) | SessionError::Disconnected(_)) => {}
                 found => return found,
             }
@@ -200,7 +200,7 @@ async fn open_vault_by_dht(
 
 /// Opens the local vault, or recovers it from the cluster. Returns `None` if there is no address to try.
 async fn open_vault(
-    host: Host<'_>,
+    host: HostContext<'_>,
     vault: &VaultFolder,
     EnteredSheet { secret, sheet, .. }: &EnteredSheet,
     passphrase: &Passphrase,
@@ -234,13 +234,13 @@ async fn open_vault(
 }
 
 /// Sets this computer up as the device that `code` describes. Does nothing if it already is that device.
-pub(super) async fn use_code(host: Host<'_>, code: Code) -> Result<(), MachineError> {
+pub(super) async fn use_code(host: HostContext<'_>, code: DeviceCode) -> Result<(), MachineError> {
     refuse_sudo()?;
     let vault = host.chosen_vault()?;
     let environment = host.environment;
     let token = match code {
-        Code::Long(token) => *token,
-        Code::Short(short) => {
+        DeviceCode::Long(token) => *token,
+        DeviceCode::Short(short) => {
             waiting(host.observer, "this computer's keys", setup::lengthen(environment, short)).await?
         }
     };

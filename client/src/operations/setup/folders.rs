@@ -11,9 +11,9 @@ use potluck_engine::message::Message;
 use potluck_engine::nightly::Profile;
 use potluck_proto::text::bare;
 
-use super::prompter::{Asker, FoldersAnswer, FoldersQuestion, Guide, YesNoQuestion, refuse};
+use super::prompter::{FoldersAnswer, FoldersQuestion, Prompter, Wizard, YesNoQuestion, refuse};
 use crate::system::error::MachineError;
-use crate::system::host::{Host, Notice};
+use crate::system::host::{HostContext, SetupEvent};
 
 /// How many folder levels are searched for symlinks, and how many of those are offered for backup.
 const LINK_SEARCH_DEPTH: usize = 2;
@@ -24,7 +24,7 @@ const MEASURE_TIMEOUT: Duration = Duration::from_secs(3);
 const MIN_REPORTED_BYTES: u64 = 1_000_000;
 
 /// The result of the folder step.
-pub(super) struct Belongings {
+pub(super) struct FolderChoice {
     /// The member's name, if it was asked for.
     pub(super) name: Option<String>,
     pub(super) folders: Vec<PathBuf>,
@@ -34,17 +34,17 @@ pub(super) struct Belongings {
 
 /// Asks for the member's name if `asks_name` is set, and for the folders unless they are `given`. The default is the
 /// `present` selection, or else the home folder.
-pub(super) fn choose<G: Guide>(
-    asker: &Asker<'_, G>,
+pub(super) fn choose<P: Prompter>(
+    wizard: &Wizard<'_, P>,
     asks_name: bool,
     given: Option<Vec<PathBuf>>,
     present: Option<Vec<PathBuf>>,
-) -> Result<Belongings, G::Error> {
+) -> Result<FolderChoice, P::Error> {
     let default = given.clone().or(present).or_else(|| Some(vec![std::env::home_dir()?]));
     let default =
         default.ok_or(MachineError::Refused(Message::folded("HOME is not set: name what to keep with --folder")))?;
-    if !asker.asks || (given.is_some() && !asks_name) {
-        return Ok(Belongings { name: None, folders: default, skipped: Vec::new() });
+    if !wizard.is_interactive || (given.is_some() && !asks_name) {
+        return Ok(FolderChoice { name: None, folders: default, skipped: Vec::new() });
     }
     let login = ["USER", "USERNAME"].iter().find_map(|name| std::env::var(name).ok()).unwrap_or_default();
     // A folder from an earlier selection is accepted unchecked, because its disk may be unplugged.
@@ -58,17 +58,17 @@ pub(super) fn choose<G: Guide>(
             Some(given) => given.clone(),
             None => answer.folders.iter().map(resolve).collect::<Result<Vec<_>, _>>()?.concat(),
         };
-        Ok(Belongings { name, folders, skipped: answer.excluded })
+        Ok(FolderChoice { name, folders, skipped: answer.excluded })
     };
     let question = FoldersQuestion {
         default_name: asks_name.then_some(&login),
         default_folders: given.is_none().then_some(&default),
     };
-    asker.until(|guide, rejection| guide.ask_folders(question, rejection), validate)
+    wizard.until(|prompter, rejection| prompter.ask_folders(question, rejection), validate)
 }
 
 /// Fails if the profile takes its files from a list or a command. An empty selection would end that backup unnoticed.
-pub(super) fn refuse_to_end_list(vault: &VaultFolder) -> Result<(), MachineError> {
+pub(super) fn refuse_to_end_custom_backup(vault: &VaultFolder) -> Result<(), MachineError> {
     let profile = Profile::nightly(vault)?;
     if profile.paths("paths")?.is_empty() && profile.backup()?.has_files() {
         return Err(MachineError::Refused(Message::new(
@@ -82,7 +82,7 @@ pub(super) fn refuse_to_end_list(vault: &VaultFolder) -> Result<(), MachineError
 
 /// Returns whether a hand-edited profile with several backups covers exactly `folders`. Such a profile cannot be
 /// changed, so this fails early if the folders differ or contain `unwanted` paths.
-pub(super) fn are_kept_by_hand(
+pub(super) fn is_covered_by_manual_profile(
     vault: &VaultFolder,
     folders: &[PathBuf],
     unwanted: &[PathBuf],
@@ -97,11 +97,11 @@ pub(super) fn are_kept_by_hand(
 }
 
 /// Offers to add the targets of symlinks near the top of the folders. The first backup reports the deeper ones.
-pub(super) fn with_targets<G: Guide>(
-    host: Host<'_>,
-    asker: &Asker<'_, G>,
+pub(super) fn with_link_targets<P: Prompter>(
+    host: HostContext<'_>,
+    wizard: &Wizard<'_, P>,
     mut folders: Vec<PathBuf>,
-) -> Result<Vec<PathBuf>, G::Error> {
+) -> Result<Vec<PathBuf>, P::Error> {
     // The backup will report an unreadable folder.
     let Ok(source) = Source::files(&folders) else { return Ok(folders) };
     let real = folders.iter().flat_map(|folder| potluck_sys::os::canonical(folder));
@@ -111,9 +111,9 @@ pub(super) fn with_targets<G: Guide>(
         let link = &human::path(&link);
         let target = &human::path(&place);
         let is_kept = folders.iter().any(|folder| place.starts_with(folder));
-        if !asker.asks {
-            host.listener.tell(Notice::LinkLeadsOut { link, target });
-        } else if !is_kept && asker.confirm(YesNoQuestion::KeepLinkTarget { link, target })? {
+        if !wizard.is_interactive {
+            host.listener.report(SetupEvent::LinkLeadsOut { link, target });
+        } else if !is_kept && wizard.confirm(YesNoQuestion::KeepLinkTarget { link, target })? {
             folders.push(place);
         }
     }
@@ -121,8 +121,8 @@ pub(super) fn with_targets<G: Guide>(
 }
 
 /// Reports what the backup excludes by default. If an older profile excludes nothing, suggests the exclusions.
-pub(super) fn tell_of_known_paths(
-    host: Host<'_>,
+pub(super) fn report_default_exclusions(
+    host: HostContext<'_>,
     vault: &VaultFolder,
     folders: &[PathBuf],
 ) -> Result<(), MachineError> {
@@ -135,14 +135,14 @@ pub(super) fn tell_of_known_paths(
     let kinds: Vec<PathKind> = profile.backup()?.all("exclude-kind", str::parse)?;
     let source = source.without_kinds(&kinds);
     for mount_point in source.omitted_mounts() {
-        host.listener.tell(Notice::MountLeftOut(mount_point));
+        host.listener.report(SetupEvent::MountLeftOut(mount_point));
     }
     if !profile.path.exists() {
         if let bytes @ MIN_REPORTED_BYTES.. = source.saved_within(MEASURE_TIMEOUT) {
-            host.listener.tell(Notice::TrashLeftOut { bytes });
+            host.listener.report(SetupEvent::TrashLeftOut { bytes });
         }
     } else if kinds.is_empty() {
-        host.listener.tell(Notice::KeepsTrash { profile: &profile.path });
+        host.listener.report(SetupEvent::KeepsTrash { profile: &profile.path });
     }
     Ok(())
 }

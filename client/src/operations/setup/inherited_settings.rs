@@ -22,9 +22,9 @@ use toml::{Table, Value};
 
 use crate::os;
 use crate::system::agent;
-use crate::system::error::{MachineError, step, unwritten};
-use crate::system::host::{Host, Notice, Passphrase};
-use crate::system::nightly::Nightly;
+use crate::system::error::{MachineError, step, write_error};
+use crate::system::host::{HostContext, Passphrase, SetupEvent};
+use crate::system::nightly::NightlyBackup;
 
 /// The harmless keys: those at the top of a profile, and those under `[backup]`.
 const BANDWIDTH_KEYS: [&str; 2] = ["limit-upload", "limit-download"];
@@ -47,7 +47,7 @@ const FORMER_PROFILE: &str = "nightly.former.toml";
 
 /// A lost computer's settings, with paths translated for this computer.
 #[derive(Default)]
-pub(super) struct Inheritance {
+pub(super) struct InheritedSettings {
     folders: Vec<PathBuf>,
     settings: Option<Settings>,
     choices: Option<Choices>,
@@ -153,7 +153,7 @@ fn describe_targets(Settings { notify, .. }: &Settings) -> String {
     human::name(if all.is_empty() { "nobody".into() } else { all.join(", ") }.as_bytes())
 }
 
-impl Inheritance {
+impl InheritedSettings {
     /// Reads the settings of `lost`. If a thief may have written them, retention keeps at least the default backups,
     /// and everything in the profile but the default exclusions needs the user's consent.
     pub(super) fn of(lost: &LostComputer, plan: &Plan) -> Self {
@@ -267,11 +267,11 @@ impl Inheritance {
     /// Saves the settings, unless this computer has already made backups with its own. Returns the folders to back up.
     pub(super) fn take(
         mut self,
-        host: Host<'_>,
+        host: HostContext<'_>,
         vault: &VaultFolder,
         takes_commands: bool,
     ) -> Result<Vec<PathBuf>, MachineError> {
-        let nightly = Nightly::of(vault)?;
+        let nightly = NightlyBackup::of(vault)?;
         let has_commands = !self.commands().is_empty();
         let own = nightly.changeable_folders()?.unwrap_or_default();
         // Drop the folders of a recovery that was started with another target, as they have no files yet.
@@ -290,7 +290,7 @@ impl Inheritance {
             if !takes_commands {
                 settings.metrics = PathBuf::new();
             }
-            agent::entrust(vault, &settings, (host.environment.clock)())?;
+            agent::save_settings(vault, &settings, (host.environment.clock)())?;
         }
         if let Some(choices) = self.choices {
             Choices::change(vault, |own| *own = choices).map_err(step("the choices are not saved"))?;
@@ -299,20 +299,20 @@ impl Inheritance {
         let is_one_backup = self.rest.get("backup").is_none_or(Value::is_table);
         if has_commands && !(takes_commands && is_one_backup) {
             let file = vault.path().join(FORMER_PROFILE);
-            durable::replace(&file, text.as_bytes()).map_err(unwritten(&file))?;
-            host.listener.tell(Notice::CommandsLeftOut(&file));
+            durable::replace(&file, text.as_bytes()).map_err(write_error(&file))?;
+            host.listener.report(SetupEvent::CommandsLeftOut(&file));
             self.rest.clear();
         }
         // Potluck's own folder can be excluded only from a folder that exists.
         for folder in self.folders.iter().filter(|folder| os::caches().iter().any(|own| own.starts_with(folder))) {
-            durable::make_plain_folder(folder).map_err(unwritten(folder))?;
+            durable::make_plain_folder(folder).map_err(write_error(folder))?;
         }
         nightly.begin_with(merged(self.plain, self.rest), &self.folders).map(|()| self.folders)
     }
 }
 
 /// Copies the notification targets from the member's most recent other computer. A failure only causes a warning.
-pub(super) async fn notices(host: Host<'_>, vault: &VaultFolder, passphrase: &Passphrase) {
+pub(super) async fn notices(host: HostContext<'_>, vault: &VaultFolder, passphrase: &Passphrase) {
     let taken = Box::pin(async {
         if Settings::read(vault).map_err(step("the agent's settings cannot be read"))?.is_some() {
             return Ok(None);
@@ -333,10 +333,11 @@ pub(super) async fn notices(host: Host<'_>, vault: &VaultFolder, passphrase: &Pa
         own.notify = notify;
         // Pings from this computer would hide that the other one has stopped.
         own.notify.ping.clear();
-        agent::entrust(vault, &own, (host.environment.clock)())?;
+        agent::save_settings(vault, &own, (host.environment.clock)())?;
         Ok::<_, MachineError>(Some((name, describe_targets(&own))))
     });
-    host.listener.tell(Notice::NoticesTaken(waiting(host.observer, "your other computers' settings", taken).await));
+    host.listener
+        .report(SetupEvent::NoticesTaken(waiting(host.observer, "your other computers' settings", taken).await));
 }
 
 #[cfg(unix)]

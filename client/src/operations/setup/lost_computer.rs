@@ -24,17 +24,17 @@ use potluck_proto::member::Fate;
 use potluck_proto::text::{bare, same_name};
 use potluck_sys::durable;
 
-use super::prompter::{Asker, Guide, Listed, LostComputerAnswer, LostComputerQuestion, refuse};
-use super::recovery_plan::{Agreed, Planning};
-use super::revocation::{lock, lock_out, retire, retire_machine};
-use super::{Loss, Wishes, existing_vault, succession};
-use crate::system::agent::OwnAgent;
+use super::prompter::{ComputerSummary, LostComputerAnswer, LostComputerQuestion, Prompter, Wizard, refuse};
+use super::recovery_plan::{ApprovedRecovery, RecoveryPlanner};
+use super::revocation::{lock, lock_out, retire, retire_lost_node};
+use super::{RecoveryOptions, SetupOptions, existing_vault, succession};
+use crate::system::agent::LocalAgent;
 use crate::system::agent_folder::AgentFolder;
 use crate::system::container;
-use crate::system::error::{MachineError, step, unwritten};
-use crate::system::host::{Host, Notice, Passphrase, refuse_sudo};
-use crate::system::join::{PassphraseUse, note_sheet_shown, protection};
-use crate::system::nightly::Nightly;
+use crate::system::error::{MachineError, step, write_error};
+use crate::system::host::{HostContext, Passphrase, SetupEvent, refuse_sudo};
+use crate::system::join::{PassphraseUse, protection, record_sheet_shown};
+use crate::system::nightly::NightlyBackup;
 
 /// An existing vault that was opened with its recovery phrase.
 pub(super) struct Found {
@@ -47,36 +47,40 @@ pub(super) struct Found {
 }
 
 /// Adds this computer to an existing vault, without recovering any files.
-pub(super) async fn add<G: Guide>(host: Host<'_>, asker: &Asker<'_, G>, wishes: &Wishes) -> Result<Found, G::Error> {
-    let loss = Loss { computer: Some("none".into()), ..Loss::default() };
-    recover(host, asker, &Wishes { loss, ..wishes.clone() }, None).await
+pub(super) async fn add<P: Prompter>(
+    host: HostContext<'_>,
+    wizard: &Wizard<'_, P>,
+    options: &SetupOptions,
+) -> Result<Found, P::Error> {
+    let loss = RecoveryOptions { computer: Some("none".into()), ..RecoveryOptions::default() };
+    recover(host, wizard, &SetupOptions { loss, ..options.clone() }, None).await
 }
 
 /// Makes this computer the successor of one that still works.
-pub(super) async fn replace<G: Guide>(
-    host: Host<'_>,
-    asker: &Asker<'_, G>,
-    wishes: &Wishes,
-) -> Result<Found, G::Error> {
-    let loss = Loss { still_works: true, ..wishes.loss.clone() };
-    recover(host, asker, &Wishes { loss, ..wishes.clone() }, None).await
+pub(super) async fn replace<P: Prompter>(
+    host: HostContext<'_>,
+    wizard: &Wizard<'_, P>,
+    options: &SetupOptions,
+) -> Result<Found, P::Error> {
+    let loss = RecoveryOptions { still_works: true, ..options.loss.clone() };
+    recover(host, wizard, &SetupOptions { loss, ..options.clone() }, None).await
 }
 
 /// Gives this computer a new device key. Nothing is revoked, because a twin keeps using the former keys.
-pub(super) async fn renew<G: Guide>(host: Host<'_>, asker: &Asker<'_, G>) -> Result<Found, G::Error> {
+pub(super) async fn renew<P: Prompter>(host: HostContext<'_>, wizard: &Wizard<'_, P>) -> Result<Found, P::Error> {
     refuse_sudo()?;
     let vault = &host.folder().map_err(MachineError::from)?;
     let passphrase = match vault.needs_passphrase().map_err(MachineError::from)? {
-        Some(true) => asker.guide.passphrase(PassphraseUse::Opening, vault, false)?,
+        Some(true) => wizard.prompter.passphrase(PassphraseUse::Opening, vault, false)?,
         _ => None,
     };
-    let words = asker.guide.words(false)?;
+    let words = wizard.prompter.words(false)?;
     let renewed = Box::pin(async {
         // A mistyped passphrase must not become the new key's passphrase.
         if passphrase.as_ref().map_or(Ok(false), |typed| vault.refuses(typed))? {
             return Err(SessionError::from(KeyfileError::WrongPassphrase).into());
         }
-        let turn = AgentFolder::of(host.home).next_turn(vault).await;
+        let turn = AgentFolder::of(host.home).lock_work(vault).await;
         let _turn = turn.map_err(step("a backup is running: try again after it"))?;
         potluck_engine::session::setup::succession::renew(
             host.environment,
@@ -87,31 +91,31 @@ pub(super) async fn renew<G: Guide>(host: Host<'_>, asker: &Asker<'_, G>) -> Res
         .await?;
         let nightly = vault.nightly_home();
         if nightly.path().exists() {
-            std::fs::remove_dir_all(nightly.path()).map_err(unwritten(nightly.path()))?;
+            std::fs::remove_dir_all(nightly.path()).map_err(write_error(nightly.path()))?;
         }
-        Lineage::part_with_key(vault).map_err(unwritten(vault.path()))?;
-        note_sheet_shown(vault)
+        Lineage::part_with_key(vault).map_err(write_error(vault.path()))?;
+        record_sheet_shown(vault)
     });
     waiting(host.observer, "the machines to list this computer's new key", renewed).await?;
     host.words.get_or_init(|| words);
-    Ok(Found { passphrase, folders: Nightly::of(vault)?.folders()?, locked_out: None, has_reported_node: false })
+    Ok(Found { passphrase, folders: NightlyBackup::of(vault)?.folders()?, locked_out: None, has_reported_node: false })
 }
 
 /// Opens the vault, revokes the lost computer, and saves its settings and the recovery plan for the agent.
-pub(super) async fn recover<G: Guide>(
-    host: Host<'_>,
-    asker: &Asker<'_, G>,
-    wishes: &Wishes,
+pub(super) async fn recover<P: Prompter>(
+    host: HostContext<'_>,
+    wizard: &Wizard<'_, P>,
+    options: &SetupOptions,
     address: Option<NodeAddress>,
-) -> Result<Found, G::Error> {
-    let (session, state, passphrase) = existing_vault::open(host, asker, wishes, address).await?;
+) -> Result<Found, P::Error> {
+    let (session, state, passphrase) = existing_vault::open(host, wizard, options, address).await?;
     let mut found = Found { passphrase, folders: None, locked_out: None, has_reported_node: false };
     let marker = begun(session.folder());
-    let done = Box::pin(plan_recovery(host, asker, wishes, (&session, state), &mut found)).await;
+    let done = Box::pin(plan_recovery(host, wizard, options, (&session, state), &mut found)).await;
     session.close().await;
     done?;
     if marker.exists() {
-        std::fs::remove_file(&marker).and_then(|()| durable::sync_name(&marker)).map_err(unwritten(&marker))?;
+        std::fs::remove_file(&marker).and_then(|()| durable::sync_name(&marker)).map_err(write_error(&marker))?;
     }
     Ok(found)
 }
@@ -123,29 +127,29 @@ pub(super) fn begun(vault: &VaultFolder) -> PathBuf {
 }
 
 /// Runs the part of `recover` that needs the open vault.
-async fn plan_recovery<G: Guide>(
-    host: Host<'_>,
-    asker: &Asker<'_, G>,
-    wishes: &Wishes,
+async fn plan_recovery<P: Prompter>(
+    host: HostContext<'_>,
+    wizard: &Wizard<'_, P>,
+    options: &SetupOptions,
     (session, mut state): (&Session, State),
     found: &mut Found,
-) -> Result<(), G::Error> {
+) -> Result<(), P::Error> {
     let vault = session.folder();
-    note_sheet_shown(vault)?;
-    if wishes.loss.computer.as_deref() != Some("none") && !vault.nightly_profile().exists() {
-        durable::replace(&begun(vault), b"").map_err(unwritten(&begun(vault)))?;
+    record_sheet_shown(vault)?;
+    if options.loss.computer.as_deref() != Some("none") && !vault.nightly_profile().exists() {
+        durable::replace(&begun(vault), b"").map_err(write_error(&begun(vault)))?;
     }
 
     let lacks_backups = take_back(host, session, &mut state).await?;
     for warning in doubts(&state) {
-        host.listener.tell(Notice::Doubt(Message::new("The club may not show your newest backups.", warning)));
+        host.listener.report(SetupEvent::Doubt(Message::new("The club may not show your newest backups.", warning)));
     }
     let computers = list_computers(host, session, &state).await?;
-    if computers.is_empty() && !wishes.loss.is_stolen && wishes.loss.computer.is_none() {
+    if computers.is_empty() && !options.loss.is_stolen && options.loss.computer.is_none() {
         // The only backup may be on nodes that are offline.
         session.history().state_onwards().await.map_err(step("no backup is found yet"))?;
     }
-    let (mut lost, loss) = identify_lost_computer(asker, &computers, &wishes.loss, vault)?;
+    let (mut lost, loss) = identify_lost_computer(wizard, &computers, &options.loss, vault)?;
     let mut is_trusted = true;
     if loss.is_stolen {
         (state, is_trusted) = lock_thief_out(host, session, (&computers, &mut lost), loss.since_ms, found).await?;
@@ -153,17 +157,17 @@ async fn plan_recovery<G: Guide>(
 
     let planned = match &lost {
         Some(lost) => {
-            let planning = Planning { session, state: &state, lost, loss: &loss, is_doubted: !is_trusted };
-            Some(Box::pin(planning.agree(asker)).await?)
+            let planning = RecoveryPlanner { session, state: &state, lost, loss: &loss, is_doubted: !is_trusted };
+            Some(Box::pin(planning.agree(wizard)).await?)
         }
         None => None,
     };
-    if !matches!(planned, Some(Agreed::Unchanged)) && is_recovery_running(host, vault) {
+    if !matches!(planned, Some(ApprovedRecovery::Unchanged)) && is_recovery_running(host, vault) {
         // Stopping the agent would stop its container, and this command with it.
         if container::is_for_agent() {
             return Err(MachineError::RecoveryRuns.into());
         }
-        OwnAgent::of(host.home)?.stop()?;
+        LocalAgent::of(host.home)?.stop()?;
     }
     // If an earlier replacement is abandoned, its old computer must resume its backups.
     if let Some(begun) = Recovery::unfinished(vault).filter(Recovery::awaits_last_backup)
@@ -174,8 +178,8 @@ async fn plan_recovery<G: Guide>(
     }
     match planned {
         None => Recovery::call_off(vault).map_err(MachineError::from)?,
-        Some(Agreed::Unchanged) => found.folders = Nightly::of(vault)?.folders()?,
-        Some(Agreed::Plan { mut recovery, inheritance, takes_commands }) => {
+        Some(ApprovedRecovery::Unchanged) => found.folders = NightlyBackup::of(vault)?.folders()?,
+        Some(ApprovedRecovery::Plan { mut recovery, inherited, takes_commands }) => {
             if let Some(old) = lost.as_ref().filter(|old| loss.still_works && !old.is_revoked) {
                 let asked = Box::pin(recovery.ask_for_last_backup(session, old));
                 waiting(host.observer, "the machines to note this computer as the successor", asked)
@@ -186,7 +190,7 @@ async fn plan_recovery<G: Guide>(
             recovery.write(vault).map_err(step("the plan cannot be saved"))?;
             let handed = lost.iter().try_for_each(|lost| recovery.plan.hand_disks_to(vault, lost));
             handed.map_err(step("the list of disks is not saved"))?;
-            found.folders = Some(inheritance.take(host, vault, takes_commands)?);
+            found.folders = Some(inherited.take(host, vault, takes_commands)?);
             // Gaps that were accepted in an earlier recovery must not keep this one from fetching those files.
             Choices::change(vault, |it| it.accepted.retain(|(kind, _)| *kind != GapKind::Unrecovered))
                 .map_err(step("the choices are not saved"))?;
@@ -196,13 +200,13 @@ async fn plan_recovery<G: Guide>(
     if let Some(stolen) = lost.as_ref().filter(|_| loss.is_stolen)
         && let Err(why) = Box::pin(note_successor(session, &stolen.devices)).await
     {
-        host.listener.tell(Notice::Doubt(Message::folded(format!(
+        host.listener.report(SetupEvent::Doubt(Message::folded(format!(
             "this computer is not noted as the stolen one's successor: {why}"
         ))));
     }
     if !loss.is_stolen {
         let gone = lost.as_ref().filter(|_| !loss.still_works);
-        retire_machine(host, session, gone).await;
+        retire_lost_node(host, session, gone).await;
         found.has_reported_node = succession::report(host, session, gone, Fate::Lost).await;
         // A replaced computer still needs its key for one last backup.
         if Recovery::unfinished(vault).is_some_and(|recovery| recovery.awaits_last_backup()) {
@@ -210,9 +214,9 @@ async fn plan_recovery<G: Guide>(
         }
         // Do not revoke yet: the nodes would never accept a revoked device's backups from the copy.
         if lacks_backups && let Some(spared) = lost.take() {
-            host.listener.tell(Notice::ShutOut { name: spared.host(), names: Err(MachineError::UnreadBackup) });
+            host.listener.report(SetupEvent::ShutOut { name: spared.host(), names: Err(MachineError::UnreadBackup) });
         }
-        let locks = wishes.lock.unwrap_or(session.access().guard().was_locked);
+        let locks = options.lock.unwrap_or(session.access().guard().was_locked);
         retire(host, session, lost.as_ref(), (locks, &found.passphrase)).await?;
     }
     Ok(())
@@ -221,13 +225,13 @@ async fn plan_recovery<G: Guide>(
 /// Locks the thief out, and rewinds `stolen` to the time when it was last safe. Returns the vault's new state, and
 /// whether that computer's remaining backups can be trusted.
 async fn lock_thief_out(
-    host: Host<'_>,
+    host: HostContext<'_>,
     session: &Session,
     (computers, stolen): (&[LostComputer], &mut Option<LostComputer>),
     since_ms: Option<u64>,
     found: &mut Found,
 ) -> Result<(State, bool), MachineError> {
-    retire_machine(host, session, stolen.as_ref()).await;
+    retire_lost_node(host, session, stolen.as_ref()).await;
     let shut_out = Box::pin(async {
         lock(host, session, &found.passphrase, true).await?;
         found.locked_out = Some(lock_out(host, session, (computers, stolen.as_ref()), since_ms).await?);
@@ -245,7 +249,7 @@ async fn lock_thief_out(
 }
 
 /// Uploads the backups that exist only in a copy. Returns whether the cluster may still lack some of them.
-async fn take_back(host: Host<'_>, session: &Session, state: &mut State) -> Result<bool, MachineError> {
+async fn take_back(host: HostContext<'_>, session: &Session, state: &mut State) -> Result<bool, MachineError> {
     let mut lacks_backups = false;
     for copy in session.copies().read_from_chosen().await {
         let name = human::path(copy.path());
@@ -268,17 +272,21 @@ async fn take_back(host: Host<'_>, session: &Session, state: &mut State) -> Resu
                 )
             }
         };
-        host.listener.tell(Notice::Doubt(text));
+        host.listener.report(SetupEvent::Doubt(text));
     }
     Ok(lacks_backups)
 }
 
-fn is_recovery_running(host: Host<'_>, vault: &VaultFolder) -> bool {
+fn is_recovery_running(host: HostContext<'_>, vault: &VaultFolder) -> bool {
     Recovery::unfinished(vault).is_some() && AgentFolder::of(host.home).turn(vault).is_err()
 }
 
 /// Lists the vault's other computers, including those whose snapshots a thief has deleted.
-async fn list_computers(host: Host<'_>, session: &Session, state: &State) -> Result<Vec<LostComputer>, MachineError> {
+async fn list_computers(
+    host: HostContext<'_>,
+    session: &Session,
+    state: &State,
+) -> Result<Vec<LostComputer>, MachineError> {
     let all = Box::pin(async {
         let kept = readable_snapshots(session, state, host.observer).await?;
         let device = |kept: &ListedSnapshot| kept.by.or(kept.snapshot.device);
@@ -295,7 +303,7 @@ async fn list_computers(host: Host<'_>, session: &Session, state: &State) -> Res
 ///
 /// A thief can backdate a snapshot, so this relies on the vault's history if that reaches back far enough.
 async fn before_theft(
-    host: Host<'_>,
+    host: HostContext<'_>,
     (session, state): (&Session, &State),
     stolen: &LostComputer,
     since_ms: Option<u64>,
@@ -319,8 +327,8 @@ async fn before_theft(
     Ok((safe.ok_or(MachineError::NoBackupBefore)?, is_trusted))
 }
 
-fn summarize(computer: &LostComputer) -> Listed {
-    Listed {
+fn summarize(computer: &LostComputer) -> ComputerSummary {
+    ComputerSummary {
         name: human::name(computer.host().as_bytes()),
         snapshot: human::short(&computer.last().id).into(),
         time_ms: computer.last().snapshot.time_ms,
@@ -337,7 +345,7 @@ fn summarize(computer: &LostComputer) -> Listed {
 
 /// Returns the error that asks the user to name one of `computers`.
 pub(crate) fn which_computer(computers: &[LostComputer]) -> MachineError {
-    let line = |it: Listed| {
+    let line = |it: ComputerSummary| {
         let remark = it.remark.map(|remark| format!(" ({remark})")).unwrap_or_default();
         format!("\n  {}  {}, of {}, {}{remark}", it.snapshot, it.name, human::date(it.time_ms), human::size(it.bytes))
     };
@@ -352,12 +360,12 @@ pub(crate) fn named_computer(computers: &[LostComputer], name: &str) -> Option<u
 }
 
 /// Determines which computer is lost, if any, and completes `given` with the user's answers about a theft.
-fn identify_lost_computer<G: Guide>(
-    asker: &Asker<'_, G>,
+fn identify_lost_computer<P: Prompter>(
+    wizard: &Wizard<'_, P>,
     computers: &[LostComputer],
-    given: &Loss,
+    given: &RecoveryOptions,
     vault: &VaultFolder,
-) -> Result<(Option<LostComputer>, Loss), G::Error> {
+) -> Result<(Option<LostComputer>, RecoveryOptions), P::Error> {
     let all = Vec::from_iter(computers.iter().map(summarize));
     // `Some(None)` means that no computer is lost, and `None` that this is still open.
     let named = match given.computer.as_deref().map(bare) {
@@ -369,7 +377,7 @@ fn identify_lost_computer<G: Guide>(
     let may_be_stolen = !given.is_stolen && named != Some(None);
     let has_no_candidates = computers.is_empty() && given.computer.is_none();
     let asks_theft = (may_be_stolen || has_no_candidates) && !given.still_works;
-    let (index, loss) = if asker.asks && (named.is_none() || asks_theft) {
+    let (index, loss) = if wizard.is_interactive && (named.is_none() || asks_theft) {
         let validate = |answer: LostComputerAnswer| {
             let typed = answer.last_safe_at.trim();
             let has_time = answer.was_stolen && !typed.is_empty();
@@ -379,7 +387,7 @@ fn identify_lost_computer<G: Guide>(
                 return refuse("choose one of the computers");
             }
             let is_stolen = given.is_stolen || answer.was_stolen;
-            Ok((index, Loss { is_stolen, since_ms: given.since_ms.or(typed_ms), ..given.clone() }))
+            Ok((index, RecoveryOptions { is_stolen, since_ms: given.since_ms.or(typed_ms), ..given.clone() }))
         };
         let question = LostComputerQuestion {
             computers: &all,
@@ -387,7 +395,7 @@ fn identify_lost_computer<G: Guide>(
             asks_theft,
             replaces: given.still_works,
         };
-        asker.until(|guide, rejection| guide.ask_lost_computer(question, rejection), validate)?
+        wizard.until(|prompter, rejection| prompter.ask_lost_computer(question, rejection), validate)?
     } else if let Some(index) = named {
         (index, given.clone())
     } else if let Some(index) =

@@ -21,7 +21,7 @@ use crate::system::node::OwnNode;
 /// A front end of the setup wizard. It presents questions and secrets, and decides nothing.
 ///
 /// Each `rejection` parameter explains what was wrong with the previous answer to the same question.
-pub(crate) trait Guide {
+pub(crate) trait Prompter {
     type Error: From<MachineError>;
 
     fn confirm(&self, question: YesNoQuestion<'_>) -> Result<bool, Self::Error>;
@@ -73,7 +73,7 @@ pub(crate) trait Guide {
     fn hand_over(&self, sheet: &RecoverySheet, is_new: bool) -> Result<bool, Self::Error>;
 
     /// Delivers the cluster key to the user. Returns its words if they are now safe outside this computer.
-    fn hand_over_key(&self, node: &OwnNode<'_>) -> Result<Option<Zeroizing<String>>, Self::Error>;
+    fn deliver_cluster_key(&self, node: &OwnNode<'_>) -> Result<Option<Zeroizing<String>>, Self::Error>;
 }
 
 /// A question that is answered with yes or no.
@@ -115,7 +115,7 @@ pub(crate) enum TextQuestion<'a> {
     MemberAddress,
     /// The amount of space to offer.
     #[serde(rename = "space")]
-    Space(&'a Outlook),
+    Space(&'a SpaceOffers),
     /// The words of the cluster key, because no node can invite this one. Without them, no node is created for now.
     #[serde(rename = "cluster-key")]
     ClusterKey,
@@ -128,7 +128,7 @@ pub(crate) enum TextQuestion<'a> {
 /// The kinds of setup that the user can pick.
 #[derive(Clone, Copy, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub(crate) enum Choice {
+pub(crate) enum ModeChoice {
     Invited,
     Another,
     Lost,
@@ -137,7 +137,7 @@ pub(crate) enum Choice {
 }
 
 pub(crate) struct ModeAnswer {
-    pub(crate) choice: Option<Choice>,
+    pub(crate) choice: Option<ModeChoice>,
     /// The invite token or the device code, if any.
     pub(crate) token: Zeroizing<String>,
 }
@@ -152,7 +152,7 @@ pub(crate) struct RecoveryPhraseAnswer {
 /// Which computer is lost, and whether it was stolen.
 #[derive(Clone, Copy, Serialize)]
 pub(crate) struct LostComputerQuestion<'a> {
-    pub(crate) computers: &'a [Listed],
+    pub(crate) computers: &'a [ComputerSummary],
     pub(crate) asks_which: bool,
     pub(crate) asks_theft: bool,
     /// The other computer still works, and is being replaced.
@@ -203,7 +203,7 @@ pub(crate) enum SharedDiskAnswer {
 
 /// A computer that has backed up into the vault.
 #[derive(Serialize)]
-pub(crate) struct Listed {
+pub(crate) struct ComputerSummary {
     pub(crate) name: String,
     /// The id prefix of its last snapshot, and that snapshot's time in milliseconds since 1970.
     pub(crate) snapshot: String,
@@ -216,7 +216,7 @@ pub(crate) struct Listed {
 
 /// One of a computer's backups.
 #[derive(Serialize)]
-pub(crate) struct ListedBackup {
+pub(crate) struct BackupSummary {
     pub(crate) id: String,
     pub(crate) time_ms: u64,
     pub(crate) bytes: u64,
@@ -234,7 +234,7 @@ pub(crate) struct Plan {
     /// The old computer still works, and is revoked only after its last backup.
     pub(crate) replaces: bool,
     /// The backups that the user can choose from, newest first.
-    pub(crate) backups: Vec<ListedBackup>,
+    pub(crate) backups: Vec<BackupSummary>,
     /// The user must decide whether to go back to a backup from before a mass deletion.
     pub(crate) asks_backup: bool,
     /// Warnings about what will not be restored.
@@ -254,7 +254,7 @@ pub(crate) struct Plan {
 
 /// The figures that help a user decide how much space to offer. Sizes are in bytes.
 #[derive(Serialize)]
-pub(crate) struct Outlook {
+pub(crate) struct SpaceOffers {
     /// The size of the chosen folders, and whether all of them were measured.
     pub(crate) need: u64,
     pub(crate) is_measured: bool,
@@ -292,15 +292,15 @@ pub(crate) fn ask_until_valid<Answer, Value, Rejection, Error>(
 }
 
 /// Asks the setup's questions through a prompter, and validates the answers.
-pub(super) struct Asker<'a, G> {
-    pub(super) guide: &'a G,
+pub(super) struct Wizard<'a, P> {
+    pub(super) prompter: &'a P,
     /// Whether a user is present to answer questions.
-    pub(super) asks: bool,
+    pub(super) is_interactive: bool,
 }
 
-impl<G: Guide> Asker<'_, G> {
-    pub(super) fn confirm(&self, question: YesNoQuestion<'_>) -> Result<bool, G::Error> {
-        self.guide.confirm(question)
+impl<P: Prompter> Wizard<'_, P> {
+    pub(super) fn confirm(&self, question: YesNoQuestion<'_>) -> Result<bool, P::Error> {
+        self.prompter.confirm(question)
     }
 
     /// Asks `question` until `validate` accepts the text.
@@ -308,16 +308,16 @@ impl<G: Guide> Asker<'_, G> {
         &self,
         question: TextQuestion<'_>,
         validate: impl Fn(Zeroizing<String>) -> Result<T, MachineError>,
-    ) -> Result<T, G::Error> {
-        self.until(|guide, rejection| guide.ask_text(question, rejection), validate)
+    ) -> Result<T, P::Error> {
+        self.until(|prompter, rejection| prompter.ask_text(question, rejection), validate)
     }
 
     /// Calls `ask` until `validate` accepts the answer. In a non-interactive run, the first rejection ends the setup.
     pub(super) fn until<A, T>(
         &self,
-        ask: impl Fn(&G, Option<&MachineError>) -> Result<A, G::Error>,
+        ask: impl Fn(&P, Option<&MachineError>) -> Result<A, P::Error>,
         validate: impl Fn(A) -> Result<T, MachineError>,
-    ) -> Result<T, G::Error> {
+    ) -> Result<T, P::Error> {
         self.after(None, ask, validate)
     }
 
@@ -325,12 +325,12 @@ impl<G: Guide> Asker<'_, G> {
     pub(super) fn after<A, T>(
         &self,
         rejection: Option<MachineError>,
-        ask: impl Fn(&G, Option<&MachineError>) -> Result<A, G::Error>,
+        ask: impl Fn(&P, Option<&MachineError>) -> Result<A, P::Error>,
         validate: impl Fn(A) -> Result<T, MachineError>,
-    ) -> Result<T, G::Error> {
+    ) -> Result<T, P::Error> {
         let ask_user = |rejection: Option<MachineError>| match rejection {
-            Some(error) if !self.asks => Err(error.into()),
-            rejection => ask(self.guide, rejection.as_ref()),
+            Some(error) if !self.is_interactive => Err(error.into()),
+            rejection => ask(self.prompter, rejection.as_ref()),
         };
         ask_until_valid(rejection, ask_user, validate)
     }

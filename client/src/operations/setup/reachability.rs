@@ -12,15 +12,15 @@ use potluck_proto::advertisement::is_global;
 use potluck_proto::human::Address;
 use potluck_proto::invite::HOST_LIMIT;
 
-use super::Wishes;
-use super::prompter::{Asker, Guide, TextQuestion, YesNoQuestion, refuse};
+use super::SetupOptions;
+use super::prompter::{Prompter, TextQuestion, Wizard, YesNoQuestion, refuse};
 use crate::system::error::MachineError;
-use crate::system::host::{Host, Notice};
+use crate::system::host::{HostContext, SetupEvent};
 use crate::system::join::Join;
 
 /// Returns whether the options already set one of these settings.
-fn has_setting(wishes: &Wishes, flags: &[Setting]) -> bool {
-    wishes.settings.iter().any(|(flag, _)| flags.contains(flag))
+fn has_setting(options: &SetupOptions, flags: &[Setting]) -> bool {
+    options.settings.iter().any(|(flag, _)| flags.contains(flag))
 }
 
 fn is_behind_router() -> bool {
@@ -28,7 +28,7 @@ fn is_behind_router() -> bool {
 }
 
 /// Returns the address at which other computers on the LAN reach a local program that listens on `listens`.
-pub(crate) fn in_the_house(listens: SocketAddr) -> SocketAddr {
+pub(crate) fn lan_address(listens: SocketAddr) -> SocketAddr {
     let own = own_address(Family::V4).filter(|_| listens.ip().is_unspecified());
     SocketAddr::new(own.unwrap_or(listens.ip()), listens.port())
 }
@@ -43,15 +43,15 @@ fn is_widely_reachable(address: &Address) -> bool {
     is_external(address) && !matches!(address, Address::Numeric(SocketAddr::V6(_)))
 }
 /// Asks a founder behind a router whether to enable port mapping. Returns the node's setting if the answer is yes.
-pub(super) fn port_mapping<G: Guide>(
-    asker: &Asker<'_, G>,
+pub(super) fn port_mapping<P: Prompter>(
+    wizard: &Wizard<'_, P>,
     join: &Join<'_>,
-    wishes: &Wishes,
-) -> Result<Option<(Setting, String)>, G::Error> {
+    options: &SetupOptions,
+) -> Result<Option<(Setting, String)>, P::Error> {
     let is_open = join.founds()
-        && !has_setting(wishes, &[Setting::Advertise, Setting::PortMapping, Setting::Listen])
+        && !has_setting(options, &[Setting::Advertise, Setting::PortMapping, Setting::Listen])
         && is_behind_router();
-    let agrees = is_open && asker.asks && asker.confirm(YesNoQuestion::MapPort)?;
+    let agrees = is_open && wizard.is_interactive && wizard.confirm(YesNoQuestion::MapPort)?;
     Ok(agrees.then(|| (Setting::PortMapping, "on".into())))
 }
 
@@ -62,27 +62,27 @@ pub(crate) const DHT_TERMS: &str = "Many homes get a new address now and then. T
     files. Anybody who has once found the club, or was invited, can follow the address. Machines with a Potluck before \
     0.6 are not asked: they publish their addresses if the founder does.";
 
-fn could_publish(wishes: &Wishes) -> bool {
+fn could_publish(options: &SetupOptions) -> bool {
     let is_local = |(flag, at): &(Setting, String)| {
         *flag == Setting::Listen && at.parse().is_ok_and(|at: SocketAddr| at.ip().is_loopback())
     };
-    Dht::is_allowed() && own_address(Family::V4).is_some() && !wishes.settings.iter().any(is_local)
+    Dht::is_allowed() && own_address(Family::V4).is_some() && !options.settings.iter().any(is_local)
 }
 
-fn agrees_to_dht<G: Guide>(asker: &Asker<'_, G>, wishes: &Wishes) -> Result<bool, G::Error> {
-    let is_open = asker.asks && could_publish(wishes) && !has_setting(wishes, &[Setting::Dht]);
-    Ok(is_open && asker.confirm(YesNoQuestion::PublishOnDht { terms: DHT_TERMS })?)
+fn agrees_to_dht<P: Prompter>(wizard: &Wizard<'_, P>, options: &SetupOptions) -> Result<bool, P::Error> {
+    let is_open = wizard.is_interactive && could_publish(options) && !has_setting(options, &[Setting::Dht]);
+    Ok(is_open && wizard.confirm(YesNoQuestion::PublishOnDht { terms: DHT_TERMS })?)
 }
 
 /// Offers the DHT to a node that has just joined a cluster whose founder uses it. Returns the node's updated state.
-pub(super) fn follow_dht<G: Guide>(
-    asker: &Asker<'_, G>,
+pub(super) fn offer_dht_to_joiner<P: Prompter>(
+    wizard: &Wizard<'_, P>,
     join: &Join<'_>,
     about: About,
-    wishes: &Wishes,
-) -> Result<About, G::Error> {
+    options: &SetupOptions,
+) -> Result<About, P::Error> {
     let is_used = !about.is_founders() && about.known_members().is_some_and(|table| table.has_founder_chosen_dht());
-    if is_used && join.about().is_none() && agrees_to_dht(asker, wishes)? {
+    if is_used && join.about().is_none() && agrees_to_dht(wizard, options)? {
         Ok(join.change_setting(Setting::Dht, "on")?)
     } else {
         Ok(about)
@@ -90,42 +90,42 @@ pub(super) fn follow_dht<G: Guide>(
 }
 
 /// Asks a founder whether to publish the address on the DHT. Returns the node's setting if the answer is yes.
-pub(super) fn dht<G: Guide>(
-    asker: &Asker<'_, G>,
+pub(super) fn dht<P: Prompter>(
+    wizard: &Wizard<'_, P>,
     join: &Join<'_>,
-    wishes: &Wishes,
-) -> Result<Option<(Setting, String)>, G::Error> {
-    let agrees = join.founds() && agrees_to_dht(asker, wishes)?;
+    options: &SetupOptions,
+) -> Result<Option<(Setting, String)>, P::Error> {
+    let agrees = join.founds() && agrees_to_dht(wizard, options)?;
     Ok(agrees.then(|| (Setting::Dht, "on".into())))
 }
 
 /// Asks for an external address if the node is the cluster's only one and has none. Returns the node's updated state.
-pub(super) fn settle<G: Guide>(
-    host: Host<'_>,
-    asker: &Asker<'_, G>,
+pub(super) fn settle<P: Prompter>(
+    host: HostContext<'_>,
+    wizard: &Wizard<'_, P>,
     join: &Join<'_>,
     about: About,
-    wishes: &Wishes,
-) -> Result<About, G::Error> {
+    options: &SetupOptions,
+) -> Result<About, P::Error> {
     let Some(table) = about.known_members().filter(|table| table.members().count() == 1) else { return Ok(about) };
     let mut doors = table.doors(about.node.parse().ok(), |_| false).into_iter().map(|(_, address)| address);
     if let Some(address) = doors.find(is_widely_reachable) {
-        host.listener.tell(Notice::Door(&address));
+        host.listener.report(SetupEvent::Door(&address));
         return Ok(about);
     }
-    if !asker.asks || has_setting(wishes, &[Setting::Advertise]) || about.listen.ip().is_loopback() {
+    if !wizard.is_interactive || has_setting(options, &[Setting::Advertise]) || about.listen.ip().is_loopback() {
         return Ok(about);
     }
     let port = about.listen.port();
     let question = TextQuestion::ExternalAddress { forward: &how_to_forward(port), has_refused: about.maps_port };
-    match asker.text(question, |typed| outside_address(&typed, port))? {
+    match wizard.text(question, |typed| parse_external_address(&typed, port))? {
         Some(address) => Ok(join.advertise(&address)?),
         None => Ok(about),
     }
 }
 
 /// Parses and validates an external address. Returns `None` for empty input.
-pub(crate) fn outside_address(typed: &str, port: u16) -> Result<Option<Address>, MachineError> {
+pub(crate) fn parse_external_address(typed: &str, port: u16) -> Result<Option<Address>, MachineError> {
     match Address::read(typed, port) {
         _ if typed.trim().is_empty() => Ok(None),
         Ok(address) if !is_external(&address) => {
@@ -139,13 +139,13 @@ pub(crate) fn outside_address(typed: &str, port: u16) -> Result<Option<Address>,
 }
 
 /// Returns whether an invite from this node would contain an address that works from outside the LAN.
-pub(crate) fn has_way_in(about: &About) -> bool {
+pub(crate) fn has_external_address(about: &About) -> bool {
     let doors = about.known_members().map(|table| table.doors(about.node.parse().ok(), |_| true)).unwrap_or_default();
     doors.iter().any(|(_, address)| is_widely_reachable(address))
 }
 
 /// Returns whether the cluster depends on one publicly reachable node, and this node could become a second one.
-pub(crate) fn second_door(about: &About) -> bool {
+pub(crate) fn could_add_second_entry(about: &About) -> bool {
     let Some((table, own)) = about.known_members().zip(about.node.parse().ok()) else { return false };
     let is_on_home_network = is_behind_router() && about.listen.ip().is_unspecified();
     // A cluster within one LAN or private network needs no forwarded port.

@@ -11,9 +11,9 @@ use potluck_engine::recovery::{self, LostComputer, Recovery};
 use potluck_engine::session::{ListedSnapshot, Session, State};
 use potluck_proto::text::bare;
 
-use super::inherited_settings::Inheritance;
-use super::prompter::{Asker, Guide, ListedBackup, Plan, RecoveryAnswer, YesNoQuestion, refuse};
-use super::{Loss, folders};
+use super::inherited_settings::InheritedSettings;
+use super::prompter::{BackupSummary, Plan, Prompter, RecoveryAnswer, Wizard, YesNoQuestion, refuse};
+use super::{RecoveryOptions, folders};
 use crate::system::error::MachineError;
 use crate::system::node::free_in;
 
@@ -37,12 +37,12 @@ const HANDOVER: &str = "The old computer makes one more backup, and then stops. 
 const LATER_CHANGES_FOLLOW: &str = "What has changed there follows by itself, if it is switched on within 30 days.";
 
 /// The recovery that the user has approved.
-pub(super) enum Agreed {
+pub(super) enum ApprovedRecovery {
     /// An unfinished recovery continues as planned, with this computer's current settings.
     Unchanged,
     Plan {
         recovery: Box<Recovery>,
-        inheritance: Box<Inheritance>,
+        inherited: Box<InheritedSettings>,
         takes_commands: bool,
     },
 }
@@ -71,16 +71,16 @@ pub(crate) async fn as_of(
 }
 
 /// Asks whether the disk of each absent folder has survived. `answers` caches the replies across plans.
-fn ask_for_disks<G: Guide>(
-    asker: &Asker<'_, G>,
+fn ask_for_disks<P: Prompter>(
+    wizard: &Wizard<'_, P>,
     plan: &mut recovery::Plan,
     answers: &mut BTreeMap<PathBuf, bool>,
-) -> Result<(), G::Error> {
+) -> Result<(), P::Error> {
     for absent in plan.absent_folders() {
-        if asker.asks && !answers.contains_key(&absent.place) {
+        if wizard.is_interactive && !answers.contains_key(&absent.place) {
             let folder = &human::path(&absent.place);
             let question = YesNoQuestion::DiskSurvived { folder, bytes: absent.bytes, is_likely: absent.is_external() };
-            answers.insert(absent.place.clone(), asker.confirm(question)?);
+            answers.insert(absent.place.clone(), wizard.confirm(question)?);
         }
         plan.decide(&absent, answers.get(&absent.place).copied());
     }
@@ -88,18 +88,18 @@ fn ask_for_disks<G: Guide>(
 }
 
 /// The inputs for planning the recovery of one computer.
-pub(super) struct Planning<'a> {
+pub(super) struct RecoveryPlanner<'a> {
     pub(super) session: &'a Session,
     pub(super) state: &'a State,
     pub(super) lost: &'a LostComputer,
-    pub(super) loss: &'a Loss,
+    pub(super) loss: &'a RecoveryOptions,
     /// Whether a thief may have made the computer's last backups.
     pub(super) is_doubted: bool,
 }
 
-impl Planning<'_> {
+impl RecoveryPlanner<'_> {
     /// Shows plans until the user approves one. Resumes an unfinished recovery of the same computer and target.
-    pub(super) async fn agree<G: Guide>(&self, asker: &Asker<'_, G>) -> Result<Agreed, G::Error> {
+    pub(super) async fn agree<P: Prompter>(&self, wizard: &Wizard<'_, P>) -> Result<ApprovedRecovery, P::Error> {
         let Self { session, state, lost, loss, .. } = *self;
         let vault = session.folder();
         let unfinished = Recovery::unfinished(vault);
@@ -130,29 +130,29 @@ impl Planning<'_> {
             let mut recovery = match earlier {
                 Some(earlier) if reuses_earlier => earlier,
                 earlier => {
-                    let mut plan = self.new_plan(earlier.as_ref(), &then, &home, asker.asks).await?;
-                    ask_for_disks(asker, &mut plan, &mut disk_answers)?;
+                    let mut plan = self.new_plan(earlier.as_ref(), &then, &home, wizard.is_interactive).await?;
+                    ask_for_disks(wizard, &mut plan, &mut disk_answers)?;
                     Recovery::continuing(earlier, plan)
                 }
             };
 
             // An interrupted setup may have saved the plan, but not the settings.
-            let inheritance =
-                (!reuses_earlier || !vault.nightly_profile().exists()).then(|| Inheritance::of(&then, &recovery.plan));
-            let mut plan = self.summarize(&recovery, inheritance.as_ref())?;
+            let inherited = (!reuses_earlier || !vault.nightly_profile().exists())
+                .then(|| InheritedSettings::of(&then, &recovery.plan));
+            let mut plan = self.summarize(&recovery, inherited.as_ref())?;
             plan.notes.extend(abandon_note.map(Message::plain));
             // In a non-interactive run, the prompter only displays the plan.
-            match asker
-                .until(|guide, rejection| guide.ask_recovery(&plan, rejection), |answer| self.validate(answer))?
+            match wizard
+                .until(|prompter, rejection| prompter.ask_recovery(&plan, rejection), |answer| self.validate(answer))?
             {
                 PlanDecision::OtherHome(other) => home = other,
                 PlanDecision::OtherBackup(id) => backup = Some(id),
                 PlanDecision::Begin { takes_commands } => {
-                    if asker.asks && plan.asks_backup {
+                    if wizard.is_interactive && plan.asks_backup {
                         recovery.plan.settle_losses();
                     }
-                    let Some(inheritance) = inheritance.map(Box::new) else { return Ok(Agreed::Unchanged) };
-                    return Ok(Agreed::Plan { recovery: recovery.into(), inheritance, takes_commands });
+                    let Some(inherited) = inherited.map(Box::new) else { return Ok(ApprovedRecovery::Unchanged) };
+                    return Ok(ApprovedRecovery::Plan { recovery: recovery.into(), inherited, takes_commands });
                 }
                 PlanDecision::Stop => return Err(MachineError::NotBegun.into()),
             }
@@ -164,7 +164,7 @@ impl Planning<'_> {
         earlier: Option<&Recovery>,
         computer: &LostComputer,
         home: &Path,
-        asks: bool,
+        is_interactive: bool,
     ) -> Result<recovery::Plan, MachineError> {
         // Choosing another backup does not make a stolen computer trustworthy again.
         let was_stolen = earlier.is_some_and(|it| it.plan.is_stolen) && !self.loss.is_stolen;
@@ -172,14 +172,14 @@ impl Planning<'_> {
         let plan = recovery::Plan::of((self.session, self.state), computer, target, crate::os::may_write);
         let mut plan = Box::pin(plan).await?;
         plan.is_stolen = self.loss.is_stolen || was_stolen;
-        if !asks {
+        if !is_interactive {
             plan.take_unasked();
         }
         Ok(plan)
     }
 
     /// Builds the summary of a plan that the user sees.
-    fn summarize(&self, recovery: &Recovery, inheritance: Option<&Inheritance>) -> Result<Plan, MachineError> {
+    fn summarize(&self, recovery: &Recovery, inherited: Option<&InheritedSettings>) -> Result<Plan, MachineError> {
         let Recovery { plan, tally, .. } = recovery;
         let is_shut_out = self.loss.is_stolen || self.lost.is_revoked;
         let replaces = !is_shut_out && (self.loss.still_works || recovery.awaits_last_backup());
@@ -198,7 +198,7 @@ impl Planning<'_> {
                 format!("{TWIN}, run 'potluck join --new-key' there."),
             ));
         }
-        let mut settings = inheritance.map_or_else(|| vec![Message::plain(ALREADY_BEGUN)], Inheritance::sentences);
+        let mut settings = inherited.map_or_else(|| vec![Message::plain(ALREADY_BEGUN)], InheritedSettings::sentences);
         let had_node = self.lost.setup.as_ref().is_some_and(|(setup, _)| setup.has_node == Some(true));
         if had_node && !self.loss.still_works {
             let holds_key =
@@ -211,7 +211,7 @@ impl Planning<'_> {
                 settings.push(Message::plain(LATER_CHANGES_FOLLOW));
             }
         }
-        let listed = |kept: &ListedSnapshot| ListedBackup {
+        let listed = |kept: &ListedSnapshot| BackupSummary {
             id: kept.id.clone(),
             time_ms: kept.snapshot.time_ms,
             bytes: kept.snapshot.size(),
@@ -230,7 +230,7 @@ impl Planning<'_> {
             bytes: plan.total,
             free: free_in(&plan.places.home)?.saturating_add(tally.bytes),
             settings,
-            commands: inheritance.map(Inheritance::commands).unwrap_or_default(),
+            commands: inherited.map(InheritedSettings::commands).unwrap_or_default(),
         })
     }
 

@@ -9,7 +9,7 @@ use potluck_engine::tasks::theft::{Exposure, LockedOut, Theft};
 use potluck_engine::tasks::waiting;
 
 use crate::system::error::{MachineError, step, step_with};
-use crate::system::host::{Host, Notice, Passphrase};
+use crate::system::host::{HostContext, Passphrase, SetupEvent};
 use crate::system::join::protection;
 
 fn thief_not_locked_out() -> Message {
@@ -26,7 +26,7 @@ const UNSAVED: &str = "the note to shut the lost computer out cannot be kept";
 /// Revokes a computer that was lost but not stolen, and then locks this one if `locks` is set. The agent retries
 /// failures.
 pub(super) async fn retire(
-    host: Host<'_>,
+    host: HostContext<'_>,
     session: &Session,
     lost: Option<&LostComputer>,
     (locks, passphrase): (bool, &Passphrase),
@@ -50,10 +50,10 @@ pub(super) async fn retire(
     let agent_has_words = || passphrase.is_none() && session.access().guard().has_secret;
     match names {
         Err(why) if agent_has_words() => {
-            host.listener.tell(Notice::ShutOutLater { name, why });
+            host.listener.report(SetupEvent::ShutOutLater { name, why });
             return Ok(());
         }
-        names => host.listener.tell(Notice::ShutOut { name, names }),
+        names => host.listener.report(SetupEvent::ShutOut { name, names }),
     }
     if locks {
         lock(host, session, passphrase, false).await?;
@@ -63,20 +63,20 @@ pub(super) async fn retire(
 }
 
 /// Removes the lost computer's node from the ring of a two-node cluster, which could not accept writes otherwise.
-pub(super) async fn retire_machine(host: Host<'_>, session: &Session, lost: Option<&LostComputer>) {
+pub(super) async fn retire_lost_node(host: HostContext<'_>, session: &Session, lost: Option<&LostComputer>) {
     // Old backups do not record whether the computer had a node. A node that was only offline rejoins when it starts.
     if lost.is_some_and(|lost| lost.setup.as_ref().is_none_or(|(setup, _)| setup.has_node != Some(false))) {
         let retired = Box::pin(session.own_node().retire_own_machine(host.environment));
         let retired = waiting(host.observer, "your friend's machine to go on alone", retired).await;
         if let Some(result) = retired.transpose() {
-            host.listener.tell(Notice::MachineRetired(result));
+            host.listener.report(SetupEvent::MachineRetired(result));
         }
     }
 }
 
 /// Removes the recovery phrase from this computer. After a theft, this must happen before the keys are rotated.
 pub(super) async fn lock(
-    host: Host<'_>,
+    host: HostContext<'_>,
     session: &Session,
     passphrase: &Passphrase,
     is_stolen: bool,
@@ -86,7 +86,7 @@ pub(super) async fn lock(
         Ok(()) => {}
         // Even without a quorum, the nodes that are online can accept the revocations.
         Err(why) if !is_stolen || (matches!(why, SessionError::NoQuorum(_)) && session.access().guard().was_locked) => {
-            host.listener.tell(Notice::NotLocked(why));
+            host.listener.report(SetupEvent::NotLocked(why));
         }
         Err(why) => return Err(step_with(thief_not_locked_out())(why)),
     }
@@ -95,7 +95,7 @@ pub(super) async fn lock(
 
 /// Revokes the stolen computer's devices. If it has no backup, revokes the owner's devices that have none.
 pub(super) async fn lock_out(
-    host: Host<'_>,
+    host: HostContext<'_>,
     session: &Session,
     (computers, stolen): (&[LostComputer], Option<&LostComputer>),
     since_ms: Option<u64>,
@@ -113,6 +113,6 @@ pub(super) async fn lock_out(
     let exposure =
         waiting(host.observer, "a search of the vault for its words", Box::pin(Exposure::search(session))).await;
     out.secret_exposed |= exposure.as_ref().is_ok_and(|found| !found.files.is_empty());
-    host.listener.tell(Notice::Searched { exposure, knows_time: since_ms.is_some() });
+    host.listener.report(SetupEvent::Searched { exposure, knows_time: since_ms.is_some() });
     Ok(out)
 }

@@ -14,12 +14,12 @@ use potluck_proto::club::Prospect;
 use potluck_proto::human::ByteSize;
 use zeroize::Zeroizing;
 
-use super::prompter::{Asker, Guide, Outlook, SharedDiskAnswer, TextQuestion, YesNoQuestion, refuse};
-use super::{Answers, Club, folders};
-use crate::operations::space::{self, LEAST_OFFER, SpaceChange};
+use super::prompter::{Prompter, SharedDiskAnswer, SpaceOffers, TextQuestion, Wizard, YesNoQuestion, refuse};
+use super::{ClusterPreview, EarlyAnswers, folders};
+use crate::operations::space::{self, MIN_OFFER, SpaceChange};
 use crate::system::copies::real_path;
 use crate::system::error::MachineError;
-use crate::system::host::Notice;
+use crate::system::host::SetupEvent;
 use crate::system::join::Join;
 
 const GB: u64 = 1_000_000_000;
@@ -68,7 +68,7 @@ fn prospects(of: impl Fn(u64) -> Prospect, (default, max_offer): (u64, u64), nee
     let enough = round_sizes(max_offer).find(|given| of(*given).files >= need);
     let offers =
         BTreeSet::from_iter([0, default, quarters(2, max_offer), quarters(3, max_offer)].into_iter().chain(enough));
-    let is_allowed = |given: &u64| *given == default || !(1..LEAST_OFFER).contains(given);
+    let is_allowed = |given: &u64| *given == default || !(1..MIN_OFFER).contains(given);
     let mut all = Vec::from_iter(offers.into_iter().filter(is_allowed).map(of));
     // Drop a larger offer that does not let the member store more.
     all.dedup_by(|larger, smaller| larger.files <= smaller.files && larger.given != default && smaller.given > 0);
@@ -80,18 +80,18 @@ fn prospects(of: impl Fn(u64) -> Prospect, (default, max_offer): (u64, u64), nee
 
 /// Asks how much space to offer. The default is the capacity of the current or the former node, or else a quarter of
 /// the free space. A newcomer gets a larger default if that lets the cluster tolerate two failures.
-pub(super) fn choose<G: Guide>(
-    asker: &Asker<'_, G>,
+pub(super) fn choose<P: Prompter>(
+    wizard: &Wizard<'_, P>,
     join: &Join<'_>,
     (disks, folders, skipped): (&[PathBuf], &[PathBuf], &[PathBuf]),
-    Answers { cluster, name, found, .. }: &Answers,
-) -> Result<ByteSize, G::Error> {
+    EarlyAnswers { cluster, name, found, .. }: &EarlyAnswers,
+) -> Result<ByteSize, P::Error> {
     let free = join.free(disks)?;
-    let present = join.present_space();
-    let former = join.former_space.and_then(|bytes| of_successor(bytes, free)).map(|size| size.0);
-    let mut default = present.or(former).unwrap_or(quarters(1, free).max(LEAST_OFFER.min(free)));
+    let present = join.current_capacity();
+    let former = join.former_space.and_then(|bytes| successor_offer(bytes, free)).map(|size| size.0);
+    let mut default = present.or(former).unwrap_or(quarters(1, free).max(MIN_OFFER.min(free)));
     let max_offer = space::limit(join, disks)?;
-    if !asker.asks {
+    if !wizard.is_interactive {
         return Ok(ByteSize(default));
     }
 
@@ -100,7 +100,7 @@ pub(super) fn choose<G: Guide>(
     let (need, is_measured) = if is_first { need(folders, skipped) } else { (0, true) };
     let cluster = cluster.as_ref().filter(|_| join.about().is_none());
     let prospects = match cluster {
-        Some(Club { table, zone, quota }) => {
+        Some(ClusterPreview { table, zone, quota }) => {
             let of = |given| Prospect::of(table, name.as_ref().unwrap_or(zone), *quota, given);
             default = default_offer(of, default, free);
             prospects(of, (default, max_offer), need)
@@ -115,7 +115,7 @@ pub(super) fn choose<G: Guide>(
         }
         _ => "",
     };
-    let outlook = Outlook {
+    let offers = SpaceOffers {
         need,
         is_measured,
         seconds: TYPICAL_UPLINKS.map(|speed| need / speed),
@@ -135,42 +135,42 @@ pub(super) fn choose<G: Guide>(
         };
         space::check(join, size, max_offer)
     };
-    asker.text(TextQuestion::Space(&outlook), validate)
+    wizard.text(TextQuestion::Space(&offers), validate)
 }
 
 /// Accepts an amount from the command line. It may exceed the free space, which can grow later.
 pub(super) fn given(join: &Join<'_>, disks: &[PathBuf], space: ByteSize) -> Result<ByteSize, MachineError> {
-    space::check_least(join, space)?;
+    space::check_minimum(join, space)?;
     // An unreadable disk is reported when the node starts.
     if let Some(max_offer) = space::limit(join, disks).ok().filter(|max_offer| space.0 > *max_offer) {
-        join.host().listener.tell(Notice::OfferBeyondDisks(max_offer));
+        join.host().listener.report(SetupEvent::OfferBeyondDisks(max_offer));
     }
     Ok(space)
 }
 
 /// Returns a successor's offer: the `former` node's capacity, so that the cluster's scheme and shares stay the same,
 /// but at most three quarters of `free`. Returns `None` if that is less than a tenth of `former`.
-pub(super) fn of_successor(former: u64, free: u64) -> Option<ByteSize> {
+pub(super) fn successor_offer(former: u64, free: u64) -> Option<ByteSize> {
     Some(former.min(quarters(3, free))).filter(|bytes| *bytes >= former / 10).map(ByteSize)
 }
 
 /// Asks a founder what to do if the only node would share a disk with the `kept` folders. May add a disk to `disks`.
 /// Returns whether backups should wait until a second node has joined.
-pub(super) fn when_alone<G: Guide>(
-    asker: &Asker<'_, G>,
+pub(super) fn resolve_shared_disk<P: Prompter>(
+    wizard: &Wizard<'_, P>,
     join: &Join<'_>,
     kept: &[PathBuf],
     disks: &mut Vec<PathBuf>,
-) -> Result<bool, G::Error> {
+) -> Result<bool, P::Error> {
     let real = |path: &Path| real_path(path).unwrap_or_else(|_| path.into());
     let is_beside_files =
         |place: &Path| MountedDisks::now().shares_drive(&real(place), &Vec::from_iter(kept.iter().map(|it| real(it))));
     let has_disks = !disks.is_empty() || join.about().is_some_and(|about| !about.disks.is_empty());
     // The answer is saved with the vault, so a run that failed before creating the vault asks again.
-    if !asker.asks || !join.is_founding_unfinished() || has_disks || !is_beside_files(join.node.data()) {
+    if !wizard.is_interactive || !join.is_founding_unfinished() || has_disks || !is_beside_files(join.node.data()) {
         return Ok(false);
     }
-    let (disk, waits) = asker.until(G::ask_shared_disk, |answer| match answer {
+    let (disk, waits) = wizard.until(P::ask_shared_disk, |answer| match answer {
         SharedDiskAnswer::BackUpNow => Ok((None, false)),
         SharedDiskAnswer::WaitForFriend => Ok((None, true)),
         SharedDiskAnswer::UseDisk(typed) => match folders::disk(typed.as_ref())? {
@@ -183,15 +183,19 @@ pub(super) fn when_alone<G: Guide>(
 }
 
 /// Shows how a new capacity would affect the cluster, and asks for confirmation if it would harm a member.
-pub(super) fn show_change<G: Guide>(asker: &Asker<'_, G>, join: &Join<'_>, space: ByteSize) -> Result<(), G::Error> {
-    if space.0 == 0 || join.present_space() == Some(space.0) {
+pub(super) fn confirm_change<P: Prompter>(
+    wizard: &Wizard<'_, P>,
+    join: &Join<'_>,
+    space: ByteSize,
+) -> Result<(), P::Error> {
+    if space.0 == 0 || join.current_capacity() == Some(space.0) {
         return Ok(());
     }
     let Some(consequences) = (SpaceChange { join, space }).preview() else { return Ok(()) };
     let text = format!("If this machine gives {space}:\n{consequences}");
-    if !asker.asks || !consequences.is_harmful() {
-        join.host().listener.tell(Notice::Foreseen(text));
-    } else if !asker.confirm(YesNoQuestion::AcceptHarm { consequences: &text })? {
+    if !wizard.is_interactive || !consequences.is_harmful() {
+        join.host().listener.report(SetupEvent::Foreseen(text));
+    } else if !wizard.confirm(YesNoQuestion::AcceptHarm { consequences: &text })? {
         return Err(MachineError::Refused(Message::plain("this machine gives as much as before")).into());
     }
     Ok(())
@@ -203,7 +207,7 @@ mod tests {
 
     #[test]
     fn a_successor_offers_the_former_capacity_if_its_disk_allows() {
-        let given = [1000, 400, 40].map(|free| of_successor(500 * GB, free * GB).map(|size| size.0 / GB));
+        let given = [1000, 400, 40].map(|free| successor_offer(500 * GB, free * GB).map(|size| size.0 / GB));
         assert_eq!(given, [Some(500), Some(300), None]);
     }
 

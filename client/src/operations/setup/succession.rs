@@ -14,14 +14,14 @@ use potluck_proto::text::phrase;
 use potluck_proto::text::phrase::Key;
 use zeroize::Zeroizing;
 
-use super::prompter::{Asker, Guide, TextQuestion};
-use super::{Wishes, space};
+use super::prompter::{Prompter, TextQuestion, Wizard};
+use super::{SetupOptions, space};
 use crate::system::error::MachineError;
-use crate::system::host::{Host, Notice, Passphrase};
+use crate::system::host::{HostContext, Passphrase, SetupEvent};
 use crate::system::join::{Admission, Join, JoinOptions, PassphraseUse};
 
 /// Reports the node of a `lost` computer as lost or stolen. Returns whether a node was reported.
-pub(super) async fn report(host: Host<'_>, session: &Session, lost: Option<&LostComputer>, fate: Fate) -> bool {
+pub(super) async fn report(host: HostContext<'_>, session: &Session, lost: Option<&LostComputer>, fate: Fate) -> bool {
     let Some(lost) = lost else { return false };
     // Backups from before 0.5.0 do not record whether the computer had a node.
     let has_node = lost.setup.as_ref().and_then(|(setup, _)| setup.has_node);
@@ -36,7 +36,8 @@ pub(super) async fn report(host: Host<'_>, session: &Session, lost: Option<&Lost
         NodeOfComputer::Known(node) => node,
         NodeOfComputer::Among(nodes) => {
             if !nodes.is_empty() {
-                host.listener.tell(Notice::MachineUnclear { labels: nodes.into_iter().map(label).collect(), fate });
+                host.listener
+                    .report(SetupEvent::MachineUnclear { labels: nodes.into_iter().map(label).collect(), fate });
             }
             return false;
         }
@@ -49,7 +50,7 @@ pub(super) async fn report(host: Host<'_>, session: &Session, lost: Option<&Lost
     let reported = reported.await;
     let is_reported = matches!(reported, Ok(true));
     if !matches!(reported, Ok(false)) {
-        host.listener.tell(Notice::MachineReported { label: label(node), fate, failure: reported.err() });
+        host.listener.report(SetupEvent::MachineReported { label: label(node), fate, failure: reported.err() });
     }
     is_reported
 }
@@ -65,13 +66,13 @@ pub(crate) fn cluster_key(words: &str, cluster: ClusterId) -> Result<Key, Machin
 }
 
 /// Creates a node on this computer that replaces the member's former one.
-pub(super) struct Succession<'a, 'b, G> {
-    pub(super) host: Host<'a>,
-    pub(super) asker: &'b Asker<'b, G>,
-    pub(super) wishes: &'b Wishes,
+pub(super) struct Succession<'a, 'b, P> {
+    pub(super) host: HostContext<'a>,
+    pub(super) wizard: &'b Wizard<'b, P>,
+    pub(super) options: &'b SetupOptions,
 }
 
-impl<'a, G: Guide> Succession<'a, '_, G> {
+impl<'a, P: Prompter> Succession<'a, '_, P> {
     /// Prepares a join with an automatic invite. Returns `None` if the member is not entitled to one.
     async fn survey_invited(&self, session: &Session) -> Result<Option<Join<'a>>, MachineError> {
         let Some((lost, bytes)) = session.own_node().vacant_machine() else { return Ok(None) };
@@ -95,13 +96,13 @@ impl<'a, G: Guide> Succession<'a, '_, G> {
     }
 
     fn survey_with(&self, admission: Admission) -> Result<Join<'a>, MachineError> {
-        Join::survey(self.host, admission, self.wishes.data.clone(), self.wishes.no_service)
+        Join::survey(self.host, admission, self.options.data.clone(), self.options.no_service)
     }
 
     /// Prepares a join by invite or by cluster key. The inner error explains why the computer is not admitted. The
     /// outer error comes from the prompter, and ends the setup.
-    async fn survey_in(&self, session: &Session) -> Result<Result<Join<'a>, MachineError>, G::Error> {
-        if let Some(words) = &self.wishes.cluster_key {
+    async fn survey_in(&self, session: &Session) -> Result<Result<Join<'a>, MachineError>, P::Error> {
+        if let Some(words) = &self.options.cluster_key {
             return Ok(self.survey_by_key(session, words));
         }
         let invited =
@@ -109,7 +110,7 @@ impl<'a, G: Guide> Succession<'a, '_, G> {
         if invited.is_ok() || !session.cluster().members().view().table.may_hold_cluster_key(&session.vault_id()) {
             return Ok(invited);
         }
-        if !self.asker.asks {
+        if !self.wizard.is_interactive {
             return Ok(Err(MachineError::SpaceWithoutClusterKey));
         }
         let validate = |typed: Zeroizing<String>| {
@@ -119,13 +120,13 @@ impl<'a, G: Guide> Succession<'a, '_, G> {
             cluster_key(typed.trim(), session.cluster_id())?;
             Ok(Some(typed))
         };
-        Ok(match self.asker.text(TextQuestion::ClusterKey, validate)? {
+        Ok(match self.wizard.text(TextQuestion::ClusterKey, validate)? {
             Some(words) => self.survey_by_key(session, &words),
             None => Err(MachineError::SpaceWithoutClusterKey),
         })
     }
 
-    async fn survey(&self, passphrase: &Passphrase) -> Result<Result<Join<'a>, MachineError>, G::Error> {
+    async fn survey(&self, passphrase: &Passphrase) -> Result<Result<Join<'a>, MachineError>, P::Error> {
         let session = match self.host.open(&self.host.chosen_vault()?, passphrase).await {
             Ok(session) => session,
             Err(why) => return Ok(Err(why.into())),
@@ -136,15 +137,15 @@ impl<'a, G: Guide> Succession<'a, '_, G> {
     }
 
     /// Prepares a join for a computer that was recovered in an earlier run. Returns `None` if it needs a manual invite.
-    pub(super) async fn survey_later(&self) -> Result<Option<Join<'a>>, G::Error> {
+    pub(super) async fn survey_recovered(&self) -> Result<Option<Join<'a>>, P::Error> {
         let vault = self.host.chosen_vault()?;
         if !vault.is_set_up() {
             return Ok(None);
         }
         let passphrase = match vault.needs_passphrase().map_err(MachineError::from)? {
             Some(false) => None,
-            _ if self.wishes.cluster_key.is_some() => {
-                self.asker.guide.passphrase(PassphraseUse::Opening, &vault, false)?
+            _ if self.options.cluster_key.is_some() => {
+                self.wizard.prompter.passphrase(PassphraseUse::Opening, &vault, false)?
             }
             _ => return Ok(None),
         };
@@ -158,16 +159,16 @@ impl<'a, G: Guide> Succession<'a, '_, G> {
     /// restored.
     ///
     /// A failure only causes a warning, because restoring the files matters more.
-    pub(super) async fn take_place(
+    pub(super) async fn create_successor(
         &self,
         passphrase: &Passphrase,
         pending_bytes: u64,
-    ) -> Result<Option<About>, G::Error> {
+    ) -> Result<Option<About>, P::Error> {
         let surveyed = Box::pin(self.survey(passphrase)).await?;
         let added = async {
             let join = surveyed?;
             let free = join.free(&[])?.saturating_sub(pending_bytes);
-            let space = join.former_space.and_then(|bytes| space::of_successor(bytes, free));
+            let space = join.former_space.and_then(|bytes| space::successor_offer(bytes, free));
             let space = space.ok_or_else(|| {
                 MachineError::Refused(Message::plain("its disk has too little room beside your files"))
             })?;
@@ -175,7 +176,7 @@ impl<'a, G: Guide> Succession<'a, '_, G> {
                 .await
         };
         Ok(added.await.unwrap_or_else(|why| {
-            self.host.listener.tell(Notice::NoSuccessor(why));
+            self.host.listener.report(SetupEvent::NoSuccessor(why));
             None
         }))
     }

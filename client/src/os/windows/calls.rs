@@ -35,7 +35,7 @@ pub(crate) fn columns(stream: impl AsHandle) -> Option<usize> {
     let mut screen = CONSOLE_SCREEN_BUFFER_INFO::default();
     // SAFETY: the handle is borrowed for the call.
     checked(unsafe { GetConsoleScreenBufferInfo(stream.as_handle().as_raw_handle(), &mut screen) }).ok()?;
-    Some(usize::from(screen.srWindow.Right.abs_diff(screen.srWindow.Left)) + 1)
+    Some(usize::from(screen.srWindow.Right.abs_diff(screen.srWindow.LeaveOutcome)) + 1)
 }
 
 /// Enables escape sequences on a console, and returns whether that worked.

@@ -43,13 +43,13 @@ fn marker(home: &Path) -> String {
 }
 
 /// The files that start the agent of one home at login.
-pub(crate) struct Login {
+pub(crate) struct AgentAutostart {
     home: PathBuf,
     /// The name of the service and of the desktop entries.
     name: String,
 }
 
-impl Login {
+impl AgentAutostart {
     pub(crate) fn of(home: &Path) -> Self {
         let other = format!("potluck-agent-{}", &blake3::hash(marker(home).as_bytes()).to_hex()[..6]);
         let entry = |name| fs::read_to_string(menu_entry(name).ok()?).ok();

@@ -15,7 +15,7 @@ use crate::os::dbus::{BusConnection, BusObject, runtime_folder};
 const IS_MACOS: bool = cfg!(target_os = "macos");
 
 /// The delay before the first request. On macOS, checking the power supply starts a program, which short jobs skip.
-pub(crate) const FIRST_LOOK: Duration = Duration::from_secs(if IS_MACOS { 1 } else { 0 });
+pub(crate) const INITIAL_DELAY: Duration = Duration::from_secs(if IS_MACOS { 1 } else { 0 });
 
 const WHO: &str = "Potluck";
 const WHY: &str = "Working on your backups";

@@ -37,9 +37,9 @@ pub(super) fn launchctl(args: &[&str]) -> Result<String, MachineError> {
 }
 
 /// A launchd job that runs while the user is logged in, identified by its label.
-pub(super) struct Resident(pub(super) String);
+pub(super) struct LoginJob(pub(super) String);
 
-impl Resident {
+impl LoginJob {
     fn file(&self) -> PathBuf {
         user_home().join(format!("Library/LaunchAgents/{}.plist", self.0))
     }
@@ -80,15 +80,15 @@ impl Resident {
     }
 }
 
-pub(crate) struct Login {
+pub(crate) struct AgentAutostart {
     home: PathBuf,
-    job: Resident,
+    job: LoginJob,
 }
 
-impl Login {
+impl AgentAutostart {
     pub(crate) fn of(home: &Path) -> Self {
         let hash = blake3::hash(home.as_os_str().as_encoded_bytes()).to_hex();
-        Self { home: home.into(), job: Resident(format!("potluck-agent-{}", &hash[..6])) }
+        Self { home: home.into(), job: LoginJob(format!("potluck-agent-{}", &hash[..6])) }
     }
 
     pub(crate) fn start(&self) -> Option<Result<(), MachineError>> {

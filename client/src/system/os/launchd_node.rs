@@ -12,12 +12,12 @@ use potluck_node::identity::{Identity, IdentityError};
 use potluck_sys::durable;
 use potluck_sys::os::Termination;
 
-use super::launchd::{Resident, launchctl, service_data, user_home};
+use super::launchd::{LoginJob, launchctl, service_data, user_home};
 use crate::os::replace_with_mode;
-use crate::system::FOR_PAGE;
-use crate::system::error::{MachineError, step, unwritten};
+use crate::system::WEB_UI_VARIABLE;
+use crate::system::error::{MachineError, step, write_error};
 use crate::system::job::launchd_job;
-use crate::system::polling::{FOR_NODE, patiently};
+use crate::system::polling::{NODE_TIMEOUT, poll_until};
 use crate::system::service::{ServiceNotice, erase_node, run, update_for};
 
 pub(crate) const USES_SUDO: bool = false;
@@ -61,8 +61,8 @@ fn file() -> String {
 }
 
 /// Returns the node as a login job. That is the fallback without an administrator, and what 0.3 installed.
-fn at_login() -> Resident {
-    Resident("potluck-node".into())
+fn at_login() -> LoginJob {
+    LoginJob("potluck-node".into())
 }
 
 pub(crate) fn program() -> PathBuf {
@@ -85,11 +85,11 @@ pub(crate) fn is_active() -> bool {
 fn stop() -> Result<(), MachineError> {
     let Some(old) = pid() else { return Ok(()) };
     Termination::ask(old).map_err(step("cannot stop the node"))?;
-    patiently(FOR_NODE, || (pid() != Some(old)).then_some(())).ok_or(MachineError::DoesNotStop(old))
+    poll_until(NODE_TIMEOUT, || (pid() != Some(old)).then_some(())).ok_or(MachineError::DoesNotStop(old))
 }
 
 fn as_administrator(script: &str, text: &str) -> Result<(), MachineError> {
-    let (program, first) = if std::env::var_os(FOR_PAGE).is_some() {
+    let (program, first) = if std::env::var_os(WEB_UI_VARIABLE).is_some() {
         ("/usr/bin/osascript", ["-e", AS_ADMINISTRATOR])
     } else {
         ("/usr/bin/sudo", ["-p", PROMPT])
@@ -122,9 +122,9 @@ pub(crate) fn for_system(_: &[String]) -> Result<(), MachineError> {
 pub(crate) fn prepare(_: &[PathBuf], report: impl Fn(ServiceNotice)) -> Result<(), MachineError> {
     let data = service_data();
     let copy = program();
-    durable::make_folder(&data).map_err(unwritten(&data))?;
+    durable::make_folder(&data).map_err(write_error(&data))?;
     if let Some(bytes) = update_for(&copy, &report)? {
-        replace_with_mode(&copy, &bytes, 0o755).map_err(unwritten(&copy))?;
+        replace_with_mode(&copy, &bytes, 0o755).map_err(write_error(&copy))?;
         if at_login().is_active() { at_login().start(true)? } else { stop()? }
     }
     Ok(())
@@ -147,7 +147,7 @@ pub(crate) fn start(_: u32, restart: bool, report: impl Fn(ServiceNotice)) -> Re
     } else if restart {
         stop()?;
     }
-    patiently(START_TIMEOUT, pid).map(drop).ok_or(MachineError::ServiceDoesNotStart)
+    poll_until(START_TIMEOUT, pid).map(drop).ok_or(MachineError::ServiceDoesNotStart)
 }
 
 pub(crate) fn remove(erase: bool) -> Result<(), MachineError> {
@@ -156,6 +156,6 @@ pub(crate) fn remove(erase: bool) -> Result<(), MachineError> {
         as_administrator(REMOVE, "").map_err(step("the node's daemon is not removed"))?;
     }
     let has_ended = || (!matches!(Identity::open(&service_data()), Err(IdentityError::Locked(_)))).then_some(());
-    patiently(FOR_NODE, has_ended).ok_or(MachineError::Process("the node does not stop".into()))?;
+    poll_until(NODE_TIMEOUT, has_ended).ok_or(MachineError::Process("the node does not stop".into()))?;
     if erase { erase_node(&service_data()) } else { Ok(()) }
 }

@@ -11,7 +11,7 @@ use potluck_sys::durable;
 
 use super::freedesktop::SERVICE_DATA;
 use crate::os::replace_with_mode;
-use crate::system::error::{MachineError, step, unwritten};
+use crate::system::error::{MachineError, step, write_error};
 use crate::system::service::{ServiceNotice, erase_node, is_newer, replacement, run};
 
 const UNIT: &str = "potluck-node.service";
@@ -73,7 +73,7 @@ fn call(program: &str, args: &[&str]) -> Result<(), MachineError> {
 fn write(path: &str, contents: &[u8], mode: u32) -> Result<(), MachineError> {
     let path = Path::new(path);
     let made = durable::make_plain_folder(&path.with_file_name(""));
-    made.and_then(|()| replace_with_mode(path, contents, mode)).map_err(unwritten(path))
+    made.and_then(|()| replace_with_mode(path, contents, mode)).map_err(write_error(path))
 }
 
 /// Removes the files that [`prepare`] has written, but not the program.

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::os::windows::calls::stay_awake;
 
-pub(crate) const FIRST_LOOK: Duration = Duration::ZERO;
+pub(crate) const INITIAL_DELAY: Duration = Duration::ZERO;
 
 pub(crate) struct Inhibitor {
     is_held: bool,

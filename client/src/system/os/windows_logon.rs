@@ -24,12 +24,12 @@ pub(crate) fn service_log() -> String {
     service_data().join(LOGS[0]).display().to_string()
 }
 
-pub(crate) struct Login {
+pub(crate) struct AgentAutostart {
     home: PathBuf,
     name: String,
 }
 
-impl Login {
+impl AgentAutostart {
     pub(crate) fn of(home: &Path) -> Self {
         let hash = blake3::hash(home.as_os_str().to_ascii_lowercase().as_encoded_bytes()).to_hex();
         Self { home: home.into(), name: format!("potluck-agent-{}", &hash[..6]) }

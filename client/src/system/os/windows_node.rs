@@ -22,8 +22,8 @@ use windows_service::service_manager::{ServiceManager, ServiceManagerAccess};
 use super::windows_host;
 use super::windows_logon::{LOGS, service_data};
 use crate::os::windows::{calls, folder, quoted, system_program};
-use crate::system::error::{MachineError, at, step, unwritten};
-use crate::system::polling::{FOR_NODE, patiently};
+use crate::system::error::{MachineError, at, step, write_error};
+use crate::system::polling::{NODE_TIMEOUT, poll_until};
 use crate::system::service::{ServiceNotice, erase_node, run, update_for};
 
 /// How long the elevated step may take, and the delay before a failed service restarts.
@@ -87,7 +87,7 @@ pub(crate) fn start(_: u32, restart: bool, _: impl Fn(ServiceNotice)) -> Result<
 fn stop() -> Result<(), MachineError> {
     // A service that is starting or stopping refuses the request.
     let ask = || if is_active() { open(ServiceAccess::STOP).and_then(|it| it.stop()).map(drop) } else { Ok(()) };
-    match patiently(FOR_NODE, || ask().ok().filter(|()| !is_active())) {
+    match poll_until(NODE_TIMEOUT, || ask().ok().filter(|()| !is_active())) {
         Some(()) => Ok(()),
         None => Err(ask().map_or_else(step("cannot stop the node's service"), |()| {
             MachineError::Process("the node's service does not stop".into())
@@ -145,7 +145,7 @@ fn install(user: &str, disks: &[&str]) -> Result<(), MachineError> {
     }
     let (program, update) = (program(), update_for(&program(), &drop)?);
     if let Some(bytes) = &update {
-        replace_program(&program, bytes).map_err(unwritten(&program))?;
+        replace_program(&program, bytes).map_err(write_error(&program))?;
     }
     register(&program).map_err(step("cannot register the service"))?;
     access::lend_service(user).map_err(step("cannot let you start the service"))?;

@@ -15,44 +15,44 @@ fn session_error() -> SessionError {
     SessionError::Contended { attempts: 9 }
 }
 
-fn notices() -> Vec<Notice<'static>> {
+fn notices() -> Vec<SetupEvent<'static>> {
     let disk = Path::new(DISK);
     let label = || String::from("\"attic\" (1a2b3c4d)");
     vec![
-        Notice::LinkLeadsOut { link: DISK, target: "/srv" },
-        Notice::MountLeftOut(disk),
-        Notice::TrashLeftOut { bytes: 1 },
-        Notice::DiskAdded { moves: true },
-        Notice::KeepsTrash { profile: disk },
-        Notice::SecondVault(NAME),
-        Notice::KeyStays { data: disk, why: MachineError::Stopped },
-        Notice::ShutOut { name: NAME, names: Ok(Vec::new()) },
-        Notice::ShutOut { name: NAME, names: Err(session_error().into()) },
-        Notice::ShutOutLater { name: NAME, why: session_error().into() },
-        Notice::CommandsLeftOut(disk),
-        Notice::NoticesTaken(Err(session_error().into())),
-        Notice::OwnKeyAtNight(session_error().into()),
-        Notice::NeedsSudo,
-        Notice::Sleeps("this machine sleeps after 15m".into()),
-        Notice::Unseen,
-        Notice::CutOff { data: disk },
-        Notice::TooFew(vec![label()]),
-        Notice::Met(Err(MachineError::Stopped)),
-        Notice::CameBack(Err(session_error())),
-        Notice::MachineRetired(Ok(label())),
-        Notice::MachineRetired(Err(session_error())),
-        Notice::MachineReported { label: label(), fate: Fate::Stolen, failure: Some(session_error()) },
-        Notice::MachineUnclear { labels: vec![label()], fate: Fate::Lost },
-        Notice::NoSuccessor(MachineError::SpaceWithoutInvitation),
-        Notice::NoSuccessor(MachineError::SpaceWithoutClusterKey),
-        Notice::OfferBeyondDisks(1),
-        Notice::NoModes { folder: disk, has_keys: true },
-        Notice::TokenLives(session_error()),
-        Notice::NoSpareCopy { spreads: false },
-        Notice::NotLocked(session_error()),
-        Notice::NoAgentService(None),
-        Notice::ForeignScheduler,
-        Notice::UnknownDevice(session_error()),
+        SetupEvent::LinkLeadsOut { link: DISK, target: "/srv" },
+        SetupEvent::MountLeftOut(disk),
+        SetupEvent::TrashLeftOut { bytes: 1 },
+        SetupEvent::DiskAdded { moves: true },
+        SetupEvent::KeepsTrash { profile: disk },
+        SetupEvent::SecondVault(NAME),
+        SetupEvent::KeyStays { data: disk, why: MachineError::Stopped },
+        SetupEvent::ShutOut { name: NAME, names: Ok(Vec::new()) },
+        SetupEvent::ShutOut { name: NAME, names: Err(session_error().into()) },
+        SetupEvent::ShutOutLater { name: NAME, why: session_error().into() },
+        SetupEvent::CommandsLeftOut(disk),
+        SetupEvent::NoticesTaken(Err(session_error().into())),
+        SetupEvent::OwnKeyAtNight(session_error().into()),
+        SetupEvent::NeedsSudo,
+        SetupEvent::Sleeps("this machine sleeps after 15m".into()),
+        SetupEvent::Unseen,
+        SetupEvent::CutOff { data: disk },
+        SetupEvent::TooFew(vec![label()]),
+        SetupEvent::Met(Err(MachineError::Stopped)),
+        SetupEvent::CameBack(Err(session_error())),
+        SetupEvent::MachineRetired(Ok(label())),
+        SetupEvent::MachineRetired(Err(session_error())),
+        SetupEvent::MachineReported { label: label(), fate: Fate::Stolen, failure: Some(session_error()) },
+        SetupEvent::MachineUnclear { labels: vec![label()], fate: Fate::Lost },
+        SetupEvent::NoSuccessor(MachineError::SpaceWithoutInvitation),
+        SetupEvent::NoSuccessor(MachineError::SpaceWithoutClusterKey),
+        SetupEvent::OfferBeyondDisks(1),
+        SetupEvent::NoModes { folder: disk, has_keys: true },
+        SetupEvent::TokenLives(session_error()),
+        SetupEvent::NoSpareCopy { spreads: false },
+        SetupEvent::NotLocked(session_error()),
+        SetupEvent::NoAgentService(None),
+        SetupEvent::ForeignScheduler,
+        SetupEvent::UnknownDevice(session_error()),
     ]
 }
 
@@ -99,9 +99,9 @@ fn render_both(Message { plain, text, .. }: &Message) -> String {
 
 #[test]
 fn events_and_errors_match_the_snapshot() {
-    let notices = notices().into_iter().map(|notice| match word(notice).unwrap() {
-        Worded::Warning(message) => render_both(&message),
-        Worded::Note(text) | Worded::Remark(text) => format!("terminal: {text}\n"),
+    let notices = notices().into_iter().map(|notice| match describe(notice).unwrap() {
+        EventText::Warning(message) => render_both(&message),
+        EventText::Note(text) | EventText::Remark(text) => format!("terminal: {text}\n"),
     });
     let errors = errors().into_iter().map(|error| render_both(&failure::message(&error.into())));
     let all = Vec::from_iter(notices.chain(errors)).join("\n");

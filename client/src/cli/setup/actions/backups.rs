@@ -11,16 +11,16 @@ use potluck_engine::session::Progress;
 use potluck_engine::tasks::prune::{Prune, PruneOptions};
 use potluck_engine::{ExitCode, human};
 
-use super::form::{Dialogue, Form, SHEET};
-use super::node::set_up_again;
+use super::form::{Form, FormDialogue, PHRASE_LABEL};
+use super::node::rerun_setup;
 use crate::cli::backups::snapshots::erase;
 use crate::cli::status;
 use crate::operations::erase::Erasing;
-use crate::operations::setup::{Guide, Loss, Way, Wishes};
+use crate::operations::setup::{Prompter, RecoveryOptions, SetupMode, SetupOptions};
 use crate::system::elevation;
 
 /// Asks from which computer's backups to erase. `None` means this computer's files, in the backups of all computers.
-fn choose_computer(page: &Dialogue<'_>, erasing: &Erasing<'_>) -> anyhow::Result<Option<String>> {
+fn choose_computer(ui: &FormDialogue<'_>, erasing: &Erasing<'_>) -> anyhow::Result<Option<String>> {
     let ErasePreview { hosts, kept_files, .. } = &erasing.preview;
     let mut form = Form::question("From which computer’s backups?");
     let mut choices = Vec::new();
@@ -38,11 +38,11 @@ fn choose_computer(page: &Dialogue<'_>, erasing: &Erasing<'_>) -> anyhow::Result
         form = form.option(format!("Only {}", human::name(host.as_bytes())), remark);
         choices.push(Some(host.clone()));
     }
-    page.until(form, |answer| choices.get(answer.option).cloned().context(Message::plain("choose one of these")))
+    ui.until(form, |answer| choices.get(answer.option).cloned().context(Message::plain("choose one of these")))
 }
 
-pub(super) async fn erase(page: &Dialogue<'_>, key: &[u8]) -> anyhow::Result<()> {
-    let session = page.session().await?;
+pub(super) async fn erase(ui: &FormDialogue<'_>, key: &[u8]) -> anyhow::Result<()> {
+    let session = ui.session().await?;
     ensure!(
         session.may_remove().is_ok(),
         Message::plain("this computer may not delete backups without your passphrase")
@@ -53,10 +53,10 @@ pub(super) async fn erase(page: &Dialogue<'_>, key: &[u8]) -> anyhow::Result<()>
     if erasing.preview.is_empty() && kept_files.is_empty() {
         // The path is already deleted, and only kept by the grace period.
         session.close().await;
-        return free_deleted(page).await;
+        return free_deleted(ui).await;
     }
     if hosts.len() > 1 || !kept_files.is_empty() {
-        let host = choose_computer(page, &erasing)?;
+        let host = choose_computer(ui, &erasing)?;
         erasing = Erasing::plan(&session, &path, host).await?;
     }
     let days = session.access().guard().delay.as_secs().div_ceil(86_400);
@@ -71,28 +71,28 @@ pub(super) async fn erase(page: &Dialogue<'_>, key: &[u8]) -> anyhow::Result<()>
     let form = Form::new("Remove from all backups", "Remove it")
         .say_all(erasing.sentences()?)
         .say_all((!now).then_some(delay))
-        .long_field_if(now, SHEET);
-    page.until(form, |answer| {
+        .long_field_if(now, PHRASE_LABEL);
+    ui.until(form, |answer| {
         if now {
-            page.take_words(&answer.text)?;
-            page.context.unlock(&session)?;
+            ui.verify_phrase(&answer.text)?;
+            ui.context.unlock(&session)?;
         }
         Ok(())
     })?;
-    let (_, mut sentences) = erase::run(page.context, &erasing, now).await?;
+    let (_, mut sentences) = erase::run(ui.context, &erasing, now).await?;
     let has_kept_files = !erasing.preview.kept_files.is_empty();
     let mut places = Vec::from_iter(erasing.other_places.paths);
     while !places.is_empty() {
         let form = Form::question("Other files have the same contents").option("Keep them", "");
         let form = places.iter().fold(form, |form, path| form.option(format!("Remove {} too", human::name(path)), ""));
-        let Some(at) = page.until(form, |answer| Ok(answer.option.checked_sub(1)))? else { break };
+        let Some(at) = ui.until(form, |answer| Ok(answer.option.checked_sub(1)))? else { break };
         let other = Erasing::plan(&session, &places.remove(at), erasing.host.clone()).await?;
         ensure!(
             !other.preview.is_empty(),
             Message::plain("the first path is removed, but only another computer's backups have this one")
         );
-        page.show(Form::new("Remove from all backups", "Remove it").say_all(other.sentences()?))?;
-        sentences = erase::run(page.context, &other, now).await?.1;
+        ui.show(Form::new("Remove from all backups", "Remove it").say_all(other.sentences()?))?;
+        sentences = erase::run(ui.context, &other, now).await?.1;
     }
     session.close().await;
 
@@ -104,55 +104,55 @@ pub(super) async fn erase(page: &Dialogue<'_>, key: &[u8]) -> anyhow::Result<()>
         .say_all(has_kept_files.then(|| others.into()))
         .say_all((!now).then(|| sooner.into()));
     form.details = Vec::from_iter(sentences.iter().filter(|it| it.has_details).map(|it| &it.text[..])).join("\n");
-    page.show(form)
+    ui.show(form)
 }
 
 /// Applies a problem's remedy. The command comes from the engine's list of problems, never from the browser.
-pub(super) async fn remedy(page: &Dialogue<'_>, action: &str, subject: &str) -> anyhow::Result<()> {
-    let problems = Box::pin(status::unattended(page.context, None)).await?.problems();
+pub(super) async fn remedy(ui: &FormDialogue<'_>, action: &str, subject: &str) -> anyhow::Result<()> {
+    let problems = Box::pin(status::unattended(ui.context, None)).await?.problems();
     let mut offers = problems.iter().filter(|it| it.subject == subject).filter_map(|it| Some((it, it.command()?)));
     let (problem, (_, label, words)) =
         offers.find(|(_, (name, ..))| *name == action).context(Message::plain("that problem is over"))?;
     let form = Form::new(label, "Continue").say(problem.plain());
-    let ask_words = |form: Form| page.until(form.long_field(SHEET), |answer| page.take_words(&answer.text));
+    let ask_words = |form: Form| ui.until(form.long_field(PHRASE_LABEL), |answer| ui.verify_phrase(&answer.text));
     match &problem.remedy {
-        Remedy::NewKey => return set_up_again(page, Way::NewKey, Wishes::default()).await,
+        Remedy::NewKey => return rerun_setup(ui, SetupMode::NewKey, SetupOptions::default()).await,
         Remedy::RecoverEarlier { backup } => {
-            let loss = Loss { backup: Some(backup.clone()), ..Loss::default() };
-            return set_up_again(page, Way::Lost, Wishes { loss, ..Wishes::default() }).await;
+            let loss = RecoveryOptions { backup: Some(backup.clone()), ..RecoveryOptions::default() };
+            return rerun_setup(ui, SetupMode::Lost, SetupOptions { loss, ..SetupOptions::default() }).await;
         }
-        Remedy::CheckSheet => return ask_words(form).and_then(|()| page.show(Form::last("Your sheet is right"))),
+        Remedy::CheckSheet => return ask_words(form).and_then(|()| ui.show(Form::last("Your sheet is right"))),
         Remedy::PrintSheet => {
             ask_words(form)?;
-            let session = Box::pin(page.context.open_as_owner()).await?;
+            let session = Box::pin(ui.context.open_as_owner()).await?;
             session.cluster().refresh().await?;
-            return page.relay().hand_over(&session.access().recovery_sheet()?, false).map(drop);
+            return ui.prompter().hand_over(&session.access().recovery_sheet()?, false).map(drop);
         }
         Remedy::Retire { .. } | Remedy::AcceptLoss => ask_words(form)?,
-        Remedy::Undelete { .. } | Remedy::CheckData => page.show(form)?,
+        Remedy::Undelete { .. } | Remedy::CheckData => ui.show(form)?,
         Remedy::Check | Remedy::ReviewDeleted | Remedy::ReviewMount | Remedy::StartAgent => {}
         // The other remedies can run a profile's programs, or would give the phrase to a possibly infected computer.
         _ => bail!(Message::new("That needs a terminal.", problem.guidance())),
     }
-    run_command(page, words)
+    run_command(ui, words)
 }
 
 /// Prunes all deleted data now, without waiting for the grace period.
-pub(super) async fn free_deleted(page: &Dialogue<'_>) -> anyhow::Result<()> {
-    let session = page.session().await?;
+pub(super) async fn free_deleted(ui: &FormDialogue<'_>) -> anyhow::Result<()> {
+    let session = ui.session().await?;
     let form = Form::new("Free all that waits, now?", "Free it")
         .say("What you have removed, and the backups that were thinned out, wait some weeks in case of a mistake.")
         .warn("After this, you cannot count on getting any of that back. Your other backups stay.");
-    page.until(form.long_field(SHEET), |answer| {
-        page.take_words(&answer.text).and_then(|()| page.context.unlock(&session))
+    ui.until(form.long_field(PHRASE_LABEL), |answer| {
+        ui.verify_phrase(&answer.text).and_then(|()| ui.context.unlock(&session))
     })?;
-    let screen = page.context.screen;
+    let screen = ui.context.screen;
     let mut options = PruneOptions::default();
     options.now = true;
     let prune = Box::pin(Prune::plan(&session, &options, screen)).await?.accept().await?;
     let pruned = Box::pin(prune.run(&Progress::default(), screen)).await?;
     session.close().await;
-    page.show(match (&pruned.unmoved, pruned.done) {
+    ui.show(match (&pruned.unmoved, pruned.done) {
         (None, true) => Form::last("The room is free").say("You can use it for new backups now."),
         (None, false) => Form::last("The room is being freed").say("The machines are still at work on it."),
         (Some(_), _) => Form::last("A part of the room is free")
@@ -161,13 +161,13 @@ pub(super) async fn free_deleted(page: &Dialogue<'_>) -> anyhow::Result<()> {
 }
 
 /// Runs a `potluck` command, passing it the recovery phrase if the user has entered that, and shows its output.
-fn run_command(page: &Dialogue<'_>, words: &[String]) -> anyhow::Result<()> {
-    let secret = page.context.words.get().map(|words| zeroize::Zeroizing::new(words.words().join(" ")));
+fn run_command(ui: &FormDialogue<'_>, words: &[String]) -> anyhow::Result<()> {
+    let secret = ui.context.words.get().map(|words| zeroize::Zeroizing::new(words.words().join(" ")));
     let mut command = Command::new(std::env::current_exe()?);
-    command.args(words).arg("--home").arg(page.context.home.path()).args(secret.as_ref().map(|_| "--words=-"));
+    command.args(words).arg("--home").arg(ui.context.home.path()).args(secret.as_ref().map(|_| "--words=-"));
     let ended = elevation::run(command.stderr(Stdio::piped()), &secret.unwrap_or_default())?;
     let has_succeeded = ended.code == Some(ExitCode::Success.number().into());
     let mut form = Form::last(if has_succeeded { "That is done" } else { "Not all is well yet" });
     form.details = ended.out + &ended.err;
-    page.show(form)
+    ui.show(form)
 }

@@ -11,12 +11,12 @@ use zeroize::Zeroizing;
 
 use crate::cli::context::Context;
 use crate::cli::failure;
-use crate::cli::setup::web_prompter::Relay;
+use crate::cli::setup::web_prompter::WebPrompter;
 use crate::operations::setup::ask_until_valid;
 use crate::system::now_ms;
 
 /// The label of the field for the recovery phrase.
-pub(super) const SHEET: &str = "The 24 words of your recovery sheet";
+pub(super) const PHRASE_LABEL: &str = "The 24 words of your recovery sheet";
 
 /// What the user has entered in a form.
 pub(super) struct FormAnswer {
@@ -149,13 +149,13 @@ impl Form {
 }
 
 /// An action's connection to the web UI.
-pub(super) struct Dialogue<'a> {
+pub(super) struct FormDialogue<'a> {
     pub(super) context: &'a Context<'a>,
 }
 
-impl Dialogue<'_> {
-    pub(super) fn relay(&self) -> Relay<'_> {
-        Relay(self.context.screen)
+impl FormDialogue<'_> {
+    pub(super) fn prompter(&self) -> WebPrompter<'_> {
+        WebPrompter(self.context.screen)
     }
 
     /// Shows a form until its button is pressed.
@@ -166,7 +166,7 @@ impl Dialogue<'_> {
     /// Shows a form until `accept` succeeds. Each error is displayed with the next attempt.
     pub(super) fn until<T>(&self, form: Form, accept: impl Fn(&FormAnswer) -> anyhow::Result<T>) -> anyhow::Result<T> {
         let ask = |rejection| {
-            let answer = self.relay().exchange(&form, rejection)?;
+            let answer = self.prompter().exchange(&form, rejection)?;
             anyhow::ensure!(answer.option < form.options.len().max(1), "that is none of the choices");
             Ok(FormAnswer { text: answer.text, option: answer.option })
         };
@@ -179,7 +179,7 @@ impl Dialogue<'_> {
     }
 
     /// Verifies the recovery phrase, and keeps it in the context for the rest of the action.
-    pub(super) fn take_words(&self, typed: &str) -> anyhow::Result<()> {
+    pub(super) fn verify_phrase(&self, typed: &str) -> anyhow::Result<()> {
         let words = VaultSecret::from_words(typed)?;
         phrase_check::check_words(&self.context.folder()?, &words, now_ms())?;
         self.context.words.get_or_init(|| words);

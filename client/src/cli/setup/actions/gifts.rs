@@ -10,14 +10,14 @@ use potluck_engine::message::Message;
 use potluck_engine::session::gifts::{Gift, GiftCode, Recipient};
 use potluck_proto::text::bare;
 
-use super::form::{Dialogue, Form};
+use super::form::{Form, FormDialogue};
 use crate::cli::backups::gifts::{FOR_GOOD, check_target, fetch, make};
 use crate::cli::files::restored::asides;
 use crate::os::NameBytes;
 use crate::system::awake::StayAwake;
 
-pub(super) async fn give(page: &Dialogue<'_>, source: &str, key: &[u8]) -> anyhow::Result<()> {
-    let session = page.session().await?;
+pub(super) async fn give(ui: &FormDialogue<'_>, source: &str, key: &[u8]) -> anyhow::Result<()> {
+    let session = ui.session().await?;
     ensure!(
         session.may_remove().is_ok(),
         Message::plain("this computer may not give files away without your passphrase")
@@ -33,36 +33,36 @@ pub(super) async fn give(page: &Dialogue<'_>, source: &str, key: &[u8]) -> anyho
         .warn(FOR_GOOD);
     let mut form = members.iter().fold(form, |form, member| form.option(human::name(member.name.as_bytes()), ""));
     form.is_open_choice = true;
-    let to = page.until(form, |answer| Ok(&members[answer.option]))?;
-    let (given, notes) = make(page.context, &session, Some(source), &OsStr::from_bytes(key), to).await?;
+    let to = ui.until(form, |answer| Ok(&members[answer.option]))?;
+    let (given, notes) = make(ui.context, &session, Some(source), &OsStr::from_bytes(key), to).await?;
     session.close().await;
     let mut form = Form::last("Send this to your friend").say_all(notes);
     form.letter = format!(
         "I have files for you. In Potluck, choose Find files, then Receive a gift, and paste this:\n\n{}\n",
         given.code
     );
-    page.show(form)
+    ui.show(form)
 }
 
-pub(super) async fn receive(page: &Dialogue<'_>) -> anyhow::Result<()> {
+pub(super) async fn receive(ui: &FormDialogue<'_>) -> anyhow::Result<()> {
     let form = Form::question("Receive a gift").long_field("Paste your friend’s message");
-    let code: GiftCode = page.until(form, |answer| Ok(answer.text.parse()?))?;
-    let session = page.session().await?;
+    let code: GiftCode = ui.until(form, |answer| Ok(answer.text.parse()?))?;
+    let session = ui.session().await?;
     let gift = Gift::open(&session, &code).await?;
     let contents = format!("{}, {}", human::count(gift.files, "file"), human::size(gift.bytes));
     let form = Form::new(format!("A gift from {}", gift.from), "Receive it")
         .say(format!("{}: {contents}.", human::name(&gift.name)))
         .say("Nothing is overwritten. If this is interrupted, paste the message again for the rest.")
         .field("Into this folder", expanded(Path::new("~").join("Gifts")).display().to_string());
-    let target = page.until(form, |answer| {
+    let target = ui.until(form, |answer| {
         let target = expanded(bare(&answer.text).into());
         ensure!(target.is_absolute(), Message::plain("type the folder’s whole path"));
         check_target(&target).map(|()| target)
     })?;
     let awake = StayAwake::begin();
-    let (stats, place) = fetch(page.context, &session, &gift, &target).await?;
+    let (stats, place) = fetch(ui.context, &session, &gift, &target).await?;
     drop(awake);
     session.close().await;
     let form = Form::last(if stats.left_out + stats.kept == 0 { "It is here" } else { "A part of it is missing" });
-    page.show(form.say(format!("{}{}: {}", human::count(stats.files, "file"), asides(&stats), human::path(&place))))
+    ui.show(form.say(format!("{}{}: {}", human::count(stats.files, "file"), asides(&stats), human::path(&place))))
 }

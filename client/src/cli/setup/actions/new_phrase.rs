@@ -16,19 +16,19 @@ use potluck_engine::vault::keyfile::Protection;
 use potluck_engine::vault::keys::VaultSecret;
 use potluck_proto::invite::{Invitation, ShortToken};
 
-use super::form::{Dialogue, Form};
+use super::form::{Form, FormDialogue};
 use super::node::invitation;
 use crate::cli::context::Context;
 use crate::cli::machine::host;
 use crate::cli::vault::moving::move_into;
 use crate::operations::setup;
-use crate::operations::setup::{Guide, Way, Wishes};
+use crate::operations::setup::{Prompter, SetupMode, SetupOptions};
 use crate::system::agent_folder::AgentFolder;
-use crate::system::host::Notice;
-use crate::system::join::note_sheet_shown;
+use crate::system::host::SetupEvent;
+use crate::system::join::record_sheet_shown;
 
-pub(crate) async fn move_to_new_words(page: &Dialogue<'_>) -> anyhow::Result<()> {
-    let context = page.context;
+pub(crate) async fn move_to_new_words(ui: &FormDialogue<'_>) -> anyhow::Result<()> {
+    let context = ui.context;
     let old = context.folder()?.profile()?;
     let new = context.home.vault(&format!("after-{}", old.vault.short()))?;
     let form = Form::question("Move your backups to new words")
@@ -36,18 +36,18 @@ pub(crate) async fn move_to_new_words(page: &Dialogue<'_>) -> anyhow::Result<()>
         .say("This computer fetches all your backups, and stores them again. That can take days, and needs twice the room.")
         .say("The old backups are deleted only after every byte was compared. Your other computers need the new words then.")
         .long_field("The 24 words of your present recovery sheet");
-    page.until(form, |answer| page.take_words(&answer.text))?;
-    let token = if new.is_set_up() { None } else { Some(ask_for_invitation(page, &old.cluster.to_string())?) };
-    let words = Box::pin(hand_over_words(page, &new, token)).await?;
+    ui.until(form, |answer| ui.verify_phrase(&answer.text))?;
+    let token = if new.is_set_up() { None } else { Some(ask_for_invitation(ui, &old.cluster.to_string())?) };
+    let words = Box::pin(hand_over_words(ui, &new, token)).await?;
 
     let form = Form::new("The new words are ready", "Move my backups")
         .say("Leave this computer on, and keep the old sheet until the move has ended.")
         .say("If it is interrupted, choose “Move to new words” under Settings again. It goes on where it was.");
-    page.show(form)?;
+    ui.show(form)?;
     let code = Box::pin(move_into(context, new.name())).await?;
     let moved = Context { vault: Some(new.name().into()), words: OnceLock::from(words), ..context.at(None) };
-    let wishes = Wishes { lock: Some(true), ..Wishes::default() };
-    Box::pin(setup::set_up(host(&moved), &page.relay(), Way::Unsaid, &wishes)).await?;
+    let options = SetupOptions { lock: Some(true), ..SetupOptions::default() };
+    Box::pin(setup::set_up(host(&moved), &ui.prompter(), SetupMode::Unsaid, &options)).await?;
     // Back up now, because this computer's new key has made no backup yet.
     AgentFolder::of(&context.home).request(&new)?;
     let copies = "Your copy on a disk still opens with the old words. Delete it, and begin a new one under Overview.";
@@ -57,14 +57,14 @@ pub(crate) async fn move_to_new_words(page: &Dialogue<'_>) -> anyhow::Result<()>
         .say("For about a week, the old words still open what lies in the machines’ trash.")
         .warn_if(!Copies::of(&context.folder()?).all.is_empty(), copies)
         .warn_if(code != ExitCode::Success, unfreed);
-    page.show(form)
+    ui.show(form)
 }
 
-fn ask_for_invitation(page: &Dialogue<'_>, cluster: &str) -> anyhow::Result<ShortToken> {
+fn ask_for_invitation(ui: &FormDialogue<'_>, cluster: &str) -> anyhow::Result<ShortToken> {
     let form = Form::new("New words need an invitation", "Continue")
         .say("Ask the club’s founder for one under your own name. If you are the founder, make it under Club.")
         .long_field("Paste the invitation");
-    page.until(form, |answer| {
+    ui.until(form, |answer| {
         let token = invitation(&answer.text)?;
         ensure!(token.cluster.to_string() == cluster, Message::plain("that invitation is for another club"));
         Ok(token)
@@ -73,23 +73,23 @@ fn ask_for_invitation(page: &Dialogue<'_>, cluster: &str) -> anyhow::Result<Shor
 
 /// Creates the `new` vault if there is a `token`, and shows its sheet until the member has it on paper.
 async fn hand_over_words(
-    page: &Dialogue<'_>,
+    ui: &FormDialogue<'_>,
     new: &VaultFolder,
     token: Option<ShortToken>,
 ) -> anyhow::Result<VaultSecret> {
-    let environment = &page.context.environment;
+    let environment = &ui.context.environment;
     if let Some(token) = token {
         let invitation = Invitation::Short(token.clone());
         Session::create(environment, new.clone(), invitation, Protection::Bare, None).await?.0.close().await;
         // The token's other half would still admit the node of anybody who finds it.
         if let Err(why) = use_up(environment, token).await {
-            host(page.context).listener.tell(Notice::TokenLives(why));
+            host(ui.context).listener.report(SetupEvent::TokenLives(why));
         }
     }
     let session = Session::open(environment, new.clone(), None).await?;
     let sheet = session.access().recovery_sheet()?;
     session.close().await;
-    page.relay().hand_over(&sheet, true)?;
-    note_sheet_shown(new)?;
+    ui.prompter().hand_over(&sheet, true)?;
+    record_sheet_shown(new)?;
     Ok(sheet.secret.clone())
 }

@@ -16,7 +16,7 @@ use potluck_proto::invite::ShortToken;
 use potluck_proto::text::{has_token_prefix, phrase};
 use tokio::task::JoinSet;
 
-use super::form::{Dialogue, Form, SHEET};
+use super::form::{Form, FormDialogue, PHRASE_LABEL};
 use crate::cli::machine::host;
 use crate::cli::mount::leaving;
 use crate::cli::terminal::meter::Meter;
@@ -24,9 +24,9 @@ use crate::cli::terminal::screen::Screen;
 use crate::cli::vault::delete::delete_all;
 use crate::operations::leave::{CheckedLeave, Leave, StagedChanges};
 use crate::operations::setup;
-use crate::operations::setup::{Way, Wishes};
+use crate::operations::setup::{SetupMode, SetupOptions};
 use crate::operations::space::{self, SpaceChange};
-use crate::system::agent::OwnAgent;
+use crate::system::agent::LocalAgent;
 use crate::system::join::{Admission, Join, JoinOptions};
 use crate::system::{MachineError, copies};
 
@@ -36,47 +36,47 @@ const DRAIN_POLL_INTERVAL: Duration = Duration::from_secs(10);
 const NO_FORECAST: &str = "This machine does not answer, so the consequences cannot be shown.";
 
 /// Inspects this computer, and fails unless it has a node.
-pub(crate) fn own<'a>(page: &'a Dialogue<'_>) -> anyhow::Result<Join<'a>> {
-    let join = Join::survey(host(page.context), Admission::Known, None, false)?;
+pub(crate) fn survey_local_node<'a>(ui: &'a FormDialogue<'_>) -> anyhow::Result<Join<'a>> {
+    let join = Join::survey(host(ui.context), Admission::Known, None, false)?;
     ensure!(join.about().is_some(), Message::plain("this computer gives no space"));
     Ok(join)
 }
 
 /// Asks for the external address on `form`, and advertises it. Returns whether one was entered.
-pub(crate) fn ask_address(page: &Dialogue<'_>, join: &Join<'_>, form: Form) -> anyhow::Result<bool> {
+pub(crate) fn ask_address(ui: &FormDialogue<'_>, join: &Join<'_>, form: Form) -> anyhow::Result<bool> {
     let port = join.about().ok_or(MachineError::NoNode)?.listen.port();
     let form = form
         .say(format!("First, {}.", how_to_forward(port)))
         .field("Then type your home’s outside name or address. Your router’s page shows it", "");
-    let place = page.until(form, |answer| Ok(setup::outside_address(&answer.text, port)?))?;
+    let place = ui.until(form, |answer| Ok(setup::parse_external_address(&answer.text, port)?))?;
     Ok(place.map(|place| join.advertise(&place)).transpose()?.is_some())
 }
 
-pub(crate) fn address(page: &Dialogue<'_>) -> anyhow::Result<()> {
-    let is_set = ask_address(page, &own(page)?, Form::new("The way in from other houses", "Save"))?;
-    page.show(if is_set {
+pub(crate) fn address(ui: &FormDialogue<'_>) -> anyhow::Result<()> {
+    let is_set = ask_address(ui, &survey_local_node(ui)?, Form::new("The way in from other houses", "Save"))?;
+    ui.show(if is_set {
         Form::last("The address is saved").say("Write it on your recovery sheet too.")
     } else {
         Form::last("Nothing was changed")
     })
 }
 
-pub(crate) fn dht(page: &Dialogue<'_>) -> anyhow::Result<()> {
-    let join = own(page)?;
+pub(crate) fn dht(ui: &FormDialogue<'_>) -> anyhow::Result<()> {
+    let join = survey_local_node(ui)?;
     let form = Form::question("If your address changes")
         .say(setup::DHT_TERMS)
         .option("Keep the address private", "This machine then does not look in that directory either.")
         .option("Publish the address", "");
-    let publishes = page.until(form, |answer| Ok(answer.option == 1))?;
+    let publishes = ui.until(form, |answer| Ok(answer.option == 1))?;
     join.change_setting(Setting::Dht, if publishes { "on" } else { "off" })?;
-    page.show(Form::last(if publishes { "This machine publishes its address" } else { "The address stays private" }))
+    ui.show(Form::last(if publishes { "This machine publishes its address" } else { "The address stays private" }))
 }
 
-pub(crate) fn start(page: &Dialogue<'_>) -> anyhow::Result<()> {
-    let join = own(page)?;
-    let space = ByteSize(join.present_space().context(Message::plain("first choose how much space you give"))?);
+pub(crate) fn start(ui: &FormDialogue<'_>) -> anyhow::Result<()> {
+    let join = survey_local_node(ui)?;
+    let space = ByteSize(join.current_capacity().context(Message::plain("first choose how much space you give"))?);
     join.start_node(&JoinOptions { space, ..JoinOptions::default() })?;
-    page.show(Form::last("This machine serves the club again"))
+    ui.show(Form::last("This machine serves the club again"))
 }
 
 /// Returns the bytes that the node with this id stores, if it answers.
@@ -85,32 +85,32 @@ async fn stored_bytes(session: &Session, node: &str) -> Option<u64> {
     Some(all.iter().find(|it| it.node.to_string() == node)?.reply()?.used)
 }
 
-pub(crate) fn space(page: &Dialogue<'_>) -> anyhow::Result<()> {
-    let join = own(page)?;
-    let present = join.present_space().unwrap_or(0);
+pub(crate) fn space(ui: &FormDialogue<'_>) -> anyhow::Result<()> {
+    let join = survey_local_node(ui)?;
+    let present = join.current_capacity().unwrap_or(0);
     let max_offer = space::limit(&join, &[])?;
     let label = format!("How much do you give? The disk has room for {}", human::size(max_offer));
     let form = Form::question("The space that you give").field(label, human::size(present));
-    let space = page.until(form, |answer| {
+    let space = ui.until(form, |answer| {
         let space = ByteSize::space(&answer.text).ok().context(Message::plain("type an amount, such as 500 GB"))?;
         Ok(space::check(&join, space, max_offer)?)
     })?;
     let change = SpaceChange { join: &join, space };
     let amount = human::size(space.0);
     let form = Form::new(format!("If you give {amount}"), &format!("Give {amount}"));
-    page.show(match change.preview() {
+    ui.show(match change.preview() {
         Some(consequences) => form.foresee(&consequences),
         None => form.warn(NO_FORECAST),
     })?;
     change.apply()?;
-    page.show(Form::last(format!("You give {amount}")))
+    ui.show(Form::last(format!("You give {amount}")))
 }
 
-pub(crate) fn move_to_disk(page: &Dialogue<'_>) -> anyhow::Result<()> {
+pub(crate) fn move_to_disk(ui: &FormDialogue<'_>) -> anyhow::Result<()> {
     let disks = copies::disks(None);
     ensure!(!disks.is_empty(), Message::plain("this computer shows no other disk. Plug one in, and try again"));
-    let join = own(page)?;
-    let space = ByteSize(join.present_space().context(Message::plain("first choose how much space you give"))?);
+    let join = survey_local_node(ui)?;
+    let space = ByteSize(join.current_capacity().context(Message::plain("first choose how much space you give"))?);
     let mut form = Form::new("Move to another disk", "Move there")
         .say("All that this machine keeps for the club moves to that disk, which must stay plugged in from then on.")
         .say("Nothing is sent over the internet, and no backup stops.");
@@ -120,18 +120,18 @@ pub(crate) fn move_to_disk(page: &Dialogue<'_>) -> anyhow::Result<()> {
         let note = format!("{} of {} are free.", human::size(disk.free), human::size(disk.total));
         form = form.option(&disk.name, note + if is_in_use { " It is in use for the club." } else { "" });
     }
-    page.until(form, |answer| {
+    ui.until(form, |answer| {
         let disks = vec![disks[answer.option].path.clone().into()];
         Ok(join.start_node(&JoinOptions { space, disks, moves: true, ..JoinOptions::default() })?)
     })?;
     let form = Form::last("The move has begun")
         .say("It goes on in the background, also after a restart. You can give more space now.")
         .say("If the old disk can be unplugged, leave it in for as long as “Move to another disk” calls it in use.");
-    page.show(form)
+    ui.show(form)
 }
 
-pub(crate) async fn join_again(page: &Dialogue<'_>) -> anyhow::Result<()> {
-    let vault = page.context.folder()?;
+pub(crate) async fn join_again(ui: &FormDialogue<'_>) -> anyhow::Result<()> {
+    let vault = ui.context.folder()?;
     let profile = vault.profile()?;
     let holds_key = vault.known_members()?.may_hold_cluster_key(&profile.vault);
     let form = Form::new("Give space on this computer", "Continue");
@@ -143,32 +143,32 @@ pub(crate) async fn join_again(page: &Dialogue<'_>) -> anyhow::Result<()> {
         form.say("Ask the club’s founder for an invitation under your own name. Your backups stay as they are.")
             .long_field("Paste the invitation")
     };
-    let (way, cluster_key) = page.until(form, |answer| {
+    let (way, cluster_key) = ui.until(form, |answer| {
         let is_key = phrase::read(&answer.text).is_ok() || (holds_key && !has_token_prefix(&answer.text, "potluck1"));
         if !is_key {
-            return Ok((Way::Invited(invitation(&answer.text)?), None));
+            return Ok((SetupMode::Invited(invitation(&answer.text)?), None));
         }
         setup::cluster_key(&answer.text, profile.cluster)?;
-        Ok((Way::Unsaid, Some(answer.text.clone())))
+        Ok((SetupMode::Unsaid, Some(answer.text.clone())))
     })?;
-    set_up_again(page, way, Wishes { cluster_key, ..Wishes::default() }).await
+    rerun_setup(ui, way, SetupOptions { cluster_key, ..SetupOptions::default() }).await
 }
 
 /// Extracts the invite token from a pasted text.
 pub(crate) fn invitation(text: &str) -> anyhow::Result<ShortToken> {
-    match Way::of_token(text)? {
-        Way::Invited(token) => Ok(token),
+    match SetupMode::of_token(text)? {
+        SetupMode::Invited(token) => Ok(token),
         _ => anyhow::bail!(Message::plain("that is the code for another computer, and no invitation")),
     }
 }
 
 /// Runs the setup wizard again. When it only adds a node, the question about the folders is skipped.
-pub(crate) async fn set_up_again(page: &Dialogue<'_>, way: Way, wishes: Wishes) -> anyhow::Result<()> {
-    let folders = Profile::nightly(&page.context.folder()?)?.folders()?;
-    let only_adds_node = matches!(way, Way::Invited(_)) || wishes.cluster_key.is_some();
+pub(crate) async fn rerun_setup(ui: &FormDialogue<'_>, way: SetupMode, options: SetupOptions) -> anyhow::Result<()> {
+    let folders = Profile::nightly(&ui.context.folder()?)?.folders()?;
+    let only_adds_node = matches!(way, SetupMode::Invited(_)) || options.cluster_key.is_some();
     let are_known = only_adds_node && !folders.is_empty() && folders.iter().all(|it| it.exists());
-    let wishes = Wishes { asks: true, folders: are_known.then_some(folders), ..wishes };
-    Box::pin(setup::set_up(host(page.context), &page.relay(), way, &wishes)).await.map(drop)
+    let options = SetupOptions { is_interactive: true, folders: are_known.then_some(folders), ..options };
+    Box::pin(setup::set_up(host(ui.context), &ui.prompter(), way, &options)).await.map(drop)
 }
 
 /// Checks that leaving is possible, and adds its consequences to `form`.
@@ -201,12 +201,12 @@ async fn show_drain_progress(session: Session, node: String, screen: Screen) {
 
 /// Runs a checked leave. With `deletes`, it also deletes the vault.
 async fn run_leave(
-    page: &Dialogue<'_>,
+    ui: &FormDialogue<'_>,
     leave: &Leave<'_>,
     checked: CheckedLeave<'_>,
     deletes: bool,
 ) -> anyhow::Result<()> {
-    let context = page.context;
+    let context = ui.context;
     let session = if deletes { Some(Box::pin(context.open_as_owner()).await?) } else { None };
     let delete = async |session| Box::pin(delete_all(context, session, true)).await;
     // A replaced computer has no valid key any more, and leaves without a progress bar.
@@ -214,7 +214,7 @@ async fn run_leave(
     if checked.empties()
         && !deletes
         && let Some(about) = &leave.about
-        && let Ok(session) = page.session().await
+        && let Ok(session) = ui.session().await
     {
         bar.spawn(show_drain_progress(session, about.node.clone(), context.screen.clone()));
     }
@@ -228,46 +228,46 @@ fn address_reminder(leave: &Leave<'_>) -> Option<String> {
         .map(|addresses| format!("Write these addresses of the club on your sheet: {}.", addresses.join(", ")))
 }
 
-pub(crate) async fn leave(page: &Dialogue<'_>) -> anyhow::Result<()> {
-    let leave = Leave::survey(host(page.context), None)?;
+pub(crate) async fn leave(ui: &FormDialogue<'_>) -> anyhow::Result<()> {
+    let leave = Leave::survey(host(ui.context), None)?;
     let (checked, form) = preview_leave(&leave, Form::new("Take this computer out of the club", "Take it out"))?;
     let form = form
         .option("Keep my backups", "Choose this if you have another computer.")
         .option("Delete all my backups", "Those of your other computers go too.");
-    let deletes = page.until(form, |answer| Ok(answer.option == 1))?;
+    let deletes = ui.until(form, |answer| Ok(answer.option == 1))?;
     if deletes {
-        let form = Form::new("Delete all your backups?", "Delete them").long_field(SHEET);
-        page.until(form, |answer| page.take_words(&answer.text))?;
+        let form = Form::new("Delete all your backups?", "Delete them").long_field(PHRASE_LABEL);
+        ui.until(form, |answer| ui.verify_phrase(&answer.text))?;
     }
-    run_leave(page, &leave, checked, deletes).await?;
+    run_leave(ui, &leave, checked, deletes).await?;
     let form = Form::last("This computer has left the club");
-    page.show(if deletes {
+    ui.show(if deletes {
         form.say("Your backups are deleted. You can now remove Potluck, under Settings.")
     } else {
         form.say("Your backups stay.").say_all(address_reminder(&leave))
     })
 }
 
-pub(crate) async fn uninstall(page: &Dialogue<'_>) -> anyhow::Result<()> {
-    let vault = page.context.folder()?;
-    let leave = Leave::survey(host(page.context), None)?;
+pub(crate) async fn uninstall(ui: &FormDialogue<'_>) -> anyhow::Result<()> {
+    let vault = ui.context.folder()?;
+    let leave = Leave::survey(host(ui.context), None)?;
     let (checked, form) = preview_leave(&leave, Form::new("Remove Potluck from this computer", "Remove it"))?;
     let form = form
         .say("Its keys and settings are deleted. Your files and your backups stay, and only your sheet opens those.")
-        .long_field(SHEET);
-    page.until(form, |answer| page.take_words(&answer.text))?;
-    run_leave(page, &leave, checked, false).await?;
+        .long_field(PHRASE_LABEL);
+    ui.until(form, |answer| ui.verify_phrase(&answer.text))?;
+    run_leave(ui, &leave, checked, false).await?;
     // The leave has only handled the vaults in the node's cluster.
-    leaving::settle(page.context, &vault, StagedChanges::Upload).await?;
+    leaving::settle(ui.context, &vault, StagedChanges::Upload).await?;
     std::fs::remove_dir_all(vault.path())
         .context(Message::plain("this computer has left, but its keys could not be deleted"))?;
     let form = Form::farewell("Potluck no longer starts on this computer")
         .say_all(address_reminder(&leave))
         .say("Close this tab. Then remove the program as you remove any other, or delete its file.");
-    page.show(form)?;
+    ui.show(form)?;
     // Keep the agent if it has other vaults.
-    if page.context.home.vaults()?.is_empty() {
-        OwnAgent::of(&page.context.home)?.stop()?;
+    if ui.context.home.vaults()?.is_empty() {
+        LocalAgent::of(&ui.context.home)?.stop()?;
     }
     Ok(())
 }
