@@ -226,32 +226,7 @@ pub(crate) async fn set_up<'a, P: Prompter>(
         mode => mode,
     };
 
-    let is_begun = lost_computer::begun(&host.chosen_vault()?).exists();
-    let (admission, found) = match mode {
-        SetupMode::Unsaid | SetupMode::Invited(_) if is_begun && !options.is_interactive => {
-            return Err(MachineError::RecoveryBegun.into());
-        }
-        SetupMode::Invited(token) if is_begun => {
-            (Admission::Invited(token), Some(Box::pin(lost_computer::recover(host, wizard, options, None)).await?))
-        }
-        SetupMode::Unsaid if is_begun => {
-            (Admission::Known, Some(Box::pin(lost_computer::recover(host, wizard, options, None)).await?))
-        }
-        SetupMode::Unsaid | SetupMode::Asked => (Admission::Known, None),
-        SetupMode::Found => (Admission::Founding, None),
-        SetupMode::Invited(token) => (Admission::Invited(token), None),
-        SetupMode::Another(Some(code)) => {
-            existing_vault::use_code(host, code).await.map(|()| (Admission::Known, None))?
-        }
-        SetupMode::Another(None) => {
-            (Admission::Known, Some(Box::pin(lost_computer::add(host, wizard, options)).await?))
-        }
-        SetupMode::Replaces => (Admission::Known, Some(Box::pin(lost_computer::replace(host, wizard, options)).await?)),
-        SetupMode::NewKey => (Admission::Known, Some(Box::pin(lost_computer::renew(host, wizard)).await?)),
-        SetupMode::Lost => {
-            (Admission::Known, Some(Box::pin(lost_computer::recover(host, wizard, options, None)).await?))
-        }
-    };
+    let (admission, found) = enter_vault(host, wizard, options, mode).await?;
 
     // A recovery adds its node only at the end.
     let wants_node = options.space.map_or(options.cluster_key.is_some() && found.is_none(), |space| space.0 > 0);
@@ -278,17 +253,50 @@ pub(crate) async fn set_up<'a, P: Prompter>(
             None => ClusterPreview::preview(host, token).await.map_err(MachineError::from)?,
         };
     }
-    if let Some(cluster) = answers.cluster.as_ref().filter(|cluster| options.is_interactive && cluster.has_backups())
+    if options.is_interactive
+        && let Some(cluster) = &answers.cluster
+        && cluster.has_backups()
         && wizard.confirm(YesNoQuestion::RecoverExistingVault { name: &cluster.zone })?
     {
-        let doors = Vec::from_iter(token.doors.iter().map(ToString::to_string)).join(",");
-        answers.found =
-            Some(Box::pin(lost_computer::recover(host, wizard, options, doors.parse::<NodeAddress>().ok())).await?);
+        let addresses = Vec::from_iter(token.doors.iter().map(ToString::to_string)).join(",");
+        let known_address = addresses.parse::<NodeAddress>().ok();
+        answers.found = Some(Box::pin(lost_computer::recover(host, wizard, options, known_address)).await?);
         return finish(host, wizard, options, survey(admission)?, answers).await;
     }
     finish(host, wizard, options, join, answers).await
 }
 
+/// Runs the part of the setup that depends on `mode`. Returns how the node will be admitted, and the existing vault if
+/// one was opened with its recovery phrase. An interrupted recovery is resumed here.
+async fn enter_vault<P: Prompter>(
+    host: HostContext<'_>,
+    wizard: &Wizard<'_, P>,
+    options: &SetupOptions,
+    mode: SetupMode,
+) -> Result<(Admission, Option<Found>), P::Error> {
+    let is_recovery_begun = lost_computer::begun(&host.chosen_vault()?).exists();
+    let recover = || Box::pin(lost_computer::recover(host, wizard, options, None));
+    Ok(match mode {
+        SetupMode::Unsaid | SetupMode::Invited(_) if is_recovery_begun && !options.is_interactive => {
+            return Err(MachineError::RecoveryBegun.into());
+        }
+        SetupMode::Invited(token) if is_recovery_begun => (Admission::Invited(token), Some(recover().await?)),
+        SetupMode::Unsaid if is_recovery_begun => (Admission::Known, Some(recover().await?)),
+        SetupMode::Unsaid | SetupMode::Asked => (Admission::Known, None),
+        SetupMode::Found => (Admission::Founding, None),
+        SetupMode::Invited(token) => (Admission::Invited(token), None),
+        SetupMode::Another(Some(code)) => {
+            existing_vault::use_code(host, code).await?;
+            (Admission::Known, None)
+        }
+        SetupMode::Another(None) => {
+            (Admission::Known, Some(Box::pin(lost_computer::add(host, wizard, options)).await?))
+        }
+        SetupMode::Replaces => (Admission::Known, Some(Box::pin(lost_computer::replace(host, wizard, options)).await?)),
+        SetupMode::NewKey => (Admission::Known, Some(Box::pin(lost_computer::renew(host, wizard)).await?)),
+        SetupMode::Lost => (Admission::Known, Some(recover().await?)),
+    })
+}
 fn choose_mode<P: Prompter>(wizard: &Wizard<'_, P>, options: &SetupOptions) -> Result<SetupMode, P::Error> {
     if options.has_words {
         return Ok(SetupMode::Another(None));
@@ -326,20 +334,7 @@ async fn finish<'a, P: Prompter>(
 ) -> Result<SetupOutcome<'a>, P::Error> {
     let mut join_options = complete_options(wizard, options, &join, &mut answers)?;
     let is_new = !join.vault.is_set_up();
-    let about = match join.start_node(&join_options)? {
-        Some(about) => {
-            let about = reachability::offer_dht_to_joiner(wizard, &join, about, options)?;
-            Some(reachability::settle(host, wizard, &join, about, options)?)
-        }
-        None => None,
-    };
-
-    // An earlier run may have been interrupted between the node's admission and its delegation.
-    if let Some(words) = &options.cluster_key
-        && about.as_ref().is_some_and(|about| !about.is_founders())
-    {
-        ClusterAdmin::find(host)?.take_over(words)?;
-    }
+    let about = start_node(host, wizard, options, &join, &join_options)?;
     if !options.is_interactive
         && !join.vault.is_set_up()
         && let Some(cluster) =
@@ -400,6 +395,26 @@ async fn finish<'a, P: Prompter>(
     Ok(SetupOutcome { join, join_options, joined, recovers, began_ms, locked_out })
 }
 
+/// Starts the node if one is wanted, and asks how remote nodes can reach it. Returns the node's state.
+fn start_node<P: Prompter>(
+    host: HostContext<'_>,
+    wizard: &Wizard<'_, P>,
+    options: &SetupOptions,
+    join: &Join<'_>,
+    join_options: &JoinOptions,
+) -> Result<Option<About>, P::Error> {
+    let Some(about) = join.start_node(join_options)? else { return Ok(None) };
+    let about = reachability::offer_dht_to_joiner(wizard, join, about, options)?;
+    let about = reachability::settle(host, wizard, join, about, options)?;
+
+    // An earlier run may have been interrupted between the node's admission and its delegation.
+    if let Some(words) = &options.cluster_key
+        && !about.is_founders()
+    {
+        ClusterAdmin::find(host)?.take_over(words)?;
+    }
+    Ok(Some(about))
+}
 /// Sends a test notification and asks whether it appeared, on systems that cannot confirm delivery themselves. Returns
 /// true if no test is needed or nobody can be asked.
 async fn test_notifications<P: Prompter>(wizard: &Wizard<'_, P>) -> Result<bool, P::Error> {
