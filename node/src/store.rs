@@ -1,7 +1,10 @@
-//! The node's persistent store, on a real or a simulated disk.
+//! The node's persistent store for shards and a few other records, on a real or a simulated disk.
 //!
-//! All calls block; the node runs them on its executor. A put is durable when it returns. Every read is verified
-//! against the stripe header, by the store or by the reader (see [`Check`]).
+//! This file has the types that the rest of the node uses. `segments` implements the store, and `offline` reads the
+//! files of a node that is not running.
+//!
+//! All calls block, so the node runs them on its executor. A put is durable when it returns. Every read is verified
+//! against the stripe header, by the store or by the reader (see `VerifyBy`).
 
 pub mod segments;
 pub mod stopped;
@@ -13,12 +16,12 @@ use potluck_proto::blocks::BlockTree;
 use potluck_proto::id::{StripeId, VaultId};
 use potluck_proto::stripe::Scheme;
 
-/// One shard: a stripe and an index in it.
+/// Identifies a shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ShardKey {
     /// The stripe.
     pub stripe: StripeId,
-    /// Which of its n shards.
+    /// The shard's position in the stripe, below `n`.
     pub index: usize,
 }
 
@@ -35,12 +38,12 @@ impl From<&VaultId> for VaultTag {
     }
 }
 
-/// Whether a shard is wanted.
+/// Whether a shard is in use or awaits deletion.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ShardState {
-    /// It is served.
+    /// The shard is in use.
     Live,
-    /// It is in the trash; reading it revives it.
+    /// The shard is in the trash. Reading it makes it live again.
     Trash {
         /// When it was trashed, in milliseconds of this node's running time.
         since_ms: u64,
@@ -50,28 +53,28 @@ pub enum ShardState {
 /// A shard's metadata, known without reading the disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Held {
-    /// Which of the stripe's shards.
+    /// The shard's position in its stripe.
     pub index: usize,
-    /// Whether it is wanted.
+    /// Whether the shard is live or in the trash.
     pub state: ShardState,
-    /// k siblings were once proved to exist.
+    /// Whether k shards of the stripe were once confirmed to exist, so the stripe was written completely.
     pub complete: bool,
-    /// The newest live set that a put or a revival carried.
+    /// The newest live set number that a writer has sent with this shard. Only a later live set can trash it.
     pub touched: u64,
     /// The shard's length in bytes.
     pub len: u32,
-    /// How the stripe is coded.
+    /// The stripe's erasure coding scheme.
     pub scheme: Scheme,
-    /// Its vault; zeros if the record names none.
+    /// The shard's vault, or zeros if its record is too old to name one.
     pub vault: VaultTag,
 }
 
-/// A verified read.
+/// The result of reading a range of a shard.
 #[derive(Debug, Clone)]
 pub struct ShardRead {
     /// The stripe's header, as its writer signed it.
     pub header: Bytes,
-    /// Chaining values of the whole shard.
+    /// The BLAKE3 chaining values of all the shard's blocks, with which a reader verifies `data`.
     pub tree: BlockTree,
     /// Where `data` begins in the shard.
     pub offset: u64,
@@ -88,7 +91,7 @@ pub enum Check {
     Reader,
 }
 
-/// Bytes in use.
+/// The bytes that a store's shards occupy.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Usage {
     /// Live shards, including headers and overhead.
@@ -126,7 +129,7 @@ pub enum StoreError {
 }
 
 impl StoreError {
-    /// Whether the shard was held and now counts as missing.
+    /// Returns whether the shard was stored here, and now counts as missing.
     #[must_use]
     pub fn lost(&self) -> bool {
         matches!(self, Self::Corrupt(_) | Self::Unreadable(_))

@@ -1,8 +1,9 @@
-//! The store as one append-only log of self-describing, checksummed records, split into segments.
+//! The store as one append-only log of self-describing, checksummed records, split into files called *segments*.
 //!
-//! A put is durable when it returns, and concurrent puts share one sync ([`log`]). Lookups use an in-memory table that
-//! is rebuilt at startup ([`recovery`]). Nothing is overwritten: a change of state appends a record, and [`compaction`]
-//! reclaims the space of dead records.
+//! A put is durable when it returns, and concurrent puts share one sync (`log`). Lookups use an in-memory `table` that
+//! is rebuilt at startup (`recovery`). Nothing is overwritten: a change of state appends a record, and `compaction`
+//! reclaims the space of dead records. Besides shards, the log holds *facts*: heads, member records and live sets, of
+//! which only the newest for each key counts.
 //!
 //! A damaged shard gets a tombstone and counts as missing. An unreadable shard also counts as missing, and is retried.
 //! Both stay on disk until they are replaced, and their intact blocks can still be read (`damaged`).
@@ -55,26 +56,26 @@ use super::{Check, Held, ShardKey, ShardRead, ShardState, StoreError, Usage, Vau
 pub const SEGMENT_BYTES: u64 = 256 << 20;
 
 /// Lower bound of [`segment_bytes`].
-const SEGMENT_BYTES_LEAST: u64 = 1 << 20;
+const MIN_SEGMENT_BYTES: u64 = 1 << 20;
 
 /// The segment length for a store of `capacity` bytes. It is small enough that the active segment and the mostly dead
 /// ones take little of the capacity.
 #[must_use]
 pub fn segment_bytes(capacity: u64) -> u64 {
-    (capacity / 64 / BLOCK as u64 * BLOCK as u64).clamp(SEGMENT_BYTES_LEAST, SEGMENT_BYTES)
+    (capacity / 64 / BLOCK as u64 * BLOCK as u64).clamp(MIN_SEGMENT_BYTES, SEGMENT_BYTES)
 }
 
-/// Bytes of a store's lineage.
+/// The length of a store's lineage, in bytes. See `SegmentStore::lineage`.
 pub const LINEAGE_LEN: usize = 16;
 
-/// Most stripes queued for repair after a loss. The survey finds any others.
-const LOST_STRIPES: usize = 4096;
+/// The most stripes that are queued for repair after a loss. The regular repair survey finds any others.
+const MAX_LOST_STRIPES: usize = 4096;
 
 /// Unreadable shards retried in one round.
-const RETRIES: usize = 16;
+const RETRIES_PER_ROUND: usize = 16;
 
-/// Most segments indexed at shutdown.
-const INDEXED_AT_END: usize = 8;
+/// The most segments that are indexed at shutdown.
+const MAX_INDEXED_AT_CLOSE: usize = 8;
 
 /// How a store is opened.
 #[derive(Clone)]
@@ -100,7 +101,7 @@ pub struct Options {
 /// Statistics of a store.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Stats {
-    /// Segments.
+    /// The number of segments.
     pub segments: u64,
     /// Bytes of their records.
     pub bytes: u64,
@@ -116,7 +117,7 @@ pub struct Stats {
     pub failures: u64,
 }
 
-/// Shards in a log.
+/// A node's store of shards and facts. All methods block, and may be called from several threads.
 pub struct SegmentStore {
     disk: Arc<dyn Disk>,
     store: StoreId,
@@ -125,13 +126,15 @@ pub struct SegmentStore {
     files: Files,
     fronts: Fronts,
     locks: KeyLocks,
+    /// The segment that compaction is working on.
     compacting: Mutex<Option<compaction::Emptying>>,
+    /// The record list of the segment that is being scrubbed.
     scrubbing: Mutex<Option<scrub::Listing>>,
     room: Mutex<Option<Room>>,
     capacity: AtomicU64,
     /// Bytes of trash that can be freed on demand.
     ready: AtomicU64,
-    /// The last put found no space.
+    /// Whether the last put found no space.
     tight: AtomicBool,
     segment_bytes: u64,
     found: Found,
@@ -142,10 +145,11 @@ pub struct SegmentStore {
     /// The first segment created since startup.
     first: u64,
     writer: Mutex<Option<std::thread::JoinHandle<()>>>,
+    /// Counts the calls of `retry_unreadable`, so that each tries other shards.
     turn: AtomicU64,
     /// Shards found damaged or unreadable since the start.
     lost: AtomicU64,
-    /// Their stripes, until `take_lost` collects them.
+    /// The stripes of those shards, until `take_lost` collects them.
     lost_of: Mutex<BTreeSet<StripeId>>,
     /// See [`SegmentStore::renew_lineage`].
     renewals: AtomicU64,
@@ -158,7 +162,7 @@ impl SegmentStore {
         let fresh = StoreId(disk.random());
         let options = Options {
             capacity,
-            segment_bytes: SEGMENT_BYTES_LEAST,
+            segment_bytes: MIN_SEGMENT_BYTES,
             fresh,
             trash_ms: 0,
             clock: Arc::new(|| 0),
@@ -169,7 +173,7 @@ impl SegmentStore {
         Self::open(Arc::new(disk), options)
     }
 
-    /// Opens or creates the store. Damage is not an error: see [`SegmentStore::found`].
+    /// Opens or creates the store. Damage is not an error: see `recovery_report`.
     pub fn open(disk: Arc<dyn Disk>, options: Options) -> Result<Self, StoreError> {
         let table = Table::new(options.trash_ms);
         let (opened, checkpoint) =
@@ -182,6 +186,7 @@ impl SegmentStore {
             written = disk.describe(),
             "the log was read"
         );
+
         let table = Arc::new(Mutex::new(opened.table));
         let log = Arc::new(Log::new(
             disk.clone(),
@@ -217,6 +222,7 @@ impl SegmentStore {
             lost_of: Mutex::default(),
             renewals: AtomicU64::new(0),
         };
+
         // Footers needed larger buffers than later reads will.
         store.disk.pool().clear();
         if options.threaded {
@@ -227,31 +233,34 @@ impl SegmentStore {
         Ok(store)
     }
 
-    /// The findings of recovery, including gaps and unusable files.
+    /// Returns what recovery found at startup, including gaps and unusable files.
     #[must_use]
     pub fn found(&self) -> &Found {
         &self.found
     }
 
-    /// Identifies this store's contents. Peers must ask again which shards this node holds when it changes. The first
-    /// half changes with a new or damaged disk, the second with each [renewal](Self::renew_lineage).
+    /// Returns an id that changes whenever shards may have disappeared, so that peers drop what they have cached about
+    /// this node's shards. The first half changes with a new or damaged disk, the second with each `renew_lineage`.
     #[must_use]
     pub fn lineage(&self) -> Bytes {
         let mut hasher = blake3::Hasher::new();
         hasher.update(&self.store.0).update(&self.found.lacks().to_le_bytes());
-        hasher.update(&(self.lost() / LOST_STRIPES as u64).to_le_bytes());
+        hasher.update(&(self.lost() / MAX_LOST_STRIPES as u64).to_le_bytes());
         let mut lineage = hasher.finalize().as_bytes()[..LINEAGE_LEN].to_vec();
         let renewals = self.renewals.load(Ordering::Relaxed).to_le_bytes();
-        lineage[LINEAGE_LEN / 2..].iter_mut().zip(renewals).for_each(|(byte, renewal)| *byte ^= renewal);
+        for (byte, renewal) in lineage[LINEAGE_LEN / 2..].iter_mut().zip(renewals) {
+            *byte ^= renewal;
+        }
         lineage.into()
     }
 
-    /// Begins a new lineage, as shards may be gone. `loss` is not 0, and tells this loss from those of earlier runs.
+    /// Changes the lineage, because shards may be gone. `loss` must not be 0, and should differ from earlier runs'
+    /// values.
     pub fn renew_lineage(&self, loss: u64) {
         self.renewals.fetch_add(loss, Ordering::Relaxed);
     }
 
-    /// Shards found damaged or unreadable since the start.
+    /// Returns how many shards were found damaged or unreadable since startup.
     #[must_use]
     pub fn lost(&self) -> u64 {
         self.lost.load(Ordering::Relaxed)
@@ -260,7 +269,7 @@ impl SegmentStore {
     fn count_lost(&self, key: ShardKey) {
         self.lost.fetch_add(1, Ordering::Relaxed);
         let mut stripes = lock(&self.lost_of);
-        if stripes.len() < LOST_STRIPES {
+        if stripes.len() < MAX_LOST_STRIPES {
             stripes.insert(key.stripe);
         }
     }
@@ -271,13 +280,13 @@ impl SegmentStore {
         std::mem::take(&mut lock(&self.lost_of))
     }
 
-    /// Segments abandoned after a failed write or sync, since startup.
+    /// Returns how many segments were abandoned after a failed write or sync, since startup.
     #[must_use]
     pub fn failures(&self) -> u64 {
         self.log.failures()
     }
 
-    /// Statistics for operators.
+    /// Returns statistics for operators.
     #[must_use]
     pub fn stats(&self) -> Stats {
         let table = lock(&self.table);
@@ -297,8 +306,8 @@ impl SegmentStore {
         }
     }
 
-    /// Indexes up to `most` finished segments. Returns how many remain.
-    pub fn index_segments(&self, most: usize) -> usize {
+    /// Adds up to `limit` finished segments to the index. Returns how many remain.
+    pub fn index_segments(&self, limit: usize) -> usize {
         let Some(index) = &self.index else { return 0 };
         let active = self.log.active();
         let segments: BTreeSet<u64> = lock(&self.table).segments().keys().copied().collect();
@@ -307,9 +316,11 @@ impl SegmentStore {
             let checkpoint = lock(&self.checkpoint);
             // Both are in order, so one pass finds the few that the checkpoint lacks.
             let left = segments.difference(&checkpoint.listed).copied();
-            left.filter(|it| active != Some(*it) && !index.covers(*it) && !unindexed.contains(it)).collect()
+            left.filter(|segment| active != Some(*segment) && !index.covers(*segment) && !unindexed.contains(segment))
+                .collect()
         };
-        for segment in left.iter().take(most) {
+
+        for segment in left.iter().take(limit) {
             let file = self.files.get(&*self.disk, *segment);
             let read = file.map_err(recovery::Unusable::from).and_then(|file| {
                 let contents = recovery::read_segment(&*file, self.store, *segment)?;
@@ -324,14 +335,15 @@ impl SegmentStore {
             }
         }
         index.rest();
-        left.len().saturating_sub(most)
+        left.len().saturating_sub(limit)
     }
 
-    /// Runs `look` with the table locked.
-    pub fn with_table<T>(&self, look: impl FnOnce(&Table) -> T) -> T {
-        look(&lock(&self.table))
+    /// Runs `inspect` with the table locked.
+    pub fn with_table<T>(&self, inspect: impl FnOnce(&Table) -> T) -> T {
+        inspect(&lock(&self.table))
     }
 
+    /// Looks up a shard, unless it is unreadable.
     fn entry(&self, key: &ShardKey) -> Option<Entry> {
         lock(&self.table).entry(key).filter(|entry| !entry.unreadable)
     }
@@ -342,10 +354,12 @@ impl SegmentStore {
         self.give_up_claimed(key, seen);
     }
 
+    /// Like `mark_damaged`, for a caller that holds the shard's lock.
     fn give_up_claimed(&self, key: ShardKey, seen: &Entry) {
         let Some(entry) = self.entry(&key).filter(|now| now.place == seen.place) else { return };
         self.count_lost(key);
-        // The list may be of another segment, and a tombstone would also cover a sound copy that the table lacks.
+        // If the segment differs from its checkpoint entry, a tombstone could cover an intact copy that the table
+        // lacks.
         if !self.matches_list(seen.place.segment).unwrap_or(false) {
             return lock(&self.table).forget(key, seen.place);
         }
@@ -405,7 +419,7 @@ impl SegmentStore {
         Ok(())
     }
 
-    /// The newest head, member record or live set of a key.
+    /// Reads the newest head, member record or live set with this key.
     pub fn kept(&self, kind: Kind, key: [u8; 32]) -> Result<Bytes, StoreError> {
         for _ in 0..LOOKUPS {
             let fact = lock(&self.table).fact(kind, key).ok_or(StoreError::NotFound)?;
@@ -420,6 +434,7 @@ impl SegmentStore {
             });
             match read {
                 Ok(payload) => return Ok(payload),
+                // Compaction has moved the record meanwhile.
                 Err(_) if lock(&self.table).fact(kind, key) != Some(fact) => {}
                 Err(ReadError::Damaged(why)) => return Err(StoreError::Corrupt(describe(&why))),
                 Err(ReadError::Disk(error)) => return Err(StoreError::Unreadable(error.to_string())),
@@ -428,12 +443,13 @@ impl SegmentStore {
         Err(StoreError::Unreadable("it moved each time it was looked for".into()))
     }
 
-    /// Keys of all heads, member records or live sets, in order.
+    /// Returns the keys of all facts of this kind, in order.
     #[must_use]
     pub fn kept_keys(&self, kind: Kind) -> Vec<[u8; 32]> {
         lock(&self.table).fact_keys(kind)
     }
 
+    /// Converts the error of an append. Closes some files if the process has run out of descriptors.
     fn append_failed(&self, error: AppendError) -> StoreError {
         match error {
             AppendError::Full => StoreError::Full,
@@ -483,9 +499,10 @@ impl SegmentStore {
             match self.say(key, &entry, Kind::Restore, held) {
                 // The old copy is lost after all, so store the new one.
                 Err(StoreError::Corrupt(_) | StoreError::Unreadable(_)) => {}
-                said => return said.map(|()| false),
+                result => return result.map(|()| false),
             }
         }
+
         let record = RecordHeader {
             scheme: (header.scheme.k() as u8, header.scheme.m() as u8),
             vault: VaultTag::from(&header.vault),
@@ -509,13 +526,13 @@ impl SegmentStore {
     /// Reads a range, widened to whole blocks; an empty range is the whole shard. A trashed one is revived.
     pub fn read(&self, key: ShardKey, range: Range<u64>, check: Check) -> Result<ShardRead, StoreError> {
         let read = self.read_range(key, range, check, true)?;
-        let (trashed, doubted) = {
+        let (trashed, needs_rewrite) = {
             let table = lock(&self.table);
             (table.entry(&key).is_some_and(|entry| entry.held.state != ShardState::Live), table.is_doubted(&key))
         };
         if trashed {
             self.revive(key)?;
-        } else if doubted && let Err(error) = self.revive(key) {
+        } else if needs_rewrite && let Err(error) = self.revive(key) {
             // Serve it anyway, like any live shard on a disk that refuses writes.
             tracing::warn!(stripe = %key.stripe, index = key.index, %error, "cannot record that a shard is live");
         }
@@ -540,24 +557,24 @@ impl SegmentStore {
         Err(failed)
     }
 
-    /// The local shards of a stripe, ordered by index.
+    /// Returns the readable local shards of a stripe, ordered by index.
     #[must_use]
     pub fn held(&self, stripe: &StripeId) -> Vec<Held> {
         lock(&self.table).held(stripe)
     }
 
-    /// Up to `limit` stripes with local shards, ordered by id and starting after `after`.
+    /// Returns up to `limit` stripes with local shards, ordered by id and starting after `after`.
     #[must_use]
     pub fn stripes(&self, after: Option<StripeId>, limit: usize) -> Vec<StripeId> {
         lock(&self.table).stripes(after, limit)
     }
 
-    /// The same, each with its readable shards.
+    /// Like `stripes`, but also returns each stripe's readable shards.
     pub(crate) fn page(&self, after: Option<StripeId>, limit: usize) -> table::Page {
         lock(&self.table).page(after, limit)
     }
 
-    /// From now on the table remembers which stripes gain or lose live shards, and notifies the `watcher`.
+    /// Starts recording which stripes gain or lose live shards, and notifies `watcher` of each change.
     pub(crate) fn watch(&self, watcher: Arc<tokio::sync::Notify>) {
         lock(&self.table).watch(watcher);
     }
@@ -576,26 +593,27 @@ impl SegmentStore {
         self.change(key, Kind::Restore, |held| held.state = ShardState::Live)
     }
 
-    /// Revives a shard and marks it as touched by `live_set`.
+    /// Revives a shard, and protects it from all live sets up to number `live_set`.
     pub fn hold(&self, key: ShardKey, live_set: u64) -> Result<(), StoreError> {
         self.change(key, Kind::Restore, |held| {
-            (held.state, held.touched) = (ShardState::Live, held.touched.max(live_set));
+            held.state = ShardState::Live;
+            held.touched = held.touched.max(live_set);
         })
     }
 
-    /// Trashes a live shard unless this live set or a newer one has touched it. Returns whether it was trashed.
+    /// Trashes a live shard that `live_set` omits, unless it is protected from that live set. Returns whether it did.
     pub fn condemn(&self, key: ShardKey, live_set: u64, since_ms: u64) -> Result<bool, StoreError> {
-        let condemned = std::cell::Cell::new(false);
+        let was_trashed = std::cell::Cell::new(false);
         self.change(key, Kind::Trash, |held| {
-            condemned.set(held.state == ShardState::Live && held.touched < live_set);
-            if condemned.get() {
+            was_trashed.set(held.state == ShardState::Live && held.touched < live_set);
+            if was_trashed.get() {
                 held.state = ShardState::Trash { since_ms };
             }
         })?;
-        Ok(condemned.get())
+        Ok(was_trashed.get())
     }
 
-    /// Up to `limit` shards trashed at or before running time `since_ms`, in order and starting after `after`.
+    /// Returns up to `limit` shards trashed at or before running time `since_ms`, in order and starting after `after`.
     #[must_use]
     pub fn trashed_by(&self, since_ms: u64, after: Option<ShardKey>, limit: usize) -> Vec<ShardKey> {
         lock(&self.table).trashed_by(since_ms, after, limit)
@@ -606,9 +624,9 @@ impl SegmentStore {
     pub fn delete(&self, key: ShardKey, since_ms: u64) -> Result<bool, StoreError> {
         let _claim = self.locks.claim(name_of(key));
         // It may have been revived meanwhile.
-        let past =
-            |entry: &Entry| matches!(entry.held.state, ShardState::Trash { since_ms: since } if since <= since_ms);
-        if self.entry(&key).filter(past).is_none() {
+        let is_due =
+            |entry: Entry| matches!(entry.held.state, ShardState::Trash { since_ms: since } if since <= since_ms);
+        if !self.entry(&key).is_some_and(is_due) {
             return Ok(false);
         }
         self.check_space_for_words(Kind::Delete)?;
@@ -625,11 +643,15 @@ impl SegmentStore {
         let turn = self.turn.fetch_add(1, Ordering::Relaxed) as usize;
         let waiting = lock(&self.table).unreadable();
         let count = waiting.len();
-        let some = waiting.into_iter().cycle().skip((turn * RETRIES) % count.max(1)).take(count.min(RETRIES));
-        some.filter(|key| self.readable_again(*key)).collect()
+        let batch = waiting
+            .into_iter()
+            .cycle()
+            .skip((turn * RETRIES_PER_ROUND) % count.max(1))
+            .take(count.min(RETRIES_PER_ROUND));
+        batch.filter(|key| self.readable_again(*key)).collect()
     }
 
-    /// Records that k siblings were proved to exist.
+    /// Records that k shards of the stripe were confirmed to exist.
     pub fn set_complete(&self, key: ShardKey) -> Result<(), StoreError> {
         self.change(key, Kind::Complete, |held| held.complete = true)
     }
@@ -639,32 +661,29 @@ impl SegmentStore {
         self.read_range(key, 0..0, Check::Here, false).map(|read| read.data.len() as u64)
     }
 
-    /// Bytes in use.
+    /// Returns the bytes in use.
     #[must_use]
     pub fn usage(&self) -> Usage {
         lock(&self.table).usage()
     }
 
-    /// Bytes of a vault's live shards, without headers and overhead. Untagged shards count for no vault.
+    /// Returns the bytes of a vault's live shards, without headers and overhead. Untagged shards count for no vault.
     #[must_use]
     pub fn owned(&self, vault: &VaultId) -> u64 {
         lock(&self.table).owned(VaultTag::from(vault))
     }
 
-    /// Bytes offered.
+    /// Returns the bytes that the store may use.
     #[must_use]
     pub fn capacity(&self) -> u64 {
         self.capacity.load(Ordering::Relaxed)
     }
 
-    /// Whether writing has stopped for good: see [`Log::is_closed`].
+    /// Returns whether writing has stopped permanently, because the store was closed or its writer has panicked.
     #[must_use]
     pub fn is_closed(&self) -> bool {
         self.log.is_closed()
     }
-}
-
-impl SegmentStore {
     /// Reinstates an unreadable shard if it can now be read and verified.
     fn readable_again(&self, key: ShardKey) -> bool {
         let _claim = self.locks.claim(name_of(key));
@@ -699,7 +718,7 @@ impl SegmentStore {
             tracing::error!("the store's writer has panicked");
         }
         self.log.finish();
-        self.index_segments(INDEXED_AT_END);
+        self.index_segments(MAX_INDEXED_AT_CLOSE);
     }
 }
 

@@ -1,6 +1,7 @@
-//! Finds one vault's shards and heads in the folder of a node that does not run. It takes no lock, and writes nothing.
+//! Finds one vault's shards and heads in the folder of a stopped node, for restoring without a cluster.
 //!
-//! Its caller verifies all that it uses. So tombstones do not matter, and a damaged segment gives what it still has.
+//! It takes no lock and writes nothing. The caller verifies everything that it uses, so tombstones are ignored, and a
+//! damaged segment yields whatever records it still has.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Seek, SeekFrom};
@@ -22,23 +23,25 @@ use super::segments::format::{BLOCK, Kind, RECORD_LEN, RecordHeader, SegmentHead
 use super::segments::log::segment_number;
 use super::segments::recovery::read_segment;
 
-/// Hears of a shard: its stripe and index, its segment, the place of the stripe's header, and where the shard begins.
+/// A callback for each shard: its stripe and index, its segment's path, the range of its stripe header, and the offset
+/// of its payload.
 pub type Found<'a> = &'a mut dyn FnMut((StripeId, u8), &Arc<Path>, Range<u64>, u64);
 
-/// What a node knew besides its shards.
+/// What a node's store holds besides shards.
 #[derive(Debug, Default)]
 pub struct Knowledge {
     /// The vault's heads, with the guests' former ones.
     pub heads: Vec<SignedHead>,
-    /// Its member table.
+    /// The node's member table.
     pub table: wire::Table,
-    /// Its further disks that are not there, and the segments that cannot be read.
+    /// The data directories that are absent, and the segments that cannot be read.
     pub unread: Vec<PathBuf>,
 }
 
-struct Segment(Mutex<File>);
+/// A segment file that is opened read-only.
+struct ReadOnlySegment(Mutex<File>);
 
-impl DiskFile for Segment {
+impl DiskFile for ReadOnlySegment {
     fn read_at(&self, range: Range<u64>) -> io::Result<Bytes> {
         let mut file = self.0.lock();
         let mut bytes = Vec::new();
@@ -63,7 +66,7 @@ impl DiskFile for Segment {
     }
 }
 
-impl Segment {
+impl ReadOnlySegment {
     fn open(path: &Path) -> Option<Self> {
         File::open(path).ok().map(Mutex::new).map(Self)
     }
@@ -82,50 +85,52 @@ fn segments_in(folder: &Path) -> impl Iterator<Item = (u64, Arc<Path>)> + use<> 
     entries.filter_map(|entry| Some((segment_number(entry.file_name().to_str()?)?, entry.path().into())))
 }
 
-/// The folders that may have segments, if this is a node's folder, its store, or a further disk.
+/// Returns the folders that may hold segments, whether `path` is a node's data folder, its store, or an additional
+/// disk.
 fn folders(path: &Path) -> [PathBuf; 3] {
     [path.into(), path.join(STORE_FOLDER), path.join(shelves::SHELF)]
 }
 
-/// Whether [`read`] finds any segment at this path.
+/// Returns whether `read` would find any segment at this path.
 #[must_use]
 pub fn is_node(path: &Path) -> bool {
-    folders(path)
-        .iter()
-        .any(|folder| segments_in(folder).next().is_some() || shelves::listed(folder).is_ok_and(|it| !it.is_empty()))
+    folders(path).iter().any(|folder| {
+        segments_in(folder).next().is_some() || shelves::listed(folder).is_ok_and(|dirs| !dirs.is_empty())
+    })
 }
 
-/// The newest of these records that is sound.
+/// Decodes the newest of these records that is intact.
 fn newest<T>(mut records: Vec<(Arc<Path>, RecordHeader)>, decode: impl Fn(&[u8]) -> Option<T>) -> Option<T> {
     records.sort_by_key(|(_, record)| record.sequence);
     records.iter().rev().find_map(|(path, record)| {
         let start = record.offset + record.payload_at();
-        let payload = Segment::open(path)?.read_at(start..start + u64::from(record.payload_len)).ok()?;
-        (Digest::of(&payload) == record.payload).then(|| decode(&payload))?
+        let payload = ReadOnlySegment::open(path)?.read_at(start..start + u64::from(record.payload_len)).ok()?;
+        if Digest::of(&payload) == record.payload { decode(&payload) } else { None }
     })
 }
 
-/// Reads the lists of all segments, and tells `found` of the vault's shards.
-pub fn read(path: &Path, vault: VaultId, found: Found<'_>) -> Knowledge {
-    let mut known = Knowledge::default();
+/// Reads the record lists of all segments, and calls `on_shard` for each shard that may belong to the vault.
+pub fn read(path: &Path, vault: VaultId, on_shard: Found<'_>) -> Knowledge {
+    let mut metadata = Knowledge::default();
     let mut all = Vec::from(folders(path));
-    let further = all.iter().flat_map(|store| shelves::listed(store).unwrap_or_default());
-    let (there, absent): (Vec<_>, _) = further.partition(|shelf| shelf.is_dir());
-    all.extend(there);
-    known.unread = absent;
+    let data_dirs = all.iter().flat_map(|store| shelves::listed(store).unwrap_or_default());
+    let (present, absent): (Vec<_>, _) = data_dirs.partition(|dir| dir.is_dir());
+    all.extend(present);
+    metadata.unread = absent;
+
     let mut replicas = Vec::new();
     let mut tables = Vec::new();
     for (number, path) in all.iter().flat_map(|folder| segments_in(folder)) {
-        let Some(records) = Segment::open(&path).and_then(|segment| segment.records(number)) else {
-            known.unread.push(path.to_path_buf());
+        let Some(records) = ReadOnlySegment::open(&path).and_then(|segment| segment.records(number)) else {
+            metadata.unread.push(path.to_path_buf());
             continue;
         };
         for record in records {
             match record.kind {
                 Kind::Shard if [VaultTag::default(), VaultTag::from(&vault)].contains(&record.vault) => {
                     let header = record.offset + RECORD_LEN as u64;
-                    let places = (header..header + u64::from(record.header_len), record.offset + record.payload_at());
-                    found((StripeId(record.key), record.index), &path, places.0, places.1);
+                    let header = header..header + u64::from(record.header_len);
+                    on_shard((StripeId(record.key), record.index), &path, header, record.offset + record.payload_at());
                 }
                 Kind::Head if record.key == vault.0 => replicas.push((path.clone(), record)),
                 Kind::Member => tables.push((path.clone(), record)),
@@ -134,8 +139,8 @@ pub fn read(path: &Path, vault: VaultId, found: Found<'_>) -> Knowledge {
         }
     }
     if let Some(replica) = newest(replicas, |bytes| Replica::decode(bytes).ok()) {
-        known.heads = replica.heads().iter().chain(replica.former()).cloned().collect();
+        metadata.heads = replica.heads().iter().chain(replica.former()).cloned().collect();
     }
-    known.table = newest(tables, |bytes| wire::Table::decode(bytes).ok()).unwrap_or_default();
-    known
+    metadata.table = newest(tables, |bytes| wire::Table::decode(bytes).ok()).unwrap_or_default();
+    metadata
 }

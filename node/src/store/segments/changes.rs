@@ -1,4 +1,6 @@
-//! The latest changes of which shards are live. Peers follow them by their numbers, and so need not ask about all.
+//! A bounded, numbered feed of the stripes that have recently gained or lost a live shard.
+//!
+//! The table appends to it, and the inventory sends it to peers, which then need not ask about every stripe.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -8,10 +10,10 @@ use tokio::sync::Notify;
 
 use crate::store::VaultTag;
 
-/// Most changes remembered. A peer that is further behind compares its holdings instead.
-const REMEMBERED: usize = 16_384;
+/// The most changes that are kept. A peer that is further behind compares the full lists instead.
+const MAX_CHANGES: usize = 16_384;
 
-/// A stripe has gained or lost a live shard, or a newer live set was named for it.
+/// A stripe has gained or lost a live shard, or one of its shards was touched by a newer live set.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Change {
     pub stripe: StripeId,
@@ -19,7 +21,7 @@ pub(crate) struct Change {
     pub is_loss: bool,
 }
 
-/// The changes since somebody began to watch. They are no part of a table's state.
+/// The recent changes. Nothing is recorded until there is a watcher. The feed is ignored when tables are compared.
 #[derive(Debug, Default, Clone)]
 pub(crate) struct Changes {
     recent: VecDeque<Change>,
@@ -36,14 +38,14 @@ impl PartialEq for Changes {
 impl Eq for Changes {}
 
 impl Changes {
-    /// Begins anew, and notifies the `watcher` of each change.
+    /// Creates an empty feed that notifies `watcher` of each change.
     pub(super) fn watched_by(watcher: Arc<Notify>) -> Self {
         Self { watcher: Some(watcher), ..Self::default() }
     }
 
     pub(super) fn push(&mut self, change: Change) {
         let Some(watcher) = &self.watcher else { return };
-        if self.recent.len() == REMEMBERED {
+        if self.recent.len() == MAX_CHANGES {
             self.recent.pop_front();
         }
         self.recent.push_back(change);
@@ -51,12 +53,12 @@ impl Changes {
         watcher.notify_one();
     }
 
-    /// The number that the next change will get.
+    /// Returns the number that the next change will get.
     pub(crate) fn next(&self) -> u64 {
         self.next
     }
 
-    /// The changes from this number on; `None` if some of them are forgotten.
+    /// Returns the changes from this number on, or `None` if some of them were already dropped.
     pub(crate) fn since(&self, number: u64) -> Option<impl Iterator<Item = &Change>> {
         let count = usize::try_from(self.next.checked_sub(number)?).ok()?;
         Some(self.recent.range(self.recent.len().checked_sub(count)?..))

@@ -1,8 +1,8 @@
-//! Finds damage in a store without writing to it.
+//! Finds damage in a stopped node's store without writing to it, for `potluck node fsck` and `store stats`.
 //!
-//! [`read`] replays the log as recovery does, but truncates, removes and creates nothing. A full check also verifies
-//! every record that recovery knows only from a footer, and says whether each damaged one matters. It needs memory for
-//! the table, one record, and one entry per damaged part. [`mend`] then makes the repairs that need no other node.
+//! `check_store` replays the log as recovery does, but truncates, removes and creates nothing. A full check also
+//! verifies every record that recovery knows only from a footer, and says whether each damaged one matters. It needs
+//! memory for the table, one record, and one entry per damaged part. `repair` then fixes what needs no other node.
 
 mod mend;
 mod segment;
@@ -31,7 +31,7 @@ pub enum Depth {
     Whole,
 }
 
-/// The identity of a damaged part.
+/// What a damaged part of a segment contained.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum What {
     /// The segment header. The file name and the records carry the same information.
@@ -81,7 +81,7 @@ pub struct Part {
     pub what: What,
     /// What is wrong with it.
     pub why: String,
-    /// The read failed, and may succeed later.
+    /// Whether the read failed, in which case it may succeed later.
     pub unreadable: bool,
     /// Whether the damage matters.
     pub standing: Standing,
@@ -90,7 +90,7 @@ pub struct Part {
 }
 
 impl Part {
-    /// The shard's key, if this is a shard record.
+    /// Returns the shard's key, if this is a shard record.
     #[must_use]
     pub fn shard(&self) -> Option<ShardKey> {
         match self.what {
@@ -136,7 +136,7 @@ pub struct SegmentReport {
     pub parts: Vec<Part>,
 }
 
-/// The file that names the store.
+/// The state of the file `store`, which holds the store's id.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum StoreFile {
     /// Intact.
@@ -170,7 +170,7 @@ pub enum CheckError {
 #[derive(Debug)]
 pub struct Report {
     store: StoreId,
-    /// The file that names it.
+    /// The state of the file that holds the store's id.
     pub store_file: StoreFile,
     /// Its segments, by number.
     pub segments: Vec<SegmentReport>,
@@ -181,12 +181,12 @@ pub struct Report {
 }
 
 impl Report {
-    /// All damaged parts, with their segments' numbers.
+    /// Returns all damaged parts, each with its segment's number.
     pub fn parts(&self) -> impl Iterator<Item = (u64, &Part)> {
         self.segments.iter().flat_map(|segment| segment.parts.iter().map(|part| (segment.segment, part)))
     }
 
-    /// Whether all damage is confined to dead records and writes torn by a crash.
+    /// Returns whether all damage is confined to dead records and writes torn by a crash.
     #[must_use]
     pub fn is_sound(&self) -> bool {
         let readable = |segment: &SegmentReport| matches!(segment.state, State::Sealed | State::Open | State::Empty);
@@ -195,13 +195,13 @@ impl Report {
             && self.parts().all(|(_, part)| matches!(part.standing, Standing::Dead | Standing::Torn))
     }
 
-    /// The number of shards, including trashed and damaged ones.
+    /// Returns the number of shards, including trashed and damaged ones.
     #[must_use]
     pub fn shards(&self) -> u64 {
         self.table.usage().shards + self.trashed()
     }
 
-    /// Shards in the trash.
+    /// Returns the number of shards in the trash.
     #[must_use]
     pub fn trashed(&self) -> u64 {
         self.table.trashed() as u64
@@ -213,29 +213,31 @@ pub fn read(disk: &dyn Disk, depth: Depth, progress: &mut dyn FnMut(u64, u64)) -
     let names = disk.list()?;
     let mut numbers: Vec<u64> = names.iter().filter_map(|name| segment_number(name)).collect();
     numbers.sort_unstable();
-    let (store, store_file) = store_of(disk, &numbers)?;
-    let mut reading = Reading::new(store, depth);
+    let (store, store_file) = find_store_id(disk, &numbers)?;
+
+    let mut checker = Reading::new(store, depth);
     for (done, segment) in (1..).zip(&numbers) {
-        read_one(&mut reading, disk, *segment);
+        read_one(&mut checker, disk, *segment);
         progress(done, numbers.len() as u64);
     }
-    let Reading { mut segments, mut table, kinds, superseded, doubted, .. } = reading;
+
+    let Reading { mut segments, mut table, kinds, superseded, doubted, .. } = checker;
     if let Some(segment) = doubted {
         table.doubt_trash(segment);
     }
     table.settle();
-    judge(&mut segments, &table, &superseded);
+    assess_impact(&mut segments, &table, &superseded);
     Ok(Report { store, store_file, segments, kinds, table })
 }
 
-/// Bytes that puts leave free if the store may use the whole disk.
+/// Returns the bytes that puts leave free if the store may use the whole disk.
 #[must_use]
 pub fn reserve(space: Space) -> u64 {
     space::reserve(space.total, segment_bytes(space.total))
 }
 
-/// The store id as recovery would find it, and the state of the file that should hold it.
-fn store_of(disk: &dyn Disk, numbers: &[u64]) -> Result<(StoreId, StoreFile), CheckError> {
+/// Returns the store id as recovery would find it, and the state of the file that should hold it.
+fn find_store_id(disk: &dyn Disk, numbers: &[u64]) -> Result<(StoreId, StoreFile), CheckError> {
     let file = match recovery::name_file(disk) {
         Ok(Ok(store)) => return Ok((store, StoreFile::Sound)),
         Ok(Err(error @ FormatError::Version(_))) => return Err(CheckError::Newer(error)),
@@ -250,8 +252,8 @@ fn store_of(disk: &dyn Disk, numbers: &[u64]) -> Result<(StoreId, StoreFile), Ch
     named.map(|store| (store, file)).ok_or(CheckError::Nameless)
 }
 
-/// Decides the standing of each part. `superseded` lists damaged records that a newer record replaces.
-fn judge(segments: &mut [SegmentReport], table: &Table, superseded: &BTreeSet<Place>) {
+/// Decides the impact of each damaged part. `superseded` lists damaged records that a newer record replaces.
+fn assess_impact(segments: &mut [SegmentReport], table: &Table, superseded: &BTreeSet<Place>) {
     let damaged: BTreeSet<Place> = segments
         .iter()
         .flat_map(|segment| segment.parts.iter().map(|part| Place { segment: segment.segment, offset: part.offset }))
@@ -262,13 +264,13 @@ fn judge(segments: &mut [SegmentReport], table: &Table, superseded: &BTreeSet<Pl
             part.older = part.older.filter(|older| !damaged.contains(older));
             let What::Record { kind, key, .. } = part.what else { continue };
             // The table knows a damaged record only if a footer lists it.
-            let counts = match (segment.state == State::Sealed, part.shard()) {
+            let is_current = match (segment.state == State::Sealed, part.shard()) {
                 (true, Some(shard)) => table.entry(&shard).is_some_and(|entry| entry.place == place),
                 (true, None) => table.fact(kind, key).is_some_and(|fact| fact.place == place),
                 (false, _) => !superseded.contains(&place),
             };
             if part.standing == Standing::Unknown {
-                part.standing = if counts { Standing::Counts } else { Standing::Dead };
+                part.standing = if is_current { Standing::Counts } else { Standing::Dead };
             }
         }
     }

@@ -1,8 +1,8 @@
-//! The checkpoint: the record lists of a large store's older segments, in a few long files.
+//! The checkpoint's files, which hold the record lists of a large store's older segments.
 //!
-//! A start replays these lists without opening their segments, which would take two seeks each. It compares them with
-//! the segments afterwards, while the node serves. The log stays the only truth: the list of a missing segment is
-//! skipped, and a segment without a sound list is read. Layout: FORMAT.md, "Checkpoint".
+//! Recovery replays these lists without opening their segments, which would take two seeks each. `checkpointing`
+//! compares them with the segments afterwards, while the node serves. The log remains authoritative: the list of a
+//! missing segment is skipped, and a segment without a valid list is read. Layout: FORMAT.md, "Checkpoint".
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -20,41 +20,41 @@ const MAGIC: &[u8; 8] = b"potcheck";
 const VERSION: u16 = 1;
 const SUFFIX: &str = ".checkpoint";
 
-/// Segment numbers that share a file. With full segments of usual shards, that file has about 14 MB.
-const SPAN: u64 = 1024;
+/// How many consecutive segment numbers share a file. With full segments of typical shards, that file has about 14 MB.
+const SEGMENTS_PER_FILE: u64 = 1024;
 
-/// Most bytes of rows in a file. Further segments stay in the index.
+/// The most bytes of rows in a file. Further segments stay in the index.
 pub(super) const ROWS_LIMIT: usize = 32 << 20;
 
-/// Most bytes of a file: each list has less than 64 bytes before its rows.
-const FILE_LIMIT: u64 = ROWS_LIMIT as u64 + 64 * SPAN + BLOCK as u64;
+/// The longest valid file, in bytes. Each list has less than 64 bytes before its rows.
+const FILE_LIMIT: u64 = ROWS_LIMIT as u64 + 64 * SEGMENTS_PER_FILE + BLOCK as u64;
 
-/// What a file holds: the mark and the encoded rows of each segment.
+/// The contents of a file: the fingerprint and the encoded rows of each segment, by segment number.
 pub(super) type Lists = BTreeMap<u64, (Mark, Bytes)>;
 
-/// One of the files, by the first of its segment numbers.
+/// Identifies a checkpoint file by the first segment number that it covers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Part(u64);
 
 impl Part {
     pub(super) fn of(segment: u64) -> Self {
-        Self(segment / SPAN * SPAN)
+        Self(segment / SEGMENTS_PER_FILE * SEGMENTS_PER_FILE)
     }
 
     pub(super) fn segments(self) -> Range<u64> {
-        self.0..self.0.saturating_add(SPAN)
+        self.0..self.0.saturating_add(SEGMENTS_PER_FILE)
     }
 
     pub(super) fn name(self) -> String {
         format!("{:016x}{SUFFIX}", self.0)
     }
 
-    fn named(name: &str) -> Option<Self> {
+    fn from_name(name: &str) -> Option<Self> {
         let first = u64::from_str_radix(name.strip_suffix(SUFFIX)?, 16).ok()?;
-        Some(Self::of(first)).filter(|part| part.name() == name)
+        Some(Self::of(first)).filter(|file| file.name() == name)
     }
 
-    /// The file's lists. A file that cannot be used has none.
+    /// Reads the file's lists. Returns none if the file is unusable.
     pub(super) fn read(self, disk: &dyn Disk, store: StoreId) -> Lists {
         let bytes = disk.open(&self.name()).and_then(|file| file.read_at(0..file.len()?.min(FILE_LIMIT)));
         let lists = bytes.and_then(|bytes| decode(&bytes, store).map_err(io::Error::other));
@@ -80,8 +80,8 @@ impl Part {
 fn encode(lists: &Lists, store: StoreId) -> Vec<u8> {
     let mut encoder = Encoder::new();
     encoder.raw(MAGIC).u16(VERSION).raw(&store.0).u32(lists.len() as u32);
-    for (segment, (mark, rows)) in lists {
-        encoder.u64(*segment).u64(mark.len).u32(mark.count).raw(mark.headers.as_bytes());
+    for (segment, (fingerprint, rows)) in lists {
+        encoder.u64(*segment).u64(fingerprint.len).u32(fingerprint.count).raw(fingerprint.headers.as_bytes());
         encoder.u32(rows.len() as u32).raw(rows);
     }
     let checksum = Digest::of(encoder.as_slice());
@@ -97,36 +97,38 @@ fn decode(bytes: &Bytes, store: StoreId) -> Result<Lists, DecodeError> {
     if (decoder.array("magic")?, decoder.u16("version")?, decoder.array("store")?) != (*MAGIC, VERSION, store.0) {
         return Err(DecodeError::Invalid { field: "header", why: "of another store or version" });
     }
-    for _ in 0..u64::from(decoder.u32("lists")?).min(SPAN) {
+    for _ in 0..u64::from(decoder.u32("lists")?).min(SEGMENTS_PER_FILE) {
         let segment = decoder.u64("segment")?;
-        let mark = Mark { len: decoder.u64("length")?, count: decoder.u32("count")?, headers: decoder.id("headers")? };
+        let fingerprint =
+            Mark { len: decoder.u64("length")?, count: decoder.u32("count")?, headers: decoder.id("headers")? };
         let len = decoder.u32("bytes of rows")? as usize;
-        lists.insert(segment, (mark, bytes.slice_ref(decoder.raw("rows", len)?)));
+        lists.insert(segment, (fingerprint, bytes.slice_ref(decoder.raw("rows", len)?)));
     }
     let covered = &bytes[..bytes.len() - decoder.left()];
-    match decoder.id::<Digest>("checksum")? == Digest::of(covered) {
-        true => Ok(lists),
-        false => Err(DecodeError::Invalid { field: "checksum", why: "does not match" }),
+    if decoder.id::<Digest>("checksum")? != Digest::of(covered) {
+        return Err(DecodeError::Invalid { field: "checksum", why: "does not match" });
     }
+    Ok(lists)
 }
 
-/// What an open store knows of its checkpoint.
+/// The state of an open store's checkpoint.
 #[derive(Debug, Default)]
 pub(super) struct Checkpoint {
     /// The files on the disk, each with the number of its lists.
     pub(super) parts: BTreeMap<Part, usize>,
     /// The segments with a list that is not known to be wrong. Some may have been removed since.
     pub(super) listed: BTreeSet<u64>,
-    /// The segments that the start has not opened, each with the mark that it should have.
+    /// The segments that recovery has not opened, each with its expected fingerprint.
     pub(super) unverified: BTreeMap<u64, Mark>,
-    /// The segments that have not matched their lists, and the files that still have such a list.
+    /// The segments that turned out to differ from their lists.
     pub(super) changed: BTreeSet<u64>,
+    /// The files that still contain such an outdated list.
     pub(super) wrong: BTreeSet<Part>,
     /// The segments that get no list in this run: they are unsealed or damaged, or their file is full.
     pub(super) unfit: BTreeSet<u64>,
 }
 
-/// Hands a start the lists in the order of the segments, with one file in memory.
+/// Supplies recovery with the lists in segment order, keeping one file in memory at a time.
 pub(super) struct Loader<'a> {
     disk: &'a dyn Disk,
     store: StoreId,
@@ -136,34 +138,34 @@ pub(super) struct Loader<'a> {
 }
 
 impl<'a> Loader<'a> {
-    /// Finds the files among these `names`. If the newest segments were deleted, their numbers from `next_segment` on
-    /// are used again. So it removes the files that list such a number.
+    /// Finds the checkpoint files among `names`. Removes those that list a segment from `next_segment` on: if the
+    /// newest segments were deleted, their numbers will be used again.
     pub(super) fn new(disk: &'a dyn Disk, store: StoreId, names: &[String], next_segment: u64) -> io::Result<Self> {
         let mut checkpoint = Checkpoint::default();
-        for part in names.iter().filter_map(|name| Part::named(name)) {
-            let is_behind = |lists: Lists| lists.last_key_value().is_some_and(|(last, _)| *last < next_segment);
-            if part.segments().end <= next_segment || is_behind(part.read(disk, store)) {
-                checkpoint.parts.insert(part, 0);
+        for file in names.iter().filter_map(|name| Part::from_name(name)) {
+            let ends_before_next = |lists: Lists| lists.last_key_value().is_some_and(|(last, _)| *last < next_segment);
+            if file.segments().end <= next_segment || ends_before_next(file.read(disk, store)) {
+                checkpoint.parts.insert(file, 0);
             } else {
-                part.write(disk, store, &Lists::new())?;
+                file.write(disk, store, &Lists::new())?;
             }
         }
         Ok(Self { disk, store, loaded: None, lists: Lists::new(), checkpoint })
     }
 
-    /// The rows of a segment, if the checkpoint has them.
+    /// Returns the rows of a segment, if the checkpoint has them.
     pub(super) fn take(&mut self, segment: u64) -> Option<Rows> {
-        let part = Part::of(segment);
-        let count = self.checkpoint.parts.get_mut(&part)?;
-        if self.loaded.replace(part) != Some(part) {
+        let file = Part::of(segment);
+        let count = self.checkpoint.parts.get_mut(&file)?;
+        if self.loaded.replace(file) != Some(file) {
             self.lists.clear();
-            self.lists = part.read(self.disk, self.store);
+            self.lists = file.read(self.disk, self.store);
             *count = self.lists.len();
         }
-        let (mark, bytes) = self.lists.remove(&segment)?;
+        let (fingerprint, bytes) = self.lists.remove(&segment)?;
         let rows = Rows::new(bytes, self.store, segment)?;
         self.checkpoint.listed.insert(segment);
-        self.checkpoint.unverified.insert(segment, mark);
+        self.checkpoint.unverified.insert(segment, fingerprint);
         Some(rows)
     }
 }

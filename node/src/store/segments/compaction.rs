@@ -19,13 +19,13 @@ use super::{SegmentStore, damaged, fact_header, recovery, state_header};
 use crate::store::{ShardKey, ShardState};
 
 /// Bytes copied in one step. This delays other writes by about a millisecond.
-const COPY_BYTES: u64 = 1 << 20;
+const BYTES_PER_STEP: u64 = 1 << 20;
 
-/// Shards of a removed segment that are forgotten per hold of the table lock.
-const FORGET_AT_ONCE: usize = 512;
+/// How many shards of a removed segment are forgotten each time the table is locked.
+const FORGET_BATCH: usize = 512;
 
-/// Most attempts to write a copy that reads back correctly.
-const COPY_TRIES: usize = 3;
+/// The most attempts to write a copy that reads back correctly.
+const MAX_COPY_ATTEMPTS: usize = 3;
 
 /// Why a segment was not compacted. Finished copies stay valid, and nothing is lost.
 #[derive(Debug, thiserror::Error)]
@@ -52,16 +52,16 @@ pub struct Compacted {
     pub copied: u64,
 }
 
-/// A segment that is being emptied.
+/// The progress of compacting one segment.
 pub(super) struct Emptying {
     pub(super) segment: u64,
-    /// Names still to process.
-    names: VecDeque<Name>,
+    /// The records that remain to be processed.
+    record_keys: VecDeque<Name>,
     /// All shards that may have a record in it.
     known: Vec<ShardKey>,
     copied: u64,
     /// Whether the table was searched for live records that the segment no longer lists.
-    asked: bool,
+    table_searched: bool,
 }
 
 /// The result of one compaction step.
@@ -95,8 +95,8 @@ impl SegmentStore {
         let mut emptying = match compacting.take() {
             Some(emptying) => emptying,
             None => {
-                let room = self.disk.space()?.free + self.log.left();
-                let chosen = self.worth_emptying(self.need(), room).or_else(|| self.hiding_space(room));
+                let available = self.disk.space()?.free + self.log.left();
+                let chosen = self.worth_emptying(self.need(), available).or_else(|| self.hiding_space(available));
                 let chosen = if chosen.is_some() { chosen } else { self.next_to_move()? };
                 let Some(segment) = chosen else { return Ok(Step::Idle) };
                 if !self.matches_list(segment)? {
@@ -105,41 +105,45 @@ impl SegmentStore {
                 self.begin_emptying(segment)
             }
         };
+
         let segment = emptying.segment;
-        if emptying.names.is_empty() && !emptying.asked {
-            emptying.asked = true;
+        if emptying.record_keys.is_empty() && !emptying.table_searched {
+            emptying.table_searched = true;
             if lock(&self.table).live(segment) > 0 {
-                emptying.names = lock(&self.table).names_in(segment).into();
+                emptying.record_keys = lock(&self.table).names_in(segment).into();
             }
         }
-        if emptying.names.is_empty() {
+
+        if emptying.record_keys.is_empty() {
             return self.finish_emptying(emptying).map(Step::Emptied);
         }
-        let copied = self.move_out(segment, &mut emptying.names)?;
+        let copied = self.move_out(segment, &mut emptying.record_keys)?;
         emptying.copied += copied;
         *compacting = Some(emptying);
         Ok(Step::Copied(copied))
     }
 
+    /// Lists what has to be copied out of a segment.
     pub(super) fn begin_emptying(&self, segment: u64) -> Emptying {
         let file = self.files.get(&*self.disk, segment);
         let listed = file.ok().and_then(|file| recovery::read_segment(&*file, self.store, segment).ok());
-        let mut names = BTreeSet::new();
+        let mut record_keys = BTreeSet::new();
         for header in listed.iter().flat_map(|contents| &contents.records) {
             match header.kind {
                 Kind::Padding | Kind::Footer => {}
-                kind if kind.is_fact() => _ = names.insert((kind, header.key, 0)),
-                _ => _ = names.insert((Kind::Shard, header.key, usize::from(header.index))),
+                kind if kind.is_fact() => _ = record_keys.insert((kind, header.key, 0)),
+                _ => _ = record_keys.insert((Kind::Shard, header.key, usize::from(header.index))),
             }
         }
-        let shards = names.iter().filter(|(kind, ..)| *kind == Kind::Shard);
+        let shards = record_keys.iter().filter(|(kind, ..)| *kind == Kind::Shard);
         let mut known: Vec<ShardKey> =
             shards.map(|(_, key, index)| ShardKey { stripe: StripeId(*key), index: *index }).collect();
+
         if listed.is_none_or(|contents| !contents.sealed) {
             // Include records that a failed write may have left there.
             known.extend(lock(&self.table).dead_in(segment));
         }
-        Emptying { segment, names: names.into_iter().collect(), known, copied: 0, asked: false }
+        Emptying { segment, record_keys: record_keys.into_iter().collect(), known, copied: 0, table_searched: false }
     }
 
     /// Removes a segment that has no live records left.
@@ -172,79 +176,84 @@ impl SegmentStore {
         lock(&self.unindexed).remove(&segment);
         // Until this sync a crash can bring the segment back, so the tombstones of its shards must stay.
         self.disk.sync_folder()?;
-        for keys in emptying.known.chunks(FORGET_AT_ONCE) {
+        for keys in emptying.known.chunks(FORGET_BATCH) {
             lock(&self.table).forget_dead(segment, keys);
         }
         lock(&self.table).remove_segment(segment);
         Ok(())
     }
 
-    /// Copies the live records of the next few names out of the segment. Returns the bytes written.
-    pub(super) fn move_out(&self, segment: u64, names: &mut VecDeque<Name>) -> Result<u64, CompactError> {
+    /// Copies the live records of the next few keys out of the segment. Returns the bytes written.
+    pub(super) fn move_out(&self, segment: u64, record_keys: &mut VecDeque<Name>) -> Result<u64, CompactError> {
         // Several locks are held at once. Blocking only on the first prevents deadlock.
         let mut claims = Vec::new();
-        let mut moves = Vec::new();
+        let mut copies = Vec::new();
         let mut bytes = 0;
-        while let Some(name) = names.front().copied().filter(|_| bytes < COPY_BYTES) {
-            let claim = if claims.is_empty() { Some(self.locks.claim(name)) } else { self.locks.try_claim(name) };
+        while bytes < BYTES_PER_STEP
+            && let Some(&record_key) = record_keys.front()
+        {
+            let claim =
+                if claims.is_empty() { Some(self.locks.claim(record_key)) } else { self.locks.try_claim(record_key) };
             let Some(claim) = claim else { break };
             claims.push(claim);
-            names.pop_front();
-            for made in self.moves_of(segment, name)? {
-                bytes += made.header.extent();
-                moves.push(made);
+            record_keys.pop_front();
+            for copy in self.records_to_copy(segment, record_key)? {
+                bytes += copy.header.extent();
+                copies.push(copy);
             }
         }
-        self.write_moves(moves)?;
+        self.write_copies(copies)?;
         Ok(bytes)
     }
 
-    /// Copies the live records of one name out of the segment.
-    pub(super) fn write_anew(&self, segment: u64, name: Name) -> Result<(), CompactError> {
-        let _claim = self.locks.claim(name);
-        let moves = self.moves_of(segment, name)?;
-        self.write_moves(moves)
+    /// Copies the live records of one key out of the segment.
+    pub(super) fn write_anew(&self, segment: u64, record_key: Name) -> Result<(), CompactError> {
+        let _claim = self.locks.claim(record_key);
+        let copies = self.records_to_copy(segment, record_key)?;
+        self.write_copies(copies)
     }
 
-    /// The records to copy for one name. The caller holds its lock.
-    fn moves_of(&self, segment: u64, (kind, key, index): Name) -> Result<Vec<Move>, CompactError> {
-        let mut moves = Vec::new();
+    /// Returns the records to copy for one key. The caller holds its lock.
+    fn records_to_copy(&self, segment: u64, (kind, key, index): Name) -> Result<Vec<RecordCopy>, CompactError> {
+        let mut copies = Vec::new();
         if kind.is_fact() {
             let fact = lock(&self.table).fact(kind, key).filter(|fact| fact.place.segment == segment);
             if fact.is_some() {
-                let payload = self.kept(kind, key).map_err(|error| self.stays(segment, &error))?;
+                let payload = self.kept(kind, key).map_err(|error| self.keep_segment(segment, &error))?;
                 let header = fact_header(kind, key, &payload);
-                moves.push(Move { header, stripe: Bytes::new(), tree: Bytes::new(), payload });
+                copies.push(RecordCopy { header, stripe: Bytes::new(), tree: Bytes::new(), payload });
             }
-            return Ok(moves);
+            return Ok(copies);
         }
+
         let key = ShardKey { stripe: StripeId(key), index };
-        let (entry, tomb, uncertain) = {
+        let (entry, tombstone, uncertain) = {
             let table = lock(&self.table);
             (table.entry(&key), table.needed_tomb(&key, segment), table.is_uncertain(&key))
         };
         if let Some(entry) = entry {
-            let said_here = entry.said.is_some_and(|said| said.segment == segment);
-            if entry.place.segment == segment || (said_here && uncertain) {
+            let has_state_here = entry.said.is_some_and(|state| state.segment == segment);
+            // After a failed write, only a full copy with a new generation overrides what that write may have left.
+            if entry.place.segment == segment || (has_state_here && uncertain) {
                 if entry.unreadable {
-                    return Err(self.stays(segment, &"a shard in it cannot be read"));
+                    return Err(self.keep_segment(segment, &"a shard in it cannot be read"));
                 }
                 match self.read_whole(&key, &entry) {
                     Ok((front, payload)) => {
                         let generation = if uncertain { 0 } else { entry.generation };
                         let header = RecordHeader { generation, ..state_header(front.header, &entry.held) };
                         let tree = Bytes::copy_from_slice(front.tree.as_bytes());
-                        moves.push(Move { header, stripe: front.stripe.bytes().clone(), tree, payload });
+                        copies.push(RecordCopy { header, stripe: front.stripe.bytes().clone(), tree, payload });
                     }
                     Err(ReadError::Disk(error)) => {
                         if !is_shortage(&error) && lock(&self.table).set_unreadable(key, entry.place, true) {
                             self.count_lost(key);
                         }
-                        return Err(self.stays(segment, &error));
+                        return Err(self.keep_segment(segment, &error));
                     }
                     Err(ReadError::Damaged(_)) => self.give_up_claimed(key, &entry),
                 }
-            } else if said_here {
+            } else if has_state_here {
                 let kind = match entry.held.state {
                     ShardState::Trash { .. } => Kind::Trash,
                     ShardState::Live if entry.held.complete => Kind::Complete,
@@ -254,26 +263,33 @@ impl SegmentStore {
                     generation: entry.generation,
                     ..state_header(RecordHeader::bare(kind, key.stripe.0, index as u8), &entry.held)
                 };
-                moves.push(Move::bare(header));
+                copies.push(RecordCopy::bare(header));
             }
         }
+
         let damaged = lock(&self.table).damaged_entry(&key);
         if let Some(entry) = damaged.filter(|entry| entry.place.segment == segment) {
-            moves.push(self.move_of_damaged(key, &entry).map_err(|error| self.stays(segment, &error))?);
+            copies.push(self.copy_damaged(key, &entry).map_err(|error| self.keep_segment(segment, &error))?);
         }
         // If the shard was just found damaged, its new tombstone is in another segment.
-        if let Some(tomb) = tomb.filter(|_| lock(&self.table).needed_tomb(&key, segment).is_some()) {
+        if let Some(tombstone) = tombstone
+            && lock(&self.table).needed_tomb(&key, segment).is_some()
+        {
             let header = match damaged {
                 Some(entry) => damaged::tombstone(key, &entry.held),
                 None => RecordHeader::bare(Kind::Delete, key.stripe.0, index as u8),
             };
-            moves.push(Move::bare(RecordHeader { generation: tomb.generation, damaged: tomb.damaged, ..header }));
+            copies.push(RecordCopy::bare(RecordHeader {
+                generation: tombstone.generation,
+                damaged: tombstone.damaged,
+                ..header
+            }));
         }
-        Ok(moves)
+        Ok(copies)
     }
 
     /// Copies a damaged shard byte for byte. A failed read fails the copy, because the bytes may be readable later.
-    fn move_of_damaged(&self, key: ShardKey, entry: &Entry) -> io::Result<Move> {
+    fn copy_damaged(&self, key: ShardKey, entry: &Entry) -> io::Result<RecordCopy> {
         let places = damaged::Places::of(entry);
         let mut stripe = self.read_padded(entry.place.segment, places.stripe_and_tree)?;
         let payload = self.read_padded(entry.place.segment, places.payload)?;
@@ -289,25 +305,25 @@ impl SegmentStore {
             ..state_header(RecordHeader::bare(Kind::Shard, key.stripe.0, key.index as u8), &entry.held)
         };
         let tree = stripe.split_off(entry.header_len as usize);
-        Ok(Move { header, stripe, tree, payload })
+        Ok(RecordCopy { header, stripe, tree, payload })
     }
 
     /// Writes the copies and reads them back. Only a verified copy replaces its original in the table.
-    fn write_moves(&self, mut moves: Vec<Move>) -> Result<(), CompactError> {
-        for _ in 0..COPY_TRIES {
-            let jobs = moves
+    fn write_copies(&self, mut copies: Vec<RecordCopy>) -> Result<(), CompactError> {
+        for _ in 0..MAX_COPY_ATTEMPTS {
+            let jobs = copies
                 .iter()
-                .map(|made| Job::new(&*self.disk, made.header, &made.stripe, &made.tree, &made.payload).untold());
+                .map(|copy| Job::new(&*self.disk, copy.header, &copy.stripe, &copy.tree, &copy.payload).untold());
             let outcomes = self.log.append_all(jobs.collect());
-            let mut again = Vec::new();
+            let mut retries = Vec::new();
             let mut failed = None;
-            for (made, outcome) in moves.into_iter().zip(outcomes) {
+            for (copy, outcome) in copies.into_iter().zip(outcomes) {
                 match outcome {
                     Ok(header) if self.reads_back(&header) => lock(&self.table).apply(&header),
                     Ok(header) => {
                         tracing::error!(segment = header.segment, offset = header.offset, "a copy failed verification");
                         lock(&self.table).refuse(&header);
-                        again.push(made);
+                        retries.push(copy);
                     }
                     Err(error) => failed = Some(error),
                 }
@@ -316,8 +332,8 @@ impl SegmentStore {
                 return Err(error.into());
             }
             // Recovery would prefer the bad copy because it is newer, so a good one must follow it.
-            moves = again;
-            if moves.is_empty() {
+            copies = retries;
+            if copies.is_empty() {
                 return Ok(());
             }
         }
@@ -333,8 +349,8 @@ impl SegmentStore {
         })
     }
 
-    /// Excludes a segment from compaction until the next startup.
-    fn stays(&self, segment: u64, why: &dyn std::fmt::Display) -> CompactError {
+    /// Excludes a segment from compaction until the next startup, and returns the error to report.
+    fn keep_segment(&self, segment: u64, why: &dyn std::fmt::Display) -> CompactError {
         tracing::error!(segment, %why, "cannot compact a segment: keeping it");
         lock(&self.table).distrust(segment, true);
         CompactError::Unreadable(segment, why.to_string())
@@ -342,14 +358,14 @@ impl SegmentStore {
 }
 
 /// A record that compaction copies.
-struct Move {
+struct RecordCopy {
     header: RecordHeader,
     stripe: Bytes,
     tree: Bytes,
     payload: Bytes,
 }
 
-impl Move {
+impl RecordCopy {
     fn bare(header: RecordHeader) -> Self {
         Self { header, stripe: Bytes::new(), tree: Bytes::new(), payload: Bytes::new() }
     }

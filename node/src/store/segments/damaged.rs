@@ -1,7 +1,8 @@
 //! Reads what is left of damaged and unreadable shards, and drops them once they are no longer needed.
 //!
-//! One bad sector spoils one block of 64 KiB. The shard counts as missing, but its other blocks may be the only way to
-//! decode their rows. No payload is verified here: the reader checks each block against the stripe's header.
+//! One bad sector corrupts one block of 64 KiB. The shard counts as missing, but its other blocks may be the only way
+//! to decode those offsets of the stripe. No payload is verified here: the reader checks each block against the
+//! stripe's header. *Impaired* means damaged or unreadable.
 
 use std::io;
 use std::ops::Range;
@@ -18,13 +19,13 @@ use super::table::Entry;
 use super::{SegmentStore, name_of, state_header};
 use crate::store::{Held, ShardKey, ShardRead, ShardState, StoreError};
 
-/// The tombstone that marks a shard as damaged, and records its state.
+/// Returns the tombstone that marks a shard as damaged and records its state.
 pub(super) fn tombstone(key: ShardKey, held: &Held) -> RecordHeader {
     let header = RecordHeader { damaged: true, ..RecordHeader::bare(Kind::Delete, key.stripe.0, key.index as u8) };
     state_header(header, held)
 }
 
-/// Where the parts of a shard's record are in its segment, according to the table.
+/// The byte ranges of a shard record's parts in its segment, according to the table.
 pub(super) struct Places {
     pub(super) stripe_and_tree: Range<u64>,
     pub(super) payload: Range<u64>,
@@ -41,7 +42,7 @@ impl Places {
     }
 }
 
-/// The parts of a damaged record's front that match their hashes.
+/// Those parts before a damaged record's payload that still match their hashes.
 #[derive(Default)]
 struct IntactFront {
     header: Option<SignedHeader>,
@@ -49,13 +50,13 @@ struct IntactFront {
 }
 
 impl SegmentStore {
-    /// The damaged and the unreadable shards of a stripe. [`SegmentStore::held`] omits them.
+    /// Returns the damaged and the unreadable shards of a stripe, which `shards_of` omits.
     #[must_use]
     pub fn damaged(&self, stripe: &StripeId) -> Vec<Held> {
         lock(&self.table).impaired(stripe).iter().map(|entry| entry.held).collect()
     }
 
-    /// Up to `limit` damaged or unreadable shards, in order and starting after `after`.
+    /// Returns up to `limit` damaged or unreadable shards, in order and starting after `after`.
     #[must_use]
     pub fn damaged_keys(&self, after: Option<ShardKey>, limit: usize) -> Vec<ShardKey> {
         let mut keys = Vec::from_iter(lock(&self.table).impaired_keys().filter(|key| Some(*key) > after));
@@ -64,7 +65,7 @@ impl SegmentStore {
         keys
     }
 
-    /// The stripe's header from a damaged or unreadable shard, if that part is intact.
+    /// Reads the stripe's header from a damaged or unreadable shard, if that part is intact.
     #[must_use]
     pub fn header_of_damaged(&self, key: ShardKey) -> Option<SignedHeader> {
         self.intact_front(key, &self.impaired_entry(key)?).header
@@ -100,7 +101,7 @@ impl SegmentStore {
     }
 
     fn append_for_damaged(&self, key: ShardKey, record: impl FnOnce(Held) -> RecordHeader) -> Result<bool, StoreError> {
-        // The lock keeps a put out, whose shard the tombstone would cover.
+        // The lock excludes a concurrent put, whose new shard the tombstone would cover.
         let _claim = self.locks.claim(name_of(key));
         let Some(entry) = lock(&self.table).damaged_entry(&key) else { return Ok(false) };
         self.check_space_for_words(Kind::Delete)?;
@@ -123,7 +124,7 @@ impl SegmentStore {
             let data = self.read_blocks(segment, payload.start + range.start..payload.start + range.end);
             return Ok(ShardRead { header, tree, offset, data });
         }
-        // The damage is in the front, so the payload is probably intact, and gives the chaining values again.
+        // The damage is before the payload, so the payload is probably intact. Recompute the chaining values from it.
         let whole = self.read_padded(segment, payload)?;
         let data = whole.slice(range.start as usize..range.end as usize);
         Ok(ShardRead { header, tree: blocks::chaining_values(&whole), offset, data })

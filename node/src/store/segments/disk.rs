@@ -1,7 +1,7 @@
 //! The store's interface to a disk: files in one folder, written in whole blocks and synced.
 //!
-//! [`FolderDisk`] is the real one. Tests use `faults`, an in-memory disk that separates written from synced bytes and
-//! injects failures.
+//! `FolderDisk` is the real implementation, which can spread the segments over several disks (`data_dirs`). Tests use
+//! `faults`, an in-memory disk that separates written from synced bytes and injects failures.
 
 #[cfg(any(test, feature = "testing"))]
 pub mod faults;
@@ -36,20 +36,20 @@ const LOCK: &str = "lock";
 pub struct Space {
     /// Bytes that can still be written.
     pub free: u64,
-    /// Bytes in all.
+    /// The disk's size in bytes.
     pub total: u64,
 }
 
 /// Files of one folder. All calls block.
 pub trait Disk: Send + Sync + 'static {
-    /// Creates a file of `room` zero bytes, preallocated if the disk supports it. The name is durable once the folder
+    /// Creates a file of `len` zero bytes, preallocated if the disk supports it. The name is durable once the folder
     /// is synced.
-    fn create(&self, name: &str, room: u64) -> io::Result<Arc<dyn DiskFile>>;
+    fn create(&self, name: &str, len: u64) -> io::Result<Arc<dyn DiskFile>>;
     /// Opens a file for reading and syncing. The handle stays readable after the file is unlinked.
     fn open(&self, name: &str) -> io::Result<Arc<dyn DiskFile>>;
-    /// Names of the files, in order.
+    /// Returns the names of the files, in order.
     fn list(&self) -> io::Result<Vec<String>>;
-    /// When a name last changed in each of its folders, if that is known. A coarse clock may hide a change.
+    /// Returns the modification time of each folder, if it is known. A coarse clock may hide a change.
     fn listing_changed(&self) -> Option<Vec<SystemTime>> {
         None
     }
@@ -61,19 +61,19 @@ pub trait Disk: Send + Sync + 'static {
     fn unlink(&self, name: &str) -> io::Result<()>;
     /// Makes earlier creates, renames and unlinks durable.
     fn sync_folder(&self) -> io::Result<()>;
-    /// Space on the disk.
+    /// Returns the free and the total space.
     fn space(&self) -> io::Result<Space>;
-    /// Whether a preallocated file that was cut still takes all its room, unseen.
+    /// Returns whether a preallocated file keeps occupying its whole allocation after it is truncated.
     fn keeps_cut_space(&self) -> bool {
         false
     }
-    /// The segments that are to move to another disk. A disk that has none left is given up.
+    /// Returns the segments that must move to another disk. Retires each disk that has none left.
     fn segments_to_move(&self) -> io::Result<Vec<String>> {
         Ok(Vec::new())
     }
-    /// Aligned buffers, which the disk writes without copying.
+    /// Returns the pool of aligned buffers, which the disk writes without copying.
     fn pool(&self) -> &Pool;
-    /// How files are written, for the operator.
+    /// Describes how files are written, for the operator.
     fn describe(&self) -> &'static str;
 }
 
@@ -86,9 +86,9 @@ pub trait DiskFile: Send + Sync {
     fn read_at(&self, range: Range<u64>) -> io::Result<Bytes>;
     /// Makes earlier writes durable. After an error their state is unknown, even if a later sync succeeds.
     fn sync_data(&self) -> io::Result<()>;
-    /// The file's length, in bytes.
+    /// Returns the file's length in bytes.
     fn len(&self) -> io::Result<u64>;
-    /// Whether it has no bytes.
+    /// Returns whether the file has no bytes.
     fn is_empty(&self) -> io::Result<bool> {
         Ok(self.len()? == 0)
     }
@@ -104,16 +104,17 @@ const LOCK_PAUSE: Duration = Duration::from_millis(20);
 pub struct FolderDisk {
     folder: PathBuf,
     disk: Arc<unbuffered::Disk>,
+    /// The data directories on additional disks.
     shelves: Vec<(PathBuf, Arc<unbuffered::Disk>)>,
-    emptying: Vec<EmptyingFolder>,
+    draining: Vec<DrainingFolder>,
     /// Closing the file releases the lock.
     _lock: Option<File>,
 }
 
-/// A shelf, or the store's own folder, whose segments move to the other shelves.
-struct EmptyingFolder {
+/// A data directory, or the store's own folder, whose segments are moving to the other data directories.
+struct DrainingFolder {
     path: PathBuf,
-    is_given_up: AtomicBool,
+    is_retired: AtomicBool,
 }
 
 struct FolderFile {
@@ -130,16 +131,17 @@ impl FolderDisk {
             durable::sync_folder(parent)?;
         }
         let lock = File::options().create(true).truncate(false).write(true).open(folder.join(LOCK))?;
-        locked(folder, || lock.try_lock())?;
-        let shelves = open_shelves(folder, |shelf, _| unbuffered::Disk::new(shelf))?;
+        acquire_lock(folder, || lock.try_lock())?;
+        let shelves = open_data_dirs(folder, |dir, _| unbuffered::Disk::new(dir))?;
         let disk = Arc::new(unbuffered::Disk::new(folder)?);
+
         let mut marked = shelves::listed(folder)?;
         marked.push(folder.into());
-        // The disk that they were to move to may have been dropped since.
+        // The target disk may have been dropped since the move was requested.
         let has_target = !shelves::in_use(folder)?.is_empty();
         marked.retain(|path| has_target && shelves::is_emptying(path));
-        let emptying = marked.into_iter().map(|path| EmptyingFolder { path, is_given_up: false.into() }).collect();
-        Ok(Self { folder: folder.into(), shelves, emptying, disk, _lock: Some(lock) })
+        let draining = marked.into_iter().map(|path| DrainingFolder { path, is_retired: false.into() }).collect();
+        Ok(Self { folder: folder.into(), shelves, draining, disk, _lock: Some(lock) })
     }
 
     /// Opens a folder read-only, without creating it or writing a probe. The lock is shared with other readers and
@@ -151,59 +153,59 @@ impl FolderDisk {
             file => Some(file?),
         };
         if let Some(lock) = &lock {
-            locked(folder, || lock.try_lock_shared())?;
+            acquire_lock(folder, || lock.try_lock_shared())?;
         }
         let mut files = fs::read_dir(folder)?.filter_map(|entry| Some(entry.ok()?.path()));
         let sample = files.find(|path| path.is_file() && path.file_name().is_some_and(|name| name != LOCK));
         let disk = unbuffered::Disk::to_read(sample.as_deref());
-        let shelves = open_shelves(folder, |_, sample| Ok(unbuffered::Disk::to_read(sample)))?;
-        Ok(Self { folder: folder.into(), shelves, emptying: Vec::new(), disk: Arc::new(disk), _lock: lock })
+        let shelves = open_data_dirs(folder, |_, sample| Ok(unbuffered::Disk::to_read(sample)))?;
+        Ok(Self { folder: folder.into(), shelves, draining: Vec::new(), disk: Arc::new(disk), _lock: lock })
     }
 
-    /// Those that may hold segments. The disks of the others may have been unplugged.
+    /// Returns the data directories that may hold segments. The disks of retired ones may have been unplugged.
     fn shelves(&self) -> impl Iterator<Item = &(PathBuf, Arc<unbuffered::Disk>)> {
-        let given_up = || self.emptying.iter().filter(|folder| folder.is_given_up.load(Ordering::Relaxed));
-        self.shelves.iter().filter(move |(shelf, _)| given_up().all(|folder| folder.path != *shelf))
+        let retired = || self.draining.iter().filter(|folder| folder.is_retired.load(Ordering::Relaxed));
+        self.shelves.iter().filter(move |(dir, _)| retired().all(|folder| folder.path != *dir))
     }
 
-    fn shelves_for_new_segments(&self) -> impl Iterator<Item = &(PathBuf, Arc<unbuffered::Disk>)> {
-        self.shelves.iter().filter(|(shelf, _)| self.emptying.iter().all(|folder| folder.path != *shelf))
+    fn writable_data_dirs(&self) -> impl Iterator<Item = &(PathBuf, Arc<unbuffered::Disk>)> {
+        self.shelves.iter().filter(|(dir, _)| self.draining.iter().all(|folder| folder.path != *dir))
     }
 
-    /// Where a file is. One that is nowhere belongs in the store's own folder.
+    /// Finds a file. A name that does not exist yet resolves to the store's own folder.
     fn find(&self, name: &str) -> io::Result<(PathBuf, &Arc<unbuffered::Disk>)> {
-        for (shelf, disk) in self.shelves().filter(|_| shelves::is_shelved(name)) {
-            if shelf.join(name).try_exists()? {
-                return Ok((shelf.join(name), disk));
+        for (dir, disk) in self.shelves().filter(|_| shelves::is_shelved(name)) {
+            if dir.join(name).try_exists()? {
+                return Ok((dir.join(name), disk));
             }
         }
         Ok((self.folder.join(name), &self.disk))
     }
 }
 
-/// `probe` gets each shelf, and a file on it if it has any.
-fn open_shelves(
+/// Opens each data directory with `probe`, which gets its path and one of its files, if it has any.
+fn open_data_dirs(
     store: &Path,
     probe: fn(&Path, Option<&Path>) -> io::Result<unbuffered::Disk>,
 ) -> io::Result<Vec<(PathBuf, Arc<unbuffered::Disk>)>> {
-    let open = |shelf: PathBuf| {
-        let sample = shelves::names(&shelf)?.first().map(|name| shelf.join(name));
-        probe(&shelf, sample.as_deref()).map(|disk| (shelf, Arc::new(disk)))
+    let open = |dir: PathBuf| {
+        let sample = shelves::names(&dir)?.first().map(|name| dir.join(name));
+        probe(&dir, sample.as_deref()).map(|disk| (dir, Arc::new(disk)))
     };
     shelves::listed(store)?.into_iter().map(open).collect()
 }
 
 /// Takes the lock, waiting briefly in case its holder is exiting.
-fn locked(folder: &Path, mut lock: impl FnMut() -> Result<(), TryLockError>) -> io::Result<()> {
-    let mut tried = lock();
+fn acquire_lock(folder: &Path, mut lock: impl FnMut() -> Result<(), TryLockError>) -> io::Result<()> {
+    let mut result = lock();
     for _ in 0..LOCK_TRIES {
-        if !matches!(tried, Err(TryLockError::WouldBlock)) {
+        if !matches!(result, Err(TryLockError::WouldBlock)) {
             break;
         }
         std::thread::sleep(LOCK_PAUSE);
-        tried = lock();
+        result = lock();
     }
-    match tried {
+    match result {
         Ok(()) => Ok(()),
         Err(TryLockError::WouldBlock) => {
             let text = format!("{} is in use by another process: stop that one first", folder.display());
@@ -214,15 +216,16 @@ fn locked(folder: &Path, mut lock: impl FnMut() -> Result<(), TryLockError>) -> 
 }
 
 impl Disk for FolderDisk {
-    fn create(&self, name: &str, room: u64) -> io::Result<Arc<dyn DiskFile>> {
+    fn create(&self, name: &str, len: u64) -> io::Result<Arc<dyn DiskFile>> {
         let (mut path, mut disk) = self.find(name)?;
         if shelves::is_shelved(name) && !path.exists() {
-            let free = |shelf: &Path| potluck_sys::os::disk_space(shelf).map_or(0, |disk| disk.free);
-            if let Some((shelf, its_disk)) = self.shelves_for_new_segments().max_by_key(|(shelf, _)| free(shelf)) {
-                (path, disk) = (shelf.join(name), its_disk);
+            let free = |dir: &Path| potluck_sys::os::disk_space(dir).map_or(0, |disk| disk.free);
+            if let Some((dir, its_disk)) = self.writable_data_dirs().max_by_key(|(dir, _)| free(dir)) {
+                path = dir.join(name);
+                disk = its_disk;
             }
         }
-        Ok(Arc::new(FolderFile { file: disk.create(&path, room)?, disk: disk.clone() }))
+        Ok(Arc::new(FolderFile { file: disk.create(&path, len)?, disk: disk.clone() }))
     }
 
     fn open(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
@@ -237,8 +240,8 @@ impl Disk for FolderDisk {
             let name = entry?.file_name().into_string().ok();
             names.extend(name.filter(|name| ![LOCK, shelves::LIST, shelves::EMPTYING].contains(&name.as_str())));
         }
-        for (shelf, _) in self.shelves() {
-            names.extend(shelves::names(shelf)?);
+        for (dir, _) in self.shelves() {
+            names.extend(shelves::names(dir)?);
         }
         names.sort();
         if let Some([name, _]) = names.windows(2).find(|pair| pair[0] == pair[1]) {
@@ -250,7 +253,7 @@ impl Disk for FolderDisk {
     }
 
     fn listing_changed(&self) -> Option<Vec<SystemTime>> {
-        let folders = self.shelves().map(|(shelf, _)| shelf).chain([&self.folder]);
+        let folders = self.shelves().map(|(dir, _)| dir).chain([&self.folder]);
         folders.map(|folder| fs::metadata(folder).ok()?.modified().ok()).collect()
     }
 
@@ -268,24 +271,24 @@ impl Disk for FolderDisk {
     }
 
     fn sync_folder(&self) -> io::Result<()> {
-        self.shelves().try_for_each(|(shelf, _)| durable::sync_folder(shelf))?;
+        self.shelves().try_for_each(|(dir, _)| durable::sync_folder(dir))?;
         durable::sync_folder(&self.folder)
     }
 
     fn space(&self) -> io::Result<Space> {
-        shelves::space(&self.folder, &Vec::from_iter(self.shelves_for_new_segments().map(|(shelf, _)| shelf.clone())))
+        shelves::space(&self.folder, &Vec::from_iter(self.writable_data_dirs().map(|(dir, _)| dir.clone())))
     }
 
     fn segments_to_move(&self) -> io::Result<Vec<String>> {
         let mut names = Vec::new();
-        for folder in self.emptying.iter().filter(|folder| !folder.is_given_up.load(Ordering::Relaxed)) {
+        for folder in self.draining.iter().filter(|folder| !folder.is_retired.load(Ordering::Relaxed)) {
             let segments = shelves::segments_in(&folder.path)?;
-            // A disk that was unplugged looks empty too, but lacks the mark.
+            // An unplugged disk looks empty too, but lacks the marker file.
             if segments.is_empty() && shelves::is_emptying(&folder.path) {
                 if folder.path != self.folder {
                     shelves::remove(&self.folder, &folder.path)?;
                 }
-                folder.is_given_up.store(true, Ordering::Relaxed);
+                folder.is_retired.store(true, Ordering::Relaxed);
                 shelves::end_emptying(&folder.path);
                 tracing::info!(folder = %folder.path.display(), "all shards have moved out of this folder");
             }
@@ -331,15 +334,15 @@ impl DiskFile for FolderFile {
 
 /// Replaces a small file atomically; durable on return.
 pub fn replace(disk: &dyn Disk, name: &str, contents: &[u8]) -> io::Result<()> {
-    let beside = format!("{name}.new");
-    match disk.unlink(&beside) {
+    let temporary = format!("{name}.new");
+    match disk.unlink(&temporary) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}
     }
-    let file = disk.create(&beside, contents.len() as u64)?;
+    let file = disk.create(&temporary, contents.len() as u64)?;
     file.write_at(0, &[contents])?;
     file.sync_data()?;
-    disk.rename(&beside, name)?;
+    disk.rename(&temporary, name)?;
     disk.sync_folder()
 }
 

@@ -26,7 +26,7 @@ pub const PAYLOAD_LIMIT: usize = DATA_LIMIT;
 /// Longest stripe header in a record, in bytes.
 pub const STRIPE_HEADER_LIMIT: usize = 64 << 10;
 
-/// Most records in a segment. The footer repeats their headers and must fit the payload limit.
+/// The most records in a segment. The footer repeats their headers and must fit the payload limit.
 pub const RECORDS_LIMIT: usize = 1 << 15;
 
 /// Newest version of a segment's header and of its seal.
@@ -52,22 +52,22 @@ pub enum FormatError {
     /// The magic number is wrong.
     #[error("not the beginning of a {0}")]
     Magic(&'static str),
-    /// This program does not read their format version.
+    /// This program does not read that format version.
     #[error(
         "format version {0} is not known: {which} Potluck is needed",
         which = if *.0 < RECORD_VERSION { "an older" } else { "a newer" }
     )]
     Version(u16),
-    /// They end too early.
+    /// The input ends too early.
     #[error("cut off")]
     Truncated,
-    /// They do not match their hash.
+    /// The named part does not match its hash.
     #[error("the {0} does not match its hash")]
     Checksum(&'static str),
     /// A field has a forbidden value.
     #[error("{0}")]
     Field(&'static str),
-    /// They are intact, but belong to another store, segment or offset.
+    /// The bytes are intact, but belong to another store, segment or offset.
     #[error("written for another place")]
     Elsewhere,
 }
@@ -100,7 +100,7 @@ pub enum Kind {
     Trash = 6,
     /// A shard left the trash.
     Restore = 7,
-    /// k siblings of a shard were proved to exist.
+    /// k shards of the stripe were confirmed to exist.
     Complete = 8,
     /// Fills a batch up to a block boundary.
     Padding = 9,
@@ -116,13 +116,13 @@ impl Kind {
             .find(|kind| *kind as u8 == byte)
     }
 
-    /// Whether this is a state record, which changes a shard's state.
+    /// Returns whether this is a state record, which changes a shard's state.
     #[must_use]
     pub fn is_state(self) -> bool {
         matches!(self, Self::Trash | Self::Restore | Self::Complete)
     }
 
-    /// Whether this is a fact: a record identified by its key alone, where the newest wins.
+    /// Returns whether this is a fact: a record identified by its key alone, where the newest wins.
     #[must_use]
     pub fn is_fact(self) -> bool {
         matches!(self, Self::Head | Self::Member | Self::LiveSet)
@@ -206,14 +206,15 @@ impl Seal {
             len: decoder.u64("length")?,
         };
         let block = BLOCK as u64;
-        let placed = seal.footer.is_multiple_of(block) && seal.footer >= block && seal.footer < seal.len;
-        if !placed || !seal.len.is_multiple_of(block) || seal.count as usize > RECORDS_LIMIT {
+        let is_well_placed = seal.footer.is_multiple_of(block) && seal.footer >= block && seal.footer < seal.len;
+        if !is_well_placed || !seal.len.is_multiple_of(block) || seal.count as usize > RECORDS_LIMIT {
             return Err(FormatError::Field("a footer outside its segment"));
         }
         Ok(seal)
     }
 }
 
+/// Appends a checksum and pads the bytes to one block.
 fn checked_block(mut encoder: Encoder) -> Vec<u8> {
     let checksum = blake3::hash(encoder.as_slice());
     encoder.raw(checksum.as_bytes());
@@ -243,7 +244,7 @@ fn open_block<'a>(block: &'a [u8], magic: [u8; 8], what: &'static str, len: usiz
 
 /// Marks the trash field as a start time. Programs that predate the flag read it as an expiry that never comes, and
 /// keep the shard.
-const SINCE: u64 = 1 << 63;
+const SINCE_FLAG: u64 = 1 << 63;
 
 /// A shard's trash timestamp, in milliseconds of the node's running time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -259,18 +260,19 @@ impl Trashed {
     #[must_use]
     pub fn to_field(self) -> u64 {
         match self {
-            Self::Since(since_ms) => since_ms | SINCE,
-            Self::Until(until_ms) => until_ms & !SINCE,
+            Self::Since(since_ms) => since_ms | SINCE_FLAG,
+            Self::Until(until_ms) => until_ms & !SINCE_FLAG,
         }
     }
 
     /// Decodes the field.
     #[must_use]
     pub fn from_field(field: u64) -> Self {
-        if field & SINCE != 0 { Self::Since(field & !SINCE) } else { Self::Until(field) }
+        if field & SINCE_FLAG != 0 { Self::Since(field & !SINCE_FLAG) } else { Self::Until(field) }
     }
 
-    /// When it was trashed. An expiry is converted with the trash time `trash_ms`, so that it still holds.
+    /// Returns when the shard was trashed. An expiry is converted with the trash time `trash_ms`, so that it still
+    /// holds.
     #[must_use]
     pub fn since_ms(self, trash_ms: u64) -> u64 {
         match self {
@@ -293,14 +295,14 @@ pub struct RecordHeader {
     pub scheme: (u8, u8),
     /// The stripe's vault; zeros unless this is a shard.
     pub vault: VaultTag,
-    /// k siblings were once proved to exist.
+    /// Whether k shards of the stripe were once confirmed to exist.
     pub complete: bool,
     /// For `Delete`: the shard is damaged, and its record is kept for its intact blocks. For `Shard`: a copy of such a
     /// record, whose `payload` is its `damaged_digest`.
     pub damaged: bool,
     /// The trash timestamp, if the shard is in the trash.
     pub trashed: Option<Trashed>,
-    /// The newest live set that a put or a revival carried.
+    /// The newest live set number that a writer has sent with this shard. Only a later live set can trash it.
     pub touched: u64,
     /// The sequence of the put that stored this shard; copies and state records keep it. A tombstone has its own
     /// sequence here and covers all earlier generations, even failed writes. The writer replaces 0 with the sequence.
@@ -326,16 +328,17 @@ pub struct RecordHeader {
 }
 
 /// BLAKE3 of the empty input.
-const NOTHING: Digest = Digest([
+const EMPTY_DIGEST: Digest = Digest([
     0xaf, 0x13, 0x49, 0xb9, 0xf5, 0xf9, 0xa1, 0xa6, 0xa0, 0x40, 0x4d, 0xea, 0x36, 0xdc, 0xc9, 0x49, 0x9b, 0xcb, 0x25,
     0xc9, 0xad, 0xc1, 0x12, 0xb7, 0xcc, 0x9a, 0x93, 0xca, 0xe4, 0x1f, 0x32, 0x62,
 ]);
 
+// The bits of a record's flags.
 pub(super) const COMPLETE: u8 = 1;
 pub(super) const TRASHED: u8 = 2;
 pub(super) const DAMAGED: u8 = 4;
 
-/// Bytes that the record of a shard takes in a segment, given the bytes of its stripe's header and of the shard.
+/// Returns the bytes that a shard's record takes in a segment, given the lengths of its stripe header and its payload.
 pub(crate) fn shard_extent(header_len: usize, shard_len: usize) -> u64 {
     let tree_len = block_count(shard_len as u64) * VALUE_LEN as u64;
     let [header_len, tree_len, payload_len] = [header_len as u32, tree_len as u32, shard_len as u32];
@@ -343,7 +346,7 @@ pub(crate) fn shard_extent(header_len: usize, shard_len: usize) -> u64 {
 }
 
 impl RecordHeader {
-    /// The header of a record without a body. The writer fills in its location.
+    /// Creates the header of a record without a body. The writer fills in its location.
     #[must_use]
     pub fn bare(kind: Kind, key: [u8; 32], index: u8) -> Self {
         Self {
@@ -365,31 +368,31 @@ impl RecordHeader {
             header_len: 0,
             tree_len: 0,
             payload_len: 0,
-            payload: NOTHING,
+            payload: EMPTY_DIGEST,
         }
     }
 
-    /// Whether the record and its payload are block-aligned.
+    /// Returns whether the record and its payload are block-aligned.
     #[must_use]
     pub fn is_aligned(&self) -> bool {
         self.payload_len as usize >= ALIGNED_FROM
     }
 
-    /// Where the payload begins, in bytes from the record's beginning.
+    /// Returns where the payload begins, in bytes from the start of the record.
     #[must_use]
     pub fn payload_at(&self) -> u64 {
         let front = RECORD_LEN as u64 + u64::from(self.header_len) + u64::from(self.tree_len);
         if self.is_aligned() { front.next_multiple_of(BLOCK as u64) } else { front }
     }
 
-    /// Bytes of the whole record. An aligned record also ends at a block boundary.
+    /// Returns the length of the whole record. An aligned record also ends at a block boundary.
     #[must_use]
     pub fn extent(&self) -> u64 {
         let end = self.payload_at() + u64::from(self.payload_len);
         if self.is_aligned() { end.next_multiple_of(BLOCK as u64) } else { end }
     }
 
-    /// The byte of flags, as the log and the index store it.
+    /// Returns the flags byte, as the log and the index store it.
     pub(super) fn flags(&self) -> u8 {
         let mut flags = 0;
         for (set, flag) in [(self.complete, COMPLETE), (self.trashed.is_some(), TRASHED), (self.damaged, DAMAGED)] {
@@ -445,6 +448,7 @@ impl RecordHeader {
         if version != RECORD_VERSION {
             return Err(FormatError::Version(version));
         }
+
         let kind = Kind::from_byte(decoder.u8("kind")?).ok_or(FormatError::Field("an unknown kind of record"))?;
         let index = decoder.u8("index")?;
         let flags = decoder.u8("flags")?;
@@ -461,6 +465,7 @@ impl RecordHeader {
         let sequence = decoder.u64("sequence")?;
         let segment = sequence >> 32;
         let vault = VaultTag(decoder.array("vault")?);
+
         let header = Self {
             kind,
             index,
@@ -510,8 +515,8 @@ impl RecordHeader {
         if !fits || self.payload_len as usize > PAYLOAD_LIMIT {
             return Err(FormatError::Field("a length outside its range"));
         }
-        let places = self.offset.is_multiple_of(BLOCK as u64) || !self.is_aligned();
-        if !places || self.offset < BLOCK as u64 {
+        let is_well_placed = self.offset.is_multiple_of(BLOCK as u64) || !self.is_aligned();
+        if !is_well_placed || self.offset < BLOCK as u64 {
             return Err(FormatError::Field("a place where no record can be"));
         }
         if self.kind != Kind::Shard && (self.scheme, self.vault) != ((0, 0), VaultTag::default()) {
@@ -559,10 +564,11 @@ pub fn decode_front(header: &RecordHeader, front: &[u8]) -> Result<Option<(Signe
     }
     let stripe = SignedHeader::decode_known(bytes::Bytes::copy_from_slice(stripe), &StripeId(header.key))
         .map_err(|_| FormatError::Checksum("stripe header"))?;
+
     let coded = (usize::from(header.scheme.0), usize::from(header.scheme.1));
     let hash = stripe.shards.get(usize::from(header.index));
-    let owned = [VaultTag::default(), VaultTag::from(&stripe.vault)].contains(&header.vault);
-    if !owned
+    let vault_matches = [VaultTag::default(), VaultTag::from(&stripe.vault)].contains(&header.vault);
+    if !vault_matches
         || (stripe.scheme.k(), stripe.scheme.m()) != coded
         || hash != Some(&header.payload)
         || stripe.shard_len != header.payload_len
@@ -576,7 +582,8 @@ pub fn decode_front(header: &RecordHeader, front: &[u8]) -> Result<Option<(Signe
     Ok(Some((stripe, tree)))
 }
 
-/// The hash in a damaged shard's copy. It covers the bytes as they were found, so a torn copy is still detected.
+/// Returns the hash for a damaged shard's copy. It covers the bytes as they were found, so a torn copy is still
+/// detected.
 pub(super) fn damaged_digest(stripe_and_tree: &[u8], payload: &[u8]) -> Digest {
     Digest(*blake3::Hasher::new().update(stripe_and_tree).update(payload).finalize().as_bytes())
 }
@@ -626,7 +633,8 @@ pub fn decode_footer(payload: &[u8], seal: &Seal) -> Result<Vec<RecordHeader>, F
         if sequence.is_some_and(|last| header.sequence <= last) {
             return Err(FormatError::Field("records out of order"));
         }
-        (offset, sequence) = (offset + header.extent(), Some(header.sequence));
+        offset += header.extent();
+        sequence = Some(header.sequence);
         headers.push(header);
     }
     if offset == seal.footer { Ok(headers) } else { Err(FormatError::Field("records that do not reach the footer")) }

@@ -32,7 +32,7 @@ const CLOSING_LOOK: Duration = Duration::from_millis(2);
 /// Bytes of rows in one of sled's values.
 const PIECE_BYTES: usize = 16 << 10;
 
-/// Version of the rows.
+/// The version of an entry's format.
 const VERSION: u16 = 2;
 
 /// sled stays open only while it is needed, to leave its memory to the table.
@@ -48,7 +48,9 @@ pub struct Index {
     folder: PathBuf,
     store: StoreId,
     db: Mutex<Db>,
+    /// The segments that have a valid entry.
     covered: Mutex<BTreeSet<u64>>,
+    /// How many entries did not match their segments.
     refused: AtomicU64,
 }
 
@@ -106,15 +108,15 @@ impl Index {
         None
     }
 
-    /// The records of a segment, if the index has it and all marks match.
+    /// Returns a segment's records, if the index has an intact entry with this fingerprint.
     #[must_use]
-    pub fn get(&self, segment: u64, mark: Mark) -> Option<Rows> {
-        let pieces = self.with(|db| {
+    pub fn get(&self, segment: u64, fingerprint: Mark) -> Option<Rows> {
+        let parts = self.with(|db| {
             db.range(key(segment, 0)..key(segment + 1, 0)).map(|pair| pair.map(|(_, value)| value)).collect()
         });
-        let pieces: Vec<sled::IVec> = pieces?;
-        let (head, rows) = pieces.split_first()?;
-        let read = decode_head(head, self.store, segment, mark).and_then(|hash| {
+        let parts: Vec<sled::IVec> = parts?;
+        let (head, rows) = parts.split_first()?;
+        let read = decode_head(head, self.store, segment, fingerprint).and_then(|hash| {
             let bytes = Some(rows.concat()).filter(|bytes| Digest::of(bytes) == hash)?;
             Rows::new(bytes.into(), self.store, segment)
         });
@@ -127,17 +129,17 @@ impl Index {
     }
 
     /// Stores a segment's record list.
-    pub fn put(&self, segment: u64, mark: Mark, records: &[RecordHeader]) {
+    pub fn put(&self, segment: u64, fingerprint: Mark, records: &[RecordHeader]) {
         let rows = encode_rows(records);
-        let head = encode_head(self.store, segment, mark, Digest::of(&rows));
+        let head = encode_head(self.store, segment, fingerprint, Digest::of(&rows));
         let put = self.with(|db| {
             let mut batch = sled::Batch::default();
             for old in db.range(key(segment, 0)..key(segment + 1, 0)).keys() {
                 batch.remove(old?);
             }
             batch.insert(&key(segment, 0), head);
-            for (number, piece) in rows.chunks(PIECE_BYTES).enumerate() {
-                batch.insert(&key(segment, number as u16 + 1), piece);
+            for (number, part) in rows.chunks(PIECE_BYTES).enumerate() {
+                batch.insert(&key(segment, number as u16 + 1), part);
             }
             db.apply_batch(batch)?;
             db.flush()
@@ -176,14 +178,14 @@ impl Index {
             }
             Ok(known)
         });
-        known
-            .into_iter()
-            .flatten()
-            .filter(|segment| !segments.contains(segment))
-            .for_each(|segment| self.remove(segment));
+        for segment in known.unwrap_or_default() {
+            if !segments.contains(&segment) {
+                self.remove(segment);
+            }
+        }
     }
 
-    /// Whether it has a segment.
+    /// Returns whether the index has a valid entry for this segment.
     #[must_use]
     pub fn covers(&self, segment: u64) -> bool {
         lock(&self.covered).contains(&segment)
@@ -215,11 +217,11 @@ fn wait_until_closed(folder: &Path, mut pause: impl FnMut()) -> io::Result<()> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         file => file?,
     };
-    let over = Instant::now() + CLOSING;
+    let deadline = Instant::now() + CLOSING;
     loop {
         match locked.try_lock() {
-            Err(TryLockError::WouldBlock) if Instant::now() < over => pause(),
-            tried => return Ok(tried?),
+            Err(TryLockError::WouldBlock) if Instant::now() < deadline => pause(),
+            result => return Ok(result?),
         }
     }
 }
@@ -243,32 +245,39 @@ fn forget_unfinished_snapshots(folder: &Path) -> io::Result<()> {
 fn set_aside(folder: &Path) -> io::Result<()> {
     let aside = folder.with_extension("damaged");
     let older = if aside.is_dir() { std::fs::remove_dir_all(&aside) } else { std::fs::remove_file(&aside) };
-    older.or_else(absent)?;
-    std::fs::rename(folder, &aside).or_else(absent)
+    older.or_else(ignore_not_found)?;
+    std::fs::rename(folder, &aside).or_else(ignore_not_found)
 }
 
-fn absent(error: io::Error) -> io::Result<()> {
+fn ignore_not_found(error: io::Error) -> io::Result<()> {
     if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) }
 }
 
-fn key(segment: u64, piece: u16) -> [u8; 10] {
+/// Returns a key in sled. Part 0 of a segment's entry is its header, and the rows follow in further parts.
+fn key(segment: u64, part: u16) -> [u8; 10] {
     let mut key = [0; 10];
     key[..8].copy_from_slice(&segment.to_be_bytes());
-    key[8..].copy_from_slice(&piece.to_be_bytes());
+    key[8..].copy_from_slice(&part.to_be_bytes());
     key
 }
 
-fn encode_head(store: StoreId, segment: u64, mark: Mark, rows: Digest) -> Vec<u8> {
+fn encode_head(store: StoreId, segment: u64, fingerprint: Mark, rows: Digest) -> Vec<u8> {
     let mut encoder = Encoder::new();
-    encoder.u16(VERSION).raw(&store.0).u64(segment).u64(mark.len).u32(mark.count).raw(mark.headers.as_bytes());
+    encoder
+        .u16(VERSION)
+        .raw(&store.0)
+        .u64(segment)
+        .u64(fingerprint.len)
+        .u32(fingerprint.count)
+        .raw(fingerprint.headers.as_bytes());
     encoder.raw(rows.as_bytes());
     encoder.into_bytes()
 }
 
-/// The hash of the rows, if the entry matches this segment.
-fn decode_head(bytes: &[u8], store: StoreId, segment: u64, mark: Mark) -> Option<Digest> {
+/// Returns the hash of the rows, if the entry matches this segment.
+fn decode_head(bytes: &[u8], store: StoreId, segment: u64, fingerprint: Mark) -> Option<Digest> {
     let rows = Digest(bytes.get(bytes.len().checked_sub(32)?..)?.try_into().ok()?);
-    (encode_head(store, segment, mark, rows) == bytes).then_some(rows)
+    (encode_head(store, segment, fingerprint, rows) == bytes).then_some(rows)
 }
 
 #[cfg(test)]

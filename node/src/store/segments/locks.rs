@@ -1,4 +1,6 @@
-//! Per-key locks: each shard, head or live set has one writer at a time, and different keys do not block each other.
+//! Per-key locks: each shard or fact has one writer at a time, and different keys do not block each other.
+//!
+//! The store holds a key's lock from looking the key up until its new record is durable.
 
 use std::collections::BTreeSet;
 use std::sync::{Condvar, Mutex, PoisonError};
@@ -9,64 +11,64 @@ use super::log::lock;
 /// A record's subject: kind, key and index. All records about a shard use `Kind::Shard`.
 pub(super) type Name = (Kind, [u8; 32], usize);
 
-/// Number of mutexes that the names are spread over.
-const PARTS: usize = 16;
+/// The number of mutexes that the keys are spread over.
+const BUCKETS: usize = 16;
 
-/// The names that are locked.
+/// The set of locked keys.
 #[derive(Default)]
-pub(super) struct KeyLocks([Part; PARTS]);
+pub(super) struct KeyLocks([Bucket; BUCKETS]);
 
 #[derive(Default)]
-struct Part {
-    names: Mutex<Names>,
+struct Bucket {
+    keys: Mutex<LockedKeys>,
     freed: Condvar,
 }
 
 #[derive(Default)]
-struct Names {
+struct LockedKeys {
     held: BTreeSet<Name>,
     waiting: usize,
 }
 
-/// Holds the lock on one name until it is dropped.
-pub(super) struct Claim<'a> {
-    part: &'a Part,
-    name: Name,
+/// Holds the lock on one key until it is dropped.
+pub(super) struct KeyGuard<'a> {
+    bucket: &'a Bucket,
+    key: Name,
 }
 
 impl KeyLocks {
-    fn part(&self, name: &Name) -> &Part {
-        &self.0[usize::from(name.1[0]) % PARTS]
+    fn bucket(&self, key: &Name) -> &Bucket {
+        &self.0[usize::from(key.1[0]) % BUCKETS]
     }
 
-    /// Blocks until the name is free, and locks it.
-    pub(super) fn claim(&self, name: Name) -> Claim<'_> {
-        let part = self.part(&name);
-        let mut names = lock(&part.names);
-        while !names.held.insert(name) {
-            names.waiting += 1;
-            names = part.freed.wait(names).unwrap_or_else(PoisonError::into_inner);
-            names.waiting -= 1;
+    /// Blocks until the key is free, and locks it.
+    pub(super) fn claim(&self, key: Name) -> KeyGuard<'_> {
+        let bucket = self.bucket(&key);
+        let mut keys = lock(&bucket.keys);
+        while !keys.held.insert(key) {
+            keys.waiting += 1;
+            keys = bucket.freed.wait(keys).unwrap_or_else(PoisonError::into_inner);
+            keys.waiting -= 1;
         }
-        drop(names);
-        Claim { part, name }
+        drop(keys);
+        KeyGuard { bucket, key }
     }
 
-    /// Locks the name if it is free.
-    pub(super) fn try_claim(&self, name: Name) -> Option<Claim<'_>> {
-        let part = self.part(&name);
-        // Build the claim only on success: dropping one would release another thread's lock.
-        if lock(&part.names).held.insert(name) { Some(Claim { part, name }) } else { None }
+    /// Locks the key if it is free.
+    pub(super) fn try_claim(&self, key: Name) -> Option<KeyGuard<'_>> {
+        let bucket = self.bucket(&key);
+        // Build the guard only on success: dropping one would release another thread's lock.
+        if lock(&bucket.keys).held.insert(key) { Some(KeyGuard { bucket, key }) } else { None }
     }
 }
 
-impl Drop for Claim<'_> {
+impl Drop for KeyGuard<'_> {
     fn drop(&mut self) {
-        let mut names = lock(&self.part.names);
-        names.held.remove(&self.name);
+        let mut keys = lock(&self.bucket.keys);
+        keys.held.remove(&self.key);
         // Notifying costs a system call even without waiters, and usually there are none.
-        if names.waiting > 0 {
-            self.part.freed.notify_all();
+        if keys.waiting > 0 {
+            self.bucket.freed.notify_all();
         }
     }
 }

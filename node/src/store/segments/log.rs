@@ -4,7 +4,7 @@
 //! The writer takes the first batch without delay, fills in the headers, writes and syncs once, updates the table and
 //! wakes the callers. The next batch fills during the sync, so a busier disk gets larger batches.
 //!
-//! A second thread (`chores.rs`) seals full segments and prepares the next one, so that puts wait for neither.
+//! A second thread (`background`) seals full segments and prepares the next one, so that puts wait for neither.
 //!
 //! After a failed write or sync the state of the batch on disk is unknown. The segment is abandoned, the callers get
 //! the error, and the next batch starts a new segment. The failed call is never retried.
@@ -33,7 +33,7 @@ use super::table::Table;
 const LIMITS: Limits =
     Limits { waiting: 32 << 20, batch: BatchLimits { bytes: 8 << 20, gathered: 2 << 20, records: 4096 } };
 
-/// The queue's synchronisation primitives. `schedules` substitutes its own.
+/// The queue's synchronisation primitives. The interleaving tests in `schedules` substitute their own.
 mod sync {
     pub(super) use std::sync::atomic::{AtomicBool, Ordering};
     pub(super) use std::sync::{Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -41,25 +41,25 @@ mod sync {
     pub(super) use super::lock;
 }
 
-/// Milliseconds since 1970.
+/// Returns the milliseconds since 1970.
 pub type Clock = Arc<dyn Fn() -> u64 + Send + Sync>;
 
-/// A spare segment is created only if the disk has room for this many. The last space is for writes and compaction.
+/// A spare segment is created only if the disk has space for this many. The last space is for writes and compaction.
 const SPARE_SEGMENTS: u64 = 4;
 
 /// A temporary file that probes whether the disk accepts new files.
-const TRIAL: &str = "trial";
+const PROBE_FILE: &str = "trial";
 
 /// Segment numbers stay below this, because they form the upper half of a sequence number.
 const SEGMENT_LIMIT: u64 = u32::MAX as u64;
 
-/// A segment's file name.
+/// Returns a segment's file name.
 #[must_use]
 pub fn segment_name(segment: u64) -> String {
     format!("{segment:016x}.segment")
 }
 
-/// The number in a segment's file name.
+/// Parses the number in a segment's file name.
 #[must_use]
 pub fn segment_number(name: &str) -> Option<u64> {
     let digits = name.strip_suffix(".segment").filter(|digits| digits.len() == 16)?;
@@ -90,6 +90,7 @@ impl AppendError {
     }
 }
 
+/// The header of a record as it was written, or why the append failed.
 type Outcome = Result<RecordHeader, AppendError>;
 
 /// The segment being written.
@@ -97,7 +98,7 @@ struct Active {
     file: Arc<dyn DiskFile>,
     segment: u64,
     /// Bytes preallocated.
-    room: u64,
+    allocated: u64,
     position: u64,
     /// The concatenated record headers, for the footer.
     footer: Vec<u8>,
@@ -130,7 +131,7 @@ pub struct Log {
     left: AtomicU64,
     /// Length in bytes of the shortest segment that could not be created; 0 once creation works again.
     refused: AtomicU64,
-    /// The last segment could not be created because too many files were open.
+    /// Whether the last segment could not be created because too many files were open.
     lacks_files: AtomicBool,
 }
 
@@ -165,25 +166,25 @@ impl Log {
         }
     }
 
-    /// The segment being written, if any. It must not be compacted.
+    /// Returns the segment being written, if any. It must not be compacted.
     #[must_use]
     pub fn active(&self) -> Option<u64> {
         Some(self.active.load(Ordering::Acquire)).filter(|segment| *segment != 0)
     }
 
-    /// Preallocated bytes left in the active segment.
+    /// Returns the preallocated bytes left in the active segment.
     #[must_use]
     pub fn left(&self) -> u64 {
         self.left.load(Ordering::Acquire)
     }
 
-    /// Whether creating the last needed segment failed, for any reason but too many open files.
+    /// Returns whether creating the last needed segment failed, for any reason but too many open files.
     #[must_use]
     pub fn is_refused(&self) -> bool {
         self.refused.load(Ordering::Acquire) > 0
     }
 
-    /// Whether it failed for that reason, which says nothing about the disk.
+    /// Returns whether creating it failed because of too many open files, which says nothing about the disk.
     pub(super) fn lacks_files(&self) -> bool {
         self.lacks_files.load(Ordering::Acquire)
     }
@@ -195,37 +196,37 @@ impl Log {
             return;
         }
         // Recovery ignores this file.
-        let tried = self.disk.unlink(TRIAL).or_else(|error| match error.kind() {
+        let result = self.disk.unlink(PROBE_FILE).or_else(|error| match error.kind() {
             io::ErrorKind::NotFound => Ok(()),
             _ => Err(error),
         });
-        let tried = tried.and_then(|()| self.disk.create(TRIAL, refused)).and_then(|file| {
+        let result = result.and_then(|()| self.disk.create(PROBE_FILE, refused)).and_then(|file| {
             file.write_at(0, &[&[0; BLOCK]])?;
             file.sync_data()
         });
-        let _ = self.disk.unlink(TRIAL);
-        match tried {
-            Ok(()) => self.begins(refused),
+        let _ = self.disk.unlink(PROBE_FILE);
+        match result {
+            Ok(()) => self.note_creation_works(refused),
             Err(error) => tracing::debug!(%error, "still cannot create a segment"),
         }
     }
 
-    /// Notes that a segment of `room` bytes can be created.
-    fn begins(&self, room: u64) {
+    /// Notes that a segment of `allocated` bytes can be created.
+    fn note_creation_works(&self, allocated: u64) {
         let refused = self.refused.load(Ordering::Acquire);
-        if refused > 0 && room >= refused {
+        if refused > 0 && allocated >= refused {
             self.refused.store(0, Ordering::Release);
             tracing::info!("segments can be created again");
         }
     }
 
-    /// Publishes the active segment and its remaining room.
-    fn show(&self, active: Option<&Active>) {
+    /// Publishes the active segment and its remaining space.
+    fn publish_active(&self, active: Option<&Active>) {
         self.active.store(active.map_or(0, |active| active.segment), Ordering::Release);
-        self.left.store(active.map_or(0, |active| active.room - active.position), Ordering::Release);
+        self.left.store(active.map_or(0, |active| active.allocated - active.position), Ordering::Release);
     }
 
-    /// Segments abandoned after a failed write or sync.
+    /// Returns how many segments were abandoned after a failed write or sync.
     #[must_use]
     pub fn failures(&self) -> u64 {
         self.failures.load(Ordering::Relaxed)
@@ -233,7 +234,7 @@ impl Log {
 
     /// Writes until the log is closed and drained. Call it from one thread; callers then leave all writing to it.
     pub fn run(&self) {
-        /// Stops the chores thread even if the writer panics.
+        /// Stops the background thread even if the writer panics.
         struct Closing<'a>(&'a Chores);
         impl Drop for Closing<'_> {
             fn drop(&mut self) {
@@ -243,7 +244,7 @@ impl Log {
         std::thread::scope(|scope| {
             let _closing = Closing(&self.chores);
             let other = std::thread::Builder::new().name("store segments".into());
-            // Without that thread the writer does the chores itself.
+            // Without that thread the writer seals and creates segments itself.
             if let Err(error) = other.spawn_scoped(scope, || self.do_chores()) {
                 tracing::warn!(%error, "no background thread: puts wait while segments are sealed and created");
                 self.chores.close();
@@ -252,7 +253,7 @@ impl Log {
         });
     }
 
-    /// Whether writing has stopped, because the log was closed or its writer panicked.
+    /// Returns whether writing has stopped, because the log was closed or its writer panicked.
     #[must_use]
     pub fn is_closed(&self) -> bool {
         self.queue.is_closed()
@@ -267,7 +268,7 @@ impl Log {
     pub fn finish(&self) {
         let mut writer = self.queue.writer();
         if let Some(active) = writer.active.take() {
-            self.show(None);
+            self.publish_active(None);
             self.seal(active);
         }
     }
@@ -276,7 +277,7 @@ impl Log {
     pub(super) fn abandon(&self, segment: u64) -> Option<Arc<dyn DiskFile>> {
         let mut writer = self.queue.writer();
         let active = writer.active.take_if(|active| active.segment == segment)?;
-        self.show(None);
+        self.publish_active(None);
         Some(active.file)
     }
 
@@ -294,31 +295,39 @@ impl Log {
         tickets.into_iter().map(|ticket| ticket.and_then(|ticket| self.queue.wait(&ticket, &write))).collect()
     }
 
-    /// Writes and syncs a batch, then updates the table.
-    fn write(&self, writer: &mut Writer, batch: &mut Batch) -> Result<Written, AppendError> {
-        let padding = padding_for(batch.short_bytes());
-        let bytes = batch.short_bytes() + padding + batch.long_bytes();
+    /// Ensures that the active segment has space for a batch of `bytes` and `records`. Seals it if it is full.
+    fn rotate_if_needed(&self, writer: &mut Writer, bytes: u64, records: usize) -> Result<(), AppendError> {
         let fits =
-            |active: &Active| active.position + bytes <= active.room && active.count() + batch.count() < RECORDS_LIMIT;
+            |active: &Active| active.position + bytes <= active.allocated && active.count() + records < RECORDS_LIMIT;
         if let Some(full) = writer.active.take_if(|active| !fits(active)) {
-            self.show(None);
+            self.publish_active(None);
             if let Some(full) = self.chores.seal(full) {
                 self.seal(full);
             }
         }
-        if writer.active.is_none() {
-            let begun = self.begin(writer, bytes);
-            self.lacks_files.store(begun.as_ref().is_err_and(crate::os::is_out_of_files), Ordering::Release);
-            writer.active = Some(begun.map_err(|error| {
-                tracing::error!(%error, "cannot create a new segment");
-                if !self.lacks_files() {
-                    let needed = BLOCK as u64 + bytes;
-                    let shortest = Some(self.refused.load(Ordering::Acquire)).filter(|refused| *refused > 0);
-                    self.refused.store(shortest.map_or(needed, |refused| refused.min(needed)), Ordering::Release);
-                }
-                AppendError::of(&error)
-            })?);
+        if writer.active.is_some() {
+            return Ok(());
         }
+
+        let begun = self.begin(writer, bytes);
+        self.lacks_files.store(begun.as_ref().is_err_and(crate::os::is_out_of_files), Ordering::Release);
+        writer.active = Some(begun.map_err(|error| {
+            tracing::error!(%error, "cannot create a new segment");
+            if !self.lacks_files() {
+                let needed = BLOCK as u64 + bytes;
+                let shortest = Some(self.refused.load(Ordering::Acquire)).filter(|refused| *refused > 0);
+                self.refused.store(shortest.map_or(needed, |refused| refused.min(needed)), Ordering::Release);
+            }
+            AppendError::of(&error)
+        })?);
+        Ok(())
+    }
+
+    /// Writes and syncs a batch, then updates the table.
+    fn write(&self, writer: &mut Writer, batch: &mut Batch) -> Result<Written, AppendError> {
+        let padding = padding_for(batch.short_bytes());
+        let bytes = batch.short_bytes() + padding + batch.long_bytes();
+        self.rotate_if_needed(writer, bytes, batch.count())?;
         // It is put back only on success, so a panic also abandons the segment.
         let Some(mut active) = writer.active.take() else { return Err(AppendError::Closed) };
 
@@ -329,7 +338,10 @@ impl Log {
             if header.generation == 0 {
                 header.generation = header.sequence;
             }
-            (header.store, header.segment, header.offset, header.time_ms) = (self.store, active.segment, at, time_ms);
+            header.store = self.store;
+            header.segment = active.segment;
+            header.offset = at;
+            header.time_ms = time_ms;
             at += header.extent();
             let encoded = header.encode();
             bytes.copy_from_slice(&encoded);
@@ -348,26 +360,27 @@ impl Log {
             if let Err(error) = active.file.set_len(active.position) {
                 tracing::warn!(%error, segment = active.segment, "cannot truncate the abandoned segment");
             }
-            self.show(None);
+            self.publish_active(None);
             return Err(AppendError::of(&error));
         }
         for header in batch.told_here(&written) {
             table.apply(header);
         }
         drop(table);
+
         active.position += bytes;
-        self.show(Some(&active));
-        if active.position * 2 > active.room {
-            self.chores.want(&mut writer.next_segment, || self.has_room_for_spare());
+        self.publish_active(Some(&active));
+        if active.position * 2 > active.allocated {
+            self.chores.want(&mut writer.next_segment, || self.has_space_for_spare());
         }
         writer.active = Some(active);
         Ok(written)
     }
 
-    /// Starts a segment with room for a batch of `bytes`. Its name and header are durable on return.
+    /// Starts a segment with space for a batch of `bytes`. Its name and header are durable on return.
     fn begin(&self, writer: &mut Writer, bytes: u64) -> io::Result<Active> {
         let begun = match self.chores.ready() {
-            Some(ready) if ready.position + bytes <= ready.room => ready,
+            Some(ready) if ready.position + bytes <= ready.allocated => ready,
             short => {
                 if let Some(short) = short {
                     self.remove_unused(&short);
@@ -375,37 +388,37 @@ impl Log {
                 let segment = writer.next_segment;
                 // The number is used up even if creation fails.
                 writer.next_segment += 1;
-                let least = BLOCK as u64 + bytes;
-                let mut room = self.segment_bytes.max(least);
+                let min_len = BLOCK as u64 + bytes;
+                let mut allocated = self.segment_bytes.max(min_len);
                 loop {
-                    match self.make(segment, room) {
+                    match self.make(segment, allocated) {
                         // Deletions must still work, so try shorter segments, down to one for this batch alone.
-                        Err(error) if room > least && AppendError::of(&error) == AppendError::Full => {
-                            room = (room / 2).next_multiple_of(BLOCK as u64).max(least);
+                        Err(error) if allocated > min_len && AppendError::of(&error) == AppendError::Full => {
+                            allocated = (allocated / 2).next_multiple_of(BLOCK as u64).max(min_len);
                         }
                         made => break made?,
                     }
                 }
             }
         };
-        self.begins(begun.room);
+        self.note_creation_works(begun.allocated);
         // Publish it before the table lists it, so that compaction never picks it.
-        self.show(Some(&begun));
+        self.publish_active(Some(&begun));
         lock(&self.table).begin_segment(begun.segment);
         Ok(begun)
     }
 
-    fn has_room_for_spare(&self) -> bool {
+    fn has_space_for_spare(&self) -> bool {
         self.disk.space().is_ok_and(|space| space.free >= SPARE_SEGMENTS * self.segment_bytes)
     }
 
-    /// Creates an empty segment of `room` bytes. Its name and header are durable on return.
-    fn make(&self, segment: u64, room: u64) -> io::Result<Active> {
+    /// Creates an empty segment of `allocated` bytes. Its name and header are durable on return.
+    fn make(&self, segment: u64, allocated: u64) -> io::Result<Active> {
         if segment >= SEGMENT_LIMIT {
             return Err(io::Error::other("no numbers are left for new segments"));
         }
         let name = segment_name(segment);
-        let file = self.disk.create(&name, room)?;
+        let file = self.disk.create(&name, allocated)?;
         let header = SegmentHeader { store: self.store, segment, created_ms: (self.clock)() };
         let begun = file
             .write_at(0, &[&header.encode()])
@@ -416,7 +429,7 @@ impl Log {
             let _ = self.disk.unlink(&name);
             return Err(error);
         }
-        Ok(Active { file, segment, room, position: BLOCK as u64, footer: Vec::new() })
+        Ok(Active { file, segment, allocated, position: BLOCK as u64, footer: Vec::new() })
     }
 
     /// Writes the footer and seal. The records are already synced, so a failure only makes recovery scan them.
@@ -441,6 +454,7 @@ impl Log {
             headers: header.payload,
             len: end + BLOCK as u64,
         };
+
         let mut bytes = vec![0; (seal.len - active.position) as usize];
         let payload_at = header.payload_at() as usize;
         let seal_at = (end - active.position) as usize;
@@ -458,7 +472,7 @@ impl Log {
     }
 }
 
-/// Bytes of padding from `bytes` to a block boundary. Padding is a record, so it needs room for a header.
+/// Returns the bytes of padding from `bytes` to a block boundary. Padding is a record, so it must fit a header.
 fn padding_for(bytes: u64) -> u64 {
     let block = BLOCK as u64;
     let rest = bytes.next_multiple_of(block) - bytes;

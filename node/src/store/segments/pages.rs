@@ -1,11 +1,12 @@
-//! An ordered set of small rows in sorted pages. Its memory overhead is a tenth, against a third for a plain map.
+//! An ordered set of small rows, stored in sorted pages. The table uses it for its millions of shards, because its
+//! memory overhead is about a tenth, against a third for a plain `BTreeMap`.
 //!
-//! Each row carries its key. A tree maps each page's lowest key to the page.
+//! Each row contains its key. A `BTreeMap` maps each page's lowest key to the page.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
-/// Most rows in a page. An insertion then shifts at most a few kilobytes.
+/// The most rows in a page. An insertion then shifts at most a few kilobytes.
 const PAGE_ROWS: usize = 128;
 
 /// Spare capacity of a page, in rows.
@@ -33,7 +34,7 @@ impl<R: Row> Default for Pages<R> {
 }
 
 impl<R: Row> Pages<R> {
-    /// The row of a key.
+    /// Returns the row with this key.
     #[must_use]
     pub fn get(&self, key: &R::Key) -> Option<&R> {
         let (_, page) = self.pages.range(..=*key).next_back()?;
@@ -46,18 +47,18 @@ impl<R: Row> Pages<R> {
         let Some((_, page)) = self.pages.range_mut(..=key).next_back() else {
             // The row precedes all others, so it becomes the key of the first page.
             let mut page = self.pages.pop_first().map(|(_, page)| page).unwrap_or_default();
-            make_room(&mut page);
+            reserve_row(&mut page);
             page.insert(0, row);
-            self.settle(key, page);
+            self.insert_page(key, page);
             return None;
         };
         match page.binary_search_by_key(&key, Row::key) {
             Ok(at) => Some(std::mem::replace(&mut page[at], row)),
             Err(at) => {
-                make_room(page);
+                reserve_row(page);
                 page.insert(at, row);
                 if page.len() > PAGE_ROWS {
-                    let upper = halve(page);
+                    let upper = split_page(page);
                     self.pages.insert(upper[0].key(), upper);
                 }
                 None
@@ -65,9 +66,10 @@ impl<R: Row> Pages<R> {
         }
     }
 
-    fn settle(&mut self, key: R::Key, mut page: Vec<R>) {
+    /// Inserts a page, and splits it if it is too long.
+    fn insert_page(&mut self, key: R::Key, mut page: Vec<R>) {
         if page.len() > PAGE_ROWS {
-            let upper = halve(&mut page);
+            let upper = split_page(&mut page);
             self.pages.insert(upper[0].key(), upper);
         }
         self.pages.insert(key, page);
@@ -82,13 +84,13 @@ impl<R: Row> Pages<R> {
         if left == 0 {
             self.pages.remove(&first);
         } else if left < PAGE_ROWS / 4 {
-            self.join(first, left);
+            self.merge_into_previous(first, left);
         }
         Some(row)
     }
 
     /// Merges a small page into the previous one, if both fit into half a page.
-    fn join(&mut self, first: R::Key, len: usize) {
+    fn merge_into_previous(&mut self, first: R::Key, len: usize) {
         let Some((_, before)) = self.pages.range(..first).next_back() else { return };
         if before.len() + len > PAGE_ROWS / 2 {
             return;
@@ -100,7 +102,7 @@ impl<R: Row> Pages<R> {
         }
     }
 
-    /// All rows from a key on, in order.
+    /// Iterates over the rows from a key on, in order.
     pub fn from(&self, from: Bound<R::Key>) -> impl Iterator<Item = &R> {
         let first = match from {
             Bound::Unbounded => None,
@@ -116,20 +118,21 @@ impl<R: Row> Pages<R> {
         })
     }
 
-    /// All rows, in order.
+    /// Iterates over all rows, in order.
     pub fn iter(&self) -> impl Iterator<Item = &R> {
         self.pages.values().flatten()
     }
 }
 
 /// Grows in small steps, because doubling would waste up to half the memory.
-fn make_room<R>(page: &mut Vec<R>) {
+fn reserve_row<R>(page: &mut Vec<R>) {
     if page.len() == page.capacity() {
         page.reserve_exact(SPARE_ROWS);
     }
 }
 
-fn halve<R: Copy>(page: &mut Vec<R>) -> Vec<R> {
+/// Splits off and returns the upper half of a page.
+fn split_page<R: Copy>(page: &mut Vec<R>) -> Vec<R> {
     let mut upper = Vec::with_capacity(page.len() / 2 + SPARE_ROWS);
     upper.extend_from_slice(&page[page.len() / 2..]);
     page.truncate(page.len() / 2);
@@ -170,7 +173,7 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(64))]
         #[test]
-        fn they_are_an_ordered_map(
+        fn pages_behave_like_an_ordered_map(
             steps in proptest::collection::vec((0..4_u8, 0..2_000_u16, any::<u32>()), 1..4_000),
         ) {
             let (mut pages, mut map) = (Pages::default(), BTreeMap::new());

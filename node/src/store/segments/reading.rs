@@ -19,30 +19,32 @@ use super::table::{Entry, Place};
 use crate::os;
 use crate::store::{Check, ShardKey, ShardRead, StoreError, VaultTag};
 
-/// Most segment files kept open.
-const OPEN_FILES: u64 = 256;
+/// The most segment files that are kept open.
+const MAX_OPEN_FILES: u64 = 256;
 
-/// They take at most one in so many of the files that the process may have open.
-const OF_THE_LIMIT: u64 = 4;
+/// Open segments use at most the process's limit of open files divided by this.
+const OPEN_FILES_DIVISOR: u64 = 4;
 
-/// Most cached fronts. Each takes a few hundred to a few thousand bytes.
-const FRONTS: usize = 512;
+/// The most cached fronts. Each takes a few hundred to a few thousand bytes.
+const MAX_CACHED_FRONTS: usize = 512;
 
-/// Most attempts to read a record that compaction keeps moving.
+/// The most attempts to read a record that compaction keeps moving.
 pub(super) const LOOKUPS: usize = 8;
 
 /// An LRU cache of open segment files, most recently used last.
 pub(super) struct Files {
     open: Mutex<Vec<(u64, Arc<dyn DiskFile>)>>,
-    most: usize,
+    limit: usize,
 }
 
 impl Files {
     pub(super) fn new() -> Self {
-        let most = os::open_files_limit().map_or(OPEN_FILES, |limit| (limit / OF_THE_LIMIT).clamp(1, OPEN_FILES));
-        Self { open: Mutex::default(), most: most as usize }
+        let limit = os::open_files_limit()
+            .map_or(MAX_OPEN_FILES, |limit| (limit / OPEN_FILES_DIVISOR).clamp(1, MAX_OPEN_FILES));
+        Self { open: Mutex::default(), limit: limit as usize }
     }
 
+    /// Returns a segment's file, and opens it if necessary.
     pub(super) fn get(&self, disk: &dyn Disk, segment: u64) -> io::Result<Arc<dyn DiskFile>> {
         let mut files = lock(&self.open);
         if let Some(place) = files.iter().position(|(number, _)| *number == segment) {
@@ -58,14 +60,14 @@ impl Files {
             }
             opened => opened?,
         };
-        if files.len() >= self.most {
+        if files.len() >= self.limit {
             files.remove(0);
         }
         files.push((segment, file.clone()));
         Ok(file)
     }
 
-    /// Takes over a file that cannot be opened again.
+    /// Caches the handle of a file that cannot be opened again, because it was deleted.
     pub(super) fn keep(&self, segment: u64, file: Arc<dyn DiskFile>) {
         self.forget(segment);
         lock(&self.open).push((segment, file));
@@ -81,7 +83,7 @@ impl Files {
     }
 }
 
-/// The newest stays open, as it may be a deleted file that is being saved.
+/// The newest file stays open, because it may be a deleted segment that is being salvaged.
 fn close_older_half<T>(files: &mut Vec<T>) {
     files.drain(..files.len() / 2);
 }
@@ -113,7 +115,7 @@ impl Fronts {
 
     pub(super) fn keep(&self, place: Place, front: &Arc<Front>) {
         let mut fronts = lock(&self.0);
-        if fronts.len() >= FRONTS {
+        if fronts.len() >= MAX_CACHED_FRONTS {
             // This is rare, and the cache refills quickly.
             fronts.clear();
         }
@@ -129,6 +131,7 @@ pub(super) struct Front {
 }
 
 impl SegmentStore {
+    /// Reads exactly this range of a segment.
     pub(super) fn read_file(&self, segment: u64, range: Range<u64>) -> Result<Bytes, ReadError> {
         // A missing file does not prove damage: the whole disk may be unavailable.
         let file = self.files.get(&*self.disk, segment).map_err(ReadError::Disk)?;
@@ -164,6 +167,7 @@ impl SegmentStore {
             let front = self.read_file(entry.place.segment, from..from + payload_at)?;
             (front, self.read_file(entry.place.segment, payload)?)
         };
+
         let header = RecordHeader::decode(&front)?;
         header.expect_at(self.store, entry.place.segment, from)?;
         let same = (header.kind, header.key, usize::from(header.index)) == (Kind::Shard, key.stripe.0, key.index);
@@ -252,6 +256,7 @@ impl SegmentStore {
         }
     }
 
+    /// Reads and verifies a whole shard, but does not record a failure.
     pub(super) fn read_whole(&self, key: &ShardKey, entry: &Entry) -> Result<(Front, Bytes), ReadError> {
         let (front, data) = self.read_entry(key, entry, 0..entry.held.len.into())?;
         match front.tree.check_range(0, &data) {
@@ -260,36 +265,37 @@ impl SegmentStore {
         }
     }
 
-    /// Reads a range. `known` allows a cached front.
+    /// Reads a range, widened to whole blocks. Without `use_cache`, the front is read and verified again.
     pub(super) fn read_range(
         &self,
         key: ShardKey,
         range: Range<u64>,
         check: Check,
-        known: bool,
+        use_cache: bool,
     ) -> Result<ShardRead, StoreError> {
         let len = u64::from(self.entry(&key).ok_or(StoreError::NotFound)?.held.len);
         if range.end > len || range.start > range.end {
             return Err(StoreError::Range);
         }
         let range = if range.is_empty() { 0..len } else { range };
-        let wide = blocks::widen(range.start, range.end - range.start, len);
+        let widened = blocks::widen(range.start, range.end - range.start, len);
         self.on_shard(key, |entry| {
-            let (front, data) = if known {
-                self.read_known(&key, entry, wide.clone())?
+            let (front, data) = if use_cache {
+                self.read_known(&key, entry, widened.clone())?
             } else {
-                let (front, data) = self.read_entry(&key, entry, wide.clone())?;
+                let (front, data) = self.read_entry(&key, entry, widened.clone())?;
                 (Arc::new(front), data)
             };
-            if check == Check::Here && front.tree.check_range(wide.start, &data).is_err() {
+            if check == Check::Here && front.tree.check_range(widened.start, &data).is_err() {
                 return Err(ReadError::Damaged(FormatError::Checksum("payload")));
             }
             let header = front.stripe.bytes().clone();
-            Ok(ShardRead { header, tree: front.tree.clone(), offset: wide.start, data })
+            Ok(ShardRead { header, tree: front.tree.clone(), offset: widened.start, data })
         })
     }
 }
 
+/// Returns the reason for `StoreError::Corrupt`.
 pub(super) fn describe(why: &FormatError) -> &'static str {
     match why {
         FormatError::Checksum(what) | FormatError::Field(what) | FormatError::Magic(what) => what,
@@ -299,7 +305,8 @@ pub(super) fn describe(why: &FormatError) -> &'static str {
     }
 }
 
-/// Whether the error is a temporary lack of resources or a virus scanner, which says nothing about the shard.
+/// Returns whether the error comes from a temporary lack of resources or a virus scanner, and so says nothing about the
+/// shard.
 pub(super) fn is_shortage(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::OutOfMemory | io::ErrorKind::Interrupted | io::ErrorKind::WouldBlock)
         || os::is_out_of_files(error)

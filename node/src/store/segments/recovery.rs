@@ -26,14 +26,14 @@ use super::log::{segment_name, segment_number};
 use super::rows::{Mark, Rows};
 use super::table::Table;
 
-/// The file that names the store: a segment's header with the number 0.
+/// The file that holds the store's id, in the form of a segment header with the number 0.
 pub const STORE_NAME: &str = "store";
 
 /// Segments between two progress messages, while their footers have to be read.
 const PROGRESS_SEGMENTS: u64 = 64;
 
 /// Read size in bytes when scanning a segment.
-const PIECE: u64 = 1 << 20;
+const READ_AHEAD: u64 = 1 << 20;
 
 /// A region of a segment that should hold records but has no readable ones.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -68,13 +68,13 @@ pub struct Contents {
 }
 
 impl Contents {
-    /// Whether the record list is complete, so that it may be indexed.
+    /// Returns whether the record list is complete, so that it may be indexed.
     #[must_use]
     pub fn are_whole(&self) -> bool {
         self.gaps.is_empty() && !self.unreadable
     }
 
-    /// Whether acknowledged records may be missing. A gap at the end is taken for an unacknowledged, torn write.
+    /// Returns whether acknowledged records may be missing. A gap at the end counts as an unacknowledged, torn write.
     #[must_use]
     pub fn may_lack_records(&self) -> bool {
         let last = self.records.last().map_or(0, |header| header.offset);
@@ -117,7 +117,7 @@ impl Progress {
         self.read.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// Segments read, and their total. The total is 0 until it is known.
+    /// Returns the segments read so far, and their total. The total is 0 until it is known.
     #[must_use]
     pub fn now(&self) -> (u64, u64) {
         (self.read.load(Ordering::Relaxed), self.segments.load(Ordering::Relaxed))
@@ -133,7 +133,7 @@ pub struct Found {
     pub sealed: u64,
     /// Segments loaded from the checkpoint or the index.
     pub indexed: u64,
-    /// Records.
+    /// The number of records.
     pub records: u64,
     /// Regions where records are missing. Some of those may never have been acknowledged.
     pub gaps: Vec<Gap>,
@@ -144,21 +144,23 @@ pub struct Found {
 }
 
 impl Found {
-    /// Whether recovery found no sign of loss.
+    /// Returns whether recovery found no sign of loss.
     #[must_use]
     #[cfg(test)]
     pub fn is_whole(&self) -> bool {
         self.gaps.is_empty() && self.unusable.is_empty()
     }
 
-    /// A fingerprint of the possible losses. It is 0 if there are none, and changes with each new one.
+    /// Returns a fingerprint of the possible losses. It is 0 if there are none, and changes with each new one.
     #[must_use]
     pub fn lacks(&self) -> u64 {
         if self.lacking.is_empty() {
             return 0;
         }
         let mut hasher = blake3::Hasher::new();
-        self.lacking.iter().for_each(|segment| _ = hasher.update(&segment.to_le_bytes()));
+        for segment in &self.lacking {
+            hasher.update(&segment.to_le_bytes());
+        }
         for gap in self.gaps.iter().filter(|gap| self.lacking.contains(&gap.segment)) {
             hasher.update(&gap.offset.to_le_bytes()).update(&gap.len.to_le_bytes());
         }
@@ -166,32 +168,33 @@ impl Found {
     }
 }
 
-/// Reads a file in pieces.
+/// Reads a file through a read-ahead buffer.
 pub(super) struct Window<'a> {
     file: &'a dyn DiskFile,
     start: u64,
     bytes: Bytes,
     /// Read-ahead is off below this offset: a bad sector lies before it, and each failed read takes seconds.
-    careful: u64,
+    no_read_ahead_below: u64,
 }
 
 impl<'a> Window<'a> {
     pub(super) fn new(file: &'a dyn DiskFile) -> Self {
-        Self { file, start: 0, bytes: Bytes::new(), careful: 0 }
+        Self { file, start: 0, bytes: Bytes::new(), no_read_ahead_below: 0 }
     }
 
     /// Returns `len` bytes at offset `at`, or fewer at the end of the file.
     pub(super) fn get(&mut self, at: u64, len: u64) -> io::Result<&[u8]> {
         let have = self.start..self.start + self.bytes.len() as u64;
         if at < have.start || at + len > have.end {
-            let piece = if at < self.careful { len } else { len.max(PIECE) };
-            let mut read = self.file.read_at(at..at + piece);
-            if read.is_err() && piece > len {
+            let read_len = if at < self.no_read_ahead_below { len } else { len.max(READ_AHEAD) };
+            let mut read = self.file.read_at(at..at + read_len);
+            if read.is_err() && read_len > len {
                 // The requested bytes alone may still be readable.
-                self.careful = at + piece;
+                self.no_read_ahead_below = at + read_len;
                 read = self.file.read_at(at..at + len);
             }
-            (self.start, self.bytes) = (at, read?);
+            self.bytes = read?;
+            self.start = at;
         }
         let from = (at - self.start) as usize;
         let end = (from + len as usize).min(self.bytes.len());
@@ -204,19 +207,20 @@ pub fn read_segment(file: &dyn DiskFile, store: StoreId, segment: u64) -> Result
     read_with(file, store, segment, None)
 }
 
-/// The fingerprint that a finished segment's index entry must match.
+/// Returns the fingerprint that a finished segment's index entry must match.
 pub fn mark(file: &dyn DiskFile, store: StoreId, segment: u64) -> io::Result<Mark> {
     let len = file.len()?;
     Ok(seal(file, store, segment, len).map_or(Mark::unsealed(len), |seal| Mark::sealed(&seal)))
 }
 
-/// The mark and the records of a segment that is sealed, and whose footer is sound.
+/// Returns the fingerprint and the records of a segment that is sealed and has an intact footer.
 pub(super) fn footer(file: &dyn DiskFile, store: StoreId, segment: u64) -> Option<(Mark, Vec<RecordHeader>)> {
     let len = file.len().ok()?;
     let seal = seal(file, store, segment, len)?;
     Some((Mark::sealed(&seal), sealed(file, &seal, len)?))
 }
 
+/// Reads a segment's record list from the index, from its footer, or by scanning, whichever works first.
 fn read_with(file: &dyn DiskFile, store: StoreId, segment: u64, index: Option<&Index>) -> Result<Contents, Unusable> {
     let len = file.len()?;
     let seal = seal(file, store, segment, len);
@@ -232,6 +236,7 @@ fn read_with(file: &dyn DiskFile, store: StoreId, segment: u64, index: Option<&I
         // The header only repeats the file name, so the records can be read without it.
         _ => {}
     }
+
     let mark = seal.as_ref().map_or(Mark::unsealed(len), Mark::sealed);
     if let Some(rows) = index.and_then(|index| index.get(segment, mark)) {
         return Ok(Contents { sealed: seal.is_some(), end: len, indexed: Some(rows), ..Contents::default() });
@@ -246,13 +251,13 @@ fn read_with(file: &dyn DiskFile, store: StoreId, segment: u64, index: Option<&I
     Ok(contents)
 }
 
-/// The segment's seal, if it is valid.
+/// Reads the segment's seal, if it is valid.
 fn seal(file: &dyn DiskFile, store: StoreId, segment: u64, len: u64) -> Option<Seal> {
     let last = file.read_at(len.checked_sub(BLOCK as u64)?..len).ok()?;
     Seal::decode(&last).ok().filter(|seal| (seal.store, seal.segment, seal.len) == (store, segment, len))
 }
 
-/// The records that the footer lists, if it is valid.
+/// Reads the records that the footer lists, if it is valid.
 fn sealed(file: &dyn DiskFile, seal: &Seal, len: u64) -> Option<Vec<RecordHeader>> {
     let bytes = file.read_at(seal.footer..len).ok()?;
     let footer = Record::decode(&bytes, seal.store, seal.segment, seal.footer).ok()?;
@@ -276,7 +281,7 @@ fn scan(file: &dyn DiskFile, store: StoreId, segment: u64, len: u64) -> Contents
     while at < len {
         let read = read_record(&mut window, store, segment, at, len);
         let (extent, why) = match read {
-            Ok(Item::Record(header)) if header.sequence >= next => {
+            Ok(ScanItem::Record(header)) if header.sequence >= next => {
                 let lost = header.sequence > next;
                 if let Some(from) = zeros_from.take().filter(|_| lost) {
                     skipped.get_or_insert_with(|| (from, "a write that did not reach the disk".into()));
@@ -295,26 +300,26 @@ fn scan(file: &dyn DiskFile, store: StoreId, segment: u64, len: u64) -> Contents
                 }
                 continue;
             }
-            Ok(Item::Record(header)) => (header.extent(), "a record from another time".to_string()),
-            Ok(Item::Seal) => {
+            Ok(ScanItem::Record(header)) => (header.extent(), "a record from another time".to_string()),
+            Ok(ScanItem::Seal) => {
                 at += block;
                 continue;
             }
-            Ok(Item::Zeros) => {
+            Ok(ScanItem::Zeros) => {
                 zeros_from.get_or_insert(at);
                 at += block;
                 continue;
             }
-            Ok(Item::DamagedShard(header, error)) => {
+            Ok(ScanItem::DamagedShard(header, error)) => {
                 contents.damaged_shards.push(header);
                 (header.extent(), error.to_string())
             }
-            Ok(Item::UnreadableShard(header, error)) => {
+            Ok(ScanItem::UnreadableShard(header, error)) => {
                 contents.damaged_shards.push(header);
                 contents.unreadable = true;
                 (header.extent(), format!("the disk does not give it: {error}"))
             }
-            Ok(Item::Damaged(extent, error)) => {
+            Ok(ScanItem::Damaged(extent, error)) => {
                 contents.unreadable |= matches!(error, FormatError::Version(_));
                 (extent, error.to_string())
             }
@@ -335,7 +340,8 @@ fn scan(file: &dyn DiskFile, store: StoreId, segment: u64, len: u64) -> Contents
     contents
 }
 
-enum Item {
+/// What a scan finds at one offset.
+enum ScanItem {
     Record(RecordHeader),
     Seal,
     Zeros,
@@ -345,7 +351,7 @@ enum Item {
     UnreadableShard(RecordHeader, io::Error),
 }
 
-fn read_record(window: &mut Window<'_>, store: StoreId, segment: u64, at: u64, len: u64) -> io::Result<Item> {
+fn read_record(window: &mut Window<'_>, store: StoreId, segment: u64, at: u64, len: u64) -> io::Result<ScanItem> {
     let block = BLOCK as u64;
     let to_block = (at + 1).next_multiple_of(block) - at;
     let front = window.get(at, to_block.max(RECORD_LEN as u64).min(len - at))?;
@@ -354,30 +360,30 @@ fn read_record(window: &mut Window<'_>, store: StoreId, segment: u64, at: u64, l
         Err(error) => {
             let whole_block = at.is_multiple_of(block) && front.len() == BLOCK;
             return Ok(match Seal::decode(front) {
-                Ok(seal) if (seal.store, seal.segment) == (store, segment) => Item::Seal,
-                _ if whole_block && front == [0; BLOCK] => Item::Zeros,
-                _ => Item::Damaged(0, error),
+                Ok(seal) if (seal.store, seal.segment) == (store, segment) => ScanItem::Seal,
+                _ if whole_block && front == [0; BLOCK] => ScanItem::Zeros,
+                _ => ScanItem::Damaged(0, error),
             });
         }
     };
     if let Err(error) = header.expect_at(store, segment, at) {
-        return Ok(Item::Damaged(0, error));
+        return Ok(ScanItem::Damaged(0, error));
     }
     let extent = header.extent();
     if at + extent > len {
-        return Ok(Item::Damaged(0, FormatError::Truncated));
+        return Ok(ScanItem::Damaged(0, FormatError::Truncated));
     }
     let is_shard = header.kind == Kind::Shard;
     match window.get(at, extent).map(|bytes| Record::decode(bytes, store, segment, at)) {
-        Ok(Ok(record)) => Ok(Item::Record(record.header)),
-        Ok(Err(error)) if is_shard => Ok(Item::DamagedShard(header, error)),
-        Ok(Err(error)) => Ok(Item::Damaged(extent, error)),
-        Err(error) if is_shard => Ok(Item::UnreadableShard(header, error)),
+        Ok(Ok(record)) => Ok(ScanItem::Record(record.header)),
+        Ok(Err(error)) if is_shard => Ok(ScanItem::DamagedShard(header, error)),
+        Ok(Err(error)) => Ok(ScanItem::Damaged(extent, error)),
+        Err(error) if is_shard => Ok(ScanItem::UnreadableShard(header, error)),
         Err(error) => Err(error),
     }
 }
 
-/// Reads the id from the file that names the store.
+/// Reads the store's id from its own file.
 pub(super) fn name_file(disk: &dyn Disk) -> io::Result<Result<StoreId, FormatError>> {
     let block = disk.open(STORE_NAME)?.read_at(0..BLOCK as u64)?;
     Ok(SegmentHeader::decode(&block).map(|header| header.store))
@@ -386,13 +392,13 @@ pub(super) fn name_file(disk: &dyn Disk) -> io::Result<Result<StoreId, FormatErr
 /// Takes the store id from the first segment that has one, in its header or in an early record.
 pub(super) fn named_by_segments(disk: &dyn Disk, numbers: &[u64]) -> Option<StoreId> {
     numbers.iter().find_map(|segment| {
-        let front = disk.open(&segment_name(*segment)).and_then(|file| file.read_at(0..PIECE)).ok()?;
+        let front = disk.open(&segment_name(*segment)).and_then(|file| file.read_at(0..READ_AHEAD)).ok()?;
         let records = || front.chunks(BLOCK).find_map(|block| RecordHeader::decode(block).ok());
         SegmentHeader::decode(&front).map(|header| header.store).ok().or_else(|| records().map(|record| record.store))
     })
 }
 
-/// The store's id, from the file that names it or, where that is lost, from the segments; `fresh` if there are none.
+/// Returns the store's id from its file or, if that is lost, from the segments. Uses `fresh` if there are none.
 fn store_id(disk: &dyn Disk, numbers: &[u64], fresh: StoreId) -> io::Result<StoreId> {
     let mut damaged = false;
     match name_file(disk) {
@@ -403,6 +409,7 @@ fn store_id(disk: &dyn Disk, numbers: &[u64], fresh: StoreId) -> io::Result<Stor
         Err(error) if numbers.is_empty() => return Err(error),
         Err(_) => damaged = true,
     }
+
     let named = named_by_segments(disk, numbers);
     if damaged || !numbers.is_empty() {
         tracing::warn!("the file that names the store is lost or damaged: taking the id from the segments");
@@ -416,6 +423,7 @@ fn store_id(disk: &dyn Disk, numbers: &[u64], fresh: StoreId) -> io::Result<Stor
             }
         }
     }
+
     let store = named.unwrap_or(fresh);
     disk::replace(disk, STORE_NAME, &SegmentHeader { store, segment: 0, created_ms: 0 }.encode())?;
     Ok(store)
@@ -427,7 +435,8 @@ fn read_all(
     disk: &dyn Disk,
     store: StoreId,
     numbers: &[u64],
-    (loader, index): (&mut Loader<'_>, Option<&Path>),
+    loader: &mut Loader<'_>,
+    index: Option<&Path>,
     mut take: impl FnMut(u64, Result<Contents, Unusable>),
 ) -> io::Result<Option<Index>> {
     let contents_of = |loader: &mut Loader<'_>, segment, index: Option<&Index>| match loader.take(segment) {
@@ -435,7 +444,9 @@ fn read_all(
         None => read_one(disk, store, segment, index),
     };
     let Some(folder) = index else {
-        numbers.iter().for_each(|segment| take(*segment, contents_of(loader, *segment, None)));
+        for segment in numbers {
+            take(*segment, contents_of(loader, *segment, None));
+        }
         return Ok(None);
     };
     std::thread::scope(|scope| {
@@ -447,12 +458,16 @@ fn read_all(
                     break;
                 }
             }
-            index.retain(&numbers.iter().copied().filter(|it| !loader.checkpoint.listed.contains(it)).collect());
+            index.retain(
+                &numbers.iter().copied().filter(|segment| !loader.checkpoint.listed.contains(segment)).collect(),
+            );
             index.rest();
             index
         };
         let reader = std::thread::Builder::new().name("store reader".into()).spawn_scoped(scope, reader)?;
-        read.into_iter().for_each(|(segment, read)| take(segment, read));
+        for (segment, contents) in read {
+            take(segment, contents);
+        }
         reader.join().map(Some).map_err(|_| io::Error::other("the thread that reads the log has panicked"))
     })
 }
@@ -487,9 +502,9 @@ pub struct Opened {
     pub index: Option<Index>,
 }
 
-/// The segments that stand for dropped disks. Any record may have had a newer one there, so a disk that was just
-/// dropped gets the number after the `last`.
-fn dropped(disk: &dyn Disk, names: &[String], last: Option<&u64>) -> io::Result<BTreeSet<u64>> {
+/// Returns the placeholder segment numbers that stand for dropped disks. Such a disk may have held a newer version of
+/// any record, so one that was just dropped gets the number after `last`.
+fn dropped_disk_segments(disk: &dyn Disk, names: &[String], last: Option<&u64>) -> io::Result<BTreeSet<u64>> {
     let mut all: BTreeSet<u64> = names.iter().filter_map(|name| segment_number(name.strip_suffix(DROPPED)?)).collect();
     if names.iter().any(|name| name == DROPPED) {
         let next = last.max(all.last()).map_or(1, |last| last + 1);
@@ -512,7 +527,7 @@ pub fn open(
     open_with_checkpoint(disk, fresh, index, table, progress).map(|(opened, _)| opened)
 }
 
-/// As [`open`], and says what it has taken from the checkpoint.
+/// Like `open`, but also returns the state of the checkpoint.
 pub(super) fn open_with_checkpoint(
     disk: &Arc<dyn Disk>,
     fresh: StoreId,
@@ -526,14 +541,15 @@ pub(super) fn open_with_checkpoint(
     let mut numbers: Vec<u64> = names.iter().filter_map(|name| segment_number(name)).collect();
     numbers.sort_unstable();
     let store = store_id(&**disk, &numbers, fresh)?;
-    let mut found = Found { lacking: dropped(&**disk, &names, numbers.last())?, ..Found::default() };
+    let mut found = Found { lacking: dropped_disk_segments(&**disk, &names, numbers.last())?, ..Found::default() };
     let next_segment = numbers.last().max(found.lacking.last()).map_or(1, |last| last + 1);
     let count = numbers.len();
+
     let mut loader = Loader::new(&**disk, store, &names, next_segment)?;
     progress.begin(count as u64);
     let mut empty = Vec::new();
     let mut shortage = None;
-    let index = read_all(&**disk, store, &numbers, (&mut loader, index), |segment, read| {
+    let index = read_all(&**disk, store, &numbers, &mut loader, index, |segment, read| {
         let number = progress.step();
         let is_slow = !read.as_ref().is_ok_and(|contents| contents.indexed.is_some());
         if is_slow && number > 0 && number.is_multiple_of(PROGRESS_SEGMENTS) {
@@ -558,36 +574,12 @@ pub(super) fn open_with_checkpoint(
                 return;
             }
         };
-        table.begin_segment(segment);
-        let mut records = 0;
-        let mut damaged = contents.damaged_shards.iter().peekable();
-        let mut apply = |header: &RecordHeader| {
-            while let Some(earlier) = damaged.next_if(|damaged| damaged.offset < header.offset) {
-                table.apply_unverified(earlier);
-            }
-            table.apply(header);
-            records += 1;
-        };
-        contents.records.iter().for_each(&mut apply);
-        contents.indexed.iter().flat_map(Rows::headers).for_each(|header| apply(&header));
-        damaged.for_each(|header| table.apply_unverified(header));
-        found.records += records;
-        if !contents.gaps.is_empty() {
-            table.distrust(segment, contents.unreadable);
-        }
-        if contents.may_lack_records() {
-            found.lacking.insert(segment);
-        }
-        for gap in &contents.gaps {
-            tracing::warn!(segment, offset = gap.offset, bytes = gap.len, why = gap.why, "a gap in the log");
-        }
-        found.segments += 1;
-        found.sealed += u64::from(contents.sealed);
-        found.indexed += u64::from(contents.indexed.is_some());
-        found.gaps.extend(contents.gaps);
+        replay(segment, contents, &mut table, &mut found);
     })?;
-    // That says nothing about the segments, whose shards must not count as lost.
-    shortage.map_or(Ok(()), Err)?;
+    // A lack of file descriptors says nothing about the segments, whose shards must not count as lost.
+    if let Some(error) = shortage {
+        return Err(error);
+    }
     for name in &empty {
         disk.unlink(name)?;
     }
@@ -599,6 +591,37 @@ pub(super) fn open_with_checkpoint(
     }
     table.settle();
     Ok((Opened { store, table, next_segment, found, index }, loader.checkpoint))
+}
+
+/// Applies a segment's records to the table in order, and adds its findings to `found`.
+fn replay(segment: u64, contents: Contents, table: &mut Table, found: &mut Found) {
+    table.begin_segment(segment);
+    let mut damaged = contents.damaged_shards.iter().peekable();
+    let indexed = contents.indexed.iter().flat_map(Rows::headers);
+    for header in contents.records.iter().copied().chain(indexed) {
+        while let Some(earlier) = damaged.next_if(|damaged| damaged.offset < header.offset) {
+            table.apply_unverified(earlier);
+        }
+        table.apply(&header);
+        found.records += 1;
+    }
+    for header in damaged {
+        table.apply_unverified(header);
+    }
+
+    if !contents.gaps.is_empty() {
+        table.distrust(segment, contents.unreadable);
+    }
+    if contents.may_lack_records() {
+        found.lacking.insert(segment);
+    }
+    for gap in &contents.gaps {
+        tracing::warn!(segment, offset = gap.offset, bytes = gap.len, why = gap.why, "a gap in the log");
+    }
+    found.segments += 1;
+    found.sealed += u64::from(contents.sealed);
+    found.indexed += u64::from(contents.indexed.is_some());
+    found.gaps.extend(contents.gaps);
 }
 
 #[cfg(test)]

@@ -1,4 +1,6 @@
-//! A segment's record list in short form, as the index and the checkpoint keep it. Layout: FORMAT.md, "Index".
+//! A segment's record list in compact form, as the index and the checkpoint store it.
+//!
+//! A *row* is a record header without the fields that recovery does not need or can derive. Layout: FORMAT.md, "Index".
 
 use bytes::Bytes;
 use potluck_proto::encoding::{DecodeError, Decoder, Encoder};
@@ -19,13 +21,13 @@ pub struct Mark {
 }
 
 impl Mark {
-    /// The mark of a sealed segment.
+    /// Returns the fingerprint of a sealed segment.
     #[must_use]
     pub fn sealed(seal: &Seal) -> Self {
         Self { len: seal.len, count: seal.count, headers: seal.headers }
     }
 
-    /// The mark of an unsealed segment that will never be written again.
+    /// Returns the fingerprint of an unsealed segment that will never be written again.
     #[must_use]
     pub fn unsealed(len: u64) -> Self {
         Self { len, count: 0, headers: Digest([0; 32]) }
@@ -59,7 +61,7 @@ pub struct Rows {
 }
 
 impl Rows {
-    /// `None` if a row cannot be decoded.
+    /// Returns `None` if a row cannot be decoded.
     pub(super) fn new(bytes: Bytes, store: StoreId, segment: u64) -> Option<Self> {
         let rows = Self { bytes, store, segment };
         let are_sound = rows.records().all(|record| record.is_ok());
@@ -70,23 +72,21 @@ impl Rows {
     fn records(&self) -> impl Iterator<Item = Result<RecordHeader, DecodeError>> {
         let mut decoder = Decoder::new(&self.bytes);
         let mut offset = BLOCK as u64;
+        let mut has_failed = false;
         std::iter::from_fn(move || {
-            if decoder.left() == 0 {
+            if has_failed || decoder.left() == 0 {
                 return None;
             }
             let header = decode_row(&mut decoder, self.store, self.segment, offset);
-            offset += header.as_ref().map_or(0, RecordHeader::extent);
+            match &header {
+                Ok(header) => offset += header.extent(),
+                Err(_) => has_failed = true,
+            }
             Some(header)
-        })
-        .scan(false, |ended, record| {
-            // Stop after the first invalid row.
-            let goes_on = !*ended;
-            *ended |= record.is_err();
-            goes_on.then_some(record)
         })
     }
 
-    /// The headers, without time and hash, in order.
+    /// Returns the headers in order, without their times and payload hashes.
     pub fn headers(&self) -> impl Iterator<Item = RecordHeader> {
         // `Rows::new` has already checked that every row decodes.
         self.records().map_while(Result::ok)

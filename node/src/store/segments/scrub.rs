@@ -1,4 +1,4 @@
-//! Scrub rereads the log in small steps, to find bit rot while other nodes can still repair it.
+//! Scrubbing rereads the log in small steps, to find bit rot while other nodes can still repair it.
 //!
 //! A pass visits the segments in order and verifies every live record, bypassing the page cache. A damaged shard is
 //! marked and reported for repair. A damaged state record or tombstone is rewritten from the table. Damaged heads,
@@ -21,7 +21,7 @@ use crate::store::{ShardKey, StoreError};
 pub struct Cursor {
     /// The segment's number.
     pub segment: u64,
-    /// Bytes from its beginning.
+    /// The offset in that segment.
     pub offset: u64,
 }
 
@@ -47,10 +47,10 @@ pub(super) struct Listing {
 }
 
 impl SegmentStore {
-    /// Verifies about `most` bytes of live records, starting at `from`. In the active segment it checks only shards. An
+    /// Verifies about `max_bytes` of live records, starting at `from`. In the active segment it checks only shards. An
     /// error means that a result could not be recorded; the step can be retried.
-    pub fn scrub(&self, from: Cursor, most: u64) -> Result<Scrubbed, StoreError> {
-        let mut found = Scrubbed::default();
+    pub fn scrub(&self, from: Cursor, max_bytes: u64) -> Result<Scrubbed, StoreError> {
+        let mut result = Scrubbed::default();
         let segment = {
             let table = lock(&self.table);
             let mut segments = table.segments().range((Bound::Included(from.segment), Bound::Unbounded));
@@ -58,23 +58,25 @@ impl SegmentStore {
         };
         let Some(segment) = segment else {
             *lock(&self.scrubbing) = None;
-            return Ok(found);
+            return Ok(result);
         };
+
         let offset = if segment == from.segment { from.offset } else { 0 };
         let records = self.listing(segment, offset);
         let mut next = Cursor { segment: segment + 1, offset: 0 };
         for header in &records {
-            if found.bytes >= most {
+            if result.bytes >= max_bytes {
                 next = Cursor { segment, offset: header.offset };
                 break;
             }
-            self.scrub_record(header, &mut found)?;
+            self.scrub_record(header, &mut result)?;
         }
-        found.next = Some(next);
-        Ok(found)
+        result.next = Some(next);
+        Ok(result)
     }
 
-    /// A segment's records from `offset` on. Includes shards that the table knows but the segment no longer lists.
+    /// Returns a segment's records from `offset` on. Includes shards that the table has but the segment no longer
+    /// lists.
     fn listing(&self, segment: u64, offset: u64) -> Vec<RecordHeader> {
         let mut listing = lock(&self.scrubbing);
         if listing.as_ref().is_none_or(|listing| listing.segment != segment) {
@@ -91,12 +93,13 @@ impl SegmentStore {
                 let here = keys.filter_map(|key| {
                     let entry = table.entry(&key).filter(|entry| entry.place.segment == segment)?;
                     let mut header = RecordHeader::bare(Kind::Shard, key.stripe.0, key.index as u8);
-                    (header.segment, header.offset) = (segment, entry.place.offset);
+                    header.segment = segment;
+                    header.offset = entry.place.offset;
                     Some(header)
                 });
-                let mut counted: Vec<RecordHeader> = here.collect();
-                counted.retain(|counted| !records.iter().any(|header| header.offset == counted.offset));
-                records.extend(counted);
+                let mut from_table: Vec<RecordHeader> = here.collect();
+                from_table.retain(|from_table| !records.iter().any(|header| header.offset == from_table.offset));
+                records.extend(from_table);
                 records.sort_by_key(|header| header.offset);
             }
             *listing = Some(Listing { segment, records });
@@ -105,7 +108,7 @@ impl SegmentStore {
         records[records.partition_point(|header| header.offset < offset)..].to_vec()
     }
 
-    fn scrub_record(&self, header: &RecordHeader, found: &mut Scrubbed) -> Result<(), StoreError> {
+    fn scrub_record(&self, header: &RecordHeader, result: &mut Scrubbed) -> Result<(), StoreError> {
         let key = ShardKey { stripe: StripeId(header.key), index: header.index.into() };
         if header.kind == Kind::Shard {
             let entry = lock(&self.table).entry(&key);
@@ -114,31 +117,32 @@ impl SegmentStore {
                 return Ok(());
             }
             match self.verify(key) {
-                Ok(bytes) => found.bytes += bytes,
-                Err(error) if error.lost() => _ = found.lost.insert(key.stripe),
+                Ok(bytes) => result.bytes += bytes,
+                Err(error) if error.lost() => _ = result.lost.insert(key.stripe),
                 Err(StoreError::NotFound) => {}
                 Err(error) => return Err(error),
             }
             return Ok(());
         }
+
         if !lock(&self.table).counts(header) {
             return Ok(());
         }
-        found.bytes += header.extent();
+        result.bytes += header.extent();
         let sound = self.read_file(header.segment, header.offset..header.offset + header.extent()).and_then(|bytes| {
             let record = Record::decode(&bytes, self.store, header.segment, header.offset);
             record.map(|_| ()).map_err(ReadError::from)
         });
         match sound {
             Ok(()) => {}
-            Err(_) if header.kind.is_fact() => _ = found.facts.insert((header.kind, header.key)),
+            Err(_) if header.kind.is_fact() => _ = result.facts.insert((header.kind, header.key)),
             Err(_) => {
                 tracing::warn!(segment = header.segment, offset = header.offset, "rewriting a damaged record");
                 let name = (Kind::Shard, header.key, usize::from(header.index));
                 match self.write_anew(header.segment, name) {
-                    Ok(()) => found.mended += 1,
+                    Ok(()) => result.mended += 1,
                     // The shard itself is unreadable too. Carry on with the rest of the disk.
-                    Err(CompactError::Unreadable(..)) => _ = found.lost.insert(key.stripe),
+                    Err(CompactError::Unreadable(..)) => _ = result.lost.insert(key.stripe),
                     Err(error) => return Err(StoreError::Io(std::io::Error::other(error))),
                 }
             }

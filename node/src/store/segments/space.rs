@@ -1,4 +1,7 @@
-//! Space policy: limits puts so that deletions and compaction always have room, and picks the segment to compact.
+//! Space policy: limits puts so that deletions and compaction always have space, and picks the segment to compact.
+//!
+//! *Headroom* is what puts may still use, within both the configured capacity and the disk. The *reserve* is the free
+//! disk space that they must leave.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -17,29 +20,29 @@ use crate::store::StoreError;
 const RESERVE_BYTES: u64 = 512 << 20;
 
 /// Puts between two queries of the free space.
-const ASK_DISK_EVERY: u32 = 64;
+const PUTS_PER_SPACE_QUERY: u32 = 64;
 
-/// With less room than this, in bytes, every put queries the free space.
-const ASK_DISK_BELOW: u64 = 1 << 30;
+/// With less headroom than this, in bytes, every put queries the free space.
+const MIN_CACHED_HEADROOM: u64 = 1 << 30;
 
-/// Segments may be so many times as long, or as short, as suits the capacity. Above 4.3 GB, all changes fit that.
-const SEGMENT_MISFIT: u64 = 4;
+/// A resize is applied live only if the segment length is within this factor of the ideal. Above 4.3 GB it always is.
+const MAX_SEGMENT_MISMATCH: u64 = 4;
 
 /// The target headroom for puts is the capacity divided by this. Below it, freeing trash and dead records pays off.
-const AT_HAND: u64 = 20;
+const HEADROOM_DIVISOR: u64 = 20;
 
 /// Segment overhead, as a divisor. Headers and padding take a tenth of a small segment, and compaction cannot free it.
-const OVERHEAD: u64 = 10;
+const OVERHEAD_DIVISOR: u64 = 10;
 
-/// Room in the active segment for a burst of state records, tombstones and heads.
-const WORDS_BYTES: u64 = 64 << 10;
+/// The space needed in the active segment for a burst of state records, tombstones and heads.
+const SMALL_RECORD_BYTES: u64 = 64 << 10;
 
-/// A cached estimate of the room for puts.
+/// A cached estimate of the headroom.
 pub(super) struct Room {
     /// Bytes left.
     left: u64,
     /// Puts since it was looked up.
-    asked: u32,
+    puts: u32,
 }
 
 /// How urgently space is needed.
@@ -56,7 +59,7 @@ pub enum Need {
 /// The limits on puts, in bytes.
 #[derive(Debug, Clone, Copy)]
 struct Bounds {
-    /// The offered capacity, less the room for preallocated segments.
+    /// The offered capacity, less the space for preallocated segments.
     offered: u64,
     /// The part of it that is in use.
     used: u64,
@@ -67,36 +70,36 @@ struct Bounds {
 }
 
 impl Bounds {
-    /// The bounds after freeing `freed` bytes.
-    fn less(self, freed: u64) -> Self {
+    /// Returns the bounds after freeing `freed` bytes.
+    fn after_freeing(self, freed: u64) -> Self {
         Self { used: self.used.saturating_sub(freed), free: self.free.saturating_add(freed), ..self }
     }
 
-    /// Bytes available to puts.
+    /// Returns the bytes available to puts.
     fn room(self) -> u64 {
         self.offered.saturating_sub(self.used).min(self.free.saturating_sub(self.reserve))
     }
 
-    /// Bytes to free before puts have `wanted` bytes.
+    /// Returns how many bytes must be freed before puts have `wanted` bytes.
     fn lacking(self, wanted: u64) -> u64 {
-        let of_the_offer = self.used.saturating_add(wanted).saturating_sub(self.offered);
-        of_the_offer.max(self.reserve.saturating_add(wanted).saturating_sub(self.free))
+        let over_capacity = self.used.saturating_add(wanted).saturating_sub(self.offered);
+        over_capacity.max(self.reserve.saturating_add(wanted).saturating_sub(self.free))
     }
 }
 
-/// Bytes of a disk that puts leave free. One segment's worth is only for compaction.
+/// Returns the bytes of a disk that puts leave free. One segment's worth is only for compaction.
 pub(super) fn reserve(total: u64, segment_bytes: u64) -> u64 {
     RESERVE_BYTES.min(total / 20).max(3 * segment_bytes)
 }
 
-/// With less room than this, a store of `capacity` bytes is full. A node that reported room and then refused would be
-/// sent the same shard again and again.
+/// Returns the headroom below which a store of `capacity` bytes reports itself full. A node that reported free space
+/// and then refused would be sent the same shard again and again.
 fn full_below(capacity: u64) -> u64 {
     let longest = DATA_LIMIT as u64 + DATA_LIMIT as u64 / 16;
     longest.min(capacity / 20)
 }
 
-/// The dead percentage from which a segment is worth compacting. It falls as space gets short.
+/// Returns the dead percentage from which a segment is worth compacting. It falls as space gets short.
 fn dead_percent(need: Need) -> u64 {
     match need {
         Need::None => 50,
@@ -105,9 +108,9 @@ fn dead_percent(need: Need) -> u64 {
     }
 }
 
-/// The segments worth compacting. Excludes the active one, those that must be kept, and those whose live records do not
-/// fit into `room` bytes.
-fn worth(
+/// Returns the segments worth compacting. Excludes the active one, those that must be kept, and those whose live
+/// records do not fit into `headroom` bytes.
+fn candidates(
     segments: &BTreeMap<u64, SegmentFacts>,
     active: Option<u64>,
     need: Need,
@@ -119,30 +122,34 @@ fn worth(
         .filter(move |(_, facts)| facts.dead() * 100 >= facts.bytes * dead_percent(need))
 }
 
-/// The best segment to compact, if any is worth it.
+/// Returns the best segment to compact, if any is worth it.
 fn choose(segments: &BTreeMap<u64, SegmentFacts>, active: Option<u64>, need: Need, room: u64) -> Option<u64> {
-    worth(segments, active, need, room)
+    candidates(segments, active, need, room)
         // The dead share, in thousandths. The higher it is, the less is copied per byte freed.
         .max_by_key(|(_, facts)| facts.dead() * 1000 / facts.bytes.max(1))
         .map(|(segment, _)| *segment)
 }
 
 impl SegmentStore {
-    /// The next segment to compact, given `room` bytes for copies.
+    /// Returns the next segment to compact, given `headroom` bytes for copies.
     pub(super) fn worth_emptying(&self, need: Need, room: u64) -> Option<u64> {
         choose(lock(&self.table).segments(), self.log.active(), need, room)
     }
 
-    /// The shortest segment of an earlier run that may hide a quarter of a segment or more. Versions up to 0.2.0
-    /// preallocated on every disk, and only removing such a file frees its space.
+    /// Returns the shortest segment of an earlier run, if it may waste a quarter of a segment or more. Versions up to
+    /// 0.2.0 preallocated even on file systems where truncation frees nothing, so only removing such a file frees its
+    /// space.
     pub(super) fn hiding_space(&self, room: u64) -> Option<u64> {
-        let table = self.disk.keeps_cut_space().then(|| lock(&self.table))?;
+        if !self.disk.keeps_cut_space() {
+            return None;
+        }
+        let table = lock(&self.table);
         let earlier = table.segments().range(..self.first).filter(|(_, facts)| !facts.keep && facts.live <= room);
         let (segment, facts) = earlier.min_by_key(|(_, facts)| facts.bytes)?;
         (facts.bytes < self.segment_bytes / 4 * 3).then_some(*segment)
     }
 
-    /// The oldest segment that is to move to another disk, if it fits there beside the reserve.
+    /// Returns the oldest segment that must move to another disk, if it fits there without using the reserve.
     pub(super) fn next_to_move(&self) -> std::io::Result<Option<u64>> {
         let names = self.disk.segments_to_move()?;
         if names.is_empty() {
@@ -153,34 +160,37 @@ impl SegmentStore {
         let active = self.log.active();
         let table = lock(&self.table);
         let may_move = |segment: &u64| {
-            active != Some(*segment) && table.segments().get(segment).is_some_and(|it| !it.keep && it.live <= room)
+            active != Some(*segment)
+                && table.segments().get(segment).is_some_and(|facts| !facts.keep && facts.live <= room)
         };
         Ok(names.iter().filter_map(|name| segment_number(name)).filter(may_move).min())
     }
 
-    /// Fails if there is no room for a put of `incoming` bytes.
+    /// Fails if there is no space for a put of `incoming` bytes.
     pub(super) fn check_space(&self, incoming: u64) -> Result<(), StoreError> {
         if self.log.is_refused() {
             return Err(StoreError::Full);
         }
-        let mut room = lock(&self.room);
+        let mut cached = lock(&self.room);
         // Other programs use the disk too, but querying it every time would double the cost of a small put.
-        let known = room.take().filter(|room| room.asked < ASK_DISK_EVERY && room.left > ASK_DISK_BELOW);
+        let known = cached
+            .take()
+            .filter(|estimate| estimate.puts < PUTS_PER_SPACE_QUERY && estimate.left > MIN_CACHED_HEADROOM);
         let known = match known {
             Some(known) => known,
-            None => Room { left: self.room()?, asked: 0 },
+            None => Room { left: self.room()?, puts: 0 },
         };
         let granted = known.left.checked_sub(incoming);
-        *room = Some(Room { left: granted.unwrap_or(known.left), asked: known.asked + 1 });
+        *cached = Some(Room { left: granted.unwrap_or(known.left), puts: known.puts + 1 });
         self.tight.store(granted.is_none(), Ordering::Relaxed);
         granted.map(|_| ()).ok_or(StoreError::Full)
     }
 
-    /// Offers so many bytes from now on. It changes nothing, and returns false, if the length of its segments would not
-    /// suit that: only opening the store chooses another.
+    /// Changes the capacity. Returns false and changes nothing if the segment length would not suit the new capacity,
+    /// because only reopening the store chooses another length.
     pub(crate) fn resize(&self, capacity: u64) -> std::io::Result<bool> {
-        let suited = super::segment_bytes(capacity.min(self.disk.space()?.total));
-        if suited.max(self.segment_bytes) > SEGMENT_MISFIT * suited.min(self.segment_bytes) {
+        let ideal = super::segment_bytes(capacity.min(self.disk.space()?.total));
+        if ideal.max(self.segment_bytes) > MAX_SEGMENT_MISMATCH * ideal.min(self.segment_bytes) {
             return Ok(false);
         }
         let mut room = lock(&self.room);
@@ -190,12 +200,12 @@ impl SegmentStore {
         Ok(true)
     }
 
-    /// Bytes available to puts within both the capacity and the disk, less the reserve.
+    /// Returns the bytes available to puts within both the capacity and the disk, less the reserve.
     pub(super) fn room(&self) -> Result<u64, StoreError> {
         Ok(self.bounds(&self.disk.space()?).room())
     }
 
-    /// The most bytes that the store could have on its disks, beside the other files there.
+    /// Returns the most bytes that the store could occupy, given the other files on its disks.
     pub(crate) fn disk_holds(&self) -> std::io::Result<u64> {
         let bounds = self.bounds(&self.disk.space()?);
         Ok(bounds.used.saturating_add(bounds.free.saturating_sub(bounds.reserve)))
@@ -215,10 +225,10 @@ impl SegmentStore {
         let room = space.free + self.log.left();
         let freed = {
             let table = lock(&self.table);
-            let worth = worth(table.segments(), self.log.active(), Need::Some, room);
-            worth.map(|(_, facts)| facts.dead().saturating_sub(facts.bytes / OVERHEAD)).sum()
+            let candidates = candidates(table.segments(), self.log.active(), Need::Some, room);
+            candidates.map(|(_, facts)| facts.dead().saturating_sub(facts.bytes / OVERHEAD_DIVISOR)).sum()
         };
-        self.bounds(space).less(freed)
+        self.bounds(space).after_freeing(freed)
     }
 
     /// Refuses small records while compaction needs the last free space. If compaction can free nothing, only deletions
@@ -226,18 +236,18 @@ impl SegmentStore {
     pub(super) fn check_space_for_words(&self, kind: Kind) -> Result<(), StoreError> {
         let left = self.log.left();
         let free = self.disk.space()?.free;
-        if kind == Kind::Member || left > WORDS_BYTES || free >= 2 * self.segment_bytes {
+        if kind == Kind::Member || left > SMALL_RECORD_BYTES || free >= 2 * self.segment_bytes {
             return Ok(());
         }
         if self.worth_emptying(Need::Urgent, free + left).is_some() { Err(StoreError::Full) } else { Ok(()) }
     }
 
-    /// The target headroom in bytes, on a disk of `total` bytes.
+    /// Returns the target headroom in bytes, on a disk of `total` bytes.
     fn wanted(&self, total: u64) -> u64 {
-        (self.capacity().min(total) / AT_HAND).max(2 * self.segment_bytes)
+        (self.capacity().min(total) / HEADROOM_DIVISOR).max(2 * self.segment_bytes)
     }
 
-    /// How short space is. The greater the need, the more eagerly compaction works.
+    /// Returns how short space is. The higher the pressure, the more eagerly compaction works.
     #[must_use]
     pub fn need(&self) -> Need {
         let Ok(space) = self.disk.space() else { return Need::Urgent };
@@ -248,47 +258,47 @@ impl SegmentStore {
         }
     }
 
-    /// Bytes of trash to delete to reach the target headroom.
+    /// Returns the bytes of trash to delete to reach the target headroom.
     #[must_use]
     pub fn lacking(&self) -> u64 {
         let lacking = |space: Space| self.bounds_after_compaction(&space).lacking(self.wanted(space.total));
         self.disk.space().map_or(0, lacking)
     }
 
-    /// Sets how many bytes of trash can be freed on demand. They count as room in [`SegmentStore::full`].
+    /// Sets how many bytes of trash can be freed on demand. They count as headroom in `is_full`.
     pub fn set_ready(&self, bytes: u64) {
         self.ready.store(bytes, Ordering::Relaxed);
     }
 
-    /// Bytes of trash that can be freed on demand.
+    /// Returns the bytes of trash that can be freed on demand.
     #[must_use]
     pub fn ready(&self) -> u64 {
         self.ready.load(Ordering::Relaxed)
     }
 
-    /// Whether a put of the largest shard would be refused: space is short, no segment can be created, or the store is
-    /// closed. Space that can soon be freed counts as room.
+    /// Returns whether a put of the largest shard would be refused: space is short, no segment can be created, or the
+    /// store is closed. Space that can soon be freed counts as free.
     #[must_use]
     pub fn full(&self) -> bool {
         !self.disk.space().is_ok_and(|space| self.will_take(full_below(self.capacity().min(space.total))))
     }
 
-    /// Whether a put of `bytes` should wait: the last put found no room, but enough can be freed.
+    /// Returns whether a put of `bytes` should wait: the last put found no space, but enough can be freed.
     #[must_use]
     pub fn must_wait(&self, bytes: u64) -> bool {
         // Querying the disk every time would double the cost of a small put.
         self.tight.load(Ordering::Relaxed) && self.room().is_ok_and(|room| room < bytes) && self.will_take(bytes)
     }
 
-    /// Whether a tenth of the capacity stays free after a put of `bytes`.
+    /// Returns whether a tenth of the capacity stays free after a put of `bytes`.
     pub(crate) fn can_spare(&self, bytes: u64) -> bool {
         self.disk.space().is_ok_and(|space| self.will_take(bytes + self.capacity().min(space.total) / 10))
     }
 
-    /// Whether a put of `bytes` fits, now or after freeing reclaimable space.
+    /// Returns whether a put of `bytes` fits, now or after freeing reclaimable space.
     #[must_use]
     pub fn will_take(&self, bytes: u64) -> bool {
-        let room = |space: Space| self.bounds_after_compaction(&space).less(self.ready()).room();
+        let room = |space: Space| self.bounds_after_compaction(&space).after_freeing(self.ready()).room();
         !self.is_closed() && !self.log.is_refused() && self.disk.space().is_ok_and(|space| room(space) >= bytes)
     }
 }
@@ -298,7 +308,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_most_dead_goes_first_and_the_active_never() {
+    fn the_segment_with_most_dead_bytes_is_compacted_first_and_the_active_one_never() {
         let facts = |bytes, live| SegmentFacts { bytes, live, ..SegmentFacts::default() };
         let mut segments = BTreeMap::from([(1, facts(100, 60)), (2, facts(100, 30)), (3, facts(1000, 400))]);
         assert_eq!(choose(&segments, None, Need::None, 400), Some(2));

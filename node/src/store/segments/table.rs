@@ -2,6 +2,9 @@
 //!
 //! The writer applies each record after syncing it. Recovery applies the same records in the same order with the same
 //! code, so it rebuilds an equal table.
+//!
+//! A shard's *generation* is the sequence number of the put that stored it. State records and tombstones name the
+//! generation that they apply to. A tombstone stays live as long as any segment may hold a record that it covers.
 
 mod damaged;
 mod shards;
@@ -26,16 +29,16 @@ use crate::store::{Held, ShardKey, ShardState, Usage, VaultTag};
 /// Stripes in order, each with at least one shard.
 pub(crate) type Page = Vec<(StripeId, SmallVec<[Held; 1]>)>;
 
-/// Where a record is.
+/// The location of a record in the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Place {
     /// The segment's number.
     pub segment: u64,
-    /// Bytes from its beginning.
+    /// The offset in that segment.
     pub offset: u64,
 }
 
-/// A shard that is held.
+/// The table's entry for a stored shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Entry {
     /// Where its newest record is.
@@ -50,7 +53,7 @@ pub struct Entry {
     pub generation: u64,
     /// Its public metadata.
     pub held: Held,
-    /// The last read failed. The shard counts as missing.
+    /// Whether the last read failed, so that the shard counts as missing.
     pub unreadable: bool,
 }
 
@@ -85,13 +88,13 @@ impl Entry {
         self.held.touched = header.touched;
     }
 
-    /// Bytes of its record.
+    /// Returns the length of the shard's record.
     #[must_use]
     pub fn extent(&self) -> u64 {
         self.lengths().extent()
     }
 
-    /// Where the shard begins, in bytes from the beginning of its record.
+    /// Returns where the shard begins, in bytes from the start of its record.
     #[must_use]
     pub fn payload_at(&self) -> u64 {
         self.lengths().payload_at()
@@ -103,6 +106,7 @@ impl Entry {
     }
 }
 
+// The bits of `PackedShard::flags`.
 const COMPLETE: u8 = 1;
 const TRASHED: u8 = 2;
 const UNREADABLE: u8 = 4;
@@ -138,7 +142,7 @@ impl Shard {
         self.flags & UNREADABLE == 0
     }
 
-    /// The newest live set that was named for it, if it is live and readable.
+    /// Returns the shard's `touched` number if it is live and readable. The change feed reports changes of this value.
     fn live_since(&self) -> Option<u32> {
         (self.flags & (TRASHED | UNREADABLE) == 0).then_some(self.touched)
     }
@@ -173,14 +177,14 @@ impl Shard {
 
 /// A shard record that is superseded or deleted, or that a failed write may have left.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Dead {
+struct DeadRecord {
     stripe: StripeId,
     generation: u64,
     segment: u32,
     index: u8,
 }
 
-impl Row for Dead {
+impl Row for DeadRecord {
     type Key = (ShardKey, u64, u32);
 
     fn key(&self) -> Self::Key {
@@ -195,7 +199,7 @@ pub struct Tomb {
     pub place: Place,
     /// The newest generation that it deletes.
     pub generation: u64,
-    /// The shard proved damaged.
+    /// Whether it marks the shard as damaged, rather than deleted.
     pub damaged: bool,
 }
 
@@ -223,12 +227,12 @@ pub struct SegmentFacts {
     pub live: u64,
     /// Records, padding included.
     pub records: u64,
-    /// Parts of it are unreadable, so it must not be removed.
+    /// Whether parts of the segment are unreadable, so that it must not be removed.
     pub keep: bool,
 }
 
 impl SegmentFacts {
-    /// Bytes that compaction would free.
+    /// Returns the bytes that compaction would free.
     #[must_use]
     pub fn dead(&self) -> u64 {
         self.bytes.saturating_sub(self.live)
@@ -245,7 +249,8 @@ pub struct Table {
     /// The trash time in milliseconds, for records that store only an expiry.
     trash_ms: u64,
     tombs: BTreeMap<ShardKey, Tomb>,
-    dead: Pages<Dead>,
+    /// The obsolete shard records that are still on disk. They decide which tombstones are needed.
+    dead: Pages<DeadRecord>,
     facts: BTreeMap<(Kind, [u8; 32]), Fact>,
     segments: BTreeMap<u64, SegmentFacts>,
     /// Shards for which a failed write may have left a record. Their next state change is written as a full copy with a
@@ -268,6 +273,10 @@ pub struct Table {
 
 fn key_of(header: &RecordHeader) -> ShardKey {
     ShardKey { stripe: StripeId(header.key), index: header.index.into() }
+}
+
+fn location_of(header: &RecordHeader) -> Place {
+    Place { segment: header.segment, offset: header.offset }
 }
 
 impl Table {
@@ -304,54 +313,65 @@ impl Table {
 
     /// Applies a durable record. Records must come in sequence order.
     pub fn apply(&mut self, header: &RecordHeader) {
-        let place = Place { segment: header.segment, offset: header.offset };
         self.add_record(header);
-        let key = key_of(header);
         match header.kind {
             Kind::Shard if header.damaged => self.apply_damaged_copy(header),
-            Kind::Shard => {
-                let ended = self.tombs.get(&key).is_some_and(|tomb| tomb.generation >= header.generation);
-                match Entry::of(header, self.trash_ms).filter(|_| !ended) {
-                    Some(entry) => self.insert(key, entry),
-                    None => self.bury(key, header.generation, header.segment),
-                }
-            }
-            Kind::Trash | Kind::Restore | Kind::Complete => {
-                let Some(mut entry) = self.entry(&key) else { return };
-                if entry.generation != header.generation {
-                    return;
-                }
-                self.uncount(&key, &entry);
-                self.doubted.remove(&key);
-                entry.tell(header, self.trash_ms);
-                entry.said = Some(place);
-                self.count(key, entry);
-            }
-            Kind::Delete => {
-                if let Some(entry) = self.entry(&key).filter(|entry| entry.generation <= header.generation) {
-                    self.uncount(&key, &entry);
-                    self.remove(&key);
-                    self.bury(key, entry.generation, entry.place.segment);
-                    self.uncertain.remove(&key);
-                    self.doubted.remove(&key);
-                    self.keep_damaged(key, entry);
-                }
-                self.apply_tombstone_to_damaged(header);
-                let tomb = Tomb { place, generation: header.generation, damaged: header.damaged };
-                if let Some(older) = self.tombs.insert(key, tomb) {
-                    self.less(older.place.segment, RECORD_LEN as u64);
-                }
-                self.more(header.segment, RECORD_LEN as u64);
-            }
-            Kind::Head | Kind::Member | Kind::LiveSet => {
-                let fact = Fact { place, len: header.payload_len };
-                if let Some(older) = self.facts.insert((header.kind, header.key), fact) {
-                    self.less(older.place.segment, older.extent());
-                }
-                self.more(header.segment, fact.extent());
-            }
+            Kind::Shard => self.apply_shard(header),
+            Kind::Trash | Kind::Restore | Kind::Complete => self.apply_state(header),
+            Kind::Delete => self.apply_tombstone(header),
+            Kind::Head | Kind::Member | Kind::LiveSet => self.apply_fact(header),
             Kind::Padding | Kind::Footer => {}
         }
+    }
+
+    fn apply_shard(&mut self, header: &RecordHeader) {
+        let key = key_of(header);
+        let is_deleted = self.tombs.get(&key).is_some_and(|tombstone| tombstone.generation >= header.generation);
+        match Entry::of(header, self.trash_ms) {
+            Some(entry) if !is_deleted => self.insert(key, entry),
+            _ => self.bury(key, header.generation, header.segment),
+        }
+    }
+
+    fn apply_state(&mut self, header: &RecordHeader) {
+        let key = key_of(header);
+        let Some(mut entry) = self.entry(&key) else { return };
+        if entry.generation != header.generation {
+            return;
+        }
+        self.uncount(&key, &entry);
+        self.doubted.remove(&key);
+        entry.tell(header, self.trash_ms);
+        entry.said = Some(location_of(header));
+        self.count(key, entry);
+    }
+
+    fn apply_tombstone(&mut self, header: &RecordHeader) {
+        let key = key_of(header);
+        if let Some(entry) = self.entry(&key).filter(|entry| entry.generation <= header.generation) {
+            self.uncount(&key, &entry);
+            self.remove(&key);
+            self.bury(key, entry.generation, entry.place.segment);
+            self.uncertain.remove(&key);
+            self.doubted.remove(&key);
+            // The next call drops this again, unless the tombstone marks the shard as damaged.
+            self.keep_damaged(key, entry);
+        }
+        self.apply_tombstone_to_damaged(header);
+
+        let tombstone = Tomb { place: location_of(header), generation: header.generation, damaged: header.damaged };
+        if let Some(older) = self.tombs.insert(key, tombstone) {
+            self.less(older.place.segment, RECORD_LEN as u64);
+        }
+        self.more(header.segment, RECORD_LEN as u64);
+    }
+
+    fn apply_fact(&mut self, header: &RecordHeader) {
+        let fact = Fact { place: location_of(header), len: header.payload_len };
+        if let Some(older) = self.facts.insert((header.kind, header.key), fact) {
+            self.less(older.place.segment, older.extent());
+        }
+        self.more(header.segment, fact.extent());
     }
 
     /// Notes records whose write or sync failed. They may be on disk, but are never relied on.
@@ -394,7 +414,12 @@ impl Table {
     }
 
     fn bury(&mut self, key: ShardKey, generation: u64, segment: u64) {
-        self.dead.insert(Dead { stripe: key.stripe, generation, segment: segment as u32, index: key.index as u8 });
+        self.dead.insert(DeadRecord {
+            stripe: key.stripe,
+            generation,
+            segment: segment as u32,
+            index: key.index as u8,
+        });
     }
 
     fn more(&mut self, segment: u64, bytes: u64) {
@@ -406,6 +431,7 @@ impl Table {
         facts.live = facts.live.saturating_sub(bytes);
     }
 
+    /// Stores an entry, and adds it to all counters. To update an entry, call `uncount` on the old one first.
     fn count(&mut self, key: ShardKey, entry: Entry) {
         self.more(entry.place.segment, entry.extent());
         if let Some(said) = entry.said {
@@ -444,6 +470,7 @@ impl Table {
         &self.changes
     }
 
+    /// Subtracts an entry from all counters. The entry itself stays.
     fn uncount(&mut self, key: &ShardKey, entry: &Entry) {
         self.less(entry.place.segment, entry.extent());
         if let Some(said) = entry.said {
@@ -476,19 +503,19 @@ impl Table {
         shard.unpack(|key| self.trash.get(key).copied().unwrap_or(0))
     }
 
-    /// Whether a failed write may have left a conflicting record of the shard.
+    /// Returns whether a failed write may have left a conflicting record of the shard.
     #[must_use]
     pub fn is_uncertain(&self, key: &ShardKey) -> bool {
         self.uncertain.contains(key)
     }
 
-    /// Whether the shard's next state change must be written even if it looks redundant.
+    /// Returns whether the shard's next state change must be written even if it looks redundant.
     #[must_use]
     pub fn is_doubted(&self, key: &ShardKey) -> bool {
         self.is_uncertain(key) || self.doubted.contains(key)
     }
 
-    /// Whether any shard is doubted.
+    /// Returns whether `needs_rewrite` is true for any shard.
     #[must_use]
     pub fn doubts(&self) -> bool {
         !self.uncertain.is_empty() || !self.doubted.is_empty()
@@ -527,7 +554,7 @@ impl Table {
         }
     }
 
-    /// Shards that cannot be read, in order.
+    /// Returns the shards that cannot be read, in order.
     #[must_use]
     pub fn unreadable(&self) -> Vec<ShardKey> {
         // The full scan below is rare: a healthy store skips it.
@@ -537,7 +564,7 @@ impl Table {
         self.shards.iter().filter(|shard| !shard.is_readable()).map(|shard| shard.key()).collect()
     }
 
-    /// The readable shards of a stripe, ordered by index.
+    /// Returns the readable shards of a stripe, ordered by index.
     #[must_use]
     pub fn held(&self, stripe: &StripeId) -> Vec<Held> {
         let shards = self.shards.from(Bound::Included(ShardKey { stripe: *stripe, index: 0 }));
@@ -545,7 +572,7 @@ impl Table {
         shards.filter_map(|shard| Some(self.unpack(shard)?.held)).collect()
     }
 
-    /// Up to `limit` stripes with readable shards, in order and starting after `after`.
+    /// Returns up to `limit` stripes with readable shards, in order and starting after `after`.
     #[must_use]
     pub fn stripes(&self, after: Option<StripeId>, limit: usize) -> Vec<StripeId> {
         let from = after.map_or(Bound::Unbounded, |stripe| Bound::Excluded(ShardKey { stripe, index: usize::MAX }));
@@ -561,12 +588,13 @@ impl Table {
         stripes
     }
 
-    /// The same, each with its readable shards.
+    /// Like `stripes`, but also returns each stripe's readable shards.
     pub(super) fn page(&self, after: Option<StripeId>, limit: usize) -> Page {
         let from = after.map_or(Bound::Unbounded, |stripe| Bound::Excluded(ShardKey { stripe, index: usize::MAX }));
         let mut page = Page::new();
         for shard in self.shards.from(from).filter(|shard| shard.is_readable()) {
-            let (Some(Entry { held, .. }), is_full) = (self.unpack(shard), page.len() == limit) else { continue };
+            let Some(Entry { held, .. }) = self.unpack(shard) else { continue };
+            let is_full = page.len() == limit;
             match page.last_mut() {
                 Some((stripe, all)) if *stripe == shard.stripe => all.push(held),
                 _ if is_full => break,
@@ -576,13 +604,15 @@ impl Table {
         page
     }
 
-    /// The stripes whose records are too old to name their vault.
+    /// Returns the stripes whose records are too old to name their vault.
     pub(crate) fn untagged(&self) -> Vec<StripeId> {
-        let all = self.shards.has_had(VaultTag::default()).then(|| self.shards.iter()).into_iter().flatten();
-        all.filter(|shard| shard.vault == VaultTag::default()).map(|shard| shard.stripe).collect()
+        if !self.shards.has_had(VaultTag::default()) {
+            return Vec::new();
+        }
+        self.shards.iter().filter(|shard| shard.vault == VaultTag::default()).map(|shard| shard.stripe).collect()
     }
 
-    /// Up to `limit` shards after `after` that went to the trash at `since_ms` or before.
+    /// Returns up to `limit` shards after `after` that were trashed at `since_ms` or before.
     #[must_use]
     pub fn trashed_by(&self, since_ms: u64, after: Option<ShardKey>, limit: usize) -> Vec<ShardKey> {
         let from = after.map_or(Bound::Unbounded, Bound::Excluded);
@@ -591,29 +621,29 @@ impl Table {
         trash.map(|(key, _)| *key).filter(readable).take(limit).collect()
     }
 
-    /// The newest timestamp in the trash; 0 if the trash is empty.
+    /// Returns the newest timestamp in the trash, or 0 if the trash is empty.
     #[must_use]
     pub fn last_trashed(&self) -> u64 {
         self.trash.values().copied().max().unwrap_or(0)
     }
 
-    /// When a shard went to the trash, if it is there, and the bytes of its record.
+    /// Returns when a shard was trashed and the length of its record, if it is in the trash.
     #[must_use]
     pub fn in_trash(&self, key: &ShardKey) -> Option<(u64, u64)> {
         let since_ms = *self.trash.get(key)?;
         Some((since_ms, self.entry(key)?.extent()))
     }
 
-    /// Whether a state record, tombstone or fact is current.
+    /// Returns whether a state record, tombstone or fact is current.
     #[must_use]
     pub fn counts(&self, header: &RecordHeader) -> bool {
-        let place = Place { segment: header.segment, offset: header.offset };
+        let place = location_of(header);
         let key = key_of(header);
         match header.kind {
             Kind::Trash | Kind::Restore | Kind::Complete => {
                 self.entry(&key).is_some_and(|entry| entry.said == Some(place))
             }
-            Kind::Delete => self.tombs.get(&key).is_some_and(|tomb| tomb.place == place),
+            Kind::Delete => self.tombs.get(&key).is_some_and(|tombstone| tombstone.place == place),
             Kind::Head | Kind::Member | Kind::LiveSet => {
                 self.fact(header.kind, header.key).is_some_and(|fact| fact.place == place)
             }
@@ -621,37 +651,37 @@ impl Table {
         }
     }
 
-    /// A head, member record or live set.
+    /// Looks up a head, member record or live set.
     #[must_use]
     pub fn fact(&self, kind: Kind, key: [u8; 32]) -> Option<Fact> {
         self.facts.get(&(kind, key)).copied()
     }
 
-    /// Keys of all heads, member records or live sets, in order.
+    /// Returns the keys of all facts of this kind, in order.
     #[must_use]
     pub fn fact_keys(&self, kind: Kind) -> Vec<[u8; 32]> {
         self.facts.range((kind, [0; 32])..=(kind, [0xff; 32])).map(|((_, key), _)| *key).collect()
     }
 
-    /// The shard's tombstone, if it is in `segment` and must outlive it.
+    /// Returns the shard's tombstone, if it is in `segment` and must outlive that segment.
     #[must_use]
     pub fn needed_tomb(&self, key: &ShardKey, segment: u64) -> Option<Tomb> {
-        let tomb = self.tombs.get(key).filter(|tomb| tomb.place.segment == segment)?;
-        self.is_needed(key, tomb, Some(segment)).then_some(*tomb)
+        let tombstone = self.tombs.get(key).filter(|tombstone| tombstone.place.segment == segment)?;
+        self.is_needed(key, tombstone, Some(segment)).then_some(*tombstone)
     }
 
-    /// Bytes of live records in a segment.
+    /// Returns the bytes of live records in a segment.
     #[must_use]
     pub fn live(&self, segment: u64) -> u64 {
         self.segments.get(&segment).map_or(0, |facts| facts.live)
     }
 
-    /// The kind, key and index of every live record in a segment. Scans the whole table.
+    /// Returns the kind, key and index of every live record in a segment. Scans the whole table.
     #[must_use]
     pub fn names_in(&self, segment: u64) -> Vec<(Kind, [u8; 32], usize)> {
         let here = |place: &Place| place.segment == segment;
-        let here_too = |shard: &Shard| u64::from(shard.segment) == segment || u64::from(shard.said.0) == segment;
-        let shards = self.shards.iter().filter(here_too).map(|shard| shard.key());
+        let has_record_here = |shard: &Shard| u64::from(shard.segment) == segment || u64::from(shard.said.0) == segment;
+        let shards = self.shards.iter().filter(has_record_here).map(|shard| shard.key());
         let tombs = self.tombs.keys().copied().filter(|key| self.needed_tomb(key, segment).is_some());
         let facts = self.facts.iter().filter(|(_, fact)| here(&fact.place));
         let shards =
@@ -659,11 +689,12 @@ impl Table {
         shards.chain(facts.map(|((kind, key), _)| (*kind, *key, 0))).collect()
     }
 
-    fn is_needed(&self, key: &ShardKey, tomb: &Tomb, besides: Option<u64>) -> bool {
+    /// Returns whether a segment other than `besides` may hold a record that this tombstone covers.
+    fn is_needed(&self, key: &ShardKey, tombstone: &Tomb, besides: Option<u64>) -> bool {
         let dead = self.dead.from(Bound::Included((*key, 0, 0)));
         let mut dead = dead.take_while(|dead| dead.stripe == key.stripe && usize::from(dead.index) == key.index);
         self.blind.iter().any(|segment| besides != Some(*segment))
-            || dead.any(|dead| dead.generation <= tomb.generation && besides != Some(dead.segment.into()))
+            || dead.any(|dead| dead.generation <= tombstone.generation && besides != Some(dead.segment.into()))
     }
 
     /// Forgets the dead records of `keys` in a durably removed segment, and any tombstones that only they needed. Call
@@ -676,22 +707,24 @@ impl Table {
             for dead in gone {
                 self.dead.remove(&dead);
             }
-            self.settle_tomb(key);
+            self.drop_tombstone_if_unneeded(key);
         }
     }
 
-    fn settle_tomb(&mut self, key: &ShardKey) {
-        if let Some(tomb) = self.tombs.get(key).copied().filter(|tomb| !self.is_needed(key, tomb, None)) {
+    fn drop_tombstone_if_unneeded(&mut self, key: &ShardKey) {
+        if let Some(tombstone) = self.tombs.get(key).copied().filter(|tombstone| !self.is_needed(key, tombstone, None))
+        {
             self.tombs.remove(key);
-            self.less(tomb.place.segment, RECORD_LEN as u64);
+            self.less(tombstone.place.segment, RECORD_LEN as u64);
         }
     }
 
-    /// The shards with a dead record or a tombstone in a segment. Used when its records cannot be listed.
+    /// Returns the shards with a dead record or a tombstone in a segment. Used when its records cannot be listed.
     #[must_use]
     pub fn dead_in(&self, segment: u64) -> Vec<ShardKey> {
         let dead = self.dead.iter().filter(|dead| u64::from(dead.segment) == segment).map(|dead| dead.key().0);
-        dead.chain(self.tombs.iter().filter(|(_, tomb)| tomb.place.segment == segment).map(|(key, _)| *key)).collect()
+        dead.chain(self.tombs.iter().filter(|(_, tombstone)| tombstone.place.segment == segment).map(|(key, _)| *key))
+            .collect()
     }
 
     /// Forgets a durably removed segment. Its live records must have been copied.
@@ -708,28 +741,30 @@ impl Table {
     /// Forgets tombstones that no longer cover any record.
     pub fn settle(&mut self) {
         let keys: Vec<ShardKey> = self.tombs.keys().copied().collect();
-        keys.iter().for_each(|key| self.settle_tomb(key));
+        for key in &keys {
+            self.drop_tombstone_if_unneeded(key);
+        }
     }
 
-    /// The segments, by number.
+    /// Returns the statistics of each segment, by number.
     #[must_use]
     pub fn segments(&self) -> &BTreeMap<u64, SegmentFacts> {
         &self.segments
     }
 
-    /// Bytes of all segments.
+    /// Returns the bytes of all segments' records.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// Bytes of all segment files, once they are sealed.
+    /// Returns the size that all segment files have once they are sealed.
     #[must_use]
     pub fn file_bytes(&self) -> u64 {
         self.bytes + self.records * RECORD_LEN as u64 + self.segments.len() as u64 * 2 * BLOCK as u64
     }
 
-    /// Shards in the trash.
+    /// Returns the number of shards in the trash.
     #[must_use]
     pub fn trashed(&self) -> usize {
         self.trash.len()
@@ -751,7 +786,7 @@ impl Table {
             assert!(self.entry(key).is_none(), "{key:?} is both held and damaged");
             add(entry.place.segment, entry.extent());
         }
-        self.tombs.values().for_each(|tomb| add(tomb.place.segment, RECORD_LEN as u64));
+        self.tombs.values().for_each(|tombstone| add(tombstone.place.segment, RECORD_LEN as u64));
         self.facts.values().for_each(|fact| add(fact.place.segment, fact.extent()));
         let live: BTreeMap<u64, u64> = self.segments.iter().map(|(segment, facts)| (*segment, facts.live)).collect();
         assert_eq!(counted, live);
@@ -769,13 +804,13 @@ impl Table {
         assert_eq!(self.owned, owned);
     }
 
-    /// Bytes of live shards of a vault, without headers and overhead.
+    /// Returns the bytes of a vault's live shards, without headers and overhead.
     #[must_use]
     pub fn owned(&self, vault: VaultTag) -> u64 {
         self.owned.get(&vault).copied().unwrap_or(0)
     }
 
-    /// Bytes in use.
+    /// Returns the bytes in use.
     #[must_use]
     pub fn usage(&self) -> Usage {
         Usage { damaged: self.usage.damaged + self.damaged.bytes, ..self.usage }

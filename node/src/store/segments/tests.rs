@@ -177,7 +177,7 @@ fn any_flipped_bit_is_noticed_and_the_shard_is_missing_for_good() {
         }
         drop(disk);
     }
-    // Use a segment without spare room, so that flips hit records.
+    // Use a segment without unused space, so that flips hit records.
     let small = Options { segment_bytes: BLOCK as u64, ..options(0) };
     for seed in 0..300 {
         let disk = double(seed);
@@ -190,7 +190,7 @@ fn any_flipped_bit_is_noticed_and_the_shard_is_missing_for_good() {
 }
 
 #[test]
-fn what_cannot_be_read_now_stays_and_comes_back() {
+fn an_unreadable_shard_is_kept_and_reinstated() {
     let disk = double(3);
     let stripe = stripe(21, 1_000);
     let key = key(&stripe, 2);
@@ -213,7 +213,7 @@ fn what_cannot_be_read_now_stays_and_comes_back() {
 }
 
 #[test]
-fn a_failed_sync_ends_its_segment_and_tells_those_who_wait() {
+fn a_failed_sync_abandons_its_segment_and_fails_its_callers() {
     let disk = double(4);
     let first = stripe(1, 1_000);
     let second = stripe(2, 1_000);
@@ -236,7 +236,7 @@ fn a_failed_sync_ends_its_segment_and_tells_those_who_wait() {
 
 /// A failed tombstone may be on disk. A later put of the shard must still survive any crash.
 #[test]
-fn what_is_said_after_a_failure_counts_in_any_case() {
+fn a_state_change_after_a_failed_write_always_wins() {
     let stripe = stripe(9, 1_000);
     for seed in 0..40 {
         let disk = double(seed);
@@ -257,7 +257,7 @@ fn what_is_said_after_a_failure_counts_in_any_case() {
 
 /// A failed copy may be on disk and newer than the current record. A tombstone covers both.
 #[test]
-fn what_was_perhaps_copied_does_not_outlive_its_deletion() {
+fn a_failed_copy_does_not_outlive_the_shards_deletion() {
     let (stripe, other) = (stripe(9, 1_000), stripe(3, 1_000));
     for seed in 0..40 {
         let disk = double(seed);
@@ -281,7 +281,7 @@ fn what_was_perhaps_copied_does_not_outlive_its_deletion() {
 
 /// Losing a restore record must not get the shard deleted.
 #[test]
-fn what_a_gap_may_have_restored_is_taken_for_wanted() {
+fn trashed_shards_count_as_live_after_a_gap() {
     let disk = double(1);
     let first = stripe(1, 1_000);
     let last = stripe(2, 1_000);
@@ -311,7 +311,7 @@ fn what_a_gap_may_have_restored_is_taken_for_wanted() {
 
 /// A failed put may be on disk. A later tombstone must last as long as the segment that may hold it.
 #[test]
-fn what_was_perhaps_written_does_not_come_back() {
+fn a_failed_write_does_not_resurrect_a_shard() {
     let stays = stripe(1, 20_000);
     let goes = stripe(9, 1_000);
     for seed in 0..40 {
@@ -403,7 +403,7 @@ fn heads_are_kept_through_compaction_and_restarts() {
 }
 
 #[test]
-fn another_stores_segments_and_lost_names_are_told() {
+fn foreign_segments_and_a_lost_id_file_are_reported() {
     let disk = double(1);
     let other = double(2);
     let stripe = stripe(1, 1_000);
@@ -538,7 +538,7 @@ fn writers_side_by_side_on_a_failing_disk_lose_nothing() {
 
 /// Other programs fill the disk while the node is off. It still starts, serves its shards and deletes.
 #[test]
-fn a_disk_that_others_have_filled_takes_words() {
+fn a_disk_that_others_have_filled_accepts_small_records() {
     let disk = FaultyDisk::new(3, 16 << 20, Faults::default());
     let store = open(&disk);
     let stripes: Vec<Stripe> = (0..40).map(|salt| stripe(salt, 200_000)).collect();
@@ -561,9 +561,9 @@ fn a_disk_that_others_have_filled_takes_words() {
     assert!(matches!(put(&store, &stripes[3], 1), Err(StoreError::Full)));
 }
 
-/// Half of a full disk is dead, but compaction cannot help while the live half has no room to move to.
+/// Half of a full disk is dead, but compaction cannot help while the live half has no space to move to.
 #[test]
-fn compaction_leaves_alone_what_has_no_room_elsewhere() {
+fn compaction_skips_a_segment_whose_copies_do_not_fit() {
     let disk = FaultyDisk::new(3, 16 << 20, Faults::default());
     let store = open(&disk);
     let stripes: Vec<Stripe> = (0..40).map(|salt| stripe(salt, 200_000)).collect();
@@ -588,7 +588,7 @@ fn compaction_leaves_alone_what_has_no_room_elsewhere() {
 
 /// Earlier releases stored a trash expiry. It holds under any current setting, and a copy uses the current form.
 #[test]
-fn what_has_an_end_in_the_trash_keeps_it() {
+fn an_old_trash_record_keeps_its_expiry() {
     let disk = double(1);
     let stripe = stripe(1, 1_000);
     let store = open(&disk);
@@ -614,7 +614,7 @@ fn what_has_an_end_in_the_trash_keeps_it() {
 
 /// The sender should try another node instead of reporting the same fault repeatedly.
 #[test]
-fn a_disk_that_begins_no_segment_counts_as_full_until_it_does() {
+fn a_disk_counts_as_full_while_it_cannot_create_a_segment() {
     let disk = double(1);
     let stripe = stripe(1, 1_000);
     let store = open(&disk);
@@ -633,7 +633,7 @@ fn a_disk_that_begins_no_segment_counts_as_full_until_it_does() {
 }
 
 #[test]
-fn what_can_be_had_of_the_trash_is_space() {
+fn reclaimable_trash_counts_as_free_space() {
     let disk = FaultyDisk::new(1, 8 << 20, Faults::default());
     let store = SegmentStore::open(Arc::new(disk.clone()), options(256 << 10)).unwrap();
     let stripes: Vec<Stripe> = (0..90).map(|salt| stripe(salt, 300_000)).collect();
@@ -700,7 +700,7 @@ fn unknown_version_stays(version: u8, advice: &str) {
 
 /// A segment header and the file that names the store are both redundant.
 #[test]
-fn bad_blocks_take_no_more_with_them() {
+fn bad_blocks_affect_only_their_own_records() {
     for name in [&segment_name(1)[..], recovery::STORE_NAME] {
         let disk = double(1);
         let stripe = stripe(1, 1_000);

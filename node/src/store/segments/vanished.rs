@@ -1,10 +1,10 @@
-//! Segment files that were deleted while the store was open, as by somebody who wanted to free space.
+//! Handles segment files that were deleted while the store was open, for example by somebody who wanted to free space.
 //!
 //! A deleted file stays readable while it is open, so the store would go on serving it until the next start. Its
 //! records are copied to a new segment instead. The shards of a file that was not open are lost.
 //!
-//! If the whole folder is gone, its disk may only be away. Then nothing is copied or forgotten, and all shards count
-//! as unreadable. This file never unlinks anything.
+//! If the whole folder is gone, its disk may only be unmounted. Then nothing is copied or forgotten, and all shards
+//! count as unreadable. This module never unlinks anything.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::io;
@@ -20,13 +20,13 @@ use super::log::{lock, segment_name, segment_number};
 use super::recovery::STORE_NAME;
 use crate::store::ShardKey;
 
-/// Stripes or records that are taken up together.
-const AT_ONCE: usize = 1024;
+/// How many stripes or records are processed together.
+const BATCH_SIZE: usize = 1024;
 
-/// While a folder seems unchanged, one look is skipped for so many of its segments.
+/// While the folder's modification time is unchanged, one listing is skipped for every so many segments.
 const SEGMENTS_A_SKIP: usize = 1000;
 
-/// Spares a large store most of its looks for vanished segments. Listing 30,000 files takes 30 ms.
+/// Lets a large store skip most checks for vanished segments. Listing 30,000 files takes 30 ms.
 #[derive(Debug, Default)]
 pub(crate) struct Watch {
     changed: Option<Vec<SystemTime>>,
@@ -34,7 +34,7 @@ pub(crate) struct Watch {
 }
 
 impl Watch {
-    /// Whether a look is due. Some file systems do not tell of each change, so only so many looks in a row are skipped.
+    /// Returns whether a listing is due. Some file systems miss changes in a folder's time, so the skips are limited.
     fn is_due(&mut self, segments: usize, changed: Option<Vec<SystemTime>>) -> bool {
         let is_same = changed.is_some() && self.changed == changed;
         self.changed = changed;
@@ -43,30 +43,32 @@ impl Watch {
     }
 }
 
-/// What became of a deleted segment.
+/// The result of salvaging a deleted segment.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Salvaged {
     /// Bytes that were copied out of it.
     pub copied: u64,
-    /// Shards that went with it.
+    /// The number of shards that were lost with it.
     pub lost: u64,
-    /// The heads, member records and live sets that went with it. The caller has them in memory, and stores them again.
+    /// The heads, member records and live sets that were lost with it. The caller has them in memory, and stores them
+    /// again.
     pub facts: BTreeSet<(Kind, [u8; 32])>,
 }
 
 impl SegmentStore {
-    /// As [`SegmentStore::vanished`], but mostly without a look while the folder has not changed since the last, and
-    /// that found nothing.
+    /// Like `vanished`, but usually skips the listing if the folder is unchanged and the last listing found nothing.
     pub(crate) fn vanished_since(&self, watch: &mut Watch) -> io::Result<Vec<u64>> {
         let segments = lock(&self.table).segments().len();
         let is_due = watch.is_due(segments, self.disk.listing_changed());
         let vanished = if is_due { self.vanished() } else { Ok(Vec::new()) };
-        watch.changed.take_if(|_| !vanished.as_ref().is_ok_and(Vec::is_empty));
+        if !vanished.as_ref().is_ok_and(Vec::is_empty) {
+            watch.changed = None;
+        }
         vanished
     }
 
-    /// The segments that the store counts on, and that its folder no longer has. If the folder itself is gone, their
-    /// shards are set aside, and none is returned.
+    /// Returns the segments that are in the table but no longer in the folder. If the folder itself is gone, their
+    /// shards are marked unreadable, and none is returned.
     pub fn vanished(&self) -> io::Result<Vec<u64>> {
         // Compaction unlinks a segment before the table forgets it. The log creates one before the table lists it.
         let _compacting = lock(&self.compacting);
@@ -77,6 +79,7 @@ impl SegmentStore {
         };
         let listed: BTreeSet<u64> = names.iter().filter_map(|name| segment_number(name)).collect();
         segments.retain(|segment| !listed.contains(segment));
+
         // Copies must not go into a deleted segment.
         if let Some(active) = self.log.active().filter(|active| segments.contains(active))
             && let Some(file) = self.log.abandon(active)
@@ -84,17 +87,19 @@ impl SegmentStore {
             self.files.keep(active, file);
         }
         if !segments.is_empty() && !names.iter().any(|name| name == STORE_NAME) {
-            self.set_aside(&std::mem::take(&mut segments));
+            self.mark_unreadable(&std::mem::take(&mut segments));
         }
         Ok(segments)
     }
 
     /// Counts the shards of these `segments`, which are in order, as unreadable until their files are back.
-    fn set_aside(&self, segments: &[u64]) {
-        segments.iter().for_each(|segment| self.files.forget(*segment));
+    fn mark_unreadable(&self, segments: &[u64]) {
+        for segment in segments {
+            self.files.forget(*segment);
+        }
         let before = self.lost();
         let mut after = None;
-        while let stripes = self.stripes(after, AT_ONCE)
+        while let stripes = self.stripes(after, BATCH_SIZE)
             && let Some(last) = stripes.last()
         {
             after = Some(*last);
@@ -114,7 +119,7 @@ impl SegmentStore {
         }
     }
 
-    /// Copies what can still be read of a [vanished](Self::vanished) segment, and gives up the other shards. The
+    /// Copies what can still be read of a vanished segment, and drops the other shards. The
     /// segment counts as vanished until all its other records have been stored again.
     pub fn salvage(&self, segment: u64) -> Salvaged {
         let mut compacting = lock(&self.compacting);
@@ -124,10 +129,12 @@ impl SegmentStore {
         if !self.disk.open(&segment_name(segment)).is_err_and(|error| error.kind() == io::ErrorKind::NotFound) {
             return salvaged;
         }
+
         // On a full disk the shards are served from the open file, and the next call tries again.
         if self.files.get(&*self.disk, segment).is_ok() && !self.move_all(segment, names().into(), &mut salvaged) {
             return salvaged;
         }
+
         let mut states = VecDeque::new();
         for name @ (kind, key, index) in names() {
             let shard = ShardKey { stripe: StripeId(key), index };
@@ -144,7 +151,7 @@ impl SegmentStore {
                 states.push_back(name);
             }
         }
-        // The table has all that state records and tombstones say.
+        // State records and tombstones can be rewritten from the table.
         self.move_all(segment, states, &mut salvaged);
         if salvaged.lost > 0 {
             self.renew_lineage(self.lost());
@@ -157,23 +164,23 @@ impl SegmentStore {
         salvaged
     }
 
-    /// Copies those of these records out of a segment that can be read. Returns false if a write has failed.
+    /// Copies the readable ones of these records out of a segment. Returns false if a write has failed.
     fn move_all(&self, segment: u64, mut names: VecDeque<Name>, salvaged: &mut Salvaged) -> bool {
-        let mut at_once = AT_ONCE;
+        let mut batch_size = BATCH_SIZE;
         while !names.is_empty() {
-            let mut some: VecDeque<Name> = names.iter().take(at_once).copied().collect();
-            let count = some.len();
-            match self.move_out(segment, &mut some) {
+            let mut batch: VecDeque<Name> = names.iter().take(batch_size).copied().collect();
+            let count = batch.len();
+            match self.move_out(segment, &mut batch) {
                 Ok(bytes) => salvaged.copied += bytes,
                 Err(CompactError::Append(_)) => return false,
-                // One record has spoiled its batch, so the rest goes one by one.
-                Err(_) if at_once > 1 => {
-                    at_once = 1;
+                // One bad record has failed the whole batch, so continue one by one.
+                Err(_) if batch_size > 1 => {
+                    batch_size = 1;
                     continue;
                 }
-                Err(_) => some.clear(),
+                Err(_) => batch.clear(),
             }
-            names.drain(..count - some.len());
+            names.drain(..count - batch.len());
         }
         true
     }

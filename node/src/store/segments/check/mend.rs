@@ -1,5 +1,7 @@
-//! Repairs that need no other node. Damaged shards are marked, so that peers rebuild them, and the file that names the
-//! store is rewritten. Nothing readable is removed: the node goes on serving a damaged shard's intact blocks.
+//! The repairs of `fsck --repair`, which need no other node.
+//!
+//! Damaged shards get a tombstone, so that peers rebuild them, and the file with the store's id is rewritten. Nothing
+//! readable is removed: the node continues to serve a damaged shard's intact blocks.
 
 use std::sync::Arc;
 
@@ -24,14 +26,14 @@ pub struct Mended {
     pub unreadable: u64,
     /// Shards that were intact on a second read.
     pub sound: u64,
-    /// The file that names the store was rewritten.
+    /// Whether the file with the store's id was rewritten.
     pub named: bool,
 }
 
 /// Why a repair failed. Completed steps are not undone.
 #[derive(Debug, thiserror::Error)]
 pub enum MendError {
-    /// It could not be opened, or written to.
+    /// The store could not be opened or written to.
     #[error("{0}")]
     Store(#[from] StoreError),
     /// The check after the repair failed.
@@ -46,10 +48,12 @@ pub fn mend(disk: &Arc<dyn Disk>, report: &Report, clock: Clock) -> Result<Mende
         .filter(|(_, part)| part.standing == Standing::Counts)
         .filter_map(|(segment, part)| Some((part.shard()?, Place { segment, offset: part.offset })))
         .collect();
-    let mut mended = Mended { named: report.store_file != StoreFile::Sound, ..Mended::default() };
-    if damaged.is_empty() && !mended.named {
-        return Ok(mended);
+    let mut summary = Mended { named: report.store_file != StoreFile::Sound, ..Mended::default() };
+    if damaged.is_empty() && !summary.named {
+        return Ok(summary);
     }
+
+    // Opening the store rewrites its id file, and verifying a damaged shard writes its tombstone.
     let options = Options {
         capacity: u64::MAX,
         segment_bytes: SEGMENT_BYTES,
@@ -64,8 +68,8 @@ pub fn mend(disk: &Arc<dyn Disk>, report: &Report, clock: Clock) -> Result<Mende
     let mut given_up = Vec::new();
     for (key, place) in damaged {
         match store.verify(key) {
-            Ok(_) => mended.sound += 1,
-            Err(StoreError::Unreadable(_)) => mended.unreadable += 1,
+            Ok(_) => summary.sound += 1,
+            Err(StoreError::Unreadable(_)) => summary.unreadable += 1,
             Err(StoreError::Corrupt(_)) => given_up.push((key, place)),
             // It counts as missing already.
             Err(StoreError::NotFound) => {}
@@ -73,12 +77,13 @@ pub fn mend(disk: &Arc<dyn Disk>, report: &Report, clock: Clock) -> Result<Mende
         }
     }
     drop(store);
+
     if !given_up.is_empty() {
         // Confirm that the next startup will see the tombstones.
         let after = super::read(&**disk, Depth::Listed, &mut |_, _| {})?;
         let held = |key, place| after.table.entry(key).is_some_and(|entry| entry.place == place);
-        mended.failed = given_up.iter().filter(|(key, place)| held(key, *place)).count() as u64;
-        mended.given_up = given_up.len() as u64 - mended.failed;
+        summary.failed = given_up.iter().filter(|(key, place)| held(key, *place)).count() as u64;
+        summary.given_up = given_up.len() as u64 - summary.failed;
     }
-    Ok(mended)
+    Ok(summary)
 }

@@ -13,7 +13,7 @@ use crate::store::segments::table::{Place, Table};
 use potluck_proto::id::StripeId;
 
 /// A record's subject: kind, key and index. All records about a shard use `Kind::Shard`.
-type Name = (Kind, [u8; 32], u8);
+type RecordKey = (Kind, [u8; 32], u8);
 
 /// The state of a check, which reads segments in order.
 pub(super) struct Reading {
@@ -23,22 +23,22 @@ pub(super) struct Reading {
     pub(super) table: Table,
     pub(super) kinds: BTreeMap<Kind, u64>,
     /// Damaged records by subject, to detect when a newer record supersedes one.
-    damaged: BTreeMap<Name, Vec<Damaged>>,
+    damaged: BTreeMap<RecordKey, Vec<DamagedRecord>>,
     pub(super) superseded: BTreeSet<Place>,
     /// The newest segment in which records may have been lost.
     pub(super) doubted: Option<u64>,
 }
 
-struct Damaged {
+struct DamagedRecord {
     place: Place,
     kind: Kind,
     generation: u64,
     sequence: u64,
 }
 
-impl Damaged {
+impl DamagedRecord {
     /// Whether `header`, a record with the same subject, supersedes this one.
-    fn is_ended_by(&self, header: &RecordHeader) -> bool {
+    fn is_superseded_by(&self, header: &RecordHeader) -> bool {
         header.sequence > self.sequence
             && match header.kind {
                 Kind::Delete => header.generation >= self.generation,
@@ -48,7 +48,7 @@ impl Damaged {
     }
 }
 
-fn name_of(kind: Kind, key: [u8; 32], index: u8) -> Name {
+fn record_key(kind: Kind, key: [u8; 32], index: u8) -> RecordKey {
     (if kind == Kind::Delete || kind.is_state() { Kind::Shard } else { kind }, key, index)
 }
 
@@ -69,12 +69,12 @@ impl Reading {
     fn apply(&mut self, header: &RecordHeader) {
         *self.kinds.entry(header.kind).or_default() += 1;
         self.table.apply(header);
-        let Some(damaged) = self.damaged.get(&name_of(header.kind, header.key, header.index)) else { return };
-        self.superseded.extend(damaged.iter().filter(|older| older.is_ended_by(header)).map(|older| older.place));
+        let Some(damaged) = self.damaged.get(&record_key(header.kind, header.key, header.index)) else { return };
+        self.superseded.extend(damaged.iter().filter(|older| older.is_superseded_by(header)).map(|older| older.place));
     }
 
     /// Notes a damaged part. Call it before applying the records that follow the part.
-    fn note(&mut self, segment: u64, part: &mut Part) {
+    fn note_damage(&mut self, segment: u64, part: &mut Part) {
         let What::Record { kind, key, index, generation, sequence } = part.what else { return };
         part.older = match kind {
             Kind::Shard => {
@@ -84,24 +84,24 @@ impl Reading {
             _ => self.table.fact(kind, key).map(|fact| fact.place),
         };
         let place = Place { segment, offset: part.offset };
-        let damaged = Damaged { place, kind, generation, sequence };
-        self.damaged.entry(name_of(kind, key, index)).or_default().push(damaged);
+        let damaged = DamagedRecord { place, kind, generation, sequence };
+        self.damaged.entry(record_key(kind, key, index)).or_default().push(damaged);
     }
 }
 
-/// Reads a segment and adds its findings to `reading`.
-pub(super) fn read_one(reading: &mut Reading, disk: &dyn Disk, segment: u64) {
+/// Reads a segment and adds its findings to `checker`.
+pub(super) fn read_one(checker: &mut Reading, disk: &dyn Disk, segment: u64) {
     let mut report =
         SegmentReport { segment, bytes: 0, records: 0, missing: 0, state: State::Empty, parts: Vec::new() };
     let read = disk.open(&segment_name(segment)).map_err(Unusable::from).and_then(|file| {
         report.bytes = file.len()?;
-        Ok((read_segment(&*file, reading.store, segment)?, file))
+        Ok((read_segment(&*file, checker.store, segment)?, file))
     });
     match read {
         Ok((contents, file)) => {
             report.state = if contents.sealed { State::Sealed } else { State::Open };
-            look(reading, &*file, &contents, &mut report);
-            take_in(reading, &contents, &mut report);
+            find_damage(checker, &*file, &contents, &mut report);
+            apply_records(checker, &contents, &mut report);
         }
         Err(Unusable::Empty) => {}
         Err(why) => {
@@ -110,31 +110,31 @@ pub(super) fn read_one(reading: &mut Reading, disk: &dyn Disk, segment: u64) {
                 Unusable::Disk(error) => State::Unreadable(error.to_string()),
                 Unusable::Foreign | Unusable::Empty => State::Foreign,
             };
-            reading.table.set_blind(segment);
-            reading.doubted = Some(segment);
+            checker.table.set_blind(segment);
+            checker.doubted = Some(segment);
         }
     }
-    reading.segments.push(report);
+    checker.segments.push(report);
 }
 
-/// Finds the damaged parts.
-fn look(reading: &Reading, file: &dyn DiskFile, contents: &Contents, report: &mut SegmentReport) {
+/// Adds the segment's damaged parts to `report`.
+fn find_damage(checker: &Reading, file: &dyn DiskFile, contents: &Contents, report: &mut SegmentReport) {
     let mut window = Window::new(file);
     let first = window.get(0, BLOCK as u64).map(SegmentHeader::decode);
-    let wrong = match first {
+    let header_damage = match first {
         Ok(Ok(_)) => None,
         Ok(Err(error)) => Some((error.to_string(), false)),
-        Err(error) => Some((not_given(&error), true)),
+        Err(error) => Some((read_failure(&error), true)),
     };
-    if let Some((why, unreadable)) = wrong {
+    if let Some((why, unreadable)) = header_damage {
         let part = Part { unreadable, ..part(0, BLOCK as u64, What::First, why) };
         report.parts.push(Part { standing: Standing::Repeated, ..part });
     }
     if !contents.sealed {
-        let mut parts = Gaps { store: reading.store, window }.parts(contents, report);
+        let mut parts = GapScanner { store: checker.store, window }.parts(contents, report);
         report.parts.append(&mut parts);
-    } else if reading.depth == Depth::Whole {
-        let damaged = contents.records.iter().filter_map(|header| check_listed(&mut window, reading.store, header));
+    } else if checker.depth == Depth::Whole {
+        let damaged = contents.records.iter().filter_map(|header| check_listed(&mut window, checker.store, header));
         report.parts.extend(damaged);
     }
 }
@@ -147,33 +147,35 @@ fn check_listed(window: &mut Window<'_>, store: StoreId, header: &RecordHeader) 
             Ok(_) => ("another record than the footer lists".into(), false),
             Err(error) => (error.to_string(), false),
         },
-        Err(error) => (not_given(&error), true),
+        Err(error) => (read_failure(&error), true),
     };
     Some(Part { unreadable, ..record_part(header, header.extent(), why, true) })
 }
 
 /// Applies the records in recovery order, and notes the damaged parts between them.
-fn take_in(reading: &mut Reading, contents: &Contents, report: &mut SegmentReport) {
+fn apply_records(checker: &mut Reading, contents: &Contents, report: &mut SegmentReport) {
     let segment = report.segment;
     report.records = contents.records.len() as u64;
-    reading.table.begin_segment(segment);
+    checker.table.begin_segment(segment);
     let mut parts = report.parts.iter_mut().peekable();
     for header in &contents.records {
         while let Some(part) = parts.next_if(|part| part.offset <= header.offset) {
-            reading.note(segment, part);
+            checker.note_damage(segment, part);
         }
-        reading.apply(header);
+        checker.apply(header);
     }
-    parts.for_each(|part| reading.note(segment, part));
+    for part in parts {
+        checker.note_damage(segment, part);
+    }
     if !contents.gaps.is_empty() {
-        reading.table.distrust(segment, contents.unreadable);
+        checker.table.distrust(segment, contents.unreadable);
     }
     if contents.may_lack_records() {
-        reading.doubted = Some(segment);
+        checker.doubted = Some(segment);
     }
 }
 
-fn not_given(error: &io::Error) -> String {
+fn read_failure(error: &io::Error) -> String {
     format!("the disk does not give it: {error}")
 }
 
@@ -193,20 +195,23 @@ fn record_part(header: &RecordHeader, len: u64, why: String, sealed: bool) -> Pa
 }
 
 /// Examines the gaps of a segment that has no valid footer.
-struct Gaps<'a> {
+struct GapScanner<'a> {
     store: StoreId,
     window: Window<'a>,
 }
 
-impl Gaps<'_> {
+impl GapScanner<'_> {
+    /// Turns the gaps into damaged parts. A gap at the end of a segment that was never sealed counts as a torn write.
     fn parts(&mut self, contents: &Contents, report: &mut SegmentReport) -> Vec<Part> {
         let segment = report.segment;
         let block = BLOCK as u64;
         let last = contents.records.last();
-        let behind = last.map_or(block, |header| header.offset + header.extent());
+        let records_end = last.map_or(block, |header| header.offset + header.extent());
         let tails: Vec<&Gap> =
             contents.gaps.iter().filter(|gap| last.is_none_or(|header| gap.offset > header.offset)).collect();
-        let footer = std::iter::once(behind)
+
+        // A surviving footer header or seal shows that the segment was once sealed.
+        let footer = std::iter::once(records_end)
             .chain(tails.iter().flat_map(|gap| [gap.offset, gap.offset + gap.len]))
             .find_map(|at| self.header(segment, at).filter(|header| header.kind == Kind::Footer));
         let seal = report.bytes.checked_sub(block).and_then(|at| Seal::decode(self.window.get(at, block).ok()?).ok());
@@ -214,6 +219,7 @@ impl Gaps<'_> {
         report.missing = seal.map_or(0, |seal| u64::from(seal.count).saturating_sub(contents.records.len() as u64));
         let was_sealed = seal.is_some() || footer.is_some();
         let footer_end = footer.map(|header| (header.offset + header.extent()).next_multiple_of(block));
+
         let mut parts = Vec::new();
         for gap in &contents.gaps {
             let from = parts.len();
@@ -225,13 +231,15 @@ impl Gaps<'_> {
             }
             self.split(gap, report.bytes, &mut parts);
             if !was_sealed && tails.contains(&gap) {
-                parts[from..].iter_mut().for_each(|part| part.standing = Standing::Torn);
+                for part in &mut parts[from..] {
+                    part.standing = Standing::Torn;
+                }
             }
         }
         parts
     }
 
-    /// The record header at `at`, if it is valid and was written for that offset.
+    /// Returns the record header at `at`, if it is valid and was written for that offset.
     fn header(&mut self, segment: u64, at: u64) -> Option<RecordHeader> {
         let header = RecordHeader::decode(self.window.get(at, RECORD_LEN as u64).ok()?).ok()?;
         header.expect_at(self.store, segment, at).is_ok().then_some(header)
@@ -264,7 +272,7 @@ impl Gaps<'_> {
                     Ok(_) => (gap.why.clone(), false),
                     Err(error) => (error.to_string(), false),
                 },
-                Err(error) => (not_given(&error), true),
+                Err(error) => (read_failure(&error), true),
             };
             let len = header.extent().min(end - at);
             parts.push(Part { unreadable, ..record_part(&header, len, why, false) });

@@ -72,7 +72,7 @@ fn standings(report: &Report) -> Vec<(Option<Kind>, Standing)> {
 }
 
 #[test]
-fn a_sound_store_is_sound_and_what_a_start_knows() {
+fn a_sound_store_passes_and_matches_recovery() {
     let (disk, keys) = filled();
     let before = bytes(&disk);
     let report = look(&disk);
@@ -88,7 +88,7 @@ fn a_sound_store_is_sound_and_what_a_start_knows() {
 }
 
 #[test]
-fn every_byte_of_a_sealed_segment_is_looked_at_and_nothing_is_written() {
+fn every_byte_of_a_sealed_segment_is_checked_and_nothing_is_written() {
     let (disk, _) = filled();
     let file = disk.open(&segment_name(1)).unwrap();
     let len = file.len().unwrap();
@@ -112,7 +112,7 @@ fn every_byte_of_a_sealed_segment_is_looked_at_and_nothing_is_written() {
 }
 
 #[test]
-fn each_part_of_a_record_is_named_and_weighed() {
+fn damage_in_each_part_of_a_record_is_classified() {
     let (disk, keys) = filled();
     let shards = of_kind(&disk, Kind::Shard);
     let short = shards[0];
@@ -198,7 +198,7 @@ fn a_segment_cut_anywhere_is_read_as_far_as_it_goes() {
 }
 
 #[test]
-fn what_was_replaced_or_deleted_counts_no_more_and_older_copies_are_told() {
+fn superseded_records_are_harmless_and_older_copies_are_reported() {
     let (disk, keys) = filled();
     let head = of_kind(&disk, Kind::Head)[0];
     let shards = of_kind(&disk, Kind::Shard);
@@ -229,7 +229,7 @@ fn what_was_replaced_or_deleted_counts_no_more_and_older_copies_are_told() {
 }
 
 #[test]
-fn what_a_crash_leaves_at_the_end_is_no_damage() {
+fn a_torn_tail_is_not_damage() {
     let disk = double();
     let store = open(&disk);
     put(&store, 1, 1_000);
@@ -278,7 +278,7 @@ fn foreign_newer_empty_and_unreadable_segments() {
 }
 
 #[test]
-fn a_repair_gives_up_what_is_lost_names_the_store_and_ends() {
+fn a_repair_marks_damaged_shards_and_rewrites_the_id_file() {
     let (disk, keys) = filled();
     let fresh = bytes(&disk);
     for header in of_kind(&disk, Kind::Shard) {
@@ -317,7 +317,7 @@ fn a_repair_gives_up_what_is_lost_names_the_store_and_ends() {
 }
 
 #[test]
-fn a_repair_says_what_the_disk_did_not_take() {
+fn a_repair_reports_failed_writes() {
     let (disk, _) = filled();
     let long = of_kind(&disk, Kind::Shard)[1];
     flip(&disk, 1, long.offset + long.payload_at());
@@ -336,7 +336,7 @@ fn a_repair_says_what_the_disk_did_not_take() {
 }
 
 #[test]
-fn a_lost_name_is_told_by_the_segments() {
+fn a_lost_store_id_is_recovered_from_the_segments() {
     let (disk, _) = filled();
     disk.unlink(STORE_NAME).unwrap();
     let report = look(&disk);

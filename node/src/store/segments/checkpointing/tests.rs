@@ -10,7 +10,7 @@ use crate::store::segments::table::Table;
 use crate::store::segments::tests::{Stripe, key, options, put, stripe};
 use crate::store::{Check, StoreError};
 
-const SEGMENTS: usize = 2 * NEWEST + AT_ONCE;
+const SEGMENTS: usize = 2 * UNLISTED_SEGMENTS + SEGMENTS_PER_STEP;
 
 fn open(disk: &FaultyDisk) -> SegmentStore {
     SegmentStore::open(Arc::new(disk.clone()), options(2 * BLOCK as u64)).unwrap()
@@ -47,8 +47,8 @@ fn a_start_opens_only_the_newest_segments() {
     let (disk, stripes) = filled();
     let before = disk.reads();
     let store = open(&disk);
-    assert_eq!(store.found().indexed as usize, SEGMENTS - NEWEST);
-    assert!(disk.reads() - before <= 3 * NEWEST as u64 + 4, "{} reads", disk.reads() - before);
+    assert_eq!(store.found().indexed as usize, SEGMENTS - UNLISTED_SEGMENTS);
+    assert!(disk.reads() - before <= 3 * UNLISTED_SEGMENTS as u64 + 4, "{} reads", disk.reads() - before);
     assert_eq!(store.with_table(Table::clone), from_segments(&disk));
     verify(&store);
     assert_eq!((store.lost(), store.checkpoint_step().unwrap()), (0, 0));
@@ -56,7 +56,7 @@ fn a_start_opens_only_the_newest_segments() {
 }
 
 #[test]
-fn a_segment_that_was_cut_is_found_out_after_the_start_and_read_at_the_next() {
+fn a_truncated_segment_is_detected_after_startup_and_read_at_the_next() {
     let (disk, stripes) = filled();
     disk.cut(&segment_name(3), BLOCK as u64 + 300).unwrap();
     disk.open(&segment_name(3)).unwrap().sync_data().unwrap();
@@ -72,7 +72,7 @@ fn a_segment_that_was_cut_is_found_out_after_the_start_and_read_at_the_next() {
 }
 
 #[test]
-fn the_lists_of_deleted_segments_count_for_nothing_even_if_their_numbers_are_used_again() {
+fn lists_of_deleted_segments_are_ignored_even_if_their_numbers_are_reused() {
     let (disk, stripes) = filled();
     disk.unlink(&segment_name(5)).unwrap();
     assert!(open(&disk).held(&stripes[4].0.id()).is_empty());
@@ -85,7 +85,7 @@ fn the_lists_of_deleted_segments_count_for_nothing_even_if_their_numbers_are_use
 }
 
 #[test]
-fn the_checkpoint_of_another_past_deletes_nothing() {
+fn a_checkpoint_of_a_diverged_store_deletes_nothing() {
     // From the segment 3 on, the second past has other shards. A version without checkpoints has kept the old file.
     let (first, stripes) = filled();
     let name = Part::of(1).name();
@@ -118,7 +118,7 @@ fn a_segment_that_cannot_be_opened_for_now_is_compared_later() {
     disk.limit_handles(0);
     assert!(store.verify_checkpoint(7).is_err() && store.lost() == 0);
     disk.limit_handles(9);
-    assert_eq!(store.verify_checkpoint(usize::MAX).unwrap(), SEGMENTS - NEWEST);
+    assert_eq!(store.verify_checkpoint(usize::MAX).unwrap(), SEGMENTS - UNLISTED_SEGMENTS);
 }
 
 #[test]
@@ -135,13 +135,13 @@ fn a_damaged_checkpoint_costs_only_time_and_is_written_again() {
         assert_eq!((store.found().indexed, &store.with_table(Table::clone)), (0, &expected), "at {offset}");
         if offset == 0 {
             write(&store);
-            assert_eq!(open(&disk).found().indexed as usize, SEGMENTS - NEWEST);
+            assert_eq!(open(&disk).found().indexed as usize, SEGMENTS - UNLISTED_SEGMENTS);
         }
     }
 }
 
 #[test]
-fn the_file_of_removed_segments_goes() {
+fn a_file_is_deleted_once_its_segments_are_removed() {
     let (disk, stripes) = filled();
     let store = open(&disk);
     for stripe in &stripes {
@@ -158,11 +158,15 @@ fn the_file_of_removed_segments_goes() {
 fn a_finished_file_takes_its_last_segments_and_an_unfinished_one_waits_for_more() {
     let all = Vec::from_iter(1020..1030);
     let mut checkpoint = Checkpoint::default();
-    assert_eq!(due(&checkpoint, &all, 4, 5), None);
-    assert_eq!(due(&checkpoint, &all, 6, 5), Some((Part::of(0), vec![1020, 1021, 1022, 1023])));
+    assert_eq!(next_file_to_write(&checkpoint, &all, 4, 5), None);
+    assert_eq!(next_file_to_write(&checkpoint, &all, 6, 5), Some((Part::of(0), vec![1020, 1021, 1022, 1023])));
     checkpoint.parts.insert(Part::of(0), 4);
     checkpoint.listed.extend(1020..1024);
-    assert_eq!(due(&checkpoint, &all, 8, 5), None);
-    assert_eq!(due(&checkpoint, &all, 10, 5), Some((Part::of(1024), Vec::from_iter(1024..1029))));
-    assert_eq!(due(&checkpoint, &all[2..], 6, 5), Some((Part::of(0), Vec::new())), "half of its lists are dead");
+    assert_eq!(next_file_to_write(&checkpoint, &all, 8, 5), None);
+    assert_eq!(next_file_to_write(&checkpoint, &all, 10, 5), Some((Part::of(1024), Vec::from_iter(1024..1029))));
+    assert_eq!(
+        next_file_to_write(&checkpoint, &all[2..], 6, 5),
+        Some((Part::of(0), Vec::new())),
+        "half of its lists are dead"
+    );
 }

@@ -65,7 +65,7 @@ struct State {
     syncs: u64,
     reads: u64,
     crash_at: Option<u64>,
-    /// Whether bytes were changed behind the writer's back.
+    /// Whether bytes were changed by an injected fault.
     corrupted: bool,
 }
 
@@ -155,7 +155,7 @@ impl FaultyDisk {
         Self { state: Arc::new(Mutex::new(state)), pool: Pool::new(4 << 20) }
     }
 
-    /// Refuses to open a segment while so many handles are open.
+    /// Refuses to open a segment while this many handles are open.
     #[cfg(test)]
     pub(crate) fn limit_handles(&self, most: u32) {
         self.state.lock().handles = Some(most);

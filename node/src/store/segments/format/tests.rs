@@ -164,7 +164,7 @@ fn golden_vectors() {
     let seal = Seal { store: STORE, segment: 3, footer: 8192, count: 2, headers: Digest([8; 32]), len: 16384 };
     let hashes = [hash(&segment), hash(&delete.encode()), hash(&seal.encode())];
     assert_eq!(hashes, GOLDEN);
-    assert_eq!(NOTHING, Digest::of(&[]));
+    assert_eq!(EMPTY_DIGEST, Digest::of(&[]));
 }
 
 const GOLDEN: [&str; 3] = ["e8253f79543c03b1", "e393e6864c639abf", "bf0e5f0a1406f844"];

@@ -55,7 +55,7 @@ fn given(index: &Index, segment: u64) -> Option<Vec<RecordHeader>> {
 }
 
 #[test]
-fn it_gives_what_it_was_given_for_the_very_same_segment_alone() {
+fn an_entry_is_returned_only_for_a_matching_segment() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("index");
     let index = Index::open(&path, STORE);
@@ -93,7 +93,7 @@ fn it_gives_what_it_was_given_for_the_very_same_segment_alone() {
 }
 
 #[test]
-fn one_that_is_still_closing_is_waited_for() {
+fn opening_waits_for_an_index_that_is_still_closing() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("index");
     let index = Index::open(&path, STORE);
@@ -110,7 +110,7 @@ fn one_that_is_still_closing_is_waited_for() {
 }
 
 #[test]
-fn what_it_lost_or_has_wrong_is_noticed() {
+fn missing_and_corrupt_entries_are_detected() {
     let folder = tempfile::tempdir().unwrap();
     let index = Index::open(&folder.path().join("index"), STORE);
     let lose: [&dyn Fn(&sled::Db); 4] = [
@@ -136,7 +136,7 @@ fn what_it_lost_or_has_wrong_is_noticed() {
 }
 
 #[test]
-fn a_panic_ends_it_and_moves_it_away() {
+fn a_panic_disables_the_index_and_moves_it_aside() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("index");
     let index = Index::open(&path, STORE);
@@ -150,7 +150,7 @@ fn a_panic_ends_it_and_moves_it_away() {
 }
 
 #[test]
-fn what_a_killed_process_leaves_of_sled_is_no_obstacle() {
+fn leftovers_of_a_killed_process_do_not_prevent_opening() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("index");
     Index::open(&path, STORE).put(1, mark(), &records(1, 10));

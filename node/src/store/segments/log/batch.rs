@@ -1,4 +1,7 @@
-//! Records that are written with one sync.
+//! A batch: the records that the log writes with one sync.
+//!
+//! *Short* records are copied back to back into one buffer, which is padded to a block boundary. *Long* records are
+//! block-aligned, so that their payload can be written from the caller's buffer without a copy.
 
 use bytes::Bytes;
 use potluck_proto::id::Digest;
@@ -21,8 +24,8 @@ pub(super) struct BatchLimits {
 pub struct Job<'a> {
     header: RecordHeader,
     body: Body<'a>,
-    /// Whether the writer applies it to the table. Otherwise the caller does.
-    tell: bool,
+    /// Whether the writer applies the record to the table. Otherwise the caller does.
+    apply: bool,
 }
 
 /// The bytes after a record's header.
@@ -52,16 +55,16 @@ impl Long {
     }
 
     fn parts(&self) -> impl Iterator<Item = &[u8]> {
-        let (front, behind) = self.own.split_at(self.payload_at);
-        [front, &self.shared, behind].into_iter().filter(|part| !part.is_empty())
+        let (front, back) = self.own.split_at(self.payload_at);
+        [front, &self.shared, back].into_iter().filter(|part| !part.is_empty())
     }
 }
 
 impl<'a> Job<'a> {
-    /// A record of these parts.
+    /// Creates a record from its header, stripe header, chaining values and payload.
     #[must_use]
     pub fn new(disk: &dyn Disk, header: RecordHeader, stripe: &'a [u8], tree: &'a [u8], payload: &'a [u8]) -> Self {
-        Self::around(disk, header, stripe, tree, Bytes::new(), payload)
+        Self::from_parts(disk, header, stripe, tree, Bytes::new(), payload)
     }
 
     /// Like [`Job::new`], but holds a reference to a long, block-aligned payload instead of copying it.
@@ -73,13 +76,13 @@ impl<'a> Job<'a> {
         tree: &'a [u8],
         payload: &'a Bytes,
     ) -> Self {
-        let lies = header.is_aligned() && payload.as_ptr().align_offset(BLOCK) == 0;
-        let shared = payload.slice(..if lies { payload.len() / BLOCK * BLOCK } else { 0 });
+        let is_aligned = header.is_aligned() && payload.as_ptr().align_offset(BLOCK) == 0;
+        let shared = payload.slice(..if is_aligned { payload.len() / BLOCK * BLOCK } else { 0 });
         let rest = &payload[shared.len()..];
-        Self::around(disk, header, stripe, tree, shared, rest)
+        Self::from_parts(disk, header, stripe, tree, shared, rest)
     }
 
-    fn around(
+    fn from_parts(
         disk: &dyn Disk,
         header: RecordHeader,
         stripe: &'a [u8],
@@ -88,7 +91,7 @@ impl<'a> Job<'a> {
         rest: &'a [u8],
     ) -> Self {
         if !header.is_aligned() {
-            return Self { header, body: Body::Short { stripe, tree, payload: rest }, tell: true };
+            return Self { header, body: Body::Short { stripe, tree, payload: rest }, apply: true };
         }
         let mut own = disk.pool().take(header.extent() as usize - shared.len());
         let front = copy(&mut own[RECORD_LEN..], &[stripe, tree]) + RECORD_LEN;
@@ -97,16 +100,16 @@ impl<'a> Job<'a> {
         own[front..payload_at].fill(0);
         own[payload_at..end].copy_from_slice(rest);
         own[end..].fill(0);
-        Self { header, body: Body::Long(Long { own, payload_at, shared }), tell: true }
+        Self { header, body: Body::Long(Long { own, payload_at, shared }), apply: true }
     }
 
     /// Leaves it to the caller to verify the record and apply it to the table.
     #[must_use]
     pub fn untold(self) -> Self {
-        Self { tell: false, ..self }
+        Self { apply: false, ..self }
     }
 
-    /// Bytes of the record.
+    /// Returns the record's length in bytes.
     pub(super) fn len(&self) -> usize {
         self.header.extent() as usize
     }
@@ -124,7 +127,7 @@ fn copy(to: &mut [u8], parts: &[&[u8]]) -> usize {
 
 /// A record's position in its batch.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Place {
+pub(super) enum BatchSlot {
     Short(usize),
     Long(usize),
 }
@@ -137,10 +140,10 @@ pub(super) struct Written {
 }
 
 impl Written {
-    pub(super) fn header(&self, place: Place) -> RecordHeader {
+    pub(super) fn header(&self, place: BatchSlot) -> RecordHeader {
         match place {
-            Place::Short(place) => self.headers[place],
-            Place::Long(place) => self.headers[self.longs_from + place],
+            BatchSlot::Short(place) => self.headers[place],
+            BatchSlot::Long(place) => self.headers[self.longs_from + place],
         }
     }
 }
@@ -151,14 +154,16 @@ impl Written {
 pub(super) struct Batch {
     /// The packed short records, with their headers still blank.
     gathered: Option<Buffer>,
+    /// The bytes used in `gathered`.
     filled: usize,
+    /// Each record's header, and whether the writer applies it to the table.
     shorts: Vec<(RecordHeader, bool)>,
     longs: Vec<(RecordHeader, bool, Long)>,
     long_bytes: usize,
 }
 
 impl Batch {
-    /// The number of records, including one for padding.
+    /// Returns the number of records, including one for padding.
     pub(super) fn count(&self) -> usize {
         self.shorts.len() + self.longs.len() + 1
     }
@@ -171,7 +176,7 @@ impl Batch {
         self.long_bytes as u64
     }
 
-    /// Bytes of all its records, without padding.
+    /// Returns the bytes of all records, without padding.
     pub(super) fn len(&self) -> usize {
         self.filled + self.long_bytes
     }
@@ -183,20 +188,20 @@ impl Batch {
             && (!short || self.filled + job.len() <= limits.gathered)
     }
 
-    pub(super) fn add(&mut self, job: Job<'_>, pool: &Pool, limits: &BatchLimits) -> Place {
+    pub(super) fn add(&mut self, job: Job<'_>, pool: &Pool, limits: &BatchLimits) -> BatchSlot {
         match job.body {
             Body::Short { stripe, tree, payload } => {
-                // With room for padding.
+                // Leave space for the padding.
                 let gathered = self.gathered.get_or_insert_with(|| pool.take(limits.gathered + 2 * BLOCK));
                 let to = &mut gathered[self.filled + RECORD_LEN..];
                 self.filled += RECORD_LEN + copy(to, &[stripe, tree, payload]);
-                self.shorts.push((job.header, job.tell));
-                Place::Short(self.shorts.len() - 1)
+                self.shorts.push((job.header, job.apply));
+                BatchSlot::Short(self.shorts.len() - 1)
             }
             Body::Long(long) => {
                 self.long_bytes += long.len();
-                self.longs.push((job.header, job.tell, long));
-                Place::Long(self.longs.len() - 1)
+                self.longs.push((job.header, job.apply, long));
+                BatchSlot::Long(self.longs.len() - 1)
             }
         }
     }
@@ -233,21 +238,21 @@ impl Batch {
         Written { headers, longs_from }
     }
 
-    /// The buffers to write, in order.
+    /// Returns the buffers to write, in order.
     pub(super) fn parts(&self, padding: u64) -> Vec<&[u8]> {
         let gathered = self.gathered.iter().map(|gathered| &gathered[..self.filled + padding as usize]);
         gathered.chain(self.longs.iter().flat_map(|(_, _, long)| long.parts())).collect()
     }
 
-    /// The headers that the writer applies to the table, including padding.
+    /// Returns the headers that the writer applies to the table, including padding.
     pub(super) fn told_here<'a>(&'a self, written: &'a Written) -> impl Iterator<Item = &'a RecordHeader> {
         let (shorts, longs) = written.headers.split_at(written.longs_from);
-        let told_shorts = shorts
+        let applied_shorts = shorts
             .iter()
             .enumerate()
-            .filter(|(place, _)| self.shorts.get(*place).is_none_or(|(_, tell)| *tell))
+            .filter(|(place, _)| self.shorts.get(*place).is_none_or(|(_, apply)| *apply))
             .map(|(_, header)| header);
-        let told_longs = longs.iter().zip(&self.longs).filter(|(_, (_, tell, _))| *tell).map(|(header, _)| header);
-        told_shorts.chain(told_longs)
+        let applied_longs = longs.iter().zip(&self.longs).filter(|(_, (_, apply, _))| *apply).map(|(header, _)| header);
+        applied_shorts.chain(applied_longs)
     }
 }

@@ -8,51 +8,53 @@ use std::sync::{Condvar, Mutex, PoisonError};
 
 use super::{Active, Log, lock, segment_name};
 
-/// Most segments queued for sealing. Beyond this the writer seals them itself, and puts wait.
-const SEALS: usize = 4;
+/// The most segments queued for sealing. Beyond this the writer seals them itself, and puts wait.
+const MAX_PENDING_SEALS: usize = 4;
 
+/// The next segment, which is created in advance.
 #[derive(Default)]
 enum Spare {
     #[default]
     None,
     /// Requested, or being created.
-    Wanted(u64),
+    Requested(u64),
     Ready(Active),
 }
 
 #[derive(Default)]
-struct List {
+struct PendingWork {
     full: VecDeque<Active>,
     spare: Spare,
-    /// The chores thread is running.
-    open: bool,
+    /// Whether the background thread is running.
+    is_running: bool,
+    /// Whether it was asked to exit.
     closed: bool,
 }
 
-/// The state shared between the writer and the chores thread.
+/// The state shared between the writer and the background thread.
 #[derive(Default)]
 pub(super) struct Chores {
-    list: Mutex<List>,
+    work: Mutex<PendingWork>,
     changed: Condvar,
 }
 
 impl Chores {
     /// Queues a segment for sealing. Returns it if the caller must seal it.
     pub(super) fn seal(&self, full: Active) -> Option<Active> {
-        let mut list = lock(&self.list);
-        if !list.open || list.full.len() >= SEALS {
+        let mut work = lock(&self.work);
+        if !work.is_running || work.full.len() >= MAX_PENDING_SEALS {
             return Some(full);
         }
-        list.full.push_back(full);
+        work.full.push_back(full);
         self.changed.notify_all();
         None
     }
 
-    /// Requests a spare segment, if the thread is running, there is no spare yet and `may` allows it.
-    pub(super) fn want(&self, next_segment: &mut u64, may: impl FnOnce() -> bool) {
-        let mut list = lock(&self.list);
-        if list.open && matches!(list.spare, Spare::None) && may() {
-            list.spare = Spare::Wanted(*next_segment);
+    /// Requests a spare segment, if the thread is running, there is no spare yet and `has_space` returns true.
+    pub(super) fn want(&self, next_segment: &mut u64, has_space: impl FnOnce() -> bool) {
+        let mut work = lock(&self.work);
+        if work.is_running && matches!(work.spare, Spare::None) && has_space() {
+            work.spare = Spare::Requested(*next_segment);
             *next_segment += 1;
             self.changed.notify_all();
         }
@@ -60,65 +62,66 @@ impl Chores {
 
     /// Takes the spare, if any. Waits for one that is being created, because segments must be used in order.
     pub(super) fn ready(&self) -> Option<Active> {
-        let mut list = lock(&self.list);
-        while list.open && matches!(list.spare, Spare::Wanted(_)) {
-            list = self.changed.wait(list).unwrap_or_else(PoisonError::into_inner);
+        let mut work = lock(&self.work);
+        while work.is_running && matches!(work.spare, Spare::Requested(_)) {
+            work = self.changed.wait(work).unwrap_or_else(PoisonError::into_inner);
         }
-        match std::mem::take(&mut list.spare) {
+        match std::mem::take(&mut work.spare) {
             Spare::Ready(active) => Some(active),
-            Spare::None | Spare::Wanted(_) => None,
+            Spare::None | Spare::Requested(_) => None,
         }
     }
 
     #[cfg(test)]
     pub(super) fn is_open(&self) -> bool {
-        lock(&self.list).open
+        lock(&self.work).is_running
     }
 
     /// Makes the thread exit after it has sealed the queued segments.
     pub(super) fn close(&self) {
-        lock(&self.list).closed = true;
+        lock(&self.work).closed = true;
         self.changed.notify_all();
     }
 }
 
 impl Log {
-    /// Runs the chores until the list is closed.
+    /// Runs the background work until it is closed.
     pub(super) fn do_chores(&self) {
         /// Wakes the writer if this thread exits.
-        struct Leaving<'a>(&'a Chores);
-        impl Drop for Leaving<'_> {
+        struct ExitGuard<'a>(&'a Chores);
+        impl Drop for ExitGuard<'_> {
             fn drop(&mut self) {
-                lock(&self.0.list).open = false;
+                lock(&self.0.work).is_running = false;
                 self.0.changed.notify_all();
             }
         }
-        let _leaving = Leaving(&self.chores);
-        let mut list = lock(&self.chores.list);
-        list.open = true;
+        let _guard = ExitGuard(&self.chores);
+        let mut work = lock(&self.chores.work);
+        work.is_running = true;
         loop {
             // The spare comes first, because the writer may be waiting for it.
-            if let (Spare::Wanted(segment), false) = (&list.spare, list.closed) {
-                let segment = *segment;
-                drop(list);
+            if !work.closed
+                && let Spare::Requested(segment) = work.spare
+            {
+                drop(work);
                 let made = self.make(segment, self.segment_bytes);
                 if let Err(error) = &made {
                     tracing::debug!(%error, segment, "cannot create a spare segment");
                 }
-                list = lock(&self.chores.list);
-                list.spare = made.map_or(Spare::None, Spare::Ready);
+                work = lock(&self.chores.work);
+                work.spare = made.map_or(Spare::None, Spare::Ready);
                 self.chores.changed.notify_all();
-            } else if let Some(full) = list.full.pop_front() {
-                drop(list);
+            } else if let Some(full) = work.full.pop_front() {
+                drop(work);
                 self.seal(full);
-                list = lock(&self.chores.list);
-            } else if list.closed {
+                work = lock(&self.chores.work);
+            } else if work.closed {
                 break;
             } else {
-                list = self.chores.changed.wait(list).unwrap_or_else(PoisonError::into_inner);
+                work = self.chores.changed.wait(work).unwrap_or_else(PoisonError::into_inner);
             }
         }
-        if let Spare::Ready(spare) = std::mem::take(&mut list.spare) {
+        if let Spare::Ready(spare) = std::mem::take(&mut work.spare) {
             self.remove_unused(&spare);
         }
     }

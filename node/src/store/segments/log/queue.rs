@@ -4,19 +4,20 @@
 //! closes or the writer panics. A refused record is never written. If no thread serves the queue, the first waiting
 //! caller writes for all.
 //!
-//! Locks and limits come from `super`, so that `schedules` can substitute its own and explore thread interleavings.
+//! Locks and limits come from `super`, so that the tests in `schedules` can substitute their own and explore thread
+//! interleavings.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 
 use potluck_sys::buffers::Pool;
 
-use super::batch::{Batch, BatchLimits, Job, Place, Written};
+use super::batch::{Batch, BatchLimits, BatchSlot, Job, Written};
 use super::sync::{AtomicBool, Condvar, Mutex, MutexGuard, OnceLock, Ordering, PoisonError, lock};
 use super::{AppendError, LIMITS, Outcome};
 
 /// Each woken caller wakes this many more. Waking all of them would cost the writer more time than a small batch.
-const WAKES: usize = 2;
+const WAKE_FAN_OUT: usize = 2;
 
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Limits {
@@ -26,26 +27,28 @@ pub(super) struct Limits {
 }
 
 /// The outcome of a batch.
-type Told = Result<Written, AppendError>;
+type BatchResult = Result<Written, AppendError>;
 
 /// The callers that wait for a batch, and its outcome once it is known.
 #[derive(Default)]
 struct Waiters {
-    told: OnceLock<Told>,
-    /// How many wait.
+    result: OnceLock<BatchResult>,
+    /// How many callers are blocked.
     waiting: Mutex<usize>,
     woken: Condvar,
 }
 
 impl Waiters {
-    fn wait(&self) -> &Told {
+    fn wait(&self) -> &BatchResult {
         let mut waiting = lock(&self.waiting);
         loop {
-            if let Some(told) = self.told.get() {
-                let others = (*waiting).min(WAKES);
+            if let Some(result) = self.result.get() {
+                let others = (*waiting).min(WAKE_FAN_OUT);
                 drop(waiting);
-                (0..others).for_each(|_| self.woken.notify_one());
-                return told;
+                for _ in 0..others {
+                    self.woken.notify_one();
+                }
+                return result;
             }
             *waiting += 1;
             waiting = self.woken.wait(waiting).unwrap_or_else(PoisonError::into_inner);
@@ -53,10 +56,10 @@ impl Waiters {
         }
     }
 
-    /// The first outcome wins.
-    fn tell(&self, told: Told) {
+    /// Sets the outcome and starts waking the callers. The first outcome wins.
+    fn complete(&self, result: BatchResult) {
         let waiting = lock(&self.waiting);
-        let _ = self.told.set(told);
+        let _ = self.result.set(result);
         drop(waiting);
         self.woken.notify_one();
     }
@@ -68,8 +71,8 @@ struct Promise(Arc<Waiters>);
 
 impl Drop for Promise {
     fn drop(&mut self) {
-        if self.0.told.get().is_none() {
-            self.0.tell(Err(AppendError::Closed));
+        if self.0.result.get().is_none() {
+            self.0.complete(Err(AppendError::Closed));
         }
     }
 }
@@ -77,29 +80,29 @@ impl Drop for Promise {
 /// A caller's handle on one queued record.
 pub(super) struct Ticket {
     batch: Arc<Waiters>,
-    place: Place,
+    place: BatchSlot,
 }
 
 impl Ticket {
-    fn outcome(&self, told: &Told) -> Outcome {
-        told.as_ref().map(|written| written.header(self.place)).map_err(Clone::clone)
+    fn outcome(&self, result: &BatchResult) -> Outcome {
+        result.as_ref().map(|written| written.header(self.place)).map_err(Clone::clone)
     }
 }
 
 #[derive(Default)]
-struct Waiting {
+struct QueueState {
     batches: VecDeque<(Batch, Promise)>,
     /// Bytes of their records.
     bytes: usize,
-    /// New records are refused.
+    /// Whether new records are refused.
     closed: bool,
-    /// The writer thread is waiting for work.
+    /// Whether the writer thread is waiting for work.
     idle: bool,
     /// Callers blocked on a full queue.
-    crowded: usize,
+    blocked_callers: usize,
 }
 
-impl Waiting {
+impl QueueState {
     /// Adds a record to the last batch, or to a new one.
     fn add(&mut self, job: Job<'_>, pool: &Pool) -> Ticket {
         self.bytes += job.len();
@@ -114,12 +117,13 @@ impl Waiting {
 
 /// The queue and the writer's state `W`.
 pub(super) struct Queue<W> {
-    waiting: Mutex<Waiting>,
+    waiting: Mutex<QueueState>,
     /// Signalled when a record is queued or the queue closes.
     filled: Condvar,
-    /// Signalled when there is room again or the queue closes.
+    /// Signalled when there is space again or the queue closes.
     emptied: Condvar,
     writer: Mutex<W>,
+    /// Whether a dedicated thread writes the batches.
     served: AtomicBool,
 }
 
@@ -135,7 +139,7 @@ impl<W> Queue<W> {
     }
 
     /// Writes until the queue is closed and drained. Call it from one thread; callers then leave all writing to it.
-    pub(super) fn serve(&self, write: impl Fn(&mut W, &mut Batch) -> Told) {
+    pub(super) fn serve(&self, write: impl Fn(&mut W, &mut Batch) -> BatchResult) {
         /// Releases all callers if the writer panics.
         struct Closing<'a, W>(&'a Queue<W>);
         impl<W> Drop for Closing<'_, W> {
@@ -171,10 +175,10 @@ impl<W> Queue<W> {
         }
     }
 
-    fn take_batch(&self, waiting: &mut Waiting) -> Option<(Batch, Promise)> {
+    fn take_batch(&self, waiting: &mut QueueState) -> Option<(Batch, Promise)> {
         let (batch, promise) = waiting.batches.pop_front()?;
         waiting.bytes -= batch.len();
-        if waiting.crowded > 0 {
+        if waiting.blocked_callers > 0 {
             self.emptied.notify_all();
         }
         Some((batch, promise))
@@ -196,7 +200,7 @@ impl<W> Queue<W> {
         lock(&self.writer)
     }
 
-    /// The numbers of queued bytes and records.
+    /// Returns the numbers of queued bytes and records.
     #[cfg(test)]
     pub(super) fn waiting(&self) -> (usize, usize) {
         let waiting = lock(&self.waiting);
@@ -208,12 +212,12 @@ impl<W> Queue<W> {
         self.served.load(Ordering::Acquire)
     }
 
-    /// Queues a record, blocking until there is room.
+    /// Queues a record, blocking while the queue is full.
     pub(super) fn enqueue(
         &self,
         job: Job<'_>,
         pool: &Pool,
-        write: &impl Fn(&mut W, &mut Batch) -> Told,
+        write: &impl Fn(&mut W, &mut Batch) -> BatchResult,
     ) -> Result<Ticket, AppendError> {
         let mut waiting = lock(&self.waiting);
         loop {
@@ -224,9 +228,9 @@ impl<W> Queue<W> {
                 break;
             }
             if self.is_served() {
-                waiting.crowded += 1;
+                waiting.blocked_callers += 1;
                 waiting = self.emptied.wait(waiting).unwrap_or_else(PoisonError::into_inner);
-                waiting.crowded -= 1;
+                waiting.blocked_callers -= 1;
             } else {
                 drop(waiting);
                 self.write_next(&mut lock(&self.writer), write);
@@ -243,19 +247,19 @@ impl<W> Queue<W> {
     }
 
     /// Waits for a record's outcome.
-    pub(super) fn wait(&self, ticket: &Ticket, write: &impl Fn(&mut W, &mut Batch) -> Told) -> Outcome {
+    pub(super) fn wait(&self, ticket: &Ticket, write: &impl Fn(&mut W, &mut Batch) -> BatchResult) -> Outcome {
         while !self.is_served() {
             let mut writer = lock(&self.writer);
             // The previous holder of the lock may have written this record too.
-            if let Some(told) = ticket.batch.told.get() {
-                return ticket.outcome(told);
+            if let Some(result) = ticket.batch.result.get() {
+                return ticket.outcome(result);
             }
             self.write_next(&mut writer, write);
         }
         ticket.outcome(ticket.batch.wait())
     }
 
-    fn write_next(&self, writer: &mut W, write: &impl Fn(&mut W, &mut Batch) -> Told) {
+    fn write_next(&self, writer: &mut W, write: &impl Fn(&mut W, &mut Batch) -> BatchResult) {
         let batch = self.take_batch(&mut lock(&self.waiting));
         if let Some(batch) = batch {
             write_batch(writer, batch, write);
@@ -263,6 +267,10 @@ impl<W> Queue<W> {
     }
 }
 
-fn write_batch<W>(writer: &mut W, (mut batch, promise): (Batch, Promise), write: &impl Fn(&mut W, &mut Batch) -> Told) {
-    promise.0.tell(write(writer, &mut batch));
+fn write_batch<W>(
+    writer: &mut W,
+    (mut batch, promise): (Batch, Promise),
+    write: &impl Fn(&mut W, &mut Batch) -> BatchResult,
+) {
+    promise.0.complete(write(writer, &mut batch));
 }

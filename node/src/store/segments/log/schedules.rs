@@ -209,7 +209,7 @@ fn compare(queue: &Records, outcomes: &Outcomes) {
 
 #[test]
 #[ignore = "slow"]
-fn with_a_thread_that_serves_all_is_written_and_told_once() {
+fn a_writer_thread_writes_and_answers_each_record_once() {
     everywhere(|| {
         let queue = Arc::new(Queue::new(Store::default()));
         let server = serve(&queue, write);
@@ -224,7 +224,7 @@ fn with_a_thread_that_serves_all_is_written_and_told_once() {
 
 #[test]
 #[ignore = "slow"]
-fn without_one_the_first_who_waits_writes_for_all() {
+fn without_a_writer_thread_the_first_caller_writes_for_all() {
     everywhere(|| {
         let queue = Arc::new(Queue::new(Store::default()));
         let outcomes = join(start(&queue, write));
@@ -236,7 +236,7 @@ fn without_one_the_first_who_waits_writes_for_all() {
 
 #[test]
 #[ignore = "slow"]
-fn closed_at_any_time_it_writes_what_it_took_and_nothing_else() {
+fn a_closing_queue_writes_exactly_the_accepted_records() {
     everywhere(|| {
         let queue = Arc::new(Queue::new(Store::default()));
         let server = serve(&queue, write);
@@ -252,7 +252,7 @@ fn closed_at_any_time_it_writes_what_it_took_and_nothing_else() {
 
 #[test]
 #[ignore = "slow"]
-fn a_batch_that_fails_is_refused_whole_and_no_other() {
+fn a_failure_affects_its_whole_batch_and_no_other() {
     everywhere(|| {
         let queue = Arc::new(Queue::new(Store::default()));
         let server = serve(&queue, write_some);
@@ -327,6 +327,6 @@ fn the_chain_of_waking_reaches_everybody() {
 /// Shows that the tests above would detect a deadlock.
 #[test]
 #[should_panic(expected = "deadlock")]
-fn one_who_waits_forever_is_noticed() {
+fn a_deadlock_is_detected() {
     everywhere(|| serve(&Arc::new(Queue::new(Store::default())), write).join().unwrap());
 }

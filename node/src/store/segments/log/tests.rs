@@ -42,7 +42,7 @@ fn records(disk: &FaultyDisk) -> Vec<RecordHeader> {
 }
 
 #[test]
-fn padding_fills_blocks_and_says_so() {
+fn padding_fills_blocks_and_is_a_record() {
     for bytes in 0..3 * BLOCK as u64 {
         let padding = padding_for(bytes);
         assert!((bytes + padding).is_multiple_of(BLOCK as u64));
@@ -52,7 +52,7 @@ fn padding_fills_blocks_and_says_so() {
 }
 
 #[test]
-fn names_and_numbers() {
+fn segment_names_round_trip() {
     for number in [1, 0xabc, SEGMENT_LIMIT - 1] {
         assert_eq!(segment_number(&segment_name(number)), Some(number));
     }
@@ -70,7 +70,7 @@ fn names_and_numbers() {
 }
 
 #[test]
-fn those_who_come_together_share_a_sync() {
+fn concurrent_appends_share_a_sync() {
     let disk = FaultyDisk::new(1, 1 << 30, Faults::default());
     let log = log(&disk, 64 << 20);
     append(&log, 0, 10).unwrap();
@@ -117,7 +117,7 @@ fn a_full_segment_is_sealed_and_a_new_one_begun() {
 
 /// Acknowledged records survive. A failed one is reported, and nothing follows it in its segment.
 #[test]
-fn failures_end_segments_and_nothing_else() {
+fn a_failure_abandons_only_its_segment() {
     for seed in 0..100 {
         let disk = FaultyDisk::new(seed, 1 << 30, Faults::default());
         let log = log(&disk, 512 << 10);
@@ -138,7 +138,7 @@ fn failures_end_segments_and_nothing_else() {
 }
 
 #[test]
-fn a_thread_writes_for_many_and_what_waits_is_bounded() {
+fn the_writer_thread_serves_many_callers_with_a_bounded_queue() {
     let disk = FaultyDisk::new(1, 1 << 30, Faults::default());
     let log = log(&disk, 64 << 20);
     let writer = std::thread::spawn({
@@ -190,7 +190,7 @@ fn all_who_wait_for_a_batch_are_woken_and_full_segments_are_sealed() {
 }
 
 #[test]
-fn a_segment_made_ahead_that_is_too_short_does_no_harm() {
+fn a_spare_segment_that_is_too_short_does_no_harm() {
     let disk = FaultyDisk::new(1, 1 << 30, Faults::default());
     let log = log(&disk, 1 << 20);
     let writer = std::thread::spawn({
@@ -210,7 +210,7 @@ fn a_segment_made_ahead_that_is_too_short_does_no_harm() {
 }
 
 #[test]
-fn where_no_whole_segment_has_room_the_next_is_half_as_long() {
+fn the_segment_length_is_halved_on_a_nearly_full_disk() {
     const SEGMENT: u64 = 4 << 20;
     // Room for one segment and an eighth.
     let disk = FaultyDisk::new(1, SEGMENT + SEGMENT / 8 + (100 << 10), Faults::default());
@@ -266,7 +266,7 @@ fn made_ahead(capacity: u64) -> u64 {
 }
 
 #[test]
-fn no_segment_is_made_ahead_where_space_runs_out() {
+fn no_spare_segment_is_created_when_space_is_short() {
     assert_eq!(made_ahead(16 << 20), 1);
     assert_eq!(made_ahead(4 << 20), 0);
 }

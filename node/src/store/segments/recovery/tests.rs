@@ -43,7 +43,7 @@ fn overwrite(disk: &FaultyDisk, at: u64, bytes: &[u8]) {
 }
 
 #[test]
-fn a_footer_says_what_reading_says() {
+fn the_footer_matches_a_scan() {
     for len in [100, 9_000, 70_000] {
         let open = ten_heads(len, false).0;
         let sealed = ten_heads(len, true).0;
@@ -80,7 +80,7 @@ fn a_damaged_record_is_a_gap_and_no_more() {
 }
 
 #[test]
-fn a_write_that_never_came_is_a_gap() {
+fn a_lost_write_is_a_gap() {
     let (disk, places) = ten_heads(9_000, false);
     overwrite(&disk, places[4], &vec![0; (places[5] - places[4]) as usize]);
     let found = read(&disk);
@@ -89,7 +89,7 @@ fn a_write_that_never_came_is_a_gap() {
 }
 
 #[test]
-fn a_record_in_anothers_place_is_a_gap() {
+fn a_misdirected_record_is_a_gap() {
     let (disk, places) = ten_heads(9_000, false);
     let file = disk.open(&segment_name(1)).unwrap();
     let stolen = file.read_at(places[1]..places[2]).unwrap();
@@ -100,7 +100,7 @@ fn a_record_in_anothers_place_is_a_gap() {
 }
 
 #[test]
-fn a_segment_cut_anywhere_keeps_what_is_whole() {
+fn a_truncated_segment_keeps_its_whole_records() {
     let (disk, places) = ten_heads(70_000, true);
     let file = disk.open(&segment_name(1)).unwrap();
     let len = file.len().unwrap();
@@ -116,7 +116,7 @@ fn a_segment_cut_anywhere_keeps_what_is_whole() {
 }
 
 #[test]
-fn what_the_disk_does_not_give_is_told() {
+fn read_errors_are_reported() {
     let (disk, _) = ten_heads(9_000, false);
     let file = disk.open(&segment_name(1)).unwrap();
     disk.set_faults(Faults { read: 0.2, ..Faults::default() });

@@ -25,7 +25,7 @@ fn whole_pass(store: &SegmentStore, most: u64) -> (Scrubbed, usize) {
 }
 
 #[test]
-fn a_pass_reads_all_that_counts_and_finds_what_has_rotted() {
+fn a_pass_reads_all_live_records_and_finds_bit_rot() {
     let disk = FaultyDisk::new(1, 1 << 30, Faults::default());
     let open = || SegmentStore::open(Arc::new(disk.clone()), options(300 << 10)).unwrap();
     let store = open();
@@ -68,7 +68,7 @@ fn a_pass_reads_all_that_counts_and_finds_what_has_rotted() {
 }
 
 #[test]
-fn a_shard_is_found_rotten_also_where_no_list_of_records_is_left() {
+fn a_damaged_shard_is_found_even_without_a_record_list() {
     let disk = FaultyDisk::new(1, 1 << 30, Faults::default());
     let store = SegmentStore::open(Arc::new(disk.clone()), options(300 << 10)).unwrap();
     let stripes: Vec<_> = (0..9).map(|salt| stripe(salt, 80_000)).collect();
@@ -81,7 +81,7 @@ fn a_shard_is_found_rotten_also_where_no_list_of_records_is_left() {
 }
 
 #[test]
-fn what_the_disk_does_not_give_keeps_nothing_behind_it_from_being_read() {
+fn a_read_error_does_not_stop_the_pass() {
     let disk = FaultyDisk::new(1, 1 << 30, Faults::default());
     let open = || SegmentStore::open(Arc::new(disk.clone()), options(300 << 10)).unwrap();
     let store = open();

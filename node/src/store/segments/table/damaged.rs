@@ -1,7 +1,7 @@
 //! The damaged shards whose records the table keeps for their intact blocks.
 //!
-//! Such a shard is not held, and its record is listed as dead, so its tombstone stays. But the record's bytes count as
-//! live, so compaction copies them. A put of the shard ends this state, and so does an ordinary tombstone.
+//! Such a shard counts as missing, and its record is listed as dead, so its tombstone stays. But the record's bytes
+//! count as live, so compaction copies them. A new put of the shard ends this state, and so does an ordinary tombstone.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -26,7 +26,7 @@ impl Table {
         self.damaged.entries.get(key).copied()
     }
 
-    /// The damaged and the unreadable shards of a stripe.
+    /// Returns the damaged and the unreadable shards of a stripe.
     pub(in crate::store) fn impaired(&self, stripe: &StripeId) -> Vec<Entry> {
         if self.usage().damaged == 0 {
             return Vec::new();
@@ -38,7 +38,7 @@ impl Table {
         damaged.map(|(_, entry)| *entry).chain(unreadable).collect()
     }
 
-    /// The keys of all damaged and unreadable shards.
+    /// Returns the keys of all damaged and unreadable shards.
     pub(in crate::store) fn impaired_keys(&self) -> impl Iterator<Item = ShardKey> {
         self.damaged.entries.keys().copied().chain(self.unreadable())
     }
@@ -47,7 +47,7 @@ impl Table {
         self.damaged.entries.iter().filter(move |(_, entry)| entry.place.segment == segment).map(|(key, _)| *key)
     }
 
-    /// Keeps the record of a shard that is no longer held.
+    /// Keeps the record of a shard that now counts as missing.
     pub(in crate::store) fn keep_damaged(&mut self, key: ShardKey, entry: Entry) {
         self.remove_damaged(&key);
         self.more(entry.place.segment, entry.extent());
@@ -69,7 +69,7 @@ impl Table {
         }
     }
 
-    /// Applies compaction's copy of a damaged shard. It never replaces a shard that is held, or revives a deleted one.
+    /// Applies compaction's copy of a damaged shard. It never replaces an intact shard, or revives a deleted one.
     pub(super) fn apply_damaged_copy(&mut self, header: &RecordHeader) {
         let key = key_of(header);
         self.bury(key, header.generation, header.segment);
@@ -94,13 +94,13 @@ impl Table {
         }
     }
 
-    /// A tombstone with the flag `damaged` has the state of the damaged shard. Any other deletes it.
+    /// Updates a damaged shard's state from a tombstone with the flag `damaged`. Any other tombstone deletes the shard.
     pub(super) fn apply_tombstone_to_damaged(&mut self, header: &RecordHeader) {
         let key = key_of(header);
         let covered = self.damaged.entries.get_mut(&key).filter(|entry| entry.generation <= header.generation);
         match covered {
             Some(entry) if header.damaged => {
-                // Neither value ever goes back, and the tombstones of version 0.6 have neither.
+                // Both values only increase, and the tombstones of version 0.6 contain neither.
                 let complete = header.complete || entry.held.complete;
                 let touched = header.touched.max(entry.held.touched);
                 entry.tell(&RecordHeader { complete, touched, ..*header }, self.trash_ms);

@@ -1,6 +1,6 @@
-//! The table's shards in order, in 64 bytes each. There may be millions.
+//! The table's ordered map of shards, packed into 64 bytes each because there may be millions.
 //!
-//! What many shards have in common, such as their vault and scheme, is kept only once.
+//! Attributes that many shards share, such as their vault and scheme, are interned: a row holds only an index to them.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -10,7 +10,7 @@ use potluck_proto::id::{ID_LEN, StripeId};
 use crate::store::segments::pages::{self, Pages};
 use crate::store::{ShardKey, VaultTag};
 
-/// A shard's current record.
+/// The table's fields for one shard, in narrow integer types.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Shard {
     pub stripe: StripeId,
@@ -42,14 +42,15 @@ struct Row {
     /// The lower three bytes of its length.
     len: [u8; 3],
     index: u8,
-    /// Its place in [`Shards::kinds`].
-    kind: u32,
+    /// An index into `ShardMap::attributes`.
+    shared: u32,
 }
 
 const _: () = assert!(size_of::<Row>() == 64);
 
+/// The attributes that are interned.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Kind {
+struct SharedAttributes {
     vault: u64,
     touched: u32,
     header_len: u32,
@@ -62,8 +63,9 @@ struct Kind {
 #[derive(Clone, Default)]
 pub(super) struct Shards {
     rows: Pages<Row>,
-    kinds: Vec<Kind>,
-    places: BTreeMap<Kind, u32>,
+    attributes: Vec<SharedAttributes>,
+    /// The index of each element of `attributes`.
+    indexes: BTreeMap<SharedAttributes, u32>,
 }
 
 impl pages::Row for Row {
@@ -95,17 +97,24 @@ impl Shards {
         self.rows.get(&key(*shard)).map(|row| self.expand(row))
     }
 
-    /// Returns the shard that it replaces.
+    /// Inserts a shard, and returns the one that it replaces.
     pub(super) fn insert(&mut self, shard: Shard) -> Option<Shard> {
         let Shard { generation, touched, segment, offset, said, header_len, index, scheme, flags, .. } = shard;
         let [high, len @ ..] = shard.len.to_be_bytes();
-        let kind = Kind { vault: u64::from_le_bytes(shard.vault.0), touched, header_len, scheme, flags, len: high };
-        let kind = *self.places.entry(kind).or_insert_with(|| {
-            self.kinds.push(kind);
-            self.kinds.len() as u32 - 1
+        let shared = SharedAttributes {
+            vault: u64::from_le_bytes(shard.vault.0),
+            touched,
+            header_len,
+            scheme,
+            flags,
+            len: high,
+        };
+        let shared = *self.indexes.entry(shared).or_insert_with(|| {
+            self.attributes.push(shared);
+            self.attributes.len() as u32 - 1
         });
         let before =
-            self.rows.insert(Row { id: words(&shard.stripe), generation, segment, offset, said, len, index, kind });
+            self.rows.insert(Row { id: words(&shard.stripe), generation, segment, offset, said, len, index, shared });
         before.map(|row| self.expand(&row))
     }
 
@@ -121,13 +130,14 @@ impl Shards {
         self.rows.iter().map(|row| self.expand(row))
     }
 
-    /// Whether some shard has had this vault.
+    /// Returns whether any shard of this vault was ever inserted.
     pub(super) fn has_had(&self, vault: VaultTag) -> bool {
-        self.kinds.iter().any(|kind| kind.vault == u64::from_le_bytes(vault.0))
+        self.attributes.iter().any(|shared| shared.vault == u64::from_le_bytes(vault.0))
     }
 
-    fn expand(&self, &Row { id, generation, segment, offset, said, len, index, kind }: &Row) -> Shard {
-        let Kind { vault, touched, header_len, scheme, flags, len: high } = self.kinds[kind as usize];
+    fn expand(&self, &Row { id, generation, segment, offset, said, len, index, shared }: &Row) -> Shard {
+        let SharedAttributes { vault, touched, header_len, scheme, flags, len: high } =
+            self.attributes[shared as usize];
         let mut stripe = StripeId([0; ID_LEN]);
         let vault = VaultTag(vault.to_le_bytes());
         stripe.0.copy_from_slice(id.map(u64::to_be_bytes).as_flattened());

@@ -94,7 +94,7 @@ fn damage_in_front_of_the_payload_costs_no_block() {
 }
 
 #[test]
-fn a_shard_that_version_0_6_has_given_up_is_served_again_and_keeps_its_state() {
+fn a_shard_that_version_0_6_marked_damaged_is_served_again_and_keeps_its_state() {
     let disk = double(1);
     let stripe = three_blocks(1);
     let key = key(&stripe, 0);

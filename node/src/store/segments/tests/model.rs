@@ -162,7 +162,7 @@ impl World {
         let kept = self.store().with_table(Table::clone);
         self.reopen();
         let rebuilt = self.store().with_table(Table::clone);
-        // Only a new state record resolves a doubt; a restart does not.
+        // Only a new state record settles an uncertain state; a restart does not.
         assert!(rebuilt == kept || kept.doubts(), "seed {}: rebuilt\n{rebuilt:#?}\nkept\n{kept:#?}", self.seed);
     }
 
@@ -305,7 +305,7 @@ fn rounds(usual: u64) -> u64 {
 }
 
 #[test]
-fn without_faults_the_rebuilt_table_is_the_kept_one() {
+fn without_faults_recovery_rebuilds_the_same_table() {
     for seed in 0..rounds(20) {
         let mut world = World::new(seed, 1 << 30);
         for _ in 0..6 {
@@ -319,7 +319,7 @@ fn without_faults_the_rebuilt_table_is_the_kept_one() {
 
 #[test]
 #[ignore = "slow"]
-fn whatever_becomes_of_the_index_the_log_is_what_counts() {
+fn the_log_overrides_a_damaged_or_stale_index() {
     let mut indexed = 0;
     let mut read = 0;
     for seed in 1_000..1_000 + rounds(12) {

@@ -48,7 +48,7 @@ enum Call {
     Expired(u64, Name, usize),
     Keep(u8, u8, usize),
     Compact,
-    /// Lists all but so many of the newest segments, so many at once.
+    /// Writes a checkpoint. The numbers are the newest segments to omit, and the segments per step.
     Checkpoint(usize, usize),
     /// Closed cleanly and reopened.
     Reopen,

@@ -9,7 +9,7 @@ use crate::store::segments::disk::faults::{Faults, FaultyDisk};
 use crate::store::segments::tests::{key, options, put, stripe};
 
 #[test]
-fn open_files_are_saved_and_the_shards_of_the_others_are_given_up() {
+fn open_segments_are_salvaged_and_the_others_are_lost() {
     let disk = FaultyDisk::new(1, 1 << 30, Faults::default());
     let open = || SegmentStore::open(Arc::new(disk.clone()), options(300 << 10)).unwrap();
     let store = open();
@@ -66,7 +66,7 @@ fn a_folder_that_is_away_for_a_while_loses_nothing() {
 }
 
 #[test]
-fn one_unreadable_shard_costs_a_deleted_file_no_other() {
+fn one_unreadable_shard_does_not_stop_the_salvage() {
     let disk = FaultyDisk::new(1, 1 << 30, Faults::default());
     let store = SegmentStore::open(Arc::new(disk.clone()), options(1 << 20)).unwrap();
     let stripes: Vec<_> = (0..9).map(|salt| stripe(salt, 80_000)).collect();
