@@ -1,8 +1,8 @@
-//! Simulates years of a cluster in seconds, for a given scheme, churn and budget.
+//! Simulates years of a cluster in seconds, for a given scheme, churn and budget. `potluck cluster simulate` runs this.
 //!
-//! The nodes' own code ([`crate::repair`], the ring) decides placement, plans and takeovers. Network and disks are left
-//! out: a repair takes as long as the budget needs for its bytes, and all nodes learn of a membership change at once. A
-//! sample of stripes represents all stored data.
+//! The nodes' own code (the repair policy and the ring) decides placement, plans and takeovers. Network and disks are
+//! left out: a repair takes as long as the budget needs for its bytes, and all nodes learn of a membership change at
+//! once. A sample of stripes represents all stored data.
 
 mod rare;
 mod report;
@@ -17,13 +17,13 @@ pub use self::rare::Rare;
 pub use self::report::{Day, Report, Times};
 pub use self::trace::{TRACE_LIMIT, Trace, TraceError};
 
-/// Up to so many nodes, a dead one is replaced only after 30 days. A larger cluster has nodes to rebuild on.
+/// With up to this many nodes, a dead one is replaced only after 30 days. In a larger cluster it is replaced at once.
 const CLUB: usize = 14;
 
 /// The parameters of a simulation.
 #[derive(Debug, Clone)]
 pub struct Model {
-    /// Number of nodes. Each one that dies is replaced, in a cluster after 30 days. A trace brings its own nodes.
+    /// Number of nodes. Each one that dies is replaced, in a small cluster after 30 days. A trace brings its own nodes.
     pub nodes: usize,
     /// Number of zones; 0 gives each node its own.
     pub zones: usize,
@@ -96,7 +96,7 @@ pub enum ModelError {
 }
 
 impl Model {
-    /// Bytes per shard of a full stripe.
+    /// Returns the bytes per shard of a full stripe.
     fn shard_len(&self) -> u64 {
         shard_len(potluck_proto::stripe::DATA_LIMIT, self.scheme.k()) as u64
     }
@@ -120,7 +120,7 @@ impl Model {
     /// Runs the simulation.
     ///
     /// # Errors
-    /// The model cannot be simulated.
+    /// Fails if the parameters are invalid.
     pub fn run(&self) -> Result<Report, ModelError> {
         self.check()?;
         Ok(world::World::new(self).run())

@@ -1,14 +1,16 @@
-//! The agenda: which stripes to ask about, when, and why.
+//! The schedule of assessments: which stripes to ask peers about, when, and why.
+//!
+//! The ledger adds stripes, and the survey task takes them in batches.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use potluck_proto::id::StripeId;
 use tokio::time::Instant;
 
-/// Most stripes in one look. It bounds the memory of a look, however much the node holds.
+/// The most stripes in one assessment. This bounds its memory, however much the node stores.
 pub const BATCH: usize = 1024;
 
-/// Why a stripe is looked at, most pressing first. The cause also decides which nodes are asked.
+/// Why a stripe is assessed, most urgent first. The cause also decides which nodes are asked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Cause {
     /// The stripe has left the repair queue. Another holder may have repaired it meanwhile.
@@ -17,37 +19,37 @@ pub enum Cause {
     Loss,
     /// A holder or a home has changed. Only the nodes concerned are asked.
     Change,
-    /// Shards are missing where they should be, and may lie elsewhere.
+    /// Shards are missing from their homes, and may be on other nodes.
     Search,
-    /// All holders and homes confirm what they have: now and then, and before a shard is moved.
+    /// All holders and homes confirm what they have. This happens periodically, and before a shard is moved.
     Verify,
 }
 
 impl Cause {
-    /// Whether the look goes beyond the stripe's holders and homes.
+    /// Returns whether the assessment asks nodes beyond the stripe's holders and homes.
     #[must_use]
     pub fn searches(self) -> bool {
         matches!(self, Self::Repair | Self::Loss | Self::Search)
     }
 }
 
-/// Looks that are planned, in the order of their time.
+/// The scheduled assessments, in the order of their time.
 #[derive(Debug, Default)]
 pub struct Agenda(BTreeMap<(Instant, Cause), BTreeSet<StripeId>>);
 
 impl Agenda {
-    /// Plans a look at `stripe`, not before `time`.
+    /// Schedules an assessment of `stripe`, not before `time`.
     pub fn add(&mut self, stripe: StripeId, time: Instant, cause: Cause) {
         self.0.entry((time, cause)).or_default().insert(stripe);
     }
 
-    /// When the next look is due.
+    /// Returns when the next assessment is due.
     #[must_use]
     pub fn next(&self) -> Option<Instant> {
         self.0.keys().next().map(|(time, _)| *time)
     }
 
-    /// Takes a batch of the due stripes with the most pressing cause, oldest first.
+    /// Takes a batch of the due stripes with the most urgent cause, oldest first.
     pub fn take(&mut self, now: Instant) -> Option<(Cause, Vec<StripeId>)> {
         let cause = self.0.keys().take_while(|(time, _)| *time <= now).map(|(_, cause)| *cause).min()?;
         Some((cause, self.take_for(cause, now)))

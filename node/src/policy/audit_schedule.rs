@@ -1,4 +1,7 @@
-//! When each shard is audited, and by which of its stripe's other holders.
+//! Decides when each shard is audited, and by which of its stripe's other holders.
+//!
+//! A stripe's id gives it a fixed *position* in a repeating cycle. Each round of audits covers the positions that the
+//! clock has passed since the previous round, so the holders agree on the schedule without any messages.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -8,49 +11,50 @@ use potluck_proto::id::{NodeId, StripeId};
 
 use crate::policy::shift;
 
-/// Time in which each shard is due once. With whole days, a node that is off every night would never have some shards
-/// challenged. This gives four turns, at different hours, in two weeks.
+/// The time in which each shard is due once. With whole days, a node that is off every night would never have some
+/// shards challenged. This length gives each shard four turns, at different hours, in two weeks.
 pub const CYCLE: Duration = Duration::from_secs(85 * 3600);
 
 /// Time between two rounds of audits.
 pub const INTERVAL: Duration = Duration::from_secs(30);
 
-/// Most of the due shards that a node challenges in a round. That is 4,600 a day, and all of them on a node with up to
-/// about 8,000 shards. A peer that has dropped one shard in a thousand fails several audits a day.
+/// The most due shards that a node challenges in a round. That is 4,600 a day, and covers all shards of a node with up
+/// to about 8,000. A peer that has dropped one shard in a thousand fails several audits a day.
 pub(crate) const AUDITED: usize = 8;
+/// The most audits that a node makes in one cycle.
 pub(crate) const AUDITED_IN_CYCLE: u64 = AUDITED as u64 * CYCLE.as_secs() / INTERVAL.as_secs() / shift::ONE_IN as u64;
 
 /// Extra challenges per round for peers that have failed some, so that they are soon excluded or cleared.
 pub(crate) const DOUBTED: usize = 4;
 
-/// The number of the current cycle.
+/// Returns the number of the current cycle.
 pub(crate) fn cycle(now_ms: u64) -> usize {
     (u128::from(now_ms) / CYCLE.as_millis()) as usize
 }
 
-/// A stripe's place in the cycle.
+/// Returns a stripe's position in the cycle.
 pub(crate) fn place_of(stripe: &StripeId) -> u64 {
     let [a, b, c, d, e, f, g, h, ..] = stripe.0;
     u64::from_be_bytes([a, b, c, d, e, f, g, h])
 }
 
-/// The places due between two [working times](shift::working_ms).
-/// A clock change or a sleep yields at most two intervals' worth.
+/// Returns the positions that fall due between two readings of `disk_hours::working_ms`, as two ranges because the
+/// cycle wraps. After a clock change or a suspend, at most two intervals' worth is due.
 pub(crate) fn places(last_ms: u64, now_ms: u64) -> [Range<u64>; 2] {
     let longest = (2 * shift::ONE_IN * INTERVAL).as_millis() as u64;
     let last_ms = last_ms.clamp(now_ms.saturating_sub(longest), now_ms);
-    let place = |ms: u64| {
+    let position = |ms: u64| {
         let cycle = CYCLE.as_millis();
         let within = u128::from(ms) % CYCLE.as_millis();
         // Below 2^64, as `within` is below `cycle`.
         ((within << 64) / cycle) as u64
     };
-    let from = place(last_ms);
-    let to = place(now_ms);
+    let from = position(last_ms);
+    let to = position(now_ms);
     if from <= to { [from..to, 0..0] } else { [from..u64::MAX, 0..to] }
 }
 
-/// The holder and shard for `me` to challenge. Each holder has one challenger, which changes with every cycle.
+/// Returns the holder and shard that `me` challenges. Each holder has one challenger, which changes with every cycle.
 pub(crate) fn turn(live: &BTreeMap<NodeId, BTreeSet<usize>>, me: NodeId, cycle: usize) -> Option<(NodeId, usize)> {
     let own = live.keys().position(|node| *node == me)?;
     let others = live.len().checked_sub(1).filter(|others| *others > 0)?;
@@ -64,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_place_has_its_turn_once_in_a_cycle() {
+    fn every_position_is_due_once_per_cycle() {
         let cycle = CYCLE.as_millis() as u64;
         let mut now = 5 * cycle;
         let mut next = 0;
@@ -89,13 +93,17 @@ mod tests {
     }
 
     #[test]
-    fn who_is_off_for_ten_hours_a_day_has_each_shard_challenged_within_two_weeks() {
+    fn a_node_that_is_off_ten_hours_a_day_has_each_shard_challenged_within_two_weeks() {
         const HOUR: u64 = 3600;
-        for (place, sleeps) in (0..CYCLE.as_secs() / HOUR).flat_map(|place| (0..24).map(move |sleeps| (place, sleeps)))
+        for (position, sleeps) in
+            (0..CYCLE.as_secs() / HOUR).flat_map(|position| (0..24).map(move |sleeps| (position, sleeps)))
         {
-            let turns = (0..20).map(|cycle| cycle * CYCLE.as_secs() / HOUR + place);
+            let turns = (0..20).map(|cycle| cycle * CYCLE.as_secs() / HOUR + position);
             let heard: Vec<u64> = turns.filter(|hour| (hour + 24 - sleeps) % 24 >= 10).collect();
-            assert!(heard[0] <= 14 * 24 && heard.windows(2).all(|two| two[1] - two[0] <= 14 * 24), "{place} {sleeps}");
+            assert!(
+                heard[0] <= 14 * 24 && heard.windows(2).all(|two| two[1] - two[0] <= 14 * 24),
+                "{position} {sleeps}"
+            );
         }
     }
 

@@ -1,4 +1,7 @@
-//! What peers answer when they are asked about a stripe. An answer is only a claim; audits check it.
+//! A *census* records which node claims which shards of a stripe.
+//!
+//! An assessment fills it in from the peers' answers, and the planner works from it. An answer is only a claim; audits
+//! verify it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,20 +13,20 @@ use tokio::time::Instant;
 use super::plan::StripeFacts;
 use crate::store::{Held, ShardState, VaultTag};
 
-/// Some nodes for each of some stripes.
+/// A set of nodes for each stripe.
 pub type NodesByStripe = BTreeMap<StripeId, BTreeSet<NodeId>>;
 
-/// Shard indices by the node that has them.
+/// Shard indices, by the node that has them.
 type Indices = BTreeMap<NodeId, BTreeSet<usize>>;
 
-/// The result of asking about a batch of stripes.
+/// The result of asking peers about a batch of stripes.
 #[derive(Debug, Default)]
 pub struct Answers {
     /// The nodes that were asked first about each stripe.
     pub asked: NodesByStripe,
-    /// The answers about each stripe that this node holds.
+    /// The census of each of those stripes that this node holds.
     pub stripes: BTreeMap<StripeId, Census>,
-    /// The lineage of this node and of each node asked, or `None` if it did not answer.
+    /// The store lineage of this node and of each node asked, or `None` if that node did not answer.
     pub lineages: BTreeMap<NodeId, Option<Bytes>>,
 }
 
@@ -32,7 +35,7 @@ impl Answers {
         self.asked.get(stripe).is_some_and(|nodes| nodes.contains(node))
     }
 
-    /// The stripes with fewer than `enough` different shards among the claims that are `believed`.
+    /// Returns the stripes that have fewer than `enough` distinct shards, counting only the claims that are `believed`.
     pub(crate) fn short_of(
         &self,
         enough: impl Fn(&StripeId, Scheme) -> usize,
@@ -47,14 +50,14 @@ impl Answers {
     }
 }
 
-/// What is known of a head that needs a stripe which is not complete.
+/// What the inventory says about a stripe that is not marked complete: has a committed head ever referred to it?
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Claim {
-    /// There is none yet: this node lists every acknowledged stripe, and not this one.
+    /// Not yet: this node's inventory lists every acknowledged stripe, and not this one.
     Pending,
-    /// This node keeps the vault's inventory, and has heard of none. It may have missed one.
+    /// Not as far as this node's inventory shows, but that may have missed a head.
     Unheard,
-    /// This node would not hear of one.
+    /// Unknown, because this node does not keep the vault's inventory.
     Unknown,
 }
 
@@ -65,57 +68,53 @@ pub struct Census {
     /// Bytes of each shard.
     pub(crate) len: u32,
     pub(crate) vault: VaultTag,
-    /// The cluster's key has ended the vault.
+    /// Whether the vault is scheduled for deletion.
     pub(crate) is_ending: bool,
-    /// Some holder has once seen k shards proved, or lists the stripe.
+    /// Whether some holder has once confirmed k shards, or lists the stripe in its inventory.
     pub(crate) complete: bool,
     pub(crate) claim: Claim,
-    /// Its writer may be sending the other shards until then.
+    /// The time until which the writer may still be uploading the other shards.
     pub(crate) arrives_until: Option<Instant>,
     pub(crate) live: Indices,
     pub(crate) trash: Indices,
     /// Claims of evicted or distrusted nodes. They do not count, but repair may read from them.
     pub(crate) evicted: Indices,
-    /// Shards that only sleeping nodes have, as far as this node remembers.
+    /// Shards that only temporarily absent nodes have, as far as this node remembers.
     pub(crate) asleep: Indices,
     /// Nodes that consider themselves homes of the stripe.
     pub(crate) homes: BTreeSet<NodeId>,
 }
 
 impl Census {
-    /// Starts with the shards `held` by this node; `None` if there are none.
+    /// Starts a census with this node's own shards. Returns `None` if there are none.
     pub(crate) fn new(me: NodeId, held: &[Held], is_ending: bool) -> Option<Self> {
         let &Held { scheme, len, vault, .. } = held.first()?;
-        let [mut live, mut trash, evicted, asleep]: [Indices; 4] = Default::default();
-        for shard in held {
-            let place = if shard.state == ShardState::Live { &mut live } else { &mut trash };
-            place.entry(me).or_default().insert(shard.index);
-        }
-        let complete = held.iter().any(|shard| shard.complete);
-        let claim = Claim::Unknown;
-        let homes = BTreeSet::new();
-        let arrives_until = None;
-        Some(Self {
+        let mut census = Self {
             scheme,
             len,
             vault,
             is_ending,
-            complete,
-            claim,
-            arrives_until,
-            live,
-            trash,
-            evicted,
-            asleep,
-            homes,
-        })
+            complete: held.iter().any(|shard| shard.complete),
+            claim: Claim::Unknown,
+            arrives_until: None,
+            live: Indices::new(),
+            trash: Indices::new(),
+            evicted: Indices::new(),
+            asleep: Indices::new(),
+            homes: BTreeSet::new(),
+        };
+        for shard in held {
+            let claims = if shard.state == ShardState::Live { &mut census.live } else { &mut census.trash };
+            claims.entry(me).or_default().insert(shard.index);
+        }
+        Some(census)
     }
 
-    /// Adds a peer's answer, without the indices that the scheme does not have.
+    /// Adds a peer's answer. Ignores indices that the scheme does not have.
     pub(crate) fn add(&mut self, node: NodeId, live: &[u32], trash: &[u32]) {
-        for (place, named) in [(&mut self.live, live), (&mut self.trash, trash)] {
-            for index in named.iter().map(|index| *index as usize).filter(|index| *index < self.scheme.n()) {
-                place.entry(node).or_default().insert(index);
+        for (claims, indices) in [(&mut self.live, live), (&mut self.trash, trash)] {
+            for index in indices.iter().map(|index| *index as usize).filter(|index| *index < self.scheme.n()) {
+                claims.entry(node).or_default().insert(index);
             }
         }
     }
@@ -141,28 +140,29 @@ impl Census {
         }
     }
 
-    /// Whether a node claims a shard, live or in its trash.
+    /// Returns whether a node claims a shard, live or in its trash.
     pub(crate) fn claims(&self, node: &NodeId, index: usize) -> bool {
         has(&self.live, node, index) || has(&self.trash, node, index)
     }
 
-    /// The facts for a plan, without stand-ins.
+    /// Returns the planner's input, without fallback nodes.
     pub(super) fn facts<'a>(&'a self, walk: &'a [NodeId], up: &'a BTreeSet<NodeId>) -> StripeFacts<'a> {
         let &Self { scheme, complete, ref live, ref asleep, ref trash, ref evicted, .. } = self;
         StripeFacts { scheme, walk, stand_ins: &[], up, live, asleep, trash, evicted, complete }
     }
 }
 
+/// Returns whether `node` has the shard with this index.
 pub(crate) fn has(held: &Indices, node: &NodeId, index: usize) -> bool {
     held.get(node).is_some_and(|indices| indices.contains(&index))
 }
 
-/// Each shard with its node.
+/// Iterates over all shards, each as its node and index.
 pub(crate) fn shards(held: &Indices) -> impl Iterator<Item = (NodeId, usize)> {
     held.iter().flat_map(|(node, indices)| indices.iter().map(|index| (*node, *index)))
 }
 
-/// The indices of the shards that are not in the trash.
+/// Iterates over the indices of the shards that are not in the trash.
 pub(crate) fn live_indices(held: &[Held]) -> impl Iterator<Item = usize> {
     held.iter().filter(|held| held.state == ShardState::Live).map(|held| held.index)
 }

@@ -1,4 +1,5 @@
-//! Counts stripes by their condition, and short stripes by their reason.
+//! The counts that a repair pass produces for the node's status and metrics: stripes by their condition, and stripes
+//! that lack shards by the reason.
 
 use potluck_proto::short::Reason;
 pub use potluck_proto::verdict::SPARES;
@@ -7,37 +8,37 @@ use tokio::time::Instant;
 use super::plan::Condition;
 use super::reason::Lack;
 
-/// Counts of the stripes whose first holder is this node.
+/// Counts of the stripes whose first holder is this node, so that each stripe is counted once in the cluster.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Counts {
-    /// All indices on nodes that are up.
+    /// Stripes with all shards on nodes that are up.
     pub whole: u64,
-    /// Some indices on briefly absent nodes.
+    /// Stripes with some shards on temporarily absent nodes.
     pub waiting: u64,
-    /// Some missing.
+    /// Stripes with missing shards.
     pub degraded: u64,
-    /// Few left to lose.
+    /// Stripes that tolerate at most one more failure.
     pub at_risk: u64,
-    /// Fewer than k reachable.
+    /// Stripes with fewer than k reachable shards.
     pub unreadable: u64,
     /// Abandoned uploads.
     pub unconfirmed: u64,
-    /// Rebuilt bytes do not match the header.
+    /// Stripes whose rebuilt shards do not match their header.
     pub malformed: u64,
-    /// Held here and not asked about yet.
+    /// Local stripes that were not assessed yet.
     pub unknown: u64,
     /// Readable stripes by how many more shards they may lose. The last bucket includes all higher numbers.
     pub by_spare: [u64; SPARES],
-    /// No node takes this node's excess shards.
+    /// Whether this node is over its capacity, and no other node accepts its excess shards.
     pub is_stuck: bool,
-    /// The short stripes by reason, in the order of [`Reason::ALL`].
+    /// The stripes that lack shards, by reason, in the order of `Reason::ALL`.
     pub short: [Short; Reason::ALL.len()],
 }
 
-/// Stripes that lack shards for one reason.
+/// The totals of the stripes that lack shards for one reason.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Short {
-    /// Their number.
+    /// The number of stripes.
     pub stripes: u64,
     /// Bytes of their missing shards.
     pub bytes: u64,
@@ -46,10 +47,10 @@ pub struct Short {
 }
 
 impl Counts {
-    /// Counts a short stripe.
+    /// Counts a stripe that lacks shards.
     pub(super) fn lacks(&mut self, lack: &Lack) {
-        let Some(place) = Reason::ALL.iter().position(|reason| *reason == lack.reason) else { return };
-        let short = &mut self.short[place];
+        let Some(position) = Reason::ALL.iter().position(|reason| *reason == lack.reason) else { return };
+        let short = &mut self.short[position];
         short.stripes += 1;
         short.bytes += lack.bytes;
         short.until = short.until.into_iter().chain(lack.until).min();
@@ -60,14 +61,15 @@ impl Counts {
         if condition < Condition::Unreadable {
             self.by_spare[spare.min(SPARES - 1)] += 1;
         }
-        *match condition {
+        let counter = match condition {
             Condition::Whole => &mut self.whole,
             Condition::Waiting => &mut self.waiting,
             Condition::Degraded => &mut self.degraded,
             Condition::AtRisk => &mut self.at_risk,
             Condition::Unreadable => &mut self.unreadable,
             Condition::Unconfirmed => &mut self.unconfirmed,
-        } += 1;
+        };
+        *counter += 1;
     }
 }
 
@@ -78,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_stripes_lack_is_summed_by_reason_until_the_first_is_repaired() {
+    fn deficits_are_summed_by_reason_and_keep_the_earliest_deadline() {
         let now = Instant::now();
         let mut counts = Counts::default();
         let lack = |reason, seconds: Option<u64>| Lack {

@@ -1,7 +1,7 @@
 //! Decides how a node sheds shards after its operator has lowered its capacity below its usage.
 //!
 //! The ring also moves shards by weight, but not if all weights are equal or there are barely more nodes than a stripe
-//! has shards. So the node hands its excess on, least harmful first. This module uses no clock, disk or network.
+//! has shards. So the node itself passes its excess to other nodes, choosing the least harmful way for each shard.
 
 use std::collections::BTreeMap;
 
@@ -12,12 +12,12 @@ use super::plan::{self, StripeFacts, assignment};
 /// How a node gets rid of a shard, least harmful first.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Relief {
-    /// Another node has it too. This copy goes once that node has proved its own.
+    /// Another node has the shard too. This copy is dropped once that node has proved its own.
     Drop {
-        /// That node.
+        /// The node with the other copy.
         keeper: NodeId,
     },
-    /// This node only stands in for the shard's home, so another node can do the same.
+    /// This node is only a fallback for the shard's home, so another fallback is just as good.
     Pass {
         /// The nodes that may take it, best first.
         targets: Vec<NodeId>,
@@ -29,8 +29,8 @@ pub enum Relief {
     },
 }
 
-/// How `me` may shed one of its shards; `None` if the stripe would become less safe. The stand-ins in `facts` must
-/// accept shards. `zone` gives a node's zone, and an empty name counts as a zone of its own.
+/// Returns how `me` may shed one of its shards, or `None` if the stripe would become less safe. The fallbacks in
+/// `facts` must accept shards. `zone` gives a node's zone, and an empty name counts as a zone of its own.
 #[must_use]
 pub fn relief<'a>(
     facts: &StripeFacts<'_>,
@@ -41,18 +41,23 @@ pub fn relief<'a>(
     if let Some(keeper) = plan::keepers(facts, me, index).next() {
         return plan::is_spare(facts, me, index).then_some(Relief::Drop { keeper });
     }
+
     let others = || facts.live.keys().chain(facts.asleep.keys()).filter(move |node| **node != me);
-    let mut crowd: BTreeMap<&str, usize> = BTreeMap::new();
-    others().map(&zone).filter(|zone| !zone.is_empty()).for_each(|zone| *crowd.entry(zone).or_default() += 1);
-    let with = |node: &NodeId| crowd.get(zone(node)).copied().unwrap_or(0) + 1;
+    let mut holders_by_zone: BTreeMap<&str, usize> = BTreeMap::new();
+    for zone in others().map(&zone).filter(|zone| !zone.is_empty()) {
+        *holders_by_zone.entry(zone).or_default() += 1;
+    }
+    let zone_size_with = |node: &NodeId| holders_by_zone.get(zone(node)).copied().unwrap_or(0) + 1;
     // The zone cap, or the size of the fullest zone if that is larger.
-    let most = with(&me).max(crowd.values().copied().max().unwrap_or(0)).max(facts.scheme.zone_cap());
+    let zone_limit =
+        zone_size_with(&me).max(holders_by_zone.values().copied().max().unwrap_or(0)).max(facts.scheme.zone_cap());
+
     let is_free = |node: &&NodeId| **node != me && facts.up.contains(*node) && !others().any(|other| other == *node);
     let free: Vec<NodeId> = facts.stand_ins.iter().filter(is_free).copied().collect();
     // Leave enough free nodes for the stripe's missing shards.
     let missing = plan::plan(facts).missing;
-    let mut targets: Vec<NodeId> = free.iter().filter(|node| with(node) <= most).copied().collect();
-    targets.sort_by_key(|node| with(node) > facts.scheme.zone_cap());
+    let mut targets: Vec<NodeId> = free.iter().filter(|node| zone_size_with(node) <= zone_limit).copied().collect();
+    targets.sort_by_key(|node| zone_size_with(node) > facts.scheme.zone_cap());
     if targets.is_empty() || free.len() <= missing {
         return None;
     }
@@ -72,7 +77,7 @@ mod tests {
         NodeId([number; 32])
     }
 
-    /// Nodes 1 to 4 of the walk hold a 2+2 stripe. The test names the nodes that accept shards.
+    /// The first four nodes of the preference list hold a 2+2 stripe. Each test names the nodes that accept shards.
     struct World {
         walk: Vec<NodeId>,
         up: BTreeSet<NodeId>,
@@ -117,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn who_has_room_and_nothing_of_the_stripe_takes_it() {
+    fn a_node_with_space_and_no_shard_of_the_stripe_takes_it() {
         assert_eq!(World::new(8, &[2, 7, 1, 5]).relief(""), moves(&[7, 5]));
         assert_eq!(World::new(8, &[]).relief(""), None);
         assert_eq!(World::new(4, &[1, 2, 3, 4]).relief(""), None);
@@ -135,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_missing_of_the_stripe_comes_first() {
+    fn free_nodes_are_left_for_missing_shards() {
         let mut world = World::new(6, &[5, 6]);
         let asleep = world.live.remove(&node(4)).unwrap();
         world.up.remove(&node(4));
@@ -153,7 +158,7 @@ mod tests {
         // That holder counts for another index.
         world.live.insert(node(7), BTreeSet::from([0, 3]));
         assert_eq!(world.relief(""), moves(&[5, 6]));
-        // A stand-in's shard goes before one that is at home.
+        // A fallback node's shard goes before one that is at home.
         world.live.remove(&node(7));
         world.walk.rotate_left(1);
         let passes = Some(Relief::Pass { targets: vec![node(5), node(6)] });

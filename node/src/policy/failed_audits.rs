@@ -1,15 +1,15 @@
-//! Shards that a node claimed and did not prove. They count as missing until it does.
+//! The shards that a node has claimed but failed to prove in an audit. They count as missing until it proves them.
 //!
-//! So does a shard that a node fails to revive from its trash. The node is asked for the whole shard before a rebuild,
-//! since it may have the shard again.
+//! The same applies to a shard that a node fails to revive from its trash. Before a rebuild, repair asks that node for
+//! the whole shard, since it may have the shard again.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use potluck_proto::id::{NodeId, StripeId};
 use potluck_proto::sync::Mutex;
 
-/// Most stripes tracked. Claims about further ones are believed.
-const REMEMBERED: usize = 65_536;
+/// The most stripes that are tracked. Claims about further ones are believed.
+const MAX_STRIPES: usize = 65_536;
 
 /// The failed claims, by stripe.
 #[derive(Debug, Default)]
@@ -19,7 +19,7 @@ impl FailedAudits {
     /// Records that a node did not prove this shard.
     pub fn add(&self, stripe: StripeId, node: NodeId, index: usize) {
         let mut stripes = self.0.lock();
-        if stripes.len() < REMEMBERED || stripes.contains_key(&stripe) {
+        if stripes.len() < MAX_STRIPES || stripes.contains_key(&stripe) {
             stripes.entry(stripe).or_default().insert((node, index));
         }
     }
@@ -35,7 +35,7 @@ impl FailedAudits {
         }
     }
 
-    /// A stripe's failed claims, as node and index.
+    /// Returns a stripe's failed claims, as node and index.
     #[must_use]
     pub fn of(&self, stripe: &StripeId) -> BTreeSet<(NodeId, usize)> {
         self.0.lock().get(stripe).cloned().unwrap_or_default()
@@ -52,7 +52,7 @@ mod tests {
     use crate::store::VaultTag;
 
     #[test]
-    fn what_is_claimed_in_vain_is_rebuilt_elsewhere() {
+    fn an_unproved_shard_is_rebuilt_elsewhere() {
         let nodes: Vec<NodeId> = (1..=5).map(|number| NodeId([number; 32])).collect();
         let up = nodes.iter().copied().collect();
         let held = |index: usize| BTreeSet::from([index]);
@@ -84,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn a_claim_counts_for_nothing_until_it_is_proved_and_memory_is_bounded() {
+    fn failed_claims_are_kept_until_proved_and_memory_is_bounded() {
         let failed_audits = FailedAudits::default();
         let node = NodeId([7; 32]);
         let stripe = |number: usize| {
@@ -92,16 +92,16 @@ mod tests {
             id[..8].copy_from_slice(&(number as u64).to_be_bytes());
             StripeId(id)
         };
-        for number in 0..REMEMBERED + 10 {
+        for number in 0..MAX_STRIPES + 10 {
             failed_audits.add(stripe(number), node, 3);
         }
-        assert!(failed_audits.of(&stripe(REMEMBERED)).is_empty(), "no room");
+        assert!(failed_audits.of(&stripe(MAX_STRIPES)).is_empty(), "no room");
         failed_audits.add(stripe(5), node, 4);
         assert_eq!(failed_audits.of(&stripe(5)), BTreeSet::from([(node, 3), (node, 4)]));
         failed_audits.remove(&stripe(5), node, 3);
         failed_audits.remove(&stripe(5), node, 4);
         assert!(failed_audits.of(&stripe(5)).is_empty());
-        failed_audits.add(stripe(REMEMBERED), node, 3);
-        assert_eq!(failed_audits.of(&stripe(REMEMBERED)).len(), 1, "there is room again");
+        failed_audits.add(stripe(MAX_STRIPES), node, 3);
+        assert_eq!(failed_audits.of(&stripe(MAX_STRIPES)).len(), 1, "there is room again");
     }
 }

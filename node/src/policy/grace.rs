@@ -1,7 +1,7 @@
-//! Grace periods: how long repair waits before it acts. These are pure functions of a look's findings.
+//! Grace periods: how long repair waits before it acts. These are pure functions of an assessment's findings.
 //!
-//! Missing shards often come back, and rebuilding them would waste traffic. A wide scheme answers sleep, and repair
-//! answers loss: only a known loss, or a long absence of many holders, cuts the wait short.
+//! Absent nodes often come back, and rebuilding their shards would waste traffic. The scheme's parity covers temporary
+//! absence, and repair covers loss: only a known loss, or a long absence of many holders, cuts the wait short.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -21,17 +21,18 @@ const TAKEOVER_MIN: Duration = Duration::from_secs(15);
 /// find all peers after a start.
 pub const SILENCE_PATIENCE: Duration = Duration::from_secs(30);
 
-/// How long repair waits at least for a possible upload. A look during a put sees only some of the shards.
+/// The least time that repair waits for a possible upload. An assessment during a put sees only some of the shards.
 pub const UPLOAD_PATIENCE: Duration = Duration::from_secs(10);
 
 /// `repair_lazy_after` is divided by this for a stripe that is close to being lost.
 pub(super) const HASTE: u32 = 3;
 
-/// How long a stripe's holders may be away before their shards count as gone. `kept` gives the number of its shards on
-/// nodes that are up, or have been away for less than some time.
+/// Returns how long a stripe's holders may be absent before their shards count as lost. `kept` gives the number of its
+/// shards on nodes that are up, or have been absent for less than the given time.
 ///
-/// That is `lazy_after`, unless some holders are away for a third of it. It is that third if they would leave no spare
-/// shard, and two thirds if they would leave one of three or more. README.md compares this rule with others.
+/// The result is `lazy_after`, unless some holders are absent for a third of it. It is that third if they would leave
+/// no spare shard, and two thirds if they would leave one of three or more. The repair README compares this rule with
+/// others.
 pub fn patience(scheme: Scheme, lazy_after: Duration, kept: impl FnOnce(Duration) -> usize) -> Duration {
     let short = lazy_after / HASTE;
     match kept(short).saturating_sub(scheme.k()) {
@@ -41,16 +42,16 @@ pub fn patience(scheme: Scheme, lazy_after: Duration, kept: impl FnOnce(Duration
     }
 }
 
-/// Divided by k, the wait for unknown holders when a stripe can lose only one more shard. The more holders it has, the
-/// sooner one goes. This gives half an hour for 2+2, and more than a restart for 24+16.
-const NAP: Duration = Duration::from_secs(3600);
+/// Divided by k, this is the wait for unknown holders when a stripe can lose only one more shard. The more holders it
+/// has, the sooner another one fails. This gives half an hour for 2+2, and more than a restart for 24+16.
+const THIN_MARGIN_WAIT: Duration = Duration::from_secs(3600);
 
-/// How long repair waits despite a thin margin, if `asleep` shards may be on sleeping nodes but are not known to be.
-/// It is zero if there is no margin, or if the sleepers cannot have all the missing shards.
+/// Returns how long repair waits despite a thin margin, if `absent` shards may be on absent nodes but are not known to
+/// be. It is zero if there is no margin, or if those nodes cannot have all the missing shards.
 #[must_use]
-pub fn nap(scheme: Scheme, reachable: usize, asleep: usize) -> Duration {
-    let spare = reachable > scheme.k() && reachable + asleep >= scheme.n();
-    if spare { NAP / scheme.k() as u32 } else { Duration::ZERO }
+pub fn nap(scheme: Scheme, reachable: usize, absent: usize) -> Duration {
+    let spare = reachable > scheme.k() && reachable + absent >= scheme.n();
+    if spare { THIN_MARGIN_WAIT / scheme.k() as u32 } else { Duration::ZERO }
 }
 
 /// A stripe's rank in the repair queue. The smallest is repaired first.
@@ -58,45 +59,45 @@ pub fn nap(scheme: Scheme, reachable: usize, asleep: usize) -> Duration {
 pub struct Urgency {
     /// Reachable shards beyond k.
     margin: usize,
-    /// This node's place among the leaders. Its own stripes come before those that it takes over.
+    /// This node's position among the leaders. Its own stripes come before those that it takes over.
     turn: usize,
-    /// The expected number of the sleeping holders that are up at any moment, in thousandths.
+    /// The expected number of the absent holders that are up at any moment, in thousandths.
     likely_back: u32,
 }
 
 impl Urgency {
-    /// Ranks a stripe with `margin` reachable shards beyond k, for the leader with this `turn`. `presences` gives the
-    /// fraction of time that each sleeping holder is up.
-    pub fn new(margin: usize, turn: usize, presences: impl Iterator<Item = f64>) -> Self {
-        Self { margin, turn, likely_back: (presences.sum::<f64>() * 1000.0) as u32 }
+    /// Ranks a stripe with `margin` reachable shards beyond k, for the leader with this `turn`. `uptimes` gives the
+    /// fraction of time that each absent holder is up.
+    pub fn new(margin: usize, turn: usize, uptimes: impl Iterator<Item = f64>) -> Self {
+        Self { margin, turn, likely_back: (uptimes.sum::<f64>() * 1000.0) as u32 }
     }
 }
 
-/// A look's findings about a short stripe and the cluster.
+/// An assessment's findings about a stripe that lacks shards, from which its grace period follows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Seen {
     /// The stripe's health.
     pub condition: Condition,
-    /// Some member is away and may have the missing shards.
+    /// Whether some member is absent and may have the missing shards.
     pub away: bool,
-    /// The wait for sleepers despite a thin margin: see [`nap`].
+    /// The wait for absent nodes despite a thin margin: see `thin_margin_wait`.
     pub nap: Duration,
-    /// It is unknown whether some member is up: see [`silent`].
+    /// Whether some member's liveness is unknown: see `is_any_unresponsive`.
     pub silent: bool,
-    /// The stripe was never seen whole, so its upload may still be running.
+    /// Whether the stripe was never seen whole, so that its upload may still be running.
     pub uploading: bool,
-    /// A shard of the stripe is known to be gone for good.
+    /// Whether a shard of the stripe is known to be permanently lost.
     pub alerted: bool,
 }
 
 impl Seen {
-    /// A stripe whose holders are all known, with `reachable` shards and `asleep` more on sleeping nodes.
+    /// Describes a stripe whose holders are all known, with `reachable` shards and `absent` more on absent nodes.
     #[must_use]
-    pub fn new(scheme: Scheme, condition: Condition, reachable: usize, asleep: usize) -> Self {
+    pub fn new(scheme: Scheme, condition: Condition, reachable: usize, absent: usize) -> Self {
         Self {
             condition,
             away: false,
-            nap: nap(scheme, reachable, asleep),
+            nap: nap(scheme, reachable, absent),
             silent: false,
             uploading: false,
             alerted: false,
@@ -104,42 +105,47 @@ impl Seen {
     }
 }
 
-/// The longest time until a short stripe is asked about again.
+/// The longest time until a stripe that lacks shards is assessed again.
 pub const RECHECK_MOST: Duration = Duration::from_secs(3600);
 
-/// The pause before a short stripe is asked about again. It may grow, since changes are reported or seen.
+/// Returns the pause before a stripe that lacks shards is assessed again. It can grow, since any change triggers an
+/// assessment.
 #[must_use]
 pub fn recheck(short_for: Duration, survey_interval: Duration) -> Duration {
     (short_for / 2).clamp(survey_interval / 2, RECHECK_MOST.max(survey_interval))
 }
 
-/// How long a stripe must have lacked shards before the first of its leaders acts; `lazy_after` is as configured.
+/// Returns how long a stripe must have lacked shards before its first leader acts. `lazy_after` is as configured.
 #[must_use]
-pub fn wait(seen: Seen, lazy_after: Duration) -> Duration {
-    let lazy = seen.condition == Condition::Degraded && seen.away;
-    let coming_back = if lazy { lazy_after } else { seen.nap.min(lazy_after) };
-    let silence = if seen.silent { SILENCE_PATIENCE } else { Duration::ZERO };
-    let upload = if seen.uploading { UPLOAD_PATIENCE } else { Duration::ZERO };
-    if seen.alerted { Duration::ZERO } else { coming_back.max(silence).max(upload) }
+pub fn wait(findings: Seen, lazy_after: Duration) -> Duration {
+    if findings.alerted {
+        return Duration::ZERO;
+    }
+    let is_lazy = findings.condition == Condition::Degraded && findings.away;
+    let absence = if is_lazy { lazy_after } else { findings.nap.min(lazy_after) };
+    let silence = if findings.silent { SILENCE_PATIENCE } else { Duration::ZERO };
+    let upload = if findings.uploading { UPLOAD_PATIENCE } else { Duration::ZERO };
+    absence.max(silence).max(upload)
 }
 
-/// How long the leader with this `turn` leaves a due repair to the earlier ones.
+/// Returns how long the leader with this `turn` leaves a due repair to the earlier ones.
 #[must_use]
 pub fn takeover(turn: usize, survey_interval: Duration) -> Duration {
     let turn = u32::try_from(turn).unwrap_or(u32::MAX);
     TAKEOVER_MIN.max(survey_interval.saturating_mul(TAKEOVER_PASSES)).saturating_mul(turn)
 }
 
-/// Whether it is unknown if some member is up. That holds for a node that is said to be up but does not answer. For
-/// [`SILENCE_PATIENCE`] after a start it also holds for absent members, which may just not have been found yet.
+/// Returns whether some member's liveness is unknown. That holds for a node that gossip reports up but that does not
+/// answer. For `UNRESPONSIVE_GRACE` after startup it also holds for absent members, which may just not have been found
+/// yet.
 pub fn silent(
     members: impl IntoIterator<Item = NodeId>,
     up: impl IntoIterator<Item = NodeId>,
     answered: &BTreeSet<NodeId>,
     uptime: Duration,
 ) -> bool {
-    let unheard = |node: NodeId| !answered.contains(&node);
-    up.into_iter().any(unheard) || (uptime < SILENCE_PATIENCE && members.into_iter().any(unheard))
+    let has_not_answered = |node: NodeId| !answered.contains(&node);
+    up.into_iter().any(has_not_answered) || (uptime < SILENCE_PATIENCE && members.into_iter().any(has_not_answered))
 }
 
 #[cfg(test)]
@@ -159,36 +165,36 @@ mod tests {
     const AT_RISK: Seen = Seen { condition: Condition::AtRisk, ..SETTLED };
     const DEGRADED: Seen = Seen { condition: Condition::Degraded, ..AT_RISK };
 
-    fn waits(seen: Seen) -> Duration {
-        wait(seen, LAZY)
+    fn waits(findings: Seen) -> Duration {
+        wait(findings, LAZY)
     }
 
     #[test]
-    fn a_thin_margin_waits_for_nobody_but_the_silent() {
+    fn a_thin_margin_waits_only_for_unresponsive_nodes() {
         assert_eq!(waits(AT_RISK), Duration::ZERO);
         assert_eq!(waits(Seen { away: true, ..AT_RISK }), Duration::ZERO);
         assert_eq!(waits(Seen { silent: true, ..AT_RISK }), SILENCE_PATIENCE);
     }
 
     #[test]
-    fn a_restart_is_no_reason_to_rebuild_where_one_more_may_go() {
+    fn a_restart_causes_no_rebuild_while_one_more_failure_is_tolerated() {
         let scheme = Scheme::new(2, 2).unwrap();
-        let waits = |reachable, asleep, lazy| wait(Seen { nap: nap(scheme, reachable, asleep), ..AT_RISK }, lazy);
-        assert_eq!(waits(3, 1, LAZY), NAP / 2);
+        let waits = |reachable, absent, lazy| wait(Seen { nap: nap(scheme, reachable, absent), ..AT_RISK }, lazy);
+        assert_eq!(waits(3, 1, LAZY), THIN_MARGIN_WAIT / 2);
         assert_eq!(waits(3, 1, SURVEY), SURVEY, "no longer than where many may go");
         assert_eq!(waits(3, 0, LAZY), Duration::ZERO, "it is gone for good");
         assert_eq!(waits(2, 2, LAZY), Duration::ZERO, "nobody else may go");
     }
 
     #[test]
-    fn the_fewer_shards_would_be_spare_the_sooner_sleepers_are_given_up() {
+    fn fewer_spare_shards_shorten_the_wait_for_absent_holders() {
         let thirds = |k, m, kept| patience(Scheme::new(k, m).unwrap(), LAZY, |_| kept).as_secs() * 3 / LAZY.as_secs();
         assert_eq!([2, 3, 4, 5].map(|kept| thirds(3, 3, kept)), [1, 1, 2, 3]);
         assert_eq!([2, 3].map(|kept| thirds(2, 2, kept)), [1, 3]);
     }
 
     #[test]
-    fn a_wide_margin_waits_for_those_who_are_away() {
+    fn a_wide_margin_waits_for_absent_nodes() {
         assert_eq!(waits(DEGRADED), Duration::ZERO);
         assert_eq!(waits(Seen { away: true, ..DEGRADED }), LAZY);
         assert_eq!(waits(Seen { silent: true, ..DEGRADED }), SILENCE_PATIENCE);
@@ -203,9 +209,9 @@ mod tests {
     }
 
     #[test]
-    fn what_is_known_to_be_gone_is_not_waited_for() {
-        for seen in [AT_RISK, DEGRADED] {
-            let all_else = Seen { away: true, silent: true, uploading: true, ..seen };
+    fn a_known_loss_has_no_grace_period() {
+        for findings in [AT_RISK, DEGRADED] {
+            let all_else = Seen { away: true, silent: true, uploading: true, ..findings };
             assert_eq!(waits(Seen { alerted: true, ..all_else }), Duration::ZERO);
         }
     }
@@ -219,7 +225,7 @@ mod tests {
 
     #[test]
     fn the_fewest_spare_shards_come_first_then_those_whose_holders_are_seldom_there() {
-        let urgency = |margin, presences: &[f64]| Urgency::new(margin, 0, presences.iter().copied());
+        let urgency = |margin, uptimes: &[f64]| Urgency::new(margin, 0, uptimes.iter().copied());
         let ordered =
             [urgency(0, &[0.9, 0.9]), urgency(1, &[]), urgency(1, &[0.2, 0.3]), urgency(1, &[0.9]), urgency(2, &[])];
         assert!(ordered.is_sorted());
@@ -227,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_said_to_be_up_and_does_not_answer_is_silent() {
+    fn a_node_that_is_reported_up_and_does_not_answer_is_unresponsive() {
         let node = |number| NodeId([number; 32]);
         let ask = |members: &[u8], up: &[u8], answered: &[u8], uptime| {
             let nodes = |numbers: &[u8]| numbers.iter().copied().map(node).collect::<BTreeSet<_>>();

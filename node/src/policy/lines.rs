@@ -1,6 +1,8 @@
-//! What repair has measured of the lines that it fetches over: whom to ask, and how many stripes to work on at once.
+//! Repair's measurements of the links that it fetches over. They decide which holders to ask, and how many stripes to
+//! repair at once.
 //!
-//! Holders are ranked by the readers' rule, [`LineEstimate`].
+//! Holders are ranked by the same estimator that readers use. Each running repair takes one or two *slots* of a fixed
+//! pool.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,33 +11,34 @@ use potluck_proto::id::NodeId;
 use potluck_proto::schedule::{HOME_RATE, LineEstimate};
 use tokio::time::Instant;
 
-/// The estimates' clock runs so many times slower. Their memory suits a reader's short ranges, but a whole shard takes
-/// seconds. They would forget a slow line between two shards.
+/// The estimators' clock runs this many times slower. Their memory suits a reader's short ranges, but a whole shard
+/// takes seconds, so they would forget a slow link between two shards.
 const TIME_SCALE: u32 = 8;
 
-/// A stripe with up to so many bytes of data may take one slot, and a larger one takes [`MOST_SLOTS`].
+/// A stripe with up to this many bytes of data may take one slot. A larger one takes `MAX_SLOTS`.
 const SLOT_BYTES: u64 = 8 << 20;
 pub(crate) const MOST_SLOTS: u32 = 2;
 
-/// A source is slow if another one could deliver so many times before it does.
-const HEDGE: f64 = 3.0;
+/// A request is hedged if another source could deliver this many times before it finishes.
+const HEDGE_FACTOR: f64 = 3.0;
 
 /// A repair that took longer was probably paused.
-const LONGEST_REPAIR: Duration = Duration::from_secs(600);
+const MAX_REPAIR_TIME: Duration = Duration::from_secs(600);
 
+/// The measured speeds of the nodes that repair fetches from.
 pub(crate) struct SourceLines {
     began: Instant,
-    /// One for each member that was asked. The member table's limit bounds it.
+    /// One for each member that was asked, so the member table's limit bounds it.
     estimates: BTreeMap<NodeId, LineEstimate>,
-    /// The slots that even a small stripe takes. On a slow line, many shards at once would all miss their deadline.
-    least_slots: u32,
-    /// That number does not fall before this time.
-    careful_until: Instant,
+    /// The slots that even a small stripe takes. On a slow link, many shards at once would all miss their deadline.
+    min_slots: u32,
+    /// `min_slots` does not fall before this time.
+    backoff_until: Instant,
     /// The seconds that recent repairs have taken for each byte of a shard.
-    pace: Option<f64>,
+    seconds_per_byte: Option<f64>,
 }
 
-/// A request for a shard, from [`SourceLines::ask`] until [`SourceLines::end`].
+/// A running request for a shard, between `begin_fetch` and `end_fetch`.
 #[derive(Clone, Copy)]
 pub(crate) struct ShardFetch {
     pub(crate) node: NodeId,
@@ -51,61 +54,70 @@ fn unmeasured() -> LineEstimate {
 
 impl SourceLines {
     pub(crate) fn new(now: Instant) -> Self {
-        Self { began: now, estimates: BTreeMap::new(), least_slots: MOST_SLOTS, careful_until: now, pace: None }
+        Self {
+            began: now,
+            estimates: BTreeMap::new(),
+            min_slots: MOST_SLOTS,
+            backoff_until: now,
+            seconds_per_byte: None,
+        }
     }
 
-    /// How long a node would take for so many further bytes.
+    /// Returns how long a node would take to deliver `bytes` more.
     pub(crate) fn delivers_in(&self, node: &NodeId, bytes: u64, now: Instant) -> Duration {
         self.estimates.get(node).copied().unwrap_or_else(unmeasured).delivers_in(bytes, self.scaled(now)) * TIME_SCALE
     }
 
+    /// Records the start of a request for `bytes`.
     pub(crate) fn ask(&mut self, node: NodeId, bytes: u64, now: Instant) -> ShardFetch {
         let scaled = self.scaled(now);
         self.estimates.entry(node).or_insert_with(unmeasured).asked(bytes, scaled);
         ShardFetch { node, bytes, asked: now }
     }
 
-    /// Ends a request, of which so many bytes have `arrived`.
+    /// Records the end of a request, of which `arrived` bytes were received.
     pub(crate) fn end(&mut self, fetch: ShardFetch, arrived: u64, now: Instant) {
         let now = self.scaled(now);
         let arrived = arrived.min(fetch.bytes);
         self.estimates.entry(fetch.node).and_modify(|line| line.ended(fetch.bytes, arrived, now));
     }
 
-    /// Whether to ask a `further` node too, as only so many bytes of a `fetch` have `arrived`.
-    pub(crate) fn hedges(&self, fetch: ShardFetch, arrived: u64, further: &NodeId, now: Instant) -> bool {
+    /// Returns whether to ask the node `other` too, because only `arrived` bytes of `fetch` were received so far.
+    pub(crate) fn hedges(&self, fetch: ShardFetch, arrived: u64, other: &NodeId, now: Instant) -> bool {
         let remains =
             (now - fetch.asked).as_secs_f64() * fetch.bytes.saturating_sub(arrived) as f64 / arrived.max(1) as f64;
-        remains >= HEDGE * self.delivers_in(further, fetch.bytes, now).as_secs_f64()
+        remains >= HEDGE_FACTOR * self.delivers_in(other, fetch.bytes, now).as_secs_f64()
     }
 
-    /// How long a repair with shards of so many `bytes` takes, from its first fetch to its last proof.
+    /// Returns how long a repair with shards of this size takes, from its first fetch to its last proof.
     pub(crate) fn repair_time(&self, bytes: u32) -> Duration {
-        // At first: a fetch and a placement, on a line that two stripes share.
-        let seconds = f64::from(bytes) * self.pace.unwrap_or(4.0 / HOME_RATE as f64);
-        Duration::from_secs_f64(seconds.min(LONGEST_REPAIR.as_secs_f64()))
+        // Before any measurement, assume a fetch and a placement on a home link that two stripes share.
+        let seconds = f64::from(bytes) * self.seconds_per_byte.unwrap_or(4.0 / HOME_RATE as f64);
+        Duration::from_secs_f64(seconds.min(MAX_REPAIR_TIME.as_secs_f64()))
     }
 
-    /// A quick repair counts at once, as it shows what this node can do when its line is idle.
+    /// Records a finished repair. The estimate falls at once but rises slowly, since a quick repair shows what an idle
+    /// link can do.
     pub(crate) fn repaired(&mut self, bytes: u32, took: Duration) {
-        let pace = took.as_secs_f64() / f64::from(bytes.max(1));
-        self.pace = Some(self.pace.map_or(pace, |before| pace.min(1.25 * before)));
+        let seconds_per_byte = took.as_secs_f64() / f64::from(bytes.max(1));
+        self.seconds_per_byte =
+            Some(self.seconds_per_byte.map_or(seconds_per_byte, |before| seconds_per_byte.min(1.25 * before)));
     }
 
-    /// The slots that a stripe with so many bytes takes while it is repaired.
+    /// Returns the slots that a stripe of this size takes while it is repaired.
     pub(crate) fn slots(&self, bytes: u64) -> u32 {
-        if bytes <= SLOT_BYTES { self.least_slots } else { MOST_SLOTS }
+        if bytes <= SLOT_BYTES { self.min_slots } else { MOST_SLOTS }
     }
 
-    /// Takes in how long a fetch or a placement took, of the time that it was `allowed`.
+    /// Records how long a fetch or a placement took, compared with the time that was `allowed`.
     pub(crate) fn transferred(&mut self, took: Duration, allowed: Duration, now: Instant) {
         if took > allowed * 2 / 3 {
-            self.least_slots = MOST_SLOTS;
-            // Quick fetches say nothing about a slow uplink of this node's own.
-            self.careful_until = now + 2 * allowed;
-        } else if took < allowed / 3 && now >= self.careful_until {
-            // This doubles the time at most.
-            self.least_slots = 1;
+            self.min_slots = MOST_SLOTS;
+            // Quick fetches must not undo this at once, as they say nothing about this node's own uplink.
+            self.backoff_until = now + 2 * allowed;
+        } else if took < allowed / 3 && now >= self.backoff_until {
+            // Twice as many stripes take at most twice as long, which is still within the deadline.
+            self.min_slots = 1;
         }
     }
 
@@ -121,7 +133,7 @@ mod tests {
     const SHARD: u64 = 3 << 20;
 
     #[test]
-    fn a_busy_fast_line_comes_before_an_idle_slow_one_also_a_minute_later() {
+    fn a_busy_fast_link_still_beats_an_idle_slow_one_a_minute_later() {
         let began = Instant::now();
         let after = |seconds| began + Duration::from_secs(seconds);
         let [fast, slow] = [1, 2].map(|byte| NodeId([byte; 32]));

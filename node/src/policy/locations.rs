@@ -1,13 +1,11 @@
-//! Remembers where each shard was last seen. A pass then need not ask about every stripe, and repair knows which shards
-//! are on briefly absent nodes.
+//! A cache of where each shard was last seen. With it a pass need not ask about every stripe, and repair can tell which
+//! shards are on temporarily absent nodes.
 //!
-//! Holders change in few ways. A node goes, which every peer sees. A shard is found damaged, and its holder sends an
-//! alert. A disk is lost or replaced, and the node reports a new *lineage*. A node restarts, perhaps without some of
-//! its files, which it cannot know. So a known stripe is asked about only then, if a holder has long been away, if too
-//! few are left to wait, or in the periodic refresh, which finds unreported changes. If it is known which nodes may
-//! have changed, only those are asked.
-//!
-//! This module uses no clock or network.
+//! Holders change in few ways. A node goes down, which every peer sees. A shard is found damaged, and its holder sends
+//! an alert. A disk is lost or replaced, and the node reports a new *lineage*, which is its store's id. A node
+//! restarts, perhaps having lost files without noticing. So a cached stripe is assessed again only after such an event,
+//! if a holder has long been absent, if too few are left to wait, or in the periodic refresh, which finds unreported
+//! changes. If it is known which nodes may have changed, only those are asked.
 
 mod recalled;
 
@@ -26,12 +24,12 @@ use super::grace;
 use super::plan::Condition;
 use super::reason::Lack;
 
-/// Whether a node can be counted on.
+/// Whether a holder's shards can be counted on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Standing {
     /// It is up and still has its shards.
     There,
-    /// It has been away since this time.
+    /// It has been absent since this time.
     Away(Instant),
     /// Its shards are lost, as after a change of disk.
     Lost,
@@ -39,11 +37,11 @@ enum Standing {
     Unheard,
 }
 
-/// A node with one disk.
+/// A node with a particular disk. After a new lineage, the same node gets a new `Holder`.
 #[derive(Debug)]
 struct Holder {
     node: NodeId,
-    /// Identifies the disk's contents, and changes after a loss. `None` for a supposed holder, and empty for one
+    /// Identifies the disk's contents, and changes after a loss. `None` for an assumed holder, and empty for one
     /// that only the inventory has named.
     lineage: Option<Bytes>,
     /// The start of the uptime in which it reported that lineage.
@@ -52,13 +50,13 @@ struct Holder {
 }
 
 impl Holder {
-    /// Whether it is away, and has been for less than `nap`.
-    fn naps(&self, nap: Duration, now: Instant) -> bool {
-        matches!(self.standing, Standing::Away(since) if now.saturating_duration_since(since) < nap)
+    /// Returns whether it is absent, and has been for less than `grace_period`.
+    fn naps(&self, grace_period: Duration, now: Instant) -> bool {
+        matches!(self.standing, Standing::Away(since) if now.saturating_duration_since(since) < grace_period)
     }
 }
 
-/// A stripe's state, as far as it is known.
+/// A summary of a stripe's state, as far as it is known.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Judgement {
     /// Its health.
@@ -69,22 +67,22 @@ pub struct Judgement {
     pub spare: usize,
 }
 
-/// In place of a holder: no node that was asked has the shard, and no absent node is known to.
+/// A special holder number: no node that was asked has the shard, and no absent node is known to.
 const UNKNOWN: u16 = u16::MAX;
 
-/// In place of a holder: the last holder no longer has the shard.
+/// A special holder number: the last holder no longer has the shard.
 const GONE: u16 = u16::MAX - 1;
 
-/// An index and its last known holder. There are many of these, so it takes only four bytes.
+/// A shard's index and the number of its last known holder. There are many of these, so it takes only four bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Place {
     holder: u16,
     index: u8,
-    /// The holder has restarted since it last named the shard.
+    /// Whether the holder has restarted since it last reported the shard.
     is_stale: bool,
 }
 
-/// A remembered stripe, with its places in walk order.
+/// A cached stripe. Its shards are in the order of its preference list.
 #[derive(Debug)]
 struct Stripe {
     scheme: Scheme,
@@ -97,37 +95,38 @@ struct Stripe {
     places: SmallVec<[Place; 16]>,
 }
 
-/// The holders of each stripe that was looked at. It takes about 160 bytes per stripe.
+/// The holders of each stripe that was assessed. It takes about 160 bytes per stripe.
 #[derive(Debug, Default)]
 pub struct Locations {
+    /// A holder's number is its index here.
     holders: Vec<Holder>,
     /// Each node's current entry in `holders`.
     numbers: BTreeMap<NodeId, u16>,
-    /// Absent nodes whose shards are only assumed ([`Locations::suppose`]).
+    /// Absent nodes whose shards are only assumed: see `assume_holder`.
     supposed: BTreeMap<NodeId, u16>,
     /// Sorted in the order of a pass, for locality.
     stripes: BTreeMap<StripeId, Stripe>,
-    /// For each stripe, the nodes whose shards may differ from the remembered ones.
+    /// For each stripe, the nodes whose shards may differ from the cached ones.
     doubts: BTreeMap<StripeId, BTreeSet<NodeId>>,
-    /// The nodes that have lately lost their shards, or gone for good.
+    /// The nodes that have recently lost their shards, or are permanently gone.
     pub(super) losers: BTreeSet<NodeId>,
 }
 
 impl Locations {
-    /// How many stripes are remembered.
+    /// Returns how many stripes are cached.
     #[must_use]
     pub fn len(&self) -> usize {
         self.stripes.len()
     }
 
-    /// Whether no stripe is remembered.
+    /// Returns whether no stripe is cached.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.stripes.is_empty()
     }
 
-    /// Takes in which nodes are up, since when, and which are gone for good. Returns the nodes that are back. They
-    /// count as away until they report their lineage ([`Locations::heard`]).
+    /// Updates the holders from the nodes that are `up` (and since when), and those that are permanently `gone`.
+    /// Returns the nodes that have come back. They count as absent until they report their lineage.
     pub fn follow(
         &mut self,
         up: &BTreeMap<NodeId, Instant>,
@@ -138,7 +137,9 @@ impl Locations {
         for number in self.numbers.values() {
             let holder = &mut self.holders[usize::from(*number)];
             if gone(&holder.node) {
-                self.losers.extend((holder.standing != Standing::Lost).then_some(holder.node));
+                if holder.standing != Standing::Lost {
+                    self.losers.insert(holder.node);
+                }
                 holder.standing = Standing::Lost;
                 continue;
             }
@@ -151,6 +152,7 @@ impl Locations {
                 back.push(holder.node);
             }
         }
+
         let holders = &mut self.holders;
         self.supposed.retain(|node, number| {
             let standing = &mut holders[usize::from(*number)].standing;
@@ -164,8 +166,8 @@ impl Locations {
         back
     }
 
-    /// Takes in that a node has started anew. It counts as away until it reports its lineage again, and each of its
-    /// shards until it names that shard again.
+    /// Records that a node has restarted. It counts as absent until it reports its lineage again, and so does each of
+    /// its shards until the node reports that shard again.
     pub fn restarted(&mut self, node: &NodeId, now: Instant) {
         let Some(number) = self.numbers.get(node).copied() else { return };
         let holder = &mut self.holders[usize::from(number)];
@@ -173,10 +175,12 @@ impl Locations {
             holder.standing = Standing::Away(now);
         }
         let places = self.stripes.values_mut().flat_map(|known| known.places.iter_mut());
-        places.filter(|place| place.holder == number).for_each(|place| place.is_stale = true);
+        for place in places.filter(|place| place.holder == number) {
+            place.is_stale = true;
+        }
     }
 
-    /// The lineage that a node reported last.
+    /// Returns the lineage that a node reported last.
     #[must_use]
     pub fn lineage(&self, node: &NodeId) -> Option<&Bytes> {
         self.holders[usize::from(*self.numbers.get(node)?)].lineage.as_ref()
@@ -185,18 +189,22 @@ impl Locations {
     /// Records a node's lineage. Returns whether the node has lost its shards.
     pub fn heard(&mut self, node: NodeId, up_since: Instant, lineage: &Bytes) -> bool {
         let known = self.numbers.get(&node).copied();
-        if let Some(number) = known.filter(|_| !self.has_heard(&node)) {
+        if let Some(number) = known
+            && !self.has_heard(&node)
+        {
             self.restarted(&node, up_since);
             self.holders[usize::from(number)].lineage = Some(lineage.clone());
         }
         if let Some(holder) = known.map(|number| &mut self.holders[usize::from(number)]) {
             if holder.lineage.as_ref() == Some(lineage) {
-                (holder.up_since, holder.standing) = (up_since, Standing::There);
+                holder.up_since = up_since;
+                holder.standing = Standing::There;
                 return false;
             }
             holder.standing = Standing::Lost;
             self.losers.insert(node);
         }
+
         let lineage = Some(lineage.clone());
         let Some(number) = self.add(Holder { node, lineage, up_since, standing: Standing::There }) else { return true };
         self.numbers.insert(node, number);
@@ -213,8 +221,9 @@ impl Locations {
         number
     }
 
-    /// Remembers the `holders` of a stripe with shards of `len` bytes. `position` gives a node's place in the walk. An
-    /// index without a holder stays with its previous one, unless that node is lost or has `answered`.
+    /// Caches the `holders` of a stripe with shards of `len` bytes. `position` gives a node's position in the
+    /// preference list. An index without a holder stays with its previous one, unless that node is lost or has
+    /// `answered`.
     pub fn learn(
         &mut self,
         stripe: StripeId,
@@ -244,6 +253,7 @@ impl Locations {
         places.sort_by_key(|place| {
             self.holders.get(usize::from(place.holder)).map_or(usize::MAX, |holder| position(&holder.node))
         });
+
         let loser = before.as_ref().and_then(|before| {
             let gone = places.iter().find(|place| place.holder == GONE)?;
             let last = before.places.iter().find(|place| place.index == gone.index)?.holder;
@@ -255,40 +265,44 @@ impl Locations {
         self.doubts.remove(&stripe);
     }
 
-    /// A stripe's indices whose last holder is unknown.
+    /// Returns a stripe's indices whose last holder is unknown.
     pub fn unsure(&self, stripe: &StripeId) -> impl Iterator<Item = usize> {
         let places = self.stripes.get(stripe).into_iter().flat_map(|known| known.places.iter());
         places.filter(|place| place.holder == UNKNOWN).map(|place| usize::from(place.index))
     }
 
-    /// Whether a node has reported its lineage since this one started.
+    /// Returns whether a node has reported its lineage since this one started.
     #[must_use]
     pub fn has_heard(&self, node: &NodeId) -> bool {
         self.lineage(node).is_some_and(|lineage| !lineage.is_empty())
     }
 
-    /// Assumes that an unclaimed index is on its home, which has been away `since` then and was never heard. That holds
-    /// until the node returns and answers. Without it, a restart would forget the sleepers' shards.
+    /// Assumes that an unclaimed index is on its home, which has been absent `since` then and has never reported. That
+    /// holds until the node returns and answers. Without it, a restart of this node would forget the shards on absent
+    /// nodes.
     pub fn suppose(&mut self, stripe: &StripeId, index: usize, node: NodeId, since: Instant) {
         let known = self.supposed.get(&node).copied();
         let holder = || Holder { node, lineage: None, up_since: since, standing: Standing::Away(since) };
         let Some(number) = known.or_else(|| self.add(holder())) else { return };
         self.supposed.insert(node, number);
         let places = self.stripes.get_mut(stripe).into_iter().flat_map(|known| known.places.iter_mut());
-        places.filter(|place| usize::from(place.index) == index).for_each(|place| place.holder = number);
-    }
-
-    /// Takes in that a stripe has lost a shard. If no known holder lost it, the indices with unknown holders count as
-    /// gone, so absent nodes are not waited for.
-    pub fn lacks(&mut self, stripe: &StripeId) {
-        let Some(known) = self.stripes.get_mut(stripe) else { return };
-        if !known.places.iter().any(|place| place.holder == GONE) {
-            let unknown = known.places.iter_mut().filter(|place| place.holder == UNKNOWN);
-            unknown.for_each(|place| place.holder = GONE);
+        for place in places.filter(|place| usize::from(place.index) == index) {
+            place.holder = number;
         }
     }
 
-    /// Marks nodes to be asked, because their shards of the stripe may have changed.
+    /// Records that a stripe has lost a shard. If no known holder lost it, the indices with unknown holders count as
+    /// lost, so that repair does not wait for absent nodes.
+    pub fn lacks(&mut self, stripe: &StripeId) {
+        let Some(known) = self.stripes.get_mut(stripe) else { return };
+        if !known.places.iter().any(|place| place.holder == GONE) {
+            for place in known.places.iter_mut().filter(|place| place.holder == UNKNOWN) {
+                place.holder = GONE;
+            }
+        }
+    }
+
+    /// Marks nodes to be asked again, because their shards of the stripe may have changed.
     pub fn doubt(&mut self, stripe: StripeId, nodes: impl IntoIterator<Item = NodeId>) {
         let mut nodes = nodes.into_iter().peekable();
         if nodes.peek().is_some() && self.stripes.contains_key(&stripe) {
@@ -296,20 +310,21 @@ impl Locations {
         }
     }
 
-    /// Whether some stripe has nodes to be asked.
+    /// Returns whether any stripe has nodes that must be asked again.
     pub(super) fn has_doubts(&self) -> bool {
         !self.doubts.is_empty()
     }
 
-    /// The nodes to ask before a stripe's entry can be trusted again; `None` if it has no entry. They include holders
-    /// that have lost data, since those may still have this shard.
+    /// Returns the nodes to ask before a stripe's entry can be trusted again, or `None` if it has no entry. They
+    /// include holders that have lost data, since those may still have this shard.
     #[must_use]
     pub fn doubted(&self, stripe: &StripeId) -> Option<BTreeSet<NodeId>> {
         let doubted = || self.doubts.get(stripe).into_iter().flatten().copied();
         self.stripes.contains_key(stripe).then(|| doubted().chain(self.unheard(stripe)).collect())
     }
 
-    /// The holders of a stripe that have lost data, restarted or returned, and have not been asked about it since.
+    /// Returns the holders of a stripe that have lost data, restarted or returned, and have not been asked about it
+    /// since.
     pub fn unheard(&self, stripe: &StripeId) -> impl Iterator<Item = NodeId> {
         let unheard = self.places_of(stripe).filter(|(place, holder)| match holder.standing {
             Standing::Lost | Standing::Unheard => true,
@@ -324,13 +339,13 @@ impl Locations {
         self.stripes.entry(*stripe).and_modify(|known| known.was_whole = true);
     }
 
-    /// See [`Locations::set_whole`].
+    /// Returns whether `set_whole` was called for this stripe.
     #[must_use]
     pub fn was_whole(&self, stripe: &StripeId) -> bool {
         self.stripes.get(stripe).is_some_and(|known| known.was_whole)
     }
 
-    /// The holders of a stripe that went away or restarted, and have not been heard since.
+    /// Returns the holders of a stripe that went down or restarted, and have not reported their shard since.
     pub fn away(&self, stripe: &StripeId) -> impl Iterator<Item = NodeId> {
         let away = self.places_of(stripe).filter(|(place, holder)| match holder.standing {
             Standing::Away(_) => true,
@@ -340,15 +355,15 @@ impl Locations {
         away.map(|(_, holder)| holder.node)
     }
 
-    /// Nodes that have lost their shard of a stripe, or have been away for `nap` or longer.
-    pub fn given_up(&self, stripe: &StripeId, nap: Duration, now: Instant) -> impl Iterator<Item = NodeId> {
+    /// Returns the nodes that have lost their shard of a stripe, or have been absent for `grace_period` or longer.
+    pub fn given_up(&self, stripe: &StripeId, grace_period: Duration, now: Instant) -> impl Iterator<Item = NodeId> {
         let loser = self.stripes.get(stripe).and_then(|known| self.holders.get(usize::from(known.loser)));
         let holders = self.holders_of(stripe).map(|(_, holder)| holder);
         let absent = holders.filter(|holder| matches!(holder.standing, Standing::Away(_) | Standing::Lost));
-        absent.filter(move |holder| !holder.naps(nap, now)).chain(loser).map(|holder| holder.node)
+        absent.filter(move |holder| !holder.naps(grace_period, now)).chain(loser).map(|holder| holder.node)
     }
 
-    /// How many shards of a stripe are known to be gone.
+    /// Returns how many shards of a stripe are known to be lost.
     #[must_use]
     pub fn gone(&self, stripe: &StripeId) -> usize {
         self.stripes.get(stripe).map_or(0, |known| known.places.iter().filter(|place| place.holder == GONE).count())
@@ -360,7 +375,7 @@ impl Locations {
         self.doubts.retain(|stripe, _| keep(stripe));
     }
 
-    /// A stripe's scheme, if the stripe is remembered.
+    /// Returns a stripe's scheme, if the stripe is cached.
     #[must_use]
     pub fn scheme(&self, stripe: &StripeId) -> Option<Scheme> {
         self.stripes.get(stripe).map(|known| known.scheme)
@@ -375,39 +390,46 @@ impl Locations {
         places.filter_map(|place| Some((place, self.holder_at(place)?)))
     }
 
-    /// `None` if the place has no known holder.
+    /// Returns `None` if the shard has no known holder.
     fn holder_at(&self, place: &Place) -> Option<&Holder> {
         self.holders.get(usize::from(place.holder))
     }
 
-    /// Whether a node is remembered as a holder of a stripe.
+    /// Returns whether a node is cached as a holder of a stripe.
     #[must_use]
     pub fn holds(&self, node: &NodeId, stripe: &StripeId) -> bool {
         self.holders_of(stripe).any(|(_, holder)| holder.node == *node)
     }
 
-    /// A stripe's indices on nodes that are up, with those nodes.
+    /// Returns a stripe's indices on nodes that are up, with those nodes.
     pub fn there(&self, stripe: &StripeId) -> impl Iterator<Item = (usize, NodeId)> {
         let there =
             self.places_of(stripe).filter(|(place, holder)| holder.standing == Standing::There && !place.is_stale);
         there.map(|(place, holder)| (usize::from(place.index), holder.node))
     }
 
-    /// A stripe's indices on nodes that have been away for less than `nap`, with those nodes.
-    pub fn asleep(&self, stripe: &StripeId, nap: Duration, now: Instant) -> impl Iterator<Item = (usize, NodeId)> {
-        let asleep = self.holders_of(stripe).filter(move |(_, holder)| holder.naps(nap, now));
+    /// Returns a stripe's indices on nodes that have been absent for less than `grace_period`, with those nodes.
+    pub fn asleep(
+        &self,
+        stripe: &StripeId,
+        grace_period: Duration,
+        now: Instant,
+    ) -> impl Iterator<Item = (usize, NodeId)> {
+        let asleep = self.holders_of(stripe).filter(move |(_, holder)| holder.naps(grace_period, now));
         asleep.map(|(index, holder)| (index, holder.node))
     }
 
-    /// How long repair waits for a stripe's absent holders: see [`grace::patience`].
+    /// Returns how long repair waits for a stripe's absent holders: see `grace::absence_grace`.
     pub(super) fn patience(&self, stripe: &StripeId, lazy_after: Duration, now: Instant) -> Duration {
         // A holder that has just restarted counts, or each restart could begin a rebuild.
-        let up = self.holders_of(stripe).filter(|(_, it)| matches!(it.standing, Standing::There | Standing::Unheard));
-        let kept = |nap| up.count() + self.asleep(stripe, nap, now).count();
+        let up = self
+            .holders_of(stripe)
+            .filter(|(_, holder)| matches!(holder.standing, Standing::There | Standing::Unheard));
+        let kept = |grace_period| up.count() + self.asleep(stripe, grace_period, now).count();
         self.scheme(stripe).map_or(lazy_after, |scheme| grace::patience(scheme, lazy_after, kept))
     }
 
-    /// When repair stops waiting for the first of a stripe's sleepers, if none of them returns.
+    /// Returns when repair stops waiting for the first of a stripe's absent holders, if none of them returns.
     pub(super) fn waits_until(&self, stripe: &StripeId, lazy_after: Duration, now: Instant) -> Option<Instant> {
         let patience = self.patience(stripe, lazy_after, now);
         let until = self.waits(stripe, patience, now)?.until?;
@@ -421,30 +443,31 @@ impl Locations {
         overdue.filter(|time| *time > now).map(shortened).chain([until]).min()
     }
 
-    /// How much of a stripe is on sleeping nodes, and when the first wait ends; `None` if no holder sleeps.
+    /// Returns how much of a stripe is on holders within their grace period, and when the first such period ends.
+    /// `None` if there are none.
     #[must_use]
-    pub fn waits(&self, stripe: &StripeId, nap: Duration, now: Instant) -> Option<Lack> {
-        let sleepers = || self.holders_of(stripe).filter(|(_, holder)| holder.naps(nap, now));
-        let since = sleepers().filter_map(|(_, holder)| match holder.standing {
+    pub fn waits(&self, stripe: &StripeId, grace_period: Duration, now: Instant) -> Option<Lack> {
+        let absent = || self.holders_of(stripe).filter(|(_, holder)| holder.naps(grace_period, now));
+        let since = absent().filter_map(|(_, holder)| match holder.standing {
             Standing::Away(since) => Some(since),
             Standing::There | Standing::Lost | Standing::Unheard => None,
         });
-        let until = since.min()?.checked_add(nap);
+        let until = since.min()?.checked_add(grace_period);
         let len = self.stripes.get(stripe).map_or(0, |known| known.len);
-        Some(Lack { reason: Reason::Away, bytes: sleepers().count() as u64 * u64::from(len), until })
+        Some(Lack { reason: Reason::Away, bytes: absent().count() as u64 * u64::from(len), until })
     }
 
-    /// Whether the last holder of some index is unknown, so that an absent node may have it.
+    /// Returns whether the last holder of some index is unknown, so that an absent node may have it.
     #[must_use]
     pub fn is_unsure(&self, stripe: &StripeId) -> bool {
         !self.stripes.contains_key(stripe) || self.unsure(stripe).next().is_some()
     }
 
-    /// Judges a stripe from memory; `None` if it has to be asked about.
+    /// Summarises a stripe from the cache. Returns `None` if it has to be assessed.
     #[must_use]
-    pub fn judge(&self, stripe: &StripeId, nap: Duration, now: Instant) -> Option<Judgement> {
+    pub fn judge(&self, stripe: &StripeId, grace_period: Duration, now: Instant) -> Option<Judgement> {
         let known = self.stripes.get(stripe).filter(|_| !self.doubts.contains_key(stripe))?;
-        // Every pass judges every stripe, so this makes do with one lookup.
+        // Every pass calls this for every stripe, so it does only one lookup.
         let mut first = None;
         let mut there = 0;
         let mut asleep = 0;
@@ -452,7 +475,7 @@ impl Locations {
             if holder.standing == Standing::There && !place.is_stale {
                 first.get_or_insert(holder.node);
                 there += 1;
-            } else if holder.naps(nap, now) {
+            } else if holder.naps(grace_period, now) {
                 asleep += 1;
             }
         }

@@ -1,6 +1,7 @@
 //! Plans a stripe's repair, as a pure function of its holders and the nodes that are up.
 //!
-//! Two planners with the same facts make the same plan. This module uses no clock, disk or network.
+//! Every holder plans on its own, and two planners with the same facts make the same plan. The central step is a
+//! maximum matching of shard indices to nodes: two shards on one node are lost together, so each node counts for one.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,26 +10,26 @@ use potluck_proto::id::NodeId;
 use potluck_proto::stripe::Scheme;
 use smallvec::SmallVec;
 
-/// What is known of one stripe.
+/// The planner's input for one stripe.
 #[derive(Debug, Clone)]
 pub struct StripeFacts<'a> {
-    /// How it is coded.
+    /// The stripe's erasure coding scheme.
     pub scheme: Scheme,
-    /// All nodes of the ring in the stripe's walk order.
+    /// All nodes of the ring, in the stripe's order of preference.
     pub walk: &'a [NodeId],
-    /// The walk as if absent nodes were off the ring, which keeps the zones within their cap.
+    /// The preference list as if absent nodes were off the ring, which keeps the zones within their cap.
     pub stand_ins: &'a [NodeId],
     /// The nodes that are up.
     pub up: &'a BTreeSet<NodeId>,
     /// The indices that each node holds, as claimed or remembered. Leaving and lost nodes may be included.
     pub live: &'a BTreeMap<NodeId, BTreeSet<usize>>,
-    /// The indices that only briefly absent nodes hold. They count as kept, but not as reachable.
+    /// The indices that only temporarily absent nodes hold. They count as stored, but not as reachable.
     pub asleep: &'a BTreeMap<NodeId, BTreeSet<usize>>,
     /// The indices in each node's trash.
     pub trash: &'a BTreeMap<NodeId, BTreeSet<usize>>,
     /// The indices on evicted or excluded nodes. They do not count, but repair may read them.
     pub evicted: &'a BTreeMap<NodeId, BTreeSet<usize>>,
-    /// k of its shards were once proved to exist.
+    /// Whether k of its shards were once confirmed to exist.
     pub complete: bool,
 }
 
@@ -37,7 +38,7 @@ pub struct StripeFacts<'a> {
 pub enum Condition {
     /// All n indices are on separate nodes that are up.
     Whole,
-    /// All n indices are kept, but some are on briefly absent nodes, which repair waits for.
+    /// All n indices are stored, but some are on temporarily absent nodes, which repair waits for.
     Waiting,
     /// Some indices are missing, but enough are reachable.
     Degraded,
@@ -50,8 +51,8 @@ pub enum Condition {
 }
 
 impl Condition {
-    /// Classifies a stripe by its distinct shards: those `reachable`, those of them `spread` one to a node, and further
-    /// ones on nodes that are `asleep`. See [`StripeFacts::complete`].
+    /// Classifies a stripe by its distinct shards: those `reachable`, those of them that are `spread` one to a node,
+    /// and further ones on temporarily `absent` nodes. See [`StripeFacts::complete`].
     #[must_use]
     pub fn of(scheme: Scheme, reachable: usize, spread: usize, asleep: usize, complete: bool) -> Self {
         if reachable < scheme.k() {
@@ -67,7 +68,7 @@ impl Condition {
         }
     }
 
-    /// Whether the stripe needs no repair.
+    /// Returns whether the stripe needs no repair.
     #[must_use]
     pub fn is_kept(self) -> bool {
         self <= Self::Waiting
@@ -96,17 +97,17 @@ pub enum Step {
 /// Why nothing can or need be done for a stripe that lacks shards.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Hindrance {
-    /// The missing shards are on sleeping nodes.
+    /// The missing shards are on temporarily absent nodes.
     Sleepers,
     /// Fewer than k are left to rebuild from.
     Shards,
-    /// Every node that is up counts for the stripe already.
+    /// Every node that is up already holds a distinct shard of the stripe.
     Nodes,
     /// The nodes that could hold a shard accept none.
     Room,
 }
 
-/// What a stripe needs.
+/// A stripe's condition, and the steps that repair it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Plan {
     /// The stripe's health.
@@ -119,47 +120,50 @@ pub struct Plan {
     pub hindrance: Option<Hindrance>,
     /// The steps in order; empty if nothing can or need be done.
     pub steps: Vec<Step>,
-    /// The nodes that may act, in turn: the live holders along the walk, then those off the ring. Without live holders,
-    /// the nodes that have a shard in their trash.
+    /// The nodes that may act, in turn: the live holders in preference order, then those off the ring. Without live
+    /// holders, the nodes that have a shard in their trash.
     pub leaders: Vec<NodeId>,
 }
 
 /// With this many reachable shards beyond k, or fewer, a stripe is at risk.
 pub const URGENT_MARGIN: usize = 1;
 
-/// Assigns indices to homes by their holdings. A sleeping home keeps its index. Otherwise that index would go to a new
-/// home, which could not receive any shard until all homes are awake.
+/// Assigns indices to homes by their holdings. An absent home keeps its index. Otherwise that index would go to a new
+/// home, which could not receive any shard until all homes are up.
 #[must_use]
 pub fn assignment(facts: &StripeFacts<'_>) -> Assignment {
     let homes = &facts.walk[..facts.walk.len().min(facts.scheme.n())];
     assign(homes, facts.scheme.n(), |home| facts.live.get(home).or_else(|| facts.asleep.get(home)))
 }
 
-/// A separate holder for as many indices as possible, preferring nodes early in the walk. The leader is among them.
+/// Returns a separate holder for as many indices as possible, preferring nodes early in the list. The leader is among
+/// them.
 #[must_use]
 pub fn holders(facts: &StripeFacts<'_>) -> Vec<(NodeId, usize)> {
     let live = live_up(facts);
-    let mut most = spread(facts.scheme.n(), &live);
+    let mut maximum = spread(facts.scheme.n(), &live);
     let mut found = BTreeSet::new();
     let mut holders = Vec::new();
-    for node in in_turn(facts.walk, live.keys().copied()) {
+    for node in in_leader_order(facts.walk, live.keys().copied()) {
         if let Some(index) = live[&node].iter().find(|index| !found.contains(*index)) {
             found.insert(*index);
             holders.push((node, *index));
         }
     }
-    if holders.len() >= most.len() {
+    if holders.len() >= maximum.len() {
         return holders;
     }
+
+    // The greedy choice is not maximal. Use the matching, with the leader swapped in if it is missing.
     if let Some((leader, index)) = holders.first()
-        && most.values().all(|node| node != leader)
+        && maximum.values().all(|node| node != leader)
     {
-        most.insert(*index, *leader);
+        maximum.insert(*index, *leader);
     }
-    most.into_iter().map(|(index, node)| (node, index)).collect()
+    maximum.into_iter().map(|(index, node)| (node, index)).collect()
 }
 
-/// The holdings of the nodes that are up.
+/// Returns the holdings of the nodes that are up.
 fn live_up<'a>(facts: &StripeFacts<'a>) -> BTreeMap<NodeId, &'a BTreeSet<usize>> {
     let live = facts.live.iter().filter(|(node, held)| facts.up.contains(node) && !held.is_empty());
     live.map(|(node, held)| (*node, held)).collect()
@@ -173,10 +177,10 @@ pub fn plan(facts: &StripeFacts<'_>) -> Plan {
     let live_up = live_up(facts);
     let reachable: BTreeSet<usize> = live_up.values().flat_map(|held| held.iter().copied()).collect();
     let up_on_ring: Vec<NodeId> = facts.walk.iter().copied().filter(|node| facts.up.contains(node)).collect();
-    let mut leaders = in_turn(facts.walk, live_up.keys().copied());
+    let mut leaders = in_leader_order(facts.walk, live_up.keys().copied());
     if leaders.is_empty() {
         let in_trash = facts.trash.iter().filter(|(node, held)| facts.up.contains(node) && !held.is_empty());
-        leaders = in_turn(facts.walk, in_trash.map(|(node, _)| *node));
+        leaders = in_leader_order(facts.walk, in_trash.map(|(node, _)| *node));
     }
 
     // Two indices on one node are lost together, so each node counts for only one.
@@ -186,35 +190,37 @@ pub fn plan(facts: &StripeFacts<'_>) -> Plan {
     let condition = Condition::of(facts.scheme, reachable.len(), spread.len(), asleep.len(), facts.complete);
 
     // Missing indices first, then those that only share a node with another.
-    let mut wanting: Vec<usize> = (0..n).filter(|at| !spread.contains_key(at) && !asleep.contains(at)).collect();
-    wanting.sort_by_key(|index| (reachable.contains(index), *index));
-    // A sleeper's shard is never rebuilt. A copy in the trash costs nothing, and helps a stripe that is hard to read.
+    let mut wanted_indices: Vec<usize> = (0..n).filter(|at| !spread.contains_key(at) && !asleep.contains(at)).collect();
+    wanted_indices.sort_by_key(|index| (reachable.contains(index), *index));
+    // An absent holder's shard is not rebuilt. But reviving a copy from the trash is free, and helps a stripe at risk.
     if condition >= Condition::AtRisk {
         let is_in_trash =
             |at: &&usize| facts.trash.iter().any(|(node, held)| facts.up.contains(node) && held.contains(at));
-        wanting.extend(asleep.difference(&reachable).filter(is_in_trash));
+        wanted_indices.extend(asleep.difference(&reachable).filter(is_in_trash));
     }
-    let wants_none = wanting.is_empty();
-    wanting.truncate(n.min(up_on_ring.len()).saturating_sub(spread.len()));
+    let needs_nothing = wanted_indices.is_empty();
+    wanted_indices.truncate(n.min(up_on_ring.len()).saturating_sub(spread.len()));
+
     let mut steps = Vec::new();
     let mut to_rebuild = Vec::new();
     let mut used: BTreeSet<NodeId> = spread.values().copied().collect();
-    for index in wanting {
+    for index in wanted_indices {
         // Reviving from the trash is free.
         let in_trash = facts.trash.iter().filter(|(node, held)| facts.up.contains(node) && held.contains(&index));
-        // A leaving node has dropped a shard that the stripe can do without.
+        // A leaving node has trashed its shard on purpose. Revive that only if the stripe has no spare shard.
         let in_trash = in_trash.filter(|(node, _)| spread.len() <= k || facts.walk.contains(node));
         let nearest =
             in_trash.map(|(node, _)| *node).min_by_key(|node| (used.contains(node), walk_position(facts.walk, node)));
-        match nearest.filter(|_| !reachable.contains(&index)) {
-            Some(node) => {
+        match nearest {
+            Some(node) if !reachable.contains(&index) => {
                 used.insert(node);
                 steps.push(Step::Revive { node, index });
             }
-            None if asleep.contains(&index) => {}
-            None => to_rebuild.push(index),
+            _ if asleep.contains(&index) => {}
+            _ => to_rebuild.push(index),
         }
     }
+
     let mut sources = reachable.clone();
     sources.extend(steps.iter().map(|step| match step {
         Step::Revive { index, .. } | Step::Rebuild { index, .. } => *index,
@@ -225,13 +231,14 @@ pub fn plan(facts: &StripeFacts<'_>) -> Plan {
         let mut free: Vec<NodeId> =
             facts.stand_ins.iter().copied().filter(|node| facts.up.contains(node) && !used.contains(node)).collect();
         free.sort_by_cached_key(holds);
-        place(facts, &to_rebuild, &free, &mut steps);
+        add_rebuild_steps(facts, &to_rebuild, &free, &mut steps);
     }
+
     let hindrance = if !steps.is_empty() || spread.len() == n {
         None
     } else if sources.len() < k {
         Some(Hindrance::Shards)
-    } else if wants_none {
+    } else if needs_nothing {
         Some(Hindrance::Sleepers)
     } else if up_on_ring.len() <= spread.len() {
         Some(Hindrance::Nodes)
@@ -241,8 +248,8 @@ pub fn plan(facts: &StripeFacts<'_>) -> Plan {
     Plan { condition, reachable: reachable.len(), missing: n - spread.len(), hindrance, steps, leaders }
 }
 
-/// A maximum matching of indices and holders, by augmenting paths (Kuhn, 1955). The order is fixed, so all planners
-/// find the same one.
+/// Returns a maximum matching of indices to holders, by augmenting paths (Kuhn, 1955). The order is fixed, so all
+/// planners find the same one.
 fn spread(n: usize, live: &BTreeMap<NodeId, &BTreeSet<usize>>) -> BTreeMap<usize, NodeId> {
     /// Nodes are numbered in their order.
     struct Matching {
@@ -272,7 +279,9 @@ fn spread(n: usize, live: &BTreeMap<NodeId, &BTreeSet<usize>>) -> BTreeMap<usize
         seen_for: vec![None; live.len()],
     };
     for (node, held) in live.values().enumerate() {
-        held.range(..n).for_each(|index| matching.holders_of[*index].push(node));
+        for index in held.range(..n) {
+            matching.holders_of[*index].push(node);
+        }
     }
     for index in 0..n {
         matching.augment(index, index);
@@ -282,7 +291,7 @@ fn spread(n: usize, live: &BTreeMap<NodeId, &BTreeSet<usize>>) -> BTreeMap<usize
 }
 
 /// Lists the targets for each index to rebuild: its assigned home, then the other free nodes in order.
-fn place(facts: &StripeFacts<'_>, to_rebuild: &[usize], free: &[NodeId], steps: &mut Vec<Step>) {
+fn add_rebuild_steps(facts: &StripeFacts<'_>, to_rebuild: &[usize], free: &[NodeId], steps: &mut Vec<Step>) {
     let assignment = assignment(facts);
     let mut taken: BTreeSet<NodeId> = BTreeSet::new();
     for &index in to_rebuild {
@@ -303,14 +312,15 @@ fn place(facts: &StripeFacts<'_>, to_rebuild: &[usize], free: &[NodeId], steps: 
     }
 }
 
-/// Orders a stripe's holders: along its `walk`, and then those off the ring. The first that is up is its *first
-/// holder*, which counts the stripe and leads its repair. A look, the inventory and the memory must all agree on it.
+/// Returns a sort key for a stripe's holders: by the preference list, and then those off the ring by id. The first that
+/// is up is the *first holder*, which counts the stripe and leads its repair. Assessments, the inventory and the cache
+/// must all agree on it.
 pub(super) fn turn(walk: &[NodeId], node: &NodeId) -> usize {
     let by_id = || u32::from_be_bytes(node.0.as_chunks().0[0]) >> 1 | 1 << 31;
     walk.iter().position(|other| other == node).unwrap_or_else(|| by_id() as usize)
 }
 
-fn in_turn(walk: &[NodeId], holders: impl Iterator<Item = NodeId>) -> Vec<NodeId> {
+fn in_leader_order(walk: &[NodeId], holders: impl Iterator<Item = NodeId>) -> Vec<NodeId> {
     let mut holders = Vec::from_iter(holders);
     holders.sort_by_cached_key(|node| turn(walk, node));
     holders
@@ -323,12 +333,12 @@ pub(super) fn walk_position(walk: &[NodeId], node: &NodeId) -> usize {
 /// What one node should do with a surplus shard of its own.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Surplus {
-    /// Send it to its home, which lacks it.
+    /// Send the shard to its home, which lacks it.
     Send {
         /// The home.
         home: NodeId,
     },
-    /// The home claims it. This copy goes to the trash once the home has been up long enough and proves its own.
+    /// The home claims the shard. This copy goes to the trash once the home has been up long enough and proves its own.
     Hand {
         /// The home.
         home: NodeId,
@@ -346,13 +356,13 @@ impl Surplus {
     }
 }
 
-/// The misplaced shards on `me`, each with its move. A shard whose home is not up waits.
+/// Returns the misplaced shards on `me`, each with its move. A shard whose home is not up is left out.
 #[must_use]
 pub fn surplus(facts: &StripeFacts<'_>, me: NodeId) -> Vec<(usize, Surplus)> {
     surplus_by(&assignment(facts), facts, me)
 }
 
-/// As [`surplus`], with the facts' `assignment` computed once for many nodes.
+/// Like `surplus`, with the facts' `assignment` computed once for many nodes.
 #[must_use]
 pub fn surplus_by(assignment: &Assignment, facts: &StripeFacts<'_>, me: NodeId) -> Vec<(usize, Surplus)> {
     let Some(mine) = facts.live.get(&me) else { return Vec::new() };
@@ -374,26 +384,26 @@ pub fn surplus_by(assignment: &Assignment, facts: &StripeFacts<'_>, me: NodeId) 
     found
 }
 
-/// Whether `me` can drop this copy without shrinking the matching. The home may also hold the only copy of another
-/// index and count for that one. The dropped shard would then be rebuilt at once.
+/// Returns whether `me` can drop this copy without shrinking the matching. The home may also hold the only copy of
+/// another index and count for that one. The dropped shard would then be rebuilt at once.
 pub(super) fn is_spare(facts: &StripeFacts<'_>, me: NodeId, index: usize) -> bool {
     let n = facts.scheme.n();
     let mut live = live_up(facts);
-    let most = spread(n, &live).len();
+    let maximum = spread(n, &live).len();
     let Some(mine) = live.get_mut(&me) else { return true };
     let others = *mine - &BTreeSet::from([index]);
     *mine = &others;
-    spread(n, &live).len() == most
+    spread(n, &live).len() == maximum
 }
 
-/// The nodes along the walk that hold this shard and no other of the stripe, so that `me` may rely on them. A node with
-/// several shards counts for only one.
+/// Returns the nodes, in preference order, that hold this shard and no other of the stripe, so that `me` may rely on
+/// them. A node with several shards counts for only one.
 pub fn keepers(facts: &StripeFacts<'_>, me: NodeId, index: usize) -> impl Iterator<Item = NodeId> {
     let only = BTreeSet::from([index]);
     others_up(facts, me).filter(move |node| facts.live.get(node) == Some(&only))
 }
 
-/// The nodes along the walk with no shard of the stripe. They may take a shard that its home does not.
+/// Returns the nodes, in preference order, with no shard of the stripe. They may take a shard that its home does not.
 pub fn refuges(facts: &StripeFacts<'_>, me: NodeId) -> impl Iterator<Item = NodeId> {
     others_up(facts, me).filter(|node| !facts.live.contains_key(node))
 }

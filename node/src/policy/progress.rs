@@ -1,4 +1,4 @@
-//! How far repair has come, for the node's status.
+//! Repair's progress, which the survey task publishes for the node's status and its estimate of the remaining time.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -11,30 +11,32 @@ use tokio::time::Instant;
 
 use super::speed::Speed;
 
-/// What the survey shares with the rest of the node.
+/// The state that the survey task shares with the rest of the node.
 #[derive(Default)]
 pub(crate) struct Repair {
+    /// The latest figures, or `None` before the first pass.
     pub progress: watch::Sender<Option<Arc<Progress>>>,
-    /// Notified when somebody wants newer figures, or shards have turned out to be gone.
+    /// Notified to request a pass: a caller wants newer figures, or shards have turned out to be lost.
     pub pass_wanted: Notify,
     pub speed: Mutex<Speed>,
-    /// Counts the times that a transfer has waited for the end of a user's pause.
+    /// Counts how often a transfer has waited because the user paused background work.
     pub pauses: AtomicU64,
 }
 
-/// The work that is left.
+/// The repair work that is left.
 pub(crate) struct Progress {
-    /// The cost of the repairs that this node is first for, in bytes of the background budget.
+    /// The cost of the repairs that this node leads, in bytes of the background budget.
     pub repair_bytes: u64,
-    /// The part of it that waits for nothing.
+    /// The part of that cost whose grace period is over.
     pub repairing_bytes: u64,
-    /// The nodes whose shards are missing, and are not waited for.
+    /// The nodes whose shards are being rebuilt elsewhere.
     pub replaced: BTreeSet<NodeId>,
-    /// Some stripe needs work, so the next pass may find other figures.
+    /// Whether some stripe needs work, so that the next pass may find other figures.
     pub is_changing: bool,
-    /// It was published in the middle of a pass, so the next one knows more.
+    /// Whether this was published in the middle of a pass, so that the figures are incomplete.
     pub is_interim: bool,
-    /// The store's live shards, and the time.
+    /// The number of live shards in the store.
     pub shards: u64,
+    /// When these figures were computed.
     pub at: Instant,
 }

@@ -1,4 +1,4 @@
-//! The repair queue, most urgent stripe first.
+//! The queue of stripes whose grace period is over, most urgent first.
 //!
 //! Each node breaks ties in its own order, so holders of the same stripes seldom work on the same one.
 
@@ -8,7 +8,7 @@ use potluck_proto::id::{NodeId, StripeId};
 
 use super::grace::Urgency;
 
-/// Most stripes that are taken at once.
+/// The most stripes that are taken at once.
 pub(crate) const TOGETHER: usize = 64;
 
 /// The stripes that are due for repair.
@@ -21,50 +21,53 @@ pub struct Queue {
 }
 
 impl Queue {
-    /// An empty queue for the node `me`.
+    /// Creates an empty queue for the node `me`.
     #[must_use]
     pub fn new(me: NodeId) -> Self {
         Self { me, order: BTreeMap::new(), urgencies: HashMap::new() }
     }
 
-    /// Whether no stripe is queued.
+    /// Returns whether no stripe is queued.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.order.is_empty()
     }
 
-    /// Turns a stripe's id into its place in this node's order, and back.
-    fn turned(&self, stripe: &StripeId) -> StripeId {
-        let mut turned = *stripe;
-        turned.0.iter_mut().zip(self.me.0).for_each(|(byte, mine)| *byte ^= mine);
-        turned
+    /// XORs a stripe's id with this node's, which gives its position in this node's order. Applied twice, it restores
+    /// the id.
+    fn scrambled(&self, stripe: &StripeId) -> StripeId {
+        let mut scrambled = *stripe;
+        for (byte, mine) in scrambled.0.iter_mut().zip(self.me.0) {
+            *byte ^= mine;
+        }
+        scrambled
     }
 
     /// Queues a stripe, or updates its rank.
     pub fn insert(&mut self, stripe: StripeId, urgency: Urgency, bytes: u64) {
         self.remove(&stripe);
         self.urgencies.insert(stripe, urgency);
-        self.order.insert((urgency, self.turned(&stripe)), bytes);
+        self.order.insert((urgency, self.scrambled(&stripe)), bytes);
     }
 
     /// Removes a stripe, if it is queued.
     pub fn remove(&mut self, stripe: &StripeId) {
         if let Some(urgency) = self.urgencies.remove(stripe) {
-            self.order.remove(&(urgency, self.turned(stripe)));
+            self.order.remove(&(urgency, self.scrambled(stripe)));
         }
     }
 
-    /// Takes the most urgent stripe, and further ones while their total cost is within `most` bytes.
-    pub fn take(&mut self, most: u64) -> Vec<StripeId> {
+    /// Takes the most urgent stripe, and further ones while their total cost is within `max_bytes`.
+    pub fn take(&mut self, max_bytes: u64) -> Vec<StripeId> {
         let mut taken = Vec::new();
         let mut sum = 0;
         while taken.len() < TOGETHER
             && let Some(first) = self.order.first_entry()
-            && (taken.is_empty() || sum + *first.get() <= most)
+            && (taken.is_empty() || sum + *first.get() <= max_bytes)
         {
-            let ((_, turned), bytes) = first.remove_entry();
+            let ((_, scrambled), bytes) = first.remove_entry();
             sum += bytes;
-            let stripe = self.turned(&turned);
+            let stripe = self.scrambled(&scrambled);
             self.urgencies.remove(&stripe);
             taken.push(stripe);
         }
@@ -85,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn what_can_wait_least_is_taken_first_and_once() {
+    fn the_most_urgent_stripe_is_taken_first_and_once() {
         let mut queue = Queue::new(NodeId([0; 32]));
         queue.insert(stripe(1), urgency(2, 0), 1);
         queue.insert(stripe(2), urgency(1, 1), 1);
@@ -99,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn no_more_is_taken_than_is_done_soon() {
+    fn a_batch_is_limited_in_count_and_bytes() {
         let mut queue = Queue::new(NodeId([0; 32]));
         (0..100).for_each(|number| queue.insert(stripe(number), urgency(1, 0), 1));
         assert_eq!(queue.take(100).len(), TOGETHER);
@@ -110,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn nodes_go_through_equals_each_in_its_own_order() {
+    fn each_node_breaks_ties_in_its_own_order() {
         let order = |me: u8| {
             let mut queue = Queue::new(NodeId([me; 32]));
             (0..8).for_each(|number| queue.insert(stripe(number), urgency(1, 0), 1));

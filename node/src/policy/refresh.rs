@@ -1,4 +1,4 @@
-//! The periodic refresh: picks the stripes to ask about although they seem healthy.
+//! The periodic refresh: picks stripes to assess although they seem healthy, to find changes that nobody has reported.
 
 use std::time::Duration;
 
@@ -6,57 +6,60 @@ use potluck_proto::id::StripeId;
 use tokio::time::Instant;
 
 /// How often per `lost_after` each stripe is refreshed by one of its holders.
-const REFRESHES: u32 = 6;
+const REFRESHES_PER_LOST_AFTER: u32 = 6;
 
 /// A longer `lost_after` does not make the refreshes rarer than this.
-const LONGEST_PERIOD: Duration = Duration::from_secs(12 * 3600);
+const MAX_PERIOD: Duration = Duration::from_secs(12 * 3600);
 
-/// Fewest survey intervals between two refreshes of a stripe.
-const REFRESH_PASSES: u32 = 10;
+/// The fewest survey intervals between two refreshes of a stripe.
+const MIN_PASSES_PER_PERIOD: u32 = 10;
 
-/// The other holders check too, once in this many laps.
-const OTHERS: u32 = 6;
+/// The holders that are not responsible for a stripe refresh it once in this many laps.
+const LAPS_FOR_OTHER_HOLDERS: u32 = 6;
 
-/// The time in which each stripe is refreshed once.
+/// Returns the time in which each stripe is refreshed once.
 pub(crate) fn period(lost_after: Duration, interval: Duration) -> Duration {
-    (lost_after / REFRESHES).min(LONGEST_PERIOD).max(interval * REFRESH_PASSES)
+    (lost_after / REFRESHES_PER_LOST_AFTER).min(MAX_PERIOD).max(interval * MIN_PASSES_PER_PERIOD)
 }
 
 /// A window that slides over the stripe ids, one step per pass.
 #[derive(Default)]
 pub(super) struct Refresh {
     /// The window's start, as the first two bytes of an id.
-    at: u16,
+    start: u16,
+    /// How many of the 65,536 two-byte prefixes the window covers.
     width: u32,
     /// Completed laps over all ids.
     laps: u32,
+    /// When the window last got a width.
     last: Option<Instant>,
 }
 
 impl Refresh {
     /// Advances the window for this pass.
     pub(super) fn next(&mut self, now: Instant, lost_after: Duration, interval: Duration) {
-        let all = period(lost_after, interval);
-        let passed = now.duration_since(*self.last.get_or_insert(now));
-        let end = u32::from(self.at) + self.width;
-        (self.at, self.laps) = (end as u16, self.laps.wrapping_add(end >> 16));
-        if passed < interval / 2 {
+        let lap_time = period(lost_after, interval);
+        let elapsed = now.duration_since(*self.last.get_or_insert(now));
+        let end = u32::from(self.start) + self.width;
+        self.start = end as u16;
+        self.laps = self.laps.wrapping_add(end >> 16);
+        if elapsed < interval / 2 {
             // Churn causes many passes, and each would ask many nodes about a stripe or two.
             self.width = 0;
             return;
         }
-        let part = passed.as_secs_f64() / all.as_secs_f64().max(1e-3);
-        self.width = ((part * 65_536.0).ceil() as u32).min(65_536);
+        let fraction = elapsed.as_secs_f64() / lap_time.as_secs_f64().max(1e-3);
+        self.width = ((fraction * 65_536.0).ceil() as u32).min(65_536);
         self.last = Some(now);
     }
 
-    /// Whether a stripe is due. `relied_on` says whether the other holders rely on this node for it.
+    /// Returns whether a stripe is due. `relied_on` says whether the other holders rely on this node for it.
     pub(super) fn has(&self, stripe: &StripeId, relied_on: impl FnOnce() -> bool) -> bool {
-        let place = u16::from_be_bytes([stripe.0[0], stripe.0[1]]);
-        let turn = u32::from(place.wrapping_sub(self.at)) < self.width;
+        let prefix = u16::from_be_bytes([stripe.0[0], stripe.0[1]]);
+        let is_in_window = u32::from(prefix.wrapping_sub(self.start)) < self.width;
         // The window wraps around into the next lap.
-        let lap = self.laps.wrapping_add(u32::from(place < self.at));
-        turn && (lap.wrapping_add(stripe.0[2].into()).is_multiple_of(OTHERS) || relied_on())
+        let lap = self.laps.wrapping_add(u32::from(prefix < self.start));
+        is_in_window && (lap.wrapping_add(stripe.0[2].into()).is_multiple_of(LAPS_FOR_OTHER_HOLDERS) || relied_on())
     }
 }
 
@@ -68,11 +71,11 @@ mod tests {
     fn the_first_holder_asks_about_each_stripe_once_a_lap_and_the_others_once_in_some() {
         let interval = Duration::from_secs(60);
         let begin = Instant::now();
-        let lost_after = interval * REFRESHES * 20;
+        let lost_after = interval * REFRESHES_PER_LOST_AFTER * 20;
         let mut refresh = Refresh::default();
         let stripes = [1, 77, 128, 255].map(|byte| StripeId([byte; 32]));
         let mut asked = [(0, 0); 4];
-        for round in 0..=20 * OTHERS {
+        for round in 0..=20 * LAPS_FOR_OTHER_HOLDERS {
             refresh.next(begin + interval * round, lost_after, interval);
             for (stripe, (first, others)) in stripes.iter().zip(&mut asked) {
                 *first += u32::from(refresh.has(stripe, || true));
@@ -82,6 +85,6 @@ mod tests {
             refresh.next(begin + interval * round + interval / 4, lost_after, interval);
             assert!(!stripes.iter().any(|stripe| refresh.has(stripe, || true)));
         }
-        assert_eq!(asked, [(OTHERS, 1); 4]);
+        assert_eq!(asked, [(LAPS_FOR_OTHER_HOLDERS, 1); 4]);
     }
 }

@@ -1,8 +1,8 @@
 //! Remembers the nodes that refused a shard. They are sent no similar shard until their state improves or a pause ends,
 //! and nothing is rebuilt that only they could take.
 //!
-//! Most full nodes say so in their record. This covers stale records, nodes with room for small shards only, and vaults
-//! that have used up their quota.
+//! Most full nodes say so in their member record. This covers stale records, nodes with space for small shards only,
+//! and vaults that have used up their quota.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -16,24 +16,24 @@ use tokio::time::Instant;
 use crate::store::VaultTag;
 
 /// The pause after a node's first refusal. It doubles with each further one.
-const PAUSE: Duration = Duration::from_secs(60);
+const FIRST_PAUSE: Duration = Duration::from_secs(60);
 
 /// The longest pause, which allows four futile attempts per node and day.
 pub const PAUSE_MOST: Duration = Duration::from_secs(6 * 3600);
 
 /// After this many nodes refuse a vault for its quota, assume that all do.
-const SAME_REFUSED: usize = 3;
+const QUOTA_REFUSALS_FOR_ALL: usize = 3;
 
-/// So many refusals in a row are no passing error.
-const LASTING: u32 = 3;
+/// This many consecutive refusals are not a transient error.
+const PERSISTENT_REFUSALS: u32 = 3;
 
-/// Most refusals remembered. Further ones cause no pause.
-const REMEMBERED: usize = 16_384;
+/// The most refusals that are remembered. Further ones cause no pause.
+const MAX_REFUSALS: usize = 16_384;
 
 /// Why a node refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Refused {
-    /// It has no room for a shard of this size.
+    /// It has no space for a shard of this size.
     Room {
         /// Bytes of the shard.
         len: u32,
@@ -47,12 +47,12 @@ pub enum Refused {
 
 /// The node's record or the vault's quota at the time of the refusal, for detecting an improvement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Then {
+enum StateAtRefusal {
     Node { life: u64, capacity: u64, fill: u8, full: bool },
     Quota { vault: VaultId, bytes: u64 },
 }
 
-impl Then {
+impl StateAtRefusal {
     fn of_node(record: Option<&MemberRecord>) -> Self {
         let (life, capacity) = record.map_or((0, 0), |record| (record.life, record.capacity));
         let (fill, full) = record.map_or((0, false), |record| (record.fill, record.full));
@@ -63,8 +63,8 @@ impl Then {
         Self::Quota { vault, bytes: table.vault(&vault).map_or(0, VaultCert::quota) }
     }
 
-    /// Whether anything has changed since then that may help.
-    fn is_over(self, node: &NodeId, table: &MemberTable) -> bool {
+    /// Returns whether anything has changed since the refusal that may help.
+    fn has_improved(self, node: &NodeId, table: &MemberTable) -> bool {
         match self {
             Self::Node { life, capacity, fill, full } => table.record(node).is_none_or(|record| {
                 record.life != life || record.capacity > capacity || record.fill < fill || (full && !record.full)
@@ -79,12 +79,12 @@ impl Then {
 
 #[derive(Debug, Clone, Copy)]
 struct Refusal {
-    /// The node may still accept shorter shards.
+    /// The length of the refused shard. The node may still accept shorter ones.
     len: u32,
     times: u32,
     until: Instant,
-    then: Then,
-    /// The node has deleted the vault, as its time was up there.
+    state: StateAtRefusal,
+    /// Whether the node has already deleted the ended vault.
     is_deleted: bool,
 }
 
@@ -96,21 +96,21 @@ pub struct Refusals(Mutex<BTreeMap<(Option<VaultTag>, NodeId), Refusal>>);
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Refusing {
     nodes: BTreeSet<NodeId>,
-    /// Some refuse because the vault has used up its quota.
+    /// Whether some refuse because the vault has used up its quota.
     pub over_quota: bool,
-    /// So many do that all nodes are assumed to.
+    /// Whether so many do that all nodes are assumed to.
     all: bool,
 }
 
 impl Refusing {
-    /// Whether `node` refuses.
+    /// Returns whether `node` refuses.
     #[must_use]
     pub fn has(&self, node: &NodeId) -> bool {
         self.all || self.nodes.contains(node)
     }
 }
 
-/// The backoff after `times` failed attempts.
+/// Returns the exponential backoff after `times` failed attempts.
 #[must_use]
 pub fn pause(first: Duration, times: u32) -> Duration {
     first.saturating_mul(1 << times.saturating_sub(1).min(30)).min(PAUSE_MOST.max(first))
@@ -119,16 +119,20 @@ pub fn pause(first: Duration, times: u32) -> Duration {
 impl Refusals {
     /// Records that a node refused a shard.
     pub fn add(&self, node: NodeId, refused: Refused, table: &MemberTable, now: Instant) {
-        let (key, len, then) = match refused {
-            Refused::Room { len } => ((None, node), len, Then::of_node(table.record(&node).map(|record| &**record))),
-            Refused::Quota { vault } => ((Some(VaultTag::from(&vault)), node), 0, Then::of_vault(vault, table)),
+        let (key, len, state) = match refused {
+            Refused::Room { len } => {
+                ((None, node), len, StateAtRefusal::of_node(table.record(&node).map(|record| &**record)))
+            }
+            Refused::Quota { vault } => {
+                ((Some(VaultTag::from(&vault)), node), 0, StateAtRefusal::of_vault(vault, table))
+            }
         };
-        let mut known = self.0.lock();
-        if known.len() >= REMEMBERED && !known.contains_key(&key) {
+        let mut refusals = self.0.lock();
+        if refusals.len() >= MAX_REFUSALS && !refusals.contains_key(&key) {
             return;
         }
-        let times = known.get(&key).map_or(0, |before| before.times) + 1;
-        known.insert(key, Refusal { len, times, until: now + pause(PAUSE, times), then, is_deleted: false });
+        let times = refusals.get(&key).map_or(0, |before| before.times) + 1;
+        refusals.insert(key, Refusal { len, times, until: now + pause(FIRST_PAUSE, times), state, is_deleted: false });
     }
 
     /// Records that a node refused a shard because it has deleted the ended `vault`.
@@ -137,56 +141,60 @@ impl Refusals {
         self.0.lock().entry((Some(VaultTag::from(&vault)), node)).and_modify(|refusal| refusal.is_deleted = true);
     }
 
-    /// Whether a node of the `ring` has said that.
+    /// Returns whether a node of the `ring` has reported that it deleted this vault.
     pub(crate) fn is_deleted_elsewhere(&self, vault: VaultTag, ring: &[NodeId]) -> bool {
-        let known = self.0.lock();
-        ring.iter().any(|node| known.get(&(Some(vault), *node)).is_some_and(|refusal| refusal.is_deleted))
+        let refusals = self.0.lock();
+        ring.iter().any(|node| refusals.get(&(Some(vault), *node)).is_some_and(|refusal| refusal.is_deleted))
     }
 
-    /// Whether a node has had no room for a shard of `len` bytes several times in a row.
+    /// Returns whether a node has had no space for a shard of `len` bytes several times in a row.
     pub(crate) fn keeps_refusing(&self, node: NodeId, len: u32) -> bool {
-        self.0.lock().get(&(None, node)).is_some_and(|refusal| refusal.times >= LASTING && refusal.len <= len)
+        self.0
+            .lock()
+            .get(&(None, node))
+            .is_some_and(|refusal| refusal.times >= PERSISTENT_REFUSALS && refusal.len <= len)
     }
 
     /// Records that a node accepted a shard of this vault.
     pub fn remove(&self, node: NodeId, vault: &VaultId) {
-        let mut known = self.0.lock();
-        if !known.is_empty() {
-            known.remove(&(None, node));
-            known.remove(&(Some(VaultTag::from(vault)), node));
+        let mut refusals = self.0.lock();
+        if !refusals.is_empty() {
+            refusals.remove(&(None, node));
+            refusals.remove(&(Some(VaultTag::from(vault)), node));
         }
     }
 
-    /// The nodes that refuse a vault's shard of `len` bytes.
+    /// Returns the nodes that refuse a vault's shard of `len` bytes.
     #[must_use]
     pub fn of(&self, vault: VaultTag, len: u32, now: Instant) -> Refusing {
-        let known = self.0.lock();
+        let refusals = self.0.lock();
         let mut refusing = Refusing::default();
-        if known.is_empty() {
+        if refusals.is_empty() {
             return refusing;
         }
         let of = |tag: Option<VaultTag>| {
             let all = (tag, NodeId([0; 32]))..=(tag, NodeId([255; 32]));
-            known
+            refusals
                 .range(all)
                 .filter(|(_, refusal)| refusal.until > now && refusal.len <= len)
                 .map(|((_, node), _)| *node)
         };
         refusing.nodes.extend(of(Some(vault)));
         refusing.over_quota = !refusing.nodes.is_empty();
-        refusing.all = refusing.nodes.len() >= SAME_REFUSED;
+        refusing.all = refusing.nodes.len() >= QUOTA_REFUSALS_FOR_ALL;
         refusing.nodes.extend(of(None));
         refusing
     }
 
-    /// Forgets the refusals whose node has gained room or whose vault has gained quota. Returns whether there were any.
+    /// Forgets the refusals whose node has gained space or whose vault has gained quota. Returns whether there were
+    /// any.
     pub fn follow(&self, table: &MemberTable, now: Instant) -> bool {
-        let mut known = self.0.lock();
+        let mut refusals = self.0.lock();
         // Keep the count beyond the pause, so that the next refusal backs off further.
-        known.retain(|_, refusal| refusal.until + PAUSE_MOST > now);
-        let before = known.len();
-        known.retain(|(_, node), refusal| !refusal.then.is_over(node, table));
-        known.len() < before
+        refusals.retain(|_, refusal| refusal.until + PAUSE_MOST > now);
+        let before = refusals.len();
+        refusals.retain(|(_, node), refusal| !refusal.state.has_improved(node, table));
+        refusals.len() < before
     }
 }
 
@@ -211,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn who_refuses_is_left_alone_for_twice_as_long_each_time() {
+    fn the_pause_doubles_with_each_refusal() {
         let refusals = Refusals::default();
         let began = Instant::now();
         let table = MemberTable::new(ClusterId([1; 32]));
@@ -231,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn what_some_refuse_for_a_quota_all_do() {
+    fn a_few_quota_refusals_count_for_all_nodes() {
         let refusals = Refusals::default();
         let now = Instant::now();
         let table = MemberTable::new(ClusterId([1; 32]));
@@ -246,14 +254,14 @@ mod tests {
     }
 
     #[test]
-    fn it_is_over_when_a_node_has_more_room_or_begins_anew() {
+    fn a_refusal_ends_when_the_node_gains_space_or_restarts() {
         let mut rng = StdRng::seed_from_u64(3);
         let cluster = SecretKey::generate(&mut rng);
         let key = SecretKey::generate(&mut rng);
         let id = NodeId::from(key.public());
         let mut table = MemberTable::new(cluster.public().into());
         let mut generation = 0;
-        let mut tell = |table: &mut MemberTable, life, capacity, fill, full| {
+        let mut publish = |table: &mut MemberTable, life, capacity, fill, full| {
             generation += 1;
             let cert = MemberCert::issue(&cluster, id, "a", 0, 0);
             let addresses = Vec::new();
@@ -274,9 +282,9 @@ mod tests {
             ((1, 100, 8, false), true),
             ((2, 100, 9, false), true),
         ] {
-            tell(&mut table, 1, 100, 9, false);
+            publish(&mut table, 1, 100, 9, false);
             refusals.add(id, Refused::Room { len: 5 }, &table, now);
-            tell(&mut table, after.0, after.1, after.2, after.3);
+            publish(&mut table, after.0, after.1, after.2, after.3);
             assert_eq!(
                 (refusals.follow(&table, now), refusals.of(tag(7), 5, now).has(&id)),
                 (helps, !helps),

@@ -1,8 +1,8 @@
 //! Scores peers by this node's own observations: whether they prove their shards, and how often they are up.
 //!
-//! A few hours away cost nothing, but a failed proof costs a lot. An excluded peer gets no shards from this node, and
-//! no copy is dropped in favour of its own, though its shards are still read. It is audited more often, and recovers by
-//! passing. Hearsay does not count. FORMAT.md has the file's layout.
+//! A few hours of absence cost nothing, but a failed proof costs a lot. An excluded peer gets no shards from this node,
+//! and no copy is dropped in favour of its own, though its shards are still read. It is audited more often, and
+//! recovers by passing. Other nodes' opinions do not count. FORMAT.md has the file's layout.
 //!
 //! Audits feed a beta reputation with forgetting (Jøsang and Ismail, 2002).
 
@@ -19,36 +19,37 @@ use potluck_sys::durable;
 use tokio::time::Instant;
 
 /// Each audit multiplies the weight of earlier ones by this, so about the last twenty decide.
-const MEMORY: f64 = 0.95;
+const AUDIT_DECAY: f64 = 0.95;
 
 /// Fraction of audits that may fail before a peer is suspect, and before it is excluded.
 const SUSPECT_FROM: f64 = 0.1;
 const EXCLUDED_FROM: f64 = 0.4;
 
 /// Weight of an unanswered challenge. It is less than a failure, since a slow disk or link may be the cause.
-const EVASION: f64 = 0.25;
+const UNANSWERED_WEIGHT: f64 = 0.25;
 
-/// At most one evasion counts in this time, so a disk that hangs for an hour does no harm.
-const EVASION_PAUSE: Duration = Duration::from_secs(600);
+/// At most one unanswered challenge counts in this time, so a disk that hangs for an hour does no harm.
+const UNANSWERED_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Minimum weighted failures for an exclusion: three in a row.
-const FAILURES_MIN: f64 = 2.5;
+const MIN_FAILURES: f64 = 2.5;
 
-/// Presence is recorded in windows of this node's running time, for 30 days.
+/// Uptime is recorded in windows of this node's running time, for 30 days.
 const WINDOW: Duration = Duration::from_secs(6 * 3600);
 const WINDOWS: usize = 120;
+/// How far back the uptime history goes.
 pub(crate) const REMEMBERED: Duration = WINDOW.saturating_mul(WINDOWS as u32);
 
 /// Windows that must be known before absence counts: a week.
-const WINDOWS_MIN: usize = 28;
+const MIN_WINDOWS: usize = 28;
 
-/// No scheme makes up for machines that are up less than this.
-const LEAST_USUAL_UPTIME: f64 = 1.0 / 3.0;
+/// A floor for the cluster's typical uptime: no scheme makes up for nodes that are up less than this.
+const MIN_USUAL_UPTIME: f64 = 1.0 / 3.0;
 
 /// A peer is suspect once it has lost all its shards this often in 30 days. One broken disk is normal.
-const LOSSES: usize = 2;
+const SUSPECT_LOSSES: usize = 2;
 
-/// Most peers in the file.
+/// The most peers in the file.
 const PEERS_LIMIT: usize = 1 << 20;
 
 /// The file's name in the data folder, and the newest version of its format.
@@ -66,26 +67,27 @@ pub enum Trust {
     Excluded,
 }
 
-/// A peer's presence in one window.
+/// Whether a peer was mostly up in one window.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
-enum Window {
+enum WindowState {
     Unknown = 0,
     Away = 1,
-    There = 2,
+    Up = 2,
     /// Not a window, but a marker: the peer lost its shards at this point.
     Lost = 3,
 }
 
 #[derive(Debug, Clone, Default, PartialEq)]
-struct Peer {
+struct PeerScore {
+    /// The exponentially decayed sums of passed and failed audits.
     passed: f64,
     failed: f64,
     /// The current window's number, its samples, and how many of them found the peer up.
     window: u64,
-    looks: u32,
-    there: u32,
-    past: VecDeque<Window>,
+    samples: u32,
+    up_count: u32,
+    history: VecDeque<WindowState>,
     /// Its current unbroken absence.
     absence: Absence,
     /// When it last left a challenge unanswered.
@@ -101,44 +103,48 @@ pub struct Absence {
     pub time: Duration,
 }
 
-impl Peer {
+impl PeerScore {
     fn audited(&mut self, passed: f64, failed: f64) {
-        self.passed = self.passed * MEMORY + passed;
-        self.failed = self.failed * MEMORY + failed;
+        self.passed = self.passed * AUDIT_DECAY + passed;
+        self.failed = self.failed * AUDIT_DECAY + failed;
     }
 
+    /// Adds a sample. If it starts a new window, the previous one goes into the history.
     fn saw(&mut self, up: bool, window: u64) {
-        if window > self.window && self.looks > 0 {
-            self.past.push_back(if 2 * self.there >= self.looks { Window::There } else { Window::Away });
+        if window > self.window && self.samples > 0 {
+            self.history.push_back(if 2 * self.up_count >= self.samples { WindowState::Up } else { WindowState::Away });
             let missed = (window - self.window - 1).min(WINDOWS as u64);
-            (0..missed).for_each(|_| self.past.push_back(Window::Unknown));
-            self.past.drain(..self.past.len().saturating_sub(WINDOWS));
-            (self.looks, self.there) = (0, 0);
+            for _ in 0..missed {
+                self.history.push_back(WindowState::Unknown);
+            }
+            self.history.drain(..self.history.len().saturating_sub(WINDOWS));
+            self.samples = 0;
+            self.up_count = 0;
         }
         self.window = window;
-        self.looks += 1;
-        self.there += u32::from(up);
+        self.samples += 1;
+        self.up_count += u32::from(up);
     }
 
-    /// The numbers of windows in which it was up and away.
-    fn seen(&self) -> (usize, usize) {
-        let count = |what: Window| self.past.iter().filter(|window| **window == what).count();
-        (count(Window::There), count(Window::Away))
+    /// Returns the numbers of windows in which the peer was up and absent.
+    fn uptime_windows(&self) -> (usize, usize) {
+        let count = |what: WindowState| self.history.iter().filter(|window| **window == what).count();
+        (count(WindowState::Up), count(WindowState::Away))
     }
 
     fn presence(&self) -> f64 {
-        let (there, away) = self.seen();
-        (there + 1) as f64 / (there + away + 2) as f64
+        let (up_count, away) = self.uptime_windows();
+        (up_count + 1) as f64 / (up_count + away + 2) as f64
     }
 
     fn trust(&self) -> Trust {
         let audits = self.passed + self.failed;
-        if self.failed >= FAILURES_MIN && self.failed > EXCLUDED_FROM * audits {
+        if self.failed >= MIN_FAILURES && self.failed > EXCLUDED_FROM * audits {
             return Trust::Excluded;
         }
-        let (there, away) = self.seen();
-        let seldom = there + away >= WINDOWS_MIN && 2 * there < away;
-        let loses = self.past.iter().filter(|window| **window == Window::Lost).count() >= LOSSES;
+        let (up_count, away) = self.uptime_windows();
+        let seldom = up_count + away >= MIN_WINDOWS && 2 * up_count < away;
+        let loses = self.history.iter().filter(|window| **window == WindowState::Lost).count() >= SUSPECT_LOSSES;
         if seldom || loses || self.failed > SUSPECT_FROM * audits { Trust::Suspect } else { Trust::Full }
     }
 }
@@ -146,7 +152,7 @@ impl Peer {
 /// The scores of all peers.
 #[derive(Debug, Default)]
 pub struct Scores {
-    peers: Mutex<BTreeMap<NodeId, Peer>>,
+    peers: Mutex<BTreeMap<NodeId, PeerScore>>,
     /// When the absences were last checked, in milliseconds since 1970.
     checked_ms: Mutex<Option<u64>>,
 }
@@ -160,16 +166,16 @@ impl Scores {
     /// Records that a peer has lost its shards, as its new lineage shows.
     pub fn lost(&self, node: NodeId) {
         let mut peers = self.peers.lock();
-        let past = &mut peers.entry(node).or_default().past;
-        past.push_back(Window::Lost);
-        past.drain(..past.len().saturating_sub(WINDOWS));
+        let history = &mut peers.entry(node).or_default().history;
+        history.push_back(WindowState::Lost);
+        history.drain(..history.len().saturating_sub(WINDOWS));
     }
 
     /// Records that a peer which is up did not answer a challenge for a shard that it claimed.
     pub fn evaded(&self, node: NodeId, now: Instant) {
         let last = self.peers.lock().entry(node).or_default().evaded;
-        if last.is_none_or(|last| now.saturating_duration_since(last) >= EVASION_PAUSE) {
-            self.count(node, 0.0, EVASION);
+        if last.is_none_or(|last| now.saturating_duration_since(last) >= UNANSWERED_INTERVAL) {
+            self.count(node, 0.0, UNANSWERED_WEIGHT);
             self.peers.lock().entry(node).or_default().evaded = Some(now);
         }
     }
@@ -197,56 +203,62 @@ impl Scores {
         }
     }
 
-    /// How far a peer is trusted.
+    /// Returns how far a peer is trusted.
     #[must_use]
     pub fn trust(&self, node: &NodeId) -> Trust {
-        self.peers.lock().get(node).map_or(Trust::Full, Peer::trust)
+        self.peers.lock().get(node).map_or(Trust::Full, PeerScore::trust)
     }
 
-    /// Fraction of the time that a peer is up; a half if little is known.
+    /// Returns the fraction of the time that a peer is up, or a half if little is known.
     #[must_use]
     pub fn presence(&self, node: &NodeId) -> f64 {
-        self.peers.lock().get(node).map_or(0.5, Peer::presence)
+        self.peers.lock().get(node).map_or(0.5, PeerScore::presence)
     }
 
-    /// The mean uptime of the cluster's machines, with this node's `own` if that is measured.
+    /// Returns the mean uptime of the cluster's nodes, including this node's `own` if that is measured.
     pub(crate) fn usual_uptime(&self, own: Option<f64>) -> f64 {
-        let seen = Vec::from_iter(self.peers.lock().values().map(Peer::seen).filter(|(there, _)| *there > 0));
-        let sum: f64 = seen.iter().map(|(there, away)| *there as f64 / (there + away) as f64).sum();
-        ((sum + own.unwrap_or(1.0)) / (seen.len() + 1) as f64).max(LEAST_USUAL_UPTIME)
+        let uptime_windows = Vec::from_iter(
+            self.peers.lock().values().map(PeerScore::uptime_windows).filter(|(up_count, _)| *up_count > 0),
+        );
+        let sum: f64 = uptime_windows.iter().map(|(up_count, away)| *up_count as f64 / (up_count + away) as f64).sum();
+        ((sum + own.unwrap_or(1.0)) / (uptime_windows.len() + 1) as f64).max(MIN_USUAL_UPTIME)
     }
 
-    /// How much of its space a peer has earned: its uptime against the `usual` one, times the part of its audits that
-    /// it has passed. The scheme's parity pays for the sleep that all share.
+    /// Returns the fraction of its capacity that a peer is credited with: its uptime relative to the `usual` one, times
+    /// the fraction of its audits that it has passed. The scheme's parity covers the downtime that is typical for the
+    /// cluster.
     ///
-    /// A newcomer has a week on credit. One that `owes_proof` and is never found to hold a shard has that for a month.
+    /// A newcomer gets a week of credit in advance. If it `owes_proof` and is never found to hold a shard, that credit
+    /// ends after a month.
     pub(crate) fn merit(&self, node: &NodeId, owes_proof: bool, usual: f64) -> f64 {
         let peers = self.peers.lock();
         let Some(peer) = peers.get(node) else { return CREDIT };
-        let (there, away) = peer.seen();
+        let (up_count, away) = peer.uptime_windows();
         let audits = peer.passed + peer.failed;
-        let unseen = WINDOWS_MIN.saturating_sub(there + away) as f64;
-        let served = (there as f64 / usual).min((there + away) as f64);
-        let uptime = (served + CREDIT * unseen) / (there + away).max(WINDOWS_MIN) as f64;
-        match audits > 0.0 {
-            // One damaged shard at the first audit must not cost all.
-            true => uptime * (peer.passed + FAILURES_MIN) / (audits + FAILURES_MIN),
-            false if owes_proof && peer.past.len() >= WINDOWS => 0.0,
-            false => uptime.min(CREDIT),
+        let unseen = MIN_WINDOWS.saturating_sub(up_count + away) as f64;
+        let served = (up_count as f64 / usual).min((up_count + away) as f64);
+        let uptime = (served + CREDIT * unseen) / (up_count + away).max(MIN_WINDOWS) as f64;
+        if audits > 0.0 {
+            // One damaged shard at the first audit must not cost everything.
+            uptime * (peer.passed + MIN_FAILURES) / (audits + MIN_FAILURES)
+        } else if owes_proof && peer.history.len() >= WINDOWS {
+            0.0
+        } else {
+            uptime.min(CREDIT)
         }
     }
 
-    /// Whether a peer was away for about this long at a stretch, within the time that is [`REMEMBERED`].
+    /// Returns whether a peer had one continuous absence of about this length within the recorded history.
     pub(super) fn was_away_for(&self, node: &NodeId, time: Duration) -> bool {
         let peers = self.peers.lock();
         let mut run = Duration::ZERO;
-        peers.get(node).into_iter().flat_map(|peer| &peer.past).any(|window| {
-            run = if *window == Window::Away { run + WINDOW } else { Duration::ZERO };
+        peers.get(node).into_iter().flat_map(|peer| &peer.history).any(|window| {
+            run = if *window == WindowState::Away { run + WINDOW } else { Duration::ZERO };
             run >= time.max(WINDOW)
         })
     }
 
-    /// The peers that are not fully trusted.
+    /// Returns the peers that are not fully trusted.
     #[must_use]
     pub fn doubted(&self) -> BTreeMap<NodeId, Trust> {
         let peers = self.peers.lock();
@@ -254,7 +266,7 @@ impl Scores {
         trusts.filter(|(_, trust)| *trust != Trust::Full).collect()
     }
 
-    /// The peers that are distrusted for failed audits. Further audits may clear them.
+    /// Returns the peers that are distrusted for failed audits. Further audits may clear them.
     #[must_use]
     pub fn failing(&self) -> BTreeSet<NodeId> {
         let peers = self.peers.lock();
@@ -262,13 +274,13 @@ impl Scores {
         failing.map(|(node, _)| *node).collect()
     }
 
-    /// The peers that get no shards and whose claims do not count.
+    /// Returns the peers that get no shards and whose claims do not count.
     #[must_use]
     pub fn excluded(&self) -> BTreeSet<NodeId> {
         self.doubted().into_iter().filter(|(_, trust)| *trust == Trust::Excluded).map(|(node, _)| node).collect()
     }
 
-    /// The absences last given to [`Scores::set_absences`].
+    /// Returns the absences last given to `set_absences`.
     #[must_use]
     pub fn absences(&self) -> BTreeMap<NodeId, Absence> {
         let peers = self.peers.lock();
@@ -276,7 +288,7 @@ impl Scores {
         away.map(|(node, peer)| (*node, peer.absence)).collect()
     }
 
-    /// When a peer with this record generation went away; `now` if this node has not noticed.
+    /// Returns when a peer with this record generation went down, or `now` if this node has not noticed.
     #[must_use]
     pub fn away_since(&self, node: &NodeId, generation: Option<u64>, now: Instant) -> Instant {
         let absence = self.peers.lock().get(node).map(|peer| peer.absence);
@@ -291,7 +303,7 @@ impl Scores {
         }
     }
 
-    /// When the absences were last checked, if that is known.
+    /// Returns when the absences were last checked, if that is known.
     pub(crate) fn checked_ms(&self) -> Option<u64> {
         *self.checked_ms.lock()
     }
@@ -316,9 +328,9 @@ impl Scores {
             let peers = self.peers.lock();
             encoder.u16(VERSION).varint(peers.len() as u64);
             for (node, peer) in &*peers {
-                let past: Vec<u8> = peer.past.iter().map(|window| *window as u8).collect();
+                let history: Vec<u8> = peer.history.iter().map(|window| *window as u8).collect();
                 encoder.raw(node.as_bytes()).u32(thousandths(peer.passed)).u32(thousandths(peer.failed));
-                encoder.u64(peer.window).u32(peer.looks).u32(peer.there).bytes(&past);
+                encoder.u64(peer.window).u32(peer.samples).u32(peer.up_count).bytes(&history);
                 encoder.u64(peer.absence.generation).u64(peer.absence.time.as_secs());
             }
         }
@@ -327,7 +339,7 @@ impl Scores {
     }
 }
 
-/// Sums of audits stay below 1 / (1 - MEMORY).
+/// Encodes a sum of audits. It fits, because such sums stay below 1 / (1 - `AUDIT_DECAY`).
 fn thousandths(sum: f64) -> u32 {
     (sum * 1000.0).round() as u32
 }
@@ -341,20 +353,20 @@ fn decode(bytes: &[u8]) -> Result<Scores, DecodeError> {
         let passed = decoder.u32("passed")?;
         let failed = decoder.u32("failed")?;
         let window = decoder.u64("window")?;
-        let looks = decoder.u32("looks")?;
-        let there = decoder.u32("there")?;
-        let past = decoder.bytes("past windows", WINDOWS)?.iter().map(|window| match window {
-            1 => Window::Away,
-            2 => Window::There,
-            3 => Window::Lost,
-            _ => Window::Unknown,
+        let samples = decoder.u32("looks")?;
+        let up_count = decoder.u32("there")?;
+        let history = decoder.bytes("past windows", WINDOWS)?.iter().map(|window| match window {
+            1 => WindowState::Away,
+            2 => WindowState::Up,
+            3 => WindowState::Lost,
+            _ => WindowState::Unknown,
         });
-        let past = past.collect();
+        let history = history.collect();
         let absence =
             Absence { generation: decoder.u64("generation")?, time: Duration::from_secs(decoder.u64("absence")?) };
         let passed = f64::from(passed) / 1000.0;
         let failed = f64::from(failed) / 1000.0;
-        peers.insert(node, Peer { passed, failed, window, looks, there, past, absence, evaded: None });
+        peers.insert(node, PeerScore { passed, failed, window, samples, up_count, history, absence, evaded: None });
     }
     let checked_ms = if version < 3 { 0 } else { decoder.u64("last check")? };
     decoder.finish()?;
@@ -368,7 +380,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_offer_earns_by_uptime_and_proof() {
+    fn credit_depends_on_uptime_and_audits() {
         let scores = Scores::default();
         let [good, sleepy, failing, empty] = [1, 2, 3, 4].map(|id| NodeId([id; 32]));
         assert_eq!(scores.merit(&good, true, 1.0), CREDIT);
@@ -385,7 +397,7 @@ mod tests {
     }
 
     #[test]
-    fn sleep_that_all_share_costs_nothing() {
+    fn typical_downtime_costs_nothing() {
         let scores = Scores::default();
         let laptops = [1, 2, 3].map(|id| NodeId([id; 32]));
         for window in 0..=WINDOWS as u64 {
@@ -402,16 +414,16 @@ mod tests {
         scores.trust(&PEER)
     }
 
-    /// Samples hourly for `count` days. `there` says whether the peer is up in an hour.
-    fn days(scores: &Scores, from: u64, count: u64, there: impl Fn(u64) -> bool) -> Trust {
+    /// Samples hourly for `count` days. `up_count` says whether the peer is up in an hour.
+    fn days(scores: &Scores, from: u64, count: u64, up_count: impl Fn(u64) -> bool) -> Trust {
         for hour in 24 * from..24 * (from + count) {
-            scores.saw([(PEER, there(hour))], hour * 3_600_000);
+            scores.saw([(PEER, up_count(hour))], hour * 3_600_000);
         }
         scores.trust(&PEER)
     }
 
     #[test]
-    fn what_is_not_proved_excludes_and_proof_brings_back() {
+    fn failed_audits_exclude_a_peer_and_passed_ones_clear_it() {
         let scores = Scores::default();
         assert_eq!(audits(&scores, true, 50), Trust::Full);
         assert_eq!(audits(&scores, false, 1), Trust::Full, "a bad sector is nobody's fault");
@@ -427,7 +439,7 @@ mod tests {
     }
 
     #[test]
-    fn who_never_proves_anything_is_excluded_also_if_he_only_does_not_answer() {
+    fn a_peer_that_never_answers_challenges_is_excluded() {
         let scores = Scores::default();
         let begin = Instant::now();
         let evade = |minutes: Range<u64>| {
@@ -441,7 +453,7 @@ mod tests {
     }
 
     #[test]
-    fn nights_and_holidays_cost_nothing_and_to_be_hardly_ever_there_does() {
+    fn nights_and_holidays_cost_no_trust_but_low_uptime_does() {
         let scores = Scores::default();
         assert_eq!(days(&scores, 0, 30, |hour| hour % 24 < 12), Trust::Full, "off at night");
         assert!((scores.presence(&PEER) - 0.5).abs() < 0.01);
@@ -458,7 +470,7 @@ mod tests {
     }
 
     #[test]
-    fn to_lose_all_again_and_again_costs_trust_also_if_it_is_admitted() {
+    fn repeated_disk_losses_cost_trust() {
         let scores = Scores::default();
         audits(&scores, true, 50);
         scores.lost(PEER);
@@ -470,7 +482,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_written_down() {
+    fn scores_survive_a_restart() {
         let folder = tempfile::tempdir().unwrap();
         assert!(Scores::read(folder.path()).unwrap().peers.lock().is_empty());
         let scores = Scores::default();

@@ -1,7 +1,7 @@
-//! Shares the repair of large shards among all holders, so that each does as much as its line allows.
+//! Shares the repair of large shards among all holders, so that each does as much as its bandwidth allows.
 //!
-//! Every holder queues such a stripe, its own ones first. Before it fetches anything, it tells the shard's new holder,
-//! which lets only one go ahead. A much faster holder may overtake that one.
+//! Every holder queues such a stripe, its own ones first. Before it fetches anything, it asks the shard's new holder,
+//! which lets only one rebuilder go ahead. A much faster holder may overtake that one.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,22 +11,26 @@ use potluck_proto::member::MemberTable;
 use potluck_proto::sync::Mutex;
 use tokio::time::Instant;
 
-/// A smaller shard costs calls and seeks rather than time on a line.
-const LARGE: u32 = 128 << 10;
+/// The shard length from which repair is shared. A smaller shard costs calls and seeks rather than bandwidth.
+const MIN_SHARED_LEN: u32 = 128 << 10;
 
-/// The first holder's lead. A single damaged shard is rebuilt by then, and holders may differ on where it belongs.
-const LEAD: Duration = Duration::from_secs(15);
+/// The first holder's head start. A single damaged shard is rebuilt by then, and holders may differ on where it
+/// belongs.
+const HEAD_START: Duration = Duration::from_secs(15);
 
-/// Most shards that are awaited, and the longest time. Beyond that, a shard may be rebuilt twice.
-const AWAITED: (usize, Duration) = (4096, Duration::from_secs(1800));
+/// The most reservations that are kept. Beyond that, a shard may be rebuilt twice.
+const MAX_RESERVATIONS: usize = 4096;
+
+/// The time after which a reservation expires.
+const RESERVATION_TIMEOUT: Duration = Duration::from_secs(1800);
 
 pub(crate) fn is_large(shard_len: u32) -> bool {
-    shard_len >= LARGE
+    shard_len >= MIN_SHARED_LEN
 }
 
-/// How long the leader with this `turn` leaves a due repair to the first one.
+/// Returns how long the leader with this `turn` leaves a due repair to the first one.
 pub(crate) fn takeover(turn: usize) -> Duration {
-    if turn == 0 { Duration::ZERO } else { LEAD }
+    if turn == 0 { Duration::ZERO } else { HEAD_START }
 }
 
 /// Versions before 0.6 rebuild without telling.
@@ -34,7 +38,7 @@ pub(crate) fn is_known_to_all(table: &MemberTable) -> bool {
     !table.members().any(|record| record.is_older_than(6))
 }
 
-/// A node that `takes` so long for a repair overtakes one that needs more than this.
+/// A node whose repair `takes` this long overtakes a rebuilder that needs more than the returned time.
 pub(crate) fn overdue(takes: Duration) -> Duration {
     2 * takes + Duration::from_secs(2)
 }
@@ -45,23 +49,24 @@ struct Rebuilder {
     takes: Duration,
 }
 
-/// The shards that other nodes are rebuilding for this one.
+/// The reservations for the shards that other nodes are rebuilding for this one.
 #[derive(Default)]
 pub(crate) struct Awaited(Mutex<BTreeMap<(StripeId, usize), Rebuilder>>);
 
 impl Awaited {
-    /// Whether a node that `takes` so long is to rebuild a shard. One that is late is taken to need as long again.
+    /// Returns whether `node`, which expects that it `takes` this long, may rebuild a shard. A rebuilder that is late
+    /// is assumed to need as long again.
     pub(crate) fn assign(&self, shard: (StripeId, usize), node: NodeId, takes: Duration, now: Instant) -> bool {
-        let mut all = self.0.lock();
-        all.retain(|_, it| now - it.since < AWAITED.1);
-        if let Some(other) = all.get(&shard) {
+        let mut reservations = self.0.lock();
+        reservations.retain(|_, rebuilder| now - rebuilder.since < RESERVATION_TIMEOUT);
+        if let Some(other) = reservations.get(&shard) {
             let spent = now - other.since;
             if other.node == node || spent.max(other.takes.saturating_sub(spent)) <= overdue(takes) {
                 return other.node == node;
             }
         }
-        if all.len() < AWAITED.0 {
-            all.insert(shard, Rebuilder { node, since: now, takes });
+        if reservations.len() < MAX_RESERVATIONS {
+            reservations.insert(shard, Rebuilder { node, since: now, takes });
         }
         true
     }

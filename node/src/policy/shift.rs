@@ -1,30 +1,32 @@
-//! The hours in which a node may use its disk for routine work: audits, scrub, and saving its clocks and history.
+//! The *disk hours*: one hour in five in which a node may use its disk for routine work, such as audits, scrubbing, and
+//! saving its clocks and history.
 //!
 //! All nodes keep the same hours, because an audit reads another node's disk. In between, an idle disk can spin down.
-//! A wrong clock only moves the hours.
+//! A wrong clock only shifts the hours.
 
 use std::time::Duration;
 
-/// A shift takes the first of every so many hours. A day is no multiple of it, so every time of day gets its turn.
+/// The length of the cycle in hours. The first is a disk hour. A day is no multiple of it, so every time of day gets
+/// its turn.
 pub(crate) const ONE_IN: u32 = 5;
 
-/// The time between two saves of routine state during a shift.
+/// The time between two saves of routine state during a disk hour.
 pub(crate) const SAVE_INTERVAL: Duration = Duration::from_secs(1200);
 
 const HOUR_MS: u64 = 3_600_000;
 const PERIOD_MS: u64 = ONE_IN as u64 * HOUR_MS;
 
-/// Whether this time of day lies in a shift.
+/// Returns whether this wall-clock time lies in a disk hour.
 pub(crate) fn is_on(now_ms: u64) -> bool {
     now_ms % PERIOD_MS < HOUR_MS
 }
 
-/// Whether to save routine state that was last saved so long ago.
+/// Returns whether to save routine state that was last saved `since` ago.
 pub(crate) fn is_time_to_save(now_ms: u64, since: Duration) -> bool {
     is_on(now_ms) && since >= SAVE_INTERVAL
 }
 
-/// A clock that stands still between shifts, and makes up for that during them.
+/// Converts wall-clock time to a clock that stands still between disk hours, and runs faster during them to catch up.
 pub(crate) fn working_ms(now_ms: u64) -> u64 {
     let within = now_ms % PERIOD_MS;
     (now_ms - within).saturating_add(within.min(HOUR_MS) * u64::from(ONE_IN))
@@ -35,7 +37,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_work_falls_into_the_shifts() {
+    fn the_working_clock_runs_only_during_disk_hours() {
         for now in (0..3 * PERIOD_MS).step_by(60_000) {
             assert_eq!(working_ms(now + 1) > working_ms(now), is_on(now), "{now}");
         }

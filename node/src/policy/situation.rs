@@ -1,4 +1,5 @@
-//! Everything that repair's decisions depend on besides the stripes themselves.
+//! The inputs of repair's decisions besides the stripes themselves: the membership view, peer scores, settings and
+//! time.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -27,34 +28,36 @@ pub struct Situation<'a> {
     pub leaving: bool,
     /// Time since this node started.
     pub uptime: Duration,
-    /// The moment.
+    /// The current time.
     pub now: Instant,
 }
 
 impl Situation<'_> {
-    /// All nodes of the ring in the stripe's order.
+    /// Returns the stripe's preference list: all nodes of the ring in its order.
     pub(super) fn walk(&self, stripe: &StripeId, scheme: Scheme) -> Vec<NodeId> {
         self.view.ring.walk_stripe(stripe, scheme).iter().collect()
     }
 
-    /// Whether `node` has room and is not among those `refusing`.
+    /// Returns whether `node` has free space and is not among those `refusing`.
     pub(super) fn takes(&self, node: &NodeId, refusing: &Refusing) -> bool {
         self.view.table.takes_shards(node) && !refusing.has(node)
     }
 
-    /// The nodes that a put would choose now, and the full ones that it would pass on the way.
+    /// Returns the nodes that a put would choose now, and the full ones that it would skip.
     pub(super) fn likely(&self, stripe: &StripeId, scheme: Scheme) -> BTreeSet<NodeId> {
         self.along_walk(stripe, scheme, scheme.n(), |_| true)
     }
 
-    /// The likely holders, as many nodes again that may once have stood in for them, and the nodes that are leaving.
+    /// Returns the likely holders, as many nodes again that may once have been fallbacks for them, and the nodes that
+    /// are leaving.
     pub(crate) fn nearby(&self, stripe: &StripeId, scheme: Scheme) -> BTreeSet<NodeId> {
         let mut nodes = self.along_walk(stripe, scheme, 2 * scheme.n(), |_| true);
         nodes.extend(self.view.off_ring());
         nodes
     }
 
-    /// The nodes that are up, along the stripe's walk, until `count` of them have room and are `trusted`.
+    /// Returns the nodes that are up, in the stripe's order of preference, until `count` of them have free space and
+    /// are `trusted`.
     pub(crate) fn along_walk(
         &self,
         stripe: &StripeId,

@@ -1,4 +1,5 @@
-//! How fast repair goes. The lines are mostly slower than the budget, so the node measures that.
+//! Estimates repair's throughput, for the remaining time in the node's status. The links are usually slower than the
+//! background budget, so the node measures a moving average.
 
 use std::time::Duration;
 
@@ -6,13 +7,13 @@ use potluck_proto::planner::HOME_UPLINK;
 
 use crate::config::Config;
 
-/// The assumed speed weighs as much as so many seconds of repair.
-const ASSUMPTION: f64 = 10.0;
+/// The initial assumption has the weight of this many seconds of measurement.
+const PRIOR_SECONDS: f64 = 10.0;
 
-/// After so many seconds of repair, what was measured before weighs a third.
-const MEMORY: f64 = 1800.0;
+/// The average's time constant: after this many seconds of repair, earlier measurements weigh about a third.
+const DECAY_SECONDS: f64 = 1800.0;
 
-/// The recent steps of repair, with their bytes as the budget counts them.
+/// Decayed sums of the bytes, as the budget counts them, and the durations of recent repair steps.
 #[derive(Debug, Default)]
 pub(crate) struct Speed {
     bytes: f64,
@@ -20,16 +21,17 @@ pub(crate) struct Speed {
 }
 
 impl Speed {
-    /// Takes in a step that has moved so many `bytes`.
+    /// Records a step that has moved `bytes`.
     pub(crate) fn add(&mut self, bytes: u64, took: Duration) {
-        let kept = (-took.as_secs_f64() / MEMORY).exp();
-        (self.bytes, self.seconds) = (self.bytes * kept + bytes as f64, self.seconds * kept + took.as_secs_f64());
+        let decay = (-took.as_secs_f64() / DECAY_SECONDS).exp();
+        self.bytes = self.bytes * decay + bytes as f64;
+        self.seconds = self.seconds * decay + took.as_secs_f64();
     }
 
-    /// Bytes per second. Before any repair, that is what a home's line or the node's settings allow.
+    /// Returns bytes per second. Before any repair, that is what a typical home uplink or the node's settings allow.
     pub(crate) fn rate(&self, config: &Config) -> u64 {
         let assumed = HOME_UPLINK.min(config.background_budget).min(config.limit_upload.unwrap_or(u64::MAX));
-        let rate = (assumed as f64 * ASSUMPTION + self.bytes) / (ASSUMPTION + self.seconds);
+        let rate = (assumed as f64 * PRIOR_SECONDS + self.bytes) / (PRIOR_SECONDS + self.seconds);
         (rate as u64).clamp(1, config.background_budget.max(1))
     }
 }
@@ -42,7 +44,7 @@ mod tests {
     use crate::config::Settings;
 
     #[test]
-    fn the_rate_begins_with_a_home_line_and_follows_what_is_measured() {
+    fn the_rate_starts_at_a_home_uplink_and_follows_measurements() {
         let config = |limit_upload| Settings { limit_upload, ..Settings::default() }.finish("data".into()).unwrap();
         let mut speed = Speed::default();
         assert_eq!([None, Some(ByteSize(300_000))].map(|limit| speed.rate(&config(limit))), [HOME_UPLINK, 300_000]);

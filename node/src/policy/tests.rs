@@ -31,7 +31,10 @@ use crate::store::{Held, ShardState, VaultTag};
 /// The stripe of most tests. Its refresh comes last, so it disturbs none that takes less than a day.
 const STRIPE: StripeId = StripeId([255; 32]);
 
-/// A cluster with one stripe of 3+3. Nodes are named by their place on its walk.
+/// The shard length of most tests. It is too small for shared repair, so the holders take over in turn.
+const SHARD_LEN: u32 = 64 << 10;
+
+/// A cluster with one stripe of 3+3. Nodes are named by their position in its preference list.
 struct World {
     walk: Vec<NodeId>,
     view: Arc<View>,
@@ -42,11 +45,12 @@ struct World {
     /// The shard that each node holds.
     held: BTreeMap<usize, u32>,
     complete: bool,
+    shard_len: u32,
     /// Nodes that are up but do not answer.
     silent: BTreeSet<usize>,
     /// Nodes whose disk was replaced.
     wiped: BTreeSet<usize>,
-    /// Each look of the latest pass, with the other nodes that it asked.
+    /// Each assessment of the latest pass, with the other nodes that it asked.
     looks: Vec<(Cause, Vec<usize>)>,
 }
 
@@ -62,8 +66,7 @@ impl World {
         for key in (1..=nodes).map(|seed| SecretKey::from_seed(&[seed; 32])) {
             let cert = MemberCert::issue(&cluster, key.public().into(), "", 0, 0);
             let (addresses, left, leaving, full, fill) = Default::default();
-            // Beside such nodes the holders take over in turn, also if the shards are large.
-            let software = "potluck 0.5.0".into();
+            let software = String::new();
             let record = MemberRecord {
                 cert,
                 generation: 1,
@@ -86,7 +89,23 @@ impl World {
         let config = Settings::defaults().finish("data".into()).unwrap();
         let held = (0..6).zip(0..).collect();
         let ledger = Ledger::new(view.clone());
-        (Self { walk, view, scores, refusals, config, now, held, complete: true, silent, wiped, looks }, ledger)
+        (
+            Self {
+                walk,
+                view,
+                scores,
+                refusals,
+                config,
+                now,
+                held,
+                complete: true,
+                shard_len: SHARD_LEN,
+                silent,
+                wiped,
+                looks,
+            },
+            ledger,
+        )
     }
 
     /// As [`World::new`], after a first pass.
@@ -137,7 +156,7 @@ impl World {
             state: ShardState::Live,
             complete: self.complete,
             touched: 0,
-            len: 1 << 20,
+            len: self.shard_len,
             scheme: scheme(),
             vault,
         }

@@ -1,10 +1,10 @@
-//! The results of a simulation.
+//! The results of a simulation: losses, availability, repair traffic, and histograms of repair times.
 
 /// Seconds in a year of 365.25 days.
 const YEAR: f64 = 31_557_600.0;
 
 /// Histogram buckets: four per doubling, from a second to over a century.
-const CLASSES: usize = 128;
+const BUCKETS: usize = 128;
 
 /// A histogram of durations.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -12,51 +12,51 @@ pub struct Times(Vec<u64>);
 
 impl Default for Times {
     fn default() -> Self {
-        Self(vec![0; CLASSES])
+        Self(vec![0; BUCKETS])
     }
 }
 
 impl Times {
     pub(super) fn count(&mut self, seconds: u64) {
-        let class = (4.0 * (seconds.max(1) as f64).log2()) as usize;
-        self.0[class.min(CLASSES - 1)] += 1;
+        let bucket = (4.0 * (seconds.max(1) as f64).log2()) as usize;
+        self.0[bucket.min(BUCKETS - 1)] += 1;
     }
 
-    /// The number of durations.
+    /// Returns the number of durations.
     #[must_use]
     pub fn len(&self) -> u64 {
         self.0.iter().sum()
     }
 
-    /// Whether there are none.
+    /// Returns whether there are none.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// The quantile `part` in seconds, accurate to a fifth; 0 if there are no durations.
+    /// Returns the quantile `fraction` in seconds, accurate to a fifth, or 0 if there are no durations.
     #[must_use]
-    pub fn quantile(&self, part: f64) -> f64 {
-        let wanted = (part * self.len() as f64).ceil().max(1.0) as u64;
+    pub fn quantile(&self, fraction: f64) -> f64 {
+        let wanted = (fraction * self.len() as f64).ceil().max(1.0) as u64;
         let mut sum = 0;
-        let class = self.0.iter().position(|count| {
+        let bucket = self.0.iter().position(|count| {
             sum += count;
             sum >= wanted
         });
-        class.map_or(0.0, upper)
+        bucket.map_or(0.0, upper_bound)
     }
 
-    /// The non-empty buckets, each with its upper bound in seconds and its count.
+    /// Returns the non-empty buckets, each with its upper bound in seconds and its count.
     pub fn classes(&self) -> impl Iterator<Item = (f64, u64)> + '_ {
-        self.0.iter().enumerate().filter(|(_, count)| **count > 0).map(|(class, count)| (upper(class), *count))
+        self.0.iter().enumerate().filter(|(_, count)| **count > 0).map(|(bucket, count)| (upper_bound(bucket), *count))
     }
 }
 
-fn upper(class: usize) -> f64 {
-    ((class + 1) as f64 / 4.0).exp2()
+fn upper_bound(bucket: usize) -> f64 {
+    ((bucket + 1) as f64 / 4.0).exp2()
 }
 
-/// One day.
+/// The statistics of one simulated day.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct Day {
     /// Bytes that a node moved on average.
@@ -101,8 +101,8 @@ pub struct Report {
 }
 
 impl Report {
-    /// The probability of losing a stripe within a year: lower bound, estimate and upper bound, at 95 % confidence. It
-    /// assumes independent losses, so the interval is too narrow if many stripes share their nodes.
+    /// Returns the probability of losing a stripe within a year: lower bound, estimate and upper bound, at 95 %
+    /// confidence. It assumes independent losses, so the interval is too narrow if many stripes share their nodes.
     #[must_use]
     pub fn yearly_loss(&self) -> [f64; 3] {
         let lost = self.lost_stripes as f64;
@@ -116,8 +116,8 @@ impl Report {
 
 /// A chi-squared quantile, approximated from the normal one (Wilson and Hilferty, 1931).
 fn chi_squared(freedom: f64, normal: f64) -> f64 {
-    let part = 2.0 / (9.0 * freedom);
-    freedom * (1.0 - part + normal * part.sqrt()).max(0.0).powi(3)
+    let fraction = 2.0 / (9.0 * freedom);
+    freedom * (1.0 - fraction + normal * fraction.sqrt()).max(0.0).powi(3)
 }
 
 #[cfg(test)]
@@ -129,15 +129,15 @@ mod tests {
         let mut times = Times::default();
         assert!(times.is_empty() && times.quantile(0.5) == 0.0);
         (1..=1000).for_each(|seconds| times.count(seconds));
-        for part in [0.1, 0.5, 0.9, 1.0] {
-            let found = times.quantile(part) / (1000.0 * part);
-            assert!((1.0..1.2).contains(&found), "{part}: {found}");
+        for fraction in [0.1, 0.5, 0.9, 1.0] {
+            let found = times.quantile(fraction) / (1000.0 * fraction);
+            assert!((1.0..1.2).contains(&found), "{fraction}: {found}");
         }
         assert_eq!(times.classes().map(|(_, count)| count).sum::<u64>(), 1000);
     }
 
     #[test]
-    fn bounds_hold_what_was_seen() {
+    fn confidence_bounds_match_the_exact_ones() {
         let report = |lost_stripes| Report { lost_stripes, stripe_seconds: 1e6 * YEAR, ..Report::default() };
         let [least, likeliest, greatest] = report(0).yearly_loss();
         assert_eq!((least, likeliest), (0.0, 0.0));

@@ -67,7 +67,7 @@ fn stripes_can_be_read_as_often_as_the_binomial_says() {
 
 #[test]
 #[ignore = "slow"]
-fn repair_keeps_what_would_be_lost() {
+fn repair_prevents_losses() {
     // Half of the nodes die within a year, one after another.
     let churn = random(0.2, DAY / 3, Some(520 * DAY));
     let with = |budget, files| Model { budget, files, ..model("4+6", 100, churn.clone()) }.run().unwrap();
@@ -83,7 +83,7 @@ fn repair_keeps_what_would_be_lost() {
 }
 
 #[test]
-fn who_has_lost_what_he_holds_in_silence_is_found_out_before_it_matters() {
+fn silent_losses_are_detected_before_stripes_are_lost() {
     let churn = random(0.2, DAY / 3, None);
     // Half of the nodes lose their shards within a year, as above, but silently.
     let with = |stored| {
@@ -127,7 +127,7 @@ fn nodes_come_and_go_as_in_a_trace() {
 }
 
 #[test]
-fn what_cannot_be_simulated_is_refused() {
+fn invalid_models_are_refused() {
     let churn = random(0.2, DAY, None);
     let refused = |model: Model| model.run().unwrap_err();
     let scheme = "4+4".parse().unwrap();
@@ -139,7 +139,7 @@ fn what_cannot_be_simulated_is_refused() {
 /// With 10 % of the nodes lost and no repair, the binomial distribution loses 5.9e-6 of 8-of-16 stripes.
 #[test]
 #[ignore = "slow"]
-fn what_is_rare_is_as_the_binomial_says() {
+fn the_rare_loss_estimate_matches_the_binomial() {
     let lifetime = (365 * DAY).div_f64(-(0.9_f64.ln()));
     let churn = random(0.0, DAY, Some(lifetime));
     let rare = Model { budget: 0, files: 2, ..model("8+8", 100, churn) }.rare_by(1000).unwrap();
@@ -149,7 +149,7 @@ fn what_is_rare_is_as_the_binomial_says() {
 
 #[test]
 #[ignore = "slow"]
-fn what_is_rare_is_as_a_large_sample_shows() {
+fn the_rare_loss_estimate_matches_a_large_sample() {
     let churn = random(0.2, DAY / 3, Some(8 * DAY));
     let model = Model { time: 40 * DAY, files: 14, stored: 300 << 30, ..model("2+1", 60, churn) };
     let runs = (0..2).map(|seed| Model { seed, ..model.clone() }.run().unwrap());

@@ -1,4 +1,6 @@
-//! A trace records when the nodes of a real cluster were up, one session per line.
+//! Parses availability traces, from which the simulator can take its churn.
+//!
+//! A trace records when the nodes of a real cluster were up. Each line is one *session*: a node, a start and an end.
 
 mod desktops;
 
@@ -10,22 +12,22 @@ use potluck_proto::text::{Text, bare, excerpt, folded, plain};
 /// Largest trace, in bytes.
 pub const TRACE_LIMIT: u64 = 1 << 30;
 
-/// A node counts as dead if it is away for the trace's last this many seconds.
-const GONE_AFTER: u64 = 30 * DAY;
+/// A node counts as dead if it is absent for this many seconds at the end of the trace.
+const DEAD_AFTER: u64 = 30 * DAY;
 
 const DAY: u64 = 86_400;
 
 /// Nodes that appear in the first week are members from the start.
-const BEGINNING: u64 = 7 * DAY;
+const FOUNDING_PERIOD: u64 = 7 * DAY;
 
-/// Above any time in seconds, and below the milliseconds since 1970.
+/// Times must be below this, which rejects timestamps in milliseconds since 1970.
 const TIME_LIMIT: f64 = 1e11;
 
 /// Possible separators between the three fields of a line.
 const SEPARATORS: [&[char]; 5] = [&[';'], &['\t'], &['|'], &[','], &[' ', '\u{a0}', '\t', ',']];
 
 /// Names that spreadsheets give to a row of totals.
-const SUMS: [&str; 4] = ["total", "totals", "grand total", "sum"];
+const TOTAL_ROW_NAMES: [&str; 4] = ["total", "totals", "grand total", "sum"];
 
 /// One of these words in a heading means that the times are not in seconds.
 const OTHER_UNITS: [&str; 10] =
@@ -65,25 +67,33 @@ impl Trace {
         let mut spellings = BTreeMap::new();
         for line in text.lines() {
             let text = String::from_utf8_lossy(line.bytes);
-            let wrong = || TraceError { line: line.number, text: excerpt(&text), fault: LineFault::NoSession };
+            let invalid = || TraceError { line: line.number, text: excerpt(&text), fault: LineFault::NoSession };
             match SEPARATORS.iter().find_map(|separators| session(&text, separators)) {
                 // Names that differ only in undecodable letters would count as one node.
-                Some(_) if line.as_str().is_err() => return Err(TraceError { fault: LineFault::Encoding, ..wrong() }),
-                Some((name, _)) if !nodes.is_empty() && SUMS.contains(&key(name).as_str()) => return Err(wrong()),
-                // A machine that was seen only once.
+                Some(_) if line.as_str().is_err() => {
+                    return Err(TraceError { fault: LineFault::Encoding, ..invalid() });
+                }
+                Some((name, _)) if !nodes.is_empty() && TOTAL_ROW_NAMES.contains(&key(name).as_str()) => {
+                    return Err(invalid());
+                }
+                // The node was seen only for an instant.
                 Some((_, (begin, end))) if begin == end => {}
                 Some((name, times)) => {
                     let name: &String = spellings.entry(key(name)).or_insert_with(|| name.into());
                     nodes.entry(name.clone()).or_default().push(times);
                 }
                 None if !text.contains(char::is_alphanumeric) => {}
-                None if nodes.is_empty() && is_heading(&text) => heading = heading.or_else(|| Some(wrong())),
-                None => return Err(wrong()),
+                None if nodes.is_empty() && is_heading(&text) => heading = heading.or_else(|| Some(invalid())),
+                None => return Err(invalid()),
             }
         }
-        if let Some(error) = heading.filter(|_| nodes.is_empty()) {
+        if let Some(error) = heading
+            && nodes.is_empty()
+        {
             return Err(error);
         }
+
+        // Shift the times to start at 0, and merge overlapping sessions.
         let first = nodes.values().flatten().map(|(begin, _)| *begin).min().unwrap_or(0);
         let mut trace = Self::default();
         for mut of_node in nodes.into_values() {
@@ -103,54 +113,55 @@ impl Trace {
         Ok(trace)
     }
 
-    /// Its length in seconds.
+    /// Returns the trace's length in seconds.
     #[must_use]
     pub fn len(&self) -> u64 {
         self.end
     }
 
-    /// Whether it has no sessions.
+    /// Returns whether the trace has no sessions.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.sessions.is_empty()
     }
 
-    /// The number of nodes.
+    /// Returns the number of nodes.
     #[must_use]
     pub fn nodes(&self) -> usize {
         self.sessions.len()
     }
 
-    /// The number of nodes that are members from the start.
+    /// Returns the number of nodes that are members from the start.
     #[must_use]
     pub fn founders(&self) -> usize {
         (0..self.nodes()).filter(|node| self.joined(*node) == 0).count()
     }
 
-    /// When a node becomes a member.
+    /// Returns when a node becomes a member.
     pub(super) fn joined(&self, node: usize) -> u64 {
-        self.sessions(node).first().map(|session| session.0).filter(|begin| *begin >= BEGINNING).unwrap_or(0)
+        self.sessions(node).first().map(|session| session.0).filter(|begin| *begin >= FOUNDING_PERIOD).unwrap_or(0)
     }
 
     pub(super) fn sessions(&self, node: usize) -> &[(u64, u64)] {
         self.sessions.get(node).map_or(&[], Vec::as_slice)
     }
 
-    /// When a node died, if it did.
+    /// Returns when a node died, if it did.
     pub(super) fn gone(&self, node: usize) -> Option<u64> {
         let last = self.sessions(node).last()?.1;
-        (last + GONE_AFTER < self.end).then_some(last)
+        (last + DEAD_AFTER < self.end).then_some(last)
     }
 
-    /// The fraction of time that nodes were away, each from when it joined until it died. Only whole days count, if
-    /// there are any: machines have a daily rhythm, and a trace begins and ends while they are up.
+    /// Returns the fraction of time that nodes were absent, each from when it joined until it died. Only whole days
+    /// count, if there are any: nodes have a daily rhythm, and a trace begins and ends while they are up.
     #[must_use]
     pub fn away(&self) -> f64 {
         let end = if self.end < DAY { self.end } else { self.end / DAY * DAY };
         let length = |from: u64, to: u64| to.min(end).saturating_sub(from) as f64;
         let up: f64 = self.sessions.iter().flatten().map(|(from, to)| length(*from, *to)).sum();
-        let there: f64 = (0..self.nodes()).map(|node| length(self.joined(node), self.gone(node).unwrap_or(end))).sum();
-        1.0 - up / there.max(1.0)
+        let lifetime: f64 =
+            (0..self.nodes()).map(|node| length(self.joined(node), self.gone(node).unwrap_or(end))).sum();
+        1.0 - up / lifetime.max(1.0)
     }
 }
 
@@ -169,7 +180,7 @@ fn session<'a>(line: &'a str, separators: &[char]) -> Option<(&'a str, (u64, u64
     (begin <= end && fields.next().is_none_or(|more| more.starts_with('#'))).then_some((name, (begin, end)))
 }
 
-/// Whether a line is a title or names the columns. A mistyped session would contain a number.
+/// Returns whether a line is a title or names the columns. A mistyped session would contain a number.
 fn is_heading(line: &str) -> bool {
     let is_plain = |word: &str| !word.starts_with(char::is_numeric) && !OTHER_UNITS.contains(&word);
     // An open quote starts a cell that continues on the next line.
@@ -186,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn a_spreadsheet_says_the_same() {
+    fn spreadsheet_exports_parse_alike() {
         let plain = parse("pc 0 1500\npc 2000 3000").unwrap();
         for saved in [
             "\u{feff}pc,0,1500\r\nPC. ,2000,3000,\r\n,,\r\n",
@@ -227,11 +238,11 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_session_is_named() {
+    fn an_invalid_line_is_reported_with_its_number() {
         assert_eq!(parse("a 1 2\nattic 5 5"), parse("a 1 2"));
-        for wrong in ["attic", "attic 5", "attic 5 4", "attic 5 6 7", "attic x 6", "attic -1 6", "Total,1,2"] {
-            let error = parse(&format!("a 1 2\n{wrong}")).unwrap_err();
-            assert!(error.to_string().starts_with(&format!("line 2: {wrong:?}")), "{error}");
+        for invalid in ["attic", "attic 5", "attic 5 4", "attic 5 6 7", "attic x 6", "attic -1 6", "Total,1,2"] {
+            let error = parse(&format!("a 1 2\n{invalid}")).unwrap_err();
+            assert!(error.to_string().starts_with(&format!("line 2: {invalid:?}")), "{error}");
         }
     }
 }

@@ -1,4 +1,7 @@
-//! The simulated cluster, advanced one event at a time.
+//! The simulated cluster: a discrete-event simulation of nodes that come and go, and of the repair of a sample of
+//! stripes.
+//!
+//! Times are seconds since the start. Nodes, stripes and files are identified by their index in the world's vectors.
 
 mod alone;
 mod spoiled;
@@ -23,17 +26,17 @@ use crate::policy::scores::REMEMBERED;
 const DAY: u64 = 86_400;
 
 /// The default survey interval, in seconds.
-const SURVEY: u64 = 60;
+const SURVEY_INTERVAL: u64 = 60;
 
 /// Total virtual points: enough for an even ring, and few enough to rebuild it often.
-const POINTS: u64 = 1 << 17;
+const RING_POINTS: u64 = 1 << 17;
 
-/// The ring is rebuilt when one in `CHANGED` of its nodes has changed, or after `RING_DAYS`.
-const CHANGED: usize = 200;
+/// The ring is rebuilt when one in `RING_CHANGE_RATIO` of its nodes has changed, or after `RING_DAYS`.
+const RING_CHANGE_RATIO: usize = 200;
 const RING_DAYS: u64 = 7;
 
-/// A plan sees three nodes of the walk per shard, plus this many. No repair goes further.
-const WALKED: usize = 16;
+/// A plan sees three nodes of the preference list per shard, plus this many. No repair goes further.
+const EXTRA_CANDIDATES: usize = 16;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Event {
@@ -41,13 +44,13 @@ enum Event {
     Turn(usize),
     /// A node dies.
     Gone(usize),
-    /// Somebody brings a node in its place.
+    /// A new node replaces a dead one.
     Replace,
     /// A node silently loses its shards.
     Spoil(usize),
     /// Audits expose that loss.
     Expose(usize),
-    /// The survey looks at a stripe.
+    /// The survey assesses a stripe.
     Look(usize),
     /// A node finishes its job.
     Done(usize),
@@ -73,13 +76,14 @@ struct Node {
     unsteady: u64,
     /// When it joins the ring.
     joined: u64,
+    /// When it died.
     gone: Option<u64>,
     /// When it silently lost its shards.
     spoiled: Option<u64>,
     /// The stripes of which it holds a shard.
     held: Vec<usize>,
     job: Option<Job>,
-    /// Its pending repairs, smallest margin first.
+    /// Its pending repairs as reachable shards and stripe, so that the weakest comes first.
     queue: BTreeSet<(usize, usize)>,
     /// The number of its finished sessions in the trace.
     sessions: usize,
@@ -99,10 +103,13 @@ struct Stripe {
     shards: Vec<Shard>,
     /// Shards that no node has any more, not even one that is away.
     gone: usize,
+    /// Since when it has needed repair.
     lacking: Option<u64>,
+    /// Since when it has been unreadable.
     unreadable: Option<u64>,
+    /// The time of its next assessment.
     look: Option<u64>,
-    /// A node has queued or begun its repair.
+    /// Whether a node has queued or begun its repair.
     taken: bool,
     lost: bool,
 }
@@ -111,6 +118,7 @@ struct Stripe {
 struct File {
     /// The number of its unreadable stripes.
     unreadable: usize,
+    /// Since when it has had any.
     since: u64,
     lost: bool,
 }
@@ -121,6 +129,7 @@ pub(super) struct World<'a> {
     rng: Xoshiro256PlusPlus,
     now: u64,
     end: u64,
+    /// The future events by time. The second number keeps simultaneous events in the order of their creation.
     events: BinaryHeap<Reverse<(u64, u64, Event)>>,
     sequence: u64,
     nodes: Vec<Node>,
@@ -134,18 +143,18 @@ pub(super) struct World<'a> {
     /// Real stripes per stripe of the sample.
     scale: f64,
     /// The number of nodes with a job.
-    at_work: usize,
+    busy_nodes: usize,
     report: Report,
     /// Bytes moved since the day began.
     moved: f64,
     /// Summed over all days: nodes on the ring, and those that were up.
     node_days: (u64, u64),
-    /// The stripes that lost their first shard for good in the last event.
+    /// The stripes that permanently lost their first shard in the last event.
     struck: Vec<usize>,
 }
 
 impl<'a> World<'a> {
-    /// The initial nodes, with nothing stored.
+    /// Creates the initial nodes, with nothing stored.
     pub(super) fn new(model: &'a Model) -> Self {
         let mut world = Self {
             model,
@@ -162,7 +171,7 @@ impl<'a> World<'a> {
             stripes: Vec::new(),
             files: Vec::new(),
             scale: 0.0,
-            at_work: 0,
+            busy_nodes: 0,
             report: Report::default(),
             moved: 0.0,
             node_days: (0, 0),
@@ -172,12 +181,14 @@ impl<'a> World<'a> {
             Churn::Random { .. } => model.nodes,
             Churn::Trace(trace) => trace.nodes(),
         };
-        (0..count).for_each(|_| world.join());
+        for _ in 0..count {
+            world.join();
+        }
         world.renew_ring();
         world
     }
 
-    /// Nodes on the ring.
+    /// Returns the number of nodes on the ring.
     pub(super) fn members(&self) -> usize {
         self.on_ring.len()
     }
@@ -220,7 +231,7 @@ impl<'a> World<'a> {
         }
     }
 
-    /// An exponentially distributed time with this mean.
+    /// Draws an exponentially distributed time with this mean.
     fn about(&mut self, average: f64) -> u64 {
         (average * -self.rng.random_range(f64::MIN_POSITIVE..1.0).ln()).max(1.0) as u64
     }
@@ -300,7 +311,7 @@ impl<'a> World<'a> {
         node.since = self.now;
         if node.up {
             node.sessions += 1;
-            self.drop_out(number);
+            self.go_down(number);
         } else {
             node.up = true;
             self.ring.note(&mut self.present, &node.id, true);
@@ -312,17 +323,17 @@ impl<'a> World<'a> {
     }
 
     /// Stops a node's work. Other nodes take over its repairs.
-    fn drop_out(&mut self, number: usize) {
+    fn go_down(&mut self, number: usize) {
         let node = &mut self.nodes[number];
         node.up = false;
         self.ring.note(&mut self.present, &node.id, false);
         let mut left: Vec<usize> = std::mem::take(&mut node.queue).into_iter().map(|(_, stripe)| stripe).collect();
         let job = node.job.take();
-        self.at_work -= usize::from(job.is_some());
+        self.busy_nodes -= usize::from(job.is_some());
         left.extend(job.map(|job| job.stripe));
         for stripe in left {
             self.stripes[stripe].taken = false;
-            let wait = grace::takeover(1, Duration::from_secs(SURVEY));
+            let wait = grace::takeover(1, Duration::from_secs(SURVEY_INTERVAL));
             self.look_at(stripe, self.now + wait.as_secs());
         }
     }
@@ -340,7 +351,7 @@ impl<'a> World<'a> {
             node.since = self.now;
         }
         self.report.deaths += 1;
-        self.drop_out(number);
+        self.go_down(number);
         for stripe in self.nodes[number].held.clone() {
             self.judge(stripe);
         }
@@ -353,7 +364,7 @@ impl<'a> World<'a> {
         }
     }
 
-    /// Puts the sample on the first nodes of each walk that are up, as a client does.
+    /// Puts each stripe of the sample on the first nodes of its preference list that are up, as a client does.
     fn store(&mut self) {
         let model = self.model;
         let scheme = self.model.scheme;
@@ -367,45 +378,55 @@ impl<'a> World<'a> {
             let away = walk.iter().filter(|node| !self.nodes[number_of(node)].up);
             let nodes = walk.among(&self.present).iter().chain(away).map(|node| number_of(&node)).take(scheme.n());
             let shards: Vec<Shard> = nodes.zip(0..).map(|(node, index)| Shard { node, index, trash: None }).collect();
-            shards.iter().for_each(|shard| self.nodes[shard.node].held.push(number));
-            let lacking = None;
-            let unreadable = None;
-            let look = None;
-            self.stripes.push(Stripe { id, shards, gone: 0, lacking, unreadable, look, taken: false, lost: false });
+            for shard in &shards {
+                self.nodes[shard.node].held.push(number);
+            }
+            self.stripes.push(Stripe {
+                id,
+                shards,
+                gone: 0,
+                lacking: None,
+                unreadable: None,
+                look: None,
+                taken: false,
+                lost: false,
+            });
             self.judge(number);
         }
     }
 
-    /// Reassesses a stripe after one of its nodes has changed.
+    /// Updates a stripe's statistics after one of its nodes has changed, and schedules its next assessment.
     fn judge(&mut self, number: usize) {
         let scheme = self.model.scheme;
         let now = self.now;
-        let nap = self.patience(number);
+        let grace_period = self.patience(number);
         let stripe = &mut self.stripes[number];
         if stripe.lost {
             return;
         }
+
         // Bit sets, since a scheme has at most 128 shards. Repair goes by the nodes' claims.
         let mut there = 0_u128;
-        let mut said = 0_u128;
+        let mut claimed = 0_u128;
         let mut asleep = 0_u128;
         let mut anywhere = 0_u128;
-        // When repair stops waiting for the first sleeper.
-        let mut wake = None;
+        // When repair stops waiting for the first absent holder.
+        let mut grace_end = None;
         for shard in &stripe.shards {
             let node = &self.nodes[shard.node];
             let live = node.up && shard.trash.is_none();
             let sound = node.spoiled.is_none();
             anywhere |= u128::from(node.gone.is_none() && sound) << shard.index;
-            said |= u128::from(live) << shard.index;
+            claimed |= u128::from(live) << shard.index;
             there |= u128::from(live && sound) << shard.index;
-            if !node.up && shard.trash.is_none() && now < node.since + nap {
+            if !node.up && shard.trash.is_none() && now < node.since + grace_period {
                 asleep |= 1 << shard.index;
-                wake = Some(wake.unwrap_or(u64::MAX).min(node.since + nap));
+                grace_end = Some(grace_end.unwrap_or(u64::MAX).min(node.since + grace_period));
             }
         }
+
         let reachable = there.count_ones() as usize;
-        let said_to_be = said.count_ones() as usize;
+        let claimed_count = claimed.count_ones() as usize;
         let gone = scheme.n() - anywhere.count_ones() as usize;
         if std::mem::replace(&mut stripe.gone, gone) == 0 && gone > 0 {
             self.struck.push(number);
@@ -435,37 +456,43 @@ impl<'a> World<'a> {
             self.report.stripe_seconds += now as f64;
             return;
         }
-        let asleep = (asleep & !said).count_ones() as usize;
-        let condition = Condition::of(scheme, said_to_be, said_to_be, asleep, true);
+
+        let asleep = (asleep & !claimed).count_ones() as usize;
+        let condition = Condition::of(scheme, claimed_count, claimed_count, asleep, true);
         // With nothing to rebuild or revive, a plan would be empty.
-        let only_sleeps = said_to_be + asleep == scheme.n() && stripe.shards.iter().all(|shard| shard.trash.is_none());
-        if condition.is_kept() || only_sleeps {
+        let only_absent =
+            claimed_count + asleep == scheme.n() && stripe.shards.iter().all(|shard| shard.trash.is_none());
+        if condition.is_kept() || only_absent {
             stripe.lacking = None;
-            let wake = if condition.is_kept() { wake } else { Some(now + grace::RECHECK_MOST.as_secs()) };
-            // One early look is cheaper than rescheduling for each nap.
-            wake.into_iter().for_each(|wake| self.look_at(number, wake));
+            let grace_end = if condition.is_kept() { grace_end } else { Some(now + grace::RECHECK_MOST.as_secs()) };
+            // One early assessment is cheaper than rescheduling for each absence.
+            if let Some(grace_end) = grace_end {
+                self.look_at(number, grace_end);
+            }
         } else {
             let since = *stripe.lacking.get_or_insert(now);
             if !unreadable {
-                let seen = Seen::new(scheme, condition, said_to_be, asleep);
+                let seen = Seen::new(scheme, condition, claimed_count, asleep);
                 let wait = grace::wait(seen, self.model.repair_lazy_after).as_secs();
-                self.look_at(number, (since + wait).max(now + SURVEY));
+                self.look_at(number, (since + wait).max(now + SURVEY_INTERVAL));
             }
         }
     }
 
-    /// Seconds for which repair waits for a stripe's absent holders.
+    /// Returns the seconds for which repair waits for a stripe's absent holders.
     fn patience(&self, number: usize) -> u64 {
-        let kept = |nap: Duration| {
-            let counts = |node: &Node| node.up || self.now < node.since + nap.as_secs();
-            let shards =
-                self.stripes[number].shards.iter().filter(|it| it.trash.is_none() && counts(&self.nodes[it.node]));
+        let kept = |grace_period: Duration| {
+            let counts = |node: &Node| node.up || self.now < node.since + grace_period.as_secs();
+            let shards = self.stripes[number]
+                .shards
+                .iter()
+                .filter(|shard| shard.trash.is_none() && counts(&self.nodes[shard.node]));
             shards.fold(0_u128, |all, shard| all | 1 << shard.index).count_ones() as usize
         };
         grace::patience(self.model.scheme, self.model.repair_lazy_after, kept).as_secs()
     }
 
-    /// Schedules a look at a stripe, unless an earlier one is scheduled.
+    /// Schedules an assessment of a stripe, unless an earlier one is scheduled.
     fn look_at(&mut self, number: usize, time: u64) {
         let stripe = &mut self.stripes[number];
         if self.model.budget > 0 && !stripe.taken && stripe.look.is_none_or(|look| look > time) {
@@ -482,13 +509,13 @@ impl<'a> World<'a> {
         stripe.look = None;
         self.judge(number);
         let stripe = &self.stripes[number];
-        // `judge` has scheduled a later look if the grace period is still running.
-        let waits = stripe.look.is_some_and(|look| look > self.now + SURVEY);
+        // `update_stripe` has scheduled a later assessment if the grace period is still running.
+        let waits = stripe.look.is_some_and(|look| look > self.now + SURVEY_INTERVAL);
         if stripe.lacking.is_none() || stripe.lost || stripe.taken || waits {
             return;
         }
         let plan = self.plan(number);
-        let (Some(leader), false) = (plan.leaders.first().map(number_of), plan.steps.is_empty()) else {
+        let Some(leader) = plan.leaders.first().map(number_of).filter(|_| !plan.steps.is_empty()) else {
             // Skip the next passes: nothing changes until a node comes or goes.
             self.stripes[number].look = None;
             self.look_at(number, self.now + grace::RECHECK_MOST.as_secs());
@@ -513,21 +540,23 @@ impl<'a> World<'a> {
                 self.judge(stripe);
                 continue;
             }
+
             let own = self.stripes[stripe].shards.iter().filter(|shard| shard.node == leader).count();
             // Reviving from the trash moves no bytes.
             let read = if rebuilt > 0 { self.model.scheme.k().saturating_sub(own) } else { 0 };
             let bytes = (read + rebuilt) as f64 * self.shard_bytes();
-            (self.moved, self.report.repaired) = (self.moved + bytes, self.report.repaired + bytes);
+            self.moved += bytes;
+            self.report.repaired += bytes;
             // A sampled stripe represents many, whose repairs are shared among the nodes without a job.
-            self.at_work += 1;
-            let helpers = (self.on_ring.len() as f64 / self.at_work as f64).min(self.scale).max(1.0);
+            self.busy_nodes += 1;
+            let helpers = (self.on_ring.len() as f64 / self.busy_nodes as f64).min(self.scale).max(1.0);
             let until = self.now + (bytes / helpers / self.model.budget as f64).ceil().max(1.0) as u64;
             self.nodes[leader].job = Some(Job { stripe, steps, until });
             self.at(until, Event::Done(leader));
         }
     }
 
-    /// Bytes that one sampled shard represents.
+    /// Returns the bytes that one sampled shard represents.
     fn shard_bytes(&self) -> f64 {
         self.model.shard_len() as f64 * self.scale
     }
@@ -535,14 +564,16 @@ impl<'a> World<'a> {
     fn done(&mut self, leader: usize) {
         let now = self.now;
         let Some(job) = self.nodes[leader].job.take_if(|job| job.until == now) else { return };
-        self.at_work -= 1;
+        self.busy_nodes -= 1;
         let since = self.stripes[job.stripe].lacking;
         for step in job.steps {
             match step {
                 Step::Revive { node, index } => self.add(job.stripe, number_of(&node), index),
                 Step::Rebuild { index, targets } => {
                     let target = targets.iter().map(number_of).find(|node| self.nodes[*node].up);
-                    target.into_iter().for_each(|node| self.add(job.stripe, node, index));
+                    if let Some(node) = target {
+                        self.add(job.stripe, node, index);
+                    }
                 }
             }
         }
@@ -572,8 +603,8 @@ impl<'a> World<'a> {
         let now = self.now;
         let shards = &mut self.stripes[stripe].shards;
         let before: Vec<usize> = shards.iter().map(|shard| shard.node).collect();
-        let nap = self.model.repair_lazy_after.as_secs();
-        let left = |node: usize| self.nodes[node].gone.is_some_and(|gone| gone + nap <= now);
+        let grace_period = self.model.repair_lazy_after.as_secs();
+        let left = |node: usize| self.nodes[node].gone.is_some_and(|gone| gone + grace_period <= now);
         shards.retain(|shard| shard.trash.is_none_or(|until| until > now) && !left(shard.node));
         for node in before {
             if !self.stripes[stripe].shards.iter().any(|shard| shard.node == node) {
@@ -586,15 +617,15 @@ impl<'a> World<'a> {
         self.with_facts(number, plan)
     }
 
-    /// The start of a stripe's walk: over all nodes, and over those that are up.
+    /// Returns the start of a stripe's preference list: over all nodes, and over those that are up.
     fn walk(&self, number: usize) -> [Vec<NodeId>; 2] {
         let scheme = self.model.scheme;
         let walk = self.ring.walk_stripe(&self.stripes[number].id, scheme);
-        [walk, walk.among(&self.present)].map(|walk| walk.take(3 * scheme.n() + WALKED))
+        [walk, walk.among(&self.present)].map(|walk| walk.take(3 * scheme.n() + EXTRA_CANDIDATES))
     }
 
-    /// Calls `look` with the facts that polling the nodes would give.
-    fn with_facts<T>(&self, number: usize, look: impl FnOnce(&StripeFacts<'_>) -> T) -> T {
+    /// Calls `use_facts` with the facts that polling the nodes would give.
+    fn with_facts<T>(&self, number: usize, use_facts: impl FnOnce(&StripeFacts<'_>) -> T) -> T {
         let stripe = &self.stripes[number];
         let scheme = self.model.scheme;
         let [walk, stand_ins] = self.walk(number);
@@ -611,16 +642,18 @@ impl<'a> World<'a> {
             held.entry(node).or_default().insert(shard.index);
         }
         let evicted = BTreeMap::new();
-        // A dead node looks asleep until it has been away for longer than a nap.
-        let nap = self.patience(number);
-        let naps = |node: &Node| !node.up && self.now < node.since + nap;
+        // A dead node looks temporarily absent until its grace period is over.
+        let grace_period = self.patience(number);
+        let is_within_grace = |node: &Node| !node.up && self.now < node.since + grace_period;
         let mut asleep: BTreeMap<NodeId, BTreeSet<usize>> = BTreeMap::new();
-        for shard in stripe.shards.iter().filter(|shard| shard.trash.is_none() && naps(&self.nodes[shard.node])) {
+        for shard in
+            stripe.shards.iter().filter(|shard| shard.trash.is_none() && is_within_grace(&self.nodes[shard.node]))
+        {
             if there >> shard.index & 1 == 0 {
                 asleep.entry(self.nodes[shard.node].id).or_default().insert(shard.index);
             }
         }
-        look(&StripeFacts {
+        use_facts(&StripeFacts {
             scheme,
             walk: &walk,
             stand_ins: &stand_ins,
@@ -633,13 +666,14 @@ impl<'a> World<'a> {
         })
     }
 
+    /// Does the daily work: updates the ring, rebalances, and records the day's statistics.
     fn day(&mut self) {
         let changed = self.renew_ring();
         for number in 0..self.stripes.len() {
             let stripe = &self.stripes[number];
             let due = changed || stripe.shards.len() > self.model.scheme.n();
             if due && !stripe.lost && self.model.budget > 0 {
-                self.tidy(number);
+                self.rebalance(number);
             }
         }
         let members = self.members().max(1);
@@ -663,7 +697,7 @@ impl<'a> World<'a> {
         let common = self.on_ring.iter().filter(|number| on_ring.binary_search(number).is_ok()).count();
         let changed = self.on_ring.len() + on_ring.len() - 2 * common;
         let waits = self.now < self.ring_made + RING_DAYS * DAY;
-        if changed == 0 || (waits && changed * CHANGED < on_ring.len()) {
+        if changed == 0 || (waits && changed * RING_CHANGE_RATIO < on_ring.len()) {
             return false;
         }
         self.ring_made = self.now;
@@ -673,7 +707,8 @@ impl<'a> World<'a> {
             return true;
         }
         // A node's points must not change with the number of nodes, or shards would move for nothing.
-        let capacity = (POINTS / self.model.nodes.max(1) as u64).clamp(POINTS_MIN, 16 * POINTS_MIN) * BYTES_PER_POINT;
+        let capacity =
+            (RING_POINTS / self.model.nodes.max(1) as u64).clamp(POINTS_MIN, 16 * POINTS_MIN) * BYTES_PER_POINT;
         let ring = Ring::follow(
             &self.ring,
             on_ring.iter().map(|number| RingEntry {
@@ -689,7 +724,7 @@ impl<'a> World<'a> {
     }
 
     /// Sends shards home, and drops the copies that their homes have.
-    fn tidy(&mut self, number: usize) {
+    fn rebalance(&mut self, number: usize) {
         let scheme = self.model.scheme;
         self.empty_trash(number);
         let shards = &self.stripes[number].shards;
@@ -706,12 +741,14 @@ impl<'a> World<'a> {
             };
             holders.into_iter().flat_map(of).collect()
         });
+
         let mut handed = BTreeSet::new();
         for (node, index, what) in moves {
             match what {
                 Surplus::Send { home } => {
                     let bytes = self.shard_bytes();
-                    (self.moved, self.report.rebalanced) = (self.moved + bytes, self.report.rebalanced + bytes);
+                    self.moved += bytes;
+                    self.report.rebalanced += bytes;
                     self.add(number, number_of(&home), index);
                 }
                 // Each of two copies is spare only while the other exists.
@@ -724,9 +761,9 @@ impl<'a> World<'a> {
                     {
                         let trash = Some(self.now + self.model.trash_time.as_secs());
                         let shards = self.stripes[number].shards.iter_mut();
-                        shards
-                            .filter(|shard| (shard.node, shard.index) == (node, index))
-                            .for_each(|shard| shard.trash = trash);
+                        for shard in shards.filter(|shard| (shard.node, shard.index) == (node, index)) {
+                            shard.trash = trash;
+                        }
                     }
                 }
             }
@@ -734,17 +771,17 @@ impl<'a> World<'a> {
         self.judge(number);
     }
 
-    /// The time, in seconds since the beginning.
+    /// Returns the time, in seconds since the beginning.
     pub(super) fn now(&self) -> u64 {
         self.now
     }
 
-    /// The stripes that lost their first shard for good in the last event.
+    /// Returns the stripes that permanently lost their first shard in the last event.
     pub(super) fn struck(&self) -> &[usize] {
         &self.struck
     }
 
-    /// When a node died.
+    /// Returns when a node died.
     pub(super) fn gone_since(&self, node: usize) -> Option<u64> {
         self.nodes[node].gone
     }
@@ -779,7 +816,7 @@ impl<'a> World<'a> {
     }
 }
 
-/// A node's number, which is embedded in its id.
+/// Returns a node's number, which is embedded in its id.
 fn number_of(node: &NodeId) -> usize {
     let [.., a, b, c, d, e, f, g, h] = node.0;
     u64::from_le_bytes([a, b, c, d, e, f, g, h]) as usize

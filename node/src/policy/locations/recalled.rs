@@ -1,4 +1,4 @@
-//! Takes a stripe's holders from the inventory, so that no node has to be asked for them.
+//! Fills the cache of shard locations from the inventory, so that no node has to be asked for them.
 
 use std::time::Duration;
 
@@ -11,38 +11,41 @@ use tokio::time::Instant;
 use super::{GONE, Holder, Locations, Place, Standing, Stripe, UNKNOWN};
 use crate::policy::plan::turn;
 
-/// How a stripe's holders stand, with one holder for each shard.
+/// A stripe's holders according to the inventory, with at most one holder for each shard.
 pub(crate) struct Recalled {
     places: SmallVec<[Place; 16]>,
     /// How many are up.
     pub there: usize,
-    /// Since when each of the absent ones is away.
+    /// When each of the absent ones went down.
     away: SmallVec<[Instant; 4]>,
 }
 
 impl Recalled {
-    /// The holders that have been away for less than `nap`.
-    pub(crate) fn asleep(&self, nap: Duration, now: Instant) -> impl Iterator<Item = Instant> {
-        self.away.iter().copied().filter(move |since| now.saturating_duration_since(*since) < nap)
+    /// Returns when each holder went down that has been absent for less than `grace_period`.
+    pub(crate) fn asleep(&self, grace_period: Duration, now: Instant) -> impl Iterator<Item = Instant> {
+        self.away.iter().copied().filter(move |since| now.saturating_duration_since(*since) < grace_period)
     }
 }
 
 impl Locations {
-    /// Takes in a node that the inventory may name. It counts as away `since` then, until it is [heard](Self::heard).
+    /// Registers a node that the inventory may name. It counts as absent `since` then, until it reports its lineage.
     pub(crate) fn meet(&mut self, node: NodeId, since: impl FnOnce() -> Instant) {
         if !self.numbers.contains_key(&node) {
             let since = since();
             let holder = Holder { node, lineage: Some(Bytes::new()), up_since: since, standing: Standing::Away(since) };
-            self.add(holder).inspect(|number| _ = self.numbers.insert(node, *number));
+            if let Some(number) = self.add(holder) {
+                self.numbers.insert(node, number);
+            }
         }
     }
 
-    /// Whether a node is up, and still has its shards.
+    /// Returns whether a node is up, and still has its shards.
     pub(crate) fn is_there(&self, node: &NodeId) -> bool {
         self.numbers.get(node).is_some_and(|number| self.holders[usize::from(*number)].standing == Standing::There)
     }
 
-    /// Weighs a stripe's `shards`, which are in the order of its walk.
+    /// Picks one holder for each of a stripe's `shards`, preferring those that are up. The shards are in preference
+    /// order.
     pub(crate) fn recall(&self, shards: &[(NodeId, usize)]) -> Recalled {
         let mut recalled = Recalled { places: SmallVec::new(), there: 0, away: SmallVec::new() };
         let mut taken = 0_u128;
@@ -64,26 +67,31 @@ impl Locations {
                 Standing::There | Standing::Lost | Standing::Unheard => {}
             }
         }
-        // Of two sleepers with the same shard, repair waits for the one that has gone last.
+        // Of two absent holders of the same shard, repair waits for the one that went down last.
         absent.sort_by_key(|(_, since)| std::cmp::Reverse(*since));
         for (place, since) in absent {
-            recalled.away.extend(take(&mut recalled.places, place).then_some(since));
+            if take(&mut recalled.places, place) {
+                recalled.away.push(since);
+            }
         }
         recalled
     }
 
-    /// Remembers a stripe as it was recalled. Of its missing shards, so many `may_sleep` on nodes that have not told of
-    /// them; the others are gone.
+    /// Caches a stripe with these holders. `possibly_absent` of its missing shards may be on absent nodes that have not
+    /// reported them; the others are lost.
     pub(crate) fn remember(
         &mut self,
         stripe: StripeId,
-        (scheme, len): (Scheme, u32),
-        (Recalled { mut places, .. }, may_sleep): (Recalled, usize),
+        scheme: Scheme,
+        len: u32,
+        recalled: Recalled,
+        possibly_absent: usize,
         walk: &[NodeId],
     ) {
+        let mut places = recalled.places;
         places.sort_by_key(|place| self.holder_at(place).map(|holder| turn(walk, &holder.node)));
         let missing = (0..scheme.n() as u8).filter(|index| places.iter().all(|place| place.index != *index));
-        let holders = std::iter::repeat_n(UNKNOWN, may_sleep).chain(std::iter::repeat(GONE));
+        let holders = std::iter::repeat_n(UNKNOWN, possibly_absent).chain(std::iter::repeat(GONE));
         let missing: Vec<_> =
             missing.zip(holders).map(|(index, holder)| Place { holder, index, is_stale: false }).collect();
         places.extend(missing);

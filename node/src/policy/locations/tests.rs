@@ -1,4 +1,4 @@
-//! A stripe whose holders nap, stay away, come back, or lose their disks.
+//! A stripe whose holders are briefly absent, stay away, come back, or lose their disks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -39,7 +39,7 @@ fn learn(locations: &mut Locations, up: &BTreeMap<NodeId, Instant>) {
 }
 
 #[test]
-fn who_naps_is_waited_for_and_who_stays_away_is_asked_about() {
+fn a_short_absence_is_waited_out_and_a_long_one_needs_an_assessment() {
     let begin = Instant::now();
     let (mut locations, mut up) = whole(begin);
     let at = |seconds| begin + Duration::from_secs(seconds);
@@ -77,7 +77,7 @@ fn who_naps_is_waited_for_and_who_stays_away_is_asked_about() {
 }
 
 #[test]
-fn what_a_home_should_have_that_was_never_heard_is_taken_to_be_there_until_it_is_back() {
+fn a_home_that_never_reported_is_assumed_to_have_its_shard_until_it_returns() {
     let begin = Instant::now();
     let at = |seconds| begin + Duration::from_secs(seconds);
     let (_, mut up) = whole(begin);
@@ -110,7 +110,7 @@ fn what_a_home_should_have_that_was_never_heard_is_taken_to_be_there_until_it_is
 }
 
 #[test]
-fn what_is_lost_is_not_what_sleepers_have() {
+fn a_lost_shard_is_not_attributed_to_absent_nodes() {
     let begin = Instant::now();
     let (mut locations, mut up) = whole(begin);
     let mut young = Locations::default();
@@ -136,7 +136,7 @@ fn what_is_lost_is_not_what_sleepers_have() {
 }
 
 #[test]
-fn few_who_are_left_are_asked_at_once() {
+fn a_stripe_with_few_holders_left_is_assessed_at_once() {
     let begin = Instant::now();
     let (mut locations, mut up) = whole(begin);
     // Two may go. A third leaves a margin of only one.

@@ -22,7 +22,7 @@ const SHARDS: usize = 2;
 /// The node that offers less than it holds, if any. It never calls itself a home.
 const SMALL: usize = 0;
 
-/// The stripe's walk as the ring changes: a node joins and leaves again.
+/// The stripe's preference list as the ring changes: a node joins and leaves again.
 const WALKS: [[usize; NODES]; 3] = [[0, 1, 2], [2, 0, 1], [0, 1, 2]];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -44,7 +44,7 @@ type Knowledge = (usize, Others, usize, Option<Heard>, [bool; SHARDS]);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Others {
     Nothing,
-    /// Nodes also sleep, and peers may remember anything about them. A proved copy is trashed at once.
+    /// Nodes also go down, and peers may remember anything about them. A proved copy is trashed at once.
     Sleepers,
     /// One node offers less than it holds. The ring does not change.
     Small,
@@ -53,7 +53,7 @@ enum Others {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct State {
     copies: [[Copy; SHARDS]; NODES],
-    /// Which walk each node knows.
+    /// Which preference list each node knows.
     views: [usize; NODES],
     heard: [Option<Heard>; NODES],
     /// For each node, the shard that a peer has proved to it, and that it will trash.
@@ -112,7 +112,7 @@ impl State {
         self.copies.iter().any(|copies| matches!(copies[index], Copy::Live | Copy::Trash))
     }
 
-    /// A node's possible moves, given answers from all peers, or from all but a sleeper with any remembered shard.
+    /// A node's possible moves, given answers from all peers, or from all but an absent one with any remembered shard.
     fn moves(&self, me: usize, others: Others) -> Vec<(usize, Surplus)> {
         thread_local!(static FOUND: RefCell<HashMap<Knowledge, Vec<(usize, Surplus)>>> = RefCell::default());
         let known = (me, others, self.views[me], self.heard[me], [0, 1].map(|index| self.says(me, index)));
@@ -307,7 +307,7 @@ fn no_order_of_events_deletes_the_last_copy() {
 }
 
 #[test]
-fn to_believe_without_proof_is_found_to_delete_the_last_copy() {
+fn the_model_finds_the_loss_if_proofs_are_skipped() {
     let checker =
         Shards { credulous: true, losses: 1, others: Others::Nothing }.checker().threads(2).spawn_bfs().join();
     checker.assert_any_discovery(KEPT);

@@ -11,7 +11,7 @@ fn nodes(numbers: impl IntoIterator<Item = u8>) -> Vec<NodeId> {
     numbers.into_iter().map(node).collect()
 }
 
-/// Nodes 1.. hold index 0..; the walk is 1..=walk.
+/// Nodes 1.. hold index 0..; the preference list is `1..=walk`.
 struct World {
     scheme: Scheme,
     walk: Vec<NodeId>,
@@ -67,7 +67,7 @@ impl World {
 }
 
 #[test]
-fn who_stands_in_is_asked_in_his_order() {
+fn fallback_nodes_are_tried_in_their_order() {
     let world = World::new(9, 2, 3).down(&[2]);
     let plan = |stand_ins: &[NodeId]| plan(&StripeFacts { stand_ins, ..world.facts() }).steps;
     let targets = nodes([8, 6, 7]);
@@ -77,7 +77,7 @@ fn who_stands_in_is_asked_in_his_order() {
 }
 
 #[test]
-fn what_has_no_steps_says_what_it_lacks() {
+fn a_plan_without_steps_names_its_obstacle() {
     let hindrance = |world: &World| (world.plan().steps.len(), world.plan().missing, world.plan().hindrance);
     assert_eq!(hindrance(&World::new(6, 2, 2)), (0, 0, None));
     assert_eq!(hindrance(&World::new(6, 2, 2).down(&[1])), (1, 1, None));
@@ -93,7 +93,7 @@ fn what_has_no_steps_says_what_it_lacks() {
 }
 
 #[test]
-fn no_copy_is_given_up_that_would_be_rebuilt() {
+fn no_copy_is_dropped_that_would_be_rebuilt() {
     let mut world = World::new(5, 2, 2).down(&[4]);
     // The third home also has the fourth's shard.
     world.live.insert(node(3), BTreeSet::from([2, 3]));
@@ -114,7 +114,7 @@ fn a_whole_stripe_needs_nothing() {
 }
 
 #[test]
-fn a_loss_is_degraded_as_many_as_may_be_are_urgent_and_the_next_of_the_walk_take_them() {
+fn losses_degrade_or_endanger_a_stripe_and_are_rebuilt_on_the_next_nodes() {
     let one = World::new(12, 5, 3).down(&[3]).plan();
     assert_eq!(one.condition, Condition::Degraded);
     assert_eq!(one.steps, [Step::Rebuild { index: 2, targets: nodes(9..=12) }]);
@@ -129,7 +129,7 @@ fn a_loss_is_degraded_as_many_as_may_be_are_urgent_and_the_next_of_the_walk_take
 }
 
 #[test]
-fn a_sleeper_is_not_replaced_however_few_are_awake() {
+fn an_absent_holder_is_not_replaced_however_few_are_up() {
     let mut world = World::new(20, 4, 8).down(&[1, 2, 3]);
     let sleeps = |number: u8| (node(number), BTreeSet::from([usize::from(number) - 1]));
     world.asleep = (1..=3).map(sleeps).collect();
@@ -147,7 +147,7 @@ fn a_sleeper_is_not_replaced_however_few_are_awake() {
 }
 
 #[test]
-fn below_k_nothing_is_rebuilt_and_the_words_differ() {
+fn below_k_nothing_is_rebuilt_and_the_condition_depends_on_completeness() {
     let mut world = World::new(12, 5, 3).down(&[1, 2, 3, 4]);
     assert_eq!((world.plan().condition, world.plan().steps.len()), (Condition::Unreadable, 0));
     world.complete = false;
@@ -155,7 +155,7 @@ fn below_k_nothing_is_rebuilt_and_the_words_differ() {
 }
 
 #[test]
-fn what_evicted_nodes_give_is_rebuilt_from_and_counts_for_nothing() {
+fn shards_on_evicted_nodes_are_sources_but_do_not_count() {
     let mut world = World::new(12, 5, 3).down(&[1, 2, 3, 4]);
     world.evicted.insert(node(20), BTreeSet::from([7]));
     assert_eq!(world.plan().steps, [], "index 7 is on a live node too");
@@ -189,7 +189,7 @@ fn the_trash_is_revived_before_anything_is_rebuilt() {
 }
 
 #[test]
-fn what_lies_only_in_trash_is_brought_back_by_those_who_have_it() {
+fn a_stripe_that_is_only_in_the_trash_is_revived_by_its_holders() {
     // Four homes took over from four others, and were lost all at once.
     let mut world = World::new(8, 2, 2).down(&[1, 2, 3, 4]);
     for (number, index) in [(7, 0), (6, 1), (8, 2), (9, 3)] {
@@ -261,8 +261,8 @@ fn surplus_goes_home_and_is_handed_over() {
 }
 
 #[test]
-fn who_is_new_gets_his_part_while_others_sleep() {
-    // Node 20 has joined at the front and displaced node 8. Two of the remaining homes are asleep.
+fn a_new_home_gets_its_shard_while_others_are_absent() {
+    // Node 20 has joined at the front and displaced node 8. Two of the remaining homes are absent.
     let mut world = World::new(12, 5, 3).down(&[1, 5]);
     world.walk.insert(0, node(20));
     world.up.insert(node(20));
@@ -329,7 +329,7 @@ proptest! {
 }
 
 #[test]
-fn who_leaves_relies_on_holders_of_one_shard_and_finds_those_of_none() {
+fn a_leaving_node_relies_on_single_shard_holders_and_finds_free_nodes() {
     let mut world = World::new(7, 2, 2).down(&[6]);
     let me = node(20);
     world.up.insert(me);

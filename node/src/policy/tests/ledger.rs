@@ -56,7 +56,7 @@ fn everybody_is_asked_only_if_fewer_than_k_believed_shards_answer() {
 }
 
 #[test]
-fn a_shard_on_a_stand_in_is_found_and_not_rebuilt() {
+fn a_shard_on_a_fallback_node_is_found_and_not_rebuilt() {
     let (mut world, mut ledger) = World::new(20, 0);
     world.held.remove(&4);
     world.held.insert(9, 4);
@@ -74,7 +74,7 @@ fn a_shard_on_a_stand_in_is_found_and_not_rebuilt() {
 }
 
 #[test]
-fn the_fewer_shards_are_left_the_shorter_sleepers_are_waited_for() {
+fn fewer_remaining_shards_shorten_the_wait_for_absent_holders() {
     for (asleep, minutes) in [(&[5][..], THREE_DAYS), (&[4, 5], THREE_DAYS / 3 * 2), (&[3, 4, 5], THREE_DAYS / 3)] {
         let (mut world, mut ledger) = World::settled(12, 0);
         world.set_up(asleep, false);
@@ -84,7 +84,7 @@ fn the_fewer_shards_are_left_the_shorter_sleepers_are_waited_for() {
 }
 
 #[test]
-fn a_sleeper_is_waited_for_after_a_restart_and_between_two_passes() {
+fn an_absent_holder_is_waited_for_after_a_restart_and_between_two_passes() {
     let (mut world, mut ledger) = World::new(12, 0);
     world.set_up(&[5], false);
     assert!(world.minutes_until_queued(&mut ledger) >= THREE_DAYS);
@@ -94,7 +94,7 @@ fn a_sleeper_is_waited_for_after_a_restart_and_between_two_passes() {
 }
 
 #[test]
-fn a_holder_that_returns_before_the_repair_calls_it_off() {
+fn a_holder_that_returns_in_time_cancels_the_repair() {
     let (mut world, mut ledger) = World::settled(12, 0);
     world.set_up(&[3, 4, 5], false);
     world.minutes_until_queued(&mut ledger);
@@ -116,6 +116,20 @@ fn a_replaced_disk_is_not_waited_for_and_later_holders_take_over_in_turn() {
 }
 
 #[test]
+fn later_holders_join_the_repair_of_large_shards_in_the_next_pass() {
+    for (me, minutes) in [(0, 0), (1, 1), (2, 1)] {
+        let (mut world, mut ledger) = World::new(12, me);
+        world.shard_len = 1 << 20;
+        world.pass(&mut ledger);
+        world.now += Duration::from_secs(1);
+        world.held.remove(&5);
+        world.wiped.insert(5);
+        world.set_up(&[5], true);
+        assert_eq!(world.minutes_until_queued(&mut ledger), minutes);
+    }
+}
+
+#[test]
 fn a_silent_holder_is_asked_again_before_its_shard_is_rebuilt() {
     let (mut world, mut ledger) = World::settled(12, 0);
     world.silent.insert(5);
@@ -125,7 +139,7 @@ fn a_silent_holder_is_asked_again_before_its_shard_is_rebuilt() {
 }
 
 #[test]
-fn an_upload_is_given_time_and_then_looked_at_again() {
+fn an_upload_is_given_time_and_then_assessed_again() {
     let (mut world, mut ledger) = World::new(12, 0);
     world.complete = false;
     world.held.remove(&5);
@@ -267,7 +281,7 @@ fn a_malformed_stripe_is_forgotten_with_its_shard() {
 }
 
 #[test]
-fn a_shard_that_arrives_without_a_notice_is_found_by_the_next_look() {
+fn an_unreported_new_shard_is_found_by_the_next_assessment() {
     let (mut world, mut ledger) = World::settled(12, 3);
     world.held.remove(&4);
     world.look(&mut ledger, Cause::Loss);
@@ -279,7 +293,7 @@ fn a_shard_that_arrives_without_a_notice_is_found_by_the_next_look() {
 }
 
 #[test]
-fn a_stand_in_that_misses_the_first_search_is_asked_again() {
+fn a_fallback_node_that_misses_the_first_search_is_asked_again() {
     let (mut world, mut ledger) = World::new(20, 3);
     world.held.remove(&4);
     world.held.insert(9, 4);
@@ -293,7 +307,7 @@ fn a_stand_in_that_misses_the_first_search_is_asked_again() {
 }
 
 #[test]
-fn a_later_holder_finds_a_repair_that_nobody_has_told_it_of() {
+fn a_later_holder_discovers_an_unreported_repair() {
     let (mut world, mut ledger) = World::settled(12, 3);
     world.held.remove(&4);
     world.look(&mut ledger, Cause::Loss);

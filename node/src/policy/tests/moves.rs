@@ -5,8 +5,8 @@ use crate::policy::moves::{Handoff, STEADY_AFTER};
 use crate::policy::plan::Surplus;
 use crate::policy::refusals::Refused;
 
-/// This node, the ninth of the walk, stands in for the home of shard 4.
-fn stand_in() -> (World, Ledger) {
+/// This node, the ninth of the preference list, is the fallback for the home of shard 4.
+fn as_fallback() -> (World, Ledger) {
     let (mut world, mut ledger) = World::new(10, 8);
     world.held.remove(&4);
     world.held.insert(8, 4);
@@ -33,7 +33,7 @@ fn refuse(world: &World, place: usize) {
 
 #[test]
 fn a_home_that_arrives_is_asked_once() {
-    let (mut world, mut ledger) = stand_in();
+    let (mut world, mut ledger) = as_fallback();
     for (is_up, looks) in [(false, vec![]), (true, vec![(Cause::Change, vec![4])]), (true, vec![])] {
         world.set_up(&[4], is_up);
         world.pass(&mut ledger);
@@ -43,7 +43,7 @@ fn a_home_that_arrives_is_asked_once() {
 
 #[test]
 fn a_shard_goes_home_only_after_all_holders_were_asked() {
-    let (mut world, mut ledger) = stand_in();
+    let (mut world, mut ledger) = as_fallback();
     assert_eq!(moves(&mut world, &mut ledger, Cause::Change, false), []);
     assert_eq!(ledger.agenda.take(world.now), Some((Cause::Verify, vec![STRIPE])));
     assert_eq!(moves(&mut world, &mut ledger, Cause::Verify, false), [Surplus::Send { home: world.walk[4] }]);
@@ -53,7 +53,7 @@ fn a_shard_goes_home_only_after_all_holders_were_asked() {
 
 #[test]
 fn a_copy_stays_until_its_home_is_steady_or_the_disk_is_full() {
-    let (mut world, mut ledger) = stand_in();
+    let (mut world, mut ledger) = as_fallback();
     world.held.insert(4, 4);
     let hand = [Surplus::Hand { home: world.walk[4] }];
     assert_eq!(moves(&mut world, &mut ledger, Cause::Verify, false), []);
@@ -65,7 +65,7 @@ fn a_copy_stays_until_its_home_is_steady_or_the_disk_is_full() {
 
 #[test]
 fn a_rebuilt_shard_stays_for_a_month_after_its_home_was_long_away() {
-    let (mut world, mut ledger) = stand_in();
+    let (mut world, mut ledger) = as_fallback();
     world.held.insert(4, 4);
     world.now += STEADY_AFTER;
     let hand = [Surplus::Hand { home: world.walk[4] }];
@@ -78,7 +78,7 @@ fn a_rebuilt_shard_stays_for_a_month_after_its_home_was_long_away() {
 
 #[test]
 fn a_leaving_node_prefers_the_home_and_makes_do_with_any_free_node() {
-    let (mut world, mut ledger) = stand_in();
+    let (mut world, mut ledger) = as_fallback();
     let mut handoff = |world: &mut World| {
         world.look(&mut ledger, Cause::Search).placement(&world.at(), &STRIPE).departure().remove(0).1
     };
@@ -93,7 +93,7 @@ fn a_leaving_node_prefers_the_home_and_makes_do_with_any_free_node() {
 
 #[test]
 fn a_leaving_node_makes_do_with_a_node_whose_shard_is_a_duplicate() {
-    let (mut world, mut ledger) = stand_in();
+    let (mut world, mut ledger) = as_fallback();
     [4, 7, 9].into_iter().for_each(|place| refuse(&world, place));
     world.held.insert(6, 0);
     let handoff = world.look(&mut ledger, Cause::Search).placement(&world.at(), &STRIPE).departure().remove(0).1;
@@ -102,8 +102,8 @@ fn a_leaving_node_makes_do_with_a_node_whose_shard_is_a_duplicate() {
 }
 
 #[test]
-fn a_leaving_node_gives_a_second_copy_of_what_only_a_new_machine_keeps() {
-    let (mut world, mut ledger) = stand_in();
+fn a_leaving_node_makes_a_second_copy_if_only_an_unvetted_node_has_the_shard() {
+    let (mut world, mut ledger) = as_fallback();
     let keys = Vec::from_iter((0..=10).map(|seed| SecretKey::from_seed(&[seed; 32])));
     let key_at = |place: usize| keys.iter().find(|key| world.walk[place] == key.public().into()).unwrap();
     let mut table = table_without(&world, 4);
@@ -122,7 +122,7 @@ fn a_leaving_node_gives_a_second_copy_of_what_only_a_new_machine_keeps() {
 
 #[test]
 fn a_stripe_does_without_a_leaving_nodes_shard_that_fits_nowhere() {
-    let (mut world, mut ledger) = stand_in();
+    let (mut world, mut ledger) = as_fallback();
     let remaining = Arc::new(table_without(&world, 8).ring());
     world.view = Arc::new(View::new(world.view.me, &world.view.table, remaining, world.view.up.clone()));
     for is_forgone in [false, false, true] {
@@ -133,8 +133,8 @@ fn a_stripe_does_without_a_leaving_nodes_shard_that_fits_nowhere() {
 }
 
 #[test]
-fn a_move_is_told_to_the_holders_and_homes_that_are_up() {
-    let (mut world, mut ledger) = stand_in();
+fn a_move_is_reported_to_the_holders_and_homes_that_are_up() {
+    let (mut world, mut ledger) = as_fallback();
     world.held.insert(9, 1);
     world.set_up(&[1], false);
     let found = world.look(&mut ledger, Cause::Search);
@@ -143,7 +143,7 @@ fn a_move_is_told_to_the_holders_and_homes_that_are_up() {
 
 #[test]
 fn a_rebuild_reads_its_own_shard_first_and_distrusted_ones_last() {
-    let (mut world, mut ledger) = stand_in();
+    let (mut world, mut ledger) = as_fallback();
     (0..3).for_each(|_| world.scores.audited(world.walk[0], false));
     // The scheme has no such index.
     world.held.insert(7, 6);

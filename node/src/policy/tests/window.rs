@@ -1,4 +1,4 @@
-//! The ledger beside an inventory of many stripes.
+//! How the ledger's window behaves with an inventory of many stripes.
 
 use potluck_proto::id::Digest;
 use potluck_proto::short::Reason;
@@ -6,7 +6,7 @@ use potluck_proto::short::Reason;
 use super::*;
 use crate::policy::ledger::Inventoried;
 
-/// More than the window has room for.
+/// More than fit into the window.
 const STRIPES: u32 = 20_000;
 const WINDOW: usize = 8192;
 
@@ -24,7 +24,7 @@ impl World {
         Some(Inventoried { stripe, held, has_lost: true, shards: shards.into(), unproved: vec![] })
     }
 
-    /// A pass up to its looks. Returns the stripes that got a place in the window.
+    /// Runs a pass up to its assessments. Returns the stripes that were admitted to the window.
     fn triage(&self, ledger: &mut Ledger, lacking: impl Fn(&StripeId) -> Vec<usize>) -> Vec<StripeId> {
         self.walk.iter().for_each(|node| ledger.locations.meet(*node, || self.now));
         for node in ledger.follow(&self.at(), BTreeMap::new()) {
@@ -40,7 +40,7 @@ impl World {
 }
 
 #[test]
-fn sound_and_sleeping_stripes_are_counted_without_a_look_or_any_memory() {
+fn healthy_and_waiting_stripes_are_counted_without_an_assessment_or_any_memory() {
     let (mut world, mut ledger) = World::new(6, 0);
     assert_eq!(world.triage(&mut ledger, |_| vec![]), []);
     let whole = ledger.end_pass(|_| true).whole;
@@ -70,11 +70,11 @@ fn after_a_loss_the_weakest_fill_the_window_and_all_are_counted() {
         [counts.degraded, counts.short[repairing.unwrap()].stripes, ledger.backlog() as u64],
         [outside as u64; 3]
     );
-    assert!(outside > 0 && ledger.repair_bytes() >= outside as u64 * (4 << 20) && ledger.wants_more());
+    assert!(outside > 0 && ledger.repair_bytes() >= outside as u64 * 4 * u64::from(SHARD_LEN) && ledger.wants_more());
 }
 
 #[test]
-fn a_stand_in_gets_a_look_only_while_its_home_can_take_the_shard() {
+fn a_fallback_shard_is_assessed_only_while_its_home_can_take_it() {
     let (mut world, mut ledger) = World::new(8, 6);
     world.held = [0, 1, 2, 3, 4, 6].into_iter().zip(0..).collect();
     for is_up in [false, true] {
@@ -88,7 +88,7 @@ fn a_stand_in_gets_a_look_only_while_its_home_can_take_the_shard() {
 }
 
 #[test]
-fn a_lost_shard_is_not_taken_to_be_on_a_sleeping_home() {
+fn a_lost_shard_is_not_assumed_to_be_on_an_absent_home() {
     for has_lost in [true, false] {
         let (mut world, mut ledger) = World::new(8, 0);
         world.set_up(&[5], false);
@@ -112,7 +112,8 @@ fn stripes_that_no_node_can_take_do_not_fill_the_window_for_repair() {
     assert!(ledger.repair_bytes() == 0 && !ledger.wants_more());
 }
 
-/// A look takes the first holder along the walk, so the inventory must too. Otherwise two nodes may count a stripe.
+/// An assessment takes the first holder in preference order, so the inventory must too. Otherwise two nodes may count a
+/// stripe.
 #[test]
 fn the_first_holder_counts_a_stripe_although_it_has_two_shards() {
     let counted = [0, 1].map(|me| {

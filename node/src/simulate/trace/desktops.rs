@@ -1,4 +1,4 @@
-//! Draws a trace of desktop computers. Most of their absences are short, and a few are very long.
+//! Generates a synthetic trace of desktop computers. Most of their absences are short, and a few are very long.
 //!
 //! The times follow Weibull distributions, as the Failure Trace Archive fits them to Microsoft's office PCs (Kondo,
 //! Javadi, Iosup and Epema, CCGrid 2010).
@@ -17,8 +17,8 @@ const UP: (f64, f64) = (0.55, 35.30 * 3600.0);
 const AWAY: (f64, f64) = (0.60, 9.34 * 3600.0);
 
 impl Trace {
-    /// A trace of `nodes` desktops. Each dies after a mean `lifetime`, and a new one replaces it. The trace takes about
-    /// 2 KB for each node and year.
+    /// Generates a trace of `nodes` desktops. Each dies after a mean `lifetime`, and a new one replaces it. The trace
+    /// takes about 2 KB for each node and year.
     #[must_use]
     pub fn of_desktops(nodes: usize, time: Duration, lifetime: Option<Duration>, seed: u64) -> Self {
         let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
@@ -38,7 +38,9 @@ impl Trace {
             }
             trace.sessions.push(sessions);
             let birth = death.saturating_add(if nodes <= CLUB { REPLACEMENT.as_secs() } else { 0 });
-            births.extend((birth < trace.end).then_some(birth));
+            if birth < trace.end {
+                births.push(birth);
+            }
         }
         trace
     }

@@ -1,4 +1,4 @@
-//! Isolates one stripe of a simulated cluster, so that many futures can be drawn for it.
+//! Isolates one stripe of a simulated cluster, so that the rare-loss estimate can draw many continuations for it.
 
 use std::collections::{BTreeSet, BinaryHeap};
 
@@ -8,11 +8,11 @@ use rand::rngs::Xoshiro256PlusPlus;
 use super::{Churn, DAY, Event, File, Node, Report, Reverse, Stripe, World, number_of};
 
 /// The smallest fraction of the budget left for an isolated stripe, however busy the nodes are.
-const BUDGET_LEFT_MIN: f64 = 0.01;
+const MIN_BUDGET_FRACTION: f64 = 0.01;
 
 impl World<'_> {
-    /// A copy of the world with only this stripe. The other stripes' repairs keep the share of the budget that they
-    /// have used so far. Only a small ring goes on changing: there, a repair may need the newcomers.
+    /// Returns a copy of the world with only this stripe. The other stripes' repairs keep the share of the budget that
+    /// they have used so far. Only a small ring continues to change, because there a repair may need the new nodes.
     pub(in crate::simulate) fn alone(&self, number: usize) -> Self {
         let Report { repaired, .. } = self.report;
         let busy = repaired / (self.model.budget as f64 * self.now as f64 * self.members() as f64).max(1.0);
@@ -30,12 +30,14 @@ impl World<'_> {
             on_ring: if is_small { self.on_ring.clone() } else { Vec::new() },
             stripes: Vec::new(),
             files: vec![File::default()],
-            scale: self.scale / (1.0 - busy).max(BUDGET_LEFT_MIN),
+            scale: self.scale / (1.0 - busy).max(MIN_BUDGET_FRACTION),
             report: Report::default(),
             struck: Vec::new(),
             ..*self
         };
-        stripe.shards.iter().for_each(|shard| world.nodes[shard.node].held.push(0));
+        for shard in &stripe.shards {
+            world.nodes[shard.node].held.push(0);
+        }
         world.stripes.push(stripe);
         world.judge(0);
         if is_small {
@@ -44,32 +46,32 @@ impl World<'_> {
         world
     }
 
-    /// A copy of an isolated stripe's world in which arrivals, absences and deaths are redrawn. This adds no bias,
-    /// since their distributions are memoryless. The `doomed` nodes die `haste` times as fast as the others.
-    pub(in crate::simulate) fn anew(&self, seed: u64, doomed: &BTreeSet<usize>, haste: f64) -> Self {
+    /// Returns a copy of an isolated stripe's world in which arrivals, absences and deaths are redrawn. This adds no
+    /// bias, since their distributions are memoryless. The `holders` die `speedup` times as fast as the other nodes.
+    pub(in crate::simulate) fn anew(&self, seed: u64, holders: &BTreeSet<usize>, speedup: f64) -> Self {
         let mut world = self.clone();
         world.rng = Xoshiro256PlusPlus::seed_from_u64(seed);
         world.events.retain(|Reverse((_, _, event))| !matches!(event, Event::Turn(_) | Event::Gone(_)));
         let Churn::Random { lifetime, .. } = &self.model.churn else { return world };
         // Only nearby nodes matter to the stripe.
         let mut near: BTreeSet<usize> = self.walk(0).iter().flatten().map(number_of).collect();
-        near.extend(doomed);
+        near.extend(holders);
         for number in near.into_iter().filter(|number| self.nodes[*number].gone.is_none()) {
             world.next_turn(number);
             if let Some(lifetime) = lifetime {
-                let haste = if doomed.contains(&number) { haste } else { 1.0 };
-                world.live(number, lifetime.as_secs_f64() / haste);
+                let speedup = if holders.contains(&number) { speedup } else { 1.0 };
+                world.live(number, lifetime.as_secs_f64() / speedup);
             }
         }
         world
     }
 
-    /// How many shards of the isolated stripe no node has any more.
+    /// Returns how many shards of the isolated stripe are permanently lost.
     pub(in crate::simulate) fn gone(&self) -> usize {
         self.stripes[0].gone
     }
 
-    /// The isolated stripe's holders that have not died.
+    /// Returns the isolated stripe's holders that have not died.
     pub(in crate::simulate) fn holders(&self) -> BTreeSet<usize> {
         let shards = self.stripes[0].shards.iter().map(|shard| shard.node);
         shards.filter(|node| self.nodes[*node].gone.is_none()).collect()

@@ -1,4 +1,4 @@
-//! Nodes that silently lose their shards, until audits expose them.
+//! Simulates nodes that silently lose their shards and keep claiming them, until audits expose them.
 
 use std::time::Duration;
 
@@ -6,8 +6,8 @@ use super::{Churn, Event, World};
 use crate::policy::audit_schedule::{AUDITED_IN_CYCLE, CYCLE, DOUBTED, INTERVAL};
 use crate::policy::scores::{Scores, Trust};
 
-/// Audits that a node passed before: more than its peers remember.
-const PASSED: usize = 60;
+/// How many audits a node has passed before its loss. This is more than its peers remember.
+const PRIOR_AUDITS: usize = 60;
 
 impl World<'_> {
     /// Schedules a node's silent loss, if the model has such losses.
@@ -31,11 +31,14 @@ impl World<'_> {
         }
     }
 
-    /// Time until a node's peers exclude it. One peer represents all, since each audits on its own at the same rate.
+    /// Draws the time until a node's peers exclude it. One peer represents all, since each audits on its own at the
+    /// same rate.
     fn until_excluded(&mut self, number: usize) -> Duration {
         let scores = Scores::default();
         let node = self.nodes[number].id;
-        (0..PASSED).for_each(|_| scores.audited(node, true));
+        for _ in 0..PRIOR_AUDITS {
+            scores.audited(node, true);
+        }
         let shards = (self.model.stored / self.model.shard_len()).clamp(1, AUDITED_IN_CYCLE);
         let peers = self.members().saturating_sub(1).max(1);
         let up = match self.model.churn {
