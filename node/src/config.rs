@@ -19,7 +19,7 @@ use potluck_proto::human::{Address, ByteSize, NODE_PORT, Span};
 use potluck_proto::name::NodeName;
 use potluck_proto::text::{Text, TextError, bare, complaint};
 use serde::{Deserialize, Serialize};
-pub use values::{path, variable};
+pub use values::{advertised, own_address};
 
 use crate::log;
 use crate::log::LogFormat;
@@ -28,26 +28,27 @@ use crate::log::LogFormat;
 pub const FILE_NAME: &str = potluck_proto::node_folder::SETTINGS;
 
 /// Longest configuration file, in bytes. Anything longer must be the wrong file.
-const FILE_LIMIT: u64 = 1 << 20;
+const FILE_SIZE_LIMIT: u64 = 1 << 20;
 
 /// The default port of the HTTP page.
 const HTTP_PORT: u16 = 4702;
 
-/// Most addresses that a node advertises: an IPv4 and an IPv6 address on each of a few networks.
+/// The maximum number of advertised addresses: an IPv4 and an IPv6 address on each of a few networks.
 pub const ADVERTISE_LIMIT: usize = 8;
 
 /// Lowest background budget, in bytes per second. Below it, repairing one 16 MiB stripe would take minutes.
-const BUDGET_MIN: u64 = 64 << 10;
+const MIN_BACKGROUND_BUDGET: u64 = 64 << 10;
 
 /// The default of `scrub_time`.
 pub const SCRUB_TIME: Duration = Duration::from_secs(14 * 86_400);
 
-/// The merged and validated configuration. See [`ConfigArgs::load`].
+/// The merged and validated configuration. See `ConfigSources::load`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Config {
     /// The data folder.
     pub data: PathBuf,
-    /// What people call this node. Only the command line falls back on the host's name, so no simulation depends on it.
+    /// The node's display name. Only the command line defaults it to the host name, so no simulation depends on the
+    /// host.
     pub name: Option<NodeName>,
     /// UDP address to listen on. `[::]` serves IPv6 and IPv4, or IPv4 alone where IPv6 is switched off.
     pub listen: SocketAddr,
@@ -59,7 +60,8 @@ pub struct Config {
     pub port_mapping: bool,
     /// Whether to discover members on the local network.
     pub beacon: bool,
-    /// Whether to use BitTorrent's DHT. `None` only looks there, unless the node published under 0.5.
+    /// Whether to use BitTorrent's DHT. `None` does lookups only, unless the node already published its address under
+    /// 0.5.
     pub dht: Option<bool>,
     /// TCP address of the HTTP page, if it is enabled.
     pub http: Option<SocketAddr>,
@@ -71,19 +73,19 @@ pub struct Config {
     pub background_budget: u64,
     /// Upload limit in bytes per second, not counting relayed traffic. `None` means no limit.
     pub limit_upload: Option<u64>,
-    /// Bytes per second that it relays for others. 0 disables relaying.
+    /// Bytes per second that the node relays for others. 0 disables relaying.
     pub relay_budget: u64,
-    /// Bytes per day that it passes on for other homes' devices. 0 disables that.
+    /// Bytes per day that the node uploads as a helper for devices on other LANs. 0 disables helping.
     pub helper_budget: u64,
-    /// How long repair waits for a missing node while the margin is large.
+    /// How long repair waits for an absent node while enough other shards are reachable.
     pub repair_lazy_after: Duration,
-    /// How long a node stays away before it may be called lost.
+    /// How long a node must be absent before it can be declared lost.
     pub lost_after: Duration,
     /// Running time that a shard stays in the trash before it is deleted.
     pub trash_time: Duration,
-    /// Time between two surveys of the stripes that this node is first responsible for.
+    /// Time between two surveys of the stripes for which this node is the first in line.
     pub survey_interval: Duration,
-    /// Time in which scrub reads the whole log once. From 14 days on, a large log takes longer.
+    /// Time in which the scrubber reads the whole log once. With 14 days or more, a large log may take longer.
     pub scrub_time: Duration,
     /// The log format.
     pub log_format: LogFormat,
@@ -111,113 +113,81 @@ pub enum HttpAddress {
     On(SocketAddr),
 }
 
-/// One layer of settings, and the file's schema. An absent setting comes from the layer below.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, clap::Args)]
+/// One layer of settings, and the schema of `node.toml`. An absent setting comes from the layer below.
+///
+/// `deploy/CONFIG.md` describes each setting and its default.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Settings {
-    /// What all members and vaults see this node called, in at most 32 characters. Default: the host's name
-    #[arg(long, env = variable("POTLUCK_NAME"), value_name = "NAME")]
+    /// The node's display name.
     #[serde(deserialize_with = "values::parsed")]
     pub name: Option<NodeName>,
-    /// UDP address to listen on; `0.0.0.0:4701` serves IPv4 alone. Default: [::]:4701
-    #[arg(long, env = variable("POTLUCK_LISTEN"), value_name = "ADDR", value_parser = values::own_address)]
+    /// The UDP address to listen on.
     #[serde(deserialize_with = "values::listen")]
-    #[allow(rustdoc::broken_intra_doc_links, reason = "the brackets are those of an address in the help")]
     pub listen: Option<SocketAddr>,
-    /// Comma-separated addresses or names at which others reach this node. Default: found by the node
-    #[arg(long, env = variable("POTLUCK_ADVERTISE"), value_name = "ADDR", value_delimiter = ',')]
-    #[arg(value_parser = values::advertised)]
+    /// Addresses or host names at which others reach this node. Port 0 stands for the listening port.
     #[serde(deserialize_with = "values::advertise")]
     pub advertise: Option<Vec<Address>>,
-    /// Ask the router to open a port for this node, by UPnP, NAT-PMP or PCP: "on" or "off". Default: off
-    #[arg(long, env = variable("POTLUCK_PORT_MAPPING"), value_name = "SWITCH")]
-    #[arg(num_args = 0..=1, default_missing_value = "on")]
+    /// Whether to ask the router to forward a port.
     #[serde(deserialize_with = "values::parsed", alias = "port-mapping")]
     pub port_mapping: Option<Switch>,
-    /// Announce this node and discover members on the local network by mDNS: "on" or "off". Default: off
-    #[arg(long, env = variable("POTLUCK_BEACON"), value_name = "SWITCH")]
-    #[arg(num_args = 0..=1, default_missing_value = "on")]
+    /// Whether to use mDNS on the local network.
     #[serde(deserialize_with = "values::parsed")]
     pub beacon: Option<Switch>,
-    /// Publish this machine's address on BitTorrent's DHT: "on" or "off". Default: off, but look there
-    #[arg(long, env = variable("POTLUCK_DHT"), value_name = "SWITCH")]
-    #[arg(num_args = 0..=1, default_missing_value = "on")]
+    /// Whether to publish the node's address on BitTorrent's DHT.
     #[serde(deserialize_with = "values::parsed")]
     pub dht: Option<Switch>,
-    /// TCP address of the page with metrics and status, or "off". Default: 127.0.0.1:4702
-    #[arg(long, env = variable("POTLUCK_HTTP"), value_name = "ADDR")]
+    /// The TCP address of the page with metrics and status.
     #[serde(deserialize_with = "values::parsed")]
     pub http: Option<HttpAddress>,
-    /// Disk space to offer, e.g. 500GB or 1.5TiB. Default: nine tenths of the free space
-    #[arg(long, env = variable("POTLUCK_CAPACITY"), value_name = "SIZE")]
-    #[arg(value_parser = ByteSize::space)]
+    /// The disk space to offer.
     #[serde(deserialize_with = "values::space")]
     pub capacity: Option<ByteSize>,
-    /// Failure domain: nodes that may fail together share one. Default: as in the member certificate
-    #[arg(long, env = variable("POTLUCK_ZONE"), value_name = "NAME")]
+    /// The failure domain.
     #[serde(deserialize_with = "values::parsed")]
     pub zone: Option<String>,
-    /// Bytes per second for all background work; a shard counts as at least 64 KiB. While the node serves clients, this
-    /// work gets a tenth of it, or a quarter if it is urgent. Default: 20MB
-    #[arg(long, env = variable("POTLUCK_BACKGROUND_BUDGET"), value_name = "SIZE")]
-    #[arg(value_parser = ByteSize::speed)]
+    /// Bytes per second for all background work.
     #[serde(deserialize_with = "values::speed", alias = "background-budget")]
     pub background_budget: Option<ByteSize>,
-    /// Upload limit in bytes per second, not counting relayed traffic. Default: no limit
-    #[arg(long, env = variable("POTLUCK_LIMIT_UPLOAD"), value_name = "SIZE")]
-    #[arg(value_parser = ByteSize::speed)]
+    /// The upload limit in bytes per second, not counting relayed traffic.
     #[serde(deserialize_with = "values::speed", alias = "limit-upload")]
     pub limit_upload: Option<ByteSize>,
-    /// Extra bytes per second for relaying between members with no direct path; 0 disables it. With
-    /// an upload limit, the default is 1MB. Default: 125MB
-    #[arg(long, env = variable("POTLUCK_RELAY_BUDGET"), value_name = "SIZE", value_parser = ByteSize::speed)]
+    /// Bytes per second for relaying.
     #[serde(deserialize_with = "values::speed", alias = "relay-budget")]
     pub relay_budget: Option<ByteSize>,
-    /// Bytes per day that this node uploads to spread other homes' backups; 0 disables it. Default: 100GB
-    #[arg(long, env = variable("POTLUCK_HELPER_BUDGET"), value_name = "SIZE")]
+    /// Bytes per day that the node uploads as a helper.
     #[serde(deserialize_with = "values::parsed", alias = "helper-budget")]
     pub helper_budget: Option<ByteSize>,
-    /// How long to wait before rebuilding an absent node's shards, while enough others are reachable. Default: 3d
-    #[arg(long, env = variable("POTLUCK_REPAIR_LAZY_AFTER"), value_name = "TIME")]
+    /// How long repair waits for an absent node while enough other shards are reachable.
     #[serde(deserialize_with = "values::parsed", alias = "repair-lazy-after")]
     pub repair_lazy_after: Option<Span>,
-    /// How long a node may be away before it is declared lost and leaves the ring until it returns. Default: 30d
-    #[arg(long, env = variable("POTLUCK_LOST_AFTER"), value_name = "TIME")]
+    /// How long a node must be absent before it can be declared lost.
     #[serde(deserialize_with = "values::parsed", alias = "lost-after")]
     pub lost_after: Option<Span>,
-    /// Running time for which unwanted shards are kept before deletion; one day if their space is needed. Default: 7d
-    #[arg(long, env = variable("POTLUCK_TRASH_TIME"), value_name = "TIME")]
+    /// The running time for which shards stay in the trash.
     #[serde(deserialize_with = "values::parsed", alias = "trash-time")]
     pub trash_time: Option<Span>,
-    /// Time between two surveys of the stripes that this node looks after. Default: 1m
-    #[arg(long, env = variable("POTLUCK_SURVEY_INTERVAL"), value_name = "TIME")]
+    /// The time between two repair surveys.
     #[serde(deserialize_with = "values::parsed", alias = "survey-interval")]
     pub survey_interval: Option<Span>,
-    /// Time in which all data on this node is read and verified once. With 14d or more, a terabyte takes at least
-    /// a week, which spares the disk. Default: 14d
-    #[arg(long, env = variable("POTLUCK_SCRUB_TIME"), value_name = "TIME")]
+    /// The time in which all data is verified once.
     #[serde(deserialize_with = "values::parsed", alias = "scrub-time")]
     pub scrub_time: Option<Span>,
-    /// Log format. Default: text
-    #[arg(long, env = variable("POTLUCK_LOG_FORMAT"), value_name = "FORM", value_enum, ignore_case = true)]
-    #[serde(deserialize_with = "values::log_format", alias = "log-format")]
+    /// The log format.
+    #[serde(deserialize_with = "values::parsed", alias = "log-format")]
     pub log_format: Option<LogFormat>,
-    /// What to log, e.g. debug or "info,quinn=warn". Default: info
-    #[arg(long, env = variable("POTLUCK_LOG"), value_name = "FILTER")]
+    /// The log filter.
     pub log: Option<String>,
 }
 
-/// The options from the command line and the environment, for `#[command(flatten)]`.
-#[derive(Clone, Debug, Default, PartialEq, Eq, clap::Args)]
+/// Where a configuration comes from: the data folder, a file, and settings that override the file.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ConfigArgs {
-    /// Folder in which the node keeps everything
-    #[arg(long, env = variable("POTLUCK_DATA"), value_name = "DIR", value_parser = path())]
+    /// The data folder. Loading fails without one.
     pub data: Option<PathBuf>,
-    /// Configuration file. Default: node.toml in the data folder, if there is one
-    #[arg(long, env = variable("POTLUCK_CONFIG"), value_name = "FILE", value_parser = path())]
+    /// The configuration file, if it is not `node.toml` in the data folder.
     pub config: Option<PathBuf>,
-    /// The settings proper.
-    #[command(flatten)]
+    /// The settings from flags and environment variables.
     pub settings: Settings,
 }
 
@@ -275,7 +245,7 @@ impl ConfigArgs {
 }
 
 impl Settings {
-    /// The lowest layer. Name, advertised addresses, capacity and zone have no fixed default.
+    /// Returns the lowest layer. The name, advertised addresses, capacity and zone have no fixed default.
     pub fn defaults() -> Self {
         const MINUTE: Duration = Duration::from_secs(60);
         const DAY: Duration = Duration::from_secs(86_400);
@@ -293,7 +263,7 @@ impl Settings {
             background_budget: Some(ByteSize(20_000_000)),
             limit_upload: None,
             relay_budget: Some(ByteSize(Limits::node().relay)),
-            // What a line of 10 Mbit/s carries in a day.
+            // About what a 10 Mbit/s uplink carries in a day.
             helper_budget: Some(ByteSize(100_000_000_000)),
             // A long weekend. With less, a cluster of home machines needlessly rebuilds most of its data every day.
             repair_lazy_after: Some(Span(3 * DAY)),
@@ -336,17 +306,19 @@ impl Settings {
 
     /// Applies the defaults and validates the result.
     pub fn finish(self, data: PathBuf) -> Result<Config, ConfigError> {
-        // Whoever limits the uploads does not expect relaying to take all of the line.
+        // A user who limits uploads does not expect relaying to saturate the uplink.
         let relay_budget = self.relay_budget.or(self.limit_upload.map(|_| ByteSize(1_000_000)));
         let merged = Self { relay_budget, ..self }.over(Self::defaults());
-        let need = |key| ConfigError::Invalid { key, reason: "is not set".into() };
-        let time = |key, span: Option<Span>, least: Duration| match span {
-            None => Err(need(key)),
-            Some(Span(time)) if time < least => Err(invalid(key, format!("must be at least {}", Span(least)))),
+
+        let missing = |key| ConfigError::Invalid { key, reason: "is not set".into() };
+        let time = |key, span: Option<Span>, min: Duration| match span {
+            None => Err(missing(key)),
+            Some(Span(time)) if time < min => Err(invalid(key, format!("must be at least {}", Span(min)))),
             Some(Span(time)) => Ok(time),
         };
-        let tick = Duration::from_millis(100);
-        let listen = merged.listen.ok_or_else(|| need("listen"))?;
+        let min_time = Duration::from_millis(100);
+
+        let listen = merged.listen.ok_or_else(|| missing("listen"))?;
         let mut advertise = Vec::new();
         let mut names = Vec::new();
         let port = |named: u16| if named == 0 { listen.port() } else { named };
@@ -356,6 +328,7 @@ impl Settings {
                 Address::Named(name, named) => names.push((name, port(named))),
             }
         }
+
         let config = Config {
             data,
             name: merged.name,
@@ -371,17 +344,17 @@ impl Settings {
             },
             capacity: merged.capacity.map(|size| size.0),
             zone: merged.zone.as_deref().map(zone::name).transpose().map_err(|why| invalid("zone", why))?,
-            background_budget: merged.background_budget.ok_or_else(|| need("background_budget"))?.0,
+            background_budget: merged.background_budget.ok_or_else(|| missing("background_budget"))?.0,
             limit_upload: merged.limit_upload.map(|size| size.0),
-            relay_budget: merged.relay_budget.ok_or_else(|| need("relay_budget"))?.0,
-            helper_budget: merged.helper_budget.ok_or_else(|| need("helper_budget"))?.0,
+            relay_budget: merged.relay_budget.ok_or_else(|| missing("relay_budget"))?.0,
+            helper_budget: merged.helper_budget.ok_or_else(|| missing("helper_budget"))?.0,
             repair_lazy_after: time("repair_lazy_after", merged.repair_lazy_after, Duration::ZERO)?,
-            lost_after: time("lost_after", merged.lost_after, tick)?,
-            trash_time: time("trash_time", merged.trash_time, tick)?,
-            survey_interval: time("survey_interval", merged.survey_interval, tick)?,
-            scrub_time: time("scrub_time", merged.scrub_time, tick)?,
-            log_format: merged.log_format.ok_or_else(|| need("log_format"))?,
-            log: log::filter(&merged.log.ok_or_else(|| need("log"))?).map_err(|why| invalid("log", why))?,
+            lost_after: time("lost_after", merged.lost_after, min_time)?,
+            trash_time: time("trash_time", merged.trash_time, min_time)?,
+            survey_interval: time("survey_interval", merged.survey_interval, min_time)?,
+            scrub_time: time("scrub_time", merged.scrub_time, min_time)?,
+            log_format: merged.log_format.ok_or_else(|| missing("log_format"))?,
+            log: log::filter(&merged.log.ok_or_else(|| missing("log"))?).map_err(|why| invalid("log", why))?,
         };
         config.check()?;
         Ok(config)
@@ -389,7 +362,8 @@ impl Settings {
 }
 
 impl Config {
-    /// Bytes to offer: the configured capacity, or nine tenths of the disk's `free` plus the node's `used` bytes.
+    /// Returns the bytes to offer: the configured capacity, or nine tenths of the disk's `free` plus the node's `used`
+    /// bytes.
     pub fn capacity_on(&self, free: u64, used: u64) -> u64 {
         self.capacity.unwrap_or_else(|| free.saturating_add(used) / 10 * 9)
     }
@@ -412,8 +386,11 @@ impl Config {
                 "a node that offers nothing cannot be in the ring: 'potluck leave' takes it out".into(),
             ));
         }
-        if self.background_budget < BUDGET_MIN {
-            return Err(invalid("background_budget", format!("must be at least {} a second", ByteSize(BUDGET_MIN))));
+        if self.background_budget < MIN_BACKGROUND_BUDGET {
+            return Err(invalid(
+                "background_budget",
+                format!("must be at least {} a second", ByteSize(MIN_BACKGROUND_BUDGET)),
+            ));
         }
         if self.limit_upload.is_some_and(|limit| limit < SPEED_MIN) {
             return Err(invalid("limit_upload", format!("must be at least {} a second", ByteSize(SPEED_MIN))));
@@ -434,11 +411,11 @@ fn invalid(key: &'static str, reason: String) -> ConfigError {
     ConfigError::Invalid { key, reason }
 }
 
-/// A file's text and its settings.
+/// Reads a configuration file. Returns its text and the settings in it.
 pub fn read(path: &Path) -> Result<(String, Settings), ConfigError> {
     let failed = |source| ConfigError::Read { path: path.into(), source };
     let file = std::fs::File::open(path).map_err(TextError::Read);
-    let text = file.and_then(|file| Text::read(file, FILE_LIMIT)).map_err(failed)?;
+    let text = file.and_then(|file| Text::read(file, FILE_SIZE_LIMIT)).map_err(failed)?;
     let text = text.as_str().map_err(failed)?;
     Ok((text.into(), text.parse().map_err(|why| ConfigError::Parse { path: path.into(), why })?))
 }

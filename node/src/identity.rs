@@ -1,7 +1,8 @@
 //! The node's keys and certificate in its data folder, and the lock that keeps a second process out.
 //!
-//! `node.key` identifies the node. `cluster.key` admits nodes and vaults, and is only on the founding node. Each file
-//! holds 32 secret bytes and is readable only by its owner.
+//! `node.key` identifies the node. `cluster.key` signs the certificates of nodes and vaults, and exists only on the
+//! founding node. Each file holds 32 secret bytes and is readable only by its owner. The founder can *lock* the cluster
+//! key, which deletes the file and leaves only its recovery phrase.
 
 use std::fs::{self, File, TryLockError};
 use std::io;
@@ -17,7 +18,7 @@ use crate::store::segments::disk::{STORE_FOLDER, shelves};
 
 const NODE_KEY: &str = "node.key";
 
-/// An empty file that takes the place of the cluster's key once that is on paper alone.
+/// An empty marker file that replaces the cluster key when that is locked.
 const KEY_LOCKED: &str = "cluster.locked";
 pub(crate) const MEMBER_CERT: &str = "member.cert";
 const LOCK: &str = "lock";
@@ -28,16 +29,16 @@ pub(crate) const TABLE: &str = "table";
 /// The file in the data folder that holds the node's total running time.
 pub const RUNNING: &str = "running";
 
-/// The file in the data folder that tells the operator's commands where the node listens.
+/// The file in the data folder from which the operator's commands read the node's address.
 pub const LISTENING: &str = "listening";
 
 /// Why the data folder cannot be used. Nothing in it was changed.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
-    /// Nothing was set up here yet.
+    /// The folder contains no node.
     #[error("{} holds no node yet: found a cluster with 'potluck node init', or join one with 'potluck node join TOKEN'", .0.display())]
     Empty(PathBuf),
-    /// There is a node already.
+    /// The folder already contains a node.
     #[error("{} holds a node of cluster {cluster} already: choose another folder, or use it as it is", folder.display())]
     Taken {
         /// The folder.
@@ -45,7 +46,7 @@ pub enum IdentityError {
         /// The cluster that its node belongs to.
         cluster: ClusterId,
     },
-    /// It lies inside the folder of another node.
+    /// The folder is inside the data folder of another node.
     #[error("{} lies inside {}, the folder of another node: choose one beside it", folder.display(), outer.display())]
     Inside {
         /// The folder.
@@ -53,10 +54,10 @@ pub enum IdentityError {
         /// The other node's folder.
         outer: PathBuf,
     },
-    /// Another process has it open.
+    /// Another process holds the folder's lock.
     #[error("{} is in use by another process: stop that one first", .0.display())]
     Locked(PathBuf),
-    /// A file in it is damaged.
+    /// A key or the certificate is damaged.
     #[error("{} is damaged ({why}): restore it from a copy", path.display())]
     Damaged {
         /// The file.
@@ -64,7 +65,7 @@ pub enum IdentityError {
         /// What is wrong.
         why: String,
     },
-    /// The operating system failed.
+    /// A file operation failed.
     #[error("{}: {source}", path.display())]
     Io {
         /// The file or folder.
@@ -104,7 +105,7 @@ impl Identity {
         self.key.public().into()
     }
 
-    /// The cluster's key, unless it was locked away since the start.
+    /// Returns the cluster key, unless it was locked after the node started.
     pub(crate) fn usable_cluster_key(&self) -> Option<&SecretKey> {
         self.cluster_key.as_ref().filter(|_| !is_key_locked(&self.folder))
     }
@@ -119,7 +120,7 @@ impl Identity {
     }
 }
 
-/// The certificate of the folder's node, if it holds an admitted one.
+/// Returns the node's certificate, or `None` if the folder contains no admitted node.
 pub fn exists(folder: &Path) -> Result<Option<MemberCert>, IdentityError> {
     let path = folder.join(MEMBER_CERT);
     match durable::read(&path).map_err(|source| IdentityError::Io { path: path.clone(), source })? {
@@ -131,13 +132,13 @@ pub fn exists(folder: &Path) -> Result<Option<MemberCert>, IdentityError> {
     }
 }
 
-/// Whether the folder's node has the cluster's key: it can invite.
+/// Returns whether the cluster key is in the folder.
 #[must_use]
 pub fn governs(folder: &Path) -> bool {
     folder.join(CLUSTER_KEY).exists()
 }
 
-/// Whether the folder's node had the cluster's key, and now needs its words.
+/// Returns whether the cluster key was locked, so that commands must ask for its recovery phrase.
 #[must_use]
 pub fn is_key_locked(folder: &Path) -> bool {
     folder.join(KEY_LOCKED).exists() && !governs(folder)
@@ -152,7 +153,7 @@ pub(crate) fn lock_cluster_key(folder: &Path) -> Result<(), IdentityError> {
     mark_key_locked(folder)
 }
 
-/// Notes that the node's operator has the words of the cluster's key.
+/// Writes the marker which records that the operator has the cluster key's recovery phrase.
 pub(crate) fn mark_key_locked(folder: &Path) -> Result<(), IdentityError> {
     write(&folder.join(KEY_LOCKED), b"")
 }
@@ -209,22 +210,23 @@ pub fn prepare(folder: &Path, rng: &mut impl rand::Rng) -> Result<SecretKey, Ide
 fn refuse_inside(folder: &Path) -> Result<(), IdentityError> {
     // The folder and its parents may not exist yet. Resolve links and `..` in the part that does.
     let absolute = std::path::absolute(folder).map_err(|source| IdentityError::Io { path: folder.into(), source })?;
-    let there = absolute.ancestors().find_map(|ancestor| Some((ancestor, ancestor.canonicalize().ok()?)));
-    let Some((ancestor, real)) = there else { return Ok(()) };
-    let around = if ancestor == absolute { real.parent() } else { Some(real.as_path()) };
-    let outer = around.into_iter().flat_map(Path::ancestors).find(|outer| outer.join(NODE_KEY).exists());
+    let existing = absolute.ancestors().find_map(|ancestor| Some((ancestor, ancestor.canonicalize().ok()?)));
+    let Some((ancestor, real)) = existing else { return Ok(()) };
+    let parent = if ancestor == absolute { real.parent() } else { Some(real.as_path()) };
+    let outer = parent.into_iter().flat_map(Path::ancestors).find(|outer| outer.join(NODE_KEY).exists());
     match outer {
         Some(outer) => Err(IdentityError::Inside { folder: folder.into(), outer: outer.into() }),
         None => Ok(()),
     }
 }
 
-/// Puts the certificate in place: from now on the folder holds a node.
+/// Saves the member certificate. This is the last step of creating a node.
 pub fn admit(folder: &Path, cert: &MemberCert) -> Result<(), IdentityError> {
     write(&folder.join(MEMBER_CERT), cert.as_bytes())
 }
 
-/// Founds a cluster: makes its key and this node's, and admits the node. Returns the cluster's key, to be shown.
+/// Founds a cluster: generates the cluster key and the node's key, and issues the node's certificate. Returns the
+/// cluster key and that certificate.
 pub fn found(
     folder: &Path,
     zone: Option<&str>,
@@ -248,7 +250,7 @@ pub fn found(
     Ok((cluster_key, cert))
 }
 
-/// Gives a stopped node the cluster's key, so that it invites. The node must be a member of that very cluster.
+/// Saves the cluster key on a stopped node of that cluster, so that the node can invite.
 pub fn restore_cluster_key(folder: &Path, seed: &[u8; 32]) -> Result<MemberCert, IdentityError> {
     let (identity, _lock) = Identity::open(folder)?;
     let key = SecretKey::from_seed(seed);
@@ -271,12 +273,11 @@ fn write(path: &Path, contents: &[u8]) -> Result<(), IdentityError> {
 
 fn read_key(path: &Path) -> Result<Option<SecretKey>, IdentityError> {
     let bytes = durable::read(path).map_err(|source| IdentityError::Io { path: path.into(), source })?;
-    bytes
-        .map(|bytes| match <&[u8; 32]>::try_from(&bytes[..]) {
-            Ok(seed) => Ok(SecretKey::from_seed(seed)),
-            Err(_) => Err(IdentityError::Damaged { path: path.into(), why: "not 32 bytes long".into() }),
-        })
-        .transpose()
+    let Some(bytes) = bytes else { return Ok(None) };
+    match <&[u8; 32]>::try_from(&bytes[..]) {
+        Ok(seed) => Ok(Some(SecretKey::from_seed(seed))),
+        Err(_) => Err(IdentityError::Damaged { path: path.into(), why: "not 32 bytes long".into() }),
+    }
 }
 
 fn lock(folder: &Path) -> Result<FolderLock, IdentityError> {
@@ -291,10 +292,10 @@ fn lock(folder: &Path) -> Result<FolderLock, IdentityError> {
     }
 }
 
-/// The file that says when this node has first seen each machine.
+/// The file that records when this node first saw each other node.
 pub(crate) const ARRIVALS: &str = "arrivals";
 
-/// Reads that file.
+/// Reads the `arrivals` file. A missing file counts as empty.
 pub fn arrivals(folder: &Path) -> io::Result<potluck_proto::member::Arrivals> {
     let read = durable::read(&folder.join(ARRIVALS))?.map(|bytes| potluck_proto::member::Arrivals::decode(&bytes));
     read.transpose().map(Option::unwrap_or_default).map_err(io::Error::other)
@@ -326,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn an_interrupted_start_goes_on_with_the_same_key() {
+    fn an_interrupted_setup_reuses_the_key() {
         let folder = tempfile::tempdir().unwrap();
         let first = prepare(folder.path(), &mut rng()).unwrap();
         let again = prepare(folder.path(), &mut rand::rngs::StdRng::seed_from_u64(2)).unwrap();
@@ -352,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn damage_is_said() {
+    fn damaged_files_are_reported() {
         let folder = tempfile::tempdir().unwrap();
         found(folder.path(), None, 5, &mut rng()).unwrap();
         fs::write(folder.path().join(NODE_KEY), b"short").unwrap();

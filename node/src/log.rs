@@ -13,7 +13,7 @@ use tracing_subscriber::fmt::{format::Writer, time::FormatTime};
 use tracing_subscriber::{EnvFilter, filter::ParseError, fmt::MakeWriter};
 
 /// The format of the log on standard error.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, clap::ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum LogFormat {
     /// Human-readable lines, coloured on a terminal.
@@ -22,9 +22,21 @@ pub enum LogFormat {
     Json,
 }
 
-/// Where the text format goes.
+impl std::str::FromStr for LogFormat {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        match bare(text).to_ascii_lowercase().as_str() {
+            "text" => Ok(Self::Text),
+            "json" => Ok(Self::Json),
+            _ => Err("write \"text\" or \"json\""),
+        }
+    }
+}
+
+/// The variant of the text format, which depends on what standard error is connected to.
 #[derive(Clone, Copy, PartialEq)]
-enum Outlet {
+enum TextStyle {
     Plain,
     Coloured,
     Journal,
@@ -46,13 +58,16 @@ pub enum LogError {
 /// Colours are used on a terminal, unless the environment variable `NO_COLOR` is set.
 pub fn start(format: LogFormat, filter: &str) -> Result<(), LogError> {
     let no_color = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
-    let outlet = match io::stderr().is_terminal() && !no_color {
-        true => Outlet::Coloured,
-        false if crate::os::is_stderr_the_journal() => Outlet::Journal,
-        false => Outlet::Plain,
+    let style = if io::stderr().is_terminal() && !no_color {
+        TextStyle::Coloured
+    } else if crate::os::is_stderr_the_journal() {
+        TextStyle::Journal
+    } else {
+        TextStyle::Plain
     };
-    tracing::subscriber::set_global_default(subscriber(format, filter, outlet, io::stderr)?)?;
-    for word in filter.split(',').filter(|word| is_doubtful(word)).map(excerpt) {
+    tracing::subscriber::set_global_default(subscriber(format, filter, style, io::stderr)?)?;
+
+    for word in filter.split(',').filter(|word| may_be_typo(word)).map(excerpt) {
         tracing::warn!(
             "setting log: \"{word}\" is no level, and is taken for the name of a module: write error, warn, info, \
              debug, trace or off, or MODULE=LEVEL"
@@ -61,15 +76,15 @@ pub fn start(format: LogFormat, filter: &str) -> Result<(), LogError> {
     Ok(())
 }
 
-/// Normalises a typed filter for `EnvFilter`, which takes an unknown word for a module and logs nothing else. Such a
-/// word may be a typo, so the default level is added.
+/// Normalises a filter that a user has written. `EnvFilter` treats an unknown word as a module name, and then logs
+/// nothing else. Such a word may be a misspelled level, so the default level is added.
 pub(crate) fn filter(text: &str) -> Result<String, String> {
-    let spelled = |directive: &str| match directive.rsplit_once('=') {
+    let normalise = |directive: &str| match directive.rsplit_once('=') {
         Some((module, word)) => format!("{}={}", trimmed(module), level(word).unwrap_or(word)),
         None => level(directive).unwrap_or(directive).into(),
     };
-    let mut directives: Vec<String> = bare(text).split(',').map(trimmed).map(spelled).collect();
-    if directives.iter().any(|word| is_doubtful(word)) && directives.iter().all(|word| level(word).is_none()) {
+    let mut directives: Vec<String> = bare(text).split(',').map(trimmed).map(normalise).collect();
+    if directives.iter().any(|word| may_be_typo(word)) && directives.iter().all(|word| level(word).is_none()) {
         directives.push("info".into());
     }
     let filter = directives.join(",");
@@ -80,7 +95,7 @@ pub(crate) fn filter(text: &str) -> Result<String, String> {
 }
 
 /// Whether a directive is a lone word that is neither a level nor plainly a module.
-fn is_doubtful(directive: &str) -> bool {
+fn may_be_typo(directive: &str) -> bool {
     let is_module = directive.contains(['=', '[', ':']) || directive.starts_with("potluck");
     !is_module && !directive.is_empty() && level(directive).is_none()
 }
@@ -112,7 +127,7 @@ impl FormatTime for LocalTime {
 fn subscriber<W>(
     format: LogFormat,
     filter: &str,
-    outlet: Outlet,
+    style: TextStyle,
     writer: W,
 ) -> Result<Box<dyn Subscriber + Send + Sync>, ParseError>
 where
@@ -124,10 +139,10 @@ where
         .with_env_filter(EnvFilter::try_new(filter)?)
         .with_writer(writer);
     Ok(match format {
-        LogFormat::Text if outlet == Outlet::Journal => {
+        LogFormat::Text if style == TextStyle::Journal => {
             Box::new(builder.with_ansi(false).event_format(journal::Journal).finish())
         }
-        LogFormat::Text => Box::new(builder.with_timer(LocalTime).with_ansi(outlet == Outlet::Coloured).finish()),
+        LogFormat::Text => Box::new(builder.with_timer(LocalTime).with_ansi(style == TextStyle::Coloured).finish()),
         LogFormat::Json => Box::new(builder.json().flatten_event(true).finish()),
     })
 }
@@ -139,9 +154,9 @@ mod tests {
     use super::*;
 
     #[derive(Clone, Default)]
-    struct Page(Arc<Mutex<Vec<u8>>>);
+    struct Capture(Arc<Mutex<Vec<u8>>>);
 
-    impl io::Write for Page {
+    impl io::Write for Capture {
         fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
             self.0.lock().unwrap().extend_from_slice(bytes);
             Ok(bytes.len())
@@ -152,21 +167,21 @@ mod tests {
         }
     }
 
-    fn logged(format: LogFormat, outlet: Outlet) -> String {
-        let page = Page::default();
-        let writer = page.clone();
-        let subscriber = subscriber(format, "info", outlet, move || writer.clone()).unwrap();
+    fn logged(format: LogFormat, style: TextStyle) -> String {
+        let capture = Capture::default();
+        let writer = capture.clone();
+        let subscriber = subscriber(format, "info", style, move || writer.clone()).unwrap();
         tracing::subscriber::with_default(subscriber, || {
             tracing::info!(stripes = 3, "repaired");
             tracing::debug!("left out");
         });
-        let bytes = page.0.lock().unwrap().clone();
+        let bytes = capture.0.lock().unwrap().clone();
         String::from_utf8(bytes).unwrap()
     }
 
     #[test]
     fn json_is_one_object_a_line() {
-        let text = logged(LogFormat::Json, Outlet::Journal);
+        let text = logged(LogFormat::Json, TextStyle::Journal);
         let event: serde_json::Value = serde_json::from_str(&text).unwrap();
         assert_eq!((event["message"].as_str(), event["stripes"].as_u64()), (Some("repaired"), Some(3)));
         assert_eq!(event["level"], "INFO");
@@ -174,14 +189,14 @@ mod tests {
 
     #[test]
     fn text_has_colours_only_where_they_are_asked_for() {
-        let text = logged(LogFormat::Text, Outlet::Plain);
+        let text = logged(LogFormat::Text, TextStyle::Plain);
         assert!(text.contains("repaired stripes=3") && !text.contains("left out"), "{text}");
         assert!(!text.contains('\x1b'), "{text}");
-        assert!(logged(LogFormat::Text, Outlet::Coloured).contains('\x1b'));
+        assert!(logged(LogFormat::Text, TextStyle::Coloured).contains('\x1b'));
     }
 
     #[test]
-    fn a_slip_does_not_switch_the_log_off() {
+    fn a_typo_does_not_switch_the_log_off() {
         for same in ["info,quinn=warn", "potluck_node::repair", "warn,sled", "warn,other=debug", "[call{peer=1}]=trace"]
         {
             assert_eq!(filter(same).as_deref(), Ok(same));
@@ -193,6 +208,6 @@ mod tests {
 
     #[test]
     fn a_bad_filter_is_an_error() {
-        assert!(subscriber(LogFormat::Text, "a=b=c", Outlet::Plain, io::sink).is_err());
+        assert!(subscriber(LogFormat::Text, "a=b=c", TextStyle::Plain, io::sink).is_err());
     }
 }

@@ -1,4 +1,4 @@
-//! What a data folder holds, and how its node stands.
+//! Describes the node in a data folder, whether or not it is running. Setup and status commands start from this.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -12,56 +12,57 @@ use prost::Message;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
+use super::error::AdminError;
 use super::operator::Operator;
 use crate::config::ConfigArgs;
 use crate::identity::{self, Identity, IdentityError, TABLE};
 use crate::store::segments::disk::{STORE_FOLDER, shelves};
 
-/// How long a node that has started may take to find another member.
-const START: Duration = Duration::from_secs(20);
+/// How long to wait for a node that has just started to reach another member.
+const START_TIMEOUT: Duration = Duration::from_secs(20);
 
-const PAUSE: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The node in a data folder.
+/// The identity, settings and membership of the local node.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct About {
-    /// Its cluster's id.
+    /// The cluster's id.
     pub cluster: String,
-    /// Its own id.
+    /// The node's id.
     pub node: String,
-    /// It has the cluster's key.
+    /// Whether the cluster key is on the node's disk.
     pub governs: bool,
-    /// It had that key, which is on paper alone now.
+    /// Whether the cluster key was removed from the disk, and now exists only as a recovery phrase.
     #[serde(default)]
     pub key_locked: bool,
-    /// The bytes that its settings offer.
+    /// The configured capacity in bytes, if there is one.
     pub capacity: Option<u64>,
-    /// The address that it is set to listen on.
+    /// The configured UDP address.
     pub listen: SocketAddr,
-    /// It asks the router for a port.
+    /// Whether the node asks the router to forward a port.
     pub maps_port: bool,
-    /// The folders on further disks that hold its shards.
+    /// The shard directories on additional disks.
     pub disks: Vec<PathBuf>,
-    /// The address of its page.
+    /// The address of the node's HTTP page.
     pub http: Option<SocketAddr>,
-    /// The members that it reaches, and all members; `None` if it does not answer.
+    /// The numbers of reachable members and of all members, or `None` if the node does not answer.
     pub members: Option<(u64, u64)>,
-    /// The ids of the members that it does not reach.
+    /// The ids of the members that the node cannot reach.
     pub absent: Vec<String>,
-    /// It has left, or it runs and is leaving.
+    /// Whether the node has left the cluster, or is running and about to leave.
     pub leaves: bool,
-    /// Its member table, as the protobuf message `Table`. A stopped node's is the copy in its folder.
+    /// The member table, encoded as the protobuf message `Table`. For a stopped node, this is its saved copy.
     pub table: Vec<u8>,
 }
 
 impl About {
-    /// Whether it is the founder's node, with or without the cluster's key.
+    /// Returns whether this is the founder's node, with or without the cluster key on its disk.
     #[must_use]
     pub fn is_founders(&self) -> bool {
         self.governs || self.key_locked
     }
 
-    /// Its member table, verified.
+    /// Decodes and verifies the member table.
     #[must_use]
     pub fn known_members(&self) -> Option<MemberTable> {
         let mut table = MemberTable::new(self.cluster.parse().ok()?);
@@ -70,29 +71,32 @@ impl About {
     }
 }
 
-async fn ask(data: &Path) -> Option<(StatusReply, MemberTable)> {
+async fn query_node(data: &Path) -> Option<(StatusReply, MemberTable)> {
     let operator = Operator::connect(data).ok()?;
     let answers = async { Some((operator.status().await.ok()?, operator.members().await.ok()?)) }.await;
     operator.close().await;
     answers
 }
 
-/// The node in a data folder, with the bytes that it holds.
+/// The reply to `Request::About`.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct NodeFacts {
-    /// All else.
+    /// The node's identity, settings and membership.
     pub about: About,
-    /// Its shards and its trash. `None` if it does not answer.
+    /// The bytes of its shards, including the trash, or `None` if it does not answer.
     pub held_bytes: Option<u64>,
 }
 
-/// `None` if the folder holds no node. It can `wait` until the node runs, reaches another member, and has heard from
-/// the router.
-pub async fn facts(data: &Path, wait: bool) -> anyhow::Result<Option<NodeFacts>> {
+/// Describes the node in `data`, or returns `None` if there is no node.
+///
+/// With `wait`, this polls for up to 20 s until the node runs, reaches another member and has finished its port
+/// mapping.
+pub async fn facts(data: &Path, wait: bool) -> Result<Option<NodeFacts>, AdminError> {
     let Some(cert) = identity::exists(data)? else { return Ok(None) };
+
     let mut held_bytes = None;
     let config = ConfigArgs { data: Some(data.into()), ..ConfigArgs::default() }.load()?;
-    let over = Instant::now() + START;
+    let deadline = Instant::now() + START_TIMEOUT;
     let mut members = None;
     let mut table = MemberTable::new(cert.cluster());
     let mut asks_router = false;
@@ -100,28 +104,29 @@ pub async fn facts(data: &Path, wait: bool) -> anyhow::Result<Option<NodeFacts>>
     let mut http = config.http;
     let saved = durable::read(&data.join(TABLE))?.and_then(|bytes| wire::Table::decode(&bytes[..]).ok());
     table.merge(&saved.unwrap_or_default());
-    let leaves = |table: &MemberTable, runs: bool| {
-        table.record(&cert.node()).is_some_and(|record| record.left || (record.leaving && runs))
+    let has_left_or_is_leaving = |table: &MemberTable, is_running: bool| {
+        table.record(&cert.node()).is_some_and(|record| record.left || (record.leaving && is_running))
     };
+
     // With `wait` the lock is not tried, as that could disturb a node that is starting.
     while wait || matches!(Identity::open(data), Err(IdentityError::Locked(_))) {
-        if let Some((status, present)) = ask(data).await {
+        if let Some((status, current)) = query_node(data).await {
             let is_up = |node: &NodeId| status.up.iter().any(|up| **up == node.0);
-            absent = present.electors().filter(|node| !is_up(node)).map(|node| node.to_string()).collect();
+            absent = current.electors().filter(|node| !is_up(node)).map(|node| node.to_string()).collect();
             held_bytes = Some(status.used.saturating_add(status.trash));
             http = status.http.parse().ok();
             asks_router = status.reach.is_some_and(|reach| reach.asks_router);
-            (members, table) = (Some((status.members_up, status.members)), present);
+            (members, table) = (Some((status.members_up, status.members)), current);
         }
-        let is_ready = members.is_some_and(|(up, all)| up >= all.min(2) || leaves(&table, true));
-        // A vault that is made now would wait for the replaced machine's heads.
+        let is_ready = members.is_some_and(|(up, all)| up >= all.min(2) || has_left_or_is_leaving(&table, true));
+        // Until a replaced node is voted lost, a new vault would wait for it as a head replica.
         let awaits_votes = table.replaced().any(|(node, _)| table.standing(&node) == Some(Standing::Member));
-        if !wait || (is_ready && !asks_router && !awaits_votes) || Instant::now() >= over {
+        if !wait || (is_ready && !asks_router && !awaits_votes) || Instant::now() >= deadline {
             break;
         }
-        sleep(PAUSE).await;
+        sleep(POLL_INTERVAL).await;
     }
-    let leaves = leaves(&table, members.is_some());
+    let leaves = has_left_or_is_leaving(&table, members.is_some());
     let table = table.to_wire().encode_to_vec();
     let cluster = cert.cluster().to_string();
     let governs = identity::governs(data);

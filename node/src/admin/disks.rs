@@ -1,46 +1,60 @@
-//! Gives a node further disks, and plans the move of its shards there.
+//! Adds disks to a node's store, and optionally schedules the move of all shards to them.
+//!
+//! Each additional disk gets a *data directory* for segments. The node uses the new disks from its next start.
 
 use std::path::{Path, PathBuf};
 
-use anyhow::Context;
-use potluck_proto::human::rough;
 use potluck_sys::os;
 
-use super::error::{ControlError, Failure};
+use super::error::AdminError;
 use crate::os::owner;
 use crate::store::segments::check::reserve;
 use crate::store::segments::disk::{STORE_FOLDER, shelves};
 
-/// Adds the disks of these `folders`, to which it also `moves` the shards. Returns all shelves. A `dry_run` only fails
-/// if that would.
-pub fn add(data: &Path, folders: &[PathBuf], moves: bool, dry_run: bool) -> anyhow::Result<Vec<PathBuf>> {
-    let store = data.join(STORE_FOLDER);
-    let mut listed = shelves::listed(&store)?;
-    let planned = (moves && store.is_dir()).then(|| PlannedMove::to(folders, &store)).transpose()?;
-    for folder in folders {
-        let unusable =
-            || ControlError::new(Failure::UnusableDisk, format!("{} cannot be used as a disk", folder.display()));
-        let Some(shelf) = shelves::prepare(folder, &listed).with_context(unusable)? else { continue };
-        if !dry_run {
-            shelves::add(&store, &shelf).with_context(unusable)?;
-            owner::hand_over_to(data, &shelf);
-            owner::hand_over(&store);
-        }
-        listed.push(shelf);
-    }
-    if let Some(PlannedMove { sources, targets }) = planned.filter(|_| !dry_run) {
-        shelves::begin_emptying(&sources, &targets).context("the move cannot be noted: run this again")?;
-        sources.iter().for_each(|folder| owner::hand_over_to(data, folder));
-    }
-    Ok(listed)
+/// Options for adding disks.
+#[derive(Debug, Clone, Copy)]
+pub struct AddOptions {
+    /// Also move all shards to the new disks, in the background.
+    pub move_shards: bool,
+    /// Run the checks, but change nothing.
+    pub dry_run: bool,
 }
 
-pub fn bytes_in(folder: &Path) -> anyhow::Result<u64> {
-    let segments = shelves::segments_in(folder).with_context(|| format!("cannot read {}", folder.display()))?;
+/// Adds the disks that `folders` are on, and returns all additional data directories.
+pub fn add(data: &Path, folders: &[PathBuf], options: AddOptions) -> Result<Vec<PathBuf>, AdminError> {
+    let store = data.join(STORE_FOLDER);
+    let mut data_dirs = shelves::listed(&store)?;
+    let planned = if options.move_shards && store.is_dir() { Some(PlannedMove::to(folders, &store)?) } else { None };
+
+    for folder in folders {
+        let unusable = |source| AdminError::UnusableDisk { folder: folder.clone(), source };
+        let Some(data_dir) = shelves::prepare(folder, &data_dirs).map_err(unusable)? else { continue };
+        if !options.dry_run {
+            shelves::add(&store, &data_dir).map_err(unusable)?;
+            owner::hand_over_to(data, &data_dir);
+            owner::hand_over(&store);
+        }
+        data_dirs.push(data_dir);
+    }
+
+    if !options.dry_run
+        && let Some(PlannedMove { sources, targets }) = planned
+    {
+        shelves::begin_emptying(&sources, &targets).map_err(AdminError::MoveNotSaved)?;
+        for folder in &sources {
+            owner::hand_over_to(data, folder);
+        }
+    }
+    Ok(data_dirs)
+}
+
+/// Returns the total size of the segment files in `folder`.
+pub fn bytes_in(folder: &Path) -> Result<u64, AdminError> {
+    let segments = shelves::segments_in(folder).map_err(|source| AdminError::Read { path: folder.into(), source })?;
     Ok(segments.iter().map(|(_, bytes)| bytes).sum())
 }
 
-/// The folders that are to be emptied, and the shelves that take their segments.
+/// The directories to be emptied, and those that receive their segments.
 struct PlannedMove {
     sources: Vec<PathBuf>,
     targets: Vec<PathBuf>,
@@ -48,27 +62,22 @@ struct PlannedMove {
 
 impl PlannedMove {
     /// Fails unless all segments of the `store` fit on these disks.
-    fn to(disks: &[PathBuf], store: &Path) -> anyhow::Result<Self> {
-        let real = |disk: &PathBuf| os::canonical(disk).with_context(|| format!("there is no {}", disk.display()));
+    fn to(disks: &[PathBuf], store: &Path) -> Result<Self, AdminError> {
+        let canonical = |disk: &PathBuf| {
+            os::canonical(disk).map_err(|source| AdminError::NoSuchDisk { folder: disk.clone(), source })
+        };
         let targets: Vec<_> =
-            disks.iter().map(|disk| real(disk).map(|it| it.join(shelves::SHELF))).collect::<Result<_, _>>()?;
+            disks.iter().map(|disk| canonical(disk).map(|path| path.join(shelves::SHELF))).collect::<Result<_, _>>()?;
         let mut sources = shelves::listed(store)?;
         sources.push(store.into());
         sources.retain(|folder| !targets.contains(folder));
+
         let space = shelves::space(store, disks)?;
-        let bytes = sources.iter().map(|folder| bytes_in(folder)).sum::<anyhow::Result<u64>>()?;
+        let bytes = sources.iter().map(|folder| bytes_in(folder)).sum::<Result<u64, _>>()?;
         let needed = bytes.saturating_add(reserve(space));
-        anyhow::ensure!(
-            needed <= space.free,
-            ControlError::new(
-                Failure::SmallDisk,
-                format!(
-                    "the shards need {}, and only {} are free there. Nothing was moved: choose a larger disk",
-                    rough(needed),
-                    rough(space.free)
-                )
-            )
-        );
+        if needed > space.free {
+            return Err(AdminError::DiskTooSmall { needed, free: space.free });
+        }
         Ok(Self { sources, targets })
     }
 }

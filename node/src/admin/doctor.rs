@@ -1,8 +1,7 @@
-//! Has the running node test how the others reach it, and finds what is left to do about that.
+//! Runs the node's reachability test for `potluck node doctor`, and derives advice from the result.
 
 use std::net::SocketAddr;
 
-use anyhow::Context;
 use potluck_proto::advertisement::Way;
 use potluck_proto::human::NODE_PORT;
 use potluck_proto::id::NodeId;
@@ -10,31 +9,44 @@ use potluck_proto::member::MemberTable;
 use potluck_proto::wire::{self, admin};
 use serde::{Deserialize, Serialize};
 
+use super::error::AdminError;
 use super::operator::Operator;
 use crate::identity;
 use crate::os::route::how_to_forward;
 
-/// The outcome of a test.
+/// The result of a reachability test, in the form that the web UI receives.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Examination {
-    /// The name of the way by which others reach the node, and the node's reason.
+    /// How other members reach the node, and the node's explanation for that.
     way: String,
     why: String,
-    /// What to do in the router, as a part of a sentence.
+    /// Instructions for forwarding the port in the router, as a clause of a sentence.
     forward: String,
-    /// How many machines anybody can dial.
+    /// The number of publicly reachable nodes.
     pub open: usize,
-    /// What is left to do, for a terminal.
+    /// The remaining steps for the user, worded for a terminal.
     pub steps: Vec<String>,
-    /// The short id of a member that would make a good deputy, if the cluster lacks one.
+    /// The short id of a member that would make a good delegate, if the cluster has none.
     pub deputy: Option<String>,
 }
 
-pub async fn examine(operator: &Operator) -> anyhow::Result<(wire::Reach, wire::StatusReply, Examination)> {
+/// A reachability test with the raw replies that it is based on.
+pub struct Diagnosis {
+    /// The node's own findings.
+    pub reach: wire::Reach,
+    /// The node's status, without `reach`.
+    pub status: wire::StatusReply,
+    /// The summary and the advice.
+    pub examination: Examination,
+}
+
+/// Makes the running node test its reachability now.
+pub async fn examine(operator: &Operator) -> Result<Diagnosis, AdminError> {
     operator.admin(admin::Kind::Examine(admin::Examine {})).await?;
     let mut status = operator.status().await?;
-    let found = status.reach.take().context("the node does not say how it is reached")?;
+    let found = status.reach.take().ok_or(AdminError::NoReachability)?;
     let table = operator.members().await?;
+
     let port = operator.peer.addresses.first().map_or(NODE_PORT, SocketAddr::port);
     let is_founder = identity::governs(&operator.data) || identity::is_key_locked(&operator.data);
     let (steps, deputy) = steps(&table, operator.peer.key.into(), found.way(), port, is_founder);
@@ -46,11 +58,11 @@ pub async fn examine(operator: &Operator) -> anyhow::Result<(wire::Reach, wire::
         steps,
         deputy,
     };
-    Ok((found, status, examination))
+    Ok(Diagnosis { reach: found, status, examination })
 }
 
-/// What is left to do until the cluster outlives any one house: two open machines, and two that may invite. Also
-/// returns the id of a member that would make a good deputy.
+/// Returns the steps that remain until the cluster survives the loss of any one site: it needs two publicly reachable
+/// nodes, and two nodes that may invite. Also returns the id of a member that would make a good delegate.
 fn steps(table: &MemberTable, own: NodeId, way: Way, port: u16, is_founder: bool) -> (Vec<String>, Option<String>) {
     let open = Vec::from_iter(table.open_doors().into_iter().map(|(node, _)| node));
     let labels = table.labels();
@@ -59,6 +71,7 @@ fn steps(table: &MemberTable, own: NodeId, way: Way, port: u16, is_founder: bool
     if table.way(&own) == Way::Unknown || labels.len() < 2 {
         return (steps, deputy);
     }
+
     if open.len() < 2 && way.is_open() {
         steps.push(
             "Only this machine can be reached from outside, so all depend on it. Ask a friend in another house to run \
@@ -72,7 +85,9 @@ fn steps(table: &MemberTable, own: NodeId, way: Way, port: u16, is_founder: bool
             how_to_forward(port)
         ));
     }
-    if is_founder && table.members().all(|record| record.node() == own || table.delegation(&record.node()).is_none()) {
+
+    let has_delegate = table.members().any(|record| record.node() != own && table.delegation(&record.node()).is_some());
+    if is_founder && !has_delegate {
         let best = open.iter().find(|node| **node != own).map(|node| (node.short(), &labels[node]));
         deputy = best.as_ref().map(|(id, _)| id.clone());
         let (id, who) = best.map_or(("NAME".into(), "that friend".into()), |(id, label)| (id, label.clone()));

@@ -1,78 +1,222 @@
-//! Why a request has failed.
+//! The errors of node administration.
+//!
+//! The functions of `admin` return an `AdminError`. A reply to a `Request` crosses a process boundary, so it carries a
+//! `RequestError` instead: the same text, and a `FailureKind` by which the web UI chooses its own wording.
 
+use std::error::Error;
+use std::io;
+use std::net::AddrParseError;
+use std::path::PathBuf;
+
+use potluck_net::BindError;
+use potluck_proto::human::{HumanError, rough};
+use potluck_proto::invite::TokenError;
+use potluck_proto::text::toml::SetError;
 use potluck_proto::wire::{self, Code};
 use serde::{Deserialize, Serialize};
 
+use crate::config::ConfigError;
+use crate::identity::IdentityError;
 use crate::membership::join::JoinError;
 
-/// The kinds of failure that a front end can explain by itself.
+/// Why an administrative operation failed.
+#[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
+pub enum AdminError {
+    // Calls to the running node.
+    #[error("the node in {} has never run: start it with 'potluck node run'", .0.display())]
+    NeverRan(PathBuf),
+    #[error("{} holds no address: restart the node to rewrite it", path.display())]
+    BadListeningFile { path: PathBuf, source: AddrParseError },
+    #[error(
+        "the node does not answer ({0}): is it running? Start it with 'potluck node run', or with 'potluck join' if \
+         that set it up. A node that has just started reads its store first, and shows the progress in its log and on \
+         its HTTP page"
+    )]
+    NoAnswer(String),
+    #[error("{}", .0.message)]
+    Refused(wire::Error),
+    #[error("the node sent an unexpected reply")]
+    UnexpectedReply,
+    #[error("the node's member table cannot be read: is this program older than the node?")]
+    UnreadableTable,
+    #[error("the running node is older than this program: restart it")]
+    OutdatedNode,
+    #[error("the node does not say how it is reached")]
+    NoReachability,
+    #[error("the node did not ask the others (if it runs an older version, restart it)")]
+    NoReports(#[source] Box<Self>),
+    #[error("{0}")]
+    NoSchemeChoice(String),
+
+    // The cluster key.
+    #[error("these are the words of a vault, or of another cluster. Nothing was changed")]
+    WrongKey,
+    #[error("the cluster's key is locked away: only your paper has its words")]
+    KeyLocked,
+    #[error("the cluster key cannot be shown")]
+    KeyEncoding(#[source] bip39::Error),
+    #[error(transparent)]
+    KeyPrompt(Box<dyn Error + Send + Sync>),
+
+    // Creating a node, and its settings.
+    #[error("cannot get random bytes from the system")]
+    Random(#[source] rand::rngs::SysError),
+    #[error("shares are still off: see 'potluck node shares'")]
+    SharesOff(#[source] io::Error),
+    #[error("this member has never had a node in the cluster of that key")]
+    NeverAMember,
+    #[error("this token works only inside the inviter's own network, and {0}")]
+    PrivateToken(#[source] JoinError),
+    #[error("{0}")]
+    Lookup(String),
+    #[error("{0}")]
+    InvalidSetting(String),
+    #[error("a node cannot change its zone: let it leave, and join again")]
+    ZoneChange,
+    #[error("{flags} cannot be kept, as {} is read-only or a link: put the settings there yourself, then try again", path.display())]
+    ConfigReadOnly { flags: String, path: PathBuf },
+    #[error("the node is set up, but you must put {flags} into {} yourself", path.display())]
+    ConfigNotSaved { flags: String, path: PathBuf, source: io::Error },
+
+    // Invites.
+    #[error("no open invite of this machine has that id or name: --list shows them")]
+    NoSuchInvite,
+    #[error("the zone's name {0}")]
+    InvalidZone(String),
+
+    // Disks.
+    #[error("there is no {}", folder.display())]
+    NoSuchDisk { folder: PathBuf, source: io::Error },
+    #[error("{} cannot be used as a disk", folder.display())]
+    UnusableDisk { folder: PathBuf, source: io::Error },
+    #[error("the shards need {}, and only {} are free there. Nothing was moved: choose a larger disk", rough(*needed), rough(*free))]
+    DiskTooSmall { needed: u64, free: u64 },
+    #[error("the move cannot be noted: run this again")]
+    MoveNotSaved(#[source] io::Error),
+
+    // Leaving.
+    #[error("the leave is not called off")]
+    LeaveNotCancelled(#[source] Box<Self>),
+    #[error("cannot show the progress, but the node keeps leaving while it runs")]
+    NoLeaveProgress(#[source] Box<Self>),
+    #[error("the leave was called off: the node stays in the cluster")]
+    LeaveCancelled,
+
+    // Errors of the layers below.
+    #[error("cannot read {}", path.display())]
+    Read { path: PathBuf, source: io::Error },
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    #[error(transparent)]
+    Identity(#[from] IdentityError),
+    #[error(transparent)]
+    Config(#[from] ConfigError),
+    #[error(transparent)]
+    Join(#[from] JoinError),
+    #[error(transparent)]
+    Bind(#[from] BindError),
+    #[error(transparent)]
+    Address(#[from] HumanError),
+    #[error(transparent)]
+    Token(#[from] TokenError),
+    #[error(transparent)]
+    Decode(#[from] prost::DecodeError),
+    #[error(transparent)]
+    TomlEncode(#[from] toml::ser::Error),
+    #[error(transparent)]
+    TomlEdit(#[from] SetError),
+}
+
+impl AdminError {
+    fn kind(&self) -> Failure {
+        match self {
+            Self::NoAnswer(_) => Failure::Silent,
+            Self::Refused(refusal) => match refusal.code() {
+                Code::Overloaded => Failure::TooFewMachines,
+                Code::UnsupportedVersion => Failure::OldMachines,
+                _ => Failure::Other,
+            },
+            Self::Join(error) | Self::PrivateToken(error) => join_failure(error),
+            Self::NoReports(cause) | Self::LeaveNotCancelled(cause) | Self::NoLeaveProgress(cause) => cause.kind(),
+            Self::WrongKey => Failure::WrongKey,
+            Self::NoSchemeChoice(_) => Failure::NoChoice,
+            Self::UnusableDisk { .. } => Failure::UnusableDisk,
+            Self::DiskTooSmall { .. } => Failure::SmallDisk,
+            _ => Failure::Other,
+        }
+    }
+}
+
+fn join_failure(error: &JoinError) -> Failure {
+    match error {
+        JoinError::Unreachable(_) => Failure::InviterUnreachable,
+        JoinError::Expired(_) => Failure::InviteRefused,
+        JoinError::Refused(refusal) => match refusal.code() {
+            Code::InviteUsed | Code::InviteUnknown | Code::InviteExpired => Failure::InviteRefused,
+            Code::Overloaded => Failure::InviterUnreachable,
+            Code::UnsupportedVersion => Failure::OldMachines,
+            _ => Failure::Other,
+        },
+        _ => Failure::Other,
+    }
+}
+
+/// The kinds of failure for which a front end has its own explanation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Failure {
     /// The node does not answer.
     Silent,
-    /// It reaches too few machines for this.
+    /// The node reaches too few other nodes for this operation.
     TooFewMachines,
-    /// Some machines run too old a version for this.
+    /// Some nodes run a version that is too old for this operation.
     OldMachines,
-    /// The words are not those of the cluster's key.
+    /// The recovery phrase is not that of the cluster key.
     WrongKey,
     /// The cluster is too large, or too old, to choose a scheme.
     NoChoice,
     /// The inviter does not answer.
     InviterUnreachable,
-    /// The invite has run out, was used or was cancelled.
+    /// The invite has expired, or was used or cancelled.
     InviteRefused,
     /// A disk cannot be added.
     UnusableDisk,
     /// The shards do not fit on the disks that they are to move to.
     SmallDisk,
-    /// Only the text says more.
+    /// Any other failure. See the error's text.
     Other,
 }
 
-/// A failure with its text for a terminal. Nothing was changed, unless the text says so.
+/// A failed `Request`, with a message for a terminal. Nothing was changed, unless the message says so.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[error("{text}")]
 pub struct ControlError {
-    /// What has happened.
+    /// The kind of failure.
     pub kind: Failure,
     text: String,
 }
 
 impl ControlError {
+    /// Creates an error with this message.
     pub fn new(kind: Failure, text: impl Into<String>) -> Self {
         Self { kind, text: text.into() }
     }
+}
 
-    /// The running node has said no.
-    pub fn refused(refusal: wire::Error) -> Self {
-        let kind = match refusal.code() {
-            Code::Overloaded => Failure::TooFewMachines,
-            Code::UnsupportedVersion => Failure::OldMachines,
-            _ => Failure::Other,
-        };
-        Self::new(kind, refusal.message)
-    }
-
-    pub fn of(error: &anyhow::Error) -> Self {
-        let kind = match (error.downcast_ref::<Self>(), error.downcast_ref()) {
-            (Some(known), _) => known.kind,
-            (_, Some(JoinError::Unreachable(_))) => Failure::InviterUnreachable,
-            (_, Some(JoinError::Expired(_))) => Failure::InviteRefused,
-            (_, Some(JoinError::Refused(refusal))) => match refusal.code() {
-                Code::InviteUsed | Code::InviteUnknown | Code::InviteExpired => Failure::InviteRefused,
-                Code::Overloaded => Failure::InviterUnreachable,
-                Code::UnsupportedVersion => Failure::OldMachines,
-                _ => Failure::Other,
-            },
-            _ => Failure::Other,
-        };
-        Self::new(kind, said_once(error))
+impl From<&AdminError> for ControlError {
+    fn from(error: &AdminError) -> Self {
+        Self::new(error.kind(), error_line(error))
     }
 }
 
 /// Formats an error and its causes on one line. Omits a cause that an outer error already quotes.
-pub fn said_once(error: &anyhow::Error) -> String {
-    let texts = error.chain().map(ToString::to_string);
-    texts.reduce(|all, cause| if all.contains(&cause) { all } else { format!("{all}: {cause}") }).unwrap_or_default()
+pub fn error_line(error: &dyn Error) -> String {
+    let mut line = error.to_string();
+    for cause in std::iter::successors(error.source(), |&cause| cause.source()) {
+        let text = cause.to_string();
+        if !line.contains(&text) {
+            line = format!("{line}: {text}");
+        }
+    }
+    line
 }

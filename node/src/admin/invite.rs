@@ -1,9 +1,8 @@
-//! Makes, lists and cancels the running node's invites.
+//! Creates, lists and cancels the running node's invites, and warns if a new token is unlikely to work.
 
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use anyhow::{anyhow, ensure};
 use potluck_proto::advertisement::is_global_ipv4;
 use potluck_proto::clocks;
 use potluck_proto::human::{Address, NODE_PORT, Span};
@@ -14,6 +13,7 @@ use potluck_proto::text::bare;
 use potluck_proto::wire::{self, admin};
 use serde::{Deserialize, Serialize};
 
+use super::error::AdminError;
 use super::operator::Operator;
 use super::request::{Admits, InviteTerms, Text};
 use crate::config::zone;
@@ -22,29 +22,29 @@ use crate::os::route::is_in_private_network;
 /// A new invite.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Invited {
-    /// What the guest needs.
+    /// The token to give to the invitee.
     pub token: String,
-    /// The guest's name as the invite has it. It may be empty.
+    /// The invitee's name, normalised. It may be empty.
     pub name: String,
     /// Notes and warnings, as lines for a terminal.
     pub remarks: Vec<String>,
 }
 
-/// An invite of which a part can still be redeemed. It serializes to a line of `--json`.
+/// An invite that can still be redeemed for a node, a vault or both. This is also the format of `--json`.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct OpenInvite {
-    /// What cancels it.
+    /// The id by which the invite can be cancelled.
     pub id: String,
-    /// Whom it is for; empty for anybody.
+    /// The invitee's name, or empty if anybody may redeem it.
     pub name: String,
-    /// The seconds until it runs out.
+    /// The seconds until it expires.
     pub left_s: u64,
     node: bool,
     vault: bool,
 }
 
 impl OpenInvite {
-    /// The lines that both commands print for the invites that are open, or `were_cancelled`.
+    /// Formats a list of open or cancelled invites for `potluck invite` and `potluck node invite`.
     #[must_use]
     pub fn lines(all: &[Self], were_cancelled: bool, as_json: bool) -> Vec<String> {
         match all {
@@ -67,23 +67,25 @@ impl OpenInvite {
     }
 }
 
-/// The open invites. With a name or an id to `cancel`, it cancels those that fit, and returns them.
-pub async fn open(operator: &Operator, cancel: Option<&str>) -> anyhow::Result<Vec<OpenInvite>> {
+/// Returns the open invites. If `cancel` is a name or an id, cancels the matching invites and returns those.
+pub async fn open(operator: &Operator, cancel: Option<&str>) -> Result<Vec<OpenInvite>, AdminError> {
     let call = admin::Invites { cancel: cancel.map(|named| bare(named).into()) };
     let open = operator.admin(admin::Kind::Invites(call)).await?.invites;
-    let why = "no open invite of this machine has that id or name: --list shows them";
-    ensure!(cancel.is_none() || !open.is_empty(), why);
-    let typed = |wire::OpenInvite { id, zone, left_s, node, vault }| OpenInvite { id, name: zone, left_s, node, vault };
-    Ok(open.into_iter().map(typed).collect())
+    if cancel.is_some() && open.is_empty() {
+        return Err(AdminError::NoSuchInvite);
+    }
+    let from_wire =
+        |wire::OpenInvite { id, zone, left_s, node, vault }| OpenInvite { id, name: zone, left_s, node, vault };
+    Ok(open.into_iter().map(from_wire).collect())
 }
 
-pub async fn make(operator: &Operator, terms: &InviteTerms) -> anyhow::Result<Invited> {
-    if terms.replaces.is_some() {
-        // An older node would pass over that field.
-        operator.admin(admin::Kind::Invites(admin::Invites::default())).await?;
-    }
-    let name = Some(&terms.name[..]).filter(|name| !bare(name).is_empty()).map(zone::name).transpose();
-    let name = name.map_err(|why| anyhow!("the zone's name {why}"))?.unwrap_or_default();
+/// Creates an invite on the running node.
+pub async fn make(operator: &Operator, terms: &InviteTerms) -> Result<Invited, AdminError> {
+    let name = if bare(&terms.name).is_empty() {
+        String::new()
+    } else {
+        zone::name(&terms.name).map_err(AdminError::InvalidZone)?
+    };
     let invite = admin::Invite {
         vault: terms.admits == Admits::Vault,
         both: terms.admits == Admits::Both,
@@ -95,18 +97,23 @@ pub async fn make(operator: &Operator, terms: &InviteTerms) -> anyhow::Result<In
     };
     let token = operator.admin(admin::Kind::Invite(invite)).await?.token;
     let is_short = token.parse::<ShortToken>().is_ok();
-    ensure!(is_short == (terms.admits == Admits::Both), "the running node is older than this program: restart it");
+    if is_short != (terms.admits == Admits::Both) {
+        return Err(AdminError::OutdatedNode);
+    }
     Ok(Invited { remarks: remarks(operator, terms, &token).await, token, name })
 }
 
-/// The invite exists by now, so this cannot fail.
+/// Returns notes and warnings about a new invite. The invite already exists, so failed calls are ignored.
 async fn remarks(operator: &Operator, terms: &InviteTerms, token: &str) -> Vec<String> {
     let is_short = terms.admits == Admits::Both;
     let status = operator.status().await.unwrap_or_default();
     let members = operator.members().await.ok();
     let mut remarks = Vec::new();
-    if let Some(vault) =
-        members.as_ref().zip(terms.replaces.map(|Text(node)| node)).filter(|_| is_short).and_then(vault_of)
+
+    if is_short
+        && let Some(table) = &members
+        && let Some(Text(replaced)) = terms.replaces
+        && let Some(vault) = vault_of(table, replaced)
     {
         remarks.push(format!(
             "note: that member has the vault {0}. At a terminal, 'join' offers to get its files back. With --yes, run \
@@ -115,20 +122,25 @@ async fn remarks(operator: &Operator, terms: &InviteTerms, token: &str) -> Vec<S
             vault.short()
         ));
     }
+
     let is_open = |table: &MemberTable| table.doors(None, |_| true).iter().any(|(node, _)| table.way(node).is_open());
-    let has_door = is_short && members.as_ref().is_some_and(is_open);
+    let has_public_node = is_short && members.as_ref().is_some_and(is_open);
     let doors = token.parse::<Invitation>().map(|token| token.doors()).unwrap_or_default();
-    if let Some(doubt) = status.reach.as_ref().filter(|_| is_short).and_then(|reach| door_doubt(&doors, reach)) {
+    if is_short
+        && let Some(reach) = &status.reach
+        && let Some(warning) = address_warning(&doors, reach)
+    {
         remarks.push(format!(
-            "warning: {doubt}. For a friend elsewhere, run 'potluck join --port-mapping' here. Or forward UDP port {} to \
+            "warning: {warning}. For a friend elsewhere, run 'potluck join --port-mapping' here. Or forward UDP port {} to \
              this machine, and run 'potluck join --advertise NAME' with the home's outside name or address. Then make a \
              new invite",
             doors.first().map_or(NODE_PORT, Address::port)
         ));
-    } else if !has_door && status.reach.is_some_and(|reach| reach.way().is_hidden()) {
-        let doubt = "a newcomer has to dial this node, which works only from its own network";
-        remarks.push(format!("warning: {doubt}: see 'potluck node doctor'"));
+    } else if !has_public_node && status.reach.is_some_and(|reach| reach.way().is_hidden()) {
+        let warning = "a newcomer has to dial this node, which works only from its own network";
+        remarks.push(format!("warning: {warning}: see 'potluck node doctor'"));
     }
+
     if let Some(off) = clocks::wrong(status.clock_ahead_ms) {
         remarks.push(format!(
             "warning: this machine's clock is {off} of the other nodes' clocks, and it decides when the invite expires: \
@@ -138,25 +150,30 @@ async fn remarks(operator: &Operator, terms: &InviteTerms, token: &str) -> Vec<S
     remarks
 }
 
-/// The vault that has joined with a machine.
-fn vault_of((table, node): (&MemberTable, NodeId)) -> Option<VaultId> {
-    table.vaults().map(|cert| cert.vault()).find(|vault| table.owner(vault).is_some_and(|it| it.node == Some(node)))
+/// Returns the vault that joined together with `node`.
+fn vault_of(table: &MemberTable, node: NodeId) -> Option<VaultId> {
+    table
+        .vaults()
+        .map(|cert| cert.vault())
+        .find(|vault| table.owner(vault).is_some_and(|owner| owner.node == Some(node)))
 }
 
-/// Why a token with these `doors` may not work from another house.
-fn door_doubt(doors: &[Address], reach: &wire::Reach) -> Option<String> {
-    let outer: Vec<&Address> = doors.iter().filter(|door| !door.is_inner()).collect();
+/// Returns why a token with these bootstrap addresses may not work from outside the LAN.
+fn address_warning(doors: &[Address], reach: &wire::Reach) -> Option<String> {
+    let public: Vec<&Address> = doors.iter().filter(|door| !door.is_inner()).collect();
     let seen = reach.seen_at.iter().filter_map(|at| at.parse::<SocketAddr>().ok()).find(|at| is_global_ipv4(at.ip()));
-    match (doors.first()?, &outer[..]) {
-        // The node was told to listen there.
+    match (doors.first()?, &public[..]) {
+        // The node was configured to listen on loopback.
         (Address::Numeric(at), _) if at.ip().is_loopback() && reach.way().is_open() => None,
         (Address::Numeric(at), []) if at.ip().is_loopback() && doors.len() == 1 => {
             Some(format!("this token works only on this machine, as it leads to {at}"))
         }
-        // The founder has chosen that network.
+        // The founder has deliberately set the cluster up on that private network.
         (Address::Numeric(at), []) if is_in_private_network(at.ip()) => None,
         (first, []) => Some(format!("this token works only inside this network, as it leads to {first}")),
-        _ if outer.iter().all(|door| matches!(door, Address::Numeric(SocketAddr::V6(_)))) && !reach.way().is_open() => {
+        _ if public.iter().all(|door| matches!(door, Address::Numeric(SocketAddr::V6(_))))
+            && !reach.way().is_open() =>
+        {
             Some("from outside, this token works only over IPv6, which most routers block".into())
         }
         (_, [Address::Numeric(at @ SocketAddr::V4(_))]) if reach.way().is_open() => {

@@ -1,18 +1,20 @@
-//! Moves the cluster's key between a node's disk and the founder's paper.
+//! Shows, locks and restores the cluster key.
+//!
+//! To *lock* the key is to delete it from the node's disk, so that it exists only as the founder's recovery phrase.
 
 use std::path::Path;
 
-use anyhow::Context;
 use potluck_proto::cert::MemberCert;
 use potluck_proto::key::SecretKey;
 use potluck_proto::wire::admin;
 
+use super::error::AdminError;
 use super::operator::{Operator, check_key};
 use crate::identity::{self, IdentityError};
 
-/// Its 24 words (BIP-39), numbered, in four lines.
-pub fn words(key: &SecretKey) -> anyhow::Result<String> {
-    let words = bip39::Mnemonic::from_entropy(&*key.seed()).context("the cluster key cannot be shown")?;
+/// Formats the key as its 24 numbered BIP-39 words, in four lines.
+pub fn words(key: &SecretKey) -> Result<String, AdminError> {
+    let words = bip39::Mnemonic::from_entropy(&*key.seed()).map_err(AdminError::KeyEncoding)?;
     let words: Vec<&str> = words.words().collect();
     let mut text = String::new();
     for (row, line) in words.chunks(6).enumerate() {
@@ -22,24 +24,23 @@ pub fn words(key: &SecretKey) -> anyhow::Result<String> {
     Ok(text)
 }
 
-/// The key that the node in this folder has.
-pub fn on_disk(folder: &Path) -> anyhow::Result<SecretKey> {
-    anyhow::ensure!(
-        !identity::is_key_locked(folder),
-        "the cluster's key is locked away: only your paper has its words"
-    );
+/// Reads the cluster key from the node's data folder.
+pub fn on_disk(folder: &Path) -> Result<SecretKey, AdminError> {
+    if identity::is_key_locked(folder) {
+        return Err(AdminError::KeyLocked);
+    }
     Ok(identity::cluster_key(folder)?)
 }
 
-/// Lets the running node invite without the key.
-async fn delegate_itself(operator: Operator) -> anyhow::Result<()> {
+/// Makes the running node a delegate, so that it can invite without the key.
+async fn delegate_itself(operator: Operator) -> Result<(), AdminError> {
     operator.admin(admin::Kind::Delegate(admin::State { node: operator.peer.key.0.to_vec().into() })).await?;
     operator.close().await;
     Ok(())
 }
 
-/// Takes the key off the disk, if this `seed` proves that a paper has it.
-pub async fn lock(folder: &Path, seed: [u8; 32]) -> anyhow::Result<()> {
+/// Deletes the key from the disk. `seed` must match it, which proves that the user has the recovery phrase.
+pub async fn lock(folder: &Path, seed: [u8; 32]) -> Result<(), AdminError> {
     if identity::is_key_locked(folder) {
         return Ok(());
     }
@@ -48,9 +49,10 @@ pub async fn lock(folder: &Path, seed: [u8; 32]) -> anyhow::Result<()> {
     Ok(identity::lock_cluster_key(folder)?)
 }
 
-/// Gives a stopped node the key, and returns its certificate. A running one gets only the founder's role, as if it had
-/// been given the key and locked.
-pub async fn restore(folder: &Path, seed: [u8; 32]) -> anyhow::Result<Option<MemberCert>> {
+/// Saves the key on a stopped node, and returns that node's certificate.
+///
+/// A running node instead ends up as if the key had been restored and locked again. Then the result is `None`.
+pub async fn restore(folder: &Path, seed: [u8; 32]) -> Result<Option<MemberCert>, AdminError> {
     match identity::restore_cluster_key(folder, &seed) {
         Err(IdentityError::Locked(_)) if !identity::governs(folder) => {
             let operator = Operator::connect(folder)?;

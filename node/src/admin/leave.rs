@@ -1,38 +1,42 @@
-//! Begins, follows and calls off the running node's departure.
+//! Starts, monitors and cancels the running node's departure, during which it moves its shards to other nodes.
 
 use std::time::Duration;
 
-use anyhow::{Context, ensure};
 use potluck_proto::human::rough;
 use potluck_proto::wire::{self, admin};
 use tokio::time::Instant;
 
+use super::error::AdminError;
 use super::operator::Operator;
 use crate::identity;
 
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Time without progress between two warnings.
-const STALL: Duration = Duration::from_secs(60);
+const STALL_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
+/// The hint on how to cancel a departure.
 pub const CANCEL: &str = "'potluck node leave --cancel' calls the leave off";
 
-pub async fn cancel(operator: &Operator) -> anyhow::Result<()> {
-    operator.admin(admin::Kind::Stay(admin::Leave {})).await.context("the leave is not called off").map(drop)
+/// Cancels a departure that has not finished.
+pub async fn cancel(operator: &Operator) -> Result<(), AdminError> {
+    let reply = operator.admin(admin::Kind::Stay(admin::Leave {})).await;
+    reply.map(drop).map_err(|error| AdminError::LeaveNotCancelled(error.into()))
 }
 
-/// Why the node could not become empty, in its own words.
-pub async fn obstacle(operator: &Operator) -> anyhow::Result<Option<String>> {
+/// Returns the node's explanation of why it could not hand over all its shards, or `None` if it could.
+pub async fn obstacle(operator: &Operator) -> Result<Option<String>, AdminError> {
     Ok(Some(operator.admin(admin::Kind::Weigh(admin::Leave {})).await?.text).filter(|why| !why.is_empty()))
 }
 
-pub async fn begin(operator: &Operator, tell: impl Fn(&str)) -> anyhow::Result<()> {
+/// Starts the departure. Warnings for the user go to `report`.
+pub async fn begin(operator: &Operator, report: impl Fn(&str)) -> Result<(), AdminError> {
     let reply = operator.admin(admin::Kind::Leave(admin::Leave {})).await?;
     if !reply.text.is_empty() {
-        tell(&format!("{}. {CANCEL}.", reply.text));
+        report(&format!("{}. {CANCEL}.", reply.text));
     }
     if identity::governs(&operator.data) {
-        tell(
+        report(
             "This node has the cluster's key. Unless another has it too, nobody can invite, evict, or change a quota \
              from now on: give it to one that stays, with its 24 words and 'potluck node restore-key'.",
         );
@@ -40,30 +44,32 @@ pub async fn begin(operator: &Operator, tell: impl Fn(&str)) -> anyhow::Result<(
     Ok(())
 }
 
-/// Tells the progress until the node has left. That may take days, and the node goes on if this ends.
-pub async fn watch(operator: &Operator, tell: impl Fn(&str)) -> anyhow::Result<()> {
-    tell("The node is leaving. Ctrl-C stops only this display; keep the node running until it has left.");
-    let mut shown = None;
-    let mut moved = Instant::now();
+/// Reports progress until the node has left. That may take days, and the node continues if this future is dropped.
+pub async fn watch(operator: &Operator, report: impl Fn(&str)) -> Result<(), AdminError> {
+    report("The node is leaving. Ctrl-C stops only this display; keep the node running until it has left.");
+    let mut reported_shards = None;
+    let mut last_report = Instant::now();
     loop {
-        let status =
-            operator.status().await.context("cannot show the progress, but the node keeps leaving while it runs")?;
+        let status = operator.status().await.map_err(|error| AdminError::NoLeaveProgress(error.into()))?;
         if status.left {
             return Ok(());
         }
-        ensure!(status.leaving, "the leave was called off: the node stays in the cluster");
-        if shown != Some(status.shards) {
-            (shown, moved) = (Some(status.shards), Instant::now());
-            tell(&progress(&status));
-        } else if moved.elapsed() >= STALL {
-            moved = Instant::now();
-            tell(&stalled(&status));
+        if !status.leaving {
+            return Err(AdminError::LeaveCancelled);
+        }
+        if reported_shards != Some(status.shards) {
+            reported_shards = Some(status.shards);
+            last_report = Instant::now();
+            report(&progress_message(&status));
+        } else if last_report.elapsed() >= STALL_WARNING_INTERVAL {
+            last_report = Instant::now();
+            report(&stall_message(&status));
         }
         tokio::time::sleep(WATCH_INTERVAL).await;
     }
 }
 
-fn progress(status: &wire::StatusReply) -> String {
+fn progress_message(status: &wire::StatusReply) -> String {
     match status.shards {
         0 => "No shards are left; telling the others".into(),
         1 => format!("1 shard, {} still here", rough(status.used)),
@@ -71,10 +77,10 @@ fn progress(status: &wire::StatusReply) -> String {
     }
 }
 
-/// Suggests why nothing has changed for [`STALL`].
-fn stalled(status: &wire::StatusReply) -> String {
+/// Suggests why no shard has moved for `STALL_WARNING_INTERVAL`.
+fn stall_message(status: &wire::StatusReply) -> String {
     let reached = status.up.len().saturating_sub(1);
-    let minutes = STALL.as_secs() / 60;
+    let minutes = STALL_WARNING_INTERVAL.as_secs() / 60;
     match (status.shards, reached) {
         (_, 0) => "This node reaches no other node: is its network up? Leaving resumes when it is.".into(),
         (0, _) => "Too few other nodes have confirmed the departure yet, or damaged shards here hold what is left of \
@@ -98,10 +104,10 @@ mod tests {
             up: vec![Default::default(); up],
             ..Default::default()
         };
-        assert!(stalled(&of(5, 1)).contains("no other node"));
-        assert!(stalled(&of(5, 3)).contains("5 shards") && stalled(&of(5, 3)).contains("2 other nodes"));
-        assert!(stalled(&of(0, 3)).contains("Keep the node running"));
+        assert!(stall_message(&of(5, 1)).contains("no other node"));
+        assert!(stall_message(&of(5, 3)).contains("5 shards") && stall_message(&of(5, 3)).contains("2 other nodes"));
+        assert!(stall_message(&of(0, 3)).contains("Keep the node running"));
         let two = wire::StatusReply { shards: 2, used: 3 << 19, ..Default::default() };
-        assert_eq!(progress(&two), "2 shards, 1.6 MB still here");
+        assert_eq!(progress_message(&two), "2 shards, 1.6 MB still here");
     }
 }

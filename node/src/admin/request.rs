@@ -1,4 +1,7 @@
-//! All that a member's program can ask of the node on its machine. Root's helper runs these and nothing else.
+//! The requests that the setup wizard and the web UI send to the local node, as JSON.
+//!
+//! The privileged helper process accepts only these. A running agent of the previous release may send them too, so the
+//! serialized names must not change.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -11,60 +14,60 @@ use potluck_proto::wire::admin;
 use prost::Message;
 use serde::{Deserialize, Serialize};
 
-/// One call. Each names its [`Reply`](super::Reply), unless that is `Done`. A key is the seed of the cluster's.
+/// An administrative request. Its reply is `Reply::Done` unless stated otherwise. A `key` is the cluster key's seed.
 #[derive(Serialize, Deserialize)]
 #[expect(missing_docs, reason = "the variants describe their fields")]
 pub enum Request {
-    /// `Facts`, perhaps after a `wait` for a node that has just started.
+    /// Returns `Facts`. With `wait`, first waits for a node that has just started.
     About { wait: bool },
     /// Fails unless the node answers.
     Ping,
-    /// Makes the first node of a new cluster.
+    /// Creates the first node of a new cluster.
     Found { settings: Vec<(Setting, String)> },
-    /// Makes a node by a token, which also leads to the `doors`.
+    /// Creates a node by redeeming a token. `doors` are additional bootstrap addresses.
     Join { token: String, doors: Vec<String>, settings: Vec<(Setting, String)> },
-    /// Makes a node for a member who has the cluster's key. No other node needs to invite it.
+    /// Creates a node for a member who has the cluster key, without an invite.
     Rejoin { readmission: Readmission, settings: Vec<(Setting, String)> },
-    /// Keeps settings for the next start.
+    /// Saves settings for the next start.
     Set { settings: Vec<(Setting, String)> },
-    /// `Resized`.
+    /// Changes the node's capacity. Returns `Resized`.
     Resize { bytes: u64 },
-    /// A `dry_run` only fails if the real one would.
+    /// Adds disks, and with `moves` moves all shards to them. A `dry_run` only runs the checks.
     AddDisks { disks: Vec<PathBuf>, moves: bool, dry_run: bool },
-    /// `Met`.
+    /// Looks for a member at these addresses. Returns `Met`.
     Meet { doors: Vec<String> },
-    /// `Examined`.
+    /// Tests the node's reachability. Returns `Examined`.
     Examine,
-    /// `Foreseen`: if the node gave so many bytes, or left with 0.
+    /// Previews a change of the node's capacity, or its departure if `bytes` is 0. Returns `Preview`.
     ForeseeGiving { bytes: u64 },
-    /// `JoinForeseen`.
+    /// Previews the arrival of a typical node. Returns `JoinPreview`.
     ForeseeJoin { name: String, replaces: Option<Text<NodeId>> },
-    /// `Foreseen`.
+    /// Previews these decisions. Returns `Preview`.
     Foresee { decisions: Vec<Decision> },
-    /// `Choices`.
+    /// Lists the schemes that the cluster can choose. Returns `Choices`.
     Choices,
-    /// Carries them out in their order. The node refuses if it needs the `key`, and gets none.
+    /// Applies the decisions in order. The node refuses them if it needs the `key` and none is given.
     Decide { decisions: Vec<Decision>, key: Option<[u8; 32]> },
-    /// `Invited`.
+    /// Creates an invite. Returns `Invited`.
     Invite(InviteTerms),
-    /// `Invites`: the open ones, or those that it has cancelled.
+    /// Returns `Invites`: the open invites, or with `cancel` those that were cancelled.
     Invites { cancel: Option<String> },
-    /// `Key`.
+    /// Returns `Key`, the cluster key's recovery phrase.
     ShowKey,
-    /// Takes the key off the disk.
+    /// Deletes the cluster key from the disk.
     LockKey { key: [u8; 32] },
     /// Gives the node the founder's role.
     TakeOver { key: [u8; 32] },
-    /// `Obstacle`: why the node could not leave.
+    /// Checks whether the node could leave. Returns `Obstacle`.
     WeighLeave,
-    /// Ends when the node has left. It writes its progress on standard error.
+    /// Leaves the cluster, and returns when that is done. Progress goes to standard error.
     Leave,
-    /// Calls that off.
+    /// Cancels a departure.
     Stay,
 }
 
 impl Request {
-    /// The folders that it names, beside the node's own.
+    /// Returns the folders that the request touches, other than the node's data folder.
     #[must_use]
     pub fn folders(&self) -> &[PathBuf] {
         match self {
@@ -86,14 +89,14 @@ pub struct Readmission {
 }
 
 impl Readmission {
-    /// `table` should be current, as the new node finds the others by it.
+    /// `table` should be current, because the new node finds the other members through it.
     #[must_use]
     pub fn new(key: &[u8; 32], vault: VaultId, table: &MemberTable) -> Self {
         Self { key: *key, vault: Text(vault), table: table.to_wire().encode_to_vec() }
     }
 }
 
-/// A setting that a set-up may change. None of them names a file.
+/// A setting that a request may change. None of them names a file, since requests may run as root.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[expect(missing_docs, reason = "deploy/CONFIG.md describes them")]
 pub enum Setting {
@@ -124,26 +127,27 @@ impl Setting {
     }
 }
 
-/// What the cluster's key can decide.
+/// A decision that needs the cluster key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Decision {
-    /// The others rely on this new machine at once.
+    /// Treats this new node as vetted immediately.
     Confirm(#[serde(with = "as_text")] NodeId),
-    /// This machine may invite too.
+    /// Lets this node invite.
     Delegate(#[serde(with = "as_text")] NodeId),
-    /// The cluster goes on without this machine, unless it comes back.
+    /// Declares this node lost. It counts again if it returns.
     Lost(#[serde(with = "as_text")] NodeId),
-    /// The same for good.
+    /// Removes this node permanently.
     Evict(#[serde(with = "as_text")] NodeId),
-    /// This vault can only be read, and is deleted later.
+    /// Makes this vault read-only, and schedules its deletion.
     End(#[serde(with = "as_text")] VaultId),
-    /// This vault belongs to the member of that machine.
+    /// Assigns this vault to the member who owns that node.
     Assign(#[serde(with = "as_text")] VaultId, #[serde(with = "as_text")] NodeId),
-    /// All new data gets this scheme.
+    /// Sets the scheme for all new data.
     Choose(#[serde(with = "as_text")] Scheme),
 }
 
 impl Decision {
+    /// Returns the call that applies this decision.
     pub fn call(self) -> admin::Kind {
         let state = |node: NodeId| admin::State { node: node.0.to_vec().into() };
         match self {
@@ -159,7 +163,7 @@ impl Decision {
         }
     }
 
-    /// What it does to the cluster's room and safety, if anything.
+    /// Returns the decision's effect on the cluster's capacity and redundancy, if it has any.
     pub(super) fn change(self) -> Option<Change> {
         match self {
             Self::Lost(node) | Self::Evict(node) => Some(Change::Retire(node)),
@@ -170,10 +174,10 @@ impl Decision {
     }
 }
 
-/// What a token lets in.
+/// What an invite admits to the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Admits {
-    /// A machine.
+    /// A node.
     Node,
     /// A vault.
     Vault,
@@ -184,22 +188,22 @@ pub enum Admits {
 /// The terms of an invite. Sizes are bytes.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct InviteTerms {
-    /// What it lets in.
+    /// What the invite admits.
     pub admits: Admits,
-    /// The guest's name. If it is empty, the guest chooses.
+    /// The invitee's name. If it is empty, the invitee chooses one.
     pub name: String,
-    /// The most that the machine may offer. Default: by what is usual.
+    /// The largest capacity that the node may offer. The default depends on the other nodes' capacities.
     pub capacity: Option<u64>,
-    /// The most that the vault may take. Default: its member's share.
+    /// The vault's quota. The default is its member's share.
     pub quota: Option<u64>,
-    /// How long it can be redeemed.
+    /// How long the invite can be redeemed.
     pub valid_for: Duration,
-    /// The machine in whose place the new one joins.
+    /// The node that the new one replaces.
     pub replaces: Option<Text<NodeId>>,
 }
 
 impl InviteTerms {
-    /// For anybody, within a week, and without a limit of its own.
+    /// Returns the default terms: for anybody, valid for a week, and without limits of their own.
     #[must_use]
     pub fn usual(admits: Admits) -> Self {
         let valid_for = Duration::from_secs(7 * 86_400);
@@ -207,7 +211,7 @@ impl InviteTerms {
     }
 }
 
-/// A value that travels as its usual text.
+/// Serializes a value through `Display` and `FromStr`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(bound(serialize = "T: std::fmt::Display", deserialize = "T: std::str::FromStr<Err: std::fmt::Display>"))]
 pub struct Text<T>(#[serde(with = "as_text")] pub T);

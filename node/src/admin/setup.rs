@@ -1,11 +1,9 @@
-//! Makes a node, and changes its settings and the addresses that it knows.
+//! Creates a node by founding or joining a cluster, and changes its settings and the peer addresses that it knows.
 
 use std::io;
 use std::net::{Ipv6Addr, SocketAddr};
 use std::path::Path;
 
-use anyhow::{Context, anyhow, ensure};
-use clap::Parser;
 use futures_util::future::join_all;
 use potluck_net::look_up;
 use potluck_proto::admin_record::Ruling;
@@ -19,6 +17,7 @@ use potluck_sys::durable;
 use prost::Message;
 use rand::SeedableRng;
 
+use super::error::AdminError;
 use super::keep::Change;
 use super::operator::Operator;
 use super::request::{Readmission, Setting};
@@ -27,37 +26,49 @@ use crate::identity::{self, TABLE};
 use crate::membership::join::{self, JoinError};
 use crate::parts::{bind_udp, system_clock};
 
-#[derive(Parser)]
-#[command(name = "potluck node")]
-struct SettingFlags {
-    #[command(flatten)]
-    args: ConfigArgs,
+/// Parses words such as `--capacity=1TB`, together with the environment, exactly as `potluck node set` does.
+///
+/// The program supplies this, so that a request and the command line accept the same values and give the same errors.
+pub type SettingsParser = fn(&[String]) -> Result<ConfigArgs, String>;
+
+/// The parsed settings of a request.
+pub(super) struct ConfigUpdate {
+    pub(super) sources: ConfigArgs,
+    /// The flags that the request has set, as opposed to the environment.
+    explicit_flags: Vec<&'static str>,
 }
 
-/// Reads typed-in values as their flags are read. Also returns whether a flag is among them.
-pub fn read_settings(
-    data: &Path,
-    settings: &[(Setting, String)],
-) -> anyhow::Result<(ConfigArgs, impl Fn(&str) -> bool + use<>)> {
-    let words = settings.iter().map(|(setting, value)| format!("{}={value}", setting.flag()));
-    let parsed = SettingFlags::try_parse_from([String::new()].into_iter().chain(words));
-    let args = parsed.map_err(|error| anyhow!(error.to_string().trim().to_owned()))?.args;
-    let flags = Vec::from_iter(settings.iter().map(|(setting, _)| setting.flag()));
-    Ok((ConfigArgs { data: Some(data.into()), ..args }, move |flag: &str| flags.contains(&flag)))
+impl ConfigUpdate {
+    pub(super) fn parse(
+        data: &Path,
+        settings: &[(Setting, String)],
+        parse: SettingsParser,
+    ) -> Result<Self, AdminError> {
+        let words = Vec::from_iter(settings.iter().map(|(setting, value)| format!("{}={value}", setting.flag())));
+        let sources = parse(&words).map_err(AdminError::InvalidSetting)?;
+        Ok(Self {
+            sources: ConfigArgs { data: Some(data.into()), ..sources },
+            explicit_flags: settings.iter().map(|(setting, _)| setting.flag()).collect(),
+        })
+    }
+
+    pub(super) fn is_explicit(&self, flag: &str) -> bool {
+        self.explicit_flags.contains(&flag)
+    }
 }
 
-fn rng() -> anyhow::Result<rand::rngs::StdRng> {
-    rand::rngs::StdRng::try_from_rng(&mut rand::rngs::SysRng).context("cannot get random bytes from the system")
+fn rng() -> Result<rand::rngs::StdRng, AdminError> {
+    rand::rngs::StdRng::try_from_rng(&mut rand::rngs::SysRng).map_err(AdminError::Random)
 }
 
-/// Makes the first node of a new cluster. Returns the cluster's key.
-pub fn found(config: &Config) -> anyhow::Result<(SecretKey, MemberCert)> {
+/// Creates the first node of a new cluster. Returns the cluster key and the node's certificate.
+pub fn found(config: &Config) -> Result<(SecretKey, MemberCert), AdminError> {
     Ok(identity::found(&config.data, config.zone.as_deref(), system_clock()(), &mut rng()?)?)
 }
 
-/// Switches shares on in a cluster that has not run yet.
-pub fn begin_shares(data: &Path, key: &SecretKey) -> anyhow::Result<()> {
-    write_shares(data, key).context("shares are still off: see 'potluck node shares'")
+/// Enables shares, which limit each member to the space that it contributes. The node must not have run yet.
+pub fn begin_shares(data: &Path, key: &SecretKey) -> Result<(), AdminError> {
+    write_shares(data, key).map_err(AdminError::SharesOff)
 }
 
 fn write_shares(data: &Path, cluster: &SecretKey) -> io::Result<()> {
@@ -65,81 +76,85 @@ fn write_shares(data: &Path, cluster: &SecretKey) -> io::Result<()> {
     durable::replace(&data.join(TABLE), &table.encode_to_vec())
 }
 
-/// Makes a node whose certificate the cluster's key signs. The key is not saved.
-pub fn rejoin(data: &Path, readmission: &Readmission) -> anyhow::Result<()> {
+/// Creates a node and signs its certificate with the cluster key. That key is not saved.
+pub fn rejoin(data: &Path, readmission: &Readmission) -> Result<(), AdminError> {
     let key = SecretKey::from_seed(&readmission.key);
-    // The table takes only the entries of this key's cluster.
+    // Merging accepts only entries that belong to this key's cluster.
     let mut table = MemberTable::new(key.public().into());
     table.merge(&wire::Table::decode(&readmission.table[..])?);
+
     let node = identity::prepare(data, &mut rng()?)?.public().into();
     let cert = table.readmit(&key, readmission.vault.0, node, system_clock()());
-    let cert = cert.context("this member has never had a node in the cluster of that key")?;
+    let cert = cert.ok_or(AdminError::NeverAMember)?;
     // There is no log yet. The node imports this file when it starts.
     durable::replace(&data.join(TABLE), &table.to_wire().encode_to_vec())?;
     Ok(identity::admit(data, &cert)?)
 }
 
-/// Lets a token also lead to these places.
-pub async fn add_doors(token: &mut Invitation, places: &[Address]) -> anyhow::Result<()> {
+/// Adds bootstrap addresses to a token.
+pub async fn add_doors(token: &mut Invitation, hosts: &[Address]) -> Result<(), AdminError> {
     match token {
-        Invitation::Short(token) => token.doors.extend_from_slice(places),
-        Invitation::Single(token) => drop(token.addresses.splice(..0, addresses(places).await?)),
+        Invitation::Short(token) => token.doors.extend_from_slice(hosts),
+        Invitation::Single(token) => drop(token.addresses.splice(..0, resolve(hosts).await?)),
     }
     Ok(())
 }
 
-/// Redeems a token. A member only finds the others again by it.
-pub async fn join(config: &Config, token: Invitation) -> anyhow::Result<MemberCert> {
+/// Redeems a token. A node that is already a member only uses it to find the cluster again.
+pub async fn join(config: &Config, token: Invitation) -> Result<MemberCert, AdminError> {
     let is_inner = token.doors().iter().all(Address::is_inner);
     let bind = bind_udp((Ipv6Addr::UNSPECIFIED, 0).into());
     let is_member = identity::exists(&config.data)?.is_some_and(|cert| cert.cluster() == token.cluster());
-    let cert = match is_member {
-        true => join::find_again(&config.data, token, &bind).await,
-        false => join::join(&config.data, token, config.zone.as_deref().unwrap_or_default(), &bind, &mut rng()?).await,
+    let result = if is_member {
+        join::find_again(&config.data, token, &bind).await
+    } else {
+        join::join(&config.data, token, config.zone.as_deref().unwrap_or_default(), &bind, &mut rng()?).await
     };
-    cert.map_err(|error| match error {
-        JoinError::Unreachable(_) if is_inner => {
-            let text = format!("this token works only inside the inviter's own network, and {error}");
-            anyhow::Error::new(error).context(text)
-        }
-        error => error.into(),
+    result.map_err(|error| match error {
+        JoinError::Unreachable(_) if is_inner => AdminError::PrivateToken(error),
+        error => AdminError::Join(error),
     })
 }
 
-/// Keeps these settings for the next start. Returns whether any has changed.
-pub fn set(args: &ConfigArgs, is_typed: impl Fn(&str) -> bool) -> anyhow::Result<bool> {
+/// Saves settings for the next start, and returns whether any has changed. See `ConfigFileEdit::plan`.
+pub fn set(args: &ConfigArgs, is_explicit: impl Fn(&str) -> bool) -> Result<bool, AdminError> {
     let config = args.load()?;
     let (_, cert) = identity::operator(&config.data)?;
-    let is_moved = args.settings.zone.is_some() && config.zone.as_deref() != Some(cert.zone());
-    ensure!(!is_moved, "a node cannot change its zone: let it leave, and join again");
-    Ok(Change::plan(&config, args, is_typed)?.map(Change::write).transpose()?.is_some())
+    let changes_zone = args.settings.zone.is_some() && config.zone.as_deref() != Some(cert.zone());
+    if changes_zone {
+        return Err(AdminError::ZoneChange);
+    }
+
+    let Some(edit) = Change::plan(&config, args, is_explicit)? else { return Ok(false) };
+    edit.write()?;
+    Ok(true)
 }
 
-/// Keeps a new capacity, and then tells the running node. Returns whether that has taken it.
-pub async fn resize(data: &Path, bytes: u64) -> anyhow::Result<bool> {
-    let size = ByteSize(bytes).to_string();
-    let (args, is_typed) = read_settings(data, &[(Setting::Capacity, size)])?;
-    set(&args, is_typed)?;
-    let bytes = args.load()?.capacity.unwrap_or(bytes);
-    // A node that is stopped, or older than 0.6, gets it from the file at its next start.
+/// Saves a new capacity, and then sends it to the running node. Returns whether the node has applied it.
+pub async fn resize(data: &Path, bytes: u64, parse: SettingsParser) -> Result<bool, AdminError> {
+    let update = ConfigUpdate::parse(data, &[(Setting::Capacity, ByteSize(bytes).to_string())], parse)?;
+    set(&update.sources, |flag| update.is_explicit(flag))?;
+    let bytes = update.sources.load()?.capacity.unwrap_or(bytes);
+
+    // A stopped node reads the capacity from the file at its next start.
     let Ok(operator) = Operator::connect(data) else { return Ok(false) };
-    let is_taken = operator.admin(admin::Kind::Offer(admin::Offer { bytes })).await.is_ok();
+    let is_applied = operator.admin(admin::Kind::Offer(admin::Offer { bytes })).await.is_ok();
     operator.close().await;
-    Ok(is_taken)
+    Ok(is_applied)
 }
 
-/// The addresses of those places that have any. Fails if places are given and none has.
-async fn addresses(places: &[Address]) -> anyhow::Result<Vec<SocketAddr>> {
-    let found = join_all(places.iter().map(look_up)).await;
+/// Resolves host names. Fails only if every lookup fails.
+async fn resolve(hosts: &[Address]) -> Result<Vec<SocketAddr>, AdminError> {
+    let found = join_all(hosts.iter().map(look_up)).await;
     match found.first() {
-        Some(Err(why)) if found.iter().all(Result::is_err) => anyhow::bail!("{why}"),
+        Some(Err(why)) if found.iter().all(Result::is_err) => Err(AdminError::Lookup(why.clone())),
         _ => Ok(found.into_iter().flatten().flatten().collect()),
     }
 }
 
-/// Lets the running node look for a member at these places. Returns that member's label.
-pub async fn meet(data: &Path, places: &[Address]) -> anyhow::Result<String> {
-    let addresses = addresses(places).await?.iter().map(ToString::to_string).collect();
+/// Makes the running node look for a member at these addresses. Returns the label of the member that it found.
+pub async fn meet(data: &Path, hosts: &[Address]) -> Result<String, AdminError> {
+    let addresses = resolve(hosts).await?.iter().map(ToString::to_string).collect();
     let operator = Operator::connect(data)?;
     let reply = operator.admin(admin::Kind::Meet(admin::Meet { addresses })).await?;
     operator.close().await;

@@ -1,9 +1,9 @@
-//! Asks the members through the running node, and foresees what a change would do to the cluster. It changes nothing.
+//! Collects all members' status through the running node, and previews how a change would affect the cluster's
+//! capacity and redundancy. Nothing here changes the cluster.
 
 use std::collections::BTreeMap;
 use std::fmt;
 
-use anyhow::Context;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 use potluck_proto::club::{Change, Club, Consequences};
 use potluck_proto::human::rough;
@@ -13,24 +13,26 @@ use potluck_proto::stripe::Scheme;
 use potluck_proto::wire::{StatusReply, admin};
 use serde::{Deserialize, Serialize};
 
-use super::error::{ControlError, Failure};
+use super::error::AdminError;
 use super::operator::Operator;
 use super::request::as_text;
 use crate::identity;
 use crate::parts::system_clock;
 
-const AT_ONCE: usize = 32;
+/// How many members are queried concurrently.
+const MAX_CONCURRENT_QUERIES: usize = 32;
 
+/// The status of each member that has answered.
 pub type Replies = BTreeMap<NodeId, StatusReply>;
 
-/// What a usual machine would do to the cluster.
+/// The predicted effect of adding a typical node.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct JoinForecast {
-    /// The bytes that it is taken to give.
+    /// The capacity that is assumed for the node, in bytes.
     pub capacity: u64,
-    /// What follows.
+    /// The effect on the cluster.
     pub consequences: Consequences,
-    /// A line on what other disks would change.
+    /// A line of advice on what a different disk size would change.
     hint: Option<String>,
 }
 
@@ -47,71 +49,72 @@ pub struct SchemeChoice {
     /// The scheme.
     #[serde(with = "as_text")]
     pub scheme: Scheme,
-    /// What follows from it.
+    /// The effect of choosing it.
     pub consequences: Consequences,
 }
 
-pub async fn gather(operator: &Operator) -> anyhow::Result<(MemberTable, Replies)> {
+/// Returns the member table, and the status of each member that answers.
+pub async fn gather(operator: &Operator) -> Result<(MemberTable, Replies), AdminError> {
     let table = operator.members().await?;
-    let asked = stream::iter(table.members()).map(|record| report(operator, record.node()));
-    let replies: Vec<_> = asked.buffer_unordered(AT_ONCE).try_collect().await?;
+    let queries = stream::iter(table.members()).map(|record| report(operator, record.node()));
+    let replies: Vec<_> = queries.buffer_unordered(MAX_CONCURRENT_QUERIES).try_collect().await?;
     Ok((table, replies.into_iter().flatten().collect()))
 }
 
-async fn report(operator: &Operator, node: NodeId) -> anyhow::Result<Option<(NodeId, StatusReply)>> {
+async fn report(operator: &Operator, node: NodeId) -> Result<Option<(NodeId, StatusReply)>, AdminError> {
     if node == NodeId::from(operator.peer.key) {
         return Ok(Some((node, operator.status().await?)));
     }
     let reply = operator.admin(admin::Kind::Report(admin::State { node: node.0.to_vec().into() })).await;
-    let reply = reply.context("the node did not ask the others (if it runs an older version, restart it)")?;
+    let reply = reply.map_err(|error| AdminError::NoReports(error.into()))?;
     Ok(reply.report.map(|status| (node, status)))
 }
 
-/// The cluster as the running node and the others report it.
-pub async fn survey(operator: &Operator) -> anyhow::Result<(MemberTable, Club)> {
+/// Returns the member table, and a model of the cluster for previews.
+pub async fn survey(operator: &Operator) -> Result<(MemberTable, Club), AdminError> {
     let (table, replies) = gather(operator).await?;
     let reports = replies.iter().map(|(node, report)| (*node, report));
-    // Without the file, the node vets all machines anew, too.
+    // If the file is unreadable, no node counts as vetted by its age. The running node does the same.
     let aged = identity::arrivals(&operator.data).unwrap_or_default().aged_at(system_clock()());
-    let club = Club::of(&table, &aged).with_reports(&table, reports);
-    Ok((table, club))
+    let cluster = Club::of(&table, &aged).with_reports(&table, reports);
+    Ok((table, cluster))
 }
 
-/// What would follow if this node gave so many bytes, or left with 0.
-pub async fn giving(operator: &Operator, capacity: u64) -> anyhow::Result<Consequences> {
+/// Previews a change of this node's capacity, or its departure if `capacity` is 0.
+pub async fn giving(operator: &Operator, capacity: u64) -> Result<Consequences, AdminError> {
     let node = NodeId::from(operator.peer.key);
-    let (table, club) = survey(operator).await?;
+    let (table, cluster) = survey(operator).await?;
     let limit = table.record(&node).map(|record| record.cert.capacity_limit()).filter(|limit| *limit > 0);
-    Ok(club.foresee(&[match capacity.min(limit.unwrap_or(u64::MAX)) {
+    Ok(cluster.foresee(&[match capacity.min(limit.unwrap_or(u64::MAX)) {
         0 => Change::Leave(node),
         capacity => Change::Resize { node, capacity },
     }]))
 }
 
-/// What a usual machine of the member `name` would do, perhaps in place of the `replaced` one.
-pub async fn joining(operator: &Operator, name: &str, replaced: Option<NodeId>) -> anyhow::Result<JoinForecast> {
-    let (table, club) = survey(operator).await?;
+/// Previews the arrival of a typical node that belongs to the member `name`, optionally replacing another node.
+pub async fn joining(operator: &Operator, name: &str, replaced: Option<NodeId>) -> Result<JoinForecast, AdminError> {
+    let (table, cluster) = survey(operator).await?;
     let zone = match name {
         "" => replaced.and_then(|node| table.record(&node)).map_or("your friend", |record| record.cert.zone()),
         name => table.zone_of(name),
     };
-    let capacity = club.usual_capacity();
+    let capacity = cluster.usual_capacity();
     let join = Change::Join { zone: zone.into(), capacity };
-    let consequences = club.foresee(&Vec::from_iter([join].into_iter().chain(replaced.map(Change::Retire))));
+    let consequences = cluster.foresee(&Vec::from_iter([join].into_iter().chain(replaced.map(Change::Retire))));
     let hint = match consequences.losses_before {
         0 => Some("  Each byte needs a copy on that machine, so a smaller disk leaves you both less room.".into()),
-        before if before == consequences.losses => club.disks_for_next_loss().map(|disks| disks.to_string()),
+        before if before == consequences.losses => cluster.disks_for_next_loss().map(|disks| disks.to_string()),
         _ => None,
     };
     Ok(JoinForecast { capacity, consequences, hint })
 }
 
-/// The schemes that the cluster can choose, its present one first.
-pub async fn choices(operator: &Operator) -> anyhow::Result<Vec<SchemeChoice>> {
-    let (table, club) = survey(operator).await?;
-    club.check_choice(&table, club.scheme()).map_err(|why| ControlError::new(Failure::NoChoice, why.to_string()))?;
-    let mut schemes = club.choices();
-    schemes.sort_by_key(|scheme| *scheme != club.scheme());
-    let choice = |scheme| SchemeChoice { scheme, consequences: club.foresee(&[Change::Choose(scheme)]) };
+/// Returns the schemes that the cluster can choose, the current one first.
+pub async fn choices(operator: &Operator) -> Result<Vec<SchemeChoice>, AdminError> {
+    let (table, cluster) = survey(operator).await?;
+    cluster.check_choice(&table, cluster.scheme()).map_err(|why| AdminError::NoSchemeChoice(why.to_string()))?;
+    let mut schemes = cluster.choices();
+    schemes.sort_by_key(|scheme| *scheme != cluster.scheme());
+    let choice = |scheme| SchemeChoice { scheme, consequences: cluster.foresee(&[Change::Choose(scheme)]) };
     Ok(schemes.into_iter().map(choice).collect())
 }

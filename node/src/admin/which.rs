@@ -1,4 +1,4 @@
-//! Resolves a machine's name, its id, or a unique prefix of that, from the command line.
+//! Resolves the node that a command-line argument refers to: by its name, its id, or a unique prefix of its id.
 
 use std::fmt;
 use std::str::FromStr;
@@ -11,10 +11,10 @@ use potluck_proto::text::bare;
 use crate::config::zone;
 
 /// Shortest prefix accepted. A shorter one too easily matches the wrong node.
-const LEAST: usize = 4;
+const MIN_PREFIX_LEN: usize = 4;
 
 /// Digits shown of each candidate for an ambiguous prefix.
-const SHOWN: usize = 16;
+const SHOWN_PREFIX_LEN: usize = 16;
 
 /// A node's name, or the first hexadecimal digits of its id.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -23,17 +23,22 @@ pub struct Which(String);
 /// Why a prefix does not identify a node.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum WhichError {
-    #[error("give a machine's name, or {LEAST} to {} hexadecimal digits, the first of its id: \
+    /// The text is neither a valid name nor an id prefix.
+    #[error("give a machine's name, or {MIN_PREFIX_LEN} to {} hexadecimal digits, the first of its id: \
              see 'potluck cluster status'", 2 * ID_LEN)]
     Digits,
+    /// No node matches.
     #[error(
         "no node of this cluster has the name, or an id that begins with {0}: 'potluck cluster status' lists them all"
     )]
     Unknown(Which),
+    /// The name is that of a member, whose nodes are listed.
     #[error("{0} is a member, and this needs one of its machines: {1}")]
     Member(Which, String),
+    /// Several nodes match.
     #[error("{digits} may be {}: give more digits of its id", nodes.join(" or "))]
     Ambiguous {
+        /// What was typed.
         digits: Which,
         /// The candidates, each with its id prefix and zone.
         nodes: Vec<String>,
@@ -46,7 +51,8 @@ impl FromStr for Which {
     fn from_str(text: &str) -> Result<Self, WhichError> {
         let text = bare(text);
         let whole = text.to_ascii_lowercase();
-        let is_id = (LEAST..=2 * ID_LEN).contains(&text.len()) && text.bytes().all(|digit| digit.is_ascii_hexdigit());
+        let is_id =
+            (MIN_PREFIX_LEN..=2 * ID_LEN).contains(&text.len()) && text.bytes().all(|digit| digit.is_ascii_hexdigit());
         if is_id {
             Ok(Self(whole))
         } else {
@@ -62,17 +68,18 @@ impl fmt::Display for Which {
 }
 
 impl Which {
-    /// The whole id, if all of its digits were given.
+    /// Returns the id if all of its digits were given.
     pub fn whole(&self) -> Option<NodeId> {
         self.0.parse().ok()
     }
 
-    /// A member's name stands for no machine, because any machine may give itself that name.
+    /// Explains why nothing matched. A member's name never selects a node, because any node may give itself that name.
     fn unknown(&self, table: &MemberTable) -> WhichError {
-        let own = table.members().filter(|it| zone::same(it.cert.zone(), &self.0));
+        let own = table.members().filter(|record| zone::same(record.cert.zone(), &self.0));
         let labels = table.labels();
-        let own =
-            Vec::from_iter(own.filter_map(|it| Some(format!("{} {}", it.node().short(), labels.get(&it.node())?))));
+        let own = Vec::from_iter(
+            own.filter_map(|record| Some(format!("{} {}", record.node().short(), labels.get(&record.node())?))),
+        );
         if own.is_empty() {
             WhichError::Unknown(self.clone())
         } else {
@@ -80,15 +87,16 @@ impl Which {
         }
     }
 
-    /// The only node in `table` with this name or prefix. Among namesakes, those that are gone count last.
+    /// Returns the only node in `table` with this name or prefix. A name matches departed nodes only if it matches no
+    /// current one.
     pub fn find(&self, table: &MemberTable) -> Result<NodeId, WhichError> {
         let is_named = |node: &NodeId| table.name(node).is_some_and(|name| zone::same(name, &self.0));
         let named: Vec<NodeId> = table.electors().filter(is_named).collect();
-        let is_meant = |node: NodeId| {
+        let matches_node = |node: NodeId| {
             let by_name = if named.is_empty() { is_named(&node) } else { named.contains(&node) };
-            by_name || (self.0.len() >= LEAST && node.to_string().starts_with(&self.0))
+            by_name || (self.0.len() >= MIN_PREFIX_LEN && node.to_string().starts_with(&self.0))
         };
-        let mut found = table.records().filter(|record| is_meant(record.node()));
+        let mut found = table.records().filter(|record| matches_node(record.node()));
         let Some(first) = found.next() else { return Err(self.unknown(table)) };
         let others: Vec<_> = found.collect();
         if others.is_empty() {
@@ -96,7 +104,7 @@ impl Which {
         }
         let show = |id: NodeId, zone: &str| {
             let mut digits = id.to_string();
-            digits.truncate(SHOWN.max(self.0.len() + 1));
+            digits.truncate(SHOWN_PREFIX_LEN.max(self.0.len() + 1));
             format!("{digits} (zone {zone})")
         };
         let nodes = [first].into_iter().chain(others).map(|record| show(record.node(), record.cert.zone()));
@@ -142,8 +150,8 @@ mod tests {
         let of_member = "attic".parse::<Which>().unwrap().find(&table).unwrap_err().to_string();
         assert!(of_member.contains("is a member") && of_member.contains(&ids[0].short()), "{of_member}");
         for (seed, name) in [(2, "Attic"), (3, "twin"), (4, "twin")] {
-            let said = Advertisement { name: name.parse().ok(), ..Advertisement::default() };
-            table.add_advertisement(said.sign(table.cluster(), 1, &SecretKey::from_seed(&[seed; 32])));
+            let advertisement = Advertisement { name: name.parse().ok(), ..Advertisement::default() };
+            table.add_advertisement(advertisement.sign(table.cluster(), 1, &SecretKey::from_seed(&[seed; 32])));
         }
         assert_eq!("attic".parse::<Which>().unwrap().find(&table), Ok(ids[0]));
         assert!(ids[0].short()[..3].parse::<Which>().unwrap().find(&table).is_err());

@@ -1,30 +1,16 @@
-//! Parses setting values. The environment and the file use the same parser as the flag.
+//! Parses setting values. The `deserialize_with` adapters pass a value from `node.toml` to the parser of its flag, so
+//! the file, the environment and the command line accept the same spellings.
 
 use std::fmt::Display;
 use std::net::SocketAddr;
-use std::path::PathBuf;
 use std::str::FromStr;
 
-use clap::ValueEnum;
-use clap::builder::{PathBufValueParser, TypedValueParser};
 use potluck_proto::human::{Address, ByteSize, HumanError, NODE_PORT};
-use potluck_proto::text::{bare, in_home};
+use potluck_proto::text::bare;
 use serde::de::{Deserialize, Deserializer, Error};
 use toml::Value;
 
-use crate::log::LogFormat;
-
-/// Returns `name` unless that environment variable is empty, so that `${ZONE:-}` sets no zone.
-pub fn variable(name: &'static str) -> Option<&'static str> {
-    (!std::env::var(name).is_ok_and(|value| bare(&value).is_empty())).then_some(name)
-}
-
-/// Parses a path and expands `~`, unless the literal path exists: an earlier version may have created it.
-pub fn path() -> impl TypedValueParser<Value = PathBuf> {
-    PathBufValueParser::new()
-        .map(|path| if path.exists() { path } else { in_home(&path, std::env::home_dir().as_deref()) })
-}
-
+/// Parses the numeric address to listen on. The port is optional.
 pub fn own_address(text: &str) -> Result<SocketAddr, HumanError> {
     Address::numeric(text, NODE_PORT)
 }
@@ -57,26 +43,22 @@ fn text(value: Value) -> String {
     }
 }
 
-pub fn space<'de, D: Deserializer<'de>>(source: D) -> Result<Option<ByteSize>, D::Error> {
+pub(super) fn space<'de, D: Deserializer<'de>>(source: D) -> Result<Option<ByteSize>, D::Error> {
     like_flag(source, ByteSize::space)
 }
 
-pub fn speed<'de, D: Deserializer<'de>>(source: D) -> Result<Option<ByteSize>, D::Error> {
+pub(super) fn speed<'de, D: Deserializer<'de>>(source: D) -> Result<Option<ByteSize>, D::Error> {
     like_flag(source, ByteSize::speed)
 }
 
-pub fn parsed<'de, D: Deserializer<'de>, T: FromStr<Err: Display>>(source: D) -> Result<Option<T>, D::Error> {
+pub(super) fn parsed<'de, D: Deserializer<'de>, T: FromStr<Err: Display>>(source: D) -> Result<Option<T>, D::Error> {
     like_flag(source, str::parse)
 }
 
-pub fn listen<'de, D: Deserializer<'de>>(source: D) -> Result<Option<SocketAddr>, D::Error> {
+pub(super) fn listen<'de, D: Deserializer<'de>>(source: D) -> Result<Option<SocketAddr>, D::Error> {
     like_flag(source, own_address)
 }
 
-pub fn advertise<'de, D: Deserializer<'de>>(source: D) -> Result<Option<Vec<Address>>, D::Error> {
+pub(super) fn advertise<'de, D: Deserializer<'de>>(source: D) -> Result<Option<Vec<Address>>, D::Error> {
     like_flag(source, |text| Address::list(text).map(advertised).collect::<Result<_, _>>())
-}
-
-pub fn log_format<'de, D: Deserializer<'de>>(source: D) -> Result<Option<LogFormat>, D::Error> {
-    like_flag(source, |text| LogFormat::from_str(bare(text), true).map_err(|_| "write \"text\" or \"json\""))
 }

@@ -21,19 +21,20 @@ fn key(zone: &str) -> String {
     folded(bare(zone))
 }
 
-/// Whether two names mean one zone.
+/// Returns whether two names are spellings of the same zone.
 pub fn same(one: &str, other: &str) -> bool {
     key(one) == key(other)
 }
 
-/// The zone for a new certificate. Uses the cluster's spelling if the zone is `known`.
-pub fn spelling(wished: &str, known: &[String]) -> String {
-    // A member that joins once more keeps its own spelling.
-    let found = known.iter().find(|zone| *zone == wished).or_else(|| known.iter().find(|zone| same(zone, wished)));
-    found.cloned().or_else(|| name(wished).ok()).unwrap_or_else(|| wished.into())
+/// Returns the zone for a new certificate. Uses the cluster's spelling if the zone is `known`.
+pub fn spelling(requested: &str, known: &[String]) -> String {
+    // Prefer an exact match, so that a member that rejoins keeps its own spelling.
+    let found =
+        known.iter().find(|zone| *zone == requested).or_else(|| known.iter().find(|zone| same(zone, requested)));
+    found.cloned().or_else(|| name(requested).ok()).unwrap_or_else(|| requested.into())
 }
 
-/// The spellings of each zone that has several. Earlier versions made such certificates.
+/// Returns the spellings of each zone that has several. Only certificates from earlier versions can differ like this.
 pub fn split<'a>(zones: impl Iterator<Item = &'a str>) -> Vec<BTreeSet<&'a str>> {
     let mut spellings: BTreeMap<String, BTreeSet<&str>> = BTreeMap::new();
     for zone in zones {
@@ -49,7 +50,7 @@ mod tests {
     #[test]
     fn a_newcomer_takes_the_spelling_of_the_cluster() {
         let known = ["Küche ", "Attic", "attic"].map(String::from);
-        let given = ["ku\u{308}che", "ATTIC", "attic", " \"Shed\"\r"].map(|wished| spelling(wished, &known));
+        let given = ["ku\u{308}che", "ATTIC", "attic", " \"Shed\"\r"].map(|requested| spelling(requested, &known));
         assert_eq!(given, ["Küche ", "Attic", "attic", "Shed"]);
         assert_eq!(split(known.iter().map(String::as_str)), [["Attic", "attic"].into()]);
     }

@@ -24,7 +24,7 @@ where
         };
         let mut text = String::new();
         Format::default().without_time().format_event(context, Writer::new(&mut text), event)?;
-        // A peer's message may have several lines. None of them chooses its own priority.
+        // A peer's message may contain line breaks. Prefix every line, so that the peer cannot choose a priority.
         text.lines().try_for_each(|line| writeln!(writer, "<{priority}>{}", line.trim_start()))
     }
 }

@@ -1,4 +1,4 @@
-//! `potluck node scheme`, and the consequences that the other commands show before they change the cluster.
+//! `potluck node scheme`, and the preview that other commands print before they change the cluster.
 
 use std::io::{self, IsTerminal};
 
@@ -24,12 +24,13 @@ pub(crate) struct SchemeArgs {
     scheme: Option<Scheme>,
 }
 
+/// Asks a yes-or-no question on the terminal. The default is no.
 pub(super) fn agrees(question: &str) -> bool {
     eprint!("{question} [y/N] ");
     io::stdin().lines().next().is_some_and(|line| line.is_ok_and(|line| line.parse() == Ok(Switch::On)))
 }
 
-/// Shows what a change would do. A forecast that fails stops nothing.
+/// Prints what a change would do. If the preview fails, this only warns.
 pub(super) async fn show_first(operator: &Operator, title: &str, change: Change) {
     match survey(operator).await {
         Ok((_, club)) => eprintln!("{title}:\n{}", club.foresee(&[change])),
@@ -44,17 +45,20 @@ pub(super) async fn scheme(args: SchemeArgs) -> anyhow::Result<u8> {
         operator.close().await;
         return list(&table, &club);
     };
+
     club.check_choice(&table, scheme).map_err(|why| anyhow::anyhow!("nothing was changed: {why}"))?;
     let consequences = club.foresee(&[Change::Choose(scheme)]);
     eprintln!("With {scheme}:\n{consequences}");
-    let asks = consequences.is_harmful() && io::stdin().is_terminal() && io::stderr().is_terminal();
-    ensure!(!asks || agrees("Go on?"), "nothing was changed");
+    let needs_confirmation = consequences.is_harmful() && io::stdin().is_terminal() && io::stderr().is_terminal();
+    ensure!(!needs_confirmation || agrees("Go on?"), "nothing was changed");
+
     operator.admin(Decision::Choose(scheme).call()).await?;
     operator.close().await;
     say!("The club's scheme is {scheme}. It stays until you choose again, or a machine joins or goes.");
     Ok(DONE)
 }
 
+/// Prints the current scheme, and a preview of each one that the cluster can choose.
 fn list(table: &MemberTable, club: &Club) -> anyhow::Result<u8> {
     say!("The club's scheme is {}.", club.scheme());
     if let Err(why) = club.check_choice(table, club.scheme()) {

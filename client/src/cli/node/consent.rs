@@ -1,4 +1,4 @@
-//! Asks whether a new node may request a port from the router. Scripts are never asked, and silence means no.
+//! Asks whether a new node may request a port from the router. Scripts are never asked, and no answer means no.
 
 use std::io::{self, IsTerminal};
 use std::time::Duration;
@@ -7,29 +7,29 @@ use potluck_node::config::{Config, ConfigArgs, FILE_NAME, Switch};
 use potluck_node::identity;
 
 /// Timeout of the prompt. A container may have an unattended terminal.
-const PATIENCE: Duration = Duration::from_secs(60);
+const PROMPT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Loads the configuration for `init` or `join`. A yes is stored in `args`, as if the flag had been given.
 pub(super) async fn load(args: &mut ConfigArgs) -> anyhow::Result<Config> {
     let config = args.load()?;
-    let is_settled = args.settings.port_mapping.is_some()
+    let is_decided = args.settings.port_mapping.is_some()
         || args.settings.advertise.is_some()
         || args.config.is_some()
         || config.data.join(FILE_NAME).exists()
         || !matches!(identity::exists(&config.data), Ok(None));
-    if is_settled || !config.listen.ip().is_unspecified() || !is_attended() || !agrees().await {
+    if is_decided || !config.listen.ip().is_unspecified() || !is_interactive() || !ask_for_port_mapping().await {
         return Ok(config);
     }
     args.settings.port_mapping = Some(Switch::On);
     Ok(args.load()?)
 }
 
-/// Whether this is a terminal's foreground job. Reading would suspend a background job.
-fn is_attended() -> bool {
+/// Returns whether this is a terminal's foreground job. Reading would suspend a background job.
+fn is_interactive() -> bool {
     potluck_sys::os::is_foreground() && io::stdout().is_terminal() && io::stderr().is_terminal()
 }
 
-async fn agrees() -> bool {
+async fn ask_for_port_mapping() -> bool {
     eprint!(
         "Behind a home router, others reach this node best through a port that the router opens for it.\n\
          May the node ask the router for one while it runs (UPnP, NAT-PMP, PCP)? [y/N] "
@@ -37,7 +37,7 @@ async fn agrees() -> bool {
     let (sender, line) = tokio::sync::oneshot::channel();
     // Use a plain thread: at shutdown the runtime would wait for a blocking task that is still reading.
     std::thread::spawn(move || sender.send(io::stdin().lines().next()));
-    let Ok(Ok(Some(Ok(line)))) = tokio::time::timeout(PATIENCE, line).await else {
+    let Ok(Ok(Some(Ok(line)))) = tokio::time::timeout(PROMPT_TIMEOUT, line).await else {
         eprintln!("no");
         return false;
     };

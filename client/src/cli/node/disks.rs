@@ -1,12 +1,11 @@
-//! `potluck node disks`: the disks on which a node keeps its shards.
+//! `potluck node disks`: lists, adds and drops the disks on which a node keeps its shards.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use clap::Args;
 use potluck_node::admin::disks;
-use potluck_node::admin::disks::bytes_in;
-use potluck_node::config::path;
+use potluck_node::admin::disks::{AddOptions, bytes_in};
 use potluck_node::identity;
 use potluck_node::identity::Identity;
 use potluck_node::os::owner;
@@ -14,6 +13,7 @@ use potluck_node::store::segments::disk::{STORE_FOLDER, shelves};
 use potluck_proto::human::{many, rough};
 use potluck_sys::os;
 
+use super::flags::path;
 use super::{DONE, Own};
 
 /// Options of `disks`.
@@ -40,37 +40,48 @@ pub(super) fn run(DisksArgs { own: Own { data }, add, moves, drop, dry_run }: Di
         identity::operator(&data)?;
     }
     let store = data.join(STORE_FOLDER);
-    if let Some(named) = drop {
-        let _lock = Identity::open(&data)?;
-        let named = os::canonical(&named).or_else(|_| std::path::absolute(&named))?;
-        let shelf = shelves::listed(&store)?.into_iter().find(|shelf| shelf.ancestors().take(2).any(|it| it == named));
-        let shelf = shelf.with_context(|| format!("{} is none of this node's disks", named.display()))?;
-        anyhow::ensure!(
-            !shelves::names(&shelf).is_ok_and(|names| !names.is_empty()),
-            "{} still has segments: 'potluck join --disk OTHER --move' moves them. If the disk is broken, unmount it",
-            shelf.display()
-        );
-        shelves::remove(&store, &shelf)?;
-        owner::hand_over(&store);
+    if let Some(folder) = drop {
+        drop_disk(&data, &folder)?;
     }
-    let listed = disks::add(&data, &add, moves, dry_run)?;
+    let listed = disks::add(&data, &add, AddOptions { move_shards: moves, dry_run })?;
     if dry_run {
         say!("These disks can be added.");
         return Ok(DONE);
     }
+
     if listed.is_empty() {
         say!("The shards are in {}.", store.display());
     }
     for folder in listed.iter().chain([&store]).filter(|folder| shelves::is_emptying(folder)) {
         say!("{}: {} still have to move", folder.display(), rough(bytes_in(folder)?));
     }
-    for shelf in shelves::in_use(&store)? {
-        match shelves::names(&shelf).and_then(|names| Ok((names.len() as u64, os::disk_space(&shelf)?.free))) {
+    for dir in shelves::in_use(&store)? {
+        match shelves::names(&dir).and_then(|names| Ok((names.len() as u64, os::disk_space(&dir)?.free))) {
             Ok((count, free)) => {
-                say!("{}: {}, {} free", shelf.display(), many(count, "segment", "segments"), rough(free))
+                say!("{}: {}, {} free", dir.display(), many(count, "segment", "segments"), rough(free))
             }
             Err(why) => say!("{why}"),
         }
     }
     Ok(DONE)
+}
+
+/// Removes a disk from a stopped node's store. Refuses while the disk is mounted and still has segments.
+fn drop_disk(data: &Path, folder: &Path) -> anyhow::Result<()> {
+    let _lock = Identity::open(data)?;
+    let store = data.join(STORE_FOLDER);
+    let folder = os::canonical(folder).or_else(|_| std::path::absolute(folder))?;
+
+    // The user may name the data directory itself, or the folder that contains it.
+    let dir = shelves::listed(&store)?.into_iter().find(|dir| dir.ancestors().take(2).any(|path| path == folder));
+    let dir = dir.with_context(|| format!("{} is none of this node's disks", folder.display()))?;
+    anyhow::ensure!(
+        !shelves::names(&dir).is_ok_and(|names| !names.is_empty()),
+        "{} still has segments: 'potluck join --disk OTHER --move' moves them. If the disk is broken, unmount it",
+        dir.display()
+    );
+
+    shelves::remove(&store, &dir)?;
+    owner::hand_over(&store);
+    Ok(())
 }

@@ -13,13 +13,13 @@ use potluck_sys::os::sleep_warning;
 
 use super::{DONE, StatusArgs};
 
-/// Findings that are older are not those of this test.
-const FRESH: Duration = Duration::from_secs(1);
+/// Findings that are older than this come from an earlier test.
+const MAX_FINDINGS_AGE: Duration = Duration::from_secs(1);
 
 /// The exit code if the node is unreachable.
-const NO_WAY: u8 = 5;
+const EXIT_UNREACHABLE: u8 = 5;
 
-/// A line for those who help. It is made of fixed words and numbers, and so has no key, name, path or address.
+/// Returns a line for bug reports. It is made of fixed words and numbers, and so has no key, name, path or address.
 fn report(checks: &[Check], node: &str) -> String {
     let release = potluck_node::os::release().unwrap_or_default();
     let release = release.split(|sign: char| !sign.is_ascii_digit() && sign != '.').next().unwrap_or_default();
@@ -27,10 +27,10 @@ fn report(checks: &[Check], node: &str) -> String {
     format!("potluck {} {OS} {release} {ARCH} {}{node}", env!("CARGO_PKG_VERSION"), String::from_iter(checks))
 }
 
-const SEND: &str = "If you ask for help, send this line. It has no key, name or address:";
+const SUPPORT_HINT: &str = "If you ask for help, send this line. It has no key, name or address:";
 
 pub(super) async fn doctor(args: StatusArgs) -> anyhow::Result<u8> {
-    // These come first, as they may be why the node does not answer.
+    // Check the system first, as a problem there may be why the node does not answer.
     let mut checks = potluck_node::os::examine(&args.own.data);
     checks.extend(sleep_warning().map(|warning| ("sleep", Err(warning))));
     for (_, check) in &checks {
@@ -40,33 +40,38 @@ pub(super) async fn doctor(args: StatusArgs) -> anyhow::Result<u8> {
             Err(flaw) => eprintln!("warning: {flaw}"),
         }
     }
+
     let examined = examine(&args, &checks).await;
     if examined.is_err() && !args.json {
-        say!("{SEND}\n  {}\n", report(&checks, "node=silent"));
+        say!("{SUPPORT_HINT}\n  {}\n", report(&checks, "node=silent"));
     }
     examined
 }
 
 async fn examine(args: &StatusArgs, checks: &[Check]) -> anyhow::Result<u8> {
     let operator = super::connect(&args.own.data)?;
-    let (found, status, Examination { steps, deputy, open, .. }) = doctor::examine(&operator).await?;
+    let doctor::Diagnosis { reach: found, status, examination } = doctor::examine(&operator).await?;
+    let Examination { steps, deputy, open, .. } = examination;
     operator.close().await;
     let up = status.members_up;
     let report = report(checks, &format!("way={:?} up={up}/{} open={open}", found.way(), status.members));
+
     if args.json {
-        let mut all = reach::json(&found);
-        (all["steps"], all["deputy"], all["report"]) = (steps.into(), deputy.into(), report.into());
+        let mut json_report = reach::json(&found);
+        json_report["steps"] = steps.into();
+        json_report["deputy"] = deputy.into();
+        json_report["report"] = report.into();
         if !checks.is_empty() {
-            all["flaws"] = checks.iter().filter_map(|(_, check)| check.clone().err()).collect();
+            json_report["flaws"] = checks.iter().filter_map(|(_, check)| check.clone().err()).collect();
         }
-        say!("{all:#}");
+        say!("{json_report:#}");
     } else {
         for finding in &found.findings {
             say!("- {finding}");
         }
         say!("\nReached: {}.", reach::told(&found));
         match found.age_ms.map(|ms| Duration::from_secs(ms / 1000)) {
-            Some(age) if age < FRESH => say!("Other members have tried this just now."),
+            Some(age) if age < MAX_FINDINGS_AGE => say!("Other members have tried this just now."),
             Some(age) => say!("No member could try this now: the dialling and the addresses are of {} ago.", Span(age)),
             None => say!("No member has tried this since the node started."),
         }
@@ -80,7 +85,7 @@ async fn examine(args: &StatusArgs, checks: &[Check]) -> anyhow::Result<u8> {
         for step in steps {
             say!("\n{step}");
         }
-        say!("\n{SEND}\n  {report}");
+        say!("\n{SUPPORT_HINT}\n  {report}");
     }
-    Ok(if found.way() == Way::Nobody { NO_WAY } else { DONE })
+    Ok(if found.way() == Way::Nobody { EXIT_UNREACHABLE } else { DONE })
 }

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
 use clap::Args;
+use potluck_node::admin::error::error_line;
 use potluck_node::parts::system_clock;
 use potluck_node::store::segments::check;
 use potluck_node::store::segments::check::{Depth, Report};
@@ -21,10 +22,10 @@ use super::DONE;
 use super::store::{folder_of, not_opened};
 
 /// The exit code if damage was found.
-const DAMAGED: u8 = 1;
+const EXIT_DAMAGED: u8 = 1;
 
 /// The exit code if the store could not be checked.
-const UNCHECKED: u8 = 2;
+const EXIT_UNCHECKED: u8 = 2;
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -53,19 +54,19 @@ pub(crate) struct FsckArgs {
 
 /// Checks a store and returns the exit code.
 pub(super) fn fsck(args: &FsckArgs) -> u8 {
-    let done = if args.new_store { anew::begin(&args.path).map(|()| true) } else { check_and_mend(args) };
+    let done = if args.new_store { anew::begin(&args.path).map(|()| true) } else { check_and_repair(args) };
     match done {
         Ok(true) => DONE,
-        Ok(false) => DAMAGED,
+        Ok(false) => EXIT_DAMAGED,
         Err(error) => {
-            eprintln!("potluck node fsck: {}", super::said_once(&error));
-            UNCHECKED
+            eprintln!("potluck node fsck: {}", error_line(&*error));
+            EXIT_UNCHECKED
         }
     }
 }
 
-/// Whether the store was sound.
-fn check_and_mend(args: &FsckArgs) -> anyhow::Result<bool> {
+/// Checks the store, repairs it if asked, and prints the findings. Returns whether the store was sound.
+fn check_and_repair(args: &FsckArgs) -> anyhow::Result<bool> {
     let folder = folder_of(&args.path)?;
     let open = if args.repair {
         refuse_strangers(&folder)?;
@@ -74,12 +75,14 @@ fn check_and_mend(args: &FsckArgs) -> anyhow::Result<bool> {
         FolderDisk::open_to_read
     };
     let disk: Arc<dyn Disk> = Arc::new(open(&folder).map_err(|error| not_opened(error, &args.path))?);
+
     let began = Instant::now();
     let report = check::read(&*disk, Depth::Whole, &mut progress())
         .with_context(|| format!("the store in {} cannot be checked", folder.display()))?;
     if !args.json {
         super::print(&words::findings(&report, began.elapsed()))?;
     }
+
     let done = if args.repair { Some(mend(&disk, &folder, &report)?) } else { None };
     if args.json {
         say!("{:#}", words::json(&report, done.as_ref()));

@@ -1,4 +1,4 @@
-//! `potluck node invite` and `delegate`: who gets in, and who may let others in.
+//! `potluck node invite` and `delegate`: create invite tokens, and let another node create them too.
 
 use std::io::{self, IsTerminal};
 
@@ -84,6 +84,7 @@ pub(super) async fn invite(args: InviteArgs) -> anyhow::Result<u8> {
         valid_for: args.valid_for.0,
         replaces: replaces.map(Text),
     };
+
     let reply = invite::make(&operator, &terms).await?;
     if args.both {
         match survey::joining(&operator, &reply.name, replaces).await {
@@ -92,6 +93,7 @@ pub(super) async fn invite(args: InviteArgs) -> anyhow::Result<u8> {
         }
     }
     operator.close().await;
+
     if args.json {
         say!("{}", json!({ "token": reply.token }));
     } else {
@@ -105,7 +107,9 @@ pub(super) async fn invite(args: InviteArgs) -> anyhow::Result<u8> {
             eprintln!("\nIt can be redeemed once, within {}: {next} TOKEN", args.valid_for);
         }
     }
-    reply.remarks.iter().for_each(|remark| eprintln!("{remark}"));
+    for remark in &reply.remarks {
+        eprintln!("{remark}");
+    }
     Ok(DONE)
 }
 

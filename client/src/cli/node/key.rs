@@ -1,5 +1,7 @@
-//! The cluster key as 24 words (BIP-39). `init` and `show-key` show them, and `restore-key` reads them. After
-//! `lock-key`, each command that needs the key reads them too.
+//! Prints and reads the cluster key's recovery phrase of 24 BIP-39 words.
+//!
+//! `init` and `show-key` print it, and `restore-key` reads it. After `lock-key`, each command that needs the key reads
+//! it too.
 
 use std::io::{self, BufRead, IsTerminal, Read};
 use std::path::Path;
@@ -20,13 +22,14 @@ pub(super) fn show(key: &SecretKey) -> anyhow::Result<()> {
     let text = key::words(key)?;
     let advice = "the words of the cluster's key could not be shown: 'potluck node show-key' shows them";
     super::print(&text).context(advice)?;
-    // Nothing else asks for the words to be written down.
+    // The user gets no other reminder to write the phrase down.
     if potluck_process::output::is_closed() {
         eprintln!("warning: {advice}");
     }
     Ok(())
 }
 
+/// Reads a recovery phrase from standard input, and returns the key's seed.
 fn read() -> anyhow::Result<[u8; 32]> {
     let input = io::stdin();
     if !input.is_terminal() {
@@ -35,18 +38,18 @@ fn read() -> anyhow::Result<[u8; 32]> {
     eprintln!("Type the 24 words of the cluster's key, on one line or on several:");
     let mut lines = input.lock().take(INPUT_LIMIT);
     let mut text = Vec::new();
-    let is_short = |text: &[u8]| {
+    let is_incomplete = |text: &[u8]| {
         let read = phrase::read(&String::from_utf8_lossy(text));
         matches!(read, Err(PhraseError::Count { count: ..24, .. } | PhraseError::Missing(_)))
     };
-    while is_short(&text) && lines.read_until(b'\n', &mut text).context("the words cannot be read")? > 0 {}
+    while is_incomplete(&text) && lines.read_until(b'\n', &mut text).context("the words cannot be read")? > 0 {}
     seed(&String::from_utf8_lossy(&text))
 }
 
-/// Reads the words of this cluster's key from standard input.
+/// Reads the recovery phrase of this cluster's key from standard input, and verifies it.
 pub(super) fn ask(cluster: ClusterId) -> anyhow::Result<[u8; 32]> {
     let seed = read().context("this needs the 24 words of the cluster's key on standard input. Nothing was changed")?;
-    check_key(cluster, seed)
+    Ok(check_key(cluster, seed)?)
 }
 
 /// Checks the words, lets the running node invite by a delegation, and removes the key.

@@ -1,10 +1,27 @@
 //! `potluck node leave`: starts the node's departure and reports progress until it may be switched off.
 
+use clap::Args;
 use potluck_node::admin::leave;
 use potluck_proto::club::Change;
 
 use super::club::show_first;
-use super::{DONE, LeaveArgs, connect};
+use super::{DONE, Own, connect};
+
+/// Options of `leave`.
+#[derive(Debug, Args)]
+pub(crate) struct LeaveArgs {
+    #[command(flatten)]
+    own: Own,
+    /// Do not wait until the node is empty
+    #[arg(long)]
+    no_wait: bool,
+    /// Only test whether the other nodes are enough for the shards, and have room for them
+    #[arg(long, conflicts_with = "no_wait")]
+    dry_run: bool,
+    /// Call off a leave that has not ended yet: the node stays, and gets its shards back
+    #[arg(long, conflicts_with_all = ["no_wait", "dry_run"])]
+    cancel: bool,
+}
 
 pub(super) async fn leave(args: LeaveArgs) -> anyhow::Result<u8> {
     let operator = connect(&args.own.data)?;
@@ -17,19 +34,22 @@ pub(super) async fn leave(args: LeaveArgs) -> anyhow::Result<u8> {
         show_first(&operator, "Without this machine", Change::Leave(operator.peer.key.into())).await;
     }
     if args.dry_run {
-        leave::obstacle(&operator).await?.map_or(Ok(()), |why| Err(anyhow::anyhow!(why)))?;
+        if let Some(obstacle) = leave::obstacle(&operator).await? {
+            anyhow::bail!(obstacle);
+        }
         say!("Enough other nodes remain for the shards of this one, and they have room.");
         return Ok(DONE);
     }
-    let tell = |line: &str| eprintln!("{line}");
-    leave::begin(&operator, tell).await?;
+
+    let report = |line: &str| eprintln!("{line}");
+    leave::begin(&operator, report).await?;
     if args.no_wait {
         say!(
             "The node is leaving. Watch it with 'potluck node status', and keep it running until that says that it has left."
         );
         return Ok(DONE);
     }
-    leave::watch(&operator, tell).await?;
+    leave::watch(&operator, report).await?;
     say!("The node is empty and has left, and others know: it may be switched off.");
     Ok(DONE)
 }

@@ -1,4 +1,5 @@
-//! `potluck node meet`: tells a running node where a member is now.
+//! `potluck node meet`: gives a running node the current address of a member, after it has lost contact with the
+//! cluster.
 
 use std::path::Path;
 
@@ -18,11 +19,12 @@ pub(crate) struct MeetArgs {
     pub(super) address: Vec<Address>,
 }
 
+/// Parses `HOST` or `HOST:PORT`.
 pub(super) fn place(text: &str) -> Result<Address, HumanError> {
     Address::read(text, NODE_PORT)
 }
 
-pub(super) async fn meet(data: &Path, places: &[Address]) -> anyhow::Result<u8> {
-    say!("This node has reached {}, and tells the other members where that is.", setup::meet(data, places).await?);
+pub(super) async fn meet(data: &Path, addresses: &[Address]) -> anyhow::Result<u8> {
+    say!("This node has reached {}, and tells the other members where that is.", setup::meet(data, addresses).await?);
     Ok(DONE)
 }

@@ -1,4 +1,4 @@
-//! `potluck node shares`: whether each member may take only what it brings.
+//! `potluck node shares`: shows or sets whether each member's storage is limited to the space that it contributes.
 
 use clap::Args;
 use potluck_node::config::Switch;

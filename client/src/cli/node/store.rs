@@ -17,7 +17,7 @@ use potluck_proto::human::{many, rough};
 use super::DONE;
 
 /// How many of the segments with the most dead bytes are shown.
-const SHOWN: usize = 5;
+const MAX_SHOWN_SEGMENTS: usize = 5;
 
 /// The subcommands of `store`.
 #[derive(Debug, Subcommand)]
@@ -44,8 +44,8 @@ pub(super) fn folder_of(path: &Path) -> anyhow::Result<PathBuf> {
         return Ok(inside);
     }
     let names = std::fs::read_dir(path).with_context(|| format!("cannot look into {}", path.display()))?;
-    let ours = |name: &str| name == STORE_NAME || segment_number(name).is_some();
-    if names.filter_map(|entry| entry.ok()?.file_name().into_string().ok()).any(|name| ours(&name)) {
+    let is_store_file = |name: &str| name == STORE_NAME || segment_number(name).is_some();
+    if names.filter_map(|entry| entry.ok()?.file_name().into_string().ok()).any(|name| is_store_file(&name)) {
         return Ok(path.into());
     }
     bail!("there is no store in {}: name the folder of a node", path.display())
@@ -79,7 +79,7 @@ pub(super) fn stats(args: &StatsArgs) -> anyhow::Result<u8> {
     Ok(DONE)
 }
 
-/// Bytes of all files below a folder; `None` if it is not there.
+/// Returns the total size of the files below a folder, or `None` if the folder does not exist.
 fn bytes_below(folder: &Path) -> io::Result<Option<u64>> {
     let entries = match std::fs::read_dir(folder) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -94,10 +94,13 @@ fn bytes_below(folder: &Path) -> io::Result<Option<u64>> {
     Ok(Some(bytes))
 }
 
+/// Everything that `store stats` reports.
 struct Stats {
     report: Report,
+    /// The size of the index, if there is one.
     index: Option<u64>,
     space: Space,
+    /// Whether writes use direct I/O, in words.
     written: &'static str,
 }
 
@@ -111,20 +114,20 @@ impl Stats {
         self.report.segments.iter().filter(|segment| !usable(&segment.state)).count()
     }
 
-    /// Bytes of files, of all records, and of live records.
+    /// Returns the bytes of the segment files, of all records, and of the live records.
     fn bytes(&self) -> (u64, u64, u64) {
         let facts = self.report.table.segments().values();
         let (bytes, live) = facts.fold((0, 0), |(bytes, live), facts| (bytes + facts.bytes, live + facts.live));
         (self.report.segments.iter().map(|segment| segment.bytes).sum(), bytes, live)
     }
 
-    /// The segments with most dead bytes: number, dead bytes, bytes.
-    fn deadest(&self) -> Vec<(u64, u64, u64)> {
+    /// Returns the segments with the most dead bytes, each as its number, dead bytes and total bytes.
+    fn most_dead(&self) -> Vec<(u64, u64, u64)> {
         let facts = self.report.table.segments().iter();
         let mut dead: Vec<_> = facts.map(|(segment, facts)| (*segment, facts.dead(), facts.bytes)).collect();
         dead.retain(|(_, dead, bytes)| percent(*dead, *bytes) > 0);
         dead.sort_by_key(|(segment, dead, _)| (std::cmp::Reverse(*dead), *segment));
-        dead.truncate(SHOWN);
+        dead.truncate(MAX_SHOWN_SEGMENTS);
         dead
     }
 
@@ -163,7 +166,7 @@ impl Stats {
         if gaps > 0 {
             row("damaged", format!("{gaps} parts, not counting any inside sealed segments: see 'potluck node fsck'"));
         }
-        for (at, (segment, dead, bytes)) in self.deadest().into_iter().enumerate() {
+        for (at, (segment, dead, bytes)) in self.most_dead().into_iter().enumerate() {
             let name = if at == 0 { "most dead" } else { "" };
             row(
                 name,
@@ -180,7 +183,7 @@ impl Stats {
     fn json(&self) -> serde_json::Value {
         let (files, bytes, live) = self.bytes();
         let usage = self.report.table.usage();
-        let deadest = self.deadest().into_iter().map(|(segment, dead, bytes)| {
+        let most_dead = self.most_dead().into_iter().map(|(segment, dead, bytes)| {
             serde_json::json!({ "segment": format!("{segment:016x}"), "dead": dead, "bytes": bytes })
         });
         let records =
@@ -200,7 +203,7 @@ impl Stats {
             "damaged_parts": self.report.parts().count(),
             "records": serde_json::Map::from_iter(records),
             "kept": serde_json::Map::from_iter(facts),
-            "most_dead": deadest.collect::<Vec<_>>(),
+            "most_dead": most_dead.collect::<Vec<_>>(),
             "index_bytes": self.index,
             "free_bytes": self.space.free,
             "disk_bytes": self.space.total,

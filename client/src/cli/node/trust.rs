@@ -1,4 +1,4 @@
-//! `evict` and `confirm`: the cluster's words throw a machine out, or vouch for a new one.
+//! `potluck node confirm`, `evict` and `lost`: vouch for a new node, remove a node permanently, or declare it lost.
 
 use std::io::{self, IsTerminal};
 use std::path::Path;
@@ -45,15 +45,15 @@ pub(super) async fn confirm(args: ConfirmArgs) -> anyhow::Result<u8> {
     Ok(DONE)
 }
 
-/// The members that a node has admitted, the newest first, each with a line about it.
-async fn guests(operator: &Operator, data: &Path, inviter: NodeId) -> anyhow::Result<Vec<(NodeId, String)>> {
-    // Without the file, only the dates are missing.
+/// Returns the nodes that `inviter` has admitted, the newest first, each with a line that describes it.
+async fn admitted_nodes(operator: &Operator, data: &Path, inviter: NodeId) -> anyhow::Result<Vec<(NodeId, String)>> {
     let table = operator.members().await?;
+    // Without the file, only the dates are missing.
     let arrivals = identity::arrivals(data).unwrap_or_default();
     let labels = table.labels();
     let me = NodeId::from(operator.peer.key);
-    let mut guests = Vec::from_iter(table.admitted_by(inviter).filter(|node| *node != me));
-    guests.sort_by_key(|node| std::cmp::Reverse(arrivals.joined_ms(node)));
+    let mut admitted_nodes = Vec::from_iter(table.admitted_by(inviter).filter(|node| *node != me));
+    admitted_nodes.sort_by_key(|node| std::cmp::Reverse(arrivals.joined_ms(node)));
     let line = |node: NodeId| {
         let age = arrivals.joined_ms(&node).map(|ms| match system_clock()().saturating_sub(ms) / DAY_MS {
             0 => ", joined within a day".into(),
@@ -62,13 +62,14 @@ async fn guests(operator: &Operator, data: &Path, inviter: NodeId) -> anyhow::Re
         let label = labels.get(&node).map_or("", String::as_str);
         (node, format!("{} {label}{}", node.short(), age.unwrap_or_default()))
     };
-    Ok(guests.into_iter().map(line).collect())
+    Ok(admitted_nodes.into_iter().map(line).collect())
 }
 
-/// A line for each vault that a node has admitted, the newest first.
+/// Returns a line for each vault that `inviter` has admitted, the newest first.
 fn vaults(table: &MemberTable, inviter: NodeId) -> Vec<String> {
-    let mut certs =
-        Vec::from_iter(table.vaults().filter(|cert| cert.delegation().is_some_and(|it| it.node() == inviter)));
+    let mut certs = Vec::from_iter(
+        table.vaults().filter(|cert| cert.delegation().is_some_and(|delegation| delegation.node() == inviter)),
+    );
     certs.sort_by_key(|cert| std::cmp::Reverse(cert.issued_ms()));
     let line =
         |vault: VaultId| format!("\n  {}, for {:?}", vault.short(), table.owner_name(&vault).unwrap_or("nobody"));
@@ -80,18 +81,20 @@ pub(super) async fn evict(args: StateArgs) -> anyhow::Result<u8> {
     let data = &args.own.data;
     let node = super::find_node(&operator, &args.node).await?;
     show_first(&operator, "Without that machine", Change::Retire(node)).await;
-    let admitted = guests(&operator, data, node).await?;
+
+    let admitted = admitted_nodes(&operator, data, node).await?;
     let vaults = vaults(&operator.members().await?, node);
     if !admitted.is_empty() {
         let list = String::from_iter(admitted.iter().map(|(_, line)| format!("\n  {line}")));
         say!("{} has admitted these machines. If it was stolen, the new ones may be the thief's:{list}", node.short());
     }
-    let asks = io::stdin().is_terminal() && io::stderr().is_terminal();
-    let chosen = Vec::from_iter(admitted.iter().filter(|(_, line)| asks && agrees(&format!("Evict {line} too?"))));
-    // They go first: a delegate is dismissed only while most members answer.
-    for (guest, _) in chosen {
-        operator.admin(Decision::Evict(*guest).call()).await?;
-        say!("{} is evicted.", guest.short());
+    let is_interactive = io::stdin().is_terminal() && io::stderr().is_terminal();
+    let chosen =
+        Vec::from_iter(admitted.iter().filter(|(_, line)| is_interactive && agrees(&format!("Evict {line} too?"))));
+    // Evict these first, because a delegate can be dismissed only while most members answer.
+    for (admitted_node, _) in chosen {
+        operator.admin(Decision::Evict(*admitted_node).call()).await?;
+        say!("{} is evicted.", admitted_node.short());
     }
     let text = operator.admin(Decision::Evict(node).call()).await?.text;
     say!(
@@ -99,7 +102,10 @@ pub(super) async fn evict(args: StateArgs) -> anyhow::Result<u8> {
          you trust it, until 'potluck cluster status' says that all is safe.",
         node.short()
     );
-    let staying = Vec::from_iter(guests(&operator, data, node).await?.into_iter().map(|(guest, _)| guest.short()));
+
+    let staying = Vec::from_iter(
+        admitted_nodes(&operator, data, node).await?.into_iter().map(|(admitted_node, _)| admitted_node.short()),
+    );
     if !staying.is_empty() {
         say!("Of those that it has admitted, these stay until 'potluck node evict NAME': {}.", staying.join(", "));
     }
@@ -110,5 +116,19 @@ pub(super) async fn evict(args: StateArgs) -> anyhow::Result<u8> {
         );
     }
     operator.close().await;
+    Ok(DONE)
+}
+
+pub(super) async fn declare_lost(args: StateArgs) -> anyhow::Result<u8> {
+    let mut operator = super::connect(&args.own.data)?;
+    let node = super::find_node(&operator, &args.node).await?;
+    // In a cluster of two, the surviving node may declare the other lost without the cluster key.
+    if operator.members().await?.partner(operator.peer.key.into()) == Some(node) {
+        operator.ask_key = None;
+    }
+
+    show_first(&operator, "Without that machine", Change::Retire(node)).await;
+    let text = operator.admin(Decision::Lost(node).call()).await?.text;
+    say!("{} is {text}. The others take its place on the ring; if it comes back, it counts again.", node.short());
     Ok(DONE)
 }

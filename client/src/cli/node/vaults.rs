@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use anyhow::bail;
 use bytes::Bytes;
 use clap::{Args, Subcommand};
-use potluck_node::config::{path, variable, zone};
+use potluck_node::config::zone;
 use potluck_node::context::running_ms;
 use potluck_node::vaults::endings::Endings;
 use potluck_proto::club::Change;
@@ -14,9 +14,11 @@ use potluck_proto::human::{ByteSize, rough};
 use potluck_proto::id::VaultId;
 use potluck_proto::member::MemberTable;
 use potluck_proto::text::bare;
-use potluck_proto::wire::{self, admin, reply, request};
+use potluck_proto::wire;
+use potluck_proto::wire::{admin, reply, request};
 
 use super::club::show_first;
+use super::flags::{path, variable};
 use super::{DONE, Own, Which};
 
 /// Options of `vaults`.
@@ -74,17 +76,19 @@ pub(crate) struct QuotaArgs {
 
 pub(super) async fn run(args: VaultsArgs) -> anyhow::Result<u8> {
     match (args.change, args.data) {
-        (Some(VaultsCommand::End(args)), _) => state_end(args, true).await,
-        (Some(VaultsCommand::Keep(args)), _) => state_end(args, false).await,
+        (Some(VaultsCommand::End(args)), _) => end(args).await,
+        (Some(VaultsCommand::Keep(args)), _) => keep(args).await,
         (None, Some(data)) => list(&data, args.json).await,
         (Some(VaultsCommand::Assign { vault, machine }), _) => assign(vault, &machine).await,
         (None, None) => bail!("name the node's folder with --data"),
     }
 }
 
+/// One vault in the list.
 struct Row {
     vault: VaultId,
     quota: u64,
+    /// The bytes that it stores on this node.
     here: u64,
     /// Days until this node deletes it, if it was ended.
     days_left: Option<u64>,
@@ -93,13 +97,14 @@ struct Row {
 async fn list(data: &Path, json: bool) -> anyhow::Result<u8> {
     let operator = super::connect(data)?;
     let table = operator.members().await?;
-    let counted = Endings::open(data)?;
+    let endings = Endings::open(data)?;
     let running_ms = running_ms(data)?;
     let days_left = |vault: &VaultId| {
-        // The countdown for a new statement starts within a minute.
-        let left = || counted.of(vault).map_or(READ_ONLY, |count| count.left(running_ms));
+        // The countdown for a vault that was just ended starts within a minute.
+        let left = || endings.of(vault).map_or(READ_ONLY, |count| count.left(running_ms));
         table.ends(vault).then(|| left().as_secs().div_ceil(86_400))
     };
+
     let mut rows = Vec::new();
     for cert in table.vaults() {
         let call = wire::VaultUse { vault: Bytes::copy_from_slice(cert.vault().as_bytes()) };
@@ -115,6 +120,7 @@ async fn list(data: &Path, json: bool) -> anyhow::Result<u8> {
     for cert in table.void_vaults() {
         eprintln!("warning: vault {} is shut out with its inviter: a new quota lets it in again", cert.vault().short());
     }
+
     if json {
         let vault = |row: &Row| {
             serde_json::json!({
@@ -168,7 +174,10 @@ pub(super) async fn set_quota(args: QuotaArgs) -> anyhow::Result<u8> {
             args.size
         ),
     }
-    if let Some(member) = before.owner_name(&vault).filter(|_| bytes > 0 && before.has_share(&vault)) {
+    if bytes > 0
+        && before.has_share(&vault)
+        && let Some(member) = before.owner_name(&vault)
+    {
         say!(
             "That includes parity, and takes the place of the share of {member:?}, even if that is larger. 0 undoes it."
         );
@@ -182,49 +191,54 @@ pub(super) async fn set_quota(args: QuotaArgs) -> anyhow::Result<u8> {
 async fn assign(args: EndArgs, machine: &Which) -> anyhow::Result<u8> {
     let operator = super::connect(&args.own.data)?;
     let vault = find(&operator.members().await?, &bare(&args.vault).to_ascii_lowercase())?;
-    operator
-        .admin(potluck_node::admin::Decision::Assign(vault, super::find_node(&operator, machine).await?).call())
-        .await?;
+    let node = super::find_node(&operator, machine).await?;
+    operator.admin(potluck_node::admin::Decision::Assign(vault, node).call()).await?;
     say!("Vault {} belongs to {:?}.", vault.short(), operator.members().await?.owner_name(&vault).unwrap_or_default());
     operator.close().await;
     Ok(DONE)
 }
 
-async fn state_end(args: EndArgs, ends: bool) -> anyhow::Result<u8> {
+async fn end(args: EndArgs) -> anyhow::Result<u8> {
     let operator = super::connect(&args.own.data)?;
     let vault = find(&operator.members().await?, &bare(&args.vault).to_ascii_lowercase())?;
-    let call = admin::Vault { vault: Bytes::copy_from_slice(vault.as_bytes()) };
-    if ends {
-        show_first(&operator, "Without that vault", Change::End(vault)).await;
-    }
-    operator.admin(if ends { admin::Kind::End(call) } else { admin::Kind::Keep(call) }).await?;
+    show_first(&operator, "Without that vault", Change::End(vault)).await;
+    operator.admin(admin::Kind::End(admin::Vault { vault: Bytes::copy_from_slice(vault.as_bytes()) })).await?;
+
     let id = vault.short();
     let days = READ_ONLY.as_secs() / 86_400;
-    match ends {
-        true => say!(
-            "Vault {id} ends. From now on it can only be read, and every command warns its owner. A node that \
-             has run for {days} days more deletes its share of the vault. Until then 'potluck node vaults keep {id}' \
-             cancels this."
-        ),
-        false => say!("Vault {id} stays. The other nodes hear of it within a minute; then it takes new files again."),
-    }
+    say!(
+        "Vault {id} ends. From now on it can only be read, and every command warns its owner. A node that \
+         has run for {days} days more deletes its share of the vault. Until then 'potluck node vaults keep {id}' \
+         cancels this."
+    );
+    Ok(DONE)
+}
+
+async fn keep(args: EndArgs) -> anyhow::Result<u8> {
+    let operator = super::connect(&args.own.data)?;
+    let vault = find(&operator.members().await?, &bare(&args.vault).to_ascii_lowercase())?;
+    operator.admin(admin::Kind::Keep(admin::Vault { vault: Bytes::copy_from_slice(vault.as_bytes()) })).await?;
+
+    say!("Vault {} stays. The other nodes hear of it within a minute; then it takes new files again.", vault.short());
     Ok(DONE)
 }
 
 /// Resolves a member's name or a unique id prefix to a vault.
-pub(super) fn find(table: &MemberTable, digits: &str) -> anyhow::Result<VaultId> {
+pub(super) fn find(table: &MemberTable, name_or_id: &str) -> anyhow::Result<VaultId> {
     let all = table.vaults().chain(table.void_vaults());
-    let is_named = |vault: &VaultId| table.owner_name(vault).is_some_and(|name| zone::same(name, digits));
+    let is_named = |vault: &VaultId| table.owner_name(vault).is_some_and(|name| zone::same(name, name_or_id));
     let mut found =
-        all.map(|cert| cert.vault()).filter(|vault| is_named(vault) || vault.to_string().starts_with(digits));
+        all.map(|cert| cert.vault()).filter(|vault| is_named(vault) || vault.to_string().starts_with(name_or_id));
     match (found.next(), found.next()) {
-        (Some(vault), None) if !digits.is_empty() => Ok(vault),
+        (Some(vault), None) if !name_or_id.is_empty() => Ok(vault),
         (Some(one), Some(other)) => {
             let ids = Vec::from_iter([one, other].into_iter().chain(found).map(|vault| vault.short())).join(" or ");
-            bail!("several vaults fit {digits:?}: name one by its id, {ids}")
+            bail!("several vaults fit {name_or_id:?}: name one by its id, {ids}")
         }
         _ => {
-            bail!("no vault has the member or an id that begins with {digits:?}: 'potluck node vaults' lists them all")
+            bail!(
+                "no vault has the member or an id that begins with {name_or_id:?}: 'potluck node vaults' lists them all"
+            )
         }
     }
 }

@@ -1,4 +1,5 @@
-//! `potluck node watch`: the operator says which vaults this node watches, and where its notices go.
+//! `potluck node watch`: configures which vaults this node watches for stopped backups, and where it sends
+//! notifications.
 
 use std::time::Duration;
 
@@ -12,7 +13,8 @@ use potluck_sys::durable;
 
 use super::{DONE, Own, vaults};
 
-const USUAL_MS: u64 = 3 * 86_400_000;
+/// How long a vault may store nothing before a notification is sent, unless `--after` is given.
+const DEFAULT_AFTER_MS: u64 = 3 * 86_400_000;
 
 /// Options of `watch`.
 #[derive(Debug, Args)]
@@ -35,10 +37,10 @@ pub(crate) struct WatchArgs {
 pub(super) async fn run(args: WatchArgs) -> anyhow::Result<u8> {
     let table = super::connect(&args.own.data)?.members().await?;
     let path = args.own.data.join(WATCHES);
-    let mut all = read::<Watch>(&path).with_context(|| format!("delete or correct {}", path.display()))?;
+    let mut watches = read::<Watch>(&path).with_context(|| format!("delete or correct {}", path.display()))?;
     if let Some(name) = &args.vault {
         let vault = vaults::find(&table, &name.trim().to_ascii_lowercase())?.to_string();
-        let old = all.remove(&vault).unwrap_or(Watch { after_ms: USUAL_MS, notify: Targets::default() });
+        let old = watches.remove(&vault).unwrap_or(Watch { after_ms: DEFAULT_AFTER_MS, notify: Targets::default() });
         if !args.off {
             let notify = args.targets.over(old.notify)?;
             ensure!(!notify.channels().is_empty(), "say where notices go: --mail, --ntfy, --webhook or --ping");
@@ -47,24 +49,25 @@ pub(super) async fn run(args: WatchArgs) -> anyhow::Result<u8> {
             for sent in potluck_notify::test(&notify).await {
                 say!("A test went out by {}.", sent.context("nothing was changed, as the test has failed")?.name());
             }
-            all.insert(vault, Watch { after_ms, notify });
+            watches.insert(vault, Watch { after_ms, notify });
         }
-        durable::replace(&path, &serde_json::to_vec_pretty(&all)?).with_context(|| path.display().to_string())?;
+        durable::replace(&path, &serde_json::to_vec_pretty(&watches)?).with_context(|| path.display().to_string())?;
     } else {
-        let is_bare = args.targets.over(Targets::default()).is_ok_and(|given| given.channels().is_empty());
-        ensure!(is_bare, "name the member whose vault is to be watched: 'potluck node vaults' lists them");
+        let has_no_targets = args.targets.over(Targets::default()).is_ok_and(|given| given.channels().is_empty());
+        ensure!(has_no_targets, "name the member whose vault is to be watched: 'potluck node vaults' lists them");
     }
+
     for vault in table.vaults().map(|cert| cert.vault()) {
-        let Some(Watch { after_ms, notify }) = all.get(&vault.to_string()) else { continue };
+        let Some(Watch { after_ms, notify }) = watches.get(&vault.to_string()) else { continue };
         let whose = table.owner_name(&vault).map(|name| format!(" of {name:?}")).unwrap_or_default();
-        let ways = Vec::from_iter(notify.channels().into_iter().map(Channel::name)).join(", ");
+        let channels = Vec::from_iter(notify.channels().into_iter().map(Channel::name)).join(", ");
         say!(
-            "Vault {}{whose}: a silence of {} is told by {ways}.",
+            "Vault {}{whose}: a silence of {} is told by {channels}.",
             vault.short(),
             Span(Duration::from_millis(*after_ms))
         );
     }
-    if all.is_empty() {
+    if watches.is_empty() {
         say!("This node watches no vault.");
     }
     Ok(DONE)

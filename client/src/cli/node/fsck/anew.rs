@@ -1,4 +1,4 @@
-//! `potluck node fsck --new-store`: for a node that has run before and whose store is lost for good.
+//! `potluck node fsck --new-store`: creates an empty store for a node whose disk is permanently lost.
 
 use std::path::Path;
 use std::sync::Arc;

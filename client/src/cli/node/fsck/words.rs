@@ -13,12 +13,12 @@ use serde_json::{Value, json};
 
 use super::Done;
 
-/// Most damaged parts listed individually.
-const LISTED: usize = 40;
+/// The most damaged parts that are listed individually.
+const MAX_LISTED_PARTS: usize = 40;
 
-/// Damaged parts by category.
+/// The numbers of damaged parts, by category.
 #[derive(Default)]
-struct Counts {
+struct DamageCounts {
     shards: u64,
     /// The unreadable ones among `shards`.
     unreadable: u64,
@@ -26,15 +26,16 @@ struct Counts {
     members: u64,
     live_sets: u64,
     /// State records and tombstones.
-    said: u64,
+    state_records: u64,
     unknown: u64,
     repeated: u64,
     dead: u64,
     torn: u64,
+    /// The damaged current records that have an intact older version.
     older: u64,
 }
 
-impl Counts {
+impl DamageCounts {
     fn of(report: &Report) -> Self {
         let mut counts = Self::default();
         for (_, part) in report.parts() {
@@ -49,7 +50,7 @@ impl Counts {
                         Kind::Head => &mut counts.heads,
                         Kind::Member => &mut counts.members,
                         Kind::LiveSet => &mut counts.live_sets,
-                        _ => &mut counts.said,
+                        _ => &mut counts.state_records,
                     }
                 }
                 (Standing::Counts | Standing::Unknown, _) => &mut counts.unknown,
@@ -80,18 +81,18 @@ pub(super) fn findings(report: &Report, took: Duration) -> String {
     )];
     let mut damaged = damage_lines(report);
     if !damaged.is_empty() {
-        let left_out = damaged.len().saturating_sub(LISTED);
-        damaged.truncate(LISTED);
+        let left_out = damaged.len().saturating_sub(MAX_LISTED_PARTS);
+        damaged.truncate(MAX_LISTED_PARTS);
         lines.push("\nWhat is damaged:".into());
         lines.extend(damaged.into_iter().map(|line| format!("- {line}")));
         if left_out > 0 {
             lines.push(format!("- and {left_out} more, which --json lists"));
         }
     }
-    let meaning = meaning(report);
-    if !meaning.is_empty() {
+    let explanations = explanations(report);
+    if !explanations.is_empty() {
         lines.push("\nWhat it means:".into());
-        lines.extend(meaning.into_iter().map(|line| format!("- {line}")));
+        lines.extend(explanations.into_iter().map(|line| format!("- {line}")));
     }
     lines.push(String::new());
     lines.join("\n")
@@ -165,8 +166,8 @@ fn standing(part: &Part) -> String {
 }
 
 /// Explains each kind of damage that was found.
-fn meaning(report: &Report) -> Vec<String> {
-    let counts = Counts::of(report);
+fn explanations(report: &Report) -> Vec<String> {
+    let counts = DamageCounts::of(report);
     let segments = |is: fn(&State) -> bool| report.segments.iter().filter(|segment| is(&segment.state)).count() as u64;
     let line = |count, (one, more), rest| (count > 0).then(|| format!("{} {rest}", many(count, one, more)));
     let lines = [
@@ -194,7 +195,7 @@ fn meaning(report: &Report) -> Vec<String> {
             "a damaged sweep here. The other replicas have a copy. The sweep deletes nothing until it is restored.",
         ),
         line(
-            counts.said,
+            counts.state_records,
             ("shard has", "shards have"),
             "a damaged state record. A deletion may be undone, and shards in the trash count as live. The node keeps \
              too much rather than too little.",
@@ -249,7 +250,7 @@ fn meaning(report: &Report) -> Vec<String> {
 
 /// Lists the repairs made and the next steps.
 pub(super) fn outcome(report: &Report, done: Option<&Done>, path: &Path) -> String {
-    let counts = Counts::of(report);
+    let counts = DamageCounts::of(report);
     let mut text = String::new();
     // Writing to a string cannot fail.
     let mut say = |line: &str| {
@@ -273,8 +274,12 @@ pub(super) fn outcome(report: &Report, done: Option<&Done>, path: &Path) -> Stri
             (u64::from(mended.named), "The file \"store\" was written anew.".into()),
             (u64::from(done.index_removed), "The index was removed: the next start rebuilds it.".into()),
         ];
-        let before = lines.iter().filter(|(count, _)| *count > 0).map(|(_, line)| say(&format!("- {line}"))).count();
-        if before == 0 {
+        let mut did_nothing = true;
+        for (_, line) in lines.iter().filter(|(count, _)| *count > 0) {
+            say(&format!("- {line}"));
+            did_nothing = false;
+        }
+        if did_nothing {
             say("- Nothing: there was nothing to do.");
         }
     }
@@ -284,8 +289,8 @@ pub(super) fn outcome(report: &Report, done: Option<&Done>, path: &Path) -> Stri
     }
     let data = potluck_proto::human::shell_word(path);
     say("\nWhat to do next:");
-    let mendable = counts.shards > counts.unreadable || report.store_file != StoreFile::Sound;
-    if done.is_none() && mendable {
+    let is_repairable = counts.shards > counts.unreadable || report.store_file != StoreFile::Sound;
+    if done.is_none() && is_repairable {
         say(&format!(
             "- 'potluck node fsck --repair {data}' gives damaged shards up at once. Without it they are found one by one, \
              when they are read."
@@ -299,6 +304,21 @@ pub(super) fn outcome(report: &Report, done: Option<&Done>, path: &Path) -> Stri
     text
 }
 
+/// Returns the name of a record kind in the JSON output.
+fn kind_name(kind: Kind) -> &'static str {
+    match kind {
+        Kind::Shard => "shard",
+        Kind::Head => "head",
+        Kind::Member => "member",
+        Kind::LiveSet => "sweep",
+        Kind::Delete => "delete",
+        Kind::Trash => "trash",
+        Kind::Restore => "restore",
+        Kind::Complete => "complete",
+        Kind::Padding => "padding",
+        Kind::Footer => "footer",
+    }
+}
 fn part_json(segment: &SegmentReport, part: &Part) -> Value {
     let (key, index) = match part.what {
         What::Record { kind, key, index, .. } if !matches!(kind, Kind::Padding | Kind::Footer) => {
@@ -314,10 +334,10 @@ fn part_json(segment: &SegmentReport, part: &Part) -> Value {
         Standing::Torn => "torn",
     };
     let what = match part.what {
-        What::First => "first block".into(),
-        What::Seal => "last block".into(),
-        What::Unknown => "unknown".into(),
-        What::Record { kind, .. } => format!("{kind:?}").to_lowercase(),
+        What::First => "first block",
+        What::Seal => "last block",
+        What::Unknown => "unknown",
+        What::Record { kind, .. } => kind_name(kind),
     };
     json!({
         "segment": format!("{:016x}", segment.segment),
@@ -333,9 +353,9 @@ fn part_json(segment: &SegmentReport, part: &Part) -> Value {
     })
 }
 
-/// The findings and repairs as JSON.
+/// Returns the findings and repairs as JSON.
 pub(super) fn json(report: &Report, done: Option<&Done>) -> Value {
-    let counts = Counts::of(report);
+    let counts = DamageCounts::of(report);
     let segments = report.segments.iter().map(|segment| {
         let (state, why) = match &segment.state {
             State::Sealed => ("sealed", None),
@@ -355,8 +375,7 @@ pub(super) fn json(report: &Report, done: Option<&Done>) -> Value {
             "damaged": segment.parts.iter().map(|part| part_json(segment, part)).collect::<Vec<_>>(),
         })
     });
-    let kinds: BTreeMap<String, u64> =
-        report.kinds.iter().map(|(kind, count)| (format!("{kind:?}").to_lowercase(), *count)).collect();
+    let kinds: BTreeMap<&str, u64> = report.kinds.iter().map(|(kind, count)| (kind_name(*kind), *count)).collect();
     let done = done.map(|done| {
         json!({
             "given_up": done.mended.given_up,

@@ -1,0 +1,90 @@
+//! `potluck node run`: runs a node in the foreground until a signal or a fatal error stops it.
+
+use std::io::{self, IsTerminal};
+use std::path::Path;
+
+use anyhow::{Context, bail};
+use potluck_node::admin::error::error_line;
+use potluck_node::config::{Config, ConfigArgs};
+use potluck_node::core::Ended;
+use potluck_node::log::{self, LogFormat};
+use potluck_node::node::Node;
+use potluck_node::os::{self, owner};
+use potluck_node::parts::Parts;
+use potluck_node::store::segments::disk::STORE_FOLDER;
+use potluck_process::signals::StopSignals;
+use potluck_proto::human::rough;
+use potluck_proto::name::NodeName;
+
+use super::DONE;
+use crate::system::service::RUNS_ELSEWHERE;
+
+/// Below this capacity a node hardly holds one shard. Earlier versions saved `--capacity 500` as `500B`.
+const MIN_USEFUL_CAPACITY: u64 = 1_000_000;
+
+pub(super) async fn run(sources: ConfigArgs) -> anyhow::Result<u8> {
+    let result = async { run_node(sources.load()?).await }.await;
+    result.map_err(|error| with_advice(error, sources.data.as_deref()))
+}
+
+/// Adds advice to a permission error caused by a root-owned file in the data folder.
+fn with_advice(error: anyhow::Error, data: Option<&Path>) -> anyhow::Error {
+    let text = error_line(&*error);
+    // The index reports the system's error only as text.
+    if text.contains(&os::denied_text())
+        && let Some(advice) = data.and_then(owner::advice)
+    {
+        return anyhow::anyhow!("{text}. {advice}");
+    }
+    error
+}
+
+fn host_name() -> Option<NodeName> {
+    NodeName::of_host(potluck_sys::os::host_name().to_str()?)
+}
+
+/// Starts logging, and runs the node until it stops. Returns the exit code.
+pub(super) async fn run_node(mut config: Config) -> anyhow::Result<u8> {
+    config.name = config.name.or_else(host_name);
+    log::start(config.log_format, &config.log)?;
+    let log_format = config.log_format;
+    let parts = Parts::real(&config);
+    if let Some(capacity) = config.capacity.filter(|capacity| *capacity < MIN_USEFUL_CAPACITY) {
+        tracing::warn!("this node offers only {}: is the unit of its capacity right?", rough(capacity));
+    }
+
+    let store = config.data.join(STORE_FOLDER);
+    let node = Node::start(config, parts).await;
+    owner::hand_over(&store);
+    let ended = run_until_stopped(node?, log_format).await;
+    owner::hand_over(&store);
+    ended
+}
+
+/// Waits for a signal or a failure, then stops the node.
+async fn run_until_stopped(node: Node, log_format: LogFormat) -> anyhow::Result<u8> {
+    let mut signals = StopSignals::catch().context("cannot listen for signals")?;
+    let ended = tokio::select! {
+        _ = signals.next() => Ok(DONE),
+        ended = node.failed() => match ended {
+            Ended::Network => Err(anyhow::anyhow!("the network endpoint has failed: the node cannot go on")),
+            Ended::Elsewhere => Ok(RUNS_ELSEWHERE),
+            Ended::Folder => Err(anyhow::anyhow!(
+                "the disk with {} is gone, so this node has stopped. Mount the disk again. A service then starts by \
+                 itself; any other node must be started",
+                node.core().missing_folder.get().unwrap_or(&node.core().identity.folder).display()
+            )),
+        },
+    };
+
+    if ended.is_ok() && log_format == LogFormat::Text && io::stderr().is_terminal() {
+        tracing::info!("stopping; press Ctrl-C again to exit at once");
+    }
+    // A supervisor may repeat its request, which must not cut the shutdown short.
+    let ctrl_c = async { while !signals.next().await.is_interrupt() {} };
+    tokio::select! {
+        () = node.stop() => {}
+        () = ctrl_c => bail!("the shutdown was interrupted; nothing acknowledged is lost"),
+    }
+    ended
+}

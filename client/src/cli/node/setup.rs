@@ -1,0 +1,126 @@
+//! `potluck node init`, `join` and `set`: create a node, and save its settings in `node.toml`.
+
+use std::io;
+
+use anyhow::Context;
+use clap::Args;
+use potluck_node::admin::{AdminError, keep, setup};
+use potluck_node::config::{Config, ConfigArgs};
+use potluck_node::identity::{self, IdentityError};
+use potluck_node::membership::join::JoinError;
+use potluck_proto::human::{Address, rough, shell_word};
+use potluck_proto::invite::Invitation;
+use potluck_proto::text::Text;
+
+use super::daemon::run_node;
+use super::flags::ConfigFlags;
+use super::{DONE, INPUT_LIMIT, consent, key, meet};
+
+/// Options of `init` and `join`.
+#[derive(Debug, Args)]
+pub(crate) struct Start {
+    #[command(flatten)]
+    config: ConfigFlags,
+    /// Run the node after setting it up, instead of exiting
+    #[arg(long)]
+    run: bool,
+}
+
+/// Options of `join`.
+#[derive(Debug, Args)]
+pub(crate) struct JoinArgs {
+    /// The invite token (potluck1... or potnode1...); - reads it from standard input
+    #[arg(required = true)]
+    token: Vec<String>,
+    /// The inviter's name or address, if the token's does not work from here
+    #[arg(long, value_name = "ADDRESS", value_parser = meet::place)]
+    node: Vec<Address>,
+    #[command(flatten)]
+    start: Start,
+}
+
+pub(super) async fn init(start: Start) -> anyhow::Result<u8> {
+    let mut sources = ConfigArgs::from(start.config);
+    let config = consent::load(&mut sources).await?;
+    let edit = keep::Change::plan(&config, &sources, is_on_command_line)?;
+    let (cluster_key, cert) = setup::found(&config)?;
+
+    // Report a failure to save the settings only after the recovery phrase has been shown.
+    let saved = edit.map_or(Ok(()), keep::Change::write);
+    say!("Cluster {} is founded.\n", cert.cluster());
+    say!(
+        "These 24 words are its key. Anyone with them can admit nodes and vaults. Write them down.\n\
+         If this node is lost, 'potluck node restore-key' uses them to let another node invite.\n"
+    );
+    key::show(&cluster_key)?;
+    say!("\nThis node is {} in zone {:?}.", cert.node().short(), cert.zone());
+    saved?;
+
+    setup::begin_shares(&config.data, &cluster_key)?;
+    if start.run {
+        return run_node(config).await;
+    }
+    say!("Next: potluck node run --data {}", shell_word(&config.data));
+    Ok(DONE)
+}
+
+pub(super) async fn join(args: JoinArgs) -> anyhow::Result<u8> {
+    // A token that is wrapped or written in groups arrives as several words.
+    let mut token: Invitation = match args.token.join(" ").as_str() {
+        "-" => Text::read(io::stdin().lock(), INPUT_LIMIT).context("the token cannot be read")?.lossy().parse()?,
+        text => text.parse()?,
+    };
+    setup::add_doors(&mut token, &args.node).await?;
+    let doors = token.doors();
+
+    let mut sources = ConfigArgs::from(args.start.config);
+    let config = consent::load(&mut sources).await?;
+    let edit = keep::Change::plan(&config, &sources, is_on_command_line)?;
+    let is_member = identity::exists(&config.data)?.is_some_and(|cert| cert.cluster() == token.cluster());
+    let needs_only_addresses = is_member && !args.start.run && edit.is_none();
+    let cert = match setup::join(&config, token).await {
+        Err(AdminError::Join(JoinError::Identity(IdentityError::Locked(_)))) if needs_only_addresses => {
+            eprintln!("note: the node is running, so it takes only the token's addresses, and no new certificate");
+            return meet::meet(&config.data, &doors).await;
+        }
+        cert => cert?,
+    };
+    if let Some(edit) = edit {
+        edit.write()?;
+    }
+
+    let has = if is_member { "was a member already, and has updated its addresses for" } else { "has joined" };
+    say!("Node {} {has} cluster {} in zone {:?}.", cert.node().short(), cert.cluster().short(), cert.zone());
+    if let (Some(offered), limit @ 1..) = (config.capacity, cert.capacity_limit())
+        && offered > limit
+    {
+        say!(
+            "It offers {}, but only {} count: an invite made with --capacity allows more.",
+            rough(offered),
+            rough(limit)
+        );
+    }
+    if let Some(place) = args.node.first() {
+        say!("If the running node finds no other: potluck node meet {place} --data {}", shell_word(&config.data));
+    }
+    if args.start.run {
+        let config = Config { zone: None, ..config };
+        return run_node(config).await;
+    }
+    say!("Next: potluck node run --data {}", shell_word(&config.data));
+    Ok(DONE)
+}
+
+pub(super) fn set(sources: &ConfigArgs) -> anyhow::Result<u8> {
+    if setup::set(sources, is_on_command_line)? {
+        say!("The settings are kept. Restart the node to use them.");
+    } else {
+        say!("Nothing has changed.");
+    }
+    Ok(DONE)
+}
+
+/// Returns whether this flag was typed. The parsed settings do not distinguish a flag from its environment variable.
+fn is_on_command_line(flag: &str) -> bool {
+    std::env::args_os().any(|word| word.to_string_lossy().split('=').next() == Some(flag))
+}

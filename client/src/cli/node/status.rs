@@ -1,0 +1,154 @@
+//! `potluck node status`: prints the running node's status as a table or as JSON.
+
+use std::time::Duration;
+
+use potluck_node::config::zone;
+use potluck_node::monitoring::page::status_json;
+use potluck_node::network::reach;
+use potluck_proto::human::{Span, many, rough};
+use potluck_proto::id::NodeId;
+use potluck_proto::member::MemberTable;
+use potluck_proto::short::excess_told;
+use potluck_proto::{clocks, wire};
+
+use super::{DONE, StatusArgs, connect, print};
+
+/// A table of labelled lines. A label in capitals marks a problem.
+#[derive(Default)]
+struct Rows(String);
+
+impl Rows {
+    fn add(&mut self, label: &str, value: String) {
+        self.0.push_str(&format!("{label:<12} {value}\n"));
+    }
+}
+
+pub(super) async fn status(args: StatusArgs) -> anyhow::Result<u8> {
+    let operator = connect(&args.own.data)?;
+    let status = operator.status().await?;
+    // Ignore a failure: the status matters most when the node is in trouble.
+    let members = operator.members().await.ok();
+    let node = NodeId::from(operator.peer.key);
+    operator.close().await;
+
+    if args.json {
+        let mut json = status_json(&status);
+        json["name"] = members.as_ref().and_then(|table| table.name(&node)).into();
+        say!("{json:#}");
+        return Ok(DONE);
+    }
+
+    let mut rows = Rows::default();
+    add_membership(&mut rows, &status, node, members.as_ref());
+    add_storage(&mut rows, &status);
+    add_health(&mut rows, &status);
+    print(&rows.0)?;
+    Ok(DONE)
+}
+
+fn add_membership(rows: &mut Rows, status: &wire::StatusReply, node: NodeId, members: Option<&MemberTable>) {
+    rows.add("node", node.to_string());
+    if let Some(table) = members
+        && table.name(&node).is_some()
+        && let Some(label) = table.labels().remove(&node)
+    {
+        rows.add("name", label);
+    }
+    rows.add("software", status.software.clone());
+    rows.add("zone", status.zone.clone());
+    for spellings in zone::split(members.into_iter().flat_map(MemberTable::members).map(|record| record.cert.zone())) {
+        let names = spellings.iter().map(|name| format!("{name:?}")).collect::<Vec<_>>().join(" and ");
+        let advice = "If they are one place, let the nodes of one leave, and rejoin under the other name";
+        rows.add("ZONES", format!("{names} count as different zones. {advice}"));
+    }
+    rows.add("up for", Span(Duration::from_secs(status.uptime_ms / 1000)).to_string());
+    rows.add("members", format!("{} up of {}", status.members_up, status.members));
+    if let Some(found) = &status.reach {
+        rows.add("reached", reach::told(found));
+        if found.is_on_dht {
+            let unasked = if found.is_dht_undecided { ", by the founder's choice: set dht to on or off" } else { "" };
+            rows.add("published", format!("its address, on BitTorrent's DHT{unasked}"));
+        }
+    }
+}
+
+fn add_storage(rows: &mut Rows, status: &wire::StatusReply) {
+    let full = if status.full { ", full: it takes no new shards" } else { "" };
+    rows.add("space", format!("{} used of {}{full}", rough(status.used), rough(status.capacity)));
+    if status.excess > 0 {
+        rows.add("too much", excess_told(status.excess, status.excess_left_ms));
+    }
+    let ready = match status.trash_ready {
+        0 => String::new(),
+        ready => format!(", of which {} go as soon as space is needed", rough(ready)),
+    };
+    rows.add("trash", format!("{}{ready}", rough(status.trash)));
+    rows.add("shards", status.shards.to_string());
+    if let Some(store) = &status.store {
+        let share = store.live as f64 * 100.0 / store.bytes.max(1) as f64;
+        rows.add(
+            "log",
+            format!("{}, {}, {share:.0} % in use", many(store.segments, "segment", "segments"), rough(store.bytes)),
+        );
+        if store.failures > 0 {
+            rows.add(
+                "DISK",
+                format!(
+                    "{} abandoned after failed writes: check this node's disk",
+                    many(store.failures, "segment", "segments")
+                ),
+            );
+        }
+        if store.gaps + store.unusable > 0 {
+            let parts = store.gaps + store.unusable;
+            let parts = many(parts, "part", "parts");
+            rows.add("gaps", format!("{parts} of the log could not be read: stop the node, then 'potluck node fsck'"));
+        }
+    }
+}
+
+fn add_health(rows: &mut Rows, status: &wire::StatusReply) {
+    rows.add("looks after", stripe_summary(status));
+    for short in &status.short {
+        rows.add("short", short.told());
+    }
+    rows.add("repaired", format!("{} shards, {}", status.repaired_shards, rough(status.repaired_bytes)));
+    if status.corrupt_shards > 0 {
+        rows.add(
+            "corrupt",
+            format!("{} shards found damaged and set aside: check this node's disk", status.corrupt_shards),
+        );
+    }
+    if !status.key_also_at.is_empty() {
+        let there = status.key_also_at.join(", ");
+        rows.add(
+            "KEY IN USE",
+            format!("at {there} too, in the last hour: two machines must not run copies of one data folder"),
+        );
+    }
+    if let Some(off) = clocks::wrong(status.clock_ahead_ms) {
+        rows.add("CLOCK", format!("{off} of the other nodes' clocks: {}", clocks::ADVICE));
+    }
+    if status.left {
+        rows.add("leaving", "done: it has left, others know, and it may be switched off".into());
+    } else if status.leaving {
+        rows.add("leaving", format!("{} shards still here; {}", status.shards, potluck_node::admin::leave::CANCEL));
+    }
+    rows.add("http", if status.http.is_empty() { "off".into() } else { format!("http://{}/metrics", status.http) });
+}
+
+/// Summarises the stripes that the node is responsible for, by their condition.
+fn stripe_summary(status: &wire::StatusReply) -> String {
+    let stripes = [
+        (status.stripes_whole, "whole"),
+        (status.stripes_waiting, "waiting for nodes that are away"),
+        (status.stripes_degraded, "degraded"),
+        (status.stripes_at_risk, "at risk"),
+        (status.stripes_unreadable, "UNREADABLE"),
+        (status.stripes_unconfirmed, "unconfirmed"),
+        (status.stripes_malformed, "malformed"),
+    ];
+    let stripes = stripes.iter().filter(|(count, _)| *count > 0).map(|(count, what)| format!("{count} {what}"));
+    let stripes: Vec<String> = stripes.collect();
+    if stripes.is_empty() { "no stripe yet".into() } else { stripes.join(", ") }
+}
