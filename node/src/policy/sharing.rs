@@ -7,7 +7,6 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use potluck_proto::id::{NodeId, StripeId};
-use potluck_proto::member::MemberTable;
 use potluck_proto::sync::Mutex;
 use tokio::time::Instant;
 
@@ -31,11 +30,6 @@ pub(crate) fn is_large(shard_len: u32) -> bool {
 /// Returns how long the leader with this `turn` leaves a due repair to the first one.
 pub(crate) fn takeover(turn: usize) -> Duration {
     if turn == 0 { Duration::ZERO } else { HEAD_START }
-}
-
-/// Versions before 0.6 rebuild without telling.
-pub(crate) fn is_known_to_all(table: &MemberTable) -> bool {
-    !table.members().any(|record| record.is_older_than(6))
 }
 
 /// A node whose repair `takes` this long overtakes a rebuilder that needs more than the returned time.
