@@ -76,9 +76,6 @@ pub struct Recovery {
     gaps: Gaps,
     /// The days since 1970 on which files have waited for machines or a disk, since the last one came.
     waited: BTreeSet<u64>,
-    /// Version 0.4.0 cannot read the file without its list of finished waves. That list is not to be trusted.
-    #[serde(skip_deserializing)]
-    finished: [(); 0],
     #[serde(default)]
     progress: RecoveryProgress,
 }
@@ -117,7 +114,6 @@ impl Recovery {
             new_folders: Vec::new(),
             gaps: Gaps::default(),
             waited: BTreeSet::new(),
-            finished: [],
             progress: RecoveryProgress::default(),
         }
     }
