@@ -1,8 +1,8 @@
-//! Makes a snapshot of local files and folders.
+//! Creates a snapshot of local files and folders. This file sets a backup up and commits it; `pass` reads the files.
 //!
-//! A new snapshot starts as a copy of its *parent*, this device's last one of the same paths. Files with unchanged
-//! metadata are not opened. Files that cannot be read keep the device's last version, and the snapshot records them as
-//! gaps. A backup that is stopped commits an incomplete snapshot, and the next backup resumes from it.
+//! A new snapshot starts as a *draft*: a copy of its *parent*, which is this device's last snapshot of the same paths.
+//! Files with unchanged metadata are not opened. A file that cannot be read keeps its last stored version, and the
+//! snapshot records it as a *gap*. A stopped backup commits an incomplete snapshot, from which the next one resumes.
 
 mod frozen;
 pub(crate) mod hosts;
@@ -89,15 +89,15 @@ pub struct BackupStats {
     pub gone: u64,
     /// Bytes read, or to be read in a dry run.
     pub bytes: u64,
-    /// The same without holes. Only a dry run counts this.
+    /// The bytes to be read, without the holes of sparse files. Only a dry run counts this.
     allocated: u64,
     /// Paths that could not be read completely.
     pub left_out: u64,
-    /// A named path or a whole disk is among those left out.
+    /// Whether one of the paths that the caller named, or a whole disk, was left out.
     pub lacks_root: bool,
-    /// What the snapshot records as lacking. A dry run leaves it empty.
+    /// The gaps that the snapshot records. A dry run leaves this empty.
     pub gaps: Gaps,
-    /// The nodes' disks have less room than the share or quota.
+    /// Whether the backup was limited by the nodes' free disk space, rather than by the vault's share or quota.
     pub meets_full_nodes: bool,
 }
 
@@ -120,14 +120,16 @@ pub struct BackedUp {
     pub committed: Committed,
 }
 
-/// One backup. Call [`Backup::start`], then open a writer, then call [`Backup::run`].
+/// A backup job. Call [`Backup::start`], then open a writer, then call [`Backup::run`].
+///
+/// For a backup with default settings, `back_up` does all of this in one call.
 pub struct Backup<'a> {
     session: &'a Session,
     source: &'a Source<'a>,
     options: BackupOptions,
-    /// The record of this computer's set-up.
+    /// The encoded record of this computer's setup. Only scheduled (nightly) backups have one.
     setup: Option<Bytes>,
-    /// Counters that any thread may watch.
+    /// Progress counters, which any thread may read.
     pub progress: Arc<Progress>,
     /// Set this to stop reading and commit an incomplete snapshot.
     pub stop: Arc<AtomicBool>,
@@ -136,7 +138,7 @@ pub struct Backup<'a> {
 /// A backup that has started. Other backups of the same paths wait until this is dropped.
 pub struct Started {
     _lock: Option<Lock>,
-    begun: Instant,
+    started_at: Instant,
     header: Snapshot,
 }
 
@@ -146,7 +148,7 @@ impl<'a> Backup<'a> {
         Self { session, source, options, setup: None, progress: Arc::default(), stop: Arc::default() }
     }
 
-    /// Lets the snapshot carry a record of this computer's set-up.
+    /// Stores a record of this computer's setup in the snapshot, which marks this as a scheduled backup.
     #[must_use]
     pub fn describing(self, setup: Option<Bytes>) -> Self {
         let setup = setup.map(|record| Setup::with_selection(record, &self.source.paths, &self.options.tags));
@@ -158,17 +160,17 @@ impl<'a> Backup<'a> {
         let session = self.session;
         let header = self.header();
         let mut pass = Pass::new(self, reporter);
-        let kept = readable_snapshots(session, state, reporter).await?;
-        let parent = find_parent(session, &kept, &header).map(|parent| parent.snapshot).unwrap_or_default();
-        pass.related = Related::of(session, state, &kept, &header, &parent);
+        let snapshots = readable_snapshots(session, state, reporter).await?;
+        let parent = find_parent(session, &snapshots, &header).map(|parent| parent.snapshot).unwrap_or_default();
+        pass.related = Related::of(session, state, &snapshots, &header, &parent);
         pass.is_parent_screened = is_screened(session, &parent);
         pass.dry_run(&session.reader(&state.at(&parent)).with_catalog()).await?;
         check_quota(session, pass.stats.allocated, reporter).await;
         Ok(pass.stats)
     }
 
-    /// Waits for a running backup of the same paths, and then takes the snapshot's time. From here on the session waits
-    /// out network outages of up to [`OUTAGE`].
+    /// Waits for any running backup of the same paths, and then fixes the snapshot's time. From here on, the session
+    /// waits out network outages instead of failing.
     pub async fn start(&self, reporter: &dyn Reporter) -> Result<Started, StoreError> {
         let lock = match self.source.stream {
             None => Some(Lock::acquire(self.session.folder(), &self.source.paths, reporter).await?),
@@ -176,7 +178,7 @@ impl<'a> Backup<'a> {
         };
         self.session.connection().outlast(OUTAGE);
         screened::begin(self.session, self.source);
-        Ok(Started { _lock: lock, begun: Instant::now(), header: self.header() })
+        Ok(Started { _lock: lock, started_at: Instant::now(), header: self.header() })
     }
 
     /// Stores the source and commits the snapshot.
@@ -189,7 +191,7 @@ impl<'a> Backup<'a> {
         self.boxed(started, writer, reporter).await
     }
 
-    /// The box makes this crate compile the backup's loop, and not the caller's, which may be optimised less.
+    /// Boxes the future, so that the backup's loop is compiled in this crate. The caller's crate may be optimised less.
     fn boxed<'s>(
         &'s self,
         started: &'s Started,
@@ -208,31 +210,40 @@ impl<'a> Backup<'a> {
         let session = self.session;
         let mut header = started.header.clone();
         let mut pass = Pass::new(self, reporter);
+
         writer.compress(self.options.compression);
         dedup::skip_reuse_checks(&writer);
         reporter.report(Event::Phase(Phase::Indexing));
-        match self.options.reread {
-            true => writer.prove_chunks().await?,
-            false => writer.know_chunks(true).await?,
+        if self.options.reread {
+            writer.prove_chunks().await?;
+        } else {
+            writer.know_chunks(true).await?;
         }
         reporter.report(Event::Phase(Phase::Transferring));
-        let mut kept = readable_snapshots(session, writer.base(), reporter).await?;
+
+        let mut snapshots = readable_snapshots(session, writer.base(), reporter).await?;
+        // Correct the time if the local clock is wrong, and keep it after that of earlier snapshots.
         if self.options.time_ms.is_none() {
             if let OwnClock::Wrong(_) = session.connection().check_clock().await {
-                header.time_ms = session.now_ms().saturating_sub(started.begun.elapsed().as_millis() as u64);
+                header.time_ms = session.now_ms().saturating_sub(started.started_at.elapsed().as_millis() as u64);
             }
-            header.after(kept.iter().filter(|kept| session.snapshot_list().trusts(kept)).map(|kept| &kept.snapshot));
+            header.after(
+                snapshots.iter().filter(|listed| session.snapshot_list().trusts(listed)).map(|listed| &listed.snapshot),
+            );
         }
-        let relatives = match &self.setup {
+        let identity_check = match &self.setup {
             Some(record) => {
-                Some(Box::pin(Relatives::find(session, writer.base(), &mut kept, record, header.time_ms)).await)
+                Some(Box::pin(Relatives::find(session, writer.base(), &mut snapshots, record, header.time_ms)).await)
             }
             None => None,
         };
-        let setup = relatives.as_ref().map(|relatives| relatives.record.clone());
+        let setup = identity_check.as_ref().map(|identity_check| identity_check.record.clone());
         pass.setup.clone_from(&setup);
-        let mut parent = find_parent(session, &kept, &header);
-        if let (true, Some(last)) = (self.options.reread, &parent)
+
+        // Choose the parent, and the other snapshots that may have some of the files.
+        let mut parent = find_parent(session, &snapshots, &header);
+        if self.options.reread
+            && let Some(last) = &parent
             && let Err(error) = session.reader(&writer.base().at(&last.snapshot)).read_tree().await
         {
             reporter.report(Event::ParentUnreadable { id: &last.id, error });
@@ -240,18 +251,20 @@ impl<'a> Backup<'a> {
         }
         let replaces = parent.as_ref().filter(|parent| !parent.snapshot.complete).map(|parent| parent.key.clone());
         let parent = parent.map(|parent| parent.snapshot).unwrap_or_default();
-        pass.related = Related::of(session, writer.base(), &kept, &header, &parent);
+        pass.related = Related::of(session, writer.base(), &snapshots, &header, &parent);
         pass.is_parent_screened = is_screened(session, &parent);
         if !self.options.reread {
             dedup::avoid_lost(&mut writer, pass.related.trees().chain([parent.files.clone()]).collect()).await;
         }
         pass.earlier_gaps = session.snapshot_list().gaps(writer.base(), &parent).await;
         if self.setup.is_some() {
-            pass.last_nightly = Box::pin(LastNightly::find(session, writer.base(), &kept, &parent)).await;
+            pass.last_nightly = Box::pin(LastNightly::find(session, writer.base(), &snapshots, &parent)).await;
         }
         pass.rechecks.follow(&parent, &pass.earlier_gaps);
+
+        // Read the source into the draft.
         reporter.report(Event::Stoppable);
-        let mut work = Work { draft: Draft::after(Some(&parent)), header, begun: started.begun, replaces };
+        let mut work = Work { draft: Draft::after(Some(&parent)), header, begun: started.started_at, replaces };
         let reader = session.reader(&writer.base().at(&parent)).with_catalog();
         let stored = pass.run(&mut writer, &mut work, &reader).await;
         drop(reader);
@@ -267,6 +280,7 @@ impl<'a> Backup<'a> {
             }
             stored => stored?,
         }
+
         let complete = !pass.stopped();
         reporter.report(Event::Phase(Phase::Committing));
         // This copy of the snapshot may point into a stripe that has no id yet, so it is not returned.
@@ -277,20 +291,24 @@ impl<'a> Backup<'a> {
         if complete {
             pass.skipped.finish(reporter);
             pass.journal.end();
-            if let Some(Err(error)) =
-                self.setup.as_ref().map(|_| pass.use_up_acceptances().and_then(|()| pass.note_disks()))
+            if self.setup.is_some()
+                && let Err(error) = pass.use_up_acceptances().and_then(|()| pass.note_disks())
             {
                 tracing::warn!(%error, "cannot note which disks and files were confirmed");
             }
-            if let Some(relatives) = relatives.filter(|_| snapshot.left_out == 0) {
-                relatives.end(session);
+            if snapshot.left_out == 0
+                && let Some(identity_check) = identity_check
+            {
+                identity_check.end(session);
             }
-            self.options.host.iter().for_each(|host| hosts::note(session, host));
+            if let Some(host) = &self.options.host {
+                hosts::note(session, host);
+            }
         }
         Ok(BackedUp { id, complete, entries, bytes, new_bytes: snapshot.new_bytes, stats: pass.stats, committed })
     }
 
-    /// The new snapshot, still without files.
+    /// Returns the new snapshot's metadata, without any files.
     fn header(&self) -> Snapshot {
         let Self { session, options, .. } = self;
         Snapshot {
@@ -310,9 +328,9 @@ pub async fn readable_snapshots(
     state: &State,
     reporter: &dyn Reporter,
 ) -> Result<Vec<ListedSnapshot>, SessionError> {
-    let (kept, unlisted) = session.snapshot_list().readable(state).await?;
+    let (snapshots, unlisted) = session.snapshot_list().readable(state).await?;
     if !unlisted.unreadable.is_empty() || unlisted.lost > 0 {
         reporter.report(Event::SnapshotsUnreadable { keys: &unlisted.unreadable, lost: unlisted.lost });
     }
-    Ok(kept)
+    Ok(snapshots)
 }

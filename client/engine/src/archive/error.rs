@@ -1,9 +1,10 @@
-//! Why a job failed, and why one file was left out.
+//! The errors of backups, puts and restores: why a whole job failed, and why one file was left out.
 //!
 //! No variant is `transparent`: callers look for the [`SessionError`] or [`io::Error`] in the chain of sources.
 
 use std::error::Error;
-use std::io::{self, ErrorKind};
+use std::io;
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
@@ -18,7 +19,7 @@ pub enum StoreError {
     /// The list of paths to back up is empty.
     #[error("no files or folders were named")]
     NoPaths,
-    /// None of the named paths can be read. This is the first.
+    /// None of the named paths can be read. The variant has the first of them.
     #[error("cannot read {}", human::path(.0))]
     Unreadable(PathBuf, #[source] io::Error),
     /// The stream cannot be opened.
@@ -66,7 +67,7 @@ pub enum FileError {
     /// The folder looks like the mount point of an absent disk. The snapshot keeps its parent's files there.
     #[error("is its disk not mounted? Its files stay as they were in the last snapshot, and nothing in it is read")]
     Unmounted,
-    /// It was stored without the named extended attribute, and without this many more.
+    /// The file was stored without the named extended attribute, and without this many further ones.
     #[error("stored without its extended attribute {}{}: {}", human::name(.0), and_more(*.1), .2)]
     XattrsDropped(Bytes, usize, #[source] io::Error),
     /// It was stored without extended attributes, because they cannot be listed.
@@ -81,8 +82,7 @@ pub enum FileError {
     /// This local path cannot be written.
     #[error("cannot write {}", human::path(.0))]
     Write(PathBuf, #[source] io::Error),
-    /// The disk is full, and the restore keeps files on it that [`overwrite`](super::RestoreOptions::overwrite) would
-    /// delete.
+    /// The disk is full, and the restore keeps local files on it that the option `overwrite` would delete.
     #[error("cannot write {}", human::path(.0))]
     NoSpaceForBoth(PathBuf, #[source] io::Error),
     /// The target's file system refuses the length of the path.
@@ -94,7 +94,7 @@ pub enum FileError {
     /// Something else is at this local path. The text completes the sentence.
     #[error("{} {}", human::path(.0), .1)]
     InTheWay(PathBuf, &'static str),
-    /// It would overwrite the state of a device or node that lives in this folder.
+    /// Restoring it would overwrite the keys and state of a device or node in this local folder.
     #[error(
         "{} has the keys that Potluck uses on this machine: its state there stays as it is. To get the old \
          ones, restore to another target",
@@ -107,7 +107,7 @@ pub enum FileError {
 }
 
 impl FileError {
-    /// Whether the remaining files of a restore would fail too.
+    /// Returns whether the remaining files of a restore would fail too.
     pub(super) fn is_fatal(&self) -> bool {
         match self {
             Self::Write(_, error) => is_full(error) || error.kind() == ErrorKind::ReadOnlyFilesystem,
@@ -122,7 +122,7 @@ fn and_more(count: usize) -> String {
     if count > 0 { format!(" and {count} more") } else { String::new() }
 }
 
-/// Converts the error of a write to `path`.
+/// Returns a function that converts the error of a write to `path`, for use with `map_err`.
 pub(super) fn at(path: &Path) -> impl FnOnce(io::Error) -> FileError + '_ {
     move |error| match error.kind() {
         ErrorKind::InvalidFilename => FileError::NameTooLong,
@@ -130,11 +130,12 @@ pub(super) fn at(path: &Path) -> impl FnOnce(io::Error) -> FileError + '_ {
     }
 }
 
+/// Returns whether an error means that the local disk is full.
 pub(super) fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded)
 }
 
-/// Whether a read might succeed with more nodes up.
+/// Returns whether a read might succeed when more nodes are online.
 pub(super) fn wants_nodes(error: &SessionError) -> bool {
     matches!(error, SessionError::Read(ReadError::Unreadable { .. } | ReadError::NotFound { .. }))
 }

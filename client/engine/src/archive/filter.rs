@@ -1,4 +1,7 @@
-//! What a backup excludes, and where it reads.
+//! The rules by which the walk of a backup excludes paths, and the file system snapshots from which it may read.
+//!
+//! A path can be excluded by a pattern, by its size, by a marker file in its folder, or by being a well-known path such
+//! as the trash. The shard store of a node is always excluded.
 
 use std::collections::HashSet;
 use std::ffi::{OsStr, OsString};
@@ -14,16 +17,17 @@ use crate::os::{FileIdentity, NameBytes};
 /// The first bytes of the file that marks a folder as a cache (bford.info/cachedir).
 pub(super) const CACHE_MARK: &[u8] = b"Signature: 8a477f597d28d172789f06886806bc55";
 
+/// The name of that file.
 pub(super) const CACHE_FILE: &str = "CACHEDIR.TAG";
 
 /// The name and first bytes of the file that marks a node's store: node/FORMAT.md, "Segments".
 const STORE_FILE: &str = "store";
-const STORE_MARK: &[u8] = b"potsegmt";
+const STORE_MAGIC: &[u8] = b"potsegmt";
 
-/// The name of a store's folder on a further disk, and of a file in it.
-const SHELF: &str = "potluck-shards";
+/// The name of a store's folder on an additional disk, and also of a marker file in that folder.
+const EXTRA_STORE_NAME: &str = "potluck-shards";
 
-/// The folder at the top of a mount that shows the snapshots: SEMANTICS.md, "Snapshots".
+/// The folder at the top of a mounted vault that shows its snapshots: SEMANTICS.md, "Snapshots".
 pub(super) const SNAPSHOTS_FOLDER: &str = ".snapshots";
 
 /// Rules that exclude files from a backup, in addition to patterns.
@@ -41,6 +45,7 @@ pub struct Excludes {
     pub other_file_systems: bool,
 }
 
+/// Everything that the walk of a backup needs to decide whether and where to read a path.
 #[derive(Debug, Default)]
 pub(super) struct Filter {
     pub(super) patterns: Patterns,
@@ -50,22 +55,25 @@ pub(super) struct Filter {
     /// The named paths that lie inside other named paths.
     pub(super) nested: HashSet<PathBuf>,
     pub(super) images: Vec<Image>,
-    /// The kinds of known paths that are left out.
+    /// The kinds of well-known paths that are excluded.
     pub(super) kinds: Vec<PathKind>,
     pub(super) disks: MountedDisks,
 }
 
-/// A snapshot that a file system has made of a folder. The backup reads it in the folder's place.
+/// A mounted file system snapshot (btrfs, ZFS, LVM) of a folder. The backup reads it instead of the folder.
 #[derive(Debug)]
 pub(super) struct Image {
+    /// The original folder, whose paths the backup records.
     pub(super) folder: PathBuf,
-    /// The folder's file system. The image lacks other ones that are mounted inside, so those are read as they are.
+    /// The folder's device number. Other file systems that are mounted inside are not in the image, and are read
+    /// directly.
     pub(super) device: u64,
+    /// Where the snapshot is mounted.
     pub(super) place: PathBuf,
 }
 
 impl Filter {
-    /// The kind for which a path is left out, unless it is named.
+    /// Returns the kind of a well-known path, if that kind is excluded. The caller exempts named paths.
     pub(super) fn excluded_kind(&self, path: &Path, key: &[u8]) -> Option<PathKind> {
         if self.kinds.is_empty() {
             return None;
@@ -76,13 +84,13 @@ impl Filter {
         } else if is_folder && path.ends_with(SNAPPER) && is_mount_point(path) {
             PathKind::Snapshots
         } else {
-            PathKind::of(key).filter(|_| self.belongs(path, key))?
+            PathKind::of(key).filter(|_| self.is_in_usual_location(path, key))?
         };
         self.kinds.contains(&kind).then_some(kind)
     }
 
-    /// Whether a known name stands where its system or program puts it.
-    fn belongs(&self, path: &Path, key: &[u8]) -> bool {
+    /// Returns whether a well-known name is located where its system or program puts it. Elsewhere it may be user data.
+    fn is_in_usual_location(&self, path: &Path, key: &[u8]) -> bool {
         let (Some(above), Some(name)) = (path.parent(), path.file_name()) else { return true };
         let is_top = |folder: &Path| self.disks.kind_at(folder).is_some() || is_mount_point(folder);
         match Anchor::of(name.as_bytes()) {
@@ -95,7 +103,7 @@ impl Filter {
         }
     }
 
-    /// The place of a path in an image, and the file system that it stands for.
+    /// Returns where a path is found in an image, and the device number of the original file system.
     pub(super) fn in_image(&self, path: &Path) -> Option<(PathBuf, u64)> {
         self.images.iter().find_map(|Image { folder, device, place }| {
             let inside = path.strip_prefix(folder).ok()?;
@@ -104,31 +112,32 @@ impl Filter {
         })
     }
 
-    /// Whether a name in a folder is a file that is excluded for its size.
+    /// Returns whether this entry of a folder is a file that is excluded for its size.
     pub(super) fn is_too_large(&self, folder: &Path, name: &OsStr) -> bool {
-        let exceeds = |most| lstat(&folder.join(name)).is_ok_and(|it| it.is_file() && it.len() > most);
+        let exceeds = |limit| lstat(&folder.join(name)).is_ok_and(|it| it.is_file() && it.len() > limit);
         self.excludes.larger_than.is_some_and(exceeds)
     }
 
-    /// The marker file, if any, that excludes the rest of a folder.
+    /// Returns the marker file, if any, that excludes the rest of a folder. `names` are the folder's entries.
     pub(super) fn mark(&self, folder: &Path, names: &[(OsString, bool)]) -> Option<OsString> {
-        let there = |name: &OsStr| names.iter().any(|(other, _)| other == name);
-        let mark = self.excludes.if_present.iter().find(|name| there(name));
+        let is_present = |name: &OsStr| names.iter().any(|(other, _)| other == name);
+        let mark = self.excludes.if_present.iter().find(|name| is_present(name));
         let cache = OsStr::new(CACHE_FILE);
         let is_named = || self.roots.contains(folder) || self.nested.contains(folder);
         let is_cache =
-            || self.excludes.caches && there(cache) && !is_named() && begins(&folder.join(cache), CACHE_MARK);
+            || self.excludes.caches && is_present(cache) && !is_named() && begins(&folder.join(cache), CACHE_MARK);
         mark.cloned().or_else(|| is_cache().then(|| cache.into()))
     }
 }
 
-/// Whether a folder with these entries holds a node's store.
+/// Returns whether a folder with these entries contains a node's store.
 pub(super) fn has_store(folder: &Path, names: &[(OsString, bool)]) -> bool {
     let has = |wanted| names.iter().any(|(name, _)| name == wanted);
-    (has(STORE_FILE) && begins(&folder.join(STORE_FILE), STORE_MARK)) || (folder.ends_with(SHELF) && has(SHELF))
+    (has(STORE_FILE) && begins(&folder.join(STORE_FILE), STORE_MAGIC))
+        || (folder.ends_with(EXTRA_STORE_NAME) && has(EXTRA_STORE_NAME))
 }
 
-/// Whether this name in a store's folder belongs to the store.
+/// Returns whether this entry of a store's folder belongs to the store.
 pub(super) fn is_of_store(name: &OsStr) -> bool {
     name.as_bytes().ends_with(b".segment")
         || matches!(name.to_str(), Some(STORE_FILE | "lock" | "trial" | "index" | "index.damaged"))

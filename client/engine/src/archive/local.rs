@@ -1,4 +1,4 @@
-//! Reading local files that may grow, have holes or be replaced meanwhile.
+//! Reads local files for backups, puts and comparisons. The files may grow, have holes or be replaced while being read.
 
 use std::fs::{self, File, Metadata};
 use std::io::{self, Read, Seek};
@@ -13,20 +13,20 @@ use crate::os::{FileAt, FileIdentity, FileMetadata, simulated};
 use crate::session::Holes;
 
 /// The unit of `st_blocks`, in bytes.
-const BLOCK: u64 = 512;
+const STAT_BLOCK_LEN: u64 = 512;
 
-/// A file's length without its holes.
+/// Returns a file's length without its holes.
 pub(super) fn allocated_len(metadata: &Metadata) -> u64 {
-    metadata.len().min(metadata.blocks().saturating_mul(BLOCK))
+    metadata.len().min(metadata.blocks().saturating_mul(STAT_BLOCK_LEN))
 }
 
-/// Reads a file up to the length that it had when opened, however fast it grows.
+/// Reads a file up to the length that it had when it was opened, even if it keeps growing.
 pub(crate) struct Bounded {
     file: File,
     position: u64,
     length: u64,
     is_sparse: bool,
-    /// What to search for before the first read.
+    /// The secrets to search for before the first read.
     secrets: Option<Secrets>,
 }
 
@@ -36,8 +36,8 @@ impl Bounded {
         Self { file, position: 0, length: metadata.len(), is_sparse, secrets: None }
     }
 
-    /// Makes the first read fail if the file holds one of these: see [`Secret::behind`]. The search then runs on the
-    /// reading thread, beside those of other files.
+    /// Makes the first read fail if the file contains one of these secrets (see `Secret::from_error`). The search thus
+    /// runs on the reading thread, in parallel with those of other files.
     pub(super) fn screened(self, secrets: Option<Secrets>) -> Self {
         Self { secrets, ..self }
     }
@@ -47,7 +47,7 @@ impl Bounded {
         Ok(())
     }
 
-    /// The secret that the file holds. A file that cannot be read has none.
+    /// Searches the file for a secret. Returns `None` if the file cannot be read.
     pub(super) fn secret(&self, secrets: Secrets) -> Option<Secret> {
         let length = SEARCHED.contains(&self.length).then_some(self.length as usize)?;
         let mut head = Zeroizing::new([0; HEAD_LEN]);
@@ -67,7 +67,7 @@ impl Read for Bounded {
         }
         let mut read = self.file.read(buffer)?;
         let left = self.length.saturating_sub(self.position);
-        // Files in /proc hold more than their length without having grown.
+        // Files in /proc have more content than their length, without having grown. They are read to their end.
         if read as u64 > left && self.file.metadata()?.len() > self.length {
             read = left as usize;
         }
@@ -90,7 +90,8 @@ impl Holes for Bounded {
     }
 }
 
-/// Opens a regular file, and refuses anything that has replaced it: a pipe would block.
+/// Opens a regular file without following links. Fails if something else has replaced it, as reading a pipe would
+/// block.
 pub(super) fn open(path: &Path) -> io::Result<Bounded> {
     let file = open_unfollowed(path)?;
     let metadata = file.metadata()?;
@@ -101,17 +102,18 @@ pub(super) fn open(path: &Path) -> io::Result<Bounded> {
     }
 }
 
-pub(super) fn begins(path: &Path, with: &[u8]) -> bool {
-    let mut begin = vec![0; with.len()];
+/// Returns whether `path` is a regular file that starts with these bytes.
+pub(super) fn begins(path: &Path, prefix: &[u8]) -> bool {
+    let mut begin = vec![0; prefix.len()];
     // Merely opening a device can have side effects.
-    path.is_file() && open(path).and_then(|mut file| file.read_exact(&mut begin)).is_ok() && begin == with
+    path.is_file() && open(path).and_then(|mut file| file.read_exact(&mut begin)).is_ok() && begin == prefix
 }
 
 pub(super) fn is_empty_folder(path: &Path) -> bool {
     fs::read_dir(path).is_ok_and(|mut entries| entries.next().is_none())
 }
 
-/// Whether a folder is on another file system than the folder above it. Looking inside wakes an automounter.
+/// Returns whether a folder is on another file system than its parent. Accessing `folder/.` triggers an automounter.
 pub(crate) fn is_mount_point(folder: &Path) -> bool {
     if let Some(is_mounted) = simulated::is_mount_point(folder) {
         return is_mounted;
@@ -131,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_appended_meanwhile_is_for_the_next_time() {
+    fn data_appended_after_opening_is_not_read() {
         for before in ["", "before"] {
             let mut log = tempfile::NamedTempFile::new().unwrap();
             log.write_all(before.as_bytes()).unwrap();
@@ -148,7 +150,7 @@ mod tests {
 
     #[cfg(unix)]
     #[test]
-    fn a_pipe_in_the_place_of_a_file_is_not_waited_for() {
+    fn a_pipe_that_replaced_a_file_does_not_block() {
         use rustix::fs::{CWD, FileType, Mode};
 
         let folder = tempfile::tempdir().unwrap();

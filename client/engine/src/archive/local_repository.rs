@@ -1,4 +1,7 @@
 //! Lists a `.git` folder on this computer, so that a restore or a recovery can compare it with a stored one.
+//!
+//! A *member* is a file of the repository. A *reader trace*, such as a lock file, is one that Git writes even when it
+//! only reads. A difference in a *significant* member means that the repository has changed. See `file_group`.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -11,23 +14,23 @@ use super::temporary;
 use crate::file_group::FileGroup;
 use crate::os::names;
 
-/// In a repository, a member's name alone says what it is, so no member needs a system call for its size.
+/// In a repository, the name alone classifies a member. Passing this as its size saves a system call.
 const ANY_SIZE: u64 = 0;
 
 /// The files and links in a local `.git` folder, without reader traces and temporary files.
 #[derive(Default)]
 pub(crate) struct LocalRepository {
-    /// Their paths, by the keys that they would have.
+    /// Their local paths, by the keys that they would have in a snapshot.
     pub(crate) places: BTreeMap<Bytes, PathBuf>,
     /// Some folder could not be listed.
     pub(crate) is_incomplete: bool,
 }
 
 impl LocalRepository {
-    /// It is empty if there is no folder at `place`.
-    pub(crate) fn list(group: &FileGroup, place: &Path) -> Self {
+    /// Lists the folder at `path`. The result is empty if there is no such folder.
+    pub(crate) fn list(group: &FileGroup, path: &Path) -> Self {
         let mut repository = Self::default();
-        let mut folders = vec![(group.root().clone(), place.to_path_buf())];
+        let mut folders = vec![(group.root().clone(), path.to_path_buf())];
         while let Some((key, folder)) = folders.pop() {
             let listed = repository.add_folder(group, &key, &folder, &mut folders);
             repository.is_incomplete |= listed.is_err_and(|error| !is_absent(&error));
@@ -35,7 +38,7 @@ impl LocalRepository {
         repository
     }
 
-    /// The members that are a change to the `group` if they differ from the stored ones.
+    /// Returns the significant members, each with its key and local path.
     pub(crate) fn significant(&self, group: &FileGroup) -> Vec<(&Bytes, &PathBuf)> {
         self.places.iter().filter(|(key, _)| group.is_significant(key, ANY_SIZE)).collect()
     }

@@ -1,4 +1,4 @@
-//! Joining, resolving and normalizing paths.
+//! Resolves and normalises local paths, so that what a user types can be compared with the paths in a snapshot.
 
 use std::borrow::Cow;
 use std::ffi::OsStr;
@@ -10,8 +10,8 @@ use potluck_sys::os::canonical;
 use crate::local::home::expanded;
 use crate::os::{NameBytes, names};
 
-/// The two absolute forms of a typed path: as written, and with links among its ancestors resolved, as a backup records
-/// it. The path need not exist.
+/// Returns two absolute forms of a path: first as written, and then with the links among its ancestors resolved, which
+/// is how a backup records it. The path need not exist.
 pub fn absolute(path: &Path) -> [PathBuf; 2] {
     let path = expanded(path.into());
     let path = std::path::absolute(&path).unwrap_or(path);
@@ -20,7 +20,7 @@ pub fn absolute(path: &Path) -> [PathBuf; 2] {
     [without_dots(&path), without_dots(followed.as_ref().unwrap_or(&path))]
 }
 
-/// A local path in the form that a snapshot has. It differs only on Windows.
+/// Converts a local path to the form in which a snapshot stores it. The two differ only on Windows.
 pub fn as_stored(path: &Path) -> PathBuf {
     OsStr::from_bytes(&names::stored(path)).into_owned().into()
 }
@@ -38,7 +38,7 @@ pub(crate) fn without_dots(path: &Path) -> PathBuf {
     plain
 }
 
-/// A name in Unicode's composed form, in which all encodings of `ü` are equal.
+/// Returns a name in Unicode's composed form (NFC), in which all encodings of `ü` are equal.
 pub fn composed(name: &[u8]) -> Cow<'_, [u8]> {
     match str::from_utf8(name).ok().filter(|name| !name.is_ascii()).map(text::composed) {
         Some(Cow::Owned(composed)) => composed.into_bytes().into(),
@@ -46,7 +46,7 @@ pub fn composed(name: &[u8]) -> Cow<'_, [u8]> {
     }
 }
 
-/// The form that all of this system's spellings of a name share.
+/// Returns a name in composed form, and also in lower case if this system ignores the case of names.
 pub(crate) fn folded(name: &[u8]) -> Cow<'_, [u8]> {
     let name = composed(name);
     match str::from_utf8(&name) {
@@ -55,7 +55,7 @@ pub(crate) fn folded(name: &[u8]) -> Cow<'_, [u8]> {
     }
 }
 
-/// `folder/name`. Adds a slash only if one is needed between them.
+/// Returns `folder/name`. A slash is added only if one is needed between them.
 pub fn join(folder: &[u8], name: &[u8]) -> Vec<u8> {
     let slash: &[u8] = if folder.is_empty() || folder.ends_with(b"/") || name.is_empty() { b"" } else { b"/" };
     [folder, slash, name].concat()

@@ -1,8 +1,8 @@
-//! Patterns as in .gitignore files, for local paths and paths in the vault.
+//! Include and exclude patterns in the style of .gitignore, for local paths and for paths in the vault.
 //!
-//! People also paste names, and `[old] x` is then not a character class. So a pattern has several *readings*, the most
-//! literal first. A trial run matches them against all paths before any work is done. The first reading that matches
-//! something becomes the pattern's meaning.
+//! Users also paste literal file names, in which `[old]` is not a character class. So a pattern can have several
+//! *readings* (interpretations), ordered from the most literal one. Before a job starts, a trial run matches them
+//! against all paths, and the first reading that matches anything becomes the pattern's meaning.
 
 mod readings;
 
@@ -19,11 +19,11 @@ use crate::known_paths::is_among_programs;
 use crate::os::NameBytes;
 use crate::vault::path::{self, PATH_LIMIT};
 
-/// Approximate memory limit for all globs, in bytes: some 100,000 paths, or 15,000 patterns with wildcards.
+/// The approximate memory limit for all globs, in bytes: about 100,000 paths, or 15,000 patterns with wildcards.
 const MEMORY_LIMIT: usize = 512 << 20;
 
-/// Estimates the bytes that a compiled glob takes, from measurements.
-fn memory(glob: &Glob) -> usize {
+/// Estimates the memory of a compiled glob in bytes. The factors were measured.
+fn estimate_memory(glob: &Glob) -> usize {
     let text = glob.glob().trim_start_matches("**/");
     (text.len() + 16) * if text.contains(['*', '?', '[', '{']) { 1024 } else { 64 }
 }
@@ -35,22 +35,22 @@ pub struct Pattern {
     pub text: String,
     /// The file and line number that it comes from, if any.
     pub line: Option<(String, usize)>,
-    /// It stands for one path, which need not exist, and has one reading.
+    /// The pattern is an escaped literal path, which need not exist. It has only one reading.
     pub is_path: bool,
 }
 
 impl Pattern {
-    /// Patterns that come from no file.
+    /// Creates patterns from command line arguments.
     pub fn arguments(all: &[String]) -> Vec<Self> {
         all.iter().map(|text| Self { text: text.clone(), line: None, is_path: false }).collect()
     }
 
-    /// The pattern for exactly this absolute path.
+    /// Creates the pattern that matches exactly this absolute path.
     pub fn path(path: &str) -> Self {
         Self { text: literal(&paths::as_stored(path.as_ref()).to_string_lossy()), line: None, is_path: true }
     }
 
-    /// The pattern in quotes, with its origin, for messages.
+    /// Formats the pattern for a message: in quotes, with the file and line that it comes from.
     pub fn shown(&self) -> String {
         let line = self.line.as_ref().map(|(file, number)| format!(" ({file}, line {number})"));
         format!("'{}'{}", text::excerpt(&self.text), line.unwrap_or_default())
@@ -64,17 +64,18 @@ pub struct Patterns {
     /// Ordered by pattern, and then most literal first.
     rules: Vec<Rule>,
     globs: GlobSet,
-    /// The rule of each glob.
-    owners: Vec<usize>,
+    /// For each glob, the index of its rule.
+    rule_of_glob: Vec<usize>,
 }
 
 /// One reading of a pattern.
 #[derive(Debug)]
 struct Rule {
+    /// The index of the pattern.
     pattern: usize,
     reading: Reading,
-    /// This reading decides matches. The others only record whether they would match.
-    counts: bool,
+    /// Whether this reading decides matches. An inactive reading only records whether it would have matched.
+    is_active: bool,
     has_matched: AtomicBool,
 }
 
@@ -84,25 +85,30 @@ impl Patterns {
     pub fn new(patterns: Vec<Pattern>, folders: &[Bytes], any_case: bool) -> Result<Self, PatternError> {
         let mut rules = Vec::new();
         let mut globs = GlobSetBuilder::new();
-        let mut owners = Vec::new();
-        let mut room = MEMORY_LIMIT;
-        for (pattern, one) in patterns.iter().enumerate() {
-            if one.text.len() > PATH_LIMIT {
-                return Err(PatternError(format!("the pattern {} is longer than any path", one.shown())));
+        let mut rule_of_glob = Vec::new();
+        let mut memory_left = MEMORY_LIMIT;
+        for (pattern, written) in patterns.iter().enumerate() {
+            if written.text.len() > PATH_LIMIT {
+                return Err(PatternError(format!("the pattern {} is longer than any path", written.shown())));
             }
-            let all = readings(one, folders, any_case);
-            let all =
-                all.map_err(|why| PatternError(format!("{} is not a valid pattern: {}", one.shown(), why.kind())))?;
-            for (reading, its) in all.into_iter().take(if one.is_path { 1 } else { usize::MAX }) {
-                let too_many =
-                    || PatternError(format!("the patterns are too many from {} on: name whole folders", one.shown()));
-                room = room.checked_sub(its.iter().map(memory).sum()).ok_or_else(too_many)?;
-                owners.extend(its.iter().map(|_| rules.len()));
-                its.into_iter().for_each(|glob| _ = globs.add(glob));
+            let all = readings(written, folders, any_case);
+            let all = all.map_err(|error| {
+                PatternError(format!("{} is not a valid pattern: {}", written.shown(), error.kind()))
+            })?;
+            for (reading, reading_globs) in all.into_iter().take(if written.is_path { 1 } else { usize::MAX }) {
+                let too_many = || {
+                    PatternError(format!("the patterns are too many from {} on: name whole folders", written.shown()))
+                };
+                memory_left =
+                    memory_left.checked_sub(reading_globs.iter().map(estimate_memory).sum()).ok_or_else(too_many)?;
+                for glob in reading_globs {
+                    rule_of_glob.push(rules.len());
+                    globs.add(glob);
+                }
                 // An unlikely reading could exclude folders and so hide other matches from the trial.
                 rules.push(Rule {
                     pattern,
-                    counts: !reading.is_unlikely,
+                    is_active: !reading.is_unlikely,
                     reading,
                     has_matched: AtomicBool::new(false),
                 });
@@ -110,8 +116,8 @@ impl Patterns {
         }
         let globs = globs
             .build()
-            .map_err(|why| PatternError(format!("the patterns are too many or too long: {}", why.kind())))?;
-        Ok(Self { patterns, rules, globs, owners })
+            .map_err(|error| PatternError(format!("the patterns are too many or too long: {}", error.kind())))?;
+        Ok(Self { patterns, rules, globs, rule_of_glob })
     }
 
     /// Whether there are no patterns.
@@ -129,60 +135,68 @@ impl Patterns {
         for rules in self.rules.chunk_by_mut(|left, right| left.pattern == right.pattern) {
             let meant =
                 rules.iter().position(|rule| rule.has_matched.load(Ordering::Relaxed)).unwrap_or(rules.len() - 1);
-            rules.iter_mut().enumerate().for_each(|(number, rule)| rule.counts = number == meant);
+            for (index, rule) in rules.iter_mut().enumerate() {
+                rule.is_active = index == meant;
+            }
         }
     }
 
-    /// Disables the unlikely readings, even resolved ones. Once the last draft is deleted, `*[draft]*` must not keep
-    /// every name with an `a` out of a backup.
+    /// Disables the unlikely readings, even if they were chosen. Otherwise, once the last file with `[draft]` in its
+    /// name is deleted, `*[draft]*` would exclude every name with an `a` from the backup.
     pub(super) fn drop_unlikely(&mut self) {
         for rule in self.rules.iter_mut().filter(|rule| rule.reading.is_unlikely && !rule.reading.is_exception) {
-            rule.counts = false;
+            rule.is_active = false;
         }
     }
 
     /// Whether the key itself matches. A folder's key ends in a slash.
     pub fn matches(&self, key: &[u8]) -> bool {
-        self.verdict(key).unwrap_or(false)
+        self.decision(key).unwrap_or(false)
     }
 
     /// Whether the key or a folder above it matches.
     pub fn matches_with_parents(&self, key: &[u8]) -> bool {
         let upwards = std::iter::successors(Some(key), |key| Some(path::parent(key)));
-        upwards.take_while(|key| !key.is_empty() && !self.is_empty()).find_map(|key| self.verdict(key)).unwrap_or(false)
+        upwards
+            .take_while(|key| !key.is_empty() && !self.is_empty())
+            .find_map(|key| self.decision(key))
+            .unwrap_or(false)
     }
 
-    fn verdict(&self, key: &[u8]) -> Option<bool> {
+    /// Returns the decision of the last pattern that applies to a key: true for a match, false for a `!` exception, and
+    /// `None` if no pattern applies.
+    fn decision(&self, key: &[u8]) -> Option<bool> {
         if self.is_empty() {
             return None;
         }
         let folder = key.strip_suffix(b"/");
-        let mut verdict = None;
+        let mut decision = None;
         for glob in self.globs.matches(OsStr::from_bytes(&paths::composed(folder.unwrap_or(key)))) {
-            let rule = &self.rules[self.owners[glob]];
+            let rule = &self.rules[self.rule_of_glob[glob]];
             if folder.is_some() || !rule.reading.only_folders {
                 rule.has_matched.store(true, Ordering::Relaxed);
-                verdict = rule.counts.then_some(!rule.reading.is_exception).or(verdict);
+                decision = rule.is_active.then_some(!rule.reading.is_exception).or(decision);
             }
         }
-        verdict
+        decision
     }
 
-    /// The patterns that have matched nothing so far, or perhaps not what was meant.
+    /// Returns the patterns that have matched nothing so far, or perhaps not what the user meant.
     pub fn warnings(&self) -> PatternWarnings<'_> {
-        // A set-up excludes the folders of programs, and Windows's registry, whether or not they exist.
+        // The setup excludes the folders of programs and the Windows registry, whether or not they exist.
         let is_usual = |path: &str| is_among_programs(path.as_bytes()) || path.contains("/ntuser.dat.");
-        let should_match = |one: &Pattern| !one.is_path || !is_usual(&one.text);
-        let mut idle = Vec::from_iter(self.patterns.iter().map(|one| should_match(one).then_some(one)));
+        let should_match = |written: &Pattern| !written.is_path || !is_usual(&written.text);
+        let mut unmatched =
+            Vec::from_iter(self.patterns.iter().map(|written| should_match(written).then_some(written)));
         let mut brackets_as_class = Vec::new();
-        for rule in self.rules.iter().filter(|rule| rule.counts && rule.has_matched.load(Ordering::Relaxed)) {
-            idle[rule.pattern] = None;
+        for rule in self.rules.iter().filter(|rule| rule.is_active && rule.has_matched.load(Ordering::Relaxed)) {
+            unmatched[rule.pattern] = None;
             brackets_as_class.extend(rule.reading.is_unlikely.then(|| &self.patterns[rule.pattern]));
         }
         let unused =
             self.rules.iter().filter(|rule| rule.reading.is_unlikely && rule.has_matched.load(Ordering::Relaxed));
-        let brackets_as_name = unused.filter_map(|rule| idle[rule.pattern].take()).collect();
-        PatternWarnings { brackets_as_class, brackets_as_name, unmatched: idle.into_iter().flatten().collect() }
+        let brackets_as_name = unused.filter_map(|rule| unmatched[rule.pattern].take()).collect();
+        PatternWarnings { brackets_as_class, brackets_as_name, unmatched: unmatched.into_iter().flatten().collect() }
     }
 }
 
@@ -209,7 +223,7 @@ mod tests {
     use super::*;
 
     /// The keys that match these lines of a pattern file.
-    fn fitting<'k>(lines: &[&str], keys: &[&'k str]) -> Vec<&'k str> {
+    fn matching<'k>(lines: &[&str], keys: &[&'k str]) -> Vec<&'k str> {
         let patterns =
             lines.iter().map(|text| Pattern { text: (*text).into(), line: Some(("list".into(), 1)), is_path: false });
         let mut patterns = Patterns::new(patterns.collect(), &["/srv/[a]".into()], false).unwrap();
@@ -222,20 +236,20 @@ mod tests {
 
     #[cfg(unix)]
     #[test]
-    fn names_fit_anywhere_and_paths_where_they_are() {
-        assert_eq!(fitting(&["*.jpg"], &["ann/a.jpg", "ann/a.JPG", "jpg/"]), ["ann/a.jpg"]);
+    fn names_match_anywhere_and_paths_only_at_their_location() {
+        assert_eq!(matching(&["*.jpg"], &["ann/a.jpg", "ann/a.JPG", "jpg/"]), ["ann/a.jpg"]);
         let letters = ["users/ann/letters/", "users/ann/letters", "users/ann/letters/x", "users/joann/letters"];
-        assert_eq!(fitting(&["/users/*/letters/"], &letters), letters[..1]);
-        assert_eq!(fitting(&["ann/letters", "!ann/letters/"], &letters), letters[1..2]);
-        assert_eq!(fitting(&["letters/**"], &letters), letters[2..3]);
-        assert_eq!(fitting(&["/ann", "/", "!", "."], &letters), [""; 0]);
-        assert_eq!(fitting(&["\\!a", "\\#b", "c\\ ", "\\[d\\]"], &["!a", "#b", "c ", "[d]", "c", "d"]).len(), 4);
+        assert_eq!(matching(&["/users/*/letters/"], &letters), letters[..1]);
+        assert_eq!(matching(&["ann/letters", "!ann/letters/"], &letters), letters[1..2]);
+        assert_eq!(matching(&["letters/**"], &letters), letters[2..3]);
+        assert_eq!(matching(&["/ann", "/", "!", "."], &letters), [""; 0]);
+        assert_eq!(matching(&["\\!a", "\\#b", "c\\ ", "\\[d\\]"], &["!a", "#b", "c ", "[d]", "c", "d"]).len(), 4);
         let any_case = Patterns::new(Pattern::arguments(&["ANN/".into()]), &[], true).unwrap();
         assert!(any_case.matches_with_parents(b"users/ann/letters/x") && !any_case.matches(b"users/ann/letters/x"));
     }
 
     #[test]
-    fn a_name_that_is_there_is_meant_as_it_stands() {
+    fn a_pattern_that_is_an_existing_name_is_literal() {
         for (line, other) in [
             ("[old] x", "o x"),
             ("{id}", "id"),
@@ -245,28 +259,28 @@ mod tests {
             ("\"x\"", "x"),
             ("{", ""),
         ] {
-            assert_eq!(fitting(&[line], &[other, line]), [line]);
+            assert_eq!(matching(&[line], &[other, line]), [line]);
         }
-        assert_eq!(fitting(&["*[draft]*"], &["letter", "a [draft].txt"]), ["a [draft].txt"]);
-        assert_eq!(fitting(&["{id}"], &["id"]), [""; 0]);
+        assert_eq!(matching(&["*[draft]*"], &["letter", "a [draft].txt"]), ["a [draft].txt"]);
+        assert_eq!(matching(&["{id}"], &["id"]), [""; 0]);
     }
 
     #[test]
-    fn what_is_no_name_is_read_as_people_mean_it() {
+    fn other_patterns_allow_globs_comments_and_quotes() {
         let keys = ["srv/[a]/x.o", "srv/a/y.c"];
         for line in
             ["*.[oa]", "*.{o,a}", "*.o # objects", "  *.o\t", "\"*.o\"", "“*.o” # objects", "./x.o", "/srv//*/./x.o"]
         {
-            assert_eq!(fitting(&[line], &keys), keys[..1], "{line}");
+            assert_eq!(matching(&[line], &keys), keys[..1], "{line}");
         }
         for line in ["Büro", "Bu\u{308}ro"] {
-            assert_eq!(fitting(&[line], &["Büro", "Bu\u{308}ro", "Buro"]).len(), 2);
+            assert_eq!(matching(&[line], &["Büro", "Bu\u{308}ro", "Buro"]).len(), 2);
         }
     }
 
     #[cfg(unix)]
     #[test]
-    fn a_backslash_is_part_of_a_name_that_is_there() {
+    fn a_backslash_in_an_existing_name_is_literal() {
         for (line, key, other) in [
             (r"/srv/my\x2ddisk", r"srv/my\x2ddisk", "srv/myx2ddisk"),
             (r"./AC\DC/[live]/", r"srv/[a]/AC\DC/[live]/", "srv/[a]/ACDC/l/"),
@@ -275,19 +289,19 @@ mod tests {
             (r"end\", r"end\", "end"),
             (r"AC\DC/*.mp3", r"AC\DC/1.mp3", "ACDC/1.mp3"),
         ] {
-            assert_eq!(fitting(&[line], &[other, key]), [key], "{line}");
+            assert_eq!(matching(&[line], &[other, key]), [key], "{line}");
         }
-        assert_eq!(fitting(&[r"Photos\2019\"], &["srv/Photos/2019/", "srv/Photos/"]), ["srv/Photos/2019/"]);
-        assert_eq!(fitting(&[r"a\\b", r"*\*"], &[r"a\b", "c/d"]), [r"a\b"]);
+        assert_eq!(matching(&[r"Photos\2019\"], &["srv/Photos/2019/", "srv/Photos/"]), ["srv/Photos/2019/"]);
+        assert_eq!(matching(&[r"a\\b", r"*\*"], &[r"a\b", "c/d"]), [r"a\b"]);
         let path = Patterns::new(vec![Pattern::path(r"/a\b")], &[], false).unwrap();
         assert_eq!([r"a\b", r"a\\b", "ab"].map(|key| path.matches(key.as_bytes())), [true, false, false]);
     }
 
     proptest! {
         #[test]
-        fn a_pasted_name_fits_itself_alone(name in r#"[ab\[\]{},^# "-]{0,8}[ab\]}]"#, other in "[ab,]{1,3}") {
-            assert!(fitting(&[&name], &[&other, &name]).iter().all(|key| *key == name));
-            assert_eq!(fitting(&[&name], &[&name]), [&name]);
+        fn a_pasted_name_matches_only_itself(name in r#"[ab\[\]{},^# "-]{0,8}[ab\]}]"#, other in "[ab,]{1,3}") {
+            assert!(matching(&[&name], &[&other, &name]).iter().all(|key| *key == name));
+            assert_eq!(matching(&[&name], &[&name]), [&name]);
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Copies local files, folders and streams into the vault's present files.
+//! Copies local files, folders and streams into the vault's live files. This implements `potluck put`.
 //!
 //! A file whose size, time and mode match the vault's is not read again. Unreadable files are reported and left out.
 //! Everything becomes visible with the final commit, except that a long put commits a checkpoint every ten minutes.
@@ -27,9 +27,10 @@ use crate::session::{Committed, Meta, Preparing, Progress, SessionError, Stored,
 use crate::vault::entry::{Entry, Kind};
 use crate::vault::path;
 
+/// The number of files that are read at once.
 const READ_CONCURRENCY: usize = 32;
 
-/// Something to put.
+/// One input of a put.
 pub enum Input<'a> {
     /// A local file, or a folder with its contents. If the path itself is a link, it is followed.
     Path(&'a Path),
@@ -37,7 +38,7 @@ pub enum Input<'a> {
     Stream(OpenStream<'a>),
 }
 
-/// One put.
+/// A job that copies inputs into the vault's live files.
 #[derive(Default)]
 pub struct Put<'a> {
     /// Each input with its key in the vault. The empty key puts a folder's contents into the root.
@@ -46,7 +47,7 @@ pub struct Put<'a> {
     pub exclude: &'a [OsString],
     /// Read unchanged files too, and store the chunks that the vault has lost.
     pub reread: bool,
-    /// Counters that any thread may watch.
+    /// Progress counters, which any thread may read.
     pub progress: Arc<Progress>,
 }
 
@@ -71,7 +72,8 @@ impl Put<'_> {
         for (input, _) in &self.inputs {
             let Input::Path(path) = input else { continue };
             for file in Walk::for_copy(path, self.exclude).flatten().filter(|found| found.metadata.is_file()) {
-                (total, allocated) = (total + file.metadata.len(), allocated + allocated_len(&file.metadata));
+                total += file.metadata.len();
+                allocated += allocated_len(&file.metadata);
             }
         }
         (total, allocated)
@@ -82,7 +84,7 @@ impl Put<'_> {
         self.boxed(writer, reporter).await
     }
 
-    /// The box makes this crate compile the put's loop, and not the caller's, which may be optimised less.
+    /// Boxes the future, so that the put's loop is compiled in this crate. The caller's crate may be optimised less.
     fn boxed<'s>(
         &'s self,
         writer: Writer,
@@ -93,15 +95,14 @@ impl Put<'_> {
 
     async fn store(&self, mut writer: Writer, reporter: &dyn Reporter) -> Result<(PutStats, Committed), StoreError> {
         // Chunks that an interrupted put has sent are not sent again.
-        match self.reread {
-            true => writer.prove_chunks().await?,
-            false => {
-                writer.know_chunks(false).await?;
-                let roots = vec![writer.base().root.clone()];
-                dedup::avoid_lost(&mut writer, roots).await;
-            }
+        if self.reread {
+            writer.prove_chunks().await?;
+        } else {
+            writer.know_chunks(false).await?;
+            let roots = vec![writer.base().root.clone()];
+            dedup::avoid_lost(&mut writer, roots).await;
         }
-        let mut upload = Upload {
+        let mut upload = PutRun {
             put: self,
             reporter,
             secrets: Secrets::of(writer.session()),
@@ -113,7 +114,7 @@ impl Put<'_> {
         };
         for (input, key) in &self.inputs {
             match input {
-                Input::Path(path) => upload.tree(&mut writer, path, key).await?,
+                Input::Path(path) => upload.store_tree(&mut writer, path, key).await?,
                 Input::Stream(open) => {
                     let stream = open().map_err(StoreError::Stream)?;
                     upload.count(&writer.put_file(key.clone(), Meta::default(), stream, &self.progress).await?);
@@ -121,46 +122,51 @@ impl Put<'_> {
                 }
             }
         }
-        upload.unmatched.iter().for_each(|name| reporter.report(Event::UnmatchedName(Path::new(name))));
+        for name in &upload.unmatched {
+            reporter.report(Event::UnmatchedName(Path::new(name)));
+        }
         reporter.report(Event::Phase(Phase::Committing));
         Ok((upload.stats, writer.commit().await?))
     }
 }
 
-struct Reading {
+/// A file that is being read and chunked in the background.
+struct PendingFile {
     key: Bytes,
     meta: Meta,
     path: PathBuf,
     /// The file was found inside a named folder.
-    inside: bool,
+    is_inside: bool,
     source: Preparing<Bounded>,
 }
 
-struct Upload<'a> {
+/// The state of a running put.
+struct PutRun<'a> {
     put: &'a Put<'a>,
     reporter: &'a dyn Reporter,
     secrets: Secrets,
     stats: PutStats,
     /// Files that are being read, in order.
-    reading: VecDeque<Reading>,
-    /// Unchanged files whose data the cluster has lost.
+    reading: VecDeque<PendingFile>,
+    /// The number of unchanged files whose data the cluster has lost.
     lost: u64,
     vanished: Vanished,
     /// Excluded names that have matched nothing so far.
     unmatched: Vec<&'a OsString>,
 }
 
-impl Upload<'_> {
-    async fn tree(&mut self, writer: &mut Writer, start: &Path, top: &[u8]) -> Result<(), SessionError> {
+impl PutRun<'_> {
+    /// Stores the file or folder at `start` under the key `top`.
+    async fn store_tree(&mut self, writer: &mut Writer, start: &Path, top: &[u8]) -> Result<(), SessionError> {
         let mut walk = Walk::for_copy(start, self.put.exclude);
         for found in &mut walk {
             match found {
                 Ok(found) => {
                     let key = join(top, &found.key);
-                    let inside = !found.key.is_empty();
+                    let is_inside = !found.key.is_empty();
                     let path = found.path.clone();
                     let done = self.found(writer, found, key).await;
-                    self.tolerate(done, inside, &path)?;
+                    self.skip_file_error(done, is_inside, &path)?;
                 }
                 Err(unreadable) => self.leave_out(&unreadable.path, FileError::Read(unreadable.error)),
             }
@@ -177,10 +183,17 @@ impl Upload<'_> {
         Ok(())
     }
 
-    /// Turns an error about one file into an omission. A clash of kinds at a named path stays an error.
-    fn tolerate(&mut self, done: Result<(), SessionError>, inside: bool, path: &Path) -> Result<(), SessionError> {
+    /// Reports an error that concerns only one file as a left-out path, and returns any other error. A file that
+    /// clashes with a folder in the vault is fatal if the user named it, that is, if it is not `is_inside` a named
+    /// folder.
+    fn skip_file_error(
+        &mut self,
+        done: Result<(), SessionError>,
+        is_inside: bool,
+        path: &Path,
+    ) -> Result<(), SessionError> {
         match done {
-            Err(error @ SessionError::WrongKind { .. }) if inside => {
+            Err(error @ SessionError::WrongKind { .. }) if is_inside => {
                 self.leave_out(path, FileError::WrongKind(error));
                 Ok(())
             }
@@ -196,12 +209,13 @@ impl Upload<'_> {
 
     /// Stores the oldest file that is being read.
     async fn store_next(&mut self, writer: &mut Writer) -> Result<(), SessionError> {
-        let Some(Reading { key, meta, path, inside, source }) = self.reading.pop_front() else { return Ok(()) };
+        let Some(PendingFile { key, meta, path, is_inside, source }) = self.reading.pop_front() else { return Ok(()) };
         let stored = writer.put_prepared(key, meta, source, &self.put.progress).await;
         let done = stored.map(|stored| self.count(&stored));
-        self.tolerate(done, inside, &path)
+        self.skip_file_error(done, is_inside, &path)
     }
 
+    /// Processes one path of the walk. A regular file is only queued for reading.
     async fn found(&mut self, writer: &mut Writer, found: Found, key: Vec<u8>) -> Result<(), SessionError> {
         let kind = found.metadata.file_type();
         let meta = meta(&found.metadata);
@@ -236,8 +250,9 @@ impl Upload<'_> {
             self.leave_out(&found.path, FileError::Unsupported("not a file, folder or link".into()));
             return Ok(());
         }
+
         let old = if self.put.reread { None } else { writer.get(&key).await? };
-        if let Some(old) = old.filter(|old| same(Some(old), &found.metadata)) {
+        if let Some(old) = old.filter(|old| is_unchanged(Some(old), &found.metadata)) {
             if !dedup::has_lost(writer, &old).await {
                 self.stats.unchanged += 1;
                 self.put.progress.bytes_read.fetch_add(found.metadata.len(), Ordering::Relaxed);
@@ -246,12 +261,13 @@ impl Upload<'_> {
             self.lost += 1;
             self.reporter.report(Event::Lost { path: &found.path, nth: self.lost });
         }
+
         match File::open(&found.path).and_then(|file| file.metadata().map(|metadata| Bounded::new(file, &metadata))) {
             Ok(file) => {
                 let file = file.screened((!found.named).then_some(self.secrets));
-                let inside = !found.key.is_empty();
+                let is_inside = !found.key.is_empty();
                 let source = writer.prepare_sparse(file);
-                self.reading.push_back(Reading { key, meta, path: found.path, inside, source });
+                self.reading.push_back(PendingFile { key, meta, path: found.path, is_inside, source });
             }
             Err(error) if self.vanished.has(&found.path, found.origin, &error) => {}
             Err(error) => self.leave_out(&found.path, FileError::Read(error)),
@@ -273,8 +289,8 @@ fn meta(metadata: &Metadata) -> Meta {
     Meta { mode: metadata.mode() & 0o7777, mtime_ns: metadata.mtime_ns() }
 }
 
-/// Whether size, time and mode match the vault's entry.
-fn same(stored: Option<&Entry>, metadata: &Metadata) -> bool {
+/// Returns whether a file's size, time and mode match the vault's entry.
+fn is_unchanged(stored: Option<&Entry>, metadata: &Metadata) -> bool {
     let meta = meta(metadata);
     stored.is_some_and(|entry| {
         entry.kind == Kind::File
@@ -290,18 +306,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_is_known_by_size_time_and_mode() {
+    fn a_file_is_unchanged_if_size_time_and_mode_match() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("x");
         std::fs::write(&path, "12345").unwrap();
         let metadata = std::fs::metadata(&path).unwrap();
         let own = meta(&metadata);
         let entry = Entry { mode: own.mode, mtime_ns: own.mtime_ns, ..Entry::inline(Kind::File, "12345") };
-        assert!(same(Some(&entry), &metadata));
-        assert!(!same(None, &metadata));
-        assert!(!same(Some(&Entry { size: 6, ..entry.clone() }), &metadata));
-        assert!(!same(Some(&Entry { mtime_ns: own.mtime_ns + 1, ..entry.clone() }), &metadata));
-        assert!(!same(Some(&Entry { mode: own.mode ^ 0o100, ..entry.clone() }), &metadata));
-        assert!(!same(Some(&Entry { kind: Kind::Symlink, ..entry }), &metadata));
+        assert!(is_unchanged(Some(&entry), &metadata));
+        assert!(!is_unchanged(None, &metadata));
+        assert!(!is_unchanged(Some(&Entry { size: 6, ..entry.clone() }), &metadata));
+        assert!(!is_unchanged(Some(&Entry { mtime_ns: own.mtime_ns + 1, ..entry.clone() }), &metadata));
+        assert!(!is_unchanged(Some(&Entry { mode: own.mode ^ 0o100, ..entry.clone() }), &metadata));
+        assert!(!is_unchanged(Some(&Entry { kind: Kind::Symlink, ..entry }), &metadata));
     }
 }

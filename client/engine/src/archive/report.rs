@@ -1,4 +1,6 @@
-//! How a job tells its front end what happens. Events carry facts; the front end chooses the words.
+//! The events by which a backup, put or restore reports progress and warnings to its caller.
+//!
+//! Events carry only facts. The front end chooses the wording.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -48,19 +50,19 @@ pub enum Event<'a> {
     Phase(Phase),
     /// `path` was not copied, or not completely. It is a local path when storing, and a key when restoring.
     LeftOut { path: &'a Path, reason: FileError, nth: u64 },
-    /// Up to `new` bytes are to be stored, but the quota has `room` for fewer.
+    /// Up to `new` bytes are to be stored, but the quota allows only `room` bytes.
     QuotaShort { new: u64, room: u64 },
-    /// Up to `new` bytes are to be stored, but the machines have `room` for about so many.
+    /// Up to `new` bytes are to be stored, but the nodes have only about `room` bytes free.
     RoomShort { new: u64, room: u64 },
     /// A checkpoint could not be committed. The next one will include its files.
     CheckpointFailed(SessionError),
-    /// Too few nodes answer to store or commit, and the upload waits for more.
+    /// Too few nodes answer to store or commit. The upload waits for those that are `away`.
     Stalled { away: &'a [NodeId] },
     /// A put found no file with this excluded name.
     UnmatchedName(&'a Path),
     /// The same backup is already running, and this one waits for it.
     WaitingForLock,
-    /// From now on the backup heeds its stop flag. Until now it has stored nothing.
+    /// From now on the backup checks its stop flag. It has stored nothing before this event.
     Stoppable,
     /// The snapshots with these `keys` cannot be decoded, and up to `lost` more cannot be listed.
     SnapshotsUnreadable { keys: &'a [Bytes], lost: u64 },
@@ -70,7 +72,7 @@ pub enum Event<'a> {
     ParentDamaged { files: u64 },
     /// This file is unchanged, but the cluster has lost some of its data. The job reads it again.
     Lost { path: &'a Path, nth: u64 },
-    /// This file changed each time that it was read. It was stored as it was read last.
+    /// This file changed each time it was read. The last version that was read is stored.
     ChangedWhileRead(&'a Path),
     /// Other programs keep this many `files` locked, as at the last backup. The file `list` names them.
     StillInUse { files: u64, list: &'a Path },
@@ -78,25 +80,25 @@ pub enum Event<'a> {
     Placeholders(u64),
     /// The backup skipped a node's store, or the blocks of a copy, in this folder.
     NodeStore(&'a Path),
-    /// The backup skipped the file at `path`, as it holds a `secret`. It `was_stored` if the parent's version of the
-    /// file holds one too.
+    /// The backup skipped the file at `path` because it contains a `secret`. `was_stored` means that the parent
+    /// snapshot's version of the file contains one too.
     Secret { path: &'a Path, secret: Secret, was_stored: bool },
     /// The backup has tried its patterns on all paths, with this result.
     Patterns(PatternWarnings<'a>),
     /// A restore starts a pass over all files, and its progress returns to zero.
     PassStarted,
-    /// A restore has dealt with this many more bytes.
+    /// A restore has processed this many more bytes.
     Advanced(u64),
     /// A different file or file group at `path` was replaced, or would be in a dry run. If the vault lacks its
     /// contents, it was `moved_to` another path first.
     Replaced { path: &'a Path, moved_to: Option<&'a Path>, nth: u64 },
     /// A restore has failed or was interrupted, after it has moved this many `files` into these `folders`.
     Displaced { files: u64, folders: &'a [PathBuf] },
-    /// `key` is restored as `path`, because the target cannot hold its name, or tell it from another one.
+    /// `key` is restored as `path`, because the target does not allow its name or cannot distinguish it from another.
     Renamed { key: &'a [u8], path: &'a Path, nth: u64 },
     /// `key` had extended attributes that the snapshot lacks.
     XattrsMissing { key: &'a [u8], nth: u64 },
-    /// A restore spared the keys in use here: see [`FileError::InUse`]. They do not count as left out.
+    /// A restore did not overwrite keys that are in use here: see [`FileError::InUse`]. They do not count as left out.
     Protected(FileError),
     /// This many `files`, starting with `first`, need nodes that are `away`. The restore waits up to `timeout`.
     WaitingForNodes { files: u64, first: Option<&'a [u8]>, away: &'a [NodeId], timeout: Duration },

@@ -1,12 +1,12 @@
-//! Brings files from a vault onto this machine.
+//! Restores files from a vault to the local file system. This file has the public types; `rounds` drives the work.
 //!
-//! A file is written under a temporary name, and renamed once it is complete and on the disk. Nothing is counted or
-//! noted before that. Nothing is written through a link below the target: links are created last, and the folders on
-//! the way are checked.
+//! A file is written under a temporary name, and renamed once it is complete and synced. Only then is it counted or
+//! recorded. Nothing is written through a link below the target: links are created last, and parent folders are
+//! checked.
 //!
-//! A local file is overwritten only if the vault has its contents (`versions`). Otherwise it is moved into a dated
-//! folder (`displaced`). A file group is kept, moved and restored as a whole (`rounds/databases`,
-//! `rounds/repositories`).
+//! A local file is overwritten only if the vault has its contents (`versions`). Otherwise it is *displaced*, that is,
+//! moved into a dated folder (`displaced`). A *file group*, such as a SQLite database with its journals or a Git
+//! repository, is kept, moved and restored as a whole (`rounds/databases`, `rounds/repositories`).
 
 mod displaced;
 mod files;
@@ -44,8 +44,11 @@ use crate::vault::attributes::Attributes;
 use crate::vault::entry::{Entry, Kind};
 use crate::vault::snapshot::Snapshot;
 
-/// One restore or get. Dropping its future keeps the finished files. It removes the temporary one, unless that is large
-/// and its place was saved: the next restore to the same target goes on there.
+/// A job that restores files from a snapshot or from the live files. For a whole snapshot with default settings, the
+/// function `restore` is simpler.
+///
+/// Dropping the job's future keeps the finished files and removes the temporary one. A large temporary file whose
+/// progress was saved is kept, and the next restore to the same target resumes it.
 ///
 /// Temporary names contain the process id, so one process must not restore to the same target twice at once.
 pub struct Restore<'a> {
@@ -53,7 +56,7 @@ pub struct Restore<'a> {
     pub session: &'a Session,
     /// Reads the snapshot or state that has the files.
     pub reader: &'a Reader,
-    /// The folder of this machine's vaults. The keys in it are not overwritten.
+    /// The folder of this computer's vaults. The keys in it are not overwritten.
     pub home: &'a Home,
     /// Settings.
     pub options: RestoreOptions,
@@ -67,7 +70,8 @@ impl Restore<'_> {
         self.below(Bytes::new(), selection, target).await
     }
 
-    /// The same with their paths below the folder `above`, which must be or hold all that is selected.
+    /// Restores the selected files below `target`, with their paths relative to the key `above`. That folder must be or
+    /// contain everything that is selected.
     pub async fn below(self, above: Bytes, selection: &Selection, target: &Path) -> Result<RestoreStats, RestoreError> {
         self.session.connection().outlast_silence(self.options.wait);
         let reader = &self.reader.clone().with_catalog();
@@ -76,7 +80,7 @@ impl Restore<'_> {
             Wanted::Yes if *key == above => Wanted::OnTheWay,
             wanted => wanted,
         };
-        let displacer = Displacer::new(self.session, self.home, &selection.restored_places(&above, target));
+        let displacer = Displacer::new(self.session, self.home, &selection.restored_paths(&above, target));
         let rounds = Rounds::new(Restore { reader, ..self }, above.clone(), target, true, &displacer);
         rounds.all(&selection.roots, &wanted).await
     }
@@ -87,7 +91,7 @@ impl Restore<'_> {
         self.get_with(key, entry, target, &displacer).await
     }
 
-    /// The same for one of several jobs that share a dated folder.
+    /// Like `get`, for one of several jobs that share a dated folder.
     pub(crate) async fn get_with(
         self,
         key: Bytes,
@@ -106,11 +110,11 @@ impl Restore<'_> {
     }
 }
 
-/// How long a gift waits for absent nodes.
-const GIFT_WAIT: Duration = Duration::from_secs(120);
+/// How long the download of a gift waits for offline nodes.
+const GIFT_TIMEOUT: Duration = Duration::from_secs(120);
 
 impl Gift {
-    /// Restores its file or folder into the folder `target`, and keeps all that is there.
+    /// Restores the gift's file or folder into the folder `target`. Existing files are never replaced.
     pub async fn receive(
         &self,
         session: &Session,
@@ -118,8 +122,8 @@ impl Gift {
         target: &Path,
         reporter: &dyn Reporter,
     ) -> Result<RestoreStats, RestoreError> {
-        session.connection().outlast_silence(GIFT_WAIT);
-        let options = RestoreOptions { keep: true, wait: GIFT_WAIT, ..RestoreOptions::default() };
+        session.connection().outlast_silence(GIFT_TIMEOUT);
+        let options = RestoreOptions { keep: true, wait: GIFT_TIMEOUT, ..RestoreOptions::default() };
         Restore { session, reader: &self.reader, home, options, reporter }.get(Bytes::new(), Entry::dir(), target).await
     }
 }
@@ -137,7 +141,7 @@ pub struct RestoreOptions {
     pub overwrite: bool,
     /// Only count and report; write nothing.
     pub dry_run: bool,
-    /// How long to wait for absent nodes after the last file that could be read.
+    /// How long to wait for offline nodes, counted from the last file that could be read.
     pub wait: Duration,
 }
 
@@ -158,9 +162,9 @@ pub struct RestoreStats {
     pub kept: u64,
     /// Files that were not restored.
     pub left_out: u64,
-    /// The part of `left_out` that absent nodes may have.
+    /// The part of `left_out` that offline nodes may have.
     pub waiting: u64,
-    /// Files that got another name, because the target cannot tell theirs from another file's.
+    /// Files that got another name, because the target does not allow theirs or cannot distinguish it from another.
     pub renamed: u64,
     /// Files that had extended attributes which the snapshot lacks.
     pub incomplete: u64,
@@ -176,6 +180,7 @@ pub struct Selection {
     /// Sorted, and none is inside another.
     roots: Vec<(Bytes, Entry)>,
     patterns: Patterns,
+    /// Whether the patterns select files (true) or exclude them (false).
     includes: bool,
     /// The paths that were backed up.
     paths: Vec<Bytes>,
@@ -206,19 +211,19 @@ impl Selection {
         Ok(Self { patterns, includes, ..self })
     }
 
-    /// The key of the folder that directly holds all that was selected, if one does.
+    /// Returns the key of the folder that directly contains all selected paths, if there is one.
     #[must_use]
     pub fn folder(&self) -> Option<Bytes> {
         let mut parents = self.roots.iter().map(|(key, _)| crate::vault::path::parent(key));
         parents.next().filter(|first| parents.all(|other| other == *first)).map(Bytes::copy_from_slice)
     }
 
-    /// The patterns, which remember what they have matched.
+    /// Returns the patterns, which have recorded what they matched.
     pub fn patterns(&self) -> &Patterns {
         &self.patterns
     }
 
-    /// The total size in bytes, ignoring the patterns.
+    /// Returns the total size in bytes, ignoring the patterns.
     pub async fn size(&self, reader: &Reader) -> Result<u64, SessionError> {
         let mut total = 0;
         for (key, entry) in &self.roots {
@@ -227,8 +232,9 @@ impl Selection {
         Ok(total)
     }
 
-    /// Where the selected files and folders go. A folder above the backed-up paths stands for those paths.
-    fn restored_places(&self, above: &[u8], target: &Path) -> Vec<PathBuf> {
+    /// Returns the local paths of the selected files and folders. A folder above the backed-up paths is replaced by
+    /// those.
+    fn restored_paths(&self, above: &[u8], target: &Path) -> Vec<PathBuf> {
         let mut keys = Vec::new();
         for (root, entry) in &self.roots {
             let backed_up = self.paths.iter().filter_map(|path| path.strip_prefix(b"/"));
@@ -243,24 +249,26 @@ impl Selection {
     }
 
     fn wants(&self, key: &[u8], entry: &Entry) -> Wanted {
-        match self.patterns.matches_with_parents(key) == self.includes {
-            false => Wanted::No,
-            true if is_above(key, entry, &self.paths) => Wanted::OnTheWay,
-            true => Wanted::Yes,
+        if self.patterns.matches_with_parents(key) != self.includes {
+            Wanted::No
+        } else if is_above(key, entry, &self.paths) {
+            Wanted::OnTheWay
+        } else {
+            Wanted::Yes
         }
     }
 }
 
-/// Whether this folder is only an ancestor of the backed-up paths. Older snapshots lack the flag for that.
+/// Returns whether this folder is only an ancestor of the backed-up paths. Older snapshots lack the flag for that.
 fn is_above(key: &[u8], entry: &Entry, paths: &[Bytes]) -> bool {
     let leads_to = |path: &Bytes| path.strip_prefix(b"/").is_some_and(|path| path.starts_with(key));
     let holds = |path: &Bytes| crate::vault::path::dir(path).is_ok_and(|folder| key.starts_with(&folder));
     entry.kind == Kind::Dir
-        && (Attributes::of(entry).is_ok_and(|had| had.above)
+        && (Attributes::of(entry).is_ok_and(|attributes| attributes.above)
             || (paths.iter().any(leads_to) && !paths.iter().any(holds)))
 }
 
-/// The size in bytes of a file, or of everything in a folder. It is 0 if the folder's first or last part is unreadable.
+/// Returns the size in bytes of a file, or of everything in a folder. It is 0 if the needed tree nodes are unreadable.
 pub async fn size_of(reader: &Reader, key: &Bytes, entry: &Entry) -> Result<u64, SessionError> {
     if entry.kind != Kind::Dir {
         return Ok(entry.size);

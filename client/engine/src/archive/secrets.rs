@@ -1,7 +1,8 @@
-//! Recognises the files that would give a vault's readers more than they have: its words and keys, and its cluster's.
+//! Recognises files that contain this vault's or this cluster's secrets, so that backups and puts can leave them out.
 //!
-//! Every device of a vault reads every snapshot, and the nightly device has no passphrase. A recovery sheet in a
-//! snapshot would make that device the vault's owner. Other vaults' secrets are files like any other.
+//! Every device of a vault can read every snapshot, and the nightly device has no passphrase. So a recovery phrase in a
+//! snapshot would give that device the rights of the vault's owner. Other vaults' secrets are treated as ordinary
+//! files.
 
 use std::io;
 use std::ops::RangeInclusive;
@@ -17,27 +18,27 @@ use crate::vault::keyfile;
 use crate::vault::keys::{KEY_LEN, VaultSecret, WORD_COUNT};
 use crate::vault::token::DeviceToken;
 
-/// The lengths of the files that are searched, in bytes. A sheet with its QR code has about 4 KiB.
+/// The sizes of the files that are searched, in bytes. A recovery sheet with its QR code has about 4 KiB.
 pub(crate) const SEARCHED: RangeInclusive<u64> = KEY_LEN as u64..=64 << 10;
 
-/// The first bytes of a file that tell whether it is worth searching.
+/// The number of leading bytes that decide whether a file is worth searching.
 pub(super) const HEAD_LEN: usize = 256;
 
 /// The lengths of the words of BIP-39's English list.
-const WORD_LEN: RangeInclusive<usize> = 3..=8;
+const WORD_LENGTHS: RangeInclusive<usize> = 3..=8;
 
-/// The numbers of columns in which the words may stand, to be read downwards. A printed sheet has 4.
+/// The numbers of columns in which a recovery phrase may be laid out, to be read downwards. A printed sheet has 4.
 const COLUMNS: [usize; 7] = [1, 2, 3, 4, 6, 8, 12];
 
-/// How a long device token begins.
-const TOKEN_START: &str = "potdevice1";
+/// The prefix of a long device token.
+const TOKEN_PREFIX: &str = "potdevice1";
 
 const PDF_MAGIC: &[u8] = b"%PDF-";
 
-/// What a file holds.
+/// The kind of secret that a file contains.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Secret {
-    /// The vault's 24 words, as on its recovery sheet.
+    /// The vault's recovery phrase of 24 words.
     #[error("this vault's 24 words")]
     Words,
     /// A key file without a passphrase, or a long token, of one of the vault's devices.
@@ -55,7 +56,7 @@ impl Secret {
     /// The first word of a file that holds a [`Secret::GatewayKey`].
     pub const GATEWAY_MARK: &str = "potluck_gateway_keys";
 
-    /// The secret that has ended a read of a screened file.
+    /// Returns the secret that made the read of a screened file fail, if that is what this error means.
     pub(super) fn behind(error: &io::Error) -> Option<Self> {
         error.get_ref()?.downcast_ref().copied()
     }
@@ -75,21 +76,23 @@ impl Secrets {
         Self { vault: session.vault_id(), cluster: session.cluster_id() }
     }
 
-    /// The title of a PDF with this vault's words. It marks the file, whose text may be compressed or drawn.
+    /// Returns the title of a PDF with this vault's recovery phrase. The search recognises such a PDF by its title,
+    /// because its text may be compressed or drawn.
     #[must_use]
     pub fn sheet_title(vault: VaultId) -> String {
         format!("Potluck recovery sheet {}", vault.short())
     }
 
-    /// The same for a PDF with the words of this cluster's key.
+    /// Returns the title of a PDF with the words of this cluster's key.
     #[must_use]
     pub fn cluster_key_title(cluster: ClusterId) -> String {
         format!("Potluck cluster key {}", cluster.short())
     }
 
-    /// The first secret in a file's bytes. Words count if only numbers and punctuation stand between them.
+    /// Returns the first secret in a file's bytes. The words of a phrase may be separated by numbers and punctuation.
     #[must_use]
     pub fn find(&self, bytes: &[u8]) -> Option<Secret> {
+        // A file of exactly a key's length can only be the cluster's raw key.
         if let Ok(seed) = bytes.try_into() {
             return self.is_cluster_key(seed).then_some(Secret::ClusterKey);
         }
@@ -99,32 +102,33 @@ impl Secrets {
         if self.is_key_file(bytes) {
             return Some(Secret::DeviceKey);
         }
+
         let decoded = Decoded::new(bytes);
         if bytes.starts_with(PDF_MAGIC)
-            && let Some(secret) = self.by_title(decoded.as_str())
+            && let Some(secret) = self.find_by_pdf_title(decoded.as_str())
         {
             return Some(secret);
         }
-        if let Some(secret) = self.in_text(decoded.as_str()) {
+        if let Some(secret) = self.find_in_text(decoded.as_str()) {
             return Some(secret);
         }
 
         // All secrets are ASCII, so dropping the NUL bytes reveals them in UTF-16 and UTF-32 of either byte order. It
         // also reveals ASCII that a shell's `>>` has appended to a file in another encoding.
         let is_plain_utf8 = decoded.as_str().as_bytes() == bytes && !bytes.contains(&0);
-        if is_plain_utf8 { None } else { self.in_text(&ascii_without_nuls(bytes)) }
+        if is_plain_utf8 { None } else { self.find_in_text(&ascii_without_nuls(bytes)) }
     }
 
-    fn by_title(&self, pdf: &str) -> Option<Secret> {
+    fn find_by_pdf_title(&self, pdf: &str) -> Option<Secret> {
         if pdf.contains(&Self::sheet_title(self.vault)) {
             return Some(Secret::Words);
         }
         pdf.contains(&Self::cluster_key_title(self.cluster)).then_some(Secret::ClusterKey)
     }
 
-    fn in_text(&self, text: &str) -> Option<Secret> {
-        // The words come first, as they give the most away.
-        if let Some(secret) = self.in_words(text.as_bytes()) {
+    fn find_in_text(&self, text: &str) -> Option<Secret> {
+        // Search for the recovery phrase first, because it is the most powerful secret.
+        if let Some(secret) = self.find_phrase(text.as_bytes()) {
             return Some(secret);
         }
         if self.has_token(text) {
@@ -143,40 +147,42 @@ impl Secrets {
     }
 
     fn has_token(&self, text: &str) -> bool {
-        // This spares nearly all files the normalization of their text.
-        if !text.contains(TOKEN_START) && !text.contains(&TOKEN_START.to_ascii_uppercase()) {
+        // This cheap test avoids normalising the text of nearly all files.
+        if !text.contains(TOKEN_PREFIX) && !text.contains(&TOKEN_PREFIX.to_ascii_uppercase()) {
             return false;
         }
-        let found = tokens(text, TOKEN_START, DeviceToken::has_valid_checksum);
+        let found = tokens(text, TOKEN_PREFIX, DeviceToken::has_valid_checksum);
         found.iter().any(|token| token.parse::<DeviceToken>().is_ok_and(|token| token.keys.vault() == self.vault))
     }
 
-    /// Lengths alone rule out nearly all text, so that few words are looked up.
-    fn in_words(&self, bytes: &[u8]) -> Option<Secret> {
+    /// Searches for a recovery phrase. Word lengths alone rule out nearly all text, so few words are looked up.
+    fn find_phrase(&self, bytes: &[u8]) -> Option<Secret> {
         let words = bytes.split(|byte| !byte.is_ascii_alphabetic()).filter(|word| !word.is_empty());
-        let mut row: Vec<&[u8]> = Vec::new();
+        let mut candidates: Vec<&[u8]> = Vec::new();
         for word in words.chain([&[][..]]) {
-            if WORD_LEN.contains(&word.len()) {
-                row.push(word);
+            if WORD_LENGTHS.contains(&word.len()) {
+                candidates.push(word);
                 continue;
             }
-            if row.len() >= WORD_COUNT
-                && let Some(secret) = self.in_row(&row)
+            if candidates.len() >= WORD_COUNT
+                && let Some(secret) = self.find_phrase_in_run(&candidates)
             {
                 return Some(secret);
             }
-            row.clear();
+            candidates.clear();
         }
         None
     }
 
-    fn in_row(&self, row: &[&[u8]]) -> Option<Secret> {
-        let listed: Vec<Option<&str>> = row.iter().map(|word| listed(word)).collect();
+    /// Tries every 24 consecutive BIP-39 words of a run as a phrase, in every column layout.
+    fn find_phrase_in_run(&self, candidates: &[&[u8]]) -> Option<Secret> {
+        let listed: Vec<Option<&str>> = candidates.iter().map(|word| listed(word)).collect();
         let windows = listed.split(Option::is_none).flat_map(|run| run.windows(WORD_COUNT));
         windows.flat_map(|words| COLUMNS.into_iter().filter_map(move |columns| seed(words, columns))).find_map(|seed| {
-            match VaultId::from(VaultSecret::from_bytes(*seed).signing().public()) == self.vault {
-                true => Some(Secret::Words),
-                false => self.is_cluster_key(&seed).then_some(Secret::ClusterKey),
+            if VaultId::from(VaultSecret::from_bytes(*seed).signing().public()) == self.vault {
+                Some(Secret::Words)
+            } else {
+                self.is_cluster_key(&seed).then_some(Secret::ClusterKey)
             }
         })
     }

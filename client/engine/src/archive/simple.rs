@@ -340,6 +340,11 @@ impl Reporter for EventCollector {
 mod tests {
     use super::*;
 
+    /// Both calls may be spawned on a runtime. This only has to compile.
+    fn _futures_are_send(session: &Session) -> impl Send {
+        (back_up(session, &["photos"]), restore(session, "latest", "restored"))
+    }
+
     #[test]
     fn a_report_names_each_path_once_and_counts_those_beyond_its_limit() {
         let collector = EventCollector::default();

@@ -1,4 +1,6 @@
-//! Gets written files and folders onto their disks, many at a time.
+//! Syncs restored files and folders to disk in batches, because one sync per file would dominate a restore's time.
+//!
+//! A small batch is synced file by file, in parallel. A large one syncs the whole file system, where that is possible.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -10,41 +12,44 @@ use potluck_sys::durable;
 use crate::os::metadata::lstat;
 use crate::os::{FileIdentity, files, simulated};
 
-/// Up to so many files are synced one by one. Syncing their whole disk would wait for other programs' writes too.
-const FEW: usize = 8;
+/// Up to this many files per disk are synced individually. Syncing a whole disk also waits for other programs' writes.
+const MAX_SINGLE_SYNCS: usize = 8;
 
-/// Most open files in one batch. A service on macOS may have 256, and two batches exist at a time.
+/// The maximum number of open files in one batch. A service on macOS may have 256, and two batches exist at a time.
 pub(super) const HANDLES: usize = 48;
 
-/// Most threads that sync single files. A file system puts syncs that overlap into one commit.
-const THREADS: usize = 8;
+/// The maximum number of threads that sync files. A file system combines concurrent syncs into one commit.
+const MAX_THREADS: usize = 8;
 
+/// The part of a batch that lies on one file system.
 #[derive(Default)]
 struct UnsyncedDisk {
-    /// The oldest comes first. It learns of all write errors since it was opened.
+    /// The oldest comes first. A sync through it reports all write errors since it was opened.
     handles: Vec<File>,
     /// The whole file system will be synced, so further handles are not kept.
-    is_whole: bool,
+    syncs_whole_disk: bool,
 }
 
-/// Files and folders that may not be on their disks yet.
+/// A batch of files and folders that may not be durable yet.
 #[derive(Default)]
 pub(crate) struct Syncer {
     disks: BTreeMap<u64, UnsyncedDisk>,
 }
 
 impl Syncer {
-    /// Adds a file that is written to its end.
+    /// Adds a file that has been written completely.
     pub(super) fn add(&mut self, file: File) -> io::Result<()> {
         let disk = self.disks.entry(files::disk_of(&file)?).or_default();
-        disk.is_whole = disk.is_whole || (disk.handles.len() == FEW && files::can_sync_disk(&file));
-        if !disk.is_whole {
+        disk.syncs_whole_disk =
+            disk.syncs_whole_disk || (disk.handles.len() == MAX_SINGLE_SYNCS && files::can_sync_disk(&file));
+        if !disk.syncs_whole_disk {
             disk.handles.push(file);
         }
         Ok(())
     }
 
-    /// Adds a file or the names in a folder, and syncs if the batch is full. What may not be opened cannot be synced.
+    /// Adds a file or a folder by its path, after syncing the batch if it is full. A path that is locked, or that this
+    /// user may not open, is skipped.
     pub(crate) fn add_path(&mut self, path: &Path) -> io::Result<()> {
         if self.is_full() {
             self.sync()?;
@@ -55,7 +60,7 @@ impl Syncer {
         }
     }
 
-    /// Syncs all that was added, and the folders above `path` on its disk. These may be new too.
+    /// Syncs the batch, and the folders above `path` on the same disk, which may be new too.
     pub(super) fn sync_way_to(mut self, path: &Path) -> io::Result<()> {
         let disk = |path: &Path| lstat(path).map(|it| it.dev()).ok();
         let path = std::path::absolute(path)?;
@@ -70,10 +75,10 @@ impl Syncer {
         self.disks.values().map(|disk| disk.handles.len()).sum::<usize>() >= HANDLES
     }
 
-    /// Returns once all that was added will outlast a power cut. After an error, none of it can be relied on.
+    /// Makes everything that was added durable. After an error, none of it can be relied on.
     pub(crate) fn sync(&mut self) -> io::Result<()> {
         let disks = std::mem::take(&mut self.disks);
-        // A simulated machine has only one thread, and its local files are real ones that no simulation can cut.
+        // A simulation has only one thread, and cannot cut the power of the real disk that has its local files.
         if simulated::is_on() { Ok(()) } else { disks.values().try_for_each(UnsyncedDisk::sync) }
     }
 }
@@ -81,7 +86,7 @@ impl Syncer {
 impl UnsyncedDisk {
     fn sync(&self) -> io::Result<()> {
         let Some((first, others)) = self.handles.split_first() else { return Ok(()) };
-        if self.is_whole {
+        if self.syncs_whole_disk {
             files::sync_disk(first)?;
         } else if !others.is_empty() {
             flush_all(others)?;
@@ -94,15 +99,15 @@ impl UnsyncedDisk {
 fn flush_all(handles: &[File]) -> io::Result<()> {
     std::thread::scope(|scope| {
         let mut threads = Vec::new();
-        for some in handles.chunks(handles.len().div_ceil(THREADS)) {
-            let flush = move || some.iter().map(files::flush).try_for_each(unless_unsupported);
+        for group in handles.chunks(handles.len().div_ceil(MAX_THREADS)) {
+            let flush = move || group.iter().map(files::flush).try_for_each(unless_unsupported);
             threads.push(std::thread::Builder::new().spawn_scoped(scope, flush)?);
         }
         threads.into_iter().try_for_each(|thread| thread.join().map_err(|_| io::Error::other("a sync has panicked"))?)
     })
 }
 
-/// Some shares have no sync, at least for folders. They keep their data as well as they can without it.
+/// Ignores the error of a network share that does not support syncs. Nothing better is possible there.
 fn unless_unsupported(synced: io::Result<()>) -> io::Result<()> {
     synced.or_else(|error| if files::has_no_sync(&error) { Ok(()) } else { Err(error) })
 }

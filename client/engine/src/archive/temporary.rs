@@ -1,4 +1,7 @@
-//! Temporary files, written next to their final path and then renamed.
+//! Temporary files and folders, which a restore writes next to their final path and then renames.
+//!
+//! A temporary name is `.NAME.potluck-PID`. The process id shows which files a killed process has left behind, so that
+//! a later restore can resume from them or remove them.
 
 use std::ffi::{OsStr, OsString};
 use std::fs::{self};
@@ -18,16 +21,17 @@ const MARKER: &str = ".potluck-";
 /// Precedes the marker in the name of a [`TempFolder`].
 const FOLDER_SUFFIX: &str = ".staging";
 
-/// Most bytes of the final name that a temporary name repeats. Names are limited to 255 bytes.
+/// The maximum number of bytes of the final name that a temporary name repeats. Names are limited to 255 bytes.
 const NAME_LIMIT: usize = 200;
 
 /// A temporary file. It is removed on drop unless it was finished, or is to be kept.
 pub struct TempFile {
+    /// The open file.
     pub file: fs::File,
     pub(super) name: TempName,
 }
 
-/// The same without an open handle.
+/// The name of a temporary file. The file is removed on drop, unless `is_kept` is set.
 pub(super) struct TempName {
     pub(super) path: PathBuf,
     pub(super) is_kept: bool,
@@ -36,8 +40,9 @@ pub(super) struct TempName {
 }
 
 impl TempFile {
-    pub fn new(place: &Path) -> io::Result<Self> {
-        let (path, folder) = files::short_way(own_path(place))?;
+    /// Creates a private temporary file next to `final_path`, its final path.
+    pub fn new(final_path: &Path) -> io::Result<Self> {
+        let (path, folder) = files::short_way(own_path(final_path))?;
         let open = || private_file().read(true).write(true).create_new(true).open(&path);
         let file = open().or_else(|error| {
             // An earlier process with the same id left this file.
@@ -49,27 +54,27 @@ impl TempFile {
         Ok(Self { file, name: TempName { path, is_kept: false, folder } })
     }
 
-    /// Its temporary name, which may be valid only in this process.
+    /// Returns the temporary path, which may be valid only in this process.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.name.path
     }
 
-    /// Takes over a file that an earlier run has `left`. It is kept on drop.
-    pub(super) fn adopt(left: &Path, place: &Path) -> io::Result<Self> {
-        let (path, folder) = files::short_way(own_path(place))?;
+    /// Takes over the temporary file that an earlier run has `left` behind. It is kept on drop.
+    pub(super) fn adopt(left: &Path, final_path: &Path) -> io::Result<Self> {
+        let (path, folder) = files::short_way(own_path(final_path))?;
         fs::rename(left, &path)?;
         let file = fs::File::options().read(true).write(true).open(&path)?;
         Ok(Self { file, name: TempName { path, is_kept: true, folder } })
     }
 
-    /// Renames the file to `place`, replacing any file there. Returns once that will outlast a power cut.
-    pub fn finish(self, place: &Path) -> io::Result<()> {
+    /// Renames the file to `final_path`, replacing any file there. Returns once that is durable.
+    pub fn finish(self, final_path: &Path) -> io::Result<()> {
         let mut syncer = Syncer::default();
         syncer.add(self.file)?;
         syncer.sync()?;
-        self.name.rename(place)?;
-        place.parent().map_or(Ok(()), |folder| syncer.add_path(folder))?;
+        self.name.rename(final_path)?;
+        final_path.parent().map_or(Ok(()), |folder| syncer.add_path(folder))?;
         syncer.sync()
     }
 }
@@ -79,9 +84,9 @@ impl TempName {
         self.folder.is_some()
     }
 
-    /// Replaces any file at `place`. The caller has synced this one.
-    pub(super) fn rename(mut self, place: &Path) -> io::Result<()> {
-        files::replace(&self.path, place)?;
+    /// Renames the file to `final_path`, replacing any file there. The caller must have synced it.
+    pub(super) fn rename(mut self, final_path: &Path) -> io::Result<()> {
+        files::replace(&self.path, final_path)?;
         self.is_kept = true;
         Ok(())
     }
@@ -93,9 +98,9 @@ pub(super) struct TempFolder {
 }
 
 impl TempFolder {
-    /// The `purpose` tells several such folders beside one `place` apart.
-    pub(super) fn beside(place: &Path, purpose: &str) -> Self {
-        let path = own_path(&place.with_file_name(format!("{purpose}{FOLDER_SUFFIX}")));
+    /// Reserves a name next to `final_path`. The `purpose` distinguishes several such folders.
+    pub(super) fn beside(final_path: &Path, purpose: &str) -> Self {
+        let path = own_path(&final_path.with_file_name(format!("{purpose}{FOLDER_SUFFIX}")));
         // An earlier process with the same id may have left one.
         let _ = fs::remove_dir_all(&path);
         Self { path }
@@ -108,13 +113,14 @@ impl Drop for TempFolder {
     }
 }
 
-fn own_path(place: &Path) -> PathBuf {
-    place.with_file_name(OsStr::from_bytes(&[prefix(place), std::process::id().to_string().into()].concat()))
+/// Returns this process's temporary path for `final_path`.
+fn own_path(final_path: &Path) -> PathBuf {
+    final_path.with_file_name(OsStr::from_bytes(&[prefix(final_path), std::process::id().to_string().into()].concat()))
 }
 
-/// The temporary name for `place`, without the process id.
-fn prefix(place: &Path) -> Vec<u8> {
-    let own = place.file_name().unwrap_or_default();
+/// Returns the temporary name for `final_path`, without the process id.
+fn prefix(final_path: &Path) -> Vec<u8> {
+    let own = final_path.file_name().unwrap_or_default();
     // Some file systems refuse a partial UTF-8 character.
     let is_between_letters = |at: &usize| own.to_str().is_none_or(|own| own.is_char_boundary(*at));
     let kept = (0..=own.len().min(NAME_LIMIT)).rfind(is_between_letters).unwrap_or(0);
@@ -123,7 +129,7 @@ fn prefix(place: &Path) -> Vec<u8> {
     [b".", &own.as_bytes()[..kept], hash.as_bytes(), MARKER.as_bytes()].concat()
 }
 
-/// Tests whether a folder treats `name` as one of the `others`, as case-insensitive ones do.
+/// Tests whether a folder treats `name` as equal to one of the `others`, as a case-insensitive one may.
 pub(super) fn collides(folder: &Path, name: &OsStr, others: &[OsString]) -> io::Result<bool> {
     let trial = folder.join(format!("..{MARKER}{}", std::process::id()));
     files::make_folder(&trial, 0o700)?;
@@ -133,33 +139,42 @@ pub(super) fn collides(folder: &Path, name: &OsStr, others: &[OsString]) -> io::
     collides
 }
 
-/// The temporary files of killed processes in the folder that was last asked about.
+/// Finds the temporary files of killed processes. It caches the listing of the last folder.
 #[derive(Default)]
-pub(super) struct Leftovers(PathBuf, Vec<OsString>);
+pub(super) struct Leftovers {
+    folder: PathBuf,
+    stale_names: Vec<OsString>,
+}
 
 impl Leftovers {
-    /// The longest temporary file that was left for `place`, also by this process.
-    pub(super) fn of(&mut self, place: &Path) -> Option<PathBuf> {
-        let folder = place.parent()?;
-        let begins = prefix(place);
-        if self.0 != folder {
+    /// Returns the longest temporary file that was left for `final_path`, by any process including this one.
+    pub(super) fn of(&mut self, final_path: &Path) -> Option<PathBuf> {
+        let folder = final_path.parent()?;
+        if self.folder != folder {
             let names = fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.file_name());
-            *self = Self(folder.into(), names.filter(|name| is_stale(folder, name)).collect());
+            *self = Self { folder: folder.into(), stale_names: names.filter(|name| is_stale(folder, name)).collect() };
         }
-        let stale = self.1.iter().filter(|name| name.as_bytes().starts_with(&begins)).map(|name| folder.join(name));
-        let lengths =
-            stale.chain([own_path(place)]).filter_map(|path| Some((fs::symlink_metadata(&path).ok()?.len(), path)));
+
+        let name_prefix = prefix(final_path);
+        let stale = self
+            .stale_names
+            .iter()
+            .filter(|name| name.as_bytes().starts_with(&name_prefix))
+            .map(|name| folder.join(name));
+        let lengths = stale
+            .chain([own_path(final_path)])
+            .filter_map(|path| Some((fs::symlink_metadata(&path).ok()?.len(), path)));
         lengths.max().map(|(_, path)| path)
     }
 }
 
-/// Opens a local file from which a restore may take unchanged chunks.
+/// Opens a local file from which a restore can copy unchanged chunks, instead of downloading them.
 pub(super) fn older(path: &Path) -> Option<fs::File> {
     let is_file = fs::symlink_metadata(path).is_ok_and(|metadata| metadata.is_file() && !metadata.is_placeholder());
     if is_file { fs::File::open(path).ok() } else { None }
 }
 
-/// Removes the temporary files and folders of killed processes from a folder. Failure does no harm.
+/// Removes the temporary files and folders of killed processes from a folder. Errors are ignored.
 pub(super) fn clear(folder: &Path) {
     let entries = fs::read_dir(folder).into_iter().flatten().flatten();
     for entry in entries.filter(|entry| is_stale(folder, &entry.file_name())) {
@@ -170,7 +185,7 @@ pub(super) fn clear(folder: &Path) {
     }
 }
 
-/// The id of the process that has made a temporary name. `None` for any other name.
+/// Returns the process id in a temporary name, or `None` for any other name.
 pub(super) fn owner_of(file: &OsStr) -> Option<i32> {
     let name = file.as_bytes();
     let number = name.rsplit(|byte| *byte == b'-').next().and_then(|digits| std::str::from_utf8(digits).ok());
@@ -178,14 +193,14 @@ pub(super) fn owner_of(file: &OsStr) -> Option<i32> {
     number.filter(is_ours)?.parse().ok()
 }
 
-/// Whether this is a temporary name whose process has ended.
+/// Returns whether this is a temporary name whose process has ended.
 fn is_stale(folder: &Path, file: &OsStr) -> bool {
     let Some(id) = owner_of(file) else { return false };
-    // After a power cut, any other program may have got that id.
+    // After a reboot, an unrelated process may have the same id.
     process::has_ended(id) || (id.cast_unsigned() != std::process::id() && precedes_boot(&folder.join(file)))
 }
 
-/// Whether a file was last changed before this machine started.
+/// Returns whether a file was last changed before this computer booted.
 fn precedes_boot(path: &Path) -> bool {
     let changed_ns = lstat(path).ok().and_then(|file| u64::try_from(file.ctime_ns()).ok());
     changed_ns.is_some_and(|ns| UNIX_EPOCH + Duration::from_nanos(ns) + process::uptime() < SystemTime::now())
@@ -221,7 +236,7 @@ mod tests {
         // A restore can resume from the partial file.
         fs::write(folder.path().join("a"), "older").unwrap();
         fs::write(folder.path().join(&left), "half of a newer").unwrap();
-        let left_for = |place: &str| Leftovers::default().of(&folder.path().join(place));
+        let left_for = |final_path: &str| Leftovers::default().of(&folder.path().join(final_path));
         assert_eq!([left_for("a"), left_for("b")], [Some(folder.path().join(&left)), None]);
         clear(folder.path());
         assert_eq!(left_for("a"), None);
@@ -230,16 +245,16 @@ mod tests {
     }
 
     #[test]
-    fn half_a_file_vanishes_and_a_whole_one_stays() {
+    fn an_unfinished_file_is_removed_and_a_finished_one_stays() {
         let folder = tempfile::tempdir().unwrap();
-        let place = folder.path().join("x".repeat(255));
-        drop(TempFile::new(&place).unwrap());
+        let final_path = folder.path().join("x".repeat(255));
+        drop(TempFile::new(&final_path).unwrap());
         assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 0);
-        let temporary = TempFile::new(&place).unwrap();
+        let temporary = TempFile::new(&final_path).unwrap();
         drop(TempFile::new(&folder.path().join("x".repeat(254))).unwrap());
         (&temporary.file).write_all(b"whole").unwrap();
-        temporary.finish(&place).unwrap();
-        assert_eq!(fs::read(&place).unwrap(), b"whole");
+        temporary.finish(&final_path).unwrap();
+        assert_eq!(fs::read(&final_path).unwrap(), b"whole");
         assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 1);
     }
 }

@@ -1,4 +1,6 @@
-//! Scans a tree past its unreadable parts, and counts them.
+//! Continues a scan of a tree past its unreadable parts, and counts what was skipped.
+//!
+//! Restores and listings use this, so that one lost tree node does not hide all the files after it.
 
 use bytes::Bytes;
 
@@ -18,7 +20,7 @@ pub struct Unlisted {
 }
 
 impl Unlisted {
-    /// The next entry that can be read.
+    /// Returns the next entry that can be read, and counts any skipped part.
     pub async fn entry(&mut self, scan: &mut Scan<'_>) -> Result<Option<(Bytes, Entry)>, SessionError> {
         loop {
             match scan.next().await {
@@ -28,7 +30,7 @@ impl Unlisted {
         }
     }
 
-    /// The next difference that can be read.
+    /// Returns the next difference that can be read, and counts any skipped part.
     pub async fn difference(&mut self, all: &mut Differences<'_>) -> Result<Option<Difference>, SessionError> {
         loop {
             match all.next().await {

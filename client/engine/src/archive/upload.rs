@@ -1,4 +1,4 @@
-//! The steps that backup and put share.
+//! The steps that backups and puts share: periodic checkpoints, the quota warning, and the report of a stalled upload.
 
 use std::io::{self, Read};
 
@@ -8,7 +8,7 @@ use crate::session::{CHECKPOINT_INTERVAL, Progress, Session, SessionError, Write
 /// Opens a stream to be stored as a file. A job calls it only when it is ready to read.
 pub type OpenStream<'a> = &'a (dyn Fn() -> io::Result<Box<dyn Read + Send>> + Sync);
 
-/// Commits a long job's work so far, if a checkpoint is due. A commit that may succeed later does not end the job.
+/// Commits a long job's work so far, if a checkpoint is due. A temporary failure is reported, and the job continues.
 pub(super) async fn checkpoint(
     writer: &mut Writer,
     progress: &Progress,

@@ -1,7 +1,8 @@
-//! Distinguishes a file that was deleted during a walk from one that merely cannot be found.
+//! Distinguishes a file that was deleted during a walk from one that only cannot be found.
 //!
-//! The system also says "no such file" when a disk is removed, a named folder is moved, or a share lists a name that it
-//! cannot open. Those files still exist, and a backup must not skip them silently.
+//! The system also returns "no such file" when a disk is removed, a backed-up folder is moved, or a network share lists
+//! a name that it cannot open. Those files still exist, and a backup must not skip them silently. So a file counts as
+//! deleted only if its folder is still on the same disk and no longer lists it.
 
 use std::collections::HashSet;
 use std::ffi::OsString;
@@ -12,36 +13,37 @@ use crate::os::FileIdentity;
 use crate::os::files::is_gone;
 use crate::os::metadata::stat;
 
-/// Most fruitless listings of one folder. A share may list thousands of names that it cannot open.
+/// How often one folder is listed again in vain. A share may list thousands of names that it cannot open.
 const RELIST_LIMIT: u32 = 16;
 
 /// Where a walk found a name. A path that the user named has no origin.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Origin {
-    /// The file system of the folder that listed it.
+    /// The device number of the folder that listed the name.
     pub(super) device: u64,
-    /// Levels up to the folder that was named.
+    /// The number of levels up to the folder that the user named.
     depth: usize,
 }
 
 impl Origin {
-    /// The origin of names in a folder that has the origin `folder` and is on `device`.
+    /// Returns the origin of the names in a folder. `folder` is that folder's own origin, and `device` its device
+    /// number.
     pub(super) fn inside(folder: Option<Self>, device: u64) -> Self {
         Self { device, depth: folder.map_or(0, |folder| folder.depth) + 1 }
     }
 }
 
-/// Caches the last folder listed, because files vanish by the thousand.
+/// Checks whether files were deleted. It caches the last listing, because files are often deleted by the thousand.
 #[derive(Debug, Default)]
 pub(super) struct Vanished {
     folder: PathBuf,
     names: HashSet<OsString>,
-    /// Listings that still contained the name in question.
+    /// The number of listings of this folder that still contained the name in question.
     misses: u32,
 }
 
 impl Vanished {
-    /// Whether `error` means that `path` was deleted.
+    /// Returns whether `error` means that `path` was deleted.
     pub(super) fn has(&mut self, path: &Path, origin: Option<Origin>, error: &io::Error) -> bool {
         let Some(origin) = origin.filter(|_| is_gone(error)) else { return false };
         let mut upwards = path.ancestors().take(origin.depth).filter_map(|path| path.parent().zip(path.file_name()));
@@ -67,7 +69,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_its_folder_has_no_more_is_gone() {
+    fn a_file_is_deleted_only_if_its_folder_no_longer_lists_it() {
         let named = tempfile::tempdir().unwrap();
         fs::write(named.path().join("listed"), "").unwrap();
         let device = stat(named.path()).unwrap().dev();

@@ -1,4 +1,8 @@
-//! The walker of local folders. It yields each folder before its contents and holds only one branch in memory.
+//! Walks local folders for backups and puts, and applies the exclusions.
+//!
+//! The walk is depth-first, yields each folder before its contents, and keeps only one branch in memory. For a backup,
+//! paths come in the order of their *keys* (their paths in the snapshot), so that they can be merged with a scan of the
+//! parent snapshot. A *named* path is one that the user gave explicitly.
 
 use std::ffi::OsString;
 use std::io::{self};
@@ -17,54 +21,57 @@ use crate::os::metadata::{Stat, lstat, stat};
 use crate::os::{FileIdentity, FileMetadata, NameBytes, files, mount_table, names, simulated};
 use crate::vault::attributes::{ExcludedNames, Provenance};
 
-/// Two of [`FileMetadata::flags`].
+/// The Windows attributes "hidden" and "system", as `FileMetadata::flags` returns them.
 const HIDDEN_SYSTEM: u32 = 2 | 4;
 
-/// Most folders that a walk notes as left out for their kind. Mounts are always noted.
+/// The maximum number of excluded well-known folders that a walk records. Mounts are always recorded.
 const OMITTED_LIMIT: usize = 10_000;
 
+/// A file, folder or link that the walk has found.
 #[derive(Debug, Clone)]
 pub struct Found {
+    /// The local path.
     pub path: PathBuf,
-    /// In a backup, the path without its leading slash; a folder's ends in one. In a copy, relative to the start.
+    /// For a backup, the path without its leading slash, and with a trailing one for a folder. For a copy, the path
+    /// relative to the start.
     pub key: Vec<u8>,
-    /// A link's metadata describes the link itself.
+    /// The metadata. For a link, it describes the link itself.
     pub metadata: Stat,
     /// It is a mount point.
     pub(super) mounted: bool,
-    /// The user has named this very path.
+    /// The user has named exactly this path.
     pub(super) named: bool,
     /// It is only an ancestor of a named path.
     pub(super) above: bool,
-    /// It is a folder whose contents are left out for its `CACHEDIR.TAG`.
+    /// It is a folder whose contents are excluded by its `CACHEDIR.TAG`.
     pub(super) is_tagged: bool,
     pub(super) origin: Option<Origin>,
     /// The walk fills in a folder's excluded names, and the backup the rest.
     pub(super) provenance: Provenance,
-    /// Its place in a snapshot of the file system, if the backup reads from one.
+    /// The corresponding path in a file system snapshot, if the backup reads from one.
     in_image: Option<PathBuf>,
 }
 
 impl Found {
-    /// Where it is read.
+    /// Returns the path from which the file is actually read.
     pub(super) fn place(&self) -> &Path {
         self.in_image.as_deref().unwrap_or(&self.path)
     }
 
-    /// The file whose name has this ending added. It still has this file's metadata.
-    pub(super) fn beside(&self, ending: &str) -> Self {
-        let path = path_of(&self.path, ending);
-        let in_image = self.in_image.as_deref().map(|it| path_of(it, ending));
+    /// Returns the entry for the file whose name has this suffix added. It still has this file's metadata.
+    pub(super) fn beside(&self, suffix: &str) -> Self {
+        let path = path_of(&self.path, suffix);
+        let in_image = self.in_image.as_deref().map(|it| path_of(it, suffix));
         Self {
             path,
             in_image,
-            key: [&self.key, ending.as_bytes()].concat(),
+            key: [&self.key, suffix.as_bytes()].concat(),
             provenance: Provenance::default(),
             ..self.clone()
         }
     }
 
-    /// The length in bytes of a regular file, and 0 for anything else.
+    /// Returns the length of a regular file in bytes, and 0 for anything else, including a cloud placeholder.
     pub fn size(&self) -> u64 {
         if self.metadata.is_file() && !self.metadata.is_placeholder() { self.metadata.len() } else { 0 }
     }
@@ -72,18 +79,18 @@ impl Found {
 
 /// A path still to be visited.
 #[derive(Debug, Default)]
-struct Next {
+struct PendingPath {
     path: PathBuf,
     key: Vec<u8>,
     origin: Option<Origin>,
     /// Whether to visit its contents. False for the ancestors of a named path.
-    inside: bool,
-    /// It is left out for its kind or by a pattern, and is visited only on the way to a named path.
-    is_passage: bool,
+    descends: bool,
+    /// It is excluded, and is visited only because a named path lies below it.
+    is_only_on_the_way: bool,
 }
 
-/// What a walk has learnt about a path.
-struct Visited {
+/// The result of examining a path.
+struct ExaminedPath {
     metadata: Stat,
     /// The number of the path's own file system.
     device: u64,
@@ -92,7 +99,7 @@ struct Visited {
 
 /// Decides what a walk visits and how it forms keys.
 #[derive(Debug, Clone, Copy)]
-enum Rules<'a> {
+enum WalkMode<'a> {
     /// Keys are those of a snapshot and come in order. No link is followed.
     Backup(&'a Filter),
     /// Keys are relative to the start, which may be a link, and never end in a slash. Only these names are excluded.
@@ -106,36 +113,39 @@ pub struct Unreadable {
     pub(super) error: io::Error,
 }
 
+/// An iterator over the paths at and below some local folders.
 #[derive(Debug)]
 pub struct Walk<'a> {
-    rules: Rules<'a>,
+    mode: WalkMode<'a>,
     /// The next path is on top.
-    stack: Vec<Next>,
+    stack: Vec<PendingPath>,
     /// Visit only folders. Patterns still see every name.
     pub(super) only_folders: bool,
     vanished: Vanished,
-    /// The node stores that a backup skipped. A vault that held its own shards would grow every night.
+    /// The folders with a node's store or a vault's copy, which a backup skips. A vault that contained its own shards
+    /// would grow every night.
     pub(super) stores: Vec<PathBuf>,
-    /// The excluded names that a copy has not met yet.
+    /// The excluded names that have not matched anything yet, for a copy.
     pub(super) unmatched: Vec<&'a OsString>,
-    /// The folders that were left out for their kind.
+    /// The well-known folders that were excluded, with their kinds.
     pub(super) omitted: Vec<(PathKind, PathBuf)>,
-    /// The folders whose contents were left out for their `CACHEDIR.TAG`.
+    /// The folders whose contents were excluded by their `CACHEDIR.TAG`.
     pub(super) tagged: Vec<PathBuf>,
-    /// The folder that was listed last is one of those, even if their list is full.
+    /// Whether the folder that was listed last is tagged. It may be missing from `tagged` if that list is full.
     is_last_tagged: bool,
-    /// The folders of database servers, unless they are read from a snapshot.
+    /// The folders of database servers, unless they are read from a file system snapshot.
     pub(super) servers: Vec<ServerFolder>,
 }
 
-/// The snapshot key of an absolute path.
+/// Returns the snapshot key of an absolute path.
 pub(super) fn key_of(path: &Path, is_dir: bool) -> Vec<u8> {
     let path = names::stored(path);
     let path = path.strip_prefix(b"/").unwrap_or(&path);
     [path, if is_dir && !path.is_empty() { b"/" } else { b"" }].concat()
 }
 
-/// Whether a folder has a device number of its own without being mounted, as on btrfs. Deleting it loses no disk.
+/// Returns whether a folder with its own device number is a btrfs subvolume rather than a mount. If it disappears, it
+/// was deleted, not unplugged.
 fn is_subvolume(folder: &Path) -> bool {
     mount_table::at(folder).is_none() && !mount_table::all().is_empty()
 }
@@ -143,32 +153,33 @@ fn is_subvolume(folder: &Path) -> bool {
 impl<'a> Walk<'a> {
     /// Begins a walk over `roots`, which are sorted and not nested, and the folders above them.
     pub(super) fn for_backup(roots: &[PathBuf], filter: &'a Filter) -> Self {
-        let mut stack: Vec<Next> = Vec::new();
+        let mut stack: Vec<PendingPath> = Vec::new();
         let mut last: Vec<u8> = Vec::new();
         for root in roots {
             let metadata = lstat(root).ok();
             let above = root.ancestors().skip(1).map(|path| (path, key_of(path, true)));
             let mut above: Vec<_> = above.filter(|(_, key)| !key.is_empty() && !last.starts_with(key)).collect();
             above.reverse();
-            let outside = |(path, key): (&Path, Vec<u8>)| Next { path: path.into(), key, ..Next::default() };
+            let outside =
+                |(path, key): (&Path, Vec<u8>)| PendingPath { path: path.into(), key, ..PendingPath::default() };
             stack.extend(above.into_iter().map(outside));
             let key = key_of(root, metadata.is_some_and(|metadata| metadata.is_dir()));
             last.clone_from(&key);
-            stack.push(Next { path: root.clone(), key, inside: true, ..Next::default() });
+            stack.push(PendingPath { path: root.clone(), key, descends: true, ..PendingPath::default() });
         }
         stack.reverse();
-        Self::new(Rules::Backup(filter), stack)
+        Self::new(WalkMode::Backup(filter), stack)
     }
 
     /// Walks `start`, skipping the files and folders whose names are in `exclude`.
     pub fn for_copy(start: &Path, exclude: &'a [OsString]) -> Self {
-        let start = Next { path: start.into(), inside: true, ..Next::default() };
-        Self { unmatched: exclude.iter().collect(), ..Self::new(Rules::Copy(exclude), vec![start]) }
+        let start = PendingPath { path: start.into(), descends: true, ..PendingPath::default() };
+        Self { unmatched: exclude.iter().collect(), ..Self::new(WalkMode::Copy(exclude), vec![start]) }
     }
 
-    fn new(rules: Rules<'a>, stack: Vec<Next>) -> Self {
+    fn new(mode: WalkMode<'a>, stack: Vec<PendingPath>) -> Self {
         Self {
-            rules,
+            mode,
             stack,
             only_folders: false,
             vanished: Vanished::default(),
@@ -181,55 +192,65 @@ impl<'a> Walk<'a> {
         }
     }
 
-    /// Whether the user has named a path that the walk finds in a folder.
-    fn is_named_too(&self, path: &Path) -> bool {
-        matches!(self.rules, Rules::Backup(filter) if filter.nested.contains(path))
+    /// Returns whether the user has also named a path that lies inside another named folder.
+    fn is_named_nested(&self, path: &Path) -> bool {
+        matches!(self.mode, WalkMode::Backup(filter) if filter.nested.contains(path))
     }
 
-    /// Whether a path is left out for its kind. The way to a named path inside it stays open.
-    fn omits(&mut self, next: &mut Next) -> bool {
-        let Rules::Backup(filter) = self.rules else { return false };
+    /// Returns whether a path is skipped, as a well-known path or as part of an excluded folder. Folders that lead to a
+    /// named path are still visited.
+    fn skips(&mut self, next: &mut PendingPath) -> bool {
+        let WalkMode::Backup(filter) = self.mode else { return false };
         let kind = next.origin.and_then(|_| filter.excluded_kind(&next.path, &next.key));
-        next.is_passage = (next.is_passage || kind.is_some()) && !filter.nested.contains(&next.path);
-        if !next.is_passage {
+        next.is_only_on_the_way = (next.is_only_on_the_way || kind.is_some()) && !filter.nested.contains(&next.path);
+        if !next.is_only_on_the_way {
             return false;
         }
-        let is_noted = |kind: &PathKind| *kind == PathKind::Mount || self.omitted.len() < OMITTED_LIMIT;
-        self.omitted.extend(kind.filter(is_noted).map(|kind| (kind, next.path.clone())));
+        if let Some(kind) = kind
+            && (kind == PathKind::Mount || self.omitted.len() < OMITTED_LIMIT)
+        {
+            self.omitted.push((kind, next.path.clone()));
+        }
         !filter.nested.iter().any(|named| named.starts_with(&next.path))
     }
 
-    /// Whether a cloud or a decrypted view has been mounted here since the backup began.
-    fn omits_late_mount(&mut self, folder: &Next) -> bool {
-        let Rules::Backup(filter) = self.rules else { return false };
+    /// Returns whether a folder is skipped because a cloud or a decrypted view was mounted there during the backup.
+    fn skips_late_mount(&mut self, folder: &PendingPath) -> bool {
+        let WalkMode::Backup(filter) = self.mode else { return false };
         let is_omitted = filter.kinds.contains(&PathKind::Mount)
             && !filter.nested.iter().any(|named| named.starts_with(&folder.path))
             && MountedDisks::now().kind_at(&folder.path).is_some_and(DiskKind::needs_choosing);
-        self.omitted.extend(is_omitted.then(|| (PathKind::Mount, folder.path.clone())));
+        if is_omitted {
+            self.omitted.push((PathKind::Mount, folder.path.clone()));
+        }
         is_omitted
     }
 
-    /// Whether to descend into a folder. A mounted vault is not backed up into itself.
-    fn enters(&mut self, folder: &Next, device: u64) -> bool {
-        let Rules::Backup(filter) = self.rules else { return true };
-        let crosses = folder.origin.is_some_and(|origin| origin.device != device);
-        folder.inside
-            && !(crosses
-                && (filter.excludes.other_file_systems
-                    || self.is_unwanted_mount(folder)
-                    || self.omits_late_mount(folder)))
+    /// Returns whether to descend into a folder. A mounted vault is never backed up.
+    fn enters(&mut self, folder: &PendingPath, device: u64) -> bool {
+        let WalkMode::Backup(filter) = self.mode else { return true };
+        if !folder.descends {
+            return false;
+        }
+        let is_other_file_system = folder.origin.is_some_and(|origin| origin.device != device);
+        if !is_other_file_system {
+            return true;
+        }
+        !(filter.excludes.other_file_systems || self.is_unwanted_mount(folder) || self.skips_late_mount(folder))
     }
 
-    /// Whether an excluded file system is mounted here. It may be dead, or another user's and closed even to root.
-    fn is_unwanted_mount(&self, next: &Next) -> bool {
-        let excludes_all = matches!(self.rules, Rules::Backup(filter) if filter.excludes.other_file_systems);
+    /// Returns whether an excluded file system is mounted here. Errors from such a mount are ignored: it may be dead,
+    /// or belong to another user and be closed even to root.
+    fn is_unwanted_mount(&self, next: &PendingPath) -> bool {
+        let excludes_all = matches!(self.mode, WalkMode::Backup(filter) if filter.excludes.other_file_systems);
         next.origin.is_some() && mount_table::at(&next.path).is_some_and(|mount| mount.is_vault || excludes_all)
     }
 
-    fn visit(&mut self, next: &Next, in_image: Option<&(PathBuf, u64)>) -> io::Result<Visited> {
-        let is_copy = matches!(self.rules, Rules::Copy(_));
+    /// Reads a path's metadata, and queues its children if it is a folder to descend into.
+    fn visit(&mut self, next: &PendingPath, in_image: Option<&(PathBuf, u64)>) -> io::Result<ExaminedPath> {
+        let is_copy = matches!(self.mode, WalkMode::Copy(_));
         let place = in_image.map_or(&next.path, |(place, _)| place);
-        if let Rules::Backup(filter) = self.rules
+        if let WalkMode::Backup(filter) = self.mode
             && next.key.ends_with(b"/")
         {
             filter.disks.check_answers(&next.path)?;
@@ -241,16 +262,16 @@ impl<'a> Walk<'a> {
         }
         let excluded = if metadata.is_dir() && self.enters(next, device) {
             self.push_children(next, place, device)?
-        } else if metadata.is_dir() && next.inside {
+        } else if metadata.is_dir() && next.descends {
             ExcludedNames::all()
         } else {
             ExcludedNames::default()
         };
-        Ok(Visited { metadata, device, excluded })
+        Ok(ExaminedPath { metadata, device, excluded })
     }
 
     /// Puts a folder's children on the stack, and returns the names of those that a backup excludes.
-    fn push_children(&mut self, folder: &Next, place: &Path, device: u64) -> io::Result<ExcludedNames> {
+    fn push_children(&mut self, folder: &PendingPath, place: &Path, device: u64) -> io::Result<ExcludedNames> {
         let entries = files::list(place)?.map(|entry| {
             let entry = entry?;
             // An error with one entry shows up when that entry is visited.
@@ -264,36 +285,45 @@ impl<'a> Walk<'a> {
                 self.servers.push(ServerFolder::at(place, database));
             }
         }
+
         let origin = Some(Origin::inside(folder.origin, device));
         let mut children = Vec::with_capacity(names.len());
         let mut excluded = Vec::new();
         for (name, is_dir) in names {
             let key = join(&folder.key, name.as_bytes());
-            let mut child =
-                Next { path: folder.path.join(&name), key, origin, inside: true, is_passage: folder.is_passage };
-            if let Rules::Backup(filter) = self.rules {
-                child.key.extend(is_dir.then_some(b'/'));
+            let mut child = PendingPath {
+                path: folder.path.join(&name),
+                key,
+                origin,
+                descends: true,
+                is_only_on_the_way: folder.is_only_on_the_way,
+            };
+            if let WalkMode::Backup(filter) = self.mode {
+                if is_dir {
+                    child.key.push(b'/');
+                }
                 let is_matched = filter.patterns.matches(&child.key);
-                // The way to a named path inside an excluded folder stays open.
+                // An excluded folder is still visited if a named path lies inside it.
                 if is_matched
                     && filter.nested.iter().any(|named| named.starts_with(&child.path) && *named != child.path)
                 {
-                    child.is_passage = true;
+                    child.is_only_on_the_way = true;
                 } else if is_matched || (!is_dir && (self.only_folders || filter.is_too_large(place, &name))) {
                     excluded.push(name.as_bytes().to_vec());
                     continue;
                 }
             }
-            if self.omits(&mut child) {
+            if self.skips(&mut child) {
                 excluded.push(name.as_bytes().to_vec());
             } else {
                 children.push(child);
             }
         }
-        let excludes_extension = |extension: &[u8]| match self.rules {
+
+        let excludes_extension = |extension: &[u8]| match self.mode {
             // Only a pattern for the whole extension matches such an unusual name.
-            Rules::Backup(filter) => filter.patterns.matches(&[&folder.key, &b"\x01"[..], extension].concat()),
-            Rules::Copy(_) => false,
+            WalkMode::Backup(filter) => filter.patterns.matches(&[&folder.key, &b"\x01"[..], extension].concat()),
+            WalkMode::Copy(_) => false,
         };
         let excluded = if is_marked { ExcludedNames::all() } else { ExcludedNames::new(&excluded, excludes_extension) };
         // The smallest key ends up on top of the stack.
@@ -302,29 +332,29 @@ impl<'a> Walk<'a> {
         Ok(excluded)
     }
 
-    /// A mount does not list its folder of snapshots, which the user may have named beside the mount itself.
-    fn add_named_snapshots(&self, folder: &Next, names: &mut Vec<(OsString, bool)>) {
+    /// Adds the hidden `.snapshots` folder of a mounted vault to its listing, if the user has named that folder.
+    fn add_named_snapshots(&self, folder: &PendingPath, names: &mut Vec<(OsString, bool)>) {
         let snapshots = folder.path.join(SNAPSHOTS_FOLDER);
-        if self.is_named_too(&snapshots) && names.iter().all(|(name, _)| name != SNAPSHOTS_FOLDER) {
+        if self.is_named_nested(&snapshots) && names.iter().all(|(name, _)| name != SNAPSHOTS_FOLDER) {
             names.push((SNAPSHOTS_FOLDER.into(), true));
         }
     }
 
-    /// Returns whether a marker file excludes the rest of the folder.
-    fn exclude_by_name(&mut self, folder: &Next, names: &mut Vec<(OsString, bool)>) -> bool {
-        match self.rules {
-            Rules::Backup(filter) => {
+    /// Removes the excluded entries from a folder's listing. Returns whether a marker file excludes all other entries.
+    fn exclude_by_name(&mut self, folder: &PendingPath, names: &mut Vec<(OsString, bool)>) -> bool {
+        match self.mode {
+            WalkMode::Backup(filter) => {
                 names.retain(|(name, _)| !files::is_systems_own(&folder.path, name));
                 if folder.origin.is_some() && has_store(&folder.path, names) {
                     self.stores.push(folder.path.clone());
                     // The store's folder may be a whole disk that holds the user's files too.
                     names.retain(|(name, _)| !is_of_store(name));
                 }
-                // A restored staging folder would make its old changes once more. The others are caches.
+                // A restored staging folder would apply its old changes again. The other two folders are caches.
                 if is_vault_folder(|wanted| names.iter().any(|(name, _)| name == wanted)) {
                     names.retain(|(name, _)| name != CATALOG && !OF_MOUNTS.iter().any(|own| name == own));
                 }
-                // A backup of a copy would grow with each copy of that backup.
+                // Backing up a copy of a vault would make both grow with every run.
                 if folder.origin.is_some() && is_copy(|wanted| names.iter().any(|(name, _)| name == wanted)) {
                     self.stores.push(folder.path.clone());
                     names.retain(|(name, _)| name != BLOCKS);
@@ -338,7 +368,7 @@ impl<'a> Walk<'a> {
                     return true;
                 }
             }
-            Rules::Copy(exclude) => {
+            WalkMode::Copy(exclude) => {
                 // A shell completes a folder's name with a slash.
                 let is = |name: &OsString, typed: &OsString| {
                     composed(name.as_bytes())
@@ -359,20 +389,20 @@ impl Iterator for Walk<'_> {
         loop {
             let next = self.stack.pop()?;
             self.is_last_tagged = false;
-            let in_image = match self.rules {
-                Rules::Backup(filter) if filter.images.iter().any(|image| image.place == next.path) => continue,
-                Rules::Backup(filter) => filter.in_image(&next.path),
-                Rules::Copy(_) => None,
+            let in_image = match self.mode {
+                WalkMode::Backup(filter) if filter.images.iter().any(|image| image.place == next.path) => continue,
+                WalkMode::Backup(filter) => filter.in_image(&next.path),
+                WalkMode::Copy(_) => None,
             };
-            let Visited { metadata, device, excluded } = match self.visit(&next, in_image.as_ref()) {
+            let ExaminedPath { metadata, device, excluded } = match self.visit(&next, in_image.as_ref()) {
                 Ok(visited) => visited,
                 Err(error) if self.vanished.has(&next.path, next.origin, &error) || self.is_unwanted_mount(&next) => {
                     continue;
                 }
                 Err(error) => return Some(Err(Unreadable { path: next.path, error })),
             };
-            if let Rules::Backup(filter) = self.rules {
-                let too_large = filter.excludes.larger_than.is_some_and(|most| metadata.len() > most);
+            if let WalkMode::Backup(filter) = self.mode {
+                let too_large = filter.excludes.larger_than.is_some_and(|limit| metadata.len() > limit);
                 // Windows makes these for old programs, and a user could not restore them.
                 let is_legacy = metadata.is_symlink() && metadata.flags() == Some(HIDDEN_SYSTEM);
                 // The root has no entry of its own.
@@ -383,11 +413,11 @@ impl Iterator for Walk<'_> {
             if let Some(server) = self.servers.last_mut().filter(|_| metadata.is_file()) {
                 server.note_file(&next.path, &metadata);
             }
-            let Next { path, key, origin, inside, .. } = next;
+            let PendingPath { path, key, origin, descends, .. } = next;
             let has_own_device = || origin.map_or_else(|| is_mount_point(&path), |origin| origin.device != device);
             let mounted = metadata.is_dir()
                 && simulated::is_mount_point(&path).unwrap_or_else(|| has_own_device() && !is_subvolume(&path));
-            let named = inside && (origin.is_none() || self.is_named_too(&path));
+            let named = descends && (origin.is_none() || self.is_named_nested(&path));
             let in_image = in_image.map(|(place, _)| place);
             let provenance = Provenance { excluded, ..Provenance::default() };
             return Some(Ok(Found {
@@ -396,7 +426,7 @@ impl Iterator for Walk<'_> {
                 metadata,
                 mounted,
                 named,
-                above: !inside,
+                above: !descends,
                 is_tagged: self.is_last_tagged,
                 origin,
                 provenance,
@@ -423,7 +453,7 @@ mod tests {
     }
 
     #[test]
-    fn all_comes_in_the_order_of_keys_and_nothing_that_is_left_out() {
+    fn paths_come_in_key_order_without_the_excluded_ones() {
         let folder = tempfile::tempdir().unwrap();
         let root = folder.path().canonicalize().unwrap();
         for path in ["a/deep/x.o", "a/y", "a.b", "cache/CACHEDIR.TAG", "cache/data", "no/.skip", "no/data", "large"] {
@@ -483,7 +513,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_read_is_named() {
+    fn an_unreadable_path_is_reported() {
         let missing = Path::new("/nonexistent/of/potluck");
         assert_eq!(Walk::for_copy(missing, &[]).next().unwrap().unwrap_err().path, missing);
     }

@@ -1,8 +1,8 @@
-//! Makes local copies of files that are in use, as they were at one moment.
+//! Makes consistent local copies of files that a program is writing, so that the backup can upload the copies.
 //!
-//! An upload may take hours, and a local copy takes seconds. Each round corrects the copies, and a round that finds
-//! nothing to correct proves that the files held still. No lock is taken, so no program is held up. The copies have no
-//! name, and vanish with the process.
+//! An upload may take hours, but a local copy takes seconds. Each *round* compares the copies with the originals and
+//! updates them. A round that finds no difference proves that the copies show a single moment. No lock is taken, so the
+//! writing program is never blocked. The copies are unnamed temporary files, and disappear with the process.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -19,62 +19,65 @@ use crate::os::metadata::{Stat, lstat};
 use crate::os::{FileAt, FileMetadata};
 use crate::session::{Session, SessionError};
 
-/// Bytes that are compared at once.
-const BLOCK: usize = 256 << 10;
+/// The number of bytes that are compared at once.
+const COMPARE_BLOCK_LEN: usize = 256 << 10;
 
-/// An ordinary file must hold still for so long: a program may pause in the middle of saving it.
-const STILLNESS: Duration = Duration::from_secs(1);
+/// An ordinary file must stay unchanged for this long, because a program may pause in the middle of saving it.
+const QUIET_PERIOD: Duration = Duration::from_secs(1);
 
-/// Rounds before a file counts as restless. A database gets as many more as fit into this time.
-const ROUNDS: u32 = 4;
-const DATABASE_DEADLINE: Duration = Duration::from_secs(20);
+/// The number of rounds after which copying is given up. A database gets further rounds until `DATABASE_TIMEOUT`.
+const MAX_ROUNDS: u32 = 4;
+const DATABASE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// A larger file that is no database, such as the disk of a running virtual machine, is only cloned. Copying it
-/// would take long.
+/// A larger file that is not a database, such as the disk of a running virtual machine, takes too long to copy. It is
+/// only cloned, on file systems that support reflinks.
 const COPY_LIMIT: u64 = 4 << 30;
 
 /// The length of a write-ahead log's header.
-const WAL_HEADER: u64 = 32;
+const WAL_HEADER_LEN: u64 = 32;
 
-/// What makes a copy sound.
+/// The kind of file, which determines when a copy counts as consistent.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Nature {
-    /// A SQLite database, its write-ahead log and its journal, in this order. Any one moment will do.
+    /// A SQLite database, its write-ahead log and its journal, in this order. Any single moment is consistent.
     Database,
-    /// A file that has grown. It may go on growing.
+    /// A file that is being appended to. Further growth does not invalidate the copy.
     Log,
+    /// Any other file. It must stay unchanged for a whole round.
     Ordinary,
 }
 
+/// How a file differed from its copy, in order of severity.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Change {
+enum FileChange {
     Nothing,
     Growth,
     Other,
 }
 
-/// The copy of one file.
+/// The temporary copy of one file.
 pub(super) struct Copy {
     path: PathBuf,
     file: File,
     length: u64,
-    /// The original's, from before the last round; `None` if it was not there.
+    /// The original's metadata from before the last round, or `None` if the original did not exist.
     pub(super) metadata: Option<Stat>,
-    /// It is too large to be compared, so only its times can show a change.
+    /// The file is too large to compare, so only its size and modification time can reveal a change.
     is_clone_only: bool,
 }
 
+/// The copies of files that belong together.
 pub(super) struct Frozen {
     pub(super) copies: Vec<Copy>,
-    /// False if the files never held still.
+    /// False if the files changed during every round.
     pub(super) is_sound: bool,
 }
 
 impl Copy {
-    /// An empty copy in the `scratch` folder, or a clone. It fails if the disk has too little room for a copy.
-    fn new(path: PathBuf, scratch: &Path, nature: Nature) -> io::Result<Self> {
+    /// Creates a clone or an empty copy in the `scratch` folder. Fails if the disk has too little space for a copy.
+    fn new(path: PathBuf, scratch: &Path, kind: Nature) -> io::Result<Self> {
         let size = lstat(&path).map_or(0, |metadata| metadata.len());
-        let is_clone_only = nature != Nature::Database && size > COPY_LIMIT;
+        let is_clone_only = kind != Nature::Database && size > COPY_LIMIT;
         let file = match clone(&path, scratch) {
             Err(_) if !is_clone_only => tempfile::tempfile_in(scratch)?,
             clone => clone?,
@@ -86,12 +89,12 @@ impl Copy {
         Ok(Self { path, file, length, metadata: None, is_clone_only })
     }
 
-    /// Corrects the copy, and tells how it differed.
-    fn update(&mut self, scratch: &Path, stop: &AtomicBool) -> io::Result<Change> {
+    /// Brings the copy up to date, and returns how the original differed from it.
+    fn update(&mut self, scratch: &Path, stop: &AtomicBool) -> io::Result<FileChange> {
         let opened = lstat(&self.path).and_then(|metadata| Ok((open(&self.path)?, metadata)));
         let (mut source, now) = match opened {
             Err(error) if error.kind() == io::ErrorKind::NotFound || is_void(&self.path) => {
-                return Ok(self.metadata.take().map_or(Change::Nothing, |_| Change::Other));
+                return Ok(self.metadata.take().map_or(FileChange::Nothing, |_| FileChange::Other));
             }
             opened => opened?,
         };
@@ -100,23 +103,24 @@ impl Copy {
         let before = self.metadata.replace(now);
         if self.is_clone_only {
             if before.is_some_and(|before| times(&before) == now_times) {
-                return Ok(Change::Nothing);
+                return Ok(FileChange::Nothing);
             }
             self.file = clone(&self.path, scratch)?;
-            return Ok(Change::Other);
+            return Ok(FileChange::Other);
         }
-        let mut change = if before.is_some() { Change::Nothing } else { Change::Other };
+
+        let mut change = if before.is_some() { FileChange::Nothing } else { FileChange::Other };
         let mut new = Vec::new();
         let mut old = Vec::new();
         let mut offset = 0;
-        while (&mut source).take(BLOCK as u64).read_to_end(&mut new)? > 0 {
+        while (&mut source).take(COMPARE_BLOCK_LEN as u64).read_to_end(&mut new)? > 0 {
             if stop.load(Ordering::Relaxed) {
                 return Err(io::ErrorKind::Interrupted.into());
             }
             old.resize(self.length.saturating_sub(offset).min(new.len() as u64) as usize, 0);
             self.file.read_exact_at(&mut old, offset)?;
             if new != old {
-                change = change.max(if new.starts_with(&old) { Change::Growth } else { Change::Other });
+                change = change.max(if new.starts_with(&old) { FileChange::Growth } else { FileChange::Other });
                 self.file.write_all_at(&new, offset)?;
             }
             offset += new.len() as u64;
@@ -124,7 +128,7 @@ impl Copy {
         }
         if offset < std::mem::replace(&mut self.length, offset) {
             self.file.set_len(offset)?;
-            change = Change::Other;
+            change = FileChange::Other;
         }
         Ok(change)
     }
@@ -136,54 +140,54 @@ impl Copy {
     }
 }
 
-/// Whether a file that cannot be opened is gone, or has nothing to read.
+/// Returns whether a file is missing or empty. Failing to open such a file loses nothing.
 pub(super) fn is_void(path: &Path) -> bool {
     lstat(path).map_or_else(|error| error.kind() == io::ErrorKind::NotFound, |metadata| metadata.len() == 0)
 }
 
 fn wal_header(path: &Path) -> Option<Vec<u8>> {
     let mut header = Vec::new();
-    open(path).ok()?.take(WAL_HEADER).read_to_end(&mut header).ok()?;
-    Some(header).filter(|header| header.len() as u64 == WAL_HEADER)
+    open(path).ok()?.take(WAL_HEADER_LEN).read_to_end(&mut header).ok()?;
+    Some(header).filter(|header| header.len() as u64 == WAL_HEADER_LEN)
 }
 
-/// Corrects all copies, and tells whether they are sound now.
-fn round(copies: &mut [Copy], nature: Nature, scratch: &Path, stop: &AtomicBool) -> io::Result<bool> {
+/// Updates all copies, and returns whether they are now consistent.
+fn update_all(copies: &mut [Copy], kind: Nature, scratch: &Path, stop: &AtomicBool) -> io::Result<bool> {
     let header = |copies: &[Copy]| wal_header(&copies.get(1)?.path);
     let before = header(copies);
-    let mut change = Change::Nothing;
+    let mut change = FileChange::Nothing;
     for copy in &mut *copies {
         change = change.max(copy.update(scratch, stop)?);
     }
-    // Until SQLite starts its log anew, the log has each page that was written to the database meanwhile.
+    // Until SQLite restarts its write-ahead log, that log has every page that was written to the database meanwhile.
     let is_covered_by_log = before.is_some() && before == header(copies);
-    Ok(is_covered_by_log || change == Change::Nothing || (change, nature) == (Change::Growth, Nature::Log))
+    Ok(is_covered_by_log || change == FileChange::Nothing || (change, kind) == (FileChange::Growth, Nature::Log))
 }
 
-/// Copies the files. Returns `None` if that is not possible, as on a full disk.
+/// Copies the files, in as many rounds as needed. Returns `None` if no copy can be made, for example on a full disk.
 pub(super) async fn freeze(
     session: &Session,
     paths: Vec<PathBuf>,
-    nature: Nature,
+    kind: Nature,
     stop: &Arc<AtomicBool>,
 ) -> Result<Option<Frozen>, SessionError> {
-    let begun = Instant::now();
+    let started_at = Instant::now();
     let scratch = session.folder().path();
     let folder = scratch.to_owned();
-    let new = move || paths.into_iter().map(|path| Copy::new(path, &folder, nature)).collect::<io::Result<Vec<_>>>();
+    let new = move || paths.into_iter().map(|path| Copy::new(path, &folder, kind)).collect::<io::Result<Vec<_>>>();
     let mut result = session.blocking(new).await?.map(|copies| Frozen { copies, is_sound: false });
     for number in 0.. {
-        let has_time = number < ROUNDS || (nature == Nature::Database && begun.elapsed() < DATABASE_DEADLINE);
+        let has_time = number < MAX_ROUNDS || (kind == Nature::Database && started_at.elapsed() < DATABASE_TIMEOUT);
         let mut copies = match result {
             Ok(Frozen { copies, is_sound: false }) if has_time => copies,
             ended => return Ok(ended.inspect_err(|error| tracing::debug!(%error, "no copy is made")).ok()),
         };
-        if number > 0 && nature != Nature::Database {
-            tokio::time::sleep(STILLNESS).await;
+        if number > 0 && kind != Nature::Database {
+            tokio::time::sleep(QUIET_PERIOD).await;
         }
         let folder = scratch.to_owned();
         let stop = stop.clone();
-        let work = move || round(&mut copies, nature, &folder, &stop).map(|is_sound| Frozen { copies, is_sound });
+        let work = move || update_all(&mut copies, kind, &folder, &stop).map(|is_sound| Frozen { copies, is_sound });
         result = session.blocking(work).await?;
     }
     Ok(None)
@@ -196,17 +200,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_copy_follows_its_file_and_tells_growth_from_other_changes() {
+    fn a_copy_follows_its_file_and_distinguishes_growth_from_other_changes() {
         let folder = tempfile::tempdir().unwrap();
         let stop = AtomicBool::new(false);
         let path = folder.path().join("file");
-        let long = vec![7; 2 * BLOCK + 5];
+        let long = vec![7; 2 * COMPARE_BLOCK_LEN + 5];
         let mut copy = Copy::new(path.clone(), folder.path(), Nature::Log).unwrap();
-        let nothing = Change::Nothing;
-        let growth = Change::Growth;
-        let other = Change::Other;
-        let steps =
-            [(&long[..9], other), (&long[..9], nothing), (&long, growth), (&long[..BLOCK], other), (b"x", other)];
+        let nothing = FileChange::Nothing;
+        let growth = FileChange::Growth;
+        let other = FileChange::Other;
+        let steps = [
+            (&long[..9], other),
+            (&long[..9], nothing),
+            (&long, growth),
+            (&long[..COMPARE_BLOCK_LEN], other),
+            (b"x", other),
+        ];
         for (bytes, expected) in steps {
             fs::write(&path, bytes).unwrap();
             assert!(copy.update(folder.path(), &stop).unwrap() == expected, "{} bytes", bytes.len());

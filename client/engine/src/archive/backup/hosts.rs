@@ -1,6 +1,7 @@
-//! Remembers the host names under which this device has backed up on request.
+//! Remembers the host names that this device has used with `backup --host`.
 //!
-//! Such a snapshot names no device, so only this note makes it count as this computer's. The next backup renews it.
+//! Such a snapshot does not record its device, so only a local marker file shows that it belongs to this computer. If
+//! the marker is lost, the next backup with that name creates it again.
 
 use std::path::PathBuf;
 
@@ -8,19 +9,21 @@ use potluck_sys::durable;
 
 use crate::session::Session;
 
-/// An empty file.
-fn file(session: &Session, host: &str) -> PathBuf {
+/// Returns the path of the empty marker file for a host name.
+fn marker_file(session: &Session, host: &str) -> PathBuf {
     session.folder().path().join(format!("host-{}", &blake3::hash(host.as_bytes()).to_hex()[..16]))
 }
 
+/// Records that this device has backed up under this host name. A failure is only logged.
 pub(super) fn note(session: &Session, host: &str) {
     if !is_noted(session, host)
-        && let Err(error) = durable::replace(&file(session, host), b"")
+        && let Err(error) = durable::replace(&marker_file(session, host), b"")
     {
         tracing::warn!(%error, "cannot note that this computer has made a backup");
     }
 }
 
+/// Returns whether this device has backed up under this host name.
 pub(crate) fn is_noted(session: &Session, host: &str) -> bool {
-    file(session, host).exists()
+    marker_file(session, host).exists()
 }

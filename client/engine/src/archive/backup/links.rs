@@ -1,7 +1,9 @@
-//! Finds the links that lead out of the folders of a backup. A backup stores only the link, not what lies behind it.
+//! Finds symbolic links that lead out of the backed-up folders. A backup stores only the link and not its target, so it
+//! records such a link as a gap.
 //!
-//! The links of programs are no gap: those that lead into the system's own folders, and most hidden ones. But people
-//! move their mail too. So a hidden link counts if it lies at the top, or leads to a folder on another disk.
+//! Links that programs create are ignored: those into system folders, and most hidden ones. But users also move hidden
+//! folders, such as their mail. So a hidden link counts if it is directly in a backed-up folder, or leads to a folder
+//! on another disk.
 
 use std::collections::HashSet;
 use std::fs;
@@ -18,43 +20,48 @@ use crate::os::metadata::stat;
 use crate::os::{FileIdentity, NameBytes, mount_table, names};
 use crate::vault::gaps::{Gap, GapKind, Gaps, is_within};
 
-const SYSTEM: &str = "/bin /boot /dev /etc /gnu /lib /lib32 /lib64 /nix /opt /proc /run /sbin /snap /sys /usr /var/cache \
-                      /var/lib /var/log /var/run /Applications /Library /System /private/etc";
+/// Folders that belong to the operating system, separated by spaces.
+const SYSTEM_FOLDERS: &str = "/bin /boot /dev /etc /gnu /lib /lib32 /lib64 /nix /opt /proc /run /sbin /snap /sys \
+                              /usr /var/cache /var/lib /var/log /var/run /Applications /Library /System /private/etc";
 
-/// A link that leads nowhere, or to an empty folder, is a gap only if it leads to where disks are mounted.
-const DISKS: [&str; 4] = ["/media", "/mnt", "/run/media", "/Volumes"];
+/// Where removable disks are mounted. A dangling link, or one to an empty folder, is a gap only if it points there.
+const MOUNT_FOLDERS: [&str; 4] = ["/media", "/mnt", "/run/media", "/Volumes"];
 
-/// A hidden link is no gap if a name on its way contains one of these: a cache, or the drives of Wine.
-const OF_PROGRAMS: [&str; 2] = ["cache", "dosdevices"];
+/// A hidden link is ignored if its path contains one of these words. They stand for caches and for Wine's drives.
+const PROGRAM_LINK_WORDS: [&str; 2] = ["cache", "dosdevices"];
 
-/// Nor is one that leads to these folders.
-const TEMPORARY: [&str; 4] = ["/tmp", "/var/tmp", "/private/tmp", "/private/var/folders"];
+/// A hidden link into one of these folders is ignored.
+const TEMPORARY_FOLDERS: [&str; 4] = ["/tmp", "/var/tmp", "/private/tmp", "/private/var/folders"];
 
-/// How long a target may take to answer. It may be on a dead network share.
-const DEADLINE: Duration = Duration::from_secs(10);
+/// How long the examination of a target may take. The target may be on an unresponsive network share.
+const TARGET_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// Checks links against the paths of one backup.
 pub(super) struct Links<'a> {
     excluded: &'a Patterns,
     roots: HashSet<&'a Path>,
-    /// A target has not answered, so no further one is asked: for visible links, and for hidden ones.
-    is_stuck: [bool; 2],
+    /// The target of a visible link has timed out, so no further ones are examined.
+    is_visible_timed_out: bool,
+    /// The target of a hidden link has timed out, so no further ones are examined.
+    is_hidden_timed_out: bool,
 }
 
-fn is_on_a_disk(path: &Path) -> bool {
-    DISKS.iter().any(|folder| path.starts_with(folder))
+fn is_in_mount_folder(path: &Path) -> bool {
+    MOUNT_FOLDERS.iter().any(|folder| path.starts_with(folder))
 }
 
-/// Whether a target is in one of the system's folders. The one in which the `link` itself is kept does not count.
-fn is_of_system(target: &Path, link: &Path) -> bool {
-    let of_windows = ["SystemRoot", "ProgramFiles"].into_iter().filter_map(std::env::var_os);
-    let mut folders = SYSTEM.split_whitespace().map(Into::into).chain(of_windows);
-    !is_on_a_disk(target) && folders.any(|folder| target.starts_with(&folder) && !link.starts_with(&folder))
+/// Returns whether `target` is in a system folder, other than the one that contains the `link` itself.
+fn is_in_system_folder(target: &Path, link: &Path) -> bool {
+    let windows_folders = ["SystemRoot", "ProgramFiles"].into_iter().filter_map(std::env::var_os);
+    let mut folders = SYSTEM_FOLDERS.split_whitespace().map(Into::into).chain(windows_folders);
+    !is_in_mount_folder(target) && folders.any(|folder| target.starts_with(&folder) && !link.starts_with(&folder))
 }
 
-/// Where a link says that it leads. No other file is touched.
-fn written_target(link: &Path, place: &Path) -> Option<PathBuf> {
+/// Returns the absolute target that is written in a link, without touching any other file. `read_path` is where to read
+/// it.
+fn written_target(link: &Path, read_path: &Path) -> Option<PathBuf> {
     let mut target = link.parent()?.to_owned();
-    for part in place.read_link().ok()?.components() {
+    for part in read_path.read_link().ok()?.components() {
         match part {
             Component::ParentDir => _ = target.pop(),
             Component::CurDir => {}
@@ -64,12 +71,12 @@ fn written_target(link: &Path, place: &Path) -> Option<PathBuf> {
     Some(target)
 }
 
-/// The true path of a target that has something to lose.
+/// Returns the canonical path of a link's target, if that target has data to lose.
 fn real_target(link: &Path, written: PathBuf) -> Option<PathBuf> {
-    let Ok(target) = canonical(link) else { return is_on_a_disk(&written).then_some(written) };
+    let Ok(target) = canonical(link) else { return is_in_mount_folder(&written).then_some(written) };
     let metadata = target.metadata().ok()?;
     let has_data = if metadata.is_dir() {
-        !is_empty_folder(&target) || is_on_a_disk(&target)
+        !is_empty_folder(&target) || is_in_mount_folder(&target)
     } else {
         metadata.is_file() && metadata.len() > 0
     };
@@ -77,52 +84,57 @@ fn real_target(link: &Path, written: PathBuf) -> Option<PathBuf> {
     (has_data && !is_in_vault).then_some(target)
 }
 
-/// Whether a person has probably made a hidden link. It `is_at_top` if it lies directly in a kept folder.
-fn is_by_hand(link: &Path, target: &Path, is_at_top: bool) -> bool {
+/// Returns whether a user, rather than a program, has probably created a hidden link. `is_at_top` means that the link
+/// is directly in a backed-up folder.
+fn is_user_made(link: &Path, target: &Path, is_at_top: bool) -> bool {
     let disk = |folder: &Path| stat(folder).ok().filter(|it| it.is_dir()).map(|it| it.dev());
-    let is_temporary = TEMPORARY.iter().any(|folder| target.starts_with(folder) && !link.starts_with(folder));
+    let is_temporary = TEMPORARY_FOLDERS.iter().any(|folder| target.starts_with(folder) && !link.starts_with(folder));
     !is_temporary && (is_at_top || disk(target).is_some_and(|other| link.parent().and_then(disk) != Some(other)))
 }
 
 impl<'a> Links<'a> {
-    /// `roots` are the named paths of a backup.
+    /// `roots` are the paths that the user asked to back up.
     pub(super) fn new(roots: HashSet<&'a Path>, excluded: &'a Patterns) -> Self {
-        Self { excluded, roots, is_stuck: [false; 2] }
+        Self { excluded, roots, is_visible_timed_out: false, is_hidden_timed_out: false }
     }
 
     fn root_of<'p>(&self, path: &'p Path) -> Option<&'p Path> {
         path.ancestors().find(|above| self.roots.contains(above))
     }
 
-    /// The target of a link, if the member would miss it. The link is read at `place`.
+    /// Returns the target of a link if it is user data outside the backup. The link itself is read at `read_path`.
     ///
-    /// A link that is among the `earlier` gaps stays one while its target is absent.
-    pub(super) fn target_outside(&mut self, link: &Path, place: &Path, earlier: &Gaps) -> Option<PathBuf> {
+    /// A link that is among the `earlier` gaps remains a gap while its target is absent.
+    pub(super) fn target_outside(&mut self, link: &Path, read_path: &Path, earlier: &Gaps) -> Option<PathBuf> {
         let inside = link.strip_prefix(self.root_of(link)?).ok()?;
         let is_hidden = inside.iter().any(|name| name.as_bytes().starts_with(b"."));
-        if is_hidden && OF_PROGRAMS.iter().any(|word| inside.to_string_lossy().to_lowercase().contains(word)) {
+        if is_hidden && PROGRAM_LINK_WORDS.iter().any(|word| inside.to_string_lossy().to_lowercase().contains(word)) {
             return None;
         }
-        let is_outside =
-            |own: &Self, it: &Path| own.root_of(it).is_none() && !link.starts_with(it) && !is_of_system(it, link);
-        let written = written_target(link, place).filter(|target| is_outside(self, target))?;
+
+        let is_outside = |own: &Self, it: &Path| {
+            own.root_of(it).is_none() && !link.starts_with(it) && !is_in_system_folder(it, link)
+        };
+        let written = written_target(link, read_path).filter(|target| is_outside(self, target))?;
         let path = String::from_utf8_lossy(&names::stored(link)).into_owned();
-        // A folder that stands for many gaps says nothing about the hidden links in it.
+        // Many gaps can be summarised by their folder. Such a summary says nothing about the hidden links in it.
         let is_named = |gap: &Gap| if is_hidden { gap.path == path } else { is_within(&path, &gap.path) };
         let was_gap = earlier.all().iter().any(|gap| gap.kind == GapKind::Link && is_named(gap));
+
         let is_at_top = inside.iter().count() == 1;
         let asked = written.clone();
-        let question =
-            move |link: &Path| real_target(link, asked).filter(|it| !is_hidden || is_by_hand(link, it, is_at_top));
-        let is_stuck = &mut self.is_stuck[usize::from(is_hidden)];
-        let Some(target) = (!*is_stuck).then(|| ask_within(link, DEADLINE, question)).flatten() else {
-            *is_stuck = true;
+        let examine =
+            move |link: &Path| real_target(link, asked).filter(|it| !is_hidden || is_user_made(link, it, is_at_top));
+        let is_timed_out = if is_hidden { &mut self.is_hidden_timed_out } else { &mut self.is_visible_timed_out };
+        let answer = if *is_timed_out { None } else { ask_within(link, TARGET_TIMEOUT, examine) };
+        let Some(target) = answer else {
+            *is_timed_out = true;
             return (!is_hidden || was_gap).then_some(written);
         };
         target.or(was_gap.then_some(written)).filter(|target| is_outside(self, target))
     }
 
-    /// Adds the links at or up to so many `levels` below a path, each with its target.
+    /// Adds the outward links at `path`, or up to `levels` below it, to `found`. Each is paired with its target.
     pub(super) fn search(&mut self, path: &Path, levels: usize, found: &mut Vec<(PathBuf, PathBuf)>) {
         let Ok(metadata) = path.symlink_metadata() else { return };
         if self.excluded.matches(&key_of(path, metadata.is_dir())) {
@@ -131,7 +143,10 @@ impl<'a> Links<'a> {
         if metadata.is_symlink() {
             found.extend(self.target_outside(path, path, &Gaps::default()).map(|target| (path.into(), target)));
         }
-        let entries = (metadata.is_dir() && levels > 0).then(|| fs::read_dir(path)).into_iter().flatten().flatten();
+        if !metadata.is_dir() || levels == 0 {
+            return;
+        }
+        let Ok(entries) = fs::read_dir(path) else { return };
         for entry in entries.flatten().filter(|entry| entry.file_type().is_ok_and(|kind| !kind.is_file())) {
             self.search(&entry.path(), levels - 1, found);
         }

@@ -1,4 +1,6 @@
-//! Allows one backup of the same paths at a time. Two would each send all new data, at twice the speed limit.
+//! A lock file that allows only one backup of the same paths at a time.
+//!
+//! Two concurrent backups would both upload all new data, and together exceed the bandwidth limit.
 
 use std::fs::{self, File, TryLockError};
 use std::io;
@@ -15,7 +17,7 @@ use crate::os::FileIdentity;
 use crate::os::metadata::{fstat, share};
 
 /// How long a backup waits for the lock.
-const TIMEOUT: Duration = Duration::from_secs(600);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(600);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The lock on one list of paths in one vault. It is released on drop, or when the process ends.
@@ -25,6 +27,7 @@ pub(super) struct Lock {
 }
 
 impl Lock {
+    /// Takes the lock for these paths. If another backup holds it, this reports that and waits up to `LOCK_TIMEOUT`.
     pub(super) async fn acquire(
         folder: &VaultFolder,
         paths: &[Bytes],
@@ -40,7 +43,7 @@ impl Lock {
                 reporter.report(Event::WaitingForLock);
                 Instant::now()
             });
-            if since.elapsed() > TIMEOUT {
+            if since.elapsed() > LOCK_TIMEOUT {
                 return Err(StoreError::Busy(HomeError::Busy(folder.name().into()).into()));
             }
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -57,16 +60,16 @@ impl Drop for Lock {
 
 /// Locks the file. Returns `None` if another process holds it.
 fn lock(path: &Path) -> io::Result<Option<File>> {
-    // Read access is enough to lock, so a file of root's shuts no user out.
-    let made = File::create_new(path).inspect(share);
-    let file = match made {
+    // Read access is enough to lock, so a lock file that root has created does not block other users.
+    let created = File::create_new(path).inspect(share);
+    let file = match created {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
             match File::options().write(true).open(path).or_else(|_| File::open(path)) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-                there => there?,
+                existing => existing?,
             }
         }
-        made => made?,
+        created => created?,
     };
     match file.try_lock() {
         // The last holder may have removed it since it was opened.

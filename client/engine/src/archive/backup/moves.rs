@@ -1,7 +1,8 @@
-//! Finds the stored version of a file that has been renamed or moved, by its inode, size and modification time.
+//! Finds the stored version of a file that was renamed or moved, by its inode, size and modification time.
 //!
-//! The index is built by one scan of a snapshot's tree, and only when the backup meets an old file at a new path. It
-//! holds no paths: a file costs 8 bytes, which name the run of entries in which to look for it.
+//! The backup compares the file with that version, so that damage cannot enter under a new name. The index is built by
+//! one scan of a snapshot's tree, and only when the backup finds an old file at a new path. It stores no paths: each
+//! file takes 8 bytes, a hash and the number of the *run* of consecutive entries that contains the file.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 
@@ -16,13 +17,13 @@ use crate::vault::attributes::Attributes;
 use crate::vault::entry::{Entry, Kind};
 use crate::vault::path;
 
-/// Most files of one snapshot that are indexed, in about 45 MB. Later ones count as new files after a move.
-const FILES_LIMIT: usize = 4 << 20;
+/// The maximum number of indexed files per snapshot, which take about 45 MB. Further files count as new after a move.
+const MAX_INDEXED_FILES: usize = 4 << 20;
 
 /// The number of files in a run. A lookup scans one run.
 const RUN_LEN: usize = 32;
 
-/// What a rename leaves as it is.
+/// The metadata that a rename does not change.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 struct MoveKey {
     inode: u64,
@@ -40,7 +41,7 @@ impl MoveKey {
 
     fn of_file(found: &Found) -> Option<Self> {
         let (_, inode) = stamp(&found.metadata);
-        // A simulation has no inodes, and goes by the size and the time alone.
+        // A simulation has no inodes, and uses only the size and the time.
         let has_inode = inode != 0 || simulated::is_on();
         (has_inode && found.size() > 0).then(|| Self { inode, size: found.size(), mtime_ns: found.metadata.mtime_ns() })
     }
@@ -58,21 +59,21 @@ struct IndexedFile {
     run: u32,
 }
 
-/// The files of one snapshot.
+/// The index of one snapshot's files.
 #[derive(Default)]
 struct MoveIndex {
-    /// Sorted.
+    /// Sorted by hash.
     files: Vec<IndexedFile>,
     /// The key of each run's first file.
     run_starts: Vec<Bytes>,
 }
 
 impl MoveIndex {
-    /// Ends at the first part of the tree that cannot be read.
+    /// Scans the snapshot, and stops early at the first part of the tree that cannot be read.
     async fn build(reader: &Reader) -> Self {
         let mut index = Self::default();
         let mut scan = reader.scan(Bytes::new());
-        while index.files.len() < FILES_LIMIT
+        while index.files.len() < MAX_INDEXED_FILES
             && let Ok(Some((key, entry))) = scan.next().await
         {
             tokio::task::consume_budget().await;
@@ -120,8 +121,8 @@ impl MoveSource {
         Self { reader, ended_ms, index: None }
     }
 
-    /// Whether the file was in its folder at the time of the snapshot already, as one that backups always leave out.
-    /// Moving a file sets the change times of both the file and the folder.
+    /// Returns whether the file was already in its folder when the snapshot was made, as a file is that backups always
+    /// leave out. A move would have updated the change times of both the file and the folder.
     async fn was_in_place(&self, found: &Found) -> bool {
         let Ok(Some(entry)) = self.reader.get(path::parent(&found.key)).await else { return false };
         let Ok(stored) = Attributes::of(&entry) else { return false };
@@ -132,13 +133,13 @@ impl MoveSource {
         is_same_folder && (folder_ctime_ns == stored.ctime_ns || file_ctime_ns < stored.ctime_ns)
     }
 
-    /// The entry that this file had under another path. Only its bytes can confirm that.
+    /// Returns the entry that this file probably had under another path. The caller must confirm that by its contents.
     pub(super) async fn former_entry(&mut self, found: &Found, now_ms: u64) -> Option<Entry> {
         let wanted = MoveKey::of_file(found)?;
-        let born_ns = birth_ns(&found.metadata);
+        let created_ns = birth_ns(&found.metadata);
         // The snapshot cannot have a file that was created or written later, so a usual backup builds no index.
         let is_later = |ns: i64| u64::try_from(ns / 1_000_000).is_ok_and(|ms| self.ended_ms < ms && ms <= now_ms);
-        if is_later(wanted.mtime_ns) || born_ns.is_some_and(is_later) {
+        if is_later(wanted.mtime_ns) || created_ns.is_some_and(is_later) {
             return None;
         }
         if self.was_in_place(found).await {
@@ -150,6 +151,6 @@ impl MoveSource {
         let entry = self.index.as_ref()?.find(&self.reader, wanted).await.ok()??;
         // File systems give the inode of a deleted file to the next new one.
         let ctime_ns = Attributes::of(&entry).ok()?.ctime_ns;
-        born_ns.is_none_or(|born_ns| born_ns <= ctime_ns).then_some(entry)
+        created_ns.is_none_or(|created_ns| created_ns <= ctime_ns).then_some(entry)
     }
 }

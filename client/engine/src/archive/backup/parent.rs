@@ -1,4 +1,7 @@
-//! The parent snapshot, and which of its files are kept because they cannot be read now.
+//! Chooses a backup's parent snapshot, and scans it alongside the walk of the local folders.
+//!
+//! An entry of the parent that the walk does not find counts as deleted, with three exceptions: its folder cannot be
+//! read, its disk is not mounted, or the mounted disk may be an outdated clone. In those cases the entry is kept.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::Metadata;
@@ -22,25 +25,33 @@ use crate::vault::entry::{Entry, Kind};
 use crate::vault::path::is_within;
 use crate::vault::snapshot::Snapshot;
 
+/// Returns whether two snapshots are of the same paths on the same computer.
 pub(super) fn is_alike(other: &Snapshot, header: &Snapshot) -> bool {
     other.is_of_same_machine(header) && other.paths == header.paths
 }
 
-/// The last snapshot of the same paths on the same machine, by a device that is trusted. The first backup of a longer
-/// list builds on the largest of the shorter lists.
-pub(super) fn find_parent(session: &Session, kept: &[ListedSnapshot], header: &Snapshot) -> Option<ListedSnapshot> {
-    let own =
-        || kept.iter().filter(|kept| session.snapshot_list().trusts(kept) && kept.snapshot.is_of_same_machine(header));
-    let alike = own().filter(|kept| kept.snapshot.paths == header.paths);
-    alike.max_by_key(|kept| !kept.snapshot.is_ahead(session.now_ms())).cloned().or_else(|| {
-        let is_kept = |path: &Bytes| path.starts_with(b"/") && header.paths.iter().any(|own| is_within(path, own));
-        let parts = own().filter(|kept| kept.snapshot.complete && kept.snapshot.paths.iter().all(is_kept));
-        let newest = BTreeMap::from_iter(parts.map(|kept| (&kept.snapshot.paths, kept)));
-        newest.into_values().max_by_key(|kept| kept.snapshot.files.as_ref().map(|root| root.count)).cloned()
+/// Returns the last snapshot of the same paths on the same computer, by a trusted device. If there is none, as after
+/// adding a folder, it returns the largest snapshot whose paths all lie within the new ones.
+pub(super) fn find_parent(
+    session: &Session,
+    snapshots: &[ListedSnapshot],
+    header: &Snapshot,
+) -> Option<ListedSnapshot> {
+    let own = || {
+        snapshots
+            .iter()
+            .filter(|listed| session.snapshot_list().trusts(listed) && listed.snapshot.is_of_same_machine(header))
+    };
+    let with_same_paths = own().filter(|listed| listed.snapshot.paths == header.paths);
+    with_same_paths.max_by_key(|listed| !listed.snapshot.is_ahead(session.now_ms())).cloned().or_else(|| {
+        let is_covered = |path: &Bytes| path.starts_with(b"/") && header.paths.iter().any(|own| is_within(path, own));
+        let subsets = own().filter(|listed| listed.snapshot.complete && listed.snapshot.paths.iter().all(is_covered));
+        let newest = BTreeMap::from_iter(subsets.map(|listed| (&listed.snapshot.paths, listed)));
+        newest.into_values().max_by_key(|listed| listed.snapshot.files.as_ref().map(|root| root.count)).cloned()
     })
 }
 
-/// The keys that could not be read. The parent's entries at and below them are kept.
+/// A set of paths, each of which stands for everything below it too. The parent's entries at these paths are kept.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Unread(BTreeSet<Bytes>);
 
@@ -50,39 +61,41 @@ impl Unread {
         self.0.insert(Bytes::copy_from_slice(key.strip_prefix(b"/").unwrap_or(key)));
     }
 
-    /// Whether `old` is one of the keys, or is inside one.
+    /// Returns whether the key `old` is one of the paths, or lies inside one.
     pub(super) fn has(&self, old: &[u8]) -> bool {
         let slashes = (0..old.len()).filter(|at| old[*at] == b'/');
         slashes.chain([0, old.len()]).any(|end| self.0.contains(&old[..end]))
     }
 
-    /// Whether `old` is a folder above one of the keys.
+    /// Returns whether the key `old` is a folder above one of the paths.
     pub(super) fn is_below(&self, old: &[u8]) -> bool {
         let mut behind = self.0.range::<[u8], _>((Bound::Included(old), Bound::Unbounded));
         old.ends_with(b"/") && behind.next().is_some_and(|key| key.starts_with(old))
     }
 }
 
+/// Returns whether a stored folder was a mount point.
 pub(super) fn was_mounted(entry: &Entry) -> bool {
-    entry.kind == Kind::Dir && Attributes::of(entry).is_ok_and(|had| had.device != 0)
+    entry.kind == Kind::Dir && Attributes::of(entry).is_ok_and(|attributes| attributes.device != 0)
 }
 
-/// Whether a file belongs to one moment of its program. A database's log would ruin another version of that database.
+/// Returns whether a file is a lock or a database journal. Such a file is valid only at one moment: an old journal
+/// would corrupt a newer version of its database.
 pub(super) fn is_fleeting(key: &[u8]) -> bool {
     PathKind::of(key) == Some(PathKind::Lock) || COMPANION_SUFFIXES.iter().any(|it| key.ends_with(it.as_bytes()))
 }
 
-/// Whether a local file is older than an entry, by more than FAT's rounding.
+/// Returns whether a local file is older than its entry, by more than the two seconds to which FAT rounds times.
 pub(super) fn is_older(local: &Metadata, stored: &Entry) -> bool {
     local.mtime_ns().saturating_add(2_000_000_000) < stored.mtime_ns
 }
 
-/// Whether a former mount point has gone.
-pub(super) fn is_removed(place: &Path) -> bool {
-    MountedDisks::now().hung_target(place).is_none() && place.symlink_metadata().is_err()
+/// Returns whether a former mount point no longer exists. An unresponsive one still exists.
+pub(super) fn is_removed(local_path: &Path) -> bool {
+    MountedDisks::now().hung_target(local_path).is_none() && local_path.symlink_metadata().is_err()
 }
 
-/// The local path of a folder's key.
+/// Returns the local path for a key of a snapshot.
 pub(super) fn place_of(key: &[u8]) -> PathBuf {
     names::local(key).unwrap_or_else(|| Path::new("/").join(names::holdable(key.strip_suffix(b"/").unwrap_or(key))))
 }
@@ -91,15 +104,16 @@ pub(super) fn place_of(key: &[u8]) -> PathBuf {
 pub(super) struct ParentScan<'r> {
     pub(super) reader: &'r Reader,
     scan: Scan<'r>,
+    /// The parent's next entry, which the walk has not reached yet.
     pub(super) next: Option<(Bytes, Entry)>,
     /// Unreadable paths found since the last key.
     pub(super) unread: Unread,
-    /// Named paths that are missing altogether, and the places of absent disks.
+    /// The backed-up paths that do not exist, and the mount points of absent disks.
     pub(super) missing: Unread,
-    /// The places of disks that may be stale clones. The entries that those lack are kept.
+    /// The mount points of disks that may be outdated clones. The entries that such a disk lacks are kept.
     pub(super) cloned: Unread,
     source: &'r Source<'r>,
-    /// The places of the absent disks that were found since this was last emptied.
+    /// The mount points of newly found absent disks. The caller drains and reports them.
     pub(super) absent: Vec<PathBuf>,
 }
 
@@ -118,8 +132,9 @@ impl<'r> ParentScan<'r> {
         })
     }
 
-    /// Whether a path is the mount point of an absent disk, or lies inside one. The parent's entries then stay as they
-    /// are: a program may have made a new, empty file under the name of a precious one. `old` is the parent's entry.
+    /// Returns whether a path is the mount point of an absent disk, or lies inside one. The parent's entries are then
+    /// kept, because a program may have created an empty file under the name of a real one. `old` is the parent's
+    /// entry.
     pub(super) async fn lacks_disk(&mut self, found: &Found, old: Option<&Entry>) -> Result<bool, SessionError> {
         if !found.metadata.is_dir() && self.hides_disk(&found.key).await? {
             return Ok(true);
@@ -130,20 +145,22 @@ impl<'r> ParentScan<'r> {
         Ok(self.missing.has(&found.key))
     }
 
-    /// A container gets an empty mount in place of a share that is locked, or that was not mounted at its start. A
-    /// folder that somebody has emptied is still the same inode.
+    /// Returns whether a former mount point now lacks its disk.
+    ///
+    /// A container gets an empty mount instead of a share that is locked, or was not mounted when the container
+    /// started. The inode distinguishes that from a disk that the user has emptied.
     fn shows_no_disk(&self, found: &Found, old: &Entry) -> bool {
         if !found.mounted {
             return !is_mount_point(&found.path);
         }
         !self.source.filter.excludes.other_file_systems
-            && Attributes::of(old).is_ok_and(|had| had.inode != stamp(&found.metadata).1)
+            && Attributes::of(old).is_ok_and(|attributes| attributes.inode != stamp(&found.metadata).1)
             && is_empty_folder(&found.path)
     }
 
-    /// Whether a file or link has taken the name of a folder in which an absent disk was mounted.
+    /// Returns whether a file or link has replaced a folder in which an absent disk was mounted.
     async fn hides_disk(&mut self, key: &[u8]) -> Result<bool, SessionError> {
-        // All keys between a file's and its folder's begin alike, and go on with a byte up to the slash.
+        // Every key that sorts between `name` and `name/` continues `name` with a byte that is at most `/`.
         let follows = self.next.as_ref().and_then(|(next, _)| next.strip_prefix(key));
         if follows.is_none_or(|rest| rest.first() > Some(&b'/')) {
             return Ok(false);
@@ -161,37 +178,40 @@ impl<'r> ParentScan<'r> {
         Ok(self.missing.has(&folder) || self.missing.is_below(&folder))
     }
 
-    /// Whether the entry that was scanned last is a mount point with files.
+    /// Returns whether the entry that was scanned last is a mount point with files.
     fn had_disk(&self, key: &[u8], entry: &Entry) -> bool {
         was_mounted(entry) && self.next.as_ref().is_some_and(|(next, _)| next.starts_with(key))
     }
 
-    pub(super) fn await_disk(&mut self, place: PathBuf) {
-        if self.source.awaits_disk(&place) && !self.missing.has(&names::stored(&place)[1..]) {
-            self.missing.add(&place);
-            self.absent.push(place);
+    /// Records that the disk at this mount point is absent, unless the user has declared it gone for good.
+    pub(super) fn await_disk(&mut self, local_path: PathBuf) {
+        if self.source.awaits_disk(&local_path) && !self.missing.has(&names::stored(&local_path)[1..]) {
+            self.missing.add(&local_path);
+            self.absent.push(local_path);
         }
     }
 
-    /// A desktop removes a mount point together with its disk. An excluded one is not in the walk either.
-    fn look_for_disk(&mut self, key: &Bytes, gone: &[Bytes]) {
-        let place = place_of(key);
-        let mut folders = gone.iter().filter(|above| above.ends_with(b"/") && key.starts_with(above)).chain([key]);
-        if !folders.any(|folder| self.source.filter.patterns.matches(folder)) && is_removed(&place) {
-            self.await_disk(place);
+    /// Checks whether a mount point that the walk did not find belongs to an absent disk. Desktops remove a mount point
+    /// when its disk is unplugged, but the walk also skips mount points that are excluded.
+    fn look_for_disk(&mut self, key: &Bytes, deleted: &[Bytes]) {
+        let local_path = place_of(key);
+        let mut folders = deleted.iter().filter(|above| above.ends_with(b"/") && key.starts_with(above)).chain([key]);
+        if !folders.any(|folder| self.source.filter.patterns.matches(folder)) && is_removed(&local_path) {
+            self.await_disk(local_path);
         }
     }
 
+    /// Returns whether this entry is missing only because the mounted disk may be an outdated clone.
     fn is_lacking_on_clone(&self, key: &[u8]) -> bool {
         let is_absent = || {
             place_of(key.strip_suffix(b"/").unwrap_or(key))
                 .symlink_metadata()
-                .is_err_and(|why| why.kind() == ErrorKind::NotFound)
+                .is_err_and(|error| error.kind() == ErrorKind::NotFound)
         };
         self.cloned.has(key) && !is_fleeting(key) && is_absent()
     }
 
-    /// Whether a file on a clone is older than its `old` entry.
+    /// Returns whether a file on a possible clone is older than its `old` entry.
     pub(super) fn has_newer_than_clone(&self, found: &Found, old: &Entry) -> bool {
         found.metadata.is_file()
             && is_older(&found.metadata, old)
@@ -199,10 +219,10 @@ impl<'r> ParentScan<'r> {
             && !is_fleeting(&found.key)
     }
 
-    /// Advances to `key`, or to the end. Returns the entry at `key`, and the keys before it that are gone.
+    /// Advances to `key`, or to the end. Returns the entry at `key`, and the keys before it that were deleted.
     pub(super) async fn until(&mut self, key: Option<&Bytes>) -> Result<(Option<Entry>, Vec<Bytes>), SessionError> {
         let mut found = None;
-        let mut gone = Vec::new();
+        let mut deleted = Vec::new();
         let unread = std::mem::take(&mut self.unread);
         while let Some((old, entry)) = self.next.take() {
             if key.is_some_and(|key| old > *key) {
@@ -216,13 +236,15 @@ impl<'r> ParentScan<'r> {
             }
             if !unread.has(&old) {
                 if self.had_disk(&old, &entry) && !self.missing.is_below(&old) {
-                    self.look_for_disk(&old, &gone);
+                    self.look_for_disk(&old, &deleted);
                 }
-                gone.extend((!self.missing.has(&old) && !self.is_lacking_on_clone(&old)).then_some(old));
+                if !self.missing.has(&old) && !self.is_lacking_on_clone(&old) {
+                    deleted.push(old);
+                }
             }
         }
-        gone.retain(|old| !self.missing.is_below(old));
-        Ok((found, gone))
+        deleted.retain(|old| !self.missing.is_below(old));
+        Ok((found, deleted))
     }
 }
 
@@ -231,9 +253,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_several_folders_in_a_row_do_not_give_stays() {
+    fn a_set_of_paths_covers_everything_below_them() {
         let mut unread = Unread::default();
-        ["/srv/a", "/srv/b"].into_iter().for_each(|path| unread.add(Path::new(path)));
+        for path in ["/srv/a", "/srv/b"] {
+            unread.add(Path::new(path));
+        }
         for stays in ["srv/a", "srv/a/", "srv/a/x", "srv/b/y/z"] {
             assert!(unread.has(stays.as_bytes()), "{stays}");
         }

@@ -1,4 +1,8 @@
-//! One pass of a backup over its source. It decides which files to read and builds their entries.
+//! One pass of a backup over its source: decides which files to read, uploads them, and builds their entries.
+//!
+//! The walk and the parent snapshot are traversed together, in key order. Several files are read concurrently, and a
+//! queue applies the results to the draft snapshot in order. The submodules handle the special cases. A *stand-in* is
+//! the earlier version that the snapshot keeps for a file that cannot be read now.
 
 mod disks;
 mod gaps;
@@ -56,10 +60,10 @@ use crate::vault::path::check_key;
 use crate::vault::setup::Setup;
 use crate::vault::snapshot::Snapshot;
 
-/// Most changes queued behind a file that is still being read.
+/// The maximum number of changes that are queued behind a file that is still being read.
 const QUEUE_LIMIT: usize = 4096;
 
-/// Reports end of file once `stop` is set, so that the chunks read so far are kept.
+/// A reader that reports end of file once `stop` is set, so that the chunks read so far are kept.
 struct Stoppable<R> {
     file: R,
     stop: Arc<AtomicBool>,
@@ -77,64 +81,74 @@ impl Holes for Stoppable<Bounded> {
     }
 }
 
-/// Names a file as it is now.
+/// Returns the journal key for this version of a file. Any change to the file gives it another key.
 fn name_in(journal: &Journal, key: &[u8], metadata: &Stat) -> i64 {
     let (ctime_ns, inode) = stamp(metadata);
     let numbers = [metadata.len(), inode, metadata.mtime_ns().cast_unsigned(), ctime_ns.cast_unsigned()];
     journal.name(&[key, numbers.map(u64::to_le_bytes).as_flattened()])
 }
 
-/// A change to the snapshot's tree, in order.
-enum Step {
+/// A queued change to the draft.
+enum QueuedChange {
+    /// Sets the entry at this key, or removes it.
     Done(Bytes, Option<Entry>),
+    /// Waits for a file's contents.
     Reading(Box<Reading>),
 }
 
+/// A file that is being read and chunked in the background.
 struct Reading {
     found: Found,
     /// Complete except for the content.
     entry: Entry,
+    /// The file's entry in the parent.
     old: Option<Entry>,
     source: Preparing<Stoppable<Bounded>>,
 }
 
+/// The state of one pass.
 pub(super) struct Pass<'a> {
     backup: &'a Backup<'a>,
     reporter: &'a dyn Reporter,
     pub(super) related: Related,
-    /// The parent's files are known to hold no secret.
+    /// The parent's files have been searched for secrets, so unchanged files need no search.
     pub(super) is_parent_screened: bool,
     vanished: Vanished,
     pub(super) skipped: Skipped,
+    /// The backed-up paths that do not exist, and the mount points of absent disks.
     missing: Unread,
     links: Links<'a>,
-    /// Those of the parent.
+    /// The parent's gaps.
     pub(super) earlier_gaps: Gaps,
     pub(super) last_nightly: Option<LastNightly>,
+    /// The user's saved decisions, such as accepted gaps.
     choices: Choices,
-    /// The record of the set-up, until the first folder has taken it.
+    /// The setup record, until it has been attached to the first folder's entry.
     pub(super) setup: Option<Bytes>,
+    /// Paths that were not read, and still need a stand-in.
     lacking: Vec<Lacking>,
+    /// Files that contain a secret, and still need a stand-in.
     withheld: Vec<WithheldFile>,
-    /// The paths that were reported as left out.
+    /// The number of paths that were reported as left out.
     reported: u64,
-    /// The keys of the logs that their database has dealt with, each with whether the draft keeps what it has there.
+    /// The keys of journals that were handled with their database, each with whether the draft's entry must be kept.
     logs: BTreeMap<Bytes, bool>,
-    /// The time spent on files that did not hold still.
+    /// The time spent on copying files that never stopped changing.
     waited: Duration,
     room: Room,
     /// Device numbers in order of first appearance.
     file_systems: Vec<u64>,
-    steps: VecDeque<Step>,
+    steps: VecDeque<QueuedChange>,
+    /// The number of `steps` that are files being read.
     reading: usize,
-    /// Bytes of the files that were opened before the room was checked.
+    /// The total size of the files that were opened before the free space was checked.
     opened: u64,
-    /// Unchanged files whose data the cluster has lost.
+    /// The number of unchanged files whose data the cluster has lost.
     lost: u64,
     /// A stream cannot be read twice, so such a pass must not be repeated.
     pub(super) has_opened_stream: bool,
     pub(super) stats: BackupStats,
-    /// Has the place in a large file.
+    /// Records how far large files were uploaded, so that an interrupted backup can resume within them.
     pub(super) journal: Journal,
     half_sent: HalfSentFiles,
     pub(super) rechecks: Rechecks<'a>,
@@ -204,13 +218,15 @@ impl<'a> Pass<'a> {
         Ok(self.store(writer, work, reader).await?)
     }
 
-    /// Whether an entry can stay. One that lacks attributes is rebuilt, so that every run warns about it.
+    /// Returns whether the parent's entry can be kept as it is. An entry that lacks extended attributes is always
+    /// rebuilt, so that every run warns about it.
     fn is_same(&self, old: &Entry, found: &Found) -> bool {
         !self.backup.options.reread
-            && if_unchanged(old, found).is_some_and(|had| !had.lacks_xattrs && had.above == found.above)
+            && if_unchanged(old, found)
+                .is_some_and(|attributes| !attributes.lacks_xattrs && attributes.above == found.above)
     }
 
-    /// An entry in the parent or a related snapshot that already has the file's content.
+    /// Returns an entry of the parent or of a related snapshot that already has the file's content.
     async fn known(&mut self, old: Option<&Entry>, found: &Found) -> Option<Entry> {
         match old {
             _ if self.backup.options.reread => None,
@@ -220,11 +236,13 @@ impl<'a> Pass<'a> {
     }
 
     fn report_walk(&self, walk: &Walk<'_>) {
-        walk.stores.iter().for_each(|store| self.reporter.report(Event::NodeStore(store)));
+        for store in &walk.stores {
+            self.reporter.report(Event::NodeStore(store));
+        }
         self.reporter.report(Event::Patterns(self.backup.source.filter.patterns.warnings()));
     }
 
-    /// A named folder that has become empty is probably an unmounted disk. Keeps the parent's files in it.
+    /// Keeps the parent's files in each backed-up folder that has become empty, because its disk is probably unmounted.
     async fn keep_unmounted_roots(&mut self, reader: &Reader) -> Result<(), SessionError> {
         for root in &self.backup.source.roots {
             let Ok(mut listing) = reader.list(names::stored(root)) else { continue };
@@ -244,7 +262,8 @@ impl<'a> Pass<'a> {
         Ok(())
     }
 
-    /// A desktop removes a mount point together with its disk. If no parent knows the folder, a related snapshot may.
+    /// Finds absent disks whose mount points the desktop has removed. The parent lacks this folder, so the related
+    /// snapshots are consulted.
     async fn keep_removed_mount_points(&mut self, folder: &[u8]) {
         for key in self.related.mount_points(folder).await {
             let place = place_of(&key);
@@ -260,18 +279,21 @@ impl<'a> Pass<'a> {
         }
     }
 
-    /// Reports the absent disks that the scan of the parent has met.
+    /// Reports the absent disks that the scan of the parent has found.
     fn report_disks(&mut self, parent: &mut ParentScan<'_>) {
-        parent.absent.drain(..).for_each(|place| self.lacks_disk(&place));
+        for mount_point in parent.absent.drain(..) {
+            self.lacks_disk(&mount_point);
+        }
     }
 
-    /// The secrets that a file must not hold. A file that the user has named may hold any.
+    /// Returns the secrets to search this file for. A file that the user has named explicitly is not searched.
     fn secrets(&self, found: &Found) -> Option<Secrets> {
         let is_searched = found.metadata.is_file() && SEARCHED.contains(&found.metadata.len()) && !found.named;
         is_searched.then(|| Secrets::of(self.backup.session))
     }
 
-    /// Searches a file that is not going to be read, unless it `is_same` as in a parent that was searched.
+    /// Searches a file that will not be uploaded for secrets. This is skipped if the file `is_same` as in a parent that
+    /// was already searched.
     fn find_secret(&self, found: &Found, is_same: bool) -> Option<Secret> {
         if is_same && self.is_parent_screened {
             return None;
@@ -322,6 +344,7 @@ impl<'a> Pass<'a> {
         Ok(())
     }
 
+    /// Adds a path to the statistics.
     fn count(&mut self, was_there: bool, same: bool, bytes: u64) {
         let counter = match (was_there, same) {
             (_, true) => &mut self.stats.unchanged,
@@ -336,12 +359,14 @@ impl<'a> Pass<'a> {
         self.backup.stop.load(Ordering::Relaxed)
     }
 
+    /// Walks the source's folders, and stores everything in them.
     async fn store(&mut self, writer: &mut Writer, work: &mut Work, reader: &Reader) -> Result<(), SessionError> {
         let mut parent = ParentScan::new(reader, self.backup.source, self.missing.clone()).await?;
         let mut walk = self.backup.source.walk();
         self.half_sent = HalfSentFiles::of(reader).await?;
         self.room = Room::of(self.backup.session).await;
         let named: HashSet<&PathBuf> = self.backup.source.roots.iter().collect();
+
         for found in &mut walk {
             if self.stopped() {
                 break;
@@ -358,6 +383,7 @@ impl<'a> Pass<'a> {
             self.stand_in(writer, work, reader).await?;
             self.checkpoint(writer, work).await?;
         }
+
         if !self.stopped() {
             self.gone(parent.until(None).await?.1);
             self.report_disks(&mut parent);
@@ -370,14 +396,17 @@ impl<'a> Pass<'a> {
         self.stand_in(writer, work, reader).await
     }
 
+    /// Queues the removal of deleted paths from the draft.
     fn gone(&mut self, mut keys: Vec<Bytes>) {
         keys.retain(|key| self.logs.get(key) != Some(&true));
         self.stats.gone += keys.len() as u64;
-        self.steps.extend(keys.into_iter().map(|key| Step::Done(key, None)));
+        self.steps.extend(keys.into_iter().map(|key| QueuedChange::Done(key, None)));
     }
 
-    /// Advances the parent to a path, and returns its entry there. `None` means that the path is dealt with.
-    async fn reach(
+    /// Advances the parent's scan to a path, and handles the cases in which the path must not be read.
+    ///
+    /// Returns `None` if the path needs no further work. Otherwise it returns the parent's entry, if there is one.
+    async fn advance_to(
         &mut self,
         parent: &mut ParentScan<'_>,
         found: &mut Found,
@@ -389,9 +418,15 @@ impl<'a> Pass<'a> {
             }
             return Ok(None);
         }
+
         let (old, gone) = parent.until(Some(&key)).await?;
         self.gone(gone);
-        while self.logs.first_entry().filter(|log| *log.key() < key).map(|log| log.remove()).is_some() {}
+        // Forget the journals that the walk has passed.
+        while let Some(log) = self.logs.first_entry()
+            && *log.key() < key
+        {
+            log.remove();
+        }
         if found.metadata.is_dir()
             && !found.mounted
             && self.related.had_files(&key, old.is_some(), true).await
@@ -406,7 +441,7 @@ impl<'a> Pass<'a> {
             return Ok(None);
         }
         if old.as_ref().is_some_and(|old| parent.has_newer_than_clone(found, old)) {
-            // A database must fit the logs beside it, so both of its versions are kept.
+            // A database must match the journals beside it, so it is stored, and its earlier version is retained too.
             if !databases::has_header(found.place()) {
                 return Ok(None);
             }
@@ -428,6 +463,7 @@ impl<'a> Pass<'a> {
         Ok(Some(old))
     }
 
+    /// Processes one path of the walk: keeps its entry, reuses stored content, or starts to read the file.
     async fn found(
         &mut self,
         writer: &mut Writer,
@@ -435,14 +471,16 @@ impl<'a> Pass<'a> {
         parent: &mut ParentScan<'_>,
         mut found: Found,
     ) -> Result<(), SessionError> {
-        let Some(old) = self.reach(parent, &mut found).await? else { return Ok(()) };
+        let Some(old) = self.advance_to(parent, &mut found).await? else { return Ok(()) };
         let key = Bytes::from(found.key.clone());
         let setup = self.setup.take_if(|_| found.metadata.is_dir());
-        let is_described = |old| setup.is_none() || Setup::record_in(old) == setup.as_ref();
+        let has_current_setup = |old| setup.is_none() || Setup::record_in(old) == setup.as_ref();
+
+        // Find out whether the vault already has the file's content.
         let content = self.examine(writer, parent.reader, &mut found, old.as_ref()).await;
         let is_unchanged = old.as_ref().is_some_and(|old| self.is_same(old, &found));
         let mut is_same = is_unchanged
-            && old.as_ref().is_some_and(|old| is_described(old) && Provenance::of(old) == found.provenance);
+            && old.as_ref().is_some_and(|old| has_current_setup(old) && Provenance::of(old) == found.provenance);
         let mut known = if is_same { None } else { self.known(old.as_ref(), &found).await };
         match content {
             ContentSource::Undecided => {}
@@ -457,6 +495,7 @@ impl<'a> Pass<'a> {
             self.reporter.report(Event::Lost { path: &found.path, nth: self.lost });
             (is_same, known) = (false, None);
         }
+
         let is_to_read = !is_same && known.is_none() && found.metadata.is_file();
         if databases::may_be_one(found.size())
             && Box::pin(self.database((writer, work, parent.reader), (&found, old.as_ref()), !is_to_read)).await?
@@ -476,6 +515,8 @@ impl<'a> Pass<'a> {
             self.lacks_room(&found);
             return Ok(());
         }
+
+        // Open the file if necessary, and queue its entry.
         let file = match is_to_read.then(|| open(found.place())).transpose() {
             // There is nothing to read in an empty file, such as another program's lock.
             Err(error) if found.size() == 0 && error.kind() == io::ErrorKind::PermissionDenied => Ok(None),
@@ -484,7 +525,7 @@ impl<'a> Pass<'a> {
         match file.and_then(|file| Ok((self.entry(&found)?, file))) {
             Ok((entry, Some(file))) => {
                 let source = self.prepare(writer, file, &found);
-                self.steps.push_back(Step::Reading(Box::new(Reading { found, entry, old, source })));
+                self.steps.push_back(QueuedChange::Reading(Box::new(Reading { found, entry, old, source })));
                 self.reading += 1;
             }
             Ok((mut entry, None)) => {
@@ -493,8 +534,10 @@ impl<'a> Pass<'a> {
                     Progress::add(&self.backup.progress.bytes_read, known.size);
                     (entry.size, entry.content) = (known.size, known.content);
                 }
-                setup.into_iter().for_each(|record| Setup::give(record, &mut entry));
-                self.steps.push_back(Step::Done(key, Some(entry)));
+                if let Some(record) = setup {
+                    Setup::give(record, &mut entry);
+                }
+                self.steps.push_back(QueuedChange::Done(key, Some(entry)));
             }
             Err(error) if self.vanished.has(&found.path, found.origin, &error) => {
                 self.gone(Vec::from_iter(old.map(|_| key)))
@@ -504,11 +547,12 @@ impl<'a> Pass<'a> {
         Ok(())
     }
 
+    /// Starts to search, read and chunk a file in the background.
     fn prepare(&self, writer: &Writer, file: Bounded, found: &Found) -> Preparing<Stoppable<Bounded>> {
         writer.prepare_sparse(Stoppable { file: file.screened(self.secrets(found)), stop: self.backup.stop.clone() })
     }
 
-    /// Builds an entry, still without a regular file's content.
+    /// Builds the entry for a path from its metadata. A regular file's content is added later.
     fn entry(&mut self, found: &Found) -> io::Result<Entry> {
         let metadata = &found.metadata;
         let kind = kind(metadata);
@@ -517,7 +561,7 @@ impl<'a> Pass<'a> {
             kind => Entry::inline(kind, Bytes::new()),
         };
         if found.above && simulated::is_on() {
-            // These folders belong to the real machine.
+            // These folders lie outside the simulation, so their metadata would make it nondeterministic.
             Attributes { above: true, ..Attributes::default() }.give(&mut entry);
             return Ok(entry);
         }
@@ -534,10 +578,12 @@ impl<'a> Pass<'a> {
             Err(error) if error.kind() == io::ErrorKind::NotConnected && found.mounted => (Vec::new(), None),
             Err(error) => (Vec::new(), Some(FileError::XattrsUnreadable(error))),
         };
-        // The folders above the named paths were not asked for, so they get no warning.
-        let lacking = lacking.filter(|_| !found.above);
+        // The user did not ask for the folders above the backed-up paths, so those get no warning.
+        let lacking = if found.above { None } else { lacking };
         let lacks_xattrs = lacking.is_some();
-        if let Some(reason) = lacking.filter(|_| self.gap(GapKind::Attributes, &found.path, 0, false)) {
+        if let Some(reason) = lacking
+            && self.gap(GapKind::Attributes, &found.path, 0, false)
+        {
             self.leave_out(&found.path, reason);
         }
         let (ctime_ns, inode) = stamp(metadata);
@@ -556,8 +602,10 @@ impl<'a> Pass<'a> {
             above: found.above,
             atime_ns: None,
         };
-        // Every drive is a hidden system folder, which a restored one must not be.
-        if let Some(flags) = metadata.flags().filter(|_| found.path.parent().is_some()) {
+        // On Windows, the root of a drive has the flags "hidden" and "system". A restored folder must not get them.
+        if let Some(flags) = metadata.flags()
+            && found.path.parent().is_some()
+        {
             Attributes::give_flags(&mut entry, flags);
         }
         found.provenance.give(&mut entry);
@@ -565,7 +613,7 @@ impl<'a> Pass<'a> {
         Ok(entry)
     }
 
-    /// An entry with only the mode and the time of a regular file.
+    /// Builds a regular file's entry with only its mode and modification time.
     fn bare_entry(Found { metadata, .. }: &Found) -> Entry {
         Entry {
             mode: metadata.mode() & 0o7777,
@@ -574,7 +622,7 @@ impl<'a> Pass<'a> {
         }
     }
 
-    /// Numbers the file systems within this backup, because device numbers may change at reboot.
+    /// Returns a file system's number within this backup. Device numbers are not stored, as they may change at reboot.
     fn file_system(&mut self, device: u64) -> u64 {
         let known = self.file_systems.iter().position(|known| *known == device);
         let index = known.unwrap_or_else(|| {
@@ -584,16 +632,16 @@ impl<'a> Pass<'a> {
         index as u64 + 1
     }
 
-    /// Moves finished steps into the draft, in order, until at most `reading` files are being read.
+    /// Applies finished steps to the draft, in order, until at most `reading` files are still being read.
     async fn drain(&mut self, writer: &mut Writer, work: &mut Work, reading: usize) -> Result<(), SessionError> {
         while self.reading > reading
             || self.steps.len() > QUEUE_LIMIT
-            || matches!(self.steps.front(), Some(Step::Done(..)))
+            || matches!(self.steps.front(), Some(QueuedChange::Done(..)))
         {
             match self.steps.pop_front() {
                 None => break,
-                Some(Step::Done(key, entry)) => writer.draw(&mut work.draft, key, entry).await?,
-                Some(Step::Reading(file)) => {
+                Some(QueuedChange::Done(key, entry)) => writer.draw(&mut work.draft, key, entry).await?,
+                Some(QueuedChange::Reading(file)) => {
                     self.reading -= 1;
                     self.take(writer, work, *file).await?;
                     self.checkpoint(writer, work).await?;
@@ -603,6 +651,7 @@ impl<'a> Pass<'a> {
         Ok(())
     }
 
+    /// Uploads a file that is being read, and adds it to the draft. A file that has changed meanwhile is read again.
     async fn take(&mut self, writer: &mut Writer, work: &mut Work, file: Reading) -> Result<(), SessionError> {
         let Reading { found, entry, old, source } = file;
         let Some(content) = self.content(writer, work, (&found, old.as_ref()), source).await? else { return Ok(()) };
@@ -612,6 +661,7 @@ impl<'a> Pass<'a> {
         self.draw_file(writer, work, (found.key.into(), old.is_some()), entry, content).await
     }
 
+    /// Adds an uploaded file to the draft. `was_there` says whether the parent has this key.
     async fn draw_file(
         &mut self,
         writer: &mut Writer,
@@ -626,7 +676,7 @@ impl<'a> Pass<'a> {
         writer.draw_file(&mut work.draft, key, entry, content).await
     }
 
-    /// Uploads a file. `None` means that it gets no new entry, and that the reason is dealt with.
+    /// Uploads a file. Returns `None` if the file gets no new entry, in which case the reason has been recorded.
     async fn content(
         &mut self,
         writer: &mut Writer,
@@ -652,7 +702,7 @@ impl<'a> Pass<'a> {
         Ok(None)
     }
 
-    /// Uploads a file's chunks, with checkpoints on the way. It goes on where an earlier run has made its last.
+    /// Uploads a file's chunks with periodic checkpoints. It resumes at the last checkpoint of an earlier run.
     async fn upload(
         &mut self,
         writer: &mut Writer,
@@ -685,6 +735,7 @@ impl<'a> Pass<'a> {
         }
     }
 
+    /// Stores a stream, such as standard input, as the snapshot's only file.
     async fn store_stream(
         &mut self,
         open: OpenStream<'_>,
@@ -706,6 +757,7 @@ impl<'a> Pass<'a> {
         Ok(writer.draw(&mut work.draft, key, Some(entry)).await?)
     }
 
+    /// Writes the draft as a snapshot, which replaces that of the previous checkpoint. The caller commits it.
     pub(super) async fn keep(
         &mut self,
         writer: &mut Writer,
@@ -726,9 +778,9 @@ impl<'a> Pass<'a> {
         if complete {
             writer.draw_gaps(&mut work.draft, &self.stats.gaps, header.time_ms).await?;
         }
-        let kept = writer.keep(&mut work.draft, header, work.replaces.take()).await?;
-        work.replaces = Some(kept.key.clone());
-        Ok(kept)
+        let listed = writer.keep(&mut work.draft, header, work.replaces.take()).await?;
+        work.replaces = Some(listed.key.clone());
+        Ok(listed)
     }
 
     /// Commits an incomplete snapshot if a checkpoint is due.

@@ -1,9 +1,10 @@
-//! Compares files with their stored versions although their size and time have not changed.
+//! Compares files with their stored versions although their size and modification time are unchanged.
 //!
-//! Some programs keep a file's time, some disks have no change time, and disks rot. Each day a scheduled backup reads a
-//! slice of its unchanged files, and goes on there the next day. It hashes them, and downloads only what differs.
+//! Some programs preserve the modification time, some file systems have no change time, and disks corrupt data. So a
+//! scheduled backup works through its unchanged files in *rounds*, and spends one time *slice* per day on them. It
+//! hashes the local chunks, and downloads only a chunk that differs.
 //!
-//! Every backup, scheduled or not, also compares such a file before it would store it again: after a change of its
+//! Every backup, scheduled or not, also compares such a file before storing it again: after a change of its other
 //! metadata, after a move, and with `--reread`.
 
 mod damage;
@@ -40,43 +41,47 @@ use crate::vault::gaps::{GapKind, Gaps};
 use crate::vault::snapshot::Snapshot;
 use crate::vault::{path, seal};
 
-/// What each of the two rounds may take of one backup.
-const SLICE: Duration = Duration::from_secs(300);
+/// How much time one backup may spend on each of the two rounds.
+const SLICE_DURATION: Duration = Duration::from_secs(300);
 
-/// The least time between two slices, and between the starts of two rounds of the files that are not likely to differ.
+/// The minimum time between two slices.
 const SLICE_INTERVAL_MS: u64 = 20 * 3_600_000;
+
+/// The minimum time between the starts of two rounds over the files that are unlikely to differ.
 const ROUND_INTERVAL_MS: u64 = 30 * 86_400_000;
 
-/// Most differing files that are remembered. The next round finds the others again.
+/// The maximum number of differing files that are remembered. The next round finds the others again.
 const SUSPECTS: usize = 10_000;
 
-/// A program that has mapped a file into its memory can go on writing without a trace, until the system saves the page.
-/// Linux does that after about 30 seconds.
-const RESTED_MS: u64 = 120_000;
+/// How long after its last modification a file counts as *settled*. A program that has memory-mapped a file can write
+/// to it without changing its metadata until the kernel flushes the page, which Linux does after about 30 seconds.
+const SETTLE_TIME_MS: u64 = 120_000;
 
-/// Most backups in a row, interrupted or started by hand, whose unrested files are remembered.
-const UNRESTED_SPANS: usize = 64;
+/// The maximum number of consecutive interrupted or manual backups whose unsettled files are remembered.
+const MAX_UNSETTLED_PERIODS: usize = 64;
 
-/// Most bytes of holes in a file that is compared in one go.
+/// A sparse file with more bytes of holes than this is too costly to compare in one go.
 const HOLES_LIMIT: u64 = 1 << 30;
 
-/// So many bytes at a file's start name its format. No tag editor changes them.
+/// This many bytes at the start of a file identify its format. No metadata editor changes them.
 const MAGIC_LEN: u64 = 2;
 
-/// What a file's bytes have shown.
+/// The result of comparing a file with its stored version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Finding {
-    /// Its metadata decides, as usual.
+    /// No comparison was made, or it changes nothing. The metadata decides, as usual.
     Nothing,
-    /// Only its metadata has changed.
+    /// The content is the same, and only the metadata has changed.
     Same,
+    /// A program has changed the content.
     Edited,
-    /// It may be edited or damaged, so both versions are kept.
+    /// The file may be edited or damaged, so both versions are kept.
     Altered,
+    /// The content has changed without a write, or cannot be read.
     Damaged,
 }
 
-/// A place in the files of a backup.
+/// A position within the files of a backup.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 struct Position {
     key: Vec<u8>,
@@ -87,46 +92,53 @@ struct Position {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 struct Round {
     begun_ms: u64,
-    /// `None` once it has ended.
+    /// Where the next slice continues, or `None` once the round has ended.
     next: Option<Position>,
     #[serde(skip)]
     time_left: Duration,
 }
 
 impl Round {
+    /// Grants a new slice of time, and starts a new round if the last one has ended and is `interval_ms` old.
     fn begin_slice(&mut self, interval_ms: u64, now_ms: u64) {
         if self.next.is_none() && now_ms.abs_diff(self.begun_ms) >= interval_ms {
             *self = Self { begun_ms: now_ms, next: Some(Position::default()), ..Self::default() };
         }
-        self.time_left = SLICE;
+        self.time_left = SLICE_DURATION;
     }
 
-    /// The offset from which a file is to be compared now.
+    /// Returns the offset from which a file should be compared now, or `None` if it is not due.
     fn due(&self, key: &[u8]) -> Option<u64> {
         let next = self.next.as_ref().filter(|next| !self.time_left.is_zero() && *next.key <= *key)?;
         Some(if next.key == key { next.offset } else { 0 })
     }
 
-    /// A walk that has reached its end with time to spare has ended the round.
+    /// Ends the slice. If the walk reached its end with time to spare, that also ends the round.
     fn end_slice(&mut self, is_complete: bool) {
         let has_time = !std::mem::take(&mut self.time_left).is_zero();
-        self.next.take_if(|_| is_complete && has_time);
+        if is_complete && has_time {
+            self.next = None;
+        }
     }
 }
 
-/// What a computer remembers between its backups. Losing it only begins the rounds anew.
+/// The state that a computer keeps between its backups. Losing it only restarts the rounds.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 struct RecheckRecord {
+    /// When the last slice began.
     sliced_ms: Option<u64>,
-    /// The files on disks without a change time, apart from photos, films and documents.
+    /// The round over the files that are likely to differ: those on disks without a change time, except photos,
+    /// videos and documents.
     likely: Round,
+    /// The round over all other files.
     others: Round,
-    /// Each backup compares these keys at this offset, until they are as stored.
+    /// The keys of files that differed, with the offset. Each backup compares them there, until they match again.
     suspects: BTreeMap<String, u64>,
-    /// By their keys.
+    /// The files that are known to be damaged, by their keys.
     #[serde(default)]
     damaged: BTreeMap<String, KnownDamage>,
-    /// A file with such a modification time had not rested when a backup read it, and has not been compared since.
+    /// A file with a modification time in one of these ranges was not settled when a backup read it, and has not been
+    /// compared since.
     #[serde(default)]
     unrested_ms: Vec<Range<u64>>,
 }
@@ -136,14 +148,14 @@ impl StateFile for RecheckRecord {
     const IS_DECISION: bool = false;
 }
 
-/// How a comparison has ended. Offsets are those of a stored chunk.
+/// How a comparison of chunks ended. All offsets are chunk boundaries of the stored version.
 enum Compared {
     SameUntil(u64),
     Differs { offset: u64, local: Vec<u8> },
     BadSector(u64),
 }
 
-/// The stored bytes of a chunk that differs, with a window of bytes on either side.
+/// The stored bytes of a chunk that differs, with up to `WINDOW_LEN` bytes of context on either side.
 struct StoredChunk {
     /// The chunk's offset in the file.
     offset: u64,
@@ -164,23 +176,26 @@ impl StoredChunk {
         self.bytes.get(self.start..).unwrap_or_default()
     }
 
-    /// Whether the first difference lies where no tag editor writes.
+    /// Returns whether the first difference is in a place where no metadata editor writes.
     fn looks_like_damage(&self, local: &[u8]) -> bool {
         let Some(at) = self.chunk().iter().zip(local).position(|(old, new)| old != new) else { return false };
         self.offset + (at as u64) < MAGIC_LEN || is_amid_compressed_data(&self.bytes, self.start + at)
     }
 }
 
+/// The comparisons of one backup pass.
 pub(super) struct Rechecks<'a> {
     backup: &'a Backup<'a>,
+    /// The record as it was loaded.
     saved: RecheckRecord,
     record: RecheckRecord,
-    /// By device: whether a write may leave no trace in the metadata.
+    /// For each device number, whether a write can leave the metadata unchanged.
     hides_writes: BTreeMap<u64, bool>,
     damaged_in_parent: BTreeSet<String>,
 }
 
 impl<'a> Rechecks<'a> {
+    /// Loads the saved state, and begins a slice if one is due.
     pub(super) fn of(backup: &'a Backup<'a>) -> Self {
         let saved: RecheckRecord = backup.session.folder().read_state().unwrap_or_default();
         let mut record = saved.clone();
@@ -198,20 +213,22 @@ impl<'a> Rechecks<'a> {
         Self { backup, saved, record, hides_writes: BTreeMap::new(), damaged_in_parent: BTreeSet::new() }
     }
 
-    pub(super) fn follow(&mut self, parent: &Snapshot, its_gaps: &Gaps) {
-        let damaged = its_gaps.open().filter(|gap| gap.kind == GapKind::Damaged);
+    /// Takes over the parent's damaged files, and records the period whose files were not settled for that backup.
+    pub(super) fn follow(&mut self, parent: &Snapshot, parent_gaps: &Gaps) {
+        let damaged = parent_gaps.open().filter(|gap| gap.kind == GapKind::Damaged);
         self.damaged_in_parent = damaged.map(|gap| gap.path.trim_start_matches('/').into()).collect();
         if parent.files.is_some() {
             let spans = &mut self.record.unrested_ms;
-            spans.drain(..spans.len().saturating_sub(UNRESTED_SPANS));
-            spans.push(parent.time_ms.saturating_sub(RESTED_MS)..parent.time_ms.saturating_add(parent.took_ms));
+            spans.drain(..spans.len().saturating_sub(MAX_UNSETTLED_PERIODS));
+            spans.push(parent.time_ms.saturating_sub(SETTLE_TIME_MS)..parent.time_ms.saturating_add(parent.took_ms));
         }
     }
 
+    /// Ends the slice and saves the state. `gaps` are those of the new snapshot. A failure is only logged.
     pub(super) fn save(&mut self, is_complete: bool, gaps: &Gaps) {
         if is_complete && self.backup.setup.is_some() {
             self.record.unrested_ms.clear();
-            // A damaged file of these folders that is in no gap has gone.
+            // A damaged file within these folders that no longer has a gap was deleted.
             let folders = Vec::from_iter(self.backup.source.paths.iter().flat_map(path::dir));
             self.record.damaged.retain(|key, _| {
                 let is_inside = folders.iter().any(|folder| key.as_bytes().starts_with(folder));
@@ -247,11 +264,12 @@ impl<'a> Rechecks<'a> {
         if is_untouched && self.backup.setup.is_none() && suspect.is_none() {
             return Finding::Nothing;
         }
+
         let compared = match suspect {
             Some(offset) if is_untouched => Box::pin(self.compare(parent, found, old, offset, Duration::ZERO)).await,
             _ if is_untouched && self.had_rested(old) => self.compare_if_due(parent, found, old).await,
             _ if self.is_costly(found) => return Finding::Nothing,
-            // A `chmod` must not let rotten bytes in, and a mapped write must not count as rot in a month.
+            // A `chmod` must not let corrupt bytes in, and a memory-mapped write must not later be taken for damage.
             _ => Box::pin(self.compare(parent, found, old, 0, Duration::MAX)).await,
         };
         let (offset, finding) = match (&compared, suspect) {
@@ -261,7 +279,7 @@ impl<'a> Rechecks<'a> {
             (None, Some(offset)) => (offset, Finding::Nothing),
             (Some(Compared::BadSector(offset)), _) => (*offset, Finding::Damaged),
             (Some(Compared::Differs { offset, local }), _) => {
-                (*offset, Box::pin(self.judge(parent, found, old, *offset, local)).await)
+                (*offset, Box::pin(self.download_and_classify(parent, found, old, *offset, local)).await)
             }
         };
         if let (Finding::Damaged, Some(compared)) = (finding, &compared) {
@@ -272,7 +290,8 @@ impl<'a> Rechecks<'a> {
         finding
     }
 
-    /// A file is about to be stored again, as the cluster has lost its `old` bytes. A copy may still have those.
+    /// Compares a file that is about to be stored again because the cluster has lost its `old` version. A copy of the
+    /// vault may still have that version, so a difference must be recorded.
     pub(super) async fn examine_lost(&self, parent: &Reader, found: &Found, old: &Entry) -> Finding {
         if Attributes::doubt(old).is_some() || self.is_costly(found) {
             return Finding::Nothing;
@@ -283,11 +302,12 @@ impl<'a> Rechecks<'a> {
         }
     }
 
-    /// Whether the backup keeps the `old` entry unless a comparison finds a difference.
+    /// Returns whether the backup would keep the `old` entry, unless a comparison finds a difference.
     fn is_skipped_as_unchanged(&self, found: &Found, old: &Entry) -> bool {
         !self.backup.options.reread && if_unchanged(old, found).is_some()
     }
 
+    /// Returns whether the file was settled when its `old` version was read.
     fn had_rested(&self, old: &Entry) -> bool {
         !u64::try_from(old.mtime_ns / 1_000_000)
             .is_ok_and(|ms| self.record.unrested_ms.iter().any(|span| span.contains(&ms)))
@@ -297,16 +317,17 @@ impl<'a> Rechecks<'a> {
         self.backup.source.filter.disks.kind_around(&found.path) == Some(DiskKind::Cloud)
     }
 
-    /// Whether comparing the whole file would download it, or would hash large holes that a backup skips.
+    /// Returns whether comparing the whole file would download it from a cloud, or would hash large holes.
     fn is_costly(&self, found: &Found) -> bool {
         self.is_in_cloud(found) || found.size().saturating_sub(allocated_len(&found.metadata)) > HOLES_LIMIT
     }
 
+    /// Returns what the metadata reveals about writes since the `old` version was stored.
     fn write_trace(&self, found: &Found, old: &Entry) -> WriteTrace {
-        // A program that keeps the modification time may have written since the walk was here.
+        // A program that preserves the modification time may have written since the walk examined the file.
         let is_untouched = if_unchanged(old, found).is_some()
             && lstat(found.place()).is_ok_and(|now| stamp(&now) == stamp(&found.metadata));
-        let old_owner = Attributes::of(old).ok().and_then(|had| had.owner);
+        let old_owner = Attributes::of(old).ok().and_then(|attributes| attributes.owner);
         let has_new_owner = old_owner.is_some() && old_owner != found.metadata.owner();
         if has_new_owner || old.mode != found.metadata.mode() & 0o7777 {
             WriteTrace::Unknown
@@ -321,18 +342,25 @@ impl<'a> Rechecks<'a> {
         }
     }
 
-    /// Judges the first chunk that differs.
-    async fn judge(&self, parent: &Reader, found: &Found, old: &Entry, offset: u64, local: &[u8]) -> Finding {
+    /// Downloads the first chunk that differs, and classifies the difference.
+    async fn download_and_classify(
+        &self,
+        parent: &Reader,
+        found: &Found,
+        old: &Entry,
+        offset: u64,
+        local: &[u8],
+    ) -> Finding {
         match StoredChunk::read(parent, old, offset, local.len()).await {
             Ok(stored) => Self::weigh_difference(self.write_trace(found, old), found, old, &stored, local),
-            // The stored chunk may only be on machines that sleep. The file stays a suspect.
+            // The stored chunk may only be on offline nodes. The file remains a suspect.
             Err(error) if !is_loss(&error) && self.is_skipped_as_unchanged(found, old) => Finding::Nothing,
             Err(_) => Finding::Altered,
         }
     }
 
     fn weigh_difference(trace: WriteTrace, found: &Found, old: &Entry, stored: &StoredChunk, local: &[u8]) -> Finding {
-        // The stored bytes are in doubt themselves, and the member may have put the sound ones back.
+        // The stored version may itself be damaged, and the user may have put the intact one back.
         if trace != WriteTrace::RuledOut && Provenance::of(old).altered_ns == Some(old.mtime_ns) {
             return Finding::Altered;
         }
@@ -343,6 +371,7 @@ impl<'a> Rechecks<'a> {
         if is_likely { &mut self.record.likely } else { &mut self.record.others }
     }
 
+    /// Compares a file if its round has reached it and has time left.
     async fn compare_if_due(&mut self, parent: &Reader, found: &Found, old: &Entry) -> Option<Compared> {
         let hides_writes = *self.hides_writes.entry(found.metadata.dev()).or_insert_with(|| renumbers(found.place()));
         let is_likely = hides_writes && !is_precious(path::name(&found.key));
@@ -350,17 +379,18 @@ impl<'a> Rechecks<'a> {
         if self.is_in_cloud(found) {
             return None;
         }
-        let begun = Instant::now();
+        let started_at = Instant::now();
         let time_left = self.round(is_likely).time_left;
         let compared = Box::pin(self.compare(parent, found, old, from, time_left)).await;
         let offset = if let Some(Compared::SameUntil(end)) = compared { end } else { old.size };
         let round = self.round(is_likely);
-        round.time_left = time_left.saturating_sub(begun.elapsed());
+        round.time_left = time_left.saturating_sub(started_at.elapsed());
         round.next = Some(Position { key: found.key.clone(), offset });
         compared
     }
 
-    /// Compares the chunk at an offset, and the next ones for so much `time`. `None` if either side cannot be read now.
+    /// Compares the chunk at the offset `from`, and the following ones for up to `time`. Returns `None` if either side
+    /// cannot be read now.
     async fn compare(
         &self,
         parent: &Reader,
@@ -369,7 +399,7 @@ impl<'a> Rechecks<'a> {
         from: u64,
         time: Duration,
     ) -> Option<Compared> {
-        let begun = Instant::now();
+        let started_at = Instant::now();
         let mut file = open(found.place()).ok()?;
         let mut offset = from.min(old.size);
         let mut pieces = Pieces::new(old, offset..old.size);
@@ -393,7 +423,7 @@ impl<'a> Rechecks<'a> {
                 return Some(Compared::Differs { offset, local });
             }
             offset += local.len() as u64;
-            if begun.elapsed() >= time || self.backup.stop.load(Ordering::Relaxed) {
+            if started_at.elapsed() >= time || self.backup.stop.load(Ordering::Relaxed) {
                 break;
             }
             tokio::task::yield_now().await;
@@ -411,7 +441,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_round_goes_on_where_its_time_ran_out_and_then_rests() {
+    fn a_round_resumes_where_its_time_ran_out_and_then_waits_for_its_interval() {
         let mut round = Round::default();
         round.begin_slice(ROUND_INTERVAL_MS, ROUND_INTERVAL_MS);
         assert_eq!(round.due(b"a"), Some(0));

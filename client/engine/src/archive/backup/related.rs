@@ -1,6 +1,7 @@
-//! Snapshots of this machine with another list of paths, which may have some of the same files.
+//! Looks files up in *related* snapshots: this computer's snapshots of other, overlapping sets of paths.
 //!
-//! A new snapshot takes the contents of unchanged files from them, and the last version of what it cannot read.
+//! A backup reuses the contents of unchanged files from them. It also takes the last version of a file that it cannot
+//! read from them, if they are newer than its parent.
 
 use std::collections::BTreeSet;
 
@@ -17,69 +18,75 @@ use crate::vault::path::is_within;
 use crate::vault::snapshot::Snapshot;
 use crate::vault::tree::Root;
 
-/// Most snapshots in which a file is looked up.
-const MOST: usize = 8;
+/// The maximum number of related snapshots in which a file is looked up.
+const MAX_RELATED_SNAPSHOTS: usize = 8;
 
+/// The snapshots that a backup consults besides its parent.
 #[derive(Default)]
 pub(super) struct Related {
     /// Newest first.
-    others: Vec<Other>,
-    /// This machine's last complete snapshot, whatever its paths. A disk may have had another mount point then.
+    others: Vec<RelatedSnapshot>,
+    /// This computer's last complete snapshot, whatever its paths. A disk may have had another mount point then.
     last: Option<Reader>,
-    /// The parent, and that last snapshot if it is another.
+    /// The snapshots that are searched for moved files: the parent, and `last` if that is a different one.
     move_sources: Vec<MoveSource>,
 }
 
 #[derive(Clone)]
-struct Other {
+struct RelatedSnapshot {
     tree: Root,
     reader: Reader,
     /// It is complete, and newer than the parent.
     outranks_parent: bool,
-    /// It is a predecessor's, and stands in only for the folder with this key.
+    /// Set for a snapshot of the computer that this one has replaced. It is used only for the folder with this key.
     only_for: Option<Vec<u8>>,
 }
 
 impl Related {
-    /// Picks the newest snapshot per list of paths, among those made since this backup last completed.
+    /// Selects the newest snapshot of each set of paths, among those made since this backup last completed.
     pub(super) fn of(
         session: &Session,
         state: &State,
-        kept: &[ListedSnapshot],
+        snapshots: &[ListedSnapshot],
         header: &Snapshot,
         parent: &Snapshot,
     ) -> Self {
         let overlaps = |path: &Bytes| header.paths.iter().any(|own| is_within(own, path) || is_within(path, own));
         let mut lists = BTreeSet::new();
         let now_ms = session.now_ms();
-        let related = kept
+        let related = snapshots
             .iter()
             .rev()
-            .filter(|kept| session.snapshot_list().trusts(kept))
-            .map(|kept| &kept.snapshot)
+            .filter(|listed| session.snapshot_list().trusts(listed))
+            .map(|listed| &listed.snapshot)
             .take_while(|other| !(other.complete && is_alike(other, header) && !other.is_ahead(now_ms)))
             .filter(|other| {
                 !is_alike(other, header)
                     && other.device.map_or(other.host == header.host, |device| device == session.device())
             })
             .filter(|other| lists.insert((&other.paths, other.complete)) && other.paths.iter().any(overlaps));
-        let other = |other: &Snapshot| Other {
+        let other = |other: &Snapshot| RelatedSnapshot {
             tree: other.files.clone(),
             reader: session.reader(&state.at(other)).with_catalog(),
             outranks_parent: other.complete && other.made_ms(now_ms) > parent.made_ms(now_ms),
             only_for: None,
         };
         let inherited = disks::known_disks(session.folder()).0.into_iter().filter_map(|(folder, disk)| {
-            let listed = kept.iter().find(|kept| Some(&kept.id) == disk.stand_in.as_ref())?;
-            Some(Other { outranks_parent: false, only_for: Some(key_of(&folder, true)), ..other(&listed.snapshot) })
+            let listed = snapshots.iter().find(|listed| Some(&listed.id) == disk.stand_in.as_ref())?;
+            Some(RelatedSnapshot {
+                outranks_parent: false,
+                only_for: Some(key_of(&folder, true)),
+                ..other(&listed.snapshot)
+            })
         });
         let is_own_backup = |it: &Snapshot| it.complete && it.is_of_same_machine(header) && !it.is_of_present_files();
-        let last = kept.iter().rfind(|kept| session.snapshot_list().trusts(kept) && is_own_backup(&kept.snapshot));
+        let last =
+            snapshots.iter().rfind(|listed| session.snapshot_list().trusts(listed) && is_own_backup(&listed.snapshot));
         let searched = [parent].into_iter().chain(last.map(|last| &last.snapshot).filter(|last| *last != parent));
         let source = |it: &Snapshot| MoveSource::new(other(it).reader, it.made_ms(now_ms).saturating_add(it.took_ms));
         Self {
             move_sources: searched.filter(|snapshot| snapshot.files.is_some()).map(source).collect(),
-            others: related.take(MOST).map(other).chain(inherited).collect(),
+            others: related.take(MAX_RELATED_SNAPSHOTS).map(other).chain(inherited).collect(),
             last: last.map(|last| other(&last.snapshot).reader),
         }
     }
@@ -88,7 +95,7 @@ impl Related {
         self.last.as_ref()
     }
 
-    /// The entry that a file had before it was moved, if its metadata fits one, with the reader of that snapshot.
+    /// Returns the entry that a moved file probably had, judging by its metadata, and the reader of that snapshot.
     pub(super) async fn before_move(&mut self, found: &Found, now_ms: u64) -> Option<(Reader, Entry)> {
         for source in &mut self.move_sources {
             if let Some(entry) = source.former_entry(found, now_ms).await {
@@ -104,7 +111,9 @@ impl Related {
 
     /// Finds an entry that has the file's current content.
     pub(super) async fn entry(&mut self, found: &Found) -> Option<Entry> {
-        for (number, Other { reader, .. }) in self.others.iter().enumerate().filter(|(_, it)| it.only_for.is_none()) {
+        for (number, RelatedSnapshot { reader, .. }) in
+            self.others.iter().enumerate().filter(|(_, it)| it.only_for.is_none())
+        {
             match reader.get(&found.key).await {
                 Ok(Some(entry)) if if_unchanged(&entry, found).is_some() => return Some(entry),
                 Ok(_) => {}
@@ -118,13 +127,13 @@ impl Related {
         None
     }
 
-    /// The snapshots whose version of a path counts before the parent's.
+    /// Returns the snapshots whose version of a path takes priority over the parent's, the newest first.
     pub(super) fn standing_in(&self, key: &[u8], is_in_parent: bool) -> Vec<&Reader> {
         let all = self.others.iter().filter(|other| other.only_for.as_ref().is_none_or(|folder| folder == key));
         all.filter(|other| other.outranks_parent || !is_in_parent).map(|other| &other.reader).collect()
     }
 
-    /// The first of them that has a key, with its entry.
+    /// Returns the first of those snapshots that has this key, with its entry.
     pub(super) async fn newest(&self, key: &[u8], is_in_parent: bool) -> Option<(&Reader, Entry)> {
         for reader in self.standing_in(key, is_in_parent) {
             if let Ok(Some(entry)) = reader.get(key).await {
@@ -134,7 +143,7 @@ impl Related {
         None
     }
 
-    /// The mount points with files below a folder, in the newest snapshot that has the folder.
+    /// Returns the non-empty mount points below a folder, in the newest related snapshot that has the folder.
     pub(super) async fn mount_points(&self, folder: &[u8]) -> Vec<Bytes> {
         let Some((reader, _)) = self.newest(folder, false).await else { return Vec::new() };
         let mut scan = reader.scan(Bytes::copy_from_slice(folder));
@@ -147,9 +156,11 @@ impl Related {
         all
     }
 
-    /// Whether the first of them that has a folder has files in it. With `on_a_disk`, it must be a mount point too.
-    pub(super) async fn had_files(&self, folder: &[u8], is_in_parent: bool, on_a_disk: bool) -> bool {
-        let newest = self.newest(folder, is_in_parent).await.filter(|(_, entry)| !on_a_disk || was_mounted(entry));
+    /// Returns whether a folder has files in the newest related snapshot that has it. With `must_be_mount_point`, the
+    /// folder must also have been a mount point.
+    pub(super) async fn had_files(&self, folder: &[u8], is_in_parent: bool, must_be_mount_point: bool) -> bool {
+        let newest =
+            self.newest(folder, is_in_parent).await.filter(|(_, entry)| !must_be_mount_point || was_mounted(entry));
         let Some(Ok(mut listing)) = newest.map(|(reader, _)| reader.list(folder)) else { return false };
         matches!(listing.next().await, Ok(Some(_)))
     }

@@ -1,4 +1,8 @@
-//! What a nightly backup learns of this computer's twin and its successor. A failure here never stops the backup.
+//! Checks, before each scheduled backup, whether this computer has been cloned or replaced.
+//!
+//! A *twin* is a clone of this computer that backs up with the same key. It is recognised by its *trail*, the list of
+//! recent backup times that each snapshot records. A *successor* is a new computer that has replaced this one. A failed
+//! check never stops the backup.
 
 use std::collections::BTreeSet;
 
@@ -10,23 +14,25 @@ use crate::local::lineage::{Lineage, Retired, Twin};
 use crate::session::{ListedSnapshot, Session, State};
 use crate::vault::setup::Setup;
 
-/// Most other devices whose backups are searched for a former twin.
-const DEVICES: usize = 16;
+/// The maximum number of other devices whose backups are searched for a former twin.
+const MAX_SEARCHED_DEVICES: usize = 16;
 
+/// The result of the check.
 pub(super) struct Relatives {
     lineage: Lineage,
     /// The name of the computer that has replaced this one.
     successor: Option<String>,
-    /// The computer's set-up, as this backup records it.
+    /// The computer's setup record, with the updated trail, as this backup stores it.
     pub(super) record: Bytes,
 }
 
-/// Whether the computer that has made this backup has gone on with another key.
-async fn has_new_key(session: &Session, state: &State, kept: &[ListedSnapshot], twin: &Stranger<'_>) -> bool {
+/// Returns whether a twin has since continued its backups under a key of its own.
+async fn has_new_key(session: &Session, state: &State, snapshots: &[ListedSnapshot], twin: &Stranger<'_>) -> bool {
     let mut seen = own_devices(session);
-    let later = kept.iter().skip_while(|it| it.id != twin.listed.id);
-    let firsts = Vec::from_iter(later.filter(|it| signer_of(it).is_some_and(|by| seen.insert(by))).take(DEVICES));
-    for first in firsts {
+    let later = snapshots.iter().skip_while(|it| it.id != twin.listed.id);
+    let first_backups =
+        Vec::from_iter(later.filter(|it| signer_of(it).is_some_and(|by| seen.insert(by))).take(MAX_SEARCHED_DEVICES));
+    for first in first_backups {
         if matches!(setup_in(session, state, first).await, Ok(Some(setup)) if setup.trail.continues(&twin.trail)) {
             return true;
         }
@@ -34,44 +40,48 @@ async fn has_new_key(session: &Session, state: &State, kept: &[ListedSnapshot], 
     false
 }
 
-async fn successor_name(session: &Session, state: &State, kept: &[ListedSnapshot]) -> Option<String> {
-    let noted = successor(session, state, &own_devices(session)).await;
-    let (device, _) = noted.inspect_err(|error| tracing::warn!(%error, "cannot look for a successor")).ok()??;
-    let computers = list(session, state, kept).await.unwrap_or_default();
+/// Returns the name of the computer that has replaced this one, if there is one.
+async fn successor_name(session: &Session, state: &State, snapshots: &[ListedSnapshot]) -> Option<String> {
+    let recorded = successor(session, state, &own_devices(session)).await;
+    let (device, _) = recorded.inspect_err(|error| tracing::warn!(%error, "cannot look for a successor")).ok()??;
+    let computers = list(session, state, snapshots).await.unwrap_or_default();
     let named = computers.into_iter().find(|computer| computer.devices.contains(&device));
     Some(named.map_or("another computer".into(), |computer| computer.name))
 }
 
 impl Relatives {
-    /// Notes a backup of this time in the trail. It takes a twin's backups out of `kept`, as they make bad parents.
+    /// Runs the check, and adds this backup's time to the trail. A twin's backups are removed from `snapshots`, because
+    /// they must not become parents.
     pub(super) async fn find(
         session: &Session,
         state: &State,
-        kept: &mut Vec<ListedSnapshot>,
+        snapshots: &mut Vec<ListedSnapshot>,
         record: &Bytes,
         time_ms: u64,
     ) -> Self {
         let saved = Lineage::of(session.folder());
         let mut lineage = saved.clone();
-        let strangers = strangers(session, state, kept, &own_devices(session), &saved.trail).await;
+        let strangers = strangers(session, state, snapshots, &own_devices(session), &saved.trail).await;
         if let Some(rival) = strangers.iter().find(|it| saved.trail.is_rivalled_by(&it.trail)) {
             let twin = Twin {
                 host: plain_name(&rival.listed.snapshot.host),
                 since_ms: saved.twin(time_ms).map_or(time_ms, |twin| twin.since_ms),
                 last_ms: rival.listed.snapshot.time_ms,
             };
-            lineage.twin = (!has_new_key(session, state, kept, rival).await).then_some(twin);
-            let theirs = BTreeSet::from_iter(strangers.iter().map(|it| it.listed.id.clone()));
-            kept.retain(|it| !theirs.contains(&it.id));
+            lineage.twin = (!has_new_key(session, state, snapshots, rival).await).then_some(twin);
+            let twin_ids = BTreeSet::from_iter(strangers.iter().map(|it| it.listed.id.clone()));
+            snapshots.retain(|it| !twin_ids.contains(&it.id));
         }
+
         lineage.trail.push(time_ms);
         if let Err(error) = lineage.write(session.folder()) {
-            // With a time that is not saved, this backup would later pass for a twin's.
+            // If the time is not saved locally, this backup would later be mistaken for a twin's.
             tracing::warn!(%error, "cannot note that this computer has begun a backup");
             lineage = saved;
         }
+
         let setup: Setup = serde_json::from_slice(record).unwrap_or_default();
-        let successor = if setup.is_last { successor_name(session, state, kept).await } else { None };
+        let successor = if setup.is_last { successor_name(session, state, snapshots).await } else { None };
         let record = Setup { is_last: successor.is_some(), ..setup }.with_trail(lineage.trail.clone());
         Self { lineage, successor, record }
     }

@@ -1,7 +1,8 @@
-//! Remembers since when this device's backups search files for secrets.
+//! Remembers since when this device's backups have been *screened*, that is, searched for secrets.
 //!
-//! Unchanged files are not opened, so a sheet that an earlier version has stored would stay in every new snapshot. The
-//! first backup on top of an older snapshot therefore searches them too. Losing the note costs one more such search.
+//! A backup does not open unchanged files, so a recovery sheet that an earlier version stored would stay in every new
+//! snapshot. A backup on top of an unscreened parent therefore searches the unchanged files too. Losing the record only
+//! costs one more such search.
 
 use potluck_sys::durable;
 
@@ -9,10 +10,10 @@ use super::Source;
 use crate::session::Session;
 use crate::vault::snapshot::Snapshot;
 
-/// Holds [`SEARCH_VERSION`] and a time in milliseconds since 1970 as text, or nothing.
+/// The file contains `SEARCH_VERSION` and a time in milliseconds since 1970 as text, or is empty.
 const FILE: &str = "screened";
 
-/// It changes when the search learns to find further secrets.
+/// Change this when the search finds more secrets than before, so that all files are searched again.
 const SEARCH_VERSION: &str = "2 ";
 
 fn since_ms(session: &Session) -> Option<u64> {
@@ -25,20 +26,24 @@ fn since_ms(session: &Session) -> Option<u64> {
         .filter(|since_ms| *since_ms <= session.now_ms())
 }
 
-/// Notes the present time, unless an earlier one is noted. A file that is named inside a named folder is not searched,
-/// and the next backup of that folder may not name it, so such a backup clears the note.
+/// Records the current time, unless an earlier one is recorded.
+///
+/// A file that the user names explicitly is not searched. If it lies inside a backed-up folder, the next backup of that
+/// folder may not name it and must then search it. So such a backup clears the record.
 pub(super) fn begin(session: &Session, source: &Source<'_>) {
-    let note = match source.filter.nested.iter().any(|path| path.is_file()) {
-        true => String::new(),
-        false if since_ms(session).is_some() => return,
-        false => format!("{SEARCH_VERSION}{}", session.now_ms()),
+    let contents = if source.filter.nested.iter().any(|path| path.is_file()) {
+        String::new()
+    } else if since_ms(session).is_some() {
+        return;
+    } else {
+        format!("{SEARCH_VERSION}{}", session.now_ms())
     };
-    if let Err(error) = durable::replace(&session.folder().path().join(FILE), note.as_bytes()) {
+    if let Err(error) = durable::replace(&session.folder().path().join(FILE), contents.as_bytes()) {
         tracing::warn!(%error, "cannot note which backups were searched for secrets");
     }
 }
 
-/// Whether all files of a snapshot have been searched.
+/// Returns whether all files of a snapshot have been searched for secrets.
 pub(super) fn is_screened(session: &Session, snapshot: &Snapshot) -> bool {
     snapshot.complete && since_ms(session).is_some_and(|since_ms| snapshot.time_ms >= since_ms)
 }

@@ -1,6 +1,7 @@
-//! The files that a backup passes over every night: those that a program keeps locked, and a cloud's placeholders.
+//! Tracks the files that a backup skips every night: those that a program keeps locked, and cloud placeholders.
 //!
-//! They keep their last version. Their names each night would hide the ones that matter, so they are only counted.
+//! The snapshot keeps their last versions. Listing them in every run would bury the warnings that matter, so a locked
+//! file is named only once, and after that these files are only counted.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -13,13 +14,15 @@ use crate::archive::report::{Event, Reporter};
 use crate::human;
 use crate::os::NameBytes;
 
-/// Most locked files that are remembered. Further ones are named each time.
-const LIMIT: usize = 10_000;
+/// The maximum number of locked files that are remembered. Further ones are named in every run.
+const MAX_LOCKED_FILES: usize = 10_000;
 
 pub(super) struct Skipped {
-    /// It names those that the last backup of the same paths found locked, one on a line.
+    /// The file that lists what the last backup of the same paths found locked, one path per line.
     list: PathBuf,
-    before: BTreeSet<String>,
+    /// The contents of that list.
+    previously_locked: BTreeSet<String>,
+    /// The files that this backup has found locked.
     locked: BTreeSet<String>,
     pub(super) placeholders: u64,
 }
@@ -27,25 +30,28 @@ pub(super) struct Skipped {
 impl Skipped {
     pub(super) fn of(vault: &Path, paths: &[Bytes]) -> Self {
         let list = vault.join(format!("in-use-{}.txt", &blake3::hash(&paths.join(&0)).to_hex()[..16]));
-        let before = fs::read_to_string(&list).unwrap_or_default().lines().map(String::from).collect();
-        Self { list, before, locked: BTreeSet::new(), placeholders: 0 }
+        let previously_locked = fs::read_to_string(&list).unwrap_or_default().lines().map(String::from).collect();
+        Self { list, previously_locked, locked: BTreeSet::new(), placeholders: 0 }
     }
 
-    /// Notes a locked file, and returns whether an earlier backup has named it.
+    /// Records a locked file, and returns whether the previous backup found it locked too.
     pub(super) fn is_locked_again(&mut self, path: &Path) -> bool {
         let name = human::name(path.as_os_str().as_bytes());
-        self.locked.len() < LIMIT && self.locked.insert(name.clone()) && self.before.contains(&name)
+        self.locked.len() < MAX_LOCKED_FILES
+            && self.locked.insert(name.clone())
+            && self.previously_locked.contains(&name)
     }
 
+    /// Saves the list of locked files, and reports the counts.
     pub(super) fn finish(&self, reporter: &dyn Reporter) {
-        let Self { list, before, locked, placeholders } = self;
-        if locked != before
+        let Self { list, previously_locked, locked, placeholders } = self;
+        if locked != previously_locked
             && let Err(error) =
                 durable::replace(list, String::from_iter(locked.iter().flat_map(|it| [it, "\n"])).as_bytes())
         {
             tracing::warn!(%error, "cannot note which files were in use");
         }
-        if let files @ 1.. = locked.intersection(before).count() as u64 {
+        if let files @ 1.. = locked.intersection(previously_locked).count() as u64 {
             reporter.report(Event::StillInUse { files, list });
         }
         if *placeholders > 0 {
@@ -59,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_locked_file_is_named_anew_only_after_it_was_read() {
+    fn a_locked_file_is_reported_again_only_after_it_was_readable() {
         let folder = tempfile::tempdir().unwrap();
         let night = |locked: &[&str]| {
             let mut skipped = Skipped::of(folder.path(), &[]);

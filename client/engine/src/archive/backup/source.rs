@@ -1,4 +1,6 @@
-//! What a backup reads: named files and folders, or one stream.
+//! The input of a backup: local files and folders with their exclusions, or one stream.
+//!
+//! A *named* path is one that the user gave explicitly. The outermost named paths are the *roots* of the walk.
 
 use std::collections::HashSet;
 use std::fs;
@@ -23,8 +25,8 @@ use crate::os::{FileIdentity, names};
 use crate::session::SessionError;
 use crate::vault::path::{self, PATH_LIMIT};
 
-/// Most bytes of paths that a snapshot records, so that they fit into its entry.
-const PATHS: usize = 8 << 10;
+/// The maximum total length of the paths that a snapshot records, in bytes. They must fit into its entry.
+const MAX_RECORDED_PATH_BYTES: usize = 8 << 10;
 
 /// The input of a backup. It needs no session, so mistakes show up before the vault is opened.
 #[derive(Default)]
@@ -37,29 +39,30 @@ pub struct Source<'a> {
     /// The paths that the snapshot records.
     pub(super) paths: Vec<Bytes>,
     pub(super) filter: Filter,
-    /// The places of disks that will not come back.
+    /// The mount points of disks that the user has declared gone for good.
     gone_disks: Vec<PathBuf>,
 }
 
 impl<'a> Source<'a> {
-    /// Local files and folders. Fails if none of them can be read.
+    /// Creates a source of local files and folders. Fails if none of them can be read.
     pub fn files(paths: &[PathBuf]) -> Result<Self, StoreError> {
         let disks = MountedDisks::now();
-        let Named { roots, nested, missing } = roots(paths, &disks)?;
+        let NamedPaths { roots, nested, missing } = roots(paths, &disks)?;
         let all = roots.iter().chain(missing.iter().map(|missing| &missing.path));
-        let paths = summary(all.map(PathBuf::as_path).collect());
+        let paths = recorded_paths(all.map(PathBuf::as_path).collect());
         let filter = Filter { roots: roots.iter().cloned().collect(), nested, disks, ..Filter::default() };
         Ok(Self { roots, missing, paths, filter, ..Self::default() })
     }
 
-    /// A stream, stored as the file `name`. Fails if that is not a valid path.
+    /// Creates a source that stores a stream as the file `name`. Fails if that is not a valid path.
     pub fn stream(name: &[u8], open: OpenStream<'a>) -> Result<Self, SessionError> {
         Ok(Self { stream: Some(open), paths: vec![path::file(name)?], ..Self::default() })
     }
 
     /// Sets what to exclude. If a pattern is ambiguous, this walks the folders to resolve it.
     pub fn excluding(mut self, patterns: Vec<Pattern>, excludes: Excludes) -> Result<Self, PatternError> {
-        (self.filter.patterns, self.filter.excludes) = (Patterns::new(patterns, &self.paths, false)?, excludes);
+        self.filter.patterns = Patterns::new(patterns, &self.paths, false)?;
+        self.filter.excludes = excludes;
         if self.filter.patterns.are_ambiguous() {
             let mut trial = self.walk();
             trial.only_folders = true;
@@ -70,14 +73,14 @@ impl<'a> Source<'a> {
         Ok(self)
     }
 
-    /// Leaves out the known paths of these kinds, unless they are named.
+    /// Excludes the well-known paths of these kinds, such as caches and the trash, unless they are named explicitly.
     #[must_use]
     pub fn without_kinds(mut self, kinds: &[PathKind]) -> Self {
         self.filter.kinds = kinds.into();
         self
     }
 
-    /// The clouds and decrypted views that are mounted inside the folders, and are left out.
+    /// Returns the cloud mounts and decrypted views inside the folders that are left out.
     #[must_use]
     pub fn omitted_mounts(&self) -> Vec<&Path> {
         let Filter { kinds, disks, nested, .. } = &self.filter;
@@ -86,22 +89,22 @@ impl<'a> Source<'a> {
         disks.to_choose().filter(|_| kinds.contains(&PathKind::Mount)).filter(is_inside).filter(is_unnamed).collect()
     }
 
-    /// The bytes of the trash and the caches that are left out, as far as they are found within about this time.
+    /// Returns the size of the excluded trash and cache folders in bytes, as far as it can be measured in about `time`.
     #[must_use]
     pub fn saved_within(&self, time: std::time::Duration) -> u64 {
-        let begun = std::time::Instant::now();
+        let started_at = std::time::Instant::now();
         let mut walk = self.walk();
         walk.only_folders = true;
-        walk.by_ref().take_while(|_| begun.elapsed() < time / 2).for_each(drop);
+        walk.by_ref().take_while(|_| started_at.elapsed() < time / 2).for_each(drop);
         let saved = walk.omitted.into_iter().filter(|(kind, _)| matches!(kind, PathKind::Trash | PathKind::Cache));
         let folders = Vec::from_iter(saved.map(|(_, path)| path));
         Self::files(&folders).map_or(0, |source| source.size_within(time / 2).0)
     }
 
-    /// Says that the disks at or below these places are gone for good. The new snapshot does not keep their files.
+    /// Declares the disks at or below these paths gone for good. The new snapshot does not keep their files.
     #[must_use]
-    pub fn without_disks(mut self, places: &[PathBuf]) -> Self {
-        self.gone_disks = places.iter().flat_map(|place| absolute(place)).collect();
+    pub fn without_disks(mut self, mount_points: &[PathBuf]) -> Self {
+        self.gone_disks = mount_points.iter().flat_map(|place| absolute(place)).collect();
         self.missing = std::mem::take(&mut self.missing)
             .into_iter()
             .filter(|missing| missing.error.kind() != ErrorKind::NotFound || self.awaits_disk(&missing.path))
@@ -109,8 +112,8 @@ impl<'a> Source<'a> {
         self
     }
 
-    /// Reads the files of `folder` from a snapshot that the file system has made of it, and shows at `image`. The
-    /// backup records their paths in `folder`. Fails if the image is empty, as when it is not mounted.
+    /// Reads the files of `folder` from a file system snapshot that is mounted at `image`. The backup still records
+    /// their paths below `folder`. Fails if the image is empty, as it is when it is not mounted.
     pub fn reading_from(mut self, folder: &Path, image: &Path) -> Result<Self, StoreError> {
         let real = |path: &Path| canonical(path).map_err(|error| StoreError::Unreadable(path.into(), error));
         let folder = real(folder)?;
@@ -123,7 +126,8 @@ impl<'a> Source<'a> {
         Ok(self)
     }
 
-    /// The links that lead out of the backup, at or up to so many `levels` below a path. Each comes with its target.
+    /// Returns the links at `path`, or up to `levels` below it, that lead out of the backup. Each is paired with its
+    /// target.
     #[must_use]
     pub fn links_out(&self, path: &Path, levels: usize) -> Vec<(PathBuf, PathBuf)> {
         let mut found = Vec::new();
@@ -137,7 +141,7 @@ impl<'a> Source<'a> {
         Links::new(named.map(PathBuf::as_path).collect(), &self.filter.patterns)
     }
 
-    /// Whether a disk that is missing at this place may come back.
+    /// Returns whether a disk that is missing at this path may come back.
     pub(super) fn awaits_disk(&self, place: &Path) -> bool {
         !self.gone_disks.iter().any(|gone| place.starts_with(gone))
     }
@@ -147,17 +151,18 @@ impl<'a> Source<'a> {
         self.walk().flatten().map(|found| found.size()).sum()
     }
 
-    /// The same as far as it is found within this time, and whether that is all.
+    /// Returns the total size of the files that are found within `time`, and whether the walk finished.
     #[must_use]
     pub fn size_within(&self, time: std::time::Duration) -> (u64, bool) {
-        let begun = std::time::Instant::now();
-        self.size_while(|| begun.elapsed() < time)
+        let started_at = std::time::Instant::now();
+        self.size_while(|| started_at.elapsed() < time)
     }
 
-    /// The same as far as it is found while a condition holds, and whether that is all.
-    pub fn size_while(&self, goes_on: impl Fn() -> bool) -> (u64, bool) {
+    /// Returns the total size of the files that are found while `should_continue` returns true, and whether the walk
+    /// finished.
+    pub fn size_while(&self, should_continue: impl Fn() -> bool) -> (u64, bool) {
         let mut walk = self.walk();
-        let bytes = walk.by_ref().take_while(|_| goes_on()).flatten().map(|found| found.size()).sum();
+        let bytes = walk.by_ref().take_while(|_| should_continue()).flatten().map(|found| found.size()).sum();
         (bytes, walk.next().is_none())
     }
 
@@ -167,15 +172,17 @@ impl<'a> Source<'a> {
 }
 
 /// The named paths, made absolute.
-struct Named {
+struct NamedPaths {
     /// The outermost ones, sorted.
     roots: Vec<PathBuf>,
+    /// Those that lie inside a root.
     nested: HashSet<PathBuf>,
+    /// Those that cannot be read.
     missing: Vec<Unreadable>,
 }
 
-/// Sorts the named paths out. A named link also brings in its target. Fails if none can be read.
-fn roots(paths: &[PathBuf], disks: &MountedDisks) -> Result<Named, StoreError> {
+/// Classifies the named paths. A named link also adds its target. Fails if none of the paths can be read.
+fn roots(paths: &[PathBuf], disks: &MountedDisks) -> Result<NamedPaths, StoreError> {
     let mut keyed = Vec::new();
     let mut missing = Vec::new();
     for path in paths {
@@ -188,6 +195,7 @@ fn roots(paths: &[PathBuf], disks: &MountedDisks) -> Result<Named, StoreError> {
     {
         return Err(StoreError::Unreadable(first.path, first.error));
     }
+
     keyed.sort();
     let mut roots = Vec::<(Vec<u8>, PathBuf)>::new();
     let mut nested = HashSet::new();
@@ -207,9 +215,10 @@ fn roots(paths: &[PathBuf], disks: &MountedDisks) -> Result<Named, StoreError> {
     missing.retain(|missing| !missing.path.ancestors().any(|above| named.contains(above)));
     missing.sort_by(|left, right| left.path.cmp(&right.path));
     missing.dedup_by(|left, right| left.path == right.path);
-    Ok(Named { roots: roots.into_iter().map(|(_, path)| path).collect(), nested, missing })
+    Ok(NamedPaths { roots: roots.into_iter().map(|(_, path)| path).collect(), nested, missing })
 }
 
+/// Resolves a named path, and adds it to `keyed` with its key. For a link, this adds the target too.
 fn add_root(path: &Path, disks: &MountedDisks, keyed: &mut Vec<(Vec<u8>, PathBuf)>) -> Result<(), Unreadable> {
     let mut add = |path: PathBuf| match fs::symlink_metadata(&path) {
         Ok(metadata) => {
@@ -228,7 +237,7 @@ fn add_root(path: &Path, disks: &MountedDisks, keyed: &mut Vec<(Vec<u8>, PathBuf
         (Ok(Some(parent)), Some(name)) => parent.join(name),
         _ => canonical(&absolute).map_err(|error| Unreadable { path: absolute.clone(), error })?,
     };
-    // The disk's spelling counts, not the typed one.
+    // On a case-insensitive file system, record the spelling on the disk rather than the typed one.
     let spelled = (names::IGNORES_CASE && !absolute.is_symlink()).then(|| canonical(&absolute).ok());
     let absolute = spelled.flatten().unwrap_or(absolute);
     if add(absolute.clone())? {
@@ -247,8 +256,8 @@ fn add_root(path: &Path, disks: &MountedDisks, keyed: &mut Vec<(Vec<u8>, PathBuf
     Ok(())
 }
 
-/// The paths that a snapshot records, sorted. If the list is too long, folders replace the paths inside them.
-fn summary(mut paths: Vec<&Path>) -> Vec<Bytes> {
+/// Returns the paths that a snapshot records, sorted. If the list is too long, folders replace the paths inside them.
+fn recorded_paths(mut paths: Vec<&Path>) -> Vec<Bytes> {
     let depth = |path: &Path| path.ancestors().count();
     for path in &mut paths {
         *path = path.ancestors().find(|path| path.as_os_str().len() <= PATH_LIMIT).unwrap_or(path);
@@ -256,12 +265,12 @@ fn summary(mut paths: Vec<&Path>) -> Vec<Bytes> {
     loop {
         paths.sort();
         let deepest = paths.iter().map(|path| depth(path)).max().unwrap_or(0);
-        if deepest <= 1 || paths.iter().map(|path| path.as_os_str().len()).sum::<usize>() <= PATHS {
-            let mut told: Vec<Bytes> =
+        if deepest <= 1 || paths.iter().map(|path| path.as_os_str().len()).sum::<usize>() <= MAX_RECORDED_PATH_BYTES {
+            let mut recorded: Vec<Bytes> =
                 paths.into_iter().map(|path| Bytes::copy_from_slice(&names::stored(path))).collect();
-            told.sort();
-            told.dedup();
-            return told;
+            recorded.sort();
+            recorded.dedup();
+            return recorded;
         }
         for path in paths.iter_mut().filter(|path| depth(path) == deepest) {
             *path = path.parent().unwrap_or(path);
@@ -277,33 +286,33 @@ mod tests {
     use super::*;
 
     #[cfg(unix)]
-    fn roots(paths: &[PathBuf]) -> Result<Named, StoreError> {
+    fn roots(paths: &[PathBuf]) -> Result<NamedPaths, StoreError> {
         super::roots(paths, &MountedDisks::default())
     }
 
     #[test]
-    fn a_long_list_of_paths_is_told_by_its_folders() {
+    fn a_long_list_of_paths_is_summarised_by_its_folders() {
         let few = ["/b", "/a/x"].map(Path::new);
-        assert_eq!(summary(few.to_vec()), ["/a/x", "/b"]);
+        assert_eq!(recorded_paths(few.to_vec()), ["/a/x", "/b"]);
         let of = |folder: &str, count: usize| (0..count).map(|n| PathBuf::from(format!("{folder}/{n:040}"))).collect();
         let one: Vec<PathBuf> = of("/srv/photos/2026", 700);
         let other: Vec<PathBuf> = of("/srv/music", 20);
         let all: Vec<&Path> = one.iter().chain(&other).map(PathBuf::as_path).collect();
-        let told = summary(all);
-        assert_eq!((told.len(), &told[20][..]), (21, &b"/srv/photos/2026"[..]));
+        let recorded = recorded_paths(all);
+        assert_eq!((recorded.len(), &recorded[20][..]), (21, &b"/srv/photos/2026"[..]));
         let long = "x".repeat(5000);
         let long = [format!("/a/{long}"), format!("/b/{long}")];
-        assert_eq!(summary(long.iter().map(Path::new).collect()), ["/a", "/b"]);
-        assert_eq!(summary(vec![Path::new(&long[0])]), ["/a"]);
+        assert_eq!(recorded_paths(long.iter().map(Path::new).collect()), ["/a", "/b"]);
+        assert_eq!(recorded_paths(vec![Path::new(&long[0])]), ["/a"]);
     }
 
     #[cfg(unix)]
     #[test]
-    fn where_a_link_leads_nowhere_now_its_target_is_missing() {
+    fn the_target_of_a_dangling_link_counts_as_missing() {
         let folder = tempfile::tempdir().unwrap();
         let root = folder.path().canonicalize().unwrap();
         std::os::unix::fs::symlink("disk/photos", root.join("photos")).unwrap();
-        let Named { roots: found, missing, .. } = roots(&[root.join("photos")]).unwrap();
+        let NamedPaths { roots: found, missing, .. } = roots(&[root.join("photos")]).unwrap();
         assert_eq!((found, missing.len()), (vec![root.join("photos")], 1));
         assert_eq!(missing[0].path, root.join("disk/photos"));
         fs::create_dir_all(root.join("disk/photos")).unwrap();
@@ -312,14 +321,14 @@ mod tests {
 
     #[cfg(unix)]
     #[test]
-    fn what_is_named_twice_comes_once_with_the_folders_above() {
+    fn a_path_that_is_named_twice_is_walked_once() {
         let folder = tempfile::tempdir().unwrap();
         let root = folder.path().canonicalize().unwrap();
         fs::create_dir_all(root.join("a/b")).unwrap();
         fs::write(root.join("a.c"), "x").unwrap();
         std::os::unix::fs::symlink("a/b", root.join("link")).unwrap();
         let named = [root.join("a/b"), root.join("a"), root.join("a/../a.c"), root.join("link")];
-        let Named { roots: found, nested, missing } = roots(&named).unwrap();
+        let NamedPaths { roots: found, nested, missing } = roots(&named).unwrap();
         assert!(missing.is_empty() && nested.contains(&root.join("a/b")));
         assert_eq!(found, [root.join("a.c"), root.join("a"), root.join("link")]);
         let filter = Filter::default();
@@ -329,14 +338,14 @@ mod tests {
         assert_eq!(paths.iter().filter(|path| **path == root).count(), 1);
         assert!(roots(&[root.join("missing")]).is_err());
         let named = [root.join("missing"), root.join("missing"), root.join("a"), root.join("a/missing")];
-        let Named { roots: found, missing, .. } = roots(&named).unwrap();
+        let NamedPaths { roots: found, missing, .. } = roots(&named).unwrap();
         let missing: Vec<PathBuf> = missing.into_iter().map(|missing| missing.path).collect();
         assert_eq!((found, missing), (vec![root.join("a")], vec![root.join("missing")]));
     }
 
     #[cfg(unix)]
     #[test]
-    fn only_links_to_a_members_own_files_are_found() {
+    fn only_links_to_user_data_are_found() {
         let folder = tempfile::tempdir().unwrap();
         let top = folder.path().canonicalize().unwrap();
         ["home/.wine", "home/deep", "disk", "empty"]

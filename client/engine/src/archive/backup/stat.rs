@@ -1,4 +1,4 @@
-//! Tells from a file's metadata whether it has changed.
+//! Detects from a file's metadata whether it has changed, without reading it.
 
 use std::path::Path;
 use std::time::UNIX_EPOCH;
@@ -10,26 +10,25 @@ use crate::os::{FileIdentity, FileMetadata};
 use crate::vault::attributes::Attributes;
 use crate::vault::entry::Entry;
 
-/// Whether the file was not written to since `before`. A file deleted or replaced meanwhile was still read whole.
+/// Returns whether nothing has written to the file since its metadata was `before`.
 pub(super) fn is_unmodified(path: &Path, before: &Stat) -> bool {
-    let what = |metadata: &Stat| (metadata.len(), metadata.mtime_ns());
-    !lstat(path).is_ok_and(|now| now.ino() == before.ino() && what(&now) != what(before))
+    // If the file was deleted or replaced meanwhile, the open handle has still read the old one completely.
+    let Ok(now) = lstat(path) else { return true };
+    let was_replaced = now.ino() != before.ino();
+    was_replaced || (now.len() == before.len() && now.mtime_ns() == before.mtime_ns())
 }
 
-/// Whether a file has the size and the modification time of its `old` entry.
+/// Returns whether a file has the size and the modification time of its `old` entry.
 pub(super) fn looks_same(old: &Entry, found: &Found) -> bool {
     old.size == found.size() && old.mtime_ns == found.metadata.mtime_ns()
 }
 
-/// A file's change time and inode, which no program can set.
+/// Returns a file's change time and inode, which no program can set. Both are 0 in a simulation.
 pub(super) fn stamp(metadata: &Stat) -> (i64, u64) {
-    match simulated::is_on() {
-        true => (0, 0),
-        false => (metadata.ctime_ns(), metadata.ino()),
-    }
+    if simulated::is_on() { (0, 0) } else { (metadata.ctime_ns(), metadata.ino()) }
 }
 
-/// When a file was created, in nanoseconds since 1970, if its file system records that.
+/// Returns when a file was created, in nanoseconds since 1970, if its file system records that.
 pub(super) fn birth_ns(metadata: &Stat) -> Option<i64> {
     if simulated::is_on() {
         return None;
@@ -37,13 +36,14 @@ pub(super) fn birth_ns(metadata: &Stat) -> Option<i64> {
     metadata.created().ok()?.duration_since(UNIX_EPOCH).ok()?.as_nanos().try_into().ok()
 }
 
-/// The attributes of `old`, if the file's metadata shows no change since.
+/// Returns the attributes of the `old` entry if the file's metadata shows no change since then.
 pub(super) fn if_unchanged(old: &Entry, found: &Found) -> Option<Attributes> {
     let attributes = Attributes::of(old).ok()?;
     let metadata = &found.metadata;
+    // Some file systems, such as FAT, assign new inode numbers at each mount.
     let is_renumbered = || {
-        let place = found.path.parent().filter(|_| metadata.is_symlink()).unwrap_or(&found.path);
-        renumbers(place)
+        let path = found.path.parent().filter(|_| metadata.is_symlink()).unwrap_or(&found.path);
+        renumbers(path)
     };
     let (ctime_ns, inode) = stamp(metadata);
     let is_untouched = kind(metadata) == old.kind

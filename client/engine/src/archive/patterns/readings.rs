@@ -1,4 +1,6 @@
-//! Turns one pattern into its possible readings, as globs over keys.
+//! Expands one pattern into its possible *readings* (interpretations), each as a list of globs over keys.
+//!
+//! The readings differ in whether surrounding blanks, quotes, comments, backslashes, brackets and braces are literal.
 
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
@@ -12,9 +14,10 @@ use super::Pattern;
 use crate::archive::paths;
 use crate::os::{NameBytes, names};
 
-/// This many letters in brackets look more like a word than a character class.
-const WORD: usize = 3;
+/// This many letters in brackets look more like a word than like a character class.
+const MIN_WORD_LETTERS: usize = 3;
 
+/// The properties of one interpretation of a pattern.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Reading {
     /// It begins with `!`.
@@ -25,7 +28,7 @@ pub(super) struct Reading {
     pub(super) is_unlikely: bool,
 }
 
-/// The readings of a pattern, the most literal first. Fails if there are none.
+/// Returns the readings of a pattern, the most literal first. Fails if none of them is a valid glob.
 pub(super) fn readings(
     written: &Pattern,
     folders: &[Bytes],
@@ -38,10 +41,11 @@ pub(super) fn readings(
         vec![&written[..], text::trimmed(&written), text::bare(if is_line { uncommented(&written) } else { &written })];
     texts.dedup();
     let mut all = Vec::new();
-    let mut refusal = None;
+    let mut last_error = None;
     // The text of a path is escaped already.
-    for text in
-        texts.into_iter().flat_map(|text| if is_path { vec![text.into()] } else { backslashes(&as_stored(text)) })
+    for text in texts
+        .into_iter()
+        .flat_map(|text| if is_path { vec![text.into()] } else { backslash_readings(&as_stored(text)) })
     {
         let text = text.as_str();
         // As in a shell, braces without a comma are literal.
@@ -64,14 +68,17 @@ pub(super) fn readings(
             };
             match anchored(path.unwrap_or(pattern), folders).iter().map(glob).collect() {
                 Ok(globs) => all.push((reading, globs)),
-                Err(why) => refusal = Some(why),
+                Err(error) => last_error = Some(error),
             }
         }
     }
-    refusal.filter(|_| all.is_empty()).map_or(Ok(all), Err)
+    match last_error {
+        Some(error) if all.is_empty() => Err(error),
+        _ => Ok(all),
+    }
 }
 
-/// Turns `ä` into `{ä,Ä}`, except in brackets. A glob matches bytes, and knows only the cases of ASCII.
+/// Turns `ä` into `{ä,Ä}`, except in brackets. A glob matches bytes, and can ignore case only for ASCII.
 fn in_both_cases(glob: &str) -> String {
     let mut both = String::new();
     let mut is_escaped = false;
@@ -89,19 +96,21 @@ fn in_both_cases(glob: &str) -> String {
     both
 }
 
-/// On Windows a pattern may begin with a drive, and each backslash separates.
+/// Converts a pattern to the path syntax of snapshots. On Windows it may begin with a drive, and backslashes separate.
 fn as_stored(text: &str) -> String {
     let (mark, path) = text.split_at(text.starts_with('!').into());
     format!("{mark}{}", paths::as_stored(path.as_ref()).display())
 }
 
-/// What a text's backslashes may mean: themselves, as in `mnt-my\x2ddisk`; slashes, as in a list from Windows; or
-/// escapes. They are never slashes beside a true slash, nor before a sign that somebody might escape.
-fn backslashes(text: &str) -> Vec<String> {
+/// Returns the interpretations of a text's backslashes: literal, as in `mnt-my\x2ddisk`; separators, as in a list from
+/// Windows; or escapes. They are not separators if the text has a slash, or if one precedes a special character.
+fn backslash_readings(text: &str) -> Vec<String> {
     let begins_name = |part: &str| part.starts_with(|first: char| first.is_alphanumeric() || first == '_');
     let may_separate = !text.contains('/') && text.trim_end_matches('\\').split('\\').skip(1).all(begins_name);
     let mut all = vec![text.replace('\\', r"\\")];
-    all.extend(may_separate.then(|| text.replace('\\', "/")));
+    if may_separate {
+        all.push(text.replace('\\', "/"));
+    }
     all.push(text.into());
     all.dedup();
     all
@@ -113,13 +122,13 @@ fn uncommented(line: &str) -> &str {
     &line[..line.match_indices('#').map(|(at, _)| at).find(is_comment).unwrap_or(line.len())]
 }
 
-/// Escapes `signs` in a pattern.
-fn escaped(pattern: &str, signs: &str) -> String {
+/// Escapes each of the characters `special` in a pattern, unless it is escaped already.
+fn escaped(pattern: &str, special: &str) -> String {
     let mut text = String::new();
     let mut letters = pattern.chars();
     while let Some(letter) = letters.next() {
         match letter {
-            sign if signs.contains(sign) => text.extend(['\\', sign]),
+            sign if special.contains(sign) => text.extend(['\\', sign]),
             '\\' => text.extend([letter].into_iter().chain(letters.next())),
             _ => text.push(letter),
         }
@@ -127,53 +136,56 @@ fn escaped(pattern: &str, signs: &str) -> String {
     text
 }
 
-/// The pattern that matches only `text`.
+/// Returns the pattern that matches only `text`.
 pub(super) fn literal(text: &str) -> String {
     escaped(text, "*?[]{}\\")
 }
 
-/// Whether bracketed text is a word (`old`, `2021-22`, `1`) rather than a class (`Cc`, `0-9`, `abc`).
+/// Returns whether bracketed text is a word (`old`, `2021-22`, `1`) rather than a class (`Cc`, `0-9`, `abc`).
 fn is_word(inside: &str) -> bool {
     let letters: Vec<char> = inside.chars().collect();
     let is_run = letters.windows(2).all(|pair| u32::from(pair[0]) + 1 == u32::from(pair[1]));
     let in_ranges = 2 * inside.matches('-').count();
     let loose = letters.iter().filter(|letter| letter.is_alphanumeric()).count().saturating_sub(in_ranges);
-    (loose == 1 && letters.len() == 1) || (loose >= WORD && !is_run && !inside.starts_with(['!', '^']))
+    (loose == 1 && letters.len() == 1) || (loose >= MIN_WORD_LETTERS && !is_run && !inside.starts_with(['!', '^']))
 }
 
-/// True for `[old] x` and `*[draft]*`, false for `*.py[cod]`.
+/// Returns true for `[old] x` and `*[draft]*`, and false for `*.py[cod]`.
 fn has_word_in_brackets(pattern: &str) -> bool {
     pattern.match_indices('[').any(|(at, _)| {
-        let goes_on = pattern[..at].ends_with(|before: char| before.is_alphanumeric() || ".\\".contains(before));
-        !goes_on && pattern[at + 1..].split_once(']').is_some_and(|(inside, _)| is_word(inside))
+        let continues_name = pattern[..at].ends_with(|before: char| before.is_alphanumeric() || ".\\".contains(before));
+        !continues_name && pattern[at + 1..].split_once(']').is_some_and(|(inside, _)| is_word(inside))
     })
 }
 
-/// The globs of a pattern. It matches the end of any path, unless it begins at the root, at home or with a dot.
+/// Returns the globs for a pattern. A pattern that starts with `/`, `~`, `./` or `../` is anchored there, and any other
+/// matches the end of a path. `folders` are the paths of the backup.
 fn anchored(pattern: &str, folders: &[Bytes]) -> Vec<String> {
     let parts: Vec<&str> = pattern.split('/').collect();
     let is_relative = matches!(parts[0], "." | "..");
     let is_at_home = matches!(parts[0], "~" | "$HOME" | "${HOME}" | r"$\{HOME\}");
-    let below = |parts: &[&str]| {
+    let join_parts = |parts: &[&str]| {
         let mut parts: Vec<&str> = parts.iter().copied().filter(|part| !matches!(*part, "" | ".")).collect();
         // Match the folder's contents, but not the folder itself.
         parts.extend((parts.last() == Some(&"**")).then_some("*"));
         parts.join("/")
     };
-    if below(&parts).is_empty() {
+    if join_parts(&parts).is_empty() {
         return Vec::new();
     }
     // A lone `~` means the stray name that a mistyped target leaves behind, not the home folder.
-    if !(is_relative || is_at_home || parts[0].is_empty()) || below(&parts) == "~" {
-        return vec![format!("**/{}", below(&parts))];
+    if !(is_relative || is_at_home || parts[0].is_empty()) || join_parts(&parts) == "~" {
+        return vec![format!("**/{}", join_parts(&parts))];
     }
+
     // The parts before the first wildcard are a local path, which may lead through links.
-    let plain = 1 + parts[1..].iter().take_while(|part| !part.contains(['*', '?', '[', '{', '\\'])).count();
+    let literal_parts = 1 + parts[1..].iter().take_while(|part| !part.contains(['*', '?', '[', '{', '\\'])).count();
     let first = if is_at_home { "~" } else { parts[0] };
-    let rest = below(&parts[plain..]);
-    let start = PathBuf::from(format!("{first}/{}", parts[1..plain].join("/")));
+    let rest = join_parts(&parts[literal_parts..]);
+    let start = PathBuf::from(format!("{first}/{}", parts[1..literal_parts].join("/")));
     let folders = folders.iter().map(|folder| PathBuf::from(&OsStr::from_bytes(folder)));
     let is_inside = |path: &Path| folders.clone().any(|folder| path.starts_with(folder));
+
     // A backup follows no link inside its folders, so resolve only the links above them.
     let real = |path: PathBuf| {
         let found = names::local(&names::stored(&path)).and_then(|local| canonical(&local).ok());
@@ -184,10 +196,12 @@ fn anchored(pattern: &str, folders: &[Bytes]) -> Vec<String> {
     };
     let written = whole(&start);
     let base = whole(Path::new(&format!("{first}/")));
-    let followed = (1..plain).fold(real(base), |above, at| {
+    let followed = (1..literal_parts).fold(real(base), |above, at| {
         let path = paths::without_dots(&above.join(parts[at]));
-        if is_inside(&above) || below(&parts[at + 1..]).is_empty() { path } else { real(path) }
+        if is_inside(&above) || join_parts(&parts[at + 1..]).is_empty() { path } else { real(path) }
     });
+
+    // A `./` pattern that points outside the backup is also tried relative to each backed-up folder.
     let is_elsewhere = parts[0] == "." && !is_inside(&followed);
     let mut starts = vec![written, followed];
     if is_elsewhere {

@@ -1,10 +1,11 @@
 //! Moves the local files that a restore must not overwrite into a dated folder, where they keep their relative paths.
 //!
-//! The folder is created with its first file, directly inside the restored folder. Nothing is ever copied, so a file on
-//! another file system gets a folder of the same name there. So does a file whose restored folder is not writable.
+//! The folder is created on first use, directly inside the restored folder. Files are never copied, so a file on
+//! another file system gets a folder of the same name on that file system. The same happens if the restored folder is
+//! read-only.
 //!
-//! Where the file system has hard links, a file is linked into the folder, and that is synced before the file loses its
-//! old name. Elsewhere it is renamed.
+//! Where the file system has hard links, a file is first linked into the folder. That link is synced before the old
+//! name is removed. On other file systems the file is renamed.
 
 mod record;
 
@@ -29,8 +30,8 @@ use crate::session::Session;
 /// The date and time follow this in the folder's name.
 const NAME_PREFIX: &str = "replaced-by-restore-";
 
-/// Most numbers that are tried for a name that is taken.
-const NAME_ATTEMPTS: u32 = 1000;
+/// The maximum number of numeric suffixes that are tried when a name is taken.
+const MAX_NAME_ATTEMPTS: u32 = 1000;
 
 /// The original folders may have been private, so only their owner may enter the new ones.
 const FOLDER_MODE: u32 = 0o700;
@@ -46,13 +47,13 @@ pub struct Displaced {
     pub folders: Vec<PathBuf>,
 }
 
-/// The dated folder of one restore. Clones share it.
+/// Moves files into the dated folder of one restore. Clones share that folder.
 #[derive(Clone)]
 pub struct Displacer {
     started_ms: u64,
     /// The number of components in the absolute path of the restored folder.
     depth: usize,
-    /// The vault whose status lists the folder.
+    /// The vault whose `status` lists the dated folder.
     vault: Option<VaultFolder>,
     is_dry_run: bool,
     state: Arc<Mutex<DisplacerState>>,
@@ -60,7 +61,7 @@ pub struct Displacer {
 
 #[derive(Default)]
 struct DisplacerState {
-    /// The dated folders, by the folder that each is in.
+    /// The dated folders, by their parent folders.
     folders: BTreeMap<PathBuf, PathBuf>,
     size: TreeSize,
     /// Folders with new names that may not be on the disk yet.
@@ -68,8 +69,8 @@ struct DisplacerState {
 }
 
 impl Displacer {
-    /// For a restore of the files and folders at these local paths. The deepest folder that holds or is each of them
-    /// counts as the restored folder.
+    /// Creates a displacer for a restore to these local paths. Their deepest common ancestor counts as the restored
+    /// folder.
     #[must_use]
     pub fn new(session: &Session, home: &Home, restored: &[PathBuf]) -> Self {
         Self::at(session.now_ms(), record::local_vault(session, home), restored)
@@ -83,12 +84,12 @@ impl Displacer {
         Self { started_ms, depth, vault, is_dry_run: false, state: Arc::default() }
     }
 
-    /// In a dry run it only counts.
+    /// Sets whether files are only counted, and not moved.
     pub(super) fn with_dry_run(self, is_dry_run: bool) -> Self {
         Self { is_dry_run, ..self }
     }
 
-    /// What has been moved so far.
+    /// Returns what has been moved so far.
     #[must_use]
     pub fn displaced(&self) -> Displaced {
         let state = self.state.lock();
@@ -101,12 +102,12 @@ impl Displacer {
 
     /// Moves a file or a folder aside, together with the existing files whose names add one of the `suffixes` to its
     /// name. Returns its new path.
-    pub(super) fn move_aside(&self, place: &Path, suffixes: &[&str]) -> io::Result<PathBuf> {
-        let moved_to = self.preserve(place, suffixes)?;
+    pub(super) fn move_aside(&self, local_path: &Path, suffixes: &[&str]) -> io::Result<PathBuf> {
+        let moved_to = self.preserve(local_path, suffixes)?;
         self.sync()?;
         if !self.is_dry_run {
             for suffix in [""].iter().chain(suffixes) {
-                let old_name = path_of(place, suffix);
+                let old_name = path_of(local_path, suffix);
                 if is_same_file(&old_name, &path_of(&moved_to, suffix)) {
                     fs::remove_file(old_name)?;
                 }
@@ -115,17 +116,17 @@ impl Displacer {
         Ok(moved_to)
     }
 
-    /// The first half of [`Self::move_aside`]: the files may still have their old names too. The caller must call
-    /// [`Self::sync`] before it replaces those.
-    pub(super) fn preserve(&self, place: &Path, suffixes: &[&str]) -> io::Result<PathBuf> {
-        let place = std::path::absolute(place)?;
-        let exists = |suffix: &&str| path_of(&place, suffix).symlink_metadata().is_ok();
+    /// Does the first half of `move_aside`: afterwards the files may still have their old names too. The caller must
+    /// call `sync` before it replaces those.
+    pub(super) fn preserve(&self, local_path: &Path, suffixes: &[&str]) -> io::Result<PathBuf> {
+        let local_path = std::path::absolute(local_path)?;
+        let exists = |suffix: &&str| path_of(&local_path, suffix).symlink_metadata().is_ok();
         let members = Vec::from_iter([""].iter().chain(suffixes).copied().filter(exists));
-        let size = members.iter().map(|suffix| TreeSize::of(&path_of(&place, suffix))).sum();
+        let size = members.iter().map(|suffix| TreeSize::of(&path_of(&local_path, suffix))).sum();
         let mut state = self.state.lock();
         let mut result = Err(ErrorKind::NotFound.into());
-        for base in self.bases(&place) {
-            result = self.preserve_in(&mut state, base, &place, &members);
+        for base in self.bases(&local_path) {
+            result = self.preserve_in(&mut state, base, &local_path, &members);
             let may_work_deeper =
                 [ErrorKind::CrossesDevices, ErrorKind::PermissionDenied, ErrorKind::ReadOnlyFilesystem];
             if !result.as_ref().is_err_and(|error| may_work_deeper.contains(&error.kind())) {
@@ -138,7 +139,7 @@ impl Displacer {
         result
     }
 
-    /// Returns once all that was preserved will outlast a power cut.
+    /// Makes all preserved files durable under their new names.
     pub(super) fn sync(&self) -> io::Result<()> {
         let mut state = self.state.lock();
         let mut syncer = Syncer::default();
@@ -148,9 +149,9 @@ impl Displacer {
         Ok(())
     }
 
-    /// The folders in which the dated folder for `place` may be, the best one first.
-    fn bases<'p>(&self, place: &'p Path) -> Vec<&'p Path> {
-        let Some(parent) = place.parent() else { return Vec::new() };
+    /// Returns the candidate parents of the dated folder for `local_path`, the best one first.
+    fn bases<'p>(&self, local_path: &'p Path) -> Vec<&'p Path> {
+        let Some(parent) = local_path.parent() else { return Vec::new() };
         let device = |folder: &Path| stat(folder).map(|it| it.dev()).ok();
         let own_device = device(parent);
         let is_suitable = |folder: &&Path| folder.components().count() >= self.depth && device(folder) == own_device;
@@ -160,14 +161,15 @@ impl Displacer {
         bases
     }
 
+    /// Links or moves a file into the dated folder inside `base`. `members` are the suffixes of the files to move.
     fn preserve_in(
         &self,
         state: &mut DisplacerState,
         base: &Path,
-        place: &Path,
+        local_path: &Path,
         members: &[&str],
     ) -> io::Result<PathBuf> {
-        let relative = place.strip_prefix(base).map_err(io::Error::other)?;
+        let relative = local_path.strip_prefix(base).map_err(io::Error::other)?;
         let folder = match state.folders.get(base) {
             Some(folder) => folder.clone(),
             None => self.create_dated_folder(base)?,
@@ -177,7 +179,7 @@ impl Displacer {
             state.folders.insert(base.into(), folder);
             return Ok(destination);
         }
-        let result = create_parents(base, &folder, relative).and_then(|()| link_all(place, &destination, members));
+        let result = create_parents(base, &folder, relative).and_then(|()| link_all(local_path, &destination, members));
         let parents = destination.ancestors().skip(1).take_while(|parent| parent.starts_with(&folder));
         if result.is_ok() {
             state.unsynced.extend(parents.chain([base]).map(PathBuf::from));
@@ -191,7 +193,7 @@ impl Displacer {
         result
     }
 
-    /// Each restore gets a new folder, so that the file groups of two moments never meet in one.
+    /// Creates a dated folder. Each restore gets a new one, so that two versions of a file group are never mixed.
     fn create_dated_folder(&self, base: &Path) -> io::Result<PathBuf> {
         let first_choice = base.join(format!("{NAME_PREFIX}{}", dates::as_name(self.started_ms)));
         if self.is_dry_run {
@@ -211,22 +213,23 @@ impl Displacer {
     }
 }
 
-/// Whether two paths are hard links to one file.
+/// Returns whether two paths are hard links to one file.
 pub(super) fn is_same_file(left: &Path, right: &Path) -> bool {
     let identity = |path: &Path| lstat(path).map(|it| (it.dev(), it.ino())).ok();
     identity(left).is_some_and(|left| identity(right) == Some(left))
 }
 
-/// `name`, `name.2`, `name.3` and so on.
+/// Yields `name`, `name.2`, `name.3` and so on.
 fn numbered_names(name: &Path) -> impl Iterator<Item = PathBuf> {
-    let numbered = (2..NAME_ATTEMPTS).map(move |number| path_of(name, &format!(".{number}")));
+    let numbered = (2..MAX_NAME_ATTEMPTS).map(move |number| path_of(name, &format!(".{number}")));
     [name.to_path_buf()].into_iter().chain(numbered)
 }
 
+/// Creates a private folder with the same owner as the `original`.
 fn create_folder_like(folder: &Path, original: &Path) -> io::Result<()> {
     files::make_folder(folder, FOLDER_MODE)?;
     if let Some((user, group)) = fs::metadata(original).ok().and_then(|it| it.owner()) {
-        // Only root can give a folder away. Anybody else keeps it.
+        // Only root can change the owner. For other users the folder stays their own.
         let _ = set_owner(folder, user, group);
     }
     Ok(())
@@ -238,7 +241,7 @@ fn create_parents(base: &Path, folder: &Path, relative: &Path) -> io::Result<()>
     for name in relative.parent().into_iter().flatten() {
         parent.push(name);
         let copy = folder.join(&parent);
-        if !copy.symlink_metadata().is_ok_and(|there| there.is_dir()) {
+        if !copy.symlink_metadata().is_ok_and(|existing| existing.is_dir()) {
             create_folder_like(&copy, &base.join(&parent))?;
         }
     }
@@ -246,10 +249,11 @@ fn create_parents(base: &Path, folder: &Path, relative: &Path) -> io::Result<()>
 }
 
 /// Links or renames all members to names that are free, or none of them. `members` are suffixes of both paths.
-fn link_all(place: &Path, destination: &Path, members: &[&str]) -> io::Result<PathBuf> {
+fn link_all(local_path: &Path, destination: &Path, members: &[&str]) -> io::Result<PathBuf> {
     let is_free = |name: &PathBuf| members.iter().all(|suffix| path_of(name, suffix).symlink_metadata().is_err());
     let destination = numbered_names(destination).find(is_free).ok_or(ErrorKind::AlreadyExists)?;
-    let pairs = Vec::from_iter(members.iter().map(|suffix| (path_of(place, suffix), path_of(&destination, suffix))));
+    let pairs =
+        Vec::from_iter(members.iter().map(|suffix| (path_of(local_path, suffix), path_of(&destination, suffix))));
     for (done, (from, to)) in pairs.iter().enumerate() {
         let Err(error) = link_or_rename(from, to) else { continue };
         for (from, to) in &pairs[..done] {

@@ -1,4 +1,7 @@
-//! Creates one file, link or device in an existing folder. Content that is already in place is not fetched.
+//! Restores one file, link or device into an existing folder, and keeps the restore's statistics.
+//!
+//! `rounds` first calls `prepare`, which compares the entry with what is on the disk. If content is needed, `write`
+//! downloads it into a temporary file and hands that to the `renamer`. `collect` then counts the finished files.
 
 use std::collections::HashMap;
 use std::ffi::OsStr;
@@ -27,25 +30,27 @@ use crate::session::{Reader, SessionError};
 use crate::vault::attributes::Attributes;
 use crate::vault::entry::{Entry, INLINE_LIMIT, Kind, TARGET_LIMIT};
 
-/// Files up to this many bytes are always fetched whole. Larger ones reuse what is here of them.
+/// Files up to this many bytes are always downloaded whole. Larger ones reuse chunks of a local or partial version.
 pub(super) const SMALL: u64 = 16 << 20;
 
-/// How finely FAT, older file systems, exFAT and NTFS keep a time.
+/// The time resolutions of FAT, older Unix file systems, exFAT and NTFS.
 const TIME_STEPS_NS: [u64; 4] = [2_000_000_000, 1_000_000_000, 10_000_000, 100];
 
-/// Most partial files kept for a retry.
+/// The maximum number of partial files that are kept for a retry.
 const PARTIAL_LIMIT: usize = 16;
 
-/// How far [`Files::prepare`] has got with an entry.
+/// The result of preparing an entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Prepared {
+    /// The entry exists now, and needs nothing more.
     Done,
-    /// Something else has its place, and stays.
+    /// A different local file is at its path, and is kept.
     Kept,
     /// It is a file whose bytes have to be written.
     NeedsContent,
 }
 
+/// Creates the non-folder entries of one restore.
 pub(super) struct Files<'a> {
     reader: &'a Reader,
     reporter: &'a dyn Reporter,
@@ -55,14 +60,14 @@ pub(super) struct Files<'a> {
     linked: HashMap<(u64, u64), (PathBuf, Entry)>,
     /// Large files whose remainder could not be read, by target path.
     partial: HashMap<PathBuf, fs::File>,
-    /// Bytes reported as progress that ended up in no finished file.
+    /// Bytes that were reported as progress, but whose file then failed. They are subtracted from later progress.
     overcounted: u64,
     leftovers: Leftovers,
     renamer: Renamer,
     versions: StoredVersions<'a>,
-    /// Some local file stays on the disk beside the one that replaces it.
+    /// At least one replaced local file is moved aside, and so still takes disk space.
     pub(super) is_keeping_both: bool,
-    /// `None` in a dry run, and for a small file alone.
+    /// The journal of finished files. It is `None` in a dry run, and when restoring a single small file.
     pub(super) finished: Option<Finished>,
 }
 
@@ -91,11 +96,12 @@ impl<'a> Files<'a> {
         }
     }
 
-    /// Call it before the first file.
+    /// Allows only these local files to be replaced. Call it before the first file.
     pub(super) fn replace_only(&mut self, outdated: OutdatedFiles) {
         self.renamer = Renamer::new(Replacing::Only(outdated));
     }
 
+    /// Reports progress.
     fn advance(&mut self, bytes: u64) {
         self.reporter.report(Event::Advanced(bytes.saturating_sub(self.overcounted)));
         self.overcounted = self.overcounted.saturating_sub(bytes);
@@ -105,23 +111,25 @@ impl<'a> Files<'a> {
         &self.renamer.replacing
     }
 
-    /// Asks whether the vault has the contents of a local file that is about to be replaced. `there` is its metadata,
-    /// from before it is read. Returns whether it may be overwritten for as long as it stays unchanged.
-    pub(super) async fn examine(&mut self, key: &Bytes, place: &Path, there: &fs::Metadata) -> bool {
+    /// Checks whether the vault has the contents of a local file that is about to be replaced, and remembers the
+    /// answer. `existing` is the file's metadata from before the check. Returns whether the file may be overwritten
+    /// while unchanged.
+    pub(super) async fn examine(&mut self, key: &Bytes, local_path: &Path, existing: &fs::Metadata) -> bool {
         let Replacing::Safely { stored, .. } = &self.renamer.replacing else { return true };
-        if !there.is_file() {
+        if !existing.is_file() {
             return true;
         }
         // Reading a cloud's placeholder would download it.
-        let is_stored =
-            !there.is_placeholder() && Box::pin(self.versions.have_contents_of(key, place, there.len())).await;
+        let is_stored = !existing.is_placeholder()
+            && Box::pin(self.versions.have_contents_of(key, local_path, existing.len())).await;
         if is_stored {
-            stored.add(place, there);
+            stored.add(local_path, existing);
         }
         self.is_keeping_both |= !is_stored;
         is_stored
     }
 
+    /// Counts and reports a replaced local file.
     pub(super) fn replaces(&mut self, path: &Path, moved_to: Option<&Path>) {
         if let Replacing::Safely { stored, .. } = self.replacing() {
             stored.remove(path);
@@ -140,63 +148,65 @@ impl<'a> Files<'a> {
         self.advance(entry.size);
     }
 
-    /// Counts a file that the caller has [fetched](Self::fetch), renamed and synced.
+    /// Counts a file that the caller has fetched, renamed and synced itself.
     pub(super) fn count_created(&mut self, job: Job) {
         self.count(job, &Placement::Created);
     }
 
-    /// After a full disk, and only with the option `overwrite`: deletes the file or folder at `place` if `needed` bytes
-    /// fit once it is gone. Returns whether it has.
-    pub(super) fn delete_to_make_space(&mut self, place: &Path, needed: u64) -> bool {
-        let Ok(file) = open_to_sync(place) else { return false };
+    /// Deletes the file or folder at `local_path` if that makes space for `needed` bytes, and returns whether it did.
+    /// This is used on a full disk, and only with the option `overwrite`.
+    pub(super) fn delete_to_make_space(&mut self, local_path: &Path, needed: u64) -> bool {
+        let Ok(file) = open_to_sync(local_path) else { return false };
         let Ok((_, free)) = space(&file) else { return false };
         drop(file);
-        let partial = self.leftovers.of(place).map_or(0, |partial| TreeSize::of(&partial).bytes);
-        let would_fit = free + partial + TreeSize::of(place).bytes >= needed;
+        let partial = self.leftovers.of(local_path).map_or(0, |partial| TreeSize::of(&partial).bytes);
+        let would_fit = free + partial + TreeSize::of(local_path).bytes >= needed;
         let is_deleted = matches!(self.replacing(), Replacing::All)
             && would_fit
-            && fs::remove_file(place).or_else(|_| fs::remove_dir_all(place)).is_ok();
+            && fs::remove_file(local_path).or_else(|_| fs::remove_dir_all(local_path)).is_ok();
         if is_deleted {
-            self.replaces(place, None);
+            self.replaces(local_path, None);
         }
         is_deleted
     }
 
-    /// The file system and the inode that all names of a file with hard links share.
+    /// Returns the file system number and the inode that all hard links to a file share, if it has any.
     pub(super) fn link_group(&self, entry: &Entry) -> Option<(u64, u64)> {
         let attributes = self.attributes(entry).ok()?;
         Some((attributes.linked?, attributes.inode))
     }
 
-    /// Whether a large file may take chunks from an older or a partial version on this machine.
-    pub(super) fn has_local_chunks(&mut self, Job { entry, place, .. }: &Job) -> bool {
-        entry.size > SMALL && (self.partial.contains_key(place) || place.exists() || self.leftovers.of(place).is_some())
+    /// Returns whether a large file can reuse chunks from an older or a partial local version.
+    pub(super) fn has_local_chunks(&mut self, Job { entry, local_path, .. }: &Job) -> bool {
+        entry.size > SMALL
+            && (self.partial.contains_key(local_path) || local_path.exists() || self.leftovers.of(local_path).is_some())
     }
 
-    /// Whether no written file waits for its final name.
+    /// Returns whether no written file is waiting to be renamed.
     pub(super) fn is_idle(&self) -> bool {
         self.renamer.is_idle()
     }
 
-    /// Counts and notes the files that have reached the disk, and returns those that were kept out or have failed.
-    /// Waits for `all` files, or else only until there is room for another. It must follow each file.
+    /// Counts and records the files that are now durable, and returns those that failed or were blocked by a kept file.
+    ///
+    /// It waits for `all` files, or else only until the batch has space for another. Call it after each file.
     pub(super) async fn collect(&mut self, all: bool) -> Result<Vec<(Job, Result<Prepared, FileError>)>, FileError> {
         let stopped = || SessionError::Internal("the thread that syncs restored files has stopped".into());
-        let mut others = Vec::new();
+        let mut unfinished = Vec::new();
         for (job, placement) in self.renamer.collect(all).await.ok_or_else(stopped)? {
-            match placement.map_err(at(&job.place)) {
-                Err(error) => others.push((job, Err(error))),
+            match placement.map_err(at(&job.local_path)) {
+                Err(error) => unfinished.push((job, Err(error))),
                 Ok(Placement::Kept) => {
                     self.stats.kept += 1;
-                    others.push((job, Ok(Prepared::Kept)));
+                    unfinished.push((job, Ok(Prepared::Kept)));
                 }
                 Ok(placement) => self.count(job, &placement),
             }
         }
-        Ok(others)
+        Ok(unfinished)
     }
 
-    fn count(&mut self, Job { entry, place, .. }: Job, placement: &Placement) {
+    fn count(&mut self, Job { entry, local_path, .. }: Job, placement: &Placement) {
         if *placement == Placement::Same {
             self.stats.same += 1;
         } else {
@@ -204,19 +214,21 @@ impl<'a> Files<'a> {
             self.stats.bytes += entry.size;
         }
         if let Placement::Replaced { moved_to } = placement {
-            self.replaces(&place, moved_to.as_deref());
+            self.replaces(&local_path, moved_to.as_deref());
         }
-        self.finished.iter_mut().for_each(|finished| finished.add(&entry, &place));
+        if let Some(finished) = &mut self.finished {
+            finished.add(&entry, &local_path);
+        }
         if let Some(group) = self.link_group(&entry) {
-            self.linked.insert(group, (place, entry));
+            self.linked.insert(group, (local_path, entry));
         }
     }
 
-    fn was_finished(&self, entry: &Entry, place: &Path) -> bool {
-        self.finished.as_ref().is_some_and(|finished| finished.has(entry, place))
+    fn was_finished(&self, entry: &Entry, local_path: &Path) -> bool {
+        self.finished.as_ref().is_some_and(|finished| finished.has(entry, local_path))
     }
 
-    /// Creates anything but a folder, and waits until a file is in its place. No other file may be on its way there.
+    /// Creates a non-folder entry, and waits until it is durable. No other file may be waiting to be renamed.
     pub(super) async fn make(&mut self, job: &Job) -> Result<Prepared, FileError> {
         let mut prepared = self.prepare(job).await?;
         if prepared == Prepared::NeedsContent {
@@ -226,50 +238,54 @@ impl<'a> Files<'a> {
         self.collect(true).await?.pop().map_or(Ok(prepared), |(_, other)| other)
     }
 
-    /// Creates anything but a folder, as far as that needs no bytes of a file.
-    pub(super) async fn prepare(&mut self, job @ Job { entry, place, .. }: &Job) -> Result<Prepared, FileError> {
-        let mut there = fs::symlink_metadata(place);
-        if there.as_ref().is_ok_and(fs::Metadata::is_dir) {
-            if self.options.keep || !is_empty_folder(place) {
-                let what = "is a folder and was not removed: move it away, or restore to another place";
-                return Err(FileError::InTheWay(place.into(), what));
+    /// Creates a non-folder entry, except that it downloads no file content.
+    pub(super) async fn prepare(&mut self, job @ Job { entry, local_path, .. }: &Job) -> Result<Prepared, FileError> {
+        let mut existing = fs::symlink_metadata(local_path);
+        if existing.as_ref().is_ok_and(fs::Metadata::is_dir) {
+            if self.options.keep || !is_empty_folder(local_path) {
+                let problem = "is a folder and was not removed: move it away, or restore to another place";
+                return Err(FileError::InTheWay(local_path.into(), problem));
             }
             if !self.options.dry_run {
-                fs::remove_dir(place).map_err(at(place))?;
+                fs::remove_dir(local_path).map_err(at(local_path))?;
             }
-            there = Err(io::ErrorKind::NotFound.into());
+            existing = Err(io::ErrorKind::NotFound.into());
         }
-        if !self.options.preserve_all && there.as_ref().is_ok_and(|there| !there.is_file() && !there.is_symlink()) {
-            let what = "is a device or a pipe and was not replaced: choose another target";
-            return Err(FileError::InTheWay(place.into(), what));
+        if !self.options.preserve_all
+            && existing.as_ref().is_ok_and(|existing| !existing.is_file() && !existing.is_symlink())
+        {
+            let problem = "is a device or a pipe and was not replaced: choose another target";
+            return Err(FileError::InTheWay(local_path.into(), problem));
         }
-        let Ok(there) = there else { return self.make_or_link(job, false).await };
-        if self.is_as_it_was(entry, place).await? {
+
+        let Ok(existing) = existing else { return self.make_or_link(job, false).await };
+        if self.is_as_it_was(entry, local_path).await? {
             return self.make_or_link(job, true).await;
         }
-        if !self.replacing().allows(place) {
+        if !self.replacing().allows(local_path) {
             self.count_kept(entry);
             return Ok(Prepared::Kept);
         }
-        self.examine(&job.key, place, &there).await;
-        // A file with contents makes way for itself when it gets its name.
+
+        self.examine(&job.key, local_path, &existing).await;
+        // A regular file displaces the local one later, when it is renamed.
         let mut moved_to = None;
         if self.is_made_at_once(entry) {
-            moved_to = self.replacing().make_way(place).map_err(at(place))?;
+            moved_to = self.replacing().make_way(local_path).map_err(at(local_path))?;
         }
         let prepared = self.make_or_link(job, false).await?;
         if prepared == Prepared::Done || moved_to.is_some() {
-            self.replaces(place, moved_to.as_deref());
+            self.replaces(local_path, moved_to.as_deref());
         }
         Ok(prepared)
     }
 
-    /// Takes an entry that the caller has found in its place.
+    /// Finishes an entry whose content the caller has already found on the disk.
     pub(super) async fn accept(&mut self, job: &Job) -> Result<Prepared, FileError> {
         self.make_or_link(job, true).await
     }
 
-    /// Whether [`Self::make_or_link`] itself puts this entry in the place of another file.
+    /// Returns whether `make_or_link` creates this entry immediately, without a temporary file.
     fn is_made_at_once(&self, entry: &Entry) -> bool {
         match entry.kind {
             Kind::File => self.options.dry_run || self.first_name(entry).is_some(),
@@ -281,27 +297,35 @@ impl<'a> Files<'a> {
         }
     }
 
-    /// The path at which another name of this file has been restored.
+    /// Returns the path at which another hard link to this file has been restored.
     fn first_name(&self, entry: &Entry) -> Option<&Path> {
         let (first, first_entry) = self.linked.get(&self.link_group(entry)?)?;
         (first_entry.identity() == entry.identity()).then_some(first)
     }
 
-    /// Creates a file, or a hard link if another of its names exists. `same` means that the content is in place.
-    async fn make_or_link(&mut self, job @ Job { entry, place, .. }: &Job, same: bool) -> Result<Prepared, FileError> {
+    /// Creates an entry, as a hard link if another of its names exists. `same` means that its content is already there.
+    async fn make_or_link(
+        &mut self,
+        job @ Job { entry, local_path, .. }: &Job,
+        same: bool,
+    ) -> Result<Prepared, FileError> {
         if self.options.dry_run {
-            let (files, bytes) = if same { (0, 0) } else { (1, entry.size) };
-            self.stats.same += u64::from(same);
-            (self.stats.files, self.stats.bytes) = (self.stats.files + files, self.stats.bytes + bytes);
+            if same {
+                self.stats.same += 1;
+            } else {
+                self.stats.files += 1;
+                self.stats.bytes += entry.size;
+            }
             return Ok(Prepared::Done);
         }
+
         self.attributes(entry)?;
         let group = self.link_group(entry);
         if let Some(first) = self.first_name(entry) {
-            let is_linked = same && is_same_file(first, place);
+            let is_linked = same && is_same_file(first, local_path);
             // The existing file stays until the link replaces it.
-            let temporary = place.with_file_name(format!(".potluck-{}", std::process::id()));
-            let made = || fs::hard_link(first, &temporary).and_then(|()| replace(&temporary, place));
+            let temporary = local_path.with_file_name(format!(".potluck-{}", std::process::id()));
+            let made = || fs::hard_link(first, &temporary).and_then(|()| replace(&temporary, local_path));
             if is_linked || made().is_ok() {
                 self.stats.same += u64::from(is_linked);
                 self.stats.files += u64::from(!is_linked);
@@ -310,28 +334,31 @@ impl<'a> Files<'a> {
             }
             // Some file systems have no hard links, so fall back to a copy.
         }
+
         if entry.kind == Kind::File && !same {
             return Ok(Prepared::NeedsContent);
         }
         self.make_new(job, same).await?;
-        self.linked.extend(group.map(|group| (group, (place.clone(), entry.clone()))));
+        if let Some(group) = group {
+            self.linked.insert(group, (local_path.clone(), entry.clone()));
+        }
         Ok(Prepared::Done)
     }
 
-    /// Creates a link or a special file. With `same`, only sets the metadata.
-    async fn make_new(&mut self, job @ Job { entry, place, .. }: &Job, same: bool) -> Result<(), FileError> {
+    /// Creates a link or a special file. If the entry is already there (`same`), this only sets its metadata.
+    async fn make_new(&mut self, job @ Job { entry, local_path, .. }: &Job, same: bool) -> Result<(), FileError> {
         match entry.kind {
-            Kind::File => self.confirm(job),
+            Kind::File => self.confirm_existing(job),
             _ if same => {
                 self.stats.same += 1;
                 if self.options.preserve_all {
-                    self.set_metadata(place, entry);
+                    self.set_metadata(local_path, entry);
                 }
                 Ok(())
             }
-            Kind::Symlink => self.link(entry, place).await,
+            Kind::Symlink => self.create_symlink(entry, local_path).await,
             Kind::Fifo | Kind::Socket | Kind::CharDevice | Kind::BlockDevice if self.options.preserve_all => {
-                self.special(entry, place)
+                self.create_special(entry, local_path)
             }
             Kind::Other(kind) => {
                 Err(FileError::Unsupported(format!("a newer Potluck is needed for this kind of file ({kind})")))
@@ -340,37 +367,38 @@ impl<'a> Files<'a> {
         }
     }
 
-    /// Takes a file whose content is in place. Whoever wrote it may not have synced it.
-    fn confirm(&mut self, job @ Job { entry, place, .. }: &Job) -> Result<(), FileError> {
+    /// Finishes a file whose content is already there. It is synced, because whoever wrote it may not have done that.
+    fn confirm_existing(&mut self, job @ Job { entry, local_path, .. }: &Job) -> Result<(), FileError> {
         self.advance(entry.size);
-        if !self.was_finished(entry, place) && !self.reader.is_of_gift() {
+        if !self.was_finished(entry, local_path) && !self.reader.is_of_gift() {
             // Opening a cloud's placeholder would download it.
-            let is_here = fs::symlink_metadata(place).is_ok_and(|there| !there.is_placeholder());
-            let file = is_here.then(|| open_to_sync(place));
-            self.set_metadata(place, entry);
-            // A file that cannot be opened gets no note, so the next run compares it again.
+            let is_here = fs::symlink_metadata(local_path).is_ok_and(|existing| !existing.is_placeholder());
+            let file = is_here.then(|| open_to_sync(local_path));
+            self.set_metadata(local_path, entry);
+            // A file that cannot be opened is not recorded as finished, so the next run compares it again.
             if let Some(Ok(file)) = file {
-                return self.renamer.add(job.clone(), file, None).map_err(at(place));
+                return self.renamer.add(job.clone(), file, None).map_err(at(local_path));
             }
         }
         self.stats.same += 1;
         Ok(())
     }
 
-    /// Whether the file at `place` has the entry's content.
-    pub(super) async fn is_there(&self, entry: &Entry, place: &Path) -> Result<bool, FileError> {
-        let there = fs::symlink_metadata(place).ok().filter(|there| there.is_file() && there.len() == entry.size);
-        let Some(there) = there else { return Ok(false) };
-        if there.is_placeholder() {
-            return Ok(there.mtime_ns() == entry.mtime_ns);
+    /// Returns whether the file at `local_path` has the entry's content.
+    pub(super) async fn is_there(&self, entry: &Entry, local_path: &Path) -> Result<bool, FileError> {
+        let existing =
+            fs::symlink_metadata(local_path).ok().filter(|existing| existing.is_file() && existing.len() == entry.size);
+        let Some(existing) = existing else { return Ok(false) };
+        if existing.is_placeholder() {
+            return Ok(existing.mtime_ns() == entry.mtime_ns);
         }
         if self.reader.is_of_gift() && entry.size > INLINE_LIMIT as u64 {
-            // A disk rounds a time by less than its own step.
-            let step = TIME_STEPS_NS.into_iter().find(|step| there.mtime_ns().unsigned_abs().is_multiple_of(*step));
-            return Ok(there.mtime_ns().abs_diff(entry.mtime_ns) < step.unwrap_or(1));
+            // A file system rounds a time by less than its resolution.
+            let step = TIME_STEPS_NS.into_iter().find(|step| existing.mtime_ns().unsigned_abs().is_multiple_of(*step));
+            return Ok(existing.mtime_ns().abs_diff(entry.mtime_ns) < step.unwrap_or(1));
         }
-        let file = fs::File::open(place).map_err(at(place))?;
-        let metadata = file.metadata().map_err(at(place))?;
+        let file = fs::File::open(local_path).map_err(at(local_path))?;
+        let metadata = file.metadata().map_err(at(local_path))?;
         match self.reader.matches(entry, Bounded::new(file, &metadata)).await {
             // An unreadable file counts as different.
             Err(SessionError::Source(_)) => Ok(false),
@@ -378,50 +406,52 @@ impl<'a> Files<'a> {
         }
     }
 
-    /// Whether `place` already holds this entry, apart from metadata.
-    pub(super) async fn is_as_it_was(&self, entry: &Entry, place: &Path) -> Result<bool, FileError> {
+    /// Returns whether `local_path` already holds this entry of any kind, apart from metadata.
+    pub(super) async fn is_as_it_was(&self, entry: &Entry, local_path: &Path) -> Result<bool, FileError> {
         match entry.kind {
-            Kind::File => Ok(self.was_finished(entry, place) || self.is_there(entry, place).await?),
+            Kind::File => Ok(self.was_finished(entry, local_path) || self.is_there(entry, local_path).await?),
             Kind::Symlink => {
                 let target = self.reader.open(entry.clone()).read_at(0, TARGET_LIMIT).await?;
-                Ok(fs::read_link(place).is_ok_and(|there| *names::slashed(&there) == target))
+                Ok(fs::read_link(local_path).is_ok_and(|existing| *names::slashed(&existing) == target))
             }
             // A pipe or a device has no content to lose.
-            _ => Ok(fs::symlink_metadata(place).is_ok_and(|there| !there.is_file() && !there.is_symlink())),
+            _ => {
+                Ok(fs::symlink_metadata(local_path).is_ok_and(|existing| !existing.is_file() && !existing.is_symlink()))
+            }
         }
     }
 
-    /// Opens the temporary file, which may have a start already, and a local file that may have more of the chunks.
-    fn begin(&mut self, entry: &Entry, place: &Path) -> io::Result<(SparseWriter, Option<fs::File>)> {
+    /// Opens the temporary file, resuming a partial one if possible. Also returns a local file with reusable chunks.
+    fn open_temporary(&mut self, entry: &Entry, local_path: &Path) -> io::Result<(SparseWriter, Option<fs::File>)> {
         if entry.size <= SMALL {
-            return Ok((SparseWriter::new(entry, place)?, None));
+            return Ok((SparseWriter::new(entry, local_path)?, None));
         }
-        let partial = self.partial.remove(place);
-        let left = self.leftovers.of(place);
+        let partial = self.partial.remove(local_path);
+        let left = self.leftovers.of(local_path);
         if let Some((left, finished)) = left.as_ref().zip(self.finished.as_mut())
             && let Some(start) = finished.start_in(entry, left)
-            && let Ok(temporary) = TempFile::adopt(left, place)
+            && let Ok(temporary) = TempFile::adopt(left, local_path)
         {
             finished.save_start(entry, (&temporary.name.path, &temporary.file), start)?;
             self.advance(start);
-            return Ok((SparseWriter::after(entry, temporary, start), temporary::older(place)));
+            return Ok((SparseWriter::after(entry, temporary, start), temporary::older(local_path)));
         }
-        let older = partial.or_else(|| temporary::older(left.as_deref().unwrap_or(place)));
-        Ok((SparseWriter::new(entry, place)?, older))
+        let older = partial.or_else(|| temporary::older(left.as_deref().unwrap_or(local_path)));
+        Ok((SparseWriter::new(entry, local_path)?, older))
     }
 
-    /// Writes a file and hands it to the renamer. Its bytes come from `shared` as far as that has them.
+    /// Downloads a file and hands it to the renamer. It reads from the `shared` stream as far as that delivers.
     pub(super) async fn write(&mut self, job: &Job, shared: Option<&mut OrderedFiles>) -> Result<(), FileError> {
         let TempFile { file, name } = self.fetch(job, shared).await?;
-        self.renamer.add(job.clone(), file, Some(name)).map_err(at(&job.place))
+        self.renamer.add(job.clone(), file, Some(name)).map_err(at(&job.local_path))
     }
 
-    /// Writes a whole file under its temporary name. It is not synced yet.
+    /// Downloads a whole file under its temporary name. It is not synced yet.
     pub(super) async fn fetch(&mut self, job: &Job, shared: Option<&mut OrderedFiles>) -> Result<TempFile, FileError> {
-        let Job { entry, place, .. } = job;
+        let Job { entry, local_path, .. } = job;
         let (mut writer, older) = match shared {
-            Some(_) => (SparseWriter::new(entry, place).map_err(at(place))?, None),
-            None => self.begin(entry, place).map_err(at(place))?,
+            Some(_) => (SparseWriter::new(entry, local_path).map_err(at(local_path))?, None),
+            None => self.open_temporary(entry, local_path).map_err(at(local_path))?,
         };
         let Err(error) = self.fill(&mut writer, job, shared, older).await else {
             return self.finish(writer, job).await;
@@ -429,15 +459,16 @@ impl<'a> Files<'a> {
         self.overcounted += writer.position();
         let is_retried = matches!(error, FileError::Session(_)) && !self.options.wait.is_zero();
         if is_retried && writer.position() > SMALL && self.partial.len() < PARTIAL_LIMIT {
-            self.partial.insert(place.into(), writer.into_file().map_err(at(place))?);
+            self.partial.insert(local_path.into(), writer.into_file().map_err(at(local_path))?);
         }
         Err(error)
     }
 
+    /// Writes the file's content: first from the `shared` stream, and then the rest from a stream of its own.
     async fn fill(
         &mut self,
         writer: &mut SparseWriter,
-        Job { entry, place, .. }: &Job,
+        Job { entry, local_path, .. }: &Job,
         shared: Option<&mut OrderedFiles>,
         older: Option<fs::File>,
     ) -> Result<(), FileError> {
@@ -447,19 +478,19 @@ impl<'a> Files<'a> {
         }
         if let Some(shared) = shared {
             while let Some(bytes) = shared.next_bytes().await {
-                self.append(writer, entry, &bytes).map_err(at(place))?;
+                self.append(writer, entry, &bytes).map_err(at(local_path))?;
             }
         }
         if writer.position() < entry.size {
             let mut stream = self.reader.open(entry.clone()).stream_from(writer.position(), older);
             while let Some(bytes) = stream.next().await {
-                self.append(writer, entry, &bytes?).map_err(at(place))?;
+                self.append(writer, entry, &bytes?).map_err(at(local_path))?;
             }
         }
         Ok(())
     }
 
-    /// Writes more of a file, and saves the place in a large one from time to time.
+    /// Appends bytes to a file. For a large file, it periodically saves the position for resuming.
     fn append(&mut self, writer: &mut SparseWriter, entry: &Entry, bytes: &[u8]) -> io::Result<()> {
         if entry.size <= SMALL { writer.write(bytes) } else { simulated::block_in_place(|| writer.write(bytes)) }?;
         self.advance(bytes.len() as u64);
@@ -473,41 +504,46 @@ impl<'a> Files<'a> {
     }
 
     /// Sets a written file's length and metadata, and verifies it if asked to.
-    async fn finish(&mut self, writer: SparseWriter, Job { entry, place, .. }: &Job) -> Result<TempFile, FileError> {
-        let TempFile { file, mut name } = writer.end().map_err(at(place))?;
+    async fn finish(
+        &mut self,
+        writer: SparseWriter,
+        Job { entry, local_path, .. }: &Job,
+    ) -> Result<TempFile, FileError> {
+        let TempFile { file, mut name } = writer.end().map_err(at(local_path))?;
         if self.options.verify && !self.is_there(entry, &name.path).await? {
             name.is_kept = false;
-            return Err(FileError::InTheWay(place.into(), "differs from the data that was written"));
+            return Err(FileError::InTheWay(local_path.into(), "differs from the data that was written"));
         }
-        self.stats.metadata_errors.set_metadata(&name.path, place, entry, self.options.preserve_all);
+        self.stats.metadata_errors.set_metadata(&name.path, local_path, entry, self.options.preserve_all);
         Ok(TempFile { file, name })
     }
 
-    async fn link(&mut self, entry: &Entry, place: &Path) -> Result<(), FileError> {
+    async fn create_symlink(&mut self, entry: &Entry, local_path: &Path) -> Result<(), FileError> {
         let target = self.reader.open(entry.clone()).read_at(0, TARGET_LIMIT).await?;
-        make_link(&OsStr::from_bytes(&target), place).map_err(at(place))?;
+        make_link(&OsStr::from_bytes(&target), local_path).map_err(at(local_path))?;
         if self.options.preserve_all {
-            self.set_metadata(place, entry);
+            self.set_metadata(local_path, entry);
         }
         self.stats.files += 1;
         Ok(())
     }
 
-    /// A pipe, a socket or a device.
-    fn special(&mut self, entry: &Entry, place: &Path) -> Result<(), FileError> {
+    /// Creates a pipe, a socket or a device.
+    fn create_special(&mut self, entry: &Entry, local_path: &Path) -> Result<(), FileError> {
         if !MAKES_SPECIAL {
             return Err(FileError::Unsupported("pipes, sockets and devices can be restored only on Linux".into()));
         }
         let device = self.attributes(entry)?.device;
-        if fs::symlink_metadata(place).is_ok() {
-            fs::remove_file(place).map_err(at(place))?;
+        if fs::symlink_metadata(local_path).is_ok() {
+            fs::remove_file(local_path).map_err(at(local_path))?;
         }
-        make_special(place, entry.kind, device).map_err(at(place))?;
-        self.set_metadata(place, entry);
+        make_special(local_path, entry.kind, device).map_err(at(local_path))?;
+        self.set_metadata(local_path, entry);
         self.stats.files += 1;
         Ok(())
     }
 
+    /// Returns the attributes to restore, which are empty without the option `preserve_all`.
     pub(super) fn attributes(&self, entry: &Entry) -> Result<Attributes, FileError> {
         if !self.options.preserve_all {
             return Ok(Attributes::default());
@@ -515,7 +551,7 @@ impl<'a> Files<'a> {
         Attributes::of(entry).map_err(|error| FileError::Unsupported(error.to_string()))
     }
 
-    fn set_metadata(&mut self, place: &Path, entry: &Entry) {
-        self.stats.metadata_errors.set_metadata(place, place, entry, self.options.preserve_all);
+    fn set_metadata(&mut self, local_path: &Path, entry: &Entry) {
+        self.stats.metadata_errors.set_metadata(local_path, local_path, entry, self.options.preserve_all);
     }
 }

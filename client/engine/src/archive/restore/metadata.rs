@@ -1,6 +1,7 @@
 //! Sets the owner, permissions, extended attributes and time of a restored file.
 //!
-//! Many targets refuse some of these: a USB stick, a share, any disk unless the user is root. The file is kept.
+//! Many targets refuse some of these: USB sticks, network shares, and any disk unless the user is root. Such errors are
+//! counted, and the file is kept.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -11,7 +12,7 @@ use crate::os::xattrs::set_xattrs;
 use crate::vault::attributes::Attributes;
 use crate::vault::entry::{Entry, Kind};
 
-/// The permissions restored if the owner is not: read, write and execute, but never set-user-id.
+/// The permissions that are restored if the owner is not: read, write and execute, but never set-user-id.
 const MODE_MASK: u32 = 0o777;
 
 /// For each kind of metadata that the target refused: the number of files, the first of them, and its error.
@@ -19,32 +20,42 @@ const MODE_MASK: u32 = 0o777;
 pub struct MetadataErrors(pub BTreeMap<&'static str, (u64, PathBuf, io::Error)>);
 
 impl MetadataErrors {
-    /// Sets the metadata of `path`, which will be renamed to `place`. Without `preserve_all`, sets only permissions and
-    /// time.
-    pub(super) fn set_metadata(&mut self, path: &Path, place: &Path, entry: &Entry, preserve_all: bool) {
-        let attributes =
-            preserve_all.then(|| self.note("owners", place, Attributes::of(entry).map_err(io::Error::other)));
-        let attributes = attributes.flatten().unwrap_or_default();
+    /// Sets the metadata of `path`, which will be renamed to `final_path`. Without `preserve_all`, sets only
+    /// permissions and time.
+    pub(super) fn set_metadata(&mut self, path: &Path, final_path: &Path, entry: &Entry, preserve_all: bool) {
+        let mut attributes = Attributes::default();
+        if preserve_all {
+            attributes =
+                self.record("owners", final_path, Attributes::of(entry).map_err(io::Error::other)).unwrap_or_default();
+        }
         let mut mask = MODE_MASK;
         if let Some((user, group)) = attributes.owner {
-            if self.note("owners", place, set_owner(path, user, group)).is_some() {
+            if self.record("owners", final_path, set_owner(path, user, group)).is_some() {
                 mask = 0o7777;
             }
-            self.note("extended attributes", place, set_xattrs(path, &attributes));
+            self.record("extended attributes", final_path, set_xattrs(path, &attributes));
         }
         if let Some(ns) = entry.modified_ns() {
-            self.note("times", place, set_mtime(path, ns));
+            self.record("times", final_path, set_mtime(path, ns));
         }
         // Without an owner, mode 0 means that none was recorded.
         if (attributes.owner.is_some() || entry.mode != 0) && entry.kind != Kind::Symlink {
-            self.note("permissions", place, set_mode(path, entry.mode & mask));
+            self.record("permissions", final_path, set_mode(path, entry.mode & mask));
         }
         if let Some(flags) = Attributes::flags(entry) {
-            self.note("attributes", place, set_flags(path, flags));
+            self.record("attributes", final_path, set_flags(path, flags));
         }
     }
 
-    fn note<T>(&mut self, kind: &'static str, place: &Path, result: io::Result<T>) -> Option<T> {
-        result.map_err(|error| self.0.entry(kind).or_insert_with(|| (0, place.into(), error)).0 += 1).ok()
+    /// Returns the value of a successful `result`, and counts an error under this `kind` of metadata.
+    fn record<T>(&mut self, kind: &'static str, final_path: &Path, result: io::Result<T>) -> Option<T> {
+        match result {
+            Ok(value) => Some(value),
+            Err(error) => {
+                let (count, ..) = self.0.entry(kind).or_insert_with(|| (0, final_path.into(), error));
+                *count += 1;
+                None
+            }
+        }
     }
 }

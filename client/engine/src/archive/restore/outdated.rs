@@ -1,4 +1,6 @@
-//! Local files that a restore may overwrite, as long as nobody writes to them.
+//! The set of local files that a restore is allowed to overwrite, because the vault has their contents.
+//!
+//! Each file is recorded with its size and modification time, so the permission lapses if the file is written again.
 
 use std::collections::HashMap;
 use std::fs::Metadata;
@@ -21,11 +23,12 @@ impl FileStamp {
     }
 }
 
-/// Clones share their files.
+/// A set of files that may be overwritten. Clones share the same set.
 #[derive(Clone, Default)]
 pub(crate) struct OutdatedFiles(Arc<Mutex<HashMap<PathBuf, FileStamp>>>);
 
 impl OutdatedFiles {
+    /// Adds a file. `metadata` must be from before its contents were compared.
     pub(crate) fn add(&self, path: &Path, metadata: &Metadata) {
         self.0.lock().insert(path.into(), FileStamp::of(metadata));
     }
@@ -34,11 +37,11 @@ impl OutdatedFiles {
         self.0.lock().remove(path);
     }
 
-    /// Whether this file was added, and has not changed since.
+    /// Returns whether this file was added, and has not changed since.
     pub(super) fn has(&self, path: &Path) -> bool {
         self.0
             .lock()
             .get(path)
-            .is_some_and(|then| path.symlink_metadata().is_ok_and(|now| FileStamp::of(&now) == *then))
+            .is_some_and(|recorded| path.symlink_metadata().is_ok_and(|now| FileStamp::of(&now) == *recorded))
     }
 }

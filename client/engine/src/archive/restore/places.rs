@@ -1,7 +1,8 @@
-//! Maps each key to its *place*, a path below the target, and creates the folders on the way.
+//! Maps each key of a snapshot to a local path below the restore's target, and creates the folders above it.
 //!
-//! Keys arrive in order, so only the branch to the last one is remembered, and each folder is examined once. No path
-//! leads through a link, and no two keys get the same place.
+//! Keys arrive in order, so only the branch to the last key is kept in memory, and each folder is examined once. No
+//! path leads through a link, no two keys get the same path, and the keys of this computer's vaults and nodes are
+//! protected.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ffi::{OsStr, OsString};
@@ -26,94 +27,98 @@ use crate::vault::entry::Entry;
 use crate::vault::path;
 
 /// The permissions that an owner needs to create files in a folder.
-const OPEN: u32 = 0o700;
+const OWNER_ALL: u32 = 0o700;
 
-/// Most bytes of a name on most disks of Linux. Windows counts letters.
+/// The maximum length of a name in bytes on most Linux file systems. Windows counts characters instead.
 const NAME_LIMIT: usize = 255;
 
 /// The files that identify the folder of a vault's device. A restore creates the second one last.
-const VAULT_MARKS: [&str; 2] = ["device.key", "vault.cert"];
+const VAULT_MARKERS: [&str; 2] = ["device.key", "vault.cert"];
 
-/// The same for a node that has joined, and for one that has run.
-const NODE_MARKS: [[&str; 2]; 2] = [["node.key", "table"], ["node.key", "store/store"]];
+/// The same for a node: one pair for a node that has joined a cluster, and one for a node that has run.
+const NODE_MARKERS: [[&str; 2]; 2] = [["node.key", "table"], ["node.key", "store/store"]];
 
-/// Whether this file may complete the marks of a vault's or a node's folder.
-pub(super) fn is_last_mark(place: &Path) -> bool {
-    NODE_MARKS.iter().chain([&VAULT_MARKS]).any(|[_, last]| place.ends_with(last))
+/// Returns whether creating this file may make its folder look like that of a vault or a node.
+pub(super) fn is_last_mark(local_path: &Path) -> bool {
+    NODE_MARKERS.iter().chain([&VAULT_MARKERS]).any(|[_, last]| local_path.ends_with(last))
 }
 
+/// The local folder tree that a restore writes into.
 pub(super) struct Places {
     options: RestoreOptions,
-    root: Level,
+    root: BranchFolder,
     /// The folders between the root and the last key.
-    branch: Vec<Level>,
-    folders: BTreeMap<Bytes, Folder>,
-    /// Keys and counters below this folder are in use. Restoring old ones would lock this machine out.
-    guarded: Option<PathBuf>,
+    branch: Vec<BranchFolder>,
+    folders: BTreeMap<Bytes, PendingFolder>,
+    /// Vault and node folders below this folder are in use. Restoring old keys or counters would lock this computer
+    /// out.
+    protected_area: Option<PathBuf>,
     /// The folder most recently checked to have no link in its path.
-    safe: PathBuf,
-    /// The caller takes and reports these.
+    last_checked: PathBuf,
+    /// The keys that got another name. The caller drains and reports them.
     pub(super) renamed: Vec<Renamed>,
-    /// Why [`Self::of`] has failed, if the caller can change that: see [`Self::allow_removing`].
+    /// Set when `resolve` fails because a file blocks a folder. The caller may then call `allow_removing` and retry.
     pub(super) file_in_the_way: Option<FileInTheWay>,
     removable: Option<PathBuf>,
 }
 
-/// A key that got a place with another name.
+/// A key whose local path has a different name.
 pub(super) struct Renamed {
     pub(super) key: Bytes,
-    pub(super) place: PathBuf,
+    pub(super) local_path: PathBuf,
 }
 
-/// A file that has the place of the folder with this key.
+/// A local file at the path where the folder with this key belongs.
 pub(super) struct FileInTheWay {
     pub(super) key: Bytes,
-    pub(super) place: PathBuf,
+    pub(super) local_path: PathBuf,
 }
 
 /// A folder on the current branch.
-struct Level {
+struct BranchFolder {
     key: Bytes,
-    place: PathBuf,
+    local_path: PathBuf,
     /// The names assigned in it, grouped by their folded form.
     names: HashMap<String, Vec<OsString>>,
     /// The last key that was assigned a name. A folder that cannot be created is requested repeatedly.
     last: Option<(Bytes, PathBuf)>,
-    /// A node of this machine lives in it.
+    /// This folder belongs to a node on this computer.
     has_node: bool,
 }
 
+/// A folder whose metadata is set at the end of the restore.
 #[derive(Default)]
-struct Folder {
+struct PendingFolder {
     entry: Option<Entry>,
-    /// The folder itself is selected. An existing folder that is only on the way stays unchanged.
+    /// The folder itself is selected. An existing folder that is only an ancestor of the selection is not changed.
     is_wanted: bool,
+    /// This restore has created the folder.
     is_made: bool,
     /// Set once the folder is entered.
-    place: Option<PathBuf>,
+    local_path: Option<PathBuf>,
     /// Set if the folder had to be made writable.
     original_mode: Option<u32>,
 }
 
-impl Level {
-    fn new(key: Bytes, place: PathBuf) -> Self {
-        Self { key, place, names: HashMap::new(), last: None, has_node: false }
+impl BranchFolder {
+    fn new(key: Bytes, local_path: PathBuf) -> Self {
+        Self { key, local_path, names: HashMap::new(), last: None, has_node: false }
     }
 }
 
 impl Places {
-    /// The folder with the key `top` becomes `target`. This machine's vaults are in `home`.
+    /// Creates a tree in which the folder with the key `top` becomes `target`. This computer's vaults are in `home`.
     pub(super) fn new(top: Bytes, target: &Path, home: &Path, options: RestoreOptions) -> Self {
-        let guarded =
+        let protected_area =
             target.canonicalize().ok().filter(|target| target.parent().is_none()).or_else(|| home.canonicalize().ok());
-        let root = Level::new(top, target.into());
+        let root = BranchFolder::new(top, target.into());
         Self {
             options,
             root,
             branch: Vec::new(),
             folders: BTreeMap::new(),
-            guarded,
-            safe: target.into(),
+            protected_area,
+            last_checked: target.into(),
             renamed: Vec::new(),
             file_in_the_way: None,
             removable: None,
@@ -123,14 +128,16 @@ impl Places {
     /// Creates the target, which may be a link, and rewinds to the first key.
     pub(super) fn begin(&mut self) -> Result<(), FileError> {
         let key = self.root.key.clone();
-        let place = self.root.place.clone();
-        (self.root, self.branch) = (self.level(key.clone(), place.clone()), Vec::new());
-        if self.is_in_use(&place, VAULT_MARKS) {
-            return Err(FileError::InUse(place));
+        let local_path = self.root.local_path.clone();
+        self.root = self.level(key.clone(), local_path.clone());
+        self.branch = Vec::new();
+        if self.is_in_use(&local_path, VAULT_MARKERS) {
+            return Err(FileError::InUse(local_path));
         }
         if !self.options.dry_run {
-            let there = fs::create_dir_all(&place).and_then(|()| place.metadata()).map_err(at(&place))?;
-            self.folders.entry(key).or_default().enter(&place, &there);
+            let existing =
+                fs::create_dir_all(&local_path).and_then(|()| local_path.metadata()).map_err(at(&local_path))?;
+            self.folders.entry(key).or_default().enter(&local_path, &existing);
         }
         Ok(())
     }
@@ -138,10 +145,11 @@ impl Places {
     /// Records a folder's entry, in case the folder is entered later.
     pub(super) fn expect(&mut self, key: &Bytes, entry: Entry, is_wanted: bool) {
         let folder = self.folders.entry(key.clone()).or_default();
-        (folder.entry, folder.is_wanted) = (Some(entry), is_wanted);
+        folder.entry = Some(entry);
+        folder.is_wanted = is_wanted;
     }
 
-    /// The place of a key. Creates the folders above it, and the key itself if it is a folder.
+    /// Returns the local path for a key. It creates the folders above it, and the key itself if that is a folder.
     pub(super) fn of(&mut self, key: &Bytes) -> Result<PathBuf, FileError> {
         if !key.strip_prefix(&self.root.key[..]).is_some_and(stays_below) {
             return Err(FileError::Unsupported("this path would lead out of the target".into()));
@@ -152,229 +160,236 @@ impl Places {
             let known = level.key.len();
             let folder = match key[known..].iter().position(|byte| *byte == b'/') {
                 Some(slash) => key.slice(..=known + slash),
-                None if known == key.len() => return Ok(level.place.clone()),
+                None if known == key.len() => return Ok(level.local_path.clone()),
                 None => return self.claim(key),
             };
-            let place = self.claim(&folder)?;
-            self.make(&folder, &place)?;
-            self.branch.push(self.level(folder, place));
+            let local_path = self.claim(&folder)?;
+            self.make(&folder, &local_path)?;
+            self.branch.push(self.level(folder, local_path));
         }
     }
 
-    /// Lets the next call of [`Self::of`] delete the file at `place`, to create a folder there.
-    pub(super) fn allow_removing(&mut self, place: PathBuf) {
-        self.removable = Some(place);
+    /// Allows the next call of `resolve` to delete the file at `local_path`, in order to create a folder there.
+    pub(super) fn allow_removing(&mut self, local_path: PathBuf) {
+        self.removable = Some(local_path);
     }
 
-    /// The local folder that corresponds to a folder above the top key. `None` for any other key. The path is empty if
-    /// the target has other names than the top key, so that no folder corresponds.
+    /// Returns the local folder for a key above the top key, and `None` for any other key. The path is empty if the
+    /// target does not end in the same names as the top key, so that no local folder corresponds.
     pub(super) fn above_target(&self, key: &[u8]) -> Option<PathBuf> {
         let rest = self.root.key.strip_prefix(key).filter(|rest| !rest.is_empty())?;
         let rest = PathBuf::from(&names::holdable(rest));
-        let target = std::path::absolute(&self.root.place).unwrap_or_default();
+        let target = std::path::absolute(&self.root.local_path).unwrap_or_default();
         let folder = if target.ends_with(&rest) { target.ancestors().nth(rest.components().count()) } else { None };
         Some(folder.map(PathBuf::from).unwrap_or_default())
     }
 
-    /// Assigns a unique place in the current folder.
+    /// Assigns a key a unique name in the current folder. A name that is too long or collides is changed.
     fn claim(&mut self, key: &Bytes) -> Result<PathBuf, FileError> {
         let level = self.branch.last_mut().unwrap_or(&mut self.root);
-        if let Some((_, place)) = level.last.as_ref().filter(|(last, _)| last == key) {
-            return Ok(place.clone());
+        if let Some((_, local_path)) = level.last.as_ref().filter(|(last, _)| last == key) {
+            return Ok(local_path.clone());
         }
         let mut name = names::holdable(path::name(key)).into_owned();
-        if level.has_node
-            && NAMES
-                .iter()
-                .chain([&CLUSTER_KEY])
-                .any(|&own| name == own || (names::IGNORES_CASE && name.eq_ignore_ascii_case(own)))
-        {
-            return Err(FileError::InUse(level.place.clone()));
+        let is_node_file = |&own: &&str| name == own || (names::IGNORES_CASE && name.eq_ignore_ascii_case(own));
+        if level.has_node && NAMES.iter().chain([&CLUSTER_KEY]).any(is_node_file) {
+            return Err(FileError::InUse(level.local_path.clone()));
         }
+
         let is_too_long = |error: io::Error| error.kind() == io::ErrorKind::InvalidFilename;
-        if name.len() > NAME_LIMIT && level.place.join(&name).symlink_metadata().is_err_and(is_too_long) {
+        if name.len() > NAME_LIMIT && level.local_path.join(&name).symlink_metadata().is_err_and(is_too_long) {
             name = shortened(&name);
         }
         loop {
-            let twins = level.names.entry(folded(&name)).or_default();
-            let is_taken = !twins.is_empty()
+            let similar_names = level.names.entry(folded(&name)).or_default();
+            let is_taken = !similar_names.is_empty()
                 && !self.options.dry_run
-                && temporary::collides(&level.place, &name, twins).map_err(at(&level.place))?;
-            twins.push(name.clone());
+                && temporary::collides(&level.local_path, &name, similar_names).map_err(at(&level.local_path))?;
+            similar_names.push(name.clone());
             if !is_taken {
                 break;
             }
-            name = numbered(&name, twins.len());
+            name = numbered(&name, similar_names.len());
         }
-        let place = level.place.join(&name);
+
+        let local_path = level.local_path.join(&name);
         if name.as_bytes() != path::name(key) {
-            self.renamed.push(Renamed { key: key.clone(), place: place.clone() });
+            self.renamed.push(Renamed { key: key.clone(), local_path: local_path.clone() });
         }
-        level.last = Some((key.clone(), place.clone()));
-        Ok(place)
+        level.last = Some((key.clone(), local_path.clone()));
+        Ok(local_path)
     }
 
     /// Creates a folder, replacing a file if that was allowed.
-    fn make(&mut self, key: &Bytes, place: &Path) -> Result<(), FileError> {
-        let there = match fs::symlink_metadata(place) {
-            Ok(there) if there.is_dir() && self.is_in_use(place, VAULT_MARKS) => {
-                return Err(FileError::InUse(place.into()));
+    fn make(&mut self, key: &Bytes, local_path: &Path) -> Result<(), FileError> {
+        let existing = match fs::symlink_metadata(local_path) {
+            Ok(existing) if existing.is_dir() && self.is_in_use(local_path, VAULT_MARKERS) => {
+                return Err(FileError::InUse(local_path.into()));
             }
-            Ok(there) if there.is_dir() => Some(there),
-            Ok(there) if there.is_symlink() => {
-                let what = "is a link, and nothing is written through links: remove it, or restore to another place";
-                return Err(FileError::InTheWay(place.into(), what));
+            Ok(existing) if existing.is_dir() => Some(existing),
+            Ok(existing) if existing.is_symlink() => {
+                let problem = "is a link, and nothing is written through links: remove it, or restore to another place";
+                return Err(FileError::InTheWay(local_path.into(), problem));
             }
-            Ok(_) if self.options.keep => return Err(FileError::InTheWay(place.into(), "is a file and was kept")),
-            Ok(_) if self.removable.take().is_none_or(|removable| removable != place) => {
-                self.file_in_the_way = Some(FileInTheWay { key: key.clone(), place: place.into() });
-                return Err(FileError::InTheWay(place.into(), "is a file and was not replaced"));
+            Ok(_) if self.options.keep => return Err(FileError::InTheWay(local_path.into(), "is a file and was kept")),
+            Ok(_) if self.removable.take().is_none_or(|removable| removable != local_path) => {
+                self.file_in_the_way = Some(FileInTheWay { key: key.clone(), local_path: local_path.into() });
+                return Err(FileError::InTheWay(local_path.into(), "is a file and was not replaced"));
             }
             Ok(_) => {
                 if !self.options.dry_run {
-                    fs::remove_file(place).map_err(at(place))?;
+                    fs::remove_file(local_path).map_err(at(local_path))?;
                 }
                 None
             }
             Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => None,
-            Err(error) => return Err(at(place)(error)),
+            Err(error) => return Err(at(local_path)(error)),
         };
         if !self.options.dry_run {
             let folder = self.folders.entry(key.clone()).or_default();
-            let there = there.map_or_else(|| folder.make(place, self.options.preserve_all), Ok).map_err(at(place))?;
-            folder.enter(place, &there);
+            let existing = existing
+                .map_or_else(|| folder.make(local_path, self.options.preserve_all), Ok)
+                .map_err(at(local_path))?;
+            folder.enter(local_path, &existing);
         }
         Ok(())
     }
 
-    fn level(&self, key: Bytes, place: PathBuf) -> Level {
-        let has_node = NODE_MARKS.into_iter().any(|marks| self.is_in_use(&place, marks));
-        Level { has_node, ..Level::new(key, place) }
+    fn level(&self, key: Bytes, local_path: PathBuf) -> BranchFolder {
+        let has_node = NODE_MARKERS.into_iter().any(|markers| self.is_in_use(&local_path, markers));
+        BranchFolder { has_node, ..BranchFolder::new(key, local_path) }
     }
 
-    fn is_in_use(&self, folder: &Path, marks: [&str; 2]) -> bool {
-        marks.iter().all(|name| folder.join(name).exists())
+    /// Returns whether a folder has both marker files, and lies in the protected area.
+    fn is_in_use(&self, folder: &Path, markers: [&str; 2]) -> bool {
+        markers.iter().all(|name| folder.join(name).exists())
             && folder
                 .canonicalize()
                 .ok()
-                .zip(self.guarded.as_ref())
-                .is_some_and(|(folder, guarded)| folder.starts_with(guarded))
+                .zip(self.protected_area.as_ref())
+                .is_some_and(|(folder, protected_area)| folder.starts_with(protected_area))
     }
 
-    /// Checks again that only folders lead to a place that was assigned earlier.
-    pub(super) fn check(&mut self, place: &Path) -> Result<(), FileError> {
-        place.parent().filter(|_| !self.options.dry_run).map_or(Ok(()), |folder| self.check_folder(folder))
+    /// Checks that the ancestors of a path that was assigned earlier are still folders, and not links.
+    pub(super) fn check(&mut self, local_path: &Path) -> Result<(), FileError> {
+        match local_path.parent() {
+            Some(folder) if !self.options.dry_run => self.check_folder(folder),
+            _ => Ok(()),
+        }
     }
 
     fn check_folder(&mut self, folder: &Path) -> Result<(), FileError> {
-        for above in folder.ancestors().take_while(|above| !self.safe.starts_with(above)) {
+        for above in folder.ancestors().take_while(|above| !self.last_checked.starts_with(above)) {
             if !above.symlink_metadata().map_err(at(above))?.is_dir() {
                 return Err(FileError::InTheWay(above.into(), "is no longer a folder"));
             }
         }
-        self.safe = folder.into();
+        self.last_checked = folder.into();
         Ok(())
     }
 
-    /// Sets the folders' metadata, now that nothing more is created in them, and syncs them with their links.
+    /// Sets the folders' metadata and syncs them. Call this once nothing more will be created in them.
     pub(super) fn finish(&mut self, metadata_errors: &mut MetadataErrors) -> Result<(), FileError> {
         if self.options.dry_run {
             return Ok(());
         }
         let mut syncer = Syncer::default();
         let mut added = Ok(());
-        while let Some((place, folder)) = self.innermost() {
-            temporary::clear(&place);
-            // The final mode may not let anybody open the folder.
-            added = added.and_then(|()| syncer.add_path(&place).map_err(at(&place)));
-            folder.close(&place);
+        while let Some((local_path, folder)) = self.innermost() {
+            temporary::clear(&local_path);
+            // Open the folder for syncing first, because its final mode may forbid that.
+            added = added.and_then(|()| syncer.add_path(&local_path).map_err(at(&local_path)));
+            folder.close(&local_path);
             match &folder.entry {
                 Some(entry) if folder.is_wanted => {
-                    metadata_errors.set_metadata(&place, &place, entry, self.options.preserve_all)
+                    metadata_errors.set_metadata(&local_path, &local_path, entry, self.options.preserve_all)
                 }
-                _ => folder.set_metadata_if_made(&place, self.options.preserve_all),
+                _ => folder.set_metadata_if_made(&local_path, self.options.preserve_all),
             }
         }
         added?;
-        syncer.sync_way_to(&self.root.place).map_err(at(&self.root.place))
+        syncer.sync_way_to(&self.root.local_path).map_err(at(&self.root.local_path))
     }
 
     /// Removes and returns the next entered folder, children before parents.
-    fn innermost(&mut self) -> Option<(PathBuf, Folder)> {
+    fn innermost(&mut self) -> Option<(PathBuf, PendingFolder)> {
         loop {
             let (_, mut folder) = self.folders.pop_last()?;
-            if let Some(place) = folder.place.take().filter(|place| self.check_folder(place).is_ok()) {
-                return Some((place, folder));
+            if let Some(local_path) =
+                folder.local_path.take().filter(|local_path| self.check_folder(local_path).is_ok())
+            {
+                return Some((local_path, folder));
             }
         }
     }
 }
 
 impl Drop for Places {
-    /// An interrupted restore leaves no folder more open than it was.
+    /// Makes the read-only folders of an interrupted restore read-only again.
     fn drop(&mut self) {
         self.folders.retain(|_, folder| folder.original_mode.is_some());
-        while let Some((place, folder)) = self.innermost() {
-            folder.close(&place);
+        while let Some((local_path, folder)) = self.innermost() {
+            folder.close(&local_path);
         }
     }
 }
 
-impl Folder {
-    fn make(&mut self, place: &Path, preserve_all: bool) -> io::Result<Metadata> {
+impl PendingFolder {
+    fn make(&mut self, local_path: &Path, preserve_all: bool) -> io::Result<Metadata> {
         // Keep the folder private until it gets its final mode.
         let gets_mode = preserve_all && self.entry.as_ref().is_some_and(|entry| entry.modified_ns().is_some());
-        files::make_folder(place, if gets_mode { OPEN } else { 0o777 })?;
+        files::make_folder(local_path, if gets_mode { OWNER_ALL } else { 0o777 })?;
         self.is_made = true;
         if !self.is_wanted {
-            // A resumed restore would take this for the user's own folder and leave it unchanged.
-            self.set_metadata_if_made(place, preserve_all);
+            // Do this now: a resumed restore would take this for the user's own folder and leave it unchanged.
+            self.set_metadata_if_made(local_path, preserve_all);
         }
-        fs::symlink_metadata(place)
+        fs::symlink_metadata(local_path)
     }
 
-    /// Ignores errors, because the user did not ask for a folder that is only on the way.
-    fn set_metadata_if_made(&self, place: &Path, preserve_all: bool) {
+    /// Sets the metadata of an ancestor that this restore has created. Errors are ignored, as it was not selected.
+    fn set_metadata_if_made(&self, local_path: &Path, preserve_all: bool) {
         if let Some(entry) = self.entry.as_ref().filter(|_| self.is_made) {
-            MetadataErrors::default().set_metadata(place, place, entry, preserve_all);
+            MetadataErrors::default().set_metadata(local_path, local_path, entry, preserve_all);
         }
     }
 
     /// Makes a read-only folder writable for now. If that fails, each file in it reports its own error.
-    fn enter(&mut self, place: &Path, there: &Metadata) {
-        let mode = there.mode() & 0o7777;
+    fn enter(&mut self, local_path: &Path, existing: &Metadata) {
+        let mode = existing.mode() & 0o7777;
         let user = process::user();
         let is_read_only = self.entry.is_some()
-            && mode & OPEN != OPEN
+            && mode & OWNER_ALL != OWNER_ALL
             && user != process::ROOT
-            && there.owner().is_some_and(|(owner, _)| owner == user);
-        if is_read_only && set_mode(place, mode | OPEN).is_ok() {
+            && existing.owner().is_some_and(|(owner, _)| owner == user);
+        if is_read_only && set_mode(local_path, mode | OWNER_ALL).is_ok() {
             self.original_mode = Some(mode);
         }
-        self.place = Some(place.into());
+        self.local_path = Some(local_path.into());
     }
 
-    fn close(&self, place: &Path) {
-        if let Some(Err(error)) = self.original_mode.map(|mode| set_mode(place, mode)) {
-            tracing::warn!(folder = %place.display(), %error, "the folder cannot be made read-only again");
+    /// Reverts the change that `enter` has made to the mode.
+    fn close(&self, local_path: &Path) {
+        if let Some(Err(error)) = self.original_mode.map(|mode| set_mode(local_path, mode)) {
+            tracing::warn!(folder = %local_path.display(), %error, "the folder cannot be made read-only again");
         }
     }
 }
 
-/// Whether a relative key stays below its starting folder.
+/// Returns whether a relative key stays below its starting folder.
 fn stays_below(rest: &[u8]) -> bool {
     // Only one slash, at the end, may have been dropped.
     rest.is_empty() || path::file(rest).is_ok_and(|key| rest.strip_suffix(b"/").unwrap_or(rest) == &key[..])
 }
 
-/// A form shared by all names that some file system treats as equal. FAT drops trailing dots.
+/// Returns a form that is shared by all names that some file system treats as equal. FAT drops trailing dots.
 fn folded(name: &OsStr) -> String {
     let name = human::name(name.as_bytes());
     let name = name.trim_end_matches(['.', ' ']);
     if name.is_ascii() { name.to_ascii_lowercase() } else { text::folded(name) }
 }
 
-/// The beginning and the end of a long name, around its hash.
+/// Shortens a long name to its beginning, its hash and its end.
 fn shortened(name: &OsStr) -> OsString {
     let text = name.to_string_lossy();
     let hash = blake3::hash(name.as_bytes()).to_hex();
@@ -383,7 +398,7 @@ fn shortened(name: &OsStr) -> OsString {
     format!("{}%{}%{}", &text[..head], &hash[..16], &text[tail..]).into()
 }
 
-/// `cat (name 2).jpg`.
+/// Turns `cat.jpg` into `cat (name 2).jpg`.
 fn numbered(name: &OsStr, number: usize) -> OsString {
     let (stem, ending) = name.as_bytes().split_at(Path::new(name).file_stem().unwrap_or(name).len());
     OsStr::from_bytes(&[stem, format!(" (name {number})").as_bytes(), ending].concat()).into_owned()
@@ -411,16 +426,16 @@ mod tests {
 
     #[cfg(unix)]
     #[test]
-    fn the_longest_name_of_windows_gets_a_place() {
+    fn the_longest_windows_name_gets_a_path() {
         let target = tempfile::tempdir().unwrap();
-        let place = places(target.path()).of(&format!("{}.jpg", "語".repeat(251)).into()).unwrap();
-        fs::write(&place, "").unwrap();
-        assert_eq!(place.extension().unwrap(), "jpg");
+        let local_path = places(target.path()).of(&format!("{}.jpg", "語".repeat(251)).into()).unwrap();
+        fs::write(&local_path, "").unwrap();
+        assert_eq!(local_path.extension().unwrap(), "jpg");
     }
 
     #[cfg(unix)]
     #[test]
-    fn no_way_leads_through_a_link_however_late_it_came() {
+    fn no_path_leads_through_a_link_even_one_that_appears_later() {
         let target = tempfile::tempdir().unwrap();
         let outside = tempfile::tempdir().unwrap();
         let link = |name| std::os::unix::fs::symlink(outside.path(), target.path().join(name)).unwrap();
@@ -435,10 +450,10 @@ mod tests {
     }
 
     #[test]
-    fn a_file_and_a_folder_of_one_name_get_two_places() {
+    fn a_file_and_a_folder_with_one_name_get_two_paths() {
         let target = tempfile::tempdir().unwrap();
         let mut places = places(target.path());
         let all = ["a.b", "a.b/x", "a.b/y"].map(|key| places.of(&key.into()).unwrap());
-        assert_eq!(all, ["a.b", "a (name 2).b/x", "a (name 2).b/y"].map(|place| target.path().join(place)));
+        assert_eq!(all, ["a.b", "a (name 2).b/x", "a (name 2).b/y"].map(|local_path| target.path().join(local_path)));
     }
 }

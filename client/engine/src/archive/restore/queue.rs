@@ -1,7 +1,7 @@
-//! Puts the files that need fetching into the order of their stripes, and streams their bytes in that order.
+//! Sorts the files that a restore must download by the stripes that store them, and streams their bytes in that order.
 //!
-//! After many backups, neighbours in a folder lie in different stripes. Only the reads of a whole stripe together can
-//! use whichever holders are fastest.
+//! After many backups, neighbouring files in a folder lie in different stripes. Reading a whole stripe at once is much
+//! faster than reading its files separately, because only then can the client choose the fastest nodes.
 
 use std::collections::{HashMap, VecDeque};
 use std::path::PathBuf;
@@ -15,30 +15,30 @@ use crate::vault::content::{Piece, Pieces};
 use crate::vault::entry::{Content, Entry};
 use crate::vault::pointer::Pointer;
 
-/// Most bytes of memory for the files that are ordered together: about 30,000 of them.
-const QUEUE_MEMORY: usize = 24 << 20;
+/// The memory limit for the files that are sorted together, in bytes. It allows about 30,000 files.
+const MEMORY_LIMIT: usize = 24 << 20;
 
-/// What a queued file takes beside its names and attributes, in bytes.
+/// The memory that a queued file takes besides its names and attributes, in bytes.
 const JOB_OVERHEAD: usize = 700;
 
-/// Most bytes of those files. Their chunk lists are fetched before their first byte.
-const QUEUED_BYTES: u64 = 16 << 30;
+/// The maximum total size of the queued files. Their chunk lists are fetched before the first byte of content.
+const MAX_QUEUED_BYTES: u64 = 16 << 30;
 
-/// Most files that the stream knows of at a time.
-const STREAMED_FILES: usize = 8192;
+/// The maximum number of files that are added to the stream ahead of time.
+const MAX_STREAMED_FILES: usize = 8192;
 
-/// Up to so many unwanted bytes are read and dropped. A new stream would lose more, as it loses all its read-ahead.
-const SKIPPED_BYTES: u64 = 32 << 20;
+/// Up to this many unwanted bytes are read and dropped. Restarting the stream would waste more: all its read-ahead.
+const MAX_SKIPPED_BYTES: u64 = 32 << 20;
 
-/// An entry that has a place but is not created yet.
+/// An entry that has been assigned a local path, but is not created yet.
 #[derive(Clone)]
 pub(super) struct Job {
     pub(super) key: Bytes,
     pub(super) entry: Entry,
-    pub(super) place: PathBuf,
+    pub(super) local_path: PathBuf,
 }
 
-/// The files that wait to be fetched.
+/// The files that are waiting to be downloaded.
 #[derive(Default)]
 pub(super) struct FetchQueue {
     jobs: Vec<(StoredAt, Job)>,
@@ -50,10 +50,10 @@ pub(super) struct FetchQueue {
 type StoredAt = Option<(usize, u32)>;
 
 impl FetchQueue {
-    /// Counts the memory of a job that waits, here or elsewhere, until the queue is drained.
+    /// Accounts for the memory of a file that waits until the queue is drained, in this queue or elsewhere.
     pub(super) fn count(&mut self, job: &Job) {
         let attributes: usize = job.entry.other.iter().map(|(_, value)| value.len()).sum();
-        self.memory += JOB_OVERHEAD + job.key.len() + job.place.as_os_str().len() + attributes;
+        self.memory += JOB_OVERHEAD + job.key.len() + job.local_path.as_os_str().len() + attributes;
     }
 
     pub(super) fn push(&mut self, job: Job) {
@@ -63,9 +63,10 @@ impl FetchQueue {
     }
 
     pub(super) fn is_full(&self) -> bool {
-        self.memory >= QUEUE_MEMORY || self.bytes >= QUEUED_BYTES
+        self.memory >= MEMORY_LIMIT || self.bytes >= MAX_QUEUED_BYTES
     }
 
+    /// Sorts the files by stripe and offset.
     pub(super) async fn into_ordered(mut self, reader: &Reader) -> OrderedFiles {
         let lists = self.jobs.iter().filter_map(|(_, job)| match &job.entry.content {
             Content::List { list, .. } => Some(list.pointer),
@@ -90,7 +91,7 @@ impl FetchQueue {
     }
 }
 
-/// Where the byte at this offset of a file is stored. An error shows again when the file is fetched.
+/// Returns where the byte at this offset of a file is stored. Errors are ignored here, and recur during the download.
 async fn chunk_at(reader: &Reader, entry: &Entry, offset: u64) -> Option<Pointer> {
     match Pieces::new(entry, offset..offset + 1).next(reader, reader.keys()).await.ok()?? {
         Piece::Chunk { chunk, .. } => chunk.pointer.sealed().ok(),
@@ -98,7 +99,7 @@ async fn chunk_at(reader: &Reader, entry: &Entry, offset: u64) -> Option<Pointer
     }
 }
 
-/// Orders stripes as the files meet them, but lets each be followed by the one in which its last file ends.
+/// Orders stripes by their first use, except that a stripe is followed by the one in which its last file continues.
 #[derive(Default)]
 struct StripeChains {
     numbers: HashMap<StripeId, usize>,
@@ -106,7 +107,7 @@ struct StripeChains {
 }
 
 impl StripeChains {
-    /// Adds a file by the stripes of its two ends. Returns the number of the first.
+    /// Adds a file by the stripes of its first and last byte. Returns the number of the first stripe.
     fn add(&mut self, first: StripeId, last: StripeId) -> usize {
         let first = self.number(first);
         let last = self.number(last);
@@ -123,7 +124,7 @@ impl StripeChains {
         })
     }
 
-    /// Each stripe's place in the order, by its number.
+    /// Returns each stripe's position in the order, indexed by its number.
     fn ranks(&self) -> Vec<usize> {
         let mut ranks = vec![None; self.successors.len()];
         let mut rank = 0;
@@ -144,19 +145,20 @@ pub(super) struct OrderedFiles {
     reader: Reader,
     jobs: VecDeque<(StoredAt, Job)>,
     stream: Option<FileStream>,
-    /// How many of the jobs the stream knows of.
+    /// How many of the `jobs` have been added to the stream.
     streamed: usize,
     /// The bytes of the current file that are still in the stream.
     left: u64,
-    /// The ranks of the current file's stripe, and of the last one at which the stream has failed.
+    /// The rank of the current file's stripe.
     stripe: Option<usize>,
+    /// The rank of the last stripe at which the stream failed.
     failed: Option<usize>,
 }
 
 impl OrderedFiles {
-    /// The next file. Its bytes come from [`Self::next_bytes`].
+    /// Returns the next file. Its bytes come from `next_bytes`.
     pub(super) async fn next_file(&mut self) -> Option<Job> {
-        if self.left > SKIPPED_BYTES {
+        if self.left > MAX_SKIPPED_BYTES {
             self.stream = None;
         }
         while self.next_bytes().await.is_some() {}
@@ -168,9 +170,11 @@ impl OrderedFiles {
         }
         if let Some(stream) = &mut self.stream {
             // The stream fetches each file as soon as it can, so single files would make tiny reads.
-            let end = if self.streamed > STREAMED_FILES * 7 / 8 { self.streamed } else { STREAMED_FILES };
+            let end = if self.streamed > MAX_STREAMED_FILES * 7 / 8 { self.streamed } else { MAX_STREAMED_FILES };
             let end = end.min(self.jobs.len());
-            self.jobs.range(self.streamed..end).for_each(|(_, job)| stream.add(job.entry.clone()));
+            for (_, job) in self.jobs.range(self.streamed..end) {
+                stream.add(job.entry.clone());
+            }
             self.streamed = end - 1;
         }
         let (_, job) = self.jobs.pop_front()?;
@@ -178,7 +182,7 @@ impl OrderedFiles {
         Some(job)
     }
 
-    /// More bytes of the current file. `None` at its end, or if the caller has to fetch the rest alone.
+    /// Returns more bytes of the current file. `None` means its end, or that the caller must fetch the rest separately.
     pub(super) async fn next_bytes(&mut self) -> Option<Bytes> {
         let stream = self.stream.as_mut().filter(|_| self.left > 0)?;
         let bytes = stream.next_of(&mut self.left).await.ok();

@@ -1,7 +1,7 @@
-//! Gives written files their final names, in batches and on a thread of its own.
+//! Renames downloaded temporary files to their final names, in batches and on a background thread.
 //!
-//! A batch is synced, then renamed, and then its folders are synced. So a power cut leaves the old file or the whole
-//! new one under each name, and a file that was reported stays.
+//! A batch is synced, then renamed, and then its folders are synced. So after a power cut each name has either the old
+//! file or the complete new one, and every file that was reported as restored is still there.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -23,32 +23,32 @@ use crate::archive::temporary::TempName;
 use crate::os::simulated;
 
 /// A batch waits this long for more files, unless it is full.
-const BATCH_TIME: Duration = Duration::from_secs(1);
+const BATCH_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Most files and bytes in a batch. A power cut costs the work of two batches.
-const BATCH_FILES: usize = 8192;
-const BATCH_BYTES: u64 = 256 << 20;
+/// The maximum numbers of files and bytes in a batch. A power cut loses the work of at most two batches.
+const MAX_BATCH_FILES: usize = 8192;
+const MAX_BATCH_BYTES: u64 = 256 << 20;
 
-/// What has become of a file.
+/// The outcome for one file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Placement {
     Created,
-    /// The file that had its place is gone, or was moved aside.
+    /// It replaced a local file, which was deleted or moved aside.
     Replaced {
         moved_to: Option<PathBuf>,
     },
     /// Its content was in place already.
     Same,
-    /// Another file has its place, and stays.
+    /// A different local file is at its path, and was kept.
     Kept,
 }
 
-/// A file that is on the disk, or has failed to get there.
+/// A file with its outcome.
 pub(super) type Placed = (Job, io::Result<Placement>);
 
 #[derive(Default)]
 struct Batch {
-    /// A file without a temporary name was in place already, but perhaps only in memory.
+    /// A file without a temporary name was already at its path, but may not have been synced.
     files: Vec<(Job, Option<TempName>)>,
     bytes: u64,
     /// The number of temporary names that keep their folder open.
@@ -63,14 +63,16 @@ struct Batch {
 impl Batch {
     fn is_full(&self) -> bool {
         let lacks_handles = self.syncer.is_full() || self.open_folders >= HANDLES / 2;
-        self.files.len() >= BATCH_FILES || self.bytes >= BATCH_BYTES || lacks_handles
+        self.files.len() >= MAX_BATCH_FILES || self.bytes >= MAX_BATCH_BYTES || lacks_handles
     }
 
-    fn place(self, replacing: &Replacing) -> Vec<Placed> {
+    /// Syncs and renames all files, and returns their outcomes.
+    fn commit(self, replacing: &Replacing) -> Vec<Placed> {
         let Self { files, mut syncer, .. } = self;
         if let Err(error) = syncer.sync() {
-            return files.into_iter().map(|(job, _)| (job, Err(copy_of(&error)))).collect();
+            return files.into_iter().map(|(job, _)| (job, Err(clone_error(&error)))).collect();
         }
+
         let mut placed = Vec::new();
         let mut preserved = Vec::new();
         for (job, name) in files {
@@ -78,34 +80,36 @@ impl Batch {
                 placed.push((job, Ok(Placement::Same)));
                 continue;
             };
-            let placement = if job.place.symlink_metadata().is_err() {
-                name.rename(&job.place).map(|()| Placement::Created)
-            } else if !replacing.allows(&job.place) {
-                // That file has appeared while this one was on its way.
+            let placement = if job.local_path.symlink_metadata().is_err() {
+                name.rename(&job.local_path).map(|()| Placement::Created)
+            } else if !replacing.allows(&job.local_path) {
+                // The local file appeared during the download.
                 name.is_kept = false;
                 Ok(Placement::Kept)
-            } else if let Some(displacer) = replacing.displacer_for([&*job.place])
-                && !databases::has_log(&job.place)
+            } else if let Some(displacer) = replacing.displacer_for([&*job.local_path])
+                && !databases::has_log(&job.local_path)
             {
                 // One sync will cover all that this batch moves aside.
-                preserved.push((displacer, displacer.preserve(&job.place, &[]), job, name));
+                preserved.push((displacer, displacer.preserve(&job.local_path, &[]), job, name));
                 continue;
             } else {
-                replace(replacing, &job.place, name, None)
+                replace(replacing, &job.local_path, name, None)
             };
             placed.push((job, placement));
         }
         for (displacer, moved_to, job, name) in preserved {
             let synced = moved_to.and_then(|moved_to| displacer.sync().map(|()| moved_to));
-            let placement = synced.and_then(|moved_to| replace(replacing, &job.place, name, Some(moved_to)));
+            let placement = synced.and_then(|moved_to| replace(replacing, &job.local_path, name, Some(moved_to)));
             placed.push((job, placement));
         }
-        let folders = placed.iter().filter(|(_, result)| result.is_ok()).filter_map(|(job, _)| job.place.parent());
+
+        // Make the renames durable.
+        let folders = placed.iter().filter(|(_, result)| result.is_ok()).filter_map(|(job, _)| job.local_path.parent());
         let folders = BTreeSet::from_iter(folders.map(|folder| folder.as_os_str()));
         let added = folders.into_iter().try_for_each(|folder| syncer.add_path(folder.as_ref()));
         if let Err(error) = added.and_then(|()| syncer.sync()) {
             for (_, result) in placed.iter_mut().filter(|(_, result)| result.is_ok()) {
-                *result = Err(copy_of(&error));
+                *result = Err(clone_error(&error));
             }
         }
         placed
@@ -113,17 +117,22 @@ impl Batch {
 }
 
 /// Renames a new file over a local one, which may have been `preserved` under another name.
-fn replace(replacing: &Replacing, place: &Path, name: TempName, preserved: Option<PathBuf>) -> io::Result<Placement> {
+fn replace(
+    replacing: &Replacing,
+    local_path: &Path,
+    name: TempName,
+    preserved: Option<PathBuf>,
+) -> io::Result<Placement> {
     let moved_to = match preserved {
-        Some(link) if is_same_file(place, &link) => Some(link),
+        Some(link) if is_same_file(local_path, &link) => Some(link),
         // An editor may have saved a new file under this name meanwhile.
-        preserved => replacing.make_way(place)?.or(preserved),
+        preserved => replacing.make_way(local_path)?.or(preserved),
     };
-    name.rename(place)?;
+    name.rename(local_path)?;
     Ok(Placement::Replaced { moved_to })
 }
 
-fn copy_of(error: &io::Error) -> io::Error {
+fn clone_error(error: &io::Error) -> io::Error {
     io::Error::new(error.kind(), error.to_string())
 }
 
@@ -140,19 +149,19 @@ impl OpenBatch {
         self.changed.notify_one();
     }
 
-    /// Waits until the batch is due, and leaves an empty one in its place.
+    /// Waits until the batch is due, and replaces it with an empty one.
     fn take(&self) -> Batch {
         let is_idle = |batch: &mut Batch| batch.files.is_empty() && !batch.is_last;
         let batch = self.changed.wait_while(self.batch.lock(), is_idle).unwrap_or_else(PoisonError::into_inner);
         let may_wait = |batch: &mut Batch| !(batch.is_full() || batch.is_urgent || batch.is_last);
-        let waited = self.changed.wait_timeout_while(batch, BATCH_TIME, may_wait);
+        let waited = self.changed.wait_timeout_while(batch, BATCH_TIMEOUT, may_wait);
         std::mem::take(&mut waited.unwrap_or_else(PoisonError::into_inner).0)
     }
 }
 
 struct Worker {
     thread: JoinHandle<()>,
-    /// An empty message says that the open batch has room again.
+    /// An empty message signals that the open batch has space again.
     results: mpsc::Receiver<Vec<Placed>>,
 }
 
@@ -167,18 +176,18 @@ impl Worker {
                 is_last = batch.is_last;
                 // An interrupted restore no longer listens.
                 let _ = sender.blocking_send(Vec::new());
-                let _ = sender.blocking_send(batch.place(&replacing));
+                let _ = sender.blocking_send(batch.commit(&replacing));
             }
         })?;
         Ok(Self { thread, results })
     }
 }
 
-/// Dropping it waits until all its files are in place.
+/// The handle of the renaming thread. Dropping it waits until all files have been renamed.
 pub(super) struct Renamer {
     open: Arc<OpenBatch>,
     pub(super) replacing: Replacing,
-    /// It starts with the first file. A simulated machine has none.
+    /// The thread, which starts with the first file. A simulation has none.
     worker: Option<Worker>,
     /// The number of files whose results were not collected yet.
     pending: usize,
@@ -189,7 +198,7 @@ impl Renamer {
         Self { open: Arc::default(), replacing, worker: None, pending: 0 }
     }
 
-    /// Takes a complete file. [`Self::collect`] must follow each call.
+    /// Queues a complete file. Call `collect` after each call.
     pub(super) fn add(&mut self, job: Job, file: File, name: Option<TempName>) -> io::Result<()> {
         if self.worker.is_none() && !simulated::is_on() {
             self.worker = Some(Worker::start(self.open.clone(), self.replacing.clone())?);
@@ -212,12 +221,12 @@ impl Renamer {
         self.pending == 0
     }
 
-    /// The files that were dealt with since the last call. Waits for `all`, or else only until one more file has room.
-    /// `None` if the thread has panicked.
+    /// Returns the outcomes since the last call, or `None` if the thread has panicked. It waits for `all` files, or
+    /// else only until the batch has space for another.
     pub(super) async fn collect(&mut self, all: bool) -> Option<Vec<Placed>> {
         let Some(worker) = &mut self.worker else {
             self.pending = 0;
-            return Some(std::mem::take(&mut *self.open.batch.lock()).place(&self.replacing));
+            return Some(std::mem::take(&mut *self.open.batch.lock()).commit(&self.replacing));
         };
         if all {
             self.open.change(|batch| batch.is_urgent = !batch.files.is_empty());

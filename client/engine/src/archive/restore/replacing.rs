@@ -1,4 +1,4 @@
-//! What a restore may do to the local files that are in its way.
+//! The policy for local files that are in the way of a restore: overwrite them, keep them, or move them aside first.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -12,11 +12,11 @@ use crate::file_group::COMPANION_SUFFIXES;
 /// Which existing files a restore replaces.
 #[derive(Clone)]
 pub(super) enum Replacing {
-    /// All, whatever is lost with them.
+    /// All files, even if their contents are lost.
     All,
-    /// Only these. The others keep their places.
+    /// Only these files. All others are kept.
     Only(OutdatedFiles),
-    /// All. Those whose contents are not known to be `stored` in the vault are moved aside first.
+    /// All files. Those that are not known to be `stored` in the vault are moved aside first.
     Safely { stored: OutdatedFiles, displacer: Displacer },
 }
 
@@ -31,33 +31,33 @@ impl Replacing {
         }
     }
 
-    /// Whether the file at `place` may lose its place.
-    pub(super) fn allows(&self, place: &Path) -> bool {
+    /// Returns whether the file at `local_path` may be replaced.
+    pub(super) fn allows(&self, local_path: &Path) -> bool {
         match self {
             Self::All | Self::Safely { .. } => true,
-            Self::Only(outdated) => outdated.has(place),
+            Self::Only(outdated) => outdated.has(local_path),
         }
     }
 
-    /// Returns the displacer if any of these is a regular file that must not be overwritten. A file that was written
-    /// to since it was compared with the vault is one.
-    pub(super) fn displacer_for<'p>(&self, places: impl IntoIterator<Item = &'p Path>) -> Option<&Displacer> {
+    /// Returns the displacer if any of these paths is a regular file that must not be overwritten. That includes a file
+    /// that was modified after it was compared with the vault.
+    pub(super) fn displacer_for<'p>(&self, local_paths: impl IntoIterator<Item = &'p Path>) -> Option<&Displacer> {
         let Self::Safely { stored, displacer } = self else { return None };
-        let is_at_risk = |place: &Path| match fs::symlink_metadata(place) {
-            Ok(there) => there.is_file() && !stored.has(place),
+        let is_at_risk = |local_path: &Path| match fs::symlink_metadata(local_path) {
+            Ok(existing) => existing.is_file() && !stored.has(local_path),
             Err(error) => error.kind() != io::ErrorKind::NotFound,
         };
-        places.into_iter().any(is_at_risk).then_some(displacer)
+        local_paths.into_iter().any(is_at_risk).then_some(displacer)
     }
 
-    /// Moves the file at `place` aside if it must not be overwritten, and returns its new path. A database with a log
-    /// always goes, because the log would be applied to the file that takes its place.
-    pub(super) fn make_way(&self, place: &Path) -> io::Result<Option<PathBuf>> {
+    /// Moves the file at `local_path` aside if it must not be overwritten, and returns its new path. A database with a
+    /// journal is always moved, because SQLite would apply that journal to the restored file.
+    pub(super) fn make_way(&self, local_path: &Path) -> io::Result<Option<PathBuf>> {
         match self {
-            Self::Safely { displacer, .. } if databases::has_log(place) => {
-                displacer.move_aside(place, &COMPANION_SUFFIXES).map(Some)
+            Self::Safely { displacer, .. } if databases::has_log(local_path) => {
+                displacer.move_aside(local_path, &COMPANION_SUFFIXES).map(Some)
             }
-            _ => self.displacer_for([place]).map(|displacer| displacer.move_aside(place, &[])).transpose(),
+            _ => self.displacer_for([local_path]).map(|displacer| displacer.move_aside(local_path, &[])).transpose(),
         }
     }
 }

@@ -1,5 +1,8 @@
-//! The order of a restore: readable files, then files from nodes that come back, then the repositories that
-//! replace local ones, then links, then folder metadata.
+//! Drives a restore: scans the selected part of the tree, and creates its entries in a safe order.
+//!
+//! The first *round* restores everything that can be read. Further rounds retry the files of offline nodes as those
+//! come back. Then follow the Git repositories that replace local ones, the symbolic links, and the metadata of
+//! folders.
 
 mod databases;
 mod repositories;
@@ -34,19 +37,20 @@ use crate::os::{NameBytes, simulated};
 use crate::session::{Reader, Session, SessionError};
 use crate::vault::entry::{Content, Entry, Kind};
 
-/// Most files remembered while they wait for nodes. If there are more, the whole tree is scanned again.
-const REMEMBERED: usize = 100_000;
+/// The maximum number of files that are remembered while they wait for nodes. Beyond it, the tree is scanned again.
+const MAX_WAITING_FILES: usize = 100_000;
 
 /// Roughly how often to check for returning nodes, and how often to retry even if none has returned.
 const POLL_INTERVAL: Duration = Duration::from_secs(4);
 const RETRY_INTERVAL: Duration = Duration::from_secs(30);
 
+/// Whether an entry is selected for the restore.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Wanted {
     Yes,
-    /// A folder that is created if missing, and otherwise left unchanged.
+    /// An ancestor of selected paths. It is created if it is missing, and otherwise left unchanged.
     OnTheWay,
-    /// A folder is still created if something in it is wanted.
+    /// Not selected. A folder is still created if something in it is selected.
     No,
 }
 
@@ -54,61 +58,65 @@ type Selector<'a> = &'a (dyn Fn(&[u8], &Entry) -> Wanted + Sync);
 
 /// Work left over from a round.
 #[derive(Default)]
-struct Deferred {
+struct DeferredWork {
     links: Vec<Job>,
     /// The repositories that replace local ones.
     repositories: Vec<Job>,
-    /// Files that absent nodes may have, each with its read error.
+    /// Files that offline nodes may have, each with its read error.
     waiting: Vec<(Job, SessionError)>,
-    /// The number of such files beyond [`REMEMBERED`].
-    forgotten: u64,
+    /// The number of such files beyond `MAX_WAITING_FILES`.
+    overflow: u64,
     unlisted: Unlisted,
 }
 
-impl Deferred {
-    /// The number of waiting files that only another full round can find.
-    fn unknown(&self) -> u64 {
-        self.forgotten + if self.unlisted.why.as_ref().is_some_and(wants_nodes) { self.unlisted.files } else { 0 }
+impl DeferredWork {
+    /// Returns the number of waiting files that only another full scan can find.
+    fn unremembered(&self) -> u64 {
+        self.overflow + if self.unlisted.why.as_ref().is_some_and(wants_nodes) { self.unlisted.files } else { 0 }
     }
 
     fn all_waiting(&self) -> u64 {
-        self.waiting.len() as u64 + self.unknown()
+        self.waiting.len() as u64 + self.unremembered()
     }
 }
 
+/// The state of a running restore.
 pub(super) struct Rounds<'a> {
     session: &'a Session,
     reader: &'a Reader,
     home: &'a Home,
     reporter: &'a dyn Reporter,
     options: RestoreOptions,
-    /// It is dropped before `places`, which makes folders read-only again.
+    /// Must be dropped before `places`, which makes folders read-only again.
     files: Files<'a>,
     places: Places,
-    /// It is dropped after `files`, which may move more files aside.
-    notice: DisplacedNotice<'a>,
+    /// Must be dropped after `files`, which may move more files aside.
+    displaced_guard: DisplacedReportGuard<'a>,
     queue: FetchQueue,
-    /// The groups of hard links whose first name may not be in its place yet, and their other names.
+    /// The hard-linked files whose first name may not have been created yet.
     link_groups: HashSet<(u64, u64)>,
+    /// The further names of those files, which are linked after the queue is drained.
     other_names: Vec<Job>,
-    deferred: Deferred,
+    deferred: DeferredWork,
     /// The keys that the caller named. The first of them to fail becomes the restore's error.
     named: HashSet<Bytes>,
     failure: Option<(Bytes, FileError)>,
-    /// The keys of the files that go with their databases, until the round has passed them.
+    /// The keys of journals that were restored with their database, and that the scan must skip.
     companions: HashSet<Bytes>,
+    /// The Git repository that the last key was in.
     repository: Option<Repository>,
-    /// The `NAME.git` folders above the last key that are no repositories.
+    /// The `NAME.git` folders above the last key that are not repositories.
     ordinary_folders: Vec<Bytes>,
-    /// Set while a repository is staged: the members of the one that it will replace.
+    /// While a repository is restored under a temporary name: the local one that it will replace, to copy files from.
     seeds: Option<&'a LocalRepository>,
+    /// The restore is part of a recovery, which handles file groups itself.
     is_recovery: bool,
-    /// Gets the keys whose places something else has. They are then no failure.
+    /// If set, this collects the keys whose local paths are occupied. They then do not count as failures.
     taken: Option<&'a Mutex<HashSet<Bytes>>>,
 }
 
 impl<'a> Rounds<'a> {
-    /// The key `top` maps to `target`. A restore that `is_long` keeps a journal.
+    /// Prepares a restore in which the key `top` maps to `target`. If it `is_long`, it keeps a journal for resuming.
     pub(super) fn new(restore: Restore<'a>, top: Bytes, target: &Path, is_long: bool, displacer: &Displacer) -> Self {
         let Restore { session, reader, home, options, reporter } = restore;
         let finished = (is_long && !options.dry_run).then(|| Finished::of(session, target, options));
@@ -122,11 +130,11 @@ impl<'a> Rounds<'a> {
             options,
             places: Places::new(top, target, home.path(), options),
             files: Files::new(reader, reporter, options, finished, replacing, StoredVersions::new(session)),
-            notice: DisplacedNotice { displacer, reporter, is_due: !options.dry_run },
+            displaced_guard: DisplacedReportGuard { displacer, reporter, is_due: !options.dry_run },
             queue: FetchQueue::default(),
             link_groups: HashSet::new(),
             other_names: Vec::new(),
-            deferred: Deferred::default(),
+            deferred: DeferredWork::default(),
             named: HashSet::new(),
             failure: None,
             companions: HashSet::new(),
@@ -138,22 +146,34 @@ impl<'a> Rounds<'a> {
         }
     }
 
+    /// Collects the keys whose local paths are occupied in `taken`, instead of reporting them.
     pub(super) fn noting_taken(self, taken: &'a Mutex<HashSet<Bytes>>) -> Self {
         Self { taken: Some(taken), ..self }
     }
 
+    /// Makes this part of a recovery, which may replace only the given files.
     pub(super) fn replacing_only(mut self, outdated: &OutdatedFiles) -> Self {
         self.files.replace_only(outdated.clone());
         self.is_recovery = true;
         self
     }
 
-    /// Restores one file or link at exactly `place`.
-    pub(super) async fn one(mut self, key: Bytes, entry: Entry, place: &Path) -> Result<RestoreStats, RestoreError> {
-        let job = Job { key, entry, place: place.into() };
+    /// Restores one file or link at exactly `local_path`.
+    pub(super) async fn one(
+        mut self,
+        key: Bytes,
+        entry: Entry,
+        local_path: &Path,
+    ) -> Result<RestoreStats, RestoreError> {
+        let job = Job { key, entry, local_path: local_path.into() };
         let made = Box::pin(self.make_only(&job)).await;
-        let sync =
-            |_| if self.options.dry_run { Ok(()) } else { Syncer::default().sync_way_to(place).map_err(at(place)) };
+        let sync = |_| {
+            if self.options.dry_run {
+                Ok(())
+            } else {
+                Syncer::default().sync_way_to(local_path).map_err(at(local_path))
+            }
+        };
         match made.and_then(sync) {
             Ok(()) => Ok(self.end()),
             Err(error) => Err(self.error(Some(job.key), error)),
@@ -168,7 +188,7 @@ impl<'a> Rounds<'a> {
         self.make_whole(job).await
     }
 
-    /// Restores the named files, and the `wanted` parts of the named folders. They are sorted and not nested.
+    /// Restores the named files, and the `wanted` parts of the named folders. `named` must be sorted and not nested.
     pub(super) async fn all(
         mut self,
         named: &[(Bytes, Entry)],
@@ -187,9 +207,13 @@ impl<'a> Rounds<'a> {
     }
 
     fn end(mut self) -> RestoreStats {
-        self.notice.is_due = false;
-        self.files.stats.displaced = self.notice.displacer.displaced();
-        self.files.finished.filter(|_| self.files.stats.left_out == 0).inspect(Finished::end);
+        self.displaced_guard.is_due = false;
+        self.files.stats.displaced = self.displaced_guard.displacer.displaced();
+        if self.files.stats.left_out == 0
+            && let Some(journal) = &self.files.finished
+        {
+            journal.end();
+        }
         self.files.stats
     }
 
@@ -203,7 +227,8 @@ impl<'a> Rounds<'a> {
         RestoreError { restored: self.files.stats.files + self.files.stats.same, key, source }
     }
 
-    /// The box makes this crate compile the restore's loop, and not the caller's, which may be optimised less.
+    /// Boxes the future, so that the restore's loop is compiled in this crate. The caller's crate may be optimised
+    /// less.
     fn boxed<'s>(
         &'s mut self,
         named: &'s [(Bytes, Entry)],
@@ -214,67 +239,90 @@ impl<'a> Rounds<'a> {
 
     async fn rounds(&mut self, named: &[(Bytes, Entry)], wanted: Selector<'_>) -> Result<(), FileError> {
         self.round(named, wanted).await?;
+        let away = self.retry_waiting(named, wanted).await?;
+        self.replace_repositories().await?;
+        for link in std::mem::take(&mut self.deferred.links) {
+            self.make_deferred(link).await?;
+        }
+        self.places.finish(&mut self.files.stats.metadata_errors)?;
+        self.report_missing(&away)
+    }
+
+    /// Retries the files that need offline nodes, until all are restored or none has succeeded for `options.wait`.
+    /// Returns the nodes that were offline at the last check.
+    async fn retry_waiting(
+        &mut self,
+        named: &[(Bytes, Entry)],
+        wanted: Selector<'_>,
+    ) -> Result<Vec<NodeId>, FileError> {
         let mut away = Vec::new();
         let mut fewest = u64::MAX;
         let mut since = Instant::now();
         while let waiting @ 1.. = self.deferred.all_waiting() {
             away = self.session.connection().nodes_away().await;
-            let has_gained = waiting < fewest;
-            if has_gained {
-                (fewest, since) = (waiting, Instant::now());
+            let has_progressed = waiting < fewest;
+            if has_progressed {
+                fewest = waiting;
+                since = Instant::now();
             }
             let left = self.options.wait.saturating_sub(since.elapsed());
             // Retry once even if no node is away: one may have come back during the round.
-            if left.is_zero() || self.options.dry_run || (away.is_empty() && !has_gained) {
+            if left.is_zero() || self.options.dry_run || (away.is_empty() && !has_progressed) {
                 break;
             }
-            if has_gained && !away.is_empty() {
+
+            if has_progressed && !away.is_empty() {
                 let first = self.deferred.waiting.first().map(|(job, _)| &job.key[..]);
                 let timeout = self.options.wait;
                 self.reporter.report(Event::WaitingForNodes { files: waiting, first, away: &away, timeout });
             }
             self.await_any(&away, left.min(RETRY_INTERVAL)).await;
-            // A try takes many seconds while nodes are down, so the last one needs a chance to succeed.
+            // A retry takes many seconds while nodes are down, so skip the last one if it cannot succeed.
             let is_down = |node| self.session.cluster().members().is_down(node);
             if since.elapsed() >= self.options.wait && !away.is_empty() && away.iter().all(is_down) {
                 break;
             }
-            if self.deferred.unknown() > 0 {
+
+            if self.deferred.unremembered() > 0 {
                 self.round(named, wanted).await?;
             } else {
                 for (job, _) in std::mem::take(&mut self.deferred.waiting) {
-                    match self.places.check(&job.place) {
-                        Ok(()) => self.admit(job).await?,
+                    match self.places.check(&job.local_path) {
+                        Ok(()) => self.create_or_queue(job).await?,
                         Err(error) => self.leave_out(&job.key, error)?,
                     }
                 }
                 self.drain().await?;
             }
         }
+        Ok(away)
+    }
+
+    /// Replaces the local Git repositories that differ from the snapshot's.
+    async fn replace_repositories(&mut self) -> Result<(), FileError> {
         for repository in std::mem::take(&mut self.deferred.repositories) {
             let mut replaced = self.replace_repository(&repository).await;
             if is_disk_full(&replaced) {
                 let needed = size_of(self.reader, &repository.key, &repository.entry).await?;
-                if self.files.delete_to_make_space(&repository.place, needed) {
+                if self.files.delete_to_make_space(&repository.local_path, needed) {
                     replaced = self.replace_repository(&repository).await;
                 }
             }
             replaced.or_else(|error| self.leave_out(&repository.key, error))?;
         }
-        for link in std::mem::take(&mut self.deferred.links) {
-            self.make_late(link).await?;
-        }
-        self.places.finish(&mut self.files.stats.metadata_errors)?;
-        self.give_up(&away)
+        Ok(())
     }
 
+    /// Scans the whole selection once, and restores all that can be read.
     async fn round(&mut self, named: &[(Bytes, Entry)], wanted: Selector<'_>) -> Result<(), FileError> {
         let RestoreStats { files, bytes, replaced, .. } = self.files.stats;
-        (self.files.stats, self.deferred, self.failure) =
-            (RestoreStats { files, bytes, replaced, ..RestoreStats::default() }, Deferred::default(), None);
+        self.files.stats = RestoreStats { files, bytes, replaced, ..RestoreStats::default() };
+        self.deferred = DeferredWork::default();
+        self.failure = None;
         self.companions.clear();
         self.repository = None;
         self.reporter.report(Event::PassStarted);
+
         for (key, entry) in named.iter().filter(|(key, _)| !key.is_empty()) {
             self.expect_ancestors(key, entry).await?;
         }
@@ -296,7 +344,7 @@ impl<'a> Rounds<'a> {
         Ok(())
     }
 
-    /// Looks up the folders above a named key, so that those to be created are as private as they were.
+    /// Looks up the folders above a named key, so that any that must be created get their original permissions.
     async fn expect_ancestors(&mut self, key: &Bytes, entry: &Entry) -> Result<(), FileError> {
         let above =
             (0..key.len() - 1).filter(|at| self.options.preserve_all && key[*at] == b'/').map(|at| key.slice(..=at));
@@ -314,8 +362,9 @@ impl<'a> Rounds<'a> {
         Ok(())
     }
 
+    /// Processes one entry of the scan.
     async fn take(&mut self, key: Bytes, entry: Entry, wanted: Wanted) -> Result<(), FileError> {
-        // A long run of files that need no request must not keep a signal waiting.
+        // Yield now and then, so that a long run of files without network requests does not delay a signal.
         tokio::task::consume_budget().await;
         if entry.kind == Kind::Dir {
             self.places.expect(&key, entry.clone(), wanted == Wanted::Yes);
@@ -329,21 +378,24 @@ impl<'a> Rounds<'a> {
             Ok(_) => return Ok(()),
             Err(error) => return self.leave_out(&key, error),
         }
-        let place = match (entry.kind == Kind::Dir) == key.ends_with(b"/") {
-            true => self.place_of(&key).await,
-            false => Err(FileError::Unsupported("its path does not match its kind".into())),
+
+        let local_path = if (entry.kind == Kind::Dir) == key.ends_with(b"/") {
+            self.place_of(&key).await
+        } else {
+            Err(FileError::Unsupported("its path does not match its kind".into()))
         };
-        let job = match place {
-            Ok(place) => Job { key, entry, place },
+        let job = match local_path {
+            Ok(local_path) => Job { key, entry, local_path },
             Err(error) => return self.leave_out(&key, error),
         };
-        if self.files.attributes(&job.entry).is_ok_and(|had| had.lacks_xattrs) {
+        if self.files.attributes(&job.entry).is_ok_and(|attributes| attributes.lacks_xattrs) {
             self.files.stats.incomplete += 1;
             self.reporter.report(Event::XattrsMissing { key: &job.key, nth: self.files.stats.incomplete });
         }
+
         if job.entry.kind == Kind::File && self.is_verified(&job) && self.files.link_group(&job.entry).is_none() {
             let accepted = self.files.accept(&job).await;
-            self.settle(job, accepted)?;
+            self.record_outcome(job, accepted)?;
             return self.collect(false).await;
         }
         if self.repository.is_none()
@@ -352,16 +404,16 @@ impl<'a> Rounds<'a> {
             return self.leave_out(&job.key, error);
         }
         self.seed(&job);
-        self.admit(job).await
+        self.create_or_queue(job).await
     }
 
     /// Creates an entry now, or queues it.
-    async fn admit(&mut self, job: Job) -> Result<(), FileError> {
-        // A resumed restore would skip the rest of a folder that looks as if it were in use.
-        if is_last_mark(&job.place) {
+    async fn create_or_queue(&mut self, job: Job) -> Result<(), FileError> {
+        // Finish the earlier files first. Once this file exists, a resumed restore takes the folder for one in use.
+        if is_last_mark(&job.local_path) {
             self.drain().await?;
         }
-        // An error shows again when the file is made.
+        // An error is ignored here, and recurs when the file is created.
         let companions = self.companions(&job).await;
         let is_plain = companions.as_ref().is_ok_and(Vec::is_empty);
         let stored = companions.into_iter().flatten().filter(|member| member.entry.is_some());
@@ -383,7 +435,7 @@ impl<'a> Rounds<'a> {
                     }
                 }
                 prepared => {
-                    self.settle(job, prepared)?;
+                    self.record_outcome(job, prepared)?;
                     self.collect(false).await?;
                 }
             },
@@ -394,12 +446,12 @@ impl<'a> Rounds<'a> {
         Ok(())
     }
 
-    /// Creates all that is queued, and waits until it is on the disk.
+    /// Creates everything that is queued, and waits until it is durable.
     async fn drain(&mut self) -> Result<(), FileError> {
         let mut ordered = std::mem::take(&mut self.queue).into_ordered(self.reader).await;
         while let Some(job) = ordered.next_file().await {
             tokio::task::consume_budget().await;
-            match self.places.check(&job.place) {
+            match self.places.check(&job.local_path) {
                 Ok(()) => self.write(job, Some(&mut ordered)).await?,
                 Err(error) => self.leave_out(&job.key, error)?,
             }
@@ -407,63 +459,71 @@ impl<'a> Rounds<'a> {
         self.collect(true).await?;
         self.link_groups.clear();
         for job in std::mem::take(&mut self.other_names) {
-            self.make_late(job).await?;
+            self.make_deferred(job).await?;
         }
         Ok(())
     }
 
+    /// Downloads a file. On a full disk, it tries to free space and then retries.
     async fn write(&mut self, job: Job, shared: Option<&mut OrderedFiles>) -> Result<(), FileError> {
         let mut written = self.files.write(&job, shared).await;
-        // A file that is replaced frees its room only when the new one gets its name.
+        // A replaced file frees its space only when the new one is renamed over it.
         if is_disk_full(&written) && !self.files.is_idle() {
             self.collect(true).await?;
             written = self.files.write(&job, None).await;
         }
-        if is_disk_full(&written) && self.files.delete_to_make_space(&job.place, job.entry.size) {
+        if is_disk_full(&written) && self.files.delete_to_make_space(&job.local_path, job.entry.size) {
             written = self.files.write(&job, None).await;
         }
-        self.settle(job, written.map(|()| Prepared::Done))?;
+        self.record_outcome(job, written.map(|()| Prepared::Done))?;
         self.collect(false).await
     }
 
-    /// See [`Files::collect`].
+    /// Records the outcomes of the files that the renamer has finished. With `all`, it waits for every file.
     async fn collect(&mut self, all: bool) -> Result<(), FileError> {
-        self.files.collect(all).await?.into_iter().try_for_each(|(job, result)| self.settle(job, result))
+        self.files.collect(all).await?.into_iter().try_for_each(|(job, result)| self.record_outcome(job, result))
     }
 
-    /// Creates an entry by itself.
+    /// Creates an entry on its own, after all earlier files are finished.
     async fn make(&mut self, job: Job) -> Result<(), FileError> {
         self.collect(true).await?;
         let made = self.make_whole(&job).await;
-        self.settle(job, made)
+        self.record_outcome(job, made)
     }
 
+    /// Creates an entry together with its database journals. On a full disk, it tries to free space and then retries.
     async fn make_whole(&mut self, job: &Job) -> Result<Prepared, FileError> {
         let made = Box::pin(self.make_with_companions(job)).await;
         if is_disk_full(&made) {
             let companions = self.companions(job).await?;
             let beside: u64 = companions.iter().filter_map(|member| Some(member.entry.as_ref()?.size)).sum();
-            if self.files.delete_to_make_space(&job.place, job.entry.size + beside) {
+            if self.files.delete_to_make_space(&job.local_path, job.entry.size + beside) {
                 return Box::pin(self.make_with_companions(job)).await;
             }
         }
         made
     }
 
-    async fn make_late(&mut self, job: Job) -> Result<(), FileError> {
-        match self.places.check(&job.place) {
+    /// Creates a deferred entry, after checking again that no link has appeared above it.
+    async fn make_deferred(&mut self, job: Job) -> Result<(), FileError> {
+        match self.places.check(&job.local_path) {
             Ok(()) => self.make(job).await,
             Err(error) => self.leave_out(&job.key, error),
         }
     }
 
-    fn settle(&mut self, job: Job, made: Result<Prepared, FileError>) -> Result<(), FileError> {
+    /// Records the outcome for an entry. One that needs offline nodes is kept for a retry.
+    fn record_outcome(&mut self, job: Job, made: Result<Prepared, FileError>) -> Result<(), FileError> {
         match made {
-            Ok(Prepared::Kept) => _ = self.taken.map(|taken| taken.lock().insert(Bytes::copy_from_slice(&job.key))),
+            Ok(Prepared::Kept) => {
+                if let Some(taken) = self.taken {
+                    taken.lock().insert(Bytes::copy_from_slice(&job.key));
+                }
+            }
             Ok(Prepared::Done | Prepared::NeedsContent) => {}
             Err(FileError::Session(why)) if wants_nodes(&why) => match self.deferred.waiting.len() {
-                ..REMEMBERED => self.deferred.waiting.push((job, why)),
-                _ => self.deferred.forgotten += 1,
+                ..MAX_WAITING_FILES => self.deferred.waiting.push((job, why)),
+                _ => self.deferred.overflow += 1,
             },
             Err(error) => self.leave_out(&job.key, error)?,
         }
@@ -485,7 +545,7 @@ impl<'a> Rounds<'a> {
     }
 
     /// Reports the files that are still missing.
-    fn give_up(&mut self, away: &[NodeId]) -> Result<(), FileError> {
+    fn report_missing(&mut self, away: &[NodeId]) -> Result<(), FileError> {
         let all = self.deferred.all_waiting();
         let deferred = std::mem::take(&mut self.deferred);
         for (job, why) in deferred.waiting {
@@ -494,7 +554,7 @@ impl<'a> Rounds<'a> {
         if deferred.unlisted.why.is_some() {
             self.reporter.report(Event::Unlisted(&deferred.unlisted));
         }
-        self.files.stats.left_out += deferred.forgotten + deferred.unlisted.files;
+        self.files.stats.left_out += deferred.overflow + deferred.unlisted.files;
         if all > 0 {
             self.files.stats.waiting += if away.is_empty() { 0 } else { all };
             self.reporter.report(Event::Unavailable { files: all, away });
@@ -502,38 +562,44 @@ impl<'a> Rounds<'a> {
         Ok(())
     }
 
+    /// Records that an entry was not restored. Returns the error if it must end the whole restore.
     fn leave_out(&mut self, key: &Bytes, error: FileError) -> Result<(), FileError> {
-        match error {
-            _ if error.is_fatal() => return Err(error),
-            FileError::InTheWay(..) if self.taken.is_some() => _ = self.taken.map(|it| it.lock().insert(key.clone())),
-            _ if self.named.contains(key) && self.failure.is_none() => self.failure = Some((key.clone(), error)),
-            FileError::InUse(_) => self.reporter.report(Event::Protected(error)),
-            _ => leave_out(self.reporter, &mut self.files.stats.left_out, Path::new(&OsStr::from_bytes(key)), error),
+        if error.is_fatal() {
+            return Err(error);
+        }
+        if let (FileError::InTheWay(..), Some(taken)) = (&error, self.taken) {
+            taken.lock().insert(key.clone());
+        } else if self.named.contains(key) && self.failure.is_none() {
+            self.failure = Some((key.clone(), error));
+        } else if matches!(error, FileError::InUse(_)) {
+            self.reporter.report(Event::Protected(error));
+        } else {
+            leave_out(self.reporter, &mut self.files.stats.left_out, Path::new(&OsStr::from_bytes(key)), error);
         }
         Ok(())
     }
 
-    /// See [`Places::of`]. A file in the way of a folder is replaced like any other.
+    /// Returns the local path for a key, and creates the folders above it. A file that blocks a folder is replaced.
     async fn place_of(&mut self, key: &Bytes) -> Result<PathBuf, FileError> {
-        let mut place = self.places.of(key);
-        if let Some(FileInTheWay { key: folder, place: file }) = self.places.file_in_the_way.take() {
-            let there = file.symlink_metadata().map_err(at(&file))?;
-            self.files.examine(&folder.slice(..folder.len() - 1), &file, &there).await;
+        let mut local_path = self.places.of(key);
+        if let Some(FileInTheWay { key: folder, local_path: file }) = self.places.file_in_the_way.take() {
+            let existing = file.symlink_metadata().map_err(at(&file))?;
+            self.files.examine(&folder.slice(..folder.len() - 1), &file, &existing).await;
             let moved_to = self.files.replacing().make_way(&file).map_err(at(&file))?;
             if moved_to.is_none() || self.options.dry_run {
                 self.places.allow_removing(file.clone());
             }
-            place = self.places.of(key);
+            local_path = self.places.of(key);
             self.places.file_in_the_way = None;
-            if place.is_ok() || moved_to.is_some() {
+            if local_path.is_ok() || moved_to.is_some() {
                 self.files.replaces(&file, moved_to.as_deref());
             }
         }
-        for Renamed { key, place } in std::mem::take(&mut self.places.renamed) {
+        for Renamed { key, local_path } in std::mem::take(&mut self.places.renamed) {
             self.files.stats.renamed += 1;
-            self.reporter.report(Event::Renamed { key: &key, path: &place, nth: self.files.stats.renamed });
+            self.reporter.report(Event::Renamed { key: &key, path: &local_path, nth: self.files.stats.renamed });
         }
-        place
+        local_path
     }
 }
 
@@ -541,14 +607,14 @@ fn is_disk_full<T>(result: &Result<T, FileError>) -> bool {
     matches!(result, Err(FileError::Write(_, error)) if is_full(error))
 }
 
-/// Names the dated folder when a restore fails or is dropped, and so has no summary.
-struct DisplacedNotice<'a> {
+/// Reports the dated folder on drop. A restore that fails or is cancelled has no summary that would name it.
+struct DisplacedReportGuard<'a> {
     displacer: Displacer,
     reporter: &'a dyn Reporter,
     is_due: bool,
 }
 
-impl Drop for DisplacedNotice<'_> {
+impl Drop for DisplacedReportGuard<'_> {
     fn drop(&mut self) {
         let Displaced { files, folders, .. } = self.displacer.displaced();
         if self.is_due && files > 0 {

@@ -1,4 +1,5 @@
-//! Writes a temporary file, leaving holes for zeros if the file may have them.
+//! Writes a restored file's content into a temporary file, and leaves holes for runs of zeros if the original was
+//! sparse.
 
 use std::fs::File;
 use std::io;
@@ -11,35 +12,37 @@ use crate::vault::attributes::Attributes;
 use crate::vault::entry::Entry;
 
 /// The smallest useful hole, in bytes: one block on most file systems.
-const HOLE: usize = 4096;
+const MIN_HOLE_LEN: usize = 4096;
 
-/// The disk gets a large file in steps of so many bytes, so that the sync at its end has little left to do.
+/// Write-back of a large file is started after every so many bytes, so that the final sync has little left to do.
 const WRITE_BEHIND: u64 = 8 << 20;
 
 pub(super) struct SparseWriter {
     pub(super) temporary: TempFile,
     sparse: bool,
-    /// Bytes received so far. `written` is the end of the last data that was not a hole.
+    /// The number of bytes received so far.
     position: u64,
+    /// The end of the last data that was not a hole.
     written: u64,
 }
 
 impl SparseWriter {
-    pub(super) fn new(entry: &Entry, place: &Path) -> io::Result<Self> {
-        Ok(Self::after(entry, TempFile::new(place)?, 0))
+    pub(super) fn new(entry: &Entry, final_path: &Path) -> io::Result<Self> {
+        Ok(Self::after(entry, TempFile::new(final_path)?, 0))
     }
 
-    /// Goes on in a file that has exactly the first bytes, up to `position`.
+    /// Continues in a temporary file that contains exactly the first `position` bytes.
     pub(super) fn after(entry: &Entry, temporary: TempFile, position: u64) -> Self {
-        // Only a backup records that a file had no holes, and some files must have none.
-        let sparse = Attributes::of(entry).is_ok_and(|had| had.sparse || had.owner.is_none());
+        // Some files, such as swap files, must have no holes. Only a backup records that, and its entries have an
+        // owner.
+        let sparse = Attributes::of(entry).is_ok_and(|attributes| attributes.sparse || attributes.owner.is_none());
         Self { temporary, sparse, position, written: position }
     }
 
     pub(super) fn write(&mut self, mut bytes: &[u8]) -> io::Result<()> {
         let step = self.written / WRITE_BEHIND;
         while !bytes.is_empty() {
-            let (len, is_hole) = if self.sparse { run(bytes, self.position) } else { (bytes.len(), false) };
+            let (len, is_hole) = if self.sparse { leading_run(bytes, self.position) } else { (bytes.len(), false) };
             if !is_hole {
                 self.temporary.file.write_all_at(&bytes[..len], self.position)?;
                 self.written = self.position + len as u64;
@@ -66,20 +69,21 @@ impl SparseWriter {
         self.position
     }
 
-    /// The bytes written so far, as an unlinked file.
+    /// Returns the bytes written so far, as an open file whose name is removed.
     pub(super) fn into_file(self) -> io::Result<File> {
         self.temporary.file.try_clone()
     }
 }
 
-/// The length of the leading run of zero blocks or data blocks at this offset, and whether it is zeros.
-fn run(bytes: &[u8], offset: u64) -> (usize, bool) {
+/// Returns the length of the leading run of zero blocks or of data blocks, and whether it is zeros. `offset` is the
+/// position of `bytes` in the file.
+fn leading_run(bytes: &[u8], offset: u64) -> (usize, bool) {
     if is_zeros(bytes) {
         return (bytes.len(), true);
     }
-    let (first, rest) = bytes.split_at(bytes.len().min(HOLE - (offset % HOLE as u64) as usize));
+    let (first, rest) = bytes.split_at(bytes.len().min(MIN_HOLE_LEN - (offset % MIN_HOLE_LEN as u64) as usize));
     let is_hole = is_zeros(first);
-    let alike = rest.chunks(HOLE).take_while(|block| is_zeros(block) == is_hole);
+    let alike = rest.chunks(MIN_HOLE_LEN).take_while(|block| is_zeros(block) == is_hole);
     (first.len() + alike.map(<[u8]>::len).sum::<usize>(), is_hole)
 }
 
@@ -92,7 +96,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn holes_change_no_byte(runs in vec((0..2u8, 0..3 * HOLE), 0..8), part in 100..5 * HOLE) {
+        fn holes_change_no_byte(runs in vec((0..2u8, 0..3 * MIN_HOLE_LEN), 0..8), part in 100..5 * MIN_HOLE_LEN) {
             let bytes = runs.into_iter().map(|(byte, len)| vec![byte; len]).collect::<Vec<_>>().concat();
             let folder = tempfile::tempdir().unwrap();
             let mut writer = SparseWriter::new(&Entry::dir(), &folder.path().join("file")).unwrap();

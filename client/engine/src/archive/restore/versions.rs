@@ -1,7 +1,7 @@
 //! Decides whether the vault has a local file's contents, so that a restore may overwrite the file.
 //!
-//! It compares the file with the versions of its path in the live files and the kept snapshots. Any doubt counts as a
-//! no, which costs only disk space.
+//! It compares the file with the versions of its path in the live files and in all snapshots. Any error or uncertainty
+//! counts as "no": the file is then moved aside, which costs only disk space.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::path::Path;
@@ -19,20 +19,20 @@ use crate::vault::entry::Kind;
 use crate::vault::pointer::PendingPointer;
 use crate::vault::{NodeStore, StoredObject, VaultError, path, tree};
 
-/// Most stripes whose availability is remembered.
-const REMEMBERED_STRIPES: usize = 100_000;
+/// The maximum number of stripes whose availability is cached.
+const MAX_CACHED_STRIPES: usize = 100_000;
 
-/// The versions that a vault keeps. Nothing is fetched before the first question.
+/// Looks up local files among the versions that a vault keeps. Nothing is fetched before the first lookup.
 pub(super) struct StoredVersions<'a> {
     session: &'a Session,
-    trees: Option<Trees>,
+    trees: Option<VaultTrees>,
     availability: StripeAvailability,
     /// Whether a file system is a mount of a vault, by its device number.
     vault_mounts: HashMap<u64, bool>,
 }
 
 #[derive(Default)]
-struct Trees {
+struct VaultTrees {
     /// The newest comes first.
     snapshots: Vec<Reader>,
     live: Option<Reader>,
@@ -43,16 +43,17 @@ impl<'a> StoredVersions<'a> {
         Self { session, trees: None, availability: StripeAvailability::default(), vault_mounts: HashMap::new() }
     }
 
-    /// Whether a live file or a kept snapshot has the contents of the regular file at `place`, and the nodes hold that
-    /// version. It looks at the `key` that is being restored, and at the key under which a backup stores `place`.
-    pub(super) async fn have_contents_of(&mut self, key: &Bytes, place: &Path, size: u64) -> bool {
+    /// Returns whether a live file or a snapshot has the contents of the regular file at `local_path`, and online nodes
+    /// hold that version. It tries the `key` that is being restored, and the key under which a backup would store the
+    /// file.
+    pub(super) async fn have_contents_of(&mut self, key: &Bytes, local_path: &Path, size: u64) -> bool {
         if self.trees.is_none() {
-            self.trees = Some(Box::pin(Trees::load(self.session)).await.unwrap_or_default());
+            self.trees = Some(Box::pin(VaultTrees::load(self.session)).await.unwrap_or_default());
         }
-        // In a mount, the live file is the very file that is about to be replaced.
-        let is_in_mount = self.is_in_vault_mount(place);
+        // In a mounted vault, the live file is the very file that is about to be replaced.
+        let is_in_mount = self.is_in_vault_mount(local_path);
         let Some(trees) = &self.trees else { return false };
-        let keys = BTreeSet::from_iter(backup_key(place).into_iter().chain([key.clone()]));
+        let keys = BTreeSet::from_iter(backup_key(local_path).into_iter().chain([key.clone()]));
         let live = if is_in_mount { None } else { trees.live.as_ref() };
         let mut compared = HashSet::new();
         for reader in live.into_iter().chain(&trees.snapshots) {
@@ -64,7 +65,7 @@ impl<'a> StoredVersions<'a> {
                 if !compared.insert(version.content_id(reader.keys())) {
                     continue;
                 }
-                let Ok(file) = local::open(place) else { return false };
+                let Ok(file) = local::open(local_path) else { return false };
                 if reader.matches(&version, file).await.unwrap_or(false) {
                     let Ok(stripes) = stripes_needed(reader, key).await else { return false };
                     return self.availability.has_all(self.session, &stripes).await;
@@ -74,17 +75,17 @@ impl<'a> StoredVersions<'a> {
         false
     }
 
-    fn is_in_vault_mount(&mut self, place: &Path) -> bool {
-        let Ok(device) = stat(place).map(|file| file.dev()) else { return false };
+    fn is_in_vault_mount(&mut self, local_path: &Path) -> bool {
+        let Ok(device) = stat(local_path).map(|file| file.dev()) else { return false };
         *self.vault_mounts.entry(device).or_insert_with(|| {
-            let Ok(real) = place.canonicalize() else { return false };
+            let Ok(real) = local_path.canonicalize() else { return false };
             let is_on_device = |folder: &&Path| stat(folder).is_ok_and(|it| it.dev() == device);
             real.ancestors().take_while(is_on_device).last().and_then(mount_table::at).is_some_and(|it| it.is_vault)
         })
     }
 }
 
-impl Trees {
+impl VaultTrees {
     /// Returns `None` if the vault's current state is unknown: an older one may list snapshots that are gone by now.
     async fn load(session: &Session) -> Option<Self> {
         if session.copies().has_only_folders() || session.ended().is_some() {
@@ -96,19 +97,19 @@ impl Trees {
         }
         let (listed, _) = session.snapshot_list().readable(&state).await.ok()?;
         // A guest could list the right chunk ids without having stored the chunks.
-        let own = listed.iter().rev().filter(|kept| session.snapshot_list().owns(kept));
-        let snapshots = own.map(|kept| session.reader(&state.at(&kept.snapshot)).with_catalog()).collect();
+        let own = listed.iter().rev().filter(|entry| session.snapshot_list().owns(entry));
+        let snapshots = own.map(|entry| session.reader(&state.at(&entry.snapshot)).with_catalog()).collect();
         Some(Self { snapshots, live: Some(session.reader(&state).with_catalog()) })
     }
 }
 
-/// The key that a backup gives to this local file.
-fn backup_key(place: &Path) -> Option<Bytes> {
-    path::file(names::stored(&place.canonicalize().ok()?)).ok()
+/// Returns the key that a backup gives to this local file.
+fn backup_key(local_path: &Path) -> Option<Bytes> {
+    path::file(names::stored(&local_path.canonicalize().ok()?)).ok()
 }
 
-/// The stripes without which a file cannot be read: those of its chunks, its chunk lists and the tree nodes above it.
-/// The catalog may have lists and nodes that the cluster has lost, so reading them proves nothing.
+/// Returns the stripes that are needed to read a file: those of its chunks, its chunk lists and the tree nodes above
+/// it. The local catalog may cache lists and nodes that the cluster has lost, so a successful read proves nothing.
 async fn stripes_needed(reader: &Reader, key: &[u8]) -> Result<BTreeSet<StripeId>, VaultError> {
     let store = RecordingStore { reader, stripes: Mutex::default() };
     if let Some(entry) = tree::get(&store, reader.keys(), &reader.root, key).await? {
@@ -128,7 +129,7 @@ struct RecordingStore<'a> {
 
 impl RecordingStore<'_> {
     fn record(&self, pointer: &PendingPointer) {
-        // The nodes of a merge in memory are in no stripe.
+        // The tree nodes of a merge that exists only in memory are in no stripe.
         self.stripes.lock().extend(pointer.sealed().ok().map(|sealed| sealed.stripe));
     }
 }
@@ -144,13 +145,13 @@ impl NodeStore for RecordingStore<'_> {
     }
 }
 
-/// For each stripe that was asked about, whether the nodes that are up have enough of its shards.
+/// Caches, for each stripe, whether the online nodes have enough of its shards.
 #[derive(Default)]
 struct StripeAvailability(HashMap<StripeId, bool>);
 
 impl StripeAvailability {
     async fn has_all(&mut self, session: &Session, stripes: &BTreeSet<StripeId>) -> bool {
-        if self.0.len() > REMEMBERED_STRIPES {
+        if self.0.len() > MAX_CACHED_STRIPES {
             self.0.clear();
         }
         let unknown = Vec::from_iter(stripes.iter().copied().filter(|stripe| !self.0.contains_key(stripe)));

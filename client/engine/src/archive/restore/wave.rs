@@ -1,6 +1,7 @@
-//! Restores chosen files of a folder, and overwrites nothing.
+//! Restores one *wave* of a recovery: a subset of a folder's files, such as the small and recent ones.
 //!
-//! Where something else has a file's place, the file goes into another folder instead.
+//! A wave never overwrites the user's files. A file whose path is occupied is *put aside*: it is restored into a
+//! separate folder instead.
 
 use std::collections::HashSet;
 use std::path::Path;
@@ -16,66 +17,72 @@ use crate::archive::error::RestoreError;
 use crate::archive::report::Event;
 use crate::vault::entry::{Entry, Kind};
 
-/// One pass over one file or folder of a snapshot.
+/// The description of one wave.
 pub(crate) struct Wave<'a> {
+    /// The file or folder of the snapshot that is scanned.
     pub(crate) root: &'a (Bytes, Entry),
-    /// The key of the folder that is or holds the root, and where that folder goes. `None` sends all files aside.
+    /// Which folder of the snapshot is restored to which local folder. The former is or contains `root`. With `None`,
+    /// all files are put aside.
     pub(crate) target: Option<(Bytes, &'a Path)>,
-    /// The key of a folder above the root, and where that folder goes for the files whose places are taken.
+    /// The same mapping for the files that are put aside.
     pub(crate) aside: Option<(Bytes, &'a Path)>,
-    /// Whether a file or folder is in this wave.
+    /// Returns whether a key belongs to this wave.
     pub(crate) is_due: &'a (dyn Fn(&[u8]) -> bool + Sync),
-    /// Whether a file goes aside even if its place is free.
+    /// Returns whether a file is put aside even if its path is free.
     pub(crate) diverts: &'a (dyn Fn(&[u8]) -> bool + Sync),
-    /// The only files that may be replaced.
+    /// The only local files that may be replaced.
     pub(crate) outdated: &'a OutdatedFiles,
 }
 
-/// Why files have not come, where no event says so.
+/// The reasons for missing files that no event has reported.
 pub(crate) struct WaveOutcome {
-    /// Some wait for absent nodes.
+    /// Some files need offline nodes.
     pub(crate) waits: bool,
-    /// Some have found no free place, not even aside.
+    /// Some files could not be put aside, because that path is occupied too.
     pub(crate) lacks_places: bool,
 }
 
 impl Restore<'_> {
-    /// The options must keep existing files.
+    /// Restores one wave. The option `keep` must be set.
     pub(crate) async fn wave(self, wave: Wave<'_>) -> Result<WaveOutcome, RestoreError> {
         self.session.connection().outlast_silence(self.options.wait);
         let roots = std::slice::from_ref(wave.root);
-        let taken = Mutex::new(HashSet::new());
+        let occupied = Mutex::new(HashSet::new());
         let mut waits = false;
-        // It stays unused, since a wave keeps what is in its way.
+        // The displacer is never used, because a wave keeps the files that are in its way.
         let displacer = &Displacer::new(self.session, self.home, &[]);
+
+        // Restore the files whose paths are free, and collect the keys of the others.
         if let Some((above, target)) = &wave.target {
             let wanted = |key: &[u8], entry: &Entry| match entry.kind {
                 _ if !(wave.is_due)(key) => Wanted::No,
                 // The root may be the user's home folder, which keeps its owner and its mode.
                 Kind::Dir if key == above => Wanted::OnTheWay,
                 _ if (wave.diverts)(key) => {
-                    taken.lock().insert(Bytes::copy_from_slice(key));
+                    occupied.lock().insert(Bytes::copy_from_slice(key));
                     Wanted::No
                 }
                 _ => Wanted::Yes,
             };
             let rounds =
                 Rounds::new(Restore { ..self }, above.clone(), target, true, displacer).replacing_only(wave.outdated);
-            waits = rounds.noting_taken(&taken).all(roots, &wanted).await?.waiting > 0;
+            waits = rounds.noting_taken(&occupied).all(roots, &wanted).await?.waiting > 0;
         }
-        let taken = std::mem::take(&mut *taken.lock());
+
+        // Put the others aside.
+        let occupied = std::mem::take(&mut *occupied.lock());
         let all_go_aside = wave.target.is_none();
-        let Some((top, aside)) = wave.aside.filter(|_| all_go_aside || !taken.is_empty()) else {
-            return Ok(WaveOutcome { waits, lacks_places: !taken.is_empty() });
+        let Some((top, aside)) = wave.aside.filter(|_| all_go_aside || !occupied.is_empty()) else {
+            return Ok(WaveOutcome { waits, lacks_places: !occupied.is_empty() });
         };
-        // The first part has reported these bytes.
+        // The first step has already reported these bytes as progress.
         let reporter = &|event: Event<'_>| {
             if all_go_aside || !matches!(event, Event::PassStarted | Event::Advanced(_)) {
                 self.reporter.report(event);
             }
         };
         let wanted = |key: &[u8], entry: &Entry| match entry.kind {
-            _ if taken.contains(key) => Wanted::Yes,
+            _ if occupied.contains(key) => Wanted::Yes,
             Kind::Dir => Wanted::No,
             _ if all_go_aside && (wave.is_due)(key) => Wanted::Yes,
             _ => Wanted::No,

@@ -1,7 +1,8 @@
-//! Tells whether the disk at a mount point is the one that the nightly backup had there.
+//! Checks that the disk at a mount point is the same one that the last scheduled backup found there.
 //!
-//! Its identity decides, and the files where it has none. Another disk counts as absent until the member confirms it.
-//! A disk with most of the old files is backed up, but may be a stale clone, so what it lacks stays.
+//! The disk's identity (such as its UUID) decides; without one, its files do. A different disk is treated as absent
+//! until the user confirms it. A different disk with most of the old files is backed up, but it may be an outdated
+//! clone, so the files that it lacks are kept in the snapshot.
 
 use std::collections::HashSet;
 use std::path::PathBuf;
@@ -23,29 +24,30 @@ use crate::vault::entry::{Entry, Kind};
 use crate::vault::gaps::{Gap, GapKind};
 use crate::vault::path;
 
-/// So many files with their old names and sizes show that a disk without an identity is the same.
-const PROOF: u64 = 32;
+/// This many files with their old names and sizes prove that a disk without an identity is the same.
+const MATCHES_FOR_PROOF: u64 = 32;
 
-/// Most paths of such a disk that are searched for files that have moved.
-const SAMPLE: usize = 10_000;
+/// The maximum number of paths on such a disk that are searched for moved files.
+const MAX_SAMPLED_PATHS: usize = 10_000;
 
-/// Bytes of the hash of an identity that are stored.
+/// The number of bytes of an identity's hash that are stored.
 const IDENTITY_LEN: usize = 16;
 
 /// Accepting a gap of these kinds confirms the disk.
-const UNCONFIRMED: [GapKind; 2] = [GapKind::Exchanged, GapKind::Cloned];
+const UNCONFIRMED_DISK_GAPS: [GapKind; 2] = [GapKind::Exchanged, GapKind::Cloned];
 
-/// What a disk has of the files that the last backup had at its mount point.
+/// Counts how many of the files that the last backup had below a mount point are on the current disk.
 #[derive(Debug, Default)]
 struct FileCensus {
     stored: u64,
     with_same_name: u64,
     with_same_size: u64,
+    /// The files that are older on the disk than in the backup.
     older: u64,
 }
 
 impl FileCensus {
-    /// It stops once it has found `enough` with their sizes.
+    /// Counts the files below `folder`, and stops once `enough` of them have matched in size.
     async fn take(reader: &Reader, folder: &[u8], enough: u64) -> Result<Self, SessionError> {
         let mut census = Self::default();
         let mut scan = reader.scan(Bytes::copy_from_slice(folder));
@@ -65,11 +67,12 @@ impl FileCensus {
         Ok(census)
     }
 
-    /// `None` if the disk can take the old one's place unasked.
+    /// Returns the gap that the disk causes, or `None` if it can be accepted without asking the user.
     fn gap(&self, has_other_identity: bool) -> Option<GapKind> {
         if !has_other_identity {
-            let is_strange = self.with_same_size < PROOF && self.stored >= FEW && 4 * self.with_same_name < self.stored;
-            is_strange.then_some(GapKind::Exchanged)
+            let is_different =
+                self.with_same_size < MATCHES_FOR_PROOF && self.stored >= FEW && 4 * self.with_same_name < self.stored;
+            is_different.then_some(GapKind::Exchanged)
         } else if 2 * self.with_same_size < self.stored {
             Some(GapKind::Exchanged)
         } else {
@@ -78,12 +81,12 @@ impl FileCensus {
     }
 }
 
-/// Whether a sample of a disk has so many of the stored files at any path, as after a folder was renamed.
-async fn has_files_elsewhere(reader: &Reader, point: &Found, mut wanted: u64) -> Result<bool, SessionError> {
-    let sample = Walk::for_copy(&point.path, &[]).take(SAMPLE).flatten().filter(|it| it.size() > 0);
+/// Returns whether a sample of the disk has `wanted` of the stored files under any path, as after renaming a folder.
+async fn has_files_elsewhere(reader: &Reader, mount_point: &Found, mut wanted: u64) -> Result<bool, SessionError> {
+    let sample = Walk::for_copy(&mount_point.path, &[]).take(MAX_SAMPLED_PATHS).flatten().filter(|it| it.size() > 0);
     let mut sample =
         HashSet::<_>::from_iter(sample.map(|it| (it.size(), it.metadata.mtime_ns(), path::name(&it.key).to_vec())));
-    let mut scan = reader.scan(point.key.clone().into());
+    let mut scan = reader.scan(mount_point.key.clone().into());
     while wanted > 0
         && let Some((key, entry)) = scan.next().await?
     {
@@ -93,7 +96,8 @@ async fn has_files_elsewhere(reader: &Reader, point: &Found, mut wanted: u64) ->
 }
 
 impl Pass<'_> {
-    /// Fills a folder's provenance in. Returns false if another disk is mounted there, which is not to be read.
+    /// Records the disk's identity in the folder's provenance. Returns false if a different disk is mounted there,
+    /// which must not be read.
     pub(super) async fn admits_disk(
         &mut self,
         parent: &mut ParentScan<'_>,
@@ -106,35 +110,42 @@ impl Pass<'_> {
         }
         let hashed = |identity: &String| Bytes::copy_from_slice(&Digest::of(identity.as_bytes()).0[..IDENTITY_LEN]);
         found.provenance.disk = source.filter.disks.identity_at(&found.path).as_ref().map(hashed);
-        // A person's own command or script may well back up one card after another at one path.
+        // Only scheduled backups check. A user or a script may well back up one memory card after another at one path.
         if self.backup.setup.is_none() || !source.awaits_disk(&found.path) {
             return Ok(true);
         }
+
         let last = match old {
             Some(old) => Some((parent.reader, old.clone())),
             None => self.related.newest(&found.key, false).await,
         };
         let Some((reader, entry)) = last else { return Ok(true) };
         let known = Provenance::of(&entry).disk.or_else(|| {
-            // Version 0.5.0 has noted the identity only on the computer.
-            let noted = disks::known_disks(self.backup.session.folder()).0;
+            // Version 0.5.0 recorded the identity only on the computer, and not in the snapshot.
+            let recorded = disks::known_disks(self.backup.session.folder()).0;
             let is_there = |folder: &PathBuf| was_mounted(&entry) && source.roots.contains(folder);
             let (_, disk) =
-                noted.iter().find(|(folder, disk)| is_there(folder) && found.path.join(&disk.inside) == **folder)?;
+                recorded.iter().find(|(folder, disk)| is_there(folder) && found.path.join(&disk.inside) == **folder)?;
             disk.ids.first().map(hashed)
         });
         if known.is_some() && known == found.provenance.disk {
             return Ok(true);
         }
-        let census = FileCensus::take(reader, &found.key, if known.is_some() { u64::MAX } else { PROOF }).await?;
+
+        let census =
+            FileCensus::take(reader, &found.key, if known.is_some() { u64::MAX } else { MATCHES_FOR_PROOF }).await?;
         let is_confirmed = |kind| self.choices.judge(Gap::new(kind, &names::stored(&found.path), 0, false)).accepted;
-        let Some(kind) = census.gap(known.is_some()).filter(|_| !UNCONFIRMED.into_iter().any(is_confirmed)) else {
+        let Some(kind) = census.gap(known.is_some()).filter(|_| !UNCONFIRMED_DISK_GAPS.into_iter().any(is_confirmed))
+        else {
             return Ok(true);
         };
-        if known.is_none() && has_files_elsewhere(reader, found, census.stored.div_ceil(4).min(PROOF)).await? {
+        if known.is_none()
+            && has_files_elsewhere(reader, found, census.stored.div_ceil(4).min(MATCHES_FOR_PROOF)).await?
+        {
             return Ok(true);
         }
-        // Only the parent's files are in the draft already, so after a change of the list a clone waits for one run.
+
+        // The draft starts with the parent's files only. So if the parent lacks this folder, a clone is read next time.
         let is_read = kind == GapKind::Cloned && old.is_some();
         if is_read {
             found.provenance.disk = known;
@@ -150,12 +161,17 @@ impl Pass<'_> {
         Ok(is_read)
     }
 
-    /// After a complete nightly backup, the disks that it has read are the known ones.
+    /// Records the disks that a complete scheduled backup has read as this computer's known disks.
     pub(in crate::archive::backup) fn note_disks(&self) -> std::io::Result<()> {
         let source = self.backup.source;
         let vault = self.backup.session.folder();
         let own = potluck_sys::os::canonical(vault.of_computer())?;
-        let gaps = self.stats.gaps.all().iter().filter(|it| it.kind == GapKind::Disk || UNCONFIRMED.contains(&it.kind));
+        let gaps = self
+            .stats
+            .gaps
+            .all()
+            .iter()
+            .filter(|it| it.kind == GapKind::Disk || UNCONFIRMED_DISK_GAPS.contains(&it.kind));
         disks::change_known_disks(&vault, |known| {
             for folder in source.roots.iter().chain(&source.filter.nested) {
                 let name = String::from_utf8_lossy(&names::stored(folder)).into_owned();
@@ -172,12 +188,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn without_an_identity_only_a_disk_that_lacks_nearly_everything_is_another() {
+    fn a_disk_without_an_identity_is_different_only_if_it_lacks_nearly_all_files() {
         let census = |stored, found| FileCensus { stored, with_same_name: found, with_same_size: found, older: 0 };
-        let [exchanged, cloned] = UNCONFIRMED.map(Some);
+        let [exchanged, cloned] = UNCONFIRMED_DISK_GAPS.map(Some);
         assert_eq!([0, 10, 29, 30].map(|found| census(30, found).gap(true)), [exchanged, exchanged, cloned, None]);
         assert_eq!([0, 10, 29, 30].map(|found| census(30, found).gap(false)), [exchanged, None, None, None]);
         assert_eq!(census(1, 0).gap(false), None, "a dump has a new name each day");
-        assert_eq!(census(5000, PROOF).gap(false), None, "the first folder was deleted");
+        assert_eq!(census(5000, MATCHES_FOR_PROOF).gap(false), None, "the first folder was deleted");
     }
 }

@@ -1,4 +1,7 @@
-//! Records what a pass leaves out, and lets the device's last version of it stand in.
+//! Records the paths that a backup pass cannot store as *gaps* of the snapshot, and finds their stand-ins.
+//!
+//! A *stand-in* is the last stored version of such a path, which the new snapshot keeps. A gap is *open* until the user
+//! accepts it, and only open gaps are reported. A *remark* is a gap that is stored as accepted, and shown only once.
 
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
@@ -21,24 +24,28 @@ use crate::vault::entry::Entry;
 use crate::vault::gaps::{Gap, GapKind, is_within};
 use crate::vault::path;
 
-/// Accepting a gap of these kinds speaks for the file or disk as it is now, and not for the next damage or disk.
+/// Accepting a gap of these kinds applies only to the current state of the file or disk, not to a later incident.
 const ACCEPTED_ONCE: [GapKind; 4] = [GapKind::Damaged, GapKind::Altered, GapKind::Exchanged, GapKind::Cloned];
 
-/// A path that was not read, until its stand-in is known.
+/// A path that was not read, and whose stand-in has not been looked up yet.
 pub(super) struct Lacking {
     kind: GapKind,
     path: PathBuf,
-    /// The size of a file; `None` for what may be a folder.
+    /// The size of a file, or `None` if the path may be a folder.
     size: Option<u64>,
 }
 
-/// Whether a file only serves a running program, such as a lock or the shared memory of a database.
+/// Returns whether a file matters only to a running program, such as a lock or a database's shared memory.
 pub(super) fn is_scratch(key: &[u8]) -> bool {
     let name = path::name(key).to_ascii_lowercase();
     let has_ending = [".lock", ".lck", ".pid", "-shm"].iter().any(|ending| name.ends_with(ending.as_bytes()));
     has_ending || matches!(&name[..], b"lock" | b"lockfile") || name.starts_with(b"~$") || name.starts_with(b".~lock.")
 }
 
+/// Returns the suffixes of the journals that may accompany this entry. There are none unless it may be a database.
+fn journal_suffixes_of(entry: &Entry) -> &'static [&'static str] {
+    if databases::may_be_one(entry.size) { &JOURNAL_SUFFIXES } else { &[] }
+}
 impl Pass<'_> {
     /// Records a gap. Returns whether it is open.
     pub(super) fn gap(&mut self, kind: GapKind, path: &Path, bytes: u64, has_stand_in: bool) -> bool {
@@ -48,7 +55,7 @@ impl Pass<'_> {
         is_open
     }
 
-    /// Records a remark. Returns false, and records nothing, if the member has accepted it.
+    /// Records a remark. Returns false, and records nothing, if the user has already accepted it.
     pub(super) fn remark(&mut self, kind: GapKind, path: &Path) -> bool {
         let gap = self.choices.judge(Gap::new(kind, &names::stored(path), 0, false));
         let is_open = !gap.accepted;
@@ -58,7 +65,7 @@ impl Pass<'_> {
         is_open
     }
 
-    /// Call this after a complete nightly backup.
+    /// Removes the acceptances that apply only once. Call this after a complete scheduled backup.
     pub(in crate::archive::backup) fn use_up_acceptances(&self) -> io::Result<()> {
         Choices::change(self.backup.session.folder(), |choices| {
             for used @ (kind, path) in self.choices.accepted.iter().filter(|(kind, _)| ACCEPTED_ONCE.contains(kind)) {
@@ -70,13 +77,15 @@ impl Pass<'_> {
         })
     }
 
-    /// Records the running databases and the mounts that a walk has met. Call it once all files are read.
+    /// Records gaps for the running database servers and the skipped mounts that the walk found. Call this after all
+    /// files have been read.
     pub(super) fn add_gaps_of(&mut self, walk: &Walk<'_>) {
         let now_ms = self.backup.session.now_ms();
         for server in walk.servers.iter().filter(|server| server.has_run(now_ms)) {
             self.gap(GapKind::Database, &server.path, 0, false);
         }
-        // This backup closes those gaps, perhaps before anybody has looked.
+        // This backup closes the gaps that an erasure left. Keep them as remarks, as the user may not have seen them
+        // yet.
         for erased in self.earlier_gaps.open().filter(|gap| gap.kind == GapKind::Erased) {
             self.stats.gaps.add(Gap { accepted: true, ..erased.clone() });
         }
@@ -85,7 +94,8 @@ impl Pass<'_> {
         }
     }
 
-    /// Records the files that a recovery has not brought back. The nightly backup names all, wherever they belong.
+    /// Records the files that a recovery has not brought back. A scheduled backup records all of them, and any other
+    /// backup only those within its paths.
     pub(super) fn add_unrecovered(&mut self) {
         let backup = self.backup;
         let is_inside = |gap: &Gap| backup.source.paths.iter().any(|path| gap.touches(&String::from_utf8_lossy(path)));
@@ -96,21 +106,22 @@ impl Pass<'_> {
         }
     }
 
-    /// Notes a path that was not read, for [`Self::stand_in`]. Returns whether its gap is open.
+    /// Queues a path that was not read for `resolve_stand_ins`. Returns whether its gap is open.
     pub(super) fn lacks(&mut self, kind: GapKind, path: &Path, size: Option<u64>) -> bool {
         self.lacking.push(Lacking { kind, path: path.into(), size });
         !self.choices.judge(Gap::new(kind, &names::stored(path), 0, false)).accepted
     }
 
-    /// Counts a path for the exit code, and reports it.
+    /// Counts a path as left out, and reports it.
     pub(super) fn leave_out(&mut self, path: &Path, reason: FileError) {
-        (self.stats.left_out, self.reported) = (self.stats.left_out + 1, self.reported + 1);
+        self.stats.left_out += 1;
+        self.reported += 1;
         self.reporter.report(Event::LeftOut { path, reason, nth: self.reported });
     }
 
-    /// A path that cannot be examined or listed. It `is_named` if the user has asked for this very path.
+    /// Records a path that cannot be examined or listed. `is_named` means that the user asked for exactly this path.
     pub(super) fn cannot_list(&mut self, path: &Path, error: io::Error, is_named: bool) {
-        // macOS says that of a folder that is only in iCloud.
+        // macOS returns this error for a folder that exists only in iCloud.
         if error.kind() == ErrorKind::Deadlock {
             return self.lacks_from_cloud(path, None);
         }
@@ -122,28 +133,29 @@ impl Pass<'_> {
         }
     }
 
-    pub(super) fn lacks_disk(&mut self, place: &Path) {
-        if self.lacks(GapKind::Disk, place, None) {
+    /// Records that the disk at this mount point is absent.
+    pub(super) fn lacks_disk(&mut self, mount_point: &Path) {
+        if self.lacks(GapKind::Disk, mount_point, None) {
             self.stats.lacks_root = true;
-            self.leave_out(place, FileError::Unmounted);
+            self.leave_out(mount_point, FileError::Unmounted);
         }
     }
 
-    /// A locked file with an earlier version is named only by the first backup that meets it.
+    /// Records a file that cannot be read. A locked file that has a stored version is reported only the first time.
     pub(super) fn cannot_read(&mut self, found: &Found, error: io::Error, old: Option<&Entry>) {
         let is_locked = potluck_sys::os::is_in_use(&error);
         if (found.metadata.is_file() && found.size() == 0) || (is_locked && is_scratch(&found.key)) {
             return;
         }
         let kind = if is_locked { GapKind::Locked } else { GapKind::Unreadable };
-        if self.lacks(kind, &found.path, Some(found.size()))
-            && !(is_locked && old.is_some() && self.skipped.is_locked_again(&found.path))
-        {
+        let is_open = self.lacks(kind, &found.path, Some(found.size()));
+        if is_open && !(is_locked && old.is_some() && self.skipped.is_locked_again(&found.path)) {
             self.leave_out(&found.path, FileError::Read(error));
         }
     }
 
-    /// Records a file that looks damaged. Returns false if the member has accepted it as it is.
+    /// Records a file that looks damaged, and returns whether its stored version is kept. It is not if the user has
+    /// accepted the file as it is.
     pub(super) fn keeps_sound_version(&mut self, found: &Found) -> bool {
         let gap = self.choices.judge(Gap::new(GapKind::Damaged, &names::stored(&found.path), found.size(), true));
         if gap.accepted {
@@ -154,6 +166,7 @@ impl Pass<'_> {
         true
     }
 
+    /// Records a file for which the quota or the cluster has no space.
     pub(super) fn lacks_room(&mut self, found: &Found) {
         if self.lacks(GapKind::Room, &found.path, Some(found.size())) {
             let limit = if self.stats.meets_full_nodes { "the cluster" } else { "the vault's share or quota" };
@@ -161,7 +174,7 @@ impl Pass<'_> {
         }
     }
 
-    /// A cloud's placeholder is no gap if the backup has the file from before it went there.
+    /// Records a placeholder of a cloud service, unless the parent has the file from before it moved to the cloud.
     pub(super) fn is_in_cloud(&mut self, found: &Found, old: Option<&Entry>) {
         let size = found.metadata.len();
         let mtime_ns = found.metadata.mtime_ns();
@@ -178,8 +191,10 @@ impl Pass<'_> {
         }
     }
 
-    /// Records the gaps that were noted. The draft has the parent's version of each already, and gets a newer one from
-    /// this device's backups of other lists of folders.
+    /// Records the gaps of all queued paths, and gives each its stand-in.
+    ///
+    /// The draft already has the parent's version. A newer version from this device's backups of other paths replaces
+    /// it.
     pub(super) async fn stand_in(
         &mut self,
         writer: &mut Writer,
@@ -190,39 +205,45 @@ impl Pass<'_> {
         for Lacking { kind, path, size } in std::mem::take(&mut self.lacking) {
             let key = Bytes::from(key_of(&path, false));
             let folder = Bytes::from(key_of(&path, true));
-            // A log comes only with its database.
+            // A journal is taken over only together with its database.
             let is_log = self.logs.contains_key(&key);
             let mut is_stored = parent.get(&key).await?.is_some();
-            if let Some((other, entry)) = self.related.newest(&key, is_stored).await.filter(|_| !is_log) {
-                for log in JOURNAL_SUFFIXES.iter().filter(|_| databases::may_be_one(entry.size)) {
+            if let Some((other, entry)) = self.related.newest(&key, is_stored).await
+                && !is_log
+            {
+                for log in journal_suffixes_of(&entry) {
                     let log = databases::key_of(&key, log);
                     writer.draw(&mut work.draft, log.clone(), other.get(&log).await?).await?;
                 }
                 writer.draw(&mut work.draft, key, Some(entry)).await?;
                 is_stored = true;
             }
+
             let mut bytes = size.unwrap_or(0);
             if size.is_none() {
                 let is_in_parent = parent.get(&folder).await?.is_some();
-                (bytes, is_stored) = (parent.size_below(&folder).await?, is_stored || is_in_parent);
+                bytes = parent.size_below(&folder).await?;
+                is_stored |= is_in_parent;
                 for other in self.related.standing_in(&folder, is_in_parent).into_iter().rev() {
                     let mut scan = other.scan(folder.clone());
                     let mut copied = 0_u64;
-                    // A part that cannot be read is no stand-in, and no reason to fail.
+                    // A part that cannot be read provides no stand-in, but must not fail the backup.
                     while let Ok(Some((key, entry))) = scan.next().await {
-                        if !Attributes::of(&entry).is_ok_and(|had| had.above) {
-                            // A log that belongs to this version follows.
-                            for log in JOURNAL_SUFFIXES.iter().filter(|_| databases::may_be_one(entry.size)) {
+                        if !Attributes::of(&entry).is_ok_and(|attributes| attributes.above) {
+                            // Remove the older version's journals. Those of this version come next in the scan.
+                            for log in journal_suffixes_of(&entry) {
                                 writer.draw(&mut work.draft, databases::key_of(&key, log), None).await?;
                             }
-                            (copied, is_stored) = (copied.saturating_add(entry.size), true);
+                            copied = copied.saturating_add(entry.size);
+                            is_stored = true;
                             writer.draw(&mut work.draft, key, Some(entry)).await?;
                         }
                     }
                     bytes = bytes.max(copied);
                 }
             }
-            // Otherwise the member would hear of these again each time that their disk is back.
+
+            // Carry the folder's remarks over. Otherwise they would be shown again whenever its disk returns.
             let name = String::from_utf8_lossy(&names::stored(&path)).into_owned();
             for remark in self.earlier_gaps.remarks().open().filter(|it| size.is_none() && is_within(&it.path, &name)) {
                 self.stats.gaps.add(Gap { accepted: true, ..remark.clone() });

@@ -1,8 +1,8 @@
-//! Keeps the start of a large file alive until a later run has sent the rest.
+//! Protects the uploaded beginning of a large file from garbage collection, until a later run uploads the rest.
 //!
-//! A prune keeps only what a tree points to. So an incomplete snapshot gets an entry with the chunks so far, which the
-//! prunes of all versions follow and move. The next run finds those chunks through its index. The entry never has the
-//! file's name, and no complete snapshot has one. Layout: FORMAT.md, "Half-sent files".
+//! A prune keeps only what a tree points to. So an incomplete snapshot gets a special entry with the chunks uploaded so
+//! far, and the next run deduplicates against them. That entry does not have the file's name, and no complete snapshot
+//! contains one. Layout: FORMAT.md, "Half-sent files".
 
 use std::collections::BTreeMap;
 
@@ -16,10 +16,11 @@ use crate::session::{Draft, Reader, SessionError, Taken, Writer};
 use crate::vault::entry::{Content, Entry, HALF_SENT_PREFIX, Kind};
 use crate::vault::tree::Scan;
 
-/// A start of up to so many bytes gets no entry. A stopped backup may have read as much of each file that is waiting.
+/// A partial upload of up to this many bytes gets no entry. A stopped backup may have read this much ahead in each
+/// queued file.
 const READ_AHEAD: u64 = 8 << 20;
 
-/// The entries for half-sent files that a draft has, by their keys.
+/// The draft's entries for partially uploaded files, by their keys.
 #[derive(Default)]
 pub(super) struct HalfSentFiles(BTreeMap<Bytes, Entry>);
 
@@ -36,7 +37,7 @@ fn bytes_in(entry: &Entry) -> u64 {
 }
 
 impl HalfSentFiles {
-    /// Those that a draft takes over from its parent.
+    /// Loads the entries that the draft inherits from its parent.
     pub(super) async fn of(parent: &Reader) -> Result<Self, SessionError> {
         let mut scan = Scan::new(parent.keys(), &parent.root, HALF_SENT_PREFIX.into());
         let mut entries = BTreeMap::new();
@@ -48,7 +49,7 @@ impl HalfSentFiles {
         Ok(Self(entries))
     }
 
-    /// Makes the draft point to the `start` of a file.
+    /// Makes the draft point to `start`, the uploaded beginning of a file.
     pub(super) async fn keep(
         &mut self,
         writer: &mut Writer,
@@ -58,7 +59,7 @@ impl HalfSentFiles {
     ) -> Result<(), SessionError> {
         let key = key_for(&file.key);
         let mtime_ns = file.metadata.mtime_ns();
-        // A run that reads the same file again may stop before it is as far as the last run was.
+        // A run that reads the same file again may stop earlier than the last run did. Keep the longer upload.
         let earlier = self.0.get(&key).filter(|earlier| earlier.mtime_ns == mtime_ns);
         if start.size() <= earlier.map_or(READ_AHEAD, bytes_in) {
             return Ok(());
@@ -71,7 +72,7 @@ impl HalfSentFiles {
         writer.draw(draft, key, Some(entry)).await
     }
 
-    /// Removes the entry of a file that is whole now, if it has one.
+    /// Removes the entry of a file that is now complete, if there is one.
     pub(super) async fn remove(
         &mut self,
         writer: &mut Writer,

@@ -1,5 +1,7 @@
-//! Notes what the defaults have left out of a nightly backup, and finds the omissions that may be unintended: a tagged
-//! cache with the member's own files, and a new file under an erased name.
+//! Detects exclusions that the user may not have intended, and records what the default exclusions have left out.
+//!
+//! Two cases become gaps: a folder that is *tagged* as a cache (by a `CACHEDIR.TAG` file) but contains the user's own
+//! files, and a new file at a path that is excluded because an earlier file there was erased.
 
 use std::path::Path;
 
@@ -17,14 +19,14 @@ use crate::session::{ListedSnapshot, Reader, Session, SessionError, State};
 use crate::vault::gaps::{Gap, GapKind, Gaps, is_within};
 use crate::vault::snapshot::Snapshot;
 
-/// A person's documents lie near the top of a project. Those of installed packages lie deeper.
-const LEVELS: usize = 2;
+/// How deep a tagged folder is searched for documents. A user's are near the top, and those of packages lie deeper.
+const SEARCH_DEPTH: usize = 2;
 
-/// Most names that are looked at in one folder.
-const NAMES: usize = 256;
+/// The maximum number of entries that are examined in one folder.
+const MAX_EXAMINED_NAMES: usize = 256;
 
 /// One of these at the top of a tagged folder shows that a tool has tagged a project, as `virtualenv .` does.
-const PROJECT_MARKS: [&str; 2] = [".git", "pyvenv.cfg"];
+const PROJECT_MARKERS: [&str; 2] = [".git", "pyvenv.cfg"];
 
 /// The other names at the top of a plain virtual environment, in lower case.
 const ENVIRONMENT_NAMES: [&str; 16] = [
@@ -46,10 +48,10 @@ const ENVIRONMENT_NAMES: [&str; 16] = [
     "share",
 ];
 
-/// Whether a tagged folder has the mark of a project beside files that no virtual environment has.
+/// Returns whether a tagged folder has a project marker, and also files that a plain virtual environment lacks.
 fn looks_like_project(folder: &Path) -> bool {
     let has = |name: &str| lstat(&folder.join(name)).is_ok();
-    if !PROJECT_MARKS.into_iter().any(has) {
+    if !PROJECT_MARKERS.into_iter().any(has) {
         return false;
     }
     let is_environment = has("pyvenv.cfg") && !has(".git");
@@ -63,8 +65,9 @@ fn looks_like_project(folder: &Path) -> bool {
     })
 }
 
+/// Returns whether there is a photo, video or document within `levels` levels of a folder.
 fn has_precious_file(folder: &Path, levels: usize) -> bool {
-    folder.read_dir().into_iter().flatten().flatten().take(NAMES).any(|entry| match entry.file_type() {
+    folder.read_dir().into_iter().flatten().flatten().take(MAX_EXAMINED_NAMES).any(|entry| match entry.file_type() {
         Ok(kind) if kind.is_dir() => levels > 1 && has_precious_file(&entry.path(), levels - 1),
         _ => is_precious(entry.file_name().as_bytes()),
     })
@@ -74,25 +77,26 @@ fn stored_name(path: &Path) -> String {
     String::from_utf8_lossy(&names::stored(path)).into()
 }
 
-/// The nightly backup before this one, if a backup by hand has come between. That may have stored tagged folders.
+/// The last scheduled backup, if a manual backup has been made since. The manual one may have stored tagged folders,
+/// so the parent alone does not show what is usually excluded.
 pub(in crate::archive::backup) struct LastNightly {
     reader: Reader,
     gaps: Gaps,
 }
 
 impl LastNightly {
-    /// `kept` are the snapshots of the `state`, sorted by time.
+    /// `snapshots` must be the snapshots of `state`, sorted by time.
     pub(in crate::archive::backup) async fn find(
         session: &Session,
         state: &State,
-        kept: &[ListedSnapshot],
+        snapshots: &[ListedSnapshot],
         parent: &Snapshot,
     ) -> Option<Self> {
         let trail = Lineage::of(session.folder()).trail;
         let is_nightly = |it: &&ListedSnapshot| {
             it.snapshot.complete && session.snapshot_list().trusts(it) && trail.has(it.snapshot.time_ms)
         };
-        let last = &kept.iter().rfind(is_nightly)?.snapshot;
+        let last = &snapshots.iter().rfind(is_nightly)?.snapshot;
         if last == parent {
             return None;
         }
@@ -103,8 +107,8 @@ impl LastNightly {
 }
 
 impl Pass<'_> {
-    /// Records a gap if a tagged folder may be more than a cache. Returns true if its last version then stands in,
-    /// which it does until the member accepts the gap.
+    /// Records a gap if a tagged folder may be more than a cache. Returns true if the snapshot keeps the folder's last
+    /// stored version, which it does until the user accepts the gap.
     pub(super) async fn keeps_tagged_folder(
         &mut self,
         parent: &mut ParentScan<'_>,
@@ -126,13 +130,13 @@ impl Pass<'_> {
         }
         if looks_like_project(folder.place()) {
             self.gap(GapKind::Cache, &folder.path, 0, false);
-        } else if self.backup.setup.is_some() && (was_remarked || has_precious_file(folder.place(), LEVELS)) {
+        } else if self.backup.setup.is_some() && (was_remarked || has_precious_file(folder.place(), SEARCH_DEPTH)) {
             self.remark(GapKind::Cache, &folder.path);
         }
         Ok(false)
     }
 
-    /// Whether the last backup of a folder, or the last nightly one, has files in it and no tag.
+    /// Returns whether the last backup of a folder, or the last scheduled one, has files in it and no tag.
     async fn was_stored_untagged(&self, parent: &Reader, key: &[u8]) -> Result<bool, SessionError> {
         let newer = self.related.newest(key, parent.get(key).await?.is_some()).await;
         let last = newer.map_or(parent, |(reader, _)| reader);
@@ -145,8 +149,8 @@ impl Pass<'_> {
         Ok(false)
     }
 
-    /// Records a gap for each path that is excluded since it was erased, but was created after that. It may be another
-    /// file, or the erased one as an editor has saved it, and only the member knows which.
+    /// Records a gap for each path that is excluded because it was erased, but was created after the erasure. It may be
+    /// a new file, or the erased one as saved again by an editor. Only the user can know which.
     pub(super) fn add_gaps_of_erased_names(&mut self) {
         let source = self.backup.source;
         for erased in self.choices.erased.clone() {
@@ -163,7 +167,7 @@ impl Pass<'_> {
         }
     }
 
-    /// Call this after a complete walk.
+    /// Saves the list of folders that a scheduled backup has left out by default. Call this after a complete walk.
     pub(super) fn note_omissions(&self, walk: &Walk<'_>) {
         if self.backup.setup.is_none() {
             return;
@@ -171,12 +175,12 @@ impl Pass<'_> {
         let by_kind = walk.omitted.iter().filter(|(kind, _)| *kind != PathKind::Lock).map(|(kind, path)| (*kind, path));
         let all = by_kind.chain(walk.tagged.iter().map(|folder| (PathKind::Cache, folder)));
         let roots = Vec::from_iter(self.backup.source.roots.iter().map(|root| stored_name(root)));
-        let noted = self.backup.session.folder().change_state(|Omissions(folders)| {
-            // A profile may have several backups.
+        let saved = self.backup.session.folder().change_state(|Omissions(folders)| {
+            // A profile may have several backups, so only the entries below this backup's paths are replaced.
             folders.retain(|path, _| !roots.iter().any(|root| is_within(path, root)));
             folders.extend(all.map(|(kind, path)| (stored_name(path), kind.name().into())));
         });
-        if let Err(error) = noted {
+        if let Err(error) = saved {
             tracing::warn!(%error, "cannot note which folders were left out");
         }
     }
@@ -189,7 +193,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_project_has_a_mark_beside_other_files() {
+    fn a_project_has_a_marker_and_other_files() {
         for (names, is_project) in [
             ("debug release .rustc_info.json", false),
             ("pyvenv.cfg bin lib lib64 .gitignore", false),

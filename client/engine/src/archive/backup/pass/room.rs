@@ -1,7 +1,8 @@
-//! Compares a backup with its room before it uploads. If it does not fit, the small files go first.
+//! Checks that a backup fits into the vault's quota and onto the nodes. If it does not, small files get priority.
 //!
-//! The files' sizes only raise the doubt: a renamed folder adds nothing, and text shrinks. So a backup that seems too
-//! large is weighed, which costs local reading but none of the line. A later try weighs only the files that changed.
+//! File sizes are only an upper bound, because of deduplication and compression. So if a backup seems too large, its
+//! files are chunked locally to *estimate* what they would add. That costs disk reads, but no bandwidth. The estimates
+//! are saved in a journal, so a later attempt reads only the files that have changed.
 
 use std::collections::BTreeMap;
 
@@ -14,66 +15,67 @@ use crate::local::catalog::journal::Journal;
 use crate::session::write::weighing;
 use crate::session::{Reader, Session, SessionError, Weight, Writer};
 
-/// A backup with fewer new bytes than this, and than a sixteenth of its room, is spared a second walk.
-const UNCHECKED: u64 = 8 << 20;
+/// The check needs a second walk. It is skipped while the new bytes stay below this and below 1/16 of the free space.
+const MIN_UNCHECKED_BYTES: u64 = 8 << 20;
 
-/// A walk over many files takes minutes, so the limit is at least so many bytes for each file of the last backup.
-const UNCHECKED_PER_FILE: u64 = 1 << 10;
+/// A walk over many files takes minutes, so that threshold grows by this many bytes for each file of the last backup.
+const UNCHECKED_BYTES_PER_FILE: u64 = 1 << 10;
 
-/// Only a file that adds at most so many bytes may use the vault's reserve for small files.
-const SMALL: u64 = 1 << 20;
+/// Only a file that adds at most this many bytes may use the vault's reserve for small files.
+const SMALL_FILE_LIMIT: u64 = 1 << 20;
 
-/// What is known of the room. All figures are bytes of files.
+/// What is known about the free space. All figures are bytes of file contents, before erasure coding.
 pub(super) enum Room {
-    /// `on_cluster` is rough, so the nodes are asked before it counts.
-    Unchecked {
-        by_quota: u64,
-        on_cluster: u64,
-        reserve: u64,
-    },
+    /// No check was needed yet. `on_cluster` is a rough figure, so the nodes are asked before it limits the backup.
+    Unchecked { by_quota: u64, on_cluster: u64, reserve: u64 },
+    /// The whole backup fits.
     Enough,
+    /// The backup does not fit. The journal has the estimates.
     Short(Ration, Box<Journal>),
 }
 
-/// How a backup that does not fit spends its room.
+/// How a backup that does not fit divides the free space among its files.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Ration {
-    /// All files up to this size fit, even if they do not shrink.
-    sure: u64,
-    /// What they leave for the larger ones.
+    /// All files up to this size fit, even without compression.
+    guaranteed_size: u64,
+    /// The space that is left for larger files.
     spare: u64,
+    /// The part of that space which only small files may use.
     reserve: u64,
-    /// The next size class, and its bytes that are still to come. They go before any larger file.
+    /// The smallest size class that does not fit entirely, and its bytes still to come. They precede any larger file.
     next: (u64, u64),
 }
 
-/// The bytes of the files to be read, by their size class.
-type Sizes = BTreeMap<u64, u64>;
+/// The total bytes of the files to be read, by size class.
+type BytesBySizeClass = BTreeMap<u64, u64>;
 
 /// Rounds a size up to four significant bits.
-fn class_of(size: u64) -> u64 {
+fn size_class(size: u64) -> u64 {
     size.checked_next_multiple_of(1 << size.max(8).ilog2().saturating_sub(3)).unwrap_or(u64::MAX)
 }
 
 impl Ration {
-    fn of(sizes: &Sizes, room: u64, reserve: u64) -> Self {
-        let mut ration = Self { sure: 0, spare: room, reserve, next: (0, 0) };
+    /// Allots `room` to the size classes, the smallest first.
+    fn of(sizes: &BytesBySizeClass, room: u64, reserve: u64) -> Self {
+        let mut budget = Self { guaranteed_size: 0, spare: room, reserve, next: (0, 0) };
         for (class, bytes) in sizes {
-            if *bytes > ration.spare.saturating_sub(if *class > SMALL { reserve } else { 0 }) {
-                ration.next = (*class, *bytes);
+            if *bytes > budget.spare.saturating_sub(if *class > SMALL_FILE_LIMIT { reserve } else { 0 }) {
+                budget.next = (*class, *bytes);
                 break;
             }
-            (ration.sure, ration.spare) = (*class, ration.spare - bytes);
+            budget.guaranteed_size = *class;
+            budget.spare -= bytes;
         }
-        ration
+        budget
     }
 
-    /// The most that a larger file of this size may add, now that its turn has come.
+    /// Returns how many bytes a file of this size may add. Call it once for each file above the guaranteed size.
     fn allowed(&mut self, size: u64) -> u64 {
         let (class, waiting) = &mut self.next;
         let held = if size > *class { *waiting } else { 0 };
         *waiting = waiting.saturating_sub(if size > *class { 0 } else { size });
-        self.spare.saturating_sub(self.reserve).saturating_sub(held).max(self.spare.min(SMALL))
+        self.spare.saturating_sub(self.reserve).saturating_sub(held).max(self.spare.min(SMALL_FILE_LIMIT))
     }
 }
 
@@ -88,29 +90,32 @@ impl Room {
         }
     }
 
-    /// No more room is left than the nodes have just refused.
+    /// Returns the state after the nodes have refused an upload for exceeding the quota.
     pub(super) fn used_up(session: &Session) -> Self {
-        Self::Short(Ration::default(), weights(session).into())
+        Self::Short(Ration::default(), estimate_journal(session).into())
     }
 }
 
-/// A weight is too high once another backup has stored the same bytes, so each month weighs anew.
-fn weights(session: &Session) -> Journal {
+/// Opens the journal of estimates. An estimate is too high once another backup has stored the same bytes, so each
+/// period of 30 days starts a new journal.
+fn estimate_journal(session: &Session) -> Journal {
     session.journal(&[b"weights", &(session.now_ms() / (30 * 86_400_000)).to_le_bytes()])
 }
 
 impl Pass<'_> {
-    /// Whether the vault's share or quota, and the nodes, have room for a file that is to be read.
+    /// Returns whether the vault's share or quota, and the nodes, have space for a file that is about to be read.
     pub(super) async fn fits(&mut self, found: &Found, writer: &Writer, parent: &Reader) -> Result<bool, SessionError> {
         let size = allocated_len(&found.metadata);
         if let Room::Unchecked { by_quota, on_cluster, reserve } = self.room {
             let files = parent.root.as_ref().map_or(0, |root| root.count);
-            let unchecked = UNCHECKED.max(files.saturating_mul(UNCHECKED_PER_FILE).min(on_cluster / 16));
+            let unchecked =
+                MIN_UNCHECKED_BYTES.max(files.saturating_mul(UNCHECKED_BYTES_PER_FILE).min(on_cluster / 16));
             if self.opened.saturating_add(size) <= unchecked.min(by_quota.min(on_cluster) / 16) {
                 self.opened += size;
                 return Ok(true);
             }
-            let sizes = self.sizes_from(&found.key, parent).await?;
+
+            let sizes = self.sizes_to_read(&found.key, parent).await?;
             let new = sizes.values().fold(0, |sum: u64, bytes| sum.saturating_add(*bytes));
             let all_new = new.saturating_add(self.opened);
             let on_disks = self.backup.session.capacity().room_if_tight(all_new).await.filter(|room| *room < by_quota);
@@ -121,8 +126,8 @@ impl Pass<'_> {
                     Some(room) => Event::RoomShort { new: all_new, room },
                     None => Event::QuotaShort { new: all_new, room: by_quota },
                 });
-                let journal = weights(self.backup.session);
-                if self.outweighs(&found.key, (new, room), &journal, (writer, parent)).await? {
+                let journal = estimate_journal(self.backup.session);
+                if self.estimate_exceeds(&found.key, (new, room), &journal, (writer, parent)).await? {
                     self.stats.meets_full_nodes = on_disks.is_some();
                     let reserve =
                         if on_disks.is_some() { self.backup.session.capacity().reserve_on_disks() } else { reserve };
@@ -130,36 +135,41 @@ impl Pass<'_> {
                 }
             }
         }
+
         let allowed = match &mut self.room {
-            Room::Short(ration, _) if size > ration.sure => ration.allowed(size),
+            Room::Short(budget, _) if size > budget.guaranteed_size => budget.allowed(size),
             _ => return Ok(true),
         };
         let Room::Short(_, journal) = &self.room else { return Ok(true) };
         let weight = self.weigh(found, allowed, writer, (journal, false)).await?;
-        if let (Room::Short(ration, _), true) = (&mut self.room, weight <= allowed) {
-            ration.spare -= weight;
+        if weight <= allowed
+            && let Room::Short(budget, _) = &mut self.room
+        {
+            budget.spare -= weight;
         }
         Ok(weight <= allowed)
     }
 
-    /// The sizes of the files to be read, from this key on.
-    async fn sizes_from(&mut self, first: &[u8], parent: &Reader) -> Result<Sizes, SessionError> {
+    /// Walks the source again, and sums up the sizes of the files to be read, from the key `first` on.
+    async fn sizes_to_read(&mut self, first: &[u8], parent: &Reader) -> Result<BytesBySizeClass, SessionError> {
         let mut scan = ParentScan::new(parent, self.backup.source, Unread::default()).await?;
-        let mut sizes = Sizes::new();
+        let mut sizes = BytesBySizeClass::new();
         for found in self.backup.source.walk().flatten() {
             if self.stopped() {
                 break;
             }
             if self.is_to_read(&mut scan, &found, first).await? {
                 let size = allocated_len(&found.metadata);
-                let sum = sizes.entry(class_of(size)).or_default();
+                let sum = sizes.entry(size_class(size)).or_default();
                 *sum = sum.saturating_add(size);
             }
         }
         Ok(sizes)
     }
 
-    async fn outweighs(
+    /// Estimates the files from the key `first` on, and returns whether they add more than `room`. `new` is their total
+    /// size.
+    async fn estimate_exceeds(
         &mut self,
         first: &[u8],
         (new, room): (u64, u64),
@@ -181,7 +191,7 @@ impl Pass<'_> {
             }
         }
         if journal.has_saved() {
-            // The upload is about to outdate the weights. A run that resumes it need not spend hours here again.
+            // The upload will make the estimates obsolete. Record that it fits, so that a resumed run skips this step.
             if bytes <= room && !self.stopped() {
                 journal.end();
                 journal.set(fits, &new.to_le_bytes());
@@ -191,8 +201,8 @@ impl Pass<'_> {
         Ok(bytes > room && !self.stopped())
     }
 
-    /// The bytes that a file would add, or more than `room`. The journal keeps that for the next try. If the weight
-    /// `is_summed` with those of other files, the chunks that they share count once.
+    /// Returns how many bytes a file would add, or some number above `room`. The result is saved in the journal. If the
+    /// estimate `is_summed` with those of other files, the chunks that they share count only once.
     async fn weigh(
         &self,
         found: &Found,
@@ -201,7 +211,7 @@ impl Pass<'_> {
         (journal, is_summed): (&Journal, bool),
     ) -> Result<u64, SessionError> {
         let name = name_in(journal, &found.key, &found.metadata);
-        // The lowest bit says that the file was weighed to its end.
+        // The lowest bit says whether the estimate covers the whole file.
         let known = journal.number(name).map(|note| (note >> 1, note & 1 == 1));
         if let Some((bytes, _)) = known.filter(|(bytes, is_whole)| *bytes > room || (*is_whole && is_summed)) {
             return Ok(bytes);
@@ -238,13 +248,13 @@ mod tests {
     #[test]
     fn small_files_go_first_and_large_ones_leave_the_reserve() {
         const MIB: u64 = 1 << 20;
-        let sizes = Sizes::from_iter(
-            [(900, 3), (5 * MIB, 10), (50 * MIB, 1)].map(|(size, files)| (class_of(size), size * files)),
+        let sizes = BytesBySizeClass::from_iter(
+            [(900, 3), (5 * MIB, 10), (50 * MIB, 1)].map(|(size, files)| (size_class(size), size * files)),
         );
         let of = |room| Ration::of(&sizes, room, 8 * MIB);
-        assert_eq!([2000, 55 * MIB, 60 * MIB].map(|room| of(room).sure), [0, 960, 5 * MIB]);
+        assert_eq!([2000, 55 * MIB, 60 * MIB].map(|room| of(room).guaranteed_size), [0, 960, 5 * MIB]);
         assert_eq!([2000, 5 * MIB, 60 * MIB].map(|room| of(room).allowed(5 * MIB + 1)), [2000, MIB, 2 * MIB - 2700]);
         assert_eq!([5 * MIB, 50 * MIB].map(|size| of(40 * MIB).allowed(size)), [32 * MIB - 2700, MIB]);
-        assert_eq!([0, 7, 17, u64::MAX].map(class_of), [0, 7, 18, u64::MAX]);
+        assert_eq!([0, 7, 17, u64::MAX].map(size_class), [0, 7, 18, u64::MAX]);
     }
 }

@@ -1,6 +1,9 @@
-//! Finds a file's last stored version, and keeps it if the file is damaged or may be.
+//! Decides where the new snapshot gets a file's content from.
+//!
+//! It finds the file's last stored version, also after a move, and lets `recheck` compare the two. If the local file
+//! is damaged, the snapshot keeps the stored version.
 
-use super::{Pass, Step};
+use super::{Pass, QueuedChange};
 use crate::archive::backup::recheck::Finding;
 use crate::archive::backup::stat::looks_same;
 use crate::archive::walk::Found;
@@ -15,22 +18,22 @@ use crate::vault::gaps::GapKind;
 pub(super) enum ContentSource {
     /// The metadata decides, as usual.
     Undecided,
-    /// This entry has them.
+    /// This stored entry has the same content.
     Stored(Entry),
     /// The file must be read, whatever its metadata says.
     Disk,
-    /// The file is damaged, and its sound version stands in. Nothing is left to do.
+    /// The file is damaged, and the snapshot keeps its intact version. The caller has nothing left to do.
     SoundVersion,
 }
 
-/// A file's entry under its former path, and how its bytes compare with that.
+/// A file's entry under its former path, and the result of comparing the file with it.
 struct MovedFile {
     stored: Entry,
     finding: Finding,
 }
 
 impl Pass<'_> {
-    /// `old` is the file's entry in the `parent`. This also fills the file's provenance in.
+    /// Decides where a file's content comes from, and fills in its provenance. `old` is its entry in the `parent`.
     pub(super) async fn examine(
         &mut self,
         writer: &mut Writer,
@@ -56,6 +59,7 @@ impl Pass<'_> {
             }
             return self.content_source(found, finding, &stored, Some(stored.clone()));
         }
+
         let Some((reader, stored)) = last else { return ContentSource::Undecided };
         let finding = if looks_same(stored, found) && dedup::has_lost(writer, stored).await {
             Box::pin(self.rechecks.examine_lost(reader, found, stored)).await
@@ -67,11 +71,13 @@ impl Pass<'_> {
             _ => [stored].into_iter().chain(old).find_map(|entry| Provenance::of(entry).altered_ns),
         };
         let altered_ns = found.provenance.altered_ns.or(altered_ns);
-        found.provenance.altered_ns = altered_ns.filter(|_| self.remark(GapKind::Altered, &found.path));
+        let is_remarked = altered_ns.is_some() && self.remark(GapKind::Altered, &found.path);
+        found.provenance.altered_ns = if is_remarked { altered_ns } else { None };
         self.content_source(found, finding, stored, other.as_ref().map(|(_, entry)| entry.clone()))
     }
 
-    /// `stand_in` is the `stored` version, unless the draft has that at the file's path already.
+    /// Acts on the result of a comparison. `stand_in` is the `stored` version, or `None` if the draft already has that
+    /// version at the file's path.
     fn content_source(
         &mut self,
         found: &Found,
@@ -83,7 +89,7 @@ impl Pass<'_> {
             Finding::Same if !self.backup.options.reread => ContentSource::Stored(stored.clone()),
             Finding::Nothing | Finding::Same => ContentSource::Undecided,
             Finding::Damaged if self.keeps_sound_version(found) => {
-                self.steps.extend(stand_in.map(|entry| Step::Done(found.key.clone().into(), Some(entry))));
+                self.steps.extend(stand_in.map(|entry| QueuedChange::Done(found.key.clone().into(), Some(entry))));
                 ContentSource::SoundVersion
             }
             Finding::Damaged | Finding::Altered | Finding::Edited => ContentSource::Disk,
@@ -97,7 +103,7 @@ impl Pass<'_> {
         Some(MovedFile { stored, finding })
     }
 
-    /// A file's version in a backup of another list of folders, or the sound version of a damaged file that has moved.
+    /// Returns the file's version in a backup of other paths, or the intact version of a damaged file that has moved.
     async fn version_elsewhere(
         &mut self,
         parent: &Reader,
@@ -109,10 +115,10 @@ impl Pass<'_> {
         }
         for former in self.rechecks.former_keys(found) {
             for reader in [parent].into_iter().chain(self.related.last()) {
-                if let Ok(Some(sound)) = reader.get(former.as_bytes()).await
-                    && self.rechecks.has_moved(&former, reader, &sound, found).await
+                if let Ok(Some(intact)) = reader.get(former.as_bytes()).await
+                    && self.rechecks.has_moved(&former, reader, &intact, found).await
                 {
-                    return Some((reader.clone(), sound));
+                    return Some((reader.clone(), intact));
                 }
             }
         }

@@ -1,7 +1,7 @@
-//! Deals with the files that are not stored because they hold one of the vault's secrets.
+//! Handles the files that a backup *withholds* because they contain one of the vault's secrets.
 //!
-//! A recovery sheet or a key file is left out with a warning. A file that also has other text is an open gap, and its
-//! last version without the secret stands in.
+//! A recovery sheet or a key file is left out with a warning. A file that also contains other text becomes an open
+//! gap, and the snapshot keeps its last version without the secret.
 
 use std::io::Read;
 
@@ -20,22 +20,22 @@ use crate::vault::gaps::GapKind;
 use crate::vault::keyfile;
 use crate::vault::keys::{KEY_LEN, WORD_COUNT};
 
-/// The fewest characters of a key that is written as text, such as a node's key or a device token.
+/// The minimum length of a key that is written as text, such as a node's key or a device token.
 const KEY_TEXT_LEN: usize = 2 * KEY_LEN;
 
-/// A recovery sheet prints the cluster's id in groups of so many hexadecimal digits.
+/// A recovery sheet prints the cluster's id in groups of this many hexadecimal digits.
 const ID_GROUP_LEN: usize = 8;
 
-/// A file with a secret, until its stand-in is known.
+/// A file that contains a secret, and whose stand-in has not been looked up yet.
 pub(super) struct WithheldFile {
     pub(super) found: Found,
     pub(super) secret: Secret,
 }
 
-/// The first line of a sheet that Potluck has printed begins so.
+/// The beginning of every sheet that Potluck prints.
 const SHEET_HEADING: &str = "# Potluck ";
 
-/// Whether this token is a word's number, a node with its addresses, or a device token.
+/// Returns whether a token is the number of a recovery word, a node with its addresses, or a device token.
 fn is_key_detail(token: &str) -> bool {
     let is_number =
         token.is_empty() || token.parse().is_ok_and(|number: usize| token.len() <= 2 && number <= WORD_COUNT);
@@ -47,10 +47,10 @@ fn is_id_group(token: &str) -> bool {
     token.len() == ID_GROUP_LEN && token.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
-/// Whether a file with a secret has anything else that its owner would miss. Labels do not count, and neither do the
-/// comments and the cluster's id on a printed sheet.
+/// Returns whether a file with a secret contains anything else that its owner would miss. Labels do not count, and
+/// neither do the comments and the cluster's id on a printed sheet.
 fn has_other_text(bytes: &[u8]) -> bool {
-    // Potluck writes these forms itself, and nobody adds notes to them.
+    // Potluck writes these formats itself, and users do not add notes to them.
     if bytes.len() == KEY_LEN || bytes.starts_with(&keyfile::MAGIC) || bytes.starts_with(b"%PDF-") {
         return false;
     }
@@ -76,7 +76,7 @@ fn has_other_text(bytes: &[u8]) -> bool {
 }
 
 impl WithheldFile {
-    /// A file that cannot be read again may have other text.
+    /// Reads the file again and checks it for other text. If that fails, the answer is yes.
     fn has_other_text(&self) -> bool {
         if self.secret == Secret::GatewayKey {
             return false;
@@ -88,8 +88,8 @@ impl WithheldFile {
 }
 
 impl Pass<'_> {
-    /// Whether a stored version holds a secret, as after a backup that named the file. One that cannot be read now may
-    /// be the only copy of the other text, so it counts as clean until the next backup.
+    /// Returns whether a stored version contains a secret, as it can after a backup that named the file explicitly. A
+    /// version that cannot be read now may be the only copy of the other text, so it counts as clean for this backup.
     async fn holds_stored_secret(&self, reader: &Reader, entry: &Entry) -> bool {
         if !SEARCHED.contains(&entry.size) {
             return false;
@@ -98,7 +98,7 @@ impl Pass<'_> {
         stored.is_ok_and(|bytes| Secrets::of(self.backup.session).find(&bytes).is_some())
     }
 
-    /// Reports a withheld file, and returns the version that stands in for it.
+    /// Reports a withheld file, and returns the earlier version that the snapshot should keep instead.
     pub(super) async fn report_withheld(
         &mut self,
         file: &WithheldFile,
@@ -116,6 +116,7 @@ impl Pass<'_> {
             stand_in = None;
         }
         self.reporter.report(Event::Secret { path: &found.path, secret: *secret, was_stored });
+
         if file.has_other_text() {
             if let Some((reader, newer)) = self.related.newest(&found.key, is_in_parent).await
                 && newer.kind == Kind::File

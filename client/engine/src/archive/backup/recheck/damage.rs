@@ -1,4 +1,6 @@
-//! Follows a file that is known to be damaged through a new mode, a new time or a new path.
+//! Tracks a file that is known to be damaged, even after its mode, its time or its path has changed.
+//!
+//! Without this, any change of metadata would let the damaged content replace the intact version in new snapshots.
 
 use std::time::Duration;
 
@@ -11,83 +13,93 @@ use crate::os::FileMetadata;
 use crate::session::Reader;
 use crate::vault::entry::Entry;
 
-/// How a local file differs from its sound version, which has this size and time.
+/// Where a local file differs from its intact stored version. The size and the time are those of that version.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(super) struct KnownDamage {
     size: u64,
     mtime_ns: i64,
     offset: u64,
-    /// The hash of the damaged chunk there; `None` if it cannot be read.
+    /// The hash of the damaged chunk at `offset`, or `None` if that chunk cannot be read.
     hash: Option<String>,
 }
 
 impl KnownDamage {
-    fn of(sound: &Entry, compared: &Compared) -> Option<Self> {
+    fn of(intact: &Entry, compared: &Compared) -> Option<Self> {
         let (offset, hash) = match compared {
             Compared::SameUntil(_) => return None,
             Compared::BadSector(offset) => (*offset, None),
             Compared::Differs { offset, local } => (*offset, Some(Digest::of(local).to_string())),
         };
-        Some(Self { size: sound.size, mtime_ns: sound.mtime_ns, offset, hash })
+        Some(Self { size: intact.size, mtime_ns: intact.mtime_ns, offset, hash })
     }
 }
 
 impl Rechecks<'_> {
-    pub(super) fn note_damage(&mut self, found: &Found, sound: &Entry, compared: &Compared) {
-        let damage = KnownDamage::of(sound, compared).filter(|_| self.record.damaged.len() < SUSPECTS);
-        self.record.damaged.extend(damage.map(|damage| (String::from_utf8_lossy(&found.key).into(), damage)));
+    /// Remembers the damage that a comparison has found.
+    pub(super) fn note_damage(&mut self, found: &Found, intact: &Entry, compared: &Compared) {
+        if self.record.damaged.len() < SUSPECTS
+            && let Some(damage) = KnownDamage::of(intact, compared)
+        {
+            self.record.damaged.insert(String::from_utf8_lossy(&found.key).into(), damage);
+        }
     }
 
-    /// Where a file is known to differ from this version of it. The parent's gaps know that too, but not the offset.
-    pub(super) fn damaged_offset(&self, name: &str, sound: &Entry) -> Option<u64> {
-        let noted = self.record.damaged.get(name).filter(|it| it.size == sound.size && it.mtime_ns == sound.mtime_ns);
-        noted.map(|damage| damage.offset).or(self.damaged_in_parent.contains(name).then_some(0))
+    /// Returns the offset at which a file is known to differ from this version. It is 0 if only the parent's gaps
+    /// record the damage.
+    pub(super) fn damaged_offset(&self, name: &str, intact: &Entry) -> Option<u64> {
+        let recorded =
+            self.record.damaged.get(name).filter(|it| it.size == intact.size && it.mtime_ns == intact.mtime_ns);
+        recorded.map(|damage| damage.offset).or(self.damaged_in_parent.contains(name).then_some(0))
     }
 
-    /// Only the sound bytes end the damage. An edit is stored, but may well carry the damage on.
+    /// Compares a file that is known to be damaged. Only a return to the intact content clears the damage. An edited
+    /// file is stored, but counts as altered, because it may still contain the damage.
     pub(super) async fn examine_damaged(
         &mut self,
         reader: &Reader,
         found: &Found,
-        sound: &Entry,
+        intact: &Entry,
         offset: u64,
     ) -> Finding {
-        if sound.size != found.size() {
+        if intact.size != found.size() {
             return Finding::Altered;
         }
-        let mut compared = self.compare(reader, found, sound, offset, Duration::ZERO).await;
+        let mut compared = self.compare(reader, found, intact, offset, Duration::ZERO).await;
         if matches!(compared, Some(Compared::SameUntil(_))) {
-            compared = self.compare(reader, found, sound, 0, Duration::MAX).await;
+            compared = self.compare(reader, found, intact, 0, Duration::MAX).await;
         }
-        if matches!(compared, Some(Compared::SameUntil(end)) if end == sound.size) {
+        if matches!(compared, Some(Compared::SameUntil(end)) if end == intact.size) {
             self.record.damaged.remove(&*String::from_utf8_lossy(&found.key));
             return Finding::Same;
         }
-        compared.iter().for_each(|compared| self.note_damage(found, sound, compared));
-        if sound.mtime_ns == found.metadata.mtime_ns() { Finding::Damaged } else { Finding::Altered }
+        if let Some(compared) = &compared {
+            self.note_damage(found, intact, compared);
+        }
+        if intact.mtime_ns == found.metadata.mtime_ns() { Finding::Damaged } else { Finding::Altered }
     }
 
-    /// The keys of the damaged files that a new file may be, by its size and time.
+    /// Returns the keys of the damaged files that have this file's size and time. It may be one of them after a move.
     pub(in crate::archive::backup) fn former_keys(&self, found: &Found) -> Vec<String> {
         let is_alike = |it: &KnownDamage| it.size == found.size() && it.mtime_ns == found.metadata.mtime_ns();
         self.saved.damaged.iter().filter(|(_, damage)| is_alike(damage)).map(|(key, _)| key.clone()).collect()
     }
 
-    /// Whether a new file has the very damage of the one with the `former` key. It is then known under its new key too.
+    /// Returns whether a new file has exactly the damage that is known under the `former` key. If so, the damage is
+    /// recorded under the new key too.
     pub(in crate::archive::backup) async fn has_moved(
         &mut self,
         former: &str,
         reader: &Reader,
-        sound: &Entry,
+        intact: &Entry,
         found: &Found,
     ) -> bool {
         let Some(known) = self.saved.damaged.get(former) else { return false };
-        let Some(compared) = self.compare(reader, found, sound, known.offset, Duration::ZERO).await else {
+        let Some(compared) = self.compare(reader, found, intact, known.offset, Duration::ZERO).await else {
             return false;
         };
-        let has_moved = KnownDamage::of(sound, &compared).as_ref() == Some(known);
+        let has_moved = KnownDamage::of(intact, &compared).as_ref() == Some(known);
         if has_moved {
-            self.note_damage(found, sound, &compared);
+            self.note_damage(found, intact, &compared);
         }
         has_moved
     }

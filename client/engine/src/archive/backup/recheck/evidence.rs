@@ -1,7 +1,7 @@
-//! Decides what it means that a file has other bytes, although its size and its modification time are as before.
+//! Classifies a file as edited or damaged when its content has changed, but its size and modification time have not.
 //!
-//! The file system's evidence comes first, then that of the bytes. The name only decides which of the two versions the
-//! newest backup has. Nothing here reads a file.
+//! The file system's metadata counts most, and then the position of the difference. The file's name only affects which
+//! of the two versions the newest snapshot has. These are pure functions, and read no file.
 
 use std::collections::BTreeSet;
 
@@ -9,14 +9,16 @@ use super::Finding;
 use crate::known_paths::{comes_and_goes, is_precious};
 use crate::vault::path;
 
-/// So many bytes of compressed data have about 160 different values. Text and tags have fewer than `VARIED`.
+/// The number of bytes on each side of a difference that are tested for being compressed data.
 pub(super) const WINDOW: usize = 256;
-const VARIED: usize = 130;
 
-/// Whether a program has written to a file, by its metadata.
+/// A window of compressed data has about 160 distinct byte values. Text and metadata tags have fewer than this.
+const MIN_DISTINCT_BYTES: usize = 130;
+
+/// What a file's metadata says about whether a program has written to it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum WriteTrace {
-    /// The change time is as before, on a file system on which each write sets it.
+    /// The change time is unchanged, on a file system where every write updates it.
     RuledOut,
     /// The file system would not show it, or a new mode, owner or name explains the new change time.
     Unknown,
@@ -24,29 +26,30 @@ pub(super) enum WriteTrace {
     Likely,
 }
 
-/// The difference `looks_like_damage` if it lies where no tag editor writes.
+/// Classifies a difference. It `looks_like_damage` if it is in a place where no metadata editor writes.
 pub(super) fn weigh(trace: WriteTrace, looks_like_damage: bool, key: &[u8]) -> Finding {
     match trace {
         WriteTrace::RuledOut => Finding::Damaged,
         WriteTrace::Likely if !looks_like_damage => Finding::Edited,
-        // An encrypted container changes in just this way, but a photo never does.
+        // An encrypted container legitimately changes in this way, but a photo never does.
         _ if looks_like_damage && is_precious(path::name(key)) => Finding::Damaged,
         _ if comes_and_goes(key, b"") => Finding::Edited,
         _ => Finding::Altered,
     }
 }
 
-/// A tag editor changes text, numbers and padding, and leaves the picture alone.
+/// Returns whether compressed data surrounds this offset. A metadata editor changes text, numbers and padding, but
+/// leaves the compressed picture alone.
 pub(super) fn is_amid_compressed_data(bytes: &[u8], at: usize) -> bool {
     let (before, after) = bytes.split_at(at);
     let sides = [&before[at.saturating_sub(WINDOW)..], &after[..WINDOW.min(after.len())]];
-    sides.into_iter().all(|side| BTreeSet::from_iter(side).len() >= VARIED)
+    sides.into_iter().all(|side| BTreeSet::from_iter(side).len() >= MIN_DISTINCT_BYTES)
 }
 
-/// Whether the `local` bytes may be a damaged copy of the `stored` ones. A lost sector reads as zeros.
+/// Returns whether the `local` bytes may be a damaged copy of the `stored` ones. A lost sector reads as zeros.
 pub(super) fn is_mostly_same(stored: &[u8], local: &[u8]) -> bool {
-    let foreign = stored.iter().zip(local).filter(|(old, new)| old != new && **new != 0).count();
-    2 * foreign <= local.len()
+    let differing = stored.iter().zip(local).filter(|(old, new)| old != new && **new != 0).count();
+    2 * differing <= local.len()
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Compares a file with the version that it had before a move, so that a rename lets no damage in.
+//! Compares a moved file with the version under its former path, so that damage cannot enter under a new name.
 
 use std::time::Duration;
 
@@ -10,7 +10,8 @@ use crate::session::Reader;
 use crate::vault::entry::Entry;
 
 impl Rechecks<'_> {
-    /// The `former` entry has the file's inode, size and time. `None` means that the file is to count as a new one.
+    /// Compares a file with `former`, an entry with the same inode, size and time. Returns `None` if the file should be
+    /// treated as a new one.
     pub(in crate::archive::backup) async fn examine_moved(
         &mut self,
         reader: &Reader,

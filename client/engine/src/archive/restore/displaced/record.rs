@@ -1,4 +1,5 @@
-//! Remembers the dated folders of earlier restores, so that the status can show them for as long as they exist.
+//! Remembers the dated folders into which restores have moved local files, so that `status` can list them until the
+//! user deletes them.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -11,7 +12,7 @@ use crate::local::state_file::StateFile;
 use crate::os::NameBytes;
 use crate::session::Session;
 
-/// Above this many records, those of folders that may only be on an unplugged disk are dropped too.
+/// Above this many records, folders that may only be on an unplugged disk are forgotten too.
 const RECORD_LIMIT: usize = 1000;
 
 /// A folder into which a restore has moved local files.
@@ -26,7 +27,7 @@ pub struct DisplacedFolder {
 }
 
 impl DisplacedFolder {
-    /// Those that still exist, oldest first.
+    /// Returns the recorded folders that still exist, oldest first.
     #[must_use]
     pub fn all(vault: &VaultFolder) -> Vec<Self> {
         let recorded: RecordedFolders = vault.read_state().unwrap_or_default();
@@ -49,6 +50,7 @@ impl StateFile for RecordedFolders {
     const IS_DECISION: bool = false;
 }
 
+/// A path in JSON: a string if it is valid UTF-8, and otherwise an array of bytes.
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
 #[serde(untagged)]
 enum RecordedPath {
@@ -69,7 +71,8 @@ impl RecordedPath {
     }
 }
 
-/// The folder of the session's vault on this computer. A session that reads only a copy has a temporary one.
+/// Returns the folder of the session's vault on this computer. A session that reads only a copy has a temporary folder,
+/// so the real one is searched in `home`.
 pub(super) fn local_vault(session: &Session, home: &Home) -> Option<VaultFolder> {
     if !session.copies().has_only_folders() {
         return Some(session.folder().clone());
@@ -102,7 +105,7 @@ pub(in crate::archive::restore) struct TreeSize {
 }
 
 impl TreeSize {
-    /// Follows no link, and skips what cannot be read.
+    /// Measures a path. It follows no links, and skips what cannot be read.
     pub(in crate::archive::restore) fn of(path: &Path) -> Self {
         match fs::symlink_metadata(path) {
             Ok(folder) if folder.is_dir() => {

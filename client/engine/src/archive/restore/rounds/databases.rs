@@ -1,8 +1,9 @@
-//! Restores a SQLite database and its journals as one file group.
+//! Restores a SQLite database and its journals together, as one file group.
 //!
-//! A newer journal beside the restored file would undo the restore, and the snapshot's journal would ruin a newer file
-//! that was kept. So all members are fetched before any local one is replaced. The database file is then the first to
-//! go and the last to come: after a crash it may be absent, but it is never beside the journal of another moment.
+//! A newer local journal would undo the restore, and the snapshot's journal would corrupt a newer local database. So
+//! all members are downloaded before any local one is replaced. The database file is removed first and renamed last:
+//! after a crash it may be missing, but it is never beside a journal from another moment. A *reader trace* is a file
+//! that SQLite creates even when it only reads, such as an empty journal. It does not count as a change.
 
 use std::ffi::OsStr;
 use std::fs::{self, Metadata};
@@ -21,32 +22,33 @@ use crate::file_group::{COMPANION_SUFFIXES, FileGroup, JOURNAL_SUFFIXES};
 use crate::os::NameBytes;
 use crate::vault::entry::{Entry, Kind};
 
-/// A database file, or one of the files beside it.
+/// A database file, or one of its journals.
 pub(super) struct Member {
     pub(super) key: Bytes,
-    place: PathBuf,
+    local_path: PathBuf,
     /// `None` if the snapshot lacks it.
     pub(super) entry: Option<Entry>,
 }
 
 impl Member {
     fn job(&self) -> Option<Job> {
-        Some(Job { key: self.key.clone(), entry: self.entry.clone()?, place: self.place.clone() })
+        Some(Job { key: self.key.clone(), entry: self.entry.clone()?, local_path: self.local_path.clone() })
     }
 }
 
 /// How the local members differ from the snapshot's, apart from reader traces.
 #[derive(Default)]
-struct Comparison<'m> {
+struct DatabaseComparison<'m> {
     /// The local members, with the database first.
     present: Vec<(&'m Member, Metadata)>,
-    /// The places of those that the snapshot lacks, or has with other contents.
+    /// The paths of the local members that the snapshot lacks, or has with other contents.
     differing: Vec<&'m Path>,
     is_any_missing: bool,
 }
 
 impl Rounds<'_> {
-    /// The files that go with a database. Empty unless the entry may be one, and the snapshot or the target has some.
+    /// Returns the journals of a database. The list is empty unless the entry may be a database, and the snapshot or
+    /// the target has a journal for it.
     pub(super) async fn companions(&self, job: &Job) -> Result<Vec<Member>, FileError> {
         let mut companions = Vec::new();
         if job.entry.kind != Kind::File || !databases::may_be_one(job.entry.size) {
@@ -55,9 +57,9 @@ impl Rounds<'_> {
         for suffix in COMPANION_SUFFIXES {
             let key = databases::key_of(&job.key, suffix);
             let entry = self.reader.get(&key).await?.filter(|entry| entry.kind == Kind::File);
-            companions.push(Member { key, place: databases::path_of(&job.place, suffix), entry });
+            companions.push(Member { key, local_path: databases::path_of(&job.local_path, suffix), entry });
         }
-        let is_local = |suffix: &&str| local_file(&databases::path_of(&job.place, suffix)).is_some();
+        let is_local = |suffix: &&str| local_file(&databases::path_of(&job.local_path, suffix)).is_some();
         if companions.iter().all(|member| member.entry.is_none()) && !JOURNAL_SUFFIXES.iter().any(is_local) {
             companions.clear();
         }
@@ -66,32 +68,35 @@ impl Rounds<'_> {
 
     /// Refuses to change a journal of a local database that is not being restored with it.
     pub(super) async fn check_lone_journal(&self, job: &Job) -> Result<(), FileError> {
-        let place = job.place.as_os_str().as_bytes();
-        let database = COMPANION_SUFFIXES.iter().find_map(|suffix| place.strip_suffix(suffix.as_bytes()));
+        let local_path = job.local_path.as_os_str().as_bytes();
+        let database = COMPANION_SUFFIXES.iter().find_map(|suffix| local_path.strip_suffix(suffix.as_bytes()));
         if !self.is_recovery
             && database.is_some_and(|database| databases::has_header(Path::new(&OsStr::from_bytes(database))))
-            && !self.files.is_there(&job.entry, &job.place).await?
+            && !self.files.is_there(&job.entry, &job.local_path).await?
         {
-            let what = "belongs to a database, which is only restored together with its journals: name the database, \
-                        or restore to another place";
-            return Err(FileError::InTheWay(job.place.clone(), what));
+            let problem = "belongs to a database, which is only restored together with its journals: name the \
+                           database, or restore to another place";
+            return Err(FileError::InTheWay(job.local_path.clone(), problem));
         }
         Ok(())
     }
 
-    /// Creates an entry, with its journals if it is a database. No other file may be on its way to these places.
+    /// Creates an entry, with its journals if it is a database. No other file may be waiting to be renamed.
     pub(super) async fn make_with_companions(&mut self, job: &Job) -> Result<Prepared, FileError> {
         let mut members = self.companions(job).await?;
         if members.is_empty() {
             return self.files.make(job).await;
         }
-        members.insert(0, Member { key: job.key.clone(), place: job.place.clone(), entry: Some(job.entry.clone()) });
+        members.insert(
+            0,
+            Member { key: job.key.clone(), local_path: job.local_path.clone(), entry: Some(job.entry.clone()) },
+        );
         let group = FileGroup::Database(job.key.clone());
         let comparison = self.compare_database(&group, &members).await?;
         if comparison.differing.is_empty() {
             return self.complete_database(&group, &members, comparison.is_any_missing).await;
         }
-        if !comparison.differing.iter().all(|place| self.files.replacing().allows(place)) {
+        if !comparison.differing.iter().all(|local_path| self.files.replacing().allows(local_path)) {
             for entry in members.iter().filter_map(|member| member.entry.as_ref()) {
                 self.files.count_kept(entry);
             }
@@ -105,46 +110,46 @@ impl Rounds<'_> {
         &self,
         group: &FileGroup,
         members: &'m [Member],
-    ) -> Result<Comparison<'m>, FileError> {
-        let mut comparison = Comparison::default();
+    ) -> Result<DatabaseComparison<'m>, FileError> {
+        let mut comparison = DatabaseComparison::default();
         for member in members {
             let is_significant = |size: u64| !group.is_reader_trace(&member.key, size);
             let incoming = member.entry.as_ref().filter(|entry| is_significant(entry.size));
-            let there = fs::symlink_metadata(&member.place).ok();
-            if there.as_ref().is_some_and(|there| !there.is_file() && !there.is_symlink()) {
+            let existing = fs::symlink_metadata(&member.local_path).ok();
+            if existing.as_ref().is_some_and(|existing| !existing.is_file() && !existing.is_symlink()) {
                 if member.entry.is_none() {
                     continue;
                 }
-                let what = "is not a file and was not replaced: move it away, or restore to another place";
-                return Err(FileError::InTheWay(member.place.clone(), what));
+                let problem = "is not a file and was not replaced: move it away, or restore to another place";
+                return Err(FileError::InTheWay(member.local_path.clone(), problem));
             }
-            let Some(there) = there.filter(|there| is_significant(there.len())) else {
+            let Some(existing) = existing.filter(|existing| is_significant(existing.len())) else {
                 comparison.is_any_missing |= incoming.is_some();
                 continue;
             };
             let is_same = match incoming {
-                Some(entry) => self.files.is_as_it_was(entry, &member.place).await?,
+                Some(entry) => self.files.is_as_it_was(entry, &member.local_path).await?,
                 None => false,
             };
             if !is_same {
-                comparison.differing.push(&member.place);
+                comparison.differing.push(&member.local_path);
             }
-            comparison.present.push((member, there));
+            comparison.present.push((member, existing));
         }
-        // A reader's empty journal is no change, but it is not the journal that the snapshot has either.
+        // An empty local journal is not a change, but it must still be replaced if the snapshot has a real one.
         let lacks_contents = |member: &&Member| {
             member.entry.as_ref().is_some_and(|entry| !group.is_reader_trace(&member.key, entry.size))
-                && local_file(&member.place).is_some_and(|there| there.len() == 0)
+                && local_file(&member.local_path).is_some_and(|existing| existing.len() == 0)
         };
         if comparison.is_any_missing {
             comparison
                 .differing
-                .extend(members[1..].iter().filter(lacks_contents).map(|member| member.place.as_path()));
+                .extend(members[1..].iter().filter(lacks_contents).map(|member| member.local_path.as_path()));
         }
         Ok(comparison)
     }
 
-    /// Adds what is missing to local members that are all the snapshot's, as after an interrupted restore.
+    /// Adds the missing members when all local ones match the snapshot, as after an interrupted restore.
     async fn complete_database(
         &mut self,
         group: &FileGroup,
@@ -153,7 +158,7 @@ impl Rounds<'_> {
     ) -> Result<Prepared, FileError> {
         for job in members.iter().filter_map(Member::job) {
             let is_trace = group.is_reader_trace(&job.key, job.entry.size);
-            let is_present = job.place.symlink_metadata().is_ok();
+            let is_present = job.local_path.symlink_metadata().is_ok();
             if is_trace && (is_present || !is_any_missing) {
                 self.files.count_same(&job.entry);
             } else if is_present {
@@ -165,9 +170,14 @@ impl Rounds<'_> {
         self.files.collect(true).await?.pop().map_or(Ok(Prepared::Done), |(_, other)| other)
     }
 
-    async fn replace_database(&mut self, members: &[Member], comparison: &Comparison<'_>) -> Result<(), FileError> {
-        for (member, there) in &comparison.present {
-            if !self.files.examine(&member.key, &member.place, there).await {
+    /// Downloads all members, and then swaps them for the local ones.
+    async fn replace_database(
+        &mut self,
+        members: &[Member],
+        comparison: &DatabaseComparison<'_>,
+    ) -> Result<(), FileError> {
+        for (member, existing) in &comparison.present {
+            if !self.files.examine(&member.key, &member.local_path, existing).await {
                 break;
             }
         }
@@ -178,19 +188,20 @@ impl Rounds<'_> {
             let mut syncer = Syncer::default();
             for job in &jobs {
                 let TempFile { file, name } = self.files.fetch(job, None).await?;
-                syncer.add(file).map_err(at(&job.place))?;
+                syncer.add(file).map_err(at(&job.local_path))?;
                 names.push(name);
             }
-            syncer.sync().map_err(at(&database.place))?;
+            syncer.sync().map_err(at(&database.local_path))?;
         }
-        // Nothing below waits, so an interrupt cannot stop it halfway.
+
+        // There is no await point below, so cancelling the restore cannot stop the swap halfway.
         let moved_to = self.remove_database(members)?;
-        self.files.replaces(&database.place, moved_to.as_deref());
+        self.files.replaces(&database.local_path, moved_to.as_deref());
         for (job, name) in jobs.iter().zip(names) {
-            name.rename(&job.place).map_err(at(&job.place))?;
+            name.rename(&job.local_path).map_err(at(&job.local_path))?;
         }
         if !self.options.dry_run {
-            Syncer::default().sync_way_to(&database.place).map_err(at(&database.place))?;
+            Syncer::default().sync_way_to(&database.local_path).map_err(at(&database.local_path))?;
         }
         for job in jobs {
             self.files.count_created(job);
@@ -203,21 +214,24 @@ impl Rounds<'_> {
         let database = &members[0];
         let group = FileGroup::Database(database.key.clone());
         let is_significant = |member: &&Member| {
-            local_file(&member.place).is_some_and(|there| !group.is_reader_trace(&member.key, there.len()))
+            local_file(&member.local_path).is_some_and(|existing| !group.is_reader_trace(&member.key, existing.len()))
         };
-        let significant = members.iter().filter(is_significant).map(|member| member.place.as_path());
+        let significant = members.iter().filter(is_significant).map(|member| member.local_path.as_path());
         if let Some(displacer) = self.files.replacing().displacer_for(significant) {
-            return displacer.move_aside(&database.place, &COMPANION_SUFFIXES).map(Some).map_err(at(&database.place));
+            return displacer
+                .move_aside(&database.local_path, &COMPANION_SUFFIXES)
+                .map(Some)
+                .map_err(at(&database.local_path));
         }
         if !self.options.dry_run {
-            for member in members.iter().filter(|member| local_file(&member.place).is_some()) {
-                fs::remove_file(&member.place).map_err(at(&member.place))?;
+            for member in members.iter().filter(|member| local_file(&member.local_path).is_some()) {
+                fs::remove_file(&member.local_path).map_err(at(&member.local_path))?;
             }
         }
         Ok(None)
     }
 }
 
-fn local_file(place: &Path) -> Option<Metadata> {
-    fs::symlink_metadata(place).ok().filter(|there| !there.is_dir())
+fn local_file(local_path: &Path) -> Option<Metadata> {
+    fs::symlink_metadata(local_path).ok().filter(|existing| !existing.is_dir())
 }
