@@ -1,8 +1,10 @@
-//! The member's computers, as the vault knows them. Nothing here deletes a snapshot.
+//! Lists the computers that back up into a vault, for `status`, retention and recovery. Nothing here deletes a
+//! snapshot.
 //!
-//! A computer's record has two parts. Its backups carry *facts*, which a stolen guest can forge. The snapshot tree has
-//! *notes*, which only a device that may prune can write. A backup belongs to the device that has signed it, whatever
-//! host it names. Layout: FORMAT.md, "Computers".
+//! A computer has one or two devices: its own key, and a guest key for nightly backups. What is known about it comes
+//! from two sources. Its backups carry *facts*, which a stolen guest key can forge. The snapshot tree has *notes*,
+//! which only a device that may prune can write. A backup belongs to the device that signed it, whatever host name it
+//! gives. Layout: FORMAT.md, "Computers".
 
 mod baselines;
 pub(crate) mod comparison;
@@ -29,56 +31,56 @@ use crate::session::{Device, ListedSnapshot, Session, SessionError, State, is_lo
 
 pub(crate) const DAY_MS: u64 = 86_400_000;
 
-/// How long a vanished file stays. The further day is for a clock that is a little wrong.
+/// How long a deleted file stays in the backups: 90 days, and one more for a clock that is slightly wrong.
 pub(crate) const VANISHED_MS: u64 = 91 * DAY_MS;
 
-/// A computer still backs a path up unless its last backup of that is so much older than its newest backup. A weekly
-/// backup is current.
+/// A path counts as still being backed up unless its last backup is this much older than the computer's newest one.
+/// This allows for weekly backups.
 pub(crate) const CURRENT_MS: u64 = 8 * DAY_MS;
 
-/// Most backups that are searched for a computer's last scheduled one: of one series, and in all.
-const SEARCHED_IN_SERIES: usize = 4;
-const SEARCHED: usize = 16;
+/// The maximum numbers of backups that are searched for a computer's last scheduled one: per series, and in total.
+const MAX_SEARCHED_PER_SERIES: usize = 4;
+const MAX_SEARCHED_BACKUPS: usize = 16;
 
-/// A computer may make so many backups before it hears that it was replaced.
-const PARTING_BACKUPS: usize = 2;
+/// A replaced computer may make this many more backups before it learns of its successor.
+const MAX_BACKUPS_AFTER_REPLACEMENT: usize = 2;
 
-/// Longest name of a computer, in bytes.
+/// The maximum length of a computer's name, in bytes.
 const NAME_LIMIT: usize = 64;
 
 /// Whether a computer is still in use.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Service {
-    /// Nobody has said otherwise.
+    /// It has not been replaced, retired or revoked.
     #[default]
     Active,
-    /// Another computer has taken its place.
+    /// Another computer has replaced it.
     Replaced {
         /// The successor's device.
         by: DeviceId,
     },
-    /// Its key has expired, or was withdrawn while it was in the right hands.
+    /// Its key has expired, or its owner has retired it. Its backups are still trusted.
     Retired,
     /// Its key was revoked, and a thief may have had it.
     Revoked,
 }
 
-/// One of the member's computers.
+/// One of the computers that back up into the vault.
 #[derive(Debug, Clone, Default)]
 pub struct ComputerRecord {
     /// The name under which it was added, or else its host name.
     pub name: String,
-    /// Its own key, and its key for the night if the vault knows that they belong together.
+    /// Its own key, and its nightly key if the vault records that they belong together.
     pub devices: BTreeSet<DeviceId>,
     /// The name that `potluck device revoke` takes.
     pub device_name: Option<String>,
-    /// It is the computer that asks.
+    /// It is the computer that this code runs on.
     pub is_this: bool,
     /// It was set up to back up on a schedule.
     pub is_scheduled: bool,
     /// When its last complete backup ended, in milliseconds since 1970.
     pub backed_up_ms: Option<u64>,
-    /// When it was let in, if the vault lists it.
+    /// When its device was added to the vault, if the vault lists it.
     pub admitted_ms: Option<u64>,
     /// The paths of its last scheduled backup.
     pub folders: Vec<Bytes>,
@@ -86,40 +88,40 @@ pub struct ComputerRecord {
     pub service: Service,
     /// Its agent has a key that may prune, and needs no passphrase for it.
     pub may_prune: bool,
-    /// How it wants its backups thinned out, as of its last run.
+    /// Its retention preference, as of its last run.
     pub wish: Wish,
-    /// The large losses of the last 90 days that the vault has a note of, oldest first.
+    /// The large losses of the last 90 days that are noted in the vault, oldest first.
     pub losses: Vec<LargeLoss>,
-    /// Its wish, if a key that may prune has signed that.
+    /// Its retention preference, if a key that may prune has signed that.
     pub(crate) rule: Option<Wish>,
     /// Its device that was made only for scheduled backups.
     pub(crate) nightly: Option<DeviceId>,
 }
 
 impl ComputerRecord {
-    /// Whether it is still in use.
+    /// Returns whether it is still in use.
     #[must_use]
     pub fn is_active(&self) -> bool {
         self.service == Service::Active
     }
 
-    /// Whether its agent thins out the backups of all computers.
+    /// Returns whether its agent applies retention to the backups of all computers.
     #[must_use]
     pub fn thins(&self) -> bool {
         self.is_active() && self.may_prune && self.wish.thinning == Consent::Given
     }
 
-    /// Since when its next backup has been expected; `None` if none is.
+    /// Returns since when its next backup has been expected, or `None` if it has no schedule or is out of use.
     #[must_use]
     pub fn expected_since_ms(&self) -> Option<u64> {
-        self.backed_up_ms.or(self.admitted_ms).filter(|_| self.is_active() && self.is_scheduled)
+        if self.is_active() && self.is_scheduled { self.backed_up_ms.or(self.admitted_ms) } else { None }
     }
 
     pub(crate) fn has_signed(&self, listed: &ListedSnapshot) -> bool {
         signer_of(listed).is_some_and(|signer| self.devices.contains(&signer))
     }
 
-    /// Adds what its backups say.
+    /// Fills in the fields that come from its backups and its notes.
     async fn add_backups(
         &mut self,
         session: &Session,
@@ -128,20 +130,21 @@ impl ComputerRecord {
         notes: &Notes,
     ) -> Result<(), SessionError> {
         let now_ms = session.now_ms();
-        // A backup with `--host` names no device, so only a note says whose it is.
+        // A backup with `--host` does not record its device, so only a note can assign it to a computer.
         let noted = notes.series(&self.devices);
         let is_noted = |it: &ListedSnapshot| signer_of(it).is_none() && noted.contains_key(&series_of(it));
         let mut backups = Vec::from_iter(snapshots.iter().filter(|it| self.has_signed(it) || is_noted(it)));
         backups.retain(|it| !it.snapshot.is_of_present_files() && !it.snapshot.is_ahead(now_ms));
         let ends = backups.iter().filter(|it| it.snapshot.complete).map(|it| {
             let made_ms = it.snapshot.made_ms(now_ms);
-            // A false duration must not make a backup look fresh for ever.
+            // A forged duration must not make a backup look recent indefinitely.
             made_ms.checked_add(it.snapshot.took_ms).filter(|ms| *ms <= now_ms + DAY_MS).unwrap_or(made_ms)
         });
         self.backed_up_ms = ends.max();
         if let Some(name) = notes.name(&self.devices).or(backups.last().map(|it| it.snapshot.host.as_str())) {
             self.name = plain_name(name);
         }
+
         let rule = notes.rule(&self.devices);
         self.rule = rule.map(|rule| rule.wish);
         self.is_scheduled = rule.is_some_and(|rule| rule.backs_up);
@@ -151,18 +154,18 @@ impl ComputerRecord {
             self.is_scheduled |= rule.is_none();
             self.wish = facts.wish;
             self.rule = match self.rule {
-                // An agent that does not thin notes neither its numbers nor its profile's rule.
+                // An agent that applies no retention notes neither its own periods nor its profile's rule.
                 Some(rule) if rule.thinning != Consent::Given => Some(rule.longer(facts.wish)),
                 rule => rule.or(last.by.is_none().then_some(facts.wish)),
             };
-            // A computer whose key has got a passphrase can no longer withdraw its note.
+            // A computer whose key was given a passphrase can no longer withdraw its note, so its backup decides.
             self.may_prune = self.rule.is_some() && facts.prunes != Some(false);
         }
         self.wish = self.rule.unwrap_or(self.wish);
         Ok(())
     }
 
-    /// Adds what the vault's list of devices says of one of its devices.
+    /// Fills in the fields that come from the vault's list of devices.
     fn add_device(&mut self, device: &Device, now_ms: u64) {
         self.device_name = Some(device.name.clone());
         self.admitted_ms = self.admitted_ms.max(Some(device.cert.issued_ms()));
@@ -170,7 +173,7 @@ impl ComputerRecord {
             self.nightly = Some(device.cert.device());
             self.is_scheduled |= self.rule.is_none();
         }
-        // The member has chosen a guest's name, while the guest can give any host's.
+        // Prefer a guest's device name, which the owner chose. The guest itself can claim any host name.
         if self.name.is_empty() || (device.cert.guest_number().is_some() && !device.is_nightly()) {
             self.name.clone_from(&device.name);
         }
@@ -179,23 +182,26 @@ impl ComputerRecord {
         }
     }
 
-    fn service_by(&self, session: &Session, snapshots: &[ListedSnapshot], notes: &Notes) -> Service {
+    /// Determines whether the computer is still in use.
+    fn determine_status(&self, session: &Session, snapshots: &[ListedSnapshot], notes: &Notes) -> Service {
         let table = session.cluster().members().table();
-        let is_shut_out = self.devices.iter().any(|device| table.has_revoked(session.vault_id(), *device));
+        let is_revoked = self.devices.iter().any(|device| table.has_revoked(session.vault_id(), *device));
         let backups = losses::complete_backups(snapshots, &self.devices, session.now_ms());
         let made_since = |since_ms| backups.iter().filter(|it| it.snapshot.time_ms > since_ms).count();
         match notes.successor(session, &self.devices) {
-            // A computer that goes on backing up is in use after all.
-            Some((by, since_ms)) if is_shut_out || made_since(since_ms) <= PARTING_BACKUPS => Service::Replaced { by },
+            // A replaced computer that continues to back up is in use after all.
+            Some((by, since_ms)) if is_revoked || made_since(since_ms) <= MAX_BACKUPS_AFTER_REPLACEMENT => {
+                Service::Replaced { by }
+            }
             _ if self.devices.iter().any(|device| table.distrusts(session.vault_id(), *device)) => Service::Revoked,
-            _ if is_shut_out => Service::Retired,
+            _ if is_revoked => Service::Retired,
             _ => self.service,
         }
     }
 }
 
-/// The member's computers, this one first. `snapshots` are those of the state, sorted by time. It leaves out what it
-/// cannot read.
+/// Returns the vault's computers, this one first. `snapshots` must be those of `state`, sorted by time. Notes that
+/// cannot be read are skipped.
 pub async fn list(
     session: &Session,
     state: &State,
@@ -205,6 +211,7 @@ pub async fn list(
     Box::pin(list_by(session, state, snapshots, &notes)).await
 }
 
+/// Like `list`, with notes that the caller has already read.
 pub(crate) async fn list_by(
     session: &Session,
     state: &State,
@@ -216,10 +223,12 @@ pub(crate) async fn list_by(
     let writers = admitted.iter().filter(|it| it.cert.rights().contains(Rights::WRITE)).map(|it| it.cert.device());
     let singles = writers.chain(snapshots.iter().filter_map(signer_of)).map(|device| BTreeSet::from([device]));
     let groups = Vec::from_iter([own_devices(session)].into_iter().chain(notes.computers()).chain(singles));
-    let mut placed = BTreeSet::new();
+
+    // Each device belongs to the first group that has it.
+    let mut assigned = BTreeSet::new();
     let mut computers = Vec::new();
     for mut devices in groups {
-        devices.retain(|device| placed.insert(*device));
+        devices.retain(|device| assigned.insert(*device));
         let Some(first) = devices.first().copied() else { continue };
         let mut computer = ComputerRecord { devices, is_this: computers.is_empty(), ..ComputerRecord::default() };
         computer.add_backups(session, state, snapshots, notes).await?;
@@ -234,7 +243,7 @@ pub(crate) async fn list_by(
         if computer.is_this {
             computer.may_prune = session.folder().owners_or_own().prunes_unasked()?;
         }
-        computer.service = computer.service_by(session, snapshots, notes);
+        computer.service = computer.determine_status(session, snapshots, notes);
         computer.losses = notes.losses(&computer.devices);
         computer.losses.retain(|loss| loss.is_promised(now_ms));
         computers.push(computer);
@@ -242,7 +251,7 @@ pub(crate) async fn list_by(
     Ok(computers)
 }
 
-/// Notes in the vault that this computer takes the place of the one with the `old` devices. It revokes nothing.
+/// Notes in the vault that this computer replaces the one with the `old` devices. It revokes nothing.
 pub async fn note_successor(session: &Session, old: &BTreeSet<DeviceId>) -> Result<(), SessionError> {
     let mut notes = Notes::read(session, &session.state().await?).await?;
     for device in old - &own_devices(session) {
@@ -254,7 +263,7 @@ pub async fn note_successor(session: &Session, old: &BTreeSet<DeviceId>) -> Resu
     Box::pin(notes.commit(session)).await
 }
 
-/// Takes back what [`note_successor`] has noted.
+/// Removes the note that [`note_successor`] has written.
 pub async fn withdraw_successor(session: &Session, old: &BTreeSet<DeviceId>) -> Result<(), SessionError> {
     let mut notes = Notes::read(session, &session.state().await?).await?;
     let own = session.device().to_string();
@@ -263,7 +272,7 @@ pub async fn withdraw_successor(session: &Session, old: &BTreeSet<DeviceId>) -> 
     Box::pin(notes.commit(session)).await
 }
 
-/// The device that has taken the place of one of these, and since when, in milliseconds since 1970.
+/// Returns the device that has replaced one of these, and since when, in milliseconds since 1970.
 pub async fn successor(
     session: &Session,
     state: &State,
@@ -272,19 +281,19 @@ pub async fn successor(
     Ok(Notes::readable(session, state).await?.successor(session, devices))
 }
 
-/// This computer's own key and its key for the night, whichever of them the session has.
+/// Returns this computer's own key and its nightly key, whichever of them the session uses.
 pub(crate) fn own_devices(session: &Session) -> BTreeSet<DeviceId> {
     let folder = session.folder().owners_or_own();
     let folders = folder.nightly_device().into_iter().chain([folder]);
     folders.flat_map(|folder| folder.device()).chain([session.device()]).collect()
 }
 
-/// A host's name that is fit for a note and for a message.
+/// Shortens a host name and removes its control characters, for use in notes and messages.
 pub(crate) fn plain_name(host: &str) -> String {
     potluck_proto::text::clip(host, NAME_LIMIT).replace(char::is_control, " ")
 }
 
-/// The newest of a computer's backups that its schedule has made.
+/// Returns the newest of a computer's backups that was made on a schedule, with its facts.
 async fn last_scheduled<'a>(
     session: &Session,
     state: &State,
@@ -294,14 +303,14 @@ async fn last_scheduled<'a>(
     let is_among_newest = |listed: &&ListedSnapshot| {
         let count = counts.entry(series_of(listed)).or_default();
         *count += 1;
-        *count <= SEARCHED_IN_SERIES
+        *count <= MAX_SEARCHED_PER_SERIES
     };
-    let searched = Vec::from_iter(backups.iter().copied().rev().filter(is_among_newest).take(SEARCHED));
+    let searched = Vec::from_iter(backups.iter().copied().rev().filter(is_among_newest).take(MAX_SEARCHED_BACKUPS));
     for listed in searched {
         match BackupFacts::read(session, state, listed).await {
             Ok(Some(facts)) => return Ok(Some((listed, facts))),
             Err(error) if !is_loss(&error) && listed.by.is_none() => return Err(error),
-            // A guest must not be able to hide the other computers behind a backup that nobody can read.
+            // A guest must not be able to make the whole list fail by writing an unreadable backup.
             Ok(None) | Err(_) => {}
         }
     }

@@ -1,6 +1,7 @@
-//! Says which disk a path lies on, what kind of disk that is, and whether it answers.
+//! Finds out which disk a local path lies on, what kind of disk that is, and whether it responds.
 //!
-//! `probe` asks a disk that may hang. `known` remembers the disks of a computer's folders, and finds them again.
+//! Backups, recoveries and the setup use this to notice absent, exchanged and hanging disks. `probe` accesses a disk
+//! that may hang. `known` remembers the disks of a computer's folders, and finds them again at other mount points.
 
 mod known;
 mod probe;
@@ -14,44 +15,49 @@ pub use self::probe::ask_within;
 use crate::os::{Volume, simulated, volumes};
 pub(crate) use crate::vault::setup::FolderOnDisk;
 
-const NETWORK: [&str; 9] = ["nfs", "nfs4", "cifs", "smb3", "9p", "ceph", "smbfs", "afpfs", "webdav"];
+/// The types of network file systems.
+const NETWORK_FILE_SYSTEMS: [&str; 9] = ["nfs", "nfs4", "cifs", "smb3", "9p", "ceph", "smbfs", "afpfs", "webdav"];
 
-/// How FUSE programs name themselves, as a mount's subtype or its source.
-const CLOUDS: [&str; 9] =
+/// FUSE programs that mount cloud storage, by the name that they give as a mount's subtype or source.
+const CLOUD_PROGRAMS: [&str; 9] =
     ["rclone", "onedriver", "pCloud.fs", "google-drive-ocamlfuse", "s3fs", "gcsfuse", "gvfsd-fuse", "kbfs", "seadrive"];
 
-/// eCryptfs is not among these. It carries whole homes and a NAS's shares, which are what a member wants to keep.
-const DECRYPTING: [&str; 5] = ["gocryptfs", "encfs", "cryfs", "securefs", "fuse-nio-adapter"];
+/// FUSE programs that show a decrypted view. eCryptfs is deliberately missing: it holds whole home folders and NAS
+/// shares, which users do want to back up.
+const DECRYPTING_PROGRAMS: [&str; 5] = ["gocryptfs", "encfs", "cryfs", "securefs", "fuse-nio-adapter"];
 
-const OF_SYSTEM: [&str; 9] = ["/boot", "/efi", "/etc", "/nix", "/usr", "/var/lib", "/var/log", "/var/snap", "/System"];
+/// Disks that are mounted in these folders belong to the operating system.
+const SYSTEM_FOLDERS: [&str; 9] =
+    ["/boot", "/efi", "/etc", "/nix", "/usr", "/var/lib", "/var/log", "/var/snap", "/System"];
 
-/// Most links that are followed in one path.
-const LINKS: usize = 40;
+/// The maximum number of links that are followed in one path.
+const MAX_LINKS: usize = 40;
 
-/// What stands behind a mount.
+/// The kind of storage behind a mount.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum DiskKind {
-    /// A device that stays with this computer.
+    /// A built-in device.
     Fixed,
-    /// A device that is plugged in.
+    /// A removable device.
     Removable,
-    /// Another machine or a program serves it, and may stop answering.
+    /// A network share or a FUSE program, which may stop responding.
     Served,
-    /// Reading a file downloads it.
+    /// Cloud storage, where reading a file downloads it.
     Cloud,
-    /// The open view of an encrypted folder.
+    /// The decrypted view of an encrypted folder.
     Decrypted,
 }
 
 impl DiskKind {
     fn of(volume: &Volume) -> Self {
         let file_system = volume.file_system.as_str();
-        let by_source = volume.source.split('@').next().filter(|_| ["fuse", "macfuse"].contains(&file_system));
+        let is_plain_fuse = ["fuse", "macfuse"].contains(&file_system);
+        let by_source = if is_plain_fuse { volume.source.split('@').next() } else { None };
         match file_system.strip_prefix("fuse.").or(by_source) {
-            Some(program) if CLOUDS.contains(&program) => Self::Cloud,
-            Some(program) if DECRYPTING.contains(&program) => Self::Decrypted,
+            Some(program) if CLOUD_PROGRAMS.contains(&program) => Self::Cloud,
+            Some(program) if DECRYPTING_PROGRAMS.contains(&program) => Self::Decrypted,
             Some(_) => Self::Served,
-            None if NETWORK.contains(&file_system) => Self::Served,
+            None if NETWORK_FILE_SYSTEMS.contains(&file_system) => Self::Served,
             None if volume.is_removable => Self::Removable,
             None => Self::Fixed,
         }
@@ -61,7 +67,7 @@ impl DiskKind {
         matches!(self, Self::Fixed | Self::Removable)
     }
 
-    /// Whether a new set-up enters it only if the member names it.
+    /// Returns whether a new setup backs such a mount up only if the user names it explicitly.
     pub(crate) fn needs_choosing(self) -> bool {
         matches!(self, Self::Cloud | Self::Decrypted)
     }
@@ -71,13 +77,14 @@ fn is_on_drive(Volume { source, file_system, .. }: &Volume) -> bool {
     source.is_empty() || source.starts_with("/dev/") || file_system == "zfs"
 }
 
-/// The mounts at one moment, apart from those of vaults.
+/// The mount table at one moment, without mounted vaults.
 #[derive(Debug, Default)]
 pub struct MountedDisks {
     volumes: BTreeMap<PathBuf, (DiskKind, Volume)>,
 }
 
 impl MountedDisks {
+    /// Reads the current mount table.
     #[must_use]
     pub fn now() -> Self {
         let all = simulated::volumes().unwrap_or_else(volumes::all);
@@ -89,40 +96,42 @@ impl MountedDisks {
         self.volumes.keys()
     }
 
-    /// The kind of what is mounted at this very path.
+    /// Returns the kind of the disk that is mounted at exactly this path.
     pub(crate) fn kind_at(&self, path: &Path) -> Option<DiskKind> {
         self.volumes.get(path).map(|(kind, _)| *kind)
     }
 
-    /// Whether a disk or a share is mounted at this very path, and not a file system in memory or of the kernel.
+    /// Returns whether a disk or a share is mounted at exactly this path. In-memory and kernel file systems do not
+    /// count.
     pub(crate) fn is_lasting_at(&self, path: &Path) -> bool {
         self.volumes.get(path).is_some_and(|(kind, volume)| !kind.is_device() || is_on_drive(volume))
     }
 
-    /// The kind of the disk that an absolute path lies on.
+    /// Returns the kind of the disk that an absolute path lies on.
     pub(crate) fn kind_around(&self, path: &Path) -> Option<DiskKind> {
         path.ancestors().find_map(|above| self.kind_at(above))
     }
 
-    /// What the disk at this mount point is known by, wherever it is mounted.
+    /// Returns an identifier for the disk at this mount point, which stays the same wherever the disk is mounted.
     pub(crate) fn identity_at(&self, point: &Path) -> Option<String> {
         let (kind, volume) = self.volumes.get(point)?;
-        let whole = match kind.is_device() && !simulated::is_on() {
-            true => volumes::identity(volume),
+        let whole = if kind.is_device() && !simulated::is_on() {
+            volumes::identity(volume)
+        } else {
             // A share's source names its server.
-            false => Some(volume.source.clone()).filter(|source| source.contains([':', '/'])),
+            Some(volume.source.clone()).filter(|source| source.contains([':', '/']))
         };
         Some(whole? + &volume.subfolder)
     }
 
-    /// Where the disk of an absolute path is mounted, unless the `other` path lies on it too.
+    /// Returns the mount point of the disk that an absolute path lies on, unless the `other` path is below it too.
     pub(crate) fn separate_mount(&self, path: &Path, other: &Path) -> Option<PathBuf> {
         let point = path.ancestors().find(|above| self.volumes.contains_key(*above))?;
         (!other.starts_with(point)).then(|| point.into())
     }
 
-    /// Whether a `place` would be lost with one of these folders, or with a disk that is mounted in one. The partitions
-    /// and subvolumes of one drive are lost together. It follows no link, and so touches no disk.
+    /// Returns whether one drive failure could destroy both `place` and one of these folders, or a disk mounted in
+    /// them. The partitions and subvolumes of a drive fail together. This follows no links, and so accesses no disk.
     #[must_use]
     pub fn shares_drive(&self, place: &Path, folders: &[PathBuf]) -> bool {
         let around = |path: &Path| path.ancestors().find_map(|above| self.volumes.get(above)).map(|(_, volume)| volume);
@@ -133,42 +142,43 @@ impl MountedDisks {
         others.any(|other| other.path == own.path || volumes::drives(other).iter().any(|it| drives.contains(it)))
     }
 
-    /// Where the disks are mounted on which a person could keep something, apart from the system's own.
+    /// Returns the mount points of the disks on which a user could store data, except the operating system's.
     #[must_use]
     pub fn for_storage(&self) -> Vec<PathBuf> {
         let is_storage = |(kind, volume @ Volume { path, file_system, .. }): &&(DiskKind, Volume)| {
             kind.is_device()
                 && is_on_drive(volume)
                 && !["squashfs", "iso9660"].contains(&file_system.as_str())
-                && !OF_SYSTEM.iter().any(|folder| path.starts_with(folder))
+                && !SYSTEM_FOLDERS.iter().any(|folder| path.starts_with(folder))
                 && path != Path::new("/")
                 && path.is_dir()
         };
         self.volumes.values().filter(is_storage).map(|(_, volume)| volume.path.clone()).collect()
     }
 
-    /// The mounts that need choosing.
+    /// Returns the mounts that are backed up only on explicit request.
     pub(crate) fn to_choose(&self) -> impl Iterator<Item = &Path> {
         self.volumes.iter().filter(|(_, (kind, _))| kind.needs_choosing()).map(|(path, _)| path.as_path())
     }
 
-    fn served(&self) -> impl Iterator<Item = &Path> {
+    fn remote_mounts(&self) -> impl Iterator<Item = &Path> {
         self.volumes.iter().filter(|(_, (kind, _))| !kind.is_device()).map(|(path, _)| path.as_path())
     }
 
-    /// The mounts in or around these folders that do not answer. It blocks for a minute for each new one.
+    /// Returns the unresponsive mounts in or above these folders. It blocks for a minute on each newly hanging one.
     #[must_use]
     pub fn hung(&self, folders: &[PathBuf]) -> Vec<PathBuf> {
         let is_used = |point: &&Path| folders.iter().any(|it| it.starts_with(point) || point.starts_with(it));
-        self.served().filter(is_used).filter(|point| !probe::answers(point)).map(PathBuf::from).collect()
+        self.remote_mounts().filter(is_used).filter(|point| !probe::answers(point)).map(PathBuf::from).collect()
     }
 
-    /// If touching a path would hang, this returns where it leads.
+    /// If accessing a path would hang, returns the path that it resolves to. Otherwise returns `None`.
     #[must_use]
     pub fn hung_target(&self, path: &Path) -> Option<PathBuf> {
-        self.served().next()?;
+        // Only a share or a FUSE program can hang.
+        self.remote_mounts().next()?;
         let mut path = std::path::absolute(path).ok()?;
-        for _ in 0..LINKS {
+        for _ in 0..MAX_LINKS {
             let mut names = path.components();
             let mut reached = PathBuf::new();
             path = loop {
@@ -187,7 +197,7 @@ impl MountedDisks {
         None
     }
 
-    /// Fails if a disk is mounted at this very path, and hangs.
+    /// Fails if an unresponsive disk is mounted at exactly this path.
     pub(crate) fn check_answers(&self, point: &Path) -> io::Result<()> {
         if self.kind_at(point).is_none_or(DiskKind::is_device) || probe::answers(point) {
             Ok(())
@@ -197,7 +207,7 @@ impl MountedDisks {
     }
 }
 
-/// The error for a disk that hangs.
+/// Creates the error for an unresponsive disk.
 pub(crate) fn silence() -> io::Error {
     io::Error::new(io::ErrorKind::TimedOut, "its disk or server does not answer")
 }

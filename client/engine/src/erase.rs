@@ -1,6 +1,8 @@
-//! Erases a path from backups: it rewrites the snapshots, repacks what held its bytes and names, and checks that.
+//! Permanently erases a path from a vault's backups and live files. This implements `--erase`.
 //!
-//! The old snapshots wait out the vault's delay like any forgotten ones. A run that is stopped can be repeated.
+//! `preview` shows what would be removed. `rewrite` replaces each snapshot with a version that lacks the path. `finish`
+//! repacks the stripes that held its data or its name, and verifies the result. Like any forgotten snapshots, the old
+//! versions remain on the nodes for the vault's grace period. An interrupted run can be repeated.
 
 mod aliases;
 mod contents;
@@ -37,27 +39,28 @@ use crate::tasks::prune::{Prune, PruneOptions};
 use crate::tasks::{NEWEST_STATE, Notice, Observer, TaskError, waiting};
 use crate::vault::snapshot::Snapshot;
 
-/// Most lists of folders whose last backups are searched for links.
-const LINK_LISTS: usize = 8;
+/// The last backups of this many sets of paths are searched for links to the erased path.
+const MAX_SEARCHED_PATH_SETS: usize = 8;
 
-/// What to erase.
+/// A request to erase one path.
 pub struct Erasure {
     target: Target,
-    reach: Reach,
-    /// The same file under the other paths that links give it.
+    scope: EraseScope,
+    /// The erasures of the other paths under which the same file is reachable through links.
     aliases: Vec<Self>,
-    /// The index of the alias without links, if the path itself has one.
+    /// The index of the alias that contains no links, if the path itself does contain one.
     real: Option<usize>,
 }
 
-/// Where a path is erased.
+/// Which snapshots a path is erased from.
 #[derive(Clone, PartialEq, Eq)]
-enum Reach {
-    /// The live files and this computer's backups. Other computers lose only the contents that this one has had too.
+enum EraseScope {
+    /// The live files and this computer's backups. Other computers' backups lose only contents that this one has had
+    /// too.
     Everywhere,
     /// The backups of the computer with this name.
     Host(String),
-    /// The live files and their snapshots. A file on a disk that is named like a conflict copy is another file.
+    /// Only the live files and their snapshots. This is for conflict copies: in a backup, such a name is another file.
     LiveFiles,
 }
 
@@ -65,7 +68,7 @@ enum Reach {
 #[must_use]
 pub struct Rewritten(Vec<ErasedContents>);
 
-/// What an erasure would take.
+/// What an erasure would remove.
 #[derive(Debug, Default, Serialize)]
 pub struct ErasePreview {
     #[serde(skip)]
@@ -74,58 +77,62 @@ pub struct ErasePreview {
     contents: ErasedContents,
     /// The ids of the snapshots that lose the path or files in it, the oldest first.
     pub ids: Vec<String>,
-    /// The paths that go: the given one, and those to which the links above it lead, as far as the vault has them.
+    /// The paths that are removed: the given one and its aliases through links, as far as the vault has them.
     #[serde(skip)]
     pub paths: Vec<Vec<u8>>,
     /// The computers of those snapshots.
     pub hosts: BTreeSet<String>,
-    /// The other computers whose backups keep something at the path, each with the most files that one backup keeps.
+    /// The other computers whose backups keep files at the path, each with the largest number that one backup keeps.
     pub kept_files: BTreeMap<String, u64>,
-    /// How many snapshots have nothing else, and go as a whole.
+    /// How many snapshots contain nothing else, and are forgotten entirely.
     pub emptied: u64,
-    /// The files beside it that go too, by what their names add to its name.
+    /// The suffixes of the database journals that are removed with it.
     pub companions: &'static [&'static str],
+    /// Whether the live files have the path.
     pub in_present_files: bool,
-    /// The keys of its conflict copies in the live files and their snapshots. They go too.
+    /// The keys of its conflict copies in the live files and their snapshots. They are removed too.
     #[serde(skip)]
     pub conflict_copies: BTreeSet<Bytes>,
-    /// A change to it waits in a mount on this computer. The caller finds that out.
+    /// A mount on this computer has a change to it that is not uploaded yet. The caller sets this.
     pub is_staged: bool,
     /// The open gifts of that path, or of one above or below it.
     pub gifts: Vec<String>,
-    /// The other open gifts. Each ends too if it keeps stripes that may hold the path.
+    /// The other open gifts. Each of them is ended too if it keeps stripes alive that may contain the path.
     pub other_gifts: Vec<String>,
-    /// The size of its largest version.
+    /// The size of its largest version, in bytes.
     pub bytes: u64,
 }
 
-/// How an erasure has ended.
+/// The result of an erasure.
 #[derive(Debug, Serialize)]
 pub struct Erased {
-    /// The stripes that still hold some of it, as there was no room to repack them. Later prunes here go on.
+    /// The number of stripes that still contain erased data, because there was no space to repack them. Later prunes on
+    /// this computer continue the work.
     pub blocks_left: u64,
-    /// Until when the nodes keep it for the vault's delay, in milliseconds since 1970. Their trash follows that.
+    /// When the vault's grace period for the erased data ends, in milliseconds since 1970. It then moves to the trash.
     pub kept_until_ms: Option<u64>,
 }
 
 impl ErasePreview {
+    /// Returns whether there is nothing to erase.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         !self.changes_vault() && self.conflict_copies.is_empty() && !self.is_staged
     }
 
-    /// Whether a mount shows the path or a copy of it. Otherwise the erasure need not wait for any mount's upload.
+    /// Returns whether a mount shows the path or a copy of it. If not, the erasure need not wait for any mount's
+    /// upload.
     #[must_use]
     pub fn concerns_mounts(&self) -> bool {
         self.in_present_files || self.is_staged || !self.conflict_copies.is_empty()
     }
 
-    /// Whether the path itself is in the vault.
+    /// Returns whether the vault has the path itself.
     fn changes_vault(&self) -> bool {
         !self.snapshots.is_empty() || self.in_present_files || !self.gifts.is_empty()
     }
 
-    /// The times of the first and of the last snapshot.
+    /// Returns the times of the first and of the last affected snapshot.
     #[must_use]
     pub fn span_ms(&self) -> Option<[u64; 2]> {
         Some([self.snapshots.first()?, self.snapshots.last()?].map(|(listed, _)| listed.snapshot.time_ms))
@@ -157,32 +164,32 @@ impl ErasePreview {
         self.bytes = self.bytes.max(other.bytes);
     }
 
-    /// The snapshots that lose the whole path.
+    /// Returns the snapshots that lose the whole path.
     fn entirely_erased(&self) -> impl Iterator<Item = &ListedSnapshot> {
         self.snapshots.iter().filter(|(_, extent)| *extent == Extent::All).map(|(listed, _)| listed)
     }
 }
 
-fn refuse<T>(why: &str) -> Result<T, TaskError> {
-    Err(io::Error::other(why).into())
+fn refuse<T>(reason: &str) -> Result<T, TaskError> {
+    Err(io::Error::other(reason).into())
 }
 
 impl Erasure {
-    /// `path` is in the form of a snapshot's paths.
+    /// Creates an erasure of `path`, in the form of a snapshot's paths. With a `host`, it affects only that computer's
+    /// backups.
     pub fn of(path: &[u8], host: Option<String>) -> Result<Self, TaskError> {
         Ok(Self {
             target: Target::of(path)?,
-            reach: host.map_or(Reach::Everywhere, Reach::Host),
+            scope: host.map_or(EraseScope::Everywhere, EraseScope::Host),
             aliases: Vec::new(),
             real: None,
         })
     }
 
-    /// Also erases the paths to which the links above the path lead on this computer, and those that lead to it through
-    /// a link in its last backups. Links say nothing about the backups of another computer, so this changes nothing if
-    /// one is named.
+    /// Adds the aliases of the path: where the links above it lead on this computer, and the paths that lead to it
+    /// through a link in this computer's last backups. This does nothing if the erasure names another computer.
     pub async fn following_links(mut self, session: &Session, state: &State) -> Result<Self, TaskError> {
-        if let Reach::Host(host) = &self.reach
+        if let EraseScope::Host(host) = &self.scope
             && !same_name(host, session.host())
             && !hosts::is_noted(session, host)
         {
@@ -191,11 +198,15 @@ impl Erasure {
         let Some(typed) = names::local(self.target.file()) else { return Ok(self) };
         let mut paths = aliases::of(&typed);
         let real = paths.last().unwrap_or(&typed).clone();
+
         let devices = own_devices(session);
         let mut lists = BTreeSet::new();
         let snapshots = session.snapshots(state).await?;
         for listed in snapshots.iter().rev().filter(|it| signer_of(it).is_some_and(|by| devices.contains(&by))) {
-            if !listed.snapshot.complete || lists.len() == LINK_LISTS || !lists.insert(&listed.snapshot.paths) {
+            if !listed.snapshot.complete
+                || lists.len() == MAX_SEARCHED_PATH_SETS
+                || !lists.insert(&listed.snapshot.paths)
+            {
                 continue;
             }
             let reader = session.reader(&state.at(&listed.snapshot)).with_catalog();
@@ -205,14 +216,15 @@ impl Erasure {
                 }
             }
         }
+
         for path in paths {
-            self.aliases.push(Self { reach: self.reach.clone(), ..Self::of(&names::stored(&path), None)? });
+            self.aliases.push(Self { scope: self.scope.clone(), ..Self::of(&names::stored(&path), None)? });
         }
         self.real = self.aliases.iter().position(|alias| names::local(alias.target.file()).as_ref() == Some(&real));
         Ok(self)
     }
 
-    /// The path at which a backup of this computer would find the file now, in the form of a snapshot's paths.
+    /// Returns the path at which a backup of this computer would now find the file, in the form of a snapshot's paths.
     #[must_use]
     pub fn real_path(&self) -> Vec<u8> {
         self.real.map_or(self, |index| &self.aliases[index]).target.path()
@@ -222,19 +234,19 @@ impl Erasure {
         std::iter::once(self).chain(&self.aliases)
     }
 
-    /// The path among the live files, unless it is erased only from one computer's backups.
+    /// Returns the path among the live files, unless it is erased only from one computer's backups.
     #[must_use]
     pub fn live_path(&self) -> Option<LivePath> {
-        if self.reach == Reach::Everywhere { LivePath::new(self.target.file()).ok() } else { None }
+        if self.scope == EraseScope::Everywhere { LivePath::new(self.target.file()).ok() } else { None }
     }
 
-    /// Whether an earlier erasure on this computer has left something to repack.
+    /// Returns whether an earlier erasure on this computer has left stripes to repack.
     #[must_use]
     pub fn is_unfinished(session: &Session) -> bool {
         !Erasures::of(session.folder()).stripes.is_empty()
     }
 
-    /// Fails unless all backups can be read. It changes nothing.
+    /// Returns what the erasure would remove, without changing anything. It fails unless all backups can be read.
     pub async fn preview(&self, session: &Session, state: &State) -> Result<ErasePreview, TaskError> {
         let mut preview = self.preview_after(session, state, ErasedContents::default()).await?;
         for alias in &self.aliases {
@@ -243,23 +255,24 @@ impl Erasure {
         Ok(preview)
     }
 
-    /// Whether the path goes out of a snapshot whatever it has there.
+    /// Returns whether the path is removed from this snapshot regardless of its contents there.
     fn erases_entirely(&self, session: &Session, listed: &ListedSnapshot) -> bool {
         let snapshot = &listed.snapshot;
-        match (&self.reach, signer_of(listed)) {
-            (Reach::Host(host), _) => same_name(host, &snapshot.host),
-            // The present files belong to all computers.
+        match (&self.scope, signer_of(listed)) {
+            (EraseScope::Host(host), _) => same_name(host, &snapshot.host),
+            // The live files belong to all computers.
             _ if snapshot.is_of_present_files() => true,
-            // Neither sign is enough alone: two computers can have one name, and a clone has its original's key.
-            (Reach::LiveFiles, _) => false,
-            (Reach::Everywhere, Some(device)) => {
+            (EraseScope::LiveFiles, _) => false,
+            // Both the key and the name must match: two computers can have one name, and a clone has its original's
+            // key.
+            (EraseScope::Everywhere, Some(device)) => {
                 own_devices(session).contains(&device) && same_name(session.host(), &snapshot.host)
             }
-            (Reach::Everywhere, None) => hosts::is_noted(session, &snapshot.host),
+            (EraseScope::Everywhere, None) => hosts::is_noted(session, &snapshot.host),
         }
     }
 
-    /// The preview for an erasure that has already removed some `contents` from this computer's snapshots.
+    /// Builds the preview for one path. `contents` are those that were already removed from this computer's snapshots.
     async fn preview_after(
         &self,
         session: &Session,
@@ -272,39 +285,45 @@ impl Erasure {
                 "some backups cannot be read now, and may have that path. Try again when more machines are on",
             );
         }
+
+        // The live files, and the conflict copies.
         let tree_of = |listed: &ListedSnapshot| session.reader(&state.at(&listed.snapshot)).with_catalog();
         let mut preview = ErasePreview { contents, ..ErasePreview::default() };
-        let present = session.reader(state);
-        if !matches!(self.reach, Reach::Host(_))
-            && let Some(bytes) = self.target.bytes_in(&present).await?
+        let live = session.reader(state);
+        if !matches!(self.scope, EraseScope::Host(_))
+            && let Some(bytes) = self.target.bytes_in(&live).await?
         {
             preview.bytes = bytes;
             preview.in_present_files = true;
         }
         if let Some(path) = self.live_path() {
-            preview.conflict_copies = path.copies_in(&present).await?;
+            preview.conflict_copies = path.copies_in(&live).await?;
             for listed in all.iter().filter(|listed| listed.snapshot.is_of_present_files()) {
                 preview.conflict_copies.extend(path.copies_in(&tree_of(listed)).await?);
             }
         }
-        let mut holders = Vec::new();
+
+        // The snapshots that have the path, and the contents that this computer has had there.
+        let mut affected = Vec::new();
         for listed in all {
             let is_entire = self.erases_entirely(session, &listed);
-            if (is_entire || self.reach == Reach::Everywhere)
+            if (is_entire || self.scope == EraseScope::Everywhere)
                 && let Some(bytes) = self.target.bytes_in(&tree_of(&listed)).await?
             {
-                holders.push((listed, bytes, is_entire));
+                affected.push((listed, bytes, is_entire));
             }
         }
-        if holders.iter().any(|(.., is_entire)| !is_entire) {
-            preview.contents.add(session, &self.target, &present).await?;
-            for (listed, ..) in holders.iter().filter(|(.., is_entire)| *is_entire) {
+        if affected.iter().any(|(.., is_entire)| !is_entire) {
+            preview.contents.add(session, &self.target, &live).await?;
+            for (listed, ..) in affected.iter().filter(|(.., is_entire)| *is_entire) {
                 preview.contents.add(session, &self.target, &tree_of(listed)).await?;
             }
         }
-        let is_ours = preview.in_present_files || holders.iter().any(|(.., is_entire)| *is_entire);
+
+        // How much each of those snapshots loses.
+        let is_ours = preview.in_present_files || affected.iter().any(|(.., is_entire)| *is_entire);
         let mut links = 0;
-        for (listed, mut bytes, is_entire) in holders {
+        for (listed, mut bytes, is_entire) in affected {
             let tree = tree_of(&listed);
             let mut extent = Extent::All;
             if !is_entire {
@@ -329,9 +348,10 @@ impl Erasure {
             preview.ids.push(listed.id.clone());
             preview.snapshots.push((listed, extent));
         }
-        if self.reach != Reach::LiveFiles && links > 0 && links == preview.ids.len() {
+        if self.scope != EraseScope::LiveFiles && links > 0 && links == preview.ids.len() {
             return refuse("that is only a link. Name the file or folder that it leads to");
         }
+
         for gift in GiftRecord::open(session, state).await? {
             let list = if gift.touches(self.target.file()) { &mut preview.gifts } else { &mut preview.other_gifts };
             list.push(gift.label());
@@ -342,7 +362,7 @@ impl Erasure {
         Ok(preview)
     }
 
-    /// The other paths that have the contents of one of its files. The erasure leaves those alone.
+    /// Finds the other paths that have the same contents as one of the erased files. The erasure does not remove those.
     pub async fn other_places(
         &self,
         preview: &ErasePreview,
@@ -360,7 +380,8 @@ impl Erasure {
         for erasure in self.with_aliases() {
             let preview = Box::pin(erasure.rewrite_path(session, observer)).await?;
             for copy in &preview.conflict_copies {
-                let copy = Self { target: Target::of(copy)?, reach: Reach::LiveFiles, aliases: Vec::new(), real: None };
+                let copy =
+                    Self { target: Target::of(copy)?, scope: EraseScope::LiveFiles, aliases: Vec::new(), real: None };
                 Box::pin(copy.rewrite_path(session, observer)).await?;
             }
             contents.push(preview.contents);
@@ -368,9 +389,10 @@ impl Erasure {
         Ok(Rewritten(contents))
     }
 
-    /// Removes the bytes from this computer's caches and from the cluster, and checks the result.
+    /// Removes the data from this computer's caches and from the cluster, and verifies the result.
     ///
-    /// With `now`, it also ends the delay of all that has been deleted, for which the session needs the vault's words.
+    /// With `now`, it also ends the grace period of everything that was deleted. That needs the vault's recovery
+    /// phrase.
     pub async fn finish(
         &self,
         session: &Session,
@@ -401,7 +423,7 @@ impl Erasure {
         })
     }
 
-    /// Ends the gifts of the path, and those that would keep a stripe alive which may hold some of its bytes.
+    /// Ends the gifts of the path, and the gifts that would keep alive a stripe that may contain its data.
     async fn end_gifts(&self, writer: &mut Writer, tainted: &[StripeId]) -> Result<Vec<GiftRecord>, TaskError> {
         let session = writer.session().clone();
         let gifts = GiftRecord::open(&session, writer.base()).await?;
@@ -409,7 +431,9 @@ impl Erasure {
             return Ok(gifts);
         }
         let mut clean = pruning::alive(writer, &Progress::default()).await?;
-        tainted.iter().for_each(|stripe| _ = clean.remove(stripe));
+        for stripe in tainted {
+            clean.remove(stripe);
+        }
         let mut ended = Vec::new();
         for gift in gifts {
             if gift.touches(self.target.file()) || !gift.stripes(&session).await.is_ok_and(|it| it.is_subset(&clean)) {
@@ -420,7 +444,8 @@ impl Erasure {
         Ok(ended)
     }
 
-    /// Replaces all snapshots in one commit. Returns what it has gone by.
+    /// Removes one path from all snapshots and from the live files in one commit. Returns the preview that it has
+    /// applied.
     async fn rewrite_path(&self, session: &Session, observer: &dyn Observer) -> Result<ErasePreview, TaskError> {
         let mut writer = waiting(observer, NEWEST_STATE, session.writer()).await?;
         let state = pruning::settle(&mut writer).await?.clone();
@@ -428,6 +453,7 @@ impl Erasure {
         if !preview.changes_vault() {
             return Ok(preview);
         }
+
         let vault = session.folder();
         let mut journal = Journal::read(vault);
         for (old, extent) in &preview.snapshots {
@@ -437,13 +463,16 @@ impl Erasure {
                 Extent::SharedContents => Some(preview.contents.divide(session, &self.target, &reader).await?.erased),
             };
             let id = self.target.rewrite(&mut writer, &reader, old, only.as_deref()).await?;
-            let losses = journal.chores.shrunk.iter_mut().filter(|loss| loss.before.as_ref() == Some(&old.id));
-            losses.for_each(|loss| loss.before.clone_from(&id));
+            // The records of large losses refer to snapshots by id, so they must follow the rewritten version.
+            for loss in journal.chores.shrunk.iter_mut().filter(|loss| loss.before.as_ref() == Some(&old.id)) {
+                loss.before.clone_from(&id);
+            }
         }
         if preview.in_present_files {
             self.remove_live(&mut writer, &session.reader(&state)).await?;
         }
-        // After the commit, nothing could tell any more which stripes held the path.
+
+        // Record the affected stripes now. After the commit, nothing shows which stripes held the path.
         let stripes = footprints::stripes_with_dropped_data(&mut writer).await?;
         let ended = self.end_gifts(&mut writer, &stripes).await?;
         Erasures::change(vault, |erasures| {
@@ -452,12 +481,15 @@ impl Erasure {
             erasures.add_replaced(replaced, session.now_ms());
         })?;
         writer.commit().await?;
-        if self.reach != Reach::LiveFiles
+
+        if self.scope != EraseScope::LiveFiles
             && let Some(newest) = preview.entirely_erased().max_by_key(|it| it.snapshot.complete)
         {
             exclusions::note_erased(session, &self.target.name, newest)?;
         }
-        ended.iter().for_each(|gift| observer.notice(Notice::GiftEnded(&gift.label())));
+        for gift in &ended {
+            observer.notice(Notice::GiftEnded(&gift.label()));
+        }
         if !journal.chores.shrunk.is_empty() {
             journal.write(vault).map_err(io::Error::other)?;
         }

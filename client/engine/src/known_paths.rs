@@ -1,32 +1,34 @@
-//! The one table of the folders and files that programs and systems keep among a member's own.
+//! The table of well-known folders and files that programs and operating systems create among a user's own: the trash,
+//! caches, locks and build output.
 //!
-//! The walk, the set-up, the alarm for large losses and the recovery read it. It goes by names, and touches no disk.
+//! Backups, the setup, loss detection and recovery all use this one table. It looks only at names, and accesses no
+//! disk.
 
 use std::str::FromStr;
 use std::sync::LazyLock;
 
-/// What a known path is.
+/// The kind of a well-known path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PathKind {
-    /// What a person has deleted.
+    /// Files that the user has deleted.
     Trash,
-    /// A program fills it again without being asked.
+    /// Data that its program recreates automatically.
     Cache,
-    /// A file system shows its earlier states here.
+    /// A folder in which a file system shows its own snapshots.
     Snapshots,
-    /// A file that says that a program runs. A restored one keeps the program from starting.
+    /// A file that shows that a program is running. A restored one would prevent the program from starting.
     Lock,
-    /// A mounted cloud, or the open view of an encrypted folder. `disks` knows these.
+    /// Mounted cloud storage, or the decrypted view of an encrypted folder. `disks` recognises these.
     Mount,
-    /// A command builds or downloads it again.
+    /// Data that a command can build or download again.
     Rebuildable,
-    /// Its program needs it, and replaces its files all the time.
+    /// Data that its program needs, but replaces all the time.
     Churning,
 }
 
-/// The ends of paths. A `*` stands for the rest of a name.
+/// The patterns for each kind. They match the end of a path, and a `*` matches the rest of a name.
 #[rustfmt::skip]
-const TABLE: [(PathKind, &[&str]); 6] = [
+const KNOWN_PATHS: [(PathKind, &[&str]); 6] = [
     (PathKind::Trash, &[
         ".local/share/Trash", ".var/app/*/data/Trash", ".Trash-*",
         // macOS and Windows
@@ -60,7 +62,7 @@ const TABLE: [(PathKind, &[&str]); 6] = [
     ]),
 ];
 
-/// Where a name of the table counts, if a person might also give it to a folder.
+/// Where a name of the table must be located to count, for names that a user might also give to a folder.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Anchor {
     TopOfDisk,
@@ -83,13 +85,13 @@ impl Anchor {
     }
 }
 
-/// Whether a path is or lies in a hidden folder, or in another in which programs keep their files.
+/// Returns whether a path is or lies in a hidden folder, or another folder in which programs keep their files.
 pub(crate) fn is_among_programs(path: &[u8]) -> bool {
     path.split(|byte| *byte == b'/')
         .any(|name| name.starts_with(b".") || matches!(name, b"AppData" | b"Library" | b"snap"))
 }
 
-/// Whether a key is one of the files that start Potluck's agent, or show it in a menu. Each computer makes its own.
+/// Returns whether a key is a file that starts Potluck's agent or shows it in a menu. Each computer creates its own.
 pub(crate) fn starts_potluck(key: &[u8]) -> bool {
     const FOLDERS: [&str; 5] = ["applications", "autostart", "user", "default.target.wants", "LaunchAgents"];
     let mut names = key.rsplit(|byte| *byte == b'/');
@@ -97,14 +99,14 @@ pub(crate) fn starts_potluck(key: &[u8]) -> bool {
     let folder = names.next().unwrap_or_default();
     is_ours
         && FOLDERS.iter().any(|known| known.as_bytes() == folder)
-        && has_ending(key, "desktop service plist")
+        && has_extension(key, "desktop service plist")
         && is_among_programs(key)
 }
 
-/// A folder of this name has snapshots if it is a subvolume or a mount. Test programs use the name too.
+/// A folder of this name holds file system snapshots, but only if it is a subvolume or a mount. Test tools use it too.
 pub(crate) const SNAPPER: &str = ".snapshots";
 
-/// The folders below a home in which each program has one of its own. Those with a dot in the home count too.
+/// The folders below a home folder in which each program has a subfolder for its settings.
 pub(crate) const SHELVES: [&str; 11] = [
     ".config",
     ".local",
@@ -119,19 +121,19 @@ pub(crate) const SHELVES: [&str; 11] = [
     "Library/Containers",
 ];
 
-/// What starts programs from a home, apart from the names with a dot.
+/// The folders in a home folder whose contents can start programs, besides the hidden ones.
 pub(crate) const SETTINGS: [&str; 4] = ["AppData", "Library", "bin", "snap"];
 
-/// Photos, films and documents.
-const PRECIOUS_ENDINGS: &str = "jpg jpeg heic png tif tiff dng cr2 cr3 nef arw raf orf rw2 mp4 mov m4v avi mts mkv \
+/// The extensions of *precious* files: photos, videos and documents, which are rarely edited and cannot be recreated.
+const PRECIOUS_EXTENSIONS: &str = "jpg jpeg heic png tif tiff dng cr2 cr3 nef arw raf orf rw2 mp4 mov m4v avi mts mkv \
                                 pdf doc docx odt xls xlsx ods ppt pptx odp pages numbers";
 
-/// The folder of a database server, whose files are sound only as they were at one moment.
+/// How to recognise the data folder of a database server, whose files are valid only as they were at one moment.
 #[derive(Debug)]
 pub(crate) struct DatabaseFolder {
-    /// A name that it always has.
+    /// An entry that such a folder always has.
     pub(crate) always: &'static str,
-    /// A name that it has until the server has shut down.
+    /// An entry that it has until the server shuts down.
     pub(crate) while_running: &'static str,
 }
 
@@ -141,11 +143,11 @@ pub(crate) const DATABASES: [DatabaseFolder; 2] = [
     DatabaseFolder { always: "ibdata1", while_running: "ibtmp1" },
 ];
 
-/// The names of a pattern, the last one first.
+/// The components of a pattern, the last one first.
 type PatternNames = Vec<&'static [u8]>;
 
 static PATTERNS: LazyLock<Vec<(PathKind, PatternNames)>> = LazyLock::new(|| {
-    let rows = TABLE.iter().flat_map(|(kind, patterns)| patterns.iter().map(move |pattern| (*kind, pattern)));
+    let rows = KNOWN_PATHS.iter().flat_map(|(kind, patterns)| patterns.iter().map(move |pattern| (*kind, pattern)));
     rows.map(|(kind, pattern)| (kind, pattern.rsplit('/').map(str::as_bytes).collect())).collect()
 });
 
@@ -157,10 +159,10 @@ fn matches(pattern: &[u8], name: &[u8]) -> bool {
 }
 
 impl PathKind {
-    /// What a new set-up leaves out.
+    /// The kinds that a new setup excludes.
     pub const LEFT_OUT_BY_DEFAULT: [Self; 5] = [Self::Trash, Self::Cache, Self::Snapshots, Self::Lock, Self::Mount];
 
-    /// Its name for `--exclude-kind`.
+    /// Returns the kind's name for `--exclude-kind`.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -174,11 +176,12 @@ impl PathKind {
         }
     }
 
-    /// The kind of this very key of a snapshot. A folder's key ends in a slash.
+    /// Returns the kind of exactly this key of a snapshot. A folder's key ends in a slash.
     pub(crate) fn of(key: &[u8]) -> Option<Self> {
         let folder = key.strip_suffix(b"/");
         let mut above = folder.unwrap_or(key).rsplit(|byte| *byte == b'/');
         let name = above.next()?;
+        // Locks are files, and all other kinds are folders.
         let mut candidates = PATTERNS.iter().filter(|(kind, _)| (*kind == Self::Lock) == folder.is_none());
         let found = candidates.find(|(_, pattern)| {
             let mut names = std::iter::once(name).chain(above.clone());
@@ -198,37 +201,38 @@ impl FromStr for PathKind {
     }
 }
 
-/// Whether a key is a known path, or lies in one, below the `kept` folder. Nobody misses such a file when it goes.
-pub(crate) fn comes_and_goes(key: &[u8], kept: &[u8]) -> bool {
-    let mut ends = (kept.len()..key.len()).filter(|at| key[*at] == b'/' || at + 1 == key.len());
+/// Returns whether a key is or lies in a well-known path below the backed-up folder `backed_up`. Such files appear and
+/// disappear routinely, and the user does not miss them.
+pub(crate) fn comes_and_goes(key: &[u8], backed_up: &[u8]) -> bool {
+    let mut ends = (backed_up.len()..key.len()).filter(|at| key[*at] == b'/' || at + 1 == key.len());
     ends.any(|end| PathKind::of(&key[..=end]).is_some())
 }
 
-/// Whether a key lies in a desktop's trash.
+/// Returns whether a key lies in a desktop's trash.
 pub(crate) fn is_in_trash(key: &[u8]) -> bool {
     (0..key.len()).any(|end| key[end] == b'/' && PathKind::of(&key[..=end]) == Some(PathKind::Trash))
 }
 
-fn has_ending(path: &[u8], endings: &str) -> bool {
-    let ending = path.rsplit(|byte| *byte == b'.').next().unwrap_or_default();
-    endings.split_whitespace().any(|known| ending.eq_ignore_ascii_case(known.as_bytes()))
+fn has_extension(path: &[u8], extensions: &str) -> bool {
+    let extension = path.rsplit(|byte| *byte == b'.').next().unwrap_or_default();
+    extensions.split_whitespace().any(|known| extension.eq_ignore_ascii_case(known.as_bytes()))
 }
 
-/// Whether a photo program keeps the tags of a picture in this file.
+/// Returns whether this is a sidecar file, in which a photo program keeps the metadata of a picture.
 pub(crate) fn is_sidecar(path: &[u8]) -> bool {
-    has_ending(path, "xmp aae pp3 dop")
+    has_extension(path, "xmp aae pp3 dop")
 }
 
-/// Whether this is a picture whose tags `loss_rule` can tell from its pixels.
+/// Returns whether this is a picture in a format whose metadata `loss_rule` can separate from its pixels.
 pub(crate) fn is_picture(path: &[u8]) -> bool {
-    has_ending(path, "jpg jpeg png")
+    has_extension(path, "jpg jpeg png")
 }
 
-/// Whether a relative path is that of a member's photo, film or document.
+/// Returns whether a relative path is that of a user's photo, video or document.
 pub(crate) fn is_precious(inside: &[u8]) -> bool {
     let is_of_programs =
         inside.split(|byte| *byte == b'/').any(|name| name.starts_with(b".") || name == b"node_modules");
-    !is_of_programs && has_ending(inside, PRECIOUS_ENDINGS)
+    !is_of_programs && has_extension(inside, PRECIOUS_EXTENSIONS)
 }
 
 #[cfg(test)]
@@ -256,9 +260,9 @@ mod tests {
     }
 
     #[test]
-    fn the_files_of_a_folder_that_a_member_has_named_are_missed() {
+    fn files_in_an_explicitly_named_folder_are_not_expendable() {
         let key = b"a/.local/share/Trash/files/1.jpg";
-        let kept = ["a/", "a/.local/share/", "a/.local/share/Trash/"];
-        assert_eq!(kept.map(|kept| comes_and_goes(key, kept.as_bytes())), [true, true, false]);
+        let backed_up = ["a/", "a/.local/share/", "a/.local/share/Trash/"];
+        assert_eq!(backed_up.map(|backed_up| comes_and_goes(key, backed_up.as_bytes())), [true, true, false]);
     }
 }

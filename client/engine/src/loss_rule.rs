@@ -1,6 +1,7 @@
-//! The rule for a large loss: which files count, and how many are many.
+//! The rule for a *large loss*: which deleted or rewritten files count, and how many of them should alarm the user.
 //!
-//! `computers::comparison` applies it to a computer's backups, and `tasks::deletions` to a vault's present files.
+//! `computers::comparison` applies it to a computer's backups, and the check for mass deletions to a vault's live
+//! files.
 
 mod tagging;
 
@@ -8,33 +9,37 @@ pub(crate) use self::tagging::RewrittenPictures;
 use crate::known_paths::{comes_and_goes, is_sidecar};
 use crate::vault::tree::Difference;
 
-/// A quarter of a folder's files is a large loss from this number on. Below it, more than half of them is.
+/// Losing a quarter of a folder's files is large if they are at least this many. For fewer, it takes more than half.
 pub(crate) const FEW: u64 = 10;
 
-/// So many photos, films and documents are a large loss in a folder of any size.
-const PRECIOUS: u64 = 100;
+/// Losing this many photos, videos and documents is large in a folder of any size.
+const MIN_PRECIOUS_FILES: u64 = 100;
 
-/// Whether a change below the `kept` folder is neither a loss nor the arrival of a file that has moved. So the way into
-/// the trash is a loss.
-pub(crate) fn is_ignored(Difference { key, left, right }: &Difference, kept: &[u8]) -> bool {
-    comes_and_goes(key, kept) || (is_sidecar(key) && left.is_some() && right.is_some())
+/// Returns whether a change below the backed-up folder `backed_up` counts neither as a loss nor as the target of a
+/// move. The trash is ignored in this way, so moving a file into it counts as a loss.
+pub(crate) fn is_ignored(Difference { key, left, right }: &Difference, backed_up: &[u8]) -> bool {
+    comes_and_goes(key, backed_up) || (is_sidecar(key) && left.is_some() && right.is_some())
 }
 
-/// What one kept folder, or a vault's present files, have lost.
+/// The numbers of files that one backed-up folder, or a vault's live files, have lost.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Loss {
+    /// All deleted or rewritten files.
     pub(crate) files: u64,
+    /// The photos, videos and documents among them.
     pub(crate) precious: u64,
-    /// The files that two backups in a row had, and the deleted ones among them.
+    /// The lost files that were unchanged in the two backups before.
     pub(crate) settled: u64,
+    /// The settled files that were deleted rather than rewritten.
     pub(crate) deleted: u64,
 }
 
 impl Loss {
-    /// `had` is the number of the folder's files before. One rewritten file is an edit, however small the folder is.
+    /// Returns whether this loss is large for a folder that `had` so many files. A single rewritten file is only an
+    /// edit.
     pub(crate) fn is_large(self, had: u64) -> bool {
         let is_most = 2 * self.settled > had && (self.settled > 1 || self.deleted > 0);
-        self.precious >= PRECIOUS || (self.files >= FEW && 4 * self.files >= had) || is_most
+        self.precious >= MIN_PRECIOUS_FILES || (self.files >= FEW && 4 * self.files >= had) || is_most
     }
 }
 

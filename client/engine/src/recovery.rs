@@ -1,9 +1,11 @@
-//! Brings a lost computer's files onto this one: over days, and across restarts.
+//! Restores a lost or replaced computer's files onto this one. A recovery may take days, and survives restarts.
 //!
-//! A [`Recovery`] is a plan and its progress, in a file of the vault's folder. While one is pending, the nightly run
-//! carries it on, and makes no backup. It ends by comparing this computer with the backup. What is missing then is a
-//! gap, which each nightly run tries to fill. It overwrites nothing of the member's.
-//! Layout: LOCAL-STATE.md, "Recovery".
+//! A `Recovery` is a plan and its progress, saved in the vault's local folder. While one is *pending*, the nightly run
+//! continues it instead of making a backup. It ends by comparing this computer with the backup. Whatever is missing
+//! then becomes a gap, which each nightly run tries to fill. It never overwrites the user's files: a file whose path is
+//! occupied is *put aside* in a separate folder. Layout: LOCAL-STATE.md, "Recovery".
+//!
+//! `computers` finds the lost computer, `plan` chooses its snapshots, and `attempt` does one run of the work.
 
 mod absent_disks;
 mod attempt;
@@ -51,57 +53,58 @@ use crate::message::Message;
 use crate::session::{Freshness, Session, SessionError};
 use crate::vault::gaps::Gaps;
 
-/// The way of one lost computer's files onto this one. Times are milliseconds since 1970.
+/// The saved state of a recovery. Times are in milliseconds since 1970.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Recovery {
-    /// What is to be done.
+    /// Which snapshots are restored, and where to.
     pub plan: Plan,
-    /// What the last comparison has found.
+    /// The result of the last comparison with the local disk.
     pub tally: Tally,
-    /// When it stopped holding the backups up.
+    /// When the recovery ended, and so stopped blocking the backups.
     pub ended_ms: Option<u64>,
-    /// Folders that only a newer backup has named. The nightly backup is to keep them too.
+    /// Folders that only a newer backup of the lost computer has added. The nightly backup should include them too.
     #[serde(default)]
     pub new_folders: Vec<PathBuf>,
-    /// When it was planned, if a newer backup may follow.
+    /// When the plan was made, if it is *provisional*: a newer backup of the old computer may still appear.
     provisional_ms: Option<u64>,
-    /// The old computer still works, and is to make a last backup.
+    /// Set while the old computer still works, and is expected to make a last backup.
     #[serde(default)]
     handover: Option<Handover>,
-    /// How many more files are put aside than before it caught up with a later backup.
+    /// How many more files are put aside now than before the recovery caught up with a later backup.
     #[serde(default)]
     late_conflicts: u64,
-    /// What it has ended without.
+    /// The files that were still missing when the recovery ended.
     #[serde(default)]
     gaps: Gaps,
-    /// The days since 1970 on which files have waited for machines or a disk, since the last one came.
+    /// The days (counted from 1970) on which the recovery has waited for nodes or a disk, since the last file arrived.
     waited: BTreeSet<u64>,
     #[serde(default)]
     progress: RecoveryProgress,
 }
 
-/// What one run leaves for the next.
+/// The progress that one run saves for the next.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 struct RecoveryProgress {
-    /// Tells its ledger from that of an earlier recovery.
+    /// Distinguishes this recovery's ledger file from that of an earlier one.
     ledger_id: Option<u64>,
     disks: Disks,
-    /// By their numbers in the plan.
+    /// The result for each part, by its index in the plan.
     parts: BTreeMap<usize, PartResult>,
-    /// The parts whose first comparison is done. That one reads each file that it finds.
+    /// The parts whose first comparison is done. Only that one reads the contents of every local file.
     read_parts: BTreeSet<usize>,
-    /// The recovery has ended once. From then on, a file that was back stays deleted if the member deletes it.
+    /// The recovery has ended at least once. From then on, a restored file that the user deletes is not restored again.
     is_handed_over: bool,
+    /// The last run was not waiting for any node.
     waits_only_for_disk: bool,
-    /// A later backup has taken the place of one whose files have come, and may have deleted some of those.
+    /// A later backup has replaced one whose files were already restored, and may have deleted some of them.
     has_leftovers: bool,
-    /// The files that were put aside when it first caught up after its end.
+    /// The number of files that were put aside when the recovery first caught up with a later backup after its end.
     aside_before: Option<u64>,
 }
 
 impl Recovery {
-    /// One that has not begun.
+    /// Creates a recovery that has not begun.
     #[must_use]
     pub fn new(plan: Plan) -> Self {
         Self {
@@ -118,92 +121,105 @@ impl Recovery {
         }
     }
 
-    /// The same, unless it can go on from an `earlier` recovery of the same computer into the same home folder.
+    /// Continues an `earlier` recovery with this plan, or creates a new one. The earlier one must be of the same
+    /// computer, and into the same home folder.
     #[must_use]
     pub fn continuing(earlier: Option<Self>, plan: Plan) -> Self {
         let Some(mut recovery) = earlier else { return Self::new(plan) };
-        recovery.follow(plan);
+        recovery.switch_plan(plan);
         recovery
     }
 
-    /// Whether some files wait for absent machines.
+    /// Returns whether some files are waiting for offline nodes.
     #[must_use]
     pub fn waits(&self) -> bool {
         !self.waited.is_empty() && !self.progress.waits_only_for_disk
     }
 
-    /// Whether a newer backup than the plan's may follow, as machines were absent. See [`Recovery::catch_up`].
+    /// Returns whether a newer backup than the plan's may still appear, for example because nodes were offline when it
+    /// was made. See [`Recovery::catch_up`].
     #[must_use]
     pub fn is_provisional(&self) -> bool {
         self.provisional_ms.is_some()
     }
 
-    /// Whether it is provisional because the computer that this one replaces has not made its last backup yet.
+    /// Returns whether the computer that this one replaces has yet to make its last backup.
     #[must_use]
     pub fn awaits_last_backup(&self) -> bool {
         self.handover.is_some()
     }
 
-    /// Asks the `old` computer for a last backup. [`Recovery::catch_up`] takes that, and then retires its keys.
+    /// Asks the `old` computer for a last backup. [`Recovery::catch_up`] uses that backup, and then retires the old
+    /// keys.
     pub async fn ask_for_last_backup(&mut self, session: &Session, old: &LostComputer) -> Result<(), SessionError> {
         self.handover = Some(Handover::begin(session, old).await?);
         self.provisional_ms = Some(session.now_ms());
         Ok(())
     }
 
-    /// Whether [`Recovery::carry_on`] has files to fetch. Those in an accepted gap do not count.
+    /// Returns whether there are files left to restore. Those in an accepted gap do not count.
     #[must_use]
     pub fn lacks_files(&self, vault: &VaultFolder) -> bool {
         self.ended_ms.is_none() || Choices::of(vault).apply(&self.gaps).open().next().is_some()
     }
 
-    /// This computer's last one, if more files may come by it.
+    /// Loads this computer's last recovery, if it may still restore more files.
     #[must_use]
     pub fn unfinished(vault: &VaultFolder) -> Option<Self> {
         Self::read(vault).ok()?.filter(|recovery| recovery.is_provisional() || recovery.lacks_files(vault))
     }
 
-    /// This computer's last one. A file that cannot be read is an error, as a backup must not begin then.
+    /// Loads this computer's last recovery. An unreadable file is an error, because no backup may begin in that case.
     pub fn read(vault: &VaultFolder) -> std::io::Result<Option<Self>> {
         let path = recovery::recovery_file(vault);
-        let unreadable = |why| {
+        let unreadable = |error| {
             let advice = "'potluck recover' begins anew, and keeps the files that are back";
-            std::io::Error::other(format!("{} cannot be read ({why}): {advice}", human::path(&path)))
+            std::io::Error::other(format!("{} cannot be read ({error}): {advice}", human::path(&path)))
         };
         durable::read(&path)?.map(|bytes| serde_json::from_slice(&bytes).map_err(unreadable)).transpose()
     }
 
-    /// Whether the backups must wait for files that are on their way.
+    /// Returns whether backups must wait for a recovery. That is also the case if its file cannot be read.
     #[must_use]
     pub fn is_pending(vault: &VaultFolder) -> bool {
-        !Self::read(vault).is_ok_and(|recovery| recovery.is_none_or(|it| it.ended_ms.is_some()))
+        match Self::read(vault) {
+            Ok(None) => false,
+            Ok(Some(recovery)) => recovery.ended_ms.is_none(),
+            Err(_) => true,
+        }
     }
 
-    /// Saves it, in place of an earlier one.
+    /// Saves the recovery, replacing any earlier one.
     pub fn write(&self, vault: &VaultFolder) -> std::io::Result<()> {
         durable::replace(&recovery::recovery_file(vault), &serde_json::to_vec(self)?)
     }
 
-    /// Gives up what has not come back yet, so that backups begin.
+    /// Cancels the recovery and gives up the missing files, so that backups can begin.
     pub fn call_off(vault: &VaultFolder) -> std::io::Result<()> {
         let is_open = Self::is_pending(vault) || Self::unfinished(vault).is_some();
         let file = recovery::recovery_file(vault);
         if is_open { std::fs::remove_file(&file).and_then(|()| durable::sync_name(&file)) } else { Ok(()) }
     }
 
-    /// Goes on with a later plan for the same computer and the same home folder. The places stay as they are. A file
-    /// that has come already gives way to that plan's version, unless the member has changed it.
-    fn follow(&mut self, plan: Plan) {
+    /// Switches to a later plan for the same computer and home folder. The local paths stay the same. A file that is
+    /// already restored is replaced by the later version, unless the user has changed it.
+    fn switch_plan(&mut self, plan: Plan) {
         self.plan.is_stolen |= plan.is_stolen;
         self.plan.is_chosen |= plan.is_chosen;
-        self.handover.take_if(|_| plan.is_stolen);
-        self.provisional_ms.take_if(|_| plan.is_final() && self.handover.is_none());
+        if plan.is_stolen {
+            self.handover = None;
+        }
+        if plan.is_final() && self.handover.is_none() {
+            self.provisional_ms = None;
+        }
         if self.plan.brings_the_same_as(&plan) {
             self.plan.absent = plan.absent;
             return;
         }
+
         if plan.is_final() {
-            // This plan leads back to versions that the ledger may know, although others have replaced them since.
+            // This plan goes back to older versions. The ledger may list those as restored, although they were
+            // replaced.
             self.progress.ledger_id = None;
         }
         self.progress.has_leftovers = !plan.is_final();
@@ -214,22 +230,28 @@ impl Recovery {
         self.progress.read_parts.clear();
     }
 
-    /// Plans again with the lost computer's newest backup, if the plan is provisional. It fails without a quorum, and
-    /// saves nothing. New folders keep their places if the user `may_write` there.
+    /// Updates a provisional plan to the lost computer's newest backup. It needs a quorum, and does not save the
+    /// result. New folders keep their old paths if the user `may_write` there.
     pub async fn catch_up(&mut self, session: &Session, may_write: impl Fn(&Path) -> bool) -> Result<(), SessionError> {
         let Some(planned_ms) = self.provisional_ms else { return Ok(()) };
         let state = session.history().state_onwards().await?;
-        let mut kept = session.snapshots(&state).await?;
-        // Whoever finds the lost computer can still back up with it.
-        kept.retain(|kept| self.handover.is_some() || !kept.snapshot.is_ahead(planned_ms));
-        let computers = LostComputer::all(session, &state, &kept).await?;
-        let is_it = |it: &&LostComputer| self.plan.is_of(it) && it.last().snapshot.time_ms >= self.plan.backup_ms;
-        let lost = computers.iter().find(is_it);
-        if let Some(lost) = lost.filter(|_| !self.plan.is_chosen) {
+        let mut snapshots = session.snapshots(&state).await?;
+        // Ignore backups from after the planning: whoever finds the lost computer can still back up with it.
+        snapshots.retain(|listed| self.handover.is_some() || !listed.snapshot.is_ahead(planned_ms));
+        let computers = LostComputer::all(session, &state, &snapshots).await?;
+        let is_planned = |computer: &&LostComputer| {
+            self.plan.is_of(computer) && computer.last().snapshot.time_ms >= self.plan.backup_ms
+        };
+        let lost = computers.iter().find(is_planned);
+
+        if let Some(lost) = lost
+            && !self.plan.is_chosen
+        {
             let places = &self.plan.places;
             let mut plan = Plan::of((session, &state), lost, (&places.home, places.is_doubted), may_write).await?;
             plan.spare_as(&self.plan);
-            // After a large loss the newer backup may be scrambled. So the older one comes in full, and stays.
+            // After a large loss, the newer backup may be encrypted by ransomware. So finish the older one, and keep
+            // it.
             let is_suspect = plan.losses.iter().any(|loss| loss.before_ms >= self.plan.backup_ms);
             if is_suspect && self.ended_ms.is_none() {
                 return Ok(());
@@ -242,20 +264,23 @@ impl Recovery {
             if self.ended_ms.is_some() {
                 self.progress.aside_before.get_or_insert(self.tally.put_aside);
             }
-            self.follow(plan);
+            self.switch_plan(plan);
             if is_suspect {
                 self.plan.superseded.clear();
             }
             self.new_folders.extend(new.into_iter().map(|path| self.plan.places.of(path)));
         }
+
         if state.freshness == Freshness::Current {
             self.end_handover(session, lost).await?;
-            self.provisional_ms.take_if(|_| self.handover.is_none());
+            if self.handover.is_none() {
+                self.provisional_ms = None;
+            }
         }
         Ok(())
     }
 
-    /// Retires the `old` computer if it has made its last backup, or if that will not come any more.
+    /// Retires the `old` computer if it has made its last backup, or if that backup is no longer expected.
     async fn end_handover(&mut self, session: &Session, old: Option<&LostComputer>) -> Result<(), SessionError> {
         let Some(handover) = &self.handover else { return Ok(()) };
         let has_ended = old.is_some_and(LostComputer::has_made_last_backup);
@@ -265,7 +290,7 @@ impl Recovery {
         }
         let name = human::name(self.plan.host.as_bytes());
         if !handover.retire(session).await? {
-            // A key for the night can never merge the old computer's last writes. Any other key tries again.
+            // A nightly key can never merge the old computer's last writes. Any other key retries at the next run.
             if session.may_remove().is_ok() && !is_overdue {
                 return Ok(());
             }
@@ -283,8 +308,9 @@ impl Recovery {
         Ok(())
     }
 
-    /// Restores what is still missing, and saves its progress. It has not ended if files wait for absent machines. It
-    /// fails while they wait for a disk. After its end, it tries to fill its gaps.
+    /// Restores what is still missing, and saves the progress. After the recovery's end, this tries to fill its gaps.
+    ///
+    /// If files need offline nodes, it succeeds without ending the recovery. If they need an absent disk, it fails.
     pub async fn carry_on(
         &mut self,
         session: &Session,
@@ -293,18 +319,22 @@ impl Recovery {
     ) -> Result<(), RestoreError> {
         let failed = |source| RestoreError { restored: 0, key: None, source };
         if self.progress.parts.is_empty() {
-            self.plan.moves().iter().for_each(|(_, place)| self.progress.disks.note(place));
-            for place in self.plan.emptied.iter().map(|path| self.plan.places.of(path)) {
-                // The files come all the same, and the next backup tells of the absent folder.
-                _ = durable::make_plain_folder(&place);
+            for (_, local_path) in self.plan.moves() {
+                self.progress.disks.note(&local_path);
+            }
+            for local_path in self.plan.emptied.iter().map(|path| self.plan.places.of(path)) {
+                // An error is ignored: the files are restored anyway, and the next backup reports the missing folder.
+                _ = durable::make_plain_folder(&local_path);
             }
         }
+
         let ledger_id = *self.progress.ledger_id.get_or_insert(session.now_ms());
         self.write(vault).map_err(|error| failed(FileError::Write(recovery::recovery_file(&vault), error)))?;
         let ledger = Ledger::open(vault, ledger_id).map_err(|error| failed(FileError::Read(error)))?;
         let attempt = Attempt { recovery: self, session, home, vault, reporter, ledger, choices: Choices::of(vault) };
         let run: BoxFuture<'_, _> = Box::pin(attempt.run());
         run.await.map_err(failed)?;
+
         let Some(before) = self.progress.aside_before else { return Ok(()) };
         self.late_conflicts = self.tally.put_aside.saturating_sub(before);
         self.write(vault).map_err(|error| failed(FileError::Write(recovery::recovery_file(&vault), error)))

@@ -1,5 +1,7 @@
-//! Chooses the earlier backups with which a new one is compared, so that each file meets the last backup that covered
-//! it.
+//! Chooses the *baselines* for loss detection: the earlier backups with which a new backup is compared.
+//!
+//! Each file must be compared with the last backup that covered it. Usually that is the previous backup. After the user
+//! has added a folder or removed an exclusion, it may be an older one.
 
 use std::collections::BTreeSet;
 
@@ -11,20 +13,21 @@ use crate::session::{ListedSnapshot, Reader, SessionError};
 use crate::vault::attributes::{ExcludedNames, Provenance};
 use crate::vault::path::{self, is_within};
 
-/// Most further backups that are compared for one folder, for each of the two reasons.
-const FURTHER: usize = 8;
+/// The maximum number of additional baselines for one folder, for each of those two reasons.
+const MAX_EXTRA_BASELINES: usize = 8;
 
-/// Most folders with changed exclusions that are followed back through the earlier backups.
-const FOLLOWED: usize = 1000;
+/// The maximum number of folders with changed exclusions that are traced back through earlier backups.
+const MAX_TRACED_FOLDERS: usize = 1000;
 
+/// Returns whether a snapshot's paths include the whole of this folder.
 pub(super) fn has_folder(listed: &ListedSnapshot, folder: &[u8]) -> bool {
     listed.snapshot.paths.iter().any(|path| path.starts_with(b"/") && is_within(folder, path))
 }
 
-/// The indexes of the `earlier` backups with which a selected folder is compared, the newest first.
+/// Returns the indexes of the `earlier` backups with which a backed-up folder is compared, the newest first.
 ///
-/// That is the last backup of the whole folder. If there is no current one, the selection has been widened, and the
-/// current backups of the folder's parts come before it.
+/// That is the last backup of the whole folder. If that one is missing or not current, the user has widened the
+/// selection, and the current backups of the folder's subfolders come first.
 pub(super) fn by_paths(earlier: &[&ListedSnapshot], folder: &[u8]) -> Vec<usize> {
     let whole = earlier.iter().rposition(|listed| has_folder(listed, folder));
     let last_ms = earlier.last().map_or(0, |last| last.snapshot.time_ms);
@@ -36,20 +39,20 @@ pub(super) fn by_paths(earlier: &[&ListedSnapshot], folder: &[u8]) -> Vec<usize>
             let paths = &earlier[*index].snapshot.paths;
             paths.iter().any(|path| path.starts_with(b"/") && is_within(path, folder)) && seen.insert(paths)
         };
-        found.extend((0..earlier.len()).rev().take_while(is_current).filter(has_part).take(FURTHER));
+        found.extend((0..earlier.len()).rev().take_while(is_current).filter(has_part).take(MAX_EXTRA_BASELINES));
     }
     found.extend(whole);
     found
 }
 
-/// A folder in which a new backup no longer excludes all that the last one did.
+/// A folder in which the new backup includes something that the last one excluded.
 pub(super) struct ReopenedFolder {
     key: Bytes,
     /// What the last backup excluded.
     excluded: ExcludedNames,
 }
 
-/// Those below the selected `folders`.
+/// Returns those folders below the backed-up `folders`.
 pub(super) async fn reopened_folders(
     last: &Reader,
     new: &Reader,
@@ -57,7 +60,7 @@ pub(super) async fn reopened_folders(
 ) -> Result<Vec<ReopenedFolder>, SessionError> {
     let mut reopened = Vec::new();
     let mut differences = last.differences(new);
-    while reopened.len() < FOLLOWED
+    while reopened.len() < MAX_TRACED_FOLDERS
         && let Some(difference) = differences.next().await?
     {
         let [before, now] = [&difference.left, &difference.right]
@@ -69,8 +72,8 @@ pub(super) async fn reopened_folders(
     Ok(reopened)
 }
 
-/// The indexes of the last `earlier` backups from before the exclusions that have ended in the `reopened` folders. The
-/// `coverage` is that of the new backup.
+/// Returns the indexes of the last `earlier` backups from before the exclusions that have ended in the `reopened`
+/// folders. `coverage` is that of the new backup.
 pub(super) async fn before_exclusions(
     earlier: &[&ListedSnapshot],
     reader: impl Fn(&ListedSnapshot) -> Reader,
@@ -82,13 +85,15 @@ pub(super) async fn before_exclusions(
     for folder in reopened {
         let mut searched = folder.excluded.clone();
         for (index, listed) in earlier.iter().enumerate().rev().filter(|(_, it)| has_folder(it, &folder.key)) {
-            if found.len() == FURTHER || listed.snapshot.time_ms.saturating_add(VANISHED_MS) < last_ms {
+            if found.len() == MAX_EXTRA_BASELINES || listed.snapshot.time_ms.saturating_add(VANISHED_MS) < last_ms {
                 break;
             }
             let reader = reader(listed);
             let Some(entry) = reader.get(&folder.key).await? else { break };
             let excluded = Provenance::of(&entry).excluded;
-            if std::mem::replace(&mut searched, excluded) == searched {
+            let has_same_exclusions = excluded == searched;
+            searched = excluded;
+            if has_same_exclusions {
                 continue;
             }
             if has_reopened_child(&reader, folder, coverage).await? {
@@ -103,6 +108,7 @@ pub(super) async fn before_exclusions(
     Ok(found)
 }
 
+/// Returns whether a backup has a child of this folder that was excluded later, and is now covered again.
 async fn has_reopened_child(
     reader: &Reader,
     folder: &ReopenedFolder,

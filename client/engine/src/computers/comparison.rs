@@ -1,4 +1,7 @@
-//! Compares a backup with the one before, for the files that were deleted or rewritten. It changes nothing.
+//! Compares two backups of a computer, and counts the files that were deleted or rewritten in a *large loss*.
+//!
+//! A large loss may be an accident or ransomware, so it triggers a warning and protects the earlier backup from
+//! retention. `loss_rule` says how many files are many. Nothing here changes the vault.
 
 use std::collections::{HashMap, HashSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -18,17 +21,17 @@ use crate::vault::gaps::{GapKind, Gaps};
 use crate::vault::path;
 use crate::vault::tree::Difference;
 
-/// Most chunks of a file that are compared, and most changed files that are remembered.
-const CHUNKS: usize = 4096;
-const FILES: usize = 500_000;
+/// The maximum numbers of a file's chunks that are compared, and of changed files that are remembered.
+const MAX_COMPARED_CHUNKS: usize = 4096;
+const MAX_CHANGED_FILES: usize = 500_000;
 
-/// Any change replaces a version that is older than this. A file that is in daily use never gets so old.
+/// A version older than this is *dormant*, and any change to it counts as a rewrite. A file in daily use never is.
 const DORMANT_MS: u64 = 30 * DAY_MS;
 
-async fn chunks(reader: &Reader, entry: &Entry) -> Result<HashSet<ChunkId>, SessionError> {
+async fn chunk_ids(reader: &Reader, entry: &Entry) -> Result<HashSet<ChunkId>, SessionError> {
     let mut pieces = Pieces::whole(entry);
     let mut ids = HashSet::new();
-    for _ in 0..CHUNKS {
+    for _ in 0..MAX_COMPARED_CHUNKS {
         let Some(Piece::Chunk { chunk, .. }) = pieces.next(reader, reader.keys()).await? else { break };
         ids.insert(chunk.id);
     }
@@ -46,9 +49,10 @@ pub(crate) struct BackupPair {
 }
 
 impl BackupPair {
-    /// Whether the newer backup lacks a file of the older one, or has replaced it: less than half of its chunks are
-    /// left. A small file has one chunk, so any change replaces it. So does any change of a photo, film or document, or
-    /// of a dormant file, because ransomware often encrypts only a part of each file.
+    /// Returns whether the newer backup lacks a file of the older one, or has rewritten it.
+    ///
+    /// A file is rewritten if at most half of its chunks remain, so any change of a small file counts. So does any
+    /// change of a photo, video, document or dormant file, because ransomware often encrypts only a part of each file.
     pub(crate) async fn has_vanished(&self, session: &Session, difference: &Difference) -> Result<bool, SessionError> {
         let Some(old) = difference.left.as_ref().filter(|old| old.kind != Kind::Dir) else { return Ok(false) };
         let Some(new) = &difference.right else { return Ok(true) };
@@ -58,12 +62,12 @@ impl BackupPair {
         if is_precious(path::name(&difference.key)) || self.was_dormant(session, &difference.key, old).await? {
             return Ok(true);
         }
-        let old = chunks(&self.older, old).await?;
-        let new = chunks(&self.newer, new).await?;
+        let old = chunk_ids(&self.older, old).await?;
+        let new = chunk_ids(&self.newer, new).await?;
         Ok(2 * old.intersection(&new).count() <= old.len())
     }
 
-    /// Whether a version in the older backup was last modified long before the newer one.
+    /// Returns whether a version in the older backup was last modified long before the newer backup.
     async fn was_dormant(&self, session: &Session, key: &[u8], old: &Entry) -> Result<bool, SessionError> {
         let is_long_ago =
             |time_ns: i64| i128::from(self.newer_ms) - i128::from(time_ns / 1_000_000) > DORMANT_MS.into();
@@ -87,11 +91,11 @@ pub(super) struct LossScope<'a> {
     pub(super) folders: &'a [Bytes],
     /// The paths that the newer backup covers. A file outside them is not deleted.
     pub(super) coverage: &'a mut Coverage,
-    /// The backups between the two. What they cover is compared with them instead.
+    /// The backups between the two. The paths that they cover are compared with them instead.
     pub(super) between: &'a mut [Coverage],
 }
 
-/// The files for which a backup has only an earlier version, as they had changed. That version is not settled.
+/// The files for which a backup has only an outdated version, because there was no space for the current one.
 pub(super) struct StandIns {
     keys: HashSet<Bytes>,
     made_ms: u64,
@@ -103,14 +107,38 @@ impl StandIns {
         Self { keys: named.flat_map(|gap| path::file(&gap.path)).collect(), made_ms }
     }
 
+    /// Returns whether one of these files was modified again after that backup, which shows that it is in regular use.
     fn has_changed_again(&self, key: &Bytes, new: &Entry) -> bool {
         self.keys.contains(key) && u64::try_from(new.mtime_ns / 1_000_000).is_ok_and(|ms| ms > self.made_ms)
     }
 }
 
-/// The files that the newer backup has lost in those of the folders whose loss is large. A file that has moved is not
-/// lost, and neither is one that is rewritten all the time. Known folders, such as the trash, do not count at all.
-/// `stand_ins` are those of the older backup.
+/// A file that the newer backup has deleted or rewritten, unless it turns out to have moved.
+struct LostFile {
+    content: u64,
+    /// The index of its backed-up folder.
+    folder: usize,
+    is_precious: bool,
+    /// The two backups before the loss had the same version.
+    is_settled: bool,
+    is_deleted: bool,
+    /// It is a picture of about its old size, so perhaps only its metadata has changed.
+    may_be_tagged: bool,
+}
+
+impl LostFile {
+    fn count_in(&self, loss: &mut Loss) {
+        loss.files += 1;
+        loss.precious += u64::from(self.is_precious);
+        loss.settled += u64::from(self.is_settled);
+        loss.deleted += u64::from(self.is_settled && self.is_deleted);
+    }
+}
+
+/// Returns the number of files that the newer backup has lost, in those folders whose loss is large.
+///
+/// A file that has moved is not lost, and neither is one that is rewritten all the time. Well-known folders, such as
+/// the trash, are ignored. `stand_ins` are those of the older backup.
 pub(super) async fn large_loss(
     session: &Session,
     pair: &BackupPair,
@@ -122,12 +150,14 @@ pub(super) async fn large_loss(
     let content = |entry: &Entry| content_hash(session, entry);
     let mut differences = older.differences(newer);
     let mut lost = Vec::new();
-    let mut arrived = HashMap::<u64, u64>::new();
+    let mut new_contents = HashMap::<u64, u64>::new();
     let mut pictures = vec![RewrittenPictures::default(); folders.len()];
-    // The pictures that the older backup has rewritten too, and what counts of them if that only gave them new tags.
+    // The pictures that the older backup had rewritten too. They count as lost if that change only gave them new tags.
     let mut rewritten_before = RewrittenPictures::default();
-    let mut twice = Vec::new();
-    while let Some(difference) = differences.next().await?.filter(|_| lost.len() + twice.len() < FILES) {
+    let mut rewritten_twice = Vec::new();
+    while let Some(difference) =
+        differences.next().await?.filter(|_| lost.len() + rewritten_twice.len() < MAX_CHANGED_FILES)
+    {
         let Difference { key, left, right } = &difference;
         let folder = folders.iter().position(|folder| key.starts_with(folder));
         if is_ignored(&difference, folder.map_or(&[], |at| &folders[at])) {
@@ -136,14 +166,15 @@ pub(super) async fn large_loss(
         let is_new = |new: &&Entry| {
             new.kind != Kind::Dir && left.as_ref().is_none_or(|old| !session.snapshot_list().same_content(old, new))
         };
-        if let Some(new) = right.as_ref().filter(is_new).filter(|_| arrived.len() < FILES) {
-            *arrived.entry(content(new)).or_default() += 1;
+        if let Some(new) = right.as_ref().filter(is_new).filter(|_| new_contents.len() < MAX_CHANGED_FILES) {
+            *new_contents.entry(content(new)).or_default() += 1;
         }
         let (Some(old), Some(folder)) = (left, folder) else {
             continue;
         };
-        let is_restless = right.as_ref().is_some_and(|new| stand_ins.has_changed_again(key, new));
-        if is_restless
+
+        let is_in_use = right.as_ref().is_some_and(|new| stand_ins.has_changed_again(key, new));
+        if is_in_use
             || (right.is_none() && !scope.coverage.covers(key).await?)
             || any_covers(scope.between, key).await?
             || !pair.has_vanished(session, &difference).await?
@@ -157,32 +188,40 @@ pub(super) async fn large_loss(
         let is_settled = earlier.as_ref().is_some_and(|earlier| session.snapshot_list().same_content(earlier, old));
         let list = match &earlier {
             Some(earlier) if right.is_some() && !is_settled => {
-                rewritten_before.add(key, earlier, old).then_some(&mut twice)
+                rewritten_before.add(key, earlier, old).then_some(&mut rewritten_twice)
             }
             _ => Some(&mut lost),
         };
         if let Some(list) = list {
-            let flags = [is_precious(&key[folders[folder].len()..]), is_settled, is_settled && right.is_none()];
-            let may_be_tagged = right.as_ref().is_some_and(|new| pictures[folder].add(key, old, new));
-            list.push((content(old), folder, flags, may_be_tagged));
+            list.push(LostFile {
+                content: content(old),
+                folder,
+                is_precious: is_precious(&key[folders[folder].len()..]),
+                is_settled,
+                is_deleted: right.is_none(),
+                may_be_tagged: right.as_ref().is_some_and(|new| pictures[folder].add(key, old, new)),
+            });
         }
     }
     if let Some(previous) = previous
-        && twice.len() as u64 >= FEW
+        && rewritten_twice.len() as u64 >= FEW
         && Box::pin(rewritten_before.are_tagged(previous, older)).await?
     {
-        lost.append(&mut twice);
+        lost.append(&mut rewritten_twice);
     }
-    // Each folder's loss with the rewritten pictures, and without them.
+
+    // Count each folder's loss twice: with the pictures that may only have new tags, and without them.
     let mut losses = vec![[Loss::default(); 2]; folders.len()];
-    for (content, folder, flags, may_be_tagged) in lost {
-        if let Some(count @ 1..) = arrived.get_mut(&content) {
+    for file in lost {
+        // A file whose content has appeared under another name was moved.
+        if let Some(count @ 1..) = new_contents.get_mut(&file.content) {
             *count -= 1;
             continue;
         }
-        for Loss { files, precious, settled, deleted } in &mut losses[folder][..if may_be_tagged { 1 } else { 2 }] {
-            *files += 1;
-            [precious, settled, deleted].into_iter().zip(flags).for_each(|(count, is)| *count += u64::from(is));
+        let [with_pictures, without_pictures] = &mut losses[file.folder];
+        file.count_in(with_pictures);
+        if !file.may_be_tagged {
+            file.count_in(without_pictures);
         }
     }
     let mut files = 0;
@@ -190,18 +229,18 @@ pub(super) async fn large_loss(
         if loss.files == 0 {
             continue;
         }
-        // Counting on would not change the answer.
+        // Count the folder's former files, but only as far as that can change the result.
         let mut scan = older.scan(folder.clone());
-        let mut had = 0;
-        while had <= 4 * loss.files
+        let mut former_files = 0;
+        while former_files <= 4 * loss.files
             && let Some((key, entry)) = scan.next().await?
         {
-            had += u64::from(entry.kind != Kind::Dir && !comes_and_goes(&key, &folder));
+            former_files += u64::from(entry.kind != Kind::Dir && !comes_and_goes(&key, &folder));
         }
-        if loss.is_large(had) && Box::pin(pictures.are_tagged(older, newer)).await? {
+        if loss.is_large(former_files) && Box::pin(pictures.are_tagged(older, newer)).await? {
             loss = without_pictures;
         }
-        files += if loss.is_large(had) { loss.files } else { 0 };
+        files += if loss.is_large(former_files) { loss.files } else { 0 };
     }
     Ok(files)
 }
@@ -212,7 +251,7 @@ fn content_hash(session: &Session, entry: &Entry) -> u64 {
     hasher.finish()
 }
 
-/// The same for a folder that has another key in the `newer` backup. It goes by contents alone.
+/// Like `large_loss`, for a folder that has another key in the `newer` backup. It compares only contents, not paths.
 pub(super) async fn large_loss_in_move(
     session: &Session,
     (older, old_key): (&Reader, Bytes),
@@ -221,13 +260,13 @@ pub(super) async fn large_loss_in_move(
 ) -> Result<u64, SessionError> {
     let mut unseen = HashMap::new();
     let mut scan = older.scan(old_key.clone());
-    while let Some((key, entry)) = scan.next().await?.filter(|_| unseen.len() < FILES) {
+    while let Some((key, entry)) = scan.next().await?.filter(|_| unseen.len() < MAX_CHANGED_FILES) {
         let moved_key = [&new_key, &key[old_key.len()..]].concat();
         if entry.kind != Kind::Dir && !comes_and_goes(&key, &old_key) && coverage.covers(&moved_key).await? {
             unseen.insert(content_hash(session, &entry), is_precious(&key[old_key.len()..]));
         }
     }
-    let had = unseen.len() as u64;
+    let former_files = unseen.len() as u64;
     let mut scan = newer.scan(new_key.clone());
     while let Some((key, entry)) = scan.next().await? {
         if !comes_and_goes(&key, &new_key) {
@@ -236,5 +275,5 @@ pub(super) async fn large_loss_in_move(
     }
     let precious = unseen.values().filter(|is_precious| **is_precious).count() as u64;
     let loss = Loss { files: unseen.len() as u64, precious, ..Loss::default() };
-    Ok(if loss.is_large(had) { loss.files } else { 0 })
+    Ok(if loss.is_large(former_files) { loss.files } else { 0 })
 }

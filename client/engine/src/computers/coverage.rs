@@ -1,8 +1,8 @@
-//! The rule for deleted files: a file counts as deleted only if a later backup of its computer has *covered* its path
-//! and has not found it.
+//! Decides whether a backup *covers* a path. A file counts as deleted only if a later backup of its computer has
+//! covered its path and has not found it.
 //!
-//! A complete backup covers the paths that it was asked for, without the names that it has seen there and excluded.
-//! Backups from before version 0.7 do not record those names, so they cover all below their paths.
+//! A complete backup covers the paths that it was asked to back up, except the names that it saw there and excluded.
+//! Backups from before version 0.7 do not record those names, so they cover everything below their paths.
 
 use bytes::Bytes;
 
@@ -11,19 +11,19 @@ use crate::vault::attributes::{ExcludedNames, Provenance};
 use crate::vault::path;
 use crate::vault::snapshot::Snapshot;
 
-/// The paths that one snapshot covers. Keys that come in order cost the least.
+/// The paths that one snapshot covers. Queries are fastest in key order.
 pub(crate) struct Coverage {
     reader: Reader,
-    /// The snapshot's paths. An incomplete snapshot has none here.
+    /// The snapshot's paths. This is empty for an incomplete snapshot.
     roots: Vec<Bytes>,
     /// The last folder that was found, with its excluded names.
     last_folder: Option<(Bytes, ExcludedNames)>,
-    /// The key of a folder in that one which the snapshot lacks.
+    /// The last folder that the snapshot was found to lack.
     last_missing: Option<Bytes>,
 }
 
 impl Coverage {
-    /// `reader` reads the snapshot.
+    /// Creates the coverage of a snapshot, which `reader` must read.
     pub(crate) fn of(snapshot: &Snapshot, reader: Reader) -> Self {
         if snapshot.is_of_present_files() {
             return Self::of_live_files(reader);
@@ -32,17 +32,17 @@ impl Coverage {
         Self { reader, roots, last_folder: None, last_missing: None }
     }
 
-    /// The live files cover every path.
+    /// Creates the coverage of the live files, which cover every path.
     pub(crate) fn of_live_files(reader: Reader) -> Self {
         Self { reader, roots: vec![Bytes::new()], last_folder: None, last_missing: None }
     }
 
-    /// Whether a key is among the backup's paths, excluded or not.
+    /// Returns whether a key lies within the backup's paths, whether excluded or not.
     pub(crate) fn has_in_paths(&self, key: &[u8]) -> bool {
         self.roots.iter().any(|root| path::is_within(key, root))
     }
 
-    /// Whether the backup would have a file with this key if that had existed.
+    /// Returns whether the backup would have a file with this key if that file had existed.
     pub(crate) async fn covers(&mut self, key: &[u8]) -> Result<bool, SessionError> {
         let innermost = self.roots.iter().filter(|root| path::is_within(key, root)).max_by_key(|root| root.len());
         let Some(root) = innermost else { return Ok(false) };
@@ -50,6 +50,8 @@ impl Coverage {
             Some(missing) if key.starts_with(missing) => &key[..missing.len()],
             _ => key,
         };
+
+        // Go up to the nearest folder that the snapshot has, and check whether it excluded the child below it.
         loop {
             let folder = path::parent(child);
             // The root of a disk has no entry.
@@ -69,7 +71,7 @@ impl Coverage {
     }
 }
 
-/// Whether any of these snapshots covers a key.
+/// Returns whether any of these snapshots covers a key.
 pub(crate) async fn any_covers(all: &mut [Coverage], key: &[u8]) -> Result<bool, SessionError> {
     for coverage in all {
         if coverage.covers(key).await? {

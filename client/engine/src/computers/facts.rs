@@ -1,4 +1,6 @@
-//! What a backup says of the computer that has made it. Only its signer is certain: a stolen guest can forge the rest.
+//! Reads what a backup records about the computer that made it: its signer, its series and its setup record.
+//!
+//! Only the signer is certain. A thief with a guest's key can forge the rest.
 
 use std::collections::BTreeSet;
 
@@ -11,15 +13,16 @@ use crate::session::{ListedSnapshot, Session, SessionError, State};
 use crate::vault::entry::Kind;
 use crate::vault::setup::{Setup, Trail, selection_id};
 
-/// Most entries that are searched for a snapshot's first folder.
-const ENTRIES: usize = 256;
+/// The maximum number of entries that are searched for a snapshot's first folder.
+const MAX_SEARCHED_ENTRIES: usize = 256;
 
-/// The device that has made a snapshot; `None` for an owner's backup with `--host`.
+/// Returns the device that made a snapshot, or `None` for an owner's backup with `--host`.
 pub(crate) fn signer_of(listed: &ListedSnapshot) -> Option<DeviceId> {
     listed.by.or(listed.snapshot.device)
 }
 
-/// The id of a snapshot's *series*: the snapshots with its signer, paths and tags. Only a chosen host name counts.
+/// Returns the id of a snapshot's *series*: the snapshots with the same signer, paths and tags. The host name counts
+/// only if it was set with `--host`.
 pub(crate) fn series_of(ListedSnapshot { by, snapshot, .. }: &ListedSnapshot) -> String {
     let mut encoder = Encoder::new();
     for device in [by, &snapshot.device] {
@@ -30,46 +33,48 @@ pub(crate) fn series_of(ListedSnapshot { by, snapshot, .. }: &ListedSnapshot) ->
     blake3::hash(encoder.as_slice()).to_hex()[..32].into()
 }
 
-/// What the versions of one backup share through tagging, erasing and undoing. It proves nothing about their files.
+/// Returns a backup's *lineage*: an identifier that stays the same when tagging, erasing or undoing rewrites the
+/// snapshot. It proves nothing about the files.
 pub(crate) fn lineage_of(listed: &ListedSnapshot) -> String {
     let signer = signer_of(listed).map_or_else(|| listed.snapshot.host.clone(), |device| device.to_string());
     format!("{signer} {} {}", listed.snapshot.time_ms, selection_id(&listed.snapshot.paths, &[]))
 }
 
-/// Whether a quoted text in the profile ends in this path's last name. Version 0.4.0 has left no better sign of the
-/// paths that a record was made for. A path that is missed here only keeps its backups.
-fn mentions(setup: &Setup, path: &[u8]) -> bool {
+/// Returns whether a quoted string in the profile ends in this path's last name. Records of version 0.4.0 have no
+/// better hint at the paths that they were made for. A false "no" is safe: the backups of that path are then merely
+/// kept.
+fn profile_mentions(setup: &Setup, path: &[u8]) -> bool {
     let name = String::from_utf8_lossy(path.rsplit(|byte| *byte == b'/').next().unwrap_or_default());
     let profile = setup.profile.as_deref().unwrap_or_default();
     profile.split(&*name).skip(1).any(|rest| rest.trim_start_matches(['/', '\\']).starts_with(['"', '\'']))
 }
 
-/// What a scheduled backup says of its computer.
+/// What a scheduled backup records about its computer.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct BackupFacts {
     pub(crate) wish: Wish,
-    /// Whether its agent may prune. Version 0.4.0 did not say.
+    /// Whether its agent may prune. Version 0.4.0 did not record this.
     pub(crate) prunes: Option<bool>,
 }
 
 impl BackupFacts {
-    /// `None` for a backup that a person has started or tagged, and for one from before version 0.4.0.
+    /// Reads the facts. Returns `None` for a manual or retagged backup, and for one from before version 0.4.0.
     pub(crate) async fn read(
         session: &Session,
         state: &State,
         listed: &ListedSnapshot,
     ) -> Result<Option<Self>, SessionError> {
         let snapshot = &listed.snapshot;
-        // A backup by hand inherits the record with the unchanged folder, and a new tag leaves it in place.
+        // A manual or retagged backup can inherit the record, so check that it was made for these paths and tags.
         let setup = setup_in(session, state, listed).await?.filter(|setup| match &setup.selection {
             Some(id) => *id == selection_id(&snapshot.paths, &snapshot.tags),
-            None => snapshot.tags.is_empty() && snapshot.paths.iter().all(|path| mentions(setup, path)),
+            None => snapshot.tags.is_empty() && snapshot.paths.iter().all(|path| profile_mentions(setup, path)),
         });
         Ok(setup.map(|setup| Self { wish: Wish::of(&setup), prunes: setup.prunes }))
     }
 }
 
-/// The record in a snapshot's first folder.
+/// Reads a snapshot's setup record, which is attached to its first folder.
 pub(crate) async fn setup_in(
     session: &Session,
     state: &State,
@@ -77,7 +82,7 @@ pub(crate) async fn setup_in(
 ) -> Result<Option<Setup>, SessionError> {
     let reader = session.reader(&state.at(&listed.snapshot)).with_catalog();
     let mut scan = reader.scan(Bytes::new());
-    for _ in 0..ENTRIES {
+    for _ in 0..MAX_SEARCHED_ENTRIES {
         let Some((_, entry)) = scan.next().await? else { break };
         if entry.kind == Kind::Dir {
             return Ok(Setup::of(&entry));
@@ -86,13 +91,14 @@ pub(crate) async fn setup_in(
     Ok(None)
 }
 
-/// A backup that has a computer's signature, but comes from a copy or an abandoned state of that computer.
+/// A backup that has a computer's signature, but comes from a clone or from an abandoned state of that computer.
 pub(crate) struct Stranger<'a> {
     pub(crate) listed: &'a ListedSnapshot,
+    /// The times of the recent backups of whatever made it.
     pub(crate) trail: Trail,
 }
 
-/// The recent backups by these devices whose trails have parted from the `own` one, the newest first.
+/// Returns the recent backups by these devices whose trails have diverged from the `own` one, the newest first.
 pub(crate) async fn strangers<'a>(
     session: &Session,
     state: &State,

@@ -1,8 +1,9 @@
-//! Sorts snapshots into *histories*, one for each computer.
+//! Groups snapshots into *histories*, one for each computer, for browsing earlier versions of a file.
 //!
-//! A history has all backups of a computer, whatever folders they cover and whichever of its keys has signed them. A
-//! recovered computer continues the history of its predecessor. Backups can forge their set-up and their host name, so
-//! a history decides only what is shown together, and never what is deleted.
+//! A history has all backups of a computer, whatever folders they cover and whichever of its keys signed them. A
+//! recovered computer continues the history of its predecessor; each computer in that chain is a *generation*. A backup
+//! can forge its setup record and host name, so a history decides only what is shown together, and never what is
+//! deleted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -19,39 +20,39 @@ use crate::os::{names, simulated};
 use crate::session::{ListedSnapshot, Session, SessionError, State};
 use crate::vault::setup::Setup;
 
-/// Most lists of folders of one computer whose last backups are searched for its set-up.
-const SEARCHED: usize = 8;
+/// For each computer, the last backups of this many sets of paths are searched for its setup record.
+const MAX_SEARCHED_PATH_SETS: usize = 8;
 
-/// What a recovery on this computer has done with the paths of the computer before it.
+/// How a recovery on this computer has mapped the paths of its predecessor.
 pub struct RecoveredPaths {
-    /// That computer's home folder, as a snapshot has it.
+    /// The predecessor's home folder, as a snapshot stores it.
     pub(crate) old_home: String,
     pub(crate) map: PathMap,
 }
 
-/// Where a snapshot stands in its computer's history.
+/// The history that a snapshot belongs to, and how its paths map to those of the history's current computer.
 #[derive(Debug)]
 pub struct SnapshotOrigin {
     /// The number of the history.
     pub history: usize,
     /// The host name of the history's newest backup.
     pub name: String,
-    /// The history is that of the computer that asks.
+    /// The history is that of the computer that this code runs on.
     pub is_this: bool,
     /// The history is of another computer, whose home folder has another path than the one here.
     pub(crate) has_foreign_home: bool,
-    /// These lead from the snapshot's keys to those of the history's present computer, one after the other.
+    /// Applied in order, these map the snapshot's keys to those of the history's current computer.
     maps: Vec<PathMap>,
 }
 
 impl SnapshotOrigin {
-    /// The key that a file of the snapshot has on the history's present computer.
+    /// Returns the key that a file of the snapshot has on the history's current computer.
     #[must_use]
     pub fn current_key(&self, stored: &Bytes) -> Bytes {
         self.maps.iter().fold(stored.clone(), |key, map| map.apply(&key))
     }
 
-    /// The inverse of [`SnapshotOrigin::current_key`]. `None` if no file of the snapshot can have come there.
+    /// The inverse of [`SnapshotOrigin::current_key`]. Returns `None` if no key of the snapshot maps to `current`.
     #[must_use]
     pub fn stored_key(&self, current: &Bytes) -> Option<Bytes> {
         self.maps.iter().rev().try_fold(current.clone(), |key, map| map.invert(&key))
@@ -85,16 +86,17 @@ impl Generation {
         self.active_ms.as_ref().map_or(0, |times| *times.end())
     }
 
-    /// A name alone joins two keys, as after a reinstallation, unless both have backed up at night side by side.
+    /// Returns whether `other` continues this computer's history: as its successor, or by having the same host name, as
+    /// after a reinstallation. The name does not count if both made nightly backups during the same period.
     fn is_continued_by(&self, other: &Self) -> bool {
-        let are_side_by_side = match (&self.active_ms, &other.active_ms) {
+        let are_concurrent = match (&self.active_ms, &other.active_ms) {
             (Some(own), Some(others)) => {
                 self.home.is_some() && other.home.is_some() && own.start() < others.end() && others.start() < own.end()
             }
             _ => false,
         };
         self.successor.is_some_and(|by| other.devices.contains(&by))
-            || (!self.host.is_empty() && self.host == other.host && !are_side_by_side)
+            || (!self.host.is_empty() && self.host == other.host && !are_concurrent)
     }
 }
 
@@ -102,7 +104,8 @@ impl Generation {
 pub struct Histories(Vec<(Generation, Arc<SnapshotOrigin>)>);
 
 impl Histories {
-    /// `snapshots` are those of the state, sorted by time. A set-up that cannot be read counts as none.
+    /// Builds the histories. `snapshots` must be those of `state`, sorted by time. Unreadable setup records are
+    /// ignored.
     pub async fn read(
         session: &Session,
         state: &State,
@@ -130,6 +133,7 @@ impl Histories {
             }
             generations.push(new);
         }
+
         for listed in snapshots.iter().filter(|listed| !listed.snapshot.is_of_present_files()) {
             let index = generations.iter().position(|it| it.has_made(listed)).unwrap_or_else(|| {
                 generations.push(Generation::default());
@@ -147,19 +151,23 @@ impl Histories {
         Ok(Self::of(generations, recovered))
     }
 
+    /// Joins the generations that continue each other into histories.
     fn of(generations: Vec<Generation>, recovered: Option<&RecoveredPaths>) -> Self {
         let mut numbers = Vec::from_iter(0..generations.len());
         for (one, earlier) in generations.iter().enumerate() {
             for (other, _) in generations.iter().enumerate().filter(|(_, later)| earlier.is_continued_by(later)) {
                 let joined = numbers[one];
-                let kept = numbers[other];
-                numbers.iter_mut().filter(|number| **number == joined).for_each(|number| *number = kept);
+                let target = numbers[other];
+                for number in numbers.iter_mut().filter(|number| **number == joined) {
+                    *number = target;
+                }
             }
         }
         let mut histories = BTreeMap::<usize, Vec<Generation>>::new();
         for (generation, number) in generations.into_iter().zip(numbers) {
             histories.entry(number).or_default().push(generation);
         }
+
         let own = histories.values().flatten().find(|it| it.is_this);
         let own_home = own.and_then(|it| it.home.clone()).unwrap_or_else(home_here);
         let mut all = Vec::new();
@@ -186,7 +194,8 @@ impl Histories {
         Self(all)
     }
 
-    /// `None` for a snapshot of the live files. A forgotten snapshot of an unknown key goes by its host name.
+    /// Returns a snapshot's origin, or `None` for a snapshot of the live files. A forgotten snapshot by an unknown key
+    /// is assigned by its host name.
     #[must_use]
     pub fn origin_of(&self, listed: &ListedSnapshot) -> Option<Arc<SnapshotOrigin>> {
         if listed.snapshot.is_of_present_files() {
@@ -207,14 +216,14 @@ fn successor_of(computer: &ComputerRecord, notes: &Notes) -> Option<DeviceId> {
     match computer.service {
         Service::Active => None,
         Service::Replaced { by } => Some(by),
-        // A successor that was lost in its turn has been revoked, and still continues the history.
+        // A successor that was later lost itself has been revoked, but still continues the history.
         Service::Retired | Service::Revoked => {
             notes.successors(&computer.devices).into_iter().max_by_key(|(_, since_ms)| *since_ms).map(|(by, _)| by)
         }
     }
 }
 
-/// The user's home folder, as a snapshot has it. Empty if it is unknown.
+/// Returns the user's home folder, as a snapshot stores it. It is empty if unknown.
 pub(crate) fn home_here() -> String {
     match std::env::home_dir() {
         Some(home) if !simulated::is_on() => {
@@ -224,7 +233,7 @@ pub(crate) fn home_here() -> String {
     }
 }
 
-/// A computer's newest set-up. That of a revoked or a backup-only device is empty, as it may be a thief's.
+/// Returns a computer's newest setup record. That of a revoked or backup-only device is emptied, as it may be forged.
 async fn last_setup(
     session: &Session,
     state: &State,
@@ -233,7 +242,7 @@ async fn last_setup(
 ) -> Option<Setup> {
     let mut seen = BTreeSet::new();
     let own = snapshots.iter().rev().filter(|it| computer.has_signed(it) && !it.snapshot.is_of_present_files());
-    let newest = Vec::from_iter(own.filter(|it| seen.insert(&it.snapshot.paths)).take(SEARCHED));
+    let newest = Vec::from_iter(own.filter(|it| seen.insert(&it.snapshot.paths)).take(MAX_SEARCHED_PATH_SETS));
     for listed in newest {
         if let Ok(Some(setup)) = setup_in(session, state, listed).await {
             return Some(if listed.by.is_none() || session.snapshot_list().owns(listed) {

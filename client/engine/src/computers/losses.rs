@@ -1,4 +1,7 @@
-//! Finds a computer's large losses in its backups, and puts them into words. It changes nothing.
+//! Finds the *large losses* in a computer's backups, and describes them for the user.
+//!
+//! A large loss means that many files were deleted or rewritten between two backups. This file chooses the pairs of
+//! backups and sums up the results; `comparison` compares one pair. Nothing here changes the vault.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,26 +18,26 @@ use crate::human;
 use crate::session::{ListedSnapshot, Session, SessionError, State, is_loss};
 use crate::vault::path;
 
-/// Most backups that [`recent_losses`] compares.
-const COMPARED: usize = 30;
+/// The maximum number of backups that [`recent_losses`] compares.
+const MAX_COMPARED_BACKUPS: usize = 30;
 
-/// For example "3 files were".
+/// Formats the total number of lost files as the start of a sentence, for example "3 files were".
 pub(crate) fn were<'a>(losses: impl IntoIterator<Item = &'a LargeLoss>) -> String {
     let files = losses.into_iter().map(|loss| loss.files).fold(0, u64::saturating_add);
     potluck_proto::human::many(files, "file was", "files were")
 }
 
-/// A large loss in words.
+/// The description of a large loss for the user.
 pub(crate) struct LossNews {
     pub(crate) found_ms: u64,
-    /// What has gone, as a part of a sentence.
+    /// What was lost, as a part of a sentence.
     pub(crate) text: String,
-    /// How it comes back.
+    /// How to restore it.
     pub(crate) advice: String,
 }
 
 impl LargeLoss {
-    /// The last of one computer's losses, if it was found within so many days.
+    /// Describes the last of one computer's losses, if it was found within this many days.
     pub(crate) fn describe(losses: &[Self], days: u64, now_ms: u64) -> Option<LossNews> {
         let recent = losses.iter().filter(|it| now_ms.abs_diff(it.found_ms) < days * DAY_MS);
         let found_ms = recent.clone().map(|it| it.found_ms).max()?;
@@ -47,7 +50,7 @@ impl LargeLoss {
         if let Some(id) = first.before.as_deref().map(human::short) {
             advice += &format!(" 'potluck restore {id} --target FOLDER' gets them.");
         }
-        // After an earlier loss, that backup may itself hold scrambled files.
+        // After an earlier loss, that backup may itself contain files that ransomware has encrypted.
         if let Some(oldest) = earlier.iter().copied().min_by_key(|it| it.before_ms) {
             let id = oldest.before.as_deref().map(|id| format!(" ({})", human::short(id))).unwrap_or_default();
             let files = were(earlier);
@@ -63,10 +66,10 @@ impl LargeLoss {
     }
 }
 
-/// The large losses of the computer with these devices in the 90 days before its last backup, oldest first.
+/// Returns the large losses of the computer with these devices in the 90 days before its last backup, oldest first.
 ///
-/// Besides taking the noted ones, it compares the last 30 backups itself, apart from those that cannot be read. Each
-/// loss names a snapshot among `snapshots`, which are sorted by time.
+/// It takes the losses that are noted in the vault, and also compares the last 30 readable backups itself. Each loss
+/// refers to a snapshot in `snapshots`, which must be sorted by time.
 pub async fn recent_losses(
     session: &Session,
     state: &State,
@@ -81,7 +84,8 @@ pub async fn recent_losses(
         loss.before = backups.iter().rfind(|listed| loss.follows(listed)).map(|listed| listed.id.clone());
         loss.before.is_some() && loss.is_promised(last_ms)
     });
-    for at in backups.len().saturating_sub(COMPARED)..backups.len() {
+
+    for at in backups.len().saturating_sub(MAX_COMPARED_BACKUPS)..backups.len() {
         let made_ms = backups[at].snapshot.made_ms(now_ms);
         if last_ms.saturating_sub(made_ms) >= VANISHED_MS {
             continue;
@@ -100,7 +104,7 @@ pub async fn recent_losses(
     Ok(losses)
 }
 
-/// The complete backups that these devices have signed, without those that are dated in the future.
+/// Returns the complete backups that these devices have signed, except those that are dated in the future.
 pub(crate) fn complete_backups<'a>(
     snapshots: &'a [ListedSnapshot],
     devices: &BTreeSet<DeviceId>,
@@ -112,13 +116,14 @@ pub(crate) fn complete_backups<'a>(
     fullest_versions(&Vec::from_iter(complete))
 }
 
-/// An erased version beside a whole one is no loss. A guest's all count, as a thief can give a backup any time.
+/// Keeps one version of each backup, so that a partly erased version beside the whole one does not look like a loss.
+/// All of a guest's backups are kept, because a thief can give a backup any time.
 pub(crate) fn fullest_versions<'a>(sorted: &[&'a ListedSnapshot]) -> Vec<&'a ListedSnapshot> {
     let versions = sorted.chunk_by(|one, other| one.by.or(other.by).is_none() && lineage_of(one) == lineage_of(other));
     versions.filter_map(|versions| versions.last().copied()).collect()
 }
 
-/// The large losses of a `new` backup. Each file is compared with the last of the `earlier` backups that covered it.
+/// Returns the large losses of a `new` backup. Each file is compared with the last `earlier` backup that covered it.
 pub(crate) async fn losses_of(
     session: &Session,
     state: &State,
@@ -133,6 +138,8 @@ pub(crate) async fn losses_of(
         Some(_) => BTreeMap::new(),
         None => return Ok(Vec::new()),
     };
+
+    // Group the folders that have the same baselines.
     let mut groups = BTreeMap::<_, Vec<Bytes>>::new();
     for folder in new.snapshot.paths.iter().filter(|path| path.starts_with(b"/") && !moves.contains_key(*path)) {
         groups.entry(by_paths(earlier, folder)).or_default().push(folder.clone());
@@ -151,6 +158,7 @@ pub(crate) async fn losses_of(
             files,
         }),
     };
+
     for (mut baselines, folders) in groups {
         let Some(&last) = baselines.first() else { continue };
         let reopened = reopened_folders(&reader(earlier[last]), &reader(new), &folders).await?;
@@ -175,6 +183,7 @@ pub(crate) async fn losses_of(
             between.push(Coverage::of(&older.snapshot, reader(older)));
         }
     }
+
     for (folder, former) in moves {
         let (Some(older), Ok(old_key), Ok(new_key)) = (earlier.last(), path::dir(former), path::dir(folder)) else {
             continue;
@@ -187,7 +196,7 @@ pub(crate) async fn losses_of(
     Ok(losses)
 }
 
-/// Groups folders by the index of the last of the `earlier` backups that has as much of them as the `older` one.
+/// Groups folders by the index of the last `earlier` backup that has as much of them as the `older` one has.
 fn by_previous_backup(
     earlier: &[&ListedSnapshot],
     older: &ListedSnapshot,
@@ -201,7 +210,7 @@ fn by_previous_backup(
     groups
 }
 
-/// The folders of a `new` backup whose disks the `last` one had at other mount points, each with its former path.
+/// Returns the folders of a `new` backup whose disks the `last` one had at other mount points, with their former paths.
 async fn moved_folders(
     session: &Session,
     state: &State,

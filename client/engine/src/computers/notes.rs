@@ -1,7 +1,8 @@
-//! The part of a computer's record that has authority: small entries of the snapshot tree, which no guest can write.
+//! *Notes*: the trusted records about a vault's computers. They are small entries in the snapshot tree, which no guest
+//! can write.
 //!
 //! A note's key ends in the hash of its text, so concurrent writers never collide. Where their notes disagree, the
-//! reader takes the one that keeps more. Layout: FORMAT.md, "Computers".
+//! reader chooses the one that keeps more data. Layout: FORMAT.md, "Computers".
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::discriminant;
@@ -25,27 +26,27 @@ const FOLDER: &str = "computer/";
 pub enum Note {
     /// Its host name.
     Name(String),
-    /// Its device for the night.
+    /// Its device for nightly backups.
     Nightly(String),
     /// The settings of its agent, which may prune.
     Rule(AgentRule),
-    /// A series that its agent has made.
+    /// A series of snapshots that its agent has made on a schedule.
     Series {
         /// The id of the series.
         id: String,
-        /// The time of its last snapshot, once it has ended. Later backups of those folders are a person's own.
+        /// The time of its last snapshot, once it has ended. Later backups of those folders count as manual ones.
         until_ms: Option<u64>,
     },
-    /// A large loss, whose earlier snapshot is spared.
+    /// A large loss. The snapshot from before it is protected from retention.
     Loss(LargeLoss),
-    /// Another computer has taken its place.
+    /// Another computer has replaced it.
     Successor {
         /// That computer's device.
         device: String,
         /// When that was.
         since_ms: u64,
     },
-    /// When the member heard that its backups will be thinned out.
+    /// When the user was notified that retention will be applied to its backups.
     Announced(u64),
 }
 
@@ -72,19 +73,19 @@ pub struct LargeLoss {
 }
 
 impl LargeLoss {
-    /// Whether the snapshot before it must still stay.
+    /// Returns whether the snapshot from before the loss is still protected from retention.
     pub(crate) fn is_promised(&self, now_ms: u64) -> bool {
         now_ms < self.found_ms.saturating_add(VANISHED_MS)
     }
 
-    /// Whether this is the snapshot before it. A new tag changes a snapshot's id, but not its time.
+    /// Returns whether this is the snapshot from before the loss. Retagging changes a snapshot's id, but not its time.
     pub(crate) fn follows(&self, listed: &ListedSnapshot) -> bool {
         self.before_ms == listed.snapshot.time_ms
     }
 }
 
 impl Note {
-    /// The note in an entry; `None` if this version does not know its kind.
+    /// Decodes the note in an entry. Returns `None` if this version does not know its kind.
     #[must_use]
     pub fn of(entry: &Entry) -> Option<Self> {
         let Content::Inline(text) = &entry.content else { return None };
@@ -96,55 +97,57 @@ impl Note {
     }
 }
 
+/// A note, and the device that it is about.
 #[derive(Debug)]
-struct FiledNote {
+struct DeviceNote {
     about: DeviceId,
     note: Note,
 }
 
-impl FiledNote {
+impl DeviceNote {
     fn of(key: &[u8], entry: &Entry) -> Option<Self> {
         let (device, _) = std::str::from_utf8(key).ok()?.strip_prefix(FOLDER)?.split_once('/')?;
         Some(Self { about: device.parse().ok()?, note: Note::of(entry)? })
     }
 }
 
-/// The notes of a state, with changes that are not committed yet.
+/// The notes of one state of the vault, with any changes that are not committed yet.
 #[derive(Debug, Default)]
 pub(crate) struct Notes {
-    by_key: BTreeMap<Bytes, FiledNote>,
-    /// The keys that the state has.
+    by_key: BTreeMap<Bytes, DeviceNote>,
+    /// The keys that are already committed.
     stored: BTreeSet<Bytes>,
 }
 
 impl Notes {
-    /// All of them. It fails if some may be missing, since any note may spare a snapshot.
+    /// Reads all notes. It fails if any may be missing, because each of them may protect a snapshot.
     pub(crate) async fn read(session: &Session, state: &State) -> Result<Self, SessionError> {
         Self::list(session, state, false).await
     }
 
-    /// Those that can be read now.
+    /// Reads the notes that are available now, and skips the others.
     pub(crate) async fn readable(session: &Session, state: &State) -> Result<Self, SessionError> {
         Self::list(session, state, true).await
     }
 
-    async fn list(session: &Session, state: &State, skips: bool) -> Result<Self, SessionError> {
-        let read = |key: &Bytes, entry: &Entry| Ok(FiledNote::of(key, entry).map(|filed| (key.clone(), filed)));
-        let by_key = BTreeMap::from_iter(session.snapshot_list().list_records(state, FOLDER, skips, read).await?.0);
+    async fn list(session: &Session, state: &State, skips_unreadable: bool) -> Result<Self, SessionError> {
+        let read = |key: &Bytes, entry: &Entry| Ok(DeviceNote::of(key, entry).map(|filed| (key.clone(), filed)));
+        let by_key =
+            BTreeMap::from_iter(session.snapshot_list().list_records(state, FOLDER, skips_unreadable, read).await?.0);
         Ok(Self { stored: by_key.keys().cloned().collect(), by_key })
     }
 
-    /// What `pick` finds in the notes about these devices.
+    /// Applies `pick` to the notes about these devices, and collects its results.
     fn picked<'a, T>(&'a self, devices: &BTreeSet<DeviceId>, pick: impl Fn(&'a Note) -> Option<T>) -> Vec<T> {
         self.by_key.values().filter(|it| devices.contains(&it.about)).filter_map(|it| pick(&it.note)).collect()
     }
 
-    /// The devices that have notes.
+    /// Returns the devices that have notes.
     pub(crate) fn devices(&self) -> BTreeSet<DeviceId> {
         self.by_key.values().map(|it| it.about).collect()
     }
 
-    /// The devices of each computer that has noted its own rule.
+    /// Returns the devices of each computer that has noted its agent's settings.
     pub(crate) fn computers(&self) -> Vec<BTreeSet<DeviceId>> {
         let nightly = |note: &Note| if let Note::Nightly(id) = note { id.parse::<DeviceId>().ok() } else { None };
         let owners = self.by_key.values().filter(|it| matches!(it.note, Note::Rule(_))).map(|it| it.about);
@@ -155,6 +158,7 @@ impl Notes {
         self.picked(devices, |note| if let Note::Name(name) = note { Some(name.as_str()) } else { None }).pop()
     }
 
+    /// Returns the agent's settings. Concurrent notes are merged so that the most data is kept.
     pub(super) fn rule(&self, devices: &BTreeSet<DeviceId>) -> Option<AgentRule> {
         let rules = self.picked(devices, |note| if let Note::Rule(rule) = note { Some(*rule) } else { None });
         rules.into_iter().reduce(|one, other| AgentRule {
@@ -163,7 +167,7 @@ impl Notes {
         })
     }
 
-    /// The id of each series, and its end if it has one.
+    /// Returns the id of each series, with its end if it has one.
     pub(crate) fn series(&self, devices: &BTreeSet<DeviceId>) -> BTreeMap<String, Option<u64>> {
         let noted = self.picked(devices, |note| match note {
             Note::Series { id, until_ms } => Some((id.clone(), *until_ms)),
@@ -177,7 +181,8 @@ impl Notes {
         series
     }
 
-    /// The large losses, oldest first. One that two computers have found counts once, with the later promise.
+    /// Returns the large losses, oldest first. One that two computers have found counts once, with the longer
+    /// protection.
     pub(crate) fn losses(&self, devices: &BTreeSet<DeviceId>) -> Vec<LargeLoss> {
         let mut losses = self.picked(devices, |note| if let Note::Loss(it) = note { Some(it.clone()) } else { None });
         losses.sort_by_key(|loss| (loss.before_ms, std::cmp::Reverse(loss.found_ms)));
@@ -185,7 +190,7 @@ impl Notes {
         losses
     }
 
-    /// The noted successors, each with the time since when it is that.
+    /// Returns the noted successors, each with the time at which it took over.
     pub(super) fn successors(&self, devices: &BTreeSet<DeviceId>) -> Vec<(DeviceId, u64)> {
         self.picked(devices, |note| match note {
             Note::Successor { device, since_ms } => Some((device.parse().ok()?, *since_ms)),
@@ -193,7 +198,7 @@ impl Notes {
         })
     }
 
-    /// The last of those. A revoked one does not count: a thief may have written its note.
+    /// Returns the latest successor. A revoked one does not count, because a thief may have written its note.
     pub(super) fn successor(&self, session: &Session, devices: &BTreeSet<DeviceId>) -> Option<(DeviceId, u64)> {
         let table = session.cluster().members().table();
         self.successors(devices)
@@ -208,17 +213,17 @@ impl Notes {
 
     pub(crate) fn add(&mut self, about: DeviceId, note: Note) {
         let key = format!("{FOLDER}{about}/{}", &blake3::hash(&note.text()).to_hex()[..16]);
-        self.by_key.insert(key.into(), FiledNote { about, note });
+        self.by_key.insert(key.into(), DeviceNote { about, note });
     }
 
-    /// Adds a note in place of the device's others of that kind.
+    /// Adds a note, and removes the device's other notes of that kind.
     pub(crate) fn set(&mut self, about: DeviceId, note: Note) {
         self.remove(|device, other| device == about && discriminant(other) == discriminant(&note));
         self.add(about, note);
     }
 
-    pub(crate) fn remove(&mut self, goes: impl Fn(DeviceId, &Note) -> bool) {
-        self.by_key.retain(|_, it| !goes(it.about, &it.note));
+    pub(crate) fn remove(&mut self, should_remove: impl Fn(DeviceId, &Note) -> bool) {
+        self.by_key.retain(|_, it| !should_remove(it.about, &it.note));
     }
 
     fn changes(&self) -> Vec<Change> {
@@ -268,7 +273,7 @@ mod tests {
         ] {
             let entry = Entry::inline(Kind::File, text);
             let key = format!("computer/{DEVICE}/{}", &blake3::hash(text.as_bytes()).to_hex()[..16]);
-            let filed = FiledNote::of(key.as_bytes(), &entry).unwrap();
+            let filed = DeviceNote::of(key.as_bytes(), &entry).unwrap();
             let mut notes = Notes::default();
             notes.add(filed.about, filed.note);
             assert_eq!(notes.changes(), [(Bytes::from(key), Some(entry))]);

@@ -1,22 +1,24 @@
-//! Maps the keys in an earlier computer's backups to those of its successor, whose home folder may have another path.
+//! Maps the keys in a former computer's backups to those of its successor, whose home folder may have another path.
+//!
+//! `history` uses this to show the versions of a file from both computers together.
 
 use bytes::Bytes;
 
 use crate::vault::path;
 
-/// A folder or file, and its new place. Both are absolute paths, as a snapshot has them.
+/// The old and the new path of a folder or file. Both are absolute, as a snapshot stores them.
 #[derive(Debug, Clone)]
 pub(crate) struct PathMove {
     pub(crate) from: Bytes,
     pub(crate) to: Bytes,
 }
 
-/// The innermost move that has a key applies to it. Other keys stay as they are.
+/// A set of moves. The innermost move that contains a key applies to it, and other keys are unchanged.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct PathMap(pub(crate) Vec<PathMove>);
 
-/// Replaces the path `from` at the start of a key.
-fn replaced(key: &[u8], from: &[u8], to: &[u8]) -> Option<Bytes> {
+/// Replaces the prefix `from` of a key with `to`. Returns `None` if the key is not at or below `from`.
+fn replace_prefix(key: &[u8], from: &[u8], to: &[u8]) -> Option<Bytes> {
     let rest = path::behind(key, from)?;
     let folder = path::dir(to).ok()?;
     if rest.is_empty() && !key.is_empty() {
@@ -26,7 +28,7 @@ fn replaced(key: &[u8], from: &[u8], to: &[u8]) -> Option<Bytes> {
 }
 
 impl PathMap {
-    /// The map from one home folder to another. It changes nothing unless both are known.
+    /// Creates the map from one home folder to another. It changes nothing unless both are valid paths.
     pub(crate) fn of_homes(old: &str, new: &str) -> Self {
         if path::file(old).is_err() || path::file(new).is_err() || old == new {
             return Self::default();
@@ -36,14 +38,14 @@ impl PathMap {
 
     pub(crate) fn apply(&self, key: &Bytes) -> Bytes {
         let innermost = self.0.iter().filter(|it| path::is_within(key, &it.from)).max_by_key(|it| it.from.len());
-        innermost.and_then(|it| replaced(key, &it.from, &it.to)).unwrap_or_else(|| key.clone())
+        innermost.and_then(|it| replace_prefix(key, &it.from, &it.to)).unwrap_or_else(|| key.clone())
     }
 
-    /// A key that [`PathMap::apply`] maps to this one, if there is one.
+    /// Returns a key that [`PathMap::apply`] maps to this one, if there is one.
     pub(crate) fn invert(&self, key: &Bytes) -> Option<Bytes> {
         let mut moves = Vec::from_iter(&self.0);
         moves.sort_by_key(|it| std::cmp::Reverse(it.to.len()));
-        let candidates = moves.into_iter().filter_map(|it| replaced(key, &it.to, &it.from));
+        let candidates = moves.into_iter().filter_map(|it| replace_prefix(key, &it.to, &it.from));
         candidates.chain([key.clone()]).find(|old| self.apply(old) == *key)
     }
 }

@@ -1,11 +1,13 @@
-//! How a computer wants its backups thinned out. Of two wishes, the one that keeps more wins.
+//! A computer's retention preference: whether its old backups may be deleted automatically, and which ones to keep.
+//!
+//! Where two preferences conflict, the one that keeps more wins.
 
 use serde::{Deserialize, Serialize};
 
 use crate::local::choices::Choices;
 use crate::vault::setup::Setup;
 
-/// How many days, weeks and months keep a snapshot.
+/// How many daily, weekly, monthly and yearly snapshots are kept.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 #[expect(missing_docs, reason = "each counts what it is named for")]
@@ -23,7 +25,7 @@ impl Default for Keep {
 }
 
 impl Keep {
-    /// The rule that keeps all that either keeps.
+    /// Returns the periods that keep everything that either of the two keeps.
     #[must_use]
     pub fn longer(self, other: Self) -> Self {
         Self {
@@ -35,16 +37,16 @@ impl Keep {
     }
 }
 
-/// What the member has said about thinning on one computer. The one that keeps most sorts first.
+/// Whether the user has agreed to automatic retention on one computer. The variant that keeps most sorts first.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Consent {
     /// `--thin off` was given, or the profile forgets by a rule of its own.
     Refused,
-    /// Thinning is off, and nobody has chosen that.
+    /// Retention is off, but only by default.
     #[default]
     Unsaid,
-    /// Thinning is on.
+    /// Retention is on.
     Given,
 }
 
@@ -58,28 +60,28 @@ impl Consent {
     }
 }
 
-/// Whether a computer's backups are to be thinned out, and by which rule.
+/// Whether retention is applied to a computer's backups, and with which periods.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Wish {
-    /// Whether they are.
+    /// Whether retention is applied.
     pub thinning: Consent,
-    /// What stays then.
+    /// Which snapshots are kept if it is.
     pub keep: Keep,
 }
 
 /// The keys of `agent.toml` that matter here. A newer program on another computer may have added others.
 #[derive(Default, Deserialize)]
 #[serde(default)]
-struct ThinningSettings {
+struct RetentionSettings {
     thin: bool,
     keep: Keep,
 }
 
 impl Wish {
-    /// The wish in a computer's set-up. Settings that cannot be understood keep everything.
+    /// Reads the preference from a computer's setup record. Settings that cannot be parsed keep everything.
     #[must_use]
     pub fn of(setup: &Setup) -> Self {
-        let settings = toml::from_str::<ThinningSettings>(setup.agent.as_deref().unwrap_or_default());
+        let settings = toml::from_str::<RetentionSettings>(setup.agent.as_deref().unwrap_or_default());
         let choices = serde_json::from_str::<Choices>(setup.choices.as_deref().unwrap_or("{}"));
         let (Ok(settings), Ok(choices)) = (settings, choices) else {
             return Self { thinning: Consent::Refused, ..Self::default() };
@@ -93,7 +95,7 @@ impl Wish {
         Self { thinning, keep: settings.keep }
     }
 
-    /// The wish that keeps all that either keeps.
+    /// Returns the preference that keeps everything that either of the two keeps.
     pub(crate) fn longer(self, other: Self) -> Self {
         Self { thinning: self.thinning.min(other.thinning), keep: self.keep.longer(other.keep) }
     }

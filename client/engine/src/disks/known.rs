@@ -1,7 +1,8 @@
-//! The disks of a computer's kept folders and copies. Layout: FORMAT.md, "A computer's set-up".
+//! Remembers which disk each backed-up folder and each vault copy lies on, so that it can be followed to a new mount
+//! point. Layout: FORMAT.md, "A computer's set-up".
 //!
-//! A folder counts as moved only while its disk shows it at another mount point, and its own place is empty or has a
-//! strange disk. So a clone or a confirmed new disk keeps the folder, wherever the old one is plugged in.
+//! A folder counts as moved only while its disk is mounted elsewhere, and its old path is empty or has an unknown disk.
+//! So a clone or a confirmed new disk at the old path keeps the folder, wherever the old disk is plugged in.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -10,16 +11,16 @@ use serde::{Deserialize, Serialize};
 
 use super::{DiskKind, FolderOnDisk, MountedDisks};
 
-/// Most disks that are remembered for a folder at which several take turns.
-const IN_TURN: usize = 4;
+/// The maximum number of disks that are remembered for a folder where several are used in rotation.
+const MAX_ROTATING_DISKS: usize = 4;
 
-/// By the folders' local paths.
+/// The disk of each folder, by the folder's local path.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub(crate) struct KnownDisks(pub(crate) BTreeMap<PathBuf, FolderOnDisk>);
 
 impl MountedDisks {
-    /// Whether a folder is missing, or is empty as a bare mount point is. One that hangs is not.
+    /// Returns whether a folder is missing, or is empty like an unused mount point. An unresponsive one is neither.
     pub(crate) fn lacks(&self, folder: &Path) -> bool {
         self.hung_target(folder).is_none()
             && (!folder.exists() || folder.read_dir().is_ok_and(|mut names| names.next().is_none()))
@@ -27,42 +28,50 @@ impl MountedDisks {
 }
 
 impl KnownDisks {
-    /// Notes the disk that a folder lies on now, unless the `own` folder lies there too. If disks `take_turns` at the
-    /// folder, the earlier ones stay known.
+    /// Records the disk that a folder lies on now, unless the vault's `own` folder is on the same one. If disks
+    /// `take_turns` at this folder, the earlier ones are remembered too.
     pub(crate) fn note(&mut self, folder: &Path, own: &Path, take_turns: bool, mounted: &MountedDisks) {
-        let Some(point) = mounted.separate_mount(folder, own) else { return };
-        let id = mounted.identity_at(&point);
-        // This spares a sleeping disk from being woken.
+        let Some(mount_point) = mounted.separate_mount(folder, own) else { return };
+        let id = mounted.identity_at(&mount_point);
+        // Test this first, to avoid waking a sleeping disk.
         let is_known = self.0.get(folder).is_some_and(|it| it.ids.first() == id.as_ref() && it.stand_in.is_none());
         if is_known || mounted.lacks(folder) {
             return;
         }
-        let earlier = self.0.remove(folder).filter(|_| take_turns && id.is_some()).unwrap_or_default().ids;
+        let previous = self.0.remove(folder).unwrap_or_default();
+        let earlier = if take_turns && id.is_some() { previous.ids } else { Vec::new() };
         let others = earlier.into_iter().filter(|other| Some(other) != id.as_ref());
         let disk = FolderOnDisk {
-            inside: folder.strip_prefix(&point).unwrap_or(folder).into(),
-            ids: id.clone().into_iter().chain(others).take(IN_TURN).collect(),
-            is_external: mounted.kind_at(&point) != Some(DiskKind::Fixed),
+            inside: folder.strip_prefix(&mount_point).unwrap_or(folder).into(),
+            ids: id.clone().into_iter().chain(others).take(MAX_ROTATING_DISKS).collect(),
+            is_external: mounted.kind_at(&mount_point) != Some(DiskKind::Fixed),
             stand_in: None,
         };
         self.0.insert(folder.into(), disk);
     }
 
-    /// Whether a folder lies on another disk than the noted one.
+    /// Returns whether a folder lies on another disk than the recorded one.
     pub(crate) fn is_on_other_disk(&self, folder: &Path, own: &Path, mounted: &MountedDisks) -> bool {
-        let id = mounted.separate_mount(folder, own).and_then(|point| mounted.identity_at(&point));
+        let id = mounted.separate_mount(folder, own).and_then(|mount_point| mounted.identity_at(&mount_point));
         self.0.get(folder).and_then(|disk| disk.ids.first()).is_some_and(|known| Some(known) != id.as_ref())
     }
 
-    /// The new path of a folder whose disk is mounted elsewhere. It `is_displaced` if a strange disk has its place.
+    /// Returns the new path of a folder whose disk is mounted elsewhere. `is_displaced` means that an unknown disk is
+    /// at its old path.
     pub(crate) fn moved(&self, folder: &Path, is_displaced: bool, mounted: &MountedDisks) -> Option<PathBuf> {
         let FolderOnDisk { inside, ids, .. } = self.0.get(folder).filter(|disk| !disk.ids.is_empty())?;
-        let is_its_disk = |point: &&PathBuf| mounted.identity_at(point).is_some_and(|id| ids.contains(&id));
-        let places = mounted.mount_points().filter(is_its_disk).map(|point| point.join(inside).components().collect());
-        let places = Vec::<PathBuf>::from_iter(places);
-        if places.is_empty() || places.iter().any(|place| place == folder) || !(is_displaced || mounted.lacks(folder)) {
+        let is_its_disk = |mount_point: &&PathBuf| mounted.identity_at(mount_point).is_some_and(|id| ids.contains(&id));
+        let candidates = mounted
+            .mount_points()
+            .filter(is_its_disk)
+            .map(|mount_point| mount_point.join(inside).components().collect());
+        let candidates = Vec::<PathBuf>::from_iter(candidates);
+        if candidates.is_empty()
+            || candidates.iter().any(|candidate| candidate == folder)
+            || !(is_displaced || mounted.lacks(folder))
+        {
             return None;
         }
-        places.into_iter().find(|place| place.to_str().is_some() && !mounted.lacks(place))
+        candidates.into_iter().find(|candidate| candidate.to_str().is_some() && !mounted.lacks(candidate))
     }
 }

@@ -1,4 +1,7 @@
-//! Asks a disk that may never answer. No system call on a dead share can be cancelled, so a thread is left behind.
+//! Accesses a disk that may hang, with a timeout.
+//!
+//! A system call on a dead network share cannot be cancelled. So the call runs on its own thread, which is abandoned if
+//! it takes too long. At most one thread is abandoned for each path.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -10,40 +13,49 @@ use potluck_proto::sync::Mutex;
 
 use crate::os::mount_table::ask_server;
 
-/// How long a share may take to answer. A NAS needs half of this to wake its disks.
-const DEADLINE: Duration = Duration::from_secs(60);
+/// How long a share may take to respond. A NAS needs about half of this to spin up its disks.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// An answer holds for so long, as a list may name thousands of files on one share.
-const FRESH: Duration = Duration::from_secs(10);
+/// How long a response is cached. A list of paths may name thousands of files on one share.
+const CACHE_TIME: Duration = Duration::from_secs(10);
 
-static OVERDUE: LazyLock<Mutex<BTreeMap<PathBuf, JoinHandle<()>>>> = LazyLock::new(Mutex::default);
-static ANSWERED: LazyLock<Mutex<BTreeMap<PathBuf, Instant>>> = LazyLock::new(Mutex::default);
+/// The abandoned threads, by the path on which each hangs.
+static HUNG_THREADS: LazyLock<Mutex<BTreeMap<PathBuf, JoinHandle<()>>>> = LazyLock::new(Mutex::default);
+/// The mounts that have responded recently, and when.
+static RECENT_RESPONSES: LazyLock<Mutex<BTreeMap<PathBuf, Instant>>> = LazyLock::new(Mutex::default);
 
-/// Runs a question about a path. `None` if it takes too long, and at once while an earlier one about that path hangs.
+/// Runs a function on a path with a timeout. Returns `None` if it takes too long, and does so immediately while an
+/// earlier call for that path still hangs.
 pub fn ask_within<T: Send + 'static>(
     path: &Path,
-    deadline: Duration,
-    question: impl FnOnce(&Path) -> T + Send + 'static,
+    timeout: Duration,
+    access: impl FnOnce(&Path) -> T + Send + 'static,
 ) -> Option<T> {
-    OVERDUE.lock().retain(|_, thread| !thread.is_finished());
-    if OVERDUE.lock().contains_key(path) {
+    HUNG_THREADS.lock().retain(|_, thread| !thread.is_finished());
+    if HUNG_THREADS.lock().contains_key(path) {
         return None;
     }
     let (sender, receiver) = mpsc::channel();
     let asked = path.to_owned();
-    let thread = std::thread::Builder::new().spawn(move || drop(sender.send(question(&asked)))).ok()?;
-    receiver.recv_timeout(deadline).inspect_err(|_| drop(OVERDUE.lock().insert(path.into(), thread))).ok()
+    let thread = std::thread::Builder::new().spawn(move || drop(sender.send(access(&asked)))).ok()?;
+    let result = receiver.recv_timeout(timeout).ok();
+    if result.is_none() {
+        HUNG_THREADS.lock().insert(path.into(), thread);
+    }
+    result
 }
 
-/// Whether the server of a mount answers, if only with an error.
-pub(super) fn answers(point: &Path) -> bool {
-    ANSWERED.lock().retain(|_, at| at.elapsed() < FRESH);
-    let is_fresh = ANSWERED.lock().contains_key(point);
+/// Returns whether the server of a mount responds, even if only with an error.
+pub(super) fn answers(mount_point: &Path) -> bool {
+    RECENT_RESPONSES.lock().retain(|_, at| at.elapsed() < CACHE_TIME);
+    let is_fresh = RECENT_RESPONSES.lock().contains_key(mount_point);
     if is_fresh {
         return true;
     }
-    let has_answered = ask_within(point, DEADLINE, ask_server).is_some();
-    ANSWERED.lock().extend(has_answered.then(|| (point.into(), Instant::now())));
+    let has_answered = ask_within(mount_point, RESPONSE_TIMEOUT, ask_server).is_some();
+    if has_answered {
+        RECENT_RESPONSES.lock().insert(mount_point.into(), Instant::now());
+    }
     has_answered
 }
 
@@ -55,7 +67,7 @@ mod tests {
     fn a_hung_path_is_waited_for_once() {
         let (_keeps_it_waiting, never) = mpsc::channel::<()>();
         assert_eq!(ask_within(Path::new("/hung"), Duration::ZERO, move |_| never.recv()), None);
-        assert_eq!(ask_within(Path::new("/hung"), DEADLINE, |_| 1), None);
-        assert_eq!(ask_within(Path::new("/sound"), DEADLINE, |_| 1), Some(1));
+        assert_eq!(ask_within(Path::new("/hung"), RESPONSE_TIMEOUT, |_| 1), None);
+        assert_eq!(ask_within(Path::new("/sound"), RESPONSE_TIMEOUT, |_| 1), Some(1));
     }
 }

@@ -1,4 +1,4 @@
-//! Finds the other paths under which backups may have a local file, because a folder above it is a link.
+//! Finds the *aliases* of a path to erase: the other paths under which backups may have the file, because of links.
 //!
 //! A backup records the real path. So a file in a folder that was moved and replaced by a link has one path in the
 //! older backups, and another in the newer ones.
@@ -13,15 +13,15 @@ use crate::os::names;
 use crate::session::{Reader, SessionError};
 use crate::vault::entry::{Content, Kind};
 
-/// Most links that are followed, as on Linux.
+/// The maximum number of links that are followed, as on Linux.
 const LINKS_LIMIT: usize = 40;
 
-/// Replaces the outermost link above a path by its target. That need not exist, as its disk may be absent.
+/// Replaces the outermost link above a path with its target. The target need not exist, as its disk may be absent.
 fn follow_first_link(path: &Path) -> Option<PathBuf> {
     let above = Vec::from_iter(path.ancestors().skip(1));
     let link = above.into_iter().rfind(|folder| folder.is_symlink())?;
     let target = link.parent()?.join(link.read_link().ok()?);
-    // The target may itself be a link, which is then the next one.
+    // Resolve only the target's folder. If the target itself is a link, the next call follows it.
     let folder = target.parent().and_then(|folder| canonical(folder).ok());
     let target = match folder.zip(target.file_name()) {
         Some((folder, name)) => folder.join(name),
@@ -30,7 +30,8 @@ fn follow_first_link(path: &Path) -> Option<PathBuf> {
     Some(target.join(path.strip_prefix(link).ok()?))
 }
 
-/// The forms that an absolute path takes as the links above it are followed one by one. The last is the real one.
+/// Returns the forms that an absolute path takes as the links above it are followed one by one. The last is the real
+/// one.
 pub(super) fn of(path: &Path) -> Vec<PathBuf> {
     let mut aliases = Vec::<PathBuf>::new();
     while aliases.len() < LINKS_LIMIT
@@ -43,7 +44,7 @@ pub(super) fn of(path: &Path) -> Vec<PathBuf> {
     aliases
 }
 
-/// The paths that lead to a `real` one through a link which a backup has, and which still leads there.
+/// Returns the paths that lead to the `real` one through a link that a backup has stored, and that still leads there.
 pub(super) async fn through_stored_links(backup: &Reader, real: &Path) -> Result<Vec<PathBuf>, SessionError> {
     let mut aliases = Vec::new();
     let mut scan = backup.scan(Bytes::new());

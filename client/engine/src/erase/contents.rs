@@ -1,7 +1,8 @@
-//! Decides what an erasure takes from the snapshots of a computer that nobody has named.
+//! Decides which files an erasure removes from the snapshots of other computers.
 //!
-//! That computer may have other files at the same path, and its backups may be their only copy. So a file goes only if
-//! the erasing computer has had the same contents there. A file group goes only as a whole.
+//! Another computer may have different files at the same path, and its backups may be their only copy. So a file is
+//! removed there only if the erasing computer has had the same contents at that path. A file group, such as a database
+//! with its journals, is removed only as a whole.
 
 use std::collections::{BTreeSet, HashSet};
 
@@ -13,28 +14,30 @@ use crate::file_group::FileGroup;
 use crate::session::{Reader, Session, SessionError};
 use crate::vault::entry::{Entry, Kind};
 
-/// Most contents that are remembered, in some 70 MB of memory. Further ones stay in other computers' snapshots.
+/// The maximum number of contents that are remembered, in about 70 MB. Further ones stay in other computers' snapshots.
 pub(super) const CONTENTS_LIMIT: usize = 1_000_000;
 
-/// The contents that a path has in the trees from which it is erased entirely.
+/// The fingerprints of the files at the erased path, in the trees from which it is erased entirely.
 #[derive(Debug, Default, Clone)]
 pub(super) struct ErasedContents(HashSet<Digest>);
 
-/// The files at the path in another computer's snapshot.
+/// The files at the path in another computer's snapshot, divided into those that are erased and those that stay.
 #[derive(Default)]
 pub(super) struct Division {
     pub(super) erased: Vec<Bytes>,
     pub(super) erased_bytes: u64,
-    /// How many stay.
+    /// The number of files that stay.
     pub(super) kept: u64,
 }
 
-/// What two files have in common if they count as the same. An empty file has only its name to lose, so that counts.
+/// Returns the hash by which two files count as the same. An empty file reveals only its name, so that is hashed
+/// instead.
 fn fingerprint(session: &Session, key: &[u8], entry: &Entry) -> Digest {
     if entry.size == 0 { Digest(*blake3::hash(key).as_bytes()) } else { session.snapshot_list().content_id(entry) }
 }
 
 impl ErasedContents {
+    /// Adds the files that a tree has at the erased path.
     pub(super) async fn add(&mut self, session: &Session, target: &Target, tree: &Reader) -> Result<(), SessionError> {
         target
             .each_entry(tree, |key, entry| {
@@ -45,6 +48,7 @@ impl ErasedContents {
             .await
     }
 
+    /// Divides the files that another computer's tree has at the erased path.
     pub(super) async fn divide(
         &self,
         session: &Session,
@@ -67,8 +71,9 @@ impl ErasedContents {
                 }
             })
             .await?;
+
         for (key, size) in shared {
-            // The path may also be only a part of a group, whose other members stay.
+            // A file stays if another member of its group does. That includes members outside the erased path.
             let stays = |group: FileGroup| kept_groups.contains(&group) || !target.holds(group.root());
             if FileGroup::of(&key).is_some_and(stays) {
                 division.kept += 1;

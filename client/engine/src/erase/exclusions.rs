@@ -1,6 +1,7 @@
-//! An erased path is left out of the nightly backup until that file is gone, or until the erasure is undone.
+//! Excludes an erased path from the nightly backup, so that it is not uploaded again, and ends that exclusion later.
 //!
-//! The backups themselves show that it was undone. So any computer, and any version of Potluck, can undo it.
+//! The exclusion ends when the local file is deleted, or when the erasure is undone. An undo is detected from the
+//! backups themselves, so any computer and any version of Potluck can perform it.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -20,11 +21,11 @@ use crate::session::{ListedSnapshot, Session, SessionError, State};
 use crate::tasks::TaskError;
 use crate::vault::gaps::{Gap, GapKind};
 
-/// Most erased paths that are remembered. The exclusion of an older one stays until the member removes it.
-const REMEMBERED: usize = 1000;
+/// The maximum number of erased paths that are remembered. An older one stays excluded until the user changes that.
+const MAX_ERASED_PATHS: usize = 1000;
 
-/// A gap of these kinds at or above a path means that the backup could not tell whether the path is there.
-const UNSEEN: [GapKind; 7] = [
+/// A gap of these kinds at or above a path means that the backup could not determine whether the path exists.
+const INCONCLUSIVE_GAPS: [GapKind; 7] = [
     GapKind::Disk,
     GapKind::Exchanged,
     GapKind::Cloned,
@@ -34,13 +35,13 @@ const UNSEEN: [GapKind; 7] = [
     GapKind::Unrecovered,
 ];
 
-/// The paths that one profile has in a list, and the other has not.
+/// Returns the paths that the list `key` has in one profile, but not in the other.
 fn only_in(one: &Profile, other: &Profile, key: &'static str) -> Result<Vec<PathBuf>, ProfileError> {
     let others = other.paths(key)?;
     Ok(one.paths(key)?.into_iter().filter(|path| !others.contains(path)).collect())
 }
 
-/// Notes how the erasure of a `path` changes the nightly profile, and then saves the `edited` one.
+/// Saves the `edited` nightly profile, which excludes an erased `path`, after recording what the edit has changed.
 pub fn leave_out(session: &Session, path: &[u8], edited: &Profile) -> io::Result<()> {
     let before = Profile::nightly(session.folder()).map_err(io::Error::other)?;
     let excluded = only_in(edited, &before, "exclude-path").map_err(io::Error::other)?;
@@ -54,14 +55,14 @@ pub fn leave_out(session: &Session, path: &[u8], edited: &Profile) -> io::Result
     };
     if !erased.dropped.is_empty() || !erased.excluded.is_empty() {
         Choices::change(session.folder(), |choices| {
-            choices.erased.drain(..choices.erased.len().saturating_sub(REMEMBERED - 1));
+            choices.erased.drain(..choices.erased.len().saturating_sub(MAX_ERASED_PATHS - 1));
             choices.erased.push(erased);
         })?;
     }
     edited.save().map_err(io::Error::other)
 }
 
-/// Notes that a path is erased, and from which backup last.
+/// Records the newest backup from which a path was erased. If that backup has the path again, the erasure was undone.
 pub(super) fn note_erased(session: &Session, path: &str, newest: &ListedSnapshot) -> io::Result<()> {
     Choices::change(session.folder(), |choices| {
         for erased in choices.erased.iter_mut().filter(|it| it.path == path) {
@@ -70,15 +71,15 @@ pub(super) fn note_erased(session: &Session, path: &str, newest: &ListedSnapshot
     })
 }
 
-/// Whether a path has been deleted, by the disk and by the `gaps` of a backup that has just ended.
+/// Returns whether a path was deleted, judging by the disk and by the `gaps` of a backup that has just ended.
 fn is_gone(path: &Path, gaps: &[Gap]) -> bool {
     let name = String::from_utf8_lossy(&names::stored(path)).into_owned();
-    let is_unseen = gaps.iter().any(|gap| UNSEEN.contains(&gap.kind) && gap.touches(&name));
-    !is_unseen && lstat(path).is_err_and(|why| why.kind() == io::ErrorKind::NotFound)
+    let is_inconclusive = gaps.iter().any(|gap| INCONCLUSIVE_GAPS.contains(&gap.kind) && gap.touches(&name));
+    !is_inconclusive && lstat(path).is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
 }
 
-/// Whether nothing is left of an erased path. Only a backup of the selected `folders` that has read the path's folder
-/// can tell: a disk may be absent, and a folder that has been moved away may come back.
+/// Returns whether an erased path was deleted from the disk. That is certain only if a backup of `folders` has read its
+/// parent folder: otherwise its disk may be absent, or its folder may have been moved away for a while.
 fn is_deleted(erased: &ErasedPath, folders: &[PathBuf], gaps: &[Gap]) -> bool {
     let own_path = names::local(erased.path.trim_start_matches('/').as_bytes());
     let is_selected = |above: &Path| {
@@ -98,6 +99,7 @@ fn end_exclusions(vault: &VaultFolder, chosen: impl Fn(&ErasedPath) -> bool) -> 
     if ended.is_empty() {
         return Ok(Vec::new());
     }
+
     let edit_profile = || {
         let mut profile = Profile::nightly(vault)?;
         let mut excluded = profile.paths("exclude-path")?;
@@ -110,7 +112,7 @@ fn end_exclusions(vault: &VaultFolder, chosen: impl Fn(&ErasedPath) -> bool) -> 
         for erased in choices.erased.iter_mut().filter(|erased| ended.contains(erased)) {
             erased.excluded.clear();
         }
-        // An undo must still find the folders that were dropped.
+        // Keep the records with dropped folders, because an undo must add those to the profile again.
         choices.erased.retain(|erased| !erased.excluded.is_empty() || !erased.dropped.is_empty());
     })?;
     Ok(ended)
@@ -132,12 +134,12 @@ pub fn end_deleted(vault: &VaultFolder, gaps: &[Gap]) -> io::Result<Vec<String>>
     Ok(ended.into_iter().map(|erased| erased.path).collect())
 }
 
-/// Ends the exclusion of one erased path at the member's request. Returns false if it has none.
+/// Ends the exclusion of one erased path at the user's request. Returns false if that path is not excluded.
 pub fn end_for(vault: &VaultFolder, path: &Path) -> io::Result<bool> {
     Ok(!end_exclusions(vault, |erased| erased.excluded.iter().any(|excluded| excluded == path))?.is_empty())
 }
 
-/// An older backup that comes back for the sake of some other file does not undo the erasure.
+/// Returns whether the newest erased backup has the path again. Undeleting an older backup does not undo the erasure.
 async fn is_undone(session: &Session, state: &State, erased: &ErasedPath) -> Result<bool, SessionError> {
     for listed in session.snapshot_list().readable(state).await?.0 {
         let is_meant = erased.backup == Some(lineage_of(&listed));
@@ -148,10 +150,11 @@ async fn is_undone(session: &Session, state: &State, erased: &ErasedPath) -> Res
     Ok(false)
 }
 
-fn take_back(session: &Session, erased: &ErasedPath) -> Result<(), ProfileError> {
+/// Reverts the changes that an erasure has made to the nightly profile.
+fn revert_profile(session: &Session, erased: &ErasedPath) -> Result<(), ProfileError> {
     let mut profile = Profile::nightly(&session.folder().owners_or_own())?;
     let mut folders = profile.paths("paths")?;
-    // A member who has ended the nightly backup does not want it back.
+    // If the user has turned the nightly backup off, do not turn it on again.
     if !profile.backup()?.has_files() {
         return Ok(());
     }
@@ -164,21 +167,21 @@ fn take_back(session: &Session, erased: &ErasedPath) -> Result<(), ProfileError>
     profile.save()
 }
 
-/// Lets the nightly backup have the paths again whose erasure was undone. Returns a sentence for each.
+/// Ends the exclusions of the paths whose erasure was undone. Returns a sentence for the user about each.
 pub async fn end_undone(session: &Session) -> Result<Vec<String>, TaskError> {
     let all = Choices::of(session.folder()).erased;
-    let mut said = Vec::new();
+    let mut messages = Vec::new();
     if all.is_empty() {
-        return Ok(said);
+        return Ok(messages);
     }
     let state = session.state().await?.with_catalog();
     for erased in all {
         if is_undone(session, &state, &erased).await? {
-            take_back(session, &erased).map_err(io::Error::other)?;
+            revert_profile(session, &erased).map_err(io::Error::other)?;
             Choices::change(session.folder(), |choices| choices.erased.retain(|other| *other != erased))?;
             let name = human::name(erased.path.as_bytes());
-            said.push(format!("The erasure of {name} was undone, so the nightly backup has it again."));
+            messages.push(format!("The erasure of {name} was undone, so the nightly backup has it again."));
         }
     }
-    Ok(said)
+    Ok(messages)
 }

@@ -1,4 +1,6 @@
-//! Says which of a vault's live files belong to an erased path: the path itself, and its conflict copies.
+//! Determines which of a vault's live files belong to an erased path: the path itself, and its conflict copies.
+//!
+//! A *conflict copy* is the file that a merge creates when two devices have changed the same path concurrently.
 
 use std::collections::BTreeSet;
 
@@ -10,41 +12,42 @@ use crate::vault::path::{self, PathError};
 
 /// An erased path among the live files.
 ///
-/// A conflict copy is another version of the same file, so it belongs to the path. So does the same place in a
+/// A conflict copy is another version of the same file, so it belongs to the path. So does the corresponding file in a
 /// conflict copy of a folder above it.
 #[derive(Debug, Clone)]
 pub struct LivePath(Bytes);
 
-/// Whether a name is the `original`, a conflict copy of it, or a copy of such a copy.
+/// Returns whether a name is the `original`, a conflict copy of it, or a copy of such a copy.
 pub(crate) fn is_version_of(name: &[u8], original: &[u8]) -> bool {
     std::iter::successors(Some(Bytes::copy_from_slice(name)), |name| original_of(name)).any(|name| name == original)
 }
 
 impl LivePath {
-    /// Fails for the top folder, and for a path that no vault can have.
+    /// Validates a path. Fails for the root folder, and for a path that no vault can have.
     pub fn new(path: &[u8]) -> Result<Self, PathError> {
         path::file(path).map(Self)
     }
 
-    /// Its key, without a slash at either end.
+    /// Returns the path's key, without a slash at either end.
     #[must_use]
     pub fn key(&self) -> &[u8] {
         &self.0
     }
 
-    /// The names that lead to it from the top folder.
+    /// Returns the path's components, starting at the root.
     pub(crate) fn names(&self) -> impl Iterator<Item = &[u8]> {
         self.0.split(|byte| *byte == b'/')
     }
 
-    /// Whether a key is the path or a conflict copy of it, or lies below one of those.
+    /// Returns whether a key is the path or a conflict copy of it, or lies below one of those.
     pub(crate) fn covers(&self, key: &[u8]) -> bool {
         let mut names = key.split(|byte| *byte == b'/');
         self.names().all(|original| names.next().is_some_and(|name| is_version_of(name, original)))
     }
 
-    /// The keys of its conflict copies in a tree, without a slash at the end.
+    /// Returns the keys of the path's conflict copies in a tree, without a trailing slash.
     pub(super) async fn copies_in(&self, tree: &Reader) -> Result<BTreeSet<Bytes>, SessionError> {
+        // Descend one component at a time, and follow the original name and all of its copies.
         let mut found = BTreeSet::from([Bytes::new()]);
         for original in self.names() {
             for above in std::mem::take(&mut found) {
@@ -59,6 +62,7 @@ impl LivePath {
                 }
             }
         }
+
         let mut copies = BTreeSet::new();
         for key in found {
             if key != self.0 && tree.lookup(&key).await?.is_some() {

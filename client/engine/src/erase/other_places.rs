@@ -1,4 +1,6 @@
-//! Looks for the contents of a path under other names, in all backups and the present files. It reads no file.
+//! Finds copies of an erased path's contents under other names, in all backups and in the live files.
+//!
+//! The erasure does not remove them, so the user is warned. The search compares content ids, and reads no file.
 
 use std::collections::{BTreeSet, HashSet};
 
@@ -12,19 +14,19 @@ use crate::session::{ListedSnapshot, Session, SessionError, State};
 use crate::vault::entry::{Entry, Kind};
 use crate::vault::snapshot::Snapshot;
 
-/// Most places that are named.
-const NAMED: usize = 20;
+/// The maximum number of paths that are returned.
+const MAX_PATHS: usize = 20;
 
-/// Where the contents of an erased path stay.
+/// The other paths that have the contents of an erased file.
 #[derive(Debug, Default)]
 pub struct OtherPlaces {
-    /// In the form of a snapshot's paths.
+    /// The paths, in the form that a snapshot stores.
     pub paths: BTreeSet<Vec<u8>>,
-    /// There are no further ones.
+    /// False if there may be more, because the search has reached a limit.
     pub is_complete: bool,
 }
 
-/// Visits each version of each file that is not empty. It skips what a tree shares with the one before.
+/// Visits each version of each non-empty file. It skips what a tree shares with the previous one, and the first tree.
 async fn each_file(
     session: &Session,
     trees: &[State],
@@ -42,7 +44,7 @@ async fn each_file(
     Ok(())
 }
 
-/// The contents are those that the `targets` have in the trees of the `preview`.
+/// Searches for the contents that the `targets` have in the trees of the `preview`.
 pub(super) async fn find(
     targets: &[&Target],
     preview: &ErasePreview,
@@ -50,13 +52,16 @@ pub(super) async fn find(
     state: &State,
 ) -> Result<OtherPlaces, SessionError> {
     let state = state.with_catalog();
-    let trees_of = |mut snapshots: Vec<ListedSnapshot>, with_present_files: bool| {
+    let trees_of = |mut snapshots: Vec<ListedSnapshot>, with_live_files: bool| {
         snapshots.sort_by_cached_key(series_of);
         let mut trees = vec![state.at(&Snapshot::default())];
-        trees.extend(with_present_files.then(|| state.clone()));
+        if with_live_files {
+            trees.push(state.clone());
+        }
         trees.extend(snapshots.iter().map(|listed| state.at(&listed.snapshot)));
         trees
     };
+
     let is_erased = |key: &[u8]| targets.iter().any(|target| target.holds(key));
     let mut contents = HashSet::new();
     each_file(
@@ -69,12 +74,13 @@ pub(super) async fn find(
         },
     )
     .await?;
+
     let mut found = OtherPlaces { paths: BTreeSet::new(), is_complete: contents.len() < CONTENTS_LIMIT };
     each_file(session, &trees_of(session.snapshots(&state).await?, true), |key, file| {
         if !is_erased(key) && contents.contains(&session.snapshot_list().content_id(file)) {
             found.paths.insert([b"/", &key[..]].concat());
         }
-        if found.paths.len() > NAMED {
+        if found.paths.len() > MAX_PATHS {
             found.paths.pop_last();
             found.is_complete = false;
         }

@@ -1,7 +1,7 @@
-//! Rewrites one snapshot without a path. Its author, time, set-up and other gaps stay.
+//! Rewrites one snapshot so that it lacks an erased path. Its author, time, setup record and other gaps are preserved.
 //!
-//! Its list of paths stays too, as that list says which series of backups it belongs to.
-//! Another computer's snapshot gets a gap at the folder above the path, so that that computer does not say Yes.
+//! Its list of paths is preserved too, because that list identifies the snapshot's series. Another computer's snapshot
+//! gets a gap at the folder above the path, so that `status` on that computer does not report a complete backup.
 
 use bytes::Bytes;
 
@@ -17,15 +17,17 @@ use crate::vault::setup::Setup;
 use crate::vault::snapshot::Snapshot;
 use crate::vault::tree::Scan;
 
-/// A path, which may be a file in one snapshot and a folder in another.
+/// The path to erase. It may be a file in one snapshot and a folder in another.
 pub(super) struct Target {
+    /// Its key as a file.
     file: Bytes,
+    /// Its key as a folder, with a trailing slash.
     folder: Bytes,
-    /// As a gap names it.
+    /// Its absolute path, as a gap records it.
     pub(super) name: String,
 }
 
-/// How much of the path goes out of a snapshot.
+/// How much of the path is removed from a snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Extent {
     All,
@@ -43,7 +45,7 @@ impl Target {
         &self.file
     }
 
-    /// In the form of a snapshot's paths.
+    /// Returns the absolute path, in the form that a snapshot stores.
     pub(super) fn path(&self) -> Vec<u8> {
         [b"/", &self.file[..]].concat()
     }
@@ -52,7 +54,7 @@ impl Target {
         key == self.file || key.starts_with(&self.folder)
     }
 
-    /// Its size in a tree; `None` if the tree does not even name it.
+    /// Returns the path's size in a tree. It is 0 if only a gap mentions the path, and `None` if nothing does.
     pub(super) async fn bytes_in(&self, reader: &Reader) -> Result<Option<u64>, SessionError> {
         Ok(match reader.lookup(&self.file).await? {
             Some((_, entry)) => Some(entry.size.saturating_add(reader.size_below(&self.folder).await?)),
@@ -64,14 +66,14 @@ impl Target {
         Ok(reader.get(&self.file).await?.is_some_and(|entry| entry.kind == Kind::Symlink))
     }
 
-    /// Whether it is an SQLite database, whose logs have its newest rows.
+    /// Returns whether the path is a SQLite database. Its journals contain its newest rows, and must be erased too.
     pub(super) async fn is_database_in(&self, reader: &Reader) -> Result<bool, SessionError> {
         let file = reader.get(&self.file).await?.filter(|it| it.kind == Kind::File && databases::may_be_one(it.size));
         let Some(file) = file else { return Ok(false) };
         Ok(reader.open(file).read_at(0, HEADER.len()).await? == HEADER)
     }
 
-    /// Visits all that a tree has at the path and below it, and a database's journals.
+    /// Visits all entries of a tree at and below the path, and a database's journals.
     pub(super) async fn each_entry(
         &self,
         reader: &Reader,
@@ -79,7 +81,7 @@ impl Target {
     ) -> Result<(), SessionError> {
         let mut files = vec![self.file.clone()];
         if self.is_database_in(reader).await? {
-            files.extend(COMPANION_SUFFIXES.map(|ending| databases::key_of(&self.file, ending)));
+            files.extend(COMPANION_SUFFIXES.map(|suffix| databases::key_of(&self.file, suffix)));
         }
         for key in files {
             if let Some(entry) = reader.get(&key).await? {
@@ -93,14 +95,15 @@ impl Target {
         Ok(())
     }
 
+    /// Returns whether a snapshot is a backup of nothing but this path.
     pub(super) fn is_all_of(&self, snapshot: &Snapshot) -> bool {
         let is_erased = |named: &Bytes| path::dir(named).is_ok_and(|key| key.starts_with(&self.folder));
         !snapshot.paths.is_empty() && !snapshot.is_of_present_files() && snapshot.paths.iter().all(is_erased)
     }
 
-    /// Removes the whole path, or `only` these files in it. Returns the new id.
+    /// Rewrites a snapshot without the whole path, or without `only` these files in it. Returns the new snapshot's id.
     ///
-    /// A snapshot of nothing but the path is forgotten.
+    /// A snapshot of nothing but the path is forgotten instead, and the result is `None`.
     pub(super) async fn rewrite(
         &self,
         writer: &mut Writer,
@@ -112,20 +115,21 @@ impl Target {
         if only.is_none() && self.is_all_of(&header) {
             return writer.forget([old.key.clone()]).await.map(|()| None);
         }
+
         let mut draft = Draft::after(Some(&header));
         for key in only.unwrap_or_default() {
             writer.draw(&mut draft, key.clone(), None).await?;
         }
         if only.is_none() && self.is_database_in(reader).await? {
-            for ending in COMPANION_SUFFIXES {
-                writer.draw(&mut draft, databases::key_of(&self.file, ending), None).await?;
+            for suffix in COMPANION_SUFFIXES {
+                writer.draw(&mut draft, databases::key_of(&self.file, suffix), None).await?;
             }
         }
         if only.is_none() && reader.get(&self.file).await?.is_some() {
             writer.draw(&mut draft, self.file.clone(), None).await?;
         }
         let removed_folder = only.is_none().then_some(&self.folder);
-        // A half-sent file has no name, so each may be one of these.
+        // The entry of a partial upload has no file name, so any of them may belong to the path.
         for prefix in removed_folder.cloned().into_iter().chain([HALF_SENT_PREFIX.into()]) {
             let mut scan = Scan::new(reader.keys(), &header.files, prefix);
             while let Some((key, entry)) = scan.next(reader).await? {
@@ -134,24 +138,29 @@ impl Target {
                 }
             }
         }
-        let firsts = first_folder(reader, None).await?.zip(first_folder(reader, removed_folder).await?);
-        if let Some(((old_key, old_first), (key, mut first))) = firsts {
-            if let Some(record) = Setup::record_in(&old_first).filter(|_| key != old_key) {
+
+        // The first folder carries the setup record and the gaps. Update them, and move them if that folder was
+        // removed.
+        let first_folders = first_folder(reader, None).await?.zip(first_folder(reader, removed_folder).await?);
+        if let Some(((old_key, old_first), (key, mut first))) = first_folders {
+            if key != old_key
+                && let Some(record) = Setup::record_in(&old_first)
+            {
                 Setup::give(record.clone(), &mut first);
             }
             let recorded = Gaps::of(&old_first, header.time_ms);
             let above = [b"/", path::parent(&self.file).strip_suffix(b"/").unwrap_or_default()].concat();
             let is_foreign = signer_of(old).is_some_and(|signer| !own_devices(writer.session()).contains(&signer));
-            let news =
+            let erased_gap =
                 (is_foreign && !header.is_of_present_files()).then(|| Gap::new(GapKind::Erased, &above, 0, false));
-            if news.is_some() || recorded.is_some() || Gaps::names(&first, &self.name) {
+            if erased_gap.is_some() || recorded.is_some() || Gaps::names(&first, &self.name) {
                 let all = recorded.unwrap_or_else(|| Gaps::unnamed(header.left_out));
                 let gaps = Gaps::from_iter(
                     all.all()
                         .iter()
                         .filter(|gap| only.is_some() || !is_within(&gap.path, &self.name))
                         .cloned()
-                        .chain(news),
+                        .chain(erased_gap),
                 );
                 header.left_out = gaps.open().map(|gap| gap.count).fold(0, u64::saturating_add);
                 gaps.give(&mut first, header.time_ms);
@@ -162,7 +171,7 @@ impl Target {
     }
 }
 
-/// The entry that carries a snapshot's records, or that will carry them `without` a folder.
+/// Returns the first folder, which carries a snapshot's records. With `without`, it skips that folder and its contents.
 async fn first_folder(reader: &Reader, without: Option<&Bytes>) -> Result<Option<(Bytes, Entry)>, SessionError> {
     let mut scan = reader.scan(Bytes::new());
     while let Some((key, entry)) = scan.next().await? {

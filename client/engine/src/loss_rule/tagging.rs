@@ -1,4 +1,7 @@
-//! Tells pictures that have got new tags from pictures that malware has scrambled.
+//! Distinguishes pictures that have only got new metadata ("tags") from pictures that ransomware has encrypted.
+//!
+//! Tagging an album rewrites every file in it, which would look like a large loss. So a sample of the rewritten JPEG
+//! and PNG files is downloaded, and compared without its metadata.
 
 use std::collections::BTreeMap;
 
@@ -9,39 +12,42 @@ use crate::session::{Reader, SessionError, is_loss};
 use crate::vault::content::{Piece, Pieces};
 use crate::vault::entry::Entry;
 
-/// So many pictures stand for all.
-const SAMPLE: usize = 6;
+/// The number of pictures in the sample.
+const SAMPLE_SIZE: usize = 6;
 
-/// Most bytes of a picture that are fetched, and most bytes that tags add or remove.
-const FETCHED: u64 = 6 << 20;
+/// The maximum number of bytes that are downloaded of one picture.
+const MAX_FETCHED_BYTES: u64 = 6 << 20;
+
+/// The maximum number of bytes by which new tags can change a picture's size.
 const TAGS_LIMIT: u64 = 256 << 10;
 
-/// Most chunks of a picture.
-const CHUNKS: usize = 1024;
+/// A picture with more chunks than this is not examined.
+const MAX_CHUNKS: usize = 1024;
 
-const JPEG: &[u8] = b"\xff\xd8";
-const PNG: &[u8] = b"\x89PNG\r\n\x1a\n";
+const JPEG_MAGIC: &[u8] = b"\xff\xd8";
+const PNG_MAGIC: &[u8] = b"\x89PNG\r\n\x1a\n";
 
 /// A sample of the pictures that were rewritten, each with its old and its new entry.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct RewrittenPictures {
+    /// Keyed by a hash, so that keeping the smallest keys gives a pseudo-random sample.
     sample: BTreeMap<Digest, (Entry, Entry)>,
 }
 
 impl RewrittenPictures {
-    /// Returns whether the file is a picture that has about its old size.
+    /// Offers a rewritten file for the sample. Returns whether it is a picture of about its old size.
     pub(crate) fn add(&mut self, key: &[u8], old: &Entry, new: &Entry) -> bool {
         if !is_picture(key) || old.size.abs_diff(new.size) > TAGS_LIMIT.min(old.size / 2) {
             return false;
         }
         self.sample.insert(Digest::of(&[key, &old.identity()].concat()), (old.clone(), new.clone()));
-        if self.sample.len() > SAMPLE {
+        if self.sample.len() > SAMPLE_SIZE {
             self.sample.pop_last();
         }
         true
     }
 
-    /// Whether there are some, and only their tags have changed. It fetches the chunks in which they differ.
+    /// Returns whether the sample is not empty, and only its tags have changed. This downloads the chunks that differ.
     pub(crate) async fn are_tagged(&self, older: &Reader, newer: &Reader) -> Result<bool, SessionError> {
         for (old, new) in self.sample.values() {
             match is_tagged((older, old), (newer, new)).await {
@@ -54,22 +60,25 @@ impl RewrittenPictures {
     }
 }
 
+/// Returns whether two versions of a picture differ only in their tags.
 async fn is_tagged(old: (&Reader, &Entry), new: (&Reader, &Entry)) -> Result<bool, SessionError> {
     let mut lists = [Vec::new(), Vec::new()];
     for ((reader, entry), list) in [old, new].into_iter().zip(&mut lists) {
         let mut pieces = Pieces::whole(entry);
         while let Some(Piece::Chunk { chunk, .. }) = pieces.next(reader, reader.keys()).await? {
             list.push((chunk.id, chunk.size));
-            if list.len() > CHUNKS {
+            if list.len() > MAX_CHUNKS {
                 return Ok(false);
             }
         }
     }
+
+    // Tags are near the start, so skip the chunks that both versions have at their end.
     let same_end = lists[0].iter().rev().zip(lists[1].iter().rev()).take_while(|(old, new)| old == new);
     let same_bytes = same_end.map(|((_, size), _)| *size).fold(0, u64::saturating_add);
     let mut starts = Vec::new();
     for (reader, entry) in [old, new] {
-        let length @ ..=FETCHED = entry.size.saturating_sub(same_bytes) else { return Ok(false) };
+        let length @ ..=MAX_FETCHED_BYTES = entry.size.saturating_sub(same_bytes) else { return Ok(false) };
         starts.push(reader.open(entry.clone()).read_at(0, length as usize).await?);
     }
     Ok(differ_only_in_tags(&starts[0], &starts[1]))
@@ -79,10 +88,10 @@ fn differ_only_in_tags(old: &[u8], new: &[u8]) -> bool {
     without_tags(old).is_some_and(|picture| Some(picture) == without_tags(new))
 }
 
-/// The start of a JPEG or a PNG file, without its metadata.
+/// Returns the start of a JPEG or PNG file without its metadata.
 fn without_tags(file: &[u8]) -> Option<Vec<u8>> {
-    let is_jpeg = file.starts_with(JPEG);
-    let mut rest = file.strip_prefix(if is_jpeg { JPEG } else { PNG })?;
+    let is_jpeg = file.starts_with(JPEG_MAGIC);
+    let mut rest = file.strip_prefix(if is_jpeg { JPEG_MAGIC } else { PNG_MAGIC })?;
     let mut picture = Vec::new();
     while let Some((length, is_tag)) = if is_jpeg { jpeg_segment(rest) } else { png_chunk(rest) }
         && let Some((part, next)) = rest.split_at_checked(length)
@@ -94,13 +103,14 @@ fn without_tags(file: &[u8]) -> Option<Vec<u8>> {
     Some(picture)
 }
 
-/// The length of the next segment, and whether it is an application's or a comment. `None` at the start of the scan.
+/// Returns the length of the next JPEG segment, and whether it is metadata (APPn or COM). Returns `None` at the image
+/// data.
 fn jpeg_segment(bytes: &[u8]) -> Option<(usize, bool)> {
     let [0xff, marker, high, low] = *bytes.first_chunk()? else { return None };
     (marker != 0xda).then(|| (2 + usize::from(u16::from_be_bytes([high, low])), matches!(marker, 0xe0..=0xef | 0xfe)))
 }
 
-/// The length of the next chunk with its frame, and whether it is an ancillary one.
+/// Returns the length of the next PNG chunk including its framing, and whether it is an ancillary (metadata) chunk.
 fn png_chunk(bytes: &[u8]) -> Option<(usize, bool)> {
     let (length, name) = bytes.split_first_chunk()?;
     Some(((u32::from_be_bytes(*length) as usize).checked_add(12)?, name.first()?.is_ascii_lowercase()))
@@ -111,11 +121,11 @@ mod tests {
     use super::*;
 
     fn jpeg(tag: &[u8]) -> Vec<u8> {
-        [JPEG, &[0xff, 0xe1, 0, tag.len() as u8 + 2], tag, b"\xff\xdb\0\x04QT\xff\xdapixels"].concat()
+        [JPEG_MAGIC, &[0xff, 0xe1, 0, tag.len() as u8 + 2], tag, b"\xff\xdb\0\x04QT\xff\xdapixels"].concat()
     }
 
     fn png(tag: &[u8]) -> Vec<u8> {
-        [PNG, &[0, 0, 0, tag.len() as u8], b"tEXt", tag, b"CRC.\0\0\0\x04IDATdataCRC."].concat()
+        [PNG_MAGIC, &[0, 0, 0, tag.len() as u8], b"tEXt", tag, b"CRC.\0\0\0\x04IDATdataCRC."].concat()
     }
 
     #[test]
@@ -134,7 +144,7 @@ mod tests {
     proptest::proptest! {
         #[test]
         fn no_bytes_make_a_picture_longer(rest: Vec<u8>) {
-            for file in [[JPEG, b"\xff", &rest].concat(), [PNG, &[0; 3], &rest].concat()] {
+            for file in [[JPEG_MAGIC, b"\xff", &rest].concat(), [PNG_MAGIC, &[0; 3], &rest].concat()] {
                 assert!(without_tags(&file).unwrap().len() < file.len());
             }
         }

@@ -1,4 +1,6 @@
-//! A lost computer's folders on other disks than its own. Such a disk may have survived, and is then not fetched.
+//! Finds a lost computer's backed-up folders that were on a separate disk which is not attached here.
+//!
+//! Such a disk may have survived the loss, so the user is asked before its files are downloaded (see `survivors`).
 
 use std::path::PathBuf;
 
@@ -7,38 +9,38 @@ use super::places::below;
 use crate::disks::{FolderOnDisk, MountedDisks};
 use crate::os::names;
 
-/// Where desktops mount disks. Version 0.4.0 has left no better sign of one.
-const DESKTOPS: [&str; 3] = ["/media", "/run/media", "/Volumes"];
+/// Where desktops mount removable disks. Backups of version 0.4.0 do not record their disks, so this is the only hint.
+const DESKTOP_MOUNT_FOLDERS: [&str; 3] = ["/media", "/run/media", "/Volumes"];
 
-/// A folder of the nightly backup whose disk is not in its old place on this computer.
+/// A folder of the nightly backup whose disk is not mounted at its old path on this computer.
 #[derive(Debug, Clone)]
 pub struct AbsentFolder {
-    /// Its old place.
+    /// Its old path, as a local path.
     pub place: PathBuf,
+    /// The size of its files in bytes.
     pub bytes: u64,
+    /// Its path as the snapshot stores it.
     pub(super) path: Vec<u8>,
     pub(super) disk: FolderOnDisk,
 }
 
 impl AbsentFolder {
-    /// A path of the computer's nightly backup, if it is such a folder.
+    /// Returns the folder for a path of the computer's nightly backup, if it was on a disk that is absent here.
     pub(super) fn of(computer: &LostComputer, path: &[u8], bytes: u64) -> Option<Self> {
         let recorded = computer.setup.as_ref().and_then(|(setup, _)| setup.disks.get(str::from_utf8(path).ok()?));
-        let is_on_desktop = DESKTOPS.iter().any(|folder| below(path, folder.as_bytes()).is_some());
+        let is_on_desktop = DESKTOP_MOUNT_FOLDERS.iter().any(|folder| below(path, folder.as_bytes()).is_some());
         let mut disk = recorded.cloned().or(is_on_desktop.then(FolderOnDisk::default))?;
         disk.is_external |= is_on_desktop;
         disk.stand_in = Some(computer.main().id.clone());
-        // Even a look at a server of Windows could reach a thief.
+        // Skip Windows network paths. In a forged backup, even checking one could contact a thief's server.
         let place = names::local(path.strip_prefix(b"/").filter(|rest| !rest.starts_with(b"UNC/"))?)?;
-        (place.to_str().is_some() && MountedDisks::now().lacks(&place)).then(|| Self {
-            place,
-            bytes,
-            path: path.into(),
-            disk,
-        })
+        if place.to_str().is_none() || !MountedDisks::now().lacks(&place) {
+            return None;
+        }
+        Some(Self { place, bytes, path: path.into(), disk })
     }
 
-    /// Whether its disk was plugged in or a share, and not built in.
+    /// Returns whether the disk was removable or a network share, rather than built in.
     #[must_use]
     pub fn is_external(&self) -> bool {
         self.disk.is_external

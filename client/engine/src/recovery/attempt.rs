@@ -1,8 +1,10 @@
-//! One run of a recovery: it compares, fetches what is missing in waves, and compares again.
+//! One run of a recovery: compares the backup with the disk, downloads what is missing, and compares again.
 //!
-//! It never takes a wave's word for what is back.
+//! A plan consists of *parts*, each one backed-up path from one snapshot. Files are downloaded in *waves*, the small
+//! and recent ones first. Only a comparison decides what counts as restored, never the result of a wave.
 
-use std::io::{self, ErrorKind};
+use std::io;
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -25,17 +27,18 @@ use crate::message::Message;
 use crate::session::{Session, is_loss};
 use crate::vault::entry::Kind;
 
-/// How long one wave waits for absent machines, and one run for an absent disk. The next run tries again.
-const WAIT: Duration = Duration::from_secs(30);
+/// How long one wave waits for offline nodes, and one run for an absent disk. The next run tries again.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Absent machines and disks hold the backups up until they were tried on so many days, and no file came.
-const PATIENCE_DAYS: usize = 7;
+/// Offline nodes and absent disks block the backups until the recovery has tried on this many days without progress.
+const MAX_WAITING_DAYS: usize = 7;
 const DAY_MS: u64 = 86_400_000;
 
-/// What keeps files away for now.
+/// The temporary reasons why files are missing.
 #[derive(Default)]
 struct Obstacles {
-    machines: bool,
+    /// Needed nodes are offline.
+    nodes_offline: bool,
     /// A disk is absent, full or read-only.
     disk: Option<FileError>,
 }
@@ -45,19 +48,20 @@ struct OpenPart<'a> {
     number: usize,
     source: PartSource<'a>,
     difference: Difference,
-    /// Has the reasons for which this round's waves have left files out.
+    /// The reasons for which this round's waves have left files out.
     failures: Mutex<Tally>,
 }
 
 /// When a part is compared.
 #[derive(Clone, Copy, PartialEq)]
-enum Occasion {
+enum ComparisonPhase {
     Start,
     AfterWave,
     /// The recovery is about to end.
     End,
 }
 
+/// The context of one run.
 pub(super) struct Attempt<'a> {
     pub(super) recovery: &'a mut Recovery,
     pub(super) session: &'a Session,
@@ -72,7 +76,7 @@ fn unmounted(folder: &Path) -> FileError {
     FileError::Write(folder.into(), io::Error::other("its disk is not mounted"))
 }
 
-/// Creates a part's folder. Returns false if all its files must go aside instead.
+/// Creates a part's target folder. Returns false if all of its files must be put aside instead.
 fn make_target(source: &PartSource<'_>) -> Result<bool, FileError> {
     let (key, entry) = &source.root;
     if entry.kind != Kind::Dir && source.diverts(key) {
@@ -83,7 +87,7 @@ fn make_target(source: &PartSource<'_>) -> Result<bool, FileError> {
     let is_taken = match error.kind() {
         // A file or a dead link is in the way.
         ErrorKind::AlreadyExists | ErrorKind::NotADirectory => true,
-        // Outside the home folder, this is how an absent disk looks.
+        // Outside the home folder, this error usually means that a disk is not mounted.
         ErrorKind::PermissionDenied => folder.starts_with(&source.places.home) && source.places.home.is_dir(),
         _ => false,
     };
@@ -91,34 +95,40 @@ fn make_target(source: &PartSource<'_>) -> Result<bool, FileError> {
 }
 
 impl Attempt<'_> {
+    /// Restores what it can, and saves the result in the recovery.
     pub(super) async fn run(mut self) -> Result<(), FileError> {
         let plan = self.recovery.plan.clone();
         let backups = Backups::list(self.session, &plan).await?;
         let mut parts = Vec::new();
         let mut lacks_backups = false;
         for (number, part) in plan.parts.iter().enumerate() {
-            let place = plan.places.of(&part.path);
+            let local_path = plan.places.of(&part.path);
             match PartSource::open(&plan, number, &backups, self.home).await {
                 Ok(Some(source)) => {
                     let failures = Mutex::new(Tally::default());
                     parts.push(OpenPart { number, source, difference: Difference::default(), failures });
                 }
                 Ok(None) => {
-                    let why =
+                    let cause =
                         if backups.may_lack_some { "its backup cannot be found now" } else { "its backup is gone" };
-                    lacks_backups |= self.miss_part(number, &place, &io::Error::other(why)) && backups.may_lack_some;
+                    lacks_backups |= self.record_unreadable_part(number, &local_path, &io::Error::other(cause))
+                        && backups.may_lack_some;
                 }
-                Err(why) if is_loss(&why) => lacks_backups |= self.miss_part(number, &place, &why),
-                Err(why) => return Err(why.into()),
+                Err(cause) if is_loss(&cause) => {
+                    lacks_backups |= self.record_unreadable_part(number, &local_path, &cause)
+                }
+                Err(cause) => return Err(cause.into()),
             }
         }
+
         let lacks_backups = lacks_backups && !self.session.connection().nodes_away().await.is_empty();
-        let mut obstacles = self.outlast_absent_disk(&mut parts, Occasion::Start).await?;
-        obstacles.machines |= lacks_backups;
+        let mut obstacles = self.round_with_disk_retry(&mut parts, ComparisonPhase::Start).await?;
+        obstacles.nodes_offline |= lacks_backups;
         if self.recovery.ended_ms.is_none() && !self.must_wait(&obstacles) {
-            obstacles = self.outlast_absent_disk(&mut parts, Occasion::End).await?;
+            obstacles = self.round_with_disk_retry(&mut parts, ComparisonPhase::End).await?;
         }
-        // An older file may be all that there is while a newer one is missing.
+
+        // Keep the files of earlier plans while any file is missing, because one of them may be its only version.
         let is_whole = self.recovery.progress.parts.values().all(|part| part.tally.left_out == 0);
         if is_whole && self.recovery.progress.has_leftovers {
             Box::pin(self.clear_leftovers(&backups, &parts)).await?;
@@ -126,12 +136,13 @@ impl Attempt<'_> {
         self.conclude(obstacles)
     }
 
+    /// Removes the files that an earlier plan has restored, and that the old computer has since deleted or moved.
     async fn clear_leftovers(&mut self, backups: &Backups<'_>, parts: &[OpenPart<'_>]) -> Result<(), FileError> {
         let session = self.session;
         let plan = &mut self.recovery.plan;
         let sources = &Vec::from_iter(parts.iter().map(|part| &part.source));
         let mut tally = LeftoverTally::default();
-        let mut is_judged = true;
+        let mut was_checked = true;
         for OpenPart { number, source, .. } in parts {
             let part = &plan.parts[*number];
             for earlier in plan.superseded.iter().filter(|it| it.path == part.path && it.snapshot != part.snapshot) {
@@ -141,38 +152,40 @@ impl Attempt<'_> {
                     let Some(coverage) = backups.coverage_of(part) else { return Ok(false) };
                     Leftovers { session, source, sources, older, gaps }.clear(coverage, &mut tally).await.map(|()| true)
                 };
-                is_judged &= cleared.await.or_else(|why| if is_loss(&why) { Ok(false) } else { Err(why) })?;
+                was_checked &= cleared.await.or_else(|cause| if is_loss(&cause) { Ok(false) } else { Err(cause) })?;
             }
         }
+
         if tally.put_aside > 0 {
             let folder = human::path(&plan.places.aside.join(DELETED));
             let files = human::count(tally.put_aside, "file");
             plan.note(Message::plain(format!("Deleted there since, and now in {folder}: {files}.")));
         }
-        if tally.stuck > 0 || !is_judged {
+        if tally.stuck > 0 || !was_checked {
             plan.note(Message::plain("Some files that were deleted or moved there since may still be here."));
         }
         self.recovery.progress.has_leftovers = false;
         Ok(())
     }
 
-    /// Notes why a part cannot be read. Returns whether any of its files is missing.
-    fn miss_part(&mut self, number: usize, place: &Path, why: &dyn std::error::Error) -> bool {
+    /// Records why a part cannot be read. Returns whether any of its files is missing.
+    fn record_unreadable_part(&mut self, number: usize, local_path: &Path, cause: &dyn std::error::Error) -> bool {
         let result = self.recovery.progress.parts.entry(number).or_insert_with(|| {
             let mut unknown = PartResult::default();
-            unknown.miss(gap_at(place, 1, 0));
+            unknown.miss(gap_at(local_path, 1, 0));
             unknown
         });
         if result.tally.left_out > 0 {
             result.tally.reasons.clear();
-            result.tally.explain(place, why);
+            result.tally.explain(local_path, cause);
         }
         result.tally.left_out > 0
     }
 
+    /// Returns whether the recovery should stay pending because of these obstacles.
     fn must_wait(&self, obstacles: &Obstacles) -> bool {
-        let has_patience = self.recovery.ended_ms.is_none() && self.recovery.waited.len() < PATIENCE_DAYS;
-        has_patience && (obstacles.machines || obstacles.disk.is_some())
+        let may_wait = self.recovery.ended_ms.is_none() && self.recovery.waited.len() < MAX_WAITING_DAYS;
+        may_wait && (obstacles.nodes_offline || obstacles.disk.is_some())
     }
 
     /// Ends the recovery, unless the obstacles are worth waiting for.
@@ -186,15 +199,20 @@ impl Attempt<'_> {
             self.recovery.ended_ms.get_or_insert(now_ms);
             self.recovery.progress.is_handed_over = true;
         }
-        self.recovery.progress.waits_only_for_disk = !obstacles.machines;
+        self.recovery.progress.waits_only_for_disk = !obstacles.nodes_offline;
         self.save(true)?;
-        obstacles.disk.filter(|_| must_wait).map_or(Ok(()), Err)
+        match obstacles.disk {
+            Some(error) if must_wait => Err(error),
+            _ => Ok(()),
+        }
     }
 
-    /// Saves the sum of all parts. Files count as left out only once they `were_tried`.
+    /// Saves the totals of all parts. Missing files count as left out only once they `were_tried`.
     fn save(&mut self, were_tried: bool) -> Result<(), FileError> {
         let mut sum = PartResult::default();
-        self.recovery.progress.parts.values().for_each(|part| sum.add(part));
+        for part in self.recovery.progress.parts.values() {
+            sum.add(part);
+        }
         if self.recovery.ended_ms.is_some() {
             self.recovery.gaps = sum.gaps;
         } else if !were_tried {
@@ -204,42 +222,45 @@ impl Attempt<'_> {
         self.recovery.write(self.vault).map_err(|error| FileError::Write(recovery::recovery_file(&self.vault), error))
     }
 
-    /// Repeats a round for a short while if a disk is absent, as its cable may only have slipped.
-    async fn outlast_absent_disk(
+    /// Runs a round, and repeats it for a short while if a disk is absent, because its cable may only have slipped.
+    async fn round_with_disk_retry(
         &mut self,
         parts: &mut [OpenPart<'_>],
-        occasion: Occasion,
+        phase: ComparisonPhase,
     ) -> Result<Obstacles, FileError> {
         let mut deadline = None;
         loop {
             let bytes = self.recovery.tally.bytes;
-            let obstacles = self.round(parts, occasion).await?;
-            deadline.take_if(|_| self.recovery.tally.bytes > bytes);
+            let obstacles = self.round(parts, phase).await?;
+            if self.recovery.tally.bytes > bytes {
+                deadline = None;
+            }
             let lasting = [ErrorKind::StorageFull, ErrorKind::QuotaExceeded, ErrorKind::ReadOnlyFilesystem];
             let may_return =
-                matches!(&obstacles.disk, Some(FileError::Write(_, why)) if !lasting.contains(&why.kind()));
+                matches!(&obstacles.disk, Some(FileError::Write(_, cause)) if !lasting.contains(&cause.kind()));
             let now = Instant::now();
-            if !may_return || !self.must_wait(&obstacles) || now >= *deadline.get_or_insert(now + WAIT) {
+            if !may_return || !self.must_wait(&obstacles) || now >= *deadline.get_or_insert(now + WAIT_TIMEOUT) {
                 return Ok(obstacles);
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// Tries each missing file once.
-    async fn round(&mut self, parts: &mut [OpenPart<'_>], occasion: Occasion) -> Result<Obstacles, FileError> {
+    /// Compares all parts, and tries to download each missing file once.
+    async fn round(&mut self, parts: &mut [OpenPart<'_>], phase: ComparisonPhase) -> Result<Obstacles, FileError> {
         self.restart_progress();
         for part in parts.iter_mut() {
             part.failures.lock().reasons.clear();
-            self.compare(part, occasion).await?;
+            self.compare(part, phase).await?;
         }
+
         let mut obstacles = Obstacles::default();
         for wave in 0..WAVES {
             for part in parts.iter_mut().filter(|part| part.difference.waves.contains(&wave)) {
                 let fetched = self.fetch(part, wave).await;
-                let occasion = if fetched.is_ok() { Occasion::AfterWave } else { Occasion::Start };
+                let phase = if fetched.is_ok() { ComparisonPhase::AfterWave } else { ComparisonPhase::Start };
                 match fetched {
-                    Ok(waits) => obstacles.machines |= waits,
+                    Ok(waits) => obstacles.nodes_offline |= waits,
                     // The other parts may lie on other disks.
                     Err(error @ FileError::Write(..)) => {
                         part.failures.lock().explain(&part.source.target.folder, &error);
@@ -248,20 +269,23 @@ impl Attempt<'_> {
                     Err(error) => return Err(error),
                 }
                 let missing = part.difference.result.tally.left_out;
-                self.compare(part, occasion).await?;
+                self.compare(part, phase).await?;
                 if part.difference.result.tally.left_out < missing {
                     self.recovery.waited.clear();
                 }
             }
         }
+
         for OpenPart { difference, .. } in parts {
             obstacles.disk = difference.needed_disk.as_deref().map(unmounted).or(obstacles.disk);
-            obstacles.machines |= difference.is_incomplete && !self.session.connection().nodes_away().await.is_empty();
+            obstacles.nodes_offline |=
+                difference.is_incomplete && !self.session.connection().nodes_away().await.is_empty();
         }
         Ok(obstacles)
     }
 
-    async fn compare(&mut self, part: &mut OpenPart<'_>, occasion: Occasion) -> Result<(), FileError> {
+    /// Compares one part with the disk, and saves the result.
+    async fn compare(&mut self, part: &mut OpenPart<'_>, phase: ComparisonPhase) -> Result<(), FileError> {
         let progress = &mut self.recovery.progress;
         let comparison = Comparison {
             source: &part.source,
@@ -269,15 +293,16 @@ impl Attempt<'_> {
             choices: &self.choices,
             reporter: self.reporter,
             trusts_times: progress.read_parts.contains(&part.number),
-            looks_again: occasion == Occasion::End && !progress.is_handed_over,
-            follows_wave: occasion == Occasion::AfterWave,
-            needs_syncs: occasion != Occasion::AfterWave || !part.failures.lock().reasons.is_empty(),
+            looks_again: phase == ComparisonPhase::End && !progress.is_handed_over,
+            follows_wave: phase == ComparisonPhase::AfterWave,
+            needs_syncs: phase != ComparisonPhase::AfterWave || !part.failures.lock().reasons.is_empty(),
             unsynced: Vec::new(),
             repository: None,
             is_handed_over: progress.is_handed_over,
         };
         part.difference = Difference::default();
         part.difference = comparison.run(progress.disks.absent().into_iter().map(PathBuf::from).collect()).await?;
+
         let mut result = part.difference.result.clone();
         match &part.difference.needed_disk {
             Some(folder) => result.tally.explain(folder, &unmounted(folder)),
@@ -296,7 +321,7 @@ impl Attempt<'_> {
         self.reporter.report(Event::Advanced(self.recovery.tally.bytes));
     }
 
-    /// Restores one wave of a part. Returns whether some files wait for absent machines.
+    /// Restores one wave of a part. Returns whether some files need offline nodes.
     async fn fetch(&self, part: &OpenPart<'_>, wave: u8) -> Result<bool, FileError> {
         let OpenPart { source, difference, failures, .. } = part;
         let reporter = &|event: Event<'_>| {
@@ -309,7 +334,8 @@ impl Attempt<'_> {
             self.reporter.report(event);
         };
         let restore = Box::pin(async {
-            let options = RestoreOptions { preserve_all: true, keep: true, wait: WAIT, ..RestoreOptions::default() };
+            let options =
+                RestoreOptions { preserve_all: true, keep: true, wait: WAIT_TIMEOUT, ..RestoreOptions::default() };
             let restore = Restore { session: self.session, reader: &source.reader, home: self.home, options, reporter };
             let wave = Wave {
                 root: &source.root,
@@ -320,21 +346,24 @@ impl Attempt<'_> {
                 outdated: &source.outdated,
             };
             match restore.wave(wave).await {
-                // A single file that fails must not hold the others up.
-                Err(RestoreError { key: Some(key), source: why, .. }) => {
-                    failures.lock().explain(&source.target.of(&key), &why);
-                    Ok(matches!(why, FileError::Session(_)) && !self.session.connection().nodes_away().await.is_empty())
+                // The failure of a single file must not block the others.
+                Err(RestoreError { key: Some(key), source: cause, .. }) => {
+                    failures.lock().explain(&source.target.of(&key), &cause);
+                    Ok(matches!(cause, FileError::Session(_))
+                        && !self.session.connection().nodes_away().await.is_empty())
                 }
                 Err(error) => Err(error.source),
                 Ok(outcome) => {
                     if outcome.lacks_places {
-                        let why = io::Error::other("a file cannot be put aside, as others have its place here too");
-                        failures.lock().explain(&source.places.aside, &why);
+                        let cause = io::Error::other("a file cannot be put aside, as others have its place here too");
+                        failures.lock().explain(&source.places.aside, &cause);
                     }
                     Ok(outcome.waits)
                 }
             }
         });
+
+        // Stop as soon as a disk is unmounted, so that no files are written into its empty mount point.
         tokio::select! {
             biased;
             folder = self.recovery.progress.disks.next_to_leave(&difference.unmounted) => Err(unmounted(folder)),

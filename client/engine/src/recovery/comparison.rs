@@ -1,4 +1,8 @@
-//! Compares one part of a backup with this computer's disk. Only this decides what is back and what is still to fetch.
+//! Compares one part of a recovery's plan with the local disk, to find what is restored and what is still missing.
+//!
+//! Each file is looked for in the *ledger* (the record of earlier comparisons), at its own path, and in the folder for
+//! files that were put aside. A missing file is assigned to a *wave*, so that small and recent files are restored
+//! first.
 
 use std::collections::{HashMap, HashSet};
 use std::path::{Path, PathBuf};
@@ -21,42 +25,43 @@ use crate::vault::attributes::Attributes;
 use crate::vault::entry::{Entry, Kind};
 use crate::vault::path;
 
-/// Each file is in one of so many waves.
+/// The number of waves.
 pub(super) const WAVES: u8 = 4;
 
-/// A file is recent if it changed so many milliseconds before the backup, or later.
+/// A file is recent if it was modified at most this many milliseconds before the backup.
 const RECENT_MS: i64 = 90 * 86_400_000;
 
-/// The sizes in bytes of a document, and of a photo.
-const SMALL: u64 = 1 << 20;
-const MEDIUM: u64 = 16 << 20;
+/// The typical maximum sizes of a document and of a photo, in bytes.
+const DOCUMENT_SIZE: u64 = 1 << 20;
+const PHOTO_SIZE: u64 = 16 << 20;
 
-/// Most files that are synced together.
-const UNSYNCED: usize = 8192;
+/// The maximum number of files that are synced together.
+const MAX_UNSYNCED_FILES: usize = 8192;
 
+/// Returns the wave of a file in a backup that was made at `time_ms`.
 fn wave_of(entry: &Entry, time_ms: u64) -> u8 {
     let is_recent = entry.mtime_ns / 1_000_000 >= (time_ms as i64).saturating_sub(RECENT_MS);
     match entry.size {
-        ..=MEDIUM if is_recent => 0,
-        ..=SMALL => 1,
-        size if size <= MEDIUM || is_recent => 2,
+        ..=PHOTO_SIZE if is_recent => 0,
+        ..=DOCUMENT_SIZE => 1,
+        size if size <= PHOTO_SIZE || is_recent => 2,
         _ => 3,
     }
 }
 
-/// What a comparison has found.
+/// The result of a comparison.
 #[derive(Default)]
 pub(super) struct Difference {
     pub(super) result: PartResult,
     /// The folders whose disks were not mounted.
     pub(super) unmounted: Vec<PathBuf>,
-    /// One of them, if missing files belong there.
+    /// One of those folders, if missing files belong there.
     pub(super) needed_disk: Option<PathBuf>,
     /// Some files could not be compared, as a part of the backup cannot be read.
     pub(super) is_incomplete: bool,
     /// The keys to restore, each with its wave. A folder is in all waves.
     due: HashMap<ShortHash, Option<u8>>,
-    /// The waves that have something to do.
+    /// The waves that have anything to restore.
     pub(super) waves: HashSet<u8>,
 }
 
@@ -65,33 +70,34 @@ impl Difference {
         self.due.get(&short_hash(key)).is_some_and(|own| own.is_none_or(|own| own == wave))
     }
 
-    fn note_unread(&mut self, place: &Path, why: &SessionError) {
+    fn record_unreadable(&mut self, local_path: &Path, error: &SessionError) {
         self.is_incomplete = true;
-        self.result.tally.explain(place, why);
+        self.result.tally.explain(local_path, error);
     }
 }
 
+/// The state of one comparison.
 pub(super) struct Comparison<'a> {
     pub(super) source: &'a PartSource<'a>,
     pub(super) ledger: &'a mut Ledger,
     pub(super) choices: &'a Choices,
     pub(super) reporter: &'a dyn Reporter,
-    /// Whether a file with the right size and time needs no reading. That holds for the files that a wave has synced.
+    /// Whether a file with the right size and time is accepted without reading it. That is safe after a wave's sync.
     pub(super) trusts_times: bool,
-    /// Whether it also looks for the files that it has found before.
+    /// Whether files that the ledger lists as restored are checked again.
     pub(super) looks_again: bool,
-    /// Whether a wave has just ended, and has given the folders their modes and times.
+    /// Whether a wave has just ended, and has set the folders' modes and times.
     pub(super) follows_wave: bool,
-    /// Whether the member may have tidied up, so that waves must not touch what is back.
+    /// Whether the user may have reorganised the files, so that waves must not touch what was restored.
     pub(super) is_handed_over: bool,
-    /// Whether a file that it finds may be only in memory: it was copied in, or its wave was cut short.
+    /// Whether a file that is found may not be durable yet: the user copied it in, or its wave was interrupted.
     pub(super) needs_syncs: bool,
     pub(super) unsynced: Vec<UnsyncedSighting>,
     /// The repository that the current key is in.
     pub(super) repository: Option<RepositoryPlan>,
 }
 
-/// A sighting that enters the ledger once these paths are synced.
+/// A finding that is entered into the ledger once these paths are synced.
 pub(super) struct UnsyncedSighting {
     name: ShortHash,
     sighting: Sighting,
@@ -99,48 +105,50 @@ pub(super) struct UnsyncedSighting {
 }
 
 impl Comparison<'_> {
+    /// Runs the comparison. `unmounted` are the local folders whose disks are absent.
     pub(super) async fn run(mut self, unmounted: Vec<PathBuf>) -> Result<Difference, FileError> {
         let source = self.source;
         let (root, entry) = &source.root;
         let mut found = Difference { unmounted, ..Difference::default() };
-        let mut logs = HashSet::new();
+        let mut journals = HashSet::new();
         if entry.kind == Kind::Dir {
             let mut scan = source.reader.scan_whole(root.clone());
             let mut unlisted = Unlisted::default();
             let mut folders = PartResult::default();
             while let Some((key, entry)) = unlisted.entry(&mut scan).await? {
-                // A long run of files that need no request must not keep a signal waiting.
+                // Yield now and then, so that a long run of files without network requests does not delay a signal.
                 tokio::task::consume_budget().await;
-                if logs.remove(&key) || source.skips(&key) {
+                if journals.remove(&key) || source.skips(&key) {
                     continue;
                 }
                 self.enter_repository(&key).await?;
                 match entry.kind {
                     _ if self.repository_action() == Some(RepositoryAction::Skip) => {}
                     Kind::Dir => self.folder(&key, &mut found, &mut folders),
-                    _ => self.file(&key, &entry, &mut found, &mut logs).await?,
+                    _ => self.file(&key, &entry, &mut found, &mut journals).await?,
                 }
-                if self.unsynced.len() >= UNSYNCED {
+                if self.unsynced.len() >= MAX_UNSYNCED_FILES {
                     self.sync()?;
                 }
                 self.ledger.save_if_due()?;
             }
-            if let Some(why) = &unlisted.why {
-                found.note_unread(&source.target.folder, why);
+            if let Some(error) = &unlisted.why {
+                found.record_unreadable(&source.target.folder, error);
                 found.result.miss(gap_at(&source.target.folder, unlisted.files, unlisted.bytes));
             }
-            // The folders of missing files would only blur the count.
+            // Count missing folders only if no file is missing. Otherwise they would inflate the count.
             if found.result.tally.left_out == 0 {
                 found.result.add(&folders);
             }
         } else if !source.skips(root) {
-            self.file(root, entry, &mut found, &mut logs).await?;
+            self.file(root, entry, &mut found, &mut journals).await?;
         }
         self.sync()?;
         self.ledger.save()?;
         Ok(found)
     }
 
+    /// Decides what to do with a Git repository when the scan enters it.
     async fn enter_repository(&mut self, key: &Bytes) -> Result<(), SessionError> {
         let Some(group) = self.source.repository_of(key) else {
             self.repository = None;
@@ -158,6 +166,7 @@ impl Comparison<'_> {
         self.repository.as_ref().map(|plan| plan.action)
     }
 
+    /// Syncs the files that were found, and then enters them into the ledger.
     fn sync(&mut self) -> Result<(), FileError> {
         let paths = self.unsynced.iter().flat_map(|unsynced| &unsynced.paths).map(PathBuf::as_path);
         let folders = HashSet::<&Path>::from_iter(paths.clone().filter_map(Path::parent));
@@ -172,35 +181,41 @@ impl Comparison<'_> {
         Ok(())
     }
 
+    /// Checks one folder, and adds it to `missing` if it should exist but does not.
     fn folder(&mut self, key: &[u8], found: &mut Difference, missing: &mut PartResult) {
         let target = &self.source.target;
-        let place = target.of(key);
-        let name = short_hash(place.as_os_str().as_bytes());
+        let local_path = target.of(key);
+        let name = short_hash(local_path.as_os_str().as_bytes());
         let was_made = self.ledger.get(name).is_some();
-        let is_unmounted = found.unmounted.iter().any(|folder| place.starts_with(folder));
+        let is_unmounted = found.unmounted.iter().any(|folder| local_path.starts_with(folder));
         if is_unmounted || self.repository_action() == Some(RepositoryAction::Leave) {
             return;
         }
         if self.repository.as_ref().is_some_and(|plan| !plan.was_back) {
-            // Git needs its empty folders too. They come with the files of any wave.
+            // Git needs its empty folders too. They are created with the files of any wave.
             found.due.insert(short_hash(key), None);
         }
         if was_made && self.is_handed_over {
             return;
         }
         if self.source.diverts(key) {
-            // Empty folders go aside with the files of any wave.
-            return found.due.extend((!self.is_handed_over).then(|| (short_hash(key), None)));
+            // Empty folders are put aside with the files of any wave.
+            if !self.is_handed_over {
+                found.due.insert(short_hash(key), None);
+            }
+            return;
         }
-        let is_there = place.is_dir();
-        // Where something else is in the way, the folder's files go aside without it.
-        let is_blocked =
-            || place.symlink_metadata().is_ok() || !target.folder.is_dir() || !target.leads_straight_to(&place);
+
+        let is_there = local_path.is_dir();
+        // If something else blocks the folder's path, its files are put aside and the folder is not missing.
+        let is_blocked = || {
+            local_path.symlink_metadata().is_ok() || !target.folder.is_dir() || !target.leads_straight_to(&local_path)
+        };
         if !is_there && was_made && !self.looks_again {
             return;
         }
         if !is_there && !is_blocked() {
-            let gap = gap_at(&place, 1, 0);
+            let gap = gap_at(&local_path, 1, 0);
             missing.miss(gap.clone());
             if self.choices.judge(gap).accepted {
                 return;
@@ -210,95 +225,104 @@ impl Comparison<'_> {
             self.ledger.set(name, Some(Sighting::InPlace));
         }
         found.due.insert(short_hash(key), None);
-        if self.ledger.get(name).is_none() && !self.choices.judge(gap_at(&place, 1, 0)).accepted {
+        if self.ledger.get(name).is_none() && !self.choices.judge(gap_at(&local_path, 1, 0)).accepted {
             found.waves.insert(WAVES - 1);
         }
     }
 
-    /// Adds the keys of the file's `logs`, which it has dealt with too.
+    /// Checks one file. If it is a database, this also checks its journals, and adds their keys to `journals`.
     async fn file(
         &mut self,
         key: &Bytes,
         entry: &Entry,
         found: &mut Difference,
-        logs: &mut HashSet<Bytes>,
+        journals: &mut HashSet<Bytes>,
     ) -> Result<(), SessionError> {
-        let place = self.source.target.of(key);
+        let local_path = self.source.target.of(key);
         let wave = wave_of(entry, self.source.time_ms);
-        let absent_disk = found.unmounted.iter().find(|folder| place.starts_with(folder)).cloned();
-        let mut pieces = vec![Piece { key: key.clone(), entry: Some(entry.clone()) }];
-        let sighting = match self.add_logs(&mut pieces, logs).await.and(self.source.has_newer(key).await) {
+        let absent_disk = found.unmounted.iter().find(|folder| local_path.starts_with(folder)).cloned();
+        let mut members = vec![Piece { key: key.clone(), entry: Some(entry.clone()) }];
+        let sighting = match self.add_journals(&mut members, journals).await.and(self.source.has_newer(key).await) {
             Ok(true) => return Ok(()),
-            Ok(false) => self.find(&pieces, &place, absent_disk.is_some()).await,
-            Err(why) => Err(why),
+            Ok(false) => self.find(&members, &local_path, absent_disk.is_some()).await,
+            Err(error) => Err(error),
         };
-        let entries = pieces.iter().filter_map(|piece| piece.entry.as_ref());
+        let entries = members.iter().filter_map(|member| member.entry.as_ref());
         let count = entries.clone().count() as u64;
         let bytes = entries.map(|entry| entry.size).fold(0, u64::saturating_add);
         match sighting {
             Ok(Some(sighting @ (Sighting::InPlace | Sighting::Aside))) => {
                 let tally = &mut found.result.tally;
-                *(if sighting == Sighting::Aside { &mut tally.put_aside } else { &mut tally.files }) += count;
+                if sighting == Sighting::Aside {
+                    tally.put_aside += count;
+                } else {
+                    tally.files += count;
+                }
                 tally.bytes = tally.bytes.saturating_add(bytes);
-                // A wave can link a further name only to a file that it has met.
+                // A wave can create another hard link only to a file that it has processed itself.
                 let is_linked = !self.is_handed_over && Attributes::of(entry).is_ok_and(|it| it.linked.is_some());
-                if is_linked && LocalFile::at(&place).is_some_and(|local| local.looks_like(entry)) {
+                if is_linked && LocalFile::at(&local_path).is_some_and(|local| local.looks_like(entry)) {
                     found.due.insert(short_hash(key), Some(wave));
                 }
                 return Ok(());
             }
-            Err(why) if !is_loss(&why) => return Err(why),
-            _ if self.choices.judge(gap_at(&place, count, bytes)).accepted => {}
-            Err(why) => found.note_unread(&place, &why),
+            Err(error) if !is_loss(&error) => return Err(error),
+            _ if self.choices.judge(gap_at(&local_path, count, bytes)).accepted => {}
+            Err(error) => found.record_unreadable(&local_path, &error),
             Ok(_) if absent_disk.is_some() => found.needed_disk = absent_disk,
             Ok(_) => {
                 found.due.insert(short_hash(key), Some(wave));
                 found.waves.insert(wave);
             }
         }
-        found.result.miss(gap_at(&place, count, bytes));
+        found.result.miss(gap_at(&local_path, count, bytes));
         Ok(())
     }
 
-    async fn add_logs(&self, pieces: &mut Vec<Piece>, logs: &mut HashSet<Bytes>) -> Result<(), SessionError> {
+    /// Adds the journals to `members`, if its first member may be a database.
+    async fn add_journals(&self, members: &mut Vec<Piece>, journals: &mut HashSet<Bytes>) -> Result<(), SessionError> {
         let may_have_some = |entry: &Entry| entry.kind == Kind::File && databases::may_be_one(entry.size);
-        if pieces[0].entry.as_ref().is_some_and(may_have_some) {
-            for key in FileGroup::Database(pieces[0].key.clone()).companions().collect::<Vec<_>>() {
+        if members[0].entry.as_ref().is_some_and(may_have_some) {
+            for key in FileGroup::Database(members[0].key.clone()).companions().collect::<Vec<_>>() {
                 let entry = self.source.reader.get(&key).await?.filter(|entry| entry.kind == Kind::File);
-                logs.extend(entry.is_some().then(|| key.clone()));
-                pieces.push(Piece { key, entry });
+                if entry.is_some() {
+                    journals.insert(key.clone());
+                }
+                members.push(Piece { key, entry });
             }
         }
         Ok(())
     }
 
-    fn ledger_name(&self, pieces: &[Piece]) -> ShortHash {
-        let Piece { key, entry } = &pieces[0];
+    /// Returns the ledger key for this version of a file and its journals.
+    fn ledger_name(&self, members: &[Piece]) -> ShortHash {
+        let Piece { key, entry } = &members[0];
         if let Some((plan, entry)) = self.repository.as_ref().zip(entry.as_ref()) {
             return plan.ledger_name(self.source, key, entry);
         }
-        let versions = pieces.iter().flat_map(|piece| &piece.entry).flat_map(Entry::identity);
+        let versions = members.iter().flat_map(|member| &member.entry).flat_map(Entry::identity);
         short_hash(&Vec::from_iter(key.iter().copied().chain([0]).chain(versions)))
     }
 
-    /// Looks for a file in the ledger, in its place and aside, and notes the result.
+    /// Looks for a file in the ledger, at its own path and among the files put aside, and records the result.
     async fn find(
         &mut self,
-        pieces: &[Piece],
-        place: &Path,
+        members: &[Piece],
+        local_path: &Path,
         is_unmounted: bool,
     ) -> Result<Option<Sighting>, SessionError> {
         let source = self.source;
-        let key = &pieces[0].key;
-        // A thief's backup can have paths that lead out of the target. The wave refuses them, and says so.
-        if !path::file(key).is_ok_and(|plain| plain == key) || !place.starts_with(&source.target.folder) {
+        let key = &members[0].key;
+        // A forged backup can have paths that lead out of the target. The wave refuses and reports them.
+        if !path::file(key).is_ok_and(|plain| plain == key) || !local_path.starts_with(&source.target.folder) {
             return Ok(None);
         }
-        let name = self.ledger_name(pieces);
+
+        let name = self.ledger_name(members);
         let mut before = self.ledger.get(name);
         match self.repository_action() {
             Some(RepositoryAction::Leave) => return Ok(Some(Sighting::InPlace)),
-            // The members that came before the local repository was changed must go aside too.
+            // The members that were restored before the local repository changed must be put aside too.
             Some(RepositoryAction::Aside) if before == Some(Sighting::InPlace) => before = None,
             _ => {}
         }
@@ -306,40 +330,41 @@ impl Comparison<'_> {
         if is_unmounted || (was_back && !self.looks_again) {
             return Ok(before);
         }
+
         let trusts_times = was_back || (self.trusts_times && before.is_none());
         let mut sighting = None;
-        let target = Some(&source.target).filter(|_| !source.diverts(key));
-        for (destination, there) in [(target, Sighting::InPlace), (source.aside.as_ref(), Sighting::Aside)] {
+        let target = if source.diverts(key) { None } else { Some(&source.target) };
+        for (destination, location) in [(target, Sighting::InPlace), (source.aside.as_ref(), Sighting::Aside)] {
             let Some(destination) = destination else { continue };
-            // If the file went aside, what has its place is known to be something else.
-            let trusts_times = trusts_times && before.is_none_or(|before| before == there);
-            let mut occupant = source.occupant(pieces, destination, trusts_times, self.reporter).await?;
-            // An index that `git status` has rewritten is no change, and would not match the repository's new state.
+            // If the file was put aside, the file at its own path is known to be a different one.
+            let trusts_times = trusts_times && before.is_none_or(|before| before == location);
+            let mut occupant = source.occupant(members, destination, trusts_times, self.reporter).await?;
+            // An index that `git status` has rewritten is not a change, and would not match the repository's new state.
             if occupant == Occupant::Other
                 && !was_back
-                && there == Sighting::InPlace
-                && let Some(local) = LocalFile::at(place)
+                && location == Sighting::InPlace
+                && let Some(local) = LocalFile::at(local_path)
                 && self.repository.as_ref().is_some_and(|plan| !plan.group.is_significant(key, local.metadata.len()))
                 && source.aside.is_some()
             {
-                source.outdated.add(place, &local.metadata);
+                source.outdated.add(local_path, &local.metadata);
                 occupant = Occupant::Nothing;
             }
-            if occupant == Occupant::TheFile && self.needs_syncs && before != Some(there) {
-                let paths = pieces.iter().map(|piece| destination.of(&piece.key)).collect();
-                self.unsynced.push(UnsyncedSighting { name, sighting: there, paths });
-                return Ok(Some(there));
+            if occupant == Occupant::TheFile && self.needs_syncs && before != Some(location) {
+                let paths = members.iter().map(|member| destination.of(&member.key)).collect();
+                self.unsynced.push(UnsyncedSighting { name, sighting: location, paths });
+                return Ok(Some(location));
             }
-            // A file that was back here and differs now has been edited.
-            if occupant == Occupant::TheFile || (occupant == Occupant::Other && before == Some(there)) {
-                sighting = Some(there);
+            // A file that was restored here and differs now has been edited by the user.
+            if occupant == Occupant::TheFile || (occupant == Occupant::Other && before == Some(location)) {
+                sighting = Some(location);
                 break;
             }
             if occupant == Occupant::Other {
                 sighting = Some(Sighting::Other);
                 continue;
             }
-            // While the place is free, a copy aside is not enough: a remnant may have sent it there.
+            // While the file's own path is free, a copy put aside is not enough: a truncated file may have caused that.
             let is_free = destination.folder.is_dir() && destination.leads_straight_to(&destination.of(key));
             if is_free && before != Some(Sighting::Aside) {
                 break;

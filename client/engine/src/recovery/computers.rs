@@ -1,7 +1,8 @@
-//! The other computers that have backed up into a vault, with the backups that bring each of them back.
+//! Lists the other computers that have backed up into a vault, as the candidates for a recovery.
 //!
-//! The vault's notes say which devices make a computer. Where they are silent, as after version 0.4.0, the backups' own
-//! records join two keys. That can be forged, so it serves only here, where a person sees the result.
+//! A computer usually has two devices: its own key and a key for nightly backups. The vault's notes say which belong
+//! together. Without notes, as with version 0.4.0, the setup records in the backups are used instead. Those can be
+//! forged, so they are trusted only here, where the user sees the result before acting on it.
 
 mod twins;
 
@@ -23,17 +24,17 @@ use crate::session::{ListedSnapshot, Session, SessionError, State, is_loss};
 use crate::vault::path;
 use crate::vault::setup::{RecordedCopy, Setup, Trail};
 
-/// Most computers, and most lists of folders of each.
-const COMPUTERS: usize = 64;
-const LISTS: usize = 64;
+/// The maximum numbers of computers, and of different sets of backed-up paths for each.
+const MAX_COMPUTERS: usize = 64;
+const MAX_PATH_SETS: usize = 64;
 
-/// Most copies that a computer takes over.
-const COPIES: usize = 16;
+/// The maximum number of vault copies that a successor takes over.
+const MAX_COPIES: usize = 16;
 
-/// Most folders whose disks are recorded. The settings need the rest of the record.
-const DISKS: usize = 20;
+/// The maximum number of folders whose disks are recorded. The settings need the rest of the record's space.
+const MAX_RECORDED_DISKS: usize = 20;
 
-/// This computer's set-up, for its next snapshot. Every device of the vault can read that, so it has no password.
+/// Builds this computer's setup record for its next snapshot. Passwords are masked, as all devices can read the record.
 #[must_use]
 pub fn setup_here(vault: &VaultFolder) -> Setup {
     let text = |name: &str| {
@@ -41,8 +42,10 @@ pub fn setup_here(vault: &VaultFolder) -> Setup {
         Some(potluck_proto::text::Text::read(file, 1 << 20).ok()?.as_str().ok()?.to_owned())
     };
     let mut settings = Settings::read(vault).ok().flatten();
-    settings.iter_mut().for_each(|it| it.notify.smtp = masked(&it.notify.smtp));
-    let disks = disks::known_disks(vault).0.into_iter().take(DISKS);
+    if let Some(settings) = &mut settings {
+        settings.notify.smtp = masked(&settings.notify.smtp);
+    }
+    let disks = disks::known_disks(vault).0.into_iter().take(MAX_RECORDED_DISKS);
     Setup {
         home: home_here(),
         devices: devices_of(vault).map(|device| device.to_string()).collect(),
@@ -53,7 +56,7 @@ pub fn setup_here(vault: &VaultFolder) -> Setup {
         copies: Copies::of(vault)
             .all
             .into_iter()
-            .map(|(path, kept)| RecordedCopy { path: path.to_string_lossy().into(), updated_ms: kept.updated_ms })
+            .map(|(path, copy)| RecordedCopy { path: path.to_string_lossy().into(), updated_ms: copy.updated_ms })
             .collect(),
         disks: disks.map(|(path, disk)| (as_stored(&path).to_string_lossy().into(), disk)).collect(),
         ..Setup::default()
@@ -64,39 +67,40 @@ fn devices_of(vault: &VaultFolder) -> impl Iterator<Item = DeviceId> {
     [Some(vault.clone()), vault.nightly_device()].into_iter().flatten().flat_map(|folder| folder.device())
 }
 
-/// The newest snapshot of one list of folders.
+/// The newest snapshot of one set of backed-up paths.
 #[derive(Debug, Clone)]
 pub(super) struct List {
     pub(super) kept: ListedSnapshot,
-    /// A complete snapshot has this list. An unfinished one after it has all its files.
+    /// Some complete snapshot has these paths. An incomplete one after it still has all of that one's files.
     pub(super) is_whole: bool,
 }
 
-/// A computer other than this one.
+/// Another computer of this vault, whose files can be recovered.
 #[derive(Debug, Clone)]
 pub struct LostComputer {
     /// Its devices.
     pub devices: BTreeSet<DeviceId>,
     /// The device of its last backup is revoked.
     pub is_revoked: bool,
-    /// Its backups are those of the vault's owner. If not, it was added with fewer rights, perhaps for a friend.
+    /// Its backups were made with the owner's rights. If not, it is a restricted device, perhaps a friend's.
     pub is_owners: bool,
-    /// Its set-up, and the paths that this backs up. Versions before 0.4.0 recorded none.
+    /// Its setup record, and the paths of the backup that has it. Versions before 0.4.0 recorded none.
     pub setup: Option<(Setup, Vec<Bytes>)>,
     /// All its backups, the oldest first.
     pub backups: Vec<ListedSnapshot>,
-    /// Another computer has the same devices, as one is a copy of the other.
+    /// Another computer has the same devices, because one is a clone of the other.
     pub has_twin: bool,
+    /// The times of its recent backups, which distinguish it from a clone.
     pub(super) trail: Trail,
-    /// The member has chosen its last backup.
+    /// The user has chosen which of its backups counts as the last one.
     pub(super) is_chosen: bool,
-    /// The id of a later backup that does not count for that reason.
+    /// The id of its newest backup, if the user has chosen an earlier one.
     pub(super) passed_over: Option<String>,
-    /// Newest first. There is at least one.
+    /// One snapshot for each set of paths, the newest first. There is at least one.
     pub(super) lists: Vec<List>,
 }
 
-/// A backup's set-up, unless that is lost for good. The restore itself says what cannot be read.
+/// Reads a backup's setup record. One that is permanently lost counts as none; the restore reports the loss itself.
 async fn readable_setup(
     session: &Session,
     state: &State,
@@ -109,7 +113,8 @@ async fn readable_setup(
 }
 
 impl LostComputer {
-    /// Those with one of these snapshots, which are sorted by time. The one that has backed up last comes first.
+    /// Returns the computers that have made these snapshots, which must be sorted by time. The one that has backed up
+    /// last comes first.
     pub async fn all(session: &Session, state: &State, kept: &[ListedSnapshot]) -> Result<Vec<Self>, SessionError> {
         let own = own_devices(session);
         let noted = Notes::readable(session, state).await?.computers();
@@ -118,18 +123,20 @@ impl LostComputer {
             let is_place = |path: &Bytes| path.starts_with(b"/") && path::dir(path).is_ok();
             kept.snapshot.paths.iter().all(is_place) && !kept.snapshot.is_ahead(session.now_ms())
         };
-        // A thief's erasure leaves versions of the other computers' backups, which count as the stolen one's.
+        // An erasure by a thief rewrites other computers' backups, and those versions must not count as the stolen
+        // one's.
         let is_rewritten_by_thief = |kept: &ListedSnapshot| {
             kept.by
                 .zip(kept.snapshot.device)
                 .is_some_and(|(by, maker)| by != maker && table.distrusts(session.vault_id(), by))
         };
+
         let mut all = Vec::<Self>::new();
         for kept in kept.iter().rev().filter(|kept| is_of_files(kept) && !is_rewritten_by_thief(kept)) {
             let signer = signer_of(kept);
             let has_made = |it: &Self| signer.map_or(it.host() == kept.snapshot.host, |by| it.devices.contains(&by));
             let number = all.iter().position(has_made).unwrap_or(all.len());
-            if signer.is_some_and(|by| own.contains(&by)) || number == COMPUTERS {
+            if signer.is_some_and(|by| own.contains(&by)) || number == MAX_COMPUTERS {
                 continue;
             }
             if number == all.len() {
@@ -144,7 +151,9 @@ impl LostComputer {
             }
             all[number].add_older(session, state, kept).await?;
         }
-        all.iter_mut().for_each(|computer| computer.backups.reverse());
+        for computer in &mut all {
+            computer.backups.reverse();
+        }
         Box::pin(twins::told_apart(session, state, Self::joined(all, &own))).await
     }
 
@@ -163,7 +172,7 @@ impl LostComputer {
         }
     }
 
-    /// The caller reverses the backups once it has added all.
+    /// Adds a backup that is older than all added so far. The caller must reverse `backups` at the end.
     async fn add_older(&mut self, session: &Session, state: &State, kept: &ListedSnapshot) -> Result<(), SessionError> {
         self.backups.push(kept.clone());
         if self.add(kept, kept.snapshot.complete)
@@ -176,7 +185,7 @@ impl LostComputer {
         Ok(())
     }
 
-    /// The same computer with only these backups. There must be at least one.
+    /// Returns the same computer with only these backups. There must be at least one.
     async fn with(
         &self,
         session: &Session,
@@ -191,7 +200,7 @@ impl LostComputer {
         Ok(computer)
     }
 
-    /// As it was at one of its backups, which the member has `chosen`.
+    /// Returns the computer as it was at the backup that the user has `chosen`.
     pub async fn as_of(&self, session: &Session, state: &State, chosen: &ListedSnapshot) -> Result<Self, SessionError> {
         let earlier = self.backups.iter().take_while(|kept| kept.id != chosen.id).chain([chosen]).collect();
         let then = self.with(session, state, earlier).await?;
@@ -199,31 +208,33 @@ impl LostComputer {
         Ok(Self { is_chosen: true, passed_over, has_twin: self.has_twin, trail: self.trail.clone(), ..then })
     }
 
-    /// The devices that its set-up names. A device with fewer rights must not speak for others.
-    fn named(&self) -> BTreeSet<DeviceId> {
+    /// Returns the devices that its setup record names. A restricted device is not trusted to name any.
+    fn devices_in_setup(&self) -> BTreeSet<DeviceId> {
         let setup = self.setup.iter().filter(|_| self.is_owners);
         setup.flat_map(|(setup, _)| setup.devices.iter().take(2)).flat_map(|id| id.parse()).collect()
     }
 
-    /// Whether these are one computer's own key and its key for the night. Its set-up names both, if it has one.
-    fn is_one_with(&self, other: &Self) -> bool {
-        let admits = |one: &Self, other: &Self| one.setup.is_none() || other.devices.is_subset(&one.named());
+    /// Returns whether these are the own key and the nightly key of one computer. Any setup record must name both.
+    fn is_same_computer(&self, other: &Self) -> bool {
+        let admits = |one: &Self, other: &Self| one.setup.is_none() || other.devices.is_subset(&one.devices_in_setup());
         let are_two_kinds = self.last().by.is_some() != other.last().by.is_some() && self.is_owners && other.is_owners;
         are_two_kinds && self.host() == other.host() && admits(self, other) && admits(other, self)
     }
 
-    /// Makes computers of devices. It leaves this computer's `own` out.
+    /// Merges single devices into computers. This computer's `own` devices are never added to one.
     fn joined(devices: Vec<Self>, own: &BTreeSet<DeviceId>) -> Vec<Self> {
         let known = BTreeSet::from_iter(devices.iter().flat_map(|it| &it.devices).chain(own).copied());
         let mut all = Vec::<Self>::new();
         for older in devices {
-            let Some(newer) = all.iter_mut().find(|it| it.devices.len() == 1 && it.is_one_with(&older)) else {
+            let Some(newer) = all.iter_mut().find(|it| it.devices.len() == 1 && it.is_same_computer(&older)) else {
                 all.push(older);
                 continue;
             };
             let mut lists = [std::mem::take(&mut newer.lists), older.lists].concat();
             lists.sort_by_key(|list| std::cmp::Reverse(list.kept.snapshot.time_ms));
-            lists.iter().for_each(|list| _ = newer.add(&list.kept, list.is_whole));
+            for list in &lists {
+                newer.add(&list.kept, list.is_whole);
+            }
             newer.backups.extend(older.backups);
             newer.backups.sort_by_key(|kept| kept.snapshot.time_ms);
             if newer.setup.is_none() {
@@ -232,58 +243,62 @@ impl LostComputer {
             newer.devices.extend(older.devices);
             newer.setup = newer.setup.take().or(older.setup);
         }
-        // An own key that has never backed up belongs to the computer too.
-        all.iter_mut().for_each(|it| it.devices.extend(it.named().difference(&known)));
+        // A key that the setup record names belongs to the computer even if it has never backed up.
+        for computer in &mut all {
+            computer.devices.extend(computer.devices_in_setup().difference(&known));
+        }
         all
     }
 
-    /// Takes an older snapshot into account. Returns whether it is the newest of its list.
+    /// Takes an older snapshot into account. Returns whether it is the newest one of its set of paths.
     pub(super) fn add(&mut self, kept: &ListedSnapshot, is_whole: bool) -> bool {
         if let Some(newer) = self.lists.iter_mut().find(|list| list.kept.snapshot.paths == kept.snapshot.paths) {
             newer.is_whole |= is_whole;
             return false;
         }
-        let has_room = self.lists.len() < LISTS;
-        self.lists.extend(has_room.then(|| List { kept: kept.clone(), is_whole }));
-        has_room
+        let has_capacity = self.lists.len() < MAX_PATH_SETS;
+        if has_capacity {
+            self.lists.push(List { kept: kept.clone(), is_whole });
+        }
+        has_capacity
     }
 
-    /// Its newest snapshot.
+    /// Returns its newest snapshot.
     #[must_use]
     pub fn last(&self) -> &ListedSnapshot {
         &self.lists[0].kept
     }
 
-    /// Its only backup whose id begins with these four or more digits.
+    /// Returns its backup whose id begins with these four or more digits, if there is exactly one.
     #[must_use]
     pub fn backup(&self, digits: &str) -> Option<&ListedSnapshot> {
         let digits = digits.to_ascii_lowercase();
-        let mut fitting = self.backups.iter().filter(|kept| digits.len() >= 4 && kept.id.starts_with(&digits));
-        fitting.next().filter(|_| fitting.next().is_none())
+        let mut matching = self.backups.iter().filter(|kept| digits.len() >= 4 && kept.id.starts_with(&digits));
+        matching.next().filter(|_| matching.next().is_none())
     }
 
-    /// The copies that it claims to have looked after.
+    /// Returns the vault copies that its setup record lists.
     #[must_use]
     pub fn copies(&self) -> Vec<RecordedCopy> {
         let last_ms = self.last().snapshot.time_ms;
-        let recorded = self.setup.iter().flat_map(|(setup, _)| &setup.copies).take(COPIES);
-        // A date in the future would put the reminder off for ever.
+        let recorded = self.setup.iter().flat_map(|(setup, _)| &setup.copies).take(MAX_COPIES);
+        // A date in the future would postpone the reminder to update a copy indefinitely.
         recorded.map(|it| RecordedCopy { updated_ms: it.updated_ms.min(Some(last_ms)), ..it.clone() }).collect()
     }
 
-    /// Whether it has heard of its successor, and has made a backup without gaps since.
+    /// Returns whether it has seen that it has a successor, and has made a backup without gaps since.
     pub(super) fn has_made_last_backup(&self) -> bool {
         let last = &self.main().snapshot;
         last.complete && last.left_out == 0 && self.setup.as_ref().is_some_and(|(setup, _)| setup.is_last)
     }
 
-    /// Its name.
+    /// Returns its host name.
     #[must_use]
     pub fn host(&self) -> &str {
         &self.last().snapshot.host
     }
 
-    /// The newest snapshot of its nightly backup, or else its largest. Its successor backs the same folders up.
+    /// Returns the newest snapshot of its nightly backup, or else its largest. Its successor backs up the same folders.
     #[must_use]
     pub fn main(&self) -> &ListedSnapshot {
         let mut all = self.lists.iter().map(|list| &list.kept);
@@ -300,7 +315,7 @@ mod tests {
     use super::*;
     use crate::vault::snapshot::Snapshot;
 
-    /// A device whose set-up `names` these, if it has one. Those with even numbers are for the night.
+    /// Creates a device whose setup record `names` these devices, if there are any. Even numbers are nightly devices.
     fn device(number: u8, host: &str, names: &[u8]) -> LostComputer {
         let id = DeviceId([number; 32]);
         let paths = vec![Bytes::from(format!("/{number}"))];
@@ -326,14 +341,14 @@ mod tests {
     }
 
     #[test]
-    fn a_backup_by_hand_and_the_nightly_one_are_one_computer() {
+    fn manual_and_nightly_backups_belong_to_one_computer() {
         assert_eq!(joined(vec![device(1, "a", &[]), device(2, "a", &[1, 2])]), [[1, 2]]);
         assert_eq!(joined(vec![device(2, "a", &[]), device(1, "a", &[])]), [[1, 2]]);
         assert_eq!(joined(vec![device(2, "a", &[1, 2])]), [[1, 2]]);
     }
 
     #[test]
-    fn neither_a_name_nor_a_thiefs_word_makes_two_computers_one() {
+    fn neither_a_host_name_nor_a_forged_record_merges_two_computers() {
         assert_eq!(joined(vec![device(1, "a", &[]), device(3, "a", &[])]), [[1], [3]]);
         assert_eq!(joined(vec![device(2, "a", &[1, 2]), device(1, "a", &[1])]), [[2], [1]]);
         assert_eq!(joined(vec![device(2, "a", &[1, 2]), device(1, "b", &[])]), [[2], [1]]);

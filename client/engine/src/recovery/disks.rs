@@ -1,4 +1,6 @@
-//! Notices that a disk is no longer mounted. Files written into its empty mount point would vanish when it returns.
+//! Detects that a disk which a recovery writes to is no longer mounted.
+//!
+//! Files that are written into its empty mount point would be hidden as soon as the disk is mounted again.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -8,15 +10,15 @@ use serde::{Deserialize, Serialize};
 
 use crate::disks::MountedDisks;
 
-/// The time between two looks at the mounts.
+/// The time between two checks of the mount table.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The mount point that each of some folders has depended on.
+/// For each target folder, the mount point that it was on when the recovery began.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(transparent)]
 pub(super) struct Disks(BTreeMap<PathBuf, PathBuf>);
 
-/// A path without links. Its last parts need not exist.
+/// Resolves the links in a path, whose last components need not exist.
 pub(super) fn resolved(path: &Path) -> PathBuf {
     let real = |above: &Path| Some(above.canonicalize().ok()?.join(path.strip_prefix(above).ok()?));
     path.ancestors().find_map(real).unwrap_or_else(|| path.into())
@@ -27,19 +29,19 @@ fn mount_points() -> Vec<PathBuf> {
 }
 
 impl Disks {
-    /// Notes the disk that this place lies on, and those that are mounted inside it.
-    pub(super) fn note(&mut self, place: &Path) {
-        let real = resolved(place);
+    /// Records the disk that this path lies on, and the disks that are mounted inside it.
+    pub(super) fn note(&mut self, path: &Path) {
+        let real = resolved(path);
         let points = mount_points();
-        let own = points.iter().filter(|point| real.starts_with(point)).max().map(|point| (place.into(), point));
-        let inner = points.iter().filter_map(|point| Some((place.join(point.strip_prefix(&real).ok()?), point)));
+        let own = points.iter().filter(|point| real.starts_with(point)).max().map(|point| (path.into(), point));
+        let inner = points.iter().filter_map(|point| Some((path.join(point.strip_prefix(&real).ok()?), point)));
         // JSON holds only names that are UTF-8.
         for (folder, point) in own.into_iter().chain(inner).filter(|(a, b)| a.to_str().and(b.to_str()).is_some()) {
             self.0.entry(folder).or_insert_with(|| point.clone());
         }
     }
 
-    /// The folders whose disks are not mounted now.
+    /// Returns the folders whose disks are not mounted now.
     pub(super) fn absent(&self) -> Vec<&Path> {
         let points = mount_points();
         self.0.iter().filter(|(_, point)| !points.contains(point)).map(|(folder, _)| folder.as_path()).collect()

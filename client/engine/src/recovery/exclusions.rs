@@ -1,4 +1,6 @@
-//! Finds what a computer has lately excluded from its nightly backup. A recovery does not bring that, but names it.
+//! Finds the paths that a lost computer had recently excluded from its nightly backup.
+//!
+//! A recovery does not restore them, but tells the user which older backup still has them.
 
 use bytes::Bytes;
 
@@ -8,18 +10,18 @@ use crate::known_paths::comes_and_goes;
 use crate::session::{ListedSnapshot, Session, SessionError, State};
 use crate::vault::path;
 
-/// Most backups that are searched, and most paths that are named.
-const SEARCHED: usize = 30;
-const NAMED: usize = 5;
+/// The maximum numbers of backups that are searched, and of paths that are returned.
+const MAX_SEARCHED_BACKUPS: usize = 30;
+const MAX_PATHS: usize = 5;
 
-/// A file or folder that the nightly backup does not cover any more.
+/// A file or folder that the nightly backup no longer covers.
 pub(super) struct ExcludedPath<'a> {
     pub(super) key: Bytes,
     /// The last backup that has it.
     pub(super) last: &'a ListedSnapshot,
 }
 
-/// The latest exclusions come first.
+/// Returns the computer's recently excluded paths, the latest exclusion first.
 pub(super) async fn recent_exclusions<'a>(
     session: &Session,
     state: &State,
@@ -32,8 +34,9 @@ pub(super) async fn recent_exclusions<'a>(
     nightly.retain(|it| it.snapshot.complete && it.snapshot.paths == main.paths);
     let Some(newest) = nightly.last() else { return Ok(Vec::new()) };
     let mut coverage = Coverage::of(&newest.snapshot, reader(newest));
+
     let mut found = Vec::<ExcludedPath<'a>>::new();
-    for pair in nightly.windows(2).rev().take(SEARCHED) {
+    for pair in nightly.windows(2).rev().take(MAX_SEARCHED_BACKUPS) {
         let older = reader(pair[0]);
         let mut differences = older.differences(&reader(pair[1]));
         while let Some(difference) = differences.next().await? {
@@ -43,7 +46,7 @@ pub(super) async fn recent_exclusions<'a>(
                 continue;
             }
             found.push(ExcludedPath { key, last: pair[0] });
-            if found.len() == NAMED {
+            if found.len() == MAX_PATHS {
                 return Ok(found);
             }
         }

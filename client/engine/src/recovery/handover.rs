@@ -1,7 +1,8 @@
-//! The wait for a replaced computer's last backup, so that what has changed there comes over too.
+//! Waits for the last backup of a computer that is being replaced, so that its latest changes are recovered too.
 //!
-//! The old computer finds its successor in the vault, backs up once more, and stops. Only then are its keys retired.
-//! The retirements are signed beforehand, so the words need not stay on the new computer meanwhile.
+//! The old computer finds a note about its successor in the vault, backs up once more, and stops. Only then are its
+//! keys retired. The retirements are signed in advance, so the recovery phrase need not stay on the new computer
+//! meanwhile.
 
 use potluck_proto::cert::Revocation;
 use serde::{Deserialize, Serialize};
@@ -10,18 +11,21 @@ use super::computers::LostComputer;
 use crate::computers::note_successor;
 use crate::session::{Session, SessionError};
 
-/// The old computer is retired after so many milliseconds, even without its last backup.
-const PATIENCE_MS: u64 = 30 * 86_400_000;
+/// The old computer is retired after this many milliseconds, even without its last backup.
+const HANDOVER_TIMEOUT_MS: u64 = 30 * 86_400_000;
 
+/// The saved state of that wait.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct Handover {
-    /// Milliseconds since 1970.
+    /// The deadline, in milliseconds since 1970.
     until_ms: u64,
+    /// The signed retirements of the old computer's devices, not published yet.
     retirements: Vec<Vec<u8>>,
 }
 
 impl Handover {
-    /// Tells the `old` computer, through the vault. It needs the words and a quorum.
+    /// Signs the retirements, and notifies the `old` computer through the vault. It needs the recovery phrase and a
+    /// quorum.
     pub(super) async fn begin(session: &Session, old: &LostComputer) -> Result<Self, SessionError> {
         let mut retirements = Vec::new();
         for listed in session.devices().list(&session.history().state_onwards().await?).await? {
@@ -30,7 +34,7 @@ impl Handover {
             }
         }
         note_successor(session, &old.devices).await?;
-        Ok(Self { until_ms: session.now_ms().saturating_add(PATIENCE_MS), retirements })
+        Ok(Self { until_ms: session.now_ms().saturating_add(HANDOVER_TIMEOUT_MS), retirements })
     }
 
     pub(super) async fn is_overdue(&self, session: &Session) -> bool {
@@ -41,7 +45,7 @@ impl Handover {
         session.now_ms() >= self.until_ms
     }
 
-    /// Retires the old computer's keys. Returns whether that has worked for all of them.
+    /// Publishes the retirements. Returns whether that has succeeded for all of the old computer's keys.
     pub(super) async fn retire(&self, session: &Session) -> Result<bool, SessionError> {
         let mut are_all_retired = true;
         for signed in &self.retirements {

@@ -1,7 +1,7 @@
-//! Remembers which files a recovery has found on this computer, so that the member may edit or delete them afterwards.
+//! The *ledger* of a recovery: the files that it has already found on this computer.
 //!
-//! Without the ledger a recovery only does more: it reads files again, and brings deleted ones back.
-//! Layout: LOCAL-STATE.md, "Recovery".
+//! With it, the user can edit or delete restored files while the recovery continues. Losing the ledger is safe: the
+//! recovery then reads files again, and restores the deleted ones again. Layout: LOCAL-STATE.md, "Recovery".
 
 use std::collections::HashMap;
 use std::io;
@@ -17,9 +17,9 @@ use crate::local::home::VaultFolder;
 const FILE: &str = "recovery.ledger";
 
 /// The time between two saves during a long comparison.
-const INTERVAL: Duration = Duration::from_secs(60);
+const SAVE_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Stands for a file where its name would take too much memory.
+/// Identifies a file where its full path would take too much memory.
 pub(super) type ShortHash = [u8; 8];
 
 pub(super) fn short_hash(bytes: &[u8]) -> ShortHash {
@@ -27,16 +27,18 @@ pub(super) fn short_hash(bytes: &[u8]) -> ShortHash {
     std::array::from_fn(|at| hash.as_bytes()[at])
 }
 
-/// What a comparison has found out about one version of a file.
+/// Where a comparison has found one version of a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Sighting {
+    /// It is at its own path.
     InPlace = 0,
+    /// It is in the folder for files that were put aside.
     Aside = 1,
-    /// Something else was found. A matching size and time then prove nothing.
+    /// A different file was found. A matching size and time then prove nothing.
     Other = 2,
 }
 
-/// It has at most one sighting for each entry of the plan's snapshots.
+/// The ledger in memory. It has at most one record for each entry of the plan's snapshots.
 pub(super) struct Ledger {
     path: PathBuf,
     id: u64,
@@ -45,7 +47,7 @@ pub(super) struct Ledger {
 }
 
 impl Ledger {
-    /// A file with another `id` belongs to an earlier recovery, and counts as empty.
+    /// Loads the ledger. A file with another `id` belongs to an earlier recovery, and counts as empty.
     pub(super) fn open(vault: &VaultFolder, id: u64) -> io::Result<Self> {
         let path = vault.path().join(FILE);
         let bytes = durable::read(&path)?.unwrap_or_default();
@@ -73,7 +75,7 @@ impl Ledger {
     }
 
     pub(super) fn save_if_due(&mut self) -> Result<(), FileError> {
-        if self.unsaved_since.is_some_and(|since| since.elapsed() >= INTERVAL) { self.save() } else { Ok(()) }
+        if self.unsaved_since.is_some_and(|since| since.elapsed() >= SAVE_INTERVAL) { self.save() } else { Ok(()) }
     }
 
     pub(super) fn save(&mut self) -> Result<(), FileError> {

@@ -1,9 +1,10 @@
-//! Takes away the files that an earlier backup has brought, and that the old computer has since deleted or moved.
+//! Removes *leftovers*: files that a recovery has restored from an earlier backup, and that the old computer has since
+//! deleted or moved.
 //!
-//! Only a file that is untouched here goes. It is put aside, unless the same bytes are at its new place. What the newer
-//! backup lacks for a gap or an exclusion was not deleted, and stays.
+//! Only a file that is unmodified here is removed. It is put aside, or deleted if the same content is at its new path.
+//! A file that the newer backup lacks because of a gap or an exclusion was not deleted, and stays.
 //!
-//! A repository is never put aside in part. If it still exists, its obsolete members are deleted, just as its changed
+//! A Git repository is never put aside in part. If it still exists, its obsolete files are deleted, just as its changed
 //! ones were replaced.
 
 use std::collections::HashMap;
@@ -27,13 +28,13 @@ use crate::vault::entry::{Entry, Kind};
 use crate::vault::gaps::{Gaps, is_within};
 use crate::vault::path;
 
-/// Most new files that are remembered as the possible places of moved ones. Beyond that, all files stay.
-const ARRIVALS: usize = 500_000;
+/// The maximum number of new files that are remembered as possible targets of moves. Beyond it, nothing is removed.
+const MAX_NEW_FILES: usize = 500_000;
 
-/// Their folder among the files that are put aside.
+/// The folder for leftovers, inside the folder for files that are put aside.
 pub(super) const DELETED: &str = "Deleted there";
 
-/// What has become of the leftovers that have no new place.
+/// Counts the leftovers that were put aside, and those that could not be removed.
 #[derive(Debug, Default)]
 pub(super) struct LeftoverTally {
     pub(super) put_aside: u64,
@@ -41,12 +42,12 @@ pub(super) struct LeftoverTally {
 }
 
 impl LeftoverTally {
-    /// Counts an attempt to clear a `place`, which puts this number of files aside if it succeeds.
-    fn count(&mut self, place: &Path, put_aside: u64, result: io::Result<()>) {
+    /// Counts an attempt to remove a path, which puts this number of files aside if it succeeds.
+    fn count(&mut self, local_path: &Path, put_aside: u64, result: io::Result<()>) {
         match result {
             Ok(()) => self.put_aside += put_aside,
             Err(error) => {
-                tracing::warn!(%error, ?place, "a file that the old computer has deleted stays");
+                tracing::warn!(%error, place = ?local_path, "a file that the old computer has deleted stays");
                 self.stuck += 1;
             }
         }
@@ -54,22 +55,24 @@ impl LeftoverTally {
 }
 
 /// The keys of the files that only the newer backup has, by their contents.
-type Arrivals = HashMap<Digest, Bytes>;
+type NewFilesByContent = HashMap<Digest, Bytes>;
 
-/// What is done with the members of a repository that the newer backup lacks.
+/// What to do with the files of a repository that the newer backup lacks.
 #[derive(Clone, Copy, PartialEq)]
 enum ObsoleteMembers {
     Keep,
     Delete,
 }
 
+/// Removes the leftovers of one earlier backup in one part of the plan.
 pub(super) struct Leftovers<'a> {
     pub(super) session: &'a Session,
     pub(super) source: &'a PartSource<'a>,
-    /// Those of all parts of the plan.
+    /// The sources of all parts of the plan.
     pub(super) sources: &'a [&'a PartSource<'a>],
-    /// The backup that came first, and the gaps of the one that has followed.
+    /// The backup that was restored first.
     pub(super) older: &'a Reader,
+    /// The gaps of the newer backup.
     pub(super) gaps: &'a Gaps,
 }
 
@@ -78,69 +81,79 @@ fn folded(key: &[u8]) -> String {
 }
 
 impl Leftovers<'_> {
-    /// The `coverage` is that of the newer backup.
+    /// Removes the leftovers. `coverage` is that of the newer backup.
     pub(super) async fn clear(&self, mut coverage: Coverage, tally: &mut LeftoverTally) -> Result<(), SessionError> {
         let source = self.source;
-        let mut arrivals = HashMap::new();
+
+        // First collect the new and changed files, which may be the targets of moves.
+        let mut new_files = HashMap::new();
         let mut spellings = HashMap::new();
         let mut differences = self.older.differences(&source.reader);
         while let Some(difference) = differences.next().await? {
-            let Some(new) = difference.right.filter(|_| self.is_ours(&difference.key)) else { continue };
-            if spellings.len() >= ARRIVALS {
+            let Some(new) = difference.right.filter(|_| self.is_managed(&difference.key)) else { continue };
+            if spellings.len() >= MAX_NEW_FILES {
                 tally.stuck += 1;
                 return Ok(());
             }
             spellings.insert(folded(&difference.key), difference.key.clone());
-            arrivals.extend(
-                (new.kind == Kind::File).then(|| (self.session.snapshot_list().content_id(&new), difference.key)),
-            );
+            if new.kind == Kind::File {
+                new_files.insert(self.session.snapshot_list().content_id(&new), difference.key);
+            }
         }
+
+        // Then handle each path that only the older backup has.
         let inode = |key: &Bytes| lstat(&self.destination(key).of(key)).ok().map(|it| (it.dev(), it.ino()));
         let mut folders = Vec::new();
         let mut repositories = HashMap::new();
         let mut differences = self.older.differences(&source.reader);
         while let Some(difference) = differences.next().await? {
             let (key, Some(old), None) = (difference.key, difference.left, difference.right) else { continue };
-            // A disk that ignores case has one file under both names.
+            // On a case-insensitive disk, the old and the new spelling are the same file.
             let is_respelled = || spellings.get(&folded(&key)).is_some_and(|new| inode(new) == inode(&key));
-            if !self.is_ours(&key) || is_respelled() || !coverage.covers(&key).await? || !self.was_deleted(&key).await?
+            if !self.is_managed(&key)
+                || is_respelled()
+                || !coverage.covers(&key).await?
+                || !self.was_deleted(&key).await?
             {
                 continue;
             }
             let repository = FileGroup::of(&key).filter(|group| matches!(group, FileGroup::Repository(_)));
             if let Some(group) = &repository {
                 if !repositories.contains_key(group) {
-                    repositories.insert(group.clone(), self.clear_repository(group, &arrivals, tally).await?);
+                    repositories.insert(group.clone(), self.clear_repository(group, &new_files, tally).await?);
                 }
                 if repositories[group] == ObsoleteMembers::Keep {
                     continue;
                 }
             }
-            let place = self.destination(&key).of(&key);
+            let local_path = self.destination(&key).of(&key);
             if old.kind == Kind::Dir {
-                folders.push(place);
+                folders.push(local_path);
                 continue;
             }
-            let Some(local) = LocalFile::at(&place) else { continue };
+            let Some(local) = LocalFile::at(&local_path) else { continue };
             if self.is_needed_by_database(&key).await? || !local.is_untouched(self.older, &old).await? {
                 continue;
             }
-            let may_delete = repository.is_some() || self.has_twin(&old, &arrivals).await?;
+            let may_delete = repository.is_some() || self.exists_at_new_path(&old, &new_files).await?;
             if !local.is_unchanged() {
                 continue;
             }
             if may_delete {
-                tally.count(&place, 0, fs::remove_file(&place));
+                tally.count(&local_path, 0, fs::remove_file(&local_path));
             } else {
-                tally.count(&place, 1, self.put_aside(&key, &place));
+                tally.count(&local_path, 1, self.put_aside(&key, &local_path));
             }
         }
-        // A folder that still has a file stays.
-        folders.iter().rev().for_each(|folder| _ = fs::remove_dir(folder));
+
+        // Remove the emptied folders, children first. This fails for a folder that still has a file.
+        for folder in folders.iter().rev() {
+            _ = fs::remove_dir(folder);
+        }
         Ok(())
     }
 
-    /// Where this part brings a key.
+    /// Returns the destination to which this part restores a key.
     fn destination(&self, key: &[u8]) -> &Destination {
         match &self.source.aside {
             Some(aside) if self.source.diverts(key) => aside,
@@ -148,8 +161,9 @@ impl Leftovers<'_> {
         }
     }
 
-    /// Whether this part has a plain place for the key. Of what is put aside, only repositories are kept up to date.
-    fn is_ours(&self, key: &Bytes) -> bool {
+    /// Returns whether this part manages the key, at a safe local path. Among the files that were put aside, only
+    /// repositories are kept up to date.
+    fn is_managed(&self, key: &Bytes) -> bool {
         let (root, _) = &self.source.root;
         let target = self.destination(key);
         let name = key.strip_suffix(b"/").unwrap_or(key);
@@ -161,8 +175,9 @@ impl Leftovers<'_> {
             && target.leads_straight_to(&target.of(key))
     }
 
+    /// Returns whether a key is missing from the newer backups because it was deleted, and not because of a gap.
     async fn was_deleted(&self, key: &Bytes) -> Result<bool, SessionError> {
-        // Only the parts that bring this path count. Another part's backup may be older, and still have the file.
+        // Only the parts that restore this path count. Another part's backup may be older, and still have the file.
         for source in self.sources.iter().filter(|it| key.starts_with(&it.root.0) && !it.skips(key)) {
             if source.reader.get(key).await?.is_some() {
                 return Ok(false);
@@ -172,51 +187,54 @@ impl Leftovers<'_> {
         Ok(!self.gaps.all().iter().any(|gap| is_within(&name, &gap.path)))
     }
 
-    /// Takes a repository away as a whole if the old computer has deleted or moved it, and it is unchanged here.
+    /// Removes a repository as a whole if the old computer has deleted or moved it, and it is unchanged here.
     async fn clear_repository(
         &self,
         group: &FileGroup,
-        arrivals: &Arrivals,
+        new_files: &NewFilesByContent,
         tally: &mut LeftoverTally,
     ) -> Result<ObsoleteMembers, SessionError> {
         let root = group.root();
         let destination = self.destination(root);
-        if !self.is_ours(root) || self.source.is_repository_changed(group, destination, MatchBy::SizeAndTime).await? {
+        if !self.is_managed(root) || self.source.is_repository_changed(group, destination, MatchBy::SizeAndTime).await?
+        {
             return Ok(ObsoleteMembers::Keep);
         }
         if !self.was_deleted(root).await? {
             return Ok(ObsoleteMembers::Delete);
         }
-        let place = destination.of(root);
-        if !place.symlink_metadata().is_ok_and(|it| it.is_dir()) {
+        let local_path = destination.of(root);
+        if !local_path.symlink_metadata().is_ok_and(|it| it.is_dir()) {
             return Ok(ObsoleteMembers::Keep);
         }
-        let local = LocalRepository::list(group, &place);
-        if self.was_moved(group, &local, arrivals).await? {
-            tally.count(&place, 0, fs::remove_dir_all(&place));
+        let local = LocalRepository::list(group, &local_path);
+        if self.was_moved(group, &local, new_files).await? {
+            tally.count(&local_path, 0, fs::remove_dir_all(&local_path));
         } else {
-            tally.count(&place, local.places.len() as u64, self.put_aside(root, &place));
+            tally.count(&local_path, local.places.len() as u64, self.put_aside(root, &local_path));
         }
         Ok(ObsoleteMembers::Keep)
     }
 
-    /// Whether each significant member of a local repository is untouched, and has arrived at a new place too.
+    /// Returns whether each significant file of a local repository is unmodified, and also exists at a new path.
     async fn was_moved(
         &self,
         group: &FileGroup,
         repository: &LocalRepository,
-        arrivals: &Arrivals,
+        new_files: &NewFilesByContent,
     ) -> Result<bool, SessionError> {
-        for (key, place) in repository.significant(group) {
-            let Some((old, local)) = self.older.get(key).await?.zip(LocalFile::at(place)) else { return Ok(false) };
-            if !local.is_untouched(self.older, &old).await? || !self.has_twin(&old, arrivals).await? {
+        for (key, local_path) in repository.significant(group) {
+            let Some((old, local)) = self.older.get(key).await?.zip(LocalFile::at(local_path)) else {
+                return Ok(false);
+            };
+            if !local.is_untouched(self.older, &old).await? || !self.exists_at_new_path(&old, new_files).await? {
                 return Ok(false);
             }
         }
         Ok(!repository.is_incomplete)
     }
 
-    /// Whether a key is a journal of a database that stays, or a database with a journal that was written here.
+    /// Returns whether a key is a journal of a database that stays, or a database whose journal was written here.
     async fn is_needed_by_database(&self, key: &Bytes) -> Result<bool, SessionError> {
         let Some(group @ FileGroup::Database(_)) = FileGroup::of(key) else { return Ok(false) };
         let destination = self.destination(key);
@@ -237,23 +255,23 @@ impl Leftovers<'_> {
         Ok(false)
     }
 
-    /// Whether the same bytes are on this computer under a name that the newer backup has added.
-    async fn has_twin(&self, old: &Entry, arrivals: &Arrivals) -> Result<bool, SessionError> {
+    /// Returns whether the same content exists on this computer under a name that the newer backup has added.
+    async fn exists_at_new_path(&self, old: &Entry, new_files: &NewFilesByContent) -> Result<bool, SessionError> {
         let new_place =
-            arrivals.get(&self.session.snapshot_list().content_id(old)).map(|key| self.destination(key).of(key));
+            new_files.get(&self.session.snapshot_list().content_id(old)).map(|key| self.destination(key).of(key));
         match new_place.as_deref().and_then(LocalFile::at) {
-            Some(twin) => twin.equals(self.older, old).await,
+            Some(moved) => moved.equals(self.older, old).await,
             None => Ok(false),
         }
     }
 
-    fn put_aside(&self, key: &Bytes, place: &Path) -> io::Result<()> {
+    fn put_aside(&self, key: &Bytes, local_path: &Path) -> io::Result<()> {
         let name = key.strip_suffix(b"/").unwrap_or(key);
         let aside = self.source.places.aside.join(DELETED).join(names::holdable(name));
         if aside.symlink_metadata().is_ok() {
             return Err(io::ErrorKind::AlreadyExists.into());
         }
         fs::create_dir_all(aside.with_file_name(""))?;
-        fs::rename(place, aside)
+        fs::rename(local_path, aside)
     }
 }

@@ -1,4 +1,4 @@
-//! Compares one local file with its entry in a backup. It changes nothing.
+//! Compares one local file with its entry in a backup, by metadata or by content. Nothing here modifies a file.
 
 use std::fs::{self, Metadata};
 use std::io::Read;
@@ -9,16 +9,16 @@ use crate::os::{FileMetadata, names};
 use crate::session::{Reader, SessionError};
 use crate::vault::entry::{Entry, Kind, TARGET_LIMIT};
 
-/// The steps in which NTFS, exFAT, HFS+ and FAT count time, in nanoseconds.
+/// The time resolutions of NTFS, exFAT, HFS+ and FAT, in nanoseconds.
 const TIME_STEPS_NS: [u64; 4] = [100, 10_000_000, 1_000_000_000, 2_000_000_000];
 
-/// Something that is on this computer's disk.
+/// An existing local file, folder or link, with its metadata from when it was found.
 pub(super) struct LocalFile<'a> {
     path: &'a Path,
     pub(super) metadata: Metadata,
 }
 
-/// Whether a disk may have made the `local` time of the `stored` one.
+/// Returns whether the `local` time may be the `stored` one, as rounded by some file system.
 fn is_same_time(local_ns: i64, stored_ns: i64) -> bool {
     let distance = local_ns.abs_diff(stored_ns);
     distance == 0 || TIME_STEPS_NS.iter().any(|step| local_ns.unsigned_abs().is_multiple_of(*step) && distance < *step)
@@ -33,18 +33,18 @@ impl<'a> LocalFile<'a> {
         is_same_time(self.metadata.mtime_ns(), entry.mtime_ns)
     }
 
-    /// Whether it is a file with the entry's size and time.
+    /// Returns whether this is a regular file with the entry's size and time.
     pub(super) fn looks_like(&self, entry: &Entry) -> bool {
         let are_files = entry.kind == Kind::File && self.metadata.is_file();
         are_files && self.metadata.len() == entry.size && self.has_time_of(entry)
     }
 
-    /// Whether it has the entry's content. A file that cannot be read counts as different.
+    /// Returns whether it has the entry's content. A file that cannot be read counts as different.
     pub(super) async fn equals(&self, reader: &Reader, entry: &Entry) -> Result<bool, SessionError> {
         let metadata = &self.metadata;
         match entry.kind {
             Kind::File if !metadata.is_file() || metadata.len() != entry.size => Ok(false),
-            // Reading would download it from its cloud.
+            // Reading a cloud placeholder would download it.
             Kind::File if metadata.is_placeholder() => Ok(self.has_time_of(entry)),
             Kind::File => {
                 let Ok(file) = fs::File::open(self.path) else { return Ok(false) };
@@ -62,13 +62,13 @@ impl<'a> LocalFile<'a> {
         }
     }
 
-    /// Whether it is this entry as a restore has made it.
+    /// Returns whether it is exactly what a restore of this entry has created.
     pub(super) async fn is_untouched(&self, reader: &Reader, entry: &Entry) -> Result<bool, SessionError> {
         Ok((entry.kind != Kind::File || self.looks_like(entry)) && self.equals(reader, entry).await?)
     }
 
-    /// Whether a power cut or a pulled cable can have left this of the entry. Such a file has the entry's time, and
-    /// each of its bytes is either right or zero.
+    /// Returns whether this may be a *remnant*: what a power cut or a pulled cable has left of the restored entry. Such
+    /// a file has the entry's time, and each of its bytes is either correct or zero.
     pub(super) async fn is_remnant_of(&self, reader: &Reader, entry: &Entry) -> Result<bool, SessionError> {
         let length = self.metadata.len();
         let are_files = entry.kind == Kind::File && self.metadata.is_file() && !self.metadata.is_placeholder();
@@ -80,18 +80,18 @@ impl<'a> LocalFile<'a> {
         }
         let Ok(mut file) = fs::File::open(self.path) else { return Ok(false) };
         let mut stream = reader.open(entry.clone()).stream(0..length);
-        let mut found = Vec::new();
-        while let Some(right) = stream.next().await.transpose()? {
-            found.resize(right.len(), 0);
-            let is_read = file.read_exact(&mut found).is_ok();
-            if !is_read || found.iter().zip(&right).any(|(found, right)| found != right && *found != 0) {
+        let mut actual = Vec::new();
+        while let Some(expected) = stream.next().await.transpose()? {
+            actual.resize(expected.len(), 0);
+            let is_read = file.read_exact(&mut actual).is_ok();
+            if !is_read || actual.iter().zip(&expected).any(|(actual, expected)| actual != expected && *actual != 0) {
                 return Ok(false);
             }
         }
         Ok(true)
     }
 
-    /// Whether nobody has written to it since it was found.
+    /// Returns whether nothing has written to it since it was found.
     pub(super) fn is_unchanged(&self) -> bool {
         let stamp = |metadata: &Metadata| (metadata.len(), metadata.mtime_ns());
         self.path.symlink_metadata().is_ok_and(|now| stamp(&now) == stamp(&self.metadata))

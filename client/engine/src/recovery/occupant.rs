@@ -1,8 +1,8 @@
-//! Finds out what has a file's place on this computer. Only this and `leftovers` delete files.
+//! Finds out what is at the local path of a file that a recovery wants to restore, and deletes obsolete files there.
 //!
-//! It deletes what a power cut has left of a file, so that the right one can come. An untouched version from a
-//! superseded backup stays until a wave replaces it. Only a database with logs is deleted first, as its files cannot be
-//! replaced in one step. None of these has a byte that the vault lacks.
+//! A *remnant* (what a power cut has left of a file) is deleted, so that the file can be restored again. An unmodified
+//! version from a superseded backup stays until a wave replaces it, except for a database with journals, whose files
+//! cannot be replaced in one step. The vault has every byte of what is deleted. Only this and `leftovers` delete files.
 
 use bytes::Bytes;
 
@@ -13,68 +13,74 @@ use crate::file_group::FileGroup;
 use crate::session::SessionError;
 use crate::vault::entry::Entry;
 
-/// A file, or one of a database's logs. They come together or not at all: a log ruins another version of its database.
+/// A file, or one of a database's journals. These are restored together, as a journal corrupts any other version.
 pub(super) struct Piece {
     pub(super) key: Bytes,
-    /// `None` for a log that the snapshot lacks.
+    /// `None` for a journal that the snapshot lacks.
     pub(super) entry: Option<Entry>,
 }
 
-/// What has a file's place.
+/// What is at a file's local path.
 #[derive(PartialEq)]
 pub(super) enum Occupant {
     /// Nothing, or a file that a wave may replace.
     Nothing,
+    /// The file from the backup.
     TheFile,
+    /// A different file, which must be kept.
     Other,
 }
 
 impl PartSource<'_> {
-    /// Tells what has a file's place, after it has deleted any remnant there.
+    /// Returns what is at the path of a file and its journals, after deleting any obsolete files there.
     pub(super) async fn occupant(
         &self,
-        pieces: &[Piece],
+        members: &[Piece],
         destination: &Destination,
         trusts_times: bool,
         reporter: &dyn Reporter,
     ) -> Result<Occupant, SessionError> {
         let reader = &self.reader;
-        let paths = Vec::from_iter(pieces.iter().map(|piece| destination.of(&piece.key)));
-        let group = FileGroup::Database(pieces[0].key.clone());
+        let paths = Vec::from_iter(members.iter().map(|member| destination.of(&member.key)));
+        let group = FileGroup::Database(members[0].key.clone());
         let mut present = Vec::new();
-        let mut is_whole = true;
+        let mut is_complete = true;
         let mut is_obsolete = false;
-        let mut has_own_log = false;
-        for (piece, path) in pieces.iter().zip(&paths) {
-            let is_needed = piece.entry.as_ref().is_some_and(|entry| !group.is_reader_trace(&piece.key, entry.size));
+        let mut has_local_journal = false;
+        for (member, path) in members.iter().zip(&paths) {
+            let is_needed = member.entry.as_ref().is_some_and(|entry| !group.is_reader_trace(&member.key, entry.size));
             let Some(local) = LocalFile::at(path) else {
-                is_whole &= !is_needed;
+                is_complete &= !is_needed;
                 continue;
             };
-            match &piece.entry {
-                _ if local.metadata.is_file() && group.is_reader_trace(&piece.key, local.metadata.len()) => {
-                    is_whole &= !is_needed;
+            match &member.entry {
+                _ if local.metadata.is_file() && group.is_reader_trace(&member.key, local.metadata.len()) => {
+                    is_complete &= !is_needed;
                     // A power cut can leave an empty journal too.
-                    is_obsolete |= is_needed && self.is_obsolete(&piece.key, piece.entry.as_ref(), &local).await?;
+                    is_obsolete |= is_needed && self.is_obsolete(&member.key, member.entry.as_ref(), &local).await?;
                 }
                 Some(entry) if trusts_times && local.looks_like(entry) => {}
                 Some(entry) if local.equals(reader, entry).await? => reporter.report(Event::Advanced(entry.size)),
-                _ if self.is_obsolete(&piece.key, piece.entry.as_ref(), &local).await? => is_obsolete = true,
+                _ if self.is_obsolete(&member.key, member.entry.as_ref(), &local).await? => is_obsolete = true,
                 Some(_) => return Ok(Occupant::Other),
-                None => has_own_log = true,
+                None => has_local_journal = true,
             }
             present.push((path, local));
         }
         if !is_obsolete {
-            return Ok(match present.is_empty() {
-                true => Occupant::Nothing,
-                false if is_whole => Occupant::TheFile,
-                false => Occupant::Other,
+            return Ok(if present.is_empty() {
+                Occupant::Nothing
+            } else if is_complete {
+                Occupant::TheFile
+            } else {
+                Occupant::Other
             });
         }
-        let is_ours = !has_own_log && destination.leads_straight_to(&paths[0]);
-        // A remnant has the entry's time, so a later comparison might take it for the right file.
-        if let ([(path, local)], Some(entry)) = (&present[..], &pieces[0].entry)
+
+        let is_ours = !has_local_journal && destination.leads_straight_to(&paths[0]);
+        // Let a wave replace a single old version. A remnant must be deleted: it has the entry's time, so a later
+        // comparison might take it for the correct file.
+        if let ([(path, local)], Some(entry)) = (&present[..], &members[0].entry)
             && is_ours
             && **path == paths[0]
             && !local.has_time_of(entry)
@@ -82,17 +88,19 @@ impl PartSource<'_> {
             self.outdated.add(path, &local.metadata);
             return Ok(Occupant::Nothing);
         }
-        if let Some(entry) = pieces[0].entry.as_ref().filter(|_| !self.superseded.is_empty()) {
-            // An older version is better than none while the newer one is out of reach.
+        if !self.superseded.is_empty()
+            && let Some(entry) = &members[0].entry
+        {
+            // Fail if the newer version is unreachable, because an older version is better than none.
             reader.open(entry.clone()).read_at(0, 1).await?;
         }
-        let may_go = is_ours && present.iter().all(|(_, local)| local.is_unchanged());
-        // If it cannot be deleted, the right file goes aside.
-        let is_gone = may_go && present.iter().rev().all(|(path, _)| std::fs::remove_file(path).is_ok());
-        Ok(if is_gone { Occupant::Nothing } else { Occupant::Other })
+        let may_delete = is_ours && present.iter().all(|(_, local)| local.is_unchanged());
+        // If it cannot be deleted, the correct file is put aside.
+        let is_deleted = may_delete && present.iter().rev().all(|(path, _)| std::fs::remove_file(path).is_ok());
+        Ok(if is_deleted { Occupant::Nothing } else { Occupant::Other })
     }
 
-    /// Whether a local file is an untouched version from a superseded backup, or a remnant of the `entry`.
+    /// Returns whether a local file is an unmodified version from a superseded backup, or a remnant of the `entry`.
     pub(super) async fn is_obsolete(
         &self,
         key: &[u8],

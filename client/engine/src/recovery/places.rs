@@ -1,4 +1,7 @@
-//! Where a lost computer's paths lie on this one, which may have another user name or another system.
+//! Maps a lost computer's paths to paths on this computer, which may have another user name or operating system.
+//!
+//! The old home folder becomes this one. Other folders keep their paths if the user may write there. Everything else is
+//! *put aside*, in a folder such as `From laptop 2027-01-05`.
 
 use std::path::{Path, PathBuf};
 
@@ -14,40 +17,43 @@ use crate::vault::path;
 /// Maps the paths of a snapshot to local ones.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Places {
-    /// The lost computer's home folder, as a snapshot has it. Empty if that is not known.
+    /// The lost computer's home folder, as a snapshot stores it. It is empty if unknown.
     old_home: String,
-    /// What takes its place.
+    /// The local folder that replaces it.
     pub home: PathBuf,
-    /// For the files whose own places are taken, or do not exist here.
+    /// The folder for files whose own paths are occupied, or do not exist on this system.
     pub aside: PathBuf,
-    /// The backed-up paths outside the home folder that have the same place here.
+    /// The backed-up paths outside the home folder that keep their paths here.
     staying: Vec<Vec<u8>>,
-    /// The folders of programs that have been used here already, below the home folder. Old files must not be mixed
-    /// into them.
+    /// The settings folders of programs that were already used on this computer, relative to the home folder. Old files
+    /// must not be mixed into them.
     in_use: Vec<String>,
-    /// All settings go aside, as they could start a thief's programs.
+    /// A thief may have made the backup. All settings are then put aside, because they could start malicious programs.
     pub is_doubted: bool,
 }
 
+/// Returns the non-empty settings folders of programs in this home folder.
 fn folders_in_use(home: &Path) -> Vec<String> {
     let mut all = Vec::new();
-    for shelf in ["", "Pictures"].into_iter().chain(SHELVES) {
-        for entry in home.join(shelf).read_dir().into_iter().flatten().flatten() {
+    for parent in ["", "Pictures"].into_iter().chain(SHELVES) {
+        for entry in home.join(parent).read_dir().into_iter().flatten().flatten() {
             let name = entry.file_name().to_string_lossy().into_owned();
-            let is_programs = match shelf {
+            let belongs_to_program = match parent {
                 "" => name.starts_with('.'),
                 "Pictures" => name.ends_with(".photoslibrary"),
                 _ => true,
             };
-            let folder = format!("{shelf}/{name}").trim_start_matches('/').to_owned();
+            let folder = format!("{parent}/{name}").trim_start_matches('/').to_owned();
             let has_files = || entry.path().read_dir().is_ok_and(|mut all| all.next().is_some());
-            all.extend((is_programs && !SHELVES.contains(&&folder[..]) && has_files()).then_some(folder));
+            if belongs_to_program && !SHELVES.contains(&&folder[..]) && has_files() {
+                all.push(folder);
+            }
         }
     }
     all
 }
 
-/// The rest of a path behind a folder, if it is that folder or lies in it.
+/// Returns a path relative to a folder, if it is that folder or lies inside it.
 pub(super) fn below<'a>(path: &'a [u8], folder: &[u8]) -> Option<&'a [u8]> {
     match path.strip_prefix(folder.strip_suffix(b"/").unwrap_or(folder))? {
         [] => Some(&[]),
@@ -55,7 +61,7 @@ pub(super) fn below<'a>(path: &'a [u8], folder: &[u8]) -> Option<&'a [u8]> {
     }
 }
 
-/// The home folder that a path lies in, by the customs of Linux, macOS and Windows.
+/// Guesses the home folder that contains a path, by the conventions of Linux, macOS and Windows.
 pub(super) fn usual_home(path: &[u8]) -> Option<String> {
     let names = Vec::from_iter(str::from_utf8(path).ok()?.split('/'));
     let length = match names[..] {
@@ -68,7 +74,7 @@ pub(super) fn usual_home(path: &[u8]) -> Option<String> {
     Some(names[..length].join("/"))
 }
 
-/// An absolute path of any system's settings, as a snapshot has it.
+/// Converts an absolute path of any operating system, as written in a settings file, to the form of a snapshot.
 pub(super) fn stored_path(text: &str) -> Option<Vec<u8>> {
     let stored = match text.as_bytes() {
         [b'/', ..] => text.into(),
@@ -81,7 +87,7 @@ pub(super) fn stored_path(text: &str) -> Option<Vec<u8>> {
 }
 
 impl Places {
-    /// A path outside the old home stays where it was if this user `may_write` there.
+    /// Plans the local paths. A path outside the old home stays the same if this user `may_write` there.
     pub(super) fn new<'a>(
         (old_home, host, time_ms): (&str, &str, u64),
         (home, is_doubted): (&Path, bool),
@@ -90,7 +96,7 @@ impl Places {
     ) -> Self {
         let is_plain = |letter: &char| letter.is_alphanumeric() || " -_".contains(*letter);
         let host = String::from_iter(host.split('.').next().unwrap_or(host).chars().filter(is_plain).take(60));
-        let has_place = |path: &&Vec<u8>| {
+        let keeps_path = |path: &&Vec<u8>| {
             names::local(path.strip_prefix(b"/").unwrap_or(path)).is_some_and(|place| {
                 place.parent().is_some() && may_write(place.parent().filter(|_| !place.is_dir()).unwrap_or(&place))
             })
@@ -102,12 +108,12 @@ impl Places {
             in_use: folders_in_use(home),
             is_doubted,
             home: home.into(),
-            staying: paths.filter(|path| !is_doubted && has_place(path)).cloned().collect(),
+            staying: paths.filter(|path| !is_doubted && keeps_path(path)).cloned().collect(),
         }
     }
 
-    /// Takes over what an `earlier` plan has decided for the paths that it `covers`. The files that have come since
-    /// must not make their folders look like those of programs in use, and a disk may be absent just now.
+    /// Adopts what an `earlier` plan has decided for the paths that it `covers`. Deciding again would be wrong: the
+    /// files restored since would make their folders look in use, and a disk may be absent right now.
     pub(super) fn continue_from(&mut self, earlier: &Self, covers: impl Fn(&[u8]) -> bool) {
         self.aside.clone_from(&earlier.aside);
         self.in_use.clone_from(&earlier.in_use);
@@ -117,6 +123,7 @@ impl Places {
         }
     }
 
+    /// Makes a backed-up path go into the folder for files that are put aside.
     pub(super) fn put_aside(&mut self, path: &[u8]) {
         self.staying.retain(|other| other != path);
     }
@@ -125,7 +132,7 @@ impl Places {
         below(path, self.old_home.as_bytes()).filter(|_| !self.old_home.is_empty())
     }
 
-    /// Whether the file with this key goes aside even if its place is free.
+    /// Returns whether the file with this key is put aside even if its own path is free.
     pub(super) fn diverts(&self, key: &[u8]) -> bool {
         let Some(rest) = below(key, self.old_home.trim_start_matches('/').as_bytes()) else { return false };
         let first = rest.split(|byte| *byte == b'/').next().unwrap_or_default();
@@ -138,7 +145,7 @@ impl Places {
         self.staying.iter().any(|folder| below(path, folder).is_some())
     }
 
-    /// The place of a path as a snapshot has it. It must have no `..`.
+    /// Returns the local path for a path of a snapshot, which must not contain `..`.
     #[must_use]
     pub fn of(&self, path: &[u8]) -> PathBuf {
         let rest = path.strip_prefix(b"/").unwrap_or(path);
@@ -150,7 +157,7 @@ impl Places {
         place.components().collect()
     }
 
-    /// The same for all paths, so that the lost computer's backups can be shown in this one's history.
+    /// Returns the whole mapping, so that the lost computer's backups can be shown in this computer's history.
     #[must_use]
     pub fn recovered_paths(&self) -> RecoveredPaths {
         let tops = [&b"/"[..], self.old_home.as_bytes()].into_iter().chain(self.staying.iter().map(Vec::as_slice));
@@ -161,14 +168,15 @@ impl Places {
         RecoveredPaths { old_home: self.old_home.clone(), map: PathMap(moves.collect()) }
     }
 
-    /// The same for a path in the lost computer's settings, which that system has written in its own way. `None` for
-    /// what is no absolute path.
+    /// Returns the local path for a path in the lost computer's settings, which uses that system's syntax. Returns
+    /// `None` if the text is not an absolute path.
     #[must_use]
     pub fn of_setting(&self, text: &str) -> Option<PathBuf> {
         stored_path(text).map(|path| self.of(&path))
     }
 
-    /// The key of the folder that `aside` stands for, for the files below a path. `None` if they lie there anyway.
+    /// Returns where the files below a path are put aside: a folder's key, and the local folder that it maps to.
+    /// Returns `None` if the whole path is put aside anyway.
     pub(super) fn aside_of(&self, path: &[u8]) -> Option<(Bytes, &Path)> {
         match self.in_home(path) {
             Some(_) => Some((path::dir(&self.old_home).ok()?, &self.aside)),
@@ -185,7 +193,7 @@ mod tests {
     const NOON: u64 = 11 * 3_600_000;
 
     #[test]
-    fn the_settings_of_a_program_in_use_and_those_of_a_thief_go_aside() {
+    fn settings_are_put_aside_if_in_use_or_untrusted() {
         let home = tempfile::tempdir().unwrap();
         for folder in [".config/browser/profile", ".config/empty", "Photos/2026", "snap/browser/common"] {
             std::fs::create_dir_all(home.path().join(folder)).unwrap();

@@ -1,7 +1,7 @@
-//! Chooses the snapshots that bring a computer back, and says what they lack.
+//! Plans a recovery: chooses the snapshots that restore a computer, and explains to the user what they lack.
 //!
-//! The newest backup of a path comes first, and older ones add what it has left out. Only the nightly backup hides
-//! older ones, so that deleted files stay deleted.
+//! A plan consists of *parts*, each one backed-up path from one snapshot. The newest backup of a path comes first, and
+//! older backups add what it lacks. Only the nightly backup hides older ones, so that deleted files stay deleted.
 
 use std::path::Path;
 
@@ -23,60 +23,62 @@ use crate::vault::gaps::{Gap, GapKind};
 use crate::vault::path;
 use crate::vault::setup::Trail;
 
-/// A large loss is named if it came at most so many milliseconds before the last backup.
+/// A large loss is reported if it was found at most this many milliseconds before the last backup.
 const RECENT_MS: u64 = 30 * 86_400_000;
 
-/// One backed-up path, and the snapshot that it comes from.
+/// One backed-up path, and the snapshot that it is restored from.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(super) struct Part {
+    /// The snapshot's id.
     pub(super) snapshot: String,
-    /// Finds the backup after it has got another id.
+    /// Identifies the backup even after tagging or erasing has changed its id.
     #[serde(default)]
     pub(super) lineage: String,
     pub(super) path: Vec<u8>,
-    /// Paths below it that only other parts bring.
+    /// Paths below it that only other parts restore.
     pub(super) without: Vec<Vec<u8>>,
-    /// Paths of newer parts. If one of them has a file too, only its version comes.
+    /// The paths of overlapping newer parts. If one of them has a file too, only that version is restored.
     pub(super) newer: Vec<Vec<u8>>,
 }
 
-/// What a recovery is to do.
+/// What a recovery restores, and where to.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Plan {
-    /// The lost computer's name.
+    /// The lost computer's host name.
     pub host: String,
-    /// Its last backup, in milliseconds since 1970.
+    /// The time of its last backup, in milliseconds since 1970.
     pub backup_ms: u64,
-    /// Where the files go.
+    /// Where the files are restored to.
     pub places: Places,
-    /// Their size in bytes. Where two backups overlap, it is too large.
+    /// Their total size in bytes. This is an overestimate where two backups overlap.
     pub total: u64,
-    /// Sentences on what does not come back.
+    /// Sentences for the user about what is not restored.
     pub notes: Vec<String>,
-    /// The same for both front ends. An earlier version has saved none.
+    /// The same notes, with wording for both the terminal and the web UI. Plans of earlier versions have none.
     #[serde(default)]
     messages: Vec<Message>,
     /// The backups lack some of the computer's files.
     pub is_partial: bool,
-    /// The computer was stolen, so no later backup of it may count.
+    /// The computer was stolen, so none of its later backups may be used.
     #[serde(default)]
     pub is_stolen: bool,
-    /// The member has chosen this backup, so no later one may take its place.
+    /// The user has chosen this backup, so no later one may replace it.
     #[serde(default)]
     pub is_chosen: bool,
-    /// The recent large losses that its backup has suffered, the oldest first. The notes name them too.
+    /// The recent large losses of files in its backups, the oldest first. The notes mention them too.
     #[serde(skip)]
     pub losses: Vec<LargeLoss>,
+    /// The losses that the recovery has accepted without asking the user.
     #[serde(default)]
     unasked_loss: Option<UnaskedLoss>,
     pub(super) parts: Vec<Part>,
-    /// The folders of the nightly backup that were erased from it. They come back empty.
+    /// The folders of the nightly backup that were erased from it. They are recreated empty.
     #[serde(default)]
     pub(super) emptied: Vec<Vec<u8>>,
-    /// The folders whose disks are waited for.
+    /// The folders whose disks are absent, and are expected back.
     #[serde(skip)]
     pub(super) absent: Vec<AbsentFolder>,
-    /// The paths that are not fetched, as their disks have survived.
+    /// The paths that are not downloaded, because their disks have survived.
     #[serde(default)]
     pub(super) survivors: Vec<Vec<u8>>,
     /// The parts of earlier plans that this one has replaced.
@@ -85,15 +87,16 @@ pub struct Plan {
     /// The ids of the computer's devices. Version 0.4.0 saved none.
     #[serde(default)]
     devices: Vec<String>,
-    /// Tells the computer from a twin with the same devices.
+    /// Distinguishes the computer from a clone with the same devices.
     #[serde(default)]
     trail: Trail,
-    /// When it was made, if the vault's state may not have been the newest.
+    /// When the plan was made, if the vault's state may have been out of date then.
     #[serde(skip)]
     pub(super) stale_ms: Option<u64>,
 }
 
-/// A list's outermost paths. The home folder stands apart, as it may go elsewhere than what lies around it.
+/// Returns a snapshot's outermost paths. The home folder is listed separately even if it lies inside one of them,
+/// because it may be restored to another location.
 fn roots(list: &List, home: &[u8]) -> Vec<Vec<u8>> {
     let mut paths = Vec::from_iter(list.kept.snapshot.paths.iter().map(|path| path.to_vec()));
     paths.sort_by(|left, right| left.split(|byte| *byte == b'/').cmp(right.split(|byte| *byte == b'/')));
@@ -104,8 +107,12 @@ fn roots(list: &List, home: &[u8]) -> Vec<Vec<u8>> {
     paths
 }
 
-/// The folders that a nightly backup names but lacks, with no gap to explain it.
-async fn emptied_in(session: &Session, state: &State, computer: &LostComputer) -> Result<Vec<Vec<u8>>, SessionError> {
+/// Returns the folders that the nightly backup names but lacks, without a gap that explains it. They were erased.
+async fn erased_folders(
+    session: &Session,
+    state: &State,
+    computer: &LostComputer,
+) -> Result<Vec<Vec<u8>>, SessionError> {
     let main = computer.main();
     let mut emptied = Vec::new();
     if !computer.lists.iter().any(|list| list.kept == *main && list.is_whole) {
@@ -122,7 +129,7 @@ async fn emptied_in(session: &Session, state: &State, computer: &LostComputer) -
     Ok(emptied)
 }
 
-/// The folders that a computer's nightly backup has, or gets back if an erasure is undone.
+/// Returns the folders of a computer's nightly backup, including those that would return if an erasure were undone.
 fn chosen_folders(computer: &LostComputer) -> Vec<Vec<u8>> {
     let recorded = computer.setup.as_ref().and_then(|(setup, _)| setup.choices.as_ref());
     let choices = recorded.and_then(|text| serde_json::from_str::<Choices>(text).ok()).unwrap_or_default();
@@ -130,19 +137,20 @@ fn chosen_folders(computer: &LostComputer) -> Vec<Vec<u8>> {
     computer.main().snapshot.paths.iter().map(|path| path.to_vec()).chain(dropped).collect()
 }
 
-/// A computer's recent large losses. It adds a sentence on each to the `notes`.
+/// Returns a computer's recent large losses, and adds a sentence about each to `notes`.
 async fn losses_of(
     session: &Session,
     state: &State,
     computer: &LostComputer,
     notes: &mut Vec<Message>,
 ) -> Vec<LargeLoss> {
-    let mut losses = recent_losses(session, state, &computer.backups, &computer.devices).await.unwrap_or_else(|why| {
-        // Older backups that cannot be read must not keep anybody from this one.
-        let doubt = "It is not known whether earlier backups have files that this one has lost";
-        notes.push(Message::new(format!("{doubt}."), format!("{doubt} ({why}).")));
-        Vec::new()
-    });
+    let mut losses =
+        recent_losses(session, state, &computer.backups, &computer.devices).await.unwrap_or_else(|error| {
+            // Unreadable older backups must not prevent the recovery of this one.
+            let warning = "It is not known whether earlier backups have files that this one has lost";
+            notes.push(Message::new(format!("{warning}."), format!("{warning} ({error}).")));
+            Vec::new()
+        });
     let last = computer.last();
     losses.retain(|loss| {
         loss.before.as_ref() != Some(&last.id) && loss.found_ms.saturating_add(RECENT_MS) >= last.snapshot.time_ms
@@ -151,9 +159,9 @@ async fn losses_of(
     losses
 }
 
-/// A sentence on each recent exclusion that none of the `parts` makes up for.
+/// Returns a sentence about each recently excluded path that none of the `parts` restores.
 async fn exclusion_notes(session: &Session, state: &State, computer: &LostComputer, parts: &[Part]) -> Vec<Message> {
-    // The search for losses has read the same backups, and reports those that cannot be read.
+    // Errors are ignored, because the search for losses has read the same backups and has reported them.
     let mut excluded = recent_exclusions(session, state, computer).await.unwrap_or_default();
     let others = Vec::from_iter(parts.iter().filter(|part| part.snapshot != computer.main().id));
     excluded.retain(|it| !others.iter().any(|part| path::is_within(&it.key, &part.path)));
@@ -199,7 +207,7 @@ impl Plan {
         self.messages.push(message);
     }
 
-    /// Its notes, for both front ends.
+    /// Returns the notes, with wording for both the terminal and the web UI.
     #[must_use]
     pub fn messages(&self) -> Vec<Message> {
         let known = |note: &String| self.messages.iter().find(|message| message.text == *note).cloned();
@@ -207,9 +215,8 @@ impl Plan {
         self.notes.iter().map(|note| known(note).unwrap_or_else(|| older(note))).collect()
     }
 
-    /// Brings a computer's files into this `home`. Other folders keep their places if the user `may_write` there.
-    ///
-    /// If it `is_doubted`, a thief may have made its last backups.
+    /// Plans the recovery of a computer's files into this `home`. Other folders keep their paths if the user
+    /// `may_write` there. `is_doubted` means that a thief may have made the computer's last backups.
     pub async fn of(
         (session, state): (&Session, &State),
         computer: &LostComputer,
@@ -225,12 +232,14 @@ impl Plan {
             let Some((key, entry)) = reader.lookup(path).await? else { return Ok(None) };
             size_of(&reader, &key, &entry).await.map(Some)
         };
+
         let mut parts = Vec::<Part>::new();
         let mut notes = Vec::new();
         let mut total = 0;
         let mut is_partial = false;
         let mut absent = Vec::new();
-        // The nightly backup once it is passed, if it is whole.
+        // Set to the nightly backup once the loop has passed it, if it is complete. It hides older backups of its
+        // paths.
         let mut hiding: Option<&List> = None;
         for list @ List { kept, is_whole } in &computer.lists {
             let id = human::short(&kept.id);
@@ -258,11 +267,13 @@ impl Plan {
                 let overlaps = |other: &&Part| below(&path, &other.path).or(below(&other.path, &path)).is_some();
                 let newer = parts[..newer].iter().filter(overlaps).map(|part| part.path.clone()).collect();
                 let is_in_home = !old_home.is_empty() && below(&path, old_home.as_bytes()).is_some();
-                absent
-                    .extend((kept == main && !is_in_home).then(|| AbsentFolder::of(computer, &path, bytes)).flatten());
+                if kept == main && !is_in_home {
+                    absent.extend(AbsentFolder::of(computer, &path, bytes));
+                }
                 parts.push(Part { snapshot: kept.id.clone(), lineage: lineage_of(kept), path, without, newer });
                 total += bytes;
             }
+
             if parts.len() > newer || kept == main {
                 let gaps = session.snapshot_list().gaps(state, &kept.snapshot).await;
                 let unfinished =
@@ -273,14 +284,16 @@ impl Plan {
             }
             hiding = hiding.or((kept == main && *is_whole).then_some(list));
         }
+
         let losses = Box::pin(losses_of(session, state, computer, &mut notes)).await;
         notes.extend(Box::pin(exclusion_notes(session, state, computer, &parts)).await);
         notes.extend(computer.passed_over.as_deref().map(passed_over));
-        let emptied = Box::pin(emptied_in(session, state, computer)).await?;
+        let emptied = Box::pin(erased_folders(session, state, computer)).await?;
         notes.extend(emptied.iter().map(|path| {
             let name = human::name(path);
             Message::plain(format!("{name} was erased from the backups. It comes back empty, and is backed up here."))
         }));
+
         let mut others = chosen_folders(computer);
         others.retain(|path| parts.iter().all(|part| below(path, &part.path).is_none()));
         let paths = parts.iter().map(|it| &it.path).chain(&others);
@@ -310,22 +323,23 @@ impl Plan {
         })
     }
 
-    /// Whether it brings this computer's files.
+    /// Returns whether this plan restores that computer's files.
     #[must_use]
     pub fn is_of(&self, computer: &LostComputer) -> bool {
-        match self.devices.is_empty() {
-            true => self.host == computer.host(),
-            false if self.trail.has_parted_from(&computer.trail) => false,
-            false => computer.devices.iter().any(|device| self.devices.contains(&device.to_string())),
+        if self.devices.is_empty() {
+            return self.host == computer.host();
         }
+        !self.trail.has_parted_from(&computer.trail)
+            && computer.devices.iter().any(|device| self.devices.contains(&device.to_string()))
     }
 
-    /// Whether no newer backup may take its place. That of a stolen computer would be the thief's.
+    /// Returns whether no newer backup may replace this plan's. A stolen computer's newer backup would be the thief's.
     pub(super) fn is_final(&self) -> bool {
         self.is_stolen || self.is_chosen
     }
 
-    /// Counts its losses as files that do not come back, unless the member has chosen this backup.
+    /// Accepts the plan without asking the user about its large losses. They then count as files that are not restored,
+    /// unless the user has chosen this backup.
     pub fn take_unasked(&mut self) {
         self.is_partial |= !self.losses.is_empty() && !self.is_chosen;
         let files = self.losses.iter().map(|loss| loss.files).fold(0, u64::saturating_add);
@@ -333,14 +347,14 @@ impl Plan {
         self.unasked_loss = before.map(|before| UnaskedLoss { files, before });
     }
 
-    /// Drops the notes on its losses, as the member was asked about those and has answered.
+    /// Removes the notes about large losses, after the user has been asked about them.
     pub fn settle_losses(&mut self) {
         let settled = Vec::from_iter(self.losses.iter().filter_map(loss_note));
         self.notes.retain(|note| settled.iter().all(|it| it.text != *note));
         self.messages.retain(|message| !settled.contains(message));
     }
 
-    /// Whether a path of a snapshot lies in one of its parts.
+    /// Returns whether a path of a snapshot lies in one of the parts.
     pub(super) fn covers(&self, path: &[u8]) -> bool {
         self.parts.iter().any(|part| below(path, &part.path).is_some())
     }
@@ -349,7 +363,7 @@ impl Plan {
         self.parts == other.parts && self.places.is_doubted == other.places.is_doubted
     }
 
-    /// Becomes a later plan, and keeps the places that it has chosen.
+    /// Replaces this plan with a later one, but keeps the local paths that were already chosen.
     pub(super) fn give_way_to(&mut self, mut later: Self) {
         later.places.continue_from(&self.places, |path| self.covers(path));
         later.superseded = [&self.superseded[..], &self.parts].concat();
@@ -357,7 +371,7 @@ impl Plan {
         *self = later;
     }
 
-    /// Each backed-up path, with its place on this computer.
+    /// Returns each backed-up path for display, with its local path on this computer.
     #[must_use]
     pub fn moves(&self) -> Vec<(String, std::path::PathBuf)> {
         let paths = std::collections::BTreeSet::from_iter(self.parts.iter().map(|part| &part.path));

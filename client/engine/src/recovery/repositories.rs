@@ -1,4 +1,8 @@
-//! Decides for each `.git` folder as a whole where a recovery brings it, so that two computers' states are never mixed.
+//! Decides for each Git repository as a whole whether a recovery restores it in place or puts it aside, so that the
+//! states of two computers are never mixed.
+//!
+//! A repository's *members* are the files in its `.git` folder. A difference in a *significant* one (see `file_group`)
+//! means that the repository has changed.
 
 use std::path::Path;
 
@@ -15,17 +19,17 @@ use crate::vault::entry::{Entry, Kind};
 /// What a comparison does with the members of one stored repository.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum RepositoryAction {
-    /// They belong in their places. The local repository has nothing that the backups lack.
+    /// Restore them at their own paths. The local repository has nothing that the backups lack.
     InPlace,
-    /// They all go aside, because this computer has another state of the repository.
+    /// Put them all aside, because this computer has another state of the repository.
     Aside,
-    /// They were all back, and the repository has been used since. Nothing is added to it.
+    /// Add nothing. They were all restored, and the repository has been used since.
     Leave,
-    /// Another part brings a newer state of the repository.
+    /// Ignore them, because another part restores a newer state of the repository.
     Skip,
 }
 
-/// What shows that a local file is the stored one.
+/// How a local file is matched against the stored one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum MatchBy {
     Contents,
@@ -33,17 +37,18 @@ pub(super) enum MatchBy {
     SizeAndTime,
 }
 
-/// One stored repository, as a comparison has judged it.
+/// The decision about one stored repository.
 pub(super) struct RepositoryPlan {
     pub(super) group: FileGroup,
     pub(super) action: RepositoryAction,
-    /// Whether the ledger has all of its significant members.
+    /// Whether the ledger lists all of its significant members as restored.
     pub(super) was_back: bool,
     /// Identifies the repository's key and the contents of its significant members.
     version: ShortHash,
 }
 
 impl RepositoryPlan {
+    /// Compares a stored repository with the ledger and the local one, and decides what to do.
     pub(super) async fn new(
         source: &PartSource<'_>,
         group: FileGroup,
@@ -55,6 +60,7 @@ impl RepositoryPlan {
         if source.has_newer_repository(&root).await? {
             return Ok(plan);
         }
+
         let members = significant_members(source, &plan.group).await?;
         plan.version = members.iter().fold(short_hash(&root), |version, (key, entry)| {
             short_hash(&[&version[..], &content_name(source, key, entry)].concat())
@@ -65,6 +71,7 @@ impl RepositoryPlan {
         if ledger.get(plan.version) == Some(Sighting::Aside) {
             source.add_conflict(&root);
         }
+
         plan.action = if source.diverts(&root) {
             RepositoryAction::Aside
         } else if !source.is_repository_changed(&plan.group, &source.target, match_by).await? {
@@ -72,7 +79,7 @@ impl RepositoryPlan {
         } else if was_in_place {
             RepositoryAction::Leave
         } else if source.aside.is_some() {
-            // The rest must follow, even if the local repository is deleted meanwhile.
+            // Record the decision, so that the rest is put aside too even if the local repository is deleted meanwhile.
             ledger.set(plan.version, Some(Sighting::Aside));
             source.add_conflict(&root);
             RepositoryAction::Aside
@@ -84,7 +91,7 @@ impl RepositoryPlan {
         Ok(plan)
     }
 
-    /// A member's name in the ledger. It changes with the repository's version, so each version comes back in full.
+    /// Returns a member's ledger key. It depends on the repository's version, so that each version is restored in full.
     pub(super) fn ledger_name(&self, source: &PartSource<'_>, key: &[u8], entry: &Entry) -> ShortHash {
         short_hash(&[&content_name(source, key, entry)[..], &self.version].concat())
     }
@@ -108,7 +115,7 @@ async fn significant_members(source: &PartSource<'_>, group: &FileGroup) -> Resu
 }
 
 impl PartSource<'_> {
-    /// Whether the repository in a `destination` has a significant member that no backup of this recovery has brought.
+    /// Returns whether the local repository has a significant member that is not from any backup of this recovery.
     pub(super) async fn is_repository_changed(
         &self,
         group: &FileGroup,
@@ -116,21 +123,21 @@ impl PartSource<'_> {
         match_by: MatchBy,
     ) -> Result<bool, SessionError> {
         let local = LocalRepository::list(group, &destination.of(group.root()));
-        for (key, place) in local.significant(group) {
+        for (key, local_path) in local.significant(group) {
             tokio::task::consume_budget().await;
-            match self.is_from_backup(key, place, match_by).await {
+            match self.is_from_backup(key, local_path, match_by).await {
                 Ok(true) => {}
                 Ok(false) => return Ok(true),
                 // The comparison of that member reports it.
-                Err(why) if is_loss(&why) => {}
-                Err(why) => return Err(why),
+                Err(error) if is_loss(&error) => {}
+                Err(error) => return Err(error),
             }
         }
         Ok(local.is_incomplete)
     }
 
-    async fn is_from_backup(&self, key: &Bytes, place: &Path, match_by: MatchBy) -> Result<bool, SessionError> {
-        let Some(local) = LocalFile::at(place) else { return Ok(true) };
+    async fn is_from_backup(&self, key: &Bytes, local_path: &Path, match_by: MatchBy) -> Result<bool, SessionError> {
+        let Some(local) = LocalFile::at(local_path) else { return Ok(true) };
         let entry = self.reader.get(key).await?;
         if let Some(entry) = &entry
             && ((match_by == MatchBy::SizeAndTime && local.looks_like(entry))

@@ -1,7 +1,7 @@
-//! Revokes a lost computer's devices, and then takes the words off this computer.
+//! Revokes a lost computer's devices after a recovery, and remembers whether to remove the recovery phrase afterwards.
 //!
-//! Both need a quorum, and the revocation needs the words. So a file keeps the task until a nightly run can do it.
-//! Nothing is revoked without a quorum: a revocation without new keys would stop the backups of all devices.
+//! Both steps need a quorum, and the revocation needs the phrase. So the task is saved in a file until a nightly run
+//! can do it. Nothing is revoked without a quorum: a revocation without new vault keys would stop all devices' backups.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -15,22 +15,23 @@ use crate::local::home::VaultFolder;
 use crate::local::recovery;
 use crate::session::{Session, SessionError};
 
-/// What is still to be done about lost computers that were not stolen.
+/// The saved task of revoking lost computers that were not stolen.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct ShutOut {
     /// The ids of their devices.
     devices: BTreeSet<String>,
-    /// This computer is to be locked afterwards.
+    /// Whether to lock this computer afterwards, which removes the recovery phrase from it.
     pub locks: bool,
 }
 
 impl ShutOut {
-    /// The task that waits on this computer.
+    /// Loads the task that is saved on this computer, if there is one.
     pub fn read(vault: &VaultFolder) -> io::Result<Option<Self>> {
         Ok(durable::read(&recovery::shut_out_file(vault))?.map(|bytes| serde_json::from_slice(&bytes)).transpose()?)
     }
 
-    /// The same, or else the task to finish a revocation that version 0.4.0 has begun without a quorum.
+    /// Loads the saved task. If a revocation was left half done, as by version 0.4.0, it first saves a task to finish
+    /// it.
     pub fn of(session: &Session, vault: &VaultFolder) -> io::Result<Option<Self>> {
         let is_half_done =
             session.access().guard().has_secret && matches!(session.devices().revoked_key_holder(), Ok(Some(_)));
@@ -45,12 +46,12 @@ impl ShutOut {
         self.devices.extend(lost.devices.iter().map(ToString::to_string));
     }
 
-    /// Leaves it for the nightly runs.
+    /// Saves the task for the nightly runs.
     pub fn write(&self, vault: &VaultFolder) -> io::Result<()> {
         durable::replace(&recovery::shut_out_file(vault), &serde_json::to_vec(self)?)
     }
 
-    /// Notes that it is done.
+    /// Deletes the saved task, once it is done.
     pub fn clear(vault: &VaultFolder) -> io::Result<()> {
         match std::fs::remove_file(recovery::shut_out_file(vault)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -58,13 +59,15 @@ impl ShutOut {
         }
     }
 
-    /// Revokes the devices so that their snapshots still count, and returns their names. `None` if the last backup of
-    /// one cannot be read now. It also changes the keys if an earlier revocation has stopped before that.
+    /// Revokes the devices in a way that keeps their snapshots trusted, and returns their names. Returns `None` if the
+    /// last backup of one of them cannot be read now. It also rotates the keys if an earlier revocation stopped before
+    /// that.
     pub async fn revoke(&self, session: &Session) -> Result<Option<Vec<String>>, SessionError> {
         let state = session.history().state_onwards().await?;
         if let Some(name) = session.devices().revoked_key_holder()? {
             session.devices().revoke(&name).await?;
         }
+
         let mut devices = session.devices().list(&state).await?;
         devices.retain(|device| self.devices.contains(&device.cert.device().to_string()));
         for device in devices.iter().filter(|device| !device.revoked) {

@@ -1,4 +1,6 @@
-//! One part of a plan, opened for reading: which of its snapshot's files it brings, and where each of them goes.
+//! Opens one part of a recovery's plan for reading: which files of its snapshot it restores, and where each one goes.
+//!
+//! A file goes either to the part's *target*, or to the folder for files that are put *aside*.
 
 use std::collections::{HashMap, HashSet};
 use std::path::{Path, PathBuf};
@@ -22,17 +24,17 @@ use crate::vault::entry::{Entry, Kind};
 use crate::vault::gaps::Gaps;
 use crate::vault::path;
 
-/// The snapshots that can be read now.
+/// The snapshots that are available to a recovery.
 pub(super) struct Backups<'a> {
     session: &'a Session,
     state: State,
     all: Vec<ListedSnapshot>,
-    /// Absent machines may know further ones.
+    /// The list may be incomplete, for example because nodes are offline.
     pub(super) may_lack_some: bool,
 }
 
 impl<'a> Backups<'a> {
-    /// If a snapshot of the plan was forgotten, this looks for it in the vault's history.
+    /// Lists the snapshots. If one that the plan needs was forgotten, this searches the vault's history for it.
     pub(super) async fn list(session: &'a Session, plan: &Plan) -> Result<Self, SessionError> {
         let state = session.state().await?;
         let (mut all, unlisted) = session.snapshot_list().readable(&state).await?;
@@ -40,7 +42,7 @@ impl<'a> Backups<'a> {
         if plan.parts.iter().chain(&plan.superseded).any(|part| all.iter().all(|kept| kept.id != part.snapshot)) {
             match session.history().past().await.forgotten(&state).await {
                 Ok(forgotten) => all.extend(forgotten),
-                // The part that needs it becomes a gap, and the other parts still come.
+                // The part that needs it becomes a gap, and the other parts are still restored.
                 Err(error) => {
                     tracing::warn!(%error, "the vault's history cannot be searched for a forgotten backup");
                     may_lack_some = true;
@@ -50,13 +52,13 @@ impl<'a> Backups<'a> {
         Ok(Self { session, state, all, may_lack_some })
     }
 
-    /// The part's very snapshot, or else another version of that backup.
+    /// Returns the part's snapshot, or else a retagged or partly erased version of the same backup.
     fn snapshot_of(&self, part: &Part) -> Option<&ListedSnapshot> {
         let exact = self.all.iter().find(|kept| kept.id == part.snapshot);
         exact.or_else(|| self.all.iter().rfind(|kept| lineage_of(kept) == part.lineage))
     }
 
-    /// A reader of the part's snapshot, and that snapshot's time.
+    /// Returns a reader of the part's snapshot, and that snapshot's time.
     pub(super) fn of(&self, part: &Part) -> Option<(Reader, u64)> {
         let snapshot = &self.snapshot_of(part)?.snapshot;
         Some((self.session.reader(&self.state.at(snapshot)).with_catalog(), snapshot.time_ms))
@@ -66,8 +68,8 @@ impl<'a> Backups<'a> {
         Some(Coverage::of(&self.snapshot_of(part)?.snapshot, self.of(part)?.0))
     }
 
-    /// The gaps of the `newer` part's backup, if that is a complete nightly backup with the exclusions of the `older`
-    /// one. A backup from before version 0.7 has no other record of what it has covered.
+    /// Returns the gaps of the `newer` part's backup, if that is a complete nightly backup with the same exclusions as
+    /// the `older` one. Backups from before version 0.7 have no other record of what they covered.
     pub(super) async fn gaps_since(&self, older: &Part, newer: &Part) -> Result<Option<Gaps>, SessionError> {
         let (Some(older), Some(newer)) = (self.snapshot_of(older), self.snapshot_of(newer)) else { return Ok(None) };
         let exclusions = self.exclusions_of(newer).await?;
@@ -79,16 +81,16 @@ impl<'a> Backups<'a> {
         Ok(Some(recorded.unwrap_or_else(|| Gaps::unnamed(newer.snapshot.left_out))))
     }
 
-    /// The keys of a backup's profile that leave something out, above the sections and in `[backup]`.
+    /// Returns the exclusion settings in a backup's profile, or `None` if they do not determine what was excluded.
     async fn exclusions_of(&self, listed: &ListedSnapshot) -> Result<Option<Vec<(String, toml::Value)>>, SessionError> {
         let text = setup_in(self.session, &self.state, listed).await?.and_then(|setup| setup.profile);
         let Some(mut profile) = text.and_then(|text| text.parse::<toml::Table>().ok()) else { return Ok(None) };
         let Some(toml::Value::Table(backup)) = profile.remove("backup") else { return Ok(None) };
         let excludes = |key: &str| ["exclude", "one"].iter().any(|start| key.to_lowercase().starts_with(start));
         let all = Vec::from_iter(profile.into_iter().chain(backup).filter(|(key, _)| excludes(key)));
-        // `exclude-file`, `exclude-if-present` and `exclude-larger-than` can leave more out without changing.
-        let is_moving = |key: &str| ["file", "present", "than"].iter().any(|end| key.to_lowercase().ends_with(end));
-        Ok(Some(all).filter(|all| !all.iter().any(|(key, _)| is_moving(key))))
+        // With `exclude-file`, `exclude-if-present` or `exclude-larger-than`, the same setting can exclude other files.
+        let is_dynamic = |key: &str| ["file", "present", "than"].iter().any(|end| key.to_lowercase().ends_with(end));
+        if all.iter().any(|(key, _)| is_dynamic(key)) { Ok(None) } else { Ok(Some(all)) }
     }
 
     fn readers<'p>(&self, parts: impl Iterator<Item = &'p Part>) -> Vec<Reader> {
@@ -98,13 +100,14 @@ impl<'a> Backups<'a> {
     }
 }
 
-/// A folder of the snapshot, and the local folder that stands for it.
+/// A folder of the snapshot, and the local folder that it is restored to.
 pub(super) struct Destination {
+    /// The key of the snapshot's folder.
     top: Bytes,
     pub(super) folder: PathBuf,
-    /// The folder without links.
+    /// The local folder, with links resolved.
     real: PathBuf,
-    /// The keys whose own names the disk has refused, with the paths that they got.
+    /// The keys whose names the disk has refused, with the paths that they got instead.
     renamed: Mutex<HashMap<Vec<u8>, PathBuf>>,
 }
 
@@ -117,7 +120,7 @@ impl Destination {
         (self.top.clone(), &self.folder)
     }
 
-    /// The local path of a key at or below the top.
+    /// Returns the local path of a key at or below `top`.
     pub(super) fn of(&self, key: &[u8]) -> PathBuf {
         let renamed = self.renamed.lock();
         let mut ends = (1..=key.len()).rev().filter(|end| *end == key.len() || key[end - 1] == b'/');
@@ -126,13 +129,15 @@ impl Destination {
         above.join(names::holdable(&key[end..])).components().collect()
     }
 
-    /// Whether only folders lead from here to this path. What lies behind a link is the member's own.
+    /// Returns whether only real folders lead from the destination to this path. Anything behind a link is the user's
+    /// own.
     pub(super) fn leads_straight_to(&self, path: &Path) -> bool {
         let mut between = path.ancestors().skip(1).take_while(|above| *above != self.folder);
         between.all(|above| above.symlink_metadata().ok().is_none_or(|there| there.is_dir()))
     }
 }
 
+/// One part of the plan, opened for reading.
 pub(super) struct PartSource<'a> {
     pub(super) places: &'a Places,
     pub(super) reader: Reader,
@@ -142,27 +147,27 @@ pub(super) struct PartSource<'a> {
     pub(super) target: Destination,
     /// `None` if the target lies in the folder for files that are put aside.
     pub(super) aside: Option<Destination>,
-    /// The snapshots that this recovery was bringing before it learnt of better ones.
+    /// The snapshots that this recovery was restoring before it switched to later ones.
     pub(super) superseded: Vec<Reader>,
-    /// The local files that came from those, and make way once their newer versions are on the disk.
+    /// The local files from those snapshots, which a wave may replace with their newer versions.
     pub(super) outdated: OutdatedFiles,
-    /// The keys of the repositories that go aside, because this computer has another state of them.
+    /// The keys of the repositories that are put aside, because this computer has another state of them.
     conflicts: Mutex<HashSet<Bytes>>,
     /// The snapshots of the newer parts that overlap this one.
     newer: Vec<Reader>,
-    /// Keys that only other parts bring, with all below them.
+    /// Keys that only other parts restore, with everything below them.
     without: Vec<Bytes>,
     /// The folder of this computer's vaults, without links and in lower case.
     own_folder: PathBuf,
 }
 
-/// Some disks take any case of a name.
-fn lowered(path: &Path) -> PathBuf {
+/// Converts a path to lower case, for comparisons on disks that may be case-insensitive.
+fn lowercase_path(path: &Path) -> PathBuf {
     path.to_string_lossy().to_lowercase().into()
 }
 
 impl<'a> PartSource<'a> {
-    /// Opens the part with this number. `None` if no backup has it any more.
+    /// Opens the part with this index. Returns `None` if no backup has it any more.
     pub(super) async fn open(
         plan: &'a Plan,
         number: usize,
@@ -172,10 +177,10 @@ impl<'a> PartSource<'a> {
         let part = &plan.parts[number];
         let Some((reader, time_ms)) = backups.of(part) else { return Ok(None) };
         let Some((key, entry)) = reader.lookup(&part.path).await? else { return Ok(None) };
-        let place = plan.places.of(&part.path);
-        let target = match place.parent().filter(|_| entry.kind != Kind::Dir) {
+        let local_path = plan.places.of(&part.path);
+        let target = match local_path.parent().filter(|_| entry.kind != Kind::Dir) {
             Some(folder) => Destination::new(key.slice(..path::parent(&key).len()), folder),
-            None => Destination::new(key.clone(), &place),
+            None => Destination::new(key.clone(), &local_path),
         };
         let is_newer = |other: &&Part| other.snapshot != part.snapshot && part.newer.contains(&other.path);
         Ok(Some(Self {
@@ -190,19 +195,20 @@ impl<'a> PartSource<'a> {
             conflicts: Mutex::default(),
             newer: backups.readers(plan.parts[..number].iter().filter(is_newer)),
             without: part.without.iter().flat_map(|it| [path::file(it), path::dir(it)]).flatten().collect(),
-            own_folder: lowered(&resolved(home.path())),
+            own_folder: lowercase_path(&resolved(home.path())),
         }))
     }
 
-    /// Whether this part has nothing to do with a key.
+    /// Returns whether this part must not restore a key.
     pub(super) fn skips(&self, key: &[u8]) -> bool {
         let holds = |other: &Bytes| key == other || (other.ends_with(b"/") && key.starts_with(other));
         let real = self.target.real.join(names::holdable(&key[self.target.top.len()..]));
-        // The agent would take a folder beside its vaults for one more, and run its profile.
-        self.without.iter().any(holds) || lowered(&real).starts_with(&self.own_folder) || starts_potluck(key)
+        // Never restore into Potluck's own folder: the agent would take a new folder there for a vault, and run its
+        // profile.
+        self.without.iter().any(holds) || lowercase_path(&real).starts_with(&self.own_folder) || starts_potluck(key)
     }
 
-    /// Whether another part brings a newer version of this file.
+    /// Returns whether another part restores a newer version of this file.
     pub(super) async fn has_newer(&self, key: &[u8]) -> Result<bool, SessionError> {
         for reader in &self.newer {
             if reader.get(key).await?.is_some() {
@@ -212,30 +218,31 @@ impl<'a> PartSource<'a> {
         Ok(false)
     }
 
-    /// The same for the `.git` folder with this key. A backup of something inside it has only the folder.
+    /// Returns whether another part restores a newer version of the `.git` folder with this key. A backup of only
+    /// something inside that folder does not count.
     pub(super) async fn has_newer_repository(&self, root: &[u8]) -> Result<bool, SessionError> {
         for reader in &self.newer {
             match reader.get(root).await {
                 Ok(Some(folder)) if !Attributes::of(&folder).is_ok_and(|it| it.above) => return Ok(true),
-                Err(why) if !is_loss(&why) => return Err(why),
+                Err(error) if !is_loss(&error) => return Err(error),
                 _ => {}
             }
         }
         Ok(false)
     }
 
-    /// The repository that a key is in, if this part brings all of it.
+    /// Returns the repository that contains a key, if this part restores all of it.
     pub(super) fn repository_of(&self, key: &Bytes) -> Option<FileGroup> {
         let group = FileGroup::of(key)?;
         (matches!(group, FileGroup::Repository(_)) && group.root().starts_with(&self.root.0)).then_some(group)
     }
 
-    /// Lets all members of the `.git` folder with this key go aside.
+    /// Marks the `.git` folder with this key to be put aside as a whole.
     pub(super) fn add_conflict(&self, root: &Bytes) {
         self.conflicts.lock().insert(root.clone());
     }
 
-    /// Whether a file goes aside even if its place is free.
+    /// Returns whether a file is put aside even if its own path is free.
     pub(super) fn diverts(&self, key: &[u8]) -> bool {
         let is_in_conflict = || {
             let conflicts = self.conflicts.lock();
@@ -245,7 +252,7 @@ impl<'a> PartSource<'a> {
         self.aside.is_some() && (self.places.diverts(key) || is_in_conflict())
     }
 
-    /// Notes that a key was restored under another name.
+    /// Records that a key was restored under another name.
     pub(super) fn note_renamed(&self, key: &[u8], path: &Path) {
         let destination = self.aside.as_ref().filter(|aside| path.starts_with(&aside.folder)).unwrap_or(&self.target);
         destination.renamed.lock().insert(key.into(), path.into());

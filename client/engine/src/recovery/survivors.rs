@@ -1,4 +1,6 @@
-//! What a plan does about the disks that may have survived their computer.
+//! Adjusts a recovery's plan for the separate disks that may have survived the loss of their computer.
+//!
+//! The user is asked about each such disk. The files of a surviving disk are not downloaded, and stay in the backups.
 
 use std::io;
 
@@ -14,16 +16,16 @@ use crate::message::Message;
 use crate::os::names;
 
 impl Plan {
-    /// The folders about which the member should be asked.
+    /// Returns the folders about which the user should be asked.
     #[must_use]
     pub fn absent_folders(&self) -> Vec<AbsentFolder> {
         self.absent.clone()
     }
 
-    /// Says whether a folder's disk has survived. If nobody knows, it is both fetched and waited for.
+    /// Records whether a folder's disk has survived. With `None` (unknown), its files are downloaded anyway.
     pub fn decide(&mut self, folder: &AbsentFolder, has_survived: Option<bool>) {
         let name = human::path(&folder.place);
-        // Files in a bare mount point would hide that the disk is absent.
+        // Files in an empty mount point would hide that the disk is absent, so they are put aside instead.
         let is_bare = MountedDisks::now().separate_mount(&folder.place, &self.places.home).is_none();
         if has_survived.is_none() && folder.is_external() && is_bare {
             self.places.put_aside(&folder.path);
@@ -52,24 +54,25 @@ impl Plan {
         }
     }
 
-    /// Whether a path of a snapshot lies on a disk that has survived.
+    /// Returns whether a path of a snapshot lies on a disk that has survived.
     #[must_use]
     pub fn spares(&self, path: &[u8]) -> bool {
         self.survivors.iter().any(|folder| below(path, folder).is_some())
     }
 
+    /// Returns whether any disk has survived.
     #[must_use]
     pub fn spares_any(&self) -> bool {
         !self.survivors.is_empty()
     }
 
-    /// Leaves out what an `earlier` plan has left on its disks, even if those are plugged in by now.
+    /// Skips the same disks as an `earlier` plan, even if they are attached by now.
     pub(super) fn spare_as(&mut self, earlier: &Self) {
         self.parts.retain(|part| !earlier.spares(&part.path));
         self.survivors.clone_from(&earlier.survivors);
     }
 
-    /// Lets this computer know the disks that it waits for, and those of the `lost` computer's copies.
+    /// Adds the expected disks, and those that the `lost` computer had recorded, to this computer's known disks.
     pub fn hand_disks_to(&self, vault: &VaultFolder, lost: &LostComputer) -> io::Result<()> {
         let recorded = lost.setup.iter().filter(|_| !self.places.is_doubted).flat_map(|(setup, _)| &setup.disks);
         let recorded =

@@ -1,4 +1,4 @@
-//! Counts what a recovery has brought back, and names what is missing.
+//! Counts the files that a recovery has restored, and records which are missing and why.
 
 use std::error::Error;
 use std::path::Path;
@@ -9,50 +9,50 @@ use crate::human;
 use crate::os::names;
 use crate::vault::gaps::{Gap, GapKind, Gaps};
 
-/// Most reasons that are kept, and most letters of one.
-const REASONS: usize = 10;
-const REASON_LETTERS: usize = 500;
+/// The maximum number of reasons that are kept, and the maximum length of one in characters.
+const MAX_REASONS: usize = 10;
+const MAX_REASON_CHARS: usize = 500;
 
-/// What has come back, or has not.
+/// The progress of a recovery, or of one part of it.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Tally {
-    /// Bytes that are back.
+    /// Bytes that are restored.
     pub bytes: u64,
-    /// Files that are in their places.
+    /// Files that are at their own paths.
     pub files: u64,
-    /// Files whose places were taken.
+    /// Files that were put aside.
     pub put_aside: u64,
-    /// Files that have not come back.
+    /// Files that are not restored.
     pub left_out: u64,
-    /// The first of those, each with its reason.
+    /// The first few of those, each with its reason.
     pub reasons: Vec<String>,
 }
 
 impl Tally {
-    /// Notes why something has not come to this place.
-    pub(super) fn explain(&mut self, place: &Path, why: &dyn Error) {
-        let mut reason = format!("{}: {why}", human::path(place));
-        if let Some(cause) = why.source().map(ToString::to_string).filter(|cause| !reason.contains(cause)) {
+    /// Records why something could not be restored to this path.
+    pub(super) fn explain(&mut self, path: &Path, error: &dyn Error) {
+        let mut reason = format!("{}: {error}", human::path(path));
+        if let Some(cause) = error.source().map(ToString::to_string).filter(|cause| !reason.contains(cause)) {
             reason = format!("{reason}: {cause}");
         }
-        self.add_reasons(&[reason.chars().take(REASON_LETTERS).collect()]);
+        self.add_reasons(&[reason.chars().take(MAX_REASON_CHARS).collect()]);
     }
 
     pub(super) fn add_reasons(&mut self, reasons: &[String]) {
         for reason in reasons {
-            if self.reasons.len() < REASONS && !self.reasons.contains(reason) {
+            if self.reasons.len() < MAX_REASONS && !self.reasons.contains(reason) {
                 self.reasons.push(reason.clone());
             }
         }
     }
 }
 
-/// The gap of so many files at or below a local path.
-pub(super) fn gap_at(place: &Path, count: u64, bytes: u64) -> Gap {
-    Gap { count, ..Gap::new(GapKind::Unrecovered, &names::stored(place), bytes, false) }
+/// Creates the gap for `count` missing files at or below a local path.
+pub(super) fn gap_at(path: &Path, count: u64, bytes: u64) -> Gap {
+    Gap { count, ..Gap::new(GapKind::Unrecovered, &names::stored(path), bytes, false) }
 }
 
-/// How one part of the plan stands.
+/// The state of one part of the plan after its last comparison.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(super) struct PartResult {
     pub(super) tally: Tally,
@@ -60,6 +60,7 @@ pub(super) struct PartResult {
 }
 
 impl PartResult {
+    /// Records missing files.
     pub(super) fn miss(&mut self, gap: Gap) {
         self.tally.left_out = self.tally.left_out.saturating_add(gap.count);
         self.gaps.add(gap);
@@ -70,6 +71,8 @@ impl PartResult {
         self.tally.files += other.tally.files;
         self.tally.put_aside += other.tally.put_aside;
         self.tally.add_reasons(&other.tally.reasons);
-        other.gaps.all().iter().for_each(|gap| self.miss(gap.clone()));
+        for gap in other.gaps.all() {
+            self.miss(gap.clone());
+        }
     }
 }

@@ -1,40 +1,44 @@
-//! Tells computers apart that have the same key, by the trails in their backups.
+//! Separates *twins*: computers that back up with the same key, because one was cloned from the other.
+//!
+//! Each scheduled backup records a *trail*, the times of that computer's recent backups. The trails of twins diverge.
 
 use super::LostComputer;
 use crate::computers::facts::{Stranger, strangers};
 use crate::session::{ListedSnapshot, Session, SessionError, State};
 
-/// Most computers with one key.
-const TWINS: usize = 4;
+/// The maximum number of computers with one key.
+const MAX_TWINS: usize = 4;
 
-/// The computer itself, or those that share its key.
+/// Splits a computer into its twins. The result is the computer itself if it has none.
 async fn split(session: &Session, state: &State, shared: LostComputer) -> Result<Vec<LostComputer>, SessionError> {
-    // The last backup of each.
-    let mut lasts = vec![Stranger { listed: shared.main(), trail: shared.trail.clone() }];
+    // The last backup of each twin.
+    let mut last_backups = vec![Stranger { listed: shared.main(), trail: shared.trail.clone() }];
     for stranger in strangers(session, state, &shared.backups, &shared.devices, &shared.trail).await {
-        if lasts.len() < TWINS && lasts.iter().all(|last| last.trail.has_parted_from(&stranger.trail)) {
-            lasts.push(stranger);
+        if last_backups.len() < MAX_TWINS && last_backups.iter().all(|last| last.trail.has_parted_from(&stranger.trail))
+        {
+            last_backups.push(stranger);
         }
     }
-    if lasts.len() == 1 {
+    if last_backups.len() == 1 {
         return Ok(vec![shared]);
     }
+
     let mut twins = Vec::new();
-    for Stranger { listed: last, trail } in &lasts {
-        let is_its = |kept: &&ListedSnapshot| {
-            // A backup by hand is in no trail, so only its host's name can tell.
-            let is_by_hand = lasts.iter().all(|last| last.trail.lacks(kept.snapshot.time_ms));
-            let is_named_so = kept.snapshot.host == last.snapshot.host;
-            kept == last || !trail.lacks(kept.snapshot.time_ms) || (is_by_hand && is_named_so)
+    for Stranger { listed: last, trail } in &last_backups {
+        let is_of_twin = |backup: &&ListedSnapshot| {
+            // A manual backup is in no trail, so only its host name can assign it to a twin.
+            let is_manual = last_backups.iter().all(|last| last.trail.lacks(backup.snapshot.time_ms));
+            let has_same_host = backup.snapshot.host == last.snapshot.host;
+            backup == last || !trail.lacks(backup.snapshot.time_ms) || (is_manual && has_same_host)
         };
-        let backups = shared.backups.iter().filter(is_its).collect();
+        let backups = shared.backups.iter().filter(is_of_twin).collect();
         let twin = shared.with(session, state, backups).await?;
         twins.push(LostComputer { trail: trail.clone(), ..twin });
     }
     Ok(twins)
 }
 
-/// Lists twins one by one. A twin that has taken a key of its own since is listed only with that.
+/// Lists each twin separately. A twin that has since got a key of its own is listed only under that key.
 pub(super) async fn told_apart(
     session: &Session,
     state: &State,
@@ -46,15 +50,19 @@ pub(super) async fn told_apart(
         let has_twin = twins.len() > 1;
         all.extend(twins.into_iter().map(|twin| LostComputer { has_twin, ..twin }));
     }
-    for at in (0..all.len()).rev() {
-        let goes_on =
-            |other: &LostComputer| other.is_owners && !other.has_twin && other.trail.continues(&all[at].trail);
-        if let Some(renewed) = all.iter().position(goes_on).filter(|_| all[at].has_twin) {
-            let earlier = std::mem::take(&mut all[at].backups);
+
+    for index in (0..all.len()).rev() {
+        let is_continuation =
+            |other: &LostComputer| other.is_owners && !other.has_twin && other.trail.continues(&all[index].trail);
+        if all[index].has_twin
+            && let Some(renewed) = all.iter().position(is_continuation)
+        {
+            let earlier = std::mem::take(&mut all[index].backups);
             all[renewed].backups.splice(..0, earlier);
-            all.remove(at);
+            all.remove(index);
         }
     }
+
     let keys = Vec::from_iter(all.iter().map(|computer| computer.devices.clone()));
     for computer in &mut all {
         computer.has_twin &= keys.iter().filter(|devices| **devices == computer.devices).count() > 1;
