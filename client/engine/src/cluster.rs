@@ -38,7 +38,7 @@ use calls::NodeCalls;
 use enrolling::PendingEnrollments;
 pub use error::ReadError;
 pub use fetch::{Proof, StripeBytes};
-use futures_util::stream::{FuturesUnordered, StreamExt};
+use futures_util::stream::{self, FuturesUnordered, StreamExt};
 pub use heads::{HeadsRead, Stale, WriteHeadError, Written};
 pub use members::{Disconnected, Members, View};
 use potluck_net::{CallError, Endpoint};
@@ -83,6 +83,9 @@ pub struct Parts {
 }
 
 /// A client of one cluster. Clones share their state.
+///
+/// Its own methods deal with members, connections and local folders. All other work goes through borrowed handles:
+/// `heads`, `reader`, `writer`, `auditor` and `reports`.
 #[derive(Clone)]
 pub struct Cluster {
     calls: Arc<NodeCalls>,
@@ -92,8 +95,38 @@ pub struct Cluster {
     pending_enrollments: Arc<PendingEnrollments>,
     helpers: Arc<helpers::Helpers>,
     local_sources: Arc<nearby::LocalSources>,
-    /// See [`Cluster::vital_zone`].
+    /// The first zone found whose failure alone would make an uploaded stripe unreadable.
     vital_zone: Arc<OnceLock<String>>,
+}
+
+/// Reads and writes a vault's heads and its policy, through a quorum of the head replicas.
+#[derive(Clone, Copy)]
+pub struct HeadClient<'a> {
+    cluster: &'a Cluster,
+}
+
+/// Reads stripes' headers and data, from local folders or from the nodes.
+#[derive(Clone, Copy)]
+pub struct StripeReader<'a> {
+    cluster: &'a Cluster,
+}
+
+/// Uploads stripes, and enrolls them in the vault's inventory.
+#[derive(Clone, Copy)]
+pub struct StripeWriter<'a> {
+    cluster: &'a Cluster,
+}
+
+/// Finds out where stripes are and whether they are intact, and announces which of them are still live.
+#[derive(Clone, Copy)]
+pub struct StripeAuditor<'a> {
+    cluster: &'a Cluster,
+}
+
+/// Collects the nodes' status and usage reports.
+#[derive(Clone, Copy)]
+pub struct StatusClient<'a> {
+    cluster: &'a Cluster,
 }
 
 impl Cluster {
@@ -116,10 +149,59 @@ impl Cluster {
         }
     }
 
-    /// The known members.
+    /// Returns the known members.
     #[must_use]
     pub fn members(&self) -> &Members {
         self.calls.members()
+    }
+
+    /// Returns the handle for reading and writing heads.
+    #[must_use]
+    pub fn heads(&self) -> HeadClient<'_> {
+        HeadClient { cluster: self }
+    }
+
+    /// Returns the handle for reading stripes.
+    #[must_use]
+    pub fn reader(&self) -> StripeReader<'_> {
+        StripeReader { cluster: self }
+    }
+
+    /// Returns the handle for uploading stripes.
+    #[must_use]
+    pub fn writer(&self) -> StripeWriter<'_> {
+        StripeWriter { cluster: self }
+    }
+
+    /// Returns the handle for checking and locating stripes.
+    #[must_use]
+    pub fn auditor(&self) -> StripeAuditor<'_> {
+        StripeAuditor { cluster: self }
+    }
+
+    /// Returns the handle for the nodes' status and usage reports.
+    #[must_use]
+    pub fn reports(&self) -> StatusClient<'_> {
+        StatusClient { cluster: self }
+    }
+
+    /// Sends a request to all reachable nodes that may hold shards, and returns the replies.
+    pub(crate) async fn ask_holders(
+        &self,
+        request: wire::request::Kind,
+        deadline: Duration,
+    ) -> Vec<(NodeId, wire::reply::Kind)> {
+        let view = self.members().view();
+        let nodes = view.holders().into_iter().filter(|node| view.up.contains(node)).collect::<Vec<_>>();
+        stream::iter(nodes)
+            .map(|node| {
+                let call = self.calls.ask(node, request.clone(), deadline);
+                async move { call.await.ok().map(|(reply, _)| (node, reply)) }
+            })
+            .buffer_unordered(headers::MAX_CONCURRENT_SEARCHES)
+            .filter_map(std::future::ready)
+            .collect()
+            .await
     }
 
     /// Sends a request to all connected nodes, and waits until half of them have replied or failed.
@@ -145,6 +227,12 @@ impl Cluster {
         self.calls.reads_gifts.store(true, Ordering::Relaxed);
     }
 
+    /// While `spares` is set, a read asks no node that is known to be down and makes no second attempt, so it fails at
+    /// once when offline. The caller must detect the nodes' return itself.
+    pub(crate) fn spare_absent_nodes(&self, spares: bool) {
+        self.calls.spares_absent.store(spares, Ordering::Relaxed);
+    }
+
     /// Waits briefly for background calls to responsive nodes: head writes beyond the quorum, and missing-shard alerts.
     pub async fn settle(&self) {
         self.calls.settle().await;
@@ -165,6 +253,11 @@ impl Cluster {
     /// Returns how many connections have been dialled so far, and how many connections have closed.
     pub(crate) fn turnover(&self) -> (u64, u64) {
         self.calls.turnover()
+    }
+
+    /// Whether a node is reported down, or has not been reached for a while.
+    pub(crate) fn is_away(&self, node: &NodeId) -> bool {
+        self.members().is_down(node) || self.calls.is_unreached(node)
     }
 
     /// Counts the ring's nodes that are believed to be reachable.

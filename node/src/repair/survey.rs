@@ -25,8 +25,8 @@ use crate::metrics::label::Loop;
 use crate::policy::agenda::{BATCH, Cause};
 use crate::policy::census::live_indices;
 use crate::policy::ledger::Ledger;
-pub use crate::policy::moves::STEADY_AFTER;
 use crate::policy::moves::Assessed;
+pub use crate::policy::moves::STEADY_AFTER;
 use crate::policy::situation::Situation;
 
 /// How long changes of the view are gathered before the pass that they call for.

@@ -114,7 +114,12 @@ fn a_real_prometheus_answers_every_query_about_a_node() {
     let listen = async || tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let listener = runtime.block_on(listen());
     let address: SocketAddr = listener.local_addr().unwrap();
-    runtime.spawn(http::serve(listener, Arc::new(Busy(Metrics::new().unwrap())), http::Access::default(), std::future::pending()));
+    runtime.spawn(http::serve(
+        listener,
+        Arc::new(Busy(Metrics::new().unwrap())),
+        http::Access::default(),
+        std::future::pending(),
+    ));
 
     let jobs = serde_json::json!([{"job_name": "any", "static_configs": [{"targets": [address]}]}]);
     let prometheus = Prometheus::start(&jobs.to_string(), &rule_file().unwrap()).unwrap();

@@ -14,7 +14,7 @@ use potluck_proto::stripe::SignedHeader;
 use potluck_proto::sync::Mutex;
 use potluck_proto::wire::{self, request};
 
-use super::Cluster;
+use super::StripeWriter;
 
 /// Timeout for one node's reply.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -40,27 +40,27 @@ impl PendingEnrollments {
     }
 }
 
-impl Cluster {
+impl StripeWriter<'_> {
     /// Queues an acknowledged put for enrollment. It has placed `spare` shards beyond k.
-    pub(super) async fn acknowledged(&self, header: &SignedHeader, live_set: u64, spare: usize) {
+    pub(super) async fn acknowledged(self, header: &SignedHeader, live_set: u64, spare: usize) {
         let stripe = Bytes::copy_from_slice(header.id().as_bytes());
         let live_set = live_set.max(header.born);
         let enrolled = wire::Enrolled { stripe, live_set, bytes: header.data_len, spare: Some(spare as u32) };
         let full = {
-            let mut pending_enrollments = self.pending_enrollments.0.lock();
+            let mut pending_enrollments = self.cluster.pending_enrollments.0.lock();
             pending_enrollments.insert(header.id(), enrolled);
             (pending_enrollments.len() >= MAX_PENDING_STRIPES).then(|| std::mem::take(&mut *pending_enrollments))
         };
         if let Some(stripes) = full {
             // If no replica receives this, the holders enroll the stripes once an audit has proved them.
-            let replicas = self.members().view().head_list(&header.vault).members().collect();
+            let replicas = self.cluster.members().view().head_list(&header.vault).members().collect();
             self.enroll(header.vault, replicas, stripes.into_values().collect(), false).await;
         }
     }
 
     /// Notifies the replicas and likely holders that these stripes were needed at `live_set`, and lack shards.
-    pub(crate) async fn enroll_lacking(&self, vault: VaultId, stripes: impl Iterator<Item = StripeId>, live_set: u64) {
-        let view = self.members().view();
+    pub(crate) async fn enroll_lacking(self, vault: VaultId, stripes: impl Iterator<Item = StripeId>, live_set: u64) {
+        let view = self.cluster.members().view();
         let stripes = stripes.collect::<Vec<_>>();
         for batch in stripes.chunks(wire::HAVE_LIMIT) {
             // The first node on a stripe's preference list usually leads its repair.
@@ -73,19 +73,19 @@ impl Cluster {
     }
 
     /// Enrolls stripes that outlive `live_set` again, since that live set has removed them from the inventory.
-    pub(crate) async fn enroll_held(&self, vault: VaultId, stripes: &[StripeId], live_set: u64) {
+    pub(crate) async fn enroll_held(self, vault: VaultId, stripes: &[StripeId], live_set: u64) {
         for batch in stripes.chunks(wire::ENROLL_LIMIT) {
-            let replicas = self.members().view().head_list(&vault).members().collect();
+            let replicas = self.cluster.members().view().head_list(&vault).members().collect();
             self.enroll(vault, replicas, needed_at(batch, live_set), false).await;
         }
     }
 
     /// Sends the stripes to those `nodes` that are not known to be down. Failures are only logged.
-    async fn enroll(&self, vault: VaultId, nodes: BTreeSet<NodeId>, stripes: Vec<wire::Enrolled>, lacking: bool) {
+    async fn enroll(self, vault: VaultId, nodes: BTreeSet<NodeId>, stripes: Vec<wire::Enrolled>, lacking: bool) {
         let vault = Bytes::copy_from_slice(vault.as_bytes());
         let call = request::Kind::Enroll(wire::Enroll { vault, stripes, sums: Vec::new(), lacking });
-        let nodes = nodes.into_iter().filter(|node| !self.members().is_down(node));
-        for answer in join_all(nodes.map(|node| self.calls.ask(node, call.clone(), CALL_TIMEOUT))).await {
+        let nodes = nodes.into_iter().filter(|node| !self.cluster.members().is_down(node));
+        for answer in join_all(nodes.map(|node| self.cluster.calls.ask(node, call.clone(), CALL_TIMEOUT))).await {
             if let Err(error) = answer {
                 tracing::debug!(%error, "a node was not told which data the vault needs");
             }

@@ -23,7 +23,7 @@ use potluck_sys::buffers::Pool;
 pub(super) use self::driver::ReadScheduler;
 use super::headers::ProbeKind;
 use super::schedule::{SHORT_READ_BYTES, SearchScope, Segment, ShardRequest, StripeLayout};
-use super::{Cluster, ReadError};
+use super::{ReadError, StripeReader};
 
 /// Average pause before a read's second and last attempt.
 const RETRY_PAUSE: Duration = Duration::from_millis(400);
@@ -54,52 +54,46 @@ enum ReadAttempt {
     KnownHolders,
 }
 
-impl Cluster {
-    /// While `spares` is set, a read asks no node that is known to be down and makes no second attempt, so it fails at
-    /// once when offline. The caller must detect the nodes' return itself.
-    pub(crate) fn spare_absent_nodes(&self, spares: bool) {
-        self.calls.spares_absent.store(spares, Ordering::Relaxed);
-    }
-
-    pub(super) fn retries_reads(&self) -> bool {
-        !self.calls.spares_absent.load(Ordering::Relaxed)
+impl<'c> StripeReader<'c> {
+    pub(super) fn retries_reads(self) -> bool {
+        !self.cluster.calls.spares_absent.load(Ordering::Relaxed)
     }
 
     /// Reads a range of a stripe's data.
-    pub async fn read(&self, stripe: StripeId, range: Range<u64>) -> Result<Bytes, ReadError> {
+    pub async fn read(self, stripe: StripeId, range: Range<u64>) -> Result<Bytes, ReadError> {
         self.read_pieces(stripe, range, Proof::Now).await.map(StripeBytes::join)
     }
 
     /// Reads a range of a stripe's data without joining its segments. Short ranges are cached.
     pub fn read_pieces(
-        &self,
+        self,
         stripe: StripeId,
         range: Range<u64>,
         proof: Proof,
-    ) -> BoxFuture<'_, Result<StripeBytes, ReadError>> {
+    ) -> BoxFuture<'c, Result<StripeBytes, ReadError>> {
         self.read_ahead(stripe, range, proof, 0)
     }
 
     /// Reads a range ahead of time, for a caller that will consume `lead` other bytes before it needs these.
     pub(crate) fn read_ahead(
-        &self,
+        self,
         stripe: StripeId,
         range: Range<u64>,
         proof: Proof,
         lead: u64,
-    ) -> BoxFuture<'_, Result<StripeBytes, ReadError>> {
+    ) -> BoxFuture<'c, Result<StripeBytes, ReadError>> {
         self.read_range(stripe, range, proof, lead, ReadAttempt::First)
     }
 
     /// Reads from a stripe in which another read has just failed. That read has found all holders, so this one fails
     /// quickly if its own rows cannot be decoded either.
     pub(crate) fn read_after_failure(
-        &self,
+        self,
         stripe: StripeId,
         range: Range<u64>,
         proof: Proof,
         lead: u64,
-    ) -> BoxFuture<'_, Result<StripeBytes, ReadError>> {
+    ) -> BoxFuture<'c, Result<StripeBytes, ReadError>> {
         self.read_range(stripe, range, proof, lead, ReadAttempt::KnownHolders)
     }
 
@@ -107,8 +101,8 @@ impl Cluster {
     /// data.
     ///
     /// Returns `None` if no node has sent the header. That excludes local folders, whose bytes may be unverified.
-    pub(crate) async fn read_remains(&self, stripe: StripeId) -> Option<(SignedHeader, Vec<(u64, Bytes)>)> {
-        let header = self.cache.header(&stripe)?;
+    pub(crate) async fn read_remains(self, stripe: StripeId) -> Option<(SignedHeader, Vec<(u64, Bytes)>)> {
+        let header = self.cluster.cache.header(&stripe)?;
         let shard_len = u64::from(header.shard_len);
         let data_len = u64::from(header.data_len);
         let mut reads = Vec::new();
@@ -124,26 +118,28 @@ impl Cluster {
     }
 
     fn read_range(
-        &self,
+        self,
         stripe: StripeId,
         range: Range<u64>,
         proof: Proof,
         lead: u64,
         attempt: ReadAttempt,
-    ) -> BoxFuture<'_, Result<StripeBytes, ReadError>> {
+    ) -> BoxFuture<'c, Result<StripeBytes, ReadError>> {
         Box::pin(async move {
             if range.is_empty() {
                 return Ok(StripeBytes::default());
             }
-            let ticket = self.scheduler.ticket(lead);
-            if let Some(parts) = self.read_local(stripe, range.clone(), proof == Proof::Now).await? {
+            let ticket = self.cluster.scheduler.ticket(lead);
+            if let Some(parts) = self.cluster.read_local(stripe, range.clone(), proof == Proof::Now).await? {
                 return Ok(StripeBytes(parts));
             }
 
             // Only in a small stripe is the first block of any shard likely to help.
             let wanted = if range.end <= SHORT_READ_BYTES { ProbeKind::FirstBlock } else { ProbeKind::Header };
             let header = match attempt {
-                ReadAttempt::KnownHolders => self.cache.header(&stripe).ok_or_else(|| self.not_found(stripe))?,
+                ReadAttempt::KnownHolders => {
+                    self.cluster.cache.header(&stripe).ok_or_else(|| self.not_found(stripe))?
+                }
                 ReadAttempt::First | ReadAttempt::Second => self.find_header(stripe, wanted).await?,
             };
             let data_len = u64::from(header.data_len);
@@ -156,8 +152,8 @@ impl Cluster {
                 && attempt == ReadAttempt::First
                 && self.retries_reads()
             {
-                tokio::time::sleep(self.calls.jitter(RETRY_PAUSE)).await;
-                self.try_refresh().await;
+                tokio::time::sleep(self.cluster.calls.jitter(RETRY_PAUSE)).await;
+                self.cluster.try_refresh().await;
                 gathered = self.gather(ticket, &header, range.clone(), ReadAttempt::Second).await;
             }
             let segments = gathered?;
@@ -165,7 +161,7 @@ impl Cluster {
             let is_coded = segments.iter().any(|segment| matches!(segment, Segment::Coded { .. }));
             let decode_bytes = if is_coded { (range.end - range.start) as usize } else { 0 };
             let whole = range.clone();
-            let decoded = self.executor.run_on(decode_bytes, move || {
+            let decoded = self.cluster.executor.run_on(decode_bytes, move || {
                 let data = decode(&header, segments)?;
                 let is_malformed = is_coded && proof == Proof::Now && !shard_hashes_match(&header, &range, &data);
                 if is_malformed { Err(ReadError::Malformed { stripe }) } else { Ok(data) }
@@ -179,10 +175,10 @@ impl Cluster {
 
     /// Reads a range from the data shards alone, bypassing the schedule. This is the last resort if rebuilt bytes are
     /// wrong: a writer with faulty memory may have signed wrong parity beside intact data.
-    pub(crate) async fn read_without_parity(&self, stripe: StripeId, range: Range<u64>) -> Option<StripeBytes> {
-        let header = self.cache.header(&stripe)?;
+    pub(crate) async fn read_without_parity(self, stripe: StripeId, range: Range<u64>) -> Option<StripeBytes> {
+        let header = self.cluster.cache.header(&stripe)?;
         let mut holders = self.search(&header, SearchScope::Up).concat().await;
-        let damaged = self.cache.damaged(&stripe);
+        let damaged = self.cluster.cache.damaged(&stripe);
         holders.sort_by_key(|holder| damaged.contains(holder));
         let mut buffers = Vec::new();
         for (index, part) in StripeLayout::of(&header).parts(&range) {

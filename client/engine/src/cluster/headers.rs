@@ -14,7 +14,7 @@ use potluck_proto::stripe::{Scheme, SignedHeader};
 use potluck_proto::wire::{self, reply, request};
 use tokio::time::Instant;
 
-use super::{Cluster, ReadError, verify};
+use super::{ReadError, StripeReader, verify};
 
 /// Timeout for a header with one block.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -51,23 +51,23 @@ pub(super) enum ProbeKind {
     FirstBlock,
 }
 
-impl Cluster {
+impl StripeReader<'_> {
     /// Returns a stripe's header, from a local folder or from the cluster.
-    pub async fn header(&self, stripe: StripeId) -> Result<SignedHeader, ReadError> {
-        match self.local_header(stripe).await? {
+    pub async fn header(self, stripe: StripeId) -> Result<SignedHeader, ReadError> {
+        match self.cluster.local_header(stripe).await? {
             Some(header) => Ok(header),
             None => self.find_header(stripe, ProbeKind::Header).await,
         }
     }
 
     /// Returns a stripe's header, from the cache or from any holder.
-    pub(super) async fn find_header(&self, stripe: StripeId, wanted: ProbeKind) -> Result<SignedHeader, ReadError> {
-        if let Some(header) = self.cache.header(&stripe) {
+    pub(super) async fn find_header(self, stripe: StripeId, wanted: ProbeKind) -> Result<SignedHeader, ReadError> {
+        if let Some(header) = self.cluster.cache.header(&stripe) {
             return Ok(header);
         }
         // One search per stripe, however many reads wait for it.
-        let _lookup_guard = self.cache.turn(&stripe).lock().await;
-        if let Some(header) = self.cache.header(&stripe) {
+        let _lookup_guard = self.cluster.cache.turn(&stripe).lock().await;
+        if let Some(header) = self.cluster.cache.header(&stripe) {
             return Ok(header);
         }
         if let Some(header) = self.probe_all(stripe, wanted, false).await {
@@ -77,21 +77,21 @@ impl Cluster {
             return Err(self.not_found(stripe));
         }
         // Retry with a fresh member table, since nodes come and go.
-        tokio::time::sleep(self.calls.jitter(RETRY_PAUSE)).await;
-        self.try_refresh().await;
+        tokio::time::sleep(self.cluster.calls.jitter(RETRY_PAUSE)).await;
+        self.cluster.try_refresh().await;
         self.probe_all(stripe, wanted, true).await.ok_or_else(|| self.not_found(stripe))
     }
 
-    pub(super) fn not_found(&self, stripe: StripeId) -> ReadError {
-        ReadError::NotFound { stripe, asked: self.members().view().holders().len() }
+    pub(super) fn not_found(self, stripe: StripeId) -> ReadError {
+        ReadError::NotFound { stripe, asked: self.cluster.members().view().holders().len() }
     }
 
     /// Asks nodes for any shard of the stripe, likeliest first. Each failed or slow probe starts more.
     ///
     /// Absent nodes cost time, so they are asked only with `includes_absent`.
-    async fn probe_all(&self, stripe: StripeId, wanted: ProbeKind, includes_absent: bool) -> Option<SignedHeader> {
-        let view = self.members().view();
-        let walk: Vec<NodeId> = match self.cache.scheme() {
+    async fn probe_all(self, stripe: StripeId, wanted: ProbeKind, includes_absent: bool) -> Option<SignedHeader> {
+        let view = self.cluster.members().view();
+        let walk: Vec<NodeId> = match self.cluster.cache.scheme() {
             Some(scheme) => view.ring.walk_stripe(&stripe, scheme).iter().collect(),
             None => view.ring.walk(stripe.as_bytes(), usize::MAX, usize::MAX).iter().collect(),
         };
@@ -100,9 +100,10 @@ impl Cluster {
         nodes.retain(|node| includes_absent || view.up.contains(node));
         nodes.sort_by_key(|node| !view.up.contains(node));
         // Among the likely holders, a connected node with a fast link answers sooner.
-        let homes = self.cache.scheme().map_or(DEFAULT_HOMES, Scheme::n).min(nodes.len());
-        nodes[..homes]
-            .sort_by_cached_key(|node| (!self.calls.is_connected(node), self.scheduler.block_delay(node) > SLOW_BLOCK));
+        let homes = self.cluster.cache.scheme().map_or(DEFAULT_HOMES, Scheme::n).min(nodes.len());
+        nodes[..homes].sort_by_cached_key(|node| {
+            (!self.cluster.calls.is_connected(node), self.cluster.scheduler.block_delay(node) > SLOW_BLOCK)
+        });
 
         let mut nodes = nodes.into_iter();
         let mut probes = FuturesUnordered::new();
@@ -110,7 +111,7 @@ impl Cluster {
         let mut to_start = 1;
         loop {
             for node in nodes.by_ref().take(to_start) {
-                let hedge = Instant::now() + self.calls.hedge_after(node, BLOCK_LEN);
+                let hedge = Instant::now() + self.cluster.calls.hedge_after(node, BLOCK_LEN);
                 hedges.push(tokio::time::sleep_until(hedge));
                 probes.push(async move { (node, self.probe(node, stripe, wanted).await) });
             }
@@ -132,19 +133,19 @@ impl Cluster {
     }
 
     /// Asks one node for the header, and caches any block in the reply.
-    async fn probe(&self, node: NodeId, stripe: StripeId, wanted: ProbeKind) -> Result<SignedHeader, CallError> {
+    async fn probe(self, node: NodeId, stripe: StripeId, wanted: ProbeKind) -> Result<SignedHeader, CallError> {
         let id = Bytes::copy_from_slice(stripe.as_bytes());
         let header_only = wanted == ProbeKind::Header;
         let call = wire::GetShard { stripe: id, index: None, offset: 0, length: 1, header_only };
-        let deadline = self.calls.patience(&node, PROBE_TIMEOUT);
-        let answer = self.calls.call(node, request::Kind::GetShard(call), Bytes::new(), deadline).await?;
+        let deadline = self.cluster.calls.patience(&node, PROBE_TIMEOUT);
+        let answer = self.cluster.calls.call(node, request::Kind::GetShard(call), Bytes::new(), deadline).await?;
         let (reply::Kind::GetShard(reply), payload) = answer else {
             return Err(CallError::BadReply("not an answer to a get".into()));
         };
         let header = SignedHeader::decode_known(reply.header.clone(), &stripe)
             .map_err(|error| CallError::BadReply(error.to_string()))?;
-        self.cache.note(&stripe, |known| known.header = Some(header.clone()));
-        self.cache.note_scheme(header.scheme);
+        self.cluster.cache.note(&stripe, |known| known.header = Some(header.clone()));
+        self.cluster.cache.note_scheme(header.scheme);
         if header_only && payload.is_empty() {
             return Ok(header);
         }
@@ -152,8 +153,8 @@ impl Cluster {
         let range = widen(0, 1, u64::from(header.shard_len));
         match verify::damaged_rows(&header, index, &range, &reply, &payload) {
             Ok(damaged) if damaged.is_empty() => {
-                self.cache.note(&stripe, |known| _ = known.holders.entry(index).or_default().insert(node));
-                self.scheduler.keep_first_block(&header, index, payload);
+                self.cluster.cache.note(&stripe, |known| _ = known.holders.entry(index).or_default().insert(node));
+                self.cluster.scheduler.keep_first_block(&header, index, payload);
             }
             Ok(_) | Err(_) => {
                 tracing::warn!(stripe = %stripe.short(), node = %node.short(), "a node sent a damaged block");
@@ -164,14 +165,14 @@ impl Cluster {
     }
 
     /// Asks a node which shards of a stripe it holds.
-    pub(super) async fn have(&self, node: NodeId, stripe: StripeId) -> Option<wire::Holding> {
+    pub(super) async fn have(self, node: NodeId, stripe: StripeId) -> Option<wire::Holding> {
         self.holdings_of(node, &[stripe], None).await?.into_iter().next()
     }
 
     /// Asks a node for its shards of up to `wire::HAVE_LIMIT` stripes. Returns `None` if it does not answer. With
     /// `hold`, the node also protects the shards from being deleted by that live set.
     pub(super) async fn holdings_of(
-        &self,
+        self,
         node: NodeId,
         stripes: &[StripeId],
         hold: Option<u64>,
@@ -179,9 +180,9 @@ impl Cluster {
         let deadline =
             if hold.is_some() { HOLD_TIMEOUT } else { HAVE_TIMEOUT + HAVE_TIME_PER_STRIPE * stripes.len() as u32 };
         let stripes = stripes.iter().map(|stripe| Bytes::copy_from_slice(stripe.as_bytes())).collect();
-        let deadline = self.calls.patience(&node, deadline);
+        let deadline = self.cluster.calls.patience(&node, deadline);
         let call = wire::HaveShards { stripes, hold };
-        match self.calls.call(node, request::Kind::HaveShards(call), Bytes::new(), deadline).await {
+        match self.cluster.calls.call(node, request::Kind::HaveShards(call), Bytes::new(), deadline).await {
             Ok((reply::Kind::HaveShards(reply), _)) => Some(reply.holdings),
             Ok(_) => None,
             Err(error) => {

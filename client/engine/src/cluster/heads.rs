@@ -20,9 +20,9 @@ use potluck_proto::replica::{FORMER_LIMIT, Heard};
 use potluck_proto::wire::{self, Code, reply, request};
 use tokio::time::Instant;
 
-use super::Cluster;
 use super::calls::DOWN_NODE_TIMEOUT;
 use super::quorum::{Answer, QuorumTally, WriteVerdict};
+use super::{Cluster, HeadClient};
 
 /// Timeout for one replica. A write includes a sync to its disk.
 const REPLICA_TIMEOUT: Duration = Duration::from_secs(8);
@@ -145,39 +145,40 @@ pub enum WriteHeadError {
     },
 }
 
-impl Cluster {
+impl HeadClient<'_> {
     /// Starts connecting to the vault's head replicas while members are still being exchanged. An outdated address
     /// costs some seconds, so call this only if the member table is recent.
-    pub fn approach(&self, vault: VaultId) {
-        let view = self.members().view();
-        let peers = view.head_list(&vault).members().filter_map(|node| self.members().peer(&node)).collect::<Vec<_>>();
+    pub fn approach(self, vault: VaultId) {
+        let view = self.cluster.members().view();
+        let peers =
+            view.head_list(&vault).members().filter_map(|node| self.cluster.members().peer(&node)).collect::<Vec<_>>();
         for peer in &peers {
-            self.calls.approach(peer);
+            self.cluster.calls.approach(peer);
         }
     }
 
     /// Notifies the replicas that the vault is being created. Each would otherwise wait for a quorum of the replica
     /// list from before it joined, and so for more nodes than a write needs.
-    pub(crate) async fn begin_vault(&self, vault: VaultId) {
-        let list = self.members().view().head_list(&vault);
+    pub(crate) async fn begin_vault(self, vault: VaultId) {
+        let list = self.cluster.members().view().head_list(&vault);
         let vault = Bytes::copy_from_slice(vault.as_bytes());
         let id = Bytes::copy_from_slice(list.id().as_bytes());
         let call = request::Kind::ReadHeads(wire::ReadHeads { vault, list: id, is_new: true, ..Default::default() });
         let notify = async |node: NodeId| {
             // The node's member table may lack the vault, or the newest member.
-            let exchanged = self.exchange(node).await.map(drop);
-            if let Err(error) = self.calls.call(node, call.clone(), Bytes::new(), REPLICA_TIMEOUT).await {
+            let exchanged = self.cluster.exchange(node).await.map(drop);
+            if let Err(error) = self.cluster.calls.call(node, call.clone(), Bytes::new(), REPLICA_TIMEOUT).await {
                 tracing::debug!(node = %node.short(), %error, ?exchanged, "a replica was not told of the new vault");
             }
         };
-        let notifications = list.members().filter(|node| !self.members().is_down(node)).map(notify);
+        let notifications = list.members().filter(|node| !self.cluster.members().is_down(node)).map(notify);
         let _ = tokio::time::timeout(REPLICA_TIMEOUT, join_all(notifications)).await;
     }
 
     /// Reads a vault's maximal heads. Waits some seconds for a quorum, unless too many replicas are known to be down.
     /// Without a quorum, the result says why it may be stale.
-    pub async fn read_heads(&self, vault: VaultId) -> HeadsRead {
-        if let Some((heads, _)) = self.local_heads() {
+    pub async fn read_heads(self, vault: VaultId) -> HeadsRead {
+        if let Some((heads, _)) = self.cluster.local_heads() {
             return HeadsRead { heads, stale: None, behind: false };
         }
         let mut until = Instant::now() + READ_TIMEOUT;
@@ -185,7 +186,7 @@ impl Cluster {
         let mut heads = HeadSet::default();
         let mut is_outdated = false;
         loop {
-            let list = self.members().view().head_list(&vault);
+            let list = self.cluster.members().view().head_list(&vault);
             let mut tally = QuorumTally::new(list);
             self.poll(vault, &mut tally, HeadRequest::Read, until).await;
             tally.heads_into(&mut heads);
@@ -199,7 +200,7 @@ impl Cluster {
                 let stale = self.staleness(&tally, until).await;
                 // A long-idle session may have asked nodes that are no longer replicas. Start over once with the new
                 // list.
-                if !has_restarted && self.members().view().head_list(&vault) != *tally.list() {
+                if !has_restarted && self.cluster.members().view().head_list(&vault) != *tally.list() {
                     has_restarted = true;
                     until = Instant::now() + READ_TIMEOUT;
                     continue;
@@ -222,14 +223,15 @@ impl Cluster {
 
     /// Returns guests' former heads that no owner's head includes yet, oldest first. Waits for a quorum plus a grace
     /// period.
-    pub async fn former_heads(&self, vault: VaultId) -> Vec<SignedHead> {
-        if let Some((_, former)) = self.local_heads() {
+    pub async fn former_heads(self, vault: VaultId) -> Vec<SignedHead> {
+        if let Some((_, former)) = self.cluster.local_heads() {
             return former;
         }
-        let list = self.members().view().head_list(&vault);
+        let list = self.cluster.members().view().head_list(&vault);
         let call =
             wire::ReadHeads { vault: Bytes::copy_from_slice(vault.as_bytes()), former: true, ..Default::default() };
-        let ask = |node| self.calls.call(node, request::Kind::ReadHeads(call.clone()), Bytes::new(), REPLICA_TIMEOUT);
+        let ask =
+            |node| self.cluster.calls.call(node, request::Kind::ReadHeads(call.clone()), Bytes::new(), REPLICA_TIMEOUT);
         let mut replies: FuturesUnordered<_> = list.members().map(ask).collect();
         let mut until = Instant::now() + REPLICA_TIMEOUT;
         let mut heard = 0;
@@ -249,12 +251,12 @@ impl Cluster {
         former.into_values().collect()
     }
 
-    /// Like [`Cluster::read_heads`], but also asks every other member. A former replica keeps its heads, so it may have
+    /// Like [`Self::read_heads`], but also asks every other member. A former replica keeps its heads, so it may have
     /// the newest if too many replicas were lost at once. Such a head is written back to a quorum. The vault is then
     /// reported as behind, because heads held only by the lost replicas are gone.
-    pub async fn read_heads_of_all(&self, vault: VaultId) -> HeadsRead {
+    pub async fn read_heads_of_all(self, vault: VaultId) -> HeadsRead {
         let mut read = self.read_heads(vault).await;
-        let view = self.members().view();
+        let view = self.cluster.members().view();
         let list = view.head_list(&vault);
         let mut others = view.holders();
         others.retain(|node| !list.contains(node));
@@ -265,8 +267,8 @@ impl Cluster {
         }
         let until = Instant::now() + ASK_ALL_TIMEOUT;
         // Send no list: these nodes are not asked as replicas.
-        let replies =
-            stream::iter(others).map(|node| self.clone().ask(vault, node, HeadRequest::Read.request(vault, None)));
+        let replies = stream::iter(others)
+            .map(|node| call_replica(self.cluster.clone(), vault, node, HeadRequest::Read.request(vault, None)));
         let mut replies = std::pin::pin!(replies.buffer_unordered(MAX_CONCURRENT_CALLS));
         let mut other_replies = QuorumTally::new(list);
         while let Ok(Some((node, answer))) = tokio::time::timeout_at(until, replies.next()).await {
@@ -288,7 +290,7 @@ impl Cluster {
     }
 
     /// Writes back every maximal head that less than a quorum holds. Newer heads found on the way replace them.
-    async fn write_back(&self, tally: &QuorumTally, heads: &mut HeadSet, until: Instant) -> Result<(), WriteHeadError> {
+    async fn write_back(self, tally: &QuorumTally, heads: &mut HeadSet, until: Instant) -> Result<(), WriteHeadError> {
         let below_quorum: Vec<SignedHead> =
             heads.iter().filter(|head| !tally.quorum_holds(&head.id())).cloned().collect();
         for head in below_quorum {
@@ -311,16 +313,16 @@ impl Cluster {
     }
 
     /// Writes a head to a quorum, with the stripes that were put since the last one. Waits and retries up to a minute.
-    pub async fn write_head(&self, head: &SignedHead) -> Result<Written, WriteHeadError> {
-        let stripes = self.pending_enrollments.all();
+    pub async fn write_head(self, head: &SignedHead) -> Result<Written, WriteHeadError> {
+        let stripes = self.cluster.pending_enrollments.all();
         let written = self.offer(head, &stripes, Instant::now() + WRITE_TIMEOUT).await?;
-        self.pending_enrollments.named(&stripes);
+        self.cluster.pending_enrollments.named(&stripes);
         Ok(written)
     }
 
     /// Sends a head to the replicas, and retries until a quorum has accepted or refused it, or `until` passes.
     async fn offer(
-        &self,
+        self,
         head: &SignedHead,
         stripes: &[wire::Enrolled],
         until: Instant,
@@ -328,7 +330,7 @@ impl Cluster {
         let vault = head.vault();
         let begun = Instant::now();
         loop {
-            let list = self.members().view().head_list(&vault);
+            let list = self.cluster.members().view().head_list(&vault);
             let mut tally = QuorumTally::new(list);
             self.poll(vault, &mut tally, HeadRequest::Write(head, stripes), until).await;
             let mut heads = HeadSet::default();
@@ -343,7 +345,9 @@ impl Cluster {
                     return Err(WriteHeadError::StaleSweep(error.message));
                 }
                 WriteVerdict::Refused(error) => return Err(WriteHeadError::Refused(error)),
-                WriteVerdict::Missing if begun.elapsed() >= STALL_THRESHOLD => self.calls.stalled.notify_waiters(),
+                WriteVerdict::Missing if begun.elapsed() >= STALL_THRESHOLD => {
+                    self.cluster.calls.stalled.notify_waiters()
+                }
                 WriteVerdict::Missing => {}
             }
             if Instant::now() < until {
@@ -359,15 +363,15 @@ impl Cluster {
     }
 
     /// Asks all replicas, and the nodes that their answers name, until the result is decided or no node is left.
-    async fn poll(&self, vault: VaultId, tally: &mut QuorumTally, head_request: HeadRequest<'_>, until: Instant) {
+    async fn poll(self, vault: VaultId, tally: &mut QuorumTally, head_request: HeadRequest<'_>, until: Instant) {
         let request = head_request.request(vault, Some(tally.list().id()));
-        let ask = |node| self.clone().ask(vault, node, request.clone());
+        let ask = |node| call_replica(self.cluster.clone(), vault, node, request.clone());
         let mut calls: FuturesUnordered<_> = tally.list().members().map(ask).collect();
         let mut deadline = until;
         let down_until = until.min(Instant::now() + DOWN_NODE_TIMEOUT);
         loop {
             let only_down =
-                !tally.list().members().any(|node| tally.is_awaited(&node) && !self.members().is_down(&node));
+                !tally.list().members().any(|node| tally.is_awaited(&node) && !self.cluster.members().is_down(&node));
             let wait = if only_down { deadline.min(down_until) } else { deadline };
             let Ok(Some((node, answer))) = tokio::time::timeout_at(wait, calls.next()).await else { break };
             tally.take(node, answer);
@@ -394,7 +398,7 @@ impl Cluster {
             }
             // Finish the remaining writes in the background.
             if matches!(head_request, HeadRequest::Write(..))
-                && let Some(permit) = self.calls.straggler()
+                && let Some(permit) = self.cluster.calls.straggler()
             {
                 tokio::spawn(async move {
                     while calls.next().await.is_some() {}
@@ -408,32 +412,15 @@ impl Cluster {
     }
 
     /// Whether a node that was asked is likely to answer.
-    fn is_responsive(&self, node: &NodeId) -> bool {
-        self.members().is_up(node) && !self.calls.is_unreached(node)
-    }
-
-    /// Calls one replica. Takes `self` by value, so that the call can outlive its caller.
-    async fn ask(self, vault: VaultId, node: NodeId, mut request: request::Kind) -> (NodeId, Answer) {
-        if let request::Kind::ReadHeads(read) = &mut request {
-            read.vault_policy = Some(self.vault_policy_rank(vault));
-        }
-        let answer = match self.calls.call(node, request, Bytes::new(), REPLICA_TIMEOUT).await {
-            Ok((reply::Kind::Heads(reply), _)) => self.parse_reply(vault, &reply),
-            Ok(_) => Answer::Away,
-            Err(CallError::Refused(error)) => Answer::Refused(error),
-            Err(error) => {
-                tracing::debug!(node = %node.short(), %error, "a head replica does not answer");
-                Answer::Away
-            }
-        };
-        (node, answer)
+    fn is_responsive(self, node: &NodeId) -> bool {
+        self.cluster.members().is_up(node) && !self.cluster.calls.is_unreached(node)
     }
 
     /// Parses a replica's reply, keeping only genuine heads.
-    fn parse_reply(&self, vault: VaultId, reply: &wire::HeadsReply) -> Answer {
+    fn parse_reply(self, vault: VaultId, reply: &wire::HeadsReply) -> Answer {
         let Some(heard) = Heard::read(reply) else { return Answer::Away };
         self.take_vault_policy(reply);
-        let table = self.members().view().table;
+        let table = self.cluster.members().view().table;
         let genuine = self.genuine(vault, &reply.heads, 2 * CONCURRENT_LIMIT);
         let (revoked, heads) = genuine.partition(|head| table.revoked(&head.device));
         Answer::Told { heard, heads, revoked, accepted: reply.accepted }
@@ -441,19 +428,19 @@ impl Cluster {
 
     /// Decodes the first `most` heads and keeps those validly signed for this vault.
     fn genuine<'a>(
-        &self,
+        self,
         vault: VaultId,
         heads: &'a [Bytes],
         most: usize,
     ) -> impl Iterator<Item = SignedHead> + use<'a> {
-        let table = self.members().view().table;
+        let table = self.cluster.members().view().table;
         let heads = heads.iter().take(most).filter_map(|bytes| SignedHead::decode(bytes.clone()).ok());
         heads
             .filter(move |head| head.vault() == vault && head.cluster == table.cluster() && table.allows_live_set(head))
     }
 
     /// Explains why these replies do not form a quorum.
-    async fn staleness(&self, tally: &QuorumTally, until: Instant) -> Stale {
+    async fn staleness(self, tally: &QuorumTally, until: Instant) -> Stale {
         let answered = tally.answered();
         let settled = tally.settled();
         let needed = tally.list().quorum();
@@ -462,26 +449,43 @@ impl Cluster {
             return Stale::Unsettled { settled, needed };
         }
         // Do not count a node as down based on old reports.
-        if !self.members().fresh() {
+        if !self.cluster.members().fresh() {
             let until = until.max(Instant::now() + DOWN_NODE_TIMEOUT);
-            let _ = tokio::time::timeout_at(until, self.try_refresh()).await;
+            let _ = tokio::time::timeout_at(until, self.cluster.try_refresh()).await;
         }
-        let down = tally.silent().filter(|node| self.members().is_down(node)).count();
+        let down = tally.silent().filter(|node| self.cluster.members().is_down(node)).count();
         Stale::TooFew { answered, needed, replicas, down }
     }
 
     /// Exchanges members, preferably with a replica whose list differs, and pauses.
-    async fn prepare_retry(&self, tally: &QuorumTally, until: Instant) {
+    async fn prepare_retry(self, tally: &QuorumTally, until: Instant) {
         let exchanged = match tally.other_list() {
-            Some(node) => self.exchange(node).await.map(|_| ()).map_err(|error| error.to_string()),
-            None => self.refresh().await.map(|_| ()).map_err(|error| error.to_string()),
+            Some(node) => self.cluster.exchange(node).await.map(|_| ()).map_err(|error| error.to_string()),
+            None => self.cluster.refresh().await.map(|_| ()).map_err(|error| error.to_string()),
         };
         if let Err(error) = exchanged {
             tracing::debug!(error, "members cannot be exchanged");
         }
-        let pause = Instant::now() + self.calls.jitter(RETRY_PAUSE);
+        let pause = Instant::now() + self.cluster.calls.jitter(RETRY_PAUSE);
         tokio::time::sleep_until(pause.min(until)).await;
     }
+}
+
+/// Calls one replica. Takes the cluster by value, so that the call can outlive its caller.
+async fn call_replica(cluster: Cluster, vault: VaultId, node: NodeId, mut request: request::Kind) -> (NodeId, Answer) {
+    if let request::Kind::ReadHeads(read) = &mut request {
+        read.vault_policy = Some(cluster.heads().vault_policy_rank(vault));
+    }
+    let answer = match cluster.calls.call(node, request, Bytes::new(), REPLICA_TIMEOUT).await {
+        Ok((reply::Kind::Heads(reply), _)) => cluster.heads().parse_reply(vault, &reply),
+        Ok(_) => Answer::Away,
+        Err(CallError::Refused(error)) => Answer::Refused(error),
+        Err(error) => {
+            tracing::debug!(node = %node.short(), %error, "a head replica does not answer");
+            Answer::Away
+        }
+    };
+    (node, answer)
 }
 
 /// The request that is sent to all replicas.

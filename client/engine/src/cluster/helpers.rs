@@ -18,7 +18,7 @@ use potluck_proto::wire::{self, reply, request};
 use tokio::time::{Instant, sleep, timeout};
 
 use self::schedule::{Offer, StripeLoad, Ticket, WriteSchedule};
-use super::Cluster;
+use super::StripeWriter;
 use super::calls::POLL_INTERVAL;
 use super::members::View;
 use super::placement::Placement;
@@ -86,22 +86,22 @@ impl Drop for ScheduledUpload<'_> {
     }
 }
 
-impl Cluster {
+impl<'c> StripeWriter<'c> {
     /// Waits for a large stripe's turn on the uplink. If that saves time, has a helper place the remote shards, and
     /// records the proved ones in `placement`. Returns `None` for a stripe that bypasses the schedule.
     pub(super) async fn upload_via_helper(
-        &self,
+        self,
         view: &View,
         header: &SignedHeader,
         shards: &[Bytes],
         &wire::PutShard { live_set, enrolls, .. }: &wire::PutShard,
         placement: &mut Placement,
         flow: Flow<'_>,
-    ) -> Option<ScheduledUpload<'_>> {
-        let schedule = &self.helpers.0;
+    ) -> Option<ScheduledUpload<'c>> {
+        let schedule = &self.cluster.helpers.0;
         let k = header.scheme.k();
         let mut far = placement.first_choice(Instant::now());
-        far.retain(|(_, node)| view.up.contains(node) && !self.calls.is_in_house(node));
+        far.retain(|(_, node)| view.up.contains(node) && !self.cluster.calls.is_in_house(node));
         // Nothing proves which live set a helper has named, so it gets only stripes whose header says that.
         if header.data_len < MIN_HELPED_BYTES || far.len() <= k || live_set > header.born {
             return None;
@@ -143,7 +143,10 @@ impl Cluster {
                 () = recalled => {}
             }
             let proofs = passage.far.iter().map(|&(index, node)| async move {
-                let proof = self.calls.unless_silent(node, async { Ok(self.challenge(header, node, index).await) });
+                let proof = self
+                    .cluster
+                    .calls
+                    .unless_silent(node, async { Ok(self.cluster.auditor().challenge(header, node, index).await) });
                 matches!(proof.await, Ok(Some(true))).then_some((index, node))
             });
             for (index, node) in join_all(proofs).await.into_iter().flatten() {
@@ -158,33 +161,33 @@ impl Cluster {
 
     /// Lists the connected nodes outside the LAN that offer help. One that is itself a holder has one shard less to
     /// send.
-    fn offers(&self, view: &View, far: &[(usize, NodeId)]) -> Vec<Offer> {
+    fn offers(self, view: &View, far: &[(usize, NodeId)]) -> Vec<Offer> {
         let helps = |node: &&NodeId| view.table.advertisement(node).is_some_and(|signed| signed.capabilities.helps);
         let offer = |node: &NodeId| {
             let shards = far.iter().filter(|(_, holder)| holder != node).count();
-            let round_trip = self.calls.round_trip(node)?;
-            let is_direct_wan = !self.calls.is_relayed(node) && !self.calls.is_in_house(node);
+            let round_trip = self.cluster.calls.round_trip(node)?;
+            let is_direct_wan = !self.cluster.calls.is_relayed(node) && !self.cluster.calls.is_in_house(node);
             is_direct_wan.then_some(Offer { node: *node, shards, round_trip })
         };
         view.up.iter().filter(helps).filter_map(offer).collect()
     }
 
     /// Starts a stripe's upload. Returns the first helper that is ready, or `None` to send the shards directly.
-    async fn first_ready(&self, ticket: Ticket, offers: &[Offer], call: &wire::Spread) -> Option<NodeId> {
+    async fn first_ready(self, ticket: Ticket, offers: &[Offer], call: &wire::Spread) -> Option<NodeId> {
         for _ in 0..MAX_HELPERS_ASKED {
-            let helper = self.helpers.0.lock().route(ticket, offers, Instant::now())?;
+            let helper = self.cluster.helpers.0.lock().route(ticket, offers, Instant::now())?;
             if self.spread(helper, call, Bytes::new(), READY_TIMEOUT).await {
                 return Some(helper);
             }
-            self.helpers.0.lock().declined(ticket, helper, Instant::now());
+            self.cluster.helpers.0.lock().declined(ticket, helper, Instant::now());
         }
         None
     }
 
     /// Calls a helper, and returns whether it replied in time that it is ready. A late helper is not marked as away.
-    async fn spread(&self, helper: NodeId, call: &wire::Spread, data: Bytes, time_limit: Duration) -> bool {
-        let call = self.calls.call(helper, request::Kind::Spread(call.clone()), data, 2 * time_limit);
-        let answer = timeout(time_limit, self.calls.unless_silent(helper, call)).await;
+    async fn spread(self, helper: NodeId, call: &wire::Spread, data: Bytes, time_limit: Duration) -> bool {
+        let call = self.cluster.calls.call(helper, request::Kind::Spread(call.clone()), data, 2 * time_limit);
+        let answer = timeout(time_limit, self.cluster.calls.unless_silent(helper, call)).await;
         matches!(answer, Ok(Ok((reply::Kind::Spread(reply), _))) if reply.ready)
     }
 }

@@ -13,7 +13,7 @@ use potluck_proto::verdict::{VAULTS_LIMIT, long_mark, mark};
 use potluck_proto::wire::{self, reply, request};
 use tokio::time::Instant;
 
-use super::Cluster;
+use super::StripeAuditor;
 use super::headers::{HAVE_TIMEOUT, MAX_CONCURRENT_SEARCHES};
 
 /// Most stripes in one request for a node's shards.
@@ -83,10 +83,10 @@ impl MissingStripes {
     }
 }
 
-impl Cluster {
+impl StripeAuditor<'_> {
     /// Whether a vault's head replicas or the leaving nodes report some of its data as unreadable. In a cluster of up
     /// to 15 nodes, that is all nodes. A suspected loss counts too, unless the nodes clear it within some seconds.
-    pub(crate) async fn misses_data(&self, vault: VaultId) -> bool {
+    pub(crate) async fn misses_data(self, vault: VaultId) -> bool {
         let until = Instant::now() + COUNT_TIMEOUT;
         loop {
             match self.sign_of_loss(vault).await {
@@ -97,13 +97,14 @@ impl Cluster {
         }
     }
 
-    async fn sign_of_loss(&self, vault: VaultId) -> LossSign {
-        let view = self.members().view();
+    async fn sign_of_loss(self, vault: VaultId) -> LossSign {
+        let view = self.cluster.members().view();
         let call = request::Kind::Status(wire::Status { brief: true });
         let replicas = view.head_list(&vault);
         let mut nodes = view.holders();
         nodes.retain(|node| view.up.contains(node) && (replicas.contains(node) || !view.ring.contains(node)));
-        let answers = join_all(nodes.into_iter().map(|node| self.calls.ask(node, call.clone(), HAVE_TIMEOUT))).await;
+        let answers =
+            join_all(nodes.into_iter().map(|node| self.cluster.calls.ask(node, call.clone(), HAVE_TIMEOUT))).await;
         let signs = answers.into_iter().filter_map(|answer| match answer {
             Ok((reply::Kind::Status(status), _)) => Some(LossSign::of(&status.count?, &vault)),
             _ => None,
@@ -112,38 +113,34 @@ impl Cluster {
     }
 
     /// Asks all members which of these stripes are unreadable. Unlike a hold, this takes nothing out of the trash.
-    pub(crate) async fn missing_among(&self, stripes: &[StripeId]) -> MissingStripes {
+    pub(crate) async fn missing_among(self, stripes: &[StripeId]) -> MissingStripes {
         self.missing_without(stripes, BTreeSet::new()).await
     }
 
     /// Like `find_missing`, but does not wait for nodes that are known to be away. They count as silent.
-    pub(crate) async fn missing_among_present(&self, stripes: &[StripeId]) -> MissingStripes {
-        let away = self.members().view().holders().into_iter().filter(|node| self.is_away(node));
+    pub(crate) async fn missing_among_present(self, stripes: &[StripeId]) -> MissingStripes {
+        let away = self.cluster.members().view().holders().into_iter().filter(|node| self.cluster.is_away(node));
         self.missing_without(stripes, away.collect()).await
-    }
-
-    /// Whether a node is reported down, or has not been reached for a while.
-    pub(crate) fn is_away(&self, node: &NodeId) -> bool {
-        self.members().is_down(node) || self.calls.is_unreached(node)
     }
 
     /// Asks each member for its shards of at most `MAX_STRIPES_PER_REQUEST` stripes. A member that does not answer is
     /// added to `silent`, and members in `silent` are not asked.
     pub(super) async fn holdings_of_members(
-        &self,
+        self,
         stripes: &[StripeId],
         silent: &mut BTreeSet<NodeId>,
     ) -> Vec<(NodeId, Vec<wire::Holding>)> {
-        let members = self.members().view().holders();
+        let members = self.cluster.members().view().holders();
         let nodes = Vec::from_iter(members.iter().copied().filter(|node| !silent.contains(node)));
-        let asked = stream::iter(nodes).map(|node| async move { (node, self.holdings_of(node, stripes, None).await) });
+        let asked = stream::iter(nodes)
+            .map(|node| async move { (node, self.cluster.reader().holdings_of(node, stripes, None).await) });
         let replies: Vec<_> = asked.buffer_unordered(MAX_CONCURRENT_SEARCHES).collect().await;
         silent.extend(replies.iter().filter(|(_, holdings)| holdings.is_none()).map(|(node, _)| *node));
         replies.into_iter().filter_map(|(node, holdings)| Some((node, holdings?))).collect()
     }
 
     /// Finds the unreadable stripes without asking the `silent` nodes.
-    async fn missing_without(&self, stripes: &[StripeId], silent: BTreeSet<NodeId>) -> MissingStripes {
+    async fn missing_without(self, stripes: &[StripeId], silent: BTreeSet<NodeId>) -> MissingStripes {
         let mut missing = MissingStripes { silent, ..Default::default() };
         for batch in stripes.chunks(ASKED_AT_ONCE) {
             let mut found = vec![(BTreeSet::new(), 0); batch.len()];

@@ -14,7 +14,7 @@ use potluck_proto::stripe::{SHARDS_LIMIT, Scheme, SignedHeader};
 use potluck_proto::wire::{self, Code, reply, request};
 use rand::RngExt;
 
-use super::Cluster;
+use super::StripeAuditor;
 use super::headers::{HAVE_TIMEOUT, MAX_CONCURRENT_SEARCHES};
 
 /// Most proofs in flight.
@@ -31,27 +31,27 @@ pub struct Proved {
     pub failed: Vec<(NodeId, usize)>,
 }
 
-impl Cluster {
+impl StripeAuditor<'_> {
     /// Has all reachable nodes prove their shards of up to [`wire::HAVE_LIMIT`] stripes. A random KiB of each shard is
     /// verified against the header's hashes. Nodes that do not answer are added to `silent`.
-    pub async fn prove(&self, stripes: &[StripeId], silent: &mut BTreeSet<NodeId>) -> BTreeMap<StripeId, Proved> {
+    pub async fn prove(self, stripes: &[StripeId], silent: &mut BTreeSet<NodeId>) -> BTreeMap<StripeId, Proved> {
         self.prove_held(stripes, None, silent).await
     }
 
-    /// Like [`Cluster::prove`]. Given a live set, counts only shards that nodes now protect from it.
+    /// Like [`Self::prove`]. Given a live set, counts only shards that nodes now protect from it.
     pub async fn prove_held(
-        &self,
+        self,
         stripes: &[StripeId],
         outlives: Option<u64>,
         silent: &mut BTreeSet<NodeId>,
     ) -> BTreeMap<StripeId, Proved> {
-        if self.is_folders() {
-            return self.audit_local(stripes).await;
+        if self.cluster.is_folders() {
+            return self.cluster.audit_local(stripes).await;
         }
         let mut proved: BTreeMap<StripeId, Proved> = stripes.iter().map(|id| (*id, Proved::default())).collect();
-        let nodes = self.members().view().holders();
+        let nodes = self.cluster.members().view().holders();
         let replies: Vec<(NodeId, Option<Vec<wire::Holding>>)> = stream::iter(nodes)
-            .map(|node| async move { (node, self.holdings_of(node, stripes, outlives).await) })
+            .map(|node| async move { (node, self.cluster.reader().holdings_of(node, stripes, outlives).await) })
             .buffer_unordered(MAX_CONCURRENT_SEARCHES)
             .collect()
             .await;
@@ -80,7 +80,7 @@ impl Cluster {
                 Some((scheme, false)) => {
                     audit.scheme = Some(scheme);
                     audit.failed.push((node, index));
-                    self.report_damage(node, stripe, index);
+                    self.cluster.reader().report_damage(node, stripe, index);
                 }
                 // The node became unreachable, so the shard is neither proved nor damaged.
                 None => _ = silent.insert(node),
@@ -90,20 +90,20 @@ impl Cluster {
     }
 
     /// Returns the stripe's scheme and whether the node proved the shard; `None` if it did not answer.
-    async fn prove_one(&self, stripe: StripeId, node: NodeId, index: usize) -> Option<(Scheme, bool)> {
-        let header = self.header(stripe).await.ok()?;
+    async fn prove_one(self, stripe: StripeId, node: NodeId, index: usize) -> Option<(Scheme, bool)> {
+        let header = self.cluster.reader().header(stripe).await.ok()?;
         Some((header.scheme, self.challenge(&header, node, index).await?))
     }
 
     /// Challenges a node to prove a shard. Returns whether it passed, or `None` if it does not answer.
-    pub(super) async fn challenge(&self, header: &SignedHeader, node: NodeId, index: usize) -> Option<bool> {
+    pub(super) async fn challenge(self, header: &SignedHeader, node: NodeId, index: usize) -> Option<bool> {
         let root = header.shards.get(index)?;
         let len = u64::from(header.shard_len);
-        let offset = self.calls.with_rng(|rng| rng.random_range(0..len));
+        let offset = self.cluster.calls.with_rng(|rng| rng.random_range(0..len));
         let stripe = Bytes::copy_from_slice(header.id().as_bytes());
         let call = request::Kind::ProveShard(wire::ProveShard { stripe, index: index as u32, offset });
-        let deadline = self.calls.patience(&node, HAVE_TIMEOUT);
-        let is_intact = match self.calls.call(node, call, Bytes::new(), deadline).await {
+        let deadline = self.cluster.calls.patience(&node, HAVE_TIMEOUT);
+        let is_intact = match self.cluster.calls.call(node, call, Bytes::new(), deadline).await {
             Ok((reply::Kind::ProveShard(proof), _)) => proves(root, len, offset, &proof.chunk, &proof.siblings),
             Ok(_) => false,
             Err(error) if matches!(error.code(), Some(Code::NotFound | Code::Corrupt)) => false,

@@ -12,8 +12,7 @@ use potluck_proto::member::{MemberRecord, Standing};
 use potluck_proto::shares::{Account, BOOKS_READ, Disks, Shares};
 use potluck_proto::wire::{self, reply, request};
 
-use super::Cluster;
-use super::headers::MAX_CONCURRENT_SEARCHES;
+use super::StatusClient;
 
 /// Timeout for one node's reply.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -47,20 +46,20 @@ impl NodeStatus {
     }
 }
 
-impl Cluster {
+impl StatusClient<'_> {
     /// Asks every member for its status. Gives up on a silent node after a second, or sooner if it is reported down.
-    pub async fn status(&self) -> Vec<NodeStatus> {
+    pub async fn status(self) -> Vec<NodeStatus> {
         self.gather_status(false).await
     }
 
     /// Like `status`, but retries a silent node that all others report up. Use it for a verdict, which counts silent
     /// nodes as absent.
-    pub async fn status_for_verdict(&self) -> Vec<NodeStatus> {
+    pub async fn status_for_verdict(self) -> Vec<NodeStatus> {
         self.gather_status(true).await
     }
 
-    async fn gather_status(&self, retries_silent: bool) -> Vec<NodeStatus> {
-        let view = self.members().view();
+    async fn gather_status(self, retries_silent: bool) -> Vec<NodeStatus> {
+        let view = self.cluster.members().view();
         let known: Vec<(NodeId, MemberRecord, Standing)> = (view.table.records())
             .filter_map(|record| Some((record.node(), (**record).clone(), view.table.standing(&record.node())?)))
             .collect();
@@ -73,7 +72,7 @@ impl Cluster {
             .map(|(node, record, standing)| async move {
                 let answer = match standing {
                     Standing::Member => {
-                        Some(self.calls.ask(node, STATUS_REQUEST, CALL_TIMEOUT).await.and_then(parse_status))
+                        Some(self.cluster.calls.ask(node, STATUS_REQUEST, CALL_TIMEOUT).await.and_then(parse_status))
                     }
                     Standing::Left | Standing::Lost | Standing::Evicted => None,
                 };
@@ -94,7 +93,7 @@ impl Cluster {
 
     /// Retries the nodes that all others report up. A few lost packets, or NAT traversal, can silence a node for a
     /// second.
-    async fn retry_silent(&self, all: &mut [NodeStatus]) {
+    async fn retry_silent(self, all: &mut [NodeStatus]) {
         let is_seen_up = |node: &NodeStatus| {
             let mut reports =
                 all.iter().filter_map(NodeStatus::reply).map(|it| it.up.iter().any(|up| **up == node.node.0));
@@ -103,51 +102,37 @@ impl Cluster {
         let silent: BTreeSet<NodeId> = all.iter().filter(|node| is_seen_up(node)).map(|node| node.node).collect();
         let asked = all.iter_mut().filter(|node| silent.contains(&node.node)).take(MAX_CONCURRENT_CALLS).map(
             |node| async move {
-                let call = self.calls.call(node.node, STATUS_REQUEST, Bytes::new(), RETRY_TIMEOUT);
+                let call = self.cluster.calls.call(node.node, STATUS_REQUEST, Bytes::new(), RETRY_TIMEOUT);
                 node.answer = Some(call.await.and_then(parse_status));
             },
         );
         join_all(asked).await;
     }
 
-    /// Sends a request to all reachable nodes that may hold shards, and returns the replies.
-    pub(crate) async fn ask_holders(&self, request: request::Kind, deadline: Duration) -> Vec<(NodeId, reply::Kind)> {
-        let view = self.members().view();
-        let nodes = view.holders().into_iter().filter(|node| view.up.contains(node)).collect::<Vec<_>>();
-        stream::iter(nodes)
-            .map(|node| {
-                let call = self.calls.ask(node, request.clone(), deadline);
-                async move { call.await.ok().map(|(reply, _)| (node, reply)) }
-            })
-            .buffer_unordered(MAX_CONCURRENT_SEARCHES)
-            .filter_map(std::future::ready)
-            .collect()
-            .await
-    }
-
     /// Returns the bytes of a vault's shards on all nodes, which its quota limits, or `None` if no node answers. The
     /// bytes on nodes that do not answer are estimated.
-    pub async fn used(&self, vault: VaultId) -> Option<u64> {
+    pub async fn used(self, vault: VaultId) -> Option<u64> {
         let answers = Vec::from_iter(self.ask_usage(vault).await.into_iter().map(|(node, reply)| (node, reply.bytes)));
         (!answers.is_empty()).then(|| self.disks().sum(&answers))
     }
 
     /// Returns the account that a vault is charged to. Returns `None` if shares are off, or if no node sends a usage
     /// report.
-    pub(crate) async fn account(&self, vault: VaultId) -> Option<Account> {
+    pub(crate) async fn account(self, vault: VaultId) -> Option<Account> {
         let answers = self.ask_usage(vault).await;
         let books = answers.iter().filter_map(|(node, reply)| Some((*node, reply.books.as_ref()?)));
-        Shares::of(&self.members().view().table, &self.disks(), books).of_vault(&vault).cloned()
+        Shares::of(&self.cluster.members().view().table, &self.disks(), books).of_vault(&vault).cloned()
     }
 
     /// Asks a bounded number of reachable nodes for a vault's usage.
-    async fn ask_usage(&self, vault: VaultId) -> Vec<(NodeId, wire::VaultUseReply)> {
+    async fn ask_usage(self, vault: VaultId) -> Vec<(NodeId, wire::VaultUseReply)> {
         let call = request::Kind::VaultUse(wire::VaultUse { vault: Bytes::copy_from_slice(vault.as_bytes()) });
-        let view = self.members().view();
+        let view = self.cluster.members().view();
         let walk = view.ring.walk(vault.as_bytes(), usize::MAX, usize::MAX);
         let leaving = view.up.iter().copied().filter(|node| !view.ring.contains(node));
         let nodes = Vec::from_iter(walk.iter().filter(|node| view.up.contains(node)).chain(leaving).take(BOOKS_READ));
-        let answers = join_all(nodes.iter().map(|node| self.calls.ask(*node, call.clone(), CALL_TIMEOUT))).await;
+        let answers =
+            join_all(nodes.iter().map(|node| self.cluster.calls.ask(*node, call.clone(), CALL_TIMEOUT))).await;
         let uses = nodes.into_iter().zip(answers).filter_map(|(node, answer)| match answer {
             Ok((reply::Kind::VaultUse(reply), _)) => Some((node, reply)),
             _ => None,
@@ -155,8 +140,8 @@ impl Cluster {
         uses.collect()
     }
 
-    fn disks(&self) -> Disks {
-        self.members().club().disks()
+    fn disks(self) -> Disks {
+        self.cluster.members().club().disks()
     }
 }
 

@@ -18,7 +18,7 @@ use potluck_proto::sync::Mutex;
 use potluck_proto::wire::{self, Code, reply, request};
 use tokio::time::Instant;
 
-use super::Cluster;
+use super::StripeWriter;
 use super::calls::{POLL_INTERVAL, SUSPECT_AFTER};
 use super::helpers::{Departure, Flow};
 use super::members::View;
@@ -113,20 +113,20 @@ enum PutEvent {
     TimedOut,
 }
 
-impl Cluster {
+impl<'c> StripeWriter<'c> {
     /// Whether any put is in progress.
-    pub fn is_putting(&self) -> bool {
-        self.calls.puts.is_used()
+    pub fn is_putting(self) -> bool {
+        self.cluster.calls.puts.is_used()
     }
 
     /// Returns a zone whose failure alone would make a stripe unreadable, among the stripes that this client has put.
-    pub fn vital_zone(&self) -> Option<&str> {
-        self.vital_zone.get().map(String::as_str)
+    pub fn vital_zone(self) -> Option<&'c str> {
+        self.cluster.vital_zone.get().map(String::as_str)
     }
 
     /// Puts a stripe's n shards on n different nodes. `live_set` is the newest live set that the writer knows.
     pub async fn put_stripe(
-        &self,
+        self,
         header: &SignedHeader,
         shards: Vec<Bytes>,
         live_set: u64,
@@ -137,7 +137,7 @@ impl Cluster {
     /// Like `put_stripe`. Set `enrolls` if the writer commits through this client: the nodes then need not count the
     /// stripe until the next head enrolls it.
     pub(crate) async fn put(
-        &self,
+        self,
         header: &SignedHeader,
         shards: Vec<Bytes>,
         live_set: u64,
@@ -147,18 +147,22 @@ impl Cluster {
         let scheme = header.scheme;
         check_shards(header, &shards)?;
         let bytes: usize = shards.iter().map(Bytes::len).sum();
-        let _reservation = self.calls.puts.take(bytes).await;
-        let mut view = self.members().view();
-        let placed = self.members().club().placed_as(scheme);
+        let _reservation = self.cluster.calls.puts.take(bytes).await;
+        let mut view = self.cluster.members().view();
+        let placed = self.cluster.members().club().placed_as(scheme);
         if ready(&view).count() < placed.n() {
             // The cluster may have grown, or nodes may have returned, since the last exchange.
-            view = self.refresh().await.unwrap_or(view);
+            view = self.cluster.refresh().await.unwrap_or(view);
         }
         scheme::fits(placed, view.ring.len())?;
 
         let mut walk = candidates(&view, header);
-        if self.members().has_vetted_nodes() {
-            prefer_vetted(scheme, &mut walk, ready(&view).copied().filter(|node| self.members().is_vetted(node)));
+        if self.cluster.members().has_vetted_nodes() {
+            prefer_vetted(
+                scheme,
+                &mut walk,
+                ready(&view).copied().filter(|node| self.cluster.members().is_vetted(node)),
+            );
         }
         let mut placement = Placement::new(scheme, walk);
         let call = wire::PutShard { header: header.bytes().clone(), live_set, enrolls, ..Default::default() };
@@ -181,7 +185,7 @@ impl Cluster {
             }
             let timeout_at = *last_progress.lock() + time_limit;
             // Wake at the moment when a silent node is due to be replaced.
-            let waits = placement.sending().map(|node| SUSPECT_AFTER.saturating_sub(self.calls.silence(&node)));
+            let waits = placement.sending().map(|node| SUSPECT_AFTER.saturating_sub(self.cluster.calls.silence(&node)));
             let look = waits.filter(|wait| !wait.is_zero()).fold(POLL_INTERVAL, Duration::min);
             let wake = placement.wake(now).unwrap_or(timeout_at).min(timeout_at).min(Instant::now() + look);
             let event = tokio::select! {
@@ -201,7 +205,7 @@ impl Cluster {
                 }
                 PutEvent::Answer(node, Err(error)) => {
                     tracing::debug!(stripe = %header.id().short(), node = %node.short(), %error, "a shard was not taken");
-                    let pause = self.calls.jitter(RETRY_PAUSE * placement.tries(node).max(1));
+                    let pause = self.cluster.calls.jitter(RETRY_PAUSE * placement.tries(node).max(1));
                     let failure = failure_of(&error);
                     placement.failed(node, failure, Instant::now() + pause);
                     if failure != Failure::Refused {
@@ -212,13 +216,13 @@ impl Cluster {
                 PutEvent::Poll => {}
                 PutEvent::TimedOut => break placement.final_verdict(),
             }
-            placement.look(Instant::now(), usual, |node| self.calls.silence(node));
+            placement.look(Instant::now(), usual, |node| self.cluster.calls.silence(node));
         };
         drop((sends, scheduled));
 
         // Avoid the silent nodes for a while. Repair will bring them their shards.
-        for node in placement.sending().filter(|node| self.calls.is_unreached(node)) {
-            self.members().failed(node);
+        for node in placement.sending().filter(|node| self.cluster.calls.is_unreached(node)) {
+            self.cluster.members().failed(node);
         }
         self.refresh_if_home_is_away(&view, header);
         let nodes = placement.taken();
@@ -230,7 +234,7 @@ impl Cluster {
             Verdict::Whole | Verdict::Degraded => {
                 let losses_survived = nodes.len() - scheme.k();
                 if let Some(zone) = vital_zone(&view, &nodes, losses_survived) {
-                    self.vital_zone.get_or_init(|| zone.into());
+                    self.cluster.vital_zone.get_or_init(|| zone.into());
                 }
                 self.acknowledged(header, live_set, losses_survived).await;
                 Ok(Placed { nodes, losses_survived, degraded: verdict == Verdict::Degraded })
@@ -245,8 +249,8 @@ impl Cluster {
         }
     }
 
-    fn cache_holders(&self, header: &SignedHeader, nodes: &[(usize, NodeId)]) {
-        self.cache.note(&header.id(), |known| {
+    fn cache_holders(self, header: &SignedHeader, nodes: &[(usize, NodeId)]) {
+        self.cluster.cache.note(&header.id(), |known| {
             known.header = Some(header.clone());
             for (index, node) in nodes {
                 known.holders.entry(*index).or_default().insert(*node);
@@ -255,30 +259,32 @@ impl Cluster {
     }
 
     /// Refreshes old liveness reports in the background if a home is away. It may be back, or known to be down.
-    fn refresh_if_home_is_away(&self, view: &View, header: &SignedHeader) {
+    fn refresh_if_home_is_away(self, view: &View, header: &SignedHeader) {
         let homes = view.ring.walk_stripe(&header.id(), header.scheme).take(header.scheme.n());
-        if self.members().heard_within(MAX_LIVENESS_AGE) || homes.iter().all(|node| self.members().is_up(node)) {
+        if self.cluster.members().heard_within(MAX_LIVENESS_AGE)
+            || homes.iter().all(|node| self.cluster.members().is_up(node))
+        {
             return;
         }
-        let cluster = self.clone();
+        let cluster = self.cluster.clone();
         tokio::spawn(async move {
             cluster.try_refresh().await;
         });
     }
 
     /// Notifies the first holders, which do the repair, that no absent node has the missing shards.
-    fn alert_holders(&self, view: &View, header: &SignedHeader, nodes: &[(usize, NodeId)]) {
+    fn alert_holders(self, view: &View, header: &SignedHeader, nodes: &[(usize, NodeId)]) {
         let stripe = header.id();
         let walk = view.ring.walk_stripe(&stripe, header.scheme);
         for node in walk.iter().filter(|node| nodes.iter().any(|(_, holder)| holder == node)).take(HOLDERS_ALERTED) {
             let alert = wire::Alert { stripe: Bytes::copy_from_slice(stripe.as_bytes()), moved: Vec::new() };
-            self.calls.report(node, request::Kind::Alert(alert), STORE_TIMEOUT);
+            self.cluster.calls.report(node, request::Kind::Alert(alert), STORE_TIMEOUT);
         }
     }
 
     /// Sends a shard to a node. Waiting for the uplink resets `last_progress`, from which the put's timeout runs.
     async fn put_shard(
-        &self,
+        self,
         node: NodeId,
         call: wire::PutShard,
         shard: &Bytes,
@@ -286,13 +292,13 @@ impl Cluster {
     ) -> (NodeId, Result<(), CallError>) {
         let deadline = STORE_TIMEOUT + frame_time(shard.len());
         let answer = loop {
-            let slot = self.calls.uplink.turn(shard.len() as u64, || note(last_progress)).await;
+            let slot = self.cluster.calls.uplink.turn(shard.len() as u64, || note(last_progress)).await;
             note(last_progress);
             let request = request::Kind::PutShard(call.clone());
             tokio::select! {
                 biased;
-                answer = self.calls.call(node, request, shard.clone(), deadline) => break answer,
-                () = slot.crowded(|| self.calls.delivered()) => {
+                answer = self.cluster.calls.call(node, request, shard.clone(), deadline) => break answer,
+                () = slot.crowded(|| self.cluster.calls.delivered()) => {
                     tracing::debug!(node = %node.short(), index = call.index, "the uplink is too slow for all shards at once");
                 }
             }

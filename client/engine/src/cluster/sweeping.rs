@@ -9,21 +9,21 @@ use bytes::Bytes;
 use potluck_proto::id::{StripeId, VaultId};
 use potluck_proto::wire::{self, reply, request};
 
-use super::Cluster;
+use super::StripeAuditor;
 use super::missing::ASKED_AT_ONCE;
 
 /// Timeout for a node's progress report.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
-impl Cluster {
+impl StripeAuditor<'_> {
     /// Counts the stripes that only the vault's grace period keeps, according to at least half of their holders.
-    pub(crate) async fn count_waiting(&self, stripes: &[StripeId]) -> u64 {
+    pub(crate) async fn count_waiting(self, stripes: &[StripeId]) -> u64 {
         let mut count = 0;
         for batch in stripes.chunks(ASKED_AT_ONCE) {
             let stripes = batch.iter().map(|stripe| Bytes::copy_from_slice(stripe.as_bytes())).collect();
             let call = wire::HaveShards { stripes, hold: None };
             let mut votes = vec![(0, 0); batch.len()];
-            for (_, reply) in self.ask_holders(request::Kind::HaveShards(call), CALL_TIMEOUT).await {
+            for (_, reply) in self.cluster.ask_holders(request::Kind::HaveShards(call), CALL_TIMEOUT).await {
                 let reply::Kind::HaveShards(reply) = reply else { continue };
                 for ((waiting, all), holding) in votes.iter_mut().zip(reply.holdings).filter(|it| !it.1.live.is_empty())
                 {
@@ -37,9 +37,9 @@ impl Cluster {
     }
 
     /// Announces a live set to all reachable nodes and returns their progress.
-    pub async fn follow_live_set(&self, vault: VaultId, live_set: u64) -> Vec<wire::FollowLiveSetReply> {
+    pub async fn follow_live_set(self, vault: VaultId, live_set: u64) -> Vec<wire::FollowLiveSetReply> {
         let call = wire::FollowLiveSet { vault: Bytes::copy_from_slice(vault.as_bytes()), live_set };
-        let replies = self.ask_holders(request::Kind::FollowLiveSet(call), CALL_TIMEOUT).await;
+        let replies = self.cluster.ask_holders(request::Kind::FollowLiveSet(call), CALL_TIMEOUT).await;
         let progress =
             |(_, reply)| if let reply::Kind::FollowLiveSet(progress) = reply { Some(progress) } else { None };
         replies.into_iter().filter_map(progress).collect()

@@ -13,7 +13,7 @@ use super::{Cluster, ReadError};
 impl Cluster {
     /// All data bytes of a stripe.
     async fn read_whole(&self, stripe: StripeId) -> Result<Bytes, ReadError> {
-        let header = self.header(stripe).await?;
-        self.read(stripe, 0..u64::from(header.data_len)).await
+        let header = self.reader().header(stripe).await?;
+        self.reader().read(stripe, 0..u64::from(header.data_len)).await
     }
 }

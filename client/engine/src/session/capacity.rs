@@ -79,10 +79,10 @@ impl Quota {
 /// limit, or if no node reports usage.
 async fn quota_of(cluster: &Cluster, vault: VaultId) -> Option<Quota> {
     if cluster.members().view().table.has_share(&vault) {
-        let account = cluster.account(vault).await?;
+        let account = cluster.reports().account(vault).await?;
         return Some(Quota { limit: account.allowed_bytes?, used: account.taken_bytes });
     }
-    Some(Quota { limit: limit_of(cluster, vault)?, used: cluster.used(vault).await? })
+    Some(Quota { limit: limit_of(cluster, vault)?, used: cluster.reports().used(vault).await? })
 }
 
 fn limit_of(cluster: &Cluster, vault: VaultId) -> Option<u64> {
@@ -92,7 +92,7 @@ fn limit_of(cluster: &Cluster, vault: VaultId) -> Option<u64> {
 impl Capacity<'_> {
     /// The vault's shard bytes on all nodes, estimated from those that answer; `None` if none does.
     pub async fn on_nodes(self) -> Option<u64> {
-        self.session.inner.cluster.used(self.session.vault_id()).await
+        self.session.inner.cluster.reports().used(self.session.vault_id()).await
     }
 
     /// Like [`room_on_nodes`], but by the members' records alone. It asks nobody.
@@ -138,7 +138,7 @@ impl Capacity<'_> {
         }
         let scheme = self.session.scheme();
         let table = self.session.cluster().members().view().table;
-        let (quota, nodes) = tokio::join!(self.quota(), self.session.inner.cluster.status());
+        let (quota, nodes) = tokio::join!(self.quota(), self.session.inner.cluster.reports().status());
         // The old form counts for a month. By then a loan may have ended, and a share may have fallen.
         let is_charged_twice = old.m() > 0 && table.has_share(&self.session.vault_id());
         let lasting =
@@ -170,7 +170,7 @@ impl Capacity<'_> {
         if new.saturating_add(unsure) <= after_waste(self.rooms_by_records()) {
             return None;
         }
-        Some(after_waste(rooms(&self.session.cluster().status().await)))
+        Some(after_waste(rooms(&self.session.cluster().reports().status().await)))
     }
 
     /// Bytes that a prune can move before it has freed any. A prune that runs out of room frees nothing.
@@ -184,7 +184,7 @@ impl Capacity<'_> {
         {
             return 0;
         }
-        let (quota, nodes) = tokio::join!(self.quota(), self.session.inner.cluster.status());
+        let (quota, nodes) = tokio::join!(self.quota(), self.session.inner.cluster.reports().status());
         let by_quota = quota.map(|quota| match self.session.access().guard().delay.is_zero() {
             true => quota.room(scheme).saturating_add(MOVED_ABOVE * scheme.k() as u64),
             false => quota.room_to_move_early(scheme, growth),

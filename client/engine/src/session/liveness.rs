@@ -81,9 +81,9 @@ impl<'a> Liveness<'a> {
         Box::pin(async move {
             let mut survey = reader.survey(trees.clone()).await;
             let all = survey.footprint.iter().len() <= FEW
-                || self.session.cluster().misses_data(self.session.vault_id()).await;
+                || self.session.cluster().auditor().misses_data(self.session.vault_id()).await;
             let asked = survey.footprint.iter().filter(|(_, used)| all || used.has_objects).map(|(stripe, _)| *stripe);
-            let missing = self.session.cluster().missing_among_present(&Vec::from_iter(asked)).await.stripes;
+            let missing = self.session.cluster().auditor().missing_among_present(&Vec::from_iter(asked)).await.stripes;
             let hidden =
                 survey.footprint.iter().filter(|(stripe, used)| used.has_objects && missing.contains_key(stripe));
             if self.session.inner.fetcher.doubt(hidden.map(|(stripe, _)| *stripe)) {
@@ -133,7 +133,8 @@ impl<'a> Liveness<'a> {
         // Stripes with neighbouring ids have the same first home, whose disk would do all the work.
         stripes.sort_unstable_by(|left, right| left.0[16..].cmp(&right.0[16..]));
         let cluster = &self.session.inner.cluster;
-        let headers = stream::iter(stripes).map(move |stripe| async move { (stripe, cluster.header(stripe).await) });
+        let headers =
+            stream::iter(stripes).map(move |stripe| async move { (stripe, cluster.reader().header(stripe).await) });
         headers.buffer_unordered(HEADERS).boxed()
     }
 
@@ -159,8 +160,8 @@ impl<'a> Liveness<'a> {
 
     pub(crate) async fn fetch_live_set(self, list: Digest) -> Result<LiveSet, SessionError> {
         let list = StripeId(list.0);
-        let header = self.session.inner.cluster.header(list).await?;
-        let data = self.session.inner.cluster.read(list, 0..u64::from(header.data_len)).await?;
+        let header = self.session.inner.cluster.reader().header(list).await?;
+        let data = self.session.inner.cluster.reader().read(list, 0..u64::from(header.data_len)).await?;
         Ok(LiveSet::decode(&data).map_err(unreadable("the list of the last prune"))?)
     }
 }

@@ -53,7 +53,7 @@ impl History<'_> {
 }
 
 pub(crate) async fn past(session: &Session) -> Past {
-    let (heads, delay_elapsed) = session.cluster().history(session.vault_id()).await;
+    let (heads, delay_elapsed) = session.cluster().heads().history(session.vault_id()).await;
     let mut next_ms = 0;
     let moments = heads.into_iter().map(|(time_ms, head)| {
         let time_ms = time_ms.max(next_ms);

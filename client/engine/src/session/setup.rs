@@ -255,7 +255,7 @@ pub(super) async fn open_anyway(
     if env.node.is_some() {
         named = session.connection().ask_named(env).await;
     } else if session.inner.folder.knows_members_since(YOUNG) {
-        session.inner.cluster.approach(session.vault_id());
+        session.inner.cluster.heads().approach(session.vault_id());
     }
     if let Err(error) = session.inner.cluster.connect().await
         && (error.revoked || Box::pin(session.connection().connect_by_dht(env)).await.is_none())
@@ -365,7 +365,7 @@ async fn first_state(session: &Session) -> Result<(), SessionError> {
 }
 
 async fn try_first_state(session: &Session) -> Result<(), SessionError> {
-    session.cluster().begin_vault(session.vault_id()).await;
+    session.cluster().heads().begin_vault(session.vault_id()).await;
     let writer = session.writer().await?;
     if writer.base().heads == 0 {
         writer.commit().await?;
@@ -399,7 +399,7 @@ impl SchemeChoice<'_> {
         let owners = heads.iter().filter(|head| !head.is_guests());
         let Some(newest) = owners.max_by_key(|head| (head.created_ms, head.id())) else { return Ok(()) };
         let root = RootPointer::open(&self.session.inner.keys, &newest.root)?;
-        let used = self.session.inner.cluster.header(root.pointer.stripe).await?.scheme;
+        let used = self.session.inner.cluster.reader().header(root.pointer.stripe).await?.scheme;
         // The default of a smaller cluster was not the user's choice.
         let suggested =
             (1..=nodes.min(scheme::COMPUTED_FROM)).any(|nodes| used == scheme::default_scheme(nodes, ASSUMED_UPTIME));

@@ -640,7 +640,7 @@ async fn a_guest_adds_snapshots_and_changes_nothing_else() {
     let mut vector = potluck_proto::head::VersionVector::default();
     vector.set(nas.inner.cert.guest_number().unwrap(), u64::MAX);
     let head = Head { vector, root: b"nowhere".to_vec(), ..(**own).clone() };
-    nas.inner.cluster.write_head(&head.sign(&nas.inner.secrets.device)).await.unwrap();
+    nas.inner.cluster.heads().write_head(&head.sign(&nas.inner.secrets.device)).await.unwrap();
     nas.inner.cluster.settle().await;
     assert_eq!(hosts(&setup.device).await, are(&["owner", "nas", "half"]));
     setup.put("more").await;
@@ -676,7 +676,7 @@ async fn a_stolen_guest_hides_nothing_that_it_had_added() {
     assert_eq!(hosts().await, BTreeSet::from(["monday".into(), "tuesday".into()]));
     setup.put("more").await;
     assert_eq!(hosts().await, BTreeSet::from(["monday".into(), "tuesday".into()]));
-    assert_eq!(setup.device.inner.cluster.former_heads(setup.device.vault_id()).await, []);
+    assert_eq!(setup.device.inner.cluster.heads().former_heads(setup.device.vault_id()).await, []);
 
     // The same while an owner's device is running a long backup.
     let mut writer = writer::writer_within(&setup.device, PATIENCE).await.unwrap();

@@ -31,7 +31,7 @@ pub async fn of_file(session: &Session, reader: &Reader, file: &Entry) -> Result
     if stripes.is_empty() {
         return Ok(None);
     }
-    let found = session.cluster().locate(&stripes).await;
+    let found = session.cluster().auditor().locate(&stripes).await;
     let table = session.cluster().members().table();
     let holder = |(node, pieces)| PieceHolder {
         machine: table.plain_label(&node),

@@ -102,7 +102,7 @@ impl Volume {
         if !self.line.contact().is_up {
             cluster.try_refresh().await;
         }
-        let stale = cluster.read_heads(self.session.vault_id()).await.stale;
+        let stale = cluster.heads().read_heads(self.session.vault_id()).await.stale;
         self.note_contact(!matches!(stale, Some(Stale::TooFew { .. })));
     }
 

@@ -127,7 +127,7 @@ impl Volume {
         let _idle = self.committed.lock().await;
         // The members' records are too coarse to show that a large disk is full.
         let known = *self.space.lock();
-        let (nodes, space) = tokio::join!(self.session.cluster().status(), known.after(&self.session, 0));
+        let (nodes, space) = tokio::join!(self.session.cluster().reports().status(), known.after(&self.session, 0));
         let on_nodes = self.session.capacity().room_for_puts(Some(&nodes));
         let thin = on_nodes.saturating_sub(room_on_nodes(&nodes, self.session.scheme()));
         *self.space.lock() = Space { on_nodes, thin, estimated: None, ..space };

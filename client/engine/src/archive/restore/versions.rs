@@ -156,7 +156,7 @@ impl StripeAvailability {
         }
         let unknown = Vec::from_iter(stripes.iter().copied().filter(|stripe| !self.0.contains_key(stripe)));
         if !unknown.is_empty() {
-            let missing = session.cluster().missing_among_present(&unknown).await.stripes;
+            let missing = session.cluster().auditor().missing_among_present(&unknown).await.stripes;
             self.0.extend(unknown.iter().map(|stripe| (*stripe, !missing.contains_key(stripe))));
         }
         stripes.iter().all(|stripe| self.0.get(stripe) == Some(&true))

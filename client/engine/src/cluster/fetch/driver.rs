@@ -21,7 +21,7 @@ use crate::cluster::schedule::{
     CallId, ReadAction, ReadSchedule, SHORT_READ_BYTES, SearchScope, Segment, ShardRequest, StripeLayout, Ticket,
     TooFewShards, WantedRange,
 };
-use crate::cluster::{Cluster, ReadError};
+use crate::cluster::{Cluster, ReadError, StripeReader};
 
 /// A client's read schedule, with the callers that wait for it.
 pub(in crate::cluster) struct ReadScheduler {
@@ -86,10 +86,10 @@ impl Drop for WithdrawOnDrop<'_> {
     }
 }
 
-impl Cluster {
+impl StripeReader<'_> {
     /// Makes one attempt to fetch enough shard bytes to decode a range of a stripe's data.
     pub(super) async fn gather(
-        &self,
+        self,
         ticket: Ticket,
         header: &SignedHeader,
         range: Range<u64>,
@@ -101,7 +101,7 @@ impl Cluster {
         let may_search = attempt != ReadAttempt::KnownHolders;
         let (result, finished) = oneshot::channel();
         let needs_driver = {
-            let mut state = self.scheduler.state.lock();
+            let mut state = self.cluster.scheduler.state.lock();
             if let Some(segments) = state.schedule.add(ticket, &WantedRange { stripe, layout, range, may_search }) {
                 return Ok(segments);
             }
@@ -113,40 +113,44 @@ impl Cluster {
                 self.approach_holders(&holders);
             }
             state.schedule.suggest(&stripe, holders);
-            state.schedule.suggest_damaged(&stripe, self.reachable(self.cache.damaged(&stripe)));
+            state.schedule.suggest_damaged(&stripe, self.reachable(self.cluster.cache.damaged(&stripe)));
             state.waiting.insert(ticket, WaitingRead { header: header.clone(), result });
             !std::mem::replace(&mut state.has_driver, true)
         };
-        let _withdraw = WithdrawOnDrop(&self.scheduler, ticket);
+        let _withdraw = WithdrawOnDrop(&self.cluster.scheduler, ticket);
         if needs_driver {
-            let driver =
-                ReadDriver { cluster: self.clone(), tasks: JoinSet::new(), calls: BTreeMap::new(), is_done: false };
+            let driver = ReadDriver {
+                cluster: self.cluster.clone(),
+                tasks: JoinSet::new(),
+                calls: BTreeMap::new(),
+                is_done: false,
+            };
             tokio::spawn(driver.run());
         } else {
-            self.scheduler.changed.notify_one();
+            self.cluster.scheduler.changed.notify_one();
         }
         let finished = finished.await.map_err(|_| ReadError::Internal("the read scheduler has stopped".into()))?;
         finished.map_err(|few| ReadError::Unreadable { stripe, needed: header.scheme.k(), reachable: few.reachable })
     }
+}
 
-    async fn run_request(self, call: CallId, header: SignedHeader, request: ShardRequest) -> CallId {
-        let answer = self.fetch_shard(&header, &request).await;
-        self.scheduler.update(|schedule, now| schedule.answered(call, answer, now));
-        call
-    }
+async fn run_request(cluster: Cluster, call: CallId, header: SignedHeader, request: ShardRequest) -> CallId {
+    let answer = cluster.reader().fetch_shard(&header, &request).await;
+    cluster.scheduler.update(|schedule, now| schedule.answered(call, answer, now));
+    call
+}
 
-    async fn run_search(self, call: CallId, header: SignedHeader, circle: SearchScope) -> CallId {
-        let mut answers = self.search(&header, circle);
-        while let Some(holders) = answers.next().await {
-            let damaged = self.cache.damaged(&header.id());
-            self.scheduler.update(|schedule, _| {
-                schedule.suggest_damaged(&header.id(), holders.iter().copied().filter(|it| damaged.contains(it)));
-                schedule.suggest(&header.id(), holders);
-            });
-        }
-        self.scheduler.update(|schedule, _| schedule.search_ended(call));
-        call
+async fn run_search(cluster: Cluster, call: CallId, header: SignedHeader, circle: SearchScope) -> CallId {
+    let mut answers = cluster.reader().search(&header, circle);
+    while let Some(holders) = answers.next().await {
+        let damaged = cluster.cache.damaged(&header.id());
+        cluster.scheduler.update(|schedule, _| {
+            schedule.suggest_damaged(&header.id(), holders.iter().copied().filter(|it| damaged.contains(it)));
+            schedule.suggest(&header.id(), holders);
+        });
     }
+    cluster.scheduler.update(|schedule, _| schedule.search_ended(call));
+    call
 }
 
 /// The background task that carries out the schedule's plans.
@@ -186,12 +190,12 @@ impl ReadDriver {
                 ReadAction::Fetch(call, ticket, request) => {
                     tracing::trace!(call, ?request, "fetching");
                     let header = state.waiting[&ticket].header.clone();
-                    self.calls.insert(call, self.tasks.spawn(cluster.clone().run_request(call, header, request)));
+                    self.calls.insert(call, self.tasks.spawn(run_request(cluster.clone(), call, header, request)));
                 }
                 ReadAction::Search(call, ticket, circle) => {
                     let header = state.waiting[&ticket].header.clone();
                     tracing::trace!(call, stripe = %header.id().short(), ?circle, "searching");
-                    self.calls.insert(call, self.tasks.spawn(cluster.clone().run_search(call, header, circle)));
+                    self.calls.insert(call, self.tasks.spawn(run_search(cluster.clone(), call, header, circle)));
                 }
                 ReadAction::Cancel(call) => {
                     tracing::trace!(call, "cancelled");

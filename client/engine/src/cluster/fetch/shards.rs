@@ -14,7 +14,7 @@ use potluck_proto::wire::{self, reply, request};
 use crate::cluster::headers::MAX_CONCURRENT_SEARCHES;
 use crate::cluster::members::View;
 use crate::cluster::schedule::{Distance, Failure, SearchScope, ShardReply, ShardRequest};
-use crate::cluster::{Cluster, verify};
+use crate::cluster::{StripeReader, verify};
 
 /// Timeout for a shard range, excluding transfer time.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(15);
@@ -29,53 +29,52 @@ const MAX_TRANSFER_TIME: Duration = Duration::from_secs(60);
 /// Timeout for a holder's check of a shard that arrived damaged.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(30);
 
-impl Cluster {
+impl<'c> StripeReader<'c> {
     /// Returns the known holders and the homes of a stripe. Omits nodes that are unreachable or have sent the shard
     /// damaged.
-    pub(super) fn likely_holders(&self, header: &SignedHeader) -> Vec<(usize, NodeId)> {
-        let known = self.cache.known(&header.id());
-        let view = self.members().view();
+    pub(super) fn likely_holders(self, header: &SignedHeader) -> Vec<(usize, NodeId)> {
+        let known = self.cluster.cache.known(&header.id());
+        let view = self.cluster.members().view();
         let seen = known.holders.iter().flat_map(|(index, nodes)| nodes.iter().map(|node| (*index, *node)));
         let homes = view.ring.walk_stripe(&header.id(), header.scheme).take(header.scheme.n());
         // After the ring has changed, a home often has another shard than its position suggests.
         let is_unseen = |node: &NodeId| !known.holders.values().any(|nodes| nodes.contains(node));
         let guessed = homes.into_iter().enumerate().filter(|(_, node)| is_unseen(node));
-        let is_reachable = |node: &NodeId| view.up.contains(node) && !self.calls.is_unreached(node);
+        let is_reachable = |node: &NodeId| view.up.contains(node) && !self.cluster.calls.is_unreached(node);
         seen.chain(guessed).filter(|holder| is_reachable(&holder.1) && !known.damaged.contains(holder)).collect()
     }
 
     /// Keeps the `holders` that are connected, or not known to be away.
-    pub(super) fn reachable(&self, holders: impl IntoIterator<Item = (usize, NodeId)>) -> Vec<(usize, NodeId)> {
-        holders.into_iter().filter(|(_, node)| self.calls.is_connected(node) || !self.is_away(node)).collect()
+    pub(super) fn reachable(self, holders: impl IntoIterator<Item = (usize, NodeId)>) -> Vec<(usize, NodeId)> {
+        holders
+            .into_iter()
+            .filter(|(_, node)| self.cluster.calls.is_connected(node) || !self.cluster.is_away(node))
+            .collect()
     }
 
     /// Returns the reachable holders that earlier searches and reads have found.
-    pub(super) fn known_holders(&self, stripe: &StripeId) -> Vec<(usize, NodeId)> {
-        let holders = self.cache.known(stripe).holders.into_iter();
+    pub(super) fn known_holders(self, stripe: &StripeId) -> Vec<(usize, NodeId)> {
+        let holders = self.cluster.cache.known(stripe).holders.into_iter();
         self.reachable(holders.flat_map(|(index, nodes)| nodes.into_iter().map(move |node| (index, node))))
     }
 
     /// Dials holders whose distance is unknown. The schedule would otherwise use only the connected ones.
-    pub(super) fn approach_holders(&self, holders: &[(usize, NodeId)]) {
-        for (_, node) in holders.iter().filter(|(_, node)| self.calls.distance(node) == Distance::Unknown) {
-            if let Some(peer) = self.members().peer(node) {
-                self.calls.approach(&peer);
+    pub(super) fn approach_holders(self, holders: &[(usize, NodeId)]) {
+        for (_, node) in holders.iter().filter(|(_, node)| self.cluster.calls.distance(node) == Distance::Unknown) {
+            if let Some(peer) = self.cluster.members().peer(node) {
+                self.cluster.calls.approach(&peer);
             }
         }
     }
 
     /// Asks the nodes within `scope` which shards they hold, in the order of the preference list. Each item has the
     /// shards of one node, including damaged ones.
-    pub(super) fn search<'a>(
-        &'a self,
-        header: &'a SignedHeader,
-        scope: SearchScope,
-    ) -> BoxStream<'a, Vec<(usize, NodeId)>> {
+    pub(super) fn search(self, header: &'c SignedHeader, scope: SearchScope) -> BoxStream<'c, Vec<(usize, NodeId)>> {
         let stripe = header.id();
         let ask = move |node| async move {
             let holding = self.have(node, stripe).await.unwrap_or_default();
             let mut found = Vec::new();
-            self.cache.note(&stripe, |known| {
+            self.cluster.cache.note(&stripe, |known| {
                 for index in 0..header.scheme.n() {
                     let number = index as u32;
                     if holding.damaged.contains(&number) {
@@ -90,7 +89,7 @@ impl Cluster {
             });
             found
         };
-        stream::iter(nodes_in_scope(&self.members().view(), header, scope))
+        stream::iter(nodes_in_scope(&self.cluster.members().view(), header, scope))
             .map(ask)
             .buffer_unordered(MAX_CONCURRENT_SEARCHES)
             .boxed()
@@ -98,7 +97,7 @@ impl Cluster {
 
     /// Fetches a shard range from a node, and verifies each of its blocks.
     pub(super) async fn fetch_shard(
-        &self,
+        self,
         header: &SignedHeader,
         request: &ShardRequest,
     ) -> Result<ShardReply, Failure> {
@@ -109,14 +108,15 @@ impl Cluster {
             wire::GetShard { stripe: id, index: Some(index as u32), offset: range.start, length, header_only: false };
         let deadline =
             FETCH_TIMEOUT + Duration::from_secs(length / SLOW_RATE) + MAX_TRANSFER_TIME.min(SLOWDOWN_FACTOR * expected);
-        let checked = match self.calls.call(node, request::Kind::GetShard(call), Bytes::new(), deadline).await {
+        let checked = match self.cluster.calls.call(node, request::Kind::GetShard(call), Bytes::new(), deadline).await {
             Ok((reply::Kind::GetShard(reply), payload)) => {
                 let header = header.clone();
                 let check = move || {
                     let damaged_rows = verify::damaged_rows(&header, index, &range, &reply, &payload);
                     damaged_rows.map(|damaged_rows| ShardReply { bytes: payload, damaged_rows })
                 };
-                let checked = self.executor.run_on(length as usize, check).await.map_err(|_| Failure::Refused)?;
+                let checked =
+                    self.cluster.executor.run_on(length as usize, check).await.map_err(|_| Failure::Refused)?;
                 checked.map_err(|mismatch| mismatch.to_string())
             }
             Ok(_) => Err("not an answer to a get".into()),
@@ -125,7 +125,7 @@ impl Cluster {
                 if !matches!(error, CallError::Refused(_) | CallError::BadReply(_) | CallError::BadRequest(_)) {
                     return Err(Failure::Away);
                 }
-                self.cache.note(&stripe, |known| {
+                self.cluster.cache.note(&stripe, |known| {
                     known.holders.entry(index).or_default().remove(&node);
                     known.damaged.remove(&(index, node));
                 });
@@ -136,18 +136,18 @@ impl Cluster {
             Ok(answer) if !answer.damaged_rows.is_empty() => {
                 self.damaged(stripe, index, node, &format!("{} blocks are wrong", answer.damaged_rows.len()));
             }
-            Ok(_) => self.cache.note(&stripe, |known| _ = known.holders.entry(index).or_default().insert(node)),
+            Ok(_) => self.cluster.cache.note(&stripe, |known| _ = known.holders.entry(index).or_default().insert(node)),
             Err(why) => self.damaged(stripe, index, node, why),
         }
         checked.map_err(|_| Failure::Refused)
     }
 
     /// Records that a node sent a damaged shard, and notifies the node.
-    fn damaged(&self, stripe: StripeId, index: usize, node: NodeId, why: &str) {
-        if !self.cache.damaged(&stripe).contains(&(index, node)) {
+    fn damaged(self, stripe: StripeId, index: usize, node: NodeId, why: &str) {
+        if !self.cluster.cache.damaged(&stripe).contains(&(index, node)) {
             tracing::warn!(stripe = %stripe.short(), index, node = %node.short(), why, "a node sent a damaged shard");
         }
-        self.cache.note(&stripe, |known| {
+        self.cluster.cache.note(&stripe, |known| {
             known.damaged.insert((index, node));
             if let Some(holders) = known.holders.get_mut(&index) {
                 holders.remove(&node);
@@ -157,9 +157,9 @@ impl Cluster {
     }
 
     /// Asks a node to check a shard that arrived damaged. Nodes serve clients without verifying the bytes.
-    pub(in crate::cluster) fn report_damage(&self, node: NodeId, stripe: StripeId, index: usize) {
+    pub(in crate::cluster) fn report_damage(self, node: NodeId, stripe: StripeId, index: usize) {
         let check = wire::CheckShard { stripe: Bytes::copy_from_slice(stripe.as_bytes()), index: index as u32 };
-        self.calls.report(node, request::Kind::CheckShard(check), REPORT_TIMEOUT);
+        self.cluster.calls.report(node, request::Kind::CheckShard(check), REPORT_TIMEOUT);
     }
 }
 

@@ -12,7 +12,7 @@ use potluck_proto::member::FEWEST_VETTED;
 use potluck_proto::replica::dated;
 use potluck_proto::wire::{self, reply, request};
 
-use crate::cluster::Cluster;
+use crate::cluster::HeadClient;
 
 /// Timeout for one node's reply.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -25,14 +25,14 @@ fn second_or_only<T>(ordered: impl IntoIterator<Item = T>) -> Option<T> {
     ordered.into_iter().take(2).last()
 }
 
-impl Cluster {
+impl HeadClient<'_> {
     /// Returns the earlier heads, oldest first, each with the time by which it had reached the nodes. Also returns the
     /// newest live set whose grace period has elapsed.
-    pub(crate) async fn history(&self, vault: VaultId) -> (Vec<(u64, SignedHead)>, u64) {
-        if let Some(history) = self.local_history().await {
+    pub(crate) async fn history(self, vault: VaultId) -> (Vec<(u64, SignedHead)>, u64) {
+        if let Some(history) = self.cluster.local_history().await {
             return (history, 0);
         }
-        let view = self.members().view();
+        let view = self.cluster.members().view();
         let id = Bytes::copy_from_slice(vault.as_bytes());
         let call = request::Kind::ReadHeads(wire::ReadHeads { vault: id, history: true, ..Default::default() });
         let mut nodes = view.ring.head_replicas(&vault);
@@ -40,15 +40,16 @@ impl Cluster {
         nodes.extend(
             walk.iter()
                 .take(NODES_ASKED)
-                .chain(walk.iter().filter(|it| self.members().is_vetted(it)).take(NODES_ASKED)),
+                .chain(walk.iter().filter(|it| self.cluster.members().is_vetted(it)).take(NODES_ASKED)),
         );
         nodes.retain(|node| view.up.contains(node));
         nodes.sort();
         nodes.dedup();
-        let answers = join_all(nodes.iter().map(|node| self.calls.ask(*node, call.clone(), CALL_TIMEOUT))).await;
+        let answers =
+            join_all(nodes.iter().map(|node| self.cluster.calls.ask(*node, call.clone(), CALL_TIMEOUT))).await;
 
         let mut replies = Vec::from_iter(nodes.into_iter().zip(answers).filter_map(|(node, answer)| match answer {
-            Ok((reply::Kind::Heads(reply), _)) => Some((self.members().is_vetted(&node), reply)),
+            Ok((reply::Kind::Heads(reply), _)) => Some((self.cluster.members().is_vetted(&node), reply)),
             _ => None,
         }));
         // Ignore new nodes if enough vetted ones have a history.

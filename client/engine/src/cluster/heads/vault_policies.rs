@@ -11,7 +11,7 @@ use potluck_proto::id::VaultId;
 use potluck_proto::vault_policy::{Promise, VaultPolicy};
 use potluck_proto::wire::{self, reply, request};
 
-use crate::cluster::{Cluster, Stale};
+use crate::cluster::{HeadClient, Stale};
 
 /// Timeout for one replica's reply.
 const REPLICA_TIMEOUT: Duration = Duration::from_secs(8);
@@ -38,23 +38,24 @@ pub(crate) enum Round<'a> {
     Publish(&'a Promise),
 }
 
-impl Cluster {
+impl HeadClient<'_> {
     /// Returns the rank of the vault's policy in the member table, or 0 without one.
-    pub(super) fn vault_policy_rank(&self, vault: VaultId) -> u64 {
-        self.members().table().vault_policy(&vault).map_or(0, VaultPolicy::rank)
+    pub(super) fn vault_policy_rank(self, vault: VaultId) -> u64 {
+        self.cluster.members().table().vault_policy(&vault).map_or(0, VaultPolicy::rank)
     }
 
     /// Merges the policy in a replica's reply, if there is one, into the member table.
-    pub(super) fn take_vault_policy(&self, reply: &wire::HeadsReply) {
+    pub(super) fn take_vault_policy(self, reply: &wire::HeadsReply) {
         if !reply.vault_policy.is_empty() {
-            self.members()
+            self.cluster
+                .members()
                 .merge(&wire::Table { vault_policies: vec![reply.vault_policy.clone()], ..Default::default() });
         }
     }
 
     /// Runs a round until its outcome is clear. A newer policy in any reply is merged into the member table.
-    pub(crate) async fn vote_on_vault_policy(&self, vault: VaultId, round: Round<'_>) -> Result<Vote, Stale> {
-        let list = self.members().view().head_list(&vault);
+    pub(crate) async fn vote_on_vault_policy(self, vault: VaultId, round: Round<'_>) -> Result<Vote, Stale> {
+        let list = self.cluster.members().view().head_list(&vault);
         let rank = self.vault_policy_rank(vault);
         let mut call = wire::ReadHeads {
             vault: Bytes::copy_from_slice(vault.as_bytes()),
@@ -66,12 +67,12 @@ impl Cluster {
         }
         let ask = async |node| {
             if !matches!(round, Round::Reserve(..)) {
-                self.exchange(node).await?;
+                self.cluster.exchange(node).await?;
             }
-            self.calls.call(node, request::Kind::ReadHeads(call.clone()), Bytes::new(), REPLICA_TIMEOUT).await
+            self.cluster.calls.call(node, request::Kind::ReadHeads(call.clone()), Bytes::new(), REPLICA_TIMEOUT).await
         };
         let mut answers = FuturesUnordered::from_iter(list.members().map(ask));
-        let down = list.members().filter(|node| self.members().is_down(node)).count();
+        let down = list.members().filter(|node| self.cluster.members().is_down(node)).count();
         let needed = list.quorum();
         let replicas = list.len();
         let mut agreed = 0;

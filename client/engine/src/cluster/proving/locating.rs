@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use potluck_proto::id::{NodeId, StripeId};
 use potluck_proto::stripe::SHARDS_LIMIT;
 
-use crate::cluster::Cluster;
+use crate::cluster::StripeAuditor;
 use crate::cluster::missing::ASKED_AT_ONCE;
 
 /// Where the shards of some stripes are.
@@ -50,11 +50,11 @@ impl StripeHolders {
     }
 }
 
-impl Cluster {
+impl StripeAuditor<'_> {
     /// Asks all members that are not known to be away for their shards of these stripes.
-    pub(crate) async fn locate(&self, stripes: &[StripeId]) -> Locations {
-        let members = self.members().view().holders();
-        let silent = members.iter().copied().filter(|node| self.is_away(node)).collect();
+    pub(crate) async fn locate(self, stripes: &[StripeId]) -> Locations {
+        let members = self.cluster.members().view().holders();
+        let silent = members.iter().copied().filter(|node| self.cluster.is_away(node)).collect();
         let mut found = Locations { silent, may_fail: Some(SHARDS_LIMIT), ..Locations::default() };
         for batch in stripes.chunks(ASKED_AT_ONCE) {
             let mut holders = vec![StripeHolders::default(); batch.len()];

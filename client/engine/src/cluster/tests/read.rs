@@ -12,7 +12,7 @@ const LEN: usize = 2 * 200_000 - 77;
 
 async fn stored(world: &World, scheme: &str) -> (SignedHeader, Vec<u8>) {
     let (header, shards, data) = world.stripe(scheme, LEN, 0);
-    world.client().await.put_stripe(&header, shards, 0).await.unwrap();
+    world.client().await.writer().put_stripe(&header, shards, 0).await.unwrap();
     (header, data)
 }
 
@@ -22,7 +22,7 @@ async fn reads_everything(client: &Cluster, header: &SignedHeader, data: &[u8]) 
     let len = data.len() as u64;
     let ranges =
         [0..1, 65_535..65_537, shard - 1..shard + 1, shard..shard + 10, len - 1..len, 1000..len - 1000, 0..len];
-    let reads = stream::iter(ranges.clone()).map(|range| client.read(header.id(), range));
+    let reads = stream::iter(ranges.clone()).map(|range| client.reader().read(header.id(), range));
     let read: Vec<_> = reads.buffered(3).collect().await;
     for (range, bytes) in ranges.into_iter().zip(read) {
         let expected = &data[range.start as usize..range.end as usize];
@@ -36,9 +36,9 @@ async fn ranges_and_wholes_are_read_without_knowing_the_header() {
     let (header, data) = stored(&world, "2+2").await;
     let client = world.client().await;
     reads_everything(&client, &header, &data).await;
-    let past = client.read(header.id(), 5..LEN as u64 + 1).await;
+    let past = client.reader().read(header.id(), 5..LEN as u64 + 1).await;
     assert!(matches!(past, Err(ReadError::Range { .. })), "{past:?}");
-    assert_eq!(client.read(header.id(), 5..5).await, Ok(Bytes::new()));
+    assert_eq!(client.reader().read(header.id(), 5..5).await, Ok(Bytes::new()));
 }
 
 #[tokio::test]
@@ -66,7 +66,7 @@ async fn a_caller_that_verifies_later_gets_no_wrong_bytes_either() {
     let homes = world.homes(&header);
     world.set(homes[0], Fault::WrongBytes);
     world.kill(homes[1]);
-    let read = world.client().await.read_pieces(header.id(), 0..data.len() as u64, Proof::Later).await;
+    let read = world.client().await.reader().read_pieces(header.id(), 0..data.len() as u64, Proof::Later).await;
     assert_eq!(read.unwrap().join(), data);
 }
 
@@ -75,10 +75,13 @@ async fn a_read_without_parity_needs_the_data_shards() {
     let world = World::new(4);
     let (header, data) = stored(&world, "2+2").await;
     let client = world.client().await;
-    client.header(header.id()).await.unwrap();
-    assert_eq!(client.read_without_parity(header.id(), 70_000..300_000).await.unwrap().join(), data[70_000..300_000]);
+    client.reader().header(header.id()).await.unwrap();
+    assert_eq!(
+        client.reader().read_without_parity(header.id(), 70_000..300_000).await.unwrap().join(),
+        data[70_000..300_000]
+    );
     world.set(world.homes(&header)[0], Fault::NotFound);
-    assert!(client.read_without_parity(header.id(), 70_000..300_000).await.is_none());
+    assert!(client.reader().read_without_parity(header.id(), 70_000..300_000).await.is_none());
 }
 
 #[tokio::test]

@@ -95,7 +95,7 @@ impl Reports {
     /// Asks all members, as a device of a vault.
     pub async fn through_vault(observer: &dyn Observer, session: &Session) -> Result<Self, SessionError> {
         let view = session.cluster().refresh().await?;
-        let nodes = waiting(observer, "the nodes' reports", session.cluster().status_for_verdict()).await;
+        let nodes = waiting(observer, "the nodes' reports", session.cluster().reports().status_for_verdict()).await;
         let mut reports =
             Self::new(&view.table, &view.ring, nodes, session.scheme(), Some(session.scheme_choice().fewest_shards()));
         // This device knows which machines it has vetted.

@@ -207,6 +207,7 @@ impl VaultAccess<'_> {
         match self
             .session
             .cluster()
+            .heads()
             .vote_on_vault_policy(self.session.vault_id(), round)
             .await
             .map_err(SessionError::NoQuorum)?

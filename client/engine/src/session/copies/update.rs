@@ -284,7 +284,7 @@ impl Update<'_> {
         stripes.extend(survey.footprint.stripes());
         // A writer needs the live set's list. It is lost with nothing else if no node has it.
         for list in owners.iter().filter(|head| head.live_set > 0).map(|head| StripeId(head.live_set_hash.0)) {
-            stripes.extend(session.cluster().header(list).await.is_ok().then_some(list));
+            stripes.extend(session.cluster().reader().header(list).await.is_ok().then_some(list));
         }
         Ok(Target { heads: origin.heads, lost_heads, footprint: survey.footprint, stripes })
     }
@@ -353,21 +353,27 @@ impl Update<'_> {
 
     /// Whether the nodes that are up have all of these stripes.
     async fn can_fetch(&self, stripes: &BTreeSet<StripeId>) -> bool {
-        self.session.cluster().missing_among_present(&Vec::from_iter(stripes.iter().copied())).await.stripes.is_empty()
+        self.session
+            .cluster()
+            .auditor()
+            .missing_among_present(&Vec::from_iter(stripes.iter().copied()))
+            .await
+            .stripes
+            .is_empty()
     }
 
     /// Whether a stripe that cannot be read would stay so with all absent nodes back.
     async fn is_lost(&self, stripe: StripeId) -> bool {
         let cluster = self.session.cluster();
         cluster.is_folders() || {
-            let missing = cluster.missing_among_present(&[stripe]).await;
+            let missing = cluster.auditor().missing_among_present(&[stripe]).await;
             missing.stripes.get(&stripe).is_some_and(|lacking| lacking.unwrap_or(1) > missing.silent.len())
         }
     }
 
     /// Copies the blocks of a lost stripe that can still be decoded.
     async fn fetch_remains(&self, stripe: StripeId) -> Result<(), UpdateError> {
-        let blocks = self.session.cluster().read_remains(stripe).await;
+        let blocks = self.session.cluster().reader().read_remains(stripe).await;
         let Some((header, blocks)) = blocks.filter(|(_, blocks)| !blocks.is_empty()) else { return Ok(()) };
         self.on_disk(STRIPE_DEADLINE, move |copy| copy.store_partial(&header, &blocks)).await
     }
@@ -375,8 +381,8 @@ impl Update<'_> {
     /// Returns the stripe's bytes, or `None` if it cannot be had now.
     async fn fetch_one(&self, stripe: StripeId) -> Result<Option<u64>, UpdateError> {
         let cluster = self.session.cluster();
-        let Ok(header) = cluster.header(stripe).await else { return Ok(None) };
-        let Ok(data) = cluster.read(stripe, 0..u64::from(header.data_len)).await else { return Ok(None) };
+        let Ok(header) = cluster.reader().header(stripe).await else { return Ok(None) };
+        let Ok(data) = cluster.reader().read(stripe, 0..u64::from(header.data_len)).await else { return Ok(None) };
         self.on_disk(STRIPE_DEADLINE, move |copy| {
             let bytes = data.len() as u64;
             let mut shards = Vec::from(data);

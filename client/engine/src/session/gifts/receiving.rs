@@ -51,7 +51,7 @@ impl Gift {
             let name = vault.and_then(|vault| table.owner_name(&vault)).unwrap_or(&list.to);
             return Err(GiftError::ForAnother(human::name(name.as_bytes())));
         }
-        let giver = session.cluster().header(code.stripe).await.map_err(SessionError::from)?.vault;
+        let giver = session.cluster().reader().header(code.stripe).await.map_err(SessionError::from)?.vault;
         let from = table.owner_name(&giver).map_or_else(|| format!("vault {}", giver.short()), String::from);
         let name = list.keys().next().map(|key| key.slice_ref(path::name(key))).unwrap_or_default();
         Ok(Self {

@@ -94,8 +94,8 @@ impl GiftRecord {
 
 pub(super) async fn fetch_list(session: &Session, code: &GiftCode) -> Result<GiftList, GiftError> {
     let cluster = session.cluster();
-    let header = cluster.header(code.stripe).await.map_err(SessionError::from)?;
-    let sealed = cluster.read(code.stripe, 0..header.data_len.into()).await.map_err(SessionError::from)?;
+    let header = cluster.reader().header(code.stripe).await.map_err(SessionError::from)?;
+    let sealed = cluster.reader().read(code.stripe, 0..header.data_len.into()).await.map_err(SessionError::from)?;
     Ok(GiftList::decode(&code.key.open(&sealed)?)?)
 }
 
@@ -147,7 +147,7 @@ pub(in crate::session) async fn prune_gifts(writer: &mut Writer) -> Result<Pinne
         }
     }
     // The nodes would miss a lost stripe for as long as a live set lists it, even after the vault has been mended.
-    let missing = writer.session.cluster().missing_among_present(&Vec::from_iter(pinned.stripes())).await;
+    let missing = writer.session.cluster().auditor().missing_among_present(&Vec::from_iter(pinned.stripes())).await;
     for lost in missing.lost(writer.upload.scheme().k()) {
         pinned.readable.iter_mut().for_each(|(_, stripes)| _ = stripes.remove(&lost));
     }

@@ -46,6 +46,7 @@ impl History<'_> {
                     // If all replicas have gone back to older images, no inventory lists this stripe.
                     self.session
                         .cluster()
+                        .writer()
                         .enroll_lacking(self.session.vault_id(), [root.pointer.stripe].into_iter(), head.live_set)
                         .await;
                     commits.insert(root.pointer.into(), true);
@@ -63,7 +64,7 @@ impl History<'_> {
         let struck = heads.iter().chain(others.iter().filter(|_| blocks_merge));
         let Some(committed_ms) = struck.map(|head| head.created_ms).max() else { return Ok(None) };
         let (away, is_passing) = self.session.maintenance().who_may_have(&commits).await;
-        let missing = self.session.cluster().missing_among(&lacking).await;
+        let missing = self.session.cluster().auditor().missing_among(&lacking).await;
         let is_passing = is_passing || lacking.iter().any(|stripe| !missing.stripes.contains_key(stripe));
         let away = away.max(self.session.maintenance().with_those_called_lost(missing.silent).len());
         Ok((!is_passing).then_some(LostState { committed_ms, away, heads, blocks_merge }))

@@ -217,7 +217,7 @@ impl<'a> History<'a> {
     pub async fn nightly_rollback(self) -> Option<Rollback> {
         let seen = self.session.inner.folder.nightly_home().vault(DEFAULT_VAULT).and_then(|folder| folder.seen());
         let seen = seen.ok().filter(|seen| seen.vector != VersionVector::default())?;
-        let heads = self.checked(self.session.inner.cluster.read_heads(self.session.vault_id()).await, &seen);
+        let heads = self.checked(self.session.inner.cluster.heads().read_heads(self.session.vault_id()).await, &seen);
         heads.rollback.filter(|_| heads.stale.is_none())
     }
 
@@ -260,7 +260,7 @@ impl<'a> History<'a> {
     pub(in crate::session) async fn read_heads(self) -> Result<Heads, SessionError> {
         // Read this first: another local command may see a newer state while we wait for answers.
         let seen = self.session.inner.folder.seen()?;
-        let read = self.session.inner.cluster.read_heads(self.session.vault_id()).await;
+        let read = self.session.inner.cluster.heads().read_heads(self.session.vault_id()).await;
         self.follow_keys(&read.heads)?;
         Ok(self.checked(read, &seen))
     }
@@ -268,7 +268,7 @@ impl<'a> History<'a> {
     /// Like [`Session::read_heads`], but asks every member. For a device with no local state.
     pub(in crate::session) async fn read_heads_of_all(self) -> Result<Heads, SessionError> {
         let seen = self.session.inner.folder.seen()?;
-        let read = self.session.inner.cluster.read_heads_of_all(self.session.vault_id()).await;
+        let read = self.session.inner.cluster.heads().read_heads_of_all(self.session.vault_id()).await;
         self.follow_keys(&read.heads)?;
         Ok(self.checked(read, &seen))
     }

@@ -149,6 +149,7 @@ impl Maintenance<'_> {
         self.session
             .inner
             .cluster
+            .writer()
             .enroll_lacking(self.session.vault_id(), lacking.iter().map(|it| it.stripe), live_set)
             .await;
     }
@@ -317,7 +318,7 @@ impl<'a> Check<'a> {
         checked.whole = whole.into_iter().inspect(advance).count() as u64;
         let mut silent = BTreeSet::new();
         for some in open.chunks(ASKED_AT_ONCE) {
-            for (stripe, proved) in self.session.inner.cluster.prove(some, &mut silent).await {
+            for (stripe, proved) in self.session.inner.cluster.auditor().prove(some, &mut silent).await {
                 advance(&stripe);
                 checked.unproved += proved.failed.len() as u64;
                 let scheme = proved.scheme;

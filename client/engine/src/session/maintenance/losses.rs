@@ -157,7 +157,7 @@ impl Maintenance<'_> {
         let stripes: BTreeSet<StripeId> = lost.keys().filter_map(stripe).collect();
         let stripes = stripes.into_iter().collect::<Vec<_>>();
         let mut silent = BTreeSet::new();
-        let proved = self.session.inner.cluster.prove(&stripes, &mut silent).await;
+        let proved = self.session.inner.cluster.auditor().prove(&stripes, &mut silent).await;
         let is_there = |object: &PendingPointer| {
             let proved = stripe(object).and_then(|stripe| proved.get(&stripe));
             proved.is_some_and(|proved| proved.scheme.is_some_and(|scheme| proved.shards.len() >= scheme.k()))

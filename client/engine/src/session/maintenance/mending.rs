@@ -138,7 +138,7 @@ pub(in crate::session) fn mend_from<'a>(
         let Survey { footprint: before, broken, .. } = reader.survey(trees.clone()).await;
         let mut stripes = Vec::from_iter(before.stripes());
         stripes.extend(broken.into_iter().filter_map(|part| Some(part.object?.sealed().ok()?.stripe)));
-        let missing = writer.session.cluster().missing_among_present(&stripes).await;
+        let missing = writer.session.cluster().auditor().missing_among_present(&stripes).await;
         let lost = HashSet::from_iter(missing.lost(writer.upload.scheme().k()));
         if lost.is_empty() {
             return Ok(Mended::default());

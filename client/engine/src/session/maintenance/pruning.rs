@@ -222,7 +222,7 @@ impl Maintenance<'_> {
 impl Liveness<'_> {
     /// Announces a live set to all reachable nodes and returns their progress.
     pub async fn follow_live_set(self, live_set: u64) -> Vec<wire::FollowLiveSetReply> {
-        self.session.inner.cluster.follow_live_set(self.session.vault_id(), live_set).await
+        self.session.inner.cluster.auditor().follow_live_set(self.session.vault_id(), live_set).await
     }
 
     /// Places a hold on stripes, so that they survive a live set that does not list them.
@@ -254,7 +254,8 @@ impl Liveness<'_> {
             let mut lacking = some.to_vec();
             for _ in 0..HOLD_TRIES {
                 lost.silent.clear();
-                let proved = self.session.inner.cluster.prove_held(&lacking, Some(live_set), &mut lost.silent).await;
+                let proved =
+                    self.session.inner.cluster.auditor().prove_held(&lacking, Some(live_set), &mut lost.silent).await;
                 lacking.retain(|stripe| proved.get(stripe).map_or(0, |proved| proved.shards.len()) < old[stripe]);
                 if lacking.is_empty() {
                     break;
@@ -263,7 +264,7 @@ impl Liveness<'_> {
             lost.stripes.extend(lacking);
         }
         stripes.retain(|stripe| !lost.stripes.contains(stripe));
-        self.session.inner.cluster.enroll_held(self.session.vault_id(), &stripes, live_set).await;
+        self.session.inner.cluster.writer().enroll_held(self.session.vault_id(), &stripes, live_set).await;
         Ok(lost)
     }
 }
@@ -304,7 +305,7 @@ async fn condemned_parts(session: &Session, state: &State) -> u64 {
             None => suspects.extend(survey.footprint.stripes()),
         }
     }
-    misleading + session.cluster().count_waiting(&Vec::from_iter(suspects)).await
+    misleading + session.cluster().auditor().count_waiting(&Vec::from_iter(suspects)).await
 }
 
 impl Writer {
@@ -328,7 +329,7 @@ impl Writer {
             self.upload.name_live_set(number);
             let live_set = self.session.liveness().live_set_of(self.joined.live_set).await?;
             let unlisted = self.session.liveness().left_out_by(&live_set, needed.stripes());
-            if self.takes_remains && self.session.cluster().missing_among(&unlisted).await.silent.is_empty() {
+            if self.takes_remains && self.session.cluster().auditor().missing_among(&unlisted).await.silent.is_empty() {
                 self.session.liveness().hold_what_is_left(unlisted.into_iter(), number).await?;
             } else {
                 self.session.liveness().hold(unlisted.into_iter(), number).await?;
@@ -441,7 +442,7 @@ pub async fn check_left(writer: &Writer, forgotten: &ListedSnapshot) -> Result<(
     let live_set = writer.session.liveness().live_set_of(writer.joined.live_set).await?;
     let unlisted: Vec<StripeId> = needed.footprint.stripes().filter(|stripe| !live_set.lists(stripe)).collect();
     // A hold takes shards out of the trash. If too few are left, every member would hear that data is lost.
-    let lost = match writer.session.cluster().missing_among(&unlisted).await {
+    let lost = match writer.session.cluster().auditor().missing_among(&unlisted).await {
         none if none.stripes.is_empty() => {
             writer.session.liveness().hold_what_is_left(unlisted.into_iter(), number).await?
         }

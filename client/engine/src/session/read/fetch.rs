@@ -239,7 +239,7 @@ impl Fetcher {
 
     /// Whether the nodes that are up lack shards to decode all of any of these stripes.
     pub(super) async fn lacks_any(&self, stripes: &[StripeId]) -> bool {
-        !self.cluster.is_folders() && !self.cluster.missing_among_present(stripes).await.stripes.is_empty()
+        !self.cluster.is_folders() && !self.cluster.auditor().missing_among_present(stripes).await.stripes.is_empty()
     }
 
     /// Reads from the cluster, retrying after an outage.
@@ -269,11 +269,11 @@ impl Fetcher {
         lead: u64,
     ) -> Result<StripeBytes, ReadError> {
         if self.has_just_failed(&stripe) {
-            return self.cluster.read_after_failure(stripe, range, proof, lead).await;
+            return self.cluster.reader().read_after_failure(stripe, range, proof, lead).await;
         }
         let mut until = Until::default();
         loop {
-            match self.cluster.read_ahead(stripe, range.clone(), proof, lead).await {
+            match self.cluster.reader().read_ahead(stripe, range.clone(), proof, lead).await {
                 Err(why @ (ReadError::Unreadable { .. } | ReadError::NotFound { .. })) => {
                     if !self.outage.has_passed(&mut until).await {
                         self.failed.lock().insert(stripe, Instant::now(), 1);
@@ -292,7 +292,8 @@ impl Fetcher {
             Ok(plain) => return Ok((stored, plain)),
             Err(why) => why,
         };
-        let stored = Box::pin(self.cluster.read_without_parity(at.stripe, at.range())).await.ok_or(why)?.join();
+        let stored =
+            Box::pin(self.cluster.reader().read_without_parity(at.stripe, at.range())).await.ok_or(why)?.join();
         Ok((stored.clone(), self.open(at.hash, stored).await?))
     }
 
@@ -416,9 +417,9 @@ impl Fetcher {
             return Ok(opened);
         }
         // The fault lies in a folder on this machine, or in the stripe's parity.
-        let stored = match Box::pin(self.cluster.read_without_parity(stripe, range.clone())).await {
+        let stored = match Box::pin(self.cluster.reader().read_without_parity(stripe, range.clone())).await {
             Some(stored) => stored,
-            None => self.cluster.read_pieces(stripe, range, Proof::Now).await?,
+            None => self.cluster.reader().read_pieces(stripe, range, Proof::Now).await?,
         };
         Ok(self.open_chunks(start, stored, wanted).await?.map_err(VaultError::from)?)
     }

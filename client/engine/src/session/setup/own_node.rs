@@ -48,7 +48,7 @@ impl OwnNode<'_> {
         let table = self.session.cluster().connect().await?.table;
         let is_in_club = matches!(table.standing(&node), Some(Standing::Member | Standing::Lost));
         let Some(record) = table.record(&node).filter(|_| is_in_club) else { return Ok(false) };
-        let nodes = self.session.cluster().status_for_verdict().await;
+        let nodes = self.session.cluster().reports().status_for_verdict().await;
         let answers = |node: &NodeId| nodes.iter().any(|status| status.node == *node && status.reply().is_some());
         if fate == Fate::Lost && answers(&node) {
             return Ok(false);
@@ -89,7 +89,7 @@ impl OwnNode<'_> {
     pub async fn invite_successor(self) -> Result<ShortToken, SessionError> {
         let table = self.session.cluster().members().table();
         let mut failure = JoinError::Refused("no machine that can invite is on".into());
-        for status in self.session.cluster().status_for_verdict().await {
+        for status in self.session.cluster().reports().status_for_verdict().await {
             let node = status.node;
             let invites = status.reply().is_some_and(|reply| reply.governs || table.delegation(&node).is_some());
             if !invites || table.is_stolen(&node) {

@@ -91,7 +91,7 @@ impl Nights {
         let number = guest.inner.cert.guest_number().unwrap();
         vector.set(number, own.vector.get(number) + 1);
         let head = Head { vector, root, ..(*own).clone() };
-        guest.inner.cluster.write_head(&head.sign(&guest.inner.secrets.device)).await.unwrap();
+        guest.inner.cluster.heads().write_head(&head.sign(&guest.inner.secrets.device)).await.unwrap();
         guest.inner.cluster.settle().await;
     }
 }

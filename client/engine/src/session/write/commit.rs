@@ -229,7 +229,7 @@ async fn take_in_twins(writer: &mut Writer) -> bool {
         return false;
     };
     let session = writer.session.clone();
-    let mut twins = session.inner.cluster.former_heads(session.vault_id()).await;
+    let mut twins = session.inner.cluster.heads().former_heads(session.vault_id()).await;
     twins.retain(|head| head.device.device() == session.device() && head.vector == vector);
     if twins.is_empty() {
         return false;
@@ -324,12 +324,12 @@ async fn try_commit(writer: &mut Writer, progress: &Progress) -> Result<Result<u
     if let Some(hook) = &writer.before_sending {
         hook(CommitStamp { number: counter.number, counter: counter.counter }).map_err(SessionError::Source)?;
     }
-    let mut written = inner.cluster.write_head(&head).await;
+    let mut written = inner.cluster.heads().write_head(&head).await;
     for _ in 0..ATTEMPTS {
         // Another writer merged our head before it was acknowledged. Ours counts once a quorum has theirs.
         let Err(WriteHeadError::Dominated(theirs)) = &written else { break };
         let Some(merged) = including(theirs, counter) else { break };
-        written = inner.cluster.write_head(merged).await;
+        written = inner.cluster.heads().write_head(merged).await;
     }
     let concurrent = match written {
         Ok(written) => Vec::from_iter(written.concurrent.into_iter().filter(|other| other.id() != head.id())),

@@ -55,7 +55,7 @@ impl Writer {
         let mut stripes = self.upload.index().map(|index| index.stripes()).unwrap_or_default();
         stripes.extend(self.session.reader(&self.base).with_catalog().survey(trees).await.footprint.stripes());
         for some in Vec::from_iter(stripes).chunks(ASKED_AT_ONCE) {
-            let proved = self.session.cluster().prove(some, &mut BTreeSet::new()).await;
+            let proved = self.session.cluster().auditor().prove(some, &mut BTreeSet::new()).await;
             count_as_lost(self, proved.into_iter().filter(|(_, it)| !has_enough_shards(it)).map(|it| it.0).collect());
         }
         Ok(())
@@ -78,8 +78,10 @@ pub(crate) async fn avoid_lost(writer: &mut Writer, trees: Vec<Root>) {
     // The nodes take a while to notice a loss, and the catalog must not hide one meanwhile.
     let start = session.inner.with_rng(RngExt::random);
     let some = session.inner.fetcher.catalog().stripes_with_objects(start, ASKED_AT_ONCE);
-    let (is_reported, missing) =
-        tokio::join!(session.cluster().misses_data(session.vault_id()), session.cluster().missing_among_present(&some));
+    let (is_reported, missing) = tokio::join!(
+        session.cluster().auditor().misses_data(session.vault_id()),
+        session.cluster().auditor().missing_among_present(&some)
+    );
     let missing = missing.lost(k);
     if !is_reported && missing.is_empty() {
         return;
@@ -92,7 +94,7 @@ pub(crate) async fn avoid_lost(writer: &mut Writer, trees: Vec<Root>) {
     let mut known = writer.upload.index().map(|index| index.stripes()).unwrap_or_default();
     known.extend(survey.footprint.stripes());
     known.extend(survey.broken.iter().filter_map(|part| Some(part.object?.sealed().ok()?.stripe)));
-    count_as_lost(writer, session.cluster().missing_among(&Vec::from_iter(known)).await.lost(k));
+    count_as_lost(writer, session.cluster().auditor().missing_among(&Vec::from_iter(known)).await.lost(k));
 }
 
 /// Reuses chunks without asking the nodes, apart from those that [`Writer::avoid_lost`] or
@@ -128,7 +130,7 @@ pub(super) async fn is_readable(writer: &Writer, file: &Entry) -> bool {
             Err(_) => return false,
         }
     }
-    writer.session.cluster().missing_among_present(&Vec::from_iter(stripes)).await.stripes.is_empty()
+    writer.session.cluster().auditor().missing_among_present(&Vec::from_iter(stripes)).await.stripes.is_empty()
 }
 
 /// Opens the index for the newest live set. Returns the stripes of interrupted uploads that the nodes have proved.
@@ -193,7 +195,13 @@ async fn adopt_uncommitted(session: &Session, index: &Index) -> BTreeMap<StripeI
         for _ in 0..PROOF_TRIES {
             let mut silent = BTreeSet::new();
             adopted.extend(
-                session.cluster().prove(&open, &mut silent).await.into_iter().filter(|it| has_enough_shards(&it.1)),
+                session
+                    .cluster()
+                    .auditor()
+                    .prove(&open, &mut silent)
+                    .await
+                    .into_iter()
+                    .filter(|it| has_enough_shards(&it.1)),
             );
             open.retain(|stripe| !adopted.contains_key(stripe));
             if silent.is_empty() {

@@ -53,7 +53,7 @@ impl Destination {
         let mut until = Until::default();
         loop {
             self.keyring.may_seal()?;
-            match self.cluster.put(header, shards.to_vec(), live_set, true, flow).await {
+            match self.cluster.writer().put(header, shards.to_vec(), live_set, true, flow).await {
                 Err(error @ PutError::TooFew { needed, reachable, away, .. })
                     if reachable + away >= needed && self.outage.has_time(&mut until) =>
                 {

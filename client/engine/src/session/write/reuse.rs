@@ -38,7 +38,7 @@ impl Sealers {
                 return true;
             }
             let asked = self.with_likely_successors(pointer.stripe);
-            let missing = Box::pin(cluster.missing_among_present(&asked)).await.stripes;
+            let missing = Box::pin(cluster.auditor().missing_among_present(&asked)).await.stripes;
             // The other missing stripes do not count as lost yet: their nodes may be back before they are needed.
             for stripe in asked.iter().filter(|stripe| !missing.contains_key(stripe)) {
                 self.confirmed.insert(*stripe);

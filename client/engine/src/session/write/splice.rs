@@ -224,7 +224,7 @@ impl Splice<'_, '_> {
     async fn is_given_up(&mut self, chunk: &ChunkRef) -> bool {
         let Some(at) = chunk.pointer.sealed().ok().filter(|_| self.salvage.accepts_loss) else { return false };
         if self.asked.is_none_or(|(stripe, _)| stripe != at.stripe) {
-            let missing = self.writer.session.cluster().missing_among(&[at.stripe]).await;
+            let missing = self.writer.session.cluster().auditor().missing_among(&[at.stripe]).await;
             self.asked = Some((at.stripe, missing.silent.is_empty() && !missing.stripes.is_empty()));
         }
         self.asked.is_some_and(|(_, is_missing)| is_missing)

@@ -648,7 +648,12 @@ impl Upload {
         let live_set = writer.born;
         let coded = self.destination.executor.run(move || pack::plain_stripe(scheme, &data, &writer, now)).await?;
         let (header, shards) = coded.map_err(|error| SessionError::Internal(error.to_string()))?;
-        self.destination.cluster.put(&header, shards, live_set, true, Flow::ALONE).await.map_err(SessionError::Put)?;
+        self.destination
+            .cluster
+            .writer()
+            .put(&header, shards, live_set, true, Flow::ALONE)
+            .await
+            .map_err(SessionError::Put)?;
         Ok(header.id())
     }
 

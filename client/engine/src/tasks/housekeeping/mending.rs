@@ -12,7 +12,7 @@ impl Housekeeping<'_> {
         if session.may_remove().is_err() {
             return Ok(None);
         }
-        if chores.damaged.is_none() && !session.cluster().misses_data(session.vault_id()).await {
+        if chores.damaged.is_none() && !session.cluster().auditor().misses_data(session.vault_id()).await {
             return Ok(None);
         }
         let mut writer = session.writer().await?;

@@ -71,10 +71,10 @@ impl Update<'_> {
         done: &mut Updated,
     ) -> Result<(), UpdateError> {
         let cluster = self.session.cluster();
-        if heads.is_empty() && kept.len() > FEW && !cluster.misses_data(self.session.vault_id()).await {
+        if heads.is_empty() && kept.len() > FEW && !cluster.auditor().misses_data(self.session.vault_id()).await {
             return Ok(());
         }
-        let missing = cluster.missing_among_present(&Vec::from_iter(kept)).await;
+        let missing = cluster.auditor().missing_among_present(&Vec::from_iter(kept)).await;
         let away = missing.silent.len();
         for (stripe, lacking) in missing.stripes.into_iter().filter(|(_, lacking)| lacking.is_none_or(|it| it > away)) {
             let code = move |copy: &CopyFolder| {
@@ -82,7 +82,7 @@ impl Update<'_> {
             };
             let Some((header, shards)) = self.on_disk(STRIPE_DEADLINE, code).await? else { continue };
             Progress::add(&self.progress.bytes_sent, shards.iter().map(|shard| shard.len() as u64).sum());
-            match cluster.put_stripe(&header, shards, live_set).await {
+            match cluster.writer().put_stripe(&header, shards, live_set).await {
                 Ok(_) => done.given_back += 1,
                 Err(why) => (done.not_taken, done.refusal) = (done.not_taken + 1, Some(why.to_string())),
             }
@@ -91,7 +91,7 @@ impl Update<'_> {
             if let Some(why) = &done.refusal {
                 return Err(CopyError::Ahead(why.clone()).into());
             }
-            cluster.write_head(head).await.map_err(|why| CopyError::Ahead(why.to_string()))?;
+            cluster.heads().write_head(head).await.map_err(|why| CopyError::Ahead(why.to_string()))?;
         }
         Ok(())
     }

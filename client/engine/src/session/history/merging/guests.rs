@@ -147,7 +147,7 @@ impl History<'_> {
         if !heads.iter().any(|head| head.is_guests()) {
             return Vec::new();
         }
-        let mut former = self.session.inner.cluster.former_heads(self.session.vault_id()).await;
+        let mut former = self.session.inner.cluster.heads().former_heads(self.session.vault_id()).await;
         let is_known =
             |head: &SignedHead| heads.iter().any(|other| !other.is_guests() && other.compare(head) == Causality::After);
         former.retain(|head| !is_known(head));

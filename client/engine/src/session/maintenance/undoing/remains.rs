@@ -40,7 +40,7 @@ impl<'a> Remains<'a> {
     async fn has_all(&mut self, stripes: BTreeSet<StripeId>) -> bool {
         let new = Vec::from_iter(stripes.iter().copied().filter(|stripe| !self.is_there.contains_key(stripe)));
         if !new.is_empty() {
-            let missing = self.session.cluster().missing_among(&new).await.stripes;
+            let missing = self.session.cluster().auditor().missing_among(&new).await.stripes;
             self.is_there.extend(new.into_iter().map(|stripe| (stripe, !missing.contains_key(&stripe))));
         }
         stripes.iter().all(|stripe| self.is_there[stripe])

@@ -161,7 +161,7 @@ impl Fetcher {
         let end = run.iter().map(|at| at.range().end).max()?;
         // A read that has to find the header would also fetch a block that is of no use here.
         if start >= BLOCK_LEN as u64 && !self.has_just_failed(&stripe) {
-            self.cluster.header(stripe).await.ok()?;
+            self.cluster.reader().header(stripe).await.ok()?;
         }
         let bytes = self.read_alone(stripe, start..end, Proof::Now, 0).await.ok()?;
         let mut objects = Vec::new();

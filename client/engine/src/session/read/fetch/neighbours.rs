@@ -212,7 +212,7 @@ impl Neighbours {
 
     /// Begins to fetch the stripe's other areas, nearest first, as far as the credit goes.
     async fn fetch_around(self: &Arc<Self>, (stripe, first): Key) -> Option<()> {
-        let count = u64::from(self.cluster.header(stripe).await.ok()?.data_len).div_ceil(AREA);
+        let count = u64::from(self.cluster.reader().header(stripe).await.ok()?.data_len).div_ceil(AREA);
         let mut numbers = Vec::from_iter(0..count);
         // Most programs go forward.
         numbers.sort_by_key(|number| (*number < first, number.abs_diff(first)));
@@ -235,9 +235,9 @@ impl Neighbours {
 
     async fn load(&self, key @ (stripe, number): Key, arrival: &Arrival, lead: u64) -> Option<Bytes> {
         let fetch = || async {
-            let len = u64::from(self.cluster.header(stripe).await.ok()?.data_len);
+            let len = u64::from(self.cluster.reader().header(stripe).await.ok()?.data_len);
             let range = number * AREA..len.min((number + 1) * AREA);
-            let bytes = self.cluster.read_ahead(stripe, range, Proof::Now, lead).await.ok()?.join();
+            let bytes = self.cluster.reader().read_ahead(stripe, range, Proof::Now, lead).await.ok()?.join();
             self.disk.keep([(self.pages(key), bytes.clone())], Route::Buffered);
             Some(bytes)
         };

@@ -13,7 +13,7 @@ impl OwnNode<'_> {
         let Some(owner) = table.owner(&self.session.vault_id()).filter(|_| table.members().count() == 2) else {
             return Ok(None);
         };
-        let nodes = self.session.cluster().status_for_verdict().await;
+        let nodes = self.session.cluster().reports().status_for_verdict().await;
         let is_silent = |id| nodes.iter().any(|node| node.node == id && node.reply().is_none());
         let Some(lost) = table.members().find(|it| it.cert.zone() == owner.zone && is_silent(it.node())) else {
             return Ok(None);
