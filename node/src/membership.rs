@@ -120,12 +120,12 @@ impl View {
     /// How to reach a node; `None` if it is unknown.
     #[must_use]
     pub fn peer(&self, node: &NodeId) -> Option<Peer> {
-        self.table.peer(node)
+        self.table.routes().peer(node)
     }
 
     /// The table's [marks](MemberTable::marks).
     pub fn marks(&self) -> &[u64] {
-        self.marks.get_or_init(|| self.table.marks(&self.digest))
+        self.marks.get_or_init(|| self.table.exchange().marks(&self.digest))
     }
 
     /// The nodes of the ring that are up.

@@ -83,9 +83,9 @@ impl Club {
                 is_new: has_vetted_nodes && !aged.vets(table, &node),
                 held: record.used(),
                 is_full: record.full,
-                is_hidden: table.way(&node).is_hidden(),
+                is_hidden: table.routes().way(&node).is_hidden(),
                 // Only the founder's certificate has no limit.
-                invites: record.cert.capacity_limit() == 0 || table.delegation(&node).is_some(),
+                invites: record.cert.capacity_limit() == 0 || table.delegations().delegation(&node).is_some(),
                 voted_on: record::vote_of(table, &node).map(|vote| vote.present.ring),
             };
             (node, machine)
@@ -95,13 +95,13 @@ impl Club {
             ring_hash: 0,
             former: None,
             is_recorded: false,
-            choice: table.scheme_choice(),
+            choice: table.admin_records().scheme_choice(),
             is_founding: table.records().count() == 1,
-            has_shares: table.has_shares(),
+            has_shares: table.admin_records().has_shares(),
             disks: Disk::all(table),
             machines: table.members().filter(|record| !record.leaving).map(machine).collect(),
             members: Vec::new(),
-            has_books: !table.has_shares(),
+            has_books: !table.admin_records().has_shares(),
             merits: BTreeMap::new(),
         };
 

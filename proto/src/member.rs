@@ -4,7 +4,8 @@
 //! revocations, delegations and admin records. The table is a CRDT: merging is commutative, associative and idempotent,
 //! so anyone may exchange tables in any order. It does not say which nodes are *up*; each node observes that itself.
 //!
-//! This file has the entries' merge rules and the membership itself. The submodules answer further queries.
+//! This file has the entries' merge rules and the membership itself. Each submodule adds a read-only view for one
+//! subject, such as `table.routes()` or `table.delegations()`.
 
 mod admin_records;
 mod arrivals;
@@ -15,20 +16,25 @@ mod losses;
 mod pages;
 mod vault_policies;
 
-use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
 
+pub use self::admin_records::AdminRecords;
 pub(crate) use self::admin_records::SchemeChoice;
 pub use self::arrivals::{Aged, Arrivals, FEWEST_VETTED, VETTING};
-pub use self::losses::{Fate, LossReport, NodeOfComputer};
-pub use self::pages::{EndlessTable, MEMBER_LIMIT, TableSync};
+pub use self::delegates::Delegations;
+pub use self::directions::Routes;
+pub use self::labels::NodeNames;
+pub use self::losses::{Fate, LossReport, LossReports, NodeOfComputer};
+pub use self::pages::{EndlessTable, MEMBER_LIMIT, TableExchange, TableSync};
+pub use self::vault_policies::VaultStates;
 use crate::admin_record::{AdminRecord, Subject};
 use crate::advertisement::SignedAdvertisement;
-use crate::cert::{DeviceCert, MemberCert, Revocation, VaultCert};
+use crate::cert::{MemberCert, Revocation, VaultCert};
 use crate::delegation::Delegation;
 use crate::encoding::{DecodeError, Encoder, decode_address, encode_address};
 use crate::ending::Ending;
@@ -342,7 +348,7 @@ impl MemberTable {
     }
 
     fn insert_record(&mut self, record: SignedRecord) -> bool {
-        if record.cert.cluster() != self.cluster || self.is_surplus_node(&record.cert) {
+        if record.cert.cluster() != self.cluster || self.delegations().is_surplus_node(&record.cert) {
             return false;
         }
         match self.records.get(&record.node()) {
@@ -441,13 +447,13 @@ impl MemberTable {
     }
 
     fn insert_vault(&mut self, cert: VaultCert) -> bool {
-        if cert.cluster() != self.cluster || self.is_surplus_vault(&cert) {
+        if cert.cluster() != self.cluster || self.delegations().is_surplus_vault(&cert) {
             return false;
         }
         // A delegate can neither overrule the cluster key nor lower a quota, and a dismissed one overrules nobody.
         let rank = |cert: &VaultCert| {
             let is_by_cluster_key = cert.delegation().is_none();
-            let is_valid = self.upholds(cert.delegation());
+            let is_valid = self.delegations().upholds(cert.delegation());
             // The subtraction makes 0, which means no limit, the greatest quota.
             let delegated_quota = cert.delegation().map(|_| cert.quota().wrapping_sub(1));
             (is_by_cluster_key, is_valid, delegated_quota, cert.issued_ms(), cert.as_bytes().to_vec())
@@ -548,13 +554,6 @@ impl MemberTable {
         self.to_wire_filtered(|_| true)
     }
 
-    /// Returns the entries that a table with this digest and these entry hashes lacks. Without hashes, returns all.
-    #[must_use]
-    pub fn news_to(&self, digest: &[u8], marks: &[u64]) -> wire::Table {
-        let marks: HashSet<u64> = marks.iter().copied().collect();
-        self.to_wire_filtered(|entry| marks.is_empty() || !marks.contains(&entry_hash(digest, entry)))
-    }
-
     fn to_wire_filtered(&self, wanted: impl Fn(&[u8]) -> bool) -> wire::Table {
         let take = |entry: &Bytes| wanted(entry).then(|| entry.clone());
         wire::Table {
@@ -573,17 +572,6 @@ impl MemberTable {
                 .filter_map(|vault_policy| take(vault_policy.as_bytes()))
                 .collect(),
         }
-    }
-
-    /// Returns a short hash of each entry, from which a peer can determine what this table lacks. The table's own
-    /// `digest` is the salt, so a collision lasts only until the next change.
-    #[must_use]
-    pub fn marks(&self, digest: &Digest) -> Vec<u64> {
-        entries_by_kind(&self.to_wire())
-            .into_iter()
-            .flatten()
-            .map(|entry| entry_hash(digest.as_bytes(), entry))
-            .collect()
     }
 
     /// Returns a hash of the whole table. Equal tables have equal digests.
@@ -642,7 +630,7 @@ impl MemberTable {
         let node = record.node();
         match self.statements.get(&node).map(|statement| statement.verdict) {
             Some(Verdict::Evicted) => Standing::Evicted,
-            _ if self.voids(&record.cert) => Standing::Evicted,
+            _ if self.delegations().voids(&record.cert) => Standing::Evicted,
             Some(Verdict::Lost { generation }) if record.generation <= generation => Standing::Lost,
             _ if record.left => Standing::Left,
             _ => Standing::Member,
@@ -686,47 +674,12 @@ impl MemberTable {
     /// Returns a vault's certificate, unless a dismissed delegate has signed it.
     #[must_use]
     pub fn vault(&self, vault: &VaultId) -> Option<&VaultCert> {
-        self.vaults.get(vault).filter(|cert| self.upholds(cert.delegation()))
+        self.vaults.get(vault).filter(|cert| self.delegations().upholds(cert.delegation()))
     }
 
     /// Returns the valid certificates of all vaults.
     pub fn vaults(&self) -> impl Iterator<Item = &VaultCert> {
-        self.vaults.values().filter(|cert| self.upholds(cert.delegation()))
-    }
-
-    /// Returns the newest statement that ends or reinstates a vault.
-    #[must_use]
-    pub fn ending(&self, vault: &VaultId) -> Option<&Ending> {
-        self.endings.get(vault)
-    }
-
-    /// Returns the newest such statement of each vault.
-    pub fn endings(&self) -> impl Iterator<Item = &Ending> {
-        self.endings.values()
-    }
-
-    /// Whether a vault has been ended and is read-only.
-    #[must_use]
-    pub fn ends(&self, vault: &VaultId) -> bool {
-        self.ending(vault).is_some_and(Ending::ends)
-    }
-
-    /// Whether the vault has revoked the device's certificate.
-    #[must_use]
-    pub fn revoked(&self, device: &DeviceCert) -> bool {
-        self.has_revoked(device.vault(), device.device())
-    }
-
-    /// Whether the vault has revoked or retired the device with this id.
-    #[must_use]
-    pub fn has_revoked(&self, vault: VaultId, device: DeviceId) -> bool {
-        self.revocations.contains_key(&(vault, device))
-    }
-
-    /// Whether the vault has revoked the device, and not merely [retired](Revocation::retire) it.
-    #[must_use]
-    pub fn distrusts(&self, vault: VaultId, device: DeviceId) -> bool {
-        self.revocations.get(&(vault, device)).is_some_and(|revocation| !revocation.is_retirement())
+        self.vaults.values().filter(|cert| self.delegations().upholds(cert.delegation()))
     }
 }
 

@@ -209,7 +209,7 @@ impl Shares {
     /// Computes all accounts. Nodes without a usage report are assumed to hold as much as the others.
     pub fn of<'a>(table: &MemberTable, disks: &Disks, reports: impl IntoIterator<Item = (NodeId, &'a Books)>) -> Self {
         let reports: Vec<_> = reports.into_iter().take(BOOKS_READ).collect();
-        if !table.has_shares() || reports.is_empty() {
+        if !table.admin_records().has_shares() || reports.is_empty() {
             return Self::default();
         }
         let mut accounts = compute_limits(disks, &drafts(table, disks, &reports), &held(&reports));
@@ -220,7 +220,7 @@ impl Shares {
     /// Drops the members who have departed and store next to nothing, for display. The `own` vault's account stays.
     #[must_use]
     pub fn without_departed(mut self, table: &MemberTable, own: Option<VaultId>) -> Self {
-        let has_left = |vault: &VaultId| Some(*vault) != own && table.has_departed(vault);
+        let has_left = |vault: &VaultId| Some(*vault) != own && table.admin_records().has_departed(vault);
         self.0.retain(|account| account.taken_bytes > EMPTY_VAULT_BYTES || !account.vaults.iter().all(has_left));
         self
     }
@@ -246,20 +246,21 @@ pub(crate) fn drafts(table: &MemberTable, disks: &Disks, reports: &[(NodeId, &Bo
     let mut drafts: BTreeMap<(Option<&str>, Option<VaultId>), Draft> = BTreeMap::new();
     for cert in table.vaults() {
         let vault = cert.vault();
-        let zone = table.owner(&cert.vault()).map(|owner| owner.zone.as_str());
-        let draft = drafts.entry((zone, (!table.has_share(&vault)).then_some(vault))).or_insert_with(|| {
-            let name = table.owner_name(&vault).map_or_else(|| vault.short(), String::from);
-            let allowed_bytes = Some(cert.quota()).filter(|quota| *quota > 0);
-            Draft {
-                account: Account { name, allowed_bytes, ..Account::default() },
-                zone: zone.map(String::from),
-                has_share: table.has_share(&vault),
-                earned: zone.and_then(|zone| earned.get(&member_mark(zone))).map(|bytes| *bytes as f64),
-                earning: zone.and_then(|zone| earning.get(&member_mark(zone))).map(|bytes| *bytes as f64),
-                ..Draft::default()
-            }
-        });
-        draft.is_active |= !table.ends(&vault);
+        let zone = table.admin_records().owner(&cert.vault()).map(|owner| owner.zone.as_str());
+        let draft =
+            drafts.entry((zone, (!table.admin_records().has_share(&vault)).then_some(vault))).or_insert_with(|| {
+                let name = table.admin_records().owner_name(&vault).map_or_else(|| vault.short(), String::from);
+                let allowed_bytes = Some(cert.quota()).filter(|quota| *quota > 0);
+                Draft {
+                    account: Account { name, allowed_bytes, ..Account::default() },
+                    zone: zone.map(String::from),
+                    has_share: table.admin_records().has_share(&vault),
+                    earned: zone.and_then(|zone| earned.get(&member_mark(zone))).map(|bytes| *bytes as f64),
+                    earning: zone.and_then(|zone| earning.get(&member_mark(zone))).map(|bytes| *bytes as f64),
+                    ..Draft::default()
+                }
+            });
+        draft.is_active |= !table.vault_states().ends(&vault);
         let VaultUsage { bytes, daily, by_node } = taken.remove(&long_mark(&vault)).unwrap_or_default();
         for (node, usage) in by_node {
             let sum = draft.spread.entry(node).or_default();

@@ -156,7 +156,7 @@ mod tests {
             assert_eq!(table.merge(&news).news, 0, "the vault is unknown");
             table.add_vault(VaultCert::issue(&cluster, all[0].vault(), 0, 0));
             table.merge(&news);
-            assert_eq!(table.vault_policy(&all[0].vault()).unwrap().epoch, 2);
+            assert_eq!(table.vault_states().vault_policy(&all[0].vault()).unwrap().epoch, 2);
             digests.push(table.digest());
         }
         assert!(digests.iter().all(|digest| *digest == digests[0]));

@@ -185,7 +185,8 @@ impl ComputerRecord {
     /// Determines whether the computer is still in use.
     fn determine_status(&self, session: &Session, snapshots: &[ListedSnapshot], notes: &Notes) -> Service {
         let table = session.cluster().members().table();
-        let is_revoked = self.devices.iter().any(|device| table.has_revoked(session.vault_id(), *device));
+        let is_revoked =
+            self.devices.iter().any(|device| table.vault_states().has_revoked(session.vault_id(), *device));
         let backups = losses::complete_backups(snapshots, &self.devices, session.now_ms());
         let made_since = |since_ms| backups.iter().filter(|it| it.snapshot.time_ms > since_ms).count();
         match notes.successor(session, &self.devices) {
@@ -193,7 +194,9 @@ impl ComputerRecord {
             Some((by, since_ms)) if is_revoked || made_since(since_ms) <= MAX_BACKUPS_AFTER_REPLACEMENT => {
                 Service::Replaced { by }
             }
-            _ if self.devices.iter().any(|device| table.distrusts(session.vault_id(), *device)) => Service::Revoked,
+            _ if self.devices.iter().any(|device| table.vault_states().distrusts(session.vault_id(), *device)) => {
+                Service::Revoked
+            }
             _ if is_revoked => Service::Retired,
             _ => self.service,
         }

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use potluck_proto::id::NodeId;
 use potluck_proto::member::{MemberTable, Standing};
-use potluck_proto::wire::{self, StatusReply};
+use potluck_proto::wire;
+use potluck_proto::wire::StatusReply;
 use potluck_sys::durable;
 use prost::Message;
 use serde::{Deserialize, Serialize};
@@ -15,7 +16,8 @@ use tokio::time::{Instant, sleep};
 use super::error::AdminError;
 use super::operator::Operator;
 use crate::config::ConfigArgs;
-use crate::identity::{self, Identity, IdentityError, TABLE};
+use crate::identity;
+use crate::identity::{Identity, IdentityError, TABLE};
 use crate::store::segments::disk::{STORE_FOLDER, shelves};
 
 /// How long to wait for a node that has just started to reach another member.
@@ -120,7 +122,8 @@ pub async fn facts(data: &Path, wait: bool) -> Result<Option<NodeFacts>, AdminEr
         }
         let is_ready = members.is_some_and(|(up, all)| up >= all.min(2) || has_left_or_is_leaving(&table, true));
         // Until a replaced node is voted lost, a new vault would wait for it as a head replica.
-        let awaits_votes = table.replaced().any(|(node, _)| table.standing(&node) == Some(Standing::Member));
+        let awaits_votes =
+            table.admin_records().replaced().any(|(node, _)| table.standing(&node) == Some(Standing::Member));
         if !wait || (is_ready && !asks_router && !awaits_votes) || Instant::now() >= deadline {
             break;
         }

@@ -4,13 +4,13 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use potluck_proto::advertisement::is_global_ipv4;
-use potluck_proto::clocks;
 use potluck_proto::human::{Address, NODE_PORT, Span};
 use potluck_proto::id::{NodeId, VaultId};
 use potluck_proto::invite::{Invitation, ShortToken};
 use potluck_proto::member::MemberTable;
 use potluck_proto::text::bare;
-use potluck_proto::wire::{self, admin};
+use potluck_proto::wire::admin;
+use potluck_proto::{clocks, wire};
 use serde::{Deserialize, Serialize};
 
 use super::error::AdminError;
@@ -123,7 +123,9 @@ async fn remarks(operator: &Operator, terms: &InviteTerms, token: &str) -> Vec<S
         ));
     }
 
-    let is_open = |table: &MemberTable| table.doors(None, |_| true).iter().any(|(node, _)| table.way(node).is_open());
+    let is_open = |table: &MemberTable| {
+        table.routes().doors(None, |_| true).iter().any(|(node, _)| table.routes().way(node).is_open())
+    };
     let has_public_node = is_short && members.as_ref().is_some_and(is_open);
     let doors = token.parse::<Invitation>().map(|token| token.doors()).unwrap_or_default();
     if is_short
@@ -155,7 +157,7 @@ fn vault_of(table: &MemberTable, node: NodeId) -> Option<VaultId> {
     table
         .vaults()
         .map(|cert| cert.vault())
-        .find(|vault| table.owner(vault).is_some_and(|owner| owner.node == Some(node)))
+        .find(|vault| table.admin_records().owner(vault).is_some_and(|owner| owner.node == Some(node)))
 }
 
 /// Returns why a token with these bootstrap addresses may not work from outside the LAN.

@@ -106,7 +106,7 @@ impl Operator {
         let mut sync = TableSync::new(None);
         loop {
             let digest = table.digest();
-            let call = request::Kind::Members(sync.call(digest, table.marks(&digest)));
+            let call = request::Kind::Members(sync.call(digest, table.exchange().marks(&digest)));
             let reply::Kind::Members(reply) = self.call(call).await? else {
                 return Err(AdminError::UnexpectedReply);
             };

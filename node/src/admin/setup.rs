@@ -72,7 +72,8 @@ pub fn begin_shares(data: &Path, key: &SecretKey) -> Result<(), AdminError> {
 }
 
 fn write_shares(data: &Path, cluster: &SecretKey) -> io::Result<()> {
-    let table = MemberTable::new(cluster.public().into()).admin_record(cluster.into(), [Ruling::Shares(true)]);
+    let table =
+        MemberTable::new(cluster.public().into()).admin_records().admin_record(cluster.into(), [Ruling::Shares(true)]);
     durable::replace(&data.join(TABLE), &table.encode_to_vec())
 }
 

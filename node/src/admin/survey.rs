@@ -96,7 +96,7 @@ pub async fn joining(operator: &Operator, name: &str, replaced: Option<NodeId>) 
     let (table, cluster) = survey(operator).await?;
     let zone = match name {
         "" => replaced.and_then(|node| table.record(&node)).map_or("your friend", |record| record.cert.zone()),
-        name => table.zone_of(name),
+        name => table.admin_records().zone_of(name),
     };
     let capacity = cluster.usual_capacity();
     let join = Change::Join { zone: zone.into(), capacity };

@@ -76,7 +76,7 @@ impl Which {
     /// Explains why nothing matched. A member's name never selects a node, because any node may give itself that name.
     fn unknown(&self, table: &MemberTable) -> WhichError {
         let own = table.members().filter(|record| zone::same(record.cert.zone(), &self.0));
-        let labels = table.labels();
+        let labels = table.names().labels();
         let own = Vec::from_iter(
             own.filter_map(|record| Some(format!("{} {}", record.node().short(), labels.get(&record.node())?))),
         );
@@ -90,7 +90,7 @@ impl Which {
     /// Returns the only node in `table` with this name or prefix. A name matches departed nodes only if it matches no
     /// current one.
     pub fn find(&self, table: &MemberTable) -> Result<NodeId, WhichError> {
-        let is_named = |node: &NodeId| table.name(node).is_some_and(|name| zone::same(name, &self.0));
+        let is_named = |node: &NodeId| table.names().name(node).is_some_and(|name| zone::same(name, &self.0));
         let named: Vec<NodeId> = table.electors().filter(is_named).collect();
         let matches_node = |node: NodeId| {
             let by_name = if named.is_empty() { is_named(&node) } else { named.contains(&node) };
@@ -114,11 +114,12 @@ impl Which {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use potluck_proto::advertisement::Advertisement;
     use potluck_proto::cert::MemberCert;
     use potluck_proto::key::SecretKey;
     use potluck_proto::member::MemberRecord;
+
+    use super::*;
 
     #[test]
     fn digits_name_a_node_when_they_name_no_other() {

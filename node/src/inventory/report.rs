@@ -74,7 +74,7 @@ impl Inventory {
     pub(crate) fn count(&self, view: &View, excluded: &BTreeSet<NodeId>, is_leaving: bool) -> Count {
         let state = &mut *self.state.lock();
         state.note_complete(view);
-        let ending = view.table.vaults().map(|cert| cert.vault()).filter(|vault| view.table.ends(vault));
+        let ending = view.table.vaults().map(|cert| cert.vault()).filter(|vault| view.table.vault_states().ends(vault));
         let ending: BTreeSet<VaultTag> = ending.map(|vault| VaultTag::from(&vault)).collect();
         let tags: Vec<_> = state.counted.iter().filter(|it| !ending.contains(it)).take(VAULTS_LIMIT).copied().collect();
         let basis = state.basis(view, excluded, tags.len());

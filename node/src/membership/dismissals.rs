@@ -22,7 +22,7 @@ pub(crate) async fn run(membership: Arc<Membership>, key: Option<SecretKey>, mut
 
 /// A dismissal shuts out the delegate's guests that this node does not know, so it waits for a majority.
 fn is_due(view: &View) -> bool {
-    view.table.departed_delegates().next().is_some() && view.majority()
+    view.table.delegations().departed_delegates().next().is_some() && view.majority()
 }
 
 async fn dismiss_departed(membership: &Membership, key: &SecretKey) {
@@ -30,9 +30,9 @@ async fn dismiss_departed(membership: &Membership, key: &SecretKey) {
     while views.wait_for(|view| is_due(view)).await.is_ok() {
         membership.informed().await;
         let view = membership.view();
-        for node in view.table.departed_delegates().filter(|_| view.majority()) {
+        for node in view.table.delegations().departed_delegates().filter(|_| view.majority()) {
             // The exchange saves the table, and spreads it.
-            membership.merge(&view.table.dismissal(key, node));
+            membership.merge(&view.table.delegations().dismissal(key, node));
             tracing::info!(node = %node.short(), "a delegate that is no member any more has lost the right to invite");
         }
         // At most one attempt for each view, whatever it has achieved.

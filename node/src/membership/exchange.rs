@@ -96,7 +96,7 @@ pub fn answer(
         time_ms: membership.now().wall_ms,
         more: false,
     };
-    if differs { view.table.answer(call, reply, view.contacts()) } else { Ok(reply) }
+    if differs { view.table.exchange().answer(call, reply, view.contacts()) } else { Ok(reply) }
 }
 
 /// The call that only checks whether the peer is up.
@@ -217,7 +217,7 @@ pub async fn run((membership, swim, endpoint, mut rng): Parts, mut stop: watch::
             let count = if changed { FAN_OUT } else { 1 };
             up.sample(&mut rng, count).copied().collect()
         };
-        let news = changed.then(|| view.table.news_to(told.digest.as_bytes(), told.marks()));
+        let news = changed.then(|| view.table.exchange().news_to(told.digest.as_bytes(), told.marks()));
         told = view.clone();
         let exchanges = partners.into_iter().map(|node| {
             let membership = &membership;

@@ -46,7 +46,7 @@ impl MemberGate {
             ));
         }
         let table = self.membership.view().table.clone();
-        if table.upholds(vault.delegation()) {
+        if table.delegations().upholds(vault.delegation()) {
             self.judge_certificate(&cert)?;
             self.membership.learn_vault(vault);
         } else if table.vault(&vault.vault()).is_none() {
@@ -57,14 +57,14 @@ impl MemberGate {
     }
 
     fn judge_device(&self, cert: &DeviceCert) -> Result<(), wire::Error> {
-        if self.membership.view().table.void_vault(&cert.vault()).is_some() {
+        if self.membership.view().table.delegations().void_vault(&cert.vault()).is_some() {
             return Err(shut_out(cert.vault()));
         }
         self.judge_certificate(cert)
     }
 
     fn judge_certificate(&self, cert: &DeviceCert) -> Result<(), wire::Error> {
-        if self.membership.view().table.revoked(cert) {
+        if self.membership.view().table.vault_states().revoked(cert) {
             return Err(wire::Error::new(Code::Revoked, "this device's certificate was revoked by its vault"));
         }
         if cert.expired((self.clock)()) {
@@ -115,7 +115,7 @@ impl Gate for MemberGate {
             Role::Node(cert) if self.membership.view().table.standing(&cert.node()) == Some(Standing::Evicted) => {
                 Err(wire::Error::new(Code::Revoked, "this node was evicted from the cluster"))
             }
-            Role::Node(cert) if self.membership.view().table.voids(cert) => {
+            Role::Node(cert) if self.membership.view().table.delegations().voids(cert) => {
                 Err(wire::Error::new(Code::Revoked, "this node's inviter has lost the right to invite: join again"))
             }
             Role::Device(cert) => self.judge_device(cert),

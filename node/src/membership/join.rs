@@ -109,7 +109,7 @@ pub async fn find_again(folder: &Path, token: impl Into<Invitation>, bind: &Bind
     let (renewed, table) = fetch(&key, token, cert.zone(), bind).await?;
     let mut members = MemberTable::new(token.cluster());
     members.merge(&table);
-    let is_void = members.voids(&cert);
+    let is_void = members.delegations().voids(&cert);
     if !is_void && matches!(members.standing(&cert.node()), Some(Standing::Left | Standing::Evicted)) {
         return Err(JoinError::Gone { folder: folder.into() });
     }

@@ -34,7 +34,10 @@ pub(crate) async fn run(membership: Arc<Membership>, key: Option<SecretKey>, mut
 
 /// Each with the generation of its record.
 fn given_up(table: &MemberTable) -> impl Iterator<Item = (NodeId, u64)> {
-    table.replaced().chain(table.reported_lost().map(|report| (report.record.node(), report.record.generation)))
+    table
+        .admin_records()
+        .replaced()
+        .chain(table.losses().reported_lost().map(|report| (report.record.node(), report.record.generation)))
 }
 
 fn declare(membership: &Membership, key: Option<&SecretKey>) {

@@ -128,7 +128,7 @@ async fn look(vaults: &Arc<Vaults>, vault: VaultId, watch: &Watch, seen: &mut Se
     }
     let now_ms = vaults.ctx.now_ms();
     let (is_good, channels) = seen.judge(counters, watch, now_ms);
-    let whose = view.table.owner_name(&vault).map_or(vault.short(), |name| format!("{name:?}"));
+    let whose = view.table.admin_records().owner_name(&vault).map_or(vault.short(), |name| format!("{name:?}"));
     let (cause, title, text) = match is_good {
         true => ("well", "run again", "The vault has stored something new.".into()),
         false => {

@@ -57,7 +57,7 @@ pub(crate) fn follows_founder(data: &Path, chosen: Option<bool>, view: &View) ->
 }
 
 fn is_open_in_dht_club(view: &View) -> bool {
-    view.table.way(&view.me).is_open() && view.table.has_founder_chosen_dht()
+    view.table.routes().way(&view.me).is_open() && view.table.routes().has_founder_chosen_dht()
 }
 
 fn may_use_dht(network: &Network) -> bool {
@@ -75,7 +75,7 @@ pub(crate) fn is_undecided(network: &Network, view: &View) -> bool {
 pub(crate) fn publishes(network: &Network, view: &View) -> bool {
     // A node that nobody has tested yet may be hidden. Only its own owner's yes covers that.
     let is_chosen = network.ctx.config.dht.unwrap_or_else(|| network.dht_follows_founder && is_open_in_dht_club(view));
-    is_chosen && may_use_dht(network) && !view.table.way(&view.me).is_hidden() && !network.record.has_left()
+    is_chosen && may_use_dht(network) && !view.table.routes().way(&view.me).is_hidden() && !network.record.has_left()
 }
 
 /// Runs until `stop` is set.
@@ -144,7 +144,8 @@ impl Announcement {
         let mut ports =
             network.ctx.config.names.iter().map(|(_, port)| *port).chain(addresses.iter().map(|at| at.port()));
         let port = ports.find(|port| *port != listening).unwrap_or(listening);
-        let vaults = view.table.vaults().map(|cert| cert.vault()).filter(|vault| !view.table.ends(vault));
+        let vaults =
+            view.table.vaults().map(|cert| cert.vault()).filter(|vault| !view.table.vault_states().ends(vault));
         let ids = [view.table.cluster().0].into_iter().chain(vaults.take(VAULTS).map(|vault| vault.0)).collect();
         Some(Self { ids, port, addresses })
     }
@@ -155,7 +156,7 @@ async fn keep_searching(network: &Network) {
     loop {
         sleep(pause).await;
         let view = network.membership.view();
-        if !view.table.uses_dht() || !is_stranded(&view) {
+        if !view.table.routes().uses_dht() || !is_stranded(&view) {
             pause = TICK;
             continue;
         }
@@ -172,7 +173,8 @@ async fn keep_searching(network: &Network) {
 
 /// Whether other members may be open, and none of those is up. Two machines in one house still reach each other then.
 fn is_stranded(view: &View) -> bool {
-    let open =
-        Vec::from_iter(view.table.electors().filter(|node| *node != view.me && !view.table.way(node).is_hidden()));
+    let open = Vec::from_iter(
+        view.table.electors().filter(|node| *node != view.me && !view.table.routes().way(node).is_hidden()),
+    );
     !open.is_empty() && !open.iter().any(|node| view.is_up(node))
 }

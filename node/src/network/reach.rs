@@ -39,7 +39,7 @@ pub(crate) fn guide(network: &Network) {
     let views = network.membership.watch();
     network.ctx.endpoint.guide(move |key| {
         let view = views.borrow().clone();
-        view.table.directions(&key.into(), |node| view.is_up(node))
+        view.table.routes().directions(&key.into(), |node| view.is_up(node))
     });
 }
 
@@ -78,15 +78,15 @@ async fn keep(network: &Network) {
 fn to_keep(network: &Network, view: &View) -> Vec<Peer> {
     // Without a rendezvous node, a connection that ends may never be made again.
     let is_shut_in =
-        view.table.way(&view.me).is_hidden() && rendezvous_nodes(view).filter(|it| view.is_up(it)).count() < 2;
+        view.table.routes().way(&view.me).is_hidden() && rendezvous_nodes(view).filter(|it| view.is_up(it)).count() < 2;
     let linked = view.others_up().filter(|node| is_shut_in && !network.ctx.endpoint.is_relayed((*node).into()));
     rendezvous_nodes(view).chain(linked.take(KEPT_LINKS)).filter_map(|node| view.peer(&node)).collect()
 }
 
 fn rendezvous_nodes(view: &View) -> impl Iterator<Item = NodeId> {
-    let all = view.table.rendezvous_nodes(&view.me, |node| view.is_up(node));
+    let all = view.table.routes().rendezvous_nodes(&view.me, |node| view.is_up(node));
     // With no rendezvous node up, a hidden node keeps trying those that are down. They cannot dial it when they return.
-    let is_stranded = view.table.way(&view.me).is_hidden() && !all.iter().any(|node| view.is_up(node));
+    let is_stranded = view.table.routes().way(&view.me).is_hidden() && !all.iter().any(|node| view.is_up(node));
     all.into_iter().filter(move |node| is_stranded || view.is_up(node)).take(RENDEZVOUS_NODES)
 }
 
@@ -103,7 +103,7 @@ async fn examine_now_and_then(network: &Arc<Network>) {
         let now = Some((
             addresses(&view),
             network.mapping.state_for(Family::V4),
-            view.table.way(&view.me),
+            view.table.routes().way(&view.me),
             view.up.len().min(WITNESSES + 1),
             outside.take(2).count(),
         ));
@@ -213,10 +213,10 @@ fn facts(network: &Network, view: &View) -> Facts {
         has_names: !network.ctx.config.names.is_empty(),
         mapping: [Family::V4, Family::V6].map(|family| network.mapping.state_for(family)),
         witnesses: network.last_reach_test.lock().witnesses.clone(),
-        before: view.table.way(&view.me),
+        before: view.table.routes().way(&view.me),
         rendezvous_nodes: linked.len() as u64,
-        relays: linked.iter().filter(|node| view.table.relays(node)).count() as u64,
-        open: view.table.members().filter(|record| view.table.way(&record.node()).is_open()).count(),
+        relays: linked.iter().filter(|node| view.table.routes().relays(node)).count() as u64,
+        open: view.table.members().filter(|record| view.table.routes().way(&record.node()).is_open()).count(),
     }
 }
 

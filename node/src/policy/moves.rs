@@ -12,7 +12,8 @@ use potluck_proto::stripe::Scheme;
 
 use super::census::{Census, has, shards};
 use super::excess::{Relief, relief};
-use super::plan::{self, Plan, StripeFacts, Surplus};
+use super::plan;
+use super::plan::{Plan, StripeFacts, Surplus};
 use super::scores::Trust;
 use super::situation::Situation;
 use crate::membership::View;
@@ -48,7 +49,7 @@ pub(crate) fn holders_to_forgo(scheme: Scheme, ring: usize) -> Option<usize> {
 /// Returns whether no member remains who could recode the stripes of the vault with this `tag`.
 pub(crate) fn is_left_behind(table: &MemberTable, tag: VaultTag) -> bool {
     let mut vaults = table.vaults().map(|cert| cert.vault());
-    vaults.any(|vault| VaultTag::from(&vault) == tag && table.is_left_behind(&vault))
+    vaults.any(|vault| VaultTag::from(&vault) == tag && table.losses().is_left_behind(&vault))
 }
 
 /// The result of assessing a batch of stripes.
@@ -123,8 +124,9 @@ impl Placement<'_> {
         // Repair would only bring another shard here, while the trash still occupies the space for it.
         let is_needed = up.len() <= census.scheme.n() && self.local_indices().count() == 1;
         // A founder's first backups will be recoded. On a friend's smaller disk they would use up the founder's share.
-        let awaits_recode =
-            census.scheme.m() == 0 && context.view.table.has_shares() && context.view.club().scheme().m() > 0;
+        let awaits_recode = census.scheme.m() == 0
+            && context.view.table.admin_records().has_shares()
+            && context.view.club().scheme().m() > 0;
         let can_go = surplus.iter().filter(|(index, surplus)| match surplus {
             Surplus::Send { .. } if is_needed || (awaits_recode && !is_full) => false,
             // If the home has the shard in its trash, repair revives it there, which moves nothing.

@@ -180,7 +180,7 @@ impl DamagedShardRepair<'_> {
         let ShardState::Trash { since_ms } = held.state else { return false };
         let vault = view.table.vaults().map(|cert| cert.vault()).find(|vault| VaultTag::from(vault) == held.vault);
         let delay = vault
-            .and_then(|vault| view.table.vault_policy(&vault))
+            .and_then(|vault| view.table.vault_states().vault_policy(&vault))
             .map(|vault_policy| vault_policy.delay)
             .unwrap_or_default();
         Duration::from_millis(self.repair.ctx.running_ms().saturating_sub(since_ms))

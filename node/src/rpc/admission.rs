@@ -70,7 +70,7 @@ fn internal(error: impl ToString) -> wire::Error {
 /// The key with which this node admits others, if it may.
 fn issuer<'a>(admission: &'a Admission, table: &'a MemberTable) -> Result<Issuer<'a>, wire::Error> {
     let node = admission.ctx.identity.node();
-    match (admission.ctx.identity.usable_cluster_key(), table.delegation(&node)) {
+    match (admission.ctx.identity.usable_cluster_key(), table.delegations().delegation(&node)) {
         (Some(key), _) => Ok(key.into()),
         (None, _) if table.standing(&node) != Some(Standing::Member) => {
             let message = format!(
@@ -127,7 +127,7 @@ pub(super) async fn invite(
 ) -> Result<wire::AdminReply, wire::Error> {
     let view = admission.membership.view();
     issuer(admission, &view.table)?;
-    view.table.check_room()?;
+    view.table.exchange().check_room()?;
     if call.zone.len() > ZONE_LIMIT {
         return Err(wire::Error::new(Code::BadRequest, "the zone's name is too long"));
     }
@@ -140,7 +140,7 @@ pub(super) async fn invite(
             call.zone = record.cert.zone().into();
         }
     }
-    call.zone = view.table.zone_of(&call.zone).into();
+    call.zone = view.table.admin_records().zone_of(&call.zone).into();
     let mut secret = [0; SECRET_LEN];
     admission.ctx.rng().fill_bytes(&mut secret);
     let cluster = view.table.cluster();
@@ -175,7 +175,8 @@ pub(super) async fn invite(
 
 fn short_token(view: &View, secret: [u8; SECRET_LEN]) -> ShortToken {
     let opens = Opens::Cluster { inviter: view.me.0.as_chunks::<INVITER_LEN>().0[0] };
-    let doors = view.table.doors(Some(view.me), |node| view.is_up(node)).into_iter().map(|(_, door)| door).collect();
+    let doors =
+        view.table.routes().doors(Some(view.me), |node| view.is_up(node)).into_iter().map(|(_, door)| door).collect();
     ShortToken { opens, cluster: view.table.cluster(), secret, doors }
 }
 
@@ -190,10 +191,11 @@ pub(super) async fn invite_successor(
     let view = admission.membership.view();
     let now_ms = admission.ctx.now_ms();
     issuer(admission, &view.table)?;
-    view.table.check_room()?;
-    let (former, cert) = view.table.to_succeed(&vault, now_ms).zip(view.table.vault(&vault)).ok_or_else(|| {
-        wire::Error::new(Code::Forbidden, "that member has no lost machine whose place a new one may take unasked")
-    })?;
+    view.table.exchange().check_room()?;
+    let (former, cert) =
+        view.table.losses().to_succeed(&vault, now_ms).zip(view.table.vault(&vault)).ok_or_else(|| {
+            wire::Error::new(Code::Forbidden, "that member has no lost machine whose place a new one may take unasked")
+        })?;
     let zone = former.cert.zone();
     let machines = view.table.records().filter(|record| record.cert.zone() == zone).count() as u64;
     let mut hasher = blake3::Hasher::new_derive_key("potluck 2027 successor 1 secret");
@@ -264,7 +266,7 @@ pub(super) async fn claim(
             let terms =
                 admission.blocking(move |admission| admission.invites.terms(mark, admission.ctx.now_ms() / 1000));
             let (zone, quota) = terms.await.map_err(internal)??;
-            let table = view.table.for_newcomer(view.contacts());
+            let table = view.table.exchange().for_newcomer(view.contacts());
             return Ok(reply::Kind::Redeemed(wire::Redeemed { table: Some(table), zone, quota, ..Default::default() }));
         }
         admission.blocking(move |admission| admission.invites.use_up(mark)).await.map_err(internal)??;
@@ -291,9 +293,14 @@ async fn admit(
         InviteKind::Node => {
             admission.blocking(move |admission| admission.invites.replaces(mark)).await.map_err(internal)?
         }
-        InviteKind::Vault => {
-            admission.membership.view().table.owner(&key.into()).filter(|_| returns).and_then(|it| it.node)
-        }
+        InviteKind::Vault => admission
+            .membership
+            .view()
+            .table
+            .admin_records()
+            .owner(&key.into())
+            .filter(|_| returns)
+            .and_then(|it| it.node),
     };
     let absent = match former {
         Some(node) if is_absent(admission, node).await => former,
@@ -304,7 +311,7 @@ async fn admit(
         let now_ms = admission.ctx.now_ms();
         let issuer = issuer(admission, &view.table)?;
         if kind == InviteKind::Node && view.table.record(&key.into()).is_none() {
-            view.table.check_room()?;
+            view.table.exchange().check_room()?;
         }
         let kept = view.table.vault(&key.into()).filter(|_| returns);
         let cert = admission.invites.redeem(mark, kind, key, now_ms / 1000, |invite, all| match kind {
@@ -331,7 +338,7 @@ async fn admit(
         }
         let owner = admission.invites.owners().into_iter().find(|(of, ..)| *of == mark);
         let rulings = rulings(&view, absent, owner.map(|(_, vault, owner)| (vault, owner)), returns);
-        let decreed = admission.membership.merge(&view.table.admin_record(issuer, rulings)).news > 0;
+        let decreed = admission.membership.merge(&view.table.admin_records().admin_record(issuer, rulings)).news > 0;
         if (kind == InviteKind::Vault || decreed)
             && let Err(error) = admission.membership.persist()
         {
@@ -345,7 +352,7 @@ async fn admit(
     let view = admission.membership.view();
     Ok(reply::Kind::Redeemed(wire::Redeemed {
         cert: cert.into(),
-        table: Some(view.table.for_newcomer(view.contacts())),
+        table: Some(view.table.exchange().for_newcomer(view.contacts())),
         ..Default::default()
     }))
 }
@@ -353,7 +360,7 @@ async fn admit(
 /// What follows from an invite as far as it is redeemed: whose its vault is, and whether its node replaces the
 /// `absent` machine.
 fn rulings(view: &View, absent: Option<NodeId>, owned: Option<(VaultId, Owner)>, returns: bool) -> Vec<Ruling> {
-    let belongs = owned.filter(|(vault, new)| match view.table.owner(vault) {
+    let belongs = owned.filter(|(vault, new)| match view.table.admin_records().owner(vault) {
         None => !returns || new.node.is_some(),
         Some(Owner { node: None, .. }) => new.node.is_some(),
         Some(Owner { node: old, .. }) => returns && *old == absent && new.node.is_some() && new.node != *old,
@@ -424,16 +431,17 @@ pub(super) async fn fetch_vault(
     check_cluster(admission, &call.cluster)?;
     let view = admission.membership.view();
     let vault = VaultId::from(caller.key);
-    if view.table.void_vault(&vault).is_some() {
+    if view.table.delegations().void_vault(&vault).is_some() {
         return Err(shut_out(vault));
     }
     let cert = view.table.vault(&vault).ok_or_else(|| {
         wire::Error::new(Code::NotFound, "this cluster does not know a vault with this key: are the words right?")
     })?;
     if let Some(lost) = NodeId::from_slice(&call.lost_node) {
-        let is_own = view.table.record(&lost).zip(view.table.owner(&vault)).is_some_and(|(record, owner)| {
-            record.cert.zone() == owner.zone && record.generation == call.lost_generation
-        });
+        let is_own =
+            view.table.record(&lost).zip(view.table.admin_records().owner(&vault)).is_some_and(|(record, owner)| {
+                record.cert.zone() == owner.zone && record.generation == call.lost_generation
+            });
         if !is_own {
             return Err(wire::Error::new(Code::Forbidden, "that machine is another member's, or has run since"));
         }
@@ -441,6 +449,6 @@ pub(super) async fn fetch_vault(
     }
     Ok(wire::FetchVaultReply {
         vault_cert: cert.as_bytes().clone(),
-        table: Some(admission.membership.view().table.for_newcomer(view.contacts())),
+        table: Some(admission.membership.view().table.exchange().for_newcomer(view.contacts())),
     })
 }

@@ -93,7 +93,7 @@ async fn meet(rpc: &Arc<Rpc>, call: &admin::Meet) -> Result<wire::AdminReply, wi
     let node = exchange::at(&rpc.membership, &rpc.swim, &rpc.ctx.endpoint, &addresses).await.map_err(|error| {
         wire::Error::new(Code::NotFound, format!("no other member answers there ({}). {NO_WAY_IN}", why(&error)))
     })?;
-    let text = rpc.membership.view().table.labels().remove(&node).unwrap_or_else(|| node.short());
+    let text = rpc.membership.view().table.names().labels().remove(&node).unwrap_or_else(|| node.short());
     Ok(wire::AdminReply { text, ..Default::default() })
 }
 
@@ -133,7 +133,7 @@ async fn declare(
     };
     // A node that keeps the key dismisses a lost delegate by itself.
     let is_last_chance = rpc.ctx.identity.usable_cluster_key().is_none() && view.majority();
-    if (!lost || is_last_chance) && view.table.delegation(&node).is_some() {
+    if (!lost || is_last_chance) && view.table.delegations().delegation(&node).is_some() {
         dismiss(rpc, by, node).await?;
     }
     rpc.membership.state(Statement::issue(by.key()?, node, verdict, rpc.ctx.now_ms()));
@@ -148,7 +148,7 @@ async fn delegate(rpc: &Arc<Rpc>, by: Authority<'_>, node: NodeId) -> Result<wir
     if view.table.standing(&node) != Some(Standing::Member) {
         return Err(wire::Error::new(Code::NotFound, "that node is no member of this cluster"));
     }
-    rpc.membership.merge(&view.table.delegation_entry(key, node));
+    rpc.membership.merge(&view.table.delegations().delegation_entry(key, node));
     keep_table(rpc).await.map(|()| wire::AdminReply::default())
 }
 
@@ -159,7 +159,7 @@ async fn confirm(rpc: &Arc<Rpc>, by: Authority<'_>, node: NodeId) -> Result<wire
     if view.table.standing(&node) != Some(Standing::Member) {
         return Err(wire::Error::new(Code::NotFound, "that node is no member of this cluster"));
     }
-    if !view.table.confirms(&node) {
+    if !view.table.delegations().confirms(&node) {
         rpc.membership.merge(&MemberTable::confirmation(key, node));
     }
     keep_table(rpc).await.map(|()| wire::AdminReply::default())
@@ -170,7 +170,7 @@ async fn dismiss(rpc: &Arc<Rpc>, by: Authority<'_>, node: NodeId) -> Result<wire
     rpc.membership.informed().await;
     let key = by.key()?;
     let view = rpc.membership.view();
-    if view.table.delegation(&node).is_none() {
+    if view.table.delegations().delegation(&node).is_none() {
         return Err(wire::Error::new(Code::BadRequest, "that node has no right to invite"));
     }
     if !view.majority() {
@@ -178,7 +178,7 @@ async fn dismiss(rpc: &Arc<Rpc>, by: Authority<'_>, node: NodeId) -> Result<wire
                        that delegate has admitted, and would shut them out. Wait for more, or declare the dead ones lost";
         return Err(wire::Error::new(Code::Overloaded, message));
     }
-    rpc.membership.merge(&view.table.dismissal(key, node));
+    rpc.membership.merge(&view.table.delegations().dismissal(key, node));
     keep_table(rpc).await.map(|()| wire::AdminReply::default())
 }
 
@@ -188,7 +188,7 @@ async fn set_quota(rpc: &Arc<Rpc>, by: Authority<'_>, call: &admin::Quota) -> Re
     let key = by.key()?;
     let vault: VaultId = wire::id("vault", &call.vault)?;
     let view = rpc.membership.view();
-    let Some(old) = view.table.vault(&vault).or_else(|| view.table.void_vault(&vault)) else {
+    let Some(old) = view.table.vault(&vault).or_else(|| view.table.delegations().void_vault(&vault)) else {
         return Err(wire::Error::new(Code::NotFound, "no such vault in this cluster"));
     };
     // The newer certificate wins, so this one must be newer even if a clock was wrong.
@@ -215,9 +215,9 @@ async fn switch_shares(rpc: &Arc<Rpc>, by: Authority<'_>, on: bool) -> Result<wi
         .invites
         .owners()
         .into_iter()
-        .filter(|(_, vault, owner)| table.owner(vault).is_none() && owner.node.is_some());
+        .filter(|(_, vault, owner)| table.admin_records().owner(vault).is_none() && owner.node.is_some());
     let older = older.map(|(_, vault, owner)| Ruling::Belongs(vault, owner));
-    rpc.membership.merge(&table.admin_record(by.key()?.into(), older.chain([Ruling::Shares(on)])));
+    rpc.membership.merge(&table.admin_records().admin_record(by.key()?.into(), older.chain([Ruling::Shares(on)])));
     keep_table(rpc).await.map(|()| wire::AdminReply::default())
 }
 
@@ -232,7 +232,7 @@ async fn choose_scheme(
     let refusal = |why: String| wire::Error::new(Code::BadRequest, format!("nothing was changed: {why}"));
     let scheme = Scheme::new(call.k as usize, call.m as usize).map_err(|why| refusal(why.to_string()))?;
     view.club().check_choice(&view.table, scheme).map_err(|why| refusal(why.to_string()))?;
-    rpc.membership.merge(&view.table.choose_scheme(by.key()?, scheme));
+    rpc.membership.merge(&view.table.admin_records().choose_scheme(by.key()?, scheme));
     keep_table(rpc).await.map(|()| wire::AdminReply::default())
 }
 
@@ -244,7 +244,7 @@ async fn assign(rpc: &Arc<Rpc>, by: Authority<'_>, call: &admin::Assign) -> Resu
     let record = view.table.vault(&vault).and(view.table.record(&node));
     let record = record.ok_or_else(|| wire::Error::new(Code::NotFound, "no such vault or node in this cluster"))?;
     let belongs = Ruling::Belongs(vault, Owner { zone: record.cert.zone().into(), node: Some(node) });
-    rpc.membership.merge(&view.table.admin_record(by.key()?.into(), [belongs]));
+    rpc.membership.merge(&view.table.admin_records().admin_record(by.key()?.into(), [belongs]));
     keep_table(rpc).await.map(|()| wire::AdminReply::default())
 }
 
@@ -261,11 +261,11 @@ async fn state_end(
     if view.table.vault(&vault).is_none() {
         return Err(wire::Error::new(Code::NotFound, "no such vault in this cluster"));
     }
-    if view.table.ends(&vault) == ends {
+    if view.table.vault_states().ends(&vault) == ends {
         let message = if ends { "that vault is already ending" } else { "nobody has ended that vault" };
         return Err(wire::Error::new(Code::BadRequest, message));
     }
-    let number = view.table.ending(&vault).map_or(0, Ending::number) + 1;
+    let number = view.table.vault_states().ending(&vault).map_or(0, Ending::number) + 1;
     rpc.membership.state_end(Ending::issue(key, vault, number, ends, rpc.ctx.now_ms()));
     keep_table(rpc).await?;
     Ok(wire::AdminReply::default())

@@ -57,7 +57,7 @@ fn account_by_share(rpc: &Rpc, header: &SignedHeader, Balance { here, taken, all
 
 /// Checks a shard against its vault's quota. `by_node` means that a node sent it, not a device. May block on the disk.
 pub(crate) fn check(rpc: &Rpc, header: &SignedHeader, index: usize, by_node: bool) -> Result<Room, wire::Error> {
-    let has_share = rpc.membership.view().table.has_share(&header.vault);
+    let has_share = rpc.membership.view().table.admin_records().has_share(&header.vault);
     if has_share && by_node {
         // Nobody could confirm the repair of a last copy, and being beyond a share is no fault.
         return Ok(Room::Repair);
@@ -80,7 +80,8 @@ pub(crate) fn check(rpc: &Rpc, header: &SignedHeader, index: usize, by_node: boo
     if by_node && rpc.vaults.quotas.recall(&header.id()) == Some(true) {
         return Ok(Room::Repair);
     }
-    let epoch = rpc.membership.view().table.vault_policy(&vault).map_or(0, |vault_policy| vault_policy.epoch);
+    let epoch =
+        rpc.membership.view().table.vault_states().vault_policy(&vault).map_or(0, |vault_policy| vault_policy.epoch);
     if account.takes(bytes, header.born > rpc.vaults.live_sets.number(&vault), epoch) {
         rpc.vaults.quotas.set_ground(vault, Some(account.ground()));
         return Ok(Room::Reserve);

@@ -170,10 +170,10 @@ fn check_owner(rpc: &Rpc, header: &SignedHeader, writer: Option<VaultId>) -> Res
         Some(vault) if vault != header.vault => {
             Err(wire::Error::new(Code::Forbidden, "the stripe belongs to another vault"))
         }
-        Some(_) if view.table.revoked(&header.device) => {
+        Some(_) if view.table.vault_states().revoked(&header.device) => {
             Err(wire::Error::new(Code::Revoked, "the certificate of the device that signed the stripe was revoked"))
         }
-        Some(vault) if view.table.ends(&vault) => Err(wire::Error::new(
+        Some(vault) if view.table.vault_states().ends(&vault) => Err(wire::Error::new(
             Code::VaultEnded,
             "whoever runs the cluster has ended this vault: it can be read for some time, and takes nothing new",
         )),
@@ -208,7 +208,7 @@ pub(super) async fn get(rpc: &Arc<Rpc>, caller: &Caller, call: wire::GetShard) -
 /// A member's node may read all ciphertext, so that member's devices gain nothing by reading a gift from its holders.
 fn check_recipient(rpc: &Rpc, caller: &Caller) -> Result<(), wire::Error> {
     let vault = device_of(caller, Rights::READ)?.map(|cert| cert.vault());
-    match vault.is_some_and(|vault| rpc.membership.view().table.serving_zone(&vault).is_some()) {
+    match vault.is_some_and(|vault| rpc.membership.view().table.admin_records().serving_zone(&vault).is_some()) {
         true => Ok(()),
         false => Err(wire::Error::new(Code::Forbidden, "only a member with a node can receive gifts")),
     }

@@ -66,7 +66,12 @@ pub fn judge(
 
 /// The ending vaults in a member table, each with its statement's number.
 pub(crate) fn stated(table: &MemberTable) -> Vec<(VaultId, u64)> {
-    table.endings().filter(|ending| ending.ends()).map(|ending| (ending.vault(), ending.number())).collect()
+    table
+        .vault_states()
+        .endings()
+        .filter(|ending| ending.ends())
+        .map(|ending| (ending.vault(), ending.number()))
+        .collect()
 }
 
 /// This node's countdowns.

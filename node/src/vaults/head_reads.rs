@@ -38,7 +38,7 @@ pub(crate) async fn read_heads(vaults: &Arc<Vaults>, call: &wire::ReadHeads) -> 
         true => (Bytes::new(), vaults.membership.view()),
         false => promise(vaults, vault, Promise::decode(&call.promise)?).await?,
     };
-    let vault_policy = view.table.vault_policy(&vault);
+    let vault_policy = view.table.vault_states().vault_policy(&vault);
     reply.vault_policy_rank = Some(vault_policy.map_or(0, VaultPolicy::rank));
     if let Some(newer) =
         vault_policy.filter(|vault_policy| call.vault_policy.is_some_and(|known| known < vault_policy.rank()))
@@ -72,7 +72,7 @@ pub(crate) async fn ask_replicas(vaults: &Arc<Vaults>, view: &View, vault: Vault
     let call = wire::ReadHeads {
         vault: Bytes::copy_from_slice(vault.as_bytes()),
         list: Bytes::copy_from_slice(list.id().as_bytes()),
-        vault_policy: Some(view.table.vault_policy(&vault).map_or(0, VaultPolicy::rank)),
+        vault_policy: Some(view.table.vault_states().vault_policy(&vault).map_or(0, VaultPolicy::rank)),
         ..Default::default()
     };
     let answers = stream::iter(list.members()).map(|node| {

@@ -313,13 +313,13 @@ impl Heads {
         if head.cluster != view.table.cluster() {
             return Err(wire::Error::new(Code::ForeignCluster, "the head is for another cluster"));
         }
-        if view.table.revoked(&head.device) {
+        if view.table.vault_states().revoked(&head.device) {
             return Err(wire::Error::new(Code::Revoked, "the device's certificate was revoked"));
         }
         if !head.device.rights().contains(Rights::WRITE) {
             return Err(wire::Error::new(Code::Forbidden, "the device may not write"));
         }
-        if !view.table.allows_live_set(&head) {
+        if !view.table.vault_states().allows_live_set(&head) {
             return Err(wire::Error::new(Code::Forbidden, "the head names a sweep beyond the vault's charter"));
         }
         Ok(head)
@@ -342,7 +342,7 @@ impl Heads {
         let mut replica = slot.lock().await;
         // Any member may call, even one that holds a revoked device's key. So a revoked device's heads are learned only
         // by asking the other replicas.
-        heads.retain(|head| !view.table.revoked(&head.device) || replica.heads().contains(&head.id()));
+        heads.retain(|head| !view.table.vault_states().revoked(&head.device) || replica.heads().contains(&head.id()));
         let mut changed = replica.clone();
         Self::follow(&view, &vault, &mut changed);
         if let Err(error) = changed.learn(heads) {
@@ -368,7 +368,9 @@ impl Heads {
         let vault = *vault;
         decoded
             .flatten()
-            .filter(|head| head.vault() == vault && head.cluster == cluster && view.table.allows_live_set(head))
+            .filter(|head| {
+                head.vault() == vault && head.cluster == cluster && view.table.vault_states().allows_live_set(head)
+            })
             .collect()
     }
 
@@ -512,7 +514,7 @@ impl Heads {
                     ask.extend(heard.past.iter().flat_map(|list| list.members()));
                 }
                 for head in heads {
-                    if view.table.revoked(&head.device) {
+                    if view.table.vault_states().revoked(&head.device) {
                         revoked.entry(head.id()).or_insert_with(|| (head, BTreeSet::new())).1.insert(node);
                     } else {
                         learned.push(head);

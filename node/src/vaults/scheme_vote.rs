@@ -95,16 +95,20 @@ fn votes(view: &View, node: &NodeId) -> bool {
 /// narrower scheme of that moment would outlast it, so votes wait for up to one [`INTERVAL`].
 fn awaits_replacement(view: &View, now_ms: u64) -> bool {
     let table = &view.table;
-    let recent =
-        table.reported_lost().filter(|report| u128::from(now_ms.abs_diff(report.issued_ms)) < INTERVAL.as_millis());
-    let gone = Vec::from_iter(table.replaced().map(|(node, _)| node).chain(recent.map(|report| report.record.node())));
+    let recent = table
+        .losses()
+        .reported_lost()
+        .filter(|report| u128::from(now_ms.abs_diff(report.issued_ms)) < INTERVAL.as_millis());
+    let gone = Vec::from_iter(
+        table.admin_records().replaced().map(|(node, _)| node).chain(recent.map(|report| report.record.node())),
+    );
     let mut zones = gone.iter().filter_map(|node| Some(table.record(node)?.cert.zone()));
     !zones.all(|zone| table.records().any(|record| record.cert.zone() == zone && !gone.contains(&record.node())))
 }
 
 /// `None` unless most nodes have answered. While shares are off, there are no books to wait for.
 async fn with_books(vaults: &Vaults, view: &View) -> Option<Club> {
-    if !view.table.has_shares() {
+    if !view.table.admin_records().has_shares() {
         return Some(view.club().clone());
     }
     let mut books = gather(vaults, view).await;

@@ -48,8 +48,9 @@ impl Prospect {
             given,
             files: (shards / overhead(model.scheme())) as u64,
             losses: model.scheme().m(),
-            limit: limit
-                .and_then(|(size, node)| Some(format!("the {} of {}", rough(size), table.labels().get(&node)?))),
+            limit: limit.and_then(|(size, node)| {
+                Some(format!("the {} of {}", rough(size), table.names().labels().get(&node)?))
+            }),
         }
     }
 }

@@ -70,7 +70,7 @@ impl VotingCluster {
         self.0.add_record(record.sign(&key(number)));
         self.0.add_vault(VaultCert::issue(issuer, vault(number), 0, 0));
         let belongs = Ruling::Belongs(vault(number), Owner { zone, node: Some(node(number)) });
-        self.0.merge(&self.0.admin_record((&key(99)).into(), [belongs, Ruling::Shares(true)]));
+        self.0.merge(&self.0.admin_records().admin_record((&key(99)).into(), [belongs, Ruling::Shares(true)]));
     }
 
     fn cast(&mut self, number: usize, vote: Option<SchemeVote>) {
@@ -86,7 +86,7 @@ impl VotingCluster {
             let mut model = self.model();
             model.move_if_harmless();
             let is_there = self.0.members().any(|record| record.node() == node(number));
-            if is_there && self.0.confirms(&node(number)) {
+            if is_there && self.0.delegations().confirms(&node(number)) {
                 self.cast(number, model.vote(&self.0, node(number)));
             }
         }
@@ -151,7 +151,7 @@ fn small_disks_move_nothing_until_a_person_has_chosen() {
     assert_eq!((signed.model().scheme().m(), signed.model().safer().map(Scheme::m)), (1, Some(2)));
     assert_eq!(signed.model().disks_for_next_loss(), Some(NeededDisks { machines: 1, bytes: 1600 * GB }));
     for chosen in ["2+2", "1+1"].map(scheme) {
-        signed.0.merge(&signed.0.choose_scheme(&key(99), chosen));
+        signed.0.merge(&signed.0.admin_records().choose_scheme(&key(99), chosen));
         assert_eq!(signed.model().scheme(), chosen);
         signed.all_vote();
         assert_eq!((signed.model().scheme(), signed.model().safer()), (chosen, None));
@@ -162,12 +162,12 @@ fn small_disks_move_nothing_until_a_person_has_chosen() {
 fn a_stolen_delegate_moves_the_scheme_neither_by_votes_nor_by_disks_nor_by_admin_record() {
     for (wish, software) in [("1+0", NEW), ("1+9", NEW), ("7+7", "potluck 0.4.0")] {
         let mut signed = VotingCluster::of(&[100; 4]);
-        signed.0.merge(&signed.0.delegation_entry(&key(99), node(0)));
-        let delegation = signed.0.delegation(&node(0)).cloned();
+        signed.0.merge(&signed.0.delegations().delegation_entry(&key(99), node(0)));
+        let delegation = signed.0.delegations().delegation(&node(0)).cloned();
         let stolen = key(0);
         let thief = Issuer { key: &stolen, delegation: delegation.as_ref() };
         (4..20).for_each(|number| signed.run(number, 100, software, thief));
-        signed.0.merge(&signed.0.admin_record(thief, [Ruling::Scheme(scheme(wish), 20)]));
+        signed.0.merge(&signed.0.admin_records().admin_record(thief, [Ruling::Scheme(scheme(wish), 20)]));
         (4..20).chain([0]).for_each(|number| signed.cast(number, vote_for(wish, Reserve::ForThree)));
         assert_eq!(signed.model().scheme(), scheme("2+2"));
         signed.all_vote();
@@ -263,7 +263,7 @@ fn the_unequal_friends_of_the_manual_get_the_second_loss() {
 fn a_scheme_returns_with_its_machines_even_if_it_was_chosen() {
     for (chosen, meanwhile) in [("2+2", "1+2"), ("1+3", "1+2")] {
         let mut signed = VotingCluster::of(&[1600, 1600, 100, 100]);
-        signed.0.merge(&signed.0.choose_scheme(&key(99), scheme(chosen)));
+        signed.0.merge(&signed.0.admin_records().choose_scheme(&key(99), scheme(chosen)));
         signed.all_vote();
         signed.lose(3);
         assert_eq!(signed.model().scheme(), scheme(meanwhile));
@@ -277,7 +277,7 @@ fn a_scheme_returns_with_its_machines_even_if_it_was_chosen() {
 #[test]
 fn a_chosen_scheme_returns_after_two_machines_were_lost() {
     let mut signed = VotingCluster::of(&[100; 6]);
-    signed.0.merge(&signed.0.choose_scheme(&key(99), scheme("2+4")));
+    signed.0.merge(&signed.0.admin_records().choose_scheme(&key(99), scheme("2+4")));
     signed.all_vote();
     [4, 5].into_iter().for_each(|number| signed.lose(number));
     assert_eq!(signed.model().scheme(), scheme("2+2"));

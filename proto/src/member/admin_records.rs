@@ -25,7 +25,19 @@ pub(crate) struct SchemeChoice {
     pub(crate) machines: usize,
 }
 
+/// A read-only view of the admin records: shares, the chosen scheme, vault owners and replaced nodes.
+#[derive(Debug, Clone, Copy)]
+pub struct AdminRecords<'a> {
+    table: &'a MemberTable,
+}
+
 impl MemberTable {
+    /// Returns a view of the admin records: shares, the chosen scheme, vault owners and replaced nodes.
+    #[must_use]
+    pub fn admin_records(&self) -> AdminRecords<'_> {
+        AdminRecords { table: self }
+    }
+
     /// Keeps the record if its subject is known and it outranks the stored one. Returns whether it was kept.
     pub(super) fn insert_admin_record(&mut self, admin_record: AdminRecord) -> bool {
         let subject = admin_record.ruling.subject();
@@ -35,7 +47,11 @@ impl MemberTable {
             Subject::Node(node) => self.records.contains_key(&node),
         };
         let rank = |admin_record: &AdminRecord| {
-            (self.upholds(admin_record.delegation.as_deref()), admin_record.number, admin_record.bytes.clone())
+            (
+                self.delegations().upholds(admin_record.delegation.as_deref()),
+                admin_record.number,
+                admin_record.bytes.clone(),
+            )
         };
         let is_new = is_known
             && admin_record.cluster == self.cluster
@@ -45,18 +61,21 @@ impl MemberTable {
         }
         is_new
     }
+}
 
+impl<'a> AdminRecords<'a> {
     /// Returns the decision on a subject, unless a dismissed delegate has signed it.
-    fn ruling(&self, subject: Subject) -> Option<&Ruling> {
-        self.admin_records
+    fn ruling(self, subject: Subject) -> Option<&'a Ruling> {
+        self.table
+            .admin_records
             .get(&subject)
-            .filter(|admin_record| self.upholds(admin_record.delegation.as_deref()))
+            .filter(|admin_record| self.table.delegations().upholds(admin_record.delegation.as_deref()))
             .map(|admin_record| &admin_record.ruling)
     }
 
     /// Signs the entries that put these decisions in force. Decisions that are in force already get no entry.
     #[must_use]
-    pub fn admin_record(&self, issuer: Issuer<'_>, rulings: impl IntoIterator<Item = Ruling>) -> wire::Table {
+    pub fn admin_record(self, issuer: Issuer<'_>, rulings: impl IntoIterator<Item = Ruling>) -> wire::Table {
         let changes = rulings.into_iter().filter(|ruling| self.ruling(ruling.subject()) != Some(ruling));
         wire::Table {
             admin_records: changes.map(|ruling| self.next_admin_record(issuer, &ruling)).collect(),
@@ -64,99 +83,107 @@ impl MemberTable {
         }
     }
 
-    fn next_admin_record(&self, issuer: Issuer<'_>, ruling: &Ruling) -> Bytes {
+    fn next_admin_record(self, issuer: Issuer<'_>, ruling: &Ruling) -> Bytes {
         AdminRecord::sign(
             issuer,
-            self.admin_records.get(&ruling.subject()).map_or(1, |old| old.number.saturating_add(1)),
+            self.table.admin_records.get(&ruling.subject()).map_or(1, |old| old.number.saturating_add(1)),
             ruling,
         )
     }
 
     /// Signs a delegate's admin records again with the cluster key, so that they outlast its dismissal.
-    pub(super) fn renewed_admin_records(&self, cluster: &SecretKey, delegation: &Delegation) -> Vec<Bytes> {
-        let own =
-            self.admin_records.values().filter(|admin_record| admin_record.delegation.as_deref() == Some(delegation));
+    pub(super) fn renewed_admin_records(self, cluster: &SecretKey, delegation: &Delegation) -> Vec<Bytes> {
+        let own = self
+            .table
+            .admin_records
+            .values()
+            .filter(|admin_record| admin_record.delegation.as_deref() == Some(delegation));
         own.map(|admin_record| self.next_admin_record(cluster.into(), &admin_record.ruling)).collect()
     }
 
     /// Signs the entry that chooses a scheme. It overrides all earlier votes, even if it repeats an earlier choice.
     #[must_use]
-    pub fn choose_scheme(&self, cluster: &SecretKey, scheme: Scheme) -> wire::Table {
-        let ruling = Ruling::Scheme(scheme, self.on_ring().count().try_into().unwrap_or(u16::MAX));
+    pub fn choose_scheme(self, cluster: &SecretKey, scheme: Scheme) -> wire::Table {
+        let ruling = Ruling::Scheme(scheme, self.table.on_ring().count().try_into().unwrap_or(u16::MAX));
         wire::Table { admin_records: vec![self.next_admin_record(cluster.into(), &ruling)], ..Default::default() }
     }
 
-    pub(crate) fn scheme_choice(&self) -> Option<SchemeChoice> {
-        let admin_record = self.admin_records.get(&Subject::Scheme)?;
+    pub(crate) fn scheme_choice(self) -> Option<SchemeChoice> {
+        let admin_record = self.table.admin_records.get(&Subject::Scheme)?;
         let Ruling::Scheme(scheme, machines) = admin_record.ruling else { return None };
         Some(SchemeChoice { number: admin_record.number, scheme, machines: machines.into() })
     }
 
     /// Whether shares limit the vaults that belong to a member.
     #[must_use]
-    pub fn has_shares(&self) -> bool {
+    pub fn has_shares(self) -> bool {
         self.ruling(Subject::Shares) == Some(&Ruling::Shares(true))
     }
 
     /// Returns the member that a vault belongs to. A vault that was invited without a node has none.
     #[must_use]
-    pub fn owner(&self, vault: &VaultId) -> Option<&Owner> {
+    pub fn owner(self, vault: &VaultId) -> Option<&'a Owner> {
         if let Ruling::Belongs(_, owner) = self.ruling(Subject::Vault(*vault))? { Some(owner) } else { None }
     }
 
     /// Returns the name of a vault's member: the zone from the invite or, if that was generated, the node's name.
     #[must_use]
-    pub fn owner_name(&self, vault: &VaultId) -> Option<&str> {
+    pub fn owner_name(self, vault: &VaultId) -> Option<&'a str> {
         let Owner { zone, node } = self.owner(vault)?;
         let is_generated =
             zone.strip_prefix("node-").is_some_and(|id| id.len() == 8 && u32::from_str_radix(id, 16).is_ok());
-        let node_name = if is_generated { node.and_then(|node| self.name(&node)) } else { None };
+        let node_name = if is_generated { node.and_then(|node| self.table.names().name(&node)) } else { None };
         node_name.or(Some(zone))
     }
 
     /// Returns the zone for another node of the member with this name. A founder may go by their first node's name.
     #[must_use]
-    pub fn zone_of<'a>(&'a self, name: &'a str) -> &'a str {
-        let zone = self.records().map(|record| record.cert.zone()).find(|zone| same_name(zone, name));
+    pub fn zone_of(self, name: &'a str) -> &'a str {
+        let zone = self.table.records().map(|record| record.cert.zone()).find(|zone| same_name(zone, name));
         // Nodes choose their own names, so only the name of the founder's node is trusted.
-        let is_founders = |node: NodeId| self.record(&node).is_some_and(|record| record.cert.capacity_limit() == 0);
-        let named = self.vaults.keys().filter(|vault| self.owner_name(vault).is_some_and(|it| same_name(it, name)));
+        let is_founders =
+            |node: NodeId| self.table.record(&node).is_some_and(|record| record.cert.capacity_limit() == 0);
+        let named =
+            self.table.vaults.keys().filter(|vault| self.owner_name(vault).is_some_and(|it| same_name(it, name)));
         let founder = named.filter_map(|vault| self.owner(vault)).find(|owner| owner.node.is_some_and(is_founders));
         zone.or(founder.map(|owner| owner.zone.as_str())).unwrap_or(name)
     }
 
     /// Whether a vault's member once had a node, and has none any more.
     #[must_use]
-    pub fn has_departed(&self, vault: &VaultId) -> bool {
-        let has_node = |zone: &str| self.members().any(|record| record.cert.zone() == zone);
-        let had_node = |owner: &Owner| owner.node.is_some_and(|node| self.record(&node).is_some());
+    pub fn has_departed(self, vault: &VaultId) -> bool {
+        let has_node = |zone: &str| self.table.members().any(|record| record.cert.zone() == zone);
+        let had_node = |owner: &Owner| owner.node.is_some_and(|node| self.table.record(&node).is_some());
         self.owner(vault).is_some_and(|owner| had_node(owner) && !has_node(&owner.zone))
     }
 
     /// Returns the zone of a vault's member, unless that member has no node or the vault has been ended. A node that is
     /// lost only by votes counts, since it may come back at any time.
     #[must_use]
-    pub fn serving_zone(&self, vault: &VaultId) -> Option<&str> {
-        if self.ends(vault) {
+    pub fn serving_zone(self, vault: &VaultId) -> Option<&'a str> {
+        if self.table.vault_states().ends(vault) {
             return None;
         }
         let zone = self.owner(vault)?.zone.as_str();
-        let has_node = self.electors().filter_map(|node| self.record(&node)).any(|record| record.cert.zone() == zone);
+        let has_node =
+            self.table.electors().filter_map(|node| self.table.record(&node)).any(|record| record.cert.zone() == zone);
         has_node.then_some(zone)
     }
 
     /// Whether a share limits this vault. A vault with a quota is limited by that instead.
     #[must_use]
-    pub fn has_share(&self, vault: &VaultId) -> bool {
-        self.has_shares() && self.owner(vault).is_some() && self.vault(vault).is_some_and(|cert| cert.quota() == 0)
+    pub fn has_share(self, vault: &VaultId) -> bool {
+        self.has_shares()
+            && self.owner(vault).is_some()
+            && self.table.vault(vault).is_some_and(|cert| cert.quota() == 0)
     }
 
     /// Returns the nodes that were replaced and have not run since, with the generations of their records.
-    pub fn replaced(&self) -> impl Iterator<Item = (NodeId, u64)> + '_ {
-        self.admin_records.range(Subject::Node(NodeId([0; 32]))..).filter_map(|(subject, _)| {
+    pub fn replaced(self) -> impl Iterator<Item = (NodeId, u64)> + use<'a> {
+        self.table.admin_records.range(Subject::Node(NodeId([0; 32]))..).filter_map(move |(subject, _)| {
             match *self.ruling(*subject)? {
                 Ruling::Replaced(node, generation_then) => {
-                    (self.record(&node)?.generation == generation_then).then_some((node, generation_then))
+                    (self.table.record(&node)?.generation == generation_then).then_some((node, generation_then))
                 }
                 _ => None,
             }

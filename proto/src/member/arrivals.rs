@@ -114,7 +114,7 @@ impl Aged {
     /// Whether a node is vetted, by its age or by the cluster key's confirmation.
     #[must_use]
     pub fn vets(&self, table: &MemberTable, node: &NodeId) -> bool {
-        self.0.contains(node) || table.confirms(node)
+        self.0.contains(node) || table.delegations().confirms(node)
     }
 
     /// Returns the number of vetted nodes on the ring, if some nodes are unvetted and enough are vetted to do without
@@ -168,14 +168,14 @@ mod tests {
         let mut table = MemberTable::new(cluster.public().into());
         let day = |day: u64| Stamp { wall_ms: Some((1 + day) * 86_400_000), running_ms: day * 3 * 3_600_000 };
         let [founder, ..] = [2, 3, 4].map(|seed| admit(&mut table, (&cluster).into(), seed));
-        table.merge(&table.delegation_entry(&cluster, founder));
+        table.merge(&table.delegations().delegation_entry(&cluster, founder));
         assert!(arrivals.follow(&table, day(0)) && !arrivals.follow(&table, day(1)));
 
-        let delegation = table.delegation(&founder).cloned();
+        let delegation = table.delegations().delegation(&founder).cloned();
         let admitted =
             [5, 6].map(|seed| admit(&mut table, Issuer { key: &key(2), delegation: delegation.as_ref() }, seed));
         arrivals.follow(&table, day(10));
-        table.merge(&table.dismissal(&cluster, founder));
+        table.merge(&table.delegations().dismissal(&cluster, founder));
         assert_eq!([founder, admitted[0]].map(|node| arrivals.joined_ms(&node)), [None, day(10).wall_ms]);
         assert_eq!([39, 40].map(|then| arrivals.aged(day(then)).vetted_nodes(&table)), [Some(3), None]);
         table.merge(&MemberTable::confirmation(&cluster, admitted[1]));

@@ -25,7 +25,19 @@ fn is_limit_reached<'a>(void: impl Iterator<Item = Option<&'a Delegation>>, dele
     void.filter(|other| other.map(Delegation::node) == delegate).nth(VOID_LIMIT - 1).is_some()
 }
 
+/// A read-only view of the delegations: who may invite, and which certificates are valid.
+#[derive(Debug, Clone, Copy)]
+pub struct Delegations<'a> {
+    table: &'a MemberTable,
+}
+
 impl MemberTable {
+    /// Returns a view of the delegations: who may invite, and which certificates are valid.
+    #[must_use]
+    pub fn delegations(&self) -> Delegations<'_> {
+        Delegations { table: self }
+    }
+
     /// Keeps the delegation if it outranks the stored one. Returns whether it was kept.
     pub(super) fn insert_delegation(&mut self, delegation: Delegation) -> bool {
         let key = (delegation.node(), delegation.says() == Says::Endorsed);
@@ -37,39 +49,6 @@ impl MemberTable {
         is_new
     }
 
-    fn newest_delegation(&self, node: &NodeId) -> Option<&Delegation> {
-        self.delegations.get(&(*node, false))
-    }
-
-    /// Returns the delegation that currently lets a node invite.
-    #[must_use]
-    pub fn delegation(&self, node: &NodeId) -> Option<&Delegation> {
-        self.newest_delegation(node).filter(|delegation| delegation.says() == Says::Invites)
-    }
-
-    /// Whether a certificate with this delegation is valid. The cluster key's certificates have none, and always are.
-    #[must_use]
-    pub fn upholds(&self, delegation: Option<&Delegation>) -> bool {
-        delegation.is_none_or(|presented| {
-            self.newest_delegation(&presented.node()).is_none_or(|newest| newest.rank() <= presented.rank())
-        })
-    }
-
-    /// Whether a dismissed delegate has admitted this node, and the cluster's key has not endorsed it.
-    #[must_use]
-    pub fn voids(&self, cert: &MemberCert) -> bool {
-        !self.upholds(cert.delegation()) && !self.delegations.contains_key(&(cert.node(), true))
-    }
-
-    /// Whether the cluster key has vouched for this particular node. The endorsements that accompany a dismissal have
-    /// the number 0 and do not count, because they cover every node that the delegate has admitted.
-    #[must_use]
-    pub fn confirms(&self, node: &NodeId) -> bool {
-        self.record(node).is_some_and(|record| record.cert.delegation().is_none())
-            || self.newest_delegation(node).is_some()
-            || self.delegations.get(&(*node, true)).is_some_and(|endorsement| endorsement.number() > 0)
-    }
-
     /// Signs the entry by which the cluster key vouches for a node.
     #[must_use]
     pub fn confirmation(cluster: &SecretKey, node: NodeId) -> wire::Table {
@@ -77,41 +56,9 @@ impl MemberTable {
         wire::Table { delegations, ..Default::default() }
     }
 
-    /// Returns the nodes that a delegate has admitted, and that have neither left nor been evicted.
-    pub fn admitted_by(&self, delegate: NodeId) -> impl Iterator<Item = NodeId> + '_ {
-        let own = self.records().filter(move |record| record.cert.delegation().map(Delegation::node) == Some(delegate));
-        own.map(SignedRecord::node)
-            .filter(|node| matches!(self.standing(node), Some(Standing::Member | Standing::Lost)))
-    }
-
-    /// Returns a vault's certificate if it is void.
-    #[must_use]
-    pub fn void_vault(&self, vault: &VaultId) -> Option<&VaultCert> {
-        self.vaults.get(vault).filter(|cert| !self.upholds(cert.delegation()))
-    }
-
-    /// Returns all void vault certificates.
-    pub fn void_vaults(&self) -> impl Iterator<Item = &VaultCert> {
-        self.vaults.values().filter(|cert| !self.upholds(cert.delegation()))
-    }
-
-    /// Whether a node's certificate is void, and beyond the limit of those that are kept.
-    pub(super) fn is_surplus_node(&self, cert: &MemberCert) -> bool {
-        let lower = self.records.range(..cert.node()).map(|(_, record)| &record.cert);
-        self.voids(cert)
-            && is_limit_reached(lower.filter(|other| self.voids(other)).map(MemberCert::delegation), cert.delegation())
-    }
-
-    /// Whether a vault's certificate is void, and beyond the limit of those that are kept.
-    pub(super) fn is_surplus_vault(&self, cert: &VaultCert) -> bool {
-        let lower = self.vaults.range(..cert.vault()).map(|(_, other)| other.delegation());
-        !self.upholds(cert.delegation())
-            && is_limit_reached(lower.filter(|other| !self.upholds(*other)), cert.delegation())
-    }
-
     /// Drops the void nodes and vaults beyond the limit, together with the entries that refer to them.
     pub(super) fn trim_void(&mut self) {
-        let nodes = self.records().filter(|record| self.is_surplus_node(&record.cert));
+        let nodes = self.records().filter(|record| self.delegations().is_surplus_node(&record.cert));
         let nodes: BTreeSet<NodeId> = nodes.map(SignedRecord::node).collect();
         if !nodes.is_empty() {
             self.records.retain(|node, _| !nodes.contains(node));
@@ -122,7 +69,7 @@ impl MemberTable {
             self.votes.retain(|(about, by), _| !nodes.contains(about) && !nodes.contains(by));
         }
 
-        let vaults = self.vaults.values().filter(|cert| self.is_surplus_vault(cert));
+        let vaults = self.vaults.values().filter(|cert| self.delegations().is_surplus_vault(cert));
         let vaults: BTreeSet<VaultId> = vaults.map(VaultCert::vault).collect();
         if !vaults.is_empty() {
             self.vaults.retain(|vault, _| !vaults.contains(vault));
@@ -134,35 +81,109 @@ impl MemberTable {
             self.revocations.retain(|(vault, _), _| !vaults.contains(vault));
         }
     }
+}
+
+impl<'a> Delegations<'a> {
+    fn newest_delegation(self, node: &NodeId) -> Option<&'a Delegation> {
+        self.table.delegations.get(&(*node, false))
+    }
+
+    /// Returns the delegation that currently lets a node invite.
+    #[must_use]
+    pub fn delegation(self, node: &NodeId) -> Option<&'a Delegation> {
+        self.newest_delegation(node).filter(|delegation| delegation.says() == Says::Invites)
+    }
+
+    /// Whether a certificate with this delegation is valid. The cluster key's certificates have none, and always are.
+    #[must_use]
+    pub fn upholds(self, delegation: Option<&Delegation>) -> bool {
+        delegation.is_none_or(|presented| {
+            self.newest_delegation(&presented.node()).is_none_or(|newest| newest.rank() <= presented.rank())
+        })
+    }
+
+    /// Whether a dismissed delegate has admitted this node, and the cluster's key has not endorsed it.
+    #[must_use]
+    pub fn voids(self, cert: &MemberCert) -> bool {
+        !self.upholds(cert.delegation()) && !self.table.delegations.contains_key(&(cert.node(), true))
+    }
+
+    /// Whether the cluster key has vouched for this particular node. The endorsements that accompany a dismissal have
+    /// the number 0 and do not count, because they cover every node that the delegate has admitted.
+    #[must_use]
+    pub fn confirms(self, node: &NodeId) -> bool {
+        self.table.record(node).is_some_and(|record| record.cert.delegation().is_none())
+            || self.newest_delegation(node).is_some()
+            || self.table.delegations.get(&(*node, true)).is_some_and(|endorsement| endorsement.number() > 0)
+    }
+
+    /// Returns the nodes that a delegate has admitted, and that have neither left nor been evicted.
+    pub fn admitted_by(self, delegate: NodeId) -> impl Iterator<Item = NodeId> + use<'a> {
+        let own =
+            self.table.records().filter(move |record| record.cert.delegation().map(Delegation::node) == Some(delegate));
+        own.map(SignedRecord::node)
+            .filter(move |node| matches!(self.table.standing(node), Some(Standing::Member | Standing::Lost)))
+    }
+
+    /// Returns a vault's certificate if it is void.
+    #[must_use]
+    pub fn void_vault(self, vault: &VaultId) -> Option<&'a VaultCert> {
+        self.table.vaults.get(vault).filter(|cert| !self.upholds(cert.delegation()))
+    }
+
+    /// Returns all void vault certificates.
+    pub fn void_vaults(self) -> impl Iterator<Item = &'a VaultCert> + use<'a> {
+        self.table.vaults.values().filter(move |cert| !self.upholds(cert.delegation()))
+    }
+
+    /// Whether a node's certificate is void, and beyond the limit of those that are kept.
+    pub(super) fn is_surplus_node(self, cert: &MemberCert) -> bool {
+        let lower = self.table.records.range(..cert.node()).map(|(_, record)| &record.cert);
+        self.voids(cert)
+            && is_limit_reached(lower.filter(|other| self.voids(other)).map(MemberCert::delegation), cert.delegation())
+    }
+
+    /// Whether a vault's certificate is void, and beyond the limit of those that are kept.
+    pub(super) fn is_surplus_vault(self, cert: &VaultCert) -> bool {
+        let lower = self.table.vaults.range(..cert.vault()).map(|(_, other)| other.delegation());
+        !self.upholds(cert.delegation())
+            && is_limit_reached(lower.filter(|other| !self.upholds(*other)), cert.delegation())
+    }
 
     /// Returns the delegates that have left, are evicted, or were declared lost by the cluster key. A delegate that is
     /// lost only by votes is not included, because a long holiday is enough for that.
-    pub fn departed_delegates(&self) -> impl Iterator<Item = NodeId> + '_ {
-        let delegates =
-            self.delegations.values().filter(|delegation| delegation.says() == Says::Invites).map(Delegation::node);
-        delegates.filter(|node| self.record(node).is_some() && !self.electors().any(|elector| elector == *node))
+    pub fn departed_delegates(self) -> impl Iterator<Item = NodeId> + use<'a> {
+        let delegates = self
+            .table
+            .delegations
+            .values()
+            .filter(|delegation| delegation.says() == Says::Invites)
+            .map(Delegation::node);
+        delegates.filter(move |node| {
+            self.table.record(node).is_some() && !self.table.electors().any(|elector| elector == *node)
+        })
     }
 
     /// Whether the cluster has ever had a delegate.
     #[must_use]
-    pub fn has_delegations(&self) -> bool {
-        !self.delegations.is_empty()
+    pub fn has_delegations(self) -> bool {
+        !self.table.delegations.is_empty()
     }
 
     /// Whether a node says that it accepts delegates' certificates and takes short tokens.
     #[must_use]
-    pub fn reads_delegations(&self, node: &NodeId) -> bool {
-        self.advertisement(node).is_some_and(|signed| signed.said.reads_delegations)
+    pub fn reads_delegations(self, node: &NodeId) -> bool {
+        self.table.advertisement(node).is_some_and(|signed| signed.said.reads_delegations)
     }
 
-    fn next_delegation(&self, cluster: &SecretKey, node: NodeId, says: Says) -> Delegation {
+    fn next_delegation(self, cluster: &SecretKey, node: NodeId, says: Says) -> Delegation {
         let number = self.newest_delegation(&node).map_or(1, |old| old.number().saturating_add(1));
         Delegation::issue(cluster, node, number, says)
     }
 
     /// Signs the entry that lets a node invite. The result is empty if the node may invite already.
     #[must_use]
-    pub fn delegation_entry(&self, cluster: &SecretKey, node: NodeId) -> wire::Table {
+    pub fn delegation_entry(self, cluster: &SecretKey, node: NodeId) -> wire::Table {
         let delegation = self.delegation(&node).is_none().then(|| self.next_delegation(cluster, node, Says::Invites));
         wire::Table { delegations: delegation.iter().map(|new| new.as_bytes().clone()).collect(), ..Default::default() }
     }
@@ -170,18 +191,18 @@ impl MemberTable {
     /// Signs the entries that dismiss a delegate, and that keep the nodes and vaults which it has admitted so far. The
     /// result is empty if the node is not a delegate.
     #[must_use]
-    pub fn dismissal(&self, cluster: &SecretKey, node: NodeId) -> wire::Table {
+    pub fn dismissal(self, cluster: &SecretKey, node: NodeId) -> wire::Table {
         let Some(current) = self.delegation(&node) else { return wire::Table::default() };
         let admitted =
-            self.records().filter(|record| record.cert.delegation() == Some(current)).map(SignedRecord::node);
+            self.table.records().filter(|record| record.cert.delegation() == Some(current)).map(SignedRecord::node);
         let endorsed = admitted.map(|member| Delegation::issue(cluster, member, 0, Says::Endorsed));
         let delegations = endorsed.chain([self.next_delegation(cluster, node, Says::Dismissed)]);
         let renewed = |cert: &VaultCert| VaultCert::issue(cluster, cert.vault(), cert.quota(), cert.issued_ms());
-        let vaults = self.vaults().filter(|cert| cert.delegation() == Some(current)).map(renewed);
+        let vaults = self.table.vaults().filter(|cert| cert.delegation() == Some(current)).map(renewed);
         wire::Table {
             delegations: delegations.map(|delegation| delegation.as_bytes().clone()).collect(),
             vaults: vaults.map(|cert| cert.as_bytes().clone()).collect(),
-            admin_records: self.renewed_admin_records(cluster, current),
+            admin_records: self.table.admin_records().renewed_admin_records(cluster, current),
             ..Default::default()
         }
     }

@@ -11,34 +11,48 @@ use crate::invite::{DOORS, HOST_LIMIT};
 use crate::peer::{Directions, Peer};
 use crate::vote::witnesses;
 
+/// A read-only view of the ways to reach the members.
+#[derive(Debug, Clone, Copy)]
+pub struct Routes<'a> {
+    table: &'a MemberTable,
+}
+
 impl MemberTable {
+    /// Returns a view of the ways to reach the members.
+    #[must_use]
+    pub fn routes(&self) -> Routes<'_> {
+        Routes { table: self }
+    }
+}
+
+impl Routes<'_> {
     /// Returns the reachability that a node advertises.
     #[must_use]
-    pub fn way(&self, node: &NodeId) -> Way {
-        self.advertisement(node).map_or(Way::Unknown, |signed| signed.said.way)
+    pub fn way(self, node: &NodeId) -> Way {
+        self.table.advertisement(node).map_or(Way::Unknown, |signed| signed.said.way)
     }
 
     /// Whether a node advertises that it relays packets.
     #[must_use]
-    pub fn relays(&self, node: &NodeId) -> bool {
-        self.advertisement(node).is_some_and(|signed| signed.said.relays)
+    pub fn relays(self, node: &NodeId) -> bool {
+        self.table.advertisement(node).is_some_and(|signed| signed.said.relays)
     }
 
     /// Returns a node's key with the addresses of its record.
     #[must_use]
-    pub fn peer(&self, node: &NodeId) -> Option<Peer> {
-        Some(Peer { key: (*node).into(), addresses: self.record(node)?.addresses.clone() })
+    pub fn peer(self, node: &NodeId) -> Option<Peer> {
+        Some(Peer { key: (*node).into(), addresses: self.table.record(node)?.addresses.clone() })
     }
 
     /// The publicly reachable members that can introduce callers to `node`. Those that are up come first, then those
     /// with IPv4, then those that relay. Each node has its own order, which spreads the load.
     #[must_use]
-    pub fn rendezvous_nodes(&self, node: &NodeId, is_up: impl Fn(&NodeId) -> bool) -> Vec<NodeId> {
-        let public = self.members().map(SignedRecord::node).filter(|other| self.way(other).is_open());
+    pub fn rendezvous_nodes(self, node: &NodeId, is_up: impl Fn(&NodeId) -> bool) -> Vec<NodeId> {
+        let public = self.table.members().map(SignedRecord::node).filter(|other| self.way(other).is_open());
         let (up, down): (Vec<_>, Vec<_>) = public.partition(&is_up);
         let mut public = [witnesses(node, up), witnesses(node, down)].concat();
         let has_ipv4 = |other: &NodeId| {
-            self.record(other).is_some_and(|record| record.addresses.iter().any(|at| is_global_ipv4(at.ip())))
+            self.table.record(other).is_some_and(|record| record.addresses.iter().any(|at| is_global_ipv4(at.ip())))
         };
         public.sort_by_cached_key(|other| (!is_up(other), !has_ipv4(other), !self.relays(other)));
         public
@@ -49,9 +63,9 @@ impl MemberTable {
     /// The token's holder has no rendezvous node yet, so publicly reachable members come first, and the inviter's `own`
     /// node before others. If only one member is publicly reachable, the second address is for a newcomer on the LAN.
     #[must_use]
-    pub fn doors(&self, own: Option<NodeId>, is_up: impl Fn(&NodeId) -> bool) -> Vec<(NodeId, Address)> {
-        let is_usable = |node: &NodeId| Some(*node) == own || (is_up(node) && self.advertisement(node).is_some());
-        let mut nodes: Vec<NodeId> = self.members().map(SignedRecord::node).filter(is_usable).collect();
+    pub fn doors(self, own: Option<NodeId>, is_up: impl Fn(&NodeId) -> bool) -> Vec<(NodeId, Address)> {
+        let is_usable = |node: &NodeId| Some(*node) == own || (is_up(node) && self.table.advertisement(node).is_some());
+        let mut nodes: Vec<NodeId> = self.table.members().map(SignedRecord::node).filter(is_usable).collect();
         nodes.sort_by_key(|node| (!self.way(node).is_open(), Some(*node) != own));
         let Some(first) = nodes.first().copied() else { return Vec::new() };
 
@@ -72,32 +86,32 @@ impl MemberTable {
 
     /// Returns the publicly reachable members, each with its best address.
     #[must_use]
-    pub fn open_doors(&self) -> Vec<(NodeId, Address)> {
-        let public = self.members().map(SignedRecord::node).filter(|node| self.way(node).is_open());
+    pub fn open_doors(self) -> Vec<(NodeId, Address)> {
+        let public = self.table.members().map(SignedRecord::node).filter(|node| self.way(node).is_open());
         public.filter_map(|node| self.addresses_of(node).into_iter().next()).collect()
     }
 
     /// Whether the founder has switched the DHT on. The choice outlasts the founder's node.
     #[must_use]
-    pub fn has_founder_chosen_dht(&self) -> bool {
-        self.records().any(|record| record.cert.capacity_limit() == 0 && self.has_chosen_dht(&record.node()))
+    pub fn has_founder_chosen_dht(self) -> bool {
+        self.table.records().any(|record| record.cert.capacity_limit() == 0 && self.has_chosen_dht(&record.node()))
     }
 
     /// Whether any node may have published its address on the DHT.
     #[must_use]
-    pub fn uses_dht(&self) -> bool {
-        self.has_founder_chosen_dht() || self.electors().any(|node| self.has_chosen_dht(&node))
+    pub fn uses_dht(self) -> bool {
+        self.has_founder_chosen_dht() || self.table.electors().any(|node| self.has_chosen_dht(&node))
     }
 
-    fn has_chosen_dht(&self, node: &NodeId) -> bool {
-        self.advertisement(node).is_some_and(|signed| signed.capabilities.uses_dht)
+    fn has_chosen_dht(self, node: &NodeId) -> bool {
+        self.table.advertisement(node).is_some_and(|signed| signed.capabilities.uses_dht)
     }
 
     /// Returns a node's short host names, which outlast addresses, then its IP addresses, the most widely usable first.
-    fn addresses_of(&self, node: NodeId) -> Vec<(NodeId, Address)> {
+    fn addresses_of(self, node: NodeId) -> Vec<(NodeId, Address)> {
         let mut addresses = self.peer(&node).map(|peer| peer.addresses).unwrap_or_default();
         addresses.sort_by_key(|at| (!is_global_ipv4(at.ip()), !is_global(at.ip())));
-        let names = self.advertisement(&node).into_iter().flat_map(|signed| &signed.said.names);
+        let names = self.table.advertisement(&node).into_iter().flat_map(|signed| &signed.said.names);
         let names = names.filter(|(host, _)| host.len() <= HOST_LIMIT);
         let names = names.filter_map(|(host, port)| Address::read(host, *port).ok());
         names.chain(addresses.into_iter().map(Address::Numeric)).map(|address| (node, address)).collect()
@@ -105,8 +119,10 @@ impl MemberTable {
 
     /// Returns what the transport needs in order to reach a node. Without an advertisement, there are no hints.
     #[must_use]
-    pub fn directions(&self, node: &NodeId, is_up: impl Fn(&NodeId) -> bool) -> Directions {
-        let Some(SignedAdvertisement { said, .. }) = self.advertisement(node) else { return Directions::default() };
+    pub fn directions(self, node: &NodeId, is_up: impl Fn(&NodeId) -> bool) -> Directions {
+        let Some(SignedAdvertisement { said, .. }) = self.table.advertisement(node) else {
+            return Directions::default();
+        };
         Directions {
             addresses: self.peer(node).map(|peer| peer.addresses).unwrap_or_default(),
             names: said.names.clone(),

@@ -9,28 +9,42 @@ use crate::human::harmless;
 use crate::id::NodeId;
 use crate::name::{NodeName, is_one_word};
 
+/// A read-only view of the nodes' names and labels.
+#[derive(Debug, Clone, Copy)]
+pub struct NodeNames<'a> {
+    table: &'a MemberTable,
+}
+
 impl MemberTable {
+    /// Returns a view of the nodes' names and labels.
+    #[must_use]
+    pub fn names(&self) -> NodeNames<'_> {
+        NodeNames { table: self }
+    }
+}
+
+impl<'a> NodeNames<'a> {
     /// Returns the name that a node gives itself. Text for people uses a label instead.
     #[must_use]
-    pub fn name(&self, node: &NodeId) -> Option<&str> {
+    pub fn name(self, node: &NodeId) -> Option<&'a str> {
         self.node_name(node).map(NodeName::as_str)
     }
 
     /// Returns a label for every node with a record: `"attic"`, or `"attic" (1a2b3c4d)` if two names are alike, or the
     /// short id of a node without a name.
     #[must_use]
-    pub fn labels(&self) -> BTreeMap<NodeId, String> {
+    pub fn labels(self) -> BTreeMap<NodeId, String> {
         self.labels_by(NodeName::quoted)
     }
 
     /// Like `labels`, but a name of one word has no quotes. Any other name could pass for a part of the sentence.
-    pub(crate) fn word_labels(&self) -> BTreeMap<NodeId, String> {
+    pub(crate) fn word_labels(self) -> BTreeMap<NodeId, String> {
         self.labels_by(|name| if is_one_word(name.as_str()) { name.as_str().into() } else { name.quoted() })
     }
 
-    fn labels_by(&self, show: impl Fn(&NodeName) -> String) -> BTreeMap<NodeId, String> {
+    fn labels_by(self, show: impl Fn(&NodeName) -> String) -> BTreeMap<NodeId, String> {
         let mut name_counts = BTreeMap::<String, usize>::new();
-        for node in self.records.keys() {
+        for node in self.table.records.keys() {
             *name_counts.entry(self.node_name(node).map_or_else(|| node.short(), NodeName::likeness)).or_default() += 1;
         }
         let label = |node: &NodeId| match self.node_name(node) {
@@ -38,21 +52,22 @@ impl MemberTable {
             Some(name) => format!("{} ({})", show(name), node.short()),
             None => node.short(),
         };
-        self.records.keys().map(|node| (*node, label(node))).collect()
+        self.table.records.keys().map(|node| (*node, label(node))).collect()
     }
 
     /// Returns a node's label for the web UI: `attic`, or `attic (Ann's)` if two names are alike, or the owner's name
     /// if the node has none. It never includes an id, so it may not be unique.
     #[must_use]
-    pub fn plain_label(&self, node: &NodeId) -> String {
-        let owner = self.record(node).map_or("unknown".into(), |record| harmless(record.cert.zone()));
+    pub fn plain_label(self, node: &NodeId) -> String {
+        let owner = self.table.record(node).map_or("unknown".into(), |record| harmless(record.cert.zone()));
         let Some(name) = self.node_name(node) else { return owner };
         let is_alike = |other: &NodeId| self.node_name(other).is_some_and(|other| other.likeness() == name.likeness());
-        let is_ambiguous = self.members().map(|record| record.node()).any(|other| other != *node && is_alike(&other));
+        let is_ambiguous =
+            self.table.members().map(|record| record.node()).any(|other| other != *node && is_alike(&other));
         if is_ambiguous { format!("{} ({owner}'s)", harmless(name.as_str())) } else { harmless(name.as_str()) }
     }
 
-    fn node_name(&self, node: &NodeId) -> Option<&NodeName> {
-        self.advertisement(node)?.said.name.as_ref()
+    fn node_name(self, node: &NodeId) -> Option<&'a NodeName> {
+        self.table.advertisement(node)?.said.name.as_ref()
     }
 }

@@ -64,9 +64,39 @@ impl LossReport<'_> {
     }
 }
 
+/// A read-only view of the members' reports of lost and stolen nodes.
+#[derive(Debug, Clone, Copy)]
+pub struct LossReports<'a> {
+    table: &'a MemberTable,
+}
+
 impl MemberTable {
+    /// Returns a view of the members' reports of lost and stolen nodes.
+    #[must_use]
+    pub fn losses(&self) -> LossReports<'_> {
+        LossReports { table: self }
+    }
+
+    /// Admits `node` by the cluster's `key`, as a node of the vault's member. If that member's
+    /// former node is gone, the new one replaces it. `None` if the member has never had a node.
+    pub fn readmit(&mut self, key: &SecretKey, vault: VaultId, node: NodeId, now_ms: u64) -> Option<MemberCert> {
+        let former = self.losses().former_node(&vault)?;
+        let cert = MemberCert::issue(key, node, former.cert.zone(), former.cert.capacity_limit(), now_ms);
+        let mut rulings = Vec::new();
+        if self.losses().is_gone(former.node()) {
+            rulings.push(Ruling::Replaced(former.node(), former.generation));
+        }
+        if self.admin_records().owner(&vault)?.node.is_none_or(|own| self.losses().is_gone(own)) {
+            rulings.push(Ruling::Belongs(vault, Owner { zone: cert.zone().into(), node: Some(node) }));
+        }
+        self.merge(&self.admin_records().admin_record(key.into(), rulings));
+        Some(cert)
+    }
+}
+
+impl<'a> LossReports<'a> {
     /// Decodes a revocation as a loss report; `None` if it is an ordinary one, or names another member's node.
-    fn loss_report(&self, revocation: &Revocation) -> Option<LossReport<'_>> {
+    fn loss_report(self, revocation: &Revocation) -> Option<LossReport<'a>> {
         let device = revocation.device();
         let (fate, rest) = device.0.strip_prefix(TAG)?.split_first()?;
         let fate = *[Fate::Lost, Fate::Stolen].get(usize::from(*fate))?;
@@ -78,58 +108,62 @@ impl MemberTable {
     }
 
     /// Returns the reports that are still in force.
-    fn loss_reports(&self) -> impl Iterator<Item = LossReport<'_>> {
-        let all = self.revocations.values().filter_map(|revocation| self.loss_report(revocation));
+    fn loss_reports(self) -> impl Iterator<Item = LossReport<'a>> + use<'a> {
+        let all = self.table.revocations.values().filter_map(move |revocation| self.loss_report(revocation));
         all.filter(|report| report.is_absent || report.fate == Fate::Stolen)
     }
 
     /// Returns all nodes that a vault's member has ever had.
-    fn nodes_of_member(&self, vault: &VaultId) -> impl Iterator<Item = &SignedRecord> + use<'_> {
-        let zone = self.owner(vault).map(|owner| owner.zone.as_str());
-        self.records().filter(move |record| Some(record.cert.zone()) == zone)
+    fn nodes_of_member(self, vault: &VaultId) -> impl Iterator<Item = &'a SignedRecord> + use<'a> {
+        let zone = self.table.admin_records().owner(vault).map(|owner| owner.zone.as_str());
+        self.table.records().filter(move |record| Some(record.cert.zone()) == zone)
     }
 
     /// Returns the reports about nodes that have not run since.
-    pub fn reported_lost(&self) -> impl Iterator<Item = LossReport<'_>> {
+    pub fn reported_lost(self) -> impl Iterator<Item = LossReport<'a>> + use<'a> {
         self.loss_reports().filter(|report| report.is_absent)
     }
 
     /// Whether a node's owner has reported it stolen.
     #[must_use]
-    pub fn is_stolen(&self, node: &NodeId) -> bool {
+    pub fn is_stolen(self, node: &NodeId) -> bool {
         self.loss_reports().any(|report| report.fate == Fate::Stolen && report.record.node() == *node)
     }
 
     /// Returns the reported node that a vault's member may replace without asking anybody. There is none if the cluster
     /// has ended the vault or evicted the node, or if the member has added a node within the last year.
     #[must_use]
-    pub fn to_succeed(&self, vault: &VaultId, now_ms: u64) -> Option<&SignedRecord> {
+    pub fn to_succeed(self, vault: &VaultId, now_ms: u64) -> Option<&'a SignedRecord> {
         let mut admitted_ms = Vec::from_iter(self.nodes_of_member(vault).map(|record| record.cert.issued_ms));
         admitted_ms.sort_unstable();
         let has_waited = admitted_ms.iter().skip(1).all(|ms| now_ms.saturating_sub(*ms) >= MIN_SUCCESSION_INTERVAL_MS);
-        if !has_waited || self.ends(vault) {
+        if !has_waited || self.table.vault_states().ends(vault) {
             return None;
         }
 
         let is_removed_since = |lost: &SignedRecord| {
             let mut later = self.nodes_of_member(vault).filter(|record| record.cert.issued_ms >= lost.cert.issued_ms);
-            later.any(|record| self.standing(&record.node()) == Some(Standing::Evicted))
+            later.any(|record| self.table.standing(&record.node()) == Some(Standing::Evicted))
         };
         let is_vacant = |record: &&SignedRecord| {
-            !record.left && !is_removed_since(record) && self.replaced().all(|(node, _)| node != record.node())
+            !record.left
+                && !is_removed_since(record)
+                && self.table.admin_records().replaced().all(|(node, _)| node != record.node())
         };
         self.reported_by(vault).filter(is_vacant).max_by_key(|record| record.cert.issued_ms)
     }
 
     /// Whether a node is no longer a member, or its owner has reported it.
-    fn is_gone(&self, node: NodeId) -> bool {
-        self.standing(&node) != Some(Standing::Member) || self.loss_reports().any(|report| report.record.node() == node)
+    fn is_gone(self, node: NodeId) -> bool {
+        self.table.standing(&node) != Some(Standing::Member)
+            || self.loss_reports().any(|report| report.record.node() == node)
     }
 
     /// Returns the newest node of a vault's member that has no successor, preferably one that is gone.
     #[must_use]
-    pub fn former_node(&self, vault: &VaultId) -> Option<&SignedRecord> {
-        let is_replaced = |record: &SignedRecord| self.replaced().any(|(node, _)| node == record.node());
+    pub fn former_node(self, vault: &VaultId) -> Option<&'a SignedRecord> {
+        let is_replaced =
+            |record: &SignedRecord| self.table.admin_records().replaced().any(|(node, _)| node == record.node());
         let nodes = self.nodes_of_member(vault);
         nodes.max_by_key(|record| (!is_replaced(record), self.is_gone(record.node()), record.cert.issued_ms))
     }
@@ -137,40 +171,29 @@ impl MemberTable {
     /// Whether a vault's member probably has the printed cluster key: they have founded the cluster, or only their
     /// nodes could invite.
     #[must_use]
-    pub fn may_hold_cluster_key(&self, vault: &VaultId) -> bool {
+    pub fn may_hold_cluster_key(self, vault: &VaultId) -> bool {
         let is_founders = |record: &SignedRecord| record.cert.capacity_limit() == 0;
-        let invites = |record: &SignedRecord| is_founders(record) || self.delegation(&record.node()).is_some();
+        let invites = |record: &SignedRecord| {
+            is_founders(record) || self.table.delegations().delegation(&record.node()).is_some()
+        };
         let is_own = |record: &SignedRecord| self.nodes_of_member(vault).any(|own| own.node() == record.node());
-        let has_other_inviter = self.members().any(|record| invites(record) && !is_own(record));
+        let has_other_inviter = self.table.members().any(|record| invites(record) && !is_own(record));
         self.nodes_of_member(vault).any(|record| is_founders(record) || (invites(record) && !has_other_inviter))
     }
 
-    /// Admits `node` by the cluster's `key`, as a node of the vault's member. If that member's
-    /// [former node](Self::former_node) is gone, the new one replaces it. `None` if the member has never had a node.
-    pub fn readmit(&mut self, key: &SecretKey, vault: VaultId, node: NodeId, now_ms: u64) -> Option<MemberCert> {
-        let former = self.former_node(&vault)?;
-        let cert = MemberCert::issue(key, node, former.cert.zone(), former.cert.capacity_limit(), now_ms);
-        let mut rulings = Vec::new();
-        if self.is_gone(former.node()) {
-            rulings.push(Ruling::Replaced(former.node(), former.generation));
-        }
-        if self.owner(&vault)?.node.is_none_or(|own| self.is_gone(own)) {
-            rulings.push(Ruling::Belongs(vault, Owner { zone: cert.zone().into(), node: Some(node) }));
-        }
-        self.merge(&self.admin_record(key.into(), rulings));
-        Some(cert)
-    }
-
-    fn reported_by(&self, vault: &VaultId) -> impl Iterator<Item = &SignedRecord> {
-        self.loss_reports().filter(move |report| report.vault == *vault).map(|report| report.record)
+    fn reported_by(self, vault: &VaultId) -> impl Iterator<Item = &'a SignedRecord> + use<'a> {
+        let vault = *vault;
+        self.loss_reports().filter(move |report| report.vault == vault).map(|report| report.record)
     }
 
     /// Whether nobody can be asked to recode a vault's data, because the vault has ended or its member has departed. A
     /// member who has reported the loss of their last node has not departed.
     #[must_use]
-    pub fn is_left_behind(&self, vault: &VaultId) -> bool {
+    pub fn is_left_behind(self, vault: &VaultId) -> bool {
         let last = || self.nodes_of_member(vault).max_by_key(|record| record.cert.issued_ms);
-        self.ends(vault) || (self.has_departed(vault) && self.reported_by(vault).all(|record| Some(record) != last()))
+        self.table.vault_states().ends(vault)
+            || (self.table.admin_records().has_departed(vault)
+                && self.reported_by(vault).all(|record| Some(record) != last()))
     }
 
     /// Finds the node that ran on a computer of a vault's member. The computer is called `host`, and last backed up at
@@ -178,27 +201,31 @@ impl MemberTable {
     ///
     /// If more than one node could be meant, none is named. Otherwise the cluster might give up a healthy node.
     #[must_use]
-    pub fn node_of_computer(&self, vault: &VaultId, host: &str, last_ms: u64, has_node: bool) -> NodeOfComputer {
+    pub fn node_of_computer(self, vault: &VaultId, host: &str, last_ms: u64, has_node: bool) -> NodeOfComputer {
         let mut records = Vec::from_iter(self.nodes_of_member(vault));
         if records.len() > 1 {
             records.retain(|record| record.cert.issued_ms <= last_ms && !record.left);
         }
         let mut nodes = Vec::from_iter(records.into_iter().map(SignedRecord::node));
-        nodes.retain(|node| self.replaced().all(|(replaced, _)| replaced != *node));
+        nodes.retain(|node| self.table.admin_records().replaced().all(|(replaced, _)| replaced != *node));
 
         let host = NodeName::of_host(host);
         let is_namesake = |node: &NodeId| {
-            self.name(node).zip(host.as_ref()).is_some_and(|(name, host)| same_name(name, host.as_str()))
+            self.table.names().name(node).zip(host.as_ref()).is_some_and(|(name, host)| same_name(name, host.as_str()))
         };
         let namesakes = Vec::from_iter(nodes.iter().copied().filter(is_namesake));
         // The computer's node may have been invited under another name.
-        let is_elsewhere = self.members().map(SignedRecord::node).any(|node| is_namesake(&node));
-        let own = if has_node && !is_elsewhere { self.owner(vault).and_then(|owner| owner.node) } else { None };
+        let is_elsewhere = self.table.members().map(SignedRecord::node).any(|node| is_namesake(&node));
+        let own = if has_node && !is_elsewhere {
+            self.table.admin_records().owner(vault).and_then(|owner| owner.node)
+        } else {
+            None
+        };
         match (&namesakes[..], &nodes[..]) {
             ([only], _) => NodeOfComputer::Known(*only),
             (_, [only]) if own == Some(*only) => NodeOfComputer::Known(*only),
             _ => {
-                nodes.retain(|node| self.standing(node) == Some(Standing::Member));
+                nodes.retain(|node| self.table.standing(node) == Some(Standing::Member));
                 NodeOfComputer::Among(nodes)
             }
         }
@@ -243,7 +270,7 @@ mod tests {
     }
 
     fn admin_record(table: &mut MemberTable, ruling: Ruling) {
-        table.merge(&table.admin_record((&key(CLUSTER)).into(), [ruling]));
+        table.merge(&table.admin_records().admin_record((&key(CLUSTER)).into(), [ruling]));
     }
 
     fn run(table: &mut MemberTable, machine: u8, zone: &str, admitted_ms: u64) {
@@ -260,23 +287,23 @@ mod tests {
     }
 
     fn lost(table: &MemberTable) -> Vec<NodeId> {
-        table.reported_lost().map(|report| report.record.node()).collect()
+        table.losses().reported_lost().map(|report| report.record.node()).collect()
     }
 
     fn vacant(table: &MemberTable, now_ms: u64) -> Option<NodeId> {
-        table.to_succeed(&vault(BOB), now_ms).map(SignedRecord::node)
+        table.losses().to_succeed(&vault(BOB), now_ms).map(SignedRecord::node)
     }
 
     #[test]
     fn only_the_owner_reports_and_only_a_theft_outlasts_a_start() {
         let mut table = two_members();
         report(&mut table, ANN, 2, Fate::Stolen);
-        assert_eq!((lost(&table), table.is_stolen(&node(2)), vacant(&table, 0)), (vec![], false, None));
+        assert_eq!((lost(&table), table.losses().is_stolen(&node(2)), vacant(&table, 0)), (vec![], false, None));
         for (fate, is_stolen) in [(Fate::Lost, false), (Fate::Stolen, true)] {
             report(&mut table, BOB, 2, fate);
             assert_eq!((lost(&table), vacant(&table, 0)), (vec![node(2)], Some(node(2))));
             run(&mut table, 2, "bob", 0);
-            let after = (lost(&table), table.is_stolen(&node(2)), vacant(&table, 0).is_some());
+            let after = (lost(&table), table.losses().is_stolen(&node(2)), vacant(&table, 0).is_some());
             assert_eq!(after, (vec![], is_stolen, is_stolen));
         }
     }
@@ -302,17 +329,19 @@ mod tests {
     #[test]
     fn a_member_who_reports_its_machine_has_not_left_its_data_behind() {
         let mut table = two_members();
-        assert!(!table.is_left_behind(&vault(BOB)));
+        assert!(!table.losses().is_left_behind(&vault(BOB)));
         table.add_statement(Statement::issue(&key(CLUSTER), node(2), Verdict::Lost { generation: 1 }, 0));
-        assert!(table.is_left_behind(&vault(BOB)));
+        assert!(table.losses().is_left_behind(&vault(BOB)));
         report(&mut table, BOB, 2, Fate::Lost);
-        assert!(!table.is_left_behind(&vault(BOB)));
+        assert!(!table.losses().is_left_behind(&vault(BOB)));
     }
 
     #[test]
     fn a_computers_node_is_named_only_if_no_other_can_be_meant() {
         let mut table = two_members();
-        let of = |table: &MemberTable, last_ms, has_node| table.node_of_computer(&vault(BOB), "pc", last_ms, has_node);
+        let of = |table: &MemberTable, last_ms, has_node| {
+            table.losses().node_of_computer(&vault(BOB), "pc", last_ms, has_node)
+        };
         assert_eq!(of(&table, 5, true), NodeOfComputer::Known(node(2)));
         assert_eq!(of(&table, 5, false), NodeOfComputer::Among(vec![node(2)]));
         run(&mut table, 3, "bob", 10);
@@ -329,14 +358,14 @@ mod tests {
     fn the_clusters_key_admits_a_node_that_replaces_only_one_that_is_gone() {
         let mut table = two_members();
         let further = table.readmit(&key(CLUSTER), vault(ANN), node(3), 5).unwrap();
-        assert_eq!((further.zone(), table.replaced().count()), ("ann", 0));
-        assert_eq!(table.owner(&vault(ANN)).unwrap().node, Some(node(1)));
+        assert_eq!((further.zone(), table.admin_records().replaced().count()), ("ann", 0));
+        assert_eq!(table.admin_records().owner(&vault(ANN)).unwrap().node, Some(node(1)));
 
         report(&mut table, ANN, 1, Fate::Lost);
         let successor = table.readmit(&key(CLUSTER), vault(ANN), node(4), 5).unwrap();
         assert_eq!((successor.zone(), successor.node()), ("ann", node(4)));
-        assert_eq!(Vec::from_iter(table.replaced()), [(node(1), 1)]);
-        assert_eq!(table.owner(&vault(ANN)).unwrap().node, Some(node(4)));
+        assert_eq!(Vec::from_iter(table.admin_records().replaced()), [(node(1), 1)]);
+        assert_eq!(table.admin_records().owner(&vault(ANN)).unwrap().node, Some(node(4)));
         assert!(table.readmit(&key(CLUSTER), vault(77), node(5), 5).is_none());
     }
 }

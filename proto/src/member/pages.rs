@@ -3,10 +3,12 @@
 //! Each request carries a short hash of every entry that its sender has. There is no cursor, so an exchange can stop at
 //! any point and continue with any other member. `TableSync` is the caller's side, and `answer` the other.
 
+use std::collections::HashSet;
+
 use bytes::Bytes;
 use prost::Message;
 
-use super::MemberTable;
+use super::{MemberTable, entries_by_kind, entry_hash};
 use crate::id::{Digest, NodeId};
 use crate::wire::{self, Code, MESSAGE_LIMIT};
 
@@ -71,10 +73,42 @@ fn cut_to_page(table: &mut wire::Table) -> bool {
     bytes > PAGE_BYTES
 }
 
+/// A read-only view of the entries that are sent to peers and newcomers.
+#[derive(Debug, Clone, Copy)]
+pub struct TableExchange<'a> {
+    table: &'a MemberTable,
+}
+
 impl MemberTable {
+    /// Returns a view of the entries that are sent to peers and newcomers.
+    #[must_use]
+    pub fn exchange(&self) -> TableExchange<'_> {
+        TableExchange { table: self }
+    }
+}
+
+impl TableExchange<'_> {
+    /// Returns the entries that a table with this digest and these entry hashes lacks. Without hashes, returns all.
+    #[must_use]
+    pub fn news_to(self, digest: &[u8], marks: &[u64]) -> wire::Table {
+        let marks: HashSet<u64> = marks.iter().copied().collect();
+        self.table.to_wire_filtered(|entry| marks.is_empty() || !marks.contains(&entry_hash(digest, entry)))
+    }
+
+    /// Returns a short hash of each entry, from which a peer can determine what this table lacks. The table's own
+    /// `digest` is the salt, so a collision lasts only until the next change.
+    #[must_use]
+    pub fn marks(self, digest: &Digest) -> Vec<u64> {
+        entries_by_kind(&self.table.to_wire())
+            .into_iter()
+            .flatten()
+            .map(|entry| entry_hash(digest.as_bytes(), entry))
+            .collect()
+    }
+
     /// Fails if the table is too large to admit another node or vault.
-    pub fn check_room(&self) -> Result<(), wire::Error> {
-        if self.records.len() < MEMBER_LIMIT && self.to_wire().encoded_len() < TABLE_LIMIT {
+    pub fn check_room(self) -> Result<(), wire::Error> {
+        if self.table.records.len() < MEMBER_LIMIT && self.table.to_wire().encoded_len() < TABLE_LIMIT {
             return Ok(());
         }
         let message = format!(
@@ -87,17 +121,17 @@ impl MemberTable {
 
     /// Returns a newcomer's first table: all entries if one message holds them, or else those of the first `contacts`.
     #[must_use]
-    pub fn for_newcomer(&self, contacts: impl Iterator<Item = NodeId>) -> wire::Table {
-        let whole = self.to_wire();
+    pub fn for_newcomer(self, contacts: impl Iterator<Item = NodeId>) -> wire::Table {
+        let whole = self.table.to_wire();
         if whole.encoded_len() + RESERVED_BYTES <= MESSAGE_LIMIT { whole } else { self.contact_entries(contacts) }
     }
 
     /// Returns the entries that are needed to reach the first of these nodes.
-    fn contact_entries(&self, contacts: impl Iterator<Item = NodeId>) -> wire::Table {
+    fn contact_entries(self, contacts: impl Iterator<Item = NodeId>) -> wire::Table {
         let mut table = wire::Table::default();
         for node in contacts.take(FIRST_CONTACTS) {
-            table.records.extend(self.records.get(&node).map(|record| record.bytes.clone()));
-            table.advertisement.extend(self.advertisement(&node).map(|signed| signed.bytes.clone()));
+            table.records.extend(self.table.records.get(&node).map(|record| record.bytes.clone()));
+            table.advertisement.extend(self.table.advertisement(&node).map(|signed| signed.bytes.clone()));
         }
         table
     }
@@ -105,7 +139,7 @@ impl MemberTable {
     /// Adds the entries that the sender of `call` lacks to a `reply` that is otherwise complete. If the table needs
     /// several pages, a sender that has no entries yet first gets those of the `contacts`.
     pub fn answer(
-        &self,
+        self,
         call: &wire::Members,
         mut reply: wire::MembersReply,
         contacts: impl Iterator<Item = NodeId>,
@@ -174,7 +208,7 @@ impl TableSync {
             let has_hashes = self.wants_hashes || !reply.marks.is_empty();
             self.wants_hashes = true;
             if has_hashes {
-                let missing = self.outgoing.insert(table.news_to(&reply.digest, &reply.marks));
+                let missing = self.outgoing.insert(table.exchange().news_to(&reply.digest, &reply.marks));
                 self.has_sent_all = !cut_to_page(missing);
             }
         }

@@ -49,8 +49,8 @@ fn labels_tell_alike_names_apart() {
     let ids = [2, 3, 4, 5].map(|number| NodeId::from(node(number).public()));
     let [_, one, other, nameless] = ids.map(|id| id.short());
     let expected = ["\"attic\"".into(), format!("\"Büro\" ({one})"), format!("\"ＢÜRO\" ({other})"), nameless];
-    assert_eq!(table.labels(), ids.into_iter().zip(expected).collect());
-    assert_eq!((table.name(&ids[0]), table.name(&ids[3])), (Some("attic"), None));
+    assert_eq!(table.names().labels(), ids.into_iter().zip(expected).collect());
+    assert_eq!((table.names().name(&ids[0]), table.names().name(&ids[3])), (Some("attic"), None));
 }
 
 #[test]
@@ -64,7 +64,7 @@ fn only_a_name_of_one_word_goes_without_quotes() {
         table.add_record(record(number, 1));
         table.add_advertisement(said.sign(table.cluster(), 1, &node(number)));
     }
-    let labels = table.word_labels();
+    let labels = table.names().word_labels();
     let shown = [2, 3, 4, 5, 6, 7, 8, 9].map(|number| labels[&NodeId::from(node(number).public())].as_str());
     assert_ne!(shown[6], shown[7], "a name passes for another node's id");
     assert_eq!(shown[..6], ["anns-nas_2", "Büro", "\"barn is back\"", "\"up.\"", "\"a\\ʺb\"", "\"upꓸ\""]);
@@ -200,10 +200,10 @@ fn the_newest_ending_wins_and_a_table_without_endings_keeps_its_digest() {
         }
     }
     assert_eq!(table.digest(), Digest(*hasher.finalize().as_bytes()), "as of a node that knows of no endings");
-    assert!(table.add_ending(say(1, true)) && table.ends(&vault) && !table.add_ending(say(1, true)));
-    assert!(table.add_ending(say(1, false)) && !table.ends(&vault), "in doubt it stays");
-    assert!(table.add_ending(say(2, true)) && table.ends(&vault));
-    assert!(!table.add_ending(say(1, false)) && table.ends(&vault));
+    assert!(table.add_ending(say(1, true)) && table.vault_states().ends(&vault) && !table.add_ending(say(1, true)));
+    assert!(table.add_ending(say(1, false)) && !table.vault_states().ends(&vault), "in doubt it stays");
+    assert!(table.add_ending(say(2, true)) && table.vault_states().ends(&vault));
+    assert!(!table.add_ending(say(1, false)) && table.vault_states().ends(&vault));
     assert!(!table.add_ending(Ending::issue(&node(9), vault, 3, false, 0)), "another cluster's key");
 }
 
@@ -228,13 +228,13 @@ proptest! {
         left.iter().for_each(|entry| { one.merge(entry); });
         right.iter().for_each(|entry| { other.merge(entry); });
         let digest = one.digest();
-        one.merge(&other.news_to(digest.as_bytes(), &one.marks(&digest)));
+        one.merge(&other.exchange().news_to(digest.as_bytes(), &one.exchange().marks(&digest)));
         let digest = other.digest();
-        other.merge(&one.news_to(digest.as_bytes(), &other.marks(&digest)));
+        other.merge(&one.exchange().news_to(digest.as_bytes(), &other.exchange().marks(&digest)));
         prop_assert_eq!(one.digest(), other.digest());
         if one.digest() != empty().digest() {
             let digest = other.digest();
-            prop_assert_eq!(one.news_to(digest.as_bytes(), &other.marks(&digest)), wire::Table::default());
+            prop_assert_eq!(one.exchange().news_to(digest.as_bytes(), &other.exchange().marks(&digest)), wire::Table::default());
         }
     }
 
@@ -290,8 +290,8 @@ fn admitted_by(delegation: &Delegation, number: u8, quota: u64) -> wire::Table {
 #[test]
 fn a_delegate_lowers_no_quota() {
     let mut table = empty();
-    table.merge(&table.delegation_entry(&cluster(), node(2).public().into()));
-    let delegation = table.delegation(&node(2).public().into()).cloned().unwrap();
+    table.merge(&table.delegations().delegation_entry(&cluster(), node(2).public().into()));
+    let delegation = table.delegations().delegation(&node(2).public().into()).cloned().unwrap();
     let vault = node(3).public().into();
     let quotas = [500, 1, 0, 900].map(|quota| {
         let issuer = crate::cert::Issuer { key: &node(2), delegation: Some(&delegation) };
@@ -306,12 +306,12 @@ fn a_delegate_lowers_no_quota() {
 fn a_dismissal_keeps_earlier_admissions_and_voids_later_ones() {
     let mut founder = empty();
     let delegate = NodeId::from(node(2).public());
-    let entry = founder.delegation_entry(&cluster(), delegate);
+    let entry = founder.delegations().delegation_entry(&cluster(), delegate);
     founder.merge(&entry);
-    let delegation = founder.delegation(&delegate).unwrap().clone();
+    let delegation = founder.delegations().delegation(&delegate).unwrap().clone();
     let before = admitted_by(&delegation, 3, 10);
     founder.merge(&before);
-    let dismissal = founder.dismissal(&cluster(), delegate);
+    let dismissal = founder.delegations().dismissal(&cluster(), delegate);
     let after = admitted_by(&delegation, 4, 10);
     let meddling = admitted_by(&delegation, 3, 99);
     let meddling = wire::Table { records: Vec::new(), ..meddling };
@@ -332,7 +332,7 @@ fn a_dismissal_keeps_earlier_admissions_and_voids_later_ones() {
                 .map(|number| node(number).public())
                 .map(|key| (table.standing(&key.into()).unwrap(), table.vault(&key.into()).map(VaultCert::quota)));
             assert_eq!(seen, [(Standing::Member, Some(10)), (Standing::Evicted, None)], "order {turn}");
-            table.merge(&table.delegation_entry(&cluster(), delegate));
+            table.merge(&table.delegations().delegation_entry(&cluster(), delegate));
         }
     }
     assert_eq!(digests.len(), 1);
@@ -342,8 +342,8 @@ fn a_dismissal_keeps_earlier_admissions_and_voids_later_ones() {
 fn void_certificates_do_not_grow_the_table() {
     let mut founder = empty();
     let delegate = NodeId::from(node(2).public());
-    founder.merge(&founder.delegation_entry(&cluster(), delegate));
-    let delegation = founder.delegation(&delegate).unwrap().clone();
+    founder.merge(&founder.delegations().delegation_entry(&cluster(), delegate));
+    let delegation = founder.delegations().delegation(&delegate).unwrap().clone();
     let with_extras = |number| {
         let key = node(number);
         let mut table = admitted_by(&delegation, number, 0);
@@ -355,7 +355,7 @@ fn void_certificates_do_not_grow_the_table() {
     };
     // More honest guests than the limit: all of them stay.
     (10..30).for_each(|number| _ = founder.merge(&with_extras(number)));
-    let dismissal = founder.dismissal(&cluster(), delegate);
+    let dismissal = founder.delegations().dismissal(&cluster(), delegate);
     let mut deceived = founder.clone();
     founder.merge(&dismissal);
     let flood: Vec<wire::Table> = (30..100).map(with_extras).collect();
@@ -382,7 +382,10 @@ fn a_retired_device_is_revoked_and_trusted_until_it_is_revoked_in_earnest() {
         table.add_vault(VaultCert::issue(&cluster(), vault.public().into(), 0, 0));
         let revocations = revocations.iter().map(|revocation| revocation.as_bytes().clone()).collect();
         table.merge(&wire::Table { revocations, ..Default::default() });
-        (table.has_revoked(vault.public().into(), device), table.distrusts(vault.public().into(), device))
+        (
+            table.vault_states().has_revoked(vault.public().into(), device),
+            table.vault_states().distrusts(vault.public().into(), device),
+        )
     };
     let retired = Revocation::retire(&vault, device);
     let stolen = Revocation::issue(&vault, device, 0xffff_ffff_ffff);
@@ -401,7 +404,7 @@ fn a_token_names_addresses_that_a_stranger_can_reach() {
             let said = Advertisement { way: *way, ..Default::default() };
             table.add_advertisement(said.sign(table.cluster(), 1, &node(number)));
         }
-        let doors = table.doors(Some(node(2).public().into()), |_| true);
+        let doors = table.routes().doors(Some(node(2).public().into()), |_| true);
         doors.iter().map(|(_, address)| address.to_string()).collect::<Vec<_>>()
     };
     let home: &[&str] = &["192.168.0.2:1", "[2001:db8::2]:1", "203.0.113.2:1"];

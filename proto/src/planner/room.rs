@@ -59,7 +59,7 @@ impl Room {
             return Self { bytes, limit: None };
         }
 
-        let labels = table.labels();
+        let labels = table.names().labels();
         let mut parts = Vec::new();
         for (_, record) in nodes.iter().rev().take(MAX_NAMED_NODES) {
             let on_disk = report(&record.node()).and_then(|status| status.disk_holds).unwrap_or(u64::MAX);

@@ -38,7 +38,7 @@ pub(crate) struct Disk {
 impl Disk {
     /// Returns the disks of all nodes, except those that have left, are leaving, or have a successor.
     pub(crate) fn all(table: &MemberTable) -> Vec<Self> {
-        let replaced = Vec::from_iter(table.replaced().map(|(node, _)| node));
+        let replaced = Vec::from_iter(table.admin_records().replaced().map(|(node, _)| node));
         let has_successor = |record: &SignedRecord| {
             let is_later = |other: &SignedRecord| {
                 other.cert.zone() == record.cert.zone() && other.cert.issued_ms > record.cert.issued_ms

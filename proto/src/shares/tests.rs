@@ -57,7 +57,7 @@ impl TestCluster {
             table.add_record(record.sign(&key(number)));
             table.add_vault(VaultCert::issue(&cluster, vault(number), 0, 0));
             let belongs = Ruling::Belongs(vault(number), Owner { zone, node: Some(node(number)) });
-            table.merge(&table.admin_record((&cluster).into(), [belongs, Ruling::Shares(true)]));
+            table.merge(&table.admin_records().admin_record((&cluster).into(), [belongs, Ruling::Shares(true)]));
         }
         let disks = Disks::of(&table, Planner::of(&table).scheme());
         Self { table, disks, books: vec![Books::default(); capacities.len()] }
@@ -168,14 +168,17 @@ fn a_quota_takes_the_place_of_a_share_and_growth_is_told_a_month_ahead() {
 fn a_delegate_switches_nothing_and_its_word_outlasts_its_dismissal() {
     let mut table = TestCluster::new(&[GB; 2]).table;
     let delegate = key(1);
-    table.merge(&table.delegation_entry(&key(99), node(1)));
-    let delegation = table.delegation(&node(1)).cloned();
+    table.merge(&table.delegations().delegation_entry(&key(99), node(1)));
+    let delegation = table.delegations().delegation(&node(1)).cloned();
     let issuer = Issuer { key: &delegate, delegation: delegation.as_ref() };
     let belongs = |zone: &str| Ruling::Belongs(vault(0), Owner { zone: zone.into(), node: None });
-    table.merge(&table.admin_record(issuer, [belongs("before"), Ruling::Shares(false)]));
-    table.merge(&table.dismissal(&key(99), node(1)));
-    table.merge(&table.admin_record(issuer, [belongs("after")]));
-    assert_eq!((table.owner_name(&vault(0)), table.has_shares()), (Some("before"), true));
+    table.merge(&table.admin_records().admin_record(issuer, [belongs("before"), Ruling::Shares(false)]));
+    table.merge(&table.delegations().dismissal(&key(99), node(1)));
+    table.merge(&table.admin_records().admin_record(issuer, [belongs("after")]));
+    assert_eq!(
+        (table.admin_records().owner_name(&vault(0)), table.admin_records().has_shares()),
+        (Some("before"), true)
+    );
 }
 
 #[test]

@@ -52,7 +52,7 @@ struct ReplicaCount<'a> {
 
 impl<'a> Cluster<'a> {
     pub(super) fn of(table: &'a MemberTable, replies: Replies<'a>, narrowest: Option<usize>) -> Self {
-        let labels = table.labels();
+        let labels = table.names().labels();
         let ring = || table.members().filter(|record| !record.leaving);
         let members = members::list(table, &replies, &labels);
 
@@ -114,7 +114,8 @@ impl<'a> Cluster<'a> {
 
         let quorums = Quorums::of(self.table, &self.replies, ring);
         let mut by_vault = BTreeMap::new();
-        for vault in self.table.vaults().map(|cert| cert.vault()).filter(|vault| !self.table.ends(vault)) {
+        for vault in self.table.vaults().map(|cert| cert.vault()).filter(|vault| !self.table.vault_states().ends(vault))
+        {
             let counts = counts.remove(&first_eight(&vault.0)).unwrap_or_default().into_values().collect();
             let mut findings = self.combine_counts(vault, counts, &nodes);
             if let Some(missing) = quorums.missing(&vault) {

@@ -84,7 +84,7 @@ pub(super) fn list(table: &MemberTable, replies: &Replies<'_>, labels: &BTreeMap
         }
     }
     let min_accusers = replies.len().div_ceil(3).max(2);
-    let replaced = BTreeSet::from_iter(table.replaced().map(|(node, _)| node));
+    let replaced = BTreeSet::from_iter(table.admin_records().replaced().map(|(node, _)| node));
     let member = |record: &SignedRecord| {
         let id = record.node();
         let status = replies.get(&record.node());
@@ -100,7 +100,7 @@ pub(super) fn list(table: &MemberTable, replies: &Replies<'_>, labels: &BTreeMap
         };
         Some(Member {
             id,
-            name: table.name(&id).map(String::from),
+            name: table.names().name(&id).map(String::from),
             label: labels.get(&id).cloned().unwrap_or_else(|| id.short()),
             zone: record.cert.zone().into(),
             state,

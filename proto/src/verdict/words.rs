@@ -399,7 +399,7 @@ impl SentenceBuilder<'_> {
     /// Returns a sentence about whose data this is, if there is more than one vault.
     fn owners(&self, amount: &Amount) -> String {
         let table = self.cluster.table;
-        let owner = |vault: &VaultId| match table.owner_name(vault) {
+        let owner = |vault: &VaultId| match table.admin_records().owner_name(vault) {
             Some(name) => name.escape_debug().to_string(),
             None if self.reader.is_on_page() => "another member".into(),
             None => format!("the vault {}", vault.short()),
@@ -421,9 +421,9 @@ impl SentenceBuilder<'_> {
         let table = self.cluster.table;
         let labels = match self.reader.place {
             ReadingPlace::MemberPage => {
-                return join_names(nodes.into_iter().map(|node| table.plain_label(node)).collect());
+                return join_names(nodes.into_iter().map(|node| table.names().plain_label(node)).collect());
             }
-            ReadingPlace::Dashboard => &table.word_labels(),
+            ReadingPlace::Dashboard => &table.names().word_labels(),
             ReadingPlace::Terminal => &self.cluster.labels,
         };
         join_names(nodes.into_iter().map(|node| labels.get(node).cloned().unwrap_or_else(|| node.short())).collect())

@@ -231,7 +231,7 @@ impl NodeCalls {
             } else {
                 Distance::Internet
             }
-        } else if self.members.table().way(node) == Way::Relayed {
+        } else if self.members.table().routes().way(node) == Way::Relayed {
             Distance::Relayed
         } else {
             Distance::Unknown

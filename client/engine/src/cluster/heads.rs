@@ -422,7 +422,7 @@ impl HeadClient<'_> {
         self.take_vault_policy(reply);
         let table = self.cluster.members().view().table;
         let genuine = self.genuine(vault, &reply.heads, 2 * CONCURRENT_LIMIT);
-        let (revoked, heads) = genuine.partition(|head| table.revoked(&head.device));
+        let (revoked, heads) = genuine.partition(|head| table.vault_states().revoked(&head.device));
         Answer::Told { heard, heads, revoked, accepted: reply.accepted }
     }
 
@@ -435,8 +435,9 @@ impl HeadClient<'_> {
     ) -> impl Iterator<Item = SignedHead> + use<'a> {
         let table = self.cluster.members().view().table;
         let heads = heads.iter().take(most).filter_map(|bytes| SignedHead::decode(bytes.clone()).ok());
-        heads
-            .filter(move |head| head.vault() == vault && head.cluster == table.cluster() && table.allows_live_set(head))
+        heads.filter(move |head| {
+            head.vault() == vault && head.cluster == table.cluster() && table.vault_states().allows_live_set(head)
+        })
     }
 
     /// Explains why these replies do not form a quorum.

@@ -84,7 +84,7 @@ impl View {
     /// Returns a node's addresses, or `None` if the node is unknown.
     #[must_use]
     pub fn peer(&self, node: &NodeId) -> Option<Peer> {
-        self.table.peer(node)
+        self.table.routes().peer(node)
     }
 
     /// Returns the nodes that replicate a vault's heads.
@@ -176,7 +176,7 @@ impl Members {
         endpoint.guide(move |key| {
             let state = state.lock();
             let now = Instant::now();
-            let mut directions = state.table.directions(&key.into(), |node| state.up(node, now));
+            let mut directions = state.table.routes().directions(&key.into(), |node| state.up(node, now));
             for place in state.extra_addresses_of(key.into()) {
                 if let Address::Named(host, port) = place {
                     directions.names.push((host.clone(), *port));
@@ -385,7 +385,7 @@ impl Absentees {
         let state = self.0.lock();
         let now = Instant::now();
         let is_absent = |node: &NodeId| !state.is_offline && state.ring.contains(node) && !state.up(node, now);
-        state.table.labels().into_iter().filter(|(node, _)| is_absent(node)).collect()
+        state.table.names().labels().into_iter().filter(|(node, _)| is_absent(node)).collect()
     }
 }
 
@@ -395,7 +395,7 @@ impl MembershipState {
     }
 
     fn peer(&self, node: &NodeId) -> Option<Peer> {
-        let mut peer = self.table.peer(node)?;
+        let mut peer = self.table.routes().peer(node)?;
         let more = self
             .extra_addresses_of(*node)
             .filter_map(|it| if let Address::Numeric(at) = it { Some(*at) } else { None });

@@ -203,7 +203,7 @@ impl Notes {
         let table = session.cluster().members().table();
         self.successors(devices)
             .into_iter()
-            .filter(|(by, _)| !table.distrusts(session.vault_id(), *by))
+            .filter(|(by, _)| !table.vault_states().distrusts(session.vault_id(), *by))
             .max_by_key(|(_, since_ms)| *since_ms)
     }
 

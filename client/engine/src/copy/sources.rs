@@ -198,10 +198,10 @@ impl Sources {
         let folders = [&self.copy_heads.lock()[..], &self.node_heads].concat();
         let witnesses = |head: &SignedHead| folders.iter().filter(|heads| heads.contains(head)).count();
         let counts = |head: &&SignedHead| {
-            !table.distrusts(self.vault, head.device.device()) || witnesses(head) >= folders.len().min(2)
+            !table.vault_states().distrusts(self.vault, head.device.device()) || witnesses(head) >= folders.len().min(2)
         };
         let own = folders.iter().flatten().filter(|head| head.vault() == self.vault);
-        own.filter(counts).filter(|head| table.allows_live_set(head)).cloned().collect()
+        own.filter(counts).filter(|head| table.vault_states().allows_live_set(head)).cloned().collect()
     }
 
     /// The times of the copies' states.

@@ -128,7 +128,7 @@ impl LostComputer {
         let is_rewritten_by_thief = |kept: &ListedSnapshot| {
             kept.by
                 .zip(kept.snapshot.device)
-                .is_some_and(|(by, maker)| by != maker && table.distrusts(session.vault_id(), by))
+                .is_some_and(|(by, maker)| by != maker && table.vault_states().distrusts(session.vault_id(), by))
         };
 
         let mut all = Vec::<Self>::new();
@@ -142,7 +142,7 @@ impl LostComputer {
             if number == all.len() {
                 let devices = noted.iter().find(|devices| signer.is_some_and(|by| devices.contains(&by)));
                 let devices = devices.map_or_else(|| signer.into_iter().collect(), |devices| devices - &own);
-                let is_revoked = signer.is_some_and(|by| table.has_revoked(session.vault_id(), by));
+                let is_revoked = signer.is_some_and(|by| table.vault_states().has_revoked(session.vault_id(), by));
                 all.push(Self::without_backups(
                     devices,
                     is_revoked,

@@ -78,7 +78,7 @@ impl Quota {
 /// The quota in the newest known certificate, or else what the vault's member is allowed now. `None` if there is no
 /// limit, or if no node reports usage.
 async fn quota_of(cluster: &Cluster, vault: VaultId) -> Option<Quota> {
-    if cluster.members().view().table.has_share(&vault) {
+    if cluster.members().view().table.admin_records().has_share(&vault) {
         let account = cluster.reports().account(vault).await?;
         return Some(Quota { limit: account.allowed_bytes?, used: account.taken_bytes });
     }
@@ -105,7 +105,7 @@ impl Capacity<'_> {
     #[must_use]
     pub fn has_quota(self) -> bool {
         limit_of(self.session.cluster(), self.session.vault_id()).is_some()
-            || self.session.cluster().members().view().table.has_share(&self.session.vault_id())
+            || self.session.cluster().members().view().table.admin_records().has_share(&self.session.vault_id())
     }
 
     /// The vault's quota, if the cluster has set one and can say how much of it is used.
@@ -140,12 +140,13 @@ impl Capacity<'_> {
         let table = self.session.cluster().members().view().table;
         let (quota, nodes) = tokio::join!(self.quota(), self.session.inner.cluster.reports().status());
         // The old form counts for a month. By then a loan may have ended, and a share may have fallen.
-        let is_charged_twice = old.m() > 0 && table.has_share(&self.session.vault_id());
+        let is_charged_twice = old.m() > 0 && table.admin_records().has_share(&self.session.vault_id());
         let lasting =
             if is_charged_twice { self.club_by(&nodes).lasting_share(&self.session.vault_id()) } else { u64::MAX };
         // Stripes from a cluster of two name a third copy. Repair adds that once a third machine has joined.
         let has_newcomer = table.members().any(|record| !self.session.cluster().members().is_vetted(&record.node()));
-        let keeps_third = has_newcomer && scheme.n() == 2 && table.members().count() > 2 && table.has_shares();
+        let keeps_third =
+            has_newcomer && scheme.n() == 2 && table.members().count() > 2 && table.admin_records().has_shares();
         let limit = |quota: Quota| lasting.min(if keeps_third { quota.limit / 3 * 2 } else { quota.limit });
         let quota = quota.map(|quota| Quota { limit: limit(quota), ..quota });
         let by_quota = quota.map(|quota| quota.room_to_recode(old, scheme, growth));

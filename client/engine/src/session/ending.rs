@@ -6,7 +6,7 @@ use crate::session::{Ended, Session, SessionError, Writer};
 
 pub(crate) fn ended(session: &Session) -> Option<Ended> {
     let table = session.inner.cluster.members().view().table;
-    let ending = table.ending(&session.vault_id()).filter(|ending| ending.ends());
+    let ending = table.vault_states().ending(&session.vault_id()).filter(|ending| ending.ends());
     ending.map(Ending::issued_ms).map(|since_ms| Ended { since_ms })
 }
 

@@ -35,7 +35,7 @@ impl Keyring {
     pub(super) fn follow(&self) -> Result<Option<Arc<Roster>>, SessionError> {
         let table = self.cluster.members().table();
         let mut opened = self.opened.lock();
-        let Some(vault_policy) = table.vault_policy(&self.keys.vault()) else { return Ok(None) };
+        let Some(vault_policy) = table.vault_states().vault_policy(&self.keys.vault()) else { return Ok(None) };
         if opened.as_ref().is_none_or(|(known, _)| known != vault_policy) {
             let bearer = self.words.get().map_or(Bearer::Device(&self.device), Bearer::Words);
             let read = Roster::open(&vault_policy.keys, vault_policy.epoch, bearer)
@@ -63,7 +63,8 @@ impl Keyring {
     /// The name of a revoked device that has this roster's keys.
     pub(super) fn leak<'a>(&self, roster: &'a Roster) -> Option<&'a String> {
         let table = self.cluster.members().table();
-        let leaks = |device| roster.holders.contains_key(&device) && table.distrusts(self.keys.vault(), device);
+        let leaks =
+            |device| roster.holders.contains_key(&device) && table.vault_states().distrusts(self.keys.vault(), device);
         roster.devices.iter().find(|(_, cert)| leaks(cert.device())).map(|(name, _)| name)
     }
 

@@ -186,7 +186,7 @@ impl OwnNode<'_> {
     /// Makes the node that has joined by this invite the vault's machine, if its former one is absent. That one then
     /// counts as lost, and its label is returned.
     pub async fn come_back(self, env: &Environment, invite: ShortToken) -> Result<Option<String>, SessionError> {
-        let machine = |table: &MemberTable| table.owner(&self.session.vault_id())?.node;
+        let machine = |table: &MemberTable| table.admin_records().owner(&self.session.vault_id())?.node;
         let former = machine(&self.session.cluster().members().view().table);
         let endpoint = stranger(env, self.session.secret()?, invite.cluster)?;
         let claimed = join::come_back(&endpoint, &with_door(env, invite).await).await;
@@ -200,7 +200,7 @@ impl OwnNode<'_> {
         while self.session.cluster().connect().await?.ring.contains(&former) && Instant::now() < over {
             tokio::time::sleep(FIRST_STATE_PAUSE).await;
         }
-        Ok(table.labels().remove(&former))
+        Ok(table.names().labels().remove(&former))
     }
 }
 
@@ -429,7 +429,7 @@ impl Connection<'_> {
 
     /// Connects through a member that the DHT names, if the cluster uses that.
     async fn connect_by_dht(self, env: &Environment) -> Option<()> {
-        if !env.has_dht() || !self.session.cluster().members().table().uses_dht() {
+        if !env.has_dht() || !self.session.cluster().members().table().routes().uses_dht() {
             return None;
         }
         let hints = NodeAddress::any_of(env.hints(self.session.cluster_id().0).await);

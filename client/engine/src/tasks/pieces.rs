@@ -34,14 +34,14 @@ pub async fn of_file(session: &Session, reader: &Reader, file: &Entry) -> Result
     let found = session.cluster().auditor().locate(&stripes).await;
     let table = session.cluster().members().table();
     let holder = |(node, pieces)| PieceHolder {
-        machine: table.plain_label(&node),
+        machine: table.names().plain_label(&node),
         zone: table.record(&node).map(|record| record.cert.zone().into()).unwrap_or_default(),
         id: node.short(),
         pieces,
     };
     let mut holders = Vec::from_iter(found.shards.into_iter().map(holder));
     holders.sort_by(|left, right| (&left.zone, &left.machine).cmp(&(&right.zone, &right.machine)));
-    let mut away = Vec::from_iter(found.silent.iter().map(|node| table.plain_label(node)));
+    let mut away = Vec::from_iter(found.silent.iter().map(|node| table.names().plain_label(node)));
     away.sort();
     Ok(Some(FilePieces { holders, may_fail: found.may_fail, away }))
 }

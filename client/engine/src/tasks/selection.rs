@@ -148,7 +148,7 @@ fn current_backups(session: &Session, kept: &[ListedSnapshot], paths: &[OsString
         Some(signer) if devices.contains(&signer) => true,
         // This computer may have given up its key for the night.
         Some(signer) => {
-            table.has_revoked(session.vault_id(), signer)
+            table.vault_states().has_revoked(session.vault_id(), signer)
                 && session.snapshot_list().owns(listed)
                 && listed.snapshot.host == session.host()
         }
@@ -205,7 +205,9 @@ pub fn pick<'k>(
     }
     let table = session.cluster().members().view().table;
     let mut newer = kept.iter().rev().take_while(|other| name == "latest" && other.key != picked.key);
-    if let Some(newer) = newer.find(|other| other.by.is_some_and(|by| table.distrusts(session.vault_id(), by))) {
+    if let Some(newer) =
+        newer.find(|other| other.by.is_some_and(|by| table.vault_states().distrusts(session.vault_id(), by)))
+    {
         observer.notice(Notice::ByRevoked(newer));
     }
     if name == "latest" && picked.by.is_some() && !session.snapshot_list().owns(picked) {

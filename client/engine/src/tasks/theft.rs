@@ -93,11 +93,14 @@ impl<'a> Theft<'a> {
         let left = waiting(observer, "the vault's history", left_undone(session)).await.ok();
         let (still_missing, still_lost) = left.unzip();
         let table = session.cluster().members().table();
-        let node = table.owner(&session.vault_id()).and_then(|owner| owner.node);
+        let node = table.admin_records().owner(&session.vault_id()).and_then(|owner| owner.node);
         let node = node.filter(|node| table.standing(node) != Some(Standing::Evicted));
-        let mut labels = table.labels();
-        let admitted =
-            node.iter().flat_map(|node| table.admitted_by(*node)).flat_map(|it| labels.remove(&it)).collect();
+        let mut labels = table.names().labels();
+        let admitted = node
+            .iter()
+            .flat_map(|node| table.delegations().admitted_by(*node))
+            .flat_map(|it| labels.remove(&it))
+            .collect();
         let node = node.and_then(|node| Some((labels.remove(&node)?, node.short())));
         let remaining = self.devices().filter(|device| !is_stolen(device)).map(|device| device.name.clone()).collect();
         Ok(LockedOut {

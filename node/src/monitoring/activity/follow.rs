@@ -37,7 +37,7 @@ pub(crate) async fn run(monitor: Arc<Monitor>, mut stop: watch::Receiver<bool>) 
     while sleep_unless_stopped(&mut stop, TICK).await {
         let next = state.next(look(&monitor), monitor.ctx.uptime() < STARTING);
         let events =
-            if next == state { vec![] } else { next.events(&state, &monitor.membership.view().table.labels()) };
+            if next == state { vec![] } else { next.events(&state, &monitor.membership.view().table.names().labels()) };
         let matters = events.iter().any(|event| !event.routine);
         events.into_iter().for_each(|event| note(&monitor, event));
         state = next;

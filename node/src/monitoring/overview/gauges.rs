@@ -52,10 +52,16 @@ fn backups(last: &Gathered) -> String {
     let table = &last.view.table;
     let mut gauges = Gauges::new("potluck_cluster_", label("cluster", &table.cluster().short()));
     let has_machine = |zone: &str| last.overview.members.iter().any(|machine| machine.zone == zone);
-    let has_left = |vault| table.has_departed(vault) && table.owner(vault).is_some_and(|it| !has_machine(&it.zone));
+    let has_left = |vault| {
+        table.admin_records().has_departed(vault)
+            && table.admin_records().owner(vault).is_some_and(|it| !has_machine(&it.zone))
+    };
     let vaults = || {
         last.by_vault.iter().filter(|(vault, _)| !has_left(vault)).take(NAMED_VAULTS).map(|(vault, verdict)| {
-            let name = table.owner_name(vault).map_or_else(|| format!("vault {}", vault.short()), String::from);
+            let name = table
+                .admin_records()
+                .owner_name(vault)
+                .map_or_else(|| format!("vault {}", vault.short()), String::from);
             (label("vault", &vault.short()).and("member", &line(&name)), vault, verdict)
         })
     };
@@ -86,7 +92,7 @@ fn shares(table: &MemberTable, shares: &Shares) -> String {
     let owned = table
         .vaults()
         .map(VaultCert::vault)
-        .map(|vault| (named(&vault, table.owner_name(&vault).unwrap_or_default()), 1));
+        .map(|vault| (named(&vault, table.admin_records().owner_name(&vault).unwrap_or_default()), 1));
     gauges.add("vault_info", "A vault and its member.", owned);
     let each = |figure: fn(&Account) -> Option<u64>| {
         shares.accounts().iter().filter_map(move |it| Some((named(it.vaults.first()?, &it.name), figure(it)?)))

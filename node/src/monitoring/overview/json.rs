@@ -33,7 +33,7 @@ impl Monitor {
         });
         let vaults = overview.vaults.iter().map(|vault| {
             let id = vault.vault.to_string();
-            let member = last.view.table.owner_name(&vault.vault);
+            let member = last.view.table.admin_records().owner_name(&vault.vault);
             json!({
                 "vault": id,
                 "member": member,

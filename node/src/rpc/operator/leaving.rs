@@ -134,7 +134,7 @@ fn too_wide(rpc: &Rpc, kinds: &[StripeKind], now: bool) -> Option<String> {
 fn ways_to_narrow(table: &MemberTable, tags: &BTreeSet<VaultTag>, ring: usize) -> String {
     let vaults = table.vaults().map(|cert| cert.vault()).filter(|vault| ring > 1 && tags.contains(&vault.into()));
     let way = |vault| {
-        let name = table.owner_name(&vault);
+        let name = table.admin_records().owner_name(&vault);
         let name = name.map_or_else(|| format!("Vault {}", VaultId::short(&vault)), |name| format!("{name:?}"));
         // Otherwise a locked vault's old stripes stay for a month, and take the room of its next backups.
         format!(

@@ -165,7 +165,7 @@ pub(crate) async fn look(vaults: &Arc<Vaults>, view: &View, vault: VaultId) -> O
         let (header, data) = read_stripe(vaults, view, list).await?;
         let device = &header.device;
         let is_own = header.vault == vault;
-        let may = is_own && device.rights().contains(Rights::LIVE_SET) && !view.table.revoked(device);
+        let may = is_own && device.rights().contains(Rights::LIVE_SET) && !view.table.vault_states().revoked(device);
         match LiveSet::decode(&data) {
             Ok(live_set) if may && live_set.number() == number => {
                 vaults.live_sets.follow(vault, list, live_set, vaults.stamp())
@@ -179,8 +179,11 @@ pub(crate) async fn look(vaults: &Arc<Vaults>, view: &View, vault: VaultId) -> O
         return Some(());
     }
     let table = vaults.membership.view().table.clone();
-    let (delay, freed) =
-        table.vault_policy(&vault).map(|vault_policy| (vault_policy.delay, vault_policy.freed)).unwrap_or_default();
+    let (delay, freed) = table
+        .vault_states()
+        .vault_policy(&vault)
+        .map(|vault_policy| (vault_policy.delay, vault_policy.freed))
+        .unwrap_or_default();
     // A leaving node could hand those stripes to nobody.
     let freed = if vaults.record.is_leaving() { freed.max(delay_elapsed_elsewhere) } else { freed };
     let now = vaults.stamp();
@@ -276,8 +279,14 @@ pub(crate) async fn follow_live_set(
     vaults.live_sets.tell(vault, number);
     let progress = vaults.blocking(move |vaults| vaults.live_sets.progress(&vault)).await;
     let progress = progress.map_err(|error| wire::Error::new(Code::Internal, error.to_string()))?;
-    let delay =
-        vaults.membership.view().table.vault_policy(&vault).map(|vault_policy| vault_policy.delay).unwrap_or_default();
+    let delay = vaults
+        .membership
+        .view()
+        .table
+        .vault_states()
+        .vault_policy(&vault)
+        .map(|vault_policy| vault_policy.delay)
+        .unwrap_or_default();
     let now = vaults.stamp();
     Ok(wire::FollowLiveSetReply {
         waits_s: vaults.live_sets.with(&vault, |it| it.left(delay, now)).as_secs(),

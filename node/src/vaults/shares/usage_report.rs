@@ -48,7 +48,7 @@ impl Vaults {
     }
 
     fn sample(&self, view: &View) -> Option<Sample> {
-        let disks = view.table.has_shares().then(|| view.club().disks())?;
+        let disks = view.table.admin_records().has_shares().then(|| view.club().disks())?;
         let stripes_a_byte = self.store.usage().shards as f64 / disks.room().max(1) as f64;
         let mut earned: BTreeMap<u64, u64> = BTreeMap::new();
         let usual = self.scores.usual_uptime(self.record.uptime_percent().map(|percent| f64::from(percent) / 100.0));

@@ -41,7 +41,7 @@ pub(crate) enum Round<'a> {
 impl HeadClient<'_> {
     /// Returns the rank of the vault's policy in the member table, or 0 without one.
     pub(super) fn vault_policy_rank(self, vault: VaultId) -> u64 {
-        self.cluster.members().table().vault_policy(&vault).map_or(0, VaultPolicy::rank)
+        self.cluster.members().table().vault_states().vault_policy(&vault).map_or(0, VaultPolicy::rank)
     }
 
     /// Merges the policy in a replica's reply, if there is one, into the member table.

@@ -55,7 +55,7 @@ impl Cluster {
         // Prefer nodes that seem up, and among them those that need no rendezvous node.
         let has_extra_address = |node: &NodeId| self.members().state.lock().extra_addresses_of(*node).next().is_some();
         nodes.sort_by_cached_key(|node| {
-            (!view.up.contains(node), !has_extra_address(node), view.table.way(node).is_hidden())
+            (!view.up.contains(node), !has_extra_address(node), view.table.routes().way(node).is_hidden())
         });
         let mut voted_lost: Vec<NodeId> =
             view.table.electors().filter(|node| !nodes.contains(node)).take(MAX_CONCURRENT_EXCHANGES).collect();
@@ -168,7 +168,7 @@ impl Cluster {
         let mut paging_guard = None;
         loop {
             let view = self.members().view();
-            let call = request::Kind::Members(sync.call(view.digest, view.table.marks(&view.digest)));
+            let call = request::Kind::Members(sync.call(view.digest, view.table.exchange().marks(&view.digest)));
             let is_named = view.table.advertisement(&node).is_some_and(|signed| !signed.said.names.is_empty());
             let looks_up = is_named && !self.calls.is_connected(&node);
             let deadline = if looks_up { EXCHANGE_TIMEOUT + LOOKUP_TIME } else { EXCHANGE_TIMEOUT };

@@ -91,12 +91,12 @@ impl Fake {
             request::Kind::Members(call) => {
                 let table = self.table();
                 let digest = Bytes::copy_from_slice(table.digest().as_bytes());
-                let news = (call.digest != digest).then(|| table.news_to(&call.digest, &call.marks));
+                let news = (call.digest != digest).then(|| table.exchange().news_to(&call.digest, &call.marks));
                 let reply = wire::MembersReply {
                     table: news,
                     digest,
                     up: self.state().up.clone(),
-                    marks: table.marks(&table.digest()),
+                    marks: table.exchange().marks(&table.digest()),
                     ..Default::default()
                 };
                 Ok(Answer::of(reply::Kind::Members(reply)))

@@ -77,14 +77,17 @@ pub(super) fn members(session: &Session, overview: &Overview, mut heard: Vec<wir
     }
     let has_left = |vault: &VaultId| {
         let is_listed = |zone: &str| overview.members.iter().any(|machine| machine.zone == zone);
-        table.has_departed(vault) && table.owner(vault).is_some_and(|owner| !is_listed(&owner.zone))
+        table.admin_records().has_departed(vault)
+            && table.admin_records().owner(vault).is_some_and(|owner| !is_listed(&owner.zone))
     };
-    let is_member = |vault: &VaultId| !table.ends(vault) && (*vault == session.vault_id() || !has_left(vault));
+    let is_member =
+        |vault: &VaultId| !table.vault_states().ends(vault) && (*vault == session.vault_id() || !has_left(vault));
     for vault in table.vaults().map(|cert| cert.vault()).filter(is_member) {
-        let zone = table.owner(&vault).map_or_else(|| vault.short(), |owner| owner.zone.clone());
+        let zone = table.admin_records().owner(&vault).map_or_else(|| vault.short(), |owner| owner.zone.clone());
         let member = members.entry(zone).or_default();
         let (made_ms, tells_club) = known.remove(&Some(vault)).unwrap_or_default();
-        member.name = table.owner_name(&vault).map_or_else(|| format!("vault {}", vault.short()), String::from);
+        member.name =
+            table.admin_records().owner_name(&vault).map_or_else(|| format!("vault {}", vault.short()), String::from);
         member.vaults.push(vault.to_string());
         member.last_backup_ms = member.last_backup_ms.max(Some(made_ms).filter(|ms| *ms > 0));
         (member.own, member.tells_club) = (member.own || vault == session.vault_id(), member.tells_club || tells_club);

@@ -38,12 +38,12 @@ impl Newcomer {
             Some((record, arrivals.joined_ms(&record.node()).filter(|seen_ms| *seen_ms > since_ms)?))
         }));
         lately.sort_by_key(|(_, seen_ms)| std::cmp::Reverse(*seen_ms));
-        let own = table.owner(&session.vault_id()).map(|owner| owner.zone.as_str());
+        let own = table.admin_records().owner(&session.vault_id()).map(|owner| owner.zone.as_str());
         let here = shortcuts::node_here(session.folder());
-        let name = |node| table.name(&node).map_or_else(|| node.short(), String::from);
+        let name = |node| table.names().name(&node).map_or_else(|| node.short(), String::from);
         Vec::from_iter(lately.into_iter().map(|(record, seen_ms)| Self {
             name: name(record.node()),
-            plain_name: match (table.name(&record.node()), record.cert.zone()) {
+            plain_name: match (table.names().name(&record.node()), record.cert.zone()) {
                 (Some(name), owner) if Some(owner) == own => human::name(format!("your machine {name}").as_bytes()),
                 (Some(name), owner) if name != owner => human::name(format!("{owner}'s machine {name}").as_bytes()),
                 (_, owner) => human::name(format!("{owner}'s machine").as_bytes()),

@@ -135,11 +135,16 @@ impl ClubOutlook {
         let club = &reports.club;
         let offer = |scheme| SchemeOffer::of(club, &own, scheme);
         let misses_goal = club.misses_goal();
-        let has_departed = |vault: &VaultId| table.has_departed(vault) && table.has_share(vault) && !table.ends(vault);
+        let has_departed = |vault: &VaultId| {
+            table.admin_records().has_departed(vault)
+                && table.admin_records().has_share(vault)
+                && !table.vault_states().ends(vault)
+        };
         let others = reports.shares.accounts().iter().filter(|account| !account.vaults.contains(&own));
         let is_recovering = |vault: &VaultId| {
-            let zone = table.owner(vault).map(|owner| owner.zone.as_str());
-            let mut lately = table.reported_lost().filter(|report| report.issued_ms.abs_diff(now_ms) < RECOVERING_MS);
+            let zone = table.admin_records().owner(vault).map(|owner| owner.zone.as_str());
+            let mut lately =
+                table.losses().reported_lost().filter(|report| report.issued_ms.abs_diff(now_ms) < RECOVERING_MS);
             lately.any(|report| Some(report.record.cert.zone()) == zone)
         };
         let departed = others.filter_map(|account| {
@@ -147,7 +152,11 @@ impl ClubOutlook {
             Some(DepartedMember { name: account.name.clone(), vault, taken_bytes: account.taken_bytes })
         });
         let is_own = |node: &NodeId| {
-            table.owner(&own).zip(table.record(node)).is_some_and(|(owner, record)| owner.zone == record.cert.zone())
+            table
+                .admin_records()
+                .owner(&own)
+                .zip(table.record(node))
+                .is_some_and(|(owner, record)| owner.zone == record.cert.zone())
         };
         let failing_disks = reports.replies().filter(|(_, status)| has_failing_disk(status));
         let failing_disks = failing_disks.map(|(node, _)| FailingDisk {
@@ -179,7 +188,8 @@ impl ClubOutlook {
             Some(Standing::Lost) => governs,
             _ => false,
         };
-        let stolen = table.records().map(SignedRecord::node).filter(|node| table.is_stolen(node) && is_told(node));
+        let stolen =
+            table.records().map(SignedRecord::node).filter(|node| table.losses().is_stolen(node) && is_told(node));
         let is_evicted = |node: &NodeId| is_own(node) && table.standing(node) == Some(Standing::Evicted);
         Self {
             governs,

@@ -70,7 +70,7 @@ impl Reports {
         let club = Club::of(table, &Aged::default()).with_reports(table, replies(&nodes));
         let shares = shares(table, &club, &nodes).without_departed(table, None);
         let inviters = club.inviters().collect();
-        let open = table.open_doors();
+        let open = table.routes().open_doors();
         Self {
             cluster: table.cluster(),
             shares,
@@ -87,8 +87,13 @@ impl Reports {
             missing_quorum: None,
             room,
             club,
-            plain_labels: table.labels().into_keys().map(|node| (node, table.plain_label(&node))).collect(),
-            labels: table.labels(),
+            plain_labels: table
+                .names()
+                .labels()
+                .into_keys()
+                .map(|node| (node, table.names().plain_label(&node)))
+                .collect(),
+            labels: table.names().labels(),
         }
     }
 

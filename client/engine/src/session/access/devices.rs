@@ -97,7 +97,7 @@ impl VaultFolder {
         let settings = self.profile()?;
         let mut table = MemberTable::new(settings.cluster);
         table.merge(&self.members()?.and_then(|bytes| Members::decode_table(&bytes)).unwrap_or_default());
-        Ok(table.has_revoked(settings.vault, device))
+        Ok(table.vault_states().has_revoked(settings.vault, device))
     }
 }
 
@@ -127,14 +127,16 @@ impl<'a> Devices<'a> {
         if let Some(roster) = self.session.inner.keyring.follow()? {
             let listed = roster.devices.clone().into_iter();
             return Ok((
-                listed.map(|(name, cert)| Device { name, revoked: table.revoked(&cert), cert }).collect(),
+                listed
+                    .map(|(name, cert)| Device { name, revoked: table.vault_states().revoked(&cert), cert })
+                    .collect(),
                 Unlisted::default(),
             ));
         }
         let read = |key: &Bytes, entry: &Entry| {
             let Content::Inline(cert) = &entry.content else { return Ok(None) };
             let cert = DeviceCert::decode(cert)?;
-            Ok(Some(Device { name: name_of(key), revoked: table.revoked(&cert), cert }))
+            Ok(Some(Device { name: name_of(key), revoked: table.vault_states().revoked(&cert), cert }))
         };
         self.session.snapshot_list().list_records(state, FOLDER, true, read).await
     }
@@ -154,7 +156,7 @@ impl<'a> Devices<'a> {
         let table = self.session.inner.cluster.members().view().table;
         let is_free = |(_, id): &(usize, &DeviceId)| {
             !known.iter().any(|device| device.cert.device() == **id)
-                && !table.has_revoked(self.session.vault_id(), **id)
+                && !table.vault_states().has_revoked(self.session.vault_id(), **id)
         };
         self.session.secret()?;
         let all_taken = SessionError::DeviceName { name: nightly(NIGHTLIES), why: "this vault has no number left" };
@@ -169,8 +171,8 @@ impl<'a> Devices<'a> {
         let sealed = token.seal(self.session.inner.with_rng(|rng| rng.random()))?.into();
         let key_bundle = wire::KeyBundle { name: token.short(Vec::new()).name().0.to_vec().into(), sealed };
         let mut doors = Vec::new();
-        for (node, door) in view.table.doors(None, |node| view.up.contains(node)) {
-            let peer = view.table.peer(&node)?;
+        for (node, door) in view.table.routes().doors(None, |node| view.up.contains(node)) {
+            let peer = view.table.routes().peer(&node)?;
             let call = wire::request::Kind::KeyBundle(key_bundle.clone());
             match self.session.inner.endpoint.call(&peer, call, Vec::new(), KEY_BUNDLE_DEADLINE).await {
                 Ok(_) => doors.push(door),
@@ -231,7 +233,7 @@ impl<'a> Devices<'a> {
     pub(crate) fn own_nightly(self) -> Option<Device> {
         let (cert, _) = self.session.inner.folder.nightly_home().vault(DEFAULT_VAULT).ok()?.certs().ok()?;
         let name = nightly(self.nightlies().iter().position(|id| *id == cert.device())?);
-        Some(Device { name, revoked: self.session.cluster().members().table().revoked(&cert), cert })
+        Some(Device { name, revoked: self.session.cluster().members().table().vault_states().revoked(&cert), cert })
     }
 
     /// The ids that nightly devices can have. Only the owner's devices know them.
@@ -253,7 +255,7 @@ impl<'a> Devices<'a> {
             self.session.now_ms(),
             expires_ms,
         );
-        if self.session.inner.cluster.members().view().table.revoked(&cert) {
+        if self.session.inner.cluster.members().view().table.vault_states().revoked(&cert) {
             return Err(refused("a device with this name was revoked permanently"));
         }
         let mut writer = self.session.writer().await?;
@@ -294,7 +296,9 @@ impl SnapshotList<'_> {
     /// nightly device has made it that is not revoked. One that is merely [retired](Session::retire_device) counts.
     #[must_use]
     pub fn owns(self, kept: &ListedSnapshot) -> bool {
-        let is_revoked = |by| self.session.inner.cluster.members().view().table.distrusts(self.session.vault_id(), by);
+        let is_revoked = |by| {
+            self.session.inner.cluster.members().view().table.vault_states().distrusts(self.session.vault_id(), by)
+        };
         self.trusts(kept) || kept.by.is_some_and(|by| self.session.devices().is_nightly(by) && !is_revoked(by))
     }
 
@@ -302,8 +306,8 @@ impl SnapshotList<'_> {
     pub(crate) fn inherits(self, kept: &ListedSnapshot) -> bool {
         let table = self.session.cluster().members().table();
         let vault = self.session.vault_id();
-        table.vault_policy(&vault).is_some()
-            && kept.by.is_some_and(|by| table.has_revoked(vault, by))
+        table.vault_states().vault_policy(&vault).is_some()
+            && kept.by.is_some_and(|by| table.vault_states().has_revoked(vault, by))
             && self.owns(kept)
     }
 }

@@ -45,9 +45,9 @@ impl VaultAccess<'_> {
         // A new machine has no rendezvous node yet. A node that has just joined does not know whether it is hidden.
         records.sort_by_cached_key(|record| {
             (
-                view.table.way(&record.node()).is_hidden(),
+                view.table.routes().way(&record.node()).is_hidden(),
                 !view.up.contains(&record.node()),
-                !view.table.way(&record.node()).is_open(),
+                !view.table.routes().way(&record.node()).is_open(),
                 !zones.insert(record.cert.zone()),
             )
         });
@@ -85,7 +85,7 @@ pub(crate) fn outdated_sheet(session: &Session) -> Option<String> {
     };
     let found = there.iter().filter(is_found).count();
     // From another house, only an open machine is of any use.
-    let is_open = |node: &_| table.way(node).is_open();
+    let is_open = |node: &_| table.routes().way(node).is_open();
     let old = match table.members().filter(|record| is_open(&record.node())).count() {
         _ if named.is_empty() => false,
         0 => there.len() < NODES_LIMIT.min(ring.len()) || found < 2.min(ring.len()),

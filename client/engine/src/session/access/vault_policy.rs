@@ -65,7 +65,7 @@ impl VaultFolder {
     /// Whether this is a locked machine whose key has no passphrase, and so serves at night too. It asks nobody.
     pub fn has_one_key(&self) -> Result<bool, SessionError> {
         let Some(cert) = wordless_cert(self)? else { return Ok(false) };
-        Ok(cert.rights() == Rights::ALL && self.known_members()?.vault_policy(&cert.vault()).is_some())
+        Ok(cert.rights() == Rights::ALL && self.known_members()?.vault_states().vault_policy(&cert.vault()).is_some())
     }
 
     /// Whether this device can back up at night, and has no words with which to add another device for that.
@@ -114,9 +114,12 @@ impl VaultAccess<'_> {
     #[must_use]
     pub fn guard(self) -> Guard {
         let table = self.session.cluster().members().table();
-        let (epoch, delay) =
-            table.vault_policy(&self.session.vault_id()).map(|it| (it.epoch, it.delay)).unwrap_or_default();
-        let mut labels = if delay.is_zero() { Default::default() } else { table.labels() };
+        let (epoch, delay) = table
+            .vault_states()
+            .vault_policy(&self.session.vault_id())
+            .map(|it| (it.epoch, it.delay))
+            .unwrap_or_default();
+        let mut labels = if delay.is_zero() { Default::default() } else { table.names().labels() };
         let outdated =
             table.members().filter(|it| !table.advertisement(&it.node()).is_some_and(|it| it.capabilities.delays));
         let outdated = outdated.filter_map(|record| labels.remove(&record.node())).collect();
@@ -156,7 +159,7 @@ impl VaultAccess<'_> {
                 PAUSE.mul_f64(self.session.inner.with_rng(|rng| rng.random::<f64>()) * f64::from(attempt)),
             )
             .await;
-            let base = members.table().vault_policy(&vault).cloned();
+            let base = members.table().vault_states().vault_policy(&vault).cloned();
             let (mut terms, mut roster) = match base.as_ref().zip(self.session.inner.keyring.follow()?) {
                 Some((vault_policy, roster)) => (Terms::clone(vault_policy), Roster::clone(&roster)),
                 None => Box::pin(self.first_vault_policy()).await?,
@@ -178,14 +181,16 @@ impl VaultAccess<'_> {
             let outbid = self.vote(Round::Reserve(&promise, taken)).await?;
             promised = promise.rank.max(outbid.unwrap_or(0));
             let is_leaked = !is_new && self.session.inner.keyring.leak(&roster).is_some();
-            if outbid.is_some() || is_leaked || members.table().vault_policy(&vault) != base.as_ref() {
+            if outbid.is_some() || is_leaked || members.table().vault_states().vault_policy(&vault) != base.as_ref() {
                 continue;
             }
             let signed = revocations.iter().map(|revocation| revocation.as_bytes().clone()).collect();
             members.merge(&wire::Table { revocations: signed, ..Default::default() });
             let table = members.table();
             let now_ms = self.session.now_ms().min(self.session.inner.clock.own_ms());
-            for gone in roster.devices.values().filter(|cert| table.revoked(cert) || cert.expired(now_ms)) {
+            for gone in
+                roster.devices.values().filter(|cert| table.vault_states().revoked(cert) || cert.expired(now_ms))
+            {
                 roster.holders.remove(&gone.device());
             }
             terms.keys = roster.seal(words, terms.epoch);
@@ -193,7 +198,7 @@ impl VaultAccess<'_> {
             members.merge(&wire::Table { vault_policies: vec![vault_policy.as_bytes().clone()], ..Default::default() });
             self.session.connection().keep_members();
             match self.vote(Round::Publish(&promise)).await? {
-                None if members.table().vault_policy(&vault) == Some(&vault_policy) => {
+                None if members.table().vault_states().vault_policy(&vault) == Some(&vault_policy) => {
                     return self.session.inner.keyring.follow().map(drop);
                 }
                 outbid => promised = promised.max(outbid.unwrap_or(0)),

@@ -35,7 +35,7 @@ impl Gift {
     /// Afterwards the session is of use only for this gift.
     pub async fn open(session: &Session, code: &GiftCode) -> Result<Self, GiftError> {
         let table = session.cluster().members().table();
-        let own = table.serving_zone(&session.vault_id()).ok_or(GiftError::NoNode)?;
+        let own = table.admin_records().serving_zone(&session.vault_id()).ok_or(GiftError::NoNode)?;
         if session.now_ms() > code.until_ms() {
             return Err(GiftError::Expired(code.until_ms()));
         }
@@ -47,12 +47,16 @@ impl Gift {
             list => list?,
         };
         if list.to != own {
-            let vault = table.vaults().map(|cert| cert.vault()).find(|it| table.serving_zone(it) == Some(&list.to));
-            let name = vault.and_then(|vault| table.owner_name(&vault)).unwrap_or(&list.to);
+            let vault = table
+                .vaults()
+                .map(|cert| cert.vault())
+                .find(|it| table.admin_records().serving_zone(it) == Some(&list.to));
+            let name = vault.and_then(|vault| table.admin_records().owner_name(&vault)).unwrap_or(&list.to);
             return Err(GiftError::ForAnother(human::name(name.as_bytes())));
         }
         let giver = session.cluster().reader().header(code.stripe).await.map_err(SessionError::from)?.vault;
-        let from = table.owner_name(&giver).map_or_else(|| format!("vault {}", giver.short()), String::from);
+        let from =
+            table.admin_records().owner_name(&giver).map_or_else(|| format!("vault {}", giver.short()), String::from);
         let name = list.keys().next().map(|key| key.slice_ref(path::name(key))).unwrap_or_default();
         Ok(Self {
             from: human::name(from.as_bytes()),
@@ -72,7 +76,8 @@ impl Gift {
             Some(said) if !said.capabilities.serves_gifts => Some(format!("{label} has Potluck 0.5 or later")),
             _ => away.contains(&node).then(|| format!("{label} is on")),
         };
-        Some(Vec::from_iter(table.labels().into_iter().filter_map(needs)).join(" and ")).filter(|it| !it.is_empty())
+        Some(Vec::from_iter(table.names().labels().into_iter().filter_map(needs)).join(" and "))
+            .filter(|it| !it.is_empty())
     }
 }
 

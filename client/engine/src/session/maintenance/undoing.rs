@@ -204,7 +204,7 @@ impl Undoing<'_> {
             // What a thief has added must neither be the latest, nor lend its chunks to later backups.
             let thief = moment
                 .map(|it| it.device())
-                .filter(|it| self.is_rebased && table.distrusts(self.session.vault_id(), *it));
+                .filter(|it| self.is_rebased && table.vault_states().distrusts(self.session.vault_id(), *it));
             for listed in self.listed(state).await? {
                 let identity = listed.identity();
                 if let Some(tags) = later_tags.get_mut(&identity).filter(|_| thief.is_none()) {

@@ -39,7 +39,12 @@ impl OwnNode<'_> {
     /// See [`potluck_proto::member::MemberTable::node_of_computer`].
     #[must_use]
     pub fn node_of_computer(self, host: &str, last_ms: u64, has_node: bool) -> NodeOfComputer {
-        self.session.cluster().members().table().node_of_computer(&self.session.vault_id(), host, last_ms, has_node)
+        self.session.cluster().members().table().losses().node_of_computer(
+            &self.session.vault_id(),
+            host,
+            last_ms,
+            has_node,
+        )
     }
 
     /// Reports a machine by the words. Returns `false` if there is nothing to tell: it is out of the cluster already,
@@ -82,7 +87,10 @@ impl OwnNode<'_> {
     #[must_use]
     pub fn vacant_machine(self) -> Option<(NodeId, u64)> {
         let table = self.session.cluster().members().table();
-        table.to_succeed(&self.session.vault_id(), self.session.now_ms()).map(|record| (record.node(), record.weight()))
+        table
+            .losses()
+            .to_succeed(&self.session.vault_id(), self.session.now_ms())
+            .map(|record| (record.node(), record.weight()))
     }
 
     /// Asks the inviters for that machine's token, one after the other.
@@ -91,8 +99,9 @@ impl OwnNode<'_> {
         let mut failure = JoinError::Refused("no machine that can invite is on".into());
         for status in self.session.cluster().reports().status_for_verdict().await {
             let node = status.node;
-            let invites = status.reply().is_some_and(|reply| reply.governs || table.delegation(&node).is_some());
-            if !invites || table.is_stolen(&node) {
+            let invites =
+                status.reply().is_some_and(|reply| reply.governs || table.delegations().delegation(&node).is_some());
+            if !invites || table.losses().is_stolen(&node) {
                 continue;
             }
             // The inviter may not have heard of the report yet.

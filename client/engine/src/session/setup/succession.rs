@@ -23,7 +23,7 @@ pub(in crate::session) async fn succeed(
     }
     let mut table = folder.known_members()?;
     table.merge(&members_for(env, token).await?);
-    if !table.revoked(&old) && !old.expired((env.clock)()) {
+    if !table.vault_states().revoked(&old) && !old.expired((env.clock)()) {
         return Err(taken.into());
     }
     let passphrase = match protection {

@@ -171,7 +171,7 @@ fn learn_all(writer: &mut Writer) -> BoxFuture<'_, Result<(), SessionError>> {
         let (listed, _) = session.snapshot_list().readable(base).await?;
         let table = session.cluster().members().table();
         let mut predecessors = recovery::predecessors(session.folder());
-        predecessors.retain(|device| !table.distrusts(session.vault_id(), *device));
+        predecessors.retain(|device| !table.vault_states().distrusts(session.vault_id(), *device));
         let trusted = listed.iter().filter(|it| {
             it.by.is_none_or(|by| predecessors.contains(&by))
                 || session.snapshot_list().trusts(it)

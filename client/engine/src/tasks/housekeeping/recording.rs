@@ -55,7 +55,7 @@ impl Housekeeping<'_> {
         notes.remove(|device, note| device == own && matches!(note, Note::Nightly(_)));
         let table = session.cluster().members().table();
         for nightly in own_devices(session) {
-            if nightly != own && !table.has_revoked(session.vault_id(), nightly) {
+            if nightly != own && !table.vault_states().has_revoked(session.vault_id(), nightly) {
                 notes.add(own, Note::Nightly(nightly.to_string()));
             }
         }

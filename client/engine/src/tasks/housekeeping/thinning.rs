@@ -136,7 +136,7 @@ impl Housekeeping<'_> {
             if !is_noted && (noted_by_any.contains_key(&series) || !computer.has_signed(listed)) {
                 continue;
             }
-            let is_suspect = listed.by.is_some_and(|by| table.distrusts(session.vault_id(), by));
+            let is_suspect = listed.by.is_some_and(|by| table.vault_states().distrusts(session.vault_id(), by));
             let mut wish = None;
             if !is_suspect && (needs_wish || !is_noted) {
                 wish = match BackupFacts::read(session, &vault.state, listed).await {

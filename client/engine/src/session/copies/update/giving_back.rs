@@ -57,7 +57,7 @@ impl Update<'_> {
         last: &Saved,
     ) -> Result<(HeadSet, Vec<SignedHead>), CopyError> {
         let (all, lost) = join(self.session, heads, &last.heads);
-        if lost.iter().any(|head| self.session.cluster().members().table().revoked(&head.device)) {
+        if lost.iter().any(|head| self.session.cluster().members().table().vault_states().revoked(&head.device)) {
             return Err(CopyError::Ahead("the device that made them has been revoked".into()));
         }
         Ok((all, lost))

@@ -67,7 +67,7 @@ impl History<'_> {
             joined.snapshots = carry_on(store, keys, &joined.snapshots, device, &offer).await?;
         } else {
             // A thief can claim a format that no upgrade reads. Revoking the device lets the owner give that up.
-            if self.session.inner.cluster.members().view().table.revoked(&newest.device) {
+            if self.session.inner.cluster.members().view().table.vault_states().revoked(&newest.device) {
                 for unheard in &mut offer.unheard {
                     if let Cause::Newer(why) = &unheard.cause {
                         unheard.cause = Cause::Damaged(format!("its {why}"));

@@ -10,7 +10,9 @@ impl OwnNode<'_> {
     /// Retires this member's machine by the words, if that is one of two and absent. Returns its label then.
     pub async fn retire_own_machine(self, env: &Environment) -> Result<Option<String>, SessionError> {
         let table = self.session.cluster().members().table();
-        let Some(owner) = table.owner(&self.session.vault_id()).filter(|_| table.members().count() == 2) else {
+        let Some(owner) =
+            table.admin_records().owner(&self.session.vault_id()).filter(|_| table.members().count() == 2)
+        else {
             return Ok(None);
         };
         let nodes = self.session.cluster().reports().status_for_verdict().await;
@@ -32,6 +34,6 @@ impl OwnNode<'_> {
             return Err(join::JoinError::Refused("its Potluck is too old for this".into()).into());
         }
         self.wait_for_new_quorum().await;
-        Ok(table.labels().remove(&lost.node()))
+        Ok(table.names().labels().remove(&lost.node()))
     }
 }
