@@ -175,7 +175,6 @@ fn of_session(error: &SessionError) -> Option<String> {
         SessionError::OtherWords => {
             "These are not the words of your recovery sheet. Is it the paper with the club's key?"
         }
-        SessionError::OldNodes => "Too many machines run an old Potluck. Ask their owners to upgrade.",
         SessionError::KeysUnchanged(_) => "The computer is shut out, but the keys have not changed yet. Do this again.",
         SessionError::NotFound(_) => "Your backups do not have that.",
         _ => return of_exit(error.exit()),

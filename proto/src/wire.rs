@@ -15,9 +15,9 @@ pub use messages::{
     HoldingsChanged, HoldingsReply, Introduce, Introduced, KeyBundle, Knock, Knocked, LastBackup, LastBackups,
     LastBackupsReply, Loss, Margin, Members, MembersReply, Memory, Moved, OpenInvite, PastHead, ProveShard,
     ProveShardReply, PutShard, PutShardReply, Ranges, Reach, ReadHeads, Rebuilding, RebuildingReply, Redeem, Redeemed,
-    ReplicaList, Reply, Request, RollCall, Share, Short, Source, Spread, SpreadReply, Stall, Status, StatusReply,
-    Steps, StoreStatus, Succeed, Summon, Summoned, Table, VaultBytes, VaultCount, VaultUse, VaultUseReply, Work,
-    WriteHead, admin, books, reach, reply, request, short,
+    ReplicaList, Reply, Request, Share, Short, Source, Spread, SpreadReply, Stall, Status, StatusReply, Steps,
+    StoreStatus, Succeed, Summon, Summoned, Table, VaultBytes, VaultCount, VaultUse, VaultUseReply, Work, WriteHead,
+    admin, books, reach, reply, request, short,
 };
 
 /// The protocol versions that this program speaks, oldest and newest.

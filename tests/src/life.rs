@@ -310,7 +310,7 @@ impl Life {
                     {
                         self.oracle.fault("yes without backups", format!("member {member} hears {:?}", answer.text));
                     }
-                    said += &format!("{} {}", answer.text, field(exit, "waiting"));
+                    said += &format!("{} {}", answer.text, field(exit, "problems"));
                 }
             }
             Purpose::Awaited => {}

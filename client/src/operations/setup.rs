@@ -185,14 +185,13 @@ struct ClusterPreview {
 }
 
 impl ClusterPreview {
-    /// Asks the inviter. Returns `None` if it provides no preview.
-    async fn preview(host: HostContext<'_>, token: &ShortToken) -> Result<Option<Self>, SessionError> {
+    /// Asks the inviter.
+    async fn preview(host: HostContext<'_>, token: &ShortToken) -> Result<Self, SessionError> {
         let shown = Box::pin(setup::preview(host.environment, token.clone()));
-        Ok(waiting(host.observer, "the inviter to answer", shown).await?.map(|shown| {
-            let mut table = MemberTable::new(token.cluster);
-            table.merge(&shown.table.unwrap_or_default());
-            Self { table, zone: shown.zone, quota: shown.quota }
-        }))
+        let shown = waiting(host.observer, "the inviter to answer", shown).await?;
+        let mut table = MemberTable::new(token.cluster);
+        table.merge(&shown.table.unwrap_or_default());
+        Ok(Self { table, zone: shown.zone, quota: shown.quota })
     }
 
     fn of_node(about: &About) -> Option<Self> {
@@ -250,7 +249,7 @@ pub(crate) async fn set_up<'a, P: Prompter>(
             Some(about) => ClusterPreview::of_node(about),
             // An earlier run may already have used the token.
             None if join.vault.needs_passphrase().map_err(MachineError::from)?.is_some() => None,
-            None => ClusterPreview::preview(host, token).await.map_err(MachineError::from)?,
+            None => Some(ClusterPreview::preview(host, token).await.map_err(MachineError::from)?),
         };
     }
     if options.is_interactive

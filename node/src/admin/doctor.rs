@@ -54,7 +54,7 @@ pub async fn examine(operator: &Operator) -> Result<Diagnosis, AdminError> {
         way: found.way().name(),
         why: found.why.clone(),
         forward: how_to_forward(port),
-        open: table.open_doors().len(),
+        open: table.routes().open_doors().len(),
         steps,
         deputy,
     };
@@ -64,11 +64,11 @@ pub async fn examine(operator: &Operator) -> Result<Diagnosis, AdminError> {
 /// Returns the steps that remain until the cluster survives the loss of any one site: it needs two publicly reachable
 /// nodes, and two nodes that may invite. Also returns the id of a member that would make a good delegate.
 fn steps(table: &MemberTable, own: NodeId, way: Way, port: u16, is_founder: bool) -> (Vec<String>, Option<String>) {
-    let open = Vec::from_iter(table.open_doors().into_iter().map(|(node, _)| node));
-    let labels = table.labels();
+    let open = Vec::from_iter(table.routes().open_doors().into_iter().map(|(node, _)| node));
+    let labels = table.names().labels();
     let mut steps = Vec::new();
     let mut deputy = None;
-    if table.way(&own) == Way::Unknown || labels.len() < 2 {
+    if table.routes().way(&own) == Way::Unknown || labels.len() < 2 {
         return (steps, deputy);
     }
 
@@ -86,7 +86,8 @@ fn steps(table: &MemberTable, own: NodeId, way: Way, port: u16, is_founder: bool
         ));
     }
 
-    let has_delegate = table.members().any(|record| record.node() != own && table.delegation(&record.node()).is_some());
+    let has_delegate =
+        table.members().any(|record| record.node() != own && table.delegations().delegation(&record.node()).is_some());
     if is_founder && !has_delegate {
         let best = open.iter().find(|node| **node != own).map(|node| (node.short(), &labels[node]));
         deputy = best.as_ref().map(|(id, _)| id.clone());

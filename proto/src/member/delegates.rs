@@ -164,18 +164,6 @@ impl<'a> Delegations<'a> {
         })
     }
 
-    /// Whether the cluster has ever had a delegate.
-    #[must_use]
-    pub fn has_delegations(self) -> bool {
-        !self.table.delegations.is_empty()
-    }
-
-    /// Whether a node says that it accepts delegates' certificates and takes short tokens.
-    #[must_use]
-    pub fn reads_delegations(self, node: &NodeId) -> bool {
-        self.table.advertisement(node).is_some_and(|signed| signed.said.reads_delegations)
-    }
-
     fn next_delegation(self, cluster: &SecretKey, node: NodeId, says: Says) -> Delegation {
         let number = self.newest_delegation(&node).map_or(1, |old| old.number().saturating_add(1));
         Delegation::issue(cluster, node, number, says)

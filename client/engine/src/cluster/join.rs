@@ -110,10 +110,10 @@ pub async fn redeem_vault(
 }
 
 /// Fetches the members and the terms of a short token without redeeming it.
-pub(crate) async fn preview(endpoint: &Endpoint, token: &ShortToken) -> Result<Option<wire::Redeemed>, JoinError> {
+pub(crate) async fn preview(endpoint: &Endpoint, token: &ShortToken) -> Result<wire::Redeemed, JoinError> {
     let invitation = Invitation::Short(token.clone());
     match endpoint.redeem(&invitation, Claimed::Preview, "", CALL_TIMEOUT).await {
-        Ok(reply::Kind::Redeemed(reply)) => Ok(Some(reply)),
+        Ok(reply::Kind::Redeemed(reply)) => Ok(reply),
         Ok(_) => Err(JoinError::BadAnswer("not an answer to an invite".into())),
         Err(error) if error.code() == Some(Code::InviteExpired) => Err(JoinError::ExpiredInvite(invitation.run_out(0))),
         Err(error) => Err(to_join_error(&error, token.doors.len())),

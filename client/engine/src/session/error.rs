@@ -187,9 +187,6 @@ pub enum SessionError {
     /// A revocation has reached some nodes, but no new keys have followed it.
     #[error("the revocation is out, but the keys have not changed yet. Run the same command again ({0})")]
     KeysUnchanged(Box<SessionError>),
-    /// Too few of the vault's replicas know vault policies.
-    #[error("too many machines of the cluster run an older Potluck, which cannot change a vault's keys: upgrade them")]
-    OldNodes,
     /// The vault's keys cannot change once more.
     #[error("this vault's keys cannot change any more: 'potluck vault move' leads into a new vault")]
     NoEpochLeft,
@@ -284,7 +281,6 @@ impl SessionError {
             | Self::Put(_)
             | Self::Read(_)
             | Self::NoQuorum(_)
-            | Self::OldNodes
             | Self::Head(_)
             | Self::Swept { .. }
             | Self::TooLate { .. }

@@ -173,8 +173,8 @@ pub async fn use_up(env: &Environment, invite: ShortToken) -> Result<(), Session
     Ok(used?)
 }
 
-/// The members and the terms of an invite, which stays unused. `None` if the inviter's version does not tell.
-pub async fn preview(env: &Environment, invite: ShortToken) -> Result<Option<wire::Redeemed>, SessionError> {
+/// The members and the terms of an invite, which stays unused.
+pub async fn preview(env: &Environment, invite: ShortToken) -> Result<wire::Redeemed, SessionError> {
     let endpoint = passer_by(env, invite.cluster)?;
     let invite = with_door(env, invite).await;
     let shown = join::preview(&endpoint, &invite).await;

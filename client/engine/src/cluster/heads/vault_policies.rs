@@ -23,8 +23,6 @@ pub(crate) enum Vote {
     Carried,
     /// Some replicas have promised this rank to another issuer, or have another policy.
     Outbid(u64),
-    /// Replicas of versions without vault policies stand in the way.
-    TooOld,
 }
 
 /// One step of changing a vault policy.

@@ -46,7 +46,7 @@ impl Guarded {
         let guard = session.access().guard();
         let locked = !guard.has_secret;
         let delay_seconds = guard.delay.as_secs();
-        Self { locked, epoch: guard.epoch, delay_seconds, outdated: guard.outdated, ..Self::default() }
+        Self { locked, epoch: guard.epoch, delay_seconds, ..Self::default() }
     }
 
     /// Looks for signs of a thief, for so long. It keeps all that it has found by then.

@@ -57,8 +57,6 @@ pub struct Guard {
     pub epoch: u16,
     /// How long the nodes are to keep what a device deletes.
     pub delay: Duration,
-    /// The labels of the members whose version does not keep to that delay.
-    pub outdated: Vec<String>,
 }
 
 impl VaultFolder {
@@ -119,18 +117,8 @@ impl VaultAccess<'_> {
             .vault_policy(&self.session.vault_id())
             .map(|it| (it.epoch, it.delay))
             .unwrap_or_default();
-        let mut labels = if delay.is_zero() { Default::default() } else { table.names().labels() };
-        let outdated =
-            table.members().filter(|it| !table.advertisement(&it.node()).is_some_and(|it| it.capabilities.delays));
-        let outdated = outdated.filter_map(|record| labels.remove(&record.node())).collect();
         let was_locked = self.session.inner.keyring.follow().ok().flatten().is_some_and(|roster| has_machine(&roster));
-        Guard {
-            was_locked,
-            has_secret: self.session.inner.stored_secrets().vault.secret().is_some(),
-            epoch,
-            delay,
-            outdated,
-        }
+        Guard { was_locked, has_secret: self.session.inner.stored_secrets().vault.secret().is_some(), epoch, delay }
     }
 
     /// Lends the vault's words to this session. They are not stored.
@@ -219,7 +207,6 @@ impl VaultAccess<'_> {
         {
             Vote::Carried => Ok(None),
             Vote::Outbid(rank) => Ok(Some(rank)),
-            Vote::TooOld => Err(SessionError::OldNodes),
         }
     }
 
