@@ -574,7 +574,7 @@ impl Run {
         let began = Instant::now();
         loop {
             let reachable = self.reachable(stripe);
-            let reading = self.writer.cluster.read(*stripe, 0..content.len() as u64);
+            let reading = self.writer.cluster.reader().read(*stripe, 0..content.len() as u64);
             match timeout(PATIENCE, reading).await.context("a read hangs")? {
                 Ok(read) => {
                     ensure!(read[..] == content[..], "stripe {} returns wrong bytes", stripe.short());

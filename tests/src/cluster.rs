@@ -524,7 +524,7 @@ impl SimCluster {
             std::fs::rename(folder.join(CLUSTER_KEY), folder.join(PAPER))?;
             std::fs::write(folder.join("cluster.locked"), "")?;
         }
-        let knows = |node: &Node| node.membership().view().table.delegation(&self.id(number)).is_some();
+        let knows = |node: &Node| node.membership().view().table.delegations().delegation(&self.id(number)).is_some();
         self.until("all know of the delegate", Duration::from_secs(300), |cluster| cluster.running().all(knows)).await
     }
 

@@ -42,7 +42,9 @@ pub fn crowd(cluster: &SecretKey, numbers: Range<u64>, life: u64, left: bool) ->
         all.advertisement.extend(advertisement);
         all.vaults.extend(vaults);
         all.admin_records.extend(
-            one.admin_record(cluster.into(), [Ruling::Belongs(vault, Owner { zone, node: Some(node) })]).admin_records,
+            one.admin_records()
+                .admin_record(cluster.into(), [Ruling::Belongs(vault, Owner { zone, node: Some(node) })])
+                .admin_records,
         );
     }
     all

@@ -98,7 +98,7 @@ impl Writer {
         len: usize,
     ) -> anyhow::Result<(StripeId, potluck_engine::cluster::Placed)> {
         let (header, shards, content) = self.stripe(scheme, len)?;
-        let placed = self.cluster.put_stripe(&header, shards, 0).await?;
+        let placed = self.cluster.writer().put_stripe(&header, shards, 0).await?;
         self.put.insert(header.id(), content);
         Ok((header.id(), placed))
     }
@@ -106,7 +106,7 @@ impl Writer {
     /// Reads every stripe back and compares it.
     pub async fn read_all(&self) -> anyhow::Result<()> {
         for (stripe, content) in &self.put {
-            let read = self.cluster.read(*stripe, 0..content.len() as u64).await;
+            let read = self.cluster.reader().read(*stripe, 0..content.len() as u64).await;
             let read = read.with_context(|| format!("stripe {} cannot be read", stripe.short()))?;
             ensure!(read[..] == content[..], "stripe {} returns wrong bytes", stripe.short());
         }

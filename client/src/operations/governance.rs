@@ -69,7 +69,7 @@ impl<'a> ClusterAdmin<'a> {
     pub(crate) fn machines(&self, ids: &[String]) -> Vec<NodeId> {
         let is_selected =
             |node: &NodeId| ids.contains(&node.short()) && self.table.standing(node) != Some(Standing::Evicted);
-        self.table.labels().into_keys().filter(is_selected).collect()
+        self.table.names().labels().into_keys().filter(is_selected).collect()
     }
 
     /// Plans the removal of the nodes and vaults with these ids. The caller's `own` vault is never included.
@@ -100,7 +100,8 @@ impl<'a> ClusterAdmin<'a> {
         let is_final = for_good || !machines.iter().all(is_offline);
         let has_partner = about.node.parse().is_ok_and(|own| table.partner(own).is_some());
         let needs_key = is_final || !vaults.is_empty() || !has_partner;
-        let may_return = |node: &NodeId| !needs_key || (!for_good && is_offline(node) && !table.is_stolen(node));
+        let may_return =
+            |node: &NodeId| !needs_key || (!for_good && is_offline(node) && !table.losses().is_stolen(node));
         let retire = |node: &NodeId| if may_return(node) { Decision::Lost(*node) } else { Decision::Evict(*node) };
         Ok(RemovalPlan { retirements: machines.iter().map(retire).collect(), machines, vaults, is_final, needs_key })
     }

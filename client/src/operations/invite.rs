@@ -29,13 +29,13 @@ impl<'a> Inviter<'a> {
     /// share.
     pub(crate) fn member_named(&self, name: &str) -> Option<String> {
         let table = self.about.known_members()?;
-        let zone = table.zone_of(bare(name));
-        let vaults = table.vaults().map(|cert| cert.vault()).filter(|vault| !table.ends(vault));
+        let zone = table.admin_records().zone_of(bare(name));
+        let vaults = table.vaults().map(|cert| cert.vault()).filter(|vault| !table.vault_states().ends(vault));
         let mut own_vaults =
-            vaults.filter(|vault| table.owner(vault).is_some_and(|owner| same_name(&owner.zone, zone)));
+            vaults.filter(|vault| table.admin_records().owner(vault).is_some_and(|owner| same_name(&owner.zone, zone)));
         let has_node = || table.members().any(|record| record.cert.zone() == zone);
         match own_vaults.next() {
-            Some(vault) => table.owner_name(&vault).map(String::from),
+            Some(vault) => table.admin_records().owner_name(&vault).map(String::from),
             None => has_node().then(|| zone.into()),
         }
     }
@@ -43,9 +43,10 @@ impl<'a> Inviter<'a> {
     /// Returns the offline nodes that have this name, or whose owner has it. The invite may be meant to replace one.
     pub(crate) fn offline_nodes_named(&self, name: &str) -> Vec<OfflineNode> {
         let Some(table) = self.about.known_members() else { return Vec::new() };
-        let mut labels = table.labels();
+        let mut labels = table.names().labels();
         labels.retain(|node, _| {
-            let mut names = table.record(node).map(|record| record.cert.zone()).into_iter().chain(table.name(node));
+            let mut names =
+                table.record(node).map(|record| record.cert.zone()).into_iter().chain(table.names().name(node));
             names.any(|known| same_name(known, name)) && self.about.absent.contains(&node.to_string())
         });
         labels.into_iter().map(|(node, label)| OfflineNode { node, label }).collect()

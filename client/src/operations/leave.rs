@@ -132,7 +132,7 @@ impl<'a> Leave<'a> {
     /// Returns the best bootstrap addresses of the remaining nodes, for the recovery sheet. Any one may be offline.
     pub(crate) fn other_members(&self) -> Option<Vec<String>> {
         let about = self.about.as_ref()?;
-        let addresses = about.known_members()?.doors(None, |node| node.to_string() != about.node);
+        let addresses = about.known_members()?.routes().doors(None, |node| node.to_string() != about.node);
         (!addresses.is_empty()).then(|| addresses.iter().map(|(_, address)| address.to_string()).collect())
     }
 }

@@ -202,8 +202,11 @@ impl ClusterPreview {
 
     /// Returns whether the invited member already has a vault.
     fn has_backups(&self) -> bool {
-        let vaults = self.table.vaults().map(|cert| cert.vault()).filter(|vault| !self.table.ends(vault));
-        vaults.filter_map(|vault| self.table.owner(&vault)).any(|owner| same_name(&owner.zone, &self.zone))
+        let vaults =
+            self.table.vaults().map(|cert| cert.vault()).filter(|vault| !self.table.vault_states().ends(vault));
+        vaults
+            .filter_map(|vault| self.table.admin_records().owner(&vault))
+            .any(|owner| same_name(&owner.zone, &self.zone))
     }
 }
 

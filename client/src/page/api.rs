@@ -285,11 +285,11 @@ async fn test_notices(vault: &VaultFolder) -> anyhow::Result<Vec<Message>> {
 /// Lists the nodes with their public addresses and their right to invite, and says whether this computer has a node.
 fn node_addresses(vault: &VaultFolder) -> anyhow::Result<Value> {
     let table = vault.known_members()?;
-    let open = BTreeMap::from_iter(table.open_doors());
+    let open = BTreeMap::from_iter(table.routes().open_doors());
     let machines = table.members().map(|record| record.node()).map(|node| {
         let address = open.get(&node).map(ToString::to_string);
-        let name = table.name(&node).or(table.record(&node).map(|record| record.cert.zone()));
-        json!({ "id": node.short(), "name": name, "address": address, "invites": table.delegation(&node).is_some() })
+        let name = table.names().name(&node).or(table.record(&node).map(|record| record.cert.zone()));
+        json!({ "id": node.short(), "name": name, "address": address, "invites": table.delegations().delegation(&node).is_some() })
     });
     Ok(
         json!({ "machines": Value::from_iter(machines), "has_node": crate::system::has_node(&vault.path().with_file_name("")) }),

@@ -475,7 +475,7 @@ impl<'a> Join<'a> {
         if about.members.is_some_and(|(up, all)| up == 1 && all > 1) {
             self.host.listener.report(SetupEvent::CutOff { data: self.node.data() });
         } else if !self.vault.is_set_up() && about.members.is_some_and(|(up, all)| 2 * up <= all) {
-            let labels = about.known_members().map(|table| table.labels()).unwrap_or_default().into_iter();
+            let labels = about.known_members().map(|table| table.names().labels()).unwrap_or_default().into_iter();
             let absent = labels.filter(|(node, _)| about.absent.contains(&node.to_string()));
             self.host.listener.report(SetupEvent::TooFew(absent.map(|(_, label)| label).collect()));
         }
@@ -511,7 +511,9 @@ impl<'a> Join<'a> {
     fn claim_vault(&self, about: &About) -> Result<(), MachineError> {
         let vault = self.vault.profile()?.vault;
         if about.governs
-            && about.known_members().is_some_and(|table| table.has_shares() && table.owner(&vault).is_none())
+            && about.known_members().is_some_and(|table| {
+                table.admin_records().has_shares() && table.admin_records().owner(&vault).is_none()
+            })
         {
             let node = about.node.parse().map_err(step("the node's answer cannot be read"))?;
             self.node.call(&Request::Decide { decisions: vec![Decision::Assign(vault, node)], key: None })?;

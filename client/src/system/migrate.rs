@@ -7,9 +7,8 @@ use std::fs;
 use std::path::PathBuf;
 
 use potluck_engine::dates::time_of_day;
+use potluck_engine::local::home::{DEFAULT_VAULT, VaultFolder};
 use potluck_engine::nightly::SelectionLog;
-use potluck_engine::session::VaultFolder;
-use potluck_engine::session::home::DEFAULT_VAULT;
 
 use super::error::{MachineError, step};
 use super::{job, now_ms, service};

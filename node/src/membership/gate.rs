@@ -266,8 +266,8 @@ mod tests {
         let gate = gate();
         let delegate = key(7);
         let table = || gate.membership.view().table.clone();
-        gate.membership.merge(&table().delegation_entry(&key(1), delegate.public().into()));
-        let delegation = table().delegation(&delegate.public().into()).cloned();
+        gate.membership.merge(&table().delegations().delegation_entry(&key(1), delegate.public().into()));
+        let delegation = table().delegations().delegation(&delegate.public().into()).cloned();
         let issuer = potluck_proto::cert::Issuer { key: &delegate, delegation: delegation.as_ref() };
         let device = |vault: u8| {
             let vault_cert = VaultCert::issue(issuer, key(vault).public().into(), 0, 0).as_bytes().clone();
@@ -277,7 +277,7 @@ mod tests {
         };
         let node = caller(&key(3), Role::Node(MemberCert::issue(issuer, key(3).public().into(), "", 0, 0)));
         assert!(device(4).is_ok() && gate.still_admitted(&node).is_ok());
-        gate.membership.merge(&table().dismissal(&key(1), delegate.public().into()));
+        gate.membership.merge(&table().delegations().dismissal(&key(1), delegate.public().into()));
         assert!(device(4).is_ok(), "the founder knew this vault");
         assert_eq!([code(device(5)), code(gate.still_admitted(&node))], [Code::Forbidden, Code::Revoked]);
     }

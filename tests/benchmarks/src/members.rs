@@ -37,7 +37,11 @@ pub(super) fn run(effort: Effort) -> Result<Vec<Figure>> {
         let one = crowd(&cluster, 0..1, 2, false);
         let day = crowd(&cluster, 0..count / 5, 2, false);
         let mut newer = table.clone();
-        add("take one change in", timed(|| (newer.merge(&one), newer.marks(&newer.digest()), newer.clone())).1, "ms");
+        add(
+            "take one change in",
+            timed(|| (newer.merge(&one), newer.exchange().marks(&newer.digest()), newer.clone())).1,
+            "ms",
+        );
         newer.merge(&day);
         let [up, down] = catch_up(&mut table, &newer)?;
         add("a day's changes: sent", up, "MB");
@@ -69,9 +73,9 @@ fn catch_up(own: &mut MemberTable, theirs: &MemberTable) -> Result<[f64; 2]> {
     let mut sync = TableSync::new(None);
     let mut bytes = [0; 2];
     loop {
-        let call = sync.call(own.digest(), own.marks(&own.digest()));
+        let call = sync.call(own.digest(), own.exchange().marks(&own.digest()));
         ensure!(call.pulls, "the answer would need marks");
-        let reply = theirs.answer(&call, bare.clone(), std::iter::empty()).ok().context("refused")?;
+        let reply = theirs.exchange().answer(&call, bare.clone(), std::iter::empty()).ok().context("refused")?;
         reply.table.iter().for_each(|news| _ = own.merge(news));
         bytes = [bytes[0] + call.encoded_len(), bytes[1] + reply.encoded_len()];
         if sync.is_over(own, own.digest(), &reply)? {

@@ -28,7 +28,9 @@ const LIMIT: Duration = Duration::from_secs(24 * 3600);
 
 /// Waits until all nodes have heard whether a vault ends.
 async fn heard(cluster: &SimCluster, vault: VaultId, ends: bool) {
-    let all = |cluster: &SimCluster| cluster.running().all(|node| node.membership().view().table.ends(&vault) == ends);
+    let all = |cluster: &SimCluster| {
+        cluster.running().all(|node| node.membership().view().table.vault_states().ends(&vault) == ends)
+    };
     cluster.until("all know whether the vault ends", Duration::from_secs(300), all).await.unwrap();
 }
 

@@ -223,7 +223,7 @@ async fn lie_to(cluster: &SimCluster, number: usize, session: &Session) {
         call(request::Kind::WriteHead(write), Vec::new())
     };
     // The genuine head passes, so the others are refused for their signatures alone.
-    let genuine = session.cluster().read_heads(session.vault_id()).await.heads.remove(0);
+    let genuine = session.cluster().heads().read_heads(session.vault_id()).await.heads.remove(0);
     write(genuine.bytes()).await.unwrap();
     let forger = SecretKey::from_seed(&[9; 32]);
     for device in [genuine.device.clone(), DeviceCert::issue(&forger, forger.public().into(), Rights::ALL, 0, 0)] {
@@ -280,7 +280,9 @@ fn background_work_yields_to_users() {
             let client = async {
                 for (turn, stripe) in stripes.iter().cycle().enumerate() {
                     let asked = Instant::now();
-                    assert!(writer.cluster.read(*stripe, 0..1 << 20).await.unwrap()[..] == writer.put[stripe][..]);
+                    assert!(
+                        writer.cluster.reader().read(*stripe, 0..1 << 20).await.unwrap()[..] == writer.put[stripe][..]
+                    );
                     if turn % 20 == 19 {
                         writer.put(scheme, 1000).await.unwrap();
                     }

@@ -172,7 +172,9 @@ fn nodes_hold_a_device_to_its_share_without_the_founder_and_still_repair_its_dat
         for (vault, number) in [(vault, 1), (other.vault_id(), 2)] {
             sim.give_share(vault, number).await.unwrap();
         }
-        let all_know = |sim: &SimCluster| sim.running().all(|node| node.membership().view().table.has_share(&vault));
+        let all_know = |sim: &SimCluster| {
+            sim.running().all(|node| node.membership().view().table.admin_records().has_share(&vault))
+        };
         sim.until("all know of the share", seconds(60), all_know).await.unwrap();
         sim.stop(0).await;
         let refusal = loop {
@@ -207,13 +209,13 @@ fn a_shard_on_its_way_to_a_newcomer_is_charged_once() {
         for number in 0..30 {
             store(&session, &BTreeMap::from([("photo", noise(number, 400_000))])).await;
         }
-        let before = session.cluster().used(vault).await.unwrap();
+        let before = session.cluster().reports().used(vault).await.unwrap();
         sim.grow(4, 4).await.unwrap();
         while sim.store(3).owned(&vault) < before / 4 {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
         session.cluster().refresh().await.unwrap();
-        let used = session.cluster().used(vault).await.unwrap();
+        let used = session.cluster().reports().used(vault).await.unwrap();
         assert!(used.abs_diff(before) < before / 10, "seed {}: {before} bytes have become {used}", seed());
     });
 }

@@ -377,7 +377,7 @@ fn below_k_is_an_error_that_names_numbers_and_ends_when_holders_return() {
         cluster.until("each is known to wait, once", seconds(30), |cluster| seen(cluster) == 606).await.unwrap();
         // Reading the whole stripe needs five shards, and four nodes are up.
         let (stripe, content) = writer.put.iter().max_by_key(|(_, content)| content.len()).unwrap();
-        let error = writer.cluster.read(*stripe, 0..content.len() as u64).await.unwrap_err().to_string();
+        let error = writer.cluster.reader().read(*stripe, 0..content.len() as u64).await.unwrap_err().to_string();
         assert!(error.contains('5') && error.contains('4'), "{error}");
         cluster.start(7).await.unwrap();
         cluster.settled(seconds(180)).await.unwrap();

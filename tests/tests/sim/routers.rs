@@ -261,7 +261,7 @@ fn three_of_twelve_are_lost(seed: u64, routers: bool) -> Duration {
                     .map_or(Way::Direct, |ports| if ports == Ports::Kept { Way::Punched } else { Way::Relayed })
             };
             let mut views = cluster.running().map(|node| node.membership().view());
-            views.all(|view| (0..12).all(|number| view.table.way(&cluster.id(number)) == way(number)))
+            views.all(|view| (0..12).all(|number| view.table.routes().way(&cluster.id(number)) == way(number)))
         };
         cluster.until("all know how each is reached", MINUTE, know_all_ways).await.unwrap();
         cluster.settled(2 * MINUTE).await.unwrap();

@@ -99,7 +99,7 @@ async fn says_within(
 }
 
 fn label(cluster: &SimCluster, number: usize) -> String {
-    cluster.node(0).unwrap().membership().view().table.labels()[&cluster.id(number)].clone()
+    cluster.node(0).unwrap().membership().view().table.names().labels()[&cluster.id(number)].clone()
 }
 
 async fn store(writer: &mut Writer, stripes: usize) {
@@ -117,7 +117,7 @@ fn the_verdict_follows_a_backup_a_sleeper_and_unreadable_data() {
         assert!(!overview(&cluster, 0).await["verdict"].to_string().contains("Nothing"));
         let all = says(&cluster, 0, "Yes. Any two machines may fail.", &["no", "careful"]).await;
         assert!(all["vaults"][0]["used_bytes"].as_u64().unwrap() >= 12 * 140_000, "{all}");
-        for node in writer.cluster.status().await {
+        for node in writer.cluster.reports().status().await {
             assert_eq!(node.answer.unwrap().unwrap().vaults, [], "a device learns no vault's use");
         }
         // No node is asked while nobody looks, and the old answer is not served.
@@ -305,7 +305,7 @@ fn what_a_faulty_program_stored_is_malformed_and_not_repaired() {
             *hash = hash_shard(shard).0;
         }
         let header = faulty.sign(&writer.device_key);
-        writer.cluster.put_stripe(&header, shards, 0).await.unwrap();
+        writer.cluster.writer().put_stripe(&header, shards, 0).await.unwrap();
         tokio::time::sleep(seconds(180)).await;
         let holder = (1..6).find(|number| !cluster.store(*number).held(&header.id()).is_empty()).unwrap();
         cluster.destroy(holder).await;

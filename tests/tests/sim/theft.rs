@@ -139,11 +139,14 @@ impl Scene {
     async fn forge(&self, change: impl FnOnce(&mut Head)) -> bool {
         let (key, device) = self.stolen_keys();
         let cluster = self.laptop.cluster();
-        let mut head =
-            Head { device, created_ms: 1, ..Head::clone(&cluster.read_heads(self.laptop.vault_id()).await.heads[0]) };
+        let mut head = Head {
+            device,
+            created_ms: 1,
+            ..Head::clone(&cluster.heads().read_heads(self.laptop.vault_id()).await.heads[0])
+        };
         head.vector.set(7, head.vector.get(7) + 1);
         change(&mut head);
-        cluster.write_head(&head.sign(&key)).await.is_ok()
+        cluster.heads().write_head(&head.sign(&key)).await.is_ok()
     }
 
     /// Publishes a live set that lists nothing.
@@ -152,7 +155,7 @@ impl Scene {
         let writer = pack::Writer { cert, key, born: number };
         let list = LiveSet::new(number, &[]).encode();
         let (header, shards) = pack::plain_stripe(self.laptop.scheme(), &list, &writer, 1).unwrap();
-        self.laptop.cluster().put_stripe(&header, shards, number).await.unwrap();
+        self.laptop.cluster().writer().put_stripe(&header, shards, number).await.unwrap();
         assert!(self.forge(|head| (head.live_set, head.live_set_hash) = (number, Digest(header.id().0))).await);
         self.laptop.liveness().follow_live_set(number + 1).await;
         sleep(seconds(60)).await;
@@ -161,14 +164,14 @@ impl Scene {
     /// How many chunks of a file the stolen keys open, given the stored bytes and even the pointers, and of how many.
     pub(super) async fn opened_by_thief(&self, owner: &Session, name: &str) -> (usize, usize) {
         let table = owner.cluster().members().view().table;
-        let vault_policy = table.vault_policy(&owner.vault_id()).unwrap();
+        let vault_policy = table.vault_states().vault_policy(&owner.vault_id()).unwrap();
         assert!(
             Roster::open(&vault_policy.keys, vault_policy.epoch, Bearer::Device(&self.stolen_keys().0))
                 .unwrap()
                 .is_none()
         );
         let stolen = self.sheet.secret.keys_until(vault_policy.epoch - 1);
-        let heads = owner.cluster().read_heads(owner.vault_id()).await.heads;
+        let heads = owner.cluster().heads().read_heads(owner.vault_id()).await.heads;
         assert!(RootPointer::open(&stolen, &heads[0].root).is_err());
 
         let entry = newest(owner).await.unwrap().lookup(name).await.unwrap().unwrap().1;
@@ -176,7 +179,8 @@ impl Scene {
         let mut opener = Opener::new(&stolen).unwrap();
         let mut opened = 0;
         for at in chunks.iter().map(|chunk| chunk.pointer.sealed().unwrap()) {
-            let stored = owner.cluster().read(at.stripe, at.offset.into()..(at.offset + at.len).into()).await.unwrap();
+            let stored =
+                owner.cluster().reader().read(at.stripe, at.offset.into()..(at.offset + at.len).into()).await.unwrap();
             opened += usize::from(opener.open(&at.hash, &stored).is_ok());
         }
         (opened, chunks.len())
@@ -356,6 +360,7 @@ fn a_spoiled_head_with_the_greatest_live_set_keeps_nobody_out() {
             .members()
             .view()
             .table
+            .vault_states()
             .vault_policy(&scene.laptop.vault_id())
             .unwrap()
             .live_set_limit();

@@ -72,7 +72,7 @@ async fn list(session: &Session) {
 
 async fn status(session: &Session) {
     session.cluster().refresh().await.unwrap();
-    session.cluster().status().await;
+    session.cluster().reports().status().await;
 }
 
 /// The longest time that each command takes.
@@ -132,7 +132,7 @@ fn commands_around_a_death(seed: u64) {
                 cluster.kill(number).await;
             }
             let begun = Instant::now();
-            session.cluster().status_for_verdict().await;
+            session.cluster().reports().status_for_verdict().await;
             assert!(begun.elapsed() < Duration::from_millis(most), "{:?}", begun.elapsed());
         }
     });

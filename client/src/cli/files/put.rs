@@ -179,7 +179,7 @@ fn tell(
             human::size(stats.bytes),
             human::size(new),
             human::pace(stats.bytes, time),
-            human::survival_in_zones(committed.losses_survived, session.cluster().vital_zone()),
+            human::survival_in_zones(committed.losses_survived, session.cluster().writer().vital_zone()),
         ))?;
     }
     if let Some(why) = &committed.degraded {

@@ -6,7 +6,7 @@ use std::path::Path;
 use anyhow::{Context, bail};
 use potluck_node::admin::error::error_line;
 use potluck_node::config::{Config, ConfigArgs};
-use potluck_node::core::Ended;
+use potluck_node::context::Ended;
 use potluck_node::log::{self, LogFormat};
 use potluck_node::node::Node;
 use potluck_node::os::{self, owner};
@@ -72,7 +72,7 @@ async fn run_until_stopped(node: Node, log_format: LogFormat) -> anyhow::Result<
             Ended::Folder => Err(anyhow::anyhow!(
                 "the disk with {} is gone, so this node has stopped. Mount the disk again. A service then starts by \
                  itself; any other node must be started",
-                node.core().missing_folder.get().unwrap_or(&node.core().identity.folder).display()
+                node.missing_folder().unwrap_or(&node.identity().folder).display()
             )),
         },
     };

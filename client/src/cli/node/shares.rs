@@ -22,12 +22,13 @@ pub(super) async fn run(args: SharesArgs) -> anyhow::Result<u8> {
     }
     let table = operator.members().await?;
     operator.close().await;
-    if !table.has_shares() {
+    if !table.admin_records().has_shares() {
         say!("Shares are off: only quotas limit the vaults.");
         return Ok(DONE);
     }
     say!("Shares are on: 'potluck status' shows them. What is stored already stays.");
-    for cert in table.vaults().filter(|cert| table.owner(&cert.vault()).is_none() && cert.quota() == 0) {
+    for cert in table.vaults().filter(|cert| table.admin_records().owner(&cert.vault()).is_none() && cert.quota() == 0)
+    {
         say!(
             "Vault {0} has no member, so nothing limits it: 'potluck node vaults assign {0} MACHINE'.",
             cert.vault().short()

@@ -33,7 +33,7 @@ pub(super) async fn status(args: StatusArgs) -> anyhow::Result<u8> {
 
     if args.json {
         let mut json = status_json(&status);
-        json["name"] = members.as_ref().and_then(|table| table.name(&node)).into();
+        json["name"] = members.as_ref().and_then(|table| table.names().name(&node)).into();
         say!("{json:#}");
         return Ok(DONE);
     }
@@ -49,8 +49,8 @@ pub(super) async fn status(args: StatusArgs) -> anyhow::Result<u8> {
 fn add_membership(rows: &mut Rows, status: &wire::StatusReply, node: NodeId, members: Option<&MemberTable>) {
     rows.add("node", node.to_string());
     if let Some(table) = members
-        && table.name(&node).is_some()
-        && let Some(label) = table.labels().remove(&node)
+        && table.names().name(&node).is_some()
+        && let Some(label) = table.names().labels().remove(&node)
     {
         rows.add("name", label);
     }

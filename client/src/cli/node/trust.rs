@@ -35,7 +35,7 @@ pub(super) async fn confirm(args: ConfirmArgs) -> anyhow::Result<u8> {
     for which in &args.nodes {
         nodes.push(super::find_node(&operator, which).await?);
     }
-    let labels = operator.members().await?.labels();
+    let labels = operator.members().await?.names().labels();
     for node in nodes {
         operator.admin(Decision::Confirm(node).call()).await?;
         let label = labels.get(&node).cloned().unwrap_or_else(|| node.short());
@@ -50,9 +50,9 @@ async fn admitted_nodes(operator: &Operator, data: &Path, inviter: NodeId) -> an
     let table = operator.members().await?;
     // Without the file, only the dates are missing.
     let arrivals = identity::arrivals(data).unwrap_or_default();
-    let labels = table.labels();
+    let labels = table.names().labels();
     let me = NodeId::from(operator.peer.key);
-    let mut admitted_nodes = Vec::from_iter(table.admitted_by(inviter).filter(|node| *node != me));
+    let mut admitted_nodes = Vec::from_iter(table.delegations().admitted_by(inviter).filter(|node| *node != me));
     admitted_nodes.sort_by_key(|node| std::cmp::Reverse(arrivals.joined_ms(node)));
     let line = |node: NodeId| {
         let age = arrivals.joined_ms(&node).map(|ms| match system_clock()().saturating_sub(ms) / DAY_MS {
@@ -71,8 +71,9 @@ fn vaults(table: &MemberTable, inviter: NodeId) -> Vec<String> {
         table.vaults().filter(|cert| cert.delegation().is_some_and(|delegation| delegation.node() == inviter)),
     );
     certs.sort_by_key(|cert| std::cmp::Reverse(cert.issued_ms()));
-    let line =
-        |vault: VaultId| format!("\n  {}, for {:?}", vault.short(), table.owner_name(&vault).unwrap_or("nobody"));
+    let line = |vault: VaultId| {
+        format!("\n  {}, for {:?}", vault.short(), table.admin_records().owner_name(&vault).unwrap_or("nobody"))
+    };
     certs.into_iter().map(|cert| line(cert.vault())).collect()
 }
 

@@ -102,7 +102,7 @@ async fn list(data: &Path, json: bool) -> anyhow::Result<u8> {
     let days_left = |vault: &VaultId| {
         // The countdown for a vault that was just ended starts within a minute.
         let left = || endings.of(vault).map_or(READ_ONLY, |count| count.left(running_ms));
-        table.ends(vault).then(|| left().as_secs().div_ceil(86_400))
+        table.vault_states().ends(vault).then(|| left().as_secs().div_ceil(86_400))
     };
 
     let mut rows = Vec::new();
@@ -117,7 +117,7 @@ async fn list(data: &Path, json: bool) -> anyhow::Result<u8> {
             _ => bail!("the node sent an unexpected reply"),
         }
     }
-    for cert in table.void_vaults() {
+    for cert in table.delegations().void_vaults() {
         eprintln!("warning: vault {} is shut out with its inviter: a new quota lets it in again", cert.vault().short());
     }
 
@@ -125,7 +125,7 @@ async fn list(data: &Path, json: bool) -> anyhow::Result<u8> {
         let vault = |row: &Row| {
             serde_json::json!({
                 "vault": row.vault.to_string(),
-                "member": table.owner_name(&row.vault),
+                "member": table.admin_records().owner_name(&row.vault),
                 "quota": row.quota,
                 "here": row.here,
                 "ends": row.days_left.is_some(),
@@ -141,8 +141,8 @@ async fn list(data: &Path, json: bool) -> anyhow::Result<u8> {
     }
     say!("{:<16}  {:>10}  {:>10}  member", "vault", "quota", "on this node");
     for Row { vault, quota, here, days_left } in rows {
-        let member = table.owner_name(&vault).map_or("nobody".into(), |name| format!("{name:?}"));
-        let without = if table.has_share(&vault) { "its share" } else { "none" };
+        let member = table.admin_records().owner_name(&vault).map_or("nobody".into(), |name| format!("{name:?}"));
+        let without = if table.admin_records().has_share(&vault) { "its share" } else { "none" };
         let quota = if quota == 0 { without.into() } else { rough(quota) };
         let ends = match days_left {
             None => String::new(),
@@ -164,7 +164,7 @@ pub(super) async fn set_quota(args: QuotaArgs) -> anyhow::Result<u8> {
     let call = admin::Quota { vault: Bytes::copy_from_slice(vault.as_bytes()), bytes };
     let reply = operator.admin(admin::Kind::Quota(call)).await?;
     match bytes {
-        0 if operator.members().await?.has_share(&vault) => {
+        0 if operator.members().await?.admin_records().has_share(&vault) => {
             say!("Vault {} may store its member's share.", vault.short())
         }
         0 => say!("Vault {} may store as much as it wants.", vault.short()),
@@ -175,8 +175,8 @@ pub(super) async fn set_quota(args: QuotaArgs) -> anyhow::Result<u8> {
         ),
     }
     if bytes > 0
-        && before.has_share(&vault)
-        && let Some(member) = before.owner_name(&vault)
+        && before.admin_records().has_share(&vault)
+        && let Some(member) = before.admin_records().owner_name(&vault)
     {
         say!(
             "That includes parity, and takes the place of the share of {member:?}, even if that is larger. 0 undoes it."
@@ -193,7 +193,11 @@ async fn assign(args: EndArgs, machine: &Which) -> anyhow::Result<u8> {
     let vault = find(&operator.members().await?, &bare(&args.vault).to_ascii_lowercase())?;
     let node = super::find_node(&operator, machine).await?;
     operator.admin(potluck_node::admin::Decision::Assign(vault, node).call()).await?;
-    say!("Vault {} belongs to {:?}.", vault.short(), operator.members().await?.owner_name(&vault).unwrap_or_default());
+    say!(
+        "Vault {} belongs to {:?}.",
+        vault.short(),
+        operator.members().await?.admin_records().owner_name(&vault).unwrap_or_default()
+    );
     operator.close().await;
     Ok(DONE)
 }
@@ -225,8 +229,9 @@ async fn keep(args: EndArgs) -> anyhow::Result<u8> {
 
 /// Resolves a member's name or a unique id prefix to a vault.
 pub(super) fn find(table: &MemberTable, name_or_id: &str) -> anyhow::Result<VaultId> {
-    let all = table.vaults().chain(table.void_vaults());
-    let is_named = |vault: &VaultId| table.owner_name(vault).is_some_and(|name| zone::same(name, name_or_id));
+    let all = table.vaults().chain(table.delegations().void_vaults());
+    let is_named =
+        |vault: &VaultId| table.admin_records().owner_name(vault).is_some_and(|name| zone::same(name, name_or_id));
     let mut found =
         all.map(|cert| cert.vault()).filter(|vault| is_named(vault) || vault.to_string().starts_with(name_or_id));
     match (found.next(), found.next()) {

@@ -59,7 +59,7 @@ pub(super) async fn run(args: WatchArgs) -> anyhow::Result<u8> {
 
     for vault in table.vaults().map(|cert| cert.vault()) {
         let Some(Watch { after_ms, notify }) = watches.get(&vault.to_string()) else { continue };
-        let whose = table.owner_name(&vault).map(|name| format!(" of {name:?}")).unwrap_or_default();
+        let whose = table.admin_records().owner_name(&vault).map(|name| format!(" of {name:?}")).unwrap_or_default();
         let channels = Vec::from_iter(notify.channels().into_iter().map(Channel::name)).join(", ");
         say!(
             "Vault {}{whose}: a silence of {} is told by {channels}.",

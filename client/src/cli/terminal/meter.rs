@@ -111,7 +111,7 @@ impl Transfer {
             shards: Look {
                 sent: progress.bytes_sent.load(Ordering::Relaxed),
                 waiting: progress.bytes_waiting.load(Ordering::Relaxed),
-                putting: session.cluster().is_putting(),
+                putting: session.cluster().writer().is_putting(),
             },
             traffic: session.connection().traffic(),
         }

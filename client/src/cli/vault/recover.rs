@@ -193,15 +193,15 @@ fn eviction(vault: &VaultFolder, out: &LockedOut) -> Message {
         text += &format!("\n{guests}");
     }
     let table = vault.known_members().ok();
-    let node = table.iter().flat_map(|table| table.labels().into_keys()).find(|it| it.short() == id);
+    let node = table.iter().flat_map(|table| table.names().labels().into_keys()).find(|it| it.short() == id);
     let Some((node, table)) = node.zip(table.as_ref()) else {
         return Message::new(
             "If the stolen computer gave space, ask the founder to remove its machine from the club.",
             text,
         );
     };
-    let name = table.plain_label(&node);
-    let step = match table.is_stolen(&node) {
+    let name = table.names().plain_label(&node);
+    let step = match table.losses().is_stolen(&node) {
         true => {
             format!(
                 "{name} can no longer open your backups. But it is still one of the club's machines, so Potluck has \

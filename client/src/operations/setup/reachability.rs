@@ -81,7 +81,8 @@ pub(super) fn offer_dht_to_joiner<P: Prompter>(
     about: About,
     options: &SetupOptions,
 ) -> Result<About, P::Error> {
-    let is_used = !about.is_founders() && about.known_members().is_some_and(|table| table.has_founder_chosen_dht());
+    let is_used =
+        !about.is_founders() && about.known_members().is_some_and(|table| table.routes().has_founder_chosen_dht());
     if is_used && join.about().is_none() && agrees_to_dht(wizard, options)? {
         Ok(join.change_setting(Setting::Dht, "on")?)
     } else {
@@ -108,7 +109,7 @@ pub(super) fn settle<P: Prompter>(
     options: &SetupOptions,
 ) -> Result<About, P::Error> {
     let Some(table) = about.known_members().filter(|table| table.members().count() == 1) else { return Ok(about) };
-    let mut doors = table.doors(about.node.parse().ok(), |_| false).into_iter().map(|(_, address)| address);
+    let mut doors = table.routes().doors(about.node.parse().ok(), |_| false).into_iter().map(|(_, address)| address);
     if let Some(address) = doors.find(is_widely_reachable) {
         host.listener.report(SetupEvent::Door(&address));
         return Ok(about);
@@ -140,7 +141,8 @@ pub(crate) fn parse_external_address(typed: &str, port: u16) -> Result<Option<Ad
 
 /// Returns whether an invite from this node would contain an address that works from outside the LAN.
 pub(crate) fn has_external_address(about: &About) -> bool {
-    let doors = about.known_members().map(|table| table.doors(about.node.parse().ok(), |_| true)).unwrap_or_default();
+    let doors =
+        about.known_members().map(|table| table.routes().doors(about.node.parse().ok(), |_| true)).unwrap_or_default();
     doors.iter().any(|(_, address)| is_widely_reachable(address))
 }
 
@@ -149,7 +151,7 @@ pub(crate) fn could_add_second_entry(about: &About) -> bool {
     let Some((table, own)) = about.known_members().zip(about.node.parse().ok()) else { return false };
     let is_on_home_network = is_behind_router() && about.listen.ip().is_unspecified();
     // A cluster within one LAN or private network needs no forwarded port.
-    let spans_lans = table.doors(None, |node| *node != own).iter().any(|(_, address)| !address.is_inner());
-    let is_closed = !about.is_founders() && !about.maps_port && !table.way(&own).is_open();
-    is_on_home_network && spans_lans && is_closed && table.open_doors().len() < 2
+    let spans_lans = table.routes().doors(None, |node| *node != own).iter().any(|(_, address)| !address.is_inner());
+    let is_closed = !about.is_founders() && !about.maps_port && !table.routes().way(&own).is_open();
+    is_on_home_network && spans_lans && is_closed && table.routes().open_doors().len() < 2
 }

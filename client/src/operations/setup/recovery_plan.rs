@@ -202,7 +202,7 @@ impl RecoveryPlanner<'_> {
         let had_node = self.lost.setup.as_ref().is_some_and(|(setup, _)| setup.has_node == Some(true));
         if had_node && !self.loss.still_works {
             let holds_key =
-                self.session.cluster().members().view().table.may_hold_cluster_key(&self.session.vault_id());
+                self.session.cluster().members().view().table.losses().may_hold_cluster_key(&self.session.vault_id());
             settings.push(Message::plain(if holds_key { NEEDS_CLUSTER_KEY } else { GIVES_SPACE }));
         }
         if replaces {

@@ -28,7 +28,7 @@ pub(super) async fn report(host: HostContext<'_>, session: &Session, lost: Optio
     if has_node == Some(false) {
         return false;
     }
-    let labels = session.cluster().members().view().table.labels();
+    let labels = session.cluster().members().view().table.names().labels();
     let label = |node| labels.get(&node).cloned().unwrap_or_default();
     // A twin (a clone with the same key) may have copied that record from the computer that runs the node.
     let is_certain = has_node.is_some() && !lost.has_twin;
@@ -81,7 +81,8 @@ impl<'a, P: Prompter> Succession<'a, '_, P> {
                 .await?;
         let mut join = self.survey_with(Admission::Invited(token))?;
         let table = session.cluster().members().view().table;
-        join.is_further_machine = table.owner(&session.vault_id()).is_some_and(|owner| owner.node != Some(lost));
+        join.is_further_machine =
+            table.admin_records().owner(&session.vault_id()).is_some_and(|owner| owner.node != Some(lost));
         join.former_space = Some(bytes);
         Ok(Some(join))
     }
@@ -89,7 +90,7 @@ impl<'a, P: Prompter> Succession<'a, '_, P> {
     fn survey_by_key(&self, session: &Session, words: &str) -> Result<Join<'a>, MachineError> {
         let key = cluster_key(words, session.cluster_id())?;
         let table = session.cluster().members().view().table;
-        let former = table.former_node(&session.vault_id()).ok_or(MachineError::SpaceWithoutInvitation)?;
+        let former = table.losses().former_node(&session.vault_id()).ok_or(MachineError::SpaceWithoutInvitation)?;
         let mut join = self.survey_with(Admission::ByClusterKey(Readmission::new(&key, session.vault_id(), &table)))?;
         join.former_space = Some(former.weight());
         Ok(join)
@@ -107,7 +108,9 @@ impl<'a, P: Prompter> Succession<'a, '_, P> {
         }
         let invited =
             self.survey_invited(session).await.and_then(|join| join.ok_or(MachineError::SpaceWithoutInvitation));
-        if invited.is_ok() || !session.cluster().members().view().table.may_hold_cluster_key(&session.vault_id()) {
+        if invited.is_ok()
+            || !session.cluster().members().view().table.losses().may_hold_cluster_key(&session.vault_id())
+        {
             return Ok(invited);
         }
         if !self.wizard.is_interactive {

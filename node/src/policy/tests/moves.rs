@@ -108,8 +108,9 @@ fn a_leaving_node_makes_a_second_copy_if_only_an_unvetted_node_has_the_shard() {
     let key_at = |place: usize| keys.iter().find(|key| world.walk[place] == key.public().into()).unwrap();
     let mut table = table_without(&world, 4);
     // Only a delegate's guest is new.
-    table.merge(&table.delegation_entry(&keys[0], world.walk[0]));
-    let delegate = potluck_proto::cert::Issuer { key: key_at(0), delegation: table.delegation(&world.walk[0]) };
+    table.merge(&table.delegations().delegation_entry(&keys[0], world.walk[0]));
+    let delegate =
+        potluck_proto::cert::Issuer { key: key_at(0), delegation: table.delegations().delegation(&world.walk[0]) };
     let cert = MemberCert::issue(delegate, world.walk[4], "", 0, 0);
     let guest = MemberRecord { cert, ..MemberRecord::clone(world.view.table.record(&world.walk[4]).unwrap()) };
     assert!(table.add_record(guest.sign(key_at(4))));

@@ -180,7 +180,9 @@ impl ClubLife {
         let table = self.table()?;
         Ok(self.friends.iter().position(|friend| {
             let node = cluster.id(friend.machine);
-            cluster.node(friend.machine).is_some() && table.delegation(&node).is_some() && !table.is_stolen(&node)
+            cluster.node(friend.machine).is_some()
+                && table.delegations().delegation(&node).is_some()
+                && !table.losses().is_stolen(&node)
         }))
     }
 

@@ -68,7 +68,7 @@ impl ClubLife {
         let (environment, sockets) = self.desk.processes.environments(&self.desk.cluster, self.desk.device.ip);
         let session = potluck_engine::session::Session::open(&environment(), self.desk.vault.clone(), None).await?;
         session.cluster().refresh().await?;
-        let nodes = session.cluster().status_for_verdict().await;
+        let nodes = session.cluster().reports().status_for_verdict().await;
         session.close().await;
         sockets.close();
         let table = self.table()?;

@@ -101,7 +101,7 @@ impl Damaged {
             let range = block * BLOCK..(block + 1) * BLOCK;
             let stored = &writer.put[&self.stripe][range.start as usize..range.end as usize];
             let is_left = self.can_decode(row) || self.intact.contains(&(row, (block / ROWS) as usize));
-            let is_right = writer.cluster.read(self.stripe, range).await.ok().map(|bytes| bytes == stored);
+            let is_right = writer.cluster.reader().read(self.stripe, range).await.ok().map(|bytes| bytes == stored);
             assert_eq!(is_right, is_left.then_some(true), "seed {}: block {block} of {:?}", seed(), self.intact);
         }
     }
@@ -177,7 +177,7 @@ fn without_parity_a_bad_sector_costs_one_block_until_a_sibling_returns() {
         writer.cluster.refresh().await.unwrap();
         for block in 0..2 * ROWS {
             let range = block * BLOCK..(block + 1) * BLOCK;
-            match writer.cluster.read(stripe, range.clone()).await {
+            match writer.cluster.reader().read(stripe, range.clone()).await {
                 Ok(bytes) => assert!(bytes == writer.put[&stripe][range.start as usize..range.end as usize]),
                 Err(error) => assert!(block % ROWS == 1 && matches!(error, ReadError::Unreadable { .. }), "{block}"),
             }

@@ -400,7 +400,7 @@ fn a_node_that_its_peers_see_is_not_away_for_a_second_of_silence() {
             sleep(Duration::from_millis(1300)).await;
             network.heal();
         };
-        let (nodes, ()) = tokio::join!(session.cluster().status_for_verdict(), mend);
+        let (nodes, ()) = tokio::join!(session.cluster().reports().status_for_verdict(), mend);
         assert!(nodes.iter().all(|node| node.reply().is_some()), "{nodes:?}");
     });
 }
@@ -420,7 +420,7 @@ fn nodes_that_cannot_finish_their_leave_keep_the_newest_head() {
         sleep(seconds(70)).await;
         wipe(&mut cluster, &[0]).await;
         sleep(seconds(60)).await;
-        let heads = session.cluster().read_heads(session.vault_id()).await.heads;
+        let heads = session.cluster().heads().read_heads(session.vault_id()).await.heads;
         assert!(heads.iter().any(|head| head.created_ms + 150_000 > session.now_ms()), "{heads:?}");
     });
 }

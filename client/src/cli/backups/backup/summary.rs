@@ -121,7 +121,7 @@ pub(super) fn print_summary(
         human::size(stats.bytes),
         human::size(done.new_bytes),
         human::pace(stats.bytes, time),
-        human::survival_in_zones(committed.losses_survived, session.cluster().vital_zone()),
+        human::survival_in_zones(committed.losses_survived, session.cluster().writer().vital_zone()),
     ))?;
     Ok(())
 }

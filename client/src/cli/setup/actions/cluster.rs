@@ -105,7 +105,7 @@ pub(crate) fn confirm(ui: &FormDialogue<'_>, ids: &[String]) -> anyhow::Result<(
     let machines = admin.machines(ids);
     let line = |node| {
         let owner = human::name(admin.table.record(node)?.cert.zone().as_bytes());
-        Some(format!("{owner} has the new machine {}.", admin.table.plain_label(node)))
+        Some(format!("{owner} has the new machine {}.", admin.table.names().plain_label(node)))
     };
     let form = Form::new("Confirm the newcomers", "Confirm")
         .say_all(machines.iter().filter_map(line))
@@ -127,8 +127,9 @@ pub(crate) fn remove(
         return ui.show(Form::last("That machine is shut out already"));
     }
     let removal = admin.removal(machines, vaults, ui.context.folder()?.profile()?.vault, for_good)?;
-    let owner = removal.vaults.first().and_then(|vault| admin.table.owner_name(vault));
-    let labels = || Vec::from_iter(removal.machines.iter().map(|node| admin.table.plain_label(node))).join(", ");
+    let owner = removal.vaults.first().and_then(|vault| admin.table.admin_records().owner_name(vault));
+    let labels =
+        || Vec::from_iter(removal.machines.iter().map(|node| admin.table.names().plain_label(node))).join(", ");
     let name = owner.map_or_else(labels, |name| human::name(name.as_bytes()));
     let (title, go, outcome) = if for_good {
         (format!("Shut {name} out"), "Shut it out", format!("{name} is shut out"))
@@ -157,7 +158,7 @@ pub(crate) fn scheme(ui: &FormDialogue<'_>) -> anyhow::Result<()> {
     let own = ui.context.folder()?.profile()?.vault;
     let mut form = Form::question("Safety or room");
     for consequences in choices.iter().map(|choice| &choice.consequences) {
-        let name = admin.table.owner_name(&own);
+        let name = admin.table.admin_records().owner_name(&own);
         let room = consequences.members.iter().find(|member| Some(&member.name[..]) == name);
         form = form.option(
             format!("Survive the loss of {}", human::count(consequences.losses as u64, "machine")),

@@ -81,7 +81,7 @@ pub(crate) fn start(ui: &FormDialogue<'_>) -> anyhow::Result<()> {
 
 /// Returns the bytes that the node with this id stores, if it answers.
 async fn stored_bytes(session: &Session, node: &str) -> Option<u64> {
-    let all = session.cluster().status().await;
+    let all = session.cluster().reports().status().await;
     Some(all.iter().find(|it| it.node.to_string() == node)?.reply()?.used)
 }
 
@@ -133,7 +133,7 @@ pub(crate) fn move_to_disk(ui: &FormDialogue<'_>) -> anyhow::Result<()> {
 pub(crate) async fn join_again(ui: &FormDialogue<'_>) -> anyhow::Result<()> {
     let vault = ui.context.folder()?;
     let profile = vault.profile()?;
-    let holds_key = vault.known_members()?.may_hold_cluster_key(&profile.vault);
+    let holds_key = vault.known_members()?.losses().may_hold_cluster_key(&profile.vault);
     let form = Form::new("Give space on this computer", "Continue");
     let form = if holds_key {
         form.say("With the club’s key, you give space and invite again. This computer will not keep the key.")
