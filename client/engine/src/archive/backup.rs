@@ -165,8 +165,8 @@ impl<'a> Backup<'a> {
         pass.related = Related::of(session, state, &snapshots, &header, &parent);
         pass.is_parent_screened = is_screened(session, &parent);
         pass.dry_run(&session.reader(&state.at(&parent)).with_catalog()).await?;
-        check_quota(session, pass.stats.allocated, reporter).await;
-        Ok(pass.stats)
+        check_quota(session, pass.recorder.stats.allocated, reporter).await;
+        Ok(pass.recorder.stats)
     }
 
     /// Waits for any running backup of the same paths, and then fixes the snapshot's time. From here on, the session
@@ -256,11 +256,11 @@ impl<'a> Backup<'a> {
         if !self.options.reread {
             dedup::avoid_lost(&mut writer, pass.related.trees().chain([parent.files.clone()]).collect()).await;
         }
-        pass.earlier_gaps = session.snapshot_list().gaps(writer.base(), &parent).await;
+        pass.recorder.earlier_gaps = session.snapshot_list().gaps(writer.base(), &parent).await;
         if self.setup.is_some() {
             pass.last_nightly = Box::pin(LastNightly::find(session, writer.base(), &snapshots, &parent)).await;
         }
-        pass.rechecks.follow(&parent, &pass.earlier_gaps);
+        pass.rechecks.follow(&parent, &pass.recorder.earlier_gaps);
 
         // Read the source into the draft.
         reporter.report(Event::Stoppable);
@@ -287,12 +287,12 @@ impl<'a> Backup<'a> {
         let ListedSnapshot { id, snapshot, .. } = pass.keep(&mut writer, &mut work, complete).await?;
         let (entries, bytes) = snapshot.files.map_or((0, 0), |root| (root.count, root.size));
         let committed = writer.commit().await?;
-        pass.rechecks.save(complete, &pass.stats.gaps);
+        pass.rechecks.save(complete, &pass.recorder.stats.gaps);
         if complete {
-            pass.skipped.finish(reporter);
+            pass.recorder.skipped.finish(reporter);
             pass.journal.end();
             if self.setup.is_some()
-                && let Err(error) = pass.use_up_acceptances().and_then(|()| pass.note_disks())
+                && let Err(error) = pass.recorder.use_up_acceptances().and_then(|()| pass.note_disks())
             {
                 tracing::warn!(%error, "cannot note which disks and files were confirmed");
             }
@@ -305,7 +305,15 @@ impl<'a> Backup<'a> {
                 hosts::note(session, host);
             }
         }
-        Ok(BackedUp { id, complete, entries, bytes, new_bytes: snapshot.new_bytes, stats: pass.stats, committed })
+        Ok(BackedUp {
+            id,
+            complete,
+            entries,
+            bytes,
+            new_bytes: snapshot.new_bytes,
+            stats: pass.recorder.stats,
+            committed,
+        })
     }
 
     /// Returns the new snapshot's metadata, without any files.

@@ -119,7 +119,10 @@ pub async fn restore(
 
     let CollectedEvents { mut left_out, has_unreadable_snapshots } = std::mem::take(&mut *collector.0.lock());
     // The statistics also count the files that had no event, such as those in an unreadable part of the tree.
-    let is_counted = |named: &&LeftOutPath| matches!(&named.reason, LeftOutReason::Failed(error) if !matches!(error, FileError::InUse(_)));
+    let is_counted = |named: &&LeftOutPath| match &named.reason {
+        LeftOutReason::Failed(error) => !matches!(error, FileError::InUse(_)),
+        _ => false,
+    };
     left_out.unnamed = stats.left_out.saturating_sub(left_out.paths.iter().filter(is_counted).count() as u64);
     left_out.add_gaps(&gaps);
 

@@ -23,19 +23,18 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::Instant;
 
-use self::gaps::{Lacking, is_scratch};
+use self::gaps::{GapRecorder, is_scratch};
 use self::half_sent::HalfSentFiles;
 pub(super) use self::omissions::LastNightly;
 use self::room::Room;
 use self::versions::ContentSource;
 use self::withheld::WithheldFile;
+use super::Backup;
 use super::links::Links;
 use super::parent::{ParentScan, Unread, is_removed, place_of};
 use super::recheck::Rechecks;
 use super::related::Related;
-use super::skipped::Skipped;
 use super::stat::{if_unchanged, is_unmodified, stamp};
-use super::{Backup, BackupStats};
 use crate::archive::databases;
 use crate::archive::error::{FileError, StoreError};
 use crate::archive::local::{Bounded, allocated_len, is_empty_folder, is_mount_point, open};
@@ -45,7 +44,6 @@ use crate::archive::upload::{OpenStream, checkpoint};
 use crate::archive::vanished::Vanished;
 use crate::archive::walk::{Found, Unreadable, Walk, key_of};
 use crate::local::catalog::journal::Journal;
-use crate::local::choices::Choices;
 use crate::os::metadata::{Stat, kind};
 use crate::os::xattrs::xattrs;
 use crate::os::{FileIdentity, FileMetadata, Xattrs, names, simulated};
@@ -114,23 +112,14 @@ pub(super) struct Pass<'a> {
     /// The parent's files have been searched for secrets, so unchanged files need no search.
     pub(super) is_parent_screened: bool,
     vanished: Vanished,
-    pub(super) skipped: Skipped,
     /// The backed-up paths that do not exist, and the mount points of absent disks.
     missing: Unread,
     links: Links<'a>,
-    /// The parent's gaps.
-    pub(super) earlier_gaps: Gaps,
     pub(super) last_nightly: Option<LastNightly>,
-    /// The user's saved decisions, such as accepted gaps.
-    choices: Choices,
     /// The setup record, until it has been attached to the first folder's entry.
     pub(super) setup: Option<Bytes>,
-    /// Paths that were not read, and still need a stand-in.
-    lacking: Vec<Lacking>,
     /// Files that contain a secret, and still need a stand-in.
     withheld: Vec<WithheldFile>,
-    /// The number of paths that were reported as left out.
-    reported: u64,
     /// The keys of journals that were handled with their database, each with whether the draft's entry must be kept.
     logs: BTreeMap<Bytes, bool>,
     /// The time spent on copying files that never stopped changing.
@@ -139,7 +128,7 @@ pub(super) struct Pass<'a> {
     /// Device numbers in order of first appearance.
     file_systems: Vec<u64>,
     steps: VecDeque<QueuedChange>,
-    /// The number of `steps` that are files being read.
+    /// The number of queued changes that are files being read.
     reading: usize,
     /// The total size of the files that were opened before the free space was checked.
     opened: u64,
@@ -147,7 +136,7 @@ pub(super) struct Pass<'a> {
     lost: u64,
     /// A stream cannot be read twice, so such a pass must not be repeated.
     pub(super) has_opened_stream: bool,
-    pub(super) stats: BackupStats,
+    pub(super) recorder: GapRecorder<'a>,
     /// Records how far large files were uploaded, so that an interrupted backup can resume within them.
     pub(super) journal: Journal,
     half_sent: HalfSentFiles,
@@ -176,16 +165,11 @@ impl<'a> Pass<'a> {
             related: Related::default(),
             is_parent_screened: false,
             vanished: Vanished::default(),
-            skipped: Skipped::of(backup.session.folder().path(), &backup.source.paths),
             missing: Unread::default(),
             links: backup.source.links(),
-            earlier_gaps: Gaps::default(),
             last_nightly: None,
-            choices: Choices::of(backup.session.folder()),
             setup: None,
-            lacking: Vec::new(),
             withheld: Vec::new(),
-            reported: 0,
             logs: BTreeMap::new(),
             waited: Duration::ZERO,
             room: Room::Enough,
@@ -195,11 +179,11 @@ impl<'a> Pass<'a> {
             opened: 0,
             lost: 0,
             has_opened_stream: false,
-            stats: BackupStats::default(),
+            recorder: GapRecorder::new(backup, reporter),
         };
         for Unreadable { path, error } in &backup.source.missing {
             pass.missing.add(path);
-            pass.cannot_list(path, io::Error::new(error.kind(), error.to_string()), true);
+            pass.recorder.cannot_list(path, io::Error::new(error.kind(), error.to_string()), true);
         }
         pass
     }
@@ -256,7 +240,7 @@ impl<'a> Pass<'a> {
             }
             if listing.next().await?.is_some() || self.related.had_files(&key, is_in_parent, false).await {
                 self.missing.add(root);
-                self.lacks_disk(root);
+                self.recorder.lacks_disk(root);
             }
         }
         Ok(())
@@ -274,7 +258,7 @@ impl<'a> Pass<'a> {
                 && !self.missing.has(&key)
             {
                 self.missing.add(&place);
-                self.lacks_disk(&place);
+                self.recorder.lacks_disk(&place);
             }
         }
     }
@@ -282,7 +266,7 @@ impl<'a> Pass<'a> {
     /// Reports the absent disks that the scan of the parent has found.
     fn report_disks(&mut self, parent: &mut ParentScan<'_>) {
         for mount_point in parent.absent.drain(..) {
-            self.lacks_disk(&mount_point);
+            self.recorder.lacks_disk(&mount_point);
         }
     }
 
@@ -312,7 +296,7 @@ impl<'a> Pass<'a> {
                 Ok(found) => {
                     let bytes = found.size();
                     let (old, gone) = parent.until(Some(&found.key.clone().into())).await?;
-                    self.stats.gone += gone.len() as u64;
+                    self.recorder.stats.gone += gone.len() as u64;
                     if parent.lacks_disk(&found, old.as_ref()).await?
                         || found.metadata.is_placeholder()
                         || (found.is_tagged && self.keeps_tagged_folder(&mut parent, &found).await?)
@@ -326,33 +310,22 @@ impl<'a> Pass<'a> {
                     }
                     let same = self.known(old.as_ref(), &found).await.is_some();
                     let to_read = if same { 0 } else { bytes };
-                    self.count(old.is_some(), same, to_read);
-                    self.stats.allocated += to_read.min(allocated_len(&found.metadata));
+                    self.recorder.count(old.is_some(), same, to_read);
+                    self.recorder.stats.allocated += to_read.min(allocated_len(&found.metadata));
                     Progress::add(&self.backup.progress.bytes_read, bytes);
                 }
                 Err(unreadable) => {
                     parent.unread.add(&unreadable.path);
-                    self.cannot_list(&unreadable.path, unreadable.error, false);
-                    self.lacking.clear();
+                    self.recorder.cannot_list(&unreadable.path, unreadable.error, false);
+                    self.recorder.lacking.clear();
                 }
             }
         }
-        self.stats.gone += parent.until(None).await?.1.len() as u64;
+        self.recorder.stats.gone += parent.until(None).await?.1.len() as u64;
         self.report_disks(&mut parent);
         self.report_walk(&walk);
-        self.stats.gaps = Gaps::default();
+        self.recorder.stats.gaps = Gaps::default();
         Ok(())
-    }
-
-    /// Adds a path to the statistics.
-    fn count(&mut self, was_there: bool, same: bool, bytes: u64) {
-        let counter = match (was_there, same) {
-            (_, true) => &mut self.stats.unchanged,
-            (true, false) => &mut self.stats.changed,
-            (false, false) => &mut self.stats.new,
-        };
-        *counter += 1;
-        self.stats.bytes += bytes;
     }
 
     pub(super) fn stopped(&self) -> bool {
@@ -375,7 +348,7 @@ impl<'a> Pass<'a> {
                 Ok(found) => self.found(writer, work, &mut parent, found).await?,
                 Err(unreadable) => {
                     parent.unread.add(&unreadable.path);
-                    self.cannot_list(&unreadable.path, unreadable.error, named.contains(&unreadable.path));
+                    self.recorder.cannot_list(&unreadable.path, unreadable.error, named.contains(&unreadable.path));
                 }
             }
             self.report_disks(&mut parent);
@@ -392,14 +365,14 @@ impl<'a> Pass<'a> {
             self.add_gaps_of_erased_names();
         }
         self.drain(writer, work, 0).await?;
-        self.add_gaps_of(&walk);
+        self.recorder.add_gaps_of(&walk);
         self.stand_in(writer, work, reader).await
     }
 
     /// Queues the removal of deleted paths from the draft.
     fn gone(&mut self, mut keys: Vec<Bytes>) {
         keys.retain(|key| self.logs.get(key) != Some(&true));
-        self.stats.gone += keys.len() as u64;
+        self.recorder.stats.gone += keys.len() as u64;
         self.steps.extend(keys.into_iter().map(|key| QueuedChange::Done(key, None)));
     }
 
@@ -413,8 +386,8 @@ impl<'a> Pass<'a> {
     ) -> Result<Option<Option<Entry>>, SessionError> {
         let key = Bytes::from(found.key.clone());
         if let Err(error) = check_key(&key) {
-            if self.gap(GapKind::Unreadable, &found.path, found.size(), false) {
-                self.leave_out(&found.path, FileError::Session(error.into()));
+            if self.recorder.gap(GapKind::Unreadable, &found.path, found.size(), false) {
+                self.recorder.leave_out(&found.path, FileError::Session(error.into()));
             }
             return Ok(None);
         }
@@ -448,7 +421,7 @@ impl<'a> Pass<'a> {
             found.provenance.altered_ns = Some(found.metadata.mtime_ns());
         }
         if found.metadata.is_placeholder() {
-            self.is_in_cloud(found, old.as_ref());
+            self.recorder.is_in_cloud(found, old.as_ref());
             return Ok(None);
         }
         if found.metadata.is_file() && self.logs.contains_key(&key) {
@@ -456,9 +429,9 @@ impl<'a> Pass<'a> {
             return Ok(None);
         }
         if found.metadata.is_symlink()
-            && self.links.target_outside(&found.path, found.place(), &self.earlier_gaps).is_some()
+            && self.links.target_outside(&found.path, found.place(), &self.recorder.earlier_gaps).is_some()
         {
-            self.gap(GapKind::Link, &found.path, 0, false);
+            self.recorder.gap(GapKind::Link, &found.path, 0, false);
         }
         Ok(Some(old))
     }
@@ -507,12 +480,12 @@ impl<'a> Pass<'a> {
             return Ok(());
         }
         if is_same {
-            self.count(true, true, 0);
+            self.recorder.count(true, true, 0);
             Progress::add(&self.backup.progress.bytes_read, found.size());
             return Ok(());
         }
         if is_to_read && !self.fits(&found, writer, parent.reader).await? {
-            self.lacks_room(&found);
+            self.recorder.lacks_room(&found);
             return Ok(());
         }
 
@@ -529,7 +502,7 @@ impl<'a> Pass<'a> {
                 self.reading += 1;
             }
             Ok((mut entry, None)) => {
-                self.count(old.is_some(), known.is_some() || (is_unchanged && setup.is_some()), 0);
+                self.recorder.count(old.is_some(), known.is_some() || (is_unchanged && setup.is_some()), 0);
                 if let Some(known) = known.filter(|known| known.kind == Kind::File) {
                     Progress::add(&self.backup.progress.bytes_read, known.size);
                     (entry.size, entry.content) = (known.size, known.content);
@@ -542,7 +515,7 @@ impl<'a> Pass<'a> {
             Err(error) if self.vanished.has(&found.path, found.origin, &error) => {
                 self.gone(Vec::from_iter(old.map(|_| key)))
             }
-            Err(error) => self.cannot_read(&found, error, old.as_ref()),
+            Err(error) => self.recorder.cannot_read(&found, error, old.as_ref()),
         }
         Ok(())
     }
@@ -582,9 +555,9 @@ impl<'a> Pass<'a> {
         let lacking = if found.above { None } else { lacking };
         let lacks_xattrs = lacking.is_some();
         if let Some(reason) = lacking
-            && self.gap(GapKind::Attributes, &found.path, 0, false)
+            && self.recorder.gap(GapKind::Attributes, &found.path, 0, false)
         {
-            self.leave_out(&found.path, reason);
+            self.recorder.leave_out(&found.path, reason);
         }
         let (ctime_ns, inode) = stamp(metadata);
         let attributes = Attributes {
@@ -611,15 +584,6 @@ impl<'a> Pass<'a> {
         found.provenance.give(&mut entry);
         attributes.give(&mut entry);
         Ok(entry)
-    }
-
-    /// Builds a regular file's entry with only its mode and modification time.
-    fn bare_entry(Found { metadata, .. }: &Found) -> Entry {
-        Entry {
-            mode: metadata.mode() & 0o7777,
-            mtime_ns: metadata.mtime_ns(),
-            ..Entry::inline(Kind::File, Bytes::new())
-        }
     }
 
     /// Returns a file system's number within this backup. Device numbers are not stored, as they may change at reboot.
@@ -670,7 +634,7 @@ impl<'a> Pass<'a> {
         entry: Entry,
         content: Taken,
     ) -> Result<(), SessionError> {
-        self.count(was_there, false, content.size());
+        self.recorder.count(was_there, false, content.size());
         Progress::add(&self.backup.progress.files, 1);
         self.half_sent.remove(writer, &mut work.draft, &key).await?;
         writer.draw_file(&mut work.draft, key, entry, content).await
@@ -691,10 +655,10 @@ impl<'a> Pass<'a> {
             Ok(content) => return Ok(Some(content)),
             Err(SessionError::OverQuota(_)) => {
                 self.room = Room::used_up(self.backup.session);
-                self.lacks_room(found);
+                self.recorder.lacks_room(found);
             }
             Err(SessionError::Source(error)) => match Secret::behind(&error) {
-                None => self.cannot_read(found, error, old),
+                None => self.recorder.cannot_read(found, error, old),
                 Some(secret) => self.withheld.push(WithheldFile { found: found.clone(), secret }),
             },
             Err(error) => return Err(error),
@@ -753,7 +717,7 @@ impl<'a> Pass<'a> {
             return Ok(());
         }
         (entry.mode, entry.mtime_ns) = (0o600, work.header.time_ms as i64 * 1_000_000);
-        self.count(old.is_some(), false, entry.size);
+        self.recorder.count(old.is_some(), false, entry.size);
         Ok(writer.draw(&mut work.draft, key, Some(entry)).await?)
     }
 
@@ -765,18 +729,18 @@ impl<'a> Pass<'a> {
         complete: bool,
     ) -> Result<ListedSnapshot, SessionError> {
         if complete {
-            self.add_unrecovered();
+            self.recorder.add_unrecovered();
             self.half_sent.clear(writer, &mut work.draft).await?;
         }
         let header = Snapshot {
             complete,
-            left_out: self.stats.gaps.open().map(|gap| gap.count).sum(),
+            left_out: self.recorder.stats.gaps.open().map(|gap| gap.count).sum(),
             new_bytes: self.backup.progress.bytes_new.load(Ordering::Relaxed),
             took_ms: work.begun.elapsed().as_millis() as u64,
             ..work.header.clone()
         };
         if complete {
-            writer.draw_gaps(&mut work.draft, &self.stats.gaps, header.time_ms).await?;
+            writer.draw_gaps(&mut work.draft, &self.recorder.stats.gaps, header.time_ms).await?;
         }
         let listed = writer.keep(&mut work.draft, header, work.replaces.take()).await?;
         work.replaces = Some(listed.key.clone());

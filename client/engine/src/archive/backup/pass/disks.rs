@@ -134,7 +134,8 @@ impl Pass<'_> {
 
         let census =
             FileCensus::take(reader, &found.key, if known.is_some() { u64::MAX } else { MATCHES_FOR_PROOF }).await?;
-        let is_confirmed = |kind| self.choices.judge(Gap::new(kind, &names::stored(&found.path), 0, false)).accepted;
+        let is_confirmed =
+            |kind| self.recorder.choices.judge(Gap::new(kind, &names::stored(&found.path), 0, false)).accepted;
         let Some(kind) = census.gap(known.is_some()).filter(|_| !UNCONFIRMED_DISK_GAPS.into_iter().any(is_confirmed))
         else {
             return Ok(true);
@@ -150,14 +151,14 @@ impl Pass<'_> {
         if is_read {
             found.provenance.disk = known;
             parent.cloned.add(&found.path);
-            self.gap(kind, &found.path, 0, true);
+            self.recorder.gap(kind, &found.path, 0, true);
         } else {
             parent.missing.add(&found.path);
-            self.stats.lacks_root = true;
-            self.lacks(kind, &found.path, None);
+            self.recorder.stats.lacks_root = true;
+            self.recorder.lacks(kind, &found.path, None);
         }
         let reason = "another disk is mounted there, so the earlier disk's files stay: see 'potluck gaps'";
-        self.leave_out(&found.path, FileError::Unsupported(reason.into()));
+        self.recorder.leave_out(&found.path, FileError::Unsupported(reason.into()));
         Ok(is_read)
     }
 
@@ -167,6 +168,7 @@ impl Pass<'_> {
         let vault = self.backup.session.folder();
         let own = potluck_sys::os::canonical(vault.of_computer())?;
         let gaps = self
+            .recorder
             .stats
             .gaps
             .all()

@@ -9,9 +9,11 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 
 use super::{Pass, Work};
+use crate::archive::backup::skipped::Skipped;
+use crate::archive::backup::{Backup, BackupStats};
 use crate::archive::databases;
 use crate::archive::error::FileError;
-use crate::archive::report::Event;
+use crate::archive::report::{Event, Reporter};
 use crate::archive::walk::{Found, Walk, key_of};
 use crate::file_group::JOURNAL_SUFFIXES;
 use crate::known_paths::PathKind;
@@ -21,7 +23,7 @@ use crate::os::{FileMetadata, names};
 use crate::session::{Reader, SessionError, Writer};
 use crate::vault::attributes::Attributes;
 use crate::vault::entry::Entry;
-use crate::vault::gaps::{Gap, GapKind, is_within};
+use crate::vault::gaps::{Gap, GapKind, Gaps, is_within};
 use crate::vault::path;
 
 /// Accepting a gap of these kinds applies only to the current state of the file or disk, not to a later incident.
@@ -46,7 +48,47 @@ pub(super) fn is_scratch(key: &[u8]) -> bool {
 fn journal_suffixes_of(entry: &Entry) -> &'static [&'static str] {
     if databases::may_be_one(entry.size) { &JOURNAL_SUFFIXES } else { &[] }
 }
-impl Pass<'_> {
+/// Collects the gaps and the statistics of one pass, and reports the paths that are left out.
+pub(in crate::archive::backup) struct GapRecorder<'a> {
+    backup: &'a Backup<'a>,
+    reporter: &'a dyn Reporter,
+    /// The user's saved decisions, such as accepted gaps.
+    pub(super) choices: Choices,
+    /// The parent's gaps.
+    pub(in crate::archive::backup) earlier_gaps: Gaps,
+    pub(in crate::archive::backup) skipped: Skipped,
+    /// Paths that were not read, and still need a stand-in.
+    pub(super) lacking: Vec<Lacking>,
+    /// The number of paths that were reported as left out.
+    reported: u64,
+    pub(in crate::archive::backup) stats: BackupStats,
+}
+
+impl<'a> GapRecorder<'a> {
+    pub(super) fn new(backup: &'a Backup<'a>, reporter: &'a dyn Reporter) -> Self {
+        Self {
+            backup,
+            reporter,
+            choices: Choices::of(backup.session.folder()),
+            earlier_gaps: Gaps::default(),
+            skipped: Skipped::of(backup.session.folder().path(), &backup.source.paths),
+            lacking: Vec::new(),
+            reported: 0,
+            stats: BackupStats::default(),
+        }
+    }
+
+    /// Adds a path to the statistics.
+    pub(super) fn count(&mut self, was_there: bool, same: bool, bytes: u64) {
+        let counter = match (was_there, same) {
+            (_, true) => &mut self.stats.unchanged,
+            (true, false) => &mut self.stats.changed,
+            (false, false) => &mut self.stats.new,
+        };
+        *counter += 1;
+        self.stats.bytes += bytes;
+    }
+
     /// Records a gap. Returns whether it is open.
     pub(super) fn gap(&mut self, kind: GapKind, path: &Path, bytes: u64, has_stand_in: bool) -> bool {
         let gap = self.choices.judge(Gap::new(kind, &names::stored(path), bytes, has_stand_in));
@@ -190,7 +232,9 @@ impl Pass<'_> {
             self.stats.left_out += 1;
         }
     }
+}
 
+impl Pass<'_> {
     /// Records the gaps of all queued paths, and gives each its stand-in.
     ///
     /// The draft already has the parent's version. A newer version from this device's backups of other paths replaces
@@ -202,7 +246,7 @@ impl Pass<'_> {
         parent: &Reader,
     ) -> Result<(), SessionError> {
         self.settle_withheld(writer, work, parent).await?;
-        for Lacking { kind, path, size } in std::mem::take(&mut self.lacking) {
+        for Lacking { kind, path, size } in std::mem::take(&mut self.recorder.lacking) {
             let key = Bytes::from(key_of(&path, false));
             let folder = Bytes::from(key_of(&path, true));
             // A journal is taken over only together with its database.
@@ -245,10 +289,12 @@ impl Pass<'_> {
 
             // Carry the folder's remarks over. Otherwise they would be shown again whenever its disk returns.
             let name = String::from_utf8_lossy(&names::stored(&path)).into_owned();
-            for remark in self.earlier_gaps.remarks().open().filter(|it| size.is_none() && is_within(&it.path, &name)) {
-                self.stats.gaps.add(Gap { accepted: true, ..remark.clone() });
+            for remark in
+                self.recorder.earlier_gaps.remarks().open().filter(|it| size.is_none() && is_within(&it.path, &name))
+            {
+                self.recorder.stats.gaps.add(Gap { accepted: true, ..remark.clone() });
             }
-            self.gap(kind, &path, bytes, is_stored);
+            self.recorder.gap(kind, &path, bytes, is_stored);
         }
         Ok(())
     }

@@ -17,6 +17,7 @@ use crate::archive::local::{Bounded, open};
 use crate::archive::report::Event;
 use crate::archive::walk::Found;
 use crate::file_group::JOURNAL_SUFFIXES;
+use crate::os::FileMetadata;
 use crate::os::metadata::{Stat, lstat};
 use crate::session::write::dedup;
 use crate::session::{Reader, SessionError, Taken, Writer};
@@ -42,6 +43,11 @@ fn is_named_log(key: &[u8]) -> bool {
 /// Returns the current metadata of a path, if it is a regular file.
 fn current_metadata(found: &Found) -> Option<Stat> {
     lstat(found.place()).ok().filter(|metadata| metadata.is_file())
+}
+
+/// Builds a regular file's entry with only its mode and modification time.
+fn bare_entry(Found { metadata, .. }: &Found) -> Entry {
+    Entry { mode: metadata.mode() & 0o7777, mtime_ns: metadata.mtime_ns(), ..Entry::inline(Kind::File, Bytes::new()) }
 }
 
 impl Pass<'_> {
@@ -84,7 +90,7 @@ impl Pass<'_> {
         for GroupMember { found, old } in &members[1..] {
             let stays = !is_skipped || old.is_some();
             self.logs.insert(found.key.clone().into(), stays);
-            self.stats.unchanged += u64::from(is_skipped && stays);
+            self.recorder.stats.unchanged += u64::from(is_skipped && stays);
         }
         if is_skipped {
             return Ok(false);
@@ -92,7 +98,7 @@ impl Pass<'_> {
 
         for member in members.iter().filter(|member| current_metadata(&member.found).is_some()) {
             if !self.fits(&member.found, writer, parent).await? {
-                self.lacks_room(found);
+                self.recorder.lacks_room(found);
                 return Ok(true);
             }
         }
@@ -157,7 +163,7 @@ impl Pass<'_> {
             };
             found.metadata = metadata;
             // A journal that its program has deleted meanwhile has no attributes to read.
-            let entry = self.entry(found).unwrap_or_else(|_| Self::bare_entry(found));
+            let entry = self.entry(found).unwrap_or_else(|_| bare_entry(found));
             let source = match file {
                 Ok(file) => self.prepare(writer, file, found),
                 Err(_) if found.size() == 0 && !stored.is_empty() => {
@@ -165,7 +171,7 @@ impl Pass<'_> {
                     continue;
                 }
                 Err(error) => {
-                    self.cannot_read(&members[0].found, error, members[0].old.as_ref());
+                    self.recorder.cannot_read(&members[0].found, error, members[0].old.as_ref());
                     return Ok(());
                 }
             };
@@ -188,7 +194,7 @@ impl Pass<'_> {
             match stored {
                 Some((entry, content)) => self.draw_file(writer, work, (key, old.is_some()), entry, content).await?,
                 None if old.is_some_and(|old| old.kind == Kind::File) => {
-                    self.stats.gone += 1;
+                    self.recorder.stats.gone += 1;
                     writer.draw(&mut work.draft, key, None).await?;
                 }
                 None => {}
@@ -201,8 +207,8 @@ impl Pass<'_> {
     fn doubt(&mut self, found: &Found, old: Option<&Entry>, entry: &mut Entry) {
         let has_consistent_version = old.is_some_and(|old| Attributes::doubt(old).unwrap_or(true));
         Attributes::give_doubt(entry, has_consistent_version);
-        if self.gap(GapKind::Changed, &found.path, found.size(), has_consistent_version) {
-            self.stats.left_out += 1;
+        if self.recorder.gap(GapKind::Changed, &found.path, found.size(), has_consistent_version) {
+            self.recorder.stats.left_out += 1;
             self.reporter.report(Event::ChangedWhileRead(&found.path));
         }
     }

@@ -114,24 +114,24 @@ impl Pass<'_> {
         parent: &mut ParentScan<'_>,
         folder: &Found,
     ) -> Result<bool, SessionError> {
-        let gap = self.choices.judge(Gap::new(GapKind::Cache, &names::stored(&folder.path), 0, false));
+        let gap = self.recorder.choices.judge(Gap::new(GapKind::Cache, &names::stored(&folder.path), 0, false));
         if gap.accepted || comes_and_goes(&folder.key, b"") {
             return Ok(false);
         }
         let is_earlier = |it: &&Gap| it.kind == GapKind::Cache && it.path == gap.path;
         let nightly_gaps = self.last_nightly.iter().flat_map(|nightly| nightly.gaps.all());
-        let earlier = Vec::from_iter(self.earlier_gaps.all().iter().chain(nightly_gaps).filter(is_earlier));
+        let earlier = Vec::from_iter(self.recorder.earlier_gaps.all().iter().chain(nightly_gaps).filter(is_earlier));
         let was_remarked = earlier.iter().any(|it| it.accepted);
         let had_stand_in = earlier.iter().any(|it| it.stand_ins > 0);
         if had_stand_in || self.was_stored_untagged(parent.reader, &folder.key).await? {
             parent.missing.add(&folder.path);
-            self.lacks(GapKind::Cache, &folder.path, None);
+            self.recorder.lacks(GapKind::Cache, &folder.path, None);
             return Ok(true);
         }
         if looks_like_project(folder.place()) {
-            self.gap(GapKind::Cache, &folder.path, 0, false);
+            self.recorder.gap(GapKind::Cache, &folder.path, 0, false);
         } else if self.backup.setup.is_some() && (was_remarked || has_precious_file(folder.place(), SEARCH_DEPTH)) {
-            self.remark(GapKind::Cache, &folder.path);
+            self.recorder.remark(GapKind::Cache, &folder.path);
         }
         Ok(false)
     }
@@ -153,7 +153,7 @@ impl Pass<'_> {
     /// a new file, or the erased one as saved again by an editor. Only the user can know which.
     pub(super) fn add_gaps_of_erased_names(&mut self) {
         let source = self.backup.source;
-        for erased in self.choices.erased.clone() {
+        for erased in self.recorder.choices.erased.clone() {
             let Some(erased_ms) = erased.erased_ms else { continue };
             for path in erased.excluded.iter().filter(|path| source.roots.iter().any(|root| path.starts_with(root))) {
                 let Ok(metadata) = lstat(path) else { continue };
@@ -161,7 +161,12 @@ impl Pass<'_> {
                 let created_ns = birth_ns(&metadata).or(metadata.is_file().then(|| metadata.mtime_ns()));
                 let is_new = created_ns.is_some_and(|ns| u64::try_from(ns / 1_000_000).is_ok_and(|ms| ms > erased_ms));
                 if is_new && !is_fleeting(&key) && source.filter.patterns.matches(&key) {
-                    self.gap(GapKind::Excluded, path, if metadata.is_file() { metadata.len() } else { 0 }, false);
+                    self.recorder.gap(
+                        GapKind::Excluded,
+                        path,
+                        if metadata.is_file() { metadata.len() } else { 0 },
+                        false,
+                    );
                 }
             }
         }

@@ -128,7 +128,7 @@ impl Pass<'_> {
                 });
                 let journal = estimate_journal(self.backup.session);
                 if self.estimate_exceeds(&found.key, (new, room), &journal, (writer, parent)).await? {
-                    self.stats.meets_full_nodes = on_disks.is_some();
+                    self.recorder.stats.meets_full_nodes = on_disks.is_some();
                     let reserve =
                         if on_disks.is_some() { self.backup.session.capacity().reserve_on_disks() } else { reserve };
                     self.room = Room::Short(Ration::of(&sizes, room, reserve), journal.into());

@@ -54,7 +54,7 @@ impl Pass<'_> {
             moved = Box::pin(self.follow_move(found)).await;
         }
         if let Some(MovedFile { stored, finding }) = moved {
-            if finding == Finding::Altered && self.remark(GapKind::Altered, &found.path) {
+            if finding == Finding::Altered && self.recorder.remark(GapKind::Altered, &found.path) {
                 found.provenance.altered_ns = Some(found.metadata.mtime_ns());
             }
             return self.content_source(found, finding, &stored, Some(stored.clone()));
@@ -71,7 +71,7 @@ impl Pass<'_> {
             _ => [stored].into_iter().chain(old).find_map(|entry| Provenance::of(entry).altered_ns),
         };
         let altered_ns = found.provenance.altered_ns.or(altered_ns);
-        let is_remarked = altered_ns.is_some() && self.remark(GapKind::Altered, &found.path);
+        let is_remarked = altered_ns.is_some() && self.recorder.remark(GapKind::Altered, &found.path);
         found.provenance.altered_ns = if is_remarked { altered_ns } else { None };
         self.content_source(found, finding, stored, other.as_ref().map(|(_, entry)| entry.clone()))
     }
@@ -88,7 +88,7 @@ impl Pass<'_> {
         match finding {
             Finding::Same if !self.backup.options.reread => ContentSource::Stored(stored.clone()),
             Finding::Nothing | Finding::Same => ContentSource::Undecided,
-            Finding::Damaged if self.keeps_sound_version(found) => {
+            Finding::Damaged if self.recorder.keeps_sound_version(found) => {
                 self.steps.extend(stand_in.map(|entry| QueuedChange::Done(found.key.clone().into(), Some(entry))));
                 ContentSource::SoundVersion
             }

@@ -124,12 +124,12 @@ impl Pass<'_> {
             {
                 stand_in = Some(newer);
             }
-            let is_open = self.gap(GapKind::Secret, &found.path, found.size(), stand_in.is_some());
-            self.stats.left_out += u64::from(is_open);
+            let is_open = self.recorder.gap(GapKind::Secret, &found.path, found.size(), stand_in.is_some());
+            self.recorder.stats.left_out += u64::from(is_open);
         } else {
             stand_in = None;
         }
-        self.stats.gone += u64::from(is_in_parent && stand_in.is_none());
+        self.recorder.stats.gone += u64::from(is_in_parent && stand_in.is_none());
         Ok(stand_in)
     }
 
