@@ -1,7 +1,8 @@
-//! Translates the kernel's requests for the volume, and decides nothing.
+//! Implements fuser's `Filesystem` trait by forwarding each of the kernel's requests to the volume.
 //!
-//! A request that can be answered at once is answered on its FUSE thread. One that must wait becomes a task.
-//! Locks are left to the kernel, which keeps them within one mount.
+//! A request that can be answered immediately is answered on its FUSE thread. One that must wait becomes a Tokio task.
+//! File locks are left to the kernel, which enforces them within one mount. A *stream* is a handle that bypasses the
+//! page cache; the volume chooses that for files which are probably read or written only once.
 
 use std::ffi::OsStr;
 use std::future::Future;
@@ -21,7 +22,7 @@ use potluck_engine::vault::entry::{Entry, Kind, TARGET_LIMIT};
 use potluck_engine::volume::view::{
     Access, Caller, Line, Listing, NAME_MAX, New, Nodes, SetStat, Stat, Stop, View, XattrRule,
 };
-use potluck_engine::volume::{Volume, VolumeError};
+use potluck_engine::volume::{Volume, VolumeError, VolumeTotals};
 use potluck_proto::sync::Mutex;
 use rustix::fs::OFlags;
 use tokio::runtime::Handle;
@@ -33,27 +34,27 @@ use super::translate::{attributes, file_type, requested};
 use super::waiter::Waiter;
 use super::writers::OpenWriters;
 
-/// Most requests that wait at once.
-const AT_ONCE: usize = 256;
+/// The maximum number of requests that wait concurrently.
+const MAX_WAITING_REQUESTS: usize = 256;
 
-/// Most reads for the kernel's cache that wait at once. With its default of 12, a few programs that wait for the
-/// cluster would hold up the reads of cached files.
+/// The maximum number of background requests, such as read-ahead. With the default of 12, a few programs that wait for
+/// the cluster would block the reads of cached files.
 #[cfg(target_os = "linux")]
-const IN_BACKGROUND: u16 = 192;
+const MAX_BACKGROUND_REQUESTS: u16 = 192;
 
-/// Block size reported by `statfs`, in bytes.
-const BLOCK: u32 = 4096;
+/// The block size that `statfs` reports, in bytes.
+const BLOCK_SIZE: u32 = 4096;
 
-/// The kernel keeps a file's pages, because other content always has another inode.
-const OPENED: FopenFlags = FopenFlags::FOPEN_KEEP_CACHE;
+/// The flags of a normal handle. The kernel may keep cached pages, because new content always gets a new inode.
+const CACHED_OPEN_FLAGS: FopenFlags = FopenFlags::FOPEN_KEEP_CACHE;
 
-/// This bit of a handle says that its reads and writes bypass the page cache.
+/// This bit of a handle marks that its reads and writes bypass the page cache.
 const DIRECT_HANDLE: u64 = 1 << 63;
 
-/// From this version on, Linux drops the pages that a reader has cached during a write past the cache.
+/// From this version on, Linux invalidates the pages that a reader has cached during a direct write.
 const COHERENT_LINUX: [u32; 2] = [6, 19];
 
-/// A volume as the kernel sees it.
+/// The FUSE file system for a volume.
 pub(super) struct Mounted {
     volume: Arc<Volume>,
     runtime: Handle,
@@ -62,20 +63,20 @@ pub(super) struct Mounted {
     writers: Arc<OpenWriters>,
     page_cache: PageCache,
     suspend: SuspendWatch,
-    /// The flags of a stream. It goes past the kernel's cache, if the kernel can still map such a file.
-    streamed: FopenFlags,
+    /// The flags of a stream. They include direct I/O if the kernel can still `mmap` such a file.
+    stream_flags: FopenFlags,
     /// Whether a writer may be a stream.
     streams_writes: bool,
     /// Dropped at the end of the mount.
     ended: Mutex<Option<oneshot::Sender<()>>>,
 }
 
-/// Runs `$work` with `$volume` while `$waiter` waits. Sends its error to `$reply`, or evaluates `$send` with its value.
+/// Runs `$work` on behalf of `$waiter`. On success it evaluates `$send`, and otherwise replies with the error.
 macro_rules! answer {
     ($mounted:ident, $waiter:expr, $reply:ident, |$volume:ident| $work:expr, |$value:pat_param| $send:expr) => {{
         let ($volume, waiter) = ($mounted.volume.clone(), Waiter::from($waiter));
         let suspend = $mounted.suspend.clone();
-        $mounted.begin(async move {
+        $mounted.dispatch(async move {
             let done = waiter.unless_stopped(&suspend, $work).await;
             match done {
                 Ok($value) => $send,
@@ -85,13 +86,13 @@ macro_rules! answer {
     }};
 }
 
-/// The first two numbers of a kernel's release.
+/// Parses the major and minor version from a kernel's release string.
 fn version(release: &str) -> [u32; 2] {
     let mut numbers = release.split(|letter: char| !letter.is_ascii_digit()).map(|part| part.parse().unwrap_or(0));
     [(); 2].map(|()| numbers.next().unwrap_or(0))
 }
 
-/// Only a mount with mapped ids has callers without one, and this mount asks for none.
+/// Only an ID-mapped mount has callers without IDs, and this mount does not request that.
 fn caller(request: &Request) -> Caller {
     Caller { uid: request.uid().unwrap_or(u32::MAX), gid: request.gid().unwrap_or(u32::MAX) }
 }
@@ -101,8 +102,8 @@ fn new(owner: Owner, parent: INodeNo, name: &OsStr, entry: Entry, mode: Mode) ->
     New { parent: parent.0, name: name.as_bytes().into(), entry: Entry { mode: mode.bits().into(), ..entry }, caller }
 }
 
-/// Marks the handle of a file that is opened with these flags.
-fn marked(handle: FileHandle, flags: FopenFlags) -> FileHandle {
+/// Sets `DIRECT_HANDLE` in a handle if `flags` ask for direct I/O.
+fn tag_handle(handle: FileHandle, flags: FopenFlags) -> FileHandle {
     FileHandle(if flags.contains(FopenFlags::FOPEN_DIRECT_IO) { handle.0 | DIRECT_HANDLE } else { handle.0 })
 }
 
@@ -114,8 +115,8 @@ fn owned(name: &OsStr) -> Bytes {
     Bytes::copy_from_slice(name.as_bytes())
 }
 
-/// Runs an operation once the staging has room for `len` bytes.
-async fn growing<T>(
+/// Runs an operation once the staging has space for `len` bytes.
+async fn run_with_space<T>(
     volume: &Volume,
     len: usize,
     operation: impl FnMut(&mut View) -> Result<T, Stop>,
@@ -125,7 +126,10 @@ async fn growing<T>(
 }
 
 /// Runs an operation that stages no data.
-async fn changing<T>(volume: &Volume, operation: impl FnMut(&mut View) -> Result<T, Stop>) -> Result<T, VolumeError> {
+async fn run_with_memory<T>(
+    volume: &Volume,
+    operation: impl FnMut(&mut View) -> Result<T, Stop>,
+) -> Result<T, VolumeError> {
     volume.make_memory().await;
     volume.with(operation).await
 }
@@ -134,10 +138,10 @@ async fn set_stat(volume: &Volume, ino: u64, set: SetStat, caller: Caller) -> Re
     if set.size == Some(0) {
         volume.make_room_to_save(ino).await?;
     }
-    changing(volume, |view| view.set_stat(ino, set, caller)).await
+    run_with_memory(volume, |view| view.set_stat(ino, set, caller)).await
 }
 
-/// A program first asks for the length, with a `size` of 0.
+/// Replies with an extended attribute. A `size` of 0 asks only for its length.
 fn send_xattr(reply: ReplyXattr, size: u32, bytes: &[u8]) {
     match bytes.len() as u32 {
         len if size == 0 => reply.size(len),
@@ -149,7 +153,7 @@ fn send_xattr(reply: ReplyXattr, size: u32, bytes: &[u8]) {
 impl Mounted {
     /// `ended` is dropped when the file system is no longer mounted.
     pub(super) fn new(volume: Arc<Volume>, runtime: Handle, ended: oneshot::Sender<()>) -> Self {
-        let permits = Arc::new(Semaphore::new(AT_ONCE));
+        let permits = Arc::new(Semaphore::new(MAX_WAITING_REQUESTS));
         let ended = Mutex::new(Some(ended));
         let streams_writes = version(&rustix::system::uname().release().to_string_lossy()) >= COHERENT_LINUX;
         Self {
@@ -160,7 +164,7 @@ impl Mounted {
             handles: 1.into(),
             writers: Arc::default(),
             page_cache: PageCache::default(),
-            streamed: OPENED,
+            stream_flags: CACHED_OPEN_FLAGS,
             streams_writes,
             ended,
         }
@@ -170,23 +174,24 @@ impl Mounted {
         self.page_cache.clone()
     }
 
-    /// Runs a request until it must wait, and the rest in a task. Blocks while too many requests wait.
-    fn begin(&self, request: impl Future<Output = ()> + Send + 'static) {
+    /// Polls a request once, and continues it in a task if it must wait. Blocks while too many requests are waiting.
+    fn dispatch(&self, request: impl Future<Output = ()> + Send + 'static) {
         let mut request = Box::pin(request);
         let _inside = self.runtime.enter();
         if request.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_ready() {
             return;
         }
-        // The task starts before the wait for a permit, as it may hold something that the other requests need.
-        let (hand_over, permit) = oneshot::channel();
+        // Start the task before waiting for a permit, as it may hold a lock that the other requests need.
+        let (send_permit, permit) = oneshot::channel();
         self.runtime.spawn(async move {
             request.await;
             drop(permit);
         });
-        let _ = hand_over.send(self.runtime.block_on(self.permits.clone().acquire_owned()));
+        let _ = send_permit.send(self.runtime.block_on(self.permits.clone().acquire_owned()));
     }
 
-    fn open_noter(&self, request: &Request, access: Access) -> impl FnOnce(u64, FileHandle) + use<> {
+    /// Returns a function that registers a new handle with `OpenWriters`, if it can write.
+    fn writer_registration(&self, request: &Request, access: Access) -> impl FnOnce(u64, FileHandle) + use<> {
         let writers = self.writers.clone();
         let request = request.request_id();
         move |ino, handle| {
@@ -200,8 +205,8 @@ impl Mounted {
         FileHandle(self.handles.fetch_add(1, Ordering::Relaxed))
     }
 
-    fn make(&self, request: &Request, new: New, reply: ReplyEntry) {
-        answer!(self, request, reply, |volume| growing(&volume, 0, |view| view.create(&new)), |stat| {
+    fn create_entry(&self, request: &Request, new: New, reply: ReplyEntry) {
+        answer!(self, request, reply, |volume| run_with_space(&volume, 0, |view| view.create(&new)), |stat| {
             reply.entry(&volume.settings.valid(), &attributes(stat), Generation(0))
         });
     }
@@ -212,7 +217,7 @@ impl Mounted {
         reply: ReplyEmpty,
         operation: impl FnMut(&mut View) -> Result<(), Stop> + Send + 'static,
     ) {
-        answer!(self, request, reply, |volume| changing(&volume, operation), |()| reply.ok());
+        answer!(self, request, reply, |volume| run_with_memory(&volume, operation), |()| reply.ok());
     }
 }
 
@@ -222,19 +227,19 @@ impl Filesystem for Mounted {
     fn init(&mut self, _: &Request, config: &mut fuser::KernelConfig) -> std::io::Result<()> {
         use fuser::InitFlags;
 
-        // Each saves requests or waiting, and old kernels do without it. The write-back cache stays off.
-        for wish in [
+        // These are optimizations, which old kernels may refuse. The write-back cache stays off.
+        for capability in [
             InitFlags::FUSE_DO_READDIRPLUS | InitFlags::FUSE_READDIRPLUS_AUTO,
             InitFlags::FUSE_PARALLEL_DIROPS,
             InitFlags::FUSE_HANDLE_KILLPRIV_V2,
         ] {
-            let _ = config.add_capabilities(wish);
+            let _ = config.add_capabilities(capability);
         }
         // A stream's reads and writes must arrive in order.
         config.remove_capabilities(InitFlags::FUSE_ASYNC_DIO);
-        let _ = config.set_max_background(IN_BACKGROUND);
+        let _ = config.set_max_background(MAX_BACKGROUND_REQUESTS);
         if config.add_capabilities(InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP).is_ok() {
-            self.streamed |= FopenFlags::FOPEN_DIRECT_IO;
+            self.stream_flags |= FopenFlags::FOPEN_DIRECT_IO;
         }
         Ok(())
     }
@@ -263,8 +268,11 @@ impl Filesystem for Mounted {
     fn setattr(&self, request: &Request, ino: INodeNo, to: SetAttr, _: Option<FileHandle>, _: bool, reply: ReplyAttr) {
         let mut set = SetStat::default();
         set.mode = to.mode.map(|mode| mode.bits().into());
-        (set.uid, set.gid, set.size) = (to.uid, to.gid, to.size);
-        (set.atime, set.mtime) = (to.atime.map(requested), to.mtime.map(requested));
+        set.uid = to.uid;
+        set.gid = to.gid;
+        set.size = to.size;
+        set.atime = to.atime.map(requested);
+        set.mtime = to.mtime.map(requested);
         if set.size.is_some() {
             self.writers.truncating(ino.0, request.request_id());
         }
@@ -298,7 +306,7 @@ impl Filesystem for Mounted {
             FileType::Socket => Kind::Socket,
             _ => return reply.error(Errno::EPERM),
         };
-        self.make(request, new(owner, parent, name, Entry::inline(kind, ""), mode), reply);
+        self.create_entry(request, new(owner, parent, name, Entry::inline(kind, ""), mode), reply);
     }
 
     fn mkdir(
@@ -312,7 +320,7 @@ impl Filesystem for Mounted {
         _: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
-        self.make(request, new(owner, parent, name, Entry::dir(), mode), reply);
+        self.create_entry(request, new(owner, parent, name, Entry::dir(), mode), reply);
     }
 
     fn symlink(
@@ -326,7 +334,7 @@ impl Filesystem for Mounted {
         reply: ReplyEntry,
     ) {
         let link = Entry::symlink(owned(target.as_os_str()));
-        self.make(request, new(owner, parent, name, link, Mode::from_bits_truncate(0o777)), reply);
+        self.create_entry(request, new(owner, parent, name, link, Mode::from_bits_truncate(0o777)), reply);
     }
 
     fn create(
@@ -344,17 +352,17 @@ impl Filesystem for Mounted {
     ) {
         let new = new(owner, parent, name, Entry::inline(Kind::File, ""), mode);
         let handle = self.handle();
-        // A log has readers while it grows.
+        // A file that is opened for appending, such as a log, may have readers while it grows.
         let fills = self.streams_writes
             && OFlags::from_bits_retain(how.0 as _) & (OFlags::RWMODE | OFlags::APPEND) == OFlags::WRONLY;
         let access = if fills { Access::Fills } else { access_of(how) };
-        let streamed = self.streamed;
+        let stream_flags = self.stream_flags;
         let create = move |view: &mut View| view.create_open(&new, access);
-        let note_open = self.open_noter(request, access);
-        answer!(self, request, reply, |volume| growing(&volume, 0, create), |(stat, is_stream)| {
-            let flags = if is_stream { streamed } else { OPENED };
-            note_open(stat.ino, marked(handle, flags));
-            reply.created(&volume.settings.valid(), &attributes(stat), Generation(0), marked(handle, flags), flags)
+        let register_writer = self.writer_registration(request, access);
+        answer!(self, request, reply, |volume| run_with_space(&volume, 0, create), |(stat, is_stream)| {
+            let flags = if is_stream { stream_flags } else { CACHED_OPEN_FLAGS };
+            register_writer(stat.ino, tag_handle(handle, flags));
+            reply.created(&volume.settings.valid(), &attributes(stat), Generation(0), tag_handle(handle, flags), flags)
         });
     }
 
@@ -388,7 +396,7 @@ impl Filesystem for Mounted {
         self.change(request, reply, move |view| view.rename((from.0, &old), (to.0, &new), how.is_empty()));
     }
 
-    // As on FAT: a write would have to search the vault for the file's other names.
+    // Hard links are unsupported, as on FAT: a write would have to search the vault for the file's other names.
     fn link(&self, _: &Request, _: INodeNo, _: INodeNo, _: &OsStr, reply: ReplyEntry) {
         reply.error(Errno::EPERM);
     }
@@ -396,12 +404,12 @@ impl Filesystem for Mounted {
     fn open(&self, request: &Request, ino: INodeNo, flags: OpenFlags, _: bool, reply: ReplyOpen) {
         let access = access_of(flags);
         let handle = self.handle();
-        let streamed = self.streamed;
-        let note_open = self.open_noter(request, access);
+        let stream_flags = self.stream_flags;
+        let register_writer = self.writer_registration(request, access);
         answer!(self, request, reply, |volume| volume.with(|view| view.open(ino.0, access)), |is_stream| {
-            let flags = if is_stream { streamed } else { OPENED };
-            note_open(ino.0, marked(handle, flags));
-            reply.opened(marked(handle, flags), flags)
+            let flags = if is_stream { stream_flags } else { CACHED_OPEN_FLAGS };
+            register_writer(ino.0, tag_handle(handle, flags));
+            reply.opened(tag_handle(handle, flags), flags)
         });
     }
 
@@ -444,26 +452,28 @@ impl Filesystem for Mounted {
         let len = bytes.len();
         // The kernel writes mapped pages back through any handle.
         let is_direct = handle.0 & DIRECT_HANDLE != 0 && !how.contains(WriteFlags::FUSE_WRITE_CACHE);
-        // The kernel sends an fsync only after a synchronous write through its cache. `O_SYNC` includes `O_DSYNC`, and
-        // `RWF_SYNC` and `RWF_DSYNC` arrive as those flags.
+        // The kernel follows a synchronous write with an fsync only if it went through the page cache. `O_SYNC`
+        // includes `O_DSYNC`, and `RWF_SYNC` and `RWF_DSYNC` arrive as those flags.
         let must_sync = is_direct && OFlags::from_bits_retain(flags.0 as _).intersects(OFlags::SYNC);
-        // Only a write that must wait needs a copy of its bytes.
+
+        // The fast path. Only a write that must wait needs a copy of its bytes.
         if !must_sync
             && volume.has_room(len as u64)
             && volume.attempt(&mut Nodes::default(), |view| write(view, bytes)).is_ok()
         {
             return reply.written(len as u32);
         }
+
         let bytes = bytes.to_vec();
         let volume = volume.clone();
         let work = async move {
-            growing(&volume, len, |view| write(view, &bytes)).await?;
+            run_with_space(&volume, len, |view| write(view, &bytes)).await?;
             if must_sync { volume.fsync(ino.0).await } else { Ok(()) }
         };
         let waiter = Waiter::from(request);
         let suspend = self.suspend.clone();
         let page_cache = self.page_cache();
-        self.begin(async move {
+        self.dispatch(async move {
             match waiter.unless_stopped(&suspend, work).await {
                 Ok(()) => reply.written(len as u32),
                 Err(errno) if is_direct => reply.error(errno),
@@ -557,11 +567,11 @@ impl Filesystem for Mounted {
     }
 
     fn statfs(&self, _: &Request, _: INodeNo, reply: ReplyStatfs) {
-        let (total, free, files) = self.volume.totals();
-        let total = total.div_ceil(BLOCK.into());
-        let free = free / u64::from(BLOCK);
+        let VolumeTotals { bytes: total, free_bytes: free, entries: files } = self.volume.totals();
+        let total = total.div_ceil(BLOCK_SIZE.into());
+        let free = free / u64::from(BLOCK_SIZE);
         // The number of files has no limit of its own.
-        reply.statfs(total, free, free, files.saturating_add(free), free, BLOCK, NAME_MAX as u32, BLOCK);
+        reply.statfs(total, free, free, files.saturating_add(free), free, BLOCK_SIZE, NAME_MAX as u32, BLOCK_SIZE);
     }
 
     fn getxattr(&self, request: &Request, ino: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {

@@ -1,15 +1,16 @@
-//! Gives frozen changes to a writer, without losing what other devices have written meanwhile.
+//! Turns frozen staged changes into operations on a vault `Writer`, without losing other devices' concurrent changes.
+//! Each upload calls `PreparedCommit::prepare` and then commits the writer.
 //!
-//! If the vault has another version than a change was based on, that version becomes a conflict copy. The mount's
-//! version keeps the name, since a program may still be writing to it. Another device's change beats a removal and a
-//! mere change of metadata. If a file collides with a folder, the file becomes the conflict copy. For a file
-//! group, these rules apply to all members at once.
+//! If the vault has a different version than the one that a change was based on, the vault's version becomes a
+//! conflict copy. The mount's version keeps the name, since a program may still be writing to it. Another device's edit
+//! wins over a removal and over a change of metadata only. If a file collides with a folder, the file becomes the
+//! conflict copy. For a file group, these rules apply to all members at once.
 //!
-//! A change that cannot be stored is *held*: it stays staged, and the others go without it. So does the change at the
-//! name from which its file was renamed, or the vault would have neither, and any put that needs such a name, and
-//! the other members of its file group. A group with an unfinished member is held in the same way.
+//! A change that cannot be stored is *held*: it stays staged, and the rest is committed without it. Changes that depend
+//! on it are held too: the removal of its old name after a rename (or the vault would have neither name), any put that
+//! needs that name, and the other members of its file group. A group with an unfinished member is also held.
 //!
-//! Folder moves are never held. All keys here are those after the moves.
+//! Folder moves are never held. All keys in this file are the keys after the moves.
 
 mod error;
 mod groups;
@@ -39,57 +40,59 @@ use crate::session::{Former, Progress, Session, SessionError, UnpublishedUpload,
 use crate::vault::entry::{Content, Entry, Kind};
 use crate::vault::merge::{Conflict, Side, copy_name};
 
-/// The mode of a folder that comes back, if its own is not known any more. It must not show what was private.
-const PRIVATE: u32 = 0o700;
+/// The mode of a recreated folder whose original mode is unknown. It must not expose files that were private.
+const PRIVATE_MODE: u32 = 0o700;
 
-/// What a writer is about to commit.
+/// A summary of what the writer is about to commit.
 #[derive(Default)]
 pub(super) struct Commit {
+    /// The version that the commit gives each key; `None` for a removal.
     versions: BTreeMap<Bytes, Option<Version>>,
     /// The versions that the vault does not have at their keys yet.
     pub(super) news: Vec<(Bytes, Version)>,
     pub(super) conflicts: Vec<Conflict>,
     /// The keys whose changes are left out.
     pub(super) held: BTreeSet<Bytes>,
-    /// Those of them that have failed or are out of the scope, and unfinished files whose data was not uploaded.
+    /// The keys that are held because they failed or are outside the upload's scope, and not just as dependents.
     pub(super) stuck: BTreeSet<Bytes>,
     /// The drafts that are uploaded but not published.
     uploaded: Vec<UploadedDraft>,
     /// The keys of all unpublished uploads that the staging has after the commit.
     unpublished: BTreeSet<Bytes>,
-    /// The file groups that stay as another writer has left them.
+    /// The file groups in which another device's version wins.
     yielded: BTreeSet<FileGroup>,
-    /// Why the first held change is, unless the scope is the reason.
+    /// The error of the first change that failed.
     pub(super) why: Option<UploadError>,
-    /// Files with so many bytes of zeros in the place of lost ones.
+    /// The files in which lost bytes were replaced by zeros, each with the number of those bytes.
     pub(super) zeroed: Vec<(Bytes, u64)>,
 }
 
-/// What a change does to the vault.
+/// What one staged change does to the vault.
 enum Step {
-    /// Another device's version stays.
+    /// Nothing: another device's version stays.
     Yield,
     Remove,
-    /// The mount has renamed a file to this key, and another device has since given it this entry under the old name.
+    /// The mount has renamed a file to this key, and another device has edited it under its old name. Stores that edit.
     Follow(Entry),
     Put {
         entry: Entry,
-        /// The vault has another version at this key, or none.
+        /// The vault does not have this version at this key yet.
         is_new: bool,
-        /// Another device's version, which must be put aside.
+        /// Another device's version, which must become a conflict copy.
         foreign: Option<Box<Entry>>,
     },
 }
 
+/// The working state of `PreparedCommit::prepare`.
 struct Preparing<'a> {
     commit: Commit,
     session: &'a Session,
     writer: &'a mut Writer,
-    /// The writer's base with the frozen moves, and without its changes.
+    /// The writer's base with the frozen moves applied, but without the frozen changes.
     before: MovedTree,
     frozen: &'a Frozen,
     scope: Scope,
-    /// Where the origins are that a prune may have moved.
+    /// The new locations of the chunks that a prune has moved since the drafts were made.
     found: Arc<Found>,
     progress: &'a Progress,
     /// The file groups among the changes.
@@ -97,31 +100,35 @@ struct Preparing<'a> {
 }
 
 impl Commit {
+    /// Uploads the data of the `frozen` changes and applies them to `writer`. The caller then commits the writer.
     pub(super) async fn prepare(
-        (session, search): (&Session, &Search),
+        session: &Session,
+        search: &Search,
         writer: &mut Writer,
-        (frozen, scope): (&Frozen, Scope),
+        frozen: &Frozen,
+        scope: Scope,
         progress: &Progress,
     ) -> Result<Self, UploadError> {
         let mut before = MovedTree::new(session.reader(writer.base()));
         before.apply(session, &frozen.moves).await?;
         let commit = Self::default();
         let found = Arc::default();
-        let mut work =
+        let mut builder =
             Preparing { commit, session, writer, before, frozen, scope, found, progress, groups: BTreeMap::new() };
-        work.decide_groups().await?;
-        work.find_origins(search).await?;
-        let mut steps = work.steps().await?;
-        work.follow_renames(&mut steps).await?;
-        Box::pin(work.upload_unpublished()).await?;
-        Box::pin(work.move_entries()).await?;
-        Box::pin(work.copy_conflicting_groups(&steps)).await?;
-        work.apply(steps).await?;
-        Box::pin(work.place_moved_folders()).await?;
-        Ok(work.commit)
+        builder.decide_groups().await?;
+        builder.find_origins(search).await?;
+        let mut steps = builder.steps().await?;
+        builder.follow_renames(&mut steps).await?;
+        Box::pin(builder.upload_unpublished()).await?;
+        Box::pin(builder.move_entries()).await?;
+        Box::pin(builder.copy_conflicting_groups(&steps)).await?;
+        builder.apply_removals(&steps).await?;
+        builder.apply_puts(steps).await?;
+        Box::pin(builder.place_moved_folders()).await?;
+        Ok(builder.commit)
     }
 
-    /// Finds the committed drafts in the new base. A merge with a concurrent commit may have displaced some.
+    /// Looks up the committed drafts in the new base. A merge with a concurrent commit may have displaced some of them.
     pub(super) async fn landed(self, session: &Session, frozen: &Frozen, base: &Base) -> Result<Landed, SessionError> {
         let mut drafts = HashMap::new();
         for (key, change) in &frozen.changes {
@@ -143,14 +150,14 @@ impl Commit {
     }
 }
 
-/// Whether the other changes can be committed in spite of this error.
+/// Whether an error affects only one file, so that the other changes can still be committed.
 fn concerns_one_file(error: &SessionError) -> bool {
     is_loss(error) || matches!(error, SessionError::Source(_))
 }
 
-/// The puts that cannot be made while the vault has an entry at this key: a file in the place of a folder above it, and
-/// all within a folder in its own place.
-fn clashing<'f>(frozen: &'f Frozen, key: &Bytes) -> Vec<&'f Bytes> {
+/// Returns the keys of the puts that are impossible while the vault has a file at `key`: a file that replaces one of
+/// its parent folders, and everything inside a folder that replaces the file.
+fn clashing_puts<'f>(frozen: &'f Frozen, key: &Bytes) -> Vec<&'f Bytes> {
     let above =
         (0..key.len()).filter(|end| key[*end] == b'/').filter_map(|end| frozen.changes.get_key_value(&key[..end]));
     let folder = Bytes::from([&key[..], b"/"].concat());
@@ -159,19 +166,19 @@ fn clashing<'f>(frozen: &'f Frozen, key: &Bytes) -> Vec<&'f Bytes> {
 }
 
 impl Preparing<'_> {
-    /// Whether an entry is another device's work, of which a change does not know.
+    /// Whether `entry` was written by another device after `change` began.
     fn is_foreign(&self, key: &Bytes, change: &Change, entry: &Entry) -> bool {
         let version = Version::of(entry);
         entry.kind != Kind::Dir && Some(version) != change.based && !self.frozen.has_sent(key, version)
     }
 
-    /// Searches the vault once, for all origins that are not where they were.
+    /// Searches the vault, in one pass, for all origins whose chunks a prune has moved.
     async fn find_origins(&mut self, search: &Search) -> Result<(), SessionError> {
         let mut moved = Vec::new();
         for (key, change) in &self.frozen.changes {
             for draft in change.drafts() {
-                // The step meets an error again.
-                if matches!(self.alive(key, &draft.origin).await, Ok(None)) && draft.needs_origin() {
+                // An error can be ignored here, because `plan_step` gets it again.
+                if matches!(self.live_entry(key, &draft.origin).await, Ok(None)) && draft.needs_origin() {
                     moved.push(&draft.origin.entry);
                 }
             }
@@ -205,7 +212,7 @@ impl Preparing<'_> {
         Ok(steps)
     }
 
-    /// Leaves out these changes, and all that depend on them.
+    /// Holds the changes at `keys`, and all changes that depend on them.
     fn hold(&mut self, keys: Vec<&Bytes>) {
         let frozen = self.frozen;
         let mut pending = keys;
@@ -214,7 +221,7 @@ impl Preparing<'_> {
             if !self.commit.held.insert(key.clone()) {
                 continue;
             }
-            pending.extend(clashing(frozen, key));
+            pending.extend(clashing_puts(frozen, key));
             if let Some(group) = FileGroup::of(key).filter(|group| self.groups.contains_key(group))
                 && held_groups.insert(group.clone())
             {
@@ -228,7 +235,7 @@ impl Preparing<'_> {
         }
     }
 
-    /// Notes that a draft cannot be stored. Fails if the error is not only about that file.
+    /// Records that a draft cannot be stored. Returns the error if it affects more than this file.
     async fn note_failure(
         &mut self,
         key: &Bytes,
@@ -245,9 +252,10 @@ impl Preparing<'_> {
         Ok(())
     }
 
+    /// Chooses the `UploadError` that tells the user why a file cannot be stored.
     async fn explain(&self, key: &Bytes, draft: Option<&Draft>, source: SessionError) -> UploadError {
         let is_pruned = match draft {
-            Some(draft) => matches!(self.alive(key, &draft.origin).await, Ok(None)),
+            Some(draft) => matches!(self.live_entry(key, &draft.origin).await, Ok(None)),
             None => false,
         };
         let is_nowhere = self.found.is_complete() && matches!(source, SessionError::Read(ReadError::NotFound { .. }));
@@ -260,7 +268,7 @@ impl Preparing<'_> {
         }
     }
 
-    /// `None` if the change is out of the scope.
+    /// Decides what a change does to the vault, and uploads its data. Returns `None` if it is outside the scope.
     async fn step(&mut self, key: &Bytes, change: &Change) -> Result<Option<Step>, SessionError> {
         let outcome = self.outcome_of(key);
         if outcome == Some(GroupOutcome::Theirs) {
@@ -285,26 +293,29 @@ impl Preparing<'_> {
         }))
     }
 
-    /// Uploads a draft's new bytes and returns an entry with its content; `None` if that is out of the scope.
+    /// Uploads a draft's new bytes and returns an entry with its content, or `None` if the scope excludes data.
     async fn entry(&mut self, key: &Bytes, draft: &Draft, old: Option<&Entry>) -> Result<Option<Entry>, SessionError> {
-        let alive = self.alive(key, &draft.origin).await?;
-        if alive.is_some() && draft.is_unwritten() {
-            return Ok(alive);
+        let live_entry = self.live_entry(key, &draft.origin).await?;
+        if live_entry.is_some() && draft.is_unwritten() {
+            return Ok(live_entry);
         }
         if self.scope == Scope::NoData {
             return Ok(None);
         }
-        let former = Former { entry: alive.as_ref().unwrap_or(&draft.origin.entry), is_alive: alive.is_some() };
+        let former =
+            Former { entry: live_entry.as_ref().unwrap_or(&draft.origin.entry), is_alive: live_entry.is_some() };
         let mut salvage = Salvage { found: Some(&self.found), accepts_loss: self.scope == Scope::AcceptLoss, lost: 0 };
         let spans = draft.spans(0..draft.size);
         let (size, content) =
             splice::splice_with(&mut self.writer, &mut salvage, former, spans, old, self.progress).await?;
-        self.commit.zeroed.extend((salvage.lost > 0).then(|| (key.clone(), salvage.lost)));
+        if salvage.lost > 0 {
+            self.commit.zeroed.push((key.clone(), salvage.lost));
+        }
         Ok(Some(Entry { size, content, ..former.entry.clone() }))
     }
 
-    async fn apply(&mut self, steps: BTreeMap<Bytes, Step>) -> Result<(), SessionError> {
-        // Removals come first, because a file may take the name of a folder. A folder comes after its contents.
+    /// Applies the removals, each folder after its contents. They precede the puts, as a file may take a folder's name.
+    async fn apply_removals(&mut self, steps: &BTreeMap<Bytes, Step>) -> Result<(), SessionError> {
         let mut removed = HashSet::new();
         let frozen = self.frozen;
         for (key, step) in steps.iter().rev().filter(|(key, _)| frozen.changes[*key].draft.is_none()) {
@@ -313,7 +324,7 @@ impl Preparing<'_> {
                 self.commit.held.insert(key.clone());
                 continue;
             }
-            if matches!(step, Step::Remove) && (!is_folder || self.is_emptied(key, &removed).await?) {
+            if matches!(step, Step::Remove) && (!is_folder || self.becomes_empty(key, &removed).await?) {
                 self.writer.remove_entry(storable(key)).await?;
                 removed.insert(key.clone());
                 if self.outcome_of(key).is_some() {
@@ -322,11 +333,15 @@ impl Preparing<'_> {
             }
             self.commit.versions.insert(key.clone(), None);
         }
+        Ok(())
+    }
+
+    async fn apply_puts(&mut self, steps: BTreeMap<Bytes, Step>) -> Result<(), SessionError> {
         let mut folders = HashSet::new();
         for (key, step) in steps {
             let (entry, is_new, foreign) = match step {
                 Step::Put { entry, is_new, foreign } => (entry, is_new, foreign),
-                // These are not the mount's contents, so its open files and later changes must not build on them.
+                // This is another device's content, so open files and later changes must not be based on it.
                 Step::Follow(theirs) => {
                     self.put(&key, theirs).await?;
                     continue;
@@ -340,15 +355,15 @@ impl Preparing<'_> {
             }
             if let Some(theirs) = foreign {
                 let writer = self.writer_of(&key, &theirs).await;
-                self.put_aside(&key, *theirs, writer).await?;
+                self.put_conflict_copy(&key, *theirs, writer).await?;
             }
             self.put(&key, entry).await?;
         }
         Ok(())
     }
 
-    /// Whether nothing stays in a folder. Otherwise it keeps its entry, and with that its mode.
-    async fn is_emptied(&self, folder: &Bytes, removed: &HashSet<Bytes>) -> Result<bool, SessionError> {
+    /// Whether all of a folder's contents have been removed. If not, the folder keeps its entry and thus its mode.
+    async fn becomes_empty(&self, folder: &Bytes, removed: &HashSet<Bytes>) -> Result<bool, SessionError> {
         let mut below = self.before.scan(folder);
         loop {
             match below.next().await {
@@ -359,7 +374,7 @@ impl Preparing<'_> {
         }
     }
 
-    /// Brings back the folders above a key that another device has removed, as they were.
+    /// Recreates the parent folders of `key` that another device has removed, with their former metadata.
     async fn revive_folders(&mut self, key: &Bytes, seen: &mut HashSet<Bytes>) -> Result<(), SessionError> {
         for folder in (1..key.len()).filter(|end| key[end - 1] == b'/').map(|end| key.slice(..end)) {
             if !self.frozen.changes.contains_key(&folder)
@@ -367,7 +382,7 @@ impl Preparing<'_> {
                 && matches!(self.before.has_name(&folder).await, Ok(false))
             {
                 let former = earlier::former_folder(&self.writer, &folder).await;
-                self.put(&folder, former.unwrap_or_else(|| Entry { mode: PRIVATE, ..Entry::dir() })).await?;
+                self.put(&folder, former.unwrap_or_else(|| Entry { mode: PRIVATE_MODE, ..Entry::dir() })).await?;
             }
         }
         Ok(())
@@ -381,13 +396,13 @@ impl Preparing<'_> {
         }
     }
 
-    /// The name of the device that has stored an entry.
+    /// Returns the name of the device that stored an entry.
     async fn writer_of(&mut self, key: &Bytes, entry: &Entry) -> String {
         earlier::writer_of(&self.writer, &self.before.stored_key(key).unwrap_or_default(), entry).await
     }
 
-    /// An origin's entry with chunks that no prune has condemned; `None` if there is no such entry.
-    async fn alive(&self, key: &Bytes, origin: &Origin) -> Result<Option<Entry>, SessionError> {
+    /// Returns an entry with the origin's content whose chunks are all in the live set, if there is one.
+    async fn live_entry(&self, key: &Bytes, origin: &Origin) -> Result<Option<Entry>, SessionError> {
         if matches!(origin.entry.content, Content::Inline(_)) {
             return Ok(Some(origin.entry.clone()));
         }
@@ -402,30 +417,30 @@ impl Preparing<'_> {
         Ok(if is_unpruned { Some(origin.entry.clone()) } else { self.found.entry(&origin.entry) })
     }
 
-    /// Puts an entry that has a file above it, or a folder in its place.
+    /// Stores an entry that collides with a file at a parent's path, or with a folder at its own path.
     async fn put_colliding(&mut self, key: &Bytes, entry: Entry) -> Result<(), SessionError> {
         if self.put_aside_file_above(key).await? {
             self.writer.put_entry(key.clone(), entry).await
         } else {
-            self.put_aside(key, entry, self.session.host().into()).await
+            self.put_conflict_copy(key, entry, self.session.host().into()).await
         }
     }
 
-    /// Turns a file in the place of a folder above a key into a conflict copy. Returns whether there was one.
+    /// Turns a file at the path of one of `key`'s parent folders into a conflict copy. Returns whether there was one.
     async fn put_aside_file_above(&mut self, key: &Bytes) -> Result<bool, SessionError> {
         for above in (0..key.len()).filter(|end| key[*end] == b'/').map(|end| key.slice(..end)) {
             if let Some(file) = self.writer.get(&above).await? {
                 self.writer.remove_entry(above.clone()).await?;
                 let writer = self.writer_of(&above, &file).await;
-                self.put_aside(&above, file, writer).await?;
+                self.put_conflict_copy(&above, file, writer).await?;
                 return Ok(true);
             }
         }
         Ok(false)
     }
 
-    /// Keeps a device's file as a conflict copy of `path`.
-    async fn put_aside(&mut self, path: &Bytes, entry: Entry, device: String) -> Result<(), SessionError> {
+    /// Stores `entry`, which `device` wrote, as a conflict copy of `path`.
+    async fn put_conflict_copy(&mut self, path: &Bytes, entry: Entry, device: String) -> Result<(), SessionError> {
         let side = Side { files: None, device, time_ms: self.session.now_ms() };
         let mut number = 0;
         loop {

@@ -1,5 +1,5 @@
-//! Notices the conflict copies that other devices have made, so that both writers of a file hear of them. It also
-//! keeps the latest ones for `status`, as nobody reads a mount's log.
+//! Detects the conflict copies that other devices have made, so that both writers of a file are notified. The latest
+//! conflicts are also saved in `conflicts.json` for `potluck status`, because nobody reads a mount's log.
 
 use std::collections::HashSet;
 
@@ -14,39 +14,39 @@ use crate::session::Reader;
 use crate::vault::merge::{Conflict, original_of};
 use crate::vault::path;
 
-/// Most conflicts that are kept.
-const KEPT: usize = 20;
+/// The maximum number of conflicts in `conflicts.json`.
+const MAX_SAVED_CONFLICTS: usize = 20;
 
-/// Most changed entries that are read.
-const COMPARED: usize = 1000;
+/// The maximum number of changed entries that one search for conflict copies reads.
+const MAX_COMPARED_ENTRIES: usize = 1000;
 
-/// The conflict copies that a later state has gained. A copy that was only moved does not count.
+/// Returns the conflict copies that exist in `after` but not in `before`, except for those that were only moved.
 ///
 /// This also caches the new tree nodes, so that folders which were in use stay usable if the cluster goes away.
 pub async fn new_conflicts(before: &Reader, after: &Reader) -> Vec<Conflict> {
     let mut differences = before.differences(after);
-    let mut gained = Vec::new();
-    let mut lost = HashSet::new();
-    for _ in 0..COMPARED {
+    let mut added = Vec::new();
+    let mut removed_names = HashSet::new();
+    for _ in 0..MAX_COMPARED_ENTRIES {
         let Ok(Some(difference)) = differences.next().await else { break };
         let Some(path) = original_of(&difference.key) else { continue };
         match (difference.left, difference.right) {
-            (None, Some(_)) => gained.push(Conflict { path, copy: difference.key }),
-            (Some(_), None) => _ = lost.insert(path::name(&difference.key).to_vec()),
+            (None, Some(_)) => added.push(Conflict { path, copy: difference.key }),
+            (Some(_), None) => _ = removed_names.insert(path::name(&difference.key).to_vec()),
             _ => {}
         }
     }
-    gained.retain(|conflict| !lost.contains(path::name(&conflict.copy)));
-    // The copy of a database stands for those of its journals.
-    let copies = HashSet::<Bytes>::from_iter(gained.iter().map(|conflict| conflict.copy.clone()));
-    gained.retain(|Conflict { copy, .. }| match FileGroup::of(copy) {
+    added.retain(|conflict| !removed_names.contains(path::name(&conflict.copy)));
+    // Report the copy of a database, but not the copies of its journals.
+    let copies = HashSet::<Bytes>::from_iter(added.iter().map(|conflict| conflict.copy.clone()));
+    added.retain(|Conflict { copy, .. }| match FileGroup::of(copy) {
         Some(FileGroup::Database(database)) => database == *copy || !copies.contains(&database),
         _ => true,
     });
-    gained
+    added
 }
 
-/// A conflict that a mount on this computer has met.
+/// A conflict that a mount on this computer has detected.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct NotedConflict {
     /// The names of the file and of its conflict copy, safe to print.
@@ -65,7 +65,7 @@ impl StateFile for NotedConflicts {
     const IS_DECISION: bool = false;
 }
 
-/// Keeps conflicts for `status`. A failure is only logged: the copies are in the vault anyway.
+/// Saves conflicts for `potluck status`. A failure is only logged, since the copies themselves are in the vault.
 pub fn note_conflicts(vault: &VaultFolder, conflicts: &[Conflict], now_ms: u64) {
     let noted = vault.change_state(|NotedConflicts(all)| {
         for Conflict { path, copy } in conflicts {
@@ -73,7 +73,7 @@ pub fn note_conflicts(vault: &VaultFolder, conflicts: &[Conflict], now_ms: u64) 
             if all.iter().all(|noted| noted.key != key) {
                 all.push(NotedConflict { path: human::name(path), copy: human::name(copy), key, found_ms: now_ms });
             }
-            all.drain(..all.len().saturating_sub(KEPT));
+            all.drain(..all.len().saturating_sub(MAX_SAVED_CONFLICTS));
         }
     });
     if let Err(error) = noted {
@@ -81,7 +81,7 @@ pub fn note_conflicts(vault: &VaultFolder, conflicts: &[Conflict], now_ms: u64) 
     }
 }
 
-/// The noted conflicts whose copies are still among the present `files`. Removing or renaming a copy settles one.
+/// Returns the saved conflicts whose copies still exist in `files`. Removing or renaming a copy resolves a conflict.
 pub(crate) async fn open_conflicts(vault: &VaultFolder, files: &Reader) -> Vec<NotedConflict> {
     let mut open = Vec::new();
     for noted in vault.read_state::<NotedConflicts>().unwrap_or_default().0 {

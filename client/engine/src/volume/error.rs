@@ -1,12 +1,12 @@
-//! Why a volume refuses an operation on a file. Each front end has its own codes for these.
+//! The errors of file operations on a volume. The FUSE front end maps them to `errno` values.
 
-/// Why an operation on a file has failed. It has changed nothing.
+/// Why a file operation failed. A failed operation has changed nothing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum VolumeError {
     /// No file has this name.
     #[error("there is no such file")]
     NotFound,
-    /// The name or the attribute is taken.
+    /// The name or the extended attribute exists already.
     #[error("it exists already")]
     Exists,
     /// The operation needs a file.
@@ -27,7 +27,7 @@ pub enum VolumeError {
     /// The request makes no sense, such as moving a folder into itself.
     #[error("that is not possible")]
     Invalid,
-    /// This part of the volume, or all of it, takes no changes.
+    /// This part of the volume, or all of it, is read-only.
     #[error("it cannot be changed")]
     ReadOnly,
     /// The staging, the quota or the cluster is full.
@@ -39,10 +39,10 @@ pub enum VolumeError {
     /// The volume has no such feature.
     #[error("that is not supported")]
     Unsupported,
-    /// The inode no longer stands for a file.
+    /// The inode no longer refers to a file.
     #[error("the file is gone")]
     Stale,
-    /// The cluster or the local disk has failed. An event has told why.
+    /// The cluster or the local disk has failed. The reason was sent as a `VolumeEvent`.
     #[error("it cannot be read or stored now")]
     Failed,
 }

@@ -1,5 +1,5 @@
-//! Keeps the names of all live files on this computer, so that any folder can be used offline. It also
-//! pins the state that the staged changes were made on.
+//! Keeps a volume usable offline. It caches the vault's tree (the *names* of all live files) on this computer, so that
+//! any folder can be listed. It also *pins* the bases of the staged changes, so that the cache keeps their trees.
 
 use std::time::Duration;
 
@@ -9,42 +9,43 @@ use super::rebase::IfUnreadable;
 use super::{Base, Shows, Staging, Volume};
 use crate::session::{Session, SessionError, State, pin_bases};
 
-/// The first and the longest pause after a part of the names could not be fetched.
-const RETRY: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(600));
+/// The first and the longest delay before a failed fetch of the tree is retried.
+const MIN_RETRY_DELAY: Duration = Duration::from_secs(5);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(600);
 
-/// The pause after the names were fetched. Each new offline state syncs the disk, which commits need too.
-const PAUSE: Duration = Duration::from_secs(1);
+/// The minimum time between two fetches. Each one syncs the disk, which would slow down commits.
+const MIN_FETCH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The bases that the staging's folder pins.
+/// The states that are currently pinned for the staging.
 #[derive(Default)]
 pub(super) struct PinnedBases {
-    /// Their heads, the oldest first.
+    /// Their encoded heads, oldest first.
     heads: Vec<Bytes>,
-    /// The journal's position when they were last chosen.
+    /// The journal position at which they were chosen.
     position: u64,
 }
 
 impl Volume {
-    /// Fetches the names of the newest state that was read. It returns at once if they are here.
+    /// Caches the tree of the newest known state. Returns immediately if it is cached already.
     pub async fn fetch_names(&self) -> Result<(), SessionError> {
         let state = self.newest.borrow().clone();
         self.session.offline().fetch_names(&state).await
     }
 
-    /// Pins a state that may become the base, beside those that the staging may have recorded.
+    /// Pins `next`, which may become the base, along with every base that the journal may refer to.
     pub(super) fn pin_base(&self, next: &State) {
         let mut pinned = self.pinned.lock();
         let view = self.view();
-        let Some(staging) = &view.staging else { return };
+        let Some(staging) = &view.overlay.staging else { return };
         let mut heads = Vec::new();
         if pinned.heads.is_empty() {
-            // Empty heads stand for a base that is not known.
+            // An empty value means that the base is unknown.
             heads.push(staging.resumed_base(&self.session).unwrap_or_default());
         } else if !staging.changes().is_empty() && staging.position() == pinned.position {
             // The journal records a newer base only with its next frame.
             heads.push(pinned.heads[0].clone());
         }
-        heads.extend([view.base.state.encoded_heads(), next.encoded_heads()]);
+        heads.extend([view.overlay.base.state.encoded_heads(), next.encoded_heads()]);
         heads.dedup();
         pinned.position = staging.position();
         let folder = staging.folder.clone();
@@ -55,36 +56,37 @@ impl Volume {
         }
     }
 
-    /// Lets go of the bases if no change waits. It is the last call on a volume.
+    /// Unpins all bases if no change is staged. This must be the last call on the volume.
     pub fn unpin_bases(&self) {
-        if let Some(staging) = self.view().staging.as_ref().filter(|staging| staging.changes().is_empty()) {
+        if let Some(staging) = self.view().overlay.staging.as_ref().filter(|staging| staging.changes().is_empty()) {
             pin_bases(&staging.folder, &[]);
         }
     }
 
+    /// The background task that caches the tree of each new state.
     pub(super) async fn keep_names(&self) {
         self.session.offline().leave_names_to_mount();
         let mut newest = self.newest.subscribe();
-        let mut pause = RETRY.0;
+        let mut retry_delay = MIN_RETRY_DELAY;
         loop {
             match self.fetch_names().await {
                 Ok(()) => {
-                    pause = RETRY.0;
-                    tokio::time::sleep(PAUSE).await;
+                    retry_delay = MIN_RETRY_DELAY;
+                    tokio::time::sleep(MIN_FETCH_INTERVAL).await;
                 }
                 Err(error) => {
                     tracing::debug!(%error, "not all names are on this computer yet");
-                    tokio::time::sleep(pause).await;
-                    pause = RETRY.1.min(2 * pause);
+                    tokio::time::sleep(retry_delay).await;
+                    retry_delay = MAX_RETRY_DELAY.min(2 * retry_delay);
                 }
             }
-            // The volume holds the sender. Nothing is read while the cluster is away.
+            // This cannot fail, as the volume owns the sender. While the cluster is unreachable, no new state arrives.
             let _ = newest.changed().await;
         }
     }
 
-    /// Goes back to the state whose names are all on this computer, if the cluster was given up before those of the
-    /// shown one had come. No commit of this mount is newer. Returns whether that has changed the base.
+    /// Switches to the last fully cached state, if the cluster went offline before the current base was cached. That
+    /// state includes all of this mount's commits. Returns whether the base has changed.
     pub(super) async fn fall_back(&self) -> bool {
         let before = self.base();
         if !self.line.is_given_up() || self.settings.shows != Shows::Files || before.state.is_recalled() {
@@ -93,12 +95,12 @@ impl Volume {
         let Some(state) = self.session.offline().last_state().await else { return false };
         self.pin_base(&state);
         let base = Base::of(&self.session, state, Some(&before)).await;
-        Box::pin(self.switch_base(&before, base, IfUnreadable::AssumeConflict)).await.is_ok()
+        Box::pin(self.rebaser().switch_base(&before, base, IfUnreadable::AssumeConflict)).await.is_ok()
     }
 }
 
 impl Staging {
-    /// The heads of the state that the changes were made on, also if version 0.6 has left them.
+    /// Returns the heads of the state that the changes were made on. Version 0.6 did not record them in the journal.
     pub(super) fn resumed_base(&self, session: &Session) -> Option<Bytes> {
         if self.changes().is_empty() {
             return None;

@@ -1,21 +1,17 @@
-//! Works on a volume's files by their paths, for callers without a kernel. It takes the steps that the kernel takes.
+//! File operations by path, for callers that use a volume without FUSE. They make the same calls as the kernel would.
 
 use std::io;
 
-use super::Volume;
-use super::VolumeError;
-use super::view::{Access, Caller, New};
+use super::view::{Access, Caller, New, ROOT};
+use super::{Volume, VolumeError};
 use crate::vault::entry::{Entry, Kind};
 
-/// The inode of the volume's top folder.
-const TOP: u64 = 1;
-
 impl Volume {
-    /// Adds bytes to the end of a file, and creates the file if its folder lacks it. Returns the file's former length.
+    /// Appends bytes to a file, which is created if necessary. Returns the file's previous length.
     /// The bytes are staged: [`Volume::flush`] commits them.
     pub async fn append(&self, path: &str, bytes: &[u8]) -> io::Result<u64> {
         let appended = async {
-            let mut parent = TOP;
+            let mut parent = ROOT;
             let mut names = path.split('/');
             let name = names.next_back().unwrap_or_default();
             for folder in names {

@@ -1,4 +1,5 @@
-//! Reads files: staged ranges from the journal, the others from the cluster.
+//! Reads files from a volume. Ranges that were written locally come from the journal. All others are fetched from the
+//! file's *origin*, the stored entry that it was based on.
 
 use std::io::Read;
 use std::ops::Range;
@@ -6,83 +7,92 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::Volume;
-use super::VolumeError;
 use super::line::may_be_absence;
 use super::staging::{Origin, Version};
 use super::view::Access;
+use super::{Volume, VolumeError};
 use crate::session::{ReadAhead, SessionError, Span, is_loss};
 use crate::vault::entry::Entry;
 
-/// A handle's reader, and the origin that it reads.
+/// The read-ahead state of one file handle, and the origin that it reads from.
 pub(super) struct Reading {
     origin: Arc<Origin>,
     reader: Arc<ReadAhead>,
 }
 
 impl Volume {
-    /// Reads a range of a file or of a link's target, up to its end.
+    /// Reads a range of a file or of a symlink's target. The result is shorter if the range extends past the end.
     pub async fn read(&self, ino: u64, handle: Option<u64>, range: Range<u64>) -> Result<Bytes, VolumeError> {
         let (spans, origin) = self.with(|view| view.spans(ino, range.clone())).await?;
+        let stored = OriginReader { volume: self, handle, origin: &origin };
         if let [Span::Stored(range)] = &spans[..] {
-            return self.in_time(self.fetch(handle, &origin, range)).await;
+            return self.in_time(stored.fetch(range)).await;
         }
         let mut bytes = Vec::new();
         for span in spans {
             let start = bytes.len();
             match span {
-                Span::Stored(range) => {
-                    bytes.extend_from_slice(&self.in_time(self.fetch(handle, &origin, &range)).await?)
-                }
+                Span::Stored(range) => bytes.extend_from_slice(&self.in_time(stored.fetch(&range)).await?),
                 Span::Zeros(len) => bytes.resize(start + len as usize, 0),
                 Span::Local(mut data, len) => {
                     bytes.resize(start + len as usize, 0);
-                    data.read_exact(&mut bytes[start..]).map_err(|error| self.disk_failed(&error))?;
+                    data.read_exact(&mut bytes[start..]).map_err(|error| self.notifier.disk_failed(&error))?;
                 }
             }
         }
         Ok(bytes.into())
     }
 
-    async fn fetch(&self, handle: Option<u64>, origin: &Arc<Origin>, range: &Range<u64>) -> Result<Bytes, VolumeError> {
+    /// Releases a handle that was opened with this `access`.
+    pub fn close(&self, ino: u64, handle: u64, access: Access) {
+        self.readings.lock().remove(&handle);
+        self.view().close(ino, access);
+    }
+}
+
+/// Reads the stored parts of one file.
+struct OriginReader<'a> {
+    volume: &'a Volume,
+    handle: Option<u64>,
+    origin: &'a Arc<Origin>,
+}
+
+impl OriginReader<'_> {
+    /// Reads a range of the origin, and waits for the cluster if necessary.
+    async fn fetch(&self, range: &Range<u64>) -> Result<Bytes, VolumeError> {
+        let Self { handle, origin, .. } = *self;
         let offset = range.start;
         let len = (range.end - range.start) as usize;
-        let known = handle.and_then(|handle| {
+        let existing = handle.and_then(|handle| {
             let is_same = |reading: &&Reading| reading.origin.entry.content == origin.entry.content;
-            self.readings.lock().get(&handle).filter(is_same).map(|reading| reading.reader.clone())
+            self.volume.readings.lock().get(&handle).filter(is_same).map(|reading| reading.reader.clone())
         });
-        let reader = known.unwrap_or_else(|| self.begin_reading(handle, origin, origin.entry.clone()));
+        let reader = existing.unwrap_or_else(|| self.begin_reading(origin.entry.clone()));
         let read = loop {
             match reader.read_at(offset, len).await {
-                Err(why) if may_be_absence(&why) && Box::pin(self.awaits_cluster()).await => {}
+                Err(error) if may_be_absence(&error) && Box::pin(self.volume.line.awaits_cluster()).await => {}
                 read => break read,
             }
         };
         let read = match read {
-            Err(why) if is_loss(&why) => {
-                Box::pin(self.fetch_moved(handle, origin, offset, len)).await.unwrap_or(Err(why))
-            }
+            Err(error) if is_loss(&error) => Box::pin(self.fetch_moved(offset, len)).await.unwrap_or(Err(error)),
             read => read,
         };
-        read.map_err(|error| self.fail(self.cause(error)))
+        read.map_err(|error| self.volume.fail(self.volume.cause(error)))
     }
 
-    /// Reads from where a prune has moved the chunks since the file was opened; `None` if none can have.
-    async fn fetch_moved(
-        &self,
-        handle: Option<u64>,
-        origin: &Arc<Origin>,
-        offset: u64,
-        len: usize,
-    ) -> Option<Result<Bytes, SessionError>> {
-        let base = self.base();
-        let now = self.with(|view| view.stored(&origin.key)).await.ok().flatten().map(|now| now.entry);
-        let entry = match now.filter(|now| Version::of(now) == Version::of(&origin.entry)) {
+    /// Retries a read after a prune may have moved the file's chunks. Returns `None` if they have not moved.
+    async fn fetch_moved(&self, offset: u64, len: usize) -> Option<Result<Bytes, SessionError>> {
+        let origin = self.origin;
+        let base = self.volume.base();
+        let current =
+            self.volume.with(|view| view.overlay.stored(&origin.key)).await.ok().flatten().map(|current| current.entry);
+        let entry = match current.filter(|current| Version::of(current) == Version::of(&origin.entry)) {
             Some(entry) => entry,
             None if origin.live_set.is_some() && origin.live_set == base.state.live_set => return None,
             None => {
-                let search = self.view().read_search.clone();
-                let found = search.find(&self.session, &base.state, &[&origin.entry]).await.ok()?;
+                let search = self.volume.view().read_search.clone();
+                let found = search.find(&self.volume.session, &base.state, &[&origin.entry]).await.ok()?;
                 let Some(entry) = found.entry(&origin.entry) else {
                     return Some(found.read(&base.reader, &origin.entry, offset, len).await);
                 };
@@ -92,20 +102,15 @@ impl Volume {
         if entry.content == origin.entry.content {
             return None;
         }
-        Some(self.begin_reading(handle, origin, entry).read_at(offset, len).await)
+        Some(self.begin_reading(entry).read_at(offset, len).await)
     }
 
-    fn begin_reading(&self, handle: Option<u64>, origin: &Arc<Origin>, entry: Entry) -> Arc<ReadAhead> {
-        let reader = Arc::new(ReadAhead::new(self.base().reader.open(entry)));
-        if let Some(handle) = handle {
-            self.readings.lock().insert(handle, Reading { origin: origin.clone(), reader: reader.clone() });
+    /// Creates a reader for `entry`, and keeps it for later reads through the same handle.
+    fn begin_reading(&self, entry: Entry) -> Arc<ReadAhead> {
+        let reader = Arc::new(ReadAhead::new(self.volume.base().reader.open(entry)));
+        if let Some(handle) = self.handle {
+            self.volume.readings.lock().insert(handle, Reading { origin: self.origin.clone(), reader: reader.clone() });
         }
         reader
-    }
-
-    /// Releases a handle that was opened with this `access`.
-    pub fn close(&self, ino: u64, handle: u64, access: Access) {
-        self.readings.lock().remove(&handle);
-        self.view().close(ino, access);
     }
 }

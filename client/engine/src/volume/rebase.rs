@@ -1,11 +1,12 @@
-//! Moves a mount's changes onto a newer state of the vault, without mixing two computers' work in one file group.
+//! Moves a mount's staged changes onto a newer base, without mixing two devices' work in one file group (such as a
+//! SQLite database and its journals). It runs after each refresh, around each upload, and when a mount is resumed.
 //!
-//! The staging holds only the changed members of a [group](crate::file_group), and the others come from the base. So
-//! before a new base replaces those others, they are *pinned*: staged as the mount has shown them. The group then stays
-//! as this computer had it, and the commit finds the other writer's changes as a conflict. Pins cost nothing unless
-//! another writer has changed the same group. Those of a database that is open but unchanged stay in memory.
+//! The staging holds only the changed members of a group, and the others come from the base. Before a new base replaces
+//! those other members, they are *pinned*: staged exactly as the mount has shown them. The group then stays as this
+//! computer had it, and the commit detects the other device's changes as a conflict. Pins are only needed if another
+//! device has changed the same group. For a database that is open but unchanged, they are *retained* in memory instead.
 //!
-//! The same comparison notices that another writer has renamed a file which was edited here.
+//! The same comparison detects that another device has renamed a file which was edited here.
 
 mod comparison;
 mod moves;
@@ -23,9 +24,9 @@ use super::{UploadError, Volume};
 use crate::file_group::FileGroup;
 use crate::session::{SessionError, State, is_loss};
 
-/// How often a comparison takes in the files that programs have begun to change meanwhile. Each round is much shorter
-/// than the one before. A change that comes later still is as good as one that was made on the new base.
-const ROUNDS: usize = 4;
+/// How often a comparison is repeated for the files that programs have changed while it ran. Each round is much shorter
+/// than the previous one. Any later change is treated as if it had been made on the new base.
+const MAX_COMPARISON_ROUNDS: usize = 4;
 
 /// The state that staged changes were made on.
 pub(super) enum OldBase<'a> {
@@ -38,13 +39,25 @@ pub(super) enum OldBase<'a> {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum IfUnreadable {
     Fail,
-    /// Assume that the other writer has changed the groups in it, which keeps both versions.
+    /// Return the error.
+    /// Assume that another device has changed the groups in the unreadable part. This keeps both versions.
     AssumeConflict,
 }
 
+/// The operations that replace a volume's base.
+pub(super) struct Rebaser<'a> {
+    volume: &'a Volume,
+}
+
 impl Volume {
-    /// Compares the groups that are open, or have changed here since the journal's position `since`. The caller holds
-    /// `rebasing`.
+    pub(super) fn rebaser(&self) -> Rebaser<'_> {
+        Rebaser { volume: self }
+    }
+}
+
+impl Rebaser<'_> {
+    /// Compares `old` and `new` in the groups that are open, or that have changed here since journal position `since`.
+    /// The caller must hold `rebase_lock`.
     pub(super) async fn plan_rebase(
         &self,
         old: OldBase<'_>,
@@ -54,23 +67,24 @@ impl Volume {
     ) -> Result<RebasePlan, SessionError> {
         let old = match old {
             OldBase::Known(old) if old.files_id() == new.files_id() => return Ok(RebasePlan::default()),
-            OldBase::Known(old) => Some(ComparedBase::new(self, old)),
+            OldBase::Known(old) => Some(ComparedBase::new(self.volume, old)),
             OldBase::Unknown => None,
         };
         let was_pruned = old.as_ref().is_some_and(|old| old.state.live_set != new.live_set);
-        // Otherwise the nodes that are away may have the tree.
+        // Without a prune, a tree that is missing may still be on the nodes that are down.
         let is_gone =
-            |error: &SessionError| is_loss(error) && (was_pruned || self.session.cluster().silent().is_empty());
+            |error: &SessionError| is_loss(error) && (was_pruned || self.volume.session.cluster().silent().is_empty());
         let is_fatal = |error: &SessionError| if_unreadable == IfUnreadable::Fail && !is_gone(error);
-        let new = ComparedBase::new(self, new);
-        let mut comparison = Comparison { volume: self, old, new, plan: RebasePlan::default(), vanished: Vec::new() };
+        let new = ComparedBase::new(self.volume, new);
+        let mut comparison =
+            Comparison { volume: self.volume, old, new, plan: RebasePlan::default(), vanished: Vec::new() };
         let mut compared = BTreeSet::new();
-        for _ in 0..ROUNDS {
+        for _ in 0..MAX_COMPARISON_ROUNDS {
             let mut groups = self.groups_in_use(since, &mut comparison.plan);
             let position = comparison.plan.position;
-            comparison.new.apply_moves(self, position).await?;
+            comparison.new.apply_moves(self.volume, position).await?;
             if let Some(old) = &mut comparison.old
-                && let Err(error) = old.apply_moves(self, position).await
+                && let Err(error) = old.apply_moves(self.volume, position).await
             {
                 if is_fatal(&error) {
                     return Err(error);
@@ -100,77 +114,80 @@ impl Volume {
             return Err(error);
         }
         Box::pin(comparison.report_renames()).await;
-        self.save_conflicts().await;
+        self.volume.notifier.save_conflicts().await;
         Ok(comparison.plan)
     }
 
-    /// The groups to compare. It brings the plan's keys to the same moment.
+    /// Returns the groups to compare, and updates the plan's keys to the same journal position.
     fn groups_in_use(&self, since: u64, plan: &mut RebasePlan) -> BTreeSet<FileGroup> {
-        let view = self.view();
-        let Some(staging) = &view.staging else { return BTreeSet::new() };
+        let view = self.volume.view();
+        let Some(staging) = &view.overlay.staging else { return BTreeSet::new() };
         plan.follow_moves(staging);
         let mut groups = staging.groups_changed_since(since);
         groups.extend(view.open_groups());
         groups
     }
 
-    /// Moves the changes that an earlier mount has left onto the state that this one has opened. If that fails, the
-    /// mount shows them on their own base, and the next refresh tries again.
+    /// Rebases the changes that an earlier mount has left onto the state that this mount has opened. If that fails,
+    /// they are shown on their original base, and the next refresh tries again.
     pub(super) async fn resume_staging(&self) {
-        let opened = self.base();
+        let opened = self.volume.base();
         let heads = opened.state.encoded_heads();
-        let recorded = self.view().staging.as_ref().and_then(|staging| staging.resumed_base(&self.session));
-        if self.view().changes().is_empty() || recorded.as_ref() == Some(&heads) {
-            return self.view().set_base(Base::clone(&opened));
+        let recorded =
+            self.volume.view().overlay.staging.as_ref().and_then(|staging| staging.resumed_base(&self.volume.session));
+        if self.volume.view().overlay.changes().is_empty() || recorded.as_ref() == Some(&heads) {
+            return self.volume.view().overlay.set_base(Base::clone(&opened));
         }
         let old = match recorded {
-            Some(recorded) => self.session.offline().files_of_heads(&recorded).await.unwrap_or_default(),
+            Some(recorded) => self.volume.session.offline().files_of_heads(&recorded).await.unwrap_or_default(),
             None => None,
         };
-        // Offline, only the state that was opened is certain to have all its names on this computer.
+        // Offline, only the tree of the opened state is certain to be cached.
         let is_offline = opened.state.is_recalled();
         let if_unreadable = if is_offline || old.is_none() { IfUnreadable::AssumeConflict } else { IfUnreadable::Fail };
         let resumed = async {
             let old = old.as_ref().map_or(OldBase::Unknown, OldBase::Known);
             let plan = self.plan_rebase(old, &opened.state, 0, if_unreadable).await?;
-            let mut view = self.view();
-            plan.apply(&mut view, self.session.now_ms())?;
-            view.set_base(Base::clone(&opened));
+            let mut view = self.volume.view();
+            plan.apply(&mut view, self.volume.session.now_ms())?;
+            view.overlay.set_base(Base::clone(&opened));
             Ok::<_, UploadError>(())
         };
         if let Err(error) = resumed.await {
             tracing::warn!(%error, "the staged changes stay on the state that they were made on");
             if let Some(old) = old {
-                let base = Base::of(&self.session, old, Some(&opened)).await;
-                self.view().set_base(base);
+                let base = Base::of(&self.volume.session, old, Some(&opened)).await;
+                self.volume.view().overlay.set_base(base);
             }
         }
     }
 
-    /// Shows another base, unless the view no longer has the base `before`.
+    /// Replaces the base `before` with `base`. Does nothing if the view's base is no longer `before`.
     pub(super) async fn switch_base(
         &self,
         before: &Arc<Base>,
         base: Base,
         if_unreadable: IfUnreadable,
     ) -> Result<(), UploadError> {
-        let _turn = self.rebasing.lock().await;
-        if !Arc::ptr_eq(&self.base(), before) {
+        let _guard = self.volume.rebasing.lock().await;
+        if !Arc::ptr_eq(&self.volume.base(), before) {
             return Ok(());
         }
         let plan = self.plan_rebase(OldBase::Known(&before.state), &base.state, 0, if_unreadable).await?;
-        // A running upload has frozen its changes without these pins. It moves to the newest state when it ends.
-        if !plan.is_empty() && self.committed.try_lock().is_err() {
+        // A running upload has frozen its changes without these pins. It switches to the newest state when it ends.
+        if !plan.is_empty() && self.volume.committed.try_lock().is_err() {
             return Ok(());
         }
-        let mut view = self.view();
-        plan.apply(&mut view, self.session.now_ms())?;
-        view.set_base(base);
+        let mut view = self.volume.view();
+        plan.apply(&mut view, self.volume.session.now_ms())?;
+        view.overlay.set_base(base);
         Ok(())
     }
 
-    /// Shows the base that follows a commit. If another writer's version has the name of a group now, the group stays
-    /// staged as a whole if any member does, and is retained if it is an open database.
+    /// Switches to the base that follows a commit, and drops the committed changes.
+    ///
+    /// A group is *contested* if another device's version now has its name. If any member of such a group stays
+    /// staged, all members do. Otherwise the group is retained in memory if it is an open database.
     pub(super) fn settle(
         &self,
         frozen: Frozen,
@@ -178,14 +195,17 @@ impl Volume {
         mut plan: RebasePlan,
         base: Base,
     ) -> io::Result<()> {
-        let mut view = self.view();
-        if let Some(staging) = &view.staging {
+        let mut view = self.volume.view();
+        if let Some(staging) = &view.overlay.staging {
             plan.follow_moves(staging);
-            staging.moves_since(frozen.position).iter().for_each(|step| landed.follow(step));
+            for folder_move in staging.moves_since(frozen.position) {
+                landed.follow(folder_move);
+            }
         }
+
         let mut contested = std::mem::take(&mut landed.yielded);
         let stays_staged = |view: &View, group: &FileGroup| {
-            let members = group.members_in(view.changes());
+            let members = group.members_in(view.overlay.changes());
             members.iter().any(|(key, change)| landed.held.contains(*key) || change.outlasts(&frozen))
         };
         contested.extend(plan.pins.keys().chain(&plan.uncertain).cloned());
@@ -195,14 +215,15 @@ impl Volume {
         let open_pins = BTreeMap::from_iter(open.iter().filter_map(|group| plan.pins.remove_entry(group)));
         plan.pins.retain(|group, _| changed.contains(group));
         let position = plan.position;
-        plan.apply(&mut view, self.session.now_ms())?;
+        plan.apply(&mut view, self.volume.session.now_ms())?;
+
         let staged_members = |groups: &BTreeSet<FileGroup>| {
-            let members = groups.iter().flat_map(|group| group.members_in(view.changes()));
+            let members = groups.iter().flat_map(|group| group.members_in(view.overlay.changes()));
             Vec::from_iter(members.map(|(key, _)| key.clone()))
         };
         landed.held.extend(staged_members(&changed));
         landed.retained.extend(staged_members(&open));
         view.settle(frozen, &landed, base);
-        RebasePlan { pins: open_pins, position, ..RebasePlan::default() }.apply(&mut view, self.session.now_ms())
+        RebasePlan { pins: open_pins, position, ..RebasePlan::default() }.apply(&mut view, self.volume.session.now_ms())
     }
 }

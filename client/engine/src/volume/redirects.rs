@@ -1,8 +1,8 @@
-//! Shows a stored tree as if the staged [folder moves](FolderMove) had been applied to it.
+//! Presents a stored tree as if the staged folder moves had been applied to it. The view, rebases and commits use this.
 //!
-//! The vault is keyed by path, so committing a move rewrites every entry in the folder. Until then, a *redirect* says
-//! where a folder's entries are stored. Every stored entry is shown at exactly one key, and the staged changes lie on
-//! top of that. So another writer's work in a moved folder follows the move.
+//! The vault is keyed by path, so committing a move rewrites every entry in the folder. Until then, a *redirect* maps
+//! the folder's *shown* key (its path in the mount) to its *stored* key (its path in the vault). Every stored entry is
+//! shown at exactly one key, so another device's changes in a moved folder follow the move.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound::{Excluded, Unbounded};
@@ -16,28 +16,28 @@ use crate::vault::entry::Entry;
 use crate::vault::path;
 use crate::vault::tree::{Absent, Detail, GroupState, Loaded};
 
-/// For each folder that a move has changed, the folder in which its entries are stored. `None` if it has been vacated.
+/// Maps the shown key of each folder that a move has affected to its stored key, or to `None` if it was moved away.
 #[derive(Default)]
 pub(super) struct Redirects(BTreeMap<Bytes, Option<Bytes>>);
 
 /// A range of shown keys that one redirect covers.
 pub(super) struct Region {
-    /// The folder that all its keys are in.
+    /// The shown key of the folder that contains the region.
     folder: Bytes,
-    /// Where that folder is stored.
+    /// The stored key of that folder.
     source: Option<Bytes>,
     start: Bytes,
-    /// The first key after it.
+    /// The first key after the region; `None` at the end of the tree.
     pub(super) end: Option<Bytes>,
 }
 
 impl Region {
-    /// Where its first key is stored.
+    /// Returns the stored key at which the region starts.
     pub(super) fn stored_start(&self) -> Option<Bytes> {
         Some(replace_prefix(&self.start, self.folder.len(), self.source.as_ref()?))
     }
 
-    /// Where a stored key at or after [`Region::stored_start`] is shown; `None` if it lies beyond the region.
+    /// Maps a stored key at or after `stored_start` to its shown key. Returns `None` if it lies beyond the region.
     pub(super) fn shown_key(&self, stored: &Bytes) -> Option<Bytes> {
         let source = self.source.as_ref()?;
         let shown = stored.starts_with(source).then(|| replace_prefix(stored, source.len(), &self.folder))?;
@@ -49,48 +49,48 @@ fn replace_prefix(key: &Bytes, len: usize, prefix: &[u8]) -> Bytes {
     if key[..len] == *prefix { key.clone() } else { [prefix, &key[len..]].concat().into() }
 }
 
-/// The innermost folder above a key that a map has.
-fn innermost<'m, V>(map: &'m BTreeMap<Bytes, V>, key: &[u8]) -> Option<(&'m Bytes, &'m V)> {
+/// Returns the entry of `map` for the innermost folder that contains `key`.
+fn innermost_folder<'m, V>(map: &'m BTreeMap<Bytes, V>, key: &[u8]) -> Option<(&'m Bytes, &'m V)> {
     if map.is_empty() {
         return None;
     }
     (0..key.len()).rev().filter(|at| key[*at] == b'/').find_map(|slash| map.get_key_value(&key[..=slash]))
 }
 
-/// What a tree has at or after a stored key.
+/// The result of looking for the first stored key at or after a given one.
 pub(super) enum Probe {
     Key(Bytes),
     End,
-    /// The tree node there is lost.
+    /// The tree node at that position is lost.
     Lost,
 }
 
 impl Redirects {
-    /// Where the entry for a shown key would be stored; `None` in a vacated folder.
+    /// Maps a shown key to its stored key. Returns `None` inside a folder that was moved away.
     pub(super) fn stored_key(&self, shown: &Bytes) -> Option<Bytes> {
-        match innermost(&self.0, shown) {
+        match innermost_folder(&self.0, shown) {
             Some((folder, source)) => Some(replace_prefix(shown, folder.len(), source.as_ref()?)),
             None => Some(shown.clone()),
         }
     }
 
-    /// The region that begins at a shown key, and goes no further than the end of a folder above that key.
+    /// Returns the region that starts at the shown key `start`. It ends at the latest with the folder `within`.
     pub(super) fn region(&self, within: &Bytes, start: Bytes) -> Region {
-        let redirected = innermost(&self.0, &start).map(|(folder, _)| folder);
+        let redirected = innermost_folder(&self.0, &start).map(|(folder, _)| folder);
         let folder = redirected.filter(|folder| folder.len() > within.len()).unwrap_or(within).clone();
         let next_redirect = self.0.range::<[u8], _>((Excluded(&start[..]), Unbounded)).next();
         let end = next_redirect.map(|(key, _)| key.clone()).into_iter().chain(path::after_prefix(&folder)).min();
         Region { source: self.stored_key(&folder), folder, start, end }
     }
 
-    /// The regions that make up a folder, in order.
+    /// Returns the regions that make up a folder, in order.
     fn regions(&self, folder: &Bytes) -> impl Iterator<Item = Region> {
         std::iter::successors(Some(self.region(folder, folder.clone())), move |region| {
             region.end.clone().filter(|end| end.starts_with(folder)).map(|end| self.region(folder, end))
         })
     }
 
-    /// Whether any entry is shown in a folder. `None` if only a lost tree node could have one.
+    /// Whether any entry is shown in a folder. Returns `None` if a lost tree node makes that impossible to tell.
     pub(super) fn has_entries<E>(
         &self,
         folder: &Bytes,
@@ -110,45 +110,45 @@ impl Redirects {
 
     /// Applies a move to the tree that `probe` searches. After an error, nothing has changed.
     ///
-    /// A folder that another writer has put at the target becomes a conflict copy. If the source is gone, that writer
-    /// has probably made the same move, so nothing happens.
+    /// If another device has created a folder at the target, that folder becomes a conflict copy. If the source is
+    /// gone, another device has probably made the same move, so nothing happens.
     pub(super) fn apply<E>(
         &mut self,
-        step: &FolderMove,
+        folder_move: &FolderMove,
         probe: &mut impl FnMut(&[u8]) -> Result<Probe, E>,
     ) -> Result<(), E> {
-        if !step.moves_stored || self.has_entries(&step.source, probe)? == Some(false) {
+        if !folder_move.moves_stored || self.has_entries(&folder_move.source, probe)? == Some(false) {
             return Ok(());
         }
-        let mut free = step.target.clone();
+        let mut free = folder_move.target.clone();
         let mut number = 0;
         while self.has_entries(&free, probe)? == Some(true) {
             number += 1;
-            free = step.conflict_name(number);
+            free = folder_move.conflict_name(number);
         }
-        if free != step.target {
-            self.shift(&FolderMove { source: step.target.clone(), target: free, ..step.clone() });
+        if free != folder_move.target {
+            self.redirect(&FolderMove { source: folder_move.target.clone(), target: free, ..folder_move.clone() });
         }
-        self.shift(step);
+        self.redirect(folder_move);
         Ok(())
     }
 
-    /// Moves a folder to a place that has no entries.
-    fn shift(&mut self, step: &FolderMove) {
-        let stored = self.stored_key(&step.source);
-        self.0.extract_if(path::range_of(&step.target), |_, _| true).for_each(drop);
-        step.rekey(&mut self.0);
-        self.0.insert(step.target.clone(), stored);
-        self.0.insert(step.source.clone(), None);
+    /// Moves a folder to a target that has no entries.
+    fn redirect(&mut self, folder_move: &FolderMove) {
+        let stored = self.stored_key(&folder_move.source);
+        self.0.extract_if(path::range_of(&folder_move.target), |_, _| true).for_each(drop);
+        folder_move.rekey(&mut self.0);
+        self.0.insert(folder_move.target.clone(), stored);
+        self.0.insert(folder_move.source.clone(), None);
     }
 }
 
-/// A state's files with the staged moves applied, for jobs that can wait for the network.
+/// A state's files with the staged moves applied. Unlike the view, it fetches tree nodes asynchronously.
 pub(super) struct MovedTree {
     /// The files as they are stored.
     pub(super) stored: Reader,
     redirects: Redirects,
-    /// The inverse of the redirects: where each stored folder that has moved is shown.
+    /// The inverse of the redirects: maps each moved folder's stored key to its shown key.
     targets: BTreeMap<Bytes, Bytes>,
 }
 
@@ -159,10 +159,12 @@ impl MovedTree {
 
     /// Applies further moves.
     pub(super) async fn apply(&mut self, session: &Session, moves: &[FolderMove]) -> Result<(), SessionError> {
-        for step in moves {
+        for folder_move in moves {
             let mut loaded = Loaded::default();
             let mut lost: Vec<Absent> = Vec::new();
-            while let Err(node) = self.redirects.apply(step, &mut |key| probe(&self.stored, &mut loaded, &lost, key)) {
+            while let Err(node) =
+                self.redirects.apply(folder_move, &mut |key| probe(&self.stored, &mut loaded, &lost, key))
+            {
                 match self.stored.load_node(&mut loaded, &node).await {
                     Err(error) if is_loss(&error) && session.cluster().silent().is_empty() => lost.push(*node),
                     loaded => loaded?,
@@ -174,7 +176,7 @@ impl MovedTree {
         Ok(())
     }
 
-    /// Each stored folder that has moved, with the key at which it is shown.
+    /// Returns the stored and shown keys of each moved folder.
     pub(super) fn moved_folders(&self) -> &BTreeMap<Bytes, Bytes> {
         &self.targets
     }
@@ -184,9 +186,9 @@ impl MovedTree {
         self.redirects.stored_key(shown)
     }
 
-    /// Where the entry with a stored key is shown.
+    /// Maps a stored key to its shown key.
     pub(super) fn shown_key(&self, stored: &Bytes) -> Bytes {
-        let moved = innermost(&self.targets, stored);
+        let moved = innermost_folder(&self.targets, stored);
         moved.map_or_else(|| stored.clone(), |(source, target)| replace_prefix(stored, source.len(), target))
     }
 
@@ -206,7 +208,7 @@ impl MovedTree {
         Ok(self.scan(&folder).next().await?.is_some())
     }
 
-    /// Whether a copy of a file group can take this name.
+    /// Whether a conflict copy of a file group can take this name, including the names of its journals.
     pub(super) async fn is_free(&self, key: &Bytes) -> Result<bool, SessionError> {
         let name = key.slice(..key.len() - usize::from(key.ends_with(b"/")));
         for companion in FileGroup::Database(name.clone()).companions() {
@@ -217,12 +219,12 @@ impl MovedTree {
         Ok(!self.has_name(&name).await?)
     }
 
-    /// A folder's own entry and all below it.
+    /// Scans a folder's own entry and everything below it.
     pub(super) fn scan(&self, folder: &Bytes) -> MovedScan<'_> {
         MovedScan { stored: &self.stored, regions: self.redirects.regions(folder).collect(), scan: None }
     }
 
-    /// The entries that are not shown where they are stored.
+    /// Scans the entries whose shown key differs from their stored key.
     pub(super) fn scan_moved(&self) -> MovedScan<'_> {
         let mut scan = self.scan(&Bytes::new());
         scan.regions.retain(|region| region.source.as_ref() != Some(&region.folder));
@@ -289,12 +291,12 @@ impl MovedScan<'_> {
         Ok(None)
     }
 
-    /// The stored folder that the last entry or error came from.
+    /// Returns the stored key of the folder that the last entry or error came from.
     pub(super) fn source(&self) -> Option<&Bytes> {
         self.regions.front()?.source.as_ref()
     }
 
-    /// After an error, skips the unreadable part. Returns whether there was one.
+    /// Skips the unreadable part after an error. Returns whether there was such a part.
     pub(super) fn skip(&mut self) -> bool {
         self.scan.as_mut().and_then(Scan::skip).is_some()
     }

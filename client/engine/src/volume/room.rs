@@ -1,4 +1,5 @@
-//! Decides whether a write fits into the vault and the staging, and slows writers to the pace of the upload.
+//! Admission control for writes. The front end calls `wait_for_space` before each write, which checks that the data
+//! fits into the quota, the nodes and the staging, and slows the writer down to the speed of the upload.
 
 use std::time::Duration;
 
@@ -8,85 +9,107 @@ use super::staging::Staging;
 use super::{Volume, VolumeError};
 use crate::session::{Quota, Session, room_on_nodes};
 
-/// Interval between two questions about the room.
-const ASKED_AGAIN: Duration = Duration::from_secs(30);
+/// How often the nodes are asked for their free space.
+const SPACE_QUERY_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Interval at which a waiting write looks for room.
-const PAUSE: Duration = Duration::from_millis(5);
+/// How often a waiting write checks for free space.
+const SPACE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Longest wait of a write that fits but is ahead of the upload.
-const PACED: Duration = Duration::from_secs(60);
+/// The longest delay of a write that fits but is ahead of the upload.
+const MAX_THROTTLE_DELAY: Duration = Duration::from_secs(60);
 
-/// Uploads may fail for this long before a write into a full staging does.
-const GRACE: Duration = Duration::from_secs(10);
+/// How long uploads must have been failing before a write into a full staging fails too.
+const UPLOAD_FAILURE_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
-/// Padding and encryption add at most one part in so many to staged bytes.
-const OVERHEAD: u64 = 8;
+/// Padding and encryption add at most `1 / OVERHEAD_DIVISOR` to the staged bytes.
+const OVERHEAD_DIVISOR: u64 = 8;
 
-/// Bytes of the quota that a staged entry is expected to take, with the spine's parity.
+/// The bytes of quota that one staged entry is expected to take, including the metadata's parity.
 const ENTRY_COST: u64 = 512;
 
-/// A file is emptied only if its size, or this many bytes, can be written again.
-const SAVED: u64 = 4 << 20;
+/// A file may only be emptied if there is space to write its size again, up to this many bytes.
+const MAX_REWRITE_RESERVE: u64 = 4 << 20;
 
-/// So many bytes are staged on the first estimate of the room. More wait for the nodes' answer, for at most so long.
-const ON_ESTIMATE: (u64, Duration) = (4 << 20, Duration::from_secs(5));
+/// How many bytes may be staged on the initial estimate of the free space. Further writes wait for the nodes' answer.
+const MAX_BYTES_ON_ESTIMATE: u64 = 4 << 20;
 
-/// The room for files, without parity.
+/// How long those writes wait for that answer.
+const ESTIMATE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A quota in bytes of files, without parity.
+#[derive(Debug, Clone, Copy)]
+struct QuotaSpace {
+    total: u64,
+    free: u64,
+}
+
+/// The figures that `df` shows for a volume.
+#[derive(Debug, Clone, Copy)]
+pub struct VolumeTotals {
+    /// The capacity in bytes.
+    pub bytes: u64,
+    /// The bytes that can still be written.
+    pub free_bytes: u64,
+    /// The number of entries in the vault.
+    pub entries: u64,
+}
+
+/// The space that is available to the vault, in bytes of files without parity.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Space {
-    /// The quota in all, and what is left of it.
-    quota: Option<(u64, u64)>,
-    /// What the nodes' disks still take.
+    quota: Option<QuotaSpace>,
+    /// The free space on the nodes' disks.
     on_nodes: u64,
-    /// The part of that which would lack some parity. It is taken, but not shown as room.
-    thin: u64,
-    /// When that was estimated from the members' records, which lag. `None` once the nodes were asked.
+    /// The part of `on_nodes` that could only be used with reduced parity. Writes may use it, but `df` omits it.
+    with_reduced_parity: u64,
+    /// When `on_nodes` was estimated from the member records, which lag. `None` once the nodes have been asked.
     estimated: Option<Instant>,
 }
 
 impl Space {
-    /// The first estimate. It asks only about the quota, because a mount waits for it.
+    /// Makes the initial estimate. Only the quota is queried, because mounting waits for this.
     pub(super) async fn first(session: &Session) -> Self {
         let on_nodes = session.capacity().room_for_puts(None);
         let space = Self {
             quota: None,
             on_nodes,
-            thin: on_nodes.saturating_sub(session.capacity().room_by_records()),
+            with_reduced_parity: on_nodes.saturating_sub(session.capacity().room_by_records()),
             estimated: None,
         };
         Self { estimated: Some(Instant::now()), ..space.after(session, 0).await }
     }
 
-    /// The space after an upload of so many bytes of shards.
+    /// Returns the space that remains after `stored` bytes of shards have been uploaded.
     pub(super) async fn after(self, session: &Session, stored: u64) -> Self {
         let scheme = session.scheme();
         let taken = stored / scheme.n() as u64 * scheme.k() as u64;
         let quota = match session.capacity().quota().await {
-            Some(quota) => Some((Quota { used: 0, ..quota }.room(scheme), quota.room(scheme))),
-            // No node tells how much is used.
-            None => self
-                .quota
-                .filter(|_| session.capacity().has_quota())
-                .map(|(all, left)| (all, left.saturating_sub(taken))),
+            Some(quota) => {
+                Some(QuotaSpace { total: Quota { used: 0, ..quota }.room(scheme), free: quota.room(scheme) })
+            }
+            // No node reported the usage, so subtract the upload from the last known figure.
+            None if session.capacity().has_quota() => {
+                self.quota.map(|last| QuotaSpace { free: last.free.saturating_sub(taken), ..last })
+            }
+            None => None,
         };
         Self { quota, on_nodes: self.on_nodes.saturating_sub(taken), ..self }
     }
 
     fn is_bound_by_quota(self) -> bool {
-        self.quota.is_some_and(|(_, left)| left <= self.on_nodes)
+        self.quota.is_some_and(|quota| quota.free <= self.on_nodes)
     }
 
-    /// Whether so many staged bytes should wait for a better figure.
+    /// Whether staging this many bytes should wait until the nodes have replaced the initial estimate.
     fn is_too_rough_for(self, staged: u64) -> bool {
-        staged > ON_ESTIMATE.0 && self.estimated.is_some_and(|at| at.elapsed() < ON_ESTIMATE.1)
+        staged > MAX_BYTES_ON_ESTIMATE && self.estimated.is_some_and(|at| at.elapsed() < ESTIMATE_TIMEOUT)
     }
 
     fn room(self) -> u64 {
-        self.quota.map_or(self.on_nodes, |(_, left)| left.min(self.on_nodes))
+        self.quota.map_or(self.on_nodes, |quota| quota.free.min(self.on_nodes))
     }
 
-    /// The room that is left once the staged changes are stored. It errs low, so that they can be.
+    /// Returns the space that remains once the staged changes are stored. It is an underestimate, so that they fit.
     fn free(self, staging: Option<&Staging>) -> u64 {
         let cost = |staging: &Staging| padded(staging.bytes()) + staging.changes().len() as u64 * ENTRY_COST;
         self.room().saturating_sub(staging.map_or(0, cost))
@@ -94,153 +117,177 @@ impl Space {
 }
 
 fn padded(bytes: u64) -> u64 {
-    bytes + bytes / OVERHEAD
+    bytes + bytes / OVERHEAD_DIVISOR
 }
 
+/// Whether a write can be staged.
 #[derive(PartialEq, Eq)]
-enum Fit {
-    Now,
+enum Admission {
+    Accepted,
     /// It fits, but the writer is ahead of the upload.
-    Ahead,
-    Full,
-    /// The quota or the nodes have no room.
-    Refused,
+    Throttled,
+    /// The staging is full.
+    StagingFull,
+    /// The quota is used up, or the nodes are full.
+    VaultFull,
 }
 
 impl Volume {
-    pub(super) async fn watch_space(&self) {
-        loop {
-            self.ask_space().await;
-            tokio::time::sleep(ASKED_AGAIN).await;
-            // A mount lives for weeks, while members and quotas change.
-            self.session.cluster().try_refresh().await;
-            self.look_at_line().await;
-        }
+    pub(super) fn space_monitor(&self) -> SpaceMonitor<'_> {
+        SpaceMonitor { volume: self }
     }
 
-    async fn ask_space(&self) {
-        if self.session.cluster().members().cut_off().is_some() {
-            self.space.lock().estimated = None;
-            return;
-        }
-        // During an upload, the same bytes would count as stored and as staged.
-        let _idle = self.committed.lock().await;
-        // The members' records are too coarse to show that a large disk is full.
-        let known = *self.space.lock();
-        let (nodes, space) = tokio::join!(self.session.cluster().reports().status(), known.after(&self.session, 0));
-        let on_nodes = self.session.capacity().room_for_puts(Some(&nodes));
-        let thin = on_nodes.saturating_sub(room_on_nodes(&nodes, self.session.scheme()));
-        *self.space.lock() = Space { on_nodes, thin, estimated: None, ..space };
-    }
-
-    /// What `df` tells: bytes in all, free bytes, and entries.
-    pub fn totals(&self) -> (u64, u64, u64) {
+    /// Returns the figures that `df` shows.
+    pub fn totals(&self) -> VolumeTotals {
         let space = *self.space.lock();
-        self.totals_of(Space { on_nodes: space.on_nodes.saturating_sub(space.thin), ..space })
+        self.space_monitor()
+            .totals_of(Space { on_nodes: space.on_nodes.saturating_sub(space.with_reduced_parity), ..space })
     }
 
-    /// The bytes that writes may still take.
-    fn free(&self) -> u64 {
-        let space = *self.space.lock();
-        self.totals_of(space).1
-    }
-
-    fn totals_of(&self, space: Space) -> (u64, u64, u64) {
-        let lacks_room = self.uploads.lock().lacks_room;
-        let view = self.view();
-        let state = &view.base.state;
-        let total = space.quota.map_or(state.bytes.saturating_add(space.on_nodes), |(all, _)| all);
-        (total, if lacks_room { 0 } else { space.free(view.staging.as_ref()) }, state.files)
-    }
-
-    fn fit(&self, len: u64) -> Result<Fit, VolumeError> {
-        let usage = self.view().staging.as_ref().ok_or(VolumeError::ReadOnly)?.usage();
-        let (used, most) = usage.map_err(|error| self.disk_failed(&error))?;
-        if padded(len) >= self.free() {
-            return Ok(Fit::Refused);
-        }
-        if used + len <= most && self.space.lock().is_too_rough_for(used + len) {
-            return Ok(Fit::Ahead);
-        }
-        self.growing.notify_one();
-        if used + len <= most / 2 {
-            return Ok(Fit::Now);
-        }
-        // The first half is uploaded while the second fills at the same pace. So no write waits for a whole upload.
-        self.pressed.notify_waiters();
-        let uploads = self.uploads.lock();
-        Ok(match uploads.read() {
-            _ if used + len > most => Fit::Full,
-            Some(read) if read > 0 && used + len > most / 2 + read => Fit::Ahead,
-            _ => Fit::Now,
-        })
-    }
-
-    /// Whether [`Volume::make_room`] would succeed at once.
+    /// Whether `wait_for_space` would succeed immediately.
     pub fn has_room(&self, len: u64) -> bool {
-        !self.is_crowded() && self.fit(len) == Ok(Fit::Now)
+        !self.space_monitor().is_crowded() && self.space_monitor().admit(len) == Ok(Admission::Accepted)
     }
 
-    /// Waits until so many bytes can be staged. Gives `ENOSPC` if no upload can help. Each step of an upload has
-    /// its own deadline.
+    /// Waits until `len` bytes can be staged. Fails with `NoSpace` if no upload can free enough. The wait is bounded,
+    /// because each step of an upload has its own timeout.
     pub async fn make_room(&self, len: u64) -> Result<(), VolumeError> {
         self.make_memory().await;
         let began = Instant::now();
-        let why = loop {
-            // Read before the fit, so that an upload which ends in between is not missed.
-            let is_stuck = self.is_stuck();
-            match self.fit(len)? {
-                Fit::Now => return Ok(()),
-                Fit::Ahead if began.elapsed() >= PACED => return Ok(()),
-                Fit::Refused => {
+        let reason = loop {
+            // Check this first, so that an upload which ends between the two checks is not missed.
+            let is_stuck = self.space_monitor().is_stuck();
+            match self.space_monitor().admit(len)? {
+                Admission::Accepted => return Ok(()),
+                Admission::Throttled if began.elapsed() >= MAX_THROTTLE_DELAY => return Ok(()),
+                Admission::VaultFull => {
                     let is_quota = self.space.lock().is_bound_by_quota();
                     let cause = if is_quota { "the vault's quota is used up" } else { "the machines' disks are full" };
-                    self.fail(Box::pin(self.explain_shortage(cause)).await);
+                    self.fail(Box::pin(self.shortage.explain(self, cause)).await);
                     return Err(VolumeError::NoSpace);
                 }
-                Fit::Full if is_stuck && self.has_garbage() => {
-                    self.checkpoint().await.map_err(|error| self.disk_failed(&error))?;
+                Admission::StagingFull if is_stuck && self.has_garbage() => {
+                    self.checkpoint().await.map_err(|error| self.notifier.disk_failed(&error))?;
                 }
-                Fit::Full if is_stuck && self.view().changes().is_empty() => {
+                Admission::StagingFull if is_stuck && self.view().overlay.changes().is_empty() => {
                     break "the disk of the staging, in the vault's folder, is full: writing needs 42 MB free there";
                 }
-                Fit::Full if is_stuck => {
+                Admission::StagingFull if is_stuck => {
                     break "the staging or this machine's disk is full: 'potluck mount --status' tells what waits";
                 }
-                Fit::Ahead | Fit::Full => tokio::time::sleep(PAUSE).await,
+                Admission::Throttled | Admission::StagingFull => tokio::time::sleep(SPACE_POLL_INTERVAL).await,
             }
         };
-        self.fail(why);
+        self.fail(reason);
         Err(VolumeError::NoSpace)
     }
 
-    /// Waits for room before a program empties a file to save it anew. On a disk, the old content makes room for the
-    /// new. Here it does not, and a save that fails would leave an empty file.
+    /// Waits for space before a program truncates a file to rewrite it. On a local disk, the old content makes space
+    /// for the new. Here it does not, and a failed save would leave an empty file.
     pub async fn make_room_to_save(&self, ino: u64) -> Result<(), VolumeError> {
         match self.with(|view| view.stat(ino)).await?.size {
             0 => Ok(()),
-            size => self.make_room(size.min(SAVED)).await,
+            size => self.make_room(size.min(MAX_REWRITE_RESERVE)).await,
         }
     }
 
-    /// Waits while an upload is about to free the memory of many changes. Changes without data go on in a full staging.
+    /// Waits while the staged changes use too much memory and an upload is about to free it. Operations without data
+    /// only need this call, and so still work when the staging is full.
     pub async fn make_memory(&self) {
-        while self.is_crowded() && !self.is_stuck() {
+        while self.space_monitor().is_crowded() && !self.space_monitor().is_stuck() {
             self.pressed.notify_waiters();
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(SPACE_POLL_INTERVAL).await;
         }
+    }
+}
+
+/// Tracks the free space in the vault and the staging, and decides whether a write fits.
+pub(super) struct SpaceMonitor<'a> {
+    volume: &'a Volume,
+}
+
+impl SpaceMonitor<'_> {
+    /// Returns how many bytes may still be written.
+    fn free(&self) -> u64 {
+        let space = *self.volume.space.lock();
+        self.totals_of(space).free_bytes
+    }
+
+    /// The background task that keeps the free space up to date.
+    pub(super) async fn watch_space(&self) {
+        loop {
+            self.query_space().await;
+            tokio::time::sleep(SPACE_QUERY_INTERVAL).await;
+            // A mount lives for weeks, while members and quotas change.
+            self.volume.session.cluster().try_refresh().await;
+            self.volume.line.look_at_line().await;
+        }
+    }
+
+    async fn query_space(&self) {
+        if self.volume.session.cluster().members().cut_off().is_some() {
+            self.volume.space.lock().estimated = None;
+            return;
+        }
+        // During an upload, the same bytes would count as stored and as staged.
+        let _idle = self.volume.committed.lock().await;
+        // The member records are too coarse to show that a large disk is full.
+        let known = *self.volume.space.lock();
+        let (nodes, space) =
+            tokio::join!(self.volume.session.cluster().reports().status(), known.after(&self.volume.session, 0));
+        let on_nodes = self.volume.session.capacity().room_for_puts(Some(&nodes));
+        let with_reduced_parity = on_nodes.saturating_sub(room_on_nodes(&nodes, self.volume.session.scheme()));
+        *self.volume.space.lock() = Space { on_nodes, with_reduced_parity, estimated: None, ..space };
+    }
+
+    fn totals_of(&self, space: Space) -> VolumeTotals {
+        let lacks_room = self.volume.uploads.lock().lacks_room;
+        let view = self.volume.view();
+        let state = &view.overlay.base.state;
+        VolumeTotals {
+            bytes: space.quota.map_or(state.bytes.saturating_add(space.on_nodes), |quota| quota.total),
+            free_bytes: if lacks_room { 0 } else { space.free(view.overlay.staging.as_ref()) },
+            entries: state.files,
+        }
+    }
+
+    fn admit(&self, len: u64) -> Result<Admission, VolumeError> {
+        let usage = self.volume.view().overlay.staging.as_ref().ok_or(VolumeError::ReadOnly)?.usage();
+        let (used, limit) = usage.map_err(|error| self.volume.notifier.disk_failed(&error))?;
+        if padded(len) >= self.free() {
+            return Ok(Admission::VaultFull);
+        }
+        if used + len <= limit && self.volume.space.lock().is_too_rough_for(used + len) {
+            return Ok(Admission::Throttled);
+        }
+        self.volume.growing.notify_one();
+        if used + len <= limit / 2 {
+            return Ok(Admission::Accepted);
+        }
+        // The first half is uploaded while the second fills at the same rate, so no write waits for a whole upload.
+        self.volume.pressed.notify_waiters();
+        let uploads = self.volume.uploads.lock();
+        Ok(match uploads.read() {
+            _ if used + len > limit => Admission::StagingFull,
+            Some(read) if read > 0 && used + len > limit / 2 + read => Admission::Throttled,
+            _ => Admission::Accepted,
+        })
     }
 
     fn is_crowded(&self) -> bool {
-        self.view().staging.as_ref().is_some_and(Staging::is_crowded)
+        self.volume.view().overlay.staging.as_ref().is_some_and(Staging::is_crowded)
     }
 
-    /// Whether no upload is about to make room.
+    /// Whether no upload is about to free space in the staging.
     fn is_stuck(&self) -> bool {
-        let is_empty = self.news().is_none();
-        let uploads = self.uploads.lock();
+        let is_empty = self.volume.news().is_none();
+        let uploads = self.volume.uploads.lock();
         let failure = uploads.failure.as_ref().filter(|_| uploads.held.is_none());
-        let fails = failure.is_some_and(|(_, since)| since.elapsed() >= GRACE) && !self.line.is_awaited();
-        uploads.read().map_or(fails || is_empty, |read| fails && read == 0)
+        let is_failing = failure.is_some_and(|(_, since)| since.elapsed() >= UPLOAD_FAILURE_GRACE_PERIOD)
+            && !self.volume.line.is_awaited();
+        match uploads.read() {
+            Some(bytes_read) => is_failing && bytes_read == 0,
+            None => is_failing || is_empty,
+        }
     }
 }

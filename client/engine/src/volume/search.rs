@@ -1,4 +1,5 @@
-//! Remembers the last search for chunks that a prune has moved, because a search reads the vault's trees.
+//! Caches the last search for chunks that a prune has moved. Reads and uploads need such a search when a file's chunks
+//! are no longer where its entry says. It is expensive, because it reads the vault's trees.
 
 use std::sync::Arc;
 
@@ -11,6 +12,7 @@ use crate::vault::entry::Entry;
 pub(super) struct Search(tokio::sync::Mutex<Arc<Found>>);
 
 impl Search {
+    /// Locates the chunks of `entries` in `state`, unless the last search has covered them.
     pub(super) async fn find(
         &self,
         session: &Session,

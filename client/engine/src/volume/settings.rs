@@ -1,13 +1,13 @@
-//! What a mount shows, and how it behaves.
+//! The settings of a volume, which `potluck mount` takes from its options.
 
 use std::time::Duration;
 
 use crate::os::process;
 
-/// What the top of a mount holds.
+/// What a mount's root folder contains.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Shows {
-    /// The vault's present files.
+    /// The vault's live files.
     Files,
     /// The files of the snapshot whose state was given.
     Snapshot,
@@ -18,21 +18,21 @@ pub enum Shows {
 /// A mount's settings.
 #[derive(Debug, Clone)]
 pub struct Settings {
-    /// What its top holds.
+    /// What the root folder contains.
     pub shows: Shows,
     /// `fsync` waits for the cluster, not only for the local disk.
     pub sync_cluster: bool,
     /// Changes of other devices appear within this time.
     pub refresh: Duration,
-    /// Most bytes in the staging. The read cache may take as many again.
+    /// The maximum size of the staging in bytes. The read cache may use the same amount again.
     pub staging_limit: u64,
-    /// The user and group of snapshots' files, and of entries that name none.
+    /// The user and group IDs for files in snapshots, and for entries without a stored owner.
     pub owner: (u32, u32),
-    /// All files appear as this user's.
+    /// If set, all files appear to belong to this user.
     pub uid: Option<u32>,
-    /// All files appear as this group's.
+    /// If set, all files appear to belong to this group.
     pub gid: Option<u32>,
-    /// Permission bits that no file shows.
+    /// Permission bits that are cleared on all files.
     pub umask: Option<u32>,
 }
 
@@ -52,12 +52,12 @@ impl Default for Settings {
 }
 
 impl Settings {
-    /// How long the kernel may trust a name or a `stat`.
+    /// How long the kernel may cache a name or a file's attributes.
     pub fn valid(&self) -> Duration {
         self.refresh / 5
     }
 
-    /// The pause between two looks at the vault. It leaves time for the look itself, and for [`Settings::valid`].
+    /// The interval between two polls of the vault. The rest of `refresh` is for the poll and the kernel's cache.
     pub(super) fn poll(&self) -> Duration {
         self.refresh / 5 * 3
     }

@@ -1,8 +1,11 @@
-//! The staging keeps a mount's changes on the local disk until the cluster has them.
+//! The *staging* keeps a mount's changes on the local disk until they are committed to the cluster.
 //!
-//! Every operation is one frame of the journal, so a crash leaves the folder as it was at one moment. A checkpoint
-//! writes down the changes that still wait, and frees the rest of the journal. Nothing here needs a key or a network.
-//! Syncs are handed back as jobs, which the caller runs outside its lock.
+//! It is a write-ahead log. Every operation is one *frame* of the *journal*, so after a crash the staging shows a
+//! consistent point in time. A *position* is a byte offset in the journal, and also serves as a logical clock. A
+//! *checkpoint* writes the pending changes to the file `state`, and frees the rest of the journal. An upload *freezes*
+//! a copy of the changes, commits them, and then *settles* the staging, which drops what was committed.
+//!
+//! Nothing here needs a key or the network. Slow disk work is returned as a closure, to run outside the view's lock.
 
 mod changes;
 mod disk;
@@ -43,22 +46,23 @@ use crate::vault::path;
 const STATE: &str = "state";
 const SENT: &str = "sent";
 
-/// An empty file with this ending stands in for a `state` without changes, for which the disk had no room.
-const DONE: &str = ".done";
+/// An empty file `POSITION.done` replaces a `state` without changes, if the disk is too full to write one.
+const DONE_SUFFIX: &str = ".done";
 
-/// Segments in a full staging. Each is an open file, and space is freed a segment at a time.
+/// The number of segments in a full staging. Each is an open file, and space is freed one segment at a time.
 const SEGMENTS: u64 = 64;
 
-/// Programs wait for a working upload once the changes take so many bytes of memory: about 180,000 files.
+/// Programs wait for the upload once the changes use this many bytes of memory: about 180,000 files.
 const MEMORY_LIMIT: usize = 128 << 20;
 
-/// Bytes of the disk that writes leave free. An upload needs some room before it frees any.
+/// Bytes of the disk that writes leave free. An upload needs some space before it frees any.
 const DISK_RESERVE: u64 = 32 << 20;
 
-/// Up to so many staged bytes are a small save, if there are no more changes than these.
-const SMALL_SAVE: (u64, usize) = (1 << 20, 1000);
+/// The limits of a `SmallSave`.
+const SMALL_SAVE_MAX_BYTES: u64 = 1 << 20;
+const SMALL_SAVE_MAX_CHANGES: usize = 1000;
 
-/// Most paths in a [`Waiting`].
+/// The maximum number of paths that `PendingChanges` lists.
 const PATHS_SHOWN: usize = 100;
 
 /// Why a staging folder cannot be used. Its files stay as they are.
@@ -67,7 +71,7 @@ pub enum StagingError {
     /// Another process has locked it.
     #[error("another process uses the staging folder {}: end that mount or upload first", .0.display())]
     Busy(PathBuf),
-    /// Its files make no sense.
+    /// Its files are corrupt.
     #[error(
         "the staging folder {} cannot be read ({why}). It may hold changes that the vault lacks: keep it, and move it \
          elsewhere to mount again",
@@ -89,38 +93,38 @@ pub enum StagingError {
     },
 }
 
-/// What the cluster does not have yet.
+/// A summary of the changes that are staged but not yet committed, for `potluck mount --status`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Waiting {
-    /// Paths that changed.
+    /// The number of changed paths.
     pub changes: u64,
     /// Bytes that were written to them.
     pub bytes: u64,
     /// When the oldest change was made, in milliseconds since 1970.
     pub since_ms: Option<u64>,
-    /// The first of the paths.
+    /// The first 100 changed paths.
     pub paths: Vec<WaitingPath>,
-    /// The first of the new or truncated files that are still open, and of the file groups that wait for them.
+    /// The first new or truncated files that are still open, and the file groups that they hold back.
     #[serde(default)]
     pub open_files: Vec<String>,
     /// An upload is running.
     pub uploading: bool,
-    /// About how many of the bytes this upload has sent.
+    /// An estimate of how many of the bytes the running upload has sent.
     pub uploaded: u64,
     /// Why the last upload failed.
     pub why: Option<String>,
 }
 
-/// One path that waits.
+/// One path with a staged change.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WaitingPath {
     /// Its name in the vault, safe to print.
     pub path: String,
     /// Bytes that were written to it.
     pub bytes: u64,
-    /// When it began to wait, in milliseconds since 1970.
+    /// When the change was staged, in milliseconds since 1970.
     pub since_ms: u64,
-    /// It is to be removed.
+    /// The change is a removal.
     pub removed: bool,
 }
 
@@ -143,11 +147,11 @@ impl<'a> Edit<'a> {
     }
 }
 
-/// A key gets another draft, or none.
+/// A request to stage a draft at a key, or the key's removal if there is no draft.
 #[derive(Clone)]
 pub(super) struct Put {
     pub(super) key: Bytes,
-    /// What the mount showed there until now.
+    /// The version that the mount has shown at this key until now.
     pub(super) shown: Option<Version>,
     pub(super) draft: Option<Arc<Draft>>,
     /// See [`Change::unfinished`].
@@ -155,13 +159,13 @@ pub(super) struct Put {
 }
 
 impl Put {
-    /// A put without an unfinished file.
+    /// Creates a put without an unfinished file.
     pub(super) fn of(key: Bytes, shown: Option<Version>, draft: Option<Arc<Draft>>) -> Self {
         Self { key, shown, draft, unfinished: None }
     }
 }
 
-/// The changes at one moment, for one commit.
+/// A copy of the staged changes at one journal position, which one commit uploads.
 pub(super) struct Frozen {
     pub(super) changes: BTreeMap<Bytes, Change>,
     pub(super) moves: Vec<FolderMove>,
@@ -170,9 +174,10 @@ pub(super) struct Frozen {
     sent: Sent,
 }
 
-/// Which changes a commit takes.
+/// Which changes an upload includes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Scope {
+    /// All changes that can be stored completely.
     All,
     /// Also the files whose stored parts are lost, with zeros in their place.
     AcceptLoss,
@@ -180,102 +185,108 @@ pub enum Scope {
     NoData,
 }
 
-/// What a commit made of frozen changes.
+/// The result of committing frozen changes.
 #[derive(Default)]
 pub(super) struct Landed {
     /// The version that the commit gave each key.
     pub(super) versions: BTreeMap<Bytes, Option<Version>>,
-    /// The drafts as the vault has them now, by the ids that they had.
+    /// The drafts as the vault now stores them, by their IDs in the staging.
     pub(super) drafts: HashMap<u64, Arc<Draft>>,
     /// The keys whose changes the commit has left out.
     pub(super) held: BTreeSet<Bytes>,
-    /// The file groups whose changes it has dropped in favour of another writer's.
+    /// The file groups whose changes were dropped in favour of another device's.
     pub(super) yielded: BTreeSet<FileGroup>,
-    /// The keys in such groups that the view goes on showing, because their database is open.
+    /// The keys in those groups that the view keeps showing, because their database is open.
     pub(super) retained: BTreeSet<Bytes>,
     /// The keys of this staging's unpublished uploads that the vault has now.
     pub(super) unpublished: BTreeSet<Bytes>,
 }
 
 impl Landed {
-    /// Applies a move that was staged during the commit.
-    pub(super) fn follow(&mut self, step: &FolderMove) {
-        step.rekey(&mut self.versions);
-        step.rekey_set(&mut self.held);
-        self.yielded = self.yielded.iter().map(|group| step.follow_group(group)).collect();
+    /// Updates the keys for a folder move that was staged during the commit.
+    pub(super) fn follow(&mut self, folder_move: &FolderMove) {
+        folder_move.rekey(&mut self.versions);
+        folder_move.rekey_set(&mut self.held);
+        self.yielded = self.yielded.iter().map(|group| folder_move.follow_group(group)).collect();
     }
 }
 
-/// What the jobs that write checkpoints share with the staging.
+/// State that the staging shares with its checkpoint jobs.
 #[derive(Default)]
 struct Checkpoints {
-    /// The position of the last one that this process has written, or 0.
+    /// The position of the last checkpoint that this process has written, or 0.
     position: AtomicU64,
-    turn: Mutex<()>,
+    lock: Mutex<()>,
 }
 
-/// The changes at the moment before a new file made them more than a small save.
+/// The staged changes just before a new file grew large. They can be committed first, so that a saved document does
+/// not wait for the upload of a large copy that started after it.
 struct SmallSave {
     changes: BTreeMap<Bytes, Change>,
     position: u64,
-    /// The key of that file. Only its first part is among the changes.
+    /// The key of the growing file. `changes` has only its first part.
     growing: Bytes,
 }
 
-/// One locked staging folder.
+/// An open and locked staging folder.
 pub struct Staging {
     pub(super) folder: PathBuf,
     journal: Journal,
     changes: Changes,
     sent: Sent,
     move_attempts: MoveAttempts,
-    /// Changes were frozen, or found on the disk, and no commit has settled them since.
+    /// Changes were frozen, or recovered from the disk, and no commit has settled them since.
     has_unsettled_commit: bool,
-    /// The memory of the changes that the last commit has left staged.
+    /// The memory used by the changes that the last commit has held back.
     held_memory: usize,
-    /// The journal has the base of the changes. Otherwise the next frame records it.
+    /// Whether the journal records the current base. If not, the next frame does.
     has_base_record: bool,
-    /// Any commit outdates it.
+    /// Cleared by every commit.
     small_save: Option<SmallSave>,
+    /// The maximum size in bytes.
     limit: u64,
     torn: u64,
     checkpoints: Arc<Checkpoints>,
-    /// The journal has a gap before this position, which a replay would not pass. So no frame is written until a
-    /// checkpoint has reached it.
+    /// The journal has a gap before this position, at which a replay would stop. No frame may be written until a
+    /// checkpoint has passed the gap.
     gap_end: u64,
 }
 
-/// The files that end in [`DONE`], by their positions.
+/// Returns the names of the `.done` files, by their positions.
 fn done_files(disk: &dyn Disk) -> io::Result<BTreeMap<u64, String>> {
     let position =
-        |name: &str| u64::from_str_radix(name.strip_suffix(DONE)?, 16).ok().filter(|at| *at < POSITION_LIMIT);
+        |name: &str| u64::from_str_radix(name.strip_suffix(DONE_SUFFIX)?, 16).ok().filter(|at| *at < POSITION_LIMIT);
     Ok(disk.names()?.into_iter().filter_map(|name| Some((position(&name)?, name))).collect())
 }
 
 impl Staging {
-    /// Makes or recovers a staging folder, and locks it. Blocks on the disk.
+    /// Creates or recovers a staging folder, and locks it. Blocks on disk I/O.
     pub fn open(path: &Path) -> Result<Self, StagingError> {
         let locked = Locked::take(path).map_err(|error| StagingError::Io { path: path.into(), error })?;
         Self::recover(Arc::new(locked.ok_or_else(|| StagingError::Busy(path.into()))?), path)
     }
 
+    /// Loads the last checkpoint and replays the journal from there.
     fn recover(disk: Arc<dyn Disk>, path: &Path) -> Result<Self, StagingError> {
         let failed = |error| StagingError::Io { path: path.into(), error };
         let damaged = |why| StagingError::Damaged { path: path.into(), why };
         let mut journal = Journal::open(disk.clone(), u64::MAX).map_err(failed)?;
         let state = disk.read(STATE).map_err(failed)?;
-        let stated = state.as_deref().map(format::position_of_state).transpose().map_err(damaged)?;
-        let done = done_files(&*disk).map_err(failed)?.into_keys().next_back().filter(|done| Some(*done) >= stated);
+        let state_position = state.as_deref().map(format::position_of_state).transpose().map_err(damaged)?;
+        let done =
+            done_files(&*disk).map_err(failed)?.into_keys().next_back().filter(|done| Some(*done) >= state_position);
         let (mut position, mut changes) = match (done, state) {
             (Some(done), _) => (done, Changes::default()),
             (None, Some(bytes)) => format::state(&bytes, &journal).map_err(damaged)?,
             (None, None) if journal.bytes == 0 => (0, Changes::default()),
             (None, None) => return Err(damaged(DecodeError::Invalid { field: "the file 'state'", why: "missing" })),
         };
+
         while let Some(frame) = journal.frame(position).map_err(failed)? {
             format::replay(&frame, position, &journal, &mut changes).map_err(damaged)?;
             position = frame.end;
         }
+
         let sent = disk.read(SENT).map_err(failed)?.map(|bytes| format::sent(&bytes));
         let (keys_at, mut sent) = sent.transpose().map_err(damaged)?.unwrap_or_default();
         let move_attempts = MoveAttempts::read(&*disk).map_err(failed)?;
@@ -283,11 +294,13 @@ impl Staging {
         journal.keep_rest(position).map_err(failed)?;
         let frozen_positions = sent.values().flatten().map(|(_, frozen)| *frozen).chain(move_attempts.last_position());
         journal.resume_after(frozen_positions.fold(position, u64::max));
-        // If damage has cut the journal short, later versions are unknown to it and must not be overwritten.
+        // If damage has truncated the journal, later sent versions are newer than the staging and must not be
+        // overwritten.
         sent.retain(|_, versions| {
             versions.retain(|(_, frozen)| *frozen <= position);
             !versions.is_empty()
         });
+
         let mut staging = Self {
             folder: path.into(),
             gap_end: journal.end,
@@ -310,7 +323,7 @@ impl Staging {
         }
     }
 
-    /// Writes a checkpoint after a gap in the journal, unless that is done.
+    /// Writes a checkpoint if the journal has a gap that no checkpoint has passed yet.
     fn record(&mut self) -> io::Result<()> {
         if self.checkpoints.position.load(Ordering::Acquire) < self.gap_end {
             let freed = self.checkpoint()()?;
@@ -319,13 +332,13 @@ impl Staging {
         Ok(())
     }
 
-    /// Bytes at the journal's end that a crash left incomplete, and that were not replayed.
+    /// Returns how many bytes at the journal's end were incomplete after a crash, and were not replayed.
     #[must_use]
     pub fn torn(&self) -> u64 {
         self.torn
     }
 
-    /// What waits.
+    /// Summarizes the staged changes.
     #[must_use]
     pub fn waiting(&self) -> Waiting {
         let paths = self.changes().iter().take(PATHS_SHOWN).map(|(key, change)| WaitingPath {
@@ -344,46 +357,48 @@ impl Staging {
         }
     }
 
-    /// Sets the most bytes on disk.
+    /// Sets the maximum size in bytes.
     pub(super) fn limit_to(&mut self, bytes: u64) {
-        (self.limit, self.journal.segment_len) = (bytes, bytes / SEGMENTS);
+        self.limit = bytes;
+        self.journal.segment_len = bytes / SEGMENTS;
     }
 
     pub(super) fn changes(&self) -> &BTreeMap<Bytes, Change> {
         &self.changes.by_key
     }
 
-    /// The heads of the state that the changes were made on, if there are changes and those are known.
+    /// Returns the heads of the state that the changes were made on, if there are changes and the heads are known.
     pub(super) fn base(&self) -> Option<&Bytes> {
         self.changes.base_in_use()
     }
 
-    /// Notes the heads of the state that further changes are made on.
+    /// Sets the heads of the state that further changes are made on.
     pub(super) fn set_base(&mut self, heads: Bytes) {
         self.has_base_record &= self.changes.base.as_ref() == Some(&heads);
         self.changes.base = Some(heads);
     }
 
-    /// Bytes of files that wait.
+    /// Returns the number of staged bytes of file content.
     pub(super) fn bytes(&self) -> u64 {
         self.changes.bytes
     }
 
-    /// Grows with every operation.
+    /// Returns the end of the journal, which grows with every operation.
     pub(super) fn position(&self) -> u64 {
         self.journal.end
     }
 
-    /// Bytes used, and the most that its limit and the disk allow.
+    /// Returns the bytes in use, and the maximum that the configured limit and the disk allow.
     pub(super) fn usage(&self) -> io::Result<(u64, u64)> {
         let used = self.journal.bytes;
         let on_disk = self.journal.disk.free()?.saturating_add(used).saturating_sub(DISK_RESERVE);
-        // A checkpoint frees the frames of changes without data. Their memory counts, so that the limit bounds them.
+        // Changes without data take no disk space after a checkpoint. Count their memory, so that the limit bounds
+        // them.
         let for_changes = self.changes.memory.saturating_sub(MEMORY_LIMIT) as u64;
         Ok((used, self.limit.saturating_sub(for_changes).min(on_disk)))
     }
 
-    /// Whether an upload would free much memory.
+    /// Whether the changes that an upload could commit have reached `MEMORY_LIMIT`.
     pub(super) fn is_crowded(&self) -> bool {
         self.changes.memory >= self.held_memory + MEMORY_LIMIT
     }
@@ -397,18 +412,19 @@ impl Staging {
         }
     }
 
-    /// The keys of the unfinished files.
+    /// Returns the keys of the unfinished files: new or truncated files that are still open for writing.
     pub(super) fn unfinished(&self) -> &BTreeSet<Bytes> {
         &self.changes.unfinished
     }
 
-    /// The unfinished files without a previous version that were begun before this time.
+    /// Returns the unfinished files that have no previous version and were created before `time_ms`.
     pub(super) fn new_files_unfinished_since(&self, time_ms: u64) -> Vec<Bytes> {
         let is_due = |change: &Change| !change.has_previous_version() && change.since_ms < time_ms;
         self.unfinished().iter().filter(|key| self.changes().get(*key).is_some_and(is_due)).cloned().collect()
     }
 
-    /// Lets the next commit publish the unfinished file at a key, if there is one. That holds after an error too.
+    /// Lets the next commit publish the unfinished file at `key`, if any. This takes effect even if an error is
+    /// returned.
     pub(super) fn finish(&mut self, key: Bytes) -> io::Result<()> {
         if !self.unfinished().contains(&key) {
             return Ok(());
@@ -416,7 +432,7 @@ impl Staging {
         self.append_regardless(vec![(key, Record::Finish)])
     }
 
-    /// Ends the journal's current file, so that later writes do not keep it on the disk.
+    /// Ends the current segment, so that later writes do not keep it on the disk.
     pub(super) fn end_segment(&mut self) {
         self.journal.end_segment_from(0);
     }
@@ -426,17 +442,17 @@ impl Staging {
         self.journal.unused().next().is_some()
     }
 
-    /// Stages all of these, or none.
+    /// Stages all puts atomically.
     pub(super) fn put(&mut self, puts: Vec<Put>, now_ms: u64) -> io::Result<()> {
         self.append(self.sets(puts, now_ms), &[])
     }
 
-    /// Stages all of these, even after an error.
+    /// Stages all puts, in memory only if the journal cannot be written.
     pub(super) fn put_regardless(&mut self, puts: Vec<Put>, now_ms: u64) -> io::Result<()> {
         self.append_regardless(self.sets(puts, now_ms))
     }
 
-    /// Edits the draft that the mount shows at a key, and stages it first if it is not staged.
+    /// Edits `shown`, the draft that the mount shows at `key`. Stages the draft first if necessary.
     pub(super) fn edit(&mut self, key: Bytes, shown: Arc<Draft>, edit: Edit<'_>, now_ms: u64) -> io::Result<()> {
         let mut puts = Vec::new();
         if matches!(edit, Edit::Replace(_)) && !self.unfinished().contains(&key) {
@@ -449,7 +465,7 @@ impl Staging {
             puts.push(Put::of(key.clone(), Some(shown.version), Some(shown)));
         }
         let (record, bytes) = edit.split();
-        if (self.bytes()..self.bytes() + bytes.len() as u64).contains(&SMALL_SAVE.0) {
+        if (self.bytes()..self.bytes() + bytes.len() as u64).contains(&SMALL_SAVE_MAX_BYTES) {
             self.note_small_save(&key);
         }
         let mut records = self.sets(puts, now_ms);
@@ -457,18 +473,17 @@ impl Staging {
         self.append(records, bytes)
     }
 
-    /// A file that others can see is never cut short for the sake of a small save.
+    /// Records the current changes as a small save. `growing` must be unfinished, or its first part would be published.
     fn note_small_save(&mut self, growing: &Bytes) {
         let changes = self.changes();
-        let is_worth_it = self.unfinished().contains(growing)
-            && changes.len() <= SMALL_SAVE.1
+        let is_useful = self.unfinished().contains(growing)
+            && changes.len() <= SMALL_SAVE_MAX_CHANGES
             && changes.keys().any(|key| key != growing && !key.ends_with(b"/"));
         let position = self.journal.end;
-        self.small_save =
-            is_worth_it.then(|| SmallSave { changes: changes.clone(), position, growing: growing.clone() });
+        self.small_save = is_useful.then(|| SmallSave { changes: changes.clone(), position, growing: growing.clone() });
     }
 
-    /// Edits a draft that has no name any more. A crash forgets it.
+    /// Edits the draft of a file that was removed but is still open. The edit does not survive a crash.
     pub(super) fn edit_unnamed(&mut self, draft: &mut Draft, edit: Edit<'_>) -> io::Result<()> {
         let (record, bytes) = edit.split();
         let made = self.journal.end;
@@ -476,10 +491,10 @@ impl Staging {
         Ok(())
     }
 
-    /// The records for these puts, as the first ones of the next frame.
+    /// Converts puts into records, which must come first in the next frame.
     fn sets(&self, puts: Vec<Put>, now_ms: u64) -> Vec<(Bytes, Record)> {
         let made = self.journal.end;
-        // A frame has more bytes than drafts, so no id is given twice.
+        // IDs are journal positions. A frame has more bytes than drafts, so they are unique.
         let mut next_id = made;
         let mut records = Vec::with_capacity(puts.len() + 1);
         for Put { key, shown, mut draft, mut unfinished } in puts {
@@ -499,7 +514,7 @@ impl Staging {
         records
     }
 
-    /// When an unfinished file that is being renamed was begun.
+    /// Returns when an unfinished file was first staged, so that a rename preserves that time.
     fn unfinished_since(&self, file: &Draft) -> Option<u64> {
         if file.id == 0 {
             return None;
@@ -508,7 +523,7 @@ impl Staging {
         unfinished.find(|change| change.shown().is_some_and(|shown| shown.id == file.id)).map(|it| it.since_ms)
     }
 
-    /// Applies records without data even if the journal cannot take them. The next checkpoint then has them.
+    /// Applies records without data even if the journal cannot be written. The next checkpoint then persists them.
     fn append_regardless(&mut self, records: Vec<(Bytes, Record)>) -> io::Result<()> {
         self.append(records.clone(), &[]).inspect_err(|_| {
             let made = self.journal.end;
@@ -520,6 +535,7 @@ impl Staging {
         })
     }
 
+    /// Writes one frame, and applies its records.
     fn append(&mut self, mut records: Vec<(Bytes, Record)>, bytes: &[u8]) -> io::Result<()> {
         self.record()?;
         if !self.has_base_record {
@@ -533,7 +549,7 @@ impl Staging {
         applied.ok_or_else(|| io::Error::other("an edit names a file that is not staged"))
     }
 
-    /// A job that makes all operations so far durable.
+    /// Returns a job that makes all operations so far durable.
     pub(super) fn sync(&self) -> impl FnOnce() -> io::Result<()> + use<> {
         self.sync_without(&[])
     }
@@ -544,13 +560,13 @@ impl Staging {
         move || segments.iter().try_for_each(|segment| segment.sync(&*disk))
     }
 
-    /// Whether a small save came before a new file that has at least so many `bytes` by now.
+    /// Whether there is a small save, and the file after it has grown to at least `bytes`.
     pub(super) fn has_small_save_before(&self, bytes: u64) -> bool {
         let growing = self.small_save.as_ref().and_then(|save| self.changes().get(&save.growing));
         growing.is_some_and(|change| change.bytes() >= bytes)
     }
 
-    /// The moment after that save, or else the present one.
+    /// Freezes the small save, or all changes if there is none.
     pub(super) fn freeze_small_save(&mut self, time_ms: u64) -> Frozen {
         match self.small_save.take() {
             Some(SmallSave { changes, position, .. }) => self.frozen(changes, position, time_ms),
@@ -558,6 +574,7 @@ impl Staging {
         }
     }
 
+    /// Freezes all changes for a commit.
     pub(super) fn freeze(&mut self, time_ms: u64) -> Frozen {
         self.small_save = None;
         // Later writes should not keep much of the uploaded data on disk.
@@ -570,14 +587,14 @@ impl Staging {
         Frozen { changes, moves: self.changes.moves.clone(), position, time_ms, sent: self.sent.clone() }
     }
 
-    /// Drops what was committed, and bases later changes on it. Returns the changes that are done.
+    /// Drops the committed changes, and bases later changes on the commit. Returns the dropped changes.
     pub(super) fn settle(&mut self, frozen: Frozen, landed: &Landed) -> Vec<(Bytes, Change)> {
         self.small_save = None;
         self.has_unsettled_commit = false;
         self.held_memory = 0;
         let mut done = Vec::new();
         let Changes { by_key, base, mut moves, .. } = std::mem::take(&mut self.changes);
-        moves.retain(|step| step.position >= frozen.position);
+        moves.retain(|folder_move| folder_move.position >= frozen.position);
         self.changes = Changes { base, moves, ..Changes::default() };
         for (key, mut change) in by_key {
             if landed.held.contains(&key) {
@@ -602,37 +619,44 @@ impl Staging {
         done
     }
 
-    /// A job that writes a checkpoint and deletes unused segments. Pass its result to [`Staging::release`]. No
-    /// announcement may come in between.
+    /// Returns a job that writes a checkpoint and deletes unused segments. Pass its result to [`Staging::release`].
+    /// `record_sent` must not be called in between.
     pub(super) fn checkpoint(&mut self) -> impl FnOnce() -> io::Result<Vec<u64>> + use<> {
         let unused = self.journal.retire();
-        // A checkpoint without changes leaves the base out.
+        // A checkpoint without changes omits the base.
         self.has_base_record &= !self.changes().is_empty();
         let sync = self.sync_without(&unused);
         let state = format::put_state(self.journal.end, &self.changes);
         let disk = self.journal.disk.clone();
         let is_settled = self.sent.is_empty();
-        let done = self.changes().is_empty().then(|| format!("{:016x}{DONE}", self.journal.end));
+        let done = self.changes().is_empty().then(|| format!("{:016x}{DONE_SUFFIX}", self.journal.end));
         let checkpoints = self.checkpoints.clone();
         let position = self.journal.end;
         let sent = format::put_sent(position, &self.sent);
         let attempts = self.move_attempts.retain_for(&self.changes.moves);
-        let was_cut = self.torn > 0;
+        let was_truncated = self.torn > 0;
+
         move || {
-            let _turn = checkpoints.turn.lock();
+            let _guard = checkpoints.lock.lock();
             let recorded = checkpoints.position.load(Ordering::Acquire);
             // A checkpoint that closes a gap in the journal may have overtaken this one.
             if recorded > position {
                 return Ok(Vec::new());
             }
             sync()?;
-            if was_cut && recorded == 0 {
-                // The file may name versions that the journal has lost.
-                if is_settled { disk.remove(SENT).and_then(|()| disk.sync()) } else { disk.replace(SENT, &sent) }?;
+            if was_truncated && recorded == 0 {
+                // The file `sent` may list versions that the truncated journal has lost.
+                if is_settled {
+                    disk.remove(SENT)?;
+                    disk.sync()?;
+                } else {
+                    disk.replace(SENT, &sent)?;
+                }
             }
+
             let mut obsolete: Vec<String> = done_files(&*disk)?.into_values().collect();
             match (disk.replace(STATE, &state), done) {
-                // Only deleting the segments makes room, and an empty file needs none.
+                // Space is only freed by deleting the segments, but an empty marker file needs none.
                 (Err(error), Some(done)) if is_full(&error) => {
                     disk.replace(&done, &[])?;
                     obsolete.retain(|name| *name < done);
@@ -641,13 +665,17 @@ impl Staging {
             }
             checkpoints.position.store(position, Ordering::Release);
             obsolete.extend(attempts);
-            obsolete.extend(unused.iter().copied().map(journal::name).chain(is_settled.then(|| SENT.into())));
+
+            obsolete.extend(unused.iter().copied().map(journal::name));
+            if is_settled {
+                obsolete.push(SENT.into());
+            }
             obsolete.iter().try_for_each(|name| disk.remove(name))?;
             Ok(unused)
         }
     }
 
-    /// Forgets deleted segments. Dropping the result closes them, which can take a while.
+    /// Forgets deleted segments. Dropping the result closes their files, which can be slow.
     pub(super) fn release(&mut self, freed: Vec<u64>) -> impl Sized + use<> {
         freed.into_iter().map(|start| self.journal.take(start)).collect::<Vec<_>>()
     }

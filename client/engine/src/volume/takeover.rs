@@ -1,9 +1,10 @@
-//! Commits the changes that were staged for one vault to the vault into which that one has been moved.
+//! Commits changes that were staged for one vault to a new vault, after the user has moved the files there (a
+//! *takeover*). `mount/leftovers.rs` in the client calls this for stagings that the old vault's mounts left behind.
 //!
-//! The old vault is out of reach, and the new one has other keys, so no version or chunk can be compared. Instead, the
-//! mount's view is compared with its base, and the differences are applied to the new vault by
-//! file group. A move keeps sizes, times and attributes. So as in a backup, a file counts as
-//! unchanged if those are. A group that has changed in the new vault stays, and the mount's becomes a conflict copy.
+//! The old vault is unreachable and the new one has different keys, so versions and chunks cannot be compared. Instead,
+//! the mount's view is compared with its base, and the differences are applied to the new vault, one file group at a
+//! time. Moving a vault preserves sizes, times and attributes, so a file counts as unchanged if those match. If a group
+//! has changed in the new vault, that version stays, and the mount's becomes a conflict copy.
 
 mod contents;
 
@@ -23,7 +24,7 @@ use crate::vault::entry::{Content, Entry};
 use crate::vault::merge::{Conflict, Side, copy_name, is_free};
 use crate::vault::tree::GroupState;
 
-/// Why the new vault has not taken the changes. They all stay staged.
+/// Why the changes could not be committed to the new vault. They all stay staged.
 #[derive(Debug, thiserror::Error)]
 pub enum TakeoverError {
     /// A changed file needs parts of a version that only the old vault had.
@@ -35,7 +36,7 @@ pub enum TakeoverError {
     /// The staged changes cannot be listed.
     #[error("the staged changes cannot be listed")]
     Unlisted,
-    /// The new vault did not take them.
+    /// The new vault's cluster rejected the commit, or could not be reached.
     #[error(transparent)]
     Session(#[from] SessionError),
     /// The local disk failed.
@@ -44,7 +45,7 @@ pub enum TakeoverError {
 }
 
 impl TakeoverError {
-    /// How a command ends that fails for this reason.
+    /// Returns the exit code for this error.
     #[must_use]
     pub fn exit(&self) -> ExitCode {
         match self {
@@ -55,10 +56,10 @@ impl TakeoverError {
     }
 }
 
-/// What a mount shows at each key where that differs from its base; `None` for a removal.
+/// The mount's draft at each key where the view differs from its base; `None` for a removal.
 type Differences = BTreeMap<Bytes, Option<Arc<Draft>>>;
 
-/// A staging of a vault that has been moved.
+/// The staged changes of a vault that has been moved, ready to be committed to the new vault.
 pub struct Takeover {
     volume: Arc<Volume>,
     differences: Differences,
@@ -66,7 +67,7 @@ pub struct Takeover {
     replaced: BTreeMap<Bytes, Entry>,
 }
 
-/// Whether two entries stand for the same file, although they may be in different vaults.
+/// Whether two entries describe the same file, even if they are in different vaults.
 fn is_copy(left: &Entry, right: &Entry) -> bool {
     let has_other_bytes = matches!((&left.content, &right.content), (Content::Inline(a), Content::Inline(b)) if a != b);
     !has_other_bytes && *left == Entry { content: left.content.clone(), ..right.clone() }
@@ -81,19 +82,20 @@ fn has_content_of(draft: &Draft, entry: &Entry) -> bool {
     draft.is_unwritten() && Version::of(&draft.origin.entry) == Version::of(entry)
 }
 
-/// The entry that a draft will get, apart from its content.
-fn outline(draft: &Draft) -> Entry {
+/// Returns the entry that a draft will get, without its content.
+fn entry_without_content(draft: &Draft) -> Entry {
     draft.metadata.onto(Entry { size: draft.size, content: Content::Chunks(Vec::new()), ..draft.origin.entry.clone() })
 }
 
 impl Takeover {
-    /// Finds the changes in a staging, without the cluster of its `old` vault.
+    /// Lists the changes in a staging, without contacting the cluster of the `old` vault.
     pub async fn open(old: &Session, mut staging: Staging) -> Result<Self, TakeoverError> {
         let base = match staging.resumed_base(old) {
             Some(heads) => old.offline().files_of_heads(&heads).await.unwrap_or_default(),
             None => None,
         };
-        // Without the names of a base, every staged file counts as new, and nothing is removed.
+        // If the base's tree is not cached, use the blank state: every staged file counts as new, and nothing is
+        // removed.
         for state in base.into_iter().chain([old.offline().blank_state().await?]) {
             let volume = Volume::open(old, &state, Settings::default(), Some(staging), mpsc::channel(1).0).await;
             let mut takeover = Self { volume, differences: BTreeMap::new(), replaced: BTreeMap::new() };
@@ -105,12 +107,12 @@ impl Takeover {
         Err(TakeoverError::Unlisted)
     }
 
-    /// Gives the staging back, with all its changes.
+    /// Returns the staging, with all its changes.
     pub fn into_staging(self) -> Result<Staging, TakeoverError> {
-        self.volume.view().staging.take().ok_or(TakeoverError::Unlisted)
+        self.volume.view().overlay.staging.take().ok_or(TakeoverError::Unlisted)
     }
 
-    /// `None` if a part of the base is not on this computer.
+    /// Fills `differences` and `replaced` by merging scans of the view and of `base`. `None` if `base` is not cached.
     async fn compare_with(&mut self, base: &State) -> Option<()> {
         let reader = self.volume.session.reader(base);
         let mut scan = reader.scan(Bytes::new());
@@ -118,7 +120,7 @@ impl Takeover {
         // Only the folder of snapshots has a lower key.
         let mut from = Bytes::from_static(b"\x01");
         loop {
-            let shown = self.volume.with(|view| view.first(b"", from.clone())).await.ok()?;
+            let shown = self.volume.with(|view| view.overlay.first(b"", from.clone())).await.ok()?;
             let is_passed = |(key, _): &mut (Bytes, Entry)| shown.as_ref().is_none_or(|(shown, _)| *key < *shown);
             while let Some((key, entry)) = stored.take_if(is_passed) {
                 self.differences.insert(key.clone(), None);
@@ -138,18 +140,18 @@ impl Takeover {
         }
     }
 
-    /// Commits all changes to the `new` vault, or none. Repeating it changes nothing. Returns events for the user.
+    /// Commits all changes to the `new` vault atomically. It is idempotent. Returns events for the user.
     pub async fn commit(&self, new: &Session, scope: Scope) -> Result<Vec<Event>, TakeoverError> {
         let mut writer = new.writer().await?;
         let theirs = new.reader(writer.base());
-        let mut plan = Plan { takeover: self, theirs: &theirs, steps: BTreeMap::new(), conflicts: Vec::new() };
+        let mut plan = TakeoverPlan { takeover: self, theirs: &theirs, steps: BTreeMap::new(), conflicts: Vec::new() };
         for group in BTreeSet::from_iter(self.differences.keys().filter_map(FileGroup::of)) {
             plan.add_group(&group).await?;
         }
         for (key, draft) in self.differences.iter().filter(|(key, _)| FileGroup::of(key).is_none()) {
             plan.steps.insert(key.clone(), draft.clone());
         }
-        let Plan { steps, mut conflicts, .. } = plan;
+        let TakeoverPlan { steps, mut conflicts, .. } = plan;
 
         // Removals come first, because a file may take the name of a folder. A folder comes after its contents.
         for (key, _) in steps.iter().rev().filter(|(_, draft)| draft.is_none()) {
@@ -168,7 +170,7 @@ impl Takeover {
     }
 }
 
-/// A folder stays if the new vault has other files in it.
+/// Removes an entry. A folder stays if the new vault has other files in it.
 async fn remove(writer: &mut Writer, key: &Bytes) -> Result<(), SessionError> {
     if !key.ends_with(b"/") {
         return writer.remove_entry(key.clone()).await;
@@ -179,15 +181,16 @@ async fn remove(writer: &mut Writer, key: &Bytes) -> Result<(), SessionError> {
     }
 }
 
-/// What is to become of the new vault's files.
-struct Plan<'a> {
+/// The changes to apply to the new vault, whose current files are `theirs`.
+struct TakeoverPlan<'a> {
     takeover: &'a Takeover,
     theirs: &'a Reader,
     steps: Differences,
     conflicts: Vec<Conflict>,
 }
 
-impl Plan<'_> {
+impl TakeoverPlan<'_> {
+    /// Adds one group's changes: directly if the new vault still has the base's version, or else as a conflict copy.
     async fn add_group(&mut self, group: &FileGroup) -> Result<(), SessionError> {
         let changes = group.members_in(&self.takeover.differences);
         let base = self.takeover.volume.base().reader.group_state(group).await?;
@@ -196,6 +199,7 @@ impl Plan<'_> {
             self.steps.extend(changes.into_iter().map(|(key, draft)| (key.clone(), draft.clone())));
             return Ok(());
         }
+
         let mut drafts = BTreeMap::new();
         for (key, entry) in &base.members {
             let origin = Origin { key: key.clone(), live_set: None, entry: entry.clone() };
@@ -206,16 +210,16 @@ impl Plan<'_> {
             let before = base.significant_at(key);
             if let Some(draft) = draft {
                 is_edited |=
-                    group.is_significant(key, draft.size) && before.is_none_or(|it| !has_content_of(draft, it));
+                    group.is_significant(key, draft.size) && before.is_none_or(|entry| !has_content_of(draft, entry));
                 drafts.insert(key.clone(), draft.clone());
             } else {
                 is_edited |= before.is_some();
                 drafts.remove(key);
             }
         }
-        let members = drafts.iter().map(|(key, draft)| (key.clone(), outline(draft))).collect();
+        let members = drafts.iter().map(|(key, draft)| (key.clone(), entry_without_content(draft))).collect();
         let ours = GroupState { group: group.clone(), members };
-        // Their change beats a removal and new metadata.
+        // A change in the new vault wins over a removal, and over a change of metadata only.
         if !is_edited || is_same_group(&ours, &theirs) {
             return Ok(());
         }
@@ -230,16 +234,16 @@ impl Plan<'_> {
         Ok(())
     }
 
-    /// The mount's base may have another writer's version of a file that was changed here before.
+    /// Whether the staged members were made on `base`. It may have a version that another device has written since.
     fn is_based_on(&self, base: &GroupState) -> bool {
         let view = self.takeover.volume.view();
-        let staged = base.group.members_in(view.changes());
+        let staged = base.group.members_in(view.overlay.changes());
         staged
             .iter()
-            .all(|(key, change)| base.significant_at(key).is_none_or(|it| change.based == Some(Version::of(it))))
+            .all(|(key, change)| base.significant_at(key).is_none_or(|entry| change.based == Some(Version::of(entry))))
     }
 
-    /// A free name for the conflict copy of a group; `None` if an earlier attempt has made that copy.
+    /// Returns a free name for a group's conflict copy, or `None` if an earlier attempt has already made that copy.
     async fn copy_root(&self, ours: &GroupState, newest: &Entry) -> Result<Option<Bytes>, SessionError> {
         let session = &self.takeover.volume.session;
         let side = Side { files: None, device: session.host().into(), time_ms: session.now_ms() };

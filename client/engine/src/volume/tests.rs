@@ -1,4 +1,4 @@
-//! Volumes on in-memory nodes, with uploads that are paused and cut off at chosen points.
+//! Tests volumes on in-memory nodes, with uploads that are paused or interrupted at chosen points.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -169,7 +169,7 @@ async fn appending_and_renaming_fetch_no_data_and_a_log_gets_few_chunks() {
 }
 
 #[tokio::test]
-async fn a_change_to_a_file_that_was_removed_and_pruned_names_no_condemned_chunk() {
+async fn a_change_to_a_removed_and_pruned_file_references_only_live_chunks() {
     let setup = Setup::new().await;
     let mount = volume_of(&setup.device).await;
     let mut expected = noise(2, 1 << 20);
@@ -194,10 +194,11 @@ async fn a_change_to_a_file_that_was_removed_and_pruned_names_no_condemned_chunk
 async fn a_large_copy_is_uploaded_while_it_runs() {
     let setup = Setup::new().await;
     let mount = volume_of(&setup.device).await;
+    let scheduler = mount.upload_scheduler();
     let half = vec![7; uploads::PLENTY as usize / 2];
     for (offset, is_due) in [(0, false), (0, false), (half.len(), true)] {
         mount.write("film", offset, &half).await;
-        assert_eq!(futures_util::poll!(pin!(mount.until_due())).is_ready(), is_due, "at {offset}");
+        assert_eq!(futures_util::poll!(pin!(scheduler.until_due())).is_ready(), is_due, "at {offset}");
     }
 }
 
@@ -215,7 +216,7 @@ async fn a_small_save_goes_first_only_before_a_large_unfinished_file() {
         let ino = if first == "stored" { mount.file(first).await } else { mount.create(first).await };
         mount.with(|view| view.write(ino, 0, &film[..4096])).await.unwrap();
         mount.with(|view| view.write(ino, 4096, &film[4096..len])).await.unwrap();
-        let has_one = mount.view().staging.as_ref().unwrap().has_small_save_before(uploads::PLENTY);
+        let has_one = mount.view().overlay.staging.as_ref().unwrap().has_small_save_before(uploads::PLENTY);
         assert_eq!(has_one, goes_first, "{first}");
         mount.flush().await.unwrap();
     }
@@ -241,7 +242,7 @@ async fn an_upload_is_due_seconds_after_the_last_write_to_an_open_file() {
     let setup = Setup::new().await;
     let mount = volume_of(&setup.device).await;
     mount.write("file", 0, b"open").await;
-    tokio::time::timeout(Duration::from_secs(3), mount.until_due()).await.unwrap();
+    tokio::time::timeout(Duration::from_secs(3), mount.upload_scheduler().until_due()).await.unwrap();
 }
 
 #[tokio::test]
@@ -258,7 +259,7 @@ async fn a_failed_upload_is_shown_and_keeps_its_changes() {
 }
 
 #[tokio::test]
-async fn only_bytes_that_pass_once_are_a_stream() {
+async fn only_files_that_are_read_or_written_once_bypass_the_page_cache() {
     let setup = Setup::new().await;
     let mount = volume_of(&setup.device).await;
     let ino = mount.file("film").await;

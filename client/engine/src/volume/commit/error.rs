@@ -1,19 +1,19 @@
-//! Why an upload failed.
+//! The error of an upload of staged changes, with the advice that the user gets.
 
 use std::io;
 
 use crate::session::SessionError;
 
-/// Why an upload failed. The changes that it did not store stay staged.
+/// Why an upload failed. The changes that were not stored stay staged.
 #[derive(Debug, thiserror::Error)]
 pub enum UploadError {
-    /// The cluster did not take it.
+    /// The cluster rejected the upload, or could not be reached.
     #[error("{0}")]
     Session(#[source] SessionError),
-    /// A changed file needs parts of its stored version, and they cannot be read. Other files do not wait for it.
+    /// A changed file needs parts of its stored version, which cannot be read. Other files are still uploaded.
     #[error(
         "the unchanged parts of {path} cannot be read: {}. Its change is kept, and holds no other file back. If no \
-         node that is away has those parts, {ACCEPT}. 'potluck put --reread' stores a good copy of the file",
+         node that is away has those parts, {ACCEPT_LOSS_ADVICE}. 'potluck put --reread' stores a good copy of the file",
         cause(source)
     )]
     Unreadable {
@@ -22,16 +22,16 @@ pub enum UploadError {
         /// The cause.
         source: SessionError,
     },
-    /// A changed file needs parts of a version that the vault does not have any more. Other files do not wait for it.
+    /// A changed file needs parts of a version that has been pruned. Other files are still uploaded.
     #[error(
         "the unchanged parts of {path} are gone, because the version that was changed here was removed or replaced, \
-         and pruned. Its change is kept, and holds no other file back: {ACCEPT}"
+         and pruned. Its change is kept, and holds no other file back: {ACCEPT_LOSS_ADVICE}"
     )]
     Pruned {
         /// The file.
         path: String,
     },
-    /// The local disk does not give a file's staged bytes back. Other files do not wait for it.
+    /// A file's staged bytes cannot be read from the local disk. Other files are still uploaded.
     #[error(
         "what was written to {path} cannot be read from this machine's disk: {source}. It holds no other file back: \
          save that file anew, or remove it"
@@ -42,16 +42,16 @@ pub enum UploadError {
         /// The system's error.
         source: io::Error,
     },
-    /// The quota has no room for the changes. Removals do not wait for them.
+    /// The changes exceed the quota. Removals are still committed.
     #[error(
         "the vault's quota has no room for the mount's new data: ask for more space, move new files out of the mount, \
-         or remove others. {FREEING}"
+         or remove others. {PRUNE_ADVICE}"
     )]
     OverQuota(SessionError),
-    /// The nodes have no room for the changes. Removals do not wait for them.
+    /// The nodes have no free space for the changes. Removals are still committed.
     #[error(
         "the machines' disks have no room for the mount's new data: ask for more space, move new files out of the \
-         mount, or remove others. {FREEING}"
+         mount, or remove others. {PRUNE_ADVICE}"
     )]
     Full(SessionError),
     /// The local disk failed.
@@ -59,11 +59,11 @@ pub enum UploadError {
     Disk(#[from] io::Error),
 }
 
-const FREEING: &str = "'potluck prune --now' frees the space of deleted files at once";
+const PRUNE_ADVICE: &str = "'potluck prune --now' frees the space of deleted files at once";
 
-const ACCEPT: &str = "'potluck mount --flush --accept-loss' uploads the file with zeros in their place";
+const ACCEPT_LOSS_ADVICE: &str = "'potluck mount --flush --accept-loss' uploads the file with zeros in their place";
 
-/// An error without the advice to wait for nodes, which may all be up.
+/// Formats an error without its usual advice to wait for nodes, since all nodes may be up.
 fn cause(error: &SessionError) -> String {
     match error {
         SessionError::Read(why) => why.to_string(),

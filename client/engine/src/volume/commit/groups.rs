@@ -1,4 +1,7 @@
-//! Commits each [file group](crate::file_group) as a whole: it is the mount's or another writer's, and never a mix.
+//! The part of commit preparation that handles file groups: files that are only valid together, such as a SQLite
+//! database and its journals. A committed group is either the mount's version or another device's, never a mix.
+//!
+//! A member is *significant* unless merely reading the group creates or changes it (see `file_group`).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,30 +14,31 @@ use crate::vault::entry::Entry;
 use crate::vault::merge::{Conflict, Side, copy_name};
 use crate::volume::staging::{Change, Version};
 
-/// Whose version of a group the commit leaves under its name.
+/// Whose version of a group keeps the original name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum GroupOutcome {
-    /// No other writer has changed it. What the mount has staged replaces their reader traces.
+    /// No other device has changed the group. The staged members replace any files that their readers left.
     Ours,
-    /// Another writer has changed it, and the mount has only read or deleted it.
+    /// Another device has changed the group, and the mount has only read or deleted it.
     Theirs,
-    /// Both have changed it, so the other writer's version becomes a conflict copy.
+    /// Both have changed the group, so the other device's version becomes a conflict copy.
     Conflict,
 }
 
 impl Preparing<'_> {
-    /// The outcome for the group of this key; `None` for an ordinary file.
+    /// Returns the outcome for the group that contains `key`, or `None` for an ordinary file.
     pub(super) fn outcome_of(&self, key: &Bytes) -> Option<GroupOutcome> {
         self.groups.get(&FileGroup::of(key)?).copied()
     }
 
+    /// Decides the outcome of every group that has a frozen change.
     pub(super) async fn decide_groups(&mut self) -> Result<(), SessionError> {
         let implied = |key: &Bytes| FileGroup::of(key).filter(|group| group.is_implied_by(key));
         for group in BTreeSet::from_iter(self.frozen.changes.keys().filter_map(implied)) {
             match self.decide_group(&group).await {
                 Ok(Some(outcome)) => _ = self.groups.insert(group, outcome),
                 Ok(None) => {}
-                // The member's step meets the error again, and then holds all members.
+                // Planning the member's step fails with the same error, which then holds the whole group.
                 Err(error) if is_loss(&error) => _ = self.groups.insert(group, GroupOutcome::Conflict),
                 Err(error) => return Err(error),
             }
@@ -44,6 +48,7 @@ impl Preparing<'_> {
         Ok(())
     }
 
+    /// Returns `None` if the files are only named like a group.
     async fn decide_group(&self, group: &FileGroup) -> Result<Option<GroupOutcome>, SessionError> {
         if !self.has_plausible_root(group).await? {
             return Ok(None);
@@ -66,6 +71,7 @@ impl Preparing<'_> {
         }))
     }
 
+    /// Whether the group's main file, staged or stored, has a size that a database can have.
     async fn has_plausible_root(&self, group: &FileGroup) -> Result<bool, SessionError> {
         let FileGroup::Database(database) = group else { return Ok(true) };
         let staged = self.frozen.changes.get(database);
@@ -75,7 +81,7 @@ impl Preparing<'_> {
         Ok(self.before.get(database).await?.is_some_and(|stored| group.allows_root_size(stored.size)))
     }
 
-    /// Whether another writer has created, changed or deleted a significant member.
+    /// Whether another device has created, changed or deleted a significant member.
     fn is_foreign_member(&self, group: &FileGroup, key: &Bytes, change: &Change, stored: Option<&Entry>) -> bool {
         let stored = stored.map(Version::of);
         let significant = |version: Option<Version>| version.filter(|version| version.is_significant_in(group, key));
@@ -83,7 +89,7 @@ impl Preparing<'_> {
             && !self.frozen.has_sent(key, stored.unwrap_or(Version::ABSENT))
     }
 
-    /// Keeps the other writer's version of each conflicting group as a copy, before the `steps` replace it.
+    /// Saves the other device's version of each conflicting group as a conflict copy, before `steps` replace it.
     pub(super) async fn copy_conflicting_groups(&mut self, steps: &BTreeMap<Bytes, Step>) -> Result<(), SessionError> {
         let conflicting = self.groups.iter().filter(|(_, outcome)| **outcome == GroupOutcome::Conflict);
         for group in Vec::from_iter(conflicting.map(|(group, _)| group.clone())) {

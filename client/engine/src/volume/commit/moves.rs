@@ -1,4 +1,6 @@
-//! Commits folder moves. It streams the entries, so its memory does not depend on the size of a folder.
+//! The part of commit preparation that applies folder moves, by rewriting the key of every entry in the folder.
+//!
+//! The entries are streamed, so memory use does not depend on the size of the folder.
 
 use std::collections::{BTreeSet, HashSet};
 
@@ -10,8 +12,8 @@ use crate::vault::merge::{Conflict, original_of};
 use crate::vault::path::{self, PATH_LIMIT};
 use crate::volume::redirects::MovedEntry;
 
-/// The key at which a shown one is stored. A move can make paths longer than the vault allows: those entries go into a
-/// folder at the top, one for each folder that they were in.
+/// Returns the key under which to store an entry. A move can make a path longer than the vault allows. Such entries go
+/// into `paths too long/`, with one subfolder for each original parent folder.
 pub(super) fn storable(key: &Bytes) -> Bytes {
     if key.len() <= PATH_LIMIT {
         return key.clone();
@@ -21,7 +23,7 @@ pub(super) fn storable(key: &Bytes) -> Bytes {
     [format!("paths too long/{}/", &folder[..16]).as_bytes(), name].concat().into()
 }
 
-/// A walk over all moved entries. One folder may take the place of another, so all entries leave before any arrives.
+/// One pass over all moved entries. A folder may replace another, so all entries are removed before any is put.
 #[derive(Clone, Copy)]
 enum Pass {
     FindLosses,
@@ -30,9 +32,10 @@ enum Pass {
 }
 
 impl Preparing<'_> {
-    /// Gives the writer the tree that the changes lie on.
+    /// Applies the frozen folder moves to the writer.
     ///
-    /// The tree cannot be changed next to a lost node. So a folder with one stays, and its readable entries are copied.
+    /// The tree cannot be edited next to a lost tree node. A folder that contains one therefore stays at its old path,
+    /// and its readable entries are copied to the new path.
     pub(super) async fn move_entries(&mut self) -> Result<(), SessionError> {
         let mut damaged = BTreeSet::new();
         let mut is_reported = false;
@@ -55,7 +58,9 @@ impl Preparing<'_> {
                     Pass::Put => {
                         let place = storable(&key);
                         self.writer.put_entry_unchecked(place.clone(), entry).await?;
-                        if place != key && !std::mem::replace(&mut is_reported, true) {
+                        // Only the first overlong path is reported.
+                        if place != key && !is_reported {
+                            is_reported = true;
                             self.commit.conflicts.push(Conflict { path: key, copy: place });
                         }
                     }
@@ -65,7 +70,8 @@ impl Preparing<'_> {
         Ok(())
     }
 
-    /// Makes way for the moved folders that are not empty after the changes, and reports those that were displaced.
+    /// Creates the parents of each moved folder that is not empty, replacing files that are in the way. Reports the
+    /// folders that have become conflict copies.
     pub(super) async fn place_moved_folders(&mut self) -> Result<(), SessionError> {
         let mut revived = HashSet::new();
         for (source, target) in self.before.moved_folders().clone() {

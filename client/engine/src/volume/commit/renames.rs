@@ -1,7 +1,8 @@
-//! Handles files that the mount has renamed while another writer has edited them under their old names.
+//! The part of commit preparation that handles files which the mount has renamed while another device has edited them
+//! under their old names.
 //!
-//! If the mount has only renamed the file, the edit follows it. Otherwise the edit stays under the old name, and the
-//! user is told both names. A move into a trash is a deletion, so no edit follows it.
+//! If the mount has only renamed the file, the edit moves to the new name. Otherwise the edit stays under the old name,
+//! and a conflict with both names is reported. A move into a desktop trash folder counts as a deletion, not a rename.
 
 use std::collections::BTreeMap;
 
@@ -16,38 +17,39 @@ use crate::vault::merge::RenameSearch;
 use crate::volume::staging::{Change, Version};
 
 impl Preparing<'_> {
+    /// Changes `steps` so that other devices' edits follow plain renames, and reports the other cases as conflicts.
     pub(super) async fn follow_renames(&mut self, steps: &mut BTreeMap<Bytes, Step>) -> Result<(), SessionError> {
         let mut edited = self.edited_elsewhere(steps).await?;
         if edited.is_empty() {
             return Ok(());
         }
-        let mut arrivals = Vec::new();
+        let mut rename_candidates = Vec::new();
         for (key, change) in &self.frozen.changes {
             let Some(draft) = change.draft.as_ref().filter(|draft| draft.kind() != Kind::Dir) else { continue };
             let source = &self.before.shown_key(&draft.origin.key);
-            let began_as = Version::of(&draft.origin.entry);
+            let original_version = Version::of(&draft.origin.entry);
             let is_plain_rename = draft.is_unwritten()
                 && !is_in_trash(key)
                 && matches!(steps.get(key), Some(Step::Put { foreign: None, .. }))
                 && self.outcome_of(key).is_none()
                 && self.outcome_of(source).is_none()
-                && edited.get(source).is_some_and(|(based, _)| *based == began_as);
+                && edited.get(source).is_some_and(|(based, _)| *based == original_version);
             if is_plain_rename && let Some((_, theirs)) = edited.remove(source) {
                 steps.insert(source.clone(), Step::Remove);
                 steps.insert(key.clone(), Step::Follow(theirs));
-            } else if change.based != Some(began_as) {
-                arrivals.push((key, began_as));
+            } else if change.based != Some(original_version) {
+                rename_candidates.push((key, original_version));
             }
         }
         let mut search = RenameSearch::new(edited.into_iter().map(|(key, (based, _))| (key, based)).collect());
-        for (key, version) in arrivals {
+        for (key, version) in rename_candidates {
             search.offer(key, version);
         }
         self.commit.conflicts.extend(search.into_conflicts());
         Ok(())
     }
 
-    /// The files whose removal gives way to another writer, each with the version that was removed and the stored one.
+    /// Returns the files that were removed here but edited elsewhere, each with the removed version and the new entry.
     async fn edited_elsewhere(
         &self,
         steps: &BTreeMap<Bytes, Step>,

@@ -1,6 +1,8 @@
-//! Uploads the files that a commit must not publish yet: the unfinished ones, and the other members of their groups.
+//! The part of commit preparation that uploads files which must not be published yet: unfinished files (new or
+//! truncated, and still open for writing), and the other members of their file groups.
 //!
-//! Their data is then on the nodes, so a file may be larger than the staging, and publishing it later takes no time.
+//! An *unpublished upload* is a record in the vault that keeps such data alive without showing it to other devices.
+//! It lets a file grow larger than the staging, and makes publishing it later instantaneous.
 
 use std::collections::{BTreeSet, HashSet};
 
@@ -15,13 +17,14 @@ use crate::volume::staging::{Draft, Version, unpublished_key};
 /// A draft whose contents are in an unpublished upload.
 pub(super) struct UploadedDraft {
     pub(super) id: u64,
-    /// The key of the file that it began as. If it was renamed from there, that name stays until it is published.
+    /// The file's original key. If the file has been renamed, the vault keeps the old name until it is published.
     pub(super) source: Bytes,
+    /// The key of the unpublished upload.
     pub(super) record: Bytes,
 }
 
 impl Preparing<'_> {
-    /// The file groups that have an unfinished member. Any part of such a group would be a state that never existed.
+    /// Returns the groups with an unfinished member. Committing part of one would publish a state that never existed.
     pub(super) fn unfinished_groups(&self) -> HashSet<FileGroup> {
         let unfinished = self.frozen.changes.iter().filter(|(_, change)| change.unfinished.is_some());
         let group_of = |(key, change): (&Bytes, &super::Change)| {
@@ -31,7 +34,7 @@ impl Preparing<'_> {
         unfinished.filter_map(group_of).collect()
     }
 
-    /// Uploads the data of all that stays staged after this commit, unless it has failed already.
+    /// Uploads the data of every draft that stays staged after this commit, and drops the records that are obsolete.
     pub(super) async fn upload_unpublished(&mut self) -> Result<(), UploadError> {
         let frozen = self.frozen;
         let mut added = Vec::new();
@@ -58,7 +61,7 @@ impl Preparing<'_> {
         Ok(unpublished::change_unpublished(&mut self.writer, added, removed).await?)
     }
 
-    /// `None` if its data stays in the staging.
+    /// Returns the new record, or `None` if the data cannot be uploaded and stays in the staging.
     async fn upload_draft(&mut self, key: &Bytes, draft: &Draft) -> Result<Option<UnpublishedUpload>, UploadError> {
         let previous = self.before.get(key).await.ok().flatten();
         let entry = match self.entry(key, draft, previous.as_ref()).await {

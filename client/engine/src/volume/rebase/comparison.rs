@@ -1,4 +1,6 @@
-//! Compares a mount's old base with the new one, in the file groups that it uses.
+//! Builds a `RebasePlan` by comparing a mount's old and new base, in the file groups that the mount is using.
+//!
+//! To *pin* a file means to stage it unchanged, so that the new base does not replace it.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -16,16 +18,16 @@ use crate::volume::Volume;
 use crate::volume::redirects::MovedTree;
 use crate::volume::staging::{Change, Draft, Origin, Put, Version};
 
-/// A state as the mount shows it below the staged changes.
+/// One side of the comparison: a state of the vault with the staged folder moves applied.
 pub(super) struct ComparedBase<'a> {
     pub(super) state: &'a State,
     pub(super) tree: MovedTree,
-    /// The tree has the staged moves before this position of the journal.
+    /// The moves before this journal position have been applied to `tree`.
     pub(super) moved_until: u64,
 }
 
 impl ComparedBase<'_> {
-    /// The put that stages an entry of this base at a key, unchanged.
+    /// Returns the put that stages an entry of this base at `key`, unchanged.
     pub(super) fn pin(&self, key: Bytes, entry: Entry) -> Put {
         let stored_key = self.tree.stored_key(&key).unwrap_or_default();
         let draft = Draft::of(Origin { key: stored_key, live_set: self.state.live_set, entry });
@@ -33,30 +35,32 @@ impl ComparedBase<'_> {
     }
 }
 
+/// A comparison in progress. `old` is `None` if the old base is unknown or unreadable.
 pub(super) struct Comparison<'a> {
     pub(super) volume: &'a Volume,
     pub(super) old: Option<ComparedBase<'a>>,
     pub(super) new: ComparedBase<'a>,
     pub(super) plan: RebasePlan,
-    /// Files that were edited here and that the new base lacks, each with the version before the edit.
+    /// The files that were edited here and are missing from the new base, each with its version before the edit.
     pub(super) vanished: Vec<(Bytes, Version)>,
 }
 
-/// What this computer has done with a group that another writer has changed.
+/// How this mount uses a group that another device has changed.
 struct GroupUsage {
     is_edited: bool,
     need: PinNeed,
 }
 
+/// Whether a group must be pinned.
 enum PinNeed {
     No,
     Yes,
-    /// It is one open file. If that is a database, journals may follow.
+    /// The group is a single open file. If it is a database, SQLite may still create journals for it.
     IfDatabase,
 }
 
 impl Comparison<'_> {
-    /// The groups in which the bases differ; `None` if finding them takes more than `limit` steps, or fails.
+    /// Returns the groups in which the bases differ, or `None` if that takes more than `limit` steps or fails.
     pub(super) async fn differing_groups(&self, limit: usize) -> Option<BTreeSet<FileGroup>> {
         let old = &self.old.as_ref()?.tree;
         let mut differences = old.stored.differences(&self.new.tree.stored);
@@ -70,6 +74,7 @@ impl Comparison<'_> {
         None
     }
 
+    /// Compares one group, and adds its pins to the plan if it needs any.
     pub(super) async fn compare(&mut self, group: &FileGroup) -> Result<(), SessionError> {
         let Some(old_base) = &self.old else {
             self.assume_conflict(group).await;
@@ -99,24 +104,25 @@ impl Comparison<'_> {
         let view = self.volume.view();
         let is_open = view.is_open_group(group);
         let version = |state: &GroupState, key: &Bytes| state.members.get(key).map_or(Version::ABSENT, Version::of);
-        let is_foreign =
-            |key: &Bytes| view.staging.as_ref().is_some_and(|staging| !staging.has_sent(key, version(new, key)));
+        let is_foreign = |key: &Bytes| {
+            view.overlay.staging.as_ref().is_some_and(|staging| !staging.has_sent(key, version(new, key)))
+        };
         let is_changed_elsewhere = old.differing_keys(new, self.new.tree.stored.keys()).into_iter().any(is_foreign);
         // A reader on another computer replaces or deletes an empty journal, which an open database still needs.
         let has_lost_member = old.members.keys().any(|key| version(old, key) != version(new, key) && is_foreign(key));
         if !(is_changed_elsewhere || is_open && has_lost_member) {
             return GroupUsage { is_edited: false, need: PinNeed::No };
         }
-        let changes = group.members_in(view.changes());
+        let changes = group.members_in(view.overlay.changes());
         let is_edited = changes.iter().any(|(key, change)| change.draft.is_some() && change.alters(group, key));
-        let staged_root = view.changes().get(group.root()).and_then(Change::shown);
+        let staged_root = view.overlay.changes().get(group.root()).and_then(Change::shown);
         let has_plausible_root = staged_root.is_some_and(|root| group.allows_root_size(root.size))
             || old.has_plausible_root()
             || new.has_plausible_root();
         let has_implying_name = changes.iter().any(|(key, _)| group.is_implied_by(key))
             || old.has_implying_name()
             || new.has_implying_name();
-        let need = if has_plausible_root && has_implying_name || view.retains(group) {
+        let need = if has_plausible_root && has_implying_name || view.overlay.retains(group) {
             PinNeed::Yes
         } else if has_plausible_root && is_open {
             PinNeed::IfDatabase
@@ -126,16 +132,17 @@ impl Comparison<'_> {
         GroupUsage { is_edited, need }
     }
 
-    /// Whether the staged members look like a group. An ordinary file's step in the commit deals with its own errors.
+    /// Whether the staged members look like a group. For an ordinary file, the commit handles read errors itself.
     pub(super) fn may_be_group(&self, group: &FileGroup) -> bool {
-        group.members_in(self.volume.view().changes()).iter().any(|(key, change)| {
+        group.members_in(self.volume.view().overlay.changes()).iter().any(|(key, change)| {
             group.is_implied_by(key) || change.drafts().any(|root| group.allows_root_size(root.size))
         })
     }
 
+    /// Plans for a group that cannot be compared, so that the commit keeps both versions.
     pub(super) async fn assume_conflict(&mut self, group: &FileGroup) {
         let is_staged_group =
-            group.members_in(self.volume.view().changes()).iter().any(|(key, _)| group.is_implied_by(key));
+            group.members_in(self.volume.view().overlay.changes()).iter().any(|(key, _)| group.is_implied_by(key));
         let new = self.new.tree.group_state(group).await.ok();
         if !is_staged_group && !new.as_ref().is_some_and(|new| GroupState::form_a_group(&[new])) {
             return;
@@ -144,14 +151,14 @@ impl Comparison<'_> {
         // The vault's journals may belong to another version than the database that was written here.
         let is_written = |root: &Change| root.draft.is_some() && root.alters(group, group.root());
         if let Some(new) = new
-            && self.volume.view().changes().get(group.root()).is_some_and(is_written)
+            && self.volume.view().overlay.changes().get(group.root()).is_some_and(is_written)
         {
             let journals = group.companions().filter(|key| new.members.contains_key(key));
             self.plan.pins.insert(group.clone(), journals.map(|key| Put::of(key, None, None)).collect());
         }
     }
 
-    /// An unreadable part of a tree only hides names from the search.
+    /// Reports the edited files that another device has renamed. Unreadable parts of the trees are skipped.
     pub(super) async fn report_renames(&mut self) {
         let Some(old) = &self.old else { return };
         if self.vanished.is_empty() {
@@ -173,18 +180,18 @@ impl Comparison<'_> {
             }
         }
         for conflict in search.into_conflicts() {
-            self.volume.tell_conflict(conflict);
+            self.volume.notifier.report_conflict(conflict);
         }
     }
 }
 
-/// Whether a group's root begins like a SQLite database, or cannot be read.
+/// Whether a group's main file has a SQLite header. An unreadable file counts as a database.
 async fn is_database(reader: &Reader, state: &GroupState) -> bool {
     let Some(root) = state.members.get(state.group.root()) else { return false };
     !reader.open(root.clone()).read_at(0, HEADER.len()).await.is_ok_and(|start| start != HEADER)
 }
 
-/// The puts that keep a group as it is in the `old` state: its members, and the absence of those that are `new`.
+/// Returns the puts that preserve the `old` state of a group: its members, and removals of those added in `new`.
 fn pins(base: &ComparedBase<'_>, old: GroupState, new: &GroupState) -> Vec<Put> {
     let added = new.members.keys().filter(|key| !old.members.contains_key(*key));
     let mut pins = Vec::from_iter(added.map(|key| Put::of(key.clone(), None, None)));

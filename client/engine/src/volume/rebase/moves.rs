@@ -1,7 +1,8 @@
-//! Carries staged folder moves over to a new base.
+//! The part of a rebase that carries staged folder moves over to the new base.
 //!
-//! Another writer's work in a moved folder follows the move, with two exceptions that would lose data. The removal of
-//! all its files does not follow, because a move is a change. And what follows into a trash also keeps its old name.
+//! Another device's changes in a moved folder follow the move, with two exceptions that prevent data loss. If that
+//! device has removed all files in the folder, they are kept, because a move counts as a change. If the folder was
+//! moved into a desktop trash folder, the other device's edits also stay under their old names.
 
 use std::collections::BTreeSet;
 
@@ -19,28 +20,25 @@ use crate::volume::staging::{FolderMove, Put};
 
 impl<'a> ComparedBase<'a> {
     pub(super) fn new(volume: &Volume, state: &'a State) -> Self {
-        let moved_until = volume.view().staging.as_ref().map_or(0, |staging| staging.first_move_missing_in(state));
+        let moved_until =
+            volume.view().overlay.staging.as_ref().map_or(0, |staging| staging.first_move_missing_in(state));
         Self { state, tree: MovedTree::new(volume.session.reader(state)), moved_until }
     }
 
-    /// Applies the staged moves before a position of the journal.
+    /// Applies the staged moves that come before a journal position.
     pub(super) async fn apply_moves(&mut self, volume: &Volume, position: u64) -> Result<(), SessionError> {
-        let moves = volume.moves_between(self.moved_until, position);
+        let moves: Vec<FolderMove> = {
+            let view = volume.view();
+            let later = view.overlay.staging.iter().flat_map(|staging| staging.moves_since(self.moved_until));
+            later.take_while(|folder_move| folder_move.position < position).cloned().collect()
+        };
         self.moved_until = self.moved_until.max(position);
         if moves.is_empty() { Ok(()) } else { self.tree.apply(&volume.session, &moves).await }
     }
 }
 
-impl Volume {
-    fn moves_between(&self, start: u64, end: u64) -> Vec<FolderMove> {
-        let view = self.view();
-        let moves = view.staging.iter().flat_map(|staging| staging.moves_since(start));
-        moves.take_while(|step| step.position < end).cloned().collect()
-    }
-}
-
 impl Comparison<'_> {
-    /// Keeps the contents of the moved folders of which another writer has left no file.
+    /// Pins the contents of each moved folder from which another device has removed all files.
     pub(super) async fn rescue_removed_folders(&mut self) -> Result<(), SessionError> {
         let Some(old) = &self.old else { return Ok(()) };
         for (source, target) in old.tree.moved_folders() {
@@ -69,7 +67,7 @@ impl Comparison<'_> {
         Ok(())
     }
 
-    /// Keeps what another writer has changed in a trashed folder under its old name, and reports that.
+    /// Keeps another device's edits in a trashed folder under their old names, and reports them as conflicts.
     pub(super) async fn rescue_from_trash(&mut self) -> Result<(), SessionError> {
         let new = &self.new.tree;
         let Some(old) = &self.old else { return Ok(()) };
@@ -89,7 +87,9 @@ impl Comparison<'_> {
                 let pin = self.new.pin(new.shown_key(&key), entry);
                 self.plan.rescued.push(Put::of(key, None, pin.draft));
             }
-            self.volume.tell_conflict(Conflict { path: new.shown_key(group.root()), copy: group.root().clone() });
+            self.volume
+                .notifier
+                .report_conflict(Conflict { path: new.shown_key(group.root()), copy: group.root().clone() });
         }
         Ok(())
     }

@@ -1,4 +1,6 @@
-//! The staged changes by key. Live operations and the replay of the journal both go through [`Changes::apply`].
+//! The in-memory state of the staging: one `StagedChange` for each changed key, and the journal records that modify it.
+//!
+//! Live operations and the replay of the journal both go through [`Changes::apply`], so they cannot diverge.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -11,28 +13,28 @@ use super::folder_move::FolderMove;
 use super::journal::Data;
 use crate::file_group::FileGroup;
 
-/// Memory that a change, a draft and an extent take, roughly, in bytes.
+/// The approximate memory that a change, a draft and an extent use, in bytes.
 const CHANGE_COST: usize = 200;
 const DRAFT_COST: usize = 500;
 const EXTENT_COST: usize = 80;
 
-/// What is to become of one key.
+/// The uncommitted change to one key.
 #[derive(Clone)]
 pub(in crate::volume) struct Change {
-    /// What the vault had there when the change began. Anything else at the commit is another device's work.
+    /// The vault's version when the change began. If the commit finds a different one, another device wrote it.
     pub(in crate::volume) based: Option<Version>,
     /// What a commit publishes. `None` removes the key.
     pub(in crate::volume) draft: Option<Arc<Draft>>,
-    /// A new or truncated file that is still open for writing. Only this mount sees it, in the place of `draft`.
+    /// A new or truncated file that is still open for writing. This mount shows it instead of `draft`.
     pub(in crate::volume) unfinished: Option<Arc<Draft>>,
-    /// When it began to wait, in milliseconds since 1970.
+    /// When the change was first staged, in milliseconds since 1970.
     pub(super) since_ms: u64,
-    /// The position of the last frame that touched it.
+    /// The position of the last frame that modified it.
     pub(super) made: u64,
 }
 
 impl Change {
-    /// What the mount shows at its key.
+    /// Returns the draft that the mount shows, or `None` for a removal.
     pub(in crate::volume) fn shown(&self) -> Option<&Arc<Draft>> {
         self.unfinished.as_ref().or(self.draft.as_ref())
     }
@@ -45,7 +47,7 @@ impl Change {
         self.drafts().map(|draft| draft.staged).sum()
     }
 
-    /// Whether it has work that a commit of these frozen changes does not publish.
+    /// Whether part of this change stays staged after a commit of `frozen`.
     pub(in crate::volume) fn outlasts(&self, frozen: &Frozen) -> bool {
         self.made >= frozen.position || self.unfinished.is_some()
     }
@@ -55,7 +57,7 @@ impl Change {
         self.draft.as_ref().is_some_and(|draft| draft.size > 0)
     }
 
-    /// Whether it changes the group that it is in. A pin, new metadata and a reader's trace do not.
+    /// Whether this change modifies its file group. Pins, new metadata and files that readers create do not.
     pub(in crate::volume) fn alters(&self, group: &FileGroup, key: &[u8]) -> bool {
         match &self.draft {
             Some(draft) if group.is_significant(key, draft.size) => {
@@ -73,16 +75,18 @@ impl Change {
 /// One step of an operation, on one key.
 #[derive(Clone)]
 pub(super) enum Record {
+    /// Replaces the key's change.
     Set(Change),
+    /// Replaces the draft's metadata.
     Describe(Metadata),
-    /// Its bytes are the frame's data.
+    /// Writes the frame's data to the draft.
     Write(Fill),
     Zero(Fill),
-    /// The heads of the state that the changes lie on from here. Its key is empty.
+    /// Sets the heads of the base for all further changes. The key is empty.
     Base(Bytes),
     /// The unfinished file becomes the draft.
     Finish,
-    /// Its key is the source.
+    /// Moves a folder. The key is the source.
     Move(FolderMove),
 }
 
@@ -97,37 +101,38 @@ impl Record {
     }
 }
 
+/// All staged changes, with indexes and totals.
 #[derive(Default)]
 pub(super) struct Changes {
     pub(super) by_key: BTreeMap<Bytes, Change>,
-    /// The keys at which a file or folder is shown, as opposed to removed.
+    /// The keys that have a draft, as opposed to a removal.
     pub(super) shown: BTreeSet<Bytes>,
     /// The keys of the unfinished files.
     pub(super) unfinished: BTreeSet<Bytes>,
     /// The folder moves, in order. The keys of all changes are those after the last one.
     pub(super) moves: Vec<FolderMove>,
-    /// Bytes of files that wait.
+    /// The staged bytes of file content.
     pub(super) bytes: u64,
     pub(super) memory: usize,
-    /// When the oldest change began to wait, in milliseconds since 1970.
+    /// When the oldest change was staged, in milliseconds since 1970.
     pub(super) since_ms: Option<u64>,
-    /// The heads of the state that they lie on, if those are known.
+    /// The heads of the state that the changes were made on, if known.
     pub(super) base: Option<Bytes>,
 }
 
 impl Changes {
-    /// Applies a record from the frame at `made`; `None` if it edits a key that has no draft.
+    /// Applies a record from the frame at `position`. Returns `None` if it edits a key that has no draft.
     ///
     /// Only a write needs the frame's `data`.
     pub(super) fn apply(&mut self, key: Bytes, record: Record, made: u64, data: Option<&Data>) -> Option<()> {
         match record {
             Record::Set(change) => self.insert(key, Change { made, ..change }),
             Record::Base(heads) => self.base = Some(heads),
-            Record::Move(step) => {
-                step.rekey(&mut self.by_key);
-                step.rekey_set(&mut self.shown);
-                step.rekey_set(&mut self.unfinished);
-                self.moves.push(FolderMove { position: made, ..step });
+            Record::Move(folder_move) => {
+                folder_move.rekey(&mut self.by_key);
+                folder_move.rekey_set(&mut self.shown);
+                folder_move.rekey_set(&mut self.unfinished);
+                self.moves.push(FolderMove { position: made, ..folder_move });
             }
             Record::Finish => {
                 self.unfinished.take(&key)?;
@@ -146,7 +151,7 @@ impl Changes {
         Some(())
     }
 
-    /// The base, if any change lies on it.
+    /// Returns the base, if there are any changes.
     pub(super) fn base_in_use(&self) -> Option<&Bytes> {
         if self.by_key.is_empty() { None } else { self.base.as_ref() }
     }

@@ -1,4 +1,4 @@
-//! The few things that the staging needs of a disk. Tests put a disk here that can lose power.
+//! The file operations that the staging needs, as traits, so that tests can simulate power failures and full disks.
 
 use std::fs::{self, File, TryLockError};
 use std::io;
@@ -11,39 +11,40 @@ use crate::os::FileAt;
 /// Copying up to this many bytes costs less than a second system call.
 const COPY_LIMIT: usize = 32 << 10;
 
-/// One folder.
+/// The folder that holds a staging's files.
 pub(super) trait Disk: Send + Sync {
+    /// Lists the files.
     fn names(&self) -> io::Result<Vec<String>>;
-    /// Opens or creates a file, and tells its length.
+    /// Opens or creates a file. Returns it with its length.
     fn open(&self, name: &str) -> io::Result<(Box<dyn DiskFile>, u64)>;
     fn remove(&self, name: &str) -> io::Result<()>;
-    /// Gives a file a second name that ends in `.kept`.
+    /// Preserves a file under a second name that ends in `.kept`, for manual recovery.
     fn keep(&self, name: &str) -> io::Result<()>;
     /// Makes the names of new files durable.
     fn sync(&self) -> io::Result<()>;
     fn read(&self, name: &str) -> io::Result<Option<Vec<u8>>>;
     /// Replaces a small file atomically and durably.
     fn replace(&self, name: &str, contents: &[u8]) -> io::Result<()>;
-    /// Bytes that the file system has left.
+    /// Returns the free bytes of the file system.
     fn free(&self) -> io::Result<u64>;
 }
 
-/// A file that only grows.
+/// An append-only file.
 pub(super) trait DiskFile: Send + Sync {
     fn read(&self, buffer: &mut [u8], offset: u64) -> io::Result<()>;
-    /// Writes both parts at the file's `end`.
+    /// Writes `head` and then `data` at `end`, the file's current length.
     fn append(&self, end: u64, head: &[u8], data: &[u8]) -> io::Result<()>;
     fn sync(&self) -> io::Result<()>;
 }
 
-/// A real folder that no other process uses.
+/// A folder on the real disk, locked against other processes.
 pub(super) struct Locked {
     path: PathBuf,
     lock: File,
 }
 
 impl Locked {
-    /// Makes and locks the folder; `None` if another process has it.
+    /// Creates and locks the folder. Returns `None` if another process holds the lock.
     pub(super) fn take(path: &Path) -> io::Result<Option<Self>> {
         if !path.exists() {
             durable::make_folder(path)?;
@@ -82,7 +83,7 @@ impl Disk for Locked {
         if !kept.exists() && fs::hard_link(&file, &kept).is_err() {
             durable::replace_by(&kept, |copy| io::copy(&mut File::open(&file)?, copy).map(drop))?;
         }
-        // The journal lets go of the original next.
+        // The new name must be durable before the journal deletes the original.
         self.sync()
     }
 
@@ -116,7 +117,7 @@ impl DiskFile for File {
         } else {
             self.write_all_at(head, end).and_then(|()| self.write_all_at(data, end + head.len() as u64))
         };
-        // If this fails too, the half frame stays, and its checksum gives it away.
+        // If the truncation fails too, the partial frame stays, and a replay rejects it by its checksum.
         written.inspect_err(|_| _ = self.set_len(end))
     }
 

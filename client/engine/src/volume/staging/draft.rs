@@ -1,6 +1,7 @@
-//! A draft is a file, folder or link as the mount shows it: a stored entry, with the ranges written over it since.
+//! A *draft* is a file, folder or symlink as the mount shows it. It consists of an *origin*, the stored entry that it
+//! is based on, and *extents*, the ranges that have been written over the origin since.
 //!
-//! It only says where bytes are. It reads none.
+//! A draft only records where its bytes are. This module does no I/O.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -15,7 +16,7 @@ use crate::session::Span;
 use crate::vault::attributes::Attributes;
 use crate::vault::entry::{Entry, Kind};
 
-/// Tells contents apart, whatever their metadata and wherever their chunks are.
+/// A hash that identifies an entry's content, independent of its metadata and of where its chunks are stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(in crate::volume) struct Version(pub(super) u64);
 
@@ -23,13 +24,13 @@ impl Version {
     /// All folders have the same version, as their entries have no content.
     pub(in crate::volume) const FOLDER: Self = Self(0);
 
-    /// Stands for a removal among the versions that a commit has announced.
+    /// Represents a removal in the list of sent versions.
     pub(in crate::volume) const ABSENT: Self = Self(u64::MAX);
 
-    /// The base of a change that must count as a conflict with whatever the vault has.
+    /// A base version that matches nothing, so that the change conflicts with whatever the vault has.
     pub(super) const UNKNOWN: Self = Self(u64::MAX - 1);
 
-    /// See [`FileGroup::is_significant`], for which only an empty file differs from others.
+    /// Calls [`FileGroup::is_significant`], which only needs to know whether the file is empty.
     pub(in crate::volume) fn is_significant_in(self, group: &FileGroup, member: &[u8]) -> bool {
         static EMPTY: LazyLock<Version> = LazyLock::new(|| Version::of(&Entry::inline(Kind::File, "")));
         group.is_significant(member, u64::from(self != *EMPTY))
@@ -48,16 +49,16 @@ impl Version {
     }
 }
 
-/// The stored entry that a draft began as.
+/// The stored entry that a draft is based on.
 pub(in crate::volume) struct Origin {
-    /// Where it was found. A prune may move its chunks, and the entry at this key then tells where to.
+    /// The entry's key in the vault. After a prune has moved the chunks, the entry at this key has their new location.
     pub(in crate::volume) key: Bytes,
-    /// The live set of the state that it was found in.
+    /// The live set of the state that the entry was read from.
     pub(in crate::volume) live_set: Option<Digest>,
     pub(in crate::volume) entry: Entry,
 }
 
-/// All of an entry but its kind and content.
+/// The fields of an entry other than its kind and content.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(in crate::volume) struct Metadata {
     pub(in crate::volume) mode: u32,
@@ -71,20 +72,21 @@ impl Metadata {
         Self { mode: entry.mode, mtime_ns: entry.mtime_ns, attributes: Attributes::of(entry).unwrap_or_default() }
     }
 
-    /// The entry with this metadata.
+    /// Returns `entry` with this metadata.
     pub(in crate::volume) fn onto(&self, entry: Entry) -> Entry {
         let mut entry = Entry { mode: self.mode, mtime_ns: self.mtime_ns, ..entry };
         self.attributes.give(&mut entry);
         entry
     }
 
-    /// Notes a change of the content.
+    /// Updates the times after a change of the content.
     pub(in crate::volume) fn touch(&mut self, now_ns: i64) {
-        (self.mtime_ns, self.attributes.ctime_ns) = (now_ns, now_ns);
+        self.mtime_ns = now_ns;
+        self.attributes.ctime_ns = now_ns;
     }
 }
 
-/// A write, a hole or a new size.
+/// The range and the new file size of a write, a hole or a truncation.
 #[derive(Debug, Clone)]
 pub(in crate::volume) struct Fill {
     /// The bytes that change. A truncation zeroes everything from the new size on.
@@ -98,28 +100,30 @@ pub(in crate::volume) struct Fill {
 #[derive(Clone)]
 pub(super) struct Extent {
     pub(super) end: u64,
-    /// The position of the frame that made it.
+    /// The position of the frame that wrote it.
     pub(super) made: u64,
     /// `None` for zeros.
     pub(super) data: Option<Data>,
 }
 
+/// A file, folder or symlink with its local modifications.
 #[derive(Clone)]
 pub(in crate::volume) struct Draft {
-    /// Follows the draft through renames; 0 until it is staged.
+    /// Identifies the draft across renames. It is 0 until the draft is staged.
     pub(in crate::volume) id: u64,
-    /// The version that it began as. Writes do not change this: the kernel has seen them all.
+    /// The original version. Writes do not change it, since the kernel's page cache already reflects them.
     pub(in crate::volume) version: Version,
     pub(in crate::volume) origin: Arc<Origin>,
     pub(in crate::volume) metadata: Metadata,
     pub(in crate::volume) size: u64,
-    /// By their starts. None overlap.
+    /// Non-overlapping extents, by their start offsets.
     pub(super) extents: BTreeMap<u64, Extent>,
     /// Bytes in the extents that have data.
     pub(super) staged: u64,
 }
 
 impl Draft {
+    /// Creates an unmodified draft of a stored entry.
     pub(in crate::volume) fn of(origin: Origin) -> Self {
         let entry = &origin.entry;
         let version = Version::of(entry);
@@ -128,7 +132,7 @@ impl Draft {
         Self { id: 0, version, origin: Arc::new(origin), metadata, size, extents: BTreeMap::new(), staged: 0 }
     }
 
-    /// A draft that the vault does not have.
+    /// Creates a draft of an entry that is not in the vault.
     pub(in crate::volume) fn new(entry: Entry) -> Self {
         Self::of(Origin { key: Bytes::new(), live_set: None, entry })
     }
@@ -152,14 +156,14 @@ impl Draft {
         self.spans(0..self.size).iter().any(|span| matches!(span, Span::Stored(_)))
     }
 
-    /// Applies a fill from the frame at `made`.
+    /// Applies an update from the frame at `position`.
     pub(super) fn fill(&mut self, fill: &Fill, made: u64, data: Option<Data>) {
         self.cover(fill.range.start, Extent { end: fill.range.end, made, data });
         self.size = fill.size;
         self.metadata.touch(fill.now_ns);
     }
 
-    /// Lays an extent over the others.
+    /// Inserts an extent, replacing what it overlaps.
     pub(super) fn cover(&mut self, start: u64, new: Extent) {
         if start >= new.end {
             return;
@@ -184,24 +188,29 @@ impl Draft {
         }
     }
 
-    /// Takes a new origin, which is this draft as it was at the journal's position `frozen`.
+    /// Switches to a new origin, which has this draft's content as of journal position `frozen`.
     pub(super) fn rebase(&mut self, origin: Arc<Origin>, frozen: u64) {
         self.origin = origin;
         self.extents.retain(|_, extent| extent.made >= frozen);
         self.staged = self.extents.iter().map(|(start, extent)| staged(*start, extent)).sum();
     }
 
-    /// Where the bytes of a range are, in order, up to the end of the file.
+    /// Returns where the bytes of a range are, in order. The range is clipped to the file's size.
     pub(in crate::volume) fn spans(&self, range: Range<u64>) -> Vec<Span<Data>> {
         let mut at = range.start;
         let end = range.end.min(self.size);
         let mut spans = Vec::new();
         while at < end {
-            let over = self.extents.range(..=at).next_back().filter(|(_, extent)| extent.end > at);
-            let next = self.extents.range(at + 1..).next().map_or(end, |(start, _)| end.min(*start));
+            let covering = self.extents.range(..=at).next_back().filter(|(_, extent)| extent.end > at);
+            let next_extent = self.extents.range(at + 1..).next().map_or(end, |(start, _)| end.min(*start));
             let stored = self.origin.entry.size;
-            let to = next.min(over.map_or(if at < stored { stored } else { end }, |(_, extent)| extent.end));
-            spans.push(match over {
+            let source_end = match covering {
+                Some((_, extent)) => extent.end,
+                None if at < stored => stored,
+                None => end,
+            };
+            let to = next_extent.min(source_end);
+            spans.push(match covering {
                 Some((start, Extent { data: Some(data), .. })) => Span::Local(data.skip(at - start), to - at),
                 None if at < stored => Span::Stored(at..to),
                 _ => Span::Zeros(to - at),

@@ -1,4 +1,4 @@
-//! The rename of a folder, as one staged record.
+//! The staged record of a folder's rename, and the functions that translate keys from the old path to the new one.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,7 +14,7 @@ use crate::vault::path;
 pub(in crate::volume) struct FolderMove {
     pub(in crate::volume) source: Bytes,
     pub(in crate::volume) target: Bytes,
-    /// False if the folder has only ever been in the staging. Another writer's folder of that name then stays.
+    /// False if the folder has only ever existed in the staging. Another device's folder of that name then stays put.
     pub(in crate::volume) moves_stored: bool,
     /// In milliseconds since 1970.
     pub(in crate::volume) time_ms: u64,
@@ -23,7 +23,7 @@ pub(in crate::volume) struct FolderMove {
 }
 
 impl FolderMove {
-    /// A key after the move.
+    /// Returns the key that `key` has after the move.
     pub(in crate::volume) fn follow(&self, key: Bytes) -> Bytes {
         match key.strip_prefix(&self.source[..]) {
             Some(rest) => [&self.target, rest].concat().into(),
@@ -45,7 +45,7 @@ impl FolderMove {
         set.extend(moved.into_iter().map(|key| self.follow(key)));
     }
 
-    /// A name for what another writer has at the target.
+    /// Returns a conflict copy's name for a folder that another device has created at the target.
     pub(in crate::volume) fn conflict_name(&self, number: u64) -> Bytes {
         let side = Side { files: None, device: UNKNOWN_WRITER.into(), time_ms: self.time_ms };
         copy_name(&self.target, &Entry::dir(), &side, number)

@@ -1,4 +1,5 @@
-//! The bytes of the journal's records and of the files `state` and `sent`. Layout: LOCAL-STATE.md, "Staging".
+//! Encodes and decodes the staging's files: the journal's records, the checkpoint `state`, and the list `sent`.
+//! LOCAL-STATE.md, "Staging", specifies the layout.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,6 +17,7 @@ use crate::vault::pointer::{Anywhere, StripeRef};
 /// Version 1 lacks the base, folder moves and unfinished files.
 const VERSION: u16 = 2;
 
+// The tags of the records.
 const SET: u8 = 1;
 const DESCRIBE: u8 = 2;
 const WRITE: u8 = 3;
@@ -25,7 +27,7 @@ const SET_UNFINISHED: u8 = 6;
 const FINISH: u8 = 7;
 const MOVE: u8 = 8;
 
-/// The versions that commits have sent, by key, each with the journal's position that it shows.
+/// The versions that commits have sent, by key, each with the journal position at which it was frozen.
 pub(super) type Sent = BTreeMap<Bytes, Vec<(Version, u64)>>;
 
 type Decoded<T> = Result<T, DecodeError>;
@@ -39,19 +41,19 @@ pub(super) fn put_records(records: &[(Bytes, Record)]) -> Vec<u8> {
     for (key, record) in records {
         out.bytes(key);
         match record {
-            Record::Set(change) => put_set(&mut out, change),
-            Record::Describe(metadata) => put_entry(out.u8(DESCRIBE), &metadata.onto(Entry::dir())),
-            Record::Write(fill) => put_fill(out.u8(WRITE), fill),
-            Record::Zero(fill) => put_fill(out.u8(ZERO), fill),
+            Record::Set(change) => encode_change(&mut out, change),
+            Record::Describe(metadata) => encode_entry(out.u8(DESCRIBE), &metadata.onto(Entry::dir())),
+            Record::Write(fill) => encode_fill(out.u8(WRITE), fill),
+            Record::Zero(fill) => encode_fill(out.u8(ZERO), fill),
             Record::Base(heads) => _ = out.u8(BASE).bytes(heads),
             Record::Finish => _ = out.u8(FINISH),
-            Record::Move(step) => put_move(out.u8(MOVE), step),
+            Record::Move(moved) => encode_move(out.u8(MOVE), moved),
         }
     }
     out.into_bytes()
 }
 
-/// Applies the frame at the position `made`.
+/// Decodes the frame at `position` and applies it to `changes`.
 pub(super) fn replay(frame: &Frame, made: u64, journal: &Journal, changes: &mut Changes) -> Decoded<()> {
     let input = &mut Decoder::new(&frame.records);
     while input.left() > 0 {
@@ -59,7 +61,7 @@ pub(super) fn replay(frame: &Frame, made: u64, journal: &Journal, changes: &mut 
         let record = match input.u8("record")? {
             tag @ (SET | SET_UNFINISHED) => Record::Set(change(tag, input, journal)?),
             FINISH => Record::Finish,
-            MOVE => Record::Move(folder_move(key.clone(), made, input)?),
+            MOVE => Record::Move(decode_move(key.clone(), made, input)?),
             DESCRIBE => Record::Describe(Metadata::of(&entry(input)?)),
             WRITE => match fill(input)? {
                 fill if fill.range.end.checked_sub(fill.range.start) == Some(frame.end - frame.data.at) => {
@@ -79,24 +81,26 @@ pub(super) fn replay(frame: &Frame, made: u64, journal: &Journal, changes: &mut 
 pub(super) fn put_state(position: u64, changes: &Changes) -> Vec<u8> {
     sealed(|out| {
         out.varint(position);
-        put_optional(out, changes.base_in_use(), |out, heads| _ = out.bytes(heads));
+        encode_optional(out, changes.base_in_use(), |out, heads| _ = out.bytes(heads));
         out.varint(changes.moves.len() as u64);
-        for step in &changes.moves {
-            put_move(out.bytes(&step.source).varint(step.position), step);
+        for moved in &changes.moves {
+            encode_move(out.bytes(&moved.source).varint(moved.position), moved);
         }
-        changes.by_key.iter().for_each(|(key, change)| put_set(out.bytes(key), change));
+        for (key, change) in &changes.by_key {
+            encode_change(out.bytes(key), change);
+        }
     })
 }
 
-/// The position at which the replay begins, and the changes before it.
+/// Decodes a checkpoint: the position at which the replay begins, and the changes before it.
 pub(super) fn state(bytes: &[u8], journal: &Journal) -> Decoded<(u64, Changes)> {
-    let (version, input) = &mut opened(bytes)?;
+    let (version, input) = &mut open_checked(bytes)?;
     let position = position(input)?;
     let mut changes = Changes::default();
     if *version >= 2 {
-        changes.base = optional(input, heads)?;
+        changes.base = decode_optional(input, heads)?;
         for _ in 0..input.count("moves", input.left())? {
-            changes.moves.push(folder_move(key(input)?, self::position(input)?, input)?);
+            changes.moves.push(decode_move(key(input)?, self::position(input)?, input)?);
         }
     }
     while input.left() > 0 {
@@ -108,11 +112,11 @@ pub(super) fn state(bytes: &[u8], journal: &Journal) -> Decoded<(u64, Changes)> 
 }
 
 pub(super) fn position_of_state(bytes: &[u8]) -> Decoded<u64> {
-    let (_, input) = &mut opened(bytes)?;
+    let (_, input) = &mut open_checked(bytes)?;
     position(input)
 }
 
-/// The keys are those at the journal's position `keys_at`.
+/// Encodes the sent versions. Their keys reflect the folder moves before journal position `keys_at`.
 pub(super) fn put_sent(keys_at: u64, sent: &Sent) -> Vec<u8> {
     sealed(|out| {
         out.varint(keys_at);
@@ -124,9 +128,9 @@ pub(super) fn put_sent(keys_at: u64, sent: &Sent) -> Vec<u8> {
     })
 }
 
-/// The position at which the keys were valid, and the versions.
+/// Decodes the sent versions, and the position at which their keys were valid.
 pub(super) fn sent(bytes: &[u8]) -> Decoded<(u64, Sent)> {
-    let (format, input) = &mut opened(bytes)?;
+    let (format, input) = &mut open_checked(bytes)?;
     let keys_at = if *format >= 2 { position(input)? } else { 0 };
     let mut sent = Sent::new();
     while input.left() > 0 {
@@ -135,6 +139,7 @@ pub(super) fn sent(bytes: &[u8]) -> Decoded<(u64, Sent)> {
     Ok((keys_at, sent))
 }
 
+/// Encodes a file: the format version, the body, and a CRC-32.
 pub(super) fn sealed(body: impl FnOnce(&mut Encoder)) -> Vec<u8> {
     let mut out = Encoder::new();
     body(out.u16(VERSION));
@@ -143,20 +148,20 @@ pub(super) fn sealed(body: impl FnOnce(&mut Encoder)) -> Vec<u8> {
     out.into_bytes()
 }
 
-/// The format's version, and what follows it.
-fn opened(bytes: &[u8]) -> Decoded<(u16, Decoder<'_>)> {
+/// Verifies a file's checksum. Returns its format version and a decoder for the body.
+fn open_checked(bytes: &[u8]) -> Decoded<(u16, Decoder<'_>)> {
     let whole = bytes.split_last_chunk().filter(|(body, sum)| crc32fast::hash(body).to_le_bytes() == **sum);
     let mut input = Decoder::new(whole.ok_or(DecodeError::Invalid { field: "checksum", why: "wrong" })?.0);
     Ok((input.version("staging", VERSION)?, input))
 }
 
-fn put_set(out: &mut Encoder, change: &Change) {
+fn encode_change(out: &mut Encoder, change: &Change) {
     out.u8(if change.unfinished.is_some() { SET_UNFINISHED } else { SET });
     out.varint(change.since_ms).varint(change.made);
-    put_optional(out, change.based, |out, based| _ = out.u64(based.0));
-    put_optional(out, change.draft.as_deref(), put_draft);
+    encode_optional(out, change.based, |out, based| _ = out.u64(based.0));
+    encode_optional(out, change.draft.as_deref(), encode_draft);
     if let Some(unfinished) = &change.unfinished {
-        put_draft(out, unfinished);
+        encode_draft(out, unfinished);
     }
 }
 
@@ -164,17 +169,17 @@ fn change(tag: u8, input: &mut Decoder<'_>, journal: &Journal) -> Decoded<Change
     Ok(Change {
         since_ms: input.varint("time")?,
         made: position(input)?,
-        based: optional(input, version)?,
-        draft: optional(input, |input| draft(input, journal))?.map(Arc::new),
+        based: decode_optional(input, version)?,
+        draft: decode_optional(input, |input| draft(input, journal))?.map(Arc::new),
         unfinished: (tag == SET_UNFINISHED).then(|| draft(input, journal)).transpose()?.map(Arc::new),
     })
 }
 
-fn put_move(out: &mut Encoder, step: &FolderMove) {
-    out.bytes(&step.target).u8(step.moves_stored.into()).varint(step.time_ms);
+fn encode_move(out: &mut Encoder, moved: &FolderMove) {
+    out.bytes(&moved.target).u8(moved.moves_stored.into()).varint(moved.time_ms);
 }
 
-fn folder_move(source: Bytes, position: u64, input: &mut Decoder<'_>) -> Decoded<FolderMove> {
+fn decode_move(source: Bytes, position: u64, input: &mut Decoder<'_>) -> Decoded<FolderMove> {
     let target = key(input)?;
     if !source.ends_with(b"/") || !target.ends_with(b"/") {
         return Err(invalid("moved folder"));
@@ -182,32 +187,34 @@ fn folder_move(source: Bytes, position: u64, input: &mut Decoder<'_>) -> Decoded
     Ok(FolderMove { source, target, position, moves_stored: input.u8("move")? != 0, time_ms: input.varint("time")? })
 }
 
-fn put_draft(out: &mut Encoder, draft: &Draft) {
-    put_optional(out.bytes(&draft.origin.key), draft.origin.live_set, |out, live_set| _ = out.raw(live_set.as_bytes()));
-    put_entry(out, &draft.metadata.onto(draft.origin.entry.clone()));
+fn encode_draft(out: &mut Encoder, draft: &Draft) {
+    encode_optional(out.bytes(&draft.origin.key), draft.origin.live_set, |out, live_set| {
+        _ = out.raw(live_set.as_bytes())
+    });
+    encode_entry(out, &draft.metadata.onto(draft.origin.entry.clone()));
     out.varint(draft.id).varint(draft.size).varint(draft.extents.len() as u64);
     for (start, extent) in &draft.extents {
         out.varint(*start).varint(extent.end).varint(extent.made);
-        put_optional(out, extent.data.as_ref(), |out, data| _ = out.varint(data.at));
+        encode_optional(out, extent.data.as_ref(), |out, data| _ = out.varint(data.at));
     }
 }
 
 fn draft(input: &mut Decoder<'_>, journal: &Journal) -> Decoded<Draft> {
     let origin =
-        Origin { key: key(input)?, live_set: optional(input, |input| input.id("sweep"))?, entry: entry(input)? };
+        Origin { key: key(input)?, live_set: decode_optional(input, |input| input.id("sweep"))?, entry: entry(input)? };
     let mut draft = Draft { id: position(input)?, size: input.varint("size")?, ..Draft::of(origin) };
     for _ in 0..input.count("extents", input.left())? {
         let start = input.varint("start")?;
         let end = input.varint("end")?;
         let made = position(input)?;
-        let at = optional(input, position)?;
+        let at = decode_optional(input, position)?;
         let data = at.map(|at| journal.data(at, end.saturating_sub(start)).ok_or(invalid("a file's data")));
         draft.cover(start, Extent { end, made, data: data.transpose()? });
     }
     Ok(draft)
 }
 
-fn put_fill(out: &mut Encoder, fill: &Fill) {
+fn encode_fill(out: &mut Encoder, fill: &Fill) {
     out.varint(fill.range.start).varint(fill.range.end).varint(fill.size).u64(fill.now_ns as u64);
 }
 
@@ -216,7 +223,7 @@ fn fill(input: &mut Decoder<'_>) -> Decoded<Fill> {
     Ok(Fill { range, size: input.varint("size")?, now_ns: input.u64("time")? as i64 })
 }
 
-fn put_entry(out: &mut Encoder, entry: &Entry) {
+fn encode_entry(out: &mut Encoder, entry: &Entry) {
     // Cannot fail: `Anywhere` names every stripe.
     out.bytes(&entry.encode(&Anywhere).unwrap_or_default());
 }
@@ -226,14 +233,17 @@ fn entry(input: &mut Decoder<'_>) -> Decoded<Entry> {
     Entry::decode(input.bytes("entry", 2 * ENTRY_LIMIT)?, StripeRef::Open(0))
 }
 
-fn put_optional<T>(out: &mut Encoder, value: Option<T>, put: impl FnOnce(&mut Encoder, T)) {
+fn encode_optional<T>(out: &mut Encoder, value: Option<T>, put: impl FnOnce(&mut Encoder, T)) {
     out.u8(value.is_some().into());
     if let Some(value) = value {
         put(out, value);
     }
 }
 
-fn optional<T>(input: &mut Decoder<'_>, take: impl FnOnce(&mut Decoder<'_>) -> Decoded<T>) -> Decoded<Option<T>> {
+fn decode_optional<T>(
+    input: &mut Decoder<'_>,
+    take: impl FnOnce(&mut Decoder<'_>) -> Decoded<T>,
+) -> Decoded<Option<T>> {
     (input.u8("presence")? != 0).then(|| take(input)).transpose()
 }
 

@@ -1,4 +1,4 @@
-//! The staging's operations on [file groups](crate::file_group).
+//! The staging's operations on file groups: files that are only valid together, such as a database and its journals.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -10,14 +10,14 @@ use super::{Change, PATHS_SHOWN, Put, Staging, Version};
 use crate::file_group::FileGroup;
 
 impl Staging {
-    /// The groups with an unfinished file, or a change from this position of the journal on. Most are single files.
+    /// Returns the groups with an unfinished file, or with a change at or after `position`. Most are single files.
     pub(in crate::volume) fn groups_changed_since(&self, position: u64) -> BTreeSet<FileGroup> {
         let changed =
             self.changes().iter().filter(|(_, change)| change.made >= position || change.unfinished.is_some());
         changed.filter_map(|(key, _)| FileGroup::of(key)).collect()
     }
 
-    /// The first unfinished files that matter to a user, and the roots of the groups that wait for them.
+    /// Returns the first unfinished files to show to the user, and the roots of the groups that they hold back.
     pub(super) fn held_back(&self) -> BTreeSet<Bytes> {
         let mut keys = BTreeSet::new();
         for key in self.unfinished().iter().take(PATHS_SHOWN) {
@@ -29,12 +29,12 @@ impl Staging {
         keys
     }
 
-    /// Stages members of a group as the mount shows them.
+    /// Stages members of a group unchanged, so that a new base does not replace them.
     pub(in crate::volume) fn pin(&mut self, pins: Vec<Put>, now_ms: u64) -> io::Result<()> {
         if pins.is_empty() {
             return Ok(());
         }
-        // That earlier moment lacks the pins.
+        // The small save lacks the pins, so it must not be committed.
         self.small_save = None;
         self.put(pins, now_ms)
     }

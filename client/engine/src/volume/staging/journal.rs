@@ -1,7 +1,7 @@
-//! The journal: an append-only sequence of frames, each with one operation's records and the bytes that it wrote.
+//! The staging's write-ahead log: an append-only sequence of *frames*, each with one operation's records and data.
 //!
-//! Positions count bytes from the journal's birth and are never used twice, so they also tell what came first. The
-//! journal lies in segment files, each named by its first position. Layout: LOCAL-STATE.md, "Staging".
+//! A *position* is a byte offset since the journal was created. Positions are never reused, so they also order events.
+//! The journal is split into *segment* files, each named by its first position. Layout: LOCAL-STATE.md, "Staging".
 
 use std::collections::BTreeMap;
 use std::io::{self, Read};
@@ -12,27 +12,28 @@ use potluck_proto::sync::Mutex;
 
 use super::disk::{Disk, DiskFile};
 
-/// Bytes before a frame's records: two lengths and a checksum.
-const HEAD: usize = 12;
+/// The size of a frame's header: two lengths and a checksum.
+const HEADER_LEN: usize = 12;
 
-/// Bytes in the kernel's longest write, by default.
+/// The size of the kernel's largest FUSE write, by default.
 const WRITE_LIMIT: u64 = 1 << 20;
 
 /// No journal reaches this position, so sums of positions and lengths cannot overflow.
 pub(super) const POSITION_LIMIT: u64 = 1 << 62;
 
-/// The name that a scratch file has for a moment.
+/// The name of a scratch file between its creation and its unlinking.
 const SCRATCH: &str = "scratch";
 
-/// A scratch file ends at this many bytes. Each takes a file descriptor, and is freed only as a whole.
-const SCRATCH_LEN: u64 = 256 << 20;
+/// The maximum size of a scratch file. Each takes a file descriptor, and is freed only as a whole.
+const MAX_SCRATCH_LEN: u64 = 256 << 20;
 
 /// One file of the journal.
 pub(super) struct Segment {
     start: u64,
     len: AtomicU64,
     file: Box<dyn DiskFile>,
-    /// Bytes that are durable. `None` after a failed sync: the system may have dropped them, and says so only once.
+    /// The durable length. `None` after a failed sync: the kernel may have dropped the data, and reports that only
+    /// once.
     synced: Mutex<Option<u64>>,
 }
 
@@ -70,7 +71,7 @@ pub(super) fn name(start: u64) -> String {
     format!("{start:016x}.log")
 }
 
-/// The bytes from a position on. Their segment stays on disk while this exists.
+/// A reader of the journal from a position on. It keeps its segment on the disk.
 #[derive(Clone)]
 pub(in crate::volume) struct Data {
     segment: Arc<Segment>,
@@ -91,7 +92,7 @@ impl Read for Data {
     }
 }
 
-/// A frame that was read back whole.
+/// A complete frame with a valid checksum.
 pub(super) struct Frame {
     pub(super) records: Vec<u8>,
     pub(super) data: Data,
@@ -127,46 +128,47 @@ impl Journal {
         Ok(Self { disk, segments, end, bytes, current: end, segment_len, scratch: Weak::new() })
     }
 
-    /// Goes on in a new segment, past this position and past all that the files hold.
+    /// Continues in a new segment that starts after `position` and after all existing data.
     pub(super) fn resume_after(&mut self, position: u64) {
         self.end = self.end.max(position) + 1;
         self.current = self.end;
     }
 
-    /// The bytes at a position, if the journal has `len` of them there.
+    /// Returns a reader at position `at`, if the journal has `len` bytes there.
     pub(super) fn data(&self, at: u64, len: u64) -> Option<Data> {
         let (_, segment) = self.segments.range(..=at).next_back()?;
         (at.checked_add(len)? <= segment.end()).then(|| Data { segment: segment.clone(), at })
     }
 
-    /// The head at a position and the bytes after it, if the frame that it announces fits into its segment.
-    fn head(&self, at: u64) -> io::Result<Option<([u8; HEAD], Data)>> {
-        let (mut head, Some(mut rest)) = ([0; HEAD], self.data(at, HEAD as u64)) else { return Ok(None) };
-        rest.read_exact(&mut head)?;
-        Ok((rest.at + lengths(&head).iter().sum::<u64>() <= rest.segment.end()).then_some((head, rest)))
+    /// Reads the frame header at a position, if the whole frame fits into its segment. Also returns a reader after it.
+    fn header(&self, at: u64) -> io::Result<Option<([u8; HEADER_LEN], Data)>> {
+        let Some(mut rest) = self.data(at, HEADER_LEN as u64) else { return Ok(None) };
+        let mut header = [0; HEADER_LEN];
+        rest.read_exact(&mut header)?;
+        Ok((rest.at + lengths(&header).iter().sum::<u64>() <= rest.segment.end()).then_some((header, rest)))
     }
 
-    /// Keeps the files from the replay's end on, unless they only hold half a frame, as a kill leaves it. A bad disk
-    /// looks like a power cut, and the rest may be somebody's only copy.
+    /// Preserves the segments after `at`, where the replay ended, unless they only hold the partial frame of a killed
+    /// process. Disk corruption looks like a power failure, and the data after it may be someone's only copy.
     pub(super) fn keep_rest(&self, at: u64) -> io::Result<()> {
-        if self.end <= at + WRITE_LIMIT && self.head(at)?.is_none() {
+        if self.end <= at + WRITE_LIMIT && self.header(at)?.is_none() {
             return Ok(());
         }
         let mut rest = self.segments.values().filter(|segment| segment.end() > at);
         rest.try_for_each(|segment| self.disk.keep(&name(segment.start)))
     }
 
-    /// The frame at a position; `None` if no whole one is there.
+    /// Reads the frame at a position. Returns `None` if it is incomplete or corrupt.
     pub(super) fn frame(&self, at: u64) -> io::Result<Option<Frame>> {
-        let Some((head, mut rest)) = self.head(at)? else { return Ok(None) };
-        let [records, data] = lengths(&head);
+        let Some((header, mut rest)) = self.header(at)? else { return Ok(None) };
+        let [records, data] = lengths(&header);
         let end = rest.at + records + data;
         let mut records = vec![0; records as usize];
         let mut bytes = vec![0; data as usize];
         rest.read_exact(&mut records)?;
         let data = rest.clone();
         rest.read_exact(&mut bytes)?;
-        Ok((head_of(at, &records, &bytes)? == head).then_some(Frame { records, data, end }))
+        Ok((frame_header(at, &records, &bytes)? == header).then_some(Frame { records, data, end }))
     }
 
     /// Appends a frame and returns its data. After an error the journal is unchanged.
@@ -176,19 +178,19 @@ impl Journal {
             self.segments.insert(self.current, Segment::open(&*self.disk, &name(self.current), self.current)?);
         }
         let segment = self.segments[&self.current].clone();
-        let head = [&head_of(self.end, records, data)?, records].concat();
-        segment.file.append(segment.len(), &head, data)?;
-        let at = self.end + head.len() as u64;
-        let len = (head.len() + data.len()) as u64;
+        let header = [&frame_header(self.end, records, data)?, records].concat();
+        segment.file.append(segment.len(), &header, data)?;
+        let at = self.end + header.len() as u64;
+        let len = (header.len() + data.len()) as u64;
         segment.len.fetch_add(len, Ordering::Release);
         self.end += len;
         self.bytes += len;
         Ok(Data { segment, at })
     }
 
-    /// Stores bytes that need not survive a crash. They lie in a nameless file, so that they keep no segment alive.
+    /// Stores bytes that need not survive a crash. They go into an unlinked file, so that they keep no segment alive.
     pub(super) fn scratch(&mut self, data: &[u8]) -> io::Result<Data> {
-        let segment = match self.scratch.upgrade().filter(|segment| segment.len() < SCRATCH_LEN) {
+        let segment = match self.scratch.upgrade().filter(|segment| segment.len() < MAX_SCRATCH_LEN) {
             Some(segment) => segment,
             None => Segment::open(&*self.disk, SCRATCH, 0).and_then(|new| self.disk.remove(SCRATCH).map(|()| new))?,
         };
@@ -204,13 +206,13 @@ impl Journal {
         }
     }
 
-    /// The starts of the segments whose data no file and no reader uses.
+    /// Returns the starts of the segments whose data no draft and no reader uses.
     pub(super) fn unused(&self) -> impl Iterator<Item = u64> {
         let written = self.segments.range(..self.end);
         written.filter(|(_, segment)| Arc::strong_count(segment) == 1).map(|(start, _)| *start)
     }
 
-    /// Like [`Journal::unused`], and no further frame goes into them.
+    /// Like [`Journal::unused`], and also ensures that no further frame is written to those segments.
     pub(super) fn retire(&mut self) -> Vec<u64> {
         let unused: Vec<u64> = self.unused().collect();
         if unused.contains(&self.current) {
@@ -228,18 +230,20 @@ impl Journal {
     }
 }
 
-fn lengths(head: &[u8; HEAD]) -> [u64; 2] {
-    [0, 1].map(|field| u32::from_le_bytes(head.as_chunks().0[field]).into())
+fn lengths(header: &[u8; HEADER_LEN]) -> [u64; 2] {
+    [0, 1].map(|field| u32::from_le_bytes(header.as_chunks().0[field]).into())
 }
 
-/// The checksum covers the position, so a frame is valid only where it was written.
-fn head_of(at: u64, records: &[u8], data: &[u8]) -> io::Result<[u8; HEAD]> {
-    let mut head = [0; HEAD];
-    for (field, part) in head.chunks_mut(4).zip([records, data]) {
+/// Builds a frame's header. The checksum covers the position, so a frame is valid only where it was written.
+fn frame_header(at: u64, records: &[u8], data: &[u8]) -> io::Result<[u8; HEADER_LEN]> {
+    let mut header = [0; HEADER_LEN];
+    for (field, part) in header.chunks_mut(4).zip([records, data]) {
         field.copy_from_slice(&u32::try_from(part.len()).map_err(io::Error::other)?.to_le_bytes());
     }
     let mut sum = crc32fast::Hasher::new();
-    [&at.to_le_bytes(), &head[..8], records, data].iter().for_each(|part| sum.update(part));
-    head[8..].copy_from_slice(&sum.finalize().to_le_bytes());
-    Ok(head)
+    for part in [&at.to_le_bytes()[..], &header[..8], records, data] {
+        sum.update(part);
+    }
+    header[8..].copy_from_slice(&sum.finalize().to_le_bytes());
+    Ok(header)
 }

@@ -1,7 +1,8 @@
-//! Staged moves of folders. Each is one record, however many entries the vault has in that folder.
+//! Stages folder moves. Each is one record, however many entries the folder has.
 //!
-//! Unlike a change, a move must not be committed twice: after `mv a b; mkdir a`, that would move the new folder too. So
-//! the staging notes each commit that carries moves before it is sent, and a state that includes one has those moves.
+//! Unlike other changes, a move must not be committed twice: after `mv a b; mkdir a`, that would move the new folder
+//! too. So each commit with moves is recorded as an *attempt* before it is sent. After a crash or a timeout, a state
+//! that includes an attempt's commit is known to contain its moves.
 
 use std::io;
 use std::sync::Arc;
@@ -14,23 +15,24 @@ use super::folder_move::FolderMove;
 use super::{Frozen, Put, Staging};
 use crate::session::{CommitStamp, State};
 
-/// The ending of the empty file that notes an attempt. An empty file fits on a full disk.
-const ATTEMPT: &str = ".moved";
+/// The suffix of the file that records an attempt. All data is in its name, so it can be created on a full disk.
+const ATTEMPT_SUFFIX: &str = ".moved";
 
-/// A commit that has the moves before a position of the journal.
+/// A commit that contains all moves before a journal position.
 #[derive(Debug, Clone, Copy)]
-struct Attempt {
+struct MoveAttempt {
     position: u64,
     commit: CommitStamp,
 }
 
-impl Attempt {
+impl MoveAttempt {
     fn file_name(&self) -> String {
-        format!("{:x}-{:x}-{:x}{ATTEMPT}", self.position, self.commit.number, self.commit.counter)
+        format!("{:x}-{:x}-{:x}{ATTEMPT_SUFFIX}", self.position, self.commit.number, self.commit.counter)
     }
 
     fn of_file(name: &str) -> Option<Self> {
-        let mut numbers = name.strip_suffix(ATTEMPT)?.split('-').map(|digits| u64::from_str_radix(digits, 16).ok());
+        let mut numbers =
+            name.strip_suffix(ATTEMPT_SUFFIX)?.split('-').map(|digits| u64::from_str_radix(digits, 16).ok());
         let position = numbers.next()??;
         Some(Self { position, commit: CommitStamp { number: numbers.next()??, counter: numbers.next()?? } })
     }
@@ -38,16 +40,17 @@ impl Attempt {
 
 /// The commits with moves whose outcome is not recorded yet.
 #[derive(Clone, Default)]
-pub(super) struct MoveAttempts(Arc<Mutex<Vec<Attempt>>>);
+pub(super) struct MoveAttempts(Arc<Mutex<Vec<MoveAttempt>>>);
 
 impl MoveAttempts {
     pub(super) fn read(disk: &dyn Disk) -> io::Result<Self> {
-        Ok(Self(Arc::new(Mutex::new(disk.names()?.iter().filter_map(|name| Attempt::of_file(name)).collect()))))
+        Ok(Self(Arc::new(Mutex::new(disk.names()?.iter().filter_map(|name| MoveAttempt::of_file(name)).collect()))))
     }
 
-    /// Forgets the attempts that have none of these moves, and returns the names of their files.
+    /// Forgets the attempts that contain none of `moves`, and returns the names of their files.
     pub(super) fn retain_for(&self, moves: &[FolderMove]) -> Vec<String> {
-        let is_obsolete = |attempt: &mut Attempt| moves.first().is_none_or(|first| first.position >= attempt.position);
+        let is_obsolete =
+            |attempt: &mut MoveAttempt| moves.first().is_none_or(|first| first.position >= attempt.position);
         self.0.lock().extract_if(.., is_obsolete).map(|attempt| attempt.file_name()).collect()
     }
 
@@ -57,19 +60,24 @@ impl MoveAttempts {
 }
 
 impl Staging {
-    /// The moves at or after a position of the journal, in order.
+    /// Returns the moves at or after a journal position, in order.
     pub(in crate::volume) fn moves_since(&self, position: u64) -> &[FolderMove] {
         let moves = &self.changes.moves;
-        &moves[moves.partition_point(|step| step.position < position)..]
+        &moves[moves.partition_point(|folder_move| folder_move.position < position)..]
     }
 
-    /// The position from which on a state lacks the moves.
+    /// Returns the journal position from which on the staged moves are missing in `state`.
     pub(in crate::volume) fn first_move_missing_in(&self, state: &State) -> u64 {
         let attempts = self.move_attempts.0.lock();
-        attempts.iter().filter(|attempt| state.includes(attempt.commit)).map(|it| it.position).max().unwrap_or(0)
+        attempts
+            .iter()
+            .filter(|attempt| state.includes(attempt.commit))
+            .map(|attempt| attempt.position)
+            .max()
+            .unwrap_or(0)
     }
 
-    /// Whether there are no moves, or a commit with moves has been noted.
+    /// Whether there are no moves, or an attempt has been recorded.
     #[cfg(test)]
     pub(in crate::volume) fn has_announced_moves(&self) -> bool {
         self.changes.moves.is_empty() || self.move_attempts.last_position().is_some()
@@ -80,7 +88,7 @@ impl Staging {
         self.has_unsettled_commit
     }
 
-    /// Stages the puts and then the moves, or nothing.
+    /// Stages the puts and then the moves, atomically.
     pub(in crate::volume) fn put_and_move(
         &mut self,
         puts: Vec<Put>,
@@ -88,17 +96,17 @@ impl Staging {
         now_ms: u64,
     ) -> io::Result<()> {
         let mut records = self.sets(puts, now_ms);
-        records.extend(moves.iter().map(|step| (step.source.clone(), Record::Move(step.clone()))));
+        records.extend(moves.iter().map(|folder_move| (folder_move.source.clone(), Record::Move(folder_move.clone()))));
         self.append(records, &[])?;
-        for step in &moves {
-            step.rekey(&mut self.sent);
-            // That earlier moment has other keys.
+        for folder_move in &moves {
+            folder_move.rekey(&mut self.sent);
+            // The small save has the keys from before the move.
             self.small_save = None;
         }
         Ok(())
     }
 
-    /// A job that notes a commit of frozen moves. It must succeed before the commit is sent.
+    /// Returns a job that records an attempt to commit the frozen moves. It must succeed before the commit is sent.
     pub(in crate::volume) fn announce_moves(
         &self,
         frozen: &Frozen,
@@ -107,7 +115,7 @@ impl Staging {
         let attempts = self.move_attempts.clone();
         let position = frozen.position;
         move |commit| {
-            let attempt = Attempt { position, commit };
+            let attempt = MoveAttempt { position, commit };
             disk.replace(&attempt.file_name(), &[])?;
             attempts.0.lock().push(attempt);
             Ok(())

@@ -1,6 +1,7 @@
-//! What the staging's commits have sent, as long as their outcome is not recorded.
+//! Remembers which versions this staging's commits have sent, until the outcome of each commit is recorded.
 //!
-//! After a crash or a timeout, the vault may or may not have those versions. They must not count as another device's.
+//! After a crash or a timeout, the vault may or may not have those versions. If it has them, the next attempt must not
+//! mistake them for another device's work and make conflict copies. The list is kept in the file `sent`.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -11,12 +12,12 @@ use super::format::Sent;
 use super::{Change, Frozen, SENT, Staging, Version, format};
 use crate::local::home::is_full;
 
-/// Comes before the key of an unpublished upload in [`Sent`]. No file's key begins with it.
-const UNPUBLISHED: &[u8] = b"\0";
+/// The prefix of an unpublished upload's key in [`Sent`]. No file's key begins with it.
+const UNPUBLISHED_PREFIX: &[u8] = b"\0";
 
-/// The key in [`Sent`] of an unpublished upload. It stays there until a commit has removed that record.
+/// Returns the key in [`Sent`] of an unpublished upload. It stays there until a commit has removed the upload.
 pub(in crate::volume) fn unpublished_key(record: &[u8]) -> Bytes {
-    [UNPUBLISHED, record].concat().into()
+    [UNPUBLISHED_PREFIX, record].concat().into()
 }
 
 fn position_of(sent: &Sent, key: &[u8], version: Version) -> Option<u64> {
@@ -24,30 +25,30 @@ fn position_of(sent: &Sent, key: &[u8], version: Version) -> Option<u64> {
 }
 
 impl Frozen {
-    /// Whether an earlier attempt of this staging put this version there.
+    /// Whether an earlier commit attempt has sent this version for `key`.
     pub(in crate::volume) fn has_sent(&self, key: &Bytes, version: Version) -> bool {
         position_of(&self.sent, key, version).is_some()
     }
 
-    /// Whether that attempt already had all of this change's content.
+    /// Whether an earlier attempt has sent this version, and `change` has not been modified since.
     pub(in crate::volume) fn has_sent_all(&self, key: &Bytes, change: &Change, version: Version) -> bool {
         position_of(&self.sent, key, version).is_some_and(|frozen| change.made < frozen)
     }
 
-    /// The keys of the unpublished uploads that this staging has made, each with its version.
+    /// Returns the keys of the unpublished uploads that this staging has made, each with its version.
     pub(in crate::volume) fn unpublished(&self) -> impl Iterator<Item = (Bytes, Version)> {
-        let records = self.sent.iter().take_while(|(key, _)| key.starts_with(UNPUBLISHED));
-        records.filter_map(|(key, versions)| Some((key.slice(UNPUBLISHED.len()..), versions.first()?.0)))
+        let records = self.sent.iter().take_while(|(key, _)| key.starts_with(UNPUBLISHED_PREFIX));
+        records.filter_map(|(key, versions)| Some((key.slice(UNPUBLISHED_PREFIX.len()..), versions.first()?.0)))
     }
 }
 
 impl Staging {
-    /// Whether a commit of this staging, whose outcome is not recorded yet, has put this version there.
+    /// Whether a commit whose outcome is not recorded yet has sent this version for `key`.
     pub(in crate::volume) fn has_sent(&self, key: &Bytes, version: Version) -> bool {
         position_of(&self.sent, key, version).is_some()
     }
 
-    /// A job that records the versions about to be committed.
+    /// Returns a job that records the versions that are about to be committed.
     ///
     /// A full disk does not stop the commit. A crash right after it may then make needless conflict copies.
     pub(in crate::volume) fn announce(
@@ -67,18 +68,18 @@ impl Staging {
         move || disk.replace(SENT, &bytes).or_else(|error| if is_full(&error) { Ok(()) } else { Err(error) })
     }
 
-    /// Applies the moves since `position`, at which the keys were valid.
+    /// Updates the keys, which were valid at `position`, for the folder moves since then.
     pub(super) fn rekey_sent(&mut self, position: u64) {
         let mut sent = std::mem::take(&mut self.sent);
-        for step in self.moves_since(position) {
-            step.rekey(&mut sent);
+        for folder_move in self.moves_since(position) {
+            folder_move.rekey(&mut sent);
         }
         self.sent = sent;
     }
 
     /// Forgets all but the versions of the `held` keys, and the unpublished uploads that the vault still has.
     pub(super) fn settle_sent(&mut self, held: &BTreeSet<Bytes>, unpublished: &BTreeSet<Bytes>) {
-        self.sent.retain(|key, _| match key.strip_prefix(UNPUBLISHED) {
+        self.sent.retain(|key, _| match key.strip_prefix(UNPUBLISHED_PREFIX) {
             Some(record) => unpublished.contains(record),
             None => held.contains(key),
         });

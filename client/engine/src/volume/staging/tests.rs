@@ -1,4 +1,4 @@
-//! The staging on a disk that fails and loses power, against a plain map of files.
+//! Tests the staging on a simulated disk that fails and loses power, and compares it with a plain map of files.
 
 use std::io::Read;
 use std::sync::{Mutex, MutexGuard};
@@ -12,43 +12,43 @@ use crate::session::Span;
 use crate::vault::entry::{Content, Entry, Kind};
 
 /// A file's bytes, and how many of them are synced.
-type Stored = (Vec<u8>, usize);
+type SimulatedFile = (Vec<u8>, usize);
 
 #[derive(Default)]
-struct Platter {
-    files: Vec<Stored>,
+struct DiskState {
+    files: Vec<SimulatedFile>,
     names: BTreeMap<String, usize>,
     synced_names: BTreeMap<String, usize>,
-    /// After so many more writing calls, all fail.
+    /// The number of further writing calls that succeed.
     calls_left: Option<usize>,
     /// No byte can be written.
     is_full: bool,
 }
 
 #[derive(Default, Clone)]
-struct Fragile(Arc<Mutex<Platter>>);
+struct FaultyDisk(Arc<Mutex<DiskState>>);
 
-impl Fragile {
-    fn platter(&self) -> MutexGuard<'_, Platter> {
+impl FaultyDisk {
+    fn disk_state(&self) -> MutexGuard<'_, DiskState> {
         self.0.lock().unwrap()
     }
 
-    fn working(&self) -> io::Result<MutexGuard<'_, Platter>> {
-        let mut platter = self.platter();
-        if let Some(left) = &mut platter.calls_left {
+    fn working(&self) -> io::Result<MutexGuard<'_, DiskState>> {
+        let mut disk_state = self.disk_state();
+        if let Some(left) = &mut disk_state.calls_left {
             *left = left.checked_sub(1).ok_or(io::Error::other("no power"))?;
         }
-        Ok(platter)
+        Ok(disk_state)
     }
 
-    fn with_room(&self, bytes: usize) -> io::Result<MutexGuard<'_, Platter>> {
-        let platter = self.working()?;
-        if platter.is_full && bytes > 0 { Err(io::ErrorKind::StorageFull.into()) } else { Ok(platter) }
+    fn with_space(&self, bytes: usize) -> io::Result<MutexGuard<'_, DiskState>> {
+        let disk_state = self.working()?;
+        if disk_state.is_full && bytes > 0 { Err(io::ErrorKind::StorageFull.into()) } else { Ok(disk_state) }
     }
 
     /// Each name and each byte that was not synced may or may not survive.
     fn cut_power(&self, rng: &mut StdRng) {
-        let Platter { files, names, synced_names, .. } = &mut *self.platter();
+        let DiskState { files, names, synced_names, .. } = &mut *self.disk_state();
         names.retain(|_, _| rng.random());
         synced_names.iter().for_each(|(name, file)| _ = names.entry(name.clone()).or_insert(*file));
         synced_names.clone_from(names);
@@ -70,23 +70,23 @@ impl Fragile {
     }
 }
 
-impl Disk for Fragile {
+impl Disk for FaultyDisk {
     fn names(&self) -> io::Result<Vec<String>> {
-        Ok(self.platter().names.keys().cloned().collect())
+        Ok(self.disk_state().names.keys().cloned().collect())
     }
 
     fn open(&self, name: &str) -> io::Result<(Box<dyn DiskFile>, u64)> {
-        let Platter { files, names, .. } = &mut *self.platter();
+        let DiskState { files, names, .. } = &mut *self.disk_state();
         let file = *names.entry(name.into()).or_insert(files.len());
-        files.push(Stored::default());
+        files.push(SimulatedFile::default());
         Ok((Box::new((self.clone(), file)), files[file].0.len() as u64))
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
-        let mut platter = self.working()?;
+        let mut disk_state = self.working()?;
         // Every other removal reaches the disk at once.
-        if platter.names.remove(name).is_some_and(|file| file % 2 == 0) {
-            platter.synced_names.remove(name);
+        if disk_state.names.remove(name).is_some_and(|file| file % 2 == 0) {
+            disk_state.synced_names.remove(name);
         }
         Ok(())
     }
@@ -96,17 +96,17 @@ impl Disk for Fragile {
     }
 
     fn sync(&self) -> io::Result<()> {
-        self.working().map(|mut platter| platter.synced_names = platter.names.clone())
+        self.working().map(|mut disk_state| disk_state.synced_names = disk_state.names.clone())
     }
 
     fn read(&self, name: &str) -> io::Result<Option<Vec<u8>>> {
-        let platter = self.platter();
-        Ok(platter.names.get(name).map(|file| platter.files[*file].0.clone()))
+        let disk_state = self.disk_state();
+        Ok(disk_state.names.get(name).map(|file| disk_state.files[*file].0.clone()))
     }
 
     fn replace(&self, name: &str, contents: &[u8]) -> io::Result<()> {
         {
-            let Platter { files, names, .. } = &mut *self.with_room(contents.len())?;
+            let DiskState { files, names, .. } = &mut *self.with_space(contents.len())?;
             names.insert(name.into(), files.len());
             files.push((contents.into(), contents.len()));
         }
@@ -118,13 +118,13 @@ impl Disk for Fragile {
     }
 }
 
-impl DiskFile for (Fragile, usize) {
+impl DiskFile for (FaultyDisk, usize) {
     fn read(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
-        (&self.0.platter().files[self.1].0[offset as usize..]).read_exact(buffer)
+        (&self.0.disk_state().files[self.1].0[offset as usize..]).read_exact(buffer)
     }
 
     fn append(&self, end: u64, head: &[u8], data: &[u8]) -> io::Result<()> {
-        let bytes = &mut self.0.with_room(head.len() + data.len())?.files[self.1].0;
+        let bytes = &mut self.0.with_space(head.len() + data.len())?.files[self.1].0;
         assert_eq!(end, bytes.len() as u64);
         bytes.extend([head, data].concat());
         Ok(())
@@ -169,7 +169,7 @@ fn write(staging: &mut Staging, key: &Bytes, start: u64, bytes: &[u8]) -> io::Re
     staging.edit(key.clone(), draft, Edit::Write(fill, bytes), 2)
 }
 
-/// One random operation on both. Returns whether all is durable afterwards.
+/// Applies one random operation to the staging and the model. Returns whether everything is durable afterwards.
 fn step(staging: &mut Staging, files: &mut Files, rng: &mut StdRng) -> io::Result<bool> {
     let [key, other] = [(); 2].map(|()| Bytes::from(vec![rng.random_range(b'a'..b'e')]));
     let mut file = files.get(&key).cloned().unwrap_or(b"stored".into());
@@ -207,15 +207,15 @@ fn step(staging: &mut Staging, files: &mut Files, rng: &mut StdRng) -> io::Resul
 }
 
 #[test]
-fn a_power_cut_leaves_one_moment_since_the_last_sync_and_a_kill_the_last() {
+fn power_failure_keeps_synced_changes_and_a_kill_keeps_all() {
     let mut rolled_back = 0;
     for seed in 0..200 {
-        let disk = Fragile::default();
+        let disk = FaultyDisk::default();
         let rng = &mut StdRng::seed_from_u64(seed);
         let mut moments = vec![Files::new()];
         let mut had_power = true;
         for _ in 0..10 {
-            disk.platter().calls_left = Some(rng.random_range(0..60));
+            disk.disk_state().calls_left = Some(rng.random_range(0..60));
             match disk.staging() {
                 Ok(mut staging) => {
                     let mut files = files_of(&staging);
@@ -242,7 +242,7 @@ fn a_power_cut_leaves_one_moment_since_the_last_sync_and_a_kill_the_last() {
 
 #[test]
 fn what_follows_a_damaged_frame_is_kept_and_its_commit_is_not_overwritten() {
-    let disk = Fragile::default();
+    let disk = FaultyDisk::default();
     let key = Bytes::from("a");
     let sent = Version(7);
     let mut staging = disk.staging().unwrap();
@@ -261,19 +261,19 @@ fn what_follows_a_damaged_frame_is_kept_and_its_commit_is_not_overwritten() {
 
 #[test]
 fn a_full_disk_lists_commits_and_frees_its_changes_and_loses_no_later_one() {
-    let disk = Fragile::default();
+    let disk = FaultyDisk::default();
     let key = Bytes::from("a");
     let rng = &mut StdRng::seed_from_u64(1);
     let mut staging = disk.staging().unwrap();
     write(&mut staging, &key, 0, b"staged").and_then(|()| staging.sync()()).unwrap();
-    disk.platter().is_full = true;
+    disk.disk_state().is_full = true;
     let mut staging = disk.staging().unwrap();
     assert_eq!(staging.waiting().bytes, 6);
     assert!(is_full(&write(&mut staging, &key, 6, b"!").unwrap_err()));
-    disk.platter().is_full = false;
+    disk.disk_state().is_full = false;
     write(&mut staging, &key, 6, b" later").and_then(|()| staging.sync()()).unwrap();
 
-    disk.platter().is_full = true;
+    disk.disk_state().is_full = true;
     let mut staging = disk.staging().unwrap();
     assert_eq!(files_of(&staging)[&key], b"staged later");
     let frozen = staging.freeze(0);
@@ -285,7 +285,7 @@ fn a_full_disk_lists_commits_and_frees_its_changes_and_loses_no_later_one() {
     let mut staging = disk.staging().unwrap();
     assert_eq!((staging.waiting().changes, staging.torn()), (0, 0));
 
-    disk.platter().is_full = false;
+    disk.disk_state().is_full = false;
     write(&mut staging, &key, 0, b"afresh").unwrap();
     for _ in 0..2 {
         assert_eq!(files_of(&disk.staging().unwrap())[&key], b"afresh");
@@ -295,7 +295,7 @@ fn a_full_disk_lists_commits_and_frees_its_changes_and_loses_no_later_one() {
 
 #[test]
 fn a_removed_file_that_is_still_written_keeps_no_segment() {
-    let mut staging = Fragile::default().staging().unwrap();
+    let mut staging = FaultyDisk::default().staging().unwrap();
     let mut draft = Draft::new(Entry::inline(Kind::File, ""));
     for (at, byte) in [(0, b"x"), (1, b"y")] {
         staging.edit_unnamed(&mut draft, Edit::Write(Fill { range: at..at + 1, size: 2, now_ns: 0 }, byte)).unwrap();
@@ -305,18 +305,18 @@ fn a_removed_file_that_is_still_written_keeps_no_segment() {
 
 #[test]
 fn a_failed_sync_never_succeeds_later() {
-    let disk = Fragile::default();
+    let disk = FaultyDisk::default();
     let mut staging = disk.staging().unwrap();
     write(&mut staging, &"a".into(), 0, b"x").unwrap();
     for calls_left in [Some(1), None] {
-        disk.platter().calls_left = calls_left;
+        disk.disk_state().calls_left = calls_left;
         assert!(staging.sync()().is_err());
     }
 }
 
 #[test]
 fn a_damaged_state_is_refused_and_deletes_nothing() {
-    let disk = Fragile::default();
+    let disk = FaultyDisk::default();
     write(&mut disk.staging().unwrap(), &"a".into(), 3, b"xyz").unwrap();
     let journal = disk.staging().unwrap().journal;
     let state = disk.read(STATE).unwrap().unwrap();
@@ -339,7 +339,7 @@ fn a_damaged_state_is_refused_and_deletes_nothing() {
 /// Golden: LOCAL-STATE.md, "Staging".
 #[test]
 fn a_frame_and_a_state_are_as_documented() {
-    let disk = Fragile::default();
+    let disk = FaultyDisk::default();
     write(&mut disk.staging().unwrap(), &"a".into(), 3, b"xy").unwrap();
     let entry = Entry::inline(Kind::File, "stored").identity();
     let version = blake3::hash(&entry).as_bytes()[..8].to_vec();
@@ -356,7 +356,7 @@ fn a_frame_and_a_state_are_as_documented() {
 
 #[test]
 fn the_base_of_the_changes_survives_a_kill_and_a_checkpoint() {
-    let disk = Fragile::default();
+    let disk = FaultyDisk::default();
     let mut staging = disk.staging().unwrap();
     for heads in ["first", "second"] {
         staging.set_base(heads.into());

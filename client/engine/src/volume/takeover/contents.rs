@@ -1,4 +1,5 @@
-//! Stores a staged file in the new vault. Its unchanged parts come from that vault's copy, or else from the cache.
+//! Uploads the content of a staged file to the new vault during a takeover. The file's unchanged parts come from the
+//! new vault's copy of it, or else from this computer's read cache.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -25,18 +26,19 @@ pub(super) struct Contents<'a> {
     takeover: &'a Takeover,
     /// The new vault's files.
     theirs: &'a Reader,
-    /// The keys that the mount has changed or removed, by the version that its base has there.
+    /// The keys that the mount has changed or removed, by their versions in the base.
     sources: BTreeMap<Version, Vec<&'a Bytes>>,
     scope: Scope,
+    /// An event for each file in which missing bytes were replaced by zeros.
     pub(super) zeroed: Vec<Event>,
 }
 
-/// A file's spans, with the stored ones read from the cache.
-struct Spooled {
+/// A file's spans, after its stored ranges have been copied from the cache into a temporary file.
+struct SpooledFile {
     spans: Vec<LocalSpan>,
-    /// Holds the bytes from the cache. The spans read it in their order.
+    /// The temporary file. The spans read it sequentially.
     file: Arc<File>,
-    /// Bytes that the cache lacks. Zeros stand in for them.
+    /// The number of bytes that the cache lacks. They are replaced by zeros.
     lost: u64,
 }
 
@@ -49,8 +51,8 @@ impl<'a> Contents<'a> {
         Self { takeover, theirs, sources, scope, zeroed: Vec::new() }
     }
 
-    /// The entry for a draft. `None` for a file that the mount has only renamed, and that another writer has changed or
-    /// removed since.
+    /// Uploads a draft and returns its entry. Returns `None` for a file that the mount has only renamed, and that
+    /// another device has changed or removed since.
     pub(super) async fn store(
         &mut self,
         writer: &mut Writer,
@@ -87,7 +89,7 @@ impl<'a> Contents<'a> {
         FileGroup::of(key).is_some_and(|group| group.root() == key && group.members_in(differences).len() == 1)
     }
 
-    /// An entry that is valid in the new vault, and has the contents that a draft began with.
+    /// Returns an entry of the new vault that has the same content as the draft's origin.
     async fn copy_of_origin(&self, draft: &Draft) -> Result<Option<Entry>, TakeoverError> {
         let origin = &draft.origin;
         if matches!(origin.entry.content, Content::Inline(_)) {
@@ -106,9 +108,9 @@ impl<'a> Contents<'a> {
         Ok(None)
     }
 
-    async fn spool(&self, draft: &Draft) -> Result<Spooled, TakeoverError> {
+    async fn spool(&self, draft: &Draft) -> Result<SpooledFile, TakeoverError> {
         let file = Arc::new(tempfile::tempfile_in(self.takeover.volume.session.folder().path())?);
-        let mut spooled = Spooled { spans: Vec::new(), file, lost: 0 };
+        let mut spooled = SpooledFile { spans: Vec::new(), file, lost: 0 };
         for span in draft.spans(0..draft.size) {
             match span {
                 Span::Stored(range) => self.spool_range(&draft.origin.entry, range, &mut spooled).await?,
@@ -120,7 +122,12 @@ impl<'a> Contents<'a> {
         Ok(spooled)
     }
 
-    async fn spool_range(&self, entry: &Entry, range: Range<u64>, spooled: &mut Spooled) -> Result<(), TakeoverError> {
+    async fn spool_range(
+        &self,
+        entry: &Entry,
+        range: Range<u64>,
+        spooled: &mut SpooledFile,
+    ) -> Result<(), TakeoverError> {
         let base = self.takeover.volume.base();
         let reader = &base.reader;
         let mut offset = range.start;

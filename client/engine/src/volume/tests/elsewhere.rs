@@ -225,7 +225,7 @@ async fn a_mount_falls_back_to_the_last_state_whose_names_are_all_here() {
     let theirs = mount.find(TOP, "theirs").await.unwrap();
 
     delete(&setup, &stripes(&setup));
-    mount.note_contact(false);
+    mount.line.note_contact(false);
     tokio::time::pause();
     tokio::time::advance(Duration::from_secs(121)).await;
     tokio::time::resume();

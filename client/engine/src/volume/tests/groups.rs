@@ -2,6 +2,7 @@
 
 use std::io::Cursor;
 
+use bytes::Bytes;
 use tempfile::TempDir;
 
 use super::*;
@@ -238,7 +239,7 @@ async fn a_database_on_an_unknown_base_gets_no_journal_from_the_vault() {
     let pair = Pair::with(DATABASE).await;
     pair.edit(&[("a.db", Some("ours"))]).await;
     commit(&pair.setup.device, &[("a.db-wal", Some("log"))]).await;
-    pair.mount.view().staging.as_mut().unwrap().set_base("no heads".into());
+    pair.mount.view().overlay.staging.as_mut().unwrap().set_base("no heads".into());
     pair.edit(&[("other", Some("file"))]).await;
     assert_eq!(pair.remounted().await.uploaded().await, "a!.db=base a!.db-wal=log a.db=ours other=file");
 }

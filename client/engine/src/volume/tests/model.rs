@@ -227,7 +227,7 @@ async fn writes_during_uploads_and_crashes_at_any_point_lose_nothing_and_publish
                 // What a kill would leave once the commit is being sent. This upload goes on, so the nodes get it.
                 if let Ok(_no_job) = mount.recording.try_lock()
                     && sent().is_some_and(|sent| Some(sent) != earlier)
-                    && mount.view().staging.as_ref().unwrap().has_announced_moves()
+                    && mount.view().overlay.staging.as_ref().unwrap().has_announced_moves()
                 {
                     let copy = tempfile::tempdir().unwrap();
                     for file in std::fs::read_dir(folder.path()).unwrap().map(Result::unwrap) {

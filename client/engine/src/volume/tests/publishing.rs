@@ -48,7 +48,7 @@ async fn only_a_new_file_is_published_by_time_alone() {
     let begun_ms = mount.waiting().since_ms.unwrap();
     for (minutes, published) in [(45, "old=complete"), (55, "new=part old=complete"), (99_000, "new=part old=complete")]
     {
-        mount.view().finish_overdue(begun_ms + minutes * 60_000).unwrap();
+        mount.view().overlay.finish_overdue(begun_ms + minutes * 60_000).unwrap();
         mount.flush().await.unwrap();
         assert_eq!(texts(&setup.device).await, published);
     }

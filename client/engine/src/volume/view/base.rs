@@ -1,6 +1,7 @@
-//! The base is the committed state under a mount's changes: the files, and a folder for each snapshot.
+//! The *base* is the committed state below a mount's changes: the vault's files, plus a virtual folder for each
+//! snapshot and for each earlier version of the live files.
 //!
-//! It is searched without waiting. A search that lacks a tree node stops, and [`Base::load`] fetches the node.
+//! Searches never wait. One that needs a tree node returns an `Interruption`, and [`Base::load`] fetches the node.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -21,23 +22,24 @@ use crate::volume::staging::Origin;
 /// The key of the folder of snapshots. No file can have it.
 pub(super) const SNAPSHOTS: &[u8] = b"\0/";
 
-/// The key of the folder of the present files' earlier versions.
+/// The key of the folder that holds earlier versions of the live files.
 const HISTORY: &[u8] = b"\0/history/";
 
 /// Digits of a snapshot's id in its folder's name, as `potluck snapshots` shows them.
 const ID_DIGITS: usize = 8;
 
-/// Why an operation did not finish. It has changed nothing.
+/// Why an operation on the view did not finish. It has changed nothing.
 #[derive(Debug)]
 pub enum Stop {
+    /// The operation fails with this error.
     Refused(VolumeError),
     /// The staging's disk failed.
     Disk(io::Error),
-    /// It needs this tree node.
+    /// The operation must be retried after this tree node has been fetched.
     Needs(Box<Absent>),
-    /// It needs the list of the files' earlier versions.
+    /// The operation must be retried after the list of earlier versions has been loaded.
     NeedsVersions,
-    /// A tree node cannot be read. Keys go on here, if at all.
+    /// A tree node is lost. The value is the first key after it, if there is one.
     Lost(Option<Bytes>),
 }
 
@@ -53,15 +55,16 @@ impl From<io::Error> for Stop {
     }
 }
 
-/// The tree nodes of one request.
+/// The tree nodes that have been fetched, or found to be lost, for one request.
 #[derive(Default)]
 pub struct Nodes {
     loaded: Loaded,
     lost: Vec<Absent>,
-    /// The versions were loaded for this request, so they do not get too old for it.
+    /// The history was loaded for this request, so it does not expire during it.
     pub(in crate::volume) has_versions: bool,
 }
 
+/// A committed state of the vault, with its snapshots as folders.
 #[derive(Clone)]
 pub struct Base {
     pub(in crate::volume) state: State,
@@ -70,25 +73,25 @@ pub struct Base {
     snapshots: Arc<BTreeMap<Bytes, (Root, u64)>>,
     /// The tree that `snapshots` was read from.
     listed: Root,
-    /// `None` until a program has asked for them.
+    /// The earlier versions of the live files; `None` until a program has asked for them.
     versions: Option<Arc<Versions>>,
 }
 
-/// The first key after this one.
+/// Returns the smallest key that is greater than `key`.
 pub(super) fn after(key: &[u8]) -> Bytes {
     [key, b"\0"].concat().into()
 }
 
 impl Base {
-    /// A state as a base. It takes over the list of snapshots from the base `before`, if that is the same.
+    /// Creates a base from a state. It reuses the snapshot list of the base `before` if that has not changed.
     pub(in crate::volume) async fn of(session: &Session, state: State, before: Option<&Self>) -> Self {
         let versions = before.and_then(|old| old.versions.clone());
         let (mut snapshots, mut listed) =
             before.map(|old| (old.snapshots.clone(), old.listed.clone())).unwrap_or_default();
         if listed != state.snapshots
-            && let Ok((kept, unlisted)) = session.snapshot_list().readable(&state).await
+            && let Ok((listed_snapshots, unlisted)) = session.snapshot_list().readable(&state).await
         {
-            snapshots = Arc::new(folders(session, &kept));
+            snapshots = Arc::new(folders(session, &listed_snapshots));
             listed = state.snapshots.clone().filter(|_| unlisted.lost == 0);
         }
         if !snapshots.contains_key(HISTORY) {
@@ -97,19 +100,19 @@ impl Base {
         Self { reader: session.reader(&state), state, snapshots, listed, versions }
     }
 
-    /// The same base with these earlier versions.
+    /// Returns a copy of this base with the given history.
     pub(in crate::volume) fn with_versions(&self, versions: Versions) -> Self {
         let mut base = self.clone();
         show_history(Arc::make_mut(&mut base.snapshots), Some(&versions), self.state.committed_ms);
         Self { versions: Some(Arc::new(versions)), ..base }
     }
 
-    /// Whether it has versions, however old.
+    /// Whether a history has been loaded, however old it is.
     pub(in crate::volume) fn knows_versions(&self) -> bool {
         self.versions.is_some()
     }
 
-    /// Whether a listing of this folder would lack names.
+    /// Whether a listing of this folder would be incomplete.
     pub(super) fn lacks_names_in(&self, folder: &[u8]) -> bool {
         match folder {
             SNAPSHOTS => self.listed != self.state.snapshots,
@@ -118,25 +121,27 @@ impl Base {
         }
     }
 
-    /// Shows the snapshot that `before` shows, at the place where its tree is now.
+    /// Keeps showing the snapshot that `before` shows, at its tree's current location (a prune may have moved it).
     pub(in crate::volume) fn keep_files_of(&mut self, before: &Self) {
         let id = |root: &Root| root.as_ref().map(|root| root.id);
-        let kept = self.snapshots.iter().filter(|(folder, _)| !folder.starts_with(HISTORY));
-        let same = kept.map(|(_, (root, _))| root).find(|root| id(root) == id(&before.state.root));
+        let listed_snapshots = self.snapshots.iter().filter(|(folder, _)| !folder.starts_with(HISTORY));
+        let same = listed_snapshots.map(|(_, (root, _))| root).find(|root| id(root) == id(&before.state.root));
         let root = same.unwrap_or(&before.state.root).clone();
         let snapshots = self.state.snapshots.take();
-        (self.state, self.reader) = (before.state.clone(), before.reader.clone());
-        (self.state.root, self.state.snapshots) = (root, snapshots);
+        self.state = before.state.clone();
+        self.reader = before.reader.clone();
+        self.state.root = root;
+        self.state.snapshots = snapshots;
     }
 
-    /// The first entry whose key is at least `from`, in the tree that `from` belongs to. The snapshots' folders,
-    /// without their contents, count as one tree.
+    /// Returns the first entry whose key is at least `from`, within the tree that `from` belongs to. The folders of the
+    /// snapshots, without their contents, count as one tree.
     pub(super) fn seek(&self, nodes: &mut Nodes, from: &[u8], detail: Detail) -> Result<Option<Origin>, Stop> {
         let are_known = nodes.has_versions || self.versions.as_ref().is_some_and(|versions| versions.fit(&self.state));
         if from.starts_with(HISTORY) && from != HISTORY && !are_known {
             return Err(Stop::NeedsVersions);
         }
-        // The present live set does not list what only the history has.
+        // The current live set does not cover chunks that only the history refers to.
         let origin =
             |key, entry| Origin { key, live_set: self.state.live_set.filter(|_| !from.starts_with(HISTORY)), entry };
         let around = || self.snapshots.range::<[u8], _>((Unbounded, Included(from))).next_back();
@@ -159,16 +164,18 @@ impl Base {
         }
     }
 
-    /// Fetches a node. A node that cannot be read counts as lost for this request.
+    /// Fetches a tree node. If it cannot be read, it counts as lost for this request.
     pub(in crate::volume) async fn load(&self, nodes: &mut Nodes, node: Absent) -> Result<(), SessionError> {
         let loaded = self.reader.load_node(&mut nodes.loaded, &node).await;
-        nodes.lost.extend(loaded.as_ref().is_err_and(is_loss).then_some(node));
+        if loaded.as_ref().is_err_and(is_loss) {
+            nodes.lost.push(node);
+        }
         loaded
     }
 }
 
-/// Names the versions' folders: `history/DATE/`, with the milliseconds if a second has several. `history/` itself is
-/// there before they are known.
+/// Adds a folder `history/DATE/` for each version, with milliseconds if a second has several. `history/` itself exists
+/// even before the versions are loaded.
 fn show_history(folders: &mut BTreeMap<Bytes, (Root, u64)>, versions: Option<&Versions>, changed_ms: u64) {
     folders.retain(|folder, _| !folder.starts_with(HISTORY));
     folders.insert(HISTORY.into(), (None, changed_ms));
@@ -183,31 +190,37 @@ fn show_history(folders: &mut BTreeMap<Bytes, (Root, u64)>, versions: Option<&Ve
     }
 }
 
-/// Names the snapshots' folders: `HOST/DATE/`, `ids/ID/` and `latest/`.
-fn folders(session: &Session, kept: &[ListedSnapshot]) -> BTreeMap<Bytes, (Root, u64)> {
-    let all = snapshot_folders(session, kept, SNAPSHOTS).into_iter();
+/// Returns the snapshots' folders: `HOST/DATE/`, `ids/ID/` and `latest/`.
+fn folders(session: &Session, listed_snapshots: &[ListedSnapshot]) -> BTreeMap<Bytes, (Root, u64)> {
+    let all = snapshot_folders(session, listed_snapshots, SNAPSHOTS).into_iter();
     all.map(|(key, snapshot)| (key, (snapshot.files, snapshot.time_ms))).collect()
 }
 
-/// The snapshots by the keys of their folders, which begin with `top`.
+/// Returns the snapshots by the keys of their folders, which begin with `top`.
 #[must_use]
-pub fn snapshot_folders(session: &Session, kept: &[ListedSnapshot], top: &[u8]) -> BTreeMap<Bytes, Snapshot> {
+pub fn snapshot_folders(
+    session: &Session,
+    listed_snapshots: &[ListedSnapshot],
+    top: &[u8],
+) -> BTreeMap<Bytes, Snapshot> {
     let mut folders = BTreeMap::new();
-    let mut add = |kept: &ListedSnapshot, names: &[String]| {
+    let mut add = |listed_snapshots: &ListedSnapshot, names: &[String]| {
         let mut keys = names.iter().map(|name| Bytes::from([top, name.as_bytes(), b"/"].concat()));
         if let Some(free) = keys.find(|key| !folders.contains_key(key)) {
-            folders.insert(free, kept.snapshot.clone());
+            folders.insert(free, listed_snapshots.snapshot.clone());
         }
     };
-    for kept in kept {
-        let host = kept.snapshot.host.replace(|letter: char| letter == '/' || letter.is_control(), "-");
-        let mark = if matches!(&*host, "" | "." | ".." | "history" | "ids" | "latest") { "_" } else { "" };
-        let dated = format!("{mark}{host}/{}", dates::as_name(kept.snapshot.time_ms));
-        let short = &kept.id[..ID_DIGITS];
-        add(kept, &[dated.clone(), format!("{dated}_{short}")]);
-        add(kept, &[format!("ids/{short}"), format!("ids/{}", kept.id)]);
+    for listed_snapshots in listed_snapshots {
+        let host = listed_snapshots.snapshot.host.replace(|letter: char| letter == '/' || letter.is_control(), "-");
+        let prefix = if matches!(&*host, "" | "." | ".." | "history" | "ids" | "latest") { "_" } else { "" };
+        let dated = format!("{prefix}{host}/{}", dates::as_name(listed_snapshots.snapshot.time_ms));
+        let short = &listed_snapshots.id[..ID_DIGITS];
+        add(listed_snapshots, &[dated.clone(), format!("{dated}_{short}")]);
+        add(listed_snapshots, &[format!("ids/{short}"), format!("ids/{}", listed_snapshots.id)]);
     }
-    if let Some(newest) = latest(kept, |kept| session.snapshot_list().owns(kept), session.now_ms()) {
+    if let Some(newest) =
+        latest(listed_snapshots, |listed_snapshots| session.snapshot_list().owns(listed_snapshots), session.now_ms())
+    {
         add(newest, &["latest".into()]);
     }
     folders

@@ -1,4 +1,4 @@
-//! Opens files, writes to them, and says where their bytes are.
+//! The view's operations on file contents: open, close, write, truncate, allocate, and locating the bytes for a read.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -11,13 +11,15 @@ use crate::vault::chunker::{CHUNK_FIRST, CHUNK_MIN};
 use crate::volume::VolumeError;
 use crate::volume::staging::{Data, Draft, Edit, Fill, Origin};
 
-/// Longest file, in bytes, as on ext4. Even a hole costs a reference for every 2 MiB.
+/// The maximum file size in bytes, as on ext4. Even a hole costs a chunk reference for every 2 MiB.
 const SIZE_LIMIT: u64 = 16 << 40;
 
 /// What a program may do with an open file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Access {
+    /// It can only read.
     Reads,
+    /// It can write, and perhaps read.
     Writes,
     /// It has created the file, and can only write.
     Fills,
@@ -30,19 +32,21 @@ fn range(offset: u64, len: u64) -> Result<Range<u64>, VolumeError> {
 /// What [`View::allocate`] does to its range.
 #[derive(Debug, Clone, Copy)]
 pub struct Allocation {
+    /// The range is overwritten with zeros.
     pub zeroes: bool,
+    /// The file does not grow, even if the range extends past its end.
     pub keeps_size: bool,
 }
 
 impl View {
-    /// Holds a file's content until [`View::close`], whatever other devices do.
+    /// Opens a file. Its content stays the same until it is closed, whatever other devices do.
     ///
     /// Returns whether the handle is a *stream*: the kernel should neither cache its bytes nor read ahead. Most
     /// files are read once, or only at their start, and the kernel's read-ahead would then fetch a second chunk.
     pub fn open(&mut self, ino: u64, access: Access) -> Result<bool, Stop> {
         let (key, draft) = self.resolve(ino)?;
         let is_past = self.is_past(ino, key.as_deref());
-        if access != Access::Reads && (is_past || self.staging.is_none()) {
+        if access != Access::Reads && (is_past || self.overlay.staging.is_none()) {
             return Err(VolumeError::ReadOnly.into());
         }
         let is_unused = self.inodes.get(ino).is_some_and(|inode| {
@@ -83,12 +87,12 @@ impl View {
         }
     }
 
-    /// Whether an inode with this key is in the folder of snapshots.
+    /// Whether an inode, whose key is `key`, belongs to a snapshot.
     pub(super) fn is_past(&self, ino: u64, key: Option<&[u8]>) -> bool {
         key.map_or_else(|| self.held.get(&ino).is_some_and(|held| held.is_past), |key| key.starts_with(SNAPSHOTS))
     }
 
-    /// Where a range's bytes are, and the entry that has the stored ones.
+    /// Returns where the bytes of a range are, and the origin that has the stored ones.
     pub(in crate::volume) fn spans(
         &mut self,
         ino: u64,
@@ -101,28 +105,28 @@ impl View {
         Ok((draft.spans(range), draft.origin.clone()))
     }
 
-    /// Applies the edit that `make` derives from an inode's draft, if there is one.
+    /// Applies the edit that `make` returns for an inode's draft, if it returns one.
     pub(super) fn edit<'a>(
         &mut self,
         ino: u64,
         make: impl FnOnce(&Self, &Draft) -> Result<Option<Edit<'a>>, VolumeError>,
     ) -> Result<(), Stop> {
         let (mut key, mut draft) = self.resolve(ino)?;
-        if self.staging.is_none() || self.is_past(ino, key.as_deref()) {
+        if self.overlay.staging.is_none() || self.is_past(ino, key.as_deref()) {
             return Err(VolumeError::ReadOnly.into());
         }
         let Some(edit) = make(self, &draft)? else { return Ok(()) };
         let is_content = !matches!(edit, Edit::Describe(_));
         if let Some(named) = &key
-            && self.stage_retained(named)?
+            && self.overlay.stage_retained(named)?
         {
             (key, draft) = self.resolve(ino)?;
         }
         if key.is_none() && is_content && self.inodes.get(ino).is_some_and(|inode| inode.link != Link::Removed) {
             key = Some(self.rescue(ino, draft.clone())?);
         }
-        let now_ms = self.now_ms();
-        let staging = self.staging.as_mut().ok_or(VolumeError::ReadOnly)?;
+        let now_ms = self.overlay.now_ms();
+        let staging = self.overlay.staging.as_mut().ok_or(VolumeError::ReadOnly)?;
         match (key, edit) {
             (_, Edit::Describe(metadata)) if ino == ROOT => Arc::make_mut(&mut self.top).metadata = metadata,
             (Some(key), edit) => {
@@ -138,15 +142,16 @@ impl View {
         Ok(())
     }
 
+    /// Stages a write.
     pub fn write(&mut self, ino: u64, offset: u64, bytes: &[u8]) -> Result<(), Stop> {
         let range = range(offset, bytes.len() as u64)?;
-        let now_ns = self.now_ns;
+        let now_ns = self.overlay.now_ns;
         self.edit(ino, |_, draft| Ok(Some(Edit::Write(Fill { size: draft.size.max(range.end), range, now_ns }, bytes))))
     }
 
     pub(super) fn truncate(&mut self, ino: u64, size: u64) -> Result<(), Stop> {
         let size = range(0, size)?.end;
-        let now_ns = self.now_ns;
+        let now_ns = self.overlay.now_ns;
         let fill = Fill { range: size..u64::MAX, size, now_ns };
         self.edit(ino, |view, draft| {
             let begins_version = (size < draft.size || size == 0) && view.is_being_replaced(ino);
@@ -157,7 +162,7 @@ impl View {
     /// Extends a file or zeroes a range. It reserves no space.
     pub fn allocate(&mut self, ino: u64, offset: u64, len: u64, how: Allocation) -> Result<(), Stop> {
         let range = range(offset, len)?;
-        let now_ns = self.now_ns;
+        let now_ns = self.overlay.now_ns;
         self.edit(ino, |_, draft| {
             let size = if how.keeps_size { draft.size } else { draft.size.max(range.end) };
             let range = if how.zeroes { range } else { 0..0 };

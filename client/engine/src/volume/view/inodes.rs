@@ -1,7 +1,7 @@
-//! The inodes that the kernel remembers, each with its name in its parent. It does no I/O.
+//! The table of inodes that the kernel currently refers to, each with its parent and its name. It does no I/O.
 //!
-//! A number is a hash of parent and name, so it is the same in every mount and needs no second table. Only inodes that
-//! were renamed, or whose number was taken, are listed by name.
+//! An inode number is a hash of the parent and the name, so it is the same in every mount and needs no index by name.
+//! Only *displaced* inodes, which were renamed or whose hash collided, are indexed by name.
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -12,6 +12,7 @@ use bytes::Bytes;
 use crate::vault::path::PATH_LIMIT;
 use crate::volume::staging::Version;
 
+/// The inode number of the root folder.
 pub(in crate::volume) const ROOT: u64 = 1;
 
 /// Whether an inode's name still leads to it.
@@ -24,19 +25,19 @@ pub(super) enum Link {
     Superseded,
 }
 
-/// Most bytes of a name that need no allocation. It then takes as much room as a long one.
-const SHORT: usize = 22;
+/// The longest name that is stored inline. With this length, both variants of `Name` have the same size.
+const MAX_INLINE_NAME: usize = 22;
 
-/// A name. A mount may remember millions, and most are short.
+/// A file name. A mount may hold millions, and most are short.
 #[derive(Clone)]
 pub(super) enum Name {
-    Short(u8, [u8; SHORT]),
+    Short(u8, [u8; MAX_INLINE_NAME]),
     Long(Box<[u8]>),
 }
 
 impl From<&[u8]> for Name {
     fn from(name: &[u8]) -> Self {
-        let mut short = [0; SHORT];
+        let mut short = [0; MAX_INLINE_NAME];
         let Some(place) = short.get_mut(..name.len()) else { return Self::Long(name.into()) };
         place.copy_from_slice(name);
         Self::Short(name.len() as u8, short)
@@ -57,12 +58,12 @@ impl Deref for Name {
 pub(super) struct Inode {
     pub(super) parent: u64,
     pub(super) name: Name,
-    /// The content that the kernel's pages belong to. Other content gets another inode.
+    /// The content that the kernel's cached pages belong to. Different content gets a different inode.
     pub(super) version: Version,
     pub(super) link: Link,
     /// The file was opened for writing, or read beyond its first chunk.
     pub(super) was_used: bool,
-    /// At its maximum it counts no more, and the inode stays.
+    /// The kernel's lookup count. Once it saturates, the inode is never freed.
     lookups: u32,
 }
 
@@ -72,7 +73,7 @@ pub(super) struct Inodes {
     displaced: BTreeMap<(u64, Box<[u8]>), u64>,
 }
 
-/// The number that a name gets unless it is taken.
+/// Returns the inode number that a name gets unless it is taken.
 pub(super) fn usual_number(parent: u64, name: &[u8]) -> u64 {
     let mut hasher = DefaultHasher::new();
     (parent, name).hash(&mut hasher);
@@ -85,7 +86,7 @@ impl Inodes {
         self.by_number.get_mut(&number)
     }
 
-    /// The inode that a name leads to.
+    /// Returns the inode with this name.
     pub(super) fn named(&self, parent: u64, name: &[u8]) -> Option<u64> {
         let usual = usual_number(parent, name);
         match self.by_number.get(&usual) {
@@ -95,13 +96,13 @@ impl Inodes {
         }
     }
 
-    /// The inode that a key leads to.
+    /// Returns the inode with this key.
     pub(super) fn at(&self, key: &[u8]) -> Option<u64> {
         let mut names = key.split(|byte| *byte == b'/').filter(|name| !name.is_empty());
         names.try_fold(ROOT, |parent, name| self.named(parent, name))
     }
 
-    /// An inode's key below the `top` one; `None` if it or a folder above it has lost its name.
+    /// Returns an inode's key, prefixed by `top`. `None` if the inode or one of its parents has lost its name.
     pub(super) fn key(&self, top: &[u8], mut number: u64) -> Option<Bytes> {
         let mut parts: Vec<&[u8]> = Vec::new();
         while number != ROOT {
@@ -117,7 +118,18 @@ impl Inodes {
         Some(parts.concat().into())
     }
 
-    /// Counts one lookup of a name that has this version, and returns its number.
+    /// Returns the key that an inode has, or had last, without a trailing slash.
+    pub(super) fn last_key(&self, mut number: u64) -> Option<Bytes> {
+        let mut names = Vec::new();
+        while number != ROOT && names.len() < PATH_LIMIT {
+            let inode = self.by_number.get(&number)?;
+            names.push(inode.name.to_vec());
+            number = inode.parent;
+        }
+        names.reverse();
+        Some(names.join(&b'/').into())
+    }
+    /// Returns the inode for this name and version, creating it if necessary, and increments its lookup count.
     pub(super) fn remember(&mut self, parent: u64, name: &[u8], version: Version) -> u64 {
         if let Some(number) = self.named(parent, name)
             && let Some(inode) = self.get(number)
@@ -132,7 +144,7 @@ impl Inodes {
         while self.by_number.contains_key(&number) {
             number += 1;
         }
-        let none = Name::Short(0, [0; SHORT]);
+        let none = Name::Short(0, [0; MAX_INLINE_NAME]);
         let inode = Inode { parent, name: none, version, link: Link::Removed, was_used: false, lookups: 1 };
         self.by_number.insert(number, inode);
         self.rename(number, parent, name);
@@ -145,7 +157,9 @@ impl Inodes {
             self.unname(old, Link::Superseded);
         }
         let Some(inode) = self.get(number) else { return };
-        (inode.parent, inode.name, inode.link) = (parent, name.into(), Link::Named);
+        inode.parent = parent;
+        inode.name = name.into();
+        inode.link = Link::Named;
         if number != usual_number(parent, name) {
             self.displaced.insert((parent, name.into()), number);
         }
@@ -158,7 +172,7 @@ impl Inodes {
         }
     }
 
-    /// Takes back lookups. Returns whether the inode is gone.
+    /// Decreases the lookup count by `times`. Returns whether the inode has been freed.
     pub(super) fn forget(&mut self, number: u64, times: u64) -> bool {
         let Some(inode) = self.get(number).filter(|inode| inode.lookups < u32::MAX) else { return false };
         inode.lookups = inode.lookups.saturating_sub(times.try_into().unwrap_or(u32::MAX));
@@ -176,7 +190,7 @@ mod tests {
     use crate::vault::entry::Entry;
 
     #[test]
-    fn names_of_any_length_are_kept_in_little_room() {
+    fn inodes_are_small_and_hold_names_of_any_length() {
         assert!(size_of::<Inode>() <= 48);
         (0..300).map(|len| vec![b'x'; len]).for_each(|name| assert_eq!(*Name::from(&name[..]), name));
     }

@@ -1,111 +1,119 @@
-//! Lists folders. A listing goes on from a key, so changes meanwhile neither repeat nor hide other names.
+//! Lists folders, for the FUSE requests `readdir` and `readdirplus`.
+//!
+//! A listing resumes from a key and not from an index, so concurrent changes neither repeat nor hide other names.
 
 use bytes::Bytes;
 
-use super::Stat;
 use super::base::{Stop, after};
 use super::inodes::{ROOT, usual_number};
+use super::overlay::{Met, Overlay, implied};
 use super::stat::shown;
-use super::{Met, View, implied};
+use super::{Stat, View};
 use crate::vault::entry::Kind;
 use crate::vault::path;
 use crate::vault::tree::Detail;
 use crate::volume::VolumeError;
 
 /// The offset after `.` and `..`.
-const DOTS: u64 = 2;
+const OFFSET_AFTER_DOTS: u64 = 2;
 
-/// Most names in one reply.
-const PAGE: u64 = 1024;
+/// The maximum number of names in one reply.
+const MAX_NAMES_PER_REPLY: u64 = 1024;
 
-/// The kernel asks for each folder's first names with their `stat`, which takes twice as long as names alone. It gets
-/// this many, unless programs look at the files that they list.
-const GLIMPSE: u64 = 32;
+/// The kernel asks for each folder's first names with their attributes, which takes twice as long as names alone. That
+/// reply is cut to this many names, unless programs have recently looked up the files that they list.
+const SHORT_REPLY_NAMES: u64 = 32;
 
-/// After a program has looked up a file, so many folders are listed for such a program.
+/// After a program has looked up a file, this many folders are listed without that cut.
 pub(super) const WATCHED_FOLDERS: u8 = 64;
 
-/// Longest name that the kernel accepts, in bytes. A longer one would fail its whole folder's listing.
+/// The longest name that the kernel accepts, in bytes. A longer one would fail its whole folder's listing.
 const NAME_LIMIT: usize = 1024;
 
-/// The place of an open folder's listing.
+/// The position of an open folder's listing.
 #[derive(Default)]
 pub(super) struct Cursor {
-    /// The offsets of the last reply in order, each with the place in the folder where the listing goes on. The kernel
-    /// may use only some.
-    told: Vec<(u64, Bytes)>,
+    /// The offsets in the last reply, each with the relative key at which the listing resumes. The kernel may resume
+    /// from any of them.
+    resume_points: Vec<(u64, Bytes)>,
     /// An unreadable part was skipped, so the listing ends with an error.
-    lacks: bool,
+    is_incomplete: bool,
 }
 
 /// One request for names.
 pub struct Listing {
     ino: u64,
     handle: u64,
-    /// It asks for the names after this offset.
+    /// The request is for the names after this offset.
     start: u64,
-    /// The offset after the last name that it has got.
-    given: u64,
-    /// Each name counts as a lookup.
-    counts: bool,
+    /// The offset after the last name that has been returned.
+    returned: u64,
+    /// The request is a `readdirplus`: each name comes with its attributes, and counts as a lookup.
+    with_attributes: bool,
 }
 
 impl Listing {
-    pub fn new(ino: u64, handle: u64, offset: u64, counts: bool) -> Self {
-        Self { ino, handle, start: offset, given: offset, counts }
+    /// Creates a request for the names after `offset` in the folder `ino`.
+    pub fn new(ino: u64, handle: u64, offset: u64, with_attributes: bool) -> Self {
+        Self { ino, handle, start: offset, returned: offset, with_attributes }
     }
 
     pub(in crate::volume) fn has_names(&self) -> bool {
-        self.given > self.start
+        self.returned > self.start
     }
 }
 
 /// One name of a listing.
 pub struct Line<'a> {
-    /// The offset after it.
+    /// The offset from which a listing resumes after this name.
     pub offset: u64,
+    /// The file's name.
     pub name: &'a [u8],
-    /// Only its number and kind are true, unless the listing counts lookups.
+    /// The attributes. Only the inode number and the kind are valid, unless the request is a `readdirplus`.
     pub stat: Stat,
 }
 
 impl View {
-    /// Gives names to `add`, until that says that one does not fit. After a stop, the same listing goes on.
-    /// If a part is lost, all other names come and then an error, so that no program takes the listing for complete.
+    /// Passes names to `add` until it returns `true` (the reply is full). After an interruption, `listing` resumes.
+    /// If part of the folder is lost, the other names are followed by an error, so the listing does not look complete.
     pub(in crate::volume) fn list(
         &mut self,
         listing: &mut Listing,
         add: &mut dyn FnMut(Line<'_>) -> bool,
     ) -> Result<(), Stop> {
-        let Listing { ino, handle, start, given: offset, counts } = *listing;
+        let Listing { ino, handle, start, returned: offset, with_attributes } = *listing;
         let Some(folder) = self.key(ino) else { return Ok(()) };
         let parent = self.inodes.get(ino).map_or(ROOT, |inode| inode.parent);
         let blank = self.stat_of(ino, Some(&folder), &self.top);
-        for (at, name, ino) in [(1, ".", ino), (DOTS, "..", parent)] {
+        for (at, name, ino) in [(1, ".", ino), (OFFSET_AFTER_DOTS, "..", parent)] {
             let stat = Stat { ino, ..blank };
             if at > offset && add(Line { offset: at, name: name.as_bytes(), stat }) {
                 return Ok(());
             }
-            listing.given = offset.max(at);
+            listing.returned = offset.max(at);
         }
+
         let mut cursor = self.cursors.remove(&handle).filter(|_| offset > 0).unwrap_or_default();
-        cursor.lacks |= self.base.lacks_names_in(&folder);
-        let resumed = cursor.told.iter().rfind(|(at, _)| *at <= offset);
-        let (mut at, mut from) = resumed.map_or((DOTS, Bytes::from_static(b"\x01")), |(at, from)| (*at, from.clone()));
+        cursor.is_incomplete |= self.overlay.base.lacks_names_in(&folder);
+        let resumed = cursor.resume_points.iter().rfind(|(at, _)| *at <= offset);
+        let (mut at, mut from) =
+            resumed.map_or((OFFSET_AFTER_DOTS, Bytes::from_static(b"\x01")), |(at, from)| (*at, from.clone()));
         if offset == 0 {
             self.watched = self.watched.saturating_sub(1);
         }
-        let most = if counts && start == 0 && self.watched == 0 { GLIMPSE } else { PAGE };
-        let detail = if counts { Detail::Whole } else { Detail::Kind };
+        let limit =
+            if with_attributes && start == 0 && self.watched == 0 { SHORT_REPLY_NAMES } else { MAX_NAMES_PER_REPLY };
+        let detail = if with_attributes { Detail::Whole } else { Detail::Kind };
+
         let ended = loop {
             if at <= start {
-                cursor.told.clear();
+                cursor.resume_points.clear();
             }
-            cursor.told.pop_if(|(last, _)| *last == at);
-            cursor.told.push((at, from.clone()));
-            let (key, met) = match self.child(&folder, &mut from, &mut cursor.lacks, detail) {
+            cursor.resume_points.pop_if(|(last, _)| *last == at);
+            cursor.resume_points.push((at, from.clone()));
+            let (key, item) = match self.overlay.child(&folder, &mut from, &mut cursor.is_incomplete, detail) {
                 Ok(Some(found)) => found,
-                Ok(None) if cursor.lacks => break Err(VolumeError::Failed.into()),
+                Ok(None) if cursor.is_incomplete => break Err(VolumeError::Failed.into()),
                 ended => break ended.map(drop),
             };
             at += 1;
@@ -113,35 +121,42 @@ impl View {
                 continue;
             }
             let name = path::name(&key);
-            let stat = if counts {
-                self.remember(ino, (key.clone(), met.draft()))
+            let stat = if with_attributes {
+                self.remember(ino, (key.clone(), item.draft()))
             } else {
                 let number = self.inodes.named(ino, name).unwrap_or_else(|| usual_number(ino, name));
-                Stat { ino: number, kind: shown(met.kind()).unwrap_or(Kind::File), ..blank }
+                Stat { ino: number, kind: shown(item.kind()).unwrap_or(Kind::File), ..blank }
             };
-            if at - start > most || add(Line { offset: at, name, stat }) {
-                self.forget(stat.ino, counts.into());
+            if at - start > limit || add(Line { offset: at, name, stat }) {
+                self.forget(stat.ino, with_attributes.into());
                 break Ok(());
             }
-            listing.given = at;
+            listing.returned = at;
         };
         self.cursors.insert(handle, cursor);
         ended
     }
 
-    /// The next child that can be shown, from the place `from` within the folder, which moves past it.
+    /// Releases a directory handle.
+    pub fn end_listing(&mut self, handle: u64) {
+        self.cursors.remove(&handle);
+    }
+}
+
+impl Overlay {
+    /// Returns the next visible child of `folder` at or after the relative key `from`, and advances `from` past it.
     fn child(
         &mut self,
         folder: &[u8],
         from: &mut Bytes,
-        lacks: &mut bool,
+        is_incomplete: &mut bool,
         detail: Detail,
     ) -> Result<Option<(Bytes, Met)>, Stop> {
         loop {
-            let (key, met) = match self.meet(folder, [folder, from].concat().into(), detail) {
+            let (key, item) = match self.meet(folder, [folder, from].concat().into(), detail) {
                 Ok(Some(found)) => found,
                 Err(Stop::Lost(next)) => {
-                    *lacks = true;
+                    *is_incomplete = true;
                     let Some(next) = next.filter(|next| next.starts_with(folder)) else { return Ok(None) };
                     *from = next.slice(folder.len()..);
                     continue;
@@ -150,13 +165,13 @@ impl View {
             };
             let slash = key[folder.len()..].iter().position(|byte| *byte == b'/');
             let child = slash.map_or(key.clone(), |slash| key.slice(..=folder.len() + slash));
-            let met = if child == key { met } else { Met::Staged(implied()) };
+            let item = if child == key { item } else { Met::Staged(implied()) };
             let within = &child[folder.len()..];
             *from = slash.and_then(|_| path::after_prefix(within)).unwrap_or_else(|| after(within));
             let name = path::name(within);
             let is_valid = !matches!(name, b"" | b"." | b"..") && name.len() <= NAME_LIMIT && !name.contains(&0);
-            if is_valid && shown(met.kind()).is_some() && !self.is_hidden(&child) {
-                return Ok(Some((child, met)));
+            if is_valid && shown(item.kind()).is_some() && !self.is_hidden(&child) {
+                return Ok(Some((child, item)));
             }
         }
     }
@@ -168,9 +183,5 @@ impl View {
         }
         let twin = key.strip_suffix(b"/").map_or_else(|| path::dir_of(key), |file| key.slice_ref(file));
         self.has_staged(&twin)
-    }
-
-    pub fn end_listing(&mut self, handle: u64) {
-        self.cursors.remove(&handle);
     }
 }

@@ -1,28 +1,32 @@
-//! Creates, removes and renames. Each operation is one frame of the journal, with the new times of its folders.
+//! The view's operations on directory entries: create, remove and rename.
 //!
-//! The kernel has checked the permissions.
+//! Each operation is one atomic frame of the journal, which includes the new times of the parent folders. The kernel
+//! has already checked the permissions.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::Stat;
 use super::base::{SNAPSHOTS, Stop, after};
 use super::inodes::{Link, ROOT};
+use super::overlay::Overlay;
 use super::stat::{Caller, SETGID, permissions, stored_mode};
-use super::{Access, Found, Held, NAME_MAX, View};
+use super::{Access, Found, Held, NAME_MAX, Stat, View};
 use crate::vault::entry::{Entry, Kind};
 use crate::vault::merge::{Conflict, Side, copy_name};
 use crate::vault::path::{self, PATH_LIMIT};
 use crate::volume::VolumeError;
 use crate::volume::staging::{Draft, Put};
 
-/// Something to create.
+/// A request to create a file, folder, symlink, pipe or socket.
 pub struct New {
+    /// The inode of the parent folder.
     pub parent: u64,
+    /// The name in that folder.
     pub name: Vec<u8>,
-    /// Its kind, its permissions, and a link's target.
+    /// The kind, the permissions, and a symlink's target.
     pub entry: Entry,
+    /// Who will own the entry.
     pub caller: Caller,
 }
 
@@ -36,7 +40,7 @@ fn removal((key, draft): &Found) -> Put {
 }
 
 impl View {
-    /// A folder whose names may change.
+    /// Resolves a folder whose entries are about to change. Fails if it is in a snapshot or has been removed.
     fn parent(&mut self, ino: u64) -> Result<Found, Stop> {
         match self.resolve(ino)? {
             (Some(key), _) if key.starts_with(SNAPSHOTS) => Err(VolumeError::ReadOnly.into()),
@@ -49,22 +53,22 @@ impl View {
     fn stage(&mut self, mut puts: Vec<Put>, folders: impl IntoIterator<Item = Found>) -> Result<(), Stop> {
         let top = self.touch_folders(&mut puts, folders);
         for put in &puts {
-            self.stage_retained(&put.key)?;
-            if !self.empty_ranges.is_empty() && (put.draft.is_some() || put.unfinished.is_some()) {
-                self.empty_ranges.remove(put.key.clone()..after(&put.key));
+            self.overlay.stage_retained(&put.key)?;
+            if !self.overlay.empty_ranges.is_empty() && (put.draft.is_some() || put.unfinished.is_some()) {
+                self.overlay.empty_ranges.remove(put.key.clone()..after(&put.key));
             }
         }
-        let now_ms = self.now_ms();
-        self.staging.as_mut().ok_or(VolumeError::ReadOnly)?.put(puts, now_ms)?;
+        let now_ms = self.overlay.now_ms();
+        self.overlay.staging.as_mut().ok_or(VolumeError::ReadOnly)?.put(puts, now_ms)?;
         self.top = top;
         Ok(())
     }
 
-    /// Adds the puts that give folders new times. Returns the top folder as it is afterwards.
+    /// Adds the puts that update the folders' times. Returns the root folder's new draft, which is never staged.
     fn touch_folders(&self, puts: &mut Vec<Put>, folders: impl IntoIterator<Item = Found>) -> Arc<Draft> {
         let mut top = self.top.clone();
         for (key, mut draft) in folders {
-            Arc::make_mut(&mut draft).metadata.touch(self.now_ns);
+            Arc::make_mut(&mut draft).metadata.touch(self.overlay.now_ns);
             if key.is_empty() {
                 top = draft;
             } else {
@@ -74,7 +78,7 @@ impl View {
         top
     }
 
-    /// Creates a file, folder, link, pipe or socket, and counts a lookup of it.
+    /// Creates a file, folder, symlink, pipe or socket, and increments its lookup count.
     pub fn create(&mut self, new: &New) -> Result<Stat, Stop> {
         self.create_with(new, |key, draft| Put::of(key, None, Some(draft)))
     }
@@ -89,20 +93,20 @@ impl View {
     }
 
     fn create_with(&mut self, new: &New, put: fn(Bytes, Arc<Draft>) -> Put) -> Result<Stat, Stop> {
-        let (folder, around) = self.parent(new.parent)?;
+        let (folder, folder_draft) = self.parent(new.parent)?;
         let key = key_for(&folder, &new.name, new.entry.kind)?;
-        if self.find(&folder, &new.name)?.is_some() {
-            // Another device's file has appeared since the kernel looked. It looks again, and opens that one or fails.
+        if self.overlay.find(&folder, &new.name)?.is_some() {
+            // Another device's file has appeared since the kernel's lookup. `Stale` makes the kernel look it up again.
             return Err(VolumeError::Stale.into());
         }
         let mut draft = Draft::new(new.entry.clone());
-        let inherited = permissions(&around) & SETGID;
-        let group = if inherited == 0 { new.caller.gid } else { self.owner(&around).1 };
+        let inherited = permissions(&folder_draft) & SETGID;
+        let group = if inherited == 0 { new.caller.gid } else { self.owner(&folder_draft).1 };
         draft.metadata.mode = stored_mode(new.entry.mode | if new.entry.kind == Kind::Dir { inherited } else { 0 });
         draft.metadata.attributes.owner = self.stored_owner(new.caller.uid, group);
-        draft.metadata.touch(self.now_ns);
+        draft.metadata.touch(self.overlay.now_ns);
         let draft = Arc::new(draft);
-        self.stage(vec![put(key.clone(), draft.clone())], [(folder, around)])?;
+        self.stage(vec![put(key.clone(), draft.clone())], [(folder, folder_draft)])?;
         // The kernel may still know a file of this name that another device has removed.
         if let Some(old) = self.inodes.named(new.parent, &new.name) {
             self.inodes.unname(old, Link::Superseded);
@@ -110,24 +114,14 @@ impl View {
         Ok(self.remember(new.parent, (key, draft)))
     }
 
+    /// Removes a file, or an empty folder if `is_folder` is set.
     pub fn remove(&mut self, parent: u64, name: &[u8], is_folder: bool) -> Result<(), Stop> {
         let folder = self.parent(parent)?;
-        let found = self.find(&folder.0, name)?.ok_or(VolumeError::NotFound)?;
-        self.may_go(&found, is_folder)?;
+        let found = self.overlay.find(&folder.0, name)?.ok_or(VolumeError::NotFound)?;
+        self.overlay.may_go(&found, is_folder)?;
         self.stage(vec![removal(&found)], [folder])?;
         self.orphan(parent, found);
         Ok(())
-    }
-
-    /// Checks that something is a file, or an empty folder.
-    fn may_go(&mut self, (key, _): &Found, is_folder: bool) -> Result<(), Stop> {
-        Err(Stop::Refused(match (key.ends_with(b"/"), is_folder) {
-            _ if key == SNAPSHOTS => VolumeError::ReadOnly,
-            (true, false) => VolumeError::IsFolder,
-            (false, true) => VolumeError::NotFolder,
-            (true, true) if self.first(key, after(key))?.is_some() => VolumeError::NotEmpty,
-            _ => return Ok(()),
-        }))
     }
 
     /// Keeps a removed draft for programs that have it open, until the kernel forgets its inode.
@@ -135,46 +129,98 @@ impl View {
         let Some(ino) = self.inodes.named(parent, path::name(&key)) else { return };
         self.inodes.unname(ino, Link::Removed);
         if self.inodes.get(ino).is_some_and(|inode| inode.version == draft.version) {
-            Arc::make_mut(&mut draft).metadata.attributes.ctime_ns = self.now_ns;
+            Arc::make_mut(&mut draft).metadata.attributes.ctime_ns = self.overlay.now_ns;
             let held = self.held.entry(ino).or_default();
             *held = Held { draft: Some(draft), handles: held.handles, writers: held.writers, ..Held::default() };
         }
     }
 
+    /// Renames an entry. `from` and `to` are a parent inode and a name. An existing target needs `replace`.
     pub fn rename(&mut self, from: (u64, &[u8]), to: (u64, &[u8]), replace: bool) -> Result<(), Stop> {
-        let folders = [self.parent(from.0)?, self.parent(to.0)?];
-        let (source, draft) = self.find(&folders[0].0, from.1)?.ok_or(VolumeError::NotFound)?;
-        let target = key_for(&folders[1].0, to.1, draft.kind())?;
+        let (old_parent, old_name) = from;
+        let (new_parent, new_name) = to;
+        let (old_folder, old_folder_draft) = self.parent(old_parent)?;
+        let (new_folder, new_folder_draft) = self.parent(new_parent)?;
+        let (source, draft) = self.overlay.find(&old_folder, old_name)?.ok_or(VolumeError::NotFound)?;
+        let target = key_for(&new_folder, new_name, draft.kind())?;
         let is_folder = source.ends_with(b"/");
-        let replaced = self.find(&folders[1].0, to.1)?;
+        let replaced = self.overlay.find(&new_folder, new_name)?;
         match &replaced {
             _ if source == SNAPSHOTS => return Err(VolumeError::ReadOnly.into()),
             Some(_) if !replace => return Err(VolumeError::Exists.into()),
             _ if source == target => return Ok(()),
             _ if is_folder && target.starts_with(&source) => return Err(VolumeError::Invalid.into()),
-            Some(replaced) => self.may_go(replaced, is_folder)?,
+            Some(replaced) => self.overlay.may_go(replaced, is_folder)?,
             None => {}
         }
-        let folders = folders.into_iter().skip(usize::from(from.0 == to.0));
+
+        let folders = [(old_folder, old_folder_draft), (new_folder, new_folder_draft)];
+        let folders = folders.into_iter().skip(usize::from(old_parent == new_parent));
         if is_folder {
             let mut puts = Vec::new();
             let top = self.touch_folders(&mut puts, folders);
-            self.move_folder((source, draft), target, replaced.as_ref(), puts)?;
+            self.overlay.move_folder((source, draft), target, replaced.as_ref(), puts)?;
             self.top = top;
         } else {
-            let puts = self.file_move((source, draft), target, replaced.as_ref());
+            let puts = self.overlay.file_move((source, draft), target, replaced.as_ref());
             self.stage(puts, folders)?;
         }
+
         if let Some(replaced) = replaced {
-            self.orphan(to.0, replaced);
+            self.orphan(new_parent, replaced);
         }
-        if let Some(ino) = self.inodes.named(from.0, from.1) {
-            self.inodes.rename(ino, to.0, to.1);
+        if let Some(ino) = self.inodes.named(old_parent, old_name) {
+            self.inodes.rename(ino, new_parent, new_name);
         }
         Ok(())
     }
 
-    /// The puts that rename a file. An unfinished one keeps its previous contents, or else those that it replaces.
+    /// Gives a name back to an open file that another device has replaced or removed, because a program is writing to
+    /// it. If the old name is taken, the file becomes a conflict copy.
+    pub(super) fn rescue(&mut self, ino: u64, mut draft: Arc<Draft>) -> Result<Bytes, Stop> {
+        let inode = self.inodes.get(ino).ok_or(VolumeError::Stale)?;
+        let parent = inode.parent;
+        let name = inode.name.clone();
+        let folder = self.key(parent).filter(|folder| folder.len() + name.len().max(NAME_MAX) <= PATH_LIMIT);
+        let (parent, folder) = folder.map_or((ROOT, Bytes::new()), |folder| (parent, folder));
+        let ours = Side { files: None, device: self.host.clone(), time_ms: self.overlay.now_ms() };
+        let path = Bytes::from([&folder[..], &name].concat());
+        let mut key = path.clone();
+        let mut number = 0;
+        while self.overlay.find(&folder, path::name(&key))?.is_some() {
+            number += 1;
+            key = copy_name(&path, &draft.origin.entry, &ours, number);
+        }
+        Arc::make_mut(&mut draft).id = 0;
+        self.stage(vec![Put::of(key.clone(), None, Some(draft))], [])?;
+        self.inodes.rename(ino, parent, path::name(&key));
+        if key != path {
+            self.conflicts.push(Conflict { path, copy: key.clone() });
+        }
+        Ok(key)
+    }
+}
+
+impl Overlay {
+    /// Checks that an entry can be removed or replaced: it is of the expected kind and, if it is a folder, empty.
+    fn may_go(&mut self, (key, _): &Found, expects_folder: bool) -> Result<(), Stop> {
+        let is_folder = key.ends_with(b"/");
+        let error = if key == SNAPSHOTS {
+            VolumeError::ReadOnly
+        } else if is_folder && !expects_folder {
+            VolumeError::IsFolder
+        } else if !is_folder && expects_folder {
+            VolumeError::NotFolder
+        } else if is_folder && self.first(key, after(key))?.is_some() {
+            VolumeError::NotEmpty
+        } else {
+            return Ok(());
+        };
+        Err(Stop::Refused(error))
+    }
+
+    /// Returns the puts that rename a file. Until an unfinished file is closed, commits publish its previous content at
+    /// the target or, if it has none, the content that it replaces.
     fn file_move(&self, (source, mut draft): Found, target: Bytes, replaced: Option<&Found>) -> Vec<Put> {
         let removal = Put::of(source.clone(), Some(draft.version), None);
         Arc::make_mut(&mut draft).metadata.attributes.ctime_ns = self.now_ns;
@@ -187,27 +233,5 @@ impl View {
             put.unfinished = std::mem::replace(&mut put.draft, previous);
         }
         vec![removal, put]
-    }
-
-    /// Finds a name for an open file that another device has changed or removed, because a program writes to it.
-    pub(super) fn rescue(&mut self, ino: u64, mut draft: Arc<Draft>) -> Result<Bytes, Stop> {
-        let inode = self.inodes.get(ino).ok_or(VolumeError::Stale)?;
-        let parent = inode.parent;
-        let name = inode.name.clone();
-        let folder = self.key(parent).filter(|folder| folder.len() + name.len().max(NAME_MAX) <= PATH_LIMIT);
-        let (parent, folder) = folder.map_or((ROOT, Bytes::new()), |folder| (parent, folder));
-        let ours = Side { files: None, device: self.host.clone(), time_ms: self.now_ms() };
-        let path = Bytes::from([&folder[..], &name].concat());
-        let mut key = path.clone();
-        let mut number = 0;
-        while self.find(&folder, path::name(&key))?.is_some() {
-            number += 1;
-            key = copy_name(&path, &draft.origin.entry, &ours, number);
-        }
-        Arc::make_mut(&mut draft).id = 0;
-        self.stage(vec![Put::of(key.clone(), None, Some(draft))], [])?;
-        self.inodes.rename(ino, parent, path::name(&key));
-        self.conflicts.extend((key != path).then(|| Conflict { path, copy: key.clone() }));
-        Ok(key)
     }
 }

@@ -1,4 +1,4 @@
-//! Shows and changes modes, owners, times and extended attributes.
+//! The view's operations on metadata: reading and changing modes, owners, times and extended attributes.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -14,69 +14,87 @@ use crate::volume::staging::{Draft, Edit, Metadata};
 const PERMISSIONS: u32 = 0o7777;
 const SETUID: u32 = 0o4000;
 pub(super) const SETGID: u32 = 0o2000;
-const GROUP_RUNS: u32 = 0o010;
+const GROUP_EXECUTE: u32 = 0o010;
 
-/// Stands for no permissions at all, since an entry's mode 0 means "unknown".
+/// The stored form of mode 000, since an entry's mode 0 means "unknown".
 const NO_PERMISSIONS: u32 = 0o10000;
 
-/// Most bytes of a file's extended attributes. The rest of its entry is for the content and the other fields.
+/// The maximum size of a file's extended attributes. The rest of its entry is for the content and the other fields.
 const XATTRS_LIMIT: usize = ENTRY_LIMIT - TARGET_LIMIT - 288;
 
-/// Most bytes that the two lengths of an extended attribute take.
+/// The maximum size of the two length fields of an extended attribute.
 const XATTR_COST: usize = 4;
 
 /// The user and group of the process behind a request.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Caller {
+    /// The user ID.
     pub uid: u32,
+    /// The group ID.
     pub gid: u32,
 }
 
-/// What a volume shows of a file. Times are nanoseconds since 1970.
+/// A file's attributes, as in `struct stat`. Times are nanoseconds since 1970.
 #[derive(Debug, Clone, Copy)]
 pub struct Stat {
+    /// The inode number.
     pub ino: u64,
     /// A file, a folder, a link, a pipe or a socket.
     pub kind: Kind,
+    /// The size in bytes.
     pub size: u64,
+    /// The time of the last access.
     pub atime_ns: i64,
+    /// The time of the last change to the content.
     pub mtime_ns: i64,
+    /// The time of the last change to the content or the metadata.
     pub ctime_ns: i64,
     /// The permission bits.
     pub mode: u32,
     /// False for a file that was removed while it is open.
     pub has_name: bool,
+    /// The owner's user ID.
     pub uid: u32,
+    /// The owner's group ID.
     pub gid: u32,
 }
 
 /// A time that a request sets.
 #[derive(Debug, Clone, Copy)]
 pub enum NewTime {
+    /// The time of the request.
     Now,
     /// Nanoseconds since 1970.
     At(i64),
 }
 
-/// What a change of an extended attribute requires.
+/// The flags of `setxattr`: `XATTR_CREATE` and `XATTR_REPLACE`.
 #[derive(Debug, Clone, Copy)]
 pub struct XattrRule {
+    /// Fail if the attribute exists.
     pub must_be_new: bool,
+    /// Fail if the attribute does not exist.
     pub must_exist: bool,
 }
 
-/// The fields that a request sets.
+/// The attributes that a `setattr` request changes. Fields that are `None` stay as they are.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct SetStat {
+    /// The permission bits.
     pub mode: Option<u32>,
+    /// The owner's user ID.
     pub uid: Option<u32>,
+    /// The owner's group ID.
     pub gid: Option<u32>,
+    /// The size in bytes, which truncates or extends the file.
     pub size: Option<u64>,
+    /// The time of the last access.
     pub atime: Option<NewTime>,
+    /// The time of the last change to the content.
     pub mtime: Option<NewTime>,
 }
 
-/// `None` for a kind that is not shown. A vault must not give access to this machine's devices.
+/// Returns `None` for a kind that the mount hides. A vault must not give access to this computer's device files.
 pub(super) fn shown(kind: Kind) -> Option<Kind> {
     matches!(kind, Kind::File | Kind::Dir | Kind::Symlink | Kind::Fifo | Kind::Socket).then_some(kind)
 }
@@ -94,13 +112,13 @@ pub(super) fn stored_mode(mode: u32) -> u32 {
     if mode & PERMISSIONS == 0 { NO_PERMISSIONS } else { mode & PERMISSIONS }
 }
 
-/// Nanoseconds since 1970, saturating in the years 1677 and 2262.
+/// Converts a time to nanoseconds since 1970, saturating in the years 1677 and 2262.
 pub fn nanoseconds(time: SystemTime) -> i64 {
     let count = |span: Duration| i64::try_from(span.as_nanos()).unwrap_or(i64::MAX);
     time.duration_since(UNIX_EPOCH).map_or_else(|before| -count(before.duration()), count)
 }
 
-/// Access lists and capabilities are neither shown nor taken, because the mount would not enforce them.
+/// Access control lists and capabilities are neither shown nor accepted, because the mount would not enforce them.
 fn is_supported(xattr: &[u8]) -> bool {
     xattr.starts_with(b"user.") || xattr.starts_with(b"trusted.")
 }
@@ -110,11 +128,13 @@ impl View {
         draft.metadata.attributes.owner.unwrap_or(self.settings.owner)
     }
 
-    /// The mount's own user is not stored, so the files also belong to whoever mounts them on another machine.
+    /// Returns the owner to store. The mount's own user is stored as `None`, so that the files belong to whoever mounts
+    /// them on another computer.
     pub(super) fn stored_owner(&self, uid: u32, gid: u32) -> Option<(u32, u32)> {
-        let own = self.settings.owner;
-        Some((self.settings.uid.map_or(uid, |_| own.0), self.settings.gid.map_or(gid, |_| own.1)))
-            .filter(|ids| *ids != own)
+        let (own_uid, own_gid) = self.settings.owner;
+        let uid = if self.settings.uid.is_some() { own_uid } else { uid };
+        let gid = if self.settings.gid.is_some() { own_gid } else { gid };
+        ((uid, gid) != self.settings.owner).then_some((uid, gid))
     }
 
     pub(super) fn stat_of(&self, ino: u64, key: Option<&[u8]>, draft: &Draft) -> Stat {
@@ -122,7 +142,8 @@ impl View {
         let mut mode = permissions(draft);
         let mut owner = self.owner(draft);
         if self.settings.shows == Shows::Snapshot || self.is_past(ino, key) {
-            (mode, owner) = (mode & 0o777, self.settings.owner);
+            mode &= 0o777;
+            owner = self.settings.owner;
         }
         Stat {
             ino,
@@ -138,43 +159,45 @@ impl View {
         }
     }
 
+    /// Returns an inode's attributes.
     pub fn stat(&mut self, ino: u64) -> Result<Stat, Stop> {
         let (key, draft) = self.resolve(ino)?;
         Ok(self.stat_of(ino, key.as_deref(), &draft))
     }
 
-    /// Changes an inode's metadata, and its status time with it.
-    fn describe(
+    /// Changes an inode's metadata, and updates its `ctime`.
+    fn update_metadata(
         &mut self,
         ino: u64,
         change: impl FnOnce(&Self, &Draft, &mut Metadata) -> Result<(), VolumeError>,
     ) -> Result<(), Stop> {
         self.edit(ino, |view, draft| {
             let mut metadata = draft.metadata.clone();
-            metadata.attributes.ctime_ns = view.now_ns;
+            metadata.attributes.ctime_ns = view.overlay.now_ns;
             change(view, draft, &mut metadata)?;
             Ok((metadata != draft.metadata).then_some(Edit::Describe(metadata)))
         })
     }
 
+    /// Changes an inode's attributes, and returns the new ones.
     pub fn set_stat(&mut self, ino: u64, set: SetStat, caller: Caller) -> Result<Stat, Stop> {
         let is_chown = set.uid.or(set.gid).is_some();
         if let Some(size) = set.size {
             self.truncate(ino, size)?;
         }
-        // The kernel sets nothing when it only wants the privileges dropped.
-        let is_bare = set.mode.is_none() && set.size.is_none() && set.atime.or(set.mtime).is_none();
-        if is_chown || is_bare || (set.size.is_some() && caller.uid != 0) {
+        // The kernel sends an empty request when it only wants the setuid and setgid bits cleared.
+        let is_empty_request = set.mode.is_none() && set.size.is_none() && set.atime.or(set.mtime).is_none();
+        if is_chown || is_empty_request || (set.size.is_some() && caller.uid != 0) {
             self.drop_privileges(ino)?;
         }
-        self.describe(ino, |view, draft, metadata| {
+        self.update_metadata(ino, |view, draft, metadata| {
             metadata.mode = set.mode.map_or(metadata.mode, stored_mode);
             if is_chown {
                 let (uid, gid) = view.owner(draft);
                 metadata.attributes.owner = view.stored_owner(set.uid.unwrap_or(uid), set.gid.unwrap_or(gid));
             }
             let [atime, mtime] = [set.atime, set.mtime].map(|time| match time? {
-                NewTime::Now => Some(view.now_ns),
+                NewTime::Now => Some(view.overlay.now_ns),
                 NewTime::At(ns) => Some(ns),
             });
             if atime.or(mtime).is_some() {
@@ -190,33 +213,34 @@ impl View {
     pub fn drop_privileges(&mut self, ino: u64) -> Result<(), Stop> {
         self.edit(ino, |_, draft| {
             let mode = permissions(draft);
-            let bits = mode & if mode & GROUP_RUNS == 0 { SETUID } else { SETUID | SETGID };
+            let bits = mode & if mode & GROUP_EXECUTE == 0 { SETUID } else { SETUID | SETGID };
             let without = || Edit::Describe(Metadata { mode: stored_mode(mode & !bits), ..draft.metadata.clone() });
             Ok((bits != 0 && draft.kind() != Kind::Dir).then(without))
         })
     }
 
+    /// Returns the value of an extended attribute.
     pub fn xattr(&mut self, ino: u64, name: &[u8]) -> Result<Bytes, Stop> {
         if !is_supported(name) {
             return Err(VolumeError::Unsupported.into());
         }
         let (_, draft) = self.resolve(ino)?;
-        let found = draft.metadata.attributes.xattrs.iter().find(|(have, _)| have == name);
+        let found = draft.metadata.attributes.xattrs.iter().find(|(existing, _)| existing == name);
         Ok(found.ok_or(VolumeError::NoXattr)?.1.clone())
     }
 
-    /// The names, each followed by a zero byte.
+    /// Returns the names of the extended attributes, each followed by a zero byte.
     pub fn xattr_names(&mut self, ino: u64) -> Result<Bytes, Stop> {
         let (_, draft) = self.resolve(ino)?;
         let shown = draft.metadata.attributes.xattrs.iter().filter(|(name, _)| is_supported(name));
         Ok(shown.flat_map(|(name, _)| name.iter().copied().chain([0])).collect())
     }
 
-    /// Sets an extended attribute, or removes it.
+    /// Sets an extended attribute, or removes it if `value` is `None`.
     pub fn set_xattr(&mut self, ino: u64, name: &Bytes, value: Option<&Bytes>, rule: XattrRule) -> Result<(), Stop> {
-        self.describe(ino, |_, _, metadata| {
+        self.update_metadata(ino, |_, _, metadata| {
             let all = &mut metadata.attributes.xattrs;
-            match all.iter().position(|(have, _)| have == name) {
+            match all.iter().position(|(existing, _)| existing == name) {
                 _ if !is_supported(name) => return Err(VolumeError::Unsupported),
                 Some(_) if rule.must_be_new => return Err(VolumeError::Exists),
                 None if rule.must_exist => return Err(VolumeError::NoXattr),

@@ -1,6 +1,7 @@
-//! Decides when a new or truncated file is finished, so that other computers may see it.
+//! Decides when other computers may see a file that is being written.
 //!
-//! That is at its last writer's close, or at an `fsync`. Until then, commits publish the version before it.
+//! A new or truncated file is *unfinished* until its last writer closes it or calls `fsync`. Until then, commits
+//! publish its previous version, so that no other computer sees a partial file.
 
 use std::io;
 
@@ -8,15 +9,15 @@ use bytes::Bytes;
 
 use super::View;
 use super::base::Stop;
-use super::removed::EmptyRanges;
+use super::overlay::{EmptyRanges, Overlay};
 use crate::file_group::FileGroup;
 use crate::vault::entry::Entry;
 use crate::vault::merge::{Conflict, Side, UNFINISHED_LABEL, copy_name};
 use crate::vault::path;
 use crate::volume::staging::Put;
 
-/// A file that replaces nothing is published after this time even if it stays open, as a log does. This leaves the
-/// upload some minutes of the promised hour.
+/// A file that replaces nothing is published after this time even if it stays open, as a log file does. The manual
+/// promises an hour, so this leaves ten minutes for the upload.
 const PUBLISHED_AFTER_MS: u64 = 50 * 60_000;
 
 impl View {
@@ -29,47 +30,33 @@ impl View {
 
     /// Lets the next commit publish a file, if it is unfinished.
     pub(in crate::volume) fn finish(&mut self, ino: u64) -> io::Result<()> {
-        if self.staging.as_ref().is_none_or(|staging| staging.unfinished().is_empty()) {
+        if self.overlay.staging.as_ref().is_none_or(|staging| staging.unfinished().is_empty()) {
             return Ok(());
         }
-        match (self.key(ino), &mut self.staging) {
+        match (self.key(ino), &mut self.overlay.staging) {
             (Some(key), Some(staging)) => staging.finish(key),
             _ => Ok(()),
         }
     }
 
-    /// Finishes the new files that have been open for long.
-    pub(in crate::volume) fn finish_overdue(&mut self, now_ms: u64) -> io::Result<()> {
-        let Some(staging) = &mut self.staging else { return Ok(()) };
-        let overdue = staging.new_files_unfinished_since(now_ms.saturating_sub(PUBLISHED_AFTER_MS));
-        overdue.into_iter().try_for_each(|key| staging.finish(key))
-    }
-
-    /// Finishes all files, because all are closed.
-    pub(in crate::volume) fn finish_all(&mut self) -> io::Result<()> {
-        let Some(staging) = &mut self.staging else { return Ok(()) };
-        let results = Vec::from_iter(staging.unfinished().clone().into_iter().map(|key| staging.finish(key)));
-        results.into_iter().collect()
-    }
-
-    /// Ends the unfinished files that no program will complete. One that would replace a previous version becomes a
-    /// conflict copy beside that.
+    /// Resolves the unfinished files that no program will complete. If such a file would replace a previous version, it
+    /// becomes a conflict copy instead.
     pub(in crate::volume) fn end_unfinished(&mut self) -> Result<(), Stop> {
-        while let Some(key) = self.staging.as_ref().and_then(|staging| staging.unfinished().first().cloned()) {
-            let change = self.changes()[&key].clone();
+        while let Some(key) = self.overlay.staging.as_ref().and_then(|staging| staging.unfinished().first().cloned()) {
+            let change = self.overlay.changes()[&key].clone();
             let Some(unfinished) = &change.unfinished else { break };
             let is_trace = FileGroup::of(&key).is_some_and(|group| group.is_reader_trace(&key, unfinished.size));
             let copy = if change.has_previous_version() && !is_trace { Some(self.free_copy_name(&key)?) } else { None };
-            let now_ms = self.now_ms();
-            let Some(staging) = &mut self.staging else { break };
-            // Both take effect even if the disk is full, so that the staging can still be uploaded.
+            let now_ms = self.overlay.now_ms();
+            let Some(staging) = &mut self.overlay.staging else { break };
+            // Both calls below take effect even if the disk is full, so that the staging can still be uploaded.
             let Some(copy) = copy else {
                 let _ = staging.finish(key);
                 continue;
             };
             let puts = vec![Put::of(key.clone(), None, change.draft), Put::of(copy.clone(), None, change.unfinished)];
             let _ = staging.put_regardless(puts, now_ms);
-            self.empty_ranges = EmptyRanges::default();
+            self.overlay.empty_ranges = EmptyRanges::default();
             if let Some((ino, parent)) = self.inodes.at(&key).zip(self.inodes.at(path::parent(&key))) {
                 self.inodes.rename(ino, parent, path::name(&copy));
             }
@@ -79,17 +66,34 @@ impl View {
     }
 
     fn free_copy_name(&mut self, key: &Bytes) -> Result<Bytes, Stop> {
-        let ours = Side { files: None, device: format!("{UNFINISHED_LABEL} {}", self.host), time_ms: self.now_ms() };
+        let ours =
+            Side { files: None, device: format!("{UNFINISHED_LABEL} {}", self.host), time_ms: self.overlay.now_ms() };
         let mut number = 0;
         loop {
             number += 1;
             let copy = copy_name(key, &Entry::dir(), &ours, number);
-            match self.find(path::parent(&copy), path::name(&copy)) {
+            match self.overlay.find(path::parent(&copy), path::name(&copy)) {
                 Ok(Some(_)) => {}
-                // The commit keeps whatever the vault turns out to have there.
+                // If the name is in a lost part of the tree, the commit keeps whatever turns out to be there.
                 Ok(None) | Err(Stop::Lost(_)) => return Ok(copy),
                 Err(stop) => return Err(stop),
             }
         }
+    }
+}
+
+impl Overlay {
+    /// Finishes the new files that have been open for longer than `PUBLISHED_AFTER_MS`.
+    pub(in crate::volume) fn finish_overdue(&mut self, now_ms: u64) -> io::Result<()> {
+        let Some(staging) = &mut self.staging else { return Ok(()) };
+        let overdue = staging.new_files_unfinished_since(now_ms.saturating_sub(PUBLISHED_AFTER_MS));
+        overdue.into_iter().try_for_each(|key| staging.finish(key))
+    }
+
+    /// Finishes all files, even after an error. Returns the first error.
+    pub(in crate::volume) fn finish_all(&mut self) -> io::Result<()> {
+        let Some(staging) = &mut self.staging else { return Ok(()) };
+        let results = Vec::from_iter(staging.unfinished().clone().into_iter().map(|key| staging.finish(key)));
+        results.into_iter().collect()
     }
 }

@@ -1,4 +1,5 @@
-//! The earlier versions of a mount's files, for `.snapshots/history`. The nodes are asked when a program looks there.
+//! The list of earlier versions of the live files, which a mount shows in `.snapshots/history`. It is fetched from the
+//! head replicas when a program first looks into that folder.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,41 +10,45 @@ use tokio::time::Instant;
 use crate::session::{Session, SessionError, State};
 use crate::vault::tree::Root;
 
-/// How long the nodes' answer lasts while the vault stays as it is. They thin their history meanwhile.
-const LASTS: Duration = Duration::from_secs(6 * 3600);
+/// How long the list is cached while the vault is unchanged. The nodes expire old versions meanwhile.
+const MAX_TTL: Duration = Duration::from_secs(6 * 3600);
 
-/// How long it lasts at least, so that a listing ends while commits go on.
-const LASTS_AT_LEAST: Duration = Duration::from_secs(1);
+/// How long the list is cached in any case, so that a listing can finish while commits continue.
+const MIN_TTL: Duration = Duration::from_secs(1);
 
-/// What the nodes have said.
+/// The earlier versions of the vault's files.
 pub(in crate::volume) struct Versions {
-    /// By their times in milliseconds.
+    /// The root of each version's tree, by its commit time in milliseconds.
     pub(super) roots: BTreeMap<u64, Root>,
     /// Some versions could not be read.
     pub(super) lacks_some: bool,
-    asked: Instant,
-    /// The present files and the live set at that time.
-    of: (Option<ChunkId>, Option<Digest>),
+    fetched: Instant,
+    /// The IDs of the live files and of the live set when the list was fetched.
+    fetched_for: (Option<ChunkId>, Option<Digest>),
 }
 
 impl Versions {
-    /// The versions before a `state`.
+    /// Fetches the versions before `state`.
     pub(in crate::volume) async fn load(session: &Session, state: &State) -> Result<Self, SessionError> {
-        // Nodes that do not answer would look like a history without versions.
+        // Check for a quorum first, since unreachable nodes would look like an empty history.
         session.history().state_onwards().await?;
         let (mut all, unread) = Box::pin(async { session.history().past().await.readable_versions().await }).await;
         all.pop_if(|newest| newest.files_id() == state.files_id());
         Ok(Self {
-            roots: all.into_iter().filter(|it| it.files > 0).map(|it| (it.committed_ms, it.root)).collect(),
+            roots: all
+                .into_iter()
+                .filter(|version| version.files > 0)
+                .map(|version| (version.committed_ms, version.root))
+                .collect(),
             lacks_some: unread > 0,
-            asked: Instant::now(),
-            of: (state.files_id(), state.live_set),
+            fetched: Instant::now(),
+            fetched_for: (state.files_id(), state.live_set),
         })
     }
 
-    /// Whether they still hold for this `state`.
+    /// Whether the list is still valid for `state`.
     pub(super) fn fit(&self, state: &State) -> bool {
-        let is_same = !self.lacks_some && self.of == (state.files_id(), state.live_set);
-        self.asked.elapsed() < if is_same { LASTS } else { LASTS_AT_LEAST }
+        let is_same = !self.lacks_some && self.fetched_for == (state.files_id(), state.live_set);
+        self.fetched.elapsed() < if is_same { MAX_TTL } else { MIN_TTL }
     }
 }

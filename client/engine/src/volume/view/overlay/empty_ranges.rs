@@ -1,4 +1,5 @@
-//! Remembers the ranges of keys in which nothing is shown, so that a scan passes staged removals only once.
+//! A cache of key ranges in which the mount shows nothing. Without it, `rm -r` would take quadratic time, because each
+//! scan of the folder would step over all staged removals again.
 
 use std::collections::BTreeMap;
 use std::ops::Bound::{Included, Unbounded};
@@ -8,24 +9,24 @@ use bytes::Bytes;
 
 /// The ends of the empty ranges, by their starts. None overlap.
 #[derive(Default)]
-pub(super) struct EmptyRanges(BTreeMap<Bytes, Bytes>);
+pub(in crate::volume::view) struct EmptyRanges(BTreeMap<Bytes, Bytes>);
 
 impl EmptyRanges {
-    /// The end of the empty range that has this key.
-    pub(super) fn end_of(&self, key: &[u8]) -> Option<&Bytes> {
+    /// Returns the end of the empty range that contains `key`.
+    pub(in crate::volume::view) fn end_of(&self, key: &[u8]) -> Option<&Bytes> {
         let (_, end) = self.0.range::<[u8], _>((Unbounded, Included(key))).next_back()?;
         (key < end).then_some(end)
     }
 
-    pub(super) fn insert(&mut self, range: Range<Bytes>) {
+    pub(in crate::volume::view) fn insert(&mut self, range: Range<Bytes>) {
         if !range.is_empty() {
             self.remove(range.clone());
             self.0.insert(range.start, range.end);
         }
     }
 
-    /// Notes that something may be shown in a range from now on.
-    pub(super) fn remove(&mut self, range: Range<Bytes>) {
+    /// Forgets that `range` is empty, because an entry may appear in it.
+    pub(in crate::volume::view) fn remove(&mut self, range: Range<Bytes>) {
         if let Some(end) = self.end_of(&range.end).cloned() {
             self.0.insert(range.end.clone(), end);
         }
@@ -35,7 +36,7 @@ impl EmptyRanges {
         }
     }
 
-    pub(super) fn is_empty(&self) -> bool {
+    pub(in crate::volume::view) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 }

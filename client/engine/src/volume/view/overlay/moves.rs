@@ -1,27 +1,29 @@
-//! Renames folders, and finds stored entries at the keys to which staged renames have moved them.
+//! Folder renames in the overlay. It stages a rename as one record, and translates between the keys that the mount
+//! shows and the keys under which the base still stores the folder's entries.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::base::{SNAPSHOTS, Stop, after};
-use super::{Found, View};
+use super::Overlay;
 use crate::vault::path::{self, PATH_LIMIT};
 use crate::vault::tree::Detail;
 use crate::volume::VolumeError;
 use crate::volume::redirects::{Probe, Redirects};
 use crate::volume::staging::{FolderMove, Origin, Put};
+use crate::volume::view::Found;
+use crate::volume::view::base::{SNAPSHOTS, Stop, after};
 
-/// Most entries of a folder whose new paths a rename checks, so that its cost does not depend on the folder's size.
-/// The commit finds a place for any other path that has become too long.
+/// A rename checks the new path lengths of at most this many entries, so that its cost is independent of the folder's
+/// size. The commit relocates any other path that has become too long.
 const CHECKED_ENTRIES: usize = 64;
 
-/// What the base has from a key on.
+/// The result of seeking a key in the base.
 #[expect(clippy::large_enum_variant, reason = "it is never stored, and a box would cost what it saves")]
 pub(super) enum Stored {
     /// The first entry, and the key at which it is shown.
     At(Bytes, Origin),
-    /// Nothing before this key.
+    /// There is no entry before this key, and the search must continue from it.
     NothingBefore(Bytes),
     Nothing,
 }
@@ -30,9 +32,9 @@ pub(super) enum Stored {
 #[derive(Default)]
 pub(super) struct AppliedMoves {
     redirects: Redirects,
-    /// The base has the moves before this position of the journal already.
+    /// The base already contains the moves before this journal position.
     pub(super) first: u64,
-    /// How many of the later ones are in the redirects.
+    /// How many of the later moves have been applied to `redirects`.
     count: usize,
 }
 
@@ -50,23 +52,26 @@ fn probe(found: Result<Option<Origin>, Stop>) -> Result<Probe, Stop> {
     }
 }
 
-impl View {
-    /// Brings the redirects up to date. A stop keeps the progress.
+impl Overlay {
+    /// Brings the redirects up to date. Progress is kept across an interruption.
     fn apply_moves(&mut self) -> Result<(), Stop> {
         let Some(staging) = &self.staging else { return Ok(()) };
-        for step in &staging.moves_since(self.moves.first)[self.moves.count..] {
-            self.moves.redirects.apply(step, &mut |key| probe(self.base.seek(&mut self.nodes, key, Detail::Kind)))?;
+        for staged_move in &staging.moves_since(self.moves.first)[self.moves.count..] {
+            self.moves
+                .redirects
+                .apply(staged_move, &mut |key| probe(self.base.seek(&mut self.nodes, key, Detail::Kind)))?;
             self.moves.count += 1;
         }
         Ok(())
     }
 
-    /// The base's entry that is shown at exactly this key.
+    /// Returns the base's entry that is shown at exactly this key.
     pub(super) fn stored_at(&mut self, key: &Bytes) -> Result<Option<Origin>, Stop> {
         self.apply_moves()?;
         self.moves.redirects.stored_key(key).map_or(Ok(None), |stored| self.stored(&stored))
     }
 
+    /// Seeks the first of the base's entries that is shown at or after `from`.
     pub(super) fn seek_stored(&mut self, from: &Bytes, detail: Detail) -> Result<Stored, Stop> {
         self.apply_moves()?;
         let unmoved = Redirects::default();
@@ -85,7 +90,7 @@ impl View {
     }
 
     /// Stages the move of a folder to a `target` that is absent, or that is the empty folder `replaced`.
-    pub(super) fn move_folder(
+    pub(in crate::volume::view) fn move_folder(
         &mut self,
         (source, mut draft): Found,
         target: Bytes,
@@ -94,16 +99,16 @@ impl View {
     ) -> Result<(), Stop> {
         self.check_path_lengths(&source, &target)?;
         self.stage_retained_in(&source)?;
-        let step = self.folder_move(source.clone(), target.clone())?;
+        let staged_move = self.folder_move(source.clone(), target.clone())?;
         let mut moves = Vec::new();
         puts.extend(replaced.map(|(key, old)| Put::of(key.clone(), Some(old.version), None)));
-        // Staged removals at the target must not hide the entries that arrive there. They go to a conflict copy, which
-        // exists only if another writer has changed something in that folder.
+        // Staged removals at the target must not hide the entries that arrive there. So the old target is first moved
+        // to the name of a conflict copy, which only materializes if another device has changed something in it.
         if replaced.is_some() || self.changes().range(path::range_of(&target)).next().is_some() {
-            let aside = self.free_conflict_name(&step)?;
+            let aside = self.free_conflict_name(&staged_move)?;
             moves.push(self.folder_move(target.clone(), aside)?);
         }
-        moves.push(step);
+        moves.push(staged_move);
         Arc::make_mut(&mut draft).metadata.attributes.ctime_ns = self.now_ns;
         puts.push(Put::of(source, Some(draft.version), Some(draft)));
 
@@ -120,10 +125,10 @@ impl View {
         Ok(FolderMove { source, target, moves_stored, time_ms: self.now_ms(), position: 0 })
     }
 
-    fn free_conflict_name(&mut self, step: &FolderMove) -> Result<Bytes, Stop> {
+    fn free_conflict_name(&mut self, staged_move: &FolderMove) -> Result<Bytes, Stop> {
         let mut number = 1;
         loop {
-            let name = step.conflict_name(number);
+            let name = staged_move.conflict_name(number);
             let is_staged = self.changes().range(path::range_of(&name)).next().is_some();
             if !is_staged && self.find(path::parent(&name), path::name(&name))?.is_none() {
                 return Ok(name);

@@ -1,0 +1,227 @@
+//! The *overlay* merges a mount's local changes with the committed base into one ordered map from keys to drafts.
+//!
+//! At each key, a staged change hides the base's entry. So does a *retained* file, the old version of an open database
+//! (see `databases`). Staged folder moves change the keys at which the base's entries appear. The overlay has no
+//! inodes; the `View` adds those.
+
+mod empty_ranges;
+mod moves;
+
+use std::collections::BTreeMap;
+use std::io;
+use std::ops::Bound::{Included, Unbounded};
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+pub(super) use self::empty_ranges::EmptyRanges;
+use self::moves::{AppliedMoves, Stored};
+use super::base::{Base, Nodes, SNAPSHOTS, Stop, after};
+use super::{Found, stat};
+use crate::vault::entry::{Entry, Kind};
+use crate::vault::path;
+use crate::vault::tree::Detail;
+use crate::volume::staging::{Change, Draft, Origin, Put, Staging, Version};
+
+/// The name of the folder of snapshots. A file of the vault with this name hides that folder.
+const SNAPSHOTS_NAME: &[u8] = b".snapshots";
+
+/// An entry that a scan has found. A plain listing needs no draft, so a stored entry's is only built on demand.
+#[expect(clippy::large_enum_variant, reason = "it is never stored, and a box would cost what it saves")]
+pub(super) enum Met {
+    Staged(Arc<Draft>),
+    Stored(Origin),
+}
+
+impl Met {
+    pub(super) fn kind(&self) -> Kind {
+        match self {
+            Self::Staged(draft) => draft.kind(),
+            Self::Stored(origin) => origin.entry.kind,
+        }
+    }
+
+    pub(super) fn draft(self) -> Arc<Draft> {
+        match self {
+            Self::Staged(draft) => draft,
+            Self::Stored(origin) => Arc::new(Draft::of(origin)),
+        }
+    }
+}
+
+/// Returns the draft of a folder that has no entry of its own.
+pub(super) fn implied() -> Arc<Draft> {
+    Arc::new(Draft::new(Entry::dir()))
+}
+
+/// The files of a mount, by key.
+pub(in crate::volume) struct Overlay {
+    pub(in crate::volume) base: Arc<Base>,
+    /// `None` in a read-only mount.
+    pub(in crate::volume) staging: Option<Staging>,
+    /// The tree nodes that have been fetched for the running operation.
+    pub(in crate::volume) nodes: Nodes,
+    /// The time of the running operation, in nanoseconds since 1970.
+    pub(in crate::volume) now_ns: i64,
+    /// The members of open databases that hide the base. No member of these groups is staged.
+    pub(super) retained: BTreeMap<Bytes, Put>,
+    pub(super) empty_ranges: EmptyRanges,
+    moves: AppliedMoves,
+}
+
+impl Overlay {
+    pub(super) fn new(base: Base, staging: Option<Staging>) -> Self {
+        let first_move = staging.as_ref().map_or(0, |staging| staging.first_move_missing_in(&base.state));
+        Self {
+            base: Arc::new(base),
+            staging,
+            nodes: Nodes::default(),
+            now_ns: 0,
+            retained: BTreeMap::new(),
+            empty_ranges: EmptyRanges::default(),
+            moves: AppliedMoves::starting_at(first_move),
+        }
+    }
+
+    /// Discards what was derived from the staged changes, because a commit is about to drop some of them.
+    pub(super) fn reset_caches(&mut self) {
+        self.moves = AppliedMoves::default();
+        self.empty_ranges = EmptyRanges::default();
+    }
+
+    pub(in crate::volume) fn changes(&self) -> &BTreeMap<Bytes, Change> {
+        static NONE: BTreeMap<Bytes, Change> = BTreeMap::new();
+        self.staging.as_ref().map_or(&NONE, Staging::changes)
+    }
+
+    pub(super) fn now_ms(&self) -> u64 {
+        self.now_ns.max(0) as u64 / 1_000_000
+    }
+
+    /// Returns the first draft below `folder` whose key is at least `from`.
+    pub(in crate::volume) fn first(&mut self, folder: &[u8], from: Bytes) -> Result<Option<Found>, Stop> {
+        Ok(self.meet(folder, from, Detail::Whole)?.map(|(key, met)| (key, met.draft())))
+    }
+
+    /// Returns the first staged or retained key at or after `from`, with its draft (`None` for a removal).
+    fn first_local(&self, from: &[u8]) -> Option<(&Bytes, Option<&Arc<Draft>>)> {
+        let range = (Included(from), Unbounded);
+        let staged = self.changes().range::<[u8], _>(range).next().map(|(key, change)| (key, change.shown()));
+        let retained = self.retained.range::<[u8], _>(range).next().map(|(key, member)| (key, member.draft.as_ref()));
+        staged.into_iter().chain(retained).min_by_key(|(key, _)| *key)
+    }
+
+    /// Returns the first visible entry below `folder` whose key is at least `start`.
+    pub(super) fn meet(&mut self, folder: &[u8], start: Bytes, detail: Detail) -> Result<Option<(Bytes, Met)>, Stop> {
+        let mut from = start.clone();
+        let met = self.pass_removed(folder, &mut from, detail);
+        self.empty_ranges.insert(start..from);
+        met
+    }
+
+    /// Advances `from` past staged removals, to the next visible entry.
+    fn pass_removed(&mut self, folder: &[u8], from: &mut Bytes, detail: Detail) -> Result<Option<(Bytes, Met)>, Stop> {
+        while from.starts_with(folder) {
+            if let Some(end) = self.empty_ranges.end_of(from) {
+                *from = end.clone();
+                continue;
+            }
+            let staged = self.first_local(from).map(|(key, draft)| (key.clone(), draft.cloned().map(Met::Staged)));
+            let stored = match &staged {
+                Some((key, _)) if key == from => Stored::Nothing,
+                _ => self.seek_stored(from, detail)?,
+            };
+            let (key, met) = match (stored, staged) {
+                (Stored::At(key, _) | Stored::NothingBefore(key), Some(staged)) if staged.0 <= key => staged,
+                (Stored::At(key, origin), _) => (key, Some(Met::Stored(origin))),
+                (Stored::NothingBefore(key), _) => {
+                    *from = key;
+                    continue;
+                }
+                (Stored::Nothing, Some(staged)) => staged,
+                (Stored::Nothing, None) => break,
+            };
+            match met {
+                _ if !key.starts_with(folder) => break,
+                Some(met) => return Ok(Some((key, met))),
+                None => *from = after(&key),
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns the entry that the base stores at exactly this key, ignoring staged moves.
+    pub(in crate::volume) fn stored(&mut self, key: &[u8]) -> Result<Option<Origin>, Stop> {
+        Ok(self.base.seek(&mut self.nodes, key, Detail::Whole)?.filter(|origin| origin.key == key))
+    }
+
+    /// Returns the draft at a key. A folder exists if it has an entry, or contains anything readable.
+    pub(super) fn at(&mut self, key: &Bytes) -> Result<Option<Arc<Draft>>, Stop> {
+        if !key.ends_with(b"/") {
+            return match self.first_local(key) {
+                Some((found, draft)) if found == key => Ok(draft.cloned()),
+                _ => Ok(self.stored_at(key)?.map(|origin| Arc::new(Draft::of(origin)))),
+            };
+        }
+        let mut from = key.clone();
+        loop {
+            match self.first(key, from.clone()) {
+                Ok(Some((found, draft))) if found == key && draft.version == Version::FOLDER => return Ok(Some(draft)),
+                Ok(None) if from != key => return Err(Stop::Lost(None)),
+                Ok(None) if key != SNAPSHOTS => return Ok(None),
+                Ok(_) => return Ok(Some(implied())),
+                Err(Stop::Lost(Some(next))) if next.starts_with(key) => from = next,
+                Err(stop) => return Err(stop),
+            }
+        }
+    }
+
+    /// Whether a draft is staged at a key or, for a folder, below it.
+    pub(super) fn has_staged(&self, key: &Bytes) -> bool {
+        self.staging.as_ref().is_some_and(|staging| staging.shows_any(key))
+    }
+
+    /// Looks up a name in a folder. The result is a file or a subfolder.
+    pub(super) fn find(&mut self, folder: &[u8], name: &[u8]) -> Result<Option<Found>, Stop> {
+        let file = Bytes::from([folder, name].concat());
+        let mut keys = [path::dir_of(&file), file];
+        if !self.has_staged(&keys[0]) {
+            keys.reverse();
+        }
+        let mut lost = None;
+        for key in keys {
+            match self.at(&key) {
+                Ok(Some(draft)) if stat::shown(draft.kind()).is_some() => return Ok(Some((key, draft))),
+                Ok(_) => {}
+                Err(stop @ Stop::Lost(_)) => lost = Some(stop),
+                Err(stop) => return Err(stop),
+            }
+        }
+        if folder.is_empty() && name == SNAPSHOTS_NAME {
+            return Ok(Some((SNAPSHOTS.into(), implied())));
+        }
+        lost.map_or(Ok(None), Err)
+    }
+
+    /// Stages entries that a new base would hide.
+    pub(in crate::volume) fn pin(&mut self, pins: Vec<Put>, now_ms: u64) -> io::Result<()> {
+        if !pins.is_empty() {
+            self.empty_ranges = EmptyRanges::default();
+        }
+        self.staging.as_mut().map_or(Ok(()), |staging| staging.pin(pins, now_ms))
+    }
+
+    /// Replaces the base. The file groups with staged changes must have been pinned.
+    pub(in crate::volume) fn set_base(&mut self, base: Base) {
+        let mut first_move = 0;
+        if let Some(staging) = &mut self.staging {
+            staging.set_base(base.state.encoded_heads());
+            first_move = staging.first_move_missing_in(&base.state);
+        }
+        if base.state.files_id() != self.base.state.files_id() || first_move != self.moves.first {
+            self.moves = AppliedMoves::starting_at(first_move);
+            self.empty_ranges = EmptyRanges::default();
+        }
+        self.base = Arc::new(base);
+    }
+}
