@@ -24,7 +24,7 @@ fn timestamp(ms: u64) -> Timestamp {
 /// Formats milliseconds since 1970 in local time: `2026-12-20 06:43 +01:00`, or `2026-12-20 05:43 UTC`.
 #[must_use]
 pub fn shown(ms: i64) -> String {
-    shown_in(ms, &TimeZone::system())
+    format_in(ms, &TimeZone::system())
 }
 
 /// Formats milliseconds since 1970 in local time, as a folder's name: `2026-12-20_06-43-05`.
@@ -39,7 +39,7 @@ pub fn exact(ms: u64) -> String {
     format!("{:.3}", time.display_with_offset(TimeZone::system().to_offset(time)))
 }
 
-fn shown_in(ms: i64, zone: &TimeZone) -> String {
+fn format_in(ms: i64, zone: &TimeZone) -> String {
     let time = Timestamp::from_millisecond(ms).unwrap_or(if ms < 0 { Timestamp::MIN } else { Timestamp::MAX });
     let form = if zone.to_offset(time).seconds() == 0 { "%Y-%m-%d %H:%M UTC" } else { "%Y-%m-%d %H:%M %:z" };
     ZonedDateTime::new(time, zone.clone()).strftime(form).to_string()
@@ -56,47 +56,49 @@ pub fn parse_end(text: &str) -> Result<u64, String> {
     parse_in(text, &TimeZone::system(), Time::MAX)
 }
 
-fn parse_in(text: &str, here: &TimeZone, usual: Time) -> Result<u64, String> {
+fn parse_in(text: &str, local_zone: &TimeZone, default_time: Time) -> Result<u64, String> {
     let wrong = |why| format!("\"{}\" {why}", excerpt(text));
-    let time = moment(bare(text), here, usual).map_err(wrong)?;
+    let time = parse_timestamp(bare(text), local_zone, default_time).map_err(wrong)?;
     u64::try_from(time.as_millisecond()).map_err(|_| wrong("is before 1970"))
 }
 
-fn moment(text: &str, here: &TimeZone, usual: Time) -> Result<Timestamp, &'static str> {
-    const FORM: &str = "is not a date: write year, month and day, for example 2026-12-24 10:30";
-    const ZONE: &str = "has a time zone that is not known here: write for example 2026-12-24 10:30 +01:00";
+/// Parses a date and time. `local_zone` and `default_time` apply if the text has no zone or no time of day.
+fn parse_timestamp(text: &str, local_zone: &TimeZone, default_time: Time) -> Result<Timestamp, &'static str> {
+    const INVALID_FORMAT: &str = "is not a date: write year, month and day, for example 2026-12-24 10:30";
+    const UNKNOWN_ZONE: &str = "has a time zone that is not known here: write for example 2026-12-24 10:30 +01:00";
     let (standard, abbreviation) = match Pieces::parse(text) {
         Ok(_) => (text.into(), ""),
-        Err(_) => standard(text, usual).ok_or(FORM)?,
+        Err(_) => standard(text, default_time).ok_or(INVALID_FORMAT)?,
     };
-    let pieces = Pieces::parse(&standard).map_err(|_| FORM)?;
+    let pieces = Pieces::parse(&standard).map_err(|_| INVALID_FORMAT)?;
     let zone = match pieces.to_numeric_offset() {
         Some(offset) => TimeZone::fixed(offset),
-        None => pieces.to_time_zone().map_err(|_| ZONE)?.unwrap_or_else(|| here.clone()),
+        None => pieces.to_time_zone().map_err(|_| UNKNOWN_ZONE)?.unwrap_or_else(|| local_zone.clone()),
     };
-    let civil = DateTime::from_parts(pieces.date(), pieces.time().unwrap_or(usual));
+    let civil = DateTime::from_parts(pieces.date(), pieces.time().unwrap_or(default_time));
     if abbreviation.is_empty() {
-        return zone.to_timestamp(civil).map_err(|_| FORM);
+        return zone.to_timestamp(civil).map_err(|_| INVALID_FORMAT);
     }
     // Three zones are called CST, so accept only the local zone's abbreviation.
     let both = [zone.to_ambiguous_timestamp(civil).earlier(), zone.to_ambiguous_timestamp(civil).later()];
     let is_named = |time: &Timestamp| zone.to_offset_info(*time).abbreviation().eq_ignore_ascii_case(abbreviation);
-    both.into_iter().flatten().find(is_named).ok_or(ZONE)
+    both.into_iter().flatten().find(is_named).ok_or(UNKNOWN_ZONE)
 }
 
 /// Rewrites a date in RFC 9557 form, and splits off a trailing zone abbreviation.
-fn standard(text: &str, usual: Time) -> Option<(String, &str)> {
-    const BETWEEN: [char; 6] = ['-', '/', '.', '‐', '‑', '–'];
-    let (year, rest) = leading(text, "");
-    let (month, rest) = leading(rest.strip_prefix(BETWEEN)?, "");
-    let (day, rest) = leading(rest.strip_prefix(BETWEEN)?, "");
-    let (clock, rest) = leading(trimmed(rest.strip_prefix(['T', 't', '_', ',']).unwrap_or(rest)), ":.,");
-    let (clock, zone) = if clock.is_empty() { (usual.to_string(), rest) } else { of_24_hours(clock, trimmed(rest))? };
+fn standard(text: &str, default_time: Time) -> Option<(String, &str)> {
+    const SEPARATORS: [char; 6] = ['-', '/', '.', '‐', '‑', '–'];
+    let (year, rest) = split_digits(text, "");
+    let (month, rest) = split_digits(rest.strip_prefix(SEPARATORS)?, "");
+    let (day, rest) = split_digits(rest.strip_prefix(SEPARATORS)?, "");
+    let (clock, rest) = split_digits(trimmed(rest.strip_prefix(['T', 't', '_', ',']).unwrap_or(rest)), ":.,");
+    let (clock, zone) =
+        if clock.is_empty() { (default_time.to_string(), rest) } else { to_24_hours(clock, trimmed(rest))? };
     let from_utc = ["UTC", "utc", "GMT", "gmt", "Z", "z"].iter().find_map(|name| zone.strip_prefix(name));
     let (zone, abbreviation) = match trimmed(from_utc.unwrap_or(zone)) {
         "" if from_utc.is_some() => ("Z".into(), ""),
         offset if offset.starts_with(['+', '-']) => {
-            let (hours, rest) = leading(&offset[1..], "");
+            let (hours, rest) = split_digits(&offset[1..], "");
             // Some programs print the zone's name after its offset.
             let minutes = rest.trim_end_matches(|letter: char| letter.is_ascii_uppercase() || is_blank(letter));
             (format!("{}{:0>2}{minutes}", &offset[..1], Some(hours).filter(|hours| !hours.is_empty())?), "")
@@ -108,13 +110,13 @@ fn standard(text: &str, usual: Time) -> Option<(String, &str)> {
     (year.len() == 4).then(|| (format!("{year}-{month:0>2}-{day:0>2}T{clock}{zone}"), abbreviation))
 }
 
-/// Parses `03:00`, `3.30`, `3:30 pm` or `3am` to hour and minute. A bare number is ambiguous and refused.
+/// Parses `03:00`, `3.30`, `3:30 pm` or `3am` to hour and minute. A bare number is ambiguous and is rejected.
 pub fn time_of_day(text: &str) -> Result<(u8, u8), String> {
     let read = || {
-        let (clock, half) = leading(bare(text), ":.");
-        let (clock, "") = of_24_hours(clock, trimmed(half))? else { return None };
+        let (clock, meridiem) = split_digits(bare(text), ":.");
+        let (clock, "") = to_24_hours(clock, trimmed(meridiem))? else { return None };
         let (hour, minute) = match clock.split([':', '.']).collect::<Vec<_>>()[..] {
-            [hour] if !half.is_empty() => (hour, "0"),
+            [hour] if !meridiem.is_empty() => (hour, "0"),
             [hour, minute] | [hour, minute, "00"] if minute.len() == 2 || clock.contains(':') => (hour, minute),
             _ => return None,
         };
@@ -124,10 +126,10 @@ pub fn time_of_day(text: &str) -> Result<(u8, u8), String> {
 }
 
 /// Converts a time to 24-hour form, and returns the text after its `am` or `pm`.
-fn of_24_hours<'a>(clock: &str, rest: &'a str) -> Option<(String, &'a str)> {
-    let (hour, minutes) = leading(clock, "");
-    let (half, behind) = rest.split_once(is_blank).unwrap_or((rest, ""));
-    let (hour, rest) = match (hour.parse::<u8>().ok()?, half.to_lowercase().replace('.', "").as_str()) {
+fn to_24_hours<'a>(clock: &str, rest: &'a str) -> Option<(String, &'a str)> {
+    let (hour, minutes) = split_digits(clock, "");
+    let (meridiem, behind) = rest.split_once(is_blank).unwrap_or((rest, ""));
+    let (hour, rest) = match (hour.parse::<u8>().ok()?, meridiem.to_lowercase().replace('.', "").as_str()) {
         (hour @ 1..=12, "am") => (hour % 12, behind),
         (hour @ 1..=12, "pm") => (hour % 12 + 12, behind),
         (hour, _) => (hour, rest),
@@ -135,8 +137,8 @@ fn of_24_hours<'a>(clock: &str, rest: &'a str) -> Option<(String, &'a str)> {
     Some((format!("{hour:02}{minutes}"), trimmed(rest)))
 }
 
-/// Splits a text after its leading digits and `others`.
-fn leading<'a>(text: &'a str, others: &str) -> (&'a str, &'a str) {
+/// Splits a text after its leading run of digits and of the characters in `others`.
+fn split_digits<'a>(text: &'a str, others: &str) -> (&'a str, &'a str) {
     text.split_at(text.find(|letter: char| !letter.is_ascii_digit() && !others.contains(letter)).unwrap_or(text.len()))
 }
 
@@ -227,10 +229,10 @@ mod tests {
     fn what_is_shown_reads_back_in_the_hour_that_comes_twice() {
         for (name, text) in [("CEST", "2026-10-25 02:30 +02:00"), ("CET", "2026-10-25 02:30 +01:00")] {
             let ms = in_berlin(&format!("2026-10-25 02:30 {name}")).unwrap();
-            assert_eq!((shown_in(ms as i64, &berlin()), parse(text)), (text.into(), Ok(ms)));
+            assert_eq!((format_in(ms as i64, &berlin()), parse(text)), (text.into(), Ok(ms)));
             assert_eq!(parse(&shown(ms as i64)), Ok(ms));
         }
-        assert_eq!(shown_in(-60_000, &TimeZone::UTC), "1969-12-31 23:59 UTC");
+        assert_eq!(format_in(-60_000, &TimeZone::UTC), "1969-12-31 23:59 UTC");
         assert!(shown(i64::MAX).starts_with("9999") && shown(i64::MIN).starts_with("-9999"));
     }
 

@@ -1,27 +1,27 @@
-//! The ways in which work on a vault can end, and the number that a process reports for each.
+//! The exit codes of Potluck's commands. Errors and the steps of a scheduled run are also classified by them.
 //!
-//! Code compares the variants and never the numbers, because two variants share one.
+//! Compare the variants and never their numbers, because two variants share the number 3.
 
 use std::fmt;
 
 use potluck_proto::verdict::{Answer, Verdict};
 
-/// How a task or a command has ended. A later variant counts as worse.
+/// How a task or a command has ended. The variants are ordered from best to worst.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ExitCode {
-    /// All was done.
+    /// Everything was done.
     Success,
-    /// This machine or this program has failed, or the quota is full.
+    /// This computer or this program has failed, or the quota is full.
     Fault,
-    /// The request is wrong.
+    /// The arguments are invalid.
     Usage,
     /// Some files were left out, and the rest is done.
     LeftOut,
-    /// Something that was named is not there.
+    /// A named file, snapshot or other object does not exist.
     Missing,
-    /// A key, a passphrase, an invite or the admission is wrong.
+    /// A key, a passphrase or an invite is wrong, or the cluster does not admit this device.
     Keys,
-    /// Too few nodes can be reached. A later try may succeed.
+    /// Too few nodes are reachable. A later attempt may succeed.
     Unavailable,
     /// Data is damaged, or the state is older than one seen before.
     Damaged,
@@ -55,7 +55,7 @@ impl ExitCode {
         Self::Interrupted,
     ];
 
-    fn row(self) -> (u8, &'static str) {
+    fn number_and_meaning(self) -> (u8, &'static str) {
         match self {
             Self::Success => (0, "success"),
             Self::Fault => (1, "a fault of this machine or program, or the quota is full"),
@@ -73,31 +73,31 @@ impl ExitCode {
         }
     }
 
-    /// What it stands for, as a part of a sentence.
+    /// Describes the code in a clause.
     pub(crate) fn meaning(self) -> &'static str {
-        self.row().1
+        self.number_and_meaning().1
     }
 
-    /// What a process exits with.
+    /// Returns the number that the process exits with.
     #[must_use]
     pub fn number(self) -> u8 {
-        self.row().0
+        self.number_and_meaning().0
     }
 
-    /// Reads the number of another Potluck process. 3 is taken for the worse of its two meanings, and an unknown
-    /// number for a fault.
+    /// Converts the exit status of another Potluck process. 3 becomes `Missing`, the worse of its two meanings, and an
+    /// unknown number becomes `Fault`.
     #[must_use]
     pub fn of_number(number: u8) -> Self {
         Self::ALL.iter().copied().rfind(|code| code.number() == number).unwrap_or(Self::Fault)
     }
 
-    /// [`Self::LeftOut`] unless the count is 0.
+    /// Returns [`Self::LeftOut`], or `Success` if `files` is 0.
     #[must_use]
     pub fn of_left_out(files: u64) -> Self {
         if files > 0 { Self::LeftOut } else { Self::Success }
     }
 
-    /// What a verdict means for a script.
+    /// Returns the exit code for a verdict on the data's safety.
     #[must_use]
     pub fn of_verdict(verdict: &Verdict) -> Self {
         match verdict.answer {
@@ -108,10 +108,10 @@ impl ExitCode {
         }
     }
 
-    /// A table of all numbers and their meanings, for a help page.
+    /// Returns a table of all numbers and their meanings, for `--help`.
     #[must_use]
     pub fn help() -> String {
-        let lines = Self::ALL.iter().map(|code| format!("\n  {:<5}{}", code.number(), code.row().1));
+        let lines = Self::ALL.iter().map(|code| format!("\n  {:<5}{}", code.number(), code.number_and_meaning().1));
         lines.fold("Exit codes:".into(), |page, line| page + &line)
     }
 }

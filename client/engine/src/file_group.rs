@@ -1,11 +1,12 @@
-//! File groups: sets of files that are valid only together, as they were at one moment.
+//! *File groups* are sets of files that are only valid together, as they were at one point in time.
 //!
 //! There are two kinds: a SQLite database with its journals, and a Git repository (`.git` or a bare `NAME.git`). Mixing
-//! the members of two moments corrupts both kinds, so merging, undoing and restoring treat a group as one unit. This
-//! module is their only definition. It works on a tree's keys, and reads no contents.
+//! members from different times corrupts both, so merging, undoing and restoring treat a group as one unit. This module
+//! is their only definition. It works on keys (paths in the vault's tree), and reads no contents.
 //!
-//! An ordinary folder may be named `NAME.git` too. Treating it as a unit loses nothing, provided that none of its files
-//! is mistaken for a reader trace. So only Git's own transient files count as traces there.
+//! A *reader trace* is a file that merely reading the group creates, such as a lock file. An ordinary folder may also
+//! be named `NAME.git`. Treating it as a unit is harmless unless one of its files is mistaken for a reader trace, so in
+//! such a folder only Git's own transient files count as traces.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +15,7 @@ use bytes::Bytes;
 /// What SQLite appends to a database's name for the write-ahead log, and for the rollback journal.
 pub(crate) const JOURNAL_SUFFIXES: [&str; 2] = ["-wal", "-journal"];
 
-/// The same, and the index of the write-ahead log.
+/// The journals' suffixes, plus that of the write-ahead log's index.
 pub(crate) const COMPANION_SUFFIXES: [&str; 3] = ["-wal", "-journal", WAL_INDEX_SUFFIX];
 
 const WAL_INDEX_SUFFIX: &str = "-shm";
@@ -39,8 +40,8 @@ pub(crate) fn is_repository_name(name: &[u8]) -> bool {
 
 /// Whether a folder is `.git`, or a copy such as `.git (newer)`, which may be the only one with some commits.
 fn is_git_dir_name(name: &[u8]) -> bool {
-    let Some(mark) = name.strip_prefix(REPOSITORY.as_bytes()) else { return false };
-    mark.is_empty() || (mark.starts_with(b" (") && mark.ends_with(b")"))
+    let Some(suffix) = name.strip_prefix(REPOSITORY.as_bytes()) else { return false };
+    suffix.is_empty() || (suffix.starts_with(b" (") && suffix.ends_with(b")"))
 }
 
 /// The group that a key belongs to, judging by its name.
@@ -53,7 +54,7 @@ pub(crate) enum FileGroup {
 }
 
 impl FileGroup {
-    /// Returns `None` for a folder outside a repository. Submodules belong to the outermost repository.
+    /// Returns the group of a key, or `None` for a folder outside a repository. Submodules belong to the outermost one.
     pub(crate) fn of(key: &Bytes) -> Option<Self> {
         if let Some(repository) = Self::repositories_around(key).next() {
             return Some(repository);
@@ -68,7 +69,7 @@ impl FileGroup {
         Some(Self::Database(key.slice(..database.map_or(key.len(), <[u8]>::len))))
     }
 
-    /// The folders in a key that are named like repositories, from the outermost one inwards.
+    /// Returns the folders in a key that are named like repositories, from the outermost one inwards.
     pub(crate) fn repositories_around(key: &Bytes) -> impl Iterator<Item = Self> {
         let mut end = 0;
         key.split_inclusive(|byte| *byte == b'/').filter_map(move |component| {
@@ -83,19 +84,19 @@ impl FileGroup {
         !root.rsplit(|byte| *byte == b'/').nth(1).is_some_and(is_git_dir_name)
     }
 
-    /// The key of the database file or of the repository's folder. Every member's key begins with it.
+    /// Returns the key of the database file or of the repository's folder. Every member's key begins with it.
     pub(crate) fn root(&self) -> &Bytes {
         match self {
             Self::Database(key) | Self::Repository(key) => key,
         }
     }
 
-    /// The key of the member that is named like `member`, in the same kind of group at another `root`.
+    /// Returns the key that `member` would have if the group were moved to `root`.
     pub(crate) fn relocate(&self, member: &[u8], root: &[u8]) -> Bytes {
         [root, member.strip_prefix(&self.root()[..]).unwrap_or_default()].concat().into()
     }
 
-    /// The same kind of group at another root, whatever its name.
+    /// Returns the same kind of group at another root, whatever that root's name is.
     pub(crate) fn at(&self, root: Bytes) -> Self {
         match self {
             Self::Database(_) => Self::Database(root),
@@ -108,7 +109,7 @@ impl FileGroup {
         key.starts_with(self.root()) && Self::of(key).as_ref() == Some(self)
     }
 
-    /// The group's members in a map of keys.
+    /// Returns the entries of `map` whose keys are members of the group.
     pub(crate) fn members_in<'m, V>(&self, map: &'m BTreeMap<Bytes, V>) -> Vec<(&'m Bytes, &'m V)> {
         match self {
             Self::Database(database) => {
@@ -120,19 +121,19 @@ impl FileGroup {
         }
     }
 
-    /// The keys that a database's journals would have. A repository has none.
+    /// Returns the keys that a database's journals would have. A repository has none.
     pub(crate) fn companions(&self) -> impl Iterator<Item = Bytes> {
         let suffixes = if matches!(self, Self::Database(_)) { &COMPANION_SUFFIXES[..] } else { &[] };
         suffixes.iter().map(|suffix| [self.root(), suffix.as_bytes()].concat().into())
     }
 
-    /// Whether the name of this member shows a group. That of a database file alone does not.
+    /// Whether this member's name alone indicates a group. The name of a database file does not.
     pub(crate) fn is_implied_by(&self, member: &[u8]) -> bool {
         matches!(self, Self::Repository(_)) || member != self.root()
     }
 
-    /// Whether the root may have this size. `travel` and `travel-journal` are a group only if the first one can be a
-    /// database. An encrypted database shows no more than its size.
+    /// Whether the root can have this size. `travel` and `travel-journal` are only a group if `travel` can be a
+    /// database. The size is the only sign of that if the database is encrypted.
     pub(crate) fn allows_root_size(&self, size: u64) -> bool {
         matches!(self, Self::Repository(_)) || size.is_multiple_of(SMALLEST_PAGE)
     }
@@ -145,8 +146,7 @@ impl FileGroup {
         !member.ends_with(b"/") && !is_index && !self.is_reader_trace(member, size)
     }
 
-    /// Whether a member of this size is something that mere readers leave behind. Creating, changing or deleting
-    /// such a file does not change the group.
+    /// Whether a member of this size is a reader trace. Creating, changing or deleting one does not change the group.
     pub(crate) fn is_reader_trace(&self, member: &[u8], size: u64) -> bool {
         let rest = member.strip_prefix(&self.root()[..]).unwrap_or_default();
         match self {

@@ -1,12 +1,15 @@
-//! The one place that decides what is wrong with a member's files.
+//! Decides what is wrong with a member's backups. `potluck status`, the web UI and the agent's notifications all use
+//! it.
 //!
-//! `facts` gathers what this computer, the nodes and the vault know. [`Status::problems`], in `rules`, is a pure
-//! function from those facts to a list of [`Problem`]s. The table in `policy` says what each kind of problem does to
-//! the answer, and when it is told. `answer`, `page` and `telling` present the list, and judge nothing.
+//! `facts` gathers what this computer, the nodes and the vault report into a `HealthStatus`. [`Status::problems`], in
+//! `rules`, is a pure function from those facts to a list of [`Problem`]s. The table in `policy` defines how each kind
+//! of problem affects the *answer* to "is the data safe?", and when it triggers a notification. `answer`, `web_ui` and
+//! `notifications` only present that list.
 
 mod answer;
 mod dismissals;
 mod facts;
+mod legacy;
 mod page;
 mod policy;
 mod problem;

@@ -1,4 +1,4 @@
-//! Numbers, times and names as people read them.
+//! Formats sizes, durations, probabilities and file names for messages to the user.
 
 mod gaps;
 
@@ -13,24 +13,24 @@ use unicode_width::{UnicodeWidthChar, UnicodeWidthStr};
 use crate::dates;
 use crate::os::NameBytes;
 
-/// Digits of a snapshot's id that are shown.
+/// The number of digits that are shown of a snapshot's ID.
 const ID_DIGITS: usize = 8;
 
-/// Most columns of a path in a message.
+/// The maximum width of a path in a message, in terminal columns.
 const PATH_COLUMNS: usize = 240;
 
-/// Bytes a second, in powers of 1000 as networks and disks are sold: `120 MB/s`.
+/// Formats a transfer rate, in powers of 1000: `120 MB/s`.
 pub fn speed(bytes: u64, time: Duration) -> String {
     let rate = bytes as f64 / time.as_secs_f64().max(1e-3) / 1e6;
     if rate < 9.95 { format!("{rate:.1} MB/s") } else { format!("{rate:.0} MB/s") }
 }
 
-/// A duration, with the speed if enough bytes moved: `2.1 s, 120 MB/s`, `0.1 s`.
+/// Formats a duration, with the transfer rate if at least 1 MB was moved: `2.1 s, 120 MB/s`, `0.1 s`.
 pub fn pace(bytes: u64, time: Duration) -> String {
     if bytes < 1_000_000 { span(time) } else { format!("{}, {}", span(time), speed(bytes, time)) }
 }
 
-/// A span of time: `0.3 s`, `12 s`, `4 min 05 s`, `3 h 10 min`, `5 d 02 h`.
+/// Formats a duration: `0.3 s`, `12 s`, `4 min 05 s`, `3 h 10 min`, `5 d 02 h`.
 pub fn span(time: Duration) -> String {
     let seconds = time.as_secs();
     match seconds {
@@ -42,7 +42,7 @@ pub fn span(time: Duration) -> String {
     }
 }
 
-/// A probability as a percentage, never rounded up to certainty: `94.3 %`, `99.87 %`, `99.99957 %`.
+/// Formats a probability as a percentage that is never rounded up to 100: `94.3 %`, `99.87 %`, `99.99957 %`.
 pub fn percent(probability: f64) -> String {
     let missing = 1.0 - probability;
     if missing <= 0.0 {
@@ -51,27 +51,27 @@ pub fn percent(probability: f64) -> String {
     // Two digits more than there are nines.
     let digits = (-missing.log10()).floor().clamp(1.0, 10.0) as usize;
     let scale = 10f64.powi(digits as i32);
-    // A product that should be whole may come out a little below.
+    // Floating-point error may leave a whole number slightly too low.
     let floored = ((probability * 100.0 * scale) + 1e-6).floor() / scale;
     format!("{floored:.digits$} %")
 }
 
-/// Several paths in one line.
+/// Formats several vault paths in one line.
 pub fn names(paths: &[bytes::Bytes]) -> String {
     paths.iter().map(|path| name(path)).collect::<Vec<_>>().join(" ")
 }
 
-/// The first digits of a snapshot's id.
+/// Returns the first digits of a snapshot's ID.
 pub fn short(id: &str) -> &str {
     id.get(..ID_DIGITS).unwrap_or(id)
 }
 
-/// `1 file`, `3 files`.
+/// Formats a number with its noun: `1 file`, `3 files`.
 pub fn count(number: u64, noun: &str) -> String {
     if number == 1 { format!("1 {noun}") } else { format!("{number} {noun}s") }
 }
 
-/// How many nodes may be lost: `no node`, `any node`, `any 3 nodes`.
+/// Formats the number of node failures that data tolerates: `no node`, `any node`, `any 3 nodes`.
 pub fn losses(number: usize) -> String {
     match number {
         0 => "no node".into(),
@@ -80,7 +80,7 @@ pub fn losses(number: usize) -> String {
     }
 }
 
-/// What becomes of new data that survives this number of losses.
+/// Describes data that tolerates this number of node failures, as the predicate of a sentence.
 pub fn survival(number: usize) -> String {
     match number {
         0 => "is gone if one of its nodes is lost".into(),
@@ -88,10 +88,14 @@ pub fn survival(number: usize) -> String {
     }
 }
 
-/// As [`survival`], for data that has too many pieces in a `vital` zone, if any.
+/// Like [`survival`], and adds a caveat if the data would not survive the loss of the whole zone `vital`.
 pub fn survival_in_zones(number: usize, vital: Option<&str>) -> String {
-    let but = vital.filter(|_| number > 0).map(|zone| format!(", but not of the whole zone '{}'", zone.escape_debug()));
-    survival(number) + &but.unwrap_or_default()
+    match vital {
+        Some(zone) if number > 0 => {
+            format!("{}, but not of the whole zone '{}'", survival(number), zone.escape_debug())
+        }
+        _ => survival(number),
+    }
 }
 
 /// Formats milliseconds since 1970 in local time.
@@ -99,7 +103,7 @@ pub fn date(ms: u64) -> String {
     dates::shown(i64::try_from(ms).unwrap_or(i64::MAX))
 }
 
-/// Permission bits with the kind in front, as `ls -l` has them.
+/// Formats a file's kind and permission bits as `ls -l` does.
 pub fn mode(kind: char, mode: u32) -> String {
     let mut text = String::from(kind);
     for shift in [6, 3, 0] {
@@ -110,8 +114,8 @@ pub fn mode(kind: char, mode: u32) -> String {
     text
 }
 
-/// Escapes control and direction characters and invalid UTF-8 in a path, so that no name moves the cursor, or turns the
-/// text around it.
+/// Makes a path safe to print. Control characters, bidirectional overrides and invalid UTF-8 are escaped, so that no
+/// name can move the cursor or reorder the text around it.
 pub fn name(path: &[u8]) -> String {
     let mut text = String::new();
     for chunk in path.utf8_chunks() {
@@ -121,17 +125,17 @@ pub fn name(path: &[u8]) -> String {
     text
 }
 
-/// A local path for a message: escaped by [`name`], and shortened in the middle if very long.
+/// Formats a local path for a message: escaped by [`name`], and shortened in the middle if it is very long.
 pub fn path(path: &Path) -> String {
     key(path.as_os_str().as_bytes())
 }
 
-/// The same for a path in the vault.
+/// Like [`path`], for a path in the vault.
 pub fn key(key: &[u8]) -> String {
     within(&name(key), PATH_COLUMNS).into_owned()
 }
 
-/// Bytes as hexadecimal digits, for names that JSON cannot hold.
+/// Formats bytes as hexadecimal digits, for names that JSON cannot hold.
 pub fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
@@ -153,17 +157,17 @@ pub fn within(text: &str, columns: usize) -> Cow<'_, str> {
     format!("{}…{}", &text[..head], &text[text.len() - tail..]).into()
 }
 
-/// A chance to one digit. Below one in a million, causes that no model knows are likelier.
+/// Formats a probability as `about 1 in N`. Below one in a million, causes outside the model dominate.
 #[must_use]
-pub fn chance(part: f64) -> String {
-    if part < 1e-6 {
+pub fn chance(probability: f64) -> String {
+    if probability < 1e-6 {
         return "under 1 in a million".into();
     }
-    if part > 0.5 {
+    if probability > 0.5 {
         return "likely".into();
     }
-    let unit = 10_f64.powf((1.0 / part).log10().floor());
-    format!("about 1 in {}", (1.0 / part / unit).floor() * unit)
+    let unit = 10_f64.powf((1.0 / probability).log10().floor());
+    format!("about 1 in {}", (1.0 / probability / unit).floor() * unit)
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
-//! One thing that a member is told, in the words of both front ends. Neither takes it apart.
+//! A warning or an error for the user, worded for both the terminal and the web UI, so that neither has to parse text.
 //!
-//! The kind and the facts stay with whoever has them: a problem, a notice or an error. That code makes the message.
+//! A `Message` holds only words. The structured data stays in the error or problem that creates it.
 
 mod remedy;
 
@@ -10,39 +10,39 @@ use serde::{Deserialize, Serialize};
 
 pub use self::remedy::{Remedy, RemedyStep};
 
-/// A terminal shows its `text`. The page shows its `plain` sentences, and folds the text away.
+/// A message for the user. A terminal shows `text`. The web UI shows `plain`, with `text` as expandable details.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Message {
-    /// Whole sentences without a command, an id or an error of the system. Empty if only the text is known.
+    /// Full sentences without commands, IDs or system errors. Empty if there is only a technical text.
     pub plain: String,
-    /// All of it. It may be a part of a sentence, as an error is.
+    /// The complete technical text. Like an error's, it may be a clause and not a sentence.
     pub text: String,
-    /// The text says more than the plain sentences.
+    /// Whether `text` has more information than `plain`.
     pub has_details: bool,
     remedy: Option<Box<RemedyStep>>,
 }
 
 impl Message {
-    /// A message with other words for each front end.
+    /// Creates a message with different wording for the web UI and the terminal.
     #[must_use]
     pub fn new(plain: impl Into<String>, text: impl Into<String>) -> Self {
         Self { plain: plain.into(), text: text.into(), has_details: true, remedy: None }
     }
 
-    /// A message whose `text` serves both front ends.
+    /// Creates a message with the same wording for both.
     #[must_use]
     pub fn plain(text: impl fmt::Display) -> Self {
         let text = text.to_string();
         Self { plain: sentence(&text), text, has_details: false, remedy: None }
     }
 
-    /// Prose from a journal, a node or another program. The page never shows that unasked.
+    /// Creates a message from a log, a node or another program. The web UI only shows it as expandable details.
     #[must_use]
     pub fn folded(text: impl Into<String>) -> Self {
         Self::new("", text)
     }
 
-    /// Gives it a button on the page. Its text must say the same for a terminal.
+    /// Adds a button for `remedy` in the web UI. The message's `text` must give the same advice for the terminal.
     #[must_use]
     pub fn offering(self, remedy: &Remedy) -> Self {
         Self { remedy: remedy.step(None).map(Box::new), ..self }
@@ -55,10 +55,10 @@ impl fmt::Display for Message {
     }
 }
 
-/// So a refusal can be a message.
+/// Lets a function return a message as its error.
 impl std::error::Error for Message {}
 
-/// Gives a clause a capital and a full stop. A whole sentence stays as it is, as it may begin with a name.
+/// Capitalizes a clause and adds a full stop. A full sentence is returned unchanged, as it may begin with a name.
 #[must_use]
 pub fn sentence(clause: &str) -> String {
     if clause.is_empty() || clause.ends_with(['.', '?']) {
@@ -67,7 +67,7 @@ pub fn sentence(clause: &str) -> String {
     capital(clause) + "."
 }
 
-/// A text with a capital as its first letter.
+/// Capitalizes the first letter of a text, if it is ASCII.
 #[must_use]
 pub fn capital(text: &str) -> String {
     let mut text = String::from(text);

@@ -1,11 +1,13 @@
-//! The nightly run: what it is to do, when it is due, and what it has done.
+//! Scheduled backups: the logic behind the agent and `potluck run`.
 //!
-//! `schedule` says when a run begins, `profile` what it is to do, and `plan` which steps are due. The front end carries
-//! those out, and `report` writes the outcomes down. Layout of the files: LOCAL-STATE.md, "The agent".
+//! A *profile* is a TOML file that describes a *run*, a sequence of *steps* such as backup, forget and prune.
+//! `schedule` decides when a run begins, and `plan` which of its steps are due. The client executes the steps, and
+//! `report` records their outcomes. LOCAL-STATE.md, "The agent", describes the files.
 
 mod cause;
 mod files;
 mod journal;
+mod legacy;
 mod metrics;
 mod plan;
 mod profile;
@@ -37,13 +39,16 @@ pub(crate) const MINUTE_MS: u64 = 60_000;
 pub(crate) const HOUR_MS: u64 = 60 * MINUTE_MS;
 pub(crate) const DAY_MS: u64 = 24 * HOUR_MS;
 
-/// The folder of the strongest key that needs no passphrase: the vault's own, or else its nightly device's.
+/// Returns the folder of the strongest key that needs no passphrase: the vault's own, or else its nightly device's.
 pub fn unattended(vault: &VaultFolder) -> Result<VaultFolder, SessionError> {
     let needs_passphrase = vault.needs_passphrase()? == Some(true);
-    Ok(vault.nightly_device().filter(|_| needs_passphrase).unwrap_or_else(|| vault.clone()))
+    if needs_passphrase && let Some(nightly) = vault.nightly_device() {
+        return Ok(nightly);
+    }
+    Ok(vault.clone())
 }
 
-/// Whether the vault has no such key.
+/// Whether every key that this computer has for the vault needs a passphrase.
 #[must_use]
 pub fn lacks_key(vault: &VaultFolder) -> bool {
     matches!(unattended(vault).and_then(|key| key.needs_passphrase()), Ok(Some(true)))

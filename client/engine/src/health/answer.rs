@@ -1,4 +1,8 @@
-//! Presents the problems as the answer of `potluck status`, its exit code and its JSON, which the page shows too.
+//! Derives the result of `potluck status` from the problems: the answer to "is the data safe?", the exit code, and the
+//! JSON, which the web UI also uses.
+//!
+//! The nodes give a *verdict* on the stored data. A *concern* is a problem that they cannot see, such as an overdue
+//! backup. Concerns can make the answer worse, but never better.
 
 use potluck_proto::verdict::{Answer, Verdict};
 use serde::{Serialize, Serializer};
@@ -10,26 +14,27 @@ use super::problem::Problem;
 use crate::exit::ExitCode;
 use crate::local::home::VaultFolder;
 
-/// A reason to be careful that the nodes cannot know.
+/// A problem that worsens the answer, but that the nodes' verdict does not cover.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Concern {
     kind: &'static str,
-    /// What is the matter, as a part of a sentence.
+    /// What is wrong, as a clause.
     pub text: String,
     /// What to do, in whole sentences.
     pub advice: String,
 }
 
-/// The worst concern, if it changes the verdict on what is `stored`. A loss makes that No. Otherwise only a Yes
-/// changes: any other answer is worse, or may hide a worse one.
-fn deciding(stored: Answer, problems: &[Problem]) -> Option<usize> {
+/// Returns the index of the worst concern, if it overrides the verdict on the `stored` data. A loss turns any verdict
+/// into No. Other concerns only override a Yes, because any other verdict is worse or may hide something worse.
+fn overriding_concern(stored: Answer, problems: &[Problem]) -> Option<usize> {
     let worst = problems.iter().position(|problem| problem.kind.policy().concern.is_some())?;
     let is_new_loss = problems[worst].effect == Effect::No && stored != Answer::No;
     (is_new_loss || stored == Answer::Yes).then_some(worst)
 }
 
+/// Combines the verdict on the stored data with the concerns.
 fn verdict(stored: Verdict, problems: &[Problem]) -> Verdict {
-    let Some(worst) = deciding(stored.answer, problems).map(|at| &problems[at]) else { return stored };
+    let Some(worst) = overriding_concern(stored.answer, problems).map(|index| &problems[index]) else { return stored };
     let advice = Some(worst.guidance());
     match worst.effect {
         Effect::No => Verdict {
@@ -44,35 +49,36 @@ fn verdict(stored: Verdict, problems: &[Problem]) -> Verdict {
 }
 
 impl Status {
-    /// The reasons to be careful that the nodes cannot know, the worst first.
+    /// Returns the concerns, worst first.
     #[must_use]
     pub fn concerns(&self) -> Vec<Concern> {
-        let concern =
-            |it: Problem| Some(Concern { kind: it.kind.policy().concern?, advice: it.guidance(), text: it.text });
+        let concern = |problem: Problem| {
+            Some(Concern { kind: problem.kind.policy().concern?, advice: problem.guidance(), text: problem.text })
+        };
         self.problems().into_iter().filter_map(concern).collect()
     }
 
-    /// The answer to "is the data safe?", for this computer and this member's vault.
+    /// Returns the answer to "is the data safe?" for this computer and this member's vault.
     #[must_use]
     pub fn answer(&self) -> Verdict {
         verdict(self.answer_on_stored(), &self.problems())
     }
 
-    /// Which of its `problems` [`Status::answer`] names.
+    /// Returns the index of the problem that [`Status::answer`] names.
     #[must_use]
     pub fn leading(&self, problems: &[Problem]) -> Option<usize> {
         let is_on_stored =
-            |it: &Problem| matches!(it.kind, ProblemKind::No | ProblemKind::Careful | ProblemKind::Unknown);
-        deciding(self.answer_on_stored().answer, problems).or_else(|| problems.iter().position(is_on_stored))
+            |problem: &Problem| matches!(problem.kind, ProblemKind::No | ProblemKind::Careful | ProblemKind::Unknown);
+        overriding_concern(self.answer_on_stored().answer, problems).or_else(|| problems.iter().position(is_on_stored))
     }
 
-    /// The worse of [`Status::answer`] and the verdict on the whole cluster. Scripts and the exit code go by this.
+    /// Returns the worse of [`Status::answer`] and the verdict on the whole cluster. The exit code is based on this.
     #[must_use]
     pub fn verdict(&self) -> Verdict {
         verdict(self.verdict_on_stored(), &self.problems())
     }
 
-    /// How a command should end. `failure` is the code of the error, if asking has failed.
+    /// Returns the exit code of `potluck status`. `failure` is the error's code, if gathering the facts has failed.
     #[must_use]
     pub fn exit(&self, failure: Option<ExitCode>) -> ExitCode {
         let verdict = self.verdict();
@@ -83,26 +89,10 @@ impl Status {
             _ => ExitCode::of_verdict(&verdict),
         }
     }
-
-    /// All that waits, for a person or for the cluster.
-    #[must_use]
-    pub fn waiting(&self) -> Vec<String> {
-        let waits = |it: &&Problem| {
-            matches!(
-                it.kind,
-                ProblemKind::NodeDown
-                    | ProblemKind::Room
-                    | ProblemKind::Thinning
-                    | ProblemKind::Sheet
-                    | ProblemKind::Behind
-            )
-        };
-        self.problems().iter().filter(waits).map(Problem::line).chain(self.unfinished_work()).collect()
-    }
 }
 
 impl Guarded {
-    /// The reason to act at once, if the search has found one.
+    /// Returns the concern about theft, if the search has found signs of one.
     #[must_use]
     pub fn concern(&self) -> Option<Concern> {
         Status { guard: Some(self.clone()), ..Status::default() }.concerns().pop()
@@ -119,7 +109,7 @@ impl Serialize for Status {
             "concerns": self.concerns(),
             "gaps": self.computer.as_ref().map(|computer| &computer.gaps),
             "omitted_folders": self.local.omitted_folders,
-            "computer": self.computer.as_ref().map(|it| json!({ "backed_up_ms": it.backed_up_ms, "restores_only": it.restores_only })),
+            "computer": self.computer.as_ref().map(|problem| json!({ "backed_up_ms": problem.backed_up_ms, "restores_only": problem.restores_only })),
             "club": self.club,
             "own_node_absence": self.own_absence,
             "new_machines": self.newcomers,
@@ -140,7 +130,6 @@ impl Serialize for Status {
             "share": self.account(),
             "shares": reports.map(|reports| &reports.shares),
             "odds": reports.map(|reports| reports.odds),
-            "waiting": self.waiting(),
         })
         .serialize(serializer)
     }

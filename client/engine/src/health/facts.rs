@@ -1,6 +1,7 @@
-//! Gathers what is known of a member's files: the nodes' verdict, the backups, the room, and this computer's own notes.
+//! Gathers the facts for a health check: the nodes' verdict, the vault's backups, the free space, and this computer's
+//! local state. `potluck status` and the agent call `HealthStatus::gather`, and `rules` turns the result into problems.
 //!
-//! A part that cannot be found out hides no other. What follows from the facts is for `rules` to say.
+//! A failure to get one part does not hide the others.
 
 mod backups;
 mod club;
@@ -32,7 +33,7 @@ use self::outlook::ClubOutlook;
 pub use self::reports::Reports;
 use self::room_loss::RoomLoss;
 use crate::archive::readable_snapshots;
-use crate::computers::{self, ComputerRecord};
+use crate::computers::ComputerRecord;
 use crate::local::catalog::fault::CatalogFault;
 use crate::local::home::VaultFolder;
 use crate::local::recovery;
@@ -42,58 +43,59 @@ use crate::tasks::housekeeping::Chores;
 use crate::tasks::prune::reclaimable::ReclaimableSpace;
 use crate::tasks::{Observer, TaskError, waiting};
 use crate::volume::conflicts::{NotedConflict, open_conflicts};
-use crate::{human, session};
+use crate::{computers, human, session};
 
-/// How long the vault's state and its list of snapshots may take.
-const READ_DEADLINE: Duration = Duration::from_secs(30);
+/// The timeout for reading the vault's state and its list of snapshots.
+const READ_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The same while absent machines put data at risk, and while they may make it unreadable. The verdict matters most
-/// then, and a read would wait for them.
-const RISK_READ_DEADLINE: Duration = Duration::from_secs(4);
-const OUTAGE_READ_DEADLINE: Duration = Duration::from_secs(2);
+/// The shorter timeouts while nodes that are down put data at risk, and while they may make it unreadable. The verdict
+/// matters most then, and the read would only wait for those nodes.
+const AT_RISK_READ_TIMEOUT: Duration = Duration::from_secs(4);
+const OUTAGE_READ_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long the search for forgotten snapshots may take. It reads a week's commits one after the other.
-const DELETIONS_DEADLINE: Duration = Duration::from_secs(3);
+/// The timeout of the search for forgotten snapshots, which reads a week's commits sequentially.
+const DELETION_SEARCH_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// After a longer read the nodes are asked again, as their verdict may have changed.
-const REPORTS_LAST: Duration = Duration::from_secs(2);
+/// If reading the vault takes longer than this, the nodes are asked again, as their verdict may have changed.
+const MAX_REPORT_AGE: Duration = Duration::from_secs(2);
 
-/// What was found out. Begin with the default, call [`Status::ask`], and add what only this machine knows.
+/// The facts that a health check is based on. Start with `from_local_facts`, fill in what only the caller knows, and
+/// then call `gather`.
 #[derive(Default)]
 pub struct Status {
-    /// `None` if a node asks, which has no vault.
+    /// The vault's folder; `None` if the check is for a node, which has no vault.
     pub vault: Option<VaultFolder>,
-    /// `None` if the cluster cannot be asked.
+    /// The nodes' reports; `None` if the cluster is unreachable.
     pub reports: Option<Reports>,
-    /// `None` if the vault cannot be read.
+    /// The latest backups of all computers; `None` if the vault cannot be read.
     pub backups: Option<Backups>,
     /// This computer's own backups. `None` if the vault cannot be read.
     pub computer: Option<Computer>,
     /// The number of snapshots that were forgotten recently, if that is known.
     pub forgotten: Option<u64>,
-    /// The space that deleted data holds. It is estimated only if less room is left than the vault takes.
+    /// The space that deleted data occupies. It is only estimated if the free space is less than the vault's size.
     pub reclaimable: Option<ReclaimableSpace>,
-    /// `None` until the vault is open.
+    /// The vault's protection against theft; `None` until the vault is open.
     pub guard: Option<Guarded>,
-    /// The profiles that this machine is to run every day.
+    /// The profiles that are scheduled on this computer.
     pub scheduled: Vec<ScheduledBackup>,
-    /// Changes that were made in a mount do not reach the cluster.
+    /// Changes that were made in a mount cannot be uploaded.
     pub is_staging_stuck: bool,
-    /// The agent should run a gateway, and that does not listen.
+    /// The agent should be running a gateway, but the gateway is not listening.
     pub is_gateway_down: bool,
-    /// The agent thins the snapshots out. Set it before asking.
+    /// The agent applies retention to the snapshots. Set this before calling `gather`.
     pub is_thinned: bool,
-    /// How long the search for signs of a thief may take, if no person waits for it. Set it before asking.
+    /// A longer timeout for the search for signs of theft, if no user is waiting. Set this before calling `gather`.
     pub patience: Option<Duration>,
-    /// How the agent's housekeeping stands.
+    /// The state of the agent's maintenance.
     pub chores: Chores,
-    /// What waits on this machine or in this vault. See [`Status::waiting`].
+    /// Descriptions of unfinished work on this computer or in this vault. See [`Status::unfinished_work`].
     pub waits: Vec<String>,
-    /// Why this machine's own node is away. It takes the place of the general advice on absent machines.
+    /// Why this computer's own node is down. It replaces the general advice about nodes that are down.
     pub own_absence: Option<String>,
-    /// The time by which backups are overdue, in milliseconds since 1970.
+    /// The time of the check, in milliseconds since 1970.
     pub now_ms: u64,
-    /// What this computer has noted.
+    /// The facts from the vault's local folder.
     pub local: LocalFacts,
     pub(super) id: Option<VaultId>,
     pub(super) quota: Option<Quota>,
@@ -101,6 +103,7 @@ pub struct Status {
     pub(super) faults: Vec<StateFault>,
     pub(super) catalog_fault: Option<CatalogFault>,
     pub(super) rolled_back: bool,
+    /// Why the printed recovery sheet is out of date.
     pub(super) sheet_doubt: Option<String>,
     pub(super) club: Vec<Member>,
     pub(super) newcomers: Vec<Newcomer>,
@@ -111,41 +114,46 @@ pub struct Status {
 
 /// What is wrong with the vault as a whole.
 pub(super) enum StateFault {
-    /// No member has its newest state.
+    /// No node has the vault's newest state.
     StateLost,
-    /// Acknowledged commits cannot be read, and no absent node may have them.
+    /// Acknowledged commits cannot be read, and no node that is down can have them.
     CommitsLost,
-    /// The same, while an absent node may have them.
+    /// Acknowledged commits cannot be read, but a node that is down may have them.
     CommitsUnread,
-    /// It had something, and has nothing.
+    /// The vault has held data, and is empty now.
     Emptied,
     /// Half of its head replicas or more were lost at once, so nothing is pruned.
     Behind,
-    /// The cluster's operator has ended it.
+    /// The cluster's operator has ended the vault.
     Ended { kept_until_ms: u64 },
 }
 
 impl Status {
-    /// The facts before anybody is asked.
+    /// Creates a status that has only the local facts.
     #[must_use]
     pub fn at_home(local: LocalFacts, now_ms: u64) -> Self {
         let chores = local.journal.as_ref().map(|journal| journal.chores.clone()).unwrap_or_default();
         Self { chores, now_ms, local, ..Self::default() }
     }
 
-    /// Asks the nodes, and reads the session's vault. After an error, all that was found out before it stays.
+    /// Queries the nodes and reads the session's vault. After an error, the facts gathered so far remain.
     pub async fn ask(&mut self, session: &Session, observer: &dyn Observer) -> Result<(), TaskError> {
-        (self.vault, self.now_ms) = (Some(session.folder().clone()), session.now_ms());
+        self.vault = Some(session.folder().clone());
+        self.now_ms = session.now_ms();
         self.faults.extend(session.ended().map(|ended| StateFault::Ended { kept_until_ms: ended.kept_until_ms() }));
         self.local.recovery = recovery::recovery_standing(session.folder());
+
         let (reports, quota) = tokio::join!(Reports::through_vault(observer, session), session.capacity().quota());
-        (self.id, self.quota, self.newcomers) = (Some(session.vault_id()), quota, Newcomer::all(session));
+        self.id = Some(session.vault_id());
+        self.quota = quota;
+        self.newcomers = Newcomer::all(session);
         let Overview { verdict, stripes, .. } = &self.reports.insert(reports?).overview;
         let deadline = match verdict.answer {
-            Answer::Careful if stripes.silent > 0 => RISK_READ_DEADLINE,
-            Answer::No | Answer::Unknown if stripes.silent > 0 && !verdict.counting => OUTAGE_READ_DEADLINE,
-            _ => READ_DEADLINE,
+            Answer::Careful if stripes.silent > 0 => AT_RISK_READ_TIMEOUT,
+            Answer::No | Answer::Unknown if stripes.silent > 0 && !verdict.counting => OUTAGE_READ_TIMEOUT,
+            _ => READ_TIMEOUT,
         };
+
         let begun = Instant::now();
         let read = tokio::time::timeout(deadline, self.read_vault(session, observer));
         let read = waiting(observer, "the vault's newest state", read).await;
@@ -154,28 +162,33 @@ impl Status {
         if let Ok(Ok(state)) = &read {
             let last = self
                 .last_backup()
-                .map(|kept| &kept.snapshot)
+                .map(|listed| &listed.snapshot)
                 .filter(|last| last.complete && !last.is_of_present_files());
-            let heard = session.maintenance().exchange_last_backups(last.map(|last| last.made_ms(self.now_ms)));
+            let last_backups = session.maintenance().exchange_last_backups(last.map(|last| last.made_ms(self.now_ms)));
             let reclaimable = reclaimable_if_short(session, state, self.room());
-            let (heard, reclaimable, ..) = tokio::join!(
-                heard,
+            let (last_backups, reclaimable, ..) = tokio::join!(
+                last_backups,
                 reclaimable,
                 self.find_deletions(session, state),
                 guard.search(session, state, patience)
             );
             self.reclaimable = reclaimable;
-            self.club =
-                self.reports.iter().flat_map(|it| club::members(session, &it.overview, heard.clone())).collect();
+            self.club = self
+                .reports
+                .iter()
+                .flat_map(|item| club::members(session, &item.overview, last_backups.clone()))
+                .collect();
         }
         self.guard = Some(guard);
-        // The nodes may just have told of a revocation.
+
+        // The nodes may just have reported a revocation.
         for job in &mut self.scheduled {
             let other = job.device.filter(|device| *device != session.device());
             job.is_revoked |= other.is_some_and(|device| session.folder().has_revoked(device).unwrap_or(false));
         }
         self.catalog_fault = session.catalog_fault().await;
-        if begun.elapsed() >= REPORTS_LAST {
+
+        if begun.elapsed() >= MAX_REPORT_AGE {
             self.reports = Reports::through_vault(observer, session).await.ok();
         }
         if let Some(reports) = &self.reports {
@@ -188,46 +201,52 @@ impl Status {
         Ok(read.map_err(|_| TaskError::Late(deadline))?.map(drop)?)
     }
 
+    /// Reads the vault's newest state, and derives the facts about its backups and faults.
     async fn read_vault(&mut self, session: &Session, observer: &dyn Observer) -> Result<session::State, SessionError> {
-        let (state, of_night) = tokio::join!(session.state(), session.history().nightly_rollback());
+        let (state, nightly_rollback) = tokio::join!(session.state(), session.history().nightly_rollback());
         let all_answer = self.reports.as_ref().is_some_and(|reports| reports.overview.stripes.silent == 0);
         if all_answer && matches!(state, Err(SessionError::Read(_))) {
-            self.faults
-                .extend(session.history().lost_state().await?.filter(|it| it.away == 0).map(|_| StateFault::StateLost));
+            self.faults.extend(
+                session.history().lost_state().await?.filter(|item| item.away == 0).map(|_| StateFault::StateLost),
+            );
         }
         let mut state = state?;
-        state.rollback = state.rollback.or(of_night);
+        state.rollback = state.rollback.or(nightly_rollback);
         self.rolled_back = state.rollback.is_some();
         self.waits.extend(staleness(&state));
-        self.faults.extend(state.behind.then_some(StateFault::Behind));
+        if state.behind {
+            self.faults.push(StateFault::Behind);
+        }
         if state.lacks_commits() {
             let are_lost = session.maintenance().lost_commits(&state).await?.are_final();
             self.faults.push(if are_lost { StateFault::CommitsLost } else { StateFault::CommitsUnread });
         }
-        let kept = match readable_snapshots(session, &state, observer).await? {
+
+        let listed = match readable_snapshots(session, &state, observer).await? {
             // The strict listing fails if the snapshots are only out of reach.
             none if none.is_empty() => session.snapshots(&state).await?,
-            kept => kept,
+            listed => listed,
         };
-        let backups = Backups::among(&kept, |kept| session.snapshot_list().owns(kept), session.now_ms());
+        let backups = Backups::among(&listed, |listed| session.snapshot_list().owns(listed), session.now_ms());
         self.waits.extend(backups.unfinished());
-        self.waits.extend(
-            backups::time_to_prune(&kept, session.access().guard().epoch > 0)
-                .filter(|_| session.may_remove().is_ok() && !self.is_thinned),
-        );
-        self.computers = computers::list(session, &state, &kept).await?;
+        let prune_advice = backups::time_to_prune(&listed, session.access().guard().epoch > 0);
+        if prune_advice.is_some() && session.may_remove().is_ok() && !self.is_thinned {
+            self.waits.extend(prune_advice);
+        }
+        self.computers = computers::list(session, &state, &listed).await?;
         self.conflicts = open_conflicts(session.folder(), &session.reader(&state)).await;
-        self.computer = Some(Computer::among(session, &state, &kept).await);
+        self.computer = Some(Computer::among(session, &state, &listed).await);
         self.backups = Some(backups);
         Ok(state)
     }
 
+    /// Counts the recently forgotten snapshots, and detects a vault that has been emptied.
     async fn find_deletions(&mut self, session: &Session, state: &session::State) {
         if let Ok(Ok(forgotten)) =
-            tokio::time::timeout(DELETIONS_DEADLINE, session.maintenance().forgotten_recently(state)).await
+            tokio::time::timeout(DELETION_SEARCH_TIMEOUT, session.maintenance().forgotten_recently(state)).await
         {
             // A backup replaces its own incomplete snapshots.
-            self.forgotten = Some(forgotten.iter().filter(|kept| kept.snapshot.complete).count() as u64);
+            self.forgotten = Some(forgotten.iter().filter(|listed| listed.snapshot.complete).count() as u64);
         }
         let is_empty = state.files == 0 && self.last_backup().is_none();
         let has_forgotten = self.forgotten > Some(0);
@@ -238,20 +257,20 @@ impl Status {
             return;
         }
         let was_pruned = state.live_set != Some(Digest::default());
-        let has_held_data = tokio::time::timeout(DELETIONS_DEADLINE, past_data::has_held_data(session));
+        let has_held_data = tokio::time::timeout(DELETION_SEARCH_TIMEOUT, past_data::has_held_data(session));
         if has_forgotten || (was_pruned && has_held_data.await == Ok(true)) {
             self.faults.push(StateFault::Emptied);
         }
     }
 
-    /// The machines that are still being vetted, in a line.
+    /// Returns a line about the new nodes that are not vetted yet, if there are any.
     #[must_use]
     pub fn new_machines(&self) -> Option<String> {
-        let new = Vec::from_iter(self.newcomers.iter().filter(|it| !it.vetted));
+        let new = Vec::from_iter(self.newcomers.iter().filter(|item| !item.vetted));
         (!new.is_empty()).then(|| format!("{}. {}", Newcomer::names(&new), Newcomer::advice(&new)))
     }
 
-    /// [`Status::answer`] without the concerns.
+    /// Returns the nodes' verdict on this vault: [`Status::answer`] without the concerns.
     #[must_use]
     pub fn answer_on_stored(&self) -> Verdict {
         match self.reports.as_ref().and_then(|reports| reports.own.as_ref()) {
@@ -260,7 +279,7 @@ impl Status {
         }
     }
 
-    /// [`Status::verdict`] without the concerns.
+    /// Returns the nodes' verdict on the whole cluster: [`Status::verdict`] without the concerns.
     #[must_use]
     pub fn verdict_on_stored(&self) -> Verdict {
         let mut verdict = self.for_this_member(self.reports.as_ref().map(|reports| &reports.overview.verdict));
@@ -271,7 +290,7 @@ impl Status {
         verdict
     }
 
-    /// The reason of [`Status::answer_on_stored`] in sentences for the page, and what to do.
+    /// Returns the reason for [`Status::answer_on_stored`] and the advice, as worded for the web UI.
     pub(super) fn plain_on_stored(&self) -> (String, Option<&Advice>) {
         match self.reports.as_ref().and_then(|reports| reports.worded.as_ref()).map(|worded| &worded.on_page) {
             None => ("No machine of your club answers. Check this computer's connection.".into(), None),
@@ -282,7 +301,7 @@ impl Status {
         }
     }
 
-    /// The text of [`Status::answer_on_stored`], without a plain Yes before it.
+    /// Returns the text of [`Status::answer_on_stored`], without the leading "Yes" if that is unqualified.
     #[must_use]
     pub fn line_on_stored(&self) -> String {
         let stored = self.answer_on_stored();
@@ -292,21 +311,24 @@ impl Status {
         }
     }
 
+    /// Whether the vault's newest state could not be read.
     fn is_unread(&self) -> bool {
         self.vault.is_some() && (self.backups.is_none() || self.rolled_back)
     }
 
-    /// Adds what a verdict of the nodes means for this vault and this machine.
+    /// Adjusts a verdict of the nodes for this vault and this computer.
     fn for_this_member(&self, verdict: Option<&Verdict>) -> Verdict {
         let why = match verdict.cloned().zip(self.reports.as_ref()) {
             None => "the cluster cannot be asked from here",
-            // Nodes do not miss data that all its holders have lost.
+            // The nodes may not notice the loss of data whose holders are all gone.
             Some((verdict, _)) if verdict.answer == Answer::Yes && self.is_unread() => {
                 "the machines miss nothing, but this vault's newest state cannot be read"
             }
             Some((mut verdict, reports)) => {
                 let is_only_own_away = self.own_absence.is_some() && reports.overview.stripes.silent == 1;
-                verdict.advice.take_if(|_| is_only_own_away && verdict.answer == Answer::Unknown);
+                if is_only_own_away && verdict.answer == Answer::Unknown {
+                    verdict.advice = None;
+                }
                 return verdict;
             }
         };
@@ -314,7 +336,7 @@ impl Status {
         Verdict { answer: Answer::Unknown, text, advice: None, may_fail: None, counting: false }
     }
 
-    /// The part of [`Status::waiting`] that is no problem.
+    /// Describes work that is pending but is not a problem, such as a running repair.
     #[must_use]
     pub fn unfinished_work(&self) -> Vec<String> {
         let overview = self.reports.as_ref().map(|reports| &reports.overview);
@@ -327,17 +349,17 @@ impl Status {
         all
     }
 
-    /// The time by the other machines' clocks, if the last run found this computer's clock wrong.
+    /// Returns the current time. If this computer's clock was found to be wrong, it is the time of the nodes' clocks.
     pub(super) fn true_ms(&self) -> u64 {
         self.chores.true_ms.unwrap_or(self.now_ms)
     }
 
-    /// About how many bytes of files can still be stored.
+    /// Estimates how many bytes of files can still be stored.
     pub(super) fn room(&self) -> Option<u64> {
         Some(self.reports.as_ref()?.room().min(self.room_by_quota().unwrap_or(u64::MAX)))
     }
 
-    /// Whether any node does not answer, or none could be asked.
+    /// Whether any node is down, or the cluster is unreachable.
     #[must_use]
     pub fn may_miss_a_node(&self) -> bool {
         // A computer that has left by force has no agent, and its node is lost on purpose.
@@ -346,37 +368,37 @@ impl Status {
         self.reports.as_ref().is_none_or(|reports| reports.overview.stripes.silent > 0 || is_away(reports))
     }
 
-    /// What this vault's member gives and takes, while shares are on.
+    /// Returns the space that this vault's member contributes and uses, if the cluster enforces shares.
     #[must_use]
     pub fn account(&self) -> Option<&Account> {
         self.reports.as_ref()?.shares.of_vault(&self.id?)
     }
 
-    /// About how many bytes of files the share or quota still allows, if there is one.
+    /// Estimates how many more bytes of files the share or quota allows, if there is one.
     #[must_use]
     pub fn room_by_quota(&self) -> Option<u64> {
         Some(self.quota?.room(self.reports.as_ref()?.scheme))
     }
 
-    /// The labels of the member's machines that publish their addresses on the DHT.
+    /// Returns the labels of the member's nodes that publish their addresses on the DHT.
     pub fn machines_on_dht(&self) -> impl Iterator<Item = &str> {
         self.outlook.on_dht.iter().map(String::as_str)
     }
 
-    /// The time of the newest change that this device has seen. It needs neither a node nor the passphrase.
+    /// Returns the time of the newest commit that this device has seen. It needs neither a node nor the passphrase.
     #[must_use]
     pub fn changed_ms(&self) -> Option<u64> {
         Some(self.vault.as_ref()?.seen().ok()?.committed_ms).filter(|ms| *ms > 0)
     }
 
-    /// The snapshot that "latest" names.
+    /// Returns the snapshot that "latest" refers to.
     #[must_use]
     pub fn last_backup(&self) -> Option<&ListedSnapshot> {
         self.backups.as_ref()?.last.as_ref()
     }
 }
 
-/// The estimate plans a prune, which is worth its cost only when `room` is getting short.
+/// Estimates the reclaimable space. That requires planning a prune, so it is only done when the free space is low.
 async fn reclaimable_if_short(
     session: &Session,
     state: &session::State,
@@ -390,7 +412,7 @@ async fn reclaimable_if_short(
     ReclaimableSpace::estimate(session, state, 0).await
 }
 
-/// The reasons why a state may not be the newest, as messages.
+/// Returns a warning for each reason why a state may not be the vault's newest.
 #[must_use]
 pub fn doubts(state: &session::State) -> Vec<String> {
     let mut doubts = staleness(state);

@@ -1,4 +1,5 @@
-//! What the member's page needs beside the JSON of a status, so that it judges nothing and takes no sentence apart.
+//! The part of the health status that only the web UI needs: the headline and the space gauge. It is computed here so
+//! that the UI's scripts contain no rules and parse no sentences.
 
 use potluck_proto::stripe::Scheme;
 use potluck_proto::verdict::{Answer, Cure, long_mark};
@@ -8,13 +9,13 @@ use super::facts::Status;
 use super::policy::ProblemKind;
 use crate::message::{Remedy, RemedyStep};
 
-/// A status for the page.
+/// The web UI's additions to the JSON of a status.
 #[derive(Debug, Serialize)]
 pub struct PageStatus {
     headline: Headline,
-    under_way: Option<LongWork>,
+    under_way: Option<LongRunningWork>,
     room: Option<FileRoom>,
-    /// The first digits of the ids of the member's machines that are shut out. That ends a step after a theft.
+    /// The short IDs of the member's evicted nodes. The UI uses them to complete a step of its guide after a theft.
     evicted: Vec<String>,
 }
 
@@ -25,66 +26,67 @@ struct Headline {
     reason: String,
     advice: String,
     remedy: Option<RemedyStep>,
-    /// The number of the problem that it names.
+    /// The index of the problem that the headline is about.
     problem: Option<usize>,
 }
 
-/// Work of hours or days that must end before the files are safe. It takes the headline's place while it runs.
+/// Work that takes hours or days, and must end before the files are safe. The UI shows it instead of the headline.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
-enum LongWork {
+enum LongRunningWork {
     FirstBackup,
     Recovery,
 }
 
-/// A member's room, in bytes of files.
+/// A member's used and free space, in bytes of files (without parity).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub struct FileRoom {
-    /// What the backups take, if shares or a quota count that.
+    /// The space that the backups use, if shares or a quota account for it.
     pub used: Option<u64>,
-    /// What is left, whatever the other members do.
+    /// The free space that is guaranteed, whatever the other members do.
     pub sure: u64,
-    /// What is left beyond that, while the others do not need it.
+    /// Further free space, which is only available while the other members do not need it.
     pub borrowed: u64,
 }
 
-/// The bytes of files that so many bytes of shards hold.
+/// Converts bytes of shards to the bytes of files that they hold.
 fn files_in(shards: u64, scheme: Scheme) -> u64 {
     shards / scheme.n() as u64 * scheme.k() as u64
 }
 
 impl Status {
-    /// `None` if the cluster cannot be asked.
+    /// Returns the member's used and free space, or `None` if the cluster is unreachable.
     #[must_use]
     pub fn file_room(&self) -> Option<FileRoom> {
         let left = self.room()?;
         let reports = self.reports.as_ref()?;
         let files = |shards: u64| files_in(shards, reports.scheme);
         let taken = self.quota.map(|quota| quota.used).or(self.account().map(|account| account.taken_bytes));
-        // Data that waits for more spare copies takes less of the disks so far than it will.
+        // Data that still lacks some parity uses less disk space now than it eventually will.
         let used = taken.map(|taken| files(taken).max(self.stored_bytes()));
         let share = self.account().and_then(|account| account.share_bytes);
         let sure = share.map_or(left, |share| files(share).saturating_sub(used.unwrap_or(0)).min(left));
         Some(FileRoom { used, sure, borrowed: left - sure })
     }
 
-    /// The data in the vault's stripes, without parity: the median of what the nodes that count them say.
+    /// Returns the size of the vault's stripes without parity, as the median of the nodes' counts.
     fn stored_bytes(&self) -> u64 {
         let (Some(reports), Some(vault)) = (&self.reports, &self.id) else { return 0 };
         let counts = reports.replies().filter_map(|(_, reply)| reply.count.as_ref());
-        let own = counts.filter_map(|count| count.vaults.iter().find(|it| it.vault == long_mark(vault)));
+        let own = counts.filter_map(|count| count.vaults.iter().find(|item| item.vault == long_mark(vault)));
         let mut sums = Vec::from_iter(own.map(|own| own.sets.iter().map(|set| set.bytes).fold(0, u64::saturating_add)));
         sums.sort_unstable();
         sums.get(sums.len() / 2).copied().unwrap_or(0)
     }
 
-    /// Its numbers of problems count in [`Status::problems`].
+    /// Returns the web UI's additions. The indexes of problems refer to [`Status::problems`].
     #[must_use]
     pub fn for_page(&self) -> PageStatus {
         let headline = self.headline();
+        // Progress must never hide a loss.
+        let under_way = if headline.answer == Answer::No { None } else { self.long_work() };
         PageStatus {
-            // Nothing may hide a loss.
-            under_way: self.long_work().filter(|_| headline.answer != Answer::No),
+            under_way,
             headline,
             room: self.file_room(),
             evicted: self.outlook.evicted.iter().map(|node| node.short()).collect(),
@@ -97,7 +99,8 @@ impl Status {
         let answer = self.answer().answer;
         let concern = leading.map(|at| &problems[at]).filter(|problem| problem.kind.policy().concern.is_some());
         if let Some(concern) = concern {
-            let [reason, advice] = concern.summary.clone();
+            let reason = concern.summary[0].clone();
+            let advice = concern.summary[1].clone();
             return Headline { answer, reason, advice, remedy: concern.step.clone(), problem: leading };
         }
         let (reason, advice) = self.plain_on_stored();
@@ -111,12 +114,13 @@ impl Status {
         Headline { answer, reason, advice, remedy: remedy.step(None), problem: leading }
     }
 
-    fn long_work(&self) -> Option<LongWork> {
+    fn long_work(&self) -> Option<LongRunningWork> {
         if self.local.is_recovering() {
-            return Some(LongWork::Recovery);
+            return Some(LongRunningWork::Recovery);
         }
         let is_unsaved = self.computer.as_ref().is_some_and(|computer| computer.backed_up_ms.is_none());
-        let is_due = self.problems().iter().any(|it| matches!(it.kind, ProblemKind::Unsaved | ProblemKind::Overdue));
-        (is_unsaved && is_due && !self.scheduled.is_empty()).then_some(LongWork::FirstBackup)
+        let is_due =
+            self.problems().iter().any(|item| matches!(item.kind, ProblemKind::Unsaved | ProblemKind::Overdue));
+        (is_unsaved && is_due && !self.scheduled.is_empty()).then_some(LongRunningWork::FirstBackup)
     }
 }

@@ -1,18 +1,19 @@
-//! The table of all kinds of problems. A test holds the table in manual/reference/problems.md to it.
+//! The table of all kinds of problems: how each affects the answer to "is the data safe?", and when and how urgently
+//! the agent sends a notification. A test checks that manual/reference/problems.md matches this table.
 
 use potluck_proto::notice::Urgency;
 use serde::{Deserialize, Serialize};
 
 use crate::nightly::{Cause, DAY_MS, HOUR_MS};
 
-/// A scheduled backup is overdue after this time, as a computer may sleep through one night. The alert
-/// `PotluckBackupOverdue` waits as long.
+/// A scheduled backup is overdue after this time, which allows a computer to sleep through one night. The alert
+/// `PotluckBackupOverdue` uses the same time.
 pub(super) const OVERDUE_MS: u64 = 2 * DAY_MS;
 
-/// A problem that absent machines may explain waits this long for its notice. Until then they only sleep.
+/// The notification delay for a problem that offline nodes may explain. Until then, they are assumed to be asleep.
 pub(super) const ABSENCE_MS: u64 = 4 * DAY_MS;
 
-/// The best answer that "is the data safe?" can have while a problem lasts.
+/// The best possible answer to "is the data safe?" while a problem lasts. `None` leaves the answer unchanged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 #[expect(missing_docs, reason = "all but `None` are named for an answer")]
@@ -23,31 +24,31 @@ pub enum Effect {
     No,
 }
 
-/// What follows from a kind of problem.
+/// How one kind of problem is treated.
 #[derive(Debug, Clone, Copy)]
 pub struct Policy {
     /// The kind's name for scripts.
     pub name: &'static str,
-    /// What it does to the answer.
+    /// How it affects the answer.
     pub effect: Effect,
-    /// For how long it must have been seen before its notice goes out.
+    /// How long it must have lasted before a notification is sent.
     pub wait_ms: u64,
-    /// The time between two notices.
+    /// The interval at which the notification is repeated.
     pub reminder_ms: u64,
-    /// How much its notice may disturb.
+    /// The notification's priority.
     pub urgency: Urgency,
-    /// Whether the ping reports a failure once the wait is over.
+    /// Whether the agent's ping to a monitoring service reports a failure once `wait_ms` has passed.
     pub fails_ping: bool,
-    /// The cause under which it is told.
+    /// The topic of its notification. Problems with the same cause share one notification.
     pub cause: Cause,
-    /// Its name among the `concerns` of a status. The nodes' own verdicts have none, nor has a kind without effect.
+    /// Its name in the `concerns` of a status. The nodes' own verdicts, and kinds without an effect, have none.
     pub concern: Option<&'static str>,
 }
 
 macro_rules! table {
     ($($kind:ident $name:literal $effect:ident $hours:literal $days:literal $urgency:ident $fails_ping:literal
        $cause:ident $concern:expr;)*) => {
-        /// A kind of problem. The worst comes first.
+        /// A kind of problem. The variants are ordered from worst to least serious.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
         #[expect(missing_docs, reason = "manual/reference/problems.md describes them")]
         pub enum ProblemKind {
@@ -55,10 +56,10 @@ macro_rules! table {
         }
 
         impl ProblemKind {
-            /// Every kind, the worst first.
+            /// Every kind, worst first.
             pub const ALL: &[Self] = &[$(Self::$kind,)*];
 
-            /// Its row of the table.
+            /// Returns this kind's row of the table.
             #[must_use]
             pub fn policy(self) -> Policy {
                 match self {
@@ -78,8 +79,9 @@ macro_rules! table {
     };
 }
 
-// The wait is in hours: 1 lets a computer that wakes catch up, 6 lets repair work, and 24 outlasts a day with a wrong
-// clock. The reminder is in days. Each released cause is also the name of a kind, so a released `agent.told` opens.
+// `wait` is in hours: 1 lets a computer catch up after waking, 6 gives repair time to work, and 24 outlasts a day with
+// a wrong clock. `reminder` is in days. Older versions keyed `agent.told` by cause, so each of their causes must also
+// be the name of a kind.
 table! {
 //  kind        name          effect   wait  reminder  urgency  ping   cause     concern
     No          "no"          No       0     7         Urgent   true   No        None;
@@ -149,8 +151,8 @@ table! {
 }
 
 impl ProblemKind {
-    /// A lesser problem may come and go, and is told no more often than its reminder. It does not hold back "all is
-    /// well again".
+    /// Whether this is a minor problem. It may come and go without a new notification before its reminder is due, and
+    /// it does not delay the notification "all is well again".
     pub(super) fn is_lesser(self) -> bool {
         self.policy().effect == Effect::None
             || matches!(self, Self::Full | Self::LeftOut | Self::Stopped | Self::Replaced)

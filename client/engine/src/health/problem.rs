@@ -1,4 +1,5 @@
-//! One thing that is wrong, in plain words, and what to do about it.
+//! A `Problem` is one thing that is wrong, with what to do about it. The rules create problems with the builder methods
+//! here. Each problem is worded three ways: for the terminal, for the web UI, and for a notification.
 
 use serde::{Deserialize, Serialize};
 
@@ -6,55 +7,55 @@ use super::policy::{ABSENCE_MS, Effect, ProblemKind};
 use crate::message::{Remedy, RemedyStep, capital};
 use crate::nightly::Cause;
 
-/// Something that a member should know. Times are milliseconds since 1970.
+/// Something that is wrong, or that a member should know. Times are milliseconds since 1970.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Problem {
-    /// Its row in the table.
+    /// The kind, which selects the policy.
     pub kind: ProblemKind,
     /// The profile, computer, copy or member that it is about. Empty for this computer and its vault.
     pub subject: String,
-    /// When it began. If no fact says that, when it was first seen.
+    /// When it began or, if that is unknown, when it was first seen.
     pub since_ms: u64,
-    /// What is the matter, as a part of a sentence.
+    /// What is wrong, as a clause for the terminal.
     pub text: String,
-    /// What else to know, in whole sentences.
+    /// Further explanation for the terminal, in full sentences.
     pub advice: String,
-    /// What is the matter and what follows, in whole sentences for the page.
+    /// The headline and the advice for the web UI, in full sentences.
     pub(super) summary: [String; 2],
-    /// What dismisses it, if it can be dismissed.
+    /// The token that dismisses it, if it can be dismissed.
     pub(super) dismissal: Option<String>,
     /// What to do.
     #[serde(skip)]
     pub remedy: Remedy,
     #[serde(rename = "remedy")]
     pub(super) step: Option<RemedyStep>,
-    /// The vault that commands must name, as it is not the default one.
+    /// The vault that commands must name, if it is not the default one.
     #[serde(skip)]
     vault: Option<String>,
-    /// What it does to the answer.
+    /// How it affects the answer to "is the data safe?".
     pub effect: Effect,
-    /// The cause of its notice.
+    /// The topic of its notification.
     pub cause: Cause,
-    /// For how long it must have been seen before that notice.
+    /// How long it must have lasted before that notification is sent.
     pub wait_ms: u64,
-    /// Grows with each new event, which is then told at once.
+    /// Increases with each new occurrence, which triggers a new notification. It is 0 for an ongoing condition.
     #[serde(skip)]
     pub(super) event: u64,
-    /// What a notice says instead, because the other words name a file.
+    /// The text for a notification, if the normal text contains a file name. Notifications leave this computer.
     #[serde(skip)]
-    discreet: Option<String>,
+    text_without_paths: Option<String>,
     #[serde(skip)]
     pub(super) witness: Witness,
 }
 
-/// Where the facts behind a problem come from. Only a look that has heard that witness can end the problem.
+/// Where the facts behind a problem come from. Only a check that has reached that source can resolve the problem.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(super) enum Witness {
     Computer,
     Nodes,
     Vault,
-    /// The search for signs of a thief.
+    /// The search of the vault's history for signs of theft.
     History,
 }
 
@@ -76,7 +77,7 @@ impl Problem {
             cause: policy.cause,
             wait_ms: policy.wait_ms,
             event: 0,
-            discreet: None,
+            text_without_paths: None,
             witness,
         }
     }
@@ -101,19 +102,19 @@ impl Problem {
         self
     }
 
-    /// Says on the page what is the matter, in place of the kind's general sentence.
+    /// Sets the web UI's headline, instead of the kind's generic one.
     pub(super) fn plainly(&mut self, sentence: impl Into<String>) -> &mut Self {
         self.summary[0] = sentence.into();
         self
     }
 
-    /// The same for what follows.
+    /// Sets the web UI's advice, instead of the kind's generic one.
     pub(super) fn then(&mut self, sentences: impl Into<String>) -> &mut Self {
         self.summary[1] = sentences.into();
         self
     }
 
-    /// Gives the remedy that was offered a label for this reader.
+    /// Replaces the label of the remedy that has been offered.
     pub(super) fn labelled(&mut self, label: impl Into<String>) -> &mut Self {
         if let Some(step) = &mut self.step {
             step.label = label.into();
@@ -127,11 +128,13 @@ impl Problem {
         self
     }
 
+    /// Sets the text for notifications, which must not contain a file name.
     pub(super) fn discreetly(&mut self, sentences: impl Into<String>) -> &mut Self {
-        self.discreet = Some(sentences.into());
+        self.text_without_paths = Some(sentences.into());
         self
     }
 
+    /// Lengthens the notification delay if nodes are down, since they may only be asleep.
     pub(super) fn by_absence(&mut self, are_some_away: bool) -> &mut Self {
         if are_some_away {
             self.wait_ms = ABSENCE_MS;
@@ -139,40 +142,43 @@ impl Problem {
         self
     }
 
-    /// The advice, and the remedy as a command to type.
+    /// Returns the advice, followed by the remedy as a command.
     #[must_use]
     pub fn guidance(&self) -> String {
         let command = self.step.as_ref().map(|step| format!("{}: '{}'.", step.label, step.line));
         format!("{} {}", self.advice, command.unwrap_or_default()).trim().into()
     }
 
-    /// The name of its remedy, that remedy's label, and the words of its command after `potluck`.
+    /// Returns the remedy's action name, its label, and its command's arguments after `potluck`.
     #[must_use]
     pub fn command(&self) -> Option<(&str, &str, &[String])> {
         self.step.as_ref().map(|step| (&step.action[..], &step.label[..], &step.command[..]))
     }
 
-    /// All of it, for a terminal.
+    /// Returns the full text for a terminal.
     #[must_use]
     pub fn line(&self) -> String {
         format!("{}. {}", self.text, self.guidance()).trim_end().into()
     }
 
-    /// What is the matter and what follows, for the page.
+    /// Returns the headline and the advice for the web UI.
     #[must_use]
     pub fn plain(&self) -> String {
         self.summary.join(" ").trim_end().into()
     }
 
-    /// What is the matter, in plain sentences, and the remedy as a command to type.
+    /// Returns the web UI's headline, followed by the remedy as a command.
     #[must_use]
     pub fn short_line(&self) -> String {
         let command = self.step.as_ref().map(|step| format!(" {}: '{}'.", step.label, step.line));
         self.summary[0].clone() + &command.unwrap_or_default()
     }
 
-    /// All of it in whole sentences that name no file.
+    /// Returns the text for a notification: full sentences without any file name.
     pub(super) fn notice(&self) -> String {
-        capital(&self.discreet.as_ref().map_or_else(|| self.line(), |it| format!("{it} 'potluck open' says more.")))
+        match &self.text_without_paths {
+            Some(text) => capital(&format!("{text} 'potluck open' says more.")),
+            None => capital(&self.line()),
+        }
     }
 }

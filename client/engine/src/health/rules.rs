@@ -1,4 +1,6 @@
-//! Turns facts into problems. Nothing here reads a file, asks a node or looks at a clock.
+//! The health rules, which turn facts into problems. Each rule is a pure function that adds to a `ProblemList`: it
+//! reads no file, no network and no clock. To add a problem, add its kind to `policy` and `summary`, and a rule to
+//! `RULES`.
 
 mod backups;
 mod club;
@@ -19,8 +21,8 @@ use crate::nightly::DAY_MS;
 
 type Rule = fn(&Status, &mut ProblemList<'_>);
 
-/// Each rule, with the witness whose facts it reads.
-const RULES: [(Witness, Rule); 24] = [
+/// The rules in the order in which they run, each with the source of the facts that it reads.
+const RULES: [(Witness, Rule); 26] = [
     (Witness::Computer, backups::scheduled),
     (Witness::Computer, backups::gaps),
     (Witness::Computer, backups::remarks),
@@ -39,6 +41,8 @@ const RULES: [(Witness, Rule); 24] = [
     (Witness::Vault, backups::new_folders),
     (Witness::Vault, backups::conflicts),
     (Witness::Vault, reminders::club),
+    (Witness::Vault, club::redundancy),
+    (Witness::Vault, club::own_disks),
     (Witness::Vault, club::machines),
     (Witness::Vault, club::thefts),
     (Witness::Vault, club::absences),
@@ -48,7 +52,7 @@ const RULES: [(Witness, Rule); 24] = [
 ];
 
 impl Status {
-    /// All that is wrong, the worst first.
+    /// Returns all problems, worst first.
     #[must_use]
     pub fn problems(&self) -> Vec<Problem> {
         let mut list = ProblemList { facts: self, witness: Witness::Computer, problems: Vec::new() };
@@ -56,11 +60,12 @@ impl Status {
             list.witness = witness;
             rule(self, &mut list);
         }
-        // A replaced computer makes no backups and soon has no key, and that is no fault. Only the vault still matters.
+
+        // A replaced computer is expected to make no backups and to lose its key. Only the vault's problems remain.
         if let Some(retired) = &self.local.lineage.retired {
             let is_of_vault = |kind| kind <= ProblemKind::Emptied && kind != ProblemKind::Unknown;
-            // The successor gets an altered file as it is, and cannot tell.
-            list.problems.retain(|it| is_of_vault(it.kind) || it.kind == ProblemKind::Altered);
+            // The new computer receives an altered file as it is, and cannot detect the alteration.
+            list.problems.retain(|problem| is_of_vault(problem.kind) || problem.kind == ProblemKind::Altered);
             list.witness = Witness::Computer;
             list.add(ProblemKind::Replaced, format!("{:?} has replaced this computer", retired.successor))
                 .plainly(format!("{} has replaced this computer.", human::name(retired.successor.as_bytes())))
@@ -68,9 +73,13 @@ impl Status {
                 .advise("What you change here is not backed up. If this computer gives space, let the new one give space first.")
                 .offer(Remedy::Leave);
         }
-        let is_a_choice = |problem: &&mut Problem| matches!(problem.remedy, Remedy::ChooseScheme { .. });
-        for problem in list.problems.iter_mut().filter(is_a_choice).filter(|_| self.outlook.governs) {
-            problem.labelled("Choose safety or room");
+
+        if self.outlook.governs {
+            for problem in &mut list.problems {
+                if matches!(problem.remedy, Remedy::ChooseScheme { .. }) {
+                    problem.labelled("Choose safety or room");
+                }
+            }
         }
         self.local.dismissals.apply(&mut list.problems, self.now_ms);
         list.problems.sort_by_key(|problem| problem.kind);
@@ -78,9 +87,10 @@ impl Status {
     }
 }
 
+/// The problems that the rules have found so far.
 struct ProblemList<'a> {
     facts: &'a Status,
-    /// That of the rule which runs.
+    /// The fact source of the running rule.
     witness: Witness,
     problems: Vec<Problem>,
 }
@@ -99,13 +109,12 @@ impl ProblemList<'_> {
     }
 }
 
-/// A time of days, for the page.
+/// Formats a duration as whole days, for the web UI.
 fn days(ms: u64) -> String {
     human::count(ms / DAY_MS, "day")
 }
 
-/// The one rule for "overdue": the time since `last_ms` in words, if a backup should have followed. Some backups get
-/// `grace_ms` more.
+/// Returns the formatted time since `last_ms` if a backup is overdue, which is after `OVERDUE_MS` plus `grace_ms`.
 fn overdue(last_ms: u64, grace_ms: u64, now_ms: u64) -> Option<String> {
     let age = now_ms.saturating_sub(last_ms);
     (age > OVERDUE_MS + grace_ms).then(|| human::span(Duration::from_millis(age)))

@@ -1,10 +1,10 @@
-//! Each kind of problem in two plain sentences, for a member who has no terminal. A rule that knows names or figures
-//! puts its own sentences in their place.
+//! The web UI's default wording for each kind of problem, in non-technical language. A rule that has names or figures
+//! replaces these sentences with its own.
 
 use super::policy::ProblemKind;
 
 impl ProblemKind {
-    /// What is the matter, and what follows.
+    /// Returns the headline and the advice.
     #[rustfmt::skip]
     pub(super) fn summary(self) -> [&'static str; 2] {
         match self {

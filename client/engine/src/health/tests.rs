@@ -1,4 +1,4 @@
-//! Walks every kind of problem from its facts to the answer, the page's JSON, a notice, the ping and the metrics.
+//! Follows every kind of problem from its facts to the answer, the web UI's JSON, a notification, the ping and metrics.
 
 mod wording;
 mod year;
@@ -30,7 +30,7 @@ use crate::tasks::deletions::LargeDeletion;
 const NOW: u64 = 20_000 * DAY_MS;
 const LAST_WEEK: u64 = NOW - 5 * DAY_MS;
 
-/// Of members and machines. It has a space, looks like an id, and would turn the text around.
+/// A name for members and nodes. It has a space, looks like an ID, and contains a right-to-left override.
 const NAME: &str = "Wedding 20240714\u{202e}";
 
 fn shown() -> String {
@@ -46,7 +46,7 @@ fn record(succeeded_ms: u64, why: Option<&str>) -> Record {
     Record { profile: "/secret.toml".into(), since_ms: 1, succeeded_ms: Some(succeeded_ms), failure }
 }
 
-/// Every witness is heard, and nothing is wrong.
+/// Returns a status in which every fact source has answered, and nothing is wrong.
 fn healthy() -> Status {
     let table = MemberTable::new(ClusterId([1; 32]));
     let mut reports = Reports::new(&table, &table.ring(), Vec::new(), Scheme::new(1, 1).unwrap(), None);
@@ -187,18 +187,18 @@ fn troubled(kind: Kind) -> Status {
     facts
 }
 
-fn look(told: &mut Told, facts: &Status, hours: u64) -> Vec<Letter> {
-    told.judge(Findings::of(facts), &[Channel::Mail], "desk", NOW + hours * HOUR_MS);
-    std::mem::take(&mut told.outbox)
+fn check(state: &mut Told, facts: &Status, hours: u64) -> Vec<Letter> {
+    state.judge(Findings::of(facts), &[Channel::Mail], "desk", NOW + hours * HOUR_MS);
+    std::mem::take(&mut state.outbox)
 }
 
 fn causes(letters: Vec<Letter>) -> Vec<String> {
     letters.into_iter().map(|letter| letter.notice.cause).collect()
 }
 
-fn metrics(told: &Told) -> String {
+fn metrics(state: &Told) -> String {
     let mut gauges = Gauges::new("", label("vault", "v"));
-    told.add_metrics(&mut gauges);
+    state.add_metrics(&mut gauges);
     gauges.into_text()
 }
 
@@ -215,27 +215,27 @@ fn every_kind_reaches_status_page_notices_ping_and_metrics_and_leaves_them_again
         assert_eq!(shown["problems"][0]["kind"], policy.name);
         assert_eq!(shown["concerns"][0]["kind"], json!(policy.concern));
 
-        // A failure is told at once, and its being overdue with it.
+        // A failure is reported immediately, together with the fact that the backup is overdue.
         let wait = if kind == Kind::Failing { 0 } else { policy.wait_ms / HOUR_MS };
-        let mut told = Told::default();
-        assert!((0..wait).all(|hours| look(&mut told, &facts, hours).is_empty()));
-        let [letter] = &look(&mut told, &facts, wait)[..] else { panic!("not one notice") };
+        let mut state = Told::default();
+        assert!((0..wait).all(|hours| check(&mut state, &facts, hours).is_empty()));
+        let [letter] = &check(&mut state, &facts, wait)[..] else { panic!("not one notice") };
         assert_eq!(letter.notice.cause, policy.cause.words().0);
         assert_eq!(letter.urgency, Some(policy.urgency));
         assert!(!letter.notice.text.contains("secret"), "{letter:?}");
-        assert_eq!(told.fails_ping(), policy.fails_ping);
-        assert!(metrics(&told).contains(&format!("kind=\"{}\"}} 1", policy.name)));
-        assert!(metrics(&told).contains(&format!("cause=\"{}\"}} 1", letter.notice.cause)));
+        assert_eq!(state.fails_ping(), policy.fails_ping);
+        assert!(metrics(&state).contains(&format!("kind=\"{}\"}} 1", policy.name)));
+        assert!(metrics(&state).contains(&format!("cause=\"{}\"}} 1", letter.notice.cause)));
 
         let reminder = wait + policy.reminder_ms / HOUR_MS;
-        assert!(look(&mut told, &facts, reminder - 1).is_empty());
+        assert!(check(&mut state, &facts, reminder - 1).is_empty());
         facts.chores.true_ms = facts.chores.true_ms.map(|ms| ms + policy.reminder_ms);
-        assert_eq!(look(&mut told, &facts, reminder).len(), 1);
+        assert_eq!(check(&mut state, &facts, reminder).len(), 1);
         assert_eq!(
-            causes(look(&mut told, &healthy(), reminder)),
+            causes(check(&mut state, &healthy(), reminder)),
             Vec::from_iter((!kind.is_lesser()).then_some("well"))
         );
-        assert!(!told.fails_ping() && !metrics(&told).contains("} 1"));
+        assert!(!state.fails_ping() && !metrics(&state).contains("} 1"));
     }
 }
 
@@ -274,7 +274,7 @@ fn an_absence_is_a_question_after_a_week_or_after_a_day_that_blocks_backups() {
 }
 
 #[test]
-fn a_newly_selected_folder_without_a_backup_is_no_yes_and_no_notice_names_it() {
+fn a_new_folder_without_a_backup_prevents_a_yes_and_is_not_named_in_notifications() {
     let mut facts = healthy();
     facts.computer.as_mut().unwrap().unsaved_folders.push("/secret".into());
     assert_eq!(facts.answer().text, "Careful: the newly selected folder has no backup yet: /secret.");
@@ -292,23 +292,23 @@ fn a_problem_improves_no_answer() {
 }
 
 #[test]
-fn a_second_problem_of_one_cause_is_told_too() {
-    let mut told = Told::default();
+fn a_second_problem_of_one_cause_is_also_reported() {
+    let mut state = Told::default();
     let mut facts = troubled(Kind::Upkeep);
-    look(&mut told, &facts, 0);
+    check(&mut state, &facts, 0);
     facts.chores.damaged = Some(1);
-    assert!(look(&mut told, &facts, 1)[0].notice.text.contains("damaged"));
+    assert!(check(&mut state, &facts, 1)[0].notice.text.contains("damaged"));
 }
 
 #[test]
-fn what_a_released_agent_has_told_is_neither_repeated_nor_ended_unasked() {
+fn an_older_agents_notification_is_not_repeated_and_only_a_survey_resolves_it() {
     let open = json!({ "no": { "text": "No.", "seen_ms": NOW, "lasted_ms": 0, "is_ripe": true } });
-    let mut told: Told = read(json!({ "open": open, "last": { "no": [NOW, 0] }, "owes_relief": true }));
+    let mut state: Told = read(json!({ "open": open, "last": { "no": [NOW, 0] }, "owes_relief": true }));
     let unasked = Status::at_home(LocalFacts::default(), NOW);
     for facts in [&unasked, &troubled(Kind::No), &unasked] {
-        assert!(look(&mut told, facts, 1).is_empty());
+        assert!(check(&mut state, facts, 1).is_empty());
     }
-    assert_eq!(causes(look(&mut told, &healthy(), 2)), ["well"]);
+    assert_eq!(causes(check(&mut state, &healthy(), 2)), ["well"]);
 }
 
 #[test]
@@ -323,7 +323,7 @@ fn a_backup_is_overdue_after_two_days_and_is_named_once() {
 }
 
 #[test]
-fn a_newer_version_is_told_once_two_members_run_it() {
+fn a_newer_version_is_reported_once_two_nodes_run_it() {
     let text = |members: &[&str]| {
         let mut facts = healthy();
         facts.local.members_versions = members.iter().map(|it| format!("potluck {it}")).collect();
@@ -349,12 +349,12 @@ fn a_name_stays_text_in_a_command() {
 
 #[test]
 fn a_clock_that_jumps_there_and_back_brings_no_reminder() {
-    let mut told = Told::default();
+    let mut state = Told::default();
     let mut facts = troubled(Kind::Shrunk);
-    assert_eq!(causes(look(&mut told, &facts, 0)), ["shrunk"]);
+    assert_eq!(causes(check(&mut state, &facts, 0)), ["shrunk"]);
     for (true_ms, hours) in [(Some(NOW + HOUR_MS), 2400), (None, 2)] {
         facts.chores.true_ms = true_ms;
-        assert!(!causes(look(&mut told, &facts, hours)).contains(&"shrunk".into()));
+        assert!(!causes(check(&mut state, &facts, hours)).contains(&"shrunk".into()));
     }
 }
 

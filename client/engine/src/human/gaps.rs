@@ -1,9 +1,9 @@
-//! A backup's gaps in words.
+//! Describes a backup's *gaps*, the files that it lacks or could not store properly, for messages to the user.
 
 use crate::vault::gaps::{Gap, GapKind, Gaps};
 
 impl GapKind {
-    /// Its name for scripts, what it counts, and the cause as a part of a sentence.
+    /// Returns the name for scripts, the noun that is counted, and a clause about the cause.
     fn words(self) -> (&'static str, &'static str, &'static str) {
         match self {
             Self::Disk => ("disk", "folder", "missing or on an absent disk"),
@@ -29,13 +29,13 @@ impl GapKind {
         }
     }
 
-    /// Its name for scripts.
+    /// Returns the name that JSON output and metrics use.
     #[must_use]
     pub fn name(self) -> &'static str {
         self.words().0
     }
 
-    /// For example "3 files only in a cloud". It names no file.
+    /// Describes `count` gaps of this kind without naming a file, for example "3 files only in a cloud".
     fn text(self, count: u64, bytes: u64) -> String {
         let (_, noun, cause) = self.words();
         let size = if bytes > 0 { format!(" ({})", super::size(bytes)) } else { String::new() };
@@ -44,7 +44,7 @@ impl GapKind {
 }
 
 impl Gap {
-    /// The cause, and what the backup has instead. It does not name the path.
+    /// Describes the gap's cause, and what the backup contains instead. It does not name the path.
     #[must_use]
     pub fn text(&self) -> String {
         let instead = match (self.kind, self.stand_ins) {
@@ -65,7 +65,7 @@ impl Gap {
 }
 
 impl Gaps {
-    /// The open gaps of the `wanted` kinds as a part of a sentence that names no file; `None` if there are none.
+    /// Summarizes the unaccepted gaps of the `wanted` kinds in a clause without file names; `None` if there are none.
     pub fn text(&self, wanted: impl Fn(GapKind) -> bool) -> Option<String> {
         let totals = self.totals().into_iter().filter(|(kind, _)| wanted(*kind));
         totals.map(|(kind, (count, bytes))| kind.text(count, bytes)).reduce(|all, text| format!("{all}, and {text}"))

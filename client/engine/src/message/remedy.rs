@@ -1,4 +1,5 @@
-//! What a member can do, and how each front end shows it.
+//! The actions that problems and messages can suggest to the user. The terminal shows a *remedy* as a command to type,
+//! and the web UI shows it as a button.
 
 use std::path::PathBuf;
 
@@ -8,11 +9,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::{dates, human};
 
-/// What a member can do about a problem. The terminal shows it as a command, and the page as a button.
+/// An action that resolves a problem, or helps to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[expect(missing_docs, reason = "their labels describe them")]
 pub enum Remedy {
-    /// No command can do it, as with plugging a disk in. The advice says what to do.
+    /// No command can help, as when a disk must be plugged in. The advice says what to do.
     ByHand,
     BackUp {
         nightly: PathBuf,
@@ -69,24 +70,25 @@ pub enum Remedy {
     CheckData,
     StartNode,
     SetAddress,
-    /// Say whether this machine publishes its address on the DHT.
+    /// Decide whether this node publishes its address on the DHT.
     ChooseDht,
     FindDeleted,
 }
 
-/// A remedy as a front end shows it.
+/// A remedy, rendered for the terminal and the web UI.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RemedyStep {
+    /// The identifier by which the web UI selects the button's action.
     pub(crate) action: String,
     pub(crate) label: String,
-    /// The words after `potluck`.
+    /// The arguments after `potluck`.
     pub(crate) command: Vec<String>,
-    /// The whole command, for a shell.
+    /// The whole command, quoted for a shell.
     pub(crate) line: String,
-    /// The first digits of the id of the machine or the vault that it is about.
+    /// The short ID of the node or vault that the remedy applies to.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     target: Option<String>,
-    /// Following the advice and running the command ends the problem. Other commands show what the member must decide.
+    /// Whether the command resolves the problem. If not, it shows information for a decision.
     ends: bool,
 }
 
@@ -99,18 +101,21 @@ impl Remedy {
         }
     }
 
-    /// Its command names the `vault`, if one is given.
+    /// Renders the remedy; `None` for `ByHand`. The command gets `--vault` if `vault` is given.
     pub(crate) fn step(&self, vault: Option<&str>) -> Option<RemedyStep> {
-        // The nightly profile names its own key.
-        let vault = vault.filter(|_| !matches!(self, Self::BackUp { .. }));
-        let step = |action: &str, label: &str, words: &[&str]| {
-            // A node serves all vaults.
-            let vault = vault.filter(|_| words.first() != Some(&"node"));
-            let words =
-                Vec::from_iter(words.iter().copied().chain(vault.into_iter().flat_map(|name| ["--vault", name])));
-            let line =
-                words.iter().fold(String::from("potluck"), |line, word| format!("{line} {}", human::shell_word(word)));
-            let command = words.iter().map(|word| (*word).into()).collect();
+        // The nightly profile names its own vault.
+        let vault = if matches!(self, Self::BackUp { .. }) { None } else { vault };
+        let step = |action: &str, label: &str, arguments: &[&str]| {
+            let mut command: Vec<String> = arguments.iter().map(|argument| argument.to_string()).collect();
+            // Node commands do not belong to a vault.
+            if let Some(vault) = vault
+                && arguments.first() != Some(&"node")
+            {
+                command.extend(["--vault".into(), vault.into()]);
+            }
+            let line = command
+                .iter()
+                .fold(String::from("potluck"), |line, word| format!("{line} {}", human::shell_word(word)));
             RemedyStep { action: action.into(), label: label.into(), command, line, target: self.target(), ends: true }
         };
         let review =

@@ -1,13 +1,14 @@
-//! The reasons for a notice, with their names and titles.
+//! The topics of the agent's notifications. Each kind of health problem belongs to one *cause*, and all open problems
+//! of a cause are sent as one notification.
 
 use serde::{Deserialize, Serialize};
 
 use crate::vault::gaps::GapKind;
 
-/// A reason for a notice.
+/// The topic of a notification. The variants are ordered by importance.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-#[expect(missing_docs, reason = "`words` describes them")]
+#[expect(missing_docs, reason = "their titles describe them")]
 pub enum Cause {
     No,
     Deleted,
@@ -34,7 +35,7 @@ pub enum Cause {
 }
 
 impl Cause {
-    /// The cause under which a gap is told.
+    /// Returns the cause under which a gap in a backup is reported.
     pub(crate) fn of_gap(kind: GapKind) -> Self {
         match kind {
             GapKind::Disk | GapKind::Exchanged => Self::Failed,
@@ -44,7 +45,7 @@ impl Cause {
         }
     }
 
-    /// Its name for scripts, and the title of its notice.
+    /// Returns the name that scripts see, and the title of the notification.
     #[must_use]
     pub fn words(self) -> (&'static str, &'static str) {
         match self {

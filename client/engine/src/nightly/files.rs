@@ -1,4 +1,4 @@
-//! Reads and writes the agent's small files in a vault's folder.
+//! Reads and writes the agent's small state files, such as `agent.journal`, in a vault's local folder.
 
 use std::fs::File;
 use std::io::ErrorKind;
@@ -12,7 +12,7 @@ use serde::de::DeserializeOwned;
 use crate::human;
 use crate::local::home::VaultFolder;
 
-/// Longest file, in bytes.
+/// The maximum size of such a file, in bytes.
 const FILE_LIMIT: u64 = 1 << 20;
 
 /// A file of the agent that cannot be read or written.
@@ -23,11 +23,12 @@ pub struct AgentError {
     why: String,
 }
 
+/// Returns a function that turns an error into an `AgentError` about `path`.
 pub(super) fn at<E: ToString>(path: &Path) -> impl FnOnce(E) -> AgentError {
     move |why| AgentError { path: path.into(), why: why.to_string() }
 }
 
-/// A file's text; `None` if it is missing.
+/// Reads a text file. Returns `None` if it does not exist.
 pub(super) fn text(path: &Path) -> Result<Option<String>, AgentError> {
     match File::open(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
@@ -38,12 +39,12 @@ pub(super) fn text(path: &Path) -> Result<Option<String>, AgentError> {
     }
 }
 
-/// What the agent notes for itself. If such a file is lost, it works or tells once too often.
+/// A JSON file with the agent's own state. Losing one causes at most an extra run or an extra notification.
 pub trait AgentFile: Default + Serialize + DeserializeOwned {
     /// The file's name.
     const FILE: &str;
 
-    /// A missing or damaged file counts as empty, because it must not stop the backups.
+    /// Reads the file. A missing or corrupt one gives the default, because it must not stop the backups.
     fn read(vault: &VaultFolder) -> Self {
         let path = vault.path().join(Self::FILE);
         let parse = |text: String| serde_json::from_str(&text).map_err(at(&path));
@@ -54,7 +55,7 @@ pub trait AgentFile: Default + Serialize + DeserializeOwned {
             .unwrap_or_default()
     }
 
-    /// Replaces the file.
+    /// Replaces the file atomically.
     fn write(&self, vault: &VaultFolder) -> Result<(), AgentError> {
         let path = vault.path().join(Self::FILE);
         durable::replace(&path, &serde_json::to_vec(self).map_err(at(&path))?).map_err(at(&path))

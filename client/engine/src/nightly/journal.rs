@@ -1,4 +1,6 @@
-//! The agent's last runs. A run is noted before it begins, so that one which crashes counts too.
+//! The agent's journal, `agent.journal`: its recent runs and their outcomes. The schedule and the health rules read it.
+//!
+//! A run is recorded before it begins, so that a run which crashes counts as a failure.
 
 use std::collections::BTreeMap;
 
@@ -9,8 +11,8 @@ use crate::exit::ExitCode;
 use crate::tasks::housekeeping::Chores;
 use crate::vault::gaps::{GapKind, Gaps};
 
-/// Most runs that are remembered.
-const RUNS: usize = 50;
+/// The maximum number of runs in the journal.
+const MAX_RUNS: usize = 50;
 
 /// What the agent has done for one vault. Times are milliseconds since 1970.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -18,37 +20,37 @@ const RUNS: usize = 50;
 pub struct Journal {
     /// When the agent was set up.
     pub since_ms: u64,
-    /// When a run last went well.
+    /// When a run last succeeded.
     pub succeeded_ms: Option<u64>,
-    /// Grows with each result, so that none misses its look.
+    /// Increases with each new result, so that the agent knows when a health check is due.
     pub(crate) revision: u64,
-    /// The runs that have failed since.
+    /// The number of failed runs since the last success.
     pub failures: u32,
-    /// The oldest comes first. Only the last of several like failures stays.
+    /// The recent runs, oldest first. Of several consecutive failures of the same kind, only the last is kept.
     pub runs: Vec<Run>,
-    /// When the good runs of the last 30 days have ended, at most one for each hour.
+    /// The end times of the successful runs of the last 30 days, at most one for each hour.
     #[serde(default)]
     pub good_ms: Vec<u64>,
-    /// Whether any step is stuck. Earlier versions read only this.
+    /// Whether any step is stuck. It is only kept for older versions; see `legacy`.
     pub has_failed_step: bool,
-    /// How the housekeeping stands.
+    /// The state of the maintenance.
     pub chores: Chores,
-    /// What the last complete backup lacks: a copy of its record.
+    /// The gaps of the last complete backup: the files that it lacks.
     pub gaps: Gaps,
     /// When the gaps of each cause last grew.
     pub(crate) grown_ms: BTreeMap<Cause, u64>,
-    /// The same for each kind of remark.
+    /// When each kind of remark (a gap that is accepted automatically) last grew.
     pub(crate) remarked_ms: BTreeMap<GapKind, u64>,
-    /// The steps besides the backup that need a person. A step leaves the list when it has run.
+    /// The steps, other than the backup, that need the user's help. A step is removed once it succeeds.
     pub stuck: Vec<StuckStep>,
 }
 
-/// A step that has failed or could not run, for a reason that does not pass by itself.
+/// A step that has failed or could not run, for a reason that will not go away by itself.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StuckStep {
-    /// Which one.
+    /// The kind of step.
     pub step: StepKind,
-    /// A sentence that names no file.
+    /// The reason, as a sentence without any file name.
     pub why: String,
     /// Stored data was damaged.
     #[serde(default)]
@@ -57,53 +59,54 @@ pub struct StuckStep {
     pub since_ms: u64,
 }
 
-/// One try to back up and to keep house.
+/// One attempt to back up and to do the maintenance.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Run {
     /// When it began.
     pub begun_ms: u64,
-    /// When its backup ended; the beginning until then.
+    /// When its backup ended. Until then, it equals `begun_ms`.
     pub ended_ms: u64,
-    /// How its backup has gone.
+    /// The outcome of its backup.
     pub outcome: Outcome,
-    /// Paths that could not be read.
+    /// The number of paths that could not be read.
     pub left_out: u64,
-    /// Why its backup has failed, as a sentence that names no file.
+    /// Why its backup failed, as a sentence without any file name.
     pub cause: Option<String>,
-    /// Sentences on what it did and met. They may name files, so they never go into a notice.
+    /// Log lines about the run. They may contain file names, so they never go into a notification.
     pub details: Vec<String>,
 }
 
-/// How a run's backup has gone.
+/// The outcome of a run's backup.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Outcome {
-    /// It still runs, or has crashed.
+    /// It is still running, or has crashed.
     #[default]
     Unfinished,
-    /// It went well.
+    /// It succeeded.
     Done,
-    /// No folder is chosen.
+    /// No folder is selected.
     Nothing,
-    /// A pause, the line, the battery or a signal has stopped it.
+    /// It was stopped by a pause, a metered connection, a low battery or a signal.
     PutOff,
-    /// Too few machines answered.
+    /// Too few nodes answered.
     Unreached,
     /// A snapshot was made, but a folder or a disk was missing.
     Partial,
-    /// A snapshot was made, but some files had no room.
+    /// A snapshot was made, but there was no space for some files.
     Crowded,
-    /// It needs a person.
+    /// It failed, and needs the user's help.
     Failed,
 }
 
 impl Outcome {
-    /// That of a profile's steps. Only backups and what prepares them count.
+    /// Derives the outcome from a profile's steps. Only the backups and the steps that prepare them count.
     #[must_use]
     pub fn of(done: &[Done]) -> Self {
         let counts = |done: &&Done| done.step.kind.decides_outcome();
         let endings = done.iter().filter(counts).map(|done| done.ending).filter(|ending| !ending.went_well());
+        // A lack of space is the mildest failure, so any other one decides.
         match endings.min_by_key(|ending| ending.lacks_room() && !ending.lacks_root) {
             None if done.iter().any(|done| counts(&done)) => Self::Done,
             None => Self::PutOff,
@@ -115,13 +118,13 @@ impl Outcome {
         }
     }
 
-    /// Whether thinning may follow.
+    /// Whether the backup counts as a success, so that retention may be applied.
     #[must_use]
     pub fn is_good(self) -> bool {
         matches!(self, Self::Done | Self::Nothing | Self::Crowded)
     }
 
-    /// A sentence for the history.
+    /// Returns a sentence for the agent's log.
     #[must_use]
     pub fn text(self) -> &'static str {
         match self {
@@ -142,24 +145,25 @@ impl AgentFile for Journal {
 }
 
 impl Journal {
-    /// Notes that a run begins.
+    /// Records that a run begins. It counts as a failure until it ends.
     pub fn begin(&mut self, now_ms: u64) {
         if !(1..=now_ms).contains(&self.since_ms) {
             self.since_ms = now_ms;
         }
         self.failures = self.failures.saturating_add(1);
-        self.runs.drain(..self.runs.len().saturating_sub(RUNS - 1));
+        self.runs.drain(..self.runs.len().saturating_sub(MAX_RUNS - 1));
         self.runs.push(Run { begun_ms: now_ms, ended_ms: now_ms, ..Run::default() });
     }
 
-    /// Notes how the running backup has ended. It does nothing if that is noted already.
+    /// Records the outcome of the running backup. Does nothing if that is recorded already.
     pub fn end(&mut self, outcome: Outcome, left_out: u64, now_ms: u64) {
         let Some(run) = self.runs.pop_if(|run| run.outcome == Outcome::Unfinished) else { return };
         self.revision += 1;
-        match outcome {
-            _ if outcome.is_good() => (self.succeeded_ms, self.failures) = (Some(now_ms), 0),
-            Outcome::PutOff => self.failures = self.failures.saturating_sub(1),
-            _ => {}
+        if outcome.is_good() {
+            self.succeeded_ms = Some(now_ms);
+            self.failures = 0;
+        } else if outcome == Outcome::PutOff {
+            self.failures = self.failures.saturating_sub(1);
         }
         if outcome.is_good() && outcome != Outcome::Nothing {
             self.good_ms.retain(|ms| {
@@ -171,9 +175,9 @@ impl Journal {
         self.runs.push(Run { ended_ms: now_ms, outcome, left_out, ..run });
     }
 
-    /// Notes the gaps of a backup that has come to its end.
+    /// Records the gaps of a completed backup.
     pub fn note_gaps(&mut self, gaps: Gaps, now_ms: u64) {
-        // It must be later than the last, even by a wrong clock.
+        // The time serves as an event number, so it must increase even if the clock is wrong.
         let renew = |ms: &mut u64| *ms = now_ms.max(ms.saturating_add(1));
         for gap in gaps.grown_since(&self.gaps) {
             renew(self.grown_ms.entry(Cause::of_gap(gap.kind)).or_default());
@@ -184,7 +188,7 @@ impl Journal {
         self.gaps = gaps;
     }
 
-    /// Adds sentences to the last run.
+    /// Adds log lines to the last run.
     pub fn detail(&mut self, sentences: impl IntoIterator<Item = String>) {
         self.revision += 1;
         if let Some(run) = self.runs.last_mut() {

@@ -1,4 +1,4 @@
-//! A run's results, as a file for node_exporter's textfile collector.
+//! Writes a run's results to a file for the textfile collector of Prometheus' node_exporter.
 //!
 //! The collector merges all files of a machine, so every series carries the name of its profile.
 
@@ -22,8 +22,8 @@ pub(super) fn write(path: &Path, profile: &str, done: &[Done], gaps: &[Gap], now
 
 fn text(before: &str, profile: &str, done: &[Done], gaps: &[Gap], now_s: u64) -> String {
     let mut gauges = Gauges::new(PREFIX, label("profile", profile));
-    // Older versions wrote no label. Another profile's success does not count.
-    let own = [gauges.series(SUCCESS, &Labels::default()) + " ", format!("{PREFIX}{SUCCESS} ")];
+    // Another profile's success in the same file does not count.
+    let own = [gauges.series(SUCCESS, &Labels::default()) + " ", super::legacy::UNLABELLED_SUCCESS_SERIES.into()];
     let before = before.lines().find_map(|line| own.iter().find_map(|start| line.strip_prefix(start)?.parse().ok()));
     let success = if done.iter().all(|done| done.ending.went_well()) { Some(now_s) } else { before };
     gauges.one("end_time_seconds", "When the last run ended, in seconds since 1970", now_s);
@@ -39,12 +39,16 @@ fn text(before: &str, profile: &str, done: &[Done], gaps: &[Gap], now_s: u64) ->
     gauges.into_text()
 }
 
-/// Adds the series of the open gaps.
+/// Adds the metrics about the gaps (files that the backup lacks) that the user has not accepted.
 pub fn add_gaps(gauges: &mut Gauges, gaps: &Gaps) {
     let totals = gaps.totals();
     let each = || totals.iter().map(|(kind, total)| (label("kind", kind.name()), *total));
-    gauges.add("gap_paths", "Paths in the open gaps of the last backup", each().map(|(kind, it)| (kind, it.0)));
-    gauges.add("gap_bytes", "Their size, as far as it is known", each().map(|(kind, it)| (kind, it.1)));
+    gauges.add(
+        "gap_paths",
+        "Paths in the open gaps of the last backup",
+        each().map(|(kind, (paths, _))| (kind, paths)),
+    );
+    gauges.add("gap_bytes", "Their size, as far as it is known", each().map(|(kind, (_, bytes))| (kind, bytes)));
 }
 
 #[cfg(test)]

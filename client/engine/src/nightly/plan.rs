@@ -1,56 +1,59 @@
-//! Says of each step of a run that it is due, or why it is skipped. It reads no file and no clock.
+//! Decides whether each step of a scheduled run (backup, forget, prune and so on) is executed or skipped, given how the
+//! earlier steps have ended. It is a pure function, which `RunReport::plan` calls before each step.
 
 use super::{Done, Outcome, StepKind};
 use crate::exit::ExitCode;
 
-/// What the plan must know when a step's turn has come.
+/// The facts that the decision about a step depends on.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct StepFacts {
     /// The profile or the vault has something for the step to do.
     pub has_work: bool,
     /// Every key of this computer needs a passphrase.
     pub lacks_key: bool,
-    /// A lost computer's files are still on their way.
+    /// A lost computer's files are still being recovered.
     pub awaits_files: bool,
 }
 
 /// Why a step does not run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Skip {
-    /// The user's own command before the run has failed, so a backup might store stale files.
+    /// The profile's `before` command has failed, so a backup might store stale files.
     Unprepared,
     /// After a failed backup, the old snapshots may be the only copy.
     BackupFailed,
     /// A signal has stopped a step.
     Interrupted,
-    /// A backup had no room for some files, so nothing is forgotten. The other steps run, as a prune may free room.
+    /// A backup had no space for some files, so no snapshot is forgotten. A prune still runs, as it may free space.
     LackedRoom,
-    /// It has nothing to do.
+    /// The step has nothing to do.
     NoWork,
-    /// A lost computer's files come first. A backup without them would become the latest.
+    /// A recovery must finish first. Otherwise a backup without the recovered files would become the latest.
     Recovering,
-    /// Nobody has asked for this step, and an earlier one has met trouble.
+    /// The step is automatic, and an earlier step has had a problem.
     Troubled,
-    /// Nobody is there to type the passphrase. Only this reason does not pass by itself.
+    /// The step needs a passphrase, and the run is unattended. This is the only reason that needs the user's help.
     NeedsPassphrase,
 }
 
-/// Whether a step is due after those that are `done`. The first rule that fits decides.
+/// Decides whether a step runs after the steps that are `done`. The first matching rule applies.
 pub(super) fn decide(kind: StepKind, facts: StepFacts, done: &[Done]) -> Result<(), Skip> {
     use StepKind::{After, Backup, Before, Forget, Housekeeping, Recode, Recover};
-    let has_met = |code| done.iter().any(|done| done.ending.code == code);
+    let has_ended_with = |code| done.iter().any(|done| done.ending.code == code);
     let has_failed = |kind| done.iter().any(|done| done.step.kind == kind && !done.ending.is_finished);
     match kind {
         _ if !facts.has_work => Err(Skip::NoWork),
-        // The user's own command cleans up even after a signal.
-        _ if has_met(ExitCode::Interrupted) && kind != After => Err(Skip::Interrupted),
+        // The profile's `after` command cleans up even after a signal.
+        _ if has_ended_with(ExitCode::Interrupted) && kind != After => Err(Skip::Interrupted),
         Housekeeping if facts.lacks_key => Err(Skip::NeedsPassphrase),
         Housekeeping if facts.awaits_files => Err(Skip::Recovering),
-        Housekeeping if has_met(ExitCode::Damaged) || Outcome::of(done) == Outcome::Unreached => Err(Skip::Troubled),
-        // After a failed backup it thins nothing out, but its prune may free the room that was lacking.
+        Housekeeping if has_ended_with(ExitCode::Damaged) || Outcome::of(done) == Outcome::Unreached => {
+            Err(Skip::Troubled)
+        }
+        // After a failed backup, maintenance applies no retention, but its prune may free the space that was lacking.
         Housekeeping => Ok(()),
         _ if has_failed(Recover) => Err(Skip::Recovering),
-        After if has_met(ExitCode::Interrupted) => Ok(()),
+        After if has_ended_with(ExitCode::Interrupted) => Ok(()),
         _ if has_failed(Before) => Err(Skip::Unprepared),
         Backup | After => Ok(()),
         _ if has_failed(Backup) => Err(Skip::BackupFailed),

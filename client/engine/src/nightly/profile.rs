@@ -1,6 +1,7 @@
-//! A profile: the TOML file that says what a run does. This is its only reader, and `editing` is its only writer.
+//! Reads a *profile*, the TOML file that describes a scheduled run. `editing` modifies it.
 //!
-//! Each section is a command, and each key is one of that command's options. A key above the sections counts in all.
+//! Each section is a command, such as `[backup]`, and each key is one of that command's options. A key above the
+//! sections applies to all of them.
 
 mod disks;
 mod editing;
@@ -24,49 +25,49 @@ use crate::known_paths::PathKind;
 use crate::local::home::{VaultFolder, expanded};
 use crate::session::Speed;
 
-/// The steps that have sections.
+/// The steps that can have a section.
 const SECTIONS: [StepKind; 4] = [StepKind::Backup, StepKind::Forget, StepKind::Prune, StepKind::Check];
 const HEADINGS: &str = "[backup], [forget], [prune], [check]";
 
-/// Keys that are about the whole run.
+/// The keys that apply to the run as a whole.
 const RUN_KEYS: [&str; 4] = ["before", "after", "metrics", "name"];
 
-/// Longest profile, in bytes: room for some ten thousand paths. Reading takes up to a hundred times as much memory.
+/// The maximum file size, enough for tens of thousands of paths. Parsing takes up to 100 times as much memory.
 const FILE_LIMIT: u64 = 2 << 20;
 
-/// Most sections, and most bytes of all their values. A key above the sections counts once for each.
+/// The maximum number of sections, and the maximum size of their values. A common key counts once for each section.
 const SECTIONS_LIMIT: usize = 1000;
 const VALUES_LIMIT: usize = 16 << 20;
 
-/// Why a profile cannot be used or changed. The file is as it was.
+/// Why a profile cannot be used or changed. The file is unchanged.
 #[derive(Debug, thiserror::Error)]
 pub enum ProfileError {
     /// The file cannot be read or written.
     #[error("{0}")]
     File(String, #[source] Box<dyn Error + Send + Sync>),
-    /// Its text has a mistake.
+    /// The content is invalid.
     #[error("{}: {}", human::path(.0), .1)]
     Invalid(PathBuf, String),
 }
 
-/// A profile's text, and what it says.
+/// A parsed profile, together with its original text.
 #[derive(Debug, Default)]
 pub struct Profile {
-    /// Its file.
+    /// The profile's file.
     pub path: PathBuf,
     /// A shell command that prepares the run.
     pub before: Option<String>,
-    /// One that cleans up.
+    /// A shell command that cleans up after the run.
     pub after: Option<String>,
     pub(super) metrics: Option<PathBuf>,
-    /// Its name in the metrics.
+    /// The profile's name in the metrics.
     pub(super) name: String,
     text: String,
-    /// All keys, spelled as flags are.
+    /// All keys, normalized to the spelling of command-line flags.
     table: Table,
 }
 
-/// A key as it stands in the text.
+/// The spelling and the location of a key in the text.
 struct WrittenKey {
     spelling: String,
     /// From the key's first byte to the end of its value.
@@ -74,7 +75,7 @@ struct WrittenKey {
 }
 
 impl Profile {
-    /// Reads a file.
+    /// Reads a profile from a file.
     pub fn load(path: &Path) -> Result<Self, ProfileError> {
         let failed = |advice, why| ProfileError::File(format!("cannot read {}{advice}", path.display()), why);
         let file = File::open(path).map_err(|why| failed(": 'potluck run --example' prints an example", why.into()))?;
@@ -82,25 +83,25 @@ impl Profile {
         Self::parse(path, text.as_str().map_err(|why| failed("", why.into()))?)
     }
 
-    /// A vault's nightly profile. If the file is missing, the profile has no folders yet.
+    /// Reads a vault's nightly profile. If the file is missing, returns a new profile without folders.
     pub fn nightly(vault: &VaultFolder) -> Result<Self, ProfileError> {
         let path = vault.nightly_profile();
         if path.exists() {
             return Self::load(&path);
         }
-        // Only a new set-up gets these. A profile that a recovery carries on keeps all that it has kept.
+        // Only a new setup gets the default exclusions. A recovered profile keeps backing up what it did before.
         let mut profile = Self::new(vault, Table::new())?;
         profile.set_list("exclude-kind", PathKind::LEFT_OUT_BY_DEFAULT.map(|kind| kind.name().into()).into())?;
         Ok(profile)
     }
 
-    /// Reads the `text` of the file at `path`. A mistake in a section shows only when that section is read.
+    /// Parses the `text` of the file at `path`. An error within a section is only detected when that section is read.
     pub fn parse(path: &Path, text: &str) -> Result<Self, ProfileError> {
         let mut profile = Self { path: path.into(), text: text.into(), ..Self::default() };
         let table = text
             .parse::<Table>()
             .map_err(|error| profile.invalid(error.span(), &format!("this is not valid TOML: {}", error.message())))?;
-        profile.table = respelled(table).map_err(|key| profile.mistake(None, &key, "is given twice"))?;
+        profile.table = normalize_keys(table).map_err(|key| profile.mistake(None, &key, "is given twice"))?;
         let string = |key: &str| match profile.table.get(key) {
             Some(Value::String(text)) => Ok(Some(text.clone())),
             Some(_) => Err(profile.mistake(None, key, "must be one quoted string")),
@@ -115,13 +116,13 @@ impl Profile {
         })
     }
 
-    /// All keys, spelled as flags are.
+    /// Returns all keys, normalized to the spelling of command-line flags.
     #[must_use]
     pub fn into_table(self) -> Table {
         self.table
     }
 
-    /// The sections, in the order in which they run. There is at least one.
+    /// Returns the sections in the order in which they run. There is at least one.
     pub fn sections(&self) -> Result<Vec<Section<'_>>, ProfileError> {
         if self.table.contains_key("paths") && !self.table.contains_key("backup") {
             return Err(self.mistake(None, "paths", "belongs under [backup]"));
@@ -130,6 +131,7 @@ impl Profile {
         if let Some(key) = self.table.keys().find(is_unknown) {
             return Err(self.mistake(None, key, &format!("is none of {HEADINGS}")));
         }
+
         let mut sections = Vec::new();
         let mut size = 0;
         for kind in SECTIONS {
@@ -148,7 +150,7 @@ impl Profile {
         if sections.is_empty() { Err(self.invalid(None, &format!("it has none of {HEADINGS}"))) } else { Ok(sections) }
     }
 
-    /// The speed limits of the first section. They also hold for the work that has no section.
+    /// Returns the speed limits of the first section. They also apply to the steps that have no section.
     pub fn speed(&self) -> Result<Speed, ProfileError> {
         let first = &self.sections()?[0];
         let limit = |key| first.one(key, speed_limit).map(|limit| limit.map(|size| size.0));
@@ -167,11 +169,11 @@ impl Profile {
         Some(WrittenKey { spelling: name.get_ref().to_string(), span: name.span().start..value.span().end })
     }
 
-    /// An error that names a key and its line.
+    /// Returns an error that names a key and its line.
     fn mistake(&self, step: Option<StepId>, key: &str, why: &str) -> ProfileError {
         let written = self.written(step, key).or_else(|| self.written(None, key));
         let within = step.map(|step| format!("in [{}]: ", step.kind.name())).unwrap_or_default();
-        self.invalid(written.map(|it| it.span), &format!("{within}{} {why}", excerpt(key)))
+        self.invalid(written.map(|written_key| written_key.span), &format!("{within}{} {why}", excerpt(key)))
     }
 
     fn invalid(&self, span: Option<Range<usize>>, why: &str) -> ProfileError {
@@ -179,7 +181,7 @@ impl Profile {
     }
 }
 
-/// Reads a limit in bytes a second.
+/// Parses a speed limit in bytes per second.
 pub fn speed_limit(text: &str) -> Result<ByteSize, String> {
     let size = ByteSize::speed(text).map_err(|error| error.to_string())?;
     if size.0 < SPEED_MIN {
@@ -192,18 +194,18 @@ fn is_heading(key: &str) -> bool {
     SECTIONS.iter().any(|kind| kind.name() == key)
 }
 
-/// The items of a list. A single value counts as a list of one.
+/// Returns the items of a list. A single value counts as a list of one.
 fn items(value: Option<&Value>) -> &[Value] {
     value.map_or(&[], |value| value.as_array().map_or(std::slice::from_ref(value), |all| all))
 }
 
-/// `Keep_Daily` and `--keep-daily` are `keep-daily`.
+/// Normalizes a key: `Keep_Daily` and `--keep-daily` become `keep-daily`.
 fn as_flag(key: &str) -> String {
     key.trim().trim_start_matches('-').to_lowercase().replace('_', "-")
 }
 
-/// Spells all keys as flags. The error is a key that is then there twice.
-fn respelled(table: Table) -> Result<Table, String> {
+/// Normalizes all keys, recursively. The error is a key that then occurs twice.
+fn normalize_keys(table: Table) -> Result<Table, String> {
     let mut flags = Table::new();
     for (key, mut value) in table {
         let values = match &mut value {
@@ -211,7 +213,7 @@ fn respelled(table: Table) -> Result<Table, String> {
             one => std::slice::from_mut(one),
         };
         for section in values.iter_mut().filter_map(Value::as_table_mut) {
-            *section = respelled(std::mem::take(section))?;
+            *section = normalize_keys(std::mem::take(section))?;
         }
         if flags.insert(as_flag(&key), value).is_some() {
             return Err(as_flag(&key));

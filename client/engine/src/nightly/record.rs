@@ -1,7 +1,7 @@
-//! How the backups of a scheduled profile have gone, for the status of its vault.
+//! Records when a scheduled profile last succeeded or failed, so that `potluck status` can report overdue backups.
 //!
-//! A run that fails leaves nothing in the vault, so the record lies in the folder of the device that backs up. Layout:
-//! LOCAL-STATE.md, "Record of a profile".
+//! A failed run leaves nothing in the vault, so the record is a file in the local folder of the device that backs up.
+//! Layout: LOCAL-STATE.md, "Record of a profile".
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -18,56 +18,54 @@ use crate::os::NameBytes;
 const PREFIX: &str = "run-";
 const SUFFIX: &str = ".toml";
 
-/// Most characters of an error that are kept.
-const WHY_LIMIT: usize = 600;
+/// The maximum number of characters that are kept of an error message.
+const MAX_REASON_CHARS: usize = 600;
 
 const UNREACHED: &str = "too few machines answered";
 const INTERRUPTED: &str = "it was interrupted";
 
-/// One profile's backups into one vault. Times are milliseconds since 1970.
+/// The results of one profile's backups into one vault. Times are milliseconds since 1970.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
-    /// Its file.
+    /// The profile's file.
     pub profile: PathBuf,
     /// When it was first known to be scheduled.
     pub since_ms: u64,
-    /// When its backups last went well.
+    /// When its backups last succeeded.
     pub succeeded_ms: Option<u64>,
-    /// The last run, unless it went well.
+    /// The last run, if it failed.
     pub failure: Option<Failure>,
 }
 
-/// A run that has not gone well.
+/// A run that has failed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Failure {
     /// When it ended.
     pub ended_ms: u64,
-    /// The reason, as a part of a sentence.
+    /// The reason, as a clause.
     pub why: String,
 }
 
 impl Failure {
-    /// Whether a later run may go well without a person's help.
+    /// Whether a later run may succeed without the user's help.
     #[must_use]
     pub fn is_transient(&self) -> bool {
         [UNREACHED, INTERRUPTED, ExitCode::Busy.meaning()].contains(&self.why.as_str())
     }
 }
 
-/// What has happened to a profile.
+/// An event that updates a profile's record.
 #[derive(Clone, Copy)]
 #[expect(missing_docs, reason = "each variant describes its fields")]
 pub enum News<'a> {
-    /// Its timer is installed.
+    /// The profile's timer has been installed.
     Installed,
-    /// It has run. A run that `is_scheduled` begins a record, and any other only continues one.
-    Ran { done: &'a [Done], is_scheduled: bool },
-    /// The same, with the `errors` that have ended steps.
-    Met { done: &'a [Done], is_scheduled: bool, errors: &'a [(StepId, String)] },
+    /// The profile has run, and `errors` have ended steps. Only a run that `is_scheduled` creates a new record.
+    Ran { done: &'a [Done], is_scheduled: bool, errors: &'a [(StepId, String)] },
 }
 
 impl Record {
-    /// The records in a device's folder, each with the error if it cannot be read.
+    /// Reads all records in a device's folder.
     pub fn all(folder: &VaultFolder) -> Vec<Result<Self, AgentError>> {
         let is_record = |name: &[u8]| name.starts_with(PREFIX.as_bytes()) && name.ends_with(SUFFIX.as_bytes());
         let entries = fs::read_dir(folder.path()).into_iter().flatten().flatten();
@@ -92,14 +90,14 @@ impl Record {
         Self::path(vault, profile).is_ok_and(|path| path.exists())
     }
 
-    /// Notes that it is no longer.
+    /// Deletes a profile's record, because it is no longer scheduled.
     pub fn end(vault: &VaultFolder, profile: &Path) -> Result<(), AgentError> {
         let path = Self::path(vault, profile)?;
         fs::remove_file(&path).and_then(|()| durable::sync_name(&path)).map_err(at(&path))
     }
 
-    /// Carries a profile's record over to the device that backs up from now on, so that a stop still shows. If the
-    /// `former` one kept none, its last sight of the vault counts as its last backup.
+    /// Copies a profile's record to the device that backs up from now on, so that overdue backups are still detected.
+    /// If the `former` device has no record, the newest commit that it has seen counts as its last backup.
     pub fn hand_over(former: &VaultFolder, vault: &VaultFolder, profile: &Path) -> Result<(), AgentError> {
         let seen_ms = former.seen().ok().map(|seen| seen.committed_ms).filter(|ms| *ms > 0);
         let guess =
@@ -114,37 +112,38 @@ impl Record {
         durable::replace(path, toml::to_string(self).map_err(at(path))?.as_bytes()).map_err(at(path))
     }
 
-    /// Updates a profile's record in the vault of each of its `backups`. Returns what has failed.
+    /// Updates a profile's record in each vault of its `backups`. Returns a warning for each failure.
     #[must_use]
-    pub fn update_all(profile: &Path, backups: &[Option<VaultFolder>], news: News<'_>, now_ms: u64) -> Vec<String> {
+    pub fn update_all(profile: &Path, backups: &[Option<VaultFolder>], event: News<'_>, now_ms: u64) -> Vec<String> {
         let failures = backups.iter().flatten().filter_map(|vault| {
             let numbers = (1..=backups.len()).filter(|number| backups[number - 1].as_ref() == Some(vault));
-            Self::update(vault, profile, news, &Vec::from_iter(numbers), now_ms).err()
+            Self::update(vault, profile, event, &Vec::from_iter(numbers), now_ms).err()
         });
         failures.map(|why| format!("'potluck status' will not know how this profile fares: {why}")).collect()
     }
 
-    /// Brings the record of a profile up to date in a vault, into which its `backups` with these numbers go.
+    /// Updates a profile's record in one vault. `backups` are the numbers of the backup steps that go to that vault.
     pub fn update(
         vault: &VaultFolder,
         profile: &Path,
-        news: News<'_>,
+        event: News<'_>,
         backups: &[usize],
         now_ms: u64,
     ) -> Result<(), AgentError> {
         let path = Self::path(vault, profile)?;
-        let mut record = match (Self::read(&path), news) {
+        let mut record = match (Self::read(&path), event) {
             (Ok(Some(record)), _) => record,
-            (Ok(None), News::Ran { is_scheduled: false, .. } | News::Met { is_scheduled: false, .. }) => return Ok(()),
+            (Ok(None), News::Ran { is_scheduled: false, .. }) => return Ok(()),
             _ => Self { profile: profile.into(), since_ms: now_ms, succeeded_ms: None, failure: None },
         };
-        match news {
+        match event {
             // The timer is found by this spelling of the path.
             News::Installed => record.profile = profile.into(),
-            News::Ran { done, .. } | News::Met { done, .. } => {
-                let errors = if let News::Met { errors, .. } = news { errors } else { &[] };
-                let why = backups.iter().find_map(|number| why_not(done, errors, *number));
-                record.succeeded_ms = if why.is_none() { Some(now_ms) } else { record.succeeded_ms };
+            News::Ran { done, errors, .. } => {
+                let why = backups.iter().find_map(|number| failure_reason(done, errors, *number));
+                if why.is_none() {
+                    record.succeeded_ms = Some(now_ms);
+                }
                 record.failure = why.map(|why| Failure { ended_ms: now_ms, why });
             }
         }
@@ -152,13 +151,13 @@ impl Record {
     }
 }
 
-/// Why the backup with this number has not gone well, if it has not.
-fn why_not(done: &[Done], errors: &[(StepId, String)], number: usize) -> Option<String> {
+/// Returns why the backup step with this number has failed, or `None` if it has succeeded.
+fn failure_reason(done: &[Done], errors: &[(StepId, String)], number: usize) -> Option<String> {
     let step = StepId { kind: StepKind::Backup, number };
     let backup = done.iter().find(|done| done.step == step);
     let error = errors.iter().rfind(|(id, _)| *id == step);
     Some(match backup.map(|done| (done.ending, done.ending.code)) {
-        // The snapshot's gaps say what had no room.
+        // Files without space are reported through the snapshot's gaps.
         Some((ending, _)) if ending.went_well() || (ending.lacks_room() && !ending.lacks_root) => return None,
         Some((ending, _)) if ending.is_finished => "a folder or a disk was missing".into(),
         Some((_, ExitCode::Unavailable)) => UNREACHED.into(),
@@ -166,7 +165,7 @@ fn why_not(done: &[Done], errors: &[(StepId, String)], number: usize) -> Option<
         None | Some((_, ExitCode::Interrupted)) => INTERRUPTED.into(),
         Some((_, ExitCode::Busy)) => ExitCode::Busy.meaning().into(),
         Some((_, code)) => match error {
-            Some((_, text)) => text.trim_end_matches('.').chars().take(WHY_LIMIT).collect(),
+            Some((_, text)) => text.trim_end_matches('.').chars().take(MAX_REASON_CHARS).collect(),
             None => code.meaning().into(),
         },
     })

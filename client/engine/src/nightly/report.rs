@@ -1,4 +1,5 @@
-//! What a run has done. The journal, the profile's records and its metrics are all written from this.
+//! Tracks one run of a profile. The client asks the `RunReport` whether to execute each step, and records how the step
+//! has ended. Afterwards the report updates the agent's journal, the profile's records and its metrics.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,7 +16,7 @@ use crate::vault::gaps::Gap;
 const NO_KEY: &str = "This computer has no key that opens without a passphrase. 'potluck join' makes one.";
 const NO_SNAPSHOT: &str = "No backup is made: its profile, nightly.toml, has no [backup], or only a dry run.";
 
-/// Why a step needs a person.
+/// Why a step needs the user's help.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Obstacle {
     NoKey,
@@ -32,42 +33,42 @@ impl Obstacle {
     }
 }
 
-/// One run. The front end runs the steps that are due, and tells it how each has ended.
+/// The progress and the results of one run.
 #[derive(Debug, Default)]
 pub struct RunReport {
-    /// The ids of its snapshots.
+    /// The IDs of the snapshots that the run has made.
     pub made: Vec<String>,
-    /// What they lack.
+    /// The files that those snapshots lack.
     pub gaps: Vec<Gap>,
     /// The errors that have ended steps. They may name files.
     pub errors: Vec<(StepId, String)>,
-    /// Why no backup was made, as a sentence that names no file.
+    /// Why no backup was made, as a sentence without any file name.
     pub cause: Option<&'static str>,
-    /// No folder is chosen, so the profile has no work.
+    /// No folder is selected, so the profile has no work.
     pub is_idle: bool,
     done: Vec<Done>,
-    /// Why a step needs a person; `None` if it does not. The run has not shown either of a step that is not listed.
+    /// For each step, why it needs the user's help, or `None` if it does not. The state of an unlisted step is unknown.
     stuck: BTreeMap<StepKind, Option<Obstacle>>,
-    patience: Patience,
+    retry_budget: Patience,
 }
 
 impl RunReport {
-    /// A run that may wait for `retry` in all, while too few nodes answer.
+    /// Starts a run that may spend a total of `retry` waiting for enough nodes.
     #[must_use]
     pub fn new(retry: Duration) -> Self {
-        Self { patience: Patience::new(retry), ..Self::default() }
+        Self { retry_budget: Patience::new(retry), ..Self::default() }
     }
 
-    /// Begins a step that has work, if it may run.
+    /// Like `plan`, for a step that is known to have work.
     pub fn begin(&mut self, kind: StepKind) -> Result<StepId, Skip> {
         self.plan(kind, StepFacts { has_work: true, ..StepFacts::default() })
     }
 
-    /// Begins a step, or notes why it is skipped.
+    /// Begins a step, or returns why it is skipped.
     pub fn plan(&mut self, kind: StepKind, facts: StepFacts) -> Result<StepId, Skip> {
         let decision = plan::decide(kind, facts, &self.done);
         match decision {
-            Ok(()) => self.patience.begin_step(),
+            Ok(()) => self.retry_budget.begin_step(),
             Err(Skip::NoWork) => self.note(kind, ExitCode::Success),
             Err(Skip::NeedsPassphrase) => _ = self.stuck.insert(kind, Some(Obstacle::NoKey)),
             Err(_) => {}
@@ -75,12 +76,12 @@ impl RunReport {
         decision.map(|()| StepId { kind, number: 1 + self.done.iter().filter(|done| done.step.kind == kind).count() })
     }
 
-    /// How long to wait before the step is tried again; `None` if this ending stands.
+    /// Returns how long to wait before the step is retried, or `None` if its result is final.
     pub fn retry(&mut self, ending: &Ending) -> Option<Duration> {
-        if ending.is_finished { None } else { self.patience.pause_after(ending.code) }
+        if ending.is_finished { None } else { self.retry_budget.pause_after(ending.code) }
     }
 
-    /// Ends a step. Nobody has asked for a recode, so one that lacks nodes is only put off, and does not count.
+    /// Records a step's result. A recode is automatic, so one that lacks nodes is only postponed and does not count.
     pub fn end(&mut self, done: Done) {
         if !done.step.kind.decides_outcome() {
             self.note(done.step.kind, done.ending.code);
@@ -90,7 +91,8 @@ impl RunReport {
         }
     }
 
-    /// Notes whether a step needs a person. Unlike [`Self::end`], it changes neither the exit code nor the plan.
+    /// Records whether a step needs the user's help. Unlike [`Self::end`], it affects neither the exit code nor the
+    /// plan.
     pub fn note(&mut self, kind: StepKind, code: ExitCode) {
         match code {
             ExitCode::Unavailable | ExitCode::Busy | ExitCode::Interrupted => {}
@@ -99,7 +101,7 @@ impl RunReport {
         }
     }
 
-    /// The steps so far.
+    /// Returns the steps that have run so far.
     #[must_use]
     pub fn done(&self) -> &[Done] {
         &self.done
@@ -111,13 +113,13 @@ impl RunReport {
         self.done.iter().all(|done| done.ending.is_finished)
     }
 
-    /// The worst code of any step.
+    /// Returns the worst exit code of any step.
     #[must_use]
     pub fn exit(&self) -> ExitCode {
         self.done.iter().map(|done| done.ending.code).max().unwrap_or(ExitCode::Success)
     }
 
-    /// How the backups have gone. If folders are chosen, only a snapshot makes a success.
+    /// Returns the outcome of the backups. If any folder is selected, a success requires a snapshot.
     #[must_use]
     pub fn outcome(&self) -> Outcome {
         let lacks_snapshot = self.made.is_empty() && self.exit() != ExitCode::Interrupted;
@@ -128,7 +130,7 @@ impl RunReport {
         }
     }
 
-    /// Writes the profile's metrics, and its record in the vault of each of its `backups`. Returns what has failed.
+    /// Writes the profile's metrics, and its record in each vault of its `backups`. Returns a warning for each failure.
     #[must_use]
     pub fn write(
         &self,
@@ -137,8 +139,8 @@ impl RunReport {
         is_scheduled: bool,
         now_ms: u64,
     ) -> Vec<String> {
-        let news = News::Met { done: &self.done, is_scheduled, errors: &self.errors };
-        let mut failures = Record::update_all(&profile.path, backups, news, now_ms);
+        let event = News::Ran { done: &self.done, is_scheduled, errors: &self.errors };
+        let mut failures = Record::update_all(&profile.path, backups, event, now_ms);
         if let Some(path) = &profile.metrics
             && let Err(error) = metrics::write(path, &profile.name, &self.done, &self.gaps, now_ms / 1000)
         {
@@ -147,17 +149,20 @@ impl RunReport {
         failures
     }
 
-    /// Ends the run that the agent has begun in its journal.
+    /// Records the outcome of the run that the agent has begun in its journal.
     pub fn enter_outcome(&self, journal: &mut Journal, now_ms: u64) {
         let outcome = self.outcome();
         journal.end(outcome, self.done.iter().map(|done| done.ending.left_out).sum(), now_ms);
-        if let Some(run) = journal.runs.last_mut().filter(|_| outcome == Outcome::Failed) {
+        if outcome == Outcome::Failed
+            && let Some(run) = journal.runs.last_mut()
+        {
             run.cause = Some(self.cause.unwrap_or(NO_SNAPSHOT).into());
         }
         self.enter_findings(journal, now_ms);
     }
 
-    /// Saves the chores and runs of the agent's `own` journal. Meanwhile a run by hand may have changed the rest.
+    /// Saves the maintenance state and the runs from the agent's `own` copy of the journal. The other fields are read
+    /// from the disk again, because a manual run may have changed them.
     pub fn write_housekeeping(
         vault: &VaultFolder,
         own: Journal,
@@ -179,13 +184,11 @@ impl RunReport {
         }
 
         for (&step, why) in &self.stuck {
-            let since_ms = old.stuck.iter().find(|it| it.step == step).map_or(now_ms, |it| it.since_ms);
-            journal.stuck.retain(|it| it.step != step);
+            let since_ms = old.stuck.iter().find(|stuck| stuck.step == step).map_or(now_ms, |stuck| stuck.since_ms);
+            journal.stuck.retain(|stuck| stuck.step != step);
             journal.stuck.extend(why.map(|why| why.of_step(step, since_ms)));
         }
-        // A released version has not noted which step it was, so only a good run ends that failure.
-        let is_unnamed = old.has_failed_step && old.stuck.is_empty() && !self.outcome().is_good();
-        journal.has_failed_step = is_unnamed || !journal.stuck.is_empty();
+        journal.update_failed_step_flag(&old, self.outcome());
         journal.revision += 1;
         journal.stuck != old.stuck || journal.gaps != old.gaps || journal.has_failed_step != old.has_failed_step
     }

@@ -1,7 +1,8 @@
-//! When the agent works, and what it waits for. It goes by the wall clock, so it catches up after sleep.
+//! Decides when the agent's next run is due, and what prevents it from starting. It uses the wall clock, so that it
+//! catches up after the computer has slept.
 //!
-//! There are two rules for retries. The agent begins a new run ([`Next`]). A timer's run has nobody to do that, so it
-//! waits and repeats its step ([`Patience`]).
+//! There are two kinds of retries. The agent starts a new run after a failure ([`Next`]). A run that a system timer has
+//! started has no agent to do that, so it waits and repeats the failed step ([`Patience`]).
 
 use std::time::Duration;
 
@@ -13,62 +14,67 @@ use super::{DAY_MS, HOUR_MS, Journal, MINUTE_MS, Outcome, Settings};
 use crate::exit::ExitCode;
 use crate::os::simulated;
 
-/// The first delay after a failure. It doubles up to a limit, which is short while machines are missing: friends may
-/// be online together for only an hour.
+/// The first delay after a failure. It doubles up to one of the two limits below. The limit for missing nodes is short,
+/// because friends' nodes may be online together for only an hour.
 const FIRST_RETRY_MS: u64 = MINUTE_MS;
-const UNREACHED_RETRY_MS: u64 = 15 * MINUTE_MS;
-const FAILED_RETRY_MS: u64 = 4 * HOUR_MS;
+const MAX_UNREACHED_RETRY_MS: u64 = 15 * MINUTE_MS;
+const MAX_FAILED_RETRY_MS: u64 = 4 * HOUR_MS;
 
 /// The time between a change of the selection and its backup. Several changes in a row then share one run.
 const SELECTION_DELAY_MS: u64 = 15_000;
 
 /// The first delay before a run repeats a step.
-const FIRST_PAUSE: Duration = Duration::from_secs(30);
+const FIRST_STEP_RETRY_DELAY: Duration = Duration::from_secs(30);
 
-/// How long a run still waits for nodes.
+/// The time that a run may still spend waiting for nodes.
 #[derive(Debug, Default)]
 pub(super) struct Patience {
-    /// What is left for all steps together.
+    /// The remaining time for all steps together.
     budget: Duration,
+    /// The next delay.
     pause: Duration,
 }
 
 impl Patience {
     pub(super) fn new(budget: Duration) -> Self {
-        Self { budget, pause: FIRST_PAUSE }
+        Self { budget, pause: FIRST_STEP_RETRY_DELAY }
     }
 
     pub(super) fn begin_step(&mut self) {
-        self.pause = FIRST_PAUSE;
+        self.pause = FIRST_STEP_RETRY_DELAY;
     }
 
+    /// Returns the delay before a step that ended with `code` is repeated, or `None` if it is not repeated.
     pub(super) fn pause_after(&mut self, code: ExitCode) -> Option<Duration> {
+        if code != ExitCode::Unavailable {
+            return None;
+        }
         let pause = self.pause;
-        self.budget = self.budget.checked_sub(pause).filter(|_| code == ExitCode::Unavailable)?;
+        self.budget = self.budget.checked_sub(pause)?;
         // Add jitter, because other clients wait for the same nodes.
-        self.pause = pause.mul_f64(simulated::jitter(1.5..2.0)).min(Duration::from_millis(UNREACHED_RETRY_MS));
+        self.pause = pause.mul_f64(simulated::jitter(1.5..2.0)).min(Duration::from_millis(MAX_UNREACHED_RETRY_MS));
         Some(pause)
     }
 }
 
-/// How the machine stands.
+/// The conditions on this computer that affect the schedule.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Circumstances {
     /// The end of a pause, in milliseconds since 1970.
     pub paused_until_ms: u64,
-    /// Its line is paid by the byte.
+    /// The network connection is metered.
     pub is_metered: bool,
-    /// It runs on a battery that is low.
+    /// The computer runs on a low battery.
     pub is_battery_low: bool,
-    /// A lost computer's files are on their way. That keeps to no hours.
+    /// A lost computer's files are being recovered. That ignores the configured hours.
     pub is_recovering: bool,
-    /// Since when data without a spare copy could have one, as friends have joined.
+    /// Since when enough nodes have joined to add redundancy to data that has none.
     pub spreadable_ms: Option<u64>,
-    /// When the selection of folders was changed, if that calls for a backup.
+    /// When the selection of folders was changed, if that requires a backup.
     pub selection_changed_ms: Option<u64>,
 }
 
-/// Why the agent does not work now, even if work is due.
+/// Why the agent does not start work now, even if work is due.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 #[expect(missing_docs, reason = "`text` describes them")]
@@ -81,7 +87,7 @@ pub enum Hold {
 }
 
 impl Hold {
-    /// What the agent waits for.
+    /// Describes what the agent is waiting for.
     #[must_use]
     pub fn text(self) -> &'static str {
         match self {
@@ -94,32 +100,33 @@ impl Hold {
     }
 }
 
-/// The agent's plan.
+/// When the agent runs next.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Next {
-    /// When the next run is due, in milliseconds since 1970. That may be past.
+    /// When the next run is due, in milliseconds since 1970. It may be in the past.
     pub due_ms: u64,
-    /// The first time from then on that lies within its hours.
+    /// The first time at or after `due_ms` that is within the configured hours.
     pub start_ms: u64,
-    /// What would keep it from working now.
+    /// What would prevent a run from starting now.
     pub hold: Option<Hold>,
 }
 
 impl Next {
-    /// The plan at this time.
+    /// Computes the next run as of `now_ms`.
     #[must_use]
-    pub fn at(now_ms: u64, zone: &TimeZone, settings: &Settings, journal: &Journal, how: Circumstances) -> Self {
+    pub fn at(now_ms: u64, zone: &TimeZone, settings: &Settings, journal: &Journal, conditions: Circumstances) -> Self {
         let is_in_hours = |ms| {
-            let minute = of_day(ms, zone) / MINUTE_MS;
+            let minute = ms_of_day(ms, zone) / MINUTE_MS;
             settings.hours.contain(((minute / 60) as u8, (minute % 60) as u8))
         };
         let holds = [
-            (now_ms < how.paused_until_ms, Hold::Paused),
-            (how.is_metered && !settings.metered, Hold::Metered),
-            (how.is_battery_low, Hold::Battery),
-            (!is_in_hours(now_ms) && !how.is_recovering, Hold::Hours),
+            (now_ms < conditions.paused_until_ms, Hold::Paused),
+            (conditions.is_metered && !settings.metered, Hold::Metered),
+            (conditions.is_battery_low, Hold::Battery),
+            (!is_in_hours(now_ms) && !conditions.is_recovering, Hold::Hours),
         ];
         let hold = holds.into_iter().find_map(|(holds, why)| holds.then_some(why));
+
         let (last_ms, outcome) =
             journal.runs.last().map_or((journal.since_ms, Outcome::Done), |run| (run.ended_ms, run.outcome));
         let retry = |limit: u64| {
@@ -127,41 +134,46 @@ impl Next {
             // The milliseconds serve as jitter, because other members wait for the same machines.
             last_ms + delay + delay * (last_ms % 1000) / 4000
         };
-        let is_news = |ms: u64| ms <= now_ms && journal.runs.last().is_none_or(|run| run.begun_ms < ms);
+        let is_since_last_run = |ms: u64| ms <= now_ms && journal.runs.last().is_none_or(|run| run.begun_ms < ms);
         let due_ms = match outcome {
-            _ if how.spreadable_ms.is_some_and(is_news) => now_ms,
+            _ if conditions.spreadable_ms.is_some_and(is_since_last_run) => now_ms,
             // The clock was set back.
             _ if last_ms > now_ms + MINUTE_MS => now_ms,
             Outcome::PutOff => last_ms,
-            Outcome::Done | Outcome::Nothing | Outcome::Partial | Outcome::Crowded if how.is_recovering => last_ms,
-            // Each try with a missing disk makes a snapshot, so those keep to the schedule.
+            Outcome::Done | Outcome::Nothing | Outcome::Partial | Outcome::Crowded if conditions.is_recovering => {
+                last_ms
+            }
+            // Each attempt with a missing disk makes a snapshot, so it is not retried before the next scheduled time.
             Outcome::Done | Outcome::Nothing | Outcome::Partial | Outcome::Crowded => {
                 slot_after(last_ms, zone, settings)
             }
-            Outcome::Unreached => retry(UNREACHED_RETRY_MS),
-            Outcome::Failed | Outcome::Unfinished => retry(FAILED_RETRY_MS).min(slot_after(last_ms, zone, settings)),
+            Outcome::Unreached => retry(MAX_UNREACHED_RETRY_MS),
+            Outcome::Failed | Outcome::Unfinished => {
+                retry(MAX_FAILED_RETRY_MS).min(slot_after(last_ms, zone, settings))
+            }
         };
-        let due_ms = match how.selection_changed_ms {
-            Some(changed_ms) if is_news(changed_ms) => due_ms.min(changed_ms + SELECTION_DELAY_MS),
+        let due_ms = match conditions.selection_changed_ms {
+            Some(changed_ms) if is_since_last_run(changed_ms) => due_ms.min(changed_ms + SELECTION_DELAY_MS),
             _ => due_ms,
         };
+
         let mut times = (0..DAY_MS).step_by(MINUTE_MS as usize).map(|later| due_ms + later);
         Self { due_ms, hold, start_ms: times.find(|ms| is_in_hours(*ms)).unwrap_or(due_ms) }
     }
 }
 
-/// The milliseconds since local midnight.
-fn of_day(ms: u64, zone: &TimeZone) -> u64 {
+/// Returns the milliseconds since local midnight.
+fn ms_of_day(ms: u64, zone: &TimeZone) -> u64 {
     let offset = Timestamp::from_millisecond(ms as i64).map_or(0, |time| zone.to_offset(time).seconds());
     ms.saturating_add_signed(i64::from(offset) * 1000) % DAY_MS
 }
 
-/// The first scheduled time that does not follow too closely on `last_ms`.
+/// Returns the first scheduled time that is at least a twelfth of the interval after `last_ms`.
 fn slot_after(last_ms: u64, zone: &TimeZone, Settings { every, time, .. }: &Settings) -> u64 {
     let every = (every.as_millis() as u64).clamp(HOUR_MS, DAY_MS);
     let from = last_ms + every / 12;
     let anchor = u64::from(time.0) * HOUR_MS + u64::from(time.1) * MINUTE_MS;
-    let since_anchor = (of_day(from, zone) + DAY_MS - anchor % DAY_MS) % DAY_MS;
+    let since_anchor = (ms_of_day(from, zone) + DAY_MS - anchor % DAY_MS) % DAY_MS;
     from + since_anchor.next_multiple_of(every).min(DAY_MS) - since_anchor
 }
 
@@ -173,8 +185,10 @@ mod tests {
     fn a_changed_selection_brings_one_run_forward_but_ends_no_hold() {
         let changed_ms = 20_000 * DAY_MS + 12 * HOUR_MS;
         let mut journal = Journal { since_ms: changed_ms - HOUR_MS, ..Journal::default() };
-        let how = Circumstances { selection_changed_ms: Some(changed_ms), is_metered: true, ..Default::default() };
-        let next = |journal: &_| Next::at(changed_ms + MINUTE_MS, &TimeZone::UTC, &Settings::default(), journal, how);
+        let conditions =
+            Circumstances { selection_changed_ms: Some(changed_ms), is_metered: true, ..Default::default() };
+        let next =
+            |journal: &_| Next::at(changed_ms + MINUTE_MS, &TimeZone::UTC, &Settings::default(), journal, conditions);
         assert_eq!(next(&journal).due_ms, changed_ms + SELECTION_DELAY_MS);
         assert_eq!(next(&journal).hold, Some(Hold::Metered));
         journal.begin(changed_ms + SELECTION_DELAY_MS);
@@ -184,8 +198,8 @@ mod tests {
 
     #[test]
     fn only_a_lack_of_nodes_is_waited_for_and_only_within_the_budget() {
-        let mut patience = Patience::new(Duration::from_secs(60));
+        let mut budget = Patience::new(Duration::from_secs(60));
         let codes = [ExitCode::Fault, ExitCode::Unavailable, ExitCode::Unavailable];
-        assert_eq!(codes.map(|code| patience.pause_after(code)), [None, Some(FIRST_PAUSE), None]);
+        assert_eq!(codes.map(|code| budget.pause_after(code)), [None, Some(FIRST_STEP_RETRY_DELAY), None]);
     }
 }

@@ -1,7 +1,8 @@
-//! Tracks which of the selected folders the nightly backup has covered.
+//! Tracks which of the selected folders the nightly backup has already covered, so that a newly selected folder is
+//! backed up at once, and is reported by `potluck status` until then.
 //!
 //! It compares the profile with the selection of earlier runs, so it does not matter who has changed the profile. It
-//! never touches the folders themselves, which may lie on a share that hangs.
+//! never accesses the folders themselves, which may be on a network share that hangs.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -22,7 +23,7 @@ struct FolderSelection {
 }
 
 impl FolderSelection {
-    /// A mistake in the profile counts as an empty list. The run itself reports it.
+    /// Reads the selection. An invalid list counts as empty, since the run itself reports the error.
     fn of(profile: &Profile) -> Self {
         Self {
             folders: profile.folders().into_iter().flatten().collect(),
@@ -39,20 +40,20 @@ impl FolderSelection {
         is_in(&self.folders) && !is_in(&self.excluded)
     }
 
-    /// The paths that this selection covers and the `earlier` one did not.
+    /// Returns the paths that this selection covers and the `earlier` one did not.
     fn added_since(&self, earlier: &Self) -> Vec<PathBuf> {
         let candidates = self.folders.union(&earlier.excluded);
         candidates.filter(|path| self.covers(path) && !earlier.covers(path)).cloned().collect()
     }
 }
 
-/// The selections of a vault's last nightly runs. `None` stands for an unknown one, as after an upgrade.
+/// The selections of a vault's last nightly runs. `None` means unknown, as after an upgrade.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct SelectionLog {
-    /// That of the last run that began.
+    /// The selection of the last run that has started.
     started: Option<FolderSelection>,
-    /// That of the last run that made its backups.
+    /// The selection of the last run that has completed its backups.
     saved: Option<FolderSelection>,
     /// When that run ended, in milliseconds since 1970; 0 if there was none.
     pub(crate) saved_ms: u64,
@@ -68,27 +69,27 @@ impl SelectionLog {
         vault.read_state().unwrap_or_default()
     }
 
-    /// Takes the present selection as backed up, unless earlier ones are known. Call it before changing the profile.
+    /// Treats the current selection as backed up, unless an earlier one is known. Call it before changing the profile.
     pub fn ensure_baseline(vault: &VaultFolder, now_ms: u64) -> io::Result<()> {
         if Self::of(vault).saved.is_some() {
             return Ok(());
         }
-        let Some(present) = FolderSelection::of_vault(vault) else { return Ok(()) };
+        let Some(current) = FolderSelection::of_vault(vault) else { return Ok(()) };
         vault.change_state(|log: &mut Self| {
-            log.started.get_or_insert_with(|| present.clone());
+            log.started.get_or_insert_with(|| current.clone());
             if log.saved.is_none() {
-                log.saved_ms = if present.folders.is_empty() { 0 } else { now_ms };
-                log.saved = Some(present);
+                log.saved_ms = if current.folders.is_empty() { 0 } else { now_ms };
+                log.saved = Some(current);
             }
         })
     }
 
-    /// Notes that a run of this profile begins, or that the caller decides when it does.
+    /// Records that a run of this profile is starting, or that the caller will start it.
     pub fn note_started(vault: &VaultFolder, profile: &Profile) -> io::Result<()> {
         vault.change_state(|log: &mut Self| log.started = Some(FolderSelection::of(profile)))
     }
 
-    /// Notes that these excluded paths no longer exist, so that ending their exclusion selects nothing new.
+    /// Records that these excluded paths no longer exist, so that removing their exclusion selects nothing new.
     pub(crate) fn note_deleted(vault: &VaultFolder, paths: &[PathBuf]) -> io::Result<()> {
         vault.change_state(|log: &mut Self| {
             for selection in log.started.iter_mut().chain(&mut log.saved) {
@@ -97,7 +98,7 @@ impl SelectionLog {
         })
     }
 
-    /// Notes that a run of this profile has made its backups.
+    /// Records that a run of this profile has completed its backups.
     pub fn note_saved(vault: &VaultFolder, profile: &Profile, now_ms: u64) -> io::Result<()> {
         vault.change_state(|log: &mut Self| {
             log.saved = Some(FolderSelection::of(profile));
@@ -105,24 +106,24 @@ impl SelectionLog {
         })
     }
 
-    /// When the profile was changed, if the change calls for a backup ahead of the schedule: it adds a folder, or it
-    /// may fix a backup that fails.
+    /// Returns when the profile was changed, if the change requires a backup ahead of the schedule: it adds a folder,
+    /// or it may fix a failing backup.
     #[must_use]
     pub fn pending_change_ms(vault: &VaultFolder, journal: &Journal) -> Option<u64> {
         let started = Self::of(vault).started?;
-        let present = FolderSelection::of_vault(vault)?;
-        let may_fix_failure = journal.failures > 0 && present != started;
-        if !may_fix_failure && present.added_since(&started).is_empty() {
+        let current = FolderSelection::of_vault(vault)?;
+        let may_fix_failure = journal.failures > 0 && current != started;
+        if !may_fix_failure && current.added_since(&started).is_empty() {
             return None;
         }
         let modified = vault.nightly_profile().metadata().ok()?.modified().ok()?;
         Some(modified.duration_since(UNIX_EPOCH).ok()?.as_millis() as u64)
     }
 
-    /// The selected paths that the last nightly backup did not cover.
+    /// Returns the selected paths that the last nightly backup did not cover.
     pub(crate) fn unsaved(&self, vault: &VaultFolder) -> Vec<PathBuf> {
         match (FolderSelection::of_vault(vault), &self.saved) {
-            (Some(present), Some(saved)) => present.added_since(saved),
+            (Some(current), Some(saved)) => current.added_since(saved),
             _ => Vec::new(),
         }
     }

@@ -1,4 +1,5 @@
-//! What a person has told the agent about one vault. The nightly profile says what is backed up, and how fast.
+//! The agent's settings for one vault, in `agent.toml`: the schedule, retention and notifications. What is backed up,
+//! and how fast, is in the nightly profile instead.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -26,7 +27,7 @@ const PREFACE: &str =
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub struct Settings {
-    /// Whether the agent looks after this vault.
+    /// Whether the agent manages this vault.
     pub enabled: bool,
     /// The time between two backups: from an hour to a day.
     #[serde(with = "interval")]
@@ -34,17 +35,17 @@ pub struct Settings {
     /// The hour and minute of one of the day's backups.
     #[serde(with = "clock")]
     pub time: (u8, u8),
-    /// When it may work.
+    /// The hours in which the agent may work.
     pub hours: Hours,
-    /// Whether it works on a metered line.
+    /// Whether the agent also works on a metered connection.
     pub metered: bool,
     /// A file for node_exporter's textfile collector; empty for none.
     pub metrics: PathBuf,
-    /// Whether it thins out and prunes.
+    /// Whether the agent applies retention and prunes.
     pub thin: bool,
-    /// What it keeps then.
+    /// The retention policy.
     pub keep: Keep,
-    /// Where its notices go.
+    /// Where notifications are sent.
     pub notify: Targets,
 }
 
@@ -52,20 +53,28 @@ impl Default for Settings {
     fn default() -> Self {
         let mut notify = Targets::default();
         notify.desktop = true;
-        let every = Duration::from_millis(DAY_MS);
-        let (hours, metrics, keep) = Default::default();
-        Self { enabled: true, every, time: (3, 0), hours, metered: false, metrics, thin: false, keep, notify }
+        Self {
+            enabled: true,
+            every: Duration::from_millis(DAY_MS),
+            time: (3, 0),
+            hours: Hours::default(),
+            metered: false,
+            metrics: PathBuf::new(),
+            thin: false,
+            keep: Keep::default(),
+            notify,
+        }
     }
 }
 
 impl Settings {
-    /// Those of a vault; `None` if the agent was never set up for it.
+    /// Reads a vault's settings. Returns `None` if the agent was never set up for it.
     pub fn read(vault: &VaultFolder) -> Result<Option<Self>, AgentError> {
         let path = vault.path().join(FILE);
         files::text(&path)?.map(|text| text.parse().map_err(at(&path))).transpose()
     }
 
-    /// Saves them, and keeps the comments of a file that a person has edited.
+    /// Saves the settings, preserving the comments in an existing file.
     pub fn write(&self, vault: &VaultFolder) -> Result<(), AgentError> {
         let path = vault.path().join(FILE);
         let text = match files::text(&path)? {
@@ -93,7 +102,7 @@ impl Settings {
         Ok(text)
     }
 
-    /// Reads a time between backups.
+    /// Parses the interval between backups.
     pub fn interval(text: &str) -> Result<Duration, String> {
         let Span(time) = text.parse::<Span>().map_err(|error| error.to_string())?;
         let fits = (HOUR_MS.into()..=DAY_MS.into()).contains(&time.as_millis());
@@ -101,7 +110,7 @@ impl Settings {
     }
 }
 
-/// The mail server's address, without its password.
+/// Returns an SMTP URL with its password replaced by `***`.
 #[must_use]
 pub fn masked(smtp: &str) -> String {
     let has_scheme = ["smtp://", "smtps://"].iter().any(|scheme| smtp.to_ascii_lowercase().starts_with(scheme));
@@ -118,7 +127,7 @@ impl FromStr for Settings {
     }
 }
 
-/// A part of the day, such as 22:00-06:00, or `any`.
+/// A daily time window, such as 22:00-06:00, or `any`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Hours {

@@ -1,6 +1,7 @@
-//! Older data follows the cluster's scheme at night. For example, a founder's first backups lie on one node alone.
+//! Decides whether a nightly run should recode old data to the cluster's current scheme. For example, a founder's first
+//! backups have no redundancy until friends have joined.
 //!
-//! The night's device may not move data, so this needs the owner's key, and only works if that has no passphrase.
+//! The nightly device may not rewrite data, so this needs the owner's key, and only works if that has no passphrase.
 
 use std::path::Path;
 
@@ -12,13 +13,13 @@ use crate::local::choices::Choices;
 use crate::local::home::{Home, VaultFolder};
 use crate::session::SessionError;
 
-/// The vault that is to be recoded and pruned after a run of this profile, if any.
+/// Returns the vault that should be recoded and pruned after a run of this profile, if any.
 pub fn to_spread(profile: &Path) -> Result<Option<(Home, VaultFolder)>, SessionError> {
     let Some((home, vault)) = nightly_vault(profile) else { return Ok(None) };
-    Ok((lags(&vault)? && vault.prunes_unasked()?).then_some((home, vault)))
+    Ok((needs_recoding(&vault)? && vault.prunes_unasked()?).then_some((home, vault)))
 }
 
-/// Whether a vault has data without any spare copy, which this machine could spread if there were more nodes.
+/// Whether a vault has data without redundancy, which this computer could recode if there were more nodes.
 #[must_use]
 pub fn awaits_friends(vault: &VaultFolder) -> bool {
     vault.weakest_coded(2).is_some_and(|coded| coded.m() == 0)
@@ -26,13 +27,13 @@ pub fn awaits_friends(vault: &VaultFolder) -> bool {
         && vault.prunes_unasked().is_ok_and(|prunes| prunes)
 }
 
-/// Whether the founder has chosen to make no nightly backup before a friend has joined, and none has.
+/// Whether the founder has chosen to postpone nightly backups until a second node joins, and none has joined yet.
 #[must_use]
 pub fn waits_for_first_friend(vault: &VaultFolder) -> bool {
     Choices::of(vault).awaits_friend && vault.known_members().is_ok_and(|table| table.records().count() == 1)
 }
 
-/// The vault whose nightly profile this is.
+/// Returns the vault whose nightly profile is the file `profile`, if any.
 #[must_use]
 pub fn nightly_vault(profile: &Path) -> Option<(Home, VaultFolder)> {
     let folder = profile.parent()?;
@@ -41,8 +42,8 @@ pub fn nightly_vault(profile: &Path) -> Option<(Home, VaultFolder)> {
     (vault.is_set_up() && vault.nightly_profile() == profile).then_some((home, vault))
 }
 
-/// Whether some data would gain enough from the scheme of new data.
-fn lags(vault: &VaultFolder) -> Result<bool, SessionError> {
+/// Whether some data would gain enough from the current scheme to be worth recoding.
+fn needs_recoding(vault: &VaultFolder) -> Result<bool, SessionError> {
     let table = vault.known_members()?;
     let nodes = table.ring().len();
     let scheme = vault.profile()?.scheme.unwrap_or_else(|| Club::of(&table, &Aged::default()).scheme());

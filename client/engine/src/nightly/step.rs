@@ -1,4 +1,4 @@
-//! The steps of a run, and how one can end.
+//! The steps that a scheduled run consists of, such as backup and prune, and the result of executing one.
 
 use std::fmt;
 use std::time::Duration;
@@ -11,30 +11,30 @@ use crate::vault::gaps::GapKind;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum StepKind {
-    /// Runs the user's own command before all else.
+    /// Runs the profile's `before` command.
     Before,
-    /// Uploads what an ended mount has left.
+    /// Uploads the changes that a mount has left staged.
     Flush,
     /// Makes a snapshot.
     Backup,
-    /// Thins out snapshots.
+    /// Applies retention to the snapshots.
     Forget,
     /// Frees space.
     Prune,
     /// Verifies the vault.
     Check,
-    /// Stores old data with the present scheme.
+    /// Stores old data again with the current scheme.
     Recode,
-    /// Thins out, prunes and checks by the agent's own rules.
+    /// The agent's maintenance: applies retention, prunes and checks by the agent's own rules.
     Housekeeping,
-    /// Brings a lost computer's files back.
+    /// Recovers a lost computer's files.
     Recover,
-    /// Runs the user's own command after the profile's steps.
+    /// Runs the profile's `after` command.
     After,
 }
 
 impl StepKind {
-    /// Its name in summaries and metrics.
+    /// Returns the name that is used in summaries and metrics.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -57,7 +57,7 @@ impl StepKind {
     }
 }
 
-/// One step of a run. It is shown by its name, with its number from the second of its kind on.
+/// Identifies a step within a run. It is displayed as its name, followed by its number if that is above 1.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StepId {
     /// What it does.
@@ -73,54 +73,57 @@ impl fmt::Display for StepId {
     }
 }
 
-/// How a step has ended.
+/// The result of a step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Ending {
-    /// Its code.
+    /// The step's exit code.
     pub code: ExitCode,
-    /// It has done its work, though it may have left files out.
+    /// The step has completed its work, though it may have left files out.
     pub is_finished: bool,
     /// A backup could not read a named path or a whole disk.
     pub lacks_root: bool,
-    /// Paths that a backup could not read.
+    /// The number of paths that a backup could not read.
     pub left_out: u64,
 }
 
 impl Ending {
-    /// A step that has come to its end with this code.
+    /// Returns the result of a step that has run to its end with this code.
     #[must_use]
     pub fn of(code: ExitCode) -> Self {
         Self { is_finished: matches!(code, ExitCode::Success | ExitCode::LeftOut), ..Self::of_error(code) }
     }
 
-    /// A backup that has made a snapshot. If that is incomplete, the backup counts as interrupted. One that
-    /// had no room for some files is finished, and has the code of a full quota or of full nodes.
+    /// Returns the result of a backup that has made a snapshot. An incomplete snapshot counts as an interruption. A
+    /// backup that had no space for some files is finished, but has the code for a full quota or for full nodes.
     #[must_use]
     pub fn of_backup(BackedUp { complete, stats, .. }: &BackedUp) -> Self {
         let lacks_room = stats.gaps.open().any(|gap| gap.kind == GapKind::Room);
-        let code = match complete {
-            true if lacks_room && stats.meets_full_nodes => ExitCode::Unavailable,
-            true if lacks_room => ExitCode::Fault,
-            true => ExitCode::of_left_out(stats.left_out),
-            false => ExitCode::Interrupted,
+        let code = if !complete {
+            ExitCode::Interrupted
+        } else if lacks_room && stats.meets_full_nodes {
+            ExitCode::Unavailable
+        } else if lacks_room {
+            ExitCode::Fault
+        } else {
+            ExitCode::of_left_out(stats.left_out)
         };
         Self { code, is_finished: *complete, lacks_root: stats.lacks_root, left_out: stats.left_out }
     }
 
-    /// A step that an error has cut short.
+    /// Returns the result of a step that was aborted by an error.
     #[must_use]
     pub fn of_error(code: ExitCode) -> Self {
         Self { code, is_finished: false, lacks_root: false, left_out: 0 }
     }
 
-    /// Whether it gives no reason to call the backup overdue. Some file is always locked or unreadable, but a disk
-    /// that is not mounted night after night needs a person.
+    /// Whether the step counts as a success. A few unreadable files are normal, but a missing disk or a lack of space
+    /// needs the user's attention.
     #[must_use]
     pub fn went_well(&self) -> bool {
         self.code == ExitCode::Success || (self.is_finished && !self.lacks_root && !self.lacks_room())
     }
 
-    /// Whether a backup has stored only what fits.
+    /// Whether a backup has left files out for lack of space.
     #[must_use]
     pub fn lacks_room(&self) -> bool {
         self.is_finished && matches!(self.code, ExitCode::Fault | ExitCode::Unavailable)
@@ -130,10 +133,10 @@ impl Ending {
 /// A step that has run.
 #[derive(Debug, Clone, Copy)]
 pub struct Done {
-    /// Which one.
+    /// The step.
     pub step: StepId,
-    /// How its last try has ended.
+    /// The result of its last attempt.
     pub ending: Ending,
-    /// All its tries together.
+    /// The duration of all its attempts together.
     pub took: Duration,
 }

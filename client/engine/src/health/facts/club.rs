@@ -1,4 +1,5 @@
-//! The members of the cluster, each with the time of its last backup and the state of its machines.
+//! Lists the cluster's members (the people), each with the time of their last backup and the state of their nodes.
+//! The list is the field `club` of `potluck status --json`, which the web UI shows.
 
 use std::collections::BTreeMap;
 
@@ -11,21 +12,21 @@ use crate::local::state_file::StateFile;
 use crate::nightly::HOUR_MS;
 use crate::session::Session;
 
-/// One member.
+/// One person in the cluster.
 #[derive(Debug, Clone, Default, Serialize)]
 pub(crate) struct Member {
     pub(crate) name: String,
-    /// It is the member who asks.
+    /// This is the member who runs the check.
     pub(crate) own: bool,
-    /// `None` if its devices have told no node that answers.
+    /// `None` if no reachable node has received a backup time from the member's devices.
     pub(crate) last_backup_ms: Option<u64>,
-    /// It has agreed that the others are told when its backups stop.
+    /// The member has agreed that the others are notified when the backups stop.
     pub(crate) tells_club: bool,
-    /// Each machine's name and state.
+    /// The label and state of each of the member's nodes.
     pub(crate) machines: Vec<(String, &'static str)>,
-    /// More about the same machines.
+    /// The details of the same nodes.
     pub(crate) nodes: Vec<MemberMachine>,
-    /// The ids of its vaults.
+    /// The IDs of the member's vaults.
     pub(crate) vaults: Vec<String>,
 }
 
@@ -38,11 +39,11 @@ pub(crate) struct MemberMachine {
     capacity_bytes: u64,
     invites: bool,
     vetted: bool,
-    /// When this computer last found it up.
+    /// When this computer last saw the node up, rounded down to the hour.
     seen_ms: Option<u64>,
 }
 
-/// When each machine was last up, by its short id.
+/// When each node was last seen up, by its short ID.
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 struct LastSeen(BTreeMap<String, u64>);
 
@@ -51,13 +52,15 @@ impl StateFile for LastSeen {
     const IS_DECISION: bool = false;
 }
 
-/// Notes the machines that are up, and returns when each was last.
-fn note_seen(session: &Session, overview: &Overview) -> BTreeMap<String, u64> {
+/// Records which nodes are up now, and returns when each node was last seen up.
+fn record_last_seen(session: &Session, overview: &Overview) -> BTreeMap<String, u64> {
     let LastSeen(old) = session.folder().read_state().unwrap_or_default();
     let up = session.cluster().members().view().up;
     let hour_ms = session.now_ms() / HOUR_MS * HOUR_MS;
-    let seen =
-        |node: NodeId| Some((node.short(), up.contains(&node).then_some(hour_ms).or(old.get(&node.short()).copied())?));
+    let seen = |node: NodeId| {
+        let seen_ms = if up.contains(&node) { hour_ms } else { *old.get(&node.short())? };
+        Some((node.short(), seen_ms))
+    };
     let new = BTreeMap::from_iter(overview.members.iter().filter_map(|machine| seen(machine.id)));
     if let Err(error) = session.folder().change_state(|LastSeen(saved)| saved.clone_from(&new)) {
         tracing::debug!(%error, "cannot note which machines are up");
@@ -65,16 +68,18 @@ fn note_seen(session: &Session, overview: &Overview) -> BTreeMap<String, u64> {
     new
 }
 
-/// The members by name. A vault without a known owner, and a zone without a vault, are members of their own.
-pub(super) fn members(session: &Session, overview: &Overview, mut heard: Vec<wire::LastBackup>) -> Vec<Member> {
+/// Lists the members, sorted by zone. A vault without a known owner, or a zone without a vault, counts as a member.
+pub(super) fn members(session: &Session, overview: &Overview, mut last_backups: Vec<wire::LastBackup>) -> Vec<Member> {
     let table = session.cluster().members().table();
     let mut members = BTreeMap::<String, Member>::new();
-    heard.sort_by_key(|last| last.told_ms);
+    last_backups.sort_by_key(|last| last.told_ms);
     let mut known = BTreeMap::<Option<VaultId>, (u64, bool)>::new();
-    for last in heard {
+    for last in last_backups {
         let (made_ms, tells_club) = known.entry(VaultId::from_slice(&last.vault)).or_default();
-        (*made_ms, *tells_club) = (last.made_ms.max(*made_ms), last.tells_club);
+        *made_ms = last.made_ms.max(*made_ms);
+        *tells_club = last.tells_club;
     }
+
     let has_left = |vault: &VaultId| {
         let is_listed = |zone: &str| overview.members.iter().any(|machine| machine.zone == zone);
         table.admin_records().has_departed(vault)
@@ -90,9 +95,11 @@ pub(super) fn members(session: &Session, overview: &Overview, mut heard: Vec<wir
             table.admin_records().owner_name(&vault).map_or_else(|| format!("vault {}", vault.short()), String::from);
         member.vaults.push(vault.to_string());
         member.last_backup_ms = member.last_backup_ms.max(Some(made_ms).filter(|ms| *ms > 0));
-        (member.own, member.tells_club) = (member.own || vault == session.vault_id(), member.tells_club || tells_club);
+        member.own |= vault == session.vault_id();
+        member.tells_club |= tells_club;
     }
-    let seen_ms = note_seen(session, overview);
+
+    let seen_ms = record_last_seen(session, overview);
     let club = session.cluster().members().club();
     for machine in &overview.members {
         let new = || Member { name: machine.zone.clone(), ..Member::default() };

@@ -1,4 +1,5 @@
-//! The backups of the computer that asks, and what they lack.
+//! Finds out when this computer was last backed up, and which *gaps* (files that a backup lacks) its recent backups
+//! have. The health rules use this to report overdue and incomplete backups.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -13,43 +14,49 @@ use crate::nightly::{Profile, SelectionLog};
 use crate::session::{ListedSnapshot, Session, State};
 use crate::vault::gaps::{GapKind, Gaps, is_within};
 
-/// A backup that a person starts by hand counts as recent for so many milliseconds.
+/// How long a manual backup counts as recent, in milliseconds.
 pub(crate) const BY_HAND_MS: u64 = 8 * 86_400_000;
 
-/// How this computer's own files stand.
+/// The state of this computer's own backups.
 #[derive(Debug, Clone, Default)]
 pub struct Computer {
     /// When its last complete backup ended, in milliseconds since 1970.
     pub backed_up_ms: Option<u64>,
-    /// What its recent backups lack. Of several backups of a path, the newest counts.
+    /// The gaps of its recent backups. If several backups include a path, the newest one counts.
     pub gaps: Gaps,
-    /// The member has said that it needs no backup.
+    /// The member has declared that this computer needs no backup.
     pub restores_only: bool,
     /// The newly selected folders that no backup has yet.
     pub(crate) unsaved_folders: Vec<PathBuf>,
 }
 
-/// The folders that were selected after the last nightly backup, unless a recent backup by hand has them.
+/// Returns the folders that were selected after the last nightly backup, unless a recent manual backup has them.
 fn unsaved_folders(session: &Session, own: &[&ListedSnapshot]) -> Vec<PathBuf> {
     let vault = session.folder().owners_or_own();
     let log = SelectionLog::of(&vault);
     let since_ms = log.saved_ms.max(session.now_ms().saturating_sub(BY_HAND_MS));
-    let by_hand = own.iter().filter(|kept| kept.snapshot.time_ms > since_ms);
-    let covered = Vec::from_iter(by_hand.flat_map(|kept| &kept.snapshot.paths).map(|it| String::from_utf8_lossy(it)));
+    let manual = own.iter().filter(|listed| listed.snapshot.time_ms > since_ms);
+    let covered =
+        Vec::from_iter(manual.flat_map(|listed| &listed.snapshot.paths).map(|item| String::from_utf8_lossy(item)));
     let mut folders = log.unsaved(&vault);
     folders.retain(|folder| !covered.iter().any(|path| is_within(&as_stored(folder).to_string_lossy(), path)));
     folders
 }
 
-/// Whether the nightly backup has gone on with other folders, as when one was unticked, or its disk has another path.
-async fn is_former_list(session: &Session, state: &State, kept: &ListedSnapshot, own: &[&ListedSnapshot]) -> bool {
-    let has_one_list = Profile::nightly(&session.folder().owners_or_own()).is_ok_and(|it| it.backup().is_ok());
-    if !has_one_list || !is_nightly(session, state, kept).await {
+/// Whether a later nightly backup has other paths than this one, as when a folder was deselected or its disk moved.
+async fn has_superseded_paths(
+    session: &Session,
+    state: &State,
+    listed: &ListedSnapshot,
+    own: &[&ListedSnapshot],
+) -> bool {
+    let has_one_list = Profile::nightly(&session.folder().owners_or_own()).is_ok_and(|item| item.backup().is_ok());
+    if !has_one_list || !is_nightly(session, state, listed).await {
         return false;
     }
-    // Backups by hand may have followed the last nightly one.
+    // Manual backups may have followed the last nightly one.
     let mut seen = BTreeSet::new();
-    for later in own.iter().rev().take_while(|later| later.snapshot.paths != kept.snapshot.paths) {
+    for later in own.iter().rev().take_while(|later| later.snapshot.paths != listed.snapshot.paths) {
         if seen.insert(&later.snapshot.paths) && is_nightly(session, state, later).await {
             return true;
         }
@@ -62,48 +69,54 @@ async fn is_nightly(session: &Session, state: &State, listed: &ListedSnapshot) -
 }
 
 impl Computer {
-    /// Picks from the vault's snapshots, which are sorted by time.
-    pub async fn among(session: &Session, state: &State, kept: &[ListedSnapshot]) -> Self {
+    /// Derives the facts from the vault's snapshots, which are sorted by time.
+    pub async fn among(session: &Session, state: &State, listed: &[ListedSnapshot]) -> Self {
         let folder = session.folder();
         let now_ms = session.now_ms();
         let choices = Choices::of(session.folder());
         let devices = [Some(session.device()), folder.nightly_device().and_then(|nightly| nightly.device().ok())];
-        // A backup with `--host` names no device. Names do not count: a new computer may have a lost one's.
-        let is_own = |kept: &&ListedSnapshot| match kept.by.or(kept.snapshot.device) {
-            None => hosts::is_noted(session, &kept.snapshot.host),
+        // A backup with `--host` has no device ID. Otherwise names are ignored, as a new computer may reuse a lost
+        // one's.
+        let is_own = |listed: &&ListedSnapshot| match listed.by.or(listed.snapshot.device) {
+            None => hosts::is_noted(session, &listed.snapshot.host),
             device => devices.contains(&device),
         };
-        let mut own = Vec::from_iter(kept.iter().filter(is_own));
-        own.retain(|kept| {
-            kept.snapshot.complete && !kept.snapshot.is_of_present_files() && !kept.snapshot.is_ahead(now_ms)
+        let mut own = Vec::from_iter(listed.iter().filter(is_own));
+        own.retain(|listed| {
+            listed.snapshot.complete && !listed.snapshot.is_of_present_files() && !listed.snapshot.is_ahead(now_ms)
         });
-        let ended_ms = |kept: &ListedSnapshot| kept.snapshot.made_ms(now_ms).saturating_add(kept.snapshot.took_ms);
-        let backed_up_ms = own.iter().map(|kept| ended_ms(kept)).max();
+        let ended_ms =
+            |listed: &ListedSnapshot| listed.snapshot.made_ms(now_ms).saturating_add(listed.snapshot.took_ms);
+        let backed_up_ms = own.iter().map(|listed| ended_ms(listed)).max();
+
+        // Go from the newest backup to the oldest, and collect the gaps in paths that no newer backup covers.
         let mut covered = Vec::<String>::new();
         let mut gaps = Vec::new();
-        for kept in own.iter().rev().filter(|kept| Some(ended_ms(kept).saturating_add(BY_HAND_MS)) > backed_up_ms) {
+        for listed in own.iter().rev().filter(|listed| Some(ended_ms(listed).saturating_add(BY_HAND_MS)) > backed_up_ms)
+        {
             let paths =
-                Vec::from_iter(kept.snapshot.paths.iter().map(|path| String::from_utf8_lossy(path).into_owned()));
+                Vec::from_iter(listed.snapshot.paths.iter().map(|path| String::from_utf8_lossy(path).into_owned()));
             let is_covered = |path: &str| covered.iter().any(|newer| is_within(path, newer));
-            // A list that shares a path with a newer one, and is no longer backed up, has been changed into that.
+            // A list of paths that overlaps a newer list, and is no longer backed up, has been replaced by that list.
             let is_replaced = paths.iter().any(|path| covered.contains(path))
-                && Some(ended_ms(kept).saturating_add(OVERDUE_MS)) < backed_up_ms;
-            let is_replaced =
-                is_replaced || (kept.snapshot.left_out > 0 && is_former_list(session, state, kept, &own).await);
+                && Some(ended_ms(listed).saturating_add(OVERDUE_MS)) < backed_up_ms;
+            let is_replaced = is_replaced
+                || (listed.snapshot.left_out > 0 && has_superseded_paths(session, state, listed, &own).await);
             if is_replaced || paths.iter().all(|path| is_covered(path)) {
                 continue;
             }
-            // That count leaves the accepted gaps out, and a nightly backup accepts mounts by itself.
-            if kept.snapshot.left_out > 0
+            // `left_out` omits accepted gaps, and a nightly backup accepts skipped mounts automatically.
+            if listed.snapshot.left_out > 0
                 || !choices.accepted.is_empty()
                 || folder.owners_or_own().nightly_profile().exists()
             {
-                let recorded = session.snapshot_list().gaps(state, &kept.snapshot).await;
+                let recorded = session.snapshot_list().gaps(state, &listed.snapshot).await;
                 gaps.extend(recorded.all().iter().filter(|gap| !is_covered(&gap.path)).cloned());
             }
             covered.extend(paths);
         }
-        // The recovery knows of its gaps before a backup has recorded them.
+
+        // A recovery's gaps count even before a backup has recorded them.
         let unrecovered = recovery::unrecovered(&folder);
         gaps.retain(|gap| gap.kind != GapKind::Unrecovered || unrecovered.all().is_empty());
         gaps.extend_from_slice(unrecovered.all());

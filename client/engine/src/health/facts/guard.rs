@@ -1,4 +1,6 @@
-//! How a vault is guarded against a thief, and whether one may be at work.
+//! Reports how a vault is protected against a stolen or infected device, and searches its history for signs of one.
+//!
+//! A *locked* vault keeps its secret off its devices, and the nodes keep deleted data for a *grace period*.
 
 use std::time::Duration;
 
@@ -11,36 +13,36 @@ use crate::human;
 use crate::session::{Session, SessionError, State};
 use crate::tasks::deletions::LargeDeletion;
 
-/// How long the search may take while a person waits.
+/// The timeout of the search while a user is waiting.
 pub(super) const DEADLINE: Duration = Duration::from_secs(10);
 
-/// What a status says about theft.
+/// A vault's protection against theft, and the signs of theft that were found.
 #[derive(Debug, Clone, Default, Serialize)]
 pub struct Guarded {
-    /// This machine does not have the vault's secret.
+    /// This computer does not have the vault's secret.
     pub locked: bool,
-    /// How often the keys have changed.
+    /// The number of key rotations.
     pub epoch: u16,
-    /// How long the nodes are to keep what a device deletes.
+    /// The deletion grace period: how long the nodes keep what a device deletes.
     pub delay_seconds: u64,
-    /// The members whose version does not keep to that.
+    /// Always empty, since every supported node keeps to the grace period. It remains as a field of the JSON output.
     pub outdated: Vec<String>,
-    /// Bytes of shards that only the delay keeps, on the nodes that answer.
+    /// Bytes of shards that are only kept because of the grace period, on the reachable nodes.
     pub waiting_bytes: u64,
-    /// When the last of them is freed, in milliseconds since 1970.
+    /// When the last of those shards is freed, in milliseconds since 1970.
     pub waiting_until_ms: Option<u64>,
     /// Large deletions and rewrites that can be undone.
     pub large_deletions: Vec<LargeDeletion>,
-    /// A prune after this time, in milliseconds since 1970, has left out data that is in use.
+    /// A prune after this time, in milliseconds since 1970, has published a live set that omits data in use.
     pub misled_since_ms: Option<u64>,
-    /// Whether the last two are known.
+    /// Both searches, for large deletions and for such prunes, have completed.
     pub searched: bool,
-    /// Which of them could not be searched for, each as a part of a sentence.
+    /// A description of each search that has not completed.
     pub unchecked: Vec<&'static str>,
 }
 
 impl Guarded {
-    /// The part that needs no call.
+    /// Returns the facts that need no network.
     #[must_use]
     pub fn of(session: &Session) -> Self {
         let guard = session.access().guard();
@@ -49,57 +51,58 @@ impl Guarded {
         Self { locked, epoch: guard.epoch, delay_seconds, ..Self::default() }
     }
 
-    /// Looks for signs of a thief, for so long. It keeps all that it has found by then.
-    pub async fn search(&mut self, session: &Session, state: &State, patience: Duration) {
-        let over = Instant::now() + patience;
+    /// Searches for signs of theft until `timeout`. What has been found by then is kept.
+    pub async fn search(&mut self, session: &Session, state: &State, timeout: Duration) {
+        let deadline = Instant::now() + timeout;
         let past = OnceCell::new();
         let past = || past.get_or_init(async || session.history().past().await.with_catalog());
         let deletions = async { LargeDeletion::find(session, past().await, state).await };
-        let misled = async {
+        let faulty_prunes = async {
             if self.delay_seconds > 0 {
                 let replies = session.liveness().follow_live_set(0).await;
-                self.waiting_bytes = replies.iter().map(|it| it.waiting).fold(0, u64::saturating_add);
-                // After a prune or a restart, a node knows the date long before it has counted the bytes.
-                let keeping = replies.iter().filter(|it| (it.waiting > 0 || !it.done) && it.waits_s > 0);
-                let left_s = keeping.map(|it| it.waits_s).max();
+                self.waiting_bytes = replies.iter().map(|reply| reply.waiting).fold(0, u64::saturating_add);
+                // After a prune or a restart, a node reports the date long before it has counted the bytes.
+                let keeping = replies.iter().filter(|reply| (reply.waiting > 0 || !reply.done) && reply.waits_s > 0);
+                let left_s = keeping.map(|reply| reply.waits_s).max();
                 self.waiting_until_ms = left_s.map(|left_s| session.now_ms() + 1000 * left_s.min(self.delay_seconds));
             }
             if session.maintenance().endangered(state).await? > 0 {
-                // Without the history, the advice undoes all that the nodes keep.
+                // Set first in case of a timeout. With 0, the advice is to undo everything that the nodes still keep.
                 self.misled_since_ms = Some(0);
                 self.misled_since_ms = past().await.before_prunes_ms().or(Some(0));
             }
             Ok::<_, SessionError>(())
         };
-        let (deletions, misled) =
-            tokio::join!(timeout_at(over, Box::pin(deletions)), timeout_at(over, Box::pin(misled)));
+
+        let (deletions, faulty_prunes) =
+            tokio::join!(timeout_at(deadline, Box::pin(deletions)), timeout_at(deadline, Box::pin(faulty_prunes)));
         self.unchecked.clear();
         match deletions {
             Ok(Ok(found)) => self.large_deletions = found,
             _ => self.unchecked.push("large deletions"),
         }
-        if !matches!(misled, Ok(Ok(()))) && self.misled_since_ms.is_none() {
+        if !matches!(faulty_prunes, Ok(Ok(()))) && self.misled_since_ms.is_none() {
             self.unchecked.push("prunes that leave out data in use");
         }
         self.searched = self.unchecked.is_empty();
     }
 
-    /// The lock and the delay, in a line.
+    /// Describes the lock and the grace period in one line.
     #[must_use]
     pub fn text(&self) -> String {
         let delay = Span(Duration::from_secs(self.delay_seconds));
         let mut text = match self.delay_seconds {
             0 => "deleting has no delay".into(),
-            _ if self.outdated.is_empty() => format!("what a device deletes is kept for {delay}"),
-            _ => format!("the delay of {delay} does NOT hold until these are upgraded: {}", self.outdated.join(", ")),
+            _ => format!("what a device deletes is kept for {delay}"),
         };
         if self.waiting_bytes > 0 {
             let until = self.waiting_until_ms.map(|ms| format!(", free again on {}", human::date(ms)));
             text += &format!(" ({} on the nodes now{})", human::size(self.waiting_bytes), until.unwrap_or_default());
         }
-        match self.locked {
-            true => format!("this machine does not have the words; {text}"),
-            false => format!("whoever takes this machine has the words, until 'potluck vault lock'; {text}"),
+        if self.locked {
+            format!("this machine does not have the words; {text}")
+        } else {
+            format!("whoever takes this machine has the words, until 'potluck vault lock'; {text}")
         }
     }
 }

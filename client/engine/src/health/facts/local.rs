@@ -1,4 +1,5 @@
-//! What this computer knows without asking anybody.
+//! The health facts that need no network: the state files in the vault's local folder, and what the caller knows about
+//! the agent and the scheduled backups.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -19,53 +20,55 @@ use crate::nightly::{AgentFile, Hold, Journal, Record, Settings, waits_for_first
 use crate::session::access::phrase_check;
 use crate::vault::gaps::{Gap, GapKind, Gaps};
 
-/// The facts in a vault's folder. Times are milliseconds since 1970.
+/// The facts from a vault's local folder. Times are milliseconds since 1970.
 #[derive(Default)]
 pub struct LocalFacts {
-    /// The agent's runs, if it looks after this vault.
+    /// The agent's journal of runs, if the agent is enabled for this vault.
     pub journal: Option<Journal>,
-    /// What the agent waits for.
+    /// Why the agent is currently not starting any work.
     pub hold: Option<Hold>,
-    /// The agent is at work on this vault.
+    /// The agent is currently working on this vault.
     pub is_working: bool,
     /// The agent cannot write its own files.
     pub is_disk_full: bool,
-    /// The cluster was to be asked, with a key that is at hand.
+    /// The check has tried to query the cluster, with a key that was available.
     pub has_asked: bool,
-    /// This machine's node does not run, and `join` can start it.
+    /// This computer's node is not running, and `potluck join` can start it.
     pub can_start_node: bool,
-    /// When the agent first saw each kind of problem that it still sees.
+    /// When the agent first saw each kind of problem that still exists.
     pub first_seen_ms: BTreeMap<ProblemKind, u64>,
     pub(crate) nightly_profile: PathBuf,
     /// Why the agent's settings cannot be read.
     pub(crate) settings_flaw: Option<String>,
-    /// The files with the member's decisions that cannot be read, each with what it held.
+    /// The unreadable files that held the member's choices, each with a description of its content.
     pub(crate) lost_decisions: Vec<(PathBuf, &'static str)>,
     pub(crate) recovery: Option<RecoveryStanding>,
+    /// The revocation of a lost computer has begun and is not finished.
     pub(crate) is_shutting_out: bool,
     pub(crate) waits_for_first_friend: bool,
     pub(crate) lineage: Lineage,
+    /// When the member last verified the recovery phrase.
     pub(crate) words_checked_ms: Option<u64>,
     pub(crate) dismissals: Dismissals,
     pub(crate) copies: Copies,
-    /// The mounts that the last run has not entered, unless the member has accepted that.
+    /// The mounted file systems that the last run has skipped, unless the member has accepted that.
     pub(crate) omitted_mounts: Vec<String>,
-    /// The folders that the nightly backup leaves out for their kind, each with that kind's name.
+    /// The folders that the nightly backup excludes by their kind, each with that kind's name.
     pub omitted_folders: BTreeMap<String, String>,
-    /// The remarks of the last run.
+    /// The last run's *remarks*: gaps that are accepted automatically, and reported only once.
     pub(crate) remarks: Gaps,
-    /// This program's version, and what each member says that it runs.
+    /// This program's version, and the version that each node reports.
     pub(crate) version: String,
     pub(crate) members_versions: Vec<String>,
 }
 
 impl LocalFacts {
-    /// Reads them.
+    /// Reads the facts from a vault's folder.
     #[must_use]
     pub fn of(vault: &VaultFolder) -> Self {
         let settings = Settings::read(vault);
-        // A slip in the settings does not stop the agent.
-        let has_agent = settings.as_ref().map_or(true, |it| it.as_ref().is_some_and(|it| it.enabled));
+        // An error in the settings does not stop the agent.
+        let has_agent = settings.as_ref().map_or(true, |read| read.as_ref().is_some_and(|settings| settings.enabled));
         let mut journal = Journal::read(vault);
         let choices = Choices::of(vault);
         journal.gaps = choices.apply(&journal.gaps);
@@ -94,35 +97,38 @@ impl LocalFacts {
             omitted_mounts,
             omitted_folders: vault.read_state::<Omissions>().unwrap_or_default().0,
             version: env!("CARGO_PKG_VERSION").into(),
-            members_versions: table.iter().flat_map(|it| it.members().map(|record| record.software.clone())).collect(),
+            members_versions: table
+                .iter()
+                .flat_map(|table| table.members().map(|record| record.software.clone()))
+                .collect(),
             ..Self::default()
         }
     }
 
     pub(crate) fn is_recovering(&self) -> bool {
-        self.recovery.as_ref().is_some_and(|it| it.ended_ms.is_none())
+        self.recovery.as_ref().is_some_and(|recovery| recovery.ended_ms.is_none())
     }
 }
 
-/// A profile that is to run every day.
+/// A backup profile that is scheduled on this computer.
 #[derive(Debug, Default)]
 pub struct ScheduledBackup {
-    /// Its file.
+    /// The profile's file.
     pub profile: PathBuf,
-    /// It is the one that `join` has set up.
+    /// This is the nightly profile, which `potluck join` has set up.
     pub is_nightly: bool,
     /// The device that it backs up with.
     pub device: Option<DeviceId>,
     /// That device is the nightly one, and the vault has revoked it.
     pub is_revoked: bool,
-    /// `None` until it has run.
+    /// The results of its runs; `None` until it has run.
     pub record: Option<Record>,
     /// Why the profile cannot be run.
     pub flaw: Option<String>,
-    /// The name of its timer, if that is installed and does not run.
+    /// The name of its systemd timer, if that is installed but not active.
     pub dead_timer: Option<String>,
-    /// The agent is to run it, and does not run.
+    /// The agent should run this profile, but is not running.
     pub lacks_agent: bool,
-    /// It waits until a lost computer's files are back.
+    /// The profile is suspended until a lost computer's files have been recovered.
     pub awaits_recovery: bool,
 }

@@ -1,4 +1,6 @@
-//! The machines that have joined lately, and who has admitted them.
+//! Lists the nodes that have joined the cluster recently and who invited them, so that members notice strangers.
+//!
+//! A new node is *vetted* after 30 days, or when the founder confirms it.
 
 use potluck_proto::member::VETTING;
 use serde::Serialize;
@@ -7,41 +9,41 @@ use crate::human;
 use crate::local::shortcuts;
 use crate::session::Session;
 
-/// Most machines in one sentence.
-const NAMED: usize = 5;
+/// The maximum number of nodes that one sentence names.
+const MAX_NAMED_NODES: usize = 5;
 
-/// A machine that this device has first seen within the last 30 days.
+/// A node that this device has first seen within the last 30 days.
 #[derive(Debug, Clone, Default, Serialize)]
 pub(crate) struct Newcomer {
     pub(crate) name: String,
-    /// For the page: its name and whose it is.
+    /// The node's name and owner, for the web UI.
     #[serde(skip)]
     pub(crate) plain_name: String,
     pub(crate) id: String,
-    /// The machine that has invited it; `None` if the cluster's key has.
+    /// The node that invited it; `None` if it was invited with the cluster key.
     pub(crate) admitted_by: Option<String>,
     pub(crate) seen_ms: u64,
     pub(crate) vetted: bool,
-    /// It runs on this computer.
+    /// The node runs on this computer.
     #[serde(skip)]
     pub(crate) is_here: bool,
 }
 
 impl Newcomer {
-    /// The newest comes first.
+    /// Lists the new nodes, newest first.
     pub(super) fn all(session: &Session) -> Vec<Self> {
         let members = session.cluster().members();
         let arrivals = session.connection().arrivals();
         let table = members.table();
         let since_ms = session.now_ms().saturating_sub(VETTING.as_millis() as u64);
-        let mut lately = Vec::from_iter(table.members().filter_map(|record| {
+        let mut recent = Vec::from_iter(table.members().filter_map(|record| {
             Some((record, arrivals.joined_ms(&record.node()).filter(|seen_ms| *seen_ms > since_ms)?))
         }));
-        lately.sort_by_key(|(_, seen_ms)| std::cmp::Reverse(*seen_ms));
+        recent.sort_by_key(|(_, seen_ms)| std::cmp::Reverse(*seen_ms));
         let own = table.admin_records().owner(&session.vault_id()).map(|owner| owner.zone.as_str());
         let here = shortcuts::node_here(session.folder());
         let name = |node| table.names().name(&node).map_or_else(|| node.short(), String::from);
-        Vec::from_iter(lately.into_iter().map(|(record, seen_ms)| Self {
+        Vec::from_iter(recent.into_iter().map(|(record, seen_ms)| Self {
             name: name(record.node()),
             plain_name: match (table.names().name(&record.node()), record.cert.zone()) {
                 (Some(name), owner) if Some(owner) == own => human::name(format!("your machine {name}").as_bytes()),
@@ -56,30 +58,40 @@ impl Newcomer {
         }))
     }
 
-    /// The first few, as a part of a sentence.
+    /// Names the first few nodes, for the terminal.
     pub(crate) fn names(all: &[&Self]) -> String {
-        let one = |it: &&Self| {
-            let by = it.admitted_by.as_deref().map_or("the cluster's key".into(), |by| human::name(by.as_bytes()));
-            format!("{} ({}) on {}, admitted by {by}", human::name(it.name.as_bytes()), it.id, human::date(it.seen_ms))
+        let describe = |newcomer: &&Self| {
+            let by =
+                newcomer.admitted_by.as_deref().map_or("the cluster's key".into(), |by| human::name(by.as_bytes()));
+            format!(
+                "{} ({}) on {}, admitted by {by}",
+                human::name(newcomer.name.as_bytes()),
+                newcomer.id,
+                human::date(newcomer.seen_ms)
+            )
         };
-        let mut named = Vec::from_iter(all.iter().take(NAMED).map(one));
-        named.extend((all.len() > NAMED).then(|| format!("and {} more", all.len() - NAMED)));
+        let mut named = Vec::from_iter(all.iter().take(MAX_NAMED_NODES).map(describe));
+        if all.len() > MAX_NAMED_NODES {
+            named.push(format!("and {} more", all.len() - MAX_NAMED_NODES));
+        }
         named.join("; ")
     }
 
-    /// The same for the page.
+    /// Names the first few nodes, for the web UI.
     pub(crate) fn plain_names(all: &[&Self]) -> String {
-        let named = all.iter().take(NAMED).map(|it| it.plain_name.clone());
-        Vec::from_iter(named.chain((all.len() > NAMED).then(|| format!("and {} more", all.len() - NAMED)))).join(", ")
+        let mut named = Vec::from_iter(all.iter().take(MAX_NAMED_NODES).map(|newcomer| newcomer.plain_name.clone()));
+        if all.len() > MAX_NAMED_NODES {
+            named.push(format!("and {} more", all.len() - MAX_NAMED_NODES));
+        }
+        named.join(", ")
     }
 
-    /// What to do about them.
+    /// Returns advice on what to do about unknown new nodes.
     pub(crate) fn advice(all: &[&Self]) -> String {
-        let vetting = match all.iter().all(|it| it.vetted) {
-            true => "",
-            false => {
-                " For their first 30 days, older machines keep a copy of what moves to them, unless the founder runs 'potluck node confirm'."
-            }
+        let vetting = if all.iter().all(|newcomer| newcomer.vetted) {
+            ""
+        } else {
+            " For their first 30 days, older machines keep a copy of what moves to them, unless the founder runs 'potluck node confirm'."
         };
         format!("If nobody in the club owns one of them, the founder runs 'potluck node evict'.{vetting}")
     }

@@ -1,4 +1,7 @@
-//! What the cluster lacks, and what a person could choose for it.
+//! Derives cluster-level facts from the nodes' reports and the member table: weak redundancy, failing disks, nodes that
+//! are down or stolen, and members who have left. `rules/cluster.rs` turns them into problems.
+//!
+//! In the structs here, `label` names a node for the terminal, and `name` for the web UI.
 
 use potluck_proto::club::{Change, Club, NeededDisks, outdated_nodes};
 use potluck_proto::id::{NodeId, VaultId};
@@ -9,38 +12,41 @@ use potluck_proto::wire::StatusReply;
 
 use super::reports::Reports;
 
-/// For so long after its words have reported its machine, nobody is offered to end a member's backups.
+/// For this long after a member has reported a node lost, nobody is offered to end that member's vault.
 const RECOVERING_MS: u64 = 30 * 86_400_000;
 
-/// The cluster, as one member sees it.
+/// The cluster's condition, from one member's point of view.
 #[derive(Debug, Default)]
 pub(crate) struct ClubOutlook {
-    /// A machine of this member invites. The cluster's key is used on such a machine.
+    /// One of this member's nodes can invite, so the member probably has the cluster key.
     pub(crate) governs: bool,
-    /// Three or more machines survive only one loss.
+    /// The cluster has three or more nodes, but tolerates only one failure.
     pub(crate) misses_goal: bool,
+    /// A scheme that tolerates more failures, if one is possible.
     pub(crate) safer: Option<SchemeOffer>,
+    /// The disks that the cluster needs in order to tolerate one more failure.
     pub(crate) needed_disks: Option<NeededDisks>,
     /// A larger disk would not raise this member's share.
     pub(crate) is_limited_by_others: bool,
+    /// A scheme that would give this member more capacity.
     pub(crate) roomier: Option<SchemeOffer>,
-    /// The labels of the machines that cannot record a scheme.
+    /// The labels of the nodes that run an unsupported version.
     pub(crate) outdated: Vec<String>,
     pub(crate) lacks_inviter: bool,
-    /// This member has had a machine, and has none.
+    /// This member has had a node, and has none now.
     pub(crate) gives_nothing: bool,
-    /// The other members of that kind whose backups still take room.
+    /// The other members who no longer have a node, but whose backups still use space.
     pub(crate) departed: Vec<DepartedMember>,
     pub(crate) failing_disks: Vec<FailingDisk>,
     pub(crate) small_disks: Vec<SmallDisk>,
-    /// The labels of this member's machines that publish their addresses on the DHT.
+    /// The labels of this member's nodes that publish their addresses on the DHT.
     pub(crate) on_dht: Vec<String>,
     pub(crate) dht_choices: Vec<DhtChoice>,
-    /// The machines that are away, if this member can retire them.
+    /// The nodes that are down. It is only filled if this member can declare them lost.
     pub(crate) absent: Vec<AbsentMachine>,
-    /// Those that this member can evict, and its own while they are on the ring.
+    /// The stolen nodes that this member can evict, and the member's own while they are still on the ring.
     pub(crate) stolen: Vec<StolenMachine>,
-    /// This member's machines that are shut out for good.
+    /// This member's nodes that have been evicted.
     pub(crate) evicted: Vec<NodeId>,
 }
 
@@ -48,20 +54,19 @@ pub(crate) struct ClubOutlook {
 pub(crate) struct StolenMachine {
     pub(crate) node: NodeId,
     pub(crate) label: String,
-    /// For the page, here and below.
     pub(crate) name: String,
 }
 
-/// A machine of this member that needs a yes or a no about the DHT.
+/// A node of this member for which the member must decide whether it publishes its address on the DHT.
 #[derive(Debug)]
 pub(crate) struct DhtChoice {
     pub(crate) label: String,
     pub(crate) name: String,
-    /// It publishes by the founder's choice, as it did under 0.5. Otherwise no machine that answers does.
+    /// It already publishes, by the founder's choice under version 0.5. If false, no reachable node publishes.
     pub(crate) publishes: bool,
 }
 
-/// A machine of this member whose disk holds less than it offers.
+/// A node of this member whose disk is smaller than the capacity that it offers.
 #[derive(Debug)]
 pub(crate) struct SmallDisk {
     pub(crate) label: String,
@@ -74,7 +79,7 @@ pub(crate) struct AbsentMachine {
     pub(crate) node: NodeId,
     pub(crate) label: String,
     pub(crate) name: String,
-    /// For how long no node that answers has seen it; 0 if none says.
+    /// The shortest absence that any reachable node reports for it; 0 if there is no report.
     pub(crate) away_ms: u64,
 }
 
@@ -94,25 +99,26 @@ impl AbsentMachine {
     }
 }
 
-/// A machine that cannot write to its disk.
+/// A node that cannot write to its disk.
 #[derive(Debug)]
 pub(crate) struct FailingDisk {
     pub(crate) label: String,
     pub(crate) name: String,
-    /// It is a machine of this member.
+    /// The node belongs to this member.
     pub(crate) is_own: bool,
 }
 
-/// A node calls itself full whenever it takes nothing. Failed writes with space to spare show another cause.
+/// A node reports `full` whenever it accepts no data. Write failures despite free space indicate a failing disk.
 fn has_failing_disk(status: &StatusReply) -> bool {
     let has_space = status.used.saturating_add(status.trash) < status.capacity / 10 * 9;
     status.full && has_space && status.store.as_ref().is_some_and(|store| store.failures > 0)
 }
 
+/// An alternative erasure coding scheme that the cluster could switch to.
 #[derive(Debug)]
 pub(crate) struct SchemeOffer {
     pub(crate) scheme: Scheme,
-    /// This member's room with it, in words.
+    /// A description of the capacity that this member would have with it.
     pub(crate) price: String,
 }
 
@@ -143,14 +149,15 @@ impl ClubOutlook {
         let others = reports.shares.accounts().iter().filter(|account| !account.vaults.contains(&own));
         let is_recovering = |vault: &VaultId| {
             let zone = table.admin_records().owner(vault).map(|owner| owner.zone.as_str());
-            let mut lately =
+            let mut recent =
                 table.losses().reported_lost().filter(|report| report.issued_ms.abs_diff(now_ms) < RECOVERING_MS);
-            lately.any(|report| Some(report.record.cert.zone()) == zone)
+            recent.any(|report| Some(report.record.cert.zone()) == zone)
         };
         let departed = others.filter_map(|account| {
             let vault = account.vaults.iter().copied().find(|vault| has_departed(vault) && !is_recovering(vault))?;
             Some(DepartedMember { name: account.name.clone(), vault, taken_bytes: account.taken_bytes })
         });
+
         let is_own = |node: &NodeId| {
             table
                 .admin_records()
@@ -171,25 +178,29 @@ impl ClubOutlook {
                 holds_bytes: status.disk_holds?,
             })
         });
-        let reaches = || reports.replies().filter_map(|(node, status)| Some((node, status.reach.as_ref()?)));
-        let on_dht = reaches().filter(|(node, reach)| is_own(node) && reach.is_on_dht);
-        let is_findable = reaches().any(|(_, reach)| reach.is_on_dht);
-        let dht_choices = reaches()
+
+        let reachability = || reports.replies().filter_map(|(node, status)| Some((node, status.reach.as_ref()?)));
+        let on_dht = reachability().filter(|(node, reach)| is_own(node) && reach.is_on_dht);
+        let is_findable = reachability().any(|(_, reach)| reach.is_on_dht);
+        let dht_choices = reachability()
             .filter(|(node, reach)| is_own(node) && reach.is_dht_undecided && (reach.is_on_dht || !is_findable))
             .map(|(node, reach)| DhtChoice {
                 label: reports.label(node),
                 name: reports.plain_label(node),
                 publishes: reach.is_on_dht,
             });
+
         let governs = reports.inviters.iter().any(is_own);
-        let is_told = |node: &NodeId| match table.standing(node) {
+        let should_report = |node: &NodeId| match table.standing(node) {
             Some(Standing::Member) => governs || is_own(node),
-            // The thief can switch it on, and it counts again.
+            // The thief can switch a lost node on, and it then counts as a member again.
             Some(Standing::Lost) => governs,
             _ => false,
         };
-        let stolen =
-            table.records().map(SignedRecord::node).filter(|node| table.losses().is_stolen(node) && is_told(node));
+        let stolen = table
+            .records()
+            .map(SignedRecord::node)
+            .filter(|node| table.losses().is_stolen(node) && should_report(node));
         let is_evicted = |node: &NodeId| is_own(node) && table.standing(node) == Some(Standing::Evicted);
         Self {
             governs,

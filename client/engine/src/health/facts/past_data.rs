@@ -1,11 +1,12 @@
-//! Tells a vault that has been emptied from one that has never held anything. Both may have been pruned.
+//! Distinguishes a vault that has been emptied from one that has never held anything. Only the first is a problem, and
+//! the current state looks the same for both after a prune.
 
 use serde::{Deserialize, Serialize};
 
 use crate::local::state_file::StateFile;
 use crate::session::Session;
 
-/// Outlasts the history that the nodes keep.
+/// A local marker, which outlasts the history that the nodes keep.
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 struct PastData {
     has_held_data: bool,

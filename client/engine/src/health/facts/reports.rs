@@ -1,4 +1,5 @@
-//! What the members of a cluster report, and the verdict on it.
+//! Collects the status replies of all nodes, and derives the verdict, the free capacity, the durability and the
+//! members' shares from them. Both `potluck status` and `potluck cluster status` are based on this.
 
 use std::collections::BTreeMap;
 
@@ -17,33 +18,33 @@ use crate::cluster::NodeStatus;
 use crate::session::{Session, SessionError};
 use crate::tasks::{Observer, waiting};
 
-/// What the members report, and the verdict on it.
+/// The nodes' status replies, and the figures that are derived from them.
 pub struct Reports {
-    /// The cluster.
+    /// The cluster's ID.
     pub cluster: ClusterId,
     /// The verdict, and the figures behind it.
     pub overview: Overview,
-    /// Members and former members, by zone and id.
+    /// The current and former nodes, sorted by zone and ID.
     pub nodes: Vec<NodeStatus>,
-    /// How new data is coded. Without a vault it is the cluster's scheme.
+    /// The scheme for new data. Without a vault, it is the cluster's scheme.
     pub scheme: Scheme,
-    /// One zone may hold more of a stripe than the scheme allows.
+    /// There are so few zones that one zone may hold more shards of a stripe than the scheme can lose.
     pub few_zones: bool,
-    /// The prospects of the vault's weakest data, as far as this device knows it. Without a vault, of new data.
+    /// The availability and durability of the vault's least protected data or, without a vault, of new data.
     pub odds: Odds,
-    /// The members that anybody can dial, each with its best address.
+    /// The publicly reachable nodes, each with its best address.
     pub open: Vec<(NodeId, Address)>,
-    /// The members that may invite.
+    /// The nodes that may invite.
     pub inviters: Vec<NodeId>,
-    /// What the members give and take.
+    /// The space that each member contributes and uses.
     pub shares: Shares,
     /// The weakest scheme of the vault's data, as far as this device knows it.
     pub(in crate::health) weakest: Scheme,
-    /// The verdict on the asking vault by itself.
+    /// The verdict on this vault alone.
     pub(super) own: Option<Verdict>,
-    /// The asking member's verdict in its parts.
+    /// The verdict for this member, worded for the terminal and the web UI.
     pub(super) worded: Option<MemberVerdict>,
-    /// Too few machines answer for the asking vault to save a backup.
+    /// Set if too few of this vault's head replicas are up to commit a backup.
     pub missing_quorum: Option<MissingQuorum>,
     pub(crate) room: Room,
     pub(super) club: Club,
@@ -52,7 +53,7 @@ pub struct Reports {
 }
 
 impl Reports {
-    /// Judges these replies. `narrowest` is the fewest shards of any stripe of the asking vault.
+    /// Evaluates the nodes' replies. `narrowest` is the smallest number of shards in any stripe of the vault.
     #[must_use]
     pub fn new(
         table: &MemberTable,
@@ -64,9 +65,9 @@ impl Reports {
         nodes.sort_by(|left, right| (left.record.cert.zone(), left.node).cmp(&(right.record.cert.zone(), right.node)));
         let overview = Overview::of(table, replies(&nodes), narrowest);
         let few_zones = ring.has_few_zones(scheme);
-        let heard: BTreeMap<_, _> = replies(&nodes).collect();
-        let room = Room::of(table, scheme, |node| heard.get(node).copied());
-        let odds = Planner::odds_in(table, heard.values().copied(), scheme);
+        let by_node: BTreeMap<_, _> = replies(&nodes).collect();
+        let room = Room::of(table, scheme, |node| by_node.get(node).copied());
+        let odds = Planner::odds_in(table, by_node.values().copied(), scheme);
         let club = Club::of(table, &Aged::default()).with_reports(table, replies(&nodes));
         let shares = shares(table, &club, &nodes).without_departed(table, None);
         let inviters = club.inviters().collect();
@@ -97,13 +98,14 @@ impl Reports {
         }
     }
 
-    /// Asks all members, as a device of a vault.
+    /// Queries all nodes through a vault's session, and adds the figures for that vault.
     pub async fn through_vault(observer: &dyn Observer, session: &Session) -> Result<Self, SessionError> {
         let view = session.cluster().refresh().await?;
         let nodes = waiting(observer, "the nodes' reports", session.cluster().reports().status_for_verdict()).await;
         let mut reports =
             Self::new(&view.table, &view.ring, nodes, session.scheme(), Some(session.scheme_choice().fewest_shards()));
-        // This device knows which machines it has vetted.
+
+        // Use the session's view of the cluster, which includes the nodes that this device has vetted.
         reports.club = Club::clone(&session.cluster().members().club()).with_reports(&view.table, reports.replies());
         reports.shares =
             shares(&view.table, &reports.club, &reports.nodes).without_departed(&view.table, Some(session.vault_id()));
@@ -122,16 +124,18 @@ impl Reports {
         let replicas = view.ring.head_replicas(&session.vault_id());
         reports.missing_quorum =
             MissingQuorum::among(&replicas, |replica| reports.replies().any(|(node, _)| node == *replica));
+
+        // Report the worse of the figures for new data and for the weakest old data.
         reports.weakest = session.scheme_choice().weakest_known();
-        let older = Planner::odds_in(&view.table, reports.replies().map(|(_, it)| it), reports.weakest);
-        reports.odds.readable = reports.odds.readable.min(older.readable);
-        reports.odds.yearly_loss = reports.odds.yearly_loss.max(older.yearly_loss);
-        reports.odds.rebuild_ms = reports.odds.rebuild_ms.max(older.rebuild_ms);
-        reports.odds.replacement_ms = reports.odds.replacement_ms.max(older.replacement_ms);
+        let weakest_odds = Planner::odds_in(&view.table, reports.replies().map(|(_, reply)| reply), reports.weakest);
+        reports.odds.readable = reports.odds.readable.min(weakest_odds.readable);
+        reports.odds.yearly_loss = reports.odds.yearly_loss.max(weakest_odds.yearly_loss);
+        reports.odds.rebuild_ms = reports.odds.rebuild_ms.max(weakest_odds.rebuild_ms);
+        reports.odds.replacement_ms = reports.odds.replacement_ms.max(weakest_odds.replacement_ms);
         Ok(reports)
     }
 
-    /// The members that answered.
+    /// Returns the replies of the nodes that answered.
     pub fn replies(&self) -> impl Iterator<Item = (NodeId, &StatusReply)> {
         replies(&self.nodes)
     }
@@ -140,39 +144,39 @@ impl Reports {
         self.club.scheme()
     }
 
-    /// The sum of one figure over all replies.
+    /// Returns the sum of one figure over all replies.
     pub fn sum(&self, figure: fn(&StatusReply) -> u64) -> u64 {
         self.replies().map(|(_, status)| figure(status)).fold(0, u64::saturating_add)
     }
 
-    /// The overview's entry for a node, unless it has left or was evicted.
+    /// Returns the overview's entry for a node, unless the node has left or was evicted.
     pub fn member(&self, node: NodeId) -> Option<&Member> {
         self.overview.members.iter().find(|member| member.id == node)
     }
 
-    /// What a sentence calls a node.
+    /// Returns a node's name for the terminal.
     pub fn label(&self, node: NodeId) -> String {
         self.labels.get(&node).cloned().unwrap_or_else(|| node.short())
     }
 
-    /// What the page calls it.
+    /// Returns a node's name for the web UI.
     pub(in crate::health) fn plain_label(&self, node: NodeId) -> String {
         self.plain_labels.get(&node).map_or("a machine", String::as_str).into()
     }
 
-    /// About how many bytes of files the nodes can still take.
+    /// Estimates how many more bytes of files the nodes can store.
     #[must_use]
     pub fn room(&self) -> u64 {
         self.room.bytes
     }
 
-    /// A sentence about the machines that limit the room, if some do.
+    /// Returns a sentence about the nodes that limit the free capacity, if any do.
     #[must_use]
     pub fn room_limit(&self) -> Option<&str> {
         self.room.limit.as_deref()
     }
 
-    /// How many machines are in each state.
+    /// Returns the number of nodes in each state.
     pub fn machines(&self) -> impl Iterator<Item = (&'static str, usize)> {
         let states = [State::Up, State::Full, State::Leaving, State::Away, State::Excluded, State::Lost].into_iter();
         states.map(|state| (state.name(), self.overview.members.iter().filter(|member| member.state == state).count()))

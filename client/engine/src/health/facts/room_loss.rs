@@ -1,4 +1,6 @@
-//! Notices that this member's share holds fewer files than before, and finds out why.
+//! Detects that the capacity of this member's share has dropped, and determines why.
+//!
+//! Each health check compares the current capacity with a baseline, which is kept in `room.json`.
 
 use serde::{Deserialize, Serialize};
 
@@ -7,51 +9,52 @@ use crate::local::state_file::StateFile;
 use crate::nightly::{DAY_MS, HOUR_MS};
 use crate::session::Session;
 
-/// A room that changes by less than one part in so many has not changed.
-const STEP: u64 = 20;
+/// A change of less than `1 / TOLERANCE_DIVISOR` of the capacity is ignored.
+const TOLERANCE_DIVISOR: u64 = 20;
 
-/// After this time, the smaller room is the usual one.
-const TOLD_FOR_MS: u64 = 14 * DAY_MS;
+/// A drop is reported for this long. Then the smaller capacity becomes the baseline.
+const REPORT_PERIOD_MS: u64 = 14 * DAY_MS;
 
-/// A larger room becomes the usual one after this time. A peak between two joins of one evening is none to miss.
-const SETTLED_MS: u64 = HOUR_MS;
+/// A larger capacity becomes the baseline after this time, so that a brief peak between two joins is not a drop.
+const SETTLE_TIME_MS: u64 = HOUR_MS;
 
-/// A member's room, and what it depends on.
+/// The capacity of a member's share, and the figures that it depends on.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-struct ShareRoom {
+struct ShareCapacity {
     /// Bytes of files.
     files: u64,
     scheme: String,
     /// Bytes that the scheme can use on all disks.
     disks: u64,
-    /// Bytes that the member gives.
+    /// Bytes that the member contributes.
     #[serde(default)]
     given: u64,
 }
 
+/// The baseline, and any current deviation from it.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-struct UsualRoom {
-    room: ShareRoom,
-    /// Since when the room has been smaller, in milliseconds since 1970.
+struct CapacityBaseline {
+    room: ShareCapacity,
+    /// Since when the capacity has been below the baseline, in milliseconds since 1970.
     fell_ms: Option<u64>,
-    /// A larger room that has not settled yet.
+    /// A larger capacity that has not lasted long enough to become the baseline.
     #[serde(default)]
-    rise: Option<RoomRise>,
+    rise: Option<CapacityRise>,
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-struct RoomRise {
-    room: ShareRoom,
+struct CapacityRise {
+    room: ShareCapacity,
     /// In milliseconds since 1970.
     since_ms: u64,
 }
 
-impl StateFile for UsualRoom {
+impl StateFile for CapacityBaseline {
     const NAME: &str = "room.json";
     const IS_DECISION: bool = false;
 }
 
-/// A fall of the room, in bytes of files.
+/// A drop in the share's capacity, in bytes of files.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct RoomLoss {
     pub(crate) before: u64,
@@ -62,43 +65,49 @@ pub(crate) struct RoomLoss {
 
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum RoomLossCause {
-    /// The cluster had this scheme before.
+    /// The cluster has switched from this scheme to another.
     Scheme(String),
-    /// The member gives less.
+    /// The member contributes less space.
     OwnOffer,
-    /// A machine has gone, or gives less.
+    /// Another node has left, or contributes less space.
     Disks,
-    /// The member's own machines have earned less.
+    /// The member's own nodes have earned a smaller share, for example by being offline.
     Service,
 }
 
-impl UsualRoom {
-    fn follow(&mut self, now: ShareRoom, now_ms: u64) -> Option<RoomLoss> {
-        if let Some(rise) = self.rise.take_if(|rise| now_ms.abs_diff(rise.since_ms) >= SETTLED_MS) {
+impl CapacityBaseline {
+    /// Updates the baseline with the current capacity, and returns the drop that should be reported.
+    fn update(&mut self, now: ShareCapacity, now_ms: u64) -> Option<RoomLoss> {
+        if let Some(rise) = self.rise.take_if(|rise| now_ms.abs_diff(rise.since_ms) >= SETTLE_TIME_MS) {
             self.room = rise.room;
         }
-        let usual = &self.room;
-        if now.files > usual.files + usual.files / STEP {
-            let same = self.rise.as_ref().filter(|rise| rise.room.files.abs_diff(now.files) <= now.files / STEP);
-            self.rise = Some(RoomRise { since_ms: same.map_or(now_ms, |rise| rise.since_ms), room: now });
+        let baseline = &self.room;
+        if now.files > baseline.files + baseline.files / TOLERANCE_DIVISOR {
+            let same =
+                self.rise.as_ref().filter(|rise| rise.room.files.abs_diff(now.files) <= now.files / TOLERANCE_DIVISOR);
+            self.rise = Some(CapacityRise { since_ms: same.map_or(now_ms, |rise| rise.since_ms), room: now });
             self.fell_ms = None;
             return None;
         }
+
         self.rise = None;
-        let has_fallen = now.files < usual.files - usual.files / STEP;
+        let has_fallen = now.files < baseline.files - baseline.files / TOLERANCE_DIVISOR;
         self.fell_ms = has_fallen.then(|| self.fell_ms.unwrap_or(now_ms));
-        if let Some(since_ms) = self.fell_ms.filter(|ms| now_ms.abs_diff(*ms) < TOLD_FOR_MS) {
-            let cause = match () {
-                () if now.scheme != usual.scheme => RoomLossCause::Scheme(usual.scheme.clone()),
-                () if now.given < usual.given => RoomLossCause::OwnOffer,
-                () if now.disks < usual.disks => RoomLossCause::Disks,
-                () => RoomLossCause::Service,
+        if let Some(since_ms) = self.fell_ms.filter(|ms| now_ms.abs_diff(*ms) < REPORT_PERIOD_MS) {
+            let cause = if now.scheme != baseline.scheme {
+                RoomLossCause::Scheme(baseline.scheme.clone())
+            } else if now.given < baseline.given {
+                RoomLossCause::OwnOffer
+            } else if now.disks < baseline.disks {
+                RoomLossCause::Disks
+            } else {
+                RoomLossCause::Service
             };
-            return Some(RoomLoss { before: usual.files, now: now.files, since_ms, cause });
+            return Some(RoomLoss { before: baseline.files, now: now.files, since_ms, cause });
         }
-        // A slow fall adds up, as small steps down leave the usual figure alone.
-        let files = if has_fallen { now.files } else { now.files.max(usual.files) };
-        *self = Self { room: ShareRoom { files, ..now }, fell_ms: None, rise: None };
+        // Small decreases leave the baseline unchanged, so that a slow decline adds up.
+        let files = if has_fallen { now.files } else { now.files.max(baseline.files) };
+        *self = Self { room: ShareCapacity { files, ..now }, fell_ms: None, rise: None };
         None
     }
 }
@@ -109,13 +118,14 @@ impl RoomLoss {
         let share = account.share_bytes?;
         let scheme = reports.club.scheme();
         let files = share / scheme.n() as u64 * scheme.k() as u64;
-        let now = ShareRoom {
+        let now = ShareCapacity {
             files,
             scheme: scheme.to_string(),
             disks: reports.club.disks().room(),
             given: account.given_bytes,
         };
-        let found = session.folder().change_state(|usual: &mut UsualRoom| usual.follow(now, session.now_ms()));
+        let found =
+            session.folder().change_state(|baseline: &mut CapacityBaseline| baseline.update(now, session.now_ms()));
         found.inspect_err(|error| tracing::debug!(%error, "cannot note the room")).ok()?
     }
 }
@@ -125,11 +135,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_fall_is_told_with_its_cause_for_two_weeks_and_a_slow_one_adds_up() {
-        let mut usual = UsualRoom::default();
+    fn a_drop_is_reported_with_its_cause_for_two_weeks_and_a_slow_one_adds_up() {
+        let mut baseline = CapacityBaseline::default();
         let mut see = |day: u64, files, scheme: &str, disks| {
-            let loss = usual.follow(
-                ShareRoom { files, scheme: scheme.into(), disks, given: if day < 40 { 50 } else { 30 } },
+            let loss = baseline.update(
+                ShareCapacity { files, scheme: scheme.into(), disks, given: if day < 40 { 50 } else { 30 } },
                 day * DAY_MS,
             );
             loss.map(|loss| (loss.before, loss.cause))
@@ -145,10 +155,12 @@ mod tests {
     }
 
     #[test]
-    fn a_peak_of_minutes_is_not_missed_but_one_of_an_hour_is() {
-        let mut usual = UsualRoom::default();
+    fn only_a_peak_that_lasts_an_hour_becomes_the_baseline() {
+        let mut baseline = CapacityBaseline::default();
         let mut see = |minute: u64, files| {
-            usual.follow(ShareRoom { files, ..ShareRoom::default() }, minute * 60_000).map(|loss| loss.before)
+            baseline
+                .update(ShareCapacity { files, ..ShareCapacity::default() }, minute * 60_000)
+                .map(|loss| loss.before)
         };
         assert_eq!([see(0, 1000), see(5, 1100), see(10, 700)], [None; 3]);
         assert_eq!([see(20, 900), see(50, 900), see(81, 700)], [None, None, Some(900)]);

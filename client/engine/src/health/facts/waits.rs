@@ -1,4 +1,4 @@
-//! What waits, in the words of a vault's user.
+//! Words the cluster's pending work (repairs, rebalancing, nodes that are down) for the output of `potluck status`.
 
 use std::time::Duration;
 
@@ -8,11 +8,13 @@ use potluck_proto::verdict::{Answer, CUT_OFF, Overview, State, Stripes};
 
 use crate::human;
 
-/// How to end the wait for absent machines, if they make the data unsafe.
+/// Returns how to declare a node lost, if nodes that are down put the data at risk.
 pub(super) fn of_absence(overview: &Overview) -> Option<String> {
     let away: Vec<_> = overview.members.iter().filter(|member| member.state == State::Away).collect();
+    if overview.verdict.answer == Answer::Yes || overview.verdict.counting {
+        return None;
+    }
     let (which, id) = match &away[..] {
-        _ if overview.verdict.answer == Answer::Yes || overview.verdict.counting => return None,
         [] => return None,
         [only] => (only.label.as_str(), only.id.short()),
         _ => ("a machine", "ID".into()),
@@ -20,14 +22,14 @@ pub(super) fn of_absence(overview: &Overview) -> Option<String> {
     Some(format!("if {which} is gone for good, the founder says so with 'potluck node lost {id}'"))
 }
 
-/// What to try if this looks like a split: no open machine answers, or only a minority.
+/// Returns advice if the network seems partitioned: no publicly reachable node answers, or only a minority does.
 pub(super) fn of_split(overview: &Overview) -> Option<String> {
-    let mut ways = overview.members.iter().filter_map(|member| member.reached.as_deref());
-    let is_split = !overview.majority || ways.any(|way| way == Way::Nobody.name());
+    let mut routes = overview.members.iter().filter_map(|member| member.reached.as_deref());
+    let is_split = !overview.majority || routes.any(|way| way == Way::Nobody.name());
     (is_split && overview.stripes.silent > 0).then(|| format!("some machines cannot be reached. {CUT_OFF}"))
 }
 
-/// The cluster's unfinished work, for all vaults.
+/// Describes the repairs and shard moves that are pending, for all vaults.
 pub(super) fn of_cluster(stripes: &Stripes) -> Vec<String> {
     let span = |ms| human::span(Duration::from_millis(ms));
     let repairs = stripes.short.iter().map(|short| {
@@ -51,9 +53,11 @@ pub(super) fn of_cluster(stripes: &Stripes) -> Vec<String> {
         format!("the repair of {} {how}", human::count(short.stripes, "block"))
     });
     let moving = stripes.moving_shards.saturating_add(stripes.leaving_shards);
-    repairs
-        .chain((moving > 0).then(|| format!("{} must move to other machines", human::count(moving, "piece"))))
-        .collect()
+    let mut pending: Vec<String> = repairs.collect();
+    if moving > 0 {
+        pending.push(format!("{} must move to other machines", human::count(moving, "piece")));
+    }
+    pending
 }
 
 #[cfg(test)]
@@ -67,9 +71,9 @@ mod tests {
         assert!(of_cluster(&Stripes::default()).is_empty());
         for reason in Reason::ALL {
             let short = vec![Short { reason: reason.into(), stripes: 2, bytes: 0, wait_ms: u64::MAX }];
-            let told = of_cluster(&Stripes { short, repairing_ms: 1, ..Stripes::default() }).concat();
-            assert_eq!(told.starts_with("the repair of 2 blocks is under way"), reason == Reason::Repairing, "{told}");
-            assert!(!told.contains("are away") && !told.contains("come back"), "all machines answer: {told}");
+            let text = of_cluster(&Stripes { short, repairing_ms: 1, ..Stripes::default() }).concat();
+            assert_eq!(text.starts_with("the repair of 2 blocks is under way"), reason == Reason::Repairing, "{text}");
+            assert!(!text.contains("are away") && !text.contains("come back"), "all machines answer: {text}");
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Whether this computer's files reach the vault.
+//! The health rules about this computer's backups: scheduled runs that fail or are overdue, gaps (files that a backup
+//! lacks), and problems of mounts and gateways.
 
 use super::{ProblemList, days, overdue};
 use crate::health::facts::{ScheduledBackup, Status};
@@ -11,25 +12,24 @@ use crate::vault::gaps::{GapKind, Gaps};
 use crate::vault::merge::ConflictKind;
 use crate::volume::conflicts::NotedConflict;
 
-/// Most paths that a problem names.
-const NAMED: usize = 5;
+/// The maximum number of paths that a problem names.
+const MAX_NAMED_PATHS: usize = 5;
 
+/// Returns the remedy that runs a scheduled backup now.
 pub(super) fn run(job: &ScheduledBackup) -> Remedy {
-    match job.is_nightly {
-        true => Remedy::BackUp { nightly: job.profile.clone() },
-        false => Remedy::RunProfile { profile: job.profile.clone() },
+    if job.is_nightly {
+        Remedy::BackUp { nightly: job.profile.clone() }
+    } else {
+        Remedy::RunProfile { profile: job.profile.clone() }
     }
 }
 
+/// Reports scheduled backups that cannot run or have failed, and local faults that stop the agent.
 pub(super) fn scheduled(facts: &Status, list: &mut ProblemList<'_>) {
     // The agent's runs may all have failed before one could leave a record.
-    let is_unrecorded = !facts.scheduled.iter().any(|job| job.is_nightly)
-        && facts
-            .local
-            .journal
-            .as_ref()
-            .and_then(|it| it.runs.last())
-            .is_some_and(|run| run.outcome != Outcome::Nothing);
+    let last_run = facts.local.journal.as_ref().and_then(|journal| journal.runs.last());
+    let has_nightly_job = facts.scheduled.iter().any(|job| job.is_nightly);
+    let is_unrecorded = !has_nightly_job && last_run.is_some_and(|run| run.outcome != Outcome::Nothing);
     let nightly =
         ScheduledBackup { profile: facts.local.nightly_profile.clone(), is_nightly: true, ..Default::default() };
     for job in facts.scheduled.iter().chain(is_unrecorded.then_some(&nightly)) {
@@ -51,6 +51,7 @@ pub(super) fn scheduled(facts: &Status, list: &mut ProblemList<'_>) {
                 .advise(format!("Start it with 'systemctl --user enable --now {}'.", human::shell_word(timer)));
         }
     }
+
     if facts.local.is_disk_full {
         list.add(ProblemKind::Failed, "the disk of this machine is full or read-only")
             .plainly("This computer's disk is full or read-only.")
@@ -71,36 +72,36 @@ pub(super) fn scheduled(facts: &Status, list: &mut ProblemList<'_>) {
     }
 }
 
-/// Judges one profile by its record, and by the agent's journal, which also has the runs that crashed.
+/// Checks one profile's runs, from its record and from the agent's journal, which also has the runs that crashed.
 fn runs(facts: &Status, job: &ScheduledBackup, list: &mut ProblemList<'_>) {
     let record = job.record.as_ref();
-    let journal = facts.local.journal.as_ref().filter(|_| job.is_nightly);
-    let runs = journal.map_or(&[][..], |it| &it.runs);
+    let journal = if job.is_nightly { facts.local.journal.as_ref() } else { None };
+    let runs = journal.map_or(&[][..], |item| &item.runs);
     let name = human::path(&job.profile);
 
-    // A time from a fast clock proves nothing, and neither does an idle run of a profile that should back up.
+    // Ignore times in the future, which come from a wrong clock, and idle runs of a profile that should back up.
     let is_past = |ms: &u64| (1..=facts.now_ms.saturating_add(HOUR_MS)).contains(ms);
     let good_runs =
         runs.iter().filter(|run| run.outcome.is_good() && (run.outcome != Outcome::Nothing || record.is_none()));
-    let succeeded_ms = good_runs.map(|run| run.ended_ms).chain(record.and_then(|it| it.succeeded_ms));
-    let begun_ms = record.map(|it| it.since_ms).into_iter().chain(journal.map(|it| it.since_ms));
+    let succeeded_ms = good_runs.map(|run| run.ended_ms).chain(record.and_then(|item| item.succeeded_ms));
+    let begun_ms = record.map(|item| item.since_ms).into_iter().chain(journal.map(|item| item.since_ms));
     let good_ms = succeeded_ms.filter(is_past).max().or(begun_ms.filter(is_past).max()).unwrap_or(facts.now_ms);
     let past_runs = || runs.iter().rev().filter(|run| is_past(&run.ended_ms));
     let bad_runs = || past_runs().take_while(|run| run.ended_ms >= good_ms && !run.outcome.is_good());
 
     let failed_run = bad_runs().find(|run| matches!(run.outcome, Outcome::Failed | Outcome::Partial));
     let cause = failed_run.map(|run| run.cause.as_deref().unwrap_or(run.outcome.text()));
-    let recorded = record.and_then(|it| it.failure.as_ref());
-    let has_failed = job.flaw.is_some() || cause.is_some() || recorded.is_some_and(|it| !it.is_transient());
+    let recorded = record.and_then(|item| item.failure.as_ref());
+    let has_failed = job.flaw.is_some() || cause.is_some() || recorded.is_some_and(|item| !item.is_transient());
     let text = (job.flaw.as_ref().map(|flaw| format!("a scheduled backup cannot start: {flaw}")))
-        .or(recorded.map(|it| format!("the backup of {} failed: {}", human::date(it.ended_ms), it.why)))
+        .or(recorded.map(|item| format!("the backup of {} failed: {}", human::date(item.ended_ms), item.why)))
         .or(cause.map(|cause| format!("the last backup did not succeed. {}", cause.trim_end_matches('.'))));
 
-    // Backups wait for a recovery, so their time counts from its end.
-    let due_ms = good_ms.max(facts.local.recovery.as_ref().and_then(|it| it.ended_ms).filter(is_past).unwrap_or(0));
-    let waits =
+    // Backups are suspended during a recovery, so the time counts from its end.
+    let due_ms = good_ms.max(facts.local.recovery.as_ref().and_then(|item| item.ended_ms).filter(is_past).unwrap_or(0));
+    let is_suspended =
         job.awaits_recovery || (job.is_nightly && (facts.local.is_recovering() || facts.local.waits_for_first_friend));
-    if let Some(age) = overdue(due_ms, 0, facts.now_ms).filter(|_| !waits) {
+    if !is_suspended && let Some(age) = overdue(due_ms, 0, facts.now_ms) {
         let why = match facts.local.hold {
             _ if !job.is_nightly => "If that profile is to run no more, remove or rename its file.".into(),
             Some(hold) => format!("Potluck waits for {}.", hold.text()),
@@ -110,7 +111,9 @@ fn runs(facts: &Status, job: &ScheduledBackup, list: &mut ProblemList<'_>) {
         let problem = list.add(kind, format!("no backup by {name} has succeeded for {age}"));
         if facts.local.is_working && job.is_nightly {
             problem.then("A backup runs now. Leave this computer on until it has ended.");
-        } else if let Some(hold) = facts.local.hold.filter(|_| job.is_nightly) {
+        } else if job.is_nightly
+            && let Some(hold) = facts.local.hold
+        {
             problem.then(format!("Potluck waits for {}.", hold.text()));
         }
         problem
@@ -130,16 +133,16 @@ fn runs(facts: &Status, job: &ScheduledBackup, list: &mut ProblemList<'_>) {
     }
 }
 
-/// The nightly backup's selection has folders that no backup has yet.
+/// Reports newly selected folders that no backup has yet.
 pub(super) fn new_folders(facts: &Status, list: &mut ProblemList<'_>) {
     let Some(folders) = facts.computer.as_ref().map(|computer| &computer.unsaved_folders) else { return };
     let Some(job) = facts.scheduled.iter().find(|job| job.is_nightly) else { return };
     if folders.is_empty() || list.has(&[ProblemKind::Unsaved]) {
         return;
     }
-    let mut names = Vec::from_iter(folders.iter().take(NAMED).map(|folder| human::path(folder))).join(", ");
-    if folders.len() > NAMED {
-        names += &format!(" and {} more", folders.len() - NAMED);
+    let mut names = Vec::from_iter(folders.iter().take(MAX_NAMED_PATHS).map(|folder| human::path(folder))).join(", ");
+    if folders.len() > MAX_NAMED_PATHS {
+        names += &format!(" and {} more", folders.len() - MAX_NAMED_PATHS);
     }
     let what = if folders.len() == 1 { "newly selected folder has" } else { "newly selected folders have" };
     let problem = list
@@ -157,15 +160,15 @@ pub(super) fn new_folders(facts: &Status, list: &mut ProblemList<'_>) {
     }
 }
 
-/// The vault knows the gaps of all backups. The journal has those of the agent's last one, and when they grew.
+/// Reports gaps. The vault has those of all backups. The journal has those of the agent's last run, and when they grew.
 pub(super) fn gaps(facts: &Status, list: &mut ProblemList<'_>) {
     let journal = facts.local.journal.as_ref();
-    let Some(gaps) = facts.computer.as_ref().map(|it| &it.gaps).or(journal.map(|it| &it.gaps)) else { return };
+    let Some(gaps) = facts.computer.as_ref().map(|item| &item.gaps).or(journal.map(|item| &item.gaps)) else { return };
     for kind in [ProblemKind::Disk, ProblemKind::Full, ProblemKind::Rotten, ProblemKind::LeftOut] {
         let cause = kind.policy().cause;
         let describe = |gaps: &Gaps| gaps.text(|gap| Cause::of_gap(gap) == cause);
         let Some(text) = describe(gaps) else { continue };
-        let is_in_journal = journal.is_some_and(|it| describe(&it.gaps).is_some());
+        let is_in_journal = journal.is_some_and(|item| describe(&item.gaps).is_some());
         list.witness = if is_in_journal { Witness::Computer } else { Witness::Vault };
         let advice = match facts.room() {
             Some(room) if kind == ProblemKind::Full => {
@@ -180,13 +183,13 @@ pub(super) fn gaps(facts: &Status, list: &mut ProblemList<'_>) {
             problem.then(facts.plain_ways_to_room());
         }
         problem
-            .event(journal.and_then(|it| it.grown_ms.get(&cause).copied()).unwrap_or(0))
+            .event(journal.and_then(|item| item.grown_ms.get(&cause).copied()).unwrap_or(0))
             .advise(advice)
             .offer(Remedy::ReviewGaps);
     }
 }
 
-/// Each kind of remark, with its problem and its advice.
+/// The *remarks*, gaps that are accepted automatically but reported once, each with its problem and advice.
 const REMARKS: &[(GapKind, ProblemKind, &str)] = &[
     (GapKind::Altered, ProblemKind::Altered, "Open it. If it is damaged, put the earlier version back, which is kept."),
     (GapKind::Erased, ProblemKind::Erased, "If it is still here and not left out, it is backed up again."),
@@ -196,10 +199,10 @@ const REMARKS: &[(GapKind, ProblemKind, &str)] = &[
 pub(super) fn remarks(facts: &Status, list: &mut ProblemList<'_>) {
     let remarks = &facts.local.remarks;
     for &(remark, kind, advice) in REMARKS {
-        let Some(text) = remarks.text(|it| it == remark) else { continue };
-        let event = facts.local.journal.as_ref().and_then(|it| it.remarked_ms.get(&remark).copied());
-        let names = remarks.open().filter(|it| it.kind == remark).map(|it| human::name(it.path.as_bytes()));
-        let names = Vec::from_iter(names.take(NAMED)).join(", ");
+        let Some(text) = remarks.text(|item| item == remark) else { continue };
+        let event = facts.local.journal.as_ref().and_then(|item| item.remarked_ms.get(&remark).copied());
+        let names = remarks.open().filter(|item| item.kind == remark).map(|item| human::name(item.path.as_bytes()));
+        let names = Vec::from_iter(names.take(MAX_NAMED_PATHS)).join(", ");
         list.add(kind, format!("this computer has {text}: {names}"))
             .plainly(format!("This computer has {text}: {names}."))
             .event(event.unwrap_or(0))
@@ -208,6 +211,7 @@ pub(super) fn remarks(facts: &Status, list: &mut ProblemList<'_>) {
     }
 }
 
+/// Reports mounted file systems that the backup has skipped.
 pub(super) fn mounts(facts: &Status, list: &mut ProblemList<'_>) {
     for path in &facts.local.omitted_mounts {
         let name = human::name(path.as_bytes());
@@ -222,6 +226,7 @@ pub(super) fn mounts(facts: &Status, list: &mut ProblemList<'_>) {
     }
 }
 
+/// Reports a mount that cannot upload, and a gateway that is down.
 pub(super) fn other_writers(facts: &Status, list: &mut ProblemList<'_>) {
     if facts.is_staging_stuck {
         list.add(ProblemKind::Staged, "changes made in a mount do not reach the cluster").offer(Remedy::ReviewMount);
@@ -232,6 +237,7 @@ pub(super) fn other_writers(facts: &Status, list: &mut ProblemList<'_>) {
     }
 }
 
+/// Reports the conflict copies that a mount has detected.
 pub(super) fn conflicts(facts: &Status, list: &mut ProblemList<'_>) {
     for NotedConflict { path, copy, found_ms, .. } in &facts.conflicts {
         let problem = match ConflictKind::of(path.as_bytes(), copy.as_bytes()) {

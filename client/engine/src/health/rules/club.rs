@@ -1,4 +1,5 @@
-//! What the cluster needs of its members after it has grown or shrunk. None of it changes the answer.
+//! The health rules about the cluster: its scheme, failing or stolen nodes, nodes that are down, and members who have
+//! left. These problems ask a member to act, but do not change the answer to "is the data safe?".
 
 use std::time::Duration;
 
@@ -13,17 +14,19 @@ use crate::human;
 use crate::message::Remedy;
 use crate::nightly::DAY_MS;
 
-/// After so long an absence, a person is asked whether the machine is gone for good. The second time applies while too
-/// few machines are on for backups.
+/// After a node has been down for this long, the founder is asked whether it is permanently gone.
 const ASK_AFTER_MS: u64 = 7 * DAY_MS;
+
+/// The same, while too few nodes are up to make backups.
 const ASK_BLOCKED_AFTER_MS: u64 = DAY_MS;
 
-/// A scheme's price, in a sentence.
+/// Describes a scheme's fault tolerance and capacity in a sentence.
 pub(super) fn terms(SchemeOffer { scheme, price }: &SchemeOffer) -> String {
     let machines = human::count(scheme.m() as u64, "machine");
     format!("With the scheme {scheme}, data survives the loss of {machines}, and you have room for {price}.")
 }
 
+/// Reports that this computer's own node is down.
 pub(super) fn own_node(facts: &Status, list: &mut ProblemList<'_>) {
     let Some(absence) = &facts.own_absence else { return };
     let problem = list.add(ProblemKind::NodeDown, absence);
@@ -33,7 +36,8 @@ pub(super) fn own_node(facts: &Status, list: &mut ProblemList<'_>) {
     }
 }
 
-pub(super) fn machines(facts: &Status, list: &mut ProblemList<'_>) {
+/// Reports that the cluster could tolerate more failures, or needs another node for repairs.
+pub(super) fn redundancy(facts: &Status, list: &mut ProblemList<'_>) {
     let outlook = &facts.outlook;
     if outlook.misses_goal || outlook.safer.is_some() {
         let advice = outlook.safer.iter().map(terms).chain(outlook.needed_disks.map(|disks| disks.to_string()));
@@ -42,12 +46,13 @@ pub(super) fn machines(facts: &Status, list: &mut ProblemList<'_>) {
         let problem =
             list.add(ProblemKind::Scheme, "the club's data could survive more losses, but that would cost room");
         problem.advise(Vec::from_iter(odds.into_iter().chain(advice)).join(" ")).offer(
-            outlook.safer.as_ref().map_or(Remedy::ReviewSchemes, |it| Remedy::ChooseScheme { scheme: it.scheme }),
+            outlook.safer.as_ref().map_or(Remedy::ReviewSchemes, |offer| Remedy::ChooseScheme { scheme: offer.scheme }),
         );
         if outlook.governs {
             problem.then("That would cost room, so it is your choice.");
         }
     }
+
     let mut short = facts.reports.iter().flat_map(|reports| &reports.overview.stripes.short);
     if let Some(short) = short.find(|short| short.reason() == Reason::TooFewNodes) {
         // Shares fill four fifths of a disk.
@@ -56,6 +61,11 @@ pub(super) fn machines(facts: &Status, list: &mut ProblemList<'_>) {
             .advise(format!("Unless a machine comes back, somebody must bring one with at least {disk}."))
             .offer(Remedy::Invite);
     }
+}
+
+/// Reports this member's nodes whose disks are failing or too small.
+pub(super) fn own_disks(facts: &Status, list: &mut ProblemList<'_>) {
+    let outlook = &facts.outlook;
     for disk in outlook.failing_disks.iter().filter(|disk| disk.is_own) {
         list.add(ProblemKind::NodeDisk, format!("your machine {} cannot write to its disk", disk.label))
             .plainly(format!("Your machine {} cannot write to its disk.", disk.name))
@@ -72,20 +82,26 @@ pub(super) fn machines(facts: &Status, list: &mut ProblemList<'_>) {
             .about(&disk.label)
             .advise("That is less than you offer, and only so much counts. Remove other files there, or offer less.");
     }
+}
+
+/// Reports open decisions about the DHT, a cluster without an inviter, and nodes that must be upgraded.
+pub(super) fn machines(facts: &Status, list: &mut ProblemList<'_>) {
+    let outlook = &facts.outlook;
     for DhtChoice { label, name, publishes } in &outlook.dht_choices {
-        let (text, plain) = match publishes {
-            true => (
+        let (text, plain) = if *publishes {
+            (
                 format!("your machine {label} publishes its address on BitTorrent's DHT, by the founder's choice"),
                 format!(
                     "Your machine {name} publishes your home's address in a public directory, by the founder's choice."
                 ),
-            ),
-            false => (
+            )
+        } else {
+            (
                 format!("the club looks for its machines on BitTorrent's DHT, and your machine {label} is not there"),
                 format!(
                     "Your club looks for its machines in a public directory, and your machine {name} is not in it."
                 ),
-            ),
+            )
         };
         list.add(ProblemKind::Dht, text)
             .plainly(plain)
@@ -100,15 +116,17 @@ pub(super) fn machines(facts: &Status, list: &mut ProblemList<'_>) {
     }
     if !outlook.outdated.is_empty() {
         let names = outlook.outdated.join(", ");
-        list.add(ProblemKind::Outdated, format!("these machines run a Potluck before 0.5: {names}"))
+        list.add(ProblemKind::Outdated, format!("these machines run a Potluck before 0.6: {names}"))
             .advise("Ask their owners to upgrade. Until then, a machine that joins may lower everybody's room.");
     }
 }
 
+/// Reports stolen nodes that have not been evicted yet.
 pub(super) fn thefts(facts: &Status, list: &mut ProblemList<'_>) {
-    let next = match facts.outlook.governs {
-        true => "Ask its owner whether that is true. Then shut it out, with the paper that has the club's key.",
-        false => "The founder's page shows this too. If it stays, remind the founder to shut it out.",
+    let next = if facts.outlook.governs {
+        "Ask its owner whether that is true. Then shut it out, with the paper that has the club's key."
+    } else {
+        "The founder's page shows this too. If it stays, remind the founder to shut it out."
     };
     for StolenMachine { node, label, name } in &facts.outlook.stolen {
         list.add(ProblemKind::Stolen, format!("the machine {label} is reported stolen, and is not shut out yet"))
@@ -123,25 +141,29 @@ pub(super) fn thefts(facts: &Status, list: &mut ProblemList<'_>) {
     }
 }
 
+/// Asks the founder about nodes that have been down for a long time.
 pub(super) fn absences(facts: &Status, list: &mut ProblemList<'_>) {
     let quorum = facts.reports.as_ref().and_then(|reports| reports.missing_quorum.as_ref());
-    // The survivor of two gets the same question with the missing quorum.
+    // If one of only two nodes is left, the problem `Quorum` already asks this question.
     if quorum.is_some_and(|quorum| quorum.up == 1 && quorum.away.len() == 1) {
         return;
     }
-    // Nodes without a majority do not count an absence.
+    // Nodes do not measure absences while they lack a majority, so the duration of the missing quorum counts too.
     let blocked_since_ms = quorum.and(facts.local.first_seen_ms.get(&ProblemKind::Quorum));
     let blocked_ms = blocked_since_ms.map_or(0, |ms| facts.now_ms.saturating_sub(*ms));
-    let least_ms = if quorum.is_some() { ASK_BLOCKED_AFTER_MS } else { ASK_AFTER_MS };
-    for machine in facts.outlook.absent.iter().filter(|machine| machine.away_ms.max(blocked_ms) >= least_ms) {
+    let threshold_ms = if quorum.is_some() { ASK_BLOCKED_AFTER_MS } else { ASK_AFTER_MS };
+    for machine in facts.outlook.absent.iter().filter(|machine| machine.away_ms.max(blocked_ms) >= threshold_ms) {
         let time = human::span(Duration::from_millis(machine.away_ms));
-        let text = match machine.away_ms >= least_ms {
-            true => format!("the machine {} has been off for {time}", machine.label),
-            false => format!("the machine {} is off, and too few are on for backups", machine.label),
-        };
-        let plain = match machine.away_ms >= least_ms {
-            true => format!("The machine {} has been off for {}.", machine.name, days(machine.away_ms)),
-            false => format!("The machine {} is off, and too few are on for backups.", machine.name),
+        let (text, plain) = if machine.away_ms >= threshold_ms {
+            (
+                format!("the machine {} has been off for {time}", machine.label),
+                format!("The machine {} has been off for {}.", machine.name, days(machine.away_ms)),
+            )
+        } else {
+            (
+                format!("the machine {} is off, and too few are on for backups", machine.label),
+                format!("The machine {} is off, and too few are on for backups.", machine.name),
+            )
         };
         list.add(ProblemKind::Absent, text)
             .plainly(plain)
@@ -151,6 +173,7 @@ pub(super) fn absences(facts: &Status, list: &mut ProblemList<'_>) {
     }
 }
 
+/// Reports that the capacity of this member's share has dropped.
 pub(super) fn room_loss(facts: &Status, list: &mut ProblemList<'_>) {
     let Some((loss, reports)) = facts.room_loss.as_ref().zip(facts.reports.as_ref()) else { return };
     if facts.outlook.gives_nothing {
@@ -181,6 +204,7 @@ pub(super) fn room_loss(facts: &Status, list: &mut ProblemList<'_>) {
         .advise(format!("{why} All that is stored stays."));
 }
 
+/// Reports members, including this one, who no longer contribute a node.
 pub(super) fn members(facts: &Status, list: &mut ProblemList<'_>) {
     if facts.outlook.gives_nothing && !facts.scheduled.is_empty() {
         list.add(ProblemKind::Spaceless, "no machine of yours gives space any more, so your share runs out")

@@ -1,4 +1,5 @@
-//! The member's computers: whether each still backs up, and what a change of computer has left undone.
+//! The health rules about the member's computers: whether each one still backs up, and what remains to be done after
+//! one has been lost or replaced.
 
 use super::backups::run;
 use super::upkeep::add_losses;
@@ -10,15 +11,18 @@ use crate::human;
 use crate::message::Remedy;
 use crate::nightly::DAY_MS;
 
-const LATE: [ProblemKind; 2] = [ProblemKind::Overdue, ProblemKind::Failing];
+const OVERDUE_KINDS: [ProblemKind; 2] = [ProblemKind::Overdue, ProblemKind::Failing];
 
-/// For so long after its end, a recovery's choices are shown.
-const RECOVERED_MS: u64 = 14 * DAY_MS;
+/// How long after a recovery its automatic decisions are shown.
+const RECOVERY_REPORT_PERIOD_MS: u64 = 14 * DAY_MS;
 
-/// What a recovery has decided while nobody was there to ask.
+/// Reports the decisions that an unattended recovery has made without asking.
 pub(super) fn recovered(facts: &Status, list: &mut ProblemList<'_>) {
     let Some(recovery) = &facts.local.recovery else { return };
-    let Some(ended_ms) = recovery.ended_ms.filter(|ms| facts.true_ms().abs_diff(*ms) < RECOVERED_MS) else { return };
+    let Some(ended_ms) = recovery.ended_ms.filter(|ms| facts.true_ms().abs_diff(*ms) < RECOVERY_REPORT_PERIOD_MS)
+    else {
+        return;
+    };
     let host = &recovery.plan.host;
     if let Some(loss) = &recovery.plan.unasked_loss {
         let files = human::count(loss.files, "file");
@@ -41,6 +45,7 @@ pub(super) fn recovered(facts: &Status, list: &mut ProblemList<'_>) {
     }
 }
 
+/// Reports an unfinished recovery or revocation, backups that wait for a second node, and a duplicated device key.
 pub(super) fn succession(facts: &Status, list: &mut ProblemList<'_>) {
     let local = &facts.local;
     if local.is_recovering() {
@@ -57,14 +62,14 @@ pub(super) fn succession(facts: &Status, list: &mut ProblemList<'_>) {
             .advise("With 'potluck join --disk FOLDER' they begin at once, on another disk.")
             .offer(Remedy::Invite);
     }
-    if local.recovery.as_ref().is_some_and(|it| it.handover.is_some()) {
+    if local.recovery.as_ref().is_some_and(|item| item.handover.is_some()) {
         list.add(ProblemKind::Recovery, "the old computer has not made its last backup yet")
             .plainly("Your old computer has not made its last backup yet.")
             .then("Switch it on, and press “Back up now” there.")
             .advise("Switch it on, and run 'potluck agent now' there.")
             .by_absence(true)
             .offer(Remedy::Recover);
-    } else if local.recovery.as_ref().is_some_and(|it| it.provisional_ms.is_some()) {
+    } else if local.recovery.as_ref().is_some_and(|item| item.provisional_ms.is_some()) {
         list.add(ProblemKind::Recovery, "the lost computer may have a newer backup than the one that came back")
             .plainly("The lost computer may have a newer backup than the one that came back.")
             .then("Its files follow once enough machines are on.")
@@ -89,8 +94,9 @@ pub(super) fn succession(facts: &Status, list: &mut ProblemList<'_>) {
     }
 }
 
+/// Reports computers whose backups have stopped, and old backups to which no computer applies retention.
 pub(super) fn all(facts: &Status, list: &mut ProblemList<'_>) {
-    for computer in facts.computers.iter().filter(|it| it.is_active()) {
+    for computer in facts.computers.iter().filter(|item| item.is_active()) {
         let name = &computer.name;
         if !computer.is_this {
             add_losses(&computer.losses, Some(name), list);
@@ -110,10 +116,10 @@ pub(super) fn all(facts: &Status, list: &mut ProblemList<'_>) {
                 .advise("Switch it on, and run 'potluck status' on that machine. Retire it only if it is to back up no more.")
                 .offer(computer.device_name.clone().map_or(Remedy::ByHand, |device| Remedy::Retire { device }));
         } else if let Some(job) = facts.scheduled.iter().find(|job| job.is_nightly && !job.awaits_recovery)
-            && !list.has(&LATE)
+            && !list.has(&OVERDUE_KINDS)
             && !facts.local.waits_for_first_friend
         {
-            // The runs seem to succeed, but the vault is the better witness.
+            // The local runs seem to succeed, but the vault has no backup, which is stronger evidence.
             list.add(ProblemKind::Stopped, text)
                 .plainly(format!("The club has got no backup from this computer for {time}."))
                 .then("Back up now, and look whether that ends well.")
@@ -121,26 +127,29 @@ pub(super) fn all(facts: &Status, list: &mut ProblemList<'_>) {
                 .offer(run(job));
         }
     }
-    let active = || facts.computers.iter().filter(|it| it.is_active());
-    if active().any(|it| it.is_scheduled && it.wish.thinning != Consent::Refused) && !active().any(|it| it.may_prune) {
+
+    let active = || facts.computers.iter().filter(|item| item.is_active());
+    if active().any(|item| item.is_scheduled && item.wish.thinning != Consent::Refused)
+        && !active().any(|item| item.may_prune)
+    {
         list.add(ProblemKind::Unpruned, "none of your computers may delete by itself, so all old backups stay").advise(
             "Where your key may delete, run 'potluck forget --keep-daily 7 --keep-weekly 4 --keep-monthly 12 --prune' \
              now and then. 'potluck agent set --thin off' ends this note.",
         );
-    } else if let Some(wishing) = active().find(|it| it.wish.thinning == Consent::Given && !it.may_prune)
-        && !active().any(|it| if it.is_this { it.may_prune && facts.is_thinned } else { it.thins() })
+    } else if let Some(requester) = active().find(|item| item.wish.thinning == Consent::Given && !item.may_prune)
+        && !active().any(|item| if item.is_this { item.may_prune && facts.is_thinned } else { item.thins() })
     {
-        list.add(ProblemKind::Unpruned, format!("no computer thins out the backups of {:?}", wishing.name))
-            .about(&wishing.name)
+        list.add(ProblemKind::Unpruned, format!("no computer thins out the backups of {:?}", requester.name))
+            .about(&requester.name)
             .advise("Run 'potluck agent set --thin on' on a computer that may delete, such as your first one.");
     }
 }
 
-/// This computer has no recent backup, and no other problem says why.
+/// Reports that this computer has no recent backup, unless another problem already explains why.
 pub(super) fn unsaved(facts: &Status, list: &mut ProblemList<'_>) {
     let Some(computer) = &facts.computer else { return };
     let job = facts.scheduled.first();
-    if (computer.restores_only && job.is_none()) || list.has(&[ProblemKind::Unsaved]) || list.has(&LATE) {
+    if (computer.restores_only && job.is_none()) || list.has(&[ProblemKind::Unsaved]) || list.has(&OVERDUE_KINDS) {
         return;
     }
     let text = match computer.backed_up_ms.map(|ms| overdue(ms, BY_HAND_MS - OVERDUE_MS, facts.now_ms)) {

@@ -1,4 +1,5 @@
-//! What a member should see to now and then, and news from the cluster. None of it changes the answer.
+//! The health rules for periodic reminders, such as checking the recovery sheet, and for news from the cluster. They do
+//! not change the answer to "is the data safe?".
 
 use super::{ProblemList, overdue};
 use crate::health::facts::{Newcomer, Status};
@@ -7,17 +8,20 @@ use crate::human;
 use crate::message::Remedy;
 use crate::nightly::DAY_MS;
 
-/// The time between two tests of the paper.
-const YEAR_MS: u64 = 365 * DAY_MS;
+/// The interval at which the member should check the recovery sheet.
+const SHEET_CHECK_INTERVAL_MS: u64 = 365 * DAY_MS;
 
-/// For so long a machine's arrival is news.
-const NEWS_MS: u64 = 7 * DAY_MS;
+/// How long a new node is reported.
+const NEW_NODE_REPORT_PERIOD_MS: u64 = 7 * DAY_MS;
 
+/// Reminds the member to check the recovery sheet, to update copies on external disks, and to upgrade.
 pub(super) fn own(facts: &Status, list: &mut ProblemList<'_>) {
     let local = &facts.local;
-    if let Some(checked_ms) = local.words_checked_ms.filter(|ms| facts.true_ms().saturating_sub(*ms) >= YEAR_MS) {
+    if let Some(checked_ms) =
+        local.words_checked_ms.filter(|ms| facts.true_ms().saturating_sub(*ms) >= SHEET_CHECK_INTERVAL_MS)
+    {
         list.add(ProblemKind::Words, "you have not checked your recovery sheet for a year")
-            .since(checked_ms + YEAR_MS)
+            .since(checked_ms + SHEET_CHECK_INTERVAL_MS)
             .advise(
                 "Without its 24 words, nobody can get your files back once this computer is gone. If it is lost, \
                  'potluck vault sheet --help' says what to do.",
@@ -25,7 +29,7 @@ pub(super) fn own(facts: &Status, list: &mut ProblemList<'_>) {
             .offer(Remedy::CheckSheet);
     }
     for (folder, copy) in &local.copies.all {
-        let Some(copy) = [copy].into_iter().chain(&copy.other_disks).find(|it| it.is_old(facts.true_ms())) else {
+        let Some(copy) = [copy].into_iter().chain(&copy.other_disks).find(|item| item.is_old(facts.true_ms())) else {
             continue;
         };
         let advice = match copy.failure {
@@ -40,7 +44,7 @@ pub(super) fn own(facts: &Status, list: &mut ProblemList<'_>) {
     }
     let mut versions = Vec::from_iter(local.members_versions.iter().filter_map(|text| version(text)));
     versions.sort_unstable();
-    // One member alone may be lying.
+    // Use the second highest version, since a single node may be lying.
     if let [.., newer @ [major, minor, patch], _] = versions[..]
         && version(&local.version).is_some_and(|own| own < newer)
     {
@@ -56,6 +60,7 @@ fn version(text: &str) -> Option<[u16; 3]> {
     numbers.collect::<Option<Vec<u16>>>()?.try_into().ok()
 }
 
+/// Reports an outdated recovery sheet, friends whose backups have stopped, and new nodes.
 pub(super) fn club(facts: &Status, list: &mut ProblemList<'_>) {
     if let Some(text) = &facts.sheet_doubt {
         list.add(ProblemKind::Sheet, text)
@@ -63,7 +68,7 @@ pub(super) fn club(facts: &Status, list: &mut ProblemList<'_>) {
             .offer(Remedy::PrintSheet);
     }
     for member in facts.club.iter().filter(|member| !member.own && member.tells_club) {
-        // The member's own agent gets a day to tell it first.
+        // Wait one more day, so that the member's own agent notifies them first.
         if let Some(last_ms) = member.last_backup_ms.filter(|ms| overdue(*ms, DAY_MS, facts.true_ms()).is_some()) {
             let name = human::name(member.name.as_bytes());
             list.add(ProblemKind::Friend, format!("no backup has been made for more than three days by: {name}"))
@@ -73,25 +78,27 @@ pub(super) fn club(facts: &Status, list: &mut ProblemList<'_>) {
                 .advise("They have asked that you are told.");
         }
     }
-    let is_news = |it: &&Newcomer| it.seen_ms + NEWS_MS > facts.now_ms && !it.is_here;
+    let is_news = |item: &&Newcomer| item.seen_ms + NEW_NODE_REPORT_PERIOD_MS > facts.now_ms && !item.is_here;
     let joined = Vec::from_iter(facts.newcomers.iter().filter(is_news));
     if let Some(newest) = joined.first() {
-        let unconfirmed = Vec::from_iter(joined.iter().copied().filter(|it| !it.vetted));
-        let asks = facts.outlook.governs && !unconfirmed.is_empty();
-        let plain = match facts.outlook.governs {
-            true if asks => format!("New in the club, and not confirmed yet: {}.", Newcomer::plain_names(&unconfirmed)),
-            true => {
-                format!("All machines that joined in the last week are confirmed: {}.", Newcomer::plain_names(&joined))
-            }
-            false => format!("New in the club: {}.", Newcomer::plain_names(&joined)),
+        let unconfirmed = Vec::from_iter(joined.iter().copied().filter(|item| !item.vetted));
+        let needs_confirmation = facts.outlook.governs && !unconfirmed.is_empty();
+        let (plain, plain_advice) = if needs_confirmation {
+            (
+                format!("New in the club, and not confirmed yet: {}.", Newcomer::plain_names(&unconfirmed)),
+                "Under Club, confirm each machine that you know, and remove any other.",
+            )
+        } else if facts.outlook.governs {
+            (
+                format!("All machines that joined in the last week are confirmed: {}.", Newcomer::plain_names(&joined)),
+                "Under Club, you can still remove one.",
+            )
+        } else {
+            (format!("New in the club: {}.", Newcomer::plain_names(&joined)), "If that surprises you, ask the founder.")
         };
         list.add(ProblemKind::Joined, format!("new in your cluster: {}", Newcomer::names(&joined)))
             .plainly(plain)
-            .then(match facts.outlook.governs {
-                true if !asks => "Under Club, you can still remove one.",
-                true => "Under Club, confirm each machine that you know, and remove any other.",
-                false => "If that surprises you, ask the founder.",
-            })
+            .then(plain_advice)
             .since(newest.seen_ms)
             .event(newest.seen_ms)
             .advise(Newcomer::advice(&joined));

@@ -1,4 +1,5 @@
-//! What the nodes and the vault say of the stored data.
+//! The health rules about the stored data: the nodes' verdict, faults in the vault's state, a lack of free space, and
+//! signs of theft.
 
 use potluck_proto::planner::narrowed;
 use potluck_proto::verdict::Answer;
@@ -9,13 +10,14 @@ use crate::health::policy::ProblemKind;
 use crate::human;
 use crate::message::Remedy;
 
-/// Room is short if it is less than one in so many bytes of the last backup.
-const SHORT_ROOM: u64 = 20;
+/// Free space is low if it is at most `1 / LOW_SPACE_DIVISOR` of the last backup's size.
+const LOW_SPACE_DIVISOR: u64 = 20;
 
 fn are_some_away(facts: &Status) -> bool {
     facts.reports.as_ref().is_some_and(|reports| reports.overview.stripes.silent > 0)
 }
 
+/// Reports a missing quorum, and any verdict of the nodes other than Yes.
 pub(super) fn verdict(facts: &Status, list: &mut ProblemList<'_>) {
     if facts.reports.is_none() && !facts.local.has_asked {
         return;
@@ -38,6 +40,7 @@ pub(super) fn verdict(facts: &Status, list: &mut ProblemList<'_>) {
             _ => problem.advise(format!("Ask their owners to switch these on: {away}.")),
         };
     }
+
     let stored = facts.answer_on_stored();
     let kind = match stored.answer {
         Answer::Yes => return,
@@ -53,6 +56,7 @@ pub(super) fn verdict(facts: &Status, list: &mut ProblemList<'_>) {
         .by_absence(are_some_away(facts));
 }
 
+/// Reports faults of the vault as a whole, and of the local catalog.
 pub(super) fn state(facts: &Status, list: &mut ProblemList<'_>) {
     const EMPTIED: &str = "everything in this vault has been deleted";
     for fault in &facts.faults {
@@ -101,6 +105,7 @@ pub(super) fn state(facts: &Status, list: &mut ProblemList<'_>) {
     }
 }
 
+/// Reports that the free space is used up, or soon will be.
 pub(super) fn room(facts: &Status, list: &mut ProblemList<'_>) {
     let Some(room) = facts.room() else { return };
     let days = facts.account().and_then(|account| account.days_left);
@@ -109,8 +114,8 @@ pub(super) fn room(facts: &Status, list: &mut ProblemList<'_>) {
         _ if facts.room_by_quota() == Some(0) => "the share or quota is used up".into(),
         _ if room == 0 => "too few machines have room".into(),
         Some(days) => format!("at the present growth, backups stop in about {}", human::count(days, "day")),
-        None if room <= size / SHORT_ROOM => format!("only about {} are left", human::size(room)),
-        None => return room_only_on_absent_machines(facts, list),
+        None if room <= size / LOW_SPACE_DIVISOR => format!("only about {} are left", human::size(room)),
+        None => return space_only_on_offline_nodes(facts, list),
     };
     let advice = facts.ways_to_room();
     let plain = match days {
@@ -126,10 +131,11 @@ pub(super) fn room(facts: &Status, list: &mut ProblemList<'_>) {
         .offer(facts.more_room());
 }
 
-fn room_only_on_absent_machines(facts: &Status, list: &mut ProblemList<'_>) {
+/// Reports that backups cannot be stored because the nodes with free space are down.
+fn space_only_on_offline_nodes(facts: &Status, list: &mut ProblemList<'_>) {
     let Some(reports) = &facts.reports else { return };
-    let (full, takers): (Vec<_>, Vec<_>) = reports.replies().partition(|(_, status)| status.full);
-    if !full.is_empty() && takers.len() < narrowed(reports.scheme, takers.len()).degraded_minimum() {
+    let (full, with_space): (Vec<_>, Vec<_>) = reports.replies().partition(|(_, status)| status.full);
+    if !full.is_empty() && with_space.len() < narrowed(reports.scheme, with_space.len()).degraded_minimum() {
         let names = Vec::from_iter(full.iter().map(|(node, _)| reports.label(*node))).join(", ");
         list.add(ProblemKind::Room, format!("too few of the machines that are on have room. Full: {names}"))
             .plainly("Too few of the machines that are on have room.")
@@ -139,6 +145,7 @@ fn room_only_on_absent_machines(facts: &Status, list: &mut ProblemList<'_>) {
     }
 }
 
+/// Reports large deletions, and prunes that would delete data in use.
 pub(super) fn theft(facts: &Status, list: &mut ProblemList<'_>) {
     let Some(guard) = &facts.guard else { return };
     if let Some(since_ms) = guard.misled_since_ms {
@@ -158,7 +165,8 @@ pub(super) fn theft(facts: &Status, list: &mut ProblemList<'_>) {
 }
 
 impl Status {
-    /// Giving more space helps only where a share is the limit, and the other disks can match it.
+    /// Returns the remedy for low space. Contributing more only helps if the member's share is the limit, and the other
+    /// members' disks can match it.
     pub(super) fn more_room(&self) -> Remedy {
         let has_share = self.account().is_some_and(|account| account.share_bytes.is_some());
         match &self.outlook.roomier {
@@ -170,7 +178,7 @@ impl Status {
         }
     }
 
-    /// [`Self::more_room`] in a sentence for the page.
+    /// Describes `space_remedy` for the web UI.
     pub(super) fn plain_ways_to_room(&self) -> &'static str {
         match self.more_room() {
             Remedy::GiveSpace => "Give more space, or keep less.",
@@ -181,7 +189,7 @@ impl Status {
         }
     }
 
-    /// What to do about short room. Room can return by itself, even between a backup and its notice.
+    /// Returns the terminal's advice on low space. It mentions space that will be freed without any action.
     pub(super) fn ways_to_room(&self) -> String {
         if let Some(disk) = self.outlook.failing_disks.first().filter(|_| self.room() != self.room_by_quota()) {
             return format!("The machine {} cannot write to its disk: have its owner look at that.", disk.label);
@@ -190,9 +198,10 @@ impl Status {
         let returning = until_ms.map(|ms| format!(" The room of pruned data returns by {}.", human::date(ms)));
         let has_share = self.account().is_some_and(|account| account.share_bytes.is_some() && account.given_bytes > 0);
         let are_disks_full = self.room() != self.room_by_quota();
-        let ways = match has_share && (are_disks_full || self.outlook.is_limited_by_others) {
-            true => "You can keep less, or have the members with the smallest disks give more.",
-            false => "You can keep less, ask for a larger quota, or give more.",
+        let ways = if has_share && (are_disks_full || self.outlook.is_limited_by_others) {
+            "You can keep less, or have the members with the smallest disks give more."
+        } else {
+            "You can keep less, ask for a larger quota, or give more."
         };
         let roomier = self.outlook.roomier.as_ref().map(|offer| format!(" {}", super::club::terms(offer)));
         format!("{ways}{}{}", returning.unwrap_or_default(), roomier.unwrap_or_default())

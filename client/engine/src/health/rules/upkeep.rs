@@ -1,4 +1,5 @@
-//! What the steps after a backup have found, and those that cannot run.
+//! The health rules about the agent's maintenance (retention, pruning and checking): what those steps have found, and
+//! which of them keep failing.
 
 use std::time::Duration;
 
@@ -12,7 +13,7 @@ use crate::message::Remedy;
 use crate::nightly::DAY_MS;
 use crate::tasks::housekeeping::WARNING_DAYS;
 
-/// For so many days a large loss is shown. Its one reminder comes after the shorter time.
+/// For how many days a large loss of files is shown, and after how long its single reminder is sent.
 const LOSS_DAYS: u64 = 30;
 const LOSS_REMINDER_MS: u64 = 7 * DAY_MS;
 
@@ -39,8 +40,7 @@ pub(super) fn chores(facts: &Status, list: &mut ProblemList<'_>) {
             .advise(format!("{} {SEE_LOG}", stuck.why))
             .offer(Remedy::RunAgent);
     }
-    // A released version has not noted which step it was.
-    if facts.local.journal.as_ref().is_some_and(|it| it.has_failed_step && it.stuck.is_empty()) {
+    if facts.local.journal.as_ref().is_some_and(|journal| journal.has_unnamed_failure()) {
         list.add(ProblemKind::Upkeep, "a step that follows the backup has failed")
             .advise(SEE_LOG)
             .offer(Remedy::RunAgent);
@@ -56,6 +56,7 @@ pub(super) fn chores(facts: &Status, list: &mut ProblemList<'_>) {
             .advise(SEE_LOG)
             .offer(Remedy::RunAgent);
     }
+
     add_losses(&chores.shrunk, None, list);
     if let Some(since_ms) = chores.crowded_ms {
         list.add(ProblemKind::Thinning, "room is short, so deleted files will be kept for less than 90 days")
@@ -87,12 +88,13 @@ pub(super) fn chores(facts: &Status, list: &mut ProblemList<'_>) {
     }
 }
 
-/// The recent large losses of this computer, or of the `other` one.
+/// Reports recent large losses of files on this computer, or on the computer named `other`.
 pub(super) fn add_losses(losses: &[LargeLoss], other: Option<&str>, list: &mut ProblemList<'_>) {
     let now_ms = list.facts.true_ms();
     let Some(LossNews { found_ms, text, advice }) = LargeLoss::describe(losses, LOSS_DAYS, now_ms) else { return };
-    // "latest" names a backup of this computer.
-    let before = losses.iter().find(|it| it.found_ms == found_ms && other.is_none()).and_then(|it| it.before.clone());
+    // The remedy compares with "latest", which only refers to this computer's backups.
+    let before =
+        losses.iter().find(|loss| loss.found_ms == found_ms && other.is_none()).and_then(|loss| loss.before.clone());
     let reminder_ms = found_ms.saturating_add(LOSS_REMINDER_MS);
     list.add(ProblemKind::Shrunk, other.map_or(text.clone(), |name| format!("on {name:?}, {text}")))
         .plainly(format!(

@@ -1,4 +1,4 @@
-//! Writes every kind of problem out for both front ends, and holds the result to `wording.txt`.
+//! Renders every kind of problem for the terminal and the web UI, and compares the result with `wording.txt`.
 
 use super::{Kind, NOW, Quota, healthy, json, shown, troubled};
 use crate::health::Status;

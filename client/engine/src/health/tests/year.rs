@@ -1,4 +1,4 @@
-//! Years of a laptop that sleeps, among friends who sleep, against the agent's rules alone.
+//! Simulates years of the agent's scheduling and notifications, on a laptop whose friends' nodes are often off.
 
 use jiff::tz::TimeZone;
 use potluck_proto::notice::Channel;
@@ -30,7 +30,7 @@ fn backups_keep_to_their_times_and_survive_a_clock_that_is_set_back() {
 }
 
 #[test]
-fn manners_hold_the_work() {
+fn hours_metering_battery_and_pauses_hold_the_work() {
     let hold = |settings, hour, how| next(START_MS + hour * HOUR_MS, settings, &Journal::default(), how).hold;
     let calm = Circumstances::default();
     assert_eq!(
@@ -48,18 +48,18 @@ fn manners_hold_the_work() {
 
 #[test]
 #[ignore = "slow"]
-fn in_a_year_every_stop_is_told_in_time_and_nothing_else() {
+fn in_a_year_every_outage_is_reported_in_time_and_nothing_else_is() {
     let settings = Settings::default();
     let zone = TimeZone::posix("CET-1CEST,M3.5.0,M10.5.0/3").unwrap();
     for seed in 0..10 {
         let mut rng = StdRng::seed_from_u64(seed);
-        let mut told = Told::default();
+        let mut state = Told::default();
         let mut journal = Journal { since_ms: START_MS, ..Journal::default() };
         let mut trouble = None;
         let mut good_ms = START_MS;
         let mut late_for = 0;
         let mut notices = 0;
-        let mut said = Vec::<(String, u64)>::new();
+        let mut sent = Vec::<(String, u64)>::new();
         let mut has_failed = false;
         for day in 0..365 {
             if rng.random_ratio(1, 8) {
@@ -84,39 +84,39 @@ fn in_a_year_every_stop_is_told_in_time_and_nothing_else() {
                         (good_ms, has_failed) = (now, false);
                     }
                 }
-                if told.is_look_due(&journal, now) {
-                    if told.is_survey_due(&journal, now) {
-                        told.surveyed(&Findings::of(&healthy()), now);
+                if state.is_look_due(&journal, now) {
+                    if state.is_survey_due(&journal, now) {
+                        state.surveyed(&Findings::of(&healthy()), now);
                     }
-                    told.judge(findings_for_runs(&journal, hold, now), &[Channel::Mail], "desk", now);
+                    state.judge(findings_for_runs(&journal, hold, now), &[Channel::Mail], "desk", now);
                 }
                 late_for = if now - good_ms > 2 * DAY_MS { late_for + STEP_MS } else { 0 };
-                for Letter { notice, .. } in told.outbox.drain(..) {
+                for Letter { notice, .. } in state.outbox.drain(..) {
                     let has_cause = match &notice.cause[..] {
-                        "well" => good_ms == now && !std::mem::take(&mut said).is_empty(),
+                        "well" => good_ms == now && !std::mem::take(&mut sent).is_empty(),
                         "failed" => has_failed,
                         other => other == "overdue" && late_for > 0,
                     };
-                    // A failure is told once more when it has made the backup overdue.
+                    // A failure is reported once more when it has made the backup overdue.
                     let news = format!("{} {}", notice.cause, notice.text.contains("No backup has succeeded"));
-                    let is_repeated = said.iter().any(|(old, ms)| *old == news && now - ms < 7 * DAY_MS);
+                    let is_repeated = sent.iter().any(|(old, ms)| *old == news && now - ms < 7 * DAY_MS);
                     assert!(has_cause && !is_repeated, "seed {seed}, day {day}: {notice:?}");
-                    said.extend((!notice.is_good).then_some((news, now)));
+                    sent.extend((!notice.is_good).then_some((news, now)));
                     notices += 1;
                 }
                 let must_know = has_failed || late_for > 8 * HOUR_MS;
                 assert!(
-                    !must_know || said.last().is_some_and(|(_, ms)| now - ms < 8 * DAY_MS),
+                    !must_know || sent.last().is_some_and(|(_, ms)| now - ms < 8 * DAY_MS),
                     "seed {seed}, day {day}"
                 );
-                assert!(good_ms < now || said.is_empty(), "seed {seed}, day {day}: no relief");
+                assert!(good_ms < now || sent.is_empty(), "seed {seed}, day {day}: no relief");
             }
         }
         assert!(notices > 10 && journal.runs.len() <= 50, "seed {seed}: {notices}");
     }
 }
 
-/// What the agent finds from its journal alone, without asking the nodes.
+/// Returns the agent's findings from its journal alone, without a survey.
 fn findings_for_runs(journal: &Journal, hold: Option<Hold>, now_ms: u64) -> Findings {
     let record = Record { profile: "nightly.toml".into(), since_ms: 0, succeeded_ms: None, failure: None };
     let facts = LocalFacts { journal: Some(journal.clone()), hold, ..LocalFacts::default() };

@@ -1,4 +1,5 @@
-//! Lets a nightly profile follow its folders when their disks are mounted elsewhere.
+//! Updates the paths in the nightly profile when a folder's disk is mounted at a different place, such as a USB disk
+//! that gets another drive letter. This runs before each nightly backup.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -15,16 +16,16 @@ use crate::local::home::VaultFolder;
 use crate::vault::gaps::{GapKind, Gaps, is_within};
 
 impl Profile {
-    /// Notes the disks of its folders, and saves the new paths of those that have moved. Returns each of those with
-    /// its new path.
+    /// Records which disk each folder is on, and saves the new paths of the folders that have moved. Returns the old
+    /// and the new path of each of those.
     pub fn follow_disks(
         &mut self,
         vault: &VaultFolder,
         last_gaps: &Gaps,
     ) -> Result<Vec<(PathBuf, PathBuf)>, ProfileError> {
-        // A profile with several backups is changed only by hand, and the run itself reports a mistake.
+        // A profile with several backups is only edited manually, and the run itself reports an invalid profile.
         let Ok(folders) = self.paths("paths") else { return Ok(Vec::new()) };
-        let unnoted = |why: std::io::Error| ProfileError::File("the disks cannot be noted".into(), why.into());
+        let record_failed = |why: std::io::Error| ProfileError::File("the disks cannot be noted".into(), why.into());
         let mounted = MountedDisks::now();
         let known = disks::known_disks(vault);
         let gaps = Choices::of(vault).apply(last_gaps);
@@ -39,29 +40,30 @@ impl Profile {
                 moves.push((old, new));
             }
         }
+
         let folders = self.paths("paths")?;
         let copies = Copies::of(vault).all;
-        let own = potluck_sys::os::canonical(vault.path()).map_err(unnoted)?;
+        let own = potluck_sys::os::canonical(vault.path()).map_err(record_failed)?;
         let noted = disks::change_known_disks(vault, |known| {
             known.0.retain(|path, _| folders.contains(path) || copies.contains_key(path));
             for folder in &folders {
-                // Only the backup can tell whether another disk may take the place of the known one.
+                // Only the backup can decide whether a different disk may replace the known one.
                 if !known.is_on_other_disk(folder, &own, &mounted) {
                     known.note(folder, &own, false, &mounted);
                 }
             }
         });
-        noted.map(|()| moves).map_err(unnoted)
+        noted.map(|()| moves).map_err(record_failed)
     }
 
-    /// What was left out of the folder stays left out.
+    /// Changes a folder's path, and the paths of its exclusions.
     fn move_folder(&mut self, old: &Path, new: &Path) -> Result<(), ProfileError> {
         for key in ["paths", "exclude-path"] {
             let moved =
                 |path: PathBuf| path.strip_prefix(old).map_or(path.clone(), |rest| new.iter().chain(rest).collect());
             self.set_paths(key, &Vec::from_iter(self.paths(key)?.into_iter().map(moved)))?;
         }
-        // The old pattern may serve another folder too.
+        // Keep the old pattern as well, since it may apply to another folder.
         let [old, new] = mount_points(old, new);
         let given: Vec<String> = self.backup()?.all("exclude", str::parse)?;
         let mut patterns = Vec::new();
@@ -73,20 +75,21 @@ impl Profile {
         self.set_list("exclude", patterns)
     }
 
-    /// A folder stays a gap if its disk has taken the place of another kept one, which would drop out. So does one
-    /// whose exclusions are in a file of the member's.
+    /// Whether a folder's path may be changed automatically. It may not if the new path overlaps another selected
+    /// folder, which would drop out, or if an exclude file mentions the old mount point. The folder then stays a gap.
     fn may_move(&self, old: &Path, new: &Path) -> Result<bool, ProfileError> {
-        let is_taken = self.paths("paths")?.iter().any(|kept| new.starts_with(kept) || kept.starts_with(new));
+        let is_taken =
+            self.paths("paths")?.iter().any(|selected| new.starts_with(selected) || selected.starts_with(new));
         let [point, _] = mount_points(old, new);
-        let lacks_it = |file: &PathBuf| {
+        let omits_mount_point = |file: &PathBuf| {
             let text = File::open(file).ok().and_then(|file| Text::read(file, FILE_LIMIT).ok());
             text.is_some_and(|text| !text.lossy().contains(&point))
         };
-        Ok(!is_taken && self.paths("exclude-file")?.iter().all(lacks_it))
+        Ok(!is_taken && self.paths("exclude-file")?.iter().all(omits_mount_point))
     }
 }
 
-/// The starts in which the two paths of a folder differ, as patterns write them.
+/// Returns the prefixes in which a folder's old and new path differ, spelled as in exclude patterns.
 fn mount_points(old: &Path, new: &Path) -> [String; 2] {
     let same = old.iter().rev().zip(new.iter().rev()).take_while(|(old, new)| old == new).count();
     [old, new].map(|path| {

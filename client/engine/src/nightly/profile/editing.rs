@@ -1,4 +1,5 @@
-//! Changes a vault's nightly profile. A key keeps its place and its spelling, and all comments stay.
+//! Edits a vault's nightly profile, for `potluck join` and the web UI. The user may also edit that file, so each key
+//! keeps its position and its spelling, and all comments stay.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -18,7 +19,7 @@ under\n# [backup] is an option of 'potluck backup'. [forget] and [prune] work on
 const BACKUP: StepId = StepId { kind: StepKind::Backup, number: 1 };
 
 impl Profile {
-    /// A new nightly profile with these keys, for the vault's nightly device.
+    /// Creates a nightly profile with these keys, which backs up with the vault's nightly device.
     pub fn new(vault: &VaultFolder, mut keys: Table) -> Result<Self, ProfileError> {
         keys.insert("home".into(), absolute(vault.nightly_home().path())?.into());
         keys.insert("vault".into(), DEFAULT_VAULT.into());
@@ -30,19 +31,19 @@ impl Profile {
         Self::parse(&vault.nightly_profile(), &format!("{PREFACE}{keys}"))
     }
 
-    /// The section that `join` and the page look after.
+    /// Returns the `[backup]` section, which `join` and the web UI manage. Fails unless there is exactly one.
     pub fn backup(&self) -> Result<Section<'_>, ProfileError> {
         let by_hand = || self.invalid(None, "it has no single [backup], so it is changed by hand");
         Ok(Section::new(self, BACKUP, self.table.get("backup").and_then(Value::as_table).ok_or_else(by_hand)?))
     }
 
-    /// Whether it lacks such a section, as with several backups. Only a person changes those.
+    /// Whether the profile has no single `[backup]` section, and so can only be edited manually.
     #[must_use]
     pub fn is_changed_by_hand(&self) -> bool {
         self.backup().is_err()
     }
 
-    /// The folders of all its backups.
+    /// Returns the folders of all its backups, without duplicates.
     pub fn folders(&self) -> Result<Vec<PathBuf>, ProfileError> {
         if !self.is_changed_by_hand() {
             return self.paths("paths");
@@ -56,12 +57,12 @@ impl Profile {
         Ok(folders)
     }
 
-    /// A list of paths in the single backup's section.
+    /// Returns a list of paths from the `[backup]` section.
     pub fn paths(&self, key: &'static str) -> Result<Vec<PathBuf>, ProfileError> {
         self.backup()?.all(key, Section::path)
     }
 
-    /// Replaces such a list. A path that stays keeps its spelling, such as `~/Photos`.
+    /// Replaces a list of paths in the `[backup]` section. An unchanged path keeps its spelling, such as `~/Photos`.
     pub fn set_paths(&mut self, key: &'static str, paths: &[PathBuf]) -> Result<(), ProfileError> {
         let old: Vec<String> = self.backup()?.all(key, str::parse)?;
         let spellings = BTreeMap::from_iter(old.into_iter().map(|text| (expanded(PathBuf::from(&text)), text)));
@@ -69,7 +70,7 @@ impl Profile {
         self.set_list(key, paths.iter().map(spelled).collect())
     }
 
-    /// Replaces a list of strings in that section.
+    /// Replaces a list of strings in the `[backup]` section.
     pub fn set_list(&mut self, key: &'static str, list: Vec<String>) -> Result<(), ProfileError> {
         if self.backup()?.all(key, str::parse::<String>)? == list {
             return Ok(());
@@ -92,16 +93,16 @@ impl Profile {
         if text.is_empty() { self.remove(step, key) } else { self.set(step, key, &text.into()) }
     }
 
-    /// Lets the device in this folder make the backups.
+    /// Makes the profile back up with the device whose local folder is `device`.
     pub fn point_at(&mut self, device: &VaultFolder) -> Result<(), ProfileError> {
         self.set_option("home", &absolute(device.path().parent().unwrap_or(device.path()))?)?;
         self.set_option("vault", device.name())
     }
 
-    /// Leaves out those `unwanted` paths that lie inside the `folders`. Each is spelled as a backup meets it.
+    /// Excludes those `unwanted` paths that are inside `folders`. Each is spelled as the backup will encounter it.
     pub fn leave_out(&mut self, unwanted: &[PathBuf], folders: &[PathBuf]) -> Result<(), ProfileError> {
         let mut inside = Vec::new();
-        for path in unwanted.iter().filter_map(|path| real(path)) {
+        for path in unwanted.iter().filter_map(|path| resolve_links(path)) {
             inside.extend(folders.iter().filter_map(|folder| {
                 let below = path.strip_prefix(folder.canonicalize().ok()?).ok()?;
                 (below != Path::new("")).then(|| folder.join(below))
@@ -117,31 +118,34 @@ impl Profile {
         self.set_paths("exclude-path", &[excluded, inside].concat())
     }
 
-    /// Leaves a path out, also if it is or holds one of the folders.
+    /// Stops backing up a path: deselects the folders at or below it, and excludes it from a folder above it.
     pub fn drop_path(&mut self, path: &Path) -> Result<(), ProfileError> {
         let mut folders = self.paths("paths")?;
-        folders.retain(|folder| !folder.starts_with(path) && !real(folder).is_some_and(|it| it.starts_with(path)));
+        folders.retain(|folder| {
+            !folder.starts_with(path) && !resolve_links(folder).is_some_and(|item| item.starts_with(path))
+        });
         self.set_paths("paths", &folders)?;
-        let holds_it =
-            |folder: &PathBuf| path.starts_with(folder) || real(folder).is_some_and(|it| path.starts_with(it));
+        let contains_path = |folder: &PathBuf| {
+            path.starts_with(folder) || resolve_links(folder).is_some_and(|item| path.starts_with(item))
+        };
         let mut excluded = self.paths("exclude-path")?;
         // A list in a file may name any path.
-        let has_list = ["files-from", "files-from-raw"].iter().any(|key| self.backup().is_ok_and(|it| it.has(key)));
-        if (has_list || folders.iter().any(holds_it)) && !excluded.iter().any(|other| path.starts_with(other)) {
+        let has_list = ["files-from", "files-from-raw"].iter().any(|key| self.backup().is_ok_and(|item| item.has(key)));
+        if (has_list || folders.iter().any(contains_path)) && !excluded.iter().any(|other| path.starts_with(other)) {
             excluded.push(path.into());
         }
         self.set_paths("exclude-path", &excluded)
     }
 
-    /// Replaces the file.
+    /// Writes the profile to its file, atomically.
     pub fn save(&self) -> Result<(), ProfileError> {
         durable::replace(&self.path, self.text.as_bytes())
             .map_err(|why| ProfileError::File(format!("cannot write {}", human::path(&self.path)), why.into()))
     }
 
     fn set(&mut self, step: Option<StepId>, key: &str, value: &Value) -> Result<(), ProfileError> {
-        let heading = step.and_then(|step| self.written(None, step.kind.name())).map(|it| it.spelling);
-        let key = self.written(step, key).map_or(key.into(), |it| it.spelling);
+        let heading = step.and_then(|step| self.written(None, step.kind.name())).map(|item| item.spelling);
+        let key = self.written(step, key).map_or(key.into(), |item| item.spelling);
         let text = set(&self.text, heading.as_deref(), &key, &value.to_string());
         *self = Self::parse(&self.path, &text.map_err(|why| self.invalid(None, &why.to_string()))?)?;
         Ok(())
@@ -161,10 +165,10 @@ fn absolute(path: &Path) -> Result<String, ProfileError> {
     Ok(whole.to_string_lossy().into())
 }
 
-/// The path without links. Its last parts need not exist yet.
-fn real(path: &Path) -> Option<PathBuf> {
+/// Resolves the symlinks in a path. Its last components need not exist yet.
+fn resolve_links(path: &Path) -> Option<PathBuf> {
     let path = std::path::absolute(path).ok()?;
-    path.canonicalize().ok().or_else(|| Some(real(path.parent()?)?.join(path.file_name()?)))
+    path.canonicalize().ok().or_else(|| Some(resolve_links(path.parent()?)?.join(path.file_name()?)))
 }
 
 #[cfg(test)]
@@ -184,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn several_backups_tell_their_folders_but_take_no_change() {
+    fn a_profile_with_several_backups_lists_its_folders_but_cannot_be_edited() {
         let text =
             "[[backup]]\npaths = ['/a', '/b']\n[[backup]]\npaths = ['/b', '/c']\nlimit-upload = '1MB'\n[check]\n";
         let mut profile = Profile::parse(Path::new("p"), text).unwrap();

@@ -1,4 +1,5 @@
-//! Gives the keys of one section their types. A key that nobody has asked for is a mistake.
+//! Typed access to the options in one section of a profile. A command reads each option that it supports and then calls
+//! `finish`, which rejects any key that was not read.
 
 use std::cell::RefCell;
 use std::fmt::Display;
@@ -10,35 +11,36 @@ use super::{Profile, ProfileError, RUN_KEYS, is_heading, items};
 use crate::local::home::expanded;
 use crate::nightly::{StepId, StepKind};
 
-/// The keys of one step: its own, and those above the sections.
+/// The options of one step: the keys in its section, and those above all sections.
 pub struct Section<'a> {
     /// The step that it describes.
     pub step: StepId,
     profile: &'a Profile,
     own: &'a Table,
-    asked: RefCell<Vec<&'static str>>,
+    /// The keys that have been read so far.
+    read_keys: RefCell<Vec<&'static str>>,
 }
 
 impl<'a> Section<'a> {
     pub(super) fn new(profile: &'a Profile, step: StepId, own: &'a Table) -> Self {
-        Self { step, profile, own, asked: RefCell::default() }
+        Self { step, profile, own, read_keys: RefCell::default() }
     }
 
     fn keys(&self) -> impl Iterator<Item = &String> {
         self.own.keys().chain(self.profile.table.keys())
     }
 
-    /// A key's values. `false` is the same as no value.
+    /// Returns a key's values. `false` is the same as no value.
     fn values(&self, key: &str) -> Vec<&'a Value> {
         let is_common = match key {
             "paths" => self.step.kind == StepKind::Backup,
             _ => !is_heading(key) && !RUN_KEYS.contains(&key),
         };
-        let common = items(self.profile.table.get(key).filter(|_| is_common));
+        let common = if is_common { items(self.profile.table.get(key)) } else { &[] };
         common.iter().chain(items(self.own.get(key))).filter(|value| value.as_bool() != Some(false)).collect()
     }
 
-    /// About how many bytes it takes once it is read.
+    /// Estimates the memory that the section's values use once they are parsed, in bytes.
     pub(super) fn size(&self) -> usize {
         let values = self.keys().flat_map(|key| self.values(key)).map(|value| value.as_str().unwrap_or_default());
         values.chain(self.keys().map(String::as_str)).map(|text| size_of::<String>() + text.len()).sum()
@@ -56,7 +58,7 @@ impl<'a> Section<'a> {
 
     /// Reads a key that is `true` or `false`.
     pub fn switch(&self, key: &'static str) -> Result<bool, ProfileError> {
-        self.asked.borrow_mut().push(key);
+        self.read_keys.borrow_mut().push(key);
         let is_switch = self.values(key).iter().all(|value| value.is_bool());
         if is_switch { Ok(self.has(key)) } else { Err(self.mistake(key, "is true or false, without quotes")) }
     }
@@ -67,7 +69,7 @@ impl<'a> Section<'a> {
         key: &'static str,
         parse: impl Fn(&str) -> Result<T, E>,
     ) -> Result<Vec<T>, ProfileError> {
-        self.asked.borrow_mut().push(key);
+        self.read_keys.borrow_mut().push(key);
         let read = |value: &Value| {
             let text = match value {
                 Value::String(text) => text.clone(),
@@ -96,34 +98,36 @@ impl<'a> Section<'a> {
         if text.is_empty() { Err("the path is empty") } else { Ok(expanded(text.into())) }
     }
 
-    /// Fails if a key is given together with one of the `others`.
+    /// Fails if `key` is given together with one of `others`.
     pub fn refuse_together(&self, key: &str, others: &[&str]) -> Result<(), ProfileError> {
-        let other = others.iter().find(|other| self.has(key) && self.has(other));
-        other.map_or(Ok(()), |other| Err(self.mistake(key, &format!("cannot be used with {other}"))))
+        match others.iter().find(|other| self.has(key) && self.has(other)) {
+            Some(other) => Err(self.mistake(key, &format!("cannot be used with {other}"))),
+            None => Ok(()),
+        }
     }
 
-    /// An error that names a key and its line. `why` continues the sentence that the key begins.
+    /// Returns an error that names a key and its line. `why` continues a sentence that begins with the key.
     pub fn mistake(&self, key: &str, why: &str) -> ProfileError {
         self.profile.mistake(Some(self.step), key, why)
     }
 
-    /// Returns the keys that were asked for, and fails if the section has another.
+    /// Returns the keys that have been read. Fails if the section has any other key, and suggests a similar one.
     pub fn finish(&self) -> Result<Vec<&'static str>, ProfileError> {
-        let asked = self.asked.take();
-        let Some(key) = self.keys().find(|key| self.has(key) && !asked.contains(&key.as_str())) else {
-            return Ok(asked);
+        let read_keys = self.read_keys.take();
+        let Some(key) = self.keys().find(|key| self.has(key) && !read_keys.contains(&key.as_str())) else {
+            return Ok(read_keys);
         };
-        let why = match asked.iter().min_by_key(|known| difference(known, key)) {
+        let why = match read_keys.iter().min_by_key(|known| distance(known, key)) {
             _ if RUN_KEYS.contains(&key.as_str()) => "belongs above the first section".into(),
-            Some(known) if difference(known, key) <= 2 => format!("is not an option. Did you mean {known}?"),
+            Some(known) if distance(known, key) <= 2 => format!("is not an option. Did you mean {known}?"),
             _ => format!("is not an option: see 'potluck {} --help'", self.step.kind.name()),
         };
         Err(self.mistake(key, &why))
     }
 }
 
-/// How many letters lie between the common beginning and the common end of two words.
-fn difference(one: &str, other: &str) -> usize {
+/// A simple edit distance: the number of letters between the common prefix and the common suffix of two words.
+fn distance(one: &str, other: &str) -> usize {
     let beginning = one.bytes().zip(other.bytes()).take_while(|(a, b)| a == b).count();
     let end = one.bytes().rev().zip(other.bytes().rev()).take_while(|(a, b)| a == b).count();
     one.len().max(other.len()).saturating_sub(beginning + end)

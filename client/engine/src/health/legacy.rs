@@ -1,0 +1,11 @@
+//! Compatibility with `agent.told` as older versions wrote it. `nightly/legacy.rs` covers the agent's other files.
+//!
+//! The file is not migrated, because an older agent may still be running and writing it after an upgrade.
+
+use super::policy::ProblemKind;
+use super::problem::Witness;
+
+/// Returns the fact source of an open problem that was saved without one.
+pub(super) fn default_witness(kind: ProblemKind) -> Witness {
+    if kind <= ProblemKind::Careful { Witness::Nodes } else { Witness::Computer }
+}
