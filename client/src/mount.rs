@@ -1,8 +1,8 @@
-//! `potluck mount`: a vault as a folder.
+//! The FUSE front end of `potluck mount`, on Linux. The command line in `cli/mount` calls it, and does all printing.
 //!
-//! This file holds the life of one mount, from its checks to its last upload. A [`Volume`] does the work on files, and
-//! keeps changes in a [`Staging`] until the cluster has them. A `keeper` answers other processes meanwhile.
-//! Nothing here prints, and no way of ending drops a change.
+//! This file has the life cycle of one mount, from checking the mountpoint to the final upload. The engine's [`Volume`]
+//! implements the file operations, and keeps changes in a [`Staging`] folder until they are committed. Meanwhile a
+//! `StagingServer` answers other processes, such as `potluck umount`. However a mount ends, no change is dropped.
 
 mod anchor;
 mod control;
@@ -43,51 +43,54 @@ use self::filesystem::Mounted;
 use self::keeper::Keeper;
 use self::kernel::Attachment;
 pub use self::kernel::{Flags, Mountpoint, Occupant};
+pub use self::leftovers::upload;
 pub(crate) use self::leftovers::upload_to_successor;
-pub use self::leftovers::{upload, upload_accepting_loss};
 use self::news::EVENTS_LIMIT;
 pub use self::news::News;
 pub(crate) use self::news::amount;
 pub use self::place::{Claim, Place};
 
-/// Interval between attempts to unmount a busy mount.
-const RETRY: Duration = Duration::from_secs(1);
+/// The interval between attempts to unmount a busy mount.
+const UNMOUNT_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Shortest interval between reports of failed reads and writes.
-const SAID_AGAIN: Duration = Duration::from_secs(60);
+/// The minimum interval between two reports of failed reads and writes.
+const FAILURE_REPORT_INTERVAL: Duration = Duration::from_secs(60);
 
-/// How long the last upload may take after a signal other than Ctrl-C. Container runtimes kill after ten seconds.
-const GRACE: Duration = Duration::from_secs(5);
+/// How long the final upload may take after a signal other than Ctrl-C. Container runtimes kill after ten seconds.
+const TERMINATION_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
-/// How long a mount that ends still fetches names.
-const LAST_NAMES: Duration = Duration::from_secs(1);
+/// How long an ending mount continues to cache the vault's tree for offline use.
+const FINAL_CACHING_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Mounts a state on an empty folder. Returns once it is unmounted, and succeeds only if the cluster has every change.
+/// Mounts a state on an empty folder. Returns once it is unmounted, and succeeds only if every change is committed.
 ///
-/// Ctrl-C unmounts as soon as the mount is idle, and a second one stops at once. Other signals unmount at once and
-/// leave the last upload a few seconds.
+/// Ctrl-C unmounts as soon as the mount is idle, and a second Ctrl-C stops immediately. Other signals unmount
+/// immediately, and give the final upload a few seconds.
 pub async fn run(
     session: &Session,
     state: &State,
     mountpoint: &Path,
     (settings, flags): (Settings, Flags),
-    mut tell: impl FnMut(News),
+    mut notify: impl FnMut(News),
 ) -> Result<(), MountError> {
     let mountpoint = Mountpoint::named(mountpoint)?;
-    let settings = Settings { owner: mountpoint.prepare(session.folder(), &mut tell).await?, ..settings };
+    let settings = Settings { owner: mountpoint.prepare(session.folder(), &mut notify).await?, ..settings };
+
     // If no upload is possible, even a read-only mount shows the staged changes, so that they can be copied out.
     let is_stranded = session.ended().is_some() || session.may_change().is_err() || state.is_recalled();
-    let rescues = is_stranded && settings.shows == Shows::Files;
-    let place = Some(Place::of(session.folder(), mountpoint.path()));
-    let place = place.filter(|place| !flags.read_only || (rescues && place.folder().exists()));
+    let shows_stranded_changes = is_stranded && settings.shows == Shows::Files;
+    let place = Place::of(session.folder(), mountpoint.path());
+    let uses_staging = !flags.read_only || (shows_stranded_changes && place.folder().exists());
+    let place = uses_staging.then_some(place);
     if let Err(error) = session.offline().cache_on_disk(settings.staging_limit) {
-        tell(News::Uncached(error.to_string()));
+        notify(News::Uncached(error.to_string()));
     }
+
     let (sender, events) = mpsc::channel(EVENTS_LIMIT);
     let (volume, keeper) = match &place {
         Some(place) => {
             let staging = place.take_over(session.vault_id()).await?;
-            let keeper = Keeper::start((session, state), settings, place, staging, sender, &mut tell).await?;
+            let keeper = Keeper::start((session, state), settings, place, staging, sender, &mut notify).await?;
             (keeper.volume(), Some(keeper))
         }
         None => (Volume::open(session, state, settings, None, sender).await, None),
@@ -99,25 +102,26 @@ pub async fn run(
     if let Some(keeper) = &keeper {
         keeper.attached(attachment.clone());
     }
-    tell(News::Mounted);
+    notify(News::Mounted);
 
-    let (sender, others) = mpsc::channel(EVENTS_LIMIT);
+    let (sender, leftover_events) = mpsc::channel(EVENTS_LIMIT);
     let mut tasks = JoinSet::new();
     let running = volume.clone();
     tasks.spawn(async move { running.run().await });
     tasks.spawn(leftovers::upload_all(session.clone(), sender));
-    let mut life = Life { tell, signals, events, others, haste: Haste::None };
-    let served = life.serve(&attachment, end, keeper.as_ref()).await;
+    let mut event_loop = MountLoop { notify, signals, events, leftover_events, shutdown: Shutdown::None };
+    let served = event_loop.serve(&attachment, end, keeper.as_ref()).await;
+
     if !attachment.may_have_open_files() {
         volume.close_all();
     }
     let uploaded = match &keeper {
-        Some(keeper) => life.upload_rest(keeper).await,
+        Some(keeper) => event_loop.final_upload(keeper).await,
         None => Ok(()),
     };
-    // The next mount goes on with what is left. Until then, the offline state is the one before.
-    if life.haste != Haste::AtOnce {
-        let _ = tokio::time::timeout(LAST_NAMES, volume.fetch_names()).await;
+    // The next mount caches whatever is left. Until then, offline use sees the previous state.
+    if event_loop.shutdown != Shutdown::Immediate {
+        let _ = tokio::time::timeout(FINAL_CACHING_TIMEOUT, volume.fetch_names()).await;
     }
     tasks.shutdown().await;
     match keeper {
@@ -126,75 +130,76 @@ pub async fn run(
     }
 }
 
-/// How urgently the mount has been told to end.
+/// How urgently signals have asked the mount to end.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Haste {
+enum Shutdown {
     None,
-    /// There was one Ctrl-C.
-    Asked,
-    /// There was another signal.
+    /// There was one Ctrl-C: unmount when idle, and finish the upload.
+    WhenIdle,
+    /// There was another signal: unmount now, and upload until this deadline.
     Until(tokio::time::Instant),
-    AtOnce,
+    /// There was a second Ctrl-C: stop now.
+    Immediate,
 }
 
-impl Haste {
+impl Shutdown {
     fn after(self, signal: StopSignal) -> Self {
         match self {
-            Self::None if signal.is_interrupt() => Self::Asked,
-            _ if signal.is_interrupt() => Self::AtOnce,
-            Self::None | Self::Asked => Self::Until(tokio::time::Instant::now() + GRACE),
-            Self::Until(_) | Self::AtOnce => self,
+            Self::None if signal.is_interrupt() => Self::WhenIdle,
+            _ if signal.is_interrupt() => Self::Immediate,
+            Self::None | Self::WhenIdle => Self::Until(tokio::time::Instant::now() + TERMINATION_GRACE_PERIOD),
+            Self::Until(_) | Self::Immediate => self,
         }
     }
 }
 
-/// What a running mount listens to.
-struct Life<T> {
-    tell: T,
+/// The event loop of a running mount.
+struct MountLoop<T> {
+    notify: T,
     signals: StopSignals,
     events: mpsc::Receiver<Event>,
-    /// News of what other mounts have left.
-    others: mpsc::Receiver<News>,
-    haste: Haste,
+    /// Events from the upload of changes that other mounts have left behind.
+    leftover_events: mpsc::Receiver<News>,
+    shutdown: Shutdown,
 }
 
-impl<T: FnMut(News)> Life<T> {
-    /// Returns once the folder is unmounted.
+impl<T: FnMut(News)> MountLoop<T> {
+    /// Forwards events and handles signals until the folder is unmounted.
     async fn serve(
         &mut self,
         attachment: &Attachment,
         mut end: oneshot::Receiver<()>,
         keeper: Option<&Keeper>,
     ) -> Result<(), MountError> {
-        let mut said: Option<Instant> = None;
-        let mut retry = tokio::time::interval(RETRY);
+        let mut last_report: Option<Instant> = None;
+        let mut retry = tokio::time::interval(UNMOUNT_RETRY_INTERVAL);
         retry.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {
-                // Nothing is ever sent: the other end is dropped.
+                // Nothing is ever sent: the file system drops the sender when the mount ends.
                 _ = &mut end => return attachment.after_end().await,
                 Some(()) = async { keeper?.unmounted().await; Some(()) } => return Ok(()),
-                Some(news) = self.others.recv() => (self.tell)(news),
+                Some(leftover_event) = self.leftover_events.recv() => (self.notify)(leftover_event),
                 Some(event) = self.events.recv() => {
                     if matches!(event, Event::Failed(_)) {
-                        if said.is_some_and(|said| said.elapsed() < SAID_AGAIN) {
+                        if last_report.is_some_and(|last_report| last_report.elapsed() < FAILURE_REPORT_INTERVAL) {
                             continue;
                         }
-                        said = Some(Instant::now());
+                        last_report = Some(Instant::now());
                     }
-                    (self.tell)(News::Event(event));
+                    (self.notify)(News::Event(event));
                 }
                 signal = self.signals.next() => {
-                    self.haste = self.haste.after(signal);
-                    if self.haste != Haste::Asked {
+                    self.shutdown = self.shutdown.after(signal);
+                    if self.shutdown != Shutdown::WhenIdle {
                         return attachment.unmount(true).await;
                     }
                     if attachment.unmount(false).await.is_ok() {
                         return Ok(());
                     }
-                    (self.tell)(News::Busy);
+                    (self.notify)(News::Busy);
                 }
-                _ = retry.tick(), if self.haste == Haste::Asked => {
+                _ = retry.tick(), if self.shutdown == Shutdown::WhenIdle => {
                     if attachment.unmount(false).await.is_ok() {
                         return Ok(());
                     }
@@ -203,30 +208,32 @@ impl<T: FnMut(News)> Life<T> {
         }
     }
 
-    /// Uploads what is staged, for as long as the signals allow.
-    async fn upload_rest(&mut self, keeper: &Keeper) -> Result<(), MountError> {
+    /// Uploads the staged changes, for as long as the signals allow.
+    async fn final_upload(&mut self, keeper: &Keeper) -> Result<(), MountError> {
         let waiting = keeper.volume().waiting();
-        if waiting.changes > 0 && self.haste != Haste::AtOnce {
-            (self.tell)(News::Ending(waiting));
-            // The folder is gone, so the next Ctrl-C can only mean the upload.
-            self.haste = if self.haste == Haste::None { Haste::Asked } else { self.haste };
+        if waiting.changes > 0 && self.shutdown != Shutdown::Immediate {
+            (self.notify)(News::Ending(waiting));
+            // The folder is unmounted, so the next Ctrl-C should stop the upload.
+            if self.shutdown == Shutdown::None {
+                self.shutdown = Shutdown::WhenIdle;
+            }
         }
-        let Self { tell, signals, events, haste, .. } = self;
+        let Self { notify, signals, events, shutdown, .. } = self;
         let stopped = async {
             loop {
-                let signal = match *haste {
-                    Haste::AtOnce => return MountError::Interrupted,
-                    Haste::Until(end) => tokio::time::timeout_at(end, signals.next()).await.ok(),
-                    Haste::None | Haste::Asked => Some(signals.next().await),
+                let signal = match *shutdown {
+                    Shutdown::Immediate => return MountError::Interrupted,
+                    Shutdown::Until(end) => tokio::time::timeout_at(end, signals.next()).await.ok(),
+                    Shutdown::None | Shutdown::WhenIdle => Some(signals.next().await),
                 };
                 let Some(signal) = signal else { return MountError::Terminated };
-                *haste = haste.after(signal);
+                *shutdown = shutdown.after(signal);
             }
         };
         tokio::select! {
             biased;
             why = stopped => Err(why),
-            done = keeper.drain(Scope::All, events, tell) => done,
+            done = keeper.drain(Scope::All, events, notify) => done,
         }
     }
 }

@@ -1,13 +1,15 @@
-//! `potluck mount` and `umount`: the vault as a folder.
+//! The commands `potluck mount` and `potluck umount`: their flags and their output. `crate::mount` does the mounting.
+//!
+//! `--status` and `--flush` mount nothing. They act on the changes that mounts have *staged* on the local disk.
 
 mod daemon;
 mod flush;
 pub(super) mod leaving;
 mod moved;
 mod options;
+mod reporter;
 pub(super) mod staged;
 mod start;
-mod teller;
 
 use std::path::{Path, PathBuf};
 
@@ -17,8 +19,8 @@ use serde_json::json;
 
 pub(super) use self::flush::{Umount, umount};
 use self::options::MountOptions;
+use self::reporter::Teller;
 use self::start::Opened;
-use self::teller::Teller;
 use super::context::Context;
 use super::failure::{self, Usage};
 use super::options::Options;
@@ -26,7 +28,7 @@ use super::os;
 use super::terminal::screen::Screen;
 use crate::mount::{self, MountError, News, Shows};
 
-/// On macOS no mount point is ever required.
+/// The flags that make the mountpoint optional. On macOS it is never required.
 const WITHOUT_MOUNTPOINT: &[&str] = if os::IS_LINUX { &["status", "flush"] } else { &[] };
 
 #[derive(Debug, Args)]
@@ -59,10 +61,17 @@ pub(super) struct Mount {
 }
 
 impl Mount {
-    /// `mount --flush`.
+    /// Returns the arguments of `potluck mount --flush`.
     pub(super) fn flush(options: Options) -> Self {
-        let (listed, mounting) = Default::default();
-        Self { mountpoint: None, status: false, flush: true, accept_loss: false, listed, mounting, options }
+        Self {
+            mountpoint: None,
+            status: false,
+            flush: true,
+            accept_loss: false,
+            listed: Vec::new(),
+            mounting: MountOptions::default(),
+            options,
+        }
     }
 
     /// Whether the command mounts, and so handles signals itself.
@@ -99,6 +108,7 @@ pub(super) async fn mount(args: Mount, options: &Options, screen: &Screen) -> an
     }
 }
 
+/// Mounts the vault and serves it until it is unmounted.
 async fn serve(
     context: &Context<'_>,
     (session, cut_off): Opened,
@@ -112,17 +122,20 @@ async fn serve(
     let reason = reason.or(session.ended().map(|_| "the vault has ended"));
     let reason = reason.or(session.may_change().err().map(|_| "this device may not change the present files"));
     flags.read_only |= !context.options.sources.is_empty();
-    if let Some(reason) = reason.filter(|_| !flags.read_only) {
+    if !flags.read_only
+        && let Some(reason) = reason
+    {
         screen.warn(format!("{reason}, so the mount is read-only"));
         flags.read_only = true;
     }
     if matches!(settings.shows, Shows::Files) && state.files == 0 && state.snapshots.is_some() {
-        // The tree of snapshots holds other records too.
-        if session.snapshots(&state).await.is_ok_and(|kept| !kept.is_empty()) {
+        // The tree of snapshots also holds other records, so it may exist without any snapshot.
+        if session.snapshots(&state).await.is_ok_and(|snapshots| !snapshots.is_empty()) {
             let newest = path.join(".snapshots/latest");
             screen.warn(format!("the vault has only snapshots: {} shows the newest", newest.display()));
         }
     }
+
     let ready = daemon::Ready {
         files: state.files,
         read_only: flags.read_only,
@@ -130,29 +143,30 @@ async fn serve(
         pid: std::process::id(),
         log: None,
     };
-    let mut teller = Teller::new(screen, path);
-    let mut told = Ok(());
+    let mut reporter = Teller::new(screen, path);
+    let mut announced = Ok(());
     let tell = |news| match news {
-        News::Mounted if daemon::is_this() => teller.log = Some(daemon::detach(session.folder(), path, &ready)),
-        News::Mounted => told = announce(screen, path, &ready),
-        news => teller.tell(news),
+        News::Mounted if daemon::is_this() => reporter.log = Some(daemon::detach(session.folder(), path, &ready)),
+        News::Mounted => announced = announce(screen, path, &ready),
+        news => reporter.tell(news),
     };
     let done = match mount::run(&session, &state, path, (settings, flags), tell).await {
         Err(MountError::Yielded) => {
-            teller.note("a new mount at the same place uploads the rest");
+            reporter.note("a new mount at the same place uploads the rest");
             Ok(())
         }
-        done => done.inspect(|()| teller.finish()).map_err(anyhow::Error::from),
+        done => done.inspect(|()| reporter.finish()).map_err(anyhow::Error::from),
     };
-    if let Some(log) = &teller.log {
+    if let Some(log) = &reporter.log {
         log.write(&done.as_ref().map_or_else(failure::text, |()| "ended".into()));
     }
     session.close().await;
     done?;
-    told?;
+    announced?;
     Ok(ExitCode::Success)
 }
 
+/// Prints that the vault is mounted.
 fn announce(screen: &Screen, path: &Path, ready: &daemon::Ready) -> std::io::Result<()> {
     if screen.json {
         let mut object = json!(ready);

@@ -1,4 +1,5 @@
-//! `potluck mount` on Windows, where the vault is a network drive and nothing is ever staged.
+//! Replaces `cli/mount` on Windows. There `potluck mount` connects the vault as a network drive, and nothing is ever
+//! staged, so the functions that other commands call about staged changes do nothing.
 
 use std::path::PathBuf;
 

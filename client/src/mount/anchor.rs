@@ -1,8 +1,8 @@
-//! Tells a staging whose disk is absent from one that is empty.
+//! Detects that the folder of all stagings is on a disk which is not connected, so that it is not mistaken for empty.
 //!
-//! `staging` may be a link to another disk, or have one mounted on it. Without that disk, the link leads nowhere or to
-//! a bare mountpoint. So such a folder gets an *anchor*, and the vault's folder a note that it has one. Both files are
-//! empty, and take no space.
+//! `staging` may be a symlink to another disk, or have one mounted on it. Without that disk, it is a dangling link or
+//! an empty mountpoint. Such a folder therefore gets an *anchor* file, and the vault's folder gets a marker which says
+//! that the anchor must exist. Both files are empty, so they can be created on a full disk.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -14,33 +14,34 @@ use potluck_sys::durable;
 use super::error::MountError;
 
 const ANCHOR: &str = "anchor";
-const NOTE: &str = "staging.elsewhere";
+const MARKER: &str = "staging.elsewhere";
 
-/// The folder of all stagings in a vault's folder. Fails if it is on a disk that is not there.
+/// Returns the folder of all stagings in a vault's local folder. Fails if it is on a disk that is not connected.
 pub(super) fn present(vault: &Path) -> Result<PathBuf, MountError> {
     let folder = vault.join(STAGING);
-    let note = vault.join(NOTE);
+    let marker = vault.join(MARKER);
     let absent =
         |remove| Err(MountError::Absent { target: fs::read_link(&folder).ok(), folder: folder.clone(), remove });
-    match folder.try_exists().map_err(MountError::at(&folder))? {
-        false if folder.is_symlink() => absent(folder.clone()),
-        true if note.exists() && !folder.join(ANCHOR).try_exists().map_err(MountError::at(&folder))? => absent(note),
-        true => Ok(folder),
-        false => {
-            // A person has removed the link. If the note stays, the next look names it.
-            let _ = fs::remove_file(note);
-            Ok(folder)
+    if folder.try_exists().map_err(MountError::at(&folder))? {
+        if marker.exists() && !folder.join(ANCHOR).try_exists().map_err(MountError::at(&folder))? {
+            return absent(marker);
         }
+    } else if folder.is_symlink() {
+        return absent(folder.clone());
+    } else {
+        // The user has removed the link. If the marker cannot be removed, the next call's error names it.
+        let _ = fs::remove_file(marker);
     }
+    Ok(folder)
 }
 
-/// Anchors the folder of all stagings, if it is not a plain part of the vault's folder.
+/// Creates the anchor and the marker, if the folder of all stagings is a symlink or is on another file system.
 pub(super) fn cast(vault: &Path) -> io::Result<()> {
     let folder = vault.join(STAGING);
-    let note = vault.join(NOTE);
-    if !note.exists() && (folder.is_symlink() || fs::metadata(&folder)?.dev() != fs::metadata(vault)?.dev()) {
+    let marker = vault.join(MARKER);
+    if !marker.exists() && (folder.is_symlink() || fs::metadata(&folder)?.dev() != fs::metadata(vault)?.dev()) {
         durable::replace(&folder.join(ANCHOR), &[])?;
-        durable::replace(&note, &[])?;
+        durable::replace(&marker, &[])?;
     }
     Ok(())
 }

@@ -1,7 +1,8 @@
-//! The socket in a staging folder, through which commands reach the process that holds the folder.
+//! The protocol of the Unix socket in a staging folder. Commands such as `potluck umount` use it to reach the process
+//! that holds the folder's lock.
 //!
-//! A caller sends one request. It gets reports until the work is over, and then the result. Each message is a line of
-//! JSON. Only the folder's owner can reach the socket, so no passphrase is needed.
+//! A caller sends one request. It receives progress reports until the work is done, and then the result. Each message
+//! is a line of JSON. Only the folder's owner can connect, so no passphrase is needed.
 
 use std::ffi::OsString;
 use std::fs::{self, File, Permissions};
@@ -11,39 +12,38 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use potluck_engine::volume::staging::Waiting;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::time::timeout;
 
-use potluck_engine::volume::staging::Waiting;
-
 pub(super) const SOCKET: &str = "socket";
 
-/// Interval between reports on an upload.
+/// The interval between two progress reports.
 pub(super) const PACE: Duration = Duration::from_millis(200);
 
-/// How long the other side may be silent.
-const SILENCE: Duration = Duration::from_secs(30);
+/// The timeout for sending or receiving one message.
+const MESSAGE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Longest message, in bytes: a report with a hundred of the longest paths, all escaped.
+/// The maximum size of a message in bytes, enough for a report with 100 of the longest paths, fully escaped.
 const MESSAGE_LIMIT: u64 = 4 << 20;
 
-/// What a caller wants.
+/// A request to the process that holds a staging folder.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Request {
-    /// Only a report.
+    /// Only send a report.
     Status,
-    /// Upload all that is staged now.
+    /// Upload everything that is staged now.
     Flush,
-    /// Unmount, upload everything and end.
+    /// Unmount, upload everything and exit.
     Unmount,
-    /// Let go of the staging folder, unless a mount still needs it.
+    /// Release the staging folder, unless a mount still needs it.
     Yield,
-    /// Like `Flush`, with zeros in the place of stored parts that are lost.
+    /// Like `Flush`, but replace lost parts of stored files by zeros.
     AcceptLoss,
-    /// The steps of erasing a path follow, which have messages of their own.
+    /// Switch to the protocol in `erase_protocol`.
     Erase,
 }
 
@@ -52,13 +52,13 @@ pub enum Request {
 pub struct Report {
     /// The process that holds the folder.
     pub pid: Option<u32>,
-    /// Where its mount is now, if it has one.
+    /// The path at which the folder's volume is currently mounted, if it is.
     pub mounted: Option<OsString>,
-    /// What the cluster lacks.
+    /// The changes that are not committed yet.
     pub waiting: Waiting,
-    /// Bytes that were dropped just now, because a crash had left them incomplete.
+    /// The number of bytes that were just dropped from the journal, because a crash had left them incomplete.
     pub torn: u64,
-    /// Why the process has no cluster.
+    /// Why the process cannot reach the cluster, if it cannot.
     #[serde(default)]
     pub offline: Option<String>,
 }
@@ -66,11 +66,11 @@ pub struct Report {
 #[derive(Serialize, Deserialize)]
 pub(super) enum Reply {
     Report(Report),
-    /// A failure comes with its message and exit code.
+    /// The final result. A failure has a message and an exit code.
     Done(Result<(), (String, u8)>),
 }
 
-/// A socket's path may have 107 bytes at most, so this one leads through the open folder.
+/// Returns a path to the socket through the open folder's descriptor, since a socket's path is limited to 107 bytes.
 fn short_path(folder: &File) -> PathBuf {
     format!("/proc/self/fd/{}/{SOCKET}", folder.as_raw_fd()).into()
 }
@@ -79,14 +79,14 @@ fn short_path(folder: &File) -> PathBuf {
 pub(super) fn listen(folder: &Path) -> io::Result<UnixListener> {
     let folder = File::open(folder)?;
     let path = short_path(&folder);
-    // If an old socket stays, binding says so.
+    // If an old socket cannot be removed, `bind` reports the error.
     let _ = fs::remove_file(&path);
     let listener = UnixListener::bind(&path)?;
     fs::set_permissions(&path, Permissions::from_mode(0o600))?;
     Ok(listener)
 }
 
-/// One end of a call.
+/// One end of a connection to the socket.
 pub(super) struct Line(BufReader<UnixStream>);
 
 impl Line {
@@ -102,11 +102,11 @@ impl Line {
     pub(super) async fn send(&mut self, message: &impl Serialize) -> io::Result<()> {
         let mut line = serde_json::to_vec(message)?;
         line.push(b'\n');
-        timeout(SILENCE, self.0.write_all(&line)).await?
+        timeout(MESSAGE_TIMEOUT, self.0.write_all(&line)).await?
     }
 
     pub(super) async fn receive<T: DeserializeOwned>(&mut self) -> io::Result<T> {
-        self.receive_within(SILENCE).await
+        self.receive_within(MESSAGE_TIMEOUT).await
     }
 
     pub(super) async fn receive_within<T: DeserializeOwned>(&mut self, limit: Duration) -> io::Result<T> {

@@ -1,4 +1,5 @@
-//! The messages with which an erasing process directs the process that holds a staging, and that process's part.
+//! The protocol by which a command that erases a path (`--erase`) makes a running mount drop that path too. It runs
+//! over the staging folder's socket. `erasing` is the client, and `serve` here is the mount's side.
 
 use std::error::Error;
 use std::io;
@@ -12,20 +13,24 @@ use tokio::time::timeout;
 
 use super::control::{Line, PACE};
 
-/// Longest pause of a mount's uploads, in case the erasing process is suspended.
-const PAUSE_LIMIT: Duration = Duration::from_secs(6 * 3600);
+/// The longest time that a mount's uploads stay paused, in case the erasing process is suspended.
+const MAX_PAUSE: Duration = Duration::from_secs(6 * 3600);
 
-/// What a caller sends after `Request::Erase`. Uploads stay paused until it removes a path or hangs up.
+/// A request that follows `Erase`. After `Pause`, uploads stay paused until the caller removes a path or disconnects.
 #[derive(Serialize, Deserialize)]
 pub(super) enum Step {
+    /// Report whether a change to this path is staged.
     Find(Vec<u8>),
+    /// Wait for a running upload, and start no other.
     Pause,
+    /// Remove this path, upload the other changes, and delete the journal.
     Remove(Vec<u8>),
 }
 
+/// The reply to a request.
 #[derive(Serialize, Deserialize)]
 pub(super) enum Outcome {
-    /// The step goes on.
+    /// A keep-alive message: the request is still being processed.
     Working,
     Found {
         has_changes: bool,
@@ -35,24 +40,25 @@ pub(super) enum Outcome {
     Failed(String),
 }
 
-/// How a path was removed from a staging.
+/// The result of removing a path from a staging.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Removal {
-    /// Any changes were waiting, to this path or to others.
+    /// Changes were staged, to this path or to others.
     pub(super) had_changes: bool,
-    /// Why the upload that frees the journal has failed.
+    /// Why the upload that frees the journal has failed, if it has.
     pub(super) upload_failure: Option<String>,
 }
 
-/// Serves the steps of one caller.
-pub(super) async fn serve(mut line: Line, volume: &Volume) -> io::Result<()> {
+/// Serves the requests of one caller, until it disconnects.
+pub(super) async fn serve(mut connection: Line, volume: &Volume) -> io::Result<()> {
     let mut pause = None;
     loop {
-        let step = line.receive_within(PAUSE_LIMIT).await?;
+        let step = connection.receive_within(MAX_PAUSE).await?;
         let work = async {
             Ok(match step {
                 Step::Find(path) => Outcome::Found { has_changes: volume.has_changes_to(&LivePath::new(&path)?) },
                 Step::Pause => {
+                    // Release an earlier pause first, or this would wait for itself.
                     pause = None;
                     pause = Some(volume.pause_uploads().await);
                     Outcome::Paused
@@ -66,28 +72,30 @@ pub(super) async fn serve(mut line: Line, volume: &Volume) -> io::Result<()> {
                 }
             })
         };
-        let outcome = with_keep_alive(&mut line, work).await;
-        line.send(&outcome.unwrap_or_else(|error: Box<dyn Error + Send + Sync>| Outcome::Failed(error.to_string())))
+        let outcome = with_keep_alive(&mut connection, work).await;
+        connection
+            .send(&outcome.unwrap_or_else(|error: Box<dyn Error + Send + Sync>| Outcome::Failed(error.to_string())))
             .await?;
     }
 }
 
-/// The work goes on if the caller has left.
-async fn with_keep_alive<T>(line: &mut Line, work: impl Future<Output = T>) -> T {
+/// Runs `work` and sends keep-alive messages meanwhile. The work continues if the caller has disconnected.
+async fn with_keep_alive<T>(connection: &mut Line, work: impl Future<Output = T>) -> T {
     let mut work = pin!(work);
     loop {
         match timeout(PACE, &mut work).await {
             Ok(done) => return done,
-            Err(_) if line.send(&Outcome::Working).await.is_err() => return work.await,
+            Err(_) if connection.send(&Outcome::Working).await.is_err() => return work.await,
             Err(_) => {}
         }
     }
 }
 
-pub(super) async fn call(line: &mut Line, step: &Step) -> io::Result<Outcome> {
-    line.send(step).await?;
+/// Sends a request and waits for its reply.
+pub(super) async fn call(connection: &mut Line, step: &Step) -> io::Result<Outcome> {
+    connection.send(step).await?;
     loop {
-        match line.receive().await? {
+        match connection.receive().await? {
             Outcome::Working => {}
             Outcome::Failed(why) => return Err(io::Error::other(why)),
             outcome => return Ok(outcome),

@@ -1,8 +1,8 @@
-//! Removes an erased path from all stagings of a vault on this computer.
+//! Removes an erased path (`--erase`) from all of a vault's staging folders on this computer.
 //!
-//! The order is: pause all uploads, erase the path from the vault, remove it from each staging, and upload the rest. So
-//! no erased byte is uploaded on the way, and the journals that held those bytes are deleted. A staging with a process
-//! is reached through its socket, and any other is locked.
+//! The order is: pause all uploads, erase the path from the vault, remove it from each staging, and upload the rest.
+//! That way no erased byte is uploaded again, and the journals that held those bytes are deleted. A staging that
+//! another process holds is reached through its socket. Any other is locked by this process.
 
 use std::io;
 
@@ -20,40 +20,41 @@ use super::keeper::Keeper;
 use super::news::EVENTS_LIMIT;
 use super::place::{Claim, Place};
 
-/// How often a staging is claimed. Its process may be just about to end.
-const ATTEMPTS: usize = 3;
+/// How often a staging is tried. The process that holds it may be about to exit.
+const MAX_ATTEMPTS: usize = 3;
 
-/// What erasing has done to the stagings.
+/// The result of erasing a path from the stagings.
 #[derive(Default)]
 pub(crate) struct StagingsErased {
-    /// Changes were waiting, and some may have been uploaded.
+    /// Changes were staged, and some may have been uploaded.
     pub(crate) had_changes: bool,
-    /// Sentences on where bytes of the path may remain.
+    /// Warnings about where bytes of the path may remain.
     pub(crate) warnings: Vec<String>,
 }
 
+/// Who holds a staging's lock.
 enum Holder {
-    /// Another process, with its answer to the first step.
+    /// Another process, with the connection to it and its reply to the first request.
     Process(Line, Outcome),
     ThisProcess(Box<Staging>),
 }
 
-/// Has a staging's process take a first step, or else locks the staging.
+/// Sends a first request to the process that holds a staging. If there is none, locks the staging.
 async fn reach(place: &Place, step: &Step) -> Result<Holder, MountError> {
     let mut pid = 0;
-    for _ in 0..ATTEMPTS {
+    for _ in 0..MAX_ATTEMPTS {
         match place.claim(Request::Status, |_| {}).await? {
             Claim::Held(staging) => return Ok(Holder::ThisProcess(staging)),
             Claim::Answered(report) => pid = report.pid.unwrap_or_default(),
         }
-        if let Ok(mut line) = Line::dial(place.folder()).await
-            && line.send(&Request::Erase).await.is_ok()
-            && let Ok(outcome) = call(&mut line, step).await
+        if let Ok(mut connection) = Line::dial(place.folder()).await
+            && connection.send(&Request::Erase).await.is_ok()
+            && let Ok(outcome) = call(&mut connection, step).await
         {
-            return Ok(Holder::Process(line, outcome));
+            return Ok(Holder::Process(connection, outcome));
         }
     }
-    // A mount of an earlier version does not know the request.
+    // A mount of an earlier version does not support the request.
     Err(MountError::Served(place.mountpoint().into(), pid))
 }
 
@@ -63,7 +64,7 @@ fn places(session: &Session) -> Result<Vec<Place>, MountError> {
     Ok(places)
 }
 
-/// Whether a change to this path waits in any staging.
+/// Whether any staging has a change to this path.
 pub(crate) async fn is_staged(session: &Session, path: &LivePath) -> Result<bool, MountError> {
     for place in places(session)? {
         let has_changes = match reach(&place, &Step::Find(path.key().into())).await? {
@@ -77,11 +78,11 @@ pub(crate) async fn is_staged(session: &Session, path: &LivePath) -> Result<bool
     Ok(false)
 }
 
-/// The stagings of a vault. None of them uploads anything while this exists.
+/// The stagings of a vault. None of them uploads anything until this is dropped.
 pub(crate) struct PausedStagings(Vec<(Place, Holder)>);
 
 impl PausedStagings {
-    /// Waits for the end of running uploads.
+    /// Pauses all stagings, and waits for their running uploads to end.
     pub(crate) async fn pause(session: &Session) -> Result<Self, MountError> {
         let mut paused = Vec::new();
         for place in places(session)? {
@@ -91,12 +92,14 @@ impl PausedStagings {
         Ok(Self(paused))
     }
 
-    /// Removes a path that has been erased from the vault. A failure in one staging keeps it from no other.
+    /// Removes a path that has been erased from the vault. A failure in one staging does not stop the others.
     pub(crate) async fn remove(self, session: &Session, path: &LivePath) -> Result<StagingsErased, MountError> {
         let remove = async |(place, holder): (Place, Holder)| {
             let removal = match holder {
-                Holder::Process(line, _) => remove_through(line, path).await.map_err(MountError::at(place.folder())),
-                Holder::ThisProcess(staging) => Box::pin(remove_left(session, &place, *staging, path)).await,
+                Holder::Process(connection, _) => {
+                    remove_through(connection, path).await.map_err(MountError::at(place.folder()))
+                }
+                Holder::ThisProcess(staging) => Box::pin(remove_from_leftover(session, &place, *staging, path)).await,
             };
             (place, removal)
         };
@@ -104,12 +107,12 @@ impl PausedStagings {
         for (place, removal) in futures_util::future::join_all(self.0.into_iter().map(remove)).await {
             let removal = removal?;
             erased.had_changes |= removal.had_changes;
-            erased.warnings.extend(removal.upload_failure.map(|why| {
-                format!(
-                    "Its bytes may stay on this computer's disk until the other changes made in {} are uploaded: {why}.",
-                    human::path(place.mountpoint())
-                )
-            }));
+            if let Some(why) = removal.upload_failure {
+                erased.warnings.push(format!(
+"Its bytes may stay on this computer's disk until the other changes made in {} are uploaded: {why}.",
+human::path(place.mountpoint())
+));
+            }
             if place.remains().is_some() {
                 let folder = human::path(place.folder());
                 erased.warnings.push(format!("Its bytes may also be in {folder}/*.kept, which only you may remove."));
@@ -119,21 +122,21 @@ impl PausedStagings {
     }
 }
 
-async fn remove_through(mut line: Line, path: &LivePath) -> io::Result<Removal> {
-    match call(&mut line, &Step::Remove(path.key().into())).await? {
+async fn remove_through(mut connection: Line, path: &LivePath) -> io::Result<Removal> {
+    match call(&mut connection, &Step::Remove(path.key().into())).await? {
         Outcome::Removed(removal) => Ok(removal),
         _ => Err(io::ErrorKind::InvalidData.into()),
     }
 }
 
-/// Removes a path from the staging that an ended mount has left.
-async fn remove_left(
+/// Removes a path from a staging that a mount has left behind.
+async fn remove_from_leftover(
     session: &Session,
     place: &Place,
     staging: Staging,
     path: &LivePath,
 ) -> Result<Removal, MountError> {
-    // Opening it has deleted the journal already.
+    // Without changes, opening the staging has already deleted the journal.
     if staging.waiting().changes == 0 {
         return Ok(Removal { had_changes: false, upload_failure: None });
     }
@@ -147,7 +150,7 @@ async fn remove_left(
     removed.map_err(|error| MountError::Io(place.folder().into(), io::Error::other(error)))?;
     let uploaded = keeper.drain(Scope::All, &mut events, &mut drop).await;
     let upload_failure = uploaded.as_ref().err().map(ToString::to_string);
-    // What is left stays staged, and the warning says so.
+    // Any remaining changes stay staged, and the caller's warning says so.
     let _ = keeper.finish(uploaded).await;
     Ok(Removal { had_changes: true, upload_failure })
 }

@@ -1,4 +1,4 @@
-//! Why a mount, or a command on one, failed.
+//! The errors of `potluck mount` and `potluck umount`, with their messages and exit codes.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -15,18 +15,18 @@ pub enum MountError {
     /// The mountpoint is unusable.
     #[error("{}: {why}. Nothing was mounted: name an empty folder", path.display())]
     Mountpoint {
-        /// The folder that was named.
+        /// The folder as the user gave it.
         path: PathBuf,
         /// The reason.
         why: String,
     },
-    /// This machine has no FUSE.
+    /// FUSE is not installed.
     #[error("{0} is missing, and mounting needs it. Nothing was mounted: install the package fuse3")]
     NoFuse(&'static str),
     /// The system refused the mount.
     #[error("{} cannot be mounted: {error}. Nothing was mounted", path.display())]
     Refused {
-        /// The folder that was named.
+        /// The folder as the user gave it.
         path: PathBuf,
         /// The system's error.
         error: io::Error,
@@ -34,10 +34,10 @@ pub enum MountError {
     /// A signal handler or thread could not be set up, or the mount ended abnormally.
     #[error("the mount ended with an error: {0}")]
     System(io::Error),
-    /// The folder stays mounted, for this reason.
+    /// The folder could not be unmounted, for this reason.
     #[error("{} stays mounted: {}", human::path(.0), .1)]
     Stays(PathBuf, String),
-    /// The process with this id still serves the mountpoint.
+    /// The process with this ID still serves the mountpoint.
     #[error("process {} still serves a mount at {}: end it with 'potluck umount'", .1, human::path(.0))]
     Served(PathBuf, u32),
     /// A process holds the staging folder of this mountpoint and does not answer.
@@ -46,7 +46,7 @@ pub enum MountError {
     /// This staging folder was moved here from another vault.
     #[error("{} holds changes to another vault: move it into that vault's folder", human::path(.0))]
     Foreign(PathBuf),
-    /// The folder of all stagings is on a disk that is not there.
+    /// The folder of all stagings is on a disk that is not connected.
     #[error(
         "the staging folder {}{} is not there, and may hold changes that the cluster lacks: connect and mount its \
          disk. If the disk is gone for good, remove {}",
@@ -55,17 +55,17 @@ pub enum MountError {
         human::path(remove)
     )]
     Absent {
-        /// Its name in the vault's folder.
+        /// Its path in the vault's local folder.
         folder: PathBuf,
-        /// Where it leads, if it is a link.
+        /// Its target, if it is a symlink.
         target: Option<PathBuf>,
-        /// What a person removes to go on without it.
+        /// The file that the user can remove to continue without that disk.
         remove: PathBuf,
     },
-    /// A staging that was to be deleted has the remains of a damaged journal.
+    /// A staging that was to be deleted contains the preserved segments of a corrupt journal.
     #[error("nothing was deleted, because {0}")]
     Remains(String),
-    /// A file beside the staged changes cannot be used.
+    /// A file in or near the staging folder cannot be used.
     #[error("{}: {}", human::path(.0), .1)]
     Io(PathBuf, io::Error),
     /// The staged changes cannot be used.
@@ -77,7 +77,7 @@ pub enum MountError {
     /// An upload failed.
     #[error(transparent)]
     Upload(#[from] UploadError),
-    /// The vault that replaces this one has not taken the changes.
+    /// The changes could not be committed to the vault that has replaced this one.
     #[error(transparent)]
     Takeover(#[from] TakeoverError),
     /// Ctrl-C stopped the upload.
@@ -86,10 +86,10 @@ pub enum MountError {
     /// The upload did not finish soon after SIGTERM or SIGHUP.
     #[error("the mount had to end before its upload")]
     Terminated,
-    /// A new mount at the same place continues the upload.
+    /// A new mount at the same mountpoint has taken over the upload.
     #[error("a new mount has taken over")]
     Yielded,
-    /// The cluster lacks some changes.
+    /// Some changes have not been uploaded.
     #[error(
         "{why}. This machine keeps {what} made in {}: 'potluck mount --flush' uploads what is left, and so does any mount",
         human::path(path)
@@ -97,24 +97,24 @@ pub enum MountError {
     Left {
         /// The mountpoint.
         path: PathBuf,
-        /// How much is left, in words.
+        /// A description of how much is left.
         what: String,
         /// What stopped the upload.
         why: Box<Self>,
     },
-    /// The process of a mount has answered with this message and exit code.
+    /// A mount's process has replied with this message and exit code.
     #[error("{0}")]
     Told(String, u8),
 }
 
 impl MountError {
-    /// The number of [`Self::exit`].
+    /// Returns the number of [`Self::exit`].
     #[must_use]
     pub fn exit_code(&self) -> u8 {
         self.exit().number()
     }
 
-    /// How a command ends that fails for this reason.
+    /// Returns the exit code for this error.
     #[must_use]
     pub fn exit(&self) -> ExitCode {
         match self {
@@ -150,7 +150,7 @@ impl MountError {
     }
 }
 
-/// Runs work that may block for long. It gets a thread of its own, as the runtime has few and the files need them.
+/// Runs work that may block for long on a new thread. The runtime has few threads, and file operations need them.
 pub(super) async fn own_thread<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, MountError> {
     let (done, result) = tokio::sync::oneshot::channel();
     std::thread::Builder::new().spawn(move || _ = done.send(work())).map_err(MountError::System)?;

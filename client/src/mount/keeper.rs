@@ -1,4 +1,6 @@
-//! Holds a staging folder with its volume, and answers other processes at the folder's socket.
+//! The `StagingServer` owns a locked staging folder and its volume, and serves the folder's socket (see `control`).
+//!
+//! A writable mount has one for its whole life. So does a command that uploads the changes which a mount has left.
 
 use std::io;
 use std::pin::pin;
@@ -21,62 +23,63 @@ use super::kernel::Attachment;
 use super::news::{News, amount};
 use super::place::Place;
 
-/// Most callers that are served at once. Others wait in the kernel's queue.
-const CALLERS_LIMIT: usize = 64;
+/// The maximum number of callers that are served concurrently. Others wait in the listen backlog.
+const MAX_CALLERS: usize = 64;
 
-/// How long callers may take to hear of the end.
-const FAREWELL: Duration = Duration::from_secs(1);
+/// How long callers are given to receive the final result.
+const FINAL_REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long a mount may take to notice that it was unmounted.
-const NOTICE: Duration = Duration::from_secs(3);
+/// How long a mount may take to notice that it has been unmounted.
+const UNMOUNT_DETECTION_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// What a caller is told. With `None` the line is closed, and the caller turns to the folder's next holder.
-type Answer = Option<Result<(), (String, u8)>>;
+/// The result for a caller. With `None` the connection is closed, and the caller retries with the folder's next holder.
+type CallResult = Option<Result<(), (String, u8)>>;
 
 #[derive(Clone)]
-enum Phase {
+enum ServerPhase {
     Starting,
     Mounted(Attachment),
-    /// Only the upload is left.
+    /// The folder is unmounted, and the final upload is running.
     Unmounted,
-    Over(Answer),
+    Finished(CallResult),
 }
 
-/// Dropping it lets go of the folder.
+/// Holds a staging folder and serves its socket. Dropping it releases the folder.
 pub(super) struct Keeper {
-    shared: Arc<Shared>,
+    shared: Arc<ServerState>,
     server: JoinSet<()>,
 }
 
-struct Shared {
+struct ServerState {
     place: Place,
     volume: Arc<Volume>,
-    phase: watch::Sender<Phase>,
-    /// A new mount wants the folder.
+    phase: watch::Sender<ServerPhase>,
+    /// Signals that a new mount wants the folder.
     wanted: Notify,
 }
 
 impl Keeper {
+    /// Opens a volume on `staging`, and starts listening on the folder's socket.
     pub(super) async fn start(
         (session, state): (&Session, &State),
         settings: Settings,
         place: &Place,
         staging: Staging,
         events: mpsc::Sender<Event>,
-        tell: &mut impl FnMut(News),
+        notify: &mut impl FnMut(News),
     ) -> Result<Self, MountError> {
         if !place.is_for(session.vault_id()) {
             return Err(MountError::Foreign(place.folder().into()));
         }
-        tell(News::Torn(place.clone(), staging.torn()));
+        notify(News::Torn(place.clone(), staging.torn()));
         let waiting = staging.waiting();
         if waiting.changes > 0 {
-            tell(News::Resumed(place.mountpoint().into(), waiting));
+            notify(News::Resumed(place.mountpoint().into(), waiting));
         }
         let volume = Volume::open(session, state, settings, Some(staging), events).await;
-        let phase = watch::Sender::new(Phase::Starting);
+        let phase = watch::Sender::new(ServerPhase::Starting);
         let wanted = Notify::new();
-        let shared = Arc::new(Shared { place: place.clone(), volume, phase, wanted });
+        let shared = Arc::new(ServerState { place: place.clone(), volume, phase, wanted });
         let mut server = JoinSet::new();
         server.spawn(shared.clone().serve(place.listen()?));
         Ok(Self { shared, server })
@@ -87,7 +90,7 @@ impl Keeper {
     }
 
     pub(super) fn attached(&self, attachment: Attachment) {
-        self.shared.phase.send_replace(Phase::Mounted(attachment));
+        self.shared.phase.send_replace(ServerPhase::Mounted(attachment));
     }
 
     /// Returns when a caller has unmounted the folder.
@@ -100,12 +103,12 @@ impl Keeper {
         &self,
         scope: Scope,
         events: &mut mpsc::Receiver<Event>,
-        tell: &mut impl FnMut(News),
+        notify: &mut impl FnMut(News),
     ) -> Result<(), MountError> {
-        let Shared { volume, phase, wanted, .. } = &*self.shared;
-        phase.send_replace(Phase::Unmounted);
+        let ServerState { volume, phase, wanted, .. } = &*self.shared;
+        phase.send_replace(ServerPhase::Unmounted);
         let mut upload = pin!(async {
-            // The machine may be shutting down. `finish` syncs again and reports a failure.
+            // The computer may be shutting down, so sync first. `finish` syncs again and reports a failure.
             let _ = volume.sync().await;
             // Programs can still write to the open files of a detached mount.
             volume.await_closes().await;
@@ -115,21 +118,29 @@ impl Keeper {
             }
             Ok(())
         });
-        // The result tells how the upload went.
+        // Events about the upload's failure or recovery are dropped, because the result reports that.
         let news = |event| matches!(event, Event::Conflict(_) | Event::Zeroed(..)).then_some(News::Event(event));
         let done = loop {
             tokio::select! {
-                done = &mut upload => break done,
-                () = wanted.notified() => break Err(MountError::Yielded),
-                () = sleep(PACE) => tell(News::Progress(volume.waiting())),
-                Some(event) = events.recv() => news(event).into_iter().for_each(&mut *tell),
+                            done = &mut upload => break done,
+                            () = wanted.notified() => break Err(MountError::Yielded),
+                            () = sleep(PACE) => notify(News::Progress(volume.waiting())),
+            Some(event) = events.recv() => {
+            if let Some(news) = news(event) {
+            notify(news);
             }
+            }
+                        }
         };
-        std::iter::from_fn(|| events.try_recv().ok()).filter_map(news).for_each(tell);
+        while let Ok(event) = events.try_recv() {
+            if let Some(news) = news(event) {
+                notify(news);
+            }
+        }
         done
     }
 
-    /// Syncs what is left and tells the callers. Succeeds if nothing is left, however the upload has ended.
+    /// Syncs the remaining changes and sends callers the result. Succeeds if none remain, however the upload ended.
     pub(super) async fn finish(mut self, uploaded: Result<(), MountError>) -> Result<(), MountError> {
         let synced = self.shared.volume.sync().await;
         self.shared.volume.unpin_bases();
@@ -139,13 +150,13 @@ impl Keeper {
             (Err(MountError::Yielded), _) => Err(MountError::Yielded),
             (uploaded, _) => Err(self.shared.left(uploaded.err().unwrap_or(MountError::Terminated))),
         };
-        self.shared.phase.send_replace(Phase::Over(answer(&done)));
-        let _ = timeout(FAREWELL, self.server.join_next()).await;
+        self.shared.phase.send_replace(ServerPhase::Finished(answer(&done)));
+        let _ = timeout(FINAL_REPLY_TIMEOUT, self.server.join_next()).await;
         done
     }
 }
 
-fn answer(done: &Result<(), MountError>) -> Answer {
+fn answer(done: &Result<(), MountError>) -> CallResult {
     match done {
         Ok(()) => Some(Ok(())),
         Err(MountError::Yielded) => None,
@@ -153,34 +164,39 @@ fn answer(done: &Result<(), MountError>) -> Answer {
     }
 }
 
-impl Shared {
+impl ServerState {
+    /// Wraps an error with a description of the changes that remain staged.
     fn left(&self, why: MountError) -> MountError {
         let path = self.place.mountpoint().into();
         let what = amount(&self.volume.waiting());
         MountError::Left { path, what, why: Box::new(why) }
     }
 
-    async fn reaches(&self, wanted: impl FnMut(&Phase) -> bool) -> Phase {
-        self.phase.subscribe().wait_for(wanted).await.map_or(Phase::Over(None), |phase| phase.clone())
+    async fn wait_for_phase(&self, wanted: impl FnMut(&ServerPhase) -> bool) -> ServerPhase {
+        self.phase.subscribe().wait_for(wanted).await.map_or(ServerPhase::Finished(None), |phase| phase.clone())
     }
 
     async fn unmounted(&self) {
-        self.reaches(|phase| matches!(phase, Phase::Unmounted | Phase::Over(_))).await;
+        self.wait_for_phase(|phase| matches!(phase, ServerPhase::Unmounted | ServerPhase::Finished(_))).await;
     }
 
-    async fn over(&self) -> Answer {
-        let Phase::Over(answer) = self.reaches(|phase| matches!(phase, Phase::Over(_))).await else { return None };
+    async fn finished_result(&self) -> CallResult {
+        let ServerPhase::Finished(answer) =
+            self.wait_for_phase(|phase| matches!(phase, ServerPhase::Finished(_))).await
+        else {
+            return None;
+        };
         answer
     }
 
     async fn serve(self: Arc<Self>, listener: UnixListener) {
-        self.reaches(|phase| !matches!(phase, Phase::Starting)).await;
+        self.wait_for_phase(|phase| !matches!(phase, ServerPhase::Starting)).await;
         let mut callers = JoinSet::new();
         loop {
             tokio::select! {
-                _ = self.over() => break,
+                _ = self.finished_result() => break,
                 Some(_) = callers.join_next() => {}
-                accepted = listener.accept(), if callers.len() < CALLERS_LIMIT => match accepted {
+                accepted = listener.accept(), if callers.len() < MAX_CALLERS => match accepted {
                     Ok((stream, _)) => _ = callers.spawn(self.clone().serve_caller(Line::new(stream))),
                     // The process has too many open files.
                     Err(_) => sleep(PACE).await,
@@ -191,31 +207,31 @@ impl Shared {
         while callers.join_next().await.is_some() {}
     }
 
-    async fn serve_caller(self: Arc<Self>, mut line: Line) -> Option<()> {
-        let request = line.receive().await.ok()?;
+    async fn serve_caller(self: Arc<Self>, mut connection: Line) -> Option<()> {
+        let request = connection.receive().await.ok()?;
         if request == Request::Erase {
-            return erase_protocol::serve(line, &self.volume).await.ok();
+            return erase_protocol::serve(connection, &self.volume).await.ok();
         }
         let finished = Notify::new();
         let work = async {
-            let answer = self.carry_out(request).await;
+            let answer = self.execute(request).await;
             finished.notify_one();
             answer
         };
         let reports = async {
             while timeout(PACE, finished.notified()).await.is_err() {
-                line.send(&self.report()).await?;
+                connection.send(&self.report()).await?;
             }
-            line.send(&self.report()).await
+            connection.send(&self.report()).await
         };
-        // A caller that leaves or stops reading does not hold up the upload.
+        // A caller that disconnects or stops reading does not block the upload.
         let (answer, reported) = tokio::join!(work, reports);
         reported.ok()?;
-        line.send(&Reply::Done(answer?)).await.ok()
+        connection.send(&Reply::Done(answer?)).await.ok()
     }
 
     fn attachment(&self) -> Option<Attachment> {
-        let Phase::Mounted(attachment) = self.phase.borrow().clone() else { return None };
+        let ServerPhase::Mounted(attachment) = self.phase.borrow().clone() else { return None };
         Some(attachment)
     }
 
@@ -226,15 +242,15 @@ impl Shared {
         Reply::Report(Report { pid: Some(std::process::id()), mounted, waiting, torn: 0, offline })
     }
 
-    async fn flush(&self, scope: Scope) -> Answer {
+    async fn flush(&self, scope: Scope) -> CallResult {
         self.volume.await_closes().await;
         tokio::select! {
             done = self.volume.flush_as(scope) => answer(&done.map_err(|why| self.left(why.into()))),
-            answer = self.over() => answer,
+            answer = self.finished_result() => answer,
         }
     }
 
-    async fn carry_out(&self, request: Request) -> Answer {
+    async fn execute(&self, request: Request) -> CallResult {
         match (request, self.attachment()) {
             (Request::Status | Request::Erase, _) => Some(Ok(())),
             (Request::Flush, Some(_)) => self.flush(Scope::All).await,
@@ -243,23 +259,23 @@ impl Shared {
                 if let failed @ Err(_) = attachment.unmount(false).await {
                     return answer(&failed);
                 }
-                // The kernel says nothing while a container still has a copy of the mount.
+                // The kernel does not end the FUSE session while a container still has a copy of the mount.
                 self.phase.send_modify(|phase| {
-                    if matches!(phase, Phase::Mounted(_)) {
-                        *phase = Phase::Unmounted;
+                    if matches!(phase, ServerPhase::Mounted(_)) {
+                        *phase = ServerPhase::Unmounted;
                     }
                 });
-                self.over().await
+                self.finished_result().await
             }
-            (Request::Flush | Request::Unmount, None) => self.over().await,
+            (Request::Flush | Request::Unmount, None) => self.finished_result().await,
             (Request::Yield, attachment) => {
                 let is_mounted = attachment.and_then(|attachment| attachment.path()).is_some();
-                if is_mounted || timeout(NOTICE, self.unmounted()).await.is_err() {
-                    // An answer says that this process stays.
+                if is_mounted || timeout(UNMOUNT_DETECTION_TIMEOUT, self.unmounted()).await.is_err() {
+                    // Any reply tells the caller that this process keeps the folder.
                     return Some(Ok(()));
                 }
                 self.wanted.notify_one();
-                self.over().await;
+                self.finished_result().await;
                 None
             }
         }

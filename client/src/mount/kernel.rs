@@ -1,6 +1,6 @@
-//! Checks a mountpoint, and has the kernel mount and unmount there.
+//! Validates a mountpoint, and mounts and unmounts there, through `fusermount3` or system calls.
 //!
-//! A process never looks into its own mount. If it exited meanwhile, it would wait for itself for ever.
+//! A process must never access its own mount. If it exited during such a call, it would wait for itself forever.
 
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::CommandExt;
@@ -29,21 +29,21 @@ const HELPER: &str = "fusermount3";
 
 const IN_USE: &str = "programs still use it ('fuser -vm' on it names them)";
 
-/// How long the helper may take to unmount.
-const HELPER_DEADLINE: Duration = Duration::from_secs(30);
+/// How long unmounting may take.
+const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The kernel answers for a dead mount at once. A mount that is silent for this long has a process.
-const PROBE_DEADLINE: Duration = Duration::from_secs(2);
+/// The kernel fails calls on a dead mount immediately. A mount that does not answer for this long has a process.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Threads that take the kernel's requests. One alone is the limit for cached reads; fuser has more only on Linux.
-const LOOPS: usize = if cfg!(target_os = "linux") { 2 } else { 1 };
+/// The threads that read the kernel's requests. A single one limits cached reads; fuser supports more only on Linux.
+const FUSE_THREADS: usize = if cfg!(target_os = "linux") { 2 } else { 1 };
 
-/// What the kernel enforces on a mount.
+/// The mount options that the kernel enforces.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Flags {
     /// Nothing can be changed. Snapshots must be mounted this way.
     pub read_only: bool,
-    /// Other users get in, as far as the modes of the files allow.
+    /// Other users have access, as far as the modes of the files allow.
     pub allow_other: bool,
     /// No program can be started from the mount.
     pub no_exec: bool,
@@ -60,30 +60,34 @@ impl Flags {
             MountOption::FSName("potluck".into()),
             MountOption::Subtype("potluck".into()),
         ];
-        config.mount_options.extend(self.no_exec.then_some(MountOption::NoExec));
-        // A private view of a backup shows every file, whoever owned it.
-        config.mount_options.extend((self.allow_other || !self.read_only).then_some(MountOption::DefaultPermissions));
-        config.n_threads = Some(LOOPS);
+        if self.no_exec {
+            config.mount_options.push(MountOption::NoExec);
+        }
+        // A private, read-only mount skips permission checks, so that it shows every file of a backup.
+        if self.allow_other || !self.read_only {
+            config.mount_options.push(MountOption::DefaultPermissions);
+        }
+        config.n_threads = Some(FUSE_THREADS);
         config.acl = if self.allow_other { SessionACL::All } else { SessionACL::Owner };
         config
     }
 }
 
-/// The kind of a vault's mount.
+/// The kind of Potluck mount that exists at a mountpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Occupant {
-    /// Its process is gone.
+    /// The mount's process has died.
     Dead {
-        /// It has left no changes.
+        /// The mount was read-only, so it has left no changes.
         read_only: bool,
     },
-    /// It has no staging folder.
+    /// The mount is read-only, and has no staging folder.
     ReadOnly,
-    /// Its process holds a staging folder.
+    /// The mount is writable, and its process holds a staging folder.
     Writable,
 }
 
-/// A folder for a mount. It need not exist.
+/// A mountpoint, both as the user gave it and resolved. The folder need not exist.
 #[derive(Debug, Clone)]
 pub struct Mountpoint {
     named: PathBuf,
@@ -91,101 +95,109 @@ pub struct Mountpoint {
 }
 
 impl Mountpoint {
-    /// Resolves the path that a person gave.
+    /// Resolves the path that the user gave.
     pub fn named(named: &Path) -> Result<Self, MountError> {
-        let whole = std::path::absolute(named);
-        let whole = whole.map_err(|error| MountError::Mountpoint { path: named.into(), why: error.to_string() })?;
-        // A slash at the end would make the system look into a dead mount.
-        let whole: PathBuf = whole.components().collect();
-        let by_parent = || Some(whole.parent()?.canonicalize().ok()?.join(whole.file_name()?));
-        let path = whole.canonicalize().ok().or_else(by_parent).unwrap_or(whole);
+        let absolute_path = std::path::absolute(named);
+        let absolute_path =
+            absolute_path.map_err(|error| MountError::Mountpoint { path: named.into(), why: error.to_string() })?;
+        // A trailing slash would make the kernel access a dead mount.
+        let absolute_path: PathBuf = absolute_path.components().collect();
+        let by_parent = || Some(absolute_path.parent()?.canonicalize().ok()?.join(absolute_path.file_name()?));
+        let path = absolute_path.canonicalize().ok().or_else(by_parent).unwrap_or(absolute_path);
         Ok(Self { named: named.into(), path })
     }
 
-    /// The absolute path, without links.
+    /// Returns the absolute path, without symlinks.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// The mount of a vault that is there, if any.
+    /// Returns the kind of Potluck mount at this path, if there is one.
     pub async fn occupant(&self) -> Option<Occupant> {
         let mount = mount_table::at(&self.path).filter(|mount| mount.is_vault)?;
-        // The kernel may answer `stat` from its cache, but never this.
+        // The kernel may answer `stat` from its cache, but it always forwards `statfs`.
         let probe = own_thread(move || rustix::fs::statfs(mount.path).err());
-        Some(match timeout(PROBE_DEADLINE, probe).await {
+        Some(match timeout(PROBE_TIMEOUT, probe).await {
             Ok(Ok(Some(Errno::NOTCONN | Errno::CONNABORTED))) => Occupant::Dead { read_only: mount.read_only },
             _ if mount.read_only => Occupant::ReadOnly,
             _ => Occupant::Writable,
         })
     }
 
-    /// Unmounts. A mount in use stays, unless `at_once` detaches it: its users then lose it when its process exits.
-    pub async fn unmount(&self, at_once: bool) -> Result<(), MountError> {
+    /// Unmounts. This fails if the mount is in use, unless `detach` is set: its users then lose it when its process
+    /// exits.
+    pub async fn unmount(&self, detach: bool) -> Result<(), MountError> {
         let stays = |why: String| MountError::Stays(self.named.clone(), why);
-        // The helper may be confined to certain folders, and root needs none.
+        // `fusermount3` may be confined to certain folders, and root does not need it.
         #[cfg(target_os = "linux")]
         if rustix::process::geteuid().is_root() {
             use rustix::mount::{UnmountFlags, unmount};
             let path = self.path.clone();
-            let how = if at_once { UnmountFlags::DETACH } else { UnmountFlags::empty() };
-            let done = timeout(HELPER_DEADLINE, own_thread(move || unmount(path, how | UnmountFlags::NOFOLLOW))).await;
+            let how = if detach { UnmountFlags::DETACH } else { UnmountFlags::empty() };
+            let done = timeout(UNMOUNT_TIMEOUT, own_thread(move || unmount(path, how | UnmountFlags::NOFOLLOW))).await;
             match done.map_err(|_| stays("the system does not answer".into()))?? {
-                // In a container, root may lack the right that a helper has.
+                // In a container, root may lack a permission that `fusermount3` has.
                 Err(Errno::PERM) => {}
                 Err(Errno::BUSY) => return Err(stays(IN_USE.into())),
                 done => return done.map_err(|error| stays(error.to_string())),
             }
         }
+
         let mut helper = Command::new(HELPER);
-        helper.arg("-u").args(at_once.then_some("-z")).arg("--").arg(&self.path);
+        helper.arg("-u").args(detach.then_some("-z")).arg("--").arg(&self.path);
         // A second Ctrl-C must not hit the helper.
         helper.stdin(Stdio::null()).env("LC_ALL", "C").process_group(0);
-        let done = timeout(HELPER_DEADLINE, own_thread(move || helper.output())).await;
+        let done = timeout(UNMOUNT_TIMEOUT, own_thread(move || helper.output())).await;
         let done = done.map_err(|_| stays(format!("{HELPER} hangs")))??;
         let done = done.map_err(|error| stays(format!("{HELPER} cannot be run: {error}")))?;
         match String::from_utf8_lossy(&done.stderr).trim() {
             _ if done.status.success() => Ok(()),
-            said if said.ends_with("busy") => Err(stays(IN_USE.into())),
-            said => Err(stays(said.into())),
+            message if message.ends_with("busy") => Err(stays(IN_USE.into())),
+            message => Err(stays(message.into())),
         }
     }
 
-    /// Clears dead mounts away and checks that `vault` can be mounted here. Returns the folder's user and group.
+    /// Removes dead mounts, and checks that `vault` can be mounted here. Returns the folder's user and group.
     pub(super) async fn prepare(
         &self,
         vault: &VaultFolder,
-        tell: &mut impl FnMut(News),
+        notify: &mut impl FnMut(News),
     ) -> Result<(u32, u32), MountError> {
-        let wrong = |why: &str| MountError::Mountpoint { path: self.named.clone(), why: why.into() };
+        let unusable = |why: &str| MountError::Mountpoint { path: self.named.clone(), why: why.into() };
         // The staging folder may be a link to a larger disk.
         let own = OF_MOUNTS.map(|name| vault.path().join(name)).into_iter().chain([vault.path().into()]);
         let mut own = own.filter_map(|folder| folder.canonicalize().ok());
         if own.any(|own| own.starts_with(&self.path) || self.path.starts_with(own)) {
-            return Err(wrong("a mount there would cover the vault's keys or its staging folder"));
+            return Err(unusable("a mount there would cover the vault's keys or its staging folder"));
         }
+
         while let Some(occupant) = self.occupant().await {
             if !matches!(occupant, Occupant::Dead { .. }) {
-                return Err(wrong("a vault is mounted there already"));
+                return Err(unusable("a vault is mounted there already"));
             }
             self.unmount(true).await?;
-            tell(News::Cleared);
+            notify(News::Cleared);
         }
-        // A look into the folder would wait for this very mount.
+        // With an automount, accessing the folder would wait for this very mount.
         if mount_table::at(&self.path).is_some_and(|mount| mount.is_automount) {
-            return Err(wrong("a vault cannot be mounted on demand: replace x-systemd.automount with _netdev,nofail"));
+            return Err(unusable(
+                "a vault cannot be mounted on demand: replace x-systemd.automount with _netdev,nofail",
+            ));
         }
+
         let unreadable = |error: io::Error| match error.kind() {
-            io::ErrorKind::NotConnected => wrong(&format!("an earlier mount has died there: run {HELPER} -u on it")),
-            _ => wrong(&error.to_string()),
+            io::ErrorKind::NotConnected => unusable(&format!("an earlier mount has died there: run {HELPER} -u on it")),
+            _ => unusable(&error.to_string()),
         };
         let found = fs::metadata(&self.path).map_err(unreadable)?;
         if !found.is_dir() {
-            return Err(wrong("it is not a folder"));
+            return Err(unusable("it is not a folder"));
         }
         if fs::read_dir(&self.path).map_err(unreadable)?.next().is_some() {
-            return Err(wrong("the folder is not empty"));
+            return Err(unusable("the folder is not empty"));
         }
+
         if !Path::new(DEVICE).exists() {
             return Err(MountError::NoFuse(DEVICE));
         }
@@ -201,9 +213,10 @@ impl Mountpoint {
 #[derive(Clone)]
 pub(super) struct Attachment {
     identity: Vec<u8>,
-    /// How the loop that serves the kernel has ended.
+    /// Identifies this mount in the kernel's mount table.
+    /// The result of the FUSE session, once it has ended.
     end: watch::Receiver<Option<Result<(), String>>>,
-    /// This process has unmounted it without waiting for its users.
+    /// This process has detached the mount without waiting for its users.
     is_detached: Arc<AtomicBool>,
 }
 
@@ -224,32 +237,33 @@ impl Attachment {
         own_thread(mount).await?.map_err(|error| MountError::Refused { path: at.named.clone(), error })
     }
 
-    /// Where the mount is now; `None` once it is unmounted.
+    /// Returns the mount's current path, or `None` once it is unmounted.
     pub(super) fn path(&self) -> Option<PathBuf> {
         let mount = mount_table::all().into_iter().find(|mount| mount.identity == self.identity)?;
-        // The kernel gives the numbers of an ended mount to the next one.
+        // The kernel reuses the ID of an ended mount.
         (*self.end.borrow() != Some(Ok(()))).then_some(mount.path)
     }
 
     /// Whether programs may still have files open in a mount that has ended. A forced unmount that fails because of
-    /// them cuts the connection, and leaves the mount listed.
+    /// open files aborts the FUSE connection, but leaves the mount in the mount table.
     pub(super) fn may_have_open_files(&self) -> bool {
-        self.is_detached.load(Ordering::Relaxed) || mount_table::all().iter().any(|it| it.identity == self.identity)
+        self.is_detached.load(Ordering::Relaxed)
+            || mount_table::all().iter().any(|mount| mount.identity == self.identity)
     }
 
-    /// As [`Mountpoint::unmount`], but it never hits another mount.
-    pub(super) async fn unmount(&self, at_once: bool) -> Result<(), MountError> {
+    /// Like [`Mountpoint::unmount`], but never unmounts a different mount at the same path.
+    pub(super) async fn unmount(&self, detach: bool) -> Result<(), MountError> {
         let Some(path) = self.path() else { return Ok(()) };
         if mount_table::at(&path).is_some_and(|top| top.identity != self.identity) {
             return Err(MountError::Stays(path, "another mount covers it".into()));
         }
-        self.is_detached.fetch_or(at_once, Ordering::Relaxed);
-        let done = Mountpoint { named: path.clone(), path }.unmount(at_once).await;
-        // Somebody else may have been faster.
+        self.is_detached.fetch_or(detach, Ordering::Relaxed);
+        let done = Mountpoint { named: path.clone(), path }.unmount(detach).await;
+        // Another process may have unmounted it first.
         done.or_else(|error| self.path().map_or(Ok(()), |_| Err(error)))
     }
 
-    /// Returns when the kernel is no longer served. After a fault, it takes the useless mount away.
+    /// Waits for the end of the FUSE session. After an error, it removes the dead mount.
     pub(super) async fn after_end(&self) -> Result<(), MountError> {
         let end = self.end.clone().wait_for(Option::is_some).await.ok().and_then(|end| end.clone());
         let Some(Err(why)) = end else { return Ok(()) };

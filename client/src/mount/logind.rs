@@ -1,4 +1,5 @@
-//! Asks systemd-logind whether the computer is about to suspend, and delays that for a moment. All calls block.
+//! A client for systemd-logind: asks whether the computer is about to suspend, and delays that briefly. `suspend` uses
+//! it to end the calls that wait in a mount. All calls block.
 
 use std::io;
 use std::process::{Child, Command, Stdio};
@@ -12,7 +13,7 @@ const PROPERTIES: BusObject = BusObject {
     interface: "org.freedesktop.DBus.Properties",
 };
 
-const WHY: &str = "Programs are waiting in a mount";
+const INHIBIT_REASON: &str = "Programs are waiting in a mount";
 
 pub(super) struct Logind(BusConnection);
 
@@ -21,7 +22,7 @@ impl Logind {
         BusConnection::to_system().map(Self)
     }
 
-    /// True from the request to suspend until the computer has resumed.
+    /// Returns true from the request to suspend until the computer has resumed.
     pub(super) fn is_preparing_for_sleep(&mut self) -> io::Result<bool> {
         let property = [Text("org.freedesktop.login1.Manager"), Text("PreparingForSleep")];
         // A variant with a boolean: its signature, padding, and a 32-bit number.
@@ -32,15 +33,15 @@ impl Logind {
     }
 }
 
-/// A delay lock. logind postpones a suspend until it is dropped, but only for a few seconds.
+/// A delay inhibitor lock. logind postpones a suspend until it is dropped, but only for a few seconds.
 pub(super) struct SleepDelay(Option<Child>);
 
 impl SleepDelay {
-    /// If the lock cannot be taken, a suspend is not delayed.
+    /// Takes the lock. If that fails, a suspend is simply not delayed.
     pub(super) fn take() -> Self {
         let mut command = Command::new("systemd-inhibit");
-        // `cat` ends when its input is closed, and so with this process.
-        command.args(["--what=sleep", "--mode=delay", "--who", "Potluck", "--why", WHY, "cat"]);
+        // `cat` exits when its input is closed, so the lock ends with this process.
+        command.args(["--what=sleep", "--mode=delay", "--who", "Potluck", "--why", INHIBIT_REASON, "cat"]);
         command.current_dir("/").stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
         Self(command.spawn().inspect_err(|error| tracing::debug!(%error, "no delay lock")).ok())
     }

@@ -1,4 +1,4 @@
-//! What a mount has to tell its user.
+//! The events that a mount reports to its caller. `cli/mount/reporter.rs` turns them into messages.
 
 use std::path::PathBuf;
 
@@ -8,17 +8,17 @@ use potluck_engine::volume::staging::Waiting;
 
 use super::place::Place;
 
-/// Most events that wait to be told.
+/// The capacity of the channels that carry events.
 pub(super) const EVENTS_LIMIT: usize = 256;
 
-/// Something to tell the user.
+/// Something that the user should be told about a mount.
 #[derive(Debug)]
 pub enum News {
-    /// A dead mount was in the way, and is gone.
+    /// A dead mount was found at the mountpoint, and has been removed.
     Cleared,
-    /// An earlier mount at this path has left changes, which are uploaded now.
+    /// An earlier mount at this path has left changes, which are now being uploaded.
     Resumed(PathBuf, Waiting),
-    /// A staging folder was looked at. So many bytes at the end of its journal were of no use, usually none.
+    /// A staging folder has been opened. A crash had left this many incomplete bytes in its journal, usually 0.
     Torn(Place, u64),
     /// The changes of another mount cannot be uploaded yet, for this reason.
     Stuck(String),
@@ -26,17 +26,17 @@ pub enum News {
     Uncached(String),
     /// The mount is ready.
     Mounted,
-    /// Something happened to a file or an upload.
+    /// An event from the volume, about a file or an upload.
     Event(Event),
     /// Unmounting must wait, because programs still use the mount.
     Busy,
-    /// The folder is unmounted, and the last upload begins.
+    /// The folder is unmounted, and the final upload begins.
     Ending(Waiting),
-    /// The state of an upload that somebody waits for.
+    /// The progress of an upload that the user is waiting for.
     Progress(Waiting),
 }
 
-/// How much waits, in words: `3 changes (1.2 MB)`.
+/// Describes the amount of pending changes: `3 changes (1.2 MB)`.
 pub(crate) fn amount(waiting: &Waiting) -> String {
     format!("{} ({})", human::count(waiting.changes, "change"), human::size(waiting.bytes))
 }

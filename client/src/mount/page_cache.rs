@@ -1,12 +1,13 @@
-//! Removes the bytes of a refused write from the kernel's page cache.
+//! Removes the bytes of a failed write from the kernel's page cache.
 //!
 //! The kernel copies a write into its cache before it sends the request, and newer kernels keep those pages after an
-//! error. So they are invalidated before the program gets the error.
+//! error. Later reads would return data that was never stored, so the pages are invalidated before the error is sent.
 //!
-//! The invalidation locks each page, and the kernel may hold one until the request is answered: a last page that the
-//! write fills only in part and that was not cached, or a mapped page under writeback. The request does not tell
-//! whether it does. So the invalidation runs on a thread of its own, and the answer goes out once that has finished or
-//! is blocked. Pages are invalidated in order, and a partly filled page that stays locked is not readable.
+//! Invalidation locks each page, but the kernel may hold a page's lock until the write is answered: for a last page
+//! that is only partly written and was not cached, or for a mapped page under writeback. The request does not say
+//! whether that is the case. So the invalidation runs on its own thread, and the reply is sent once that thread has
+//! finished or is blocked. This is safe, because pages are invalidated in order and a locked partial page is
+//! unreadable.
 
 use std::ops::Range;
 use std::path::Path;
@@ -19,15 +20,15 @@ use fuser::{INodeNo, Notifier};
 
 use super::error::own_thread;
 
-/// Interval between two checks of the invalidating thread. It is short, because a process that is killed while that
-/// thread is blocked cannot exit until its connection is aborted, as by `umount -f`.
-const POLL: Duration = Duration::from_micros(100);
+/// The interval between two checks of the invalidating thread. It is short, because a process that is killed while that
+/// thread is blocked cannot exit until its FUSE connection is aborted, for example by `umount -f`.
+const POLL_INTERVAL: Duration = Duration::from_micros(100);
 
-/// The thread counts as blocked after so many checks in a row. Other holders of a page's lock release it sooner.
+/// The thread counts as blocked after this many consecutive checks. Other holders of a page's lock release it sooner.
 const BLOCKED_CHECKS: u32 = 3;
 
-/// Longest delay of the answer, in case the thread's state cannot be read.
-const DEADLINE: Duration = Duration::from_secs(2);
+/// The longest delay of the reply, in case the thread's state cannot be read.
+const INVALIDATION_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The kernel's page cache of one mount.
 #[derive(Clone, Default)]
@@ -48,7 +49,7 @@ impl PageCache {
             }
             refuse();
         };
-        // Without a thread, the dropped reply answers with `EIO`.
+        // If no thread can be started, dropping the reply answers with `EIO`.
         let _ = own_thread(discard).await;
     }
 }
@@ -67,8 +68,8 @@ fn invalidate(notifier: Notifier, ino: INodeNo, range: Range<u64>) -> io::Result
     let began = Instant::now();
     let mut blocked_checks = 0;
     while blocked_checks < BLOCKED_CHECKS {
-        match result.recv_timeout(POLL) {
-            Err(RecvTimeoutError::Timeout) if began.elapsed() < DEADLINE => {}
+        match result.recv_timeout(POLL_INTERVAL) {
+            Err(RecvTimeoutError::Timeout) if began.elapsed() < INVALIDATION_TIMEOUT => {}
             ended => return ended.map_err(io::Error::other)?,
         }
         let is_blocked = fs::read_to_string(&stat).is_ok_and(|stat| is_uninterruptible(&stat));

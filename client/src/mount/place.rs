@@ -1,7 +1,8 @@
-//! The staging folders of a vault on this machine: one for each mountpoint.
+//! Finds, locks and removes a vault's staging folders on this computer. There is one for each mountpoint, and it keeps
+//! the changes made there until they are uploaded.
 //!
-//! One process at a time holds a folder's lock, and answers at its socket. So a command either asks that process or
-//! takes the lock itself. Nothing here needs a key.
+//! One process at a time holds a folder's lock, and serves its socket. So a command either sends a request to that
+//! process, or takes the lock itself. Nothing here needs a key.
 
 use std::ffi::OsStr;
 use std::fs::{self, File};
@@ -24,20 +25,20 @@ use super::anchor;
 use super::control::{self, Line, Reply, Report, Request, SOCKET};
 use super::error::{MountError, own_thread};
 
-/// The file with the vault's id, a newline, and the path of the mountpoint.
+/// The file with the vault's ID, a newline, and the path of the mountpoint.
 const LABEL: &str = "mountpoint";
 
-/// A folder gets this name before it is removed, so that a crash leaves no half of it in use.
+/// A folder is renamed to this before it is removed, so that a crash leaves no partly removed staging.
 const DISCARDED: &str = "discarded";
 
-/// Hexadecimal digits in a folder's name.
+/// The number of hexadecimal digits in a folder's name.
 const NAME_LEN: usize = 16;
 
-/// How long a process may hold the lock without listening. It reads all staged changes first.
-const START_DEADLINE: Duration = Duration::from_secs(120);
+/// How long a process may hold the lock without listening. It replays the journal first.
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Interval between attempts at the lock.
-const POLL: Duration = Duration::from_millis(50);
+/// The interval between two attempts to take the lock.
+const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The staging folder of one mountpoint.
 #[derive(Debug, Clone)]
@@ -48,56 +49,58 @@ pub struct Place {
 
 /// The result of a request to a staging folder.
 pub enum Claim {
-    /// Its process has done it. This is its last report.
+    /// The process that holds the folder has executed the request. This is its last report.
     Answered(Report),
-    /// It had no process, and the caller holds it now.
+    /// No process held the folder, and the caller holds it now.
     Held(Box<Staging>),
 }
 
 impl Place {
-    /// The place for a resolved mountpoint. Its folder need not exist.
+    /// Returns the staging folder for a resolved mountpoint. It need not exist.
     #[must_use]
     pub fn of(vault: &VaultFolder, mountpoint: &Path) -> Self {
         let hash = blake3::hash(mountpoint.as_os_str().as_bytes()).to_hex();
         Self { folder: vault.path().join(STAGING).join(&hash[..NAME_LEN]), mountpoint: mountpoint.into() }
     }
 
-    /// The places that exist, sorted by mountpoint.
+    /// Lists the existing staging folders, sorted by mountpoint.
     pub fn all(vault: &VaultFolder) -> Result<Vec<Self>, MountError> {
-        let above = anchor::present(vault.path())?;
-        let entries = match fs::read_dir(&above).and_then(Iterator::collect::<io::Result<Vec<_>>>) {
+        let parent = anchor::present(vault.path())?;
+        let entries = match fs::read_dir(&parent).and_then(Iterator::collect::<io::Result<Vec<_>>>) {
             Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
-            entries => entries.map_err(MountError::at(&above))?,
+            entries => entries.map_err(MountError::at(&parent))?,
         };
         let is_hash = |name: &[u8]| name.len() == NAME_LEN && name.iter().all(u8::is_ascii_hexdigit);
         let folders = entries.iter().filter(|entry| is_hash(entry.file_name().as_bytes())).map(fs::DirEntry::path);
-        let place =
-            |folder: PathBuf| Self { mountpoint: label(&folder).map_or(folder.clone(), |label| label.1), folder };
+        let place = |folder: PathBuf| Self {
+            mountpoint: read_label(&folder).map_or(folder.clone(), |(_, mountpoint)| mountpoint),
+            folder,
+        };
         let mut places: Vec<Self> = folders.map(place).collect();
         places.sort_by(|left, right| left.mountpoint.cmp(&right.mountpoint));
         Ok(places)
     }
 
-    /// The staging folder.
+    /// Returns the path of the staging folder.
     #[must_use]
     pub fn folder(&self) -> &Path {
         &self.folder
     }
 
-    /// Where the changes were made. If that is not known, the staging folder stands in.
+    /// Returns the mountpoint or, if that is unknown, the path of the staging folder.
     #[must_use]
     pub fn mountpoint(&self) -> &Path {
         &self.mountpoint
     }
 
-    /// Whether the changes may be meant for this vault.
+    /// Whether the changes are for this vault. A folder without a label matches any vault.
     #[must_use]
     pub fn is_for(&self, vault: VaultId) -> bool {
-        label(&self.folder).is_none_or(|(named, _)| named == vault)
+        read_label(&self.folder).is_none_or(|(named, _)| named == vault)
     }
 
-    /// Locks all stagings of a vault that is to be deleted, as their changes would fill it again. Fails while a mount
-    /// writes to one, or if one has [remains](Self::remains).
+    /// Locks all stagings of a vault that is about to be deleted, as their changes would fill it again. Fails if one
+    /// belongs to a running mount, or has the remains of a corrupt journal.
     pub async fn take_all(session: &Session) -> Result<Vec<(Self, Staging)>, MountError> {
         let mut held = Vec::new();
         for place in Self::all(session.folder())?.into_iter().filter(|place| place.is_for(session.vault_id())) {
@@ -110,7 +113,7 @@ impl Place {
         Ok(held)
     }
 
-    /// A warning if the folder has the remains of a damaged journal. Only a person may remove them.
+    /// Returns a warning if the folder has preserved segments of a corrupt journal. Only the user may remove them.
     #[must_use]
     pub fn remains(&self) -> Option<String> {
         let mut entries = fs::read_dir(&self.folder).ok()?.flatten();
@@ -122,7 +125,7 @@ impl Place {
         })
     }
 
-    /// What waits here.
+    /// Returns the state of the folder, including its pending changes.
     pub async fn report(&self) -> Result<Report, MountError> {
         Ok(match self.claim(Request::Status, |_| {}).await? {
             Claim::Answered(report) => report,
@@ -130,8 +133,8 @@ impl Place {
         })
     }
 
-    /// Has the folder's process carry out a request, and shows its reports to `watch`. Without such a process, or if it
-    /// dies meanwhile, this takes the lock.
+    /// Sends a request to the process that holds the folder, and passes its reports to `watch`. If there is no such
+    /// process, or if it dies meanwhile, this takes the lock instead.
     pub async fn claim(&self, request: Request, mut watch: impl FnMut(&Report)) -> Result<Claim, MountError> {
         let mut deadline = None;
         loop {
@@ -140,23 +143,23 @@ impl Place {
             }
             let place = self.clone();
             match own_thread(move || place.open()).await? {
-                Err(MountError::Staging(StagingError::Busy(_))) => sleep(POLL).await,
+                Err(MountError::Staging(StagingError::Busy(_))) => sleep(LOCK_POLL_INTERVAL).await,
                 opened => return opened.map(|staging| Claim::Held(Box::new(staging))),
             }
-            if Instant::now() > *deadline.get_or_insert(Instant::now() + START_DEADLINE) {
+            if Instant::now() > *deadline.get_or_insert(Instant::now() + STARTUP_TIMEOUT) {
                 return Err(MountError::Silent(self.mountpoint.clone()));
             }
         }
     }
 
-    /// As [`Self::claim`], but returns `None` instead of taking the lock.
+    /// Like [`Self::claim`], but returns `None` instead of taking the lock.
     pub async fn ask(&self, request: Request, mut watch: impl FnMut(&Report)) -> Result<Option<Report>, MountError> {
-        let Ok(mut line) = Line::dial(&self.folder).await else { return Ok(None) };
+        let Ok(mut connection) = Line::dial(&self.folder).await else { return Ok(None) };
         let call = async {
-            line.send(&request).await?;
+            connection.send(&request).await?;
             let mut last = None;
             loop {
-                match line.receive().await? {
+                match connection.receive().await? {
                     Reply::Report(report) => watch(last.insert(report)),
                     Reply::Done(done) => return io::Result::Ok(done.map(|()| last)),
                 }
@@ -172,7 +175,7 @@ impl Place {
         }
     }
 
-    /// Takes the folder, also from a process that only uploads it.
+    /// Takes the lock. A process that is only uploading the folder is asked to release it.
     pub async fn take(&self) -> Result<Staging, MountError> {
         match self.claim(Request::Yield, |_| {}).await? {
             Claim::Held(staging) => Ok(*staging),
@@ -180,11 +183,11 @@ impl Place {
         }
     }
 
-    /// Takes the folder for a new mount, and labels it.
+    /// Takes the lock for a new mount, and writes the folder's label.
     pub(super) async fn take_over(&self, vault: VaultId) -> Result<Staging, MountError> {
         let staging = self.take().await?;
-        // A full disk must not keep a mount from starting.
-        if label(&self.folder).is_none_or(|(named, _)| named != vault && staging.waiting().changes == 0) {
+        // Only write the label if necessary, so that a full disk does not prevent mounting.
+        if read_label(&self.folder).is_none_or(|(named, _)| named != vault && staging.waiting().changes == 0) {
             let text = [format!("{vault}\n").as_bytes(), self.mountpoint.as_os_str().as_bytes()].concat();
             durable::replace(&self.folder.join(LABEL), &text).map_err(MountError::at(&self.folder))?;
         }
@@ -193,18 +196,20 @@ impl Place {
 
     fn open(&self) -> Result<Staging, MountError> {
         let vault = self.folder.ancestors().nth(2).unwrap_or(&self.folder);
-        let above = anchor::present(vault)?;
+        let parent = anchor::present(vault)?;
         let make = |folder: &Path| {
             if !folder.exists() {
                 durable::make_folder(folder)?;
-                hand_over(folder);
+                inherit_owner(folder);
                 durable::sync_folder(&folder.with_file_name("."))?;
             }
             File::open(folder)
         };
-        let turn = make(&above).and_then(|turn| anchor::cast(vault).map(|()| turn)).map_err(MountError::at(&above))?;
-        // No folder is removed while somebody is about to lock it.
-        if let Err(fs::TryLockError::WouldBlock) = turn.try_lock_shared() {
+        let parent_lock = make(&parent)
+            .and_then(|parent_lock| anchor::cast(vault).map(|()| parent_lock))
+            .map_err(MountError::at(&parent))?;
+        // The shared lock on the parent keeps `discard` from removing a folder that is about to be locked.
+        if let Err(fs::TryLockError::WouldBlock) = parent_lock.try_lock_shared() {
             return Err(StagingError::Busy(self.folder.clone()).into());
         }
         make(&self.folder).map_err(MountError::at(&self.folder))?;
@@ -213,37 +218,37 @@ impl Place {
 
     pub(super) fn listen(&self) -> Result<UnixListener, MountError> {
         let path = self.folder.join(SOCKET);
-        control::listen(&self.folder).inspect(|_| hand_over(&path)).map_err(MountError::at(&path))
+        control::listen(&self.folder).inspect(|_| inherit_owner(&path)).map_err(MountError::at(&path))
     }
 
-    /// Removes the folder with all its changes. The caller holds it.
+    /// Removes the folder with all its changes. `_held` proves that the caller holds its lock.
     pub async fn discard(&self, _held: Staging) -> Result<(), MountError> {
-        let turn = File::open(self.folder.with_file_name("")).map_err(MountError::at(&self.folder))?;
-        let deadline = Instant::now() + START_DEADLINE;
-        while let Err(error) = turn.try_lock() {
+        let parent_lock = File::open(self.folder.with_file_name("")).map_err(MountError::at(&self.folder))?;
+        let deadline = Instant::now() + STARTUP_TIMEOUT;
+        while let Err(error) = parent_lock.try_lock() {
             if !matches!(error, fs::TryLockError::WouldBlock) || Instant::now() > deadline {
                 return Err(MountError::Io(self.folder.clone(), error.into()));
             }
-            sleep(POLL).await;
+            sleep(LOCK_POLL_INTERVAL).await;
         }
         let discarded = self.folder.with_file_name(DISCARDED);
-        // A crash may have left one. If it stays, renaming says so.
+        // A crash may have left such a folder. If it cannot be removed, `rename` reports the error.
         let _ = fs::remove_dir_all(&discarded);
-        let moved = fs::rename(&self.folder, &discarded).and_then(|()| turn.sync_all());
+        let moved = fs::rename(&self.folder, &discarded).and_then(|()| parent_lock.sync_all());
         moved.and_then(|()| fs::remove_dir_all(&discarded)).map_err(MountError::at(&self.folder))
     }
 }
 
-fn label(folder: &Path) -> Option<(VaultId, PathBuf)> {
+fn read_label(folder: &Path) -> Option<(VaultId, PathBuf)> {
     let text = fs::read(folder.join(LABEL)).ok()?;
     let mut parts = text.splitn(2, |byte| *byte == b'\n');
     Some((str::from_utf8(parts.next()?).ok()?.parse().ok()?, OsStr::from_bytes(parts.next()?).into()))
 }
 
-/// Root may mount a user's vault. That user must be able to upload what is left.
-fn hand_over(made: &Path) {
-    if let Ok(around) = fs::metadata(made.with_file_name(".")) {
-        // This fails for all but root, and they need nothing.
-        let _ = lchown(made, Some(around.uid()), None);
+/// Gives a new file the owner of its folder. Root may mount a user's vault, who must be able to upload what is left.
+fn inherit_owner(path: &Path) {
+    if let Ok(parent) = fs::metadata(path.with_file_name(".")) {
+        // This fails for everyone but root, and nobody else needs it.
+        let _ = lchown(path, Some(parent.uid()), None);
     }
 }

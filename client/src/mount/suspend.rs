@@ -1,8 +1,8 @@
-//! Lets the computer suspend while programs wait in the mount.
+//! Lets the computer suspend while programs are blocked in calls on the mount.
 //!
-//! Linux freezes all processes first. It cannot freeze one that waits for a FUSE request, and it freezes the mount that
-//! would answer, so the suspend fails after 20 seconds. No answer makes the kernel repeat a request later. So while
-//! calls wait for long, the mount holds a delay lock of logind, and fails those calls when a suspend is about to begin.
+//! Before a suspend, Linux freezes all processes. It cannot freeze one that waits for a FUSE reply, but it does freeze
+//! the mount's process, so the suspend fails after 20 seconds. FUSE has no reply that means "try again later". So while
+//! calls are blocked, the mount holds a delay lock of logind, and fails those calls when a suspend is about to begin.
 
 use std::sync::{Arc, Weak};
 use std::thread;
@@ -16,23 +16,23 @@ use super::logind::{Logind, SleepDelay};
 /// A call that has waited for this long is unlikely to end within logind's delay, which is 5 seconds by default.
 const LONG_WAIT: Duration = Duration::from_secs(1);
 
-/// Interval between two questions to logind.
-const POLL: Duration = Duration::from_millis(200);
+/// The interval between two queries to logind.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The suspend may go on once no call has waited for this long. The kernel repeats a failed read-ahead at once.
-const QUIET: Duration = Duration::from_secs(1);
+/// The suspend may proceed once no call has waited for this long. The kernel retries a failed read-ahead immediately.
+const QUIET_PERIOD: Duration = Duration::from_secs(1);
 
-/// The watch ends once no call has waited for this long.
-const IDLE: Duration = Duration::from_secs(10);
+/// The watcher thread exits once no call has waited for this long.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
 struct WatchState {
-    /// When a call was last seen waiting. `None` while no thread watches.
+    /// When a call was last seen waiting. `None` while there is no watcher thread.
     last_wait: Option<Instant>,
     is_suspending: bool,
 }
 
-/// Watches for a suspend while calls wait. Otherwise it has no thread and holds no lock.
+/// Watches for a suspend while calls are waiting. At other times it has no thread and holds no lock.
 #[derive(Clone)]
 pub(super) struct SuspendWatch(Arc<Shared>);
 
@@ -46,7 +46,7 @@ impl SuspendWatch {
         Self(Arc::new(Shared { state: Mutex::default(), volume: Arc::downgrade(volume) }))
     }
 
-    /// Whether a call that has `waited` so long must fail now. Each waiting call asks several times in a second.
+    /// Whether a call that has `waited` this long must fail now. Each waiting call asks several times a second.
     pub(super) fn must_end(&self, waited: Duration) -> bool {
         let is_long = waited >= LONG_WAIT;
         let mut state = self.0.state.lock();
@@ -71,19 +71,19 @@ impl SuspendWatch {
             let answer = logind.as_mut().and_then(|logind| logind.is_preparing_for_sleep().ok());
             let is_suspending = answer == Some(true);
             let mut state = self.0.state.lock();
-            let quiet = state.last_wait.map_or(IDLE, |last| last.elapsed());
-            if quiet >= IDLE {
+            let quiet = state.last_wait.map_or(IDLE_TIMEOUT, |last| last.elapsed());
+            if quiet >= IDLE_TIMEOUT {
                 *state = WatchState::default();
                 return;
             }
             state.is_suspending = is_suspending;
             drop(state);
-            if is_suspending && quiet >= QUIET {
+            if is_suspending && quiet >= QUIET_PERIOD {
                 delay = None;
             } else if answer == Some(false) {
                 delay.get_or_insert_with(SleepDelay::take);
             }
-            thread::sleep(POLL);
+            thread::sleep(POLL_INTERVAL);
         }
     }
 }

@@ -1,4 +1,4 @@
-//! A volume's errors, attributes and times in the terms of FUSE.
+//! Converts the volume's errors, file attributes and times to and from the types of the FUSE library.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -7,10 +7,10 @@ use potluck_engine::vault::entry::Kind;
 use potluck_engine::volume::VolumeError;
 use potluck_engine::volume::view::{NewTime, Stat, nanoseconds};
 
-/// Preferred size of reads and writes, in bytes: the most that the kernel sends in one request.
+/// The preferred size of reads and writes in bytes: the most that the kernel sends in one request.
 const IO_SIZE: u32 = 1 << 20;
 
-/// Bytes in a block, as `stat` counts them.
+/// The unit of `st_blocks`, in bytes.
 const BLOCK: u64 = 512;
 
 pub(super) fn errno(error: VolumeError) -> Errno {
@@ -53,7 +53,7 @@ pub(super) fn attributes(stat: Stat) -> FileAttr {
         crtime: time(stat.mtime_ns),
         kind: file_type(stat.kind),
         perm: stat.mode as u16,
-        // For a folder, 1 tells `find` that its subfolders are not counted.
+        // For a folder, 1 tells `find` that the link count does not reflect the number of subfolders.
         nlink: stat.has_name.into(),
         uid: stat.uid,
         gid: stat.gid,

@@ -1,42 +1,42 @@
-//! Ends a request once the program that waits for it is to end, or the computer is to suspend.
+//! Cancels a waiting FUSE request when the calling program is being terminated, or the computer is about to suspend.
 //!
-//! The kernel holds even a killed program until its request is answered. It offers to say when a signal comes, but
-//! not which. So a request that must wait looks at the signals that are pending for its thread.
+//! The kernel blocks even a killed program until its request is answered. FUSE can report that a signal has arrived,
+//! but not which one. So a waiting request polls `/proc` for the signals that are pending for the calling thread.
 
 use std::time::{Duration, Instant};
 
 use fuser::{Errno, Request};
+use potluck_engine::volume::VolumeError;
 use rustix::process::Signal;
 
 use super::suspend::SuspendWatch;
 use super::translate::errno;
-use potluck_engine::volume::VolumeError;
 
-/// Interval between two looks.
-const LOOK: Duration = Duration::from_millis(200);
+/// The interval between two checks for signals.
+const SIGNAL_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The thread that has made a request.
 #[derive(Clone, Copy)]
 pub(super) struct Waiter {
-    /// 0 for the kernel itself, and for a thread that this process cannot see.
+    /// The thread's ID; 0 for the kernel itself, and for a thread in a PID namespace that this process cannot see.
     thread: u32,
-    /// A request to stop also counts if the program has a handler for it.
-    heeds_handled: bool,
+    /// A termination signal cancels the request even if the program has a handler for it.
+    cancels_on_handled: bool,
 }
 
 impl From<&Request> for Waiter {
     fn from(request: &Request) -> Self {
-        Self { thread: request.pid(), heeds_handled: true }
+        Self { thread: request.pid(), cancels_on_handled: true }
     }
 }
 
 impl Waiter {
-    /// A read may fill a mapped page, and its failure would then kill a program that meant to handle the signal.
+    /// A read may be filling a mapped page. Failing it would kill a program that intends to handle the signal.
     pub(super) fn of_read(request: &Request) -> Self {
-        Self { heeds_handled: false, ..request.into() }
+        Self { cancels_on_handled: false, ..request.into() }
     }
 
-    /// The result of the work, or `EINTR`, or `EIO` before a suspend. Work that is ready at once costs no look.
+    /// Runs `work`. Fails with `EINTR` after a termination signal, or with `EIO` before a suspend.
     pub(super) async fn unless_stopped<T>(
         self,
         suspend: &SuspendWatch,
@@ -45,7 +45,7 @@ impl Waiter {
         let stopped = async {
             let began = Instant::now();
             loop {
-                tokio::time::sleep(LOOK).await;
+                tokio::time::sleep(SIGNAL_POLL_INTERVAL).await;
                 let status = std::fs::read(format!("/proc/{}/status", self.thread)).unwrap_or_default();
                 if self.is_stopped(&String::from_utf8_lossy(&status)) {
                     return Err(Errno::EINTR);
@@ -63,18 +63,18 @@ impl Waiter {
         }
     }
 
-    /// Timers and ended children do not count: few programs expect `EINTR` from a file.
+    /// Whether a termination signal is pending. Other signals do not count, as few programs expect `EINTR` from a file.
     fn is_stopped(self, status: &str) -> bool {
         let mask = |name| signals(status, name);
         let bit = |signal: Signal| 1 << (signal.as_raw() - 1);
         let stops: u64 = [Signal::INT, Signal::QUIT, Signal::KILL, Signal::TERM].map(bit).iter().sum();
-        let handled = if self.heeds_handled { 0 } else { mask("SigCgt:") };
+        let handled = if self.cancels_on_handled { 0 } else { mask("SigCgt:") };
         // The kernel turns other fatal signals into SIGKILL, for each thread.
         (mask("SigPnd:") | mask("ShdPnd:")) & !mask("SigBlk:") & !handled & stops != 0
     }
 }
 
-/// A set of signals from a status file of /proc. The lowest bit is signal 1.
+/// Parses a signal mask from a `status` file in `/proc`. The lowest bit is signal 1.
 fn signals(status: &str, name: &str) -> u64 {
     let mask = status.lines().find_map(|line| line.strip_prefix(name));
     mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).unwrap_or(0)
@@ -86,7 +86,9 @@ mod tests {
 
     #[test]
     fn only_a_signal_to_stop_ends_a_wait() {
-        let stops = |status| [true, false].map(|heeds_handled| Waiter { thread: 1, heeds_handled }.is_stopped(status));
+        let stops = |status| {
+            [true, false].map(|cancels_on_handled| Waiter { thread: 1, cancels_on_handled }.is_stopped(status))
+        };
         assert_eq!(stops("SigPnd:\t0000000000000100\n"), [true, true], "SIGKILL");
         assert_eq!(stops("ShdPnd:\t0000000000000002\nSigCgt:\t0000000000000002\n"), [true, false], "a handled Ctrl-C");
         assert_eq!(stops("ShdPnd:\t0000000000004000\nSigBlk:\t0000000000004000\n"), [false, false], "blocked");

@@ -1,7 +1,8 @@
-//! Finds a file's last close in the kernel's order of requests.
+//! Detects the close by a file's last writer, in the order in which the kernel issued the requests. The volume
+//! publishes a new or truncated file at that point.
 //!
-//! The kernel sends a close in the background, and two threads serve requests. So a program that closes a file and
-//! opens it again can have its open served first, and the volume would never see the file without a writer.
+//! The kernel sends a close in the background, and two threads serve requests. So if a program closes a file and opens
+//! it again, the open may be served first, and the volume would never see the file without a writer.
 
 use std::collections::HashMap;
 
@@ -29,7 +30,8 @@ impl OpenWriters {
         self.0.lock().entry(ino).and_modify(|writers| writers.last_truncation = Some(request));
     }
 
-    /// Calls `finish` if this was the last writer at the time of the request, and no later one has begun a new version.
+    /// Calls `finish` if this was the last writer at the time of `request`, and no later request has truncated the
+    /// file.
     pub(super) fn closed(&self, ino: u64, handle: FileHandle, request: RequestId, finish: impl FnOnce()) {
         let mut files = self.0.lock();
         let Some(writers) = files.get_mut(&ino) else { return };

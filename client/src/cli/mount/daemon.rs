@@ -1,7 +1,7 @@
-//! `--daemon`: runs the same command line again as a process that outlives this one.
+//! `potluck mount --daemon`: runs the same command line again, as a background process that outlives this one.
 //!
-//! The starter asks for the passphrase and sends it through a pipe. It shows the daemon's messages until the folder is
-//! mounted. From then on the daemon writes them to a log in the vault's folder.
+//! The parent asks for the passphrase and sends it through a pipe. It shows the daemon's messages until the folder is
+//! mounted. From then on, the daemon writes them to `mount.log` in the vault's local folder.
 
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, Read, Write};
@@ -23,16 +23,16 @@ use crate::cli::os;
 use crate::cli::terminal::passphrase;
 use crate::mount::Mountpoint;
 
-/// The environment variable that tells a process that it is the daemon.
+/// The environment variable that marks a process as the daemon.
 const VARIABLE: &str = "POTLUCK_IS_DAEMON";
 
-/// The daemon's last line to its starter begins with this byte, which no message has.
+/// The daemon's last line to its parent begins with this byte, which no message contains.
 const READY: u8 = 0;
 
-/// Bytes after which the log starts anew. One older log is kept.
+/// The size in bytes at which the log is rotated. One older log is kept.
 const LOG_LIMIT: u64 = 1 << 20;
 
-/// The facts about a new mount.
+/// The facts about a new mount, for the success message.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Ready {
     pub(super) files: u64,
@@ -42,11 +42,12 @@ pub(super) struct Ready {
     pub(super) log: Option<String>,
 }
 
+/// Whether this process is the daemon.
 pub(super) fn is_this() -> bool {
     std::env::var_os(VARIABLE).is_some_and(|value| !value.is_empty())
 }
 
-/// Whether the words take the place of the passphrase, also in the pipe.
+/// Whether the recovery phrase is needed instead of the passphrase. It is then sent through the same pipe.
 fn needs_words(context: &Context<'_>) -> anyhow::Result<bool> {
     Ok(!context.options.sources.is_empty() && Folders::of(context)?.vault_here(context).is_none())
 }
@@ -67,7 +68,7 @@ pub(super) fn start(
     command.env_remove("RUST_LOG").stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());
     let mut daemon = command.spawn().context("cannot start the process for the mount")?;
     if let (Some(mut input), Some(passphrase)) = (daemon.stdin.take(), passphrase) {
-        // A daemon that has ended says why.
+        // If the daemon has already exited, its messages explain why.
         let _ = input.write_all(passphrase.as_bytes());
     }
     for line in daemon.stderr.take().into_iter().flat_map(|messages| BufReader::new(messages).split(b'\n')) {
@@ -81,13 +82,17 @@ pub(super) fn start(
     code.with_context(|| format!("the process for the mount has ended early ({end})"))
 }
 
-/// Opens the vault in the daemon. The daemon leaves its working folder, so that it keeps no disk busy.
+/// Opens the vault in the daemon. The daemon changes its working directory to `/`, so that it keeps no disk busy.
 pub(super) async fn settle<'a>(context: Context<'a>, path: &Path) -> anyhow::Result<(Context<'a>, PathBuf, Opened)> {
     let has_words = needs_words(&context)?;
     let home = if has_words { std::path::absolute(context.home.path()) } else { context.home.path().canonicalize() };
     let mut context = Context { home: Home::at(home?), ..context };
-    context.options.sources =
-        context.options.sources.iter().map(|it| crate::system::copies::real_path(it)).collect::<io::Result<_>>()?;
+    context.options.sources = context
+        .options
+        .sources
+        .iter()
+        .map(|source| crate::system::copies::real_path(source))
+        .collect::<io::Result<_>>()?;
     let path = Mountpoint::named(path)?.path().into();
     std::env::set_current_dir("/")?;
     let mut passphrase = Zeroizing::new(String::with_capacity(passphrase::LIMIT));
@@ -100,20 +105,20 @@ pub(super) async fn settle<'a>(context: Context<'a>, path: &Path) -> anyhow::Res
     Ok((context, path, opened))
 }
 
-/// Leaves the terminal and lets the starter end. Until now, Ctrl-C has reached both.
+/// Detaches from the terminal and lets the parent exit. Until now, Ctrl-C has reached both processes.
 pub(super) fn detach(vault: &VaultFolder, mountpoint: &Path, ready: &Ready) -> Log {
     os::leave_terminal();
     let log = Log { path: vault.path().join("mount.log"), mountpoint: human::path(mountpoint) };
     log.write(&format!("mounted by process {}", ready.pid));
-    let of_panics = log.clone();
-    std::panic::set_hook(Box::new(move |panic| of_panics.write(&panic.to_string())));
+    let panic_log = log.clone();
+    std::panic::set_hook(Box::new(move |panic| panic_log.write(&panic.to_string())));
     let ready = serde_json::json!(Ready { log: Some(log.path.display().to_string()), ..*ready });
-    // The mount is of use even if its starter is gone.
+    // The mount is useful even if the parent is gone.
     let _ = writeln!(io::stderr(), "{}{ready}", char::from(READY));
     log
 }
 
-/// The messages of all daemons of a vault.
+/// The log file that all daemons of a vault share.
 #[derive(Clone)]
 pub(super) struct Log {
     path: PathBuf,
@@ -130,7 +135,7 @@ impl Log {
             durable::open(&self.path)?;
             File::options().append(true).open(&self.path)?.write_all(line.as_bytes())
         };
-        // There is nobody left to tell. `--status` still shows a failed upload.
+        // There is nowhere left to report a failure. `--status` still shows a failed upload.
         let _ = append();
     }
 }

@@ -1,6 +1,6 @@
-//! `potluck mount --flush` and `potluck umount`. Both succeed only when the cluster has every change.
+//! `potluck mount --flush` and `potluck umount`. Both succeed only once every staged change is committed.
 //!
-//! A running mount does the upload itself. The vault is opened here only for what an ended mount has left.
+//! A running mount does the upload itself. The vault is only opened here for changes that a mount has left behind.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -9,23 +9,26 @@ use anyhow::Context as _;
 use clap::Args;
 use potluck_engine::local::home::VaultFolder;
 use potluck_engine::session::{Session, SessionError};
+use potluck_engine::volume::staging::Scope;
 use potluck_engine::{ExitCode, human};
 use serde::Serialize;
 use serde_json::json;
 
-use super::teller::Teller;
+use super::reporter::Teller;
 use super::{moved, staged, start};
 use crate::cli::context::Context;
-use crate::cli::failure::{self, Failure, Missing};
+use crate::cli::failure;
+use crate::cli::failure::{Failure, Missing};
 use crate::cli::options::Options;
-use crate::mount::{self, Claim, MountError, Mountpoint, News, Occupant, Place, Request, amount};
+use crate::mount;
+use crate::mount::{Claim, MountError, Mountpoint, News, Occupant, Place, Request, amount};
 
-/// How long `umount` waits for the mount's process to exit, and how often it looks.
-const EXIT_DEADLINE: Duration = Duration::from_secs(5);
-const POLL: Duration = Duration::from_millis(5);
+/// How long `umount` waits for the mount's process to exit, and how often it checks.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
+const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// How long an upload that has given way leaves the staging folder alone.
-const HANDOVER: Duration = Duration::from_secs(1);
+/// How long an upload that has yielded to a new mount waits for that mount to take the lock.
+const HANDOVER_DELAY: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Args)]
 #[command(
@@ -49,8 +52,8 @@ struct FlushReport {
     held_back: Vec<String>,
 }
 
-/// How the uploads of several staging folders have ended.
-struct Uploaded {
+/// The combined result of uploading several staging folders.
+struct UploadSummary {
     /// The worst exit code.
     code: ExitCode,
     open_files: Vec<String>,
@@ -62,9 +65,9 @@ pub(super) async fn flush(context: &Context<'_>, path: Option<&Path>, accept_los
         None => staged::all(context)?,
     };
     let request = if accept_loss { Request::AcceptLoss } else { Request::Flush };
-    let Uploaded { code, open_files } = upload_each(context, &places, request).await;
+    let UploadSummary { code, open_files } = upload_each(context, &places, request).await;
     if let Some(path) = path {
-        holds_no_local_files(path).await?;
+        check_no_local_files(path).await?;
     }
     if code != ExitCode::Success {
         return Ok(code);
@@ -97,7 +100,7 @@ pub(crate) async fn umount(context: &Context<'_>, args: Umount) -> anyhow::Resul
     if let Some(Occupant::Dead { .. }) = mountpoint.occupant().await {
         mountpoint.unmount(true).await?;
     }
-    holds_no_local_files(&args.mountpoint).await?;
+    check_no_local_files(&args.mountpoint).await?;
     if code == ExitCode::Success && context.screen.json {
         context.screen.object(&json!({ "unmounted": args.mountpoint.to_string_lossy() }))?;
     } else if code == ExitCode::Success {
@@ -108,8 +111,8 @@ pub(crate) async fn umount(context: &Context<'_>, args: Umount) -> anyhow::Resul
     Ok(code)
 }
 
-/// Fails if files were copied into a mountpoint while nothing was mounted. A script may remove their originals next.
-async fn holds_no_local_files(path: &Path) -> anyhow::Result<()> {
+/// Fails if files were copied into a mountpoint while nothing was mounted. A script might delete the originals next.
+async fn check_no_local_files(path: &Path) -> anyhow::Result<()> {
     let is_bare = Mountpoint::named(path)?.occupant().await.is_none();
     if is_bare && std::fs::read_dir(path).is_ok_and(|mut names| names.next().is_some()) {
         let path = human::path(path);
@@ -118,9 +121,9 @@ async fn holds_no_local_files(path: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// One failure stops no other upload.
-async fn upload_each(context: &Context<'_>, places: &[(VaultFolder, Place)], request: Request) -> Uploaded {
-    let mut all = Uploaded { code: ExitCode::Success, open_files: Vec::new() };
+/// Uploads each staging folder. A failure does not stop the others.
+async fn upload_each(context: &Context<'_>, places: &[(VaultFolder, Place)], request: Request) -> UploadSummary {
+    let mut all = UploadSummary { code: ExitCode::Success, open_files: Vec::new() };
     for of_vault in places.chunk_by(|left, right| left.0 == right.0) {
         let mut session = None;
         for (vault, place) in of_vault {
@@ -140,7 +143,7 @@ async fn upload_each(context: &Context<'_>, places: &[(VaultFolder, Place)], req
     all
 }
 
-/// Has the cluster take the changes of one staging folder. It opens the `session` once that is needed.
+/// Uploads the changes of one staging folder. It opens `session` only if that is needed.
 ///
 /// Returns the files that a running mount holds back because they are still open.
 pub(super) async fn upload(
@@ -149,50 +152,48 @@ pub(super) async fn upload(
     place: &Place,
     request: Request,
 ) -> anyhow::Result<Vec<String>> {
-    let mut teller = Teller::new(context.screen, place.mountpoint());
+    let mut reporter = Teller::new(context.screen, place.mountpoint());
     if request == Request::Unmount {
         let serving = place.ask(Request::Status, |_| {}).await?.filter(|report| report.mounted.is_some());
-        // Only this call unmounts: a later holder of the folder may be a new mount.
-        let mut stays = false;
+        // Only this one request asks to unmount, because a later holder of the folder may be a new mount.
+        let mut is_still_mounted = false;
         let asked = place.ask(request, |report| {
-            stays = report.mounted.is_some();
-            teller.progress(&report.waiting);
+            is_still_mounted = report.mounted.is_some();
+            reporter.progress(&report.waiting);
         });
         let asked = asked.await;
-        if let Some(pid) = serving.and_then(|report| report.pid).filter(|_| !stays) {
-            exit_of(pid).await;
+        if !is_still_mounted && let Some(pid) = serving.and_then(|report| report.pid) {
+            wait_for_exit(pid).await;
         }
         if asked?.is_some() {
             return Ok(Vec::new());
         }
     }
+
     let flush = if request == Request::Unmount { Request::Flush } else { request };
     loop {
-        let claim = place.claim(flush, |report| teller.progress(&report.waiting)).await?;
+        let claim = place.claim(flush, |report| reporter.progress(&report.waiting)).await?;
         let staging = match claim {
             Claim::Held(staging) => staging,
             Claim::Answered(report) => return Ok(report.waiting.open_files),
         };
         let waiting = staging.waiting();
         if session.is_none() || waiting.changes == 0 {
-            teller.tell(News::Torn(place.clone(), staging.torn()));
+            reporter.tell(News::Torn(place.clone(), staging.torn()));
         }
         match session {
             _ if waiting.changes == 0 => return Ok(Vec::new()),
             Some(session) => {
-                let tell = |news| teller.tell(news);
-                let done = match flush {
-                    Request::AcceptLoss => mount::upload_accepting_loss(session, place, *staging, tell).await,
-                    _ => mount::upload(session, place, *staging, tell).await,
-                };
-                match done {
-                    // The new mount gets time to take the lock, and is asked next.
-                    Err(MountError::Yielded) => tokio::time::sleep(HANDOVER).await,
+                let tell = |news| reporter.tell(news);
+                let scope = if flush == Request::AcceptLoss { Scope::AcceptLoss } else { Scope::All };
+                match mount::upload(session, place, *staging, scope, tell).await {
+                    // Give the new mount time to take the lock, and then send it the request.
+                    Err(MountError::Yielded) => tokio::time::sleep(HANDOVER_DELAY).await,
                     done => return Ok(done.map(|()| Vec::new())?),
                 }
             }
             None => {
-                // The folder is not locked while a person types.
+                // Release the lock while the user types the passphrase.
                 drop(staging);
                 let left =
                     || format!("this machine keeps {} made in {}", amount(&waiting), human::path(place.mountpoint()));
@@ -211,10 +212,10 @@ pub(super) async fn upload(
     }
 }
 
-/// Waits until a process has closed its files. A script may unmount the disk of the staging folder next.
-async fn exit_of(pid: u32) {
+/// Waits until a process has exited and closed its files. A script may unmount the staging folder's disk next.
+async fn wait_for_exit(pid: u32) {
     let begun = Instant::now();
-    while std::fs::read_link(format!("/proc/{pid}/cwd")).is_ok() && begun.elapsed() < EXIT_DEADLINE {
-        tokio::time::sleep(POLL).await;
+    while std::fs::read_link(format!("/proc/{pid}/cwd")).is_ok() && begun.elapsed() < EXIT_TIMEOUT {
+        tokio::time::sleep(EXIT_POLL_INTERVAL).await;
     }
 }

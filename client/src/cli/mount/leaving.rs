@@ -1,4 +1,5 @@
-//! Keeps a computer from leaving while it has the only copy of changes that were made in a mount.
+//! The step of `potluck leave` that deals with mounts. A computer must not leave the cluster while it has the only copy
+//! of changes that were made in a mount.
 
 use anyhow::Context as _;
 use potluck_engine::human;
@@ -10,7 +11,7 @@ use crate::cli::context::Context;
 use crate::mount::{Place, Request};
 use crate::operations::leave::{MountOutcome, StagedChanges};
 
-/// Succeeds only if the vault has no writable mount, and the cluster has all changes that are to be kept.
+/// Uploads the staged changes if `changes` asks for that. Fails if that fails, or if a writable mount is running.
 pub(crate) async fn settle(
     context: &Context<'_>,
     vault: &VaultFolder,
@@ -18,7 +19,7 @@ pub(crate) async fn settle(
 ) -> anyhow::Result<MountOutcome> {
     let places = Place::all(vault)?;
     for place in &places {
-        // Programs could go on writing there after the upload.
+        // Programs could continue to write to a running mount after the upload.
         let report = place.ask(Request::Status, |_| {}).await?;
         if let Some(mounted) = report.and_then(|report| report.mounted) {
             let path = human::path(mounted.as_ref());

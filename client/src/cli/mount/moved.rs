@@ -1,4 +1,5 @@
-//! Uploads the changes that were staged for a vault which another computer has moved to new words.
+//! Rescues staged changes after `potluck vault move` on another computer has replaced their vault by a new one with a
+//! new recovery phrase. The changes are committed to the new vault instead.
 
 use anyhow::Context as _;
 use potluck_engine::human;
@@ -6,18 +7,19 @@ use potluck_engine::local::home::VaultFolder;
 use potluck_engine::session::Session;
 use potluck_engine::tasks::moving::predecessors;
 
+use super::reporter::Teller;
 use super::start::open_folder;
-use super::teller::Teller;
 use crate::cli::context::Context;
 use crate::cli::failure;
 use crate::mount::{self, Place, Request, amount};
 
-/// Opens the vault on this computer into which the `old` one has been moved, if this computer may write to it.
+/// Opens the vault that has replaced `old`, if it is set up on this computer and is writable.
 pub(super) async fn successor(context: &Context<'_>, old: &Session) -> Option<Session> {
     for name in context.home.vaults().ok()?.into_iter().filter(|name| name != old.folder().name()) {
         let Ok(folder) = context.home.vault(&name) else { continue };
         let Ok((new, cut_off)) = open_folder(context, &folder).await else { continue };
-        if cut_off.is_none() && replaced_folders(context, &new).await.iter().any(|it| it.name() == old.folder().name())
+        if cut_off.is_none()
+            && replaced_folders(context, &new).await.iter().any(|folder| folder.name() == old.folder().name())
         {
             return Some(new);
         }
@@ -26,7 +28,7 @@ pub(super) async fn successor(context: &Context<'_>, old: &Session) -> Option<Se
     None
 }
 
-/// The folders of the vaults that have been moved into this one.
+/// Returns the local folders of the vaults that have been moved into `new`.
 async fn replaced_folders(context: &Context<'_>, new: &Session) -> Vec<VaultFolder> {
     let names = context.home.vaults().unwrap_or_default();
     if names.len() < 2 || new.may_change().is_err() {
@@ -53,8 +55,8 @@ pub(super) async fn take_over(
         return Ok(());
     }
     let what = format!("{} made in {path}", amount(&waiting));
-    let mut teller = Teller::new(context.screen, place.mountpoint());
-    let taken = mount::upload_to_successor(old, new, place, staging, request, |news| teller.tell(news));
+    let mut reporter = Teller::new(context.screen, place.mountpoint());
+    let taken = mount::upload_to_successor(old, new, place, staging, request, |news| reporter.tell(news));
     Box::pin(taken).await.with_context(|| format!("this machine keeps {what}"))?;
     let old_name = old.folder().name();
     let new_name = new.folder().name();
@@ -62,7 +64,7 @@ pub(super) async fn take_over(
     Ok(())
 }
 
-/// Takes over what mounts have left in the vaults that a newly joined one replaces. It only warns of failures.
+/// Takes over the staged changes of all vaults that a newly joined vault replaces. Failures are only warnings.
 pub(super) async fn take_over_all(context: &Context<'_>, new: &Session) {
     for folder in replaced_folders(context, new).await {
         if let Err(error) = Box::pin(take_over_vault(context, &folder, new)).await {
@@ -82,7 +84,7 @@ async fn take_over_vault(context: &Context<'_>, folder: &VaultFolder, new: &Sess
             places.push(place);
         }
     }
-    // Opening the old vault may ask for its passphrase.
+    // Do not open the old vault needlessly, as that may ask for its passphrase.
     if places.is_empty() {
         return Ok(());
     }

@@ -1,4 +1,4 @@
-//! How a vault is mounted: the flags, and the same as a list from fstab.
+//! Parses the options of `potluck mount`, given either as flags or as an fstab-style list (`-o ro,uid=1000`).
 
 use std::time::Duration;
 
@@ -14,12 +14,12 @@ use crate::mount::{Flags, Settings, Shows};
 /// A smaller staging folder would hold only a few of the kernel's largest writes.
 const CACHE_SIZE_MIN: ByteSize = ByteSize(16_000_000);
 
-/// Each refresh asks several nodes. A mount that rests for longer than a day may show data that a prune has freed.
+/// The range of `--refresh`. Each refresh queries several nodes, and after a day a prune may have freed shown data.
 const REFRESH_MIN: Span = Span(Duration::from_millis(100));
 const REFRESH_MAX: Span = Span(Duration::from_secs(86_400));
 
-/// Options that are meant for mount(8) or systemd, or that hold for every mount anyway.
-const PASSED_OVER: &str = "defaults auto noauto user users nouser owner group nofail _netdev comment nosuid nodev \
+/// Options that are ignored, because they are meant for mount(8) or systemd, or apply to every mount anyway.
+const IGNORED_OPTIONS: &str = "defaults auto noauto user users nouser owner group nofail _netdev comment nosuid nodev \
                            noatime nodiratime relatime async default_permissions";
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Args)]
@@ -90,7 +90,8 @@ impl Listed {
                 "noexec" | "exec" => no_exec = item == "noexec",
                 "suid" | "dev" => return Err(wrong("a vault is always mounted with nosuid and nodev")),
                 "json" | "quiet" => return Err(unknown()),
-                _ if PASSED_OVER.split(' ').any(|known| known == name) || name.to_lowercase().starts_with("x-") => {}
+                _ if IGNORED_OPTIONS.split(' ').any(|known| known == name) || name.to_lowercase().starts_with("x-") => {
+                }
                 _ => {
                     flags.push(format!("--{}{value}", name.replace('_', "-")));
                     Self::try_parse_from(&flags).map_err(|error| match error.kind() {
@@ -108,7 +109,7 @@ impl Listed {
 }
 
 impl MountOptions {
-    /// Adds the lists of `-o`. A flag wins over a list, and a later item over an earlier one.
+    /// Merges in the lists of `-o`. A flag overrides a list, and a later item overrides an earlier one.
     pub(super) fn with_list(self, lists: &[String], options: &Options) -> Result<(Self, Options), Usage> {
         let Listed { mounting: listed, options: listed_options } = Listed::read(lists)?;
         let mounting = Self {
@@ -139,7 +140,7 @@ impl MountOptions {
     }
 
     pub(super) fn settings(&self) -> Settings {
-        let usual = Settings::default();
+        let defaults = Settings::default();
         Settings {
             shows: match self.which.snapshot {
                 Some(_) => Shows::Snapshot,
@@ -148,12 +149,12 @@ impl MountOptions {
                 None => Shows::Files,
             },
             sync_cluster: self.sync == Some(Durability::Cluster),
-            refresh: self.refresh.unwrap_or(usual.refresh),
-            staging_limit: self.cache_size.unwrap_or(usual.staging_limit),
+            refresh: self.refresh.unwrap_or(defaults.refresh),
+            staging_limit: self.cache_size.unwrap_or(defaults.staging_limit),
             uid: self.uid,
             gid: self.gid,
             umask: self.umask,
-            ..usual
+            ..defaults
         }
     }
 
@@ -164,7 +165,7 @@ impl MountOptions {
 }
 
 fn id(text: &str) -> Result<u32, &'static str> {
-    // The kernel takes the highest number for "nobody".
+    // The kernel reserves the highest number for "no user".
     text.trim().parse().ok().filter(|id| *id != u32::MAX).ok_or("give the number that 'id NAME' shows")
 }
 

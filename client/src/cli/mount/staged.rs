@@ -1,4 +1,5 @@
-//! Finds the changes that mounts have staged on this machine, for `mount --status` and for other commands.
+//! Reports the changes that mounts have *staged* on this computer and not yet uploaded. It implements `potluck mount
+//! --status`, and the warnings about such changes in `status`, `join` and other commands.
 
 use std::path::Path;
 use std::time::Duration;
@@ -9,16 +10,16 @@ use potluck_engine::session::{Session, SessionError};
 use potluck_engine::{ExitCode, human};
 use serde_json::json;
 
-use super::teller::Teller;
+use super::reporter::Teller;
 use crate::cli::context::Context;
 use crate::cli::failure::Missing;
 use crate::cli::terminal::screen::Screen;
 use crate::mount::{MountError, Mountpoint, News, Occupant, Place, Report, Request, Staging, amount};
 
-/// How long a command waits for a staging folder that is not its subject.
-const GLANCE: Duration = Duration::from_secs(5);
+/// How long a command such as `potluck status` waits for a mount to answer.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The staging folders of the named vault, or of all vaults.
+/// Lists the staging folders of the vault that `--vault` names, or else of all vaults.
 pub(super) fn all(context: &Context<'_>) -> anyhow::Result<Vec<(VaultFolder, Place)>> {
     let mut names = context.home.vaults().map_err(SessionError::from)?;
     if context.vault.is_some() || names.is_empty() {
@@ -32,8 +33,8 @@ pub(super) fn all(context: &Context<'_>) -> anyhow::Result<Vec<(VaultFolder, Pla
     Ok(places)
 }
 
-/// The staging folders of one mountpoint. It is an error if the folder of a writable mount is not among them, because
-/// nothing could be said about its changes.
+/// Lists the staging folders of one mountpoint. Fails if a writable mount is there but its folder is not found,
+/// because nothing could then be said about its changes.
 pub(super) async fn at(context: &Context<'_>, mountpoint: &Mountpoint) -> anyhow::Result<Vec<(VaultFolder, Place)>> {
     let path = mountpoint.path();
     let (mut places, others): (Vec<_>, Vec<_>) =
@@ -57,7 +58,7 @@ pub(super) async fn at(context: &Context<'_>, mountpoint: &Mountpoint) -> anyhow
         }
     }
     let shown = human::path(path);
-    // The mount may have ended since the first look.
+    // The mount may have ended since the first check.
     match (mountpoint.occupant().await, places.is_empty()) {
         (Some(Occupant::Writable), _) | (Some(Occupant::Dead { read_only: false }), true) => Err(Missing(format!(
             "the mount at {shown} is not known in {}: give the --home and --vault that it was mounted with",
@@ -78,7 +79,7 @@ pub(super) async fn status(context: &Context<'_>, path: Option<&Path>) -> anyhow
     let mut code = ExitCode::Success;
     let mut any = false;
     for (vault, place) in &places {
-        match look(context.screen, place).await {
+        match inspect_staging(context.screen, place).await {
             Ok(report) if report.pid.is_none() && report.waiting.changes == 0 => continue,
             Ok(report) => show(context, place.mountpoint(), Some((vault, place)), &report)?,
             Err(error) => {
@@ -99,6 +100,7 @@ pub(super) async fn status(context: &Context<'_>, path: Option<&Path>) -> anyhow
     Ok(code)
 }
 
+/// Prints the state of one mount, and its pending changes.
 fn show(
     context: &Context<'_>,
     path: &Path,
@@ -128,7 +130,7 @@ fn show(
         let why = offline.as_ref().map(|why| format!(". It has no cluster: {}", human::name(why.as_bytes())));
         return screen.line(format!("{}: {state}; nothing waits{}", human::path(path), why.unwrap_or_default()));
     }
-    screen.line(format!("{}: {state}; the cluster lacks {}", human::path(path), words(report)))?;
+    screen.line(format!("{}: {state}; the cluster lacks {}", human::path(path), describe_pending(report)))?;
     for change in &waiting.paths {
         let size = if change.removed { "removed".into() } else { human::size(change.bytes) };
         let note = if waiting.open_files.contains(&change.path) { " (still open)" } else { "" };
@@ -140,8 +142,8 @@ fn show(
     }
 }
 
-/// How much waits, since when, and why.
-fn words(Report { pid, waiting, .. }: &Report) -> String {
+/// Describes how much is pending, since when, and why.
+fn describe_pending(Report { pid, waiting, .. }: &Report) -> String {
     let why = match (&waiting.why, pid) {
         (_, None) => "The mount has ended: mount it again, or run 'potluck mount --flush'".into(),
         (Some(why), _) => format!("The upload has failed, and is tried again: {}", human::name(why.as_bytes())),
@@ -157,13 +159,13 @@ fn words(Report { pid, waiting, .. }: &Report) -> String {
     format!("{}{since}. {why}", amount(waiting))
 }
 
-/// One line for each mount whose changes the cluster lacks, or may lack, and whether they are stuck: their upload has
+/// Returns a line for each mount that has or may have pending changes, and whether they are stuck: their upload has
 /// failed, their mount has ended, or they cannot be listed.
 pub(crate) async fn waits(screen: &Screen, vault: &VaultFolder) -> Vec<(String, bool)> {
     let line = async |place: Place| {
-        let (what, is_stuck) = match tokio::time::timeout(GLANCE, look(screen, &place)).await {
+        let (what, is_stuck) = match tokio::time::timeout(REPORT_TIMEOUT, inspect_staging(screen, &place)).await {
             Ok(Ok(report)) if report.waiting.changes == 0 => return None,
-            Ok(Ok(report)) => (words(&report), report.pid.is_none() || report.waiting.why.is_some()),
+            Ok(Ok(report)) => (describe_pending(&report), report.pid.is_none() || report.waiting.why.is_some()),
             Ok(Err(error)) => (error.to_string(), true),
             Err(_) => ("changes may wait: ask 'potluck mount --status'".into(), false),
         };
@@ -175,27 +177,27 @@ pub(crate) async fn waits(screen: &Screen, vault: &VaultFolder) -> Vec<(String, 
     }
 }
 
-/// Whether an ended mount has left changes, or may have.
+/// Whether a mount that has ended has left changes, or may have.
 pub(crate) async fn has_leftovers(screen: &Screen, vault: &VaultFolder) -> bool {
     let Ok(places) = Place::all(vault) else { return true };
     join_all(places.iter().map(|place| is_left_over(screen, place))).await.contains(&true)
 }
 
 async fn is_left_over(screen: &Screen, place: &Place) -> bool {
-    !look(screen, place).await.is_ok_and(|report| report.pid.is_some() || report.waiting.changes == 0)
+    !inspect_staging(screen, place).await.is_ok_and(|report| report.pid.is_some() || report.waiting.changes == 0)
 }
 
-/// Only the first look after a crash finds what the crash has cut off, so each look tells of it.
-async fn look(screen: &Screen, place: &Place) -> Result<Report, MountError> {
+/// Returns a folder's report, and warns of an incomplete journal. Only the first opening after a crash detects that.
+async fn inspect_staging(screen: &Screen, place: &Place) -> Result<Report, MountError> {
     let tell = |report: &Report| Teller::new(screen, place.mountpoint()).tell(News::Torn(place.clone(), report.torn));
     place.report().await.inspect(tell)
 }
 
-/// Says what becomes of the mounts of a device whose folder a new one has taken over.
+/// Warns about running mounts and staged changes after the device in this local folder has got a new key.
 pub(crate) async fn tell_of_inherited(screen: &Screen, vault: &VaultFolder) {
     for place in Place::all(vault).unwrap_or_default() {
         let path = human::path(place.mountpoint());
-        match look(screen, &place).await {
+        match inspect_staging(screen, &place).await {
             Ok(Report { pid: Some(_), .. }) => screen.warn(format!(
                 "the mount at {path} still has the old key: unmount it and mount it again. Its changes are kept"
             )),
@@ -209,11 +211,11 @@ pub(crate) async fn tell_of_inherited(screen: &Screen, vault: &VaultFolder) {
     }
 }
 
-/// Looks after the staged changes in the other folders, when a vault has just been joined or recovered. It uploads
-/// those of a vault that was moved into this one. It warns of those of this vault, as the user may soon remove them.
+/// Handles the staged changes in other vaults' folders, after a vault has been joined or recovered. It uploads those of
+/// a vault that was moved into this one. It warns of those for this same vault, as the user may soon delete them.
 pub(crate) async fn rescue_stranded(context: &Context<'_>, session: &Session) {
     Box::pin(super::moved::take_over_all(context, session)).await;
-    // A damaged folder may not count as a vault any more.
+    // List the directory itself, because a damaged folder may no longer count as a vault.
     let entries = std::fs::read_dir(context.home.path()).into_iter().flatten().flatten();
     let others = entries.filter_map(|entry| context.home.vault(entry.file_name().to_str()?).ok());
     let places = others.filter(|other| other != session.folder()).filter_map(|other| Place::all(&other).ok()).flatten();
@@ -233,7 +235,7 @@ pub(crate) async fn rescue_stranded(context: &Context<'_>, session: &Session) {
 pub(crate) struct Doomed(Vec<(Place, Staging)>);
 
 impl Doomed {
-    /// Warns of the changes in them.
+    /// Locks the stagings, and warns of the changes in them.
     pub(crate) async fn take(screen: &Screen, session: &Session) -> anyhow::Result<Self> {
         let staged = Place::take_all(session).await?;
         for (place, staging) in &staged {
@@ -246,6 +248,7 @@ impl Doomed {
         Ok(Self(staged))
     }
 
+    /// Removes the staging folders with all their changes.
     pub(crate) async fn discard(self) -> anyhow::Result<()> {
         for (place, staging) in self.0 {
             place.discard(staging).await?;

@@ -1,4 +1,5 @@
-//! Opens the vault for a mount, and finds the state to show: the cluster's, or this machine's last one.
+//! Opens the vault for a mount, and selects the state to show: the newest one from the cluster or, when offline, the
+//! last one that is cached on this computer.
 
 use std::path::Path;
 use std::time::Duration;
@@ -14,13 +15,13 @@ use crate::cli::context::Context;
 use crate::cli::options::{Options, Which};
 use crate::mount::{Mountpoint, Place, Settings, Shows, new_conflicts, note_conflicts};
 
-/// How long a mount that has the cluster looks for the conflict copies that were made while it was not running.
-const LOOKING_BACK: Duration = Duration::from_secs(3);
+/// How long a starting mount searches for conflict copies that were made while it was not running.
+const CONFLICT_SEARCH_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// A session, and why it has no cluster.
+/// A session, and the reason if it cannot reach the cluster.
 pub(super) type Opened = (Session, Option<SessionError>);
 
-/// Opens the vault also without the cluster, and for commits on a full disk.
+/// Opens the vault, even if the cluster is unreachable, and in a mode that can commit on a full disk.
 pub(super) async fn open(context: &Context<'_>, passphrase: Option<Zeroizing<String>>) -> anyhow::Result<Opened> {
     if !context.options.sources.is_empty() {
         return Ok((context.open_with(passphrase).await?, None));
@@ -40,14 +41,14 @@ pub(super) async fn open_folder(context: &Context<'_>, vault: &VaultFolder) -> a
     open(&context, context.passphrase()?).await
 }
 
-/// The state to show, and the reason if that allows no changes.
+/// Returns the state to show, and the reason if the mount must be read-only.
 pub(super) async fn state(
     context: &Context<'_>,
     (session, cut_off): (&Session, Option<SessionError>),
     path: &Path,
     (settings, which): (&Settings, &Which),
 ) -> anyhow::Result<(State, Option<&'static str>)> {
-    // What is read from here on serves the next start. The mount itself warns if there is no cache.
+    // Cache from here on, for the next offline start. The mount itself warns if the cache cannot be opened.
     let _ = session.offline().cache_on_disk(settings.staging_limit);
     let why = match cut_off {
         Some(why) => why,
@@ -73,23 +74,25 @@ pub(super) async fn state(
         human::date(state.committed_ms)
     ));
     if let Some(name) = &which.snapshot {
-        let kept = context.snapshots(session, &state).await?;
-        state = state.at(&pick(context.screen, session, &kept, name)?.snapshot);
+        let snapshots = context.snapshots(session, &state).await?;
+        state = state.at(&pick(context.screen, session, &snapshots, name)?.snapshot);
     }
     let is_refused = matches!(why, SessionError::Disconnected(cut_off) if cut_off.revoked);
     Ok((state, is_refused.then_some("this device may not use the vault any more")))
 }
 
+/// Reads the requested state from the cluster, and reports conflict copies that are new since the last mount.
 async fn newest(context: &Context<'_>, session: &Session, settings: &Settings, which: &Which) -> anyhow::Result<State> {
     if settings.shows != Shows::Files {
         return context.view_of(session, which, &[]).await;
     }
-    let last = tokio::time::timeout(LOOKING_BACK, session.offline().last_state()).await;
+    let last = tokio::time::timeout(CONFLICT_SEARCH_TIMEOUT, session.offline().last_state()).await;
     let state = context.view_of(session, which, &[]).await?;
     if let Ok(Some(last)) = last {
         let before = session.reader(&last);
         let after = session.reader(&state);
-        let mut new = tokio::time::timeout(LOOKING_BACK, new_conflicts(&before, &after)).await.unwrap_or_default();
+        let mut new =
+            tokio::time::timeout(CONFLICT_SEARCH_TIMEOUT, new_conflicts(&before, &after)).await.unwrap_or_default();
         new.retain(|conflict| !state.conflicts.contains(conflict));
         context.tell_conflicts(&new);
         new.extend_from_slice(&state.conflicts);

@@ -1,4 +1,4 @@
-//! Turns the news of a mount into messages and a progress bar.
+//! Turns a mount's events into messages and a progress bar in the terminal, or into log lines for a daemon.
 
 use std::path::Path;
 use std::time::Instant;
@@ -11,14 +11,15 @@ use crate::cli::terminal::notices::conflict_words;
 use crate::cli::terminal::screen::Screen;
 use crate::mount::{Event, News, Waiting, amount};
 
+/// Reports the events of one mount.
 pub(super) struct Teller<'a> {
     screen: &'a Screen,
     path: String,
-    /// It replaces the screen for a daemon.
+    /// If set, messages go to this log instead of the screen.
     pub(super) log: Option<Log>,
-    /// The bar of an upload, and its length in bytes.
+    /// The progress bar of an upload, and its total in bytes.
     meter: Option<(Meter, u64)>,
-    /// When the last upload began.
+    /// When the final upload began.
     ending: Option<Instant>,
 }
 
@@ -83,7 +84,7 @@ impl<'a> Teller<'a> {
         if waiting.changes == 0 || self.log.is_some() {
             return;
         }
-        // The bar covers only the rest. A jump at its start would pass for speed.
+        // The bar covers only the remaining bytes. A jump at its start would distort the displayed speed.
         let rest = waiting.bytes.saturating_sub(waiting.uploaded);
         self.meter.take_if(|(_, total)| rest > total.saturating_mul(2));
         let start = || (Meter::bytes(self.screen, "uploading", rest), rest);
@@ -91,7 +92,7 @@ impl<'a> Teller<'a> {
         meter.set(total.saturating_sub(rest));
     }
 
-    /// Says that the last upload has succeeded, if there was one.
+    /// Reports that the final upload has succeeded, if there was one.
     pub(super) fn finish(&self) {
         if let Some(begun) = self.ending {
             self.note(&format!("the cluster has everything, after {}", human::span(begun.elapsed())));
@@ -99,14 +100,14 @@ impl<'a> Teller<'a> {
     }
 
     pub(super) fn note(&self, text: &str) {
-        self.say(text, || self.screen.note(text));
+        self.output(text, || self.screen.note(text));
     }
 
     fn warn(&self, text: &str) {
-        self.say(&format!("warning: {text}"), || self.screen.warn(text));
+        self.output(&format!("warning: {text}"), || self.screen.warn(text));
     }
 
-    fn say(&self, text: &str, print: impl FnOnce()) {
+    fn output(&self, text: &str, print: impl FnOnce()) {
         match (&self.log, &self.meter) {
             (Some(log), _) => log.write(text),
             (None, Some((meter, _))) => meter.aside(print),
