@@ -176,7 +176,7 @@ impl Status {
             self.club = self
                 .reports
                 .iter()
-                .flat_map(|item| club::members(session, &item.overview, last_backups.clone()))
+                .flat_map(|reports| club::members(session, &reports.overview, last_backups.clone()))
                 .collect();
         }
         self.guard = Some(guard);
@@ -207,7 +207,7 @@ impl Status {
         let all_answer = self.reports.as_ref().is_some_and(|reports| reports.overview.stripes.silent == 0);
         if all_answer && matches!(state, Err(SessionError::Read(_))) {
             self.faults.extend(
-                session.history().lost_state().await?.filter(|item| item.away == 0).map(|_| StateFault::StateLost),
+                session.history().lost_state().await?.filter(|lost| lost.away == 0).map(|_| StateFault::StateLost),
             );
         }
         let mut state = state?;
@@ -266,7 +266,7 @@ impl Status {
     /// Returns a line about the new nodes that are not vetted yet, if there are any.
     #[must_use]
     pub fn new_machines(&self) -> Option<String> {
-        let new = Vec::from_iter(self.newcomers.iter().filter(|item| !item.vetted));
+        let new = Vec::from_iter(self.newcomers.iter().filter(|node| !node.vetted));
         (!new.is_empty()).then(|| format!("{}. {}", Newcomer::names(&new), Newcomer::advice(&new)))
     }
 

@@ -73,7 +73,7 @@ impl Status {
     fn stored_bytes(&self) -> u64 {
         let (Some(reports), Some(vault)) = (&self.reports, &self.id) else { return 0 };
         let counts = reports.replies().filter_map(|(_, reply)| reply.count.as_ref());
-        let own = counts.filter_map(|count| count.vaults.iter().find(|item| item.vault == long_mark(vault)));
+        let own = counts.filter_map(|count| count.vaults.iter().find(|counted| counted.vault == long_mark(vault)));
         let mut sums = Vec::from_iter(own.map(|own| own.sets.iter().map(|set| set.bytes).fold(0, u64::saturating_add)));
         sums.sort_unstable();
         sums.get(sums.len() / 2).copied().unwrap_or(0)
@@ -120,7 +120,7 @@ impl Status {
         }
         let is_unsaved = self.computer.as_ref().is_some_and(|computer| computer.backed_up_ms.is_none());
         let is_due =
-            self.problems().iter().any(|item| matches!(item.kind, ProblemKind::Unsaved | ProblemKind::Overdue));
+            self.problems().iter().any(|problem| matches!(problem.kind, ProblemKind::Unsaved | ProblemKind::Overdue));
         (is_unsaved && is_due && !self.scheduled.is_empty()).then_some(LongRunningWork::FirstBackup)
     }
 }

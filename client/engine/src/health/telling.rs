@@ -45,7 +45,7 @@ impl Findings {
     #[must_use]
     pub fn of(status: &Status) -> Self {
         let mut found =
-            Self { revision: status.local.journal.as_ref().map_or(0, |item| item.revision), ..Self::default() };
+            Self { revision: status.local.journal.as_ref().map_or(0, |journal| journal.revision), ..Self::default() };
         found.add(status);
         found
     }
@@ -236,8 +236,9 @@ impl Told {
         let true_ms = findings.true_ms.unwrap_or(now_ms);
         let due = self.take_in(findings, now_ms);
         let open_causes = Vec::from_iter(self.causes().map(|(cause, _)| cause.words().0));
-        self.outbox.retain(|item| {
-            channels.contains(&item.channel) && (item.notice.is_good || open_causes.contains(&&item.notice.cause[..]))
+        self.outbox.retain(|pending| {
+            channels.contains(&pending.channel)
+                && (pending.notice.is_good || open_causes.contains(&&pending.notice.cause[..]))
         });
         let notice = |(cause, title): (&str, &str), text, is_good| Notice {
             cause: cause.into(),
@@ -286,11 +287,11 @@ impl Told {
             open.lasted_ms =
                 open.lasted_ms.saturating_add(now_ms.saturating_sub(open.seen_ms).min(2 * SURVEY_INTERVAL_MS));
             open.seen_ms = now_ms;
-            open.since_ms = problems.iter().map(|item| item.since_ms).min();
+            open.since_ms = problems.iter().map(|problem| problem.since_ms).min();
             open.text = Vec::from_iter(problems.iter().take(MAX_PROBLEMS_PER_KIND).map(Problem::notice)).join(" ");
-            open.witness = problems.iter().map(|item| item.witness).max();
-            open.event = problems.iter().map(|item| item.event).max().unwrap_or(0);
-            open.has_delay_elapsed |= problems.iter().any(|item| open.lasted_ms >= item.wait_ms);
+            open.witness = problems.iter().map(|problem| problem.witness).max();
+            open.event = problems.iter().map(|problem| problem.event).max().unwrap_or(0);
+            open.has_delay_elapsed |= problems.iter().any(|problem| open.lasted_ms >= problem.wait_ms);
             let is_due =
                 |(ms, event): &(u64, u64)| true_ms.abs_diff(*ms) >= kind.policy().reminder_ms || open.event > *event;
             if open.has_delay_elapsed && self.last.get(&kind).is_none_or(is_due) {

@@ -282,9 +282,10 @@ impl SpaceMonitor<'_> {
     fn is_stuck(&self) -> bool {
         let is_empty = self.volume.news().is_none();
         let uploads = self.volume.uploads.lock();
-        let failure = uploads.failure.as_ref().filter(|_| uploads.held.is_none());
-        let is_failing = failure.is_some_and(|(_, since)| since.elapsed() >= UPLOAD_FAILURE_GRACE_PERIOD)
-            && !self.volume.line.is_awaited();
+        // A failure that only concerns held changes does not stop the upload of the others.
+        let has_failed_long = uploads.held.is_none()
+            && uploads.failure.as_ref().is_some_and(|failure| failure.since.elapsed() >= UPLOAD_FAILURE_GRACE_PERIOD);
+        let is_failing = has_failed_long && !self.volume.line.is_awaited();
         match uploads.read() {
             Some(bytes_read) => is_failing && bytes_read == 0,
             None => is_failing || is_empty,

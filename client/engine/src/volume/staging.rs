@@ -486,16 +486,16 @@ impl Staging {
     /// Edits the draft of a file that was removed but is still open. The edit does not survive a crash.
     pub(super) fn edit_unnamed(&mut self, draft: &mut Draft, edit: Edit<'_>) -> io::Result<()> {
         let (record, bytes) = edit.split();
-        let made = self.journal.end;
-        record.edit(draft, made, &self.journal.scratch(bytes)?);
+        let frame_position = self.journal.end;
+        record.edit(draft, frame_position, &self.journal.scratch(bytes)?);
         Ok(())
     }
 
     /// Converts puts into records, which must come first in the next frame.
     fn sets(&self, puts: Vec<Put>, now_ms: u64) -> Vec<(Bytes, Record)> {
-        let made = self.journal.end;
+        let frame_position = self.journal.end;
         // IDs are journal positions. A frame has more bytes than drafts, so they are unique.
-        let mut next_id = made;
+        let mut next_id = frame_position;
         let mut records = Vec::with_capacity(puts.len() + 1);
         for Put { key, shown, mut draft, mut unfinished } in puts {
             let old = self.changes().get(&key);
@@ -509,7 +509,7 @@ impl Staging {
             }
             let based = old.map_or(shown, |old| old.based);
             let since_ms = since_ms.unwrap_or(now_ms);
-            records.push((key, Record::Set(Change { based, draft, unfinished, since_ms, made })));
+            records.push((key, Record::Set(Change { based, draft, unfinished, since_ms, frame_position })));
         }
         records
     }
@@ -520,17 +520,17 @@ impl Staging {
             return None;
         }
         let mut unfinished = self.unfinished().iter().filter_map(|key| self.changes().get(key));
-        unfinished.find(|change| change.shown().is_some_and(|shown| shown.id == file.id)).map(|it| it.since_ms)
+        unfinished.find(|change| change.shown().is_some_and(|shown| shown.id == file.id)).map(|change| change.since_ms)
     }
 
     /// Applies records without data even if the journal cannot be written. The next checkpoint then persists them.
     fn append_regardless(&mut self, records: Vec<(Bytes, Record)>) -> io::Result<()> {
         self.append(records.clone(), &[]).inspect_err(|_| {
-            let made = self.journal.end;
-            self.journal.resume_after(made + records.len() as u64);
+            let frame_position = self.journal.end;
+            self.journal.resume_after(frame_position + records.len() as u64);
             self.gap_end = self.journal.end;
             for (key, record) in records {
-                self.changes.apply(key, record, made, None);
+                self.changes.apply(key, record, frame_position, None);
             }
         })
     }
@@ -541,11 +541,12 @@ impl Staging {
         if !self.has_base_record {
             records.extend(self.changes.base.clone().map(|heads| (Bytes::new(), Record::Base(heads))));
         }
-        let made = self.journal.end;
+        let frame_position = self.journal.end;
         let data = self.journal.append(&format::put_records(&records), bytes)?;
         self.has_base_record = true;
-        let applied =
-            records.into_iter().try_for_each(|(key, record)| self.changes.apply(key, record, made, Some(&data)));
+        let applied = records
+            .into_iter()
+            .try_for_each(|(key, record)| self.changes.apply(key, record, frame_position, Some(&data)));
         applied.ok_or_else(|| io::Error::other("an edit names a file that is not staged"))
     }
 

@@ -41,8 +41,8 @@ pub(super) struct Uploads {
     running: Weak<Progress>,
     /// The session's traffic in bytes when that upload began.
     traffic: u64,
-    /// Why the last upload failed, and since when uploads have been failing.
-    pub(super) failure: Option<(String, Instant)>,
+    /// Set if the last upload has failed.
+    pub(super) failure: Option<UploadFailure>,
     /// The changes that the last upload has held, if it has stored the rest.
     pub(super) held: Option<HeldChanges>,
     /// The journal position up to which an upload has stored everything that it could.
@@ -51,6 +51,13 @@ pub(super) struct Uploads {
     pub(super) lacks_room: bool,
 }
 
+/// A series of failed uploads.
+pub(super) struct UploadFailure {
+    /// The message of the last failure.
+    reason: String,
+    /// When the first one happened.
+    pub(super) since: Instant,
+}
 /// Changes that a commit has left out. They do not trigger an upload before `retry`.
 pub(super) struct HeldChanges {
     keys: BTreeSet<Bytes>,
@@ -68,15 +75,15 @@ impl Uploads {
     fn sent(&self, session: &Session) -> Option<u64> {
         let progress = self.running.upgrade()?;
         let scheme = session.scheme();
-        let due = progress.bytes_stored.load(Ordering::Relaxed) as f64 * scheme.n() as f64 / scheme.k() as f64;
+        let expected = progress.bytes_stored.load(Ordering::Relaxed) as f64 * scheme.n() as f64 / scheme.k() as f64;
         // Nodes acknowledge in large steps. The traffic counter is finer, but omits closed connections.
         let sent = session
             .connection()
             .traffic()
             .saturating_sub(self.traffic)
             .max(progress.bytes_sent.load(Ordering::Relaxed));
-        let share = sent as f64 / due.max(1.0);
-        Some((self.read()? as f64 * share.min(1.0)) as u64)
+        let fraction = sent as f64 / expected.max(1.0);
+        Some((self.read()? as f64 * fraction.min(1.0)) as u64)
     }
 }
 
@@ -89,7 +96,8 @@ impl Volume {
         let sent = uploads.sent(&self.session);
         let uploading = sent.is_some();
         let uploaded = sent.unwrap_or(0).min(staged.bytes);
-        Waiting { uploading, uploaded, why: uploads.failure.clone().map(|(why, _)| why), ..staged }
+        let why = uploads.failure.as_ref().map(|failure| failure.reason.clone());
+        Waiting { uploading, uploaded, why, ..staged }
     }
 
     /// Returns why the cluster is unreachable, if it is.
@@ -100,13 +108,10 @@ impl Volume {
 
     /// Replaces an "unreachable" error by the revocation, if this device has been revoked. Both look the same at first.
     pub(super) fn cause(&self, error: SessionError) -> SessionError {
-        let refusal = self
-            .session
-            .cluster()
-            .members()
-            .cut_off()
-            .filter(|why| why.revoked && error.exit_code() == UNAVAILABLE_EXIT_CODE);
-        refusal.map_or(error, Into::into)
+        match self.session.cluster().members().cut_off() {
+            Some(cut_off) if cut_off.revoked && error.exit_code() == UNAVAILABLE_EXIT_CODE => cut_off.into(),
+            _ => error,
+        }
     }
 
     /// Makes all changes so far durable on the local disk.
@@ -198,7 +203,9 @@ impl Volume {
             let _guard = guard;
             let Some(job) = view.lock().overlay.staging.as_mut().map(Staging::checkpoint) else { return Ok(()) };
             let freed = job()?;
-            let _closed_without_the_lock = view.lock().overlay.staging.as_mut().map(|staging| staging.release(freed));
+            let closed_segments = view.lock().overlay.staging.as_mut().map(|staging| staging.release(freed));
+            // Closing the files can be slow, so it happens after the view has been unlocked.
+            drop(closed_segments);
             Ok(())
         })
         .await

@@ -37,7 +37,7 @@ fn unsaved_folders(session: &Session, own: &[&ListedSnapshot]) -> Vec<PathBuf> {
     let since_ms = log.saved_ms.max(session.now_ms().saturating_sub(BY_HAND_MS));
     let manual = own.iter().filter(|listed| listed.snapshot.time_ms > since_ms);
     let covered =
-        Vec::from_iter(manual.flat_map(|listed| &listed.snapshot.paths).map(|item| String::from_utf8_lossy(item)));
+        Vec::from_iter(manual.flat_map(|listed| &listed.snapshot.paths).map(|path| String::from_utf8_lossy(path)));
     let mut folders = log.unsaved(&vault);
     folders.retain(|folder| !covered.iter().any(|path| is_within(&as_stored(folder).to_string_lossy(), path)));
     folders
@@ -50,7 +50,8 @@ async fn has_superseded_paths(
     listed: &ListedSnapshot,
     own: &[&ListedSnapshot],
 ) -> bool {
-    let has_one_list = Profile::nightly(&session.folder().owners_or_own()).is_ok_and(|item| item.backup().is_ok());
+    let has_one_list =
+        Profile::nightly(&session.folder().owners_or_own()).is_ok_and(|profile| profile.backup().is_ok());
     if !has_one_list || !is_nightly(session, state, listed).await {
         return false;
     }

@@ -76,29 +76,38 @@ pub(super) fn scheduled(facts: &Status, list: &mut ProblemList<'_>) {
 fn runs(facts: &Status, job: &ScheduledBackup, list: &mut ProblemList<'_>) {
     let record = job.record.as_ref();
     let journal = if job.is_nightly { facts.local.journal.as_ref() } else { None };
-    let runs = journal.map_or(&[][..], |item| &item.runs);
+    let runs = journal.map_or(&[][..], |journal| &journal.runs);
     let name = human::path(&job.profile);
 
     // Ignore times in the future, which come from a wrong clock, and idle runs of a profile that should back up.
     let is_past = |ms: &u64| (1..=facts.now_ms.saturating_add(HOUR_MS)).contains(ms);
     let good_runs =
         runs.iter().filter(|run| run.outcome.is_good() && (run.outcome != Outcome::Nothing || record.is_none()));
-    let succeeded_ms = good_runs.map(|run| run.ended_ms).chain(record.and_then(|item| item.succeeded_ms));
-    let begun_ms = record.map(|item| item.since_ms).into_iter().chain(journal.map(|item| item.since_ms));
-    let good_ms = succeeded_ms.filter(is_past).max().or(begun_ms.filter(is_past).max()).unwrap_or(facts.now_ms);
-    let past_runs = || runs.iter().rev().filter(|run| is_past(&run.ended_ms));
-    let bad_runs = || past_runs().take_while(|run| run.ended_ms >= good_ms && !run.outcome.is_good());
+    let success_times = good_runs.map(|run| run.ended_ms).chain(record.and_then(|record| record.succeeded_ms));
+    let setup_times = record.map(|record| record.since_ms).into_iter().chain(journal.map(|journal| journal.since_ms));
+    // Without any success, the time counts from when the profile was set up.
+    let last_success_ms =
+        success_times.filter(is_past).max().or(setup_times.filter(is_past).max()).unwrap_or(facts.now_ms);
 
+    // The unsuccessful runs since then, newest first.
+    let past_runs = || runs.iter().rev().filter(|run| is_past(&run.ended_ms));
+    let bad_runs = || past_runs().take_while(|run| run.ended_ms >= last_success_ms && !run.outcome.is_good());
     let failed_run = bad_runs().find(|run| matches!(run.outcome, Outcome::Failed | Outcome::Partial));
     let cause = failed_run.map(|run| run.cause.as_deref().unwrap_or(run.outcome.text()));
-    let recorded = record.and_then(|item| item.failure.as_ref());
-    let has_failed = job.flaw.is_some() || cause.is_some() || recorded.is_some_and(|item| !item.is_transient());
-    let text = (job.flaw.as_ref().map(|flaw| format!("a scheduled backup cannot start: {flaw}")))
-        .or(recorded.map(|item| format!("the backup of {} failed: {}", human::date(item.ended_ms), item.why)))
-        .or(cause.map(|cause| format!("the last backup did not succeed. {}", cause.trim_end_matches('.'))));
+    let recorded_failure = record.and_then(|record| record.failure.as_ref());
+    let has_failed =
+        job.flaw.is_some() || cause.is_some() || recorded_failure.is_some_and(|failure| !failure.is_transient());
+    let text = if let Some(flaw) = &job.flaw {
+        Some(format!("a scheduled backup cannot start: {flaw}"))
+    } else if let Some(failure) = recorded_failure {
+        Some(format!("the backup of {} failed: {}", human::date(failure.ended_ms), failure.why))
+    } else {
+        cause.map(|cause| format!("the last backup did not succeed. {}", cause.trim_end_matches('.')))
+    };
 
     // Backups are suspended during a recovery, so the time counts from its end.
-    let due_ms = good_ms.max(facts.local.recovery.as_ref().and_then(|item| item.ended_ms).filter(is_past).unwrap_or(0));
+    let recovered_ms = facts.local.recovery.as_ref().and_then(|recovery| recovery.ended_ms).filter(is_past);
+    let due_ms = last_success_ms.max(recovered_ms.unwrap_or(0));
     let is_suspended =
         job.awaits_recovery || (job.is_nightly && (facts.local.is_recovering() || facts.local.waits_for_first_friend));
     if !is_suspended && let Some(age) = overdue(due_ms, 0, facts.now_ms) {
@@ -163,12 +172,15 @@ pub(super) fn new_folders(facts: &Status, list: &mut ProblemList<'_>) {
 /// Reports gaps. The vault has those of all backups. The journal has those of the agent's last run, and when they grew.
 pub(super) fn gaps(facts: &Status, list: &mut ProblemList<'_>) {
     let journal = facts.local.journal.as_ref();
-    let Some(gaps) = facts.computer.as_ref().map(|item| &item.gaps).or(journal.map(|item| &item.gaps)) else { return };
+    let Some(gaps) = facts.computer.as_ref().map(|computer| &computer.gaps).or(journal.map(|journal| &journal.gaps))
+    else {
+        return;
+    };
     for kind in [ProblemKind::Disk, ProblemKind::Full, ProblemKind::Rotten, ProblemKind::LeftOut] {
         let cause = kind.policy().cause;
         let describe = |gaps: &Gaps| gaps.text(|gap| Cause::of_gap(gap) == cause);
         let Some(text) = describe(gaps) else { continue };
-        let is_in_journal = journal.is_some_and(|item| describe(&item.gaps).is_some());
+        let is_in_journal = journal.is_some_and(|journal| describe(&journal.gaps).is_some());
         list.witness = if is_in_journal { Witness::Computer } else { Witness::Vault };
         let advice = match facts.room() {
             Some(room) if kind == ProblemKind::Full => {
@@ -183,7 +195,7 @@ pub(super) fn gaps(facts: &Status, list: &mut ProblemList<'_>) {
             problem.then(facts.plain_ways_to_room());
         }
         problem
-            .event(journal.and_then(|item| item.grown_ms.get(&cause).copied()).unwrap_or(0))
+            .event(journal.and_then(|journal| journal.grown_ms.get(&cause).copied()).unwrap_or(0))
             .advise(advice)
             .offer(Remedy::ReviewGaps);
     }
@@ -199,9 +211,9 @@ const REMARKS: &[(GapKind, ProblemKind, &str)] = &[
 pub(super) fn remarks(facts: &Status, list: &mut ProblemList<'_>) {
     let remarks = &facts.local.remarks;
     for &(remark, kind, advice) in REMARKS {
-        let Some(text) = remarks.text(|item| item == remark) else { continue };
-        let event = facts.local.journal.as_ref().and_then(|item| item.remarked_ms.get(&remark).copied());
-        let names = remarks.open().filter(|item| item.kind == remark).map(|item| human::name(item.path.as_bytes()));
+        let Some(text) = remarks.text(|gap_kind| gap_kind == remark) else { continue };
+        let event = facts.local.journal.as_ref().and_then(|journal| journal.remarked_ms.get(&remark).copied());
+        let names = remarks.open().filter(|gap| gap.kind == remark).map(|gap| human::name(gap.path.as_bytes()));
         let names = Vec::from_iter(names.take(MAX_NAMED_PATHS)).join(", ");
         list.add(kind, format!("this computer has {text}: {names}"))
             .plainly(format!("This computer has {text}: {names}."))

@@ -62,14 +62,14 @@ pub(super) fn succession(facts: &Status, list: &mut ProblemList<'_>) {
             .advise("With 'potluck join --disk FOLDER' they begin at once, on another disk.")
             .offer(Remedy::Invite);
     }
-    if local.recovery.as_ref().is_some_and(|item| item.handover.is_some()) {
+    if local.recovery.as_ref().is_some_and(|recovery| recovery.handover.is_some()) {
         list.add(ProblemKind::Recovery, "the old computer has not made its last backup yet")
             .plainly("Your old computer has not made its last backup yet.")
             .then("Switch it on, and press “Back up now” there.")
             .advise("Switch it on, and run 'potluck agent now' there.")
             .by_absence(true)
             .offer(Remedy::Recover);
-    } else if local.recovery.as_ref().is_some_and(|item| item.provisional_ms.is_some()) {
+    } else if local.recovery.as_ref().is_some_and(|recovery| recovery.provisional_ms.is_some()) {
         list.add(ProblemKind::Recovery, "the lost computer may have a newer backup than the one that came back")
             .plainly("The lost computer may have a newer backup than the one that came back.")
             .then("Its files follow once enough machines are on.")
@@ -96,7 +96,7 @@ pub(super) fn succession(facts: &Status, list: &mut ProblemList<'_>) {
 
 /// Reports computers whose backups have stopped, and old backups to which no computer applies retention.
 pub(super) fn all(facts: &Status, list: &mut ProblemList<'_>) {
-    for computer in facts.computers.iter().filter(|item| item.is_active()) {
+    for computer in facts.computers.iter().filter(|computer| computer.is_active()) {
         let name = &computer.name;
         if !computer.is_this {
             add_losses(&computer.losses, Some(name), list);
@@ -128,16 +128,18 @@ pub(super) fn all(facts: &Status, list: &mut ProblemList<'_>) {
         }
     }
 
-    let active = || facts.computers.iter().filter(|item| item.is_active());
-    if active().any(|item| item.is_scheduled && item.wish.thinning != Consent::Refused)
-        && !active().any(|item| item.may_prune)
+    let active = || facts.computers.iter().filter(|computer| computer.is_active());
+    if active().any(|computer| computer.is_scheduled && computer.wish.thinning != Consent::Refused)
+        && !active().any(|computer| computer.may_prune)
     {
         list.add(ProblemKind::Unpruned, "none of your computers may delete by itself, so all old backups stay").advise(
             "Where your key may delete, run 'potluck forget --keep-daily 7 --keep-weekly 4 --keep-monthly 12 --prune' \
              now and then. 'potluck agent set --thin off' ends this note.",
         );
-    } else if let Some(requester) = active().find(|item| item.wish.thinning == Consent::Given && !item.may_prune)
-        && !active().any(|item| if item.is_this { item.may_prune && facts.is_thinned } else { item.thins() })
+    } else if let Some(requester) =
+        active().find(|computer| computer.wish.thinning == Consent::Given && !computer.may_prune)
+        && !active()
+            .any(|computer| if computer.is_this { computer.may_prune && facts.is_thinned } else { computer.thins() })
     {
         list.add(ProblemKind::Unpruned, format!("no computer thins out the backups of {:?}", requester.name))
             .about(&requester.name)

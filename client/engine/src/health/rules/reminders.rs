@@ -29,7 +29,7 @@ pub(super) fn own(facts: &Status, list: &mut ProblemList<'_>) {
             .offer(Remedy::CheckSheet);
     }
     for (folder, copy) in &local.copies.all {
-        let Some(copy) = [copy].into_iter().chain(&copy.other_disks).find(|item| item.is_old(facts.true_ms())) else {
+        let Some(copy) = [copy].into_iter().chain(&copy.other_disks).find(|disk| disk.is_old(facts.true_ms())) else {
             continue;
         };
         let advice = match copy.failure {
@@ -78,10 +78,10 @@ pub(super) fn club(facts: &Status, list: &mut ProblemList<'_>) {
                 .advise("They have asked that you are told.");
         }
     }
-    let is_news = |item: &&Newcomer| item.seen_ms + NEW_NODE_REPORT_PERIOD_MS > facts.now_ms && !item.is_here;
+    let is_news = |node: &&Newcomer| node.seen_ms + NEW_NODE_REPORT_PERIOD_MS > facts.now_ms && !node.is_here;
     let joined = Vec::from_iter(facts.newcomers.iter().filter(is_news));
     if let Some(newest) = joined.first() {
-        let unconfirmed = Vec::from_iter(joined.iter().copied().filter(|item| !item.vetted));
+        let unconfirmed = Vec::from_iter(joined.iter().copied().filter(|node| !node.vetted));
         let needs_confirmation = facts.outlook.governs && !unconfirmed.is_empty();
         let (plain, plain_advice) = if needs_confirmation {
             (

@@ -122,15 +122,16 @@ impl Profile {
     pub fn drop_path(&mut self, path: &Path) -> Result<(), ProfileError> {
         let mut folders = self.paths("paths")?;
         folders.retain(|folder| {
-            !folder.starts_with(path) && !resolve_links(folder).is_some_and(|item| item.starts_with(path))
+            !folder.starts_with(path) && !resolve_links(folder).is_some_and(|resolved| resolved.starts_with(path))
         });
         self.set_paths("paths", &folders)?;
         let contains_path = |folder: &PathBuf| {
-            path.starts_with(folder) || resolve_links(folder).is_some_and(|item| path.starts_with(item))
+            path.starts_with(folder) || resolve_links(folder).is_some_and(|resolved| path.starts_with(resolved))
         };
         let mut excluded = self.paths("exclude-path")?;
         // A list in a file may name any path.
-        let has_list = ["files-from", "files-from-raw"].iter().any(|key| self.backup().is_ok_and(|item| item.has(key)));
+        let has_list =
+            ["files-from", "files-from-raw"].iter().any(|key| self.backup().is_ok_and(|section| section.has(key)));
         if (has_list || folders.iter().any(contains_path)) && !excluded.iter().any(|other| path.starts_with(other)) {
             excluded.push(path.into());
         }
@@ -144,8 +145,8 @@ impl Profile {
     }
 
     fn set(&mut self, step: Option<StepId>, key: &str, value: &Value) -> Result<(), ProfileError> {
-        let heading = step.and_then(|step| self.written(None, step.kind.name())).map(|item| item.spelling);
-        let key = self.written(step, key).map_or(key.into(), |item| item.spelling);
+        let heading = step.and_then(|step| self.written(None, step.kind.name())).map(|written| written.spelling);
+        let key = self.written(step, key).map_or(key.into(), |written| written.spelling);
         let text = set(&self.text, heading.as_deref(), &key, &value.to_string());
         *self = Self::parse(&self.path, &text.map_err(|why| self.invalid(None, &why.to_string()))?)?;
         Ok(())

@@ -30,7 +30,7 @@ pub(in crate::volume) struct Change {
     /// When the change was first staged, in milliseconds since 1970.
     pub(super) since_ms: u64,
     /// The position of the last frame that modified it.
-    pub(super) made: u64,
+    pub(super) frame_position: u64,
 }
 
 impl Change {
@@ -49,7 +49,7 @@ impl Change {
 
     /// Whether part of this change stays staged after a commit of `frozen`.
     pub(in crate::volume) fn outlasts(&self, frozen: &Frozen) -> bool {
-        self.made >= frozen.position || self.unfinished.is_some()
+        self.frame_position >= frozen.position || self.unfinished.is_some()
     }
 
     /// Whether publishing its unfinished file would replace any contents.
@@ -91,12 +91,12 @@ pub(super) enum Record {
 }
 
 impl Record {
-    pub(super) fn edit(self, draft: &mut Draft, made: u64, data: &Data) {
+    pub(super) fn edit(self, draft: &mut Draft, frame_position: u64, data: &Data) {
         match self {
             Self::Set(_) | Self::Base(_) | Self::Finish | Self::Move(_) => {}
             Self::Describe(metadata) => draft.metadata = metadata,
-            Self::Write(fill) => draft.fill(&fill, made, Some(data.clone())),
-            Self::Zero(fill) => draft.fill(&fill, made, None),
+            Self::Write(fill) => draft.fill(&fill, frame_position, Some(data.clone())),
+            Self::Zero(fill) => draft.fill(&fill, frame_position, None),
         }
     }
 }
@@ -121,29 +121,29 @@ pub(super) struct Changes {
 }
 
 impl Changes {
-    /// Applies a record from the frame at `position`. Returns `None` if it edits a key that has no draft.
+    /// Applies a record from the frame at `frame_position`. Returns `None` if it edits a key that has no draft.
     ///
     /// Only a write needs the frame's `data`.
-    pub(super) fn apply(&mut self, key: Bytes, record: Record, made: u64, data: Option<&Data>) -> Option<()> {
+    pub(super) fn apply(&mut self, key: Bytes, record: Record, frame_position: u64, data: Option<&Data>) -> Option<()> {
         match record {
-            Record::Set(change) => self.insert(key, Change { made, ..change }),
+            Record::Set(change) => self.insert(key, Change { frame_position, ..change }),
             Record::Base(heads) => self.base = Some(heads),
             Record::Move(folder_move) => {
                 folder_move.rekey(&mut self.by_key);
                 folder_move.rekey_set(&mut self.shown);
                 folder_move.rekey_set(&mut self.unfinished);
-                self.moves.push(FolderMove { position: made, ..folder_move });
+                self.moves.push(FolderMove { position: frame_position, ..folder_move });
             }
             Record::Finish => {
                 self.unfinished.take(&key)?;
-                self.update(&key, made, |change| change.draft = change.unfinished.take())?;
+                self.update(&key, frame_position, |change| change.draft = change.unfinished.take())?;
             }
             edit => {
                 self.shown.get(&key)?;
                 let data = data?;
-                self.update(&key, made, |change| {
+                self.update(&key, frame_position, |change| {
                     if let Some(draft) = change.unfinished.as_mut().or(change.draft.as_mut()) {
-                        edit.edit(Arc::make_mut(draft), made, data);
+                        edit.edit(Arc::make_mut(draft), frame_position, data);
                     }
                 })?;
             }
@@ -156,12 +156,12 @@ impl Changes {
         if self.by_key.is_empty() { None } else { self.base.as_ref() }
     }
 
-    fn update(&mut self, key: &[u8], made: u64, update: impl FnOnce(&mut Change)) -> Option<()> {
+    fn update(&mut self, key: &[u8], frame_position: u64, update: impl FnOnce(&mut Change)) -> Option<()> {
         let change = self.by_key.get_mut(key)?;
         self.bytes -= change.bytes();
         self.memory -= change.memory();
         update(change);
-        change.made = made;
+        change.frame_position = frame_position;
         self.bytes += change.bytes();
         self.memory += change.memory();
         Some(())

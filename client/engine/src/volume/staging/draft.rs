@@ -101,7 +101,7 @@ pub(in crate::volume) struct Fill {
 pub(super) struct Extent {
     pub(super) end: u64,
     /// The position of the frame that wrote it.
-    pub(super) made: u64,
+    pub(super) frame_position: u64,
     /// `None` for zeros.
     pub(super) data: Option<Data>,
 }
@@ -156,9 +156,9 @@ impl Draft {
         self.spans(0..self.size).iter().any(|span| matches!(span, Span::Stored(_)))
     }
 
-    /// Applies an update from the frame at `position`.
-    pub(super) fn fill(&mut self, fill: &Fill, made: u64, data: Option<Data>) {
-        self.cover(fill.range.start, Extent { end: fill.range.end, made, data });
+    /// Applies an update from the frame at `frame_position`.
+    pub(super) fn fill(&mut self, fill: &Fill, frame_position: u64, data: Option<Data>) {
+        self.cover(fill.range.start, Extent { end: fill.range.end, frame_position, data });
         self.size = fill.size;
         self.metadata.touch(fill.now_ns);
     }
@@ -191,7 +191,7 @@ impl Draft {
     /// Switches to a new origin, which has this draft's content as of journal position `frozen`.
     pub(super) fn rebase(&mut self, origin: Arc<Origin>, frozen: u64) {
         self.origin = origin;
-        self.extents.retain(|_, extent| extent.made >= frozen);
+        self.extents.retain(|_, extent| extent.frame_position >= frozen);
         self.staged = self.extents.iter().map(|(start, extent)| staged(*start, extent)).sum();
     }
 

@@ -53,15 +53,15 @@ pub(super) fn put_records(records: &[(Bytes, Record)]) -> Vec<u8> {
     out.into_bytes()
 }
 
-/// Decodes the frame at `position` and applies it to `changes`.
-pub(super) fn replay(frame: &Frame, made: u64, journal: &Journal, changes: &mut Changes) -> Decoded<()> {
+/// Decodes the frame at `frame_position` and applies it to `changes`.
+pub(super) fn replay(frame: &Frame, frame_position: u64, journal: &Journal, changes: &mut Changes) -> Decoded<()> {
     let input = &mut Decoder::new(&frame.records);
     while input.left() > 0 {
         let key = key(input)?;
         let record = match input.u8("record")? {
             tag @ (SET | SET_UNFINISHED) => Record::Set(change(tag, input, journal)?),
             FINISH => Record::Finish,
-            MOVE => Record::Move(decode_move(key.clone(), made, input)?),
+            MOVE => Record::Move(decode_move(key.clone(), frame_position, input)?),
             DESCRIBE => Record::Describe(Metadata::of(&entry(input)?)),
             WRITE => match fill(input)? {
                 fill if fill.range.end.checked_sub(fill.range.start) == Some(frame.end - frame.data.at) => {
@@ -73,7 +73,7 @@ pub(super) fn replay(frame: &Frame, made: u64, journal: &Journal, changes: &mut 
             BASE => Record::Base(heads(input)?),
             _ => return Err(invalid("record")),
         };
-        changes.apply(key, record, made, Some(&frame.data)).ok_or(invalid("edited file"))?;
+        changes.apply(key, record, frame_position, Some(&frame.data)).ok_or(invalid("edited file"))?;
     }
     Ok(())
 }
@@ -157,7 +157,7 @@ fn open_checked(bytes: &[u8]) -> Decoded<(u16, Decoder<'_>)> {
 
 fn encode_change(out: &mut Encoder, change: &Change) {
     out.u8(if change.unfinished.is_some() { SET_UNFINISHED } else { SET });
-    out.varint(change.since_ms).varint(change.made);
+    out.varint(change.since_ms).varint(change.frame_position);
     encode_optional(out, change.based, |out, based| _ = out.u64(based.0));
     encode_optional(out, change.draft.as_deref(), encode_draft);
     if let Some(unfinished) = &change.unfinished {
@@ -168,7 +168,7 @@ fn encode_change(out: &mut Encoder, change: &Change) {
 fn change(tag: u8, input: &mut Decoder<'_>, journal: &Journal) -> Decoded<Change> {
     Ok(Change {
         since_ms: input.varint("time")?,
-        made: position(input)?,
+        frame_position: position(input)?,
         based: decode_optional(input, version)?,
         draft: decode_optional(input, |input| draft(input, journal))?.map(Arc::new),
         unfinished: (tag == SET_UNFINISHED).then(|| draft(input, journal)).transpose()?.map(Arc::new),
@@ -194,7 +194,7 @@ fn encode_draft(out: &mut Encoder, draft: &Draft) {
     encode_entry(out, &draft.metadata.onto(draft.origin.entry.clone()));
     out.varint(draft.id).varint(draft.size).varint(draft.extents.len() as u64);
     for (start, extent) in &draft.extents {
-        out.varint(*start).varint(extent.end).varint(extent.made);
+        out.varint(*start).varint(extent.end).varint(extent.frame_position);
         encode_optional(out, extent.data.as_ref(), |out, data| _ = out.varint(data.at));
     }
 }
@@ -206,10 +206,10 @@ fn draft(input: &mut Decoder<'_>, journal: &Journal) -> Decoded<Draft> {
     for _ in 0..input.count("extents", input.left())? {
         let start = input.varint("start")?;
         let end = input.varint("end")?;
-        let made = position(input)?;
+        let frame_position = position(input)?;
         let at = decode_optional(input, position)?;
         let data = at.map(|at| journal.data(at, end.saturating_sub(start)).ok_or(invalid("a file's data")));
-        draft.cover(start, Extent { end, made, data: data.transpose()? });
+        draft.cover(start, Extent { end, frame_position, data: data.transpose()? });
     }
     Ok(draft)
 }

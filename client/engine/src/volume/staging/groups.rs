@@ -12,8 +12,10 @@ use crate::file_group::FileGroup;
 impl Staging {
     /// Returns the groups with an unfinished file, or with a change at or after `position`. Most are single files.
     pub(in crate::volume) fn groups_changed_since(&self, position: u64) -> BTreeSet<FileGroup> {
-        let changed =
-            self.changes().iter().filter(|(_, change)| change.made >= position || change.unfinished.is_some());
+        let changed = self
+            .changes()
+            .iter()
+            .filter(|(_, change)| change.frame_position >= position || change.unfinished.is_some());
         changed.filter_map(|(key, _)| FileGroup::of(key)).collect()
     }
 

@@ -32,7 +32,7 @@ impl Frozen {
 
     /// Whether an earlier attempt has sent this version, and `change` has not been modified since.
     pub(in crate::volume) fn has_sent_all(&self, key: &Bytes, change: &Change, version: Version) -> bool {
-        position_of(&self.sent, key, version).is_some_and(|frozen| change.made < frozen)
+        position_of(&self.sent, key, version).is_some_and(|frozen| change.frame_position < frozen)
     }
 
     /// Returns the keys of the unpublished uploads that this staging has made, each with its version.

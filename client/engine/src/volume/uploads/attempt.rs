@@ -5,18 +5,19 @@
 //! are still staged, and the next attempt recognizes the versions that this one has sent.
 
 use std::collections::BTreeSet;
+use std::io;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 
-use super::{HeldChanges, MAX_RETRY_DELAY, PLENTY, QUIET_PERIOD, UNAVAILABLE_EXIT_CODE};
+use super::{HeldChanges, MAX_RETRY_DELAY, PLENTY, QUIET_PERIOD, UNAVAILABLE_EXIT_CODE, UploadFailure};
 use crate::human;
 use crate::session::{Progress, State};
 use crate::volume::commit::{Commit, UploadError};
 use crate::volume::rebase::{IfUnreadable, OldBase, RebasePlan};
-use crate::volume::staging::{Change, Frozen, Scope, Staging};
+use crate::volume::staging::{Change, Frozen, Scope, Staging, Version};
 use crate::volume::{Event, Volume, off_thread};
 
 /// How long a failed upload waits to learn whether the nodes have revoked this device.
@@ -53,11 +54,9 @@ impl UploadAttempt<'_> {
                 Err(_) => failed(error),
             },
             Err(UploadError::Session(error)) => {
-                if error.exit_code() == UNAVAILABLE_EXIT_CODE
-                    && self.volume.session.cluster().members().cut_off().is_none()
-                {
-                    let _ =
-                        tokio::time::timeout(REVOCATION_CHECK_TIMEOUT, self.volume.session.cluster().connect()).await;
+                let cluster = self.volume.session.cluster();
+                if error.exit_code() == UNAVAILABLE_EXIT_CODE && cluster.members().cut_off().is_none() {
+                    let _ = tokio::time::timeout(REVOCATION_CHECK_TIMEOUT, cluster.connect()).await;
                 }
                 failed(self.volume.cause(error).into())
             }
@@ -66,30 +65,32 @@ impl UploadAttempt<'_> {
     }
 
     /// Updates the upload status for an attempt that began at `position`, and reports a failure or a recovery.
-    pub(super) fn record_outcome(&self, position: u64, keys: BTreeSet<Bytes>, why: Option<&UploadError>) {
-        let bytes = {
+    pub(super) fn record_outcome(&self, position: u64, held: BTreeSet<Bytes>, error: Option<&UploadError>) {
+        let held_bytes = {
             let view = self.volume.view();
-            keys.iter().filter_map(|key| view.overlay.changes().get(key)).map(Change::bytes).sum()
+            held.iter().filter_map(|key| view.overlay.changes().get(key)).map(Change::bytes).sum()
         };
+
         let mut uploads = self.volume.uploads.lock();
-        let before = uploads.failure.take();
+        let previous = uploads.failure.take();
         let now = Instant::now();
-        let since = before.as_ref().map_or(now, |(_, since)| *since);
-        match (why.map(ToString::to_string), before) {
-            (Some(why), before) => {
-                // A held file fails again with every upload of other files, so report it only once.
-                if keys.is_empty() || before.is_none_or(|(reported, _)| reported != why) {
-                    self.volume.notifier.send(Event::UploadFailed(why.clone()));
-                }
-                uploads.failure = Some((why, since));
+        let since = previous.as_ref().map_or(now, |failure| failure.since);
+        if let Some(error) = error {
+            let reason = error.to_string();
+            // A held file fails again with every upload of other files, so report it only once.
+            if held.is_empty() || previous.is_none_or(|previous| previous.reason != reason) {
+                self.volume.notifier.send(Event::UploadFailed(reason.clone()));
             }
-            (None, Some(_)) => self.volume.notifier.send(Event::Uploaded),
-            (None, None) => {}
+            uploads.failure = Some(UploadFailure { reason, since });
+        } else if previous.is_some() {
+            self.volume.notifier.send(Event::Uploaded);
         }
+
+        let has_committed = error.is_none() || !held.is_empty();
         let retry = now + (now - since).clamp(QUIET_PERIOD, MAX_RETRY_DELAY);
-        uploads.covered = (why.is_none() || !keys.is_empty()).then_some(position);
-        uploads.held = (!keys.is_empty()).then_some(HeldChanges { keys, bytes, retry });
-        uploads.lacks_room = why.is_some_and(UploadError::is_for_room);
+        uploads.covered = has_committed.then_some(position);
+        uploads.held = if held.is_empty() { None } else { Some(HeldChanges { keys: held, bytes: held_bytes, retry }) };
+        uploads.lacks_room = error.is_some_and(UploadError::is_for_room);
     }
 
     /// Commits a small save that preceded a large copy on its own, and then the rest. A later save cannot go first:
@@ -108,11 +109,9 @@ impl UploadAttempt<'_> {
         freeze: fn(&mut Staging, u64) -> Frozen,
     ) -> Result<Option<Frozen>, UploadError> {
         let _guard = self.volume.rebasing.lock().await;
-        let plan = self
-            .volume
-            .rebaser()
-            .plan_rebase(OldBase::Known(&self.volume.base().state), base, 0, IfUnreadable::Fail)
-            .await?;
+        let shown = self.volume.base();
+        let rebaser = self.volume.rebaser();
+        let plan = rebaser.plan_rebase(OldBase::Known(&shown.state), base, 0, IfUnreadable::Fail).await?;
         let mut view = self.volume.view();
         plan.apply(&mut view, self.volume.session.now_ms())?;
         let Some(staging) = &mut view.overlay.staging else { return Ok(None) };
@@ -122,6 +121,18 @@ impl UploadAttempt<'_> {
         Ok(Some(frozen))
     }
 
+    /// Writes down the versions that a commit is about to send, so that a retry recognizes them as its own.
+    async fn record_versions(&self, frozen: &Frozen, versions: Vec<(Bytes, Version)>) -> io::Result<()> {
+        // The job owns the guard, because it keeps running if this future is dropped.
+        let guard = self.volume.recording.clone().lock_owned().await;
+        let job = self.volume.view().overlay.staging.as_mut().map(|staging| staging.announce(frozen, versions));
+        off_thread(move || {
+            let _guard = guard;
+            job.map_or(Ok(()), |job| job())
+        })
+        .await
+    }
+
     /// Uploads and commits the changes that `freeze` selects.
     fn upload(
         &self,
@@ -129,76 +140,77 @@ impl UploadAttempt<'_> {
         freeze: fn(&mut Staging, u64) -> Frozen,
     ) -> BoxFuture<'_, Result<UploadOutcome, UploadError>> {
         Box::pin(async move {
-            let is_retry = self.volume.uploads.lock().failure.is_some();
+            let volume = self.volume;
+            let session = &volume.session;
+            let is_retry = volume.uploads.lock().failure.is_some();
             if is_retry {
-                self.volume.session.cluster().try_refresh().await;
+                session.cluster().try_refresh().await;
             }
-            let mut writer = self.volume.session.writer().await?;
+
+            let mut writer = session.writer().await?;
             let Some(frozen) = self.freeze_for(writer.base(), freeze).await? else {
                 return Ok(UploadOutcome::default());
             };
-            if let Some(staging) = &self.volume.view().overlay.staging
+            if let Some(staging) = &volume.view().overlay.staging
                 && !frozen.moves.is_empty()
             {
                 writer.before_sending(staging.announce_moves(&frozen));
             }
-            let is_on_shown_base = writer.base().files_id() == self.volume.base().state.files_id();
+            let is_on_shown_base = writer.base().files_id() == volume.base().state.files_id();
             let bytes: u64 = frozen.changes.values().map(Change::bytes).sum();
             if bytes >= MIN_BYTES_FOR_CHUNK_INDEX || is_retry {
                 writer.know_chunks(false).await?;
             }
 
-            // The vault must never be ahead of the journal: after a power failure, older changes would undo the commit.
-            let search = self.volume.view().upload_search.clone();
-            let commit = Commit::prepare(&self.volume.session, &search, &mut writer, &frozen, scope, self.progress);
-            let (commit, synced) = tokio::join!(commit, self.volume.sync());
+            // Upload the data, and sync the journal meanwhile. The vault must never be ahead of the journal: after a
+            // power failure, older changes would undo the commit.
+            let search = volume.view().upload_search.clone();
+            let commit = Commit::prepare(session, &search, &mut writer, &frozen, scope, self.progress);
+            let (commit, synced) = tokio::join!(commit, volume.sync());
             synced?;
             let mut commit = commit?;
 
-            let guard = self.volume.recording.clone().lock_owned().await;
-            let news = std::mem::take(&mut commit.news);
-            let announce = self.volume.view().overlay.staging.as_mut().map(|staging| staging.announce(&frozen, news));
-            off_thread(move || announce.map_or(Ok(()), |job| job()).map(|()| drop(guard))).await?;
+            self.record_versions(&frozen, std::mem::take(&mut commit.news)).await?;
             let own_files = writer.files_id().await?;
             let committed = writer.commit().await?;
             for conflict in commit.conflicts.drain(..).chain(committed.conflicts) {
-                self.volume.notifier.report_conflict(conflict);
+                volume.notifier.report_conflict(conflict);
             }
             for (key, bytes) in commit.zeroed.drain(..) {
-                self.volume.notifier.send(Event::Zeroed(human::name(&key), bytes));
+                volume.notifier.send(Event::Zeroed(human::name(&key), bytes));
             }
 
-            let space = *self.volume.space.lock();
-            let space = space.after(&self.volume.session, committed.bytes_stored).await;
-            let base = self.volume.base_after(&self.volume.base()).await?;
-            let why = commit.why.take();
+            let space = *volume.space.lock();
+            let space = space.after(session, committed.bytes_stored).await;
+            let base = volume.base_after(&volume.base()).await?;
+            let error = commit.why.take();
             // Changes that only wait for an unfinished file do not count as a failure.
             let mut held = std::mem::take(&mut commit.stuck);
             if !held.is_empty() {
                 held.extend(commit.held.iter().cloned());
             }
-            let landed = commit.landed(&self.volume.session, &frozen, &base).await?;
+            let landed = commit.landed(session, &frozen, &base).await?;
 
-            let guard = self.volume.rebasing.lock().await;
+            // Switch to the new base. It only needs a comparison if it also has another device's commit.
+            let rebaser = volume.rebaser();
+            let guard = volume.rebasing.lock().await;
             let plan = if is_on_shown_base && base.state.files_id() == own_files {
                 RebasePlan::default()
             } else {
-                let shown = self.volume.base();
+                let shown = volume.base();
                 let since = if landed.held.is_empty() { frozen.position } else { 0 };
-                self.volume
-                    .rebaser()
-                    .plan_rebase(OldBase::Known(&shown.state), &base.state, since, IfUnreadable::Fail)
-                    .await?
+                rebaser.plan_rebase(OldBase::Known(&shown.state), &base.state, since, IfUnreadable::Fail).await?
             };
-            self.volume.session.offline().keep_own_commit(&base.state);
-            self.volume.rebaser().settle(frozen, landed, plan, base)?;
+            session.offline().keep_own_commit(&base.state);
+            rebaser.settle(frozen, landed, plan, base)?;
             drop(guard);
-            *self.volume.space.lock() = space;
+            *volume.space.lock() = space;
+
             // The cluster has the changes, so the upload counts even if the local disk fails now.
-            if let Err(error) = self.volume.checkpoint().await {
-                self.volume.notifier.disk_failed(&error);
+            if let Err(error) = volume.checkpoint().await {
+                volume.notifier.disk_failed(&error);
             }
-            Ok(UploadOutcome { held, error: why })
+            Ok(UploadOutcome { held, error })
         })
     }
 }

@@ -54,10 +54,10 @@ impl UploadScheduler<'_> {
         loop {
             self.volume.growing.notified().await;
             tokio::time::sleep(WRITE_BEHIND_DELAY).await;
-            let Some(position) = self.volume.position().filter(|position| *position >= synced + WRITE_BEHIND_BYTES)
-            else {
+            let Some(position) = self.volume.position() else { continue };
+            if position < synced + WRITE_BEHIND_BYTES {
                 continue;
-            };
+            }
             synced = position;
             if self.has_large_backlog() {
                 self.volume.pressed.notify_waiters();
@@ -84,9 +84,9 @@ impl UploadScheduler<'_> {
 
     /// Waits until an upload is due. Meanwhile it frees unused segments of the journal.
     pub(in crate::volume) async fn until_due(&self) {
-        let mut seen = None;
-        let mut first = Instant::now();
-        let mut last = Instant::now();
+        let mut last_position = None;
+        let mut first_change = Instant::now();
+        let mut last_change = Instant::now();
         self.finish_overdue();
         while !self.has_large_backlog() {
             let is_requested = tokio::time::timeout(POLL_INTERVAL, self.volume.pressed.notified()).await.is_ok();
@@ -96,14 +96,14 @@ impl UploadScheduler<'_> {
             if self.volume.uploads.lock().held.as_ref().is_some_and(|held| now >= held.retry) {
                 return;
             }
-            if position != seen {
-                seen = position;
-                last = now;
+            if position != last_position {
+                last_position = position;
+                last_change = now;
             }
             if position.is_none() {
-                first = now;
+                first_change = now;
                 self.collect_garbage().await;
-            } else if is_requested || now >= (last + QUIET_PERIOD).min(first + MAX_UPLOAD_DELAY) {
+            } else if is_requested || now >= (last_change + QUIET_PERIOD).min(first_change + MAX_UPLOAD_DELAY) {
                 return;
             }
         }
