@@ -1,4 +1,7 @@
-//! A vault's quota and the room left in it.
+//! Computes how much more a vault can store, given its quota and the nodes' free space, and how much of that a backup,
+//! a prune or a recode may use.
+//!
+//! Quotas and disks count *shard bytes*, which include parity. Most results here are *file bytes*, which do not.
 
 use potluck_proto::cert::VaultCert;
 use potluck_proto::club::Club;
@@ -14,19 +17,19 @@ use crate::session::quota::Quota;
 
 /// Bytes per data shard that a prune may move beyond the quota. Nodes allow a small excess, so that a full vault can be
 /// pruned. The next prune moves more.
-const MOVED_ABOVE: u64 = 8 << 20;
+const PRUNE_QUOTA_EXCESS: u64 = 8 << 20;
 
-/// A nightly recode leaves one part in so many of the quota and of the cluster's room.
-const KEPT_FREE: u64 = 3;
+/// A nightly recode leaves 1/N of the quota and of the cluster's capacity free.
+const RECODE_HEADROOM_DIVISOR: u64 = 3;
 
-/// The same for a recode that is urgent, or that frees as much as it takes.
-const KEPT_AT_LEAST: u64 = 10;
+/// A recode that is urgent, or that frees as much as it takes, leaves only 1/N free.
+const MIN_HEADROOM_DIVISOR: u64 = 10;
 
-/// Padding and the nodes' logs take one part in so many of the room on the disks.
-const WASTED: u64 = 10;
+/// Padding and the nodes' logs take 1/N of the disk space.
+const OVERHEAD_DIVISOR: u64 = 10;
 
-/// Large files that do not all fit leave one part in so many of the quota, for the small files of the next nights.
-const RESERVED: u64 = 50;
+/// If not all large files fit, they leave 1/N of the quota free for the small files of later backups.
+const SMALL_FILE_RESERVE_DIVISOR: u64 = 50;
 
 /// Reports the vault's quota and the free space on the nodes.
 #[derive(Clone, Copy)]
@@ -35,7 +38,7 @@ pub struct Capacity<'a> {
 }
 
 impl Session {
-    /// Reports the vault's quota and the free space on the nodes.
+    /// Returns the handle for querying quota and free space.
     #[must_use]
     pub fn capacity(&self) -> Capacity<'_> {
         Capacity { session: self }
@@ -43,40 +46,44 @@ impl Session {
 }
 
 impl Quota {
-    /// The same for a file that another program needs in order to make room. A prune keeps half of what it may move.
+    /// Returns the file bytes that fit if the quota may be exceeded slightly. It grants half of the excess that a prune
+    /// may use.
     pub(crate) fn room_with_grace(self, scheme: Scheme) -> u64 {
-        Self { limit: self.limit.saturating_add(MOVED_ABOVE / 2 * scheme.n() as u64), ..self }.room(scheme)
+        Self { limit: self.limit.saturating_add(PRUNE_QUOTA_EXCESS / 2 * scheme.n() as u64), ..self }.room(scheme)
     }
 
-    /// File bytes that are kept for small files.
+    /// Returns the file bytes that are reserved for small files.
     pub(crate) fn reserve(self, scheme: Scheme) -> u64 {
-        Self { used: 0, ..self }.room(scheme) / RESERVED
+        Self { used: 0, ..self }.room(scheme) / SMALL_FILE_RESERVE_DIVISOR
     }
 
-    /// File bytes that a prune may move although their old copies stay for a delay, in which backups add `growth`.
-    fn room_to_move_early(self, scheme: Scheme, growth: u64) -> u64 {
+    /// Returns the file bytes that a prune may move while their old copies stay for the deletion grace period, during
+    /// which backups add `growth`.
+    fn movable_during_grace_period(self, scheme: Scheme, growth: u64) -> u64 {
         let room = self.room(scheme);
-        match room.saturating_sub(growth.max(room / 2).max(5 * self.reserve(scheme))) {
+        if room == 0 {
             // No backup fits anyway.
-            _ if room == 0 => MOVED_ABOVE * scheme.k() as u64,
-            // A little always moves, so that stripes with hardly any live data are freed.
-            spare => spare.max(room / 10),
+            return PRUNE_QUOTA_EXCESS * scheme.k() as u64;
         }
+        let kept_free = growth.max(room / 2).max(5 * self.reserve(scheme));
+        // Always move a little, so that stripes with hardly any live data are freed.
+        room.saturating_sub(kept_free).max(room / 10)
     }
 
-    /// File bytes that may go from an `old` scheme to a `new` one unasked, while backups add `growth`. Data that does
-    /// not grow by it needs the room only until the prune, and data without parity is urgent.
+    /// Returns the file bytes that may be recoded automatically from the `old` scheme to the `new` one, while backups
+    /// add `growth`. Less is kept free if the data does not grow, since it then needs the space only until the next
+    /// prune, or if it has no parity, since that is urgent.
     fn room_to_recode(self, old: Scheme, new: Scheme, growth: u64) -> u64 {
         let grows = new.n() * old.k() > old.n() * new.k();
-        let kept = self.limit / if grows && old.m() > 0 { KEPT_FREE } else { KEPT_AT_LEAST };
+        let kept = self.limit / if grows && old.m() > 0 { RECODE_HEADROOM_DIVISOR } else { MIN_HEADROOM_DIVISOR };
         // A first backup that took many nights looks like fast growth.
-        let growth = growth.min(Self { used: 0, ..self }.room(new) / KEPT_FREE);
+        let growth = growth.min(Self { used: 0, ..self }.room(new) / RECODE_HEADROOM_DIVISOR);
         Self { limit: self.limit - kept, ..self }.room(new).min(self.room(new).saturating_sub(growth))
     }
 }
 
-/// The quota in the newest known certificate, or else what the vault's member is allowed now. `None` if there is no
-/// limit, or if no node reports usage.
+/// Returns the quota in the newest known certificate, or else the current share of the vault's member. `None` if there
+/// is no limit, or if no node reports usage.
 async fn quota_of(cluster: &Cluster, vault: VaultId) -> Option<Quota> {
     if cluster.members().view().table.admin_records().has_share(&vault) {
         let account = cluster.reports().account(vault).await?;
@@ -95,10 +102,10 @@ impl Capacity<'_> {
         self.session.inner.cluster.reports().used(self.session.vault_id()).await
     }
 
-    /// Like [`room_on_nodes`], but by the members' records alone. It asks nobody.
+    /// Returns the file bytes that still fit on the nodes, judging by the member table alone, without any request.
     #[must_use]
     pub fn room_by_records(self) -> u64 {
-        room_when_spread(self.rooms_by_records(), self.session.scheme())
+        fit_with_full_parity(self.free_per_member(), self.session.scheme())
     }
 
     /// Whether the cluster has set a quota for the vault.
@@ -115,22 +122,23 @@ impl Capacity<'_> {
 
     /// File bytes that the nodes take before they refuse a put. Without `nodes`, the members' records decide.
     pub(crate) fn room_for_puts(self, nodes: Option<&[NodeStatus]>) -> u64 {
-        room_for_puts(nodes.map_or_else(|| self.rooms_by_records(), rooms), self.session.scheme())
+        room_for_puts(nodes.map_or_else(|| self.free_per_member(), free_per_node), self.session.scheme())
     }
 
-    /// File bytes that large files leave on the disks, for all members' small files.
+    /// Returns the file bytes of disk space that large files must leave free for all members' small files.
     pub(crate) fn reserve_on_disks(self) -> u64 {
-        Planner::of(&self.session.cluster().members().table()).room(self.session.scheme_choice().for_now()) / RESERVED
+        Planner::of(&self.session.cluster().members().table()).room(self.session.scheme_choice().for_now())
+            / SMALL_FILE_RESERVE_DIVISOR
     }
 
-    fn rooms_by_records(self) -> Vec<u64> {
+    fn free_per_member(self) -> Vec<u64> {
         let table = self.session.inner.cluster.members().view().table;
         let staying = table.members().filter(|record| !record.leaving);
         staying.map(|record| free_on(record, None)).collect()
     }
 
-    /// Bytes that may be stored again unasked. A wider scheme takes more space, so a part stays free for backups.
-    /// Data with parity stays where it is while machines are vetted.
+    /// Returns the file bytes that may be recoded automatically. A wider scheme takes more space, so a part stays free
+    /// for backups. Data with parity is not recoded while new nodes are being vetted.
     pub(crate) async fn room_to_recode(self, growth: u64) -> u64 {
         let old = self.session.scheme_choice().weakest_known();
         if old.m() > 0 && self.session.cluster().members().has_vetted_nodes() {
@@ -139,18 +147,19 @@ impl Capacity<'_> {
         let scheme = self.session.scheme();
         let table = self.session.cluster().members().view().table;
         let (quota, nodes) = tokio::join!(self.quota(), self.session.inner.cluster.reports().status());
-        // The old form counts for a month. By then a loan may have ended, and a share may have fallen.
+        // The old stripes are charged for another month. By then a loan may have ended, and a share may have shrunk.
         let is_charged_twice = old.m() > 0 && table.admin_records().has_share(&self.session.vault_id());
         let lasting =
             if is_charged_twice { self.club_by(&nodes).lasting_share(&self.session.vault_id()) } else { u64::MAX };
-        // Stripes from a cluster of two name a third copy. Repair adds that once a third machine has joined.
+        // Stripes from a cluster of two allow for a third copy, which repair adds once a third node has joined.
         let has_newcomer = table.members().any(|record| !self.session.cluster().members().is_vetted(&record.node()));
         let keeps_third =
             has_newcomer && scheme.n() == 2 && table.members().count() > 2 && table.admin_records().has_shares();
         let limit = |quota: Quota| lasting.min(if keeps_third { quota.limit / 3 * 2 } else { quota.limit });
         let quota = quota.map(|quota| Quota { limit: limit(quota), ..quota });
         let by_quota = quota.map(|quota| quota.room_to_recode(old, scheme, growth));
-        let kept = Planner::of(&table).room(scheme) / if old.m() > 0 { KEPT_FREE } else { KEPT_AT_LEAST };
+        let kept =
+            Planner::of(&table).room(scheme) / if old.m() > 0 { RECODE_HEADROOM_DIVISOR } else { MIN_HEADROOM_DIVISOR };
         let on_nodes = room_on_nodes(&nodes, scheme).saturating_sub(kept);
         on_nodes.min(by_quota.unwrap_or(u64::MAX))
     }
@@ -163,35 +172,40 @@ impl Capacity<'_> {
         Club::clone(&members.club()).with_reports(&members.view().table, reports)
     }
 
-    /// File bytes that the nodes' disks take now; `None` if their records show that so many `new` bytes fit.
+    /// Returns the file bytes that fit on the nodes' disks now, or `None` if the member table shows that `new` bytes
+    /// clearly fit.
     pub(crate) async fn room_if_tight(self, new: u64) -> Option<u64> {
         let scheme = self.session.scheme_choice().for_now();
-        let unsure = Planner::of(&self.session.cluster().members().table()).room(scheme) / FILL_PARTS * 2;
-        let after_waste = |free| room_for_puts(free, scheme) / WASTED * (WASTED - 1);
-        if new.saturating_add(unsure) <= after_waste(self.rooms_by_records()) {
+        let uncertainty = Planner::of(&self.session.cluster().members().table()).room(scheme) / FILL_PARTS * 2;
+        let after_waste = |free| room_for_puts(free, scheme) / OVERHEAD_DIVISOR * (OVERHEAD_DIVISOR - 1);
+        if new.saturating_add(uncertainty) <= after_waste(self.free_per_member()) {
             return None;
         }
-        Some(after_waste(rooms(&self.session.cluster().reports().status().await)))
+        Some(after_waste(free_per_node(&self.session.cluster().reports().status().await)))
     }
 
-    /// Bytes that a prune can move before it has freed any. A prune that runs out of room frees nothing.
+    /// Returns the file bytes that a prune can move before it has freed any. A prune that runs out of space frees
+    /// nothing.
     ///
-    /// `growth` is what the backups of one delay add.
+    /// `growth` is what backups add during one deletion grace period.
     pub(crate) async fn room_to_move(self, growth: u64) -> u64 {
         let scheme = self.session.scheme_choice().for_now();
-        // Data that is moved while many nodes sleep would lose parity for good.
+        // Data that is moved while many nodes are offline would lose parity for good.
         if self.session.cluster().count_reached() < self.session.scheme().degraded_minimum()
             && scheme != self.session.scheme()
         {
             return 0;
         }
         let (quota, nodes) = tokio::join!(self.quota(), self.session.inner.cluster.reports().status());
-        let by_quota = quota.map(|quota| match self.session.access().guard().delay.is_zero() {
-            true => quota.room(scheme).saturating_add(MOVED_ABOVE * scheme.k() as u64),
-            false => quota.room_to_move_early(scheme, growth),
+        let by_quota = quota.map(|quota| {
+            if self.session.access().guard().delay.is_zero() {
+                quota.room(scheme).saturating_add(PRUNE_QUOTA_EXCESS * scheme.k() as u64)
+            } else {
+                quota.movable_during_grace_period(scheme, growth)
+            }
         });
         let free = nodes.iter().filter_map(|node| Some(free_on(&node.record, Some(node.reply()?))));
-        room_on_disks(free.collect(), scheme).min(by_quota.unwrap_or(u64::MAX))
+        fit_in_half(free.collect(), scheme).min(by_quota.unwrap_or(u64::MAX))
     }
 }
 
@@ -208,34 +222,41 @@ pub(crate) struct Sparse {
 /// Picks the stripes that free the most per byte moved, moving at most `room` bytes in total.
 pub(crate) fn worth_moving(mut stripes: Vec<Sparse>, mut room: u64) -> impl Iterator<Item = Sparse> {
     stripes.sort_by_key(|stripe| stripe.live.saturating_mul(1 << 20) / stripe.dead.max(1));
-    stripes.into_iter().filter(move |stripe| room.checked_sub(stripe.live).map(|left| room = left).is_some())
+    stripes.into_iter().filter(move |stripe| {
+        let fits = stripe.live <= room;
+        if fits {
+            room -= stripe.live;
+        }
+        fits
+    })
 }
 
-/// File bytes that still fit on the members with all their parity. A member that is away counts by its last record.
+/// Returns the file bytes that still fit on the members with all their parity. For an offline member, its last record
+/// is used.
 #[must_use]
 pub fn room_on_nodes(nodes: &[NodeStatus], scheme: Scheme) -> u64 {
-    room_when_spread(rooms(nodes), scheme)
+    fit_with_full_parity(free_per_node(nodes), scheme)
 }
 
-fn rooms(nodes: &[NodeStatus]) -> Vec<u64> {
+fn free_per_node(nodes: &[NodeStatus]) -> Vec<u64> {
     let staying = nodes.iter().filter(|node| !node.record.leaving && node.answer.is_some());
     staying.map(|node| free_on(&node.record, node.reply())).collect()
 }
 
-/// File bytes that puts can store. Once the small nodes are full, a put goes on with less parity.
+/// Returns the file bytes that puts can store. Once the small nodes are full, puts continue with less parity.
 fn room_for_puts(free: Vec<u64>, scheme: Scheme) -> u64 {
-    let whole = room_when_spread(free.clone(), scheme);
+    let whole = fit_with_full_parity(free.clone(), scheme);
     let left = free.into_iter().map(|free| free.saturating_sub(whole / scheme.k() as u64));
     whole.saturating_add(room_for_shards(left.collect(), scheme.k(), scheme.degraded_minimum()))
 }
 
 /// File bytes that fit into the nodes' `free` space. No node takes more than one shard of each stripe.
-fn room_when_spread(free: Vec<u64>, scheme: Scheme) -> u64 {
+fn fit_with_full_parity(free: Vec<u64>, scheme: Scheme) -> u64 {
     room_for_shards(free, scheme.k(), scheme.n())
 }
 
 /// File bytes that fit into half of the nodes' `free` space. Each shard of a stripe needs its own node.
-fn room_on_disks(mut free: Vec<u64>, scheme: Scheme) -> u64 {
+fn fit_in_half(mut free: Vec<u64>, scheme: Scheme) -> u64 {
     free.sort_unstable();
     let least = free.rchunks_exact(scheme.degraded_minimum()).map(|nodes| nodes[0] / 2);
     least.fold(0, u64::saturating_add).saturating_mul(scheme.k() as u64)
@@ -244,7 +265,7 @@ fn room_on_disks(mut free: Vec<u64>, scheme: Scheme) -> u64 {
 /// How much an upload may still store.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Allowance {
-    /// Not asked for yet.
+    /// The cluster has not been asked yet.
     Unknown,
     /// Unlimited.
     Any,
@@ -253,7 +274,7 @@ pub(crate) enum Allowance {
 }
 
 impl Allowance {
-    /// Asks the cluster, and subtracts the `open` bytes that are not sent yet.
+    /// Asks the cluster for the quota, and subtracts the `open` bytes that are not sent yet.
     pub(crate) async fn ask(cluster: &Cluster, vault: VaultId, scheme: Scheme, open: usize) -> Self {
         match quota_of(cluster, vault).await {
             Some(quota) => Self::Left(quota.room(scheme).saturating_sub(open as u64), quota),
@@ -266,7 +287,11 @@ impl Allowance {
         match self {
             Self::Unknown => false,
             Self::Any => true,
-            Self::Left(left, _) => left.checked_sub(bytes).map(|less| *left = less).is_some(),
+            Self::Left(left, _) if *left >= bytes => {
+                *left -= bytes;
+                true
+            }
+            Self::Left(..) => false,
         }
     }
 }
@@ -276,7 +301,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_quota_counts_shards_and_its_room_is_for_files() {
+    fn a_quota_counts_shard_bytes_and_reports_file_bytes() {
         let scheme = Scheme::new(4, 4).unwrap();
         assert_eq!(Quota { limit: 1000, used: 200 }.room(scheme), 400);
         assert_eq!(Quota { limit: 1000, used: 2000 }.room(scheme), 0);
@@ -292,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn night_after_night_a_recode_leaves_the_room_of_the_next_backups() {
+    fn repeated_recodes_leave_space_for_the_next_backups() {
         let [old, new] = [0, 1].map(|m| Scheme::new(1, m).unwrap());
         for (growth, left) in [(0, 100), (250, 250)] {
             let mut quota = Quota { limit: 2000, used: 900 };
@@ -302,14 +327,15 @@ mod tests {
     }
 
     #[test]
-    fn under_a_delay_a_prune_leaves_the_room_of_the_next_backups() {
-        let moves = |used, growth| Quota { limit: 2000, used }.room_to_move_early(Scheme::new(1, 1).unwrap(), growth);
+    fn with_a_grace_period_a_prune_leaves_space_for_the_next_backups() {
+        let moves =
+            |used, growth| Quota { limit: 2000, used }.movable_during_grace_period(Scheme::new(1, 1).unwrap(), growth);
         assert_eq!([moves(1000, 0), moves(1000, 400), moves(1000, 900), moves(1800, 0)], [250, 100, 50, 10]);
-        assert_eq!(moves(2000, 0), MOVED_ABOVE);
+        assert_eq!(moves(2000, 0), PRUNE_QUOTA_EXCESS);
     }
 
     #[test]
-    fn what_gives_back_most_moves_first_and_no_more_than_there_is_room_for() {
+    fn the_stripes_that_free_most_move_first_within_the_budget() {
         let sparse = |number: u8, live, dead| Sparse { stripe: StripeId([number; 32]), live, dead };
         let all = vec![sparse(1, 60, 40), sparse(2, 10, 90), sparse(3, 50, 50), sparse(4, 0, 100)];
         let moved = |room| worth_moving(all.clone(), room).map(|stripe| stripe.stripe.0[0]).collect::<Vec<_>>();
@@ -319,23 +345,23 @@ mod tests {
     }
 
     #[test]
-    fn room_leaves_out_parity_and_what_no_other_node_can_match() {
-        let room = |free: &[u64]| room_when_spread(free.to_vec(), Scheme::new(2, 2).unwrap());
+    fn free_space_excludes_parity_and_what_no_other_node_can_match() {
+        let room = |free: &[u64]| fit_with_full_parity(free.to_vec(), Scheme::new(2, 2).unwrap());
         assert_eq!([room(&[100; 6]), room(&[100, 9000, 100, 100]), room(&[9000, 90, 90, 90, 90])], [300, 200, 240]);
         assert_eq!([room(&[]), room(&[9000; 3])], [0, 0]);
         assert!(room(&[u64::MAX; 9]) > 1 << 62);
     }
 
     #[test]
-    fn one_full_node_does_not_end_the_room_for_puts() {
+    fn one_full_node_does_not_stop_puts() {
         let room = |free: &[u64]| room_for_puts(free.to_vec(), Scheme::new(2, 2).unwrap());
         assert_eq!([room(&[100; 6]), room(&[10, 100, 100, 100]), room(&[0, 100, 100, 100])], [300, 200, 200]);
         assert_eq!(room(&[0, 0, 100, 100]), 0);
     }
 
     #[test]
-    fn one_large_disk_among_full_ones_is_no_room() {
-        let room = |free: &[u64]| room_on_disks(free.to_vec(), Scheme::new(2, 2).unwrap());
+    fn one_large_disk_among_full_ones_adds_no_space() {
+        let room = |free: &[u64]| fit_in_half(free.to_vec(), Scheme::new(2, 2).unwrap());
         assert_eq!([room(&[100; 6]), room(&[9000, 100, 10, 0]), room(&[9000, 9000])], [200, 10, 0]);
     }
 }

@@ -1,4 +1,5 @@
-//! Searches a vault's trees for the chunks of older entries, after a prune has moved them. It reads no file's data.
+//! Searches a vault's trees for the new locations of chunks that a prune has moved. The mount needs this for files that
+//! it opened or staged before the prune. It reads trees and chunk lists, but no file data.
 
 use std::cmp::Reverse;
 use std::collections::{HashMap, HashSet};
@@ -15,10 +16,10 @@ use crate::vault::tree::{Part, Root, Walk};
 
 /// Most files whose lists are searched for single chunks. Each list takes a fetch, and a vault may have millions. The
 /// newest files are chosen, because a changed version of the wanted file is newer than that.
-const OPENED: usize = 256;
+const MAX_SEARCHED_LISTS: usize = 256;
 
 impl Found {
-    /// Whether a search for these entries in that state would find nothing else.
+    /// Returns whether a search for these entries in `state` would find nothing more.
     #[must_use]
     pub fn covers(&self, state: &State, entries: &[&Entry]) -> bool {
         let mut wanted = entries.iter().flat_map(|entry| outermost(entry));
@@ -26,13 +27,14 @@ impl Found {
     }
 }
 
-struct Search<'a> {
+/// A search in progress.
+struct ChunkSearch<'a> {
     reader: &'a Reader,
     found: Found,
     missing: HashSet<ChunkId>,
     /// The tree nodes that were searched. Snapshots share most of theirs.
-    met: HashSet<ChunkId>,
-    /// Files with lists, among them the [`OPENED`] newest.
+    visited: HashSet<ChunkId>,
+    /// Files that have chunk lists. Only the newest `MAX_SEARCHED_LISTS` are searched.
     listed: Vec<Entry>,
 }
 
@@ -43,11 +45,12 @@ impl SnapshotList<'_> {
         let reader = &self.session.reader(state);
         let missing = sought.clone();
         let found = Found { live_set: state.live_set, sought, by_id: HashMap::new() };
-        let mut search = Search { reader, found, missing, met: HashSet::new(), listed: Vec::new() };
+        let mut search = ChunkSearch { reader, found, missing, visited: HashSet::new(), listed: Vec::new() };
         for record in UnpublishedUpload::all(self.session, state).await? {
-            search.note(outermost(&record.entry));
+            search.record_found(outermost(&record.entry));
         }
-        // The old lists of a file that is found whole are of no use, and may take long to fail.
+        // Search the live files first. The old lists of a file that is found whole are not needed, and may be slow to
+        // fail.
         search.tree(&state.root).await?;
         for entry in entries {
             if search.found.entry(entry).is_none() {
@@ -55,10 +58,12 @@ impl SnapshotList<'_> {
                 search.missing.extend(chunks.iter().map(|chunk| chunk.id));
             }
         }
-        search.lists().await?;
+        search.search_lists().await?;
         if !search.missing.is_empty() {
             let (listed, unlisted) = self.readable(state).await?;
-            search.found.live_set.take_if(|_| unlisted.lost > 0);
+            if unlisted.lost > 0 {
+                search.found.live_set = None;
+            }
             for kept in listed.iter().filter(|kept| kept.by.is_none() || self.trusts(kept)) {
                 search.tree(&kept.snapshot.files).await?;
             }
@@ -67,25 +72,29 @@ impl SnapshotList<'_> {
     }
 }
 
-impl Search<'_> {
-    fn note(&mut self, items: &[ChunkRef]) {
+impl ChunkSearch<'_> {
+    /// Records the locations of those `items` that are still missing.
+    fn record_found(&mut self, items: &[ChunkRef]) {
         for item in items.iter().filter(|item| self.missing.remove(&item.id)) {
             self.found.by_id.insert(item.id, item.clone());
         }
     }
 
+    /// Searches the references in a tree's entries, and collects the files that have chunk lists.
     async fn tree(&mut self, root: &Root) -> Result<(), SessionError> {
         let reader = self.reader;
         let mut walk = Walk::new(&reader.shared.keys, root);
         while !self.missing.is_empty() {
-            let next = walk.next_new(reader, |node| !self.met.insert(node.id)).await;
+            let next = walk.next_new(reader, |node| !self.visited.insert(node.id)).await;
             match unless_lost(next.map_err(SessionError::from))? {
                 Some(None) => break,
                 Some(Some(Part::Subtree(..))) => {}
                 Some(Some(Part::Entry(_, entry))) => {
-                    self.note(outermost(&entry));
-                    self.listed.extend(matches!(entry.content, Content::List { .. }).then_some(entry));
-                    if self.listed.len() >= 2 * OPENED {
+                    self.record_found(outermost(&entry));
+                    if matches!(entry.content, Content::List { .. }) {
+                        self.listed.push(entry);
+                    }
+                    if self.listed.len() >= 2 * MAX_SEARCHED_LISTS {
                         self.keep_newest();
                     }
                 }
@@ -100,34 +109,37 @@ impl Search<'_> {
 
     fn keep_newest(&mut self) {
         self.listed.sort_by_key(|entry| Reverse(entry.mtime_ns));
-        self.listed.truncate(OPENED);
+        self.listed.truncate(MAX_SEARCHED_LISTS);
     }
 
-    async fn lists(&mut self) -> Result<(), SessionError> {
+    /// Searches the chunk lists of the newest collected files.
+    async fn search_lists(&mut self) -> Result<(), SessionError> {
         self.keep_newest();
         for entry in std::mem::take(&mut self.listed) {
             if self.missing.is_empty() {
                 break;
             }
-            let (items, is_whole) = self.references(&entry).await?;
-            self.note(&items);
-            self.found.live_set.take_if(|_| !is_whole);
+            let (items, is_complete) = self.references(&entry).await?;
+            self.record_found(&items);
+            if !is_complete {
+                self.found.live_set = None;
+            }
         }
         Ok(())
     }
 
-    /// A file's references that have not been found, and whether all its lists could be read.
+    /// Returns a file's references that have not been found, and whether all its lists could be read.
     async fn references(&self, entry: &Entry) -> Result<(Vec<ChunkRef>, bool), SessionError> {
         let mut references = References::of(entry);
         let mut items = Vec::new();
-        let mut is_whole = true;
+        let mut is_complete = true;
         loop {
             let is_found = |item: &ChunkRef, depth| depth == 0 && self.found.by_id.contains_key(&item.id);
             let next = references.next_new(self.reader, &self.reader.shared.keys, is_found).await;
             match unless_lost(next.map_err(SessionError::from))? {
                 Some(Some((item, _))) => items.push(item),
-                Some(None) => return Ok((items, is_whole)),
-                None => is_whole = false,
+                Some(None) => return Ok((items, is_complete)),
+                None => is_complete = false,
             }
         }
     }

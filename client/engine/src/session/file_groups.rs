@@ -1,16 +1,18 @@
-//! Reads a [file group](crate::file_group) as a reader or a writer has it.
+//! Loads the members of a *file group*: files that are valid only together, such as a SQLite database and its journals.
+//! Restores and the mount compare these states in order to take each group from one moment.
 
 use crate::file_group::FileGroup;
 use crate::session::{Reader, SessionError, Writer};
 use crate::vault::tree::GroupState;
 
 impl Reader {
+    /// Returns the group's members in this reader's state.
     pub(crate) async fn group_state(&self, group: &FileGroup) -> Result<GroupState, SessionError> {
         Ok(GroupState::load(self, self.keys(), &self.root, group).await?)
     }
 }
 
-/// The group with this writer's uncommitted changes.
+/// Returns the group's members, including the writer's uncommitted changes.
 pub(crate) async fn group_state(writer: &Writer, group: &FileGroup) -> Result<GroupState, SessionError> {
     let mut state = GroupState::load(&writer.upload, &writer.session.inner.keys, &writer.joined.files, group).await?;
     for (key, change) in group.members_in(&writer.changes) {

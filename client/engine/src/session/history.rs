@@ -1,4 +1,7 @@
-//! Turns the heads on the nodes into one state: which is newest, how certain that is, and how others merge into it.
+//! Turns the heads on the replicas into one state of the vault.
+//!
+//! `state` reads the heads and detects rollbacks, `merging` merges concurrent ones, `ancestry` finds the base for such
+//! a merge, and `lost_state` recovers from a head whose commit is lost.
 
 pub mod ancestry;
 pub mod lost_state;
@@ -14,7 +17,7 @@ pub struct History<'a> {
 }
 
 impl Session {
-    /// Reads the vault's heads and merges them into states.
+    /// Returns the handle for reading the vault's heads and states.
     #[must_use]
     pub fn history(&self) -> History<'_> {
         History { session: self }

@@ -1,13 +1,15 @@
-//! What a state needs of the cluster: its stripes, their facts, and the live set that lists them.
+//! Determines which stripes a state references, for prunes and checks, and loads the live sets that list them.
 //!
-//! The catalog knows nearly all of that. The nodes are asked only what it cannot know: whether they still have it.
+//! The local catalog has nearly all of that information, including each stripe's *facts* (a summary of its header). The
+//! nodes are only asked whether they still have the stripes.
 
 pub mod footprints;
 
 use std::collections::HashSet;
 
 use futures_util::future::BoxFuture;
-use futures_util::stream::{self, BoxStream, StreamExt};
+use futures_util::stream;
+use futures_util::stream::{BoxStream, StreamExt};
 use potluck_proto::head::Causality;
 use potluck_proto::id::{Digest, StripeId};
 use potluck_proto::live_set::LiveSet;
@@ -22,15 +24,16 @@ use crate::session::{Broken, Reader, Session, SessionError, State};
 use crate::vault::unreadable;
 
 /// Most concurrent header lookups.
-const HEADERS: usize = 64;
+const MAX_HEADER_LOOKUPS: usize = 64;
 
-/// Facts that are saved together.
-const SAVED_AT_ONCE: usize = 1024;
+/// The number of stripes whose facts are saved to the catalog together.
+const FACTS_BATCH_LEN: usize = 1024;
 
 /// The nodes are asked about all stripes if there are no more than this. That takes a second at most.
-const FEW: usize = 1024;
+const CHECK_ALL_LIMIT: usize = 1024;
 
-/// How often a job that has found a fault turns to a newer state. A thief who keeps pruning cannot put it off for ever.
+/// How often a job that has found a fault restarts on a newer state. The limit keeps a thief from hiding a fault by
+/// pruning repeatedly.
 pub(crate) const OVERTAKEN_LIMIT: usize = 3;
 
 /// Finds the stripes that a state needs, and protects them from garbage collection.
@@ -40,27 +43,28 @@ pub struct Liveness<'a> {
 }
 
 impl Session {
-    /// Finds the stripes that a state needs, and protects them from garbage collection.
+    /// Returns the handle for finding and protecting the stripes that a state needs.
     #[must_use]
     pub fn liveness(&self) -> Liveness<'_> {
         Liveness { session: self }
     }
 }
 
-/// What some trees need.
+/// The stripes that some trees reference, and which of them are missing.
 pub(crate) struct Needed {
     pub(crate) footprint: Footprint,
     /// The parts that cannot be read from the cluster now.
     pub(crate) broken: Vec<Broken>,
-    /// The needed stripes that no node knows, as far as the nodes were asked.
+    /// The referenced stripes that no node has, among those that were checked.
     vanished: HashSet<StripeId>,
     /// Some part cannot be read, or some stripe has too few shards on the nodes that answer.
     pub(crate) lacks_data: bool,
 }
 
 impl<'a> Liveness<'a> {
-    /// The newest state, if the vault may have been pruned since `state` was read. A prune rightly condemns stripes
-    /// that only older states need, so a fault in those says nothing. `None` also if the newest cannot be read.
+    /// Returns the newest state, if the vault may have been pruned since `state` was read. A prune rightly drops
+    /// stripes that only older states need, so a fault in those is meaningless. Returns `None` also if the newest state
+    /// cannot be read.
     pub(crate) async fn pruned_since(self, state: &State) -> Option<State> {
         if self.session.copies().has_only_folders() {
             return None;
@@ -70,20 +74,23 @@ impl<'a> Liveness<'a> {
         (is_newer && (newest.live_set.is_none() || newest.live_set != state.live_set)).then_some(newest)
     }
 
-    /// What a state and its snapshots need.
+    /// Returns the stripes that a state and its snapshots reference.
     pub(crate) async fn needed(self, state: &State) -> Needed {
         self.needed_by(&self.session.reader(state).with_catalog(), all_trees(&state.root, &state.snapshots)).await
     }
 
-    /// Surveys trees, and asks the nodes about the stripes that hold their metadata. If the nodes miss any data, they
-    /// are asked about all.
+    /// Surveys trees, and asks the nodes about the stripes that hold their metadata. It asks about all stripes if there
+    /// are few, or if the nodes report any missing data.
     pub(crate) fn needed_by(self, reader: &'a Reader, trees: Trees) -> BoxFuture<'a, Needed> {
         Box::pin(async move {
             let mut survey = reader.survey(trees.clone()).await;
-            let all = survey.footprint.iter().len() <= FEW
+            let checks_all = survey.footprint.iter().len() <= CHECK_ALL_LIMIT
                 || self.session.cluster().auditor().misses_data(self.session.vault_id()).await;
-            let asked = survey.footprint.iter().filter(|(_, used)| all || used.has_objects).map(|(stripe, _)| *stripe);
+            let asked =
+                survey.footprint.iter().filter(|(_, used)| checks_all || used.has_objects).map(|(stripe, _)| *stripe);
             let missing = self.session.cluster().auditor().missing_among_present(&Vec::from_iter(asked)).await.stripes;
+
+            // The catalog may have hidden lost metadata. If so, survey again without it.
             let hidden =
                 survey.footprint.iter().filter(|(stripe, used)| used.has_objects && missing.contains_key(stripe));
             if self.session.inner.fetcher.doubt(hidden.map(|(stripe, _)| *stripe)) {
@@ -97,31 +104,32 @@ impl<'a> Liveness<'a> {
         })
     }
 
-    /// Calls `take` with each needed stripe's live bytes and facts. It has no facts if no node has its header.
+    /// Calls `visit` with each referenced stripe's live bytes and facts. The facts are `None` if no node has its
+    /// header.
     pub(crate) async fn each_stripe(
         self,
         needed: &Needed,
-        take: &mut (dyn FnMut(StripeId, u64, Option<Facts>) + Send),
+        visit: &mut (dyn FnMut(StripeId, u64, Option<Facts>) + Send),
     ) {
         let catalog = self.session.inner.fetcher.catalog();
         let mut unknown = Vec::new();
         for (stripe, used) in needed.footprint.iter() {
             tokio::task::consume_budget().await;
             match catalog.facts(stripe).filter(|_| !needed.vanished.contains(stripe)) {
-                Some(facts) => take(*stripe, used.bytes(), Some(facts)),
+                Some(facts) => visit(*stripe, used.bytes(), Some(facts)),
                 None => unknown.push(*stripe),
             }
         }
-        let mut batches = self.headers(unknown).chunks(SAVED_AT_ONCE);
+        let mut batches = self.headers(unknown).chunks(FACTS_BATCH_LEN);
         while let Some(batch) = batches.next().await {
-            let mut learnt = Vec::new();
+            let mut new_facts = Vec::new();
             for (stripe, header) in batch {
                 let facts = header.ok().map(|header| Facts::of(&header));
-                take(stripe, needed.footprint.bytes_in(&stripe), facts);
-                learnt.extend(facts.map(|facts| (stripe, facts)));
+                visit(stripe, needed.footprint.bytes_in(&stripe), facts);
+                new_facts.extend(facts.map(|facts| (stripe, facts)));
             }
             let catalog = catalog.clone();
-            let _ = self.session.inner.executor.run(move || catalog.keep_facts(&learnt)).await;
+            let _ = self.session.inner.executor.run(move || catalog.keep_facts(&new_facts)).await;
         }
     }
 
@@ -135,16 +143,17 @@ impl<'a> Liveness<'a> {
         let cluster = &self.session.inner.cluster;
         let headers =
             stream::iter(stripes).map(move |stripe| async move { (stripe, cluster.reader().header(stripe).await) });
-        headers.buffer_unordered(HEADERS).boxed()
+        headers.buffer_unordered(MAX_HEADER_LOOKUPS).boxed()
     }
 
-    /// The needed stripes that a live set may condemn: it does not list them, and they are not known to be younger.
+    /// Returns the `needed` stripes that a live set may let nodes delete: those that it does not list, and that are not
+    /// known to be newer.
     pub(crate) fn left_out_by(self, live_set: &LiveSet, needed: impl Iterator<Item = StripeId>) -> Vec<StripeId> {
         let born = |stripe: &StripeId| self.session.inner.fetcher.catalog().facts(stripe).map_or(0, |facts| facts.born);
         needed.filter(|stripe| !live_set.lists(stripe) && born(stripe) < live_set.number()).collect()
     }
 
-    /// The list of the live set that a head names. The catalog follows that live set from now on.
+    /// Returns the live set that a head names. The catalog follows that live set from now on.
     pub(crate) async fn live_set_of(self, (_, list): (u64, Digest)) -> Result<LiveSet, SessionError> {
         match self.session.inner.fetcher.catalog().live_set(&list) {
             Some(live_set) => Ok(live_set),
@@ -152,10 +161,15 @@ impl<'a> Liveness<'a> {
         }
     }
 
+    /// Drops from the catalog what this live set does not list, except for what the offline state needs.
     pub(crate) async fn follow_in_catalog(self, list: Digest, live_set: LiveSet) -> Result<LiveSet, SessionError> {
         let catalog = self.session.inner.fetcher.catalog().clone();
         let spared = self.session.offline().stripes_needed_offline().await;
-        Ok(self.session.inner.executor.run(move || (catalog.follow(&list, &live_set, &spared), live_set).1).await?)
+        let follow = move || {
+            catalog.follow(&list, &live_set, &spared);
+            live_set
+        };
+        Ok(self.session.inner.executor.run(follow).await?)
     }
 
     pub(crate) async fn fetch_live_set(self, list: Digest) -> Result<LiveSet, SessionError> {

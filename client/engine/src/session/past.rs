@@ -1,4 +1,5 @@
-//! A vault's earlier states, from the heads that its replicas keep. The nodes date them, so no device can backdate one.
+//! Reads a vault's earlier states from the old heads that its replicas keep, for undo and for recovery after a theft.
+//! The nodes timestamp these heads, so no device can backdate one.
 
 use std::collections::BTreeSet;
 
@@ -11,14 +12,14 @@ use crate::session::read::fetch::Source;
 use crate::session::{Freshness, ListedSnapshot, Session, SessionError, State};
 
 /// States that are loaded at once.
-const AT_ONCE: usize = 16;
+const MAX_CONCURRENT_LOADS: usize = 16;
 
 /// One commit in the history.
 #[derive(Debug, Clone)]
 pub struct Moment {
-    /// When it reached the nodes, in milliseconds since 1970 by their clocks. No two moments have the same.
+    /// When it reached the nodes, in milliseconds since 1970 by their clocks. It is unique within a history.
     pub time_ms: u64,
-    /// A prune has put what only this state needs into the trash.
+    /// Whether a prune has moved the data that only this state needs into the trash.
     pub is_swept: bool,
     head: SignedHead,
 }
@@ -30,14 +31,14 @@ impl Moment {
         self.head.device.device()
     }
 
-    /// Whether a backup-only device made it. It then has nothing but that device's snapshots.
+    /// Returns whether a guest made the commit. It then contains only that guest's snapshots.
     #[must_use]
     pub fn is_guests(&self) -> bool {
         self.head.is_guests()
     }
 }
 
-/// The history of a vault, as the nodes that are up tell it.
+/// The history of a vault, as reported by the nodes that are up.
 #[derive(Clone)]
 pub struct Past {
     session: Session,
@@ -46,7 +47,7 @@ pub struct Past {
 }
 
 impl History<'_> {
-    /// The earlier states that the nodes keep. It works even if the newest cannot be read.
+    /// Fetches the earlier heads that the nodes keep. It works even if the newest state cannot be read.
     pub async fn past(self) -> Past {
         Box::pin(past(self.session)).await
     }
@@ -64,7 +65,7 @@ pub(crate) async fn past(session: &Session) -> Past {
 }
 
 impl Past {
-    /// The same history for a search, which need not fetch each state again.
+    /// Makes the history's states read through the catalog, so that a search need not fetch each state again.
     pub(crate) fn with_catalog(self) -> Self {
         Self { source: Source::Catalog, ..self }
     }
@@ -75,13 +76,13 @@ impl Past {
         &self.moments
     }
 
-    /// The first time that has a state.
+    /// Returns the time of the oldest state that an owner's device committed.
     #[must_use]
     pub fn begins_ms(&self) -> Option<u64> {
         self.moments.iter().find(|moment| !moment.is_guests()).map(|moment| moment.time_ms)
     }
 
-    /// The time of the last state before the first prune whose delay is running.
+    /// Returns the time of the last state before the first prune whose deletion grace period is still running.
     #[must_use]
     pub fn before_prunes_ms(&self) -> Option<u64> {
         let mut kept = self.moments.iter().filter(|it| !it.is_guests() && !it.is_swept).peekable();
@@ -89,14 +90,20 @@ impl Past {
         kept.take_while(|it| it.head.live_set == live_set).last().map(|it| it.time_ms)
     }
 
+    /// Returns the heads that were current at this time. Fails if the history begins later.
     pub(crate) fn heads_at(&self, time_ms: u64) -> Result<Vec<SignedHead>, SessionError> {
-        self.begins_ms().filter(|first| *first <= time_ms).ok_or(SessionError::NoHistory(self.begins_ms()))?;
+        let begins_ms = self.begins_ms();
+        if begins_ms.is_none_or(|first| first > time_ms) {
+            return Err(SessionError::NoHistory(begins_ms));
+        }
         let mut heads = HeadSet::default();
-        self.moments.iter().filter(|it| it.time_ms <= time_ms).for_each(|it| _ = heads.offer(it.head.clone()));
+        for moment in self.moments.iter().filter(|moment| moment.time_ms <= time_ms) {
+            let _ = heads.offer(moment.head.clone());
+        }
         Ok(heads.iter().cloned().collect())
     }
 
-    /// The vault as it was at this time, or at the last time before it that is kept.
+    /// Returns the vault as it was at this time, or at the last earlier time that is kept.
     pub async fn at(&self, time_ms: u64) -> Result<State, SessionError> {
         let committed_ms = self.moments.iter().map(|it| it.time_ms).rfind(|ms| *ms <= time_ms).unwrap_or(0);
         self.state_of(self.heads_at(time_ms)?, committed_ms).await
@@ -110,29 +117,26 @@ impl Past {
     async fn state_of(&self, heads: Vec<SignedHead>, committed_ms: u64) -> Result<State, SessionError> {
         self.session.inner.keyring.follow()?;
         self.session.inner.keyring.reach(&heads);
-        // Only the nodes know whether a swept state is still in their trash.
+        // Only the nodes can show whether a pruned state is still in their trash.
         let is_swept = self.moments.iter().any(|it| it.time_ms == committed_ms && it.is_swept);
-        let state = self
-            .session
-            .offline()
-            .recalled(heads, if is_swept { Source::Cluster } else { self.source.clone() })
-            .await?;
+        let source = if is_swept { Source::Cluster } else { self.source.clone() };
+        let state = self.session.offline().recalled(heads, source).await?;
         let freshness = Freshness::PossiblyStale("it is from the vault's history".into());
         Ok(State { committed_ms, freshness, is_recalled: false, ..state })
     }
 
-    /// The states of these moments, in their order. Those that cannot be read are left out.
+    /// Returns the states of these commits, in their order. Those that cannot be read are left out.
     pub async fn states(&self, moments: Vec<&Moment>) -> Vec<State> {
         let loads = Vec::from_iter(moments.into_iter().map(|moment| self.state(moment)));
-        stream::iter(loads).buffered(AT_ONCE).collect::<Vec<_>>().await.into_iter().flatten().collect()
+        stream::iter(loads).buffered(MAX_CONCURRENT_LOADS).collect::<Vec<_>>().await.into_iter().flatten().collect()
     }
 
-    /// The versions of the present files, oldest first. No two in a row are the same.
+    /// Returns the versions of the live files, oldest first. Consecutive duplicates are left out.
     pub async fn versions(&self) -> Vec<State> {
         self.readable_versions().await.0
     }
 
-    /// The same, with the number of commits that cannot be read.
+    /// Like `versions`, but also returns the number of commits that cannot be read.
     pub(crate) async fn readable_versions(&self) -> (Vec<State>, usize) {
         let kept = Vec::from_iter(self.moments.iter().filter(|it| !it.is_guests() && !it.is_swept));
         let commits = kept.len();
@@ -142,8 +146,8 @@ impl Past {
         (states, unread)
     }
 
-    /// The complete snapshots that only the history lists, and that the vault's delay still keeps. The oldest comes
-    /// first.
+    /// Returns the complete snapshots that were forgotten, but that the deletion grace period still keeps. The oldest
+    /// comes first.
     pub async fn forgotten(&self, now: &State) -> Result<Vec<ListedSnapshot>, SessionError> {
         if self.session.access().guard().delay.is_zero() {
             return Ok(Vec::new());
@@ -152,9 +156,9 @@ impl Past {
         let mut known = BTreeSet::from_iter(listed.iter().map(ListedSnapshot::identity));
         let mut trees = BTreeSet::from([now.snapshots.as_ref().map(|root| root.id)]);
         let mut forgotten = Vec::new();
-        // The newest list that has a snapshot knows where its data lay last.
-        for state in self.states(self.moments.iter().rev().filter(|it| !it.is_guests() && !it.is_swept).collect()).await
-        {
+        // Go from newest to oldest: the newest list that has a snapshot has the latest location of its data.
+        let newest_first = self.moments.iter().rev().filter(|it| !it.is_guests() && !it.is_swept).collect();
+        for state in self.states(newest_first).await {
             if trees.insert(state.snapshots.as_ref().map(|root| root.id)) {
                 let then = self.session.snapshot_list().snapshots_beside(&state, &known).await.unwrap_or_default();
                 forgotten
@@ -165,7 +169,7 @@ impl Past {
         Ok(forgotten)
     }
 
-    /// The newest state whose commit and list of snapshots can be read.
+    /// Returns the newest state whose commit and list of snapshots can be read.
     pub async fn last_readable(&self) -> Option<State> {
         for moment in self.moments.iter().rev() {
             if let Ok(state) = self.at(moment.time_ms).await

@@ -1,18 +1,18 @@
-//! A vault's quota, as errors and the status report it. `capacity` asks the nodes for it.
+//! A vault's quota, as it appears in errors and in the status. `capacity.rs` fetches it from the nodes.
 
 use potluck_proto::stripe::Scheme;
 
 /// A vault's quota and usage.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Quota {
-    /// Most bytes of shards on all nodes together.
+    /// The maximum bytes of shards on all nodes together.
     pub limit: u64,
     /// Shard bytes stored, as reported by the nodes.
     pub used: u64,
 }
 
 impl Quota {
-    /// File bytes that still fit with this scheme.
+    /// Returns the file bytes, without parity, that still fit with this scheme.
     #[must_use]
     pub fn room(&self, scheme: Scheme) -> u64 {
         let left = self.limit.saturating_sub(self.used);

@@ -1,4 +1,8 @@
-//! Reads one state of a vault: lookups, listings and file contents. Every byte is verified before it is returned.
+//! The read path: lookups, listings and file contents of one state of a vault. Every byte is verified before it is
+//! returned.
+//!
+//! Start at `reader` (names and trees), `file` (contents) and `fetch` (chunks from the cluster or a cache). `traversal`
+//! and `survey` visit whole trees for prunes and checks.
 
 pub mod fetch;
 pub mod file;
@@ -19,15 +23,15 @@ use potluck_sys::executor::Executor;
 use self::fetch::Fetcher;
 use crate::vault::keys::VaultKeys;
 
-/// The bytes that a long job keeps in flight. The read schedule needs to see the stripe after the current one whole.
+/// The bytes that a long job keeps in flight. It is large enough for the read schedule to see the whole next stripe.
 pub(super) const WINDOW: u64 = 48 << 20;
 
-/// What a read of so many bytes takes of a window. Nodes send whole blocks.
+/// Returns how much of a read-ahead window a read of `bytes` occupies. Nodes send whole blocks.
 pub(super) fn window_cost(bytes: u64) -> u64 {
     bytes.max(BLOCK_LEN as u64)
 }
 
-/// What the readers of one session share.
+/// The keys, caches and memory budget that all readers of one session share.
 pub(super) struct Shared {
     pub(in crate::session) keys: VaultKeys,
     executor: Executor,

@@ -1,4 +1,7 @@
-//! Changes a vault: a writer uploads, and its commit makes everything visible at once.
+//! The write path: uploads files to the cluster and commits them to the vault.
+//!
+//! Start at `writer` (the interface), `upload` (chunks to stripes to nodes) and `commit` (publishing a new head).
+//! `snapshots` serves backups, `splice` serves the mount, and `objects` serves the gateways.
 
 pub mod chunks;
 pub mod commit;

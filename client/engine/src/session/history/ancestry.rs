@@ -1,4 +1,4 @@
-//! Finds what two concurrent states descend from, as the base for their merge.
+//! Finds the common ancestor of two concurrent states, as the base for their three-way merge.
 //!
 //! Devices that commit at the same moment twice in a row have several newest common ancestors. The base is then their
 //! merge, which has a base of its own.
@@ -18,22 +18,23 @@ use crate::vault::merge::Base;
 /// paths become conflict copies, and nothing is lost.
 pub(in crate::session) const ANCESTORS: usize = 256;
 
-/// Limits the bases of bases: six levels for two devices, three for four. Below that there is none, and the later
-/// version of a file counts. That matters only for a file which changed at every level.
-const BUDGET: usize = 64;
+/// Limits the recursion over bases of bases: six levels for two devices, three for four. Deeper merges have no base, so
+/// the later version of a file wins. That matters only for a file which changed at every level.
+const RECURSION_BUDGET: usize = 64;
 
 /// The bases of the files and of the snapshots.
 type Bases = [Base; 2];
 
 pub(super) const NONE: Bases = [Base::Tree(None), Base::Tree(None)];
 
+/// Returns the merge bases between our state, given by its version vector, and their commit.
 pub(super) async fn bases<S: NodeStore>(
     store: &S,
     keys: &VaultKeys,
     ours: &VersionVector,
     theirs: &Commit,
 ) -> Result<Bases, SessionError> {
-    bases_within(BUDGET, store, keys, ours, theirs).await
+    bases_within(RECURSION_BUDGET, store, keys, ours, theirs).await
 }
 
 fn bases_within<'a, S: NodeStore>(
@@ -64,7 +65,8 @@ fn includes(vector: &VersionVector, commit: &Commit) -> bool {
     matches!(commit.vector.compare(vector), Causality::Before | Causality::Equal)
 }
 
-/// The commits, going back from `theirs`, that our state includes and that no other such commit includes.
+/// Returns the newest common ancestors: the ancestors of `theirs` that our state includes, and no other such commit
+/// does.
 async fn newest_common<S: NodeStore>(
     store: &S,
     keys: &VaultKeys,
@@ -77,12 +79,12 @@ async fn newest_common<S: NodeStore>(
     // Order commits by how many they include, so that children come before parents.
     let weight = |vector: &VersionVector| vector.entries().map(|(_, counter)| u128::from(counter)).sum::<u128>();
     let mut queue = BTreeMap::new();
-    let mut met = BTreeSet::new();
+    let mut visited = BTreeSet::new();
     let mut common = Vec::<Commit>::new();
     let mut parents = theirs.parents.clone();
     loop {
         for parent in std::mem::take(&mut parents) {
-            if met.len() < ANCESTORS && met.insert(parent.commit.id) {
+            if visited.len() < ANCESTORS && visited.insert(parent.commit.id) {
                 match Commit::load(store, keys, &parent.commit).await.map_err(SessionError::from) {
                     Ok(commit) => _ = queue.insert((weight(&commit.vector), parent.commit.id), commit),
                     Err(error) if is_loss(&error) && !common.is_empty() => {}

@@ -1,7 +1,8 @@
-//! Lets a vault go on after the commit of an owner's head is lost, or a part of a tree that its merge needs.
+//! Lets a vault continue after the commit of an owner's head is lost, or a part of a tree that its merge needs.
 //!
-//! Only that commit leads to the files and snapshots of its state, so they go with it. Concurrent states and the
-//! snapshots that backup-only devices still offer are kept. Of states that cannot be merged, all readable parts are.
+//! Only that commit references the files and snapshots of its state, so they are lost with it. Concurrent states are
+//! kept, and so are the snapshots that guests still offer. If states cannot be merged, all their readable parts are
+//! kept.
 
 use std::collections::HashMap;
 
@@ -14,12 +15,12 @@ use crate::session::history::merging::Joined;
 use crate::session::history::state::Heads;
 use crate::vault::commit::{Commit, RootPointer};
 
-/// The newest states of a vault whose commits cannot be read, or not be merged.
+/// The newest states of a vault whose commits cannot be read or cannot be merged.
 #[derive(Debug, Clone)]
 pub struct LostState {
     /// When the last of them was committed, milliseconds since 1970, by its writer's clock.
     pub committed_ms: u64,
-    /// Nodes that may have it: those that do not answer, and those that were declared lost.
+    /// The number of nodes that may have the data: those that do not answer, and those that were declared lost.
     pub away: usize,
     heads: Vec<SignedHead>,
     /// A loss keeps the other heads from being merged.
@@ -27,8 +28,8 @@ pub struct LostState {
 }
 
 impl History<'_> {
-    /// Looks for owners' heads whose commits are out of reach. Without a quorum it finds none. A commit that can be
-    /// fetched but not decoded is no loss: a newer program may have written it.
+    /// Looks for owners' heads whose commits cannot be fetched. Without a quorum it finds none. A commit that can be
+    /// fetched but not decoded is not lost: a newer program may have written it.
     pub async fn lost_state(self) -> Result<Option<LostState>, SessionError> {
         let read = self.read_heads().await?;
         let keys = &self.session.inner.keys;
@@ -43,7 +44,7 @@ impl History<'_> {
             let root = RootPointer::open(keys, &head.root)?;
             match Commit::load(&store, keys, &root).await.map_err(SessionError::from) {
                 Err(SessionError::Read(ReadError::NotFound { .. } | ReadError::Unreadable { .. })) => {
-                    // If all replicas have gone back to older images, no inventory lists this stripe.
+                    // If all replicas were restored from older images, no inventory lists this stripe.
                     self.session
                         .cluster()
                         .writer()
@@ -55,24 +56,29 @@ impl History<'_> {
                 other => others.push(other.map(|_| head)?),
             }
         }
+
+        // Check whether the readable heads can be merged.
         let mut joined = Joined::default();
         if others.len() > 1 {
             self.join(&mut self.scratch(), &mut joined, &others).await?;
         }
         let blocks_merge = !joined.lacking.is_empty();
         let lacking = joined.lacking;
-        let struck = heads.iter().chain(others.iter().filter(|_| blocks_merge));
-        let Some(committed_ms) = struck.map(|head| head.created_ms).max() else { return Ok(None) };
-        let (away, is_passing) = self.session.maintenance().who_may_have(&commits).await;
+        let blocked = if blocks_merge { &others[..] } else { &[] };
+        let affected = heads.iter().chain(blocked);
+        let Some(committed_ms) = affected.map(|head| head.created_ms).max() else { return Ok(None) };
+
+        // Report no loss if the nodes turn out to have the data after all.
+        let (away, is_transient) = self.session.maintenance().who_may_have(&commits).await;
         let missing = self.session.cluster().auditor().missing_among(&lacking).await;
-        let is_passing = is_passing || lacking.iter().any(|stripe| !missing.stripes.contains_key(stripe));
+        let is_transient = is_transient || lacking.iter().any(|stripe| !missing.stripes.contains_key(stripe));
         let away = away.max(self.session.maintenance().with_those_called_lost(missing.silent).len());
-        Ok((!is_passing).then_some(LostState { committed_ms, away, heads, blocks_merge }))
+        Ok((!is_transient).then_some(LostState { committed_ms, away, heads, blocks_merge }))
     }
 }
 
 impl LostState {
-    /// Gives up these heads, whatever they lead to.
+    /// Treats these heads as lost, whatever they reference.
     pub(crate) fn of(heads: Vec<SignedHead>) -> Self {
         Self { committed_ms: 0, away: 0, heads, blocks_merge: false }
     }
@@ -83,7 +89,7 @@ impl LostState {
         self.heads.is_empty()
     }
 
-    /// Takes the lost heads out of those to be merged.
+    /// Removes the lost heads from those to be merged.
     pub(crate) fn leave_out(&self, read: &mut Heads) {
         read.heads.retain(|head| self.heads.iter().all(|lost| lost.id() != head.id()));
         read.salvages = self.blocks_merge;
@@ -97,6 +103,7 @@ impl LostState {
             joined.left_out.insert(head.id());
             joined.live_set = joined.live_set.max((head.live_set, head.live_set_hash));
         }
-        (joined.mixed, joined.salvages) = (true, false);
+        joined.mixed = true;
+        joined.salvages = false;
     }
 }

@@ -1,6 +1,9 @@
 //! Turns heads into one state: loads their commits and merges concurrent ones in a deterministic order.
 //!
 //! The store decides where the result goes: into memory for a reader, into stripes for a writer.
+//!
+//! Every head names the live set of the last prune that its writer knew. A head is *late* if a newer prune had already
+//! made the replicas refuse it. It was then never acknowledged, and its data may have been deleted.
 
 mod guests;
 mod offer;
@@ -44,19 +47,19 @@ pub(in crate::session) struct Joined {
     pub(in crate::session) parents: Vec<(Parent, VersionVector)>,
     pub(in crate::session) time_ms: u64,
     pub(in crate::session) host: String,
-    /// The live set that this state follows, and the stripe with its list.
+    /// The number of the live set that this state follows, and the id of the stripe that holds its list.
     pub(in crate::session) live_set: (u64, Digest),
     /// Some parts come from states that follow another live set, so `live_set` may not list their stripes.
     pub(in crate::session) mixed: bool,
-    /// The next commit builds on this state.
+    /// Whether a writer will commit on top of this state. A reader's merge tolerates more failures.
     pub(in crate::session) is_base: bool,
     /// Heads that were skipped because too little of their data is left.
     pub(in crate::session) left_out: BTreeSet<HeadId>,
     /// Why a reader could not merge the head of an owner's device.
     pub(in crate::session) unread: Option<String>,
-    /// The stripes that those merges lacked.
+    /// The stripes that those failed merges could not read.
     pub(in crate::session) lacking: Vec<StripeId>,
-    /// The user has accepted that loss: merges drop what they cannot read, and do without ancestors.
+    /// The user has accepted the loss: merges drop what they cannot read, and use no common ancestor.
     pub(in crate::session) salvages: bool,
     /// The commits of guests that could not be merged.
     pub(in crate::session) unheard: Vec<Unheard>,
@@ -92,18 +95,21 @@ impl<'a> History<'a> {
         // Keep each guest's heads in the order written.
         guests.sort_by_key(|head| (head.device.device(), head.vector.clone(), head.id()));
         heads.sort_by_key(|head| (Reverse(head.live_set), head.id()));
-        let mut states: Vec<Swept<'_>> = heads.iter().map(|head| Swept::of(head)).collect();
+        let mut states: Vec<LiveSetPosition<'_>> = heads.iter().map(|head| LiveSetPosition::of(head)).collect();
         if joined.live_set.0 > 0 || !joined.parents.is_empty() {
-            states.push(Swept { live_set: joined.live_set, vector: &joined.vector });
+            states.push(LiveSetPosition { live_set: joined.live_set, vector: &joined.vector });
         }
+
+        // Determine the live set of the result, and which heads are late.
         let followed = self.followed(&states).await;
         let newest = followed.newest(&states).unwrap_or(joined.live_set);
         let (late, timely): (Vec<_>, Vec<_>) =
-            heads.into_iter().partition(|head| Swept::of(head).is_late(&states, &followed));
+            heads.into_iter().partition(|head| LiveSetPosition::of(head).is_late(&states, &followed));
+
         let mut last = Trees::default();
         let mut unread = None;
         for head in timely {
-            let before = (!joined.is_base).then(|| joined.clone());
+            let before = if joined.is_base { None } else { Some(joined.clone()) };
             match (joined.include(store, self.session, head).await, before) {
                 (Ok(trees), _) => last = trees,
                 // A reader continues with the other heads.
@@ -120,7 +126,9 @@ impl<'a> History<'a> {
                 (Err(error), _) => return Err(error),
             }
         }
-        if let Some(error) = unread.take_if(|_| joined.parents.is_empty()) {
+        if joined.parents.is_empty()
+            && let Some(error) = unread.take()
+        {
             return Err(error);
         }
         for head in late {
@@ -128,6 +136,8 @@ impl<'a> History<'a> {
         }
         joined.live_set = newest;
         joined.unread = unread.map(|error| error.to_string());
+
+        // Adopt the guests' snapshots.
         joined.unheard.clear();
         for heads in guests.chunk_by(|left, right| left.device.device() == right.device.device()) {
             self.welcome(store, joined, heads).await?;
@@ -135,7 +145,7 @@ impl<'a> History<'a> {
         Ok(last)
     }
 
-    /// The heads that this device's next head supersedes. A guest supersedes only its own.
+    /// Returns the heads that this device's next head supersedes. A guest supersedes only its own.
     pub(in crate::session) fn own_lane(self, heads: &[SignedHead]) -> Vec<SignedHead> {
         let own = |head: &&SignedHead| !self.session.is_guest() || head.device.device() == self.session.device();
         heads.iter().filter(own).cloned().collect()
@@ -143,27 +153,31 @@ impl<'a> History<'a> {
 
     /// Moves a guest's state to the owner's newest live set, which may not list the guest's stripes.
     pub(in crate::session) async fn follow_owners(self, joined: &mut Joined, heads: &[SignedHead]) {
-        let owners: Vec<Swept<'_>> = heads.iter().filter(|head| !head.is_guests()).map(Swept::of).collect();
+        let owners: Vec<LiveSetPosition<'_>> = heads.iter().filter(|head| !head.is_guests()).map(LiveSetPosition::of).collect();
         let newest = self.followed(&owners).await.newest(&owners).unwrap_or(joined.live_set);
         if newest != joined.live_set && newest.0 >= joined.live_set.0 {
-            (joined.live_set, joined.mixed) = (newest, true);
+            joined.live_set = newest;
+            joined.mixed = true;
         }
     }
 
     /// Asks the nodes which live sets they follow, unless all these states name the same one.
-    async fn followed(self, states: &[Swept<'_>]) -> Followed {
+    async fn followed(self, states: &[LiveSetPosition<'_>]) -> FollowedLiveSets {
         let named: BTreeSet<(u64, Digest)> = states.iter().map(|state| state.live_set).collect();
-        let Some(newest) = named.last().filter(|_| named.len() > 1) else { return Followed::default() };
+        let newest = match named.last() {
+            Some(newest) if named.len() > 1 => newest,
+            _ => return FollowedLiveSets::default(),
+        };
         let replies = self.session.liveness().follow_live_set(newest.0).await;
         let live_set =
             |reply: &wire::FollowLiveSetReply| (reply.live_set, Digest::from_slice(&reply.list).unwrap_or_default());
-        Followed {
+        FollowedLiveSets {
             live_sets: replies.iter().map(live_set).collect(),
             nodes: self.session.inner.cluster.members().ring().len(),
         }
     }
 
-    /// Merges a head that was never acknowledged. Its writer was told that the commit failed, so the head is skipped
+    /// Merges a head that was never acknowledged. Its writer received an error for that commit, so the head is skipped
     /// (`None`) if too little of its data is left.
     async fn include_late<S: NodeStore + Send>(
         self,
@@ -218,33 +232,33 @@ impl<'a> History<'a> {
 }
 
 /// A state's live set and version vector.
-struct Swept<'a> {
+struct LiveSetPosition<'a> {
     live_set: (u64, Digest),
     vector: &'a VersionVector,
 }
 
 /// The live sets that nodes follow, one for each node that has answered.
 #[derive(Default)]
-struct Followed {
+struct FollowedLiveSets {
     live_sets: Vec<(u64, Digest)>,
-    /// All nodes of the ring.
+    /// The number of nodes in the ring.
     nodes: usize,
 }
 
-impl Followed {
-    fn by_most(&self, wanted: impl Fn(&(u64, Digest)) -> bool) -> bool {
+impl FollowedLiveSets {
+    fn has_majority(&self, wanted: impl Fn(&(u64, Digest)) -> bool) -> bool {
         2 * self.live_sets.iter().filter(|live_set| wanted(live_set)).count() > self.nodes
     }
 
-    /// The live set for the merge of these states. Between two with the same number, the one that most nodes follow
-    /// wins. Until there is such a majority, the greater hash wins.
-    fn newest(&self, states: &[Swept<'_>]) -> Option<(u64, Digest)> {
+    /// Returns the live set for the merge of these states. Between two with the same number, the one that most nodes
+    /// follow wins. Until there is such a majority, the greater hash wins.
+    fn newest(&self, states: &[LiveSetPosition<'_>]) -> Option<(u64, Digest)> {
         let timely = states.iter().filter(|state| !state.is_late(states, self)).map(|state| state.live_set);
-        timely.max_by_key(|live_set| (live_set.0, self.by_most(|followed| followed == live_set), live_set.1))
+        timely.max_by_key(|live_set| (live_set.0, self.has_majority(|followed| followed == live_set), live_set.1))
     }
 }
 
-impl<'a> Swept<'a> {
+impl<'a> LiveSetPosition<'a> {
     fn of(head: &'a SignedHead) -> Self {
         Self { live_set: (head.live_set, head.live_set_hash), vector: &head.vector }
     }
@@ -252,15 +266,15 @@ impl<'a> Swept<'a> {
     /// Whether a state was never acknowledged. Most nodes follow a live set only after a quorum of replicas agrees on
     /// it. That quorum then refuses heads with an older live set. It accepts another live set of the same number only
     /// in a head that includes all heads with the agreed one.
-    fn is_late(&self, others: &[Swept<'_>], followed: &Followed) -> bool {
+    fn is_late(&self, others: &[LiveSetPosition<'_>], followed: &FollowedLiveSets) -> bool {
         let (number, list) = self.live_set;
         others.iter().any(|other| match other.live_set.0.cmp(&number) {
             Ordering::Less => false,
             Ordering::Equal => {
                 let includes = matches!(other.vector.compare(self.vector), Causality::Before | Causality::Equal);
-                other.live_set.1 != list && !includes && followed.by_most(|live_set| *live_set == other.live_set)
+                other.live_set.1 != list && !includes && followed.has_majority(|live_set| *live_set == other.live_set)
             }
-            Ordering::Greater => followed.by_most(|live_set| live_set.0 > number),
+            Ordering::Greater => followed.has_majority(|live_set| live_set.0 > number),
         })
     }
 }
@@ -277,7 +291,7 @@ pub(in crate::session) fn guest_of(key: &[u8]) -> Option<DeviceId> {
 }
 
 impl Joined {
-    /// Says which acknowledged commits this state lacks, and what to do about that.
+    /// Describes the acknowledged commits that this state lacks, if any, and what the user can do about it.
     pub(in crate::session) fn lack(&self) -> Option<String> {
         if let Some(why) = &self.unread {
             return Some(format!("another device's last commit cannot be read: {why}"));
@@ -322,30 +336,37 @@ impl Joined {
         let trees = ids(&commit.files, &commit.snapshots);
         if self.parents.is_empty() && self.files.is_none() && self.snapshots.is_none() {
             // Nothing of our own yet.
-            (self.files, self.snapshots) = (commit.files, commit.snapshots);
+            self.files = commit.files;
+            self.snapshots = commit.snapshots;
         } else {
             // An ancestor that was pruned may be half deleted.
-            let swept = self.live_set.0 > 0;
+            let was_pruned = self.live_set.0 > 0;
             let bases = if self.salvages {
                 for tree in [&mut self.files, &mut self.snapshots, &mut commit.files, &mut commit.snapshots] {
-                    *tree = remains(store, keys, tree).await?;
+                    *tree = without_lost_nodes(store, keys, tree).await?;
                 }
                 None
             } else {
-                unless_gone(ancestry::bases(&*store, keys, &self.vector, &commit).await, swept)?
+                unless_pruned(ancestry::bases(&*store, keys, &self.vector, &commit).await, was_pruned)?
             };
             let [files, snapshots] = bases.unwrap_or(ancestry::NONE);
             let tips = self.parents.iter().map(|(parent, _)| parent.commit).chain([root]).collect();
             let history = merge::History { tips, own: self.is_base.then(|| session.host()) };
             let conflicts = Some((&history, &mut self.conflicts));
             let ours = (&self.files, &*self.host, self.time_ms);
-            self.files =
-                three_way(store, keys, (files, swept), ours, (&commit.files, &commit.host, commit.time_ms), conflicts)
-                    .await?;
+            self.files = three_way_merge(
+                store,
+                keys,
+                (files, was_pruned),
+                ours,
+                (&commit.files, &commit.host, commit.time_ms),
+                conflicts,
+            )
+            .await?;
             let ours = (&self.snapshots, &*self.host, self.time_ms);
             let theirs = (&commit.snapshots, &*commit.host, commit.time_ms);
             // Snapshot keys are unique. If two collide, both are kept and no conflict is reported.
-            let merged = three_way(store, keys, (snapshots, swept), ours, theirs, None).await?;
+            let merged = three_way_merge(store, keys, (snapshots, was_pruned), ours, theirs, None).await?;
             self.snapshots = tombstones::enforce(store, keys, [ours.0, theirs.0], &merged).await?;
         }
         self.vector.join(&commit.vector);
@@ -354,14 +375,19 @@ impl Joined {
         self.parents.push((parent, commit.vector));
         self.live_set = self.live_set.max(live_set);
         if commit.time_ms >= self.time_ms {
-            (self.time_ms, self.host) = (commit.time_ms, commit.host);
+            self.time_ms = commit.time_ms;
+            self.host = commit.host;
         }
         Ok(trees)
     }
 }
 
-/// A tree without its lost nodes.
-async fn remains<S: NodeStore + Send>(store: &mut S, keys: &VaultKeys, root: &Root) -> Result<Root, SessionError> {
+/// Returns a tree without its lost nodes.
+async fn without_lost_nodes<S: NodeStore + Send>(
+    store: &mut S,
+    keys: &VaultKeys,
+    root: &Root,
+) -> Result<Root, SessionError> {
     let mut walk = tree::Walk::new(keys, root);
     let mut lost = HashSet::new();
     while let Some(part) = walk.next(&*store).await.map_err(SessionError::from).transpose() {
@@ -373,21 +399,23 @@ async fn remains<S: NodeStore + Send>(store: &mut S, keys: &VaultKeys, root: &Ro
     Ok(tree::without(store, keys, root, &missing).await?)
 }
 
-type Version<'a> = (&'a Root, &'a str, u64);
+/// One side of a merge: its tree, and the host and time of its commit.
+type MergeInput<'a> = (&'a Root, &'a str, u64);
 
-async fn three_way<S: NodeStore + Send>(
+/// Merges two trees. If their base turns out to have been pruned, merges them without one.
+async fn three_way_merge<S: NodeStore + Send>(
     store: &mut S,
     keys: &VaultKeys,
-    (base, swept): (Base, bool),
-    ours: Version<'_>,
-    theirs: Version<'_>,
+    (base, was_pruned): (Base, bool),
+    ours: MergeInput<'_>,
+    theirs: MergeInput<'_>,
     conflicts: Option<(&merge::History<'_>, &mut Vec<Conflict>)>,
 ) -> Result<Root, SessionError> {
-    let side = |(files, device, time_ms): Version<'_>| Side { files: files.clone(), device: device.into(), time_ms };
+    let side = |(files, device, time_ms): MergeInput<'_>| Side { files: files.clone(), device: device.into(), time_ms };
     let (history, conflicts) = conflicts.unzip();
     let sides = [&side(ours), &side(theirs)];
     let merged = merge::merge_by(&*store, keys, base, sides, history).await.map_err(SessionError::from);
-    let merged = match unless_gone(merged, swept)? {
+    let merged = match unless_pruned(merged, was_pruned)? {
         Some(merged) => merged,
         None => merge::merge_by(&*store, keys, Base::Tree(None), sides, history).await?,
     };
@@ -397,11 +425,12 @@ async fn three_way<S: NodeStore + Send>(
     Ok(tree::apply(store, keys, ours.0, merged.changes).await?)
 }
 
-/// Maps a pruned ancestor's read error to `None`. In a `swept` vault, a partly deleted stripe counts as pruned too.
-fn unless_gone<T>(found: Result<T, SessionError>, swept: bool) -> Result<Option<T>, SessionError> {
+/// Maps a pruned ancestor's read error to `None`. If the vault `was_pruned`, a partly deleted stripe counts as pruned
+/// too.
+fn unless_pruned<T>(found: Result<T, SessionError>, was_pruned: bool) -> Result<Option<T>, SessionError> {
     match found {
         Err(SessionError::Read(ReadError::NotFound { .. })) => Ok(None),
-        Err(SessionError::Read(ReadError::Unreadable { .. })) if swept => Ok(None),
+        Err(SessionError::Read(ReadError::Unreadable { .. })) if was_pruned => Ok(None),
         found => found.map(Some),
     }
 }
@@ -412,7 +441,7 @@ mod tests {
 
     /// Two prunes of one number: the first was acknowledged, and most nodes follow it.
     #[test]
-    fn what_includes_the_first_of_two_prunes_may_have_been_acknowledged() {
+    fn a_head_that_includes_the_first_of_two_prunes_is_not_late() {
         let vector = |entries: &[(u64, u64)]| {
             let mut vector = VersionVector::default();
             entries.iter().for_each(|&(number, counter)| vector.set(number, counter));
@@ -421,12 +450,12 @@ mod tests {
         let [first, second, merged] = [&[(1, 1)][..], &[(2, 1)], &[(1, 1), (2, 2)]].map(vector);
         let ours = (1, Digest([1; 32]));
         let theirs = (1, Digest([2; 32]));
-        let state = |live_set, vector| Swept { live_set, vector };
+        let state = |live_set, vector| LiveSetPosition { live_set, vector };
         let states = [state(ours, &first), state(theirs, &second)];
-        let followed = Followed { live_sets: vec![ours; 3], nodes: 5 };
+        let followed = FollowedLiveSets { live_sets: vec![ours; 3], nodes: 5 };
         assert_eq!(states.each_ref().map(|state| state.is_late(&states, &followed)), [false, true]);
         assert_eq!(followed.newest(&states), Some(ours));
-        let early = Followed { live_sets: vec![ours; 2], nodes: 5 };
+        let early = FollowedLiveSets { live_sets: vec![ours; 2], nodes: 5 };
         assert_eq!(states.each_ref().map(|state| state.is_late(&states, &early)), [false, false]);
         assert_eq!(early.newest(&states), Some(theirs));
         // A writer that merged them that early follows the other list, and nodes switch to it later.

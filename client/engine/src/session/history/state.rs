@@ -1,4 +1,7 @@
-//! Reads a vault's newest known state and reports how certain it is.
+//! Reads a vault's newest `State`, and reports how certain it is.
+//!
+//! Each device saves the version vector of the newest state that it has *seen*. If a quorum later returns less than
+//! that, the cluster has been *rolled back*. A quorum is *settled* if its replicas agree.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -40,11 +43,11 @@ pub struct Rollback {
 /// A vault's contents at one moment.
 #[derive(Debug, Clone)]
 pub struct State {
-    /// The current files.
+    /// The tree of live files.
     pub root: Root,
-    /// Snapshots.
+    /// The tree of snapshots.
     pub snapshots: Root,
-    /// How certain it is.
+    /// Whether the state is certain to be the newest.
     pub freshness: Freshness,
     /// When it was committed, milliseconds since 1970, by its writer's clock; 0 for a vault without any commit.
     pub committed_ms: u64,
@@ -54,7 +57,7 @@ pub struct State {
     pub files: u64,
     /// Bytes of all files.
     pub bytes: u64,
-    /// If set, the cluster hides or has lost a newer state: tell the user.
+    /// If set, the cluster hides or has lost a newer state. Warn the user.
     pub rollback: Option<Rollback>,
     /// A quorum of an earlier replica list is gone: acknowledged commits may be lost for good.
     pub behind: bool,
@@ -74,9 +77,9 @@ pub struct State {
     pub(in crate::session) overlay: Arc<HashMap<Digest, Bytes>>,
     /// Where its readers get tree nodes.
     pub(in crate::session) source: Source,
-    /// See [`State::is_recalled`].
+    /// Whether the state was loaded from this device's offline record instead of the replicas.
     pub(in crate::session) is_recalled: bool,
-    /// The heads that the cluster has shown for it. A state from the past, or one that was rolled back, has none.
+    /// The heads that the cluster returned for it. A state from the past, or one that was rolled back, has none.
     pub(in crate::session) newest_heads: Arc<[SignedHead]>,
     /// The heads that its files were merged from. Those of guests add only snapshots.
     pub(in crate::session) file_heads: Arc<[SignedHead]>,
@@ -95,7 +98,8 @@ impl State {
         self.vector.get(commit.number) >= commit.counter
     }
 
-    /// The same state for a search. All that is read of it or its snapshots goes through the catalog.
+    /// Returns this state with all its reads, including those of snapshots, going through the catalog. Searches use
+    /// this.
     pub(crate) fn with_catalog(&self) -> Self {
         Self { source: Source::Catalog, ..self.clone() }
     }
@@ -115,15 +119,16 @@ impl State {
 /// The replicas' heads, checked against the newest state that this device has seen.
 pub(in crate::session) struct Heads {
     pub(in crate::session) heads: Vec<SignedHead>,
+    /// Why the heads may be out of date, or `None` if a settled quorum returned them.
     pub(in crate::session) stale: Option<Stale>,
     pub(in crate::session) behind: bool,
     pub(in crate::session) rollback: Option<Rollback>,
-    /// See [`Joined::salvages`].
+    /// Whether merges may drop the parts that they cannot read.
     pub(in crate::session) salvages: bool,
 }
 
 impl Heads {
-    /// Whether a commit of that state is missing from these heads.
+    /// Returns whether a commit of that state is missing from these heads.
     pub(in crate::session) fn lack(&self, state: &Seen) -> bool {
         matches!(joined(&self.heads).compare(&state.vector), Causality::Before | Causality::Concurrent)
     }
@@ -139,19 +144,19 @@ pub(in crate::session) struct Scratch {
     stripes: Mutex<BTreeSet<StripeId>>,
 }
 
-/// All that a state was made from.
+/// The heads and stripes from which a state was built.
 pub(in crate::session) struct Origin {
-    /// With the guests' former ones.
+    /// The heads, including the guests' former ones.
     pub(in crate::session) heads: Vec<SignedHead>,
-    /// The stripes with their commits, and with what their merge has read.
+    /// The stripes that hold their commits, and those that their merge has read.
     pub(in crate::session) stripes: BTreeSet<StripeId>,
 }
 
 /// A placeholder stripe number. In-memory objects are found by hash alone.
-const NOWHERE: u64 = u64::MAX;
+const IN_MEMORY_STRIPE: u64 = u64::MAX;
 
-/// The place of all in-memory objects. They refer to each other as "own stripe" rather than by a made-up id, which a
-/// traversal would request from nodes.
+/// The encoding target of all in-memory objects. They refer to each other as "own stripe" rather than by a made-up id,
+/// which a traversal would request from nodes.
 struct InMemory;
 
 impl Place for InMemory {
@@ -169,10 +174,9 @@ impl NodeStore for Scratch {
             return Ok(plain.clone());
         }
         let pointer = pointer.sealed()?;
-        self.fetcher
-            .object_from(&self.source, &pointer)
-            .await
-            .inspect(|_| _ = self.stripes.lock().insert(pointer.stripe))
+        let plain = self.fetcher.object_from(&self.source, &pointer).await?;
+        self.stripes.lock().insert(pointer.stripe);
+        Ok(plain)
     }
 
     async fn store(&mut self, object: &dyn StoredObject) -> Result<(ChunkId, PendingPointer), VaultError> {
@@ -191,9 +195,10 @@ pub(in crate::session) fn store_in_memory(
     let hash = Digest::of(&plain);
     let len = plain.len() as u32;
     overlay.insert(hash, plain);
-    Ok((object.id(keys), PendingPointer { stripe: StripeRef::Open(NOWHERE), offset: 0, len, hash }))
+    Ok((object.id(keys), PendingPointer { stripe: StripeRef::Open(IN_MEMORY_STRIPE), offset: 0, len, hash }))
 }
 
+/// Reads the heads and loads the vault's newest state.
 pub(in crate::session) async fn state(session: &Session) -> Result<State, SessionError> {
     let heads = session.history().read_heads().await?;
     session.history().readable(&heads).await
@@ -212,12 +217,13 @@ impl<'a> History<'a> {
         }
     }
 
-    /// Like [`State::rollback`], for the device that makes this machine's nightly backups. It keeps its own record.
-    /// If that is damaged, the device's own next run says so.
+    /// Checks for a rollback on behalf of the device that makes this computer's nightly backups, which keeps its own
+    /// record of the seen state. If that record is damaged, the device's next run reports it.
     pub async fn nightly_rollback(self) -> Option<Rollback> {
         let seen = self.session.inner.folder.nightly_home().vault(DEFAULT_VAULT).and_then(|folder| folder.seen());
         let seen = seen.ok().filter(|seen| seen.vector != VersionVector::default())?;
-        let heads = self.checked(self.session.inner.cluster.heads().read_heads(self.session.vault_id()).await, &seen);
+        let heads = self
+            .check_against_seen(self.session.inner.cluster.heads().read_heads(self.session.vault_id()).await, &seen);
         heads.rollback.filter(|_| heads.stale.is_none())
     }
 
@@ -225,14 +231,14 @@ impl<'a> History<'a> {
     /// unless [`State::rollback`] is set. If the newer state reappears, the two are merged.
     pub fn accept_rollback(self, shown: &State) -> Result<(), SessionError> {
         match shown.rollback {
-            Some(_) => go_back(&self.session.inner.folder, &shown.vector, shown.committed_ms),
+            Some(_) => reset_seen(&self.session.inner.folder, &shown.vector, shown.committed_ms),
             None => Ok(()),
         }
     }
 
-    /// The same for the nightly device, after [`Session::nightly_rollback`] has found one.
+    /// Like `accept_rollback`, for the nightly device, after `nightly_rollback` has found one.
     pub fn accept_nightly_rollback(self, shown: &State) -> Result<(), SessionError> {
-        go_back(&self.session.inner.folder.nightly_home().vault(DEFAULT_VAULT)?, &shown.vector, shown.committed_ms)
+        reset_seen(&self.session.inner.folder.nightly_home().vault(DEFAULT_VAULT)?, &shown.vector, shown.committed_ms)
     }
 
     /// Loads the state of these heads, and records it as seen if a quorum has it. Fails without a head or a quorum.
@@ -257,23 +263,24 @@ impl<'a> History<'a> {
         Ok(state)
     }
 
+    /// Reads the heads from the replicas, and compares them with the newest state that this device has seen.
     pub(in crate::session) async fn read_heads(self) -> Result<Heads, SessionError> {
         // Read this first: another local command may see a newer state while we wait for answers.
         let seen = self.session.inner.folder.seen()?;
         let read = self.session.inner.cluster.heads().read_heads(self.session.vault_id()).await;
         self.follow_keys(&read.heads)?;
-        Ok(self.checked(read, &seen))
+        Ok(self.check_against_seen(read, &seen))
     }
 
-    /// Like [`Session::read_heads`], but asks every member. For a device with no local state.
+    /// Like `read_heads`, but asks every member. For a device with no local state.
     pub(in crate::session) async fn read_heads_of_all(self) -> Result<Heads, SessionError> {
         let seen = self.session.inner.folder.seen()?;
         let read = self.session.inner.cluster.heads().read_heads_of_all(self.session.vault_id()).await;
         self.follow_keys(&read.heads)?;
-        Ok(self.checked(read, &seen))
+        Ok(self.check_against_seen(read, &seen))
     }
 
-    /// A start without the cluster needs the new keys too.
+    /// Adopts rotated vault keys, and saves the member table with them so that an offline start has them too.
     fn follow_keys(self, heads: &[SignedHead]) -> Result<(), SessionError> {
         let before = self.session.inner.keys.newest().epoch;
         self.session.inner.keyring.follow()?;
@@ -284,7 +291,7 @@ impl<'a> History<'a> {
         Ok(())
     }
 
-    fn checked(self, read: HeadsRead, seen: &Seen) -> Heads {
+    fn check_against_seen(self, read: HeadsRead, seen: &Seen) -> Heads {
         let HeadsRead { mut heads, stale, behind } = read;
         let cluster = self.session.cluster_id();
         heads.retain(|head| head.vault() == self.session.vault_id() && head.cluster == cluster);
@@ -308,14 +315,15 @@ impl<'a> History<'a> {
         }
     }
 
+    /// Merges these heads in memory. Returns the state, and the heads and stripes from which it was built.
     pub(in crate::session) async fn state_and_origin(
         self,
         heads: &Heads,
         source: Source,
     ) -> Result<(State, Origin), SessionError> {
-        let mut scratch = Scratch { source, ..self.session.history().scratch() };
+        let mut scratch = Scratch { source, ..self.scratch() };
         let mut joined = Joined { salvages: heads.salvages, ..Joined::default() };
-        // Without a quorum the state is doubtful anyway, and a second question would wait as long as the first.
+        // Without a quorum the state is possibly stale anyway, and a second request would wait as long as the first.
         let is_answered = !matches!(heads.stale, Some(Stale::TooFew { .. }));
         let former = if is_answered { self.former_as_last_heard(&heads.heads).await } else { Vec::new() };
         let all = [&former[..], &heads.heads].concat();
@@ -364,13 +372,13 @@ impl<'a> History<'a> {
         vector: &VersionVector,
         committed_ms: u64,
     ) -> Result<(), SessionError> {
-        let is_news = |seen: &Seen| matches!(vector.compare(&seen.vector), Causality::After | Causality::Concurrent);
-        if !is_news(&self.session.inner.folder.seen()?) {
+        let is_newer = |seen: &Seen| matches!(vector.compare(&seen.vector), Causality::After | Causality::Concurrent);
+        if !is_newer(&self.session.inner.folder.seen()?) {
             return Ok(());
         }
-        let _turn = self.session.inner.folder.seen_turn()?;
+        let _lock = self.session.inner.folder.seen_turn()?;
         let mut seen = self.session.inner.folder.seen()?;
-        if is_news(&seen) {
+        if is_newer(&seen) {
             seen.vector.join(vector);
             seen.committed_ms = seen.committed_ms.max(committed_ms);
             self.session.inner.folder.set_seen(&seen)?;
@@ -381,19 +389,22 @@ impl<'a> History<'a> {
     /// Accepts these heads as the true state, whatever this device has seen.
     pub(in crate::session) fn go_back_to(self, heads: &Heads) -> Result<(), SessionError> {
         let committed_ms = heads.heads.iter().map(|head| head.created_ms).max().unwrap_or(0);
-        go_back(&self.session.inner.folder, &joined(&heads.heads), committed_ms)
+        reset_seen(&self.session.inner.folder, &joined(&heads.heads), committed_ms)
     }
 }
 
-fn go_back(folder: &VaultFolder, vector: &VersionVector, committed_ms: u64) -> Result<(), SessionError> {
-    // The data of the newer state may be gone with it, so no later upload may count on that.
+fn reset_seen(folder: &VaultFolder, vector: &VersionVector, committed_ms: u64) -> Result<(), SessionError> {
+    // The data of the newer state may be lost with it, so no later upload may deduplicate against it.
     folder.forget_chunks()?;
-    let _turn = folder.seen_turn()?;
+    let _lock = folder.seen_turn()?;
     Ok(folder.set_seen(&Seen { vector: vector.clone(), committed_ms })?)
 }
 
+/// Returns the version vector that includes all these heads.
 pub(in crate::session) fn joined(heads: &[SignedHead]) -> VersionVector {
     let mut vector = VersionVector::default();
-    heads.iter().for_each(|head| vector.join(&head.vector));
+    for head in heads {
+        vector.join(&head.vector);
+    }
     vector
 }

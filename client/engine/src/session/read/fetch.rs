@@ -1,4 +1,5 @@
-//! Fetches and opens stored chunks. Every chunk that a session reads passes through here.
+//! Fetches stored chunks and *opens* (decrypts, decompresses and verifies) them. Every chunk that a session reads
+//! passes through here. An *object* is a chunk of metadata: a tree node, a chunk list or a commit.
 //!
 //! A bounded cache holds opened chunks under the keyed hash from their pointers: equal hashes mean equal plaintexts,
 //! wherever they are stored. Decryption and verification run on the executor. A session may add a cache on disk.
@@ -31,66 +32,67 @@ use crate::local::disk_cache::{DiskCache, Route};
 use crate::lru::Lru;
 use crate::session::SessionError;
 use crate::session::outage::{Outage, Until};
-use crate::vault::VaultError;
 use crate::vault::entry::ChunkRef;
 use crate::vault::keys::VaultKeys;
 use crate::vault::pages::Pages;
 use crate::vault::pointer::Pointer;
-use crate::vault::seal::{self, ChunkKey, OpenError, Opener};
+use crate::vault::seal::{ChunkKey, OpenError, Opener};
 use crate::vault::tree::NodeCache;
+use crate::vault::{VaultError, seal};
 
 /// Cache size for opened chunks and tree nodes.
 const CACHE_BYTES: usize = 32 << 20;
 
 /// Most idle openers kept for reuse.
-const OPENERS: usize = 8;
+const MAX_IDLE_OPENERS: usize = 8;
 
 /// Overhead per cache entry, in bytes.
 const ENTRY_COST: usize = 128;
 
-/// How long after a failed read the other reads of its stripe make do with the holders that it has found. A stripe may
+/// For this long after a failed read, other reads of the same stripe use only the holders already found. A stripe may
 /// hold many objects, and each search for more holders would take seconds to fail.
 const SEARCH_PAUSE: Duration = Duration::from_secs(3);
 
-/// Most such stripes remembered.
-const FAILED_STRIPES: usize = 1024;
+/// Maximum number of recently failed stripes that are remembered.
+const MAX_FAILED_STRIPES: usize = 1024;
 
-/// Most stripes remembered whose objects the catalog could not take.
-const OVERFLOWED: usize = 4096;
+/// Maximum number of stripes remembered whose objects could not be saved in the catalog.
+const MAX_OVERFLOWED_STRIPES: usize = 4096;
 
 /// A plaintext, with the chunk id that it was verified against.
 type Plaintext = (Bytes, Option<ChunkId>);
 
+/// Reads chunks and objects from memory, the disk cache, the catalog or the cluster. Each session has one.
 pub(in crate::session) struct Fetcher {
     cluster: Cluster,
     executor: Executor,
-    openers: Arc<Openers>,
+    openers: Arc<OpenerPool>,
     /// Plaintexts by hash.
     kept: Mutex<Lru<Digest, Plaintext>>,
     slots: Slots,
     disk: OnceLock<Arc<DiskCache>>,
     neighbours: OnceLock<Arc<Neighbours>>,
     zeros: ZerosId,
-    /// When a read of each stripe has last failed after a search.
+    /// When a read of each stripe last failed despite a search for holders.
     failed: potluck_proto::sync::Mutex<Lru<StripeId, Instant>>,
     node_cache: NodeCache,
     outage: Arc<Outage>,
     catalog: Arc<Catalog>,
-    /// The stripes for which the catalog does not answer.
+    /// Stripes that may be lost. The catalog is bypassed for their objects, so that the loss is noticed.
     doubted: potluck_proto::sync::Mutex<HashSet<StripeId>>,
-    /// The last stripes whose objects the catalog could not take, so that they are in memory instead.
+    /// Recent stripes whose objects could not be saved in the catalog, and are cached in memory instead.
     overflowed: potluck_proto::sync::Mutex<Lru<StripeId, ()>>,
 }
 
 /// A pool of idle openers. Each thread needs its own.
-struct Openers {
+struct OpenerPool {
     keys: VaultKeys,
     idle: Mutex<Vec<Opener>>,
     /// The keys of a gift's chunks, by the hashes in their pointers.
     given: OnceLock<HashMap<Digest, ChunkKey>>,
 }
 
-impl Openers {
+impl OpenerPool {
     fn with<T>(&self, work: impl FnOnce(&mut Opener) -> Result<T, OpenError>) -> Result<T, OpenError> {
         let idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner).pop();
         let mut opener = match idle {
@@ -99,7 +101,7 @@ impl Openers {
         };
         let result = work(&mut opener);
         let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
-        if idle.len() < OPENERS {
+        if idle.len() < MAX_IDLE_OPENERS {
             idle.push(opener);
         }
         result
@@ -114,7 +116,7 @@ impl Fetcher {
         outage: Arc<Outage>,
         catalog: Catalog,
     ) -> Self {
-        let openers = Arc::new(Openers { keys, idle: Mutex::new(Vec::new()), given: OnceLock::new() });
+        let openers = Arc::new(OpenerPool { keys, idle: Mutex::new(Vec::new()), given: OnceLock::new() });
         Self {
             cluster,
             executor,
@@ -124,16 +126,16 @@ impl Fetcher {
             disk: OnceLock::new(),
             neighbours: OnceLock::new(),
             zeros: ZerosId::default(),
-            failed: potluck_proto::sync::Mutex::new(Lru::new(FAILED_STRIPES)),
+            failed: potluck_proto::sync::Mutex::new(Lru::new(MAX_FAILED_STRIPES)),
             node_cache: NodeCache::default(),
             outage,
             catalog: Arc::new(catalog),
             doubted: Default::default(),
-            overflowed: potluck_proto::sync::Mutex::new(Lru::new(OVERFLOWED)),
+            overflowed: potluck_proto::sync::Mutex::new(Lru::new(MAX_OVERFLOWED_STRIPES)),
         }
     }
 
-    /// See [`crate::session::Session::cache_on_disk`].
+    /// Enables a disk cache of up to `bytes` in `folder`. Only the first call with a nonzero size has an effect.
     pub(in crate::session) fn cache_on_disk(&self, folder: &Path, bytes: u64) -> io::Result<()> {
         if bytes > 0 && self.disk.get().is_none() {
             let opened = DiskCache::open(folder, bytes)?;
@@ -196,12 +198,12 @@ impl Fetcher {
         }
     }
 
-    /// The cached plaintext with this hash.
+    /// Returns the cached plaintext with this hash.
     pub(in crate::session) fn kept(&self, hash: &Digest) -> Option<Bytes> {
         self.plaintexts().get(hash).map(|(plain, _)| plain.clone())
     }
 
-    /// The plaintext of an object. The caller verifies the object's id.
+    /// Returns the plaintext of an object. The caller verifies the object's id.
     pub(in crate::session) async fn object(&self, pointer: &Pointer) -> Result<Bytes, VaultError> {
         if let Some(plain) = self.kept(&pointer.hash) {
             return Ok(plain);
@@ -211,12 +213,14 @@ impl Fetcher {
         Ok(plain)
     }
 
-    /// An object from the cluster. With a cache on disk, the catalog is tried first.
+    /// Loads an object from the cluster. If the session has a disk cache, the catalog is tried first.
     fn load<'a>(&'a self, pointer: &'a Pointer) -> BoxFuture<'a, Result<Bytes, VaultError>> {
         let at = *pointer;
         let disk = self.disk.get();
         let fetch = Box::pin(async move {
-            self.neighbours.get().inspect(|neighbours| neighbours.note_whole(at.len.into()));
+            if let Some(neighbours) = self.neighbours.get() {
+                neighbours.note_whole(at.len.into());
+            }
             let (stored, plain) = self.read_object(&at).await?;
             if let Some(disk) = disk {
                 // A copy, so that the queue does not pin a whole block.
@@ -237,14 +241,15 @@ impl Fetcher {
         self.failed.lock().get(stripe).is_some_and(|since| since.elapsed() < SEARCH_PAUSE)
     }
 
-    /// Whether the nodes that are up lack shards to decode all of any of these stripes.
+    /// Returns whether any of these stripes has too few shards on the nodes that are up.
     pub(super) async fn lacks_any(&self, stripes: &[StripeId]) -> bool {
         !self.cluster.is_folders() && !self.cluster.auditor().missing_among_present(stripes).await.stripes.is_empty()
     }
 
     /// Reads from the cluster, retrying after an outage.
     ///
-    /// Here and below, `lead` is the number of bytes that the caller goes through before it needs these.
+    /// Here and below, `lead` is the number of bytes that the caller consumes before it needs these. It sets the
+    /// priority.
     async fn read(
         &self,
         stripe: StripeId,
@@ -260,7 +265,7 @@ impl Fetcher {
         Ok(Box::pin(try_join_all(Vec::from_iter(parts))).await?.into_iter().collect())
     }
 
-    /// The same without its neighbours.
+    /// Reads exactly `range`, without coalescing it with nearby reads.
     async fn read_alone(
         &self,
         stripe: StripeId,
@@ -274,10 +279,10 @@ impl Fetcher {
         let mut until = Until::default();
         loop {
             match self.cluster.reader().read_ahead(stripe, range.clone(), proof, lead).await {
-                Err(why @ (ReadError::Unreadable { .. } | ReadError::NotFound { .. })) => {
+                Err(error @ (ReadError::Unreadable { .. } | ReadError::NotFound { .. })) => {
                     if !self.outage.has_passed(&mut until).await {
                         self.failed.lock().insert(stripe, Instant::now(), 1);
-                        return Err(why);
+                        return Err(error);
                     }
                 }
                 read => return read,
@@ -285,15 +290,15 @@ impl Fetcher {
         }
     }
 
-    /// An object's stored bytes and its plaintext, from the cluster.
+    /// Fetches an object from the cluster, and returns its stored bytes and its plaintext.
     async fn read_object(&self, at: &Pointer) -> Result<(Bytes, Bytes), VaultError> {
         let stored = self.read(at.stripe, at.range(), Proof::Now, 0).await.map_err(SessionError::from)?.join();
-        let why = match self.open(at.hash, stored.clone()).await {
+        let error = match self.open(at.hash, stored.clone()).await {
             Ok(plain) => return Ok((stored, plain)),
-            Err(why) => why,
+            Err(error) => error,
         };
         let stored =
-            Box::pin(self.cluster.reader().read_without_parity(at.stripe, at.range())).await.ok_or(why)?.join();
+            Box::pin(self.cluster.reader().read_without_parity(at.stripe, at.range())).await.ok_or(error)?.join();
         Ok((stored.clone(), self.open(at.hash, stored).await?))
     }
 
@@ -305,7 +310,7 @@ impl Fetcher {
         Ok(opened.map_err(SessionError::from)??)
     }
 
-    /// A range of a data chunk from the nearest place that has it. Holes are not fetched.
+    /// Returns a range of a data chunk from memory, the disk cache or the cluster. Holes are not fetched.
     pub(in crate::session) async fn part(&self, chunk: &ChunkRef, range: Range<usize>) -> Result<Bytes, SessionError> {
         let Range { start, end } = range;
         if let Some(plain) = self.in_memory(chunk) {
@@ -332,7 +337,8 @@ impl Fetcher {
         (*id == Some(chunk.id)).then(|| plain.clone())
     }
 
-    /// Whether [`Fetcher::part`] will probably not need the cluster. The disk then gets ready for it.
+    /// Returns whether the chunk can probably be read without the cluster. If it is in the disk cache, it is
+    /// prefetched.
     pub(super) async fn is_at_hand(&self, chunk: &ChunkRef) -> bool {
         match (self.in_memory(chunk), self.disk.get()) {
             (None, Some(disk)) => disk.prefetch(Pages::of_chunk(&self.openers.keys, &chunk.id)).await,
@@ -340,22 +346,23 @@ impl Fetcher {
         }
     }
 
-    /// Notes that a program begins a file of `size` bytes with this chunk.
+    /// Reports that a program has started reading a file of `size` bytes, whose first chunk is `first`.
     pub(super) async fn note_file(&self, size: u64, first: &ChunkRef) {
-        if let Some(neighbours) = self.neighbours.get().filter(|_| size <= neighbours::SMALL)
+        if let Some(neighbours) = self.neighbours.get()
+            && size <= neighbours::SMALL
             && !self.is_at_hand(first).await
         {
             neighbours.note_whole(size);
         }
     }
 
-    /// The slot in which readers look for this chunk while it is held.
+    /// Returns the slot through which concurrent readers share this chunk, for as long as somebody holds it.
     pub(in crate::session) fn slot(&self, id: ChunkId) -> Arc<Slot> {
         self.slots.hold(id)
     }
 
-    /// The plaintext of a data chunk, verified against its id and cached. Concurrent callers share one fetch. The disk
-    /// cache is not read.
+    /// Returns the plaintext of a data chunk, verified against its id and cached. Concurrent callers share one fetch.
+    /// The disk cache is not read.
     async fn chunk(&self, chunk: &ChunkRef) -> Result<Bytes, SessionError> {
         let slot = self.slot(chunk.id);
         let mut slot = slot.lock().await;
@@ -368,7 +375,7 @@ impl Fetcher {
         Ok(slot.insert(plain).clone())
     }
 
-    /// The same without caching it, for a job that reads each chunk once.
+    /// Fetches and verifies a data chunk without caching it, for a job that reads each chunk once.
     pub(in crate::session) fn obtain<'a>(
         &'a self,
         chunk: &'a ChunkRef,
@@ -388,7 +395,7 @@ impl Fetcher {
         })
     }
 
-    /// The plaintexts of data chunks within `range` of one stripe, fetched in one read and not cached.
+    /// Returns the plaintexts of data chunks within `range` of one stripe, fetched in one read and not cached.
     pub(in crate::session) async fn chunks(
         &self,
         stripe: StripeId,
@@ -399,7 +406,7 @@ impl Fetcher {
         self.chunks_in_turn(stripe, range, wanted, lead, async {}).await
     }
 
-    /// The same, but the fetched bytes are opened only once `turn` has resolved.
+    /// Like `fetch_chunks`, but opens the fetched bytes only once `turn` has resolved.
     pub(super) async fn chunks_in_turn(
         &self,
         stripe: StripeId,
@@ -416,7 +423,7 @@ impl Fetcher {
         if let Ok(opened) = self.open_chunks(start, stored, wanted.clone()).await? {
             return Ok(opened);
         }
-        // The fault lies in a folder on this machine, or in the stripe's parity.
+        // The bytes came from a damaged local copy, or were decoded from bad parity. Read them another way.
         let stored = match Box::pin(self.cluster.reader().read_without_parity(stripe, range.clone())).await {
             Some(stored) => stored,
             None => self.cluster.reader().read_pieces(stripe, range, Proof::Now).await?,

@@ -1,7 +1,7 @@
-//! Reads a file by range, or as a stream with read-ahead.
+//! Reads a file's contents: by range (`FileReader`), or sequentially with read-ahead (`FileStream`).
 //!
-//! Adjacent chunks of a stripe are read together. Read-ahead is bounded and delivered in order. So are failures: a
-//! stream gives all bytes before an unreadable chunk, and can go on after it.
+//! A stream fetches adjacent chunks of a stripe in one read. It delivers results in file order, including failures: it
+//! returns all bytes before an unreadable chunk, and can continue after it.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::fs::File;
@@ -32,19 +32,19 @@ use crate::vault::{VaultError, seal};
 /// Most bytes that are read and opened at once. The read schedule joins the reads of a stripe.
 pub(super) const GROUP_LIMIT: u64 = 4 << 20;
 
-/// So many reads are opened ahead of the caller. Later ones wait in the buffers that they came in: those stay in a pool
+/// This many reads are decrypted ahead of the caller. Later ones wait in their receive buffers: those stay in a pool
 /// anyway, so opening all at once would take the window's memory twice.
 const OPENED_AHEAD: usize = 3;
 
 /// A read of fewer bytes is opened at once, as it may keep a much larger buffer alive.
-const SMALL_GROUP: u64 = 512 << 10;
+const SMALL_GROUP_LEN: u64 = 512 << 10;
 
 /// Head start for the first chunk, so that other fetches do not delay it. If it takes longer, its node is far away and
 /// the rest should not wait.
-const ALONE: Duration = Duration::from_millis(3);
+const FIRST_CHUNK_HEAD_START: Duration = Duration::from_millis(3);
 
-/// Most chunks that are read singly at once, after their common read has failed.
-const SINGLE_READS: usize = 256;
+/// Maximum chunks that are read individually at once, after their combined read has failed.
+const MAX_SINGLE_READS: usize = 256;
 
 /// An open file.
 #[derive(Clone)]
@@ -81,12 +81,12 @@ impl FileReader {
         Ok(if parts.len() == 1 { parts.remove(0) } else { parts.concat().into() })
     }
 
-    /// The chunk that holds the byte at `offset`, and the offset at which it starts.
+    /// Returns the chunk that holds the byte at `offset`, and the offset at which it starts.
     pub(in crate::session) async fn chunk_at(&self, offset: u64) -> Result<(u64, ChunkRef), SessionError> {
         Ok(self.shared().lists.chunk_at(&self.reader, &self.shared().keys, &self.entry.content, offset).await?)
     }
 
-    /// The stripes that hold the file's chunks and its outermost list of them.
+    /// Returns the stripes that hold the file's chunks and its top-level chunk list.
     pub(crate) async fn stripes(&self) -> Result<BTreeSet<StripeId>, SessionError> {
         let stripe_of = |chunk: &ChunkRef| chunk.pointer.sealed().ok().map(|at| at.stripe);
         let mut stripes = match &self.entry.content {
@@ -111,7 +111,7 @@ impl FileReader {
     #[must_use]
     pub fn stream(&self, range: Range<u64>) -> FileStream {
         let unplanned = range.end.min(self.size()).saturating_sub(range.start);
-        FileStream { pieces: Pieces::new(&self.entry, range), unplanned, ..FileStream::new(&self.reader) }
+        FileStream { file_parts: Pieces::new(&self.entry, range), unplanned, ..FileStream::new(&self.reader) }
     }
 
     /// Streams the whole file. Chunks that the local version `older` has at the same offset are not fetched.
@@ -120,7 +120,7 @@ impl FileReader {
         self.stream_from(0, Some(older))
     }
 
-    /// The same from an offset on, with or without a local version.
+    /// Streams the file from `offset` on, and reuses the chunks of the local version `older` if there is one.
     pub(crate) fn stream_from(&self, offset: u64, older: Option<File>) -> FileStream {
         FileStream { older: older.map(|file| (Arc::new(file), offset)), ..self.stream(offset..u64::MAX) }
     }
@@ -151,29 +151,38 @@ impl Reader {
     }
 }
 
-/// Chunks of one stripe with less than a block between them.
-struct Group {
+/// Chunks of one stripe that are fetched in one read. Less than a block lies between them.
+struct ChunkGroup {
     stripe: StripeId,
     start: u64,
     end: u64,
+    /// Plaintext bytes that the stream delivers from these chunks.
     plain: usize,
-    chunks: Vec<(ChunkRef, Pointer, usize, usize)>,
+    chunks: Vec<ChunkSlice>,
 }
 
-impl Group {
-    /// Reads the chunks together. If that fails it reads them singly, as the damage may touch only some.
+/// The part `from..to` of a chunk's plaintext.
+struct ChunkSlice {
+    chunk: ChunkRef,
+    pointer: Pointer,
+    from: usize,
+    to: usize,
+}
+
+impl ChunkGroup {
+    /// Reads the chunks together. If that fails, reads them individually, as the damage may affect only some.
     async fn read(&self, shared: &Shared, lead: u64, turn: impl Future<Output = ()>) -> Vec<Part> {
-        let wanted = self.chunks.iter().map(|(chunk, pointer, ..)| (chunk.id, *pointer)).collect();
+        let wanted = self.chunks.iter().map(|slice| (slice.chunk.id, slice.pointer)).collect();
         let opened = match shared.fetcher.chunks_in_turn(self.stripe, self.start..self.end, wanted, lead, turn).await {
             Ok(opened) => opened.into_iter().map(Ok).collect(),
             Err(why) if self.chunks.len() == 1 => vec![Err(why)],
             Err(_) => {
-                let reads = Vec::from_iter(self.chunks.iter().map(|(chunk, ..)| shared.fetcher.obtain(chunk, lead)));
-                stream::iter(reads).buffered(SINGLE_READS).collect::<Vec<_>>().boxed().await
+                let reads = Vec::from_iter(self.chunks.iter().map(|slice| shared.fetcher.obtain(&slice.chunk, lead)));
+                stream::iter(reads).buffered(MAX_SINGLE_READS).collect::<Vec<_>>().boxed().await
             }
         };
         let mut parts = Vec::with_capacity(opened.len());
-        for (plain, &(_, _, from, to)) in opened.into_iter().zip(&self.chunks) {
+        for (plain, &ChunkSlice { from, to, .. }) in opened.into_iter().zip(&self.chunks) {
             let part = plain.and_then(|plain| cut(&plain, from, to));
             parts.push(part.map_err(|why| Box::new(UnreadableRange { len: (to - from) as u64, why })));
         }
@@ -191,20 +200,19 @@ pub(crate) struct UnreadableRange {
 pub(crate) type Part = Result<Bytes, Box<UnreadableRange>>;
 
 /// An item of the read-ahead queue.
-enum Ahead {
-    Here(Bytes),
+enum QueuedRead {
+    /// Bytes that need no fetch.
+    Ready(Bytes),
     /// Bytes that cannot be located, such as the rest of a file whose chunk list is lost.
-    Unlisted(Box<UnreadableRange>),
-    Coming {
-        cost: usize,
-        task: Task,
-    },
+    Unlocatable(Box<UnreadableRange>),
+    /// A fetch in flight, and the bytes of the window that it occupies.
+    Fetching { cost: usize, task: FetchTask },
 }
 
 /// A fetch that is aborted on drop.
-struct Task(JoinHandle<Vec<Part>>);
+struct FetchTask(JoinHandle<Vec<Part>>);
 
-impl Drop for Task {
+impl Drop for FetchTask {
     fn drop(&mut self) {
         self.0.abort();
     }
@@ -213,22 +221,22 @@ impl Drop for Task {
 /// A file's bytes in order.
 pub struct FileStream {
     reader: Reader,
-    pieces: Pieces,
-    /// The bytes that `pieces` has yet to give.
+    file_parts: Pieces,
+    /// The bytes of the current file that `file_parts` has yet to return.
     unplanned: u64,
     /// Files that come after this one.
     files: VecDeque<Entry>,
-    /// A local version of the stream's only file, and the offset of the next piece.
+    /// A local version of the stream's only file, and the offset of the next part.
     older: Option<(Arc<File>, u64)>,
     zeros: ZerosId,
     peeked: Option<Result<Piece, Box<UnreadableRange>>>,
     ended: bool,
-    /// Most stored bytes in the next read. Starts at 0, so that the first chunk arrives alone and sooner.
-    reach: u64,
-    ahead: VecDeque<Ahead>,
-    /// How many items have left `ahead`.
+    /// Maximum stored bytes in the next read. Starts at 0, so that the first chunk arrives alone and sooner.
+    max_group_len: u64,
+    queue: VecDeque<QueuedRead>,
+    /// How many items have left `queue`.
     arrived: watch::Sender<usize>,
-    /// Bytes of memory that `ahead` and `ready` take.
+    /// Bytes of memory that `queue` and `ready` occupy.
     window: usize,
     window_limit: usize,
     ready: VecDeque<Part>,
@@ -238,15 +246,15 @@ impl FileStream {
     fn new(reader: &Reader) -> Self {
         Self {
             reader: reader.clone(),
-            pieces: Pieces::whole(&Entry::dir()),
+            file_parts: Pieces::whole(&Entry::dir()),
             unplanned: 0,
             files: VecDeque::new(),
             older: None,
             zeros: ZerosId::default(),
             peeked: None,
             ended: false,
-            reach: 0,
-            ahead: VecDeque::new(),
+            max_group_len: 0,
+            queue: VecDeque::new(),
             arrived: watch::Sender::new(0),
             window: 0,
             window_limit: WINDOW as usize,
@@ -254,7 +262,7 @@ impl FileStream {
         }
     }
 
-    /// Reads ahead only about so many bytes.
+    /// Limits the read-ahead to about this many bytes.
     #[must_use]
     pub fn within(self, bytes: usize) -> Self {
         Self { window_limit: bytes.max(1), ..self }
@@ -266,7 +274,7 @@ impl FileStream {
         self.ended = false;
     }
 
-    /// The next bytes; `None` after the last, and after an error.
+    /// Returns the next bytes, or `None` at the end and after an error.
     pub async fn next(&mut self) -> Option<Result<Bytes, SessionError>> {
         let next = self.next_part().await.and_then(|part| part.transpose().map_err(|unreadable| unreadable.why));
         if next.is_err() {
@@ -276,7 +284,7 @@ impl FileStream {
         next.transpose()
     }
 
-    /// The next bytes of a file of which so many are `left`. It counts them off.
+    /// Returns the next bytes of a file of which `left` bytes remain, and subtracts them from `left`.
     pub(crate) async fn next_of(&mut self, left: &mut u64) -> Result<Bytes, SessionError> {
         let wrong = || SessionError::Internal("a file's bytes do not add up to its size".into());
         let bytes = self.next().await.ok_or_else(wrong)??;
@@ -284,11 +292,12 @@ impl FileStream {
         Ok(bytes)
     }
 
-    /// The next bytes or the next unreadable range, after which the stream goes on. `None` after the last.
+    /// Returns the next bytes or the next unreadable range, after which the stream continues. Returns `None` at the
+    /// end.
     pub(crate) async fn next_part(&mut self) -> Result<Option<Part>, SessionError> {
-        if self.reach == 0 && self.window == 0 && self.may_read_ahead() {
+        if self.max_group_len == 0 && self.window == 0 && self.may_read_ahead() {
             self.fetch_next().await;
-            if let Ok(arrived) = tokio::time::timeout(ALONE, self.arrive()).await {
+            if let Ok(arrived) = tokio::time::timeout(FIRST_CHUNK_HEAD_START, self.await_oldest()).await {
                 arrived?;
                 if let Some(part) = self.take_ready() {
                     return Ok(Some(part));
@@ -302,31 +311,31 @@ impl FileStream {
             if let Some(part) = self.take_ready() {
                 return Ok(Some(part));
             }
-            if !self.arrive().await? {
+            if !self.await_oldest().await? {
                 return Ok(None);
             }
         }
     }
 
-    /// Read-ahead waits at a failure. The caller may stop there, and in an outage each further list would fail slowly.
+    /// Read-ahead pauses at a failure. The caller may stop there, and in an outage each further list would fail slowly.
     fn may_read_ahead(&self) -> bool {
         let has_failed =
-            matches!(self.ahead.back(), Some(Ahead::Unlisted(_))) || matches!(self.ready.front(), Some(Err(_)));
+            matches!(self.queue.back(), Some(QueuedRead::Unlocatable(_))) || matches!(self.ready.front(), Some(Err(_)));
         self.window < self.window_limit && !self.ended && !has_failed
     }
 
     /// Waits for the oldest fetch; `false` if there is none. Cancel-safe.
-    async fn arrive(&mut self) -> Result<bool, SessionError> {
-        if let Some(Ahead::Coming { cost, task }) = self.ahead.front_mut() {
+    async fn await_oldest(&mut self) -> Result<bool, SessionError> {
+        if let Some(QueuedRead::Fetching { cost, task }) = self.queue.front_mut() {
             let parts = (&mut task.0).await.map_err(|error| SessionError::Internal(error.to_string()))?;
             self.window = self.window - *cost + parts.iter().flatten().map(Bytes::len).sum::<usize>();
             self.ready.extend(parts);
         }
-        match self.ahead.pop_front() {
+        match self.queue.pop_front() {
             None => return Ok(false),
-            Some(Ahead::Here(bytes)) => self.ready.push_back(Ok(bytes)),
-            Some(Ahead::Unlisted(unreadable)) => self.ready.push_back(Err(unreadable)),
-            Some(Ahead::Coming { .. }) => {}
+            Some(QueuedRead::Ready(bytes)) => self.ready.push_back(Ok(bytes)),
+            Some(QueuedRead::Unlocatable(unreadable)) => self.ready.push_back(Err(unreadable)),
+            Some(QueuedRead::Fetching { .. }) => {}
         }
         self.arrived.send_modify(|count| *count += 1);
         Ok(true)
@@ -344,65 +353,69 @@ impl FileStream {
         }
     }
 
+    /// Queues the next item, and starts its fetch if it needs one.
     async fn fetch_next(&mut self) {
-        match self.piece().await {
+        match self.next_file_part().await {
             None => self.ended = true,
             Some(Ok(Piece::Inline(bytes))) => {
                 self.window += bytes.len();
-                self.ahead.push_back(Ahead::Here(bytes));
+                self.queue.push_back(QueuedRead::Ready(bytes));
             }
             Some(Ok(Piece::Chunk { chunk, from, to })) => match chunk.pointer.sealed() {
                 Ok(pointer) => {
                     let group = self.group(chunk, pointer, from, to).await;
                     let cost = group.plain.max(window_cost(group.end - group.start) as usize);
-                    self.ahead.push_back(Ahead::Coming { cost, task: self.begin(group) });
+                    self.queue.push_back(QueuedRead::Fetching { cost, task: self.spawn_fetch(group) });
                     self.window += cost;
                 }
                 Err(error) => {
                     let why = VaultError::from(error).into();
-                    self.ahead.push_back(Ahead::Unlisted(Box::new(UnreadableRange { len: (to - from) as u64, why })));
+                    self.queue
+                        .push_back(QueuedRead::Unlocatable(Box::new(UnreadableRange { len: (to - from) as u64, why })));
                 }
             },
-            Some(Err(unreadable)) => self.ahead.push_back(Ahead::Unlisted(unreadable)),
+            Some(Err(unreadable)) => self.queue.push_back(QueuedRead::Unlocatable(unreadable)),
         }
     }
 
-    async fn piece(&mut self) -> Option<Result<Piece, Box<UnreadableRange>>> {
-        if let Some(piece) = self.peeked.take() {
-            return Some(piece);
+    /// Returns the next part to read, and moves on to the next file at the end of one.
+    async fn next_file_part(&mut self) -> Option<Result<Piece, Box<UnreadableRange>>> {
+        if let Some(file_part) = self.peeked.take() {
+            return Some(file_part);
         }
         loop {
-            let piece = match self.pieces.next(&self.reader, &self.reader.shared.keys).await {
-                Ok(Some(piece)) => self.at_hand(piece).await,
+            let file_part = match self.file_parts.next(&self.reader, &self.reader.shared.keys).await {
+                Ok(Some(file_part)) => self.resolve_locally(file_part).await,
                 Ok(None) => {
                     let next = self.files.pop_front()?;
-                    self.pieces = Pieces::whole(&next);
+                    self.file_parts = Pieces::whole(&next);
                     self.unplanned = next.size;
                     continue;
                 }
                 Err(error) => Err(error.into()),
             };
-            return Some(match piece {
-                Ok(piece) => {
-                    self.unplanned = self.unplanned.saturating_sub(piece.size() as u64);
-                    Ok(piece)
+            return Some(match file_part {
+                Ok(file_part) => {
+                    self.unplanned = self.unplanned.saturating_sub(file_part.size() as u64);
+                    Ok(file_part)
                 }
                 Err(why) => {
-                    self.pieces = Pieces::whole(&Entry::dir());
+                    self.file_parts = Pieces::whole(&Entry::dir());
                     Err(Box::new(UnreadableRange { len: std::mem::take(&mut self.unplanned), why }))
                 }
             });
         }
     }
 
-    /// Inlines the piece's bytes if they are zeros or the local version has them.
-    async fn at_hand(&mut self, piece: Piece) -> Result<Piece, SessionError> {
-        let piece = if self.zeros.is(&self.reader.shared.keys, &piece) { Piece::Inline(ZEROS.clone()) } else { piece };
-        let Some((file, place)) = &mut self.older else { return Ok(piece) };
-        let at = *place;
-        let len = piece.size();
-        *place += len as u64;
-        let Piece::Chunk { chunk: ChunkRef { id, .. }, .. } = piece else { return Ok(piece) };
+    /// Replaces a part by its bytes if they are zeros or the local version has them.
+    async fn resolve_locally(&mut self, file_part: Piece) -> Result<Piece, SessionError> {
+        let file_part =
+            if self.zeros.is(&self.reader.shared.keys, &file_part) { Piece::Inline(ZEROS.clone()) } else { file_part };
+        let Some((file, offset)) = &mut self.older else { return Ok(file_part) };
+        let at = *offset;
+        let len = file_part.size();
+        *offset += len as u64;
+        let Piece::Chunk { chunk: ChunkRef { id, .. }, .. } = file_part else { return Ok(file_part) };
         let file = file.clone();
         let shared = self.reader.shared.clone();
         let read = self.reader.shared.executor.run(move || {
@@ -410,43 +423,43 @@ impl FileStream {
             let whole = file.read_exact_at(&mut bytes, at).is_ok() && seal::chunk_id(&shared.keys, &bytes) == id;
             whole.then(|| Bytes::from(bytes))
         });
-        Ok(read.await?.map_or(piece, Piece::Inline))
+        Ok(read.await?.map_or(file_part, Piece::Inline))
     }
 
-    /// This chunk and those that follow it both in the file and in its stripe.
-    async fn group(&mut self, chunk: ChunkRef, pointer: Pointer, from: usize, to: usize) -> Group {
+    /// Groups this chunk with those that follow it both in the file and in its stripe.
+    async fn group(&mut self, chunk: ChunkRef, pointer: Pointer, from: usize, to: usize) -> ChunkGroup {
         let Range { start, end } = pointer.range();
         let stripe = pointer.stripe;
         let plain = to - from;
-        let mut group = Group { stripe, start, end, plain, chunks: vec![(chunk, pointer, from, to)] };
-        while let Some(next) = self.piece().await {
+        let mut group = ChunkGroup { stripe, start, end, plain, chunks: vec![ChunkSlice { chunk, pointer, from, to }] };
+        while let Some(next) = self.next_file_part().await {
             if let Ok(Piece::Chunk { chunk, from, to }) = &next
                 && let Ok(pointer) = chunk.pointer.sealed()
                 && pointer.stripe == group.stripe
                 && (group.start..group.end + BLOCK_LEN as u64).contains(&pointer.range().start)
-                && pointer.range().end - group.start <= self.reach
+                && pointer.range().end - group.start <= self.max_group_len
                 && group.plain < self.window_limit.min(GROUP_LIMIT as usize)
             {
                 group.end = group.end.max(pointer.range().end);
                 group.plain += to - from;
-                group.chunks.push((chunk.clone(), pointer, *from, *to));
+                group.chunks.push(ChunkSlice { chunk: chunk.clone(), pointer, from: *from, to: *to });
             } else {
                 self.peeked = Some(next);
                 break;
             }
         }
-        self.reach = GROUP_LIMIT;
+        self.max_group_len = GROUP_LIMIT;
         group
     }
 
-    fn begin(&self, group: Group) -> Task {
+    fn spawn_fetch(&self, group: ChunkGroup) -> FetchTask {
         let shared = self.reader.shared.clone();
         let lead = self.window as u64;
         let mut arrived = self.arrived.subscribe();
-        let number = *arrived.borrow() + self.ahead.len();
-        let is_small = group.end - group.start < SMALL_GROUP;
+        let number = *arrived.borrow() + self.queue.len();
+        let is_small = group.end - group.start < SMALL_GROUP_LEN;
         // The stream aborts the task when it is dropped.
         let turn = async move { drop(arrived.wait_for(|count| is_small || number < count + OPENED_AHEAD).await) };
-        Task(tokio::spawn(async move { group.read(&shared, lead, turn).await }))
+        FetchTask(tokio::spawn(async move { group.read(&shared, lead, turn).await }))
     }
 }

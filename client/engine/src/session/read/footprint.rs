@@ -1,6 +1,7 @@
-//! A footprint: the bytes of each stripe that some trees need. Bytes that they share count once.
+//! A *footprint* is the set of byte ranges in each stripe that some trees reference. Shared bytes count once. Prunes
+//! use it to find live stripes, and how much of each is live.
 //!
-//! Files lie in their stripes in order, so a footprint has few ranges, however many chunks it covers.
+//! Files are stored in their stripes in order, so a footprint has few ranges, however many chunks it covers.
 
 use std::collections::BTreeMap;
 
@@ -10,19 +11,21 @@ use smallvec::SmallVec;
 
 use crate::vault::pointer::Pointer;
 
+/// The referenced byte ranges of each stripe.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(in crate::session) struct Footprint(BTreeMap<StripeId, Used>);
 
 /// The needed part of one stripe.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(in crate::session) struct Used {
-    /// Starts and ends, in order. No two touch.
+    /// Sorted `(start, end)` offsets. No two ranges overlap or touch.
     ranges: SmallVec<[(u32, u32); 2]>,
-    /// Some of it is tree nodes or chunk lists.
+    /// Whether the ranges include tree nodes or chunk lists.
     pub(in crate::session) has_objects: bool,
 }
 
 impl Used {
+    /// Inserts a range, and merges it with those that it overlaps or touches.
     fn add(&mut self, (start, end): (u32, u32)) {
         let first = self.ranges.partition_point(|(_, ends)| *ends < start);
         let after = self.ranges.partition_point(|(starts, _)| *starts <= end);
@@ -49,7 +52,9 @@ impl Footprint {
     pub(in crate::session) fn join(&mut self, other: &Self) {
         for (stripe, more) in &other.0 {
             let used = self.0.entry(*stripe).or_default();
-            more.ranges.iter().for_each(|range| used.add(*range));
+            for range in &more.ranges {
+                used.add(*range);
+            }
             used.has_objects |= more.has_objects;
         }
     }
@@ -60,7 +65,7 @@ impl Footprint {
         ranges.get(ranges.partition_point(|(_, ends)| *ends < end)).is_some_and(|(starts, _)| *starts <= start)
     }
 
-    /// The needed bytes of a stripe.
+    /// Returns the number of referenced bytes in a stripe.
     pub(in crate::session) fn bytes_in(&self, stripe: &StripeId) -> u64 {
         self.0.get(stripe).map_or(0, Used::bytes)
     }
@@ -73,11 +78,14 @@ impl Footprint {
         self.0.keys().copied()
     }
 
+    /// Serializes the footprint for the catalog.
     pub(in crate::session) fn encode(&self) -> Vec<u8> {
         let mut encoder = Encoder::new();
         for (stripe, used) in &self.0 {
             encoder.raw(stripe.as_bytes()).u8(used.has_objects.into()).varint(used.ranges.len() as u64);
-            used.ranges.iter().for_each(|(start, end)| _ = encoder.u32(*start).u32(end - start));
+            for (start, end) in &used.ranges {
+                encoder.u32(*start).u32(end - start);
+            }
         }
         encoder.into_bytes()
     }
@@ -108,20 +116,20 @@ mod tests {
     use super::*;
 
     proptest! {
-        #[test]
-        fn it_is_the_set_of_its_bytes(ranges in vec((0..2u8, 0..60u32, 1..9u32), 1..30), cut in 0..30usize) {
-            let at = |&(stripe, offset, len): &(u8, u32, u32)| {
-                Pointer { stripe: StripeId([stripe; 32]), offset, len, hash: Digest([0; 32]) }
-            };
-            let bytes = |&(stripe, offset, len): &(u8, u32, u32)| (offset..offset + len).map(move |byte| (stripe, byte));
-            let (probe, added) = ranges.split_first().unwrap();
-            let mut halves = [Footprint::default(), Footprint::default()];
-            added.iter().enumerate().for_each(|(n, range)| halves[usize::from(n < cut)].add(&at(range), false));
-            let [mut all, other] = halves;
-            all.join(&Footprint::decode(&other.encode()).unwrap());
-            let model = BTreeSet::from_iter(added.iter().flat_map(bytes));
-            assert_eq!(all.iter().map(|(_, used)| used.bytes()).sum::<u64>(), model.len() as u64);
-            assert_eq!(all.covers(&at(probe)), bytes(probe).all(|byte| model.contains(&byte)));
+            #[test]
+    fn a_footprint_behaves_like_a_set_of_bytes(ranges in vec((0..2u8, 0..60u32, 1..9u32), 1..30), cut in 0..30usize) {
+                let at = |&(stripe, offset, len): &(u8, u32, u32)| {
+                    Pointer { stripe: StripeId([stripe; 32]), offset, len, hash: Digest([0; 32]) }
+                };
+                let bytes = |&(stripe, offset, len): &(u8, u32, u32)| (offset..offset + len).map(move |byte| (stripe, byte));
+                let (probe, added) = ranges.split_first().unwrap();
+                let mut halves = [Footprint::default(), Footprint::default()];
+                added.iter().enumerate().for_each(|(n, range)| halves[usize::from(n < cut)].add(&at(range), false));
+                let [mut all, other] = halves;
+                all.join(&Footprint::decode(&other.encode()).unwrap());
+                let model = BTreeSet::from_iter(added.iter().flat_map(bytes));
+                assert_eq!(all.iter().map(|(_, used)| used.bytes()).sum::<u64>(), model.len() as u64);
+                assert_eq!(all.covers(&at(probe)), bytes(probe).all(|byte| model.contains(&byte)));
+            }
         }
-    }
 }

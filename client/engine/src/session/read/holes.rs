@@ -17,7 +17,7 @@ use crate::vault::seal;
 /// The chunk that holes are made of.
 pub(in crate::session) static ZEROS: LazyLock<Bytes> = LazyLock::new(|| vec![0; CHUNK_MAX].into());
 
-/// A source that knows where its holes are.
+/// A source that can skip the holes of a sparse file.
 pub trait Holes: Read {
     /// Skips up to `most` all-zero blocks of `block` bytes. Returns how many it skipped.
     fn skip_zeros(&mut self, block: usize, most: usize) -> io::Result<usize>;
@@ -38,7 +38,7 @@ impl ZerosId {
         *self.0.get_or_init(|| seal::chunk_id(keys, &ZEROS))
     }
 
-    /// Whether a piece of a file is that whole chunk.
+    /// Returns whether a part of a file is exactly one whole chunk of zeros.
     pub(in crate::session) fn is(&self, keys: &VaultKeys, piece: &Piece) -> bool {
         matches!(piece, Piece::Chunk { chunk, from: 0, to: CHUNK_MAX } if chunk.id == self.get(keys))
     }

@@ -1,4 +1,4 @@
-//! Picks the stripes that a check reads.
+//! Selects the sample of stripes that `potluck check` reads: all, a random share, or one of several equal parts.
 
 use potluck_proto::id::StripeId;
 
@@ -11,7 +11,7 @@ pub struct Portion {
 }
 
 impl Portion {
-    /// Everything.
+    /// Selects every stripe.
     #[must_use]
     pub fn all() -> Self {
         Self::random(1.0, 0)
@@ -30,7 +30,7 @@ impl Portion {
         Self { seed: 0, from: part(number - 1), to: part(number) }
     }
 
-    /// Whether a stripe is among them.
+    /// Returns whether the sample includes this stripe.
     #[must_use]
     pub fn has(&self, stripe: &StripeId) -> bool {
         if self.from <= 0.0 && self.to >= 1.0 {
@@ -38,7 +38,8 @@ impl Portion {
         }
         let hash = blake3::Hasher::new().update(&self.seed.to_le_bytes()).update(stripe.as_bytes()).finalize();
         // Read four bytes as a fraction, which is always below 1.
-        let place = hash.as_bytes()[..4].iter().rev().fold(0.0, |place, byte| (place + f64::from(*byte)) / 256.0);
-        (self.from..self.to).contains(&place)
+        let position =
+            hash.as_bytes()[..4].iter().rev().fold(0.0, |position, byte| (position + f64::from(*byte)) / 256.0);
+        (self.from..self.to).contains(&position)
     }
 }

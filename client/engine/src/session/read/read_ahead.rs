@@ -1,7 +1,7 @@
-//! Reads a file for a program that does not say what it will need next.
+//! Adaptive read-ahead for a file that is read at arbitrary offsets, as through the mount.
 //!
-//! Reads that follow each other form a *run*. After its first reads it gets a *scout*, which fetches ahead of it. Other
-//! reads fetch only their own chunks. A read never waits for the scouts' memory.
+//! Consecutive reads form a *run*. Once a run is long enough, it gets a *prefetcher* task that fetches ahead of it.
+//! Other reads fetch only their own chunks. A read never waits for the prefetchers' memory budget.
 
 mod run;
 mod scout;
@@ -17,35 +17,35 @@ use self::run::Run;
 pub(in crate::session) use self::scout::Budget;
 use crate::session::{FileReader, SessionError};
 
-/// Most runs in one open file. A player reads sound and picture at different places.
-const RUNS: usize = 4;
+/// Maximum runs tracked in one open file. A media player reads audio and video at different offsets.
+const MAX_RUNS: usize = 4;
 
-/// A scout is woken this often while its reader crosses one window.
-const STEPS: u64 = 16;
+/// A prefetcher is woken this many times while its reader crosses one window.
+const WAKEUPS_PER_WINDOW: u64 = 16;
 
 /// An open file with read-ahead. Dropping it ends its fetches.
 pub struct ReadAhead {
     file: FileReader,
     /// The run of the latest read comes first.
-    runs: Mutex<Vec<(Run, Option<Scouting>)>>,
+    runs: Mutex<Vec<(Run, Option<PrefetcherHandle>)>>,
 }
 
-/// A scout that is aborted on drop.
-struct Scouting {
+/// The handle of a prefetcher task, which is aborted on drop.
+struct PrefetcherHandle {
     run: watch::Sender<Run>,
-    /// The run's end when the scout was last woken.
-    woken: u64,
+    /// The run's end when the prefetcher was last woken.
+    woken_at: u64,
     task: JoinHandle<()>,
 }
 
-impl Drop for Scouting {
+impl Drop for PrefetcherHandle {
     fn drop(&mut self) {
         self.task.abort();
     }
 }
 
 impl ReadAhead {
-    /// Fetches nothing before the first read.
+    /// Wraps an open file. Nothing is fetched before the first read.
     #[must_use]
     pub fn new(file: FileReader) -> Self {
         Self { file, runs: Mutex::default() }
@@ -56,38 +56,44 @@ impl ReadAhead {
     pub async fn read_at(&self, offset: u64, len: usize) -> Result<Bytes, SessionError> {
         let read = offset..self.file.size().min(offset.saturating_add(len as u64));
         if !read.is_empty() {
-            self.note(&read);
+            self.track_read(&read);
         }
         self.file.read_at(offset, len).await
     }
 
-    fn note(&self, read: &Range<u64>) {
+    /// Adds a read to the run that it continues, or starts a new run.
+    fn track_read(&self, read: &Range<u64>) {
         let mut runs = self.runs.lock();
-        let continued = runs.iter().enumerate().find_map(|(place, (run, _))| Some((place, run.with(read)?)));
+        let continued = runs.iter().enumerate().find_map(|(index, (run, _))| Some((index, run.with(read)?)));
         let latest = match continued {
-            Some((place, run)) => (run, self.lead(run, runs.remove(place).1)),
+            Some((index, run)) => (run, self.update_prefetcher(run, runs.remove(index).1)),
             None => (Run::new(read), None),
         };
-        runs.truncate(RUNS - 1);
+        runs.truncate(MAX_RUNS - 1);
         runs.insert(0, latest);
     }
 
-    /// Tells a run's scout where the reader is, or starts one if that pays.
-    fn lead(&self, run: Run, scouting: Option<Scouting>) -> Option<Scouting> {
-        if let Some(mut scouting) = scouting.filter(|scouting| !scouting.task.is_finished()) {
-            let wakes = run.end - scouting.woken >= run.window() / STEPS;
+    /// Sends the reader's position to a run's prefetcher, or starts one if the run is long enough.
+    fn update_prefetcher(&self, run: Run, prefetcher: Option<PrefetcherHandle>) -> Option<PrefetcherHandle> {
+        if let Some(mut prefetcher) = prefetcher.filter(|prefetcher| !prefetcher.task.is_finished()) {
+            let wakes = run.end - prefetcher.woken_at >= run.window() / WAKEUPS_PER_WINDOW;
             if wakes {
-                scouting.woken = run.end;
+                prefetcher.woken_at = run.end;
             }
-            scouting.run.send_if_modified(|known| {
+            prefetcher.run.send_if_modified(|known| {
                 *known = run;
                 wakes
             });
-            return Some(scouting);
+            return Some(prefetcher);
         }
-        (run.window() > 0 && run.end < self.file.size()).then(|| {
-            let (sender, receiver) = watch::channel(run);
-            Scouting { run: sender, woken: run.end, task: tokio::spawn(scout::follow(self.file.clone(), receiver)) }
+        if run.window() == 0 || run.end >= self.file.size() {
+            return None;
+        }
+        let (sender, receiver) = watch::channel(run);
+        Some(PrefetcherHandle {
+            run: sender,
+            woken_at: run.end,
+            task: tokio::spawn(scout::follow(self.file.clone(), receiver)),
         })
     }
 }

@@ -1,4 +1,7 @@
-//! Read-only lookups, listings and diffs of one state of a vault. None shows the start of a half-sent file.
+//! The `Reader`: lookups, listings and diffs of one state of a vault.
+//!
+//! Entries of kind `HALF_SENT`, which hold the beginning of a file that an interrupted backup was uploading, are
+//! hidden.
 
 pub(crate) mod finding;
 
@@ -24,28 +27,18 @@ use crate::vault::{NodeStore, StoredObject, VaultError, path};
 pub struct Reader {
     pub(in crate::session) shared: Arc<Shared>,
     pub(crate) root: Root,
+    /// Tree nodes that exist only in memory, such as the result of merging concurrent heads.
     overlay: Arc<HashMap<Digest, Bytes>>,
     pub(in crate::session) source: Source,
 }
 
-impl Reader {
-    pub(in crate::session) fn new(
-        shared: Arc<Shared>,
-        root: Root,
-        overlay: Arc<HashMap<Digest, Bytes>>,
-        source: Source,
-    ) -> Self {
-        Self { shared, root, overlay, source }
-    }
-}
-
 impl Session {
-    /// A reader [with the catalog](Reader::with_catalog) for any stored trees. It has no files of its own.
+    /// Returns a reader that goes through the catalog, for any stored trees. It has no root of its own.
     pub(in crate::session) fn catalog_reader(&self) -> Reader {
         Reader { shared: self.inner.readers.clone(), root: None, overlay: Arc::default(), source: Source::Catalog }
     }
 
-    /// A reader for a tree whose `objects` are in memory, and whose chunks are another vault's.
+    /// Returns a reader for a gift: a tree whose `objects` are in memory, and whose chunks belong to another vault.
     pub(in crate::session) fn gift_reader(
         &self,
         root: Root,
@@ -83,26 +76,38 @@ impl NodeStore for Reader {
 }
 
 impl Reader {
+    pub(in crate::session) fn new(
+        shared: Arc<Shared>,
+        root: Root,
+        overlay: Arc<HashMap<Digest, Bytes>>,
+        source: Source,
+    ) -> Self {
+        Self { shared, root, overlay, source }
+    }
     pub(crate) fn keys(&self) -> &VaultKeys {
         &self.shared.keys
     }
 
-    /// A gift's chunk ids are no hashes of their bytes, so no local file can be compared with them.
+    /// Returns whether this reads a gift. A gift's chunk ids are not hashes of their bytes, so no local file can be
+    /// compared with them.
     pub(crate) fn is_of_gift(&self) -> bool {
         self.shared.fetcher.given_keys().get().is_some()
     }
 
-    /// The same state for a job that reads much of its trees. It fetches them in batches, and only once.
+    /// Makes the reader use the catalog, for a job that reads much of its trees. Nodes are fetched in batches, and only
+    /// once.
     pub(crate) fn with_catalog(self) -> Self {
         Self { source: Source::Catalog, ..self }
     }
 
-    /// Bytes of the files whose keys begin with `prefix`. It reads only the nodes at the ends of that range.
+    /// Returns the size of the files whose keys begin with `prefix`. It reads only the tree nodes at the ends of that
+    /// range.
     pub(crate) async fn size_below(&self, prefix: &[u8]) -> Result<u64, SessionError> {
         Ok(tree::size_below(self, &self.shared.keys, &self.root, prefix).await?)
     }
 
-    /// See [`Loaded::seek`]. The `root` is this state's, or that of one of its snapshots.
+    /// Finds the first entry at or after `key` without I/O, or returns the tree node that must be loaded first. The
+    /// `root` is this state's, or that of one of its snapshots.
     pub fn seek(
         &self,
         loaded: &mut Loaded,
@@ -130,7 +135,7 @@ impl Reader {
         Ok(found.map(|(key, entry)| (key, entry.unwrap_or_else(Entry::dir))).filter(|(_, entry)| !is_hidden(entry)))
     }
 
-    /// The entry at exactly this key.
+    /// Returns the entry at exactly this key.
     pub async fn get(&self, key: &[u8]) -> Result<Option<Entry>, SessionError> {
         Ok(tree::get(self, &self.shared.keys, &self.root, key).await?.filter(|entry| !is_hidden(entry)))
     }
@@ -141,7 +146,7 @@ impl Reader {
         Ok(Listing { reader: self, listing: tree::Listing::new(&self.shared.keys, &self.root, dir) })
     }
 
-    /// All entries whose keys begin with `prefix`, in order; everything for the empty one.
+    /// Iterates in order over all entries whose keys begin with `prefix`, which may be empty.
     #[must_use]
     pub fn scan(&self, prefix: Bytes) -> Scan<'_> {
         Scan { reader: self, scan: tree::Scan::new(&self.shared.keys, &self.root, prefix) }
@@ -159,10 +164,10 @@ impl Reader {
         Ok(())
     }
 
-    /// The differences between this state (left) and another, in key order.
+    /// Iterates in key order over the differences between this state (left) and another.
     #[must_use]
     pub fn differences(&self, other: &Reader) -> Differences<'_> {
-        let both = Reader { overlay: joined(&self.overlay, &other.overlay), ..self.clone() };
+        let both = Reader { overlay: merge_overlays(&self.overlay, &other.overlay), ..self.clone() };
         Differences { both, diff: tree::Diff::new(&self.shared.keys, &self.root, &other.root) }
     }
 }
@@ -171,7 +176,10 @@ fn is_hidden(entry: &Entry) -> bool {
     entry.kind == Kind::HALF_SENT
 }
 
-fn joined(left: &Arc<HashMap<Digest, Bytes>>, right: &Arc<HashMap<Digest, Bytes>>) -> Arc<HashMap<Digest, Bytes>> {
+fn merge_overlays(
+    left: &Arc<HashMap<Digest, Bytes>>,
+    right: &Arc<HashMap<Digest, Bytes>>,
+) -> Arc<HashMap<Digest, Bytes>> {
     if right.is_empty() {
         return left.clone();
     }
@@ -196,7 +204,7 @@ impl Listing<'_> {
         self.listing.skip()
     }
 
-    /// The next child; `None` at the end. May be retried after an error.
+    /// Returns the next child, or `None` at the end. May be retried after an error.
     pub async fn next(&mut self) -> Result<Option<Listed>, SessionError> {
         loop {
             match self.listing.next(self.reader).await? {
@@ -219,7 +227,7 @@ impl Scan<'_> {
         self.scan.seek(key);
     }
 
-    /// The next entry; `None` at the end. May be retried after an error.
+    /// Returns the next entry, or `None` at the end. May be retried after an error.
     pub async fn next(&mut self) -> Result<Option<(Bytes, Entry)>, SessionError> {
         loop {
             match self.scan.next(self.reader).await? {
@@ -252,7 +260,7 @@ impl Differences<'_> {
         self.diff.skip()
     }
 
-    /// The next difference; `None` at the end. May be retried after an error.
+    /// Returns the next difference, or `None` at the end. May be retried after an error.
     pub async fn next(&mut self) -> Result<Option<tree::Difference>, SessionError> {
         while let Some(mut difference) = self.diff.next(&self.both).await? {
             difference.left.take_if(|entry| is_hidden(entry));

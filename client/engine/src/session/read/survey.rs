@@ -1,7 +1,9 @@
-//! Finds the footprint of whole trees, at a cost that follows what has changed.
+//! Computes the footprint of whole trees (the stripe ranges that they reference), at a cost proportional to what has
+//! changed.
 //!
-//! A tree is cut into *parts*: the subtrees of height 1, with about a thousand files each. A part never changes, so its
-//! footprint is worked out once and kept in the catalog. Parts that the catalog lacks are fetched several at a time.
+//! A tree is divided into *parts*: the subtrees of height 1, with about a thousand files each. A part is immutable, so
+//! its footprint is computed once and cached in the catalog. Parts that the catalog lacks are fetched several at a
+//! time.
 
 use std::collections::HashSet;
 
@@ -20,35 +22,39 @@ use crate::vault::tree::{Part, Subtree, Walk};
 /// Parts that are read at once.
 pub(in crate::session) const PARTS: usize = 16;
 
-/// What some trees need.
+/// The footprint of some trees, and the errors met while computing it.
 #[derive(Default)]
 pub(in crate::session) struct Survey {
     pub(in crate::session) footprint: Footprint,
-    /// Their unreadable parts. What lies below those is not in the footprint.
+    /// The unreadable subtrees and lists. What lies below them is not in the footprint.
     pub(in crate::session) broken: Vec<Broken>,
-    /// The fingerprints of the sound parts that have no wanted stripe, for [`Traversal::without`].
+    /// The fingerprints of the readable parts that use no wanted stripe, which a later traversal can skip.
     pub(in crate::session) others: HashSet<u128>,
 }
 
 impl Survey {
     async fn add_all(&mut self, traversal: &mut Traversal<'_>, reader: &Reader) {
-        while let Some(met) = traversal.next(reader).await {
-            match met {
+        while let Some(visit) = traversal.next(reader).await {
+            match visit {
                 Visit::Wrong(part) => self.broken.push(part),
                 // Objects merged in memory are not in any stripe yet.
-                met => met.place().iter().for_each(|at| self.footprint.add(at, matches!(met, Visit::Object(_)))),
+                visit => {
+                    if let Some(at) = visit.place() {
+                        self.footprint.add(&at, matches!(visit, Visit::Object(_)));
+                    }
+                }
             }
         }
     }
 }
 
 impl Reader {
-    /// Surveys these trees. Only a reader [with the catalog](Reader::with_catalog) is quick at it.
+    /// Surveys these trees. This is fast only if the reader uses the catalog.
     pub(in crate::session) async fn survey(&self, trees: Trees) -> Survey {
         self.survey_for(trees, &|_| true).await
     }
 
-    /// The same, for a caller that goes on to the parts with a `wanted` stripe.
+    /// Like `survey`, but also lists the parts without a `wanted` stripe, for a caller that then visits the others.
     pub(in crate::session) fn survey_for<'a>(
         &'a self,
         trees: Trees,
@@ -60,9 +66,9 @@ impl Reader {
             survey.add_all(&mut upper, self).await;
             let mut parts = stream::iter(upper.into_parts()).map(|part| self.survey_part(part)).buffered(PARTS);
             let mut reported = HashSet::new();
-            while let Some((mark, Survey { footprint, broken, .. })) = parts.next().await {
+            while let Some((fingerprint, Survey { footprint, broken, .. })) = parts.next().await {
                 if broken.is_empty() && !footprint.stripes().any(|stripe| wanted(&stripe)) {
-                    survey.others.insert(mark);
+                    survey.others.insert(fingerprint);
                 }
                 survey.footprint.join(&footprint);
                 survey.broken.extend(broken.into_iter().filter(|it| it.object.is_none_or(|at| reported.insert(at))));
@@ -71,30 +77,34 @@ impl Reader {
         })
     }
 
-    /// Surveys one part, and gives its fingerprint too.
+    /// Surveys one part. Returns its fingerprint and its survey.
     pub(in crate::session) fn survey_part(&self, (whose, part): (Whose, Subtree)) -> BoxFuture<'_, (u128, Survey)> {
         Box::pin(async move {
             tokio::task::consume_budget().await;
             let fetcher = &self.shared.fetcher;
-            let mark = mark_node(&part);
+            let fingerprint = mark_node(&part);
             let place = part.pointer.sealed().ok();
-            let kept = place.and_then(|_| Footprint::decode(&fetcher.catalog().footprint(mark)?).ok());
-            // The caller is to hear what the cluster has lost.
-            let kept = kept.filter(|it| !it.iter().any(|(stripe, used)| used.has_objects && fetcher.doubts(stripe)));
-            if kept.is_none() || matches!(self.source, Source::Again(_)) {
+            let cached = place.and_then(|_| Footprint::decode(&fetcher.catalog().footprint(fingerprint)?).ok());
+            // Ignore a cached footprint with metadata in a suspect stripe, so that the caller learns of the loss.
+            let cached =
+                cached.filter(|it| !it.iter().any(|(stripe, used)| used.has_objects && fetcher.doubts(stripe)));
+            if cached.is_none() || matches!(self.source, Source::Again(_)) {
                 self.gather(&part).await;
             }
-            if let Some(footprint) = kept {
-                return (mark, Survey { footprint, ..Survey::default() });
+            if let Some(footprint) = cached {
+                return (fingerprint, Survey { footprint, ..Survey::default() });
             }
             let mut survey = Survey::default();
             survey.add_all(&mut Traversal::over(self.keys(), vec![(whose, Some(part))]), self).await;
-            if let Some(at) = place.filter(|_| survey.broken.is_empty()) {
+            if let Some(at) = place
+                && survey.broken.is_empty()
+            {
                 let catalog = fetcher.catalog().clone();
                 let footprint = survey.footprint.encode();
-                let _ = self.shared.executor.run(move || catalog.keep_footprint(mark, &at.stripe, &footprint)).await;
+                let _ =
+                    self.shared.executor.run(move || catalog.keep_footprint(fingerprint, &at.stripe, &footprint)).await;
             }
-            (mark, survey)
+            (fingerprint, survey)
         })
     }
 

@@ -1,5 +1,7 @@
-//! Visits every reachable tree node and chunk list once, however many trees and snapshots share it, and the chunks in
-//! them. A chunk comes once for each leaf or list that has it. Unreadable parts are reported and skipped.
+//! Traverses whole trees of a vault, for prunes, checks and the chunk index.
+//!
+//! Each reachable tree node and chunk list is visited once, however many trees and snapshots share it. A chunk is
+//! visited once for each leaf or list that references it. Unreadable parts are reported and skipped.
 
 use std::collections::HashSet;
 use std::fmt;
@@ -17,21 +19,21 @@ use crate::vault::snapshot::Snapshot;
 use crate::vault::tree::{Part, Root, Subtree, Walk};
 use crate::vault::{NodeStore, unreadable};
 
-/// Some trees, each with its name. The snapshots in them count too.
+/// The roots of some trees, each with its label. A traversal also covers the snapshots that they contain.
 pub(in crate::session) type Trees = Vec<(Whose, Root)>;
 
-/// The present files, the list of snapshots, and every snapshot's files.
+/// Returns the roots that cover the live files, the list of snapshots, and every snapshot's files.
 pub(in crate::session) fn all_trees(files: &Root, snapshots: &Root) -> Trees {
     vec![(Whose::Files, files.clone()), (Whose::Snapshots, snapshots.clone())]
 }
 
 /// Digits of a snapshot's id that are shown.
-const DIGITS: usize = 8;
+const SHORT_ID_LEN: usize = 8;
 
 /// Identifies one of a vault's trees.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Whose {
-    /// The current files.
+    /// The live files.
     Files,
     /// The list of snapshots itself.
     Snapshots,
@@ -46,7 +48,7 @@ impl Whose {
         match self {
             Self::Files => "files",
             Self::Snapshots => "snapshots",
-            Self::Snapshot(id) => id.get(..DIGITS).unwrap_or(id),
+            Self::Snapshot(id) => id.get(..SHORT_ID_LEN).unwrap_or(id),
         }
     }
 
@@ -70,7 +72,7 @@ impl fmt::Display for Whose {
     }
 }
 
-/// A part of a tree that a walk could not read.
+/// A part of a tree that a traversal could not read.
 #[derive(Debug)]
 pub struct Broken {
     /// The tree in which it was found. Other trees may share it.
@@ -106,7 +108,7 @@ pub(in crate::session) enum Visit {
 }
 
 impl Visit {
-    /// Where it lies, if it is an object or a chunk in a finished stripe.
+    /// Returns the item's location, if it is an object or a chunk in a finished stripe.
     pub(in crate::session) fn place(&self) -> Option<Pointer> {
         match self {
             Self::Object(pointer) | Self::Chunk(_, ChunkRef { pointer, .. }) => pointer.sealed().ok(),
@@ -117,17 +119,17 @@ impl Visit {
 
 /// The fingerprint of a reference to a tree node.
 pub(in crate::session) fn mark_node(node: &Subtree) -> u128 {
-    mark(0x80 | node.height, &node.id, 0, &node.pointer)
+    fingerprint(0x80 | node.height, &node.id, 0, &node.pointer)
 }
 
 /// The fingerprint of a reference to a chunk, or to a list `depth` levels above chunks.
 pub(in crate::session) fn mark_chunk(chunk: &ChunkRef, depth: u8) -> u128 {
-    mark(depth, &chunk.id, chunk.size, &chunk.pointer)
+    fingerprint(depth, &chunk.id, chunk.size, &chunk.pointer)
 }
 
 /// Hashes every field of a reference, to only 16 bytes to save memory. A guest could reference another device's node as
 /// a chunk, or with a wrong id or hash. Such a reference must not mark the real one as visited.
-fn mark(level: u8, id: &ChunkId, size: u64, pointer: &PendingPointer) -> u128 {
+fn fingerprint(level: u8, id: &ChunkId, size: u64, pointer: &PendingPointer) -> u128 {
     let mut hasher = blake3::Hasher::new();
     hasher.update(&[level]).update(id.as_bytes()).update(&size.to_le_bytes());
     hasher.update(&pointer.offset.to_le_bytes()).update(&pointer.len.to_le_bytes()).update(pointer.hash.as_bytes());
@@ -149,17 +151,19 @@ pub(in crate::session) struct Traversal<'k> {
     whose: Whose,
     /// The current file: its key, its remaining references and its top chunk list.
     file: Option<(Bytes, References, Option<PendingPointer>)>,
-    last: Bytes,
-    met: HashSet<u128>,
-    skips: Skips<'k>,
-    /// The parts that were set aside, if it is to stay above them.
+    /// The key of the last entry visited.
+    last_key: Bytes,
+    /// The fingerprints of the tree nodes and chunk lists already visited.
+    visited: HashSet<u128>,
+    skips: SkipFilter<'k>,
+    /// If set, subtrees of height 1 or less are collected here instead of being visited.
     parts: Option<Vec<(Whose, Subtree)>>,
 }
 
-type Skips<'k> = Box<dyn Fn(&PendingPointer) -> bool + Send + Sync + 'k>;
+type SkipFilter<'k> = Box<dyn Fn(&PendingPointer) -> bool + Send + Sync + 'k>;
 
 impl<'k> Traversal<'k> {
-    /// Covers the current files, the snapshot list and every snapshot's files.
+    /// Covers the live files, the snapshot list and every snapshot's files.
     pub(in crate::session) fn of(keys: &'k VaultKeys, files: Root, snapshots: Root) -> Self {
         Self::over(keys, all_trees(&files, &snapshots))
     }
@@ -167,21 +171,22 @@ impl<'k> Traversal<'k> {
     /// Covers these trees, the last one first.
     pub(in crate::session) fn over(keys: &'k VaultKeys, roots: Trees) -> Self {
         let walk = Walk::new(keys, &None);
-        let (file, last, met, parts) = Default::default();
-        Self { keys, roots, walk, whose: Whose::Files, file, last, met, skips: Box::new(|_| false), parts }
+        let (file, last_key, visited, parts) = Default::default();
+        Self { keys, roots, walk, whose: Whose::Files, file, last_key, visited, skips: Box::new(|_| false), parts }
     }
 
     /// Leaves out the subtrees with these fingerprints.
-    pub(in crate::session) fn without(self, met: HashSet<u128>) -> Self {
-        Self { met, ..self }
+    pub(in crate::session) fn without(self, visited: HashSet<u128>) -> Self {
+        Self { visited, ..self }
     }
 
-    /// Leaves out the tree nodes and chunk lists that it `skips`, with all that is below them.
+    /// Leaves out the tree nodes and chunk lists for which `skips` returns true, with everything below them.
     pub(in crate::session) fn skipping(self, skips: impl Fn(&PendingPointer) -> bool + Send + Sync + 'k) -> Self {
         Self { skips: Box::new(skips), ..self }
     }
 
-    /// Sets the [parts](super::survey) of file trees aside for [`Traversal::into_parts`].
+    /// Collects the low subtrees ("parts", see `survey.rs`) of file trees for `into_parts`, instead of descending into
+    /// them.
     pub(in crate::session) fn above_parts(self) -> Self {
         Self { parts: Some(Vec::new()), ..self }
     }
@@ -194,19 +199,21 @@ impl<'k> Traversal<'k> {
         self.roots.push((Whose::Snapshot(snapshot.id(self.keys).into()), snapshot.files.clone()));
     }
 
-    /// The tree of the last item.
+    /// Returns the tree to which the last item belongs.
     pub(in crate::session) fn whose(&self) -> &Whose {
         &self.whose
     }
 
+    /// Returns the next item, or `None` once all trees have been visited.
     pub(in crate::session) async fn next<S: NodeStore>(&mut self, store: &S) -> Option<Visit> {
-        let met = &mut self.met;
+        let visited = &mut self.visited;
         let skips = &self.skips;
         loop {
+            // Finish the references of the current file first.
             if let Some((key, references, list)) = &mut self.file {
-                let known =
-                    |it: &ChunkRef, depth| depth > 0 && (!met.insert(mark_chunk(it, depth)) || skips(&it.pointer));
-                match references.next_new(store, self.keys, known).await {
+                let should_skip =
+                    |it: &ChunkRef, depth| depth > 0 && (!visited.insert(mark_chunk(it, depth)) || skips(&it.pointer));
+                match references.next_new(store, self.keys, should_skip).await {
                     Ok(Some((chunk, 0))) => return Some(Visit::Chunk(key.clone(), chunk)),
                     Ok(Some((list, _))) => return Some(Visit::Object(list.pointer)),
                     Ok(None) => self.file = None,
@@ -224,13 +231,18 @@ impl<'k> Traversal<'k> {
                 }
                 continue;
             }
-            let known = |node: &Subtree| {
-                let is_known = !met.insert(mark_node(node)) || skips(&node.pointer);
-                let is_part = !is_known && node.height <= 1 && self.whose != Whose::Snapshots;
-                let aside = self.parts.as_mut().filter(|_| is_part);
-                is_known || aside.map(|parts| parts.push((self.whose.clone(), node.clone()))).is_some()
+            let should_skip = |node: &Subtree| {
+                if !visited.insert(mark_node(node)) || skips(&node.pointer) {
+                    return true;
+                }
+                let is_part = node.height <= 1 && self.whose != Whose::Snapshots;
+                if is_part && let Some(parts) = &mut self.parts {
+                    parts.push((self.whose.clone(), node.clone()));
+                    return true;
+                }
+                false
             };
-            match self.walk.next_new(store, known).await {
+            match self.walk.next_new(store, should_skip).await {
                 Ok(Some(Part::Subtree(_, node))) => return Some(Visit::Object(node.pointer)),
                 Ok(Some(Part::Entry(key, entry))) if entry.kind == Kind::Snapshot => match Snapshot::of(&entry) {
                     Ok(snapshot) => {
@@ -243,7 +255,7 @@ impl<'k> Traversal<'k> {
                     }
                 },
                 Ok(Some(Part::Entry(key, entry))) => {
-                    self.last.clone_from(&key);
+                    self.last_key.clone_from(&key);
                     let list = match &entry.content {
                         Content::List { list, .. } => Some(list.pointer),
                         _ => None,
@@ -253,13 +265,15 @@ impl<'k> Traversal<'k> {
                 }
                 Ok(None) => {
                     let (whose, root) = self.roots.pop()?;
-                    (self.whose, self.walk, self.last) = (whose, Walk::new(self.keys, &root), Bytes::new());
+                    self.whose = whose;
+                    self.walk = Walk::new(self.keys, &root);
+                    self.last_key = Bytes::new();
                 }
                 Err(error) => {
                     let skipped = self.walk.skip();
                     let (object, entries) = skipped.map_or((None, 0), |part| (Some(part.pointer), part.entries));
                     let whose = self.whose.clone();
-                    let near = self.last.clone();
+                    let near = self.last_key.clone();
                     return Some(Visit::Wrong(Broken { whose, near, object, entries, why: error.into() }));
                 }
             }
@@ -277,7 +291,7 @@ mod tests {
 
     /// A guest's tree is walked first, and its file references the owner's root in every wrong way.
     #[test]
-    fn who_names_anothers_nodes_as_chunks_hides_nothing_below_them() {
+    fn forged_references_to_another_trees_nodes_hide_nothing_below_them() {
         let keys = VaultSecret::from_bytes([3; 32]).keys();
         let mut store = MemoryStore::new(&keys);
         let mut entry = |bytes: &[u8]| {
@@ -312,8 +326,8 @@ mod tests {
         let mut traversal = Traversal::of(&keys, root, guest);
         let mut entries = 0;
         let mut chunks = Vec::new();
-        while let Some(met) = now(traversal.next(&store)) {
-            match met {
+        while let Some(visited) = now(traversal.next(&store)) {
+            match visited {
                 Visit::Entry => entries += 1,
                 Visit::Chunk(_, chunk) => chunks.push(chunk),
                 Visit::Object(_) => {}

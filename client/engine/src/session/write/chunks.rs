@@ -1,4 +1,5 @@
-//! The chunks of a file that is being uploaded, and the notes that save them for a later run.
+//! The chunks of a file that is being uploaded. Their ids can be saved in the job's journal, so that a later run
+//! resumes the file instead of reading it again.
 
 use potluck_proto::id::ChunkId;
 
@@ -9,29 +10,31 @@ use crate::vault::NodeStore;
 use crate::vault::content::ContentBuilder;
 use crate::vault::entry::ChunkRef;
 
-/// The chunks of a file so far.
+/// The chunks that have been uploaded of one file.
 #[derive(Default)]
 pub(crate) struct Chunks {
     pub(super) content: ContentBuilder,
     pub(super) stored: Stored,
-    /// Those since the place was last saved, if it is ever to be.
+    /// The ids of the chunks added since the last save, or `None` if the upload is not resumable.
     pub(super) ids: Option<Vec<ChunkId>>,
-    /// The offset in the file at which those begin.
+    /// The file offset of the first chunk in `ids`.
     pub(super) noted: u64,
 }
 
 impl Chunks {
-    /// Bytes of the file that they hold.
+    /// Returns the number of file bytes in these chunks.
     pub(crate) fn size(&self) -> u64 {
         self.content.size()
     }
 
     pub(super) async fn push(&mut self, store: &mut impl NodeStore, chunk: ChunkRef) -> Result<(), SessionError> {
-        self.ids.iter_mut().for_each(|ids| ids.push(chunk.id));
+        if let Some(ids) = &mut self.ids {
+            ids.push(chunk.id);
+        }
         Ok(self.content.push_ref(store, chunk).await?)
     }
 
-    /// Saves the place in the file that has this `name` in the journal. Call it after a checkpoint.
+    /// Saves the unsaved chunk ids for the file with this journal `name`. Call it after a checkpoint.
     pub(crate) fn save(&mut self, journal: &Journal, name: i64) {
         let Some(ids) = self.ids.as_mut().filter(|ids| !ids.is_empty()) else { return };
         journal.set(note_name(journal, name, self.noted), &Vec::from_iter(ids.drain(..).flat_map(|id| id.0)));
@@ -40,7 +43,8 @@ impl Chunks {
     }
 }
 
-/// A note has the chunks that follow an offset. So each is true by itself, whichever run has saved the one before.
+/// Returns the journal name of the record that lists a file's chunks from `offset` on. Since the offset is part of the
+/// name, each record is valid on its own, whichever run saved the previous one.
 pub(super) fn note_name(journal: &Journal, file: i64, offset: u64) -> i64 {
     journal.name(&[b"chunks", &file.to_le_bytes(), &offset.to_le_bytes()])
 }

@@ -1,7 +1,10 @@
-//! A commit atomically makes the uploaded changes the vault's newest state.
+//! Commits a `Writer`'s changes, which atomically makes them the vault's newest state.
 //!
 //! The order is: store the data, store the tree and the commit, sync this device's counter, write the head to a quorum.
 //! Concurrent commits are merged in, so no acknowledged commit is lost.
+//!
+//! Each head carries a version vector. A writer owns one entry of it, identified by a random *number*, and increments
+//! that entry's *counter* with each commit. A *checkpoint* is a commit after which the writer stays open.
 
 use std::time::Duration;
 
@@ -23,39 +26,40 @@ use crate::session::outage::Until;
 use crate::session::write::{dedup, scheme_choice};
 use crate::session::{CommitStamp, Progress, SessionError};
 use crate::vault::commit::{Commit, PARENTS_LIMIT, RootPointer};
-use crate::vault::tree::{self, Root, Subtree};
-use crate::vault::{NodeStore, unwritable};
+use crate::vault::tree::{Root, Subtree};
+use crate::vault::{NodeStore, tree, unwritable};
 
-/// Most attempts at a commit that keeps losing to other writers.
-const ATTEMPTS: u32 = 8;
+/// Maximum attempts at a commit that keeps losing the race against other writers.
+const MAX_ATTEMPTS: u32 = 8;
 
 /// Longest backoff before the second attempt. It grows with each attempt.
-const PAUSE: Duration = Duration::from_millis(250);
+const BACKOFF_STEP: Duration = Duration::from_millis(250);
 
 /// Shortest interval between saves of the newest seen state during a run of commits.
-const REMEMBER_INTERVAL: Duration = Duration::from_secs(1);
+const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Writer {
     /// Commits, making all changes visible to everyone. Returns the totals of this writer, including its checkpoints.
     ///
     /// After an error nothing is visible, except that after [`SessionError::Head`] the whole new state may yet appear.
     pub async fn commit(mut self) -> Result<Committed, SessionError> {
-        let last = commit_last(&mut self).await?;
-        write_down(&mut self)?;
+        let last = commit_through_outage(&mut self).await?;
+        save_deferred_state(&mut self)?;
         Ok(last.after(self.before.take()))
     }
 
     /// Commits the changes so far and keeps the writer open. Long uploads do this every ten minutes. It may be retried
     /// after an error, unless storing data failed.
     pub async fn checkpoint(&mut self, progress: &Progress) -> Result<Committed, SessionError> {
-        let committed = commit_so_far(self, progress).await?;
+        let committed = commit_pending(self, progress).await?;
         self.before = Some(committed.clone().after(self.before.take()));
         Ok(committed)
     }
 
-    /// A checkpoint of a job of days, which a commit that may succeed later must not end.
+    /// Checkpoints a long-running job. Errors after which a later commit may still succeed are only logged.
     pub(crate) async fn try_checkpoint(&mut self, progress: &Progress) -> Result<(), SessionError> {
-        // The job holds chunks that no tree has yet, so a hold for this commit does not cover them.
+        // The job references chunks that are in no tree yet, so protecting this commit from a prune does not cover
+        // them.
         self.draws = true;
         match self.checkpoint_if_due(Duration::ZERO, progress).await {
             Err(error) if !error.may_commit_later() => return Err(error),
@@ -75,7 +79,8 @@ impl Writer {
         }
     }
 
-    /// Records in the next commit that lost data was given up. A copy may still have it, and must not follow unasked.
+    /// Records in the next commit that lost data was abandoned. A copy of the vault may still have that data, and must
+    /// not drop it without the user's consent.
     pub(crate) fn count_given_up(&mut self) {
         self.joined.vector.set(GIVEN_UP, self.joined.vector.get(GIVEN_UP).saturating_add(1));
     }
@@ -93,19 +98,19 @@ impl Writer {
             session.history().follow_owners(&mut self.joined, &newest.heads).await;
             drop_adopted(self, newest).await?;
         }
-        let mut news = session.history().own_lane(&newest.heads);
-        news.retain(|head| !self.joined.includes(head));
-        if news.is_empty() {
+        let mut new_heads = session.history().own_lane(&newest.heads);
+        new_heads.retain(|head| !self.joined.includes(head));
+        if new_heads.is_empty() {
             return Ok(());
         }
-        if !session.is_guest() && news.iter().any(|head| head.is_guests()) {
+        if !session.is_guest() && new_heads.iter().any(|head| head.is_guests()) {
             // Once our head includes a guest's current head, replicas drop its former ones.
             let mut former = session.history().former(&newest.heads).await;
             former.retain(|head| !self.joined.includes(head));
-            news.splice(..0, former);
+            new_heads.splice(..0, former);
         }
         self.upload.indexes_all(false);
-        let theirs = session.history().join(&mut self.upload, &mut self.joined, &news).await?;
+        let theirs = session.history().join(&mut self.upload, &mut self.joined, &new_heads).await?;
         self.open_dir = bytes::Bytes::new();
         // If we add nothing to their state, there is nothing to commit, provided that a quorum has it. It may be our
         // own head, which too few replicas accepted.
@@ -120,11 +125,12 @@ impl Writer {
     pub(in crate::session) fn settle_roots(&mut self) -> Result<(), SessionError> {
         let files = self.settled(&self.joined.files)?;
         let snapshots = self.settled(&self.joined.snapshots)?;
-        (self.joined.files, self.joined.snapshots) = (files, snapshots);
+        self.joined.files = files;
+        self.joined.snapshots = snapshots;
         Ok(())
     }
 
-    /// The root with its stripe's id filled in. The stripe must have been stored.
+    /// Returns `root` with its stripe's id filled in. The stripe must have been stored.
     pub(in crate::session) fn settled(&self, root: &Root) -> Result<Root, SessionError> {
         let Some(root) = root else { return Ok(None) };
         let pointer = self.upload.resolve(&root.pointer).map_err(crate::vault::VaultError::from)?;
@@ -133,12 +139,12 @@ impl Writer {
 }
 
 /// Commits, and retries until the outage timeout while too few replicas are reachable.
-async fn commit_last(writer: &mut Writer) -> Result<Committed, SessionError> {
+async fn commit_through_outage(writer: &mut Writer) -> Result<Committed, SessionError> {
     let outage = writer.session.inner.outage.clone();
     let mut until = Until::default();
     let mut before = None;
     loop {
-        match commit_so_far(writer, &Progress::default()).await {
+        match commit_pending(writer, &Progress::default()).await {
             Err(error @ SessionError::Head(WriteHeadError::TooFew { .. })) if outage.has_time(&mut until) => {
                 tracing::info!(%error, "too few nodes can be reached: retrying the commit");
                 before = Some(error);
@@ -156,28 +162,34 @@ async fn commit_last(writer: &mut Writer) -> Result<Committed, SessionError> {
     }
 }
 
-fn commit_so_far<'a>(writer: &'a mut Writer, progress: &'a Progress) -> BoxFuture<'a, Result<Committed, SessionError>> {
+/// Commits all pending changes, and marks their chunks as committed in the index.
+fn commit_pending<'a>(
+    writer: &'a mut Writer,
+    progress: &'a Progress,
+) -> BoxFuture<'a, Result<Committed, SessionError>> {
     Box::pin(async {
-        let committed = fold_and_commit(writer, progress).await?;
+        let committed = flush_and_commit(writer, progress).await?;
         dedup::chunks_are_committed(writer).await;
         Ok(committed)
     })
 }
 
-async fn fold_and_commit(writer: &mut Writer, progress: &Progress) -> Result<Committed, SessionError> {
+/// Flushes the pending changes, then merges concurrent heads and tries to commit until an attempt succeeds.
+async fn flush_and_commit(writer: &mut Writer, progress: &Progress) -> Result<Committed, SessionError> {
     writer.fold().await?;
     // Flush the data first, before racing other writers.
     writer.upload.flush_most(progress).await?;
-    let heard = writer.heard.take().is_some_and(|heard| heard.elapsed() < FRESH);
-    let mut newest = if heard { None } else { Some(writer.footing.read_heads(&writer.session).await?) };
+
+    let has_fresh_heads = writer.heard.take().is_some_and(|read_at| read_at.elapsed() < FRESH);
+    let mut newest = if has_fresh_heads { None } else { Some(writer.footing.read_heads(&writer.session).await?) };
     // The number of heads concurrent with our last acknowledged one.
     let mut acknowledged = None;
-    for attempt in 1..=ATTEMPTS {
+    for attempt in 1..=MAX_ATTEMPTS {
         if let Some(newest) = &newest {
             writer.take_in(newest).await?;
         }
         if !writer.dirty {
-            // An earlier unacknowledged head has reached a quorum since.
+            // If a head was unacknowledged, it has reached a quorum since, so the vault did change.
             let unchanged = !std::mem::take(&mut writer.unacknowledged);
             if !unchanged {
                 writer.seen = Some((writer.joined.vector.clone(), writer.joined.time_ms));
@@ -188,43 +200,53 @@ async fn fold_and_commit(writer: &mut Writer, progress: &Progress) -> Result<Com
         if let Some(newest) = &newest {
             include_refused(writer, newest);
         }
-        // Stays set until `outlive` succeeds, because a failed checkpoint may be retried.
+        // The flag stays set until the data is protected from the prune, because a failed checkpoint may be retried.
         writer.joined.mixed |= writer.upload.take_doubt();
         if writer.joined.mixed {
             writer.outlive(progress).await?;
         }
         match try_commit(writer, progress).await? {
-            Ok(concurrent) => {
+            Attempt::Acknowledged { concurrent } => {
                 writer.heard = (concurrent == 0).then(Instant::now);
-                if !take_in_twins(writer).await {
+                if !merge_twin_heads(writer).await {
                     return Ok(result(writer, concurrent, false));
                 }
-                (acknowledged, newest) = (Some(concurrent), None);
+                acknowledged = Some(concurrent);
+                newest = None;
             }
-            Err(theirs) => {
-                let most = PAUSE * attempt;
-                let pause = writer.session.inner.with_rng(|rng| rng.random_range(Duration::ZERO..most));
-                tokio::time::sleep(pause).await;
-                let mut heads = writer.footing.read_heads(&writer.session).await?;
-                for head in theirs {
-                    if !heads.heads.iter().any(|have| have.id() == head.id()) && ours(writer, &head) {
-                        heads.heads.push(head);
-                        heads.stale.get_or_insert(Stale::NotWrittenBack);
-                    }
-                }
-                newest = Some(heads);
-            }
+            Attempt::Superseded(theirs) => newest = Some(back_off_and_read_heads(writer, attempt, theirs).await?),
         }
     }
     match acknowledged {
         Some(concurrent) => Ok(result(writer, concurrent, false)),
-        None => Err(SessionError::Contended { attempts: ATTEMPTS }),
+        None => Err(SessionError::Contended { attempts: MAX_ATTEMPTS }),
     }
+}
+
+/// Sleeps for a random time that grows with `attempt`. Returns the newest heads, including those that beat ours.
+async fn back_off_and_read_heads(
+    writer: &mut Writer,
+    attempt: u32,
+    theirs: Vec<SignedHead>,
+) -> Result<Heads, SessionError> {
+    let max_pause = BACKOFF_STEP * attempt;
+    let pause = writer.session.inner.with_rng(|rng| rng.random_range(Duration::ZERO..max_pause));
+    tokio::time::sleep(pause).await;
+
+    let mut heads = writer.footing.read_heads(&writer.session).await?;
+    for head in theirs {
+        let is_listed = heads.heads.iter().any(|listed| listed.id() == head.id());
+        if !is_listed && belongs_to_vault(writer, &head) {
+            heads.heads.push(head);
+            heads.stale.get_or_insert(Stale::NotWrittenBack);
+        }
+    }
+    Ok(heads)
 }
 
 /// Merges the snapshots of another machine that wrote with this guest's key at the same instant. Given two heads
 /// with equal vectors, replicas keep one as current and the other as former. Returns whether to commit again.
-async fn take_in_twins(writer: &mut Writer) -> bool {
+async fn merge_twin_heads(writer: &mut Writer) -> bool {
     let Some((own, vector)) = writer.joined.parents.first().filter(|_| writer.session.is_guest()).cloned() else {
         return false;
     };
@@ -237,8 +259,8 @@ async fn take_in_twins(writer: &mut Writer) -> bool {
     writer.rival = true;
     // The replaced head may be ours.
     if let Ok(newest) = session.history().read_heads().await {
-        let is_news = |head: &SignedHead| head.vector == vector || !writer.joined.includes(head);
-        twins.extend(session.history().own_lane(&newest.heads).into_iter().filter(is_news));
+        let is_new = |head: &SignedHead| head.vector == vector || !writer.joined.includes(head);
+        twins.extend(session.history().own_lane(&newest.heads).into_iter().filter(is_new));
     }
     twins.retain(|head| head.id() != own.head);
     let before = ids(&writer.joined.files, &writer.joined.snapshots);
@@ -250,7 +272,7 @@ async fn take_in_twins(writer: &mut Writer) -> bool {
     writer.dirty
 }
 
-fn ours(writer: &Writer, head: &SignedHead) -> bool {
+fn belongs_to_vault(writer: &Writer, head: &SignedHead) -> bool {
     let vault: VaultId = writer.session.vault_id();
     head.vault() == vault && head.cluster == writer.session.cluster_id()
 }
@@ -279,13 +301,23 @@ fn include_refused(writer: &mut Writer, newest: &Heads) {
     }
 }
 
-/// Writes tree, commit and head once. The inner `Err` holds the heads that are newer than ours.
-async fn try_commit(writer: &mut Writer, progress: &Progress) -> Result<Result<usize, Vec<SignedHead>>, SessionError> {
+/// The outcome of one attempt to write a head.
+enum Attempt {
+    /// A quorum has stored the head, alongside this many concurrent heads.
+    Acknowledged { concurrent: usize },
+    /// The replicas have a newer state, which must be merged first. Holds the newer heads, if they were returned.
+    Superseded(Vec<SignedHead>),
+}
+
+/// Makes one attempt to write the tree, the commit and the head.
+async fn try_commit(writer: &mut Writer, progress: &Progress) -> Result<Attempt, SessionError> {
     let inner = writer.session.inner.clone();
     scheme_choice::note_scheme(writer).await?;
     let counter = next_counter(writer)?;
     let mut vector = writer.joined.vector.clone();
     vector.set(counter.number, counter.counter);
+
+    // Store the commit object.
     let now = inner.clock.now_ms();
     let parents = writer.joined.parents.iter().take(PARENTS_LIMIT).map(|(parent, _)| parent.clone()).collect();
     let commit = Commit {
@@ -300,6 +332,8 @@ async fn try_commit(writer: &mut Writer, progress: &Progress) -> Result<Result<u
     writer.upload.flush(progress).await?;
     let catalog_sync = writer.session.offline().begin_catalog_sync();
     writer.footing.confirm(&writer.session).await?;
+
+    // Sign a head that points to the commit, and check that readers can decode it.
     let root = RootPointer { id, pointer: writer.upload.resolve(&pending).map_err(crate::vault::VaultError::from)? };
     writer.settle_roots()?;
     let sealed = root.seal(&inner.keys).map_err(crate::vault::VaultError::from)?;
@@ -316,35 +350,40 @@ async fn try_commit(writer: &mut Writer, progress: &Progress) -> Result<Result<u
     let head = head.sign(&inner.secrets.device);
     SignedHead::decode(head.bytes().clone()).map_err(unwritable("the new state"))?;
     RootPointer::open(&inner.keys, &head.root)?;
-    // The counter is now spent, whatever happens. After a checkpoint the file is already marked unclean. A guest
-    // never changes its number, though, so it must save every count.
+
+    // The counter is now spent, whatever happens. After a checkpoint the counter file is already marked unclean. A
+    // guest never changes its number, though, so it must save every count.
     if writer.acknowledged.take().is_none() || writer.session.is_guest() {
         writer.seat.set_counter(&Counter { clean: false, ..counter })?;
     }
     if let Some(hook) = &writer.before_sending {
         hook(CommitStamp { number: counter.number, counter: counter.counter }).map_err(SessionError::Source)?;
     }
+
+    // Write the head to a quorum.
     let mut written = inner.cluster.heads().write_head(&head).await;
-    for _ in 0..ATTEMPTS {
+    for _ in 0..MAX_ATTEMPTS {
         // Another writer merged our head before it was acknowledged. Ours counts once a quorum has theirs.
         let Err(WriteHeadError::Dominated(theirs)) = &written else { break };
-        let Some(merged) = including(theirs, counter) else { break };
+        let Some(merged) = head_including(theirs, counter) else { break };
         written = inner.cluster.heads().write_head(merged).await;
     }
     let concurrent = match written {
         Ok(written) => Vec::from_iter(written.concurrent.into_iter().filter(|other| other.id() != head.id())),
-        Err(WriteHeadError::Dominated(theirs)) => return Ok(Err(theirs)),
+        Err(WriteHeadError::Dominated(theirs)) => return Ok(Attempt::Superseded(theirs)),
         // Another device has pruned the vault, so merge its state first.
         Err(WriteHeadError::StaleSweep(_)) => {
             writer.refused = Some(counter);
-            return Ok(Err(Vec::new()));
+            return Ok(Attempt::Superseded(Vec::new()));
         }
         Err(error) => {
             writer.unacknowledged = true;
             return Err(SessionError::Head(error));
         }
     };
-    // Clean only now: a head that too few replicas accepted may still appear, and others may build on it.
+
+    // The counter is clean only now: a head that too few replicas accepted may still appear, and others may build on
+    // it.
     writer.acknowledged = Some(Counter { clean: true, ..counter });
     if let Some(sync) = catalog_sync
         && let Ok(Err(error)) = sync.result().await
@@ -354,30 +393,32 @@ async fn try_commit(writer: &mut Writer, progress: &Progress) -> Result<Result<u
     // Another process on this computer may have committed at the same moment.
     let local = concurrent.iter().filter(|other| other.device.device() == writer.session.device());
     advance_offline_state(writer, local.chain([&head]).cloned().collect());
-    committed(writer, &head, root, vector, commit)?;
-    Ok(Ok(concurrent.len()))
+    adopt_as_base(writer, &head, root, vector, commit)?;
+    Ok(Attempt::Acknowledged { concurrent: concurrent.len() })
 }
 
+/// Records the new heads in the state that this device shows while it is offline.
 fn advance_offline_state(writer: &Writer, heads: Vec<SignedHead>) {
     let has_same_files = writer.joined.files.as_ref().map(|root| root.id) == writer.base.files_id();
     let effect = if has_same_files { CommitEffect::Other } else { CommitEffect::LiveFiles };
     writer.session.offline().advance_offline_state(heads, effect);
 }
 
+/// Returns the version vector entry for this writer's next head.
 fn next_counter(writer: &Writer) -> Result<Counter, SessionError> {
     let inner = &writer.session.inner;
-    let kept = match writer.acknowledged {
+    let saved = match writer.acknowledged {
         Some(counter) => Some(counter),
         None => writer.seat.counter()?,
     };
     if let Some(number) = inner.cert.guest_number() {
         // A guest never changes its number. The vault may know a higher count than a restored machine does.
-        let sent = kept.filter(|kept| kept.number == number).map_or(0, |kept| kept.counter);
+        let sent = saved.filter(|saved| saved.number == number).map_or(0, |saved| saved.counter);
         let known = writer.joined.vector.get(number).max(writer.base.vector.get(number));
         let counter = sent.max(known).saturating_add(1);
         return Ok(Counter { number, counter, clean: true });
     }
-    Ok(counter_after(kept, &writer.joined.vector, || inner.with_rng(Rng::next_u64)))
+    Ok(counter_after(saved, &writer.joined.vector, || inner.with_rng(Rng::next_u64)))
 }
 
 /// Saves the newest state that this device has seen.
@@ -389,7 +430,7 @@ fn remember(writer: &mut Writer) -> Result<(), SessionError> {
 
 /// Saves the two things that checkpoints defer: the newest seen state, and the counter's clean flag. Without the
 /// flag, the device picks a new number.
-fn write_down(writer: &mut Writer) -> Result<(), SessionError> {
+fn save_deferred_state(writer: &mut Writer) -> Result<(), SessionError> {
     remember(writer)?;
     if let Some(counter) = writer.acknowledged.take() {
         writer.seat.set_counter(&counter)?;
@@ -398,7 +439,7 @@ fn write_down(writer: &mut Writer) -> Result<(), SessionError> {
 }
 
 /// Makes the new commit the base for further changes.
-fn committed(
+fn adopt_as_base(
     writer: &mut Writer,
     head: &SignedHead,
     root: RootPointer,
@@ -407,7 +448,7 @@ fn committed(
 ) -> Result<(), SessionError> {
     writer.seen = Some((vector.clone(), commit.time_ms));
     writer.footing.raise(&vector, commit.time_ms);
-    if writer.remembered.is_none_or(|at| at.elapsed() >= REMEMBER_INTERVAL) {
+    if writer.remembered.is_none_or(|at| at.elapsed() >= SAVE_INTERVAL) {
         remember(writer)?;
     }
     let parent = crate::vault::commit::Parent { head: head.id(), commit: root };
@@ -416,8 +457,11 @@ fn committed(
         writer.base.vector = vector.clone();
     }
     writer.joined.vector = vector;
-    (writer.joined.time_ms, writer.joined.host) = (commit.time_ms, commit.host.clone());
-    (writer.dirty, writer.moved, writer.unacknowledged) = (false, false, false);
+    writer.joined.time_ms = commit.time_ms;
+    writer.joined.host = commit.host.clone();
+    writer.dirty = false;
+    writer.moved = false;
+    writer.unacknowledged = false;
     if writer.session.is_guest() {
         writer.uncommitted.clear();
         // The rest of the vault is unchanged.
@@ -427,8 +471,10 @@ fn committed(
     writer.base.root = writer.joined.files.clone();
     writer.base.snapshots = writer.joined.snapshots.clone();
     writer.base.freshness = writer.joined.lack().map_or(Freshness::Current, Freshness::PossiblyStale);
-    (writer.base.unread, writer.base.unheard) = (false, writer.joined.unheard.clone());
-    (writer.base.committed_ms, writer.base.host) = (commit.time_ms, commit.host);
+    writer.base.unread = false;
+    writer.base.unheard = writer.joined.unheard.clone();
+    writer.base.committed_ms = commit.time_ms;
+    writer.base.host = commit.host;
     writer.base.files = writer.base.root.as_ref().map_or(0, |root| root.count);
     writer.base.bytes = writer.base.root.as_ref().map_or(0, |root| root.size);
     writer.base.heads = 1;
@@ -438,10 +484,11 @@ fn committed(
     Ok(())
 }
 
+/// Builds the caller's report of a commit, and resets the upload's totals.
 fn result(writer: &mut Writer, concurrent: usize, unchanged: bool) -> Committed {
     let totals = writer.upload.take_totals();
     let scheme = writer.upload.scheme();
-    // The spine may survive more losses, but the data does not.
+    // Metadata stripes may survive more losses, but the data does not.
     let losses_survived = totals.survived.unwrap_or(scheme.m()).min(scheme.m());
     let degraded = (totals.degraded && losses_survived < scheme.m()).then(|| {
         let nodes = if losses_survived == 1 { "node" } else { "nodes" };
@@ -473,7 +520,7 @@ fn result(writer: &mut Writer, concurrent: usize, unchanged: bool) -> Committed 
 
 impl Drop for Writer {
     fn drop(&mut self) {
-        if let Err(error) = write_down(self) {
+        if let Err(error) = save_deferred_state(self) {
             tracing::warn!(%error, "cannot record the last commit on this machine");
         }
     }
@@ -481,21 +528,22 @@ impl Drop for Writer {
 
 /// Finds a head that includes the one sent under `counter`. A higher count does not qualify: it comes from a clone of
 /// this machine, whose head need not include ours.
-fn including(heads: &[SignedHead], counter: Counter) -> Option<&SignedHead> {
+fn head_including(heads: &[SignedHead], counter: Counter) -> Option<&SignedHead> {
     heads.iter().find(|head| !head.is_guests() && head.vector.get(counter.number) == counter.counter)
 }
 
-/// The counter for a head built on `joined`. The saved number continues if `joined` includes exactly the heads sent
-/// under it. Otherwise `draw` supplies a new number.
+/// Returns the counter for a head built on `joined`. The saved number continues if `joined` includes exactly the heads
+/// sent under it. Otherwise `draw` supplies a new number.
 ///
 /// A counter claims that a head includes all earlier heads of its number. A state can lack one of ours, because too few
 /// replicas accepted it or the user accepted a rollback. If we kept the number and that head reappeared, a merge would
 /// treat it as an ancestor and its files as deleted. A count in `joined` above the saved one means that this machine
 /// was restored from an older image.
-fn counter_after(kept: Option<Counter>, joined: &VersionVector, draw: impl FnMut() -> u64) -> Counter {
-    let kept = kept.filter(|kept| kept.clean && joined.get(kept.number) == kept.counter && kept.counter < u64::MAX);
-    match kept {
-        Some(kept) => Counter { counter: kept.counter + 1, ..kept },
+fn counter_after(saved: Option<Counter>, joined: &VersionVector, draw: impl FnMut() -> u64) -> Counter {
+    let saved =
+        saved.filter(|saved| saved.clean && joined.get(saved.number) == saved.counter && saved.counter < u64::MAX);
+    match saved {
+        Some(saved) => Counter { counter: saved.counter + 1, ..saved },
         None => {
             let unused = |number: &u64| ![LOSSES, GIVEN_UP].contains(number) && joined.get(*number) == 0;
             // A collision of 64 random bits is very unlikely, but free to rule out.
@@ -510,7 +558,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_number_goes_on_only_from_a_state_with_all_that_it_has_sent() {
+    fn a_number_is_reused_only_if_the_state_includes_all_its_heads() {
         let next = |number: u64, counter, clean, seen| {
             let mut joined = VersionVector::default();
             joined.set(5, 1);

@@ -1,4 +1,5 @@
-//! Stores a file that comes from another vault. It gets the cuts that a backup of it would, so the next one finds them.
+//! Uploads a file that is streamed from another vault. The file is chunked exactly as a backup would chunk it, so the
+//! next backup deduplicates against it.
 
 use std::io::Cursor;
 
@@ -14,18 +15,19 @@ use crate::vault::entry::{Content, Entry};
 /// A file that is being copied.
 pub(crate) struct Copying {
     pub(crate) chunks: Chunks,
-    /// Bytes that are fetched and not cut yet, and the number that are not fetched yet.
+    /// Bytes that have been fetched but not yet cut into chunks.
     ahead: BytesMut,
+    /// The number of bytes that remain to be fetched.
     left: u64,
 }
 
 impl Copying {
-    /// The copy of a file whose start is in these `chunks` already.
+    /// Continues the copy of a `file` whose beginning is already stored in `chunks`.
     pub(crate) fn after(chunks: Chunks, file: &Entry) -> Self {
         Self { left: file.size.saturating_sub(chunks.size()), chunks, ahead: BytesMut::new() }
     }
 
-    /// Reads on until the next cut is certain.
+    /// Buffers enough of the stream to determine the next chunk boundary.
     async fn fill(&mut self, stream: &mut FileStream) -> Result<(), SessionError> {
         while self.left > 0 && self.ahead.len() < CHUNK_MAX {
             self.ahead.extend_from_slice(&stream.next_of(&mut self.left).await?);

@@ -1,10 +1,14 @@
-//! Sets up deduplication: learns which chunks the vault has before a large upload, and which of them are lost.
+//! Prepares a `Writer` for deduplication before a large upload.
+//!
+//! The *chunk index*, a part of the local catalog, maps chunk ids to their locations. This module fills it from the
+//! vault's trees, and finds lost stripes so that their chunks are uploaded again rather than referenced.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
-use futures_util::stream::{self, StreamExt};
+use futures_util::stream;
+use futures_util::stream::StreamExt;
 use potluck_proto::id::StripeId;
 use rand::RngExt;
 
@@ -22,10 +26,10 @@ use crate::vault::pointer::Pointer;
 use crate::vault::tree::{Root, Subtree};
 
 /// Chunks per write to the index.
-const AT_ONCE: usize = 10_000;
+const INDEX_BATCH_LEN: usize = 10_000;
 
-/// How often a node that is up gets to prove an interrupted upload's stripes. It may be busy.
-const PROOF_TRIES: usize = 3;
+/// Maximum audits of an interrupted upload's stripes. A node that is up may be too busy to answer the first.
+const MAX_AUDIT_ATTEMPTS: usize = 3;
 
 fn has_enough_shards(proved: &Proved) -> bool {
     proved.scheme.is_some_and(|scheme| proved.shards.len() >= scheme.k())
@@ -38,7 +42,7 @@ impl Writer {
     /// Uploads work without an index, so a local disk failure is not an error.
     pub async fn know_chunks(&mut self, everything: bool) -> Result<(), SessionError> {
         open_index(self).await?;
-        if everything { learn_all(self).await } else { Ok(()) }
+        if everything { index_all_trees(self).await } else { Ok(()) }
     }
 
     /// Sets the zstd level, 1 to 19. Call it before preparing any file.
@@ -54,52 +58,56 @@ impl Writer {
         let trees = all_trees(&self.base.root, &self.base.snapshots);
         let mut stripes = self.upload.index().map(|index| index.stripes()).unwrap_or_default();
         stripes.extend(self.session.reader(&self.base).with_catalog().survey(trees).await.footprint.stripes());
-        for some in Vec::from_iter(stripes).chunks(ASKED_AT_ONCE) {
-            let proved = self.session.cluster().auditor().prove(some, &mut BTreeSet::new()).await;
-            count_as_lost(self, proved.into_iter().filter(|(_, it)| !has_enough_shards(it)).map(|it| it.0).collect());
+        for batch in Vec::from_iter(stripes).chunks(ASKED_AT_ONCE) {
+            let proved = self.session.cluster().auditor().prove(batch, &mut BTreeSet::new()).await;
+            mark_lost(self, proved.into_iter().filter(|(_, it)| !has_enough_shards(it)).map(|it| it.0).collect());
         }
         Ok(())
     }
 }
 
-fn count_as_lost(writer: &Writer, stripes: Vec<StripeId>) {
+fn mark_lost(writer: &Writer, stripes: Vec<StripeId>) {
     writer.session.inner.fetcher.doubt(stripes.iter().copied());
     writer.upload.lost().extend(stripes);
 }
 
-/// Stops counting on lost data in the index and in these `trees`, if there is a sign of any. Call it after
-/// [`Writer::know_chunks`]. From then on, the writer reads trees through the catalog.
+/// Stops deduplicating against lost stripes in the index and in `trees`, if there is any sign of data loss. Call it
+/// after `Writer::load_chunk_index`. From then on, the writer reads trees through the catalog.
 ///
-/// Data that sleeping nodes may have is not lost. Uploading it again would waste the line on many a night.
+/// Data that offline nodes may still have does not count as lost: uploading it again would often waste bandwidth.
 pub(crate) async fn avoid_lost(writer: &mut Writer, trees: Vec<Root>) {
     writer.upload.read_through_catalog();
     let session = &writer.session;
     let k = writer.upload.scheme().k();
-    // The nodes take a while to notice a loss, and the catalog must not hide one meanwhile.
+    // Nodes take a while to notice a loss, and the catalog would hide it meanwhile, so also probe a random sample.
     let start = session.inner.with_rng(RngExt::random);
-    let some = session.inner.fetcher.catalog().stripes_with_objects(start, ASKED_AT_ONCE);
+    let batch = session.inner.fetcher.catalog().stripes_with_objects(start, ASKED_AT_ONCE);
     let (is_reported, missing) = tokio::join!(
         session.cluster().auditor().misses_data(session.vault_id()),
-        session.cluster().auditor().missing_among_present(&some)
+        session.cluster().auditor().missing_among_present(&batch)
     );
     let missing = missing.lost(k);
     if !is_reported && missing.is_empty() {
         return;
     }
+
+    // If `trees` use none of the missing stripes in the sample, a full check is not needed.
     let trees = trees.into_iter().map(|tree| (Whose::Files, tree)).collect();
     let survey = session.reader(&writer.base).with_catalog().survey(trees).await;
     if !is_reported && missing.iter().all(|stripe| survey.footprint.bytes_in(stripe) == 0) {
-        return count_as_lost(writer, missing);
+        return mark_lost(writer, missing);
     }
+
+    // Check every stripe that the upload might reference.
     let mut known = writer.upload.index().map(|index| index.stripes()).unwrap_or_default();
     known.extend(survey.footprint.stripes());
     known.extend(survey.broken.iter().filter_map(|part| Some(part.object?.sealed().ok()?.stripe)));
-    count_as_lost(writer, session.cluster().auditor().missing_among(&Vec::from_iter(known)).await.lost(k));
+    mark_lost(writer, session.cluster().auditor().missing_among(&Vec::from_iter(known)).await.lost(k));
 }
 
-/// Reuses chunks without asking the nodes, apart from those that [`Writer::avoid_lost`] or
-/// [`Writer::prove_chunks`] has found to be lost. This suits a backup: its files stay on the disk, so a later run
-/// can still store them, and it must not upload them again whenever nodes are asleep.
+/// Makes the writer reuse chunks without asking the nodes, except for those already found to be lost. This suits a
+/// backup: its files stay on the disk, so a later run can still store them, and it must not upload them again whenever
+/// nodes are offline.
 pub(crate) fn skip_reuse_checks(writer: &Writer) {
     writer.upload.preparer().sealers.confirmed.trust_all();
 }
@@ -110,7 +118,7 @@ pub(crate) async fn has_lost(writer: &Writer, file: &Entry) -> bool {
     let lost = writer.upload.lost();
     let mut has_lost = false;
     let mut references = References::of(file);
-    // A lost list is passed over, and not read.
+    // Returning true skips a chunk list, so a lost list is not read.
     let mut note = |item: &ChunkRef, _| {
         has_lost |= lost.has(item);
         has_lost
@@ -133,7 +141,7 @@ pub(super) async fn is_readable(writer: &Writer, file: &Entry) -> bool {
     writer.session.cluster().auditor().missing_among_present(&Vec::from_iter(stripes)).await.stripes.is_empty()
 }
 
-/// Opens the index for the newest live set. Returns the stripes of interrupted uploads that the nodes have proved.
+/// Opens the index for the newest live set. Returns the stripes of interrupted uploads that passed an audit.
 pub(in crate::session) async fn open_index(writer: &mut Writer) -> Result<BTreeMap<StripeId, Proved>, SessionError> {
     writer.upload.write_to_catalog();
     if writer.upload.index().is_some() {
@@ -154,16 +162,16 @@ pub(in crate::session) async fn open_index(writer: &mut Writer) -> Result<BTreeM
     Ok(adopt_uncommitted(&session, &index).await)
 }
 
-/// Notes that a commit has followed all chunks that this writer has indexed.
+/// Marks all chunks that this writer has indexed as committed.
 pub(super) async fn chunks_are_committed(writer: &Writer) {
     if let Some(index) = writer.upload.index().cloned() {
-        // Without it, the next writer has them proved.
+        // A failure is harmless: the next writer then audits these stripes.
         let _ = writer.session.inner.executor.run(move || index.set_committed()).await;
     }
 }
 
 /// Indexes the chunks of the vault's trees that are new to this device.
-fn learn_all(writer: &mut Writer) -> BoxFuture<'_, Result<(), SessionError>> {
+fn index_all_trees(writer: &mut Writer) -> BoxFuture<'_, Result<(), SessionError>> {
     Box::pin(async move {
         let Some(index) = writer.upload.index().cloned() else { return Ok(()) };
         let base = &writer.base;
@@ -179,20 +187,21 @@ fn learn_all(writer: &mut Writer) -> BoxFuture<'_, Result<(), SessionError>> {
         });
         let roots = [&base.root].into_iter().chain(trusted.map(|kept| &kept.snapshot.files));
         let basis = base.live_set.map_or(Basis::Unknown, Basis::Needed);
-        let learner = Learner { session, reader: session.reader(base).with_catalog(), index, basis };
-        if learner.learn(roots.map(|root| (Whose::Files, root.clone())).collect()).await? {
+        let indexer = TreeIndexer { session, reader: session.reader(base).with_catalog(), index, basis };
+        if indexer.index_trees(roots.map(|root| (Whose::Files, root.clone())).collect()).await? {
             writer.upload.indexes_all(true);
         }
         Ok(())
     })
 }
 
-/// Has the nodes prove what interrupted uploads have stored, as no verdict covers that. Returns what they proved.
+/// Audits the stripes of interrupted uploads, which no verdict covers. Returns those that are readable, and can be
+/// reused.
 async fn adopt_uncommitted(session: &Session, index: &Index) -> BTreeMap<StripeId, Proved> {
     let mut adopted = BTreeMap::new();
-    for some in Vec::from_iter(index.uncommitted()).chunks(ASKED_AT_ONCE) {
-        let mut open = some.to_vec();
-        for _ in 0..PROOF_TRIES {
+    for batch in Vec::from_iter(index.uncommitted()).chunks(ASKED_AT_ONCE) {
+        let mut open = batch.to_vec();
+        for _ in 0..MAX_AUDIT_ATTEMPTS {
             let mut silent = BTreeSet::new();
             adopted.extend(
                 session
@@ -217,35 +226,36 @@ async fn adopt_uncommitted(session: &Session, index: &Index) -> BTreeMap<StripeI
     adopted
 }
 
-/// Enters trees into the index. It skips what the index covers, so an interrupted run loses little.
-struct Learner<'a> {
+/// Adds the chunks of trees to the index. It skips subtrees that are already indexed, so an interrupted run loses
+/// little.
+struct TreeIndexer<'a> {
     session: &'a Session,
     reader: Reader,
     index: Arc<Index>,
     basis: Basis,
 }
 
-impl Learner<'_> {
+impl TreeIndexer<'_> {
     /// Returns whether the index covers these trees now.
-    async fn learn(&self, trees: Trees) -> Result<bool, SessionError> {
+    async fn index_trees(&self, trees: Trees) -> Result<bool, SessionError> {
         let mut upper = self.traversal(trees).above_parts();
-        let (mut is_whole, objects) = self.enter(&mut upper).await?;
-        let mut parts = stream::iter(upper.into_parts()).map(|part| self.learn_part(part)).buffered(PARTS);
+        let (mut is_complete, objects) = self.index_chunks(&mut upper).await?;
+        let mut parts = stream::iter(upper.into_parts()).map(|part| self.index_part(part)).buffered(PARTS);
         while let Some(has_part) = parts.next().await {
-            is_whole &= has_part?;
+            is_complete &= has_part?;
         }
-        self.add(Vec::new(), if is_whole { objects } else { Vec::new() }).await?;
+        self.add(Vec::new(), if is_complete { objects } else { Vec::new() }).await?;
         let index = self.index.clone();
         self.session.inner.executor.run(move || index.settle()).await?;
-        Ok(is_whole)
+        Ok(is_complete)
     }
 
-    fn learn_part(&self, (whose, part): (Whose, Subtree)) -> BoxFuture<'_, Result<bool, SessionError>> {
+    fn index_part(&self, (whose, part): (Whose, Subtree)) -> BoxFuture<'_, Result<bool, SessionError>> {
         Box::pin(async move {
             self.reader.gather(&part).await;
-            let (is_whole, objects) = self.enter(&mut self.traversal(vec![(whose, Some(part))])).await?;
-            self.add(Vec::new(), if is_whole { objects } else { Vec::new() }).await?;
-            Ok(is_whole)
+            let (is_complete, objects) = self.index_chunks(&mut self.traversal(vec![(whose, Some(part))])).await?;
+            self.add(Vec::new(), if is_complete { objects } else { Vec::new() }).await?;
+            Ok(is_complete)
         })
     }
 
@@ -253,30 +263,31 @@ impl Learner<'_> {
         Traversal::over(self.reader.keys(), trees).skipping(|object| self.index.covers(object))
     }
 
-    /// Enters the chunks that it meets. Returns whether all could be read, and the objects that led to them.
-    async fn enter(&self, traversal: &mut Traversal<'_>) -> Result<(bool, Vec<Pointer>), SessionError> {
-        let mut is_whole = true;
+    /// Indexes the chunks of a traversal. Returns whether all were indexed, and the tree nodes and lists that were
+    /// visited.
+    async fn index_chunks(&self, traversal: &mut Traversal<'_>) -> Result<(bool, Vec<Pointer>), SessionError> {
+        let mut is_complete = true;
         let mut objects = Vec::new();
         let mut chunks = Vec::new();
-        while let Some(met) = traversal.next(&self.reader).await {
-            match (met.place(), met) {
+        while let Some(visit) = traversal.next(&self.reader).await {
+            match (visit.place(), visit) {
                 (Some(at), Visit::Chunk(_, chunk)) => chunks.push((chunk, at)),
                 (Some(at), Visit::Object(_)) => objects.push(at),
                 // Chunks below an unreadable part will be uploaded again.
                 (_, Visit::Wrong(part)) => {
                     tracing::debug!(error = %part.why, "cannot index a part of the vault");
-                    is_whole = false;
+                    is_complete = false;
                 }
                 _ => {}
             }
-            if chunks.len() >= AT_ONCE {
-                is_whole &= self.add(std::mem::take(&mut chunks), Vec::new()).await?;
+            if chunks.len() >= INDEX_BATCH_LEN {
+                is_complete &= self.add(std::mem::take(&mut chunks), Vec::new()).await?;
             }
         }
-        Ok((self.add(chunks, Vec::new()).await? && is_whole, objects))
+        Ok((self.add(chunks, Vec::new()).await? && is_complete, objects))
     }
 
-    /// Returns whether the index has taken them.
+    /// Adds `chunks` to the index and marks the `covered` objects as fully indexed. Returns whether that succeeded.
     async fn add(&self, mut chunks: Vec<(ChunkRef, Pointer)>, covered: Vec<Pointer>) -> Result<bool, SessionError> {
         if chunks.is_empty() && covered.is_empty() {
             return Ok(true);

@@ -1,4 +1,4 @@
-//! Where an upload's stripes go: the part of a session that an upload needs.
+//! Sends an upload's coded stripes to the cluster, and retries during a network outage.
 
 use std::sync::Arc;
 
@@ -14,14 +14,15 @@ use crate::session::read::fetch::Fetcher;
 use crate::session::{Session, SessionError};
 use crate::vault::keys::VaultKeys;
 
+/// The parts of a session that an upload's background tasks need.
 pub(super) struct Destination {
     pub(super) keys: VaultKeys,
     pub(super) cluster: Cluster,
-    /// Reads what is stored there already.
+    /// Reads data that is already stored.
     pub(super) fetcher: Arc<Fetcher>,
     pub(super) executor: Executor,
     pub(super) clock: Arc<Clock>,
-    /// The offline state needs the tree nodes that are stored there.
+    /// Whether the device keeps an offline state, which needs the uploaded tree nodes in the catalog.
     pub(super) keeps_names: bool,
     outage: Arc<Outage>,
     keyring: Arc<Keyring>,
@@ -42,7 +43,7 @@ impl Destination {
         }
     }
 
-    /// Puts a stripe on the ring. It outlasts an outage: a router's restart must not end a long backup.
+    /// Stores a stripe on its nodes. Retries during an outage, so that a router's restart does not end a long backup.
     pub(super) async fn put(
         &self,
         header: &SignedHeader,

@@ -1,4 +1,4 @@
-//! Looks up in a writer's earlier commits what its base no longer tells.
+//! Searches the commits before a writer's base for information that the base no longer has.
 
 use super::writer::Writer;
 use crate::vault::entry::Entry;
@@ -11,12 +11,12 @@ fn history(writer: &Writer) -> History<'_> {
     }
 }
 
-/// The host that gave a file of this writer's base its content, as far as earlier commits tell.
+/// Returns the host that wrote the content of a file in the writer's base, as far as earlier commits show.
 pub(crate) async fn writer_of(writer: &Writer, key: &[u8], file: &Entry) -> String {
     Box::pin(history(writer).writer_of(&writer.upload, &writer.session.inner.keys, key, file)).await
 }
 
-/// The last entry of a folder that is gone, if an earlier commit can be read that has it.
+/// Returns the last entry of a deleted folder, if a readable earlier commit has it.
 pub(crate) async fn former_folder(writer: &Writer, key: &[u8]) -> Option<Entry> {
     Box::pin(history(writer).folder(&writer.upload, &writer.session.inner.keys, key)).await
 }

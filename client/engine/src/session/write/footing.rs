@@ -1,7 +1,7 @@
-//! Keeps a writer from committing on a state that the replicas have lost since it began.
+//! Detects that the head replicas were rolled back while a writer was open.
 //!
-//! Replicas that go back to older images forget that state, its data and its inventory together. A commit would bring
-//! back only the head, and no node would miss the data.
+//! Replicas that are restored from older disk images lose a state together with its data and its inventory. A commit
+//! on top of that state would bring back only the head, and no node would notice that the data is missing.
 
 use std::time::Duration;
 
@@ -21,21 +21,22 @@ pub(super) const FRESH: Duration = Duration::from_secs(1);
 /// How long a writer waits for a read quorum.
 pub(in crate::session) const QUORUM_WAIT: Duration = Duration::from_secs(30);
 
-/// The newest state that a writer knows a quorum to have had.
+/// Remembers the newest state that a quorum has confirmed to a writer, in order to detect a rollback.
 pub(super) struct Footing {
     state: Seen,
-    /// When a quorum last showed it, and how many connections had been made and had ended by then.
-    shown: Instant,
+    /// When a quorum last returned `state`.
+    confirmed_at: Instant,
+    /// The number of connections that had been opened, and that had been closed, by then.
     turnover: (u64, u64),
 }
 
 impl Footing {
-    /// Heads without a settled quorum give no footing: later reads need not show them.
+    /// Starts from these heads. Those of an unsettled quorum are ignored, because later reads need not return them.
     pub(super) fn on(session: &Session, heads: &Heads) -> Self {
         let heads = if heads.stale.is_none() { &heads.heads[..] } else { &[] };
         let committed_ms = heads.iter().map(|head| head.created_ms).max().unwrap_or(0);
         let state = Seen { vector: joined(heads), committed_ms };
-        Self { state, shown: Instant::now(), turnover: session.cluster().turnover() }
+        Self { state, confirmed_at: Instant::now(), turnover: session.cluster().turnover() }
     }
 
     /// Adds an acknowledged commit.
@@ -44,27 +45,31 @@ impl Footing {
         self.state.committed_ms = committed_ms;
     }
 
-    /// Reads the heads, and fails if a quorum has lost the footing.
+    /// Reads the heads. Fails with `RolledBack` if a quorum no longer has the remembered state.
     pub(in crate::session) async fn read_heads(&mut self, session: &Session) -> Result<Heads, SessionError> {
         let mut heads = session.history().read_heads().await?;
         if heads.lack(&self.state) && !matches!(heads.stale, None | Some(Stale::TooFew { answered: 0, .. })) {
-            // Only a settled quorum can tell a lag from a loss, and the write must not be the one to wait for it.
+            // Only a settled quorum can distinguish a lag from a loss, so wait for one here, before the head is
+            // written.
             heads = writer::quorum(session, QUORUM_WAIT).await?;
         }
         if heads.stale.is_none() {
             if heads.lack(&self.state) {
                 return Err(SessionError::RolledBack { seen_ms: self.state.committed_ms });
             }
-            (self.shown, self.turnover) = (Instant::now(), session.cluster().turnover());
+            self.confirmed_at = Instant::now();
+            self.turnover = session.cluster().turnover();
         }
         Ok(heads)
     }
 
-    /// Reads the heads again if a replica may have gone back since, which ends its connection.
+    /// Checks the heads again if connections have changed. A replica cannot be rolled back without losing its
+    /// connection.
     pub(super) async fn confirm(&mut self, session: &Session) -> Result<(), SessionError> {
-        let (made, ended) = session.cluster().turnover();
-        // In the first second, the slower replicas are still being reached.
-        if ended != self.turnover.1 || (made != self.turnover.0 && self.shown.elapsed() >= FRESH) {
+        let (opened, closed) = session.cluster().turnover();
+        let (opened_before, closed_before) = self.turnover;
+        // New connections are normal in the first second, while the slower replicas are still being dialled.
+        if closed != closed_before || (opened != opened_before && self.confirmed_at.elapsed() >= FRESH) {
             self.read_heads(session).await?;
         }
         Ok(())

@@ -1,4 +1,5 @@
-//! Reads a file, cuts it into chunks, and hashes each chunk while it is still in the CPU cache.
+//! The first stage of an upload: reads a file, cuts it into chunks, and hashes each chunk while it is still in the CPU
+//! cache.
 //!
 //! Chunks are slices of the read buffers. Only two things are copied: the bytes after a buffer's last cut, and chunks
 //! that fill less than half a buffer but would pin all of it.
@@ -17,21 +18,21 @@ use crate::vault::keys::VaultKeys;
 use crate::vault::seal;
 
 /// Length of a buffer, in bytes.
-const BUFFER: usize = 4 * CHUNK_MAX;
+const BUFFER_LEN: usize = 4 * CHUNK_MAX;
 
 /// Bytes read between rounds of cutting.
-const STEP: usize = 1 << 20;
+const READ_STEP: usize = 1 << 20;
 
 /// Most bytes of idle buffers kept for reuse.
-const POOL_LIMIT: usize = 4 * BUFFER;
+const POOL_LIMIT: usize = 4 * BUFFER_LEN;
 
-/// Most chunks of a hole per part. Each one is compressed until the first has been packed.
-const HOLE_CHUNKS: usize = 32;
+/// Maximum chunks of a sparse file's hole per batch. Each one is compressed until the first has been packed.
+const MAX_HOLE_CHUNKS: usize = 32;
 
 static POOL: LazyLock<Pool> = LazyLock::new(|| Pool::new(POOL_LIMIT));
 
 /// Buffers for the start of a source, one for each thread that reads.
-static HEADS: LazyLock<Pool> = LazyLock::new(|| Pool::new(16 * CHUNK_MIN));
+static HEAD_POOL: LazyLock<Pool> = LazyLock::new(|| Pool::new(16 * CHUNK_MIN));
 
 /// A chunk with its id.
 pub(super) struct Named {
@@ -43,38 +44,39 @@ pub(super) struct Named {
 pub(super) enum Begun<R> {
     /// The whole source, at most [`CHUNK_MIN`] bytes.
     Whole(Vec<u8>),
-    /// There is more.
+    /// The source is longer, and must be chunked.
     More(Box<Intake<R>>),
 }
 
-/// A source that is being read.
+/// Reads a source and cuts it into batches of chunks.
 pub(in crate::session) struct Intake<R> {
     source: R,
     chunker: Chunker,
     keys: VaultKeys,
-    held: Held,
+    buffered: Buffered,
     /// Bytes held since the last cut.
     filled: usize,
-    /// Bytes of the start, until a part has counted them.
+    /// Bytes read by `begin` that no batch has reported yet.
     uncounted: usize,
+    /// Skips whole blocks of zeros in the source. It skips nothing unless `skip_holes` was called.
     skip_zeros: fn(&mut R, usize, usize) -> io::Result<usize>,
     zeros: ZerosId,
 }
 
-/// Bytes read but not yet returned in a part.
-enum Held {
-    /// The start of the source. Many sources may be open at once, so none gets a buffer before its turn.
+/// Bytes read but not yet returned in a batch.
+enum Buffered {
+    /// The start of the source. Many sources may be open at once, so a full buffer is only taken for the first batch.
     Head(Vec<u8>),
     Buffer(Buffer),
     /// The source has ended.
     Nothing,
 }
 
-/// A part of a source.
+/// Consecutive chunks of a source.
 #[derive(Default)]
 pub(in crate::session) struct Part {
     pub(super) chunks: Vec<Named>,
-    /// Bytes read for this part.
+    /// Bytes read for this batch.
     pub(super) read: usize,
     pub(super) last: bool,
 }
@@ -82,7 +84,7 @@ pub(in crate::session) struct Part {
 /// Reads the beginning of a source.
 pub(in crate::session) fn begin<R: Read>(mut source: R, keys: &VaultKeys) -> io::Result<Begun<R>> {
     // Reading into a growing vector would take many system calls.
-    let mut buffer = HEADS.take(CHUNK_MIN + 1);
+    let mut buffer = HEAD_POOL.take(CHUNK_MIN + 1);
     let len = fill(&mut source, &mut buffer)?;
     let head = buffer[..len].to_vec();
     if head.len() <= CHUNK_MIN {
@@ -94,7 +96,7 @@ pub(in crate::session) fn begin<R: Read>(mut source: R, keys: &VaultKeys) -> io:
         source,
         chunker,
         keys: keys.clone(),
-        held: Held::Head(head),
+        buffered: Buffered::Head(head),
         filled,
         uncounted: filled,
         skip_zeros: |_, _, _| Ok(0),
@@ -109,31 +111,35 @@ impl<R: Holes> Intake<R> {
 }
 
 impl<R: Read> Intake<R> {
-    /// Drops the start, and goes on at a cut to which `seek` moves the source.
+    /// Discards the bytes read so far, and continues at the chunk boundary to which `seek` moves the source.
     pub(super) fn restart(&mut self, seek: impl FnOnce(&mut R) -> io::Result<()>) -> io::Result<()> {
-        (self.held, self.filled, self.uncounted) = (Held::Buffer(POOL.take(BUFFER)), 0, 0);
+        self.buffered = Buffered::Buffer(POOL.take(BUFFER_LEN));
+        self.filled = 0;
+        self.uncounted = 0;
         seek(&mut self.source)
     }
 
-    /// Reads until the buffer is full or the source ends. After the last part there are only empty ones.
+    /// Reads until the buffer is full or the source ends. All batches after the last one are empty.
     pub(super) fn next(&mut self) -> io::Result<Part> {
         // If the held bytes are all zeros, the zeros that follow can be returned before them.
-        if matches!(&self.held, Held::Buffer(buffer) if is_zeros(&buffer[..self.filled]))
-            && let count @ 1.. = (self.skip_zeros)(&mut self.source, CHUNK_MAX, HOLE_CHUNKS)?
+        if matches!(&self.buffered, Buffered::Buffer(buffer) if is_zeros(&buffer[..self.filled]))
+            && let count @ 1.. = (self.skip_zeros)(&mut self.source, CHUNK_MAX, MAX_HOLE_CHUNKS)?
         {
             let chunks = (0..count).map(|_| Named { id: self.zeros.get(&self.keys), plain: ZEROS.clone() }).collect();
             return Ok(Part { chunks, read: count * CHUNK_MAX, last: false });
         }
-        let is_first = matches!(self.held, Held::Head(_));
-        let mut buffer = match std::mem::replace(&mut self.held, Held::Nothing) {
-            Held::Head(head) => {
-                let mut buffer = POOL.take(BUFFER);
+        let is_first = matches!(self.buffered, Buffered::Head(_));
+        let mut buffer = match std::mem::replace(&mut self.buffered, Buffered::Nothing) {
+            Buffered::Head(head) => {
+                let mut buffer = POOL.take(BUFFER_LEN);
                 buffer[..head.len()].copy_from_slice(&head);
                 buffer
             }
-            Held::Buffer(buffer) => buffer,
-            Held::Nothing => return Ok(Part { last: true, ..Part::default() }),
+            Buffered::Buffer(buffer) => buffer,
+            Buffered::Nothing => return Ok(Part { last: true, ..Part::default() }),
         };
+
+        // Fill the buffer step by step, and cut and hash after each step.
         let mut cuts = Vec::new();
         let mut from = 0;
         let mut read = std::mem::take(&mut self.uncounted);
@@ -142,10 +148,10 @@ impl<R: Read> Intake<R> {
             cuts.push((seal::chunk_id(&self.keys, &buffer[..CHUNK_FIRST]), 0..CHUNK_FIRST));
             from = CHUNK_FIRST;
         }
-        while !last && self.filled < BUFFER {
-            let room = self.filled..(self.filled + STEP).min(BUFFER);
-            let got = fill(&mut self.source, &mut buffer[room.clone()])?;
-            last = got < room.len();
+        while !last && self.filled < BUFFER_LEN {
+            let unfilled = self.filled..(self.filled + READ_STEP).min(BUFFER_LEN);
+            let got = fill(&mut self.source, &mut buffer[unfilled.clone()])?;
+            last = got < unfilled.len();
             self.filled += got;
             read += got;
             while let Some(len) = self.chunker.cut(&buffer[from..self.filled], last) {
@@ -154,14 +160,16 @@ impl<R: Read> Intake<R> {
                 from = range.end;
             }
         }
+
+        // Carry the bytes after the last cut over to the next buffer.
         if !last {
-            let behind = &buffer[from..self.filled];
-            let mut next = POOL.take(BUFFER);
-            next[..behind.len()].copy_from_slice(behind);
-            self.filled = behind.len();
-            self.held = Held::Buffer(next);
+            let remainder = &buffer[from..self.filled];
+            let mut next = POOL.take(BUFFER_LEN);
+            next[..remainder.len()].copy_from_slice(remainder);
+            self.filled = remainder.len();
+            self.buffered = Buffered::Buffer(next);
         }
-        let chunks = if from < BUFFER / 2 {
+        let chunks = if from < BUFFER_LEN / 2 {
             let copied =
                 |(id, range): (ChunkId, Range<usize>)| Named { id, plain: Bytes::copy_from_slice(&buffer[range]) };
             cuts.into_iter().map(copied).collect()
@@ -192,7 +200,7 @@ mod tests {
     use super::*;
     use crate::vault::keys::VaultSecret;
 
-    /// Gives a few bytes at a time, as a pipe does.
+    /// Returns a few bytes at a time, as a pipe does.
     struct Trickle<'a>(&'a [u8]);
 
     impl Read for Trickle<'_> {
@@ -206,11 +214,11 @@ mod tests {
     }
 
     #[test]
-    fn parts_are_the_source_cut_where_the_chunker_says() {
+    fn batches_follow_the_chunkers_boundaries() {
         let keys = VaultSecret::from_bytes([3; 32]).keys();
-        let mut bytes = vec![0; 2 * BUFFER + 12_345];
+        let mut bytes = vec![0; 2 * BUFFER_LEN + 12_345];
         blake3::Hasher::new().finalize_xof().fill(&mut bytes);
-        for length in [0, 1, CHUNK_MIN, CHUNK_MIN + 1, BUFFER - 1, BUFFER, BUFFER + 1, bytes.len()] {
+        for length in [0, 1, CHUNK_MIN, CHUNK_MIN + 1, BUFFER_LEN - 1, BUFFER_LEN, BUFFER_LEN + 1, bytes.len()] {
             let bytes = &bytes[..length];
             let mut intake = match begin(Trickle(bytes), &keys).unwrap() {
                 Begun::Whole(whole) => {
@@ -227,9 +235,10 @@ mod tests {
                 let part = intake.next().unwrap();
                 read += part.read;
                 for Named { id, plain } in part.chunks {
-                    let (expected, behind) = ahead.split_at(first.take().or_else(|| chunker.cut(ahead, true)).unwrap());
+                    let (expected, remainder) =
+                        ahead.split_at(first.take().or_else(|| chunker.cut(ahead, true)).unwrap());
                     assert!(plain == expected && id == seal::chunk_id(&keys, expected));
-                    ahead = behind;
+                    ahead = remainder;
                 }
                 if part.last {
                     break;
@@ -266,8 +275,8 @@ mod tests {
     #[test]
     fn holes_give_the_chunks_that_their_zeros_would() {
         let keys = VaultSecret::from_bytes([3; 32]).keys();
-        let mut bytes = vec![0; 9 * BUFFER + 77];
-        for island in [5..900, BUFFER - 3..BUFFER, 4 * BUFFER + 1..4 * BUFFER + 700_000] {
+        let mut bytes = vec![0; 9 * BUFFER_LEN + 77];
+        for island in [5..900, BUFFER_LEN - 3..BUFFER_LEN, 4 * BUFFER_LEN + 1..4 * BUFFER_LEN + 700_000] {
             blake3::Hasher::new().finalize_xof().fill(&mut bytes[island]);
         }
         let [(read, _), (jumped, skipped)] = [false, true].map(|skips| {

@@ -1,7 +1,8 @@
-//! The present files as an object store, for servers with many callers.
+//! Presents a vault's live files as an object store, for gateways that serve many concurrent requests.
 //!
-//! A read shows every commit that was acknowledged before it began, or fails. Changes that wait together share a
-//! commit, which also carries the small files. Large files go beside it, one after the other, and hold no commit up.
+//! A read shows every commit that was acknowledged before it began, or fails. Concurrent changes share one commit
+//! (group commit), which also carries the small files. Large files are uploaded one at a time in separate stripes, so
+//! they never delay a commit.
 
 mod bulk;
 mod change;
@@ -26,67 +27,69 @@ pub use self::incoming::{Incoming, Uploaded};
 pub use self::notes::Notes;
 use crate::session::{Reader, Session};
 
-/// Most uploads that hold more than a small file's bytes, about 3 MiB each. Further ones wait.
-const LARGE_UPLOADS: usize = 32;
+/// Maximum concurrent uploads of large files, which buffer about 3 MiB each. Further ones wait.
+const MAX_LARGE_UPLOADS: usize = 32;
 
-/// Files from this size on are held against the quota before their upload.
-const ANNOUNCED: u64 = 1 << 20;
+/// Files of at least this size are checked against the quota before their upload.
+const QUOTA_CHECK_THRESHOLD: u64 = 1 << 20;
 
-/// A server lives for weeks, while members and quotas change.
+/// How often members and quotas are refreshed. A server runs for weeks, during which both change.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
 
-/// The last state that was asked for.
-struct Look {
-    /// It serves the callers with a lower ticket, as they came before it began.
+/// The result of the latest read of the heads.
+struct CachedView {
+    /// Callers with a lower ticket arrived before this read began, so they may use its result.
     ticket: u64,
     files: Result<Reader, ObjectError>,
 }
 
-/// A vault's present files, shared by many callers.
+/// A vault's live files, shared by many callers.
 pub struct Objects {
     session: Session,
     desk: Arc<Desk>,
-    large: Arc<Semaphore>,
+    large_uploads: Arc<Semaphore>,
     tickets: AtomicU64,
-    look: Mutex<Option<Look>>,
-    /// The room in the quota that no upload has asked for, and when the nodes said so.
-    unannounced: Mutex<Option<(Instant, u64)>>,
-    refreshed: potluck_proto::sync::Mutex<Instant>,
+    cached_view: Mutex<Option<CachedView>>,
+    /// When the nodes last reported the free quota, and how much of it no upload has reserved since.
+    unreserved_quota: Mutex<Option<(Instant, u64)>>,
+    refreshed_at: potluck_proto::sync::Mutex<Instant>,
 }
 
 impl Objects {
-    /// It takes a writer's seat only while somebody writes.
+    /// Creates an object store. It opens a `Writer` only while callers are writing.
     #[must_use]
     pub fn new(session: Session) -> Self {
         Self {
             desk: Desk::new(session.clone()),
             session,
-            large: Arc::new(Semaphore::new(LARGE_UPLOADS)),
+            large_uploads: Arc::new(Semaphore::new(MAX_LARGE_UPLOADS)),
             tickets: AtomicU64::new(0),
-            look: Mutex::default(),
-            unannounced: Mutex::default(),
-            refreshed: potluck_proto::sync::Mutex::new(Instant::now()),
+            cached_view: Mutex::default(),
+            unreserved_quota: Mutex::default(),
+            refreshed_at: potluck_proto::sync::Mutex::new(Instant::now()),
         }
     }
 
-    /// The session that it works in.
+    /// Returns the underlying session.
     #[must_use]
     pub fn session(&self) -> &Session {
         &self.session
     }
 
-    /// The newest files, confirmed by a quorum. Callers that wait together share one question.
+    /// Returns a reader of the newest files, confirmed by a quorum. Concurrent callers share one request.
     pub fn view(&self) -> BoxFuture<'_, Result<Reader, ObjectError>> {
-        self.follow_members();
-        let own = self.tickets.fetch_add(1, Ordering::SeqCst);
+        self.refresh_members_if_due();
+        let own_ticket = self.tickets.fetch_add(1, Ordering::SeqCst);
         Box::pin(async move {
-            let mut look = self.look.lock().await;
-            if let Some(look) = look.as_ref().filter(|look| look.ticket > own) {
-                return look.files.clone();
+            let mut cached_view = self.cached_view.lock().await;
+            if let Some(cached_view) = cached_view.as_ref()
+                && cached_view.ticket > own_ticket
+            {
+                return cached_view.files.clone();
             }
             let ticket = self.tickets.load(Ordering::SeqCst);
             let files = self.newest().await;
-            look.insert(Look { ticket, files }).files.clone()
+            cached_view.insert(CachedView { ticket, files }).files.clone()
         })
     }
 
@@ -98,23 +101,25 @@ impl Objects {
     /// Begins to upload a file. It has no name until a [`Change`] puts it.
     #[must_use]
     pub fn upload(&self) -> Incoming {
-        self.follow_members();
-        Incoming::new(self.desk.clone(), self.large.clone())
+        self.refresh_members_if_due();
+        Incoming::new(self.desk.clone(), self.large_uploads.clone())
     }
 
-    /// The same for a file that its program needs in order to make room. It may exceed the quota by a little.
+    /// Like `upload`, but may exceed the quota slightly. Use it for a file that a client must write in order to free
+    /// space.
     #[must_use]
     pub fn upload_with_grace(&self) -> Incoming {
         self.upload().with_grace()
     }
 
-    /// Fails if a large file would not fit into the quota uncompressed. Its first bytes would fill that until a prune.
+    /// Reserves quota for a large file, or fails if it would not fit uncompressed. A partial upload would otherwise
+    /// occupy the quota until the next prune.
     pub fn make_sure_of(&self, size: u64) -> BoxFuture<'_, Result<(), ObjectError>> {
         Box::pin(async move {
-            if size < ANNOUNCED || !self.session.capacity().has_quota() {
+            if size < QUOTA_CHECK_THRESHOLD || !self.session.capacity().has_quota() {
                 return Ok(());
             }
-            let mut room = self.unannounced.lock().await;
+            let mut room = self.unreserved_quota.lock().await;
             let (at, left) = match room.take().filter(|(at, left)| at.elapsed() < REFRESH_INTERVAL && *left >= size) {
                 Some(known) => known,
                 None => match self.session.capacity().quota().await.map(|quota| quota.room(self.session.scheme())) {
@@ -129,25 +134,26 @@ impl Objects {
 
     /// Begins a change of the newest files. All other writing waits for [`Change::end`], so upload first.
     pub fn change(&self) -> BoxFuture<'_, Result<Change, ObjectError>> {
-        self.follow_members();
+        self.refresh_members_if_due();
         Box::pin(async { Ok(Change::new(self.desk.turn(true).await?)) })
     }
 
-    /// About how many bytes of files the vault stores, and how many more fit; `None` if no node says.
+    /// Returns the approximate bytes of files that the vault stores and that still fit, or `None` if no node answers.
     pub fn room(&self) -> BoxFuture<'_, Option<(u64, u64)>> {
         Box::pin(async {
             let session = &self.session;
-            let scheme = self.session.scheme();
+            let scheme = session.scheme();
             let (quota, used) = tokio::join!(session.capacity().quota(), session.capacity().on_nodes());
             let left = quota.map_or(u64::MAX, |quota| quota.room(scheme)).min(session.capacity().room_by_records());
             Some((used? / scheme.n() as u64 * scheme.k() as u64, left))
         })
     }
 
-    fn follow_members(&self) {
-        let mut refreshed = self.refreshed.lock();
-        if refreshed.elapsed() >= REFRESH_INTERVAL {
-            *refreshed = Instant::now();
+    /// Refreshes the member table in the background, if that is due.
+    fn refresh_members_if_due(&self) {
+        let mut refreshed_at = self.refreshed_at.lock();
+        if refreshed_at.elapsed() >= REFRESH_INTERVAL {
+            *refreshed_at = Instant::now();
             let cluster = self.session.cluster().clone();
             tokio::spawn(async move { cluster.try_refresh().await });
         }

@@ -1,4 +1,4 @@
-//! Plain values that go into a write and come out of it. They know nothing else of the session.
+//! The plain values that a `Writer` takes and returns: file metadata, and the results of uploads and commits.
 
 use crate::vault::merge::Conflict;
 
@@ -11,7 +11,7 @@ pub struct Meta {
     pub mtime_ns: i64,
 }
 
-/// A file that was uploaded, to be committed.
+/// Statistics of a file that has been uploaded but not yet committed.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Stored {
     /// Bytes in the file.
@@ -54,7 +54,8 @@ impl Committed {
         self.stripes += before.stripes;
         self.bytes_stored += before.bytes_stored;
         if before.losses_survived < self.losses_survived {
-            (self.losses_survived, self.degraded) = (before.losses_survived, before.degraded);
+            self.losses_survived = before.losses_survived;
+            self.degraded = before.degraded;
         }
         self.concurrent = self.concurrent.max(before.concurrent);
         self.conflicts.splice(..0, before.conflicts);

@@ -1,4 +1,5 @@
-//! Tells the catalog what an upload has stored, so that this machine never has to fetch it.
+//! Records each uploaded stripe's chunks and metadata objects in the local catalog, so that this device need not fetch
+//! them.
 
 use std::sync::Arc;
 
@@ -14,24 +15,25 @@ use crate::vault::entry::ChunkRef;
 use crate::vault::pack::SealedStripe;
 use crate::vault::pointer::{PendingPointer, Pointer};
 
-/// What lies in an open stripe.
+/// The chunks and the metadata objects (tree nodes, chunk lists, commits) in an open stripe.
 #[derive(Default)]
 pub(super) struct Contents {
     pub(super) chunks: Vec<ChunkRef>,
     pub(super) objects: Vec<PendingPointer>,
 }
 
-/// How much the catalog is told.
+/// How much an upload records in the catalog.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Recording {
     Off,
+    /// Records chunks and objects.
     On,
-    /// Also that the index has all chunks below the new objects.
+    /// Also records that all chunks below the new objects are indexed.
     Covering,
 }
 
 impl Recording {
-    /// Enters a stripe that the nodes have acknowledged.
+    /// Records a stripe that the nodes have acknowledged.
     pub(super) async fn record(
         self,
         destination: &Destination,
@@ -50,13 +52,15 @@ impl Recording {
             let stored = objects.iter().map(|at| (*at, bytes_at(&header, &shards, at))).collect();
             catalog.keep_written(&Written { stripe, facts: Facts::of(&header), objects: stored });
             let chunks = Vec::from_iter(contents.chunks.iter().map(|chunk| (chunk.clone(), placed(&chunk.pointer))));
-            index.inspect(|it| it.add_own(header.born, &chunks, if self == Self::Covering { &objects } else { &[] }));
+            if let Some(index) = index {
+                index.add_own(header.born, &chunks, if self == Self::Covering { &objects } else { &[] });
+            }
         };
         Ok(destination.executor.run(record).await?)
     }
 }
 
-/// An object's stored bytes. They may span shards.
+/// Extracts an object's stored bytes from the data shards. The object may span several of them.
 fn bytes_at(header: &SignedHeader, shards: &[Bytes], at: &Pointer) -> Bytes {
     let (first, offset) = header.locate(at.offset.into());
     let mut bytes = Vec::with_capacity(at.len as usize);

@@ -1,10 +1,10 @@
 //! Asks the nodes whether they can still serve a chunk, before an upload refers to it instead of storing it again.
 //!
-//! The chunk index and a file's previous version only say that a chunk was stored once. The bytes at hand may be the
+//! The chunk index and a file's previous version only show that a chunk was stored once. The local bytes may be the
 //! last copy, and their owner may delete them as soon as the upload succeeds. So a chunk is stored again unless its
 //! stripe is readable right now, even if the missing nodes may return.
 //!
-//! An upload that meets one stored stripe usually meets many, so each request also covers those that may come next.
+//! An upload that reuses one stripe usually reuses many, so each request also covers those that may come next.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -20,7 +20,7 @@ use crate::session::SessionError;
 use crate::vault::VaultError;
 use crate::vault::entry::ChunkRef;
 
-/// Gives the id of one of the upload's own stripes by its sequence number, once that stripe is on the nodes.
+/// Returns the id of one of the upload's own stripes by its sequence number, once that stripe is on the nodes.
 pub(super) type PlacedStripes<'a> = &'a (dyn Fn(u64) -> Option<StripeId> + Sync);
 
 impl Sealers {
@@ -52,8 +52,8 @@ impl Sealers {
         false
     }
 
-    /// A stripe, and unconfirmed ones that fit in the same request: first those of the files' previous versions, then
-    /// those that the index has after it.
+    /// Returns `stripe` and the unconfirmed ones that fit in the same request: first those of the files' previous
+    /// versions, then those that the index has after it.
     fn with_likely_successors(&self, stripe: StripeId) -> Vec<StripeId> {
         let remembered: BTreeSet<StripeId> =
             self.known.lock().values().filter_map(|(pointer, _)| Some(pointer.sealed().ok()?.stripe)).collect();

@@ -1,8 +1,11 @@
-//! Records the chosen scheme in the vault, so that every device that writes uses it.
+//! Chooses the erasure coding scheme, and records the choice in the vault so that every device uses it.
 //!
 //! The record is a name in the snapshot tree, which older programs ignore. They adopt the scheme of the newest commit's
 //! stripe instead, which has as many shards but more parity and takes more space. A newer program on the same device
 //! undoes that. Layout: FORMAT.md, "Scheme".
+//!
+//! A *choice* is an `Option<Scheme>`, in which `None` lets the cluster's planner decide. The device's profile holds its
+//! own choice, and in `noted` the name that it last saw recorded, which is empty after the user has made a new choice.
 
 use bytes::Bytes;
 use potluck_proto::planner::{Planner, losses_survived, narrowed};
@@ -18,13 +21,13 @@ use crate::vault::pack::spine_scheme;
 use crate::vault::tree::{Root, Scan};
 
 /// Key prefix in the snapshot tree.
-const FOLDER: &str = "scheme/";
+const KEY_PREFIX: &str = "scheme/";
 
 /// All clusters larger than this have the same default scheme.
-const DIFFERENT: usize = 2 * scheme::DEFAULT_SHARDS_LIMIT;
+const MAX_DISTINCT_CLUSTER_SIZE: usize = 2 * scheme::DEFAULT_SHARDS_LIMIT;
 
 /// The name recorded when the planner decides.
-const BY_SIZE: &str = "auto";
+const AUTO_NAME: &str = "auto";
 
 /// Chooses and records the erasure coding scheme for the vault's new stripes.
 #[derive(Clone, Copy)]
@@ -33,7 +36,7 @@ pub struct SchemeChoice<'a> {
 }
 
 impl Session {
-    /// Chooses and records the erasure coding scheme for the vault's new stripes.
+    /// Returns the handle for choosing the erasure coding scheme.
     #[must_use]
     pub fn scheme_choice(&self) -> SchemeChoice<'_> {
         SchemeChoice { session: self }
@@ -41,44 +44,46 @@ impl Session {
 }
 
 fn name_of(chosen: Option<Scheme>) -> String {
-    chosen.map_or_else(|| BY_SIZE.into(), |scheme| scheme.to_string())
+    chosen.map_or_else(|| AUTO_NAME.into(), |scheme| scheme.to_string())
 }
 
 /// Parses a recorded choice; `None` if the name is not one.
 fn chosen(name: &[u8]) -> Option<Option<Scheme>> {
-    let name = std::str::from_utf8(name.strip_prefix(FOLDER.as_bytes())?).ok()?;
-    if name == BY_SIZE { Some(None) } else { name.parse().ok().map(Some) }
+    let name = std::str::from_utf8(name.strip_prefix(KEY_PREFIX.as_bytes())?).ok()?;
+    if name == AUTO_NAME { Some(None) } else { name.parse().ok().map(Some) }
 }
 
-/// Whether `taken` looks like a scheme that an older program adopted from a commit's stripe, given the real choice.
-fn is_from_a_commit(taken: Scheme, chosen: Option<Scheme>, nodes: usize) -> bool {
+/// Whether `adopted` looks like a scheme that an older program adopted from a commit's stripe, given the real choice.
+fn is_from_a_commit(adopted: Scheme, chosen: Option<Scheme>, nodes: usize) -> bool {
     let suggested = |nodes| {
         let planner = Planner::of_equals(nodes, ASSUMED_UPTIME);
         [scheme::default_scheme(nodes, ASSUMED_UPTIME), planner.scheme(), planner.goal()]
     };
     match chosen {
-        Some(chosen) => taken != chosen && taken == spine_scheme(chosen),
-        None => (1..=nodes.min(DIFFERENT)).flat_map(suggested).any(|scheme| taken == spine_scheme(scheme)),
+        Some(chosen) => adopted != chosen && adopted == spine_scheme(chosen),
+        None => {
+            (1..=nodes.min(MAX_DISTINCT_CLUSTER_SIZE)).flat_map(suggested).any(|scheme| adopted == spine_scheme(scheme))
+        }
     }
 }
 
-/// The scheme with which a device goes on after it has read the vault's record; `None` if its profile stays as it is.
+/// Returns the choice that a device adopts after reading the vault's record, or `None` if its profile stays unchanged.
 ///
 /// An owner's device keeps a choice that it has yet to record. A guest cannot record one, so its own choice lasts until
 /// the record changes.
-fn followed(
+fn choice_to_adopt(
     profile: &home::VaultSettings,
     recorded: Option<Scheme>,
     is_guest: bool,
     nodes: usize,
 ) -> Option<Option<Scheme>> {
-    let keeps = match profile.noted.as_deref() {
+    let keeps_own = match profile.noted.as_deref() {
         Some("") if is_guest => return Some(profile.scheme.or(recorded)),
         Some(noted) if is_guest => noted == name_of(recorded),
         Some(noted) => noted != name_of(profile.scheme),
         None => !is_guest && profile.scheme.is_some_and(|own| !is_from_a_commit(own, recorded, nodes)),
     };
-    (!keeps).then_some(recorded)
+    if keeps_own { None } else { Some(recorded) }
 }
 
 impl SchemeChoice<'_> {
@@ -96,11 +101,12 @@ impl SchemeChoice<'_> {
         self.session.change_profile(|profile| home::VaultSettings { scheme, noted: Some(String::new()), ..profile })
     }
 
-    /// Takes over the choice that another device has recorded in this state. Every writer does this when it begins.
+    /// Adopts the choice that another device has recorded in this state. Every writer does this when it opens.
     pub async fn follow(self, state: &State) -> Result<(), SessionError> {
         let Some(Some(recorded)) = unless_lost(self.noted_scheme(state).await)? else { return Ok(()) };
         let nodes = self.session.inner.cluster.members().ring().len();
-        let Some(scheme) = followed(&self.session.inner.profile(), recorded, self.session.is_guest(), nodes) else {
+        let Some(scheme) = choice_to_adopt(&self.session.inner.profile(), recorded, self.session.is_guest(), nodes)
+        else {
             return Ok(());
         };
         if let Some(Err(error)) = scheme.map(|scheme| scheme::fits(scheme, nodes)) {
@@ -110,12 +116,12 @@ impl SchemeChoice<'_> {
         self.session.change_profile(|profile| home::VaultSettings { scheme, noted: Some(name_of(recorded)), ..profile })
     }
 
-    /// The scheme of a writer that begins now. The planner's gets less parity while too few machines are up and have
-    /// room for it. A chosen one does without the shards of machines that have left, as far as a put may.
+    /// Returns the scheme for a writer that opens now. The planner's scheme gets less parity while too few nodes are up
+    /// and have free space. An explicit choice drops the shards of nodes that have left, down to its degraded minimum.
     #[must_use]
     pub fn for_now(self) -> Scheme {
         let cluster = self.session.cluster();
-        let nodes = self.session.cluster().members().ring().len();
+        let nodes = cluster.members().ring().len();
         match self.chosen() {
             None => narrowed(self.session.scheme(), cluster.count_takers()),
             Some(chosen) if nodes < chosen.degraded_minimum() => chosen,
@@ -123,13 +129,14 @@ impl SchemeChoice<'_> {
         }
     }
 
-    /// Records the choice of [`Session::set_scheme`] in the vault now, rather than with this device's next commit.
+    /// Records the choice made by `set` in the vault now, rather than with this device's next commit.
     pub async fn record(self) -> Result<(), SessionError> {
         self.session.may_change()?;
         self.session.writer().await?.begin().await.map(drop)
     }
 
-    /// The scheme that stripes name if they are stored with this one. A quota keeps no room for a later third copy.
+    /// Returns the scheme to sign in the headers of stripes that are stored with `scheme`. It may allow for a third
+    /// copy that is added later, unless the vault has a quota, which reserves no space for that copy.
     pub(crate) fn signed_as(self, scheme: Scheme) -> Scheme {
         let members = self.session.cluster().members();
         let has_quota = members.table().vault(&self.session.vault_id()).is_some_and(|cert| cert.quota() > 0);
@@ -146,7 +153,7 @@ impl SchemeChoice<'_> {
     /// programs have written.
     pub(in crate::session) async fn noted_scheme(self, state: &State) -> Result<Option<Option<Scheme>>, SessionError> {
         let reader = self.session.reader(&State { root: state.snapshots.clone(), ..state.clone() });
-        let mut scan = reader.scan(FOLDER.into());
+        let mut scan = reader.scan(KEY_PREFIX.into());
         // Two devices may have recorded a choice concurrently. An explicit scheme sorts first and wins.
         while let Some((key, _)) = scan.next().await? {
             if let Some(chosen) = chosen(&key) {
@@ -174,25 +181,25 @@ pub(super) async fn note_scheme(writer: &mut Writer) -> Result<(), SessionError>
         return Ok(());
     }
     let keys = session.inner.keys.clone();
-    let mut there: Vec<Bytes> = Vec::new();
+    let mut recorded_keys: Vec<Bytes> = Vec::new();
     let snapshots: Root = writer.joined.snapshots.clone();
-    let mut scan = Scan::new(&keys, &snapshots, FOLDER.into());
+    let mut scan = Scan::new(&keys, &snapshots, KEY_PREFIX.into());
     loop {
         match unless_lost(scan.next(&writer.upload).await.map_err(SessionError::from))? {
-            Some(Some((key, _))) => there.push(key),
+            Some(Some((key, _))) => recorded_keys.push(key),
             Some(None) => break,
             // Do not fail the commit over this: a later one records the choice.
             None => return Ok(()),
         }
     }
-    let said = there.iter().find_map(|key| chosen(key));
+    let recorded = recorded_keys.iter().find_map(|key| chosen(key));
     let nodes = session.inner.cluster.members().ring().len();
-    let is_taken = |own: &Scheme| said.is_some_and(|said| is_from_a_commit(*own, said, nodes));
-    let own = profile.scheme.filter(|own| profile.noted.is_some() || !is_taken(own));
+    let is_adopted = |own: &Scheme| recorded.is_some_and(|recorded| is_from_a_commit(*own, recorded, nodes));
+    let own = profile.scheme.filter(|own| profile.noted.is_some() || !is_adopted(own));
     // If the user never chose on this device, the choice of other devices stands.
-    if said.is_none() || own.is_some() || profile.noted.is_some() {
-        let key = Bytes::from([FOLDER, &name_of(own)].concat());
-        let others = there.into_iter().filter(|other| *other != key).map(|other| (other, None));
+    if recorded.is_none() || own.is_some() || profile.noted.is_some() {
+        let key = Bytes::from([KEY_PREFIX, &name_of(own)].concat());
+        let others = recorded_keys.into_iter().filter(|other| *other != key).map(|other| (other, None));
         let own = (key.clone(), Some(Entry::inline(Kind::File, Bytes::new())));
         writer.change_snapshots(others.chain([own]).collect()).await?;
     }
@@ -200,7 +207,7 @@ pub(super) async fn note_scheme(writer: &mut Writer) -> Result<(), SessionError>
     Ok(())
 }
 
-/// Call once the commit that records the choice has been acknowledged.
+/// Saves the recorded choice in the profile. Call it once the commit has been acknowledged.
 pub(super) fn scheme_is_noted(writer: &mut Writer) {
     let Some(scheme) = writer.noting.take() else { return };
     if let Err(error) = writer.session.scheme_choice().adopt_choice(scheme) {
@@ -237,14 +244,18 @@ mod tests {
             let noted = noted.map(String::from);
             let profile =
                 home::VaultSettings { cluster, vault, scheme: scheme(own), noted, coded: None, sheet: Vec::new() };
-            assert_eq!(followed(&profile, scheme("4+4"), is_guest, 12), then.map(scheme), "{profile:?} {is_guest}");
+            assert_eq!(
+                choice_to_adopt(&profile, scheme("4+4"), is_guest, 12),
+                then.map(scheme),
+                "{profile:?} {is_guest}"
+            );
         }
     }
 
     #[test]
-    fn what_an_older_program_took_from_a_commit_was_not_chosen() {
+    fn a_scheme_adopted_from_a_commit_does_not_count_as_a_choice() {
         let scheme = |text: &str| text.parse::<Scheme>().unwrap();
-        for (taken, chosen, nodes, is_taken) in [
+        for (adopted, chosen, nodes, is_adopted) in [
             ("2+6", None, 12, true),
             ("2+6", Some("4+4"), 12, true),
             ("2+6", Some("2+6"), 12, false),
@@ -252,11 +263,11 @@ mod tests {
             ("1+3", Some("2+2"), 5, true),
             ("4+4", None, 12, false),
         ] {
-            let found = is_from_a_commit(scheme(taken), chosen.map(scheme), nodes);
-            assert_eq!(found, is_taken, "{taken} {chosen:?}");
+            let found = is_from_a_commit(scheme(adopted), chosen.map(scheme), nodes);
+            assert_eq!(found, is_adopted, "{adopted} {chosen:?}");
         }
         for choice in [None, Some(scheme("5+3"))] {
-            assert_eq!(chosen([FOLDER, &name_of(choice)].concat().as_bytes()), Some(choice));
+            assert_eq!(chosen([KEY_PREFIX, &name_of(choice)].concat().as_bytes()), Some(choice));
         }
         assert_eq!(chosen(b"scheme/later"), None);
     }

@@ -1,4 +1,5 @@
-//! Seals an upload's chunks on many threads, and skips those that the vault has.
+//! The second stage of an upload: seals (compresses and encrypts) chunks on many threads, and skips those that the
+//! vault already has.
 
 use std::collections::{HashMap, HashSet};
 use std::io::Read;
@@ -25,12 +26,12 @@ use crate::vault::pointer::{PendingPointer, StripeRef};
 use crate::vault::seal::{self, ReadyChunk, SealError, Sealer};
 
 /// Most chunks remembered for deduplication: about 10 MiB of memory, covering 32 GiB of files.
-const KNOWN: usize = 1 << 16;
+const MAX_REMEMBERED_CHUNKS: usize = 1 << 16;
 
 /// Most idle sealers kept for reuse.
-const SEALERS: usize = 8;
+const MAX_IDLE_SEALERS: usize = 8;
 
-/// How long the nodes' answer about a stripe counts. A gateway's writer lives much longer.
+/// How long a confirmation that a stripe is readable stays valid. A gateway's writer lives much longer.
 const CONFIRMATION_LIFETIME: Duration = Duration::from_secs(10);
 
 /// Most stripes whose confirmations are remembered.
@@ -66,7 +67,7 @@ pub(super) struct ConfirmedStripes {
 }
 
 impl ConfirmedStripes {
-    /// Counts every stripe as confirmed, apart from those that the writer knows to be lost.
+    /// Treats every stripe as confirmed, except for those already found to be lost.
     pub(super) fn trust_all(&self) {
         self.trusts_all.store(true, Ordering::Relaxed);
     }
@@ -85,10 +86,11 @@ impl ConfirmedStripes {
     }
 }
 
-/// Seals chunks on the executor's threads.
+/// A pool of sealers, with the deduplication state that an upload's threads share.
 pub(super) struct Sealers {
     pub(super) keys: VaultKeys,
     pub(super) idle: Mutex<Vec<Sealer>>,
+    /// The location and size of the chunks that this upload has stored, or found in the files' previous versions.
     pub(super) known: Mutex<HashMap<ChunkId, (PendingPointer, u64)>>,
     /// The vault's other chunks, if the caller enabled the index.
     pub(super) index: OnceLock<Arc<Index>>,
@@ -96,13 +98,13 @@ pub(super) struct Sealers {
     pub(super) confirmed: ConfirmedStripes,
     /// The zstd level, if it is not the default.
     pub(super) level: OnceLock<i32>,
-    /// Its cache on disk, if it has one, gets each chunk.
+    /// Each chunk is added to this fetcher's disk cache, if there is one.
     fetcher: Arc<Fetcher>,
 }
 
 /// A chunk after sealing.
 pub(in crate::session) enum Sealed {
-    /// A duplicate of an existing chunk. It keeps its bytes until [`Sealers::verify`] has found that one readable.
+    /// A duplicate of a stored chunk. The plaintext is kept until `verify` has found the stored chunk readable.
     Known {
         chunk: ChunkRef,
         plain: Bytes,
@@ -116,11 +118,12 @@ impl Sealers {
         Self { keys, idle, known, index, lost, confirmed, level, fetcher }
     }
 
+    /// Looks up a chunk in memory, then in the index.
     pub(super) fn known(&self, id: &ChunkId) -> Option<ChunkRef> {
         self.remembered(id).or_else(|| self.index.get()?.find(id, &|stripe| !self.lost.contains(stripe)))
     }
 
-    /// The same among the chunks that this upload has met a moment ago.
+    /// Like `known`, but searches only the index's most recent entries.
     pub(super) fn just_known(&self, id: &ChunkId) -> Option<ChunkRef> {
         self.remembered(id).or_else(|| self.index.get()?.find_recent(id, &|stripe| !self.lost.contains(stripe)))
     }
@@ -131,7 +134,7 @@ impl Sealers {
 
     pub(super) fn remember(&self, chunk: &ChunkRef) {
         let mut known = self.known.lock();
-        if known.len() < KNOWN && !self.lost.has(chunk) {
+        if known.len() < MAX_REMEMBERED_CHUNKS && !self.lost.has(chunk) {
             known.insert(chunk.id, (chunk.pointer, chunk.size));
         }
     }
@@ -153,7 +156,7 @@ impl Sealers {
         Ok(Prepared::Single(sealed, length))
     }
 
-    /// Lets a mount read what it has written, without the cluster. The bytes of a large file will hardly be read soon.
+    /// Caches chunks so that a mount can read its own writes locally. A large file's chunks bypass the page cache.
     pub(super) fn cache(&self, chunks: &[Named]) {
         let route = if chunks.len() > 1 { Route::Direct } else { Route::Buffered };
         self.fetcher.keep_written(chunks.iter().map(|chunk| (&chunk.id, &chunk.plain)), route);
@@ -182,7 +185,7 @@ impl Sealers {
         };
         let sealed = work(&mut sealer)?;
         let mut idle = self.idle.lock();
-        if idle.len() < SEALERS {
+        if idle.len() < MAX_IDLE_SEALERS {
             idle.push(sealer);
         }
         Ok(sealed)
@@ -195,12 +198,12 @@ pub(in crate::session) enum Prepared<R> {
     Inline(Entry),
     /// A source too short to cut, as a single chunk with its length.
     Single(Sealed, usize),
-    /// There is more.
+    /// A longer source, the rest of which remains to be read.
     Longer(Box<Intake<R>>),
 }
 
 impl<R> Prepared<R> {
-    /// Its entry, if it is short enough to lie there.
+    /// Returns the entry if the source is stored inline.
     pub(super) fn inline(&self) -> Option<&Entry> {
         if let Self::Inline(entry) = self { Some(entry) } else { None }
     }

@@ -1,6 +1,7 @@
-//! Lists, creates and forgets snapshots.
+//! Lists, creates and forgets snapshots. They are entries of the *snapshot tree*, which each commit has beside the tree
+//! of live files.
 //!
-//! A new snapshot starts as a draft of the previous one's tree, so unchanged files are not read or stored again.
+//! A new snapshot starts as a *draft* of the previous one's tree, so unchanged files are not read or stored again.
 
 use std::collections::BTreeSet;
 use std::io::Read;
@@ -25,7 +26,7 @@ use crate::vault::tree::{self, Change, Root};
 use crate::vault::{VaultError, seal, unwritable};
 
 /// Most chunk references that a draft holds before it stores their lists. They take 12 MB.
-const UNLISTED: usize = 100_000;
+const MAX_PENDING_REFS: usize = 100_000;
 
 /// Reads the vault's snapshots, and decides which of them this device trusts.
 #[derive(Clone, Copy)]
@@ -34,7 +35,7 @@ pub struct SnapshotList<'a> {
 }
 
 impl Session {
-    /// Reads the vault's snapshots, and decides which of them this device trusts.
+    /// Returns the handle for listing the vault's snapshots.
     #[must_use]
     pub fn snapshot_list(&self) -> SnapshotList<'_> {
         SnapshotList { session: self }
@@ -63,19 +64,20 @@ pub struct Unlisted {
     pub unreadable: Vec<Bytes>,
 }
 
-/// The newest snapshot, preferring a trusted device, then a time that is not in the future, then a complete backup.
+/// Returns the newest snapshot. It prefers a backup to a snapshot of the live files, then a trusted device, then a time
+/// that is not in the future, then a complete backup.
 #[must_use]
 pub fn latest(
-    kept: &[ListedSnapshot],
+    listed: &[ListedSnapshot],
     is_trusted: impl Fn(&ListedSnapshot) -> bool,
     now_ms: u64,
 ) -> Option<&ListedSnapshot> {
-    kept.iter().max_by_key(|kept| {
+    listed.iter().max_by_key(|listed| {
         (
-            !kept.snapshot.is_of_present_files(),
-            is_trusted(kept),
-            !kept.snapshot.is_ahead(now_ms),
-            kept.snapshot.complete,
+            !listed.snapshot.is_of_present_files(),
+            is_trusted(listed),
+            !listed.snapshot.is_ahead(now_ms),
+            listed.snapshot.complete,
         )
     })
 }
@@ -91,6 +93,7 @@ impl State {
     }
 }
 
+/// Lists all snapshots, oldest first. Fails if a part of the snapshot tree cannot be read.
 pub(in crate::session) async fn snapshots(
     session: &Session,
     state: &State,
@@ -107,16 +110,18 @@ impl SnapshotList<'_> {
     /// Whether this device may build on a snapshot. The owner's devices trust each other's snapshots, and a guest
     /// trusts only its own.
     #[must_use]
-    pub fn trusts(self, kept: &ListedSnapshot) -> bool {
-        kept.by == self.session.is_guest().then(|| self.session.device())
+    pub fn trusts(self, listed: &ListedSnapshot) -> bool {
+        listed.by == self.session.is_guest().then(|| self.session.device())
     }
 
-    /// What a snapshot of this state lacks, or holds in doubt. If its record cannot be read, the gaps have no names.
+    /// Returns the files that a snapshot lacks or may hold inconsistently. If that record is unreadable, the gaps have
+    /// no paths.
     pub async fn gaps(self, state: &State, snapshot: &Snapshot) -> Gaps {
         let recorded = self.recorded_gaps(state, snapshot).await;
         recorded.ok().flatten().unwrap_or_else(|| Gaps::unnamed(snapshot.left_out))
     }
 
+    /// Reads the record of a snapshot's gaps, which is stored in the entry of its first directory.
     pub(crate) async fn recorded_gaps(self, state: &State, snapshot: &Snapshot) -> Result<Option<Gaps>, SessionError> {
         let reader = self.session.reader(&state.at(snapshot));
         let mut scan = reader.scan(Bytes::new());
@@ -128,39 +133,40 @@ impl SnapshotList<'_> {
         Ok(None)
     }
 
-    /// The same for all entries with the same kind and bytes.
+    /// Returns a hash that is equal for all entries with the same kind and content.
     pub(crate) fn content_id(self, entry: &Entry) -> Digest {
         entry.content_id(&self.session.inner.keys)
     }
 
     async fn list_snapshots(self, state: &State, skip: bool) -> Result<(Vec<ListedSnapshot>, Unlisted), SessionError> {
         let read = |key: &Bytes, entry: &Entry| Ok(snapshot_in(entry)?.map(|snapshot| self.listed(key, snapshot)));
-        let (mut kept, unlisted) = self.list_records(state, "", skip, read).await?;
+        let (mut listed, unlisted) = self.list_records(state, "", skip, read).await?;
         // Key order is not time order: guests have their own folders, and a clock may have been set back.
         let now_ms = self.session.now_ms();
-        kept.sort_by_key(|kept| kept.snapshot.made_ms(now_ms));
+        listed.sort_by_key(|listed| listed.snapshot.made_ms(now_ms));
         // The fullest version of a backup counts as its newest.
         for versions in
-            kept.chunk_by_mut(|one, other| one.snapshot.time_ms == other.snapshot.time_ms && one.by == other.by)
+            listed.chunk_by_mut(|one, other| one.snapshot.time_ms == other.snapshot.time_ms && one.by == other.by)
         {
-            versions.sort_by_key(|kept| {
-                (kept.snapshot.made_ms(now_ms), kept.snapshot.files.as_ref().map(|root| root.count))
+            versions.sort_by_key(|listed| {
+                (listed.snapshot.made_ms(now_ms), listed.snapshot.files.as_ref().map(|root| root.count))
             });
         }
-        Ok((kept, unlisted))
+        Ok((listed, unlisted))
     }
 
     fn listed(self, key: &Bytes, snapshot: Snapshot) -> ListedSnapshot {
         ListedSnapshot { id: snapshot.id(&self.session.inner.keys), by: guest_of(key), key: key.clone(), snapshot }
     }
 
-    /// The complete snapshots that can be read. A search through the history lists many states, and needs no ids.
+    /// Returns the identities of the readable, complete snapshots. It computes no ids, as a history search lists many
+    /// states.
     pub(crate) async fn complete_snapshots(self, state: &State) -> Result<BTreeSet<Identity>, SessionError> {
         let read = |_: &Bytes, entry: &Entry| Ok(snapshot_in(entry)?.filter(|it| it.complete).map(|it| it.identity()));
         Ok(self.list_records(state, "", true, read).await?.0.into_iter().collect())
     }
 
-    /// The snapshots that can be read, without the `known` ones.
+    /// Returns the readable snapshots that are not among the `known` ones.
     pub(in crate::session) async fn snapshots_beside(
         self,
         state: &State,
@@ -173,7 +179,7 @@ impl SnapshotList<'_> {
     }
 
     /// Decodes the snapshot tree's entries under `prefix` with `read`. Skips the entries that it rejects and, with
-    /// `skip`, unreadable parts of the tree.
+    /// `skip_lost`, unreadable parts of the tree.
     pub(crate) async fn list_records<T>(
         self,
         state: &State,
@@ -253,8 +259,10 @@ pub struct Draft {
     files: Root,
     /// Changes that are not in the tree yet.
     changes: Vec<Change>,
-    /// The chunks of the large files among them, by position, and the number of their references.
-    unlisted: (Vec<(usize, ContentBuilder)>, usize),
+    /// The chunks of the large files whose chunk lists are not stored yet, each with its index in `changes`.
+    pending_lists: Vec<(usize, ContentBuilder)>,
+    /// The number of chunk references in `pending_lists`.
+    pending_refs: usize,
 }
 
 impl Draft {
@@ -284,17 +292,20 @@ impl Writer {
         self.upload.file(source, old, progress).await
     }
 
-    /// Sets or removes an entry in a draft. The last change of a key counts. Keys in order cost the least.
+    /// Sets or removes an entry in a draft. The last change of a key wins. Changes in key order are the cheapest.
     pub async fn draw(&mut self, draft: &mut Draft, key: Bytes, entry: Option<Entry>) -> Result<(), SessionError> {
-        entry.iter().try_for_each(|entry| check_attributes(&key, entry))?;
+        if let Some(entry) = &entry {
+            check_attributes(&key, entry)?;
+        }
         draft.changes.push((key, entry));
-        let is_full = draft.changes.len() >= HELD_BACK || draft.unlisted.1 >= UNLISTED;
-        if is_full { fold_draft(self, draft).await } else { Ok(()) }
+        let is_full = draft.changes.len() >= HELD_BACK || draft.pending_refs >= MAX_PENDING_REFS;
+        if is_full { flush_draft(self, draft).await } else { Ok(()) }
     }
 
-    /// Like [`Writer::draw`], for an `entry` that is to get the content of a `file`.
+    /// Adds `entry` to a draft, with the content of `file`.
     ///
-    /// A chunk list names the stripes of its chunks, and so ends the open one. That is why the lists wait for the tree.
+    /// A chunk list needs the ids of its chunks' stripes, so storing it closes the open stripe. Lists are therefore
+    /// deferred until the tree is written.
     pub(crate) async fn draw_file(
         &mut self,
         draft: &mut Draft,
@@ -305,8 +316,8 @@ impl Writer {
         match file {
             Taken::Chunks(content) if content.unlisted() > 0 => {
                 check_attributes(&key, &entry)?;
-                draft.unlisted.1 += content.unlisted();
-                draft.unlisted.0.push((draft.changes.len(), content));
+                draft.pending_refs += content.unlisted();
+                draft.pending_lists.push((draft.changes.len(), content));
             }
             file => unfinished::fill_in(self, &mut entry, file).await?,
         }
@@ -318,7 +329,7 @@ impl Writer {
         if gaps.all().is_empty() {
             return Ok(());
         }
-        fold_draft(self, draft).await?;
+        flush_draft(self, draft).await?;
         let mut scan = tree::Scan::new(&self.session.inner.keys, &draft.files, Bytes::new());
         while let Some((key, mut entry)) = scan.next(&self.upload).await? {
             if entry.kind == Kind::Dir {
@@ -335,23 +346,23 @@ impl Writer {
     pub async fn keep(
         &mut self,
         draft: &mut Draft,
-        about: Snapshot,
+        description: Snapshot,
         former: Option<Bytes>,
     ) -> Result<ListedSnapshot, SessionError> {
-        self.keep_as(None, draft, about, former).await
+        self.keep_as(None, draft, description, former).await
     }
 
-    /// Like [`Writer::keep`], as the snapshot of the guest `by`.
+    /// Saves a draft as a snapshot that is attributed to the guest `by`.
     pub(crate) async fn keep_as(
         &mut self,
         by: Option<DeviceId>,
         draft: &mut Draft,
-        about: Snapshot,
+        description: Snapshot,
         former: Option<Bytes>,
     ) -> Result<ListedSnapshot, SessionError> {
-        fold_draft(self, draft).await?;
+        flush_draft(self, draft).await?;
         self.draws = true;
-        self.enter(by, former, Snapshot { files: draft.files.clone(), ..about }).await
+        self.enter(by, former, Snapshot { files: draft.files.clone(), ..description }).await
     }
 
     /// Replaces the snapshot `former`, keeping its author.
@@ -386,6 +397,7 @@ impl Writer {
         self.change_snapshots(snapshots.into_iter().map(|key| (key, None)).collect()).await
     }
 
+    /// Applies changes to the snapshot tree, together with the tombstones that they require.
     pub(crate) async fn change_snapshots(&mut self, mut changes: Vec<Change>) -> Result<(), SessionError> {
         let keys = self.session.inner.keys.clone();
         let is_guest = self.session.is_guest();
@@ -410,14 +422,17 @@ impl Writer {
     }
 }
 
-async fn fold_draft(writer: &mut Writer, draft: &mut Draft) -> Result<(), SessionError> {
+/// Stores a draft's pending chunk lists, and applies its buffered changes to its tree.
+async fn flush_draft(writer: &mut Writer, draft: &mut Draft) -> Result<(), SessionError> {
     let keys = writer.session.inner.keys.clone();
     let mut changes = std::mem::take(&mut draft.changes);
-    for (position, content) in std::mem::take(&mut draft.unlisted).0 {
+    draft.pending_refs = 0;
+    for (position, content) in std::mem::take(&mut draft.pending_lists) {
         if let Some((_, Some(entry))) = changes.get_mut(position) {
             unfinished::fill_in(writer, entry, Taken::Chunks(content)).await?;
         }
     }
+    // The sort is stable, so after reversing, `dedup_by` keeps the last change of each key.
     changes.reverse();
     changes.sort_by(|left, right| left.0.cmp(&right.0));
     changes.dedup_by(|left, right| left.0 == right.0);

@@ -1,9 +1,11 @@
-//! Builds a file's new content from ranges of its stored version and from local bytes.
+//! Builds a file's new content from ranges of its stored version and from local bytes. The mount uses this to commit
+//! edits.
 //!
 //! Chunks and chunk lists that did not change are referenced again, unread. A chunk that changed in part is fetched.
 
 use std::collections::VecDeque;
-use std::io::{self, Cursor, Read};
+use std::io;
+use std::io::{Cursor, Read};
 use std::ops::Range;
 
 use bytes::Bytes;
@@ -19,17 +21,17 @@ use crate::vault::entry::{ChunkRef, Content, Entry, LIST_DEPTH_LIMIT};
 /// Most fetched bytes that wait in memory.
 const FETCHED_LIMIT: usize = 16 << 20;
 
-/// A shorter chunk is joined with the bytes that follow it, if it is still in memory. A log would otherwise get a tiny
-/// chunk with each commit.
-const SHORT: u64 = 64 << 10;
+/// A shorter chunk is merged with the bytes that follow it, if it is still in memory. A log file would otherwise get a
+/// tiny chunk with each commit.
+const SHORT_CHUNK_LEN: u64 = 64 << 10;
 
-/// A stretch of a file.
+/// A part of a file's new content.
 pub enum Span<R> {
     /// This range of the stored version.
     Stored(Range<u64>),
-    /// So many zeros.
+    /// This many zeros.
     Zeros(u64),
-    /// So many local bytes.
+    /// This many bytes from a local source.
     Local(R, u64),
 }
 
@@ -38,26 +40,27 @@ pub enum Span<R> {
 pub struct Former<'a> {
     /// Its entry.
     pub entry: &'a Entry,
-    /// No prune has condemned its chunks. Otherwise they are fetched from the trash and stored again.
+    /// Whether no prune has unreferenced its chunks. Otherwise they are fetched from the trash and stored again.
     pub is_alive: bool,
 }
 
-/// The bytes between two unchanged chunks.
+/// The bytes between two unchanged chunks, which must be uploaded.
 #[derive(Default)]
-struct Run {
+struct PendingBytes {
     /// Sources with their remaining lengths. `None` gives zeros.
     parts: VecDeque<(Option<Box<dyn Read + Send>>, u64)>,
+    /// Bytes in `parts` that were fetched and are held in memory.
     fetched: usize,
 }
 
-impl Run {
+impl PendingBytes {
     fn push_bytes(&mut self, bytes: &[u8]) {
         self.fetched += bytes.len();
         self.parts.push_back((Some(Box::new(Cursor::new(bytes.to_vec()))), bytes.len() as u64));
     }
 }
 
-impl Read for Run {
+impl Read for PendingBytes {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         while let Some((_, 0)) = self.parts.front() {
             self.parts.pop_front();
@@ -73,7 +76,7 @@ impl Read for Run {
     }
 }
 
-impl Holes for Run {
+impl Holes for PendingBytes {
     fn skip_zeros(&mut self, block: usize, most: usize) -> io::Result<usize> {
         let Some((None, left)) = self.parts.front_mut() else { return Ok(0) };
         let count = (*left / block as u64).min(most as u64);
@@ -86,15 +89,15 @@ impl Holes for Run {
 struct Splice<'a, 'b> {
     writer: &'a mut Writer,
     file: ContentBuilder,
-    run: Run,
+    run: PendingBytes,
     progress: &'a Progress,
     salvage: &'a mut Salvage<'b>,
-    /// The last stripe about which the nodes were asked, and whether they lack it.
-    asked: Option<(StripeId, bool)>,
+    /// The last stripe that was checked with the nodes, and whether it is missing.
+    last_checked: Option<(StripeId, bool)>,
 }
 
 /// Uploads the spans as one file and returns its size and content, for [`Writer::put_entry`]. A file that is
-/// written anew skips the chunks of the entry that it `replaces`.
+/// written from scratch is deduplicated against the entry that it `replaces`.
 pub async fn splice<R: Read + Send + 'static>(
     writer: &mut Writer,
     former: Former<'_>,
@@ -105,7 +108,7 @@ pub async fn splice<R: Read + Send + 'static>(
     splice_with(writer, &mut Salvage::default(), former, spans, replaces, progress).await
 }
 
-/// Like [`Writer::splice`], for a stored version that may have been moved or lost in part.
+/// Like `splice`, for a stored version that may have been moved or lost in part.
 pub async fn splice_with<R: Read + Send + 'static>(
     writer: &mut Writer,
     salvage: &mut Salvage<'_>,
@@ -114,8 +117,14 @@ pub async fn splice_with<R: Read + Send + 'static>(
     replaces: Option<&Entry>,
     progress: &Progress,
 ) -> Result<(u64, Content), SessionError> {
-    let mut splice =
-        Splice { writer: writer, file: ContentBuilder::new(), run: Run::default(), progress, salvage, asked: None };
+    let mut splice = Splice {
+        writer,
+        file: ContentBuilder::new(),
+        run: PendingBytes::default(),
+        progress,
+        salvage,
+        last_checked: None,
+    };
     for span in spans {
         match span {
             Span::Stored(range) => splice.keep(former, range).await?,
@@ -128,37 +137,44 @@ pub async fn splice_with<R: Read + Send + 'static>(
         let (entry, _) = writer.upload.file(source, replaces, progress).await?;
         return Ok((entry.size, entry.content));
     }
-    splice.end_run().await?;
+    splice.upload_pending().await?;
     Ok(splice.file.finish(&mut splice.writer.upload).await?)
 }
 
-/// The size and content of a file that is made of ranges of present files.
+/// Concatenates ranges of live files, and returns the size and content of the result.
 pub(super) async fn join(writer: &mut Writer, parts: &[(Entry, Range<u64>)]) -> Result<(u64, Content), SessionError> {
     let progress = &Progress::default();
     let salvage = &mut Salvage::default();
-    let mut splice =
-        Splice { writer: writer, file: ContentBuilder::new(), run: Run::default(), progress, salvage, asked: None };
+    let mut splice = Splice {
+        writer,
+        file: ContentBuilder::new(),
+        run: PendingBytes::default(),
+        progress,
+        salvage,
+        last_checked: None,
+    };
     for (entry, range) in parts {
         match &entry.content {
             Content::List { list, depth } if *range == (0..entry.size) && *depth < LIST_DEPTH_LIMIT - 2 => {
                 splice.reuse(list.clone(), *depth).await?;
             }
-            // Lists of lists of lists would get too deep, if files were joined again and again.
+            // Flatten the list. Repeated concatenation would otherwise nest lists too deeply.
             Content::List { .. } => {
                 let mut pieces = Pieces::new(entry, range.clone());
                 let inner = splice.writer.session.inner.clone();
                 while let Some(piece) = pieces.next(&splice.writer.upload, &inner.keys).await? {
-                    splice.keep_piece(piece, true, false).await?;
+                    splice.append_part(piece, true, false).await?;
                 }
             }
             _ => splice.keep(Former { entry, is_alive: true }, range.clone()).await?,
         }
     }
-    splice.end_run().await?;
+    splice.upload_pending().await?;
     Ok(splice.file.finish(&mut splice.writer.upload).await?)
 }
 
 impl Splice<'_, '_> {
+    /// Appends a range of the stored version, reusing whole chunk lists where possible.
     async fn keep(&mut self, former: Former<'_>, range: Range<u64>) -> Result<(), SessionError> {
         let inner = self.writer.session.inner.clone();
         let mut pieces = Pieces::new(former.entry, range.clone());
@@ -182,19 +198,20 @@ impl Splice<'_, '_> {
                 Ok(None) => break,
                 Ok(Some(piece)) => {
                     left -= piece.size() as u64;
-                    self.keep_piece(piece, former.is_alive, left == 0).await?;
+                    self.append_part(piece, former.is_alive, left == 0).await?;
                 }
                 Err(error) => {
                     let len = pieces.skip();
                     left -= len;
-                    self.give_up(error.into(), former.is_alive, len)?;
+                    self.zero_fill_lost(error.into(), former.is_alive, len)?;
                 }
             }
         }
         Ok(())
     }
 
-    async fn keep_piece(&mut self, piece: Piece, is_alive: bool, is_last: bool) -> Result<(), SessionError> {
+    /// Appends a part of one chunk: by reference if the whole chunk can be reused, and otherwise by fetching its bytes.
+    async fn append_part(&mut self, piece: Piece, is_alive: bool, is_last: bool) -> Result<(), SessionError> {
         let (chunk, from, to) = match piece {
             Piece::Chunk { chunk, from, to } => (chunk, from, to),
             Piece::Inline(bytes) => {
@@ -202,40 +219,44 @@ impl Splice<'_, '_> {
                 return Ok(());
             }
         };
-        let moved = self.salvage.found.filter(|_| !is_alive).and_then(|found| found.chunk(&chunk)).cloned();
+        let moved = if is_alive { None } else { self.salvage.found.and_then(|found| found.chunk(&chunk)).cloned() };
         let is_alive = is_alive || moved.is_some();
         let chunk = moved.unwrap_or(chunk);
         let inner = self.writer.session.inner.clone();
-        let grows = is_last && chunk.size < SHORT && inner.fetcher.kept(&chunk.pointer.hash).is_some();
-        if is_alive && (to - from) as u64 == chunk.size && !grows && !self.is_given_up(&chunk).await {
+        let grows = is_last && chunk.size < SHORT_CHUNK_LEN && inner.fetcher.kept(&chunk.pointer.hash).is_some();
+        if is_alive && (to - from) as u64 == chunk.size && !grows && !self.is_accepted_loss(&chunk).await {
             return self.reuse(chunk, 0).await;
         }
         if self.run.fetched >= FETCHED_LIMIT {
-            self.end_run().await?;
+            self.upload_pending().await?;
         }
         match inner.fetcher.part(&chunk, from..to).await {
             Ok(plain) => self.run.push_bytes(&plain),
-            Err(error) => self.give_up(error, is_alive, (to - from) as u64)?,
+            Err(error) => self.zero_fill_lost(error, is_alive, (to - from) as u64)?,
         }
         Ok(())
     }
 
-    /// Whether the user accepts losses, and the nodes lack this chunk's stripe. Kept, it would spoil the new version.
-    async fn is_given_up(&mut self, chunk: &ChunkRef) -> bool {
-        let Some(at) = chunk.pointer.sealed().ok().filter(|_| self.salvage.accepts_loss) else { return false };
-        if self.asked.is_none_or(|(stripe, _)| stripe != at.stripe) {
-            let missing = self.writer.session.cluster().auditor().missing_among(&[at.stripe]).await;
-            self.asked = Some((at.stripe, missing.silent.is_empty() && !missing.stripes.is_empty()));
+    /// Returns whether the user accepts losses and this chunk's stripe is missing. Reusing it would damage the new
+    /// version.
+    async fn is_accepted_loss(&mut self, chunk: &ChunkRef) -> bool {
+        if !self.salvage.accepts_loss {
+            return false;
         }
-        self.asked.is_some_and(|(_, is_missing)| is_missing)
+        let Ok(at) = chunk.pointer.sealed() else { return false };
+        if self.last_checked.is_none_or(|(stripe, _)| stripe != at.stripe) {
+            let missing = self.writer.session.cluster().auditor().missing_among(&[at.stripe]).await;
+            self.last_checked = Some((at.stripe, missing.silent.is_empty() && !missing.stripes.is_empty()));
+        }
+        self.last_checked.is_some_and(|(_, is_missing)| is_missing)
     }
 
-    /// Puts zeros in the place of bytes that cannot be read, or fails.
-    fn give_up(&mut self, why: SessionError, is_alive: bool, len: u64) -> Result<(), SessionError> {
+    /// Substitutes zeros for unreadable bytes, if they are lost for good and the user accepts that. Fails otherwise.
+    fn zero_fill_lost(&mut self, error: SessionError, is_alive: bool, len: u64) -> Result<(), SessionError> {
         let is_dropped = !is_alive && self.salvage.found.is_some_and(Found::is_complete);
         let may_return = !is_dropped && !self.writer.session.cluster().silent().is_empty();
-        if !self.salvage.accepts_loss || !is_loss(&why) || may_return {
-            return Err(why);
+        if !self.salvage.accepts_loss || !is_loss(&error) || may_return {
+            return Err(error);
         }
         self.salvage.lost += len;
         self.run.parts.push_back((None, len));
@@ -243,15 +264,16 @@ impl Splice<'_, '_> {
     }
 
     async fn reuse(&mut self, item: ChunkRef, depth: u8) -> Result<(), SessionError> {
-        self.end_run().await?;
+        self.upload_pending().await?;
         Ok(self.file.push_at(&mut self.writer.upload, item, depth).await?)
     }
 
-    async fn end_run(&mut self) -> Result<(), SessionError> {
+    /// Uploads the bytes collected since the last reused chunk.
+    async fn upload_pending(&mut self) -> Result<(), SessionError> {
         let mut run = std::mem::take(&mut self.run);
         match run.parts.iter().map(|(_, len)| len).sum() {
             0 => Ok(()),
-            1..SHORT => {
+            1..SHORT_CHUNK_LEN => {
                 let inner = self.writer.session.inner.clone();
                 let mut plain = Vec::new();
                 let read = inner.executor.run(move || run.read_to_end(&mut plain).map(|_| Bytes::from(plain)));

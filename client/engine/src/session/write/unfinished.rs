@@ -1,7 +1,7 @@
-//! A file on its way into the vault. Its upload can pause for a checkpoint, and a later run can go on from there.
+//! Resumable file uploads. An upload can pause for a checkpoint, and a later run can continue from there.
 //!
-//! The place in a large file is the list of its chunks so far. A later run takes them from the chunk index, which
-//! knows whether they are still stored, and reads the file only from the first one that is not.
+//! The position in a large file is saved as the list of its chunk ids so far. A later run looks them up in the chunk
+//! index, which shows whether they are still stored, and reads the file only from the first one that is not.
 
 use std::io::{self, Read};
 
@@ -17,13 +17,13 @@ use crate::vault::entry::Entry;
 
 /// A file that is being uploaded.
 pub(crate) struct Unfinished<R> {
-    /// `None` once it is read to its end.
+    /// The unread rest of the file, or `None` once it has been read to its end.
     rest: Option<Prepared<R>>,
     pub(crate) chunks: Chunks,
 }
 
 impl<R> Unfinished<R> {
-    /// The file as far as it is packed.
+    /// Returns the part of the file that has been packed.
     pub(crate) fn so_far(&self) -> Taken {
         Taken::Chunks(self.chunks.content.clone())
     }
@@ -31,9 +31,9 @@ impl<R> Unfinished<R> {
 
 /// A file whose chunks are packed.
 pub(crate) enum Taken {
-    /// This entry has its size and content.
+    /// The file is stored completely. The entry holds its size and content.
     Whole(Entry),
-    /// Its chunk list is not stored yet: see [`Writer::draw_file`].
+    /// The file's chunk list is not stored yet: see `Writer::add_file_to_draft`.
     Chunks(ContentBuilder),
 }
 
@@ -46,7 +46,7 @@ impl Taken {
     }
 }
 
-/// Begins what [`Writer::take`] does in one go.
+/// Begins a resumable upload, which deduplicates against the file's `old` version.
 pub(crate) async fn begin_file<R: Read + Send + 'static>(
     writer: &mut Writer,
     source: Preparing<R>,
@@ -58,7 +58,7 @@ pub(crate) async fn begin_file<R: Read + Send + 'static>(
     Ok(Unfinished { rest: Some(source), chunks: Chunks::default() })
 }
 
-/// Goes on where an earlier run has saved its place, and `seek`s the source to there.
+/// Restores the position that an earlier run has saved, and calls `seek` to move the source there.
 pub(crate) async fn resume_file<R: Read>(
     writer: &mut Writer,
     file: &mut Unfinished<R>,
@@ -74,7 +74,7 @@ pub(crate) async fn resume_file<R: Read>(
     }
 }
 
-/// The start of a file, as far as its place was saved and the vault still has those chunks.
+/// Returns the first chunks of a file, as far as the journal lists them and the vault still has them.
 pub(crate) async fn saved_chunks(
     writer: &mut Writer,
     journal: &Journal,

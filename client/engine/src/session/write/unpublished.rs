@@ -1,6 +1,6 @@
 //! Unpublished uploads: the data of files that a mount is still writing.
 //!
-//! Such a file is uploaded early, but others must not see it yet. Its record lies in the tree of snapshots, where no
+//! Such a file is uploaded early, but others must not see it yet. Its record is stored in the snapshot tree, where no
 //! reader lists it and every prune keeps its chunks. Layout: FORMAT.md, "Unpublished uploads".
 
 use bytes::Bytes;
@@ -13,10 +13,10 @@ use crate::vault::path::{self, PATH_LIMIT};
 use crate::vault::tree::{self, Change, Root, Scan};
 use crate::vault::{NodeStore, VaultError};
 
-const FOLDER: &str = "unpublished/";
+const KEY_PREFIX: &str = "unpublished/";
 
 /// Bytes of a record's key before the file's path: the folder, two numbers of 16 digits and their separators.
-const HEAD_LEN: usize = FOLDER.len() + 2 * 17;
+const KEY_HEADER_LEN: usize = KEY_PREFIX.len() + 2 * 17;
 
 /// After this time without a write, a prune assumes that the mount's computer is gone.
 const ABANDONED_AFTER_MS: u64 = 30 * 86_400_000;
@@ -29,23 +29,24 @@ pub(crate) struct UnpublishedUpload {
 }
 
 impl UnpublishedUpload {
-    /// A record for the file at `path`. The `version` tells apart the contents that several mounts have there.
+    /// Creates a record for the file at `path`. The `version` distinguishes the contents that several mounts have
+    /// there.
     pub(crate) fn new(path: &[u8], entry: Entry, version: u64, now_ms: u64) -> Self {
-        let mut key = [format!("{FOLDER}{now_ms:016x}-{version:016x}/").as_bytes(), path].concat();
+        let mut key = [format!("{KEY_PREFIX}{now_ms:016x}-{version:016x}/").as_bytes(), path].concat();
         key.truncate(PATH_LIMIT);
         Self { key: key.into(), entry }
     }
 
-    /// The file's key among the live files. The end of a very long one is missing.
+    /// Returns the file's key among the live files. A very long key is truncated.
     pub(crate) fn path(&self) -> &[u8] {
-        self.key.get(HEAD_LEN..).unwrap_or_default()
+        self.key.get(KEY_HEADER_LEN..).unwrap_or_default()
     }
 
     fn uploaded_ms(&self) -> Option<u64> {
-        u64::from_str_radix(str::from_utf8(self.key.get(FOLDER.len()..FOLDER.len() + 16)?).ok()?, 16).ok()
+        u64::from_str_radix(str::from_utf8(self.key.get(KEY_PREFIX.len()..KEY_PREFIX.len() + 16)?).ok()?, 16).ok()
     }
 
-    /// The readable records of a state.
+    /// Returns the readable records of a state.
     pub(crate) async fn all(session: &Session, state: &State) -> Result<Vec<Self>, SessionError> {
         Ok(Self::in_tree(session, &session.reader(state), &state.snapshots).await?)
     }
@@ -56,13 +57,13 @@ impl UnpublishedUpload {
     }
 
     async fn in_tree(session: &Session, store: &impl NodeStore, root: &Root) -> Result<Vec<Self>, VaultError> {
-        let mut scan = Scan::new(&session.inner.keys, root, FOLDER.into());
+        let mut scan = Scan::new(&session.inner.keys, root, KEY_PREFIX.into());
         let mut records = Vec::new();
         loop {
             match scan.next(store).await {
                 Ok(Some((key, entry))) => records.push(Self { key, entry }),
                 Ok(None) => return Ok(records),
-                // A prune meets the same loss, and goes on only if that is accepted.
+                // Skip the unreadable subtree. A prune finds the same loss, and continues only if the user accepts it.
                 Err(error) => _ = scan.skip().ok_or(error)?,
             }
         }
@@ -119,7 +120,7 @@ async fn put_conflict_copy(writer: &mut Writer, record: &UnpublishedUpload, now_
         match writer.place_for(&copy).await {
             Ok(None) => return writer.put_entry(copy, record.entry.clone()).await,
             Ok(Some(_)) => {}
-            // A file may have taken the place of its folder.
+            // A file may have replaced its folder, so put the copy in the root.
             Err(SessionError::WrongKind { .. }) => original = path::name(original),
             Err(error) => return Err(error),
         }

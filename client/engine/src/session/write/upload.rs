@@ -1,7 +1,10 @@
 //! The upload pipeline: cuts, seals, packs, codes and places data concurrently.
 //!
-//! Data and spine go into separate stripes, because the spine has more parity. Small amounts of data share the spine's
-//! stripe.
+//! Each `Writer` has one `Upload`. To *seal* a chunk is to compress and encrypt it, to *pack* it is to append it to an
+//! open stripe, and to *place* a stripe is to store its shards on nodes.
+//!
+//! Data and metadata go into separate stripes, because metadata has more parity. Small amounts of data share the
+//! metadata's stripe.
 //!
 //! Chunks are sealed in parallel and packed in order. Every stage applies backpressure, so memory is bounded for any
 //! file size and network speed. Nothing here makes data visible.
@@ -41,67 +44,70 @@ use crate::vault::tree::NodeCache;
 use crate::vault::{NodeStore, StoredObject, VaultError};
 
 /// Most batches being sealed or waiting to be packed.
-const SEALING: usize = 3;
+const MAX_SEALING_BATCHES: usize = 3;
 
-/// Most bytes of shards that one stripe may have, so that the next ones can be under way with it.
+/// Maximum bytes of shards in one stripe, so that several stripes can be in flight within bounded memory.
 const CODED_LIMIT: usize = 26 << 20;
 
-/// Most stripes that are being coded and sent, and most together with those that helpers have. Further ones wait.
+/// Maximum stripes that this device codes and sends at once. Further ones wait.
 pub(super) const STRIPES: usize = 3;
+/// Maximum stripes in flight, including those that helper nodes are distributing.
 pub(super) const STRIPES_WITH_HELPERS: usize = 6;
 
 /// Most chunks of a file's previous version loaded for deduplication.
-const KNOWN_OF_OLD: usize = 1 << 13;
+const MAX_OLD_VERSION_CHUNKS: usize = 1 << 13;
 
 /// Up to this many bytes are flushed together with the commit instead of before it.
-const LITTLE: usize = 1 << 20;
+const SMALL_FLUSH_LIMIT: usize = 1 << 20;
 
-/// Up to this many data bytes share a new spine stripe. They take more space there, but a separate stripe costs each
+/// Up to this many data bytes share a new metadata stripe. They take more space there, but a separate stripe costs each
 /// home an extra record and sync. More would slow a search of the history, which fetches them with each commit.
-const ALONG: usize = 16 << 10;
+const SHARED_STRIPE_DATA_LIMIT: usize = 16 << 10;
 
 /// The status of the closed stripes.
 #[derive(Default)]
-struct Fates {
+struct StripeStatus {
     /// Ids of coded stripes, by sequence number.
     coded: BTreeMap<u64, StripeId>,
     /// Stripes closed but not yet placed.
     pending: usize,
     /// Data bytes in the pending stripes.
-    under_way: usize,
+    bytes_in_flight: usize,
     /// The first placement error, which ends the upload.
     failed: Option<SessionError>,
     totals: Totals,
 }
 
+/// The state that an upload shares with the tasks that place its stripes.
 #[derive(Default)]
-struct Board {
-    fates: Mutex<Fates>,
+struct StripeTracker {
+    status: Mutex<StripeStatus>,
     changed: Notify,
+    /// Bytes of shards that have been placed.
     sent: AtomicU64,
 }
 
-impl Board {
-    fn change(&self, change: impl FnOnce(&mut Fates)) {
-        change(&mut self.fates.lock());
+impl StripeTracker {
+    fn change(&self, change: impl FnOnce(&mut StripeStatus)) {
+        change(&mut self.status.lock());
         self.changed.notify_waiters();
     }
 
     /// Waits until `ready` returns a value or a stripe fails.
-    async fn wait<T>(&self, mut ready: impl FnMut(&mut Fates) -> Option<T>) -> Result<T, SessionError> {
+    async fn wait<T>(&self, mut ready: impl FnMut(&mut StripeStatus) -> Option<T>) -> Result<T, SessionError> {
         loop {
             let changed = self.changed.notified();
             tokio::pin!(changed);
             // Subscribe before checking, so that no change is missed.
             changed.as_mut().enable();
             {
-                let mut fates = self.fates.lock();
-                if let Some(error) = fates.failed.take() {
+                let mut status = self.status.lock();
+                if let Some(error) = status.failed.take() {
                     // The first caller gets the real error, and the upload stays failed.
-                    fates.failed = Some(SessionError::Internal("this upload has already failed".into()));
+                    status.failed = Some(SessionError::Internal("this upload has already failed".into()));
                     return Err(error);
                 }
-                if let Some(value) = ready(&mut fates) {
+                if let Some(value) = ready(&mut status) {
                     return Ok(value);
                 }
             }
@@ -125,49 +131,53 @@ pub(super) struct Totals {
 struct Lane {
     scheme: Scheme,
     /// A stripe is closed once it has this many bytes of data.
-    full: usize,
+    stripe_limit: usize,
     packer: Packer,
-    /// What the catalog is to hear of the open stripe.
+    /// What to record in the catalog about the open stripe.
     contents: Contents,
 }
 
 /// Selects a lane.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Kept {
+enum LaneKind {
     Data,
-    Spine,
+    Metadata,
 }
 
 /// One upload, with its open stripes and those in flight.
 pub(in crate::session) struct Upload {
     destination: Arc<Destination>,
-    writer: pack::Writer,
+    signer: pack::Writer,
     scheme: Scheme,
     data: Lane,
-    spine: Lane,
-    /// A newer live set has appeared since the start, so known chunks may be condemned.
-    swept: bool,
+    metadata: Lane,
+    /// A newer live set has appeared since the start, so known chunks may be unreferenced.
+    was_pruned: bool,
     /// A known chunk has been reused since that live set.
-    doubted: bool,
+    reused_after_prune: bool,
     sealer: Sealer,
     sealers: Arc<Sealers>,
-    board: Arc<Board>,
-    budget: Arc<Semaphore>,
-    turns: Arc<Semaphore>,
+    tracker: Arc<StripeTracker>,
+    /// One permit for each stripe in flight.
+    in_flight_permits: Arc<Semaphore>,
+    /// One permit for each stripe that this device is still coding or sending.
+    uplink_permits: Arc<Semaphore>,
     /// Dropping the upload aborts these tasks.
     tasks: JoinSet<()>,
+    /// The bytes sent that have been added to the caller's `Progress`.
     reported: u64,
     /// Quota left for file contents. Trees are exempt, because removing files writes tree nodes too.
     allowance: Allowance,
     /// The contents that are being stored may exceed the quota by a little.
     pub(super) has_grace: bool,
-    beside: Unplaced,
+    /// Bytes that the object store's bulk uploader has packed but not placed.
+    unplaced_bulk: Unplaced,
     recording: Recording,
-    /// Where it reads trees.
+    /// Where tree nodes are read from.
     pub(in crate::session) source: Source,
 }
 
-/// Bytes that are charged to an upload's quota, but sent by somebody else, and not placed yet.
+/// Bytes that are charged to an upload's quota, but sent separately and not placed yet.
 pub(super) type Unplaced = Arc<AtomicUsize>;
 
 /// A batch of chunks being sealed.
@@ -177,34 +187,35 @@ pub(in crate::session) type Sealing = JoinHandle<Result<Vec<Sealed>, SessionErro
 pub(in crate::session) type Moving = JoinHandle<Result<ReadyChunk, SessionError>>;
 
 impl Upload {
-    /// Its stripes name the `signed` scheme, and take the room of the other.
+    /// Creates an upload whose stripe headers name the `signed` scheme, while space is accounted by `scheme`.
     pub(super) fn new(
         destination: Destination,
-        writer: pack::Writer,
+        signer: pack::Writer,
         scheme: Scheme,
         signed: Scheme,
     ) -> Result<Self, SessionError> {
         let keys = destination.keys.clone();
         let schemes = [signed, pack::spine_scheme(signed)];
-        let [data, spine] = Packer::pair(schemes[0], schemes[1]);
-        let lane = |scheme, packer| Lane { scheme, full: full_at(scheme), packer, contents: Contents::default() };
+        let [data, metadata] = Packer::pair(schemes[0], schemes[1]);
+        let lane =
+            |scheme, packer| Lane { scheme, stripe_limit: full_at(scheme), packer, contents: Contents::default() };
         Ok(Self {
-            writer,
+            signer,
             scheme,
             data: lane(schemes[0], data),
-            spine: lane(schemes[1], spine),
-            swept: false,
-            doubted: false,
+            metadata: lane(schemes[1], metadata),
+            was_pruned: false,
+            reused_after_prune: false,
             sealer: Sealer::new(&keys).map_err(VaultError::from)?,
             sealers: Arc::new(Sealers::new(keys, destination.fetcher.clone())),
-            board: Arc::default(),
-            budget: Arc::new(Semaphore::new(STRIPES_WITH_HELPERS)),
-            turns: Arc::new(Semaphore::new(STRIPES)),
+            tracker: Arc::default(),
+            in_flight_permits: Arc::new(Semaphore::new(STRIPES_WITH_HELPERS)),
+            uplink_permits: Arc::new(Semaphore::new(STRIPES)),
             tasks: JoinSet::new(),
             reported: 0,
             allowance: Allowance::Unknown,
             has_grace: false,
-            beside: Arc::default(),
+            unplaced_bulk: Arc::default(),
             recording: if destination.keeps_names { Recording::On } else { Recording::Off },
             source: Source::Cluster,
             destination: Arc::new(destination),
@@ -216,12 +227,12 @@ impl Upload {
         let _ = self.sealers.index.set(index);
     }
 
-    /// Enters the further stripes and their objects into the catalog. A short command does without that.
+    /// Records all further stripes and their objects in the catalog. Short commands skip this.
     pub(in crate::session) fn write_to_catalog(&mut self) {
         self.recording = self.recording.max(Recording::On);
     }
 
-    /// Says whether the index has the chunks of all trees on which this upload builds.
+    /// Sets whether the index has the chunks of all trees on which this upload builds.
     pub(super) fn indexes_all(&mut self, all: bool) {
         self.recording = if all { Recording::Covering } else { self.recording.min(Recording::On) };
     }
@@ -236,7 +247,7 @@ impl Upload {
         let _ = self.sealers.level.set(level);
     }
 
-    /// For repacking, which frees the old copy of everything that it stores.
+    /// Disables the quota check. Repacking needs this, and frees the old copy of everything that it stores.
     pub(in crate::session) fn ignore_quota(&mut self) {
         self.allowance = Allowance::Any;
     }
@@ -250,11 +261,11 @@ impl Upload {
     }
 
     pub(super) fn signer(&self) -> pack::Writer {
-        self.writer.clone()
+        self.signer.clone()
     }
 
     pub(super) fn unplaced_beside(&self) -> Unplaced {
-        self.beside.clone()
+        self.unplaced_bulk.clone()
     }
 
     pub(super) fn preparer(&self) -> Preparer {
@@ -279,7 +290,8 @@ impl Upload {
         Ok((Entry { size, content, ..Entry::inline(Kind::File, Bytes::new()) }, Stored { size, ..stored }))
     }
 
-    /// Charges an `inline` file. For any other, remembers the chunks of its `old` version.
+    /// Charges an `inline` file to the quota. For any other file, loads the chunks of its `old` version for
+    /// deduplication.
     pub(super) async fn admit(
         &mut self,
         inline: Option<&Entry>,
@@ -294,7 +306,7 @@ impl Upload {
                 Progress::add(&progress.bytes_read, entry.size);
                 Progress::add(&progress.bytes_new, entry.size);
             }
-            (_, Some(old)) => self.recognise(old).await,
+            (_, Some(old)) => self.remember_chunks_of(old).await,
             (_, None) => {}
         }
         Ok(())
@@ -314,7 +326,7 @@ impl Upload {
         appended.map(|_| chunks.stored)
     }
 
-    /// The same, but it pauses soon after `until`, and returns the rest of the source.
+    /// Like `append`, but pauses soon after `until`, and then returns the rest of the source.
     pub(super) async fn append_until<R: Read + Send + 'static>(
         &mut self,
         source: Prepared<R>,
@@ -338,12 +350,13 @@ impl Upload {
             let part = part.map_err(SessionError::Source)?;
             sealing.push_back((self.begin_sealing(part.chunks), part.read));
             let pauses = part.last || until.is_some_and(|until| Instant::now() >= until);
-            while (pauses || sealing.len() >= SEALING)
+            while (pauses || sealing.len() >= MAX_SEALING_BATCHES)
                 && let Some((next, read)) = sealing.pop_front()
             {
                 let sealed = next.await.map_err(|error| SessionError::Internal(error.to_string()))??;
                 self.pack_all(sealed, file, progress).await?;
-                // Any sooner, these bytes would pass for uploaded, as they are not among the waiting ones yet.
+                // Count the bytes as read only once they are packed. Before that, the progress would show them as
+                // uploaded.
                 Progress::add(&progress.bytes_read, read as u64);
             }
             if pauses {
@@ -353,13 +366,13 @@ impl Upload {
     }
 
     /// Remembers the chunks of an older version.
-    async fn recognise(&mut self, old: &Entry) {
+    async fn remember_chunks_of(&mut self, old: &Entry) {
         if matches!(old.content, Content::Inline(_)) {
             return;
         }
         let keys = self.destination.keys.clone();
         let mut pieces = Pieces::whole(old);
-        for _ in 0..KNOWN_OF_OLD {
+        for _ in 0..MAX_OLD_VERSION_CHUNKS {
             // An unreadable old version must not block the new one.
             match pieces.next(&*self, &keys).await {
                 Ok(Some(Piece::Chunk { chunk, .. })) => self.sealers.remember(&chunk),
@@ -408,20 +421,25 @@ impl Upload {
         })
     }
 
-    /// A copy of a chunk that this upload has stored, or that lies in one of these stripes.
+    /// Finds another copy of a chunk, which this upload has stored or which is in one of these `stripes`.
     pub(in crate::session) fn copy_of(
         &mut self,
         chunk: &ChunkRef,
         stripes: &HashSet<StripeId>,
     ) -> Option<PendingPointer> {
-        let indexed = || self.index().filter(|_| !stripes.is_empty())?.find(&chunk.id, &|it| stripes.contains(it));
-        let own = self.sealers.remembered(&chunk.id).filter(|it| matches!(it.pointer.stripe, StripeRef::Open(_)));
+        let indexed = || {
+            if stripes.is_empty() {
+                return None;
+            }
+            self.index()?.find(&chunk.id, &|stripe| stripes.contains(stripe))
+        };
+        let own = self.sealers.remembered(&chunk.id).filter(|own| matches!(own.pointer.stripe, StripeRef::Open(_)));
         let copy = own.or_else(indexed).filter(|copy| copy.size == chunk.size)?;
-        self.doubted |= self.swept;
+        self.reused_after_prune |= self.was_pruned;
         Some(copy.pointer)
     }
 
-    /// Packs a chunk that has moved, whatever other copies the vault has.
+    /// Packs a chunk that is being moved to a new stripe, without deduplication.
     pub(in crate::session) async fn pack_moved(
         &mut self,
         chunk: &ReadyChunk,
@@ -432,9 +450,11 @@ impl Upload {
         Ok(self.pack(chunk).await?.pointer)
     }
 
-    /// The chunk with this id, if the vault has it.
+    /// Returns a reference to the chunk with this id, if the vault has it.
     pub(super) fn reuse(&mut self, id: &ChunkId) -> Option<ChunkRef> {
-        self.sealers.known(id).inspect(|_| self.doubted |= self.swept)
+        let chunk = self.sealers.known(id)?;
+        self.reused_after_prune |= self.was_pruned;
+        Some(chunk)
     }
 
     /// Packs the next chunks of a file.
@@ -463,7 +483,7 @@ impl Upload {
         let placed = |sequence| self.placed_stripe(sequence);
         let new = match self.sealers.verify(&self.destination, chunk, &placed).await? {
             Sealed::Known { chunk, .. } => {
-                self.doubted |= self.swept;
+                self.reused_after_prune |= self.was_pruned;
                 return Ok(chunk);
             }
             Sealed::New(new) => new,
@@ -472,7 +492,7 @@ impl Upload {
         if let Some(known) = self.sealers.just_known(&new.id)
             && self.sealers.confirm_readable(&self.destination.cluster, &known, &placed).await
         {
-            self.doubted |= self.swept;
+            self.reused_after_prune |= self.was_pruned;
             return Ok(known);
         }
         self.make_room(new.stored_len() as u64).await?;
@@ -484,8 +504,8 @@ impl Upload {
 
     /// The id of one of this upload's stripes, if that is certain to be on the nodes.
     fn placed_stripe(&self, sequence: u64) -> Option<StripeId> {
-        let is_idle = self.board.fates.lock().pending == 0;
-        if is_idle { self.spine.packer.resolve(sequence) } else { None }
+        let is_idle = self.tracker.status.lock().pending == 0;
+        if is_idle { self.metadata.packer.resolve(sequence) } else { None }
     }
 
     /// Charges `bytes` to the quota, or fails if they do not fit.
@@ -494,10 +514,10 @@ impl Upload {
             return Ok(());
         }
         // Space may have been freed since we last asked. Wait for stripes in flight, which nodes do not count yet.
-        self.board.wait(|fates| (fates.pending == 0).then_some(())).await?;
+        self.tracker.wait(|status| (status.pending == 0).then_some(())).await?;
         let Destination { cluster, keys, .. } = &*self.destination;
         let scheme = self.scheme;
-        let open = self.data.packer.open_len() + self.beside.load(Ordering::Relaxed);
+        let open = self.data.packer.open_len() + self.unplaced_bulk.load(Ordering::Relaxed);
         self.allowance = Allowance::ask(cluster, keys.vault(), scheme, open).await;
         if !self.allowance.take(bytes)
             && let Allowance::Left(_, quota) = self.allowance
@@ -508,17 +528,18 @@ impl Upload {
         Ok(())
     }
 
+    /// Appends a new chunk to the open data stripe, closing that stripe first if it is full.
     async fn pack(&mut self, chunk: &ReadyChunk) -> Result<ChunkRef, SessionError> {
         let open = self.data.packer.open_len();
-        if open > 0 && open + chunk.stored_len() > self.data.full {
-            self.close_stripe(Kept::Data).await?;
+        if open > 0 && open + chunk.stored_len() > self.data.stripe_limit {
+            self.close_stripe(LaneKind::Data).await?;
         }
         let pointer = match self.data.packer.append(chunk) {
             Some(pointer) => pointer,
             None => {
-                self.close_stripe(Kept::Data).await?;
-                let full = || SessionError::Internal("a chunk is longer than a block".into());
-                self.data.packer.append(chunk).ok_or_else(full)?
+                self.close_stripe(LaneKind::Data).await?;
+                let stripe_limit = || SessionError::Internal("a chunk is longer than a block".into());
+                self.data.packer.append(chunk).ok_or_else(stripe_limit)?
             }
         };
         let chunk = ChunkRef { id: chunk.id, size: chunk.plain_len.into(), pointer };
@@ -531,55 +552,65 @@ impl Upload {
 
     /// Adds the bytes stored since the last call to `progress`.
     pub(in crate::session) fn report(&mut self, progress: &Progress) {
-        let sent = self.board.sent.load(Ordering::Relaxed);
+        let sent = self.tracker.sent.load(Ordering::Relaxed);
         Progress::add(&progress.bytes_sent, sent - self.reported);
         self.reported = sent;
-        let waiting = self.board.fates.lock().under_way + self.data.packer.open_len();
+        let waiting = self.tracker.status.lock().bytes_in_flight + self.data.packer.open_len();
         let scheme = self.scheme;
         progress.bytes_waiting.store((waiting / scheme.k() * scheme.n()) as u64, Ordering::Relaxed);
     }
 
-    fn lane(&mut self, kept: Kept) -> &mut Lane {
+    fn lane(&mut self, kept: LaneKind) -> &mut Lane {
         match kept {
-            Kept::Data => &mut self.data,
-            Kept::Spine => &mut self.spine,
+            LaneKind::Data => &mut self.data,
+            LaneKind::Metadata => &mut self.metadata,
         }
     }
 
     /// Closes a lane's open stripe and starts placing it, once the budget allows.
-    async fn close_stripe(&mut self, kept: Kept) -> Result<(), SessionError> {
+    async fn close_stripe(&mut self, kept: LaneKind) -> Result<(), SessionError> {
         self.close(kept, true).await
     }
 
-    /// The same, for a stripe that may be the last for now.
-    async fn close(&mut self, kept: Kept, is_followed: bool) -> Result<(), SessionError> {
+    /// Like `close_stripe`. `is_followed` says whether more stripes will follow at once, which affects the use of
+    /// helpers.
+    async fn close(&mut self, kept: LaneKind, is_followed: bool) -> Result<(), SessionError> {
         let len = self.lane(kept).packer.open_len();
         // Stop here if a stripe has failed, rather than wait for budget.
-        self.board.wait(|_| Some(())).await?;
+        self.tracker.wait(|_| Some(())).await?;
         let ended = |_| SessionError::Internal("the upload has ended".into());
-        let turn = Mutex::new(Some(self.turns.clone().acquire_owned().await.map_err(ended)?));
-        let room = self.budget.clone().acquire_owned().await.map_err(ended)?;
+        let uplink_permit = Mutex::new(Some(self.uplink_permits.clone().acquire_owned().await.map_err(ended)?));
+        let in_flight_permit = self.in_flight_permits.clone().acquire_owned().await.map_err(ended)?;
         let lane = self.lane(kept);
         let Some(open) = lane.packer.close() else { return Ok(()) };
         let contents = std::mem::take(&mut lane.contents);
-        self.board.change(|fates| (fates.pending, fates.under_way) = (fates.pending + 1, fates.under_way + len));
+
+        self.tracker.change(|status| {
+            status.pending += 1;
+            status.bytes_in_flight += len;
+        });
         // Reap finished tasks.
         while self.tasks.try_join_next().is_some() {}
         let destination = self.destination.clone();
-        let writer = self.writer.clone();
-        let board = self.board.clone();
+        let signer = self.signer.clone();
+        let tracker = self.tracker.clone();
         let index = self.index().cloned();
         let recording = self.recording;
         self.tasks.spawn(async move {
             let record = |stripe| recording.record(&destination, index, stripe, contents);
-            let left = |departure| drop(turn.lock().take_if(|_| departure == Departure::ToHelper));
+            let left = |departure| {
+                // Once a helper has the data, this device can start sending the next stripe.
+                if departure == Departure::ToHelper {
+                    *uplink_permit.lock() = None;
+                }
+            };
             let flow = Flow { is_followed, left: &left };
-            let result = place(&destination, writer, (open, len), flow, &board, record).await;
-            drop((turn, room));
-            board.change(|fates| {
-                fates.pending -= 1;
+            let result = place(&destination, signer, (open, len), flow, &tracker, record).await;
+            drop((uplink_permit, in_flight_permit));
+            tracker.change(|status| {
+                status.pending -= 1;
                 if let Err(error) = result {
-                    fates.failed.get_or_insert(error);
+                    status.failed.get_or_insert(error);
                 }
             });
         });
@@ -588,32 +619,32 @@ impl Upload {
 
     /// Closes the open stripes and waits until all stripes are stored.
     pub(in crate::session) async fn flush(&mut self, progress: &Progress) -> Result<(), SessionError> {
-        self.flush_over(0, progress).await
+        self.flush_except(0, progress).await
     }
 
     /// Like [`Upload::flush`], but leaves a small remainder to go with the commit, which saves a round trip.
     pub(super) async fn flush_most(&mut self, progress: &Progress) -> Result<(), SessionError> {
-        let open = self.data.packer.open_len() + self.spine.packer.open_len();
-        if self.board.fates.lock().under_way + open <= LITTLE {
+        let open = self.data.packer.open_len() + self.metadata.packer.open_len();
+        if self.tracker.status.lock().bytes_in_flight + open <= SMALL_FLUSH_LIMIT {
             Ok(())
         } else {
-            self.flush_over(LITTLE, progress).await
+            self.flush_except(SMALL_FLUSH_LIMIT, progress).await
         }
     }
 
-    /// Flushes everything except an open spine stripe of at most `little` bytes.
-    async fn flush_over(&mut self, little: usize, progress: &Progress) -> Result<(), SessionError> {
-        for (kept, least) in [(Kept::Data, 0), (Kept::Spine, little)] {
+    /// Flushes everything except an open metadata stripe of at most `max_unflushed` bytes.
+    async fn flush_except(&mut self, max_unflushed: usize, progress: &Progress) -> Result<(), SessionError> {
+        for (kept, least) in [(LaneKind::Data, 0), (LaneKind::Metadata, max_unflushed)] {
             if self.lane(kept).packer.open_len() > least {
                 self.close(kept, false).await?;
             }
         }
         let mut left = usize::MAX;
         loop {
-            left = self.board.wait(|fates| (fates.pending < left).then_some(fates.pending)).await?;
+            left = self.tracker.wait(|status| (status.pending < left).then_some(status.pending)).await?;
             self.report(progress);
             if left == 0 {
-                self.learn();
+                self.collect_stripe_ids();
                 return Ok(());
             }
         }
@@ -621,19 +652,19 @@ impl Upload {
 
     /// Stamps all further stripes with this live set.
     pub(in crate::session) fn name_live_set(&mut self, live_set: u64) {
-        self.swept |= self.writer.born != live_set;
-        self.writer.born = live_set;
+        self.was_pruned |= self.signer.born != live_set;
+        self.signer.born = live_set;
     }
 
-    /// Stops counting on the chunks that it has met. It must have no index.
+    /// Stops deduplicating against the chunks seen so far. The upload must have no index.
     pub(super) fn forget_chunks(&mut self) {
         self.sealers.known.lock().clear();
-        self.swept = false;
+        self.was_pruned = false;
     }
 
     /// Whether a chunk that a newer live set may not list has been reused since the last call.
     pub(super) fn take_doubt(&mut self) -> bool {
-        std::mem::take(&mut self.doubted)
+        std::mem::take(&mut self.reused_after_prune)
     }
 
     /// Puts an unencrypted stripe, which nodes can read.
@@ -641,12 +672,12 @@ impl Upload {
         if data.len() > DATA_LIMIT {
             return Err(SessionError::TooManyStripes);
         }
-        // Very long contents would take too much memory with the spine's parity.
-        let scheme = if data.len() <= self.spine.full { self.spine.scheme } else { self.data.scheme };
-        let writer = self.writer.clone();
+        // Very long contents would take too much memory with the metadata's parity.
+        let scheme = if data.len() <= self.metadata.stripe_limit { self.metadata.scheme } else { self.data.scheme };
+        let signer = self.signer.clone();
         let now = self.destination.clock.now_ms();
-        let live_set = writer.born;
-        let coded = self.destination.executor.run(move || pack::plain_stripe(scheme, &data, &writer, now)).await?;
+        let live_set = signer.born;
+        let coded = self.destination.executor.run(move || pack::plain_stripe(scheme, &data, &signer, now)).await?;
         let (header, shards) = coded.map_err(|error| SessionError::Internal(error.to_string()))?;
         self.destination
             .cluster
@@ -664,19 +695,19 @@ impl Upload {
 
     /// The totals since the last call.
     pub(super) fn take_totals(&mut self) -> Totals {
-        std::mem::take(&mut self.board.fates.lock().totals)
+        std::mem::take(&mut self.tracker.status.lock().totals)
     }
 
     /// Resolves a pointer into a stripe that has been placed.
     pub(in crate::session) fn resolve(&self, pointer: &PendingPointer) -> Result<Pointer, Unsealed> {
-        pointer.resolve(|sequence| self.spine.packer.resolve(sequence))
+        pointer.resolve(|sequence| self.metadata.packer.resolve(sequence))
     }
 
-    /// Tells the packers the ids of stripes that were coded meanwhile.
-    fn learn(&mut self) {
-        for (sequence, id) in std::mem::take(&mut self.board.fates.lock().coded) {
+    /// Passes the ids of newly coded stripes to the packers.
+    fn collect_stripe_ids(&mut self) {
+        for (sequence, id) in std::mem::take(&mut self.tracker.status.lock().coded) {
             self.data.packer.finished(sequence, id);
-            self.spine.packer.finished(sequence, id);
+            self.metadata.packer.finished(sequence, id);
         }
     }
 }
@@ -691,28 +722,28 @@ pub(super) fn full_at(scheme: Scheme) -> usize {
 /// Codes a stripe and puts it on the ring. It counts as sent once it is recorded too.
 async fn place<F: Future<Output = Result<(), SessionError>>>(
     destination: &Destination,
-    writer: pack::Writer,
+    signer: pack::Writer,
     (open, len): (OpenStripe, usize),
     flow: Flow<'_>,
-    board: &Board,
+    tracker: &StripeTracker,
     record: impl FnOnce(SealedStripe) -> F,
 ) -> Result<(), SessionError> {
     let now = destination.clock.now_ms();
-    let live_set = writer.born;
-    let coded = destination.executor.run(move || open.seal(&writer, now)).await?;
+    let live_set = signer.born;
+    let coded = destination.executor.run(move || open.seal(&signer, now)).await?;
     let coded = coded.map_err(|error| SessionError::Internal(error.to_string()))?;
-    board.change(|fates| {
-        fates.coded.insert(coded.sequence, coded.header.id());
+    tracker.change(|status| {
+        status.coded.insert(coded.sequence, coded.header.id());
     });
     let shard = coded.shards.first().map_or(0, Bytes::len) as u64;
     let Placed { nodes, losses_survived, degraded } =
         destination.put(&coded.header, &coded.shards, live_set, flow).await?;
     record(coded).await?;
     let bytes = shard * nodes.len() as u64;
-    board.sent.fetch_add(bytes, Ordering::Relaxed);
-    board.change(|fates| {
-        fates.under_way -= len;
-        let totals = &mut fates.totals;
+    tracker.sent.fetch_add(bytes, Ordering::Relaxed);
+    tracker.change(|status| {
+        status.bytes_in_flight -= len;
+        let totals = &mut status.totals;
         totals.stripes += 1;
         totals.bytes += bytes;
         totals.survived = Some(totals.survived.map_or(losses_survived, |least| least.min(losses_survived)));
@@ -727,20 +758,20 @@ impl NodeStore for Upload {
         if let Some(plain) = fetcher.kept(&pointer.hash) {
             return Ok(plain);
         }
-        let open = [&self.data, &self.spine].into_iter().find_map(|lane| lane.packer.read_open(pointer));
+        let open = [&self.data, &self.metadata].into_iter().find_map(|lane| lane.packer.read_open(pointer));
         if let Some(chunk) = open {
             return fetcher.open(pointer.hash, chunk.stored()?.into()).await;
         }
         if let StripeRef::Open(sequence) = pointer.stripe
-            && self.spine.packer.resolve(sequence).is_none()
+            && self.metadata.packer.resolve(sequence).is_none()
         {
-            self.board.wait(|fates| fates.coded.contains_key(&sequence).then_some(())).await?;
+            self.tracker.wait(|status| status.coded.contains_key(&sequence).then_some(())).await?;
         }
-        let coded = |sequence| self.board.fates.lock().coded.get(&sequence).copied();
-        let sealed = pointer.resolve(|sequence| self.spine.packer.resolve(sequence).or_else(|| coded(sequence)))?;
+        let coded = |sequence| self.tracker.status.lock().coded.get(&sequence).copied();
+        let sealed = pointer.resolve(|sequence| self.metadata.packer.resolve(sequence).or_else(|| coded(sequence)))?;
         if pointer.stripe != StripeRef::Sealed(sealed.stripe) {
             // The stripe may still be in flight.
-            self.board.wait(|fates| (fates.pending == 0).then_some(())).await?;
+            self.tracker.wait(|status| (status.pending == 0).then_some(())).await?;
         }
         fetcher.object_from(&self.source, &sealed).await
     }
@@ -751,31 +782,37 @@ impl NodeStore for Upload {
 
     async fn store(&mut self, object: &dyn StoredObject) -> Result<(ChunkId, PendingPointer), VaultError> {
         let id = object.id(self.sealer.keys());
-        let kept = if object.is_spine() { Kept::Spine } else { Kept::Data };
-        if kept == Kept::Spine && self.spine.packer.open_len() == 0 && self.data.packer.open_len() <= ALONG {
-            self.data.packer.swap_open(&mut self.spine.packer);
-            std::mem::swap(&mut self.data.contents, &mut self.spine.contents);
+        let kept = if object.is_spine() { LaneKind::Metadata } else { LaneKind::Data };
+        // Move a small amount of data into the new metadata stripe.
+        if kept == LaneKind::Metadata
+            && self.metadata.packer.open_len() == 0
+            && self.data.packer.open_len() <= SHARED_STRIPE_DATA_LIMIT
+        {
+            self.data.packer.swap_open(&mut self.metadata.packer);
+            std::mem::swap(&mut self.data.contents, &mut self.metadata.contents);
         }
-        if self.lane(kept).packer.open_len() >= self.lane(kept).full {
+        if self.lane(kept).packer.open_len() >= self.lane(kept).stripe_limit {
             self.close_stripe(kept).await?;
         }
         loop {
-            self.learn();
-            let lane = if kept == Kept::Spine { &mut self.spine } else { &mut self.data };
+            self.collect_stripe_ids();
+            let lane = if kept == LaneKind::Metadata { &mut self.metadata } else { &mut self.data };
             match lane.packer.place(&mut self.sealer, id, object)? {
                 Packed::At(pointer) => {
-                    lane.contents.objects.extend(Some(pointer).filter(|_| self.recording != Recording::Off));
+                    if self.recording != Recording::Off {
+                        lane.contents.objects.push(pointer);
+                    }
                     return Ok((id, pointer));
                 }
                 Packed::Full => self.close_stripe(kept).await?,
                 Packed::Waits(Unsealed(sequence)) => {
                     // A stripe gets its id when closed. This adds no round trip, since both are sent concurrently.
-                    for other in [Kept::Data, Kept::Spine] {
+                    for other in [LaneKind::Data, LaneKind::Metadata] {
                         if self.lane(other).packer.sequence() == sequence {
                             self.close(other, false).await?;
                         }
                     }
-                    self.board.wait(|fates| fates.coded.contains_key(&sequence).then_some(())).await?;
+                    self.tracker.wait(|status| status.coded.contains_key(&sequence).then_some(())).await?;
                 }
             }
         }

@@ -1,4 +1,4 @@
-//! Finds out how many bytes files would add to the vault, without sending any.
+//! Estimates how many bytes files would add to the vault, without uploading anything.
 
 use std::io::Read;
 
@@ -7,11 +7,11 @@ use super::writer::{Preparing, Writer};
 use crate::local::catalog::journal::Journal;
 use crate::session::SessionError;
 
-/// The new chunks of a file, once they are compressed.
+/// A running total of the compressed size of new chunks.
 pub(crate) struct Weight<'a> {
     pub(crate) bytes: u64,
-    /// It has the chunks that were counted. Once it has failed, all further ones count as duplicates. Without it,
-    /// none does.
+    /// Records the chunks already counted, so that each counts once. If the journal fails, all further chunks count as
+    /// duplicates. Without a journal, none does.
     journal: Option<&'a Journal>,
 }
 
@@ -29,34 +29,37 @@ impl<'a> Weight<'a> {
             journal.save_if_due();
             is_first
         });
-        self.bytes += if is_first { new.stored_len() as u64 } else { 0 };
+        if is_first {
+            self.bytes += new.stored_len() as u64;
+        }
     }
 }
 
-/// Adds a file to the `weight`, and stops beyond `most` bytes. Without an index any chunk may be in the vault, so a
-/// weight with a journal, which must not be too high, stays as it is.
+/// Adds a file to the `estimate`, and stops once that exceeds `limit` bytes.
+///
+/// An estimate with a journal is a lower bound. It stays unchanged if there is no chunk index, since any chunk might
+/// then be in the vault already.
 pub(crate) async fn weigh<R: Read + Send + 'static>(
     writer: &Writer,
     source: Preparing<R>,
-    weight: &mut Weight<'_>,
-    most: u64,
+    estimate: &mut Weight<'_>,
+    limit: u64,
 ) -> Result<(), SessionError> {
     match source.ready().await? {
-        _ if writer.upload.index().is_none() && weight.journal.is_some() => {}
-        Prepared::Inline(entry) => weight.bytes += entry.size,
-        Prepared::Single(chunk, _) => weight.add(&chunk),
+        _ if writer.upload.index().is_none() && estimate.journal.is_some() => {}
+        Prepared::Inline(entry) => estimate.bytes += entry.size,
+        Prepared::Single(chunk, _) => estimate.add(&chunk),
         Prepared::Longer(mut intake) => {
             let mut has_ended = false;
-            while !has_ended && weight.bytes <= most {
+            while !has_ended && estimate.bytes <= limit {
                 let part;
                 (part, intake) = writer.session.inner.executor.run(move || (intake.next(), intake)).await?;
                 let part = part.map_err(SessionError::Source)?;
                 has_ended = part.last;
                 let sealed = writer.upload.begin_sealing(part.chunks).await;
-                sealed
-                    .map_err(|error| SessionError::Internal(error.to_string()))??
-                    .iter()
-                    .for_each(|it| weight.add(it));
+                for chunk in &sealed.map_err(|error| SessionError::Internal(error.to_string()))?? {
+                    estimate.add(chunk);
+                }
             }
         }
     }

@@ -1,6 +1,10 @@
-//! A writer changes a vault. It uploads files as they come, and its commit makes them visible atomically.
+//! The `Writer`, through which all changes to a vault are made. It uploads files as they come, and its commit makes
+//! them visible atomically.
 //!
 //! A writer dropped before that leaves the vault unchanged, apart from unreferenced stripes.
+//!
+//! This file opens a writer and edits the live files; `commit.rs` commits. Each writer locks a *seat* in the device's
+//! folder, which holds its version vector counter, so several writers can run on one device.
 
 use std::collections::BTreeMap;
 use std::io::Read;
@@ -35,17 +39,17 @@ use crate::vault::{pack, path};
 pub(super) const HELD_BACK: usize = 10_000;
 
 /// How long a writer waits for any seat, and for the first seat. Each seat adds an entry to the version vector.
-const SEAT_WAIT: Duration = Duration::from_secs(5);
-const FIRST_SEAT_WAIT: Duration = Duration::from_secs(1);
+const SEAT_TIMEOUT: Duration = Duration::from_secs(5);
+const FIRST_SEAT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long a writer that cannot store with its scheme looks for a newer choice in the vault.
-const SCHEME_WAIT: Duration = Duration::from_secs(2);
+const SCHEME_LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Interval between the checkpoints of a long upload. The first comes after half of it.
 pub const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Polling interval for a seat or a quorum.
-const PAUSE: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A file that is being read: see [`Writer::prepare`].
 pub struct Preparing<R>(Started<Result<Prepared<R>, SessionError>>);
@@ -73,7 +77,7 @@ pub struct Writer {
     /// The state that changes are made to.
     pub(in crate::session) base: State,
     pub(super) footing: Footing,
-    /// The base with the applied changes, and its parents.
+    /// The working state: the merged heads, with the changes applied so far.
     pub(in crate::session) joined: Joined,
     /// There are applied but uncommitted changes.
     pub(in crate::session) dirty: bool,
@@ -81,11 +85,11 @@ pub struct Writer {
     pub(super) unacknowledged: bool,
     /// Data has moved to other stripes since the last commit, which ids do not show.
     pub(in crate::session) moved: bool,
-    /// A draft or a long job holds older chunks, so any commit may reference old stripes.
+    /// A draft or a long job references older chunks, so any commit may reference old stripes.
     pub(in crate::session) draws: bool,
-    /// The next commit may refer to data that is lost for good, so that a later plan can name that loss.
+    /// The next commit may reference data that is lost for good, so that a later prune can report that loss.
     pub(in crate::session) takes_remains: bool,
-    /// Changes not in the tree yet.
+    /// Buffered changes that are not in the tree yet. `None` is a removal.
     pub(in crate::session) changes: BTreeMap<Bytes, Option<Entry>>,
     /// A guest's changes to its snapshots since its last commit.
     pub(super) uncommitted: BTreeMap<Bytes, Option<Entry>>,
@@ -101,46 +105,53 @@ pub struct Writer {
     pub(super) noting: Option<Option<Scheme>>,
     /// The last commit's counter, if it is acknowledged but not yet saved as clean.
     pub(super) acknowledged: Option<Counter>,
-    /// The newest seen state, if unsaved. `remembered` is the time of the last save.
+    /// The version vector and time of the newest seen state, if it is not saved yet.
     pub(super) seen: Option<(VersionVector, u64)>,
+    /// When the newest seen state was last saved.
     pub(super) remembered: Option<Instant>,
     /// When a quorum last answered, if no other device was writing then.
     pub(in crate::session) heard: Option<Instant>,
-    /// Is told of each commit before it is sent.
+    /// Called before each commit is sent.
     pub(super) before_sending: Option<CommitHook>,
     /// When this writer started or last attempted a checkpoint.
-    checked: Instant,
-    has_checked: bool,
+    last_checkpoint_at: Instant,
+    has_checkpointed: bool,
     pub(in crate::session) upload: Upload,
 }
 
+/// Opens a writer on the vault's newest state.
 pub(in crate::session) async fn writer(session: &Session) -> Result<Writer, SessionError> {
     writer_within(session, QUORUM_WAIT).await
 }
 
-/// A writer whose commit gives up a lost state, and any newer one that only this device remembers. Warn the user
-/// first. Go on with [`Writer::hold_all`] and [`Writer::prune`]: the list of the last live set may be lost too.
+/// Opens a writer whose commit abandons a lost state, and any newer one that only this device remembers. Warn the user
+/// first. Continue with `hold_all` and `prune`, because the list of the last live set may be lost too.
 pub fn writer_without<'a>(session: &'a Session, lost: &'a LostState) -> BoxFuture<'a, Result<Writer, SessionError>> {
     Box::pin(async {
         session.may_remove()?;
-        begin_writer(session, QUORUM_WAIT, Some(lost)).await
+        open_writer(session, QUORUM_WAIT, Some(lost)).await
     })
 }
 
 /// Like [`Session::writer`], with a different quorum timeout.
 pub(in crate::session) fn writer_within(
     session: &Session,
-    patience: Duration,
+    quorum_timeout: Duration,
 ) -> BoxFuture<'_, Result<Writer, SessionError>> {
-    Box::pin(begin_writer(session, patience, None))
+    Box::pin(open_writer(session, quorum_timeout, None))
 }
 
-async fn begin_writer(session: &Session, patience: Duration, lost: Option<&LostState>) -> Result<Writer, SessionError> {
+/// Takes a seat, reads and merges the heads, and chooses the scheme.
+async fn open_writer(
+    session: &Session,
+    quorum_timeout: Duration,
+    lost: Option<&LostState>,
+) -> Result<Writer, SessionError> {
     if !session.rights().contains(Rights::WRITE) {
         return Err(SessionError::NoRight("store anything"));
     }
     let seat = seat(session).await?;
-    let mut heads = quorum(session, patience).await?;
+    let mut heads = quorum(session, quorum_timeout).await?;
     match (heads.rollback.take(), lost) {
         (Some(rollback), None) => return Err(SessionError::RolledBack { seen_ms: rollback.seen_ms }),
         (Some(_), Some(_)) => session.history().go_back_to(&heads)?,
@@ -150,23 +161,29 @@ async fn begin_writer(session: &Session, patience: Duration, lost: Option<&LostS
     // Only the owner's heads decide the live set. New stripes survive all live sets up to this one.
     let owners = heads.heads.iter().filter(|head| !head.is_guests());
     let live_set = owners.map(|head| head.live_set).max().unwrap_or(0);
-    lost.inspect(|lost| lost.leave_out(&mut heads));
+    if let Some(lost) = lost {
+        lost.leave_out(&mut heads);
+    }
+
+    // Choose the scheme, and fail early if the cluster cannot store it.
     session.takes_changes()?;
     if session.scheme_choice().chosen().is_none() && session.scheme().m() > 2 {
         // The scheme depends on how many nodes are up.
         session.cluster().look_for(session.scheme().degraded_minimum()).await;
     }
-    can_store_as_recorded(session, &heads).await?;
+    ensure_storable_as_recorded(session, &heads).await?;
     // A guest supersedes only its own head, so only its readers need the former ones.
     let former = if session.is_guest() { Vec::new() } else { session.history().former(&heads.heads).await };
     let mut base = session.history().state_of(&heads).await?;
     session.scheme_choice().follow(&base).await?;
     let scheme = session.scheme_choice().for_now();
-    can_store(session, scheme).await?;
+    ensure_storable(session, scheme).await?;
     let signer =
         pack::Writer { cert: session.inner.cert.clone(), key: session.inner.secrets.device.clone(), born: live_set };
     let signed = session.scheme_choice().signed_as(scheme);
     let mut upload = Upload::new(Destination::of(session), signer, scheme, signed)?;
+
+    // Merge the heads that the next commit will supersede.
     let mut own = session.history().own_lane(&heads.heads);
     own.splice(..0, former);
     let mut joined = Joined { is_base: true, salvages: heads.salvages, ..Joined::default() };
@@ -174,8 +191,8 @@ async fn begin_writer(session: &Session, patience: Duration, lost: Option<&LostS
     session.history().join(&mut upload, &mut joined, &own).await?;
     if session.is_guest() {
         session.history().follow_owners(&mut joined, &heads.heads).await;
-        // Earlier nights have outlived their live set already. Only a newer one makes it necessary to read them
-        // all.
+        // Earlier backups are already protected under their live set. They only need to be read again under a newer
+        // one.
         joined.mixed = base.live_set != Some(joined.live_set.1)
             || own.iter().any(|head| (head.live_set, head.live_set_hash) != joined.live_set);
         if joined.snapshots.as_ref().is_some_and(|root| root.count >= GUEST_LIMIT) {
@@ -195,16 +212,8 @@ async fn begin_writer(session: &Session, patience: Duration, lost: Option<&LostS
         lost.supersede(&mut joined);
         seat.forget_chunks()?;
     }
-    let coded = session.inner.profile().coded.unwrap_or(session.scheme());
-    let nodes = session.cluster().members().ring().len();
-    if strength(signed, nodes) < strength(coded, nodes) || session.scheme_choice().holds_nothing(&base).await? {
-        session.scheme_choice().set_coded(signed)?;
-    }
-    if signed.k() > session.folder().widest_coded().map_or(1, Scheme::k)
-        && let Err(error) = session.folder().set_widest_coded(signed)
-    {
-        tracing::warn!(%error, "the scheme cannot be noted: the next upload tries again");
-    }
+
+    record_coded_scheme(session, &base, signed).await?;
     Ok(Writer {
         session: session.clone(),
         seat,
@@ -228,25 +237,40 @@ async fn begin_writer(session: &Session, patience: Duration, lost: Option<&LostS
         remembered: None,
         heard: heads.stale.is_none().then(Instant::now),
         before_sending: None,
-        checked: Instant::now(),
-        has_checked: false,
+        last_checkpoint_at: Instant::now(),
+        has_checkpointed: false,
         upload,
     })
 }
 
+/// Updates this device's records of the weakest and the widest scheme with which the vault's data is coded.
+async fn record_coded_scheme(session: &Session, base: &State, signed: Scheme) -> Result<(), SessionError> {
+    let coded = session.inner.profile().coded.unwrap_or(session.scheme());
+    let nodes = session.cluster().members().ring().len();
+    if strength(signed, nodes) < strength(coded, nodes) || session.scheme_choice().holds_nothing(base).await? {
+        session.scheme_choice().set_coded(signed)?;
+    }
+    if signed.k() > session.folder().widest_coded().map_or(1, Scheme::k)
+        && let Err(error) = session.folder().set_widest_coded(signed)
+    {
+        tracing::warn!(%error, "the scheme cannot be noted: the next upload tries again");
+    }
+    Ok(())
+}
+
 /// Fails early if nothing can be stored with this device's scheme, unless the vault records another by now.
-async fn can_store_as_recorded(session: &Session, heads: &Heads) -> Result<(), SessionError> {
+async fn ensure_storable_as_recorded(session: &Session, heads: &Heads) -> Result<(), SessionError> {
     let scheme = session.scheme_choice().for_now();
-    let Err(refusal) = can_store(session, scheme).await else { return Ok(()) };
+    let Err(refusal) = ensure_storable(session, scheme).await else { return Ok(()) };
     let follow = async { session.scheme_choice().follow(&session.history().state_of(heads).await?).await };
-    match tokio::time::timeout(SCHEME_WAIT, follow).await {
+    match tokio::time::timeout(SCHEME_LOOKUP_TIMEOUT, follow).await {
         Ok(Ok(())) if session.scheme_choice().for_now() != scheme => Ok(()),
         _ => Err(refusal),
     }
 }
 
 /// Fails if the cluster is too small for the scheme, or too many nodes are known to be down.
-async fn can_store(session: &Session, scheme: Scheme) -> Result<(), SessionError> {
+async fn ensure_storable(session: &Session, scheme: Scheme) -> Result<(), SessionError> {
     let cluster = &session.inner.cluster;
     let needed = scheme.degraded_minimum();
     let ring = cluster.members().ring();
@@ -261,13 +285,14 @@ async fn can_store(session: &Session, scheme: Scheme) -> Result<(), SessionError
     }
 }
 
+/// Locks a seat, and waits if all are taken.
 async fn seat(session: &Session) -> Result<Seat, SessionError> {
     let began = Instant::now();
     loop {
         // A guest has one fixed number, and so only one seat.
-        let one = session.is_guest() || began.elapsed() < FIRST_SEAT_WAIT;
-        match session.inner.folder.seat(if one { 1 } else { SEATS }) {
-            Err(HomeError::Busy(_)) if began.elapsed() < SEAT_WAIT => tokio::time::sleep(PAUSE).await,
+        let first_only = session.is_guest() || began.elapsed() < FIRST_SEAT_TIMEOUT;
+        match session.inner.folder.seat(if first_only { 1 } else { SEATS }) {
+            Err(HomeError::Busy(_)) if began.elapsed() < SEAT_TIMEOUT => tokio::time::sleep(POLL_INTERVAL).await,
             result => return Ok(result?),
         }
     }
@@ -275,33 +300,40 @@ async fn seat(session: &Session) -> Result<Seat, SessionError> {
 
 /// Reads heads from a quorum. An unsettled quorum will do if it is not behind the state that this device has seen.
 /// Any heads that it misses are merged later.
-pub(in crate::session) async fn quorum(session: &Session, patience: Duration) -> Result<Heads, SessionError> {
-    let over = Instant::now() + patience;
+pub(in crate::session) async fn quorum(session: &Session, quorum_timeout: Duration) -> Result<Heads, SessionError> {
+    let deadline = Instant::now() + quorum_timeout;
     loop {
         let heads = session.history().read_heads().await?;
         match &heads.stale {
             None => return Ok(heads),
-            Some(stale @ Stale::TooFew { .. }) if stale.is_hopeless() || Instant::now() >= over => {
+            Some(stale @ Stale::TooFew { .. }) if stale.is_hopeless() || Instant::now() >= deadline => {
                 return Err(SessionError::NoQuorum(stale.clone()));
             }
             Some(Stale::Unsettled { .. } | Stale::NotWrittenBack) if heads.rollback.is_none() => return Ok(heads),
             // Not a rollback yet: unsettled replicas may still learn the newer state.
-            Some(stale @ (Stale::Unsettled { .. } | Stale::NotWrittenBack)) if Instant::now() >= over => {
+            Some(stale @ (Stale::Unsettled { .. } | Stale::NotWrittenBack)) if Instant::now() >= deadline => {
                 return Err(SessionError::NoQuorum(stale.clone()));
             }
-            Some(_) => tokio::time::sleep(PAUSE).await,
+            Some(_) => tokio::time::sleep(POLL_INTERVAL).await,
         }
     }
 }
 
 /// The entries at or below a path.
-struct Named {
+struct ResolvedPath {
     key: Bytes,
     entries: BTreeMap<Bytes, Entry>,
 }
 
+/// Whether a transfer removes its source.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Transfer {
+    Move,
+    Copy,
+}
+
 impl Writer {
-    /// The session that it writes for.
+    /// Returns the session that opened this writer.
     pub(crate) fn session(&self) -> &Session {
         &self.session
     }
@@ -312,7 +344,7 @@ impl Writer {
         &self.base
     }
 
-    /// The entry at exactly this key, including uncommitted changes.
+    /// Returns the entry at exactly this key, including uncommitted changes.
     pub async fn get(&self, key: &[u8]) -> Result<Option<Entry>, SessionError> {
         match self.changes.get(key) {
             Some(change) => Ok(change.clone()),
@@ -330,7 +362,7 @@ impl Writer {
         source: impl Read + Send + 'static,
         progress: &Progress,
     ) -> Result<Stored, SessionError> {
-        let old = self.place_for_file(&key).await?;
+        let old = self.check_file_key(&key).await?;
         let source = self.upload.preparer().prepare(source).await?;
         self.put_at(key, meta, old, source, progress).await
     }
@@ -365,7 +397,7 @@ impl Writer {
         source: Preparing<R>,
         progress: &Progress,
     ) -> Result<Stored, SessionError> {
-        let old = self.place_for_file(&key).await?;
+        let old = self.check_file_key(&key).await?;
         let source = source.ready().await?;
         self.put_at(key, meta, old, source, progress).await
     }
@@ -379,7 +411,8 @@ impl Writer {
         progress: &Progress,
     ) -> Result<Stored, SessionError> {
         let (mut entry, stored) = self.upload.file(source, old.as_ref(), progress).await?;
-        (entry.mode, entry.mtime_ns) = (meta.mode, meta.mtime_ns);
+        entry.mode = meta.mode;
+        entry.mtime_ns = meta.mtime_ns;
         self.change(key, Some(entry)).await?;
         Progress::add(&progress.files, 1);
         Ok(stored)
@@ -399,7 +432,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Has `hook` called before each commit is sent. If it fails, that commit is not sent.
+    /// Sets a `hook` that is called before each commit is sent. If it fails, that commit is not sent.
     pub(crate) fn before_sending(&mut self, hook: impl Fn(CommitStamp) -> std::io::Result<()> + Send + Sync + 'static) {
         self.before_sending = Some(Box::new(hook));
     }
@@ -410,7 +443,7 @@ impl Writer {
     }
 
     /// Like [`Writer::place_for`], but rejects a directory's key.
-    async fn place_for_file(&self, key: &Bytes) -> Result<Option<Entry>, SessionError> {
+    async fn check_file_key(&self, key: &Bytes) -> Result<Option<Entry>, SessionError> {
         path::check_key(key)?;
         if key.ends_with(b"/") {
             return Err(SessionError::WrongKind { path: lossy(key), is: "a directory's name, not a file's" });
@@ -418,7 +451,7 @@ impl Writer {
         self.place_for(key).await
     }
 
-    /// The existing entry at `key`. Fails if a new entry would make one name both a file and a directory.
+    /// Returns the existing entry at `key`. Fails if a new entry would make one name both a file and a directory.
     pub(in crate::session) async fn place_for(&self, key: &Bytes) -> Result<Option<Entry>, SessionError> {
         let old = self.get(key).await?;
         if old.is_some() {
@@ -454,7 +487,7 @@ impl Writer {
     }
 
     /// Runs [`Writer::checkpoint`] if `interval` has passed since the last attempt; otherwise returns `None`. The first
-    /// is due after half the interval, so that short runs get somewhere too.
+    /// is due after half the interval, so that short runs also save progress.
     ///
     /// Call it with [`CHECKPOINT_INTERVAL`] after each file of a long upload.
     pub async fn checkpoint_if_due(
@@ -466,23 +499,24 @@ impl Writer {
             return Ok(None);
         }
         let committed = self.checkpoint(progress).await;
-        (self.checked, self.has_checked) = (Instant::now(), true);
+        self.last_checkpoint_at = Instant::now();
+        self.has_checkpointed = true;
         committed.map(Some)
     }
 
     /// Whether it is time for [`Writer::checkpoint_if_due`].
     #[must_use]
     pub fn is_checkpoint_due(&self, interval: Duration) -> bool {
-        self.checked.elapsed() >= self.until_checkpoint(interval)
+        self.last_checkpoint_at.elapsed() >= self.until_checkpoint(interval)
     }
 
     fn until_checkpoint(&self, interval: Duration) -> Duration {
-        if self.has_checked { interval } else { interval / 2 }
+        if self.has_checkpointed { interval } else { interval / 2 }
     }
 
     /// When the next checkpoint of a long upload is due.
     pub(super) fn next_checkpoint(&self) -> Instant {
-        self.checked + self.until_checkpoint(CHECKPOINT_INTERVAL)
+        self.last_checkpoint_at + self.until_checkpoint(CHECKPOINT_INTERVAL)
     }
 
     async fn change(&mut self, key: Bytes, entry: Option<Entry>) -> Result<(), SessionError> {
@@ -505,7 +539,8 @@ impl Writer {
             // The same files may have new locations, if their old stripes were lost.
             let id = |root: &Root| root.as_ref().map(|root| root.id);
             self.moved |= id(&root) == id(&self.joined.files);
-            (self.dirty, self.joined.files) = (true, root);
+            self.dirty = true;
+            self.joined.files = root;
         }
         self.changes.clear();
         Ok(())
@@ -518,19 +553,19 @@ impl Writer {
     }
 
     /// The file at a path or, failing that, the directory and its contents. Includes uncommitted changes.
-    async fn named(&self, path: &[u8]) -> Result<Named, SessionError> {
+    async fn resolve_path(&self, path: &[u8]) -> Result<ResolvedPath, SessionError> {
         let dir = path::dir(path)?;
         if !path.ends_with(b"/") && !dir.is_empty() {
             let key = path::file(path)?;
             if let Some(entry) = self.get(&key).await? {
-                return Ok(Named { entries: BTreeMap::from([(key.clone(), entry)]), key });
+                return Ok(ResolvedPath { entries: BTreeMap::from([(key.clone(), entry)]), key });
             }
         }
         let entries = self.below(&dir).await?;
         if entries.is_empty() && !dir.is_empty() {
             return Err(SessionError::NotFound(lossy(path)));
         }
-        Ok(Named { key: dir, entries })
+        Ok(ResolvedPath { key: dir, entries })
     }
 
     async fn below(&self, dir: &Bytes) -> Result<BTreeMap<Bytes, Entry>, SessionError> {
@@ -550,13 +585,13 @@ impl Writer {
 
     /// Removes a file or directory and returns the number of entries. A non-empty directory needs `recursive`.
     pub async fn remove(&mut self, path: impl AsRef<[u8]>, recursive: bool) -> Result<u64, SessionError> {
-        let named = self.named(path.as_ref()).await?;
-        if !recursive && named.entries.keys().any(|key| *key != named.key) {
+        let resolved = self.resolve_path(path.as_ref()).await?;
+        if !recursive && resolved.entries.keys().any(|key| *key != resolved.key) {
             let is = "a directory that is not empty";
             return Err(SessionError::WrongKind { path: lossy(path.as_ref()), is });
         }
-        let count = named.entries.len() as u64;
-        for key in named.entries.into_keys() {
+        let count = resolved.entries.len() as u64;
+        for key in resolved.entries.into_keys() {
             self.change(key, None).await?;
         }
         Ok(count)
@@ -564,35 +599,35 @@ impl Writer {
 
     /// Renames a file or directory, replacing a file at `to`. Returns the number of entries moved.
     pub async fn rename(&mut self, from: impl AsRef<[u8]>, to: impl AsRef<[u8]>) -> Result<u64, SessionError> {
-        self.transfer(from.as_ref(), to.as_ref(), true).await
+        self.transfer(from.as_ref(), to.as_ref(), Transfer::Move).await
     }
 
     /// Copies a file or directory without transferring data. Returns the number of entries copied.
     pub async fn copy(&mut self, from: impl AsRef<[u8]>, to: impl AsRef<[u8]>) -> Result<u64, SessionError> {
-        self.transfer(from.as_ref(), to.as_ref(), false).await
+        self.transfer(from.as_ref(), to.as_ref(), Transfer::Copy).await
     }
 
-    async fn transfer(&mut self, from: &[u8], to: &[u8], away: bool) -> Result<u64, SessionError> {
+    async fn transfer(&mut self, from: &[u8], to: &[u8], mode: Transfer) -> Result<u64, SessionError> {
         let wrong = |path: &[u8], is| Err(SessionError::WrongKind { path: lossy(path), is });
-        let named = self.named(from).await?;
-        let is_dir = named.key.is_empty() || named.key.ends_with(b"/");
+        let resolved = self.resolve_path(from).await?;
+        let is_dir = resolved.key.is_empty() || resolved.key.ends_with(b"/");
         let target = if is_dir { path::dir(to)? } else { path::file(to)? };
-        if target == named.key {
+        if target == resolved.key {
             return Ok(0);
         }
-        if is_dir && target.starts_with(&named.key) {
+        if is_dir && target.starts_with(&resolved.key) {
             return wrong(to, "inside the directory itself");
         }
         if !self.below(&path::dir(to)?).await?.is_empty() {
             return wrong(to, "a directory that already exists");
         }
         self.place_for(&target).await?;
-        let count = named.entries.len() as u64;
-        for (key, entry) in named.entries {
-            let moved = Bytes::from([&target, &key[named.key.len()..]].concat());
+        let count = resolved.entries.len() as u64;
+        for (key, entry) in resolved.entries {
+            let moved = Bytes::from([&target, &key[resolved.key.len()..]].concat());
             path::check_key(&moved)?;
             self.change(moved, Some(entry)).await?;
-            if away {
+            if mode == Transfer::Move {
                 self.change(key, None).await?;
             }
         }

@@ -1,4 +1,5 @@
-//! Reads the snapshots that a guest's heads offer, and names the commits that cannot be read. Changes nothing.
+//! Reads the snapshots that a guest's heads offer for adoption, and reports the commits that cannot be read. It changes
+//! nothing.
 //!
 //! A guest's new head replaces its last one. If the guest cannot read that head's commit, its new commit carries a
 //! *link* to it, and readers follow the link. Layout: FORMAT.md, "Guests".
@@ -32,10 +33,10 @@ const ENTRIES_LIMIT: usize = 2 * GUEST_LIMIT as usize;
 const LINKS_LIMIT: usize = 1024;
 
 /// Commits that are fetched at once.
-const AT_ONCE: usize = 8;
+const PREFETCH_BATCH_LEN: usize = 8;
 
 /// Key prefix of links in a guest's tree of snapshots.
-const LINKS: &str = "earlier/";
+const LINK_PREFIX: &str = "earlier/";
 
 /// A reference to one of a guest's commits.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -53,13 +54,13 @@ impl Link {
     }
 
     fn of(key: &[u8], entry: &Entry) -> Option<Self> {
-        let digits = std::str::from_utf8(key.strip_prefix(LINKS.as_bytes())?.get(..16)?).ok()?;
+        let digits = std::str::from_utf8(key.strip_prefix(LINK_PREFIX.as_bytes())?.get(..16)?).ok()?;
         let Content::Inline(root) = &entry.content else { return None };
         Some(Self { counter: u64::from_str_radix(digits, 16).ok()?, root: root.clone() })
     }
 
     pub(super) fn key(&self) -> Bytes {
-        format!("{LINKS}{:016x}-{}", self.counter, Digest::of(&self.root)).into()
+        format!("{LINK_PREFIX}{:016x}-{}", self.counter, Digest::of(&self.root)).into()
     }
 
     pub(super) fn entry(&self) -> Entry {
@@ -67,7 +68,7 @@ impl Link {
     }
 }
 
-/// A guest's commit whose snapshots are missing from a state, or some of them.
+/// A guest's commit of which some or all snapshots are missing from a state.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(in crate::session) struct Unheard {
     pub(super) device: DeviceId,
@@ -84,7 +85,8 @@ impl Unheard {
         Self { device: newest.device.device(), newest: newest.vector.clone(), link, entries, cause }
     }
 
-    /// Whether the owner may give the commit up. The other causes pass with an upgrade, or with another loss.
+    /// Returns whether the owner may abandon the commit. The other causes are resolved by an upgrade, or by accepting
+    /// another loss.
     pub(in crate::session) fn is_loss(&self) -> bool {
         matches!(self.cause, Cause::Unreachable(..) | Cause::Damaged(_))
     }
@@ -93,9 +95,9 @@ impl Unheard {
 /// Why a guest's snapshots are missing.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(in crate::session) enum Cause {
-    /// Too few pieces of this object can be reached.
+    /// Too few shards of this object can be reached.
     Unreachable(PendingPointer, String),
-    /// The bytes are there, but make no sense.
+    /// The bytes can be read, but are invalid.
     Damaged(String),
     /// A newer program wrote them.
     Newer(DecodeError),
@@ -134,20 +136,20 @@ pub(super) struct Offered {
     pub(super) entry: Entry,
 }
 
-/// All that one guest's heads lead to.
+/// Everything that one guest's heads reference.
 #[derive(Default)]
 pub(super) struct Offer {
     /// The tree of snapshots of the only head, if all of it can be read.
     pub(super) tree: Root,
     pub(super) snapshots: BTreeMap<Bytes, Offered>,
-    /// The links that were met.
+    /// The links that were followed.
     pub(super) links: BTreeSet<Link>,
     pub(super) unheard: Vec<Unheard>,
 }
 
 /// The readable part of one commit.
 #[derive(Default)]
-struct List {
+struct CommitContents {
     tree: Root,
     nodes: HashSet<ChunkId>,
     snapshots: Vec<(Bytes, Offered)>,
@@ -157,13 +159,21 @@ struct List {
 }
 
 impl Offer {
-    /// Reads a guest's heads, given oldest first. Ignores links to commits with counters up to `heard`.
+    /// Reads a guest's heads, given oldest first. Ignores links to commits with counters up to `included_counter`.
     ///
-    /// A thief's commits come after the guest's. So the first entry for a key stays, and the limits are spent in order.
-    pub(super) async fn read<S: NodeStore>(store: &S, keys: &VaultKeys, heads: &[&SignedHead], heard: u64) -> Self {
+    /// If the guest's key was stolen, the thief's commits come after the genuine ones. So the first entry for a key
+    /// wins, and the limits are used up in order.
+    pub(super) async fn read<S: NodeStore>(
+        store: &S,
+        keys: &VaultKeys,
+        heads: &[&SignedHead],
+        included_counter: u64,
+    ) -> Self {
         let Some(newest) = heads.last() else { return Self::default() };
-        for some in heads.chunks(AT_ONCE).filter(|_| heads.len() > 1) {
-            join_all(some.iter().map(|head| prefetch(store, keys, head))).await;
+        if heads.len() > 1 {
+            for batch in heads.chunks(PREFETCH_BATCH_LEN) {
+                join_all(batch.iter().map(|head| prefetch(store, keys, head))).await;
+            }
         }
         let mut offer = Self::default();
         let mut known = HashSet::new();
@@ -174,26 +184,26 @@ impl Offer {
                 if !done.insert(link.clone()) {
                     continue;
                 }
-                let mut list = List::read(store, keys, newest.device.device(), &link, &known).await;
-                for earlier in std::mem::take(&mut list.links) {
-                    if earlier.counter <= heard || earlier.counter >= link.counter {
+                let mut contents = CommitContents::read(store, keys, newest.device.device(), &link, &known).await;
+                for earlier in std::mem::take(&mut contents.links) {
+                    if earlier.counter <= included_counter || earlier.counter >= link.counter {
                         continue;
                     }
                     if offer.links.len() >= LINKS_LIMIT && !offer.links.contains(&earlier) {
-                        list.lacks(1, too_many());
+                        contents.record_missing(1, too_many());
                     } else if offer.links.insert(earlier.clone()) {
                         wanted.push(earlier);
                     }
                 }
-                offer.take(&mut list);
-                if let Some((entries, cause)) = list.missing {
+                offer.take(&mut contents);
+                if let Some((entries, cause)) = contents.missing {
                     offer.unheard.push(Unheard::new(newest, link, entries, cause));
                     continue;
                 }
                 // Later commits share most of these nodes.
-                known.extend(list.nodes);
+                known.extend(contents.nodes);
                 if heads.len() == 1 && link == Link::to(head) {
-                    offer.tree = list.tree;
+                    offer.tree = contents.tree;
                 }
             }
         }
@@ -201,18 +211,18 @@ impl Offer {
         offer
     }
 
-    /// Takes the snapshots with new keys from a list.
-    fn take(&mut self, list: &mut List) {
-        for (key, offered) in std::mem::take(&mut list.snapshots) {
+    /// Moves the snapshots with new keys from a commit into the offer.
+    fn take(&mut self, contents: &mut CommitContents) {
+        for (key, offered) in std::mem::take(&mut contents.snapshots) {
             if self.snapshots.len() < ENTRIES_LIMIT {
                 self.snapshots.entry(key).or_insert(offered);
             } else if !self.snapshots.contains_key(&key) {
-                list.lacks(1, too_many());
+                contents.record_missing(1, too_many());
             }
         }
     }
 
-    /// Drops the incomplete snapshots that a later one of the same host and paths goes on with.
+    /// Drops the incomplete snapshots that a later one of the same host and paths continues.
     fn drop_replaced(&mut self) {
         let rank = |of: &Snapshot| (of.time_ms.max(of.after_ms), of.complete, of.took_ms);
         let source = |of: &Snapshot| (of.host.clone(), of.paths.clone());
@@ -225,10 +235,10 @@ impl Offer {
         self.snapshots.retain(|_, Offered { snapshot, .. }| snapshot.complete || is_latest(snapshot));
     }
 
-    /// Whether `old` is incomplete, and one of these snapshots goes on with its backup.
+    /// Returns whether `old` is incomplete, and one of these snapshots continues its backup.
     pub(super) fn replaces(&self, old: &Snapshot) -> bool {
-        let goes_on = |Offered { snapshot, .. }: &Offered| snapshot.host == old.host && snapshot.paths == old.paths;
-        !old.complete && self.snapshots.values().any(goes_on)
+        let continues = |Offered { snapshot, .. }: &Offered| snapshot.host == old.host && snapshot.paths == old.paths;
+        !old.complete && self.snapshots.values().any(continues)
     }
 }
 
@@ -242,7 +252,7 @@ fn too_many() -> Cause {
     Cause::Damaged("the device has listed more than a device may".into())
 }
 
-impl List {
+impl CommitContents {
     /// Reads a commit's entries, apart from those below the `known` nodes.
     async fn read<S: NodeStore>(
         store: &S,
@@ -251,53 +261,55 @@ impl List {
         link: &Link,
         known: &HashSet<ChunkId>,
     ) -> Self {
-        let mut list = Self::default();
+        let mut contents = Self::default();
         let root = match RootPointer::open(keys, &link.root) {
             Ok(root) => root,
             Err(VaultError::Decode { source, .. }) if is_newer(&source) => {
-                list.lacks(1, Cause::Newer(source));
-                return list;
+                contents.record_missing(1, Cause::Newer(source));
+                return contents;
             }
             // No program writes such a root, and it leads to nothing that could be lost.
             Err(error) => {
                 tracing::warn!(device = %device.short(), %error, "skipping a device's malformed head");
-                return list;
+                return contents;
             }
         };
         match Commit::load(store, keys, &root).await {
-            Ok(commit) => list.tree = commit.snapshots,
-            Err(error) => list.lacks(1, Cause::of(error, root.pointer.into())),
+            Ok(commit) => contents.tree = commit.snapshots,
+            Err(error) => contents.record_missing(1, Cause::of(error, root.pointer.into())),
         }
-        let mut walk = Walk::new(keys, &list.tree);
+        let mut walk = Walk::new(keys, &contents.tree);
         let folder = guest_folder(&device);
         let mut entries = 0;
         while entries < ENTRIES_LIMIT {
             entries += 1;
             match walk.next_new(store, |node| known.contains(&node.id)).await {
-                Ok(None) => return list,
-                Ok(Some(Part::Subtree(_, node))) => _ = list.nodes.insert(node.id),
-                Ok(Some(Part::Entry(key, entry))) if key.starts_with(&folder) => list.take(key, entry),
-                Ok(Some(Part::Entry(key, entry))) => list.links.extend(Link::of(&key, &entry)),
+                Ok(None) => return contents,
+                Ok(Some(Part::Subtree(_, node))) => _ = contents.nodes.insert(node.id),
+                Ok(Some(Part::Entry(key, entry))) if key.starts_with(&folder) => contents.take(key, entry),
+                Ok(Some(Part::Entry(key, entry))) => contents.links.extend(Link::of(&key, &entry)),
                 Err(error) => {
                     let skipped = walk.skip().map(|part| (part.entries, part.pointer));
                     let (entries, object) = skipped.unwrap_or((1, root.pointer.into()));
-                    list.lacks(entries, Cause::of(error, object));
+                    contents.record_missing(entries, Cause::of(error, object));
                 }
             }
         }
-        list.lacks(1, too_many());
-        list
+        contents.record_missing(1, too_many());
+        contents
     }
 
     fn take(&mut self, key: Bytes, entry: Entry) {
-        match (entry.kind == Kind::Snapshot).then(|| Snapshot::of(&entry)) {
-            Some(Ok(snapshot)) => self.snapshots.push((key, Offered { snapshot, entry })),
-            Some(Err(error)) => self.lacks(1, Cause::Damaged(format!("a snapshot cannot be decoded ({error})"))),
-            None => {}
+        if entry.kind != Kind::Snapshot {
+            return;
+        }
+        match Snapshot::of(&entry) {
+            Ok(snapshot) => self.snapshots.push((key, Offered { snapshot, entry })),
+            Err(error) => self.record_missing(1, Cause::Damaged(format!("a snapshot cannot be decoded ({error})"))),
         }
     }
 
-    fn lacks(&mut self, entries: u64, cause: Cause) {
+    fn record_missing(&mut self, entries: u64, cause: Cause) {
         let (all, first) = self.missing.get_or_insert((0, cause.clone()));
         *all = all.saturating_add(entries);
         if matches!(cause, Cause::Newer(_)) {

@@ -16,21 +16,21 @@ use crate::vault::tree::{self, Change, Diff, Root, Scan};
 use crate::vault::{NodeStore, VaultError};
 
 /// Key prefix of tombstones in the snapshot tree.
-const FOLDER: &str = "gone/";
+const KEY_PREFIX: &str = "gone/";
 
 /// The first key after all tombstones.
 pub(in crate::session) const END: &str = "gone0";
 
 fn key_of(snapshot: &[u8]) -> Bytes {
-    [FOLDER.as_bytes(), snapshot].concat().into()
+    [KEY_PREFIX.as_bytes(), snapshot].concat().into()
 }
 
-/// Whether this key is a tombstone's.
+/// Returns whether this is the key of a tombstone.
 pub(in crate::session) fn is_one(key: &[u8]) -> bool {
-    key.starts_with(FOLDER.as_bytes())
+    key.starts_with(KEY_PREFIX.as_bytes())
 }
 
-/// Whether the snapshot with this key was removed.
+/// Returns whether the snapshot with this key has a tombstone.
 pub(super) async fn covers<S: NodeStore>(
     store: &S,
     keys: &VaultKeys,
@@ -40,8 +40,8 @@ pub(super) async fn covers<S: NodeStore>(
     Ok(tree::get(store, keys, root, &key_of(snapshot)).await?.is_some())
 }
 
-/// The changes of tombstones that go with an owner's `changes`. A guest's commit holds at most [`GUEST_LIMIT`]
-/// snapshots, so that many earlier tombstones of each guest stay.
+/// Returns the tombstone changes that an owner's `changes` require. A guest's commit holds at most `GUEST_LIMIT`
+/// snapshots, so only that many earlier tombstones of each guest are kept.
 pub(in crate::session) async fn following<S: NodeStore>(
     store: &S,
     keys: &VaultKeys,
@@ -56,7 +56,11 @@ pub(in crate::session) async fn following<S: NodeStore>(
             guests.insert(guest);
         }
     }
-    for guest in guests.iter().filter(|_| root.as_ref().is_some_and(|root| root.count > GUEST_LIMIT)) {
+
+    if root.as_ref().is_none_or(|root| root.count <= GUEST_LIMIT) {
+        return Ok(following);
+    }
+    for guest in &guests {
         let mut scan = Scan::new(keys, root, key_of(&guest_folder(guest)));
         let mut newest = VecDeque::new();
         while let Some((key, _)) = scan.next(store).await? {
@@ -81,7 +85,7 @@ pub(super) async fn enforce<S: NodeStore + Send>(
     let mut diff = Diff::new(keys, ours, theirs);
     let mut gone = Vec::new();
     while let Some(difference) = diff.next(&*store).await? {
-        if let Some(key) = difference.key.strip_prefix(FOLDER.as_bytes())
+        if let Some(key) = difference.key.strip_prefix(KEY_PREFIX.as_bytes())
             && key.starts_with(GUESTS.as_bytes())
             && covers(&*store, keys, merged, key).await?
         {

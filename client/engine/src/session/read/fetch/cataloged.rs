@@ -1,8 +1,8 @@
 //! Reads tree nodes and chunk lists through the catalog, and fills it in batches.
 //!
-//! The catalog can hide that the cluster has lost an object. That does no harm to a search. Any other job that reads
-//! through it asks the nodes itself, and tells it which stripes to *doubt*. Their objects come from the cluster again,
-//! or fail as they would have.
+//! The catalog is a local cache, so it can hide that the cluster has lost an object. That is harmless for a search. Any
+//! other job asks the nodes itself, and marks missing stripes as *suspect*. Their objects are then read from the
+//! cluster again, and fail as they would without the catalog.
 
 use std::fmt;
 use std::sync::Arc;
@@ -21,9 +21,11 @@ use crate::session::{Portion, SessionError};
 use crate::vault::VaultError;
 use crate::vault::pointer::Pointer;
 
-/// Most bytes in one read of several objects, and most such reads of one batch in flight.
-const RUN: u64 = 1 << 20;
-const RUNS: usize = 32;
+/// Maximum bytes in one read of several objects.
+const MAX_RUN_LEN: u64 = 1 << 20;
+
+/// Maximum concurrent reads of one batch.
+const MAX_CONCURRENT_RUNS: usize = 32;
 
 /// Where a reader gets tree nodes and chunk lists.
 #[derive(Clone, Default)]
@@ -31,11 +33,11 @@ pub(in crate::session) enum Source {
     /// From the cluster. A session with a cache on disk tries the catalog first.
     #[default]
     Cluster,
-    /// From the catalog, which keeps what it lacked.
+    /// From the catalog. Objects that it lacks are fetched and added.
     Catalog,
-    /// The same, but each object in this portion comes from the cluster once more. The journal notes that.
+    /// Like `Catalog`, but each object in the sample is fetched from the cluster once, which the journal records.
     Again(Arc<(Portion, Arc<Journal>)>),
-    /// From the catalog even if their stripe is doubted, for a job that stores lost objects again.
+    /// From the catalog even if their stripe is suspect, for a job that stores lost objects again.
     Salvage,
     /// From the catalog alone. What it lacks counts as lost.
     CatalogOnly,
@@ -54,13 +56,14 @@ impl fmt::Debug for Source {
 }
 
 impl Source {
-    /// The journal and the name under which it has to note that this object was fetched.
-    fn note_of(&self, at: &Pointer) -> Option<(&Journal, i64)> {
+    /// Returns the journal and the key under which a fetch of this object must be recorded, if any.
+    fn journal_key(&self, at: &Pointer) -> Option<(&Journal, i64)> {
         let Self::Again(again) = self else { return None };
         let (portion, journal) = &**again;
-        portion
-            .has(&at.stripe)
-            .then(|| (&**journal, journal.name(&[b"object", &at.stripe.0, &at.offset.to_le_bytes()])))
+        if !portion.has(&at.stripe) {
+            return None;
+        }
+        Some((&**journal, journal.name(&[b"object", &at.stripe.0, &at.offset.to_le_bytes()])))
     }
 }
 
@@ -69,22 +72,24 @@ impl Fetcher {
         &self.catalog
     }
 
-    /// From now on, the catalog does not answer for these stripes. Returns whether that is news for any.
+    /// Bypasses the catalog for these stripes from now on. Returns whether any of them was not suspect before.
     pub(in crate::session) fn doubt(&self, stripes: impl IntoIterator<Item = StripeId>) -> bool {
-        let mut doubted = self.doubted.lock();
-        stripes.into_iter().fold(false, |is_news, stripe| doubted.insert(stripe) | is_news)
+        let mut suspects = self.doubted.lock();
+        let count_before = suspects.len();
+        suspects.extend(stripes);
+        suspects.len() > count_before
     }
 
     pub(in crate::session) fn doubts(&self, stripe: &StripeId) -> bool {
         self.doubted.lock().contains(stripe)
     }
 
-    fn may_answer(&self, at: &Pointer, source: &Source) -> bool {
+    fn may_use_catalog(&self, at: &Pointer, source: &Source) -> bool {
         let is_trusted = matches!(source, Source::Salvage | Source::CatalogOnly) || !self.doubts(&at.stripe);
-        is_trusted && source.note_of(at).is_none_or(|(journal, name)| journal.has(name))
+        is_trusted && source.journal_key(at).is_none_or(|(journal, name)| journal.has(name))
     }
 
-    /// The plaintext of an object. The caller verifies the object's id.
+    /// Returns the plaintext of an object from `source`. The caller verifies the object's id.
     pub(in crate::session) fn object_from<'a>(
         &'a self,
         source: &'a Source,
@@ -94,15 +99,15 @@ impl Fetcher {
             if matches!(source, Source::Cluster) {
                 return self.object(at).await;
             }
-            // A long walk of the catalog must not keep a deadline or a signal waiting.
+            // Yield to the runtime, so that a long traversal of the catalog does not delay timeouts and signals.
             tokio::task::consume_budget().await;
-            if self.may_answer(at, source) {
+            if self.may_use_catalog(at, source) {
                 if let Some(stored) = self.catalog.object(at).filter(|stored| stored.len() == at.len as usize)
                     && let Ok(plain) = self.open(at.hash, stored).await
                 {
                     return Ok(plain);
                 }
-                if let Some(plain) = self.kept(&at.hash).filter(|_| self.overflows(at)) {
+                if let Some(plain) = self.kept(&at.hash).filter(|_| self.has_overflowed(at)) {
                     return Ok(plain);
                 }
             }
@@ -110,24 +115,26 @@ impl Fetcher {
                 return Err(SessionError::from(ReadError::NotFound { stripe: at.stripe, asked: 0 }).into());
             }
             let (stored, plain) = self.read_object(at).await?;
-            self.enter(source, vec![(*at, stored, plain.clone())]).await;
+            self.save_objects(source, vec![(*at, stored, plain.clone())]).await;
             Ok(plain)
         })
     }
 
-    /// Whether objects of this one's stripe were fetched, and the catalog could not take them.
-    fn overflows(&self, at: &Pointer) -> bool {
+    /// Returns whether objects of this stripe were fetched but could not be saved in the catalog.
+    fn has_overflowed(&self, at: &Pointer) -> bool {
         self.overflowed.lock().get(&at.stripe).is_some()
     }
 
-    /// Keeps verified objects, each with its stored bytes and its plaintext.
-    async fn enter(&self, source: &Source, objects: Vec<(Pointer, Bytes, Bytes)>) {
+    /// Saves verified objects in the catalog, or in memory if that fails. Each has its stored bytes and its plaintext.
+    async fn save_objects(&self, source: &Source, objects: Vec<(Pointer, Bytes, Bytes)>) {
         let stored = Vec::from_iter(objects.iter().map(|(at, stored, _)| (*at, stored.clone())));
         let catalog = self.catalog.clone();
-        let is_kept = self.executor.run(move || catalog.keep_objects(&stored)).await == Ok(true);
+        let is_saved = self.executor.run(move || catalog.keep_objects(&stored)).await == Ok(true);
         for (at, _, plain) in objects {
-            source.note_of(&at).into_iter().for_each(|(journal, name)| journal.set(name, &[]));
-            if !is_kept {
+            if let Some((journal, name)) = source.journal_key(&at) {
+                journal.set(name, &[]);
+            }
+            if !is_saved {
                 self.overflowed.lock().insert(at.stripe, (), 1);
                 self.keep(at.hash, plain);
             }
@@ -137,7 +144,7 @@ impl Fetcher {
         }
     }
 
-    /// Fetches those of these objects that the catalog lacks. Neighbours share a read. It ignores failures.
+    /// Fetches the `wanted` objects that the catalog lacks. Adjacent objects share a read. Failures are ignored.
     pub(in crate::session) fn prefetch<'a>(
         &'a self,
         source: &'a Source,
@@ -147,11 +154,12 @@ impl Fetcher {
             if matches!(source, Source::CatalogOnly) {
                 return;
             }
-            let is_here =
-                |at: &Pointer| self.catalog.has_object(at) || (self.overflows(at) && self.kept(&at.hash).is_some());
-            wanted.retain(|at| !(self.doubts(&at.stripe) || (self.may_answer(at, source) && is_here(at))));
+            let is_cached = |at: &Pointer| {
+                self.catalog.has_object(at) || (self.has_overflowed(at) && self.kept(&at.hash).is_some())
+            };
+            wanted.retain(|at| !(self.doubts(&at.stripe) || (self.may_use_catalog(at, source) && is_cached(at))));
             let reads = runs(wanted).into_iter().map(|run| self.fetch_run(source, run));
-            stream::iter(Vec::from_iter(reads)).buffer_unordered(RUNS).count().await;
+            stream::iter(Vec::from_iter(reads)).buffer_unordered(MAX_CONCURRENT_RUNS).count().await;
         })
     }
 
@@ -169,7 +177,7 @@ impl Fetcher {
             let stored = bytes.get((at.range().start - start) as usize..(at.range().end - start) as usize)?;
             objects.extend(self.open(at.hash, stored.clone()).await.ok().map(|plain| (at, stored, plain)));
         }
-        self.enter(source, objects).await;
+        self.save_objects(source, objects).await;
         Some(())
     }
 }
@@ -180,14 +188,14 @@ fn runs(mut objects: Vec<Pointer>) -> Vec<Vec<Pointer>> {
     objects.dedup();
     let mut runs: Vec<Vec<Pointer>> = Vec::new();
     for at in objects {
-        let joins = |run: &&mut Vec<Pointer>| {
+        let extends = |run: &&mut Vec<Pointer>| {
             let first = run[0];
             let last = run[run.len() - 1];
             first.stripe == at.stripe
                 && at.range().start <= last.range().end + BLOCK_LEN as u64
-                && at.range().end - first.range().start <= RUN
+                && at.range().end - first.range().start <= MAX_RUN_LEN
         };
-        match runs.last_mut().filter(joins) {
+        match runs.last_mut().filter(extends) {
             Some(run) => run.push(at),
             None => runs.push(vec![at]),
         }

@@ -1,9 +1,13 @@
-//! Turns many small reads in one area of a stripe into one large read, and fetches no byte twice.
+//! Coalesces many small reads of a stripe into few large ones. It is used by sessions with a disk cache, such as a
+//! mount.
 //!
-//! The tree nodes and files of a folder lie together, so a walk needs their neighbours next. A single lookup does not
-//! pay for them, while a walk earns further areas in advance. Areas go into the cache on disk, because `cp -r` takes
-//! files and folders in no useful order. Every read uses the areas that are there, and an area of which much was read
-//! alone is never fetched whole.
+//! A stripe is divided into *areas* of 1 MiB. The tree nodes and files of a folder are stored together, so a program
+//! that reads the whole folder soon needs the whole area. An area is fetched after several small reads, or
+//! speculatively by spending *credit*, which reading small files earns. A single lookup therefore fetches nothing
+//! extra.
+//!
+//! Areas go into the disk cache, because `cp -r` reads files in no useful order. To avoid fetching bytes twice, an area
+//! is never fetched whole once much of it has been read directly.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -21,39 +25,40 @@ use crate::vault::keys::VaultKeys;
 use crate::vault::pages::Pages;
 
 /// Bytes in an area.
-const AREA: u64 = 1 << 20;
+const AREA_LEN: u64 = 1 << 20;
 
-/// Most bytes in a small read.
+/// Maximum bytes in a read that counts as small.
 pub(super) const SMALL: u64 = 256 << 10;
 
-/// The small read with this number fetches the whole area.
-const READS: usize = 8;
+/// After this many small reads in an area, the whole area is fetched.
+const SMALL_READS_PER_FETCH: usize = 8;
 
-/// An area is not fetched whole once larger reads have fetched more than so many of its bytes.
-const TOUCHED: u64 = AREA / 8;
+/// An area is not fetched whole once larger reads have fetched more than this many of its bytes.
+const DIRECT_READ_LIMIT: u64 = AREA_LEN / 8;
 
-/// Most areas in memory, which is more than the credit pays for, and most areas whose reads are remembered.
-const AREAS: usize = 24;
-const NOTED: usize = 8192;
+/// Maximum areas in memory. This is more than the credit can pay for.
+const MAX_CACHED_AREAS: usize = 24;
+/// Maximum areas whose read statistics are remembered.
+const MAX_TRACKED_AREAS: usize = 8192;
 
-/// Each byte of a small file or a tree node pays for so many fetched in advance.
-const EARNED: u64 = 6;
-const CREDIT_LIMIT: u64 = 16 * AREA;
+/// Bytes of credit earned for each byte of a small file or a tree node.
+const CREDIT_PER_BYTE: u64 = 6;
+const CREDIT_LIMIT: u64 = 16 * AREA_LEN;
 
-/// A read that is needed only after so many bytes belongs to a long file, which has its own read-ahead.
-const STREAMING: u64 = 4 * AREA;
+/// A read that is needed only after this many bytes belongs to a long file, which has its own read-ahead.
+const STREAMING_LEAD: u64 = 4 * AREA_LEN;
 
 /// A stripe, and the number of an area in it.
-type Key = (StripeId, u64);
+type AreaKey = (StripeId, u64);
 
-/// An area that is on its way, or has come lately. It holds `None` after a failure.
-type Arrival = Arc<OnceCell<Option<Bytes>>>;
+/// An area that is being fetched or was fetched recently. It holds `None` after a failure.
+type AreaFetch = Arc<OnceCell<Option<Bytes>>>;
 
 /// A part of a read.
 pub(super) enum Part {
     /// Verified bytes.
     Here(Bytes),
-    /// The caller reads this range alone.
+    /// This range is in no fetched area, so the caller must read it directly.
     Lacking(Range<u64>),
 }
 
@@ -61,55 +66,56 @@ pub(super) enum Part {
 #[derive(Clone, Copy, Default)]
 struct AreaUse {
     small_reads: usize,
-    /// Bytes that larger reads have fetched alone.
-    fetched_alone: u64,
+    /// Bytes that larger reads have fetched directly.
+    fetched_directly: u64,
 }
 
-struct Areas {
-    uses: Lru<Key, AreaUse>,
-    arrivals: Lru<Key, Arrival>,
+/// Decides which areas to fetch. It does no I/O.
+struct AreaPolicy {
+    uses: Lru<AreaKey, AreaUse>,
+    fetches: Lru<AreaKey, AreaFetch>,
     /// Bytes that may be fetched before enough reads have asked for them.
     credit: u64,
     /// A task is spending that credit.
     is_spending: bool,
 }
 
-impl Areas {
+impl AreaPolicy {
     fn new() -> Self {
-        Self { uses: Lru::new(NOTED), arrivals: Lru::new(AREAS), credit: 0, is_spending: false }
+        Self { uses: Lru::new(MAX_TRACKED_AREAS), fetches: Lru::new(MAX_CACHED_AREAS), credit: 0, is_spending: false }
     }
 
-    fn use_of(&mut self, key: Key) -> AreaUse {
+    fn use_of(&mut self, key: AreaKey) -> AreaUse {
         self.uses.get(&key).copied().unwrap_or_default()
     }
 
-    /// Begins an area that the disk lacks, if it is `wanted` or the credit pays for it.
-    fn begin(&mut self, key: Key, is_wanted: bool) -> Option<Arrival> {
-        if self.use_of(key).fetched_alone > TOUCHED {
+    /// Registers the fetch of an area that is not on disk, if it `is_wanted` or the credit pays for it.
+    fn begin(&mut self, key: AreaKey, is_wanted: bool) -> Option<AreaFetch> {
+        if self.use_of(key).fetched_directly > DIRECT_READ_LIMIT {
             return None;
         }
         if !is_wanted {
-            self.credit = self.credit.checked_sub(AREA)?;
+            self.credit = self.credit.checked_sub(AREA_LEN)?;
         }
-        let arrival = Arrival::default();
+        let area = AreaFetch::default();
         self.uses.remove(&key);
-        self.arrivals.insert(key, arrival.clone(), 1);
-        Some(arrival)
+        self.fetches.insert(key, area.clone(), 1);
+        Some(area)
     }
 
-    /// The area for `len` bytes of a read that the disk lacks. `None` if they are to be read alone.
-    fn serve(&mut self, key: Key, len: u64, kind: ReadKind) -> Option<Arrival> {
-        if let Some(arrival) = self.arrivals.get(&key) {
-            return Some(arrival.clone());
+    /// Returns the area from which to serve `len` bytes that are not on disk, or `None` to read them directly.
+    fn serve(&mut self, key: AreaKey, len: u64, kind: ReadKind) -> Option<AreaFetch> {
+        if let Some(area) = self.fetches.get(&key) {
+            return Some(area.clone());
         }
         let mut used = self.use_of(key);
         used.small_reads += usize::from(kind == ReadKind::Small);
         if kind != ReadKind::Streamed
-            && let Some(arrival) = self.begin(key, used.small_reads >= READS)
+            && let Some(area) = self.begin(key, used.small_reads >= SMALL_READS_PER_FETCH)
         {
-            return Some(arrival);
+            return Some(area);
         }
-        used.fetched_alone += if kind == ReadKind::Small { 0 } else { len };
+        used.fetched_directly += if kind == ReadKind::Small { 0 } else { len };
         self.uses.insert(key, used, 1);
         None
     }
@@ -129,37 +135,38 @@ enum ReadKind {
 impl ReadKind {
     fn of(len: u64, lead: u64) -> Self {
         match len {
-            _ if lead >= STREAMING => Self::Streamed,
+            _ if lead >= STREAMING_LEAD => Self::Streamed,
             ..=SMALL => Self::Small,
             _ => Self::Large,
         }
     }
 }
 
+/// Serves reads from whole areas of stripes, and fetches those areas.
 pub(super) struct Neighbours {
     cluster: Cluster,
     keys: VaultKeys,
     disk: Arc<DiskCache>,
-    areas: Mutex<Areas>,
+    areas: Mutex<AreaPolicy>,
 }
 
 impl Neighbours {
     pub(super) fn new(cluster: Cluster, keys: VaultKeys, disk: Arc<DiskCache>) -> Arc<Self> {
-        Arc::new(Self { cluster, keys, disk, areas: Mutex::new(Areas::new()) })
+        Arc::new(Self { cluster, keys, disk, areas: Mutex::new(AreaPolicy::new()) })
     }
 
-    /// Notes that a whole file or a tree node of `len` bytes must be fetched. Small ones are the sign of a walk. The
-    /// first chunk of a photo is none, though it is small too.
+    /// Reports that a whole file or a tree node of `len` bytes must be fetched. Small ones indicate a folder traversal,
+    /// and earn credit. The first chunk of a large file is small too, but must not be reported.
     pub(super) fn note_whole(&self, len: u64) {
-        self.areas.lock().earn(if len <= SMALL { EARNED * len } else { 0 });
+        self.areas.lock().earn(if len <= SMALL { CREDIT_PER_BYTE * len } else { 0 });
     }
 
-    /// A range of a stripe, in parts. The caller needs it after `lead` other bytes.
+    /// Reads a range of a stripe as far as whole areas cover it. The caller needs it after `lead` other bytes.
     pub(super) async fn read(self: &Arc<Self>, stripe: StripeId, range: Range<u64>, lead: u64) -> Vec<Part> {
         let kind = ReadKind::of(range.end.saturating_sub(range.start), lead);
-        let numbers = range.start / AREA..range.end.div_ceil(AREA);
+        let numbers = range.start / AREA_LEN..range.end.div_ceil(AREA_LEN);
         let reads = numbers.map(|number| {
-            let part = range.start.max(number * AREA)..range.end.min((number + 1) * AREA);
+            let part = range.start.max(number * AREA_LEN)..range.end.min((number + 1) * AREA_LEN);
             self.read_part((stripe, number), part, kind)
         });
         let mut parts = Vec::new();
@@ -177,11 +184,11 @@ impl Neighbours {
             return parts;
         }
         let mut areas = self.areas.lock();
-        // What was fetched in advance and then used pays for twice as much, so the line stays busy.
+        // Prefetched bytes that were used earn twice their size, so the link stays busy.
         areas.earn(2 * served);
-        if areas.credit >= AREA && !std::mem::replace(&mut areas.is_spending, true) {
+        if areas.credit >= AREA_LEN && !std::mem::replace(&mut areas.is_spending, true) {
             let this = self.clone();
-            let last = range.end / AREA;
+            let last = range.end / AREA_LEN;
             tokio::spawn(async move {
                 this.fetch_around((stripe, last)).await;
                 this.areas.lock().is_spending = false;
@@ -190,14 +197,14 @@ impl Neighbours {
         parts
     }
 
-    /// A `range` of the stripe that lies within one area.
-    async fn read_part(&self, key @ (_, number): Key, range: Range<u64>, kind: ReadKind) -> Part {
+    /// Reads a `range` of the stripe that lies within one area.
+    async fn read_part(&self, key @ (_, number): AreaKey, range: Range<u64>, kind: ReadKind) -> Part {
         let len = range.end - range.start;
-        let start = (range.start - number * AREA) as usize;
+        let start = (range.start - number * AREA_LEN) as usize;
         let within = start..start + len as usize;
         let fetch = Box::pin(async {
-            let arrival = self.areas.lock().serve(key, len, kind).ok_or(())?;
-            let bytes = self.load(key, &arrival, 0).await.ok_or(())?;
+            let area = self.areas.lock().serve(key, len, kind).ok_or(())?;
+            let bytes = self.load(key, &area, 0).await.ok_or(())?;
             Ok::<_, ()>(bytes.slice_ref(bytes.get(within.clone()).ok_or(())?))
         });
         match self.disk.read_or(self.pages(key), within.clone(), fetch).await {
@@ -206,42 +213,42 @@ impl Neighbours {
         }
     }
 
-    fn pages(&self, (stripe, number): Key) -> Pages {
+    fn pages(&self, (stripe, number): AreaKey) -> Pages {
         Pages::of_area(&self.keys, &stripe, number)
     }
 
     /// Begins to fetch the stripe's other areas, nearest first, as far as the credit goes.
-    async fn fetch_around(self: &Arc<Self>, (stripe, first): Key) -> Option<()> {
-        let count = u64::from(self.cluster.reader().header(stripe).await.ok()?.data_len).div_ceil(AREA);
+    async fn fetch_around(self: &Arc<Self>, (stripe, first): AreaKey) -> Option<()> {
+        let count = u64::from(self.cluster.reader().header(stripe).await.ok()?.data_len).div_ceil(AREA_LEN);
         let mut numbers = Vec::from_iter(0..count);
-        // Most programs go forward.
+        // Most programs read forwards.
         numbers.sort_by_key(|number| (*number < first, number.abs_diff(first)));
         for (lead, number) in (1..).zip(numbers) {
             let key = (stripe, number);
-            let is_known = |areas: &mut Areas| areas.arrivals.get(&key).is_some();
+            let is_known = |areas: &mut AreaPolicy| areas.fetches.get(&key).is_some();
             if is_known(&mut self.areas.lock()) || self.disk.prefetch(self.pages(key)).await {
                 continue;
             }
             let mut areas = self.areas.lock();
             if !is_known(&mut areas)
-                && let Some(arrival) = areas.begin(key, false)
+                && let Some(area) = areas.begin(key, false)
             {
                 let this = self.clone();
-                tokio::spawn(async move { this.load(key, &arrival, lead * AREA).await });
+                tokio::spawn(async move { this.load(key, &area, lead * AREA_LEN).await });
             }
         }
         Some(())
     }
 
-    async fn load(&self, key @ (stripe, number): Key, arrival: &Arrival, lead: u64) -> Option<Bytes> {
+    async fn load(&self, key @ (stripe, number): AreaKey, area: &AreaFetch, lead: u64) -> Option<Bytes> {
         let fetch = || async {
             let len = u64::from(self.cluster.reader().header(stripe).await.ok()?.data_len);
-            let range = number * AREA..len.min((number + 1) * AREA);
+            let range = number * AREA_LEN..len.min((number + 1) * AREA_LEN);
             let bytes = self.cluster.reader().read_ahead(stripe, range, Proof::Now, lead).await.ok()?.join();
             self.disk.keep([(self.pages(key), bytes.clone())], Route::Buffered);
             Some(bytes)
         };
-        arrival.get_or_init(|| Box::pin(fetch())).await.clone()
+        area.get_or_init(|| Box::pin(fetch())).await.clone()
     }
 }
 
@@ -250,26 +257,26 @@ mod tests {
     use super::ReadKind::{Large, Small, Streamed};
     use super::*;
 
-    fn serves(areas: &mut Areas, number: u64, len: u64, kind: ReadKind) -> bool {
+    fn serves(areas: &mut AreaPolicy, number: u64, len: u64, kind: ReadKind) -> bool {
         areas.serve((StripeId([0; 32]), number), len, kind).is_some()
     }
 
     #[test]
     fn an_area_is_fetched_for_many_small_reads_or_on_credit_and_then_serves_all() {
-        let areas = &mut Areas::new();
-        let served = Vec::from_iter((0..READS).map(|_| serves(areas, 0, 1000, Small)));
-        assert_eq!(served.iter().position(|is_served| *is_served), Some(READS - 1));
-        assert!(serves(areas, 0, AREA, Streamed) && !serves(areas, 1, 1000, Small));
-        areas.earn(AREA);
+        let areas = &mut AreaPolicy::new();
+        let served = Vec::from_iter((0..SMALL_READS_PER_FETCH).map(|_| serves(areas, 0, 1000, Small)));
+        assert_eq!(served.iter().position(|is_served| *is_served), Some(SMALL_READS_PER_FETCH - 1));
+        assert!(serves(areas, 0, AREA_LEN, Streamed) && !serves(areas, 1, 1000, Small));
+        areas.earn(AREA_LEN);
         assert!(!serves(areas, 2, 1000, Streamed), "a stream spends no credit");
         assert!(serves(areas, 3, 2 * SMALL, Large) && !serves(areas, 4, 2 * SMALL, Large));
     }
 
     #[test]
     fn an_area_of_which_much_was_read_alone_is_not_fetched_again() {
-        let areas = &mut Areas::new();
+        let areas = &mut AreaPolicy::new();
         assert!(!serves(areas, 0, 2 * SMALL, Large));
         areas.credit = CREDIT_LIMIT;
-        assert!((0..2 * READS).all(|_| !serves(areas, 0, 1000, Small)));
+        assert!((0..2 * SMALL_READS_PER_FETCH).all(|_| !serves(areas, 0, 1000, Small)));
     }
 }

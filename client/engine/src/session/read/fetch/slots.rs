@@ -1,4 +1,4 @@
-//! Lets all readers of a chunk share one fetch.
+//! Lets concurrent readers of a chunk share one fetch, through a *slot* that receives the chunk's plaintext.
 //!
 //! The holder of an empty slot's lock fetches the chunk. If it fails or is dropped, the next reader tries. A slot lives
 //! only while a reader or the read-ahead holds it.
@@ -10,9 +10,10 @@ use bytes::Bytes;
 use potluck_proto::id::ChunkId;
 use potluck_proto::sync::Mutex;
 
-/// The place of a verified chunk.
+/// Holds a verified chunk once it has been fetched.
 pub(in crate::session) type Slot = tokio::sync::Mutex<Option<Bytes>>;
 
+/// The slots in use, by chunk id.
 #[derive(Default)]
 pub(super) struct Slots(Mutex<HashMap<ChunkId, Weak<Slot>>>);
 
@@ -25,13 +26,13 @@ impl Slots {
         self.table().get(id).is_some_and(|slot| slot.strong_count() > 0)
     }
 
-    /// The chunk's slot, which is new unless somebody holds it.
+    /// Returns the chunk's slot, and creates it if nobody holds it.
     pub(super) fn hold(&self, id: ChunkId) -> Arc<Slot> {
         let mut table = self.table();
         if let Some(slot) = table.get(&id).and_then(Weak::upgrade) {
             return slot;
         }
-        // The table grows only for slots that are held.
+        // Remove dead entries before the table would grow.
         if table.len() == table.capacity() {
             table.retain(|_, slot| slot.strong_count() > 0);
         }

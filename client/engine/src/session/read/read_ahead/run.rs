@@ -1,23 +1,23 @@
-//! Decides whether reads are sequential, and how far to fetch ahead of them. Fetches nothing.
+//! Detects sequential reads of a file, and sizes the read-ahead window for them. This module does no I/O.
 
 use std::ops::Range;
 
 /// The kernel sends several requests at once, so a read may be this many of its own lengths out of order.
-const DISORDER: u64 = 16;
+const MAX_REORDERING: u64 = 16;
 
 /// A read never continues a run from further away than this many bytes.
 pub(super) const SLACK: u64 = 2 << 20;
 
 /// A run of up to this many bytes gets no read-ahead. Many programs look only at the start of a file.
-const GLANCE: u64 = 256 << 10;
+const MIN_RUN_LEN: u64 = 256 << 10;
 
 /// Most bytes fetched ahead of a run. They fill 1 Gbit/s at a round trip of 260 ms.
 const WINDOW_LIMIT: u64 = 32 << 20;
 
 /// A run of this many bytes is long.
-const LONG: u64 = 16 << 20;
+const LONG_RUN_LEN: u64 = 16 << 20;
 
-/// Reads that follow each other.
+/// A sequence of reads at roughly consecutive offsets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Run {
     start: u64,
@@ -32,21 +32,21 @@ impl Run {
         Self { start: read.start, end: read.end, read: read.end - read.start }
     }
 
-    /// The run with one more read; `None` if that read lies elsewhere.
+    /// Returns the run extended by one read, or `None` if that read is too far from its end.
     pub(super) fn with(self, read: &Range<u64>) -> Option<Self> {
         let len = read.end - read.start;
-        let is_near = read.start.abs_diff(self.end) <= SLACK.min(len.saturating_mul(DISORDER));
+        let is_near = read.start.abs_diff(self.end) <= SLACK.min(len.saturating_mul(MAX_REORDERING));
         is_near.then(|| Self { end: self.end.max(read.end), read: self.read.saturating_add(len), ..self })
     }
 
     /// Bytes to fetch beyond the end: twice the run's length. Skipped and repeated bytes do not count.
     pub(super) fn window(self) -> u64 {
-        if self.len() <= GLANCE { 0 } else { self.len().saturating_mul(2).min(WINDOW_LIMIT) }
+        if self.len() <= MIN_RUN_LEN { 0 } else { self.len().saturating_mul(2).min(WINDOW_LIMIT) }
     }
 
-    /// Whether the run is so long that its bytes will hardly be read again soon.
+    /// Returns whether the run is so long that its bytes are unlikely to be read again soon.
     pub(super) fn is_long(self) -> bool {
-        self.len() >= LONG
+        self.len() >= LONG_RUN_LEN
     }
 
     fn len(self) -> u64 {
@@ -75,7 +75,10 @@ mod tests {
     }
 
     #[test]
-    fn a_run_is_long_by_its_length_and_not_by_its_place() {
-        assert_eq!([LONG - 1, LONG].map(|len| Run::new(&(LONG..LONG + len)).is_long()), [false, true]);
+    fn a_run_is_long_by_its_length_and_not_by_its_offset() {
+        assert_eq!(
+            [LONG_RUN_LEN - 1, LONG_RUN_LEN].map(|len| Run::new(&(LONG_RUN_LEN..LONG_RUN_LEN + len)).is_long()),
+            [false, true]
+        );
     }
 }

@@ -1,6 +1,7 @@
-//! The task that fetches ahead of one run, and holds the chunks until the reader has passed them.
+//! The task that fetches chunks ahead of one sequential run of reads, and holds them until the reader has passed them.
 //!
-//! It reports no error. A reader that finds an empty slot fetches the chunk itself.
+//! Chunks reach the reader through the fetcher's slots. The task reports no errors: a reader that finds an empty slot
+//! fetches the chunk itself.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -18,22 +19,22 @@ use crate::session::read::file::{FileReader, GROUP_LIMIT};
 use crate::session::read::window_cost;
 use crate::vault::pointer::Pointer;
 
-/// Most bytes that all scouts of a session hold or fetch.
-const BUDGET: u64 = 64 << 20;
+/// Maximum bytes that all prefetchers of a session hold or fetch.
+const BUDGET_BYTES: u64 = 64 << 20;
 
-/// A scout gives its memory back when its reader has rested this long.
-const IDLE: Duration = Duration::from_secs(10);
+/// A prefetcher exits and frees its memory once its reader has been idle this long.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The memory for read-ahead, shared by all open files.
 pub(in crate::session) struct Budget {
     bytes: Arc<Semaphore>,
-    /// Each scout holds a clone.
-    scouts: Arc<()>,
+    /// Each prefetcher holds a clone, so the reference count shows how many there are.
+    prefetchers: Arc<()>,
 }
 
 impl Default for Budget {
     fn default() -> Self {
-        Self { bytes: Arc::new(Semaphore::new(BUDGET as usize)), scouts: Arc::default() }
+        Self { bytes: Arc::new(Semaphore::new(BUDGET_BYTES as usize)), prefetchers: Arc::default() }
     }
 }
 
@@ -45,34 +46,34 @@ impl Budget {
 }
 
 /// A chunk that a fetch will put into its slot.
-struct Claim {
+struct ClaimedChunk {
     id: ChunkId,
     pointer: Pointer,
     slot: OwnedMutexGuard<Option<Bytes>>,
     _share: Arc<OwnedSemaphorePermit>,
 }
 
-struct Scout {
+struct Prefetcher {
     file: FileReader,
-    scouts: Arc<()>,
-    /// The first offset that was not looked at.
+    prefetchers: Arc<()>,
+    /// The first file offset that has not been considered for prefetching.
     next: u64,
-    /// Chunks in order, each with the offset of its end.
+    /// The held chunks in file order, each with its end offset, its slot and its share of the budget.
     held: VecDeque<(u64, Arc<Slot>, Arc<OwnedSemaphorePermit>)>,
     fetches: JoinSet<()>,
 }
 
-/// Fetches ahead of the run until it ends or rests.
+/// Fetches ahead of the run until the run is dropped or becomes idle.
 pub(super) async fn follow(file: FileReader, mut run: watch::Receiver<Run>) {
-    let scouts = file.shared().ahead.scouts.clone();
-    let mut scout = Scout { file, scouts, next: 0, held: VecDeque::new(), fetches: JoinSet::new() };
+    let prefetchers = file.shared().ahead.prefetchers.clone();
+    let mut prefetcher = Prefetcher { file, prefetchers, next: 0, held: VecDeque::new(), fetches: JoinSet::new() };
     loop {
         let seen = *run.borrow_and_update();
-        scout.advance(seen).await;
+        prefetcher.advance(seen).await;
         let is_over = tokio::select! {
             biased;
             changed = run.changed() => changed.is_err(),
-            () = scout.rest() => *run.borrow() == seen,
+            () = prefetcher.wait_until_idle() => *run.borrow() == seen,
         };
         if is_over {
             return;
@@ -80,32 +81,35 @@ pub(super) async fn follow(file: FileReader, mut run: watch::Receiver<Run>) {
     }
 }
 
-impl Scout {
-    /// Time in which fetches run is no rest: the reader may be waiting for them.
-    async fn rest(&mut self) {
+impl Prefetcher {
+    /// Resolves after the idle timeout. That starts once all fetches are done, since the reader may be waiting for
+    /// them.
+    async fn wait_until_idle(&mut self) {
         while self.fetches.join_next().await.is_some() {}
-        tokio::time::sleep(IDLE).await;
+        tokio::time::sleep(IDLE_TIMEOUT).await;
     }
 
+    /// Releases the chunks that the reader has passed, and fetches up to the end of the window.
     async fn advance(&mut self, run: Run) {
         while self.fetches.try_join_next().is_some() {}
-        // Half of a scout's share is for chunks behind the reader and for the group that crosses the window's end.
-        let window = run.window().min(BUDGET / 2 / (Arc::strong_count(&self.scouts) as u64 - 1));
+        // Half of a prefetcher's share is for chunks behind the reader and for the group that crosses the window's end.
+        let window = run.window().min(BUDGET_BYTES / 2 / (Arc::strong_count(&self.prefetchers) as u64 - 1));
         self.held.retain(|(end, ..)| end.saturating_add(SLACK.min(window)) > run.end);
         self.next = self.next.max(run.end);
         while self.next < self.file.size().min(run.end.saturating_add(window)) {
             let mut group = Vec::new();
             let lead = self.next - run.end;
-            let goes_on = self.claim(&mut group, window).await.is_some();
+            let can_continue = self.claim(&mut group, window).await.is_some();
             self.fetch(group, lead, if run.is_long() { Route::Direct } else { Route::Buffered });
-            if !goes_on {
+            if !can_continue {
                 return;
             }
         }
     }
 
-    /// Claims the next chunks, as far as they are adjacent in one stripe. `None` without memory or the chunk list.
-    async fn claim(&mut self, group: &mut Vec<Claim>, window: u64) -> Option<()> {
+    /// Claims the next chunks that are adjacent in one stripe. Returns `None` if the budget is spent or a chunk list is
+    /// unreadable.
+    async fn claim(&mut self, group: &mut Vec<ClaimedChunk>, window: u64) -> Option<()> {
         let shared = self.file.shared();
         let first = self.next;
         let reach = GROUP_LIMIT.min(window / 2);
@@ -113,9 +117,10 @@ impl Scout {
             let (start, chunk) = self.file.chunk_at(self.next).await.ok()?;
             let pointer = chunk.pointer.sealed().ok()?;
             let end = start.saturating_add(chunk.size);
-            match group.last().map(|last| last.pointer) {
-                Some(last) if last.stripe != pointer.stripe || last.range().end != pointer.range().start => break,
-                _ => {}
+            if let Some(last) = group.last().map(|last| last.pointer)
+                && (last.stripe != pointer.stripe || last.range().end != pointer.range().start)
+            {
+                break;
             }
             if shared.fetcher.is_at_hand(&chunk).await {
                 self.next = end;
@@ -127,14 +132,14 @@ impl Scout {
             self.held.push_back((end, slot.clone(), share.clone()));
             self.next = end;
             match slot.try_lock_owned() {
-                Ok(slot) if slot.is_none() => group.push(Claim { id: chunk.id, pointer, slot, _share: share }),
+                Ok(slot) if slot.is_none() => group.push(ClaimedChunk { id: chunk.id, pointer, slot, _share: share }),
                 _ => break,
             }
         }
         Some(())
     }
 
-    fn fetch(&mut self, group: Vec<Claim>, lead: u64, route: Route) {
+    fn fetch(&mut self, group: Vec<ClaimedChunk>, lead: u64, route: Route) {
         let (Some(first), Some(last)) = (group.first(), group.last()) else { return };
         let stripe = first.pointer.stripe;
         let range = first.pointer.range().start..last.pointer.range().end;

@@ -1,7 +1,7 @@
-//! Finds the chunks of older entries by their ids, wherever the vault has them now.
+//! The new locations of chunks that a prune has moved, as found by `session/chunk_search.rs`.
 //!
-//! A prune moves chunks, and updates only the entries that are in the vault. A mount's open and staged files still
-//! have the old places. The search reads the vault's trees, and no file's data.
+//! A prune updates only the entries that are in the vault. A mount's open and staged files still point to the old
+//! locations, and are translated through this table by chunk id.
 
 use std::collections::{HashMap, HashSet};
 
@@ -12,27 +12,29 @@ use crate::session::{Reader, SessionError};
 use crate::vault::content::{Piece, Pieces};
 use crate::vault::entry::{ChunkRef, Content, Entry};
 
-/// The places of chunks and lists in one state.
+/// The locations of some chunks and chunk lists in one state.
 #[derive(Debug, Default)]
 pub struct Found {
-    /// The places hold for all states with this live set. `None` if a part of the vault could not be searched.
+    /// The locations are valid in all states with this live set. `None` if a part of the vault could not be searched.
     pub(in crate::session) live_set: Option<Digest>,
+    /// The ids that were searched for.
     pub(in crate::session) sought: HashSet<ChunkId>,
     pub(in crate::session) by_id: HashMap<ChunkId, ChunkRef>,
 }
 
-/// What a splice does about stored chunks that are no longer at their places.
+/// How a splice handles stored chunks that have been moved or lost.
 #[derive(Default)]
 pub struct Salvage<'a> {
-    /// Their new places.
+    /// The new locations of moved chunks.
     pub found: Option<&'a Found>,
-    /// Zeros stand in for lost chunks. One that the vault may still refer to counts as lost only if all nodes answer.
+    /// Whether to replace lost chunks by zeros. A chunk that the vault may still reference counts as lost only if all
+    /// nodes answer.
     pub accepts_loss: bool,
     /// Bytes that zeros have replaced.
     pub lost: u64,
 }
 
-/// The references in an entry itself.
+/// Returns the references that are stored in the entry itself: its chunks, or its top-level chunk list.
 pub(in crate::session) fn outermost(entry: &Entry) -> &[ChunkRef] {
     match &entry.content {
         Content::Inline(_) => &[],
@@ -42,7 +44,7 @@ pub(in crate::session) fn outermost(entry: &Entry) -> &[ChunkRef] {
 }
 
 impl Found {
-    /// Whether the search has left no part of the vault out.
+    /// Returns whether the whole vault could be searched.
     #[must_use]
     pub fn is_complete(&self) -> bool {
         self.live_set.is_some()
@@ -52,7 +54,7 @@ impl Found {
         self.by_id.get(&old.id).filter(|found| found.size == old.size)
     }
 
-    /// The entry with its new places, if the vault has all of its content.
+    /// Returns the entry with its new locations, if the vault has all of its content.
     #[must_use]
     pub fn entry(&self, old: &Entry) -> Option<Entry> {
         let content = match &old.content {
@@ -65,7 +67,7 @@ impl Found {
         Some(Entry { content, ..old.clone() })
     }
 
-    /// Reads a range of an older entry, each chunk from its new place if it has one.
+    /// Reads a range of an older entry, each chunk from its new location if it has one.
     pub async fn read(&self, reader: &Reader, old: &Entry, offset: u64, len: usize) -> Result<Bytes, SessionError> {
         let mut pieces = Pieces::new(old, offset..offset.saturating_add(len as u64));
         let mut parts = Vec::new();

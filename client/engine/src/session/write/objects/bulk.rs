@@ -1,6 +1,7 @@
-//! Sends the chunks of large files in stripes of their own, beside the writer's.
+//! Uploads the object store's large files in stripes that are separate from the shared writer's.
 //!
-//! No commit waits for these stripes. In return, the writer hears of a chunk only once its stripe is placed.
+//! No commit waits for these stripes. In return, a chunk may be passed to the writer only once its stripe is *placed*,
+//! that is, stored on the nodes.
 
 use std::collections::VecDeque;
 use std::pin::pin;
@@ -23,36 +24,39 @@ use crate::session::{Session, SessionError};
 use crate::vault::entry::ChunkRef;
 use crate::vault::pack::{self, OpenStripe, Packer};
 
-/// Bytes per second from which a line is quick. On a slower one, stripes leave one after the other.
-const QUICK: f64 = 4e6;
+/// Bytes per second from which the uplink counts as fast. On a slower one, stripes are sent one at a time.
+const FAST_UPLINK_RATE: f64 = 4e6;
 
-/// How long an upload waits for the line, and how often it looks whether time has changed the order.
-const PATIENCE: Duration = Duration::from_secs(3600);
-const LOOK: Duration = Duration::from_millis(100);
+/// How long an upload waits for the uplink.
+const UPLINK_TIMEOUT: Duration = Duration::from_secs(3600);
+/// How often a waiting upload checks the queue, whose order also changes with time.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-struct State {
-    /// It learns a stripe's id when that is placed.
+struct BulkState {
+    /// Is given each stripe's id once that stripe is placed.
     packer: Packer,
     signer: pack::Writer,
     queue: Queue,
-    /// Stripes that are closed and not placed, those of them that still use the line, and those that helpers have.
-    under_way: usize,
-    leaving: usize,
+    /// Stripes that are closed but not yet placed.
+    in_flight: usize,
+    /// Of those, the stripes that still occupy the uplink.
+    on_uplink: usize,
+    /// Of those, the stripes that helper nodes are distributing.
     with_helpers: usize,
-    is_quick: bool,
+    is_fast: bool,
 }
 
-/// The large files' way to the nodes. It lives as long as one writer.
+/// Packs and sends the stripes of all large files. Each writer has its own.
 pub(super) struct Bulk {
     destination: Destination,
     pub(super) preparer: Preparer,
     /// A stripe is closed once it has this many bytes.
-    full: usize,
-    /// What the writer must count against the quota, as the nodes do not yet.
+    stripe_limit: usize,
+    /// Bytes that the writer must count against the quota, because the nodes do not count them yet.
     unplaced: Unplaced,
-    state: Mutex<State>,
+    state: Mutex<BulkState>,
     changed: Notify,
-    /// Why this and its writer have ended.
+    /// The error that ended this uploader and its writer.
     pub(super) fate: OnceLock<ObjectError>,
 }
 
@@ -67,23 +71,23 @@ impl Bulk {
         Arc::new(Self {
             preparer: Preparer { executor: destination.executor.clone(), sealers },
             destination,
-            full: full_at(scheme),
+            stripe_limit: full_at(scheme),
             unplaced: upload.unplaced_beside(),
-            state: Mutex::new(State {
+            state: Mutex::new(BulkState {
                 packer,
                 signer,
                 queue,
-                under_way: 0,
-                leaving: 0,
+                in_flight: 0,
+                on_uplink: 0,
                 with_helpers: 0,
-                is_quick: false,
+                is_fast: false,
             }),
             changed: Notify::new(),
             fate: OnceLock::new(),
         })
     }
 
-    /// Stamps all further stripes with a newer live set, and stops counting on the chunks from before it.
+    /// Stamps all further stripes with a newer live set, and stops deduplicating against older chunks.
     pub(super) fn follow_live_set(&self, live_set: u64) {
         let mut state = self.state.lock();
         state.signer.born = live_set;
@@ -101,22 +105,23 @@ impl Bulk {
     }
 
     pub(super) fn is_sending(&self) -> bool {
-        self.state.lock().under_way > 0
+        self.state.lock().in_flight > 0
     }
 
-    /// Waits for the stripes under way.
+    /// Waits until all stripes in flight are placed.
     pub(super) async fn settle(&self) -> Result<(), ObjectError> {
-        self.until(|state| (state.under_way == 0).then_some(())).await
+        self.wait_until(|state| (state.in_flight == 0).then_some(())).await
     }
 
-    fn change(&self, change: impl FnOnce(&mut State)) {
+    fn change(&self, change: impl FnOnce(&mut BulkState)) {
         change(&mut self.state.lock());
         self.changed.notify_waiters();
     }
 
-    async fn until<T>(&self, mut ready: impl FnMut(&mut State) -> Option<T>) -> Result<T, ObjectError> {
-        let over = Instant::now() + PATIENCE;
-        while Instant::now() < over {
+    /// Waits until `ready` returns a value. Fails if the uploader has failed, or after `UPLINK_TIMEOUT`.
+    async fn wait_until<T>(&self, mut ready: impl FnMut(&mut BulkState) -> Option<T>) -> Result<T, ObjectError> {
+        let deadline = Instant::now() + UPLINK_TIMEOUT;
+        while Instant::now() < deadline {
             let mut changed = pin!(self.changed.notified());
             changed.as_mut().enable();
             if let Some(error) = self.fate.get() {
@@ -125,16 +130,17 @@ impl Bulk {
             if let Some(value) = ready(&mut self.state.lock()) {
                 return Ok(value);
             }
-            // Look again on either outcome.
-            let _ = timeout(LOOK, changed).await;
+            // Check again after a notification and after a timeout alike.
+            let _ = timeout(POLL_INTERVAL, changed).await;
         }
         Err(ObjectError::Busy)
     }
 
-    /// Sends the open stripe if the line has room. One that is not full waits for an idle line, and fills meanwhile.
-    fn close(self: &Arc<Self>, state: &mut State, is_full: bool) -> Option<()> {
-        let most = STRIPES_WITH_HELPERS.min(STRIPES + state.with_helpers);
-        if state.under_way >= most || (state.leaving > 0 && !(is_full && state.is_quick)) {
+    /// Starts sending the open stripe, or returns `None` if the uplink is busy. A stripe that is not full waits for an
+    /// idle uplink, and keeps filling meanwhile.
+    fn close(self: &Arc<Self>, state: &mut BulkState, is_full: bool) -> Option<()> {
+        let max_in_flight = STRIPES_WITH_HELPERS.min(STRIPES + state.with_helpers);
+        if state.in_flight >= max_in_flight || (state.on_uplink > 0 && !(is_full && state.is_fast)) {
             return None;
         }
         let sequence = state.packer.sequence();
@@ -142,16 +148,18 @@ impl Bulk {
         let open = state.packer.close()?;
         let signer = state.signer.clone();
         let bulk = self.clone();
-        (state.under_way, state.leaving) = (state.under_way + 1, state.leaving + 1);
-        let is_followed = is_full || state.queue.first(Instant::now(), state.is_quick).is_some();
+        state.in_flight += 1;
+        state.on_uplink += 1;
+        let is_followed = is_full || state.queue.first(Instant::now(), state.is_fast).is_some();
         tokio::spawn(async move {
             let began = Instant::now();
             let departed = OnceLock::new();
             let left = |departure| {
                 if departed.set(departure).is_ok() {
-                    let is_quick = len as f64 >= QUICK * began.elapsed().as_secs_f64();
+                    let is_fast = len as f64 >= FAST_UPLINK_RATE * began.elapsed().as_secs_f64();
                     bulk.change(|state| {
-                        (state.leaving, state.is_quick) = (state.leaving - 1, is_quick);
+                        state.on_uplink -= 1;
+                        state.is_fast = is_fast;
                         state.with_helpers += usize::from(departure == Departure::ToHelper);
                     });
                 }
@@ -161,9 +169,11 @@ impl Bulk {
             left(Departure::ToHolders);
             bulk.unplaced.fetch_sub(len, Ordering::Relaxed);
             bulk.change(|state| {
-                state.under_way -= 1;
+                state.in_flight -= 1;
                 state.with_helpers -= usize::from(departed.get() == Some(&Departure::ToHelper));
-                placed.into_iter().for_each(|id| state.packer.finished(sequence, id));
+                if let Ok(id) = placed {
+                    state.packer.finished(sequence, id);
+                }
             });
         });
         Some(())
@@ -179,11 +189,11 @@ impl Bulk {
     }
 }
 
-/// One large file on its way.
+/// The upload of one large file.
 pub(super) struct Shipment {
     bulk: Arc<Bulk>,
     ticket: u64,
-    /// Its packed chunks that were not handed out yet, in order.
+    /// The packed chunks that `take_placed` has not returned yet, in file order.
     packed: VecDeque<ChunkRef>,
 }
 
@@ -193,27 +203,28 @@ impl Shipment {
         Self { bulk, ticket, packed: VecDeque::new() }
     }
 
-    fn is_first(&self, state: &State) -> bool {
-        state.queue.first(Instant::now(), state.is_quick) == Some(self.ticket)
+    fn is_first(&self, state: &BulkState) -> bool {
+        state.queue.first(Instant::now(), state.is_fast) == Some(self.ticket)
     }
 
-    /// Waits behind the older files.
+    /// Waits until this file is first in the queue.
     pub(super) async fn queue(&self) -> Result<(), ObjectError> {
         self.bulk.change(|state| state.queue.wait(self.ticket, Instant::now()));
-        self.bulk.until(|state| self.is_first(state).then_some(())).await
+        self.bulk.wait_until(|state| self.is_first(state).then_some(())).await
     }
 
-    /// Packs the file's next chunks, after [`Shipment::queue`]. It waits while the line is busy.
+    /// Packs the file's next chunks. Call it after `wait_for_turn`. It waits while the uplink is busy.
     pub(super) async fn pack(&mut self, chunks: Vec<Sealed>) -> Result<(), ObjectError> {
         for chunk in chunks {
-            let packed = self.bulk.until(|state| self.try_pack(state, &chunk)).await?;
+            let packed = self.bulk.wait_until(|state| self.try_pack(state, &chunk)).await?;
             self.packed.push_back(packed);
         }
         self.bulk.change(|state| state.queue.step_away(self.ticket, Instant::now()));
         Ok(())
     }
 
-    fn try_pack(&self, state: &mut State, chunk: &Sealed) -> Option<ChunkRef> {
+    /// Packs one chunk, or returns `None` if it has to wait for its turn or for the uplink.
+    fn try_pack(&self, state: &mut BulkState, chunk: &Sealed) -> Option<ChunkRef> {
         let bulk = &self.bulk;
         let sealers = &self.bulk.preparer.sealers;
         let new = match chunk {
@@ -223,9 +234,11 @@ impl Shipment {
         if let Some(known) = sealers.remembered(&new.id) {
             return Some(known);
         }
-        self.is_first(state).then_some(())?;
+        if !self.is_first(state) {
+            return None;
+        }
         let open = state.packer.open_len();
-        if open > 0 && open + new.stored_len() > bulk.full {
+        if open > 0 && open + new.stored_len() > bulk.stripe_limit {
             bulk.close(state, true)?;
         }
         let packed = ChunkRef { id: new.id, size: new.plain_len.into(), pointer: state.packer.append(new)? };
@@ -234,7 +247,7 @@ impl Shipment {
         Some(packed)
     }
 
-    /// The file's next chunks that are on the nodes' disks.
+    /// Removes and returns the file's next chunks that are stored on the nodes.
     pub(super) fn placed(&mut self) -> Vec<ChunkRef> {
         let state = self.bulk.state.lock();
         let mut placed = Vec::new();
@@ -250,7 +263,7 @@ impl Shipment {
     /// Ends the file, and waits until all its chunks are placed.
     pub(super) async fn deliver(&self) -> Result<(), ObjectError> {
         self.bulk.change(|state| state.queue.leave(self.ticket));
-        let is_placed = |state: &mut State| {
+        let is_placed = |state: &mut BulkState| {
             let unplaced = |it: &ChunkRef| it.pointer.resolve(|sequence| state.packer.resolve(sequence)).err();
             let last = self.packed.iter().filter_map(unplaced).map(|unsealed| unsealed.0).max();
             if last == Some(state.packer.sequence()) {
@@ -258,7 +271,7 @@ impl Shipment {
             }
             last.is_none().then_some(())
         };
-        self.bulk.until(is_placed).await
+        self.bulk.wait_until(is_placed).await
     }
 }
 

@@ -1,4 +1,4 @@
-//! One caller's look at the newest files and its changes to them, which take effect together or not at all.
+//! A transaction on the object store: one caller reads the newest files and changes them atomically.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -14,22 +14,22 @@ use crate::session::write::{dedup, splice};
 use crate::vault::entry::{Entry, Kind};
 use crate::vault::{path, tree};
 
-type Outcome<'a, T> = BoxFuture<'a, Result<T, ObjectError>>;
+type ObjectFuture<'a, T> = BoxFuture<'a, Result<T, ObjectError>>;
 
-/// A change of the present files. Dropping it undoes it.
+/// A transaction on the live files. It has exclusive use of the shared writer, and dropping it rolls it back.
 ///
-/// Put only contents that this very change has returned. One from a view may have been pruned since.
+/// Only put contents that this transaction has returned. Contents from an earlier view may have been pruned since.
 pub struct Change {
     turn: Turn,
-    /// For each changed key, what the writer had buffered before.
+    /// For each changed key, what the writer had buffered before: nothing, a removal or an entry.
     undo: BTreeMap<Bytes, Option<Option<Entry>>>,
 }
 
 impl Change {
-    /// Most keys in one change.
+    /// Maximum keys that one transaction may change.
     pub const LIMIT: usize = 200_000;
 
-    /// The error of a change that is larger.
+    /// The error for a transaction that exceeds `LIMIT`.
     pub const TOO_MANY: ObjectError = ObjectError::TooMuch("that is too many files at once: do it folder by folder");
 
     pub(super) fn new(mut turn: Turn) -> Self {
@@ -37,37 +37,39 @@ impl Change {
         Self { turn, undo: BTreeMap::new() }
     }
 
-    /// The entry at exactly this key.
-    pub fn get<'a>(&'a self, key: &'a [u8]) -> Outcome<'a, Option<Entry>> {
+    /// Returns the entry at exactly this key.
+    pub fn get<'a>(&'a self, key: &'a [u8]) -> ObjectFuture<'a, Option<Entry>> {
         Box::pin(async { Ok(self.turn.shift.writer.get(key).await?) })
     }
 
-    /// The first entries whose keys begin with `prefix`, at `most` so many.
-    pub fn below<'a>(&'a self, prefix: &'a Bytes, most: usize) -> Outcome<'a, Vec<(Bytes, Entry)>> {
+    /// Returns the first `limit` entries whose keys begin with `prefix`.
+    pub fn below<'a>(&'a self, prefix: &'a Bytes, limit: usize) -> ObjectFuture<'a, Vec<(Bytes, Entry)>> {
         Box::pin(async move {
             let writer = &self.turn.shift.writer;
             let mut found = Vec::new();
             let mut scan = tree::Scan::new(&writer.session.inner.keys, &writer.joined.files, prefix.clone());
-            while found.len() < most
+            while found.len() < limit
                 && let Some((key, entry)) = scan.next(&writer.upload).await?
             {
-                found.extend((!writer.changes.contains_key(&key)).then_some((key, entry)));
+                if !writer.changes.contains_key(&key) {
+                    found.push((key, entry));
+                }
             }
             let changed = writer.changes.range(prefix.clone()..).take_while(|(key, _)| key.starts_with(prefix));
-            found.extend(changed.filter_map(|(key, entry)| Some((key.clone(), entry.clone()?))).take(most));
+            found.extend(changed.filter_map(|(key, entry)| Some((key.clone(), entry.clone()?))).take(limit));
             found.sort_by(|left, right| left.0.cmp(&right.0));
-            found.truncate(most);
+            found.truncate(limit);
             Ok(found)
         })
     }
 
-    /// The entry of an uploaded file, without mode and time.
-    pub fn take(&mut self, file: Uploaded) -> Outcome<'_, Entry> {
+    /// Finishes storing an uploaded file and returns its entry, without mode and modification time.
+    pub fn take(&mut self, file: Uploaded) -> ObjectFuture<'_, Entry> {
         Box::pin(file.into_entry(&mut self.turn.shift))
     }
 
-    /// The entry of a file that is made of ranges of others. Only chunks that a range cuts are stored again.
-    pub fn join<'a>(&'a mut self, parts: &'a [(Entry, Range<u64>)]) -> Outcome<'a, Entry> {
+    /// Concatenates ranges of other files and returns the new entry. Only chunks that a range cuts are stored again.
+    pub fn join<'a>(&'a mut self, parts: &'a [(Entry, Range<u64>)]) -> ObjectFuture<'a, Entry> {
         Box::pin(async {
             let (size, content) = match splice::join(&mut self.turn.shift.writer, parts).await {
                 Err(error @ SessionError::Read(_)) => return Err(error.into()),
@@ -77,8 +79,8 @@ impl Change {
         })
     }
 
-    /// Whether an entry may lie at `key`: no name is both a file and a folder.
-    pub fn has_place<'a>(&'a self, key: &'a Bytes) -> Outcome<'a, bool> {
+    /// Returns whether an entry may be put at `key` without making one name both a file and a folder.
+    pub fn has_place<'a>(&'a self, key: &'a Bytes) -> ObjectFuture<'a, bool> {
         Box::pin(async {
             match self.turn.shift.writer.place_for(key).await {
                 Err(SessionError::WrongKind { .. }) => Ok(false),
@@ -87,8 +89,8 @@ impl Change {
         })
     }
 
-    /// Puts an entry at a path. A folder's ends in `/`.
-    pub fn put(&mut self, key: Bytes, entry: Entry) -> Outcome<'_, ()> {
+    /// Puts an entry at a path. A folder's path ends in `/`.
+    pub fn put(&mut self, key: Bytes, entry: Entry) -> ObjectFuture<'_, ()> {
         Box::pin(async move {
             let key = if entry.kind == Kind::Dir { path::dir(key) } else { path::file(key) };
             let key = key.and_then(|key| path::check_key(&key).map(|()| key)).map_err(SessionError::from)?;
@@ -100,12 +102,12 @@ impl Change {
 
     /// Points the file at `key` to the chunks of `copy`, if that has the same bytes and is the only one of the two that
     /// can be read. The file keeps its metadata.
-    pub fn repair(&mut self, key: Bytes, copy: Entry) -> Outcome<'_, ()> {
+    pub fn repair(&mut self, key: Bytes, copy: Entry) -> ObjectFuture<'_, ()> {
         Box::pin(async move {
             let writer = &self.turn.shift.writer;
             let Some(old) = writer.get(&key).await? else { return Ok(()) };
             let is_other_copy = old.content != copy.content && writer.session.snapshot_list().same_content(&old, &copy);
-            if is_other_copy && !dedup::is_readable(&writer, &old).await && dedup::is_readable(&writer, &copy).await {
+            if is_other_copy && !dedup::is_readable(writer, &old).await && dedup::is_readable(writer, &copy).await {
                 self.set(key, Some(Entry { content: copy.content, ..old }))?;
             }
             Ok(())
@@ -124,9 +126,9 @@ impl Change {
         if self.undo.len() > Self::LIMIT { Err(Self::TOO_MANY) } else { Ok(()) }
     }
 
-    /// Commits the change if `result` is good, and undoes it otherwise.
+    /// Commits the transaction if `result` is `Ok`, and rolls it back otherwise.
     ///
-    /// A refusal also waits for the commit. It may rest on another caller's change, which can still fail.
+    /// An `Err` also waits for the commit, because it may be based on another caller's change, which can still fail.
     pub async fn end<T, E: From<ObjectError>>(mut self, result: Result<T, E>) -> Result<T, E> {
         if result.is_ok() {
             self.undo.clear();

@@ -1,7 +1,7 @@
-//! Lends one writer to many callers in turn, and replaces it after a failure or a rest.
+//! Shares one `Writer` among the object store's callers, and replaces it after a failure or when it is idle.
 //!
-//! A commit queues behind the callers that already wait, and so takes their changes along. Work that must not stop
-//! halfway runs in tasks of its own, since a caller may hang up at any time.
+//! Callers use the writer one at a time. A commit queues behind those that are already waiting, and so includes their
+//! changes. Work that must not be cancelled halfway runs in spawned tasks, since a caller may disconnect at any time.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -22,57 +22,60 @@ use crate::session::write::writer;
 use crate::session::write::writer::Writer;
 use crate::session::{Progress, Session, SessionError};
 
-/// How long a caller waits for its turn, behind many small files on a slow line.
-const TURN_WAIT: Duration = Duration::from_secs(1800);
+/// How long a caller waits for the writer. It may be queued behind many small files on a slow uplink.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(1800);
 
-/// How long replicas may take to agree, and how often they are asked meanwhile.
-const SETTLE_WAIT: Duration = Duration::from_secs(5);
-const PAUSE: Duration = Duration::from_millis(100);
+/// How long the head replicas may take to agree.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How long changes wait for the commit of a prune on this machine.
-const LIVE_SET_WAIT: Duration = Duration::from_secs(45);
+const PRUNE_TIMEOUT: Duration = Duration::from_secs(45);
 
-/// A writer gives up its seat after this much rest. A busy one does so at this age, between two uploads, because it
-/// keeps its scheme and remembers its stripes.
-const REST: Duration = Duration::from_secs(3);
-const AGE: Duration = Duration::from_secs(600);
+/// A writer is closed after being idle for this long.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
+/// A busy writer is closed at this age, between two uploads, because it never updates its scheme and accumulates stripe
+/// ids.
+const MAX_WRITER_AGE: Duration = Duration::from_secs(600);
 
-/// Ties an upload to a writer, whose open stripes it points into, and to the live set that those outlive.
+/// Ties an upload to the writer whose open stripes it points into, and to the live set that those stripes survive.
 pub(super) struct Lease {
     pub(super) preparer: Preparer,
     live_set: (u64, Digest),
-    /// One for each writer.
+    /// Shared by all bindings to the same writer.
     pub(super) bulk: Arc<Bulk>,
 }
 
-/// A writer, from its start to its failure or rest.
+/// An open writer, held until it fails or becomes idle.
 pub(super) struct Shift {
     pub(super) writer: Writer,
     lease: Arc<Lease>,
-    /// Those who wait for the next commit.
+    /// The callers that wait for the next commit.
     waiting: Vec<oneshot::Sender<Result<(), ObjectError>>>,
-    begun: Instant,
-    used: Instant,
+    opened_at: Instant,
+    used_at: Instant,
 }
 
+/// Opens a writer on demand, and gives callers exclusive access to it in turn.
 pub(super) struct Desk {
     pub(super) session: Session,
     shift: Arc<Mutex<Option<Shift>>>,
-    /// The newest lease, which needs no turn.
+    /// The newest upload binding, which callers can get without locking the writer.
     lease: potluck_proto::sync::Mutex<Weak<Lease>>,
-    /// The last failure to get a writer ready. Those who waited for that try share it.
-    refusal: potluck_proto::sync::Mutex<Option<(Instant, ObjectError)>>,
+    /// The time and error of the last failure to prepare a writer. Callers that waited for that attempt share its
+    /// error.
+    last_failure: potluck_proto::sync::Mutex<Option<(Instant, ObjectError)>>,
 }
 
-/// The sole use of the writer.
+/// Exclusive access to the writer.
 pub(super) struct Turn {
     desk: Arc<Desk>,
     pub(super) shift: OwnedMappedMutexGuard<Option<Shift>, Shift>,
 }
 
-/// The heads of a settled quorum.
+/// Reads the heads, and retries until the replicas agree or `SETTLE_TIMEOUT` has passed.
 pub(super) async fn settled_heads(session: &Session, mut footing: Option<&mut Footing>) -> Result<Heads, SessionError> {
-    let over = Instant::now() + SETTLE_WAIT;
+    let deadline = Instant::now() + SETTLE_TIMEOUT;
     loop {
         let heads = match &mut footing {
             Some(footing) => Box::pin(footing.read_heads(session)).await?,
@@ -81,7 +84,9 @@ pub(super) async fn settled_heads(session: &Session, mut footing: Option<&mut Fo
         match (&heads.stale, &heads.rollback) {
             (None, None) => return Ok(heads),
             (None, Some(rollback)) => return Err(SessionError::RolledBack { seen_ms: rollback.seen_ms }),
-            (Some(Stale::Unsettled { .. } | Stale::NotWrittenBack), _) if Instant::now() < over => sleep(PAUSE).await,
+            (Some(Stale::Unsettled { .. } | Stale::NotWrittenBack), _) if Instant::now() < deadline => {
+                sleep(POLL_INTERVAL).await
+            }
             (Some(stale), _) => return Err(SessionError::NoQuorum(stale.clone())),
         }
     }
@@ -89,10 +94,10 @@ pub(super) async fn settled_heads(session: &Session, mut footing: Option<&mut Fo
 
 impl Desk {
     pub(super) fn new(session: Session) -> Arc<Self> {
-        let (shift, lease, refusal) = Default::default();
-        Arc::new(Self { session, shift, lease, refusal })
+        Arc::new(Self { session, shift: Arc::default(), lease: Default::default(), last_failure: Default::default() })
     }
 
+    /// Returns a binding to the current writer, and opens a writer if necessary.
     pub(super) async fn lease(self: &Arc<Self>) -> Result<Arc<Lease>, ObjectError> {
         let newest = self.lease.lock().upgrade();
         match newest.filter(|lease| lease.bulk.fate.get().is_none()) {
@@ -101,43 +106,47 @@ impl Desk {
         }
     }
 
-    /// Waits for the writer. For a caller that `reads` files, it first takes in what other devices have committed.
+    /// Waits for exclusive access. For a caller that `reads` files, first merges what other devices have committed.
     pub(super) async fn turn(self: &Arc<Self>, reads: bool) -> Result<Turn, ObjectError> {
         self.session.may_change()?;
-        let asked = Instant::now();
+        let requested_at = Instant::now();
         let desk = self.clone();
-        let place = timeout(TURN_WAIT, self.shift.clone().lock_owned()).await;
-        let mut place = place.map_err(|_| ObjectError::Busy)?;
-        place.take_if(|shift| shift.lease.bulk.fate.get().is_some());
-        if place.as_ref().is_none_or(|shift| reads && shift.waiting.is_empty()) {
-            if let Some((_, why)) = self.refusal.lock().as_ref().filter(|(at, _)| *at > asked) {
-                return Err(why.clone());
+        let slot = timeout(LOCK_TIMEOUT, self.shift.clone().lock_owned()).await;
+        let mut slot = slot.map_err(|_| ObjectError::Busy)?;
+        slot.take_if(|shift| shift.lease.bulk.fate.get().is_some());
+        if slot.as_ref().is_none_or(|shift| reads && shift.waiting.is_empty()) {
+            if let Some((_, error)) = self.last_failure.lock().as_ref().filter(|(at, _)| *at > requested_at) {
+                return Err(error.clone());
             }
             let ready = tokio::spawn(async move {
-                let ready = Box::pin(desk.get_ready(&mut place)).await;
-                ready.map(|()| place).inspect_err(|why| *desk.refusal.lock() = Some((Instant::now(), why.clone())))
+                let ready = Box::pin(desk.prepare_writer(&mut slot)).await;
+                ready
+                    .map(|()| slot)
+                    .inspect_err(|error| *desk.last_failure.lock() = Some((Instant::now(), error.clone())))
             });
-            place = ready.await.map_err(|_| ObjectError::Interrupted)??;
+            slot = ready.await.map_err(|_| ObjectError::Interrupted)??;
         }
-        let mut shift = OwnedMutexGuard::try_map(place, Option::as_mut).map_err(|_| ObjectError::Interrupted)?;
-        (shift.used, shift.writer.upload.has_grace) = (Instant::now(), false);
+        let mut shift = OwnedMutexGuard::try_map(slot, Option::as_mut).map_err(|_| ObjectError::Interrupted)?;
+        shift.used_at = Instant::now();
+        shift.writer.upload.has_grace = false;
         Ok(Turn { desk: self.clone(), shift })
     }
 
-    async fn get_ready(self: &Arc<Self>, place: &mut Option<Shift>) -> Result<(), ObjectError> {
-        let over = Instant::now() + LIVE_SET_WAIT;
-        while self.session.inner.folder.is_live_set_claimed() && Instant::now() < over {
-            sleep(PAUSE).await;
+    /// Opens a writer if `slot` has none, and brings the writer up to date with the newest heads.
+    async fn prepare_writer(self: &Arc<Self>, slot: &mut Option<Shift>) -> Result<(), ObjectError> {
+        let deadline = Instant::now() + PRUNE_TIMEOUT;
+        while self.session.inner.folder.is_live_set_claimed() && Instant::now() < deadline {
+            sleep(POLL_INTERVAL).await;
         }
-        let shift = match place {
+        let shift = match slot {
             Some(shift) => shift,
             None => {
-                let writer = writer::writer_within(&self.session, SETTLE_WAIT).await?;
+                let writer = writer::writer_within(&self.session, SETTLE_TIMEOUT).await?;
                 let now = Instant::now();
                 let bulk = Bulk::beside(&self.session, &writer.upload);
                 let lease = Lease { preparer: writer.preparer(), live_set: writer.joined.live_set, bulk };
-                tokio::spawn(retire(Arc::downgrade(self), Arc::downgrade(&lease.bulk)));
-                place.insert(Shift { writer, lease: Arc::new(lease), waiting: Vec::new(), begun: now, used: now })
+                tokio::spawn(close_when_idle(Arc::downgrade(self), Arc::downgrade(&lease.bulk)));
+                slot.insert(Shift { writer, lease: Arc::new(lease), waiting: Vec::new(), opened_at: now, used_at: now })
             }
         };
         let heads = match settled_heads(&self.session, Some(&mut shift.writer.footing)).await {
@@ -156,7 +165,7 @@ impl Desk {
         Ok(())
     }
 
-    /// After a prune, new uploads count on nothing that came before it.
+    /// After a prune, stops new uploads from deduplicating against anything older.
     fn follow_live_set(&self, Shift { writer, lease, .. }: &mut Shift) {
         let live_set = writer.joined.live_set;
         if live_set != lease.live_set {
@@ -168,12 +177,13 @@ impl Desk {
         *self.lease.lock() = Arc::downgrade(lease);
     }
 
+    /// Commits the pending changes, and sends the result to all waiting callers.
     async fn commit(self: Arc<Self>) {
-        let mut place = self.shift.lock().await;
-        let Some(shift) = place.as_mut().filter(|shift| !shift.waiting.is_empty()) else { return };
-        // A caller who has been told of that failure may have changes here.
-        if let Some(error) = shift.lease.bulk.fate.get() {
-            return shift.waiting.drain(..).for_each(|told| _ = told.send(Err(error.clone())));
+        let mut slot = self.shift.lock().await;
+        let Some(shift) = slot.as_mut().filter(|shift| !shift.waiting.is_empty()) else { return };
+        // After a failure, the writer may hold changes of a caller that has already been given the error.
+        if let Some(error) = shift.lease.bulk.fate.get().cloned() {
+            return shift.notify_waiting(&Err(error));
         }
         let committed = shift.writer.checkpoint(&Progress::default()).await;
         match committed {
@@ -182,18 +192,18 @@ impl Desk {
                     tracing::warn!("another device has changed the same files: both versions are kept");
                 }
                 shift.writer.before = None;
-                shift.waiting.drain(..).for_each(|told| _ = told.send(Ok(())));
+                shift.notify_waiting(&Ok(()));
                 self.follow_live_set(shift);
-                if shift.begun.elapsed() >= AGE {
-                    place.take_if(|shift| self.releases(shift));
+                if shift.opened_at.elapsed() >= MAX_WRITER_AGE {
+                    slot.take_if(|shift| self.try_release(shift));
                 }
             }
             Err(error) => _ = shift.fail(error),
         }
     }
 
-    /// Whether nobody needs the writer. If so, nobody gets a lease on it any more.
-    fn releases(&self, shift: &Shift) -> bool {
+    /// Returns whether the writer can be closed. If so, no further binding to it is handed out.
+    fn try_release(&self, shift: &Shift) -> bool {
         let mut newest = self.lease.lock();
         let is_leased = Arc::strong_count(&shift.lease) > 1 || Arc::strong_count(&shift.lease.bulk) > 1;
         let is_free = shift.lease.bulk.fate.get().is_some() || (!is_leased && shift.waiting.is_empty());
@@ -204,17 +214,17 @@ impl Desk {
     }
 }
 
-/// Drops the writer with this `bulk` once it has rested.
-async fn retire(desk: Weak<Desk>, bulk: Weak<Bulk>) {
+/// Closes the writer that owns `bulk` once it is idle.
+async fn close_when_idle(desk: Weak<Desk>, bulk: Weak<Bulk>) {
     while bulk.strong_count() > 0 {
-        sleep(REST).await;
+        sleep(IDLE_TIMEOUT).await;
         let Some(desk) = desk.upgrade() else { return };
-        desk.shift.lock().await.take_if(|shift| shift.used.elapsed() >= REST && desk.releases(shift));
+        desk.shift.lock().await.take_if(|shift| shift.used_at.elapsed() >= IDLE_TIMEOUT && desk.try_release(shift));
     }
 }
 
 impl Shift {
-    /// Passes on a result of the writer. Any failure but a full quota ends the writer, and all that waits in it.
+    /// Converts a result of the writer. Any error but a full quota ends the writer, and fails all waiting callers.
     pub(super) fn judge<T>(&mut self, result: Result<T, impl Into<SessionError>>) -> Result<T, ObjectError> {
         result.map_err(|error| match error.into() {
             error @ SessionError::OverQuota(_) => error.into(),
@@ -224,26 +234,33 @@ impl Shift {
 
     fn fail(&mut self, error: SessionError) -> ObjectError {
         let error = self.lease.bulk.fate.get_or_init(|| error.into()).clone();
-        self.waiting.drain(..).for_each(|told| _ = told.send(Err(error.clone())));
+        self.notify_waiting(&Err(error.clone()));
         error
     }
 
-    /// Fails unless this writer has given the lease. Returns whether a prune has come since.
-    pub(super) fn honours(&self, lease: &Lease) -> Result<bool, ObjectError> {
-        match Arc::ptr_eq(&lease.bulk, &self.lease.bulk) {
-            true => Ok(lease.live_set != self.writer.joined.live_set),
-            false => Err(lease.bulk.fate.get().cloned().unwrap_or(ObjectError::Interrupted)),
+    fn notify_waiting(&mut self, result: &Result<(), ObjectError>) {
+        for sender in self.waiting.drain(..) {
+            // The caller may have disconnected.
+            let _ = sender.send(result.clone());
         }
+    }
+
+    /// Fails unless `binding` belongs to this writer. Returns whether the vault has been pruned since it was issued.
+    pub(super) fn honours(&self, binding: &Lease) -> Result<bool, ObjectError> {
+        if !Arc::ptr_eq(&binding.bulk, &self.lease.bulk) {
+            return Err(binding.bulk.fate.get().cloned().unwrap_or(ObjectError::Interrupted));
+        }
+        Ok(binding.live_set != self.writer.joined.live_set)
     }
 }
 
 impl Turn {
-    /// Asks for a commit. It begins after this turn.
+    /// Requests a commit, which begins after this guard is dropped. Returns a receiver for its result.
     pub(super) fn order_commit(&mut self) -> oneshot::Receiver<Result<(), ObjectError>> {
-        let (told, outcome) = oneshot::channel();
+        let (sender, outcome) = oneshot::channel();
         match self.shift.lease.bulk.fate.get() {
-            Some(error) => _ = told.send(Err(error.clone())),
-            None => self.shift.waiting.push(told),
+            Some(error) => _ = sender.send(Err(error.clone())),
+            None => self.shift.waiting.push(sender),
         }
         if self.shift.waiting.len() == 1 {
             tokio::spawn(self.desk.clone().commit());

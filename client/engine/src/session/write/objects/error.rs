@@ -1,4 +1,4 @@
-//! Why a read or a change of the object store fails.
+//! The errors of the object store, which gateways translate into their protocols' status codes.
 
 use std::sync::Arc;
 
@@ -19,7 +19,7 @@ pub enum ObjectError {
     /// The writer that had this upload's first bytes has failed.
     #[error("storing was interrupted, and this file is not stored: send it again")]
     Interrupted,
-    /// No turn came, as other uploads have the line.
+    /// The request timed out while other uploads occupied the uplink.
     #[error("too many uploads wait for the line, and this file is not stored: send fewer at once")]
     Busy,
     /// A file was refused before its upload.
@@ -28,7 +28,7 @@ pub enum ObjectError {
          --now if the vault is locked)", rough(*size), rough(*left)
     )]
     NoRoom {
-        /// Its bytes.
+        /// The file's size in bytes.
         size: u64,
         /// The bytes that fit.
         left: u64,

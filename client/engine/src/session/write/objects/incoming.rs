@@ -1,4 +1,5 @@
-//! Uploads a file whose bytes are pushed. It is cut as a file that is read, so equal bytes give equal contents.
+//! Uploads a file whose bytes a gateway pushes as they arrive. It is chunked exactly like a file that is read from
+//! disk, so the two deduplicate against each other.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,83 +19,89 @@ use crate::vault::content::{ContentBuilder, inline_file};
 use crate::vault::entry::{Entry, Kind};
 use crate::vault::{VaultError, seal};
 
-/// Bytes that are gathered before they are cut.
-const GATHERED: usize = CHUNK_MAX + CHUNK_MAX / 2;
+/// Bytes that are buffered before they are cut into chunks.
+const BUFFER_LEN: usize = CHUNK_MAX + CHUNK_MAX / 2;
 
 /// How long a large upload waits for others to end.
-const ROOM_WAIT: Duration = Duration::from_secs(3600);
+const PERMIT_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// A file that is being uploaded. After an error, drop it.
 pub struct Incoming {
     desk: Arc<Desk>,
     large: Arc<Semaphore>,
-    /// Only a large file has these two.
-    room: Option<OwnedSemaphorePermit>,
-    shipment: Option<Shipment>,
+    /// A slot among the large uploads. Only a large file has this and `large_upload`.
+    permit: Option<OwnedSemaphorePermit>,
+    large_upload: Option<Shipment>,
     lease: Option<Arc<Lease>>,
+    /// Whether the file may exceed the quota slightly.
     has_grace: bool,
     uncut: Vec<u8>,
     file: ContentBuilder,
 }
 
-/// A whole file without a name: see [`super::Change::take`].
+/// A completely received file that has no path yet. A transaction turns it into an entry.
 pub struct Uploaded {
-    rest: Incoming,
-    /// The chunk of a small file. It goes with the commit.
+    upload: Incoming,
+    /// The only chunk of a small file, which is sent with the commit.
     last: Vec<Sealed>,
 }
 
 impl Incoming {
     pub(super) fn new(desk: Arc<Desk>, large: Arc<Semaphore>) -> Self {
-        let (room, shipment, lease, uncut, file) = Default::default();
-        Self { desk, large, room, shipment, lease, has_grace: false, uncut, file }
+        let (permit, large_upload, lease, uncut, file) = Default::default();
+        Self { desk, large, permit, large_upload, lease, has_grace: false, uncut, file }
     }
 
     pub(super) fn with_grace(self) -> Self {
         Self { has_grace: true, ..self }
     }
 
-    /// Adds bytes. It waits while the line is busy.
+    /// Appends bytes to the file. Waits while the uplink is busy.
     pub fn write<'a>(&'a mut self, mut bytes: &'a [u8]) -> BoxFuture<'a, Result<(), ObjectError>> {
         Box::pin(async move {
-            if self.room.is_none() && self.uncut.len() + bytes.len() > CHUNK_MIN {
-                let room = tokio::time::timeout(ROOM_WAIT, self.large.clone().acquire_owned()).await;
-                self.room = Some(room.ok().and_then(Result::ok).ok_or(ObjectError::Busy)?);
-                self.uncut.reserve_exact(GATHERED - self.uncut.len());
+            if self.permit.is_none() && self.uncut.len() + bytes.len() > CHUNK_MIN {
+                let permit = tokio::time::timeout(PERMIT_TIMEOUT, self.large.clone().acquire_owned()).await;
+                self.permit = Some(permit.ok().and_then(Result::ok).ok_or(ObjectError::Busy)?);
+                self.uncut.reserve_exact(BUFFER_LEN - self.uncut.len());
             }
-            while let Some(part) = bytes.split_off(..GATHERED - self.uncut.len()) {
+            while let Some(part) = bytes.split_off(..BUFFER_LEN - self.uncut.len()) {
                 self.uncut.extend_from_slice(part);
                 let chunks = self.seal(false).await?;
-                Box::pin(self.ship(chunks)).await?;
+                Box::pin(self.send_chunks(chunks)).await?;
             }
             self.uncut.extend_from_slice(bytes);
             Ok(())
         })
     }
 
-    /// Ends the file. A large one is on the nodes' disks then.
+    /// Ends the file. When this returns, a large file is stored on the nodes.
     pub fn finish(mut self) -> BoxFuture<'static, Result<Uploaded, ObjectError>> {
         Box::pin(async move {
             let mut last = if self.inline().is_some() { Vec::new() } else { self.seal(true).await? };
             self.uncut.shrink_to_fit();
-            if self.room.is_some() {
-                Box::pin(self.ship(std::mem::take(&mut last))).await?.deliver().await?;
+            if self.permit.is_some() {
+                Box::pin(self.send_chunks(std::mem::take(&mut last))).await?.deliver().await?;
             }
-            Ok(Uploaded { rest: self, last })
+            Ok(Uploaded { upload: self, last })
         })
     }
 
     fn inline(&self) -> Option<Entry> {
-        inline_file(&self.uncut).filter(|_| self.lease.is_none())
+        if self.lease.is_some() {
+            return None;
+        }
+        inline_file(&self.uncut)
     }
 
+    /// Cuts the buffered bytes into chunks and seals them. Unless `is_last`, the bytes after the last cut stay
+    /// buffered.
     async fn seal(&mut self, is_last: bool) -> Result<Vec<Sealed>, ObjectError> {
         let mut first = (self.lease.is_none() && self.uncut.len() > CHUNK_MIN).then_some(CHUNK_FIRST);
         let lease = match &self.lease {
             Some(lease) => lease,
             None => self.lease.insert(self.desk.lease().await?),
         };
-        let preparer = if self.room.is_some() { &lease.bulk.preparer } else { &lease.preparer };
+        let preparer = if self.permit.is_some() { &lease.bulk.preparer } else { &lease.preparer };
         let sealers = preparer.sealers.clone();
         let mut uncut = std::mem::take(&mut self.uncut);
         let sealed = preparer.executor.run_on(uncut.len(), move || {
@@ -114,24 +121,24 @@ impl Incoming {
         Ok(chunks.map_err(VaultError::from)?)
     }
 
-    /// Hands the next chunks of a large file to the line. It needs the writer only for moments.
-    async fn ship(&mut self, chunks: Vec<Sealed>) -> Result<&Shipment, ObjectError> {
+    /// Charges the next chunks of a large file to the quota and packs them. It locks the writer only briefly.
+    async fn send_chunks(&mut self, chunks: Vec<Sealed>) -> Result<&Shipment, ObjectError> {
         let bulk = self.lease.as_ref().ok_or(ObjectError::Interrupted)?.bulk.clone();
         let chunks = bulk.verify(chunks).await?;
-        self.shipment.get_or_insert_with(|| Shipment::new(bulk.clone())).queue().await?;
+        self.large_upload.get_or_insert_with(|| Shipment::new(bulk.clone())).queue().await?;
         let new = chunks.iter().map(|chunk| if let Sealed::New(new) = chunk { new.stored_len() as u64 } else { 0 });
         let new = new.sum();
         loop {
-            // A stripe under way counts here, and in part on the nodes too.
+            // A stripe in flight is counted both here and, in part, by the nodes. So retry once it is placed.
             let was_sending = bulk.is_sending();
             match self.charge(new).await {
                 Err(ObjectError::Session(_)) if was_sending || bulk.is_sending() => bulk.settle().await?,
                 charged => break charged?,
             }
         }
-        let shipment = self.shipment.as_mut().ok_or(ObjectError::Interrupted)?;
-        shipment.pack(chunks).await?;
-        Ok(shipment)
+        let large_upload = self.large_upload.as_mut().ok_or(ObjectError::Interrupted)?;
+        large_upload.pack(chunks).await?;
+        Ok(large_upload)
     }
 
     async fn charge(&mut self, bytes: u64) -> Result<(), ObjectError> {
@@ -141,44 +148,46 @@ impl Incoming {
         shift.judge(charged)
     }
 
-    /// Gets the writer ready for this file, and lists the chunks that are placed by now. Returns whether a prune has
-    /// come since the file began.
+    /// Prepares the writer for this file, and adds the chunks placed so far to the file's chunk list. Returns whether
+    /// the vault has been pruned since the upload began.
     async fn catch_up(&mut self, shift: &mut Shift) -> Result<bool, ObjectError> {
-        let is_swept = shift.honours(self.lease.as_ref().ok_or(ObjectError::Interrupted)?)?;
+        let was_pruned = shift.honours(self.lease.as_ref().ok_or(ObjectError::Interrupted)?)?;
         shift.writer.upload.has_grace = self.has_grace;
-        for chunk in self.shipment.as_mut().map(Shipment::placed).unwrap_or_default() {
+        for chunk in self.large_upload.as_mut().map(Shipment::placed).unwrap_or_default() {
             let listed = self.file.push_ref(&mut shift.writer.upload, chunk).await;
             shift.judge(listed)?;
         }
-        Ok(is_swept)
+        Ok(was_pruned)
     }
 }
 
 impl Uploaded {
-    /// The entry of a file that is short enough to lie in it. Putting that needs no room in the quota.
+    /// Returns the entry if the file is short enough to be stored inline. Putting that entry needs no quota.
     #[must_use]
     pub fn inline(&self) -> Option<Entry> {
-        self.rest.inline()
+        self.upload.inline()
     }
 
+    /// Stores the file's last chunk and its chunk list through the writer, and returns its entry.
     pub(super) async fn into_entry(self, shift: &mut Shift) -> Result<Entry, ObjectError> {
-        let Self { mut rest, last } = self;
-        if let Some(entry) = rest.inline() {
-            shift.writer.upload.has_grace = rest.has_grace;
+        let Self { mut upload, last } = self;
+        if let Some(entry) = upload.inline() {
+            shift.writer.upload.has_grace = upload.has_grace;
             let source = Prepared::<std::io::Cursor<Bytes>>::Inline(entry);
             let counted = shift.writer.upload.file(source, None, &Progress::default()).await;
             return Ok(shift.judge(counted)?.0);
         }
-        // The prune has condemned the first stripes, which no tree named. The commit then has them held.
-        let is_swept = Box::pin(rest.catch_up(shift)).await?;
-        shift.writer.joined.mixed |= is_swept;
+        // A prune has not listed the file's first stripes, since no tree referenced them. The commit must then protect
+        // them.
+        let was_pruned = Box::pin(upload.catch_up(shift)).await?;
+        shift.writer.joined.mixed |= was_pruned;
         for chunk in last {
             let packed = shift.writer.upload.pack_new(chunk, &mut Stored::default(), &Progress::default()).await;
             let packed = shift.judge(packed)?;
-            let listed = rest.file.push_ref(&mut shift.writer.upload, packed).await;
+            let listed = upload.file.push_ref(&mut shift.writer.upload, packed).await;
             shift.judge(listed)?;
         }
-        let finished = rest.file.finish(&mut shift.writer.upload).await;
+        let finished = upload.file.finish(&mut shift.writer.upload).await;
         let (size, content) = shift.judge(finished)?;
         Ok(Entry { size, content, ..Entry::inline(Kind::File, Bytes::new()) })
     }

@@ -1,4 +1,5 @@
-//! What a gateway keeps with a file: headers, checksums, tags and properties. Layout: FORMAT.md, "Gateways".
+//! The metadata ("notes") that a gateway stores with a file: headers, checksums, tags and properties. Layout:
+//! FORMAT.md, "Gateways".
 
 use std::collections::BTreeMap;
 
@@ -10,35 +11,38 @@ use crate::vault::entry::{ENTRY_LIMIT, Entry};
 
 const TAG_NOTES: u64 = 21;
 
-/// Bytes of the content's id that the notes begin with.
-const BOND: usize = 8;
+/// The notes begin with this many bytes of the content id, which ties them to one version of the file.
+const CONTENT_ID_PREFIX_LEN: usize = 8;
 
-/// Texts by name.
+/// A file's gateway metadata, as names and values.
 pub type Notes = BTreeMap<String, String>;
 
 impl Objects {
-    /// A keyed hash of an entry's bytes, as they are cut.
+    /// Returns a keyed hash of an entry's content, which also depends on its chunk boundaries.
     #[must_use]
     pub fn content_id(&self, entry: &Entry) -> Digest {
         entry.content_id(&self.session.inner.keys)
     }
 
-    /// An entry's notes. It has none once another front end has changed its bytes, as the checksums would be wrong.
+    /// Returns an entry's notes. They are empty once another front end has changed the content, as the checksums would
+    /// be wrong.
     #[must_use]
     pub fn notes(&self, entry: &Entry) -> Notes {
         let value = entry.other.iter().find(|(tag, _)| *tag == TAG_NOTES);
-        let value = value.and_then(|(_, value)| value.strip_prefix(&self.content_id(entry).0[..BOND]));
+        let value = value.and_then(|(_, value)| value.strip_prefix(&self.content_id(entry).0[..CONTENT_ID_PREFIX_LEN]));
         value.and_then(|value| decode(value).ok()).unwrap_or_default()
     }
 
-    /// The entry with these notes in the place of its own.
+    /// Returns `entry` with its notes replaced by `notes`.
     #[must_use]
     pub fn noted(&self, mut entry: Entry, notes: &Notes) -> Entry {
         entry.other.retain(|(tag, _)| *tag != TAG_NOTES);
         if !notes.is_empty() {
             let mut value = Encoder::new();
-            value.raw(&self.content_id(&entry).0[..BOND]);
-            notes.iter().for_each(|(name, text)| _ = value.bytes(name.as_bytes()).bytes(text.as_bytes()));
+            value.raw(&self.content_id(&entry).0[..CONTENT_ID_PREFIX_LEN]);
+            for (name, text) in notes {
+                value.bytes(name.as_bytes()).bytes(text.as_bytes());
+            }
             entry.other.push((TAG_NOTES, value.into_bytes().into()));
             entry.other.sort_by_key(|(tag, _)| *tag);
         }

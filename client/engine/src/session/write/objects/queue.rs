@@ -1,58 +1,61 @@
-//! Decides which large upload packs its next chunks. Pure.
+//! Decides which of the object store's large uploads packs its next chunks. This module does no I/O.
 //!
-//! The oldest goes first, so that on a slow line one is answered soon, rather than all of them too late.
+//! The oldest upload goes first, so that on a slow uplink one finishes soon, instead of all of them timing out.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// How long an upload keeps its place while it reads and seals its next chunks. No slow client holds others up longer.
-const BREATH: Duration = Duration::from_millis(500);
+/// How long an upload keeps its position while it receives and seals its next chunks. This bounds the delay that a slow
+/// client causes.
+const REFILL_GRACE_PERIOD: Duration = Duration::from_millis(500);
 
-/// After this wait an upload goes first for so many turns, which is about 16 MiB. Many clients give up after five
-/// minutes in which no byte was taken and no answer came.
-const OVERDUE: (Duration, u8) = (Duration::from_secs(120), 7);
+/// An upload that has waited this long gets priority. Many clients give up after five minutes without progress.
+const OVERDUE_AFTER: Duration = Duration::from_secs(120);
+
+/// The number of turns for which an overdue upload has priority: about 16 MiB.
+const PRIORITY_TURNS: u8 = 7;
 
 #[derive(Debug, Clone, Copy)]
-struct Place {
-    /// It has chunks to pack. Otherwise it gets its next ones.
-    waits: bool,
+struct QueueEntry {
+    /// Whether the upload has chunks to pack. Otherwise it is receiving its next ones.
+    is_waiting: bool,
     since: Instant,
-    /// The turns for which it still goes first.
-    favours: u8,
+    /// The remaining turns for which it has priority.
+    priority_turns: u8,
 }
 
-impl Place {
+impl QueueEntry {
     fn is_overdue(&self, now: Instant) -> bool {
-        self.waits && now >= self.since + OVERDUE.0
+        self.is_waiting && now >= self.since + OVERDUE_AFTER
     }
 }
 
-/// The large uploads, by tickets that tell their age.
+/// The large uploads by ticket. Older uploads have lower tickets.
 #[derive(Debug, Default)]
 pub(super) struct Queue {
-    uploads: BTreeMap<u64, Place>,
-    tickets: u64,
+    uploads: BTreeMap<u64, QueueEntry>,
+    last_ticket: u64,
 }
 
 impl Queue {
     pub(super) fn ticket(&mut self) -> u64 {
-        self.tickets += 1;
-        self.tickets
+        self.last_ticket += 1;
+        self.last_ticket
     }
 
-    /// The upload has chunks to pack.
+    /// Records that the upload has chunks to pack.
     pub(super) fn wait(&mut self, ticket: u64, now: Instant) {
-        let favours = self.uploads.get(&ticket).map_or(0, |place| place.favours);
-        self.uploads.insert(ticket, Place { waits: true, since: now, favours });
+        let priority_turns = self.uploads.get(&ticket).map_or(0, |entry| entry.priority_turns);
+        self.uploads.insert(ticket, QueueEntry { is_waiting: true, since: now, priority_turns });
     }
 
-    /// It has packed them.
+    /// Records that the upload has packed its chunks.
     pub(super) fn step_away(&mut self, ticket: u64, now: Instant) {
-        if let Some(place) = self.uploads.get_mut(&ticket) {
-            let favours = if place.is_overdue(now) { OVERDUE.1 } else { place.favours };
-            *place = Place { waits: false, since: now, favours: favours.saturating_sub(1) };
+        if let Some(entry) = self.uploads.get_mut(&ticket) {
+            let priority_turns = if entry.is_overdue(now) { PRIORITY_TURNS } else { entry.priority_turns };
+            *entry = QueueEntry { is_waiting: false, since: now, priority_turns: priority_turns.saturating_sub(1) };
         }
     }
 
@@ -60,11 +63,11 @@ impl Queue {
         self.uploads.remove(&ticket);
     }
 
-    /// Whose turn it is. A line that `is_quick` waits for nobody.
-    pub(super) fn first(&self, now: Instant, is_quick: bool) -> Option<u64> {
-        let rank = |(&ticket, place): (&u64, &Place)| {
-            let is_there = place.waits || (!is_quick && now < place.since + BREATH);
-            is_there.then_some((place.favours == 0 && !place.is_overdue(now), ticket))
+    /// Returns the ticket whose turn it is. A fast uplink does not wait for an upload that is still receiving.
+    pub(super) fn first(&self, now: Instant, is_fast: bool) -> Option<u64> {
+        let rank = |(&ticket, entry): (&u64, &QueueEntry)| {
+            let is_eligible = entry.is_waiting || (!is_fast && now < entry.since + REFILL_GRACE_PERIOD);
+            is_eligible.then_some((entry.priority_turns == 0 && !entry.is_overdue(now), ticket))
         };
         self.uploads.iter().filter_map(rank).min().map(|(_, ticket)| ticket)
     }
@@ -75,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_oldest_goes_first_unless_it_dawdles_or_another_is_overdue() {
+    fn the_oldest_goes_first_unless_it_is_slow_or_another_is_overdue() {
         let mut queue = Queue::default();
         let now = Instant::now();
         let old = queue.ticket();
@@ -84,16 +87,20 @@ mod tests {
         queue.wait(old, now);
         queue.step_away(old, now);
         assert_eq!([queue.first(now, false), queue.first(now, true)], [Some(old), Some(young)]);
-        assert_eq!(queue.first(now + BREATH, false), Some(young));
-        queue.wait(old, now + BREATH);
-        assert_eq!([queue.first(now + BREATH, true), queue.first(now + OVERDUE.0, true)], [Some(old), Some(young)]);
-        for _ in 0..OVERDUE.1 {
-            assert_eq!(queue.first(now + OVERDUE.0, false), Some(young));
-            queue.step_away(young, now + OVERDUE.0);
-            queue.wait(young, now + OVERDUE.0);
+        assert_eq!(queue.first(now + REFILL_GRACE_PERIOD, false), Some(young));
+        queue.wait(old, now + REFILL_GRACE_PERIOD);
+        let overdue = now + OVERDUE_AFTER;
+        assert_eq!(
+            [queue.first(now + REFILL_GRACE_PERIOD, true), queue.first(overdue, true)],
+            [Some(old), Some(young)]
+        );
+        for _ in 0..PRIORITY_TURNS {
+            assert_eq!(queue.first(overdue, false), Some(young));
+            queue.step_away(young, overdue);
+            queue.wait(young, overdue);
         }
-        assert_eq!(queue.first(now + OVERDUE.0, false), Some(old));
+        assert_eq!(queue.first(overdue, false), Some(old));
         queue.leave(old);
-        assert_eq!(queue.first(now + OVERDUE.0, false), Some(young));
+        assert_eq!(queue.first(overdue, false), Some(young));
     }
 }
